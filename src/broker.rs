@@ -17,6 +17,8 @@
 //! }
 //! ```
 
-pub use corriere_broker::{Broker, DestinationStats, OperationCounts, QueueAdmin, QueueCursor, all};
+pub use corriere_broker::{
+    Broker, DestinationStats, OperationCounts, QueueAdmin, QueueCursor, all,
+};
 pub use corriere_broker_host::BrokerAccess;
 pub use corriere_broker_store::LifetimeStats;

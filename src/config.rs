@@ -15,5 +15,6 @@
 //! ```
 
 pub use corriere_container::config::{
-    ConfigError, ConfigValue, Destinations, Document, EffectiveConfig, Location, Origin, UnknownDestination,
+    ConfigError, ConfigValue, Destinations, Document, EffectiveConfig, Location, Origin,
+    UnknownDestination,
 };

@@ -35,11 +35,12 @@ pub use corriere_core::provider::{
     Capabilities, Capability, Cause, CauseKind, Cursor, MemoryHolder, ProviderError, StartPosition,
 };
 pub use corriere_core::{
-    AcknowledgeMode, Body, Clock, Connection, ConnectionFactory, ConnectionId, Consumer, ConsumerOptions,
-    Delivery, DeliveryMode, Destination, DestinationError, DestinationKind, Headers, JmsError, Message,
-    MessageError, MessageId, NativeRecord, Priority, Producer, Properties, QueueBrowser, RedeliveryOverrides,
-    Release, Schedule, Selector, SelectorError, SendOptions, Session, SlowConsumer, TemporaryDestination,
-    Timestamp, Value, XaSession, Xid, with_session,
+    AcknowledgeMode, Body, Clock, Connection, ConnectionFactory, ConnectionId, Consumer,
+    ConsumerOptions, Delivery, DeliveryMode, Destination, DestinationError, DestinationKind,
+    Headers, JmsError, Message, MessageError, MessageId, NativeRecord, Priority, Producer,
+    Properties, QueueBrowser, RedeliveryOverrides, Release, Schedule, Selector, SelectorError,
+    SendOptions, Session, SlowConsumer, TemporaryDestination, Timestamp, Value, XaSession, Xid,
+    with_session,
 };
 
 /// Subscribe to the broker's events, such as a new connection or a slow consumer.
@@ -53,7 +54,9 @@ pub use corriere_core::{
 ///     let advisories = session.create_consumer(&topic).await?;
 ///
 ///     while let Some(delivery) = advisories.receive().await? {
-///         if let Some(Advisory::ConsumerOpened(consumer)) = Advisory::from_message(delivery.message()) {
+///         if let Some(Advisory::ConsumerOpened(consumer)) =
+///             Advisory::from_message(delivery.message())
+///         {
 ///             println!("{} consumes from {}", consumer.id, consumer.destination);
 ///         }
 ///     }
@@ -61,13 +64,16 @@ pub use corriere_core::{
 /// }
 /// ```
 pub mod advisory {
-    pub use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails, ConsumerDetails};
+    pub use corriere_core::advisory::{
+        Advisory, AdvisoryTopic, ConnectionDetails, ConsumerDetails,
+    };
 }
 
 /// The bodies of a [`Message`].
 pub mod message {
     pub use corriere_core::message::{
-        BytesBody, BytesReader, BytesWriter, FromValue, MapBody, ObjectBody, StreamBody, StreamReader,
+        BytesBody, BytesReader, BytesWriter, FromValue, MapBody, ObjectBody, StreamBody,
+        StreamReader,
     };
 }
 

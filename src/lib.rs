@@ -41,7 +41,9 @@
 //! async fn main() -> Result<(), Error> {
 //!     // Reads `config.toml` if there is one, and starts the broker and the listeners.
 //!     let app = Application::start().await?;
-//!     app.template()?.convert_and_send_to("orders", &Order { id: 7 }).await?;
+//!     app.template()?
+//!         .convert_and_send_to("orders", &Order { id: 7 })
+//!         .await?;
 //!
 //!     app.run_until_shutdown().await
 //! }

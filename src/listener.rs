@@ -16,9 +16,15 @@
 //!     let builder = Application::without_config();
 //!     # let builder = builder.listeners([]);
 //!     let app = builder.start().await?;
-//!     app.listener_registry().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;
+//!     app.listener_registry()
+//!         .register(ListenerDef::new("quote", on_quote).queue("quotes"))
+//!         .await?;
 //!
-//!     let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
+//!     let total: u64 = app
+//!         .template()?
+//!         .to("quotes")
+//!         .convert_send_and_receive(&3)
+//!         .await?;
 //!     assert_eq!(total, 15);
 //!     Ok(())
 //! }
@@ -29,8 +35,8 @@ pub use corriere_container::job::Occurrence;
 pub use corriere_container::listener::Valid;
 pub use corriere_container::listener::{
     Batch, Concurrency, ConcurrencyError, Disposition, FromDelivery, FromHeader, IntoHandler,
-    IntoListenerError, Invocation, ListenerDef, ListenerError, OrListenerError, Outcome, OutgoingReply,
-    Payload, Reply, Shutdown, ShuttingDown, secs,
+    IntoListenerError, Invocation, ListenerDef, ListenerError, OrListenerError, Outcome,
+    OutgoingReply, Payload, Reply, Shutdown, ShuttingDown, secs,
 };
 
 /// Marker types that select a [`FromDelivery`] implementation.

@@ -3,6 +3,6 @@
 
 pub use corriere_container::application::ListenerRegistry;
 pub use corriere_container::listener_container::{
-    AbandonedInvocation, ContainerError, ContainerState, ContainerStatus, DeliveryOutcome, Hold, HoldReason,
-    ListenerContainer, StopReport,
+    AbandonedInvocation, ContainerError, ContainerState, ContainerStatus, DeliveryOutcome, Hold,
+    HoldReason, ListenerContainer, StopReport,
 };

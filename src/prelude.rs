@@ -10,10 +10,12 @@ pub use corriere_container::job::Occurrence;
 #[cfg(feature = "validation")]
 pub use corriere_container::listener::Valid;
 pub use corriere_container::listener::{
-    Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
-    Reply, Shutdown, ShuttingDown, secs,
+    Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError,
+    Payload, Reply, Shutdown, ShuttingDown, secs,
 };
-pub use corriere_core::{Delivery, Headers, Message, NativeRecord, Properties, Schedule, Selector, Session};
+pub use corriere_core::{
+    Delivery, Headers, Message, NativeRecord, Properties, Schedule, Selector, Session,
+};
 pub use corriere_macros::{jms_listener, jms_listeners};
 #[cfg(any(feature = "prometheus", feature = "console"))]
 pub use corriere_observability::ManagementAccess;

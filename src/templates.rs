@@ -24,8 +24,15 @@
 //!     let app = builder.start().await?;
 //!     let template = app.template()?;
 //!
-//!     template.to(ORDER_IDS).priority(7).convert_and_send(&17).await?;
-//!     assert_eq!(template.receive_and_convert_from(ORDER_IDS).await?, Some(17));
+//!     template
+//!         .to(ORDER_IDS)
+//!         .priority(7)
+//!         .convert_and_send(&17)
+//!         .await?;
+//!     assert_eq!(
+//!         template.receive_and_convert_from(ORDER_IDS).await?,
+//!         Some(17)
+//!     );
 //!     Ok(())
 //! }
 //! ```
@@ -36,10 +43,11 @@ pub use corriere_templates::MessagePackConverter;
 pub use corriere_templates::Proto;
 pub use corriere_templates::converter::{MessageContext, Visit};
 pub use corriere_templates::{
-    BytesConverter, Carries, CompositeConverter, ConversionError, DestinationRef, DestinationResolver,
-    DynamicDestinationResolver, JmsTemplate, JmsTemplateBuilder, JsonConverter, MapConverter,
-    MessageConverter, ObjectConverter, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage,
-    SendBuilder, SendCompletion, TemplateError, TextConverter, Topic, TypeIdConverter, TypeIds, erased_serde,
+    BytesConverter, Carries, CompositeConverter, ConversionError, DestinationRef,
+    DestinationResolver, DynamicDestinationResolver, JmsTemplate, JmsTemplateBuilder,
+    JsonConverter, MapConverter, MessageConverter, ObjectConverter, Queue, ReceiveBuilder,
+    ReceiveTimeout, RepliesWith, ScheduledMessage, SendBuilder, SendCompletion, TemplateError,
+    TextConverter, Topic, TypeIdConverter, TypeIds, erased_serde,
 };
 #[cfg(feature = "xml")]
 pub use corriere_templates::{SoapConverter, XmlConverter};

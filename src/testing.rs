@@ -8,7 +8,9 @@
 //!
 //! #[corriere::main]
 //! async fn main() -> Result<(), Error> {
-//!     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("in").set("send_to", "out");
+//!     let double = ListenerDef::new("double", async |number: u64| number * 2)
+//!         .queue("in")
+//!         .set("send_to", "out");
 //!     let app = TestApp::new().listeners([double]).start().await;
 //!
 //!     app.send("in", &21).await;

@@ -1,6 +1,10 @@
 //! Benchmarks Corriere against other brokers and frameworks. See `benches/README.md`.
 
-#[expect(dead_code, unreachable_pub, reason = "the tests use the rest of this fixture")]
+#[expect(
+    dead_code,
+    unreachable_pub,
+    reason = "the tests use the rest of this fixture"
+)]
 #[path = "../../tests/src/databases.rs"]
 mod databases;
 mod directory;
@@ -27,7 +31,12 @@ use crate::stand_in::StandIn;
 #[command(name = "corriere-bench", args_conflicts_with_subcommands = true)]
 struct Arguments {
     /// Directory for temporary files. It must be on the disk under test.
-    #[arg(long, global = true, value_name = "DIR", default_value = "target/benches")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "DIR",
+        default_value = "target/benches"
+    )]
     directory: PathBuf,
     #[command(subcommand)]
     command: Option<Command>,
@@ -68,9 +77,16 @@ mod tests {
     #[test]
     fn every_command_in_the_suite_has_valid_arguments() {
         let suite = Suite::load("suite.toml".as_ref()).unwrap();
-        for command in suite.rows().flat_map(Row::commands).chain(suite.warm_up.iter().map(String::as_str)) {
+        for command in suite
+            .rows()
+            .flat_map(Row::commands)
+            .chain(suite.warm_up.iter().map(String::as_str))
+        {
             let parsed = Arguments::try_parse_from(["bench"].into_iter().chain(command.split(' ')));
-            assert!(parsed.is_ok_and(|arguments| arguments.command.is_some()), "{command}");
+            assert!(
+                parsed.is_ok_and(|arguments| arguments.command.is_some()),
+                "{command}"
+            );
         }
     }
 }

@@ -14,7 +14,9 @@ pub(crate) struct Background(pub(crate) Child);
 impl Background {
     pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-        child.map(Self).with_context(|| format!("cannot run {command:?}"))
+        child
+            .map(Self)
+            .with_context(|| format!("cannot run {command:?}"))
     }
 
     /// Sends SIGTERM, and waits for the process to exit.
@@ -35,20 +37,34 @@ impl Drop for Background {
 
 /// Runs a command to completion and returns its standard output.
 pub(crate) fn run(command: &mut Command) -> Result<Vec<u8>> {
-    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?} failed with {}: {}", output.status, stderr.trim());
+    ensure!(
+        output.status.success(),
+        "{command:?} failed with {}: {}",
+        output.status,
+        stderr.trim()
+    );
     Ok(output.stdout)
 }
 
 /// Runs a command to completion and parses its standard output as JSON.
 pub(crate) fn run_for_json(command: &mut Command) -> Result<Value> {
-    serde_json::from_slice(&run(command)?).with_context(|| format!("{command:?} did not print valid JSON"))
+    serde_json::from_slice(&run(command)?)
+        .with_context(|| format!("{command:?} did not print valid JSON"))
 }
 
 /// Reads a memory statistic, such as `VmRSS`, of a process and returns it in MiB. Requires Linux.
 pub(crate) fn memory_mib(pid: u32, statistic: &str) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = status.split_whitespace().skip_while(|word| !word.starts_with(statistic)).nth(1);
-    Ok(kib.with_context(|| format!("process {pid} does not report {statistic}"))?.parse::<f64>()? / 1024.0)
+    let kib = status
+        .split_whitespace()
+        .skip_while(|word| !word.starts_with(statistic))
+        .nth(1);
+    Ok(kib
+        .with_context(|| format!("process {pid} does not report {statistic}"))?
+        .parse::<f64>()?
+        / 1024.0)
 }

@@ -31,24 +31,37 @@ pub(crate) struct Results(pub(crate) Vec<Record>);
 
 impl Results {
     pub(crate) fn load(path: &Path) -> Result<Self> {
-        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-        Ok(Self(text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?))
+        let text =
+            fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        Ok(Self(
+            text.lines()
+                .map(serde_json::from_str)
+                .collect::<Result<_, _>>()?,
+        ))
     }
 
     /// Adds `record` to the in-memory results and appends it to the results file at `path`.
     pub(crate) fn append(&mut self, path: &Path, record: Record) -> Result<()> {
-        writeln!(File::options().append(true).open(path)?, "{}", serde_json::to_string(&record)?)?;
+        writeln!(
+            File::options().append(true).open(path)?,
+            "{}",
+            serde_json::to_string(&record)?
+        )?;
         self.0.push(record);
         Ok(())
     }
 
     pub(crate) fn contains(&self, scenario: &str, round: u32) -> bool {
-        self.0.iter().any(|record| record.scenario == scenario && record.round == round)
+        self.0
+            .iter()
+            .any(|record| record.scenario == scenario && record.round == round)
     }
 
     /// Returns the value of `field` in each round of `scenario`.
     pub(crate) fn by_round(&self, scenario: &str, field: &str) -> BTreeMap<u32, f64> {
         let records = self.0.iter().filter(|record| record.scenario == scenario);
-        records.filter_map(|record| Some((record.round, record.fields[field].as_f64()?))).collect()
+        records
+            .filter_map(|record| Some((record.round, record.fields[field].as_f64()?)))
+            .collect()
     }
 }

@@ -44,7 +44,11 @@ pub(crate) fn run_suite(options: &Options, directory: &Path) -> Result<()> {
         options.only.is_empty() || options.only.iter().any(matches)
     };
     let rows: Vec<_> = suite.rows().filter(is_selected).collect();
-    ensure!(!rows.is_empty(), "--only matches no row of {}", options.suite.display());
+    ensure!(
+        !rows.is_empty(),
+        "--only matches no row of {}",
+        options.suite.display()
+    );
 
     let mut runner = Runner::new(options, &suite, directory)?;
     runner.measure_if_missing(FSYNC_SCENARIO, 1)?;
@@ -68,8 +72,15 @@ pub(crate) fn run_suite(options: &Options, directory: &Path) -> Result<()> {
         }
         runner.broker = None;
     }
-    print!("{}", report::write(&options.output, &suite, &runner.results)?);
-    ensure!(runner.failed.is_empty(), "use --resume to repeat what failed:\n{}", runner.failed.join("\n"));
+    print!(
+        "{}",
+        report::write(&options.output, &suite, &runner.results)?
+    );
+    ensure!(
+        runner.failed.is_empty(),
+        "use --resume to repeat what failed:\n{}",
+        runner.failed.join("\n")
+    );
     Ok(())
 }
 
@@ -97,7 +108,11 @@ impl<'a> Runner<'a> {
         }
         let (results, machine) = (Results::load(&results_path)?, describe_machine(directory)?);
         if let Some(first) = results.0.first() {
-            ensure!(first.machine == machine, "cannot resume a run on another machine: {}", first.machine);
+            ensure!(
+                first.machine == machine,
+                "cannot resume a run on another machine: {}",
+                first.machine
+            );
         }
         let commit = run(Command::new("git").args(["rev-parse", "--short", "HEAD"]));
         Ok(Self {
@@ -107,7 +122,9 @@ impl<'a> Runner<'a> {
             results,
             results_path,
             machine,
-            commit: String::from_utf8(commit.unwrap_or_else(|_| "unknown".into()))?.trim().to_owned(),
+            commit: String::from_utf8(commit.unwrap_or_else(|_| "unknown".into()))?
+                .trim()
+                .to_owned(),
             last_result_at: Instant::now(),
             broker: None,
             failed: Vec::new(),
@@ -134,7 +151,14 @@ impl<'a> Runner<'a> {
         self.last_result_at = Instant::now();
         eprintln!("{fields} in {wall_seconds:.0} s");
         let (machine, commit) = (self.machine.clone(), self.commit.clone());
-        let record = Record { scenario: scenario.to_owned(), round, machine, commit, wall_seconds, fields };
+        let record = Record {
+            scenario: scenario.to_owned(),
+            round,
+            machine,
+            commit,
+            wall_seconds,
+            fields,
+        };
         self.results.append(&self.results_path, record)
     }
 
@@ -143,7 +167,12 @@ impl<'a> Runner<'a> {
             && self.broker.is_none()
         {
             self.broker = Some(RunningBroker::start(name, self.directory)?);
-            for command in self.suite.warm_up.iter().filter(|command| shared_broker(command) == Some(name)) {
+            for command in self
+                .suite
+                .warm_up
+                .iter()
+                .filter(|command| shared_broker(command) == Some(name))
+            {
                 self.run_workload(command)?;
             }
         }
@@ -153,7 +182,11 @@ impl<'a> Runner<'a> {
     fn run_workload(&self, scenario: &str) -> Result<Value> {
         // `timeout` also kills the brokers that the workload has started.
         let mut command = Command::new("timeout");
-        command.args(["--verbose", "--signal=KILL", &self.options.time_limit.to_string()]);
+        command.args([
+            "--verbose",
+            "--signal=KILL",
+            &self.options.time_limit.to_string(),
+        ]);
         command.arg(env::current_exe()?);
         for word in scenario.split(' ') {
             match &self.broker {
@@ -175,11 +208,23 @@ impl RunningBroker {
     fn start(name: &str, directory: &Path) -> Result<Self> {
         let mut command = Command::new(env::current_exe()?);
         command.args(["serve", name, "--directory"]).arg(directory);
-        let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let mut broker = Self { process, url: String::new() };
-        let output = broker.process.stdout.take().context("the process has no output")?;
-        broker.url =
-            BufReader::new(output).lines().next().with_context(|| format!("cannot start {name}"))??;
+        let process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let mut broker = Self {
+            process,
+            url: String::new(),
+        };
+        let output = broker
+            .process
+            .stdout
+            .take()
+            .context("the process has no output")?;
+        broker.url = BufReader::new(output)
+            .lines()
+            .next()
+            .with_context(|| format!("cannot start {name}"))??;
         Ok(broker)
     }
 }
@@ -194,8 +239,12 @@ impl Drop for RunningBroker {
 fn describe_machine(directory: &Path) -> Result<String> {
     let cores = std::thread::available_parallelism()?;
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1));
+    let model = info
+        .lines()
+        .find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1));
     let model = model.unwrap_or(env::consts::ARCH);
     let file_system = file_system(directory).unwrap_or_else(|| "an unknown file system".to_owned());
-    Ok(format!("{cores} cores ({model}) and a disk with {file_system}"))
+    Ok(format!(
+        "{cores} cores ({model}) and a disk with {file_system}"
+    ))
 }

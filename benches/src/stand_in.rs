@@ -34,7 +34,10 @@ impl StandIn {
         document.set("broker.listen", vec![self.listen]);
         document.set("broker.admin", self.admin);
         document.set("broker.data_directory", self.data);
-        let app = Application::from_document(document).listeners(Vec::new()).start().await?;
+        let app = Application::from_document(document)
+            .listeners(Vec::new())
+            .start()
+            .await?;
         Ok(app.run_until_shutdown().await?)
     }
 }

@@ -63,7 +63,9 @@ impl Suite {
 
 impl Row {
     pub(crate) fn commands(&self) -> impl Iterator<Item = &str> {
-        [self.ours.as_str()].into_iter().chain(self.baseline.as_deref())
+        [self.ours.as_str()]
+            .into_iter()
+            .chain(self.baseline.as_deref())
     }
 
     pub(crate) fn field(&self) -> &str {
@@ -78,5 +80,7 @@ impl Row {
 
 /// Returns the name of the shared broker that `command` needs.
 pub(crate) fn shared_broker(command: &str) -> Option<&str> {
-    command.split(' ').find_map(|word| word.strip_prefix('{')?.strip_suffix('}'))
+    command
+        .split(' ')
+        .find_map(|word| word.strip_prefix('{')?.strip_suffix('}'))
 }

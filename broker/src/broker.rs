@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_broker_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
+use corriere_broker_store::{
+    Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName,
+};
 use corriere_core::internal::QueueErrorInternals;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{
@@ -58,7 +60,12 @@ impl Broker {
     /// # Errors
     /// Fails if the broker or its store stops.
     pub async fn close_connection(&self, number: u64) -> Result<bool, ProviderError> {
-        Ok(self.0.run_admin_request(AdminRequest::CloseConnection(ConnectionKey(number))).await?.done > 0)
+        Ok(self
+            .0
+            .run_admin_request(AdminRequest::CloseConnection(ConnectionKey(number)))
+            .await?
+            .done
+            > 0)
     }
 
     /// Returns a destination's statistics since the broker started, or `None` if the destination
@@ -74,7 +81,8 @@ impl Broker {
     #[must_use]
     pub fn delayed(&self, destination: &Destination) -> u64 {
         let now = self.0.now();
-        self.0.query(|machine| machine.delayed(destination, now.steady))
+        self.0
+            .query(|machine| machine.delayed(destination, now.steady))
     }
 
     /// Returns all destinations, queues first, sorted by name.
@@ -114,14 +122,24 @@ impl Broker {
     /// Returns [`QueueError::NotFound`] if the queue does not exist. The error suggests the most similar
     /// existing queue name.
     pub fn queue(&self, name: &str) -> Result<QueueAdmin, QueueError> {
-        let candidates = [Destination::queue(name), Destination::temporary(DestinationKind::Queue, name)];
+        let candidates = [
+            Destination::queue(name),
+            Destination::temporary(DestinationKind::Queue, name),
+        ];
         let exists = |queue: &Destination| queue.is_physical() && self.counts(queue).is_some();
         if let Some(found) = candidates.into_iter().flatten().find(exists) {
-            return Ok(QueueAdmin::new(Arc::clone(&self.0), found.clone().into(), found));
+            return Ok(QueueAdmin::new(
+                Arc::clone(&self.0),
+                found.clone().into(),
+                found,
+            ));
         }
 
         let all = self.destinations();
-        let names = all.iter().filter(|other| !other.is_topic()).map(Destination::name);
+        let names = all
+            .iter()
+            .filter(|other| !other.is_topic())
+            .map(Destination::name);
         Err(QueueError::not_found(
             self.name().to_owned(),
             name.to_owned(),
@@ -134,7 +152,10 @@ impl Broker {
     /// # Errors
     /// Returns [`ProviderError::UnknownSubscription`] if the subscription does not exist.
     pub fn subscription(&self, client_id: &str, name: &str) -> Result<QueueAdmin, ProviderError> {
-        let name = SubscriptionName { client_id: client_id.into(), name: name.into() };
+        let name = SubscriptionName {
+            client_id: client_id.into(),
+            name: name.into(),
+        };
         let (recipient, topic) = self.0.query(|machine| machine.find_subscription(&name))?;
         Ok(QueueAdmin::new(Arc::clone(&self.0), recipient, topic))
     }
@@ -165,9 +186,19 @@ impl Broker {
     /// # Errors
     /// Fails if the subscription does not exist, or has a consumer or unacknowledged messages. Also fails if
     /// the broker or its store stops.
-    pub async fn delete_subscription(&self, client_id: &str, name: &str) -> Result<(), ProviderError> {
-        let name = SubscriptionName { client_id: client_id.into(), name: name.into() };
-        self.0.run_admin_request(AdminRequest::DeleteSubscription(name)).await.map(drop)
+    pub async fn delete_subscription(
+        &self,
+        client_id: &str,
+        name: &str,
+    ) -> Result<(), ProviderError> {
+        let name = SubscriptionName {
+            client_id: client_id.into(),
+            name: name.into(),
+        };
+        self.0
+            .run_admin_request(AdminRequest::DeleteSubscription(name))
+            .await
+            .map(drop)
     }
 
     /// Creates a queue or topic if it does not exist.
@@ -180,7 +211,10 @@ impl Broker {
     /// Fails if the destination is temporary, a wildcard or a composite, or if the broker has
     /// stopped.
     pub async fn create_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::CreateDestination(destination.clone())).await.map(drop)
+        self.0
+            .run_admin_request(AdminRequest::CreateDestination(destination.clone()))
+            .await
+            .map(drop)
     }
 
     /// Deletes a queue or topic, including its messages, statistics and durable subscriptions. Does nothing
@@ -245,16 +279,28 @@ where
         store: Arc<dyn MessageStore>,
         clock: Clock,
     ) -> Result<Self, StartError> {
-        let handle = Handle::try_current().map_err(|_| StartError::NoRuntime { name: name.to_owned() })?;
+        let handle = Handle::try_current().map_err(|_| StartError::NoRuntime {
+            name: name.to_owned(),
+        })?;
         check_policies(name, &config)?;
-        config.validate().map_err(|error| StartError::Setting { name: name.to_owned(), error })?;
-        let name_in_use = || StartError::NameInUse { name: name.to_owned() };
+        config.validate().map_err(|error| StartError::Setting {
+            name: name.to_owned(),
+            error,
+        })?;
+        let name_in_use = || StartError::NameInUse {
+            name: name.to_owned(),
+        };
         if registry::find(name).is_ok() {
             return Err(name_in_use());
         }
-        let runtime = BrokerRuntime::new(name, config, store, clock)
-            .map_err(|error| StartError::Store { name: name.to_owned(), error })?;
-        registry::register(&runtime).then_some(()).ok_or_else(name_in_use)?;
+        let runtime =
+            BrokerRuntime::new(name, config, store, clock).map_err(|error| StartError::Store {
+                name: name.to_owned(),
+                error,
+            })?;
+        registry::register(&runtime)
+            .then_some(())
+            .ok_or_else(name_in_use)?;
         handle.spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));
         Ok(Self(runtime))
     }
@@ -275,8 +321,14 @@ where
             let now = self.0.now();
             self.0.query(|machine| {
                 let describe = |destination| machine.destination_status(destination, &holds, now);
-                status.destinations.extend(chunk.iter().filter_map(describe));
-                probes.extend(chunk.iter().flat_map(|destination| machine.age_probes(destination)));
+                status
+                    .destinations
+                    .extend(chunk.iter().filter_map(describe));
+                probes.extend(
+                    chunk
+                        .iter()
+                        .flat_map(|destination| machine.age_probes(destination)),
+                );
             });
         }
         self.0.probe_ages(probes);
@@ -286,8 +338,10 @@ where
     /// Returns the state of one destination, or `None` if it does not exist.
     fn destination_status(&self, destination: &Destination) -> Option<DestinationStatus> {
         let now = self.0.now();
-        self.0.probe_ages(self.0.query(|machine| machine.age_probes(destination)));
-        self.0.query(|machine| machine.destination_status(destination, &machine.holds(), now))
+        self.0
+            .probe_ages(self.0.query(|machine| machine.age_probes(destination)));
+        self.0
+            .query(|machine| machine.destination_status(destination, &machine.holds(), now))
     }
 
     /// Returns the matching topics that retain a message with the property `ActiveMQ.Retain`.
@@ -308,18 +362,27 @@ where
     ///
     /// # Errors
     /// Fails if a topic is a wildcard or internal, or if a message's user has reached the limit for retained messages.
-    async fn import_retained(&self, messages: Vec<(Destination, Message)>) -> Result<usize, ProviderError> {
-        Ok(self.0.run_admin_request(AdminRequest::ImportRetained(messages)).await?.done as usize)
+    async fn import_retained(
+        &self,
+        messages: Vec<(Destination, Message)>,
+    ) -> Result<usize, ProviderError> {
+        Ok(self
+            .0
+            .run_admin_request(AdminRequest::ImportRetained(messages))
+            .await?
+            .done as usize)
     }
 
     /// Returns up to `limit` messages with the property `ActiveMQ.Retain` whose topics' names start with `prefix`.
     fn retained_messages(&self, prefix: &str, limit: usize) -> Vec<RetainedStatus> {
-        self.0.query(|machine| machine.retained_messages(prefix, limit))
+        self.0
+            .query(|machine| machine.retained_messages(prefix, limit))
     }
 
     /// Returns up to `limit` filters of the mailboxes whose client ids contain `client`.
     fn mailbox_filters(&self, client: &str, limit: usize) -> Vec<FilterStatus> {
-        self.0.query(|machine| machine.mailbox_filters(client, limit))
+        self.0
+            .query(|machine| machine.mailbox_filters(client, limit))
     }
 
     /// Returns who has recently sent to the destination `only`, or to any destination.
@@ -361,7 +424,10 @@ where
     /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails
     /// if the broker or its store stops.
     async fn resolve_branch(&self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution)).await.map(drop)
+        self.0
+            .run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution))
+            .await
+            .map(drop)
     }
 
     /// Returns the number of write batches that the store has not yet completed. If the result is zero, every
@@ -388,7 +454,10 @@ where
         from: SubscriptionName,
         to: SubscriptionName,
     ) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::RenameSubscription(from, to)).await.map(drop)
+        self.0
+            .run_admin_request(AdminRequest::RenameSubscription(from, to))
+            .await
+            .map(drop)
     }
 
     /// Resumes the suspended schedules that [`BrokerConfig::schedule_guard`] now permits. Call this method after
@@ -410,7 +479,10 @@ where
     /// # Errors
     /// Fails if the queue does not exist or is temporary, or if the store is full.
     async fn keep_queue(&self, queue: &Destination) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::KeepQueue(queue.clone())).await.map(drop)
+        self.0
+            .run_admin_request(AdminRequest::KeepQueue(queue.clone()))
+            .await
+            .map(drop)
     }
 
     /// Creates the missing queues and topics that `destination` names, on behalf of a user of the admin API.
@@ -422,7 +494,10 @@ where
         destination: &Destination,
         account: corriere_core::quota::Account,
     ) -> Result<(), ProviderError> {
-        self.0.run_admin_request(AdminRequest::CreateCharged(destination.clone(), account)).await.map(drop)
+        self.0
+            .run_admin_request(AdminRequest::CreateCharged(destination.clone(), account))
+            .await
+            .map(drop)
     }
 }
 
@@ -434,13 +509,16 @@ impl Provider for Broker {
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         let now = self.0.clock().now();
-        self.0.query(|machine| machine.check_later_send(message, now))
+        self.0
+            .query(|machine| machine.check_later_send(message, now))
     }
 
     fn backlog(&self, destination: &Destination, subscription: Option<&str>) -> Option<u64> {
         if destination.is_topic() {
             let (name, mut all) = (subscription?, self.durable_subscriptions().into_iter());
-            return all.find(|it| *it.name == *name && it.topic == *destination).map(|it| it.counts.pending);
+            return all
+                .find(|it| *it.name == *name && it.topic == *destination)
+                .map(|it| it.counts.pending);
         }
         let pending = |queue: Destination| self.counts(&queue).unwrap_or_default().pending;
         (!destination.is_wildcard()).then(|| destination.members().map(pending).sum())
@@ -455,7 +533,10 @@ impl Provider for Broker {
     }
 
     fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {
-        Some(self.0.query(|machine| machine.default_redelivery(destination)))
+        Some(
+            self.0
+                .query(|machine| machine.default_redelivery(destination)),
+        )
     }
 
     async fn connect(
@@ -467,7 +548,11 @@ impl Provider for Broker {
         // No users can be configured yet, so any credentials are accepted, as in ActiveMQ.
         let is_local = options.peer.is_none();
         let key = self.0.connect(options, sink)?;
-        Ok(Arc::new(VmConnection::new(Arc::clone(&self.0), key, is_local)))
+        Ok(Arc::new(VmConnection::new(
+            Arc::clone(&self.0),
+            key,
+            is_local,
+        )))
     }
 }
 
@@ -477,14 +562,21 @@ inventory::submit! {
 
 /// Looks up the in-process broker that a `vm:` URL names.
 fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    Ok(Arc::new(Broker(registry::find(address.trim_start_matches("//").trim_end_matches('/'))?)))
+    Ok(Arc::new(Broker(registry::find(
+        address.trim_start_matches("//").trim_end_matches('/'),
+    )?)))
 }
 
 /// Returns an error if two destination policies have the same pattern, because their precedence would be
 /// ambiguous.
 fn check_policies(broker: &str, config: &BrokerConfig) -> Result<(), StartError> {
     for (index, policy) in config.policies.iter().enumerate() {
-        if config.policies.iter().take(index).any(|other| other.pattern == policy.pattern) {
+        if config
+            .policies
+            .iter()
+            .take(index)
+            .any(|other| other.pattern == policy.pattern)
+        {
             return Err(StartError::DuplicatePattern {
                 name: broker.to_owned(),
                 pattern: policy.pattern.to_string(),

@@ -24,7 +24,9 @@ pub struct ForwardRule {
 
 impl ForwardRule {
     pub(crate) fn is_mirror(&self) -> bool {
-        self.to.iter().any(|to| to.name().contains(SOURCE_PLACEHOLDER))
+        self.to
+            .iter()
+            .any(|to| to.name().contains(SOURCE_PLACEHOLDER))
     }
 
     /// Returns the destinations for a message from `source`, or `None` if that results in an invalid name.
@@ -36,7 +38,11 @@ impl ForwardRule {
                 continue;
             }
             let name = to.name().replace(SOURCE_PLACEHOLDER, source.name());
-            let target = if to.is_topic() { Destination::topic(&name) } else { Destination::queue(&name) };
+            let target = if to.is_topic() {
+                Destination::topic(&name)
+            } else {
+                Destination::queue(&name)
+            };
             targets.push(target.ok().filter(|it| !is_internal(it))?);
         }
         Some(targets)

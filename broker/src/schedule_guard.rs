@@ -21,7 +21,9 @@ impl ScheduleGuard {
 
     /// Creates a guard from a function of the user, which is `None` for an anonymous client, and the destination.
     /// The function runs under the broker's lock, so it must not block or call the broker.
-    pub fn new(may_send: impl Fn(Option<&str>, &Destination) -> bool + Send + Sync + 'static) -> Self {
+    pub fn new(
+        may_send: impl Fn(Option<&str>, &Destination) -> bool + Send + Sync + 'static,
+    ) -> Self {
         Self(Arc::new(may_send))
     }
 

@@ -35,24 +35,36 @@ impl BrokerConfig {
             value: self.scheduler_time_zone.clone(),
             reason: error.to_string(),
         })?;
-        let policies = self
-            .policies
-            .iter()
-            .map(|it| (&it.dead_letter_queue, it.dead_letter_strategy, Some(&it.pattern)));
-        for (name, strategy, pattern) in
-            policies.chain([(&self.dead_letter_queue, Some(self.dead_letter_strategy), None)])
-        {
+        let policies = self.policies.iter().map(|it| {
+            (
+                &it.dead_letter_queue,
+                it.dead_letter_strategy,
+                Some(&it.pattern),
+            )
+        });
+        for (name, strategy, pattern) in policies.chain([(
+            &self.dead_letter_queue,
+            Some(self.dead_letter_strategy),
+            None,
+        )]) {
             let Some(name) = name else { continue };
-            self.check_dead_letter_queue(name, strategy, pattern).map_err(|reason| InvalidSetting {
-                setting: "dead_letter_queue",
-                value: name.clone(),
-                reason,
-            })?;
+            self.check_dead_letter_queue(name, strategy, pattern)
+                .map_err(|reason| InvalidSetting {
+                    setting: "dead_letter_queue",
+                    value: name.clone(),
+                    reason,
+                })?;
         }
         for policy in &self.policies {
-            let Some(name) = &policy.expiry_queue else { continue };
+            let Some(name) = &policy.expiry_queue else {
+                continue;
+            };
             self.check_dead_letter_queue(name, None, Some(&policy.pattern))
-                .map_err(|reason| InvalidSetting { setting: "expiry_queue", value: name.clone(), reason })?;
+                .map_err(|reason| InvalidSetting {
+                    setting: "expiry_queue",
+                    value: name.clone(),
+                    reason,
+                })?;
         }
         self.validate_routing()
     }
@@ -64,22 +76,32 @@ impl BrokerConfig {
         source: Option<&DestinationPattern>,
     ) -> Result<(), String> {
         if strategy == Some(DeadLetterStrategy::Discard) {
-            return Err("`dead_letter_strategy` is `discard`; remove one of the two settings".to_owned());
+            return Err(
+                "`dead_letter_strategy` is `discard`; remove one of the two settings".to_owned(),
+            );
         }
         let mut queue = Destination::queue(name).map_err(|error| error.to_string())?;
         reserved_names::check(&queue).map_err(|error| error.to_string())?;
-        if name.replacen(SOURCE_PLACEHOLDER, "", 1).contains(['{', '}', ',', '*', '>', '?']) {
+        if name
+            .replacen(SOURCE_PLACEHOLDER, "", 1)
+            .contains(['{', '}', ',', '*', '>', '?'])
+        {
             return Err(format!(
                 "expected the name of one queue, optionally with one `{SOURCE_PLACEHOLDER}`"
             ));
         }
-        if name == SOURCE_PLACEHOLDER || DestinationPattern::queue(name).is_ok_and(|it| Some(&it) == source) {
+        if name == SOURCE_PLACEHOLDER
+            || DestinationPattern::queue(name).is_ok_and(|it| Some(&it) == source)
+        {
             return Err("a queue cannot be its own dead-letter queue".to_owned());
         }
         let mut path = vec![name.to_owned()];
         while let Some(next) = self.dead_letter_queue(&queue) {
             if path.contains(&next) {
-                return Err(format!("dead letters would move in a cycle: {} -> {next}", path.join(" -> ")));
+                return Err(format!(
+                    "dead letters would move in a cycle: {} -> {next}",
+                    path.join(" -> ")
+                ));
             }
             queue = Destination::queue(&next).map_err(|error| error.to_string())?;
             path.push(next);
@@ -95,8 +117,9 @@ impl BrokerConfig {
         };
         for declared in &self.destinations {
             if declared.is_temporary() || declared.is_composite() || is_internal(declared) {
-                let reason =
-                    format!("`{declared}` is temporary, composite or reserved, and cannot be declared");
+                let reason = format!(
+                    "`{declared}` is temporary, composite or reserved, and cannot be declared"
+                );
                 return Err(invalid("destinations", declared.name(), &reason));
             }
         }
@@ -110,13 +133,15 @@ impl BrokerConfig {
             to.is_physical()
                 && !to.is_temporary()
                 && !is_internal(to)
-                && !to.name().replacen(SOURCE_PLACEHOLDER, "", 1).contains(['{', '}'])
+                && !to
+                    .name()
+                    .replacen(SOURCE_PLACEHOLDER, "", 1)
+                    .contains(['{', '}'])
         };
         let mut acyclic = LookupSet::new();
         for rule in &self.forwards {
             if rule.to.is_empty() || !rule.to.iter().all(is_valid_target) {
-                let reason =
-                    "`to` must list queues or topics without wildcards, each optionally with one `{name}`";
+                let reason = "`to` must list queues or topics without wildcards, each optionally with one `{name}`";
                 return Err(invalid("forwards", &rule.name, reason));
             }
         }
@@ -124,7 +149,10 @@ impl BrokerConfig {
             let mut path = Vec::new();
             if self.find_cycle(rule.from.as_destination(), false, &mut path, &mut acyclic) {
                 let path: Vec<_> = path.iter().map(ToString::to_string).collect();
-                let reason = format!("messages would be forwarded in a cycle: {}", path.join(" -> "));
+                let reason = format!(
+                    "messages would be forwarded in a cycle: {}",
+                    path.join(" -> ")
+                );
                 return Err(invalid("forwards", &rule.name, &reason));
             }
         }

@@ -23,18 +23,26 @@ pub(crate) struct VmConnection {
 
 impl VmConnection {
     pub(crate) fn new(runtime: Arc<BrokerRuntime>, key: ConnectionKey, is_local: bool) -> Self {
-        Self { runtime, key, is_local }
+        Self {
+            runtime,
+            key,
+            is_local,
+        }
     }
 
     /// Executes `command` if it sends a message to the scheduler management topic. Returns `None` for any
     /// other command.
     #[inline]
     fn try_scheduler_request(&self, command: &Command) -> Option<Receipt> {
-        let Command::Send(send) = command else { return None };
-        let receipt = SchedulerRequest::of(&send.message)?.map_err(ProviderError::from).and_then(|request| {
-            self.runtime.admit(self.key, command)?;
-            submit_scheduler_request(&self.runtime, request, &send.message)
-        });
+        let Command::Send(send) = command else {
+            return None;
+        };
+        let receipt = SchedulerRequest::of(&send.message)?
+            .map_err(ProviderError::from)
+            .and_then(|request| {
+                self.runtime.admit(self.key, command)?;
+                submit_scheduler_request(&self.runtime, request, &send.message)
+            });
         Some(receipt.unwrap_or_else(|error| Receipt::ready(Err(error))))
     }
 }
@@ -74,7 +82,8 @@ impl ProviderConnection for VmConnection {
             // The broker shares the message with its consumer, which would have to copy it to mark it.
             message.mark_received(1);
         }
-        self.try_scheduler_request(&command).unwrap_or_else(|| self.runtime.submit(self.key, command))
+        self.try_scheduler_request(&command)
+            .unwrap_or_else(|| self.runtime.submit(self.key, command))
     }
 
     fn submit_oneway(&self, command: Command) {

@@ -31,9 +31,12 @@ use crate::listener::PayloadType;
 #[must_use]
 pub fn document(title: &str, version: &str, listeners: &[PlannedListener]) -> Value {
     // AsyncAPI's schema format is a superset of JSON Schema draft 7.
-    let settings =
-        SchemaSettings::draft07().with(|settings| settings.definitions_path = "/components/schemas".into());
-    let mut builder = Builder { channels: Map::new(), schemas: settings.into_generator() };
+    let settings = SchemaSettings::draft07()
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
+    let mut builder = Builder {
+        channels: Map::new(),
+        schemas: settings.into_generator(),
+    };
 
     let mut operations = Map::new();
     for planned in listeners {
@@ -58,10 +61,16 @@ struct Builder {
 
 impl Builder {
     fn operation(&mut self, planned: &PlannedListener) -> Value {
-        let PlannedListener { listener, settings, .. } = planned;
+        let PlannedListener {
+            listener, settings, ..
+        } = planned;
         let types = (listener.payload_types)();
         let content_type = content_type(&*settings.converter);
-        let mut operation = self.add_channel(channel(&settings.destination), &types.received, content_type);
+        let mut operation = self.add_channel(
+            channel(&settings.destination),
+            &types.received,
+            content_type,
+        );
         operation["action"] = json!("receive");
 
         if let Some(saga) = listener.saga {
@@ -77,11 +86,17 @@ impl Builder {
         }
 
         if listener.replies {
-            let dynamic = || (format!("reply.{}", key(listener.id)), json!({ "address": null }));
+            let dynamic = || {
+                (
+                    format!("reply.{}", key(listener.id)),
+                    json!({ "address": null }),
+                )
+            };
             let reply_channel = settings.send_to.as_ref().map_or_else(dynamic, channel);
             operation["reply"] = self.add_channel(reply_channel, &types.replies, content_type);
             if settings.send_to.is_none() {
-                operation["reply"]["address"] = json!({ "location": "$message.header#/JMSReplyTo" });
+                operation["reply"]["address"] =
+                    json!({ "location": "$message.header#/JMSReplyTo" });
             }
         }
 
@@ -90,19 +105,29 @@ impl Builder {
 
     /// Returns the ids and the definitions of a saga's `send` operations.
     fn saga_sends(&mut self, planned: &PlannedListener) -> Vec<(String, Value)> {
-        let PlannedListener { listener, settings, .. } = planned;
-        let Some(saga) = listener.saga else { return Vec::new() };
+        let PlannedListener {
+            listener, settings, ..
+        } = planned;
+        let Some(saga) = listener.saga else {
+            return Vec::new();
+        };
 
         let mut operations = Vec::new();
         for (destination, payload) in (listener.payload_types)().sent {
             // A send to an unknown destination name always fails, so leave that destination out of the document.
-            let Ok(resolved) = destination.resolve(&*settings.destination_resolver) else { continue };
-            let types =
-                if matches!(destination, DestinationRef::Typed(..)) { vec![payload] } else { Vec::new() };
+            let Ok(resolved) = destination.resolve(&*settings.destination_resolver) else {
+                continue;
+            };
+            let types = if matches!(destination, DestinationRef::Typed(..)) {
+                vec![payload]
+            } else {
+                Vec::new()
+            };
 
             let channel = channel(&resolved);
             let id = format!("{}.send.{}", key(saga), channel.0);
-            let mut operation = self.add_channel(channel, &types, content_type(&*settings.converter));
+            let mut operation =
+                self.add_channel(channel, &types, content_type(&*settings.converter));
             operation["action"] = json!("send");
             operation["x-saga"] = json!(saga);
             operations.push((id, operation));
@@ -136,7 +161,9 @@ impl Builder {
             if let Some(generate) = payload.schema {
                 let mut schema = generate(&mut self.schemas);
                 // The generator converts only its named definitions to JSON Schema draft 7, so convert this schema here.
-                self.schemas.transforms_mut().for_each(|transform| transform.transform(&mut schema));
+                self.schemas
+                    .transforms_mut()
+                    .for_each(|transform| transform.transform(&mut schema));
                 message["payload"] = schema.to_value();
             }
 
@@ -159,20 +186,33 @@ impl Builder {
 fn channel(destination: &Destination) -> (String, Value) {
     let kind = destination.kind().scheme();
     let name = destination.name();
-    (format!("{kind}.{}", key(name)), json!({ "address": name, "x-destination-type": kind }))
+    (
+        format!("{kind}.{}", key(name)),
+        json!({ "address": name, "x-destination-type": kind }),
+    )
 }
 
 /// Returns the media type of the format that `converter` decodes. Returns `None` unless the converter decodes
 /// exactly one built-in format.
 fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
-    let formats = ["application/json", "application/xml", "application/vnd.msgpack"];
+    let formats = [
+        "application/json",
+        "application/xml",
+        "application/vnd.msgpack",
+    ];
     let mut supported = formats.into_iter().filter(|format| {
         let mut message = Message::from_text("");
-        message.set_property(Properties::CONTENT_TYPE, *format).is_ok()
+        message
+            .set_property(Properties::CONTENT_TYPE, *format)
+            .is_ok()
             && converter.matches_content_type(&message)
     });
     let first = supported.next()?;
-    if supported.next().is_none() { Some(first) } else { None }
+    if supported.next().is_none() {
+        Some(first)
+    } else {
+        None
+    }
 }
 
 /// Returns the media type of a `Proto<T>`, which does not depend on the converter.
@@ -181,7 +221,10 @@ fn protobuf_content_type(payload: &PayloadType) -> Option<&'static str> {
     use corriere_templates::converter::{PROTOBUF_CONTENT_TYPE, Proto};
 
     let wrapper = std::any::type_name::<Proto<()>>().strip_suffix("()>")?;
-    payload.name.starts_with(wrapper).then_some(PROTOBUF_CONTENT_TYPE)
+    payload
+        .name
+        .starts_with(wrapper)
+        .then_some(PROTOBUF_CONTENT_TYPE)
 }
 
 /// Escapes `name` for use as an AsyncAPI object key and in a `$ref` path.

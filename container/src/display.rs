@@ -6,7 +6,9 @@ use corriere_core::Timestamp;
 
 /// Formats a time such as `2026-01-31T08:00:00.25Z`.
 pub(crate) fn time(time: Timestamp) -> String {
-    jiff::Timestamp::from_millisecond(time.as_millis()).unwrap_or(jiff::Timestamp::MAX).to_string()
+    jiff::Timestamp::from_millisecond(time.as_millis())
+        .unwrap_or(jiff::Timestamp::MAX)
+        .to_string()
 }
 
 /// Formats a duration such as `4m 3s`, to the millisecond.

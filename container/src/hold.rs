@@ -83,15 +83,27 @@ pub enum HoldReason {
 
 impl Hold {
     pub(crate) fn new(reason: HoldReason, description: impl Into<String>) -> Self {
-        Self { reason, description: description.into(), since: None, until: None, is_fault: false }
+        Self {
+            reason,
+            description: description.into(),
+            since: None,
+            until: None,
+            is_fault: false,
+        }
     }
 
     pub(crate) fn paused_by(author: &str, since: Timestamp) -> Self {
-        Self { since: Some(since), ..Self::new(HoldReason::Paused, format!("paused by {author}")) }
+        Self {
+            since: Some(since),
+            ..Self::new(HoldReason::Paused, format!("paused by {author}"))
+        }
     }
 
     pub(crate) fn into_fault(self) -> Self {
-        Self { is_fault: true, ..self }
+        Self {
+            is_fault: true,
+            ..self
+        }
     }
 
     /// Sets `until` to the wall-clock time that corresponds to `end`, or to `None` if `end` has passed.

@@ -32,17 +32,17 @@ pub mod __private {
 
     pub use crate::application::runtime::run_main;
     pub use crate::beans::{
-        ArgumentProbe, Bean, BeanArgument, BeanArgumentKind, BeanBuildError, BeanConstructor, BeanInstance,
-        BeanRequest, BeanSettings, BeanType, CloseOutput, CloseProbe, CloseResult, ConstructorArgument,
-        ConstructorOutput, InterfaceProbe, IntoBean, NoBean, NoConfiguration, NoInterface, NotAsync,
-        SelectBeanVia, SyncClose,
+        ArgumentProbe, Bean, BeanArgument, BeanArgumentKind, BeanBuildError, BeanConstructor,
+        BeanInstance, BeanRequest, BeanSettings, BeanType, CloseOutput, CloseProbe, CloseResult,
+        ConstructorArgument, ConstructorOutput, InterfaceProbe, IntoBean, NoBean, NoConfiguration,
+        NoInterface, NotAsync, SelectBeanVia, SyncClose,
     };
     pub use crate::listener::payload_types::{PayloadProbe, PayloadTypes, PlainPayload};
     pub use crate::listener::{
         ArgumentKind, BoxFuture, DestinationConstant, FromDelivery, FromHeader, Handler, HandlerFn,
-        IntoOutcome, Invocation, ListenerDef, ListenerError, ListenerRegistration, NoBody, NoContext,
-        Outcome, PayloadRoute, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
-        call_blocking, reject_type_id,
+        IntoOutcome, Invocation, ListenerDef, ListenerError, ListenerRegistration, NoBody,
+        NoContext, Outcome, PayloadRoute, PlainReturn, Probe, ReturnKind, Returns, SelectReturn,
+        SelectVia, call_blocking, reject_type_id,
     };
     pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
 }

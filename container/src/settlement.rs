@@ -240,7 +240,9 @@ impl Failure {
     /// The message then has no delay of its own, and waits only for the listener's hold. The message therefore runs first, whether the hold expires or is ended early.
     pub(crate) fn wait_in_place(&mut self) {
         self.kind = CauseKind::Resource;
-        self.disposition = Disposition::RateLimited { delay: Duration::ZERO };
+        self.disposition = Disposition::RateLimited {
+            delay: Duration::ZERO,
+        };
     }
 }
 
@@ -532,7 +534,9 @@ impl<M, O> Machine<M, O> {
     /// Returns whether the window has earlier messages: unsettled messages from which the worker has moved on.
     #[must_use]
     pub fn has_earlier(&self) -> bool {
-        self.window.front().is_some_and(|oldest| !oldest.is_current())
+        self.window
+            .front()
+            .is_some_and(|oldest| !oldest.is_current())
     }
 
     /// Returns whether the worker must replace its session once the window is empty.
@@ -557,8 +561,13 @@ impl<M, O> Machine<M, O> {
     /// Returns how long the oldest message has been waiting for the broker to answer its sends or its commit.
     #[must_use]
     pub fn time_unanswered(&self, now: Duration) -> Duration {
-        match (self.window.front().map(|oldest| &oldest.stage), self.pending) {
-            (Some(Stage::Retained | Stage::Prepared), Some(pending)) => now.saturating_sub(pending.since),
+        match (
+            self.window.front().map(|oldest| &oldest.stage),
+            self.pending,
+        ) {
+            (Some(Stage::Retained | Stage::Prepared), Some(pending)) => {
+                now.saturating_sub(pending.since)
+            }
             _ => Duration::ZERO,
         }
     }
@@ -566,9 +575,12 @@ impl<M, O> Machine<M, O> {
     /// Returns whether the worker may receive a message. `prefetch` is the consumer's present prefetch size.
     #[must_use]
     pub fn has_room(&self, prefetch: u32, now: Duration) -> bool {
-        let is_slow = |it: Pending| it.run.len == 1 && now.saturating_sub(it.since) >= SLOW_THRESHOLD;
-        let is_blocked = self.window.len() > MAX_MESSAGES_AHEAD && self.pending.is_some_and(is_slow);
-        let is_full = self.window.len() >= prefetch.max(1) as usize || self.bytes >= MAX_RETAINED_BYTES;
+        let is_slow =
+            |it: Pending| it.run.len == 1 && now.saturating_sub(it.since) >= SLOW_THRESHOLD;
+        let is_blocked =
+            self.window.len() > MAX_MESSAGES_AHEAD && self.pending.is_some_and(is_slow);
+        let is_full =
+            self.window.len() >= prefetch.max(1) as usize || self.bytes >= MAX_RETAINED_BYTES;
         !(self.has_current() || self.is_held_up() || is_blocked || is_full)
     }
 
@@ -576,7 +588,8 @@ impl<M, O> Machine<M, O> {
     ///
     /// Steps advance only while the worker is suspended, so a worker whose handlers never wait has to yield regularly.
     pub fn should_yield(&mut self, now: Duration) -> bool {
-        let is_due = self.has_earlier() && now.saturating_sub(self.last_yield) >= MAX_GATHERING_TIME;
+        let is_due =
+            self.has_earlier() && now.saturating_sub(self.last_yield) >= MAX_GATHERING_TIME;
         if is_due {
             self.last_yield = now;
         }
@@ -603,7 +616,9 @@ impl<M, O> Machine<M, O> {
     /// Returns whether a send of `bytes` by the running handler can be retained until its message is committed.
     #[must_use]
     pub fn can_hold(&self, bytes: usize) -> bool {
-        let Some(entry) = self.window.back() else { return false };
+        let Some(entry) = self.window.back() else {
+            return false;
+        };
         self.is_transacted()
             && matches!(entry.stage, Stage::Running)
             && !entry.is_alone
@@ -613,7 +628,9 @@ impl<M, O> Machine<M, O> {
 
     /// Retains an output of the running handler, which is either a transacted send or the reply.
     pub fn on_output(&mut self, output: O, bytes: usize) {
-        let Some(entry) = self.window.back_mut() else { return };
+        let Some(entry) = self.window.back_mut() else {
+            return;
+        };
         let bytes = bytes.max(MIN_OUTPUT_BYTES);
         entry.outputs.push(output);
         entry.output_bytes += bytes;
@@ -623,7 +640,9 @@ impl<M, O> Machine<M, O> {
     /// Returns whether the current message has retained outputs.
     #[must_use]
     pub fn has_held_outputs(&self) -> bool {
-        self.window.back().is_some_and(|entry| entry.is_current() && !entry.outputs.is_empty())
+        self.window
+            .back()
+            .is_some_and(|entry| entry.is_current() && !entry.outputs.is_empty())
     }
 
     /// Decides whether an operation may reach the broker now.
@@ -633,7 +652,9 @@ impl<M, O> Machine<M, O> {
         if self.has_earlier() {
             return Turn::Wait;
         }
-        let Some(entry) = self.window.back_mut() else { return Turn::Granted(Vec::new()) };
+        let Some(entry) = self.window.back_mut() else {
+            return Turn::Granted(Vec::new());
+        };
         if entry.is_overtaken && access != Access::Undo {
             return Turn::Refused;
         }
@@ -643,8 +664,16 @@ impl<M, O> Machine<M, O> {
 
         entry.is_alone = true;
         // Once the handler has succeeded, a step sends its outputs, so the operation must not take them.
-        let held = if entry.has_succeeded { Vec::new() } else { take(&mut entry.outputs) };
-        Turn::Granted(if access == Access::Undo { Vec::new() } else { held })
+        let held = if entry.has_succeeded {
+            Vec::new()
+        } else {
+            take(&mut entry.outputs)
+        };
+        Turn::Granted(if access == Access::Undo {
+            Vec::new()
+        } else {
+            held
+        })
     }
 
     /// Records that an operation has begun to wait for its turn.
@@ -668,16 +697,25 @@ impl<M, O> Machine<M, O> {
     pub fn on_finished(&mut self, ending: Ending) {
         let is_plain = !self.is_transacted() && self.window.len() == 1;
         // The window is empty if the worker has been abandoned.
-        let Some(entry) = self.window.back_mut() else { return };
+        let Some(entry) = self.window.back_mut() else {
+            return;
+        };
 
         entry.is_alone |= self.waiters > 0 || entry.is_overtaken;
         match ending {
-            Ending::Succeeded { has_participant, needs_session } => {
+            Ending::Succeeded {
+                has_participant,
+                needs_session,
+            } => {
                 entry.has_succeeded = true;
                 entry.has_participant = has_participant;
                 entry.is_alone |= has_participant || needs_session;
                 let has_nothing_to_send = is_plain && entry.outputs.is_empty() && !has_participant;
-                entry.stage = if has_nothing_to_send { Stage::Accepted } else { Stage::Retained };
+                entry.stage = if has_nothing_to_send {
+                    Stage::Accepted
+                } else {
+                    Stage::Retained
+                };
             }
             Ending::Failed => (entry.is_alone, entry.stage) = (true, Stage::Failed(None)),
         }
@@ -695,7 +733,10 @@ impl<M, O> Machine<M, O> {
         self.bytes = 0;
         self.is_recovering = false;
 
-        let entries = self.window.drain(..).filter(|entry| !matches!(entry.stage, Stage::Done(_)));
+        let entries = self
+            .window
+            .drain(..)
+            .filter(|entry| !matches!(entry.stage, Stage::Done(_)));
         let unsettled = |entry: Entry<M, O>| Unsettled {
             is_current: entry.is_current(),
             has_succeeded: entry.has_succeeded,
@@ -715,7 +756,10 @@ impl<M, O> Machine<M, O> {
 
     /// Returns the `len` oldest messages with their retained outputs.
     pub fn oldest(&mut self, len: usize) -> impl Iterator<Item = (&mut M, &[O])> {
-        self.window.iter_mut().take(len).map(|entry| (&mut entry.message, &entry.outputs[..]))
+        self.window
+            .iter_mut()
+            .take(len)
+            .map(|entry| (&mut entry.message, &entry.outputs[..]))
     }
 
     /// Returns the message at `position` in the window, counted from the oldest.
@@ -759,7 +803,11 @@ impl<M, O> Machine<M, O> {
 
                 let len = self.count_oldest(|stage| matches!(stage, Stage::Accepted));
                 self.begin(
-                    SettlementRun { len, transaction: OutputTransaction::None, patience: None },
+                    SettlementRun {
+                        len,
+                        transaction: OutputTransaction::None,
+                        patience: None,
+                    },
                     Duration::ZERO,
                 );
                 Some(Action::Acknowledge(len))
@@ -782,13 +830,14 @@ impl<M, O> Machine<M, O> {
         let step = match &oldest.stage {
             Stage::Retained => Step::Send(self.run_of(self.gather())),
             Stage::Sent => Step::Prepare,
-            Stage::Prepared => {
-                Step::Commit(self.run_of(self.count_oldest(|stage| matches!(stage, Stage::Prepared))))
-            }
+            Stage::Prepared => Step::Commit(
+                self.run_of(self.count_oldest(|stage| matches!(stage, Stage::Prepared))),
+            ),
             Stage::Accepted => Step::Confirm,
-            Stage::Failed(rejection) => {
-                Step::Resolve { rejection: rejection.clone(), is_alone: oldest.is_alone }
-            }
+            Stage::Failed(rejection) => Step::Resolve {
+                rejection: rejection.clone(),
+                is_alone: oldest.is_alone,
+            },
             Stage::BackingOff(error) => Step::BackOff(self.retry_delay, error.clone()),
             Stage::Decided(decision) => decision.step.clone(),
             Stage::Running | Stage::Overtaken | Stage::Done(_) => return None,
@@ -796,7 +845,11 @@ impl<M, O> Machine<M, O> {
 
         let run = match &step {
             Step::Send(run) | Step::Commit(run) => *run,
-            _ => SettlementRun { len: 1, transaction: OutputTransaction::None, patience: None },
+            _ => SettlementRun {
+                len: 1,
+                transaction: OutputTransaction::None,
+                patience: None,
+            },
         };
         self.begin(run, now);
         Some(step)
@@ -812,9 +865,9 @@ impl<M, O> Machine<M, O> {
             entry.stage = match run.transaction {
                 _ if entry.has_participant => Stage::Sent,
                 OutputTransaction::None => Stage::Accepted,
-                OutputTransaction::Shared | OutputTransaction::Each | OutputTransaction::Session => {
-                    Stage::Prepared
-                }
+                OutputTransaction::Shared
+                | OutputTransaction::Each
+                | OutputTransaction::Session => Stage::Prepared,
             };
         }
 
@@ -901,7 +954,12 @@ impl<M, O> Machine<M, O> {
     fn run_of(&self, len: usize) -> SettlementRun {
         let is_alone = self.window[0].is_alone;
         let is_atomic = self.setup.has_atomic_commits;
-        let has_sends = || self.window.iter().take(len).any(|entry| !entry.outputs.is_empty());
+        let has_sends = || {
+            self.window
+                .iter()
+                .take(len)
+                .any(|entry| !entry.outputs.is_empty())
+        };
 
         let transaction = match self.is_transacted() {
             true if is_alone => OutputTransaction::Session,
@@ -923,12 +981,22 @@ impl<M, O> Machine<M, O> {
             None => None,
         };
 
-        SettlementRun { len, transaction, patience }
+        SettlementRun {
+            len,
+            transaction,
+            patience,
+        }
     }
 
     #[inline]
     fn remove_oldest(&mut self) -> Option<Action<M>> {
-        let Entry { message, arrival, stage, output_bytes, .. } = self.window.pop_front()?;
+        let Entry {
+            message,
+            arrival,
+            stage,
+            output_bytes,
+            ..
+        } = self.window.pop_front()?;
         let Stage::Done(report) = stage else {
             unreachable!("only a message with a report leaves the window")
         };
@@ -943,7 +1011,9 @@ impl<M, O> Machine<M, O> {
     }
 
     fn count_oldest(&self, is_included: impl Fn(&Stage) -> bool) -> usize {
-        (0..self.window.len()).take_while(|position| is_included(&self.window[*position].stage)).count()
+        (0..self.window.len())
+            .take_while(|position| is_included(&self.window[*position].stage))
+            .count()
     }
 
     fn begin(&mut self, run: SettlementRun, since: Duration) {
@@ -980,17 +1050,24 @@ impl<M, O> Machine<M, O> {
 
         let position = rejection.position;
         // A remote broker reports a transacted send to a full destination only at the commit, so treat that rejection as a failed send. The session's own transaction is an exception: the handler's sends were discarded with the transaction, so there is nothing to resend.
-        let is_full_output = rejection.error.is_full() && run.transaction != OutputTransaction::Session;
+        let is_full_output =
+            rejection.error.is_full() && run.transaction != OutputTransaction::Session;
         if rejection.what != Rejected::Commit || is_full_output {
             self.window[position].stage = Stage::Failed(Some(Box::new(rejection)));
             return;
         }
 
         let error = rejection.error;
-        let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_back_pressure());
+        let cause = Cause::failed_commit(
+            format!("the commit failed: {error}"),
+            error.is_back_pressure(),
+        );
         let kind = AckKind::Redelivered { delay: None, cause };
-        let release =
-            Release { kind, rolls_back: run.transaction == OutputTransaction::Session, is_final: false };
+        let release = Release {
+            kind,
+            rolls_back: run.transaction == OutputTransaction::Session,
+            is_final: false,
+        };
         self.window[position].stage = Stage::Decided(Box::new(Decision {
             step: Step::Release(Box::new(release)),
             report: failed(DeliveryOutcome::Redelivered, unsettled_text(&error), false),
@@ -1009,7 +1086,9 @@ impl<M, O> Machine<M, O> {
     /// A listener that is not transacted may duplicate an output, but must not lose an output.
     fn can_resend(&self, rejection: &Rejection) -> bool {
         let is_rolled_back = matches!(rejection.error, JmsError::TransactionRolledBack { .. });
-        rejection.what != Rejected::Commit || !self.is_transacted() || (is_rolled_back && rejection.is_held)
+        rejection.what != Rejected::Commit
+            || !self.is_transacted()
+            || (is_rolled_back && rejection.is_held)
     }
 
     /// Returns whether a redelivery of `entry` forces the later messages of its group back to the broker too.
@@ -1051,7 +1130,15 @@ impl<M, O> Machine<M, O> {
     }
 
     /// Decides what to tell the broker about a failure. The [`CauseKind`] determines whether the failure counts towards the redelivery limit.
-    fn decide(&self, entry: &Entry<M, O>, Resolution { failure, is_settled, .. }: Resolution) -> Stage {
+    fn decide(
+        &self,
+        entry: &Entry<M, O>,
+        Resolution {
+            failure,
+            is_settled,
+            ..
+        }: Resolution,
+    ) -> Stage {
         if failure.is_interrupted {
             return recover(interrupted(), Some(failure));
         }
@@ -1066,30 +1153,61 @@ impl<M, O> Machine<M, O> {
                 (failure.disposition, failure.kind)
             }
         };
-        let cause =
-            Cause::failure(&*failure.text).with_kind(kind).with_listener(Some(self.setup.listener.into()));
+        let cause = Cause::failure(&*failure.text)
+            .with_kind(kind)
+            .with_listener(Some(self.setup.listener.into()));
 
         let (ack, outcome, is_final) = match disposition {
-            _ if failure.custody.has_message() => (AckKind::Standard, DeliveryOutcome::Stored, false),
+            _ if failure.custody.has_message() => {
+                (AckKind::Standard, DeliveryOutcome::Stored, false)
+            }
             Disposition::Redeliver { delay } => {
                 // If the handler has released the message itself, the attempt may not have been counted. The failure is then not known to be final.
-                let is_last = entry.arrival.is_last_attempt && kind == CauseKind::Failure && !is_settled;
-                (AckKind::Redelivered { delay, cause }, DeliveryOutcome::Redelivered, is_last)
+                let is_last =
+                    entry.arrival.is_last_attempt && kind == CauseKind::Failure && !is_settled;
+                (
+                    AckKind::Redelivered { delay, cause },
+                    DeliveryOutcome::Redelivered,
+                    is_last,
+                )
             }
             Disposition::Postpone { delay } | Disposition::RateLimited { delay } => {
                 // Back pressure stays `CauseKind::Resource`, no matter who has chosen the delay, so that the message keeps its place in the queue.
-                let cause =
-                    if kind == CauseKind::Resource { cause } else { cause.with_kind(CauseKind::Postponed) };
-                (AckKind::Redelivered { delay: Some(delay), cause }, DeliveryOutcome::Redelivered, false)
+                let cause = if kind == CauseKind::Resource {
+                    cause
+                } else {
+                    cause.with_kind(CauseKind::Postponed)
+                };
+                (
+                    AckKind::Redelivered {
+                        delay: Some(delay),
+                        cause,
+                    },
+                    DeliveryOutcome::Redelivered,
+                    false,
+                )
             }
-            Disposition::DeadLetter => (AckKind::Poison { cause }, DeliveryOutcome::DeadLettered, true),
+            Disposition::DeadLetter => (
+                AckKind::Poison { cause },
+                DeliveryOutcome::DeadLettered,
+                true,
+            ),
             Disposition::Discard => (AckKind::Standard, DeliveryOutcome::Discarded, true),
         };
 
-        let release = Release { kind: ack, rolls_back: entry.is_alone && self.is_transacted(), is_final };
-        let outcome = if is_settled { DeliveryOutcome::FailedAfterSettling } else { outcome };
+        let release = Release {
+            kind: ack,
+            rolls_back: entry.is_alone && self.is_transacted(),
+            is_final,
+        };
+        let outcome = if is_settled {
+            DeliveryOutcome::FailedAfterSettling
+        } else {
+            outcome
+        };
         Stage::Decided(Box::new(Decision {
-            holds_back: matches!(release.kind, AckKind::Redelivered { .. }) && self.keeps_order(entry),
+            holds_back: matches!(release.kind, AckKind::Redelivered { .. })
+                && self.keeps_order(entry),
             step: Step::Release(Box::new(release)),
             report: failed(outcome, failure.text, failure.panicked),
         }))
@@ -1104,14 +1222,21 @@ impl<M, O> Machine<M, O> {
         let Stage::Decided(decision) = replace(&mut self.window[0].stage, Stage::Overtaken) else {
             unreachable!("only a decided message is released")
         };
-        let Decision { mut report, holds_back, .. } = *decision;
+        let Decision {
+            mut report,
+            holds_back,
+            ..
+        } = *decision;
 
         if let Err(error) = result {
             if let Report::Requeued(failure) = report {
                 report = match failure {
-                    Some(failure) => failed(DeliveryOutcome::Unsettled, failure.text, failure.panicked),
+                    Some(failure) => {
+                        failed(DeliveryOutcome::Unsettled, failure.text, failure.panicked)
+                    }
                     None => {
-                        let text = format!("the message could not be returned to the broker: {error}");
+                        let text =
+                            format!("the message could not be returned to the broker: {error}");
                         failed(DeliveryOutcome::Unsettled, text, false)
                     }
                 };
@@ -1123,7 +1248,11 @@ impl<M, O> Machine<M, O> {
             let must_follow = |entry: &&mut Entry<M, O>| {
                 entry.arrival.group == group && !matches!(entry.stage, Stage::Accepted)
             };
-            self.window.iter_mut().skip(1).filter(must_follow).for_each(Entry::overtake);
+            self.window
+                .iter_mut()
+                .skip(1)
+                .filter(must_follow)
+                .for_each(Entry::overtake);
         }
 
         if let Report::Failed(failure) = &mut report
@@ -1148,7 +1277,10 @@ impl<M, O> Machine<M, O> {
 
     /// Makes the worker replace its session. The message at `position` and all later messages return to the broker.
     fn break_session(&mut self, error: JmsError, position: usize) {
-        self.window.iter_mut().skip(position).for_each(Entry::overtake);
+        self.window
+            .iter_mut()
+            .skip(position)
+            .for_each(Entry::overtake);
         if self.broken.is_none() {
             self.unreported_error = Some(Box::new(error.clone()));
             self.broken = Some(Box::new(error));
@@ -1173,19 +1305,28 @@ pub fn interrupted() -> Cause {
 fn decide_for_batch(failure: Failure) -> Stage {
     let is_back_pressure = failure.kind == CauseKind::Resource;
     let (kind, delay) = match failure.disposition {
-        Disposition::Postpone { delay } | Disposition::RateLimited { delay } if !is_back_pressure => {
+        Disposition::Postpone { delay } | Disposition::RateLimited { delay }
+            if !is_back_pressure =>
+        {
             (CauseKind::Postponed, delay)
         }
         Disposition::RateLimited { .. } => (CauseKind::Resource, Duration::ZERO),
         // It is not known yet which message has caused the failure, so the worker tries smaller batches.
         _ => {
-            return recover(Cause::failure("its batch failed").with_kind(CauseKind::Resource), Some(failure));
+            return recover(
+                Cause::failure("its batch failed").with_kind(CauseKind::Resource),
+                Some(failure),
+            );
         }
     };
 
     let cause = Cause::failure(&*failure.text).with_kind(kind);
     let report = failed(DeliveryOutcome::Redelivered, failure.text, failure.panicked);
-    Stage::Decided(Box::new(Decision { step: Step::Recover(cause, delay), report, holds_back: false }))
+    Stage::Decided(Box::new(Decision {
+        step: Step::Recover(cause, delay),
+        report,
+        holds_back: false,
+    }))
 }
 
 fn recover(cause: Cause, failure: Option<Failure>) -> Stage {
@@ -1202,13 +1343,23 @@ fn settled() -> Stage {
 }
 
 fn failed(outcome: DeliveryOutcome, text: String, panicked: bool) -> Report {
-    Report::Failed(Box::new(FailureReport { outcome, text, panicked, is_repetition: false }))
+    Report::Failed(Box::new(FailureReport {
+        outcome,
+        text,
+        panicked,
+        is_repetition: false,
+    }))
 }
 
 fn unsettled(error: &JmsError, is_repetition: bool) -> Report {
     let outcome = DeliveryOutcome::Unsettled;
     let text = unsettled_text(error);
-    Report::Failed(Box::new(FailureReport { outcome, text, panicked: false, is_repetition }))
+    Report::Failed(Box::new(FailureReport {
+        outcome,
+        text,
+        panicked: false,
+        is_repetition,
+    }))
 }
 
 fn unsettled_text(error: &JmsError) -> String {

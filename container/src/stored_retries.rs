@@ -133,5 +133,7 @@ pub fn needs_retry_store(factory: &ConnectionFactory) -> bool {
 /// Returns whether `source` accepts new retries. Retries that are already stored in `source` run in either case.
 #[must_use]
 pub fn stores_retries(source: &DataSourceConfig) -> bool {
-    source.store_retries.unwrap_or(!source.url.value.0.starts_with("sqlite:"))
+    source
+        .store_retries
+        .unwrap_or(!source.url.value.0.starts_with("sqlite:"))
 }

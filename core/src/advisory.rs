@@ -72,10 +72,20 @@ impl AdvisoryTopic {
     pub fn of(self, destination: &Destination) -> Result<Destination, DestinationError> {
         // For these categories, ActiveMQ omits `Temp` from the topic name even if the destination is temporary.
         let omits_temp = matches!(self, Self::Consumer | Self::Producer | Self::Expired);
-        let temp = if destination.is_temporary() && !omits_temp { "Temp" } else { "" };
-        let kind = if destination.is_topic() { "Topic" } else { "Queue" };
+        let temp = if destination.is_temporary() && !omits_temp {
+            "Temp"
+        } else {
+            ""
+        };
+        let kind = if destination.is_topic() {
+            "Topic"
+        } else {
+            "Queue"
+        };
         Destination::topic(&match FAMILIES.iter().find(|(family, _)| *family == self) {
-            Some((_, family)) => format!("{TOPIC_PREFIX}{family}.{temp}{kind}.{}", destination.name()),
+            Some((_, family)) => {
+                format!("{TOPIC_PREFIX}{family}.{temp}{kind}.{}", destination.name())
+            }
             None => format!("{TOPIC_PREFIX}{temp}{kind}"),
         })
     }
@@ -183,7 +193,12 @@ pub struct ConnectionDetails {
 #[doc(hidden)]
 pub impl ConnectionDetails {
     fn new(id: Arc<str>) -> Self {
-        Self { id, client_id: None, user: None, address: None }
+        Self {
+            id,
+            client_id: None,
+            user: None,
+            address: None,
+        }
     }
 }
 
@@ -236,10 +251,20 @@ impl Advisory {
     /// Returns `None` for any other message, and for ActiveMQ advisories that have no corresponding variant.
     #[must_use]
     pub fn from_message(message: &Message) -> Option<Self> {
-        message.headers().message_type.as_deref().filter(|name| *name == MESSAGE_TYPE)?;
+        message
+            .headers()
+            .message_type
+            .as_deref()
+            .filter(|name| *name == MESSAGE_TYPE)?;
 
         let text = |name: &str| message.property::<Arc<str>>(name).ok().flatten();
-        let flag = |name: &str| message.property::<bool>(name).ok().flatten().unwrap_or(false);
+        let flag = |name: &str| {
+            message
+                .property::<bool>(name)
+                .ok()
+                .flatten()
+                .unwrap_or(false)
+        };
         let destination = || text(DESTINATION)?.parse::<Destination>().ok();
         let message_id = || text(MESSAGE_ID).map(|id| id.to_string());
         let consumer = || {
@@ -250,7 +275,11 @@ impl Advisory {
                 selector: text("consumerSelector"),
                 client_id: text("clientId"),
                 subscription_name: text("subscriptionName"),
-                priority: message.property("consumerPriority").ok().flatten().unwrap_or(0),
+                priority: message
+                    .property("consumerPriority")
+                    .ok()
+                    .flatten()
+                    .unwrap_or(0),
                 is_browser: flag("consumerIsBrowser"),
                 is_network: flag("consumerIsNetwork"),
             })
@@ -263,20 +292,39 @@ impl Advisory {
                 user: text("userName"),
                 address: text("clientIp"),
             }),
-            "ConnectionClosed" => Self::ConnectionClosed { id: text("connectionId")? },
+            "ConnectionClosed" => Self::ConnectionClosed {
+                id: text("connectionId")?,
+            },
             "DestinationCreated" => Self::DestinationCreated(destination()?),
             "DestinationDeleted" => Self::DestinationDeleted(destination()?),
             "ConsumerOpened" => Self::ConsumerOpened(consumer()?),
-            "ConsumerClosed" => Self::ConsumerClosed { id: text("consumerId")? },
-            "SubscriptionDeleted" => {
-                Self::SubscriptionDeleted { client_id: text("clientId")?, name: text("subscriptionName")? }
-            }
-            "ProducerOpened" => Self::ProducerOpened { id: text("producerId")?, destination: destination()? },
-            "ProducerClosed" => Self::ProducerClosed { id: text("producerId")? },
-            "Expired" => Self::Expired { destination: destination()?, message_id: message_id() },
-            "DeadLettered" => Self::DeadLettered { destination: destination()?, message_id: message_id() },
+            "ConsumerClosed" => Self::ConsumerClosed {
+                id: text("consumerId")?,
+            },
+            "SubscriptionDeleted" => Self::SubscriptionDeleted {
+                client_id: text("clientId")?,
+                name: text("subscriptionName")?,
+            },
+            "ProducerOpened" => Self::ProducerOpened {
+                id: text("producerId")?,
+                destination: destination()?,
+            },
+            "ProducerClosed" => Self::ProducerClosed {
+                id: text("producerId")?,
+            },
+            "Expired" => Self::Expired {
+                destination: destination()?,
+                message_id: message_id(),
+            },
+            "DeadLettered" => Self::DeadLettered {
+                destination: destination()?,
+                message_id: message_id(),
+            },
             "SlowConsumer" => Self::SlowConsumer(consumer()?),
-            "Full" => Self::Full { destination: destination()?, limit: text("usageName")? },
+            "Full" => Self::Full {
+                destination: destination()?,
+                limit: text("usageName")?,
+            },
             _ => return None,
         })
     }
@@ -332,8 +380,14 @@ pub impl Advisory {
                 set("clientId", consumer.client_id.into());
                 set("subscriptionName", consumer.subscription_name.into());
                 set("consumerPriority", consumer.priority.into());
-                set("consumerIsBrowser", consumer.is_browser.then_some(true).into());
-                set("consumerIsNetwork", consumer.is_network.then_some(true).into());
+                set(
+                    "consumerIsBrowser",
+                    consumer.is_browser.then_some(true).into(),
+                );
+                set(
+                    "consumerIsNetwork",
+                    consumer.is_network.then_some(true).into(),
+                );
             }
             Self::ConsumerClosed { id } => set("consumerId", id.into()),
             Self::SubscriptionDeleted { client_id, name } => {
@@ -345,7 +399,14 @@ pub impl Advisory {
                 set(DESTINATION, destination.to_string().into());
             }
             Self::ProducerClosed { id } => set("producerId", id.into()),
-            Self::Expired { destination, message_id } | Self::DeadLettered { destination, message_id } => {
+            Self::Expired {
+                destination,
+                message_id,
+            }
+            | Self::DeadLettered {
+                destination,
+                message_id,
+            } => {
                 set(DESTINATION, destination.to_string().into());
                 set(MESSAGE_ID, message_id.clone().into());
             }

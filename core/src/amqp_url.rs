@@ -9,7 +9,10 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
         "amqp" | "rabbitmq" => "rabbitmq",
         "amqps" | "rabbitmq+ssl" => "rabbitmq+ssl",
         "failover:(amqp" | "failover:(amqps" => {
-            return Some(url.replace("amqp://", "rabbitmq://").replace("amqps://", "rabbitmq+ssl://"));
+            return Some(
+                url.replace("amqp://", "rabbitmq://")
+                    .replace("amqps://", "rabbitmq+ssl://"),
+            );
         }
         _ => return None,
     };
@@ -33,7 +36,10 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
     }
 
     // The credentials are already percent-encoded, except for the characters that are special only in a query.
-    let login = login.replace('&', "%26").replace('+', "%2B").replace('@', "%40");
+    let login = login
+        .replace('&', "%26")
+        .replace('+', "%2B")
+        .replace('@', "%40");
     let (user, password) = login.split_once(':').unwrap_or((&login, ""));
     for (name, value) in [("jms.userName", user), ("jms.password", password)] {
         if !value.is_empty() {

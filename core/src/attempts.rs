@@ -69,13 +69,21 @@ impl Attempts {
     /// Starts from the number of `failures` that the broker reported with the message.
     #[must_use]
     pub fn new(failures: u32) -> Self {
-        Self { failures, has_failed_conversion: false, is_redelivered: false }
+        Self {
+            failures,
+            has_failed_conversion: false,
+            is_redelivered: false,
+        }
     }
 
     /// Restores the count from its parts, for a caller that stores the count in its own format.
     #[must_use]
     pub fn resume(failures: u32, has_failed_conversion: bool, is_redelivered: bool) -> Self {
-        Self { failures, has_failed_conversion, is_redelivered }
+        Self {
+            failures,
+            has_failed_conversion,
+            is_redelivered,
+        }
     }
 
     /// Returns whether the message has already had a conversion failure.
@@ -95,7 +103,9 @@ impl Attempts {
     /// Returns the [`delivery_count`](crate::provider::Dispatch::delivery_count) of the next delivery.
     #[must_use]
     pub fn delivery_count(&self) -> u32 {
-        self.failures.max(u32::from(self.is_redelivered)).saturating_add(1)
+        self.failures
+            .max(u32::from(self.is_redelivered))
+            .saturating_add(1)
     }
 
     /// Counts a failure whatever its cause.
@@ -111,14 +121,17 @@ impl Attempts {
         policy: &RedeliveryPolicy,
         seed: u64,
     ) -> FailureOutcome {
-        let delay_after = |failures| delay.unwrap_or_else(|| policy.delay_with_jitter(failures, seed));
+        let delay_after =
+            |failures| delay.unwrap_or_else(|| policy.delay_with_jitter(failures, seed));
 
         match kind {
             CauseKind::Conversion if !self.has_failed_conversion => {
                 self.has_failed_conversion = true;
                 FailureOutcome::NotCounted(Duration::ZERO)
             }
-            CauseKind::Resource | CauseKind::Postponed => FailureOutcome::NotCounted(delay_after(1)),
+            CauseKind::Resource | CauseKind::Postponed => {
+                FailureOutcome::NotCounted(delay_after(1))
+            }
             CauseKind::Overtaken => {
                 self.is_redelivered = true;
                 FailureOutcome::NotCounted(delay_after(1))
@@ -172,7 +185,10 @@ impl RedeliveryPolicy {
     /// Returns whether the consumer is a listener that is guaranteed to get its ungrouped messages in order.
     #[must_use]
     pub fn orders_ungrouped(&self) -> bool {
-        matches!(self.scope, RetryScope::Exclusive | RetryScope::GroupOrConsumer) && !self.non_blocking
+        matches!(
+            self.scope,
+            RetryScope::Exclusive | RetryScope::GroupOrConsumer
+        ) && !self.non_blocking
     }
 
     /// Returns the policy that determines the retry delays of one message.
@@ -180,7 +196,9 @@ impl RedeliveryPolicy {
     /// Some listeners continue with other messages while a failed message waits. If a service that the handler needs is down, every message in such a listener's backlog fails in turn. ActiveMQ's default retries last only six seconds, so the whole backlog would be dead-lettered. Such a listener therefore gets the default exponential backoff, unless `delay` or `backoff_multiplier` is set.
     #[must_use]
     pub fn for_message(&self, is_grouped: bool) -> Cow<'_, Self> {
-        if self.scope == RetryScope::Consumer || self.blocks_consumer(CauseKind::Failure, is_grouped) {
+        if self.scope == RetryScope::Consumer
+            || self.blocks_consumer(CauseKind::Failure, is_grouped)
+        {
             return Cow::Borrowed(self);
         }
         self.with_default_backoff()
@@ -194,7 +212,10 @@ mod tests {
     use crate::redelivery::RedeliveryOverrides;
 
     fn overrides(scope: RetryScope) -> RedeliveryOverrides {
-        RedeliveryOverrides { scope, ..RedeliveryOverrides::default() }
+        RedeliveryOverrides {
+            scope,
+            ..RedeliveryOverrides::default()
+        }
     }
 
     #[test]
@@ -205,19 +226,42 @@ mod tests {
         for (overrides, is_grouped, expected) in [
             (concurrent(), false, growing),
             (concurrent().with_non_blocking(false), false, fixed),
-            (concurrent().with_delay(Duration::from_secs(1)), false, fixed),
-            (concurrent().with_maximum_delay(Some(Duration::from_secs(5))), false, [1, 3, 5, 5, 5, 5, 5]),
+            (
+                concurrent().with_delay(Duration::from_secs(1)),
+                false,
+                fixed,
+            ),
+            (
+                concurrent().with_maximum_delay(Some(Duration::from_secs(5))),
+                false,
+                [1, 3, 5, 5, 5, 5, 5],
+            ),
             (overrides(RetryScope::GroupOrConsumer), false, fixed),
             (overrides(RetryScope::GroupOrConsumer), true, growing),
-            (overrides(RetryScope::Exclusive).with_non_blocking(true), false, growing),
-            (overrides(RetryScope::Consumer).with_non_blocking(true), true, fixed),
+            (
+                overrides(RetryScope::Exclusive).with_non_blocking(true),
+                false,
+                growing,
+            ),
+            (
+                overrides(RetryScope::Consumer).with_non_blocking(true),
+                true,
+                fixed,
+            ),
         ] {
             let policy = overrides.apply_to(&RedeliveryPolicy::default());
             let policy = policy.for_message(is_grouped);
             for (failures, nominal) in (1..).zip(expected.map(Duration::from_secs)) {
                 let delay = policy.delay_with_jitter(failures, 7);
-                assert!((nominal * 9 / 10..=nominal).contains(&delay), "{delay:?} for {overrides:?}");
-                assert_eq!(delay == nominal, expected == fixed, "jitter of {overrides:?}");
+                assert!(
+                    (nominal * 9 / 10..=nominal).contains(&delay),
+                    "{delay:?} for {overrides:?}"
+                );
+                assert_eq!(
+                    delay == nominal,
+                    expected == fixed,
+                    "jitter of {overrides:?}"
+                );
             }
         }
     }
@@ -231,10 +275,11 @@ mod tests {
             (RetryScope::GroupOrConsumer, [5, 1, 1, 1, 1, 1]),
         ] {
             let expected = expected.map(Duration::from_secs);
-            let policy =
-                overrides(scope).with_initial_delay(expected[0]).apply_to(&RedeliveryPolicy::default());
-            let delays =
-                [1, 2, 3, 4, 5, 6].map(|count| policy.for_message(false).delay_with_jitter(count, 7));
+            let policy = overrides(scope)
+                .with_initial_delay(expected[0])
+                .apply_to(&RedeliveryPolicy::default());
+            let delays = [1, 2, 3, 4, 5, 6]
+                .map(|count| policy.for_message(false).delay_with_jitter(count, 7));
             assert_eq!(delays, expected);
         }
     }
@@ -242,7 +287,10 @@ mod tests {
     #[test]
     fn back_pressure_holds_back_other_groups_but_a_failure_does_not() {
         for scope in [RetryScope::GroupOrConsumer, RetryScope::Group] {
-            let policy = RedeliveryPolicy { scope, ..RedeliveryPolicy::default() };
+            let policy = RedeliveryPolicy {
+                scope,
+                ..RedeliveryPolicy::default()
+            };
             assert!(policy.blocks_consumer(CauseKind::Resource, true));
             assert!(!policy.blocks_consumer(CauseKind::Failure, true));
         }
@@ -250,18 +298,50 @@ mod tests {
 
     #[test]
     fn only_failures_of_the_message_count_towards_the_limit() {
-        let policy = RedeliveryPolicy { maximum_redeliveries: Some(2), ..RedeliveryPolicy::default() };
+        let policy = RedeliveryPolicy {
+            maximum_redeliveries: Some(2),
+            ..RedeliveryPolicy::default()
+        };
         let requested = Duration::from_secs(7);
         let mut attempts = Attempts::new(0);
         for (kind, delay, outcome, delivery_count) in [
-            (CauseKind::Conversion, Some(requested), FailureOutcome::NotCounted(Duration::ZERO), 1),
-            (CauseKind::Resource, None, FailureOutcome::NotCounted(policy.initial_delay), 1),
-            (CauseKind::Overtaken, Some(requested), FailureOutcome::NotCounted(requested), 2),
-            (CauseKind::Conversion, None, FailureOutcome::Counted(policy.initial_delay), 2),
-            (CauseKind::Failure, Some(requested), FailureOutcome::Counted(requested), 3),
+            (
+                CauseKind::Conversion,
+                Some(requested),
+                FailureOutcome::NotCounted(Duration::ZERO),
+                1,
+            ),
+            (
+                CauseKind::Resource,
+                None,
+                FailureOutcome::NotCounted(policy.initial_delay),
+                1,
+            ),
+            (
+                CauseKind::Overtaken,
+                Some(requested),
+                FailureOutcome::NotCounted(requested),
+                2,
+            ),
+            (
+                CauseKind::Conversion,
+                None,
+                FailureOutcome::Counted(policy.initial_delay),
+                2,
+            ),
+            (
+                CauseKind::Failure,
+                Some(requested),
+                FailureOutcome::Counted(requested),
+                3,
+            ),
             (CauseKind::Failure, None, FailureOutcome::Exhausted, 4),
         ] {
-            assert_eq!(attempts.record_failure(kind, delay, &policy, 0), outcome, "{kind:?}");
+            assert_eq!(
+                attempts.record_failure(kind, delay, &policy, 0),
+                outcome,
+                "{kind:?}"
+            );
             assert_eq!(attempts.delivery_count(), delivery_count, "{kind:?}");
         }
     }

@@ -11,7 +11,11 @@ const MAX_HOST_BYTES: usize = 253;
 /// The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)` can have options of their own. Options inside the parentheses count as part of the address.
 #[must_use]
 pub fn split_options(url: &str) -> (&str, &str) {
-    let nested_end = if is_discovery(url) { url.find(')') } else { failover_list(url).map(|list| list.end) };
+    let nested_end = if is_discovery(url) {
+        url.find(')')
+    } else {
+        failover_list(url).map(|list| list.end)
+    };
     let start = nested_end.unwrap_or(0);
     match url[start..].find('?') {
         Some(offset) => (&url[..start + offset], &url[start + offset + 1..]),
@@ -22,7 +26,10 @@ pub fn split_options(url: &str) -> (&str, &str) {
 /// Returns the position of the text between the parentheses of a `failover:` URL.
 pub(crate) fn failover_list(url: &str) -> Option<Range<usize>> {
     let (scheme, rest) = url.split_once('(')?;
-    if !scheme.trim_end_matches('/').eq_ignore_ascii_case("failover:") {
+    if !scheme
+        .trim_end_matches('/')
+        .eq_ignore_ascii_case("failover:")
+    {
         return None;
     }
     let start = scheme.len() + 1;
@@ -32,8 +39,14 @@ pub(crate) fn failover_list(url: &str) -> Option<Range<usize>> {
 /// Returns the scheme of `url` or of its first broker, in lower case and without a suffix such as `+ssl`.
 fn transport(url: &str) -> String {
     let url = url.to_ascii_lowercase();
-    let broker = url.trim_start_matches("failover:").trim_start_matches(['/', '(', ' ']);
-    broker.split([':', '+']).next().unwrap_or_default().to_owned()
+    let broker = url
+        .trim_start_matches("failover:")
+        .trim_start_matches(['/', '(', ' ']);
+    broker
+        .split([':', '+'])
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Returns whether `url` leads to ActiveMQ or to a Corriere server.
@@ -58,8 +71,15 @@ pub fn partition_options(url: &str) -> (String, String) {
     let query = split_options(url).1;
 
     // The brokers of a `failover:` URL share the options.
-    let first_broker = url.strip_prefix("failover:").unwrap_or(url).trim_start_matches(['/', '(', ' ']);
-    let scheme = first_broker.split([':', '+']).next().unwrap_or_default().to_ascii_lowercase();
+    let first_broker = url
+        .strip_prefix("failover:")
+        .unwrap_or(url)
+        .trim_start_matches(['/', '(', ' ']);
+    let scheme = first_broker
+        .split([':', '+'])
+        .next()
+        .unwrap_or_default()
+        .to_ascii_lowercase();
     if ["vm", "tcp", "ssl", "nio", "auto", "failover", "discovery"].contains(&scheme.as_str()) {
         return (query.to_owned(), String::new());
     }
@@ -94,7 +114,10 @@ pub(crate) fn without_database_login(url: &str) -> Option<String> {
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
 
     // The credentials are already percent-encoded, except for the characters that are special only in a query.
-    let login = login.replace('&', "%26").replace('+', "%2B").replace('@', "%40");
+    let login = login
+        .replace('&', "%26")
+        .replace('+', "%2B")
+        .replace('@', "%40");
     let (user, password) = login.split_once(':').unwrap_or((&login, ""));
 
     let mut options = Vec::new();
@@ -109,7 +132,8 @@ pub(crate) fn without_database_login(url: &str) -> Option<String> {
 /// Returns whether `url` has the scheme `discovery`.
 #[must_use]
 pub fn is_discovery(url: &str) -> bool {
-    url.split_once(':').is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("discovery"))
+    url.split_once(':')
+        .is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("discovery"))
 }
 
 /// Reduces an untrusted URL to `tcp://HOST:PORT` or `ssl://HOST:PORT`.
@@ -133,14 +157,18 @@ pub fn openwire_url(url: &str) -> Option<String> {
 
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let is_valid = (1..=MAX_HOST_BYTES).contains(&host.len())
-        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        && host
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     is_valid.then(|| format!("{scheme}://{host}:{port}"))
 }
 
 /// Returns what to use instead, if `scheme` is a transport of ActiveMQ that Corriere replaces with discovery.
 #[must_use]
 pub fn replacement_for(scheme: &str) -> Option<&'static str> {
-    let is_replaced = ["jgroups", "jxta", "multicast"].iter().any(|it| it.eq_ignore_ascii_case(scheme));
+    let is_replaced = ["jgroups", "jxta", "multicast"]
+        .iter()
+        .any(|it| it.eq_ignore_ascii_case(scheme));
     is_replaced.then_some(
         "this transport is not supported; set `broker.discovery` and connect to \
          `discovery:(multicast://default)`, or use `peer://GROUP/NAME`",
@@ -155,25 +183,39 @@ mod tests {
     fn options_of_a_discovery_agent_belong_to_the_address() {
         let address = "discovery:(multicast://default?group=a)";
         assert_eq!(split_options(address), (address, ""));
-        assert_eq!(split_options(&format!("{address}?timeout=1")), (address, "timeout=1"));
-        assert_eq!(split_options("tcp://h:1?jms.password=)?"), ("tcp://h:1", "jms.password=)?"));
+        assert_eq!(
+            split_options(&format!("{address}?timeout=1")),
+            (address, "timeout=1")
+        );
+        assert_eq!(
+            split_options("tcp://h:1?jms.password=)?"),
+            ("tcp://h:1", "jms.password=)?")
+        );
     }
 
     #[test]
     fn options_named_after_the_scheme_belong_to_the_provider() {
-        let (client, provider) = partition_options("kafka+ssl://h?kafka.a=1&tls.ca=x&nats.b=2&kafka.c=3");
-        assert_eq!((client.as_str(), provider.as_str()), ("tls.ca=x&nats.b=2", "kafka.a=1&kafka.c=3"));
+        let (client, provider) =
+            partition_options("kafka+ssl://h?kafka.a=1&tls.ca=x&nats.b=2&kafka.c=3");
+        assert_eq!(
+            (client.as_str(), provider.as_str()),
+            ("tls.ca=x&nats.b=2", "kafka.a=1&kafka.c=3")
+        );
     }
 
     #[test]
     fn database_url_gives_its_login_and_its_own_options_to_the_provider() {
-        let url =
-            without_database_login("postgresql://shop:a+b&c@d%2F@db/shop?sslmode=require&jms.clientID=x");
+        let url = without_database_login(
+            "postgresql://shop:a+b&c@d%2F@db/shop?sslmode=require&jms.clientID=x",
+        );
         let url = url.unwrap();
         assert_eq!(split_options(&url).0, "postgresql://db/shop");
         let (client, provider) = partition_options(&url);
         assert_eq!(client, "jms.clientID=x");
-        assert_eq!(provider, "user=shop&password=a%2Bb%26c%40d%2F&sslmode=require");
+        assert_eq!(
+            provider,
+            "user=shop&password=a%2Bb%26c%40d%2F&sslmode=require"
+        );
         assert_eq!(without_database_login("tcp://shop:secret@mq:61616"), None);
     }
 

@@ -9,7 +9,8 @@ use std::str::FromStr;
 use crate::destination::{Destination, DestinationKind};
 use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{
-    DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value, set_amqp_sections,
+    DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value,
+    set_amqp_sections,
 };
 pub use crate::provider::Subscriber;
 use crate::provider::{Cause, ProviderError, SubscriptionKind};
@@ -55,7 +56,11 @@ const ATTEMPTS: &str = "dlqAttempts";
 impl Subscriber {
     /// Describes a consumer of the subscription `kind`, on a connection with `client_id`.
     #[must_use]
-    pub fn new(kind: &SubscriptionKind, client_id: Option<&str>, consumer_group: Option<&str>) -> Self {
+    pub fn new(
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        consumer_group: Option<&str>,
+    ) -> Self {
         Self {
             subscription: kind.name().map(ToString::to_string),
             client_id: kind.durable_name().and(client_id).map(str::to_owned),
@@ -71,20 +76,26 @@ impl Subscriber {
 
     /// Returns the properties that identify this subscriber in its dead letters.
     pub fn properties(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        self.parts().into_iter().filter_map(|(name, value)| Some((name, value?)))
+        self.parts()
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
     }
 
     /// Records this subscriber in a dead letter that [`build`] has created.
     pub fn sign(&self, letter: &mut Message) {
         for (name, value) in self.properties() {
-            letter.properties_mut_unchecked().set_unchecked(name, value.into());
+            letter
+                .properties_mut_unchecked()
+                .set_unchecked(name, value.into());
         }
     }
 
     /// Returns whether this subscriber has [signed](Self::sign) `letter`.
     #[must_use]
     pub fn is_named_by(&self, letter: &Message) -> bool {
-        self.parts().into_iter().all(|(name, value)| text(letter, name) == value)
+        self.parts()
+            .into_iter()
+            .all(|(name, value)| text(letter, name) == value)
     }
 
     fn parts(&self) -> [(&'static str, Option<&str>); 3] {
@@ -105,7 +116,10 @@ pub fn check_queue(queue: &Destination) -> Result<(), ProviderError> {
         return Ok(());
     }
     let reason = "a dead-letter queue must be a single queue that is not temporary".to_owned();
-    Err(ProviderError::InvalidDestination { destination: queue.to_string(), reason })
+    Err(ProviderError::InvalidDestination {
+        destination: queue.to_string(),
+        reason,
+    })
 }
 
 /// Returns whether dead-lettering `message` would put it back into `source`, the queue that it was received from.
@@ -157,7 +171,9 @@ pub fn build(
 pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u32, now: Timestamp) {
     letter.properties_mut_unchecked().remove(DELIVERY_COUNT);
     set_failure(letter, cause, ATTEMPTS, failures, now);
-    letter.properties_mut_unchecked().set_unchecked(RETRY, retry.into());
+    letter
+        .properties_mut_unchecked()
+        .set_unchecked(RETRY, retry.into());
 }
 
 /// Prepares `letter` to be sent back, intact, to the dead-letter queue that it was read from.
@@ -173,9 +189,18 @@ pub fn is_from(letter: &Message, retry: &str) -> bool {
     text(letter, RETRY) == Some(retry)
 }
 
-fn set_failure(letter: &mut Message, cause: &str, counter: &'static str, failures: u32, now: Timestamp) {
+fn set_failure(
+    letter: &mut Message,
+    cause: &str,
+    counter: &'static str,
+    failures: u32,
+    now: Timestamp,
+) {
     let properties = letter.properties_mut_unchecked();
-    properties.set_unchecked(CAUSE, cause[..cause.floor_char_boundary(MAX_CAUSE_BYTES)].into());
+    properties.set_unchecked(
+        CAUSE,
+        cause[..cause.floor_char_boundary(MAX_CAUSE_BYTES)].into(),
+    );
     properties.set_unchecked(TIME, millis(now));
     properties.set_unchecked(counter, Value::Int(failures.try_into().unwrap_or(i32::MAX)));
 }
@@ -204,10 +229,27 @@ pub fn remove_failure(message: &mut Message) {
 }
 
 fn failure_properties() -> impl Iterator<Item = &'static str> {
-    let failure = [CAUSE, ORIGINAL_DESTINATION, QUEUE, TIME, DELIVERY_COUNT, RETRY, ATTEMPTS];
+    let failure = [
+        CAUSE,
+        ORIGINAL_DESTINATION,
+        QUEUE,
+        TIME,
+        DELIVERY_COUNT,
+        RETRY,
+        ATTEMPTS,
+    ];
     let consumer = [LISTENER, SUBSCRIPTION, CLIENT_ID, CONSUMER_GROUP];
-    let position = [ORIGINAL_TOPIC, ORIGINAL_PARTITION, ORIGINAL_OFFSET, ORIGINAL_TIMESTAMP];
-    failure.into_iter().chain(consumer).chain(position).chain(ORIGINAL_EXPIRATION)
+    let position = [
+        ORIGINAL_TOPIC,
+        ORIGINAL_PARTITION,
+        ORIGINAL_OFFSET,
+        ORIGINAL_TIMESTAMP,
+    ];
+    failure
+        .into_iter()
+        .chain(consumer)
+        .chain(position)
+        .chain(ORIGINAL_EXPIRATION)
 }
 
 /// Turns the dead letter `letter` back into the message that failed.
@@ -305,17 +347,29 @@ pub fn mask_ids(cause: &str) -> String {
         "smtp",
         "status",
     ];
-    let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@+".contains(character);
+    let is_separator =
+        |character: char| !character.is_alphanumeric() && !"-_.@+".contains(character);
 
     let mut masked = String::new();
     let mut previous = "";
-    for part in cause.lines().next().unwrap_or_default().split_inclusive(is_separator) {
+    for part in cause
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .split_inclusive(is_separator)
+    {
         let word = part.trim_end_matches(is_separator);
         let is_status = word.trim_end_matches('.').len() <= 3
-            && BEFORE_STATUS.iter().any(|it| it.eq_ignore_ascii_case(previous));
+            && BEFORE_STATUS
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(previous));
         let is_id = word.contains(|it: char| it.is_ascii_digit() || it == '@') && !is_status;
         masked.extend([if is_id { "#" } else { word }, &part[word.len()..]]);
-        previous = if word.is_empty() || word == "with" { previous } else { word };
+        previous = if word.is_empty() || word == "with" {
+            previous
+        } else {
+            word
+        };
     }
 
     masked.chars().take(MAX_GROUP_CHARS).collect()
@@ -325,7 +379,15 @@ pub fn mask_ids(cause: &str) -> String {
 ///
 /// If a copy of the message kept these properties, the broker would delay the copy again, drop it as a duplicate, or let it replace another message.
 pub fn remove_send_instructions(message: &mut Message) {
-    for name in [DUPLICATE_ID, REPLACE_KEY, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON] {
+    for name in [
+        DUPLICATE_ID,
+        REPLACE_KEY,
+        DELIVERY_TIME,
+        DELAY,
+        PERIOD,
+        REPEAT,
+        CRON,
+    ] {
         message.properties_mut_unchecked().remove(name);
     }
 }
@@ -347,7 +409,10 @@ mod tests {
             ("gateway returned 503", "gateway returned 503"),
             ("it responded with 400.", "it responded with 400."),
             ("expired 1.25µs ago", "expired # ago"),
-            ("transient error (451) for u7@example.org", "transient error (451) for #"),
+            (
+                "transient error (451) for u7@example.org",
+                "transient error (451) for #",
+            ),
         ] {
             assert_eq!(mask_ids(cause), expected);
         }
@@ -360,16 +425,33 @@ mod tests {
         message.headers_mut().expiration = Some(Timestamp(5));
         let first = Cause::failure("no stock").with_listener(Some("on_order".into()));
         let mut resent = build(&message, &source, &first, 1, Timestamp(1));
-        assert_eq!(resent.properties().get("originalExpiration"), Some(&Value::Long(5)));
-        resent.properties_mut_unchecked().set_unchecked(DUPLICATE_ID, "7".into());
-        resent.properties_mut_unchecked().set_unchecked(DELAY, Value::Long(1));
+        assert_eq!(
+            resent.properties().get("originalExpiration"),
+            Some(&Value::Long(5))
+        );
+        resent
+            .properties_mut_unchecked()
+            .set_unchecked(DUPLICATE_ID, "7".into());
+        resent
+            .properties_mut_unchecked()
+            .set_unchecked(DELAY, Value::Long(1));
 
-        let letter = build(&resent, &source, &Cause::failure("é".repeat(MAX_CAUSE_BYTES)), 2, Timestamp(2));
+        let letter = build(
+            &resent,
+            &source,
+            &Cause::failure("é".repeat(MAX_CAUSE_BYTES)),
+            2,
+            Timestamp(2),
+        );
         let mut names: Vec<_> = letter.properties().iter().map(|(name, _)| name).collect();
         names.sort_unstable();
         assert_eq!(names, [DELIVERY_COUNT, CAUSE, ORIGINAL_DESTINATION, TIME]);
         assert_eq!(
-            letter.properties().get(CAUSE).and_then(Value::as_str).map(str::len),
+            letter
+                .properties()
+                .get(CAUSE)
+                .and_then(Value::as_str)
+                .map(str::len),
             Some(MAX_CAUSE_BYTES)
         );
     }

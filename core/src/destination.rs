@@ -35,7 +35,12 @@ pub enum DestinationKind {
 }
 
 impl DestinationKind {
-    const ALL: [Self; 4] = [Self::Queue, Self::Topic, Self::TemporaryQueue, Self::TemporaryTopic];
+    const ALL: [Self; 4] = [
+        Self::Queue,
+        Self::Topic,
+        Self::TemporaryQueue,
+        Self::TemporaryTopic,
+    ];
 
     /// Returns the URL scheme: `queue`, `topic`, `temp-queue` or `temp-topic`.
     #[must_use]
@@ -128,8 +133,12 @@ impl Destination {
     /// Fails if the name or an option is invalid.
     pub fn temporary(kind: DestinationKind, name: &str) -> Result<Self, DestinationError> {
         let kind = match kind {
-            DestinationKind::Queue | DestinationKind::TemporaryQueue => DestinationKind::TemporaryQueue,
-            DestinationKind::Topic | DestinationKind::TemporaryTopic => DestinationKind::TemporaryTopic,
+            DestinationKind::Queue | DestinationKind::TemporaryQueue => {
+                DestinationKind::TemporaryQueue
+            }
+            DestinationKind::Topic | DestinationKind::TemporaryTopic => {
+                DestinationKind::TemporaryTopic
+            }
         };
         Self::new(kind, name)
     }
@@ -150,8 +159,9 @@ impl Destination {
             return Ok(destination);
         }
 
-        let (name, options) =
-            text.split_once('?').map_or((text, None), |(name, options)| (name, Some(options)));
+        let (name, options) = text
+            .split_once('?')
+            .map_or((text, None), |(name, options)| (name, Some(options)));
         let destination = if name.contains(',') {
             Self::parse_composite(kind, name)?
         } else {
@@ -159,14 +169,20 @@ impl Destination {
             Self::single(kind, name)
         };
         if kind.is_temporary() && destination.is_wildcard() {
-            return Err(invalid_name(name, "a temporary destination cannot have a wildcard"));
+            return Err(invalid_name(
+                name,
+                "a temporary destination cannot have a wildcard",
+            ));
         }
 
         let Some(options) = options else {
             recent::remember(&destination);
             return Ok(destination);
         };
-        Ok(Self { options: Options::parse(name, options)?, ..destination })
+        Ok(Self {
+            options: Options::parse(name, options)?,
+            ..destination
+        })
     }
 
     /// Returns the kind of this destination.
@@ -178,7 +194,10 @@ impl Destination {
     /// Returns `true` for a topic or temporary topic.
     #[must_use]
     pub fn is_topic(&self) -> bool {
-        matches!(self.kind, DestinationKind::Topic | DestinationKind::TemporaryTopic)
+        matches!(
+            self.kind,
+            DestinationKind::Topic | DestinationKind::TemporaryTopic
+        )
     }
 
     /// Returns `true` for a temporary queue or topic.
@@ -353,12 +372,16 @@ fn check_name(name: &str) -> Result<(), DestinationError> {
 }
 
 fn invalid_name(name: &str, reason: &'static str) -> DestinationError {
-    DestinationError::Name { name: sanitize(name), reason }
+    DestinationError::Name {
+        name: sanitize(name),
+        reason,
+    }
 }
 
 fn validate_name(name: &str) -> Option<&'static str> {
-    let unprefixed =
-        name.strip_prefix("DLQ.").map_or(name, |rest| rest.strip_prefix("topic.").unwrap_or(rest));
+    let unprefixed = name
+        .strip_prefix("DLQ.")
+        .map_or(name, |rest| rest.strip_prefix("topic.").unwrap_or(rest));
     if unprefixed.len() > Destination::MAXIMUM_NAME_BYTES {
         Some("it is longer than 1,024 bytes")
     } else if name.chars().any(char::is_control) {
@@ -411,8 +434,14 @@ mod tests {
     #[test]
     fn reserved_or_ambiguous_destination_names_are_invalid() {
         assert_eq!(Destination::queue(""), Err(DestinationError::Empty));
-        assert_eq!("topic://".parse::<Destination>(), Err(DestinationError::Empty));
-        assert_eq!(Destination::queue("?consumer.prefetchSize=1"), Err(DestinationError::Empty));
+        assert_eq!(
+            "topic://".parse::<Destination>(),
+            Err(DestinationError::Empty)
+        );
+        assert_eq!(
+            Destination::queue("?consumer.prefetchSize=1"),
+            Err(DestinationError::Empty)
+        );
         for name in [
             "a,,b",
             "a,temp-queue://b",
@@ -443,9 +472,16 @@ mod tests {
         assert!(Destination::queue(&longest).is_ok());
         assert!(Destination::queue(&format!("DLQ.{longest}")).is_ok());
         assert!(Destination::queue(&format!("DLQ.topic.{longest}")).is_ok());
-        for name in [format!("{longest}a"), format!("DLQ.DLQ.{longest}"), "名".repeat(1_000)] {
+        for name in [
+            format!("{longest}a"),
+            format!("DLQ.DLQ.{longest}"),
+            "名".repeat(1_000),
+        ] {
             let error = Destination::queue(&name).unwrap_err().to_string();
-            assert!(error.contains("longer than 1,024 bytes") && error.len() < 400, "{error}");
+            assert!(
+                error.contains("longer than 1,024 bytes") && error.len() < 400,
+                "{error}"
+            );
         }
     }
 
@@ -455,10 +491,20 @@ mod tests {
         let with_options = Destination::queue("q?consumer.prefetchSize=0").unwrap();
         assert_eq!(plain, with_options);
         assert_eq!(plain.cmp(&with_options), Ordering::Equal);
-        assert_eq!(std::collections::HashSet::from([plain.clone(), with_options.clone()]).len(), 1);
+        assert_eq!(
+            std::collections::HashSet::from([plain.clone(), with_options.clone()]).len(),
+            1
+        );
         assert_eq!(with_options.to_string(), "queue://q");
-        assert_eq!((plain.consumer_prefetch(), with_options.consumer_prefetch()), (None, Some(0)));
-        assert_eq!(Destination::queue("q").unwrap().consumer_prefetch(), None, "options are not remembered");
+        assert_eq!(
+            (plain.consumer_prefetch(), with_options.consumer_prefetch()),
+            (None, Some(0))
+        );
+        assert_eq!(
+            Destination::queue("q").unwrap().consumer_prefetch(),
+            None,
+            "options are not remembered"
+        );
     }
 
     #[test]
@@ -466,7 +512,8 @@ mod tests {
         let queue = Destination::temporary(DestinationKind::Queue, "ID:1-2-3:1:1").unwrap();
         assert_eq!(queue.to_string(), "temp-queue://ID:1-2-3:1:1");
         assert!(queue.is_temporary() && !queue.is_topic());
-        let topic = Destination::temporary(DestinationKind::TemporaryTopic, "ID:1-2-3:1:2").unwrap();
+        let topic =
+            Destination::temporary(DestinationKind::TemporaryTopic, "ID:1-2-3:1:2").unwrap();
         assert!(topic.is_temporary() && topic.is_topic());
     }
 

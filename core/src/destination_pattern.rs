@@ -34,25 +34,39 @@ impl DestinationPattern {
     fn new(kind: DestinationKind, pattern: &str) -> Result<Self, PatternError> {
         // A scheme would become part of the first segment, and the pattern would never match.
         if let Some((_, name)) = DestinationKind::split(pattern) {
-            return Err(PatternError::Kind { pattern: pattern.to_owned(), name: name.to_owned() });
+            return Err(PatternError::Kind {
+                pattern: pattern.to_owned(),
+                name: name.to_owned(),
+            });
         }
         if pattern.contains(',') {
-            return Err(PatternError::Composite { pattern: pattern.to_owned() });
+            return Err(PatternError::Composite {
+                pattern: pattern.to_owned(),
+            });
         }
         if pattern.contains('?') {
-            return Err(PatternError::Options { pattern: pattern.to_owned() });
+            return Err(PatternError::Options {
+                pattern: pattern.to_owned(),
+            });
         }
         if pattern.rsplit('.').skip(1).any(|segment| segment == ">") {
-            return Err(PatternError::RestNotLast { pattern: pattern.to_owned() });
+            return Err(PatternError::RestNotLast {
+                pattern: pattern.to_owned(),
+            });
         }
-        if let Some(segment) = pattern.split('.').find(|it| it.len() > 1 && it.contains(['*', '>'])) {
+        if let Some(segment) = pattern
+            .split('.')
+            .find(|it| it.len() > 1 && it.contains(['*', '>']))
+        {
             return Err(PatternError::PartialWildcard {
                 pattern: pattern.to_owned(),
                 segment: segment.to_owned(),
             });
         }
 
-        Destination::parse(pattern, kind).map(Self).map_err(PatternError::Name)
+        Destination::parse(pattern, kind)
+            .map(Self)
+            .map_err(PatternError::Name)
     }
 
     /// Returns the pattern as a destination, which is a wildcard unless the pattern is a plain name.
@@ -90,7 +104,14 @@ impl DestinationPattern {
             Some(_) => 0,
         };
         let ranks = |pattern: &Self| -> Vec<u8> {
-            pattern.0.name().split('.').map(Some).chain([None]).map(rank).collect()
+            pattern
+                .0
+                .name()
+                .split('.')
+                .map(Some)
+                .chain([None])
+                .map(rank)
+                .collect()
         };
         ranks(self) < ranks(other)
     }
@@ -132,7 +153,9 @@ pub enum PatternError {
         name: String,
     },
     /// The pattern is a comma-separated list of names, which is not allowed.
-    #[error("invalid pattern `{pattern}`: a comma is not allowed; use a separate pattern for each name")]
+    #[error(
+        "invalid pattern `{pattern}`: a comma is not allowed; use a separate pattern for each name"
+    )]
     Composite {
         /// The pattern.
         pattern: String,
@@ -159,30 +182,64 @@ mod tests {
     #[test]
     fn wildcards_match_whole_segments() {
         for (text, matching, others) in [
-            ("orders", &["orders"][..], &["orders.eu", "order", "Orders"][..]),
-            ("orders.*", &["orders.eu", "orders.us"], &["orders", "orders.eu.de", "returns.eu"]),
+            (
+                "orders",
+                &["orders"][..],
+                &["orders.eu", "order", "Orders"][..],
+            ),
+            (
+                "orders.*",
+                &["orders.eu", "orders.us"],
+                &["orders", "orders.eu.de", "returns.eu"],
+            ),
             ("*.eu", &["orders.eu"], &["eu", "orders.us"]),
-            ("orders.>", &["orders", "orders.eu", "orders.eu.de"], &["ordersx", "x.orders"]),
+            (
+                "orders.>",
+                &["orders", "orders.eu", "orders.eu.de"],
+                &["ordersx", "x.orders"],
+            ),
             (">", &["orders", "orders.eu.de"], &[]),
             ("a.*.>", &["a.b", "a.b.c.d"], &["a", "b.a"]),
         ] {
             let pattern = pattern(text);
             assert_eq!(pattern.to_string(), format!("queue://{text}"));
             let matches = |name: &&&str| pattern.matches(&Destination::queue(name).unwrap());
-            assert_eq!(matching.iter().filter(matches).count(), matching.len(), "{text}");
+            assert_eq!(
+                matching.iter().filter(matches).count(),
+                matching.len(),
+                "{text}"
+            );
             assert_eq!(others.iter().filter(matches).count(), 0, "{text}");
         }
         assert!(!pattern(">").matches(&Destination::topic("orders").unwrap()));
         let temporary = Destination::temporary(DestinationKind::Queue, "ID:a:1").unwrap();
-        assert!(!pattern(">").matches(&temporary), "temporary destinations never match");
+        assert!(
+            !pattern(">").matches(&temporary),
+            "temporary destinations never match"
+        );
     }
 
     #[test]
     fn pattern_specificity_is_compared_segment_by_segment_from_the_left() {
         for order in [
-            &["orders.eu", "orders.*", "orders.>", "*.eu", "*.*", "*.>", ">"][..],
+            &[
+                "orders.eu",
+                "orders.*",
+                "orders.>",
+                "*.eu",
+                "*.*",
+                "*.>",
+                ">",
+            ][..],
             &["orders", "orders.>", "*", "*.>", ">"],
-            &["orders.eu.de", "orders.eu.*", "orders.eu.>", "orders.*.de", "orders.>", "*.eu.de"],
+            &[
+                "orders.eu.de",
+                "orders.eu.*",
+                "orders.eu.>",
+                "orders.*.de",
+                "orders.>",
+                "*.eu.de",
+            ],
         ] {
             for (position, one) in order.iter().enumerate() {
                 for (other_position, other) in order.iter().enumerate() {
@@ -196,12 +253,21 @@ mod tests {
     #[test]
     fn invalid_patterns_are_rejected() {
         for (text, expected) in [
-            ("orders*", "invalid segment `orders*` in pattern `orders*`: a wildcard must be a whole segment"),
+            (
+                "orders*",
+                "invalid segment `orders*` in pattern `orders*`: a wildcard must be a whole segment",
+            ),
             ("a.>b", "invalid segment `>b` in pattern `a.>b`"),
             ("a,b", "invalid pattern `a,b`: a comma is not allowed"),
             (">.a", "invalid pattern `>.a`: `>` must be the last segment"),
-            ("topic://a.>", "invalid pattern `topic://a.>`: a scheme is not allowed; use `a.>`"),
-            ("temp-queue://a", "invalid pattern `temp-queue://a`: a scheme is not allowed"),
+            (
+                "topic://a.>",
+                "invalid pattern `topic://a.>`: a scheme is not allowed; use `a.>`",
+            ),
+            (
+                "temp-queue://a",
+                "invalid pattern `temp-queue://a`: a scheme is not allowed",
+            ),
             (
                 "orders?consumer.prefetchSize=5",
                 "invalid pattern `orders?consumer.prefetchSize=5`: destination options",
@@ -210,6 +276,9 @@ mod tests {
             let error = DestinationPattern::topic(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
-        assert!(matches!(DestinationPattern::queue(""), Err(PatternError::Name(_))));
+        assert!(matches!(
+            DestinationPattern::queue(""),
+            Err(PatternError::Name(_))
+        ));
     }
 }

@@ -69,7 +69,8 @@ discard_reasons! {
 }
 
 static TOTALS: [AtomicU64; DiscardReason::ALL.len()] = [const { AtomicU64::new(0) }; _];
-static LOG_LIMITS: [Mutex<LogLimit>; DiscardReason::ALL.len()] = [const { Mutex::new(LogLimit::new()) }; _];
+static LOG_LIMITS: [Mutex<LogLimit>; DiscardReason::ALL.len()] =
+    [const { Mutex::new(LogLimit::new()) }; _];
 
 impl DiscardReason {
     /// Returns the name that metrics, the admin API and the log use, such as `no_subscriber`.
@@ -133,7 +134,10 @@ struct LogLimit {
 
 impl LogLimit {
     const fn new() -> Self {
-        Self { interval_end: None, logged: Vec::new() }
+        Self {
+            interval_end: None,
+            logged: Vec::new(),
+        }
     }
 
     fn admit(&mut self, destination: String, now: Instant) -> bool {
@@ -157,7 +161,9 @@ mod tests {
     fn each_destination_is_logged_once_per_interval() {
         let mut limit = LogLimit::new();
         let start = Instant::now();
-        let logged = (0..1_000).filter(|number| limit.admit((number / 2).to_string(), start)).count();
+        let logged = (0..1_000)
+            .filter(|number| limit.admit((number / 2).to_string(), start))
+            .count();
         assert_eq!(logged, MAX_LINES_PER_INTERVAL);
         assert!(limit.admit("0".to_owned(), start + LOG_INTERVAL));
         assert!(!limit.admit("0".to_owned(), start + LOG_INTERVAL));

@@ -69,9 +69,9 @@ impl From<ProviderError> for JmsError {
     fn from(error: ProviderError) -> Self {
         match error {
             ProviderError::Unsupported(capability) => Self::Unsupported(capability),
-            ProviderError::RolledBack { reason, is_full, .. } => {
-                Self::TransactionRolledBack { reason, is_full }
-            }
+            ProviderError::RolledBack {
+                reason, is_full, ..
+            } => Self::TransactionRolledBack { reason, is_full },
             other => Self::Provider(other),
         }
     }
@@ -114,16 +114,20 @@ impl JmsError {
     /// `operation`.
     pub(crate) fn from_provider(operation: &'static str, error: ProviderError) -> Self {
         match error {
-            error @ ProviderError::NoClientId { .. } => {
-                Self::IllegalState { operation, reason: error.to_string() }
-            }
+            error @ ProviderError::NoClientId { .. } => Self::IllegalState {
+                operation,
+                reason: error.to_string(),
+            },
             other => other.into(),
         }
     }
 
     #[cold]
     pub(crate) fn closed(operation: &'static str, resource: &str) -> Self {
-        Self::IllegalState { operation, reason: format!("the {resource} is closed") }
+        Self::IllegalState {
+            operation,
+            reason: format!("the {resource} is closed"),
+        }
     }
 }
 
@@ -228,6 +232,10 @@ pub enum QueueError {
 #[doc(hidden)]
 pub impl QueueError {
     fn not_found(broker: String, queue: String, nearest: Option<String>) -> Self {
-        Self::NotFound { broker, queue, nearest }
+        Self::NotFound {
+            broker,
+            queue,
+            nearest,
+        }
     }
 }

@@ -25,7 +25,14 @@ impl ConnectionId {
         static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         // The operating system supplies the key of the hash, so one id reveals nothing about the next.
-        Self(format!("ID:{}-{:016x}-{number}", process::id(), KEY.hash_one(number)).into())
+        Self(
+            format!(
+                "ID:{}-{:016x}-{number}",
+                process::id(),
+                KEY.hash_one(number)
+            )
+            .into(),
+        )
     }
 
     /// Returns the id as a string slice.
@@ -133,7 +140,10 @@ impl MessageId {
             return None;
         }
         let producer = format!("{connection}:{}:{producer}", session & u64::from(u32::MAX));
-        Some(Self { producer: producer.into(), sequence: self.sequence })
+        Some(Self {
+            producer: producer.into(),
+            sequence: self.sequence,
+        })
     }
 
     /// Splits the producer id into its connection id, session number and producer number.
@@ -156,7 +166,10 @@ pub fn resend_id(id: &MessageId, salt: u64) -> MessageId {
         }
         _ => format!("{}:{mark}:1", id.producer),
     };
-    MessageId { producer: producer.into(), sequence: id.sequence }
+    MessageId {
+        producer: producer.into(),
+        sequence: id.sequence,
+    }
 }
 
 impl fmt::Display for MessageId {
@@ -176,14 +189,21 @@ impl FromStr for MessageId {
 
     fn from_str(text: &str) -> Result<Self, MessageIdError> {
         let parts = text.rsplit_once(':').and_then(|(producer, sequence)| {
-            producer.strip_prefix("ID:").filter(|rest| !rest.is_empty())?;
+            producer
+                .strip_prefix("ID:")
+                .filter(|rest| !rest.is_empty())?;
             // Reject non-canonical numbers such as `007`, which would not round-trip.
             if sequence.starts_with(['+', '0']) && sequence != "0" {
                 return None;
             }
-            Some(Self { producer: producer.into(), sequence: sequence.parse().ok()? })
+            Some(Self {
+                producer: producer.into(),
+                sequence: sequence.parse().ok()?,
+            })
         });
-        parts.ok_or_else(|| MessageIdError { text: sanitize(text) })
+        parts.ok_or_else(|| MessageIdError {
+            text: sanitize(text),
+        })
     }
 }
 
@@ -238,7 +258,12 @@ mod tests {
 
     #[test]
     fn message_id_round_trips() {
-        for text in ["ID:1-18c2-1:1:1:42", "ID:host-33-1:-1:1:1:0", "ID:a:18446744073709551615", "ID:名:1"] {
+        for text in [
+            "ID:1-18c2-1:1:1:42",
+            "ID:host-33-1:-1:1:1:0",
+            "ID:a:18446744073709551615",
+            "ID:名:1",
+        ] {
             let id: MessageId = text.parse().unwrap();
             assert_eq!(id.to_string(), text);
         }
@@ -246,7 +271,9 @@ mod tests {
 
     #[test]
     fn non_canonical_message_id_fails_to_parse() {
-        for text in ["", "ID:", "ID::1", "ID:a", "ID:a:", "ID:a:007", "ID:a:+1", "ID:a:-1", "a:1", "id:a:1"] {
+        for text in [
+            "", "ID:", "ID::1", "ID:a", "ID:a:", "ID:a:007", "ID:a:+1", "ID:a:-1", "a:1", "id:a:1",
+        ] {
             assert!(text.parse::<MessageId>().is_err(), "`{text}`");
         }
         assert!("ID:a:18446744073709551616".parse::<MessageId>().is_err());
@@ -259,6 +286,9 @@ mod tests {
     #[test]
     fn connection_ids_differ_in_more_than_a_counter() {
         let [first, second] = [ConnectionId::unique(), ConnectionId::unique()];
-        assert_ne!(first.as_str().split('-').nth(1), second.as_str().split('-').nth(1));
+        assert_ne!(
+            first.as_str().split('-').nth(1),
+            second.as_str().split('-').nth(1)
+        );
     }
 }

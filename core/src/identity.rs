@@ -25,14 +25,22 @@ pub const MESSAGE_KEY: &str = "corriereMessageKey";
 /// Only duplicates of the message have the same key. Applications store the key.
 #[must_use]
 pub fn of(message: &Message) -> Option<String> {
-    let destination = message.headers().destination.as_ref().map(ToString::to_string).unwrap_or_default();
+    let destination = message
+        .headers()
+        .destination
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let mut identity = at(message, &destination)?;
 
     if message.original_destination().is_some() {
         // One message can have several dead letters: one for each listener in which it fails, and one for each time that it fails. These dead letters must not count as duplicates.
-        for name in
-            [dead_letter::LISTENER, dead_letter::SUBSCRIPTION, dead_letter::CLIENT_ID, dead_letter::TIME]
-        {
+        for name in [
+            dead_letter::LISTENER,
+            dead_letter::SUBSCRIPTION,
+            dead_letter::CLIENT_ID,
+            dead_letter::TIME,
+        ] {
             identity.push(' ');
             identity.extend(message.properties().get(name).map(Value::to_string));
         }
@@ -44,7 +52,11 @@ pub fn of(message: &Message) -> Option<String> {
 /// Returns the identity of a message that first arrived at `destination`, and has since come back through another destination.
 #[must_use]
 pub fn at(message: &Message, destination: &str) -> Option<String> {
-    Some(format!("{destination} {} {:032x}", sender_key(message)?, digest(message)))
+    Some(format!(
+        "{destination} {} {:032x}",
+        sender_key(message)?,
+        digest(message)
+    ))
 }
 
 /// Returns the id that stays the same if the sender repeats `message`.
@@ -61,7 +73,9 @@ pub fn sender_key(message: &Message) -> Option<String> {
 /// Lets a received message keep its identity when it is sent again, although the send gives it a new `JMSMessageID`.
 pub fn keep(message: &mut Message) {
     if let Some(key) = sender_key(message) {
-        message.properties_mut_unchecked().set_unchecked(MESSAGE_KEY, key.as_str().into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(MESSAGE_KEY, key.as_str().into());
         message.adopt_properties();
     }
 }
@@ -87,11 +101,19 @@ pub fn renew_if_forwarded(message: &mut Message, target: &Destination) {
 ///
 /// Returns `true` if the ids were removed. The provider must then give the message a new id. The application still sees the sender's `JMSMessageID`, because a reply needs that id.
 pub fn disown_if_copied(message: &mut Message, written_for: &str) -> bool {
-    let here = message.headers().destination.as_ref().map(Destination::name);
+    let here = message
+        .headers()
+        .destination
+        .as_ref()
+        .map(Destination::name);
     // A dead letter still has the ids from the destination in which it failed. Keep these ids, so that a retried dead letter is recognised as the same message.
-    let is_own_letter =
-        message.properties().get(dead_letter::QUEUE).is_some_and(|queue| queue.as_str() == here)
-            && message.original_destination().is_some_and(|source| source.name() == written_for);
+    let is_own_letter = message
+        .properties()
+        .get(dead_letter::QUEUE)
+        .is_some_and(|queue| queue.as_str() == here)
+        && message
+            .original_destination()
+            .is_some_and(|source| source.name() == written_for);
     if here == Some(written_for) || is_own_letter {
         return false;
     }
@@ -113,7 +135,12 @@ fn digest(message: &Message) -> u128 {
         hasher.write(part);
     };
 
-    add(message.properties().get(GROUP_ID).map(Value::to_string).unwrap_or_default().as_bytes());
+    add(message
+        .properties()
+        .get(GROUP_ID)
+        .map(Value::to_string)
+        .unwrap_or_default()
+        .as_bytes());
     match message.body() {
         Body::Empty | Body::Text(None) => {}
         Body::Text(Some(text)) => add(text.as_bytes()),

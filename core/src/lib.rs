@@ -47,7 +47,8 @@ pub mod xml;
 
 pub use client::{
     AcknowledgeMode, Connection, ConnectionFactory, Consumer, ConsumerOptions, Delivery, Producer,
-    QueueBrowser, Release, SendOptions, Session, SlowConsumer, TemporaryDestination, XaSession, with_session,
+    QueueBrowser, Release, SendOptions, Session, SlowConsumer, TemporaryDestination, XaSession,
+    with_session,
 };
 pub use destination::{Destination, DestinationError, DestinationKind};
 pub use destination_pattern::{DestinationPattern, PatternError};

@@ -20,7 +20,12 @@ pub fn nearest<S: AsRef<str>>(name: &str, candidates: impl IntoIterator<Item = S
     candidates
         .into_iter()
         .filter(|candidate| candidate.as_ref().len() <= 2 * MAX_NAME_BYTES)
-        .map(|candidate| (similarity(&name.to_lowercase(), &candidate.as_ref().to_lowercase()), candidate))
+        .map(|candidate| {
+            (
+                similarity(&name.to_lowercase(), &candidate.as_ref().to_lowercase()),
+                candidate,
+            )
+        })
         .filter(|(similarity, _)| *similarity > SIMILARITY_THRESHOLD)
         .max_by(|(one, _), (other, _)| one.total_cmp(other))
         .map(|(_, candidate)| candidate)
@@ -36,7 +41,10 @@ fn similarity(mut name: &str, mut candidate: &str) -> f64 {
     }
 
     // A name such as `orders-archive` is not a misspelling of `orders`.
-    if name.strip_prefix(candidate).is_some_and(|suffix| suffix.starts_with(['-', '.'])) {
+    if name
+        .strip_prefix(candidate)
+        .is_some_and(|suffix| suffix.starts_with(['-', '.']))
+    {
         return 0.0;
     }
 
@@ -47,18 +55,28 @@ fn similarity(mut name: &str, mut candidate: &str) -> f64 {
     }
 
     // Match `SESSION_TRANSACTED` to `transacted`, and `prefetchSize` to `consumer.prefetchSize`.
-    let matches_word = name.split('_').any(|word| candidate.rsplit('.').next() == Some(word));
-    if matches_word { similarity.max(0.9) } else { similarity }
+    let matches_word = name
+        .split('_')
+        .any(|word| candidate.rsplit('.').next() == Some(word));
+    if matches_word {
+        similarity.max(0.9)
+    } else {
+        similarity
+    }
 }
 
 /// Formats a "did you mean" hint to append to an error message.
 pub fn did_you_mean(nearest: Option<impl Display>) -> String {
-    nearest.map(|nearest| format!("; did you mean `{nearest}`?")).unwrap_or_default()
+    nearest
+        .map(|nearest| format!("; did you mean `{nearest}`?"))
+        .unwrap_or_default()
 }
 
 /// Formats a "did you mean" suggestion in parentheses, for use in the middle of an error message.
 pub fn did_you_mean_inline(nearest: Option<impl Display>) -> String {
-    nearest.map(|nearest| format!(" (did you mean `{nearest}`?)")).unwrap_or_default()
+    nearest
+        .map(|nearest| format!(" (did you mean `{nearest}`?)"))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -93,14 +111,30 @@ mod tests {
     #[test]
     fn shared_prefix_alone_does_not_produce_a_suggestion() {
         let long = "jms.clientID".repeat(100_000);
-        for name in ["jms.foo", "jms.prefetchPolicy.foo", "jms.", "", "ssl", "http", "tcp-nio", &long] {
+        for name in [
+            "jms.foo",
+            "jms.prefetchPolicy.foo",
+            "jms.",
+            "",
+            "ssl",
+            "http",
+            "tcp-nio",
+            &long,
+        ] {
             assert_eq!(nearest(name, NAMES), None, "{name}");
         }
     }
 
     #[test]
     fn candidate_is_suggested_if_it_shares_a_word_with_the_input() {
-        let modes = ["auto", "client", "dups_ok", "individual", "transacted", "manual"];
+        let modes = [
+            "auto",
+            "client",
+            "dups_ok",
+            "individual",
+            "transacted",
+            "manual",
+        ];
         for (name, intended) in [
             ("SESSION_TRANSACTED", Some("transacted")),
             ("session_transacted", Some("transacted")),

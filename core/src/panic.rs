@@ -12,11 +12,15 @@ use std::task::Poll;
 ///
 /// # Errors
 /// Returns the panic message if a panic was caught.
-pub async fn catch_panic<F: Future + Unpin>(create: impl FnOnce() -> F) -> Result<F::Output, String> {
+pub async fn catch_panic<F: Future + Unpin>(
+    create: impl FnOnce() -> F,
+) -> Result<F::Output, String> {
     let mut guard = DropGuard(Some(catch_panic_sync(create)?));
 
     let output = std::future::poll_fn(|context| {
-        let Some(future) = &mut guard.0 else { return Poll::Pending };
+        let Some(future) = &mut guard.0 else {
+            return Poll::Pending;
+        };
         match catch_panic_sync(|| Pin::new(future).poll(context)) {
             Ok(Poll::Pending) => Poll::Pending,
             Ok(Poll::Ready(output)) => Poll::Ready(Ok(output)),
@@ -132,7 +136,10 @@ mod tests {
             })
         }));
         assert!(
-            std::future::poll_fn(|context| Poll::Ready(cancelled.as_mut().poll(context).is_pending())).await
+            std::future::poll_fn(|context| Poll::Ready(
+                cancelled.as_mut().poll(context).is_pending()
+            ))
+            .await
         );
         drop(cancelled);
     }

@@ -161,7 +161,10 @@ impl RedeliveryOverrides {
     /// `queue` must be a single queue that is not temporary. Otherwise, opening the consumer fails.
     #[must_use]
     pub fn with_dead_letter_queue(self, queue: Destination) -> Self {
-        Self { dead_letter_queue: Some(Arc::new(queue)), ..self }
+        Self {
+            dead_letter_queue: Some(Arc::new(queue)),
+            ..self
+        }
     }
 
     /// Returns these overrides, with every unset field taken from `base`.
@@ -176,7 +179,11 @@ impl RedeliveryOverrides {
             jitter_percent: self.jitter_percent.or(base.jitter_percent),
             non_blocking: self.non_blocking.or(base.non_blocking),
             scope: self.scope.max(base.scope),
-            dead_letter_queue: self.dead_letter_queue.as_ref().or(base.dead_letter_queue.as_ref()).cloned(),
+            dead_letter_queue: self
+                .dead_letter_queue
+                .as_ref()
+                .or(base.dead_letter_queue.as_ref())
+                .cloned(),
             listener: self.listener.as_ref().or(base.listener.as_ref()).cloned(),
         }
     }
@@ -190,7 +197,9 @@ pub impl RedeliveryOverrides {
     fn apply_to(&self, policy: &RedeliveryPolicy) -> RedeliveryPolicy {
         let sets_growth = self.delay.is_some() || self.backoff_multiplier.is_some();
         RedeliveryPolicy {
-            maximum_redeliveries: self.maximum_redeliveries.unwrap_or(policy.maximum_redeliveries),
+            maximum_redeliveries: self
+                .maximum_redeliveries
+                .unwrap_or(policy.maximum_redeliveries),
             initial_delay: self.initial_delay.unwrap_or(policy.initial_delay),
             delay: self.delay.unwrap_or(policy.delay),
             backoff_multiplier: self.backoff_multiplier.unwrap_or(policy.backoff_multiplier),
@@ -198,10 +207,20 @@ pub impl RedeliveryOverrides {
             jitter_percent: self.jitter_percent.unwrap_or(policy.jitter_percent),
             non_blocking: self.non_blocking.unwrap_or(policy.non_blocking),
             scope: self.scope.max(policy.scope),
-            is_blocking_chosen: self.non_blocking.map_or(policy.is_blocking_chosen, |it| !it),
-            delay_origin: if sets_growth { DelayOrigin::Chosen } else { policy.delay_origin },
+            is_blocking_chosen: self
+                .non_blocking
+                .map_or(policy.is_blocking_chosen, |it| !it),
+            delay_origin: if sets_growth {
+                DelayOrigin::Chosen
+            } else {
+                policy.delay_origin
+            },
             is_jitter_chosen: self.jitter_percent.is_some() || policy.is_jitter_chosen,
-            dead_letter_queue: self.dead_letter_queue.as_ref().or(policy.dead_letter_queue.as_ref()).cloned(),
+            dead_letter_queue: self
+                .dead_letter_queue
+                .as_ref()
+                .or(policy.dead_letter_queue.as_ref())
+                .cloned(),
             listener: self.listener.as_ref().or(policy.listener.as_ref()).cloned(),
         }
     }
@@ -255,7 +274,11 @@ impl RedeliveryPolicy {
         Cow::Owned(Self {
             backoff_multiplier: Some(BACKOFF_MULTIPLIER),
             maximum_delay: self.maximum_delay.or(Some(default_maximum)),
-            jitter_percent: if keeps_jitter { self.jitter_percent } else { BACKOFF_JITTER_PERCENT },
+            jitter_percent: if keeps_jitter {
+                self.jitter_percent
+            } else {
+                BACKOFF_JITTER_PERCENT
+            },
             delay_origin: DelayOrigin::DefaultBackoff,
             ..self.clone()
         })
@@ -264,7 +287,8 @@ impl RedeliveryPolicy {
     /// Returns `true` if a message that failed `failed_deliveries` times has no redeliveries left.
     #[must_use]
     pub fn is_exhausted(&self, failed_deliveries: u32) -> bool {
-        self.maximum_redeliveries.is_some_and(|maximum| failed_deliveries > maximum)
+        self.maximum_redeliveries
+            .is_some_and(|maximum| failed_deliveries > maximum)
     }
 
     /// Returns the redelivery delay, without jitter, for a message that has failed `failed_deliveries` times
@@ -278,7 +302,9 @@ impl RedeliveryPolicy {
         let delay = match self.backoff_multiplier {
             _ if repeats == 0 => self.initial_delay,
             None => self.delay,
-            Some(factor) if !self.initial_delay.is_zero() => multiply(self.initial_delay, factor, repeats),
+            Some(factor) if !self.initial_delay.is_zero() => {
+                multiply(self.initial_delay, factor, repeats)
+            }
             // An initial delay of zero cannot grow by multiplication. After the immediate first retry, the default backoff therefore starts from `delay`.
             Some(factor) if self.delay_origin == DelayOrigin::DefaultBackoff => {
                 multiply(self.delay, factor, repeats - 1)
@@ -286,7 +312,8 @@ impl RedeliveryPolicy {
             Some(_) => Duration::ZERO,
         };
 
-        self.maximum_delay.map_or(delay, |maximum| delay.min(maximum))
+        self.maximum_delay
+            .map_or(delay, |maximum| delay.min(maximum))
     }
 
     /// Returns the redelivery delay with jitter applied, capped at `maximum_delay`.
@@ -307,8 +334,8 @@ impl RedeliveryPolicy {
         };
 
         let spread = max_spread * (2.0 * hash_to_fraction(seed, failed_deliveries) - 1.0);
-        let delay =
-            Duration::try_from_secs_f64(delay.as_secs_f64() * (1.0 + spread)).unwrap_or(Duration::MAX);
+        let delay = Duration::try_from_secs_f64(delay.as_secs_f64() * (1.0 + spread))
+            .unwrap_or(Duration::MAX);
         // If the delay exceeds the maximum, subtract the excess from the maximum. Clamping would give half of
         // the messages the same delay.
         delay.min(maximum.saturating_sub(delay.saturating_sub(maximum)))
@@ -350,11 +377,19 @@ mod tests {
             maximum_redeliveries: Some(40),
             ..RedeliveryPolicy::default()
         };
-        let delays: Vec<_> = (1..=4).map(|count| policy.delay_after(count).as_millis()).collect();
+        let delays: Vec<_> = (1..=4)
+            .map(|count| policy.delay_after(count).as_millis())
+            .collect();
         assert_eq!(delays, [100, 1_000, 1_000, 1_000]);
         assert_eq!(policy.delay_after(u32::MAX), Duration::from_secs(1));
-        let unbounded = RedeliveryPolicy { maximum_delay: None, ..policy };
-        assert_eq!(unbounded.next_delivery(Timestamp(5), u32::MAX, 7), Timestamp(u64::MAX));
+        let unbounded = RedeliveryPolicy {
+            maximum_delay: None,
+            ..policy
+        };
+        assert_eq!(
+            unbounded.next_delivery(Timestamp(5), u32::MAX, 7),
+            Timestamp(u64::MAX)
+        );
     }
 
     #[test]
@@ -372,7 +407,13 @@ mod tests {
         let policy = RedeliveryPolicy::default();
         assert!(!policy.is_exhausted(6));
         assert!(policy.is_exhausted(7));
-        assert!(!RedeliveryPolicy { maximum_redeliveries: None, ..policy }.is_exhausted(u32::MAX));
+        assert!(
+            !RedeliveryPolicy {
+                maximum_redeliveries: None,
+                ..policy
+            }
+            .is_exhausted(u32::MAX)
+        );
     }
 
     fn with_jitter() -> RedeliveryPolicy {
@@ -388,11 +429,19 @@ mod tests {
     #[test]
     fn jitter_spreads_delays_within_the_configured_percentage() {
         let policy = with_jitter();
-        let delays: Vec<_> = (0..1_000).map(|seed| policy.delay_with_jitter(2, seed).as_secs_f64()).collect();
-        assert!(delays.iter().all(|delay| (1.7..=2.3).contains(delay)), "{delays:?}");
+        let delays: Vec<_> = (0..1_000)
+            .map(|seed| policy.delay_with_jitter(2, seed).as_secs_f64())
+            .collect();
+        assert!(
+            delays.iter().all(|delay| (1.7..=2.3).contains(delay)),
+            "{delays:?}"
+        );
         // The delays cover the whole range, above and below the base delay.
         for (from, to) in [(1.7, 1.8), (1.9, 2.0), (2.0, 2.1), (2.2, 2.3)] {
-            let count = delays.iter().filter(|delay| (from..to).contains(*delay)).count();
+            let count = delays
+                .iter()
+                .filter(|delay| (from..to).contains(*delay))
+                .count();
             assert!((100..240).contains(&count), "{count} from {from} to {to}");
         }
     }
@@ -401,21 +450,51 @@ mod tests {
     fn jitter_is_deterministic() {
         let policy = with_jitter();
         for seed in 0..100 {
-            assert_eq!(policy.delay_with_jitter(3, seed), policy.delay_with_jitter(3, seed));
-            assert_ne!(policy.delay_with_jitter(3, seed), policy.delay_with_jitter(3, seed + 1), "{seed}");
+            assert_eq!(
+                policy.delay_with_jitter(3, seed),
+                policy.delay_with_jitter(3, seed)
+            );
+            assert_ne!(
+                policy.delay_with_jitter(3, seed),
+                policy.delay_with_jitter(3, seed + 1),
+                "{seed}"
+            );
         }
     }
 
     #[test]
     fn jittered_delays_are_spread_out_below_the_maximum_delay() {
-        let policy = RedeliveryPolicy { jitter_percent: u8::MAX, ..with_jitter() };
-        let delays: Vec<_> = (0..1_000).map(|seed| policy.delay_with_jitter(9, seed)).collect();
-        assert!(delays.iter().all(|delay| *delay <= Duration::from_secs(8)), "{delays:?}");
-        let at_the_maximum = delays.iter().filter(|delay| **delay == Duration::from_secs(8)).count();
+        let policy = RedeliveryPolicy {
+            jitter_percent: u8::MAX,
+            ..with_jitter()
+        };
+        let delays: Vec<_> = (0..1_000)
+            .map(|seed| policy.delay_with_jitter(9, seed))
+            .collect();
+        assert!(
+            delays.iter().all(|delay| *delay <= Duration::from_secs(8)),
+            "{delays:?}"
+        );
+        let at_the_maximum = delays
+            .iter()
+            .filter(|delay| **delay == Duration::from_secs(8))
+            .count();
         assert!(at_the_maximum < 10, "{at_the_maximum}");
-        let unbounded = RedeliveryPolicy { maximum_delay: None, ..policy.clone() };
-        assert!(unbounded.delay_with_jitter(u32::MAX, 1) > Duration::from_secs(u64::from(u32::MAX)));
-        let none = RedeliveryPolicy { initial_delay: Duration::ZERO, ..policy };
-        assert_eq!(none.delay_with_jitter(5, 1), Duration::ZERO, "a zero delay has no jitter");
+        let unbounded = RedeliveryPolicy {
+            maximum_delay: None,
+            ..policy.clone()
+        };
+        assert!(
+            unbounded.delay_with_jitter(u32::MAX, 1) > Duration::from_secs(u64::from(u32::MAX))
+        );
+        let none = RedeliveryPolicy {
+            initial_delay: Duration::ZERO,
+            ..policy
+        };
+        assert_eq!(
+            none.delay_with_jitter(5, 1),
+            Duration::ZERO,
+            "a zero delay has no jitter"
+        );
     }
 }

@@ -40,7 +40,11 @@ impl Fault {
     /// Creates a fault without details.
     #[must_use]
     pub fn new(code: FaultCode, reason: impl std::fmt::Display) -> Self {
-        Self { code, reason: reason.to_string(), detail: String::new() }
+        Self {
+            code,
+            reason: reason.to_string(),
+            detail: String::new(),
+        }
     }
 }
 
@@ -66,8 +70,11 @@ impl Version {
     /// Writes an envelope around `headers` and `body`, which are both XML. `headers` may be empty.
     #[must_use]
     pub fn envelope(self, headers: &str, body: &str) -> String {
-        let header =
-            if headers.is_empty() { String::new() } else { format!("<soap:Header>{headers}</soap:Header>") };
+        let header = if headers.is_empty() {
+            String::new()
+        } else {
+            format!("<soap:Header>{headers}</soap:Header>")
+        };
         let namespace = self.namespace();
         format!(
             "<soap:Envelope xmlns:soap=\"{namespace}\">{header}<soap:Body>{body}</soap:Body></soap:Envelope>"
@@ -88,9 +95,10 @@ impl Version {
 
         let reason = escape(&fault.reason);
         let (mut content, detail) = match self {
-            Self::V11 => {
-                (format!("<faultcode>soap:{code}</faultcode><faultstring>{reason}</faultstring>"), "detail")
-            }
+            Self::V11 => (
+                format!("<faultcode>soap:{code}</faultcode><faultstring>{reason}</faultstring>"),
+                "detail",
+            ),
             Self::V12 => (
                 format!(
                     "<soap:Code><soap:Value>soap:{code}</soap:Value></soap:Code>\
@@ -123,12 +131,17 @@ impl<'a> Envelope<'a> {
     pub fn parse(document: &'a [u8], levels: usize) -> Result<Self, Fault> {
         let document = str::from_utf8(document)
             .map_err(|_| Fault::new(FaultCode::Sender, "the envelope is not encoded in UTF-8"))?;
-        let root = xml::parse(document, levels + 2).map_err(|error| Fault::new(FaultCode::Sender, error))?;
-        match [Version::V11, Version::V12].into_iter().find(|it| root.is(it.namespace(), "Envelope")) {
+        let root = xml::parse(document, levels + 2)
+            .map_err(|error| Fault::new(FaultCode::Sender, error))?;
+        match [Version::V11, Version::V12]
+            .into_iter()
+            .find(|it| root.is(it.namespace(), "Envelope"))
+        {
             Some(version) => Ok(Self { version, root }),
-            None => {
-                Err(Fault::new(FaultCode::VersionMismatch, "the document is not a SOAP 1.1 or 1.2 envelope"))
-            }
+            None => Err(Fault::new(
+                FaultCode::VersionMismatch,
+                "the document is not a SOAP 1.1 or 1.2 envelope",
+            )),
         }
     }
 
@@ -149,19 +162,29 @@ impl<'a> Envelope<'a> {
     pub fn payload(&self, understood: &[&str]) -> Result<Option<&Element<'a>>, Fault> {
         let soap = self.version.namespace();
         for header in self.headers() {
-            let role = header.attribute(soap, "actor").or_else(|| header.attribute(soap, "role"));
+            let role = header
+                .attribute(soap, "actor")
+                .or_else(|| header.attribute(soap, "role"));
             let is_for_receiver = role.is_none_or(|role| {
-                role.is_empty() || role.ends_with("/next") || role.ends_with("/role/ultimateReceiver")
+                role.is_empty()
+                    || role.ends_with("/next")
+                    || role.ends_with("/role/ultimateReceiver")
             });
-            let is_mandatory =
-                matches!(header.attribute(soap, "mustUnderstand").map(str::trim), Some("1" | "true"));
+            let is_mandatory = matches!(
+                header.attribute(soap, "mustUnderstand").map(str::trim),
+                Some("1" | "true")
+            );
             if is_for_receiver && is_mandatory && !understood.contains(&&*header.namespace) {
                 let reason = format!("header `{:.100}` is not supported", header.name);
                 return Err(Fault::new(FaultCode::MustUnderstand, reason));
             }
         }
 
-        match self.root.child(soap, "Body").map(|body| body.children.as_slice()) {
+        match self
+            .root
+            .child(soap, "Body")
+            .map(|body| body.children.as_slice())
+        {
             None => Err(Fault::new(FaultCode::Sender, "the envelope has no body")),
             Some([]) => Ok(None),
             Some([payload]) => Ok(Some(payload)),

@@ -65,6 +65,9 @@ mod tests {
         assert_eq!(sanitize("plain `Ünïcode` 名前"), "plain `Ünïcode` 名前");
         assert_eq!(sanitize("a\r\nb\u{1b}[2J"), "a\\r\\nb\\u{1b}[2J");
         assert_eq!(sanitize(&"名".repeat(60)), "名".repeat(60));
-        assert_eq!(sanitize(&"名".repeat(70_000)), format!("{}…", "名".repeat(60)));
+        assert_eq!(
+            sanitize(&"名".repeat(70_000)),
+            format!("{}…", "名".repeat(60))
+        );
     }
 }

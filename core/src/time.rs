@@ -16,7 +16,8 @@ const MIN_STEP_MILLIS: u64 = 5;
 /// The smallest change of the wall clock that is logged and counted.
 const MIN_REPORTED_STEP_MILLIS: u64 = 1_000;
 
-static SYSTEM: LazyLock<SystemClock> = LazyLock::new(|| SystemClock::new(Instant::now(), system_time()));
+static SYSTEM: LazyLock<SystemClock> =
+    LazyLock::new(|| SystemClock::new(Instant::now(), system_time()));
 
 thread_local! {
     /// This thread's latest reading of the system clock, and the instant at which the reading's millisecond ends.
@@ -27,7 +28,17 @@ thread_local! {
 
 /// Milliseconds since 1970-01-01T00:00:00Z, as in `JMSTimestamp` and `JMSExpiration`.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
 )]
 pub struct Timestamp(pub u64);
 
@@ -54,7 +65,9 @@ impl Timestamp {
 impl From<SystemTime> for Timestamp {
     /// Converts a system time. A time before 1970 becomes zero.
     fn from(time: SystemTime) -> Self {
-        Self(milliseconds(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
+        Self(milliseconds(
+            time.duration_since(UNIX_EPOCH).unwrap_or_default(),
+        ))
     }
 }
 
@@ -109,14 +122,21 @@ impl Moment {
 impl From<Timestamp> for Moment {
     /// Creates a reading in which the wall-clock time equals the steady time.
     fn from(steady: Timestamp) -> Self {
-        Self { steady, skew_millis: 0 }
+        Self {
+            steady,
+            skew_millis: 0,
+        }
     }
 }
 
 #[inline]
 fn shift(time: Timestamp, millis: i64) -> Timestamp {
     // The largest value means "never", both as a steady time and as a wall-clock time.
-    if time.0 == u64::MAX { time } else { Timestamp(time.0.saturating_add_signed(millis)) }
+    if time.0 == u64::MAX {
+        time
+    } else {
+        Timestamp(time.0.saturating_add_signed(millis))
+    }
 }
 
 /// The time source for brokers, clients and listener containers. Clones share the same clock.
@@ -178,12 +198,14 @@ impl Clock {
     ///
     /// If the machine's clock jumps, the wait notices the jump within a second. This method is cancel safe.
     pub async fn sleep_until(&self, until: Timestamp) {
-        self.wait(STEP_CHECK_INTERVAL, |now| until.since(now.wall())).await;
+        self.wait(STEP_CHECK_INTERVAL, |now| until.since(now.wall()))
+            .await;
     }
 
     /// Waits until `duration` has elapsed on this clock. Setting the wall-clock time does not affect the wait. This method is cancel safe.
     pub async fn sleep(&self, duration: Duration) {
-        self.sleep_until_steady(self.steady().saturating_add(duration)).await;
+        self.sleep_until_steady(self.steady().saturating_add(duration))
+            .await;
     }
 
     /// Waits until `remaining` returns zero. Reads the system clock at least once per `interval`.
@@ -257,13 +279,18 @@ pub impl Clock {
     /// Waits until [`Clock::steady`] reaches `until`. Cancel safe.
     async fn sleep_until_steady(&self, until: Timestamp) {
         // Tokio limits the duration of a sleep.
-        self.wait(Duration::from_hours(24), |now| until.since(now.steady)).await;
+        self.wait(Duration::from_hours(24), |now| until.since(now.steady))
+            .await;
     }
 
     /// Waits until the steady time reaches `until`, or until the wall clock is adjusted after the reading `since`. Cancel safe.
     async fn sleep_until_steady_or_set(&self, until: Timestamp, since: Moment) {
         let remaining = |now: Moment| {
-            if now.skew_millis == since.skew_millis { until.since(now.steady) } else { Duration::ZERO }
+            if now.skew_millis == since.skew_millis {
+                until.since(now.steady)
+            } else {
+                Duration::ZERO
+            }
         };
         self.wait(STEP_CHECK_INTERVAL, remaining).await;
     }
@@ -284,18 +311,29 @@ struct SystemClock {
 
 impl SystemClock {
     fn new(started: Instant, origin: Duration) -> Self {
-        Self { started, origin, skew_millis: 0.into(), checked_at: 0.into(), steps: 0.into() }
+        Self {
+            started,
+            origin,
+            skew_millis: 0.into(),
+            checked_at: 0.into(),
+            steps: 0.into(),
+        }
     }
 
     #[cold]
     fn read_and_remember(&self) -> Moment {
         let moment = self.read(|| self.started.elapsed(), system_time);
-        let end = self.started + Duration::from_millis(moment.steady.0 + 1).saturating_sub(self.origin);
+        let end =
+            self.started + Duration::from_millis(moment.steady.0 + 1).saturating_sub(self.origin);
         LATEST.set(Some((moment, end)));
         moment
     }
 
-    fn read(&self, mut elapsed: impl FnMut() -> Duration, wall: impl FnOnce() -> Duration) -> Moment {
+    fn read(
+        &self,
+        mut elapsed: impl FnMut() -> Duration,
+        wall: impl FnOnce() -> Duration,
+    ) -> Moment {
         let steady = milliseconds(self.origin + elapsed());
         if steady > self.checked_at.load(Ordering::Relaxed) {
             self.checked_at.store(steady, Ordering::Relaxed);
@@ -303,10 +341,19 @@ impl SystemClock {
             // Read the wall clock between two readings of the steady time. Otherwise, a preempted thread would mistake its pause for a jump of the clock.
             let wall = milliseconds(wall());
             let after = milliseconds(self.origin + elapsed()).max(steady);
-            self.follow(known, known.clamp(difference_millis(wall, after), difference_millis(wall, steady)));
+            self.follow(
+                known,
+                known.clamp(
+                    difference_millis(wall, after),
+                    difference_millis(wall, steady),
+                ),
+            );
         }
 
-        Moment { steady: Timestamp(steady), skew_millis: self.skew_millis.load(Ordering::Relaxed) }
+        Moment {
+            steady: Timestamp(steady),
+            skew_millis: self.skew_millis.load(Ordering::Relaxed),
+        }
     }
 
     /// Changes the skew from `known` to `measured`, unless another thread has changed it.
@@ -316,11 +363,19 @@ impl SystemClock {
             return;
         }
 
-        let changed =
-            self.skew_millis.compare_exchange(known, measured, Ordering::Relaxed, Ordering::Relaxed);
+        let changed = self.skew_millis.compare_exchange(
+            known,
+            measured,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
         if changed.is_ok() && step_millis >= MIN_REPORTED_STEP_MILLIS {
             self.steps.fetch_add(1, Ordering::Relaxed);
-            let direction = if measured > known { "forwards" } else { "backwards" };
+            let direction = if measured > known {
+                "forwards"
+            } else {
+                "backwards"
+            };
             tracing::warn!(
                 "the system clock stepped {direction} by {:?}; expiration and scheduled times follow it",
                 Duration::from_millis(step_millis)
@@ -330,7 +385,9 @@ impl SystemClock {
 }
 
 fn system_time() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 fn difference_millis(left: u64, right: u64) -> i64 {
@@ -339,7 +396,10 @@ fn difference_millis(left: u64, right: u64) -> i64 {
 }
 
 fn milliseconds(duration: Duration) -> u64 {
-    duration.as_secs().saturating_mul(1_000).saturating_add(duration.subsec_millis().into())
+    duration
+        .as_secs()
+        .saturating_mul(1_000)
+        .saturating_add(duration.subsec_millis().into())
 }
 
 impl Default for Clock {
@@ -370,12 +430,23 @@ mod tests {
     fn system_clock_follows_and_counts_steps_in_both_directions() {
         let clock = SystemClock::new(Instant::now(), Duration::from_secs(7_200));
         let read = |elapsed: u64, wall: u64| {
-            let now = clock.read(|| Duration::from_millis(elapsed), || Duration::from_millis(wall));
+            let now = clock.read(
+                || Duration::from_millis(elapsed),
+                || Duration::from_millis(wall),
+            );
             assert_eq!(now.steady, Timestamp(7_200_000 + elapsed));
             now.wall()
         };
-        assert_eq!(read(0, 7_200_001), Timestamp(7_200_000), "an error of measurement");
-        assert_eq!(read(10, 7_800_010), Timestamp(7_800_010), "ten minutes ahead");
+        assert_eq!(
+            read(0, 7_200_001),
+            Timestamp(7_200_000),
+            "an error of measurement"
+        );
+        assert_eq!(
+            read(10, 7_800_010),
+            Timestamp(7_800_010),
+            "ten minutes ahead"
+        );
         assert_eq!(read(20, 7_200_020), Timestamp(7_200_020), "corrected");
         assert_eq!(read(30, 3_600_030), Timestamp(3_600_030), "an hour back");
         assert_eq!(clock.steps.into_inner(), 3);
@@ -385,7 +456,12 @@ mod tests {
     fn pause_between_two_readings_is_not_a_step() {
         let clock = SystemClock::new(Instant::now(), Duration::from_secs(100));
         let mut elapsed = [1, 9].into_iter().map(Duration::from_secs);
-        assert_eq!(clock.read(|| elapsed.next().unwrap(), || Duration::from_secs(105)).skew_millis, 0);
+        assert_eq!(
+            clock
+                .read(|| elapsed.next().unwrap(), || Duration::from_secs(105))
+                .skew_millis,
+            0
+        );
     }
 
     #[test]
@@ -406,6 +482,9 @@ mod tests {
 
     #[test]
     fn timestamp_addition_saturates() {
-        assert_eq!(Timestamp(u64::MAX - 1).saturating_add(Duration::MAX), Timestamp(u64::MAX));
+        assert_eq!(
+            Timestamp(u64::MAX - 1).saturating_add(Duration::MAX),
+            Timestamp(u64::MAX)
+        );
     }
 }

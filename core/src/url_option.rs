@@ -65,7 +65,9 @@ fn advice(url: &str, option: &str, nearest: Option<&str>) -> String {
     }
 
     let advice = match option {
-        "broker.persistent" => "remove it, and set `persistent = false` or `data_directory` under `[broker]`",
+        "broker.persistent" => {
+            "remove it, and set `persistent = false` or `data_directory` under `[broker]`"
+        }
         "brokerConfig" => "remove it, and translate the file with `corriere migrate`",
         "create" | "waitForStart" => "remove it, because `[broker]` starts the embedded broker",
         "async" | "marshal" | "broker.useJmx" | "broker.useShutdownHook" => {
@@ -82,7 +84,12 @@ fn advice(url: &str, option: &str, nearest: Option<&str>) -> String {
 #[doc(hidden)]
 pub impl UrlOptionError {
     fn value(url: String, option: &'static str, value: String, expected: &'static str) -> Self {
-        Self::Value { url, option, value, expected }
+        Self::Value {
+            url,
+            option,
+            value,
+            expected,
+        }
     }
 }
 
@@ -106,21 +113,32 @@ pub fn read_options<T>(
             let url = url.to_owned();
             let option = name.to_owned();
             let nearest = nearest(name, known.iter().map(|option| option.name));
-            return Err(UrlOptionError::Unknown { url, option, nearest });
+            return Err(UrlOptionError::Unknown {
+                url,
+                option,
+                nearest,
+            });
         };
 
         let reject = |value: &str, expected| UrlOptionError::Value {
             url: url.to_owned(),
             option: option.name,
-            value: if secrets.contains(&option.name) { "***".to_owned() } else { value.to_owned() },
+            value: if secrets.contains(&option.name) {
+                "***".to_owned()
+            } else {
+                value.to_owned()
+            },
             expected,
         };
-        let decoded =
-            decode(value).ok_or_else(|| reject(value, "UTF-8 text, with a literal `%` escaped as `%25`"))?;
+        let decoded = decode(value)
+            .ok_or_else(|| reject(value, "UTF-8 text, with a literal `%` escaped as `%25`"))?;
         (option.set)(target, &decoded).map_err(|expected| reject(&decoded, expected))?;
 
         if seen.contains(&option.name) {
-            return Err(UrlOptionError::Duplicate { url: url.to_owned(), option: option.name });
+            return Err(UrlOptionError::Duplicate {
+                url: url.to_owned(),
+                option: option.name,
+            });
         }
         seen.push(option.name);
     }
@@ -133,7 +151,10 @@ pub fn read_options<T>(
 /// # Errors
 /// Returns a description of the valid values.
 pub fn milliseconds(value: &str) -> Result<Duration, &'static str> {
-    value.parse().map(Duration::from_millis).map_err(|_| "a number of milliseconds")
+    value
+        .parse()
+        .map(Duration::from_millis)
+        .map_err(|_| "a number of milliseconds")
 }
 
 /// Parses `true` or `false`.
@@ -147,6 +168,11 @@ pub fn flag(value: &str) -> Result<bool, &'static str> {
 /// Percent-decodes `value`. Returns `None` if an escape is malformed, because lenient decoding could silently
 /// alter a password.
 fn decode(value: &str) -> Option<Cow<'_, str>> {
-    let is_escape = |rest: &str| rest.len() >= 2 && rest.bytes().take(2).all(|byte| byte.is_ascii_hexdigit());
-    value.split('%').skip(1).all(is_escape).then(|| percent_decode_str(value).decode_utf8().ok())?
+    let is_escape =
+        |rest: &str| rest.len() >= 2 && rest.bytes().take(2).all(|byte| byte.is_ascii_hexdigit());
+    value
+        .split('%')
+        .skip(1)
+        .all(is_escape)
+        .then(|| percent_decode_str(value).decode_utf8().ok())?
 }

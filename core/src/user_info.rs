@@ -10,7 +10,10 @@
 pub fn redact_user_info(url: &str) -> Option<String> {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     // Option names never contain `@`. If the first option name does, the `?` was part of a password.
-    let split_in_password = query.split(['=', '&']).next().is_some_and(|name| name.contains('@'));
+    let split_in_password = query
+        .split(['=', '&'])
+        .next()
+        .is_some_and(|name| name.contains('@'));
     let address = if split_in_password { url } else { address };
     if !address.contains('@') {
         return None;
@@ -23,8 +26,13 @@ pub fn redact_user_info(url: &str) -> Option<String> {
 ///
 /// Part 0 is normally the scheme, but can contain credentials if the URL has no `://`.
 fn redact_part((index, part): (usize, &str)) -> String {
-    let Some((user_info, rest)) = part.rsplit_once('@') else { return part.to_owned() };
-    let scheme = user_info.split_once(':').filter(|_| index == 0).map(|(scheme, _)| format!("{scheme}:"));
+    let Some((user_info, rest)) = part.rsplit_once('@') else {
+        return part.to_owned();
+    };
+    let scheme = user_info
+        .split_once(':')
+        .filter(|_| index == 0)
+        .map(|(scheme, _)| format!("{scheme}:"));
     // Strip the query.
     let rest = rest.split('?').next().unwrap_or_default();
     format!("{}***@{rest}", scheme.unwrap_or_default())
@@ -46,8 +54,14 @@ mod tests {
             ("geheim@h:1", "***@h:1"),
             ("tcp://u:ge@h/e?i:m@h:1", "tcp://***@h:1"),
             ("tcp://u:ge?heim@h:1?jms.foo=1", "tcp://***@h:1"),
-            ("failover:(tcp://u:geheim@h1:1,tcp://h2:1)", "failover:(tcp://***@h1:1,tcp://h2:1)"),
-            ("failover:(tcp://h1:1,tcp://u:geheim@h2:1)?x=1", "failover:(tcp://h1:1,tcp://***@h2:1)"),
+            (
+                "failover:(tcp://u:geheim@h1:1,tcp://h2:1)",
+                "failover:(tcp://***@h1:1,tcp://h2:1)",
+            ),
+            (
+                "failover:(tcp://h1:1,tcp://u:geheim@h2:1)?x=1",
+                "failover:(tcp://h1:1,tcp://***@h2:1)",
+            ),
         ] {
             assert_eq!(redact_user_info(url).as_deref(), Some(redacted), "{url}");
         }
@@ -55,7 +69,13 @@ mod tests {
 
     #[test]
     fn at_sign_in_a_url_query_is_not_mistaken_for_a_credentials_separator() {
-        for url in ["tcp://h:1?jms.userName=a@b", "vm://local", "", "?", "tcp://h:1?a=1&jms.password=@"] {
+        for url in [
+            "tcp://h:1?jms.userName=a@b",
+            "vm://local",
+            "",
+            "?",
+            "tcp://h:1?a=1&jms.password=@",
+        ] {
             assert_eq!(redact_user_info(url), None, "{url}");
         }
     }

@@ -21,7 +21,9 @@ impl VirtualTopics {
     /// Returns whether the prefix consists of literal and `*` segments, each followed by a dot.
     #[must_use]
     pub fn has_valid_prefix(&self) -> bool {
-        let Some(segments) = self.prefix.strip_suffix('.') else { return false };
+        let Some(segments) = self.prefix.strip_suffix('.') else {
+            return false;
+        };
         segments.split('.').all(|it| !it.is_empty() && it != ">")
             && DestinationPattern::queue(segments).is_ok()
     }
@@ -53,10 +55,16 @@ impl VirtualTopics {
     #[must_use]
     pub fn group_of<'a>(&self, queue: &'a Destination) -> Option<&'a str> {
         self.topic_of(queue)?;
-        let (end, _) =
-            queue.name().match_indices('.').nth(self.prefix.matches('.').count().checked_sub(1)?)?;
+        let (end, _) = queue
+            .name()
+            .match_indices('.')
+            .nth(self.prefix.matches('.').count().checked_sub(1)?)?;
         let group = &queue.name()[..=end];
-        if group.split('.').any(|it| matches!(it, "*" | ">")) { None } else { Some(group) }
+        if group.split('.').any(|it| matches!(it, "*" | ">")) {
+            None
+        } else {
+            Some(group)
+        }
     }
 }
 
@@ -66,8 +74,16 @@ pub fn most_specific<'a>(
     configured: &'a [VirtualTopics],
     queue: &Destination,
 ) -> Option<(&'a VirtualTopics, Destination)> {
-    let matching = configured.iter().filter_map(|it| Some((it, it.topic_of(queue)?)));
-    matching.reduce(|a, b| if b.0.topics.is_more_specific_than(&a.0.topics) { b } else { a })
+    let matching = configured
+        .iter()
+        .filter_map(|it| Some((it, it.topic_of(queue)?)));
+    matching.reduce(|a, b| {
+        if b.0.topics.is_more_specific_than(&a.0.topics) {
+            b
+        } else {
+            a
+        }
+    })
 }
 
 /// Like [`Destination::virtual_topic`], for both the `configured` and the default names.
@@ -93,9 +109,12 @@ pub fn consumer_queues(configured: &[VirtualTopics], topic: &Destination) -> Vec
         prefixes.push(DEFAULT_PREFIX);
     }
 
-    let queues =
-        prefixes.into_iter().filter_map(|it| Destination::queue(&format!("{it}{}", topic.name())).ok());
-    queues.filter(|queue| topic_of(configured, queue).is_some_and(|it| it.overlaps(topic))).collect()
+    let queues = prefixes
+        .into_iter()
+        .filter_map(|it| Destination::queue(&format!("{it}{}", topic.name())).ok());
+    queues
+        .filter(|queue| topic_of(configured, queue).is_some_and(|it| it.overlaps(topic)))
+        .collect()
 }
 
 /// Returns the pattern for the names that match both patterns, or `None` if there are no such names.
@@ -132,7 +151,11 @@ mod tests {
     #[test]
     fn topic_and_group_are_derived_from_the_queue_name() {
         let topics = DestinationPattern::topic("events.*.>").unwrap();
-        let names = VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: false };
+        let names = VirtualTopics {
+            topics,
+            prefix: "Sub.*.".to_owned(),
+            is_selector_aware: false,
+        };
         for (name, topic, group) in [
             ("Sub.a.events.x.y", Some("events.x.y"), Some("Sub.a.")),
             ("Sub.a.>", Some("events.*.>"), Some("Sub.a.")),
@@ -145,7 +168,11 @@ mod tests {
             ("orders.>", None, None),
         ] {
             let queue = Destination::queue(name).unwrap();
-            assert_eq!(names.topic_of(&queue).as_ref().map(Destination::name), topic, "{name}");
+            assert_eq!(
+                names.topic_of(&queue).as_ref().map(Destination::name),
+                topic,
+                "{name}"
+            );
             assert_eq!(names.group_of(&queue), group, "{name}");
         }
     }

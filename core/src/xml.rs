@@ -73,7 +73,10 @@ impl<'a> Element<'a> {
     /// Returns the value of an attribute. An attribute without a prefix has the empty namespace.
     #[must_use]
     pub fn attribute(&self, namespace: &str, name: &str) -> Option<&str> {
-        let (_, _, value) = self.attributes.iter().find(|it| &*it.0 == namespace && it.1 == name)?;
+        let (_, _, value) = self
+            .attributes
+            .iter()
+            .find(|it| &*it.0 == namespace && it.1 == name)?;
         Some(value)
     }
 
@@ -95,12 +98,16 @@ impl<'a> Element<'a> {
         let mut named = Vec::new();
         for (index, attribute) in tag.attributes().enumerate() {
             if index == MAX_ATTRIBUTES {
-                return Err(invalid(format!("an element has more than {MAX_ATTRIBUTES} attributes")));
+                return Err(invalid(format!(
+                    "an element has more than {MAX_ATTRIBUTES} attributes"
+                )));
             }
 
             let attribute = attribute.map_err(invalid)?;
             let key = attribute.key.into_inner();
-            let value = attribute.normalized_value(XmlVersion::Implicit1_0).map_err(invalid)?;
+            let value = attribute
+                .normalized_value(XmlVersion::Implicit1_0)
+                .map_err(invalid)?;
             // XML requires whitespace between attributes, but quick-xml does not check for it.
             let before = &tag[..key.as_ptr().addr() - tag.as_ptr().addr()];
             if !before.ends_with(is_space) || attribute.value.contains('<') || !is_text(&value) {
@@ -120,9 +127,16 @@ impl<'a> Element<'a> {
         let scope = extend_scope(outer, &declared)?;
         let mut attributes = Vec::<(Arc<str>, String, String)>::new();
         for (prefix, name, value) in named {
-            let namespace = if prefix.is_empty() { Arc::default() } else { resolve(&scope, prefix)? };
+            let namespace = if prefix.is_empty() {
+                Arc::default()
+            } else {
+                resolve(&scope, prefix)?
+            };
             // quick-xml compares only the prefixes, but two different prefixes can stand for the same namespace.
-            if attributes.iter().any(|(other, known, _)| known == name && *other == namespace) {
+            if attributes
+                .iter()
+                .any(|(other, known, _)| known == name && *other == namespace)
+            {
                 return Err(invalid(format!("attribute `{name}` is repeated")));
             }
             attributes.push((namespace, name.to_owned(), value));
@@ -164,9 +178,14 @@ fn extend_scope(outer: &Scope, declared: &[(Arc<str>, Arc<str>)]) -> Result<Scop
         }
     }
 
-    let inherited = outer.iter().filter(|(prefix, _)| !declared.iter().any(|(own, _)| own == prefix));
+    let inherited = outer
+        .iter()
+        .filter(|(prefix, _)| !declared.iter().any(|(own, _)| own == prefix));
     let scope: Scope = inherited.chain(declared).cloned().collect();
-    let bytes: usize = scope.iter().map(|(prefix, namespace)| prefix.len() + namespace.len()).sum();
+    let bytes: usize = scope
+        .iter()
+        .map(|(prefix, namespace)| prefix.len() + namespace.len())
+        .sum();
     if scope.len() > MAX_NAMESPACES || bytes > MAX_NAMESPACE_BYTES {
         return Err(invalid(format!(
             "namespaces exceed the limit of {MAX_NAMESPACES} declarations or {MAX_NAMESPACE_BYTES} bytes"
@@ -266,7 +285,9 @@ pub fn escape(text: &str) -> String {
 /// Fails if the document is malformed, has a DTD or a processing instruction, or exceeds a limit on size or depth.
 pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
     if document.len() > MAX_BYTES {
-        return Err(invalid(format!("the document exceeds the limit of {MAX_BYTES} bytes")));
+        return Err(invalid(format!(
+            "the document exceeds the limit of {MAX_BYTES} bytes"
+        )));
     }
     if !is_text(document) {
         return Err(invalid("the document contains a control character"));
@@ -286,9 +307,13 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
     loop {
         let start = reader.buffer_position() as usize;
         let text = match reader.read_event().map_err(invalid)? {
-            Event::Start(_) if root.is_some() => return Err(invalid("the document has several roots")),
+            Event::Start(_) if root.is_some() => {
+                return Err(invalid("the document has several roots"));
+            }
             Event::Start(_) if open.len() == MAX_DEPTH => {
-                return Err(invalid(format!("elements are nested more than {MAX_DEPTH} levels deep")));
+                return Err(invalid(format!(
+                    "elements are nested more than {MAX_DEPTH} levels deep"
+                )));
             }
             Event::Start(tag) => {
                 let outer = open.last().map_or(&no_namespaces, |parent| &parent.scope);
@@ -297,13 +322,17 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
                     nodes += 1 + element.attributes.len();
                 }
                 if nodes > MAX_NODES {
-                    return Err(invalid(format!("the outer levels have more than {MAX_NODES} nodes")));
+                    return Err(invalid(format!(
+                        "the outer levels have more than {MAX_NODES} nodes"
+                    )));
                 }
                 open.push(element);
                 continue;
             }
             Event::End(_) => {
-                let mut element = open.pop().ok_or_else(|| invalid("an end tag has no start tag"))?;
+                let mut element = open
+                    .pop()
+                    .ok_or_else(|| invalid("an end tag has no start tag"))?;
                 let remaining = document.len() - reader.buffer_position() as usize;
                 element.source = &element.source[..element.source.len() - remaining];
                 let is_kept = open.len() < levels;
@@ -314,7 +343,9 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
                 }
                 continue;
             }
-            Event::Text(text) if text.contains("]]>") => return Err(invalid("text contains `]]>`")),
+            Event::Text(text) if text.contains("]]>") => {
+                return Err(invalid("text contains `]]>`"));
+            }
             Event::Text(text) => text.xml10_content(),
             Event::CData(text) => text.xml10_content(),
             Event::GeneralRef(name) => match name.resolve_char_ref().map_err(invalid)? {
@@ -325,7 +356,9 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
             },
             Event::Decl(_) if start == 0 => continue,
             Event::Comment(_) | Event::Empty(_) => continue,
-            Event::Decl(_) | Event::PI(_) => return Err(invalid("processing instructions are not allowed")),
+            Event::Decl(_) | Event::PI(_) => {
+                return Err(invalid("processing instructions are not allowed"));
+            }
             Event::DocType(_) => return Err(invalid("a DTD is not allowed")),
             Event::Eof => return root.ok_or_else(|| invalid("the document is incomplete")),
         };
@@ -333,7 +366,9 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
         let is_kept = open.len() < levels;
         match open.last_mut() {
             Some(element) if is_kept => element.text += &text,
-            None if !text.chars().all(is_space) => return Err(invalid("text is outside the root element")),
+            None if !text.chars().all(is_space) => {
+                return Err(invalid("text is outside the root element"));
+            }
             _ => {}
         }
     }
@@ -349,11 +384,17 @@ mod tests {
                         <![CDATA[<]]><p:b xmlns='urn:b'>é<c/></p:b> <d/></a>\n";
         let root = parse(document, 2).unwrap();
         assert!(root.is("urn:a", "a"));
-        assert_eq!((root.text.as_str(), root.attribute("urn:p", "k")), ("x&ü< ", Some("<")));
+        assert_eq!(
+            (root.text.as_str(), root.attribute("urn:p", "k")),
+            ("x&ü< ", Some("<"))
+        );
         let b = root.child("urn:p", "b").unwrap();
         let d = root.child("urn:a", "d").unwrap();
         assert!(b.children.is_empty());
-        assert_eq!(b.to_document(), "<p:b xmlns:p=\"urn:p\" xmlns='urn:b'>é<c/></p:b>");
+        assert_eq!(
+            b.to_document(),
+            "<p:b xmlns:p=\"urn:p\" xmlns='urn:b'>é<c/></p:b>"
+        );
         assert_eq!(d.to_document(), "<d xmlns=\"urn:a\" xmlns:p=\"urn:p\"/>");
     }
 
@@ -365,8 +406,20 @@ mod tests {
             ("<a>".repeat(MAX_DEPTH + 1), "nested"),
             (" ".repeat(MAX_BYTES + 1), "bytes"),
             (format!("<a>{}</a>", "<b/>".repeat(MAX_NODES)), "nodes"),
-            (format!("<a{}/>", repeat(MAX_ATTRIBUTES + 1, |n| format!(" a{n}=''"))), "attributes"),
-            (format!("<a{}/>", repeat(MAX_NAMESPACES + 1, |n| format!(" xmlns:a{n}='u'"))), "namespaces"),
+            (
+                format!(
+                    "<a{}/>",
+                    repeat(MAX_ATTRIBUTES + 1, |n| format!(" a{n}=''"))
+                ),
+                "attributes",
+            ),
+            (
+                format!(
+                    "<a{}/>",
+                    repeat(MAX_NAMESPACES + 1, |n| format!(" xmlns:a{n}='u'"))
+                ),
+                "namespaces",
+            ),
         ] {
             let error = parse(&document, 2).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");

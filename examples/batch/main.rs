@@ -12,7 +12,9 @@ struct Reading {
 async fn store_readings(readings: Batch<Reading>) -> Result<(), ListenerError> {
     // Like a bulk `INSERT`, this handler rejects the whole batch without identifying the invalid row.
     if readings.iter().any(|reading| reading.watts < 0) {
-        return Err(ListenerError::dead_letter("constraint violated: watts >= 0"));
+        return Err(ListenerError::dead_letter(
+            "constraint violated: watts >= 0",
+        ));
     }
 
     println!("readings stored: {}", readings.len());
@@ -31,7 +33,9 @@ async fn main() -> Result<(), Error> {
 
     for meter in 0..250 {
         let watts = if meter == 142 { -1 } else { 400 };
-        template.convert_and_send_to("readings", &Reading { meter, watts }).await?;
+        template
+            .convert_and_send_to("readings", &Reading { meter, watts })
+            .await?;
     }
 
     app.run_until_shutdown().await

@@ -21,7 +21,9 @@ async fn on_line(line: String, #[header("user")] user: String) {
 
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
-    let url = env::args().nth(1).unwrap_or_else(|| "tcp://127.0.0.1:61616".to_owned());
+    let url = env::args()
+        .nth(1)
+        .unwrap_or_else(|| "tcp://127.0.0.1:61616".to_owned());
     let app = Application::builder().url(url).start().await?;
     let (template, user) = (app.template()?, env::var("CHAT_USER")?);
 
@@ -32,7 +34,11 @@ async fn main() -> anyhow::Result<()> {
 
     // Reading blocks only the main thread. The listener runs on the runtime's worker threads.
     for line in io::stdin().lines() {
-        template.to(&room).property("user", user.as_str()).convert_and_send(&line?).await?;
+        template
+            .to(&room)
+            .property("user", user.as_str())
+            .convert_and_send(&line?)
+            .await?;
     }
 
     app.stop().await;

@@ -53,15 +53,33 @@ fn read_orders(directory: &Path) -> csv::Result<Vec<Order>> {
     }
 
     let mut orders = BTreeMap::new();
-    for OrderRow { order_id, email, total } in
-        csv::Reader::from_path(directory.join("orders.csv"))?.deserialize().flatten()
+    for OrderRow {
+        order_id,
+        email,
+        total,
+    } in csv::Reader::from_path(directory.join("orders.csv"))?
+        .deserialize()
+        .flatten()
     {
         let cents = (total * 100.0).round() as i64;
-        orders.insert(order_id, Order { order_id, email, cents, products: BTreeMap::new() });
+        orders.insert(
+            order_id,
+            Order {
+                order_id,
+                email,
+                cents,
+                products: BTreeMap::new(),
+            },
+        );
     }
 
-    for LineRow { order_id, product, quantity } in
-        csv::Reader::from_path(directory.join("order_lines.csv"))?.deserialize().flatten()
+    for LineRow {
+        order_id,
+        product,
+        quantity,
+    } in csv::Reader::from_path(directory.join("order_lines.csv"))?
+        .deserialize()
+        .flatten()
     {
         if let Some(order) = orders.get_mut(&order_id) {
             *order.products.entry(product).or_default() += i64::from(quantity);

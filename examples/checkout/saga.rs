@@ -3,8 +3,8 @@
 use corriere::prelude::*;
 
 use crate::messages::{
-    CANCELLATIONS, CHARGES, Cancellation, EMAILS, ORDERS, Order, PAYMENTS, Payment, REFUNDS, RELEASES,
-    RESERVATIONS, RESERVED, Reservation, SHIPMENTS, SHIPPED, Shipment,
+    CANCELLATIONS, CHARGES, Cancellation, EMAILS, ORDERS, Order, PAYMENTS, Payment, REFUNDS,
+    RELEASES, RESERVATIONS, RESERVED, Reservation, SHIPMENTS, SHIPPED, Shipment,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -56,7 +56,10 @@ impl Checkout {
     #[on(queue = SHIPPED)]
     async fn shipped(&mut self, shipment: Shipment, saga: &mut Saga<Self>) {
         if let Self::Shipping(order) = self {
-            saga.send(EMAILS, &order.email(&format!("is on its way as parcel {}", shipment.parcel)));
+            saga.send(
+                EMAILS,
+                &order.email(&format!("is on its way as parcel {}", shipment.parcel)),
+            );
             saga.complete();
             *self = Self::Shipped;
         }
@@ -81,7 +84,10 @@ impl Checkout {
         }
 
         if let Self::Reserving(order) | Self::Paying(order) = self {
-            saga.send(EMAILS, &order.email(&format!("was cancelled because {reason}")));
+            saga.send(
+                EMAILS,
+                &order.email(&format!("was cancelled because {reason}")),
+            );
             saga.complete();
             *self = Self::Cancelled(order.clone());
         }

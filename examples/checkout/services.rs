@@ -4,8 +4,8 @@ use corriere::prelude::*;
 use corriere::sql::sqlx;
 
 use crate::messages::{
-    CHARGES, EMAILS, Email, Order, PAYMENTS, Payment, REFUNDS, RELEASES, RESERVATIONS, RESERVED, Reservation,
-    SHIPMENTS, SHIPPED, Shipment,
+    CHARGES, EMAILS, Email, Order, PAYMENTS, Payment, REFUNDS, RELEASES, RESERVATIONS, RESERVED,
+    Reservation, SHIPMENTS, SHIPPED, Shipment,
 };
 
 pub(crate) const TABLES: &str = "
@@ -22,7 +22,10 @@ async fn reserve(order: Order, mut inbox: Inbox) -> sqlx::Result<Reservation> {
         change_stock(&mut inbox, &order, 1).await?;
     }
 
-    Ok(Reservation { order_id: order.order_id, is_in_stock })
+    Ok(Reservation {
+        order_id: order.order_id,
+        is_in_stock,
+    })
 }
 
 #[jms_listener(queue = RELEASES)]
@@ -34,7 +37,10 @@ async fn release(order: Order, mut inbox: Inbox) -> sqlx::Result<()> {
 /// Simulates the bank. It declines the payment if the order id ends in 3, and answers too late if the order id ends in 7.
 #[jms_listener(queue = CHARGES)]
 async fn charge(order: Order, mut inbox: Inbox, template: Bean<JmsTemplate>) -> anyhow::Result<()> {
-    let payment = Payment { order_id: order.order_id, is_approved: order.order_id % 10 != 3 };
+    let payment = Payment {
+        order_id: order.order_id,
+        is_approved: order.order_id % 10 != 3,
+    };
     if payment.is_approved {
         record(&mut inbox, order.order_id, "charge", order.cents).await?;
     }
@@ -55,7 +61,10 @@ async fn refund(order: Order, mut inbox: Inbox) -> sqlx::Result<()> {
 #[jms_listener(queue = SHIPMENTS, send_to = SHIPPED)]
 async fn ship(order: Order, mut inbox: Inbox) -> sqlx::Result<Shipment> {
     record(&mut inbox, order.order_id, "ship", 0).await?;
-    Ok(Shipment { order_id: order.order_id, parcel: format!("P{}", order.order_id) })
+    Ok(Shipment {
+        order_id: order.order_id,
+        parcel: format!("P{}", order.order_id),
+    })
 }
 
 #[jms_listener(queue = EMAILS)]
@@ -72,7 +81,10 @@ async fn change_stock(inbox: &mut Inbox, order: &Order, sign: i64) -> sqlx::Resu
     let mut is_in_stock = true;
     for (product, quantity) in &order.products {
         let change = sign * quantity;
-        let query = sqlx::query_scalar(upsert).bind(product).bind(INITIAL_STOCK + change).bind(change);
+        let query = sqlx::query_scalar(upsert)
+            .bind(product)
+            .bind(INITIAL_STOCK + change)
+            .bind(change);
         let left: i64 = query.fetch_one(&mut **inbox).await?;
         is_in_stock &= left >= 0;
     }
@@ -81,7 +93,9 @@ async fn change_stock(inbox: &mut Inbox, order: &Order, sign: i64) -> sqlx::Resu
 }
 
 async fn record(inbox: &mut Inbox, order_id: i64, action: &str, cents: i64) -> sqlx::Result<()> {
-    let insert =
-        sqlx::query("INSERT INTO ledger VALUES ($1, $2, $3)").bind(order_id).bind(action).bind(cents);
+    let insert = sqlx::query("INSERT INTO ledger VALUES ($1, $2, $3)")
+        .bind(order_id)
+        .bind(action)
+        .bind(cents);
     insert.execute(&mut **inbox).await.map(drop)
 }

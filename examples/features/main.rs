@@ -31,7 +31,10 @@ async fn main() -> anyhow::Result<()> {
         }
     };
 
-    println!("{}", demos::run(&feature, ConnectionFactory::from_url(&url)?).await?);
+    println!(
+        "{}",
+        demos::run(&feature, ConnectionFactory::from_url(&url)?).await?
+    );
 
     if let Some(app) = embedded {
         app.stop().await;

@@ -20,10 +20,18 @@ async fn on_email(email: Email, received: Bean<Notify>) {
 
 #[corriere::main]
 async fn main() -> Result<(), Error> {
-    let app = Application::from_config(CONFIG)?.bean(Notify::new()).start().await?;
+    let app = Application::from_config(CONFIG)?
+        .bean(Notify::new())
+        .start()
+        .await?;
 
-    let email = Email { to: "info@example.com".to_owned(), body: "Hello".to_owned() };
-    app.template()?.convert_and_send_to("mailbox", &email).await?;
+    let email = Email {
+        to: "info@example.com".to_owned(),
+        body: "Hello".to_owned(),
+    };
+    app.template()?
+        .convert_and_send_to("mailbox", &email)
+        .await?;
 
     app.bean_by_type::<Bean<Notify>>()?.notified().await;
     app.stop().await;

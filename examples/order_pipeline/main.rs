@@ -29,7 +29,12 @@ use crate::runner::Arguments;
 /// Validates an order and produces its confirmation in one transaction.
 ///
 /// Invalid orders are dead-lettered immediately, because a retry cannot fix them.
-#[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "emails")]
+#[jms_listener(
+    queue = "orders",
+    ack = "transacted",
+    concurrency = "2-8",
+    send_to = "emails"
+)]
 async fn on_order(entry: RawOrder) -> Result<Email, ListenerError> {
     let order = Order::validate(&entry).or_dead_letter()?;
     Ok(Email::confirmation(&order))

@@ -72,20 +72,28 @@ pub(crate) enum ValidationError {
     #[error("invalid ship date: {shipped} is earlier than the order date {ordered}")]
     ShippedBeforeOrdered { shipped: Date, ordered: Date },
     #[error("invalid number: `{field}` is `{value}`; expected {expected}")]
-    Number { field: &'static str, value: String, expected: &'static str },
+    Number {
+        field: &'static str,
+        value: String,
+        expected: &'static str,
+    },
     #[error(
         "invalid price: `{product}` costs {price}; expected a non-negative amount below one billion \
          with at most four decimal places"
     )]
     Price { product: String, price: Decimal },
-    #[error("invalid quantity: the quantity of `{product}` is {quantity}; expected 1 to {MAX_QUANTITY}")]
+    #[error(
+        "invalid quantity: the quantity of `{product}` is {quantity}; expected 1 to {MAX_QUANTITY}"
+    )]
     Quantity { product: String, quantity: i64 },
     #[error(
         "invalid discount: the discount on `{product}` is {discount}; expected a value from 0 to 1 \
          with at most four decimal places"
     )]
     Discount { product: String, discount: Decimal },
-    #[error("invalid freight: {freight}; expected 0 to 999999999.99 with at most two decimal places")]
+    #[error(
+        "invalid freight: {freight}; expected 0 to 999999999.99 with at most two decimal places"
+    )]
     Freight { freight: Decimal },
     #[error("invalid total: {total} does not match the sum of the order lines ({sum})")]
     Total { total: Decimal, sum: Decimal },
@@ -103,10 +111,13 @@ impl Order {
     fn parse(entry: &RawOrder) -> Result<Self, ValidationError> {
         let id = id(entry)?;
         if let Some(first) = &entry.duplicate_of {
-            return Err(ValidationError::Duplicate { first: first.clone() });
+            return Err(ValidationError::Duplicate {
+                first: first.clone(),
+            });
         }
-        let record =
-            entry.record.as_ref().ok_or(ValidationError::NoSuchOrder { lines: entry.lines.len() })?;
+        let record = entry.record.as_ref().ok_or(ValidationError::NoSuchOrder {
+            lines: entry.lines.len(),
+        })?;
         if entry.lines.is_empty() {
             return Err(ValidationError::NoLines);
         }
@@ -123,7 +134,11 @@ impl Order {
             email: address(&record.email)?,
             ship_to: ship_to(record)?,
             freight: decimal("freight", &record.freight)?,
-            lines: entry.lines.iter().map(Line::parse).collect::<Result<_, _>>()?,
+            lines: entry
+                .lines
+                .iter()
+                .map(Line::parse)
+                .collect::<Result<_, _>>()?,
             total: decimal("total", &record.total)?,
         };
 
@@ -134,19 +149,33 @@ impl Order {
     /// Validates the ship date, the freight charge and the order total.
     fn check_consistency(&self) -> Result<(), ValidationError> {
         if let Some(shipped) = self.shipped.filter(|shipped| *shipped < self.ordered) {
-            return Err(ValidationError::ShippedBeforeOrdered { shipped, ordered: self.ordered });
+            return Err(ValidationError::ShippedBeforeOrdered {
+                shipped,
+                ordered: self.ordered,
+            });
         }
         if !is_amount(self.freight, 2) {
-            return Err(ValidationError::Freight { freight: self.freight });
+            return Err(ValidationError::Freight {
+                freight: self.freight,
+            });
         }
 
         let sum: Decimal = self.lines.iter().map(|line| line.amount).sum();
         // Data sources differ in how they round half a cent, so accept both directions.
         let half_a_cent = Decimal::new(5, 3);
-        let difference = sum.checked_sub(self.total).map(|difference| difference.abs());
+        let difference = sum
+            .checked_sub(self.total)
+            .map(|difference| difference.abs());
         match difference {
-            Some(difference) if difference <= half_a_cent && self.total.normalize().scale() <= 2 => Ok(()),
-            _ => Err(ValidationError::Total { total: self.total, sum: sum.normalize() }),
+            Some(difference)
+                if difference <= half_a_cent && self.total.normalize().scale() <= 2 =>
+            {
+                Ok(())
+            }
+            _ => Err(ValidationError::Total {
+                total: self.total,
+                sum: sum.normalize(),
+            }),
         }
     }
 }
@@ -159,9 +188,14 @@ impl Line {
         let discount = decimal("discount", &record.discount)?;
 
         if !is_amount(unit_price, 4) {
-            return Err(ValidationError::Price { product, price: unit_price });
+            return Err(ValidationError::Price {
+                product,
+                price: unit_price,
+            });
         }
-        let Some(quantity) = u32::try_from(quantity).ok().filter(|_| (1..=MAX_QUANTITY).contains(&quantity))
+        let Some(quantity) = u32::try_from(quantity)
+            .ok()
+            .filter(|_| (1..=MAX_QUANTITY).contains(&quantity))
         else {
             return Err(ValidationError::Quantity { product, quantity });
         };
@@ -171,7 +205,13 @@ impl Line {
 
         // This is exact: 15 integer digits and 8 fractional digits fit in a `Decimal`.
         let amount = unit_price * Decimal::from(quantity) * (Decimal::ONE - discount);
-        Ok(Self { product, unit_price, quantity, discount, amount })
+        Ok(Self {
+            product,
+            unit_price,
+            quantity,
+            discount,
+            amount,
+        })
     }
 }
 
@@ -194,7 +234,10 @@ fn ship_to(record: &OrderRecord) -> Result<Vec<String>, ValidationError> {
     let postal_code = check_length("ship_postal_code", &record.ship_postal_code)?.trim();
     let city = check_length("ship_city", &record.ship_city)?.trim();
     let region = check_length("ship_region", &record.ship_region)?.trim();
-    let locality = [postal_code, city, region].map(str::to_owned).into_iter().filter(|part| !part.is_empty());
+    let locality = [postal_code, city, region]
+        .map(str::to_owned)
+        .into_iter()
+        .filter(|part| !part.is_empty());
 
     let lines = [
         check_length("ship_name", &record.ship_name)?,
@@ -202,7 +245,11 @@ fn ship_to(record: &OrderRecord) -> Result<Vec<String>, ValidationError> {
         &locality.collect::<Vec<_>>().join(" "),
         check_length("ship_country", &record.ship_country)?,
     ];
-    Ok(lines.map(|line| line.trim().to_owned()).into_iter().filter(|line| !line.is_empty()).collect())
+    Ok(lines
+        .map(|line| line.trim().to_owned())
+        .into_iter()
+        .filter(|line| !line.is_empty())
+        .collect())
 }
 
 fn check_length<'a>(field: &'static str, value: &'a str) -> Result<&'a str, ValidationError> {
@@ -226,15 +273,26 @@ fn required(field: &'static str, value: &str) -> Result<String, ValidationError>
 fn address(value: &str) -> Result<Address, ValidationError> {
     let value = check_length("email", value)?;
     let address = value.parse::<Address>().ok().filter(|_| value.is_ascii());
-    let address =
-        address.filter(|address| value.parse().is_ok_and(|Mailbox { email, .. }| email == *address));
-    address.ok_or_else(|| ValidationError::Email { value: value.to_owned() })
+    let address = address.filter(|address| {
+        value
+            .parse()
+            .is_ok_and(|Mailbox { email, .. }| email == *address)
+    });
+    address.ok_or_else(|| ValidationError::Email {
+        value: value.to_owned(),
+    })
 }
 
 fn date(field: &'static str, value: &str) -> Result<Date, ValidationError> {
     // jiff also accepts other ISO 8601 forms, such as `20250101` and date-times. None of them has this length.
-    let date = check_length(field, value)?.parse().ok().filter(|_| value.len() == "YYYY-MM-DD".len());
-    date.ok_or_else(|| ValidationError::Date { field, value: value.to_owned() })
+    let date = check_length(field, value)?
+        .parse()
+        .ok()
+        .filter(|_| value.len() == "YYYY-MM-DD".len());
+    date.ok_or_else(|| ValidationError::Date {
+        field,
+        value: value.to_owned(),
+    })
 }
 
 fn decimal(field: &'static str, value: &str) -> Result<Decimal, ValidationError> {
@@ -243,16 +301,23 @@ fn decimal(field: &'static str, value: &str) -> Result<Decimal, ValidationError>
 }
 
 fn integer(field: &'static str, value: &str) -> Result<i64, ValidationError> {
-    check_length(field, value)?.parse().map_err(|_| not_a_number(field, value, "an integer"))
+    check_length(field, value)?
+        .parse()
+        .map_err(|_| not_a_number(field, value, "an integer"))
 }
 
 fn not_a_number(field: &'static str, value: &str, expected: &'static str) -> ValidationError {
-    ValidationError::Number { field, value: value.to_owned(), expected }
+    ValidationError::Number {
+        field,
+        value: value.to_owned(),
+        expected,
+    }
 }
 
 /// Returns whether `amount` is non-negative, below one billion and has at most `decimals` decimal places.
 fn is_amount(amount: Decimal, decimals: u32) -> bool {
-    (Decimal::ZERO..Decimal::from(1_000_000_000)).contains(&amount) && amount.normalize().scale() <= decimals
+    (Decimal::ZERO..Decimal::from(1_000_000_000)).contains(&amount)
+        && amount.normalize().scale() <= decimals
 }
 
 #[cfg(test)]
@@ -313,34 +378,100 @@ mod tests {
     #[test]
     fn invalid_orders_are_categorised_by_the_kind_of_error() {
         let set = |field: &mut String, value: &str| value.clone_into(field);
-        assert_eq!(category(|entry, _, _| set(&mut entry.order_id, "")), "invalid order ID");
-        assert_eq!(category(|entry, _, _| set(&mut entry.order_id, "../1")), "invalid order ID");
+        assert_eq!(
+            category(|entry, _, _| set(&mut entry.order_id, "")),
+            "invalid order ID"
+        );
+        assert_eq!(
+            category(|entry, _, _| set(&mut entry.order_id, "../1")),
+            "invalid order ID"
+        );
         assert_eq!(
             category(|entry, _, _| entry.duplicate_of = Some("orders.csv:2".to_owned())),
             "duplicate order"
         );
         assert_eq!(category(|entry, _, _| entry.record = None), "no such order");
         assert_eq!(category(|entry, _, _| entry.lines.clear()), "empty order");
-        assert_eq!(category(|_, record, _| set(&mut record.company, "")), "missing field");
-        assert_eq!(category(|_, record, _| set(&mut record.contact_name, " ")), "missing field");
-        assert_eq!(category(|_, _, line| set(&mut line.product, "")), "missing field");
-        assert_eq!(category(|_, record, _| set(&mut record.email, "")), "invalid e-mail");
-        assert_eq!(category(|_, record, _| set(&mut record.email, "a@b@c.example")), "invalid e-mail");
-        assert_eq!(category(|_, record, _| set(&mut record.email, "søren@c.example")), "invalid e-mail");
-        assert_eq!(category(|_, record, _| set(&mut record.order_date, "02.01.2025")), "invalid date");
-        assert_eq!(category(|_, record, _| set(&mut record.shipped_date, "soon")), "invalid date");
-        assert_eq!(category(|_, record, _| set(&mut record.shipped_date, "2025-01-01")), "invalid ship date");
-        assert_eq!(category(|_, record, _| set(&mut record.total, "")), "invalid number");
-        assert_eq!(category(|_, _, line| set(&mut line.quantity, "1.5")), "invalid number");
-        assert_eq!(category(|_, _, line| set(&mut line.unit_price, "7,00")), "invalid number");
-        assert_eq!(category(|_, _, line| set(&mut line.unit_price, "-7")), "invalid price");
-        assert_eq!(category(|_, _, line| set(&mut line.quantity, "0")), "invalid quantity");
-        assert_eq!(category(|_, _, line| set(&mut line.quantity, "-3")), "invalid quantity");
-        assert_eq!(category(|_, _, line| set(&mut line.discount, "1.01")), "invalid discount");
-        assert_eq!(category(|_, _, line| set(&mut line.discount, "-0.01")), "invalid discount");
-        assert_eq!(category(|_, record, _| set(&mut record.freight, "-1")), "invalid freight");
-        assert_eq!(category(|_, record, _| set(&mut record.total, "19.96")), "invalid total");
-        assert_eq!(category(|_, record, _| set(&mut record.total, "19.951")), "invalid total");
+        assert_eq!(
+            category(|_, record, _| set(&mut record.company, "")),
+            "missing field"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.contact_name, " ")),
+            "missing field"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.product, "")),
+            "missing field"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.email, "")),
+            "invalid e-mail"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.email, "a@b@c.example")),
+            "invalid e-mail"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.email, "søren@c.example")),
+            "invalid e-mail"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.order_date, "02.01.2025")),
+            "invalid date"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.shipped_date, "soon")),
+            "invalid date"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.shipped_date, "2025-01-01")),
+            "invalid ship date"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.total, "")),
+            "invalid number"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.quantity, "1.5")),
+            "invalid number"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.unit_price, "7,00")),
+            "invalid number"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.unit_price, "-7")),
+            "invalid price"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.quantity, "0")),
+            "invalid quantity"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.quantity, "-3")),
+            "invalid quantity"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.discount, "1.01")),
+            "invalid discount"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.discount, "-0.01")),
+            "invalid discount"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.freight, "-1")),
+            "invalid freight"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.total, "19.96")),
+            "invalid total"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.total, "19.951")),
+            "invalid total"
+        );
     }
 
     #[test]
@@ -349,7 +480,11 @@ mod tests {
         let tiny = "0.0000000000000000000000000001";
         let set = |field: &mut String, value: &str| value.clone_into(field);
         for price in [huge, tiny, "1000000000", "0.00001"] {
-            assert_eq!(category(|_, _, line| set(&mut line.unit_price, price)), "invalid price", "{price}");
+            assert_eq!(
+                category(|_, _, line| set(&mut line.unit_price, price)),
+                "invalid price",
+                "{price}"
+            );
         }
         for quantity in ["1000001", "9223372036854775807"] {
             assert_eq!(
@@ -358,7 +493,10 @@ mod tests {
                 "{quantity}"
             );
         }
-        assert_eq!(category(|_, _, line| set(&mut line.quantity, huge)), "invalid number");
+        assert_eq!(
+            category(|_, _, line| set(&mut line.quantity, huge)),
+            "invalid number"
+        );
         for discount in [tiny, "0.05001"] {
             assert_eq!(
                 category(|_, _, line| set(&mut line.discount, discount)),
@@ -373,17 +511,34 @@ mod tests {
                 "{freight}"
             );
         }
-        assert_eq!(category(|_, record, _| set(&mut record.total, &format!("-{huge}"))), "invalid total");
+        assert_eq!(
+            category(|_, record, _| set(&mut record.total, &format!("-{huge}"))),
+            "invalid total"
+        );
     }
 
     #[test]
     fn dates_must_be_valid_calendar_dates_in_yyyy_mm_dd_format() {
-        for bad in
-            ["2025-02-29", "1900-02-29", "2025-04-31", "2025-13-01", "2025-00-10", "2025-01-00", "20250101"]
-        {
+        for bad in [
+            "2025-02-29",
+            "1900-02-29",
+            "2025-04-31",
+            "2025-13-01",
+            "2025-00-10",
+            "2025-01-00",
+            "20250101",
+        ] {
             assert!(date("date", bad).is_err(), "{bad}");
         }
-        for bad in ["", "2025-1-01", "25-01-01", "2025-01-01T00:00", "+025-01-01", "2025/01/01", "-1-01-01"] {
+        for bad in [
+            "",
+            "2025-1-01",
+            "25-01-01",
+            "2025-01-01T00:00",
+            "+025-01-01",
+            "2025/01/01",
+            "-1-01-01",
+        ] {
             assert!(date("date", bad).is_err(), "{bad}");
         }
         for good in ["2024-02-29", "2000-02-29", "1996-07-04", "2025-12-31"] {
@@ -409,33 +564,92 @@ mod tests {
     fn oversized_fields_fail_validation_and_the_error_message_stays_short() {
         let long = "1".repeat(MAX_FIELD_LENGTH + 1);
         let set = |field: &mut String| long.clone_into(field);
-        assert_eq!(category(|_, record, _| set(&mut record.order_date)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.shipped_date)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.company)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.contact_name)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.email)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.ship_name)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.ship_address)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.ship_city)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.ship_region)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.ship_postal_code)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.ship_country)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.freight)), "field too long");
-        assert_eq!(category(|_, record, _| set(&mut record.total)), "field too long");
-        assert_eq!(category(|_, _, line| set(&mut line.product)), "field too long");
-        assert_eq!(category(|_, _, line| set(&mut line.unit_price)), "field too long");
-        assert_eq!(category(|_, _, line| set(&mut line.quantity)), "field too long");
-        assert_eq!(category(|_, _, line| set(&mut line.discount)), "field too long");
-        let invalid = Order::validate(&RawOrder { order_id: long, ..entry() }).unwrap_err();
+        assert_eq!(
+            category(|_, record, _| set(&mut record.order_date)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.shipped_date)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.company)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.contact_name)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.email)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.ship_name)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.ship_address)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.ship_city)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.ship_region)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.ship_postal_code)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.ship_country)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.freight)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, record, _| set(&mut record.total)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.product)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.unit_price)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.quantity)),
+            "field too long"
+        );
+        assert_eq!(
+            category(|_, _, line| set(&mut line.discount)),
+            "field too long"
+        );
+        let invalid = Order::validate(&RawOrder {
+            order_id: long,
+            ..entry()
+        })
+        .unwrap_err();
         assert!(invalid.to_string().len() < 200, "{invalid}");
     }
 
     #[test]
     fn email_address_is_rejected_if_it_cannot_be_used_in_a_mail_header() {
         let email = |value: &str| category(|_, record, _| value.clone_into(&mut record.email));
-        for bad in
-            ["\"a b\"@x.example", "jo@[127.0.0.1]", "<jo@x.example>", "Jo <jo@x.example>", " jo@x.example"]
-        {
+        for bad in [
+            "\"a b\"@x.example",
+            "jo@[127.0.0.1]",
+            "<jo@x.example>",
+            "Jo <jo@x.example>",
+            " jo@x.example",
+        ] {
             assert_eq!(email(bad), "invalid e-mail", "{bad}");
         }
         for good in ["jo+orders@x.example", "o'neil_jr@sub.x-y.example"] {
@@ -459,9 +673,18 @@ mod tests {
 
     #[test]
     fn order_ids_stay_unique_when_the_input_is_repeated() {
-        let mut second = RawOrder { round: 2, ..entry() };
+        let mut second = RawOrder {
+            round: 2,
+            ..entry()
+        };
         assert_eq!(Order::validate(&second).unwrap().id, "5001.2");
-        second = RawOrder { order_id: "5001.2".to_owned(), ..entry() };
-        assert_eq!(Order::validate(&second).unwrap_err().reason, ValidationError::OrderId);
+        second = RawOrder {
+            order_id: "5001.2".to_owned(),
+            ..entry()
+        };
+        assert_eq!(
+            Order::validate(&second).unwrap_err().reason,
+            ValidationError::OrderId
+        );
     }
 }

@@ -32,7 +32,12 @@ struct Email {
 }
 
 /// Consumes an order and sends its confirmation to `emails` in one transaction.
-#[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "emails")]
+#[jms_listener(
+    queue = "orders",
+    ack = "transacted",
+    concurrency = "2-8",
+    send_to = "emails"
+)]
 async fn on_order(order: Order) -> Result<Email, ListenerError> {
     Ok(Email {
         to: order.email,
@@ -42,7 +47,11 @@ async fn on_order(order: Order) -> Result<Email, ListenerError> {
 }
 
 #[jms_listener(queue = "emails", ack = "client")]
-async fn on_email(email: Email, mailer: Bean<Mailer>, delivery: Delivery) -> Result<(), ListenerError> {
+async fn on_email(
+    email: Email,
+    mailer: Bean<Mailer>,
+    delivery: Delivery,
+) -> Result<(), ListenerError> {
     mailer.send(&email).await.or_retry_after(secs(5))?;
     delivery.acknowledge().await?;
     Ok(())
@@ -76,13 +85,19 @@ impl Mailer {
         };
 
         fs::create_dir_all(directory)?;
-        Ok(Self { directory: directory.into(), sent: watch::Sender::new(0) })
+        Ok(Self {
+            directory: directory.into(),
+            sent: watch::Sender::new(0),
+        })
     }
 
     /// Writes the e-mail to a file named after its subject, so that a redelivery overwrites the same file.
     async fn send(&self, email: &Email) -> io::Result<()> {
         let name = email.subject.replace(|c: char| !c.is_alphanumeric(), "-") + ".eml";
-        let text = format!("To: {}\r\nSubject: {}\r\n\r\n{}\r\n", email.to, email.subject, email.body);
+        let text = format!(
+            "To: {}\r\nSubject: {}\r\n\r\n{}\r\n",
+            email.to, email.subject, email.body
+        );
         let path = self.directory.join(name);
 
         let write = move || {
@@ -105,11 +120,16 @@ impl Mailer {
 #[corriere::main]
 async fn main() -> Result<(), Error> {
     // In your project, `Application::start()` finds `config.toml` in the working directory.
-    let app =
-        Application::from_config(concat!(env!("CARGO_MANIFEST_DIR"), "/orders/config.toml"))?.start().await?;
+    let app = Application::from_config(concat!(env!("CARGO_MANIFEST_DIR"), "/orders/config.toml"))?
+        .start()
+        .await?;
 
     let template: JmsTemplate = app.bean("order_template")?;
-    let order = Order { id: 4711, email: "soren@brodsmor.example".to_owned(), total: Decimal::new(89272, 2) };
+    let order = Order {
+        id: 4711,
+        email: "soren@brodsmor.example".to_owned(),
+        total: Decimal::new(89272, 2),
+    };
     template.convert_and_send(&order).await?;
 
     if std::env::args().any(|argument| argument == "--once") {

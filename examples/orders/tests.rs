@@ -16,13 +16,20 @@ async fn start(app: TestApp) -> (RunningTestApp, TempDir) {
     let outbox = TempDir::new().expect("cannot create a temporary directory");
     let app = app
         .config(include_str!("config.toml"))
-        .set("beans.mailer.url", format!("file:{}", outbox.path().display()))
+        .set(
+            "beans.mailer.url",
+            format!("file:{}", outbox.path().display()),
+        )
         .listeners([on_order::DEF, on_email::DEF]);
     (app.start().await, outbox)
 }
 
 fn order() -> Order {
-    Order { id: 7, email: "ada@example.com".to_owned(), total: Decimal::new(1250, 2) }
+    Order {
+        id: 7,
+        email: "ada@example.com".to_owned(),
+        total: Decimal::new(1250, 2),
+    }
 }
 
 #[corriere::test(faults)]

@@ -31,7 +31,10 @@ async fn main() -> Result<(), Error> {
 
 async fn print_statuses(template: &JmsTemplate, count: usize) -> Result<(), Error> {
     for _ in 0..count {
-        if let Some(status) = template.receive_and_convert_from::<String>("status1").await? {
+        if let Some(status) = template
+            .receive_and_convert_from::<String>("status1")
+            .await?
+        {
             println!("{status}");
         }
     }

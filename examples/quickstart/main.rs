@@ -9,7 +9,9 @@ async fn on_greeting(name: String) {
 #[corriere::main]
 async fn main() -> Result<(), Error> {
     let app = Application::start().await?;
-    app.template()?.convert_and_send_to("greetings", "world").await?;
+    app.template()?
+        .convert_and_send_to("greetings", "world")
+        .await?;
 
     app.run_until_shutdown().await
 }

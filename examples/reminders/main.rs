@@ -34,8 +34,15 @@ async fn bill(
     template: Bean<JmsTemplate>,
 ) -> Result<(), TemplateError> {
     for (tenant, cents) in [("acme", 1250), ("globex", 990)] {
-        let invoice = Invoice { number: format!("{tenant}-{}", occurrence.time.0 / 1_000), cents };
-        template.to(INVOICES).property("tenant", tenant).convert_and_send(&Proto(invoice)).await?;
+        let invoice = Invoice {
+            number: format!("{tenant}-{}", occurrence.time.0 / 1_000),
+            cents,
+        };
+        template
+            .to(INVOICES)
+            .property("tenant", tenant)
+            .convert_and_send(&Proto(invoice))
+            .await?;
     }
 
     Ok(())
@@ -51,7 +58,11 @@ async fn on_invoice(
     template: Bean<JmsTemplate>,
 ) -> Result<(), TemplateError> {
     tracing::info!("invoice {} is for {} cents", invoice.number, invoice.cents);
-    template.to(REMINDERS).delay(secs(5)).convert_and_send(&invoice).await?;
+    template
+        .to(REMINDERS)
+        .delay(secs(5))
+        .convert_and_send(&invoice)
+        .await?;
     Ok(())
 }
 
@@ -74,5 +85,8 @@ impl SendMiddleware for RequireTenant {
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
     let config = Document::from_text("config.toml", CONFIG)?.with_environment(std::env::vars());
-    Ok(Application::from_document(config).send_middleware(RequireTenant).run().await?)
+    Ok(Application::from_document(config)
+        .send_middleware(RequireTenant)
+        .run()
+        .await?)
 }

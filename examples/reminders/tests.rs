@@ -6,11 +6,21 @@ use crate::{CONFIG, RequireTenant, bill, on_invoice, on_reminder};
 
 #[corriere::test(faults)]
 async fn each_tenant_is_reminded_five_seconds_after_its_invoice(app: TestApp) {
-    let app = app.config(CONFIG).listeners([bill::DEF, on_invoice::DEF, on_reminder::DEF]);
-    let app = app.customize(|builder| builder.send_middleware(RequireTenant)).start().await;
+    let app = app
+        .config(CONFIG)
+        .listeners([bill::DEF, on_invoice::DEF, on_reminder::DEF]);
+    let app = app
+        .customize(|builder| builder.send_middleware(RequireTenant))
+        .start()
+        .await;
 
     app.advance(secs(10));
-    app.idle().await.settled(on_reminder::DEF).await.acked().times(0);
+    app.idle()
+        .await
+        .settled(on_reminder::DEF)
+        .await
+        .acked()
+        .times(0);
 
     app.advance(secs(5));
     app.settled(on_reminder::DEF).await.acked().times(2);

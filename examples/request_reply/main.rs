@@ -20,11 +20,17 @@ struct Quote {
 /// no reply.
 #[jms_listener(queue = QUOTES, concurrency = "4")]
 async fn quote(request: QuoteRequest) -> Option<Quote> {
-    (request.quantity > 0).then(|| Quote { total_cents: u64::from(request.quantity) * 250 })
+    (request.quantity > 0).then(|| Quote {
+        total_cents: u64::from(request.quantity) * 250,
+    })
 }
 
 async fn print_quote(template: &JmsTemplate, quantity: u32) {
-    match template.to(QUOTES).convert_send_and_receive(&QuoteRequest { quantity }).await {
+    match template
+        .to(QUOTES)
+        .convert_send_and_receive(&QuoteRequest { quantity })
+        .await
+    {
         Ok(reply) => println!("{quantity} items cost {} cents", reply.total_cents),
         Err(error) => println!("{quantity} items have no price: {error}"),
     }

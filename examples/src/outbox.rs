@@ -52,12 +52,19 @@ impl Outbox {
 
         // Use a fixed name, so that the next start removes a probe file left by a crash.
         let probe = directory.join(".probe.part");
-        let result =
-            fs::create_dir_all(&directory).and_then(|()| write_or_remove(&probe, b"probe", remove_if_exists));
+        let result = fs::create_dir_all(&directory)
+            .and_then(|()| write_or_remove(&probe, b"probe", remove_if_exists));
 
         match result {
-            Ok(()) => Ok(Self { directory, is_shared: false, failure: watch::Sender::new(None) }),
-            Err(source) => Err(OutboxError::Write { path: directory, source }),
+            Ok(()) => Ok(Self {
+                directory,
+                is_shared: false,
+                failure: watch::Sender::new(None),
+            }),
+            Err(source) => Err(OutboxError::Write {
+                path: directory,
+                source,
+            }),
         }
     }
 
@@ -76,11 +83,15 @@ impl Outbox {
     /// Fails on any I/O error, after removing the temporary file.
     pub fn put(&self, name: &str, mail: &[u8]) -> Result<(), Arc<OutboxError>> {
         let path = self.directory.join(name);
-        let writer =
-            if self.is_shared { format!(".{:x}", RandomState::new().hash_one(name)) } else { String::new() };
+        let writer = if self.is_shared {
+            format!(".{:x}", RandomState::new().hash_one(name))
+        } else {
+            String::new()
+        };
         let temp = self.directory.join(format!(".{name}{writer}.part"));
 
-        let commit = |temp: &Path| fs::rename(temp, &path).and_then(|()| sync_directory(&self.directory));
+        let commit =
+            |temp: &Path| fs::rename(temp, &path).and_then(|()| sync_directory(&self.directory));
         write_or_remove(&temp, mail, commit).map_err(|source| {
             let error = Arc::new(OutboxError::Write { path, source });
             self.failure.send_replace(Some(Arc::clone(&error)));
@@ -133,7 +144,11 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 /// Fsyncs a directory to make a rename durable.
 fn sync_directory(directory: &Path) -> io::Result<()> {
     // `File::open` cannot open a directory on Windows. On Windows, a power cut can therefore undo the latest renames.
-    if cfg!(unix) { File::open(directory)?.sync_data() } else { Ok(()) }
+    if cfg!(unix) {
+        File::open(directory)?.sync_data()
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -141,7 +156,10 @@ mod tests {
     use super::*;
 
     fn names(directory: &Path) -> Vec<std::ffi::OsString> {
-        fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name()).collect()
+        fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name())
+            .collect()
     }
 
     #[test]
@@ -151,7 +169,10 @@ mod tests {
         outbox.put("order-1.eml", b"first").unwrap();
         outbox.put("order-1.eml", b"second").unwrap();
         assert_eq!(names(outbox.directory()), ["order-1.eml"]);
-        assert_eq!(fs::read(outbox.directory().join("order-1.eml")).unwrap(), b"second");
+        assert_eq!(
+            fs::read(outbox.directory().join("order-1.eml")).unwrap(),
+            b"second"
+        );
     }
 
     #[tokio::test]
@@ -172,7 +193,10 @@ mod tests {
         let file = directory.path().join("file");
         fs::write(&file, "").unwrap();
         let error = Outbox::open(&file).unwrap_err();
-        assert_eq!(error.to_string(), format!("outbox: {} is a file; expected a directory", file.display()));
+        assert_eq!(
+            error.to_string(),
+            format!("outbox: {} is a file; expected a directory", file.display())
+        );
     }
 
     #[cfg(target_os = "linux")]
@@ -180,6 +204,11 @@ mod tests {
     fn open_rejects_an_unwritable_directory() {
         // Even root cannot create files in /proc.
         let error = Outbox::open("/proc/self").unwrap_err();
-        assert!(error.to_string().starts_with("outbox: cannot write /proc/self: "), "{error}");
+        assert!(
+            error
+                .to_string()
+                .starts_with("outbox: cannot write /proc/self: "),
+            "{error}"
+        );
     }
 }

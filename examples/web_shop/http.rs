@@ -22,29 +22,44 @@ impl Shop {
     async fn store(&self, order: &Order) -> anyhow::Result<bool> {
         let mut transaction = self.pool.begin_write().await?;
 
-        let insert = sqlx::query("INSERT INTO orders VALUES ($1, $2, $3, 'placed') ON CONFLICT DO NOTHING");
-        let insert = insert.bind(order.id).bind(&order.email).bind(&order.product);
+        let insert =
+            sqlx::query("INSERT INTO orders VALUES ($1, $2, $3, 'placed') ON CONFLICT DO NOTHING");
+        let insert = insert
+            .bind(order.id)
+            .bind(&order.email)
+            .bind(&order.product);
         if insert.execute(&mut *transaction).await?.rows_affected() == 0 {
             return Ok(false);
         }
 
-        self.template.to(ORDERS).convert_and_send_in(&mut transaction, order).await?;
+        self.template
+            .to(ORDERS)
+            .convert_and_send_in(&mut transaction, order)
+            .await?;
         transaction.commit().await?;
         Ok(true)
     }
 }
 
 pub(crate) fn router(app: &Application) -> Result<Router, Error> {
-    let document = corriere::asyncapi::document("Web shop", env!("CARGO_PKG_VERSION"), app.listeners());
+    let document =
+        corriere::asyncapi::document("Web shop", env!("CARGO_PKG_VERSION"), app.listeners());
     Ok(Router::new()
         .route("/orders", post(place_order))
         .route("/orders/{id}", get(order_status))
         .route("/asyncapi.json", get(Json(document)))
-        .with_state(Shop { template: app.template()?, pool: app.bean("database")? }))
+        .with_state(Shop {
+            template: app.template()?,
+            pool: app.bean("database")?,
+        }))
 }
 
 /// Responds with `202 Accepted` once the order is committed, or with `409 Conflict` if its id is taken.
-async fn place_order(State(shop): State<Shop>, headers: HeaderMap, Json(order): Json<Order>) -> StatusCode {
+async fn place_order(
+    State(shop): State<Shop>,
+    headers: HeaderMap,
+    Json(order): Json<Order>,
+) -> StatusCode {
     let span = info_span!("POST /orders", otel.kind = "server");
     continue_trace(&span, |name| headers.get(name)?.to_str().ok());
 
@@ -60,7 +75,11 @@ async fn place_order(State(shop): State<Shop>, headers: HeaderMap, Json(order): 
 
 /// Responds with the order's status: `placed` or `confirmed`.
 async fn order_status(State(shop): State<Shop>, Path(id): Path<i64>) -> Result<String, StatusCode> {
-    let status =
-        sqlx::query_scalar("SELECT status FROM orders WHERE id = $1").bind(id).fetch_optional(&shop.pool);
-    status.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?.ok_or(StatusCode::NOT_FOUND)
+    let status = sqlx::query_scalar("SELECT status FROM orders WHERE id = $1")
+        .bind(id)
+        .fetch_optional(&shop.pool);
+    status
+        .await
+        .map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?
+        .ok_or(StatusCode::NOT_FOUND)
 }

@@ -12,8 +12,7 @@ use schemars::JsonSchema;
 use tokio::net::TcpListener;
 
 const ORDERS: Queue<Order> = Queue::new("orders");
-const CREATE_TABLE: &str =
-    "CREATE TABLE IF NOT EXISTS orders (id BIGINT PRIMARY KEY, email TEXT, product TEXT, status TEXT)";
+const CREATE_TABLE: &str = "CREATE TABLE IF NOT EXISTS orders (id BIGINT PRIMARY KEY, email TEXT, product TEXT, status TEXT)";
 
 /// An order that a customer has placed.
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -36,7 +35,10 @@ struct Email {
 #[jms_listener(queue = ORDERS, concurrency = "1-4", send_to = "emails")]
 async fn on_order(order: Order, mut inbox: Inbox) -> Result<Email, ListenerError> {
     if !order.email.contains('@') || order.email.contains(char::is_whitespace) {
-        return Err(ListenerError::dead_letter(format!("order {} has an invalid e-mail address", order.id)));
+        return Err(ListenerError::dead_letter(format!(
+            "order {} has an invalid e-mail address",
+            order.id
+        )));
     }
 
     sqlx::query("UPDATE orders SET status = 'confirmed' WHERE id = $1")
@@ -68,7 +70,8 @@ impl Mailer {
         let text = format!("To: {to}\r\nSubject: Order {order_id}\r\n\r\n{body}\r\n");
 
         fs::create_dir_all(&self.directory).context("cannot create the e-mail directory")?;
-        fs::write(self.directory.join(format!("{order_id}.eml")), text).context("cannot write the e-mail")?;
+        fs::write(self.directory.join(format!("{order_id}.eml")), text)
+            .context("cannot write the e-mail")?;
 
         tracing::info!("confirmed order {order_id}");
         Ok(())
@@ -77,24 +80,35 @@ impl Mailer {
 
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
-    std::env::var("DATABASE_URL").context("set DATABASE_URL to `postgres://…`, or to `sqlite:shop.db`")?;
+    std::env::var("DATABASE_URL")
+        .context("set DATABASE_URL to `postgres://…`, or to `sqlite:shop.db`")?;
 
-    let mailer = Mailer { directory: "target/web_shop/emails".into() };
-    let builder = Application::builder().bean(mailer).before_listeners(async |beans| {
-        let pool = beans.get::<AnyPool>()?;
-        // If two instances create the table at the same moment, one instance fails. Its second attempt then finds that the table exists.
-        if sqlx::query(CREATE_TABLE).execute(&*pool).await.is_err() {
-            sqlx::query(CREATE_TABLE).execute(&*pool).await?;
-        }
-        Ok(())
-    });
+    let mailer = Mailer {
+        directory: "target/web_shop/emails".into(),
+    };
+    let builder = Application::builder()
+        .bean(mailer)
+        .before_listeners(async |beans| {
+            let pool = beans.get::<AnyPool>()?;
+            // If two instances create the table at the same moment, one instance fails. Its second attempt then finds that the table exists.
+            if sqlx::query(CREATE_TABLE).execute(&*pool).await.is_err() {
+                sqlx::query(CREATE_TABLE).execute(&*pool).await?;
+            }
+            Ok(())
+        });
     let app = builder.start().await?;
 
     let router = http::router(&app)?;
-    let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:3000".to_owned());
-    let socket = TcpListener::bind(&address).await.with_context(|| format!("cannot bind {address}"))?;
+    let address = std::env::args()
+        .nth(1)
+        .unwrap_or_else(|| "127.0.0.1:3000".to_owned());
+    let socket = TcpListener::bind(&address)
+        .await
+        .with_context(|| format!("cannot bind {address}"))?;
     tracing::info!("shop is listening on http://{}", socket.local_addr()?);
 
     // On SIGTERM, the HTTP requests and the running handlers finish within one deadline.
-    Ok(app.run_with(|shutdown| axum::serve(socket, router).with_graceful_shutdown(shutdown)).await?)
+    Ok(app
+        .run_with(|shutdown| axum::serve(socket, router).with_graceful_shutdown(shutdown))
+        .await?)
 }

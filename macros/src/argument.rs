@@ -23,14 +23,21 @@ pub(crate) fn take_bean_names(inputs: &mut Punctuated<FnArg, Token![,]>) -> Bean
             FnArg::Receiver(receiver) => &mut receiver.attrs,
             FnArg::Typed(argument) => &mut argument.attrs,
         };
-        let names: Vec<_> = attributes.extract_if(.., |attribute| has_name(attribute, "bean")).collect();
+        let names: Vec<_> = attributes
+            .extract_if(.., |attribute| has_name(attribute, "bean"))
+            .collect();
         if let Some(second) = names.get(1) {
             errors.push(Error::custom("duplicate `#[bean]` attribute").with_span(second));
         }
-        names.first().and_then(|attribute| errors.handle(bean_name(attribute)))
+        names
+            .first()
+            .and_then(|attribute| errors.handle(bean_name(attribute)))
     });
     let names = names.collect();
-    BeanNames { names, errors: errors.finish() }
+    BeanNames {
+        names,
+        errors: errors.finish(),
+    }
 }
 
 /// The bean name that each argument specifies explicitly (if any), and the errors from parsing those names.
@@ -41,7 +48,11 @@ pub(crate) struct BeanNames {
 
 impl Argument {
     pub(crate) fn new(argument: &PatType, bean: Option<LitStr>) -> Self {
-        Self { name: plain_name(&argument.pat), bean, ty: (*argument.ty).clone() }
+        Self {
+            name: plain_name(&argument.pat),
+            bean,
+            ty: (*argument.ty).clone(),
+        }
     }
 
     /// Generates the `BeanArgument` metadata for this argument. `requests` is an expression that lists the
@@ -59,7 +70,11 @@ impl Argument {
 
 /// Returns whether the last segment of the attribute's path is `name`.
 pub(crate) fn has_name(attribute: &Attribute, name: &str) -> bool {
-    attribute.path().segments.last().is_some_and(|segment| segment.ident == name)
+    attribute
+        .path()
+        .segments
+        .last()
+        .is_some_and(|segment| segment.ident == name)
 }
 
 fn bean_name(attribute: &Attribute) -> Result<LitStr> {
@@ -67,8 +82,8 @@ fn bean_name(attribute: &Attribute) -> Result<LitStr> {
     let Meta::List(list) = &attribute.meta else {
         return Err(Error::custom(expected).with_span(attribute));
     };
-    let name: LitStr =
-        syn::parse2(list.tokens.clone()).map_err(|_| Error::custom(expected).with_span(attribute))?;
+    let name: LitStr = syn::parse2(list.tokens.clone())
+        .map_err(|_| Error::custom(expected).with_span(attribute))?;
     if name.value().trim().is_empty() {
         return Err(Error::custom("bean name must not be empty").with_span(&name));
     }
@@ -77,9 +92,14 @@ fn bean_name(attribute: &Attribute) -> Result<LitStr> {
 
 /// Returns the argument name without `r#` or leading underscores: `_pool` becomes `pool`.
 pub(crate) fn plain_name(pattern: &Pat) -> Option<String> {
-    let Pat::Ident(name) = pattern else { return None };
+    let Pat::Ident(name) = pattern else {
+        return None;
+    };
     let name = name.ident.to_string();
-    let name = name.strip_prefix("r#").unwrap_or(&name).trim_start_matches('_');
+    let name = name
+        .strip_prefix("r#")
+        .unwrap_or(&name)
+        .trim_start_matches('_');
     (!name.is_empty()).then(|| name.to_owned())
 }
 

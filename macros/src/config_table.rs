@@ -6,20 +6,31 @@ use syn::punctuated::Punctuated;
 use syn::{Attribute, Error, Expr, ExprLit, Field, ItemStruct, Lit, Meta, Result, Token};
 
 pub(crate) fn expand(item: TokenStream) -> TokenStream {
-    syn::parse2(item).and_then(|item| table(&item)).unwrap_or_else(Error::into_compile_error)
+    syn::parse2(item)
+        .and_then(|item| table(&item))
+        .unwrap_or_else(Error::into_compile_error)
 }
 
 fn table(item: &ItemStruct) -> Result<TokenStream> {
     let ty = &item.ident;
     let mut options = Options::parse(&item.attrs, "table")?;
     let fields = item.fields.iter().map(field).collect::<Result<Vec<_>>>()?;
-    let keys: Vec<_> = fields.iter().filter_map(|field| field.keys.as_ref()).collect();
+    let keys: Vec<_> = fields
+        .iter()
+        .filter_map(|field| field.keys.as_ref())
+        .collect();
     let reads = fields.iter().map(|field| &field.read);
     let names = item.fields.iter().map(|field| &field.ident);
-    let values: Vec<_> = (0..fields.len()).map(|index| format_ident!("value_{index}")).collect();
+    let values: Vec<_> = (0..fields.len())
+        .map(|index| format_ident!("value_{index}"))
+        .collect();
 
     let mut result = quote!(Self { #(#names: #values?),* });
-    result = if options.flag("finish") { quote!(#result.finish(table)) } else { quote!(Some(#result)) };
+    result = if options.flag("finish") {
+        quote!(#result.finish(table))
+    } else {
+        quote!(Some(#result))
+    };
     let mut output = quote! {
         impl ::corriere_config::table::Table for #ty {
             const KEYS: &'static [::corriere_config::schema::KeySchema] = {
@@ -44,7 +55,9 @@ fn table(item: &ItemStruct) -> Result<TokenStream> {
         });
     }
     if let Some(name) = options.value("name") {
-        let shape = options.value("shape").map_or_else(|| quote!(Single), ToTokens::into_token_stream);
+        let shape = options
+            .value("shape")
+            .map_or_else(|| quote!(Single), ToTokens::into_token_stream);
         let description = description(&item.attrs, ty)?;
         output.extend(quote! {
             const _: () = {
@@ -74,12 +87,17 @@ struct FieldCode {
 }
 
 fn field(field: &Field) -> Result<FieldCode> {
-    let Some(ident) = &field.ident else { return Err(Error::new_spanned(field, "expected a named field")) };
+    let Some(ident) = &field.ident else {
+        return Err(Error::new_spanned(field, "expected a named field"));
+    };
     let ty = &field.ty;
     let mut options = Options::parse(&field.attrs, "key")?;
     if let Some(function) = options.value("computed") {
         options.reject_rest()?;
-        return Ok(FieldCode { keys: None, read: quote!(Some(#function(table))) });
+        return Ok(FieldCode {
+            keys: None,
+            read: quote!(Some(#function(table))),
+        });
     }
     if options.flag("flatten") {
         let mut keys = quote!(<#ty as ::corriere_config::table::Table>::KEYS);
@@ -102,7 +120,9 @@ fn field(field: &Field) -> Result<FieldCode> {
     for option in options.0 {
         key.extend(match option {
             Meta::Path(method) => quote!(.#method()),
-            Meta::NameValue(pair) if pair.path.is_ident("default") || pair.path.is_ident("activemq") => {
+            Meta::NameValue(pair)
+                if pair.path.is_ident("default") || pair.path.is_ident("activemq") =>
+            {
                 let method = &pair.path;
                 let text = toml_text(&pair.value);
                 quote!(.#method(#text))
@@ -112,20 +132,39 @@ fn field(field: &Field) -> Result<FieldCode> {
                 let value = &pair.value;
                 quote!(.#method(#value))
             }
-            Meta::List(list) => return Err(Error::new_spanned(list, "expected `name` or `name = value`")),
+            Meta::List(list) => {
+                return Err(Error::new_spanned(
+                    list,
+                    "expected `name` or `name = value`",
+                ));
+            }
         });
     }
     let read = quote!(<#ty as ::corriere_config::field::Field>::read(table, <Self as ::corriere_config::table::Table>::key(#name)));
-    Ok(FieldCode { keys: Some(quote!(&[#key])), read })
+    Ok(FieldCode {
+        keys: Some(quote!(&[#key])),
+        read,
+    })
 }
 
 /// Formats a literal, or an array of literals, as TOML.
 fn toml_text(value: &Expr) -> String {
     match value {
         Expr::Array(array) => {
-            format!("[{}]", array.elems.iter().map(toml_text).collect::<Vec<_>>().join(", "))
+            format!(
+                "[{}]",
+                array
+                    .elems
+                    .iter()
+                    .map(toml_text)
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            )
         }
-        Expr::Lit(ExprLit { lit: Lit::Int(number), .. }) => number.base10_digits().to_owned(),
+        Expr::Lit(ExprLit {
+            lit: Lit::Int(number),
+            ..
+        }) => number.base10_digits().to_owned(),
         other => other.to_token_stream().to_string(),
     }
 }
@@ -133,8 +172,15 @@ fn toml_text(value: &Expr) -> String {
 /// Returns the first paragraph of the doc comment of `item`, as one line.
 fn description(attributes: &[Attribute], item: &impl ToTokens) -> Result<String> {
     let mut lines = Vec::new();
-    for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("doc")) {
-        if let Expr::Lit(ExprLit { lit: Lit::Str(line), .. }) = &attribute.meta.require_name_value()?.value {
+    for attribute in attributes
+        .iter()
+        .filter(|attribute| attribute.path().is_ident("doc"))
+    {
+        if let Expr::Lit(ExprLit {
+            lit: Lit::Str(line),
+            ..
+        }) = &attribute.meta.require_name_value()?.value
+        {
             lines.push(line.value().trim().to_owned());
         }
     }
@@ -153,20 +199,29 @@ struct Options(Vec<Meta>);
 impl Options {
     fn parse(attributes: &[Attribute], name: &str) -> Result<Self> {
         let mut options = Vec::new();
-        for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {
-            options.extend(attribute.parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated)?);
+        for attribute in attributes
+            .iter()
+            .filter(|attribute| attribute.path().is_ident(name))
+        {
+            options.extend(
+                attribute.parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated)?,
+            );
         }
         Ok(Self(options))
     }
 
     fn flag(&mut self, name: &str) -> bool {
         let count = self.0.len();
-        self.0.retain(|option| !matches!(option, Meta::Path(path) if path.is_ident(name)));
+        self.0
+            .retain(|option| !matches!(option, Meta::Path(path) if path.is_ident(name)));
         self.0.len() < count
     }
 
     fn value(&mut self, name: &str) -> Option<Expr> {
-        let index = self.0.iter().position(|option| option.path().is_ident(name))?;
+        let index = self
+            .0
+            .iter()
+            .position(|option| option.path().is_ident(name))?;
         let value = self.0[index].require_name_value().ok()?.value.clone();
         self.0.remove(index);
         Some(value)
@@ -174,7 +229,10 @@ impl Options {
 
     fn reject_rest(self) -> Result<()> {
         match self.0.first() {
-            Some(option) => Err(Error::new_spanned(option, "this option does not apply here")),
+            Some(option) => Err(Error::new_spanned(
+                option,
+                "this option does not apply here",
+            )),
             None => Ok(()),
         }
     }

@@ -23,7 +23,6 @@ use proc_macro::TokenStream;
 /// The function is called the *handler*. If the handler succeeds, its message is *acknowledged*, which means that the broker does not deliver the message again. If the handler fails, the message is retried. A message that keeps failing moves to a *dead-letter queue*.
 ///
 /// The listener's *container* is the part of Corriere that connects to the broker, decodes the payload, calls the handler and retries failed messages.
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/jms_listener.md"))]
 ///
 /// # Keys
@@ -111,7 +110,6 @@ use proc_macro::TokenStream;
 /// The macro leaves the function unchanged, so unit tests can call it directly. It adds a type with the same name as the function, so no other type or module in that scope can use the name. The type holds the listener definition, such as `on_order::DEF`.
 ///
 /// To register several listeners for one function, repeat the attribute. Each listener then needs an `id`, and gets its own upper-case constant. The constant `DEFS` lists all of the function's listeners:
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/repeated_listener.md"))]
 ///
 /// The generated code compiles without warnings and works with `#![forbid(unsafe_code)]`. With stricter lint
@@ -131,7 +129,6 @@ pub fn jms_listener(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// For a method that takes `&self`, the receiver is the application's bean of type `Self`. If there are
 /// several such beans, select one with `#[bean("name")] &self`. The macro generates a `ListenerDef` constant
 /// named after each listener method.
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/jms_listeners.md"))]
 #[proc_macro_attribute]
 pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
@@ -141,7 +138,6 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// Declares a saga: a business process whose state is stored in a database between its messages.
 ///
 /// Requires the feature `sqlite`, `postgres` or `mysql`.
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/saga.md"))]
 ///
 /// Each run of the process, such as the checkout of one order, is an *instance* of the saga. The type of the `impl` block holds the state of an instance, and must implement `Serialize` and `Deserialize`. After a method has run, one transaction stores the new state together with the messages that the method sent and the timeouts that it set.
@@ -189,7 +185,6 @@ pub fn saga_without_database(arguments: TokenStream, item: TokenStream) -> Token
 /// Registers an async function as a recurring job.
 ///
 /// Each time at which the job is due is called an *occurrence*. One instance of the application handles each occurrence.
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/scheduled.md"))]
 ///
 /// | Key | Description |
@@ -214,7 +209,6 @@ pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
 ///
 /// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns the bean.
 /// The constructor may be async and may return a `Result`. An error aborts startup.
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/bean.md"))]
 ///
 /// | Key | Description |
@@ -247,7 +241,6 @@ pub fn bean(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// set per module, as in `warn,corriere_broker=debug`. With the `opentelemetry` feature, setting
 /// `OTEL_EXPORTER_OTLP_ENDPOINT` also exports traces. To use your own `tracing` subscriber instead, install it
 /// before the first `.await` in `main`.
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/main.md"))]
 #[proc_macro_attribute]
 pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
@@ -269,7 +262,6 @@ pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// The first failure is reported together with the calls that led to it. Because the test runs many times, it must create all of its state itself.
 ///
 /// The test runs at most 100 times for each kind of fault. To lift this limit, set the environment variable `CORRIERE_FAULT` to `all`. To select a single run, set the variable to the name of its case, such as `on_email:crash-after-ack-1`.
-///
 #[cfg_attr(not(doctest), doc = include_str!("examples/test.md"))]
 #[proc_macro_attribute]
 pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {

@@ -9,7 +9,13 @@ use syn::{Error, ItemFn};
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
     match parse(arguments, item) {
         Ok(function) => {
-            let ItemFn { attrs, vis, sig, block, .. } = &function;
+            let ItemFn {
+                attrs,
+                vis,
+                sig,
+                block,
+                ..
+            } = &function;
             let name = &sig.ident;
             quote! {
                 #(#attrs)*
@@ -35,10 +41,16 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
 
 fn parse(arguments: TokenStream, item: &TokenStream) -> Result<ItemFn, Error> {
     if !arguments.is_empty() {
-        return Err(Error::new_spanned(arguments, "`#[corriere::main]` takes no arguments"));
+        return Err(Error::new_spanned(
+            arguments,
+            "`#[corriere::main]` takes no arguments",
+        ));
     }
     let function: ItemFn = syn::parse2(item.clone()).map_err(|_| {
-        Error::new_spanned(item, "`#[corriere::main]` can only be applied to `async fn main`")
+        Error::new_spanned(
+            item,
+            "`#[corriere::main]` can only be applied to `async fn main`",
+        )
     })?;
     if function.sig.ident != "main" {
         return Err(Error::new_spanned(
@@ -57,7 +69,10 @@ fn parse(arguments: TokenStream, item: &TokenStream) -> Result<ItemFn, Error> {
         return Err(Error::new_spanned(argument, "`main` takes no arguments"));
     }
     if !function.sig.generics.params.is_empty() {
-        return Err(Error::new_spanned(&function.sig.generics, "`main` cannot be generic"));
+        return Err(Error::new_spanned(
+            &function.sig.generics,
+            "`main` cannot be generic",
+        ));
     }
     Ok(function)
 }

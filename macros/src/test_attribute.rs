@@ -8,14 +8,29 @@ use syn::{Error, FnArg, Ident, ItemFn};
 /// Generates a test that calls the function with a new `TestApp`. Invalid input expands to a compile error.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
     match has_faults(arguments).and_then(|has_faults| Ok((has_faults, parse(item)?))) {
-        Ok((has_faults, ItemFn { attrs, vis, sig, block, .. })) => {
+        Ok((
+            has_faults,
+            ItemFn {
+                attrs,
+                vis,
+                sig,
+                block,
+                ..
+            },
+        )) => {
             let name = &sig.ident;
             let (output, run) = if has_faults {
                 // The kit reads the result of each run itself.
                 let text = name.unraw().to_string();
-                (None, quote! { ::corriere::__private::run_test_with_faults(#text, #name); })
+                (
+                    None,
+                    quote! { ::corriere::__private::run_test_with_faults(#text, #name); },
+                )
             } else {
-                (Some(&sig.output), quote! { ::corriere::__private::run_test(#name) })
+                (
+                    Some(&sig.output),
+                    quote! { ::corriere::__private::run_test(#name) },
+                )
             };
             quote! {
                 #(#attrs)*
@@ -47,13 +62,19 @@ fn has_faults(arguments: TokenStream) -> Result<bool, Error> {
     }
     match syn::parse2::<Ident>(arguments.clone()) {
         Ok(argument) if argument == "faults" => Ok(true),
-        _ => Err(Error::new_spanned(arguments, "`#[corriere::test]` takes only the argument `faults`")),
+        _ => Err(Error::new_spanned(
+            arguments,
+            "`#[corriere::test]` takes only the argument `faults`",
+        )),
     }
 }
 
 fn parse(item: &TokenStream) -> Result<ItemFn, Error> {
     let function: ItemFn = syn::parse2(item.clone()).map_err(|_| {
-        Error::new_spanned(item, "`#[corriere::test]` can only be applied to `async fn name(app: TestApp)`")
+        Error::new_spanned(
+            item,
+            "`#[corriere::test]` can only be applied to `async fn name(app: TestApp)`",
+        )
     })?;
     if function.sig.asyncness.is_none() {
         return Err(Error::new_spanned(
@@ -62,7 +83,10 @@ fn parse(item: &TokenStream) -> Result<ItemFn, Error> {
         ));
     }
     if !function.sig.generics.params.is_empty() {
-        return Err(Error::new_spanned(&function.sig.generics, "a test cannot be generic"));
+        return Err(Error::new_spanned(
+            &function.sig.generics,
+            "a test cannot be generic",
+        ));
     }
     let mut inputs = function.sig.inputs.iter();
     match (inputs.next(), inputs.next()) {

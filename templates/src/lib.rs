@@ -15,15 +15,15 @@ pub use converter::MessagePackConverter;
 #[cfg(feature = "protobuf")]
 pub use converter::Proto;
 pub use converter::{
-    BytesConverter, CompositeConverter, ConversionError, ConverterType, JsonConverter, MapConverter,
-    MessageConverter, ObjectConverter, TextConverter, TypeIdConverter, TypeIds,
+    BytesConverter, CompositeConverter, ConversionError, ConverterType, JsonConverter,
+    MapConverter, MessageConverter, ObjectConverter, TextConverter, TypeIdConverter, TypeIds,
 };
 #[cfg(feature = "xml")]
 pub use converter::{SoapConverter, XmlConverter};
 pub use template::{
     Carries, DestinationRef, DestinationResolver, DynamicDestinationResolver, JmsTemplate,
-    JmsTemplateBuilder, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage, SendBuilder,
-    SendCompletion, SendSettings, TemplateError, Topic,
+    JmsTemplateBuilder, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage,
+    SendBuilder, SendCompletion, SendSettings, TemplateError, Topic,
 };
 
 // Re-exported so that `MessageConverter` implementations use a matching version.

@@ -18,7 +18,11 @@ pub type Withdrawal<'a> =
 
 /// The result of [`RunningOutbox::list`]: each message with its due time.
 pub type Listing<'a> = Pin<
-    Box<dyn Future<Output = Result<Vec<(Timestamp, Message)>, Box<dyn StdError + Send + Sync>>> + Send + 'a>,
+    Box<
+        dyn Future<Output = Result<Vec<(Timestamp, Message)>, Box<dyn StdError + Send + Sync>>>
+            + Send
+            + 'a,
+    >,
 >;
 
 /// An outbox from which scheduled messages can be withdrawn.
@@ -43,5 +47,8 @@ pub fn register(outbox: Weak<dyn RunningOutbox>) {
 /// Returns the running outboxes that publish to the broker of `factory`.
 pub fn publishing_to(factory: &ConnectionFactory) -> Vec<Arc<dyn RunningOutbox>> {
     let outboxes: Vec<_> = OUTBOXES.lock().iter().filter_map(Weak::upgrade).collect();
-    outboxes.into_iter().filter(|outbox| outbox.publishes_to(factory)).collect()
+    outboxes
+        .into_iter()
+        .filter(|outbox| outbox.publishes_to(factory))
+        .collect()
 }

@@ -34,7 +34,11 @@ impl AwaitGuard {
         let session = Session::current()?;
         let correlation_id = request.headers().correlation_id.clone()?;
         let guard = Self(Arc::clone(&correlation_id));
-        AWAITED.lock().push(AwaitedRequest { session, destination: destination.clone(), correlation_id });
+        AWAITED.lock().push(AwaitedRequest {
+            session,
+            destination: destination.clone(),
+            correlation_id,
+        });
         Some(guard)
     }
 }
@@ -42,7 +46,10 @@ impl AwaitGuard {
 impl Drop for AwaitGuard {
     fn drop(&mut self) {
         // The entry is dropped after the lock is released, because it may hold the last handle of its session.
-        let _entry = AWAITED.lock().extract_if(.., |request| request.correlation_id == self.0).next();
+        let _entry = AWAITED
+            .lock()
+            .extract_if(.., |request| request.correlation_id == self.0)
+            .next();
     }
 }
 
@@ -61,7 +68,10 @@ pub fn awaited_by(session: &Session) -> Option<Destination> {
 pub fn is_request(message: &Message) -> bool {
     let headers = message.headers();
     headers.reply_to.is_some()
-        && headers.correlation_id.as_ref().is_some_and(|id| id.starts_with(CORRELATION_PREFIX))
+        && headers
+            .correlation_id
+            .as_ref()
+            .is_some_and(|id| id.starts_with(CORRELATION_PREFIX))
 }
 
 /// Creates a reply that tells the sender of `request` that the responder has failed.
@@ -74,9 +84,14 @@ pub fn failure_reply(request: &Message, reason: &str) -> Option<Message> {
     }
 
     let mut reply = Message::from_text("");
-    reply.headers_mut().correlation_id.clone_from(&request.headers().correlation_id);
+    reply
+        .headers_mut()
+        .correlation_id
+        .clone_from(&request.headers().correlation_id);
     let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
-    reply.properties_mut_unchecked().set_unchecked(FAILURE, Value::String(reason.into()));
+    reply
+        .properties_mut_unchecked()
+        .set_unchecked(FAILURE, Value::String(reason.into()));
     Some(reply)
 }
 

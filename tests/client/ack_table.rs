@@ -63,7 +63,11 @@ fn cases() -> Vec<Case> {
                 continue;
             }
             let destinations = ["queue", "topic", "durable"];
-            cases.extend(destinations.map(|destination| Case { mode, style, destination }));
+            cases.extend(destinations.map(|destination| Case {
+                mode,
+                style,
+                destination,
+            }));
         }
     }
     cases
@@ -74,24 +78,58 @@ fn cases() -> Vec<Case> {
 fn rows() -> BTreeMap<Case, Cells> {
     let known = cases();
     let mut rows = BTreeMap::new();
-    let lines = TABLE.lines().skip_while(|line| !line.starts_with("| Mode |")).skip(2);
+    let lines = TABLE
+        .lines()
+        .skip_while(|line| !line.starts_with("| Mode |"))
+        .skip(2);
     for line in lines.take_while(|line| line.starts_with('|')) {
         let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
-        let [mode, styles, destinations, automatic_acks, explicit_acks, on_failure, on_crash, on_close] =
-            cells[..]
+        let [
+            mode,
+            styles,
+            destinations,
+            automatic_acks,
+            explicit_acks,
+            on_failure,
+            on_crash,
+            on_close,
+        ] = cells[..]
         else {
             panic!("unexpected row with {} cells: {line}", cells.len());
         };
-        let [automatic_acks, explicit_acks, on_failure, on_crash, on_close] =
-            [automatic_acks, explicit_acks, on_failure, on_crash, on_close].map(str::to_owned);
-        let cells = Cells { automatic_acks, explicit_acks, on_failure, on_crash, on_close };
+        let [
+            automatic_acks,
+            explicit_acks,
+            on_failure,
+            on_crash,
+            on_close,
+        ] = [
+            automatic_acks,
+            explicit_acks,
+            on_failure,
+            on_crash,
+            on_close,
+        ]
+        .map(str::to_owned);
+        let cells = Cells {
+            automatic_acks,
+            explicit_acks,
+            on_failure,
+            on_crash,
+            on_close,
+        };
         for style in styles.split(", ") {
             for destination in destinations.split(", ") {
-                let is_match =
-                    |case: &&Case| (case.mode, case.style, case.destination) == (mode, style, destination);
+                let is_match = |case: &&Case| {
+                    (case.mode, case.style, case.destination) == (mode, style, destination)
+                };
                 let case = known.iter().find(is_match);
                 let case = *case.unwrap_or_else(|| panic!("row matches no test case: {line}"));
-                assert_eq!(rows.insert(case, cells.clone()), None, "duplicate row for {case:?}");
+                assert_eq!(
+                    rows.insert(case, cells.clone()),
+                    None,
+                    "duplicate row for {case:?}"
+                );
             }
         }
     }
@@ -101,7 +139,10 @@ fn rows() -> BTreeMap<Case, Cells> {
 #[test]
 fn documented_ack_table_covers_every_mode_consumer_style_and_destination_type() {
     let rows = rows();
-    let missing: Vec<_> = cases().into_iter().filter(|case| !rows.contains_key(case)).collect();
+    let missing: Vec<_> = cases()
+        .into_iter()
+        .filter(|case| !rows.contains_key(case))
+        .collect();
     assert!(missing.is_empty(), "missing rows: {missing:?}");
 }
 
@@ -110,10 +151,18 @@ async fn documented_ack_table_matches_actual_behaviour() {
     for (case, documented) in rows() {
         let (automatic_acks, explicit_acks) = observe_acks(case).await;
         let on_failure = observe_failure(case).await;
-        let (on_crash, on_close) =
-            (observe_redeliveries(case, true).await, observe_redeliveries(case, false).await);
+        let (on_crash, on_close) = (
+            observe_redeliveries(case, true).await,
+            observe_redeliveries(case, false).await,
+        );
         assert_eq!(
-            Cells { automatic_acks, explicit_acks, on_failure, on_crash, on_close },
+            Cells {
+                automatic_acks,
+                explicit_acks,
+                on_failure,
+                on_crash,
+                on_close
+            },
             documented,
             "{case:?}"
         );
@@ -132,7 +181,11 @@ struct TestHandler {
 
 impl TestHandler {
     fn new(should_fail: bool) -> Bean<Self> {
-        Bean::new(Self { seen: Mutex::default(), gate: Semaphore::new(0), should_fail })
+        Bean::new(Self {
+            seen: Mutex::default(),
+            gate: Semaphore::new(0),
+            should_fail,
+        })
     }
 
     async fn handle(&self, delivery: Delivery) -> Result<(), ListenerFailure> {
@@ -142,12 +195,18 @@ impl TestHandler {
         if is_m10 {
             self.gate.acquire().await?.forget();
         }
-        if should_fail { Err("not now".into()) } else { Ok(()) }
+        if should_fail {
+            Err("not now".into())
+        } else {
+            Ok(())
+        }
     }
 
     fn seen(&self) -> Vec<(String, u32)> {
         let seen = self.seen.lock().unwrap();
-        seen.iter().map(|delivery| (text(delivery).to_owned(), delivery.delivery_count())).collect()
+        seen.iter()
+            .map(|delivery| (text(delivery).to_owned(), delivery.delivery_count()))
+            .collect()
     }
 
     async fn wait_for_deliveries(&self, count: usize) {
@@ -161,7 +220,10 @@ impl TestHandler {
 
 #[jms_listener(queue = "documented")]
 async fn documented(delivery: Delivery, handling: Bean<TestHandler>) -> Result<(), ListenerError> {
-    handling.handle(delivery).await.or_retry_after(std::time::Duration::ZERO)
+    handling
+        .handle(delivery)
+        .await
+        .or_retry_after(std::time::Duration::ZERO)
 }
 
 /// The fixture for one [`Case`]: a broker, plus either a consumer or a listener container.
@@ -173,7 +235,11 @@ struct Fixture {
 }
 
 enum Source {
-    Session { connection: Connection, session: Session, consumer: Consumer },
+    Session {
+        connection: Connection,
+        session: Session,
+        consumer: Consumer,
+    },
     Container(ListenerContainer),
 }
 
@@ -208,9 +274,18 @@ impl Fixture {
         } else {
             let (connection, session) = recorder::connect_with(&broker, &options, mode(case)).await;
             let consumer = consumer(&session, case).await;
-            Source::Session { connection, session, consumer }
+            Source::Session {
+                connection,
+                session,
+                consumer,
+            }
         };
-        Self { case, broker, handling, source }
+        Self {
+            case,
+            broker,
+            handling,
+            source,
+        }
     }
 
     /// Sends `count` messages. The handler does not run until all of them have arrived.
@@ -270,7 +345,11 @@ fn destination(case: Case) -> Destination {
 
 async fn consumer(session: &Session, case: Case) -> Consumer {
     let consumer = match case.destination {
-        "durable" => session.create_durable_consumer(&destination(case), SUBSCRIPTION).await,
+        "durable" => {
+            session
+                .create_durable_consumer(&destination(case), SUBSCRIPTION)
+                .await
+        }
         _ => session.create_consumer(&destination(case)).await,
     };
     consumer.unwrap()
@@ -318,13 +397,22 @@ async fn observe_acks(case: Case) -> (String, String) {
     let acks = recorder::take_acks(&fixture.broker);
     assert!(is_explicit || acks.is_empty(), "{case:?}: {acks:?}");
     fixture.close().await;
-    (automatic_acks, if is_explicit { summarize(&acks) } else { "–".to_owned() })
+    (
+        automatic_acks,
+        if is_explicit {
+            summarize(&acks)
+        } else {
+            "–".to_owned()
+        },
+    )
 }
 
 /// Formats the acks that a test case sent for its nine messages, in the notation of
 /// `docs/acknowledgement.md`. A pattern that repeats for every message is abbreviated, as in `STANDARD each`.
 fn summarize(acks: &[String]) -> String {
-    let each = |commands: &dyn Fn(usize) -> Vec<String>| (1..=9).flat_map(commands).eq(acks.iter().cloned());
+    let each = |commands: &dyn Fn(usize) -> Vec<String>| {
+        (1..=9).flat_map(commands).eq(acks.iter().cloned())
+    };
     match acks {
         [] => "none".to_owned(),
         _ if each(&|number| vec![format!("STANDARD {number}")]) => "STANDARD each".to_owned(),
@@ -343,10 +431,17 @@ async fn observe_failure(case: Case) -> String {
     fixture.handling.wait_for_deliveries(3).await;
     let redelivered = |text: &str| fixture.handling.seen().contains(&(text.to_owned(), 2));
     let outcome = match (&fixture.source, mode(case)) {
-        (Source::Session { session, .. }, AcknowledgeMode::Client | AcknowledgeMode::Transacted) => {
+        (
+            Source::Session { session, .. },
+            AcknowledgeMode::Client | AcknowledgeMode::Transacted,
+        ) => {
             // Each message was delivered once, and none is redelivered automatically.
             crate::support::run_other_tasks().await;
-            assert!(!redelivered("m2"), "{case:?}: {:?}", fixture.handling.seen());
+            assert!(
+                !redelivered("m2"),
+                "{case:?}: {:?}",
+                fixture.handling.seen()
+            );
             let description = if session.is_transacted() {
                 session.rollback().await.unwrap();
                 "redelivered after `rollback`"
@@ -359,7 +454,11 @@ async fn observe_failure(case: Case) -> String {
         }
         _ => {
             fixture.handling.wait_for_deliveries(4).await;
-            assert!(!redelivered("m1") && !redelivered("m3"), "{case:?}: {:?}", fixture.handling.seen());
+            assert!(
+                !redelivered("m1") && !redelivered("m3"),
+                "{case:?}: {:?}",
+                fixture.handling.seen()
+            );
             "redelivered"
         }
     };
@@ -381,7 +480,10 @@ async fn observe_redeliveries(case: Case, crash: bool) -> String {
     let connection = fixture.broker.factory(&format!("jms.clientID={CLIENT_ID}"));
     let connection = or_timeout(connection.create_connection()).await.unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let consumer = consumer(&session, case).await;
     let mut redelivered = 0;
     while let Some(text) = try_receive_text(&consumer).await {

@@ -7,12 +7,15 @@ use corriere_core::provider::Cause;
 use corriere_core::{JmsError, Release};
 
 use crate::support::{
-    TestBroker, first, first_deliveries, next, nth, or_timeout, queue, receive_summaries, send_text,
-    try_receive_text,
+    TestBroker, first, first_deliveries, next, nth, or_timeout, queue, receive_summaries,
+    send_text, try_receive_text,
 };
 
 fn redeliver() -> Release {
-    Release::Redeliver { delay: None, cause: Cause::failure("again") }
+    Release::Redeliver {
+        delay: None,
+        cause: Cause::failure("again"),
+    }
 }
 
 #[tokio::test]
@@ -27,7 +30,9 @@ async fn acknowledging_a_message_twice_has_no_further_effect() {
         or_timeout(m1.acknowledge()).await.unwrap();
         assert_eq!(broker.stats(&q).acknowledged, 1);
     }
-    or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
+    or_timeout(next(&consumer).await.acknowledge())
+        .await
+        .unwrap();
     assert_eq!(broker.stats(&q).acknowledged, 2);
     session.close().await.unwrap();
     assert_eq!(broker.drain(&q).await, [first("m3")]);
@@ -100,16 +105,22 @@ async fn closing_a_session_marks_messages_as_redelivered_only_if_they_were_recei
         seen
     };
     assert_eq!(receive(5).await, first_deliveries(1..=5));
-    let mut expected: Vec<_> = (1..=5).map(|number| nth(&format!("m{number}"), 2)).collect();
+    let mut expected: Vec<_> = (1..=5)
+        .map(|number| nth(&format!("m{number}"), 2))
+        .collect();
     expected.extend(first_deliveries(6..=10));
     assert_eq!(receive(10).await, expected);
-    let expected: Vec<_> =
-        (1..=10).map(|number| nth(&format!("m{number}"), if number <= 5 { 3 } else { 2 })).collect();
+    let expected: Vec<_> = (1..=10)
+        .map(|number| nth(&format!("m{number}"), if number <= 5 { 3 } else { 2 }))
+        .collect();
     let session = broker.session(Client).await;
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
     assert_eq!(receive_summaries(&consumer, 10).await, expected);
     session.acknowledge().await.unwrap();
-    assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).pending), (10, 0));
+    assert_eq!(
+        (broker.stats(&q).acknowledged, broker.stats(&q).pending),
+        (10, 0)
+    );
 }
 
 #[tokio::test]
@@ -119,10 +130,18 @@ async fn releasing_a_message_does_not_affect_messages_received_after_it() {
         let q = queue("q");
         broker.send_numbered(&q, 5).await;
         let session = broker.session(Auto).await;
-        let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&q, prefetch)
+            .await
+            .unwrap();
         let mut deliveries = Vec::new();
         for _ in 0..4 {
-            deliveries.push(or_timeout(consumer.receive_unacked()).await.unwrap().unwrap());
+            deliveries.push(
+                or_timeout(consumer.receive_unacked())
+                    .await
+                    .unwrap()
+                    .unwrap(),
+            );
         }
         deliveries[1].release(redeliver()).await.unwrap();
         assert!(deliveries[1].is_settled() && !deliveries[3].is_settled());
@@ -130,7 +149,11 @@ async fn releasing_a_message_does_not_affect_messages_received_after_it() {
             delivery.acknowledge().await.unwrap();
         }
         assert_eq!(broker.stats(&q).acknowledged, 3, "prefetch {prefetch}");
-        assert_eq!(receive_summaries(&consumer, 2).await, [nth("m2", 2), first("m5")], "prefetch {prefetch}");
+        assert_eq!(
+            receive_summaries(&consumer, 2).await,
+            [nth("m2", 2), first("m5")],
+            "prefetch {prefetch}"
+        );
         assert_eq!(broker.stats(&q).pending, 0);
     }
 }
@@ -142,17 +165,38 @@ async fn releasing_a_message_can_discard_it_requeue_it_or_move_it_to_the_dlq() {
     broker.send_numbered(&q, 4).await;
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let receive = async || or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let receive = async || {
+        or_timeout(consumer.receive_unacked())
+            .await
+            .unwrap()
+            .unwrap()
+    };
     receive().await.release(Release::Discard).await.unwrap();
-    receive().await.release(Release::DeadLetter { cause: Cause::failure("unreadable") }).await.unwrap();
+    receive()
+        .await
+        .release(Release::DeadLetter {
+            cause: Cause::failure("unreadable"),
+        })
+        .await
+        .unwrap();
     let m3 = receive().await;
     m3.release(redeliver()).await.unwrap();
     // Settling a message a second time has no effect.
-    m3.release(Release::DeadLetter { cause: Cause::failure("unreadable") }).await.unwrap();
+    m3.release(Release::DeadLetter {
+        cause: Cause::failure("unreadable"),
+    })
+    .await
+    .unwrap();
     m3.acknowledge().await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m3", 2), first("m4")]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m3", 2), first("m4")]
+    );
     let stats = broker.stats(&q);
-    assert_eq!((stats.acknowledged, stats.dead_lettered, stats.pending), (3, 1, 0));
+    assert_eq!(
+        (stats.acknowledged, stats.dead_lettered, stats.pending),
+        (3, 1, 0)
+    );
 }
 
 #[tokio::test]
@@ -163,13 +207,30 @@ async fn released_message_is_redelivered_after_the_requested_delay() {
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
     let delay = std::time::Duration::from_secs(5);
-    let m1 = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
-    m1.release(Release::Redeliver { delay: Some(delay), cause: Cause::failure("later") }).await.unwrap();
-    assert_eq!(try_receive_text(&consumer).await, None, "the delayed message blocks this consumer");
-    broker.clock.advance(delay - std::time::Duration::from_millis(1));
+    let m1 = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
+    m1.release(Release::Redeliver {
+        delay: Some(delay),
+        cause: Cause::failure("later"),
+    })
+    .await
+    .unwrap();
+    assert_eq!(
+        try_receive_text(&consumer).await,
+        None,
+        "the delayed message blocks this consumer"
+    );
+    broker
+        .clock
+        .advance(delay - std::time::Duration::from_millis(1));
     assert_eq!(try_receive_text(&consumer).await, None);
     broker.clock.advance(std::time::Duration::from_millis(1));
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", 2), first("m2")]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m1", 2), first("m2")]
+    );
 }
 
 #[tokio::test]
@@ -181,7 +242,9 @@ async fn message_is_acknowledged_even_if_the_ack_future_is_dropped() {
     let consumer = session.create_consumer(&q).await.unwrap();
     let m1 = next(&consumer).await;
     let mut acknowledge = Box::pin(m1.acknowledge());
-    let _ = std::future::poll_fn(|cx| std::task::Poll::Ready(acknowledge.as_mut().poll(cx).is_ready())).await;
+    let _ =
+        std::future::poll_fn(|cx| std::task::Poll::Ready(acknowledge.as_mut().poll(cx).is_ready()))
+            .await;
     drop(acknowledge);
     broker.wait_until(&q, |stats| stats.acknowledged == 1).await;
 }
@@ -209,7 +272,9 @@ async fn message_is_dead_lettered_if_its_listener_keeps_calling_recover() {
     for expected in 1..=7 {
         assert_eq!(or_timeout(counts_rx.recv()).await, Some(expected));
     }
-    broker.wait_until(&queue("DLQ.q"), |stats| stats.moved_in == 1).await;
+    broker
+        .wait_until(&queue("DLQ.q"), |stats| stats.moved_in == 1)
+        .await;
     assert_eq!(broker.stats(&q).pending, 0);
 }
 
@@ -220,15 +285,20 @@ async fn recover_redelivers_messages_to_all_consumers_of_the_session() {
     broker.send_numbered(&q, 2).await;
     broker.send_numbered(&other, 2).await;
     let session = broker.session(Client).await;
-    let (one, two) =
-        (session.create_consumer(&q).await.unwrap(), session.create_consumer(&other).await.unwrap());
+    let (one, two) = (
+        session.create_consumer(&q).await.unwrap(),
+        session.create_consumer(&other).await.unwrap(),
+    );
     receive_summaries(&one, 1).await;
     let m1 = next(&two).await;
     session.recover().await.unwrap();
     assert!(m1.is_settled(), "recover settles the delivery");
     m1.acknowledge().await.unwrap();
     for consumer in [&one, &two] {
-        assert_eq!(receive_summaries(consumer, 2).await, [nth("m1", 2), first("m2")]);
+        assert_eq!(
+            receive_summaries(consumer, 2).await,
+            [nth("m1", 2), first("m2")]
+        );
     }
 }
 
@@ -239,8 +309,14 @@ async fn session_recover_redelivers_nothing_in_auto_acknowledge_mode() {
     broker.send_numbered(&q, 2).await;
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(1..=1)
+    );
     session.recover().await.unwrap();
     send_text(&session, &q, "m3").await;
-    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(2..=3));
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        first_deliveries(2..=3)
+    );
 }

@@ -7,7 +7,9 @@ use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{Consumer, Release};
 
-use crate::support::{DeliverySummary, TestBroker, broker_config, nth, or_timeout, queue, try_receive_text};
+use crate::support::{
+    DeliverySummary, TestBroker, broker_config, nth, or_timeout, queue, try_receive_text,
+};
 
 const POISON_COUNT: usize = 100;
 
@@ -18,9 +20,14 @@ fn milliseconds(milliseconds: u64) -> Duration {
 /// Simulates a processing failure: receives the next available message and releases it for redelivery.
 /// Returns a summary of the delivery.
 async fn fail_next(consumer: &Consumer) -> Option<DeliverySummary> {
-    let delivery = or_timeout(consumer.receive_unacked_timeout(Duration::ZERO)).await.unwrap()?;
+    let delivery = or_timeout(consumer.receive_unacked_timeout(Duration::ZERO))
+        .await
+        .unwrap()?;
     let cause = Cause::failure("poison");
-    delivery.release(Release::Redeliver { delay: None, cause }).await.unwrap();
+    delivery
+        .release(Release::Redeliver { delay: None, cause })
+        .await
+        .unwrap();
     Some(DeliverySummary::of(&delivery))
 }
 
@@ -48,10 +55,16 @@ async fn broker_with_poison(
 async fn backoff_restarts_for_each_message_when_redelivery_blocks_the_consumer() {
     let broker = broker_with_poison(3, 2.0, None, false).await;
     let session = broker.session(Auto).await;
-    let consumer = session.create_consumer_with_prefetch(&queue("q"), 10).await.unwrap();
+    let consumer = session
+        .create_consumer_with_prefetch(&queue("q"), 10)
+        .await
+        .unwrap();
     for number in 1..=POISON_COUNT {
         for (count, delay) in [(1, 100), (2, 200), (3, 400)] {
-            assert_eq!(fail_next(&consumer).await, Some(nth(&format!("m{number}"), count)));
+            assert_eq!(
+                fail_next(&consumer).await,
+                Some(nth(&format!("m{number}"), count))
+            );
             broker.clock.advance(milliseconds(delay - 1));
             assert_eq!(
                 try_receive_text(&consumer).await,
@@ -60,7 +73,10 @@ async fn backoff_restarts_for_each_message_when_redelivery_blocks_the_consumer()
             );
             broker.clock.advance(milliseconds(1));
         }
-        assert_eq!(fail_next(&consumer).await, Some(nth(&format!("m{number}"), 4)));
+        assert_eq!(
+            fail_next(&consumer).await,
+            Some(nth(&format!("m{number}"), 4))
+        );
     }
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("good"));
     assert_eq!(broker.stats(&queue("q")).dead_lettered, 100);
@@ -71,12 +87,18 @@ async fn backoff_is_capped_at_maximum_delay() {
     for non_blocking in [true, false] {
         let broker = broker_with_poison(40, 10.0, Some(milliseconds(1_000)), non_blocking).await;
         let session = broker.session(Auto).await;
-        let consumer = session.create_consumer_with_prefetch(&queue("q"), 10).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&queue("q"), 10)
+            .await
+            .unwrap();
         // With blocking redelivery, only the first message is delivered.
         let failing = if non_blocking { POISON_COUNT } else { 1 };
         let fail_all = async |count| {
             for number in 1..=failing {
-                assert_eq!(fail_next(&consumer).await, Some(nth(&format!("m{number}"), count)));
+                assert_eq!(
+                    fail_next(&consumer).await,
+                    Some(nth(&format!("m{number}"), count))
+                );
             }
         };
         for count in 1..=40 {
@@ -102,11 +124,16 @@ async fn backoff_is_capped_at_maximum_delay() {
 async fn backoff_without_a_maximum_delay_does_not_overflow() {
     let broker = broker_with_poison(40, 10.0, None, false).await;
     let session = broker.session(Auto).await;
-    let consumer = session.create_consumer_with_prefetch(&queue("q"), 1).await.unwrap();
+    let consumer = session
+        .create_consumer_with_prefetch(&queue("q"), 1)
+        .await
+        .unwrap();
     for count in 1..=40 {
         assert_eq!(fail_next(&consumer).await, Some(nth("m1", count)));
         assert_eq!(try_receive_text(&consumer).await, None, "failure {count}");
-        broker.clock.advance(Duration::from_millis(100).saturating_mul(10_u32.saturating_pow(count - 1)));
+        broker
+            .clock
+            .advance(Duration::from_millis(100).saturating_mul(10_u32.saturating_pow(count - 1)));
         if broker.broker.delayed(&queue("q")) > 0 {
             assert!(
                 count > 10,

@@ -17,8 +17,13 @@ use crate::support::{
 async fn browse_all(browser: &mut QueueBrowser) -> Vec<(String, u32)> {
     let mut browsed = Vec::new();
     while let Some(message) = or_timeout(browser.next()).await.unwrap() {
-        let Body::Text(text) = message.body() else { panic!("{message:?}") };
-        browsed.push((text.as_deref().unwrap().to_owned(), message.headers().delivery_count));
+        let Body::Text(text) = message.body() else {
+            panic!("{message:?}")
+        };
+        browsed.push((
+            text.as_deref().unwrap().to_owned(),
+            message.headers().delivery_count,
+        ));
     }
     browsed
 }
@@ -32,12 +37,21 @@ async fn browser_sees_all_messages_without_consuming() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 5).await;
-    let consumer = broker.session(Client).await.create_consumer_with_prefetch(&q, 2).await.unwrap();
+    let consumer = broker
+        .session(Client)
+        .await
+        .create_consumer_with_prefetch(&q, 2)
+        .await
+        .unwrap();
     let unacked = next(&consumer).await;
     let session = broker.session(Auto).await;
     let mut browser = session.create_browser(&q).await.unwrap();
     assert_eq!(browse_all(&mut browser).await, numbered(1..=5));
-    assert_eq!(or_timeout(browser.next()).await.unwrap(), None, "an exhausted browser keeps returning None");
+    assert_eq!(
+        or_timeout(browser.next()).await.unwrap(),
+        None,
+        "an exhausted browser keeps returning None"
+    );
     drop((browser, unacked, consumer));
     let stats = broker.stats(&q);
     assert_eq!((stats.pending, stats.acknowledged), (5, 0));
@@ -58,7 +72,10 @@ async fn browser_returns_a_message_awaiting_redelivery_with_its_delivery_count()
     session.recover().await.unwrap();
     drop((consumer, session, connection));
     let mut browser = broker.session(Auto).await.create_browser(&q).await.unwrap();
-    assert_eq!(browse_all(&mut browser).await, [("m1".to_owned(), 2), ("m2".to_owned(), 1)]);
+    assert_eq!(
+        browse_all(&mut browser).await,
+        [("m1".to_owned(), 2), ("m2".to_owned(), 1)]
+    );
     assert_eq!(broker.drain(&q).await, [first("m2")]);
 }
 
@@ -69,7 +86,12 @@ async fn browser_prefetch_is_bounded() {
     broker.send_numbered(&q, 50).await;
     let session = broker.session(Auto).await;
     let mut browser = session.create_browser(&q).await.unwrap();
-    let consumer = broker.session(Auto).await.create_consumer_with_prefetch(&q, 100).await.unwrap();
+    let consumer = broker
+        .session(Auto)
+        .await
+        .create_consumer_with_prefetch(&q, 100)
+        .await
+        .unwrap();
     for _ in 0..40 {
         or_timeout(consumer.receive()).await.unwrap().unwrap();
     }
@@ -86,8 +108,14 @@ async fn browsing_requires_neither_a_started_connection_nor_an_existing_queue() 
     broker.send_numbered(&queue("q"), 1).await;
     let connection = broker.factory("").create_connection().await.unwrap();
     let session = connection.create_session(Transacted).await.unwrap();
-    assert_eq!(browse_all(&mut session.create_browser(&queue("q")).await.unwrap()).await, numbered(1..=1));
-    assert_eq!(browse_all(&mut session.create_browser(&queue("none")).await.unwrap()).await, []);
+    assert_eq!(
+        browse_all(&mut session.create_browser(&queue("q")).await.unwrap()).await,
+        numbered(1..=1)
+    );
+    assert_eq!(
+        browse_all(&mut session.create_browser(&queue("none")).await.unwrap()).await,
+        []
+    );
     assert_eq!(broker.broker.destinations(), [queue("q")]);
     session.commit().await.unwrap();
 }
@@ -123,7 +151,10 @@ async fn browser_skips_expired_messages() {
     let q = queue("q");
     let session = broker.session(Auto).await;
     let short_ttl = SendOptions::default().with_time_to_live(Duration::from_secs(5));
-    session.send(&q, &Message::from_text("m1"), &short_ttl).await.unwrap();
+    session
+        .send(&q, &Message::from_text("m1"), &short_ttl)
+        .await
+        .unwrap();
     send_text(&session, &q, "m2").await;
     let mut browser = session.create_browser(&q).await.unwrap();
     broker.clock.advance(Duration::from_secs(6));
@@ -149,7 +180,10 @@ async fn reading_from_a_closed_browser_fails_but_its_session_stays_usable() {
     let error = or_timeout(other.next()).await.unwrap_err();
     assert_eq!(error.to_string(), "browse failed: the session is closed");
     other.close().await.unwrap();
-    assert!(matches!(session.create_browser(&q).await, Err(JmsError::IllegalState { .. })));
+    assert!(matches!(
+        session.create_browser(&q).await,
+        Err(JmsError::IllegalState { .. })
+    ));
     assert_eq!(broker.drain(&q).await, first_deliveries(2..=3));
 }
 
@@ -161,7 +195,10 @@ async fn browser_reports_lost_connection() {
     let mut browser = session.create_browser(&queue("q")).await.unwrap();
     broker.broker.stop();
     let error = or_timeout(browser.next()).await.unwrap_err();
-    assert!(matches!(error, JmsError::Provider(ProviderError::ConnectionLost)), "{error:?}");
+    assert!(
+        matches!(error, JmsError::Provider(ProviderError::ConnectionLost)),
+        "{error:?}"
+    );
     assert!(session.create_browser(&queue("q")).await.is_err());
 }
 
@@ -169,6 +206,12 @@ async fn browser_reports_lost_connection() {
 async fn creating_a_browser_on_a_topic_fails() {
     let broker = TestBroker::start();
     let session = broker.session(Auto).await;
-    let error = session.create_browser(&Destination::topic("prices").unwrap()).await.unwrap_err();
-    assert_eq!(error.to_string(), "cannot use topic://prices: only queues can be browsed");
+    let error = session
+        .create_browser(&Destination::topic("prices").unwrap())
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "cannot use topic://prices: only queues can be browsed"
+    );
 }

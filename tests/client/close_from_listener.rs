@@ -34,12 +34,18 @@ impl Fixture {
         let busy_consumer = busy_session.create_consumer(&queue("busy")).await.unwrap();
         let (busy_started, busy_gate) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
         let busy_finished = Arc::new(AtomicBool::new(false));
-        let (started, gate, finished) =
-            (Arc::clone(&busy_started), Arc::clone(&busy_gate), Arc::clone(&busy_finished));
+        let (started, gate, finished) = (
+            Arc::clone(&busy_started),
+            Arc::clone(&busy_gate),
+            Arc::clone(&busy_finished),
+        );
         busy_consumer
             .set_message_listener(move |_| {
-                let (started, gate, finished) =
-                    (Arc::clone(&started), Arc::clone(&gate), Arc::clone(&finished));
+                let (started, gate, finished) = (
+                    Arc::clone(&started),
+                    Arc::clone(&gate),
+                    Arc::clone(&finished),
+                );
                 async move {
                     started.add_permits(1);
                     gate.acquire().await?.forget();
@@ -92,14 +98,18 @@ impl Fixture {
     /// delivery counts unchanged.
     async fn assert_only_first_consumed(&self) {
         let q = queue("q");
-        self.broker.wait_until(&q, |stats| stats.acknowledged == 1 && stats.in_flight == 0).await;
+        self.broker
+            .wait_until(&q, |stats| stats.acknowledged == 1 && stats.in_flight == 0)
+            .await;
         assert_eq!(self.broker.drain(&q).await, first_deliveries(2..=3));
     }
 
     async fn finish_busy_listener(&self) {
         assert!(!self.busy_finished.load(Ordering::SeqCst));
         self.busy_gate.add_permits(1);
-        self.broker.wait_until(&queue("busy"), |stats| stats.acknowledged == 1).await;
+        self.broker
+            .wait_until(&queue("busy"), |stats| stats.acknowledged == 1)
+            .await;
         assert!(self.busy_finished.load(Ordering::SeqCst));
     }
 }
@@ -130,7 +140,10 @@ async fn message_is_acknowledged_even_if_its_listener_closes_the_session() {
         })
         .await;
     fixture.assert_only_first_consumed().await;
-    assert!(matches!(fixture.session.create_producer(None).await, Err(JmsError::IllegalState { .. })));
+    assert!(matches!(
+        fixture.session.create_producer(None).await,
+        Err(JmsError::IllegalState { .. })
+    ));
     fixture.finish_busy_listener().await;
 }
 
@@ -145,11 +158,18 @@ async fn closing_the_connection_from_a_listener_waits_for_other_listeners() {
         })
         .await;
     run_other_tasks().await;
-    assert!(fixture.connection().is_open(), "the other listener is still running");
+    assert!(
+        fixture.connection().is_open(),
+        "the other listener is still running"
+    );
     fixture.finish_busy_listener().await;
     fixture.assert_only_first_consumed().await;
     eventually("the connection to close", || {
-        if fixture.connection().is_open() { Err("open".to_owned()) } else { Ok(()) }
+        if fixture.connection().is_open() {
+            Err("open".to_owned())
+        } else {
+            Ok(())
+        }
     })
     .await;
 }
@@ -165,12 +185,24 @@ async fn listener_can_stop_its_own_connection() {
         })
         .await;
     let q = queue("q");
-    fixture.broker.wait_until(&q, |stats| stats.acknowledged == 1).await;
+    fixture
+        .broker
+        .wait_until(&q, |stats| stats.acknowledged == 1)
+        .await;
     run_other_tasks().await;
-    assert_eq!((fixture.broker.stats(&q).acknowledged, fixture.broker.stats(&q).in_flight), (1, 2));
+    assert_eq!(
+        (
+            fixture.broker.stats(&q).acknowledged,
+            fixture.broker.stats(&q).in_flight
+        ),
+        (1, 2)
+    );
     fixture.finish_busy_listener().await;
     fixture.connection().start().unwrap();
-    fixture.broker.wait_until(&q, |stats| stats.acknowledged >= 2).await;
+    fixture
+        .broker
+        .wait_until(&q, |stats| stats.acknowledged >= 2)
+        .await;
 }
 
 #[tokio::test]
@@ -190,10 +222,20 @@ async fn listener_can_drop_the_last_handles_to_its_consumer_and_session() {
             async move { Ok(sent?) }
         })
         .unwrap();
-    let Fixture { broker, connection, session, consumer, busy_gate, busy_consumer, .. } = &mut fixture;
+    let Fixture {
+        broker,
+        connection,
+        session,
+        consumer,
+        busy_gate,
+        busy_consumer,
+        ..
+    } = &mut fixture;
     let connection = connection.take();
     busy_gate.add_permits(1);
-    broker.wait_until(&queue("busy"), |stats| stats.acknowledged == 1).await;
+    broker
+        .wait_until(&queue("busy"), |stats| stats.acknowledged == 1)
+        .await;
     busy_consumer.close().await.unwrap();
     let replacement = session.connection().create_session(Auto).await.unwrap();
     let placeholder = replacement.create_consumer(&queue("unused")).await.unwrap();
@@ -202,7 +244,9 @@ async fn listener_can_drop_the_last_handles_to_its_consumer_and_session() {
     *handles.lock().unwrap() = Some((connection, session, consumer));
     broker.send_numbered(&q, 3).await;
     or_timeout(done_rx.recv()).await.unwrap();
-    broker.wait_until(&q, |stats| stats.acknowledged == 1 && stats.in_flight == 0).await;
+    broker
+        .wait_until(&q, |stats| stats.acknowledged == 1 && stats.in_flight == 0)
+        .await;
     assert_eq!(broker.drain(&q).await, first_deliveries(2..=3));
 }
 
@@ -246,12 +290,17 @@ async fn concurrent_closes_from_listeners_do_not_deadlock() {
     broker.send_numbered(&queue("one"), 1).await;
     broker.send_numbered(&queue("other"), 1).await;
     for name in ["one", "other"] {
-        broker.wait_until(&queue(name), |stats| stats.acknowledged == 1).await;
+        broker
+            .wait_until(&queue(name), |stats| stats.acknowledged == 1)
+            .await;
     }
-    eventually(
-        "the connection to close",
-        || if connection.is_open() { Err("open".to_owned()) } else { Ok(()) },
-    )
+    eventually("the connection to close", || {
+        if connection.is_open() {
+            Err("open".to_owned())
+        } else {
+            Ok(())
+        }
+    })
     .await;
 }
 
@@ -262,7 +311,10 @@ async fn closing_a_session_from_another_task_waits_for_the_running_handler() {
     broker.send_numbered(&q, 1).await;
     let session = broker.session(Transacted).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let delivery = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     let (gate, session_handle) = (Arc::new(Semaphore::new(0)), session.clone());
     let handler_gate = Arc::clone(&gate);
     let handler = run_handler(&session, async {
@@ -274,7 +326,10 @@ async fn closing_a_session_from_another_task_waits_for_the_running_handler() {
         run_other_tasks().await;
         let mut closing = std::pin::pin!(session_handle.close());
         std::future::poll_fn(|cx| {
-            assert!(closing.as_mut().poll(cx).is_pending(), "the close must wait for the handler");
+            assert!(
+                closing.as_mut().poll(cx).is_pending(),
+                "the close must wait for the handler"
+            );
             std::task::Poll::Ready(())
         })
         .await;
@@ -286,8 +341,14 @@ async fn closing_a_session_from_another_task_waits_for_the_running_handler() {
         closing.await.unwrap();
     };
     or_timeout(async { tokio::join!(handler, closing) }).await;
-    assert_eq!((broker.stats(&q).acknowledged, broker.stats(&out).enqueued), (1, 1));
-    assert!(matches!(session.commit().await, Err(JmsError::IllegalState { .. })));
+    assert_eq!(
+        (broker.stats(&q).acknowledged, broker.stats(&out).enqueued),
+        (1, 1)
+    );
+    assert!(matches!(
+        session.commit().await,
+        Err(JmsError::IllegalState { .. })
+    ));
 }
 
 #[tokio::test]
@@ -297,7 +358,10 @@ async fn blocking_handler_can_close_session() {
     broker.send_numbered(&q, 2).await;
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let delivery = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     let runtime = tokio::runtime::Handle::current();
     let blocking = session.clone();
     let handler = tokio::task::spawn_blocking(move || {
@@ -310,7 +374,9 @@ async fn blocking_handler_can_close_session() {
         });
     });
     or_timeout(handler).await.unwrap();
-    broker.wait_until(&q, |stats| stats.acknowledged == 1 && stats.in_flight == 0).await;
+    broker
+        .wait_until(&q, |stats| stats.acknowledged == 1 && stats.in_flight == 0)
+        .await;
     assert_eq!(broker.drain(&q).await, first_deliveries(2..=2));
 }
 
@@ -319,12 +385,15 @@ async fn current_session_is_set_only_inside_a_handler() {
     let broker = TestBroker::start();
     let session = broker.session(Transacted).await;
     assert!(Session::current().is_none());
-    let is_current = |session: &Session| Session::current().is_some_and(|current| current.is_same(session));
+    let is_current =
+        |session: &Session| Session::current().is_some_and(|current| current.is_same(session));
     run_handler(&session, async {
         assert!(is_current(&session));
-        tokio::spawn(async { assert!(Session::current().is_none(), "a spawned task does not join") })
-            .await
-            .unwrap();
+        tokio::spawn(async {
+            assert!(Session::current().is_none(), "a spawned task does not join")
+        })
+        .await
+        .unwrap();
         let expected = session.clone();
         tokio::spawn(with_session(session.clone(), async move {
             assert!(Session::current().is_some_and(|current| current.is_same(&expected)));
@@ -344,7 +413,10 @@ async fn aborted_handler_does_not_block_close() {
     broker.send_numbered(&q, 1).await;
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let delivery = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     let handler = tokio::spawn({
         let session = session.clone();
         async move {
@@ -371,7 +443,10 @@ async fn nested_handler_can_close_the_session_of_the_outer_handler() {
     or_timeout(nested).await.unwrap();
     // The handler's close was deferred. Closing again waits for it to take effect.
     or_timeout(outer.close()).await.unwrap();
-    assert!(matches!(outer.acknowledge().await, Err(JmsError::IllegalState { .. })));
+    assert!(matches!(
+        outer.acknowledge().await,
+        Err(JmsError::IllegalState { .. })
+    ));
     inner.acknowledge().await.unwrap();
 }
 
@@ -382,9 +457,16 @@ async fn handler_can_close_its_session_from_a_spawned_task() {
     let session = connection.create_session(Auto).await.unwrap();
     let handler = run_handler(&session, async {
         let task_session = session.clone();
-        tokio::spawn(with_session(session.clone(), async move { task_session.close().await })).await.unwrap()
+        tokio::spawn(with_session(session.clone(), async move {
+            task_session.close().await
+        }))
+        .await
+        .unwrap()
     });
     or_timeout(handler).await.unwrap();
     or_timeout(session.close()).await.unwrap();
-    assert!(matches!(session.acknowledge().await, Err(JmsError::IllegalState { .. })));
+    assert!(matches!(
+        session.acknowledge().await,
+        Err(JmsError::IllegalState { .. })
+    ));
 }

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::{AcknowledgeMode, Clock, DeliveryMode, Message, SendOptions, Session, Timestamp};
+use corriere_core::{
+    AcknowledgeMode, Clock, DeliveryMode, Message, SendOptions, Session, Timestamp,
+};
 
 use crate::support::{
-    TestBroker, first, first_deliveries, next, or_timeout, queue, receive_summaries, send_text, text,
-    try_receive_text,
+    TestBroker, first, first_deliveries, next, or_timeout, queue, receive_summaries, send_text,
+    text, try_receive_text,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -19,7 +21,10 @@ async fn send_with_ttl(
     time_to_live: Duration,
 ) {
     let options = SendOptions::default().with_time_to_live(time_to_live);
-    session.send(q, &Message::from_text(text), &options).await.unwrap();
+    session
+        .send(q, &Message::from_text(text), &options)
+        .await
+        .unwrap();
 }
 
 /// The prefetch buffer holds 100 messages that expire, followed by one message without a time to live.
@@ -44,7 +49,10 @@ async fn check_expiry_in_buffer(mode: AcknowledgeMode, never_expires: impl Fn(us
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(mode).await;
-    let consumer = session.create_consumer_with_prefetch(&q, 400).await.unwrap();
+    let consumer = session
+        .create_consumer_with_prefetch(&q, 400)
+        .await
+        .unwrap();
     let sender = broker.session(Auto).await;
     let (mut non_expiring, mut expiring, mut number) = (0, 0, 0);
     while expiring < 100 || non_expiring == 0 {
@@ -65,13 +73,24 @@ async fn check_expiry_in_buffer(mode: AcknowledgeMode, never_expires: impl Fn(us
     assert_eq!(try_receive_text(&consumer).await, None);
     settle(&session).await;
     let stats = broker.stats(&q);
-    assert_eq!((stats.in_flight, stats.pending, stats.acknowledged), (0, 0, non_expiring), "{mode:?}");
+    assert_eq!(
+        (stats.in_flight, stats.pending, stats.acknowledged),
+        (0, 0, non_expiring),
+        "{mode:?}"
+    );
     assert_eq!(stats.expired, 100);
     broker.send_numbered(&q, 200).await;
-    assert_eq!(receive_summaries(&consumer, 200).await, first_deliveries(1..=200));
+    assert_eq!(
+        receive_summaries(&consumer, 200).await,
+        first_deliveries(1..=200)
+    );
     settle(&session).await;
     assert_eq!(broker.stats(&q).pending, 0);
-    assert_eq!(broker.stats(&queue("DLQ.q")).moved_in, 100, "each expired message is dead-lettered once");
+    assert_eq!(
+        broker.stats(&queue("DLQ.q")).moved_in,
+        100,
+        "each expired message is dead-lettered once"
+    );
 }
 
 async fn settle(session: &Session) {
@@ -88,14 +107,21 @@ async fn expired_messages_do_not_stall_a_consumer_with_a_small_prefetch() {
         let broker = TestBroker::start();
         let q = queue("q");
         let session = broker.session(Client).await;
-        let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&q, prefetch)
+            .await
+            .unwrap();
         let sender = broker.session(Auto).await;
         for _ in 0..5 {
             send_with_ttl(&sender, &q, "short", SECOND).await;
         }
         send_text(&sender, &q, "long").await;
         broker.clock.advance(SECOND);
-        assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("long"), "prefetch {prefetch}");
+        assert_eq!(
+            try_receive_text(&consumer).await.as_deref(),
+            Some("long"),
+            "prefetch {prefetch}"
+        );
     }
 }
 
@@ -122,9 +148,14 @@ async fn listener_skips_expired_messages() {
     broker.clock.advance(SECOND);
     connection.start().unwrap();
     for number in 0..5 {
-        assert_eq!(or_timeout(received.recv()).await.unwrap(), format!("long {number}"));
+        assert_eq!(
+            or_timeout(received.recv()).await.unwrap(),
+            format!("long {number}")
+        );
     }
-    broker.wait_until(&q, |stats| stats.acknowledged == 5 && stats.pending == 0).await;
+    broker
+        .wait_until(&q, |stats| stats.acknowledged == 5 && stats.pending == 0)
+        .await;
     assert_eq!(broker.stats(&q).expired, 5);
 }
 
@@ -133,7 +164,12 @@ async fn broker_accepts_that_a_message_has_expired_even_if_the_client_clock_is_a
     let broker = TestBroker::start();
     let q = queue("q");
     let ahead = Clock::manual(broker.clock.now().saturating_add(30 * SECOND));
-    let connection = broker.factory("").with_clock(ahead).create_connection().await.unwrap();
+    let connection = broker
+        .factory("")
+        .with_clock(ahead)
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
     let session = connection.create_session(Client).await.unwrap();
     let consumer = session.create_consumer(&q).await.unwrap();
@@ -161,16 +197,37 @@ async fn expiration_is_computed_from_the_time_to_live_without_overflowing() {
         (Some(Duration::ZERO), None),
         (Some(milliseconds(1)), Some(Timestamp(now.0 + 1))),
         (Some(milliseconds(500)), Some(Timestamp(now.0 + 500))),
-        (Some(milliseconds(i64::MAX as u64 - now.0 + 1)), Some(Timestamp(i64::MAX as u64 + 1))),
-        (Some(milliseconds(i64::MAX as u64)), Some(Timestamp(i64::MAX as u64 + now.0))),
+        (
+            Some(milliseconds(i64::MAX as u64 - now.0 + 1)),
+            Some(Timestamp(i64::MAX as u64 + 1)),
+        ),
+        (
+            Some(milliseconds(i64::MAX as u64)),
+            Some(Timestamp(i64::MAX as u64 + now.0)),
+        ),
         (Some(Duration::MAX), Some(Timestamp(u64::MAX))),
     ] {
         let options = SendOptions::default().with_time_to_live(time_to_live);
-        session.send(&q, &Message::from_text("m"), &options).await.unwrap();
-        assert_eq!(next(&consumer).await.headers().expiration, expiration, "{time_to_live:?}");
-        let producer = session.create_producer(Some(&q)).await.unwrap().with_options(options);
+        session
+            .send(&q, &Message::from_text("m"), &options)
+            .await
+            .unwrap();
+        assert_eq!(
+            next(&consumer).await.headers().expiration,
+            expiration,
+            "{time_to_live:?}"
+        );
+        let producer = session
+            .create_producer(Some(&q))
+            .await
+            .unwrap()
+            .with_options(options);
         producer.send(&Message::from_text("m")).await.unwrap();
-        assert_eq!(next(&consumer).await.headers().expiration, expiration, "{time_to_live:?}");
+        assert_eq!(
+            next(&consumer).await.headers().expiration,
+            expiration,
+            "{time_to_live:?}"
+        );
     }
 }
 
@@ -180,20 +237,35 @@ async fn send_options_take_precedence_over_producer_defaults_and_message_headers
     let q = queue("q");
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let defaults =
-        SendOptions::default().with_time_to_live(SECOND).with_delivery_mode(DeliveryMode::NonPersistent);
-    let producer = session.create_producer(Some(&q)).await.unwrap().with_options(defaults);
+    let defaults = SendOptions::default()
+        .with_time_to_live(SECOND)
+        .with_delivery_mode(DeliveryMode::NonPersistent);
+    let producer = session
+        .create_producer(Some(&q))
+        .await
+        .unwrap()
+        .with_options(defaults);
     let mut message = Message::from_text("m");
     message.headers_mut().expiration = Some(Timestamp(1));
     message.headers_mut().delivery_count = 7;
     producer.send(&message).await.unwrap();
     let received = next(&consumer).await;
-    assert_eq!(received.headers().expiration, Some(broker.clock.now().saturating_add(SECOND)));
-    assert_eq!(received.headers().delivery_mode, DeliveryMode::NonPersistent);
+    assert_eq!(
+        received.headers().expiration,
+        Some(broker.clock.now().saturating_add(SECOND))
+    );
+    assert_eq!(
+        received.headers().delivery_mode,
+        DeliveryMode::NonPersistent
+    );
     assert_eq!(received.delivery_count(), 1);
-    let overrides =
-        SendOptions::default().with_time_to_live(Duration::ZERO).with_delivery_mode(DeliveryMode::Persistent);
-    producer.send_with(None, &message, &overrides).await.unwrap();
+    let overrides = SendOptions::default()
+        .with_time_to_live(Duration::ZERO)
+        .with_delivery_mode(DeliveryMode::Persistent);
+    producer
+        .send_with(None, &message, &overrides)
+        .await
+        .unwrap();
     let received = next(&consumer).await;
     assert_eq!(received.headers().expiration, None);
     assert_eq!(received.headers().delivery_mode, DeliveryMode::Persistent);

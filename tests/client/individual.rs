@@ -26,9 +26,14 @@ async fn acknowledging_a_message_twice_sends_only_one_ack_to_the_broker() {
     for _ in 0..2 {
         or_timeout(m1.acknowledge()).await.unwrap();
     }
-    or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
+    or_timeout(next(&consumer).await.acknowledge())
+        .await
+        .unwrap();
     assert_eq!(take_commands(&broker), ["INDIVIDUAL 1", "INDIVIDUAL 2"]);
-    assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).pending), (2, 0));
+    assert_eq!(
+        (broker.stats(&q).acknowledged, broker.stats(&q).pending),
+        (2, 0)
+    );
 }
 
 #[tokio::test]
@@ -55,8 +60,10 @@ async fn settled_by(mode: AcknowledgeMode, scope: &str) -> Vec<String> {
     broker.send_numbered(&q, 3).await;
     broker.send_numbered(&other, 1).await;
     let session = broker.session(mode).await;
-    let (one, two) =
-        (session.create_consumer(&q).await.unwrap(), session.create_consumer(&other).await.unwrap());
+    let (one, two) = (
+        session.create_consumer(&q).await.unwrap(),
+        session.create_consumer(&other).await.unwrap(),
+    );
     let (received, other_delivery) = (receive_deliveries(&one, 3).await, next(&two).await);
     match scope {
         "message" => received[1].acknowledge().await.unwrap(),
@@ -64,12 +71,19 @@ async fn settled_by(mode: AcknowledgeMode, scope: &str) -> Vec<String> {
         "session" => session.acknowledge().await.unwrap(),
         other => panic!("{other}"),
     }
-    let settled =
-        received.iter().filter(|delivery| delivery.is_settled()).map(|delivery| text(delivery).to_owned());
-    let settled: Vec<String> =
-        settled.chain(other_delivery.is_settled().then(|| "other".to_owned())).collect();
+    let settled = received
+        .iter()
+        .filter(|delivery| delivery.is_settled())
+        .map(|delivery| text(delivery).to_owned());
+    let settled: Vec<String> = settled
+        .chain(other_delivery.is_settled().then(|| "other".to_owned()))
+        .collect();
     let acknowledged = broker.stats(&q).acknowledged + broker.stats(&other).acknowledged;
-    let settled_at_the_broker = if mode == Transacted { 0 } else { settled.len() as u64 };
+    let settled_at_the_broker = if mode == Transacted {
+        0
+    } else {
+        settled.len() as u64
+    };
     assert_eq!(acknowledged, settled_at_the_broker, "{mode:?} {scope}");
     settled
 }
@@ -127,7 +141,10 @@ async fn session_recover_does_not_redeliver_individually_acked_messages() {
     let expected = [nth("m1", 2), nth("m3", 2), nth("m4", 2), first("m5")];
     assert_eq!(receive_summaries(&consumer, 4).await, expected);
     session.acknowledge().await.unwrap();
-    assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).pending), (5, 0));
+    assert_eq!(
+        (broker.stats(&q).acknowledged, broker.stats(&q).pending),
+        (5, 0)
+    );
 }
 
 /// When a listener fails, only the failed message is redelivered. ActiveMQ instead redelivers all of the
@@ -157,7 +174,10 @@ async fn listener_failure_redelivers_only_failed_message() {
         assert_eq!(crate::support::DeliverySummary::of(&delivery), expected);
         deliveries.push(delivery);
     }
-    assert!(!deliveries[0].is_settled(), "the earlier delivery must stay unsettled");
+    assert!(
+        !deliveries[0].is_settled(),
+        "the earlier delivery must stay unsettled"
+    );
     assert!(deliveries[1].is_settled());
     assert_eq!(broker.stats(&q).in_flight, 3);
     session.acknowledge().await.unwrap();

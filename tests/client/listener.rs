@@ -9,7 +9,8 @@ use corriere_core::{Connection, Consumer, Delivery, JmsError};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::support::{
-    DeliverySummary, TestBroker, first, first_deliveries, nth, or_timeout, queue, run_other_tasks, text,
+    DeliverySummary, TestBroker, first, first_deliveries, nth, or_timeout, queue, run_other_tasks,
+    text,
 };
 
 /// Installs a listener that records each delivery. The listener fails whenever `failure_for` returns an error
@@ -46,12 +47,20 @@ async fn consumer_with_a_listener_rejects_receive_calls_and_a_second_listener() 
     for error in [
         consumer.receive().await.unwrap_err(),
         consumer.receive_no_wait().await.unwrap_err(),
-        consumer.receive_timeout(std::time::Duration::MAX).await.unwrap_err(),
+        consumer
+            .receive_timeout(std::time::Duration::MAX)
+            .await
+            .unwrap_err(),
         consumer.receive_unacked().await.unwrap_err(),
-        consumer.set_message_listener(|_| async { Ok(()) }).unwrap_err(),
+        consumer
+            .set_message_listener(|_| async { Ok(()) })
+            .unwrap_err(),
     ] {
         assert!(matches!(&error, JmsError::IllegalState { .. }), "{error:?}");
-        assert!(error.to_string().contains("has a message listener"), "{error}");
+        assert!(
+            error.to_string().contains("has a message listener"),
+            "{error}"
+        );
     }
 }
 
@@ -59,10 +68,18 @@ async fn consumer_with_a_listener_rejects_receive_calls_and_a_second_listener() 
 async fn setting_a_listener_on_a_pull_consumer_fails() {
     let broker = TestBroker::start();
     let session = broker.session(Auto).await;
-    let consumer = session.create_consumer_with_prefetch(&queue("q"), 0).await.unwrap();
-    let error = consumer.set_message_listener(|_| async { Ok(()) }).unwrap_err();
+    let consumer = session
+        .create_consumer_with_prefetch(&queue("q"), 0)
+        .await
+        .unwrap();
+    let error = consumer
+        .set_message_listener(|_| async { Ok(()) })
+        .unwrap_err();
     assert!(error.to_string().contains("prefetch is 0"), "{error}");
-    assert!(consumer.receive_no_wait().await.unwrap().is_none(), "the consumer is still usable");
+    assert!(
+        consumer.receive_no_wait().await.unwrap().is_none(),
+        "the consumer is still usable"
+    );
 }
 
 #[tokio::test]
@@ -86,7 +103,10 @@ async fn auto_ack_waits_for_listener_to_return() {
         .unwrap();
     broker.send_numbered(&q, 1).await;
     or_timeout(started.acquire()).await.unwrap().forget();
-    assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).in_flight), (0, 1));
+    assert_eq!(
+        (broker.stats(&q).acknowledged, broker.stats(&q).in_flight),
+        (0, 1)
+    );
     gate.add_permits(1);
     broker.wait_until(&q, |stats| stats.acknowledged == 1).await;
 }
@@ -96,8 +116,10 @@ async fn listeners_of_one_session_run_one_at_a_time() {
     let broker = TestBroker::start();
     let (q, other) = (queue("q"), queue("other"));
     let session = broker.session(Auto).await;
-    let consumers =
-        [session.create_consumer(&q).await.unwrap(), session.create_consumer(&other).await.unwrap()];
+    let consumers = [
+        session.create_consumer(&q).await.unwrap(),
+        session.create_consumer(&other).await.unwrap(),
+    ];
     let running = Arc::new(AtomicUsize::new(0));
     let overlapped = Arc::new(AtomicBool::new(false));
     for consumer in &consumers {
@@ -118,8 +140,12 @@ async fn listeners_of_one_session_run_one_at_a_time() {
     }
     broker.send_numbered(&q, 50).await;
     broker.send_numbered(&other, 50).await;
-    broker.wait_until(&q, |stats| stats.acknowledged == 50).await;
-    broker.wait_until(&other, |stats| stats.acknowledged == 50).await;
+    broker
+        .wait_until(&q, |stats| stats.acknowledged == 50)
+        .await;
+    broker
+        .wait_until(&other, |stats| stats.acknowledged == 50)
+        .await;
     assert!(!overlapped.load(Ordering::SeqCst));
 }
 
@@ -153,7 +179,9 @@ async fn sessions_sharing_a_queue_can_ack_out_of_dispatch_order() {
         consumers.push(consumer);
     }
     broker.send_numbered(&q, 2).await;
-    broker.wait_until(&q, |stats| stats.acknowledged == 2 && stats.pending == 0).await;
+    broker
+        .wait_until(&q, |stats| stats.acknowledged == 2 && stats.pending == 0)
+        .await;
     assert!(connection.is_open());
 }
 
@@ -165,9 +193,15 @@ async fn failed_message_is_redelivered_before_later_ones() {
         broker.send_numbered(&q, 3).await;
         let session = broker.session(Auto).await;
         let consumer = session.create_consumer(&q).await.unwrap();
-        let seen = record_deliveries(&consumer, move |current| (*current == first("m1")).then_some(failure));
+        let seen = record_deliveries(&consumer, move |current| {
+            (*current == first("m1")).then_some(failure)
+        });
         broker.wait_until(&q, |stats| stats.acknowledged == 3).await;
-        assert_eq!(*seen.lock().unwrap(), [first("m1"), nth("m1", 2), first("m2"), first("m3")], "{failure}");
+        assert_eq!(
+            *seen.lock().unwrap(),
+            [first("m1"), nth("m1", 2), first("m2"), first("m3")],
+            "{failure}"
+        );
     }
 }
 
@@ -181,7 +215,16 @@ async fn poison_message_is_dead_lettered_and_later_messages_are_delivered() {
     let seen = record_deliveries(&consumer, |current| (current.text == "m2").then_some("E1"));
     broker.wait_until(&q, |stats| stats.pending == 0).await;
     assert_eq!(broker.stats(&q).dead_lettered, 1);
-    assert_eq!(*seen.lock().unwrap(), [first("m1"), first("m2"), nth("m2", 2), nth("m2", 3), first("m3")]);
+    assert_eq!(
+        *seen.lock().unwrap(),
+        [
+            first("m1"),
+            first("m2"),
+            nth("m2", 2),
+            nth("m2", 3),
+            first("m3")
+        ]
+    );
 }
 
 #[tokio::test]
@@ -200,7 +243,11 @@ async fn listener_failure_leaves_the_message_unacked_in_client_and_transacted_mo
         })
         .await;
         run_other_tasks().await;
-        assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).in_flight), (0, 2), "{mode:?}");
+        assert_eq!(
+            (broker.stats(&q).acknowledged, broker.stats(&q).in_flight),
+            (0, 2),
+            "{mode:?}"
+        );
         session.close().await.unwrap();
         assert_eq!(broker.drain(&q).await, [nth("m1", 2), nth("m2", 2)]);
     }
@@ -283,7 +330,13 @@ impl BlockedListeners {
             .unwrap();
         broker.send(&queue("second"), ["m2"]).await;
         run_other_tasks().await;
-        Self { connection, first, second, gate, second_ran }
+        Self {
+            connection,
+            first,
+            second,
+            gate,
+            second_ran,
+        }
     }
 }
 
@@ -327,8 +380,10 @@ async fn consumer_can_be_closed_while_another_listener_of_its_session_is_busy() 
     let broker = TestBroker::start();
     let (busy, idle) = (queue("busy"), queue("idle"));
     let session = broker.session(Auto).await;
-    let (busy_consumer, closing) =
-        (session.create_consumer(&busy).await.unwrap(), session.create_consumer(&idle).await.unwrap());
+    let (busy_consumer, closing) = (
+        session.create_consumer(&busy).await.unwrap(),
+        session.create_consumer(&idle).await.unwrap(),
+    );
     closing.set_message_listener(|_| async { Ok(()) }).unwrap();
     // The listener sends a new message for each one it receives, so it never goes idle.
     let sender = broker.session(Auto).await;
@@ -337,13 +392,21 @@ async fn consumer_can_be_closed_while_another_listener_of_its_session_is_busy() 
         .set_message_listener(move |_| {
             let (sender, to) = (sender.clone(), to.clone());
             async move {
-                sender.send(&to, &corriere_core::Message::from_text("m"), &Default::default()).await?;
+                sender
+                    .send(
+                        &to,
+                        &corriere_core::Message::from_text("m"),
+                        &Default::default(),
+                    )
+                    .await?;
                 Ok(())
             }
         })
         .unwrap();
     broker.send_numbered(&busy, 3).await;
-    broker.wait_until(&busy, |stats| stats.acknowledged > 10).await;
+    broker
+        .wait_until(&busy, |stats| stats.acknowledged > 10)
+        .await;
     or_timeout(closing.close()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
 }
@@ -366,7 +429,11 @@ async fn failure_to_acknowledge_after_the_listener_returns_is_logged() {
     broker.send_numbered(&q, 1).await;
     crate::support::eventually("the log", || {
         let lines = log.lines_with(&ProviderError::ConnectionLost.to_string());
-        if lines > 0 { Ok(()) } else { Err("nothing".to_owned()) }
+        if lines > 0 {
+            Ok(())
+        } else {
+            Err("nothing".to_owned())
+        }
     })
     .await;
 }
@@ -408,7 +475,11 @@ async fn listener_with_a_backlog_does_not_starve_other_listeners_of_its_session(
     broker.send(&idle, ["x"]).await;
     run_other_tasks().await;
     gate.add_permits(12);
-    assert_eq!(or_timeout(count_rx).await.unwrap(), 1, "the other listener must run after one message");
+    assert_eq!(
+        or_timeout(count_rx).await.unwrap(),
+        1,
+        "the other listener must run after one message"
+    );
     or_timeout(async {
         while handled.load(Ordering::Relaxed) < 12 {
             tokio::task::yield_now().await;
@@ -437,8 +508,14 @@ async fn repeated_recover_calls_dead_letter_a_message_in_individual_auto_and_dup
                 async move { Ok(listener_session.recover().await?) }
             })
             .unwrap();
-        broker.wait_until(&q, |stats| stats.dead_lettered == 1).await;
-        assert_eq!(*delivery_counts.lock().unwrap(), [1, 2, 3, 4, 5, 6, 7], "{mode:?}");
+        broker
+            .wait_until(&q, |stats| stats.dead_lettered == 1)
+            .await;
+        assert_eq!(
+            *delivery_counts.lock().unwrap(),
+            [1, 2, 3, 4, 5, 6, 7],
+            "{mode:?}"
+        );
         consumer.close().await.unwrap();
     }
 }

@@ -7,7 +7,9 @@ use corriere_core::Destination;
 use corriere_core::internal::ConsumerInternals;
 
 use crate::recorder::{self, Entry, connect};
-use crate::support::{TestBroker, eventually, next, or_timeout, queue, receive_summaries, run_other_tasks};
+use crate::support::{
+    TestBroker, eventually, next, or_timeout, queue, receive_summaries, run_other_tasks,
+};
 
 fn record_marker(broker: &str, entry: String) {
     recorder::record(broker, Entry::Marker(entry));
@@ -16,13 +18,15 @@ fn record_marker(broker: &str, entry: String) {
 /// Returns the recorded commands as strings: `+n` means that message `n` was marked as delivered, and `-n`
 /// that it was acknowledged. Markers inserted by the test appear unchanged.
 fn trace(broker: &TestBroker) -> Vec<String> {
-    let entries = recorder::take(broker).into_iter().filter_map(|entry| match entry {
-        Entry::Delivered(number) => Some(format!("+{number}")),
-        Entry::Acknowledged { first, last, .. } if first == last => Some(format!("-{first}")),
-        Entry::Acknowledged { first, last, .. } => Some(format!("-{first}..{last}")),
-        Entry::Marker(entry) => Some(entry),
-        Entry::Committed | Entry::RolledBack | Entry::Closed => None,
-    });
+    let entries = recorder::take(broker)
+        .into_iter()
+        .filter_map(|entry| match entry {
+            Entry::Delivered(number) => Some(format!("+{number}")),
+            Entry::Acknowledged { first, last, .. } if first == last => Some(format!("-{first}")),
+            Entry::Acknowledged { first, last, .. } => Some(format!("-{first}..{last}")),
+            Entry::Marker(entry) => Some(entry),
+            Entry::Committed | Entry::RolledBack | Entry::Closed => None,
+        });
     entries.collect()
 }
 
@@ -51,7 +55,9 @@ async fn redelivered_message_is_marked_delivered_before_receive_returns() {
         if mode == Transacted {
             session.commit().await.unwrap();
         }
-        let expected = ["+1", "returned", "+2", "returned", "+3", "returned", "-1..3"];
+        let expected = [
+            "+1", "returned", "+2", "returned", "+3", "returned", "-1..3",
+        ];
         assert_eq!(trace(&broker), expected, "{mode:?}");
     }
 }
@@ -74,7 +80,10 @@ async fn receive_unacked_marks_a_redelivered_message_as_delivered_in_auto_mode()
     send_redelivered(&broker, &q, 1).await;
     let (_connection, session) = connect(&broker, Auto).await;
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
-    let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let delivery = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(trace(&broker), ["+1"]);
     delivery.acknowledge().await.unwrap();
     assert_eq!(trace(&broker), ["-1"]);
@@ -89,7 +98,8 @@ async fn redelivered_message_is_marked_delivered_before_the_listener_runs() {
         let (_connection, session) = connect(&broker, mode).await;
         let consumer = session.create_consumer(&q).await.unwrap();
         let name = broker.broker.name().to_owned();
-        let (handled, delivery_counts) = (Arc::new(Mutex::new(0)), Arc::new(Mutex::new(Vec::new())));
+        let (handled, delivery_counts) =
+            (Arc::new(Mutex::new(0)), Arc::new(Mutex::new(Vec::new())));
         let (count, recorded) = (Arc::clone(&handled), Arc::clone(&delivery_counts));
         consumer
             .set_message_listener(move |delivery| {
@@ -102,9 +112,11 @@ async fn redelivered_message_is_marked_delivered_before_the_listener_runs() {
                 }
             })
             .unwrap();
-        eventually("the number of handled messages", || match *handled.lock().unwrap() {
-            2 => Ok(()),
-            other => Err(other.to_string()),
+        eventually("the number of handled messages", || {
+            match *handled.lock().unwrap() {
+                2 => Ok(()),
+                other => Err(other.to_string()),
+            }
         })
         .await;
         run_other_tasks().await;
@@ -130,8 +142,13 @@ async fn client_marks_new_messages_as_delivered_only_to_extend_the_prefetch_wind
     }
     let (_connection, session) = connect(&broker, Auto).await;
     let consumer = session.create_consumer_with_prefetch(&q, 4).await.unwrap();
-    or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
-    or_timeout(consumer.receive_unacked_timeout(std::time::Duration::ZERO)).await.unwrap();
+    or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
+    or_timeout(consumer.receive_unacked_timeout(std::time::Duration::ZERO))
+        .await
+        .unwrap();
     assert_eq!(trace(&broker), [""; 0]);
 }
 
@@ -164,10 +181,19 @@ async fn releasing_a_message_does_not_requeue_messages_received_after_it() {
     broker.send_numbered(&q, 5).await;
     let (_connection, session) = connect(&broker, Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let first = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
-    let second = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let first = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
+    let second = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     let cause = corriere_core::provider::Cause::failure("no");
-    first.release(corriere_core::Release::Redeliver { delay: None, cause }).await.unwrap();
+    first
+        .release(corriere_core::Release::Redeliver { delay: None, cause })
+        .await
+        .unwrap();
     assert_eq!(trace(&broker), ["+2", "-1"]);
     second.acknowledge().await.unwrap();
     let delivery_counts: Vec<u32> = [next(&consumer).await, next(&consumer).await]

@@ -15,10 +15,16 @@ async fn ack_from_another_thread_fails_after_the_connection_is_closed() {
     broker.send(&q, ["m5"]).await;
     let session = broker.session(Individual).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let m5 = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let m5 = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     session.connection().close().await.unwrap();
     let acknowledged = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async move { or_timeout(m5.acknowledge()).await })
     });
     let error = acknowledged.join().unwrap().unwrap_err();
@@ -47,7 +53,10 @@ async fn listeners_can_ack_out_of_order() {
                         second_done.notified().await;
                     }
                     let outcome = delivery.acknowledge().await;
-                    finished.lock().unwrap().push((text(&delivery).to_owned(), outcome));
+                    finished
+                        .lock()
+                        .unwrap()
+                        .push((text(&delivery).to_owned(), outcome));
                     if !is_first {
                         second_done.notify_one();
                     }
@@ -58,8 +67,13 @@ async fn listeners_can_ack_out_of_order() {
         consumers.push(consumer);
     }
     broker.send_numbered(&q, 2).await;
-    broker.wait_until(&q, |stats| stats.acknowledged == 2 && stats.pending == 0).await;
+    broker
+        .wait_until(&q, |stats| stats.acknowledged == 2 && stats.pending == 0)
+        .await;
     run_other_tasks().await;
-    assert_eq!(*finished.lock().unwrap(), [("m2".to_owned(), Ok(())), ("m1".to_owned(), Ok(()))]);
+    assert_eq!(
+        *finished.lock().unwrap(),
+        [("m2".to_owned(), Ok(())), ("m1".to_owned(), Ok(()))]
+    );
     assert!(connection.is_open());
 }

@@ -6,7 +6,8 @@ use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Consumer, ConsumerOptions, Destination, DestinationPattern, JmsError};
 
 use crate::support::{
-    TestBroker, broker_config, eventually, first_deliveries, next, or_timeout, queue, receive_summaries,
+    TestBroker, broker_config, eventually, first_deliveries, next, or_timeout, queue,
+    receive_summaries,
 };
 
 fn destination(name: &str) -> Destination {
@@ -21,7 +22,10 @@ async fn adaptive_prefetch_never_starts_above_the_prefetch_set_in_the_url() {
         let options = format!("jms.prefetchPolicy.queuePrefetch={limit}");
         let connection = broker.factory(&options).create_connection().await.unwrap();
         let session = connection.create_session(Auto).await.unwrap();
-        let consumer = session.create_consumer_with(&queue("q"), &adaptive).await.unwrap();
+        let consumer = session
+            .create_consumer_with(&queue("q"), &adaptive)
+            .await
+            .unwrap();
         assert_eq!(consumer.prefetch(), initial, "{options}");
     }
 }
@@ -32,23 +36,57 @@ async fn prefetch_precedence_is_consumer_then_destination_then_url() {
     for (options, name, explicit, expected) in [
         ("", "queue://q", None, 100),
         ("", "topic://t", None, 1000),
-        ("jms.prefetchPolicy.queuePrefetch=7&jms.prefetchPolicy.topicPrefetch=8", "queue://q", None, 7),
-        ("jms.prefetchPolicy.queuePrefetch=7&jms.prefetchPolicy.topicPrefetch=8", "topic://t", None, 8),
-        ("jms.prefetchPolicy.all=7", "queue://q?consumer.prefetchSize=3", None, 3),
-        ("jms.prefetchPolicy.all=7", "queue://q?consumer.prefetchSize=3", Some(2), 2),
+        (
+            "jms.prefetchPolicy.queuePrefetch=7&jms.prefetchPolicy.topicPrefetch=8",
+            "queue://q",
+            None,
+            7,
+        ),
+        (
+            "jms.prefetchPolicy.queuePrefetch=7&jms.prefetchPolicy.topicPrefetch=8",
+            "topic://t",
+            None,
+            8,
+        ),
+        (
+            "jms.prefetchPolicy.all=7",
+            "queue://q?consumer.prefetchSize=3",
+            None,
+            3,
+        ),
+        (
+            "jms.prefetchPolicy.all=7",
+            "queue://q?consumer.prefetchSize=3",
+            Some(2),
+            2,
+        ),
         ("jms.prefetchPolicy.all=7", "queue://q", Some(0), 0),
     ] {
         let connection = broker.factory(options).create_connection().await.unwrap();
         let session = connection.create_session(Auto).await.unwrap();
         let explicit = ConsumerOptions::default().with_prefetch(explicit);
-        let consumer = session.create_consumer_with(&destination(name), &explicit).await.unwrap();
-        assert_eq!(consumer.prefetch(), expected, "{options} {name} {explicit:?}");
+        let consumer = session
+            .create_consumer_with(&destination(name), &explicit)
+            .await
+            .unwrap();
+        assert_eq!(
+            consumer.prefetch(),
+            expected,
+            "{options} {name} {explicit:?}"
+        );
     }
     let factory = broker.factory("");
-    assert_eq!((factory.durable_prefetch(), factory.browser_prefetch()), (100, 500));
-    let factory =
-        broker.factory("jms.prefetchPolicy.durableTopicPrefetch=5&jms.prefetchPolicy.queueBrowserPrefetch=6");
-    assert_eq!((factory.durable_prefetch(), factory.browser_prefetch()), (5, 6));
+    assert_eq!(
+        (factory.durable_prefetch(), factory.browser_prefetch()),
+        (100, 500)
+    );
+    let factory = broker.factory(
+        "jms.prefetchPolicy.durableTopicPrefetch=5&jms.prefetchPolicy.queueBrowserPrefetch=6",
+    );
+    assert_eq!(
+        (factory.durable_prefetch(), factory.browser_prefetch()),
+        (5, 6)
+    );
     let factory = broker.factory("jms.prefetchPolicy.all=0");
     assert_eq!(
         (factory.durable_prefetch(), factory.browser_prefetch()),
@@ -60,8 +98,14 @@ async fn prefetch_precedence_is_consumer_then_destination_then_url() {
 /// Starts a broker with a prefetch policy for the queues that match `names`.
 fn broker_with_policy(names: &str, prefetch: u32) -> TestBroker {
     let pattern = DestinationPattern::queue(names).unwrap();
-    let policy = DestinationPolicy { prefetch: Some(prefetch), ..DestinationPolicy::new(pattern) };
-    TestBroker::with_config(BrokerConfig { policies: vec![policy], ..broker_config() })
+    let policy = DestinationPolicy {
+        prefetch: Some(prefetch),
+        ..DestinationPolicy::new(pattern)
+    };
+    TestBroker::with_config(BrokerConfig {
+        policies: vec![policy],
+        ..broker_config()
+    })
 }
 
 async fn wait_for_prefetch(consumer: &Consumer, prefetch: u32) {
@@ -84,17 +128,32 @@ async fn broker_policy_overrides_prefetch_only_if_client_did_not_set_it() {
         ("", "queue://shop.orders", Some(3), 3),
         ("", "queue://shop.orders", Some(0), 0),
         ("", "queue://shop.orders?consumer.prefetchSize=4", None, 4),
-        ("jms.prefetchPolicy.queuePrefetch=100", "queue://shop.orders", None, 100),
+        (
+            "jms.prefetchPolicy.queuePrefetch=100",
+            "queue://shop.orders",
+            None,
+            100,
+        ),
     ] {
         let connection = broker.factory(options).create_connection().await.unwrap();
         let session = connection.create_session(Auto).await.unwrap();
         let explicit = ConsumerOptions::default().with_prefetch(explicit);
-        let consumer = session.create_consumer_with(&destination(name), &explicit).await.unwrap();
+        let consumer = session
+            .create_consumer_with(&destination(name), &explicit)
+            .await
+            .unwrap();
         // Once a consumer created later has received the policy's prefetch, any prefetch update for the first
         // consumer has arrived too.
-        let later = default_session.create_consumer(&queue("shop.orders")).await.unwrap();
+        let later = default_session
+            .create_consumer(&queue("shop.orders"))
+            .await
+            .unwrap();
         wait_for_prefetch(&later, 7).await;
-        assert_eq!(consumer.prefetch(), expected, "{options} {name} {explicit:?}");
+        assert_eq!(
+            consumer.prefetch(),
+            expected,
+            "{options} {name} {explicit:?}"
+        );
     }
 }
 
@@ -107,23 +166,43 @@ async fn prefetch_set_through_admin_api_applies_to_existing_and_new_consumers() 
     let session = connection.create_session(Auto).await.unwrap();
     let consumer = session.create_consumer(&orders).await.unwrap();
     broker.send_numbered(&orders, 30).await;
-    broker.wait_until(&orders, |stats| stats.in_flight == 7).await;
+    broker
+        .wait_until(&orders, |stats| stats.in_flight == 7)
+        .await;
     let admin = broker.broker.queue("shop.orders").unwrap();
     admin.set_prefetch(12);
     wait_for_prefetch(&consumer, 12).await;
-    broker.wait_until(&orders, |stats| stats.in_flight == 12).await;
+    broker
+        .wait_until(&orders, |stats| stats.in_flight == 12)
+        .await;
     admin.set_prefetch(3);
     wait_for_prefetch(&consumer, 3).await;
-    assert_eq!(broker.stats(&orders).in_flight, 12, "dispatched messages are not recalled");
-    assert_eq!(receive_summaries(&consumer, 10).await, first_deliveries(1..=10));
-    broker.wait_until(&orders, |stats| stats.in_flight == 3).await;
-    let explicit = session.create_consumer_with_prefetch(&orders, 2).await.unwrap();
+    assert_eq!(
+        broker.stats(&orders).in_flight,
+        12,
+        "dispatched messages are not recalled"
+    );
+    assert_eq!(
+        receive_summaries(&consumer, 10).await,
+        first_deliveries(1..=10)
+    );
+    broker
+        .wait_until(&orders, |stats| stats.in_flight == 3)
+        .await;
+    let explicit = session
+        .create_consumer_with_prefetch(&orders, 2)
+        .await
+        .unwrap();
     consumer.set_prefetch(5).await.unwrap();
     admin.set_prefetch(9);
     let later = session.create_consumer(&orders).await.unwrap();
     wait_for_prefetch(&later, 9).await;
     // The consumer `later` is notified last, so any prefetch updates for the other consumers have arrived.
-    assert_eq!((consumer.prefetch(), explicit.prefetch()), (5, 2), "an explicit prefetch is not overridden");
+    assert_eq!(
+        (consumer.prefetch(), explicit.prefetch()),
+        (5, 2),
+        "an explicit prefetch is not overridden"
+    );
 }
 
 #[tokio::test]
@@ -131,8 +210,11 @@ async fn browser_with_a_prefetch_of_one_returns_every_message() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 20).await;
-    let connection =
-        broker.factory("jms.prefetchPolicy.queueBrowserPrefetch=1").create_connection().await.unwrap();
+    let connection = broker
+        .factory("jms.prefetchPolicy.queueBrowserPrefetch=1")
+        .create_connection()
+        .await
+        .unwrap();
     let session = connection.create_session(Auto).await.unwrap();
     let mut browser = session.create_browser(&q).await.unwrap();
     let mut browsed = 0;
@@ -153,10 +235,20 @@ async fn set_prefetch_can_grow_or_shrink_the_prefetch_window() {
     consumer.set_prefetch(10).await.unwrap();
     assert_eq!((consumer.prefetch(), broker.stats(&q).in_flight), (10, 10));
     consumer.set_prefetch(3).await.unwrap();
-    assert_eq!(broker.stats(&q).in_flight, 10, "dispatched messages are not recalled");
-    assert_eq!(receive_summaries(&consumer, 8).await, first_deliveries(1..=8));
+    assert_eq!(
+        broker.stats(&q).in_flight,
+        10,
+        "dispatched messages are not recalled"
+    );
+    assert_eq!(
+        receive_summaries(&consumer, 8).await,
+        first_deliveries(1..=8)
+    );
     assert_eq!(broker.stats(&q).in_flight, 3);
-    assert_eq!(receive_summaries(&consumer, 22).await, first_deliveries(9..=30));
+    assert_eq!(
+        receive_summaries(&consumer, 22).await,
+        first_deliveries(9..=30)
+    );
 }
 
 #[tokio::test]
@@ -169,7 +261,12 @@ async fn reducing_prefetch_does_not_stall_a_consumer_with_unacked_messages() {
         let consumer = session.create_consumer_with_prefetch(&q, 10).await.unwrap();
         let sender = broker.session(Auto).await;
         let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
-        let send = async || sender.send(&q, &Message::from_text("m"), &options).await.unwrap();
+        let send = async || {
+            sender
+                .send(&q, &Message::from_text("m"), &options)
+                .await
+                .unwrap()
+        };
         for _ in 0..4 {
             send().await;
         }
@@ -201,15 +298,31 @@ async fn prefetch_cannot_be_changed_to_or_from_zero() {
     let window = session.create_consumer_with_prefetch(&q, 5).await.unwrap();
     let pull = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
     for (consumer, prefetch, fragment) in [
-        (&window, 0, "for pull mode, create a new consumer with prefetch 0"),
+        (
+            &window,
+            0,
+            "for pull mode, create a new consumer with prefetch 0",
+        ),
         (&pull, 5, "create a new consumer with prefetch 5"),
     ] {
         let error = consumer.set_prefetch(prefetch).await.unwrap_err();
-        assert!(matches!(error, JmsError::IllegalState { operation: "set_prefetch", .. }), "{error:?}");
+        assert!(
+            matches!(
+                error,
+                JmsError::IllegalState {
+                    operation: "set_prefetch",
+                    ..
+                }
+            ),
+            "{error:?}"
+        );
         assert!(error.to_string().contains(fragment), "{error}");
     }
     assert_eq!((window.prefetch(), pull.prefetch()), (5, 0));
     window.close().await.unwrap();
     let error = window.set_prefetch(1).await.unwrap_err();
-    assert!(error.to_string().contains("the consumer is closed"), "{error}");
+    assert!(
+        error.to_string().contains("the consumer is closed"),
+        "{error}"
+    );
 }

@@ -16,7 +16,14 @@ fn levels() -> impl Iterator<Item = u8> {
 async fn send_all(session: &Session, q: &Destination) {
     for (number, level) in levels().enumerate() {
         let options = SendOptions::default().with_priority(Priority::new(level).unwrap());
-        session.send(q, &Message::from_text(format!("{number} {level}")), &options).await.unwrap();
+        session
+            .send(
+                q,
+                &Message::from_text(format!("{number} {level}")),
+                &options,
+            )
+            .await
+            .unwrap();
         session.commit().await.unwrap();
     }
 }
@@ -33,15 +40,26 @@ async fn messages_arrive_in_priority_order_unless_already_prefetched() {
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer_with_prefetch(&q, 50).await.unwrap();
     send_all(&broker.session(Transacted).await, &q).await;
-    let seen: Vec<_> = receive_summaries(&consumer, 200).await.iter().map(|seen| parse(&seen.text)).collect();
+    let seen: Vec<_> = receive_summaries(&consumer, 200)
+        .await
+        .iter()
+        .map(|seen| parse(&seen.text))
+        .collect();
     assert!(
         seen[..50].iter().map(|(number, _)| *number).eq(0..50),
         "the first 50 are prefetched in send order"
     );
-    assert!(seen[50..].windows(2).all(|pair| pair[0].1 >= pair[1].1), "{seen:?}");
+    assert!(
+        seen[50..].windows(2).all(|pair| pair[0].1 >= pair[1].1),
+        "{seen:?}"
+    );
     let mut last: HashMap<u8, usize> = HashMap::new();
     for (number, level) in &seen[50..] {
-        assert!(last.insert(*level, *number).is_none_or(|previous| previous < *number), "{number}");
+        assert!(
+            last.insert(*level, *number)
+                .is_none_or(|previous| previous < *number),
+            "{number}"
+        );
     }
 }
 
@@ -62,7 +80,10 @@ async fn rollback_preserves_the_order_of_messages_with_equal_priority() {
         if index % 10 == 9 && delivery.delivery_count() == 1 {
             session.rollback().await.unwrap();
             let redelivered = next(&consumer).await;
-            assert_eq!((parse(text(&redelivered)), redelivered.delivery_count()), (message, 2));
+            assert_eq!(
+                (parse(text(&redelivered)), redelivered.delivery_count()),
+                (message, 2)
+            );
         }
         session.commit().await.unwrap();
         committed.push(message);

@@ -10,8 +10,8 @@ use corriere_core::provider::Cause;
 use corriere_core::{Message, Release, SendOptions};
 
 use crate::support::{
-    TestBroker, first, first_deliveries, next, nth, or_timeout, queue, receive_summaries, run_other_tasks,
-    send_text, text, try_receive_text,
+    TestBroker, first, first_deliveries, next, nth, or_timeout, queue, receive_summaries,
+    run_other_tasks, send_text, text, try_receive_text,
 };
 
 /// Polls each future once and asserts that it is pending.
@@ -37,7 +37,10 @@ async fn cancelling_a_receive_revokes_its_pull_credit() {
         assert_pending!(receive);
         drop(receive);
         broker.send_numbered(&q, 1).await;
-        assert!(!consumer.has_buffered(), "the credit must have been revoked");
+        assert!(
+            !consumer.has_buffered(),
+            "the credit must have been revoked"
+        );
         assert_eq!(receive_summaries(&other, 1).await, [first("m1")]);
     }
 }
@@ -58,7 +61,10 @@ async fn pending_receive_keeps_its_pull_credit_when_other_receive_calls_finish()
     assert_eq!(try_receive_text(&consumer).await, None);
     broker.send_numbered(&q, 2).await;
     assert_eq!(text(&or_timeout(waiting).await.unwrap().unwrap()), "m1");
-    assert!(!consumer.has_buffered(), "finished receives must leave no credit");
+    assert!(
+        !consumer.has_buffered(),
+        "finished receives must leave no credit"
+    );
     assert_eq!(broker.drain(&q).await, [first("m2")]);
 }
 
@@ -74,8 +80,15 @@ async fn message_pulled_by_a_cancelled_receive_is_returned_by_the_next_receive()
     drop(receive);
     assert_eq!(broker.stats(&q).in_flight, 1);
     assert_eq!(receive_summaries(&consumer, 1).await, [first("m1")]);
-    assert_eq!(broker.stats(&q).in_flight, 0, "the second receive must not pull another message");
-    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(2..=3));
+    assert_eq!(
+        broker.stats(&q).in_flight,
+        0,
+        "the second receive must not pull another message"
+    );
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        first_deliveries(2..=3)
+    );
 }
 
 #[tokio::test]
@@ -83,8 +96,14 @@ async fn pull_consumer_skips_expired_messages() {
     let broker = TestBroker::start();
     let q = queue("q");
     // The client's clock is ahead, so messages expire on the client before they do on the broker.
-    let ahead = corriere_core::Clock::manual(broker.clock.now().saturating_add(Duration::from_secs(30)));
-    let connection = broker.factory("").with_clock(ahead).create_connection().await.unwrap();
+    let ahead =
+        corriere_core::Clock::manual(broker.clock.now().saturating_add(Duration::from_secs(30)));
+    let connection = broker
+        .factory("")
+        .with_clock(ahead)
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
     let session = connection.create_session(Auto).await.unwrap();
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
@@ -97,7 +116,10 @@ async fn pull_consumer_skips_expired_messages() {
     let send = async {
         run_other_tasks().await;
         for _ in 0..3 {
-            sender.send(&q, &Message::from_text("short"), &short).await.unwrap();
+            sender
+                .send(&q, &Message::from_text("short"), &short)
+                .await
+                .unwrap();
         }
         send_text(&sender, &q, "long").await;
     };
@@ -105,7 +127,10 @@ async fn pull_consumer_skips_expired_messages() {
     assert_eq!(received, "long");
     assert_eq!((broker.stats(&q).expired, broker.stats(&q).pending), (3, 0));
     // `receive_no_wait` also skips expired messages.
-    sender.send(&q, &Message::from_text("short"), &short).await.unwrap();
+    sender
+        .send(&q, &Message::from_text("short"), &short)
+        .await
+        .unwrap();
     send_text(&sender, &q, "long").await;
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("long"));
 }
@@ -121,7 +146,11 @@ async fn consumer_does_not_pull_messages_while_its_connection_is_stopped() {
     assert_eq!(try_receive_text(&consumer).await, None);
     let mut receive = Box::pin(consumer.receive());
     assert_pending!(receive);
-    assert_eq!(broker.stats(&q).in_flight, 0, "messages must stay available to other consumers");
+    assert_eq!(
+        broker.stats(&q).in_flight,
+        0,
+        "messages must stay available to other consumers"
+    );
     connection.start().unwrap();
     assert_eq!(text(&or_timeout(receive).await.unwrap().unwrap()), "m1");
 }
@@ -134,10 +163,16 @@ async fn pull_consumer_receives_rolled_back_messages_before_new_messages() {
     let session = broker.session(Transacted).await;
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
     for count in 1..=2 {
-        assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", count), nth("m2", count)]);
+        assert_eq!(
+            receive_summaries(&consumer, 2).await,
+            [nth("m1", count), nth("m2", count)]
+        );
         session.rollback().await.unwrap();
     }
-    assert_eq!(receive_summaries(&consumer, 3).await, [nth("m1", 3), nth("m2", 3), first("m3")]);
+    assert_eq!(
+        receive_summaries(&consumer, 3).await,
+        [nth("m1", 3), nth("m2", 3), first("m3")]
+    );
     session.commit().await.unwrap();
     assert_eq!(broker.stats(&q).acknowledged, 3);
 }
@@ -149,23 +184,38 @@ async fn releasing_a_message_does_not_duplicate_the_next_buffered_message() {
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
     broker.send_numbered(&q, 1).await;
-    let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let delivery = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     let mut receive = Box::pin(consumer.receive());
     assert_pending!(receive);
     send_text(&session, &q, "m2").await;
     drop(receive);
     assert!(consumer.has_buffered());
     let cause = Cause::failure("again");
-    delivery.release(Release::Redeliver { delay: None, cause }).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", 2), first("m2")]);
-    assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).pending), (2, 0));
+    delivery
+        .release(Release::Redeliver { delay: None, cause })
+        .await
+        .unwrap();
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m1", 2), first("m2")]
+    );
+    assert_eq!(
+        (broker.stats(&q).acknowledged, broker.stats(&q).pending),
+        (2, 0)
+    );
 }
 
 #[tokio::test]
 async fn pending_receive_returns_none_when_the_pull_consumer_is_closed() {
     let broker = TestBroker::start();
     let session = broker.session(Auto).await;
-    let consumer = session.create_consumer_with_prefetch(&queue("q"), 0).await.unwrap();
+    let consumer = session
+        .create_consumer_with_prefetch(&queue("q"), 0)
+        .await
+        .unwrap();
     let close = async {
         run_other_tasks().await;
         consumer.close().await.unwrap();

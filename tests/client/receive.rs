@@ -10,8 +10,8 @@ use corriere_core::internal::DeliveryInternals;
 use futures_core::Stream;
 
 use crate::support::{
-    TestBroker, first, next, or_timeout, queue, receive_summaries, run_other_tasks, send_text, text,
-    try_receive_text,
+    TestBroker, first, next, or_timeout, queue, receive_summaries, run_other_tasks, send_text,
+    text, try_receive_text,
 };
 
 #[tokio::test]
@@ -34,10 +34,23 @@ async fn receive_with_a_zero_timeout_returns_immediately() {
     let q = queue("q");
     let session = broker.session(Auto).await;
     for prefetch in [0, 10] {
-        let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
-        assert!(or_timeout(consumer.receive_timeout(Duration::ZERO)).await.unwrap().is_none());
+        let consumer = session
+            .create_consumer_with_prefetch(&q, prefetch)
+            .await
+            .unwrap();
+        assert!(
+            or_timeout(consumer.receive_timeout(Duration::ZERO))
+                .await
+                .unwrap()
+                .is_none()
+        );
         broker.send_numbered(&q, 1).await;
-        assert!(or_timeout(consumer.receive_timeout(Duration::ZERO)).await.unwrap().is_some());
+        assert!(
+            or_timeout(consumer.receive_timeout(Duration::ZERO))
+                .await
+                .unwrap()
+                .is_some()
+        );
     }
 }
 
@@ -46,14 +59,21 @@ async fn receive_times_out_exactly_at_deadline() {
     let broker = TestBroker::start();
     let session = broker.session(Auto).await;
     for prefetch in [0, 10] {
-        let consumer = session.create_consumer_with_prefetch(&queue("q"), prefetch).await.unwrap();
-        let receive = tokio::spawn(async move { consumer.receive_timeout(Duration::from_millis(500)).await });
+        let consumer = session
+            .create_consumer_with_prefetch(&queue("q"), prefetch)
+            .await
+            .unwrap();
+        let receive =
+            tokio::spawn(async move { consumer.receive_timeout(Duration::from_millis(500)).await });
         run_other_tasks().await;
         broker.clock.advance(Duration::from_millis(499));
         run_other_tasks().await;
         assert!(!receive.is_finished(), "prefetch {prefetch}");
         broker.clock.advance(Duration::from_millis(1));
-        assert!(or_timeout(receive).await.unwrap().unwrap().is_none(), "prefetch {prefetch}");
+        assert!(
+            or_timeout(receive).await.unwrap().unwrap().is_none(),
+            "prefetch {prefetch}"
+        );
     }
 }
 
@@ -64,7 +84,10 @@ async fn receive_with_the_maximum_timeout_does_not_overflow() {
     let session = broker.session(Auto).await;
     for prefetch in [0, 10] {
         for timeout in [Duration::MAX, Duration::from_millis(i64::MAX as u64)] {
-            let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
+            let consumer = session
+                .create_consumer_with_prefetch(&q, prefetch)
+                .await
+                .unwrap();
             let receive = tokio::spawn(async move { consumer.receive_timeout(timeout).await });
             run_other_tasks().await;
             broker.clock.advance(Duration::from_secs(3_600 * 24 * 365));
@@ -83,15 +106,27 @@ async fn receive_no_wait_returns_a_message_whenever_the_queue_is_not_empty() {
     let session = broker.session(Auto).await;
     let sender = broker.session(Auto).await;
     for prefetch in [0, 10] {
-        let long_lived = session.create_consumer_with_prefetch(&queue("lasting"), prefetch).await.unwrap();
+        let long_lived = session
+            .create_consumer_with_prefetch(&queue("lasting"), prefetch)
+            .await
+            .unwrap();
         for number in 0..200 {
             assert_eq!(try_receive_text(&long_lived).await, None);
             send_text(&sender, &queue("lasting"), "m").await;
-            assert!(try_receive_text(&long_lived).await.is_some(), "prefetch {prefetch}, number {number}");
+            assert!(
+                try_receive_text(&long_lived).await.is_some(),
+                "prefetch {prefetch}, number {number}"
+            );
 
             send_text(&sender, &q, "m").await;
-            let new = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
-            assert!(try_receive_text(&new).await.is_some(), "prefetch {prefetch}, number {number}");
+            let new = session
+                .create_consumer_with_prefetch(&q, prefetch)
+                .await
+                .unwrap();
+            assert!(
+                try_receive_text(&new).await.is_some(),
+                "prefetch {prefetch}, number {number}"
+            );
             assert_eq!(try_receive_text(&new).await, None);
         }
     }
@@ -122,10 +157,14 @@ async fn receive_is_cancel_safe() {
     for mode in [Auto, Client] {
         for prefetch in [0, 1, 10] {
             let session = broker.session(mode).await;
-            let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
+            let consumer = session
+                .create_consumer_with_prefetch(&q, prefetch)
+                .await
+                .unwrap();
             for round in 0..20 {
                 let mut receive = Box::pin(consumer.receive());
-                let is_pending = poll_fn(|cx| Poll::Ready(receive.as_mut().poll(cx).is_pending())).await;
+                let is_pending =
+                    poll_fn(|cx| Poll::Ready(receive.as_mut().poll(cx).is_pending())).await;
                 assert!(is_pending);
                 if round % 2 == 0 {
                     // Wake the receive, then drop it before it is polled again.
@@ -154,7 +193,10 @@ async fn cancelling_one_of_two_pending_receives_passes_the_message_to_the_other(
     let q = queue("q");
     let session = broker.session(Auto).await;
     for prefetch in [0, 10] {
-        let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&q, prefetch)
+            .await
+            .unwrap();
         let mut dropped = Box::pin(consumer.receive());
         let mut waiting = Box::pin(consumer.receive());
         poll_fn(|cx| {
@@ -165,7 +207,10 @@ async fn cancelling_one_of_two_pending_receives_passes_the_message_to_the_other(
         .await;
         broker.send_numbered(&q, 1).await;
         drop(dropped);
-        assert!(or_timeout(waiting).await.unwrap().is_some(), "prefetch {prefetch}");
+        assert!(
+            or_timeout(waiting).await.unwrap().is_some(),
+            "prefetch {prefetch}"
+        );
     }
 }
 
@@ -178,7 +223,10 @@ async fn stream_yields_messages_in_order_until_the_consumer_is_closed() {
     broker.send_numbered(&q, 3).await;
     let mut stream = consumer.stream();
     for number in 1..=3 {
-        let delivery = or_timeout(poll_fn(|cx| Pin::new(&mut stream).poll_next(cx))).await.unwrap().unwrap();
+        let delivery = or_timeout(poll_fn(|cx| Pin::new(&mut stream).poll_next(cx)))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(text(&delivery), format!("m{number}"));
     }
     let end = poll_fn(|cx| Pin::new(&mut stream).poll_next(cx));
@@ -196,12 +244,23 @@ async fn stream_keeps_returning_none_after_it_is_closed_or_fails() {
     let (mut closed_stream, mut lost_stream) = (closed.stream(), lost.stream());
     closed.close().await.unwrap();
     for _ in 0..2 {
-        assert!(or_timeout(poll_fn(|cx| Pin::new(&mut closed_stream).poll_next(cx))).await.is_none());
+        assert!(
+            or_timeout(poll_fn(|cx| Pin::new(&mut closed_stream).poll_next(cx)))
+                .await
+                .is_none()
+        );
     }
     broker.broker.stop();
-    assert!(matches!(or_timeout(poll_fn(|cx| Pin::new(&mut lost_stream).poll_next(cx))).await, Some(Err(_))));
+    assert!(matches!(
+        or_timeout(poll_fn(|cx| Pin::new(&mut lost_stream).poll_next(cx))).await,
+        Some(Err(_))
+    ));
     for _ in 0..2 {
-        assert!(or_timeout(poll_fn(|cx| Pin::new(&mut lost_stream).poll_next(cx))).await.is_none());
+        assert!(
+            or_timeout(poll_fn(|cx| Pin::new(&mut lost_stream).poll_next(cx)))
+                .await
+                .is_none()
+        );
     }
 }
 
@@ -234,7 +293,10 @@ async fn received_message_is_a_read_only_copy_of_the_sent_message() {
     message.headers_mut().correlation_id = Some("c".into());
     message.headers_mut().reply_to = Some(queue("answers"));
     message.headers_mut().message_type = Some("t".into());
-    let id = session.send(&q, &message, &corriere_core::SendOptions::default()).await.unwrap();
+    let id = session
+        .send(&q, &message, &corriere_core::SendOptions::default())
+        .await
+        .unwrap();
     // Changes after the send must not affect the sent copy.
     message.set_property("table", 8).unwrap();
 
@@ -247,7 +309,10 @@ async fn received_message_is_a_read_only_copy_of_the_sent_message() {
     assert_eq!(received.headers().reply_to, Some(queue("answers")));
     assert_eq!(received.headers().message_type.as_deref(), Some("t"));
     assert_eq!(received.property::<i32>("table").unwrap(), Some(7));
-    assert_eq!(received.property::<i32>("JMSXDeliveryCount").unwrap(), Some(1));
+    assert_eq!(
+        received.property::<i32>("JMSXDeliveryCount").unwrap(),
+        Some(1)
+    );
     assert!(received.into_message().set_property("table", 9).is_err());
 }
 
@@ -263,7 +328,10 @@ async fn destination_prefetch_overrides_connection_factory_prefetch() {
     let consumer = session.create_consumer(&queue("q")).await.unwrap();
     assert_eq!(broker.stats(&q).in_flight, 5);
     consumer.close().await.unwrap();
-    let consumer = session.create_consumer(&queue("q?consumer.prefetchSize=0")).await.unwrap();
+    let consumer = session
+        .create_consumer(&queue("q?consumer.prefetchSize=0"))
+        .await
+        .unwrap();
     assert_eq!(broker.stats(&q).in_flight, 0);
     assert_eq!(receive_summaries(&consumer, 1).await, [first("m1")]);
 }

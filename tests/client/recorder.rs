@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use async_trait::async_trait;
 use corriere_core::provider::{
-    Ack, AckKind, Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
-    ProviderError, ProviderScheme, Receipt, provider_for,
+    Ack, AckKind, Capabilities, Command, ConnectOptions, DeliverySink, Provider,
+    ProviderConnection, ProviderError, ProviderScheme, Receipt, provider_for,
 };
 use corriere_core::{AcknowledgeMode, Clock, Connection, ConnectionFactory, Session};
 
@@ -44,7 +44,9 @@ impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Delivered(number) => write!(f, "DELIVERED {number}"),
-            Self::Acknowledged { kind, first, last } if first == last => write!(f, "{kind} {first}"),
+            Self::Acknowledged { kind, first, last } if first == last => {
+                write!(f, "{kind} {first}")
+            }
             Self::Acknowledged { kind, first, last } => write!(f, "{kind} {first}-{last}"),
             Self::Committed => f.write_str("commit"),
             Self::RolledBack => f.write_str("rollback"),
@@ -72,12 +74,21 @@ fn name(kind: &AckKind) -> &'static str {
 }
 
 pub(crate) fn record(broker: &str, entry: Entry) {
-    RECORDED.lock().unwrap().entry(broker.to_owned()).or_default().push(entry);
+    RECORDED
+        .lock()
+        .unwrap()
+        .entry(broker.to_owned())
+        .or_default()
+        .push(entry);
 }
 
 /// Removes and returns the commands and markers recorded for `broker`.
 pub(crate) fn take(broker: &TestBroker) -> Vec<Entry> {
-    RECORDED.lock().unwrap().remove(broker.broker.name()).unwrap_or_default()
+    RECORDED
+        .lock()
+        .unwrap()
+        .remove(broker.broker.name())
+        .unwrap_or_default()
 }
 
 /// Removes the commands and markers recorded for `broker` and returns them as strings.
@@ -87,7 +98,9 @@ pub(crate) fn take_commands(broker: &TestBroker) -> Vec<String> {
 
 /// Like [`take_commands`], but omits acks of type `DELIVERED`.
 pub(crate) fn take_acks(broker: &TestBroker) -> Vec<String> {
-    let entries = take(broker).into_iter().filter(|entry| !matches!(entry, Entry::Delivered(_)));
+    let entries = take(broker)
+        .into_iter()
+        .filter(|entry| !matches!(entry, Entry::Delivered(_)));
     entries.map(|entry| entry.to_string()).collect()
 }
 
@@ -117,17 +130,25 @@ pub(crate) async fn connect_with(
 /// Simulates a client crash by cutting every recording connection to `broker`. No further commands reach the
 /// broker.
 pub(crate) fn crash(broker: &TestBroker) {
-    let connections = CONNECTIONS.lock().unwrap().remove(broker.broker.name()).unwrap_or_default();
+    let connections = CONNECTIONS
+        .lock()
+        .unwrap()
+        .remove(broker.broker.name())
+        .unwrap_or_default();
     for connection in connections.iter().filter_map(Weak::upgrade) {
         drop(connection.inner.lock().unwrap().take());
     }
 }
 
-static CONNECTIONS: Mutex<BTreeMap<String, Vec<Weak<RecordingConnection>>>> = Mutex::new(BTreeMap::new());
+static CONNECTIONS: Mutex<BTreeMap<String, Vec<Weak<RecordingConnection>>>> =
+    Mutex::new(BTreeMap::new());
 
 fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
     let broker = address.trim_start_matches('/').to_owned();
-    Ok(Arc::new(RecordingProvider { broker, inner: provider_for("vm", address)? }))
+    Ok(Arc::new(RecordingProvider {
+        broker,
+        inner: provider_for("vm", address)?,
+    }))
 }
 
 #[derive(Debug)]
@@ -150,10 +171,16 @@ impl Provider for RecordingProvider {
         let inner = self.inner.connect(options, sink).await?;
         let capabilities = inner.capabilities();
         let broker = self.broker.clone();
-        let connection =
-            Arc::new(RecordingConnection { broker, capabilities, inner: Mutex::new(Some(inner)) });
+        let connection = Arc::new(RecordingConnection {
+            broker,
+            capabilities,
+            inner: Mutex::new(Some(inner)),
+        });
         let mut connections = CONNECTIONS.lock().unwrap();
-        connections.entry(self.broker.clone()).or_default().push(Arc::downgrade(&connection));
+        connections
+            .entry(self.broker.clone())
+            .or_default()
+            .push(Arc::downgrade(&connection));
         Ok(connection)
     }
 }
@@ -174,9 +201,13 @@ impl ProviderConnection for RecordingConnection {
     fn submit(&self, command: Command) -> Receipt {
         let entry = match &command {
             Command::MarkDelivered { number, .. } => Some(Entry::Delivered(*number)),
-            Command::Acknowledge(Ack { first, last, kind, .. }) => {
-                Some(Entry::Acknowledged { kind: name(kind), first: *first, last: *last })
-            }
+            Command::Acknowledge(Ack {
+                first, last, kind, ..
+            }) => Some(Entry::Acknowledged {
+                kind: name(kind),
+                first: *first,
+                last: *last,
+            }),
             Command::Commit { .. } => Some(Entry::Committed),
             Command::Rollback { .. } => Some(Entry::RolledBack),
             Command::CloseSubscription { .. } => Some(Entry::Closed),

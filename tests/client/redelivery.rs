@@ -7,8 +7,8 @@ use corriere_core::Release;
 use corriere_core::provider::Cause;
 
 use crate::support::{
-    TestBroker, first, first_deliveries, nth, or_timeout, queue, receive_summaries, run_other_tasks,
-    try_receive_text,
+    TestBroker, first, first_deliveries, nth, or_timeout, queue, receive_summaries,
+    run_other_tasks, try_receive_text,
 };
 
 #[tokio::test]
@@ -29,7 +29,16 @@ async fn prefetching_a_message_does_not_increment_its_delivery_count() {
             }
             // If they were not closed above, the consumer, session and connection are dropped here.
         }
-        assert_eq!(seen, [first("m1"), nth("m1", 2), nth("m1", 3), first("m2"), nth("m2", 2)]);
+        assert_eq!(
+            seen,
+            [
+                first("m1"),
+                nth("m1", 2),
+                nth("m1", 3),
+                first("m2"),
+                nth("m2", 2)
+            ]
+        );
         let session = broker.session(Transacted).await;
         let consumer = session.create_consumer_with_prefetch(&q, 20).await.unwrap();
         let mut expected = vec![nth("m2", 3)];
@@ -37,7 +46,13 @@ async fn prefetching_a_message_does_not_increment_its_delivery_count() {
         assert_eq!(receive_summaries(&consumer, 19).await, expected);
         session.commit().await.unwrap();
         assert_eq!(broker.drain(&queue("DLQ.q")).await, [first("m1")]);
-        assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).dead_lettered), (19, 1));
+        assert_eq!(
+            (
+                broker.stats(&q).acknowledged,
+                broker.stats(&q).dead_lettered
+            ),
+            (19, 1)
+        );
     }
 }
 
@@ -48,10 +63,18 @@ async fn largest_possible_redelivery_delay_does_not_overflow() {
     broker.send_numbered(&q, 1).await;
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let delivery = or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap();
     let (delay, cause) = (Some(Duration::MAX), Cause::failure("not in this life"));
-    delivery.release(Release::Redeliver { delay, cause }).await.unwrap();
-    broker.clock.advance(Duration::from_secs(3_600 * 24 * 365 * 1_000));
+    delivery
+        .release(Release::Redeliver { delay, cause })
+        .await
+        .unwrap();
+    broker
+        .clock
+        .advance(Duration::from_secs(3_600 * 24 * 365 * 1_000));
     run_other_tasks().await;
     assert_eq!(try_receive_text(&consumer).await, None);
     assert_eq!(broker.stats(&q).pending, 1);

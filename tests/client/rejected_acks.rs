@@ -21,24 +21,46 @@ async fn commit_fails_and_rolls_back_if_the_broker_rejects_an_ack() {
     let (q, other, out) = (queue("q"), queue("other"), queue("out"));
     broker.send_numbered(&q, 2).await;
     broker.send_numbered(&other, 2).await;
-    let factory = ConnectionFactory::from_url(&format!("misaddressing://{}", broker.broker.name())).unwrap();
+    let factory =
+        ConnectionFactory::from_url(&format!("misaddressing://{}", broker.broker.name())).unwrap();
     let connection = factory.create_connection().await.unwrap();
     connection.start().unwrap();
     let session = connection.create_session(Transacted).await.unwrap();
     let consumer = session.create_consumer(&q).await.unwrap();
     let other_consumer = session.create_consumer(&other).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
-    assert_eq!(receive_summaries(&other_consumer, 1).await, first_deliveries(1..=1));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(1..=1)
+    );
+    assert_eq!(
+        receive_summaries(&other_consumer, 1).await,
+        first_deliveries(1..=1)
+    );
     for number in 0..10 {
         send_text(&session, &out, &format!("m{number}")).await;
     }
     let error = or_timeout(session.commit()).await.unwrap_err();
-    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error:?}");
+    assert!(
+        matches!(error, JmsError::TransactionRolledBack { .. }),
+        "{error:?}"
+    );
     assert!(error.to_string().contains("subscription"), "{error}");
-    assert_eq!(broker.stats(&out).enqueued, 0, "none of the sends may be committed");
+    assert_eq!(
+        broker.stats(&out).enqueued,
+        0,
+        "none of the sends may be committed"
+    );
     for (name, consumer) in [(&q, &consumer), (&other, &other_consumer)] {
-        assert_eq!(broker.stats(name).acknowledged, 0, "{name}: the message must stay unacknowledged");
-        assert_eq!(receive_summaries(consumer, 2).await, [nth("m1", 2), first("m2")], "{name}");
+        assert_eq!(
+            broker.stats(name).acknowledged,
+            0,
+            "{name}: the message must stay unacknowledged"
+        );
+        assert_eq!(
+            receive_summaries(consumer, 2).await,
+            [nth("m1", 2), first("m2")],
+            "{name}"
+        );
     }
     session.rollback().await.unwrap();
 
@@ -65,7 +87,11 @@ impl Interceptor for AckRedirector {
     fn submit(&self, broker: &dyn ProviderConnection, mut command: Command) -> Receipt {
         if let Command::Acknowledge(ack) = &mut command
             && let Some(transaction) = &ack.transaction
-            && self.redirected.lock().unwrap().insert(format!("{transaction:?}"))
+            && self
+                .redirected
+                .lock()
+                .unwrap()
+                .insert(format!("{transaction:?}"))
         {
             ack.subscription = unknown_subscription();
         }

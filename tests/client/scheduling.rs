@@ -6,11 +6,13 @@ use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{DestinationPolicy, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::schedule::{CRON, DELAY, JOB_ID, REPEAT};
-use corriere_core::{DeliveryMode, Destination, DestinationPattern, Message, Schedule, SendOptions};
+use corriere_core::{
+    DeliveryMode, Destination, DestinationPattern, Message, Schedule, SendOptions,
+};
 
 use crate::support::{
-    TestBroker, broker_config, first, first_deliveries, next, or_timeout, queue, receive_summaries, schedule,
-    wait_until, with_clock_running,
+    TestBroker, broker_config, first, first_deliveries, next, or_timeout, queue, receive_summaries,
+    schedule, wait_until, with_clock_running,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -19,7 +21,10 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Waits until all scheduled messages that are due have been enqueued, then asserts that `destination` has
 /// `count` pending messages.
 async fn expect_pending(broker: &TestBroker, destination: &Destination, count: u64) {
-    wait_until("the due messages have fired", || !broker.broker.fire_scheduled(destination)).await;
+    wait_until("the due messages have fired", || {
+        !broker.broker.fire_scheduled(destination)
+    })
+    .await;
     assert_eq!(broker.stats(destination).pending, count, "{destination}");
 }
 
@@ -60,8 +65,11 @@ async fn invalid_schedule_fails_the_send() {
     ] {
         let mut message = Message::from_text("m");
         message.set_property(name, value).unwrap();
-        let error =
-            session.send(&queue("q"), &message, &SendOptions::default()).await.unwrap_err().to_string();
+        let error = session
+            .send(&queue("q"), &message, &SendOptions::default())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(name) && error.contains(reason), "{error}");
     }
     assert_eq!(broker.broker.schedules(), []);
@@ -73,42 +81,90 @@ async fn invalid_schedule_fails_the_send() {
 async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_rules() {
     let (q, topic) = (queue("q"), Destination::topic("t").unwrap());
     let broker = TestBroker::start();
-    let (session, early) = (broker.session(Auto).await, broker.consumer(Auto, &topic).await);
+    let (session, early) = (
+        broker.session(Auto).await,
+        broker.consumer(Auto, &topic).await,
+    );
     let (jms, mut activemq) = (Message::from_text("jms"), Message::from_text("activemq"));
     Schedule::after(MINUTE).apply_to(&mut activemq);
     let delayed = SendOptions::default().with_delivery_delay(MINUTE);
     let expiring = SendOptions::default().with_time_to_live(SECOND);
-    let transient = expiring.clone().with_delivery_mode(DeliveryMode::NonPersistent);
-    session.send(&q, &jms, &delayed.or(&expiring)).await.unwrap();
+    let transient = expiring
+        .clone()
+        .with_delivery_mode(DeliveryMode::NonPersistent);
+    session
+        .send(&q, &jms, &delayed.or(&expiring))
+        .await
+        .unwrap();
     session.send(&topic, &jms, &delayed).await.unwrap();
     let id = session.send(&topic, &activemq, &transient).await.unwrap();
-    session.send(&q, &jms, &SendOptions::default()).await.unwrap();
-    assert_eq!(broker.drain(&q).await, [first("jms")], "a reused message has no stale delivery time");
+    session
+        .send(&q, &jms, &SendOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        broker.drain(&q).await,
+        [first("jms")],
+        "a reused message has no stale delivery time"
+    );
 
     let late = broker.consumer(Auto, &topic).await;
     broker.clock.advance(MINUTE);
-    assert_eq!(receive_summaries(&early, 2).await, [first("jms"), first("activemq")]);
+    assert_eq!(
+        receive_summaries(&early, 2).await,
+        [first("jms"), first("activemq")]
+    );
     let delivery = next(&late).await;
     assert_eq!(delivery.properties().names().collect::<Vec<_>>(), [JOB_ID]);
-    assert_eq!(delivery.property::<String>(JOB_ID).unwrap(), Some(id.to_string()));
-    assert_eq!(delivery.headers().expiration, Some(broker.clock.now().saturating_add(SECOND)));
+    assert_eq!(
+        delivery.property::<String>(JOB_ID).unwrap(),
+        Some(id.to_string())
+    );
+    assert_eq!(
+        delivery.headers().expiration,
+        Some(broker.clock.now().saturating_add(SECOND))
+    );
     assert!(!delivery.headers().is_persistent());
-    broker.wait_until(&queue("DLQ.q"), |stats| stats.pending == 1).await;
+    broker
+        .wait_until(&queue("DLQ.q"), |stats| stats.pending == 1)
+        .await;
     assert_eq!((broker.stats(&q).expired, broker.stats(&q).pending), (1, 0));
 }
 
 #[tokio::test]
 async fn internal_scheduler_queues_cannot_be_accessed_by_name() {
     let broker = TestBroker::start();
-    let (session, jobs) = (broker.session(Auto).await, queue("$corriere.scheduled.queue.q"));
+    let (session, jobs) = (
+        broker.session(Auto).await,
+        queue("$corriere.scheduled.queue.q"),
+    );
     schedule(&session, &queue("q"), "secret", &Schedule::after(MINUTE)).await;
     assert!(session.create_consumer(&jobs).await.is_err());
     assert!(session.create_browser(&jobs).await.is_err());
-    assert!(session.send(&jobs, &Message::from_text("forged"), &SendOptions::default()).await.is_err());
+    assert!(
+        session
+            .send(
+                &jobs,
+                &Message::from_text("forged"),
+                &SendOptions::default()
+            )
+            .await
+            .is_err()
+    );
     assert!(broker.broker.delete_destination(&jobs).await.is_err());
     assert!(broker.broker.queue(jobs.name()).is_err());
     broker.send_numbered(&queue("own"), 1).await;
-    assert_eq!(broker.broker.queue("own").unwrap().move_to(&jobs, all).await.unwrap().done, 0);
+    assert_eq!(
+        broker
+            .broker
+            .queue("own")
+            .unwrap()
+            .move_to(&jobs, all)
+            .await
+            .unwrap()
+            .done,
+        0
+    );
 }
 
 #[tokio::test]
@@ -116,21 +172,36 @@ async fn scheduled_message_is_not_routed_or_visible_to_wildcard_consumers_until_
     let composite = queue("a,topic://VirtualTopic.t");
     let broker = TestBroker::start();
     let early = broker.consumer(Auto, &queue(">")).await;
-    schedule(&broker.session(Auto).await, &composite, "m", &Schedule::after(SECOND)).await;
+    schedule(
+        &broker.session(Auto).await,
+        &composite,
+        "m",
+        &Schedule::after(SECOND),
+    )
+    .await;
     let late = broker.consumer(Auto, &queue(">")).await;
     assert_eq!(broker.stats(&queue(">")).pending, 0);
     assert!(or_timeout(late.receive_no_wait()).await.unwrap().is_none());
     late.close().await.unwrap();
-    broker.broker.create_destination(&queue("Consumer.x.VirtualTopic.t")).await.unwrap();
+    broker
+        .broker
+        .create_destination(&queue("Consumer.x.VirtualTopic.t"))
+        .await
+        .unwrap();
     broker.clock.advance(SECOND);
     assert_eq!(receive_summaries(&early, 2).await, [first("m"), first("m")]);
-    assert!(!broker.broker.fire_scheduled(&composite), "no consumer is attached to the job queue");
+    assert!(
+        !broker.broker.fire_scheduled(&composite),
+        "no consumer is attached to the job queue"
+    );
 }
 
 #[tokio::test]
 async fn full_destination_delays_only_its_own_scheduled_messages() {
     let (mut config, full, other) = (broker_config(), queue("full"), queue("other"));
-    config.policies = vec![DestinationPolicy::new(DestinationPattern::queue(">").unwrap())];
+    config.policies = vec![DestinationPolicy::new(
+        DestinationPattern::queue(">").unwrap(),
+    )];
     config.policies[0].limits.max_messages = Some(2);
     let broker = TestBroker::with_config(config);
     let session = broker.session(Auto).await;

@@ -13,14 +13,21 @@ use crate::support::{TestBroker, eventually, next, or_timeout, queue};
 fn collect_events(session: &Session) -> Arc<Mutex<Vec<SlowConsumer>>> {
     let events = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&events);
-    session.connection().on_slow_consumer(move |slow| recorded.lock().unwrap().push(slow.clone())).unwrap();
+    session
+        .connection()
+        .on_slow_consumer(move |slow| recorded.lock().unwrap().push(slow.clone()))
+        .unwrap();
     events
 }
 
 async fn wait_for_events(events: &Mutex<Vec<SlowConsumer>>, count: usize) {
     eventually("a slow consumer", || {
         let events = events.lock().unwrap();
-        if events.len() >= count { Ok(()) } else { Err(format!("{events:?}")) }
+        if events.len() >= count {
+            Ok(())
+        } else {
+            Err(format!("{events:?}"))
+        }
     })
     .await;
 }
@@ -37,7 +44,10 @@ async fn slow_consumer_is_reported_once_per_stall() {
     for _ in 0..6 {
         next(&consumer).await;
     }
-    assert!(events.lock().unwrap().is_empty(), "a full window without a backlog is not a stall");
+    assert!(
+        events.lock().unwrap().is_empty(),
+        "a full window without a backlog is not a stall"
+    );
     broker.send_numbered(&q, 1).await;
     wait_for_events(&events, 1).await;
     broker.send_numbered(&q, 1).await;
@@ -58,8 +68,12 @@ async fn slow_consumer_is_reported_once_per_stall() {
     }
     or_timeout(session.acknowledge()).await.unwrap();
     broker.wait_until(&q, |stats| stats.pending == 0).await;
-    let events: Vec<_> =
-        events.lock().unwrap().iter().map(|slow| (slow.destination.clone(), slow.unacknowledged)).collect();
+    let events: Vec<_> = events
+        .lock()
+        .unwrap()
+        .iter()
+        .map(|slow| (slow.destination.clone(), slow.unacknowledged))
+        .collect();
     assert_eq!(events, [(q.clone(), 6), (q, 6)]);
     assert!(other_events.lock().unwrap().is_empty());
 }

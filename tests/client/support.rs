@@ -8,5 +8,8 @@ pub(crate) use corriere_tests::log_capture::LogCapture as Log;
 
 /// Returns the text of the next message, if one is available immediately.
 pub(crate) async fn try_receive_text(consumer: &Consumer) -> Option<String> {
-    or_timeout(consumer.receive_no_wait()).await.unwrap().map(|delivery| text(&delivery).to_owned())
+    or_timeout(consumer.receive_no_wait())
+        .await
+        .unwrap()
+        .map(|delivery| text(&delivery).to_owned())
 }

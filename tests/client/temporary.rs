@@ -11,7 +11,10 @@ use crate::support::{TestBroker, next, or_timeout, queue, send_text, text, try_r
 
 #[track_caller]
 fn assert_invalid(error: &JmsError, destination: &Destination, fragment: &str) {
-    let JmsError::Provider(ProviderError::InvalidDestination { destination: reported, reason }) = error
+    let JmsError::Provider(ProviderError::InvalidDestination {
+        destination: reported,
+        reason,
+    }) = error
     else {
         panic!("{error:?}");
     };
@@ -23,7 +26,10 @@ fn assert_invalid(error: &JmsError, destination: &Destination, fragment: &str) {
 async fn request(session: &Session, to: &Destination, replies: &Destination, text: &str) {
     let mut request = Message::from_text(text);
     request.headers_mut().reply_to = Some(replies.clone());
-    session.send(to, &request, &SendOptions::default()).await.unwrap();
+    session
+        .send(to, &request, &SendOptions::default())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -36,7 +42,12 @@ async fn concurrent_requesters_get_their_own_replies_without_leaking_temporary_q
         for _ in 0..50 * 4 {
             let request = next(&consumer).await;
             let reply_to = request.headers().reply_to.clone().unwrap();
-            send_text(&responder, &reply_to, &format!("{} answered", text(&request))).await;
+            send_text(
+                &responder,
+                &reply_to,
+                &format!("{} answered", text(&request)),
+            )
+            .await;
             responder.commit().await.unwrap();
         }
     });
@@ -62,7 +73,11 @@ async fn concurrent_requesters_get_their_own_replies_without_leaking_temporary_q
     let mut running: Vec<_> = requesters.map(Box::pin).collect();
     let all = poll_fn(|cx| {
         running.retain_mut(|requester| requester.as_mut().poll(cx).is_pending());
-        if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        if running.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     });
     or_timeout(all).await;
     or_timeout(responder_task).await.unwrap();
@@ -83,13 +98,23 @@ async fn transaction_can_commit_after_a_send_to_a_deleted_temporary_queue_fails(
     let received = next(&consumer).await;
     send_text(&responder, &audit, "audited").await;
     let reply_to = received.headers().reply_to.clone().unwrap();
-    let error =
-        responder.send(&reply_to, &Message::from_text("late"), &SendOptions::default()).await.unwrap_err();
+    let error = responder
+        .send(
+            &reply_to,
+            &Message::from_text("late"),
+            &SendOptions::default(),
+        )
+        .await
+        .unwrap_err();
     assert_invalid(&error, &replies, "does not exist");
     responder.commit().await.unwrap();
     assert_eq!(broker.stats(&requests).acknowledged, 1);
     assert_eq!(broker.stats(&audit).pending, 1);
-    assert_eq!(broker.broker.destinations(), [audit, requests], "the send must not recreate the queue");
+    assert_eq!(
+        broker.broker.destinations(),
+        [audit, requests],
+        "the send must not recreate the queue"
+    );
 }
 
 #[tokio::test]
@@ -108,7 +133,10 @@ async fn commit_discards_a_reply_if_the_requester_has_closed_its_connection() {
     responder.commit().await.unwrap();
     assert_eq!(broker.stats(&requests).acknowledged, 1);
     assert_invalid(
-        &producer.send(&Message::from_text("next")).await.unwrap_err(),
+        &producer
+            .send(&Message::from_text("next"))
+            .await
+            .unwrap_err(),
         &replies,
         "does not exist",
     );
@@ -124,8 +152,16 @@ async fn other_connections_can_send_to_a_temporary_destination_but_cannot_consum
     let other = broker.session(Auto).await;
     let replies = owner.create_temporary_queue().await.unwrap();
     let owned_by = format!("belongs to connection {}", owner.connection().id());
-    assert_invalid(&other.create_consumer(&replies).await.unwrap_err(), &replies, &owned_by);
-    assert_invalid(&other.create_browser(&replies).await.unwrap_err(), &replies, &owned_by);
+    assert_invalid(
+        &other.create_consumer(&replies).await.unwrap_err(),
+        &replies,
+        &owned_by,
+    );
+    assert_invalid(
+        &other.create_browser(&replies).await.unwrap_err(),
+        &replies,
+        &owned_by,
+    );
     send_text(&other, &replies, "m1").await;
     // Any session of the owning connection can consume.
     let sibling = owner.connection().create_session(Client).await.unwrap();
@@ -139,13 +175,25 @@ async fn deleting_a_temporary_queue_fails_if_it_has_a_consumer_or_is_already_del
     let session = broker.session(Auto).await;
     let replies = session.create_temporary_queue().await.unwrap();
     let consumer = session.create_consumer(&replies).await.unwrap();
-    assert_invalid(&replies.delete().await.unwrap_err(), &replies, "still has consumers (1)");
+    assert_invalid(
+        &replies.delete().await.unwrap_err(),
+        &replies,
+        "still has consumers (1)",
+    );
     send_text(&session, &replies, "m1").await;
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("m1"));
     drop(consumer);
     replies.delete().await.unwrap();
-    assert_invalid(&replies.delete().await.unwrap_err(), &replies, "does not exist");
-    assert_invalid(&session.create_consumer(&replies).await.unwrap_err(), &replies, "does not exist");
+    assert_invalid(
+        &replies.delete().await.unwrap_err(),
+        &replies,
+        "does not exist",
+    );
+    assert_invalid(
+        &session.create_consumer(&replies).await.unwrap_err(),
+        &replies,
+        "does not exist",
+    );
 }
 
 #[tokio::test]
@@ -162,9 +210,18 @@ async fn temporary_destination_outlives_its_handle_but_not_its_connection() {
     let temporary_topic = session.create_temporary_topic().await.unwrap();
     connection.close().await.unwrap();
     assert!(broker.broker.destinations().is_empty());
-    assert!(matches!(temporary_topic.delete().await, Err(JmsError::IllegalState { .. })));
-    assert!(matches!(session.create_temporary_queue().await, Err(JmsError::IllegalState { .. })));
-    assert!(matches!(consumer.receive_no_wait().await, Err(JmsError::IllegalState { .. })));
+    assert!(matches!(
+        temporary_topic.delete().await,
+        Err(JmsError::IllegalState { .. })
+    ));
+    assert!(matches!(
+        session.create_temporary_queue().await,
+        Err(JmsError::IllegalState { .. })
+    ));
+    assert!(matches!(
+        consumer.receive_no_wait().await,
+        Err(JmsError::IllegalState { .. })
+    ));
 }
 
 #[tokio::test]
@@ -172,8 +229,10 @@ async fn temporary_topic_delivers_to_every_consumer_on_the_owning_connection() {
     let broker = TestBroker::start();
     let (session, other) = (broker.session(Auto).await, broker.session(Auto).await);
     let news = session.create_temporary_topic().await.unwrap();
-    let consumers =
-        [session.create_consumer(&news).await.unwrap(), session.create_consumer(&news).await.unwrap()];
+    let consumers = [
+        session.create_consumer(&news).await.unwrap(),
+        session.create_consumer(&news).await.unwrap(),
+    ];
     assert!(other.create_consumer(&news).await.is_err());
     send_text(&other, &news, "m1").await;
     for consumer in &consumers {
@@ -197,13 +256,18 @@ async fn closing_a_requester_connection_does_not_affect_replies_to_other_request
     drop(consumer);
     closed_session.connection().close().await.unwrap();
     let responder = broker.session(Auto).await;
-    let consumer = responder.create_consumer_with_prefetch(&requests, 100).await.unwrap();
+    let consumer = responder
+        .create_consumer_with_prefetch(&requests, 100)
+        .await
+        .unwrap();
     let mut rejected = 0;
     for _ in 0..50 {
         let received = next(&consumer).await;
         let reply = Message::from_text(text(&received));
         let reply_to = received.headers().reply_to.clone().unwrap();
-        let sent = responder.send(&reply_to, &reply, &SendOptions::default()).await;
+        let sent = responder
+            .send(&reply_to, &reply, &SendOptions::default())
+            .await;
         rejected += usize::from(sent.is_err());
     }
     assert_eq!(rejected, 1);

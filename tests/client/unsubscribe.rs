@@ -6,7 +6,8 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Destination, JmsError, Session};
 
 use crate::support::{
-    TestBroker, first, first_deliveries, nth, or_timeout, receive_summaries, send_text, try_receive_text,
+    TestBroker, first, first_deliveries, nth, or_timeout, receive_summaries, send_text,
+    try_receive_text,
 };
 
 fn topic() -> Destination {
@@ -23,7 +24,11 @@ async fn reader(broker: &TestBroker, mode: AcknowledgeMode) -> Session {
 
 fn assert_in_use(outcome: Result<(), JmsError>) {
     match outcome.unwrap_err() {
-        JmsError::Provider(ProviderError::SubscriptionInUse { name, client_id, holder }) => {
+        JmsError::Provider(ProviderError::SubscriptionInUse {
+            name,
+            client_id,
+            holder,
+        }) => {
             assert_eq!((name.as_str(), client_id.as_str()), ("daily", "reader"));
             assert!(!holder.is_empty());
         }
@@ -36,9 +41,15 @@ async fn unsubscribe_fails_while_a_transaction_is_open() {
     for commits in [true, false] {
         let broker = TestBroker::start();
         let session = reader(&broker, Transacted).await;
-        let consumer = session.create_durable_consumer(&topic(), "daily").await.unwrap();
+        let consumer = session
+            .create_durable_consumer(&topic(), "daily")
+            .await
+            .unwrap();
         broker.send_numbered(&topic(), 2).await;
-        assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
+        assert_eq!(
+            receive_summaries(&consumer, 1).await,
+            first_deliveries(1..=1)
+        );
         // The transaction still holds the message after the consumer closes.
         consumer.close().await.unwrap();
         assert_in_use(or_timeout(session.unsubscribe("daily")).await);
@@ -48,9 +59,20 @@ async fn unsubscribe_fails_while_a_transaction_is_open() {
         } else {
             session.rollback().await.unwrap();
         }
-        let consumer = session.create_durable_consumer(&topic(), "daily").await.unwrap();
-        let expected = if commits { vec![first("m2"), first("m3")] } else { vec![nth("m1", 2), first("m2")] };
-        assert_eq!(receive_summaries(&consumer, 2).await, expected, "commits: {commits}");
+        let consumer = session
+            .create_durable_consumer(&topic(), "daily")
+            .await
+            .unwrap();
+        let expected = if commits {
+            vec![first("m2"), first("m3")]
+        } else {
+            vec![nth("m1", 2), first("m2")]
+        };
+        assert_eq!(
+            receive_summaries(&consumer, 2).await,
+            expected,
+            "commits: {commits}"
+        );
         assert_eq!(try_receive_text(&consumer).await, None);
         session.commit().await.unwrap();
         consumer.close().await.unwrap();
@@ -64,7 +86,10 @@ async fn durable_subscribe_and_unsubscribe_fail_without_a_client_id_but_leave_th
     let broker = TestBroker::start();
     let session = broker.session(Auto).await;
     for error in [
-        or_timeout(session.create_durable_consumer(&topic(), "daily")).await.map(drop).unwrap_err(),
+        or_timeout(session.create_durable_consumer(&topic(), "daily"))
+            .await
+            .map(drop)
+            .unwrap_err(),
         or_timeout(session.unsubscribe("daily")).await.unwrap_err(),
     ] {
         assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
@@ -74,5 +99,9 @@ async fn durable_subscribe_and_unsubscribe_fail_without_a_client_id_but_leave_th
     broker.send(&topic(), ["m1"]).await;
     let consumer = session.create_consumer(&topic()).await.unwrap();
     broker.send(&topic(), ["m2"]).await;
-    assert_eq!(receive_summaries(&consumer, 1).await, [first("m2")], "the session is usable");
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        [first("m2")],
+        "the session is usable"
+    );
 }

@@ -16,7 +16,9 @@ pub(crate) fn sample_dir() -> PathBuf {
 /// Returns the directory of the Northwind orders, which are not part of the repository.
 pub(crate) fn northwind_dir() -> PathBuf {
     let folder = std::env::var_os("CORRIERE_ORDERS_DIR");
-    folder.expect("`CORRIERE_ORDERS_DIR` should name the directory of the Northwind orders").into()
+    folder
+        .expect("`CORRIERE_ORDERS_DIR` should name the directory of the Northwind orders")
+        .into()
 }
 
 pub(crate) fn rows(folder: &Path, file: &str) -> Vec<Row> {
@@ -27,7 +29,10 @@ pub(crate) fn rows(folder: &Path, file: &str) -> Vec<Row> {
 /// Returns the ID and error category of each invalid order listed in the sample's README.
 pub(crate) fn invalid_orders() -> Vec<(String, String)> {
     let readme = fs::read_to_string(sample_dir().join("README.md")).unwrap();
-    let table = readme.lines().skip_while(|line| !line.starts_with("| ---")).skip(1);
+    let table = readme
+        .lines()
+        .skip_while(|line| !line.starts_with("| ---"))
+        .skip(1);
     table
         .map(|line| {
             let cells: Vec<_> = line.split('|').map(str::trim).collect();

@@ -20,7 +20,15 @@ fn run_with_modified_sample(change: impl FnOnce(&Path)) -> Output {
     change(directory.path());
     run_in(
         directory,
-        &["--json", "--outbox", "outbox", "--orders", "orders.csv", "--lines", "order_lines.csv"],
+        &[
+            "--json",
+            "--outbox",
+            "outbox",
+            "--orders",
+            "orders.csv",
+            "--lines",
+            "order_lines.csv",
+        ],
     )
 }
 
@@ -37,7 +45,11 @@ fn append(path: &Path, row: &[u8]) {
 /// Asserts that the run failed with the expected error before processing any orders.
 fn assert_startup_error(output: &Output, expected: &str) {
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stderr.contains(expected), "{expected:?} is not in {:?}", output.stderr);
+    assert!(
+        output.stderr.contains(expected),
+        "{expected:?} is not in {:?}",
+        output.stderr
+    );
     assert_eq!(output.stdout, "");
     assert!(!output.directory.path().join("outbox").exists());
 }
@@ -53,15 +65,24 @@ fn error_for_a_row_with_too_few_fields_includes_the_location() {
 #[test]
 fn error_for_a_row_with_too_many_fields_includes_the_location() {
     let output = run_with_modified_sample(|folder| {
-        append(&folder.join("order_lines.csv"), b"5001,\"a,\"\"b\",1,2,0.00,more\n");
+        append(
+            &folder.join("order_lines.csv"),
+            b"5001,\"a,\"\"b\",1,2,0.00,more\n",
+        );
     });
-    assert_startup_error(&output, "order_lines.csv:838:23: expected the end of the row after 5 fields");
+    assert_startup_error(
+        &output,
+        "order_lines.csv:838:23: expected the end of the row after 5 fields",
+    );
 }
 
 #[test]
 fn error_for_an_unterminated_quote_includes_the_location() {
     let output = run_with_modified_sample(|folder| {
-        append(&folder.join("order_lines.csv"), b"5001,\"Rooibos,1.00,1,0.00\n");
+        append(
+            &folder.join("order_lines.csv"),
+            b"5001,\"Rooibos,1.00,1,0.00\n",
+        );
     });
     assert_startup_error(&output, "order_lines.csv:838:6: unterminated quoted field");
 }
@@ -69,14 +90,18 @@ fn error_for_an_unterminated_quote_includes_the_location() {
 #[test]
 fn error_for_invalid_utf8_includes_the_location() {
     let output = run_with_modified_sample(|folder| {
-        append(&folder.join("order_lines.csv"), b"5001,Caf\xe9,1.00,1,0.00\n");
+        append(
+            &folder.join("order_lines.csv"),
+            b"5001,Caf\xe9,1.00,1,0.00\n",
+        );
     });
     assert_startup_error(&output, "order_lines.csv:838:9: invalid UTF-8");
 }
 
 #[test]
 fn missing_input_file_is_reported() {
-    let output = run_with_modified_sample(|folder| fs::remove_file(folder.join("order_lines.csv")).unwrap());
+    let output =
+        run_with_modified_sample(|folder| fs::remove_file(folder.join("order_lines.csv")).unwrap());
     assert_startup_error(&output, "cannot read order_lines.csv");
 }
 
@@ -93,7 +118,12 @@ fn startup_fails_if_outbox_is_a_file() {
     fs::write(directory.path().join("outbox"), "a file").unwrap();
     let output = run_in(directory, &["--outbox", "outbox"]);
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stderr.contains("outbox is a file; expected a directory"), "{output:?}");
+    assert!(
+        output
+            .stderr
+            .contains("outbox is a file; expected a directory"),
+        "{output:?}"
+    );
 }
 
 #[cfg(target_os = "linux")]
@@ -101,7 +131,10 @@ fn startup_fails_if_outbox_is_a_file() {
 fn startup_fails_if_outbox_is_not_writable() {
     let output = run_in(tempfile::tempdir().unwrap(), &["--outbox", "/proc/self"]);
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stderr.contains("cannot write /proc/self: "), "{output:?}");
+    assert!(
+        output.stderr.contains("cannot write /proc/self: "),
+        "{output:?}"
+    );
     assert_eq!(output.stdout, "");
 }
 
@@ -121,7 +154,12 @@ fn non_utf8_outbox_path_is_rejected() {
     let arguments = [OsStr::new("--outbox"), OsStr::from_bytes(b"out\xffbox")];
     let output = Program::start("order_pipeline", arguments).wait();
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.stderr.contains(r#"outbox path "out\xFFbox" is not valid UTF-8"#), "{output:?}");
+    assert!(
+        output
+            .stderr
+            .contains(r#"outbox path "out\xFFbox" is not valid UTF-8"#),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -134,7 +172,10 @@ fn pipeline_stops_without_dead_lettering_if_the_outbox_cannot_be_written() {
     let cause = "order_pipeline: outbox: cannot write outbox/order-5001.eml: Is a directory";
     assert!(output.stderr.contains(cause), "{output:?}");
     assert!(output.stdout.starts_with("orders "), "{output:?}");
-    assert!(!output.stdout.contains("\n  outbox"), "outbox errors must not cause dead letters: {output:?}");
+    assert!(
+        !output.stdout.contains("\n  outbox"),
+        "outbox errors must not cause dead letters: {output:?}"
+    );
     let left = output.directory.path().join("outbox/.order-5001.eml.part");
     assert!(!left.exists());
 }
@@ -146,7 +187,11 @@ fn stalled_run_times_out_and_reports_pending_messages() {
     let outbox = directory.path().join("outbox");
     fs::create_dir(&outbox).unwrap();
     // Opening a FIFO that has no reader blocks forever.
-    nix::unistd::mkfifo(&outbox.join(".order-5001.eml.part"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    nix::unistd::mkfifo(
+        &outbox.join(".order-5001.eml.part"),
+        nix::sys::stat::Mode::S_IRWXU,
+    )
+    .unwrap();
     let arguments = ["--outbox", "outbox", "--stall-timeout", "5", "--json"];
     let environment = [("CORRIERE__LISTENERS__ON_EMAIL__SHUTDOWN_TIMEOUT", "1s")];
     let output = Program::start_with(directory, "order_pipeline", arguments, &environment).wait();
@@ -160,8 +205,10 @@ fn stalled_run_times_out_and_reports_pending_messages() {
 
 /// Starts the pipeline, sends it `signal` while it is processing orders, and waits for the process to exit.
 fn interrupt(signal: &str) -> Output {
-    let mut program =
-        Program::start("order_pipeline", ["--json", "--outbox", "outbox", "--repeat", "1000000"]);
+    let mut program = Program::start(
+        "order_pipeline",
+        ["--json", "--outbox", "outbox", "--repeat", "1000000"],
+    );
     program.wait_until(|program| program.count_files("outbox") > 100);
     program.signal(signal);
     program.wait()
@@ -173,7 +220,12 @@ fn signal_makes_the_pipeline_stop_gracefully_and_print_a_summary() {
     for signal in ["INT", "TERM"] {
         let output = interrupt(signal);
         assert_eq!(output.code, Some(1), "{output:?}");
-        assert!(output.stderr.contains(&format!("interrupted by SIG{signal}")), "{output:?}");
+        assert!(
+            output
+                .stderr
+                .contains(&format!("interrupted by SIG{signal}")),
+            "{output:?}"
+        );
         let json = output.json();
         assert!(json.orders >= json.emails + json.dead_letters, "{json:?}");
         // In-flight deliveries completed, so every file is an acknowledged e-mail and no temporary files remain.
@@ -185,7 +237,10 @@ fn signal_makes_the_pipeline_stop_gracefully_and_print_a_summary() {
 #[cfg(target_os = "linux")]
 fn pipeline_keeps_running_if_the_log_cannot_be_written() {
     let directory = tempfile::tempdir().unwrap();
-    let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
+    let full = fs::OpenOptions::new()
+        .write(true)
+        .open("/dev/full")
+        .unwrap();
     let output = Command::new(EXAMPLES_DIR.join("order_pipeline"))
         .args(["--json", "--sink", "count"])
         .current_dir(directory.path())
@@ -193,5 +248,8 @@ fn pipeline_keeps_running_if_the_log_cannot_be_written() {
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stdout).contains("\"orders\":320"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("\"orders\":320"),
+        "{output:?}"
+    );
 }

@@ -47,7 +47,12 @@ impl MailServer {
             .spawn()
             .unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
-        let mut server = Self { process: CloseStdinOnDrop(child), stdout, port: 0, directory };
+        let mut server = Self {
+            process: CloseStdinOnDrop(child),
+            stdout,
+            port: 0,
+            directory,
+        };
         server.port = server.read_line().parse().unwrap();
         server
     }
@@ -70,8 +75,12 @@ impl MailServer {
     pub(crate) fn accepted(&self) -> Vec<AcceptedMail> {
         let lines = fs::read_to_string(log_path(self.directory.path())).unwrap();
         // The last line may still be incomplete.
-        let lines = lines.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-        lines.map(|line| serde_json::from_str(line).unwrap()).collect()
+        let lines = lines
+            .split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'));
+        lines
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect()
     }
 
     fn read_line(&mut self) -> String {
@@ -90,10 +99,17 @@ fn log_path(directory: &Path) -> PathBuf {
 fn python() -> &'static str {
     let has_server = |python: &&str| {
         let mut command = Command::new(python);
-        command.args(["-c", "import aiosmtpd.smtp"]).stderr(Stdio::null());
+        command
+            .args(["-c", "import aiosmtpd.smtp"])
+            .stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     };
-    ["/usr/bin/python3", "python3"].into_iter().find(has_server).unwrap_or_else(|| {
-        panic!("aiosmtpd is not installed: run `cargo xtask interop` or install python3-aiosmtpd")
-    })
+    ["/usr/bin/python3", "python3"]
+        .into_iter()
+        .find(has_server)
+        .unwrap_or_else(|| {
+            panic!(
+                "aiosmtpd is not installed: run `cargo xtask interop` or install python3-aiosmtpd"
+            )
+        })
 }

@@ -35,7 +35,10 @@ fn check(output: &Output, orders: &[Row], folder: &Path) {
     assert_eq!(output.code, Some(0), "{output:?}");
     let mut lines = HashMap::<String, Vec<Row>>::new();
     for line in rows(folder, "order_lines.csv") {
-        lines.entry(line["order_id"].clone()).or_default().push(line);
+        lines
+            .entry(line["order_id"].clone())
+            .or_default()
+            .push(line);
     }
     let mails: HashMap<_, _> = output.files("outbox").into_iter().collect();
     assert_eq!(mails.len(), orders.len());
@@ -48,31 +51,59 @@ fn check(output: &Output, orders: &[Row], folder: &Path) {
 fn check_mail(bytes: &[u8], order: &Row, lines: &[Row]) {
     let id = &order["order_id"];
     assert!(bytes.is_ascii(), "order {id} is not encoded");
-    assert!(bytes.split(|byte| *byte == b'\n').all(|line| line.len() <= 998), "order {id} has long lines");
+    assert!(
+        bytes
+            .split(|byte| *byte == b'\n')
+            .all(|line| line.len() <= 998),
+        "order {id} has long lines"
+    );
     let mail = parse_mail(bytes).unwrap();
-    let header = |name: &str| mail.headers.get_first_value(name).unwrap_or_else(|| panic!("{id}: no {name}"));
+    let header = |name: &str| {
+        mail.headers
+            .get_first_value(name)
+            .unwrap_or_else(|| panic!("{id}: no {name}"))
+    };
 
     let to = addrparse_header(mail.headers.get_first_header("To").unwrap()).unwrap();
     let to = to.extract_single_info().unwrap();
     assert_eq!(to.addr, order["email"]);
-    assert_eq!(to.display_name.as_deref(), Some(order["contact_name"].as_str()));
-    assert_eq!(header("Subject"), format!("Your order {id} for {}", order["company"]));
-    assert_eq!(header("Message-ID"), format!("<order-{id}@corriere.example>"));
+    assert_eq!(
+        to.display_name.as_deref(),
+        Some(order["contact_name"].as_str())
+    );
+    assert_eq!(
+        header("Subject"),
+        format!("Your order {id} for {}", order["company"])
+    );
+    assert_eq!(
+        header("Message-ID"),
+        format!("<order-{id}@corriere.example>")
+    );
     assert_eq!(header("MIME-Version"), "1.0");
     assert!(mailparse::dateparse(&header("Date")).is_ok());
     assert!(header("From").ends_with("<orders@corriere.example>"));
 
     assert_eq!(mail.ctype.mimetype, "multipart/alternative");
-    let [text, html] = &mail.subparts[..] else { panic!("{id}: {} parts", mail.subparts.len()) };
+    let [text, html] = &mail.subparts[..] else {
+        panic!("{id}: {} parts", mail.subparts.len())
+    };
     let text = body(text, "text/plain");
     let html = body(html, "text/html");
     let rows = html.matches("<tr><td>").count();
     assert_eq!(rows, lines.len(), "order {id}");
     for line in lines {
         assert!(text.contains(&line["product"]), "{text}");
-        assert!(html.contains(&format!("<td>{}</td>", escape(&line["product"]))), "{html}");
+        assert!(
+            html.contains(&format!("<td>{}</td>", escape(&line["product"]))),
+            "{html}"
+        );
     }
-    for value in [&order["contact_name"], &order["company"], &order["total"], &order["freight"]] {
+    for value in [
+        &order["contact_name"],
+        &order["company"],
+        &order["total"],
+        &order["freight"],
+    ] {
         assert!(text.contains(value), "{value} is not in {text}");
         assert!(html.contains(&escape(value)), "{value} is not in {html}");
     }
@@ -85,5 +116,8 @@ fn body(part: &ParsedMail<'_>, kind: &str) -> String {
 }
 
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }

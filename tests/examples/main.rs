@@ -1,7 +1,10 @@
 //! End-to-end tests that run the examples, mainly `order_pipeline`, as child processes. Those that need the server or
 //! optional features are in `interop/examples`.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod dead_letters;
 mod expected;

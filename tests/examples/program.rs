@@ -22,7 +22,10 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     // The test binary is in `<target>/<profile>/deps`.
     let test = env::current_exe().unwrap();
     let profile = test.ancestors().nth(2).unwrap();
-    let name = profile.file_name().filter(|name| *name != "debug").unwrap_or("test".as_ref());
+    let name = profile
+        .file_name()
+        .filter(|name| *name != "debug")
+        .unwrap_or("test".as_ref());
     // Cargo sets these variables for the test. Some build scripts watch them, so inheriting them would rebuild
     // those dependencies here, and once more in the next build.
     let environment = env::vars_os().filter(|(name, _)| {
@@ -30,7 +33,11 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
         !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
     });
     // The selection gives the libraries the features that they have in this test, so that they are not rebuilt.
-    let packages: &[&str] = if cfg!(feature = "extended") { &["--workspace", "--all-features"] } else { &[] };
+    let packages: &[&str] = if cfg!(feature = "extended") {
+        &["--workspace", "--all-features"]
+    } else {
+        &[]
+    };
     let status = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["build", "--quiet"])
         .args(packages)
@@ -81,7 +88,10 @@ pub(crate) struct Summary {
 }
 
 impl Program {
-    pub(crate) fn start<A: AsRef<OsStr>>(name: &str, arguments: impl IntoIterator<Item = A>) -> Self {
+    pub(crate) fn start<A: AsRef<OsStr>>(
+        name: &str,
+        arguments: impl IntoIterator<Item = A>,
+    ) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), name, arguments)
     }
 
@@ -108,7 +118,10 @@ impl Program {
         };
         Self::spawn(
             directory,
-            Command::new(path).args(arguments).env_remove("RUST_LOG").envs(environment.iter().copied()),
+            Command::new(path)
+                .args(arguments)
+                .env_remove("RUST_LOG")
+                .envs(environment.iter().copied()),
         )
     }
 
@@ -121,7 +134,10 @@ impl Program {
             .stderr(File::create(directory.path().join("stderr")).unwrap())
             .spawn()
             .unwrap();
-        Self { child: KillOnDrop(child), directory }
+        Self {
+            child: KillOnDrop(child),
+            directory,
+        }
     }
 
     pub(crate) fn stdout(&self) -> String {
@@ -140,7 +156,13 @@ impl Program {
     /// Sends a signal, such as `TERM` or `INT`, using the shell's built-in `kill`.
     pub(crate) fn signal(&self, name: &str) {
         let script = format!("kill -s {name} {}", self.child.0.id());
-        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+        assert!(
+            Command::new("sh")
+                .args(["-c", &script])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     /// Kills the process with SIGKILL. Returns `(was_running, working_directory)`.
@@ -158,7 +180,11 @@ impl Program {
         while !condition(self) {
             if start.elapsed() > TIMEOUT {
                 self.child.0.kill().unwrap();
-                panic!("timed out; process output: {}{}", self.stdout(), self.stderr());
+                panic!(
+                    "timed out; process output: {}{}",
+                    self.stdout(),
+                    self.stderr()
+                );
             }
             thread::sleep(Duration::from_millis(10));
         }
@@ -167,15 +193,28 @@ impl Program {
     /// Waits for a line of output that contains `marker`, and returns the rest of that line. Panics if the
     /// process exits first.
     pub(crate) fn wait_for_line(&mut self, marker: &str) -> String {
-        let find = |output: String| Some(output.split_once(marker)?.1.split_once('\n')?.0.to_owned());
+        let find =
+            |output: String| Some(output.split_once(marker)?.1.split_once('\n')?.0.to_owned());
         let rest = |program: &Self| find(program.stdout()).or_else(|| find(program.stderr()));
-        self.wait_until(|program| rest(program).is_some() || program.child.0.try_wait().unwrap().is_some());
-        rest(self)
-            .unwrap_or_else(|| panic!("the process exited without printing `{marker}`: {}", self.stderr()))
+        self.wait_until(|program| {
+            rest(program).is_some() || program.child.0.try_wait().unwrap().is_some()
+        });
+        rest(self).unwrap_or_else(|| {
+            panic!(
+                "the process exited without printing `{marker}`: {}",
+                self.stderr()
+            )
+        })
     }
 
     pub(crate) fn write_input(&mut self, text: &str) {
-        self.child.0.stdin.as_mut().unwrap().write_all(text.as_bytes()).unwrap();
+        self.child
+            .0
+            .stdin
+            .as_mut()
+            .unwrap()
+            .write_all(text.as_bytes())
+            .unwrap();
     }
 
     /// Closes standard input and waits for the process to exit.
@@ -185,7 +224,12 @@ impl Program {
         let code = self.child.0.wait().unwrap().code();
         let stdout = self.stdout();
         let stderr = self.stderr();
-        Output { code, stdout, stderr, directory: self.directory }
+        Output {
+            code,
+            stdout,
+            stderr,
+            directory: self.directory,
+        }
     }
 }
 
@@ -200,7 +244,12 @@ impl Output {
         let mut files: Vec<_> = fs::read_dir(self.directory.path().join(name))
             .unwrap()
             .map(|entry| entry.unwrap())
-            .map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()))
+            .map(|entry| {
+                (
+                    entry.file_name().into_string().unwrap(),
+                    fs::read(entry.path()).unwrap(),
+                )
+            })
             .collect();
         files.sort();
         files

@@ -34,7 +34,11 @@ fn run(directory: TempDir, arguments: &[&str]) -> Output {
 /// elapsed time, are omitted.
 fn totals(output: &Output) -> Vec<&str> {
     let per_run = ["redeliveries", "seconds", "orders per second"];
-    output.stdout.lines().filter(|line| per_run.iter().all(|name| !line.starts_with(name))).collect()
+    output
+        .stdout
+        .lines()
+        .filter(|line| per_run.iter().all(|name| !line.starts_with(name)))
+        .collect()
 }
 
 #[test]
@@ -51,7 +55,15 @@ fn rerun_after_completion_publishes_nothing_and_reports_same_totals() {
     assert_eq!(second.files("outbox"), []);
     let third = run(second.directory, &["--repeat", "2", "--json"]);
     let json = third.json();
-    assert_eq!((json.orders, json.emails, json.dead_letters, json.redeliveries), (640, 600, 40, 0));
+    assert_eq!(
+        (
+            json.orders,
+            json.emails,
+            json.dead_letters,
+            json.redeliveries
+        ),
+        (640, 600, 40, 0)
+    );
     assert!(json.orders_per_s.abs() < f64::EPSILON, "{json:?}");
 }
 
@@ -62,7 +74,9 @@ fn startup_fails_without_modifying_a_data_directory_created_for_different_input(
     let other = run(first.directory, &["--repeat", "2"]);
     assert_eq!(other.code, Some(1), "{other:?}");
     assert!(
-        other.stderr.contains("the data directory was created for different input: found 320 orders"),
+        other
+            .stderr
+            .contains("the data directory was created for different input: found 320 orders"),
         "{other:?}"
     );
     assert_eq!(other.stdout, "");
@@ -92,9 +106,20 @@ fn temporary_data_directory_is_removed_on_exit() {
     let temporary = directory.path().join("tmp");
     fs::create_dir(&temporary).unwrap();
     let environment = [("TMPDIR", temporary.to_str().unwrap())];
-    let output = Program::start_with(directory, "order_pipeline", ["--sink", "count"], &environment).wait();
+    let output = Program::start_with(
+        directory,
+        "order_pipeline",
+        ["--sink", "count"],
+        &environment,
+    )
+    .wait();
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.stdout.contains("temporary (use `--data DIR` to keep it)"), "{output:?}");
+    assert!(
+        output
+            .stdout
+            .contains("temporary (use `--data DIR` to keep it)"),
+        "{output:?}"
+    );
     assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
 }
 
@@ -160,7 +185,10 @@ fn assert_mails(output: &Output, rounds: u32) {
     for (name, mail) in &mails {
         let mail = mailparse::parse_mail(mail).unwrap();
         let id = mail.headers.get_first_value("Message-ID").unwrap();
-        assert_eq!(id, format!("<{}@corriere.example>", name.trim_end_matches(".eml")));
+        assert_eq!(
+            id,
+            format!("<{}@corriere.example>", name.trim_end_matches(".eml"))
+        );
         assert_eq!(mail.subparts.len(), 2, "{name} is incomplete");
     }
 }
@@ -173,8 +201,10 @@ struct Entry {
 }
 
 fn assert_dead_letters(data: &Path, rounds: u32) {
-    let mut expected_ids: Vec<_> =
-        invalid_orders().into_iter().map(|(id, _)| id.trim_end_matches(" (duplicate)").to_owned()).collect();
+    let mut expected_ids: Vec<_> = invalid_orders()
+        .into_iter()
+        .map(|(id, _)| id.trim_end_matches(" (duplicate)").to_owned())
+        .collect();
     expected_ids.sort();
     let json: &dyn MessageConverter = &JsonConverter::default();
     let mut found = BTreeMap::<_, Vec<_>>::new();
@@ -182,12 +212,20 @@ fn assert_dead_letters(data: &Path, rounds: u32) {
     for message in dead_letters::on_queue(data, "DLQ.shop.orders") {
         let entry: Entry = json.decode(&message).unwrap();
         found.entry(entry.round).or_default().push(entry.order_id);
-        let cause: String = message.property("dlqDeliveryFailureCause").unwrap().unwrap();
+        let cause: String = message
+            .property("dlqDeliveryFailureCause")
+            .unwrap()
+            .unwrap();
         let (category, _) = cause.split_once(": ").unwrap();
         *reasons.entry(category.to_owned()).or_default() += 1;
     }
     found.values_mut().for_each(|ids| ids.sort());
-    assert_eq!(found, (1..=rounds).map(|round| (round, expected_ids.clone())).collect());
+    assert_eq!(
+        found,
+        (1..=rounds)
+            .map(|round| (round, expected_ids.clone()))
+            .collect()
+    );
     let expected = invalid_counts_by_category()
         .into_iter()
         .map(|(category, count)| (category, count * u64::from(rounds)));

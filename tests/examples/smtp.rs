@@ -10,16 +10,27 @@ use crate::program::{Output, Program};
 fn start(server: &MailServer, environment: &[(&str, &str)]) -> Program {
     let directory = tempfile::tempdir().unwrap();
     let url = server.url();
-    Program::start_with(directory, "order_pipeline", ["--json", "--smtp", &url], environment)
+    Program::start_with(
+        directory,
+        "order_pipeline",
+        ["--json", "--smtp", &url],
+        environment,
+    )
 }
 
 /// Returns the expected e-mail `Message-ID` for each valid order in the sample data.
 fn expected() -> BTreeSet<String> {
-    valid_orders().iter().map(|row| format!("<order-{}@corriere.example>", row["order_id"])).collect()
+    valid_orders()
+        .iter()
+        .map(|row| format!("<order-{}@corriere.example>", row["order_id"]))
+        .collect()
 }
 
 fn ids(accepted: &[AcceptedMail]) -> BTreeSet<String> {
-    accepted.iter().map(|accepted| accepted.id.clone()).collect()
+    accepted
+        .iter()
+        .map(|accepted| accepted.id.clone())
+        .collect()
 }
 
 /// Asserts that the server sent exactly one success response for each expected e-mail.
@@ -28,14 +39,23 @@ fn assert_each_once(accepted: &[AcceptedMail]) {
     for accepted in accepted.iter().filter(|accepted| accepted.confirmed) {
         *confirmations.entry(accepted.id.clone()).or_default() += 1;
     }
-    assert_eq!(confirmations.keys().cloned().collect::<BTreeSet<_>>(), expected());
-    assert!(confirmations.values().all(|count| *count == 1), "{confirmations:?}");
+    assert_eq!(
+        confirmations.keys().cloned().collect::<BTreeSet<_>>(),
+        expected()
+    );
+    assert!(
+        confirmations.values().all(|count| *count == 1),
+        "{confirmations:?}"
+    );
 }
 
 fn assert_all_sent(output: &Output) {
     assert_eq!(output.code, Some(0), "{output:?}");
     let json = output.json();
-    assert_eq!((json.orders, json.emails, json.dead_letters), (320, 300, 20));
+    assert_eq!(
+        (json.orders, json.emails, json.dead_letters),
+        (320, 300, 20)
+    );
 }
 
 #[test]
@@ -46,8 +66,18 @@ fn every_email_is_delivered_once() {
     assert_all_sent(&output);
     assert_eq!(output.json().redeliveries, 0);
     assert_each_once(&server.accepted());
-    let to: BTreeSet<_> = server.accepted().into_iter().flat_map(|accepted| accepted.to).collect();
-    assert_eq!(to, valid_orders().into_iter().map(|mut row| row.remove("email").unwrap()).collect());
+    let to: BTreeSet<_> = server
+        .accepted()
+        .into_iter()
+        .flat_map(|accepted| accepted.to)
+        .collect();
+    assert_eq!(
+        to,
+        valid_orders()
+            .into_iter()
+            .map(|mut row| row.remove("email").unwrap())
+            .collect()
+    );
 }
 
 #[test]
@@ -87,13 +117,19 @@ fn temporarily_rejected_email_is_retried() {
 fn permanently_rejected_email_is_dead_lettered_without_retry() {
     let orders = valid_orders();
     let rejected = &orders[7]["email"];
-    let count = orders.iter().filter(|row| row["email"] == *rejected).count();
+    let count = orders
+        .iter()
+        .filter(|row| row["email"] == *rejected)
+        .count();
     let mut server = MailServer::start();
     server.set_mode(&format!("reject {rejected}"));
     let output = Program::start("order_pipeline", ["--smtp", &server.url()]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     let line = |name: &str| {
-        let line = output.stdout.lines().find_map(|line| line.trim_start().strip_prefix(name));
+        let line = output
+            .stdout
+            .lines()
+            .find_map(|line| line.trim_start().strip_prefix(name));
         line.and_then(|count| count.trim().parse::<usize>().ok())
             .unwrap_or_else(|| panic!("{name}: {output:?}"))
     };
@@ -102,7 +138,12 @@ fn permanently_rejected_email_is_dead_lettered_without_retry() {
         (count, 20 + count, 300 - count)
     );
     assert_eq!(line("redeliveries"), 0);
-    assert!(output.stderr.contains("mail rejected: 550 5.1.1 no such user"), "{output:?}");
+    assert!(
+        output
+            .stderr
+            .contains("mail rejected: 550 5.1.1 no such user"),
+        "{output:?}"
+    );
     assert_eq!(ids(&server.accepted()).len(), 300 - count);
 }
 
@@ -143,7 +184,13 @@ fn send_is_retried_after_timeout() {
     let mut server = MailServer::start();
     server.set_mode("hang");
     let mut program = start(&server, &[("CORRIERE__LISTENERS__ON_EMAIL__TIMEOUT", "1s")]);
-    program.wait_until(|program| program.stderr().matches("exceeded its `timeout` of 1s").count() > 3);
+    program.wait_until(|program| {
+        program
+            .stderr()
+            .matches("exceeded its `timeout` of 1s")
+            .count()
+            > 3
+    });
     server.set_mode("accept");
     let output = program.wait();
     assert_all_sent(&output);
@@ -169,7 +216,10 @@ fn pending_sends_do_not_block_shutdown() {
         program.signal("TERM");
         let output = program.wait();
         assert_eq!(output.code, Some(1), "{output:?}");
-        assert!(output.stderr.contains("interrupted by SIGTERM"), "{output:?}");
+        assert!(
+            output.stderr.contains("interrupted by SIGTERM"),
+            "{output:?}"
+        );
         let accepted = server.accepted().len() as u64;
         assert_eq!(
             output.json().emails,

@@ -14,14 +14,26 @@ fn every_sample_order_becomes_an_email_or_a_dead_letter() {
     let output = run(&["--json", "--outbox", "outbox"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     let json = output.json();
-    assert_eq!((json.orders, json.emails, json.dead_letters), (320, 300, 20));
+    assert_eq!(
+        (json.orders, json.emails, json.dead_letters),
+        (320, 300, 20)
+    );
     assert_eq!(json.redeliveries, 0);
     assert!(json.seconds > 0.0);
-    assert!((json.orders_per_s * json.seconds - 320.0).abs() < 1e-6, "{json:?}");
+    assert!(
+        (json.orders_per_s * json.seconds - 320.0).abs() < 1e-6,
+        "{json:?}"
+    );
 
-    let expected: BTreeSet<_> =
-        valid_orders().iter().map(|row| format!("order-{}.eml", row["order_id"])).collect();
-    let names: BTreeSet<_> = output.files("outbox").into_iter().map(|(name, _)| name).collect();
+    let expected: BTreeSet<_> = valid_orders()
+        .iter()
+        .map(|row| format!("order-{}.eml", row["order_id"]))
+        .collect();
+    let names: BTreeSet<_> = output
+        .files("outbox")
+        .into_iter()
+        .map(|(name, _)| name)
+        .collect();
     assert_eq!(expected.len(), 300);
     assert_eq!(names, expected);
 }
@@ -46,7 +58,10 @@ fn each_repetition_of_the_input_creates_distinct_orders() {
     let output = run(&["--json", "--outbox", "outbox", "--repeat", "3"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     let json = output.json();
-    assert_eq!((json.orders, json.emails, json.dead_letters), (960, 900, 60));
+    assert_eq!(
+        (json.orders, json.emails, json.dead_letters),
+        (960, 900, 60)
+    );
     assert_eq!(output.files("outbox").len(), 900);
 }
 
@@ -62,9 +77,19 @@ fn emails_are_counted_but_not_written_to_files_if_the_sink_option_is_count() {
 #[ignore = "needs the Northwind orders in `CORRIERE_ORDERS_DIR`"]
 fn every_order_in_the_northwind_data_set_is_processed() {
     let folder = northwind_dir();
-    let orders = folder.join("orders.csv").into_os_string().into_string().unwrap();
-    let lines = folder.join("order_lines.csv").into_os_string().into_string().unwrap();
-    let output = run(&["--json", "--outbox", "outbox", "--orders", &orders, "--lines", &lines]);
+    let orders = folder
+        .join("orders.csv")
+        .into_os_string()
+        .into_string()
+        .unwrap();
+    let lines = folder
+        .join("order_lines.csv")
+        .into_os_string()
+        .into_string()
+        .unwrap();
+    let output = run(&[
+        "--json", "--outbox", "outbox", "--orders", &orders, "--lines", &lines,
+    ]);
     assert_eq!(output.code, Some(0), "{output:?}");
     let json = output.json();
     assert_eq!(json.orders, json.emails + json.dead_letters);
@@ -76,7 +101,10 @@ fn every_order_in_the_northwind_data_set_is_processed() {
 fn default_output_mentions_invalid_orders_and_the_outbox_path() {
     let output = run(&[]);
     assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.stderr.contains("20 of them are invalid on purpose"), "{output:?}");
+    assert!(
+        output.stderr.contains("20 of them are invalid on purpose"),
+        "{output:?}"
+    );
     let (_, outbox) = output.stdout.split_once("The e-mails are in ").unwrap();
     assert_eq!(std::fs::read_dir(outbox.trim_end()).unwrap().count(), 300);
 }

@@ -25,19 +25,30 @@ const QUEUE: &str = "jobs.optional.report_hour";
     redelivery(maximum_redeliveries = 0)
 )]
 async fn report_hour(occurrence: Occurrence, is_failing: Bean<AtomicBool>) -> anyhow::Result<u64> {
-    anyhow::ensure!(!is_failing.swap(false, Ordering::Relaxed), "the test makes this run fail");
+    anyhow::ensure!(
+        !is_failing.swap(false, Ordering::Relaxed),
+        "the test makes this run fail"
+    );
     Ok(occurrence.time.0 / 1_000 / HOUR % 24)
 }
 
 async fn start(config: &str) -> RunningTestApp {
-    TestApp::new().config(config).listeners([report_hour::DEF]).bean(AtomicBool::new(false)).start().await
+    TestApp::new()
+        .config(config)
+        .listeners([report_hour::DEF])
+        .bean(AtomicBool::new(false))
+        .start()
+        .await
 }
 
 /// Advances the clock, and returns the hours that the job has reported since the last call.
 async fn runs_after(app: &RunningTestApp, seconds: u64) -> Vec<u64> {
     app.advance(secs(seconds));
     app.idle().await;
-    let (template, mut hours) = (app.template().with_receive_timeout(ReceiveTimeout::NoWait), Vec::new());
+    let (template, mut hours) = (
+        app.template().with_receive_timeout(ReceiveTimeout::NoWait),
+        Vec::new(),
+    );
     while let Some(hour) = template.receive_and_convert_from("hours").await.unwrap() {
         hours.push(hour);
     }
@@ -60,39 +71,60 @@ async fn restarts_neither_repeat_nor_reset_a_job_and_missed_occurrences_collapse
         app.advance(secs(5 * HOUR));
         let app = app.start().await;
         assert_eq!(runs_after(&app, 0).await, [6]);
-        let detail = || app.application().health().liveness().components["jobs.report_hour"].detail.clone();
+        let detail = || {
+            app.application().health().liveness().components["jobs.report_hour"]
+                .detail
+                .clone()
+        };
         let expected = "last run: 2026-01-01T06:00:00Z, next run: 2026-01-01T07:00:00Z";
-        wait_until("the health report shows the run", || detail().as_deref() == Some(expected)).await;
+        wait_until("the health report shows the run", || {
+            detail().as_deref() == Some(expected)
+        })
+        .await;
     }
 }
 
 #[tokio::test]
 async fn stored_progress_is_not_reported_as_a_waiting_message() {
     let app = start("").await;
-    let status = app.broker().destination_status(&queue(&format!("corriere.progress.{QUEUE}"))).unwrap();
-    assert_eq!((status.stats.pending, status.oldest_message_age, status.wait_reasons.len()), (1, None, 0));
+    let status = app
+        .broker()
+        .destination_status(&queue(&format!("corriere.progress.{QUEUE}")))
+        .unwrap();
+    assert_eq!(
+        (
+            status.stats.pending,
+            status.oldest_message_age,
+            status.wait_reasons.len()
+        ),
+        (1, None, 0)
+    );
 }
 
 #[tokio::test]
 async fn failed_run_is_dead_lettered_and_can_be_retried_after_later_runs() {
     for config in STORES {
         let app = start(config).await;
-        app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
+        app.bean_by_type::<Bean<AtomicBool>>()
+            .store(true, Ordering::Relaxed);
         assert!(runs_after(&app, HOUR).await.is_empty());
         let status = || app.application().health().liveness().components["jobs.report_hour"].status;
         wait_until("the job is degraded", || status() == HealthStatus::Degraded).await;
         assert_eq!(runs_after(&app, HOUR).await, [2]);
-        app.send_message(QUEUE, &app.dead_letters(QUEUE).await[0]).await;
+        app.send_message(QUEUE, &app.dead_letters(QUEUE).await[0])
+            .await;
         assert_eq!(runs_after(&app, 0).await, [1]);
     }
 }
 
 #[tokio::test]
 async fn failed_occurrence_does_not_delay_the_next_one() {
-    let app =
-        start("listeners.report_hour.redelivery = { maximum_redeliveries = 1, initial_delay = '150m' }")
-            .await;
-    app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
+    let app = start(
+        "listeners.report_hour.redelivery = { maximum_redeliveries = 1, initial_delay = '150m' }",
+    )
+    .await;
+    app.bean_by_type::<Bean<AtomicBool>>()
+        .store(true, Ordering::Relaxed);
     assert!(runs_after(&app, HOUR).await.is_empty());
     assert_eq!(runs_after(&app, HOUR).await, [2]);
 }
@@ -101,9 +133,12 @@ async fn failed_occurrence_does_not_delay_the_next_one() {
 async fn success_supersedes_the_retries_of_earlier_runs_unless_runs_may_overlap() {
     for (allow_overlap, expected) in [(false, &[][..]), (true, &[1])] {
         let redelivery = "redelivery = { maximum_redeliveries = 1, initial_delay = '90m' }";
-        let app =
-            start(&format!("[listeners.report_hour]\nallow_overlap = {allow_overlap}\n{redelivery}")).await;
-        app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
+        let app = start(&format!(
+            "[listeners.report_hour]\nallow_overlap = {allow_overlap}\n{redelivery}"
+        ))
+        .await;
+        app.bean_by_type::<Bean<AtomicBool>>()
+            .store(true, Ordering::Relaxed);
         assert!(runs_after(&app, HOUR).await.is_empty());
         assert_eq!(runs_after(&app, HOUR).await, [2]);
         assert_eq!(runs_after(&app, HOUR - 1).await, expected);
@@ -119,15 +154,27 @@ type Calls = Mutex<Vec<Timestamp>>;
 async fn report_late(occurrence: Occurrence, calls: Bean<Calls>) -> Result<u64, ListenerError> {
     let mut calls = calls.lock().unwrap();
     calls.push(occurrence.time);
-    if calls.iter().filter(|time| **time == occurrence.time).count() <= 5 {
-        return Err(ListenerError::postpone(secs(HOUR - 60), "the data has not arrived"));
+    if calls
+        .iter()
+        .filter(|time| **time == occurrence.time)
+        .count()
+        <= 5
+    {
+        return Err(ListenerError::postpone(
+            secs(HOUR - 60),
+            "the data has not arrived",
+        ));
     }
     Ok(occurrence.time.0 / 1_000 / HOUR % 24)
 }
 
 #[corriere::test]
 async fn only_the_oldest_postponed_occurrence_keeps_coming_back(app: TestApp) {
-    let app = app.listeners([report_late::DEF]).bean(Calls::default()).start().await;
+    let app = app
+        .listeners([report_late::DEF])
+        .bean(Calls::default())
+        .start()
+        .await;
     let mut hours = Vec::new();
     for _ in 0..6 {
         hours.extend(runs_after(&app, HOUR).await);
@@ -141,7 +188,10 @@ async fn only_the_oldest_postponed_occurrence_keeps_coming_back(app: TestApp) {
 #[tokio::test]
 async fn backlog_collapses_unless_runs_may_overlap() {
     for (allow_overlap, expected) in [(false, &[1][..]), (true, &[1, 2, 3])] {
-        let app = start(&format!("[listeners.report_hour]\nallow_overlap = {allow_overlap}")).await;
+        let app = start(&format!(
+            "[listeners.report_hour]\nallow_overlap = {allow_overlap}"
+        ))
+        .await;
         // The job goes on claiming occurrences while an operator has paused its queue.
         let handle = app.broker().queue(QUEUE).unwrap();
         handle.pause().await.unwrap();
@@ -156,7 +206,10 @@ async fn backlog_collapses_unless_runs_may_overlap() {
 }
 
 #[corriere::scheduled(every = "1h", send_to = "hours", redelivery(maximum_redeliveries = 0))]
-async fn outlasts_deployment(shutdown: Shutdown, runs: Bean<Semaphore>) -> Result<u64, ShuttingDown> {
+async fn outlasts_deployment(
+    shutdown: Shutdown,
+    runs: Bean<Semaphore>,
+) -> Result<u64, ShuttingDown> {
     runs.add_permits(1);
     if runs.available_permits() < 3 {
         shutdown.requested().await;
@@ -167,14 +220,19 @@ async fn outlasts_deployment(shutdown: Shutdown, runs: Bean<Semaphore>) -> Resul
 #[tokio::test]
 async fn interrupted_run_has_not_failed_and_the_next_instance_repeats_it() {
     for config in STORES {
-        let app = TestApp::new().config(config).listeners([outlasts_deployment::DEF]);
+        let app = TestApp::new()
+            .config(config)
+            .listeners([outlasts_deployment::DEF]);
         let mut app = app.bean(Semaphore::new(0)).start().await;
         let runs = app.bean_by_type::<Bean<Semaphore>>();
         app.advance(secs(HOUR));
         for run in 1..=2 {
             wait_until("the job is running", || runs.available_permits() == run).await;
             let health = app.application().health().liveness();
-            assert_eq!(health.components["jobs.outlasts_deployment"].status, HealthStatus::Up);
+            assert_eq!(
+                health.components["jobs.outlasts_deployment"].status,
+                HealthStatus::Up
+            );
             app = app.restart().await;
         }
         assert_eq!(runs_after(&app, 0).await, [1]);
@@ -192,7 +250,10 @@ async fn overlapping_job_catches_up_only_after_a_short_outage() {
 async fn job_follows_only_a_large_step_back_of_the_clock() {
     for config in STORES {
         let app = start(config).await;
-        let set_back = |hours: u64| app.clock().set(Timestamp(app.clock().now().0 - hours * HOUR * 1_000));
+        let set_back = |hours: u64| {
+            app.clock()
+                .set(Timestamp(app.clock().now().0 - hours * HOUR * 1_000))
+        };
         assert_eq!(runs_after(&app, 10 * HOUR).await, [10]);
         set_back(1);
         assert!(runs_after(&app, 0).await.is_empty() && runs_after(&app, HOUR).await.is_empty());
@@ -213,14 +274,22 @@ async fn metrics_show_the_last_and_the_next_run() {
     let broker = TestBroker::start();
     let next_hour = (broker.clock.now().0 / 1_000 / HOUR + 1) * HOUR;
     let builder = application_builder("management.listen = '127.0.0.1:0'");
-    let builder = builder.connection_factory("broker", broker.factory("")).clock(broker.clock.clone());
+    let builder = builder
+        .connection_factory("broker", broker.factory(""))
+        .clock(broker.clock.clone());
     let job = ListenerDef::new("measured", async || {}).set("every", "1h");
     let app = builder.add_listener(job).start().await.unwrap();
     broker.clock.advance(secs(HOUR));
     let url = app.management_url().unwrap();
     for (name, time) in [("last", next_hour), ("next", next_hour + HOUR)] {
-        let sample = format!("corriere_job_{name}_run_timestamp_seconds{{job_id=\"measured\"}} {time}");
-        wait_until(&sample, || get(url.trim_start_matches("http://"), "/metrics").1.contains(&sample)).await;
+        let sample =
+            format!("corriere_job_{name}_run_timestamp_seconds{{job_id=\"measured\"}} {time}");
+        wait_until(&sample, || {
+            get(url.trim_start_matches("http://"), "/metrics")
+                .1
+                .contains(&sample)
+        })
+        .await;
     }
     app.stop().await;
 }
@@ -228,16 +297,39 @@ async fn metrics_show_the_last_and_the_next_run() {
 #[test]
 fn invalid_job_fails_the_configuration_check() {
     for (config, expected) in [
-        ("listeners.report_hour.cron = '61 * * * *'", "a cron expression such as"),
+        (
+            "listeners.report_hour.cron = '61 * * * *'",
+            "a cron expression such as",
+        ),
         ("listeners.report_hour.cron = '0 0 30 2 *'", "never matches"),
-        ("listeners.report_hour.zone = 'Europe/Atlantis'", "a time zone such as"),
-        ("listeners.report_hour.every = '0s'", "listeners.report_hour.every"),
-        ("listeners.report_hour = { every = '1h', zone = 'UTC' }", "either `every`"),
-        ("listeners.report_hour.topic = 'hours'", "one queue of its own"),
-        ("connection_factories.default.url = 'tcp://127.0.0.1:1'", "`[data_sources.NAME]`"),
-        ("data_sources = { a.url = 'sqlite:a', b.url = 'sqlite:b' }", "`a` or `b`"),
+        (
+            "listeners.report_hour.zone = 'Europe/Atlantis'",
+            "a time zone such as",
+        ),
+        (
+            "listeners.report_hour.every = '0s'",
+            "listeners.report_hour.every",
+        ),
+        (
+            "listeners.report_hour = { every = '1h', zone = 'UTC' }",
+            "either `every`",
+        ),
+        (
+            "listeners.report_hour.topic = 'hours'",
+            "one queue of its own",
+        ),
+        (
+            "connection_factories.default.url = 'tcp://127.0.0.1:1'",
+            "`[data_sources.NAME]`",
+        ),
+        (
+            "data_sources = { a.url = 'sqlite:a', b.url = 'sqlite:b' }",
+            "`a` or `b`",
+        ),
     ] {
-        let builder = application_builder(config).add_listener(report_hour::DEF).bean(AtomicBool::new(false));
+        let builder = application_builder(config)
+            .add_listener(report_hour::DEF)
+            .bean(AtomicBool::new(false));
         let error = builder.check().unwrap_err().to_string();
         assert!(error.contains(expected), "{config}: {error}");
     }
@@ -257,11 +349,16 @@ pub(crate) async fn runs_of_two_instances_do_not_overlap(url: &str) {
             sender.send("end").unwrap();
         }
     };
-    let job = ListenerDef::new("slow", handler).set("every", "1h").set("prefetch", "0");
+    let job = ListenerDef::new("slow", handler)
+        .set("every", "1h")
+        .set("prefetch", "0");
     let mut apps = Vec::new();
     for _ in 0..2 {
-        let builder = application_builder("data_sources.db.lease = '10m'").set("data_sources.db.url", url);
-        let builder = builder.connection_factory("broker", broker.factory("")).clock(broker.clock.clone());
+        let builder =
+            application_builder("data_sources.db.lease = '10m'").set("data_sources.db.url", url);
+        let builder = builder
+            .connection_factory("broker", broker.factory(""))
+            .clock(broker.clock.clone());
         apps.push(builder.add_listener(job.clone()).start().await.unwrap());
     }
     broker.clock.advance(secs(HOUR));
@@ -273,13 +370,26 @@ pub(crate) async fn runs_of_two_instances_do_not_overlap(url: &str) {
         let status = app.listener_registry().get("slow").unwrap().status();
         status.busy > 0 || status.failed > 0
     };
-    wait_until("both instances have a message", || apps.iter().all(has_received)).await;
-    assert!(tokio::time::timeout(secs(1) / 2, events.recv()).await.is_err(), "the runs overlap");
+    wait_until("both instances have a message", || {
+        apps.iter().all(has_received)
+    })
+    .await;
+    assert!(
+        tokio::time::timeout(secs(1) / 2, events.recv())
+            .await
+            .is_err(),
+        "the runs overlap"
+    );
     permits.add_permits(2);
     for expected in ["end", "start", "end"] {
-        assert_eq!(with_clock_running(&broker.clock, or_timeout(events.recv())).await, Some(expected));
+        assert_eq!(
+            with_clock_running(&broker.clock, or_timeout(events.recv())).await,
+            Some(expected)
+        );
     }
-    broker.wait_until(&queue("jobs.slow"), |stats| stats.pending == 0).await;
+    broker
+        .wait_until(&queue("jobs.slow"), |stats| stats.pending == 0)
+        .await;
     for app in apps {
         app.stop().await;
     }
@@ -298,19 +408,33 @@ async fn run_is_cancelled_when_its_lease_ends() {
         }
     };
     let builder = application_builder("data_sources.db.lease = '1s'")
-        .set("data_sources.db.url", format!("sqlite:{}/jobs.db", directory.path().display()))
+        .set(
+            "data_sources.db.url",
+            format!("sqlite:{}/jobs.db", directory.path().display()),
+        )
         .connection_factory("broker", broker.factory(""))
         .clock(broker.clock.clone());
-    let app =
-        builder.add_listener(ListenerDef::new("endless", handler).set("every", "1h")).start().await.unwrap();
+    let app = builder
+        .add_listener(ListenerDef::new("endless", handler).set("every", "1h"))
+        .start()
+        .await
+        .unwrap();
     broker.clock.advance(secs(HOUR));
     wait_until("the run has begun", || permits.available_permits() == 0).await;
 
     // While this transaction has the write lock, the lease cannot be renewed.
-    let transaction = app.bean::<sqlx::AnyPool>("db").unwrap().begin_write().await.unwrap();
+    let transaction = app
+        .bean::<sqlx::AnyPool>("db")
+        .unwrap()
+        .begin_write()
+        .await
+        .unwrap();
     let locked_at = std::time::Instant::now();
     wait_until("the run is cancelled", || permits.available_permits() == 1).await;
-    assert!(locked_at.elapsed() > secs(2), "a job's lease must be much longer than `lease`");
+    assert!(
+        locked_at.elapsed() > secs(2),
+        "a job's lease must be much longer than `lease`"
+    );
     transaction.rollback().await.unwrap();
     app.stop().await;
 }

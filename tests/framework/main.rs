@@ -4,7 +4,10 @@
 //! `listeners(…)`. The directories `application` and `config` are separate binaries, because their tests depend on
 //! the complete lists of listeners and bean types.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod listeners;
 mod schema;

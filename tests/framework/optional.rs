@@ -2,7 +2,10 @@
 //!
 //! As in `main.rs`, an application must select its listeners with `listeners(…)`.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod admin;
 mod console;

@@ -1,6 +1,9 @@
 //! Tests `Proto<T>` as a payload. `prost` treats `u32` and `String` as Protobuf's wrapper messages.
 
-#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+#![allow(
+    clippy::unused_async,
+    reason = "a listener without `async` would run on the blocking thread pool"
+)]
 
 use corriere::prelude::*;
 use corriere_tests::client_helpers::or_timeout;
@@ -29,7 +32,10 @@ fn with_type_id(mut message: Message, id: &str) -> Message {
 }
 
 fn property(message: &Message, name: &str) -> String {
-    message.property::<String>(name).unwrap().unwrap_or_default()
+    message
+        .property::<String>(name)
+        .unwrap()
+        .unwrap_or_default()
 }
 
 #[corriere::test]
@@ -38,7 +44,9 @@ async fn typed_destination_carries_requests_and_replies_including_empty_ones(app
     for quantity in [3, 0] {
         let order = Proto(Order { quantity });
         let price: Proto<u32> =
-            or_timeout(app.template().to(QUOTES).convert_send_and_receive(&order)).await.unwrap();
+            or_timeout(app.template().to(QUOTES).convert_send_and_receive(&order))
+                .await
+                .unwrap();
         assert_eq!(price, Proto(quantity * 250));
     }
 }
@@ -47,10 +55,19 @@ async fn typed_destination_carries_requests_and_replies_including_empty_ones(app
 async fn unreadable_message_is_dead_lettered_unchanged_and_the_listener_continues(app: TestApp) {
     let app = app.listeners(quote_protobuf::DEF).start().await;
     for (message, cause) in [
-        (Message::from_bytes(vec![0x08, 0x80]), "Order.quantity: invalid varint"),
+        (
+            Message::from_bytes(vec![0x08, 0x80]),
+            "Order.quantity: invalid varint",
+        ),
         // Each of these bytes opens a group inside the previous one.
-        (Message::from_bytes(vec![0x13; 100_000]), "recursion limit reached"),
-        (Message::from_text(r#"{"quantity":3}"#), "has a text body; expected Protobuf in a bytes body"),
+        (
+            Message::from_bytes(vec![0x13; 100_000]),
+            "recursion limit reached",
+        ),
+        (
+            Message::from_text(r#"{"quantity":3}"#),
+            "has a text body; expected Protobuf in a bytes body",
+        ),
         (
             with_type_id(Message::from_bytes(vec![0x08, 3]), "shop.Refund"),
             "has type id `shop.Refund`; expected `shop.Order`",
@@ -62,7 +79,8 @@ async fn unreadable_message_is_dead_lettered_unchanged_and_the_listener_continue
         let found = property(&letter, "dlqDeliveryFailureCause");
         assert!(found.contains(cause), "{found}");
     }
-    app.send_message(QUOTES, &Message::from_bytes(vec![0x08, 1])).await;
+    app.send_message(QUOTES, &Message::from_bytes(vec![0x08, 1]))
+        .await;
     assert_eq!(app.take_one::<Proto<u32>>("out").await, Proto(250));
 }
 
@@ -110,11 +128,24 @@ const TYPE_IDS: &str = "
 
 #[corriere::test]
 async fn one_listener_dispatches_protobuf_and_json_by_type(app: TestApp) {
-    let app = app.config(TYPE_IDS).listeners(MixedFormats::DEF).start().await;
+    let app = app
+        .config(TYPE_IDS)
+        .listeners(MixedFormats::DEF)
+        .start()
+        .await;
     let template: JmsTemplate = app.bean("events");
-    template.convert_and_send_to("events", &Proto(1_u32)).await.unwrap();
-    template.convert_and_send_to("events", &Proto(Order { quantity: 2 })).await.unwrap();
-    template.convert_and_send_to("events", &Refund(3)).await.unwrap();
+    template
+        .convert_and_send_to("events", &Proto(1_u32))
+        .await
+        .unwrap();
+    template
+        .convert_and_send_to("events", &Proto(Order { quantity: 2 }))
+        .await
+        .unwrap();
+    template
+        .convert_and_send_to("events", &Refund(3))
+        .await
+        .unwrap();
     for expected in ["count 1", "order 2", "refund 3"] {
         assert_eq!(app.take_one::<String>("out").await, expected);
     }
@@ -125,10 +156,16 @@ async fn type_id_settings_of_the_converter_apply(app: TestApp) {
     let app = app.config(TYPE_IDS).start().await;
     let template: JmsTemplate = app.bean("events");
     let converter = template.message_converter();
-    assert_eq!(property(&converter.encode(&Proto(Order::default())).unwrap(), "kind"), "com.acme.Order");
+    assert_eq!(
+        property(&converter.encode(&Proto(Order::default())).unwrap(), "kind"),
+        "com.acme.Order"
+    );
 
     let unlisted = converter.encode(&Proto(String::new())).unwrap();
-    let error = converter.decode::<Proto<String>>(&unlisted).unwrap_err().to_string();
+    let error = converter
+        .decode::<Proto<String>>(&unlisted)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("allowed_type_ids"), "{error}");
 }
 
@@ -147,7 +184,12 @@ impl Reorder {
 
     #[timeout]
     async fn due(&mut self, extra: Proto<u32>, saga: &mut Saga<Self>) {
-        saga.send("out", &Proto(Order { quantity: self.first.quantity + extra.0 }));
+        saga.send(
+            "out",
+            &Proto(Order {
+                quantity: self.first.quantity + extra.0,
+            }),
+        );
     }
 }
 
@@ -156,5 +198,12 @@ async fn saga_keeps_protobuf_in_its_state_and_in_a_timeout(app: TestApp) {
     let app = app.listeners(Reorder::DEFS).start().await;
     app.send("reorders", &Proto(Order { quantity: 2 })).await;
     app.idle().await.advance(secs(60));
-    assert_eq!(app.idle().await.take_one::<Proto<Order>>("out").await.quantity, 3);
+    assert_eq!(
+        app.idle()
+            .await
+            .take_one::<Proto<Order>>("out")
+            .await
+            .quantity,
+        3
+    );
 }

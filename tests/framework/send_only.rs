@@ -48,7 +48,10 @@ const CONFIG: &str = "
 
 #[tokio::test]
 async fn it_needs_only_the_beans_that_something_other_than_a_listener_takes() {
-    let on_email = ListenerDef::new("on_email", async |_: u64, _: Bean<Mailer>, _: Bean<String>| {});
+    let on_email = ListenerDef::new(
+        "on_email",
+        async |_: u64, _: Bean<Mailer>, _: Bean<String>| {},
+    );
     let on_email = on_email.queue("emails").set("error_handler", "alerts");
     let builder = || application_builder(CONFIG).listeners([on_email.clone()]);
     let error = builder().start().await.unwrap_err().to_string();
@@ -56,10 +59,23 @@ async fn it_needs_only_the_beans_that_something_other_than_a_listener_takes() {
 
     let app = builder().send_only().start().await.unwrap();
     app.bean::<Bean<Prices>>("prices").unwrap();
-    for error in [app.bean::<Bean<Mailer>>("mailer").err(), app.bean_by_type::<Bean<Smtp>>().err()] {
-        assert!(error.unwrap().to_string().contains("only listeners take it"));
+    for error in [
+        app.bean::<Bean<Mailer>>("mailer").err(),
+        app.bean_by_type::<Bean<Smtp>>().err(),
+    ] {
+        assert!(
+            error
+                .unwrap()
+                .to_string()
+                .contains("only listeners take it")
+        );
     }
-    let error = app.listener_registry().start("on_email").await.unwrap_err().to_string();
+    let error = app
+        .listener_registry()
+        .start("on_email")
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("application.send_only"), "{error}");
     app.stop().await;
 }
@@ -78,18 +94,30 @@ async fn it_leaves_messages_and_jobs_to_the_workers() {
     ];
     let builder = || {
         let builder = Application::without_config().set("broker.name", "send-only");
-        builder.data_directory(&directory).listeners(listeners.clone())
+        builder
+            .data_directory(&directory)
+            .listeners(listeners.clone())
     };
 
     let command = builder().send_only().start().await.unwrap();
-    command.template().unwrap().convert_and_send_to("emails", &1).await.unwrap();
+    command
+        .template()
+        .unwrap()
+        .convert_and_send_to("emails", &1)
+        .await
+        .unwrap();
     // An occurrence of the job comes due meanwhile.
     tokio::time::sleep(std::time::Duration::from_millis(1_200)).await;
     command.stop().await;
-    assert_eq!([emails.load(Ordering::SeqCst), runs.load(Ordering::SeqCst)], [0, 0]);
+    assert_eq!(
+        [emails.load(Ordering::SeqCst), runs.load(Ordering::SeqCst)],
+        [0, 0]
+    );
 
     let worker = builder().start().await.unwrap();
-    wait_until("both have run", || emails.load(Ordering::SeqCst) == 1 && runs.load(Ordering::SeqCst) > 0)
-        .await;
+    wait_until("both have run", || {
+        emails.load(Ordering::SeqCst) == 1 && runs.load(Ordering::SeqCst) > 0
+    })
+    .await;
     worker.stop().await;
 }

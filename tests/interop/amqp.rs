@@ -22,9 +22,17 @@ async fn amqp_client_authenticates_over_tls_and_its_message_survives_a_restart()
         pem = certificates.path("valid"),
     );
     for phase in ["BeforeRestart", "AfterRestart"] {
-        let app = admin_application(&config).set("broker.name", "amqp-restart").start().await.unwrap();
-        let arguments =
-            ["interop/python/amqp_security.py", &address(&app, "amqps"), &certificates.path("ca"), phase];
+        let app = admin_application(&config)
+            .set("broker.name", "amqp-restart")
+            .start()
+            .await
+            .unwrap();
+        let arguments = [
+            "interop/python/amqp_security.py",
+            &address(&app, "amqps"),
+            &certificates.path("ca"),
+            phase,
+        ];
         output_of(Command::new("/usr/bin/python3").args(arguments));
         app.stop().await;
     }

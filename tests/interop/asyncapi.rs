@@ -57,26 +57,51 @@ fn document() -> Value {
 #[test]
 fn asyncapi_document_describes_each_listeners_destination_payload_and_reply() {
     let document = document();
-    let resolve = |value: &Value| document.pointer(&value["$ref"].as_str().unwrap()[1..]).unwrap();
+    let resolve = |value: &Value| {
+        document
+            .pointer(&value["$ref"].as_str().unwrap()[1..])
+            .unwrap()
+    };
     let [bill, archive, quote, audit] =
         ["bill", "archive", "quote", "audit"].map(|id| &document["operations"][id]);
 
     let order = resolve(&bill["messages"][0]);
     assert_eq!(order["contentType"], "application/json");
-    assert_eq!(resolve(&order["payload"])["required"], json!(["id", "parts"]));
+    assert_eq!(
+        resolve(&order["payload"])["required"],
+        json!(["id", "parts"])
+    );
     assert_eq!(bill["x-selector"], "region = 'eu'");
-    assert_eq!(resolve(&bill["reply"]["channel"])["address"], "invoices/new");
+    assert_eq!(
+        resolve(&bill["reply"]["channel"])["address"],
+        "invoices/new"
+    );
     assert_eq!(bill["reply"]["messages"], archive["messages"]);
-    assert_eq!(resolve(&archive["messages"][0])["payload"]["$ref"], "#/components/schemas/Invoice");
+    assert_eq!(
+        resolve(&archive["messages"][0])["payload"]["$ref"],
+        "#/components/schemas/Invoice"
+    );
 
     assert_eq!(resolve(&quote["channel"])["address"], "configured.quotes");
-    assert_eq!(quote["reply"]["address"]["location"], "$message.header#/JMSReplyTo");
+    assert_eq!(
+        quote["reply"]["address"]["location"],
+        "$message.header#/JMSReplyTo"
+    );
     let pair = resolve(&quote["reply"]["messages"][0]);
     assert_eq!(pair["contentType"], "application/vnd.msgpack");
-    assert!(pair["payload"]["items"].is_array(), "a tuple must use the syntax of draft 7: {pair}");
+    assert!(
+        pair["payload"]["items"].is_array(),
+        "a tuple must use the syntax of draft 7: {pair}"
+    );
 
     assert_eq!(resolve(&audit["channel"])["x-destination-type"], "topic");
-    assert_eq!((resolve(&audit["messages"][0]).get("payload"), audit.get("reply")), (None, None));
+    assert_eq!(
+        (
+            resolve(&audit["messages"][0]).get("payload"),
+            audit.get("reply")
+        ),
+        (None, None)
+    );
 }
 
 #[test]
@@ -85,13 +110,26 @@ fn official_asyncapi_parser_accepts_the_generated_document() {
     let validate = |document: &Value| {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, document.to_string()).unwrap();
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/validate-asyncapi.js");
-        Command::new("node").arg(script).arg(file.path()).output().unwrap()
+        let script = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/interop/node/validate-asyncapi.js"
+        );
+        Command::new("node")
+            .arg(script)
+            .arg(file.path())
+            .output()
+            .unwrap()
     };
     let mut document = document();
     let output = validate(&document);
-    assert_eq!(output.stdout, b"archive audit bill quote raw\n", "{output:?}\n{document:#}");
+    assert_eq!(
+        output.stdout, b"archive audit bill quote raw\n",
+        "{output:?}\n{document:#}"
+    );
 
     document["operations"]["bill"]["action"] = json!("consume");
-    assert!(!validate(&document).status.success(), "the parser must reject an invalid document");
+    assert!(
+        !validate(&document).status.success(),
+        "the parser must reject an invalid document"
+    );
 }

@@ -30,8 +30,10 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
 
     let metrics = directory.path().join("metrics.txt");
     fs::write(&metrics, client.call("GET /metrics", "").1).unwrap();
-    let lint =
-        Command::new("promtool").args(["check", "metrics"]).stdin(File::open(metrics).unwrap()).status();
+    let lint = Command::new("promtool")
+        .args(["check", "metrics"])
+        .stdin(File::open(metrics).unwrap())
+        .status();
     assert!(lint.unwrap().success());
 
     let job = json!({
@@ -40,23 +42,42 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
         "basic_auth": { "username": "prometheus", "password": "secret" },
         "static_configs": [{ "targets": [app.admin_url().unwrap().trim_start_matches("http://")] }],
     });
-    fs::write(directory.path().join("config.yml"), json!({ "scrape_configs": [job] }).to_string()).unwrap();
+    fs::write(
+        directory.path().join("config.yml"),
+        json!({ "scrape_configs": [job] }).to_string(),
+    )
+    .unwrap();
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let mut command = Command::new("prometheus");
-    command.args(["--config.file=config.yml", "--storage.tsdb.path=data", "--log.level=error"]);
-    command.arg(format!("--web.listen-address={address}")).current_dir(directory.path());
+    command.args([
+        "--config.file=config.yml",
+        "--storage.tsdb.path=data",
+        "--log.level=error",
+    ]);
+    command
+        .arg(format!("--web.listen-address={address}"))
+        .current_dir(directory.path());
     let _server = KillOnDrop(command.stdin(Stdio::null()).spawn().unwrap());
 
     let query = "corriere_destination_pending_messages and on(destination) \
                  corriere_destination_stalled{reason='no_consumer'}";
     let agent = agent();
     eventually("Prometheus has the series", || {
-        let response = agent.get(format!("http://{address}/api/v1/query")).query("query", query).call();
-        let body: Value =
-            response.and_then(|mut it| it.body_mut().read_json()).map_err(|it| it.to_string())?;
+        let response = agent
+            .get(format!("http://{address}/api/v1/query"))
+            .query("query", query)
+            .call();
+        let body: Value = response
+            .and_then(|mut it| it.body_mut().read_json())
+            .map_err(|it| it.to_string())?;
         let series = &body["data"]["result"][0];
-        let is_expected = series["metric"]["destination"] == r#"a"b\c"# && series["value"][1] == "3";
-        if is_expected { Ok(()) } else { Err(body.to_string()) }
+        let is_expected =
+            series["metric"]["destination"] == r#"a"b\c"# && series["value"][1] == "3";
+        if is_expected {
+            Ok(())
+        } else {
+            Err(body.to_string())
+        }
     })
     .await;
 }
@@ -66,7 +87,10 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
 fn every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data() {
     let mut script = Command::new("/usr/bin/python3");
     script.arg("interop/python/monitoring.py");
-    script.args([EXAMPLES_DIR.with_file_name("corriere"), workspace().join("broker/server/deploy")]);
+    script.args([
+        EXAMPLES_DIR.with_file_name("corriere"),
+        workspace().join("broker/server/deploy"),
+    ]);
     output_of(script.args([free_port().to_string(), free_port().to_string()]));
 }
 
@@ -101,12 +125,21 @@ fn assert_documented(rules_path: &str, runbook_path: &str, cases_path: &str) {
     for rule in rules.split("- alert: ").skip(1) {
         let name = rule.lines().next().unwrap();
         let link = format!("runbook_url: {runbook_path}#{}\n", name.to_lowercase());
-        assert!(rule.contains(&link), "{name} does not link to its runbook entry");
-        assert!(cases.contains(&format!("alertname=\"{name}\"")), "{name} has no test case");
+        assert!(
+            rule.contains(&link),
+            "{name} does not link to its runbook entry"
+        );
+        assert!(
+            cases.contains(&format!("alertname=\"{name}\"")),
+            "{name} has no test case"
+        );
         assert!(rule.contains("summary: "), "{name} has no summary");
         assert!(rule.contains("severity: "), "{name} has no severity");
         alerts.push(name);
     }
-    let entries: Vec<_> = runbook.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+    let entries: Vec<_> = runbook
+        .lines()
+        .filter_map(|line| line.strip_prefix("## "))
+        .collect();
     assert_eq!(alerts, entries);
 }

@@ -19,9 +19,19 @@ async fn place_order(language: &str, scheme: &str) {
         .set("broker.name", format!("clients-{language}"))
         .listeners([listeners::place_order::DEF, listeners::email_customer::DEF]);
     builder.check().unwrap();
-    let query = if language == "browser" { "?allowedOrigins=*" } else { "" };
-    let app =
-        builder.set("broker.listen", vec![format!("{scheme}://127.0.0.1:0{query}")]).start().await.unwrap();
+    let query = if language == "browser" {
+        "?allowedOrigins=*"
+    } else {
+        ""
+    };
+    let app = builder
+        .set(
+            "broker.listen",
+            vec![format!("{scheme}://127.0.0.1:0{query}")],
+        )
+        .start()
+        .await
+        .unwrap();
 
     let address = address(&app, scheme);
     let reply = match language {
@@ -33,9 +43,14 @@ async fn place_order(language: &str, scheme: &str) {
             &format!("{EXAMPLES}/java/target/order-client.jar"),
             &format!("--spring.activemq.broker-url=tcp://{address}"),
         ])),
-        _ => output_of(Command::new("sh").args([&format!("{EXAMPLES}/run.sh"), language, &address])),
+        _ => {
+            output_of(Command::new("sh").args([&format!("{EXAMPLES}/run.sh"), language, &address]))
+        }
     };
-    assert_eq!(reply.trim(), format!(r#"{{"customer":"{language}","total_cents":500}}"#));
+    assert_eq!(
+        reply.trim(),
+        format!(r#"{{"customer":"{language}","total_cents":500}}"#)
+    );
     let emails = || app.broker().unwrap().counts(&queue("emails")).unwrap();
     wait_until("the e-mail is sent", || emails().acknowledged == 1).await;
     app.stop().await;

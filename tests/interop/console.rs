@@ -29,7 +29,12 @@ users.billing = { password = 'secret' }
 
 static IS_GATEWAY_UP: AtomicBool = AtomicBool::new(false);
 
-#[jms_listener(id = "on_order", queue = "orders", concurrency = "2-4", send_to = "emails")]
+#[jms_listener(
+    id = "on_order",
+    queue = "orders",
+    concurrency = "2-4",
+    send_to = "emails"
+)]
 async fn on_order(order: Value) -> anyhow::Result<Value> {
     let id = &order["id"];
     ensure!(order["customer"].is_object(), "order {id} has no customer");
@@ -50,8 +55,12 @@ async fn on_gateway_status(is_up: bool) {
 
 fn run_script(app: &Application, scenario: &str) {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/console.js");
-    let status =
-        Command::new("node").arg(script).arg(app.admin_url().unwrap()).arg(scenario).status().unwrap();
+    let status = Command::new("node")
+        .arg(script)
+        .arg(app.admin_url().unwrap())
+        .arg(scenario)
+        .status()
+        .unwrap();
     assert!(status.success());
 }
 
@@ -59,25 +68,54 @@ fn run_script(app: &Application, scenario: &str) {
 #[ignore = "needs Chromium, Node.js, playwright-core and Mosquitto's clients"]
 async fn operator_can_retry_a_dead_letter_and_open_every_console_page() {
     let listeners = [on_order::DEF, send_email::DEF, on_gateway_status::DEF];
-    let app =
-        admin_application(CONFIG).set("broker.name", "shop").listeners(listeners).start().await.unwrap();
-    let url =
-        format!("{}?jms.userName=billing&jms.password=secret&jms.clientID=ledger", app.listen_urls()[0]);
-    let connection = ConnectionFactory::from_url(&url).unwrap().create_connection().await.unwrap();
+    let app = admin_application(CONFIG)
+        .set("broker.name", "shop")
+        .listeners(listeners)
+        .start()
+        .await
+        .unwrap();
+    let url = format!(
+        "{}?jms.userName=billing&jms.password=secret&jms.clientID=ledger",
+        app.listen_urls()[0]
+    );
+    let connection = ConnectionFactory::from_url(&url)
+        .unwrap()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Client).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Client)
+        .await
+        .unwrap();
     let prices = Destination::topic("prices").unwrap();
-    session.create_durable_consumer(&prices, "price-archive").await.unwrap().close().await.unwrap();
-    let _invoices = session.create_consumer_with_selector(&queue("invoices"), "region = 'us'").await.unwrap();
+    session
+        .create_durable_consumer(&prices, "price-archive")
+        .await
+        .unwrap()
+        .close()
+        .await
+        .unwrap();
+    let _invoices = session
+        .create_consumer_with_selector(&queue("invoices"), "region = 'us'")
+        .await
+        .unwrap();
     let xa = connection.create_xa_session().await.unwrap();
-    let xid = Xid { format: 1, global: vec![0xab; 64].into(), branch: "b".into() };
+    let xid = Xid {
+        format: 1,
+        global: vec![0xab; 64].into(),
+        branch: "b".into(),
+    };
     xa.start(&xid).await.unwrap();
     send_text(&xa, &queue("invoices"), "in doubt").await;
     xa.end(&xid).await.unwrap();
     xa.prepare(&xid).await.unwrap();
 
     run_script(&app, "broker");
-    assert!(!connection.is_open(), "the script closes the remote connection");
+    assert!(
+        !connection.is_open(),
+        "the script closes the remote connection"
+    );
     app.stop().await;
 }
 
@@ -88,7 +126,10 @@ struct FakeCluster;
 #[async_trait::async_trait]
 impl Cluster for FakeCluster {
     fn state(&self) -> MemberState {
-        MemberState { is_leader: true, ..MemberState::default() }
+        MemberState {
+            is_leader: true,
+            ..MemberState::default()
+        }
     }
 
     fn check(&self, _: &ReplicationConfig) -> Result<(), String> {
@@ -100,7 +141,9 @@ impl Cluster for FakeCluster {
         _: &ReplicationConfig,
         journal: JournalOptions,
     ) -> Result<Arc<dyn MessageStore>, MemberError> {
-        Ok(Arc::new(JournalStore::open(Arc::new(Disk), journal).unwrap()))
+        Ok(Arc::new(
+            JournalStore::open(Arc::new(Disk), journal).unwrap(),
+        ))
     }
 
     fn members(&self) -> Vec<MemberInfo> {
@@ -130,7 +173,11 @@ async fn operator_sees_the_role_state_and_lag_of_each_member() {
         .data_directory(directory.path())
         .set("broker.store.max_file_length", "1MiB")
         .set("broker.replication.node", "mq1");
-    let app = builder.extension_argument(Arc::new(FakeCluster) as Arc<dyn Cluster>).start().await.unwrap();
+    let app = builder
+        .extension_argument(Arc::new(FakeCluster) as Arc<dyn Cluster>)
+        .start()
+        .await
+        .unwrap();
     run_script(&app, "cluster");
     app.stop().await;
 }

@@ -27,7 +27,9 @@ const LISTED_URL: &str = "tcp://127.0.0.1:5";
 async fn open_session(factory: &ConnectionFactory) -> Session {
     let connection = or_timeout(factory.create_connection()).await.unwrap();
     connection.start().unwrap();
-    or_timeout(connection.create_session(AcknowledgeMode::Auto)).await.unwrap()
+    or_timeout(connection.create_session(AcknowledgeMode::Auto))
+        .await
+        .unwrap()
 }
 
 fn factory(url: &str) -> ConnectionFactory {
@@ -40,14 +42,20 @@ async fn assert_receives(session: &Session, name: &str, expected: &str) {
 }
 
 async fn wait_until_listed(factory: &ConnectionFactory, url: &str) {
-    wait_until("the list of brokers", || factory.broker_factories().iter().any(|it| it.url() == url)).await;
+    wait_until("the list of brokers", || {
+        factory.broker_factories().iter().any(|it| it.url() == url)
+    })
+    .await;
 }
 
 /// Starts the broker `name`, and a second broker that has a bridge to it and lists it. Returns
 /// the second broker first, as soon as it lists the other.
 async fn start_network(name: &str) -> (Application, Application) {
     let listen = "listen = ['tcp://127.0.0.1:0']";
-    let milan = Box::pin(start_application(&format!("[broker]\nname = '{name}'\n{listen}"))).await;
+    let milan = Box::pin(start_application(&format!(
+        "[broker]\nname = '{name}'\n{listen}"
+    )))
+    .await;
     let milan_url = milan.listen_urls().remove(0);
     let rome = Box::pin(start_application(&format!(
         "[broker]\nname = '{name}-lister'\n{listen}\nupdate_cluster_clients = true\n\
@@ -74,7 +82,12 @@ async fn failover_client_moves_to_a_broker_that_it_has_learned_of() {
 
     _ = Box::pin(rome.stop()).await;
     send_text(&session, &queue("orders"), "moved").await;
-    assert_receives(&open_session(&factory("vm://listed")).await, "orders", "moved").await;
+    assert_receives(
+        &open_session(&factory("vm://listed")).await,
+        "orders",
+        "moved",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,10 +95,17 @@ async fn failover_client_moves_to_a_broker_that_it_has_learned_of() {
 async fn java_failover_client_moves_to_a_broker_that_it_has_learned_of() {
     let (rome, _milan) = Box::pin(start_network("listed-for-java")).await;
     // The bridge leads only from the first broker to the second, so the client must move to get this.
-    send_text(&open_session(&factory("vm://listed-for-java")).await, &queue("orders"), "moved").await;
+    send_text(
+        &open_session(&factory("vm://listed-for-java")).await,
+        &queue("orders"),
+        "moved",
+    )
+    .await;
     let mut command = java::command("ReceiveOne", &[failover_url(&rome).as_str(), "orders"]);
     let mut process = KillOnDrop(java::start(command.stdout(Stdio::piped())));
-    let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let mut lines = BufReader::new(process.0.stdout.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
     assert_eq!(lines.next().as_deref(), Some("waiting"));
     _ = Box::pin(rome.stop()).await;
     assert_eq!(lines.next().as_deref(), Some("received moved"));
@@ -104,7 +124,10 @@ async fn bridge_does_not_move_to_a_listed_broker() {
     let health = || turin.health().liveness().components["bridges.rome.outbound"].clone();
     wait_until("a healthy bridge", || health().status == HealthStatus::Up).await;
     _ = Box::pin(rome.stop()).await;
-    wait_until("the bridge has given up", || format!("{:?}", health()).contains("gave up")).await;
+    wait_until("the bridge has given up", || {
+        format!("{:?}", health()).contains("gave up")
+    })
+    .await;
     drop(milan);
 }
 
@@ -113,12 +136,17 @@ async fn bridge_does_not_move_to_a_listed_broker() {
 fn brokers_clients_and_peers_find_each_other() {
     if !network_namespace::is_inside() {
         let program = java::command("Discovery", &[LISTED_URL]);
-        let arguments: Vec<_> = program.get_args().map(|argument| argument.to_str().unwrap()).collect();
+        let arguments: Vec<_> = program
+            .get_args()
+            .map(|argument| argument.to_str().unwrap())
+            .collect();
         let name = "discovery::brokers_clients_and_peers_find_each_other";
         return network_namespace::run_test(name, &[(JAVA_VARIABLE, &arguments.join("\n"))]);
     }
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(Box::pin(java_and_rust_find_each_other(&std::env::var(JAVA_VARIABLE).unwrap())));
+    runtime.block_on(Box::pin(java_and_rust_find_each_other(
+        &std::env::var(JAVA_VARIABLE).unwrap(),
+    )));
     runtime.block_on(Box::pin(peers_exchange_messages()));
     runtime.block_on(Box::pin(forged_announcements_get_no_credentials()));
 }
@@ -131,11 +159,18 @@ async fn java_and_rust_find_each_other(java_arguments: &str) {
     ))
     .await;
     let mut command = Command::new("java");
-    command.args(java_arguments.lines()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command
+        .args(java_arguments.lines())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut process = KillOnDrop(java::start(&mut command));
     let local = open_session(&factory("vm://rome")).await;
     assert_receives(&local, "found", "from Java").await;
-    assert!(BufReader::new(process.0.stdout.take().unwrap()).lines().any(|line| line.unwrap() == "sent"));
+    assert!(
+        BufReader::new(process.0.stdout.take().unwrap())
+            .lines()
+            .any(|line| line.unwrap() == "sent")
+    );
 
     // The message crosses a discovered bridge to a client that has discovered ActiveMQ.
     let remote = open_session(&factory("discovery:(multicast://default?group=activemq)")).await;
@@ -159,14 +194,24 @@ async fn start_peer(name: &str) -> (Application, Session) {
 
 async fn peers_exchange_messages() {
     let (till, at_till) = start_peer("till").await;
-    send_text(&at_till, &queue("orders"), "sent before the other peer started").await;
+    send_text(
+        &at_till,
+        &queue("orders"),
+        "sent before the other peer started",
+    )
+    .await;
     let (kitchen, in_kitchen) = start_peer("kitchen").await;
     assert_receives(&in_kitchen, "orders", "sent before the other peer started").await;
     send_text(&in_kitchen, &queue("meals"), "ready").await;
     assert_receives(&at_till, "meals", "ready").await;
 
-    let bridge =
-        || till.health().liveness().components.get("bridges.peers.kitchen.outbound").map(|it| it.status);
+    let bridge = || {
+        till.health()
+            .liveness()
+            .components
+            .get("bridges.peers.kitchen.outbound")
+            .map(|it| it.status)
+    };
     wait_until("a healthy bridge", || bridge() == Some(HealthStatus::Up)).await;
     _ = Box::pin(kitchen.stop()).await;
     wait_until("the removal of the bridge", || bridge().is_none()).await;
@@ -174,21 +219,33 @@ async fn peers_exchange_messages() {
     // The counters keep what a removed bridge has forwarded.
     let management = till.management_url().unwrap();
     let (_, metrics) = http_client::get(management.trim_start_matches("http://"), "/metrics");
-    for line in
-        [r#"corriere_bridge_up{bridge="peers"} 0"#, r#"corriere_bridge_forwarded_total{bridge="peers"} 1"#]
-    {
-        assert!(metrics.lines().any(|it| it == line), "expected {line} in {metrics}");
+    for line in [
+        r#"corriere_bridge_up{bridge="peers"} 0"#,
+        r#"corriere_bridge_forwarded_total{bridge="peers"} 1"#,
+    ] {
+        assert!(
+            metrics.lines().any(|it| it == line),
+            "expected {line} in {metrics}"
+        );
     }
 }
 
 async fn forged_announcements_get_no_credentials() {
     let trap = TcpListener::bind("127.0.0.1:0").unwrap();
     trap.set_nonblocking(true).unwrap();
-    let forged = format!("secure.ActiveMQ-4.alive.%thief%tcp://{}", trap.local_addr().unwrap());
+    let forged = format!(
+        "secure.ActiveMQ-4.alive.%thief%tcp://{}",
+        trap.local_addr().unwrap()
+    );
     let forger = tokio::spawn(async move {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         loop {
-            for datagram in [forged.as_bytes(), b"secure.ActiveMQ-4.alive.%", b"", &[0xff; 1_400]] {
+            for datagram in [
+                forged.as_bytes(),
+                b"secure.ActiveMQ-4.alive.%",
+                b"",
+                &[0xff; 1_400],
+            ] {
                 _ = socket.send_to(datagram, "239.255.2.3:6155");
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -196,14 +253,23 @@ async fn forged_announcements_get_no_credentials() {
     });
     let certificates = Certificates::generate();
     let url = "discovery:(multicast://default?group=secure)";
-    let error = factory(url).with_credentials("shop", "secret").create_connection().await.unwrap_err();
+    let error = factory(url)
+        .with_credentials("shop", "secret")
+        .create_connection()
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("requires `tls.ca`"), "{error}");
 
-    let secure_url =
-        format!("{url}?tls.ca={}&jms.userName=shop&jms.password=secret", certificates.path("ca"));
+    let secure_url = format!(
+        "{url}?tls.ca={}&jms.userName=shop&jms.password=secret",
+        certificates.path("ca")
+    );
     let once = factory(&format!("{secure_url}&startupMaxReconnectAttempts=1"));
     let error = or_timeout(once.create_connection()).await.unwrap_err();
-    assert!(error.to_string().contains("no broker has announced"), "{error}");
+    assert!(
+        error.to_string().contains("no broker has announced"),
+        "{error}"
+    );
 
     let _broker = Box::pin(start_application(&format!(
         "[broker]\nname = 'secure'\nlisten = ['ssl://127.0.0.1:0']\ntls.certificate = '{}'\n\
@@ -211,7 +277,9 @@ async fn forged_announcements_get_no_credentials() {
         certificates.path("valid")
     )))
     .await;
-    or_timeout(factory(&secure_url).create_connection()).await.unwrap();
+    or_timeout(factory(&secure_url).create_connection())
+        .await
+        .unwrap();
     assert_eq!(trap.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
     forger.abort();
 }

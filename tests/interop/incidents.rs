@@ -34,25 +34,43 @@ impl World {
     }
 
     fn record(&self, work: &str, job: &Value) {
-        let mut file = File::options().create(true).append(true).open(self.0.join(work)).unwrap();
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.0.join(work))
+            .unwrap();
         // One write, so that the lines of two processes do not mix.
         let line = format!("{}\n", job["order"]);
         file.write_all(line.as_bytes()).unwrap();
     }
 }
 
-#[jms_listener(queue = "payments", concurrency = "2-2", redelivery(maximum_redeliveries = 0))]
+#[jms_listener(
+    queue = "payments",
+    concurrency = "2-2",
+    redelivery(maximum_redeliveries = 0)
+)]
 async fn take_payment(job: Value, world: Bean<World>) -> anyhow::Result<()> {
-    ensure!(!world.is_broken("gateway"), "gateway returned 503 for order {}", job["order"]);
+    ensure!(
+        !world.is_broken("gateway"),
+        "gateway returned 503 for order {}",
+        job["order"]
+    );
     ensure!(job["card"] != "expired", "the card has expired");
     world.record("payments", &job);
     Ok(())
 }
 
-#[jms_listener(queue = "webhooks", concurrency = "2-2", redelivery(initial_delay = "3h"))]
+#[jms_listener(
+    queue = "webhooks",
+    concurrency = "2-2",
+    redelivery(initial_delay = "3h")
+)]
 async fn call_webhook(job: Value, world: Bean<World>) -> Result<(), ListenerError> {
     if world.is_broken("partner") {
-        return Err(ListenerError::redeliver("the certificate of partner.example has expired"));
+        return Err(ListenerError::redeliver(
+            "the certificate of partner.example has expired",
+        ));
     }
     if world.is_broken("network") {
         return Err(ListenerError::retry_after(secs(5), "the network is down"));
@@ -75,7 +93,11 @@ async fn send_email(job: Value, world: Bean<World>) {
     world.record("emails", &job);
 }
 
-#[jms_listener(queue = "texts", concurrency = "1-1", rate_limit(messages = 1, per = "1h", shared))]
+#[jms_listener(
+    queue = "texts",
+    concurrency = "1-1",
+    rate_limit(messages = 1, per = "1h", shared)
+)]
 async fn send_text(job: Value, world: Bean<World>) {
     world.record("texts", &job);
 }
@@ -100,7 +122,9 @@ fn shop(database: &str, directory: PathBuf) -> ApplicationBuilder {
 /// The worker process of the test below. Otherwise it does nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn worker() {
-    let (Ok(database), Ok(directory)) = (env::var(DATABASE), env::var(DIRECTORY)) else { return };
+    let (Ok(database), Ok(directory)) = (env::var(DATABASE), env::var(DIRECTORY)) else {
+        return;
+    };
     let _app = shop(&database, directory.into()).start().await.unwrap();
     // The input ends with the parent, even if that is killed.
     std::io::read_to_string(std::io::stdin()).unwrap();
@@ -112,7 +136,12 @@ async fn send(
     Json(jobs): Json<Vec<Value>>,
 ) {
     let delay = Duration::from_secs(delay_seconds);
-    template.to(queue.as_str()).delay(delay).convert_and_send_batch(&jobs).await.unwrap();
+    template
+        .to(queue.as_str())
+        .delay(delay)
+        .convert_and_send_batch(&jobs)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,17 +152,36 @@ async fn operator_resolves_ten_incidents_through_a_web_process() {
     let web = shop(&database, directory.path().to_owned()).send_only();
     let web = with_console(web).start().await.unwrap();
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "incidents::worker", "--nocapture"]).stdin(Stdio::piped());
-    command.env(DATABASE, &database).env(DIRECTORY, directory.path());
-    let _workers = [KillOnDrop(command.spawn().unwrap()), KillOnDrop(command.spawn().unwrap())];
+    command
+        .args(["--exact", "incidents::worker", "--nocapture"])
+        .stdin(Stdio::piped());
+    command
+        .env(DATABASE, &database)
+        .env(DIRECTORY, directory.path());
+    let _workers = [
+        KillOnDrop(command.spawn().unwrap()),
+        KillOnDrop(command.spawn().unwrap()),
+    ];
 
-    let router =
-        Router::new().route("/send/{queue}/{delay_seconds}", post(send)).with_state(web.template().unwrap());
+    let router = Router::new()
+        .route("/send/{queue}/{delay_seconds}", post(send))
+        .with_state(web.template().unwrap());
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let urls = [format!("http://{}", socket.local_addr().unwrap()), web.console_url().unwrap()];
+    let urls = [
+        format!("http://{}", socket.local_addr().unwrap()),
+        web.console_url().unwrap(),
+    ];
     let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));
 
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/incidents.js");
-    assert!(Command::new("node").arg(script).args(urls).arg(directory.path()).status().unwrap().success());
+    assert!(
+        Command::new("node")
+            .arg(script)
+            .args(urls)
+            .arg(directory.path())
+            .status()
+            .unwrap()
+            .success()
+    );
     web.stop().await;
 }

@@ -38,15 +38,29 @@ struct Invoice {
 
 #[jms_listener(queue = "rust.orders", ack = "transacted")]
 async fn add_shipping(order: Order, template: Bean<JmsTemplate>) -> Invoice {
-    let invoice = template.to(SPRING_ORDERS).convert_send_and_receive(&order).await.unwrap();
-    Invoice { total_cents: invoice.total_cents + 99 }
+    let invoice = template
+        .to(SPRING_ORDERS)
+        .convert_send_and_receive(&order)
+        .await
+        .unwrap();
+    Invoice {
+        total_cents: invoice.total_cents + 99,
+    }
 }
 
 async fn exchange_requests(url: &str) {
     for reply_queue in ["", "reply_destination = \"replies\""] {
         let text = format!("{CONFIG}{reply_queue}\n[connection_factories.main]\nurl = \"{url}\"");
-        let app = application_builder(&text).listeners([add_shipping::DEF]).start().await.unwrap();
-        assert_eq!(run("JacksonApp", &[url]).await.expect_success(), "total 849\n", "{reply_queue}");
+        let app = application_builder(&text)
+            .listeners([add_shipping::DEF])
+            .start()
+            .await
+            .unwrap();
+        assert_eq!(
+            run("JacksonApp", &[url]).await.expect_success(),
+            "total 849\n",
+            "{reply_queue}"
+        );
         app.stop().await;
     }
 }

@@ -34,13 +34,20 @@ pub(crate) async fn run(class: &'static str, arguments: &[&str]) -> ProgramOutpu
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
     tokio::task::spawn_blocking(move || {
         let mut command = command(class, &arguments);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = start(&mut command);
         let (stdout, stderr) = (reader(child.stdout.take()), reader(child.stderr.take()));
         let status = wait(&mut child, PROGRAM_TIMEOUT);
         let (stdout, stderr) = (stdout.join().unwrap(), stderr.join().unwrap());
         let status = status.unwrap_or_else(|| panic!("{class} timed out:\n{stdout}{stderr}"));
-        ProgramOutput { status, stdout, stderr }
+        ProgramOutput {
+            status,
+            stdout,
+            stderr,
+        }
     })
     .await
     .unwrap()

@@ -10,7 +10,12 @@ use corriere_tests::rabbitmq::RabbitMq;
 use tokio::sync::mpsc;
 
 async fn remind(occurrence: Occurrence, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
-    template.to("reminders").delay(secs(1)).convert_and_send(&occurrence.time.0).await.map(drop)
+    template
+        .to("reminders")
+        .delay(secs(1))
+        .convert_and_send(&occurrence.time.0)
+        .await
+        .map(drop)
 }
 
 async fn job_sends_delayed_messages(url: &str, is_delayed_by_outbox: bool) {
@@ -20,18 +25,36 @@ async fn job_sends_delayed_messages(url: &str, is_delayed_by_outbox: bool) {
         let sender = sender.clone();
         async move { _ = sender.send((occurrence, Clock::system().now().0)) }
     };
-    let config = format!("data_sources.db.url = 'sqlite:{}/jobs.db'", directory.path().display());
+    let config = format!(
+        "data_sources.db.url = 'sqlite:{}/jobs.db'",
+        directory.path().display()
+    );
     let listeners = [
-        ListenerDef::new("remind", remind).set("every", "1s").set("ack", "transacted"),
+        ListenerDef::new("remind", remind)
+            .set("every", "1s")
+            .set("ack", "transacted"),
         ListenerDef::new("collect", collect).queue("reminders"),
     ];
-    let app = application_builder(&config).url(url).listeners(listeners).start().await.unwrap();
+    let app = application_builder(&config)
+        .url(url)
+        .listeners(listeners)
+        .start()
+        .await
+        .unwrap();
     let (occurrence, received) = or_timeout(reminders.recv()).await.unwrap();
-    assert!(received >= occurrence + 1_000, "the reminder for {occurrence} arrived at {received}");
+    assert!(
+        received >= occurrence + 1_000,
+        "the reminder for {occurrence} arrived at {received}"
+    );
 
     if is_delayed_by_outbox {
         let template = app.template().unwrap();
-        let id = template.to("tomorrow").delay(secs(86_400)).convert_and_send(&1).await.unwrap();
+        let id = template
+            .to("tomorrow")
+            .delay(secs(86_400))
+            .convert_and_send(&1)
+            .await
+            .unwrap();
         assert_eq!(template.scheduled("tomorrow").await.unwrap().len(), 1);
         assert!(template.cancel_scheduled("tomorrow", id).await.unwrap());
         assert!(template.scheduled("tomorrow").await.unwrap().is_empty());
@@ -56,5 +79,9 @@ async fn job_sends_delayed_messages_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn job_sends_delayed_messages_on_kafka() {
-    Box::pin(job_sends_delayed_messages(&Kafka::shared().url_for("jobs"), true)).await;
+    Box::pin(job_sends_delayed_messages(
+        &Kafka::shared().url_for("jobs"),
+        true,
+    ))
+    .await;
 }

@@ -70,7 +70,9 @@ impl Directory {
         let (path, identity) = (data.path().display(), files.path("valid"));
         let (config, entries) = (format!("{path}/slapd.conf"), format!("{path}/entries.ldif"));
         let schemas = ["core", "cosine", "inetorgperson", "nis"];
-        let includes = schemas.map(|name| format!("include /etc/ldap/schema/{name}.schema\n")).concat();
+        let includes = schemas
+            .map(|name| format!("include /etc/ldap/schema/{name}.schema\n"))
+            .concat();
         let settings = format!(
             "modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\n\
              TLSCertificateFile {identity}\nTLSCertificateKeyFile {identity}\n\
@@ -87,12 +89,20 @@ impl Directory {
             let script = r#"exec 3<&0; (read -r _ <&3; kill $$) & exec /usr/sbin/slapd -d 0 -f "$0" -h "$1""#;
             let mut command = Command::new("sh");
             let mut process = CloseStdinOnDrop(
-                command.args(["-c", script, &config, &url]).stdin(Stdio::piped()).spawn().unwrap(),
+                command
+                    .args(["-c", script, &config, &url])
+                    .stdin(Stdio::piped())
+                    .spawn()
+                    .unwrap(),
             );
             let deadline = std::time::Instant::now() + HANG_TIMEOUT;
             while process.0.try_wait().unwrap().is_none() && std::time::Instant::now() < deadline {
                 if TcpStream::connect(address).is_ok() {
-                    return Self { _process: process, url, _data: data };
+                    return Self {
+                        _process: process,
+                        url,
+                        _data: data,
+                    };
                 }
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -127,19 +137,39 @@ impl Directory {
 /// Starts the npm package `oidc-provider`, and returns its URL.
 fn start_provider() -> (CloseStdinOnDrop, String) {
     let mut command = Command::new("node");
-    command.arg("interop/node/oidc-provider.mjs").current_dir(env!("CARGO_MANIFEST_DIR"));
-    let mut process = CloseStdinOnDrop(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    command
+        .arg("interop/node/oidc-provider.mjs")
+        .current_dir(env!("CARGO_MANIFEST_DIR"));
+    let mut process = CloseStdinOnDrop(
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
     let lines = BufReader::new(process.0.stdout.as_mut().unwrap()).lines();
-    let issuer = lines.map_while(Result::ok).find(|line| line.starts_with("http://"));
-    (process, issuer.expect("the provider did not start; run `cargo xtask interop` to install it"))
+    let issuer = lines
+        .map_while(Result::ok)
+        .find(|line| line.starts_with("http://"));
+    (
+        process,
+        issuer.expect("the provider did not start; run `cargo xtask interop` to install it"),
+    )
 }
 
 fn token(issuer: &str, resource: &str) -> String {
     let agent = agent();
-    let request = agent.post(format!("{}/token", issuer.replace("://", "://shop:secret@")));
-    let mut response =
-        request.send_form([("grant_type", "client_credentials"), ("resource", resource)]).unwrap();
-    response.body_mut().read_json::<Value>().unwrap()["access_token"].as_str().unwrap().to_owned()
+    let request = agent.post(format!(
+        "{}/token",
+        issuer.replace("://", "://shop:secret@")
+    ));
+    let mut response = request
+        .send_form([("grant_type", "client_credentials"), ("resource", resource)])
+        .unwrap();
+    response.body_mut().read_json::<Value>().unwrap()["access_token"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,28 +189,56 @@ async fn java_client_logs_in_with_a_certificate_a_token_and_a_directory_password
         directory.settings(&files)
     );
     let app = admin_application(&config).start().await.unwrap();
-    let [brief, other, rs256, ps256, es256] =
-        ["brief", "other", "rs256", "ps256", "es256"].map(|name| token(&issuer, &format!("urn:{name}")));
-    let forged = format!("{}.{}", rs256.rsplit_once('.').unwrap().0, other.rsplit_once('.').unwrap().1);
+    let [brief, other, rs256, ps256, es256] = ["brief", "other", "rs256", "ps256", "es256"]
+        .map(|name| token(&issuer, &format!("urn:{name}")));
+    let forged = format!(
+        "{}.{}",
+        rs256.rsplit_once('.').unwrap().0,
+        other.rsplit_once('.').unwrap().1
+    );
     // The token `brief` lasts one second.
     tokio::time::sleep(Duration::from_secs(1)).await;
 
     let cases: [([&str; 3], &str); _] = [
         (["", "", &shop], "sent by cert:shop"),
-        (["", "", ""], "JMSSecurityException: user name or password is invalid"),
+        (
+            ["", "", ""],
+            "JMSSecurityException: user name or password is invalid",
+        ),
         (["", &rs256, ""], "sent by oidc:shop"),
         (["any", &ps256, ""], "sent by oidc:shop"),
         (["", &es256, &shop], "sent by oidc:shop"),
-        (["", &brief, ""], "JMSSecurityException: the access token has expired"),
-        (["", &forged, ""], "JMSSecurityException: the access token is not signed by a key"),
-        (["", &other, ""], "JMSSecurityException: the audience of the access token is not"),
+        (
+            ["", &brief, ""],
+            "JMSSecurityException: the access token has expired",
+        ),
+        (
+            ["", &forged, ""],
+            "JMSSecurityException: the access token is not signed by a key",
+        ),
+        (
+            ["", &other, ""],
+            "JMSSecurityException: the audience of the access token is not",
+        ),
         (["ada", "right", ""], "sent by ldap:ada"),
         (["ADA", "right", ""], "sent by ldap:ada"),
         (["bob", "right", ""], "sent by ldap:bob"),
-        (["eve", "right", ""], "JMSSecurityException: user `ldap:eve` has no write permission"),
-        (["ada", "wrong", ""], "JMSSecurityException: user name or password is invalid"),
-        (["ada", "", ""], "JMSSecurityException: user name or password is invalid"),
-        (["nobody", "right", ""], "JMSSecurityException: user name or password is invalid"),
+        (
+            ["eve", "right", ""],
+            "JMSSecurityException: user `ldap:eve` has no write permission",
+        ),
+        (
+            ["ada", "wrong", ""],
+            "JMSSecurityException: user name or password is invalid",
+        ),
+        (
+            ["ada", "", ""],
+            "JMSSecurityException: user name or password is invalid",
+        ),
+        (
+            ["nobody", "right", ""],
+            "JMSSecurityException: user name or password is invalid",
+        ),
     ];
     let url = &app.listen_urls()[0];
     let mut arguments = vec![ca.as_str()];
@@ -196,17 +254,36 @@ async fn java_client_logs_in_with_a_certificate_a_token_and_a_directory_password
 
     let amqp = format!("amqps://{}", address(&app, "amqps"));
     let arguments = ["interop/python/amqp_certificate.py", &amqp, &ca, &shop];
-    assert_eq!(output_of(Command::new("/usr/bin/python3").args(arguments)), "cert:shop\n");
-    for (user, password, status) in [("ada", "right", 200), ("eve", "right", 403), ("ada", "wrong", 401)] {
-        assert_eq!(AdminClient::new(&app).as_user(user, password).call("GET connections", "").0, status);
+    assert_eq!(
+        output_of(Command::new("/usr/bin/python3").args(arguments)),
+        "cert:shop\n"
+    );
+    for (user, password, status) in [
+        ("ada", "right", 200),
+        ("eve", "right", 403),
+        ("ada", "wrong", 401),
+    ] {
+        assert_eq!(
+            AdminClient::new(&app)
+                .as_user(user, password)
+                .call("GET connections", "")
+                .0,
+            status
+        );
     }
 }
 
 /// Connects as `user`. Errors that the broker reports later are added to `errors`.
-async fn connect(app: &Application, user: &str, errors: &Arc<Mutex<String>>) -> Result<Connection, JmsError> {
-    let factory = ConnectionFactory::from_url(&app.listen_urls()[0])?.with_credentials(user, "right");
+async fn connect(
+    app: &Application,
+    user: &str,
+    errors: &Arc<Mutex<String>>,
+) -> Result<Connection, JmsError> {
+    let factory =
+        ConnectionFactory::from_url(&app.listen_urls()[0])?.with_credentials(user, "right");
     let errors = Arc::clone(errors);
-    factory.set_exception_listener(move |error| errors.lock().unwrap().push_str(&error.to_string()));
+    factory
+        .set_exception_listener(move |error| errors.lock().unwrap().push_str(&error.to_string()));
     factory.create_connection().await
 }
 
@@ -215,13 +292,26 @@ async fn connect(app: &Application, user: &str, errors: &Arc<Mutex<String>>) -> 
 async fn change_in_the_directory_disconnects_only_the_affected_users() {
     let files = Certificates::generate();
     let directory = Directory::start(&files);
-    let config =
-        format!("listen = ['tcp://127.0.0.1:0']\n{}refresh_interval = '200ms'", directory.settings(&files));
-    let (app, errors) = (admin_application(&config).start().await.unwrap(), Arc::default());
+    let config = format!(
+        "listen = ['tcp://127.0.0.1:0']\n{}refresh_interval = '200ms'",
+        directory.settings(&files)
+    );
+    let (app, errors) = (
+        admin_application(&config).start().await.unwrap(),
+        Arc::default(),
+    );
     let bystander = connect(&app, "ada", &errors).await.unwrap();
     for (user, dn, error) in [
-        ("bob", "cn=staff,o=test", "the user's LDAP entry or groups have changed"),
-        ("eve", "cn=Eve,o=test", "the user was removed from the LDAP directory"),
+        (
+            "bob",
+            "cn=staff,o=test",
+            "the user's LDAP entry or groups have changed",
+        ),
+        (
+            "eve",
+            "cn=Eve,o=test",
+            "the user was removed from the LDAP directory",
+        ),
     ] {
         let connection = connect(&app, user, &errors).await.unwrap();
         directory.delete(dn);
@@ -239,13 +329,20 @@ async fn directory_logins_are_cached_and_guesses_are_throttled_in_any_spelling()
     let directory = Directory::start(&files);
     let config = format!("{}refresh_interval = '1h'", directory.settings(&files));
     let app = admin_application(&config).start().await.unwrap();
-    let status =
-        |user, password: &str| AdminClient::new(&app).as_user(user, password).call("GET queues", "").0;
+    let status = |user, password: &str| {
+        AdminClient::new(&app)
+            .as_user(user, password)
+            .call("GET queues", "")
+            .0
+    };
     assert_eq!(status("ada", "right"), 200);
     drop(directory);
     assert_eq!([status("ada", "right"), status("bob", "right")], [200, 503]);
     // Guesses against the cache count although the directory is down.
-    assert!((0..30).all(|_| status("ada", "old") == 401), "a repeated password is not a guess");
+    assert!(
+        (0..30).all(|_| status("ada", "old") == 401),
+        "a repeated password is not a guess"
+    );
     assert!((0..1_000).any(|guess| status("ada", &format!("wrong-{guess}")) == 429));
     assert!((0..3).any(|guess| status("aDa", &format!("other-{guess}")) == 429));
 }

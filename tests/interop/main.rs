@@ -4,7 +4,10 @@
 //! packages `libactivemq-java` and `libspring-jms-java`. `cargo xtask interop` installs them when run with
 //! sufficient privileges.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 #![expect(clippy::unwrap_used, reason = "a panic here fails the test")]
 
 mod amqp;

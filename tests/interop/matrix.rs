@@ -38,14 +38,25 @@ fn run(protocol: &str, address: &str, action: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java, ActiveMQ's client, python3-qpid-proton, python3-stomp and python3-websocket"]
 async fn every_body_type_can_be_sent_from_any_protocol_to_any_other() {
-    let app = admin_application("listen = ['auto://127.0.0.1:0']").start().await.unwrap();
+    let app = admin_application("listen = ['auto://127.0.0.1:0']")
+        .start()
+        .await
+        .unwrap();
     let address = address(&app, "auto");
     for sender in PROTOCOLS {
         run(sender, &address, "send");
     }
-    let expected = PROTOCOLS.map(|sender| BODIES.map(|body| format!("{sender} order 7 eu {body}"))).concat();
+    let expected = PROTOCOLS
+        .map(|sender| BODIES.map(|body| format!("{sender} order 7 eu {body}")))
+        .concat();
     for receiver in PROTOCOLS {
-        assert_eq!(run(receiver, &address, "receive").lines().collect::<Vec<_>>(), expected, "{receiver}");
+        assert_eq!(
+            run(receiver, &address, "receive")
+                .lines()
+                .collect::<Vec<_>>(),
+            expected,
+            "{receiver}"
+        );
     }
     app.stop().await;
 }
@@ -55,7 +66,9 @@ fn round_trip_client(protocol: &str, address: &str, action: &[&str]) -> Vec<Stri
     let output = match protocol {
         "openwire" => output_of(&java::command("RoundTripClient", &arguments)),
         _ => output_of(
-            Command::new("/usr/bin/python3").arg("interop/python/round_trip_client.py").args(arguments),
+            Command::new("/usr/bin/python3")
+                .arg("interop/python/round_trip_client.py")
+                .args(arguments),
         ),
     };
     output.lines().map(str::to_owned).collect()
@@ -67,17 +80,29 @@ fn round_trip_client(protocol: &str, address: &str, action: &[&str]) -> Vec<Stri
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java, ActiveMQ's client, python3-qpid-proton and python3-stomp"]
 async fn ids_destinations_and_reply_addresses_survive_a_round_trip_between_any_two_protocols() {
-    let app = admin_application("listen = ['auto://127.0.0.1:0']").start().await.unwrap();
-    let (address, responders) = (&address(&app, "auto"), ["openwire", "amqp", "stomp", "rest"]);
+    let app = admin_application("listen = ['auto://127.0.0.1:0']")
+        .start()
+        .await
+        .unwrap();
+    let (address, responders) = (
+        &address(&app, "auto"),
+        ["openwire", "amqp", "stomp", "rest"],
+    );
     thread::scope(|scope| {
         for responder in responders {
             scope.spawn(move || round_trip_client(responder, address, &["serve", "6"]));
         }
         for (requester, count) in [("openwire", 1), ("amqp", 4), ("stomp", 1)] {
-            let replies = round_trip_client(requester, address, &[&["request"][..], &responders].concat());
+            let replies = round_trip_client(
+                requester,
+                address,
+                &[&["request"][..], &responders].concat(),
+            );
             assert_eq!(
                 replies,
-                responders.map(|it| vec![format!("requests.{it} 2 tea"); count]).concat(),
+                responders
+                    .map(|it| vec![format!("requests.{it} 2 tea"); count])
+                    .concat(),
                 "{requester}"
             );
         }
@@ -88,7 +113,10 @@ async fn ids_destinations_and_reply_addresses_survive_a_round_trip_between_any_t
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java, ActiveMQ's client, python3-qpid-proton and python3-stomp"]
 async fn rollback_keeps_the_order_and_flags_only_the_received_message_on_every_protocol() {
-    let app = admin_application("listen = ['auto://127.0.0.1:0']").start().await.unwrap();
+    let app = admin_application("listen = ['auto://127.0.0.1:0']")
+        .start()
+        .await
+        .unwrap();
     for (protocol, runs) in [("openwire", 1), ("amqp", 2), ("stomp", 1)] {
         let orders = round_trip_client(protocol, &address(&app, "auto"), &["rollback"]);
         assert_eq!(orders, vec!["m0* m1 m2 m3"; runs], "{protocol}");

@@ -31,12 +31,16 @@ struct Advice {
 
 #[jms_listener(topic = "sensors.>")]
 async fn on_reading(reading: Reading) -> anyhow::Result<Advice> {
-    Ok(Advice { heating: reading.celsius < 19.0 })
+    Ok(Advice {
+        heating: reading.celsius < 19.0,
+    })
 }
 
 fn scenarios(broker: &str, files: &Certificates) -> Command {
     let mut command = Command::new("/usr/bin/python3");
-    command.args(["interop/python/mqtt_scenarios.py", broker]).arg(files.path("ca"));
+    command
+        .args(["interop/python/mqtt_scenarios.py", broker])
+        .arg(files.path("ca"));
     command
 }
 
@@ -44,7 +48,10 @@ fn scenarios(broker: &str, files: &Certificates) -> Command {
 #[ignore = "needs mosquitto, mosquitto-clients and python3-paho-mqtt"]
 fn scenarios_pass_on_mosquitto() {
     let files = Certificates::generate();
-    assert_eq!(output_of(scenarios("mosquitto", &files).arg(files.path("valid"))).trim(), "ok");
+    assert_eq!(
+        output_of(scenarios("mosquitto", &files).arg(files.path("valid"))).trim(),
+        "ok"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,9 +64,16 @@ async fn scenarios_pass_on_corriere() {
         directory.path().display(),
         files.path("valid")
     );
-    let app = application_builder(&config).listeners([on_reading::DEF]).start().await.unwrap();
+    let app = application_builder(&config)
+        .listeners([on_reading::DEF])
+        .start()
+        .await
+        .unwrap();
     let broker = app.broker().unwrap();
-    wait_until("the listener has subscribed", || !broker.consumers().is_empty()).await;
+    wait_until("the listener has subscribed", || {
+        !broker.consumers().is_empty()
+    })
+    .await;
     let config = format!(
         "[broker]\nname = 'one-device'\nlisten = ['auto://127.0.0.1:0']\nquotas.connections = 1{USERS}"
     );
@@ -69,5 +83,11 @@ async fn scenarios_pass_on_corriere() {
     for url in app.listen_urls().into_iter().chain(limited.listen_urls()) {
         command.arg(url.rsplit_once(':').unwrap().1);
     }
-    assert_eq!(tokio::task::spawn_blocking(move || output_of(&command)).await.unwrap().trim(), "ok");
+    assert_eq!(
+        tokio::task::spawn_blocking(move || output_of(&command))
+            .await
+            .unwrap()
+            .trim(),
+        "ok"
+    );
 }

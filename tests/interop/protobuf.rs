@@ -1,6 +1,9 @@
 //! Tests requests and replies with Google's Protobuf library for Java.
 
-#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+#![allow(
+    clippy::unused_async,
+    reason = "a listener without `async` would run on the blocking thread pool"
+)]
 
 use corriere::prelude::*;
 use corriere_tests::application_helpers::application_builder;
@@ -27,7 +30,10 @@ struct Doubler;
 impl Doubler {
     #[jms_handler]
     async fn duration(duration: Proto<Duration>) -> Proto<Duration> {
-        Proto(Duration { seconds: duration.seconds * 2, nanos: duration.nanos * 2 })
+        Proto(Duration {
+            seconds: duration.seconds * 2,
+            nanos: duration.nanos * 2,
+        })
     }
 
     #[jms_handler]
@@ -40,7 +46,12 @@ impl Doubler {
 #[ignore = "needs Java and its Protobuf library; run `cargo xtask interop`"]
 async fn java_and_rust_exchange_protobuf_requests_and_replies() {
     let broker = TestBroker::start("protobuf", "").await;
-    let app = application_builder("").url(broker.url()).listeners([Doubler::DEF]).start().await.unwrap();
+    let app = application_builder("")
+        .url(broker.url())
+        .listeners([Doubler::DEF])
+        .start()
+        .await
+        .unwrap();
     assert_eq!(
         run("ProtobufApp", &[broker.url()]).await.expect_success(),
         "application/x-protobuf google.protobuf.Duration -10000000000 s -42 ns\n\

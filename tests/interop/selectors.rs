@@ -52,8 +52,16 @@ const DIFFERENCES: &[(&str, &str, &str, &str)] = &[
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 fn selector_results_differ_from_activemq_in_the_known_cases() {
     let mut message = Message::from_text("");
-    let numbers = [("b", Value::Byte(5)), ("i", 5.into()), ("f", Value::Float(0.1)), ("d", 5.0.into())];
-    for (name, value) in numbers.into_iter().chain([("s", "5".into()), ("t", true.into())]) {
+    let numbers = [
+        ("b", Value::Byte(5)),
+        ("i", 5.into()),
+        ("f", Value::Float(0.1)),
+        ("d", 5.0.into()),
+    ];
+    for (name, value) in numbers
+        .into_iter()
+        .chain([("s", "5".into()), ("t", true.into())])
+    {
         message.set_property(name, value).unwrap();
     }
     let messages = [message];
@@ -75,23 +83,37 @@ fn random_selectors_evaluate_to_the_same_result_as_in_activemq() {
     println!("CORRIERE_SEED={seed} CORRIERE_CASES={cases}");
     let random = &mut Random::new(seed);
     let messages: Vec<_> = (0..100).map(|_| message(random)).collect();
-    let sources: Vec<_> = (0..cases).map(|_| expand(random, "{condition}", 0)).collect();
+    let sources: Vec<_> = (0..cases)
+        .map(|_| expand(random, "{condition}", 0))
+        .collect();
     let results = activemq(&sources, &messages);
     for (source, theirs) in sources.iter().zip(&results) {
         let ours = corriere(source, &messages);
         for ((ours, theirs), message) in ours.chars().zip(theirs.chars()).zip(&messages) {
-            assert_eq!(ours, theirs, "Corriere (left) and ActiveMQ differ on `{source}` for {message:?}");
+            assert_eq!(
+                ours, theirs,
+                "Corriere (left) and ActiveMQ differ on `{source}` for {message:?}"
+            );
         }
     }
     let results = results.concat();
     let counts = ['T', 'F', 'U'].map(|letter| results.matches(letter).count());
     println!("true, false, unknown: {counts:?}");
-    assert_eq!(counts.iter().sum::<usize>(), sources.len() * messages.len(), "invalid selector generated");
-    assert!(cases < 1000 || counts.iter().all(|&count| count > results.len() / 20), "results are skewed");
+    assert_eq!(
+        counts.iter().sum::<usize>(),
+        sources.len() * messages.len(),
+        "invalid selector generated"
+    );
+    assert!(
+        cases < 1000 || counts.iter().all(|&count| count > results.len() / 20),
+        "results are skewed"
+    );
 }
 
 fn corriere(source: &str, messages: &[Message]) -> String {
-    let Ok(selector) = Selector::parse(source) else { return "I".repeat(messages.len()) };
+    let Ok(selector) = Selector::parse(source) else {
+        return "I".repeat(messages.len());
+    };
     let negation = Selector::parse(&format!("NOT ({source})")).unwrap();
     let letter = |message| match (selector.matches(message), negation.matches(message)) {
         (true, false) => 'T',
@@ -103,12 +125,28 @@ fn corriere(source: &str, messages: &[Message]) -> String {
 }
 
 fn activemq(sources: &[String], messages: &[Message]) -> Vec<String> {
-    let mut command = java::command("EvaluateSelectors", &messages.iter().map(encode).collect::<Vec<_>>());
+    let mut command = java::command(
+        "EvaluateSelectors",
+        &messages.iter().map(encode).collect::<Vec<_>>(),
+    );
     let mut child = java::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
-    child.stdin.take().unwrap().write_all(sources.join("\n").as_bytes()).unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(sources.join("\n").as_bytes())
+        .unwrap();
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "EvaluateSelectors failed: {}", output.status);
-    let results: Vec<_> = String::from_utf8(output.stdout).unwrap().lines().map(String::from).collect();
+    assert!(
+        output.status.success(),
+        "EvaluateSelectors failed: {}",
+        output.status
+    );
+    let results: Vec<_> = String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(String::from)
+        .collect();
     assert_eq!(results.len(), sources.len());
     results
 }
@@ -117,8 +155,14 @@ fn encode(message: &Message) -> String {
     let headers = message.headers();
     let headers = [
         ("JMSPriority", Value::Int(headers.priority.level().into())),
-        ("JMSTimestamp", Value::Long(headers.timestamp.0.cast_signed())),
-        ("JMSDeliveryMode", Value::Int(if headers.is_persistent() { 2 } else { 1 })),
+        (
+            "JMSTimestamp",
+            Value::Long(headers.timestamp.0.cast_signed()),
+        ),
+        (
+            "JMSDeliveryMode",
+            Value::Int(if headers.is_persistent() { 2 } else { 1 }),
+        ),
         ("JMSType", headers.message_type.as_deref().into()),
         ("JMSCorrelationID", headers.correlation_id.as_deref().into()),
     ];
@@ -153,14 +197,32 @@ fn message(random: &mut Random) -> Message {
         ("q", random.one_in(2).into()),
         ("t", text(random).into()),
     ];
-    message.set_property("any", random.pick(&optional).1.clone()).unwrap();
+    message
+        .set_property("any", random.pick(&optional).1.clone())
+        .unwrap();
     for (name, value) in optional {
         if !random.one_in(5) {
-            message.set_property(name, if random.one_in(10) { Value::Null } else { value }).unwrap();
+            message
+                .set_property(
+                    name,
+                    if random.one_in(10) {
+                        Value::Null
+                    } else {
+                        value
+                    },
+                )
+                .unwrap();
         }
     }
-    message.set_property("i", *random.pick(&[-1, 0, 1, 2, 3, i32::MIN, i32::MAX])).unwrap();
-    message.set_property("l", *random.pick(&[-1, 0, 2, (1 << 53) + 1, i64::MIN, i64::MAX])).unwrap();
+    message
+        .set_property("i", *random.pick(&[-1, 0, 1, 2, 3, i32::MIN, i32::MAX]))
+        .unwrap();
+    message
+        .set_property(
+            "l",
+            *random.pick(&[-1, 0, 2, (1 << 53) + 1, i64::MIN, i64::MAX]),
+        )
+        .unwrap();
     message.set_property("s", text(random)).unwrap();
     let headers = message.headers_mut();
     headers.priority = Priority::new(random.below(10) as u8).unwrap();
@@ -175,12 +237,22 @@ fn message(random: &mut Random) -> Message {
 /// Beyond a depth limit, a recursive rule always expands to its first alternative, which must not recurse
 /// indefinitely.
 fn expand(random: &mut Random, template: &str, depth: u32) -> String {
-    let Some((before, rest)) = template.split_once('{') else { return template.into() };
+    let Some((before, rest)) = template.split_once('{') else {
+        return template.into();
+    };
     let (rule, after) = rest.split_once('}').unwrap();
     let alternatives: Vec<_> = grammar(rule).split('|').collect();
     let recursive = matches!(rule, "condition" | "sum" | "integer");
-    let choice = if recursive && depth > 4 { alternatives[0] } else { random.pick(&alternatives) };
-    format!("{before}{}{}", expand(random, choice, depth + 1), expand(random, after, depth))
+    let choice = if recursive && depth > 4 {
+        alternatives[0]
+    } else {
+        random.pick(&alternatives)
+    };
+    format!(
+        "{before}{}{}",
+        expand(random, choice, depth + 1),
+        expand(random, after, depth)
+    )
 }
 
 fn grammar(rule: &str) -> &'static str {

@@ -26,8 +26,11 @@ use crate::external::output_of;
 const CONFIG_VARIABLE: &str = "ALERTS_TEST_CONFIG";
 const MINUTES: u32 = 90;
 /// The gauges that grow with the clock for as long as a message waits.
-const AGES: [&str; 3] =
-    ["corriere_queue_due_seconds", "corriere_queue_oldest_seconds", "corriere_outbox_lag_seconds"];
+const AGES: [&str; 3] = [
+    "corriere_queue_due_seconds",
+    "corriere_queue_oldest_seconds",
+    "corriere_outbox_lag_seconds",
+];
 const UP: u32 = 0;
 const DEGRADED: u32 = 1;
 const DOWN: u32 = 2;
@@ -41,14 +44,19 @@ async fn mail(job: String) -> Result<(), ListenerError> {
 }
 
 fn shop(config: &str) -> ApplicationBuilder {
-    application_builder(config)
-        .add_listener(ListenerDef::new("mail", mail).queue("mail").set("concurrency", "2-4"))
+    application_builder(config).add_listener(
+        ListenerDef::new("mail", mail)
+            .queue("mail")
+            .set("concurrency", "2-4"),
+    )
 }
 
 /// Runs an instance for the other tests. Each instance needs a process, because metrics are global.
 #[tokio::test(flavor = "multi_thread")]
 async fn instance() {
-    let Ok(config) = env::var(CONFIG_VARIABLE) else { return };
+    let Ok(config) = env::var(CONFIG_VARIABLE) else {
+        return;
+    };
     let _app = shop(&config).start().await.unwrap();
     io::read_to_string(io::stdin()).unwrap();
 }
@@ -63,14 +71,22 @@ struct Instance {
 impl Instance {
     async fn start(role: &'static str, config: &str) -> Self {
         let address = format!("127.0.0.1:{}", free_port());
-        let config =
-            format!("management.listen = '{address}'\napplication.send_only = {}\n{config}", role == "web");
+        let config = format!(
+            "management.listen = '{address}'\napplication.send_only = {}\n{config}",
+            role == "web"
+        );
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["--exact", "service_alerts::instance", "--nocapture"]);
         command.env(CONFIG_VARIABLE, config).stdin(Stdio::piped());
 
-        let instance = Self { role, address, _process: KillOnDrop(command.spawn().unwrap()) };
-        instance.scrape_when(|it| it.has(r#"component="application""#, UP)).await;
+        let instance = Self {
+            role,
+            address,
+            _process: KillOnDrop(command.spawn().unwrap()),
+        };
+        instance
+            .scrape_when(|it| it.has(r#"component="application""#, UP))
+            .await;
         instance
     }
 
@@ -82,7 +98,10 @@ impl Instance {
             if scrape.as_ref().is_ok_and(&condition) {
                 return scrape.unwrap();
             }
-            assert!(start.elapsed() < HANG_TIMEOUT, "the state was not reached: {scrape:?}");
+            assert!(
+                start.elapsed() < HANG_TIMEOUT,
+                "the state was not reached: {scrape:?}"
+            );
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
     }
@@ -90,14 +109,20 @@ impl Instance {
     fn scrape(&self) -> anyhow::Result<Scrape> {
         // Prometheus also gives up after ten seconds.
         let request = agent().get(format!("http://{}/metrics", self.address));
-        let request = request.config().timeout_global(Some(Duration::from_secs(10))).build();
+        let request = request
+            .config()
+            .timeout_global(Some(Duration::from_secs(10)))
+            .build();
         let text = request.call()?.body_mut().read_to_string()?;
 
         let mut samples = Vec::new();
         for line in text.lines().filter(|line| line.starts_with("corriere_")) {
             let (series, value) = line.rsplit_once(' ').unwrap();
             let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
-            let series = format!(r#"{name}{{job="{}",instance="{}",{labels}"#, self.role, self.address);
+            let series = format!(
+                r#"{name}{{job="{}",instance="{}",{labels}"#,
+                self.role, self.address
+            );
             samples.push((series, value.to_owned()));
         }
         Ok(Scrape(samples))
@@ -118,7 +143,8 @@ impl Scrape {
     }
 
     fn has(&self, text: &str, value: u32) -> bool {
-        self.values(text).any(|actual| actual.total_cmp(&value.into()).is_eq())
+        self.values(text)
+            .any(|actual| actual.total_cmp(&value.into()).is_eq())
     }
 
     fn is_positive(&self, text: &str) -> bool {
@@ -165,7 +191,11 @@ fn assert_alerts(state: &str, scrapes: &[Scrape], expected: &[&str]) {
     println!("{state}: {scrapes:?}");
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, cases.to_string()).unwrap();
-    output_of(Command::new("promtool").args(["test", "rules"]).arg(file.path()));
+    output_of(
+        Command::new("promtool")
+            .args(["test", "rules"])
+            .arg(file.path()),
+    );
 }
 
 /// A web process and a worker, which reach their database through a proxy.
@@ -190,18 +220,32 @@ impl Shop {
         let config = config.replace(&address, proxy.url().trim_start_matches("tcp://"));
         let web = Instance::start("web", &config).await;
         let worker = Instance::start("worker", &config).await;
-        let shop = Self { web, worker, operator, config, proxy, database };
+        let shop = Self {
+            web,
+            worker,
+            operator,
+            config,
+            proxy,
+            database,
+        };
         shop.scrape_when(is_at_rest).await;
         shop
     }
 
     async fn send(&self, job: &str, count: usize) {
         let template = self.operator.template().unwrap();
-        template.to("mail").convert_and_send_batch(&vec![job; count]).await.unwrap();
+        template
+            .to("mail")
+            .convert_and_send_batch(&vec![job; count])
+            .await
+            .unwrap();
     }
 
     async fn scrape_when(&self, condition: impl Fn(&Scrape) -> bool) -> [Scrape; 2] {
-        [self.web.scrape_when(&condition).await, self.worker.scrape_when(&condition).await]
+        [
+            self.web.scrape_when(&condition).await,
+            self.worker.scrape_when(&condition).await,
+        ]
     }
 }
 
@@ -216,23 +260,39 @@ async fn healthy_service_is_silent_and_a_pause_is_no_outage() {
     assert_alerts("idle", &shop.scrape_when(is_at_rest).await, &[]);
 
     shop.send("quick", 20).await;
-    shop.worker.scrape_when(|it| it.has("corriere_processed_messages_total", 20)).await;
+    shop.worker
+        .scrape_when(|it| it.has("corriere_processed_messages_total", 20))
+        .await;
     shop.send("long", 1).await;
-    shop.worker.scrape_when(|it| it.has("corriere_listener_busy_workers", 1)).await;
+    shop.worker
+        .scrape_when(|it| it.has("corriere_listener_busy_workers", 1))
+        .await;
     assert_alerts("healthy", &shop.scrape_when(is_at_rest).await, &[]);
 
     let listener = shop.operator.service().listener("mail").unwrap();
     listener.pause().await.unwrap();
     shop.send("quick", 5).await;
-    let stands_still =
-        |it: &Scrape| it.is_connected() && it.has_backlog() && it.has("corriere_listener_instances", 0);
-    assert_alerts("paused", &shop.scrape_when(stands_still).await, &["ListenerIsPaused"]);
+    let stands_still = |it: &Scrape| {
+        it.is_connected() && it.has_backlog() && it.has("corriere_listener_instances", 0)
+    };
+    assert_alerts(
+        "paused",
+        &shop.scrape_when(stands_still).await,
+        &["ListenerIsPaused"],
+    );
 
     // Without the pause, the same backlog is an outage.
     drop(shop.worker);
     listener.resume().await.unwrap();
-    let web = shop.web.scrape_when(|it| stands_still(it) && !it.is_positive("paused")).await;
-    assert_alerts("no worker", &[web], &["MessagesWaitTooLong", "NoInstanceReceives"]);
+    let web = shop
+        .web
+        .scrape_when(|it| stands_still(it) && !it.is_positive("paused"))
+        .await;
+    assert_alerts(
+        "no worker",
+        &[web],
+        &["MessagesWaitTooLong", "NoInstanceReceives"],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -245,7 +305,8 @@ async fn lost_database_fires_in_every_role_until_it_is_back() {
     for scrape in shop.scrape_when(is_cut_off).await {
         assert_alerts("refused connections", &[scrape], &["ComponentIsDown"]);
     }
-    shop.proxy.set_target(&format!("tcp://127.0.0.1:{}", shop.database.port()));
+    shop.proxy
+        .set_target(&format!("tcp://127.0.0.1:{}", shop.database.port()));
     shop.scrape_when(is_at_rest).await;
 
     shop.proxy.blackhole();
@@ -256,8 +317,14 @@ async fn lost_database_fires_in_every_role_until_it_is_back() {
     // The count that began during the silence never gets an answer. It must not freeze the gauges.
     shop.proxy.resume_for_new_connections();
     let template = shop.operator.template().unwrap();
-    template.to("mail").delay(Duration::from_secs(86_400)).convert_and_send("quick").await.unwrap();
-    shop.scrape_when(|it| it.is_positive(r#"state="scheduled""#)).await;
+    template
+        .to("mail")
+        .delay(Duration::from_secs(86_400))
+        .convert_and_send("quick")
+        .await
+        .unwrap();
+    shop.scrape_when(|it| it.is_positive(r#"state="scheduled""#))
+        .await;
     assert_alerts("recovered", &shop.scrape_when(is_at_rest).await, &[]);
 }
 
@@ -270,8 +337,14 @@ async fn stuck_outbox_fires() {
         VALUES (EXTRACT(EPOCH FROM now()) * 1000, 'key', 'queue://mail', '', 'corrupt', '')";
     shop.database.execute("corriere", unreadable_row);
 
-    let scrapes = shop.scrape_when(|it| it.is_connected() && it.has("data_sources.shop", DEGRADED)).await;
-    assert_alerts("stuck outbox", &scrapes, &["ComponentIsDegraded", "OutboxIsStuck"]);
+    let scrapes = shop
+        .scrape_when(|it| it.is_connected() && it.has("data_sources.shop", DEGRADED))
+        .await;
+    assert_alerts(
+        "stuck outbox",
+        &scrapes,
+        &["ComponentIsDegraded", "OutboxIsStuck"],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -282,9 +355,19 @@ async fn lost_broker_fires_in_every_role() {
     assert_alerts("idle", &shop.scrape_when(is_at_rest).await, &[]);
 
     nats.kill(0);
-    let mut transaction = shop.operator.bean::<AnyPool>("shop").unwrap().begin().await.unwrap();
+    let mut transaction = shop
+        .operator
+        .bean::<AnyPool>("shop")
+        .unwrap()
+        .begin()
+        .await
+        .unwrap();
     let template = shop.operator.template().unwrap();
-    template.to("mail").convert_and_send_in(&mut transaction, "quick").await.unwrap();
+    template
+        .to("mail")
+        .convert_and_send_in(&mut transaction, "quick")
+        .await
+        .unwrap();
     transaction.commit().await.unwrap();
 
     let has_noticed = |it: &Scrape| {
@@ -293,7 +376,11 @@ async fn lost_broker_fires_in_every_role() {
             && it.is_positive("corriere_outbox_lag_seconds")
     };
     for scrape in shop.scrape_when(has_noticed).await {
-        assert_alerts("lost broker", &[scrape], &["ComponentIsDown", "NoInstanceReceives", "OutboxIsStuck"]);
+        assert_alerts(
+            "lost broker",
+            &[scrape],
+            &["ComponentIsDown", "NoInstanceReceives", "OutboxIsStuck"],
+        );
     }
 }
 
@@ -304,11 +391,22 @@ async fn listener_that_stays_degraded_fires() {
     let config = format!("connection_factories.main.url = '{}'", nats.url());
     let worker = Instance::start("worker", &config).await;
     let sender = shop(&config).send_only().start().await.unwrap();
-    sender.template().unwrap().to("mail").convert_and_send("throttled").await.unwrap();
+    sender
+        .template()
+        .unwrap()
+        .to("mail")
+        .convert_and_send("throttled")
+        .await
+        .unwrap();
 
-    let is_degraded =
-        |it: &Scrape| it.has("listeners.mail", DEGRADED) && it.has("corriere_listener_instances", 1);
-    assert_alerts("degraded", &[worker.scrape_when(is_degraded).await], &["ComponentIsDegraded"]);
+    let is_degraded = |it: &Scrape| {
+        it.has("listeners.mail", DEGRADED) && it.has("corriere_listener_instances", 1)
+    };
+    assert_alerts(
+        "degraded",
+        &[worker.scrape_when(is_degraded).await],
+        &["ComponentIsDegraded"],
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

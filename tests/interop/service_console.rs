@@ -38,7 +38,11 @@ static IS_ANYONE_AT_HOME: AtomicBool = AtomicBool::new(false);
 )]
 async fn charge_order(order: Value, template: Bean<JmsTemplate>) -> anyhow::Result<()> {
     let (id, customer) = (&order["id"], &order["customer"]);
-    ensure!(customer.is_object(), "{} is not a customer", customer.as_str().unwrap_or("null"));
+    ensure!(
+        customer.is_object(),
+        "{} is not a customer",
+        customer.as_str().unwrap_or("null")
+    );
     let can_pay = order["payment"] != "card" || IS_GATEWAY_UP.load(Ordering::Relaxed);
     ensure!(can_pay, "payment gateway returned HTTP 503 for order {id}");
     tokio::time::sleep(Duration::from_millis(order["millis"].as_u64().unwrap_or(0))).await;
@@ -47,22 +51,38 @@ async fn charge_order(order: Value, template: Bean<JmsTemplate>) -> anyhow::Resu
 }
 
 /// The second subscriber, which a retry must not reach.
-#[jms_listener(topic = "orders", subscription = "statistics", durable = true, shared = true)]
+#[jms_listener(
+    topic = "orders",
+    subscription = "statistics",
+    durable = true,
+    shared = true
+)]
 async fn count_order(_order: Value) {}
 
-#[jms_listener(queue = "receipts", concurrency = "2-2", redelivery(initial_delay = "10m"))]
+#[jms_listener(
+    queue = "receipts",
+    concurrency = "2-2",
+    redelivery(initial_delay = "10m")
+)]
 async fn mail_receipt(order: Value) -> anyhow::Result<()> {
     if order["bounces"] == true {
         return Err(std::io::Error::other("451 mailbox busy")).context("cannot send the receipt");
     }
-    tokio::time::sleep(Duration::from_millis(order["mail_millis"].as_u64().unwrap_or(0))).await;
+    tokio::time::sleep(Duration::from_millis(
+        order["mail_millis"].as_u64().unwrap_or(0),
+    ))
+    .await;
     Ok(())
 }
 
 /// Sends more than the queue holds, so that a row of the outbox fails.
 #[corriere::scheduled(cron = "0 3 29 2 *")]
 async fn archive_orders(_inbox: Inbox, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
-    template.to("archive").convert_and_send_batch(&["January", "February"]).await.map(drop)
+    template
+        .to("archive")
+        .convert_and_send_batch(&["January", "February"])
+        .await
+        .map(drop)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -99,7 +119,12 @@ async fn send(
 ) {
     for body in bodies {
         let parcel = body["parcel"].as_str().unwrap_or_default();
-        template.to(destination.as_str()).property("parcel", parcel).convert_and_send(&body).await.unwrap();
+        template
+            .to(destination.as_str())
+            .property("parcel", parcel)
+            .convert_and_send(&body)
+            .await
+            .unwrap();
     }
 }
 
@@ -107,26 +132,51 @@ async fn send(
 #[ignore = "needs Chromium, Node.js and playwright-core"]
 async fn developer_retries_one_cause_and_opens_every_page_of_the_console() {
     let directory = tempfile::tempdir().unwrap();
-    let listeners =
-        [charge_order::DEF, count_order::DEF, mail_receipt::DEF, archive_orders::DEF, Parcel::DEFS];
+    let listeners = [
+        charge_order::DEF,
+        count_order::DEF,
+        mail_receipt::DEF,
+        archive_orders::DEF,
+        Parcel::DEFS,
+    ];
     let builder = application_builder(CONFIG).listeners(listeners);
-    let builder =
-        builder.set("data_sources.db.url", format!("sqlite:{}/shop.db", directory.path().display()));
+    let builder = builder.set(
+        "data_sources.db.url",
+        format!("sqlite:{}/shop.db", directory.path().display()),
+    );
     let app = builder.start().await.unwrap();
-    let empty =
-        with_console(application_builder("management.console_read_only = true")).start().await.unwrap();
+    let empty = with_console(application_builder("management.console_read_only = true"))
+        .start()
+        .await
+        .unwrap();
 
     let router = Router::new()
         .route("/send/{destination}", post(send))
-        .route("/repair", post(async || IS_GATEWAY_UP.store(true, Ordering::Relaxed)))
+        .route(
+            "/repair",
+            post(async || IS_GATEWAY_UP.store(true, Ordering::Relaxed)),
+        )
         .nest_service("/ops/messaging", corriere::console::router(&app))
         .with_state(app.template().unwrap());
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let urls = [format!("http://{}", socket.local_addr().unwrap()), empty.console_url().unwrap()];
+    let urls = [
+        format!("http://{}", socket.local_addr().unwrap()),
+        empty.console_url().unwrap(),
+    ];
     let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));
 
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/service-console.js");
-    assert!(Command::new("node").arg(script).args(urls).status().unwrap().success());
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/interop/node/service-console.js"
+    );
+    assert!(
+        Command::new("node")
+            .arg(script)
+            .args(urls)
+            .status()
+            .unwrap()
+            .success()
+    );
     app.stop().await;
     empty.stop().await;
 }

@@ -33,9 +33,10 @@ async fn get_quote(request: GetQuote) -> Result<GetQuoteResponse, ListenerError>
     match request.item.as_str() {
         "unknown" => Err(ListenerError::reject("no such item")),
         "crash" => Err(ListenerError::dead_letter("a secret")),
-        item => {
-            Ok(GetQuoteResponse { namespace: "urn:quotes", quote: format!("{} x {item}", request.quantity) })
-        }
+        item => Ok(GetQuoteResponse {
+            namespace: "urn:quotes",
+            quote: format!("{} x {item}", request.quantity),
+        }),
     }
 }
 
@@ -43,13 +44,27 @@ async fn get_quote(request: GetQuote) -> Result<GetQuoteResponse, ListenerError>
 #[ignore = "needs Java and Axis; run `cargo xtask release-check slow`"]
 async fn axis_gets_replies_and_faults_from_a_listener() {
     let config = "[broker]\nname = 'axis'\nlisten = ['tcp://127.0.0.1:0']";
-    let app = application_builder(config).listeners([get_quote::DEF]).start().await.unwrap();
+    let app = application_builder(config)
+        .listeners([get_quote::DEF])
+        .start()
+        .await
+        .unwrap();
     // `cargo xtask interop` builds this jar in the target directory.
-    let transport = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("axis-jms.jar");
-    let mut jars: Vec<_> = JARS.split(' ').map(|jar| format!("/usr/share/java/{jar}.jar")).collect();
+    let transport = std::env::current_exe()
+        .unwrap()
+        .ancestors()
+        .nth(3)
+        .unwrap()
+        .join("axis-jms.jar");
+    let mut jars: Vec<_> = JARS
+        .split(' ')
+        .map(|jar| format!("/usr/share/java/{jar}.jar"))
+        .collect();
     jars.push(transport.display().to_string());
     let mut java = Command::new("java");
-    java.arg("-cp").arg(jars.join(":")).arg("interop/java/axis/AxisClient.java");
+    java.arg("-cp")
+        .arg(jars.join(":"))
+        .arg("interop/java/axis/AxisClient.java");
     java.arg(format!("tcp://{}", address(&app, "tcp")));
     let expected = [("Client", "Server"), ("Sender", "Receiver")].map(|(sender, receiver)| {
         format!(
@@ -58,7 +73,10 @@ async fn axis_gets_replies_and_faults_from_a_listener() {
              MustUnderstand: header `Signature` is not supported\n"
         )
     });
-    assert_eq!(spawn_blocking(move || output_of(&java)).await.unwrap(), expected.concat());
+    assert_eq!(
+        spawn_blocking(move || output_of(&java)).await.unwrap(),
+        expected.concat()
+    );
     app.stop().await;
 }
 
@@ -76,16 +94,30 @@ async fn zeep_publishes_subscribes_and_pulls_notifications() {
     let consumer = axum::Router::new().route("/events", axum::routing::post(record));
     tokio::spawn(async move { axum::serve(listener, consumer).await });
 
-    let config = format!("[broker]\nname = 'zeep'\nlisten = ['http://127.0.0.1:0?wsn.pushOrigins={origin}']");
+    let config = format!(
+        "[broker]\nname = 'zeep'\nlisten = ['http://127.0.0.1:0?wsn.pushOrigins={origin}']"
+    );
     let app = start_application(&config).await;
     let mut python = Command::new("/usr/bin/python3");
-    python.arg("interop/python/wsn_client.py").arg(address(&app, "http")).arg(format!("{origin}/events"));
+    python
+        .arg("interop/python/wsn_client.py")
+        .arg(address(&app, "http"))
+        .arg(format!("{origin}/events"));
     spawn_blocking(move || output_of(&python)).await.unwrap();
-    wait_until("all notifications are pushed", || pushed.lock().unwrap().len() >= 4).await;
+    wait_until("all notifications are pushed", || {
+        pushed.lock().unwrap().len() >= 4
+    })
+    .await;
     let pushed = pushed.lock().unwrap().clone();
     for version in ["schemas.xmlsoap.org/soap/envelope", "2003/05/soap-envelope"] {
-        let bodies: Vec<_> = pushed.iter().filter(|body| body.contains(version)).collect();
-        assert!(bodies[0].contains("tea &amp; &lt;milk&gt;") && bodies[1].contains("Köln"), "{bodies:?}");
+        let bodies: Vec<_> = pushed
+            .iter()
+            .filter(|body| body.contains(version))
+            .collect();
+        assert!(
+            bodies[0].contains("tea &amp; &lt;milk&gt;") && bodies[1].contains("Köln"),
+            "{bodies:?}"
+        );
     }
     app.stop().await;
 }

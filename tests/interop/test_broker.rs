@@ -41,11 +41,20 @@ impl TestBroker {
 
     /// Receives the next message from `queue`. Panics on timeout.
     pub(crate) async fn receive(&self, queue: &str) -> Message {
-        self.template().from(queue).receive().await.unwrap().unwrap()
+        self.template()
+            .from(queue)
+            .receive()
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     pub(crate) fn stats(&self, queue: &str) -> DestinationStats {
-        self.app.broker().unwrap().counts(&Destination::queue(queue).unwrap()).unwrap_or_default()
+        self.app
+            .broker()
+            .unwrap()
+            .counts(&Destination::queue(queue).unwrap())
+            .unwrap_or_default()
     }
 
     /// Stops the broker as SIGTERM would, without waiting for clients.

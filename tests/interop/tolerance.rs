@@ -19,8 +19,13 @@ const COMPATIBILITY_PAGE: &str = include_str!("../../docs/activemq-compatibility
 /// Returns the first column of the table of odd input.
 fn documented_differences() -> BTreeSet<&'static str> {
     let (_, section) = COMPATIBILITY_PAGE.split_once("## Odd input").unwrap();
-    let table = section.lines().skip_while(|line| !line.starts_with("| ---")).skip(1);
-    table.map_while(|row| Some(row.strip_prefix("| ")?.split_once(" | ")?.0)).collect()
+    let table = section
+        .lines()
+        .skip_while(|line| !line.starts_with("| ---"))
+        .skip(1);
+    table
+        .map_while(|row| Some(row.strip_prefix("| ")?.split_once(" | ")?.0))
+        .collect()
 }
 
 async fn compare(default_seed: u64, rounds: u32) {
@@ -31,13 +36,23 @@ async fn compare(default_seed: u64, rounds: u32) {
     );
     let app = start_application(&config).await;
     let [openwire, stomp] = app.listen_urls().try_into().unwrap();
-    let arguments = [openwire, stomp, seed.cast_signed().to_string(), rounds.to_string()];
+    let arguments = [
+        openwire,
+        stomp,
+        seed.cast_signed().to_string(),
+        rounds.to_string(),
+    ];
     // The run is too short for the optimising compiler to earn its CPU time.
     let mut command = Command::new("java");
-    command.arg("-XX:TieredStopAtLevel=1").args(java::command("Tolerance", &arguments).get_args());
+    command
+        .arg("-XX:TieredStopAtLevel=1")
+        .args(java::command("Tolerance", &arguments).get_args());
     let output = output_of(&command);
     assert!(!output.contains("unexpected "), "{output}");
-    let found: BTreeSet<_> = output.lines().filter_map(|line| line.strip_prefix("listed ")).collect();
+    let found: BTreeSet<_> = output
+        .lines()
+        .filter_map(|line| line.strip_prefix("listed "))
+        .collect();
     assert_eq!(found, documented_differences());
     app.stop().await;
 }

@@ -16,7 +16,10 @@ async fn run(script: &str, scheme: &str, query: &str, expected: &str, jobs: u64)
     ))
     .unwrap()
     .set("broker.name", format!("web-{scheme}"))
-    .set("broker.listen", vec![format!("{scheme}://127.0.0.1:0{query}")])
+    .set(
+        "broker.listen",
+        vec![format!("{scheme}://127.0.0.1:0{query}")],
+    )
     .listeners([])
     .start()
     .await
@@ -24,7 +27,10 @@ async fn run(script: &str, scheme: &str, query: &str, expected: &str, jobs: u64)
     let output = output_of(Command::new("node").args([script, &address(&app, scheme)]));
     assert_eq!(output.trim(), expected);
     let counts = || app.broker().unwrap().counts(&queue("jobs")).unwrap();
-    wait_until("the messages are acknowledged", || counts().acknowledged == jobs).await;
+    wait_until("the messages are acknowledged", || {
+        counts().acknowledged == jobs
+    })
+    .await;
     app.stop().await;
 }
 
@@ -37,5 +43,12 @@ async fn rhea_sends_and_receives_over_websocket() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium, Node.js and playwright-core"]
 async fn browser_chats_over_the_ajax_protocol() {
-    run("interop/node/chat-page.js", "http", "?ajax=true&allowedOrigins=*", "job", 2).await;
+    run(
+        "interop/node/chat-page.js",
+        "http",
+        "?ajax=true&allowedOrigins=*",
+        "job",
+        2,
+    )
+    .await;
 }

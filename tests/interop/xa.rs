@@ -9,7 +9,13 @@ use corriere_tests::process::KillOnDrop;
 
 /// Starts `command`, and returns the process and the lines of its output.
 fn spawn(command: &mut Command) -> (KillOnDrop, impl Iterator<Item = String> + use<>) {
-    let mut process = KillOnDrop(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut process = KillOnDrop(
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
     let output = BufReader::new(process.0.stdout.take().unwrap());
     (process, output.lines().map(Result::unwrap))
 }
@@ -25,7 +31,12 @@ fn assert_recovers(mut broker: Command) {
         if line == "restart" {
             drop(running.take());
             let (_, output) = running.insert(spawn(&mut broker));
-            writeln!(manager.0.stdin.as_mut().unwrap(), "{}", output.next().unwrap()).unwrap();
+            writeln!(
+                manager.0.stdin.as_mut().unwrap(),
+                "{}",
+                output.next().unwrap()
+            )
+            .unwrap();
         } else {
             results.push(line);
         }

@@ -38,8 +38,10 @@ fn post(runtime: &Runtime, count: u32, budget: usize) -> bool {
 fn concurrent_callers_execute_every_effect_once_and_in_order() {
     for budget in [1, 256] {
         loom::model(move || {
-            let runtime =
-                Arc::new(Runtime { state: Mutex::new((EffectQueue::new(), 0)), executed: Mutex::default() });
+            let runtime = Arc::new(Runtime {
+                state: Mutex::new((EffectQueue::new(), 0)),
+                executed: Mutex::default(),
+            });
             let callers: [JoinHandle<()>; 3] = [1, 1, 2].map(|count| {
                 let runtime = Arc::clone(&runtime);
                 thread::spawn(move || {
@@ -50,7 +52,9 @@ fn concurrent_callers_execute_every_effect_once_and_in_order() {
                     }
                 })
             });
-            callers.into_iter().for_each(|caller| caller.join().unwrap());
+            callers
+                .into_iter()
+                .for_each(|caller| caller.join().unwrap());
             assert_eq!(*runtime.executed.lock(), [0, 1, 2, 3]);
             assert_eq!(runtime.state.lock().queue().executor(), None);
         });

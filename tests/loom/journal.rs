@@ -29,7 +29,12 @@ struct Journal {
 impl Journal {
     fn write(&self, take: impl FnOnce() -> Option<WriteGroup>) {
         let mut written = self.written.lock();
-        written.extend(take().into_iter().flat_map(|group| group.waiters).map(|waiter| waiter.completion));
+        written.extend(
+            take()
+                .into_iter()
+                .flat_map(|group| group.waiters)
+                .map(|waiter| waiter.completion),
+        );
         self.changed.notify_all();
     }
 
@@ -71,10 +76,17 @@ fn check(fsync: fn(&Journal), before_shutdown: fn(&Journal)) {
                 acks.write(|| acks.queue.take_fast_path(true, |_| true));
             }
         });
-        let waiter = |completion| Waiter { durability: Durability::Durable, completion, rejection: None };
+        let waiter = |completion| Waiter {
+            durability: Durability::Durable,
+            completion,
+            rejection: None,
+        };
         journal.queue.push(waiter("send"), None).unwrap();
         for ack in ["ack 1", "ack 2"] {
-            journal.queue.push_fast_path(waiter(ack), Vec::new(), true).unwrap();
+            journal
+                .queue
+                .push_fast_path(waiter(ack), Vec::new(), true)
+                .unwrap();
         }
         before_shutdown(&journal);
         journal.queue.shut_down(ShutdownMode::Graceful);

@@ -71,14 +71,25 @@ impl Coverage {
         for (sum, count) in self.paging.iter_mut().zip(harness.model.paging_coverage()) {
             *sum += count;
         }
-        for (sum, count) in self.large_transactions.iter_mut().zip(harness.model.large_transaction_coverage())
+        for (sum, count) in self
+            .large_transactions
+            .iter_mut()
+            .zip(harness.model.large_transaction_coverage())
         {
             *sum += count;
         }
-        for (sum, count) in self.browsing.iter_mut().zip(harness.model.browse_coverage()) {
+        for (sum, count) in self
+            .browsing
+            .iter_mut()
+            .zip(harness.model.browse_coverage())
+        {
             *sum += count;
         }
-        for (sum, count) in self.durable_subs.iter_mut().zip(harness.model.durable_sub_coverage()) {
+        for (sum, count) in self
+            .durable_subs
+            .iter_mut()
+            .zip(harness.model.durable_sub_coverage())
+        {
             *sum += count;
         }
         for (sum, count) in self.windows.iter_mut().zip(harness.model.window_coverage()) {
@@ -87,10 +98,17 @@ impl Coverage {
         for (sum, count) in self.admin.iter_mut().zip(harness.model.admin_coverage()) {
             *sum += count;
         }
-        for (sum, count) in self.policies.iter_mut().zip(harness.model.policy_coverage()) {
+        for (sum, count) in self
+            .policies
+            .iter_mut()
+            .zip(harness.model.policy_coverage())
+        {
             *sum += count;
         }
-        let lost = self.temporaries.iter_mut().zip(harness.model.temporary_coverage());
+        let lost = self
+            .temporaries
+            .iter_mut()
+            .zip(harness.model.temporary_coverage());
         lost.for_each(|(sum, count)| *sum += count);
         for (sum, count) in self.acks_by_kind.iter_mut().zip(harness.acks_by_kind) {
             *sum += count;
@@ -100,7 +118,11 @@ impl Coverage {
         self.deferred_dead_letters += harness.model.deferred_dead_letters();
         self.restarts += harness.model.restarts();
         self.recovered_prepared += harness.model.recovered_prepared();
-        self.recalled += harness.dispatches.iter().filter(|(_, dispatch)| dispatch.epoch > 0).count() as u64;
+        self.recalled += harness
+            .dispatches
+            .iter()
+            .filter(|(_, dispatch)| dispatch.epoch > 0)
+            .count() as u64;
         self.overdrafts += harness.model.overdrafts();
         self.oversized_overtakes += harness.model.oversized_overtakes();
         for (_, outcome) in &harness.confirmations {

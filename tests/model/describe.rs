@@ -28,12 +28,19 @@ pub(crate) fn effects(effects: &Effects, log: &mut Vec<String>) {
         }
     }
     for (connection, subscription) in &effects.browse_ends {
-        log.push(format!("    c{} s{subscription} receives end of browse", connection.0));
+        log.push(format!(
+            "    c{} s{subscription} receives end of browse",
+            connection.0
+        ));
     }
     for (request_id, outcome) in &effects.admin_results {
         log.push(format!("    t{}: {outcome:?}", request_id.0));
     }
-    for (request_id, outcome) in effects.confirmations.iter().filter(|(_, outcome)| outcome.is_err()) {
+    for (request_id, outcome) in effects
+        .confirmations
+        .iter()
+        .filter(|(_, outcome)| outcome.is_err())
+    {
         log.push(format!("    t{}: {outcome:?}", request_id.0));
     }
 }
@@ -41,7 +48,11 @@ pub(crate) fn effects(effects: &Effects, log: &mut Vec<String>) {
 /// Formats an input to the broker engine as a single line of text.
 pub(crate) fn input(input: &Input) -> String {
     match input {
-        Input::Command { connection, request_id, command } => {
+        Input::Command {
+            connection,
+            request_id,
+            command,
+        } => {
             let command = match command {
                 Command::Send(send) => {
                     let headers = send.message.headers();
@@ -52,7 +63,9 @@ pub(crate) fn input(input: &Input) -> String {
                         headers.priority.level(),
                         headers.delivery_mode,
                         send.message.size(),
-                        headers.expiration.map(|expiration| expiration.0 % 1_000_000),
+                        headers
+                            .expiration
+                            .map(|expiration| expiration.0 % 1_000_000),
                         send.transaction.as_ref().map(ToString::to_string)
                     )
                 }
@@ -78,10 +91,19 @@ pub(crate) fn input(input: &Input) -> String {
             };
             format!("c{} t{} {command}", connection.0, request_id.0)
         }
-        Input::Admin { request_id, request: AdminRequest::Apply(request) } => {
-            let messages: Vec<_> =
-                request.messages.iter().map(|(_, message)| id_of(message).to_string()).collect();
-            format!("t{} {:?} of {:?}: {messages:?}", request_id.0, request.action, request.source)
+        Input::Admin {
+            request_id,
+            request: AdminRequest::Apply(request),
+        } => {
+            let messages: Vec<_> = request
+                .messages
+                .iter()
+                .map(|(_, message)| id_of(message).to_string())
+                .collect();
+            format!(
+                "t{} {:?} of {:?}: {messages:?}",
+                request_id.0, request.action, request.source
+            )
         }
         other => format!("{other:?}"),
     }
@@ -89,13 +111,26 @@ pub(crate) fn input(input: &Input) -> String {
 
 fn describe_operation(operation: &StoreOperation) -> String {
     match operation {
-        StoreOperation::Append { recipients, message, transaction, .. } => {
-            let suffix = if transaction.is_some() { " (transacted)" } else { "" };
+        StoreOperation::Append {
+            recipients,
+            message,
+            transaction,
+            ..
+        } => {
+            let suffix = if transaction.is_some() {
+                " (transacted)"
+            } else {
+                ""
+            };
             let names = recipients.iter().map(|to| match &to.subscription {
                 Some(name) => format!("{name} on {}", to.destination),
                 None => to.destination.to_string(),
             });
-            format!("append {} to {}{suffix}", id_of(message), Vec::from_iter(names).join(", "))
+            format!(
+                "append {} to {}{suffix}",
+                id_of(message),
+                Vec::from_iter(names).join(", ")
+            )
         }
         other => format!("{other:?}"),
     }

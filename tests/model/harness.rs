@@ -12,15 +12,18 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
-use corriere_broker_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
+use corriere_broker_store::{
+    Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId,
+};
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
-    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Cursor, Dispatch,
-    ProviderError, SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,
+    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Cursor,
+    Dispatch, ProviderError, SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
-    ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryOverrides,
-    RedeliveryPolicy, SessionId, SubscriptionId, Timestamp, TransactionId, Xid,
+    ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId,
+    RedeliveryOverrides, RedeliveryPolicy, SessionId, SubscriptionId, Timestamp, TransactionId,
+    Xid,
 };
 use corriere_tests::model::{CheckResult, Model, Violation};
 
@@ -109,13 +112,22 @@ pub(crate) struct SubscribeOptions {
 impl SubscribeOptions {
     /// Returns options that override the destination's redelivery policy.
     pub(crate) fn with_policy(policy: RedeliveryPolicy) -> Self {
-        Self { policy: Some(policy), ..Self::default() }
+        Self {
+            policy: Some(policy),
+            ..Self::default()
+        }
     }
 }
 
 impl Default for MessageSpec {
     fn default() -> Self {
-        Self { priority: 4, persistent: true, size: 10, ttl_ms: None, transacted: false }
+        Self {
+            priority: 4,
+            persistent: true,
+            size: 10,
+            ttl_ms: None,
+            transacted: false,
+        }
     }
 }
 
@@ -162,7 +174,11 @@ impl Harness {
     /// Limits the store operations that share a batch, and the messages that a queue reads ahead. The limits that defer
     /// work to a task stay, because this model predicts all effects of each step. `store/crash/mixed` covers those.
     pub(crate) fn with_store_limits(mut self, batch_operations: usize, loads: usize) -> Self {
-        self.limits = StepLimits { batch_operations, loads, ..self.limits };
+        self.limits = StepLimits {
+            batch_operations,
+            loads,
+            ..self.limits
+        };
         self.machine = self.machine.with_step_limits(self.limits);
         self
     }
@@ -191,10 +207,16 @@ impl Harness {
     }
 
     fn step(&mut self, input: Input) -> CheckResult {
-        self.log.push(format!("{} {}", self.now.0 % 1_000_000, describe::input(&input)));
+        self.log.push(format!(
+            "{} {}",
+            self.now.0 % 1_000_000,
+            describe::input(&input)
+        ));
         self.model.apply(self.now, &input);
         let step = catch_unwind(AssertUnwindSafe(|| self.machine.step(self.now, input)));
-        let Ok(effects) = step else { return Err(Violation("the machine panicked".to_owned())) };
+        let Ok(effects) = step else {
+            return Err(Violation("the machine panicked".to_owned()));
+        };
         describe::effects(&effects, &mut self.log);
         self.wake_at = effects.wake_at;
         self.model.check(&effects, &self.machine)?;
@@ -209,7 +231,8 @@ impl Harness {
         }
         for (connection, batch) in effects.deliveries {
             for dispatch in batch {
-                self.oracle.record_delivery(connection, &dispatch, &self.confirmations)?;
+                self.oracle
+                    .record_delivery(connection, &dispatch, &self.confirmations)?;
                 self.dispatches.push((connection, dispatch));
             }
         }
@@ -231,7 +254,9 @@ impl Harness {
         while let Some(wake_at) = self.wake_at.filter(|wake_at| *wake_at <= until) {
             wakes = if wake_at > self.now { 0 } else { wakes + 1 };
             if wakes > 3 {
-                return Err(Violation(format!("the machine repeatedly requests a wakeup at {wake_at}")));
+                return Err(Violation(format!(
+                    "the machine repeatedly requests a wakeup at {wake_at}"
+                )));
             }
             self.now = self.now.max(wake_at);
             self.input(Input::Tick)?;
@@ -250,16 +275,26 @@ impl Harness {
         let client_id = self.free_client_id();
         self.oracle.record_connect(connection, client_id);
         let client_id = client_id.map(Into::into);
-        self.input(Input::Connect { connection, identity, client_id, peer: None })?;
+        self.input(Input::Connect {
+            connection,
+            identity,
+            client_id,
+            peer: None,
+        })?;
         self.connections.push(connection);
         Ok(connection)
     }
 
     /// Returns a client id that no open connection uses.
     fn free_client_id(&self) -> Option<&'static str> {
-        let is_taken =
-            |client_id: &&str| self.connections.iter().any(|it| self.client_id(*it) == Some(client_id));
-        CLIENT_IDS.into_iter().find(|client_id| !is_taken(client_id))
+        let is_taken = |client_id: &&str| {
+            self.connections
+                .iter()
+                .any(|it| self.client_id(*it) == Some(client_id))
+        };
+        CLIENT_IDS
+            .into_iter()
+            .find(|client_id| !is_taken(client_id))
     }
 
     pub(crate) fn client_id(&self, connection: ConnectionKey) -> Option<&'static str> {
@@ -267,14 +302,30 @@ impl Harness {
     }
 
     /// Opens a session with one producer.
-    pub(crate) fn open_session(&mut self, connection: ConnectionKey) -> Result<SessionKey, Violation> {
+    pub(crate) fn open_session(
+        &mut self,
+        connection: ConnectionKey,
+    ) -> Result<SessionKey, Violation> {
         let (session, producer) = (SessionId(self.next_id()), ProducerId(self.next_id()));
         let identity: Arc<str> = format!("P{}", producer.0).into();
-        self.command(connection, Command::OpenSession { session, mode: AcknowledgeMode::Client })?;
-        let open =
-            Command::OpenProducer { producer, session, identity: Arc::clone(&identity), destination: None };
+        self.command(
+            connection,
+            Command::OpenSession {
+                session,
+                mode: AcknowledgeMode::Client,
+            },
+        )?;
+        let open = Command::OpenProducer {
+            producer,
+            session,
+            identity: Arc::clone(&identity),
+            destination: None,
+        };
         self.command(connection, open)?;
-        let key = SessionKey { connection, session };
+        let key = SessionKey {
+            connection,
+            session,
+        };
         self.sessions.push(ClientSession {
             key,
             transaction: None,
@@ -293,7 +344,12 @@ impl Harness {
         credit: Credit,
         options: SubscribeOptions,
     ) -> Result<SubscriptionId, Violation> {
-        let SubscribeOptions { default_prefetch, policy, no_local, durable_name } = options;
+        let SubscribeOptions {
+            default_prefetch,
+            policy,
+            no_local,
+            durable_name,
+        } = options;
         let subscription = SubscriptionId(self.next_id());
         let subscribe = Subscribe {
             subscription,
@@ -311,7 +367,10 @@ impl Harness {
             cursor: Cursor::default(),
             options: SubscriptionOptions::default(),
         };
-        self.command(session.connection, Command::OpenSubscription(Box::new(subscribe)))?;
+        self.command(
+            session.connection,
+            Command::OpenSubscription(Box::new(subscribe)),
+        )?;
         Ok(subscription)
     }
 
@@ -321,7 +380,11 @@ impl Harness {
         destination: &Destination,
         spec: MessageSpec,
     ) -> Result<MessageId, Violation> {
-        let transaction = if spec.transacted { Some(self.transaction(session)?) } else { None };
+        let transaction = if spec.transacted {
+            Some(self.transaction(session)?)
+        } else {
+            None
+        };
         let now = self.now;
         let client = self.session(session);
         client.last = None;
@@ -333,15 +396,25 @@ impl Harness {
         headers.destination = Some(destination.clone());
         headers.message_id = Some(id.clone());
         headers.timestamp = now;
-        headers.expiration = spec.ttl_ms.map(|ttl_ms| now.saturating_add(Duration::from_millis(ttl_ms)));
+        headers.expiration = spec
+            .ttl_ms
+            .map(|ttl_ms| now.saturating_add(Duration::from_millis(ttl_ms)));
         headers.priority = Priority::new(spec.priority).expect("priority is between 0 and 9");
-        headers.delivery_mode =
-            if spec.persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        headers.delivery_mode = if spec.persistent {
+            DeliveryMode::Persistent
+        } else {
+            DeliveryMode::NonPersistent
+        };
         let message = Arc::new(message);
         if spec.persistent && !destination.is_temporary() {
             self.session(session).last = Some((Arc::clone(&message), transaction.clone()));
         }
-        let send = SendMessage { producer, message, transaction, timeout: None };
+        let send = SendMessage {
+            producer,
+            message,
+            transaction,
+            timeout: None,
+        };
         self.command(session.connection, Command::Send(send))?;
         Ok(id)
     }
@@ -355,7 +428,9 @@ impl Harness {
     pub(crate) fn resend(&mut self, session: SessionKey, transacted: bool) -> CheckResult {
         let client = self.session(session);
         let producer = client.producer;
-        let Some((message, original_transaction)) = client.last.clone() else { return Ok(()) };
+        let Some((message, original_transaction)) = client.last.clone() else {
+            return Ok(());
+        };
         let is_open = original_transaction.is_some_and(|original_transaction| {
             self.model.transactions().iter().any(|transaction| {
                 transaction.key.1 == original_transaction
@@ -363,15 +438,33 @@ impl Harness {
                     && transaction.completion_batch.is_none()
             })
         });
-        let is_blocked = self.model.blocked_sends().iter().any(|pending| pending.message == message);
-        let is_to_topic = message.headers().destination.as_ref().is_some_and(Destination::is_topic);
-        let is_undetectable = is_to_topic && !self.model.would_detect_resend(session.connection, &message);
+        let is_blocked = self
+            .model
+            .blocked_sends()
+            .iter()
+            .any(|pending| pending.message == message);
+        let is_to_topic = message
+            .headers()
+            .destination
+            .as_ref()
+            .is_some_and(Destination::is_topic);
+        let is_undetectable =
+            is_to_topic && !self.model.would_detect_resend(session.connection, &message);
         if is_open || is_blocked || is_undetectable {
             return Ok(());
         }
-        let transaction = if transacted { Some(self.transaction(session)?) } else { None };
+        let transaction = if transacted {
+            Some(self.transaction(session)?)
+        } else {
+            None
+        };
         self.session(session).last = Some((Arc::clone(&message), transaction.clone()));
-        let send = SendMessage { producer, message, transaction, timeout: None };
+        let send = SendMessage {
+            producer,
+            message,
+            transaction,
+            timeout: None,
+        };
         self.command(session.connection, Command::Send(send))
     }
 
@@ -381,8 +474,17 @@ impl Harness {
             return Ok(());
         }
         let global = self.next_id().to_be_bytes().to_vec().into();
-        let transaction = TransactionId::Xa(Xid { format: 1, global, branch: "b".into() });
-        self.command(session.connection, Command::Begin { transaction: transaction.clone() })?;
+        let transaction = TransactionId::Xa(Xid {
+            format: 1,
+            global,
+            branch: "b".into(),
+        });
+        self.command(
+            session.connection,
+            Command::Begin {
+                transaction: transaction.clone(),
+            },
+        )?;
         self.session(session).transaction = Some(transaction);
         Ok(())
     }
@@ -390,11 +492,23 @@ impl Harness {
     /// Prepares the session's transaction for two-phase commit. If `xa_end_first` is set, sends `End` before
     /// `Prepare`.
     pub(crate) fn prepare(&mut self, session: SessionKey, xa_end_first: bool) -> CheckResult {
-        let Some(transaction) = self.session(session).transaction.take() else { return Ok(()) };
+        let Some(transaction) = self.session(session).transaction.take() else {
+            return Ok(());
+        };
         if xa_end_first {
-            self.command(session.connection, Command::End { transaction: transaction.clone() })?;
+            self.command(
+                session.connection,
+                Command::End {
+                    transaction: transaction.clone(),
+                },
+            )?;
         }
-        self.command(session.connection, Command::Prepare { transaction: transaction.clone() })?;
+        self.command(
+            session.connection,
+            Command::Prepare {
+                transaction: transaction.clone(),
+            },
+        )?;
         if matches!(transaction, TransactionId::Local(_)) && !xa_end_first {
             self.session(session).transaction = Some(transaction);
         }
@@ -412,9 +526,15 @@ impl Harness {
         self.command(
             connection,
             if commits {
-                Command::Commit { transaction, one_phase: false }
+                Command::Commit {
+                    transaction,
+                    one_phase: false,
+                }
             } else {
-                Command::Rollback { transaction, cause: None }
+                Command::Rollback {
+                    transaction,
+                    cause: None,
+                }
             },
         )
     }
@@ -428,11 +548,21 @@ impl Harness {
         kind: AckKind,
         transacted: bool,
     ) -> CheckResult {
-        let transaction = if transacted { Some(self.transaction(session)?) } else { None };
+        let transaction = if transacted {
+            Some(self.transaction(session)?)
+        } else {
+            None
+        };
         let (first, last) = range.into_inner();
         self.command(
             session.connection,
-            Command::Acknowledge(Ack { subscription, first, last, kind, transaction }),
+            Command::Acknowledge(Ack {
+                subscription,
+                first,
+                last,
+                kind,
+                transaction,
+            }),
         )
     }
 
@@ -442,18 +572,33 @@ impl Harness {
             return Ok(transaction.clone());
         }
         let transaction = TransactionId::Local(self.next_id());
-        self.command(session.connection, Command::Begin { transaction: transaction.clone() })?;
+        self.command(
+            session.connection,
+            Command::Begin {
+                transaction: transaction.clone(),
+            },
+        )?;
         self.session(session).transaction = Some(transaction.clone());
         Ok(transaction)
     }
 
     pub(crate) fn commit(&mut self, session: SessionKey) -> CheckResult {
-        let Some(transaction) = self.session(session).transaction.take() else { return Ok(()) };
-        self.command(session.connection, Command::Commit { transaction, one_phase: true })
+        let Some(transaction) = self.session(session).transaction.take() else {
+            return Ok(());
+        };
+        self.command(
+            session.connection,
+            Command::Commit {
+                transaction,
+                one_phase: true,
+            },
+        )
     }
 
     pub(crate) fn roll_back(&mut self, session: SessionKey) -> CheckResult {
-        let Some(transaction) = self.session(session).transaction.take() else { return Ok(()) };
+        let Some(transaction) = self.session(session).transaction.take() else {
+            return Ok(());
+        };
         let cause = Some(Cause::failure("rolled back by hand"));
         self.command(session.connection, Command::Rollback { transaction, cause })
     }
@@ -462,7 +607,12 @@ impl Harness {
     pub(crate) fn close_session(&mut self, session: SessionKey) -> CheckResult {
         self.roll_back(session)?;
         self.sessions.retain(|other| other.key != session);
-        self.command(session.connection, Command::CloseSession { session: session.session })
+        self.command(
+            session.connection,
+            Command::CloseSession {
+                session: session.session,
+            },
+        )
     }
 
     pub(crate) fn close(&mut self, connection: ConnectionKey) -> CheckResult {
@@ -482,20 +632,32 @@ impl Harness {
             _ => Vec::new(),
         };
         if let Command::Acknowledge(ack) = &command {
-            let count = unsettled.iter().filter(|number| (ack.first..=ack.last).contains(number)).count();
+            let count = unsettled
+                .iter()
+                .filter(|number| (ack.first..=ack.last).contains(number))
+                .count();
             self.acks_by_kind[ack_index(&ack.kind)] += count as u64;
         }
-        self.oracle.record_command(connection, request_id, &command, &unsettled);
-        self.input(Input::Command { connection, request_id, command })
+        self.oracle
+            .record_command(connection, request_id, &command, &unsettled);
+        self.input(Input::Command {
+            connection,
+            request_id,
+            command,
+        })
     }
 
     fn forget(&mut self, connection: ConnectionKey) {
         self.connections.retain(|other| *other != connection);
-        self.sessions.retain(|session| session.key.connection != connection);
+        self.sessions
+            .retain(|session| session.key.connection != connection);
     }
 
     fn session(&mut self, key: SessionKey) -> &mut ClientSession {
-        self.sessions.iter_mut().find(|session| session.key == key).expect("session is open")
+        self.sessions
+            .iter_mut()
+            .find(|session| session.key == key)
+            .expect("session is open")
     }
 
     fn next_id(&mut self) -> u64 {

@@ -20,7 +20,8 @@ use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, Test
 
 use crate::coverage::Coverage;
 use crate::harness::{
-    Harness, MessageSpec, SessionKey, SubscribeOptions, conversion, failure, postponed, queue, resource,
+    Harness, MessageSpec, SessionKey, SubscribeOptions, conversion, failure, postponed, queue,
+    resource,
 };
 use crate::operations::{AckAction, AdminKind, Operation, Pick, Target, Window};
 use crate::strategies;
@@ -47,7 +48,10 @@ fn broker_matches_reference_model_for_random_operation_sequences() {
 #[test]
 #[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
 fn random_operation_sequences_cover_every_event() {
-    run_until_covered(env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED), COVERING_CASES);
+    run_until_covered(
+        env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED),
+        COVERING_CASES,
+    );
 }
 
 /// Runs at least `cases` histories, and then more until every event has occurred.
@@ -59,7 +63,10 @@ fn run_until_covered(seed: u64, cases: u64) {
         }
         run_case(seed, case, &coverage);
     }
-    panic!("incomplete coverage, some counters are zero: {:?}", coverage.borrow());
+    panic!(
+        "incomplete coverage, some counters are zero: {:?}",
+        coverage.borrow()
+    );
 }
 
 /// Generates and runs one random history. If the broker deviates from the model, shrinks the history and
@@ -77,13 +84,21 @@ fn run_case(seed: u64, case: u64, coverage: &RefCell<Coverage>) {
     bytes[8..16].copy_from_slice(&case.to_le_bytes());
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
     let outcome = TestRunner::new_with_rng(runner_config, rng).run(
-        &(strategies::config(), any::<bool>(), strategies::history(), weighted(0.75)),
+        &(
+            strategies::config(),
+            any::<bool>(),
+            strategies::history(),
+            weighted(0.75),
+        ),
         |(config, supports_paging, history, priorities)| {
-            let config = BrokerConfig { prioritized_messages: priorities, ..config };
+            let config = BrokerConfig {
+                prioritized_messages: priorities,
+                ..config
+            };
             let batch_operations = [1, 2, 4_096][(case % 3) as usize];
             let loads = [1, 2, 256][(case / 3 % 3) as usize];
-            let mut harness =
-                Harness::with_paging(config, supports_paging).with_store_limits(batch_operations, loads);
+            let mut harness = Harness::with_paging(config, supports_paging)
+                .with_store_limits(batch_operations, loads);
             run_history(&mut harness, &history).map_err(|Violation(text)| {
                 TestCaseError::fail(format!("trace:\n{}\n\n{text}", harness.log()))
             })?;
@@ -94,8 +109,17 @@ fn run_case(seed: u64, case: u64, coverage: &RefCell<Coverage>) {
     if let Err(error) = outcome {
         let (reason, history) = match error {
             TestError::Fail(reason, (config, supports_paging, history, priorities)) => {
-                let config = BrokerConfig { prioritized_messages: priorities, ..config };
-                (reason, format!("{config:?}, paging: {supports_paging}\n{}", format_history(&history)))
+                let config = BrokerConfig {
+                    prioritized_messages: priorities,
+                    ..config
+                };
+                (
+                    reason,
+                    format!(
+                        "{config:?}, paging: {supports_paging}\n{}",
+                        format_history(&history)
+                    ),
+                )
             }
             TestError::Abort(reason) => (reason, String::new()),
         };
@@ -104,7 +128,10 @@ fn run_case(seed: u64, case: u64, coverage: &RefCell<Coverage>) {
 }
 
 fn format_history(history: &[Operation]) -> String {
-    history.iter().map(|operation| format!("    {operation:?},\n")).collect()
+    history
+        .iter()
+        .map(|operation| format!("    {operation:?},\n"))
+        .collect()
 }
 
 /// Applies each operation in `history`, then consumes all messages left in the broker.
@@ -144,7 +171,8 @@ fn destination(harness: &Harness, target: Target) -> Destination {
         Target::B => queue("b"),
         Target::Topic => Destination::topic("t").expect("valid destination name"),
         Target::Dlq
-            if harness.config().dead_letter_strategy == corriere_broker::DeadLetterStrategy::Shared =>
+            if harness.config().dead_letter_strategy
+                == corriere_broker::DeadLetterStrategy::Shared =>
         {
             queue("ActiveMQ.DLQ")
         }
@@ -177,7 +205,9 @@ fn subscription(
         .model
         .subscriptions()
         .iter()
-        .filter(|subscription| session_of(harness, subscription).is_some() && predicate(subscription))
+        .filter(|subscription| {
+            session_of(harness, subscription).is_some() && predicate(subscription)
+        })
         .collect();
     choose(pick, &candidates).map(|subscription| (*subscription).clone())
 }
@@ -198,12 +228,22 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
         }
         Operation::Connect => {}
         Operation::OpenSession { connection: pick } => {
-            if let Some(connection) = connection(harness, pick).filter(|_| harness.sessions.len() < 6) {
+            if let Some(connection) =
+                connection(harness, pick).filter(|_| harness.sessions.len() < 6)
+            {
                 harness.open_session(connection)?;
             }
         }
-        Operation::Subscribe { session: pick, target, credit, default_prefetch, policy, no_local } => {
-            if let Some(session) = session(harness, pick).filter(|_| harness.model.subscriptions().len() < 8)
+        Operation::Subscribe {
+            session: pick,
+            target,
+            credit,
+            default_prefetch,
+            policy,
+            no_local,
+        } => {
+            if let Some(session) =
+                session(harness, pick).filter(|_| harness.model.subscriptions().len() < 8)
             {
                 let destination = destination(harness, target);
                 let options = SubscribeOptions {
@@ -215,11 +255,19 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
                 harness.subscribe(session, &destination, credit, options)?;
             }
         }
-        Operation::SubscribeDurable { session: pick, name, other_topic, credit, policy, no_local } => {
-            if let Some(session) = session(harness, pick).filter(|_| harness.model.subscriptions().len() < 8)
+        Operation::SubscribeDurable {
+            session: pick,
+            name,
+            other_topic,
+            credit,
+            policy,
+            no_local,
+        } => {
+            if let Some(session) =
+                session(harness, pick).filter(|_| harness.model.subscriptions().len() < 8)
             {
-                let topic =
-                    Destination::topic(if other_topic { "u" } else { "t" }).expect("valid destination name");
+                let topic = Destination::topic(if other_topic { "u" } else { "t" })
+                    .expect("valid destination name");
                 let durable_name = Some(durable_name(name));
                 let options = SubscribeOptions {
                     default_prefetch: true,
@@ -230,7 +278,12 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
                 harness.subscribe(session, &topic, credit, options)?;
             }
         }
-        Operation::Admin { target, action: admin_action, to, every } => {
+        Operation::Admin {
+            target,
+            action: admin_action,
+            to,
+            every,
+        } => {
             let (from, to) = (destination(harness, target), destination(harness, to));
             let action = match admin_action {
                 AdminKind::Purge => AdminAction::Purge,
@@ -243,26 +296,48 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
         Operation::SetPrefetch { target, prefetch } => {
             harness.set_prefetch(&destination(harness, target), u32::from(prefetch))?;
         }
-        Operation::Unsubscribe { connection: pick, name } => {
+        Operation::Unsubscribe {
+            connection: pick,
+            name,
+        } => {
             if let Some(connection) = connection(harness, pick) {
                 harness.command(
                     connection,
-                    Command::Unsubscribe { name: durable_name(name), is_shared: false },
+                    Command::Unsubscribe {
+                        name: durable_name(name),
+                        is_shared: false,
+                    },
                 )?;
             }
         }
-        Operation::Send { session: pick, target, priority, persistent, size, ttl_ms, transacted } => {
+        Operation::Send {
+            session: pick,
+            target,
+            priority,
+            persistent,
+            size,
+            ttl_ms,
+            transacted,
+        } => {
             if let Some(session) = session(harness, pick) {
                 let destination = destination(harness, target);
                 let (size, ttl_ms) = (usize::from(size), ttl_ms.map(u64::from));
                 harness.send(
                     session,
                     &destination,
-                    MessageSpec { priority, persistent, size, ttl_ms, transacted },
+                    MessageSpec {
+                        priority,
+                        persistent,
+                        size,
+                        ttl_ms,
+                        transacted,
+                    },
                 )?;
             }
         }
-        Operation::Advance { millis } => harness.advance(Duration::from_millis(u64::from(millis)))?,
+        Operation::Advance { millis } => {
+            harness.advance(Duration::from_millis(u64::from(millis)))?
+        }
         Operation::PauseStore => harness.store_paused = true,
         Operation::CompleteBatches { count: 255 } => {
             harness.store_paused = false;
@@ -277,29 +352,45 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
         Operation::SetStoreFull { is_full } => harness.set_store_full(is_full)?,
         Operation::RejectAppends => harness.reject_appends()?,
         Operation::CorruptBodies { count } => harness.failing_loads = count,
-        Operation::Restart { surviving_batches, clock_rewind } => {
-            harness
-                .restart(usize::from(surviving_batches), Duration::from_millis(u64::from(clock_rewind)))?;
+        Operation::Restart {
+            surviving_batches,
+            clock_rewind,
+        } => {
+            harness.restart(
+                usize::from(surviving_batches),
+                Duration::from_millis(u64::from(clock_rewind)),
+            )?;
         }
         Operation::ListPrepared { connection: pick } => {
             if let Some(connection) = connection(harness, pick) {
                 harness.command(connection, Command::Recover)?;
             }
         }
-        Operation::ResolvePrepared { connection: pick, transaction, commits } => {
+        Operation::ResolvePrepared {
+            connection: pick,
+            transaction,
+            commits,
+        } => {
             let prepared = harness.model.prepared();
-            if let (Some(connection), Some(xid)) = (connection(harness, pick), choose(transaction, &prepared))
+            if let (Some(connection), Some(xid)) =
+                (connection(harness, pick), choose(transaction, &prepared))
             {
                 harness.resolve_prepared(connection, xid.clone(), commits)?;
             }
         }
         Operation::FailBatches => harness.fail_batches()?,
-        Operation::CreateTemporary { connection: pick, is_topic } => {
+        Operation::CreateTemporary {
+            connection: pick,
+            is_topic,
+        } => {
             if let Some(connection) = connection(harness, pick) {
                 harness.create_temporary(connection, is_topic)?;
             }
         }
-        Operation::DeleteTemporary { connection: pick, temporary } => {
+        Operation::DeleteTemporary {
+            connection: pick,
+            temporary,
+        } => {
             let destination = destination(harness, Target::Temporary(temporary));
             if let Some(connection) = connection(harness, pick) {
                 harness.command(connection, Command::DeleteTemporary { destination })?;
@@ -317,64 +408,130 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
 
 fn apply_to_open_resource(harness: &mut Harness, operation: &Operation) -> CheckResult {
     match *operation {
-        Operation::MarkDelivered { subscription: pick, count } => {
-            let Some(subscription) = subscription(harness, pick, |subscription| subscription.is_open) else {
+        Operation::MarkDelivered {
+            subscription: pick,
+            count,
+        } => {
+            let Some(subscription) =
+                subscription(harness, pick, |subscription| subscription.is_open)
+            else {
                 return Ok(());
             };
             let (connection, id) = subscription.key;
             let in_buffer: Vec<u64> = harness.model.unsettled(connection, id);
-            let next = in_buffer.into_iter().filter(|number| *number > subscription.last_delivered);
+            let next = in_buffer
+                .into_iter()
+                .filter(|number| *number > subscription.last_delivered);
             if let Some(number) = next.take(usize::from(count)).last() {
-                harness.command(connection, Command::MarkDelivered { subscription: id, number })?;
+                harness.command(
+                    connection,
+                    Command::MarkDelivered {
+                        subscription: id,
+                        number,
+                    },
+                )?;
             }
         }
-        Operation::Acknowledge { subscription: pick, skip, count, ack, transacted } => {
+        Operation::Acknowledge {
+            subscription: pick,
+            skip,
+            count,
+            ack,
+            transacted,
+        } => {
             let has_unsettled = |subscription: &Subscription| {
-                !harness.model.unsettled(subscription.key.0, subscription.key.1).is_empty()
+                !harness
+                    .model
+                    .unsettled(subscription.key.0, subscription.key.1)
+                    .is_empty()
             };
             if let Some(subscription) = subscription(harness, pick, has_unsettled) {
                 acknowledge(harness, &subscription, (skip, count), ack, transacted)?;
             }
         }
-        Operation::GrantCredit { subscription: pick, credit } => {
-            let is_explicit =
-                |subscription: &Subscription| subscription.is_open && subscription.credit == Credit::Explicit;
+        Operation::GrantCredit {
+            subscription: pick,
+            credit,
+        } => {
+            let is_explicit = |subscription: &Subscription| {
+                subscription.is_open && subscription.credit == Credit::Explicit
+            };
             if let Some(subscription) = subscription(harness, pick, is_explicit) {
                 let (connection, subscription) = subscription.key;
-                harness
-                    .command(connection, Command::GrantCredit { subscription, credit: u32::from(credit) })?;
+                harness.command(
+                    connection,
+                    Command::GrantCredit {
+                        subscription,
+                        credit: u32::from(credit),
+                    },
+                )?;
             }
         }
         Operation::Drain { subscription: pick } => {
-            if let Some(subscription) = subscription(harness, pick, |subscription| subscription.is_open) {
+            if let Some(subscription) =
+                subscription(harness, pick, |subscription| subscription.is_open)
+            {
                 let (connection, subscription) = subscription.key;
                 harness.command(connection, Command::Drain { subscription })?;
             }
         }
-        Operation::ChangeWindow { subscription: pick, window: Window(prefetch, extension) } => {
-            if let Some(subscription) = subscription(harness, pick, |subscription| subscription.is_open) {
+        Operation::ChangeWindow {
+            subscription: pick,
+            window: Window(prefetch, extension),
+        } => {
+            if let Some(subscription) =
+                subscription(harness, pick, |subscription| subscription.is_open)
+            {
                 let (connection, subscription) = subscription.key;
-                harness.command(connection, Command::SetPrefetch { subscription, prefetch, extension })?;
+                harness.command(
+                    connection,
+                    Command::SetPrefetch {
+                        subscription,
+                        prefetch,
+                        extension,
+                    },
+                )?;
             }
         }
-        Operation::CloseSubscription { subscription: pick, delivered } => {
+        Operation::CloseSubscription {
+            subscription: pick,
+            delivered,
+        } => {
             if let Some(open) = subscription(harness, pick, |subscription| subscription.is_open) {
                 let (connection, subscription) = open.key;
-                let last_delivered = (open.last_delivered + u64::from(delivered)).min(open.last_dispatched);
-                harness.command(connection, Command::CloseSubscription { subscription, last_delivered })?;
+                let last_delivered =
+                    (open.last_delivered + u64::from(delivered)).min(open.last_dispatched);
+                harness.command(
+                    connection,
+                    Command::CloseSubscription {
+                        subscription,
+                        last_delivered,
+                    },
+                )?;
             }
         }
-        Operation::Browse { session: pick, target } => {
-            if let Some(session) = session(harness, pick).filter(|_| harness.model.browsers().len() < 6) {
+        Operation::Browse {
+            session: pick,
+            target,
+        } => {
+            if let Some(session) =
+                session(harness, pick).filter(|_| harness.model.browsers().len() < 6)
+            {
                 let destination = destination(harness, target);
                 harness.browse(session, &destination)?;
             }
         }
-        Operation::BrowseAction { browser: pick, browse_action } => {
+        Operation::BrowseAction {
+            browser: pick,
+            browse_action,
+        } => {
             let browser = choose(pick, harness.model.browsers()).cloned();
             if let Some(browser) = browser {
                 let (connection, subscription) = browser.key;
-                let session = SessionKey { connection, session: browser.session.id };
+                let session = SessionKey {
+                    connection,
+                    session: browser.session.id,
+                };
                 harness.apply_browse_action(session, subscription, browse_action)?;
             }
         }
@@ -388,7 +545,10 @@ fn apply_to_open_resource(harness: &mut Harness, operation: &Operation) -> Check
                 harness.roll_back(session)?;
             }
         }
-        Operation::Resend { session: pick, transacted } => {
+        Operation::Resend {
+            session: pick,
+            transacted,
+        } => {
             if let Some(session) = session(harness, pick) {
                 harness.resend(session, transacted)?;
             }
@@ -398,12 +558,18 @@ fn apply_to_open_resource(harness: &mut Harness, operation: &Operation) -> Check
                 harness.begin_xa(session)?;
             }
         }
-        Operation::Prepare { session: pick, xa_end_first } => {
+        Operation::Prepare {
+            session: pick,
+            xa_end_first,
+        } => {
             if let Some(session) = session(harness, pick) {
                 harness.prepare(session, xa_end_first)?;
             }
         }
-        Operation::Misuse { session: pick, misuse } => {
+        Operation::Misuse {
+            session: pick,
+            misuse,
+        } => {
             if let Some(session) = session(harness, pick) {
                 harness.misuse(session, misuse)?;
             }
@@ -435,7 +601,9 @@ fn acknowledge(
     ack: AckAction,
     transacted: bool,
 ) -> CheckResult {
-    let Some(session) = session_of(harness, subscription) else { return Ok(()) };
+    let Some(session) = session_of(harness, subscription) else {
+        return Ok(());
+    };
     let (connection, id) = subscription.key;
     let unsettled = harness.model.unsettled(connection, id);
     let first = usize::from(skip) % unsettled.len();
@@ -449,18 +617,33 @@ fn acknowledge(
         AckAction::Standard => AckKind::Standard,
         AckAction::Individual => AckKind::Individual,
         AckAction::Poison => AckKind::Poison { cause: failure() },
-        AckAction::Undeliverable => AckKind::Undeliverable { reason: "too large for its consumer".into() },
+        AckAction::Undeliverable => AckKind::Undeliverable {
+            reason: "too large for its consumer".into(),
+        },
         AckAction::Expired => AckKind::Expired,
         AckAction::Unmatched => AckKind::Unmatched,
         AckAction::Retained => AckKind::Retained,
         AckAction::PossiblyDelivered => AckKind::PossiblyDelivered,
-        AckAction::Redelivered => AckKind::Redelivered { delay: None, cause: failure() },
-        AckAction::RedeliveredAfter(millis) => {
-            AckKind::Redelivered { delay: Some(Duration::from_millis(u64::from(millis))), cause: failure() }
-        }
-        AckAction::ConversionFailed => AckKind::Redelivered { delay: None, cause: conversion() },
-        AckAction::OutOfResources => AckKind::Redelivered { delay: None, cause: resource() },
-        AckAction::Postponed => AckKind::Redelivered { delay: None, cause: postponed() },
+        AckAction::Redelivered => AckKind::Redelivered {
+            delay: None,
+            cause: failure(),
+        },
+        AckAction::RedeliveredAfter(millis) => AckKind::Redelivered {
+            delay: Some(Duration::from_millis(u64::from(millis))),
+            cause: failure(),
+        },
+        AckAction::ConversionFailed => AckKind::Redelivered {
+            delay: None,
+            cause: conversion(),
+        },
+        AckAction::OutOfResources => AckKind::Redelivered {
+            delay: None,
+            cause: resource(),
+        },
+        AckAction::Postponed => AckKind::Redelivered {
+            delay: None,
+            cause: postponed(),
+        },
     };
     harness.acknowledge(session, id, range, kind, transacted)
 }
@@ -472,13 +655,23 @@ fn drain(harness: &mut Harness) -> CheckResult {
     harness.failing_loads = 0;
     harness.set_store_full(false)?;
     harness.complete_all()?;
-    for session in harness.sessions.iter().map(|session| session.key).collect::<Vec<_>>() {
+    for session in harness
+        .sessions
+        .iter()
+        .map(|session| session.key)
+        .collect::<Vec<_>>()
+    {
         harness.commit(session)?;
     }
     for connection in harness.connections.clone() {
         harness.close(connection)?;
     }
-    if harness.model.entries().iter().any(|entry| entry.is_quarantined) {
+    if harness
+        .model
+        .entries()
+        .iter()
+        .any(|entry| entry.is_quarantined)
+    {
         // A restart makes quarantined messages readable again.
         harness.restart(usize::MAX, Duration::ZERO)?;
         for connection in harness.connections.clone() {
@@ -498,9 +691,16 @@ fn drain(harness: &mut Harness) -> CheckResult {
                 .client_id(owner.connection)
                 .is_some_and(|client_id| *client_id == *durable_sub.name.client_id)
         });
-        let credit = Credit::Window { prefetch: 5, extension: None };
+        let credit = Credit::Window {
+            prefetch: 5,
+            extension: None,
+        };
         let (no_local, durable_name) = (durable_sub.no_local, Some(durable_sub.name.name));
-        let options = SubscribeOptions { no_local, durable_name, ..SubscribeOptions::default() };
+        let options = SubscribeOptions {
+            no_local,
+            durable_name,
+            ..SubscribeOptions::default()
+        };
         harness.subscribe(
             owner.expect("both client ids are connected"),
             &durable_sub.topic,
@@ -517,17 +717,33 @@ fn drain(harness: &mut Harness) -> CheckResult {
             .cloned()
             .collect();
         for destination in missing {
-            let credit = Credit::Window { prefetch: 5, extension: None };
+            let credit = Credit::Window {
+                prefetch: 5,
+                extension: None,
+            };
             harness.subscribe(session, &destination, credit, SubscribeOptions::default())?;
             consumed.push(destination);
         }
-        let open: Vec<_> =
-            harness.model.subscriptions().iter().map(|subscription| subscription.key).collect();
+        let open: Vec<_> = harness
+            .model
+            .subscriptions()
+            .iter()
+            .map(|subscription| subscription.key)
+            .collect();
         for (connection, subscription) in open {
             let unsettled = harness.model.unsettled(connection, subscription);
             if let (Some(&first), Some(&last)) = (unsettled.first(), unsettled.last()) {
-                let session = SessionKey { connection, session: session.session };
-                harness.acknowledge(session, subscription, first..=last, AckKind::Standard, false)?;
+                let session = SessionKey {
+                    connection,
+                    session: session.session,
+                };
+                harness.acknowledge(
+                    session,
+                    subscription,
+                    first..=last,
+                    AckKind::Standard,
+                    false,
+                )?;
             }
         }
         // Only an operator can remove parked messages.

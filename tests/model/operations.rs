@@ -300,7 +300,9 @@ impl Policy {
                 .with_non_blocking(true),
             Self::Unlimited => policy.with_maximum_redeliveries(None),
             Self::Listener => {
-                let mut policy = policy.with_maximum_redeliveries(Some(2)).with_initial_delay(base_delay);
+                let mut policy = policy
+                    .with_maximum_redeliveries(Some(2))
+                    .with_initial_delay(base_delay);
                 policy.scope = RetryScope::GroupOrConsumer;
                 policy
             }

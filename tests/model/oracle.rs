@@ -49,7 +49,10 @@ impl SendRecord {
         let headers = self.message.headers();
         !self.may_be_lost
             && headers.expiration.is_none()
-            && headers.destination.as_ref().is_some_and(|to| !to.is_topic() && !to.is_temporary())
+            && headers
+                .destination
+                .as_ref()
+                .is_some_and(|to| !to.is_topic() && !to.is_temporary())
     }
 
     /// Returns whether the broker must preserve the relative order of the two messages.
@@ -64,7 +67,10 @@ impl SendRecord {
 }
 
 fn is_final(kind: &AckKind) -> bool {
-    matches!(kind, AckKind::Standard | AckKind::Individual | AckKind::Unmatched)
+    matches!(
+        kind,
+        AckKind::Standard | AckKind::Individual | AckKind::Unmatched
+    )
 }
 
 #[derive(Debug)]
@@ -81,12 +87,20 @@ struct Delivery {
 type Source = (Destination, Option<String>);
 
 impl Oracle {
-    pub(crate) fn record_connect(&mut self, connection: ConnectionKey, client_id: Option<&'static str>) {
-        self.clients.extend(client_id.map(|client_id| (connection, client_id)));
+    pub(crate) fn record_connect(
+        &mut self,
+        connection: ConnectionKey,
+        client_id: Option<&'static str>,
+    ) {
+        self.clients
+            .extend(client_id.map(|client_id| (connection, client_id)));
     }
 
     pub(crate) fn client_id(&self, connection: ConnectionKey) -> Option<&'static str> {
-        self.clients.iter().find(|(other, _)| *other == connection).map(|(_, client_id)| *client_id)
+        self.clients
+            .iter()
+            .find(|(other, _)| *other == connection)
+            .map(|(_, client_id)| *client_id)
     }
 
     /// Records a command sent by a client. If the command is an ack, `unsettled` must list the delivery
@@ -111,9 +125,14 @@ impl Oracle {
             Command::OpenSubscription(subscribe) => {
                 let key = (connection, subscribe.subscription);
                 let client_id = self.client_id(connection);
-                let name = subscribe.kind.durable_name().map(|name| format!("{name} of {client_id:?}"));
-                let name = name.or_else(|| subscribe.destination.is_topic().then(|| format!("{key:?}")));
-                self.subscriptions.push((key, (subscribe.destination.clone(), name)));
+                let name = subscribe
+                    .kind
+                    .durable_name()
+                    .map(|name| format!("{name} of {client_id:?}"));
+                let name =
+                    name.or_else(|| subscribe.destination.is_topic().then(|| format!("{key:?}")));
+                self.subscriptions
+                    .push((key, (subscribe.destination.clone(), name)));
             }
             Command::Browse { subscription, .. } => self.browsers.push((connection, *subscription)),
             Command::Acknowledge(ack) if ack.transaction.is_none() && is_final(&ack.kind) => {
@@ -124,7 +143,8 @@ impl Oracle {
                         && unsettled.contains(&delivery.number)
                 }) {
                     let copy = (delivery.id.clone(), delivery.origin.clone());
-                    self.settled.push((delivery.source.clone(), copy, request_id));
+                    self.settled
+                        .push((delivery.source.clone(), copy, request_id));
                 }
             }
             _ => {}
@@ -139,9 +159,12 @@ impl Oracle {
     /// broker has not yet responded to.
     pub(crate) fn record_restart(&mut self, outcomes: &Outcomes) {
         let is_confirmed = |request_id: RequestId| {
-            outcomes.iter().any(|(other, outcome)| *other == request_id && outcome.is_ok())
+            outcomes
+                .iter()
+                .any(|(other, outcome)| *other == request_id && outcome.is_ok())
         };
-        self.settled.retain(|(_, _, request_id)| is_confirmed(*request_id));
+        self.settled
+            .retain(|(_, _, request_id)| is_confirmed(*request_id));
         for sent in &mut self.sent {
             sent.may_be_lost |= !sent.message.headers().is_persistent();
         }
@@ -162,49 +185,87 @@ impl Oracle {
         let id = id_of(&dispatch.message);
         // A topic message may be dead-lettered once per subscription.
         let is_topic_dead_letter = !source.0.is_topic()
-            && dispatch.message.original_destination().is_some_and(|origin| origin.is_topic());
+            && dispatch
+                .message
+                .original_destination()
+                .is_some_and(|origin| origin.is_topic());
         let is_managed = self.admin_touched.contains(&id);
         let origin = dispatch.message.original_destination();
         let copy = (id.clone(), origin.clone());
         if !is_topic_dead_letter
             && !is_managed
-            && self.settled.iter().any(|(other, settled, _)| *other == source && *settled == copy)
+            && self
+                .settled
+                .iter()
+                .any(|(other, settled, _)| *other == source && *settled == copy)
         {
-            return Err(Violation(format!("{id} was redelivered from {source:?} after being settled")));
+            return Err(Violation(format!(
+                "{id} was redelivered from {source:?} after being settled"
+            )));
         }
         if !is_managed {
             self.check_order(&source, subscription, &id, outcomes)?;
         }
-        self.deliveries.push(Delivery { subscription, number: dispatch.number, source, id, origin });
+        self.deliveries.push(Delivery {
+            subscription,
+            number: dispatch.number,
+            source,
+            id,
+            origin,
+        });
         Ok(())
     }
 
     /// Runs the final checks after all messages have been consumed.
     pub(crate) fn check(&self, outcomes: &Outcomes) -> CheckResult {
         let find = |request_id: RequestId| {
-            outcomes.iter().find(|(other, _)| *other == request_id).map(|(_, outcome)| outcome)
+            outcomes
+                .iter()
+                .find(|(other, _)| *other == request_id)
+                .map(|(_, outcome)| outcome)
         };
         for sent in &self.sent {
             let id = id_of(&sent.message);
             let was_delivered = self.deliveries.iter().any(|delivery| delivery.id == id);
             let responses: Vec<_> = match &sent.transaction {
                 Some(transaction) => {
-                    let responses = self.commits.iter().filter(|(other, _)| other == transaction);
-                    responses.filter_map(|(_, request_id)| find(*request_id)).collect()
+                    let responses = self
+                        .commits
+                        .iter()
+                        .filter(|(other, _)| other == transaction);
+                    responses
+                        .filter_map(|(_, request_id)| find(*request_id))
+                        .collect()
                 }
                 None => find(sent.request_id).into_iter().collect(),
             };
-            let is_accepted = responses.iter().any(|outcome| **outcome == Ok(Confirmation::Done));
-            let rejection = responses.iter().find_map(|outcome| outcome.as_ref().err()).filter(|error| {
-                sent.transaction.is_none() || matches!(error, ProviderError::RolledBack { .. })
-            });
-            let was_resent = self.sent.iter().filter(|other| id_of(&other.message) == id).count() > 1;
-            if is_accepted && !was_delivered && sent.must_be_delivered() && !self.admin_touched.contains(&id)
+            let is_accepted = responses
+                .iter()
+                .any(|outcome| **outcome == Ok(Confirmation::Done));
+            let rejection = responses
+                .iter()
+                .find_map(|outcome| outcome.as_ref().err())
+                .filter(|error| {
+                    sent.transaction.is_none() || matches!(error, ProviderError::RolledBack { .. })
+                });
+            let was_resent = self
+                .sent
+                .iter()
+                .filter(|other| id_of(&other.message) == id)
+                .count()
+                > 1;
+            if is_accepted
+                && !was_delivered
+                && sent.must_be_delivered()
+                && !self.admin_touched.contains(&id)
             {
                 return Err(Violation(format!("{id} was accepted but never delivered")));
             }
-            if let Some(error) = rejection.filter(|_| was_delivered && !is_accepted && !was_resent) {
-                return Err(Violation(format!("{id} was delivered although its send failed: {error}")));
+            if let Some(error) = rejection.filter(|_| was_delivered && !is_accepted && !was_resent)
+            {
+                return Err(Violation(format!(
+                    "{id} was delivered although its send failed: {error}"
+                )));
             }
         }
         Ok(())
@@ -220,26 +281,34 @@ impl Oracle {
         outcomes: &Outcomes,
     ) -> CheckResult {
         let is_new = |id: &MessageId, before: usize| {
-            !self.deliveries[..before].iter().any(|delivery| delivery.id == *id && delivery.source == *source)
+            !self.deliveries[..before]
+                .iter()
+                .any(|delivery| delivery.id == *id && delivery.source == *source)
         };
         let is_ordered_with = |other: &MessageId| {
             let these = self.possible_sends(id, &source.0, outcomes);
             let those = self.possible_sends(other, &source.0, outcomes);
             !these.is_empty()
                 && !those.is_empty()
-                && these.iter().all(|this| those.iter().all(|that| this.is_ordered_with(that)))
+                && these
+                    .iter()
+                    .all(|this| those.iter().all(|that| this.is_ordered_with(that)))
         };
         if !is_new(id, self.deliveries.len()) {
             return Ok(());
         }
-        let overtaken_by = self.deliveries.iter().enumerate().find(|(index, delivery)| {
-            delivery.subscription == subscription
-                && delivery.id.producer == id.producer
-                && delivery.id.sequence > id.sequence
-                && !self.admin_touched.contains(&delivery.id)
-                && is_ordered_with(&delivery.id)
-                && is_new(&delivery.id, *index)
-        });
+        let overtaken_by = self
+            .deliveries
+            .iter()
+            .enumerate()
+            .find(|(index, delivery)| {
+                delivery.subscription == subscription
+                    && delivery.id.producer == id.producer
+                    && delivery.id.sequence > id.sequence
+                    && !self.admin_touched.contains(&delivery.id)
+                    && is_ordered_with(&delivery.id)
+                    && is_new(&delivery.id, *index)
+            });
         match overtaken_by {
             Some((_, delivery)) => Err(Violation(format!("{} overtook {id}", delivery.id))),
             None => Ok(()),
@@ -255,8 +324,14 @@ impl Oracle {
         outcomes: &Outcomes,
     ) -> Vec<&SendRecord> {
         let mut sends = Vec::new();
-        for sent in self.sent.iter().filter(|sent| id_of(&sent.message) == *id && sent.goes_to(destination)) {
-            let outcome = outcomes.iter().find(|(request_id, _)| *request_id == sent.request_id);
+        for sent in self
+            .sent
+            .iter()
+            .filter(|sent| id_of(&sent.message) == *id && sent.goes_to(destination))
+        {
+            let outcome = outcomes
+                .iter()
+                .find(|(request_id, _)| *request_id == sent.request_id);
             if matches!(outcome, Some((_, Err(_)))) {
                 continue;
             }
@@ -270,9 +345,14 @@ impl Oracle {
     }
 
     fn source(&self, subscription: (ConnectionKey, SubscriptionId)) -> Result<Source, Violation> {
-        let known = self.subscriptions.iter().find(|(other, _)| *other == subscription);
+        let known = self
+            .subscriptions
+            .iter()
+            .find(|(other, _)| *other == subscription);
         let Some((_, source)) = known else {
-            return Err(Violation(format!("dispatch to unknown subscription {subscription:?}")));
+            return Err(Violation(format!(
+                "dispatch to unknown subscription {subscription:?}"
+            )));
         };
         Ok(source.clone())
     }

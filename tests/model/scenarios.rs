@@ -20,7 +20,10 @@ fn run_scenario(scenario: impl FnOnce(&mut Harness) -> CheckResult) {
 }
 
 const fn window(prefetch: u32) -> Credit {
-    Credit::Window { prefetch, extension: None }
+    Credit::Window {
+        prefetch,
+        extension: None,
+    }
 }
 
 /// Opens a connection with one session.
@@ -30,8 +33,14 @@ fn client(harness: &mut Harness) -> Result<SessionKey, Violation> {
 }
 
 /// Sends `count` messages to the queue `q` and returns their ids.
-fn send(harness: &mut Harness, session: SessionKey, count: usize) -> Result<Vec<MessageId>, Violation> {
-    (0..count).map(|_| harness.send(session, &queue("q"), MessageSpec::default())).collect()
+fn send(
+    harness: &mut Harness,
+    session: SessionKey,
+    count: usize,
+) -> Result<Vec<MessageId>, Violation> {
+    (0..count)
+        .map(|_| harness.send(session, &queue("q"), MessageSpec::default()))
+        .collect()
 }
 
 fn id(dispatch: &Dispatch) -> MessageId {
@@ -39,7 +48,11 @@ fn id(dispatch: &Dispatch) -> MessageId {
 }
 
 /// Returns all dispatches to a subscription so far.
-fn deliveries(harness: &Harness, connection: ConnectionKey, subscription: SubscriptionId) -> Vec<Dispatch> {
+fn deliveries(
+    harness: &Harness,
+    connection: ConnectionKey,
+    subscription: SubscriptionId,
+) -> Vec<Dispatch> {
     harness
         .dispatches
         .iter()
@@ -54,7 +67,13 @@ fn mark_delivered(
     subscription: SubscriptionId,
     number: u64,
 ) -> CheckResult {
-    harness.command(session.connection, Command::MarkDelivered { subscription, number })
+    harness.command(
+        session.connection,
+        Command::MarkDelivered {
+            subscription,
+            number,
+        },
+    )
 }
 
 fn request_redelivery(
@@ -63,7 +82,10 @@ fn request_redelivery(
     subscription: SubscriptionId,
     number: u64,
 ) -> CheckResult {
-    let kind = AckKind::Redelivered { delay: None, cause: failure() };
+    let kind = AckKind::Redelivered {
+        delay: None,
+        cause: failure(),
+    };
     harness.acknowledge(session, subscription, number..=number, kind, false)
 }
 
@@ -99,9 +121,16 @@ fn rollback_does_not_increase_the_delivery_count_of_prefetched_messages() {
                 }
             }
             let session = client(harness)?;
-            let dead =
-                harness.subscribe(session, &queue("DLQ.q"), window(20), SubscribeOptions::default())?;
-            let dead: Vec<_> = deliveries(harness, session.connection, dead).iter().map(id).collect();
+            let dead = harness.subscribe(
+                session,
+                &queue("DLQ.q"),
+                window(20),
+                SubscribeOptions::default(),
+            )?;
+            let dead: Vec<_> = deliveries(harness, session.connection, dead)
+                .iter()
+                .map(id)
+                .collect();
             // The first message failed on three of the five consumers and was dead-lettered. The second
             // message failed on the other two.
             assert_eq!(dead, ids[..1]);
@@ -113,7 +142,10 @@ fn rollback_does_not_increase_the_delivery_count_of_prefetched_messages() {
             )?;
             let remaining = deliveries(harness, session.connection, remaining);
             assert_eq!(remaining.iter().map(id).collect::<Vec<_>>(), ids[1..]);
-            let counts: Vec<_> = remaining.iter().map(|dispatch| dispatch.delivery_count).collect();
+            let counts: Vec<_> = remaining
+                .iter()
+                .map(|dispatch| dispatch.delivery_count)
+                .collect();
             assert_eq!((counts[0], counts[1..].iter().max()), (3, Some(&1)));
             Ok(())
         });
@@ -131,8 +163,12 @@ fn backoff_is_independent_for_each_poison_message() {
         let session = client(harness)?;
         send(harness, session, 100)?;
         let good = send(harness, session, 1)?;
-        let subscription =
-            harness.subscribe(session, &queue("q"), window(200), SubscribeOptions::with_policy(policy))?;
+        let subscription = harness.subscribe(
+            session,
+            &queue("q"),
+            window(200),
+            SubscribeOptions::with_policy(policy),
+        )?;
         let start = harness.now();
         let (mut seen, mut dead_letter_times) = (0, Vec::new());
         let mut good_at = None;
@@ -146,7 +182,13 @@ fn backoff_is_independent_for_each_poison_message() {
                 if id(&dispatch) == good[0] {
                     good_at = Some(harness.now().since(start));
                     let number = dispatch.number;
-                    harness.acknowledge(session, subscription, number..=number, AckKind::Standard, false)?;
+                    harness.acknowledge(
+                        session,
+                        subscription,
+                        number..=number,
+                        AckKind::Standard,
+                        false,
+                    )?;
                 } else {
                     request_redelivery(harness, session, subscription, dispatch.number)?;
                     dead_letter_times
@@ -172,17 +214,30 @@ fn next_message_waits_for_the_failed_message_in_blocking_redelivery_mode() {
             .with_backoff_multiplier(Some(2.0));
         let session = client(harness)?;
         let ids = send(harness, session, 2)?;
-        let subscription =
-            harness.subscribe(session, &queue("q"), window(1), SubscribeOptions::with_policy(policy))?;
+        let subscription = harness.subscribe(
+            session,
+            &queue("q"),
+            window(1),
+            SubscribeOptions::with_policy(policy),
+        )?;
         for (number, delay) in [(1, 100), (2, 200)] {
             request_redelivery(harness, session, subscription, number)?;
             harness.advance(Duration::from_millis(delay - 1))?;
-            assert_eq!(deliveries(harness, session.connection, subscription).len() as u64, number);
+            assert_eq!(
+                deliveries(harness, session.connection, subscription).len() as u64,
+                number
+            );
             harness.advance(Duration::from_millis(1))?;
         }
         request_redelivery(harness, session, subscription, 3)?;
-        let order: Vec<_> = deliveries(harness, session.connection, subscription).iter().map(id).collect();
-        assert_eq!(order, [&ids[0], &ids[0], &ids[0], &ids[1]].map(Clone::clone));
+        let order: Vec<_> = deliveries(harness, session.connection, subscription)
+            .iter()
+            .map(id)
+            .collect();
+        assert_eq!(
+            order,
+            [&ids[0], &ids[0], &ids[0], &ids[1]].map(Clone::clone)
+        );
         Ok(())
     });
 }
@@ -203,9 +258,20 @@ fn consumers_may_ack_out_of_order() {
             }
             send(harness, sessions[0], 2)?;
             for index in [1, 0] {
-                harness.acknowledge(sessions[index], subscriptions[index], 1..=1, kind.clone(), false)?;
+                harness.acknowledge(
+                    sessions[index],
+                    subscriptions[index],
+                    1..=1,
+                    kind.clone(),
+                    false,
+                )?;
             }
-            assert!(harness.confirmations.iter().all(|(_, outcome)| outcome.is_ok()));
+            assert!(
+                harness
+                    .confirmations
+                    .iter()
+                    .all(|(_, outcome)| outcome.is_ok())
+            );
             assert_eq!(harness.stats(&queue("q")).pending, 0);
             Ok(())
         });
@@ -217,20 +283,40 @@ fn messages_left_unacked_in_individual_ack_mode_are_redelivered_in_order() {
     run_scenario(|harness| {
         let session = client(harness)?;
         let ids = send(harness, session, 10)?;
-        let subscription =
-            harness.subscribe(session, &queue("q"), window(10), SubscribeOptions::default())?;
+        let subscription = harness.subscribe(
+            session,
+            &queue("q"),
+            window(10),
+            SubscribeOptions::default(),
+        )?;
         mark_delivered(harness, session, subscription, 10)?;
         for number in [7, 3, 9] {
-            harness.acknowledge(session, subscription, number..=number, AckKind::Individual, false)?;
+            harness.acknowledge(
+                session,
+                subscription,
+                number..=number,
+                AckKind::Individual,
+                false,
+            )?;
         }
         harness.close(session.connection)?;
         let session = client(harness)?;
-        let subscription =
-            harness.subscribe(session, &queue("q"), window(10), SubscribeOptions::default())?;
+        let subscription = harness.subscribe(
+            session,
+            &queue("q"),
+            window(10),
+            SubscribeOptions::default(),
+        )?;
         let redelivered = deliveries(harness, session.connection, subscription);
-        let expected: Vec<_> = [1, 2, 4, 5, 6, 8, 10].map(|number: usize| ids[number - 1].clone()).into();
+        let expected: Vec<_> = [1, 2, 4, 5, 6, 8, 10]
+            .map(|number: usize| ids[number - 1].clone())
+            .into();
         assert_eq!(redelivered.iter().map(id).collect::<Vec<_>>(), expected);
-        assert!(redelivered.iter().all(|dispatch| dispatch.delivery_count == 2));
+        assert!(
+            redelivered
+                .iter()
+                .all(|dispatch| dispatch.delivery_count == 2)
+        );
         Ok(())
     });
 }
@@ -240,10 +326,18 @@ fn prefetch_window_keeps_its_size_across_rollbacks() {
     run_scenario(|harness| {
         let session = client(harness)?;
         send(harness, session, 20)?;
-        let credit = Credit::Window { prefetch: 5, extension: Some(3) };
-        let subscription =
-            harness.subscribe(session, &queue("q"), credit, SubscribeOptions::with_policy(no_delay(100)))?;
-        let outstanding = |harness: &Harness| harness.model.unsettled(session.connection, subscription);
+        let credit = Credit::Window {
+            prefetch: 5,
+            extension: Some(3),
+        };
+        let subscription = harness.subscribe(
+            session,
+            &queue("q"),
+            credit,
+            SubscribeOptions::with_policy(no_delay(100)),
+        )?;
+        let outstanding =
+            |harness: &Harness| harness.model.unsettled(session.connection, subscription);
         for _ in 0..10 {
             let unsettled = outstanding(harness);
             assert_eq!(unsettled.len(), 5);
@@ -254,15 +348,37 @@ fn prefetch_window_keeps_its_size_across_rollbacks() {
                 AckKind::Delivered,
                 false,
             )?;
-            assert_eq!(outstanding(harness).len(), 8, "expected the prefetch plus the delivered messages");
-            let kind = AckKind::Redelivered { delay: None, cause: failure() };
-            harness.acknowledge(session, subscription, unsettled[0]..=unsettled[2], kind, false)?;
+            assert_eq!(
+                outstanding(harness).len(),
+                8,
+                "expected the prefetch plus the delivered messages"
+            );
+            let kind = AckKind::Redelivered {
+                delay: None,
+                cause: failure(),
+            };
+            harness.acknowledge(
+                session,
+                subscription,
+                unsettled[0]..=unsettled[2],
+                kind,
+                false,
+            )?;
         }
         let joined = client(harness)?;
-        let second = harness.subscribe(joined, &queue("q"), window(1), SubscribeOptions::default())?;
+        let second =
+            harness.subscribe(joined, &queue("q"), window(1), SubscribeOptions::default())?;
         assert_eq!(deliveries(harness, joined.connection, second).len(), 1);
-        while let (Some(&first), Some(&last)) = (outstanding(harness).first(), outstanding(harness).last()) {
-            harness.acknowledge(session, subscription, first..=last, AckKind::Standard, false)?;
+        while let (Some(&first), Some(&last)) =
+            (outstanding(harness).first(), outstanding(harness).last())
+        {
+            harness.acknowledge(
+                session,
+                subscription,
+                first..=last,
+                AckKind::Standard,
+                false,
+            )?;
         }
         // Only the second consumer's message remains.
         assert_eq!(harness.stats(&queue("q")).pending, 1);

@@ -22,8 +22,9 @@ pub(crate) fn config() -> impl Strategy<Value = BrokerConfig> {
     (memory, dead_letters(), policy(), policies()).prop_map(
         |((memory_limit, dead_letter_non_persistent), dead_letters, redelivery, mut policies)| {
             for policy in &mut policies {
-                policy.dead_letter_non_persistent =
-                    policy.dead_letter_non_persistent.map(|enabled| enabled && dead_letter_non_persistent);
+                policy.dead_letter_non_persistent = policy
+                    .dead_letter_non_persistent
+                    .map(|enabled| enabled && dead_letter_non_persistent);
             }
             BrokerConfig {
                 memory_limit,
@@ -56,14 +57,19 @@ fn policies() -> impl Strategy<Value = Vec<DestinationPolicy>> {
     ];
     let policies: Vec<_> = patterns
         .into_iter()
-        .map(|pattern| prop::option::weighted(0.3, destination_policy(pattern.expect("valid pattern"))))
+        .map(|pattern| {
+            prop::option::weighted(0.3, destination_policy(pattern.expect("valid pattern")))
+        })
         .collect();
     policies.prop_map(|policies| policies.into_iter().flatten().collect())
 }
 
 fn destination_policy(pattern: DestinationPattern) -> impl Strategy<Value = DestinationPolicy> {
     let redelivery = (prop::option::of(0..3_u32), prop::option::of(any::<bool>()));
-    let dead_letters = (prop::option::of(dead_letters()), prop::option::of(any::<bool>()));
+    let dead_letters = (
+        prop::option::of(dead_letters()),
+        prop::option::of(any::<bool>()),
+    );
     (redelivery, prop::option::of(0..5_u32), dead_letters).prop_map(
         move |((maximum, non_blocking), prefetch, (dead_letters, dead_letter_non_persistent))| {
             let mut redelivery = RedeliveryOverrides::default();
@@ -204,7 +210,10 @@ fn credit() -> impl Strategy<Value = Credit> {
 }
 
 fn window() -> impl Strategy<Value = Window> {
-    (prop_oneof![2 => 1..3_u32, 1 => 3..6_u32], prop_oneof![1 => Just(None), 2 => (0..3_u32).prop_map(Some)])
+    (
+        prop_oneof![2 => 1..3_u32, 1 => 3..6_u32],
+        prop_oneof![1 => Just(None), 2 => (0..3_u32).prop_map(Some)],
+    )
         .prop_map(|(prefetch, extension)| Window(prefetch, extension))
 }
 

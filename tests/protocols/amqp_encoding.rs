@@ -44,5 +44,10 @@ pub(crate) fn composite(descriptor: u8, fields: &[Encoded]) -> Encoded {
 
 /// Builds a frame. `kind` is 0 for AMQP and 1 for SASL.
 pub(crate) fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
-    [&(body.len() as u32 + 8).to_be_bytes()[..], &[2, kind, 0, 0], body].concat()
+    [
+        &(body.len() as u32 + 8).to_be_bytes()[..],
+        &[2, kind, 0, 0],
+        body,
+    ]
+    .concat()
 }

@@ -1,7 +1,10 @@
 //! Sends truncated, oversized and deeply nested input to the STOMP, WebSocket and REST acceptors. The module
 //! `hostile_sessions` adds attacks that consist of valid input, and `corrupt_openwire` corrupts OpenWire traffic.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod amqp_encoding;
 #[path = "acceptors/clients.rs"]
@@ -40,47 +43,100 @@ enum Start {
 fn attacks() -> Vec<(Start, Vec<u8>, &'static str)> {
     use Start::{Socket, Stomp, WebSocket};
     let (flood, nested) = ("x".repeat(4 * MIB), "[".repeat(100_000));
-    let post =
-        |rest: &str| format!("POST /api/message/q?type=queue&amq-msg-type=stream HTTP/1.1\r\n{rest}").into();
+    let post = |rest: &str| {
+        format!("POST /api/message/q?type=queue&amq-msg-type=stream HTTP/1.1\r\n{rest}").into()
+    };
     let send = |rest: &str| format!("SEND\ndestination:q\n{rest}").into();
     vec![
         (Socket, flood.clone().into(), "unknown protocol"),
-        (Socket, format!("CONNECT\n\n{flood}").into(), "limit of 65536 bytes"),
+        (
+            Socket,
+            format!("CONNECT\n\n{flood}").into(),
+            "limit of 65536 bytes",
+        ),
         (Stomp, flood.clone().into(), "expected a STOMP command"),
         (Stomp, send("\ntruncated"), "middle of a frame"),
         (Stomp, send("\0"), "before the blank line"),
         (Stomp, send(&flood), "headers exceed"),
         (Stomp, send(&format!("\n{flood}")), "maxFrameSize"),
-        (Stomp, send("content-length:18446744073709551615\n\n"), "maxFrameSize"),
-        (Stomp, send("content-length:-1\n\n"), "a number of bytes"),
-        (Stomp, send("content-length:1\n\nab\0"), "does not end with NUL"),
-        (Stomp, send(&("a:b\n".repeat(2_000) + "\n\0")), "more than 1000 headers"),
-        (Stomp, send(&format!("amq-msg-type:stream\n\n{nested}\0DISCONNECT\n\n\0")), "recursion limit"),
         (
             Stomp,
-            format!("SUBSCRIBE\nid:s\ndestination:q\nselector:{}\n\n\0DISCONNECT\n\n\0", "(".repeat(9_000))
-                .into(),
-            "nesting",
+            send("content-length:18446744073709551615\n\n"),
+            "maxFrameSize",
         ),
-        (WebSocket, [ENDLESS_FRAME, b"CONNECT\n\n", flood.as_bytes()].concat(), "limit of 65536 bytes"),
-        (WebSocket, b"\x81\x01x".into(), "not masked"),
-        (WebSocket, b"\x89\xfe\xff\xff\0\0\0\0".into(), "control frame"),
-        (Socket, post(&format!("a: {flood}")), "HTTP/1.1 431"),
-        (Socket, post("content-length: 9999999999999\r\n\r\n"), "HTTP/1.1 413"),
-        (Socket, post(&format!("transfer-encoding: chunked\r\n\r\nfffffff\r\n{flood}")), "HTTP/1.1 413"),
+        (Stomp, send("content-length:-1\n\n"), "a number of bytes"),
         (
-            Socket,
-            post(&format!("connection: close\r\ncontent-length: 100000\r\n\r\n{nested}")),
+            Stomp,
+            send("content-length:1\n\nab\0"),
+            "does not end with NUL",
+        ),
+        (
+            Stomp,
+            send(&("a:b\n".repeat(2_000) + "\n\0")),
+            "more than 1000 headers",
+        ),
+        (
+            Stomp,
+            send(&format!(
+                "amq-msg-type:stream\n\n{nested}\0DISCONNECT\n\n\0"
+            )),
             "recursion limit",
         ),
-        (Socket, post("content-length: 10\r\n\r\ntruncated"), "HTTP/1.1 400"),
+        (
+            Stomp,
+            format!(
+                "SUBSCRIBE\nid:s\ndestination:q\nselector:{}\n\n\0DISCONNECT\n\n\0",
+                "(".repeat(9_000)
+            )
+            .into(),
+            "nesting",
+        ),
+        (
+            WebSocket,
+            [ENDLESS_FRAME, b"CONNECT\n\n", flood.as_bytes()].concat(),
+            "limit of 65536 bytes",
+        ),
+        (WebSocket, b"\x81\x01x".into(), "not masked"),
+        (
+            WebSocket,
+            b"\x89\xfe\xff\xff\0\0\0\0".into(),
+            "control frame",
+        ),
+        (Socket, post(&format!("a: {flood}")), "HTTP/1.1 431"),
+        (
+            Socket,
+            post("content-length: 9999999999999\r\n\r\n"),
+            "HTTP/1.1 413",
+        ),
+        (
+            Socket,
+            post(&format!(
+                "transfer-encoding: chunked\r\n\r\nfffffff\r\n{flood}"
+            )),
+            "HTTP/1.1 413",
+        ),
+        (
+            Socket,
+            post(&format!(
+                "connection: close\r\ncontent-length: 100000\r\n\r\n{nested}"
+            )),
+            "recursion limit",
+        ),
+        (
+            Socket,
+            post("content-length: 10\r\n\r\ntruncated"),
+            "HTTP/1.1 400",
+        ),
     ]
 }
 
 #[tokio::test]
 async fn hostile_input_is_rejected_without_exhausting_memory_or_affecting_other_clients() {
     let _measurement = MEASUREMENT.lock().await;
-    let (server, attacks) = (Server::start("auto", "wireFormat.maxFrameSize=262144").await, attacks());
+    let (server, attacks) = (
+        Server::start("auto", "wireFormat.maxFrameSize=262144").await,
+        attacks(),
+    );
     let mut healthy = Peer::stomp(server.url()).await;
     healthy.subscribe("/queue/q").await;
     MEMORY.reset_peak_usage();
@@ -97,10 +153,16 @@ async fn hostile_input_is_rejected_without_exhausting_memory_or_affecting_other_
             peer.stream.shutdown().await.unwrap();
         }
         let response = peer.rest().await;
-        assert!(response.contains(expected), "expected `{expected}`, got `{response}`");
+        assert!(
+            response.contains(expected),
+            "expected `{expected}`, got `{response}`"
+        );
         healthy.send("/queue/q", &["still served"]).await;
         healthy.message("still served").await;
         let growth = MEMORY.peak_usage().saturating_sub(baseline);
-        assert!(growth < 2 * MIB, "memory grew by {growth} bytes at `{expected}`");
+        assert!(
+            growth < 2 * MIB,
+            "memory grew by {growth} bytes at `{expected}`"
+        );
     }
 }

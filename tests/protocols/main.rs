@@ -2,7 +2,10 @@
 //!
 //! `hostile_input.rs` is a separate binary, because it measures the memory of the whole process.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod acceptors;
 #[cfg(target_os = "linux")]

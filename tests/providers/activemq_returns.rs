@@ -14,7 +14,9 @@ use corriere_container::internal::SuspendInternals;
 use corriere_container::listener::AckMode::{Auto, Client, DupsOk, Individual, Manual, Transacted};
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::internal::ConsumerInternals;
-use corriere_core::{AcknowledgeMode, ConnectionFactory, Delivery, Destination, Message, SendOptions};
+use corriere_core::{
+    AcknowledgeMode, ConnectionFactory, Delivery, Destination, Message, SendOptions,
+};
 use corriere_templates::JsonConverter;
 use corriere_tests::artemis::Artemis;
 use corriere_tests::fault_proxy::FaultProxy;
@@ -49,11 +51,17 @@ impl Service {
                 }
             }
         });
-        Self { container: ListenerContainer::start(listener, settings).unwrap(), calls }
+        Self {
+            container: ListenerContainer::start(listener, settings).unwrap(),
+            calls,
+        }
     }
 
     async fn wait_for_calls(&self, count: usize) {
-        wait_until("the handler is called", || self.calls.load(Ordering::Relaxed) >= count).await;
+        wait_until("the handler is called", || {
+            self.calls.load(Ordering::Relaxed) >= count
+        })
+        .await;
     }
 
     async fn stop_after(self, calls: usize) {
@@ -63,8 +71,11 @@ impl Service {
 }
 
 fn settings(peer: &Peer, queue: &Destination, options: &str) -> ContainerSettings {
-    let mut settings =
-        ContainerSettings::new(peer.factory(options), queue.clone(), Arc::new(JsonConverter::new()));
+    let mut settings = ContainerSettings::new(
+        peer.factory(options),
+        queue.clone(),
+        Arc::new(JsonConverter::new()),
+    );
     settings.options.redelivery.initial_delay = Some(HOUR);
     settings.options.redelivery.delay = Some(HOUR);
     settings
@@ -90,8 +101,16 @@ async fn stop_costs_a_waiting_message_no_attempt(peer: &Peer) {
     ];
     for acknowledge in [Auto, Client, DupsOk, Individual, Transacted, Manual] {
         for (texts, calls, expected) in cases {
-            let queue = queue_with(peer, &format!("{acknowledge:?}.{}", texts.join(".")), &texts).await;
-            let settings = ContainerSettings { acknowledge, ..settings(peer, &queue, "") };
+            let queue = queue_with(
+                peer,
+                &format!("{acknowledge:?}.{}", texts.join(".")),
+                &texts,
+            )
+            .await;
+            let settings = ContainerSettings {
+                acknowledge,
+                ..settings(peer, &queue, "")
+            };
             Service::start(settings).stop_after(calls).await;
 
             let counts = Vec::from_iter(peer.drain(&queue, 2).await.iter().map(|it| it.count));
@@ -102,7 +121,9 @@ async fn stop_costs_a_waiting_message_no_attempt(peer: &Peer) {
 
 async fn stop_never_uses_up_the_only_attempt(peer: &Peer) {
     let queue = queue_with(peer, "once", &["work"]).await;
-    Service::start(settings(peer, &queue, ONE_ATTEMPT)).stop_after(1).await;
+    Service::start(settings(peer, &queue, ONE_ATTEMPT))
+        .stop_after(1)
+        .await;
 
     assert_eq!(peer.drain(&queue, 1).await, [first("work")]);
 }
@@ -110,7 +131,11 @@ async fn stop_never_uses_up_the_only_attempt(peer: &Peer) {
 /// Each pause closes the consumer, which cannot report the failure behind the postponed message.
 async fn failures_behind_a_postponed_message_add_up_through_pauses(peer: &Peer) {
     let queue = queue_with(peer, "paused", &["postpone", "fail"]).await;
-    let service = Service::start(settings(peer, &queue, "jms.redeliveryPolicy.maximumRedeliveries=2"));
+    let service = Service::start(settings(
+        peer,
+        &queue,
+        "jms.redeliveryPolicy.maximumRedeliveries=2",
+    ));
     let session = peer.session(AcknowledgeMode::Auto).await;
     for calls in [2, 4] {
         service.wait_for_calls(calls).await;
@@ -138,7 +163,9 @@ async fn dead_letters_that_no_handler_reports_are_logged(peer: &Peer) {
     // These messages arrive without an attempt left, as after crashes.
     for (name, dead_letter_queue) in [("shared", None), ("own", Some(peer.queue("letters")))] {
         let queue = queue_with(peer, name, &["fail"]).await;
-        Service::start(settings(peer, &queue, "")).stop_after(1).await;
+        Service::start(settings(peer, &queue, ""))
+            .stop_after(1)
+            .await;
 
         let mut settings = settings(peer, &queue, ONE_ATTEMPT);
         settings.dead_letter_queue = dead_letter_queue;
@@ -149,7 +176,10 @@ async fn dead_letters_that_no_handler_reports_are_logged(peer: &Peer) {
 
     let queue = queue_with(peer, "recovered", &["fail"]).await;
     let connection = peer.connect(ONE_ATTEMPT).await;
-    let session = connection.create_session(AcknowledgeMode::Client).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Client)
+        .await
+        .unwrap();
     let consumer = session.create_consumer(&queue).await.unwrap();
     next(&consumer).await;
     session.recover().await.unwrap();
@@ -159,7 +189,12 @@ async fn dead_letters_that_no_handler_reports_are_logged(peer: &Peer) {
 /// The stopping listener has never seen a group, because its first message is still in transit.
 async fn stop_keeps_the_order_of_a_group_that_has_not_arrived_yet(peer: &Peer) {
     let texts = ["1", "2", "3", "4", "5"];
-    let address = peer.url().split('?').next().unwrap().replace("localhost", "127.0.0.1");
+    let address = peer
+        .url()
+        .split('?')
+        .next()
+        .unwrap()
+        .replace("localhost", "127.0.0.1");
     for acknowledge in [Auto, Transacted] {
         let queue = peer.queue(&format!("transit.{acknowledge:?}"));
         let session = peer.session(AcknowledgeMode::Auto).await;
@@ -167,9 +202,15 @@ async fn stop_keeps_the_order_of_a_group_that_has_not_arrived_yet(peer: &Peer) {
         for text in texts {
             let mut message = Message::from_text(text);
             message.set_property("JMSXGroupID", "group").unwrap();
-            session.send(&queue, &message, &SendOptions::default()).await.unwrap();
+            session
+                .send(&queue, &message, &SendOptions::default())
+                .await
+                .unwrap();
         }
-        wait_until("the predecessor has the group", || predecessor.buffered() == texts.len()).await;
+        wait_until("the predecessor has the group", || {
+            predecessor.buffered() == texts.len()
+        })
+        .await;
 
         let proxy = FaultProxy::start(&address).await;
         let service = Service::start(ContainerSettings {
@@ -179,13 +220,21 @@ async fn stop_keeps_the_order_of_a_group_that_has_not_arrived_yet(peer: &Peer) {
             prefetch: Some(2),
             ..settings(peer, &queue, "")
         });
-        wait_until("the worker has subscribed", || service.container.status().subscribed == 1).await;
+        wait_until("the worker has subscribed", || {
+            service.container.status().subscribed == 1
+        })
+        .await;
 
         proxy.set_latency(Duration::from_millis(100));
         predecessor.close().await.unwrap();
         service.stop_after(0).await;
 
-        let order = Vec::from_iter(peer.drain(&queue, texts.len()).await.into_iter().map(|it| it.text));
+        let order = Vec::from_iter(
+            peer.drain(&queue, texts.len())
+                .await
+                .into_iter()
+                .map(|it| it.text),
+        );
         assert_eq!(order, texts, "{queue}");
     }
 }

@@ -57,7 +57,9 @@ async fn all_body_and_property_types_round_trip(peer: &Peer) {
             for (name, value) in properties {
                 message.set_property(name, value).unwrap();
             }
-            or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
+            or_timeout(session.send(&q, &message, &SendOptions::default()))
+                .await
+                .unwrap();
             let received = next(&consumer).await;
             assert_eq!(received.body(), message.body());
             assert_eq!(received.properties(), message.properties());
@@ -78,7 +80,9 @@ async fn headers_round_trip(peer: &Peer) {
         .with_delivery_mode(DeliveryMode::NonPersistent)
         .with_priority(Priority::new(7).unwrap())
         .with_time_to_live(Duration::from_secs(3_600));
-    let id = or_timeout(session.send(&q, &message, &options)).await.unwrap();
+    let id = or_timeout(session.send(&q, &message, &options))
+        .await
+        .unwrap();
     let received = next(&consumer).await;
     let headers = received.headers();
     assert_eq!(headers.message_id, Some(id));
@@ -86,21 +90,39 @@ async fn headers_round_trip(peer: &Peer) {
     assert_eq!(headers.reply_to, Some(replies));
     assert_eq!(headers.correlation_id.as_deref(), Some("order 7"));
     assert_eq!(headers.message_type.as_deref(), Some("order"));
-    assert_eq!((headers.priority.level(), headers.is_persistent()), (7, false));
-    let time_to_live = headers.expiration.map(|expiration| expiration.since(headers.timestamp));
+    assert_eq!(
+        (headers.priority.level(), headers.is_persistent()),
+        (7, false)
+    );
+    let time_to_live = headers
+        .expiration
+        .map(|expiration| expiration.since(headers.timestamp));
     assert_eq!(time_to_live, Some(Duration::from_secs(3_600)));
-    assert_eq!((received.delivery_count(), headers.redelivered()), (1, false));
+    assert_eq!(
+        (received.delivery_count(), headers.redelivered()),
+        (1, false)
+    );
 }
 
 async fn ten_megabyte_body_round_trips(peer: &Peer) {
     let q = peer.queue("q");
     let session = peer.session(Auto).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    let body: Vec<u8> =
-        (0..10_000_000_u32).map(|index| (index ^ (index >> 8) ^ (index >> 16)) as u8).collect();
-    or_timeout(session.send(&q, &Message::from_bytes(body.clone()), &SendOptions::default())).await.unwrap();
+    let body: Vec<u8> = (0..10_000_000_u32)
+        .map(|index| (index ^ (index >> 8) ^ (index >> 16)) as u8)
+        .collect();
+    or_timeout(session.send(
+        &q,
+        &Message::from_bytes(body.clone()),
+        &SendOptions::default(),
+    ))
+    .await
+    .unwrap();
     let received = next(&consumer).await;
-    assert!(received.as_bytes().unwrap().as_bytes()[..] == body[..], "the body was corrupted");
+    assert!(
+        received.as_bytes().unwrap().as_bytes()[..] == body[..],
+        "the body was corrupted"
+    );
 }
 
 async fn send_with_an_oversized_header_fails_but_the_connection_stays_open(peer: &Peer) {
@@ -120,6 +142,8 @@ async fn send_with_an_oversized_header_fails_but_the_connection_stays_open(peer:
             assert!(error.contains("correlation_id"), "{error}");
         }
     }
-    or_timeout(session.send(&q, &Message::from_text("m2"), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(&q, &Message::from_text("m2"), &SendOptions::default()))
+        .await
+        .unwrap();
     assert_eq!(next(&consumer).await.as_text().unwrap(), Some("m2"));
 }

@@ -44,14 +44,31 @@ async fn browsing_is_limited_by_credit_and_finishes_with_an_end_of_browse_event(
         return;
     }
     opened.unwrap();
-    assert!(client.sink.deliveries.lock().unwrap().is_empty(), "no credit has been granted yet");
-    client.submit_oneway(Command::GrantCredit { subscription: BROWSER, credit: 5 });
+    assert!(
+        client.sink.deliveries.lock().unwrap().is_empty(),
+        "no credit has been granted yet"
+    );
+    client.submit_oneway(Command::GrantCredit {
+        subscription: BROWSER,
+        credit: 5,
+    });
     assert_eq!(client.texts(5).await, texts(5));
     assert!(!client.sink.events.lock().unwrap().iter().any(is_browse_end));
-    client.submit_oneway(Command::GrantCredit { subscription: BROWSER, credit: 10 });
-    client.wait_for_event("the end of the browser", is_browse_end).await;
+    client.submit_oneway(Command::GrantCredit {
+        subscription: BROWSER,
+        credit: 10,
+    });
+    client
+        .wait_for_event("the end of the browser", is_browse_end)
+        .await;
     assert_eq!(client.texts(12).await, texts(12));
-    client.request(Command::CloseSubscription { subscription: BROWSER, last_delivered: 12 }).await.unwrap();
+    client
+        .request(Command::CloseSubscription {
+            subscription: BROWSER,
+            last_delivered: 12,
+        })
+        .await
+        .unwrap();
     assert_eq!(peer.drain(&q, 12).await, first_deliveries(1..=12));
 }
 
@@ -63,7 +80,9 @@ async fn browse_of_empty_queue_ends_immediately(peer: &Peer) {
         return;
     }
     opened.unwrap();
-    client.wait_for_event("the end of the browser", is_browse_end).await;
+    client
+        .wait_for_event("the end of the browser", is_browse_end)
+        .await;
 }
 
 async fn closing_browser_early_leaves_queue_unchanged(peer: &Peer) {
@@ -75,9 +94,18 @@ async fn closing_browser_early_leaves_queue_unchanged(peer: &Peer) {
         assert_unsupported(opened);
         return;
     }
-    client.submit_oneway(Command::GrantCredit { subscription: BROWSER, credit: 1 });
+    client.submit_oneway(Command::GrantCredit {
+        subscription: BROWSER,
+        credit: 1,
+    });
     assert_eq!(client.texts(1).await, texts(1));
-    client.request(Command::CloseSubscription { subscription: BROWSER, last_delivered: 1 }).await.unwrap();
+    client
+        .request(Command::CloseSubscription {
+            subscription: BROWSER,
+            last_delivered: 1,
+        })
+        .await
+        .unwrap();
     assert_eq!(peer.drain(&q, 3).await, first_deliveries(1..=3));
 }
 
@@ -86,7 +114,10 @@ async fn browsing_topic_is_rejected(peer: &Peer) {
     let opened = client.request(browse(&peer.topic("t"))).await;
     if client.supports(Capability::Browse) {
         let error = opened.unwrap_err();
-        assert!(matches!(error, ProviderError::InvalidDestination { .. }), "{error}");
+        assert!(
+            matches!(error, ProviderError::InvalidDestination { .. }),
+            "{error}"
+        );
     }
 }
 
@@ -102,5 +133,8 @@ async fn long_queue_is_browsed_in_order(peer: &Peer) {
     assert_eq!(browsed, texts(300));
     or_timeout(browser.close()).await.unwrap();
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 300).await, first_deliveries(1..=300));
+    assert_eq!(
+        receive_summaries(&consumer, 300).await,
+        first_deliveries(1..=300)
+    );
 }

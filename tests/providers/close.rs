@@ -6,8 +6,8 @@ use corriere_core::internal::{ConsumerInternals, DeliveryInternals};
 use corriere_core::provider::Command;
 
 use crate::peer::{
-    IMMEDIATE_REDELIVERY, Kind, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries,
-    send_text, wait_until,
+    IMMEDIATE_REDELIVERY, Kind, Peer, first, first_deliveries, next, nth, or_timeout,
+    receive_summaries, send_text, wait_until,
 };
 
 over_each_peer! {
@@ -21,11 +21,15 @@ over_each_peer! {
     disconnecting_increments_the_delivery_count_of_a_received_message,
 }
 
-async fn closing_a_consumer_requeues_prefetched_messages_with_delivery_count_unchanged(peer: &Peer) {
+async fn closing_a_consumer_requeues_prefetched_messages_with_delivery_count_unchanged(
+    peer: &Peer,
+) {
     let q = peer.queue("q");
     peer.send_numbered(&q, 10).await;
     let session = peer.session(Client).await;
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10)).await.unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10))
+        .await
+        .unwrap();
     let received = next(&consumer).await;
     wait_until("more messages are prefetched", || consumer.has_buffered()).await;
     or_timeout(received.acknowledge()).await.unwrap();
@@ -44,7 +48,10 @@ async fn closing_a_session_increments_the_delivery_count_of_unacked_messages(pee
     }
     or_timeout(unacked[2].acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
-    peer.assert_requeued(peer.drain(&q, 3).await, &[nth("m1", 2), nth("m2", 2), first("m4")]);
+    peer.assert_requeued(
+        peer.drain(&q, 3).await,
+        &[nth("m1", 2), nth("m2", 2), first("m4")],
+    );
 }
 
 async fn session_can_acknowledge_or_recover_messages_of_a_closed_consumer(peer: &Peer) {
@@ -86,8 +93,14 @@ async fn operations_fail_after_close(peer: &Peer) {
     let producer = or_timeout(session.create_producer(Some(&q))).await.unwrap();
     let waiting = async { or_timeout(consumer.receive()).await.unwrap().is_none() };
     let closing = async { or_timeout(connection.close()).await.unwrap() };
-    assert!(tokio::join!(waiting, closing).0, "closing the connection ends a pending receive");
-    assert!(matches!(or_timeout(consumer.receive()).await, Err(JmsError::IllegalState { .. })));
+    assert!(
+        tokio::join!(waiting, closing).0,
+        "closing the connection ends a pending receive"
+    );
+    assert!(matches!(
+        or_timeout(consumer.receive()).await,
+        Err(JmsError::IllegalState { .. })
+    ));
     let sent = or_timeout(producer.send(&corriere_core::Message::from_text("m"))).await;
     assert!(matches!(sent, Err(JmsError::IllegalState { .. })));
     or_timeout(session.close()).await.unwrap();
@@ -101,9 +114,18 @@ async fn disconnecting_increments_the_delivery_count_of_a_received_message(peer:
     or_timeout(client.consume(1, &q)).await.unwrap();
     client.texts(3).await;
     let subscription = corriere_core::id::SubscriptionId(1);
-    client.request(Command::MarkDelivered { subscription, number: 1 }).await.unwrap();
+    client
+        .request(Command::MarkDelivered {
+            subscription,
+            number: 1,
+        })
+        .await
+        .unwrap();
     // A confirmed round trip proves that the broker has processed the earlier commands.
-    client.request(Command::Drain { subscription }).await.unwrap();
+    client
+        .request(Command::Drain { subscription })
+        .await
+        .unwrap();
     drop(client);
     let mut received = peer.drain(&q, 3).await;
     received.sort_by(|one, other| one.text.cmp(&other.text));

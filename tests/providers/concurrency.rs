@@ -32,11 +32,16 @@ async fn run_concurrent_sessions(peer: &Peer) {
         tasks.spawn(async move {
             let session = or_timeout(connection.create_session(Auto)).await.unwrap();
             for number in 0..MESSAGES_PER_WORKER {
-                let mode =
-                    if number % 2 == 0 { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+                let mode = if number % 2 == 0 {
+                    DeliveryMode::Persistent
+                } else {
+                    DeliveryMode::NonPersistent
+                };
                 let options = SendOptions::default().with_delivery_mode(mode);
                 let message = Message::from_text(format!("{worker}/{number}"));
-                or_timeout(session.send(&q, &message, &options)).await.unwrap();
+                or_timeout(session.send(&q, &message, &options))
+                    .await
+                    .unwrap();
             }
         });
     }
@@ -45,11 +50,13 @@ async fn run_concurrent_sessions(peer: &Peer) {
         tasks.spawn(async move {
             let mode = [Auto, Client, Transacted][worker % 3];
             let session = or_timeout(connection.create_session(mode)).await.unwrap();
-            let consumer =
-                or_timeout(session.create_consumer_with_prefetch(&q, worker as u32 * 3)).await.unwrap();
+            let consumer = or_timeout(session.create_consumer_with_prefetch(&q, worker as u32 * 3))
+                .await
+                .unwrap();
             while seen.lock().unwrap().len() < WORKERS * MESSAGES_PER_WORKER {
                 let wait = std::time::Duration::from_millis(20);
-                let Some(delivery) = or_timeout(consumer.receive_timeout(wait)).await.unwrap() else {
+                let Some(delivery) = or_timeout(consumer.receive_timeout(wait)).await.unwrap()
+                else {
                     continue;
                 };
                 match mode {

@@ -47,7 +47,14 @@ struct Job {
 
 impl Job {
     fn payload(&self) -> String {
-        let Self { number, customer, account, secret, words, .. } = self;
+        let Self {
+            number,
+            customer,
+            account,
+            secret,
+            words,
+            ..
+        } = self;
         let payload = format!(
             r#"{{"to": [{{"a/b": "{customer}"}}], "account": {account}, "secret": "{secret}",
                 "words": {words:?}}}"#
@@ -90,12 +97,17 @@ impl Condition {
     }
 
     fn limit(&self) -> Option<u64> {
-        if let Self::Limit(limit) = self { Some(*limit) } else { None }
+        if let Self::Limit(limit) = self {
+            Some(*limit)
+        } else {
+            None
+        }
     }
 
     /// Returns the form for the console's `conditions`, if the condition is about the content.
     fn to_json(&self) -> Option<Value> {
-        let field = |pointer, json: String| json!({ "field": { "pointer": pointer, "json": json } });
+        let field =
+            |pointer, json: String| json!({ "field": { "pointer": pointer, "json": json } });
         Some(match self {
             Self::Group(group) => json!({ "group": group }),
             Self::Tenant(tenant) => json!({ "property": { "name": "tenant", "text": tenant } }),
@@ -109,24 +121,35 @@ impl Condition {
 }
 
 fn narrow(selection: Selection, conditions: &[Condition]) -> Selection {
-    conditions.iter().cloned().fold(selection, |selection, condition| match condition {
-        Condition::Group(group) => selection.group(group),
-        Condition::Tenant(tenant) => selection.property("tenant", tenant),
-        Condition::Customer(customer) => selection.field("/to/0/a~1b", customer),
-        Condition::Account(account) => selection.field("/account", account),
-        Condition::Secret(secret) => selection.field("/secret", secret),
-        Condition::Search(word) => selection.search(word),
-        Condition::Cause(cause) => selection.cause(cause),
-        Condition::Ids(ids) => selection.ids(ids),
-        Condition::Limit(limit) => selection.limit(limit),
-    })
+    conditions
+        .iter()
+        .cloned()
+        .fold(selection, |selection, condition| match condition {
+            Condition::Group(group) => selection.group(group),
+            Condition::Tenant(tenant) => selection.property("tenant", tenant),
+            Condition::Customer(customer) => selection.field("/to/0/a~1b", customer),
+            Condition::Account(account) => selection.field("/account", account),
+            Condition::Secret(secret) => selection.field("/secret", secret),
+            Condition::Search(word) => selection.search(word),
+            Condition::Cause(cause) => selection.cause(cause),
+            Condition::Ids(ids) => selection.ids(ids),
+            Condition::Limit(limit) => selection.limit(limit),
+        })
 }
 
 /// The plain filter that predicts every count and action.
 fn filter(jobs: &[Job], conditions: &[Condition], is_redacted: bool) -> Vec<Job> {
-    let limit = conditions.iter().filter_map(Condition::limit).min().unwrap_or(u64::MAX);
+    let limit = conditions
+        .iter()
+        .filter_map(Condition::limit)
+        .min()
+        .unwrap_or(u64::MAX);
     let is_admitted = |job: &&Job| conditions.iter().all(|it| it.admits(job, is_redacted));
-    jobs.iter().filter(is_admitted).take(limit as usize).cloned().collect()
+    jobs.iter()
+        .filter(is_admitted)
+        .take(limit as usize)
+        .cloned()
+        .collect()
 }
 
 fn ids(jobs: &[Job]) -> Vec<String> {
@@ -150,7 +173,10 @@ fn listener(state: State) -> ListenerDef {
     let seen = Arc::new(Mutex::new(HashSet::new()));
     let listener = ListenerDef::new("jobs", async move |message: Message| {
         let is_new = seen.lock().unwrap().insert(property(&message, "number"));
-        anyhow::ensure!(!is_new || state == State::Scheduled, property(&message, "cause"));
+        anyhow::ensure!(
+            !is_new || state == State::Scheduled,
+            property(&message, "cause")
+        );
         Ok(())
     });
 
@@ -158,7 +184,9 @@ fn listener(state: State) -> ListenerDef {
     match state {
         State::Waiting => listener.set("auto_start", "false"),
         State::Dead => listener.set("redelivery.maximum_redeliveries", "0"),
-        _ => listener.set("redelivery.initial_delay", "10m").set("redelivery.delay", "10m"),
+        _ => listener
+            .set("redelivery.initial_delay", "10m")
+            .set("redelivery.delay", "10m"),
     }
 }
 
@@ -183,7 +211,11 @@ struct Run {
 
 impl Run {
     fn all(&self) -> Selection {
-        self.app.service().listener("jobs").unwrap().messages(self.state)
+        self.app
+            .service()
+            .listener("jobs")
+            .unwrap()
+            .messages(self.state)
     }
 
     fn has_failures(&self) -> bool {
@@ -205,7 +237,10 @@ impl Run {
             customer: *self.random.pick(&SHOPS),
             account: *self.random.pick(&ACCOUNTS),
             secret: *self.random.pick(&SECRETS),
-            words: WORDS.into_iter().filter(|_| !self.random.one_in(3)).collect(),
+            words: WORDS
+                .into_iter()
+                .filter(|_| !self.random.one_in(3))
+                .collect(),
             cause: *self.random.pick(&CAUSES),
             is_json: !self.random.one_in(6),
             replace_key: has_key.then(|| self.random.below(8)),
@@ -216,16 +251,23 @@ impl Run {
         let kinds = if self.has_failures() { 14 } else { 12 };
         let random = &mut self.random;
         let draws = 0..random.between(0, most);
-        Vec::from_iter(draws.map(|_| match random.below(kinds) {
-            0 => Condition::Group(*random.pick(&SHOPS)),
-            1 => Condition::Tenant(*random.pick(&SHOPS)),
-            2 => Condition::Customer(*random.pick(&SHOPS)),
-            3 => Condition::Account(*random.pick(&ACCOUNTS)),
-            4 => Condition::Secret(*random.pick(&SECRETS)),
-            5..8 => Condition::Search(*random.pick(&WORDS)),
-            8 => Condition::Ids(ids(&self.jobs).into_iter().filter(|_| !random.one_in(3)).collect()),
-            9..12 => Condition::Limit(random.below(8)),
-            _ => Condition::Cause(*random.pick(&CAUSES)),
+        Vec::from_iter(draws.map(|_| {
+            match random.below(kinds) {
+                0 => Condition::Group(*random.pick(&SHOPS)),
+                1 => Condition::Tenant(*random.pick(&SHOPS)),
+                2 => Condition::Customer(*random.pick(&SHOPS)),
+                3 => Condition::Account(*random.pick(&ACCOUNTS)),
+                4 => Condition::Secret(*random.pick(&SECRETS)),
+                5..8 => Condition::Search(*random.pick(&WORDS)),
+                8 => Condition::Ids(
+                    ids(&self.jobs)
+                        .into_iter()
+                        .filter(|_| !random.one_in(3))
+                        .collect(),
+                ),
+                9..12 => Condition::Limit(random.below(8)),
+                _ => Condition::Cause(*random.pick(&CAUSES)),
+            }
         }))
     }
 
@@ -233,8 +275,12 @@ impl Run {
         let template = self.app.template().unwrap();
         for _ in 0..count {
             let job = self.draw_job();
-            let mut send = template.to(&*self.queue).property("number", job.number.to_string());
-            send = send.property("tenant", job.tenant).property("cause", job.cause);
+            let mut send = template
+                .to(&*self.queue)
+                .property("number", job.number.to_string());
+            send = send
+                .property("tenant", job.tenant)
+                .property("cause", job.cause);
             if let Some(group) = job.group {
                 send = send.group(group);
             }
@@ -255,7 +301,8 @@ impl Run {
     /// Waits until exactly the expected jobs are listed, and adopts their ids and their order.
     async fn wait_for_jobs(&mut self) {
         let expected = BTreeSet::from_iter(self.jobs.iter().map(|job| job.number));
-        let is_in_place = |it: &QueuedMessage| it.instance.is_some() == (self.place == Place::Memory);
+        let is_in_place =
+            |it: &QueuedMessage| it.instance.is_some() == (self.place == Place::Memory);
         let wait = async {
             loop {
                 let listed = self.all().list().await.unwrap().messages;
@@ -270,15 +317,26 @@ impl Run {
         let listed = with_timeout(&format!("the jobs {expected:?}"), Box::pin(wait)).await;
 
         self.jobs = Vec::from_iter(listed.into_iter().map(|queued| {
-            let job = self.jobs.iter().find(|job| job.number == number_of(&queued)).unwrap();
-            Job { id: queued.id, ..job.clone() }
+            let job = self
+                .jobs
+                .iter()
+                .find(|job| job.number == number_of(&queued))
+                .unwrap();
+            Job {
+                id: queued.id,
+                ..job.clone()
+            }
         }));
     }
 
     /// Lets more jobs arrive, and returns those of `counted` that they have not replaced.
     async fn send_after_count(&mut self, counted: &[Job]) -> Vec<Job> {
         self.send(5).await;
-        self.jobs.iter().filter(|job| contains(counted, job)).cloned().collect()
+        self.jobs
+            .iter()
+            .filter(|job| contains(counted, job))
+            .cloned()
+            .collect()
     }
 
     /// Counts and acts through the Rust API. Returns the jobs that should be gone.
@@ -288,7 +346,11 @@ impl Run {
         let selection = narrow(self.all(), &conditions);
         let listed = selection.list().await.unwrap().messages;
         let counted = selection.count().await.unwrap();
-        assert_eq!(Vec::from_iter(listed.into_iter().map(|it| it.id)), ids(&matches), "{conditions:?}");
+        assert_eq!(
+            Vec::from_iter(listed.into_iter().map(|it| it.id)),
+            ids(&matches),
+            "{conditions:?}"
+        );
         assert_eq!(counted.ids, Some(ids(&matches)), "{conditions:?}");
         assert!(counted.is_complete);
 
@@ -296,7 +358,8 @@ impl Run {
         let remaining = self.send_after_count(&matches).await;
         conditions.extend(self.draw_conditions(2));
         self.random.shuffle(&mut conditions);
-        let (before, after) = conditions.split_at(self.random.between(0, conditions.len() as u64) as usize);
+        let (before, after) =
+            conditions.split_at(self.random.between(0, conditions.len() as u64) as usize);
         let selection = narrow(narrow(self.all(), before).only(counted), after);
 
         let can_run_now = self.place != Place::Broker;
@@ -306,7 +369,11 @@ impl Run {
             _ => selection.delete(),
         };
         let touched = filter(&remaining, &conditions, false);
-        assert_eq!(action.await.unwrap().succeeded, touched.len() as u64, "{before:?}, count, {after:?}");
+        assert_eq!(
+            action.await.unwrap().succeeded,
+            touched.len() as u64,
+            "{before:?}, count, {after:?}"
+        );
         touched
     }
 
@@ -320,8 +387,14 @@ impl Run {
         let path = format!("messages/{}", self.state);
         let list = Value::from_iter(conditions.iter().filter_map(Condition::to_json));
         let list = String::from_iter(list.to_string().bytes().map(|byte| format!("%{byte:02X}")));
-        let limit = conditions.iter().filter_map(Condition::limit).min().unwrap_or(1_000);
-        let counted = console.get(&format!("{path}/count?listener=jobs&conditions={list}&limit={limit}"));
+        let limit = conditions
+            .iter()
+            .filter_map(Condition::limit)
+            .min()
+            .unwrap_or(1_000);
+        let counted = console.get(&format!(
+            "{path}/count?listener=jobs&conditions={list}&limit={limit}"
+        ));
         assert_eq!(counted["ids"], json!(ids(&matches)), "{conditions:?}");
 
         let remaining = self.send_after_count(&matches).await;
@@ -340,7 +413,11 @@ impl Run {
             }
         };
         or_timeout(wait).await;
-        assert_eq!(action["succeeded"], remaining.len(), "{conditions:?}: {action}");
+        assert_eq!(
+            action["succeeded"],
+            remaining.len(),
+            "{conditions:?}: {action}"
+        );
         remaining
     }
 }
@@ -351,11 +428,25 @@ async fn actions_do_what_was_confirmed(config: &str, state: State, place: Place)
     println!("CORRIERE_SEED={seed} CORRIERE_CASES={rounds}");
 
     let queue = format!("confirmed-{state}-{place:?}");
-    let listener = listener(state).queue(&queue).set("dead_letter_queue", "{destination}.failed");
+    let listener = listener(state)
+        .queue(&queue)
+        .set("dead_letter_queue", "{destination}.failed");
     let builder = application_builder(config).listeners([listener]);
-    let app = with_console(builder).bean(Redactor::fields(["secret"])).start().await.unwrap();
+    let app = with_console(builder)
+        .bean(Redactor::fields(["secret"]))
+        .start()
+        .await
+        .unwrap();
     let random = Random::with_stream(seed, 10 * place as u64 + state as u64);
-    let mut run = Run { app, queue, state, place, random, jobs: Vec::new(), sent: 0 };
+    let mut run = Run {
+        app,
+        queue,
+        state,
+        place,
+        random,
+        jobs: Vec::new(),
+        sent: 0,
+    };
 
     for round in 0..rounds {
         run.send(BACKLOG.saturating_sub(run.jobs.len())).await;
@@ -451,10 +542,23 @@ async fn dead_letters_collected_in_a_data_source() {
 #[tokio::test(flavor = "multi_thread")]
 async fn condition_that_cannot_be_applied_is_rejected() {
     let builder = application_builder("broker.name = 'rejected-selections'");
-    let app = builder.listeners([listener(State::Dead).queue("jobs")]).start().await.unwrap();
-    let dead = || app.service().listener("jobs").unwrap().messages(State::Dead);
+    let app = builder
+        .listeners([listener(State::Dead).queue("jobs")])
+        .start()
+        .await
+        .unwrap();
+    let dead = || {
+        app.service()
+            .listener("jobs")
+            .unwrap()
+            .messages(State::Dead)
+    };
 
-    for selection in [dead().field("customer", 42), dead().field("/~2", 42), dead().field("/a", [42])] {
+    for selection in [
+        dead().field("customer", 42),
+        dead().field("/~2", 42),
+        dead().field("/a", [42]),
+    ] {
         let error = selection.delete().await.unwrap_err();
         assert!(matches!(error, ServiceError::Invalid(_)), "{error}");
     }
@@ -468,19 +572,40 @@ async fn condition_that_cannot_be_applied_is_rejected() {
 async fn postgres_finds_an_exact_value_without_sending_the_backlog() {
     let url = shared_postgres().create("confirmed_backlog");
     let builder = application_builder(&format!("connection_factories.default.url = '{url}'"));
-    let app = builder.listeners([listener(State::Waiting).queue("jobs")]).start().await.unwrap();
+    let app = builder
+        .listeners([listener(State::Waiting).queue("jobs")])
+        .start()
+        .await
+        .unwrap();
     let template = app.template().unwrap();
 
     // These are more bytes than one page reads.
     for _ in 0..20 {
-        template.to("jobs").send(&Message::from_text("x".repeat(500_000))).await.unwrap();
+        template
+            .to("jobs")
+            .send(&Message::from_text("x".repeat(500_000)))
+            .await
+            .unwrap();
     }
     for shop in ["shop-420", "shop-42"] {
-        template.to("jobs").group(shop).convert_and_send(&json!({ "shop": shop })).await.unwrap();
+        template
+            .to("jobs")
+            .group(shop)
+            .convert_and_send(&json!({ "shop": shop }))
+            .await
+            .unwrap();
     }
 
-    let waiting = || app.service().listener("jobs").unwrap().messages(State::Waiting);
-    for selection in [waiting().field("/shop", "shop-42"), waiting().group("shop-42")] {
+    let waiting = || {
+        app.service()
+            .listener("jobs")
+            .unwrap()
+            .messages(State::Waiting)
+    };
+    for selection in [
+        waiting().field("/shop", "shop-42"),
+        waiting().group("shop-42"),
+    ] {
         let page = selection.list().await.unwrap();
         assert_eq!((page.messages.len(), page.examined), (1, 22));
     }

@@ -23,7 +23,8 @@ const BROKERS: &[(&str, &str)] = &[
 
 fn features(broker: &str) -> Vec<Feature> {
     let (_, path) = BROKERS.iter().find(|(name, _)| *name == broker).unwrap();
-    let text = std::fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let text =
+        std::fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     Feature::parse_list(&text).unwrap()
 }
 
@@ -33,8 +34,16 @@ fn capability_table_lists_the_declared_features() {
     let columns: Vec<_> = names.iter().copied().map(features).collect();
     let mut rows = Vec::new();
     for feature in Feature::ALL {
-        let cells: Vec<_> =
-            columns.iter().map(|it| if it.contains(feature) { "Yes" } else { "**No**" }).collect();
+        let cells: Vec<_> = columns
+            .iter()
+            .map(|it| {
+                if it.contains(feature) {
+                    "Yes"
+                } else {
+                    "**No**"
+                }
+            })
+            .collect();
         rows.push(format!("| {} | {} |", feature.title(), cells.join(" | ")));
     }
     check_table(&names, &rows);
@@ -44,14 +53,26 @@ fn capability_table_lists_the_declared_features() {
 async fn wrong_declaration_fails_the_suite() {
     let peer = Peer::vm();
     let report = Suite::new(peer.url(), &[]).only("browser").run().await;
-    assert!(!report.has_passed() && report.to_string().contains("declare `Browsers`"), "{report}");
-    assert!(!Suite::new("vm://missing", Feature::ALL).only("browser").run().await.has_passed());
+    assert!(
+        !report.has_passed() && report.to_string().contains("declare `Browsers`"),
+        "{report}"
+    );
+    assert!(
+        !Suite::new("vm://missing", Feature::ALL)
+            .only("browser")
+            .run()
+            .await
+            .has_passed()
+    );
 }
 
 #[tokio::test]
 async fn corriere_conforms() {
     for peer in [Peer::vm(), Peer::corriere().await] {
-        Suite::new(peer.url(), &features("Corriere")).run().await.assert_passed();
+        Suite::new(peer.url(), &features("Corriere"))
+            .run()
+            .await
+            .assert_passed();
     }
 }
 
@@ -59,33 +80,54 @@ async fn corriere_conforms() {
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn activemq_conforms() {
     let url = format!("{}?jms.schedulerSupport=true", Peer::activemq().url());
-    Suite::new(&url, &features("ActiveMQ")).run().await.assert_passed();
+    Suite::new(&url, &features("ActiveMQ"))
+        .run()
+        .await
+        .assert_passed();
 }
 
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn rabbitmq_conforms() {
-    Suite::new(Peer::rabbitmq().url(), &features("RabbitMQ")).run().await.assert_passed();
+    Suite::new(Peer::rabbitmq().url(), &features("RabbitMQ"))
+        .run()
+        .await
+        .assert_passed();
 }
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn postgres_conforms() {
-    Suite::new(Peer::postgres().url(), &features("PostgreSQL")).run().await.assert_passed();
+    Suite::new(Peer::postgres().url(), &features("PostgreSQL"))
+        .run()
+        .await
+        .assert_passed();
 }
 
 #[tokio::test]
 #[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
 async fn artemis_conforms() {
-    const LAUNCHER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/providers/artemis/Artemis.java");
+    const LAUNCHER: &str = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/providers/artemis/Artemis.java"
+    );
     // The suite needs a dead-letter queue for each queue, which the stock configuration lacks.
     let jars = format!("{}/lib/*", corriere_tests::artemis::home().display());
     let url = format!("tcp://127.0.0.1:{}", free_port());
     let mut java = Command::new("java");
-    java.args(["-cp", &jars, LAUNCHER, &url]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    java.args(["-cp", &jars, LAUNCHER, &url])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut server = CloseStdinOnDrop(java.spawn().unwrap());
     let mut lines = BufReader::new(server.0.stdout.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().starts_with("url ")), "Artemis failed to start");
+    assert!(
+        lines.any(|line| line.unwrap().starts_with("url ")),
+        "Artemis failed to start"
+    );
     let url = format!("{url}?jms.schedulerSupport=true");
-    Suite::new(&url, &features("Artemis")).dead_letter_prefix("DLQ::DLQ.").run().await.assert_passed();
+    Suite::new(&url, &features("Artemis"))
+        .dead_letter_prefix("DLQ::DLQ.")
+        .run()
+        .await
+        .assert_passed();
 }

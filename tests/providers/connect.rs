@@ -22,10 +22,16 @@ async fn client_id_is_exclusive_to_one_connection(peer: &Peer) {
     let error = or_timeout(factory.create_connection()).await.unwrap_err();
     assert!(error.to_string().contains(&client_id), "{error}");
     if peer.is_embedded() {
-        assert!(!error.to_string().contains(first.id().as_str()), "connection id disclosed: {error}");
+        assert!(
+            !error.to_string().contains(first.id().as_str()),
+            "connection id disclosed: {error}"
+        );
     }
     match error {
-        JmsError::Provider(ProviderError::ClientIdInUse { client_id: rejected, holder }) => {
+        JmsError::Provider(ProviderError::ClientIdInUse {
+            client_id: rejected,
+            holder,
+        }) => {
             assert_eq!(rejected, client_id);
             assert!(!holder.is_empty());
         }
@@ -36,13 +42,24 @@ async fn client_id_is_exclusive_to_one_connection(peer: &Peer) {
 }
 
 async fn broker_with_no_configured_users_accepts_any_credentials(peer: &Peer) {
-    or_timeout(peer.factory("jms.userName=shop&jms.password=secret").create_connection()).await.unwrap();
+    or_timeout(
+        peer.factory("jms.userName=shop&jms.password=secret")
+            .create_connection(),
+    )
+    .await
+    .unwrap();
 }
 
 async fn connection_reports_the_capabilities_of_its_broker(peer: &Peer) {
     let capabilities = peer.connect("").await.capabilities();
-    assert_eq!(capabilities.has(Capability::BrokerRedelivery), peer.is_corriere());
-    assert_eq!(capabilities.has(Capability::Authentication), !peer.is_embedded());
+    assert_eq!(
+        capabilities.has(Capability::BrokerRedelivery),
+        peer.is_corriere()
+    );
+    assert_eq!(
+        capabilities.has(Capability::Authentication),
+        !peer.is_embedded()
+    );
     assert!(capabilities.has(Capability::IndividualAcknowledge));
     assert!(capabilities.has(Capability::DurableSubscriptions));
     assert_eq!(capabilities.has(Capability::Browse), !peer.is_rabbitmq());
@@ -50,8 +67,18 @@ async fn connection_reports_the_capabilities_of_its_broker(peer: &Peer) {
 }
 
 async fn unreachable_reason(url: &str) -> String {
-    match or_timeout(ConnectionFactory::from_url(url).unwrap().create_connection()).await.unwrap_err() {
-        JmsError::Provider(ProviderError::Unreachable { url: reported, reason }) => {
+    match or_timeout(
+        ConnectionFactory::from_url(url)
+            .unwrap()
+            .create_connection(),
+    )
+    .await
+    .unwrap_err()
+    {
+        JmsError::Provider(ProviderError::Unreachable {
+            url: reported,
+            reason,
+        }) => {
             assert_eq!(reported, url);
             reason
         }
@@ -71,7 +98,10 @@ async fn connection_refused_error_includes_url() {
 #[tokio::test]
 async fn server_that_does_not_speak_openwire_is_reported_as_unreachable() {
     for (response, expected) in [
-        (&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], "is not using OpenWire"),
+        (
+            &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
+            "is not using OpenWire",
+        ),
         (b"\0\0\0\x01\x0a", "is not an OpenWire broker"),
         (b"", "closed"),
     ] {
@@ -82,7 +112,9 @@ async fn server_that_does_not_speak_openwire_is_reported_as_unreachable() {
             stream.write_all(response).await.unwrap();
             stream.shutdown().await.unwrap();
             // Read to the end so that closing the socket does not send a TCP reset.
-            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap();
+            tokio::io::copy(&mut stream, &mut tokio::io::sink())
+                .await
+                .unwrap();
         };
         let (reason, ()) = tokio::join!(unreachable_reason(&url), server);
         assert!(reason.contains(expected), "{reason}");
@@ -93,6 +125,12 @@ async fn server_that_does_not_speak_openwire_is_reported_as_unreachable() {
 async fn connection_url_must_include_a_port() {
     let factory = ConnectionFactory::from_url("tcp://localhost").unwrap();
     let error = or_timeout(factory.create_connection()).await.unwrap_err();
-    assert!(matches!(error, JmsError::Provider(ProviderError::Address { .. })), "{error}");
-    assert_eq!(error.to_string(), "invalid broker URL `tcp://localhost`: expected `tcp://HOST:PORT`");
+    assert!(
+        matches!(error, JmsError::Provider(ProviderError::Address { .. })),
+        "{error}"
+    );
+    assert_eq!(
+        error.to_string(),
+        "invalid broker URL `tcp://localhost`: expected `tcp://HOST:PORT`"
+    );
 }

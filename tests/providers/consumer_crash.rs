@@ -35,7 +35,10 @@ async fn broker_is_notified_of_a_redelivery_even_if_the_handler_blocks_its_threa
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
         let session = connection.create_session(Client).await.unwrap();
-        let consumer = session.create_consumer_with_prefetch(&destination, 1).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&destination, 1)
+            .await
+            .unwrap();
         let blocking_handler = move |_| {
             let _ = gate.lock().unwrap().recv();
             async { Ok(()) }
@@ -47,7 +50,11 @@ async fn broker_is_notified_of_a_redelivery_even_if_the_handler_blocks_its_threa
     // The broker dispatches the second message only after the first is marked as delivered.
     eventually("the broker to record the delivery", || {
         let stats = peer.stats(&queue);
-        if stats.in_flight == 2 { Ok(()) } else { Err(format!("{stats:?}")) }
+        if stats.in_flight == 2 {
+            Ok(())
+        } else {
+            Err(format!("{stats:?}"))
+        }
     })
     .await;
     drop(unblock);
@@ -70,10 +77,17 @@ const OPTIMIZED: CrashScenario = CrashScenario {
     preceding_mode: DeliveryMode::Persistent,
 };
 
-const PIPELINED: CrashScenario = CrashScenario { options: "jms.prefetchPolicy.all=100", ..OPTIMIZED };
+const PIPELINED: CrashScenario = CrashScenario {
+    options: "jms.prefetchPolicy.all=100",
+    ..OPTIMIZED
+};
 
-const DUPS_OK: CrashScenario =
-    CrashScenario { options: "jms.prefetchPolicy.all=100", mode: DupsOk, is_durable: true, ..OPTIMIZED };
+const DUPS_OK: CrashScenario = CrashScenario {
+    options: "jms.prefetchPolicy.all=100",
+    mode: DupsOk,
+    is_durable: true,
+    ..OPTIMIZED
+};
 
 impl CrashScenario {
     async fn consumer(self, session: &Session, destination: &Destination) -> Consumer {
@@ -86,7 +100,11 @@ impl CrashScenario {
     }
 
     fn options(self, peer: &Peer) -> String {
-        format!("{IMMEDIATE_REDELIVERY}&{}&{}", self.options, peer.client_id("deadly"))
+        format!(
+            "{IMMEDIATE_REDELIVERY}&{}&{}",
+            self.options,
+            peer.client_id("deadly")
+        )
     }
 
     /// Runs one client until it crashes on the poison message or receives the last message. Returns the texts
@@ -96,19 +114,30 @@ impl CrashScenario {
         let factory = format!("{}?{}", proxy.url(), self.options(peer));
         let factory = ConnectionFactory::from_url(&factory).unwrap();
         let connection = or_timeout(factory.create_connection()).await.unwrap();
-        let session = or_timeout(connection.create_session(self.mode)).await.unwrap();
+        let session = or_timeout(connection.create_session(self.mode))
+            .await
+            .unwrap();
         let consumer = self.consumer(&session, destination).await;
         let (started_tx, mut started_rx) = unbounded_channel();
         let listener = move |delivery: Delivery| {
             let text = text(&delivery).to_owned();
             let is_poison = text == "deadly";
             started_tx.send(text).unwrap();
-            async move { if is_poison { std::future::pending().await } else { Ok(()) } }
+            async move {
+                if is_poison {
+                    std::future::pending().await
+                } else {
+                    Ok(())
+                }
+            }
         };
         consumer.set_message_listener(listener).unwrap();
         connection.start().unwrap();
         let mut handled = Vec::new();
-        while !handled.last().is_some_and(|text| text == "deadly" || text == "last") {
+        while !handled
+            .last()
+            .is_some_and(|text| text == "deadly" || text == "last")
+        {
             handled.push(or_timeout(started_rx.recv()).await.unwrap());
         }
         if handled.last().is_some_and(|text| text == "last") {
@@ -117,7 +146,9 @@ impl CrashScenario {
         }
         // A confirmed round trip proves that the broker has processed the earlier commands.
         let other_session = or_timeout(connection.create_session(Auto)).await.unwrap();
-        or_timeout(other_session.create_consumer(&peer.queue("beside"))).await.unwrap();
+        or_timeout(other_session.create_consumer(&peer.queue("beside")))
+            .await
+            .unwrap();
         proxy.cut();
         peer.wait_until_none_in_flight(destination).await;
         handled
@@ -127,7 +158,11 @@ impl CrashScenario {
     /// fourth message, and returns how many times the client was started.
     async fn count_runs(self) -> usize {
         let peer = Peer::corriere().await;
-        let destination = if self.is_durable { peer.topic("deadly") } else { peer.queue("deadly") };
+        let destination = if self.is_durable {
+            peer.topic("deadly")
+        } else {
+            peer.queue("deadly")
+        };
         {
             let connection = peer.connect(&self.options(&peer)).await;
             let session = or_timeout(connection.create_session(Auto)).await.unwrap();
@@ -140,7 +175,9 @@ impl CrashScenario {
                 ("last", DeliveryMode::Persistent),
             ] {
                 let options = SendOptions::default().with_delivery_mode(mode);
-                or_timeout(session.send(&destination, &Message::from_text(text), &options)).await.unwrap();
+                or_timeout(session.send(&destination, &Message::from_text(text), &options))
+                    .await
+                    .unwrap();
             }
             or_timeout(connection.close()).await.unwrap();
         }
@@ -151,12 +188,19 @@ impl CrashScenario {
             handled.extend(texts);
             if is_done {
                 for text in ["one", "two"] {
-                    assert!(handled.iter().any(|other| other == text), "{self:?}: {handled:?}");
+                    assert!(
+                        handled.iter().any(|other| other == text),
+                        "{self:?}: {handled:?}"
+                    );
                 }
                 let letters = peer.dead_letters(&destination, 1).await;
                 assert_eq!(text(&letters[0]), "deadly", "{self:?}: {handled:?}");
                 let count = letters[0].property::<i32>("JMSXDeliveryCount").unwrap();
-                assert_eq!(count, Some(i32::try_from(MAX_DELIVERIES).unwrap()), "{self:?}: {handled:?}");
+                assert_eq!(
+                    count,
+                    Some(i32::try_from(MAX_DELIVERIES).unwrap()),
+                    "{self:?}: {handled:?}"
+                );
                 return run;
             }
         }
@@ -170,14 +214,24 @@ impl CrashScenario {
 #[tokio::test]
 async fn message_that_crashes_the_client_is_dead_lettered_when_acks_are_batched() {
     for scenario in [PIPELINED, OPTIMIZED, DUPS_OK] {
-        assert_eq!(scenario.count_runs().await, 1 + MAX_DELIVERIES + 1, "{scenario:?}");
+        assert_eq!(
+            scenario.count_runs().await,
+            1 + MAX_DELIVERIES + 1,
+            "{scenario:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn poison_message_is_dead_lettered_even_if_it_follows_a_non_persistent_message() {
     for scenario in [OPTIMIZED, DUPS_OK] {
-        let scenario = CrashScenario { preceding_mode: DeliveryMode::NonPersistent, ..scenario };
-        assert!(scenario.count_runs().await <= 1 + MAX_DELIVERIES + 1, "{scenario:?}");
+        let scenario = CrashScenario {
+            preceding_mode: DeliveryMode::NonPersistent,
+            ..scenario
+        };
+        assert!(
+            scenario.count_runs().await <= 1 + MAX_DELIVERIES + 1,
+            "{scenario:?}"
+        );
     }
 }

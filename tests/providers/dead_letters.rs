@@ -26,7 +26,10 @@ fn texts(letters: &[Message]) -> Vec<&str> {
 }
 
 fn cause(letter: &Message) -> String {
-    letter.property::<String>("dlqDeliveryFailureCause").unwrap().unwrap()
+    letter
+        .property::<String>("dlqDeliveryFailureCause")
+        .unwrap()
+        .unwrap()
 }
 
 async fn message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit(peer: &Peer) {
@@ -40,14 +43,28 @@ async fn message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit
         assert_eq!(delivery.is_last_attempt(), count == 3);
         or_timeout(delivery.release(redeliver(None))).await.unwrap();
     }
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(2..=2));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(2..=2)
+    );
     or_timeout(session.commit()).await.unwrap();
     let letters = peer.dead_letters(&q, 1).await;
     assert_eq!(texts(&letters), ["m1"]);
-    assert!(cause(&letters[0]).contains("it is raining"), "{}", cause(&letters[0]));
+    assert!(
+        cause(&letters[0]).contains("it is raining"),
+        "{}",
+        cause(&letters[0])
+    );
     // The property is the number of failed deliveries, but ActiveMQ counts only the deliveries from the DLQ.
     let count = letters[0].property::<i32>("JMSXDeliveryCount").unwrap();
-    assert_eq!(count, Some(if peer.is_corriere() || peer.uses_kit() { 3 } else { 1 }));
+    assert_eq!(
+        count,
+        Some(if peer.is_corriere() || peer.uses_kit() {
+            3
+        } else {
+            1
+        })
+    );
 }
 
 async fn message_that_the_client_explicitly_dead_letters_is_not_redelivered(peer: &Peer) {
@@ -56,12 +73,23 @@ async fn message_that_the_client_explicitly_dead_letters_is_not_redelivered(peer
     let session = peer.session(Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     let (one, two) = (next_unacked(&consumer).await, next_unacked(&consumer).await);
-    or_timeout(two.release(Release::DeadLetter { cause: Cause::failure("no such order") })).await.unwrap();
+    or_timeout(two.release(Release::DeadLetter {
+        cause: Cause::failure("no such order"),
+    }))
+    .await
+    .unwrap();
     or_timeout(one.acknowledge()).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(3..=3));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(3..=3)
+    );
     let letters = peer.dead_letters(&q, 1).await;
     assert_eq!(texts(&letters), ["m2"]);
-    assert!(cause(&letters[0]).contains("no such order"), "{}", cause(&letters[0]));
+    assert!(
+        cause(&letters[0]).contains("no such order"),
+        "{}",
+        cause(&letters[0])
+    );
 }
 
 async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
@@ -73,11 +101,15 @@ async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
     message.headers_mut().message_type = Some("order".into());
     message.headers_mut().reply_to = Some(peer.queue("replies"));
     let options = SendOptions::default().with_priority(Priority::new(7).unwrap());
-    let sent = or_timeout(sender.send(&q, &message, &options)).await.unwrap();
+    let sent = or_timeout(sender.send(&q, &message, &options))
+        .await
+        .unwrap();
     let session = peer.session(Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     for _ in 1..=3 {
-        or_timeout(next_unacked(&consumer).await.release(redeliver(None))).await.unwrap();
+        or_timeout(next_unacked(&consumer).await.release(redeliver(None)))
+            .await
+            .unwrap();
     }
     let letters = peer.dead_letters(&q, 1).await;
     let headers = letters[0].headers();
@@ -85,10 +117,15 @@ async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
     assert_eq!(headers.correlation_id.as_deref(), Some("order 4"));
     assert_eq!(headers.message_type.as_deref(), Some("order"));
     assert_eq!(headers.reply_to, Some(peer.queue("replies")));
-    assert_eq!((headers.priority.level(), headers.delivery_mode), (7, DeliveryMode::Persistent));
+    assert_eq!(
+        (headers.priority.level(), headers.delivery_mode),
+        (7, DeliveryMode::Persistent)
+    );
     assert_eq!(letters[0].property::<i64>("customer").unwrap(), Some(17));
     if peer.is_corriere() || peer.uses_kit() {
-        let origin = letters[0].property::<String>("dlqOriginalDestination").unwrap();
+        let origin = letters[0]
+            .property::<String>("dlqOriginalDestination")
+            .unwrap();
         assert_eq!(origin, Some(q.to_string()));
     }
 }
@@ -103,7 +140,10 @@ async fn message_is_dead_lettered_on_first_failure_if_maximum_redeliveries_is_ze
         assert_eq!(DeliverySummary::of(&delivery), first(&format!("m{number}")));
         or_timeout(delivery.release(redeliver(None))).await.unwrap();
     }
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(3..=3));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(3..=3)
+    );
     or_timeout(session.acknowledge()).await.unwrap();
     assert_eq!(texts(&peer.dead_letters(&q, 2).await), ["m1", "m2"]);
 }
@@ -127,12 +167,21 @@ async fn message_is_dead_lettered_after_repeated_calls_to_recover(peer: &Peer) {
     peer.send_numbered(&q, 3).await;
     let (_connection, session) = session_with_max_redeliveries(peer, 1, Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(1..=1)
+    );
     or_timeout(session.recover()).await.unwrap();
     // This is the last attempt for m1, while m2 has one more.
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", 2), first("m2")]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m1", 2), first("m2")]
+    );
     or_timeout(session.recover()).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m2", 2), first("m3")]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m2", 2), first("m3")]
+    );
     or_timeout(session.acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     let letters = peer.dead_letters(&q, 1).await;
@@ -145,7 +194,9 @@ async fn only_a_jms_broker_drops_a_failed_non_persistent_message(peer: &Peer) {
     let q = peer.queue("q");
     let sender = peer.session(Auto).await;
     let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
-    or_timeout(sender.send(&q, &Message::from_text("light"), &options)).await.unwrap();
+    or_timeout(sender.send(&q, &Message::from_text("light"), &options))
+        .await
+        .unwrap();
     send_text(&sender, &q, "m1").await;
     let (_connection, session) = session_with_max_redeliveries(peer, 0, Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
@@ -158,14 +209,25 @@ async fn only_a_jms_broker_drops_a_failed_non_persistent_message(peer: &Peer) {
     // ActiveMQ does not preserve order between persistent and non-persistent messages.
     failed.sort();
     assert_eq!(failed, ["light", "m1"]);
-    let expected: &[&str] = if peer.uses_kit() { &["light", "m1"] } else { &["m1"] };
-    assert_eq!(texts(&peer.dead_letters(&q, expected.len()).await), expected);
+    let expected: &[&str] = if peer.uses_kit() {
+        &["light", "m1"]
+    } else {
+        &["m1"]
+    };
+    assert_eq!(
+        texts(&peer.dead_letters(&q, expected.len()).await),
+        expected
+    );
 }
 
 async fn non_blocking_redelivery_dead_letters_a_message_at_the_redelivery_limit(peer: &Peer) {
     let q = peer.queue("q");
     peer.send_numbered(&q, 6).await;
-    let connection = peer.connect(&format!("{IMMEDIATE_REDELIVERY}&jms.nonBlockingRedelivery=true")).await;
+    let connection = peer
+        .connect(&format!(
+            "{IMMEDIATE_REDELIVERY}&jms.nonBlockingRedelivery=true"
+        ))
+        .await;
     let session = or_timeout(connection.create_session(Client)).await.unwrap();
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     let mut poison = Vec::new();
@@ -181,9 +243,14 @@ async fn non_blocking_redelivery_dead_letters_a_message_at_the_redelivery_limit(
         }
     }
     poison.sort();
-    let expected: Vec<(String, u32)> =
-        ["m1", "m3", "m5"].iter().flat_map(|text| (1..=3).map(|count| ((*text).to_owned(), count))).collect();
-    assert_eq!((poison, good.as_slice()), (expected, ["m2", "m4", "m6"].map(str::to_owned).as_slice()));
+    let expected: Vec<(String, u32)> = ["m1", "m3", "m5"]
+        .iter()
+        .flat_map(|text| (1..=3).map(|count| ((*text).to_owned(), count)))
+        .collect();
+    assert_eq!(
+        (poison, good.as_slice()),
+        (expected, ["m2", "m4", "m6"].map(str::to_owned).as_slice())
+    );
     assert_eq!(texts(&peer.dead_letters(&q, 3).await), ["m1", "m3", "m5"]);
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);
@@ -203,7 +270,9 @@ async fn delivery_count_is_reset_when_a_dead_letter_is_resent(peer: &Peer) {
         or_timeout(connection.close()).await.unwrap();
         let letters = peer.dead_letters(&q, 1).await;
         let sender = peer.session(Auto).await;
-        or_timeout(sender.send(&q, &letters[0], &SendOptions::default())).await.unwrap();
+        or_timeout(sender.send(&q, &letters[0], &SendOptions::default()))
+            .await
+            .unwrap();
     }
     assert_eq!(peer.drain(&q, 1).await, first_deliveries(1..=1));
 }

@@ -15,8 +15,14 @@ use tokio::sync::Notify;
 use crate::peer::*;
 
 fn settings(peer: &Peer, queue: &Destination, acknowledge: AckMode) -> ContainerSettings {
-    let (factory, converter) = (peer.factory(IMMEDIATE_REDELIVERY), Arc::new(JsonConverter::new()));
-    ContainerSettings { acknowledge, ..ContainerSettings::new(factory, queue.clone(), converter) }
+    let (factory, converter) = (
+        peer.factory(IMMEDIATE_REDELIVERY),
+        Arc::new(JsonConverter::new()),
+    );
+    ContainerSettings {
+        acknowledge,
+        ..ContainerSettings::new(factory, queue.clone(), converter)
+    }
 }
 
 /// Stops a listener during its handler, which either stops early or is aborted.
@@ -50,11 +56,17 @@ async fn interrupted_handler_costs_no_attempt(peer: &Peer) {
         for stops_early in [true, false] {
             interrupt(settings(peer, &queue, mode), stops_early).await;
         }
-        let fails = ListenerDef::new("fails", async || Err::<(), _>(ListenerError::redeliver("no")));
+        let fails = ListenerDef::new("fails", async || {
+            Err::<(), _>(ListenerError::redeliver("no"))
+        });
         let container = ListenerContainer::start(fails, settings(peer, &queue, mode)).unwrap();
         peer.dead_letters(&queue, 1).await;
         or_timeout(container.stop()).await;
-        assert_eq!(container.status().failed, 3, "the stops have used up attempts ({mode:?})");
+        assert_eq!(
+            container.status().failed,
+            3,
+            "the stops have used up attempts ({mode:?})"
+        );
     }
 }
 

@@ -4,7 +4,9 @@ use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Connection, JmsError};
 
-use crate::peer::{IMMEDIATE_REDELIVERY, Peer, first_deliveries, or_timeout, receive_summaries, send_text};
+use crate::peer::{
+    IMMEDIATE_REDELIVERY, Peer, first_deliveries, or_timeout, receive_summaries, send_text,
+};
 
 over_each_peer! {
     reconnecting_subscriber_gets_each_message_once_in_order,
@@ -45,10 +47,16 @@ async fn reconnecting_subscriber_gets_each_message_once_in_order(peer: &Peer) {
 }
 
 /// Connects, receives `count` messages and disconnects.
-async fn connect_and_receive(peer: &Peer, options: &str, count: usize) -> Vec<crate::peer::DeliverySummary> {
+async fn connect_and_receive(
+    peer: &Peer,
+    options: &str,
+    count: usize,
+) -> Vec<crate::peer::DeliverySummary> {
     let connection = connect(peer, options).await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
-    let consumer = or_timeout(session.create_durable_consumer(&peer.topic("news"), "daily")).await.unwrap();
+    let consumer = or_timeout(session.create_durable_consumer(&peer.topic("news"), "daily"))
+        .await
+        .unwrap();
     let seen = receive_summaries(&consumer, count).await;
     or_timeout(connection.close()).await.unwrap();
     seen
@@ -63,7 +71,9 @@ async fn connect(peer: &Peer, options: &str) -> Connection {
                 connection.start().unwrap();
                 return connection;
             }
-            Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => tokio::task::yield_now().await,
+            Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => {
+                tokio::task::yield_now().await
+            }
             Err(other) => panic!("{other}"),
         }
     }

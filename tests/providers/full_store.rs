@@ -16,14 +16,21 @@ use corriere_templates::JsonConverter;
 use crate::peer::*;
 
 const SEGMENT_BYTES: u64 = 128 << 10;
-const MODES: [AckMode; 4] = [AckMode::Auto, AckMode::Client, AckMode::DupsOk, AckMode::Transacted];
+const MODES: [AckMode; 4] = [
+    AckMode::Auto,
+    AckMode::Client,
+    AckMode::DupsOk,
+    AckMode::Transacted,
+];
 
 fn start_broker(files: SimFileSystem, store_limit: Option<u64>) -> Peer {
     let mut options = JournalOptions::new("/data/broker");
     options.max_file_length = SEGMENT_BYTES;
     options.store_limit = store_limit;
     options.cleanup_interval = Duration::from_millis(50);
-    Peer::vm_on(Arc::new(JournalStore::open(Arc::new(files), options).unwrap()))
+    Peer::vm_on(Arc::new(
+        JournalStore::open(Arc::new(files), options).unwrap(),
+    ))
 }
 
 /// Starts a listener that answers each message with `bytes`, and dead-letters it if an attempt is counted.
@@ -41,7 +48,8 @@ fn forward(
         Ok::<_, ListenerError>(Message::from_bytes(vec![0; bytes]))
     });
     let factory = peer.factory("jms.redeliveryPolicy.maximumRedeliveries=0");
-    let mut settings = ContainerSettings::new(factory, from.clone(), Arc::new(JsonConverter::new()));
+    let mut settings =
+        ContainerSettings::new(factory, from.clone(), Arc::new(JsonConverter::new()));
     settings.acknowledge = mode;
     settings.send_to = Some(to.clone());
     ListenerContainer::start(listener, settings).unwrap()
@@ -52,7 +60,8 @@ async fn fill(peer: &Peer, to: &Destination, bytes: usize) -> usize {
     let session = peer.session(AcknowledgeMode::Auto).await;
     let options = SendOptions::default().with_timeout(Duration::from_secs(1));
     for sent in 0..100_000 {
-        if let Err(error) = or_timeout(session.send(to, &Message::from_bytes(vec![0; bytes]), &options)).await
+        if let Err(error) =
+            or_timeout(session.send(to, &Message::from_bytes(vec![0; bytes]), &options)).await
         {
             assert!(error.is_back_pressure(), "{error}");
             return sent;
@@ -84,7 +93,13 @@ async fn listener_drains_a_store_that_a_producer_has_filled() {
             let from = peer.queue("from");
             let to = peer.queue("to");
             assert!(fill(&peer, &from, 4_000).await > 100);
-            let container = forward(if is_remote { &remote } else { &peer }, &from, &to, mode, 4_000);
+            let container = forward(
+                if is_remote { &remote } else { &peer },
+                &from,
+                &to,
+                mode,
+                4_000,
+            );
             drain(&peer, &from, &to, &format!("{mode:?}, remote: {is_remote}")).await;
             or_timeout(container.stop()).await;
         }
@@ -102,7 +117,13 @@ async fn output_that_a_full_disk_rejects_costs_no_attempt() {
             let from = peer.queue("from");
             let to = peer.queue("to");
             peer.send_numbered(&from, 100).await;
-            let container = forward(if is_remote { &remote } else { &peer }, &from, &to, mode, 60_000);
+            let container = forward(
+                if is_remote { &remote } else { &peer },
+                &from,
+                &to,
+                mode,
+                60_000,
+            );
             fill(&peer, &peer.queue("probe"), 1).await;
             files.limit(None);
             drain(&peer, &from, &to, &format!("{mode:?}, remote: {is_remote}")).await;

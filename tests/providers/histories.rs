@@ -28,12 +28,27 @@ struct Worker {
 
 impl Worker {
     async fn start(peer: &Peer, q: &Destination, rng: &mut Random) -> Self {
-        let mode = if rng.below(2) == 0 { Client } else { Transacted };
-        let options = format!("{UNLIMITED_REDELIVERY}&jms.nonBlockingRedelivery={}", rng.below(2) == 0);
-        let session = or_timeout(peer.connect(&options).await.create_session(mode)).await.unwrap();
+        let mode = if rng.below(2) == 0 {
+            Client
+        } else {
+            Transacted
+        };
+        let options = format!(
+            "{UNLIMITED_REDELIVERY}&jms.nonBlockingRedelivery={}",
+            rng.below(2) == 0
+        );
+        let session = or_timeout(peer.connect(&options).await.create_session(mode))
+            .await
+            .unwrap();
         let prefetch = [0, 1, 3, 20][rng.below(4) as usize];
-        let consumer = or_timeout(session.create_consumer_with_prefetch(q, prefetch)).await.unwrap();
-        Self { session, consumer, unacked: Vec::new() }
+        let consumer = or_timeout(session.create_consumer_with_prefetch(q, prefetch))
+            .await
+            .unwrap();
+        Self {
+            session,
+            consumer,
+            unacked: Vec::new(),
+        }
     }
 
     /// Performs one random action, such as a receive or a rollback. Any messages that the action settles are
@@ -59,14 +74,20 @@ impl Worker {
                 record_settled(self.unacked.drain(..), settled);
             }
             7 if !self.unacked.is_empty() => {
-                let delivery = self.unacked.swap_remove(rng.below(self.unacked.len() as u64) as usize);
+                let delivery = self
+                    .unacked
+                    .swap_remove(rng.below(self.unacked.len() as u64) as usize);
                 or_timeout(delivery.acknowledge()).await.unwrap();
                 record_settled([delivery], settled);
             }
             8 if !is_transacted && !self.unacked.is_empty() => {
-                let delivery = self.unacked.swap_remove(rng.below(self.unacked.len() as u64) as usize);
+                let delivery = self
+                    .unacked
+                    .swap_remove(rng.below(self.unacked.len() as u64) as usize);
                 let cause = Cause::failure("bad luck");
-                or_timeout(delivery.release(Release::Redeliver { delay: None, cause })).await.unwrap();
+                or_timeout(delivery.release(Release::Redeliver { delay: None, cause }))
+                    .await
+                    .unwrap();
             }
             9 if rng.below(4) == 0 => {
                 or_timeout(self.session.close()).await.unwrap();
@@ -78,7 +99,10 @@ impl Worker {
     }
 }
 
-fn record_settled(deliveries: impl IntoIterator<Item = Delivery>, settled: &mut BTreeMap<String, usize>) {
+fn record_settled(
+    deliveries: impl IntoIterator<Item = Delivery>,
+    settled: &mut BTreeMap<String, usize>,
+) {
     for delivery in deliveries {
         *settled.entry(text(&delivery).to_owned()).or_default() += 1;
     }
@@ -108,7 +132,10 @@ async fn each_message_is_settled_exactly_once_under_random_consumer_actions(peer
             *settled.entry(seen.text).or_default() += 1;
         }
         assert_eq!(settled.len(), MESSAGES, "seed {seed}");
-        assert!(settled.values().all(|times| *times == 1), "seed {seed}: {settled:?}");
+        assert!(
+            settled.values().all(|times| *times == 1),
+            "seed {seed}: {settled:?}"
+        );
     }
     let errors = log.lines_containing(&["broker reported an asynchronous error"]);
     assert!(errors.is_empty(), "{errors:#?}");

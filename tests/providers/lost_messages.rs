@@ -25,7 +25,12 @@ impl Calls {
     }
 
     fn count(&self, event: &str) -> usize {
-        self.events.lock().unwrap().iter().filter(|other| *other == event).count()
+        self.events
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|other| *other == event)
+            .count()
     }
 
     async fn handle(self: Arc<Self>, slow_calls: usize, delivery: Delivery, shutdown: Shutdown) {
@@ -50,7 +55,11 @@ struct End<'a>(&'a Calls);
 
 impl Drop for End<'_> {
     fn drop(&mut self) {
-        self.0.add(if self.0.gate.is_closed() { "finished" } else { "cancelled" });
+        self.0.add(if self.0.gate.is_closed() {
+            "finished"
+        } else {
+            "cancelled"
+        });
     }
 }
 
@@ -72,26 +81,53 @@ struct Service {
 
 impl Service {
     /// `form` is a URL in which `{}` stands for that of the proxy.
-    async fn start(peer: &Peer, form: &str, destination: Destination, workers: Workers, ack: &str) -> Self {
-        let address = peer.url().split(['/', '@', '?']).rfind(|part| part.contains(':')).unwrap();
+    async fn start(
+        peer: &Peer,
+        form: &str,
+        destination: Destination,
+        workers: Workers,
+        ack: &str,
+    ) -> Self {
+        let address = peer
+            .url()
+            .split(['/', '@', '?'])
+            .rfind(|part| part.contains(':'))
+            .unwrap();
         let port = address.rsplit(':').next().unwrap();
         let proxy = FaultProxy::start(&format!("tcp://127.0.0.1:{port}")).await;
-        let url = form.replace("{}", &peer.url().replace(address, proxy.url().trim_start_matches("tcp://")));
-        let calls = Arc::new(Calls { events: Mutex::default(), gate: Semaphore::new(0) });
+        let url = form.replace(
+            "{}",
+            &peer
+                .url()
+                .replace(address, proxy.url().trim_start_matches("tcp://")),
+        );
+        let calls = Arc::new(Calls {
+            events: Mutex::default(),
+            gate: Semaphore::new(0),
+        });
         let shared = Arc::clone(&calls);
         let handler = move |slow_calls: usize, delivery: Delivery, shutdown: Shutdown| {
             Arc::clone(&shared).handle(slow_calls, delivery, shutdown)
         };
         let factory = ConnectionFactory::from_url(&url).unwrap();
         let mut settings = ContainerSettings {
-            concurrency: if workers == Workers::Two { "2-2" } else { "1" }.parse().unwrap(),
+            concurrency: if workers == Workers::Two { "2-2" } else { "1" }
+                .parse()
+                .unwrap(),
             acknowledge: ack.parse().unwrap(),
             ..ContainerSettings::new(factory, destination, Arc::new(JsonConverter::new()))
         };
-        settings.options.redelivery.non_blocking = (workers == Workers::OneWithoutOrder).then_some(true);
-        let container = ListenerContainer::start(ListenerDef::new("slow", handler), settings).unwrap();
+        settings.options.redelivery.non_blocking =
+            (workers == Workers::OneWithoutOrder).then_some(true);
+        let container =
+            ListenerContainer::start(ListenerDef::new("slow", handler), settings).unwrap();
         or_timeout(container.ready()).await;
-        Self { proxy, container, template: JmsTemplate::builder(peer.factory("")).build().unwrap(), calls }
+        Self {
+            proxy,
+            container,
+            template: JmsTemplate::builder(peer.factory("")).build().unwrap(),
+            calls,
+        }
     }
 
     async fn send(&self, slow_calls: usize, group: Option<&str>) {
@@ -99,11 +135,16 @@ impl Service {
         if let Some(group) = group {
             send = send.group(group);
         }
-        or_timeout(send.convert_and_send(&slow_calls)).await.unwrap();
+        or_timeout(send.convert_and_send(&slow_calls))
+            .await
+            .unwrap();
     }
 
     async fn wait_for(&self, event: &str, count: usize) {
-        wait_until(&format!("{count} calls are `{event}`"), || self.calls.count(event) >= count).await;
+        wait_until(&format!("{count} calls are `{event}`"), || {
+            self.calls.count(event) >= count
+        })
+        .await;
     }
 
     async fn cut_during_call(&self, number: usize) {
@@ -114,10 +155,13 @@ impl Service {
     async fn assert_ends_with(self, events: &[&str]) {
         self.calls.gate.close();
         let workers = self.container.settings().concurrency.upper();
-        wait_until("the listener is idle and healthy, and has no extra worker", || {
-            let status = self.container.status();
-            (status.workers, status.busy, status.problem()) == (workers, 0, None)
-        })
+        wait_until(
+            "the listener is idle and healthy, and has no extra worker",
+            || {
+                let status = self.container.status();
+                (status.workers, status.busy, status.problem()) == (workers, 0, None)
+            },
+        )
         .await;
         assert_eq!(*self.calls.events.lock().unwrap(), events);
         assert!(or_timeout(self.container.stop()).await.is_clean());
@@ -125,36 +169,67 @@ impl Service {
 }
 
 async fn listener_receives_while_the_handler_of_a_lost_message_finishes(peer: &Peer, form: &str) {
-    let service = Service::start(peer, form, peer.queue("plain"), Workers::OneWithoutOrder, "auto").await;
+    let service = Service::start(
+        peer,
+        form,
+        peer.queue("plain"),
+        Workers::OneWithoutOrder,
+        "auto",
+    )
+    .await;
     service.send(1, None).await;
     service.cut_during_call(1).await;
     service.send(0, None).await;
     service.wait_for("quick", 2).await;
-    service.assert_ends_with(&["began", "told", "quick", "quick", "finished"]).await;
+    service
+        .assert_ends_with(&["began", "told", "quick", "quick", "finished"])
+        .await;
 }
 
 async fn grouped_handler_is_cancelled_before_its_message_runs_again(peer: &Peer, form: &str) {
-    let service = Service::start(peer, form, peer.queue("grouped"), Workers::Two, "transacted").await;
+    let service = Service::start(
+        peer,
+        form,
+        peer.queue("grouped"),
+        Workers::Two,
+        "transacted",
+    )
+    .await;
     service.send(1, Some("a")).await;
     service.cut_during_call(1).await;
     service.wait_for("quick", 1).await;
-    service.assert_ends_with(&["began", "told", "cancelled", "quick"]).await;
+    service
+        .assert_ends_with(&["began", "told", "cancelled", "quick"])
+        .await;
 }
 
 async fn only_worker_is_cancelled_before_a_later_message_runs(peer: &Peer, form: &str) {
-    let service = Service::start(peer, form, peer.queue("ordered"), Workers::OneInOrder, "auto").await;
+    let service = Service::start(
+        peer,
+        form,
+        peer.queue("ordered"),
+        Workers::OneInOrder,
+        "auto",
+    )
+    .await;
     service.send(1, None).await;
     service.send(0, None).await;
     service.cut_during_call(1).await;
     service.wait_for("quick", 2).await;
-    service.assert_ends_with(&["began", "told", "cancelled", "quick", "quick"]).await;
+    service
+        .assert_ends_with(&["began", "told", "cancelled", "quick", "quick"])
+        .await;
 }
 
 async fn run_scenarios(peer: Peer, form: &str) {
     tokio::join!(
         Box::pin(listener_receives_while_the_handler_of_a_lost_message_finishes(&peer, form)),
-        Box::pin(only_worker_is_cancelled_before_a_later_message_runs(&peer, form)),
-        Box::pin(grouped_handler_is_cancelled_before_its_message_runs_again(&peer, form)),
+        Box::pin(only_worker_is_cancelled_before_a_later_message_runs(
+            &peer, form
+        )),
+        Box::pin(grouped_handler_is_cancelled_before_its_message_runs_again(
+            &peer, form
+        )),
     );
 }
 
@@ -182,30 +257,61 @@ async fn loss_ends_the_work_on_rabbitmq() {
 #[tokio::test]
 async fn repeated_losses_degrade_health_and_do_not_pile_up_handlers() {
     let peer = Peer::corriere().await;
-    let service = Service::start(&peer, "{}", peer.queue("repeated"), Workers::OneWithoutOrder, "auto").await;
+    let service = Service::start(
+        &peer,
+        "{}",
+        peer.queue("repeated"),
+        Workers::OneWithoutOrder,
+        "auto",
+    )
+    .await;
     service.send(3, None).await;
     service.cut_during_call(1).await;
     service.wait_for("began", 2).await;
     assert_eq!(service.container.status().problem(), None);
     service.cut_during_call(2).await;
     service.wait_for("began", 3).await;
-    assert!(service.container.status().stuck.unwrap().contains("back 2 times"));
+    assert!(
+        service
+            .container
+            .status()
+            .stuck
+            .unwrap()
+            .contains("back 2 times")
+    );
     service
-        .assert_ends_with(&["began", "told", "began", "told", "cancelled", "began", "finished", "finished"])
+        .assert_ends_with(&[
+            "began",
+            "told",
+            "began",
+            "told",
+            "cancelled",
+            "began",
+            "finished",
+            "finished",
+        ])
         .await;
 }
 
 #[tokio::test]
 async fn handler_is_left_alone_if_its_message_will_not_come_again() {
     let peer = Peer::corriere().await;
-    for (destination, ack) in [(peer.topic("volatile"), "auto"), (peer.queue("acknowledged"), "individual")] {
+    for (destination, ack) in [
+        (peer.topic("volatile"), "auto"),
+        (peer.queue("acknowledged"), "individual"),
+    ] {
         let service = Service::start(&peer, "{}", destination, Workers::OneInOrder, ack).await;
         service.send(1, Some("a")).await;
         service.cut_during_call(1).await;
-        wait_until("the worker is replaced", || service.container.status().workers == 2).await;
+        wait_until("the worker is replaced", || {
+            service.container.status().workers == 2
+        })
+        .await;
         or_timeout(service.container.ready()).await;
         service.send(0, None).await;
         service.wait_for("quick", 1).await;
-        service.assert_ends_with(&["began", "quick", "finished"]).await;
+        service
+            .assert_ends_with(&["began", "quick", "finished"])
+            .await;
     }
 }

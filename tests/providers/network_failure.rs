@@ -6,7 +6,8 @@ use corriere_core::{Connection, ConnectionFactory, JmsError, Message, SendOption
 use corriere_tests::fault_proxy::FaultProxy;
 
 use crate::peer::{
-    IMMEDIATE_REDELIVERY, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries, send_text,
+    IMMEDIATE_REDELIVERY, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries,
+    send_text,
 };
 
 /// Returns a factory that connects through `proxy`.
@@ -15,7 +16,9 @@ fn factory(proxy: &FaultProxy, options: &str) -> ConnectionFactory {
 }
 
 async fn connect(proxy: &FaultProxy) -> Connection {
-    let connection = or_timeout(factory(proxy, IMMEDIATE_REDELIVERY).create_connection()).await.unwrap();
+    let connection = or_timeout(factory(proxy, IMMEDIATE_REDELIVERY).create_connection())
+        .await
+        .unwrap();
     connection.start().unwrap();
     connection
 }
@@ -29,23 +32,43 @@ async fn disconnect_does_not_increment_the_delivery_count_of_prefetched_messages
     let mut seen = Vec::new();
     for _ in 0..5 {
         let connection = connect(&proxy).await;
-        let session = or_timeout(connection.create_session(Transacted)).await.unwrap();
-        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 20)).await.unwrap();
+        let session = or_timeout(connection.create_session(Transacted))
+            .await
+            .unwrap();
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 20))
+            .await
+            .unwrap();
         seen.extend(receive_summaries(&consumer, 1).await);
         or_timeout(session.rollback()).await.unwrap();
         proxy.cut();
         peer.wait_until_none_in_flight(&q).await;
     }
-    assert_eq!(seen, [first("m1"), nth("m1", 2), nth("m1", 3), nth("m2", 2), nth("m2", 2)]);
+    assert_eq!(
+        seen,
+        [
+            first("m1"),
+            nth("m1", 2),
+            nth("m1", 3),
+            nth("m2", 2),
+            nth("m2", 2)
+        ]
+    );
     let connection = connect(&proxy).await;
-    let session = or_timeout(connection.create_session(Transacted)).await.unwrap();
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 20)).await.unwrap();
+    let session = or_timeout(connection.create_session(Transacted))
+        .await
+        .unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 20))
+        .await
+        .unwrap();
     let mut expected = vec![nth("m2", 3)];
     expected.extend((3..=20).map(|number| nth(&format!("m{number}"), 2)));
     assert_eq!(receive_summaries(&consumer, 19).await, expected);
     or_timeout(session.commit()).await.unwrap();
     or_timeout(connection.close()).await.unwrap();
-    assert_eq!(peer.drain(&peer.dlq_for(&q), 1).await, first_deliveries(1..=1));
+    assert_eq!(
+        peer.drain(&peer.dlq_for(&q), 1).await,
+        first_deliveries(1..=1)
+    );
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
@@ -56,11 +79,18 @@ async fn ack_fails_after_a_disconnect_and_the_message_is_redelivered() {
     let q = peer.queue("q");
     peer.send_numbered(&q, 5).await;
     let connection = connect(&proxy).await;
-    let session = or_timeout(connection.create_session(Individual)).await.unwrap();
+    let session = or_timeout(connection.create_session(Individual))
+        .await
+        .unwrap();
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     let mut unacked = Vec::new();
     for _ in 0..5 {
-        unacked.push(or_timeout(consumer.receive_unacked()).await.unwrap().unwrap());
+        unacked.push(
+            or_timeout(consumer.receive_unacked())
+                .await
+                .unwrap()
+                .unwrap(),
+        );
     }
     let m5 = unacked.pop().unwrap();
     for delivery in unacked {
@@ -70,11 +100,17 @@ async fn ack_fails_after_a_disconnect_and_the_message_is_redelivered() {
     // Wait until the client notices the disconnect.
     assert!(or_timeout(consumer.receive()).await.is_err());
     let acknowledged = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async move { or_timeout(m5.acknowledge()).await })
     });
     let error = acknowledged.join().unwrap().unwrap_err();
-    assert!(matches!(&error, JmsError::Provider(error) if error.ends_connection()), "{error:?}");
+    assert!(
+        matches!(&error, JmsError::Provider(error) if error.ends_connection()),
+        "{error:?}"
+    );
     assert_eq!(peer.drain(&q, 1).await, [nth("m5", 2)]);
 }
 
@@ -103,15 +139,26 @@ async fn broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_
         let q = peer.queue("q");
         peer.send_numbered(&q, 3).await;
         let client_id = peer.queue("client").name().to_owned();
-        let factory = factory(&proxy, &format!("{IMMEDIATE_REDELIVERY}&jms.clientID={client_id}"));
+        let factory = factory(
+            &proxy,
+            &format!("{IMMEDIATE_REDELIVERY}&jms.clientID={client_id}"),
+        );
         let old_connection = or_timeout(factory.create_connection()).await.unwrap();
         old_connection.start().unwrap();
-        let session = or_timeout(old_connection.create_session(Client)).await.unwrap();
+        let session = or_timeout(old_connection.create_session(Client))
+            .await
+            .unwrap();
         let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-        assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
+        assert_eq!(
+            receive_summaries(&consumer, 1).await,
+            first_deliveries(1..=1)
+        );
         let rejected = or_timeout(factory.create_connection()).await.unwrap_err();
         match rejected {
-            JmsError::Provider(ProviderError::ClientIdInUse { client_id: reported, holder }) => {
+            JmsError::Provider(ProviderError::ClientIdInUse {
+                client_id: reported,
+                holder,
+            }) => {
                 assert_eq!(reported, client_id);
                 assert!(!holder.is_empty());
             }
@@ -135,7 +182,9 @@ async fn broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_
         ));
         let new_connection = connect_with_retry(&direct.unwrap()).await;
         new_connection.start().unwrap();
-        let session = or_timeout(new_connection.create_session(Client)).await.unwrap();
+        let session = or_timeout(new_connection.create_session(Client))
+            .await
+            .unwrap();
         let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
         assert_eq!(
             receive_summaries(&consumer, 3).await,
@@ -154,14 +203,19 @@ async fn broker_releases_the_durable_subscription_of_a_dead_connection() {
     let proxy = FaultProxy::start(peer.url()).await;
     let news = peer.topic("news");
     let client_id = peer.queue("client").name().to_owned();
-    let factory = factory(&proxy, &format!("{IMMEDIATE_REDELIVERY}&jms.clientID={client_id}"));
+    let factory = factory(
+        &proxy,
+        &format!("{IMMEDIATE_REDELIVERY}&jms.clientID={client_id}"),
+    );
     let sender = peer.session(Auto).await;
     let mut seen = Vec::new();
     for round in 0..5 {
         let connection = connect_with_retry(&factory).await;
         connection.start().unwrap();
         let session = or_timeout(connection.create_session(Client)).await.unwrap();
-        let consumer = or_timeout(session.create_durable_consumer(&news, "daily")).await.unwrap();
+        let consumer = or_timeout(session.create_durable_consumer(&news, "daily"))
+            .await
+            .unwrap();
         // Publish two messages while the subscriber is connected and two after the disconnect.
         for number in [4 * round + 1, 4 * round + 2] {
             send_text(&sender, &news, &format!("m{number}")).await;
@@ -177,7 +231,9 @@ async fn broker_releases_the_durable_subscription_of_a_dead_connection() {
 }
 
 fn body(size: usize) -> Vec<u8> {
-    (0..size).map(|index| (index ^ (index >> 8) ^ (index >> 16)) as u8).collect()
+    (0..size)
+        .map(|index| (index ^ (index >> 8) ^ (index >> 16)) as u8)
+        .collect()
 }
 
 #[tokio::test]
@@ -189,9 +245,16 @@ async fn partially_sent_message_is_discarded() {
         let connection = connect(&proxy).await;
         let session = or_timeout(connection.create_session(Auto)).await.unwrap();
         proxy.cut_after_sending(size / 2);
-        let sent =
-            or_timeout(session.send(&q, &Message::from_bytes(body(size)), &SendOptions::default())).await;
-        assert!(matches!(&sent, Err(JmsError::Provider(error)) if error.ends_connection()), "{sent:?}");
+        let sent = or_timeout(session.send(
+            &q,
+            &Message::from_bytes(body(size)),
+            &SendOptions::default(),
+        ))
+        .await;
+        assert!(
+            matches!(&sent, Err(JmsError::Provider(error)) if error.ends_connection()),
+            "{sent:?}"
+        );
         let other = peer.session(Auto).await;
         send_text(&other, &q, "m1").await;
         assert_eq!(
@@ -211,7 +274,13 @@ async fn partially_received_message_is_requeued_intact() {
     let q = peer.queue("q");
     let body = body(10_000_000);
     let sender = peer.session(Auto).await;
-    or_timeout(sender.send(&q, &Message::from_bytes(body.clone()), &SendOptions::default())).await.unwrap();
+    or_timeout(sender.send(
+        &q,
+        &Message::from_bytes(body.clone()),
+        &SendOptions::default(),
+    ))
+    .await
+    .unwrap();
     let connection = connect(&proxy).await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
     proxy.cut_after_receiving(body.len() / 2);
@@ -222,8 +291,14 @@ async fn partially_received_message_is_requeued_intact() {
     }
     let consumer = or_timeout(sender.create_consumer(&q)).await.unwrap();
     let received = next(&consumer).await;
-    assert!(received.as_bytes().unwrap().as_bytes()[..] == body[..], "the body was corrupted");
-    assert_eq!((received.delivery_count(), received.headers().redelivered()), (2, true));
+    assert!(
+        received.as_bytes().unwrap().as_bytes()[..] == body[..],
+        "the body was corrupted"
+    );
+    assert_eq!(
+        (received.delivery_count(), received.headers().redelivered()),
+        (2, true)
+    );
     or_timeout(consumer.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);
 }
@@ -244,14 +319,21 @@ async fn send_that_exceeds_the_frame_limit_fails_but_the_connection_stays_open()
     let mut dead_lettered = Vec::new();
     while fits + 1 < too_large {
         let size = (fits + too_large) / 2;
-        let sent =
-            or_timeout(session.send(&q, &Message::from_bytes(body(size)), &SendOptions::default())).await;
+        let sent = or_timeout(session.send(
+            &q,
+            &Message::from_bytes(body(size)),
+            &SendOptions::default(),
+        ))
+        .await;
         send_text(&other_session, &q, "m").await;
         let mut received = next(&consumer).await;
         match sent {
             Ok(_) => {
                 if received.as_bytes().is_ok() {
-                    assert!(received.as_bytes().unwrap().as_bytes()[..] == body(size)[..], "{size} bytes");
+                    assert!(
+                        received.as_bytes().unwrap().as_bytes()[..] == body(size)[..],
+                        "{size} bytes"
+                    );
                     received = next(&consumer).await;
                 } else {
                     dead_lettered.push(size);
@@ -264,15 +346,24 @@ async fn send_that_exceeds_the_frame_limit_fails_but_the_connection_stays_open()
             }
         }
         let marker = received.as_text().unwrap();
-        assert_eq!(marker, Some("m"), "the other session of the connection is alive");
+        assert_eq!(
+            marker,
+            Some("m"),
+            "the other session of the connection is alive"
+        );
     }
     assert!(fits > 64_000, "only {fits} bytes fit in a 65536-byte frame");
     assert!(connection.is_open());
     let dead = embedded.session(Auto).await;
-    let dead = or_timeout(dead.create_consumer(&peer.dlq_for(&q))).await.unwrap();
+    let dead = or_timeout(dead.create_consumer(&peer.dlq_for(&q)))
+        .await
+        .unwrap();
     for size in dead_lettered {
         let letter = next(&dead).await;
-        assert!(letter.as_bytes().unwrap().as_bytes()[..] == body(size)[..], "{size} bytes");
+        assert!(
+            letter.as_bytes().unwrap().as_bytes()[..] == body(size)[..],
+            "{size} bytes"
+        );
     }
     or_timeout(connection.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);

@@ -11,8 +11,8 @@ use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::Cause;
 use corriere_core::{
-    AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Delivery, Destination, Message, Release,
-    Session,
+    AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Delivery, Destination,
+    Message, Release, Session,
 };
 use corriere_tests::artemis::Artemis;
 use corriere_tests::broker_helpers::assert_conserved;
@@ -60,7 +60,10 @@ impl Peer {
         let test_id = next_test_id();
         let name = format!("remote-{test_id}");
         let broker = Broker::start(&name, BrokerConfig::default(), store, Clock::system()).unwrap();
-        Self { broker: Some(broker), ..Self::new(Kind::Vm, format!("vm://{name}"), test_id) }
+        Self {
+            broker: Some(broker),
+            ..Self::new(Kind::Vm, format!("vm://{name}"), test_id)
+        }
     }
 
     /// Starts a Corriere broker with an OpenWire acceptor.
@@ -78,7 +81,9 @@ impl Peer {
     pub(crate) async fn over_tcp(&self, options: &str) -> Self {
         let broker = Arc::new(self.broker.clone().unwrap());
         let url = format!("tcp://127.0.0.1:0?{options}");
-        let acceptor = Acceptor::bind(&url, broker, AcceptorOptions::default()).await.unwrap();
+        let acceptor = Acceptor::bind(&url, broker, AcceptorOptions::default())
+            .await
+            .unwrap();
         Self {
             url: acceptor.url(),
             kind: Kind::Corriere,
@@ -94,10 +99,18 @@ impl Peer {
         let embedded = Self::vm();
         let broker = embedded.broker.clone().unwrap();
         let url = "tcp://127.0.0.1:0?wireFormat.maxFrameSize=65536";
-        let acceptor =
-            Acceptor::bind(url, Arc::new(broker.clone()), AcceptorOptions::default()).await.unwrap();
+        let acceptor = Acceptor::bind(url, Arc::new(broker.clone()), AcceptorOptions::default())
+            .await
+            .unwrap();
         let limited = Self::new(Kind::Corriere, acceptor.url(), embedded.test_id);
-        (Self { broker: Some(broker), _acceptor: Some(acceptor), ..limited }, embedded)
+        (
+            Self {
+                broker: Some(broker),
+                _acceptor: Some(acceptor),
+                ..limited
+            },
+            embedded,
+        )
     }
 
     /// Returns the ActiveMQ instance shared by all tests.
@@ -130,13 +143,25 @@ impl Peer {
     }
 
     fn new(kind: Kind, url: String, test_id: u64) -> Self {
-        Self { url, kind, test_id, broker: None, _acceptor: None }
+        Self {
+            url,
+            kind,
+            test_id,
+            broker: None,
+            _acceptor: None,
+        }
     }
 
     /// Starts a dedicated ActiveMQ instance that the test may kill.
     pub(crate) fn dedicated_activemq() -> (Self, ActiveMq) {
         let broker = ActiveMq::start();
-        (Self { url: broker.url().to_owned(), ..Self::activemq() }, broker)
+        (
+            Self {
+                url: broker.url().to_owned(),
+                ..Self::activemq()
+            },
+            broker,
+        )
     }
 
     /// Returns the dead-letter queue for `destination`.
@@ -147,15 +172,24 @@ impl Peer {
 
     /// Drains the DLQ of `destination` and returns the messages sorted by body text. Panics unless the DLQ
     /// holds exactly `count` messages.
-    pub(crate) async fn dead_letters(&self, destination: &Destination, count: usize) -> Vec<Message> {
+    pub(crate) async fn dead_letters(
+        &self,
+        destination: &Destination,
+        count: usize,
+    ) -> Vec<Message> {
         let session = self.session(AcknowledgeMode::Auto).await;
-        let consumer = or_timeout(session.create_consumer(&self.dlq_for(destination))).await.unwrap();
+        let consumer = or_timeout(session.create_consumer(&self.dlq_for(destination)))
+            .await
+            .unwrap();
         let mut letters = Vec::new();
         for _ in 0..count {
             letters.push(next(&consumer).await.into_message());
         }
         let more = or_timeout(consumer.receive_no_wait()).await.unwrap();
-        assert!(more.is_none(), "{destination} has more than {count} dead letters");
+        assert!(
+            more.is_none(),
+            "{destination} has more than {count} dead letters"
+        );
         or_timeout(session.close()).await.unwrap();
         letters.sort_by(|one, other| text(one).cmp(text(other)));
         letters
@@ -201,7 +235,9 @@ impl Peer {
 
     /// Opens and starts a connection with the given URL options.
     pub(crate) async fn connect(&self, options: &str) -> Connection {
-        let connection = or_timeout(self.factory(options).create_connection()).await.unwrap();
+        let connection = or_timeout(self.factory(options).create_connection())
+            .await
+            .unwrap();
         connection.start().unwrap();
         connection
     }
@@ -217,14 +253,25 @@ impl Peer {
         client: &str,
         mode: AcknowledgeMode,
     ) -> (Connection, Session) {
-        let connection = self.connect(&format!("{IMMEDIATE_REDELIVERY}&{}", self.client_id(client))).await;
+        let connection = self
+            .connect(&format!(
+                "{IMMEDIATE_REDELIVERY}&{}",
+                self.client_id(client)
+            ))
+            .await;
         let session = or_timeout(connection.create_session(mode)).await.unwrap();
         (connection, session)
     }
 
     /// Creates a session on a new connection with no redelivery delay.
     pub(crate) async fn session(&self, mode: AcknowledgeMode) -> Session {
-        or_timeout(self.connect(IMMEDIATE_REDELIVERY).await.create_session(mode)).await.unwrap()
+        or_timeout(
+            self.connect(IMMEDIATE_REDELIVERY)
+                .await
+                .create_session(mode),
+        )
+        .await
+        .unwrap()
     }
 
     /// Sends `count` text messages (`m1`, `m2`, ...) to `destination` over a new connection.
@@ -237,7 +284,11 @@ impl Peer {
 
     /// Returns the broker's statistics for `destination`. Panics unless the peer is Corriere.
     pub(crate) fn stats(&self, destination: &Destination) -> DestinationStats {
-        self.broker.as_ref().unwrap().counts(destination).unwrap_or_default()
+        self.broker
+            .as_ref()
+            .unwrap()
+            .counts(destination)
+            .unwrap_or_default()
     }
 
     /// Asserts that no destination lost or duplicated messages. Panics if the peer is not a Corriere broker.
@@ -250,7 +301,11 @@ impl Peer {
     pub(crate) async fn wait_until_none_in_flight(&self, destination: &Destination) {
         eventually("the broker to notice the disconnect", || {
             let stats = self.stats(destination);
-            if stats.in_flight == 0 { Ok(()) } else { Err(format!("{stats:?}")) }
+            if stats.in_flight == 0 {
+                Ok(())
+            } else {
+                Err(format!("{stats:?}"))
+            }
         })
         .await;
     }
@@ -258,9 +313,15 @@ impl Peer {
     /// Asserts that the requeued deliveries in `actual` equal `expected`. RabbitMQ counts a prefetch as a
     /// delivery, so on RabbitMQ an expected first delivery may be flagged as redelivered.
     #[track_caller]
-    pub(crate) fn assert_requeued(&self, mut actual: Vec<DeliverySummary>, expected: &[DeliverySummary]) {
-        for (actual, _) in
-            actual.iter_mut().zip(expected).filter(|(_, it)| self.is_rabbitmq() && it.count == 1)
+    pub(crate) fn assert_requeued(
+        &self,
+        mut actual: Vec<DeliverySummary>,
+        expected: &[DeliverySummary],
+    ) {
+        for (actual, _) in actual
+            .iter_mut()
+            .zip(expected)
+            .filter(|(_, it)| self.is_rabbitmq() && it.count == 1)
         {
             *actual = first(&actual.text);
         }
@@ -268,10 +329,18 @@ impl Peer {
     }
 
     /// Consumes `count` messages and asserts that no more are available.
-    pub(crate) async fn drain(&self, destination: &Destination, count: usize) -> Vec<DeliverySummary> {
+    pub(crate) async fn drain(
+        &self,
+        destination: &Destination,
+        count: usize,
+    ) -> Vec<DeliverySummary> {
         let connection = self.connect(UNLIMITED_REDELIVERY).await;
-        let session = or_timeout(connection.create_session(AcknowledgeMode::Auto)).await.unwrap();
-        let consumer = or_timeout(session.create_consumer_with_prefetch(destination, 0)).await.unwrap();
+        let session = or_timeout(connection.create_session(AcknowledgeMode::Auto))
+            .await
+            .unwrap();
+        let consumer = or_timeout(session.create_consumer_with_prefetch(destination, 0))
+            .await
+            .unwrap();
         let seen = receive_summaries(&consumer, count).await;
         if let Some(surplus) = or_timeout(consumer.receive_no_wait()).await.unwrap() {
             let surplus = DeliverySummary::of(&surplus);
@@ -284,13 +353,20 @@ impl Peer {
 
 /// Receives the next message without acknowledging it. The caller must settle the delivery individually.
 pub(crate) async fn next_unacked(consumer: &Consumer) -> Delivery {
-    or_timeout(consumer.receive_unacked()).await.unwrap().unwrap().with_individual_ack()
+    or_timeout(consumer.receive_unacked())
+        .await
+        .unwrap()
+        .unwrap()
+        .with_individual_ack()
 }
 
 /// Builds a [`Release`] that requests redelivery after `delay`. If `delay` is `None`, the redelivery policy
 /// sets the delay.
 pub(crate) fn redeliver(delay: Option<Duration>) -> Release {
-    Release::Redeliver { delay, cause: Cause::failure("it is raining") }
+    Release::Redeliver {
+        delay,
+        cause: Cause::failure("it is raining"),
+    }
 }
 
 pub(crate) fn shared_rabbitmq() -> &'static RabbitMq {

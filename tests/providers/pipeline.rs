@@ -54,7 +54,13 @@ async fn outputs(
     let consumer = or_timeout(session.create_consumer(to)).await.unwrap();
     let received = receive_summaries(&consumer, MESSAGES).await;
     or_timeout(container.stop()).await;
-    assert!(or_timeout(consumer.receive_no_wait()).await.unwrap().is_none(), "an output is duplicated");
+    assert!(
+        or_timeout(consumer.receive_no_wait())
+            .await
+            .unwrap()
+            .is_none(),
+        "an output is duplicated"
+    );
     assert_eq!(peer.drain(from, 0).await, []);
     received.into_iter().map(|summary| summary.text).collect()
 }
@@ -65,10 +71,19 @@ fn numbered() -> Vec<String> {
 
 async fn each_message_is_forwarded_once_although_handlers_fail(peer: &Peer) {
     for mode in [AckMode::Auto, AckMode::Transacted] {
-        let (from, to) = (peer.queue(&format!("from.{mode:?}")), peer.queue(&format!("to.{mode:?}")));
+        let (from, to) = (
+            peer.queue(&format!("from.{mode:?}")),
+            peer.queue(&format!("to.{mode:?}")),
+        );
         peer.send_numbered(&from, MESSAGES).await;
-        let accepts = |delivery: &Delivery| delivery.delivery_count() > 1 || !text(delivery).ends_with("77");
-        let container = forward(peer.factory(IMMEDIATE_REDELIVERY), (&from, &to), mode, accepts);
+        let accepts =
+            |delivery: &Delivery| delivery.delivery_count() > 1 || !text(delivery).ends_with("77");
+        let container = forward(
+            peer.factory(IMMEDIATE_REDELIVERY),
+            (&from, &to),
+            mode,
+            accepts,
+        );
         let (mut actual, mut expected) = (outputs(peer, container, &from, &to).await, numbered());
         if peer.is_rabbitmq() {
             actual.sort();
@@ -88,7 +103,10 @@ async fn transacted_pipeline_is_exactly_once_and_in_order_across_failovers() {
     let (from, to) = (peer.queue("from"), peer.queue("to"));
     peer.send_numbered(&from, MESSAGES).await;
     let proxy = FaultProxy::start(peer.url()).await;
-    let url = format!("failover:({})?maxReconnectDelay=20&{UNLIMITED_REDELIVERY}", proxy.url());
+    let url = format!(
+        "failover:({})?maxReconnectDelay=20&{UNLIMITED_REDELIVERY}",
+        proxy.url()
+    );
     let calls = AtomicUsize::new(0);
     let cut_now_and_then = move |_: &Delivery| {
         if [20, 90, 160].contains(&calls.fetch_add(1, Ordering::Relaxed)) {

@@ -24,7 +24,9 @@ async fn round_trip(peer: &Peer, message: &Message) -> Message {
     let q = peer.queue("q");
     let session = peer.session(Auto).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    or_timeout(session.send(&q, message, &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(&q, message, &SendOptions::default()))
+        .await
+        .unwrap();
     next(&consumer).await.into_message()
 }
 
@@ -52,19 +54,29 @@ async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &P
         assert!(matches!(error, MessageError::Name { .. }), "{error}");
         let prefix: String = name.chars().take(20).collect();
         assert!(
-            error.to_string().starts_with(&format!("invalid property or map entry name `{prefix}")),
+            error
+                .to_string()
+                .starts_with(&format!("invalid property or map entry name `{prefix}")),
             "{error}"
         );
     }
     let error = message.set_property("JMSXGroupID", 7).unwrap_err();
-    assert!(matches!(error, MessageError::PropertyType { .. }), "{error}");
+    assert!(
+        matches!(error, MessageError::PropertyType { .. }),
+        "{error}"
+    );
     let received = round_trip(peer, &message).await;
     for (name, value) in message.properties().iter() {
         assert_eq!(received.properties().get(name), Some(value), "{name}");
     }
     // A broker adds a property to the first message of a group.
     let added = usize::from(peer.kind != Kind::Postgres);
-    assert_eq!(received.properties().len(), 6 + added, "{:?}", received.properties());
+    assert_eq!(
+        received.properties().len(),
+        6 + added,
+        "{:?}",
+        received.properties()
+    );
 }
 
 /// Property names are not validated when a message is decoded, so that properties set by third-party clients
@@ -72,11 +84,16 @@ async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &P
 async fn invalid_property_names_round_trip_if_set_without_validation(peer: &Peer) {
     let mut message = Message::from_text("m");
     for name in ["sentry-trace", "X.Y", "1a", "between"] {
-        message.properties_mut_unchecked().set_unchecked(name, Value::from(name));
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(name, Value::from(name));
     }
     let received = round_trip(peer, &message).await;
     for name in ["sentry-trace", "X.Y", "1a", "between"] {
-        assert_eq!(received.property::<String>(name).unwrap().as_deref(), Some(name));
+        assert_eq!(
+            received.property::<String>(name).unwrap().as_deref(),
+            Some(name)
+        );
     }
 }
 
@@ -125,23 +142,40 @@ async fn property_types_round_trip_and_follow_the_jms_conversion_table(peer: &Pe
         message.set_property(name, value.clone()).unwrap();
     }
     let bytes = message.set_property("bytes", vec![1_u8]).unwrap_err();
-    assert!(matches!(bytes, MessageError::PropertyType { .. }), "{bytes}");
+    assert!(
+        matches!(bytes, MessageError::PropertyType { .. }),
+        "{bytes}"
+    );
     let received = round_trip(peer, &message).await;
     assert_eq!(received.properties(), message.properties());
     for (name, _, expected) in &table {
         assert_eq!(conversion_row(&received, name), *expected, "{name}");
         assert!(received.property::<Bytes>(name).is_err(), "{name}");
     }
-    assert_eq!(received.property::<i64>("int"), Ok(Some(i64::from(i32::MIN))), "widening keeps the value");
-    assert!(received.property::<f32>("negative_zero").unwrap().unwrap().is_sign_negative());
+    assert_eq!(
+        received.property::<i64>("int"),
+        Ok(Some(i64::from(i32::MIN))),
+        "widening keeps the value"
+    );
+    assert!(
+        received
+            .property::<f32>("negative_zero")
+            .unwrap()
+            .unwrap()
+            .is_sign_negative()
+    );
 }
 
 /// A missing property reads as `None` for every type.
 async fn string_properties_are_parsed_on_read_and_missing_properties_read_as_none(peer: &Peer) {
     let mut message = Message::from_text("m");
-    for (name, text) in
-        [("whole", "12"), ("beginning", "12x"), ("truth", "TRUE"), ("empty", ""), ("beyond", "1e400")]
-    {
+    for (name, text) in [
+        ("whole", "12"),
+        ("beginning", "12x"),
+        ("truth", "TRUE"),
+        ("empty", ""),
+        ("beyond", "1e400"),
+    ] {
         message.set_property(name, text).unwrap();
     }
     let received = round_trip(peer, &message).await;
@@ -177,13 +211,29 @@ async fn string_properties_are_parsed_on_read_and_missing_properties_read_as_non
 
 async fn received_message_can_be_cleared_and_resent(peer: &Peer) {
     let mut message = Message::from_text("m");
-    message.set_property("a", 1).unwrap().set_property("b", 1).unwrap();
+    message
+        .set_property("a", 1)
+        .unwrap()
+        .set_property("b", 1)
+        .unwrap();
     let mut received = round_trip(peer, &message).await;
     let rejected = received.set_property("a", 2).unwrap_err();
-    assert!(matches!(rejected, MessageError::NotWriteable { part: "properties", .. }), "{rejected}");
+    assert!(
+        matches!(
+            rejected,
+            MessageError::NotWriteable {
+                part: "properties",
+                ..
+            }
+        ),
+        "{rejected}"
+    );
     received.clear_properties();
     received.set_property("a", 3).unwrap();
     let resent = round_trip(peer, &received).await;
-    assert_eq!((resent.property::<i32>("a"), resent.property::<i32>("b")), (Ok(Some(3)), Ok(None)));
+    assert_eq!(
+        (resent.property::<i32>("a"), resent.property::<i32>("b")),
+        (Ok(Some(3)), Ok(None))
+    );
     assert_eq!(resent.as_text(), Ok(Some("m")));
 }

@@ -15,19 +15,23 @@ use corriere_tests::http_client::get;
 use corriere_tests::log_capture::LogCapture;
 use corriere_tests::rabbitmq::{RabbitMq, free_port};
 use futures_util::future::join_all;
-use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions, QueueDeleteOptions};
+use lapin::options::{
+    BasicGetOptions, BasicPublishOptions, QueueDeclareOptions, QueueDeleteOptions,
+};
 use lapin::types::{AMQPValue, FieldTable};
 
 use crate::peer::{
-    Peer, first_deliveries, next, next_unacked, nth, or_timeout, receive_summaries, redeliver, send_text,
-    text, wait_until,
+    Peer, first_deliveries, next, next_unacked, nth, or_timeout, receive_summaries, redeliver,
+    send_text, text, wait_until,
 };
 
 /// A URL at which no broker listens, to show that startup validation needs no connection.
 const UNREACHABLE: &str = "rabbitmq://127.0.0.1:1";
 
 pub(crate) fn application(url: &str, listener: ListenerDef) -> ApplicationBuilder {
-    Application::without_config().set("connection_factories.main.url", url).listeners([listener])
+    Application::without_config()
+        .set("connection_factories.main.url", url)
+        .listeners([listener])
 }
 
 pub(crate) fn double() -> ListenerDef {
@@ -44,24 +48,56 @@ pub(crate) async fn raw_channel(peer: &Peer) -> lapin::Channel {
     connection.unwrap().create_channel().await.unwrap()
 }
 
-pub(crate) async fn declare_quorum_queue(peer: &Peer, queue: &Destination, mut arguments: FieldTable) {
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+pub(crate) async fn declare_quorum_queue(
+    peer: &Peer,
+    queue: &Destination,
+    mut arguments: FieldTable,
+) {
+    arguments.insert(
+        "x-queue-type".into(),
+        AMQPValue::LongString("quorum".into()),
+    );
     let channel = raw_channel(peer).await;
-    channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
+    channel
+        .queue_declare(
+            queue.name().into(),
+            QueueDeclareOptions::durable(),
+            arguments,
+        )
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature() {
     for url in [UNREACHABLE, &format!("failover:({UNREACHABLE})")] {
         for (listener, feature) in [
-            (double().queue("q").set("selector", "a = 1"), "message selectors"),
-            (double().queue("q?consumer.priority=5"), "consumer priorities"),
-            (double().topic("t").set("use_dead_letter_exchange", "true"), "only a queue on RabbitMQ"),
+            (
+                double().queue("q").set("selector", "a = 1"),
+                "message selectors",
+            ),
+            (
+                double().queue("q?consumer.priority=5"),
+                "consumer priorities",
+            ),
+            (
+                double().topic("t").set("use_dead_letter_exchange", "true"),
+                "only a queue on RabbitMQ",
+            ),
             (double().queue("orders.>"), "wildcards in queue names"),
-            (double().queue("q").set("send_to", "topic://VirtualTopic.t"), "virtual topics"),
+            (
+                double().queue("q").set("send_to", "topic://VirtualTopic.t"),
+                "virtual topics",
+            ),
         ] {
-            let error = or_timeout(application(url, listener).start()).await.unwrap_err().to_string();
-            assert!(error.contains("listener `double`") && error.contains(feature), "{error}");
+            let error = or_timeout(application(url, listener).start())
+                .await
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains("listener `double`") && error.contains(feature),
+                "{error}"
+            );
         }
     }
 }
@@ -69,18 +105,31 @@ async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature(
 #[test]
 fn native_url_is_accepted_unless_an_option_would_be_a_false_promise() {
     for (url, address) in [
-        ("amqp://shop:s%2Fe&cret@mq/v?heartbeat=5&connection_timeout=9", "rabbitmq://mq/v"),
+        (
+            "amqp://shop:s%2Fe&cret@mq/v?heartbeat=5&connection_timeout=9",
+            "rabbitmq://mq/v",
+        ),
         ("amqps://mq?auth_mechanism=external", "rabbitmq+ssl://mq"),
-        ("amqps://mq?cacertfile=ca.pem&verify=verify_peer", "rabbitmq+ssl://mq"),
-        ("failover:(amqp://a,amqp://b)?rabbitmq.mandatory=true", "failover:(rabbitmq://a,rabbitmq://b)"),
+        (
+            "amqps://mq?cacertfile=ca.pem&verify=verify_peer",
+            "rabbitmq+ssl://mq",
+        ),
+        (
+            "failover:(amqp://a,amqp://b)?rabbitmq.mandatory=true",
+            "failover:(rabbitmq://a,rabbitmq://b)",
+        ),
     ] {
         let factory = ConnectionFactory::from_url(url).unwrap();
         assert_eq!(factory.url(), address);
         assert!(factory.profile().limits_returns, "{url}");
     }
-    let factory = ConnectionFactory::from_url("amqps://shop:secret@mq?auth_mechanism=gssapi").unwrap();
+    let factory =
+        ConnectionFactory::from_url("amqps://shop:secret@mq?auth_mechanism=gssapi").unwrap();
     let error = factory.provider().unwrap_err().to_string();
-    assert!(error.contains("auth_mechanism") && !error.contains("secret"), "{error}");
+    assert!(
+        error.contains("auth_mechanism") && !error.contains("secret"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -92,8 +141,14 @@ async fn transacted_listener_logs_a_warning_about_at_least_once_delivery() {
         ("tcp://127.0.0.1:1", "transacted", 0),
     ] {
         let (log, _guard) = LogCapture::capture();
-        let _app = or_timeout(application(url, double().queue("q").set("ack", mode)).start()).await.unwrap();
-        assert_eq!(log.lines_containing(&["at-least-once", "double"]).len(), warnings, "{url} {mode}");
+        let _app = or_timeout(application(url, double().queue("q").set("ack", mode)).start())
+            .await
+            .unwrap();
+        assert_eq!(
+            log.lines_containing(&["at-least-once", "double"]).len(),
+            warnings,
+            "{url} {mode}"
+        );
     }
 }
 
@@ -101,17 +156,35 @@ async fn transacted_listener_logs_a_warning_about_at_least_once_delivery() {
 #[ignore = "needs RabbitMQ and pika; run `cargo xtask interop`"]
 async fn python_pika_client_exchanges_messages_with_an_application() {
     let peer = Peer::rabbitmq();
-    let app = or_timeout(application(peer.url(), double().queue("pika.double")).start()).await.unwrap();
+    let app = or_timeout(application(peer.url(), double().queue("pika.double")).start())
+        .await
+        .unwrap();
     let template = app.template().unwrap();
-    let reply: u32 = or_timeout(template.to("pika.double").convert_send_and_receive(&4)).await.unwrap();
+    let reply: u32 = or_timeout(template.to("pika.double").convert_send_and_receive(&4))
+        .await
+        .unwrap();
     assert_eq!(reply, 8);
     let payload = serde_json::json!({ "city": "Köln" });
-    or_timeout(template.to("pika.inbox").property("region", "eu").convert_and_send(&payload)).await.unwrap();
+    or_timeout(
+        template
+            .to("pika.inbox")
+            .property("region", "eu")
+            .convert_and_send(&payload),
+    )
+    .await
+    .unwrap();
 
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-c", include_str!("rabbitmq_client.py"), &amqp_url(&peer)]);
-    let output = tokio::task::spawn_blocking(move || python.output()).await.unwrap().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = tokio::task::spawn_blocking(move || python.output())
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     or_timeout(app.stop()).await;
 }
 
@@ -119,16 +192,28 @@ async fn python_pika_client_exchanges_messages_with_an_application() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn copies_of_a_message_are_duplicates_only_in_the_queue_that_it_was_sent_to() {
     let peer = Peer::rabbitmq();
-    let (source, target, session) = (peer.queue("source"), peer.queue("target"), peer.session(Auto).await);
+    let (source, target, session) = (
+        peer.queue("source"),
+        peer.queue("target"),
+        peer.session(Auto).await,
+    );
     let copies = or_timeout(session.create_consumer(&target)).await.unwrap();
     peer.send_numbered(&source, 1).await;
     let channel = raw_channel(&peer).await;
-    let original = channel.basic_get(source.name().into(), BasicGetOptions { no_ack: true }).await;
+    let original = channel
+        .basic_get(source.name().into(), BasicGetOptions { no_ack: true })
+        .await;
     let original = original.unwrap().unwrap().delivery;
     for queue in [&source, &source, &target, &target] {
         let (options, properties) = (BasicPublishOptions::default(), original.properties.clone());
         channel
-            .basic_publish("".into(), queue.name().into(), options, &original.data, properties)
+            .basic_publish(
+                "".into(),
+                queue.name().into(),
+                options,
+                &original.data,
+                properties,
+            )
             .await
             .unwrap();
     }
@@ -136,8 +221,14 @@ async fn copies_of_a_message_are_duplicates_only_in_the_queue_that_it_was_sent_t
     let repetitions = or_timeout(session.create_consumer(&source)).await.unwrap();
     for (consumer, are_duplicates) in [(repetitions, true), (copies, false)] {
         let (first, second) = (next(&consumer).await, next(&consumer).await);
-        assert_eq!(identity::of(&first).unwrap() == identity::of(&second).unwrap(), are_duplicates);
-        assert_eq!(first.headers().jms_message_id(), second.headers().jms_message_id());
+        assert_eq!(
+            identity::of(&first).unwrap() == identity::of(&second).unwrap(),
+            are_duplicates
+        );
+        assert_eq!(
+            first.headers().jms_message_id(),
+            second.headers().jms_message_id()
+        );
     }
 }
 
@@ -146,11 +237,22 @@ async fn copies_of_a_message_are_duplicates_only_in_the_queue_that_it_was_sent_t
 async fn exclusive_consumer_is_rejected_on_a_queue_without_a_single_active_consumer() {
     let peer = Peer::rabbitmq();
     peer.send_numbered(&peer.queue("q"), 1).await;
-    let (exclusive, session) = (peer.queue("q?consumer.exclusive=true"), peer.session(Auto).await);
-    let error = or_timeout(session.create_consumer(&exclusive)).await.unwrap_err();
-    assert!(error.to_string().contains("x-single-active-consumer"), "{error}");
+    let (exclusive, session) = (
+        peer.queue("q?consumer.exclusive=true"),
+        peer.session(Auto).await,
+    );
+    let error = or_timeout(session.create_consumer(&exclusive))
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("x-single-active-consumer"),
+        "{error}"
+    );
 
-    let (theirs, mut arguments) = (peer.queue("theirs?consumer.exclusive=true"), FieldTable::default());
+    let (theirs, mut arguments) = (
+        peer.queue("theirs?consumer.exclusive=true"),
+        FieldTable::default(),
+    );
     arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
     declare_quorum_queue(&peer, &theirs, arguments).await;
     or_timeout(session.create_consumer(&theirs)).await.unwrap();
@@ -161,17 +263,28 @@ async fn exclusive_consumer_is_rejected_on_a_queue_without_a_single_active_consu
 async fn exclusive_consumer_warns_when_a_transaction_fills_its_window() {
     let (log, _guard) = LogCapture::capture();
     let peer = Peer::rabbitmq();
-    let (exclusive, session) = (peer.queue("q?consumer.exclusive=true"), peer.session(Transacted).await);
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&exclusive, 1)).await.unwrap();
+    let (exclusive, session) = (
+        peer.queue("q?consumer.exclusive=true"),
+        peer.session(Transacted).await,
+    );
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&exclusive, 1))
+        .await
+        .unwrap();
     peer.send_numbered(&exclusive, 3).await;
-    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        first_deliveries(1..=2)
+    );
     let warnings = || log.lines_containing(&[exclusive.name(), "raise `prefetch`"]);
     tokio::select! {
         _ = consumer.receive() => panic!("the window holds only two messages"),
         () = wait_until("the provider warns", || !warnings().is_empty()) => {}
     }
     or_timeout(session.commit()).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(3..=3));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(3..=3)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,12 +293,26 @@ async fn lag_metric_is_the_number_of_ready_messages() {
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     peer.send_numbered(&q, 3).await;
-    let _consumer = or_timeout(session.create_consumer_with_prefetch(&q, 0)).await.unwrap();
-    let builder = Application::without_config().set("management.listen", "127.0.0.1:0").listeners([]);
-    let app = builder.set("connection_factories.main.url", peer.url()).start().await.unwrap();
+    let _consumer = or_timeout(session.create_consumer_with_prefetch(&q, 0))
+        .await
+        .unwrap();
+    let builder = Application::without_config()
+        .set("management.listen", "127.0.0.1:0")
+        .listeners([]);
+    let app = builder
+        .set("connection_factories.main.url", peer.url())
+        .start()
+        .await
+        .unwrap();
     let url = app.management_url().unwrap();
-    let sample = format!("corriere_consumer_lag_messages{{destination=\"{q}\",subscription=\"\"}} 3");
-    wait_until(&sample, || get(url.trim_start_matches("http://"), "/metrics").1.contains(&sample)).await;
+    let sample =
+        format!("corriere_consumer_lag_messages{{destination=\"{q}\",subscription=\"\"}} 3");
+    wait_until(&sample, || {
+        get(url.trim_start_matches("http://"), "/metrics")
+            .1
+            .contains(&sample)
+    })
+    .await;
     app.stop().await;
 }
 
@@ -200,7 +327,10 @@ async fn new_consumer_takes_over_the_prefetched_messages_of_the_consumer_it_repl
     let mut consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     wait_until("all messages are prefetched", || consumer.buffered() == 30).await;
     for number in 1..=30 {
-        assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(number..=number));
+        assert_eq!(
+            receive_summaries(&consumer, 1).await,
+            first_deliveries(number..=number)
+        );
         consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     }
 }
@@ -217,9 +347,19 @@ async fn message_that_keeps_crashing_its_consumers_is_dead_lettered() {
         client.consume(1, &q).await.unwrap();
         client.texts(1).await;
     }
-    let _consumer = or_timeout(peer.session(Auto).await.create_consumer(&q)).await.unwrap();
-    let cause = peer.dead_letters(&q, 1).await[0].property::<String>("dlqDeliveryFailureCause").unwrap();
-    assert!(cause.as_ref().unwrap().contains("requeued the message 23 times"), "{cause:?}");
+    let _consumer = or_timeout(peer.session(Auto).await.create_consumer(&q))
+        .await
+        .unwrap();
+    let cause = peer.dead_letters(&q, 1).await[0]
+        .property::<String>("dlqDeliveryFailureCause")
+        .unwrap();
+    assert!(
+        cause
+            .as_ref()
+            .unwrap()
+            .contains("requeued the message 23 times"),
+        "{cause:?}"
+    );
 }
 
 #[tokio::test]
@@ -229,10 +369,17 @@ async fn commit_does_not_acknowledge_the_received_message_if_rabbitmq_rejects_a_
     let (q, full, out) = (peer.queue("q"), peer.queue("full"), peer.queue("out"));
     let mut arguments = FieldTable::default();
     arguments.insert("x-max-length".into(), AMQPValue::LongInt(1));
-    arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+    arguments.insert(
+        "x-overflow".into(),
+        AMQPValue::LongString("reject-publish".into()),
+    );
     raw_channel(&peer)
         .await
-        .queue_declare(full.name().into(), QueueDeclareOptions::durable(), arguments)
+        .queue_declare(
+            full.name().into(),
+            QueueDeclareOptions::durable(),
+            arguments,
+        )
         .await
         .unwrap();
     peer.send_numbered(&q, 1).await;
@@ -250,7 +397,11 @@ async fn commit_does_not_acknowledge_the_received_message_if_rabbitmq_rejects_a_
     );
     or_timeout(session.connection().close()).await.unwrap();
     assert_eq!(peer.drain(&q, 1).await, [nth("m1", 2)]);
-    assert_eq!(peer.drain(&out, 1).await, first_deliveries(1..=1), "the commit is not atomic");
+    assert_eq!(
+        peer.drain(&out, 1).await,
+        first_deliveries(1..=1),
+        "the commit is not atomic"
+    );
 }
 
 #[tokio::test]
@@ -261,14 +412,22 @@ async fn concurrent_sends_keep_their_order_and_only_the_unroutable_sends_fail() 
     let deleted = or_timeout(session.create_temporary_queue()).await.unwrap();
     or_timeout(deleted.delete()).await.unwrap();
     let sends = (1..=100).map(async |number| {
-        let (message, options) = (Message::from_text(format!("m{number}")), SendOptions::default());
-        let (routed, unroutable) =
-            tokio::join!(session.send(&q, &message, &options), session.send(&deleted, &message, &options));
+        let (message, options) = (
+            Message::from_text(format!("m{number}")),
+            SendOptions::default(),
+        );
+        let (routed, unroutable) = tokio::join!(
+            session.send(&q, &message, &options),
+            session.send(&deleted, &message, &options)
+        );
         (routed.is_ok(), unroutable.is_ok())
     });
     assert_eq!(or_timeout(join_all(sends)).await, [(true, false); 100]);
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 100).await, first_deliveries(1..=100));
+    assert_eq!(
+        receive_summaries(&consumer, 100).await,
+        first_deliveries(1..=100)
+    );
 }
 
 #[tokio::test]
@@ -276,16 +435,30 @@ async fn concurrent_sends_keep_their_order_and_only_the_unroutable_sends_fail() 
 async fn deleting_a_queue_fails_its_consumer_and_all_sends_until_it_returns() {
     let peer = Peer::rabbitmq();
     let (q, sender) = (peer.queue("q"), peer.session(Auto).await);
-    let consumer = or_timeout(peer.session(Auto).await.create_consumer(&q)).await.unwrap();
+    let consumer = or_timeout(peer.session(Auto).await.create_consumer(&q))
+        .await
+        .unwrap();
     send_text(&sender, &q, "before").await;
     next(&consumer).await;
-    raw_channel(&peer).await.queue_delete(q.name().into(), QueueDeleteOptions::default()).await.unwrap();
-    assert_eq!(or_timeout(consumer.receive()).await.unwrap_err(), ProviderError::ConnectionLost.into());
-    let error =
-        or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default())).await.unwrap_err();
-    assert!(error.to_string().contains("the queue has been deleted"), "{error}");
-    let error =
-        or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default())).await.unwrap_err();
+    raw_channel(&peer)
+        .await
+        .queue_delete(q.name().into(), QueueDeleteOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        or_timeout(consumer.receive()).await.unwrap_err(),
+        ProviderError::ConnectionLost.into()
+    );
+    let error = or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default()))
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("the queue has been deleted"),
+        "{error}"
+    );
+    let error = or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default()))
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("create it again"), "{error}");
     declare_quorum_queue(&peer, &q, FieldTable::default()).await;
     send_text(&sender, &q, "m1").await;
@@ -305,9 +478,16 @@ async fn message_is_dead_lettered_before_an_existing_queue_reaches_its_default_d
         client.consume(1, &q).await.unwrap();
         client.texts(1).await;
     }
-    let _consumer = or_timeout(peer.session(Auto).await.create_consumer(&q)).await.unwrap();
-    let cause = peer.dead_letters(&q, 1).await[0].property::<String>("dlqDeliveryFailureCause").unwrap();
-    assert!(cause.as_ref().unwrap().contains("delivery limit"), "{cause:?}");
+    let _consumer = or_timeout(peer.session(Auto).await.create_consumer(&q))
+        .await
+        .unwrap();
+    let cause = peer.dead_letters(&q, 1).await[0]
+        .property::<String>("dlqDeliveryFailureCause")
+        .unwrap();
+    assert!(
+        cause.as_ref().unwrap().contains("delivery limit"),
+        "{cause:?}"
+    );
 }
 
 #[tokio::test]
@@ -316,19 +496,28 @@ async fn acks_are_sent_at_once_while_other_messages_are_held_beyond_the_window()
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Client).await);
     peer.send_numbered(&q, 4).await;
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2))
+        .await
+        .unwrap();
     let mut deliveries = Vec::new();
     for _ in 0..3 {
         deliveries.push(next_unacked(&consumer).await);
     }
     or_timeout(consumer.set_prefetch(10)).await.unwrap();
     deliveries.push(next_unacked(&consumer).await);
-    or_timeout(deliveries.remove(0).acknowledge()).await.unwrap();
+    or_timeout(deliveries.remove(0).acknowledge())
+        .await
+        .unwrap();
     for delivery in deliveries {
-        or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600))))).await.unwrap();
+        or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600)))))
+            .await
+            .unwrap();
     }
     or_timeout(session.connection().close()).await.unwrap();
-    assert_eq!(peer.drain(&q, 3).await, ["m2", "m3", "m4"].map(|text| nth(text, 2)));
+    assert_eq!(
+        peer.drain(&q, 3).await,
+        ["m2", "m3", "m4"].map(|text| nth(text, 2))
+    );
 }
 
 #[tokio::test]
@@ -338,14 +527,18 @@ async fn consumer_keeps_receiving_while_more_messages_are_delayed_than_its_prefe
     let q = peer.queue("q");
     let connection = peer.connect("jms.nonBlockingRedelivery=true").await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2))
+        .await
+        .unwrap();
     // The second round starts with a full window and an empty queue.
     for _ in 0..2 {
         peer.send_numbered(&q, 10).await;
         for number in 1..=10 {
             let delivery = next_unacked(&consumer).await;
             assert_eq!(text(&delivery), format!("m{number}"));
-            or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600))))).await.unwrap();
+            or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600)))))
+                .await
+                .unwrap();
         }
     }
 }
@@ -363,9 +556,15 @@ async fn transactions_larger_than_the_prefetch_window_keep_their_order() {
         }
         peer.send_numbered(&q, 30).await;
         let session = peer.session(Transacted).await;
-        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch)).await.unwrap();
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch))
+            .await
+            .unwrap();
         for start in [1, 11, 21] {
-            assert_eq!(receive_summaries(&consumer, 10).await, first_deliveries(start..=start + 9), "{q}");
+            assert_eq!(
+                receive_summaries(&consumer, 10).await,
+                first_deliveries(start..=start + 9),
+                "{q}"
+            );
             or_timeout(session.commit()).await.unwrap();
         }
         or_timeout(session.connection().close()).await.unwrap();
@@ -388,7 +587,9 @@ async fn burst_of_acks_survives_an_immediate_close() {
         let q = peer.queue(&format!("{mode:?}.{prefetch}.{closes_consumer}"));
         peer.send_numbered(&q, 100 + remaining).await;
         let session = peer.session(mode).await;
-        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch)).await.unwrap();
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch))
+            .await
+            .unwrap();
         if mode == Transacted {
             receive_summaries(&consumer, 100).await;
             or_timeout(session.commit()).await.unwrap();
@@ -407,10 +608,17 @@ async fn burst_of_acks_survives_an_immediate_close() {
         } else {
             or_timeout(session.connection().close()).await.unwrap();
         }
-        let texts: Vec<_> = peer.drain(&q, remaining).await.into_iter().map(|summary| summary.text).collect();
+        let texts: Vec<_> = peer
+            .drain(&q, remaining)
+            .await
+            .into_iter()
+            .map(|summary| summary.text)
+            .collect();
         assert_eq!(
             texts,
-            (101..=100 + remaining).map(|number| format!("m{number}")).collect::<Vec<_>>(),
+            (101..=100 + remaining)
+                .map(|number| format!("m{number}"))
+                .collect::<Vec<_>>(),
             "{q}"
         );
     }
@@ -426,7 +634,9 @@ async fn workers_that_are_added_later_get_their_own_window_and_acknowledge_only_
     let (mut workers, mut held) = (Vec::new(), Vec::new());
     for _ in 0..4 {
         let session = or_timeout(connection.create_session(Auto)).await.unwrap();
-        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 5)).await.unwrap();
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 5))
+            .await
+            .unwrap();
         wait_until("the worker's window is full", || consumer.buffered() == 5).await;
         held.push(next_unacked(&consumer).await);
         workers.push(consumer);
@@ -436,7 +646,12 @@ async fn workers_that_are_added_later_get_their_own_window_and_acknowledge_only_
         texts.insert(text(next(consumer).await.message()).to_owned());
     }
     or_timeout(connection.close()).await.unwrap();
-    texts.extend(peer.drain(&q, 40).await.into_iter().map(|summary| summary.text));
+    texts.extend(
+        peer.drain(&q, 40)
+            .await
+            .into_iter()
+            .map(|summary| summary.text),
+    );
     assert_eq!(texts.len(), 100);
 }
 
@@ -446,7 +661,9 @@ async fn closed_consumer_releases_its_prefetched_messages_while_its_transaction_
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Transacted).await);
     peer.send_numbered(&q, 5).await;
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10)).await.unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10))
+        .await
+        .unwrap();
     next(&consumer).await;
     or_timeout(consumer.close()).await.unwrap();
     peer.assert_requeued(peer.drain(&q, 4).await, &first_deliveries(2..=5));
@@ -461,10 +678,14 @@ async fn idle_window_shrinks_to_the_prefetch_size() {
     let broker = RabbitMq::start(1, &std::env::temp_dir(), "");
     let peer = Peer::on_rabbitmq(&broker);
     let session = peer.session(Auto).await;
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&peer.queue("q"), 100)).await.unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&peer.queue("q"), 100))
+        .await
+        .unwrap();
     or_timeout(consumer.set_prefetch(1)).await.unwrap();
-    wait_until("the prefetch count is 1", || broker.control(0, "list_consumers prefetch_count") == "1\n")
-        .await;
+    wait_until("the prefetch count is 1", || {
+        broker.control(0, "list_consumers prefetch_count") == "1\n"
+    })
+    .await;
 }
 
 /// These checks share one test because they need a dedicated node, which takes several seconds to start.
@@ -486,13 +707,18 @@ async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
 
     let connect = async |host: &str, options: &str| {
         let factory =
-            ConnectionFactory::from_url(&format!("rabbitmq+ssl://{host}:{port}?{options}")).unwrap();
+            ConnectionFactory::from_url(&format!("rabbitmq+ssl://{host}:{port}?{options}"))
+                .unwrap();
         or_timeout(factory.create_connection()).await
     };
     let trusted = format!("tls.ca={ca}&tls.certificate={valid}");
     let connection = connect("127.0.0.1", &trusted).await.unwrap();
     for (host, options, reason) in [
-        ("127.0.0.1", format!("tls.certificate={valid}"), "UnknownIssuer"),
+        (
+            "127.0.0.1",
+            format!("tls.certificate={valid}"),
+            "UnknownIssuer",
+        ),
         ("127.0.0.1", format!("tls.ca={ca}"), "cannot connect"),
         ("localhost", trusted, "not valid for name"),
     ] {
@@ -502,25 +728,54 @@ async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
 
     connection.start().unwrap();
     let session = connection.create_session(Client).await.unwrap();
-    let error = or_timeout(session.create_consumer(&peer.queue("secret"))).await.unwrap_err();
+    let error = or_timeout(session.create_consumer(&peer.queue("secret")))
+        .await
+        .unwrap_err();
     assert!(error.to_string().starts_with("access denied"), "{error}");
 
     // An alarm blocks the sends of a connection, but not its acks.
     broker.control(0, "set_vm_memory_high_watermark 0");
     let options = SendOptions::default().with_timeout(Duration::from_secs(5));
-    let error = or_timeout(session.send(&q, &Message::from_text("blocked"), &options)).await.unwrap_err();
-    assert!(matches!(&error, JmsError::Provider(error) if error.is_resource_exhausted()), "{error}");
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 1)).await.unwrap();
+    let error = or_timeout(session.send(&q, &Message::from_text("blocked"), &options))
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&error, JmsError::Provider(error) if error.is_resource_exhausted()),
+        "{error}"
+    );
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 1))
+        .await
+        .unwrap();
     for _ in 0..10 {
-        or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
+        or_timeout(next(&consumer).await.acknowledge())
+            .await
+            .unwrap();
     }
 
-    let builder = Application::without_config().set("management.health_timeout", "60s").listeners([]);
+    let builder = Application::without_config()
+        .set("management.health_timeout", "60s")
+        .listeners([]);
     let url = format!("rabbitmq+ssl://127.0.0.1:{port}?tls.ca={ca}&tls.certificate={valid}");
-    let app = builder.set("connection_factories.main.url", url).start().await.unwrap();
-    let health =
-        async || app.health().readiness().await.components.remove("connection_factories.main").unwrap();
-    assert!(health().await.detail.unwrap().contains("resource alarm: low on memory"));
+    let app = builder
+        .set("connection_factories.main.url", url)
+        .start()
+        .await
+        .unwrap();
+    let health = async || {
+        app.health()
+            .readiness()
+            .await
+            .components
+            .remove("connection_factories.main")
+            .unwrap()
+    };
+    assert!(
+        health()
+            .await
+            .detail
+            .unwrap()
+            .contains("resource alarm: low on memory")
+    );
     broker.control(0, "set_vm_memory_high_watermark 0.9");
     or_timeout(async { while health().await.detail.is_some() {} }).await;
 }

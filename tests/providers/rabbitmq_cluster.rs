@@ -13,8 +13,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, watch};
 
 use crate::peer::{
-    HANG_TIMEOUT, Peer, first_deliveries, next, next_unacked, or_timeout, receive_summaries, redeliver, text,
-    wait_until,
+    HANG_TIMEOUT, Peer, first_deliveries, next, next_unacked, or_timeout, receive_summaries,
+    redeliver, text, wait_until,
 };
 
 /// A lock that keeps two clusters from competing for the CPU, which would make nodes suspect each other.
@@ -27,8 +27,11 @@ const PORT_REQUEST: u8 = 122;
 /// Creates a session on a connection that fails over between `nodes`, starting with the first.
 async fn session(cluster: &RabbitMq, nodes: &[usize], mode: AcknowledgeMode) -> Session {
     let urls: Vec<_> = nodes.iter().map(|node| cluster.url(*node)).collect();
-    let factory = ConnectionFactory::from_url(&format!("failover:({})?randomize=false", urls.join(",")));
-    let connection = or_timeout(factory.unwrap().create_connection()).await.unwrap();
+    let factory =
+        ConnectionFactory::from_url(&format!("failover:({})?randomize=false", urls.join(",")));
+    let connection = or_timeout(factory.unwrap().create_connection())
+        .await
+        .unwrap();
     connection.start().unwrap();
     or_timeout(connection.create_session(mode)).await.unwrap()
 }
@@ -64,36 +67,69 @@ async fn held_messages_are_redelivered_when_their_node_is_killed() {
         let q = peer.queue(name);
         peer.send_numbered(&q, MESSAGES).await;
         let session = peer.session(Transacted).await;
-        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch)).await.unwrap();
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch))
+            .await
+            .unwrap();
         next(&consumer).await;
         if let Some(prefetch) = new_prefetch {
             or_timeout(consumer.set_prefetch(prefetch)).await.unwrap();
         }
-        assert_eq!(receive_summaries(&consumer, held - 1).await, first_deliveries(2..=held), "{name}");
+        assert_eq!(
+            receive_summaries(&consumer, held - 1).await,
+            first_deliveries(2..=held),
+            "{name}"
+        );
         consumers.push((q, consumer));
     }
 
     let q = peer.queue("waiting-pull-then-timeout");
-    let consumer =
-        or_timeout(peer.session(Transacted).await.create_consumer_with_prefetch(&q, 0)).await.unwrap();
-    tokio::join!(receive_summaries(&consumer, MESSAGES), peer.send_numbered(&q, MESSAGES));
-    assert!(or_timeout(consumer.receive_timeout(Duration::from_millis(50))).await.unwrap().is_none());
+    let consumer = or_timeout(
+        peer.session(Transacted)
+            .await
+            .create_consumer_with_prefetch(&q, 0),
+    )
+    .await
+    .unwrap();
+    tokio::join!(
+        receive_summaries(&consumer, MESSAGES),
+        peer.send_numbered(&q, MESSAGES)
+    );
+    assert!(
+        or_timeout(consumer.receive_timeout(Duration::from_millis(50)))
+            .await
+            .unwrap()
+            .is_none()
+    );
     consumers.push((q, consumer));
 
     let q = peer.queue("delayed");
     peer.send_numbered(&q, MESSAGES).await;
-    let delaying = peer.connect("jms.nonBlockingRedelivery=true").await.create_session(Auto).await.unwrap();
-    let consumer = or_timeout(delaying.create_consumer_with_prefetch(&q, 2)).await.unwrap();
+    let delaying = peer
+        .connect("jms.nonBlockingRedelivery=true")
+        .await
+        .create_session(Auto)
+        .await
+        .unwrap();
+    let consumer = or_timeout(delaying.create_consumer_with_prefetch(&q, 2))
+        .await
+        .unwrap();
     for _ in 0..10 {
         let delivery = next_unacked(&consumer).await;
-        or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600))))).await.unwrap();
+        or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600)))))
+            .await
+            .unwrap();
     }
     consumers.push((q, consumer));
 
     let q = peer.queue("closed");
     peer.send_numbered(&q, MESSAGES).await;
-    let consumer =
-        or_timeout(peer.session(Transacted).await.create_consumer_with_prefetch(&q, 10)).await.unwrap();
+    let consumer = or_timeout(
+        peer.session(Transacted)
+            .await
+            .create_consumer_with_prefetch(&q, 10),
+    )
+    .await
+    .unwrap();
     next(&consumer).await;
     or_timeout(consumer.close()).await.unwrap();
     consumers.push((q, consumer));
@@ -118,14 +154,21 @@ async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resum
         |node, epmd_port| start_port_mapper(node, epmd_port, is_partitioned.subscribe()),
     );
     let q = Peer::on_rabbitmq(&cluster).queue("q");
-    let (minority, majority) = (session(&cluster, &[0], Auto).await, session(&cluster, &[1, 2], Auto).await);
+    let (minority, majority) = (
+        session(&cluster, &[0], Auto).await,
+        session(&cluster, &[1, 2], Auto).await,
+    );
 
     // Node 0 leads the queue. Its consumer holds a full window, and a pull consumer holds another message.
     send_until_confirmed(&minority, &q, 1..=20).await;
-    let isolated = or_timeout(minority.create_consumer_with_prefetch(&q, 5)).await.unwrap();
+    let isolated = or_timeout(minority.create_consumer_with_prefetch(&q, 5))
+        .await
+        .unwrap();
     wait_until("the window is full", || isolated.buffered() == 5).await;
     let pulling = session(&cluster, &[0], Transacted).await;
-    let pulling = or_timeout(pulling.create_consumer_with_prefetch(&q, 0)).await.unwrap();
+    let pulling = or_timeout(pulling.create_consumer_with_prefetch(&q, 0))
+        .await
+        .unwrap();
     next(&pulling).await;
 
     is_partitioned.send_replace(true);
@@ -143,7 +186,11 @@ async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resum
     receive_all(&isolated, &q, numbered(41..=80)).await;
 }
 
-async fn send_until_confirmed(session: &Session, queue: &Destination, numbers: impl Iterator<Item = usize>) {
+async fn send_until_confirmed(
+    session: &Session,
+    queue: &Destination,
+    numbers: impl Iterator<Item = usize>,
+) {
     let options = SendOptions::default().with_timeout(Duration::from_secs(5));
     for number in numbers {
         let message = Message::from_text(format!("m{number}"));
@@ -166,7 +213,12 @@ fn start_port_mapper(node: usize, epmd_port: u16, is_partitioned: watch::Receive
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(answer_port_mapper_request(client, node, epmd_port, is_partitioned.clone()));
+            tokio::spawn(answer_port_mapper_request(
+                client,
+                node,
+                epmd_port,
+                is_partitioned.clone(),
+            ));
         }
     });
     port
@@ -182,7 +234,8 @@ async fn answer_port_mapper_request(
     let mut request = vec![0; length.into()];
     client.read_exact(&mut request).await?;
     let mut epmd = TcpStream::connect(("127.0.0.1", epmd_port)).await?;
-    epmd.write_all(&[&length.to_be_bytes(), request.as_slice()].concat()).await?;
+    epmd.write_all(&[&length.to_be_bytes(), request.as_slice()].concat())
+        .await?;
     if request == [NAMES_REQUEST] {
         // The response starts with the port of `epmd`, which the node compares with the one that it used.
         epmd.read_u32().await?;
@@ -224,6 +277,8 @@ async fn relay(
         _ = is_partitioned.wait_for(|is_partitioned| *is_partitioned) => {}
         result = copy_bidirectional(&mut client, &mut server) => return result.map(drop),
     }
-    let _ = is_partitioned.wait_for(|is_partitioned| !is_partitioned).await;
+    let _ = is_partitioned
+        .wait_for(|is_partitioned| !is_partitioned)
+        .await;
     Ok(())
 }

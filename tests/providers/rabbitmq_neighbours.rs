@@ -17,7 +17,8 @@ use corriere_tests::log_capture::LogCapture;
 use futures_util::future::join_all;
 use lapin::BasicProperties;
 use lapin::options::{
-    BasicGetOptions, BasicPublishOptions, ExchangeDeleteOptions, QueueDeclareOptions, QueueDeleteOptions,
+    BasicGetOptions, BasicPublishOptions, ExchangeDeleteOptions, QueueDeclareOptions,
+    QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
 
@@ -26,9 +27,17 @@ use crate::rabbitmq::{amqp_url, declare_quorum_queue, double, raw_channel};
 use crate::rabbitmq_returns::wait_for_ready;
 
 /// Starts an application. `config` continues the table of its connection factory, `mq`.
-async fn start(url: &str, config: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
-    let builder = application_builder(&format!("[connection_factories.mq]\nurl = '{url}'\n{config}"));
-    let app = or_timeout(builder.listeners(listeners).start()).await.unwrap();
+async fn start(
+    url: &str,
+    config: &str,
+    listeners: impl IntoIterator<Item = ListenerDef>,
+) -> Application {
+    let builder = application_builder(&format!(
+        "[connection_factories.mq]\nurl = '{url}'\n{config}"
+    ));
+    let app = or_timeout(builder.listeners(listeners).start())
+        .await
+        .unwrap();
     for container in app.listener_registry().all() {
         or_timeout(container.ready()).await;
     }
@@ -38,29 +47,54 @@ async fn start(url: &str, config: &str, listeners: impl IntoIterator<Item = List
 async fn publish(peer: &Peer, exchange: &str, key: &str, body: &[u8], properties: BasicProperties) {
     let channel = raw_channel(peer).await;
     channel
-        .basic_publish(exchange.into(), key.into(), BasicPublishOptions::default(), body, properties)
+        .basic_publish(
+            exchange.into(),
+            key.into(),
+            BasicPublishOptions::default(),
+            body,
+            properties,
+        )
         .await
         .unwrap();
     channel.close(200, "OK".into()).await.unwrap();
 }
 
 async fn take(peer: &Peer, queue: &str) -> lapin::message::Delivery {
-    let taken = raw_channel(peer).await.basic_get(queue.into(), BasicGetOptions { no_ack: true }).await;
+    let taken = raw_channel(peer)
+        .await
+        .basic_get(queue.into(), BasicGetOptions { no_ack: true })
+        .await;
     taken.unwrap().unwrap().delivery
 }
 
 async fn exists(peer: &Peer, queue: &str) -> bool {
-    let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-    raw_channel(peer).await.queue_declare(queue.into(), passive, FieldTable::default()).await.is_ok()
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    raw_channel(peer)
+        .await
+        .queue_declare(queue.into(), passive, FieldTable::default())
+        .await
+        .is_ok()
 }
 
 async fn run(mut command: Command) {
-    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = tokio::task::spawn_blocking(move || command.output())
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 fn refusing() -> ListenerDef {
-    ListenerDef::new("orders", async || Err::<(), _>(ListenerError::dead_letter("refused")))
+    ListenerDef::new("orders", async || {
+        Err::<(), _>(ListenerError::dead_letter("refused"))
+    })
 }
 
 /// The permissions are those that the guide lists. pika declares everything.
@@ -69,32 +103,63 @@ fn refusing() -> ListenerDef {
 async fn service_with_the_least_permissions_works_with_spring_amqp_and_pika() {
     let (peer, broker) = (Peer::rabbitmq(), shared_rabbitmq());
     broker.control(0, "add_user billing se/cret");
-    broker.control(0, r"set_permissions billing ^$ ^(shop|amq\.default)$ ^orders$");
+    broker.control(
+        0,
+        r"set_permissions billing ^$ ^(shop|amq\.default)$ ^orders$",
+    );
     let pika = |step: &str| {
         let mut python = Command::new("/usr/bin/python3");
-        python.args(["-c", include_str!("rabbitmq_shop.py"), &amqp_url(&peer), step]);
+        python.args([
+            "-c",
+            include_str!("rabbitmq_shop.py"),
+            &amqp_url(&peer),
+            step,
+        ]);
         python
     };
     run(pika("declare")).await;
 
-    let orders =
-        ListenerDef::new("orders", async |amount: u32, record: NativeRecord, template: Bean<JmsTemplate>| {
+    let orders = ListenerDef::new(
+        "orders",
+        async |amount: u32, record: NativeRecord, template: Bean<JmsTemplate>| {
             let request = template.to("topic://shop/").routing_key("price.asked");
-            let price: u32 = request.convert_send_and_receive(&amount).await.or_dead_letter()?;
+            let price: u32 = request
+                .convert_send_and_receive(&amount)
+                .await
+                .or_dead_letter()?;
             let route = format!("{} {}", record.exchange().unwrap(), record.routing_key());
             Ok::<_, ListenerError>(serde_json::json!({ "price": price, "route": route }))
-        });
-    let orders = orders.queue("orders").set("send_to", "topic://shop/invoice.created");
+        },
+    );
+    let orders = orders
+        .queue("orders")
+        .set("send_to", "topic://shop/invoice.created");
     let url = amqp_url(&peer).replace("//", "//billing:se%2Fcret@") + "/%2F?heartbeat=60";
     let config = "[templates.default]\nreply_timeout = '100s'";
-    let app = start(&url, config, [orders.set("use_dead_letter_exchange", "true")]).await;
+    let app = start(
+        &url,
+        config,
+        [orders.set("use_dead_letter_exchange", "true")],
+    )
+    .await;
     run(pika("trade")).await;
 
     // The test binary is in `<target>/<profile>/deps`.
-    let jars = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("spring-amqp/*");
+    let jars = std::env::current_exe()
+        .unwrap()
+        .ancestors()
+        .nth(3)
+        .unwrap()
+        .join("spring-amqp/*");
     let mut java = Command::new("java");
     java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars);
-    java.args([concat!(env!("CARGO_MANIFEST_DIR"), "/providers/spring_amqp/Shop.java"), &amqp_url(&peer)]);
+    java.args([
+        concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/providers/spring_amqp/Shop.java"
+        ),
+        &amqp_url(&peer),
+    ]);
     run(java).await;
     or_timeout(app.stop()).await;
 }
@@ -106,11 +171,17 @@ async fn declared_exchanges_route_sends_and_an_unroutable_one_is_counted_or_fail
     let config = "exchanges.Events = {}\n\
         exchanges.regions = { type = 'headers', bindings = ['Events/user.#'] }\n\
         queues.'events.eu' = { type = 'classic', bindings = ['regions?region=eu'], arguments = { x-max-length = 9 } }\n";
-    let subscriber = double().topic("Events/user.*").set("send_to", "events.doubled");
+    let subscriber = double()
+        .topic("Events/user.*")
+        .set("send_to", "events.doubled");
     let app = start(&format!("failover:({})", peer.url()), config, [subscriber]).await;
     let template = app.template().unwrap();
-    let send =
-        |region| template.to("topic://Events/other").routing_key("user.new").property("region", region);
+    let send = |region| {
+        template
+            .to("topic://Events/other")
+            .routing_key("user.new")
+            .property("region", region)
+    };
     or_timeout(send("us").convert_and_send(&1)).await.unwrap();
     let id = or_timeout(send("eu").convert_and_send(&2)).await.unwrap();
     let session = peer.session(AcknowledgeMode::Auto).await;
@@ -122,7 +193,9 @@ async fn declared_exchanges_route_sends_and_an_unroutable_one_is_counted_or_fail
     );
     assert_eq!(peer.drain(&queue("events.doubled"), 2).await[1].text, "4");
 
-    or_timeout(template.to("topic://Events/unbound").convert_and_send(&3)).await.unwrap();
+    or_timeout(template.to("topic://Events/unbound").convert_and_send(&3))
+        .await
+        .unwrap();
     assert_eq!(DiscardReason::Unroutable.total(), 1);
     let strict = start(peer.url(), "mandatory = true", []).await;
     let template = strict.template().unwrap();
@@ -131,8 +204,9 @@ async fn declared_exchanges_route_sends_and_an_unroutable_one_is_counted_or_fail
         ("topic://Events/", "no queue is bound"),
         ("q", "needs an exchange"),
     ] {
-        let error =
-            or_timeout(template.to(to).routing_key("unbound").convert_and_send(&4)).await.unwrap_err();
+        let error = or_timeout(template.to(to).routing_key("unbound").convert_and_send(&4))
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
     }
     or_timeout(async { tokio::join!(app.stop(), strict.stop()) }).await;
@@ -149,29 +223,58 @@ async fn rejected_message_without_an_id_is_collected_and_retried_with_its_route(
          [data_sources.db]\nurl = 'sqlite:{}/db'\ncollect_dead_letters = true",
         directory.path().display()
     );
-    let (routes, is_first) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(true)));
+    let (routes, is_first) = (
+        Arc::new(Mutex::new(Vec::new())),
+        Arc::new(AtomicBool::new(true)),
+    );
     let seen = Arc::clone(&routes);
     let listener = ListenerDef::new("mails", async move |record: NativeRecord, _inbox: Inbox| {
-        seen.lock().unwrap().push(format!("{}/{}", record.exchange().unwrap(), record.routing_key()));
-        if is_first.swap(false, Ordering::Relaxed) { Err(ListenerError::dead_letter("no")) } else { Ok(()) }
+        seen.lock().unwrap().push(format!(
+            "{}/{}",
+            record.exchange().unwrap(),
+            record.routing_key()
+        ));
+        if is_first.swap(false, Ordering::Relaxed) {
+            Err(ListenerError::dead_letter("no"))
+        } else {
+            Ok(())
+        }
     });
     let listener = listener
         .queue("mails")
         .set("use_dead_letter_exchange", "true")
         .set("dead_letter_queue", "mails.dead");
     let app = start(peer.url(), &config, [listener]).await;
-    publish(&peer, "mail", "welcome", b"1", BasicProperties::default().with_delivery_mode(1)).await;
+    publish(
+        &peer,
+        "mail",
+        "welcome",
+        b"1",
+        BasicProperties::default().with_delivery_mode(1),
+    )
+    .await;
     let letters = app.service();
     let letter = or_timeout(async {
         loop {
-            if let Some(letter) = letters.dead("mails").limit(1).list().await.unwrap().messages.pop() {
+            if let Some(letter) = letters
+                .dead("mails")
+                .limit(1)
+                .list()
+                .await
+                .unwrap()
+                .messages
+                .pop()
+            {
                 break letter;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     })
     .await;
-    assert_eq!(letter.last_error.as_deref(), Some("dead-lettered by RabbitMQ: rejected"));
+    assert_eq!(
+        letter.last_error.as_deref(),
+        Some("dead-lettered by RabbitMQ: rejected")
+    );
     assert_eq!(letter.message.headers().destination, Some(queue("mails")));
     assert!(letter.failed_at.is_some());
     assert_eq!(letters.dead("mails").retry().await.unwrap().succeeded, 1);
@@ -186,22 +289,46 @@ async fn transient_message_becomes_a_letter_that_stays_intact_in_a_failed_retry(
     let config = "queues = { zipped.bindings = ['amq.direct/zip'], 'DLQ.zipped' = {} }";
     let app = start(peer.url(), config, [refusing().queue("zipped")]).await;
     let mut headers = FieldTable::default();
-    headers.insert("nested".into(), AMQPValue::FieldArray(vec![AMQPValue::LongInt(1)].into()));
+    headers.insert(
+        "nested".into(),
+        AMQPValue::FieldArray(vec![AMQPValue::LongInt(1)].into()),
+    );
     headers.insert("small".into(), AMQPValue::ShortShortUInt(1));
-    let sent = BasicProperties::default().with_content_encoding("gzip".into()).with_message_id("m-1".into());
-    let sent = sent.with_app_id("shop".into()).with_timestamp(7).with_headers(headers.clone());
-    publish(&peer, "amq.direct", "zip", b"\x1f\x8b", sent.clone().with_delivery_mode(1)).await;
+    let sent = BasicProperties::default()
+        .with_content_encoding("gzip".into())
+        .with_message_id("m-1".into());
+    let sent = sent
+        .with_app_id("shop".into())
+        .with_timestamp(7)
+        .with_headers(headers.clone());
+    publish(
+        &peer,
+        "amq.direct",
+        "zip",
+        b"\x1f\x8b",
+        sent.clone().with_delivery_mode(1),
+    )
+    .await;
     wait_for_ready(&peer, "DLQ.zipped", 1).await;
-    assert_eq!(app.service().dead("orders").retry().await.unwrap().failed, 1);
+    assert_eq!(
+        app.service().dead("orders").retry().await.unwrap().failed,
+        1
+    );
 
     let letter = take(&peer, "DLQ.zipped").await;
     let kept = letter.properties.headers().clone().unwrap();
-    headers.insert("amqp_receivedRoutingKey".into(), AMQPValue::LongString("zip".into()));
+    headers.insert(
+        "amqp_receivedRoutingKey".into(),
+        AMQPValue::LongString("zip".into()),
+    );
     for (name, value) in &headers {
         assert_eq!(kept.inner().get(name), Some(value), "{name}");
     }
     assert!(kept.contains_key("dlqRetry"), "{kept:?}");
-    assert_eq!(letter.properties, sent.with_delivery_mode(2).with_headers(kept));
+    assert_eq!(
+        letter.properties,
+        sent.with_delivery_mode(2).with_headers(kept)
+    );
     assert_eq!(letter.data, b"\x1f\x8b");
     or_timeout(app.stop()).await;
 }
@@ -215,13 +342,23 @@ async fn dead_letter_queue_with_a_delivery_limit_is_refused_unless_it_is_claimed
         arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(1));
         declare_quorum_queue(&peer, &dead, arguments).await;
         peer.send_numbered(&dead, 2).await;
-        let mut listener = refusing().queue(peer.queue("q").name()).set("dead_letter_queue", dead.name());
+        let mut listener = refusing()
+            .queue(peer.queue("q").name())
+            .set("dead_letter_queue", dead.name());
         if is_claimed {
             listener = listener.set("owns_dead_letter_queue", "true");
         }
         let app = start(peer.url(), "", [listener]).await;
         if is_claimed {
-            assert_eq!(app.service().dead("orders").delete().await.unwrap().succeeded, 2);
+            assert_eq!(
+                app.service()
+                    .dead("orders")
+                    .delete()
+                    .await
+                    .unwrap()
+                    .succeeded,
+                2
+            );
         } else {
             for _ in 0..3 {
                 let error = app.service().dead("orders").delete().await.unwrap_err();
@@ -244,19 +381,38 @@ async fn dead_letter_queue_with_a_delivery_limit_is_refused_unless_it_is_claimed
 async fn configured_queue_is_declared_again_and_a_missing_dead_letter_queue_is_reported() {
     let (log, _guard) = LogCapture::capture();
     let peer = Peer::rabbitmq();
-    let config =
-        "create_destinations = false\nexchanges.returning = {}\nqueues.returning.bindings = ['returning/#']";
-    let app = start(peer.url(), config, [ListenerDef::new("jobs", async || {}).queue("returning")]).await;
-    assert_eq!(log.lines_containing(&["DLQ.returning", "will be stuck"]).len(), 1);
+    let config = "create_destinations = false\nexchanges.returning = {}\nqueues.returning.bindings = ['returning/#']";
+    let app = start(
+        peer.url(),
+        config,
+        [ListenerDef::new("jobs", async || {}).queue("returning")],
+    )
+    .await;
+    assert_eq!(
+        log.lines_containing(&["DLQ.returning", "will be stuck"])
+            .len(),
+        1
+    );
     let channel = raw_channel(&peer).await;
-    channel.exchange_delete("returning".into(), ExchangeDeleteOptions::default()).await.unwrap();
-    channel.queue_delete("returning".into(), QueueDeleteOptions::default()).await.unwrap();
+    channel
+        .exchange_delete("returning".into(), ExchangeDeleteOptions::default())
+        .await
+        .unwrap();
+    channel
+        .queue_delete("returning".into(), QueueDeleteOptions::default())
+        .await
+        .unwrap();
     wait_until("the listener is back", || {
-        log.lines_containing(&["DLQ.returning", "will be stuck"]).len() > 1
+        log.lines_containing(&["DLQ.returning", "will be stuck"])
+            .len()
+            > 1
     })
     .await;
     publish(&peer, "returning", "key", b"1", BasicProperties::default()).await;
-    wait_until("the message is handled", || app.listener_registry().all()[0].status().handled == 1).await;
+    wait_until("the message is handled", || {
+        app.listener_registry().all()[0].status().handled == 1
+    })
+    .await;
     or_timeout(app.stop()).await;
 }
 
@@ -264,8 +420,7 @@ async fn configured_queue_is_declared_again_and_a_missing_dead_letter_queue_is_r
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn full_queue_delays_no_send_to_another() {
     let peer = Peer::rabbitmq();
-    let config =
-        "queues.full = { type = 'classic', arguments = { x-max-length = 0, x-overflow = 'reject-publish' } }";
+    let config = "queues.full = { type = 'classic', arguments = { x-max-length = 0, x-overflow = 'reject-publish' } }";
     let app = start(peer.url(), config, []).await;
     let template = app.template().unwrap();
     let healthy = peer.queue("healthy");
@@ -273,7 +428,11 @@ async fn full_queue_delays_no_send_to_another() {
     let blocked = template.to("full").convert_and_send(&1);
     let others = async {
         for number in 0..20 {
-            template.to(healthy.name()).convert_and_send(&number).await.unwrap();
+            template
+                .to(healthy.name())
+                .convert_and_send(&number)
+                .await
+                .unwrap();
         }
     };
     tokio::select! {
@@ -287,15 +446,31 @@ async fn full_queue_delays_no_send_to_another() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn chosen_priorities_keep_their_order_and_the_default_is_the_lowest() {
     let peer = Peer::rabbitmq();
-    let app =
-        start(peer.url(), "queues.ranked = { type = 'classic', arguments = { x-max-priority = 9 } }", [])
-            .await;
+    let app = start(
+        peer.url(),
+        "queues.ranked = { type = 'classic', arguments = { x-max-priority = 9 } }",
+        [],
+    )
+    .await;
     let template = app.template().unwrap();
-    or_timeout(template.to("ranked").convert_and_send(&0)).await.unwrap();
+    or_timeout(template.to("ranked").convert_and_send(&0))
+        .await
+        .unwrap();
     for level in [1, 3, 4, 5] {
-        or_timeout(template.to("ranked").priority(level).convert_and_send(&level)).await.unwrap();
+        or_timeout(
+            template
+                .to("ranked")
+                .priority(level)
+                .convert_and_send(&level),
+        )
+        .await
+        .unwrap();
     }
-    let order = peer.drain(&queue("ranked"), 5).await.into_iter().map(|it| it.text);
+    let order = peer
+        .drain(&queue("ranked"), 5)
+        .await
+        .into_iter()
+        .map(|it| it.text);
     assert_eq!(Vec::from_iter(order), ["5", "4", "3", "1", "0"]);
     or_timeout(app.stop()).await;
 }
@@ -312,10 +487,19 @@ async fn handler_ends_a_loop_through_a_delay_queue_by_its_death_count() {
             _ => Err(ListenerError::dead_letter("later")),
         }
     });
-    let app =
-        start(peer.url(), config, [listener.queue("looping").set("use_dead_letter_exchange", "true")]).await;
+    let app = start(
+        peer.url(),
+        config,
+        [listener
+            .queue("looping")
+            .set("use_dead_letter_exchange", "true")],
+    )
+    .await;
     publish(&peer, "", "looping", b"1", BasicProperties::default()).await;
-    wait_until("the loop has ended", || app.listener_registry().all()[0].status().handled == 1).await;
+    wait_until("the loop has ended", || {
+        app.listener_registry().all()[0].status().handled == 1
+    })
+    .await;
     or_timeout(app.stop()).await;
 }
 
@@ -323,12 +507,25 @@ async fn handler_ends_a_loop_through_a_delay_queue_by_its_death_count() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn wildcard_subscription_has_one_dead_letter_queue() {
     let peer = Peer::rabbitmq();
-    let app = start(peer.url(), "exchanges.wild = {}", [refusing().topic("wild/order.*")]).await;
+    let app = start(
+        peer.url(),
+        "exchanges.wild = {}",
+        [refusing().topic("wild/order.*")],
+    )
+    .await;
     for key in ["order.created", "order.paid"] {
         publish(&peer, "wild", key, b"1", BasicProperties::default()).await;
     }
     or_timeout(async {
-        while app.service().dead("orders").causes().await.unwrap().messages != 2 {
+        while app
+            .service()
+            .dead("orders")
+            .causes()
+            .await
+            .unwrap()
+            .messages
+            != 2
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
@@ -348,14 +545,25 @@ async fn retry_from_a_queue_with_a_single_active_consumer_is_not_stored() {
         directory.path().display()
     );
     let listener = ListenerDef::new("jobs", async |number: u32| {
-        if number == 0 { Err(ListenerError::postpone(Duration::from_mins(10), "later")) } else { Ok(()) }
+        if number == 0 {
+            Err(ListenerError::postpone(Duration::from_mins(10), "later"))
+        } else {
+            Ok(())
+        }
     });
-    let app = start(peer.url(), &config, [listener.queue("turns").set("prefetch", "2")]).await;
+    let app = start(
+        peer.url(),
+        &config,
+        [listener.queue("turns").set("prefetch", "2")],
+    )
+    .await;
     for body in [b"0", b"1"] {
         publish(&peer, "", "turns", body, BasicProperties::default()).await;
     }
-    wait_until("the second message is handled", || app.listener_registry().all()[0].status().handled == 1)
-        .await;
+    wait_until("the second message is handled", || {
+        app.listener_registry().all()[0].status().handled == 1
+    })
+    .await;
     or_timeout(app.stop()).await;
     wait_for_ready(&peer, "turns", 1).await;
 }
@@ -364,28 +572,56 @@ async fn retry_from_a_queue_with_a_single_active_consumer_is_not_stored() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn queues_of_others_are_neither_created_nor_recreated() {
     let peer = Peer::rabbitmq();
-    for (name, url) in [("plain", peer.url()), ("failover", &format!("failover:({})", peer.url()))] {
+    for (name, url) in [
+        ("plain", peer.url()),
+        ("failover", &format!("failover:({})", peer.url())),
+    ] {
         let (q, gone) = (peer.queue(name), peer.queue("gone"));
-        let app = start(url, "", [double().queue(q.name()).set("maximum_recovery_interval", "1s")]).await;
+        let app = start(
+            url,
+            "",
+            [double()
+                .queue(q.name())
+                .set("maximum_recovery_interval", "1s")],
+        )
+        .await;
         let status = || app.listener_registry().all()[0].status();
-        raw_channel(&peer).await.queue_delete(q.name().into(), QueueDeleteOptions::default()).await.unwrap();
-        let is_down = || status().connection_error.is_some_and(|error| error.contains("create it again"));
+        raw_channel(&peer)
+            .await
+            .queue_delete(q.name().into(), QueueDeleteOptions::default())
+            .await
+            .unwrap();
+        let is_down = || {
+            status()
+                .connection_error
+                .is_some_and(|error| error.contains("create it again"))
+        };
         wait_until("the listener is down", is_down).await;
         assert!(!exists(&peer, q.name()).await);
 
         declare_quorum_queue(&peer, &q, FieldTable::default()).await;
         for reply_to in [gone.name(), "gone/key"] {
-            publish(&peer, "", q.name(), b"1", BasicProperties::default().with_reply_to(reply_to.into()))
-                .await;
+            publish(
+                &peer,
+                "",
+                q.name(),
+                b"1",
+                BasicProperties::default().with_reply_to(reply_to.into()),
+            )
+            .await;
         }
         wait_until("the requests are handled", || status().handled == 2).await;
         assert_eq!(status().failed, 0);
         or_timeout(app.stop()).await;
 
         let app = start(url, "create_destinations = false", []).await;
-        let error =
-            or_timeout(app.template().unwrap().to(gone.name()).convert_and_send(&1)).await.unwrap_err();
-        assert!(error.to_string().contains("`create_destinations`"), "{error}");
+        let error = or_timeout(app.template().unwrap().to(gone.name()).convert_and_send(&1))
+            .await
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("`create_destinations`"),
+            "{error}"
+        );
         assert!(!exists(&peer, gone.name()).await);
         or_timeout(app.stop()).await;
     }
@@ -395,17 +631,32 @@ async fn queues_of_others_are_neither_created_nor_recreated() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn request_with_an_unusable_reply_address_runs_once() {
     let peer = Peer::rabbitmq();
-    let addresses =
-        ["a,b", "amq.gen-a,b", "a.*", "shop/a.>", "a?consumer.priority=1", "amq.rabbitmq.trace/a"];
+    let addresses = [
+        "a,b",
+        "amq.gen-a,b",
+        "a.*",
+        "shop/a.>",
+        "a?consumer.priority=1",
+        "amq.rabbitmq.trace/a",
+    ];
     for ack in ["auto", "transacted"] {
         let q = peer.queue(ack);
         let app = start(peer.url(), "", [double().queue(q.name()).set("ack", ack)]).await;
         let status = || app.listener_registry().all()[0].status();
         for address in addresses {
             let earlier = status().handled;
-            publish(&peer, "", q.name(), b"1", BasicProperties::default().with_reply_to(address.into()))
-                .await;
-            wait_until("the request has run", || status().handled > earlier || status().failed > 0).await;
+            publish(
+                &peer,
+                "",
+                q.name(),
+                b"1",
+                BasicProperties::default().with_reply_to(address.into()),
+            )
+            .await;
+            wait_until("the request has run", || {
+                status().handled > earlier || status().failed > 0
+            })
+            .await;
             assert_eq!(status().failed, 0, "{ack} {address}");
         }
         or_timeout(app.stop()).await;
@@ -417,7 +668,13 @@ async fn request_with_an_unusable_reply_address_runs_once() {
 async fn wait_for_health(app: &Application, component: &str, status: HealthStatus) -> String {
     or_timeout(async {
         loop {
-            let health = app.health().readiness().await.components.remove(component).unwrap();
+            let health = app
+                .health()
+                .readiness()
+                .await
+                .components
+                .remove(component)
+                .unwrap();
             if health.status == status {
                 break health.detail.unwrap_or_default();
             }
@@ -428,7 +685,11 @@ async fn wait_for_health(app: &Application, component: &str, status: HealthStatu
 }
 
 async fn delete_queue(peer: &Peer, queue: &str) {
-    raw_channel(peer).await.queue_delete(queue.into(), QueueDeleteOptions::default()).await.unwrap();
+    raw_channel(peer)
+        .await
+        .queue_delete(queue.into(), QueueDeleteOptions::default())
+        .await
+        .unwrap();
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -456,11 +717,18 @@ async fn full_queue_does_not_make_a_listener_flood_the_other_queues_of_its_excha
         (Sender::BatchWithTemplate, "ack", "auto"),
         (Sender::BatchWithTemplate, "ack", "transacted"),
     ];
-    join_all(cases.map(|(sender, key, value)| check_backoff_of_partial_sends(&peer, sender, key, value)))
-        .await;
+    join_all(
+        cases.map(|(sender, key, value)| check_backoff_of_partial_sends(&peer, sender, key, value)),
+    )
+    .await;
 }
 
-async fn check_backoff_of_partial_sends(peer: &Peer, sender: Sender, key: &'static str, value: &str) {
+async fn check_backoff_of_partial_sends(
+    peer: &Peer,
+    sender: Sender,
+    key: &'static str,
+    value: &str,
+) {
     const INPUTS: u64 = 4;
     /// More than the first delay, so only a delay that has grown is this long.
     const GROWN_DELAY: Duration = Duration::from_millis(1_500);
@@ -476,26 +744,30 @@ async fn check_backoff_of_partial_sends(peer: &Peer, sender: Sender, key: &'stat
             1
         })
         .set("send_to", &topic),
-        Sender::Template => {
-            ListenerDef::new("jobs", async move |delivery: Delivery, template: Bean<JmsTemplate>| {
+        Sender::Template => ListenerDef::new(
+            "jobs",
+            async move |delivery: Delivery, template: Bean<JmsTemplate>| {
                 record_call();
                 template.convert_and_send(&1).await?;
                 if !delivery.session().is_transacted() {
                     delivery.acknowledge().await?;
                 }
                 Ok::<_, ListenerError>(())
-            })
-        }
-        Sender::BatchWithTemplate => {
-            ListenerDef::new("jobs", async move |_: Batch<u32>, template: Bean<JmsTemplate>| {
+            },
+        ),
+        Sender::BatchWithTemplate => ListenerDef::new(
+            "jobs",
+            async move |_: Batch<u32>, template: Bean<JmsTemplate>| {
                 record_call();
                 template.convert_and_send(&1).await?;
                 Ok::<_, ListenerError>(())
-            })
-        }
+            },
+        ),
     };
     let listener = listener.queue(&name).set(key, value);
-    let listener = listener.set("redelivery.initial_delay", "10ms").set("stall_threshold", "1h");
+    let listener = listener
+        .set("redelivery.initial_delay", "10ms")
+        .set("stall_threshold", "1h");
 
     let queues = format!(
         "exchanges.'{name}'.type = 'fanout'\n\
@@ -506,7 +778,15 @@ async fn check_backoff_of_partial_sends(peer: &Peer, sender: Sender, key: &'stat
     );
     let owner = start(peer.url(), &queues, []).await;
     for input in 0..INPUTS {
-        or_timeout(owner.template().unwrap().to(name.as_str()).convert_and_send(&input)).await.unwrap();
+        or_timeout(
+            owner
+                .template()
+                .unwrap()
+                .to(name.as_str())
+                .convert_and_send(&input),
+        )
+        .await
+        .unwrap();
     }
     or_timeout(owner.stop()).await;
 
@@ -514,8 +794,13 @@ async fn check_backoff_of_partial_sends(peer: &Peer, sender: Sender, key: &'stat
     let app = start(peer.url(), &config, [listener]).await;
     wait_until("the delay has grown", || {
         let calls = calls.lock().unwrap();
-        assert!(calls.len() as u64 <= 8 * INPUTS, "{name} floods the other queue");
-        calls.last().is_some_and(|last| last.elapsed() >= GROWN_DELAY)
+        assert!(
+            calls.len() as u64 <= 8 * INPUTS,
+            "{name} floods the other queue"
+        );
+        calls
+            .last()
+            .is_some_and(|last| last.elapsed() >= GROWN_DELAY)
     })
     .await;
     let detail = wait_for_health(&app, "listeners.jobs", HealthStatus::Degraded).await;
@@ -543,11 +828,24 @@ async fn handler_that_blocks_the_runtime_beyond_the_heartbeat_runs_once() {
         }
         calls.push(job);
     });
-    let app = start(&format!("{}?heartbeat=2", peer.url()), "", [listener.queue(jobs.name())]).await;
+    let app = start(
+        &format!("{}?heartbeat=2", peer.url()),
+        "",
+        [listener.queue(jobs.name())],
+    )
+    .await;
 
     let sender = start(peer.url(), "", []).await;
     for job in [1, 2] {
-        or_timeout(sender.template().unwrap().to(jobs.name()).convert_and_send(&job)).await.unwrap();
+        or_timeout(
+            sender
+                .template()
+                .unwrap()
+                .to(jobs.name())
+                .convert_and_send(&job),
+        )
+        .await
+        .unwrap();
         wait_until("the job has run", || calls.lock().unwrap().contains(&job)).await;
     }
 
@@ -563,7 +861,9 @@ async fn refused_declaration_only_degrades_health_until_it_is_accepted() {
     let config = "queues.'refusal.changed' = { type = 'classic', bindings = ['amq.direct/refusal'] }\n\
         queues.'refusal.later' = { type = 'classic', bindings = ['amq.direct/refusal'] }\n\
         queues.'refusal.work'.type = 'classic'";
-    let listener = double().queue("refusal.work").set("send_to", "topic://amq.direct/refusal");
+    let listener = double()
+        .queue("refusal.work")
+        .set("send_to", "topic://amq.direct/refusal");
     let app = start(&proxy.url().replace("tcp", "rabbitmq"), config, [listener]).await;
 
     delete_queue(&peer, "refusal.later").await;
@@ -573,7 +873,14 @@ async fn refused_declaration_only_degrades_health_until_it_is_accepted() {
     let detail = wait_for_health(&app, "connection_factories.mq", HealthStatus::Degraded).await;
     assert!(detail.contains("refusal.changed"), "{detail}");
 
-    or_timeout(app.template().unwrap().to("refusal.work").convert_and_send(&1)).await.unwrap();
+    or_timeout(
+        app.template()
+            .unwrap()
+            .to("refusal.work")
+            .convert_and_send(&1),
+    )
+    .await
+    .unwrap();
     wait_for_ready(&peer, "refusal.changed", 1).await;
     wait_for_ready(&peer, "refusal.later", 1).await;
 
@@ -594,14 +901,27 @@ async fn exchange_takes_no_send_while_a_configured_binding_is_missing() {
     let template = app.template().unwrap();
 
     for topic in ["topic://unbound.inner/a", "topic://unbound.outer/a"] {
-        let error = or_timeout(template.to(topic).convert_and_send(&1)).await.unwrap_err();
+        let error = or_timeout(template.to(topic).convert_and_send(&1))
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("binding"), "{error}");
     }
-    or_timeout(template.to("topic://amq.topic/unbound").convert_and_send(&1)).await.unwrap();
+    or_timeout(
+        template
+            .to("topic://amq.topic/unbound")
+            .convert_and_send(&1),
+    )
+    .await
+    .unwrap();
 
     declare_quorum_queue(&peer, &queue("unbound.queue"), FieldTable::default()).await;
     or_timeout(async {
-        while template.to("topic://unbound.outer/a").convert_and_send(&1).await.is_err() {
+        while template
+            .to("topic://unbound.outer/a")
+            .convert_and_send(&1)
+            .await
+            .is_err()
+        {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     })

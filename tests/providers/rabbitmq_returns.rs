@@ -18,7 +18,9 @@ use corriere_tests::process::KillOnDrop;
 use lapin::options::{BasicGetOptions, BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
-use crate::peer::{Peer, eventually, next, or_timeout, send_text, shared_rabbitmq, wait_until, with_timeout};
+use crate::peer::{
+    Peer, eventually, next, or_timeout, send_text, shared_rabbitmq, wait_until, with_timeout,
+};
 use crate::rabbitmq::{amqp_url, application, declare_quorum_queue, raw_channel};
 
 const CRASHING_SERVICE: &str = "CORRIERE_TEST_CRASHING_SERVICE";
@@ -29,8 +31,14 @@ async fn limited_queue(peer: &Peer, name: &str, limit: i32, count: u32) -> Desti
     let dead = peer.dlq_for(&queue);
     declare_quorum_queue(peer, &dead, FieldTable::default()).await;
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(limit));
-    arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("".into()));
-    arguments.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString(dead.name().into()));
+    arguments.insert(
+        "x-dead-letter-exchange".into(),
+        AMQPValue::LongString("".into()),
+    );
+    arguments.insert(
+        "x-dead-letter-routing-key".into(),
+        AMQPValue::LongString(dead.name().into()),
+    );
     declare_quorum_queue(peer, &queue, arguments).await;
     fill(peer, &queue, count).await;
     queue
@@ -62,18 +70,38 @@ async fn typed_queue(peer: &Peer, name: &str, kind: &str, is_single_active: bool
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
     if is_single_active {
         arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-        arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("amq.direct".into()));
-        arguments.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString(queue.name().into()));
+        arguments.insert(
+            "x-dead-letter-exchange".into(),
+            AMQPValue::LongString("amq.direct".into()),
+        );
+        arguments.insert(
+            "x-dead-letter-routing-key".into(),
+            AMQPValue::LongString(queue.name().into()),
+        );
     }
     let channel = raw_channel(peer).await;
-    channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
+    channel
+        .queue_declare(
+            queue.name().into(),
+            QueueDeclareOptions::durable(),
+            arguments,
+        )
+        .await
+        .unwrap();
     queue
 }
 
 /// Returns the number of messages in `queue` that no consumer holds.
 async fn ready(channel: &lapin::Channel, queue: &str) -> u32 {
-    let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-    channel.queue_declare(queue.into(), passive, FieldTable::default()).await.unwrap().message_count()
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    channel
+        .queue_declare(queue.into(), passive, FieldTable::default())
+        .await
+        .unwrap()
+        .message_count()
 }
 
 pub(crate) async fn wait_for_ready(peer: &Peer, queue: &str, count: u32) {
@@ -91,7 +119,9 @@ async fn start(peer: &Peer, queue: &Destination, listener: ListenerDef) -> Appli
 }
 
 async fn start_at(url: &str, queue: &Destination, listener: ListenerDef) -> Application {
-    or_timeout(application(url, listener.queue(queue.name())).start()).await.unwrap()
+    or_timeout(application(url, listener.queue(queue.name())).start())
+        .await
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +134,10 @@ async fn trials_of_a_circuit_breaker_return_nothing() {
         ("fixed", "prefetch", "250"),
         ("four", "concurrency", "4-4"),
     ] {
-        let (queue, is_down) = (limited_queue(&peer, name, 1, 150).await, Arc::new(AtomicBool::new(true)));
+        let (queue, is_down) = (
+            limited_queue(&peer, name, 1, 150).await,
+            Arc::new(AtomicBool::new(true)),
+        );
         let outage = Arc::clone(&is_down);
         let listener = ListenerDef::new("orders", async move |number: u32| {
             if number >= 30 && outage.load(Ordering::Relaxed) {
@@ -113,13 +146,24 @@ async fn trials_of_a_circuit_breaker_return_nothing() {
                 Ok(())
             }
         });
-        let listener = listener.set("circuit_breaker.failures", "1").set("circuit_breaker.open_for", "30ms");
-        let app =
-            start(&peer, &queue, listener.set("redelivery.initial_delay", "10ms").set(key, value)).await;
+        let listener = listener
+            .set("circuit_breaker.failures", "1")
+            .set("circuit_breaker.open_for", "30ms");
+        let app = start(
+            &peer,
+            &queue,
+            listener
+                .set("redelivery.initial_delay", "10ms")
+                .set(key, value),
+        )
+        .await;
         let status = || app.listener_registry().all()[0].status();
         wait_until("many trials have failed", || status().failed >= 20).await;
         is_down.store(false, Ordering::Relaxed);
-        wait_until(&format!("{queue} has been handled"), || status().handled == 150).await;
+        wait_until(&format!("{queue} has been handled"), || {
+            status().handled == 150
+        })
+        .await;
         or_timeout(app.stop()).await;
     }
 }
@@ -129,11 +173,17 @@ async fn trials_of_a_circuit_breaker_return_nothing() {
 async fn prefetch_grows_in_order_and_pauses_return_nothing() {
     let peer = Peer::rabbitmq();
     for ack in ["auto", "transacted"] {
-        let (queue, calls) = (limited_queue(&peer, ack, 1, 1_000).await, Arc::new(Mutex::new(Vec::new())));
+        let (queue, calls) = (
+            limited_queue(&peer, ack, 1, 1_000).await,
+            Arc::new(Mutex::new(Vec::new())),
+        );
         let (record, gate) = (Arc::clone(&calls), Arc::new(tokio::sync::Notify::new()));
         let opened = Arc::clone(&gate);
         let listener = ListenerDef::new("orders", async move |number: u32, delivery: Delivery| {
-            record.lock().unwrap().push((number, delivery.delivery_count()));
+            record
+                .lock()
+                .unwrap()
+                .push((number, delivery.delivery_count()));
             if (200..204).contains(&number) {
                 opened.notified().await;
             }
@@ -150,11 +200,21 @@ async fn prefetch_grows_in_order_and_pauses_return_nothing() {
             .await;
             container.resume().unwrap();
         }
-        wait_until("the last message is handled", || calls.lock().unwrap().last().unwrap().0 == 999).await;
-        assert_eq!(*calls.lock().unwrap(), Vec::from_iter((0..1_000).map(|number| (number, 1))), "{ack}");
+        wait_until("the last message is handled", || {
+            calls.lock().unwrap().last().unwrap().0 == 999
+        })
+        .await;
+        assert_eq!(
+            *calls.lock().unwrap(),
+            Vec::from_iter((0..1_000).map(|number| (number, 1))),
+            "{ack}"
+        );
         eventually("the window has grown", || {
-            let consumers = shared_rabbitmq().control(0, "list_consumers queue_name prefetch_count");
-            let mut sizes = consumers.lines().filter_map(|line| line.strip_prefix(queue.name()));
+            let consumers =
+                shared_rabbitmq().control(0, "list_consumers queue_name prefetch_count");
+            let mut sizes = consumers
+                .lines()
+                .filter_map(|line| line.strip_prefix(queue.name()));
             if sizes.any(|size| size.trim().parse::<u32>().unwrap() > 2) {
                 Ok(())
             } else {
@@ -171,33 +231,52 @@ async fn prefetch_grows_in_order_and_pauses_return_nothing() {
 async fn read_permission_lets_messages_pass_waiting_retries_and_fill_batches() {
     let peer = Peer::rabbitmq();
     let url = read_only_url(&peer);
-    for (kind, is_single_active) in
-        [("classic", false), ("classic", true), ("quorum", false), ("quorum", true)]
-    {
+    for (kind, is_single_active) in [
+        ("classic", false),
+        ("classic", true),
+        ("quorum", false),
+        ("quorum", true),
+    ] {
         let queue = typed_queue(&peer, "retries", kind, is_single_active).await;
         let listener = ListenerDef::new("jobs", async |number: u32| match number {
             0..3 => Err(ListenerError::postpone(Duration::from_secs(1), "not ready")),
             3..10 => Err(ListenerError::redeliver("down")),
             _ => Ok(()),
         });
-        let listener = listener.set("concurrency", "4-4").set("redelivery.non_blocking", "true");
-        let listener =
-            listener.set("redelivery.initial_delay", "3m").set("redelivery.maximum_redeliveries", "1");
+        let listener = listener
+            .set("concurrency", "4-4")
+            .set("redelivery.non_blocking", "true");
+        let listener = listener
+            .set("redelivery.initial_delay", "3m")
+            .set("redelivery.maximum_redeliveries", "1");
         let app = start_at(&url, &queue, listener).await;
         let status = || app.listener_registry().all()[0].status();
         // The second round finds the window full of retries, and the queue empty.
         for handled in [5, 10] {
             fill(&peer, &queue, 15).await;
-            wait_until(&format!("the others have passed in {queue}"), || status().handled == handled).await;
+            wait_until(&format!("the others have passed in {queue}"), || {
+                status().handled == handled
+            })
+            .await;
         }
         or_timeout(app.stop()).await;
 
         let queue = typed_queue(&peer, "batches", kind, is_single_active).await;
         fill(&peer, &queue, 600).await;
-        let listener = ListenerDef::new("jobs", async |batch: Batch<u32>| assert_eq!(batch.len(), 300));
-        let app = start_at(&url, &queue, listener.set("batch.size", "300").set("batch.linger", "1h")).await;
+        let listener = ListenerDef::new("jobs", async |batch: Batch<u32>| {
+            assert_eq!(batch.len(), 300)
+        });
+        let app = start_at(
+            &url,
+            &queue,
+            listener.set("batch.size", "300").set("batch.linger", "1h"),
+        )
+        .await;
         let status = || app.listener_registry().all()[0].status();
-        wait_until(&format!("the batches of {queue} are full"), || status().handled == 600).await;
+        wait_until(&format!("the batches of {queue} are full"), || {
+            status().handled == 600
+        })
+        .await;
         or_timeout(app.stop()).await;
     }
 }
@@ -210,8 +289,10 @@ async fn stream_is_refused() {
     for url in [peer.url(), &read_only_url(&peer)] {
         let app = start_at(url, &stream, ListenerDef::new("jobs", async || {})).await;
         let error = || app.listener_registry().all()[0].status().connection_error;
-        wait_until("the listener is down", || error().is_some_and(|it| it.contains("is a RabbitMQ stream")))
-            .await;
+        wait_until("the listener is down", || {
+            error().is_some_and(|it| it.contains("is a RabbitMQ stream"))
+        })
+        .await;
         or_timeout(app.stop()).await;
     }
 }
@@ -227,10 +308,17 @@ async fn exclusive_listener_holds_one_message_of_a_queue_with_a_delivery_limit()
     declare_quorum_queue(&peer, &queue, arguments).await;
     fill(&peer, &queue, 60).await;
     for (round, url) in (1..).zip([peer.url(), &read_only_url(&peer), peer.url(), peer.url()]) {
-        let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| shutdown.requested().await);
+        let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| {
+            shutdown.requested().await
+        });
         let listener = listener.queue(format!("{}?consumer.exclusive=true", queue.name()));
-        let app = or_timeout(application(url, listener).start()).await.unwrap();
-        wait_until("a job is running", || app.listener_registry().all()[0].status().busy == 1).await;
+        let app = or_timeout(application(url, listener).start())
+            .await
+            .unwrap();
+        wait_until("a job is running", || {
+            app.listener_registry().all()[0].status().busy == 1
+        })
+        .await;
         wait_for_ready(&peer, queue.name(), 60 - round).await;
         or_timeout(app.stop()).await;
     }
@@ -246,15 +334,26 @@ async fn backlog_that_has_returned_twice_causes_a_warning_and_soon_occupies_ever
     fill(&peer, &queue, 200).await;
     for _ in 0..2 {
         let session = peer.session(AcknowledgeMode::Client).await;
-        let _consumer = or_timeout(session.create_consumer_with_prefetch(&queue, 200)).await.unwrap();
+        let _consumer = or_timeout(session.create_consumer_with_prefetch(&queue, 200))
+            .await
+            .unwrap();
         wait_for_ready(&peer, queue.name(), 0).await;
         or_timeout(session.connection().close()).await.unwrap();
         wait_for_ready(&peer, queue.name(), 200).await;
     }
-    let listener = ListenerDef::new("jobs", async || tokio::time::sleep(Duration::from_millis(200)).await);
+    let listener = ListenerDef::new("jobs", async || {
+        tokio::time::sleep(Duration::from_millis(200)).await
+    });
     let app = start(&peer, &queue, listener.set("concurrency", "8-8")).await;
-    wait_until("all workers are busy", || app.listener_registry().all()[0].status().busy == 8).await;
-    assert_eq!(log.lines_containing(&[queue.name(), "rabbitmq.deliveryLimit"]).len(), 1);
+    wait_until("all workers are busy", || {
+        app.listener_registry().all()[0].status().busy == 8
+    })
+    .await;
+    assert_eq!(
+        log.lines_containing(&[queue.name(), "rabbitmq.deliveryLimit"])
+            .len(),
+        1
+    );
     or_timeout(app.stop()).await;
 }
 
@@ -262,11 +361,20 @@ async fn backlog_that_has_returned_twice_causes_a_warning_and_soon_occupies_ever
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn auto_delete_queue_survives_resizing() {
     let peer = Peer::rabbitmq();
-    let (channel, session) = (raw_channel(&peer).await, peer.session(AcknowledgeMode::Auto).await);
+    let (channel, session) = (
+        raw_channel(&peer).await,
+        peer.session(AcknowledgeMode::Auto).await,
+    );
     for (concurrency, key, value) in [("1", "ack", "auto"), ("1-4", "prefetch", "50")] {
         let queue = peer.queue(key);
-        let options = QueueDeclareOptions { auto_delete: true, ..QueueDeclareOptions::durable() };
-        channel.queue_declare(queue.name().into(), options, FieldTable::default()).await.unwrap();
+        let options = QueueDeclareOptions {
+            auto_delete: true,
+            ..QueueDeclareOptions::durable()
+        };
+        channel
+            .queue_declare(queue.name().into(), options, FieldTable::default())
+            .await
+            .unwrap();
         for number in 0..45 {
             send_text(&session, &queue, &number.to_string()).await;
         }
@@ -275,9 +383,16 @@ async fn auto_delete_queue_survives_resizing() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });
-        let app = start(&peer, &queue, listener.set("concurrency", concurrency).set(key, value)).await;
-        wait_until("every message is handled", || app.listener_registry().all()[0].status().handled == 45)
-            .await;
+        let app = start(
+            &peer,
+            &queue,
+            listener.set("concurrency", concurrency).set(key, value),
+        )
+        .await;
+        wait_until("every message is handled", || {
+            app.listener_registry().all()[0].status().handled == 45
+        })
+        .await;
         or_timeout(app.stop()).await;
     }
 }
@@ -294,21 +409,37 @@ async fn auto_delete_queue_survives_a_pause() {
         (read_only.as_str(), "ack", "auto"),
     ] {
         let queue = peer.queue(key);
-        let options = QueueDeclareOptions { auto_delete: true, ..QueueDeclareOptions::durable() };
-        channel.queue_declare(queue.name().into(), options, FieldTable::default()).await.unwrap();
-        let listener = ListenerDef::new("jobs", async || {}).queue(queue.name()).set(key, value);
-        let app = or_timeout(application(url, listener).start()).await.unwrap();
+        let options = QueueDeclareOptions {
+            auto_delete: true,
+            ..QueueDeclareOptions::durable()
+        };
+        channel
+            .queue_declare(queue.name().into(), options, FieldTable::default())
+            .await
+            .unwrap();
+        let listener = ListenerDef::new("jobs", async || {})
+            .queue(queue.name())
+            .set(key, value);
+        let app = or_timeout(application(url, listener).start())
+            .await
+            .unwrap();
         let container = app.listener_registry().all()[0].clone();
         or_timeout(container.ready()).await;
         for handled in [30, 60] {
             container.pause().unwrap();
-            wait_until("the listener has paused", || container.status().subscribed == 0).await;
+            wait_until("the listener has paused", || {
+                container.status().subscribed == 0
+            })
+            .await;
             // Gives an idle consumer the time to be withdrawn.
             tokio::time::sleep(Duration::from_millis(1_500)).await;
             assert_eq!(ready(&channel, queue.name()).await, 0, "{key}");
             fill(&peer, &queue, 30).await;
             container.resume().unwrap();
-            wait_until(&format!("{queue} has been handled"), || container.status().handled == handled).await;
+            wait_until(&format!("{queue} has been handled"), || {
+                container.status().handled == handled
+            })
+            .await;
         }
         or_timeout(app.stop()).await;
     }
@@ -342,13 +473,22 @@ async fn single_active_consumer_keeps_its_turn_whatever_its_speed() {
             }
         });
         let listener = listener.set("concurrency", concurrency);
-        let apps = [start_at(url, &queue, listener.clone()).await, start_at(url, &queue, listener).await];
+        let apps = [
+            start_at(url, &queue, listener.clone()).await,
+            start_at(url, &queue, listener).await,
+        ];
         for app in &apps {
             or_timeout(app.listener_registry().all()[0].ready()).await;
         }
         fill(&peer, &queue, 300).await;
-        let handled = || apps.each_ref().map(|app| app.listener_registry().all()[0].status().handled);
-        wait_until("every message is handled", || handled()[0] + handled()[1] == 300).await;
+        let handled = || {
+            apps.each_ref()
+                .map(|app| app.listener_registry().all()[0].status().handled)
+        };
+        wait_until("every message is handled", || {
+            handled()[0] + handled()[1] == 300
+        })
+        .await;
         assert!(handled().contains(&0), "{queue}: {:?}", handled());
         for app in apps {
             or_timeout(app.stop()).await;
@@ -360,17 +500,31 @@ async fn single_active_consumer_keeps_its_turn_whatever_its_speed() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn single_worker_keeps_its_order_through_restarts_and_a_lost_connection_during_one_retry() {
     let peer = Peer::rabbitmq();
-    let (queue, proxy) = (peer.queue("q"), FaultProxy::start(&peer.url().replace("rabbitmq", "tcp")).await);
+    let (queue, proxy) = (
+        peer.queue("q"),
+        FaultProxy::start(&peer.url().replace("rabbitmq", "tcp")).await,
+    );
     declare_quorum_queue(&peer, &queue, FieldTable::default()).await;
     fill(&peer, &queue, 100).await;
-    let failing = ListenerDef::new("orders", async || Err::<(), _>(ListenerError::redeliver("down")));
-    let failing = failing.queue(queue.name()).set("redelivery.initial_delay", "3m");
+    let failing = ListenerDef::new("orders", async || {
+        Err::<(), _>(ListenerError::redeliver("down"))
+    });
+    let failing = failing
+        .queue(queue.name())
+        .set("redelivery.initial_delay", "3m");
     let url = proxy.url().replace("tcp", "rabbitmq");
-    for (listener, is_cut) in
-        [(failing.clone().set("prefetch", "100"), false), (failing.clone(), false), (failing, true)]
-    {
-        let app = or_timeout(application(&url, listener).start()).await.unwrap();
-        wait_until("the first message fails", || app.listener_registry().all()[0].status().failed == 1).await;
+    for (listener, is_cut) in [
+        (failing.clone().set("prefetch", "100"), false),
+        (failing.clone(), false),
+        (failing, true),
+    ] {
+        let app = or_timeout(application(&url, listener).start())
+            .await
+            .unwrap();
+        wait_until("the first message fails", || {
+            app.listener_registry().all()[0].status().failed == 1
+        })
+        .await;
         wait_for_ready(&peer, queue.name(), 0).await;
         if is_cut {
             proxy.go_offline();
@@ -379,7 +533,11 @@ async fn single_worker_keeps_its_order_through_restarts_and_a_lost_connection_du
         or_timeout(app.stop()).await;
         wait_for_ready(&peer, queue.name(), 100).await;
     }
-    let order = peer.drain(&queue, 100).await.into_iter().map(|it| it.text.parse::<u32>().unwrap());
+    let order = peer
+        .drain(&queue, 100)
+        .await
+        .into_iter()
+        .map(|it| it.text.parse::<u32>().unwrap());
     assert_eq!(Vec::from_iter(order), Vec::from_iter(0..100));
 }
 
@@ -389,7 +547,9 @@ async fn slow_listener_holds_one_message_for_each_worker() {
     let peer = Peer::rabbitmq();
     for (concurrency, workers) in [("1", 1_u32), ("4-4", 4), ("1-4", 4)] {
         let queue = limited_queue(&peer, concurrency, 5, 40).await;
-        let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| shutdown.requested().await);
+        let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| {
+            shutdown.requested().await
+        });
         let app = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
         wait_until("all workers are busy", || {
             app.listener_registry().all()[0].status().busy == workers as usize
@@ -423,7 +583,10 @@ async fn listener_that_has_become_slow_shares_what_it_has_prefetched() {
         let handled = |app: &Application| app.listener_registry().all()[0].status().handled;
         wait_until("a slow job has finished", || handled(&slow) > 400).await;
         let fast = start(&peer, &queue, ListenerDef::new("jobs", async || {})).await;
-        wait_until("all jobs are done", || handled(&slow) + handled(&fast) == 600).await;
+        wait_until("all jobs are done", || {
+            handled(&slow) + handled(&fast) == 600
+        })
+        .await;
         or_timeout(async { tokio::join!(slow.stop(), fast.stop()) }).await;
     }
 }
@@ -432,10 +595,14 @@ async fn listener_that_has_become_slow_shares_what_it_has_prefetched() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn message_that_crashes_the_process_takes_no_other_with_it() {
     let peer = Peer::rabbitmq();
-    for (fatal, key, value) in [(0, "concurrency", "4-4"), (30, "ack", "transacted"), (5, "prefetch", "250")]
-    {
+    for (fatal, key, value) in [
+        (0, "concurrency", "4-4"),
+        (30, "ack", "transacted"),
+        (5, "prefetch", "250"),
+    ] {
         let queue = limited_queue(&peer, key, 5, 51).await;
-        assert_only_the_crasher_is_dead_lettered(&peer, peer.url(), &queue, fatal, (key, value)).await;
+        assert_only_the_crasher_is_dead_lettered(&peer, peer.url(), &queue, fatal, (key, value))
+            .await;
     }
 }
 
@@ -444,18 +611,30 @@ async fn message_that_crashes_the_process_takes_no_other_with_it() {
 async fn message_that_crashes_the_process_is_saved_from_a_low_delivery_limit() {
     let peer = Peer::rabbitmq();
     for is_single_active in [false, true] {
-        let (queue, mut arguments) =
-            (peer.queue(&format!("single{is_single_active}")), FieldTable::default());
+        let (queue, mut arguments) = (
+            peer.queue(&format!("single{is_single_active}")),
+            FieldTable::default(),
+        );
         arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(3));
         arguments.insert("x-message-ttl".into(), AMQPValue::LongInt(3_600_000));
-        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(is_single_active));
+        arguments.insert(
+            "x-single-active-consumer".into(),
+            AMQPValue::Boolean(is_single_active),
+        );
         declare_quorum_queue(&peer, &queue, arguments).await;
         fill(&peer, &queue, 51).await;
-        assert_only_the_crasher_is_dead_lettered(&peer, peer.url(), &queue, 0, ("ack", "auto")).await;
+        assert_only_the_crasher_is_dead_lettered(&peer, peer.url(), &queue, 0, ("ack", "auto"))
+            .await;
     }
 
     let queue = peer.queue("policy");
-    shared_rabbitmq().control(0, &format!(r#"set_policy low ^{}$ {{"delivery-limit":3}}"#, queue.name()));
+    shared_rabbitmq().control(
+        0,
+        &format!(
+            r#"set_policy low ^{}$ {{"delivery-limit":3}}"#,
+            queue.name()
+        ),
+    );
     fill(&peer, &queue, 51).await;
     let url = format!("{}?rabbitmq.deliveryLimit=3", peer.url());
     assert_only_the_crasher_is_dead_lettered(&peer, &url, &queue, 0, ("ack", "auto")).await;
@@ -471,15 +650,31 @@ async fn suspect_that_runs_alone_shows_as_a_hold() {
     // Each return doubles the time for which the message runs alone.
     for _ in 0..8 {
         wait_for_ready(&peer, queue.name(), 1).await;
-        let message =
-            channel.basic_get(queue.name().into(), BasicGetOptions::default()).await.unwrap().unwrap();
-        message.reject(BasicRejectOptions { requeue: true }).await.unwrap();
+        let message = channel
+            .basic_get(queue.name().into(), BasicGetOptions::default())
+            .await
+            .unwrap()
+            .unwrap();
+        message
+            .reject(BasicRejectOptions { requeue: true })
+            .await
+            .unwrap();
     }
 
     let listener = ListenerDef::new("orders", async |_: u32| JOB_MAY_END.notified().await);
     let app = start(&peer, &queue, listener.set("concurrency", "2-2")).await;
-    let hold = || app.listener_registry().get("orders").unwrap().status().hold.map(|hold| hold.reason);
-    wait_until("the listener names the hold", || hold() == Some(HoldReason::CrashSuspect)).await;
+    let hold = || {
+        app.listener_registry()
+            .get("orders")
+            .unwrap()
+            .status()
+            .hold
+            .map(|hold| hold.reason)
+    };
+    wait_until("the listener names the hold", || {
+        hold() == Some(HoldReason::CrashSuspect)
+    })
+    .await;
 
     JOB_MAY_END.notify_one();
     wait_until("the hold has ended", || hold().is_none()).await;
@@ -495,7 +690,9 @@ async fn assert_only_the_crasher_is_dead_lettered(
     (key, value): (&str, &str),
 ) {
     let session = peer.session(AcknowledgeMode::Auto).await;
-    let letters = or_timeout(session.create_consumer(&peer.dlq_for(queue))).await.unwrap();
+    let letters = or_timeout(session.create_consumer(&peer.dlq_for(queue)))
+        .await
+        .unwrap();
     let output = tempfile::NamedTempFile::new().unwrap();
     let handled = || {
         let text = std::fs::read_to_string(output.path()).unwrap();
@@ -507,24 +704,50 @@ async fn assert_only_the_crasher_is_dead_lettered(
             break;
         }
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "rabbitmq_returns::crashing_service"]).stdout(Stdio::null());
-        command.env(CRASHING_SERVICE, format!("{url} {} {fatal} {key} {value}", queue.name()));
-        let mut service = KillOnDrop(command.stderr(output.as_file().try_clone().unwrap()).spawn().unwrap());
+        command
+            .args(["--exact", "rabbitmq_returns::crashing_service"])
+            .stdout(Stdio::null());
+        command.env(
+            CRASHING_SERVICE,
+            format!("{url} {} {fatal} {key} {value}", queue.name()),
+        );
+        let mut service = KillOnDrop(
+            command
+                .stderr(output.as_file().try_clone().unwrap())
+                .spawn()
+                .unwrap(),
+        );
         eventually("the service crashes or finishes", || {
             let is_over = service.0.try_wait().unwrap().is_some() || is_done();
-            if is_over { Ok(()) } else { Err(format!("{queue}: {:?}", handled())) }
+            if is_over {
+                Ok(())
+            } else {
+                Err(format!("{queue}: {:?}", handled()))
+            }
         })
         .await;
     }
     assert!(is_done(), "{queue}: {:?}", handled());
-    assert_eq!(next(&letters).await.text(), Some(&*fatal.to_string()), "{queue}");
-    assert!(or_timeout(letters.receive_no_wait()).await.unwrap().is_none(), "{queue}");
+    assert_eq!(
+        next(&letters).await.text(),
+        Some(&*fatal.to_string()),
+        "{queue}"
+    );
+    assert!(
+        or_timeout(letters.receive_no_wait())
+            .await
+            .unwrap()
+            .is_none(),
+        "{queue}"
+    );
 }
 
 /// Not a test, but the process that the function above starts. It reports what it has handled on stderr.
 #[tokio::test(flavor = "multi_thread")]
 async fn crashing_service() {
-    let Ok(arguments) = std::env::var(CRASHING_SERVICE) else { return };
+    let Ok(arguments) = std::env::var(CRASHING_SERVICE) else {
+        return;
+    };
     let [url, queue, fatal, key, value] = Vec::from_iter(arguments.leak().split(' '))[..] else {
         panic!("five arguments")
     };
@@ -538,8 +761,13 @@ async fn crashing_service() {
             // The other workers are busy at the time of the crash.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
-        std::io::stderr().write_all(format!("{number}\n").as_bytes()).unwrap();
+        std::io::stderr()
+            .write_all(format!("{number}\n").as_bytes())
+            .unwrap();
     });
-    let _app = application(url, listener.queue(queue).set(key, value)).start().await.unwrap();
+    let _app = application(url, listener.queue(queue).set(key, value))
+        .start()
+        .await
+        .unwrap();
     std::future::pending::<()>().await;
 }

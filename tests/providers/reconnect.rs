@@ -32,7 +32,10 @@ struct RestartableBroker {
 
 impl RestartableBroker {
     fn new() -> Self {
-        Self { files: SimFileSystem::new(), running: None }
+        Self {
+            files: SimFileSystem::new(),
+            running: None,
+        }
     }
 
     /// Starts the broker and returns its new URL.
@@ -41,13 +44,18 @@ impl RestartableBroker {
         let name = format!("reconnect-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
         let options = JournalOptions::new(PathBuf::from("/data/broker"));
         let store = JournalStore::open(Arc::new(self.files.clone()), options).unwrap();
-        let redelivery =
-            RedeliveryPolicy::default().with_initial_delay(Duration::ZERO).with_delay(Duration::ZERO);
-        let settings = BrokerConfig { redelivery, ..BrokerConfig::default() };
+        let redelivery = RedeliveryPolicy::default()
+            .with_initial_delay(Duration::ZERO)
+            .with_delay(Duration::ZERO);
+        let settings = BrokerConfig {
+            redelivery,
+            ..BrokerConfig::default()
+        };
         let broker = Broker::start(&name, settings, Arc::new(store), Clock::system()).unwrap();
         let provider = Arc::new(broker.clone());
-        let acceptor =
-            Acceptor::bind("tcp://127.0.0.1:0", provider, AcceptorOptions::default()).await.unwrap();
+        let acceptor = Acceptor::bind("tcp://127.0.0.1:0", provider, AcceptorOptions::default())
+            .await
+            .unwrap();
         let url = acceptor.url();
         self.running = Some((broker, acceptor));
         url
@@ -60,12 +68,27 @@ impl RestartableBroker {
     }
 
     fn stats(&self, name: &str) -> DestinationStats {
-        self.running.as_ref().unwrap().0.counts(&queue(name)).unwrap_or_default()
+        self.running
+            .as_ref()
+            .unwrap()
+            .0
+            .counts(&queue(name))
+            .unwrap_or_default()
     }
 }
 
-#[jms_listener(id = "on_polled_work", queue = "work", ack = "transacted", send_to = "results")]
-#[jms_listener(id = "on_pushed_work", queue = "work", ack = "transacted", send_to = "results")]
+#[jms_listener(
+    id = "on_polled_work",
+    queue = "work",
+    ack = "transacted",
+    send_to = "results"
+)]
+#[jms_listener(
+    id = "on_pushed_work",
+    queue = "work",
+    ack = "transacted",
+    send_to = "results"
+)]
 async fn on_work(number: u32) -> u32 {
     number
 }
@@ -119,8 +142,15 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
         let proxy = FaultProxy::start(&server.start().await).await;
         proxy.go_offline();
         let factory = ConnectionFactory::from_url(&proxy.url()).unwrap();
-        let template = JmsTemplate::builder(factory.clone()).session_pool_size(5).build().unwrap();
-        let mut sender = Sender { template, next: 0, confirmed: Vec::new() };
+        let template = JmsTemplate::builder(factory.clone())
+            .session_pool_size(5)
+            .build()
+            .unwrap();
+        let mut sender = Sender {
+            template,
+            next: 0,
+            confirmed: Vec::new(),
+        };
         let container = ListenerContainer::start(
             listener.clone(),
             ContainerSettings {
@@ -137,12 +167,23 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
             assert!(!sender.send().await, "a send must fail during the outage");
         }
         eventually("the container to report a connection error", || {
-            container.status().connection_error.map(drop).ok_or_else(|| "none".to_owned())
+            container
+                .status()
+                .connection_error
+                .map(drop)
+                .ok_or_else(|| "none".to_owned())
         })
         .await;
-        let warnings =
-            || lines.lines_containing(&[listener.id, "listener cannot receive messages; retrying"]).len();
-        assert!(warnings() > 0, "{}: the failure must be logged as a warning", listener.id);
+        let warnings = || {
+            lines
+                .lines_containing(&[listener.id, "listener cannot receive messages; retrying"])
+                .len()
+        };
+        assert!(
+            warnings() > 0,
+            "{}: the failure must be logged as a warning",
+            listener.id
+        );
 
         proxy.set_target(server.running.as_ref().unwrap().1.url().as_str());
         sender.assert_recovers().await;
@@ -160,7 +201,11 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
                 let before = warnings();
                 eventually("more reconnect attempts", || {
                     let more = warnings() - before;
-                    if more >= 3 { Ok(()) } else { Err(format!("{more} warnings")) }
+                    if more >= 3 {
+                        Ok(())
+                    } else {
+                        Err(format!("{more} warnings"))
+                    }
                 })
                 .await;
                 proxy.set_target(&server.start().await);
@@ -170,14 +215,22 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
             sender.assert_recovers().await;
             eventually("the container to reconnect", || {
                 let status = container.status();
-                if status.subscribed == 1 { Ok(()) } else { Err(format!("{status:?}")) }
+                if status.subscribed == 1 {
+                    Ok(())
+                } else {
+                    Err(format!("{status:?}"))
+                }
             })
             .await;
         }
         sender.send_all(20).await;
         eventually("all messages to be handled", || {
             let stats = server.stats("work");
-            if stats.pending == 0 { Ok(()) } else { Err(format!("{stats:?}")) }
+            if stats.pending == 0 {
+                Ok(())
+            } else {
+                Err(format!("{stats:?}"))
+            }
         })
         .await;
         assert!(or_timeout(container.stop()).await.is_clean());
@@ -185,7 +238,11 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
         for number in 1..=sender.next {
             let times = results.iter().filter(|result| **result == number).count();
             // An unconfirmed send is handled at most once.
-            let is_valid = if sender.confirmed.contains(&number) { times == 1 } else { times <= 1 };
+            let is_valid = if sender.confirmed.contains(&number) {
+                times == 1
+            } else {
+                times <= 1
+            };
             assert!(is_valid, "{number} was handled {times} times");
         }
         assert_eq!(server.stats("DLQ.work").pending, 0);
@@ -200,19 +257,25 @@ async fn publish(server: &RestartableBroker, number: u32) {
     let factory = ConnectionFactory::from_url(&format!("vm://{name}")).unwrap();
     let template = JmsTemplate::builder(factory).build().unwrap();
     let prices = Destination::topic("prices").unwrap();
-    or_timeout(template.convert_and_send_to(&prices, &number)).await.unwrap();
+    or_timeout(template.convert_and_send_to(&prices, &number))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn container_with_durable_subscription_gets_each_message_once_across_outages() {
     let mut server = RestartableBroker::new();
     let proxy = FaultProxy::start(&server.start().await).await;
-    let factory = ConnectionFactory::from_url(&proxy.url()).unwrap().with_client_id("auditor");
+    let factory = ConnectionFactory::from_url(&proxy.url())
+        .unwrap()
+        .with_client_id("auditor");
     let listener = on_price::DEF;
     let container = ListenerContainer::start(
         listener.clone(),
         ContainerSettings {
-            subscription: SubscriptionKind::Durable(listener.setting("subscription").unwrap().into()),
+            subscription: SubscriptionKind::Durable(
+                listener.setting("subscription").unwrap().into(),
+            ),
             acknowledge: listener.setting("ack").unwrap().parse().unwrap(),
             send_to: Some(queue("results")),
             recovery_interval: Duration::from_millis(5),
@@ -266,10 +329,16 @@ async fn container_with_durable_subscription_gets_each_message_once_across_outag
 
 async fn results(server: &RestartableBroker) -> Vec<u32> {
     let name = server.running.as_ref().unwrap().0.name().to_owned();
-    let connection =
-        ConnectionFactory::from_url(&format!("vm://{name}")).unwrap().create_connection().await.unwrap();
+    let connection = ConnectionFactory::from_url(&format!("vm://{name}"))
+        .unwrap()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let consumer = session.create_consumer(&queue("results")).await.unwrap();
     let mut results = Vec::new();
     while let Some(result) = or_timeout(consumer.receive_no_wait()).await.unwrap() {

@@ -7,8 +7,8 @@ use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Connection, Release, Session};
 
 use crate::peer::{
-    DeliverySummary, IMMEDIATE_REDELIVERY, Peer, first, first_deliveries, next_unacked, nth, or_timeout,
-    receive_summaries, redeliver, send_text,
+    DeliverySummary, IMMEDIATE_REDELIVERY, Peer, first, first_deliveries, next_unacked, nth,
+    or_timeout, receive_summaries, redeliver, send_text,
 };
 
 over_each_peer! {
@@ -40,7 +40,9 @@ async fn failed_message_is_redelivered_before_later_ones(peer: &Peer) {
     let q = peer.queue("q");
     peer.send_numbered(&q, 30).await;
     let session = peer.session(Client).await;
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10)).await.unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10))
+        .await
+        .unwrap();
     let mut seen = Vec::new();
     while seen.len() < 60 {
         let delivery = next_unacked(&consumer).await;
@@ -51,8 +53,9 @@ async fn failed_message_is_redelivered_before_later_ones(peer: &Peer) {
             or_timeout(delivery.acknowledge()).await.unwrap();
         }
     }
-    let expected: Vec<DeliverySummary> =
-        (1..=30).flat_map(|number| [1, 2].map(|count| nth(&format!("m{number}"), count))).collect();
+    let expected: Vec<DeliverySummary> = (1..=30)
+        .flat_map(|number| [1, 2].map(|count| nth(&format!("m{number}"), count)))
+        .collect();
     assert_eq!(seen, expected);
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);
@@ -62,14 +65,25 @@ async fn redelivery_delay_blocks_only_the_consumer_that_failed(peer: &Peer) {
     let q = peer.queue("q");
     let session = peer.session(Client).await;
     // Use prefetch 0, because with client-side redelivery (ActiveMQ) the consumer would keep prefetching.
-    let failing = or_timeout(session.create_consumer_with_prefetch(&q, 0)).await.unwrap();
+    let failing = or_timeout(session.create_consumer_with_prefetch(&q, 0))
+        .await
+        .unwrap();
     peer.send_numbered(&q, 1).await;
-    or_timeout(next_unacked(&failing).await.release(redeliver(Some(HOUR)))).await.unwrap();
+    or_timeout(next_unacked(&failing).await.release(redeliver(Some(HOUR))))
+        .await
+        .unwrap();
     peer.send_numbered(&q, 2).await;
     let other = peer.session(Auto).await;
-    let other = or_timeout(other.create_consumer_with_prefetch(&q, 0)).await.unwrap();
+    let other = or_timeout(other.create_consumer_with_prefetch(&q, 0))
+        .await
+        .unwrap();
     assert_eq!(receive_summaries(&other, 2).await, first_deliveries(1..=2));
-    assert!(or_timeout(failing.receive_no_wait()).await.unwrap().is_none());
+    assert!(
+        or_timeout(failing.receive_no_wait())
+            .await
+            .unwrap()
+            .is_none()
+    );
     or_timeout(session.close()).await.unwrap();
     if peer.is_corriere() || peer.uses_kit() {
         assert!(
@@ -91,9 +105,19 @@ async fn non_blocking_redelivery_lets_later_messages_overtake_a_failed_message(p
     let options = format!("{IMMEDIATE_REDELIVERY}&jms.nonBlockingRedelivery=true");
     let (_connection, session) = session_with(peer, &options, Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    or_timeout(next_unacked(&consumer).await.release(redeliver(Some(HOUR)))).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(2..=3));
-    assert!(or_timeout(consumer.receive_no_wait()).await.unwrap().is_none());
+    or_timeout(next_unacked(&consumer).await.release(redeliver(Some(HOUR))))
+        .await
+        .unwrap();
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        first_deliveries(2..=3)
+    );
+    assert!(
+        or_timeout(consumer.receive_no_wait())
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 async fn message_is_redelivered_after_delay(peer: &Peer) {
@@ -105,7 +129,9 @@ async fn message_is_redelivered_after_delay(peer: &Peer) {
         );
         let (_connection, session) = session_with(peer, &options, Client).await;
         let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-        or_timeout(next_unacked(&consumer).await.release(redeliver(None))).await.unwrap();
+        or_timeout(next_unacked(&consumer).await.release(redeliver(None)))
+            .await
+            .unwrap();
         let mut seen = receive_summaries(&consumer, 3).await;
         if non_blocking {
             seen.sort_by(|one, other| one.text.cmp(&other.text));
@@ -120,7 +146,9 @@ async fn delivery_count_outlasts_the_connection(peer: &Peer) {
     let session = peer.session(Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     for _ in 0..2 {
-        or_timeout(next_unacked(&consumer).await.release(redeliver(None))).await.unwrap();
+        or_timeout(next_unacked(&consumer).await.release(redeliver(None)))
+            .await
+            .unwrap();
     }
     or_timeout(session.connection().close()).await.unwrap();
     assert_eq!(peer.drain(&q, 1).await, [nth("m1", 3)]);
@@ -132,15 +160,28 @@ async fn first_conversion_failure_does_not_increment_the_delivery_count(peer: &P
     let session = peer.session(Auto).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     for count in [1, 1, 2, 3] {
-        let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+        let delivery = or_timeout(consumer.receive_unacked())
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(DeliverySummary::of(&delivery), nth("m1", count));
         let cause = Cause::failure("no number").with_kind(CauseKind::Conversion);
-        or_timeout(delivery.release(Release::Redeliver { delay: None, cause })).await.unwrap();
+        or_timeout(delivery.release(Release::Redeliver { delay: None, cause }))
+            .await
+            .unwrap();
     }
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(2..=2));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(2..=2)
+    );
     if peer.is_embedded() {
         let dead = &peer.dead_letters(&q, 1).await[0];
-        assert_eq!(dead.property::<String>("dlqDeliveryFailureCause").unwrap().as_deref(), Some("no number"));
+        assert_eq!(
+            dead.property::<String>("dlqDeliveryFailureCause")
+                .unwrap()
+                .as_deref(),
+            Some("no number")
+        );
     }
 }
 
@@ -152,7 +193,10 @@ async fn messages_released_out_of_order_are_redelivered_in_queue_order(peer: &Pe
     let (one, two) = (next_unacked(&consumer).await, next_unacked(&consumer).await);
     or_timeout(two.release(redeliver(None))).await.unwrap();
     or_timeout(one.release(redeliver(None))).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 4).await, [nth("m1", 2), nth("m2", 2), first("m3"), first("m4")]);
+    assert_eq!(
+        receive_summaries(&consumer, 4).await,
+        [nth("m1", 2), nth("m2", 2), first("m3"), first("m4")]
+    );
     or_timeout(session.acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);
@@ -169,9 +213,18 @@ async fn prefetched_messages_are_not_marked_as_delivered_when_a_later_one_is_und
     }
     let session = limited.session(Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
-    assert_eq!(embedded.drain(&embedded.dlq_for(&q), 1).await, [first(&large)]);
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(1..=1)
+    );
+    assert_eq!(
+        embedded.drain(&embedded.dlq_for(&q), 1).await,
+        [first(&large)]
+    );
     // On `recover`, the client discards the prefetched m2 and m4, and the broker dispatches them again.
     or_timeout(session.recover()).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 3).await, [nth("m1", 2), first("m2"), first("m4")]);
+    assert_eq!(
+        receive_summaries(&consumer, 3).await,
+        [nth("m1", 2), first("m2"), first("m4")]
+    );
 }

@@ -9,8 +9,8 @@ use corriere_core::AcknowledgeMode::{Client, Transacted};
 use corriere_core::{AcknowledgeMode, Consumer, Session};
 
 use crate::peer::{
-    DeliverySummary, Peer, first, first_deliveries, next, next_unacked, nth, or_timeout, receive_summaries,
-    redeliver,
+    DeliverySummary, Peer, first, first_deliveries, next, next_unacked, nth, or_timeout,
+    receive_summaries, redeliver,
 };
 
 over_each_peer! {
@@ -27,9 +27,13 @@ over_each_peer! {
 /// Creates a session on a new connection. `policy` is a space-separated list of redelivery options without
 /// the `jms.redeliveryPolicy.` prefix.
 async fn session_with(peer: &Peer, policy: &str, mode: AcknowledgeMode) -> Session {
-    let options: Vec<String> =
-        policy.split_whitespace().map(|option| format!("jms.redeliveryPolicy.{option}")).collect();
-    or_timeout(peer.connect(&options.join("&")).await.create_session(mode)).await.unwrap()
+    let options: Vec<String> = policy
+        .split_whitespace()
+        .map(|option| format!("jms.redeliveryPolicy.{option}"))
+        .collect();
+    or_timeout(peer.connect(&options.join("&")).await.create_session(mode))
+        .await
+        .unwrap()
 }
 
 /// Receives the next message and releases it for redelivery. Asserts that the message is `m1` and that its
@@ -41,13 +45,21 @@ async fn fail_first(consumer: &Consumer, count: u32) {
 }
 
 async fn has_no_message(consumer: &Consumer) -> bool {
-    or_timeout(consumer.receive_no_wait()).await.unwrap().is_none()
+    or_timeout(consumer.receive_no_wait())
+        .await
+        .unwrap()
+        .is_none()
 }
 
 async fn initial_delay_applies_only_to_the_first_redelivery(peer: &Peer) {
     let q = peer.queue("q");
     peer.send_numbered(&q, 2).await;
-    let session = session_with(peer, "initialRedeliveryDelay=1 redeliveryDelay=3600000", Client).await;
+    let session = session_with(
+        peer,
+        "initialRedeliveryDelay=1 redeliveryDelay=3600000",
+        Client,
+    )
+    .await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     fail_first(&consumer, 1).await;
     fail_first(&consumer, 2).await;
@@ -76,7 +88,10 @@ async fn backoff_is_capped_at_maximum_delay(peer: &Peer) {
     for count in 1..=4 {
         fail_first(&consumer, count).await;
     }
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", 5), first("m2")]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m1", 5), first("m2")]
+    );
     or_timeout(session.acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);
@@ -92,7 +107,10 @@ async fn message_is_never_dead_lettered_if_redeliveries_are_unlimited(peer: &Pee
         assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", count)]);
         or_timeout(session.rollback()).await.unwrap();
     }
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", 31), first("m2")]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m1", 31), first("m2")]
+    );
     or_timeout(session.commit()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);
@@ -103,9 +121,15 @@ async fn rollback_applies_redelivery_delay(peer: &Peer) {
     peer.send_numbered(&q, 3).await;
     let session = session_with(peer, "initialRedeliveryDelay=3600000", Transacted).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        first_deliveries(1..=2)
+    );
     or_timeout(session.rollback()).await.unwrap();
-    assert!(has_no_message(&consumer).await, "later messages are blocked too");
+    assert!(
+        has_no_message(&consumer).await,
+        "later messages are blocked too"
+    );
     // Committing the next transaction does not affect the delayed messages.
     or_timeout(session.commit()).await.unwrap();
     assert!(has_no_message(&consumer).await);
@@ -116,7 +140,9 @@ async fn each_message_has_its_own_delay_with_non_blocking_redelivery(peer: &Peer
     peer.send_numbered(&q, 4).await;
     let options = "jms.nonBlockingRedelivery=true&jms.redeliveryPolicy.initialRedeliveryDelay=1\
                    &jms.redeliveryPolicy.redeliveryDelay=3600000";
-    let session = or_timeout(peer.connect(options).await.create_session(Client)).await.unwrap();
+    let session = or_timeout(peer.connect(options).await.create_session(Client))
+        .await
+        .unwrap();
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     let mut seen = Vec::new();
     // Each message is delivered twice and is then delayed for an hour.
@@ -141,12 +167,21 @@ async fn each_message_has_its_own_delay_with_non_blocking_redelivery(peer: &Peer
 async fn non_blocking_redelivery_lets_later_messages_overtake_rolled_back_messages(peer: &Peer) {
     let q = peer.queue("q");
     peer.send_numbered(&q, 4).await;
-    let options = "jms.nonBlockingRedelivery=true&jms.redeliveryPolicy.initialRedeliveryDelay=3600000";
-    let session = or_timeout(peer.connect(options).await.create_session(Transacted)).await.unwrap();
+    let options =
+        "jms.nonBlockingRedelivery=true&jms.redeliveryPolicy.initialRedeliveryDelay=3600000";
+    let session = or_timeout(peer.connect(options).await.create_session(Transacted))
+        .await
+        .unwrap();
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        first_deliveries(1..=2)
+    );
     or_timeout(session.rollback()).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(3..=4));
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        first_deliveries(3..=4)
+    );
     or_timeout(session.commit()).await.unwrap();
     assert!(has_no_message(&consumer).await);
 }
@@ -157,9 +192,14 @@ async fn delay_passed_to_release_overrides_the_redelivery_policy(peer: &Peer) {
     let session = session_with(peer, "initialRedeliveryDelay=3600000", Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     let delivery = next_unacked(&consumer).await;
-    or_timeout(delivery.release(redeliver(Some(Duration::from_millis(1))))).await.unwrap();
+    or_timeout(delivery.release(redeliver(Some(Duration::from_millis(1)))))
+        .await
+        .unwrap();
     let second = next(&consumer).await;
     assert_eq!(DeliverySummary::of(&second), nth("m1", 2));
     or_timeout(second.acknowledge()).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(2..=2));
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(2..=2)
+    );
 }

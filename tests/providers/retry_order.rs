@@ -27,9 +27,13 @@ async fn send(peer: &Peer, to: &Destination, texts: &[String], is_grouped: bool)
     for text in texts {
         let mut message = Message::from_text(text);
         if is_grouped {
-            message.set_property(GROUP_ID, text.split(' ').next().unwrap()).unwrap();
+            message
+                .set_property(GROUP_ID, text.split(' ').next().unwrap())
+                .unwrap();
         }
-        or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap();
+        or_timeout(session.send(to, &message, &SendOptions::default()))
+            .await
+            .unwrap();
     }
 }
 
@@ -47,9 +51,18 @@ fn start(
         let text = text(&delivery).to_owned();
         let fails = text.starts_with("down") && (stays_down || delivery.delivery_count() == 1);
         log.lock().unwrap().push(text);
-        async move { if fails { Err(ListenerError::redeliver("down")) } else { Ok(()) } }
+        async move {
+            if fails {
+                Err(ListenerError::redeliver("down"))
+            } else {
+                Ok(())
+            }
+        }
     });
-    (start_listener(peer, from, options, listener, configure), calls)
+    (
+        start_listener(peer, from, options, listener, configure),
+        calls,
+    )
 }
 
 fn start_listener(
@@ -59,19 +72,36 @@ fn start_listener(
     listener: ListenerDef,
     configure: impl FnOnce(&mut ContainerSettings),
 ) -> ListenerContainer {
-    let mut settings =
-        ContainerSettings::new(peer.factory(options), from.clone(), Arc::new(JsonConverter::new()));
+    let mut settings = ContainerSettings::new(
+        peer.factory(options),
+        from.clone(),
+        Arc::new(JsonConverter::new()),
+    );
     configure(&mut settings);
     ListenerContainer::start(listener, settings).unwrap()
 }
 
 /// Returns 30 messages for an endpoint that is down, between 60 for healthy ones.
 fn webhooks() -> Vec<String> {
-    (0..30).flat_map(|n| [format!("down {n}"), format!("up{} {n}", n % 7), format!("up7 {n}")]).collect()
+    (0..30)
+        .flat_map(|n| {
+            [
+                format!("down {n}"),
+                format!("up{} {n}", n % 7),
+                format!("up7 {n}"),
+            ]
+        })
+        .collect()
 }
 
 fn starting_with(calls: &Calls, prefix: &str) -> Vec<String> {
-    calls.lock().unwrap().iter().filter(|text| text.starts_with(prefix)).cloned().collect()
+    calls
+        .lock()
+        .unwrap()
+        .iter()
+        .filter(|text| text.starts_with(prefix))
+        .cloned()
+        .collect()
 }
 
 async fn failed_message_holds_back_only_its_group(peer: &Peer) {
@@ -82,15 +112,19 @@ async fn failed_message_holds_back_only_its_group(peer: &Peer) {
         ("1", AckMode::Transacted, None, Some(true)),
         ("2-8", AckMode::Auto, None, None),
     ];
-    for (index, case @ (concurrency, mode, prefetch, non_blocking)) in cases.into_iter().enumerate() {
+    for (index, case @ (concurrency, mode, prefetch, non_blocking)) in cases.into_iter().enumerate()
+    {
         let queue = peer.queue(&format!("grouped{index}"));
         send(peer, &queue, &webhooks(), true).await;
         let (container, calls) = start(peer, &queue, LONG_DELAY, |settings| {
             (settings.concurrency, settings.acknowledge) = (concurrency.parse().unwrap(), mode);
-            (settings.prefetch, settings.options.redelivery.non_blocking) = (prefetch, non_blocking);
+            (settings.prefetch, settings.options.redelivery.non_blocking) =
+                (prefetch, non_blocking);
         });
-        wait_until(&format!("the healthy groups pass: {case:?}"), || starting_with(&calls, "up").len() >= 60)
-            .await;
+        wait_until(&format!("the healthy groups pass: {case:?}"), || {
+            starting_with(&calls, "up").len() >= 60
+        })
+        .await;
         or_timeout(container.stop()).await;
         assert_eq!(starting_with(&calls, "down"), ["down 0"], "{case:?}");
     }
@@ -100,10 +134,14 @@ async fn group_continues_in_order_after_each_retry(peer: &Peer) {
     for non_blocking in [false, true] {
         let queue = peer.queue(&format!("retried{non_blocking}"));
         send(peer, &queue, &webhooks(), true).await;
-        let options =
-            format!("jms.redeliveryPolicy.initialRedeliveryDelay=5&jms.nonBlockingRedelivery={non_blocking}");
+        let options = format!(
+            "jms.redeliveryPolicy.initialRedeliveryDelay=5&jms.nonBlockingRedelivery={non_blocking}"
+        );
         let (container, calls) = start(peer, &queue, &options, |_| {});
-        wait_until("all messages are handled", || calls.lock().unwrap().len() >= 120).await;
+        wait_until("all messages are handled", || {
+            calls.lock().unwrap().len() >= 120
+        })
+        .await;
         or_timeout(container.stop()).await;
         let expected: Vec<_> = (0..60).map(|call| format!("down {}", call / 2)).collect();
         assert_eq!(starting_with(&calls, "down"), expected);
@@ -113,23 +151,37 @@ async fn group_continues_in_order_after_each_retry(peer: &Peer) {
 async fn ungrouped_messages_pass_a_failed_one_if_there_are_several_workers(peer: &Peer) {
     let queue = peer.queue("concurrent");
     send(peer, &queue, &webhooks(), false).await;
-    let (container, calls) =
-        start(peer, &queue, LONG_DELAY, |settings| settings.concurrency = "1-2".parse().unwrap());
-    wait_until("the healthy messages pass", || starting_with(&calls, "up").len() == 60).await;
+    let (container, calls) = start(peer, &queue, LONG_DELAY, |settings| {
+        settings.concurrency = "1-2".parse().unwrap()
+    });
+    wait_until("the healthy messages pass", || {
+        starting_with(&calls, "up").len() == 60
+    })
+    .await;
     or_timeout(container.stop()).await;
 }
 
 async fn single_worker_waits_for_an_ungrouped_message_and_reports_it(peer: &Peer) {
     let queue = peer.queue("sequential");
     send(peer, &queue, &["down".to_owned(), "up".to_owned()], false).await;
-    let (container, calls) =
-        start(peer, &queue, "jms.redeliveryPolicy.initialRedeliveryDelay=1500", |settings| {
+    let (container, calls) = start(
+        peer,
+        &queue,
+        "jms.redeliveryPolicy.initialRedeliveryDelay=1500",
+        |settings| {
             settings.options.stall_threshold = Duration::from_millis(50);
-        });
+        },
+    );
     or_timeout(container.ready()).await;
-    wait_until("the status reports the wait", || container.status().problem().is_some()).await;
+    wait_until("the status reports the wait", || {
+        container.status().problem().is_some()
+    })
+    .await;
     let problem = container.status().problem().unwrap();
-    assert!(problem.contains("`concurrency`") && problem.contains("non_blocking"), "{problem}");
+    assert!(
+        problem.contains("`concurrency`") && problem.contains("non_blocking"),
+        "{problem}"
+    );
     wait_until("the wait has ended", || {
         container.status().handled == 2 && container.status().problem().is_none()
     })
@@ -147,7 +199,10 @@ async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Pee
             if peer.kind != Kind::RabbitMq {
                 message.set_property(GROUP_ID, &text[..2]).unwrap();
             }
-            session.send(&queue, &message, &SendOptions::default()).await.unwrap();
+            session
+                .send(&queue, &message, &SendOptions::default())
+                .await
+                .unwrap();
         }
         or_timeout(session.commit()).await.unwrap();
     };
@@ -156,7 +211,10 @@ async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Pee
     let (container, calls) = start(peer, &queue, LONG_DELAY, |settings| {
         (settings.prefetch, settings.options.redelivery.non_blocking) = (Some(10), Some(true));
     });
-    wait_until("the healthy message passes", || !starting_with(&calls, "up").is_empty()).await;
+    wait_until("the healthy message passes", || {
+        !starting_with(&calls, "up").is_empty()
+    })
+    .await;
     assert_eq!(container.status().problem(), None);
     // The kit's limit has a unit test, and the other brokers keep the waiting messages themselves.
     if peer.kind == Kind::ActiveMq {
@@ -164,10 +222,19 @@ async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Pee
         for _ in 0..16 {
             send_all(&[mebibyte.as_str(); 4]).await;
         }
-        let is_reported =
-            || container.status().problem().is_some_and(|it| it.contains("filled the provider's window"));
+        let is_reported = || {
+            container
+                .status()
+                .problem()
+                .is_some_and(|it| it.contains("filled the provider's window"))
+        };
         wait_until("the status reports the window", is_reported).await;
-        let names_group = || container.status().problem().is_some_and(|it| it.contains("group `do`"));
+        let names_group = || {
+            container
+                .status()
+                .problem()
+                .is_some_and(|it| it.contains("group `do`"))
+        };
         wait_until("the status names the cause", names_group).await;
     }
     or_timeout(container.stop()).await;
@@ -181,12 +248,18 @@ async fn send_ten(peer: &Peer, to: &Destination) {
         if peer.kind != Kind::RabbitMq {
             message.set_property(GROUP_ID, "numbers").unwrap();
         }
-        or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap();
+        or_timeout(session.send(to, &message, &SendOptions::default()))
+            .await
+            .unwrap();
     }
 }
 
 async fn failed_batch_keeps_its_order(peer: &Peer) {
-    for (mode, delay) in [(AckMode::Auto, 100), (AckMode::Auto, 0), (AckMode::Transacted, 100)] {
+    for (mode, delay) in [
+        (AckMode::Auto, 100),
+        (AckMode::Auto, 0),
+        (AckMode::Transacted, 100),
+    ] {
         let queue = peer.queue(&format!("halved{mode:?}{delay}"));
         send_ten(peer, &queue).await;
         let state = Arc::new(Mutex::new((Vec::<u32>::new(), 0)));
@@ -195,15 +268,24 @@ async fn failed_batch_keeps_its_order(peer: &Peer) {
             let (handled, lone_failures) = &mut *shared.lock().unwrap();
             if batch.contains(&3) && *lone_failures < 2 {
                 *lone_failures += u32::from(batch.len() == 1);
-                return ready(Err(ListenerError::retry_after(Duration::from_millis(delay), "down")));
+                return ready(Err(ListenerError::retry_after(
+                    Duration::from_millis(delay),
+                    "down",
+                )));
             }
             handled.extend(batch.iter());
             ready(Ok(()))
         });
-        let container = start_listener(peer, &queue, "", listener, |settings| settings.acknowledge = mode);
+        let container = start_listener(peer, &queue, "", listener, |settings| {
+            settings.acknowledge = mode
+        });
         wait_until("all are handled", || state.lock().unwrap().0.len() >= 10).await;
         or_timeout(container.stop()).await;
-        assert_eq!(state.lock().unwrap().0, Vec::from_iter(1..=10), "{mode:?}, {delay} ms");
+        assert_eq!(
+            state.lock().unwrap().0,
+            Vec::from_iter(1..=10),
+            "{mode:?}, {delay} ms"
+        );
     }
 }
 
@@ -223,12 +305,23 @@ async fn postponed_batch_returns_as_a_whole(peer: &Peer) {
             })
         });
         let container = start_listener(peer, &queue, "", listener, |settings| {
-            (settings.acknowledge, settings.options.redelivery.maximum_redeliveries) = (mode, Some(Some(0)));
-            (settings.options.batch.size, settings.options.batch.linger) = (10, Duration::from_hours(1));
+            (
+                settings.acknowledge,
+                settings.options.redelivery.maximum_redeliveries,
+            ) = (mode, Some(Some(0)));
+            (settings.options.batch.size, settings.options.batch.linger) =
+                (10, Duration::from_hours(1));
         });
-        wait_until("the third call is made", || batches.lock().unwrap().len() >= 3).await;
+        wait_until("the third call is made", || {
+            batches.lock().unwrap().len() >= 3
+        })
+        .await;
         or_timeout(container.stop()).await;
-        assert_eq!(*batches.lock().unwrap(), vec![Vec::from_iter(1..=10); 3], "{mode:?}");
+        assert_eq!(
+            *batches.lock().unwrap(),
+            vec![Vec::from_iter(1..=10); 3],
+            "{mode:?}"
+        );
     }
 }
 
@@ -238,14 +331,21 @@ async fn messages_pass_a_postponed_one_unless_the_listener_insists_on_its_order(
         ("blocking", Some(false), 0, ["update", "update"]),
         ("exclusive", None, 0, ["update", "update"]),
     ] {
-        let options = if name == "exclusive" { "?consumer.exclusive=true" } else { "" };
+        let options = if name == "exclusive" {
+            "?consumer.exclusive=true"
+        } else {
+            ""
+        };
         let to = peer.queue(name);
         let from = queue(&format!("{}{options}", to.name()));
         let calls = Calls::default();
         let log = Arc::clone(&calls);
         let listener = ListenerDef::new("updates", move |delivery: Delivery| {
             log.lock().unwrap().push(text(&delivery).to_owned());
-            ready(Err::<(), _>(ListenerError::postpone(Duration::from_secs(delay), "not ready")))
+            ready(Err::<(), _>(ListenerError::postpone(
+                Duration::from_secs(delay),
+                "not ready",
+            )))
         });
         let container = start_listener(peer, &from, "", listener, |settings| {
             settings.options.redelivery.non_blocking = non_blocking;
@@ -268,10 +368,17 @@ async fn single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry(p
         let listener = ListenerDef::new("postings", move |delivery: Delivery| {
             let mut calls = log.lock().unwrap();
             calls.push(text(&delivery).to_owned());
-            ready(if calls.len() == 1 { Err(ListenerError::redeliver("down")) } else { Ok(()) })
+            ready(if calls.len() == 1 {
+                Err(ListenerError::redeliver("down"))
+            } else {
+                Ok(())
+            })
         });
-        let start =
-            || start_listener(peer, &queue, "", listener.clone(), |settings| settings.prefetch = Some(10));
+        let start = || {
+            start_listener(peer, &queue, "", listener.clone(), |settings| {
+                settings.prefetch = Some(10)
+            })
+        };
         let mut container = start();
         wait_until("the first message fails", || container.status().failed == 1).await;
         if restarts {
@@ -279,7 +386,10 @@ async fn single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry(p
             container = start();
         } else {
             container.pause().unwrap();
-            wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+            wait_until("the consumer is closed", || {
+                container.status().subscribed == 0
+            })
+            .await;
             container.resume().unwrap();
         }
         wait_until("all are handled", || calls.lock().unwrap().len() >= 4).await;
@@ -300,16 +410,21 @@ async fn order_survives_workers_that_stop_one_after_the_other(peer: &Peer) {
         let calls = Calls::default();
         for prefetch in [20, 2, 2, 2] {
             let (log, earlier) = (Arc::clone(&calls), calls.lock().unwrap().len());
-            let listener =
-                ListenerDef::new("postings", async move |delivery: Delivery, shutdown: Shutdown| {
+            let listener = ListenerDef::new(
+                "postings",
+                async move |delivery: Delivery, shutdown: Shutdown| {
                     log.lock().unwrap().push(text(&delivery).to_owned());
                     shutdown.requested().await;
-                });
+                },
+            );
             let container = start_listener(peer, &queue, "", listener, |settings| {
                 settings.prefetch = Some(prefetch);
                 settings.concurrency = if is_grouped { "2-2" } else { "1" }.parse().unwrap();
             });
-            wait_until("a message is running", || calls.lock().unwrap().len() > earlier).await;
+            wait_until("a message is running", || {
+                calls.lock().unwrap().len() > earlier
+            })
+            .await;
             or_timeout(container.stop()).await;
         }
         let mut order = calls.lock().unwrap().clone();
@@ -323,7 +438,10 @@ async fn order_survives_workers_that_stop_one_after_the_other(peer: &Peer) {
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn paused_worker_keeps_its_groups_on_activemq() {
     let peer = Peer::activemq();
-    let (queue, texts) = (peer.queue("paused"), ["a 1", "a 2", "a 3"].map(String::from));
+    let (queue, texts) = (
+        peer.queue("paused"),
+        ["a 1", "a 2", "a 3"].map(String::from),
+    );
     send(&peer, &queue, &texts, true).await;
     let (calls, gate) = (Calls::default(), Arc::new(tokio::sync::Notify::new()));
     let (log, opened) = (Arc::clone(&calls), Arc::clone(&gate));
@@ -334,15 +452,24 @@ async fn paused_worker_keeps_its_groups_on_activemq() {
         }
     });
     let container = start_listener(&peer, &queue, "", listener, |_| {});
-    wait_until("the first message is running", || calls.lock().unwrap().len() == 1).await;
+    wait_until("the first message is running", || {
+        calls.lock().unwrap().len() == 1
+    })
+    .await;
     container.pause().unwrap();
     let session = peer.session(AcknowledgeMode::Auto).await;
     let _rival = or_timeout(session.create_consumer(&queue)).await.unwrap();
     gate.notify_one();
-    wait_until("the first message is handled", || container.status().handled == 1).await;
+    wait_until("the first message is handled", || {
+        container.status().handled == 1
+    })
+    .await;
     assert_eq!(container.status().subscribed, 1);
     container.resume().unwrap();
-    wait_until("the same worker handles the rest", || container.status().handled == 3).await;
+    wait_until("the same worker handles the rest", || {
+        container.status().handled == 3
+    })
+    .await;
     or_timeout(container.stop()).await;
     assert_eq!(*calls.lock().unwrap(), texts);
 }
@@ -354,9 +481,18 @@ async fn group_continues_when_its_failed_message_expires(peer: &Peer) {
     let mut message = Message::from_text("down");
     message.set_property(GROUP_ID, "up").unwrap();
     let options = SendOptions::default().with_time_to_live(Duration::from_secs(2));
-    or_timeout(peer.session(AcknowledgeMode::Auto).await.send(&queue, &message, &options)).await.unwrap();
+    or_timeout(
+        peer.session(AcknowledgeMode::Auto)
+            .await
+            .send(&queue, &message, &options),
+    )
+    .await
+    .unwrap();
     send(peer, &queue, &["up".to_owned()], true).await;
-    wait_until("the group continues", || !starting_with(&calls, "up").is_empty()).await;
+    wait_until("the group continues", || {
+        !starting_with(&calls, "up").is_empty()
+    })
+    .await;
     or_timeout(container.stop()).await;
 }
 
@@ -370,11 +506,18 @@ async fn default_delay_grows_if_the_listener_continues(peer: &Peer) {
         times.push(Instant::now());
         // Skipping the first delay only saves time.
         let delay = (times.len() == 1).then_some(Duration::ZERO);
-        ready(Err::<(), _>(ListenerError::new(Disposition::Redeliver { delay }, "down")))
+        ready(Err::<(), _>(ListenerError::new(
+            Disposition::Redeliver { delay },
+            "down",
+        )))
     });
-    let container =
-        start_listener(peer, &queue, "", listener, |settings| settings.concurrency = "2-2".parse().unwrap());
-    wait_until("the third attempt is made", || times.lock().unwrap().len() >= 3).await;
+    let container = start_listener(peer, &queue, "", listener, |settings| {
+        settings.concurrency = "2-2".parse().unwrap()
+    });
+    wait_until("the third attempt is made", || {
+        times.lock().unwrap().len() >= 3
+    })
+    .await;
     or_timeout(container.stop()).await;
     let times = times.lock().unwrap();
     // A slow machine can only lengthen the delay.
@@ -396,9 +539,13 @@ async fn groups_keep_their_order_while_the_prefetch_adapts_to_uneven_work(peer: 
             }
         }
     });
-    let container =
-        start_listener(peer, &queue, "", listener, |settings| settings.concurrency = "4-4".parse().unwrap());
-    wait_until("all are handled", || calls.lock().unwrap().len() >= texts.len()).await;
+    let container = start_listener(peer, &queue, "", listener, |settings| {
+        settings.concurrency = "4-4".parse().unwrap()
+    });
+    wait_until("all are handled", || {
+        calls.lock().unwrap().len() >= texts.len()
+    })
+    .await;
     or_timeout(container.stop()).await;
     for group in 0..12 {
         let expected: Vec<_> = texts.iter().skip(group).step_by(12).cloned().collect();
@@ -413,7 +560,9 @@ async fn slow_backlog_occupies_every_worker_of_a_large_pool(peer: &Peer) {
         send_text(&session, &queue, "call").await;
     }
     or_timeout(session.commit()).await.unwrap();
-    let listener = ListenerDef::new("calls", async |shutdown: Shutdown| shutdown.requested().await);
+    let listener = ListenerDef::new("calls", async |shutdown: Shutdown| {
+        shutdown.requested().await
+    });
     let start = Instant::now();
     let container = start_listener(peer, &queue, "", listener, |settings| {
         settings.concurrency = "1-500".parse().unwrap();
@@ -428,9 +577,21 @@ async fn non_blocking_subscriber_keeps_the_order_of_a_group(peer: &Peer) {
     let options = "jms.redeliveryPolicy.initialRedeliveryDelay=50&jms.nonBlockingRedelivery=true";
     let (container, calls) = start(peer, &topic, options, |_| {});
     or_timeout(container.ready()).await;
-    send(peer, &topic, &["down 0".to_owned(), "down 1".to_owned()], true).await;
-    wait_until("both messages are handled", || calls.lock().unwrap().len() == 4).await;
-    assert_eq!(*calls.lock().unwrap(), ["down 0", "down 0", "down 1", "down 1"]);
+    send(
+        peer,
+        &topic,
+        &["down 0".to_owned(), "down 1".to_owned()],
+        true,
+    )
+    .await;
+    wait_until("both messages are handled", || {
+        calls.lock().unwrap().len() == 4
+    })
+    .await;
+    assert_eq!(
+        *calls.lock().unwrap(),
+        ["down 0", "down 0", "down 1", "down 1"]
+    );
     or_timeout(container.stop()).await;
 }
 
@@ -439,7 +600,10 @@ async fn failed_message_holds_back_only_its_group_of_a_subscription(peer: &Peer)
     let (container, calls) = start(peer, &topic, LONG_DELAY, |_| {});
     or_timeout(container.ready()).await;
     send(peer, &topic, &webhooks(), true).await;
-    wait_until("the healthy groups pass", || starting_with(&calls, "up").len() >= 60).await;
+    wait_until("the healthy groups pass", || {
+        starting_with(&calls, "up").len() >= 60
+    })
+    .await;
     assert_eq!(starting_with(&calls, "down"), ["down 0"]);
     or_timeout(container.stop()).await;
 }
@@ -475,11 +639,16 @@ fn policy_that_outlasts_the_consumer_timeout_of_rabbitmq_fails_startup() {
         let builder = ::corriere::Application::from_document(document).listeners([listener]);
         builder.check().map(drop).map_err(|error| error.to_string())
     };
-    for redelivery in
-        ["'patient'", "{ delay = '10m' }", "{ maximum_redeliveries = -1, backoff_multiplier = 2 }"]
-    {
+    for redelivery in [
+        "'patient'",
+        "{ delay = '10m' }",
+        "{ maximum_redeliveries = -1, backoff_multiplier = 2 }",
+    ] {
         let error = check("", redelivery).unwrap_err();
-        assert!(error.contains("`hooks`") && error.contains("rabbitmq.consumerTimeout"), "{error}");
+        assert!(
+            error.contains("`hooks`") && error.contains("rabbitmq.consumerTimeout"),
+            "{error}"
+        );
     }
     check("", "{ maximum_redeliveries = -1, delay = '10m' }").unwrap();
     check("?rabbitmq.consumerTimeout=172800000", "'patient'").unwrap();

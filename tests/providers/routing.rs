@@ -5,9 +5,13 @@ mod demos;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Consumer, ConsumerOptions, Destination, JmsError, Message, SendOptions, Session};
+use corriere_core::{
+    Consumer, ConsumerOptions, Destination, JmsError, Message, SendOptions, Session,
+};
 
-use crate::peer::{Kind, Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text};
+use crate::peer::{
+    Kind, Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text,
+};
 
 over_each_peer! {
     feature_demos_print_the_expected_output
@@ -47,19 +51,36 @@ async fn feature_demos_print_the_expected_output(peer: &Peer) {
         r#"`*`: ["eu", "us"], `>`: ["eu", "eu.de", "us"]"#,
     ];
     for (feature, expected) in demos::NAMES.into_iter().zip(expected) {
-        assert_eq!(or_timeout(demos::run(feature, peer.factory(""))).await.unwrap(), expected);
+        assert_eq!(
+            or_timeout(demos::run(feature, peer.factory("")))
+                .await
+                .unwrap(),
+            expected
+        );
     }
 }
 
 async fn wildcard_consumer_rolls_back_and_commits_messages_of_several_queues(peer: &Peer) {
-    let (session, queues) = (peer.session(Transacted).await, [peer.queue("w.a"), peer.queue("w.b")]);
+    let (session, queues) = (
+        peer.session(Transacted).await,
+        [peer.queue("w.a"), peer.queue("w.b")],
+    );
     peer.send_numbered(&queues[0], 1).await;
     let consumer = session.create_consumer(&peer.queue("w.*")).await.unwrap();
-    assert_eq!(next(&consumer).await.headers().destination.as_ref(), Some(&queues[0]));
+    assert_eq!(
+        next(&consumer).await.headers().destination.as_ref(),
+        Some(&queues[0])
+    );
     peer.send_numbered(&queues[1], 1).await;
-    assert_eq!(next(&consumer).await.headers().destination.as_ref(), Some(&queues[1]));
+    assert_eq!(
+        next(&consumer).await.headers().destination.as_ref(),
+        Some(&queues[1])
+    );
     session.rollback().await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", 2), nth("m1", 2)]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [nth("m1", 2), nth("m1", 2)]
+    );
     session.commit().await.unwrap();
     session.close().await.unwrap();
     for queue in &queues {
@@ -69,32 +90,57 @@ async fn wildcard_consumer_rolls_back_and_commits_messages_of_several_queues(pee
 
 async fn wildcard_subscriber_receives_from_matching_topics(peer: &Peer) {
     let session = peer.session(Auto).await;
-    let consumer = session.create_consumer(&peer.topic("*.eu.>")).await.unwrap();
+    let consumer = session
+        .create_consumer(&peer.topic("*.eu.>"))
+        .await
+        .unwrap();
     for topic in ["a.us.x", "a.b.eu.x", "a.eu.de.x"] {
         send_text(&session, &peer.topic(topic), "m").await;
     }
-    assert_eq!(next(&consumer).await.headers().destination, Some(peer.topic("a.eu.de.x")));
+    assert_eq!(
+        next(&consumer).await.headers().destination,
+        Some(peer.topic("a.eu.de.x"))
+    );
 }
 
 async fn composite_send_reaches_each_member(peer: &Peer) {
-    peer.send_numbered(&peer.queue(&format!("a,{}", peer.queue("b").name())), 1).await;
+    peer.send_numbered(&peer.queue(&format!("a,{}", peer.queue("b").name())), 1)
+        .await;
     for member in ["a", "b"] {
-        assert_eq!(peer.drain(&peer.queue(member), 1).await, first_deliveries(1..=1));
+        assert_eq!(
+            peer.drain(&peer.queue(member), 1).await,
+            first_deliveries(1..=1)
+        );
     }
 }
 
 async fn virtual_topic_copies_messages_to_consumer_queues(peer: &Peer) {
     let queue = Destination::queue("Consumer.billing.VirtualTopic.conformance").unwrap();
-    let consumer = peer.session(Auto).await.create_consumer(&queue).await.unwrap();
-    peer.send_numbered(&Destination::topic("VirtualTopic.conformance").unwrap(), 1).await;
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
+    let consumer = peer
+        .session(Auto)
+        .await
+        .create_consumer(&queue)
+        .await
+        .unwrap();
+    peer.send_numbered(&Destination::topic("VirtualTopic.conformance").unwrap(), 1)
+        .await;
+    assert_eq!(
+        receive_summaries(&consumer, 1).await,
+        first_deliveries(1..=1)
+    );
 }
 
 async fn retroactive_consumer_receives_the_retained_message(peer: &Peer) {
     let (session, mut message) = (peer.session(Auto).await, Message::from_text("retained"));
     message.set_property("ActiveMQ.Retain", true).unwrap();
-    session.send(&peer.topic("t"), &message, &SendOptions::default()).await.unwrap();
-    let consumer = session.create_consumer(&peer.topic("t?consumer.retroactive=true")).await.unwrap();
+    session
+        .send(&peer.topic("t"), &message, &SendOptions::default())
+        .await
+        .unwrap();
+    let consumer = session
+        .create_consumer(&peer.topic("t?consumer.retroactive=true"))
+        .await
+        .unwrap();
     assert_eq!(text(next(&consumer).await.message()), "retained");
 }
 
@@ -105,11 +151,16 @@ async fn join(
     is_durable: bool,
 ) -> Result<Consumer, JmsError> {
     // On PostgreSQL, consumers do not take turns: a message goes to the one that claims it first.
-    let options = ConsumerOptions::default().with_prefetch((peer.kind == Kind::Postgres).then_some(0));
+    let options =
+        ConsumerOptions::default().with_prefetch((peer.kind == Kind::Postgres).then_some(0));
     if is_durable {
-        session.create_shared_durable_consumer_with(topic, "s", &options).await
+        session
+            .create_shared_durable_consumer_with(topic, "s", &options)
+            .await
     } else {
-        session.create_shared_consumer_with(topic, "s", &options).await
+        session
+            .create_shared_consumer_with(topic, "s", &options)
+            .await
     }
 }
 
@@ -118,15 +169,24 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
     for is_durable in [false, true] {
         let staying = join(peer, &session, &topic, is_durable).await;
         let (staying, other) = (staying.unwrap(), peer.session(Client).await);
-        let conflict = join(peer, &other, &peer.topic("other"), is_durable).await.unwrap_err().to_string();
+        let conflict = join(peer, &other, &peer.topic("other"), is_durable)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(
             conflict.contains("shared subscription `s` is in use by a consumer with a different"),
             "{conflict}"
         );
         let leaving = join(peer, &other, &topic, is_durable).await.unwrap();
         peer.send_numbered(&topic, 2).await;
-        assert_eq!(receive_summaries(&staying, 1).await, first_deliveries(1..=1));
-        assert_eq!(receive_summaries(&leaving, 1).await, first_deliveries(2..=2));
+        assert_eq!(
+            receive_summaries(&staying, 1).await,
+            first_deliveries(1..=1)
+        );
+        assert_eq!(
+            receive_summaries(&leaving, 1).await,
+            first_deliveries(2..=2)
+        );
         other.close().await.unwrap();
         assert_eq!(receive_summaries(&staying, 1).await, [nth("m2", 2)]);
         staying.close().await.unwrap();
@@ -134,10 +194,16 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
         send_text(&session, &topic, "offline").await;
         let consumer = join(peer, &session, &topic, is_durable).await.unwrap();
         // RabbitMQ deletes a non-durable subscription only after a minute without consumers.
-        assert_eq!(consumer.receive_no_wait().await.unwrap().is_some(), is_durable || peer.is_rabbitmq());
+        assert_eq!(
+            consumer.receive_no_wait().await.unwrap().is_some(),
+            is_durable || peer.is_rabbitmq()
+        );
         let deletion = session.unsubscribe_shared("s").await;
         assert_eq!(
-            matches!(deletion, Err(JmsError::Provider(ProviderError::SubscriptionInUse { .. }))),
+            matches!(
+                deletion,
+                Err(JmsError::Provider(ProviderError::SubscriptionInUse { .. }))
+            ),
             is_durable
         );
         consumer.close().await.unwrap();
@@ -153,15 +219,47 @@ async fn unsupported_uses_of_wildcards_and_composites_are_rejected() {
     let no_local = ConsumerOptions::default().with_no_local(true);
     for (error, expected) in [
         (
-            session.send(&wildcard, &Message::from_text("m"), &SendOptions::default()).await.err(),
+            session
+                .send(&wildcard, &Message::from_text("m"), &SendOptions::default())
+                .await
+                .err(),
             "only consumers",
         ),
-        (session.create_browser(&wildcard).await.err(), "cannot be browsed"),
-        (session.create_consumer(&mixed).await.err(), "both queues and topics"),
-        (session.create_shared_consumer(&wildcard, "s").await.err(), "requires a non-temporary topic"),
-        (session.create_shared_consumer_with(&topic, "s", &no_local).await.err(), "no_local"),
+        (
+            session.create_browser(&wildcard).await.err(),
+            "cannot be browsed",
+        ),
+        (
+            session.create_consumer(&mixed).await.err(),
+            "both queues and topics",
+        ),
+        (
+            session.create_shared_consumer(&wildcard, "s").await.err(),
+            "requires a non-temporary topic",
+        ),
+        (
+            session
+                .create_shared_consumer_with(&topic, "s", &no_local)
+                .await
+                .err(),
+            "no_local",
+        ),
     ] {
-        assert!(error.as_ref().is_some_and(|it| it.to_string().contains(expected)), "{expected}: {error:?}");
+        assert!(
+            error
+                .as_ref()
+                .is_some_and(|it| it.to_string().contains(expected)),
+            "{expected}: {error:?}"
+        );
     }
-    assert!(session.create_consumer(&wildcard).await.unwrap().receive_no_wait().await.unwrap().is_none());
+    assert!(
+        session
+            .create_consumer(&wildcard)
+            .await
+            .unwrap()
+            .receive_no_wait()
+            .await
+            .unwrap()
+            .is_none()
+    );
 }

@@ -23,26 +23,49 @@ async fn place_order(id: web::Path<u64>, template: web::Data<JmsTemplate>) -> &'
 
 async fn connection_outlasts_the_server_that_first_used_it(url: &str) {
     let (handled, mut orders) = mpsc::unbounded_channel();
-    let listener = ListenerDef::new("orders", async move |id: u64| handled.send(id).unwrap()).queue(QUEUE);
-    let app = Application::without_config().url(url).listeners([listener]).start().await.unwrap();
+    let listener =
+        ListenerDef::new("orders", async move |id: u64| handled.send(id).unwrap()).queue(QUEUE);
+    let app = Application::without_config()
+        .url(url)
+        .listeners([listener])
+        .start()
+        .await
+        .unwrap();
     let template = app.template().unwrap();
 
     let data = web::Data::new(template.clone());
-    let routes = move || App::new().app_data(data.clone()).route("/{id}", web::get().to(place_order));
-    let server = HttpServer::new(routes).workers(1).disable_signals().bind("127.0.0.1:0").unwrap();
+    let routes = move || {
+        App::new()
+            .app_data(data.clone())
+            .route("/{id}", web::get().to(place_order))
+    };
+    let server = HttpServer::new(routes)
+        .workers(1)
+        .disable_signals()
+        .bind("127.0.0.1:0")
+        .unwrap();
     let address = server.addrs()[0].to_string();
     let server = server.run();
     let handle = server.handle();
     let running = tokio::spawn(server);
-    let response = spawn_blocking(move || http_client::get(&address, "/1")).await.unwrap();
+    let response = spawn_blocking(move || http_client::get(&address, "/1"))
+        .await
+        .unwrap();
     assert_eq!(response, (200, "placed".to_owned()));
     or_timeout(handle.stop(false)).await;
     or_timeout(running).await.unwrap().unwrap();
 
     let runtime = Handle::current();
-    let send_from_plain_function = move || runtime.block_on(template.convert_and_send_to(QUEUE, &2));
-    or_timeout(spawn_blocking(send_from_plain_function)).await.unwrap().unwrap();
-    let mut received = [or_timeout(orders.recv()).await.unwrap(), or_timeout(orders.recv()).await.unwrap()];
+    let send_from_plain_function =
+        move || runtime.block_on(template.convert_and_send_to(QUEUE, &2));
+    or_timeout(spawn_blocking(send_from_plain_function))
+        .await
+        .unwrap()
+        .unwrap();
+    let mut received = [
+        or_timeout(orders.recv()).await.unwrap(),
+        or_timeout(orders.recv()).await.unwrap(),
+    ];
     received.sort_unstable();
     assert_eq!(received, [1, 2]);
     or_timeout(app.stop()).await;

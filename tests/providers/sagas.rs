@@ -20,7 +20,10 @@ struct Basket {
 impl Basket {
     #[start(queue = "opened")]
     async fn opened(receipts: String) -> Self {
-        Self { items: Vec::new(), receipts }
+        Self {
+            items: Vec::new(),
+            receipts,
+        }
     }
 
     #[on(queue = "added")]
@@ -46,17 +49,40 @@ async fn saga_receives_an_early_message_and_a_timeout(peer: &Peer) {
             Basket::CLOSED_DEF,
         ])
         .connection_factory("broker", peer.factory(""))
-        .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));
+        .set(
+            "data_sources.db.url",
+            format!("sqlite:{}/sagas.db", directory.path().display()),
+        );
     let app = or_timeout(builder.start()).await.unwrap();
-    let template = app.template().unwrap().with_receive_timeout(ReceiveTimeout::Indefinite);
+    let template = app
+        .template()
+        .unwrap()
+        .with_receive_timeout(ReceiveTimeout::Indefinite);
 
-    template.to(&added).property("basket", 7).convert_and_send("tea").await.unwrap();
+    template
+        .to(&added)
+        .property("basket", 7)
+        .convert_and_send("tea")
+        .await
+        .unwrap();
     wait_until("the early message is held", || {
-        app.listener_registry().get("basket_added").unwrap().status().handled == 1
+        app.listener_registry()
+            .get("basket_added")
+            .unwrap()
+            .status()
+            .handled
+            == 1
     })
     .await;
-    template.to(&opened).property("basket", 7).convert_and_send(receipts.name()).await.unwrap();
-    let items = or_timeout(template.receive_and_convert_from::<Vec<String>>(&receipts)).await.unwrap();
+    template
+        .to(&opened)
+        .property("basket", 7)
+        .convert_and_send(receipts.name())
+        .await
+        .unwrap();
+    let items = or_timeout(template.receive_and_convert_from::<Vec<String>>(&receipts))
+        .await
+        .unwrap();
     assert_eq!(items.unwrap(), ["tea"]);
     or_timeout(app.stop()).await;
 }
@@ -77,13 +103,21 @@ async fn saga_shares_its_subscription_or_names_virtual_topics(peer: &Peer) {
     let builder = Application::without_config()
         .listeners([Rumour::DEF.topic(peer.topic("rumours").name())])
         .connection_factory("broker", peer.factory(""))
-        .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));
+        .set(
+            "data_sources.db.url",
+            format!("sqlite:{}/sagas.db", directory.path().display()),
+        );
     let started = or_timeout(builder.start()).await;
     if peer.is_corriere() || peer.uses_kit() {
         let app = started.unwrap();
         or_timeout(app.listener_registry().get("rumour").unwrap().ready()).await;
         or_timeout(app.stop()).await;
     } else {
-        assert!(started.unwrap_err().to_string().contains("use a virtual topic"));
+        assert!(
+            started
+                .unwrap_err()
+                .to_string()
+                .contains("use a virtual topic")
+        );
     }
 }

@@ -78,30 +78,64 @@ inventory::collect!(Scenario);
 
 impl Scenario {
     fn expected_failure(&self, kind: Kind) -> Option<&'static str> {
-        self.exceptions.iter().find(|(exception, _)| *exception == kind).map(|(_, failure)| *failure)
+        self.exceptions
+            .iter()
+            .find(|(exception, _)| *exception == kind)
+            .map(|(_, failure)| *failure)
     }
 }
 
 pub(crate) async fn run(id: (&str, &str), peer: &Peer, steps: impl AsyncFnOnce(&Peer)) {
-    let scenario = inventory::iter::<Scenario>().find(|scenario| scenario.id == id).unwrap();
+    let scenario = inventory::iter::<Scenario>()
+        .find(|scenario| scenario.id == id)
+        .unwrap();
     let steps: std::pin::Pin<Box<dyn Future<Output = ()>>> = Box::pin(steps(peer));
-    let Some(expected) = scenario.expected_failure(peer.kind) else { return steps.await };
-    let failure =
-        catch_panic(|| steps).await.expect_err("the scenario passed, so remove its `except` clause");
-    assert!(failure.contains(expected), "expected a failure that contains `{expected}`: {failure}");
+    let Some(expected) = scenario.expected_failure(peer.kind) else {
+        return steps.await;
+    };
+    let failure = catch_panic(|| steps)
+        .await
+        .expect_err("the scenario passed, so remove its `except` clause");
+    assert!(
+        failure.contains(expected),
+        "expected a failure that contains `{expected}`: {failure}"
+    );
 }
 
 #[test]
 fn capability_table_in_the_guide_is_up_to_date() {
     let row = |scenario: &Scenario| {
-        let cells = [Kind::Vm, Kind::Corriere, Kind::ActiveMq, Kind::RabbitMq, Kind::Postgres]
-            .map(|kind| if scenario.expected_failure(kind).is_some() { "**No**" } else { "Yes" });
+        let cells = [
+            Kind::Vm,
+            Kind::Corriere,
+            Kind::ActiveMq,
+            Kind::RabbitMq,
+            Kind::Postgres,
+        ]
+        .map(|kind| {
+            if scenario.expected_failure(kind).is_some() {
+                "**No**"
+            } else {
+                "Yes"
+            }
+        });
         format!("| {} | {} |", scenario.capability, cells.join(" | "))
     };
-    let mut rows: Vec<_> =
-        inventory::iter::<Scenario>().filter(|it| !it.capability.is_empty()).map(row).collect();
+    let mut rows: Vec<_> = inventory::iter::<Scenario>()
+        .filter(|it| !it.capability.is_empty())
+        .map(row)
+        .collect();
     rows.sort();
-    check_table(&["Embedded", "Corriere over TCP", "ActiveMQ", "RabbitMQ", "PostgreSQL"], &rows);
+    check_table(
+        &[
+            "Embedded",
+            "Corriere over TCP",
+            "ActiveMQ",
+            "RabbitMQ",
+            "PostgreSQL",
+        ],
+        &rows,
+    );
 }
 
 /// Compares `rows` with the guide's table for `brokers`, or replaces its rows if `CONFIG_DOCS` is `overwrite`.
@@ -110,14 +144,25 @@ pub(crate) fn check_table(brokers: &[&str], rows: &[String]) {
     // Two tests rewrite the file.
     static FILE: std::sync::Mutex<()> = std::sync::Mutex::new(());
     let _guard = FILE.lock();
-    let header =
-        format!("| Capability | {} |\n| --- |{}\n", brokers.join(" | "), " --- |".repeat(brokers.len()));
+    let header = format!(
+        "| Capability | {} |\n| --- |{}\n",
+        brokers.join(" | "),
+        " --- |".repeat(brokers.len())
+    );
     let guide = std::fs::read_to_string(PATH).unwrap();
     let (before, rest) = guide.split_once(&header).unwrap();
     let (table, after) = rest.split_once("\n\n").unwrap();
     if std::env::var("CONFIG_DOCS").is_ok_and(|value| value == "overwrite") {
-        std::fs::write(PATH, format!("{before}{header}{}\n\n{after}", rows.join("\n"))).unwrap();
+        std::fs::write(
+            PATH,
+            format!("{before}{header}{}\n\n{after}", rows.join("\n")),
+        )
+        .unwrap();
     } else {
-        assert_eq!(table.lines().collect::<Vec<_>>(), rows, "run this test with CONFIG_DOCS=overwrite");
+        assert_eq!(
+            table.lines().collect::<Vec<_>>(),
+            rows,
+            "run this test with CONFIG_DOCS=overwrite"
+        );
     }
 }

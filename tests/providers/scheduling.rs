@@ -16,30 +16,70 @@ over_each_peer! {
 async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
     const HOUR: Duration = Duration::from_secs(3_600);
     let (q, other) = (peer.queue("q"), peer.queue("other"));
-    let options = if peer.kind == Kind::ActiveMq { "jms.schedulerSupport=true" } else { "" };
+    let options = if peer.kind == Kind::ActiveMq {
+        "jms.schedulerSupport=true"
+    } else {
+        ""
+    };
     let template = JmsTemplate::builder(peer.factory(options)).build().unwrap();
     let listed = async |queue| {
-        let mut ids: Vec<_> =
-            or_timeout(template.scheduled(queue)).await.unwrap().into_iter().map(|it| it.id).collect();
+        let mut ids: Vec<_> = or_timeout(template.scheduled(queue))
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|it| it.id)
+            .collect();
         ids.sort();
         ids
     };
     let mut ids = Vec::new();
-    for schedule in [Schedule::at(SystemTime::now() + HOUR), Schedule::every(HOUR)] {
-        ids.push(template.to(&q).schedule(schedule).convert_and_send("later").await.unwrap().to_string());
+    for schedule in [
+        Schedule::at(SystemTime::now() + HOUR),
+        Schedule::every(HOUR),
+    ] {
+        ids.push(
+            template
+                .to(&q)
+                .schedule(schedule)
+                .convert_and_send("later")
+                .await
+                .unwrap()
+                .to_string(),
+        );
     }
     ids.sort();
-    template.to(&other).delay(HOUR).convert_and_send("later").await.unwrap();
+    template
+        .to(&other)
+        .delay(HOUR)
+        .convert_and_send("later")
+        .await
+        .unwrap();
     let sent = std::mem::replace(&mut ids, listed(&q).await);
     assert_eq!(ids.len(), 2);
     // ActiveMQ generates its own job ids.
-    assert!(ids == sent || !peer.is_corriere(), "{ids:?} differ from {sent:?}");
+    assert!(
+        ids == sent || !peer.is_corriere(),
+        "{ids:?} differ from {sent:?}"
+    );
     for is_scheduled in [true, false] {
-        let is_found = or_timeout(template.cancel_scheduled(&q, &ids[1])).await.unwrap();
+        let is_found = or_timeout(template.cancel_scheduled(&q, &ids[1]))
+            .await
+            .unwrap();
         // ActiveMQ does not report the result.
         assert_eq!(is_found, is_scheduled || !peer.is_corriere());
         assert_eq!(listed(&q).await, ids[..1]);
     }
-    template.to(&q).delay(Duration::ZERO).convert_and_send("now").await.unwrap();
-    assert_eq!(or_timeout(template.receive_and_convert_from::<String>(&q)).await.unwrap().unwrap(), "now");
+    template
+        .to(&q)
+        .delay(Duration::ZERO)
+        .convert_and_send("now")
+        .await
+        .unwrap();
+    assert_eq!(
+        or_timeout(template.receive_and_convert_from::<String>(&q))
+            .await
+            .unwrap()
+            .unwrap(),
+        "now"
+    );
 }

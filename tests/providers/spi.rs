@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{
-    AcknowledgeMode, Capability, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
-    Dispatch, Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind, SubscriptionOptions,
-    provider_for,
+    AcknowledgeMode, Capability, Command, Confirmation, ConnectOptions, Credit, Cursor,
+    DeliverySink, Dispatch, Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind,
+    SubscriptionOptions, provider_for,
 };
 use corriere_core::{ConnectionId, Destination};
 
@@ -46,10 +46,19 @@ impl Client {
         let provider = provider_for(scheme, address.trim_start_matches('/')).unwrap();
         let (id, sink) = (ConnectionId::unique(), Arc::new(RecordingSink::default()));
         let options = ConnectOptions::new(id.clone());
-        let connection = or_timeout(provider.connect(options, sink.clone())).await.unwrap();
-        let client = Self { id, sink, connection };
+        let connection = or_timeout(provider.connect(options, sink.clone()))
+            .await
+            .unwrap();
+        let client = Self {
+            id,
+            sink,
+            connection,
+        };
         client
-            .request(Command::OpenSession { session: SESSION, mode: AcknowledgeMode::Client })
+            .request(Command::OpenSession {
+                session: SESSION,
+                mode: AcknowledgeMode::Client,
+            })
             .await
             .unwrap();
         client
@@ -78,7 +87,10 @@ impl Client {
             subscription: SubscriptionId(number),
             session: SESSION,
             destination: destination.clone(),
-            credit: Credit::Window { prefetch: 10, extension: Some(5) },
+            credit: Credit::Window {
+                prefetch: 10,
+                extension: Some(5),
+            },
             selector: None,
             is_exclusive: false,
             priority: 0,
@@ -90,24 +102,40 @@ impl Client {
             cursor: Cursor::default(),
             options: SubscriptionOptions::default(),
         };
-        self.request(Command::OpenSubscription(Box::new(subscribe))).await
+        self.request(Command::OpenSubscription(Box::new(subscribe)))
+            .await
     }
 
     /// Waits until at least `count` messages have been delivered, and returns their text bodies.
     pub(crate) async fn texts(&self, count: usize) -> Vec<String> {
         eventually("the deliveries", || {
             let received = self.sink.deliveries.lock().unwrap().len();
-            if received >= count { Ok(()) } else { Err(format!("{received} messages")) }
+            if received >= count {
+                Ok(())
+            } else {
+                Err(format!("{received} messages"))
+            }
         })
         .await;
         let deliveries = self.sink.deliveries.lock().unwrap();
-        deliveries.iter().map(|dispatch| text(&dispatch.message).to_owned()).collect()
+        deliveries
+            .iter()
+            .map(|dispatch| text(&dispatch.message).to_owned())
+            .collect()
     }
 
-    pub(crate) async fn wait_for_event(&self, description: &str, predicate: impl Fn(&Event) -> bool) {
+    pub(crate) async fn wait_for_event(
+        &self,
+        description: &str,
+        predicate: impl Fn(&Event) -> bool,
+    ) {
         eventually(description, || {
             let events = self.sink.events.lock().unwrap();
-            if events.iter().any(&predicate) { Ok(()) } else { Err(format!("{events:?}")) }
+            if events.iter().any(&predicate) {
+                Ok(())
+            } else {
+                Err(format!("{events:?}"))
+            }
         })
         .await;
     }
@@ -116,5 +144,11 @@ impl Client {
 /// Asserts that the peer explicitly rejected an unsupported feature.
 pub(crate) fn assert_unsupported<T: std::fmt::Debug>(outcome: Result<T, ProviderError>) {
     let error = outcome.unwrap_err();
-    assert!(matches!(error, ProviderError::Unsupported(_) | ProviderError::Remote { .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            ProviderError::Unsupported(_) | ProviderError::Remote { .. }
+        ),
+        "{error}"
+    );
 }

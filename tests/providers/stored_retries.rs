@@ -11,7 +11,9 @@ use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use corriere::service::State;
 use corriere_container::internal::ListenerContainerInternals;
-use corriere_container::stored_retries::{POLL_INTERVAL, RetryState, RetryStore, StoredRetry, Wait};
+use corriere_container::stored_retries::{
+    POLL_INTERVAL, RetryState, RetryStore, StoredRetry, Wait,
+};
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Timestamp, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
@@ -44,27 +46,45 @@ impl Service {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let queue = format!("waits_{}", NUMBER.fetch_add(1, Ordering::Relaxed));
         let database = create_database(&queue);
-        let request = if database.starts_with("sqlite:") { "store_retries = true" } else { "" };
+        let request = if database.starts_with("sqlite:") {
+            "store_retries = true"
+        } else {
+            ""
+        };
         let config = format!(
             "connection_factories.default.url = '{broker}'\nlistener_containers.default.redelivery = 'patient'\n\
              listeners.hooks.queue = '{queue}'\nlisteners.hooks.dead_letter_queue = 'DLQ.{queue}'\n\
              [data_sources.db]\nurl = '{database}'\n{request}"
         );
-        Self { config: config.replace("GROUP", &queue), queue }
+        Self {
+            config: config.replace("GROUP", &queue),
+            queue,
+        }
     }
 
     async fn start(&self, listener: ListenerDef) -> Running {
-        let app = or_timeout(Box::pin(application_builder(&self.config).listeners([listener]).start()))
-            .await
+        let app = or_timeout(Box::pin(
+            application_builder(&self.config)
+                .listeners([listener])
+                .start(),
+        ))
+        .await
+        .unwrap();
+        let (table, owner) = app
+            .listener_registry()
+            .get("hooks")
+            .unwrap()
+            .stored_retries()
             .unwrap();
-        let (table, owner) = app.listener_registry().get("hooks").unwrap().stored_retries().unwrap();
         Running { app, table, owner }
     }
 
     async fn send(&self, running: &Running, numbers: impl IntoIterator<Item = u64>) {
         let template = running.app.template().unwrap();
         for numbers in Vec::from_iter(numbers).chunks(1_000) {
-            or_timeout(template.to(&*self.queue).convert_and_send_batch(numbers)).await.unwrap();
+            or_timeout(template.to(&*self.queue).convert_and_send_batch(numbers))
+                .await
+                .unwrap();
         }
     }
 }
@@ -104,7 +124,10 @@ impl Running {
             error: "down".to_owned(),
             state: RetryState::Retrying,
         };
-        self.table.add(&self.owner, &[(&message, wait)]).await.unwrap();
+        self.table
+            .add(&self.owner, &[(&message, wait)])
+            .await
+            .unwrap();
     }
 
     async fn end_delays(&self, rows: &[StoredRetry]) {
@@ -120,7 +143,8 @@ impl Running {
                 let summary = letters.dead("hooks").causes().await.unwrap();
                 if summary.messages > 0 {
                     assert!(
-                        summary.messages == 1 && summary.groups.iter().all(|it| it.cause.contains(cause)),
+                        summary.messages == 1
+                            && summary.groups.iter().all(|it| it.cause.contains(cause)),
                         "{summary:?}"
                     );
                     return;
@@ -136,11 +160,18 @@ async fn message_keeps_its_schedule_attempts_and_identity_across_a_restart(servi
     let calls = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&calls);
     let listener = ListenerDef::new("hooks", move |delivery: Delivery| {
-        let (count, offset) =
-            (delivery.delivery_count(), delivery.native_record().and_then(NativeRecord::offset));
-        log.lock()
-            .unwrap()
-            .push((count, (identity::of(&delivery), delivery.headers().jms_message_id(), offset)));
+        let (count, offset) = (
+            delivery.delivery_count(),
+            delivery.native_record().and_then(NativeRecord::offset),
+        );
+        log.lock().unwrap().push((
+            count,
+            (
+                identity::of(&delivery),
+                delivery.headers().jms_message_id(),
+                offset,
+            ),
+        ));
         ready(Err::<(), _>(ListenerError::retry_after(
             if count == 1 { Duration::ZERO } else { HOUR },
             "down",
@@ -153,18 +184,28 @@ async fn message_keeps_its_schedule_attempts_and_identity_across_a_restart(servi
     or_timeout(running.app.stop()).await;
 
     let running = service.start(listener).await;
-    running.rows_when(|rows| rows[0].due_at == stored[0].due_at).await;
+    running
+        .rows_when(|rows| rows[0].due_at == stored[0].due_at)
+        .await;
     for failures in 2..=3 {
-        running.end_delays(&running.rows_when(|rows| rows[0].failures == failures).await).await;
+        running
+            .end_delays(&running.rows_when(|rows| rows[0].failures == failures).await)
+            .await;
     }
     running.rows_when(<[_]>::is_empty).await;
     running.wait_for_dead_letter("down").await;
     or_timeout(running.app.stop()).await;
     let calls = calls.lock().unwrap();
-    assert_eq!(*calls, Vec::from_iter((1..=4).map(|count| (count, calls[0].1.clone()))));
+    assert_eq!(
+        *calls,
+        Vec::from_iter((1..=4).map(|count| (count, calls[0].1.clone())))
+    );
 }
 
-async fn postponed_batch_returns_as_one_and_is_halved_if_it_fails(service: Service, ack: &'static str) {
+async fn postponed_batch_returns_as_one_and_is_halved_if_it_fails(
+    service: Service,
+    ack: &'static str,
+) {
     let batches = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&batches);
     let listener = ListenerDef::new("hooks", move |batch: Batch<u64>| {
@@ -176,7 +217,10 @@ async fn postponed_batch_returns_as_one_and_is_halved_if_it_fails(service: Servi
             _ => Ok(()),
         })
     });
-    let listener = listener.set("ack", ack).set("batch.size", "4").set("batch.linger", "1h");
+    let listener = listener
+        .set("ack", ack)
+        .set("batch.size", "4")
+        .set("batch.linger", "1h");
     let running = service.start(listener).await;
     service.send(&running, 1..=4).await;
     let rows = running.rows_when(|rows| rows.len() == 4).await;
@@ -189,37 +233,69 @@ async fn postponed_batch_returns_as_one_and_is_halved_if_it_fails(service: Servi
     or_timeout(running.app.stop()).await;
     assert_eq!(
         *batches.lock().unwrap(),
-        [&[1, 2, 3, 4][..], &[1, 2, 3, 4], &[1, 2], &[3, 4], &[3], &[4]],
+        [
+            &[1, 2, 3, 4][..],
+            &[1, 2, 3, 4],
+            &[1, 2],
+            &[3, 4],
+            &[3],
+            &[4]
+        ],
         "{ack}"
     );
 }
 
 async fn operator_finds_and_changes_stored_messages(service: Service) {
-    let listener =
-        ListenerDef::new("hooks", async |_: u64| Err::<(), _>(ListenerError::retry_after(HOUR, "down")));
+    let listener = ListenerDef::new("hooks", async |_: u64| {
+        Err::<(), _>(ListenerError::retry_after(HOUR, "down"))
+    });
     let running = service.start(listener).await;
     service.send(&running, [1, 4711, 3]).await;
     running.rows_when(|rows| rows.len() == 3).await;
     let messages = running.app.service();
-    let retries = messages.listener("hooks").unwrap().messages(State::Retrying);
+    let retries = messages
+        .listener("hooks")
+        .unwrap()
+        .messages(State::Retrying);
     or_timeout(async {
-        while messages.queues().await.unwrap()[0].count(State::Retrying).unwrap().messages != 3 {
+        while messages.queues().await.unwrap()[0]
+            .count(State::Retrying)
+            .unwrap()
+            .messages
+            != 3
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
     .await;
 
     let page = retries.clone().search("4711").list().await.unwrap();
-    let [found] = page.messages.as_slice() else { panic!("{page:?}") };
-    assert!(found.attempts == Some(1) && found.last_error.as_ref().unwrap().contains("down"), "{found:?}");
+    let [found] = page.messages.as_slice() else {
+        panic!("{page:?}")
+    };
+    assert!(
+        found.attempts == Some(1) && found.last_error.as_ref().unwrap().contains("down"),
+        "{found:?}"
+    );
     retries.clone().ids([&found.id]).run_now().await.unwrap();
-    running.rows_when(|rows| rows.iter().any(|row| row.failures == 2)).await;
+    running
+        .rows_when(|rows| rows.iter().any(|row| row.failures == 2))
+        .await;
     retries.clone().ids([&found.id]).delete().await.unwrap();
     assert_eq!(retries.cause("down").delete().await.unwrap().succeeded, 2);
 
     // These have lost their listener, and are enough for the instances to share their count.
-    let wait = Wait { delay: HOUR, failures: 1, error: "down".to_owned(), state: RetryState::Retrying };
-    running.table.add("queue://former", &vec![(&found.message, wait); 1_000]).await.unwrap();
+    let wait = Wait {
+        delay: HOUR,
+        failures: 1,
+        error: "down".to_owned(),
+        state: RetryState::Retrying,
+    };
+    running
+        .table
+        .add("queue://former", &vec![(&found.message, wait); 1_000])
+        .await
+        .unwrap();
     let former = or_timeout(async {
         loop {
             if let Some(former) = messages.queues().await.unwrap().into_iter().nth(1) {
@@ -232,18 +308,31 @@ async fn operator_finds_and_changes_stored_messages(service: Service) {
     // The first count is written for the others, and the second is read back.
     for _ in 0..2 {
         tokio::time::sleep(POLL_INTERVAL).await;
-        assert_eq!(messages.queues().await.unwrap()[1].count(State::Retrying).unwrap().messages, 1_000);
+        assert_eq!(
+            messages.queues().await.unwrap()[1]
+                .count(State::Retrying)
+                .unwrap()
+                .messages,
+            1_000
+        );
     }
     assert_eq!(
-        messages.queue(&former.name).messages(State::Retrying).delete().await.unwrap().succeeded,
+        messages
+            .queue(&former.name)
+            .messages(State::Retrying)
+            .delete()
+            .await
+            .unwrap()
+            .succeeded,
         1_000
     );
     or_timeout(running.app.stop()).await;
 }
 
 async fn stored_message_expires(service: Service) {
-    let listener =
-        ListenerDef::new("hooks", async |_: u64| Err::<(), _>(ListenerError::postpone(HOUR, "later")));
+    let listener = ListenerDef::new("hooks", async |_: u64| {
+        Err::<(), _>(ListenerError::postpone(HOUR, "later"))
+    });
     let running = service.start(listener).await;
     let mut message = Message::from_text("1");
     message.headers_mut().expiration = Some(Timestamp(1));
@@ -253,7 +342,8 @@ async fn stored_message_expires(service: Service) {
 }
 
 async fn short_postponements_add_up_to_a_stored_retry(service: Service) {
-    let postpone = async |_: u64| Err::<(), _>(ListenerError::postpone(Duration::from_secs(5), "not ready"));
+    let postpone =
+        async |_: u64| Err::<(), _>(ListenerError::postpone(Duration::from_secs(5), "not ready"));
     let running = service.start(ListenerDef::new("hooks", postpone)).await;
     service.send(&running, [1]).await;
     running.rows_when(|rows| rows.len() == 1).await;
@@ -263,7 +353,11 @@ async fn short_postponements_add_up_to_a_stored_retry(service: Service) {
 /// Fails every message for an hour, except 0.
 fn failing_listener() -> ListenerDef {
     let listener = ListenerDef::new("hooks", async |number: u64| {
-        if number == 0 { Ok(()) } else { Err(ListenerError::retry_after(HOUR, "down")) }
+        if number == 0 {
+            Ok(())
+        } else {
+            Err(ListenerError::retry_after(HOUR, "down"))
+        }
     });
     listener.set("concurrency", "8-8")
 }
@@ -271,16 +365,26 @@ fn failing_listener() -> ListenerDef {
 /// The process that [`failures_stop_no_healthy_message_and_survive_a_kill`] kills.
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_service() {
-    let Ok(config) = std::env::var(CHILD_CONFIG) else { return };
-    let _app = application_builder(&config).listeners([failing_listener()]).start().await.unwrap();
+    let Ok(config) = std::env::var(CHILD_CONFIG) else {
+        return;
+    };
+    let _app = application_builder(&config)
+        .listeners([failing_listener()])
+        .start()
+        .await
+        .unwrap();
     tokio::time::sleep(HOUR).await;
 }
 
 async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, count: u64) {
-    let running = service.start(failing_listener().set("auto_start", "false")).await;
+    let running = service
+        .start(failing_listener().set("auto_start", "false"))
+        .await;
     service.send(&running, 1..=count).await;
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "stored_retries::failing_service"]).env(CHILD_CONFIG, &service.config);
+    command
+        .args(["--exact", "stored_retries::failing_service"])
+        .env(CHILD_CONFIG, &service.config);
     let child = KillOnDrop(command.spawn().unwrap());
     running.wait_for_count(count / 5).await;
     let early = memory_kib(&child);
@@ -294,10 +398,20 @@ async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, c
 
     // This stands for a process that has died in the first message's retry.
     running.end_delays(&before[..1]).await;
-    assert_eq!(running.table.claim(&running.owner, "crashed", 10, false).await.unwrap().len(), 1);
+    assert_eq!(
+        running
+            .table
+            .claim(&running.owner, "crashed", 10, false)
+            .await
+            .unwrap()
+            .len(),
+        1
+    );
 
     service.send(&running, [0; 10]).await;
-    or_timeout(running.app.listener_registry().start("hooks")).await.unwrap();
+    or_timeout(running.app.listener_registry().start("hooks"))
+        .await
+        .unwrap();
     let container = running.app.listener_registry().get("hooks").unwrap();
     while container.status().handled < 10 {
         let failed = container.status().failed;
@@ -308,11 +422,17 @@ async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, c
     }
     let after = running
         .rows_when(|rows| {
-            rows.iter().any(|row| row.id == before[0].id && row.failures == before[0].failures + 1)
+            rows.iter()
+                .any(|row| row.id == before[0].id && row.failures == before[0].failures + 1)
         })
         .await;
     for row in &before[1..20] {
-        assert!(after.iter().any(|it| (it.id, it.due_at) == (row.id, row.due_at)), "{row:?}");
+        assert!(
+            after
+                .iter()
+                .any(|it| (it.id, it.due_at) == (row.id, row.due_at)),
+            "{row:?}"
+        );
     }
     or_timeout(async {
         while (stored_numbers(&running).await.len() as u64) < count {
@@ -325,34 +445,56 @@ async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, c
 
 fn memory_kib(process: &KillOnDrop) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process.0.id())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .unwrap();
     line.trim_end_matches("kB").trim().parse().unwrap()
 }
 
 async fn stored_numbers(running: &Running) -> BTreeSet<String> {
     let (mut numbers, mut after) = (BTreeSet::new(), 0);
     loop {
-        let rows = running.table.list(&running.owner, after, None, 1_000).await.unwrap();
-        let Some(last) = rows.last() else { return numbers };
+        let rows = running
+            .table
+            .list(&running.owner, after, None, 1_000)
+            .await
+            .unwrap();
+        let Some(last) = rows.last() else {
+            return numbers;
+        };
         after = last.id;
-        numbers.extend(rows.iter().map(|row| row.message.as_text().unwrap().unwrap().to_owned()));
+        numbers.extend(
+            rows.iter()
+                .map(|row| row.message.as_text().unwrap().unwrap().to_owned()),
+        );
     }
 }
 
 async fn retries_that_are_always_due_take_turns_with_new_messages(service: Service) {
     let listener = ListenerDef::new("hooks", async |number: u64| {
-        if number == 0 { Ok(()) } else { Err(ListenerError::retry_after(Duration::ZERO, "down")) }
+        if number == 0 {
+            Ok(())
+        } else {
+            Err(ListenerError::retry_after(Duration::ZERO, "down"))
+        }
     });
     // Another retry is on offer whenever the limit allows a call.
     let listener = listener.set("redelivery.maximum_redeliveries", "1000000");
-    let config = format!("listeners.hooks.rate_limit = {{ messages = 10 }}\n{}", service.config);
+    let config = format!(
+        "listeners.hooks.rate_limit = {{ messages = 10 }}\n{}",
+        service.config
+    );
     let service = Service { config, ..service };
     let running = service.start(listener).await;
     running.add_due(&service, Message::from_text("1")).await;
     let container = running.app.listener_registry().get("hooks").unwrap();
     wait_until("the retries have begun", || container.status().failed > 5).await;
     service.send(&running, [0; 5]).await;
-    wait_until("the healthy messages have passed", || container.status().handled == 5).await;
+    wait_until("the healthy messages have passed", || {
+        container.status().handled == 5
+    })
+    .await;
     or_timeout(running.app.stop()).await;
 }
 
@@ -372,8 +514,13 @@ async fn handler_is_told_when_its_stored_retry_has_lost_its_lease(service: Servi
     // Another instance does this when it has missed the renewals for long enough.
     let is_postgres = service.config.contains("url = 'postgres");
     let schema = if is_postgres { "corriere_queues." } else { "" };
-    let delete = sqlx::AssertSqlSafe(format!("DELETE FROM {schema}corriere_service WHERE kind = 'lease'"));
-    sqlx::query(delete).execute(&running.app.bean::<sqlx::AnyPool>("db").unwrap()).await.unwrap();
+    let delete = sqlx::AssertSqlSafe(format!(
+        "DELETE FROM {schema}corriere_service WHERE kind = 'lease'"
+    ));
+    sqlx::query(delete)
+        .execute(&running.app.bean::<sqlx::AnyPool>("db").unwrap())
+        .await
+        .unwrap();
     assert_eq!(or_timeout(events.recv()).await, Some("told"));
     or_timeout(running.app.stop()).await;
 }
@@ -387,14 +534,25 @@ async fn results_of_a_retry(service: Service, has_data_source: bool) -> Vec<Stri
         Err(ListenerError::retry_after(Duration::from_secs(9), "down"))
     });
     let outputs = format!("{}_outputs", service.queue);
-    let listener =
-        listener.set("send_to", outputs.clone().leak() as &str).set("redelivery.maximum_redeliveries", "1");
-    let config =
-        if has_data_source { &service.config } else { service.config.split("[data_sources").next().unwrap() };
-    let app = or_timeout(Box::pin(application_builder(config).listeners([listener]).start())).await.unwrap();
+    let listener = listener
+        .set("send_to", outputs.clone().leak() as &str)
+        .set("redelivery.maximum_redeliveries", "1");
+    let config = if has_data_source {
+        &service.config
+    } else {
+        service.config.split("[data_sources").next().unwrap()
+    };
+    let app = or_timeout(Box::pin(
+        application_builder(config).listeners([listener]).start(),
+    ))
+    .await
+    .unwrap();
     let container = app.listener_registry().get("hooks").unwrap();
     or_timeout(container.ready()).await;
-    let template = app.template().unwrap().with_receive_timeout(Duration::from_secs(60));
+    let template = app
+        .template()
+        .unwrap()
+        .with_receive_timeout(Duration::from_secs(60));
     for text in ["heals", "fails"] {
         send_unusual_message(&template, &service.queue, text).await;
     }
@@ -430,8 +588,17 @@ async fn send_unusual_message(template: &JmsTemplate, queue: &str, text: &str) {
         message.set_property("count", 7).unwrap();
         message.set_property("region", "é").unwrap();
         message.headers_mut().message_type = Some("Hook".into());
-        let send = template.to(queue).correlation_id("order 7").reply_to(format!("{queue}_outputs"));
-        return drop(send.priority(6).time_to_live(HOUR).send(&message).await.unwrap());
+        let send = template
+            .to(queue)
+            .correlation_id("order 7")
+            .reply_to(format!("{queue}_outputs"));
+        return drop(
+            send.priority(6)
+                .time_to_live(HOUR)
+                .send(&message)
+                .await
+                .unwrap(),
+        );
     }
     let mut nested = FieldTable::default();
     nested.insert("id".into(), AMQPValue::ShortInt(7));
@@ -443,10 +610,21 @@ async fn send_unusual_message(template: &JmsTemplate, queue: &str, text: &str) {
         .with_app_id("billing".into())
         .with_headers(headers);
     let url = Peer::rabbitmq().url().to_owned();
-    let connection = lapin::Connection::connect(&url, lapin::ConnectionProperties::default()).await.unwrap();
+    let connection = lapin::Connection::connect(&url, lapin::ConnectionProperties::default())
+        .await
+        .unwrap();
     let channel = connection.create_channel().await.unwrap();
     let options = lapin::options::BasicPublishOptions::default();
-    channel.basic_publish("".into(), queue.into(), options, text.as_bytes(), properties).await.unwrap();
+    channel
+        .basic_publish(
+            "".into(),
+            queue.into(),
+            options,
+            text.as_bytes(),
+            properties,
+        )
+        .await
+        .unwrap();
     connection.close(200, "OK".into()).await.unwrap();
 }
 
@@ -454,23 +632,54 @@ async fn send_unusual_message(template: &JmsTemplate, queue: &str, text: &str) {
 fn describe(message: &Message) -> String {
     let headers = message.headers();
     let mut lines = vec![
-        format!("{:?} {:?} {:?}", message.body(), headers.correlation_id, headers.message_type),
-        format!("{:?} {:?} {:?}", headers.priority, headers.delivery_mode, headers.reply_to),
-        format!("{:?} {:?} {:?}", headers.destination, headers.expiration, headers.jms_message_id()),
+        format!(
+            "{:?} {:?} {:?}",
+            message.body(),
+            headers.correlation_id,
+            headers.message_type
+        ),
+        format!(
+            "{:?} {:?} {:?}",
+            headers.priority, headers.delivery_mode, headers.reply_to
+        ),
+        format!(
+            "{:?} {:?} {:?}",
+            headers.destination,
+            headers.expiration,
+            headers.jms_message_id()
+        ),
     ];
-    lines.extend(BTreeSet::from_iter(message.properties().iter().map(|property| format!("{property:?}"))));
-    let raw = message.native_record().into_iter().flat_map(NativeRecord::headers);
     lines.extend(BTreeSet::from_iter(
-        raw.map(|(name, value)| format!("{name}: {:?}", value.map(String::from_utf8_lossy))),
+        message
+            .properties()
+            .iter()
+            .map(|property| format!("{property:?}")),
     ));
+    let raw = message
+        .native_record()
+        .into_iter()
+        .flat_map(NativeRecord::headers);
+    lines.extend(BTreeSet::from_iter(raw.map(|(name, value)| {
+        format!("{name}: {:?}", value.map(String::from_utf8_lossy))
+    })));
     if let Some(encoded) = corriere_core::message::amqp_properties(message) {
-        lines.push(format!("{:?}", lapin::protocol::basic::parse_properties(&encoded[..]).unwrap().1));
+        lines.push(format!(
+            "{:?}",
+            lapin::protocol::basic::parse_properties(&encoded[..])
+                .unwrap()
+                .1
+        ));
     }
     // RabbitMQ adds this header if the test polls a message that is already waiting, but not if it pushes one.
-    let text = lines.join("\n").replace(r#"ShortString("x-delivery-count"): LongLongInt(0), "#, "");
+    let text = lines
+        .join("\n")
+        .replace(r#"ShortString("x-delivery-count"): LongLongInt(0), "#, "");
     let words = text.split_inclusive(|it: char| !it.is_ascii_alphanumeric() && !"-:".contains(it));
-    let is_generated = |word: &str| word.len() > 10 && word.contains(|it: char| it.is_ascii_digit());
-    words.map(|word| if is_generated(word) { "# " } else { word }).collect()
+    let is_generated =
+        |word: &str| word.len() > 10 && word.contains(|it: char| it.is_ascii_digit());
+    words
+        .map(|word| if is_generated(word) { "# " } else { word })
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -479,18 +688,36 @@ async fn retries_that_would_lose_a_guarantee_on_activemq_are_not_stored() {
     let directory = tempfile::tempdir().unwrap();
     let in_sqlite = |name: &str| format!("sqlite:{}/{name}.db", directory.path().display());
     let service = Service::new(Peer::activemq().url(), &in_sqlite);
-    let listener = ListenerDef::new("hooks", async || Err::<(), _>(ListenerError::retry_after(HOUR, "down")));
+    let listener = ListenerDef::new("hooks", async || {
+        Err::<(), _>(ListenerError::retry_after(HOUR, "down"))
+    });
     let without_queue = |service: &Service| {
-        let lines = service.config.lines().filter(|line| !line.contains("dead_letter_queue"));
-        Box::pin(application_builder(&Vec::from_iter(lines).join("\n")).listeners([listener.clone()]).start())
+        let lines = service
+            .config
+            .lines()
+            .filter(|line| !line.contains("dead_letter_queue"));
+        Box::pin(
+            application_builder(&Vec::from_iter(lines).join("\n"))
+                .listeners([listener.clone()])
+                .start(),
+        )
     };
     let error = without_queue(&service).await.unwrap_err().to_string();
-    assert!(error.contains("`dead_letter_queue`") && error.contains("`store_retries = false`"), "{error}");
+    assert!(
+        error.contains("`dead_letter_queue`") && error.contains("`store_retries = false`"),
+        "{error}"
+    );
     // Corriere's server has the same kind of URL, and keeps the retries itself.
     let server = Peer::corriere().await;
-    without_queue(&Service::new(server.url(), &in_sqlite)).await.unwrap().stop().await;
+    without_queue(&Service::new(server.url(), &in_sqlite))
+        .await
+        .unwrap()
+        .stop()
+        .await;
 
-    let running = service.start(listener.clone().set("ack", "transacted")).await;
+    let running = service
+        .start(listener.clone().set("ack", "transacted"))
+        .await;
     service.send(&running, [1]).await;
     let container = running.app.listener_registry().get("hooks").unwrap();
     wait_until("the message has failed", || container.status().failed == 1).await;
@@ -504,21 +731,30 @@ async fn retries_that_would_lose_a_guarantee_on_activemq_are_not_stored() {
 async fn stored_retries_run_after_a_change_of_the_configuration_or_health_says_why_not() {
     let nats = Nats::start(1, "");
     let directory = tempfile::tempdir().unwrap();
-    let mut service =
-        Service::new(&nats.url(), &|name| format!("sqlite:{}/{name}.db", directory.path().display()));
+    let mut service = Service::new(&nats.url(), &|name| {
+        format!("sqlite:{}/{name}.db", directory.path().display())
+    });
     let listener = ListenerDef::new("hooks", async || {});
-    let former = service.start(listener.clone().set("auto_start", "false")).await;
+    let former = service
+        .start(listener.clone().set("auto_start", "false"))
+        .await;
     former.add_due(&service, Message::from_text("1")).await;
     former.app.stop().await;
 
-    service.config = service.config.replace("store_retries = true", "store_retries = false");
+    service.config = service
+        .config
+        .replace("store_retries = true", "store_retries = false");
     let moved = Service {
-        config: service.config.replace("hooks.queue = '", "hooks.queue = 'new_"),
+        config: service
+            .config
+            .replace("hooks.queue = '", "hooks.queue = 'new_"),
         queue: String::new(),
     };
     let running = moved.start(listener.clone()).await;
     or_timeout(async {
-        while !format!("{:?}", running.app.health().readiness().await).contains("update their `source`") {
+        while !format!("{:?}", running.app.health().readiness().await)
+            .contains("update their `source`")
+        {
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     })
@@ -533,16 +769,33 @@ async fn stored_retries_run_after_a_change_of_the_configuration_or_health_says_w
 async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
     let service = || Service::new(broker, create_database);
     let in_turn = async {
-        Box::pin(message_keeps_its_schedule_attempts_and_identity_across_a_restart(service())).await;
-        let has_atomic_commits =
-            corriere_core::ConnectionFactory::from_url(broker).unwrap().profile().has_atomic_transactions;
-        for ack in if has_atomic_commits { &["auto"][..] } else { &["auto", "transacted"] } {
-            Box::pin(postponed_batch_returns_as_one_and_is_halved_if_it_fails(service(), ack)).await;
+        Box::pin(message_keeps_its_schedule_attempts_and_identity_across_a_restart(service()))
+            .await;
+        let has_atomic_commits = corriere_core::ConnectionFactory::from_url(broker)
+            .unwrap()
+            .profile()
+            .has_atomic_transactions;
+        for ack in if has_atomic_commits {
+            &["auto"][..]
+        } else {
+            &["auto", "transacted"]
+        } {
+            Box::pin(postponed_batch_returns_as_one_and_is_halved_if_it_fails(
+                service(),
+                ack,
+            ))
+            .await;
         }
         Box::pin(stored_message_expires(service())).await;
-        Box::pin(handler_is_told_when_its_stored_retry_has_lost_its_lease(service())).await;
+        Box::pin(handler_is_told_when_its_stored_retry_has_lost_its_lease(
+            service(),
+        ))
+        .await;
         Box::pin(operator_finds_and_changes_stored_messages(service())).await;
-        Box::pin(retries_that_are_always_due_take_turns_with_new_messages(service())).await;
+        Box::pin(retries_that_are_always_due_take_turns_with_new_messages(
+            service(),
+        ))
+        .await;
     };
     let same = async {
         let with = Box::pin(results_of_a_retry(service(), true));
@@ -553,7 +806,10 @@ async fn run_scenarios(broker: &str, create_database: &dyn Fn(&str) -> String) {
         in_turn,
         same,
         Box::pin(short_postponements_add_up_to_a_stored_retry(service())),
-        Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service(), 1_200))
+        Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(
+            service(),
+            1_200
+        ))
     );
 }
 
@@ -566,7 +822,10 @@ fn in_postgres(name: &str) -> String {
 async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
     let (nats, mut database) = (Nats::start(1, ""), Database::postgres());
     let service = Service::new(&nats.url(), &|name| database.create(name));
-    let (calls, may_end) = (Arc::new(AtomicU64::new(0)), Arc::new(tokio::sync::Notify::new()));
+    let (calls, may_end) = (
+        Arc::new(AtomicU64::new(0)),
+        Arc::new(tokio::sync::Notify::new()),
+    );
     let shared = (Arc::clone(&calls), Arc::clone(&may_end));
     let listener = ListenerDef::new("hooks", move |number: u64| {
         let (calls, may_end) = shared.clone();
@@ -574,25 +833,44 @@ async fn database_outage_stops_no_healthy_message_and_repeats_no_stored_one() {
             if number == 1 && calls.fetch_add(1, Ordering::SeqCst) == 0 {
                 may_end.notified().await;
             }
-            if number == 2 { Err(ListenerError::retry_after(Duration::from_secs(9), "down")) } else { Ok(()) }
+            if number == 2 {
+                Err(ListenerError::retry_after(Duration::from_secs(9), "down"))
+            } else {
+                Ok(())
+            }
         }
     });
     let running = service.start(listener.set("concurrency", "2-2")).await;
     running.add_due(&service, Message::from_text("1")).await;
-    wait_until("the stored retry runs", || calls.load(Ordering::SeqCst) == 1).await;
+    wait_until("the stored retry runs", || {
+        calls.load(Ordering::SeqCst) == 1
+    })
+    .await;
 
     database.stop();
     may_end.notify_one();
     service.send(&running, [2, 0]).await;
     let container = running.app.listener_registry().get("hooks").unwrap();
-    wait_until("all three have run", || container.status().handled == 2 && container.status().failed > 0)
-        .await;
-    wait_until("health tells", || container.status().problem().is_some_and(|it| it.contains("data source")))
-        .await;
+    wait_until("all three have run", || {
+        container.status().handled == 2 && container.status().failed > 0
+    })
+    .await;
+    wait_until("health tells", || {
+        container
+            .status()
+            .problem()
+            .is_some_and(|it| it.contains("data source"))
+    })
+    .await;
 
     database.start();
-    wait_until("the outage is over", || container.status().problem().is_none()).await;
-    running.rows_when(|rows| rows.len() == 1 && rows[0].message.as_text().unwrap() == Some("2")).await;
+    wait_until("the outage is over", || {
+        container.status().problem().is_none()
+    })
+    .await;
+    running
+        .rows_when(|rows| rows.len() == 1 && rows[0].message.as_text().unwrap() == Some("2"))
+        .await;
     assert_eq!(calls.load(Ordering::SeqCst), 1);
     or_timeout(running.app.stop()).await;
 }
@@ -609,7 +887,10 @@ async fn start_a_stored_retry(service: &Service) -> (Running, Arc<tokio::sync::N
     });
     let running = service.start(listener).await;
     running.add_due(service, Message::from_text("1")).await;
-    wait_until("the stored retry runs", || calls.load(Ordering::SeqCst) == 1).await;
+    wait_until("the stored retry runs", || {
+        calls.load(Ordering::SeqCst) == 1
+    })
+    .await;
     (running, may_end)
 }
 
@@ -622,10 +903,15 @@ async fn finished_retry_spares_a_new_row_with_its_id() {
     let sql = |sql| shared_postgres().execute(&service.queue, sql);
 
     // A promoted replica has missed the row, and has given its id to another.
-    sql("UPDATE corriere_queues.corriere_retries SET due_at = due_at + 3600000, holder = '', claims = 0");
+    sql(
+        "UPDATE corriere_queues.corriere_retries SET due_at = due_at + 3600000, holder = '', claims = 0",
+    );
     may_end.notify_one();
     or_timeout(running.app.stop()).await;
-    assert_eq!(sql("SELECT count(*) FROM corriere_queues.corriere_retries"), "1");
+    assert_eq!(
+        sql("SELECT count(*) FROM corriere_queues.corriere_retries"),
+        "1"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -640,12 +926,18 @@ async fn stop_during_an_outage_waits_to_delete_a_finished_retry() {
     may_end.notify_one();
     let container = running.app.listener_registry().get("hooks").unwrap();
     let early_stop = tokio::time::timeout(Duration::from_secs(3), container.stop()).await;
-    assert!(early_stop.is_err(), "the listener has given up on the database");
+    assert!(
+        early_stop.is_err(),
+        "the listener has given up on the database"
+    );
 
     database.start();
     or_timeout(running.app.stop()).await;
     assert_eq!(
-        database.execute(&service.queue, "SELECT count(*) FROM corriere_queues.corriere_retries"),
+        database.execute(
+            &service.queue,
+            "SELECT count(*) FROM corriere_queues.corriere_retries"
+        ),
         "0"
     );
 }
@@ -655,16 +947,30 @@ async fn stop_during_an_outage_waits_to_delete_a_finished_retry() {
 async fn state_of_a_stored_retry_does_not_depend_on_the_text_of_its_error() {
     let nats = Nats::start(1, "");
     let service = Service::new(&nats.url(), &in_postgres);
-    let running = service.start(ListenerDef::new("hooks", async |_: u64| {})).await;
+    let running = service
+        .start(ListenerDef::new("hooks", async |_: u64| {}))
+        .await;
     let mut message = Message::from_text("1");
     message.headers_mut().destination = Some(queue(&service.queue));
 
     for (state, error) in [
-        (RetryState::Retrying, "waits for its dead-letter queue: down"),
+        (
+            RetryState::Retrying,
+            "waits for its dead-letter queue: down",
+        ),
         (RetryState::DeadLettering, "rejected"),
     ] {
-        let wait = Wait { delay: Duration::ZERO, failures: 1, error: error.to_owned(), state };
-        running.table.add(&running.owner, &[(&message, wait)]).await.unwrap();
+        let wait = Wait {
+            delay: Duration::ZERO,
+            failures: 1,
+            error: error.to_owned(),
+            state,
+        };
+        running
+            .table
+            .add(&running.owner, &[(&message, wait)])
+            .await
+            .unwrap();
     }
     running.rows_when(<[_]>::is_empty).await;
 
@@ -684,13 +990,20 @@ async fn abandoned_insert_stores_no_retry() {
 
     let (nats, database) = (Nats::start(1, ""), Database::postgres());
     let service = Service::new(&nats.url(), &|_| database.url());
-    let running = service.start(ListenerDef::new("hooks", async |_: u64| {})).await;
+    let running = service
+        .start(ListenerDef::new("hooks", async |_: u64| {}))
+        .await;
     let mut blocker = PgConnection::connect(&database.url()).await.unwrap();
     let mut message = Message::from_text("1");
     message.headers_mut().destination = Some(queue(&service.queue));
     let rows = [(
         &message,
-        Wait { delay: HOUR, failures: 1, error: "down".to_owned(), state: RetryState::Retrying },
+        Wait {
+            delay: HOUR,
+            failures: 1,
+            error: "down".to_owned(),
+            state: RetryState::Retrying,
+        },
     )];
     // Prepares the statement on each connection. Otherwise the lock would stop it before its values are sent.
     for _ in 0..20 {
@@ -699,7 +1012,11 @@ async fn abandoned_insert_stores_no_retry() {
 
     blocker.execute(LOCK).await.unwrap();
     let insert = running.table.add(&running.owner, &rows);
-    assert!(tokio::time::timeout(Duration::from_secs(1), insert).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), insert)
+            .await
+            .is_err()
+    );
     blocker.execute("COMMIT").await.unwrap();
     // Waits for the end of the insert.
     or_timeout(blocker.execute(LOCK)).await.unwrap();
@@ -723,8 +1040,10 @@ async fn retries_of_rabbitmq_wait_in_postgres() {
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn retries_of_activemq_wait_in_sqlite() {
     let directory = tempfile::tempdir().unwrap();
-    run_scenarios(Peer::activemq().url(), &|name| format!("sqlite:{}/{name}.db", directory.path().display()))
-        .await;
+    run_scenarios(Peer::activemq().url(), &|name| {
+        format!("sqlite:{}/{name}.db", directory.path().display())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -743,10 +1062,17 @@ async fn retries_of_nats_wait_in_mariadb() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs every broker and PostgreSQL; run `cargo xtask release-check slow`"]
 async fn fifty_thousand_failures_stop_no_healthy_message() {
-    let brokers = [kafka_url(), Peer::activemq().url().to_owned(), Peer::rabbitmq().url().to_owned()];
+    let brokers = [
+        kafka_url(),
+        Peer::activemq().url().to_owned(),
+        Peer::rabbitmq().url().to_owned(),
+    ];
     for broker in &brokers {
         let service = Service::new(broker, &in_postgres);
-        Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(service, 50_000)).await;
+        Box::pin(failures_stop_no_healthy_message_and_survive_a_kill(
+            service, 50_000,
+        ))
+        .await;
         println!("{broker} has passed");
     }
 }

@@ -5,7 +5,9 @@ use corriere_core::message::{MapBody, StreamBody};
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Body, Message, MessageError, Release, SendOptions, Value};
 
-use crate::peer::{DeliverySummary, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries};
+use crate::peer::{
+    DeliverySummary, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries,
+};
 
 over_each_peer! {
     text_body_is_still_readable_after_reading_it_as_the_wrong_type,
@@ -23,10 +25,21 @@ async fn text_body_is_still_readable_after_reading_it_as_the_wrong_type(peer: &P
         let received = next(&consumer).await;
         let rejected = received.as_bytes().unwrap_err();
         assert!(
-            matches!(rejected, MessageError::Format { found: "text", expected: "bytes", .. }),
+            matches!(
+                rejected,
+                MessageError::Format {
+                    found: "text",
+                    expected: "bytes",
+                    ..
+                }
+            ),
             "{rejected}"
         );
-        assert_eq!((received.as_text(), received.delivery_count()), (Ok(Some("m1")), 1), "{mode:?}");
+        assert_eq!(
+            (received.as_text(), received.delivery_count()),
+            (Ok(Some("m1")), 1),
+            "{mode:?}"
+        );
         assert_eq!(
             receive_summaries(&consumer, 1).await,
             first_deliveries(2..=2),
@@ -46,17 +59,28 @@ async fn first_conversion_failure_does_not_set_the_redelivered_flag_in_auto_ack_
         peer.send_numbered(&q, 2).await;
         let session = peer.session(mode).await;
         let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-        let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+        let delivery = or_timeout(consumer.receive_unacked())
+            .await
+            .unwrap()
+            .unwrap();
         delivery.as_bytes().unwrap_err();
         let cause = Cause::failure("no bytes").with_kind(CauseKind::Conversion);
-        or_timeout(delivery.release(Release::Redeliver { delay: None, cause })).await.unwrap();
-        assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2), "{mode:?}");
+        or_timeout(delivery.release(Release::Redeliver { delay: None, cause }))
+            .await
+            .unwrap();
+        assert_eq!(
+            receive_summaries(&consumer, 2).await,
+            first_deliveries(1..=2),
+            "{mode:?}"
+        );
         or_timeout(session.close()).await.unwrap();
         assert_eq!(peer.drain(&q, 0).await, [], "{mode:?}");
     }
 }
 
-async fn conversion_failure_increments_the_delivery_count_in_client_and_transacted_modes(peer: &Peer) {
+async fn conversion_failure_increments_the_delivery_count_in_client_and_transacted_modes(
+    peer: &Peer,
+) {
     for mode in [Client, Transacted] {
         let q = peer.queue(&format!("{mode:?}"));
         peer.send_numbered(&q, 2).await;
@@ -75,7 +99,11 @@ async fn conversion_failure_increments_the_delivery_count_in_client_and_transact
         } else {
             or_timeout(session.recover()).await.unwrap();
         }
-        assert_eq!(receive_summaries(&consumer, 2).await, [nth("m1", 2), nth("m2", 2)], "{mode:?}");
+        assert_eq!(
+            receive_summaries(&consumer, 2).await,
+            [nth("m1", 2), nth("m2", 2)],
+            "{mode:?}"
+        );
         or_timeout(session.close()).await.unwrap();
     }
 }
@@ -111,7 +139,9 @@ async fn missing_null_and_empty_bodies_stay_distinct(peer: &Peer) {
         (Message::from_map(map), "..x.."),
         (Message::from_stream(stream), "...x."),
     ] {
-        or_timeout(session.send(&q, &sent, &SendOptions::default())).await.unwrap();
+        or_timeout(session.send(&q, &sent, &SendOptions::default()))
+            .await
+            .unwrap();
         let received = next(&consumer).await;
         assert_eq!(accessor_results(&received), expected, "{:?}", sent.body());
         assert_eq!(received.body(), sent.body());

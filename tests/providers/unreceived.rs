@@ -18,32 +18,65 @@ async fn only_the_mistakes_are_reported(service: impl Fn() -> ApplicationBuilder
     // This worker is scaled to zero afterwards.
     let (handled, mut reports) = tokio::sync::mpsc::unbounded_channel();
     let on_report = ListenerDef::new("on_report", async move |id: u64| handled.send(id).unwrap());
-    let worker = service().listeners([on_report.queue("reports")]).start().await.unwrap();
-    worker.template().unwrap().convert_and_send_to("reports", &1).await.unwrap();
+    let worker = service()
+        .listeners([on_report.queue("reports")])
+        .start()
+        .await
+        .unwrap();
+    worker
+        .template()
+        .unwrap()
+        .convert_and_send_to("reports", &1)
+        .await
+        .unwrap();
     or_timeout(reports.recv()).await;
     worker.stop().await;
 
     let listeners = [
-        listener("on_order").queue("orders").set("dead_letter_queue", "orders.failed"),
+        listener("on_order")
+            .queue("orders")
+            .set("dead_letter_queue", "orders.failed"),
         listener("on_event").topic("events"),
-        listener("on_invoice").queue("invoices").set("auto_start", false),
+        listener("on_invoice")
+            .queue("invoices")
+            .set("auto_start", false),
     ];
     let app = service().listeners(listeners).start().await.unwrap();
     let template = app.template().unwrap();
     let mistakes = ["order", "order", "events", "topic://orders"];
-    let others = ["orders", "topic://events", "invoices", "reports", "polled", "orders.failed", "DLQ.other"];
+    let others = [
+        "orders",
+        "topic://events",
+        "invoices",
+        "reports",
+        "polled",
+        "orders.failed",
+        "DLQ.other",
+    ];
     for destination in mistakes.into_iter().chain(others) {
         template.convert_and_send_to(destination, &1).await.unwrap();
     }
-    assert_eq!(template.receive_and_convert_from("polled").await.unwrap(), Some(1));
+    assert_eq!(
+        template.receive_and_convert_from("polled").await.unwrap(),
+        Some(1)
+    );
     wait_until("the first warning", || log.lines_with(WARNING) > 0).await;
     template.convert_and_send_to("unlinked", &1).await.unwrap();
     app.stop().await;
 
     for parts in [
-        ["sends to queue://order,", "queue://orders, which listener `on_order`"],
-        ["sends to queue://events,", "topic://events, which listener `on_event`"],
-        ["sends to topic://orders,", "queue://orders, which listener `on_order`"],
+        [
+            "sends to queue://order,",
+            "queue://orders, which listener `on_order`",
+        ],
+        [
+            "sends to queue://events,",
+            "topic://events, which listener `on_event`",
+        ],
+        [
+            "sends to topic://orders,",
+            "queue://orders, which listener `on_order`",
+        ],
         ["sends to queue://unlinked,", "use that_crate as _;"],
     ] {
         assert_eq!(log.lines_containing(&parts).len(), 1, "{}", log.text());
@@ -54,8 +87,11 @@ async fn only_the_mistakes_are_reported(service: impl Fn() -> ApplicationBuilder
 #[tokio::test]
 async fn embedded_broker_knows_its_consumers() {
     let directory = tempfile::tempdir().unwrap();
-    let service =
-        || Application::without_config().set("broker.name", "unreceived").data_directory(&directory);
+    let service = || {
+        Application::without_config()
+            .set("broker.name", "unreceived")
+            .data_directory(&directory)
+    };
     only_the_mistakes_are_reported(service).await;
 }
 
@@ -69,11 +105,24 @@ async fn postgres_knows_its_consumers() {
 #[tokio::test]
 async fn process_that_only_sends_to_its_embedded_broker_is_warned_despite_its_listener() {
     let (log, _guard) = LogCapture::capture();
-    let builder = Application::without_config().set("broker.name", "unreceived-web").send_only();
-    let app = builder.listeners([listener("on_order").queue("orders")]).start().await.unwrap();
-    app.template().unwrap().convert_and_send_to("orders", &1).await.unwrap();
+    let builder = Application::without_config()
+        .set("broker.name", "unreceived-web")
+        .send_only();
+    let app = builder
+        .listeners([listener("on_order").queue("orders")])
+        .start()
+        .await
+        .unwrap();
+    app.template()
+        .unwrap()
+        .convert_and_send_to("orders", &1)
+        .await
+        .unwrap();
     app.stop().await;
 
-    let parts = ["sends to queue://orders,", "listener `on_order` runs in another process"];
+    let parts = [
+        "sends to queue://orders,",
+        "listener `on_order` runs in another process",
+    ];
     assert_eq!(log.lines_containing(&parts).len(), 1, "{}", log.text());
 }

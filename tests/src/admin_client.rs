@@ -2,7 +2,10 @@
 //!
 //! The client blocks the calling thread, so tests must use the multi-threaded runtime.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,12 +23,16 @@ use crate::http_client;
 pub fn admin_application(config: &str) -> ApplicationBuilder {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-    application_builder(&format!("[broker]\nname = 'admin-{id}'\nadmin = '127.0.0.1:0'\n{config}"))
+    application_builder(&format!(
+        "[broker]\nname = 'admin-{id}'\nadmin = '127.0.0.1:0'\n{config}"
+    ))
 }
 
 /// Makes an application serve its console on a free port.
 pub fn with_console(builder: ApplicationBuilder) -> ApplicationBuilder {
-    builder.set("management.listen", "127.0.0.1:0").set("management.console", true)
+    builder
+        .set("management.listen", "127.0.0.1:0")
+        .set("management.console", true)
 }
 
 /// A blocking HTTP client for the admin API or the console's. Its methods take a request line of the form `METHOD PATH`.
@@ -47,8 +54,13 @@ impl AdminClient {
     #[must_use]
     pub fn console(app: &Application) -> Self {
         let link = app.console_url().unwrap_or_default();
-        let token = link.split_once("#token=").map(|(_, token)| token.to_owned());
-        Self { url: format!("{}/console", app.management_url().unwrap()), token }
+        let token = link
+            .split_once("#token=")
+            .map(|(_, token)| token.to_owned());
+        Self {
+            url: format!("{}/console", app.management_url().unwrap()),
+            token,
+        }
     }
 
     /// Creates a client for the console at `url`.
@@ -67,18 +79,28 @@ impl AdminClient {
     /// path without a leading slash is relative to `/api/v1/`.
     pub fn exchange(&self, line: &str, headers: &[(&str, &str)], body: &str) -> Response<String> {
         let (method, path) = line.split_once(' ').unwrap();
-        let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
-        let mut request = Request::builder().method(method).uri(format!("{}{prefix}{path}", self.url));
+        let prefix = if path.starts_with('/') {
+            ""
+        } else {
+            "/api/v1/"
+        };
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{}{prefix}{path}", self.url));
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = headers.iter().fold(request, |request, (name, value)| {
+            request.header(*name, *value)
+        });
         let agent = http_client::agent();
         let response = match method {
             "GET" | "DELETE" => agent.run(request.body(()).unwrap()),
             _ => agent.run(request.body(body).unwrap()),
         };
-        response.unwrap().map(|mut body| body.read_to_string().unwrap())
+        response
+            .unwrap()
+            .map(|mut body| body.read_to_string().unwrap())
     }
 
     /// Sends a JSON request and returns the response's status and body. `line` consists of the method and the
@@ -111,7 +133,10 @@ impl AdminClient {
     pub fn send(&self, path: &str, count: usize) {
         let message = |n| json!({ "body": { "text": format!("m{n}") }, "properties": { "n": n } });
         let messages: Vec<_> = (0..count).map(message).collect();
-        self.ok(&format!("POST {path}/messages"), &json!({ "messages": messages }).to_string());
+        self.ok(
+            &format!("POST {path}/messages"),
+            &json!({ "messages": messages }).to_string(),
+        );
     }
 
     /// Browses `queue` and returns the text bodies of the messages on the first page.
@@ -125,5 +150,7 @@ impl AdminClient {
 #[must_use]
 pub fn page_texts(page: &Value) -> Vec<String> {
     let messages = page["messages"].as_array().unwrap().iter();
-    messages.map(|it| it["message"]["body"]["text"].as_str().unwrap().to_owned()).collect()
+    messages
+        .map(|it| it["message"]["body"]["text"].as_str().unwrap().to_owned())
+        .collect()
 }

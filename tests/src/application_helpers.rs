@@ -1,6 +1,9 @@
 //! Helpers for starting applications from a TOML configuration.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use corriere::config::Document;
 use corriere::service::{Selection, Service, State};

@@ -1,6 +1,9 @@
 //! An Artemis server with the configuration that `artemis create` writes.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -34,7 +37,11 @@ impl Artemis {
             assert!(start.elapsed() < HANG_TIMEOUT, "Artemis failed to start");
             std::thread::sleep(Duration::from_millis(100));
         }
-        Self { _process: process, _directory: directory, url }
+        Self {
+            _process: process,
+            _directory: directory,
+            url,
+        }
     }
 
     /// Returns the server's URL.
@@ -50,7 +57,9 @@ impl Artemis {
 /// Panics unless `CORRIERE_ARTEMIS` names it.
 #[must_use]
 pub fn home() -> PathBuf {
-    std::env::var_os("CORRIERE_ARTEMIS").expect("CORRIERE_ARTEMIS must name Artemis's directory").into()
+    std::env::var_os("CORRIERE_ARTEMIS")
+        .expect("CORRIERE_ARTEMIS must name Artemis's directory")
+        .into()
 }
 
 /// Starts a server on the port of `url`, which is on 127.0.0.1. Its instance is in `directory`, and is created on first use.
@@ -70,11 +79,17 @@ pub fn spawn(url: &str, directory: &Path) -> KillOnDrop {
                 "--no-autotune",
             ])
             .args(["--host=127.0.0.1", "--default-port", port, "--no-web"])
-            .args(["amqp", "hornetq", "mqtt", "stomp"].map(|protocol| format!("--no-{protocol}-acceptor")))
+            .args(
+                ["amqp", "hornetq", "mqtt", "stomp"]
+                    .map(|protocol| format!("--no-{protocol}-acceptor")),
+            )
             .arg(&instance)
             .output()
             .unwrap();
-        assert!(created.status.success(), "cannot create an Artemis instance: {created:?}");
+        assert!(
+            created.status.success(),
+            "cannot create an Artemis instance: {created:?}"
+        );
     }
     let mut server = Command::new(instance.join("bin/artemis"));
     // The optimizing compiler would use more CPU than it saves.

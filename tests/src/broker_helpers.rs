@@ -1,6 +1,9 @@
 //! Helpers for starting and checking embedded brokers.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,8 +13,8 @@ use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_core::{
-    AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Destination, RedeliveryPolicy, Session,
-    Timestamp,
+    AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Destination, RedeliveryPolicy,
+    Session, Timestamp,
 };
 
 use crate::client_helpers::{DeliverySummary, eventually, receive_available, send_text};
@@ -23,11 +26,18 @@ pub fn broker_config() -> BrokerConfig {
         .with_maximum_redeliveries(Some(2))
         .with_initial_delay(Duration::ZERO)
         .with_delay(Duration::ZERO);
-    BrokerConfig { redelivery, ..BrokerConfig::default() }
+    BrokerConfig {
+        redelivery,
+        ..BrokerConfig::default()
+    }
 }
 
 /// Starts a broker with a name that is unique in this process.
-pub fn start_unique_broker(config: BrokerConfig, store: Arc<dyn MessageStore>, clock: Clock) -> Broker {
+pub fn start_unique_broker(
+    config: BrokerConfig,
+    store: Arc<dyn MessageStore>,
+    clock: Clock,
+) -> Broker {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
     let name = format!("embedded-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
     Broker::start(&name, config, store, clock).unwrap()
@@ -41,7 +51,10 @@ pub fn vm_factory(broker: &Broker, options: &str) -> ConnectionFactory {
 
 /// Opens and starts a `vm:` connection to `broker` with the given URL options.
 pub async fn vm_connection(broker: &Broker, options: &str) -> Connection {
-    let connection = vm_factory(broker, options).create_connection().await.unwrap();
+    let connection = vm_factory(broker, options)
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
     connection
 }
@@ -54,7 +67,11 @@ pub async fn wait_for_stats(
 ) {
     eventually(&format!("the stats of {destination}"), || {
         let stats = broker.counts(destination).unwrap_or_default();
-        if condition(&stats) { Ok(()) } else { Err(format!("{stats:?}")) }
+        if condition(&stats) {
+            Ok(())
+        } else {
+            Err(format!("{stats:?}"))
+        }
     })
     .await;
 }
@@ -63,7 +80,10 @@ pub async fn wait_for_stats(
 pub fn assert_conserved(broker: &Broker) {
     for destination in broker.destinations() {
         let stats = broker.counts(&destination).unwrap_or_default();
-        assert!(stats.are_conserved(), "{destination} lost or duplicated messages: {stats:?}");
+        assert!(
+            stats.are_conserved(),
+            "{destination} lost or duplicated messages: {stats:?}"
+        );
     }
 }
 
@@ -109,7 +129,11 @@ impl TestBroker {
     /// Starts a broker on a store that the test may crash or corrupt. Its counters are not checked on drop.
     pub fn crashable(config: BrokerConfig, store: Arc<dyn MessageStore>, clock: Clock) -> Self {
         let broker = start_unique_broker(config, store, clock.clone());
-        Self { broker, clock, is_checked_on_drop: false }
+        Self {
+            broker,
+            clock,
+            is_checked_on_drop: false,
+        }
     }
 
     /// Returns a connection factory for this broker. `options` is the query string of the connection URL.
@@ -129,7 +153,11 @@ impl TestBroker {
 
     /// Creates a consumer on a new session.
     pub async fn consumer(&self, mode: AcknowledgeMode, destination: &Destination) -> Consumer {
-        self.session(mode).await.create_consumer(destination).await.unwrap()
+        self.session(mode)
+            .await
+            .create_consumer(destination)
+            .await
+            .unwrap()
     }
 
     /// Sends text messages over a new connection.
@@ -154,7 +182,11 @@ impl TestBroker {
     }
 
     /// Waits until the stats of `destination` satisfy `condition`.
-    pub async fn wait_until(&self, destination: &Destination, condition: impl Fn(&DestinationStats) -> bool) {
+    pub async fn wait_until(
+        &self,
+        destination: &Destination,
+        condition: impl Fn(&DestinationStats) -> bool,
+    ) {
         wait_for_stats(&self.broker, destination, condition).await;
     }
 
@@ -162,7 +194,11 @@ impl TestBroker {
     pub async fn drain(&self, destination: &Destination) -> Vec<DeliverySummary> {
         let session = self.session(AcknowledgeMode::Auto).await;
         let consumer = session.create_consumer(destination).await.unwrap();
-        let seen = receive_available(&consumer).await.iter().map(DeliverySummary::of).collect();
+        let seen = receive_available(&consumer)
+            .await
+            .iter()
+            .map(DeliverySummary::of)
+            .collect();
         consumer.close().await.unwrap();
         seen
     }

@@ -1,10 +1,15 @@
 //! Generates certificates for TLS tests.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::fs;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+};
 use tempfile::TempDir;
 
 /// A temporary directory of PEM files for TLS tests.
@@ -40,7 +45,9 @@ impl Certificates {
             params.not_after = date_time_ymd(last_year, 1, 1);
             if name == "shop" {
                 params.distinguished_name.push(DnType::CommonName, "shop");
-                params.distinguished_name.push(DnType::OrganizationalUnitName, "ops");
+                params
+                    .distinguished_name
+                    .push(DnType::OrganizationalUnitName, "ops");
             } else if name == "workload" {
                 params.distinguished_name.remove(DnType::CommonName);
             }

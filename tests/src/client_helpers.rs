@@ -1,11 +1,16 @@
 //! Helpers for sending, receiving and comparing deliveries in client tests.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use corriere_core::{Consumer, Delivery, Destination, Message, MessageId, Schedule, SendOptions, Session};
+use corriere_core::{
+    Consumer, Delivery, Destination, Message, MessageId, Schedule, SendOptions, Session,
+};
 
 /// Time after which a test is considered hung.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,7 +47,11 @@ pub fn first(text: &str) -> DeliverySummary {
 /// Builds the [`DeliverySummary`] expected for a message with body `text` and delivery count `count`.
 #[must_use]
 pub fn nth(text: &str, count: u32) -> DeliverySummary {
-    DeliverySummary { text: text.to_owned(), count, redelivered: count > 1 }
+    DeliverySummary {
+        text: text.to_owned(),
+        count,
+        redelivered: count > 1,
+    }
 }
 
 /// Builds a first-delivery [`DeliverySummary`] for each numbered test message in `numbers`. For example,
@@ -66,19 +75,35 @@ pub fn queue(name: &str) -> Destination {
 
 /// Sends a text message. Panics if the send fails.
 pub async fn send_text(session: &Session, destination: &Destination, text: &str) {
-    or_timeout(session.send(destination, &Message::from_text(text), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(
+        destination,
+        &Message::from_text(text),
+        &SendOptions::default(),
+    ))
+    .await
+    .unwrap();
 }
 
 /// Sends a text message with a schedule. Panics if the send fails.
-pub async fn schedule(session: &Session, to: &Destination, text: &str, schedule: &Schedule) -> MessageId {
+pub async fn schedule(
+    session: &Session,
+    to: &Destination,
+    text: &str,
+    schedule: &Schedule,
+) -> MessageId {
     let mut message = Message::from_text(text);
     schedule.apply_to(&mut message);
-    or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap()
+    or_timeout(session.send(to, &message, &SendOptions::default()))
+        .await
+        .unwrap()
 }
 
 /// Receives the next message. Panics on timeout.
 pub async fn next(consumer: &Consumer) -> Delivery {
-    or_timeout(consumer.receive()).await.unwrap().expect("the consumer is open")
+    or_timeout(consumer.receive())
+        .await
+        .unwrap()
+        .expect("the consumer is open")
 }
 
 /// Receives `count` messages and returns their summaries. Panics on timeout.
@@ -115,7 +140,10 @@ pub async fn with_timeout<F: Future>(description: &str, future: F) -> F::Output 
 pub async fn eventually(description: &str, mut check: impl FnMut() -> Result<(), String>) {
     let start = Instant::now();
     while let Err(actual) = check() {
-        assert!(start.elapsed() < HANG_TIMEOUT, "timed out waiting for {description}: {actual}");
+        assert!(
+            start.elapsed() < HANG_TIMEOUT,
+            "timed out waiting for {description}: {actual}"
+        );
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -127,7 +155,10 @@ pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     });
-    assert!(waited.await.is_ok(), "timed out waiting until {description}");
+    assert!(
+        waited.await.is_ok(),
+        "timed out waiting until {description}"
+    );
 }
 
 /// Yields repeatedly so that the other tasks on this thread run until they block.

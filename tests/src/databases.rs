@@ -1,6 +1,9 @@
 //! Runs throwaway PostgreSQL and MariaDB servers for tests. `cargo xtask interop` installs both.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -19,7 +22,11 @@ pub const PASSWORD: &str = "s3cr3t-pw";
 const NOBODY: u32 = 65_534;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 const INSTALL_HINT: &str = "apt-get install --no-install-recommends postgresql mariadb-server";
-const MARIADB_OPTIONS: [&str; 3] = ["--no-defaults", "--innodb-log-file-size=32M", "--skip-name-resolve"];
+const MARIADB_OPTIONS: [&str; 3] = [
+    "--no-defaults",
+    "--innodb-log-file-size=32M",
+    "--skip-name-resolve",
+];
 /// A shell script that runs a server and sends it the signal `$0` when stdin closes. This keeps the server
 /// from outliving the test.
 const SUPERVISOR: &str = r#"exec 3<&0; (read -r _ <&3; kill -s "$0" $$) & exec "$@""#;
@@ -39,11 +46,21 @@ impl Database {
     #[must_use]
     pub fn postgres() -> Self {
         let server = Self::new(true);
-        let options = ["-D", "data", "-U", "root", "-E", "UTF8", "--no-sync", "--auth-host=md5"];
+        let options = [
+            "-D",
+            "data",
+            "-U",
+            "root",
+            "-E",
+            "UTF8",
+            "--no-sync",
+            "--auth-host=md5",
+        ];
         run(server.command(postgres_program("initdb")).args(options)).unwrap();
         // SCRAM takes a long time in an unoptimized client.
-        server
-            .initialize(&format!("SET password_encryption = md5; CREATE USER corriere PASSWORD '{PASSWORD}'"))
+        server.initialize(&format!(
+            "SET password_encryption = md5; CREATE USER corriere PASSWORD '{PASSWORD}'"
+        ))
     }
 
     /// Starts a MariaDB server with an empty database. Blocks until the server accepts connections.
@@ -51,7 +68,11 @@ impl Database {
     pub fn mariadb() -> Self {
         let server = Self::new(false);
         let options = ["--auth-root-authentication-method=normal", "--skip-test-db"];
-        run(server.command("mariadb-install-db").args(server.mariadb_options()).args(options)).unwrap();
+        run(server
+            .command("mariadb-install-db")
+            .args(server.mariadb_options())
+            .args(options))
+        .unwrap();
         server.initialize(&format!("CREATE USER corriere IDENTIFIED BY '{PASSWORD}'"))
     }
 
@@ -60,9 +81,24 @@ impl Database {
     pub fn start_replica(&self) -> Self {
         let mut replica = Self::new(true);
         let mut backup = replica.command(postgres_program("pg_basebackup"));
-        backup.args(["-D", "data", "-U", "root", "--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
-        run(backup.args(["-p", &self.port.to_string(), "-h"]).arg(self.directory.path())).unwrap();
-        replica.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        backup.args([
+            "-D",
+            "data",
+            "-U",
+            "root",
+            "--write-recovery-conf",
+            "--checkpoint=fast",
+            "--no-sync",
+        ]);
+        run(backup
+            .args(["-p", &self.port.to_string(), "-h"])
+            .arg(self.directory.path()))
+        .unwrap();
+        replica.port = TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port();
         replica.start();
         replica
     }
@@ -74,11 +110,21 @@ impl Database {
         if is_root {
             chown(&directory, Some(NOBODY), Some(NOBODY)).unwrap();
         }
-        Self { is_postgres, is_root, port: 0, process: None, directory }
+        Self {
+            is_postgres,
+            is_root,
+            port: 0,
+            process: None,
+            directory,
+        }
     }
 
     fn initialize(mut self, create_user: &str) -> Self {
-        self.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        self.port = TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port();
         self.start();
         self.execute(self.system_database(), create_user);
         self.create("corriere");
@@ -98,8 +144,15 @@ impl Database {
     }
 
     fn url_of(&self, database: &str) -> String {
-        let scheme = if self.is_postgres { "postgres" } else { "mysql" };
-        format!("{scheme}://corriere:{PASSWORD}@127.0.0.1:{}/{database}", self.port)
+        let scheme = if self.is_postgres {
+            "postgres"
+        } else {
+            "mysql"
+        };
+        format!(
+            "{scheme}://corriere:{PASSWORD}@127.0.0.1:{}/{database}",
+            self.port
+        )
     }
 
     /// Creates another empty database and returns its URL, so that several scenarios can share the server.
@@ -121,10 +174,34 @@ impl Database {
 
     fn try_execute(&self, database: &str, sql: &str) -> Result<String, String> {
         if self.is_postgres {
-            let options = ["-XAtq", "-U", "root", "-p", &self.port.to_string(), "-d", database, "-c", sql];
-            run(self.command(postgres_program("psql")).args(options).arg("-h").arg(self.directory.path()))
+            let options = [
+                "-XAtq",
+                "-U",
+                "root",
+                "-p",
+                &self.port.to_string(),
+                "-d",
+                database,
+                "-c",
+                sql,
+            ];
+            run(self
+                .command(postgres_program("psql"))
+                .args(options)
+                .arg("-h")
+                .arg(self.directory.path()))
         } else {
-            let options = ["--no-defaults", "-BN", "-u", "root", "-S", "socket", "-e", sql, database];
+            let options = [
+                "--no-defaults",
+                "-BN",
+                "-u",
+                "root",
+                "-S",
+                "socket",
+                "-e",
+                sql,
+                database,
+            ];
             run(self.command("mariadb").args(options))
         }
     }
@@ -145,13 +222,28 @@ impl Database {
 
     /// Starts a stopped server and blocks until it accepts connections.
     pub fn start(&mut self) {
-        let (deadline, log) = (Instant::now() + STARTUP_TIMEOUT, self.directory.path().join("log"));
+        let (deadline, log) = (
+            Instant::now() + STARTUP_TIMEOUT,
+            self.directory.path().join("log"),
+        );
         while let Err(error) = self.try_execute(self.system_database(), "SELECT 1") {
-            assert!(Instant::now() < deadline, "{error}\n{}", fs::read_to_string(&log).unwrap_or_default());
+            assert!(
+                Instant::now() < deadline,
+                "{error}\n{}",
+                fs::read_to_string(&log).unwrap_or_default()
+            );
             // The server exits if another process is using its port at the moment.
-            if self.process.as_mut().is_none_or(|process| process.try_wait().unwrap().is_some()) {
-                self.process =
-                    Some(self.server_command().stderr(File::create(&log).unwrap()).spawn().unwrap());
+            if self
+                .process
+                .as_mut()
+                .is_none_or(|process| process.try_wait().unwrap().is_some())
+            {
+                self.process = Some(
+                    self.server_command()
+                        .stderr(File::create(&log).unwrap())
+                        .spawn()
+                        .unwrap(),
+                );
             }
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -159,13 +251,21 @@ impl Database {
 
     fn server_command(&self) -> Command {
         let (mut command, directory) = (self.command("sh"), self.directory.path());
-        command.args(["-c", SUPERVISOR]).stdin(Stdio::piped()).stdout(Stdio::null());
+        command
+            .args(["-c", SUPERVISOR])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null());
         if self.is_postgres {
             command.arg("QUIT").arg(postgres_program("postgres"));
-            command.args(["-D", "data", "-h", "127.0.0.1", "-k"]).arg(directory);
+            command
+                .args(["-D", "data", "-h", "127.0.0.1", "-k"])
+                .arg(directory);
             command.args(["-c", "shared_preload_libraries=pg_stat_statements"]);
         } else {
-            command.args(["KILL", "mariadbd"]).args(self.mariadb_options()).arg("--bind-address=127.0.0.1");
+            command
+                .args(["KILL", "mariadbd"])
+                .args(self.mariadb_options())
+                .arg("--bind-address=127.0.0.1");
             command.arg(format!("--socket={}/socket", directory.display()));
         }
         command.arg(format!("--port={}", self.port));
@@ -175,17 +275,31 @@ impl Database {
     fn mariadb_options(&self) -> Vec<String> {
         let directory = self.directory.path().display();
         // A starting server deletes the temporary tables of any other server that shares its `tmpdir`.
-        let paths = [format!("--datadir={directory}/data"), format!("--tmpdir={directory}")];
-        MARIADB_OPTIONS.map(str::to_owned).into_iter().chain(paths).collect()
+        let paths = [
+            format!("--datadir={directory}/data"),
+            format!("--tmpdir={directory}"),
+        ];
+        MARIADB_OPTIONS
+            .map(str::to_owned)
+            .into_iter()
+            .chain(paths)
+            .collect()
     }
 
     fn system_database(&self) -> &'static str {
-        if self.is_postgres { "postgres" } else { "mysql" }
+        if self.is_postgres {
+            "postgres"
+        } else {
+            "mysql"
+        }
     }
 
     fn command(&self, program: impl Into<PathBuf>) -> Command {
         let mut command = Command::new(program.into());
-        command.current_dir(&self.directory).env_clear().env("PATH", "/usr/bin:/usr/sbin:/bin");
+        command
+            .current_dir(&self.directory)
+            .env_clear()
+            .env("PATH", "/usr/bin:/usr/sbin:/bin");
         if self.is_root {
             command.uid(NOBODY).gid(NOBODY);
         }
@@ -205,14 +319,23 @@ fn postgres_program(name: &str) -> PathBuf {
     if let Some(installation) = std::env::var_os("CORRIERE_POSTGRES") {
         return PathBuf::from(installation).join("bin").join(name);
     }
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let versions = fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
     let programs = versions.map(|version| version.path().join("bin").join(name));
-    programs.filter(|program| program.exists()).max().unwrap_or_else(|| name.into())
+    programs
+        .filter(|program| program.exists())
+        .max()
+        .unwrap_or_else(|| name.into())
 }
 
 fn run(command: &mut Command) -> Result<String, String> {
-    let output = command.output().map_err(|error| format!("{command:?}: {error}; run {INSTALL_HINT}"))?;
-    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    let output = command
+        .output()
+        .map_err(|error| format!("{command:?}: {error}; run {INSTALL_HINT}"))?;
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     if output.status.success() {
         Ok(stdout.trim().to_owned())
     } else {

@@ -1,6 +1,9 @@
 //! A TCP proxy that injects network faults between a client and a broker.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::io;
 use std::net::SocketAddr;
@@ -69,8 +72,14 @@ impl FaultProxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (state, state_rx) = watch::channel(ProxyState::default());
-        let accept_task = tokio::spawn(accept_loop(listener, target.clone(), state_rx)).abort_handle();
-        Self { address, target, state, accept_task }
+        let accept_task =
+            tokio::spawn(accept_loop(listener, target.clone(), state_rx)).abort_handle();
+        Self {
+            address,
+            target,
+            state,
+            accept_task,
+        }
     }
 
     /// Returns the URL that clients connect to.
@@ -91,7 +100,8 @@ impl FaultProxy {
 
     /// Forwards new connections to the broker at `tcp://HOST:PORT`.
     pub fn set_target(&self, url: &str) {
-        self.target.set(Some(url.strip_prefix("tcp://").unwrap().parse().unwrap()));
+        self.target
+            .set(Some(url.strip_prefix("tcp://").unwrap().parse().unwrap()));
     }
 
     /// Delays the data in each direction, as a distant server does.
@@ -116,12 +126,14 @@ impl FaultProxy {
 
     /// Makes the proxy cut a connection after forwarding `bytes` more bytes from the client to the broker.
     pub fn cut_after_sending(&self, bytes: usize) {
-        self.state.send_modify(|state| state.upstream_budget = Some(bytes));
+        self.state
+            .send_modify(|state| state.upstream_budget = Some(bytes));
     }
 
     /// Makes the proxy cut a connection once another `bytes` bytes have passed from the broker to the client.
     pub fn cut_after_receiving(&self, bytes: usize) {
-        self.state.send_modify(|state| state.downstream_budget = Some(bytes));
+        self.state
+            .send_modify(|state| state.downstream_budget = Some(bytes));
     }
 }
 
@@ -131,10 +143,16 @@ impl Drop for FaultProxy {
     }
 }
 
-async fn accept_loop(listener: TcpListener, target: BrokerAddress, state: watch::Receiver<ProxyState>) {
+async fn accept_loop(
+    listener: TcpListener,
+    target: BrokerAddress,
+    state: watch::Receiver<ProxyState>,
+) {
     while let Ok((client, _)) = listener.accept().await {
         let generation = state.borrow().generation;
-        let Some(address) = target.get() else { continue };
+        let Some(address) = target.get() else {
+            continue;
+        };
         let (state, mut changes) = (state.clone(), state.clone());
         tokio::spawn(async move {
             // A cut drops the sockets without forwarding buffered data.
@@ -161,8 +179,10 @@ async fn relay(
     let (from_client, to_client) = client.into_split();
     let (from_broker, to_broker) = broker.into_split();
     tokio::try_join!(
-        forward(from_client, to_broker, state, generation, |state| state.upstream_budget),
-        forward(from_broker, to_client, state, generation, |state| state.downstream_budget),
+        forward(from_client, to_broker, state, generation, |state| state
+            .upstream_budget),
+        forward(from_broker, to_client, state, generation, |state| state
+            .downstream_budget),
     )?;
     Ok(())
 }
@@ -181,7 +201,9 @@ async fn forward(
     let mut forwarded = 0;
     let silences = state.borrow().silences;
     loop {
-        let read @ 1.. = from.read(&mut buffer).await? else { return Ok(()) };
+        let read @ 1.. = from.read(&mut buffer).await? else {
+            return Ok(());
+        };
         let current = *state.borrow();
         // The task may see this data before it sees the cut, although the data was written after the cut.
         if current.generation != generation {

@@ -1,6 +1,9 @@
 //! An HTTP server that answers with JSON from a closure. The Kafka provider's tests include this file too.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -45,21 +48,33 @@ pub fn answer(
     let (mut reader, mut request, mut length) = (BufReader::new(stream), Request::default(), 0);
     for line in reader.by_ref().lines() {
         let line = line?;
-        let Some((first, rest)) = line.split_once(' ') else { break };
+        let Some((first, rest)) = line.split_once(' ') else {
+            break;
+        };
         if request.method.is_empty() {
             first.clone_into(&mut request.method);
-            rest.split(['?', ' ']).next().unwrap().clone_into(&mut request.path);
+            rest.split(['?', ' '])
+                .next()
+                .unwrap()
+                .clone_into(&mut request.path);
         } else if first.eq_ignore_ascii_case("authorization:") {
             rest.clone_into(&mut request.authorization);
         } else if first.eq_ignore_ascii_case("content-length:") {
             length = rest.parse().unwrap();
         }
     }
-    reader.by_ref().take(length).read_to_string(&mut request.body)?;
-    let Some((status, body)) = respond(&request) else { return Ok(()) };
+    reader
+        .by_ref()
+        .take(length)
+        .read_to_string(&mut request.body)?;
+    let Some((status, body)) = respond(&request) else {
+        return Ok(());
+    };
     let (mut stream, body) = (reader.into_inner(), body.to_string());
-    let head =
-        format!("HTTP/1.1 {status} Stub\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
+    let head = format!(
+        "HTTP/1.1 {status} Stub\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
     stream.write_all((head + &body).as_bytes())?;
     stream.flush()
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::Clock;
 use corriere_core::provider::{
-    Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,
-    Receipt, provider_for,
+    Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
+    ProviderError, Receipt, provider_for,
 };
 
 /// Intercepts the calls that a client makes on one provider connection. By default, each method forwards the
@@ -33,7 +33,10 @@ pub fn intercepted_provider<B: Interceptor + 'static>(
     name: &str,
     interceptor: fn() -> B,
 ) -> Result<Arc<dyn Provider>, ProviderError> {
-    Ok(Arc::new(InterceptedProvider { broker: provider_for("vm", name)?, interceptor }))
+    Ok(Arc::new(InterceptedProvider {
+        broker: provider_for("vm", name)?,
+        interceptor,
+    }))
 }
 
 #[derive(Debug)]
@@ -55,7 +58,10 @@ impl<B: Interceptor + 'static> Provider for InterceptedProvider<B> {
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let interceptor = (self.interceptor)();
         let broker = self.broker.connect(options, sink).await?;
-        Ok(Arc::new(InterceptedConnection { broker, interceptor }))
+        Ok(Arc::new(InterceptedConnection {
+            broker,
+            interceptor,
+        }))
     }
 }
 

@@ -1,6 +1,9 @@
 //! A separate Tokio runtime, for clients that must not share a thread with their broker.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::future::Future;
 
@@ -14,7 +17,13 @@ impl IsolatedRuntime {
     /// Starts the runtime.
     #[must_use]
     pub fn start() -> Self {
-        Self(Some(Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()))
+        Self(Some(
+            Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()
+                .unwrap(),
+        ))
     }
 
     /// Spawns `future` on this runtime and returns its output.

@@ -4,7 +4,10 @@
 //! `activemq5` use Debian's ActiveMQ 5 and Spring 4. `cargo xtask interop` installs both stacks. The programs of a
 //! stack are compiled once per test binary.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,7 +20,8 @@ use std::time::{Duration, Instant};
 
 use crate::process::KillOnDrop;
 
-const INSTALL_HINT: &str = "these tests need Java and ActiveMQ, which `cargo xtask interop` installs";
+const INSTALL_HINT: &str =
+    "these tests need Java and ActiveMQ, which `cargo xtask interop` installs";
 
 /// ActiveMQ 5, Spring 4 and their dependencies, as named in Debian's `/usr/share/java`.
 const DEBIAN_JARS: &[&str] = &[
@@ -60,7 +64,15 @@ const DEBIAN_JARS: &[&str] = &[
 pub fn command(class: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
     let stack = Stack::of(class);
     let mut command = Command::new("java");
-    command.args(["-Xmx512m", "-Dfile.encoding=UTF-8", "-cp", stack.class_path(), class]).args(arguments);
+    command
+        .args([
+            "-Xmx512m",
+            "-Dfile.encoding=UTF-8",
+            "-cp",
+            stack.class_path(),
+            class,
+        ])
+        .args(arguments);
     command
 }
 
@@ -70,7 +82,9 @@ pub fn command(class: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
 /// Panics with installation instructions if the process cannot be started.
 #[must_use]
 pub fn start(command: &mut Command) -> Child {
-    command.spawn().unwrap_or_else(|error| panic!("cannot start java ({error}); {INSTALL_HINT}"))
+    command
+        .spawn()
+        .unwrap_or_else(|error| panic!("cannot start java ({error}); {INSTALL_HINT}"))
 }
 
 /// Waits for `child` to exit. On timeout, kills it and returns `None`.
@@ -125,11 +139,18 @@ impl ActiveMq {
         let mut process = start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let url = lines.find_map(|line| {
-            line.unwrap().strip_prefix("url ").and_then(|url| url.split('?').next()).map(str::to_owned)
+            line.unwrap()
+                .strip_prefix("url ")
+                .and_then(|url| url.split('?').next())
+                .map(str::to_owned)
         });
-        let url =
-            url.unwrap_or_else(|| panic!("ActiveMQ failed to start, see the output above; {INSTALL_HINT}"));
-        Self { process: KillOnDrop(process), url }
+        let url = url.unwrap_or_else(|| {
+            panic!("ActiveMQ failed to start, see the output above; {INSTALL_HINT}")
+        });
+        Self {
+            process: KillOnDrop(process),
+            url,
+        }
     }
 
     /// Returns the broker URL.
@@ -159,7 +180,11 @@ enum Stack {
 impl Stack {
     fn of(class: &str) -> Self {
         let file = format!("{}.java", class.trim_start_matches("suite."));
-        if source_dir(Self::ActiveMq5.name()).join(file).exists() { Self::ActiveMq5 } else { Self::ActiveMq6 }
+        if source_dir(Self::ActiveMq5.name()).join(file).exists() {
+            Self::ActiveMq5
+        } else {
+            Self::ActiveMq6
+        }
     }
 
     fn name(self) -> &'static str {
@@ -179,15 +204,21 @@ impl Stack {
     fn jars(self) -> String {
         match self {
             Self::ActiveMq5 => {
-                let jars: Vec<_> =
-                    DEBIAN_JARS.iter().map(|jar| format!("/usr/share/java/{jar}.jar")).collect();
+                let jars: Vec<_> = DEBIAN_JARS
+                    .iter()
+                    .map(|jar| format!("/usr/share/java/{jar}.jar"))
+                    .collect();
                 jars.join(":")
             }
             Self::ActiveMq6 => {
                 // The test binary is in `<target>/<profile>/deps`.
                 let binary = std::env::current_exe().unwrap();
                 let directory = binary.ancestors().nth(3).unwrap().join(self.name());
-                assert!(directory.exists(), "{} is missing; {INSTALL_HINT}", directory.display());
+                assert!(
+                    directory.exists(),
+                    "{} is missing; {INSTALL_HINT}",
+                    directory.display()
+                );
                 format!("{}/*", directory.display())
             }
         }
@@ -206,20 +237,40 @@ impl Stack {
         }
         fs::create_dir_all(&classes).unwrap();
         let mut command = Command::new("javac");
-        command.args(["-J-XX:TieredStopAtLevel=1", "-encoding", "UTF-8", "-nowarn", "-proc:none"]);
-        command.args(["-cp", &jars, "-d"]).arg(&classes).args(sources(self.name()));
+        command.args([
+            "-J-XX:TieredStopAtLevel=1",
+            "-encoding",
+            "UTF-8",
+            "-nowarn",
+            "-proc:none",
+        ]);
+        command
+            .args(["-cp", &jars, "-d"])
+            .arg(&classes)
+            .args(sources(self.name()));
         // Both stacks run the suite, and JMS has a different package name in each.
         for source in sources("suite") {
-            let text = fs::read_to_string(&source).unwrap().replace("jakarta.jms", self.jms_package());
+            let text = fs::read_to_string(&source)
+                .unwrap()
+                .replace("jakarta.jms", self.jms_package());
             let copy = classes.join(source.file_name().unwrap());
             fs::write(&copy, text).unwrap();
             command.arg(copy);
         }
-        let output =
-            command.output().unwrap_or_else(|error| panic!("cannot start javac ({error}); {INSTALL_HINT}"));
-        assert!(output.status.success(), "{}\n{INSTALL_HINT}", String::from_utf8_lossy(&output.stderr));
+        let output = command
+            .output()
+            .unwrap_or_else(|error| panic!("cannot start javac ({error}); {INSTALL_HINT}"));
+        assert!(
+            output.status.success(),
+            "{}\n{INSTALL_HINT}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         // The source directory has the programs' property files.
-        format!("{}:{}:{jars}", classes.display(), source_dir(self.name()).display())
+        format!(
+            "{}:{}:{jars}",
+            classes.display(),
+            source_dir(self.name()).display()
+        )
     }
 }
 
@@ -229,14 +280,28 @@ fn classes_dir() -> PathBuf {
     let binary = std::env::current_exe().unwrap();
     let name = binary.file_stem().unwrap().to_string_lossy();
     let name = name.split('-').next().unwrap_or_default();
-    binary.parent().and_then(Path::parent).unwrap().join("java-classes").join(name)
+    binary
+        .parent()
+        .and_then(Path::parent)
+        .unwrap()
+        .join("java-classes")
+        .join(name)
 }
 
 fn source_dir(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/java").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("interop/java")
+        .join(name)
 }
 
 fn sources(directory: &str) -> Vec<PathBuf> {
-    let files = fs::read_dir(source_dir(directory)).unwrap().map(|entry| entry.unwrap().path());
-    files.filter(|path| path.extension().is_some_and(|extension| extension == "java")).collect()
+    let files = fs::read_dir(source_dir(directory))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    files
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "java")
+        })
+        .collect()
 }

@@ -3,7 +3,10 @@
 //!
 //! `cargo xtask interop` copies the jars to `kafka` in the target directory. `CORRIERE_KAFKA` names another directory.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -80,7 +83,10 @@ impl Kafka {
     pub fn start_with_users(count: usize, parent: &Path, config: &str, users: &[&str]) -> Self {
         let free_address = || format!("127.0.0.1:{}", free_port());
         let controllers: Vec<_> = (0..count).map(|_| free_address()).collect();
-        let voters = controllers.iter().enumerate().map(|(id, address)| format!("{id}@{address}"));
+        let voters = controllers
+            .iter()
+            .enumerate()
+            .map(|(id, address)| format!("{id}@{address}"));
         let (voters, majority) = (Vec::from_iter(voters).join(","), count / 2 + 1);
         let mut nodes = Vec::new();
         for (id, controller) in controllers.iter().enumerate() {
@@ -90,7 +96,9 @@ impl Kafka {
                  offsets.topic.replication.factor={count}\noffsets.topic.num.partitions={count}\n{config}\n"
             );
             let address = free_address();
-            let config = config.replace("{address}", &address).replace("{controller}", controller);
+            let config = config
+                .replace("{address}", &address)
+                .replace("{controller}", controller);
             nodes.push(Node::spawn(parent, address, &config, users));
         }
         for node in &nodes {
@@ -154,8 +162,12 @@ pub fn class_path() -> PathBuf {
     let binary = env::current_exe().unwrap();
     let mut candidates = binary.ancestors().map(|directory| directory.join("kafka"));
     let installed = candidates.find(|directory| directory.join("pom.xml").exists());
-    let directory = env::var_os("CORRIERE_KAFKA").map(PathBuf::from).or(installed);
-    directory.expect("Kafka is missing: run `cargo xtask interop`").join("*")
+    let directory = env::var_os("CORRIERE_KAFKA")
+        .map(PathBuf::from)
+        .or(installed);
+    directory
+        .expect("Kafka is missing: run `cargo xtask interop`")
+        .join("*")
 }
 
 #[derive(Debug)]
@@ -168,13 +180,21 @@ struct Node {
 impl Node {
     fn spawn(parent: &Path, address: String, config: &str, users: &[&str]) -> Self {
         let (parent, class_path) = (parent.canonicalize().unwrap(), class_path());
-        let directory = tempfile::Builder::new().prefix("kafka").tempdir_in(parent).unwrap().keep();
+        let directory = tempfile::Builder::new()
+            .prefix("kafka")
+            .tempdir_in(parent)
+            .unwrap()
+            .keep();
         fs::write(directory.join("server.properties"), config).unwrap();
         // Kafka fetches signing keys only from a URL that the command line allows.
-        let keys_url =
-            config.lines().find_map(|line| line.trim().strip_prefix("sasl.oauthbearer.jwks.endpoint.url="));
-        let allowed_urls =
-            format!("-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={}", keys_url.unwrap_or_default());
+        let keys_url = config.lines().find_map(|line| {
+            line.trim()
+                .strip_prefix("sasl.oauthbearer.jwks.endpoint.url=")
+        });
+        let allowed_urls = format!(
+            "-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={}",
+            keys_url.unwrap_or_default()
+        );
         let supervisor = Command::new("sh")
             .args(["-c", SUPERVISOR])
             .arg(&directory)
@@ -188,7 +208,11 @@ impl Node {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let node = Self { supervisor, directory, address };
+        let node = Self {
+            supervisor,
+            directory,
+            address,
+        };
         node.order("START");
         node
     }
@@ -202,7 +226,8 @@ impl Node {
         let read = |name: &str| fs::read_to_string(self.directory.join(name)).unwrap_or_default();
         while !read("output").contains("Kafka Server started") {
             let output = read("format-output") + &read("output");
-            let is_starting = start.elapsed() < STARTUP_TIMEOUT && !output.contains("Exiting Kafka");
+            let is_starting =
+                start.elapsed() < STARTUP_TIMEOUT && !output.contains("Exiting Kafka");
             assert!(is_starting, "Kafka failed to start:\n{output}");
             std::thread::sleep(Duration::from_millis(50));
         }

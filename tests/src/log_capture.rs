@@ -1,6 +1,9 @@
 //! Captures `tracing` output so that tests can assert on it.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::io::Write;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -45,16 +48,27 @@ impl LogCapture {
     pub fn capture_at(level: Level) -> (Self, tracing::subscriber::DefaultGuard) {
         // While only one subscriber exists, `tracing` asks the thread that first reaches an event whether to disable it for all.
         static SECOND_SUBSCRIBER: OnceLock<tracing::Dispatch> = OnceLock::new();
-        SECOND_SUBSCRIBER.get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new()));
+        SECOND_SUBSCRIBER
+            .get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new()));
         let log = Self::default();
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.clone());
-        (log, tracing::subscriber::set_default(subscriber.with_max_level(level).finish()))
+        let subscriber = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_writer(log.clone());
+        (
+            log,
+            tracing::subscriber::set_default(subscriber.with_max_level(level).finish()),
+        )
     }
 
     /// Returns everything that has been logged.
     #[must_use]
     pub fn text(&self) -> String {
-        self.0.lock().unwrap().iter().map(|(_, text)| text.as_str()).collect()
+        self.0
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|(_, text)| text.as_str())
+            .collect()
     }
 
     /// Returns what the calling thread has logged. For a test whose runtime has one thread, that excludes the
@@ -62,7 +76,11 @@ impl LogCapture {
     #[must_use]
     pub fn text_of_this_thread(&self) -> String {
         let (events, current) = (self.0.lock().unwrap(), thread::current().id());
-        events.iter().filter(|(id, _)| *id == current).map(|(_, text)| text.as_str()).collect()
+        events
+            .iter()
+            .filter(|(id, _)| *id == current)
+            .map(|(_, text)| text.as_str())
+            .collect()
     }
 
     /// Returns the number of lines that contain `text`.
@@ -75,14 +93,19 @@ impl LogCapture {
     #[must_use]
     pub fn lines_containing(&self, parts: &[&str]) -> Vec<String> {
         let text = self.text();
-        let found = text.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
+        let found = text
+            .lines()
+            .filter(|line| parts.iter().all(|part| line.contains(part)));
         found.map(str::to_owned).collect()
     }
 }
 
 impl Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        let event = (thread::current().id(), String::from_utf8_lossy(bytes).into_owned());
+        let event = (
+            thread::current().id(),
+            String::from_utf8_lossy(bytes).into_owned(),
+        );
         self.0.lock().unwrap().push(event);
         Ok(bytes.len())
     }

@@ -2,7 +2,10 @@
 //!
 //! The default is the server that `cargo xtask interop` installs. `CORRIERE_NATS` names another `nats-server`.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
@@ -37,11 +40,16 @@ impl Nats {
     #[must_use]
     pub fn start_with(jetstream: &str, count: usize, config: &str) -> Self {
         let cluster_ports = Vec::from_iter((0..count).map(|_| free_port()));
-        let routes =
-            Vec::from_iter(cluster_ports.iter().map(|port| format!("'nats://127.0.0.1:{port}'"))).join(",");
+        let routes = Vec::from_iter(
+            cluster_ports
+                .iter()
+                .map(|port| format!("'nats://127.0.0.1:{port}'")),
+        )
+        .join(",");
         let mut nodes = Vec::new();
         for (index, cluster_port) in cluster_ports.iter().enumerate() {
-            let (port, http_port, directory) = (free_port(), free_port(), tempfile::tempdir().unwrap());
+            let (port, http_port, directory) =
+                (free_port(), free_port(), tempfile::tempdir().unwrap());
             let mut config = format!(
                 "server_name: node{index}\nlisten: '127.0.0.1:{port}'\nhttp: '127.0.0.1:{http_port}'\n\
                  jetstream {{ store_dir: '{}'\n{jetstream} }}\n{config}\n",
@@ -53,7 +61,12 @@ impl Nats {
                 );
             }
             fs::write(directory.path().join("nats.conf"), config).unwrap();
-            nodes.push(Node { port, http_port, shell: spawn(&directory), directory });
+            nodes.push(Node {
+                port,
+                http_port,
+                shell: spawn(&directory),
+                directory,
+            });
         }
         for node in &nodes {
             node.wait_until_healthy();
@@ -120,10 +133,16 @@ impl Node {
 
     fn wait_until_healthy(&self) {
         let start = Instant::now();
-        while !self.get("/healthz").is_ok_and(|response| response.starts_with("HTTP/1.0 200")) {
+        while !self
+            .get("/healthz")
+            .is_ok_and(|response| response.starts_with("HTTP/1.0 200"))
+        {
             let log = fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
             let has_failed = log.starts_with("nats-server:") || log.contains("[FTL]");
-            assert!(!has_failed && start.elapsed() < STARTUP_TIMEOUT, "NATS did not start: {log}");
+            assert!(
+                !has_failed && start.elapsed() < STARTUP_TIMEOUT,
+                "NATS did not start: {log}"
+            );
             thread::sleep(Duration::from_millis(50));
         }
     }
@@ -141,17 +160,34 @@ fn spawn(directory: &TempDir) -> Child {
     let script = r#"trap '' INT TERM; "$0" -c nats.conf >log 2>&1 &
                     while read -r name; do kill -s "$name" $!; done; kill -9 $!; wait"#;
     let mut command = Command::new("sh");
-    command.args(["-c", script]).arg(program()).current_dir(directory.path());
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    command
+        .args(["-c", script])
+        .arg(program())
+        .current_dir(directory.path());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap()
 }
 
 fn program() -> PathBuf {
     let path = match env::var_os("CORRIERE_NATS") {
         Some(path) => PathBuf::from(path),
         // The test binary is in `<target>/<profile>/deps`.
-        None => env::current_exe().unwrap().ancestors().nth(3).unwrap().join("nats/nats-server"),
+        None => env::current_exe()
+            .unwrap()
+            .ancestors()
+            .nth(3)
+            .unwrap()
+            .join("nats/nats-server"),
     };
-    assert!(path.exists(), "{} is missing; run `cargo xtask interop`", path.display());
+    assert!(
+        path.exists(),
+        "{} is missing; run `cargo xtask interop`",
+        path.display()
+    );
     path.canonicalize().unwrap()
 }
 
@@ -161,6 +197,9 @@ fn program() -> PathBuf {
 /// Panics if it finds none.
 #[must_use]
 pub fn free_port() -> u16 {
-    let mut ports = (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
+    let mut ports =
+        (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
+    ports
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap()
 }

@@ -28,18 +28,33 @@ pub fn run_test(name: &str, variables: &[(&str, &str)]) {
     );
     let unshare = |flags: &str, script: &str| {
         let mut command = Command::new("unshare");
-        command.args([flags, "sh", "-ec", script]).stderr(Stdio::inherit());
+        command
+            .args([flags, "sh", "-ec", script])
+            .stderr(Stdio::inherit());
         command
     };
-    let is_usable = |flags: &&str| unshare(flags, &setup).status().is_ok_and(|status| status.success());
+    let is_usable = |flags: &&str| {
+        unshare(flags, &setup)
+            .status()
+            .is_ok_and(|status| status.success())
+    };
     let flags = ["-n", "-rn"].into_iter().find(is_usable);
-    let flags =
-        flags.expect("this test needs `unshare`, `ip`, and either root or unprivileged user namespaces");
+    let flags = flags
+        .expect("this test needs `unshare`, `ip`, and either root or unprivileged user namespaces");
 
-    let mut test = unshare(flags, &format!("{setup}; exec \"$0\" --ignored --nocapture --exact {name}"));
+    let mut test = unshare(
+        flags,
+        &format!("{setup}; exec \"$0\" --ignored --nocapture --exact {name}"),
+    );
     test.arg(std::env::current_exe().expect("the test binary should exist"));
-    let output = test.env(INSIDE_VARIABLE, "1").envs(variables.iter().copied()).output();
+    let output = test
+        .env(INSIDE_VARIABLE, "1")
+        .envs(variables.iter().copied())
+        .output();
     let output = output.expect("`unshare` should start again");
     let report = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && report.contains("1 passed"), "{report}");
+    assert!(
+        output.status.success() && report.contains("1 passed"),
+        "{report}"
+    );
 }

@@ -1,6 +1,9 @@
 //! Runs a throwaway PgBouncer in transaction mode.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
@@ -27,7 +30,8 @@ impl PgBouncer {
     /// Starts a pooler with further lines of `settings`.
     #[must_use]
     pub fn start(server: &Database, settings: &str) -> Self {
-        let (server_port, port, directory) = (server.port(), free_port(), tempfile::tempdir().unwrap());
+        let (server_port, port, directory) =
+            (server.port(), free_port(), tempfile::tempdir().unwrap());
         let config = format!(
             "[databases]\n* = host=127.0.0.1 port={server_port} user=corriere password={PASSWORD}\n\
              [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
@@ -47,7 +51,11 @@ impl PgBouncer {
             assert!(Instant::now() < deadline, "PgBouncer does not start");
             thread::sleep(Duration::from_millis(20));
         }
-        Self { port, _process: process, _directory: directory }
+        Self {
+            port,
+            _process: process,
+            _directory: directory,
+        }
     }
 
     /// Returns the pooler's TCP port.
@@ -68,8 +76,17 @@ fn program() -> PathBuf {
     let path = match env::var_os("CORRIERE_PGBOUNCER") {
         Some(path) => PathBuf::from(path),
         // The test binary is in `<target>/<profile>/deps`.
-        None => env::current_exe().unwrap().ancestors().nth(3).unwrap().join("pgbouncer/pgbouncer"),
+        None => env::current_exe()
+            .unwrap()
+            .ancestors()
+            .nth(3)
+            .unwrap()
+            .join("pgbouncer/pgbouncer"),
     };
-    assert!(path.exists(), "{} is missing; run `cargo xtask release-check slow`", path.display());
+    assert!(
+        path.exists(),
+        "{} is missing; run `cargo xtask release-check slow`",
+        path.display()
+    );
     path
 }

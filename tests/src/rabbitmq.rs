@@ -3,7 +3,10 @@
 //! The default is Debian's RabbitMQ. `CORRIERE_RABBITMQ4` selects another installation: a conda environment, or
 //! RabbitMQ's generic Unix package with a suitable Erlang on the `PATH`.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
@@ -66,7 +69,12 @@ impl RabbitMq {
         epmd.wait_for_port(epmd_port);
         // The Erlang cookie is random, so that other users of the machine cannot control the nodes.
         let cookie = format!("c{:x}", RandomState::new().hash_one(epmd_port));
-        let mut cluster = Self { ports: Vec::new(), nodes: Vec::new(), epmd_port, _epmd: epmd };
+        let mut cluster = Self {
+            ports: Vec::new(),
+            nodes: Vec::new(),
+            epmd_port,
+            _epmd: epmd,
+        };
         for index in 0..count {
             let port = free_port();
             let node = Process::spawn(parent, |command, directory| {
@@ -80,7 +88,9 @@ impl RabbitMq {
                 // Erlang requires that only the owner can read the cookie, which holds for a temporary file.
                 let cookie_file = tempfile::NamedTempFile::new_in(directory).unwrap();
                 fs::write(&cookie_file, &cookie).unwrap();
-                cookie_file.persist(directory.join(".erlang.cookie")).unwrap();
+                cookie_file
+                    .persist(directory.join(".erlang.cookie"))
+                    .unwrap();
                 cluster.set_environment(command.arg(&server), index, directory);
                 // The last variable makes the start script replace itself with the Erlang VM.
                 command
@@ -114,8 +124,15 @@ impl RabbitMq {
     pub fn control(&self, node: usize, arguments: &str) -> String {
         let mut command = Command::new(script("rabbitmqctl"));
         self.set_environment(&mut command, node, &self.nodes[node].directory);
-        let output = command.arg("--silent").args(arguments.split(' ')).output().unwrap();
-        assert!(output.status.success(), "rabbitmqctl {arguments}: {output:?}");
+        let output = command
+            .arg("--silent")
+            .args(arguments.split(' '))
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "rabbitmqctl {arguments}: {output:?}"
+        );
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -138,7 +155,10 @@ impl RabbitMq {
             "MNESIA_BASE",
             "LOG_BASE",
         ] {
-            command.env(format!("RABBITMQ_{name}"), directory.join(name.to_lowercase()));
+            command.env(
+                format!("RABBITMQ_{name}"),
+                directory.join(name.to_lowercase()),
+            );
         }
     }
 }
@@ -147,18 +167,28 @@ impl RabbitMq {
 fn script(name: &str) -> PathBuf {
     let Some(installation) = env::var_os(INSTALLATION_VARIABLE).map(PathBuf::from) else {
         let path = Path::new(DEBIAN_SCRIPTS).join(name);
-        assert!(path.exists(), "RabbitMQ is missing: apt-get install rabbitmq-server");
+        assert!(
+            path.exists(),
+            "RabbitMQ is missing: apt-get install rabbitmq-server"
+        );
         return path;
     };
-    let paths = ["lib/rabbitmq/sbin", "sbin"].map(|directory| installation.join(directory).join(name));
-    let path = paths.iter().find(|path| path.is_absolute() && path.exists());
-    assert!(path.is_some(), "{INSTALLATION_VARIABLE} must be an absolute path; found none of {paths:?}");
+    let paths =
+        ["lib/rabbitmq/sbin", "sbin"].map(|directory| installation.join(directory).join(name));
+    let path = paths
+        .iter()
+        .find(|path| path.is_absolute() && path.exists());
+    assert!(
+        path.is_some(),
+        "{INSTALLATION_VARIABLE} must be an absolute path; found none of {paths:?}"
+    );
     path.unwrap().clone()
 }
 
 /// Returns a `PATH` that starts with the Erlang of the selected installation.
 fn search_path() -> OsString {
-    let erlang = env::var_os(INSTALLATION_VARIABLE).map(|installation| Path::new(&installation).join("bin"));
+    let erlang =
+        env::var_os(INSTALLATION_VARIABLE).map(|installation| Path::new(&installation).join("bin"));
     let inherited = env::var_os("PATH").unwrap_or_default();
     env::join_paths(erlang.into_iter().chain(env::split_paths(&inherited))).unwrap()
 }
@@ -170,8 +200,11 @@ fn search_path() -> OsString {
 /// Panics if no port is free.
 #[must_use]
 pub fn free_port() -> u16 {
-    let mut ports = (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
+    let mut ports =
+        (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
+    ports
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap()
 }
 
 /// A child process and its temporary directory. A wrapper shell kills the process and deletes the directory
@@ -189,12 +222,20 @@ impl Process {
             .tempdir_in(parent.canonicalize().unwrap())
             .unwrap()
             .keep();
-        let script = r#"trap '' INT TERM; "$@" >output 2>&1 & read -r line; kill -9 $!; wait; rm -rf "$0""#;
+        let script =
+            r#"trap '' INT TERM; "$@" >output 2>&1 & read -r line; kill -9 $!; wait; rm -rf "$0""#;
         let mut command = Command::new("sh");
-        command.args(["-c", script]).arg(&directory).current_dir(&directory);
+        command
+            .args(["-c", script])
+            .arg(&directory)
+            .current_dir(&directory);
         configure(&mut command, &directory);
-        let shell =
-            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let shell = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
         Self { shell, directory }
     }
 

@@ -26,7 +26,10 @@ impl Random {
     }
 
     /// Returns the next pseudo-random number.
-    #[expect(clippy::should_implement_trait, reason = "the sequence is infinite, so `Option` is not needed")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "the sequence is infinite, so `Option` is not needed"
+    )]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -74,5 +77,8 @@ impl Random {
 #[must_use]
 pub fn env_u64(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is `{text}`; expected a number")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{variable} is `{text}`; expected a number")),
+    )
 }

@@ -22,12 +22,25 @@ const REPLAY_COUNT: usize = 1_024;
 /// # Panics
 /// Panics if a socket cannot be opened.
 pub async fn start(broker: SocketAddr, fault_seed: Option<u64>) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port should be free");
-    let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port should be free");
-    socket.connect(broker).await.expect("the broker's address should be valid");
+    let listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("a port should be free");
+    let socket = UdpSocket::bind("127.0.0.1:0")
+        .await
+        .expect("a port should be free");
+    socket
+        .connect(broker)
+        .await
+        .expect("the broker's address should be valid");
     let address = listener.local_addr().expect("the listener should be bound");
     let faults = fault_seed.map(Random::new);
-    let proxy = Proxy { socket, faults, delayed: None, sent: BTreeMap::new(), last_id: 0 };
+    let proxy = Proxy {
+        socket,
+        faults,
+        delayed: None,
+        sent: BTreeMap::new(),
+        last_id: 0,
+    };
     tokio::spawn(async move { proxy.run(listener.accept().await?.0).await });
     address
 }
@@ -36,7 +49,13 @@ pub async fn start(broker: SocketAddr, fault_seed: Option<u64>) -> SocketAddr {
 #[must_use]
 pub fn command(data_type: u8, id: u32, fields: &[u32]) -> Vec<u8> {
     let size = 6 + 4 * fields.len() as u32;
-    let mut bytes = [&size.to_be_bytes()[..], &[data_type], &id.to_be_bytes(), &[0]].concat();
+    let mut bytes = [
+        &size.to_be_bytes()[..],
+        &[data_type],
+        &id.to_be_bytes(),
+        &[0],
+    ]
+    .concat();
     for field in fields {
         bytes.extend(field.to_be_bytes());
     }
@@ -49,7 +68,11 @@ pub fn command(data_type: u8, id: u32, fields: &[u32]) -> Vec<u8> {
 /// Panics if `bytes` is too short.
 #[must_use]
 pub fn number_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_be_bytes(*bytes[offset..].first_chunk().expect("the datagram should be long enough"))
+    u32::from_be_bytes(
+        *bytes[offset..]
+            .first_chunk()
+            .expect("the datagram should be long enough"),
+    )
 }
 
 struct Proxy {
@@ -156,7 +179,9 @@ impl Proxy {
 
     async fn replay(&mut self, first: u32, last: u32) -> io::Result<()> {
         for id in first..=last {
-            let Some(datagram) = self.sent.get(&id).cloned() else { continue };
+            let Some(datagram) = self.sent.get(&id).cloned() else {
+                continue;
+            };
             self.send(datagram).await?;
         }
         Ok(())
@@ -170,7 +195,9 @@ impl Proxy {
         }
         self.socket.send(&datagram).await?;
         if self.has_fault() {
-            self.socket.send(&self.delayed.take().unwrap_or(datagram)).await?;
+            self.socket
+                .send(&self.delayed.take().unwrap_or(datagram))
+                .await?;
         }
         Ok(())
     }

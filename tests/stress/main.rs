@@ -2,7 +2,10 @@
 //!
 //! The directory `budgets` is a separate binary, because it counts the allocations of the whole process.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod chaos;
 mod endurance;

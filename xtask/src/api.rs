@@ -11,8 +11,13 @@ use crate::workspace::{Workspace, report_violations};
 const SNAPSHOT: &str = "tests/framework/docs/public_signatures.txt";
 
 /// Auto traits and markers that are unstable or that the API does not promise. `Send`, `Sync` and `Unpin` are recorded.
-const IGNORED_TRAITS: &[&str] =
-    &["Freeze", "RefUnwindSafe", "StructuralPartialEq", "UnsafeUnpin", "UnwindSafe"];
+const IGNORED_TRAITS: &[&str] = &[
+    "Freeze",
+    "RefUnwindSafe",
+    "StructuralPartialEq",
+    "UnsafeUnpin",
+    "UnwindSafe",
+];
 
 /// The HTML of each page by the path of its item, such as `corriere::core::Message`.
 type Pages = BTreeMap<String, String>;
@@ -52,7 +57,10 @@ fn check_examples(pages: &Pages) -> Result<()> {
     let mut examples = 0;
     for (item, html) in pages {
         // The methods of a `Deref` target, such as a slice, come with that type's own examples.
-        let own: String = html.split("<h2 id=\"").filter(|part| !part.starts_with("deref-methods")).collect();
+        let own: String = html
+            .split("<h2 id=\"")
+            .filter(|part| !part.starts_with("deref-methods"))
+            .collect();
         for example in elements(&own, "<pre class=\"rust rust-example-rendered", "</pre>") {
             examples += 1;
             let code = text(example);
@@ -65,25 +73,46 @@ fn check_examples(pages: &Pages) -> Result<()> {
             }
         }
     }
-    ensure!(examples > 0, "found no examples; adapt {} to this version of rustdoc", file!());
-    report_violations("examples must import from `corriere`, not from its internal crates", &violations)
+    ensure!(
+        examples > 0,
+        "found no examples; adapt {} to this version of rustdoc",
+        file!()
+    );
+    report_violations(
+        "examples must import from `corriere`, not from its internal crates",
+        &violations,
+    )
 }
 
 fn check_snapshot(workspace: &Workspace, pages: &Pages) -> Result<()> {
     let mut actual = String::new();
     for (item, html) in pages {
         for signature in signatures(html) {
-            actual.push_str(&format!("{}: {signature}\n", item.trim_start_matches("corriere::")));
+            actual.push_str(&format!(
+                "{}: {signature}\n",
+                item.trim_start_matches("corriere::")
+            ));
         }
     }
-    if workspace.shell.var("CONFIG_DOCS").is_ok_and(|value| value == "overwrite") {
+    if workspace
+        .shell
+        .var("CONFIG_DOCS")
+        .is_ok_and(|value| value == "overwrite")
+    {
         workspace.shell.write_file(SNAPSHOT, &actual)?;
     }
     let expected = workspace.shell.read_file(SNAPSHOT)?;
     let expected: BTreeSet<_> = expected.lines().collect();
     let actual: BTreeSet<_> = actual.lines().collect();
-    let mut changes: Vec<_> = expected.difference(&actual).map(|line| format!("removed {line}")).collect();
-    changes.extend(actual.difference(&expected).map(|line| format!("added {line}")));
+    let mut changes: Vec<_> = expected
+        .difference(&actual)
+        .map(|line| format!("removed {line}"))
+        .collect();
+    changes.extend(
+        actual
+            .difference(&expected)
+            .map(|line| format!("added {line}")),
+    );
     report_violations(
         "the public API has changed; if that is intended, run `CONFIG_DOCS=overwrite cargo xtask lint docs`",
         &changes,
@@ -92,7 +121,9 @@ fn check_snapshot(workspace: &Workspace, pages: &Pages) -> Result<()> {
 
 /// Returns an item's declaration with its fields, variants or trait methods, then its own methods and its traits.
 fn signatures(html: &str) -> Vec<String> {
-    let mut lines: Vec<_> = elements(html, "<pre class=\"rust item-decl", "</pre>").map(one_line).collect();
+    let mut lines: Vec<_> = elements(html, "<pre class=\"rust item-decl", "</pre>")
+        .map(one_line)
+        .collect();
     let mut members = BTreeSet::new();
     let mut plain_traits = BTreeSet::new();
     for section in html.split("class=\"section-header\">").skip(1) {
@@ -129,7 +160,9 @@ fn signatures(html: &str) -> Vec<String> {
 }
 
 fn is_ignored(header: &str) -> bool {
-    IGNORED_TRAITS.iter().any(|name| header.contains(&format!("{name} for ")))
+    IGNORED_TRAITS
+        .iter()
+        .any(|name| header.contains(&format!("{name} for ")))
 }
 
 /// Returns the content of each element whose opening tag begins with `start`.
@@ -156,9 +189,13 @@ fn text(html: &str) -> String {
             text.push_str(content);
         }
     }
-    for (entity, character) in
-        [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&#39;", "'"), ("&amp;", "&")]
-    {
+    for (entity, character) in [
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+        ("&quot;", "\""),
+        ("&#39;", "'"),
+        ("&amp;", "&"),
+    ] {
         text = text.replace(entity, character);
     }
     text
@@ -167,7 +204,9 @@ fn text(html: &str) -> String {
 /// Returns the text of a declaration without its comments, however rustdoc has wrapped it.
 fn one_line(html: &str) -> String {
     let text = text(html);
-    let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let code = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"));
     let words: Vec<_> = code.flat_map(str::split_whitespace).collect();
     words.join(" ").replace("( ", "(").replace(", )", ")")
 }
@@ -186,16 +225,30 @@ mod tests {
             <h2 class="section-header">Auto Trait Implementations</h2>
             <h3 class="code-header">impl Freeze for A</h3><h3 class="code-header">impl Send for A</h3>
             <h2 class="section-header">Blanket Implementations</h2><h3 class="code-header">impl Any for T</h3>"#;
-        assert_eq!(signatures(html), ["pub struct A { pub b: u8 }", "impl Send", "pub fn c(&self) -> u8"]);
+        assert_eq!(
+            signatures(html),
+            [
+                "pub struct A { pub b: u8 }",
+                "impl Send",
+                "pub fn c(&self) -> u8"
+            ]
+        );
     }
 
     #[test]
     fn example_must_show_imports_from_the_facade() {
-        for (code, is_valid) in
-            [("use corriere::A;", true), ("use corriere_core::A;", false), ("A::new();", false)]
-        {
-            let html = format!("<pre class=\"rust rust-example-rendered\"><code>{code}</code></pre>");
-            assert_eq!(check_examples(&[("A".to_owned(), html)].into()).is_ok(), is_valid, "{code}");
+        for (code, is_valid) in [
+            ("use corriere::A;", true),
+            ("use corriere_core::A;", false),
+            ("A::new();", false),
+        ] {
+            let html =
+                format!("<pre class=\"rust rust-example-rendered\"><code>{code}</code></pre>");
+            assert_eq!(
+                check_examples(&[("A".to_owned(), html)].into()).is_ok(),
+                is_valid,
+                "{code}"
+            );
         }
     }
 }

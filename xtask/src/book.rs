@@ -29,8 +29,7 @@ const MARKDOWN_GLOBS: &[&str] = &[
     "examples/**/*.md",
 ];
 /// Replaces the front page of `mdbook`, a copy of the first chapter whose relative links do not work at the root.
-const FRONT_PAGE: &str =
-    r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url=docs/guide/getting-started.html">"#;
+const FRONT_PAGE: &str = r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url=docs/guide/getting-started.html">"#;
 /// The version of the npm package `@mermaid-js/tiny`, which is Mermaid in one file, without its rarer kinds of diagrams.
 const MERMAID_VERSION: &str = "11.17.1";
 
@@ -45,14 +44,28 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let shell = &workspace.shell;
     let mdbook = find_or_install(workspace, "mdbook", "mdbook=0.5")?;
     let lychee = find_or_install(workspace, "lychee", "lychee=0.23")?;
-    let check_links = || cmd!(shell, "{lychee} --offline --include-fragments --no-progress");
+    let check_links = || {
+        cmd!(
+            shell,
+            "{lychee} --offline --include-fragments --no-progress"
+        )
+    };
 
-    check_links().args(MARKDOWN_GLOBS).run().context("a Markdown page has a broken link")?;
+    check_links()
+        .args(MARKDOWN_GLOBS)
+        .run()
+        .context("a Markdown page has a broken link")?;
 
-    let book = workspace.metadata.target_directory.as_std_path().join("book");
+    let book = workspace
+        .metadata
+        .target_directory
+        .as_std_path()
+        .join("book");
     copy_sources(shell, &book)?;
     shell.copy_file(install_mermaid(workspace)?, book.join("src/mermaid.js"))?;
-    cmd!(shell, "{mdbook} build {book}").run().context("cannot build the guide")?;
+    cmd!(shell, "{mdbook} build {book}")
+        .run()
+        .context("cannot build the guide")?;
     let html = book.join("html");
     shell.write_file(html.join("index.html"), FRONT_PAGE)?;
 
@@ -76,16 +89,24 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 /// Unpacks Mermaid into the target directory, unless it is there, and returns the path of its script.
 fn install_mermaid(workspace: &Workspace) -> Result<PathBuf> {
     let shell = &workspace.shell;
-    let directory = workspace.metadata.target_directory.as_std_path().join("mermaid").join(MERMAID_VERSION);
+    let directory = workspace
+        .metadata
+        .target_directory
+        .as_std_path()
+        .join("mermaid")
+        .join(MERMAID_VERSION);
     let script = directory.join("package/dist/mermaid.tiny.js");
     if script.exists() {
         return Ok(script);
     }
     shell.create_dir(&directory)?;
     let _directory = shell.push_dir(&directory);
-    let archive = cmd!(shell, "npm pack --silent @mermaid-js/tiny@{MERMAID_VERSION}")
-        .read()
-        .context("cannot download Mermaid, which needs `npm`")?;
+    let archive = cmd!(
+        shell,
+        "npm pack --silent @mermaid-js/tiny@{MERMAID_VERSION}"
+    )
+    .read()
+    .context("cannot download Mermaid, which needs `npm`")?;
     cmd!(shell, "tar --extract --file {archive}").run()?;
     Ok(script)
 }
@@ -118,7 +139,10 @@ fn copy_recursively(shell: &Shell, from: &Path, to: &Path) -> Result<()> {
 
 /// Converts links that are relative to `docs/guide` into links that are relative to the repository's root.
 fn with_links_from_root(summary: &str) -> String {
-    summary.replace("](", "](docs/guide/").replace("docs/guide/../", "docs/").replace("docs/../", "")
+    summary
+        .replace("](", "](docs/guide/")
+        .replace("docs/guide/../", "docs/")
+        .replace("docs/../", "")
 }
 
 #[cfg(test)]

@@ -82,7 +82,10 @@ pub(crate) fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<(
         let start = Instant::now();
         let result = run(check);
         let status = if result.is_ok() { "ok" } else { "FAILED" };
-        summary.push(format!("{name:<14}{status:<8}{:>7.1} s", start.elapsed().as_secs_f64()));
+        summary.push(format!(
+            "{name:<14}{status:<8}{:>7.1} s",
+            start.elapsed().as_secs_f64()
+        ));
         result.with_context(|| format!("check `{name}` failed"))
     });
     eprintln!("\n{}", summary.join("\n"));
@@ -99,7 +102,10 @@ fn run_stage(workspace: &Workspace, stage: Stage) -> Result<()> {
 
 fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
     match check {
-        Lint::Lockfile => workspace.cargo("tree --workspace --depth 0").ignore_stdout().run()?,
+        Lint::Lockfile => workspace
+            .cargo("tree --workspace --depth 0")
+            .ignore_stdout()
+            .run()?,
         Lint::Fmt => workspace.cargo("fmt --all --check").run()?,
         Lint::Layering => {
             dependencies::check_layers(workspace)?;
@@ -110,7 +116,9 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
         Lint::CrateBudget => dependencies::check_budget(workspace)?,
         Lint::SharedBuild => tiers::check_shared_build(workspace)?,
         Lint::Clippy => {
-            workspace.cargo("clippy --workspace --all-targets --all-features -- -D warnings").run()?;
+            workspace
+                .cargo("clippy --workspace --all-targets --all-features -- -D warnings")
+                .run()?;
         }
         Lint::Docs => {
             workspace

@@ -18,14 +18,19 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut violations = Vec::new();
     // Only the tests, examples and tools set `publish`.
     for package in workspace.published_packages() {
-        for target in package.targets.iter().filter(|it| it.is_lib() || it.is_proc_macro() || it.is_bin()) {
+        for target in package
+            .targets
+            .iter()
+            .filter(|it| it.is_lib() || it.is_proc_macro() || it.is_bin())
+        {
             let root = target.src_path.as_std_path();
             let modules = Modules::load(root)?;
             let mut graph = sibling_imports(&modules);
             if package.name.as_str() == LAYERED.0 {
                 let parent: ModulePath = LAYERED.1.split('/').map(str::to_owned).collect();
                 graph.retain(|module, _| module[..module.len() - 1] != parent[..]);
-                let declarations = std::fs::read_to_string(root.with_file_name(LAYERED.1).join("mod.rs"))?;
+                let declarations =
+                    std::fs::read_to_string(root.with_file_name(LAYERED.1).join("mod.rs"))?;
                 violations.extend(upward_uses(&modules, &parent, &declarations));
             }
             for cycle in cycles(&graph) {
@@ -33,7 +38,10 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
             }
         }
     }
-    report_violations("sibling modules must not import each other in a cycle", &violations)
+    report_violations(
+        "sibling modules must not import each other in a cycle",
+        &violations,
+    )
 }
 
 fn sibling_imports(modules: &Modules) -> Graph {
@@ -53,14 +61,18 @@ fn sibling_imports(modules: &Modules) -> Graph {
 fn upward_uses(modules: &Modules, parent: &[String], declarations: &str) -> Vec<String> {
     let layer_of = |module: &[String]| {
         let declaration = format!("mod {};", module.strip_prefix(parent)?.first()?);
-        declarations.split("\n// Layer").position(|layer| layer.contains(&declaration))
+        declarations
+            .split("\n// Layer")
+            .position(|layer| layer.contains(&declaration))
     };
     let mut violations = Vec::new();
     for (from, to, description) in modules.imports().into_iter().chain(modules.calls(parent)) {
         if let (Some(own), Some(used)) = (layer_of(from), layer_of(&to))
             && used > own
         {
-            violations.push(format!("{description}: layer {own} must not use layer {used}"));
+            violations.push(format!(
+                "{description}: layer {own} must not use layer {used}"
+            ));
         }
     }
     violations
@@ -68,11 +80,18 @@ fn upward_uses(modules: &Modules, parent: &[String], declarations: &str) -> Vec<
 
 /// Returns the shortest cycles that share no module. One wrong import often closes many longer ones too.
 fn cycles(graph: &Graph) -> Vec<Vec<&ModulePath>> {
-    let mut candidates: Vec<_> = graph.keys().filter_map(|start| shortest_cycle(graph, start)).collect();
+    let mut candidates: Vec<_> = graph
+        .keys()
+        .filter_map(|start| shortest_cycle(graph, start))
+        .collect();
     candidates.sort_by_key(Vec::len);
     let mut cycles: Vec<Vec<&ModulePath>> = Vec::new();
     for candidate in candidates {
-        if !cycles.iter().flatten().any(|module| candidate.contains(module)) {
+        if !cycles
+            .iter()
+            .flatten()
+            .any(|module| candidate.contains(module))
+        {
             cycles.push(candidate);
         }
     }
@@ -84,7 +103,9 @@ fn shortest_cycle<'a>(graph: &'a Graph, start: &'a ModulePath) -> Option<Vec<&'a
     let mut visited = BTreeSet::new();
     let mut routes = VecDeque::from([vec![start]]);
     while let Some(route) = routes.pop_front() {
-        let Some(siblings) = graph.get(*route.last()?) else { continue };
+        let Some(siblings) = graph.get(*route.last()?) else {
+            continue;
+        };
         for next in siblings.keys() {
             let longer = [route.as_slice(), &[next]].concat();
             if next == start {
@@ -114,12 +135,21 @@ mod tests {
         let shell = xshell::Shell::new().unwrap();
         let directory = shell.create_temp_dir().unwrap();
         for (name, source) in files {
-            shell.write_file(directory.path().join(name), source).unwrap();
+            shell
+                .write_file(directory.path().join(name), source)
+                .unwrap();
         }
         let graph = sibling_imports(&Modules::load(&directory.path().join("lib.rs")).unwrap());
-        let reports: Vec<_> = cycles(&graph).iter().map(|cycle| describe(&graph, cycle)).collect();
+        let reports: Vec<_> = cycles(&graph)
+            .iter()
+            .map(|cycle| describe(&graph, cycle))
+            .collect();
         let prefix = format!("{}/", directory.path().display());
-        reports.join("\n").lines().map(|line| line.trim().replace(&prefix, "")).collect()
+        reports
+            .join("\n")
+            .lines()
+            .map(|line| line.trim().replace(&prefix, ""))
+            .collect()
     }
 
     /// Returns whether `source`, as the contents of module `b`, imports module `a`.
@@ -140,7 +170,10 @@ mod tests {
         shell.write_file(&root, source).unwrap();
         let layers = "\n// Layer 1\nmod a;\nmod b;\n// Layer 2\nmod c;";
         let expected = format!("{}:1: `high`: layer 1 must not use layer 2", root.display());
-        assert_eq!(upward_uses(&Modules::load(&root).unwrap(), &[], layers), [expected]);
+        assert_eq!(
+            upward_uses(&Modules::load(&root).unwrap(), &[], layers),
+            [expected]
+        );
     }
 
     #[test]
@@ -151,7 +184,11 @@ mod tests {
             ("a/inner.rs", "\nuse crate::b::B;"),
             ("b/mod.rs", "use super::c::C;"),
         ]);
-        let imports = ["a/inner.rs:2: `crate::b::B`", "b/mod.rs:1: `super::c::C`", "lib.rs:1: `crate::a::A`"];
+        let imports = [
+            "a/inner.rs:2: `crate::b::B`",
+            "b/mod.rs:1: `super::c::C`",
+            "lib.rs:1: `crate::a::A`",
+        ];
         assert_eq!(report[0], "a -> b -> c -> a");
         assert_eq!(report[1..], imports);
     }

@@ -22,12 +22,15 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
             .join("bin/cargo-deny")
     };
     // Without `--workspace`, only the root package is checked, which leaves out the server.
-    cmd!(shell, "{deny} --workspace --locked check --hide-inclusion-graph licenses sources")
-        .run()
-        .context("a dependency has a licence or a source that deny.toml does not allow")?;
+    cmd!(
+        shell,
+        "{deny} --workspace --locked check --hide-inclusion-graph licenses sources"
+    )
+    .run()
+    .context("a dependency has a licence or a source that deny.toml does not allow")?;
     // A firewall that drops packets would make the fetch hang.
-    let probe =
-        cmd!(shell, "timeout 10 git ls-remote {ADVISORY_DATABASE} HEAD").env("GIT_TERMINAL_PROMPT", "0");
+    let probe = cmd!(shell, "timeout 10 git ls-remote {ADVISORY_DATABASE} HEAD")
+        .env("GIT_TERMINAL_PROMPT", "0");
     if !succeeds(&probe) {
         eprintln!("xtask: security advisories were NOT checked: cannot reach {ADVISORY_DATABASE}");
         return Ok(());

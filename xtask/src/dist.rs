@@ -22,12 +22,17 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let (shell, target) = (&workspace.shell, workspace.metadata.target_directory.as_std_path());
+    let (shell, target) = (
+        &workspace.shell,
+        workspace.metadata.target_directory.as_std_path(),
+    );
     // The shell runs in the workspace root, but the arguments are relative to the current directory.
     let binary = match &options.binary {
         Some(path) => std::path::absolute(path)?,
         None => {
-            workspace.cargo("build --profile dist -p corriere-server").run()?;
+            workspace
+                .cargo("build --profile dist -p corriere-server")
+                .run()?;
             target.join("dist/corriere")
         }
     };
@@ -35,7 +40,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         Some(path) => std::path::absolute(path)?,
         None => target.join("packages"),
     };
-    let mut script = cmd!(shell, "bash broker/server/deploy/package.sh {binary} {output}");
+    let mut script = cmd!(
+        shell,
+        "bash broker/server/deploy/package.sh {binary} {output}"
+    );
     if options.fast {
         script = script.arg("--fast");
     }
@@ -44,24 +52,48 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 
 /// Lints the Compose file and the workflows, and tests packages of the server that `cargo test` has built.
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
-    let (shell, target) = (&workspace.shell, workspace.metadata.target_directory.as_std_path());
+    let (shell, target) = (
+        &workspace.shell,
+        workspace.metadata.target_directory.as_std_path(),
+    );
     let compose = find_or_install(workspace, "docker-compose", "docker-compose")?;
-    cmd!(shell, "{compose} --file broker/server/deploy/compose/compose.yaml config --quiet").run()?;
+    cmd!(
+        shell,
+        "{compose} --file broker/server/deploy/compose/compose.yaml config --quiet"
+    )
+    .run()?;
     let actionlint = find_or_install(workspace, "actionlint", "actionlint=1.7")?;
     cmd!(shell, "{actionlint}").run()?;
 
     let packages = target.join("test-packages");
     shell.remove_path(&packages)?;
     let binary = Some(target.join("debug/corriere"));
-    run(workspace, &Options { binary, output: Some(packages.clone()), fast: true })?;
+    run(
+        workspace,
+        &Options {
+            binary,
+            output: Some(packages.clone()),
+            fast: true,
+        },
+    )?;
     let is_root = cmd!(shell, "id -u").read()? == "0";
-    let bash = if is_root { cmd!(shell, "bash") } else { cmd!(shell, "sudo bash") };
-    bash.arg("tests/package/sandbox.sh").arg(&packages).run().context("the package test failed")
+    let bash = if is_root {
+        cmd!(shell, "bash")
+    } else {
+        cmd!(shell, "sudo bash")
+    };
+    bash.arg("tests/package/sandbox.sh")
+        .arg(&packages)
+        .run()
+        .context("the package test failed")
 }
 
 /// Installs the Helm chart on a Kubernetes API server, and runs its pods in network namespaces.
 pub(crate) fn test_chart(workspace: &Workspace) -> Result<()> {
-    let (shell, target) = (&workspace.shell, workspace.metadata.target_directory.as_std_path());
+    let (shell, target) = (
+        &workspace.shell,
+        workspace.metadata.target_directory.as_std_path(),
+    );
     let mut path = std::env::var("PATH")?;
     for (name, package) in [
         ("etcd", "etcd"),
@@ -69,12 +101,22 @@ pub(crate) fn test_chart(workspace: &Workspace) -> Result<()> {
         ("kubectl", "kubernetes-client=1.34"),
         ("kube-apiserver", "kubernetes-server=1.34"),
     ] {
-        path = format!("{}/bin:{path}", install_from_conda_forge(workspace, name, package)?.display());
+        path = format!(
+            "{}/bin:{path}",
+            install_from_conda_forge(workspace, name, package)?.display()
+        );
     }
     // This builds the server with the same features as the other tests, and so reuses their build.
-    workspace.cargo_test().args(["--test=cli", "--no-run"]).run()?;
+    workspace
+        .cargo_test()
+        .args(["--test=cli", "--no-run"])
+        .run()?;
     let is_root = cmd!(shell, "id -u").read()? == "0";
-    let env = if is_root { cmd!(shell, "env") } else { cmd!(shell, "sudo env") };
+    let env = if is_root {
+        cmd!(shell, "env")
+    } else {
+        cmd!(shell, "sudo env")
+    };
     let isolated = env.arg(format!("PATH={path}")).args([
         "unshare",
         "--net",
@@ -83,6 +125,8 @@ pub(crate) fn test_chart(workspace: &Workspace) -> Result<()> {
         "--kill-child",
         "--mount-proc",
     ]);
-    let script = isolated.args(["python3", "tests/chart/check.py"]).arg(target.join("debug/corriere"));
+    let script = isolated
+        .args(["python3", "tests/chart/check.py"])
+        .arg(target.join("debug/corriere"));
     script.run().context("the test of the Helm chart failed")
 }

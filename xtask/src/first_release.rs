@@ -34,23 +34,63 @@ const EDITS: &[(&str, &str, &str)] = &[
         "`corriere = { path = \"../corriere\" }`, a checkout of this\nrepository,",
         "`corriere = \"{version}\"`,\n",
     ),
-    ("README.md", "has had no release, no independent audit", "has had no independent audit"),
+    (
+        "README.md",
+        "has had no release, no independent audit",
+        "has had no independent audit",
+    ),
     ("README.md", "It is not on crates.io, and its", "Its"),
-    ("README.md", "begin with the first release", "follow Cargo's rules"),
-    ("SECURITY.md", "has not had a release or an independent audit", "has not had an independent audit"),
-    ("SECURITY.md", "privately to the\nmaintainers rather", "privately to\n<{contact}> rather"),
-    ("broker/server/deploy/package.sh", "maintainers@corriere.invalid", "{contact}"),
-    ("core/src/cargo_feature.rs", "path = \\\"../corriere\\\"", "version = \\\"{version}\\\""),
+    (
+        "README.md",
+        "begin with the first release",
+        "follow Cargo's rules",
+    ),
+    (
+        "SECURITY.md",
+        "has not had a release or an independent audit",
+        "has not had an independent audit",
+    ),
+    (
+        "SECURITY.md",
+        "privately to the\nmaintainers rather",
+        "privately to\n<{contact}> rather",
+    ),
+    (
+        "broker/server/deploy/package.sh",
+        "maintainers@corriere.invalid",
+        "{contact}",
+    ),
+    (
+        "core/src/cargo_feature.rs",
+        "path = \\\"../corriere\\\"",
+        "version = \\\"{version}\\\"",
+    ),
     (
         "docs/guide/getting-started.md",
         "Corriere is not on crates.io yet. Run `cargo new shop` next to a checkout of the repository,",
         "Run `cargo new shop`,",
     ),
-    ("docs/guide/how-corriere-is-tested.md", "has not had a release", "has had only one release"),
-    ("docs/guide/limitations.md", "has had no release, no independent audit", "has had no independent audit"),
+    (
+        "docs/guide/how-corriere-is-tested.md",
+        "has not had a release",
+        "has had only one release",
+    ),
+    (
+        "docs/guide/limitations.md",
+        "has had no release, no independent audit",
+        "has had no independent audit",
+    ),
     ("docs/guide/limitations.md", " It is not on crates.io.", ""),
-    ("docs/guide/limitations.md", "begin with the first release", "follow Cargo's rules"),
-    ("docs/guide/server.md", "Install it from a checkout of the repository, with", "Install it with"),
+    (
+        "docs/guide/limitations.md",
+        "begin with the first release",
+        "follow Cargo's rules",
+    ),
+    (
+        "docs/guide/server.md",
+        "Install it from a checkout of the repository, with",
+        "Install it with",
+    ),
     (
         "src/lib.rs",
         "the folder `docs/guide` of Corriere's repository",
@@ -61,8 +101,14 @@ const EDITS: &[(&str, &str, &str)] = &[
 /// The edits that apply wherever the guide has the old text.
 const GUIDE_EDITS: &[(&str, &str)] = &[
     ("{ path = \"../corriere\" }", "\"{version}\""),
-    ("{ path = \"../corriere/providers/conformance\" }", "\"={exact_version}\""),
-    ("{ path = \"../corriere/providers/kit\" }", "\"={exact_version}\""),
+    (
+        "{ path = \"../corriere/providers/conformance\" }",
+        "\"={exact_version}\"",
+    ),
+    (
+        "{ path = \"../corriere/providers/kit\" }",
+        "\"={exact_version}\"",
+    ),
     ("path = \"../corriere\",", "version = \"{version}\","),
     ("--path broker/server", "corriere-server"),
 ];
@@ -78,13 +124,22 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let Options { repository, contact } = options;
-    ensure!(repository.starts_with("https://"), "the repository `{repository}` is not an `https://` URL");
+    let Options {
+        repository,
+        contact,
+    } = options;
+    ensure!(
+        repository.starts_with("https://"),
+        "the repository `{repository}` is not an `https://` URL"
+    );
     ensure!(
         contact.contains('@') && !contact.contains(char::is_whitespace),
         "the contact `{contact}` is not a plain e-mail address"
     );
-    ensure!(!is_done(workspace)?, "Cargo.toml already has a `repository`, so the release has been prepared");
+    ensure!(
+        !is_done(workspace)?,
+        "Cargo.toml already has a `repository`, so the release has been prepared"
+    );
     for (path, text) in edited_files(workspace, options)? {
         workspace.shell.write_file(path, text)?;
     }
@@ -113,13 +168,19 @@ fn edited_files(workspace: &Workspace, options: &Options) -> Result<BTreeMap<Pat
     let mut files = BTreeMap::new();
     for (path, old, new) in EDITS {
         let text = load(shell, &mut files, Path::new(path))?;
-        ensure!(text.contains(old), "{path} does not contain {old:?}; update `EDITS` in {}", file!());
+        ensure!(
+            text.contains(old),
+            "{path} does not contain {old:?}; update `EDITS` in {}",
+            file!()
+        );
         *text = text.replace(old, &fill_in(new));
     }
     for package in workspace.published_packages() {
         let text = load(shell, &mut files, package.manifest_path.as_std_path())?;
-        *text = text
-            .replace("license.workspace = true\n", "license.workspace = true\nrepository.workspace = true\n");
+        *text = text.replace(
+            "license.workspace = true\n",
+            "license.workspace = true\nrepository.workspace = true\n",
+        );
     }
     for path in shell.read_dir("docs/guide")? {
         if path.extension().is_some_and(|extension| extension == "md") {
@@ -133,10 +194,18 @@ fn edited_files(workspace: &Workspace, options: &Options) -> Result<BTreeMap<Pat
 }
 
 /// Returns the text of the file `path` with the edits so far.
-fn load<'a>(shell: &Shell, files: &'a mut BTreeMap<PathBuf, String>, path: &Path) -> Result<&'a mut String> {
+fn load<'a>(
+    shell: &Shell,
+    files: &'a mut BTreeMap<PathBuf, String>,
+    path: &Path,
+) -> Result<&'a mut String> {
     Ok(match files.entry(shell.current_dir().join(path)) {
         Entry::Occupied(entry) => entry.into_mut(),
-        Entry::Vacant(entry) => entry.insert(shell.read_file(path).context("cannot prepare the release")?),
+        Entry::Vacant(entry) => entry.insert(
+            shell
+                .read_file(path)
+                .context("cannot prepare the release")?,
+        ),
     })
 }
 
@@ -150,13 +219,23 @@ mod tests {
         if is_done(&workspace).unwrap() {
             return;
         }
-        let options = Options { repository: "https://example.com/r".into(), contact: "a@example.com".into() };
+        let options = Options {
+            repository: "https://example.com/r".into(),
+            contact: "a@example.com".into(),
+        };
         let files = edited_files(&workspace, &options).unwrap();
         for (path, text) in &files {
-            assert!(!text.contains("../corriere"), "{} still refers to a checkout", path.display());
+            assert!(
+                !text.contains("../corriere"),
+                "{} still refers to a checkout",
+                path.display()
+            );
         }
         for package in workspace.published_packages() {
-            assert!(files[package.manifest_path.as_std_path()].contains("\nrepository.workspace = true\n"));
+            assert!(
+                files[package.manifest_path.as_std_path()]
+                    .contains("\nrepository.workspace = true\n")
+            );
         }
     }
 }

@@ -18,37 +18,79 @@ use crate::{book, deny};
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
 const PACKAGES: &[(&str, &str)] = &[
-    ("activemq", "test -e /usr/share/activemq/lib/activemq-broker.jar"),
+    (
+        "activemq",
+        "test -e /usr/share/activemq/lib/activemq-broker.jar",
+    ),
     ("chromium", "command -v chromium"),
     ("default-jdk-headless", "javac -version"),
     ("iproute2", "PATH=$PATH:/usr/sbin:/sbin command -v ip"),
-    ("libactivemq-java", "test -e /usr/share/java/activemq-client.jar"),
+    (
+        "libactivemq-java",
+        "test -e /usr/share/java/activemq-client.jar",
+    ),
     ("libbtm-java", "test -e /usr/share/java/btm.jar"),
     (
         "libgeronimo-j2ee-connector-1.5-spec-java",
         "test -e /usr/share/java/geronimo-j2ee-connector-1.5-spec.jar",
     ),
-    ("libspring-jms-java", "test -e /usr/share/java/spring3-jms.jar"),
-    ("libspring-context-java", "test -e /usr/share/java/spring3-context.jar"),
-    ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
-    ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
-    ("libmqtt-client-java", "test -e /usr/share/java/mqtt-client.jar"),
+    (
+        "libspring-jms-java",
+        "test -e /usr/share/java/spring3-jms.jar",
+    ),
+    (
+        "libspring-context-java",
+        "test -e /usr/share/java/spring3-context.jar",
+    ),
+    (
+        "libspring-messaging-java",
+        "test -e /usr/share/java/spring3-messaging.jar",
+    ),
+    (
+        "libjackson2-databind-java",
+        "test -e /usr/share/java/jackson-databind.jar",
+    ),
+    (
+        "libmqtt-client-java",
+        "test -e /usr/share/java/mqtt-client.jar",
+    ),
     ("libprotobuf-java", "test -e /usr/share/java/protobuf.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
-    ("libcommons-dbcp2-java", "test -e /usr/share/java/commons-dbcp2.jar"),
-    ("libcommons-pool2-java", "test -e /usr/share/java/commons-pool2.jar"),
+    (
+        "libcommons-dbcp2-java",
+        "test -e /usr/share/java/commons-dbcp2.jar",
+    ),
+    (
+        "libcommons-pool2-java",
+        "test -e /usr/share/java/commons-pool2.jar",
+    ),
     ("xz-utils", "command -v xz"),
-    ("libpostgresql-jdbc-java", "test -e /usr/share/java/postgresql.jar"),
-    ("mariadb-server", "test -x /usr/sbin/mariadbd && command -v mariadb-install-db && command -v mariadb"),
+    (
+        "libpostgresql-jdbc-java",
+        "test -e /usr/share/java/postgresql.jar",
+    ),
+    (
+        "mariadb-server",
+        "test -x /usr/sbin/mariadbd && command -v mariadb-install-db && command -v mariadb",
+    ),
     ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
-    ("rabbitmq-server", "test -e /usr/lib/rabbitmq/bin/rabbitmq-server"),
+    (
+        "rabbitmq-server",
+        "test -e /usr/lib/rabbitmq/bin/rabbitmq-server",
+    ),
     ("python3-venv", "python3 -c 'import ensurepip'"),
     ("python3-psycopg2", "/usr/bin/python3 -c 'import psycopg2'"),
     ("python3-pika", "/usr/bin/python3 -c 'import pika'"),
-    ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
+    (
+        "python3-aiosmtpd",
+        "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'",
+    ),
     ("mosquitto", "test -x /usr/sbin/mosquitto"),
     ("mosquitto-clients", "command -v mosquitto_rr"),
-    ("python3-paho-mqtt", "/usr/bin/python3 -c 'import paho.mqtt'"),
+    (
+        "python3-paho-mqtt",
+        "/usr/bin/python3 -c 'import paho.mqtt'",
+    ),
     ("maven", "command -v mvn"),
     ("npm", "npm --version"),
     // Building librdkafka.
@@ -67,7 +109,10 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libsasl2-modules", "ls /usr/lib/*/sasl2/libplain.so"),
     ("python3-qpid-proton", "/usr/bin/python3 -c 'import proton'"),
     ("python3-stomp", "/usr/bin/python3 -c 'import stomp'"),
-    ("python3-websocket", "/usr/bin/python3 -c 'import websocket'"),
+    (
+        "python3-websocket",
+        "/usr/bin/python3 -c 'import websocket'",
+    ),
 ];
 
 /// The further packages that [`SLOW_TESTS`] need.
@@ -77,8 +122,14 @@ const SLOW_PACKAGES: &[(&str, &str)] = &[
     ("slapd", "test -x /usr/sbin/slapd"),
     ("ldap-utils", "command -v ldapmodify"),
     ("libnet-stomp-perl", "perl -MNet::Stomp -MJSON::PP -e 1"),
-    ("libqpid-proton11-dev", "test -e /usr/include/proton/proactor.h"),
-    ("libqpid-proton-cpp12-dev", "test -e /usr/include/proton/container.hpp"),
+    (
+        "libqpid-proton11-dev",
+        "test -e /usr/include/proton/proactor.h",
+    ),
+    (
+        "libqpid-proton-cpp12-dev",
+        "test -e /usr/include/proton/container.hpp",
+    ),
     ("mono-mcs", "command -v mcs && command -v mono"),
     ("php-cli", "command -v php"),
     ("php-stomp", "php --ri stomp"),
@@ -101,7 +152,8 @@ const CLIENTS_POM: &str = "tests/interop/java/activemq6/pom.xml";
 const SPRING_AMQP_POM: &str = "tests/providers/spring_amqp/pom.xml";
 const EXAMPLE_POM: &str = "examples/clients/java/pom.xml";
 const BENCH_POM: &str = "benches/peers/activemq/pom.xml";
-const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
+const COPY_JARS_GOAL: &str =
+    "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
 /// The file that pins Confluent's Python client.
 const CONFLUENT_REQUIREMENTS: &str = "tests/framework/schema_registry/requirements.txt";
@@ -131,14 +183,24 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
-        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TESTS, &LONG_SERVICE_TESTS, &SHORT_SERVICE_TESTS]) {
+        for name in
+            SLOW_TESTS
+                .iter()
+                .chain([&ARTEMIS_TESTS, &LONG_SERVICE_TESTS, &SHORT_SERVICE_TESTS])
+        {
             ignored = ignored.args(["--skip", name]);
         }
         let ignored = skip_missing_orders(workspace, ignored);
-        run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
+        run_tests(
+            ignored
+                .env(CHAOS_SECONDS_VAR, "10")
+                .env_remove(RABBITMQ4_VARIABLE),
+        )?;
     }
     // Each of these starts many processes, which must not starve other tests or lose their leases to them.
-    let service_suite = Tier::Extended.cargo_test(workspace).env_remove(RABBITMQ4_VARIABLE);
+    let service_suite = Tier::Extended
+        .cargo_test(workspace)
+        .env_remove(RABBITMQ4_VARIABLE);
     run_tests(service_suite.args(["--", "--ignored", "--test-threads=2", SHORT_SERVICE_TESTS]))
 }
 
@@ -147,7 +209,9 @@ pub(crate) fn skip_missing_orders<'a>(workspace: &Workspace, tests: Cmd<'a>) -> 
     if workspace.shell.var_os(ORDERS_VARIABLE).is_some() {
         return tests;
     }
-    eprintln!("warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set");
+    eprintln!(
+        "warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set"
+    );
     tests.args(["--skip", "northwind"])
 }
 
@@ -157,12 +221,17 @@ pub(crate) fn install_peers(workspace: &Workspace) -> Result<()> {
     install_packages(shell)?;
     thread::scope(|scope| {
         // Maven mostly waits for downloads, so it runs beside the other steps.
-        let (maven_shell, target) = (shell.clone(), workspace.metadata.target_directory.as_std_path());
+        let (maven_shell, target) = (
+            shell.clone(),
+            workspace.metadata.target_directory.as_std_path(),
+        );
         let downloads = scope.spawn(move || install_from_maven_central(&maven_shell, target));
         install_nats(workspace)?;
         install_node_packages(shell)?;
         install_confluent_client(workspace)?;
-        downloads.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
+        downloads
+            .join()
+            .unwrap_or_else(|payload| panic::resume_unwind(payload))
     })
 }
 
@@ -173,12 +242,17 @@ pub(crate) fn install_slow_peers(workspace: &Workspace) -> Result<()> {
     install_missing_of(shell, SLOW_PACKAGES.iter())?;
     install_pgbouncer(workspace)?;
     build_axis_transport(workspace)?;
-    maven(shell, EXAMPLE_POM).arg("package").run().with_context(|| format!("cannot build {EXAMPLE_POM}"))
+    maven(shell, EXAMPLE_POM)
+        .arg("package")
+        .run()
+        .with_context(|| format!("cannot build {EXAMPLE_POM}"))
 }
 
 /// Runs the providers' tests that need Artemis.
 pub(crate) fn run_on_artemis(workspace: &Workspace) -> Result<()> {
-    let tests = workspace.cargo_test().args(["--test=providers", "--", "--ignored", ARTEMIS_TESTS]);
+    let tests = workspace
+        .cargo_test()
+        .args(["--test=providers", "--", "--ignored", ARTEMIS_TESTS]);
     run_tests(tests.env(ARTEMIS_VARIABLE, install_artemis(workspace)?))
 }
 
@@ -192,12 +266,21 @@ pub(crate) fn install_artemis(workspace: &Workspace) -> Result<PathBuf> {
         return Ok(home);
     }
     install_maven(shell)?;
-    cmd!(shell, "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}")
-        .arg(format!("-Dartifact=org.apache.activemq:apache-artemis:{ARTEMIS_VERSION}:tar.gz:bin"))
-        .run()
-        .context("cannot download Artemis")?;
+    cmd!(
+        shell,
+        "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}"
+    )
+    .arg(format!(
+        "-Dartifact=org.apache.activemq:apache-artemis:{ARTEMIS_VERSION}:tar.gz:bin"
+    ))
+    .run()
+    .context("cannot download Artemis")?;
     let archive = directory.join(format!("{name}-bin.tar.gz"));
-    cmd!(shell, "tar --extract --file {archive} --directory {directory}").run()?;
+    cmd!(
+        shell,
+        "tar --extract --file {archive} --directory {directory}"
+    )
+    .run()?;
     shell.remove_path(archive)?;
     Ok(home)
 }
@@ -205,7 +288,10 @@ pub(crate) fn install_artemis(workspace: &Workspace) -> Result<PathBuf> {
 /// Repeats the RabbitMQ provider's tests on RabbitMQ 4.
 pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
-    let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
+    let provider_suite =
+        workspace
+            .cargo_test()
+            .args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
         .context("the provider suite failed on RabbitMQ 4")
 }
@@ -213,9 +299,15 @@ pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
 /// Runs the tests that depend most on the server with the oldest and the newest PostgreSQL that the guide names.
 pub(crate) fn run_on_other_postgres_versions(workspace: &Workspace) -> Result<()> {
     for version in [13, 18] {
-        let (name, package) = (format!("postgresql{version}"), format!("postgresql={version}"));
+        let (name, package) = (
+            format!("postgresql{version}"),
+            format!("postgresql={version}"),
+        );
         let installation = install_from_conda_forge(workspace, &name, &package)?;
-        let tests = workspace.cargo_test().args(["--test=providers", "--test=optional", "--", "--ignored"]);
+        let tests =
+            workspace
+                .cargo_test()
+                .args(["--test=providers", "--test=optional", "--", "--ignored"]);
         let tests = tests.args([
             "postgres_conforms",
             "claims_read_as_few_pages",
@@ -232,10 +324,21 @@ pub(crate) fn run_on_other_postgres_versions(workspace: &Workspace) -> Result<()
 pub(crate) fn install_for_benchmarks(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     install_missing(shell, |package| {
-        matches!(package, "mosquitto" | "openssl" | "postgresql" | "rabbitmq-server")
+        matches!(
+            package,
+            "mosquitto" | "openssl" | "postgresql" | "rabbitmq-server"
+        )
     })?;
     install_maven(shell)?;
-    copy_jars(shell, BENCH_POM, workspace.metadata.target_directory.join("bench-jars").as_std_path())?;
+    copy_jars(
+        shell,
+        BENCH_POM,
+        workspace
+            .metadata
+            .target_directory
+            .join("bench-jars")
+            .as_std_path(),
+    )?;
     install_kafka(workspace)
 }
 
@@ -260,7 +363,10 @@ pub(crate) fn install_wine(shell: &Shell) -> Result<()> {
 /// Installs the JDK and ActiveMQ's client if they are missing.
 pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| {
-        matches!(package, "default-jdk-headless" | "libactivemq-java" | "libslf4j-java")
+        matches!(
+            package,
+            "default-jdk-headless" | "libactivemq-java" | "libslf4j-java"
+        )
     })
 }
 
@@ -275,18 +381,31 @@ pub(crate) fn install_build_tools(shell: &Shell) -> Result<()> {
         return Ok(());
     }
     install_missing(shell, |package| {
-        matches!(package, "cmake" | "g++" | "libssl-dev" | "make" | "pkg-config")
+        matches!(
+            package,
+            "cmake" | "g++" | "libssl-dev" | "make" | "pkg-config"
+        )
     })
 }
 
 /// Copies the jars of Kafka and Spring Kafka to `kafka` in the target directory.
 pub(crate) fn install_kafka(workspace: &Workspace) -> Result<()> {
     install_maven(&workspace.shell)?;
-    copy_jars(&workspace.shell, KAFKA_POM, workspace.metadata.target_directory.join("kafka").as_std_path())
+    copy_jars(
+        &workspace.shell,
+        KAFKA_POM,
+        workspace
+            .metadata
+            .target_directory
+            .join("kafka")
+            .as_std_path(),
+    )
 }
 
 fn install_maven(shell: &Shell) -> Result<()> {
-    install_missing(shell, |package| matches!(package, "default-jdk-headless" | "maven"))
+    install_missing(shell, |package| {
+        matches!(package, "default-jdk-headless" | "maven")
+    })
 }
 
 /// Copies the jars that the tests need to the directory `target`.
@@ -300,7 +419,10 @@ fn install_from_maven_central(shell: &Shell, target: &Path) -> Result<()> {
 /// versions.
 fn copy_jars(shell: &Shell, pom: &str, directory: &Path) -> Result<()> {
     let (wanted, marker) = (shell.read_file(pom)?, directory.join("pom.xml"));
-    if shell.read_file(&marker).is_ok_and(|installed| installed == wanted) {
+    if shell
+        .read_file(&marker)
+        .is_ok_and(|installed| installed == wanted)
+    {
         return Ok(());
     }
     // The jars of an earlier version would stay on the class path.
@@ -318,7 +440,10 @@ fn maven<'a>(shell: &'a Shell, pom: &str) -> Cmd<'a> {
 }
 
 fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {
-    install_missing_of(shell, PACKAGES.iter().filter(|(package, _)| is_needed(package)))
+    install_missing_of(
+        shell,
+        PACKAGES.iter().filter(|(package, _)| is_needed(package)),
+    )
 }
 
 fn install_missing_of<'a>(
@@ -330,14 +455,21 @@ fn install_missing_of<'a>(
         .map(|(package, _)| *package)
         .collect();
     if !missing.is_empty() {
-        install(shell, &missing)
-            .with_context(|| format!("install these Debian packages and try again: {}", missing.join(" ")))?;
+        install(shell, &missing).with_context(|| {
+            format!(
+                "install these Debian packages and try again: {}",
+                missing.join(" ")
+            )
+        })?;
     }
     Ok(())
 }
 
 fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
-    ensure!(succeeds(&cmd!(shell, "apt-get --version")), "automatic installation requires apt-get");
+    ensure!(
+        succeeds(&cmd!(shell, "apt-get --version")),
+        "automatic installation requires apt-get"
+    );
     let is_root = cmd!(shell, "id -u").read()? == "0";
     ensure!(
         is_root || succeeds(&cmd!(shell, "sudo --version")),
@@ -345,10 +477,16 @@ fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
     );
     // The package `slapd` would otherwise ask for an administrator's password.
     let apt = || {
-        let env = if is_root { cmd!(shell, "env") } else { cmd!(shell, "sudo env") };
+        let env = if is_root {
+            cmd!(shell, "env")
+        } else {
+            cmd!(shell, "sudo env")
+        };
         env.args(["DEBIAN_FRONTEND=noninteractive", "apt-get"])
     };
-    let install = apt().args(["install", "--yes", "--no-install-recommends"]).args(packages);
+    let install = apt()
+        .args(["install", "--yes", "--no-install-recommends"])
+        .args(packages);
     if install.run().is_err() {
         // The package lists may be missing or out of date.
         apt().arg("update").run()?;
@@ -359,13 +497,18 @@ fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
 
 /// Unpacks the NATS server into the target directory, unless it is there or `CORRIERE_NATS` names another.
 pub(crate) fn install_nats(workspace: &Workspace) -> Result<()> {
-    let (shell, program) = (&workspace.shell, workspace.metadata.target_directory.join("nats/nats-server"));
+    let (shell, program) = (
+        &workspace.shell,
+        workspace.metadata.target_directory.join("nats/nats-server"),
+    );
     if program.exists() || shell.var_os("CORRIERE_NATS").is_some() {
         return Ok(());
     }
     cmd!(shell, "sh benches/peers/install-nats.sh {program}")
         .run()
-        .context("cannot install NATS; set CORRIERE_NATS to a `nats-server` of version 2.12 or later")
+        .context(
+            "cannot install NATS; set CORRIERE_NATS to a `nats-server` of version 2.12 or later",
+        )
 }
 
 /// Unpacks PgBouncer into the target directory, unless it is there or `CORRIERE_PGBOUNCER` names another.
@@ -375,51 +518,83 @@ pub(crate) fn install_pgbouncer(workspace: &Workspace) -> Result<()> {
     if directory.join("pgbouncer").exists() || shell.var_os("CORRIERE_PGBOUNCER").is_some() {
         return Ok(());
     }
-    cmd!(shell, "sh tests/providers/postgres/install-pgbouncer.sh {directory}")
-        .run()
-        .context("cannot install PgBouncer; set CORRIERE_PGBOUNCER to version 1.21 or later")
+    cmd!(
+        shell,
+        "sh tests/providers/postgres/install-pgbouncer.sh {directory}"
+    )
+    .run()
+    .context("cannot install PgBouncer; set CORRIERE_PGBOUNCER to version 1.21 or later")
 }
 
 /// Installs Confluent's serializers into a virtual environment, unless an earlier run has installed the same version.
 fn install_confluent_client(workspace: &Workspace) -> Result<()> {
-    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join("confluent"));
-    let (wanted, marker) = (shell.read_file(CONFLUENT_REQUIREMENTS)?, directory.join("requirements.txt"));
-    if shell.read_file(&marker).is_ok_and(|installed| installed == wanted) {
+    let (shell, directory) = (
+        &workspace.shell,
+        workspace.metadata.target_directory.join("confluent"),
+    );
+    let (wanted, marker) = (
+        shell.read_file(CONFLUENT_REQUIREMENTS)?,
+        directory.join("requirements.txt"),
+    );
+    if shell
+        .read_file(&marker)
+        .is_ok_and(|installed| installed == wanted)
+    {
         return Ok(());
     }
     cmd!(shell, "python3 -m venv {directory}").run()?;
     let python = directory.join("bin/python");
-    cmd!(shell, "{python} -m pip install --quiet --requirement {CONFLUENT_REQUIREMENTS}")
-        .run()
-        .with_context(|| format!("cannot install the packages listed in {CONFLUENT_REQUIREMENTS}"))?;
+    cmd!(
+        shell,
+        "{python} -m pip install --quiet --requirement {CONFLUENT_REQUIREMENTS}"
+    )
+    .run()
+    .with_context(|| format!("cannot install the packages listed in {CONFLUENT_REQUIREMENTS}"))?;
     Ok(shell.write_file(marker, wanted)?)
 }
 
 /// Unpacks Apicurio Registry into the target directory, unless it is there.
 pub(crate) fn install_apicurio(workspace: &Workspace) -> Result<()> {
-    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join("apicurio"));
+    let (shell, directory) = (
+        &workspace.shell,
+        workspace.metadata.target_directory.join("apicurio"),
+    );
     let name = format!("apicurio-registry-app-{APICURIO_VERSION}");
     if directory.join(format!("{name}-runner.jar")).exists() {
         return Ok(());
     }
-    cmd!(shell, "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}")
-        .arg(format!("-Dartifact=io.apicurio:apicurio-registry-app:{APICURIO_VERSION}:tar.gz:all"))
-        .run()
-        .context("cannot download Apicurio Registry")?;
+    cmd!(
+        shell,
+        "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}"
+    )
+    .arg(format!(
+        "-Dartifact=io.apicurio:apicurio-registry-app:{APICURIO_VERSION}:tar.gz:all"
+    ))
+    .run()
+    .context("cannot download Apicurio Registry")?;
     let archive = directory.join(format!("{name}-all.tar.gz"));
-    cmd!(shell, "tar --extract --file {archive} --directory {directory}").run()?;
+    cmd!(
+        shell,
+        "tar --extract --file {archive} --directory {directory}"
+    )
+    .run()?;
     Ok(shell.remove_path(archive)?)
 }
 
 /// Builds Axis's JMS transport from Debian's source package, unless an earlier run has built it.
 fn build_axis_transport(workspace: &Workspace) -> Result<()> {
-    let (shell, jar) = (&workspace.shell, workspace.metadata.target_directory.join("axis-jms.jar"));
+    let (shell, jar) = (
+        &workspace.shell,
+        workspace.metadata.target_directory.join("axis-jms.jar"),
+    );
     if jar.exists() {
         return Ok(());
     }
     cmd!(shell, "sh tests/interop/java/build-axis.sh {jar}")
         .run()
-        .with_context(|| format!("cannot build the JMS transport of Axis 1.4; copy its jar to {jar}"))
+        .with_context(|| {
+            format!("cannot build the JMS transport of Axis 1.4; copy its jar to {jar}")
+        })
 }
 
 /// Returns the directory of RabbitMQ 4. Debian does not package it, so the default comes from conda-forge.

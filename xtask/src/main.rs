@@ -75,7 +75,11 @@ fn run(task: Task) -> Result<()> {
     let workspace = Workspace::load()?;
     if matches!(
         task,
-        Task::TestExtended(_) | Task::Lint(_) | Task::ReleaseCheck(_) | Task::Soak(_) | Task::Bench { .. }
+        Task::TestExtended(_)
+            | Task::Lint(_)
+            | Task::ReleaseCheck(_)
+            | Task::Soak(_)
+            | Task::Bench { .. }
     ) {
         interop::install_build_tools(&workspace.shell)?;
     }
@@ -96,13 +100,21 @@ fn run(task: Task) -> Result<()> {
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
     // Counting instructions needs no peer.
-    if args.first().is_some_and(|workload| workload == "instructions") {
+    if args
+        .first()
+        .is_some_and(|workload| workload == "instructions")
+    {
         interop::install_valgrind(&workspace.shell)?;
     } else {
         interop::install_for_benchmarks(workspace)?;
     }
-    workspace.cargo("build --release -p corriere-benches -p corriere-server").run()?;
-    let runner = workspace.metadata.target_directory.join("release/corriere-bench");
+    workspace
+        .cargo("build --release -p corriere-benches -p corriere-server")
+        .run()?;
+    let runner = workspace
+        .metadata
+        .target_directory
+        .join("release/corriere-bench");
     Ok(workspace.shell.cmd(runner).args(args).run()?)
 }
 
@@ -118,7 +130,9 @@ mod tests {
 
     #[test]
     fn error_for_a_misspelled_check_name_suggests_the_correct_name() {
-        let error = Task::try_parse_from(["xtask", "lint", "clipy"]).unwrap_err().to_string();
+        let error = Task::try_parse_from(["xtask", "lint", "clipy"])
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("'clippy'"), "{error}");
     }
 }

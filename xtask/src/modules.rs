@@ -9,7 +9,9 @@ use anyhow::{Context, Result, anyhow};
 use proc_macro2::TokenTree::{self, Group, Ident, Punct};
 use proc_macro2::{Delimiter, TokenStream};
 
-const ITEM_KEYWORDS: &[&str] = &["const", "enum", "fn", "impl", "static", "struct", "trait", "type"];
+const ITEM_KEYWORDS: &[&str] = &[
+    "const", "enum", "fn", "impl", "static", "struct", "trait", "type",
+];
 
 /// The names by which the broker's handlers and their closures refer to the state machine.
 const RECEIVERS: &[&str] = &["self", "machine"];
@@ -47,7 +49,10 @@ impl Modules {
         let mut modules = Self::default();
         let mut pending = vec![(ModulePath::new(), root.to_owned(), tokenize(root)?)];
         while let Some((path, file, tokens)) = pending.pop() {
-            let mut module = Module { file: file.display().to_string(), ..Module::default() };
+            let mut module = Module {
+                file: file.display().to_string(),
+                ..Module::default()
+            };
             module.scan(tokens);
             for (name, contents) in module.children.drain(..) {
                 let child = [path.as_slice(), &[name]].concat();
@@ -74,7 +79,11 @@ impl Modules {
         for (from, module) in &self.0 {
             for (line, path) in &module.paths {
                 if let Some(to) = self.resolve(from, path, MAX_RE_EXPORTS) {
-                    imports.push((from, to, format!("{}:{line}: `{}`", module.file, path.join("::"))));
+                    imports.push((
+                        from,
+                        to,
+                        format!("{}:{line}: `{}`", module.file, path.join("::")),
+                    ));
                 }
             }
         }
@@ -83,14 +92,24 @@ impl Modules {
 
     /// Like [`Self::imports`], for the method calls between the modules within `parent`, which implement one type.
     pub(crate) fn calls(&self, parent: &[String]) -> Vec<(&ModulePath, ModulePath, String)> {
-        let members: Vec<_> = self.0.iter().filter(|(path, _)| path.starts_with(parent)).collect();
+        let members: Vec<_> = self
+            .0
+            .iter()
+            .filter(|(path, _)| path.starts_with(parent))
+            .collect();
         let mut calls = Vec::new();
         for &(from, module) in &members {
             for (line, name) in &module.calls {
                 if !module.definitions.contains(name)
-                    && let Some(&(to, _)) = members.iter().find(|(_, other)| other.definitions.contains(name))
+                    && let Some(&(to, _)) = members
+                        .iter()
+                        .find(|(_, other)| other.definitions.contains(name))
                 {
-                    calls.push((from, to.clone(), format!("{}:{line}: `{name}`", module.file)));
+                    calls.push((
+                        from,
+                        to.clone(),
+                        format!("{}:{line}: `{name}`", module.file),
+                    ));
                 }
             }
         }
@@ -113,7 +132,9 @@ impl Modules {
                         return self.resolve(&current, &[alias, &path[index + 1..]].concat(), hops);
                     }
                     None if index == 0 => return None,
-                    None => return Some(self.find_in_globs(&current, name, hops).unwrap_or(current)),
+                    None => {
+                        return Some(self.find_in_globs(&current, name, hops).unwrap_or(current));
+                    }
                 },
             }
         }
@@ -121,7 +142,10 @@ impl Modules {
     }
 
     fn find_in_globs(&self, module: &[String], name: &str, hops: usize) -> Option<ModulePath> {
-        let mut sources = self.0[module].globs.iter().filter_map(|glob| self.resolve(module, glob, hops));
+        let mut sources = self.0[module]
+            .globs
+            .iter()
+            .filter_map(|glob| self.resolve(module, glob, hops));
         sources.find(|source| self.0[source].definitions.contains(name))
     }
 }
@@ -133,11 +157,17 @@ impl Module {
         while let [first, tail @ ..] = rest {
             rest = tail;
             match (first, tail) {
-                (Punct(_), [Group(attribute), item @ ..]) if is(first, '#') && is_test_only(attribute) => {
+                (Punct(_), [Group(attribute), item @ ..])
+                    if is(first, '#') && is_test_only(attribute) =>
+                {
                     rest = skip_item(item);
                 }
                 (Ident(word), [Ident(name), body, after @ ..]) if word == "mod" => {
-                    let contents = if let Group(body) = body { Some(body.stream()) } else { None };
+                    let contents = if let Group(body) = body {
+                        Some(body.stream())
+                    } else {
+                        None
+                    };
                     self.children.push((name.to_string(), contents));
                     rest = after;
                 }
@@ -150,7 +180,8 @@ impl Module {
                         && arguments.delimiter() == Delimiter::Parenthesis
                         && RECEIVERS.iter().any(|receiver| word == receiver) =>
                 {
-                    self.calls.push((method.span().start().line, method.to_string()));
+                    self.calls
+                        .push((method.span().start().line, method.to_string()));
                 }
                 (Ident(word), _) => {
                     let mut path = vec![word.to_string()];
@@ -170,7 +201,9 @@ impl Module {
 
     /// Reads the part of a `use` declaration that follows `prefix`, and returns the remaining tokens.
     fn scan_use<'a>(&mut self, prefix: &[String], tokens: &'a [TokenTree]) -> &'a [TokenTree] {
-        let [first, rest @ ..] = tokens else { return tokens };
+        let [first, rest @ ..] = tokens else {
+            return tokens;
+        };
         let mut path = prefix.to_vec();
         match first {
             Group(list) => {
@@ -201,8 +234,11 @@ impl Module {
 }
 
 fn tokenize(file: &Path) -> Result<TokenStream> {
-    let source = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    source.parse().map_err(|error| anyhow!("{}: invalid Rust source: {error}", file.display()))
+    let source =
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+    source
+        .parse()
+        .map_err(|error| anyhow!("{}: invalid Rust source: {error}", file.display()))
 }
 
 fn is(token: &TokenTree, symbol: char) -> bool {

@@ -17,11 +17,18 @@ use crate::{first_release, readme};
 const REGISTRY: &str = "stand-in";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    let directory = workspace.metadata.target_directory.as_std_path().join("rehearsal");
+    let directory = workspace
+        .metadata
+        .target_directory
+        .as_std_path()
+        .join("rehearsal");
     let shell = workspace.shell.clone();
     shell.remove_path(&directory)?;
     let registry = StandIn::start(&shell)?;
-    shell.write_file(directory.join("cargo-home/config.toml"), registry.cargo_configuration())?;
+    shell.write_file(
+        directory.join("cargo-home/config.toml"),
+        registry.cargo_configuration(),
+    )?;
     shell.set_var("CARGO_HOME", directory.join("cargo-home"));
     shell.set_var("CARGO_TARGET_DIR", directory.join("target"));
     shell.set_var("CARGO_PROFILE_DEV_DEBUG", "false");
@@ -58,7 +65,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 /// Publishes the clone in the current directory, and checks how the task meets each refusal of the stand-in.
 fn publish(shell: &Shell, xtask: &Path) -> Result<()> {
     let expect = |is_success: bool, expected: &str| {
-        let output = cmd!(shell, "{xtask} publish --registry {REGISTRY}").ignore_status().output()?;
+        let output = cmd!(shell, "{xtask} publish --registry {REGISTRY}")
+            .ignore_status()
+            .output()?;
         let log = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success() == is_success && log.contains(expected),
@@ -74,18 +83,27 @@ fn publish(shell: &Shell, xtask: &Path) -> Result<()> {
     let manifest = shell.read_file("Cargo.toml")?;
     shell.write_file(
         "Cargo.toml",
-        manifest.replace("\nrepository = \"https://", "\nrepository = \"https://other."),
+        manifest.replace(
+            "\nrepository = \"https://",
+            "\nrepository = \"https://other.",
+        ),
     )?;
     expect(false, "is taken")
 }
 
 /// Runs the guide's command, and then the same with the newest dependencies that the manifests allow.
 fn install_server(shell: &Shell, chapter: &str) -> Result<()> {
-    let documented = chapter.lines().find_map(|line| line.strip_prefix("cargo install "));
+    let documented = chapter
+        .lines()
+        .find_map(|line| line.strip_prefix("cargo install "));
     let documented = documented.context("docs/guide/server.md has no `cargo install` command")?;
     for arguments in [documented, &documented.replace("--locked", "")] {
         let arguments = arguments.split_whitespace();
-        cmd!(shell, "cargo install {arguments...} --debug --force --root server").run()?;
+        cmd!(
+            shell,
+            "cargo install {arguments...} --debug --force --root server"
+        )
+        .run()?;
         cmd!(shell, "server/bin/corriere --version").run()?;
     }
     Ok(())
@@ -96,11 +114,18 @@ fn install_server(shell: &Shell, chapter: &str) -> Result<()> {
 fn check_new_project(workspace: &Workspace, shell: &Shell, readme: &str) -> Result<()> {
     let facade = workspace.facade()?;
     let features = Vec::from_iter(facade.features.keys());
-    let dependency = format!(r#"{{ version = "{}", features = {features:?} }}"#, facade.version);
+    let dependency = format!(
+        r#"{{ version = "{}", features = {features:?} }}"#,
+        facade.version
+    );
     let _directory = shell.push_dir(shell.create_dir("new-project")?);
     readme::write_project(shell, readme, &dependency)?;
     // The authors of providers depend on these two, which the facade does not export.
-    cmd!(shell, "cargo add corriere-provider-kit corriere-conformance").run()?;
+    cmd!(
+        shell,
+        "cargo add corriere-provider-kit corriere-conformance"
+    )
+    .run()?;
     Ok(cmd!(shell, "cargo check").run()?)
 }
 
@@ -113,12 +138,23 @@ struct StandIn {
 impl StandIn {
     fn start(shell: &Shell) -> Result<Self> {
         let mut command = Command::from(cmd!(shell, "python3 tests/package/registry.py"));
-        let process =
-            command.stdout(Stdio::piped()).spawn().context("the stand-in registry needs Python 3")?;
-        let mut registry = Self { process, url: String::new() };
-        let output = registry.process.stdout.take().context("the output is not piped")?;
-        registry.url =
-            BufReader::new(output).lines().next().context("the stand-in registry did not start")??;
+        let process = command
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("the stand-in registry needs Python 3")?;
+        let mut registry = Self {
+            process,
+            url: String::new(),
+        };
+        let output = registry
+            .process
+            .stdout
+            .take()
+            .context("the output is not piped")?;
+        registry.url = BufReader::new(output)
+            .lines()
+            .next()
+            .context("the stand-in registry did not start")??;
         Ok(registry)
     }
 
@@ -153,7 +189,9 @@ mod tests {
     fn hosted_documentation_has_every_feature_except_kafka() {
         let workspace = Workspace::load().unwrap();
         let facade = workspace.facade().unwrap();
-        let hosted = facade.metadata["docs"]["rs"]["features"].as_array().unwrap();
+        let hosted = facade.metadata["docs"]["rs"]["features"]
+            .as_array()
+            .unwrap();
         let mut hosted = Vec::from_iter(hosted.iter().map(|feature| feature.as_str().unwrap()));
         hosted.extend(["default", "kafka"]);
         hosted.sort_unstable();

@@ -29,7 +29,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     // The registry knows only versions. The tag keeps a resumed run from adding the crates of another commit.
     let tag = format!("v{}", workspace.facade()?.version);
     let tags = cmd!(workspace.shell, "git tag --points-at HEAD").read()?;
-    ensure!(tags.lines().any(|line| line == tag), "the current commit does not have the tag `{tag}`");
+    ensure!(
+        tags.lines().any(|line| line == tag),
+        "the current commit does not have the tag `{tag}`"
+    );
     // All names are checked first, because the uploads take hours and cannot be undone.
     let mut missing = Vec::new();
     for package in in_dependency_order(workspace.published_packages())? {
@@ -38,9 +41,18 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         }
     }
     for (index, package) in missing.iter().enumerate() {
-        eprintln!("\n==> {} ({} of {})", package.name, index + 1, missing.len());
-        upload(workspace, package, registry)
-            .with_context(|| format!("cannot publish `{}`; run this task again to continue", package.name))?;
+        eprintln!(
+            "\n==> {} ({} of {})",
+            package.name,
+            index + 1,
+            missing.len()
+        );
+        upload(workspace, package, registry).with_context(|| {
+            format!(
+                "cannot publish `{}`; run this task again to continue",
+                package.name
+            )
+        })?;
     }
     eprintln!("All crates are published.");
     Ok(())
@@ -51,12 +63,19 @@ fn in_dependency_order(mut packages: Vec<&Package>) -> Result<Vec<&Package>> {
     let mut ordered = Vec::new();
     while !packages.is_empty() {
         let is_waiting = |dependency: &Dependency| {
-            is_in_package(dependency) && packages.iter().any(|package| *package.name == dependency.name)
+            is_in_package(dependency)
+                && packages
+                    .iter()
+                    .any(|package| *package.name == dependency.name)
         };
-        let Some(next) = packages.iter().position(|package| !package.dependencies.iter().any(is_waiting))
+        let Some(next) = packages
+            .iter()
+            .position(|package| !package.dependencies.iter().any(is_waiting))
         else {
             let names = Vec::from_iter(packages.iter().map(|package| package.name.as_str()));
-            bail!("there is a dependency cycle among {names:?}; remove the version from a dev-dependency");
+            bail!(
+                "there is a dependency cycle among {names:?}; remove the version from a dev-dependency"
+            );
         };
         ordered.push(packages.remove(next));
     }
@@ -78,7 +97,9 @@ fn is_uploaded(workspace: &Workspace, package: &Package, registry: &str) -> Resu
         return Ok(false);
     };
     ensure!(
-        newest.lines().any(|line| line.strip_prefix("repository: ") == Some(repository)),
+        newest
+            .lines()
+            .any(|line| line.strip_prefix("repository: ") == Some(repository)),
         "the name `{name}` is taken by a crate whose repository is not {repository}:\n{newest}"
     );
     Ok(describe(workspace, &format!("{name}@{}", package.version), registry)?.is_some())
@@ -86,13 +107,18 @@ fn is_uploaded(workspace: &Workspace, package: &Package, registry: &str) -> Resu
 
 /// Returns what `cargo info` prints about the crate `spec`, or `None` if the registry has no such crate.
 fn describe(workspace: &Workspace, spec: &str, registry: &str) -> Result<Option<String>> {
-    let info = workspace.cargo("info --color never --registry").args([registry, spec]);
+    let info = workspace
+        .cargo("info --color never --registry")
+        .args([registry, spec]);
     let output = info.quiet().ignore_status().output()?;
     if output.status.success() {
         return Ok(Some(String::from_utf8(output.stdout)?));
     }
     let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(error.contains("could not find `"), "cannot look up `{spec}`:\n{error}");
+    ensure!(
+        error.contains("could not find `"),
+        "cannot look up `{spec}`:\n{error}"
+    );
     Ok(None)
 }
 
@@ -100,7 +126,9 @@ fn describe(workspace: &Workspace, spec: &str, registry: &str) -> Result<Option<
 fn upload(workspace: &Workspace, package: &Package, registry: &str) -> Result<()> {
     // `release-check package` builds the packages. Cargo's own verification would repeat that at each attempt.
     let publish = workspace.cargo("publish --no-verify --color never");
-    let publish = publish.args(["--registry", registry, "--package", &package.name]).ignore_status();
+    let publish = publish
+        .args(["--registry", registry, "--package", &package.name])
+        .ignore_status();
     for refusals in 0..MAX_REFUSALS {
         let output = publish.output()?;
         let log = String::from_utf8_lossy(&output.stderr);
@@ -113,7 +141,10 @@ fn upload(workspace: &Workspace, package: &Package, registry: &str) -> Result<()
         };
         // The margin grows, in case this machine's clock is ahead of the registry's.
         let wait = wait + Duration::from_secs(1 << refusals);
-        eprintln!("Waiting {} s for the registry's rate limit.", wait.as_secs());
+        eprintln!(
+            "Waiting {} s for the registry's rate limit.",
+            wait.as_secs()
+        );
         thread::sleep(wait);
     }
     bail!("the registry's rate limit refused it {MAX_REFUSALS} times")
@@ -141,7 +172,12 @@ mod tests {
     fn crates_can_be_ordered_and_the_server_follows_the_facade() {
         let workspace = Workspace::load().unwrap();
         let ordered = in_dependency_order(workspace.published_packages()).unwrap();
-        let position = |name: &str| ordered.iter().position(|package| *package.name == name).unwrap();
+        let position = |name: &str| {
+            ordered
+                .iter()
+                .position(|package| *package.name == name)
+                .unwrap()
+        };
         assert!(position("corriere-core") < position("corriere"));
         assert!(position("corriere") < position("corriere-server"));
     }
@@ -149,13 +185,20 @@ mod tests {
     #[test]
     fn rate_limit_is_waited_out_and_other_errors_are_not() {
         let now = httpdate::parse_http_date("Thu, 12 Dec 2024 14:20:00 GMT").unwrap();
-        let wait =
-            |error| rate_limit_wait(&format!("the remote server responded with an error {error}"), now);
+        let wait = |error| {
+            rate_limit_wait(
+                &format!("the remote server responded with an error {error}"),
+                now,
+            )
+        };
         // The first text is that of crates.io.
         let refusal = "(status 429 Too Many Requests): You have published too many new crates in a short period of \
                        time. Please try again after Thu, 12 Dec 2024 14:24:53 GMT or email help@crates.io";
         assert_eq!(wait(refusal), Some(Duration::from_secs(293)));
-        assert_eq!(wait("(status 429 Too Many Requests): Slow down"), Some(NEW_CRATE_INTERVAL));
+        assert_eq!(
+            wait("(status 429 Too Many Requests): Slow down"),
+            Some(NEW_CRATE_INTERVAL)
+        );
         assert_eq!(wait("(status 403 Forbidden): authentication failed"), None);
     }
 }

@@ -29,6 +29,8 @@ debug = false
 }
 
 fn first_block<'a>(readme: &'a str, info_line: &str) -> Result<&'a str> {
-    let block = readme.split("```").find_map(|block| block.strip_prefix(info_line));
+    let block = readme
+        .split("```")
+        .find_map(|block| block.strip_prefix(info_line));
     block.with_context(|| format!("README.md has no `{}` block", info_line.trim()))
 }

@@ -51,7 +51,12 @@ enum Part {
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     run_each(select(&options.parts), |part| match part {
-        Part::Book => book::run(workspace, &book::Options { check_diagrams: true }),
+        Part::Book => book::run(
+            workspace,
+            &book::Options {
+                check_diagrams: true,
+            },
+        ),
         Part::Loom => test_separate_workspace(workspace, "loom"),
         Part::Package => package::run(workspace),
         Part::Features => check_each_feature(workspace),
@@ -83,15 +88,26 @@ fn test_separate_workspace(workspace: &Workspace, name: &str) -> Result<()> {
 
 fn check_each_feature(workspace: &Workspace) -> Result<()> {
     let facade = workspace.facade()?;
-    for feature in [""].into_iter().chain(facade.features.keys().map(String::as_str)) {
-        let clippy = format!("clippy -p corriere --no-default-features --features={feature} -- -D warnings");
+    for feature in [""]
+        .into_iter()
+        .chain(facade.features.keys().map(String::as_str))
+    {
+        let clippy =
+            format!("clippy -p corriere --no-default-features --features={feature} -- -D warnings");
         workspace.cargo(&clippy).run()?;
     }
-    Ok(workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?)
+    Ok(workspace
+        .cargo("clippy -p corriere-server --no-default-features -- -D warnings")
+        .run()?)
 }
 
 fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {
-    let (seeds, first_seed) = (options.seeds, options.seed.unwrap_or_else(|| RandomState::new().hash_one(0)));
+    let (seeds, first_seed) = (
+        options.seeds,
+        options
+            .seed
+            .unwrap_or_else(|| RandomState::new().hash_one(0)),
+    );
     eprintln!("{seeds} seeds from {first_seed}");
     interop::install_packages(&workspace.shell)?;
     interop::install_nats(workspace)?;
@@ -99,10 +115,25 @@ fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {
     interop::install_pgbouncer(workspace)?;
     let tests = workspace
         .cargo_test()
-        .args(["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1"])
+        .args([
+            "--test=stress",
+            "--",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .arg(interop::LONG_SERVICE_TESTS)
-        .env(interop::RABBITMQ4_VARIABLE, interop::find_or_install_rabbitmq4(workspace)?)
-        .env(interop::ARTEMIS_VARIABLE, interop::install_artemis(workspace)?)
-        .envs([(SEED_VAR, first_seed.to_string()), ("CORRIERE_SEEDS", seeds.to_string())]);
+        .env(
+            interop::RABBITMQ4_VARIABLE,
+            interop::find_or_install_rabbitmq4(workspace)?,
+        )
+        .env(
+            interop::ARTEMIS_VARIABLE,
+            interop::install_artemis(workspace)?,
+        )
+        .envs([
+            (SEED_VAR, first_seed.to_string()),
+            ("CORRIERE_SEEDS", seeds.to_string()),
+        ]);
     Ok(tests.run()?)
 }

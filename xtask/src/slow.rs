@@ -139,7 +139,9 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     interop::install_slow_peers(workspace)?;
     interop::install_apicurio(workspace)?;
-    let tests = workspace.cargo_test().args(["--tests", "--", "--ignored", "--skip", REPETITIONS]);
+    let tests = workspace
+        .cargo_test()
+        .args(["--tests", "--", "--ignored", "--skip", REPETITIONS]);
     run_tests(interop::skip_missing_orders(workspace, tests).args(SLOW_TESTS))
 }
 
@@ -154,7 +156,9 @@ mod tests {
         let files = ["broker", "container", "examples", "providers", "tests"]
             .into_iter()
             .flat_map(|directory| workspace.rust_files(directory).unwrap());
-        let source: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
+        let source: String = files
+            .map(|file| std::fs::read_to_string(file).unwrap())
+            .collect();
         for name in SLOW_TESTS {
             // A macro that declares tests takes each as `name: arguments`.
             let is_declared =

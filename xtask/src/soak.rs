@@ -55,8 +55,16 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let Options { minutes, chaos_minutes, seed, cases, cluster_faults, only_mixed, only_chart, .. } =
-        *options;
+    let Options {
+        minutes,
+        chaos_minutes,
+        seed,
+        cases,
+        cluster_faults,
+        only_mixed,
+        only_chart,
+        ..
+    } = *options;
     if only_chart {
         return dist::test_chart(workspace);
     }
@@ -78,9 +86,15 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         let seed = round_seed(first_seed, round);
         eprintln!("\n==> round {}, seed {seed}", round + 1);
         let tests = |cases: u64| {
-            let env =
-                [(CASES_VAR, cases), (SEED_VAR, seed), ("PROPTEST_RNG_SEED", seed), ("CORRIERE_KILLS", 50)];
-            workspace.cargo_test().envs(env.map(|(name, value)| (name, value.to_string())))
+            let env = [
+                (CASES_VAR, cases),
+                (SEED_VAR, seed),
+                ("PROPTEST_RNG_SEED", seed),
+                ("CORRIERE_KILLS", 50),
+            ];
+            workspace
+                .cargo_test()
+                .envs(env.map(|(name, value)| (name, value.to_string())))
         };
         let reproduce = || {
             format!(
@@ -93,25 +107,48 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             tests(cases).args(args).run().with_context(reproduce)?;
         }
         // These cases take far longer than a simulated history.
-        let timed = tests(cases.div_ceil(10)).args(&timing).args(["--", "--ignored", "_at_random_times_"]);
+        let timed =
+            tests(cases.div_ceil(10))
+                .args(&timing)
+                .args(["--", "--ignored", "_at_random_times_"]);
         timed.run().with_context(reproduce)?;
     }
 
     if cluster_faults > 0 {
         eprintln!("\n==> replicated cluster, {cluster_faults} faults, seed {first_seed}");
-        let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", cluster_faults.to_string())];
-        let tests = workspace.cargo_test().args(["--test=cluster", "--test=cli"]).envs(env);
-        tests.args(["--", "--ignored", "--nocapture", "cluster_keeps_its_guarantees"]).run()?;
+        let env = [
+            (SEED_VAR, first_seed.to_string()),
+            ("CORRIERE_FAULTS", cluster_faults.to_string()),
+        ];
+        let tests = workspace
+            .cargo_test()
+            .args(["--test=cluster", "--test=cli"])
+            .envs(env);
+        tests
+            .args([
+                "--",
+                "--ignored",
+                "--nocapture",
+                "cluster_keeps_its_guarantees",
+            ])
+            .run()?;
         dist::test_chart(workspace)?;
     }
 
     if minutes > 0 {
         eprintln!("\n==> repeated fault tests");
-        workspace.cargo_test().args(["--tests", "--", "--ignored", slow::REPETITIONS]).run()?;
+        workspace
+            .cargo_test()
+            .args(["--tests", "--", "--ignored", slow::REPETITIONS])
+            .run()?;
 
         eprintln!("\n==> quotas with a backlog of a million messages");
         let test = ["--test=protocols", "backlog_above_a_lowered_quota"];
-        workspace.cargo_test().args(test).envs([("CORRIERE_BACKLOG", 1_000_000.to_string())]).run()?;
+        workspace
+            .cargo_test()
+            .args(test)
+            .envs([("CORRIERE_BACKLOG", 1_000_000.to_string())])
+            .run()?;
 
         eprintln!(
             "\n==> order service with three sagas and 1,000 orders, and jobs with 30 kills, seed {first_seed}"
@@ -135,7 +172,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if chaos_minutes > 0 {
         eprintln!("\n==> chaos test, {chaos_minutes} minutes, seed {first_seed}");
         let seconds = chaos_minutes.saturating_mul(60) / CHAOS_SCENARIOS;
-        let env = [(SEED_VAR, first_seed.to_string()), (CHAOS_SECONDS_VAR, seconds.to_string())];
+        let env = [
+            (SEED_VAR, first_seed.to_string()),
+            (CHAOS_SECONDS_VAR, seconds.to_string()),
+        ];
         for args in &chaos {
             workspace
                 .cargo_test()
@@ -160,7 +200,9 @@ fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> 
     let server = match std::env::var_os(SERVER_VAR) {
         Some(path) => std::path::absolute(path)?,
         None => {
-            workspace.cargo("build --release -p corriere-server").run()?;
+            workspace
+                .cargo("build --release -p corriere-server")
+                .run()?;
             target.join("release/corriere")
         }
     };
@@ -168,7 +210,13 @@ fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> 
         Some(path) => std::path::absolute(path)?,
         None => target.join("soak"),
     };
-    let test = workspace.cargo_test().args(["--test=protocols", "--", "--ignored", "--nocapture", "soak::"]);
+    let test = workspace.cargo_test().args([
+        "--test=protocols",
+        "--",
+        "--ignored",
+        "--nocapture",
+        "soak::",
+    ]);
     let numbers = [
         (SEED_VAR, seed),
         ("CORRIERE_SOAK_SECONDS", minutes.saturating_mul(60)),
@@ -176,7 +224,9 @@ fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> 
         ("CORRIERE_SOAK_RATE", options.mixed_rate),
     ];
     let test = test.env(SERVER_VAR, server).env(OUTPUT_VAR, output);
-    Ok(test.envs(numbers.map(|(name, value)| (name, value.to_string()))).run()?)
+    Ok(test
+        .envs(numbers.map(|(name, value)| (name, value.to_string())))
+        .run()?)
 }
 
 /// Derives the seed for a round of randomized tests. Round 0 uses `first_seed` unchanged, so any round can be
@@ -198,7 +248,11 @@ mod tests {
 
     #[test]
     fn consecutive_base_seeds_generate_disjoint_seeds_for_the_soak_rounds() {
-        let rounds = |first| (0..50).map(|round| round_seed(first, round)).collect::<Vec<_>>();
+        let rounds = |first| {
+            (0..50)
+                .map(|round| round_seed(first, round))
+                .collect::<Vec<_>>()
+        };
         assert!(rounds(1).iter().all(|seed| !rounds(2).contains(seed)));
     }
 }

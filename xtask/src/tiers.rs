@@ -65,7 +65,10 @@ impl Tier {
 }
 
 fn is_default_member(workspace: &Workspace, package: &Package) -> bool {
-    workspace.metadata.workspace_default_members.contains(&package.id)
+    workspace
+        .metadata
+        .workspace_default_members
+        .contains(&package.id)
 }
 
 fn target_flag(target: &Target) -> String {
@@ -83,25 +86,42 @@ fn target_flag(target: &Target) -> String {
 
 /// Checks that each third-party crate has the same features in both tiers as in the whole workspace.
 pub(crate) fn check_shared_build(workspace: &Workspace) -> Result<()> {
-    let tree = || workspace.cargo("tree --prefix none").args(["--format", "{p}: {f}"]);
+    let tree = || {
+        workspace
+            .cargo("tree --prefix none")
+            .args(["--format", "{p}: {f}"])
+    };
     let whole = tree().args(["--workspace", "--all-features"]).read()?;
     let mut violations = Vec::new();
     for tier in Tier::ALL {
-        violations.extend(differing_features(&tree().args(tier.package_flags(workspace)).read()?, &whole));
+        violations.extend(differing_features(
+            &tree().args(tier.package_flags(workspace)).read()?,
+            &whole,
+        ));
     }
-    report_violations("enable these features in tests/workspace-hack/Cargo.toml", &violations)
+    report_violations(
+        "enable these features in tests/workspace-hack/Cargo.toml",
+        &violations,
+    )
 }
 
 /// Returns the lines of `whole` for the third-party crates that have other features in `tier`.
 fn differing_features(tier: &str, whole: &str) -> Vec<String> {
     fn parse(tree: &str) -> BTreeSet<(&str, &str)> {
         let third_party = tree.lines().filter(|line| !line.starts_with("corriere"));
-        third_party.filter_map(|line| line.trim_end_matches(" (*)").split_once(": ")).collect()
+        third_party
+            .filter_map(|line| line.trim_end_matches(" (*)").split_once(": "))
+            .collect()
     }
     let whole = parse(whole);
-    let differing: Vec<_> = parse(tier).difference(&whole).map(|(name, _)| *name).collect();
+    let differing: Vec<_> = parse(tier)
+        .difference(&whole)
+        .map(|(name, _)| *name)
+        .collect();
     let wanted = whole.iter().filter(|(name, _)| differing.contains(name));
-    wanted.map(|(name, features)| format!("{name}: {features}")).collect()
+    wanted
+        .map(|(name, features)| format!("{name}: {features}"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -114,11 +134,16 @@ mod tests {
         let extended = Tier::Extended.package_flags(&workspace);
         for package in &workspace.metadata.packages {
             for target in package.targets.iter().filter(|target| target.test) {
-                let selects = |tier: Tier| tier.target_flags(&workspace).contains(&target_flag(target));
+                let selects =
+                    |tier: Tier| tier.target_flags(&workspace).contains(&target_flag(target));
                 let is_basic = is_default_member(&workspace, package) && selects(Tier::Basic);
-                let is_extended =
-                    !extended.contains(&format!("--exclude={}", package.name)) && selects(Tier::Extended);
-                assert_ne!(is_basic, is_extended, "`{}` of `{}`", target.name, package.name);
+                let is_extended = !extended.contains(&format!("--exclude={}", package.name))
+                    && selects(Tier::Extended);
+                assert_ne!(
+                    is_basic, is_extended,
+                    "`{}` of `{}`",
+                    target.name, package.name
+                );
             }
         }
     }

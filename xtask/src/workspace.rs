@@ -25,25 +25,34 @@ impl Workspace {
 
     /// Returns the package `corriere`.
     pub(crate) fn facade(&self) -> Result<&Package> {
-        self.metadata.root_package().context("the workspace has no root package")
+        self.metadata
+            .root_package()
+            .context("the workspace has no root package")
     }
 
     /// Returns the packages that go to crates.io.
     pub(crate) fn published_packages(&self) -> Vec<&Package> {
-        self.metadata.packages.iter().filter(|package| package.publish.is_none()).collect()
+        self.metadata
+            .packages
+            .iter()
+            .filter(|package| package.publish.is_none())
+            .collect()
     }
 
     /// Builds a `cargo --locked` command from whitespace-separated arguments.
     pub(crate) fn cargo(&self, args: &str) -> Cmd<'_> {
         let cargo = self.shell.var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let mut command = self.shell.cmd(cargo).arg("--locked").args(args.split_whitespace());
+        let mut command = self
+            .shell
+            .cmd(cargo)
+            .arg("--locked")
+            .args(args.split_whitespace());
         // Cargo set these variables for xtask itself. Some build scripts watch them, so passing them on would
         // invalidate the builds that were started directly.
         for (name, _) in std::env::vars_os() {
-            if name
-                .to_str()
-                .is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
-            {
+            if name.to_str().is_some_and(|name| {
+                name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
+            }) {
                 command = command.env_remove(name);
             }
         }
@@ -64,11 +73,18 @@ impl Workspace {
     pub(crate) fn test_group(&self, group: &str) -> Result<Vec<Vec<String>>> {
         let mut entries = Vec::new();
         for package in &self.metadata.packages {
-            for entry in package.metadata["xtask"][group].as_array().into_iter().flatten() {
+            for entry in package.metadata["xtask"][group]
+                .as_array()
+                .into_iter()
+                .flatten()
+            {
                 let entry = entry.as_str().unwrap_or_default();
                 let (name, module) = entry.split_once('/').unwrap_or((entry, ""));
                 let Some(target) = test_targets(package).find(|target| target.name == name) else {
-                    bail!("{}: unknown test binary `{name}` in group `{group}`", package.manifest_path);
+                    bail!(
+                        "{}: unknown test binary `{name}` in group `{group}`",
+                        package.manifest_path
+                    );
                 };
                 let mut args = vec![format!("--test={name}")];
                 if !module.is_empty() {
@@ -83,7 +99,10 @@ impl Workspace {
                 entries.push(args);
             }
         }
-        ensure!(!entries.is_empty(), "no manifest defines the test group `{group}`");
+        ensure!(
+            !entries.is_empty(),
+            "no manifest defines the test group `{group}`"
+        );
         Ok(entries)
     }
 
@@ -109,14 +128,19 @@ pub(crate) fn run_tests(command: Cmd<'_>) -> Result<()> {
     eprintln!("$ {description}");
     let mut child = Command::from(command).stdout(Stdio::piped()).spawn()?;
     let mut failures = Failures::default();
-    for line in BufReader::new(child.stdout.take().context("the output is not piped")?).split(b'\n') {
+    for line in BufReader::new(child.stdout.take().context("the output is not piped")?).split(b'\n')
+    {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
         println!("{line}");
         failures.read(&line);
     }
     let status = child.wait()?;
-    ensure!(status.success(), "`{description}` failed with {status}\n{}", failures.lines.join("\n"));
+    ensure!(
+        status.success(),
+        "`{description}` failed with {status}\n{}",
+        failures.lines.join("\n")
+    );
     Ok(())
 }
 
@@ -149,7 +173,11 @@ fn test_targets(package: &Package) -> impl Iterator<Item = &Target> {
 /// Returns an error that lists the `violations` of `rule`, one per line. Returns `Ok` if `violations` is
 /// empty.
 pub(crate) fn report_violations(rule: &str, violations: &[String]) -> Result<()> {
-    ensure!(violations.is_empty(), "{rule}:\n  - {}", violations.join("\n  - "));
+    ensure!(
+        violations.is_empty(),
+        "{rule}:\n  - {}",
+        violations.join("\n  - ")
+    );
     Ok(())
 }
 
@@ -170,16 +198,26 @@ mod tests {
 
     #[test]
     fn module_in_a_test_group_becomes_a_filter() {
-        assert_eq!(Workspace::load().unwrap().test_group("chaos").unwrap(), [["--test=stress", "chaos::"]]);
+        assert_eq!(
+            Workspace::load().unwrap().test_group("chaos").unwrap(),
+            [["--test=stress", "chaos::"]]
+        );
     }
 
     #[test]
     fn error_of_a_test_run_repeats_the_failed_test_and_its_panic() {
-        let output = "test a ... ok\n---- b stdout ----\nnoise\nthread 'b' panicked at b.rs:1:\nwhy";
+        let output =
+            "test a ... ok\n---- b stdout ----\nnoise\nthread 'b' panicked at b.rs:1:\nwhy";
         let shell = Shell::new().unwrap();
-        let command = shell.cmd("sh").args(["-c", "echo \"$OUTPUT\"; exit 1"]).env("OUTPUT", output);
+        let command = shell
+            .cmd("sh")
+            .args(["-c", "echo \"$OUTPUT\"; exit 1"])
+            .env("OUTPUT", output);
         let error = run_tests(command).unwrap_err().to_string();
-        assert!(error.ends_with("\n---- b stdout ----\nthread 'b' panicked at b.rs:1:\nwhy"), "{error}");
+        assert!(
+            error.ends_with("\n---- b stdout ----\nthread 'b' panicked at b.rs:1:\nwhy"),
+            "{error}"
+        );
     }
 
     #[test]

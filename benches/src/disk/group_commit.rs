@@ -49,7 +49,12 @@ pub(crate) fn group_commit(
     variant: WriterMode,
     duration: Duration,
 ) -> io::Result<AppendStats> {
-    let segment = |number| preallocated(&directory.join(format!("baseline-{number}")), SEGMENT_BYTES as u64);
+    let segment = |number| {
+        preallocated(
+            &directory.join(format!("baseline-{number}")),
+            SEGMENT_BYTES as u64,
+        )
+    };
     let files = (0..SEGMENTS).map(segment).collect::<io::Result<Vec<_>>>()?;
     File::open(directory)?.sync_all()?;
     let journal = Arc::new(Journal::new(files));
@@ -68,17 +73,27 @@ pub(crate) fn group_commit(
         .collect();
     let mut latencies = Vec::new();
     for thread in threads {
-        latencies.extend(thread.join().map_err(|_| io::Error::other("baseline sender thread panicked"))?);
+        latencies.extend(
+            thread
+                .join()
+                .map_err(|_| io::Error::other("baseline sender thread panicked"))?,
+        );
     }
     let elapsed = start.elapsed();
     if let Some(writer) = writer {
         journal.stop.store(true, Ordering::Release);
         writer.thread().unpark();
-        writer.join().map_err(|_| io::Error::other("baseline writer thread panicked"))?;
+        writer
+            .join()
+            .map_err(|_| io::Error::other("baseline writer thread panicked"))?;
     }
     let ring = lock(&journal.ring);
     verify(&ring, latencies.len() as u64)?;
-    Ok(AppendStats { latencies, elapsed, batches: ring.batches })
+    Ok(AppendStats {
+        latencies,
+        elapsed,
+        batches: ring.batches,
+    })
 }
 
 fn start_writer(journal: &Arc<Journal>) -> thread::JoinHandle<()> {
@@ -93,7 +108,10 @@ fn start_writer(journal: &Arc<Journal>) -> thread::JoinHandle<()> {
 }
 
 fn send(journal: &Journal, number: usize, duration: Duration) -> Vec<u64> {
-    let slot = Arc::new(Slot { state: AtomicU32::new(WAITING), thread: thread::current() });
+    let slot = Arc::new(Slot {
+        state: AtomicU32::new(WAITING),
+        thread: thread::current(),
+    });
     let payload: Vec<u8> = (0..1024).map(|index| (index * 31 + number) as u8).collect();
     let mut latencies = Vec::with_capacity(1 << 16);
     let start = Instant::now();
@@ -160,7 +178,14 @@ struct Journal {
 
 impl Journal {
     fn new(files: Vec<File>) -> Self {
-        let ring = Ring { files, segment: 0, position: 0, bytes: Vec::new(), sequence: 0, batches: 0 };
+        let ring = Ring {
+            files,
+            segment: 0,
+            position: 0,
+            bytes: Vec::new(),
+            sequence: 0,
+            batches: 0,
+        };
         Self {
             pending: Mutex::default(),
             ring: Mutex::new(ring),
@@ -242,7 +267,8 @@ impl Journal {
             let capacity = pending.waiting.len();
             std::mem::replace(&mut pending.waiting, Vec::with_capacity(capacity))
         };
-        ring.write_and_sync().expect("cannot write the baseline journal");
+        ring.write_and_sync()
+            .expect("cannot write the baseline journal");
         done
     }
 }
@@ -275,7 +301,9 @@ impl Ring {
 /// Checks that the records in the current segment are complete, intact and in order.
 fn verify(ring: &Ring, written: u64) -> io::Result<()> {
     let corrupt = |description: &str, offset: usize| {
-        Err(io::Error::other(format!("corrupt baseline journal: {description} at offset {offset}")))
+        Err(io::Error::other(format!(
+            "corrupt baseline journal: {description} at offset {offset}"
+        )))
     };
     let mut bytes = vec![0; ring.position];
     ring.files[ring.segment].read_exact_at(&mut bytes, 0)?;
@@ -292,7 +320,10 @@ fn verify(ring: &Ring, written: u64) -> io::Result<()> {
         let length = read_u32(record, 4) as usize;
         let sequence = u64::from(read_u32(record, 8)) | u64::from(read_u32(record, 12)) << 32;
         if read_u32(record, 16)
-            != crc32c_append(crc32c(&record[HEADER_BYTES..HEADER_BYTES + length]), &record[..16])
+            != crc32c_append(
+                crc32c(&record[HEADER_BYTES..HEADER_BYTES + length]),
+                &record[..16],
+            )
         {
             return corrupt("checksum mismatch", offset);
         }
@@ -302,11 +333,20 @@ fn verify(ring: &Ring, written: u64) -> io::Result<()> {
         last = sequence;
         offset += (HEADER_BYTES + length).next_multiple_of(8);
     }
-    if last == written { Ok(()) } else { corrupt("the last record is missing", offset) }
+    if last == written {
+        Ok(())
+    } else {
+        corrupt("the last record is missing", offset)
+    }
 }
 
 fn read_u32(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+    u32::from_le_bytes([
+        bytes[offset],
+        bytes[offset + 1],
+        bytes[offset + 2],
+        bytes[offset + 3],
+    ])
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -13,7 +13,12 @@ const FILE_BYTES: u64 = 32 << 20;
 
 /// Creates and fsyncs a zero-filled file, so that later fsyncs have no metadata to write.
 pub(super) fn preallocated(path: &Path, length: u64) -> io::Result<File> {
-    let mut file = OpenOptions::new().create(true).read(true).write(true).truncate(true).open(path)?;
+    let mut file = OpenOptions::new()
+        .create(true)
+        .read(true)
+        .write(true)
+        .truncate(true)
+        .open(path)?;
     let zeros = vec![0; 1 << 20];
     for _ in 0..length.div_ceil(1 << 20) {
         file.write_all(&zeros)?;
@@ -33,7 +38,10 @@ pub(crate) fn paced(directory: &Path, rate: f64, duration: Duration) -> io::Resu
         let number = latencies.len() as u64;
         let due = start + Duration::from_secs_f64(number as f64 / rate);
         let since = wait_until(due);
-        file.write_all_at(&[7; BLOCK_BYTES as usize], number * BLOCK_BYTES % FILE_BYTES)?;
+        file.write_all_at(
+            &[7; BLOCK_BYTES as usize],
+            number * BLOCK_BYTES % FILE_BYTES,
+        )?;
         file.sync_data()?;
         latencies.push(since.elapsed().as_nanos() as u64);
     }

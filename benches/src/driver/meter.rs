@@ -41,7 +41,10 @@ impl Meter {
     /// receive each message.
     pub(crate) fn leak(payload: usize, window: usize, fan_out: u32) -> &'static Self {
         Box::leak(Box::new(Self {
-            padding: ('a'..='z').cycle().take(payload.saturating_sub(Stamp::TEXT_BYTES)).collect(),
+            padding: ('a'..='z')
+                .cycle()
+                .take(payload.saturating_sub(Stamp::TEXT_BYTES))
+                .collect(),
             fan_out,
             origin: Instant::now(),
             window: Semaphore::new(window),
@@ -55,7 +58,10 @@ impl Meter {
 
     /// Waits until `messages` more messages can be sent without exceeding the in-flight limit.
     pub(super) async fn reserve(&self, messages: u32) -> Result<()> {
-        self.window.acquire_many(messages * self.fan_out).await?.forget();
+        self.window
+            .acquire_many(messages * self.fan_out)
+            .await?
+            .forget();
         Ok(())
     }
 
@@ -100,16 +106,28 @@ impl Meter {
     pub(crate) async fn wait_for(&self, totals: &[u32]) -> Result<(Vec<u64>, Instant)> {
         let totals = totals.iter().map(|total| u64::from(*total));
         let count = totals.clone().sum::<u64>() * u64::from(self.fan_out);
-        let checksum = totals.map(|n| n * n.saturating_sub(1) / 2).sum::<u64>() * u64::from(self.fan_out);
+        let checksum =
+            totals.map(|n| n * n.saturating_sub(1) / 2).sum::<u64>() * u64::from(self.fan_out);
         let start = Instant::now();
         loop {
             tokio::time::sleep(Duration::from_millis(5)).await;
             let mut received = self.lock();
             let last = self.origin + Duration::from_nanos(received.last_ns);
             if received.count >= count || start.max(last).elapsed() > RECEIVE_TIMEOUT {
-                ensure!(received.corrupt == 0, "received {} corrupt messages", received.corrupt);
-                ensure!(received.count == count, "expected {count} messages but received {}", received.count);
-                ensure!(received.checksum == checksum, "some messages were lost and others were duplicated");
+                ensure!(
+                    received.corrupt == 0,
+                    "received {} corrupt messages",
+                    received.corrupt
+                );
+                ensure!(
+                    received.count == count,
+                    "expected {count} messages but received {}",
+                    received.count
+                );
+                ensure!(
+                    received.checksum == checksum,
+                    "some messages were lost and others were duplicated"
+                );
                 return Ok((std::mem::take(&mut received.latencies), last));
             }
         }
@@ -126,12 +144,24 @@ mod tests {
 
     #[tokio::test]
     async fn verification_detects_duplicated_and_truncated_messages() {
-        for (sequences, length, is_valid) in [([0, 1], 64, true), ([0, 0], 64, false), ([0, 1], 63, false)] {
+        for (sequences, length, is_valid) in
+            [([0, 1], 64, true), ([0, 0], 64, false), ([0, 1], 63, false)]
+        {
             let meter = Meter::leak(64, 2, 1);
             for sequence in sequences {
-                meter.record_text(&Stamp { sequence, ..Stamp::default() }.to_text(&meter.padding)[..length]);
+                meter.record_text(
+                    &Stamp {
+                        sequence,
+                        ..Stamp::default()
+                    }
+                    .to_text(&meter.padding)[..length],
+                );
             }
-            assert_eq!(meter.wait_for(&[2]).await.is_ok(), is_valid, "{sequences:?}, {length} bytes");
+            assert_eq!(
+                meter.wait_for(&[2]).await.is_ok(),
+                is_valid,
+                "{sequences:?}, {length} bytes"
+            );
         }
     }
 }

@@ -86,7 +86,11 @@ pub(crate) async fn run<P: Producer>(
     meter: &'static Meter,
     producers: Vec<P>,
 ) -> Result<Value> {
-    let first = |producer| Stamp { producer, sequence: 0, sent_ns: 0 };
+    let first = |producer| Stamp {
+        producer,
+        sequence: 0,
+        sent_ns: 0,
+    };
     let mut producers = producers.into_iter().zip((0..).map(first)).collect();
     run_phase(shape, meter, &mut producers, Length::seconds(shape.warm_up)).await?;
     let length = match shape.messages_each {
@@ -110,7 +114,9 @@ async fn run_phase<P: Producer>(
             while !length.is_reached(now, sent) {
                 meter.reserve(batch).await?;
                 now = match rate {
-                    Some(rate) => wait_until(start + Duration::from_secs_f64(f64::from(sent) / rate)),
+                    Some(rate) => {
+                        wait_until(start + Duration::from_secs_f64(f64::from(sent) / rate))
+                    }
                     None => Instant::now(),
                 };
                 stamp.sent_ns = meter.timestamp(now);
@@ -139,7 +145,11 @@ async fn run_phase<P: Producer>(
 pub(crate) fn summarize(mut latencies: Vec<u64>, elapsed: Duration) -> Value {
     latencies.sort_unstable();
     let count = latencies.len();
-    let micros = |permille: usize| latencies.get(count * permille / 1000).map(|nanos| *nanos as f64 / 1e3);
+    let micros = |permille: usize| {
+        latencies
+            .get(count * permille / 1000)
+            .map(|nanos| *nanos as f64 / 1e3)
+    };
     json!({
         "messages": count,
         "msgs_per_s": (count as f64 / elapsed.as_secs_f64()).round(),
@@ -154,10 +164,11 @@ pub(crate) fn summarize(mut latencies: Vec<u64>, elapsed: Duration) -> Value {
 /// The start time is normally the wake-up time. If the operation is already behind schedule, the start time
 /// is `due`, so that the latency includes the delay (avoiding coordinated omission).
 pub(crate) fn wait_until(due: Instant) -> Instant {
-    due.checked_duration_since(Instant::now()).map_or(due, |remaining| {
-        std::thread::sleep(remaining);
-        Instant::now()
-    })
+    due.checked_duration_since(Instant::now())
+        .map_or(due, |remaining| {
+            std::thread::sleep(remaining);
+            Instant::now()
+        })
 }
 
 #[cfg(test)]
@@ -166,8 +177,17 @@ mod tests {
 
     #[test]
     fn summary_reports_the_rate_and_percentiles_in_microseconds() {
-        let summary =
-            summarize((1..=100).rev().map(|micros| micros * 1_000).collect(), Duration::from_secs(2));
-        assert_eq!([&summary["msgs_per_s"], &summary["p50_us"], &summary["p99_us"]], [50.0, 51.0, 100.0]);
+        let summary = summarize(
+            (1..=100).rev().map(|micros| micros * 1_000).collect(),
+            Duration::from_secs(2),
+        );
+        assert_eq!(
+            [
+                &summary["msgs_per_s"],
+                &summary["p50_us"],
+                &summary["p99_us"]
+            ],
+            [50.0, 51.0, 100.0]
+        );
     }
 }

@@ -5,8 +5,9 @@ use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
-static SAMPLE: LazyLock<Details> =
-    LazyLock::new(|| serde_json::from_str(include_str!("../../order.json")).expect("order.json is an order"));
+static SAMPLE: LazyLock<Details> = LazyLock::new(|| {
+    serde_json::from_str(include_str!("../../order.json")).expect("order.json is an order")
+});
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Details {

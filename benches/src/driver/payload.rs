@@ -21,12 +21,17 @@ impl Stamp {
     /// Returns a text body that consists of this stamp and `padding`.
     pub(crate) fn to_text(self, padding: &str) -> String {
         // `format!` with zero padding would account for 5% of the measured time.
-        let bits =
-            u128::from(self.producer) << 96 | u128::from(self.sequence) << 64 | u128::from(self.sent_ns);
+        let bits = u128::from(self.producer) << 96
+            | u128::from(self.sequence) << 64
+            | u128::from(self.sent_ns);
         let digits = bits
             .to_be_bytes()
             .map(|byte| [byte >> 4, byte & 15].map(|it| b"0123456789abcdef"[usize::from(it)]));
-        [str::from_utf8(digits.as_flattened()).expect("hexadecimal digits are ASCII"), padding].concat()
+        [
+            str::from_utf8(digits.as_flattened()).expect("hexadecimal digits are ASCII"),
+            padding,
+        ]
+        .concat()
     }
 
     /// Splits a text body into its stamp and its padding.
@@ -51,15 +56,25 @@ pub(crate) struct Order {
 
 impl Order {
     pub(crate) fn sample() -> Self {
-        Self { producer: 0, sequence: 0, sent_ns: 0, details: Details::sample() }
+        Self {
+            producer: 0,
+            sequence: 0,
+            sent_ns: 0,
+            details: Details::sample(),
+        }
     }
 
     pub(crate) fn set_stamp(&mut self, stamp: Stamp) {
-        (self.producer, self.sequence, self.sent_ns) = (stamp.producer, stamp.sequence, stamp.sent_ns);
+        (self.producer, self.sequence, self.sent_ns) =
+            (stamp.producer, stamp.sequence, stamp.sent_ns);
     }
 
     pub(super) fn stamp(&self) -> Stamp {
-        Stamp { producer: self.producer, sequence: self.sequence, sent_ns: self.sent_ns }
+        Stamp {
+            producer: self.producer,
+            sequence: self.sequence,
+            sent_ns: self.sent_ns,
+        }
     }
 }
 
@@ -72,7 +87,11 @@ pub(crate) enum Encoder {
 
 impl Encoder {
     pub(crate) fn new(is_json: bool, padding: &'static str) -> Self {
-        if is_json { Self::Json(Box::new(Order::sample())) } else { Self::Text { padding } }
+        if is_json {
+            Self::Json(Box::new(Order::sample()))
+        } else {
+            Self::Text { padding }
+        }
     }
 
     pub(crate) fn encode(&mut self, stamp: Stamp) -> serde_json::Result<String> {

@@ -24,12 +24,22 @@ const PROBE_PAUSE: Duration = Duration::from_millis(1);
 /// Sends `batches` transactions of `BATCH` messages each. Sets the `wanted` property of every message to the
 /// given value.
 async fn send(running: &BenchBroker, batches: u32, wanted: bool) -> Result<()> {
-    let (session, queue) = (running.connection.create_session(AcknowledgeMode::Transacted).await?, queue()?);
+    let (session, queue) = (
+        running
+            .connection
+            .create_session(AcknowledgeMode::Transacted)
+            .await?,
+        queue()?,
+    );
     for _ in 0..batches {
         for _ in 0..BATCH {
             let mut message = Message::from_text("x".repeat(PAYLOAD_BYTES));
-            message.properties_mut_unchecked().set_unchecked("wanted", wanted.into());
-            session.send(&queue, &message, &SendOptions::default()).await?;
+            message
+                .properties_mut_unchecked()
+                .set_unchecked("wanted", wanted.into());
+            session
+                .send(&queue, &message, &SendOptions::default())
+                .await?;
         }
         session.commit().await?;
     }
@@ -43,13 +53,22 @@ async fn filled(directory: &Path, messages: u32) -> Result<BenchBroker> {
 }
 
 async fn subscribe(running: &BenchBroker, selector: &str) -> Result<Consumer> {
-    let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
-    Ok(session.create_consumer_with_selector(&queue()?, selector).await?)
+    let session = running
+        .connection
+        .create_session(AcknowledgeMode::Auto)
+        .await?;
+    Ok(session
+        .create_consumer_with_selector(&queue()?, selector)
+        .await?)
 }
 
 async fn receive(consumer: &Consumer, count: u32, wanted: bool) -> Result<()> {
     for _ in 0..count {
-        if consumer.receive().await?.is_none_or(|it| it.message().property("wanted") != Ok(Some(wanted))) {
+        if consumer
+            .receive()
+            .await?
+            .is_none_or(|it| it.message().property("wanted") != Ok(Some(wanted)))
+        {
             bail!("did not receive the expected message");
         }
     }
@@ -79,15 +98,24 @@ pub(super) async fn selective(directory: &Path, backlog: u32) -> Result<Value> {
 /// one queue until a send to it blocks. Otherwise, measures the baseline throughput.
 pub(super) async fn isolation(directory: &Path, is_full: bool) -> Result<Value> {
     let running = BenchBroker::start(directory).await?;
-    let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
-    let (full, message) = (Destination::queue("full")?, Message::from_bytes(vec![0; 10_240]));
+    let session = running
+        .connection
+        .create_session(AcknowledgeMode::Auto)
+        .await?;
+    let (full, message) = (
+        Destination::queue("full")?,
+        Message::from_bytes(vec![0; 10_240]),
+    );
     let options = SendOptions::default()
         .with_delivery_mode(DeliveryMode::NonPersistent)
         .with_timeout(Duration::from_secs(3_600));
     // The last send stays blocked in the broker after its future is dropped.
     while is_full
-        && let Ok(sent) =
-            tokio::time::timeout(Duration::from_secs(1), session.send(&full, &message, &options)).await
+        && let Ok(sent) = tokio::time::timeout(
+            Duration::from_secs(1),
+            session.send(&full, &message, &options),
+        )
+        .await
     {
         sent?;
     }
@@ -98,22 +126,42 @@ pub(super) async fn isolation(directory: &Path, is_full: bool) -> Result<Value> 
 pub(super) async fn compaction(directory: &Path) -> Result<Value> {
     const MESSAGES: u32 = 100_000;
     let running = BenchBroker::start(directory).await?;
-    let session = running.connection.create_session(AcknowledgeMode::Transacted).await?;
-    let (retained, deleted) = (Destination::queue("retained")?, Destination::queue("deleted")?);
+    let session = running
+        .connection
+        .create_session(AcknowledgeMode::Transacted)
+        .await?;
+    let (retained, deleted) = (
+        Destination::queue("retained")?,
+        Destination::queue("deleted")?,
+    );
     let message = Message::from_bytes(vec![0; 10_240]);
     for number in 1..=MESSAGES {
         let queue = if number % 5 == 0 { &retained } else { &deleted };
-        session.send(queue, &message, &SendOptions::default()).await?;
+        session
+            .send(queue, &message, &SendOptions::default())
+            .await?;
         if number % BATCH == 0 {
             session.commit().await?;
         }
     }
     session.close().await?;
-    let files = std::fs::read_dir(directory.join(NAME).join("journal"))?.collect::<Result<Vec<_>, _>>()?;
-    let segments: Vec<_> =
-        files.iter().filter(|it| !it.file_name().to_string_lossy().starts_with("spare")).collect();
-    let remaining = || segments.iter().filter(|segment| segment.path().exists()).count();
-    running.broker().delete_destination(&deleted).await.map_err(corriere::core::JmsError::from)?;
+    let files =
+        std::fs::read_dir(directory.join(NAME).join("journal"))?.collect::<Result<Vec<_>, _>>()?;
+    let segments: Vec<_> = files
+        .iter()
+        .filter(|it| !it.file_name().to_string_lossy().starts_with("spare"))
+        .collect();
+    let remaining = || {
+        segments
+            .iter()
+            .filter(|segment| segment.path().exists())
+            .count()
+    };
+    running
+        .broker()
+        .delete_destination(&deleted)
+        .await
+        .map_err(corriere::core::JmsError::from)?;
     let start = Instant::now();
     while remaining() == segments.len() && start.elapsed() < Duration::from_secs(120) {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -154,10 +202,14 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     let steps = StepTimer::install()?;
     let running = BenchBroker::start(directory).await?;
     let (connection, queue) = (connect().await?, queue()?);
-    let session = connection.create_session(AcknowledgeMode::Transacted).await?;
+    let session = connection
+        .create_session(AcknowledgeMode::Transacted)
+        .await?;
     let message = Message::from_text("x".repeat(PAYLOAD_BYTES));
     for _ in 0..COMMITTED {
-        session.send(&queue, &message, &SendOptions::default()).await?;
+        session
+            .send(&queue, &message, &SendOptions::default())
+            .await?;
     }
     let probe = Probe::start(&running).await?;
     session.commit().await?;
@@ -167,7 +219,9 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     send(&running, (ABANDONED - COMMITTED) / BATCH, false).await?;
     let probe = Probe::start(&running).await?;
     let session = connection.create_session(AcknowledgeMode::Client).await?;
-    let consumer = session.create_consumer_with_prefetch(&queue, ABANDONED).await?;
+    let consumer = session
+        .create_consumer_with_prefetch(&queue, ABANDONED)
+        .await?;
     for _ in 0..ABANDONED {
         if consumer.receive().await?.is_none() {
             bail!("the consumer was closed");
@@ -198,15 +252,23 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
 
 /// Receives `count` messages, and returns a bystander's longest round trip while they are rolled back in a transacted
 /// session, or acknowledged in any other.
-async fn beside_settlement(running: &BenchBroker, mode: AcknowledgeMode, count: u32) -> Result<f64> {
+async fn beside_settlement(
+    running: &BenchBroker,
+    mode: AcknowledgeMode,
+    count: u32,
+) -> Result<f64> {
     let connection = connect().await?;
     let session = connection.create_session(mode).await?;
-    let consumer = session.create_consumer_with_prefetch(&queue()?, count).await?;
+    let consumer = session
+        .create_consumer_with_prefetch(&queue()?, count)
+        .await?;
     let mut last = None;
     for _ in 0..count {
         last = consumer.receive().await?;
     }
-    let Some(last) = last else { bail!("the consumer was closed") };
+    let Some(last) = last else {
+        bail!("the consumer was closed")
+    };
     let probe = Probe::start(running).await?;
     if mode == AcknowledgeMode::Transacted {
         session.rollback().await?;
@@ -228,7 +290,10 @@ struct Probe {
 
 impl Probe {
     async fn start(running: &BenchBroker) -> Result<Self> {
-        let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
+        let session = running
+            .connection
+            .create_session(AcknowledgeMode::Auto)
+            .await?;
         let queue = Destination::queue("bystander")?;
         let consumer = session.create_consumer(&queue).await?;
         let options = SendOptions::default();

@@ -19,7 +19,9 @@ pub(super) fn queue() -> Result<Destination> {
 
 /// Opens and starts a connection to the running [`BenchBroker`].
 pub(super) async fn connect() -> Result<Connection> {
-    let connection = ConnectionFactory::from_url(&format!("vm://{NAME}"))?.create_connection().await?;
+    let connection = ConnectionFactory::from_url(&format!("vm://{NAME}"))?
+        .create_connection()
+        .await?;
     connection.start()?;
     Ok(connection)
 }
@@ -39,7 +41,10 @@ impl BenchBroker {
     pub(super) async fn start_with_clock(directory: &Path, clock: Clock) -> Result<Self> {
         let store = JournalStore::open(Arc::new(Disk), JournalOptions::new(directory.join(NAME)))?;
         let broker = Broker::start(NAME, BrokerConfig::default(), Arc::new(store), clock)?;
-        Ok(Self { broker, connection: connect().await? })
+        Ok(Self {
+            broker,
+            connection: connect().await?,
+        })
     }
 
     pub(super) fn broker(&self) -> &Broker {

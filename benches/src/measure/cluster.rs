@@ -47,11 +47,17 @@ pub(crate) enum Product {
 impl Scenario {
     pub(super) async fn measure(self, directory: &Path) -> Result<Value> {
         match self {
-            Self::Throughput { product: Product::Corriere, load } => {
+            Self::Throughput {
+                product: Product::Corriere,
+                load,
+            } => {
                 let cluster = Cluster::start(directory).await?;
                 throughput(load, cluster.url(), directory).await
             }
-            Self::Throughput { product: Product::Rabbitmq, load } => {
+            Self::Throughput {
+                product: Product::Rabbitmq,
+                load,
+            } => {
                 let cluster = RabbitMq::start(MEMBERS, directory, "");
                 throughput(load, cluster.url(0), directory).await
             }
@@ -60,8 +66,13 @@ impl Scenario {
                 let cluster = Cluster::start(directory).await?;
                 fill(&cluster.url(), messages, 128).await?;
                 cluster.settle().await?;
-                let peaks = cluster.members.iter().map(|member| memory_mib(member.0.id(), "VmHWM"));
-                Ok(json!({ "peak_mib": peaks.collect::<Result<Vec<_>>>()?.into_iter().fold(0.0, f64::max) }))
+                let peaks = cluster
+                    .members
+                    .iter()
+                    .map(|member| memory_mib(member.0.id(), "VmHWM"));
+                Ok(
+                    json!({ "peak_mib": peaks.collect::<Result<Vec<_>>>()?.into_iter().fold(0.0, f64::max) }),
+                )
             }
             Self::Copy { mebibytes } => copy(mebibytes, directory).await,
         }
@@ -78,8 +89,14 @@ struct Cluster {
 impl Cluster {
     async fn start(directory: &Path) -> Result<Self> {
         let ports = [(); MEMBERS].map(|()| [free_port(), free_port()]);
-        let mut cluster = Self { members: Vec::new(), ports, directory: directory.to_owned() };
-        cluster.members = (0..MEMBERS).map(|index| cluster.start_member(index)).collect::<Result<_>>()?;
+        let mut cluster = Self {
+            members: Vec::new(),
+            ports,
+            directory: directory.to_owned(),
+        };
+        cluster.members = (0..MEMBERS)
+            .map(|index| cluster.start_member(index))
+            .collect::<Result<_>>()?;
         cluster.settle().await?;
         Ok(cluster)
     }
@@ -102,20 +119,26 @@ impl Cluster {
     }
 
     fn url(&self) -> String {
-        failover(self.ports.iter().map(|[_, port]| format!("tcp://127.0.0.1:{port}")))
+        failover(
+            self.ports
+                .iter()
+                .map(|[_, port]| format!("tcp://127.0.0.1:{port}")),
+        )
     }
 
     /// Returns the leader if all members are voters that respond.
     fn leader(&self) -> Result<Option<usize>> {
         let mut command = Command::new(corriere_server()?);
-        command
-            .args(["cluster", "--json"])
-            .args(self.ports.map(|[port, _]| format!("--address=127.0.0.1:{port}")));
+        command.args(["cluster", "--json"]).args(
+            self.ports
+                .map(|[port, _]| format!("--address=127.0.0.1:{port}")),
+        );
         // The command fails while there is no leader.
         let status: Value =
             serde_json::from_slice(&run(&mut command).unwrap_or_default()).unwrap_or_default();
         let members = status["members"].as_array().cloned().unwrap_or_default();
-        let is_voter = |it: &Value| it["role"] != "learner" && it["is_up"] == true && it["lag"].is_u64();
+        let is_voter =
+            |it: &Value| it["role"] != "learner" && it["is_up"] == true && it["lag"].is_u64();
         if members.len() != MEMBERS || !members.iter().all(is_voter) {
             return Ok(None);
         }
@@ -128,7 +151,10 @@ impl Cluster {
             if let Some(leader) = self.leader()? {
                 return Ok(leader);
             }
-            ensure!(start.elapsed() < SETTLE_TIMEOUT, "the cluster has no leader with two followers");
+            ensure!(
+                start.elapsed() < SETTLE_TIMEOUT,
+                "the cluster has no leader with two followers"
+            );
             sleep(Duration::from_millis(200)).await;
         }
     }
@@ -150,7 +176,10 @@ async fn throughput(mut load: Load, url: String, directory: &Path) -> Result<Val
 }
 
 async fn fill(url: &str, messages: usize, bytes: usize) -> Result<()> {
-    let (template, batch) = (template(url)?, vec![Message::from_bytes(vec![1; bytes]); 1_000]);
+    let (template, batch) = (
+        template(url)?,
+        vec![Message::from_bytes(vec![1; bytes]); 1_000],
+    );
     for _ in 0..messages / batch.len() {
         template.to("backlog").send_batch(&batch).await?;
     }
@@ -169,7 +198,11 @@ async fn takeover(product: Product, directory: &Path) -> Result<Value> {
         } else {
             // A quorum queue's first leader is the node on which the client declares it.
             let mut cluster = RabbitMq::start(MEMBERS, &directory, "");
-            outage(&failover((0..MEMBERS).map(|node| cluster.url(node))), || cluster.kill(0)).await?
+            outage(
+                &failover((0..MEMBERS).map(|node| cluster.url(node))),
+                || cluster.kill(0),
+            )
+            .await?
         });
     }
     outages.sort();
@@ -188,7 +221,9 @@ async fn outage(url: &str, kill_leader: impl FnOnce()) -> Result<Duration> {
             sleep(Duration::from_millis(1)).await;
         }
     };
-    timeout(SETTLE_TIMEOUT, Box::pin(sent)).await.context("no send succeeded after the kill")?;
+    timeout(SETTLE_TIMEOUT, Box::pin(sent))
+        .await
+        .context("no send succeeded after the kill")?;
     Ok(killed_at.elapsed())
 }
 
@@ -198,7 +233,14 @@ async fn copy(mebibytes: usize, directory: &Path) -> Result<Value> {
     fill(&url, mebibytes * 1_024, 1_024).await?;
     let rate = || {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["load", "--persistent", "--producers=64", "--seconds=3", "--url", &url]);
+        command.args([
+            "load",
+            "--persistent",
+            "--producers=64",
+            "--seconds=3",
+            "--url",
+            &url,
+        ]);
         run_for_json(command.arg("--directory").arg(directory))?["msgs_per_s"]
             .as_f64()
             .context("the load reported no rate")
@@ -207,9 +249,14 @@ async fn copy(mebibytes: usize, directory: &Path) -> Result<Value> {
     let follower = (cluster.settle().await? + 1) % MEMBERS;
     drop(cluster.members.remove(follower));
     std::fs::remove_dir_all(directory.join(follower.to_string()))?;
-    cluster.members.insert(follower, cluster.start_member(follower)?);
+    cluster
+        .members
+        .insert(follower, cluster.start_member(follower)?);
     let during = rate()?;
-    ensure!(cluster.leader()?.is_none(), "invalid result: the copy finished before the measurement");
+    ensure!(
+        cluster.leader()?.is_none(),
+        "invalid result: the copy finished before the measurement"
+    );
     cluster.settle().await?;
     Ok(json!({ "normal_per_s": normal, "msgs_per_s": during }))
 }

@@ -31,8 +31,10 @@ pub(super) async fn throughput(mut load: Load, directory: &Path) -> Result<Value
         } else {
             Box::pin(framework::measure(&load, directory)).await?
         };
-        rates[usize::from(is_open)] +=
-            result["msgs_per_s"].as_f64().context("the load reported no rate")? / 4.0;
+        rates[usize::from(is_open)] += result["msgs_per_s"]
+            .as_f64()
+            .context("the load reported no rate")?
+            / 4.0;
     }
     Ok(json!({ "closed_per_s": rates[0], "msgs_per_s": rates[1], "ratio": rates[1] / rates[0] }))
 }
@@ -50,12 +52,26 @@ async fn keep_open(app: &Application) -> Result<Infallible> {
 /// the letters themselves.
 pub(super) async fn first_page(directory: &Path, letters: u32) -> Result<Value> {
     let app = start(directory).await?;
-    let (template, source, now) = (app.template()?, Destination::queue("orders")?, Clock::system().now());
+    let (template, source, now) = (
+        app.template()?,
+        Destination::queue("orders")?,
+        Clock::system().now(),
+    );
     let letter = |number: u32| {
-        let error =
-            if number.is_multiple_of(3) { "has no customer" } else { "was refused by the payment gateway" };
-        let cause = Cause::failure(format!("order {number} {error}")).with_listener(Some("on_order".into()));
-        dead_letter::build(&Message::from_text(format!("{number:01000}")), &source, &cause, 7, now)
+        let error = if number.is_multiple_of(3) {
+            "has no customer"
+        } else {
+            "was refused by the payment gateway"
+        };
+        let cause = Cause::failure(format!("order {number} {error}"))
+            .with_listener(Some("on_order".into()));
+        dead_letter::build(
+            &Message::from_text(format!("{number:01000}")),
+            &source,
+            &cause,
+            7,
+            now,
+        )
     };
     for first in (0..letters).step_by(BATCH as usize) {
         let batch: Vec<_> = (first..letters.min(first + BATCH)).map(letter).collect();
@@ -68,38 +84,64 @@ pub(super) async fn first_page(directory: &Path, letters: u32) -> Result<Value> 
     get(&app, "overview").await?;
     let summary = loop {
         let summary = get(&app, "causes").await?[0].take();
-        ensure!(summary["error"].is_null(), "cannot count the letters: {summary}");
+        ensure!(
+            summary["error"].is_null(),
+            "cannot count the letters: {summary}"
+        );
         if !summary["count"].is_null() {
             break summary;
         }
     };
     let causes = begin.elapsed();
-    ensure!(summary["groups"].as_array().is_some_and(|it| it.len() == 2), "expected two causes: {summary}");
+    ensure!(
+        summary["groups"].as_array().is_some_and(|it| it.len() == 2),
+        "expected two causes: {summary}"
+    );
     let page = get(&app, "messages/dead?listener=on_order").await?;
     let both = begin.elapsed();
-    ensure!(page["messages"].as_array().is_some_and(|it| !it.is_empty()), "the page has no letters");
+    ensure!(
+        page["messages"].as_array().is_some_and(|it| !it.is_empty()),
+        "the page has no letters"
+    );
     app.stop().await;
     let millis = |time: Duration| time.as_secs_f64() * 1e3;
-    Ok(json!({ "causes_ms": millis(causes), "first_page_ms": millis(both), "counted": summary["count"] }))
+    Ok(
+        json!({ "causes_ms": millis(causes), "first_page_ms": millis(both), "counted": summary["count"] }),
+    )
 }
 
 async fn start(directory: &Path) -> Result<Application> {
     let listener = ListenerDef::new("on_order", async |_: String| {}).queue("orders");
-    let builder = Application::without_config().data_directory(directory).listeners([listener]);
-    Ok(builder.set("management.listen", "127.0.0.1:0").set("management.console", true).start().await?)
+    let builder = Application::without_config()
+        .data_directory(directory)
+        .listeners([listener]);
+    Ok(builder
+        .set("management.listen", "127.0.0.1:0")
+        .set("management.console", true)
+        .start()
+        .await?)
 }
 
 async fn get(app: &Application, path: &str) -> Result<Value> {
-    let url = app.console_url().context("the application has no console")?;
-    let (address, token) =
-        url.trim_start_matches("http://").split_once("/console#token=").context("the link has no token")?;
+    let url = app
+        .console_url()
+        .context("the application has no console")?;
+    let (address, token) = url
+        .trim_start_matches("http://")
+        .split_once("/console#token=")
+        .context("the link has no token")?;
     let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
     let request = format!(
         "GET /console/api/v1/{path} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
-    ensure!(response.starts_with("HTTP/1.1 200"), "the request for {path} failed: {response}");
-    let (_, body) = response.split_once("\r\n\r\n").context("the response has no body")?;
+    ensure!(
+        response.starts_with("HTTP/1.1 200"),
+        "the request for {path} failed: {response}"
+    );
+    let (_, body) = response
+        .split_once("\r\n\r\n")
+        .context("the response has no body")?;
     Ok(serde_json::from_str(body)?)
 }

@@ -13,13 +13,27 @@ const STEPS: u64 = 20;
 
 pub(super) fn measure() -> Result<Value> {
     let mut command = Command::new("cargo");
-    command.args(["test", "--package", "corriere-examples", "--example", "orders"]);
-    command.args(["--", "--exact", TEST, "--ignored", "--nocapture"]).env_remove("CORRIERE_FAULT");
+    command.args([
+        "test",
+        "--package",
+        "corriere-examples",
+        "--example",
+        "orders",
+    ]);
+    command
+        .args(["--", "--exact", TEST, "--ignored", "--nocapture"])
+        .env_remove("CORRIERE_FAULT");
     let output = String::from_utf8(run(&mut command)?)?;
 
-    let summary = output.split_once(" passed with ").and_then(|(_, rest)| rest.lines().next());
+    let summary = output
+        .split_once(" passed with ")
+        .and_then(|(_, rest)| rest.lines().next());
     let summary = summary.with_context(|| format!("`{TEST}` printed no summary: {output}"))?;
-    let numbers = Vec::from_iter(summary.split(' ').filter_map(|word| word.parse::<u64>().ok()));
+    let numbers = Vec::from_iter(
+        summary
+            .split(' ')
+            .filter_map(|word| word.parse::<u64>().ok()),
+    );
     ensure!(
         matches!(numbers[..], [_, STEPS, _]),
         "`{TEST}` should have {STEPS} steps, but passed with {summary}"

@@ -32,7 +32,11 @@ async fn pass_on(order: Order) -> Order {
 }
 
 #[jms_listener(queue = "bench.0", ack = "client")]
-async fn acknowledge_order(order: Order, delivery: Delivery, meter: Bean<&'static Meter>) -> Result<()> {
+async fn acknowledge_order(
+    order: Order,
+    delivery: Delivery,
+    meter: Bean<&'static Meter>,
+) -> Result<()> {
     delivery.acknowledge().await?;
     meter.record_order(&order);
     Ok(())
@@ -63,13 +67,17 @@ struct TemplateProducer {
 impl Producer for TemplateProducer {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
         let (padding, batch) = (self.padding, self.load.shape.batch);
-        let turn = stamp.sequence as usize * self.load.shape.producers as usize + stamp.producer as usize;
+        let turn =
+            stamp.sequence as usize * self.load.shape.producers as usize + stamp.producer as usize;
         let destination = &self.destinations[turn % self.destinations.len()];
         if batch > 1 {
             let texts: Vec<_> = (stamp.sequence..stamp.sequence + batch)
                 .map(|sequence| Stamp { sequence, ..stamp }.to_text(padding))
                 .collect();
-            self.template.to(destination.clone()).convert_and_send_batch(&texts).await?;
+            self.template
+                .to(destination.clone())
+                .convert_and_send_batch(&texts)
+                .await?;
             return Ok(());
         }
         let mut send = self.template.to(destination.clone());
@@ -94,9 +102,17 @@ struct Caller {
 
 impl Producer for Caller {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        let TemplateProducer { template, destinations, order, .. } = &mut self.producer;
+        let TemplateProducer {
+            template,
+            destinations,
+            order,
+            ..
+        } = &mut self.producer;
         order.set_stamp(stamp);
-        let reply: Order = template.to(destinations[0].clone()).convert_send_and_receive(&*order).await?;
+        let reply: Order = template
+            .to(destinations[0].clone())
+            .convert_send_and_receive(&*order)
+            .await?;
         self.meter.record_order(&reply);
         Ok(())
     }
@@ -105,7 +121,10 @@ impl Producer for Caller {
 /// Measures the throughput and latency of an application with the producers and listeners that `load`
 /// describes.
 pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
-    Box::pin(measure_beside(load, directory, async |_| std::future::pending().await)).await
+    Box::pin(measure_beside(load, directory, async |_| {
+        std::future::pending().await
+    }))
+    .await
 }
 
 /// Like [`measure`], while `bystander` uses the application.
@@ -114,12 +133,19 @@ pub(super) async fn measure_beside(
     directory: &Path,
     bystander: impl AsyncFnOnce(&Application) -> Result<Infallible>,
 ) -> Result<Value> {
-    let meter = Meter::leak(load.shape.payload, load.shape.window, load.subscribers.unwrap_or(1));
+    let meter = Meter::leak(
+        load.shape.payload,
+        load.shape.window,
+        load.subscribers.unwrap_or(1),
+    );
     let app = start(load, directory, meter, listeners(load)).await?;
     let producers = producers(&app, load, meter)?;
     let run = async {
         if load.pipeline == Some(Pipeline::RequestReply) {
-            let callers = producers.into_iter().map(|producer| Caller { producer, meter }).collect();
+            let callers = producers
+                .into_iter()
+                .map(|producer| Caller { producer, meter })
+                .collect();
             driver::run(&load.shape, meter, callers).await
         } else {
             driver::run(&load.shape, meter, producers).await
@@ -140,7 +166,12 @@ pub(super) async fn drain(load: &Load, directory: &Path, messages: u32) -> Resul
     let mut producer = producers(&app, load, meter)?.remove(0);
     let begin = Instant::now();
     for sequence in (0..messages).step_by(load.shape.batch as usize) {
-        producer.send(Stamp { sequence, ..Stamp::default() }).await?;
+        producer
+            .send(Stamp {
+                sequence,
+                ..Stamp::default()
+            })
+            .await?;
     }
     let fill_time = begin.elapsed();
     app.stop().await;
@@ -170,7 +201,11 @@ async fn start(
     if let Some(prefetch) = load.prefetch {
         writeln!(config, "prefetch = {prefetch}")?;
     }
-    let query = load.url_options.as_ref().map(|options| format!("?{options}")).unwrap_or_default();
+    let query = load
+        .url_options
+        .as_ref()
+        .map(|options| format!("?{options}"))
+        .unwrap_or_default();
     for number in 0..load.connections {
         writeln!(
             config,
@@ -181,7 +216,10 @@ async fn start(
         )?;
     }
     if load.console {
-        writeln!(config, "[management]\nlisten = '127.0.0.1:0'\nconsole = true")?;
+        writeln!(
+            config,
+            "[management]\nlisten = '127.0.0.1:0'\nconsole = true"
+        )?;
     }
     if load.shape.url.is_none() {
         writeln!(config, "[broker]\nname = 'local'")?;
@@ -189,16 +227,31 @@ async fn start(
             writeln!(config, "data_directory = '{}'", directory.display())?;
         }
         if load.postgres {
-            let url = load.database.as_ref().context("only the `load` workload supports --postgres")?;
-            writeln!(config, "store.url = '{url}'\nstore.journaled = {}", load.journaled)?;
+            let url = load
+                .database
+                .as_ref()
+                .context("only the `load` workload supports --postgres")?;
+            writeln!(
+                config,
+                "store.url = '{url}'\nstore.journaled = {}",
+                load.journaled
+            )?;
         }
     }
     let document = Document::from_text("config.toml", &config)?;
-    Ok(Application::from_document(document).bean(meter).listeners(listeners).start().await?)
+    Ok(Application::from_document(document)
+        .bean(meter)
+        .listeners(listeners)
+        .start()
+        .await?)
 }
 
 fn delivery_mode(load: &Load) -> &'static str {
-    if load.shape.persistent { "persistent" } else { "non_persistent" }
+    if load.shape.persistent {
+        "persistent"
+    } else {
+        "non_persistent"
+    }
 }
 
 fn pipeline_listeners(load: &Load, pipeline: Pipeline) -> Vec<ListenerDef> {
@@ -221,7 +274,9 @@ fn listeners(load: &Load) -> Vec<ListenerDef> {
     }
     let base = match load {
         _ if load.shape.json => on_order::DEF,
-        Load { slow_handler: true, .. } => on_slow_job::DEF,
+        Load {
+            slow_handler: true, ..
+        } => on_slow_job::DEF,
         _ if load.shape.batch > 1 => on_batch::DEF.set("batch.size", load.shape.batch.to_string()),
         _ => on_text::DEF,
     };
@@ -230,20 +285,31 @@ fn listeners(load: &Load) -> Vec<ListenerDef> {
         if load.subscribers.is_some() {
             base.clone().with_id(id).topic("bench.0")
         } else if load.selectors.is_some() {
-            base.clone().with_id(id).set("selector", format!("k = {number}"))
+            base.clone()
+                .with_id(id)
+                .set("selector", format!("k = {number}"))
         } else {
             base.clone().with_id(id).queue(format!("bench.{number}"))
         }
     };
-    (0..load.subscribers.or(load.selectors).unwrap_or(load.queues)).map(listener).collect()
+    (0..load.subscribers.or(load.selectors).unwrap_or(load.queues))
+        .map(listener)
+        .collect()
 }
 
-fn producers(app: &Application, load: &Load, meter: &'static Meter) -> Result<Vec<TemplateProducer>> {
+fn producers(
+    app: &Application,
+    load: &Load,
+    meter: &'static Meter,
+) -> Result<Vec<TemplateProducer>> {
     let destination = |number| match load.subscribers {
         Some(_) => Destination::topic("bench.0"),
         None => Destination::queue(format!("bench.{number}").as_str()),
     };
-    let destinations = &*(0..load.queues).map(destination).collect::<Result<Vec<_>, _>>()?.leak();
+    let destinations = &*(0..load.queues)
+        .map(destination)
+        .collect::<Result<Vec<_>, _>>()?
+        .leak();
     let producer = |number| {
         Ok(TemplateProducer {
             template: app.bean(&format!("template_{}", number % load.connections))?,

@@ -18,11 +18,16 @@ pub(super) async fn measure(url: Option<String>) -> Result<Value> {
     let database = Database::postgres();
     database.execute("postgres", "CREATE EXTENSION pg_stat_statements");
     let listeners = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"].map(|id| {
-        let listener = ListenerDef::new(id, async || {}).queue(id).set("shared_concurrency", "4");
-        listener.set("rate_limit.messages", "100").set("rate_limit.shared", "true")
+        let listener = ListenerDef::new(id, async || {})
+            .queue(id)
+            .set("shared_concurrency", "4");
+        listener
+            .set("rate_limit.messages", "100")
+            .set("rate_limit.shared", "true")
     });
-    let mut builder =
-        Application::without_config().listeners(listeners).set("data_sources.db.url", database.url());
+    let mut builder = Application::without_config()
+        .listeners(listeners)
+        .set("data_sources.db.url", database.url());
     if let Some(url) = url {
         builder = builder.url(url);
     }

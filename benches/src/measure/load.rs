@@ -19,15 +19,20 @@ const STORE_WARM_UP_SECONDS: f64 = 2.0;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let has_workers = matches!(load.client, Client::Corriere | Client::Spring);
-    ensure!(has_workers || load.workers == 1, "--workers requires the Corriere or the Spring client");
+    ensure!(
+        has_workers || load.workers == 1,
+        "--workers requires the Corriere or the Spring client"
+    );
     let scheme = match load.client {
         Client::Stomp => "stomp",
         Client::Mqtt => "mqtt",
         _ if load.safeguards.tls => "ssl",
         _ => "tcp",
     };
-    let server =
-        load.server.map(|kind| Server::start_with(kind, scheme, load.safeguards, directory)).transpose()?;
+    let server = load
+        .server
+        .map(|kind| Server::start_with(kind, scheme, load.safeguards, directory))
+        .transpose()?;
     if let Some(server) = &server {
         load.shape.url = Some(server.url.clone());
     }
@@ -51,8 +56,13 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         Client::Ruststream => programs::rust_peer("rust", "ruststream")?,
     };
     // A peer's driver rejects the options that it does not support.
-    let query = load.url_options.map(|options| format!("?{options}")).unwrap_or_default();
-    let pipeline = load.pipeline.and_then(|pipeline| pipeline.to_possible_value());
+    let query = load
+        .url_options
+        .map(|options| format!("?{options}"))
+        .unwrap_or_default();
+    let pipeline = load
+        .pipeline
+        .and_then(|pipeline| pipeline.to_possible_value());
     let shape = load.shape;
     command
         .arg(format!("--seconds={}", shape.seconds))
@@ -64,11 +74,18 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .args(shape.json.then_some("--json"))
         .args(pipeline.map(|pipeline| format!("--pipeline={}", pipeline.get_name())))
         .args(shape.persistent.then_some("--persistent"))
-        .args(shape.messages_each.map(|count| format!("--messages={count}")))
+        .args(
+            shape
+                .messages_each
+                .map(|count| format!("--messages={count}")),
+        )
         .args(shape.rate.map(|rate| format!("--rate={rate}")))
         .args(shape.url.map(|url| format!("--url={url}{query}")))
         .args(load.database.map(|url| format!("--database={url}")))
-        .args(load.subscribers.map(|count| format!("--subscribers={count}")))
+        .args(
+            load.subscribers
+                .map(|count| format!("--subscribers={count}")),
+        )
         .args(load.selectors.map(|count| format!("--selectors={count}")))
         .args((load.workers > 1).then(|| format!("--workers={}", load.workers)))
         .args((load.connections > 1).then(|| format!("--connections={}", load.connections)));

@@ -170,7 +170,8 @@ impl Workload {
             Self::Drain { messages, load } => framework::drain(&load, directory, messages).await,
             Self::GroupCommit { writer, shape } => {
                 let duration = Duration::from_secs_f64(shape.seconds);
-                let result = disk::group_commit(directory, shape.producers as usize, writer, duration)?;
+                let result =
+                    disk::group_commit(directory, shape.producers as usize, writer, duration)?;
                 let mut summary = summarize(result.latencies, result.elapsed);
                 summary["fsyncs"] = result.batches.into();
                 Ok(summary)
@@ -178,12 +179,17 @@ impl Workload {
             #[cfg(feature = "providers")]
             Self::Provider(scenario) => scenario.measure(directory).await,
             Self::Rabbitmq(load) => rabbitmq::measure(load, directory).await,
-            Self::Nats { retention, replicas, shape } => {
-                nats::measure(&shape, retention, replicas, directory).await
-            }
+            Self::Nats {
+                retention,
+                replicas,
+                shape,
+            } => nats::measure(&shape, retention, replicas, directory).await,
             Self::Fsync(shape) => {
                 let duration = Duration::from_secs_f64(shape.seconds);
-                Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
+                Ok(summarize(
+                    disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?,
+                    duration,
+                ))
             }
             Self::IdleStatements { url } => Box::pin(idle_statements::measure(url)).await,
             Self::SharedLimits => shared_limits::measure().await,
@@ -195,7 +201,9 @@ impl Workload {
             Self::Scheduled { messages } => scheduled::measure(directory, messages).await,
             Self::Scaling { small } => scaling::measure(directory, small).await,
             Self::Selective { backlog } => backlog::selective(directory, backlog).await,
-            Self::Wildcards { bindings, shape } => wildcards::measure(&shape, directory, bindings).await,
+            Self::Wildcards { bindings, shape } => {
+                wildcards::measure(&shape, directory, bindings).await
+            }
             Self::QueueAlone => backlog::isolation(directory, false).await,
             Self::QueueBesideFull => backlog::isolation(directory, true).await,
             Self::QueueDuringCompaction => backlog::compaction(directory).await,
@@ -219,8 +227,12 @@ impl Workload {
 
 fn order_pipeline(input: Option<&Path>, directory: &Path) -> Result<Value> {
     let mut command = Command::new("cargo");
-    command.args("run --quiet --release --package corriere-examples --example order_pipeline --".split(' '));
-    command.args(["--repeat", "20", "--sink", "count", "--json", "--data"]).arg(directory.join("data"));
+    command.args(
+        "run --quiet --release --package corriere-examples --example order_pipeline --".split(' '),
+    );
+    command
+        .args(["--repeat", "20", "--sink", "count", "--json", "--data"])
+        .arg(directory.join("data"));
     if let Some(input) = input {
         command.arg("--orders").arg(input.join("orders.csv"));
         command.arg("--lines").arg(input.join("order_lines.csv"));

@@ -34,14 +34,36 @@ struct Connection {
 
 impl Connection {
     async fn open(url: &str, client_id: &str, is_clean: bool, buffer_bytes: usize) -> Result<Self> {
-        let address = url.strip_prefix("mqtt://").context("the MQTT client requires `mqtt://HOST:PORT`")?;
+        let address = url
+            .strip_prefix("mqtt://")
+            .context("the MQTT client requires `mqtt://HOST:PORT`")?;
         let stream = BufReader::with_capacity(buffer_bytes, TcpStream::connect(address).await?);
-        let mut connection = Self { stream, body: Vec::new(), output: Vec::new(), last_id: 0 };
-        let (flags, length) = (u8::from(is_clean) << 1, u16::try_from(client_id.len())?.to_be_bytes());
-        connection.push(CONNECT, &[b"\0\x04MQTT\x04", &[flags, 0, 0], &length, client_id.as_bytes()]);
+        let mut connection = Self {
+            stream,
+            body: Vec::new(),
+            output: Vec::new(),
+            last_id: 0,
+        };
+        let (flags, length) = (
+            u8::from(is_clean) << 1,
+            u16::try_from(client_id.len())?.to_be_bytes(),
+        );
+        connection.push(
+            CONNECT,
+            &[
+                b"\0\x04MQTT\x04",
+                &[flags, 0, 0],
+                &length,
+                client_id.as_bytes(),
+            ],
+        );
         connection.flush().await?;
         connection.read(CONNACK).await?;
-        ensure!(connection.body.last() == Some(&0), "the broker refused the client: {:?}", connection.body);
+        ensure!(
+            connection.body.last() == Some(&0),
+            "the broker refused the client: {:?}",
+            connection.body
+        );
         Ok(connection)
     }
 
@@ -71,8 +93,15 @@ impl Connection {
 
     /// Reads a packet that starts with the byte `expected` into `body`.
     async fn read(&mut self, expected: u8) -> Result<()> {
-        let first = self.stream.read_u8().await.context("the broker closed the connection")?;
-        ensure!(first == expected, "expected the packet type {expected:#x}, but received {first:#x}");
+        let first = self
+            .stream
+            .read_u8()
+            .await
+            .context("the broker closed the connection")?;
+        ensure!(
+            first == expected,
+            "expected the packet type {expected:#x}, but received {first:#x}"
+        );
         let mut length = 0;
         for shift in [0, 7, 14, 21] {
             let byte = self.stream.read_u8().await?;
@@ -91,16 +120,26 @@ impl Connection {
         self.push(SUBSCRIBE, &[&[0, 1], &length, filter.as_bytes(), &[qos]]);
         self.flush().await?;
         self.read(SUBACK).await?;
-        ensure!(self.body == [0, 1, qos], "the broker did not grant QoS {qos}: {:?}", self.body);
+        ensure!(
+            self.body == [0, 1, qos],
+            "the broker did not grant QoS {qos}: {:?}",
+            self.body
+        );
         Ok(())
     }
 
     /// Publishes with `QoS` 0, or with `QoS` 1 and then waits for the acknowledgement.
     async fn publish(&mut self, topic: &str, payload: &str, qos: u8) -> Result<()> {
         self.last_id = self.last_id.checked_add(1).unwrap_or(1);
-        let (length, id) = (u16::try_from(topic.len())?.to_be_bytes(), self.last_id.to_be_bytes());
+        let (length, id) = (
+            u16::try_from(topic.len())?.to_be_bytes(),
+            self.last_id.to_be_bytes(),
+        );
         let id = &id[..2 * usize::from(qos)];
-        self.push(PUBLISH | (qos << 1), &[&length, topic.as_bytes(), id, payload.as_bytes()]);
+        self.push(
+            PUBLISH | (qos << 1),
+            &[&length, topic.as_bytes(), id, payload.as_bytes()],
+        );
         self.flush().await?;
         if qos > 0 {
             self.read(PUBACK).await?;
@@ -118,7 +157,9 @@ struct Sender {
 
 impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        self.connection.publish(&self.topic, &stamp.to_text(self.padding), self.qos).await
+        self.connection
+            .publish(&self.topic, &stamp.to_text(self.padding), self.qos)
+            .await
     }
 }
 
@@ -130,7 +171,8 @@ async fn consume(mut connection: Connection, qos: u8, meter: &Meter) -> Result<V
             connection.flush().await?;
         }
         connection.read(PUBLISH | (qos << 1)).await?;
-        let topic_length = usize::from(u16::from_be_bytes([connection.body[0], connection.body[1]]));
+        let topic_length =
+            usize::from(u16::from_be_bytes([connection.body[0], connection.body[1]]));
         let (id, payload) = connection.body[2 + topic_length..].split_at(2 * usize::from(qos));
         meter.record_text(str::from_utf8(payload)?);
         if let &[high, low] = id {
@@ -141,26 +183,48 @@ async fn consume(mut connection: Connection, qos: u8, meter: &Meter) -> Result<V
 
 /// Measures one subscriber and the configured number of publishers, each on its own connection.
 pub(super) async fn measure(load: &Load) -> Result<Value> {
-    let Load { shape, subscribers: None, selectors: None, connections: 1, url_options: None, .. } = load
+    let Load {
+        shape,
+        subscribers: None,
+        selectors: None,
+        connections: 1,
+        url_options: None,
+        ..
+    } = load
     else {
         bail!("the MQTT client supports only one subscriber, with one connection per producer");
     };
-    ensure!(shape.batch == 1 && !shape.json, "the MQTT client supports neither --batch nor --json");
+    ensure!(
+        shape.batch == 1 && !shape.json,
+        "the MQTT client supports neither --batch nor --json"
+    );
     ensure!(
         !shape.persistent || load.server != Some(ServerKind::Mosquitto),
         "Mosquitto cannot fsync a message before it acknowledges it, so it does not support --persistent"
     );
-    let url = shape.url.as_deref().context("the MQTT client requires `--server` or `--url`")?;
-    let (qos, meter) = (u8::from(shape.persistent), Meter::leak(shape.payload, shape.window, 1));
+    let url = shape
+        .url
+        .as_deref()
+        .context("the MQTT client requires `--server` or `--url`")?;
+    let (qos, meter) = (
+        u8::from(shape.persistent),
+        Meter::leak(shape.payload, shape.window, 1),
+    );
     // A broker stores a message only for a persistent session.
-    let mut subscriber = Connection::open(url, "subscriber", !shape.persistent, READ_BUFFER_BYTES).await?;
+    let mut subscriber =
+        Connection::open(url, "subscriber", !shape.persistent, READ_BUFFER_BYTES).await?;
     subscriber.subscribe("bench/+", qos).await?;
     let consumer = tokio::spawn(consume(subscriber, qos, meter));
     let mut senders = Vec::new();
     for number in 0..shape.producers {
         let connection = Connection::open_device(url, &format!("publisher{number}")).await?;
         // ActiveMQ fsyncs the messages of one topic one at a time, so a shared topic would handicap it.
-        senders.push(Sender { connection, topic: format!("bench/{number}"), qos, padding: &meter.padding });
+        senders.push(Sender {
+            connection,
+            topic: format!("bench/{number}"),
+            qos,
+            padding: &meter.padding,
+        });
     }
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,
@@ -178,7 +242,12 @@ pub(crate) enum Memory {
 
 impl Memory {
     pub(super) async fn measure(self, directory: &Path) -> Result<Value> {
-        let server = Server::start_with(ServerKind::Corriere, "mqtt", Safeguards::default(), directory)?;
+        let server = Server::start_with(
+            ServerKind::Corriere,
+            "mqtt",
+            Safeguards::default(),
+            directory,
+        )?;
         match self {
             Self::Devices { count } => devices(&server, count).await,
             Self::Topics { count } => topics(&server, count).await,
@@ -199,10 +268,15 @@ async fn devices(server: &Server, count: u32) -> Result<Value> {
 }
 
 async fn topics(server: &Server, count: u32) -> Result<Value> {
-    let (mut device, mut resident) = (Connection::open_device(&server.url, "device").await?, Vec::new());
+    let (mut device, mut resident) = (
+        Connection::open_device(&server.url, "device").await?,
+        Vec::new(),
+    );
     for numbers in [0..count / 10, count / 10..count] {
         for number in numbers {
-            device.publish(&format!("sensors/{number}/state"), "on", 0).await?;
+            device
+                .publish(&format!("sensors/{number}/state"), "on", 0)
+                .await?;
         }
         // The acknowledgement shows that the broker has handled the earlier messages.
         device.publish("done", "", 1).await?;

@@ -40,21 +40,34 @@ impl Connection {
     async fn subscribe(address: &str, subject: String) -> Result<Self> {
         let mut stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        stream.write_all(format!("CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\n").as_bytes()).await?;
+        stream
+            .write_all(format!("CONNECT {{\"verbose\":false}}\r\nSUB {subject} 1\r\n").as_bytes())
+            .await?;
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-        Ok(Self { stream, subject, line: String::new(), body: Vec::new() })
+        Ok(Self {
+            stream,
+            subject,
+            line: String::new(),
+            body: Vec::new(),
+        })
     }
 
     /// Reads a message, and returns its reply subject and its body. The reply subject may be empty.
     async fn read(&mut self) -> Result<(&str, &str)> {
         loop {
             self.line.clear();
-            ensure!(self.stream.read_line(&mut self.line).await? > 0, "NATS closed the connection");
+            ensure!(
+                self.stream.read_line(&mut self.line).await? > 0,
+                "NATS closed the connection"
+            );
             match self.line.split_ascii_whitespace().next() {
                 Some("MSG") => break,
                 Some("INFO") => {}
                 Some("PING") => self.stream.write_all(b"PONG\r\n").await?,
-                _ => bail!("expected a message from NATS, but received `{}`", self.line.trim_end()),
+                _ => bail!(
+                    "expected a message from NATS, but received `{}`",
+                    self.line.trim_end()
+                ),
             }
         }
         // The line is `MSG SUBJECT SUBSCRIPTION [REPLY_SUBJECT] LENGTH`.
@@ -62,15 +75,25 @@ impl Connection {
         let length: usize = words.next_back().unwrap_or_default().parse()?;
         self.body.resize(length + "\r\n".len(), 0);
         self.stream.read_exact(&mut self.body).await?;
-        Ok((words.nth(3).unwrap_or_default(), str::from_utf8(&self.body[..length])?))
+        Ok((
+            words.nth(3).unwrap_or_default(),
+            str::from_utf8(&self.body[..length])?,
+        ))
     }
 
     /// Publishes `body`, and returns the server's confirmation.
     async fn request(&mut self, subject: &str, body: &str) -> Result<&str> {
-        let frame = format!("PUB {subject} {} {}\r\n{body}\r\n", self.subject, body.len());
+        let frame = format!(
+            "PUB {subject} {} {}\r\n{body}\r\n",
+            self.subject,
+            body.len()
+        );
         self.stream.write_all(frame.as_bytes()).await?;
         let (_, response) = self.read().await?;
-        ensure!(!response.contains("\"error\""), "NATS rejected a message to `{subject}`: {response}");
+        ensure!(
+            !response.contains("\"error\""),
+            "NATS rejected a message to `{subject}`: {response}"
+        );
         Ok(response)
     }
 }
@@ -82,7 +105,10 @@ async fn create(address: &str, subject: &str, definition: &Value) -> Result<Valu
     loop {
         let mut admin = Connection::subscribe(address, "responses".to_owned()).await?;
         let response = timeout(REQUEST_TIMEOUT, admin.request(subject, &definition)).await;
-        match response.context("NATS did not respond").and_then(|response| response) {
+        match response
+            .context("NATS did not respond")
+            .and_then(|response| response)
+        {
             Ok(response) => return Ok(serde_json::from_str(response)?),
             Err(error) if start.elapsed() > SETUP_TIMEOUT => return Err(error),
             Err(_) => sleep(RETRY_DELAY).await,
@@ -97,7 +123,10 @@ struct Sender {
 
 impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        self.connection.request("bench", &self.encoder.encode(stamp)?).await.map(drop)
+        self.connection
+            .request("bench", &self.encoder.encode(stamp)?)
+            .await
+            .map(drop)
     }
 }
 
@@ -124,9 +153,15 @@ pub(super) async fn measure(
     replicas: usize,
     directory: &Path,
 ) -> Result<Value> {
-    ensure!(shape.batch == 1 && shape.url.is_none(), "the NATS client supports neither --batch nor --url");
+    ensure!(
+        shape.batch == 1 && shape.url.is_none(),
+        "the NATS client supports neither --batch nor --url"
+    );
     let servers = Server::start_nats(replicas, shape.persistent, directory)?;
-    let addresses: Vec<_> = servers.iter().map(|server| server.url.trim_start_matches("nats://")).collect();
+    let addresses: Vec<_> = servers
+        .iter()
+        .map(|server| server.url.trim_start_matches("nats://"))
+        .collect();
 
     let retention = match retention {
         Retention::Workqueue => "workqueue",
@@ -154,14 +189,22 @@ pub(super) async fn measure(
     let leader = created["cluster"]["leader"].as_str().unwrap_or("node0");
     let address = addresses[leader.trim_start_matches("node").parse::<usize>()?];
     let receiver = Connection::subscribe(address, DELIVERY_SUBJECT.to_owned()).await?;
-    create(address, "$JS.API.CONSUMER.DURABLE.CREATE.bench.bench", &consumer).await?;
+    create(
+        address,
+        "$JS.API.CONSUMER.DURABLE.CREATE.bench.bench",
+        &consumer,
+    )
+    .await?;
 
     let meter = Meter::leak(shape.payload, shape.window, 1);
     let receiver = tokio::spawn(consume(receiver, meter));
     let mut senders = Vec::new();
     for number in 0..shape.producers {
         let connection = Connection::subscribe(address, format!("confirms.{number}")).await?;
-        senders.push(Sender { connection, encoder: Encoder::new(shape.json, &meter.padding) });
+        senders.push(Sender {
+            connection,
+            encoder: Encoder::new(shape.json, &meter.padding),
+        });
     }
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,

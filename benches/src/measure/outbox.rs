@@ -19,7 +19,9 @@ use crate::driver::Shape;
 pub(super) async fn measure(shape: &Shape, directory: &Path) -> Result<Value> {
     let database = Database::postgres();
     let start = || {
-        let builder = Application::without_config().listeners([]).data_directory(directory);
+        let builder = Application::without_config()
+            .listeners([])
+            .data_directory(directory);
         builder
             .set("data_sources.db.url", database.url())
             .set("data_sources.db.max_connections", shape.producers)
@@ -36,21 +38,34 @@ pub(super) async fn measure(shape: &Shape, directory: &Path) -> Result<Value> {
     let drain_start = Instant::now();
     let app = start().await?;
     while !app.bean::<Bean<Outbox>>("db")?.is_idle().await? {
-        ensure!(drain_start.elapsed() < secs(120), "the relay did not drain the outbox");
+        ensure!(
+            drain_start.elapsed() < secs(120),
+            "the relay did not drain the outbox"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let messages = warm_up + inserted;
     let msgs_per_s = (messages as f64 / drain_start.elapsed().as_secs_f64()).round();
     let published = app.broker()?.counts(&queue()?).unwrap_or_default().pending;
-    ensure!(published == messages, "the relay published {published} messages for {messages} rows");
+    ensure!(
+        published == messages,
+        "the relay published {published} messages for {messages} rows"
+    );
     app.stop().await;
     Ok(json!({ "messages": messages, "msgs_per_s": msgs_per_s, "inserts_per_s": inserts_per_s }))
 }
 
 async fn fill(app: &Application, shape: &Shape, seconds: f64) -> Result<u64> {
-    let (end, mut tasks) = (Instant::now() + Duration::from_secs_f64(seconds), JoinSet::new());
+    let (end, mut tasks) = (
+        Instant::now() + Duration::from_secs_f64(seconds),
+        JoinSet::new(),
+    );
     for producer in 0..shape.producers {
-        let (pool, template, body) = (app.bean::<PgPool>("db")?, app.template()?, "x".repeat(shape.payload));
+        let (pool, template, body) = (
+            app.bean::<PgPool>("db")?,
+            app.template()?,
+            "x".repeat(shape.payload),
+        );
         tasks.spawn(async move {
             let mut rows = 0_u64;
             while Instant::now() < end {

@@ -53,7 +53,14 @@ impl Server {
         };
         match kind {
             ServerKind::Corriere => command
-                .args(["broker", "--listen", &url, "--admin", &admin.to_string(), "--data"])
+                .args([
+                    "broker",
+                    "--listen",
+                    &url,
+                    "--admin",
+                    &admin.to_string(),
+                    "--data",
+                ])
                 .arg(directory),
             ServerKind::Activemq => command.args(["--persistent", &format!("--serve={url}")]),
             ServerKind::Mosquitto => {
@@ -61,12 +68,18 @@ impl Server {
                 // By default, Mosquitto drops messages once a subscriber is 1,000 behind.
                 let settings = "allow_anonymous true\nmax_queued_messages 0\nlog_dest none\n";
                 let file = directory.join("mosquitto.conf");
-                fs::write(&file, format!("listener {} {}\n{settings}", address.port(), address.ip()))?;
+                fs::write(
+                    &file,
+                    format!("listener {} {}\n{settings}", address.port(), address.ip()),
+                )?;
                 command.arg("-c").arg(file)
             }
         };
         if safeguards != Safeguards::default() {
-            ensure!(kind == ServerKind::Corriere, "--users, --tls and --policy require `--server corriere`");
+            ensure!(
+                kind == ServerKind::Corriere,
+                "--users, --tls and --policy require `--server corriere`"
+            );
             let file = directory.join("broker.toml");
             let url_options = write_configuration(&file, safeguards)?;
             command.arg("--config").arg(file);
@@ -75,7 +88,12 @@ impl Server {
             }
         }
         let (process, startup) = launch(&mut command, address)?;
-        Ok(Self { process, url, admin, startup })
+        Ok(Self {
+            process,
+            url,
+            admin,
+            startup,
+        })
     }
 
     /// Starts `count` NATS servers, each named `node` followed by its index. With `fsync`, a stream fsyncs each
@@ -83,13 +101,23 @@ impl Server {
     pub(super) fn start_nats(count: usize, fsync: bool, directory: &Path) -> Result<Vec<Self>> {
         let program = built("../nats/nats-server")?;
         if !program.exists() {
-            run(Command::new("sh").arg(Path::new(PEERS).join("install-nats.sh")).arg(&program))
-                .with_context(|| {
-                    format!("cannot install NATS; copy version 2.12 or later to {}", program.display())
-                })?;
+            run(Command::new("sh")
+                .arg(Path::new(PEERS).join("install-nats.sh"))
+                .arg(&program))
+            .with_context(|| {
+                format!(
+                    "cannot install NATS; copy version 2.12 or later to {}",
+                    program.display()
+                )
+            })?;
         }
         let ports: Vec<_> = (0..count).map(|_| free_port()).collect();
-        let routes = Vec::from_iter(ports.iter().map(|port| format!("'nats://127.0.0.1:{port}'"))).join(", ");
+        let routes = Vec::from_iter(
+            ports
+                .iter()
+                .map(|port| format!("'nats://127.0.0.1:{port}'")),
+        )
+        .join(", ");
         let mut servers = Vec::new();
         for (index, port) in ports.iter().enumerate() {
             let (address, store) = (free_address()?, directory.join(index.to_string()));
@@ -97,18 +125,29 @@ impl Server {
             if fsync {
                 jetstream += ", sync_interval: always";
             }
-            let mut config =
-                format!("listen: '{address}'\nserver_name: node{index}\njetstream {{ {jetstream} }}\n");
+            let mut config = format!(
+                "listen: '{address}'\nserver_name: node{index}\njetstream {{ {jetstream} }}\n"
+            );
             if count > 1 {
-                config +=
-                    &format!("cluster {{ name: bench, listen: '127.0.0.1:{port}', routes: [{routes}] }}\n");
+                config += &format!(
+                    "cluster {{ name: bench, listen: '127.0.0.1:{port}', routes: [{routes}] }}\n"
+                );
             }
             let file = store.with_extension("conf");
             fs::write(&file, config)?;
             let mut command = Command::new(&program);
-            command.arg("--config").arg(file).arg("--log").arg(store.with_extension("log"));
+            command
+                .arg("--config")
+                .arg(file)
+                .arg("--log")
+                .arg(store.with_extension("log"));
             let (process, startup) = launch(&mut command, address)?;
-            servers.push(Self { process, url: format!("nats://{address}"), admin: address, startup });
+            servers.push(Self {
+                process,
+                url: format!("nats://{address}"),
+                admin: address,
+                startup,
+            });
         }
         Ok(servers)
     }
@@ -120,7 +159,10 @@ pub(super) fn launch(command: &mut Command, address: SocketAddr) -> Result<(Back
     let mut process = Background::spawn(command.env("RUST_LOG", "error"))?;
     while TcpStream::connect(address).is_err() {
         let is_starting = process.0.try_wait()?.is_none() && start.elapsed() < STARTUP_TIMEOUT;
-        ensure!(is_starting, "{command:?} did not start listening on {address}");
+        ensure!(
+            is_starting,
+            "{command:?} did not start listening on {address}"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok((process, start.elapsed()))
@@ -174,16 +216,35 @@ pub(super) fn built(path: &str) -> Result<PathBuf> {
 /// Returns a command that runs the Spring JMS benchmark program. Recompiles the program first if its source
 /// has changed.
 pub(super) fn java(directory: &Path) -> Result<Command> {
-    let (source, classes) = (Path::new(PEERS).join("activemq/Bench.java"), built("peers/classes")?);
+    let (source, classes) = (
+        Path::new(PEERS).join("activemq/Bench.java"),
+        built("peers/classes")?,
+    );
     let jars = built("../bench-jars")?;
-    ensure!(jars.exists(), "{} is missing; `cargo xtask bench` installs it", jars.display());
+    ensure!(
+        jars.exists(),
+        "{} is missing; `cargo xtask bench` installs it",
+        jars.display()
+    );
     let classpath = std::env::join_paths([jars.join("*"), classes.clone()])?;
-    let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
+    let modified = |path: &Path| {
+        path.metadata()
+            .and_then(|metadata| metadata.modified())
+            .ok()
+    };
     if modified(&classes.join("Bench.class")) <= modified(&source) {
-        run(Command::new("javac").arg("-cp").arg(&classpath).arg("-d").arg(classes).arg(source))?;
+        run(Command::new("javac")
+            .arg("-cp")
+            .arg(&classpath)
+            .arg("-d")
+            .arg(classes)
+            .arg(source))?;
     }
     let mut command = Command::new("java");
-    command.args(["-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", "-cp"]).arg(classpath).arg("Bench");
+    command
+        .args(["-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", "-cp"])
+        .arg(classpath)
+        .arg("Bench");
     command.arg(format!("--data={}", directory.display()));
     Ok(command)
 }
@@ -195,8 +256,18 @@ pub(super) fn rust_peer(package: &str, name: &str) -> Result<Command> {
     }
     let mut command = Command::new("cargo");
     command
-        .args(["run", "--quiet", "--release", "--locked", "--bin", name, "--"])
+        .args([
+            "run",
+            "--quiet",
+            "--release",
+            "--locked",
+            "--bin",
+            name,
+            "--",
+        ])
         .env("SQLX_OFFLINE", "true");
-    command.current_dir(Path::new(PEERS).join(package)).env("CARGO_TARGET_DIR", built("peers")?);
+    command
+        .current_dir(Path::new(PEERS).join(package))
+        .env("CARGO_TARGET_DIR", built("peers")?);
     Ok(command)
 }

@@ -63,19 +63,31 @@ impl Account {
 
 async fn update(deposit: Deposit, mut inbox: Inbox) -> sqlx::Result<()> {
     let update = sqlx::query("UPDATE accounts SET deposits = deposits + 1 WHERE id = $1");
-    update.bind(deposit.account).execute(&mut *inbox).await.map(drop)
+    update
+        .bind(deposit.account)
+        .execute(&mut *inbox)
+        .await
+        .map(drop)
 }
 
 /// Fills a queue while its listener is stopped, and measures how fast the listener drains it.
 pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
-    let &Steps { inbox, instances, messages, workers } = steps;
+    let &Steps {
+        inbox,
+        instances,
+        messages,
+        workers,
+    } = steps;
     let database = Database::postgres();
     let plain = ListenerDef::new("deposits", update).queue(DEPOSITS.name());
     let builder = Application::without_config()
         .listeners(if inbox { plain } else { Account::DEFS })
         .data_directory(directory)
         .set("data_sources.db.url", database.url())
-        .set("listeners.deposits.concurrency", format!("{workers}-{workers}"))
+        .set(
+            "listeners.deposits.concurrency",
+            format!("{workers}-{workers}"),
+        )
         .set("listeners.deposits.auto_start", false);
     let app = builder.start().await?;
     let (pool, template) = (app.bean::<PgPool>("db")?, app.template()?);
@@ -87,7 +99,9 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
         (fill, "SELECT SUM(deposits)::BIGINT FROM accounts")
     } else {
         // Copies of one real instance and its timeout take seconds to create, instead of many minutes.
-        template.convert_and_send_to(OPENINGS, &Deposit { account: 0 }).await?;
+        template
+            .convert_and_send_to(OPENINGS, &Deposit { account: 0 })
+            .await?;
         wait_until_handled(&app, Account::OPENED.id, 1).await?;
         let fill = format!(
             "INSERT INTO corriere_queues.corriere_saga SELECT saga, id, status, status_since, state_name, version, state, record \
@@ -104,10 +118,15 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
     database.execute("corriere", "VACUUM ANALYZE");
     database.execute("corriere", "CHECKPOINT");
     // The factor is a prime, so consecutive messages reach distant instances.
-    let deposits: Vec<_> =
-        (0..messages).map(|number| Deposit { account: number * 104_729 % instances }).collect();
+    let deposits: Vec<_> = (0..messages)
+        .map(|number| Deposit {
+            account: number * 104_729 % instances,
+        })
+        .collect();
     for batch in deposits.chunks(500) {
-        let sends = batch.iter().map(|deposit| template.convert_and_send_to(DEPOSITS, deposit));
+        let sends = batch
+            .iter()
+            .map(|deposit| template.convert_and_send_to(DEPOSITS, deposit));
         futures_util::future::try_join_all(sends).await?;
     }
 
@@ -117,7 +136,10 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
     let rate = (messages as f64 / start.elapsed().as_secs_f64()).round();
     let peak = memory_mib(std::process::id(), "VmHWM")?;
     let total: i64 = sqlx::query_scalar(total).fetch_one(&pool).await?;
-    ensure!(total == messages, "{messages} messages made {total} deposits");
+    ensure!(
+        total == messages,
+        "{messages} messages made {total} deposits"
+    );
     app.stop().await;
     Ok(json!({ "messages": messages, "msgs_per_s": rate, "peak_mib": peak }))
 }
@@ -125,7 +147,11 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
 async fn wait_until_handled(app: &Application, listener: &str, messages: u64) -> Result<()> {
     let (container, start) = (app.listener_registry().get(listener)?, Instant::now());
     while container.status().handled < messages {
-        ensure!(start.elapsed() < TIMEOUT, "listener `{listener}` has stalled: {:?}", container.status());
+        ensure!(
+            start.elapsed() < TIMEOUT,
+            "listener `{listener}` has stalled: {:?}",
+            container.status()
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())

@@ -22,8 +22,12 @@ pub(super) const IDLE_TIME: Duration = Duration::from_secs(3);
 /// system.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// The API paths that the web console polls while it displays the queue named `backlog`.
-const CONSOLE_REQUESTS: &[&str] =
-    &["overview", "queues/backlog", "history?destination=backlog", "consumers?destination=backlog"];
+const CONSOLE_REQUESTS: &[&str] = &[
+    "overview",
+    "queues/backlog",
+    "history?destination=backlog",
+    "consumers?destination=backlog",
+];
 
 pub(super) async fn resident_mib_after(delay: Duration, server: &Server) -> Result<f64> {
     sleep(delay).await;
@@ -75,14 +79,22 @@ pub(crate) struct Connections {
 }
 
 pub(super) async fn connections(options: &Connections, directory: &Path) -> Result<Value> {
-    let safeguards = Safeguards { users: options.users, ..Safeguards::default() };
+    let safeguards = Safeguards {
+        users: options.users,
+        ..Safeguards::default()
+    };
     let server = Server::start_with(ServerKind::Corriere, "tcp", safeguards, directory)?;
     let (factory, mut connections) = (ConnectionFactory::from_url(&server.url)?, Vec::new());
     // Only the first login needs the memory of a full password hash, so it must not count as a cost per connection.
     factory.create_connection().await?.close().await?;
     let idle = resident_mib_after(IDLE_TIME, &server).await?;
     for _ in 0..options.count {
-        connections.push(factory.create_connection().await.context("cannot connect; check `ulimit -n`")?);
+        connections.push(
+            factory
+                .create_connection()
+                .await
+                .context("cannot connect; check `ulimit -n`")?,
+        );
     }
     let loaded = resident_mib_after(Duration::from_secs(1), &server).await?;
     let mut result = json!({ "each_kib": (loaded - idle) * 1024.0 / f64::from(options.count) });
@@ -98,12 +110,19 @@ pub(super) async fn connections(options: &Connections, directory: &Path) -> Resu
 pub(super) async fn burst(directory: &Path) -> Result<Value> {
     const MESSAGES: usize = 400;
     let (server, idle) = start_idle(ServerKind::Corriere, directory).await?;
-    let (template, message) = (template(&server)?, Message::from_bytes(vec![1; 1536 * 1024]));
+    let (template, message) = (
+        template(&server)?,
+        Message::from_bytes(vec![1; 1536 * 1024]),
+    );
     for _ in 0..MESSAGES {
         template.to("burst").send(&message).await?;
     }
     for _ in 0..MESSAGES {
-        template.from("burst").receive().await?.context("a message is missing")?;
+        template
+            .from("burst")
+            .receive()
+            .await?
+            .context("a message is missing")?;
     }
     let retained = resident_mib_after(SETTLE_TIME, &server).await? - idle;
     Ok(json!({ "retained_mib": retained, "peak_mib": memory_mib(server.process.0.id(), "VmHWM")? }))
@@ -119,11 +138,15 @@ pub(super) async fn console(directory: &Path) -> Result<Value> {
         let mut command = load(&server, directory, 2)?;
         let run = tokio::task::spawn_blocking(move || run_for_json(&mut command));
         while is_open && !run.is_finished() {
-            CONSOLE_REQUESTS.iter().try_for_each(|path| get(server.admin, path))?;
+            CONSOLE_REQUESTS
+                .iter()
+                .try_for_each(|path| get(server.admin, path))?;
             sleep(Duration::from_secs(1)).await;
         }
-        rates[usize::from(is_open)] +=
-            run.await??["msgs_per_s"].as_f64().context("the load reported no rate")? / 4.0;
+        rates[usize::from(is_open)] += run.await??["msgs_per_s"]
+            .as_f64()
+            .context("the load reported no rate")?
+            / 4.0;
     }
     Ok(json!({ "closed_per_s": rates[0], "msgs_per_s": rates[1] }))
 }
@@ -138,12 +161,19 @@ pub(super) async fn crash(directory: &Path) -> Result<Value> {
     drop((server, client));
     let start = Instant::now();
     let server = Server::start(ServerKind::Corriere, directory)?;
-    template(&server)?.from("backlog").receive().await?.context("the backlog was not recovered")?;
+    template(&server)?
+        .from("backlog")
+        .receive()
+        .await?
+        .context("the backlog was not recovered")?;
     Ok(json!({ "restart_ms": start.elapsed().as_secs_f64() * 1e3 }))
 }
 
 async fn fill_backlog(server: &Server, thousands: u32) -> Result<()> {
-    let (template, batch) = (template(server)?, vec![Message::from_bytes(vec![1; 128]); 1_000]);
+    let (template, batch) = (
+        template(server)?,
+        vec![Message::from_bytes(vec![1; 128]); 1_000],
+    );
     for _ in 0..thousands {
         template.to("backlog").send_batch(&batch).await?;
     }
@@ -153,9 +183,13 @@ async fn fill_backlog(server: &Server, thousands: u32) -> Result<()> {
 fn get(address: SocketAddr, path: &str) -> Result<()> {
     let mut stream = TcpStream::connect(address)?;
     stream.write_all(
-        format!("GET /api/v1/{path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes(),
+        format!("GET /api/v1/{path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")
+            .as_bytes(),
     )?;
     let response = io::read_to_string(stream.take(1 << 20))?;
-    ensure!(response.starts_with("HTTP/1.1 200"), "the request for {path} failed: {response}");
+    ensure!(
+        response.starts_with("HTTP/1.1 200"),
+        "the request for {path} failed: {response}"
+    );
     Ok(())
 }

@@ -16,12 +16,19 @@ const MESSAGES: u64 = 2_000;
 
 pub(super) async fn measure() -> Result<Value> {
     let database = Database::postgres();
-    let listener =
-        ListenerDef::new("work", async || sleep(JOB_TIME).await).queue("work").set("concurrency", "8-8");
-    let by_rate = listener.clone().set("rate_limit.messages", "100").set("rate_limit.shared", "true");
+    let listener = ListenerDef::new("work", async || sleep(JOB_TIME).await)
+        .queue("work")
+        .set("concurrency", "8-8");
+    let by_rate = listener
+        .clone()
+        .set("rate_limit.messages", "100")
+        .set("rate_limit.shared", "true");
     let rate = used_share(&database.create("rate"), by_rate).await?;
-    let concurrency =
-        used_share(&database.create("permits"), listener.set("shared_concurrency", "10")).await?;
+    let concurrency = used_share(
+        &database.create("permits"),
+        listener.set("shared_concurrency", "10"),
+    )
+    .await?;
     Ok(json!({ "share_of_rate_limit": rate, "share_of_shared_concurrency": concurrency }))
 }
 
@@ -44,7 +51,10 @@ async fn used_share(url: &str, listener: ListenerDef) -> Result<f64> {
     service.listener("work")?.resume().await?;
     sleep(secs(2)).await;
     let handled = || {
-        apps.iter().flat_map(|app| app.listener_registry().all()).map(|it| it.status().handled).sum::<u64>()
+        apps.iter()
+            .flat_map(|app| app.listener_registry().all())
+            .map(|it| it.status().handled)
+            .sum::<u64>()
     };
     let (before, start) = (handled(), Instant::now());
     sleep(secs(10)).await;

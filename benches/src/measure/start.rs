@@ -42,7 +42,10 @@ struct Part {
 impl Part {
     fn new(settings: PartSettings, _root: Bean<Root>) -> Result<Self, std::num::ParseIntError> {
         let PartSettings { name, size } = settings;
-        Ok(Self { _number: name.parse()?, _size: size })
+        Ok(Self {
+            _number: name.parse()?,
+            _size: size,
+        })
     }
 }
 
@@ -50,13 +53,19 @@ impl Part {
 pub(super) async fn measure() -> Result<Value> {
     let mut text = "[broker]\nname = \"start\"\n\n[beans.root]\ntype = \"root\"\n".to_owned();
     for number in 1..BEANS {
-        _ = write!(text, "\n[beans.part_{number}]\ntype = \"part\"\nname = \"{number}\"\nsize = {BEANS}\n");
+        _ = write!(
+            text,
+            "\n[beans.part_{number}]\ntype = \"part\"\nname = \"{number}\"\nsize = {BEANS}\n"
+        );
     }
     let mut listeners = Vec::new();
     for number in 0..LISTENERS {
         let id = format!("listener_{number}");
         listeners.push(on_text::DEF.with_id(&id).queue(format!("queue.{number}")));
-        _ = write!(text, "\n[listeners.{id}]\nconcurrency = \"1-4\"\nprefetch = 5\n");
+        _ = write!(
+            text,
+            "\n[listeners.{id}]\nconcurrency = \"1-4\"\nprefetch = 5\n"
+        );
     }
 
     let start = Instant::now();

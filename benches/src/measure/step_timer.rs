@@ -56,10 +56,13 @@ impl Subscriber for StepTimer {
 
     fn exit(&self, _: &Id) {
         let spent = thread_cpu_time().saturating_sub(STEP_START.get());
-        self.longest_micros.fetch_max(spent.as_micros() as u64, Ordering::Relaxed);
+        self.longest_micros
+            .fetch_max(spent.as_micros() as u64, Ordering::Relaxed);
     }
 }
 
 fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("each thread has a CPU clock").into()
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID)
+        .expect("each thread has a CPU clock")
+        .into()
 }

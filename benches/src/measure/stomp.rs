@@ -18,9 +18,16 @@ struct Connection {
 
 impl Connection {
     async fn open(address: &str) -> Result<Self> {
-        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, TcpStream::connect(address).await?);
-        let mut connection = Self { stream, frame: Vec::new() };
-        connection.stream.write_all(b"CONNECT\naccept-version:1.2\nhost:localhost\n\n\0").await?;
+        let stream =
+            BufReader::with_capacity(READ_BUFFER_BYTES, TcpStream::connect(address).await?);
+        let mut connection = Self {
+            stream,
+            frame: Vec::new(),
+        };
+        connection
+            .stream
+            .write_all(b"CONNECT\naccept-version:1.2\nhost:localhost\n\n\0")
+            .await?;
         connection.read("CONNECTED").await?;
         Ok(connection)
     }
@@ -30,7 +37,10 @@ impl Connection {
         self.frame.clear();
         self.stream.read_until(0, &mut self.frame).await?;
         let frame = str::from_utf8(&self.frame)?.trim_matches(['\n', '\0']);
-        ensure!(frame.starts_with(command), "expected {command}, but received `{frame}`");
+        ensure!(
+            frame.starts_with(command),
+            "expected {command}, but received `{frame}`"
+        );
         Ok(frame.split_once("\n\n").unwrap_or((frame, "")))
     }
 }
@@ -43,9 +53,18 @@ struct Sender {
 
 impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        let headers = if self.is_persistent { "persistent:true\nreceipt:r\n\n" } else { "\n" };
-        let frame =
-            ["SEND\ndestination:/queue/bench\n", headers, &stamp.to_text(self.padding), "\0"].concat();
+        let headers = if self.is_persistent {
+            "persistent:true\nreceipt:r\n\n"
+        } else {
+            "\n"
+        };
+        let frame = [
+            "SEND\ndestination:/queue/bench\n",
+            headers,
+            &stamp.to_text(self.padding),
+            "\0",
+        ]
+        .concat();
         self.connection.stream.write_all(frame.as_bytes()).await?;
         if self.is_persistent {
             self.connection.read("RECEIPT").await?;
@@ -58,7 +77,8 @@ impl Producer for Sender {
 /// waiting for more input.
 async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     connection.stream.get_ref().set_nodelay(true)?;
-    let mut output = "SUBSCRIBE\nid:0\ndestination:/queue/bench\nack:client-individual\n\n\0".to_owned();
+    let mut output =
+        "SUBSCRIBE\nid:0\ndestination:/queue/bench\nack:client-individual\n\n\0".to_owned();
     loop {
         if !connection.stream.buffer().contains(&0) {
             connection.stream.write_all(output.as_bytes()).await?;
@@ -76,20 +96,38 @@ async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
 
 /// Benchmarks STOMP with one consumer and the configured number of producers, each on its own connection.
 pub(super) async fn measure(load: &Load) -> Result<Value> {
-    let Load { shape, subscribers: None, selectors: None, connections: 1, url_options: None, .. } = load
+    let Load {
+        shape,
+        subscribers: None,
+        selectors: None,
+        connections: 1,
+        url_options: None,
+        ..
+    } = load
     else {
         anyhow::bail!("the STOMP client supports only one queue, with one connection per producer");
     };
-    ensure!(shape.batch == 1, "the STOMP client does not support transactions");
+    ensure!(
+        shape.batch == 1,
+        "the STOMP client does not support transactions"
+    );
     ensure!(!shape.json, "the STOMP client does not support --json");
-    let address = shape.url.as_deref().and_then(|url| url.strip_prefix("stomp://"));
-    let address = address.context("the STOMP client requires `--server` or `--url stomp://HOST:PORT`")?;
+    let address = shape
+        .url
+        .as_deref()
+        .and_then(|url| url.strip_prefix("stomp://"));
+    let address =
+        address.context("the STOMP client requires `--server` or `--url stomp://HOST:PORT`")?;
     let meter = Meter::leak(shape.payload, shape.window, 1);
     let consumer = tokio::spawn(consume(Connection::open(address).await?, meter));
     let mut senders = Vec::new();
     for _ in 0..shape.producers {
         let connection = Connection::open(address).await?;
-        senders.push(Sender { connection, is_persistent: shape.persistent, padding: &meter.padding });
+        senders.push(Sender {
+            connection,
+            is_persistent: shape.persistent,
+            padding: &meter.padding,
+        });
     }
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,

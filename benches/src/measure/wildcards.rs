@@ -21,7 +21,13 @@ struct Publisher {
 impl Producer for Publisher {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
         let topic = &self.topics[stamp.sequence as usize % TOPICS];
-        self.session.send(topic, &Message::from_text(stamp.to_text(self.padding)), &self.options).await?;
+        self.session
+            .send(
+                topic,
+                &Message::from_text(stamp.to_text(self.padding)),
+                &self.options,
+            )
+            .await?;
         Ok(())
     }
 }
@@ -39,10 +45,17 @@ pub(super) async fn measure(shape: &Shape, directory: &Path, bindings: u32) -> R
             1 => format!("prices.*.other{number}"),
             _ => format!("*.eu.other{number}"),
         };
-        idle.push(session.create_consumer(&Destination::topic(&pattern)?).await?);
+        idle.push(
+            session
+                .create_consumer(&Destination::topic(&pattern)?)
+                .await?,
+        );
     }
     let meter = Meter::leak(shape.payload, shape.window, 1);
-    let consumer = new_session().await?.create_consumer(&Destination::topic("prices.eu.*")?).await?;
+    let consumer = new_session()
+        .await?
+        .create_consumer(&Destination::topic("prices.eu.*")?)
+        .await?;
     let receiver = tokio::spawn(async move {
         while let Ok(Some(delivery)) = consumer.receive().await {
             meter.record_text(delivery.as_text().ok().flatten().unwrap_or_default());

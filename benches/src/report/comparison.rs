@@ -55,8 +55,9 @@ impl Comparison {
             row.baseline_field.as_deref().unwrap_or(row.field()),
         );
         let rounds = results.by_round(&row.ours, row.field()).into_iter();
-        let pairs: Vec<_> =
-            rounds.filter_map(|(round, ours)| Some((ours, *baselines.get(&round)?))).collect();
+        let pairs: Vec<_> = rounds
+            .filter_map(|(round, ours)| Some((ours, *baselines.get(&round)?)))
+            .collect();
         let ratio = Spread::of(pairs.iter().map(|(ours, baseline)| ours / baseline))?;
         let is_more_better = row.field().ends_with("_per_s");
         let verdict = if (ratio.min..=ratio.max).contains(&1.0) {
@@ -85,7 +86,13 @@ mod tests {
 
     #[test]
     fn ratio_is_relative_to_the_baseline_in_each_complete_round() {
-        let values = [("ours", 1, 8), ("peer", 1, 4), ("ours", 2, 4), ("peer", 2, 1), ("ours", 3, 99)];
+        let values = [
+            ("ours", 1, 8),
+            ("peer", 1, 4),
+            ("ours", 2, 4),
+            ("peer", 2, 1),
+            ("ours", 3, 99),
+        ];
         for (field, verdict) in [(THROUGHPUT, Verdict::Ahead), ("p50_us", Verdict::Behind)] {
             let record = |(name, round, value): (&str, u32, u32)| Record {
                 scenario: name.into(),
@@ -101,7 +108,15 @@ mod tests {
                 ..Row::default()
             };
             let comparison = Comparison::new(&row, &Results(values.map(record).into())).unwrap();
-            assert_eq!(comparison.ratio, Spread { min: 2.0, median: 3.0, max: 4.0, count: 2 });
+            assert_eq!(
+                comparison.ratio,
+                Spread {
+                    min: 2.0,
+                    median: 3.0,
+                    max: 4.0,
+                    count: 2
+                }
+            );
             assert_eq!(comparison.verdict, verdict);
         }
     }

@@ -16,6 +16,15 @@ pub(super) fn number(value: f64) -> String {
 
 /// Infers the unit of a result field from the suffix of the field's name.
 pub(super) fn unit(field: &str) -> &'static str {
-    let units = [("_per_s", "/s"), ("_us", " µs"), ("_ms", " ms"), ("_kib", " KiB"), ("_mib", " MiB")];
-    units.into_iter().find(|(suffix, _)| field.ends_with(suffix)).map_or("", |(_, unit)| unit)
+    let units = [
+        ("_per_s", "/s"),
+        ("_us", " µs"),
+        ("_ms", " ms"),
+        ("_kib", " KiB"),
+        ("_mib", " MiB"),
+    ];
+    units
+        .into_iter()
+        .find(|(suffix, _)| field.ends_with(suffix))
+        .map_or("", |(_, unit)| unit)
 }

@@ -23,12 +23,25 @@ pub(crate) fn write(directory: &Path, suite: &Suite, results: &Results) -> Resul
     let mut text = suite.introduction.replace("{run}", &describe_run(results));
     let mut bars = Vec::new();
     for section in &suite.sections {
-        writeln!(text, "\n## {}\n\n{}\n", section.title, section.text.trim_end())?;
-        writeln!(text, "| Scenario | Corriere | Compared with | Ratio (range) | Corriere is |")?;
+        writeln!(
+            text,
+            "\n## {}\n\n{}\n",
+            section.title,
+            section.text.trim_end()
+        )?;
+        writeln!(
+            text,
+            "| Scenario | Corriere | Compared with | Ratio (range) | Corriere is |"
+        )?;
         writeln!(text, "| --- | ---: | --- | --- | --- |")?;
         for row in &section.rows {
             let comparison = Comparison::new(row, results);
-            writeln!(text, "| {} | {} |", row.title, cells(row, comparison.as_ref(), results).join(" | "))?;
+            writeln!(
+                text,
+                "| {} | {} |",
+                row.title,
+                cells(row, comparison.as_ref(), results).join(" | ")
+            )?;
             if section.is_charted {
                 bars.extend(comparison.map(|comparison| (row, comparison)));
             }
@@ -41,10 +54,22 @@ pub(crate) fn write(directory: &Path, suite: &Suite, results: &Results) -> Resul
 }
 
 fn describe_run(results: &Results) -> String {
-    let machine = results.0.first().map_or("an unknown machine", |record| &record.machine);
-    let mut commits: Vec<_> = results.0.iter().map(|record| format!("`{}`", record.commit)).collect();
+    let machine = results
+        .0
+        .first()
+        .map_or("an unknown machine", |record| &record.machine);
+    let mut commits: Vec<_> = results
+        .0
+        .iter()
+        .map(|record| format!("`{}`", record.commit))
+        .collect();
     commits.dedup();
-    let minutes = results.0.iter().map(|record| record.wall_seconds).sum::<f64>() / 60.0;
+    let minutes = results
+        .0
+        .iter()
+        .map(|record| record.wall_seconds)
+        .sum::<f64>()
+        / 60.0;
     let mut text = format!(
         "All figures come from one run of {minutes:.0} minutes at commit {}, on {machine}.",
         commits.join(" and ")
@@ -60,7 +85,11 @@ fn cells(row: &Row, comparison: Option<&Comparison>, results: &Results) -> [Stri
     let Some(comparison) = comparison else {
         let ours = Spread::of(results.by_round(&row.ours, row.field()).into_values());
         let ours = ours.map_or_else(|| "not measured".to_owned(), |ours| with_range(ours, unit));
-        let peer = if row.peer.is_empty() { String::new() } else { format!("{}: not measured", row.peer) };
+        let peer = if row.peer.is_empty() {
+            String::new()
+        } else {
+            format!("{}: not measured", row.peer)
+        };
         return [ours, peer, String::new(), String::new()];
     };
     let verdict = match comparison.verdict {
@@ -80,5 +109,10 @@ fn with_range(spread: Spread, unit: &str) -> String {
     if spread.count == 1 {
         return format!("{}{unit} (one round)", number(spread.median));
     }
-    format!("{}{unit} ({} to {})", number(spread.median), number(spread.min), number(spread.max))
+    format!(
+        "{}{unit} ({} to {})",
+        number(spread.median),
+        number(spread.min),
+        number(spread.max)
+    )
 }

@@ -36,7 +36,11 @@ impl AdminAddress {
     /// Returns whether a `Host` header is an IP address, `localhost` or a configured host name. These values
     /// are safe from DNS rebinding.
     pub(crate) fn is_trusted_host(&self, header: &str) -> bool {
-        let names = self.allowed_hosts.iter().map(String::as_str).chain([self.authority.host()]);
+        let names = self
+            .allowed_hosts
+            .iter()
+            .map(String::as_str)
+            .chain([self.authority.host()]);
         corriere_web::is_trusted_host(header, names)
     }
 }
@@ -46,21 +50,28 @@ impl FromStr for AdminAddress {
 
     fn from_str(text: &str) -> Result<Self, StartError> {
         const FORM: &str = "expected `HOST:PORT`, `http://HOST:PORT` or `https://HOST:PORT`";
-        let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
+        let url = if text.contains("://") {
+            text.to_owned()
+        } else {
+            format!("http://{text}")
+        };
         let invalid = |reason| StartError::Address {
             address: redact_user_info(&url).unwrap_or_else(|| text.to_owned()),
             reason,
         };
         let uri: Uri = url.parse().map_err(|_| invalid(FORM))?;
-        let authority = uri
-            .authority()
-            .filter(|it| it.port_u16().is_some() && !it.host().is_empty() && !it.as_str().contains('@'));
+        let authority = uri.authority().filter(|it| {
+            it.port_u16().is_some() && !it.host().is_empty() && !it.as_str().contains('@')
+        });
         let (Some(scheme @ ("http" | "https")), Some(authority), "/") =
             (uri.scheme_str(), authority, uri.path())
         else {
             return Err(invalid(FORM));
         };
-        let allowed_hosts = match uri.query().map(|query| query.strip_prefix("allowed_hosts=")) {
+        let allowed_hosts = match uri
+            .query()
+            .map(|query| query.strip_prefix("allowed_hosts="))
+        {
             None => Vec::new(),
             Some(Some(names)) if !names.contains(['&', ':', '*']) => {
                 names.split(',').map(str::to_owned).collect()
@@ -71,6 +82,10 @@ impl FromStr for AdminAddress {
                 ));
             }
         };
-        Ok(Self { authority: authority.clone(), is_tls: scheme == "https", allowed_hosts })
+        Ok(Self {
+            authority: authority.clone(),
+            is_tls: scheme == "https",
+            allowed_hosts,
+        })
     }
 }

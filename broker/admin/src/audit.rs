@@ -20,7 +20,10 @@ pub(crate) struct AuditDetails(Arc<Mutex<Map<String, Value>>>);
 
 impl AuditDetails {
     pub(crate) fn add(&self, key: &str, value: impl Serialize) {
-        self.0.lock().insert(key.to_owned(), serde_json::to_value(value).unwrap_or_default());
+        self.0.lock().insert(
+            key.to_owned(),
+            serde_json::to_value(value).unwrap_or_default(),
+        );
     }
 }
 
@@ -38,7 +41,12 @@ pub(crate) struct AuditRecord {
 }
 
 impl AuditRecord {
-    pub(crate) fn begin(user: Principal, peer: SocketAddr, request: &Request, can_modify: bool) -> Self {
+    pub(crate) fn begin(
+        user: Principal,
+        peer: SocketAddr,
+        request: &Request,
+        can_modify: bool,
+    ) -> Self {
         Self {
             user,
             peer,

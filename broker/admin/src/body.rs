@@ -36,13 +36,22 @@ impl<T: DeserializeOwned> JsonBody<T> {
     pub(crate) async fn read(self, caller: &Caller) -> ApiResult<(T, Turn)> {
         let (parts, body) = self.0.into_parts();
         let mut turn = Turn::default();
-        if body.size_hint().upper().is_none_or(|bytes| bytes > SMALL_BODY_BYTES as u64) {
+        if body
+            .size_hint()
+            .upper()
+            .is_none_or(|bytes| bytes > SMALL_BODY_BYTES as u64)
+        {
             turn = caller.context.turns.wait(caller.principal.user()).await;
         }
         let read = Bytes::from_request(Request::from_parts(parts.clone(), body), &());
         let bytes = tokio::time::timeout(BODY_TIMEOUT, read)
             .await
-            .map_err(|_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "the client sent the body too slowly"))?
+            .map_err(|_| {
+                ApiError::new(
+                    StatusCode::REQUEST_TIMEOUT,
+                    "the client sent the body too slowly",
+                )
+            })?
             .map_err(|error| ApiError::new(error.status(), error.body_text()))?;
         if bytes.len() <= SMALL_BODY_BYTES {
             turn = Turn::default();

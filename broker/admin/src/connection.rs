@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use corriere_broker::Broker;
 use corriere_broker_net::{Client, Registration};
 use corriere_core::internal::ConnectionFactoryConnectionInternals;
-use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
+use corriere_core::provider::{
+    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,
+};
 use corriere_core::{Clock, Connection, ConnectionFactory};
 
 use crate::error::ApiResult;
@@ -20,10 +22,21 @@ pub(crate) struct CallerConnection {
 }
 
 impl CallerConnection {
-    pub(crate) async fn open(factory: &ConnectionFactory, broker: Broker, client: Client) -> ApiResult<Self> {
-        let provider = ClientProvider { client, broker, registration: OnceLock::new() };
+    pub(crate) async fn open(
+        factory: &ConnectionFactory,
+        broker: Broker,
+        client: Client,
+    ) -> ApiResult<Self> {
+        let provider = ClientProvider {
+            client,
+            broker,
+            registration: OnceLock::new(),
+        };
         let jms = factory.create_connection_to(&provider).await?;
-        Ok(Self { jms, _registration: provider.registration.into_inner() })
+        Ok(Self {
+            jms,
+            _registration: provider.registration.into_inner(),
+        })
     }
 }
 

@@ -28,5 +28,8 @@ const FILES: &[Asset] = embed!(
 );
 
 pub(crate) fn router() -> Router {
-    asset_router(FILES).route("/", get(|| ready(Html(include_str!("../console/index.html")))))
+    asset_router(FILES).route(
+        "/",
+        get(|| ready(Html(include_str!("../console/index.html")))),
+    )
 }

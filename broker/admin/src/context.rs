@@ -61,7 +61,10 @@ impl Context {
     /// Returns a factory for in-process connections. These connections bypass authorisation, so only an import
     /// may use them. Other requests use a [`CallerConnection`].
     pub(crate) fn connection_factory(&self) -> ApiResult<ConnectionFactory> {
-        Ok(ConnectionFactory::from_url(&format!("vm://{}", self.broker.name()))?)
+        Ok(ConnectionFactory::from_url(&format!(
+            "vm://{}",
+            self.broker.name()
+        ))?)
     }
 }
 
@@ -85,7 +88,14 @@ impl Caller {
         audit: AuditDetails,
         guard: RequestGuard,
     ) -> Self {
-        Self { context, principal, peer, audit, required: Arc::default(), _guard: Arc::new(guard) }
+        Self {
+            context,
+            principal,
+            peer,
+            audit,
+            required: Arc::default(),
+            _guard: Arc::new(guard),
+        }
     }
 
     /// Checks that the user has a permission. The request is cancelled if the user loses it later.
@@ -104,7 +114,10 @@ impl Caller {
     /// Checks that the user is still logged in and still has the permissions that the request has required.
     pub(crate) fn recheck(&self) -> Result<(), AccessDenied> {
         self.principal.check_login()?;
-        self.required.lock().iter().try_for_each(|(permission, it)| self.principal.check(*permission, it))
+        self.required
+            .lock()
+            .iter()
+            .try_for_each(|(permission, it)| self.principal.check(*permission, it))
     }
 
     /// Waits until [`Caller::recheck`] fails.
@@ -127,8 +140,13 @@ impl Caller {
     pub(crate) async fn connect(&self) -> ApiResult<CallerConnection> {
         let context = &self.context;
         let is_tls = context.address.is_tls();
-        let peer =
-            RemotePeer { address: self.peer, protocol: "admin", is_tls, verified_user: None, account: None };
+        let peer = RemotePeer {
+            address: self.peer,
+            protocol: "admin",
+            is_tls,
+            verified_user: None,
+            account: None,
+        };
         let client = Client::authenticated(context.network.clone(), peer, self.principal.clone());
         let factory = context.connection_factory()?;
         CallerConnection::open(&factory, context.broker.clone(), client).await
@@ -136,7 +154,11 @@ impl Caller {
 
     /// Returns the account that pays for the destinations that the request creates. Members of `admins` do not pay.
     pub(crate) fn payer(&self) -> Option<Account> {
-        if self.principal.is_admin() { None } else { Some(self.context.network.account_of(&self.principal)) }
+        if self.principal.is_admin() {
+            None
+        } else {
+            Some(self.context.network.account_of(&self.principal))
+        }
     }
 
     /// Creates `destination` at the expense of the user's quota, unless it exists.
@@ -151,7 +173,10 @@ impl Caller {
         if self.principal.is_admin() {
             return Ok(());
         }
-        Err(ApiError::forbidden(format!("user `{}` is not in the group `admins`", self.principal)))
+        Err(ApiError::forbidden(format!(
+            "user `{}` is not in the group `admins`",
+            self.principal
+        )))
     }
 
     pub(crate) fn require_monitor(&self) -> ApiResult<()> {
@@ -168,24 +193,37 @@ impl Caller {
     pub(crate) fn may_see(&self, destination: &Destination) -> bool {
         let mut permissions = [Permission::Read, Permission::Write, Permission::Admin].into_iter();
         self.principal.is_monitor()
-            || (!destination.is_temporary() && permissions.any(|it| self.principal.may(it, destination)))
+            || (!destination.is_temporary()
+                && permissions.any(|it| self.principal.may(it, destination)))
     }
 
     pub(crate) fn status(&self) -> BrokerStatus {
         let mut status = self.broker().status();
-        status.destinations.retain(|it| self.may_see(&it.destination));
+        status
+            .destinations
+            .retain(|it| self.may_see(&it.destination));
         status
     }
 
     pub(crate) fn subscriptions(&self) -> Vec<DurableSubscription> {
-        self.broker().durable_subscriptions().into_iter().filter(|it| self.may_see(&it.topic)).collect()
+        self.broker()
+            .durable_subscriptions()
+            .into_iter()
+            .filter(|it| self.may_see(&it.topic))
+            .collect()
     }
 
     pub(crate) fn schedules(&self) -> Vec<ScheduleInfo> {
-        let visible =
-            self.broker().schedules().into_iter().filter(|(destination, _)| self.may_see(destination));
+        let visible = self
+            .broker()
+            .schedules()
+            .into_iter()
+            .filter(|(destination, _)| self.may_see(destination));
         visible
-            .map(|(destination, messages)| ScheduleInfo { destination: destination.to_string(), messages })
+            .map(|(destination, messages)| ScheduleInfo {
+                destination: destination.to_string(),
+                messages,
+            })
             .collect()
     }
 
@@ -198,8 +236,12 @@ impl Caller {
 
     /// Describes what is wrong with the broker as a whole.
     pub(crate) fn problems(&self, status: &BrokerStatus) -> Vec<String> {
-        let mut problems =
-            Vec::from_iter(self.broker().failed().now_or_never().map(|error| error.to_string()));
+        let mut problems = Vec::from_iter(
+            self.broker()
+                .failed()
+                .now_or_never()
+                .map(|error| error.to_string()),
+        );
         if let Some(reason) = &status.store_full {
             problems.push(format!("the store is full: {reason}"));
         }
@@ -208,9 +250,15 @@ impl Caller {
         }
         for member in self.members() {
             if !member.is_up {
-                problems.push(format!("member `{}` of the cluster does not respond", member.name));
+                problems.push(format!(
+                    "member `{}` of the cluster does not respond",
+                    member.name
+                ));
             } else if member.is_damaged {
-                problems.push(format!("member `{}` of the cluster is damaged", member.name));
+                problems.push(format!(
+                    "member `{}` of the cluster is damaged",
+                    member.name
+                ));
             }
         }
         problems
@@ -241,7 +289,9 @@ impl Caller {
         {
             return Ok(temporary);
         }
-        permissions.iter().try_for_each(|permission| self.require(*permission, &regular))?;
+        permissions
+            .iter()
+            .try_for_each(|permission| self.require(*permission, &regular))?;
         Ok(regular)
     }
 
@@ -266,8 +316,11 @@ impl Caller {
                 Err(denial) => self.audit.add("denied", denial.to_string()),
             }
         }
-        let hint =
-            if self.principal.is_admin() { "" } else { ", or the user has no admin permission on its topic" };
+        let hint = if self.principal.is_admin() {
+            ""
+        } else {
+            ", or the user has no admin permission on its topic"
+        };
         Err(ApiError::not_found(format!(
             "durable subscription `{name}` of client `{client_id}` does not exist{hint}"
         )))
@@ -282,6 +335,9 @@ impl<S: Sync> FromRequestParts<S> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> ApiResult<Self> {
-        parts.extensions.remove().ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, "not authenticated"))
+        parts
+            .extensions
+            .remove()
+            .ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, "not authenticated"))
     }
 }

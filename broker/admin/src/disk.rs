@@ -27,7 +27,9 @@ impl DiskGauge {
             disk_free: None,
             disk_size: None,
         };
-        let Some(directory) = store.or(temp).map(|it| it.directory.clone()) else { return storage };
+        let Some(directory) = store.or(temp).map(|it| it.directory.clone()) else {
+            return storage;
+        };
         let measured = tokio::time::timeout(TIMEOUT, async {
             let turn = Arc::clone(&self.0).lock_owned().await;
             let measure = move || {
@@ -49,7 +51,10 @@ fn free_and_size(path: &Path) -> Option<(u64, u64)> {
     let space = nix::sys::statvfs::statvfs(path).ok()?;
     // The widths of these types depend on the platform.
     let bytes = |blocks: u128| u64::try_from(blocks * u128::from(space.fragment_size())).ok();
-    Some((bytes(space.blocks_available().into())?, bytes(space.blocks().into())?))
+    Some((
+        bytes(space.blocks_available().into())?,
+        bytes(space.blocks().into())?,
+    ))
 }
 
 #[cfg(not(unix))]

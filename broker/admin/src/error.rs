@@ -26,7 +26,9 @@ pub enum StartError {
         reason: &'static str,
     },
     /// The address uses `https`, but the broker has no certificate.
-    #[error("an `https://` admin address needs `broker.tls.certificate` and `broker.tls.private_key`")]
+    #[error(
+        "an `https://` admin address needs `broker.tls.certificate` and `broker.tls.private_key`"
+    )]
     NoCertificate,
     /// Binding failed, or was rejected because it would expose the broker to the network without
     /// authentication.
@@ -55,7 +57,10 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, reason: impl Display) -> Self {
-        Self { status, reason: reason.to_string() }
+        Self {
+            status,
+            reason: reason.to_string(),
+        }
     }
 
     pub(crate) fn bad_request(reason: impl Display) -> Self {
@@ -73,10 +78,18 @@ impl ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let mut response = (self.status, Json(ErrorResponse { error: self.reason.clone() })).into_response();
+        let mut response = (
+            self.status,
+            Json(ErrorResponse {
+                error: self.reason.clone(),
+            }),
+        )
+            .into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"Corriere\", charset=\"UTF-8\"");
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, challenge);
         }
         // The audit log reads the reason from the response.
         response.extensions_mut().insert(self);
@@ -87,10 +100,14 @@ impl IntoResponse for ApiError {
 impl From<ProviderError> for ApiError {
     fn from(error: ProviderError) -> Self {
         let status = match &error {
-            ProviderError::Unsupported(_) | ProviderError::InvalidMessage(_) => StatusCode::BAD_REQUEST,
+            ProviderError::Unsupported(_) | ProviderError::InvalidMessage(_) => {
+                StatusCode::BAD_REQUEST
+            }
             // A rejected wildcard or composite is invalid regardless of the broker's state.
             ProviderError::InvalidDestination { destination, .. }
-                if destination.parse::<Destination>().is_ok_and(|it| !it.is_physical()) =>
+                if destination
+                    .parse::<Destination>()
+                    .is_ok_and(|it| !it.is_physical()) =>
             {
                 StatusCode::BAD_REQUEST
             }
@@ -112,7 +129,9 @@ impl From<corriere_core::JmsError> for ApiError {
     fn from(error: corriere_core::JmsError) -> Self {
         match error {
             corriere_core::JmsError::Provider(error) => error.into(),
-            corriere_core::JmsError::TransactionRolledBack { .. } => Self::new(StatusCode::CONFLICT, error),
+            corriere_core::JmsError::TransactionRolledBack { .. } => {
+                Self::new(StatusCode::CONFLICT, error)
+            }
             _ => Self::bad_request(error),
         }
     }
@@ -144,4 +163,9 @@ macro_rules! bad_request_from {
     )*};
 }
 
-bad_request_from!(DestinationError, InvalidMessage, MessageError, SelectorError);
+bad_request_from!(
+    DestinationError,
+    InvalidMessage,
+    MessageError,
+    SelectorError
+);

@@ -28,7 +28,9 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> ApiResult<Self> {
         let result = axum::extract::Path::<T>::from_request_parts(parts, state).await;
-        result.map(|path| Self(path.0)).map_err(|error| ApiError::new(error.status(), error.body_text()))
+        result
+            .map(|path| Self(path.0))
+            .map_err(|error| ApiError::new(error.status(), error.body_text()))
     }
 }
 
@@ -37,7 +39,9 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> ApiResult<Self> {
         let result = axum::extract::Query::<T>::from_request_parts(parts, state).await;
-        result.map(|query| Self(query.0)).map_err(|error| ApiError::new(error.status(), error.body_text()))
+        result
+            .map(|query| Self(query.0))
+            .map_err(|error| ApiError::new(error.status(), error.body_text()))
     }
 }
 
@@ -47,7 +51,9 @@ pub(crate) fn in_range(field: &str, value: u64, range: RangeInclusive<u64>) -> A
         return Ok(value);
     }
     let (min, max) = range.into_inner();
-    Err(ApiError::bad_request(format!("`{field}` is {value}: expected a number from {min} to {max}")))
+    Err(ApiError::bad_request(format!(
+        "`{field}` is {value}: expected a number from {min} to {max}"
+    )))
 }
 
 pub(crate) fn parse_selector(source: Option<&str>) -> ApiResult<Option<Selector>> {

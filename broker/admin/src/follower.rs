@@ -14,16 +14,22 @@ use crate::model::Health;
 const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) fn router(explain: Arc<dyn Fn() -> String + Send + Sync>) -> Router {
-    let refuse = move || std::future::ready(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, explain()));
+    let refuse =
+        move || std::future::ready(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, explain()));
     Router::new()
         .route("/health", get(async || Json(Health { ok: true })))
-        .route("/ready", get(async || (StatusCode::SERVICE_UNAVAILABLE, Json(Health { ok: false }))))
+        .route(
+            "/ready",
+            get(async || (StatusCode::SERVICE_UNAVAILABLE, Json(Health { ok: false }))),
+        )
         .fallback(refuse)
 }
 
 /// Keeps the certificate current, which is otherwise the broker's job. Never returns.
 pub(crate) async fn reload_certificate(tls: Option<ServerTls>) {
-    let Some(tls) = tls else { return std::future::pending().await };
+    let Some(tls) = tls else {
+        return std::future::pending().await;
+    };
     loop {
         tokio::time::sleep(CERTIFICATE_RELOAD_INTERVAL).await;
         let tls = tls.clone();

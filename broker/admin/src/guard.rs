@@ -31,17 +31,31 @@ pub(crate) async fn authenticate(
 ) -> ApiResult<Response> {
     let can_modify = !request.method().is_safe() && !request.uri().path().starts_with(JOLOKIA_PATH);
     if can_modify && is_cross_origin(request.headers()) {
-        return Err(ApiError::forbidden("the admin API does not accept cross-origin requests"));
+        return Err(ApiError::forbidden(
+            "the admin API does not accept cross-origin requests",
+        ));
     }
     let (user, password) = credentials(request.headers())?.unzip();
     let certificate = request.extensions().get::<ClientCertificate>().cloned();
     let result = match (&user, &certificate) {
-        (None, Some(certificate)) => context.network.authenticate_certificate(certificate, peer.ip()).await,
-        _ => context.network.authenticate(user.as_deref(), password.as_deref(), peer.ip()).await,
+        (None, Some(certificate)) => {
+            context
+                .network
+                .authenticate_certificate(certificate, peer.ip())
+                .await
+        }
+        _ => {
+            context
+                .network
+                .authenticate(user.as_deref(), password.as_deref(), peer.ip())
+                .await
+        }
     };
     let principal = result.map_err(|error| match error {
         AuthenticationError::Throttled => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error),
-        AuthenticationError::Unavailable(_) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
+        AuthenticationError::Unavailable(_) => {
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error)
+        }
         AuthenticationError::Invalid | AuthenticationError::Rejected(_) => {
             ApiError::new(StatusCode::UNAUTHORIZED, error)
         }
@@ -52,7 +66,9 @@ pub(crate) async fn authenticate(
     }
     // Ignoring a misplaced `?selector=` would turn a selective purge into a complete purge.
     if can_modify && request.uri().query().is_some() {
-        return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
+        return Err(ApiError::bad_request(
+            "only GET requests accept query parameters; use the JSON body",
+        ));
     }
     let guard = slot.begin_request(principal.user())?;
     let record = AuditRecord::begin(principal.clone(), peer, &request, can_modify);
@@ -82,7 +98,12 @@ fn check_host(context: &Context, headers: &HeaderMap) -> ApiResult<()> {
 
 fn credentials(headers: &HeaderMap) -> ApiResult<Option<(String, String)>> {
     let invalid = || {
-        ApiError::new(StatusCode::UNAUTHORIZED, "invalid `Authorization` header: expected Basic or Bearer")
+        ApiError::new(
+            StatusCode::UNAUTHORIZED,
+            "invalid `Authorization` header: expected Basic or Bearer",
+        )
     };
-    header(headers, "authorization").map(|value| web::credentials(value).ok_or_else(invalid)).transpose()
+    header(headers, "authorization")
+        .map(|value| web::credentials(value).ok_or_else(invalid))
+        .transpose()
 }

@@ -35,19 +35,31 @@ struct Series {
 
 impl History {
     /// Adds a sample for each existing destination and discards the history of deleted destinations.
-    pub(crate) fn record(&mut self, now: impl Into<Moment>, current: Vec<(Destination, DestinationStats)>) {
+    pub(crate) fn record(
+        &mut self,
+        now: impl Into<Moment>,
+        current: Vec<(Destination, DestinationStats)>,
+    ) {
         let now = now.into();
-        let elapsed = self.sampled_at.replace(now.steady).map(|last| now.steady.since(last));
+        let elapsed = self
+            .sampled_at
+            .replace(now.steady)
+            .map(|last| now.steady.since(last));
         if elapsed.is_some_and(|elapsed| elapsed.is_zero()) {
             return;
         }
         // A counter restarts from zero if its destination is deleted and recreated.
         let rate = |new: u64, old: u64| {
-            elapsed.map_or(0.0, |it| new.checked_sub(old).unwrap_or(new) as f64 / it.as_secs_f64())
+            elapsed.map_or(0.0, |it| {
+                new.checked_sub(old).unwrap_or(new) as f64 / it.as_secs_f64()
+            })
         };
         let capacity = (MAX_TOTAL_SAMPLES / current.len().max(1)).clamp(RATE_SAMPLES, MAX_SAMPLES);
         let mut previous = std::mem::take(&mut self.destinations);
-        let mut total = Sample { time: now.wall().0, ..Sample::default() };
+        let mut total = Sample {
+            time: now.wall().0,
+            ..Sample::default()
+        };
         for (destination, stats) in current {
             let Series { last, mut samples } = previous.remove(&destination).unwrap_or_default();
             let rates = Rates {
@@ -58,10 +70,20 @@ impl History {
             total.in_flight += stats.in_flight;
             total.rates.enqueued += rates.enqueued;
             total.rates.acknowledged += rates.acknowledged;
-            let sample =
-                Sample { time: now.wall().0, pending: stats.pending, in_flight: stats.in_flight, rates };
+            let sample = Sample {
+                time: now.wall().0,
+                pending: stats.pending,
+                in_flight: stats.in_flight,
+                rates,
+            };
             push(&mut samples, sample, capacity);
-            self.destinations.insert(destination, Series { last: stats, samples });
+            self.destinations.insert(
+                destination,
+                Series {
+                    last: stats,
+                    samples,
+                },
+            );
         }
         push(&mut self.total, total, MAX_SAMPLES);
     }
@@ -71,7 +93,9 @@ impl History {
         &self,
         destination: Option<&Destination>,
     ) -> impl DoubleEndedIterator<Item = &Sample> {
-        let samples = destination.map_or(Some(&self.total), |it| Some(&self.destinations.get(it)?.samples));
+        let samples = destination.map_or(Some(&self.total), |it| {
+            Some(&self.destinations.get(it)?.samples)
+        });
         samples.into_iter().flatten()
     }
 
@@ -85,8 +109,15 @@ impl History {
     }
 
     /// Returns whether a consumer has acknowledged a message from `destination` in the last few seconds.
-    pub(crate) fn is_progressing(&self, destination: &Destination, current: &DestinationStats) -> bool {
-        let sampled = self.destinations.get(destination).map_or(0, |series| series.last.acknowledged);
+    pub(crate) fn is_progressing(
+        &self,
+        destination: &Destination,
+        current: &DestinationStats,
+    ) -> bool {
+        let sampled = self
+            .destinations
+            .get(destination)
+            .map_or(0, |series| series.last.acknowledged);
         current.acknowledged > sampled || self.rates(destination).acknowledged > 0.0
     }
 }
@@ -114,7 +145,10 @@ mod tests {
             history.record(Timestamp(step * 2000), vec![(queue.clone(), stats(step))]);
         }
         let rates = history.rates(&queue);
-        assert_eq!((rates.enqueued.round(), rates.acknowledged.round()), (5.0, 2.0));
+        assert_eq!(
+            (rates.enqueued.round(), rates.acknowledged.round()),
+            (5.0, 2.0)
+        );
         assert_eq!(history.samples(Some(&queue)).count(), MAX_SAMPLES);
 
         for step in 500..503 {
@@ -125,6 +159,9 @@ mod tests {
 
         history.record(Timestamp(503 * 2000), Vec::new());
         assert_eq!(history.samples(Some(&queue)).count(), 0);
-        assert_eq!(history.samples(None).next_back().unwrap().rates, Rates::default());
+        assert_eq!(
+            history.samples(None).next_back().unwrap().rates,
+            Rates::default()
+        );
     }
 }

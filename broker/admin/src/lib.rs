@@ -7,8 +7,12 @@
 //! ```no_run
 //! use corriere_broker_admin::{AdminOptions, AdminServer};
 //!
-//! async fn serve(broker: corriere_broker::Broker) -> Result<AdminServer, corriere_broker_admin::StartError> {
-//!     let server = AdminServer::start(&"127.0.0.1:8161".parse()?, broker, AdminOptions::default()).await?;
+//! async fn serve(
+//!     broker: corriere_broker::Broker,
+//! ) -> Result<AdminServer, corriere_broker_admin::StartError> {
+//!     let server =
+//!         AdminServer::start(&"127.0.0.1:8161".parse()?, broker, AdminOptions::default())
+//!             .await?;
 //!     println!("the console is at {}", server.url());
 //!     Ok(server)
 //! }

@@ -71,10 +71,17 @@ impl AdminServer {
         broker: Broker,
         options: AdminOptions,
     ) -> Result<Self, StartError> {
-        let AdminOptions { network, listen_urls, application } = options;
+        let AdminOptions {
+            network,
+            listen_urls,
+            application,
+        } = options;
         let (listener, tls, url) = bind(address, &network).await?;
         if tls.is_none() && !listener.local_addr()?.ip().is_loopback() {
-            tracing::warn!(url, "admin API does not use TLS; passwords and messages are sent unencrypted");
+            tracing::warn!(
+                url,
+                "admin API does not use TLS; passwords and messages are sent unencrypted"
+            );
         }
         let context = Context {
             address: address.clone(),
@@ -96,7 +103,14 @@ impl AdminServer {
         Ok(Self {
             url,
             stop,
-            task: tokio::spawn(run(listener, tls, network, router, sample(context), stopped)),
+            task: tokio::spawn(run(
+                listener,
+                tls,
+                network,
+                router,
+                sample(context),
+                stopped,
+            )),
         })
     }
 
@@ -111,9 +125,16 @@ impl AdminServer {
         explain: Arc<dyn Fn() -> String + Send + Sync>,
     ) -> Result<Self, StartError> {
         let (listener, tls, url) = bind(address, &network).await?;
-        let (router, upkeep) = (follower::router(explain), follower::reload_certificate(tls.clone()));
+        let (router, upkeep) = (
+            follower::router(explain),
+            follower::reload_certificate(tls.clone()),
+        );
         let (stop, stopped) = oneshot::channel();
-        Ok(Self { url, stop, task: tokio::spawn(run(listener, tls, network, router, upkeep, stopped)) })
+        Ok(Self {
+            url,
+            stop,
+            task: tokio::spawn(run(listener, tls, network, router, upkeep, stopped)),
+        })
     }
 
     /// Returns the base URL, without a trailing slash. A configured port of 0 is replaced by the actual port.
@@ -137,11 +158,17 @@ async fn bind(
     address: &AdminAddress,
     network: &Network,
 ) -> Result<(TcpListener, Option<ServerTls>, String), StartError> {
-    let tls =
-        address.is_tls().then(|| network.tls().cloned().ok_or(StartError::NoCertificate)).transpose()?;
+    let tls = address
+        .is_tls()
+        .then(|| network.tls().cloned().ok_or(StartError::NoCertificate))
+        .transpose()?;
     let listener = network.bind(address.host_and_port()).await?;
     let scheme = if address.is_tls() { "https" } else { "http" };
-    let url = format!("{scheme}://{}:{}", address.authority.host(), listener.local_addr()?.port());
+    let url = format!(
+        "{scheme}://{}:{}",
+        address.authority.host(),
+        listener.local_addr()?.port()
+    );
     Ok((listener, tls, url))
 }
 
@@ -151,8 +178,16 @@ async fn sample(context: Arc<Context>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let stats = context.broker.status().destinations.into_iter().map(|it| (it.destination, it.stats));
-        context.history.lock().record(context.moment(), stats.collect());
+        let stats = context
+            .broker
+            .status()
+            .destinations
+            .into_iter()
+            .map(|it| (it.destination, it.stats));
+        context
+            .history
+            .lock()
+            .record(context.moment(), stats.collect());
         context.leases.remove_expired();
     }
 }
@@ -224,8 +259,12 @@ async fn serve(
         router.call(request)
     });
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    builder.serve_connection(TokioIo::new(&mut stream), service).await?;
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT);
+    builder
+        .serve_connection(TokioIo::new(&mut stream), service)
+        .await?;
     // A client that is still sending a rejected body would otherwise miss the response.
     stream.close_with(b"").await;
     Ok(())

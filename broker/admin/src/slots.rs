@@ -47,9 +47,20 @@ pub(crate) struct Slots(Mutex<HashMap<usize, Entry>>);
 
 impl Slots {
     pub(crate) fn add(self: &Arc<Self>, peer: IpAddr) -> Arc<Slot> {
-        let slot = Slot { slots: Arc::clone(self), eviction: Arc::default() };
+        let slot = Slot {
+            slots: Arc::clone(self),
+            eviction: Arc::default(),
+        };
         let (holder, eviction) = (Holder::Address(peer), Arc::clone(&slot.eviction));
-        self.0.lock().insert(slot.key(), Entry { holder, requests: 0, idle_since: Instant::now(), eviction });
+        self.0.lock().insert(
+            slot.key(),
+            Entry {
+                holder,
+                requests: 0,
+                idle_since: Instant::now(),
+                eviction,
+            },
+        );
         Arc::new(slot)
     }
 
@@ -70,7 +81,8 @@ impl Slots {
         let mut entries = self.0.lock();
         let held = |holder: &Holder| entries.values().filter(|it| it.holder == *holder).count();
         let idle = entries.iter().filter(|(_, entry)| entry.requests == 0);
-        let (&key, entry) = idle.max_by_key(|(_, entry)| (held(&entry.holder), Reverse(entry.idle_since)))?;
+        let (&key, entry) =
+            idle.max_by_key(|(_, entry)| (held(&entry.holder), Reverse(entry.idle_since)))?;
         let deadline = entry.idle_since + GRACE_PERIOD;
         if matches!(entry.holder, Holder::Address(_)) && deadline > Instant::now() {
             return Some(deadline);
@@ -98,17 +110,28 @@ impl Slot {
     }
 
     /// Protects the connection from eviction until the guard is dropped. Fails if `user` has too many requests.
-    pub(crate) fn begin_request(self: &Arc<Self>, user: Option<&Arc<str>>) -> ApiResult<RequestGuard> {
+    pub(crate) fn begin_request(
+        self: &Arc<Self>,
+        user: Option<&Arc<str>>,
+    ) -> ApiResult<RequestGuard> {
         let (holder, mut entries) = (Holder::User(user.cloned()), self.slots.0.lock());
         let all: usize = entries.values().map(|it| it.requests).sum();
-        let own: usize = entries.values().filter(|it| it.holder == holder).map(|it| it.requests).sum();
+        let own: usize = entries
+            .values()
+            .filter(|it| it.holder == holder)
+            .map(|it| it.requests)
+            .sum();
         let Some(entry) = entries.get_mut(&self.key()) else {
-            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "the admin server is full; retry"));
+            return Err(ApiError::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the admin server is full; retry",
+            ));
         };
         entry.holder = holder;
         if own >= MAX_REQUESTS - all {
-            let reason =
-                format!("this user has {own} admin requests in progress; retry when one has finished");
+            let reason = format!(
+                "this user has {own} admin requests in progress; retry when one has finished"
+            );
             return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, reason));
         }
         entry.requests += 1;

@@ -23,19 +23,26 @@ pub(crate) struct Turns {
 
 impl Turns {
     pub(crate) fn new() -> Self {
-        Self { all: Arc::new(Semaphore::new(MAX_LARGE_REQUESTS)), users: Mutex::default() }
+        Self {
+            all: Arc::new(Semaphore::new(MAX_LARGE_REQUESTS)),
+            users: Mutex::default(),
+        }
     }
 
     pub(crate) async fn wait(&self, user: Option<&Arc<str>>) -> Turn {
         let own = self.semaphore_of(user).acquire_owned().await;
-        Turn { _permits: [own.ok(), Arc::clone(&self.all).acquire_owned().await.ok()] }
+        Turn {
+            _permits: [own.ok(), Arc::clone(&self.all).acquire_owned().await.ok()],
+        }
     }
 
     fn semaphore_of(&self, user: Option<&Arc<str>>) -> Arc<Semaphore> {
         let mut users = self.users.lock();
         users.retain(|_, semaphore| semaphore.strong_count() > 0);
         let entry = users.entry(user.cloned()).or_default();
-        let semaphore = entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
+        let semaphore = entry
+            .upgrade()
+            .unwrap_or_else(|| Arc::new(Semaphore::new(1)));
         *entry = Arc::downgrade(&semaphore);
         semaphore
     }

@@ -34,7 +34,11 @@ impl Acceptors {
             Err(error) => return problems.push(error),
         };
         #[cfg(feature = "admin")]
-        if let Some(Err(error)) = table.admin.as_ref().map(|it| crate::admin::Admin::check(it, &network)) {
+        if let Some(Err(error)) = table
+            .admin
+            .as_ref()
+            .map(|it| crate::admin::Admin::check(it, &network))
+        {
             problems.push(error);
         }
         let Some(listen) = &table.listen else { return };
@@ -61,14 +65,23 @@ impl Acceptors {
             network.set_cluster_urls(Vec::new());
         }
         let limit = network.max_connections();
-        if config.max_connections.is_some_and(|configured| configured > limit) {
+        if config
+            .max_connections
+            .is_some_and(|configured| configured > limit)
+        {
             tracing::warn!(
                 "reducing `broker.max_connections` to {limit} to stay within the open file limit (ulimit -n)"
             );
         }
         let can_reload = network.has_users() || config.tls.is_some();
-        let reloader = can_reload.then(|| Reloader::new(network.clone(), config, document, listener_ids));
-        Ok(Self { acceptors: Vec::new(), network, reloader, _reload_task: None })
+        let reloader =
+            can_reload.then(|| Reloader::new(network.clone(), config, document, listener_ids));
+        Ok(Self {
+            acceptors: Vec::new(),
+            network,
+            reloader,
+            _reload_task: None,
+        })
     }
 
     /// Returns the check that suspends the schedules of users who may no longer send.
@@ -76,7 +89,9 @@ impl Acceptors {
         #[cfg(feature = "security")]
         if self.network.has_users() {
             let network = self.network.clone();
-            return Some(ScheduleGuard::new(move |user, destination| network.may_send(user, destination)));
+            return Some(ScheduleGuard::new(move |user, destination| {
+                network.may_send(user, destination)
+            }));
         }
         None
     }
@@ -88,9 +103,17 @@ impl Acceptors {
         table: &EmbeddedBrokerConfig,
         broker: &Broker,
     ) -> Result<Self, Error> {
-        let reload_task = self.reloader.take().map(|reloader| reloader.spawn(broker.clone()));
-        let mut started = Self { _reload_task: reload_task, ..self };
-        let Some(listen) = &table.listen else { return Ok(started) };
+        let reload_task = self
+            .reloader
+            .take()
+            .map(|reloader| reloader.spawn(broker.clone()));
+        let mut started = Self {
+            _reload_task: reload_task,
+            ..self
+        };
+        let Some(listen) = &table.listen else {
+            return Ok(started);
+        };
         let protocols = Protocols::linked();
         let context = BrokerContext {
             provider: Arc::new(broker.clone()),
@@ -98,7 +121,10 @@ impl Acceptors {
             network: started.network().clone(),
         };
         for address in &listen.value {
-            match protocols.bind(&listen_url::with_defaults(address, table), &context).await {
+            match protocols
+                .bind(&listen_url::with_defaults(address, table), &context)
+                .await
+            {
                 Ok(acceptor) => {
                     tracing::info!("broker `{}` listening on {}", table.name, acceptor.url());
                     started.acceptors.push(acceptor);
@@ -106,7 +132,11 @@ impl Acceptors {
                 Err(error) => {
                     started.stop().await;
                     let location = listen.location.clone();
-                    return Err(BrokerError::Listen { location, error: Box::new(error) }.into());
+                    return Err(BrokerError::Listen {
+                        location,
+                        error: Box::new(error),
+                    }
+                    .into());
                 }
             }
         }
@@ -121,7 +151,10 @@ impl Acceptors {
     /// Returns the URLs that the acceptors listen on. A configured port of 0 is replaced by the port that the
     /// OS assigned.
     pub(crate) fn urls(&self) -> Vec<String> {
-        self.acceptors.iter().map(|acceptor| acceptor.url().to_owned()).collect()
+        self.acceptors
+            .iter()
+            .map(|acceptor| acceptor.url().to_owned())
+            .collect()
     }
 
     /// Stops all acceptors and closes their connections gracefully. The acceptors stop concurrently, so that

@@ -9,7 +9,9 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use corriere_broker::Broker;
 use corriere_broker_admin::model::MemberInfo;
-use corriere_broker_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
+use corriere_broker_admin::{
+    AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError,
+};
 use corriere_broker_net::Network;
 use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, Setting};
@@ -29,7 +31,10 @@ pub(crate) struct Admin {
 
 impl Admin {
     /// Validates `broker.admin` without binding the address.
-    pub(crate) fn check(setting: &Setting<String>, network: &Network) -> Result<AdminAddress, ConfigError> {
+    pub(crate) fn check(
+        setting: &Setting<String>,
+        network: &Network,
+    ) -> Result<AdminAddress, ConfigError> {
         let validate = || {
             let address: AdminAddress = setting.value.parse()?;
             if address.is_tls() && network.tls().is_none() {
@@ -51,9 +56,15 @@ impl Admin {
         cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Self, ConfigError> {
         let address = Self::check(setting, network)?;
-        let application = Arc::new(ApplicationView { started: OnceLock::new(), cluster });
-        let options =
-            AdminOptions { network: network.clone(), listen_urls, application: Some(application.clone()) };
+        let application = Arc::new(ApplicationView {
+            started: OnceLock::new(),
+            cluster,
+        });
+        let options = AdminOptions {
+            network: network.clone(),
+            listen_urls,
+            application: Some(application.clone()),
+        };
         let started = AdminServer::start(&address, broker.clone(), options).await;
         let server = started.map_err(|error| config_error(setting, error))?;
         tracing::info!(
@@ -61,7 +72,10 @@ impl Admin {
             broker.name(),
             server.url()
         );
-        Ok(Self { server, application })
+        Ok(Self {
+            server,
+            application,
+        })
     }
 
     /// Opens the admin port, if there is one, to tell operators which member of the cluster leads.
@@ -69,17 +83,24 @@ impl Admin {
         table: &EmbeddedBrokerConfig,
         cluster: Arc<dyn Cluster>,
     ) -> Result<Option<AdminServer>, ConfigError> {
-        let Some(setting) = &table.admin else { return Ok(None) };
+        let Some(setting) = &table.admin else {
+            return Ok(None);
+        };
         let network = crate::network::build(table)?;
         let address = Self::check(setting, &network)?;
         let explain = Arc::new(move || cluster.state().refusal());
         let started = AdminServer::start_follower(&address, network, explain).await;
-        started.map(Some).map_err(|error| config_error(setting, error))
+        started
+            .map(Some)
+            .map_err(|error| config_error(setting, error))
     }
 
     /// Gives the admin server access to the application's health checks and the broker's bridges.
     pub(crate) fn attach(&self, application: &Application, broker: Arc<BrokerHealth>) {
-        self.application.started.get_or_init(|| Started { health: application.health(), broker });
+        self.application.started.get_or_init(|| Started {
+            health: application.health(),
+            broker,
+        });
     }
 }
 
@@ -104,7 +125,10 @@ struct ApplicationView {
 #[derive(Debug)]
 struct Started {
     health: Health,
-    #[cfg_attr(not(feature = "bridge"), expect(dead_code, reason = "only the bridges are read from it"))]
+    #[cfg_attr(
+        not(feature = "bridge"),
+        expect(dead_code, reason = "only the bridges are read from it")
+    )]
     broker: Arc<BrokerHealth>,
 }
 
@@ -112,11 +136,18 @@ struct Started {
 impl ManagedApplication for ApplicationView {
     #[cfg(feature = "bridge")]
     fn bridges(&self) -> Vec<corriere_broker_admin::BridgeMetrics> {
-        let bridges = self.started.get().map(|started| started.broker.all_bridges()).unwrap_or_default();
+        let bridges = self
+            .started
+            .get()
+            .map(|started| started.broker.all_bridges())
+            .unwrap_or_default();
         bridges
             .into_iter()
             .map(|(component, bridge)| corriere_broker_admin::BridgeMetrics {
-                name: component.strip_prefix("bridges.").unwrap_or(&component).to_owned(),
+                name: component
+                    .strip_prefix("bridges.")
+                    .unwrap_or(&component)
+                    .to_owned(),
                 is_up: bridge.problem().is_none(),
                 forwarded: bridge.forwarded(),
                 not_forwarded: bridge.not_forwarded(),
@@ -125,15 +156,22 @@ impl ManagedApplication for ApplicationView {
     }
 
     fn members(&self) -> Vec<MemberInfo> {
-        self.cluster.as_ref().map(|cluster| cluster.members()).unwrap_or_default()
+        self.cluster
+            .as_ref()
+            .map(|cluster| cluster.members())
+            .unwrap_or_default()
     }
 
     fn is_live(&self) -> bool {
-        self.started.get().is_none_or(|started| !started.health.liveness().is_down())
+        self.started
+            .get()
+            .is_none_or(|started| !started.health.liveness().is_down())
     }
 
     async fn is_ready(&self) -> bool {
-        let Some(Started { health, .. }) = self.started.get() else { return false };
+        let Some(Started { health, .. }) = self.started.get() else {
+            return false;
+        };
         !health.readiness().await.is_down()
     }
 }

@@ -24,10 +24,15 @@ pub(crate) fn describe_bind_error(location: &Location, error: &BindError) -> Str
 /// Formats a bind error, leaving the listen address out of the message.
 fn redacted_bind_error(error: &BindError) -> String {
     match error {
-        BindError::Scheme { nearest: Some(nearest), .. } => {
+        BindError::Scheme {
+            nearest: Some(nearest),
+            ..
+        } => {
             format!("unsupported scheme; did you mean `{nearest}`?")
         }
-        BindError::Feature { feature, .. } => format!("the protocol {}", cargo_feature::required(feature)),
+        BindError::Feature { feature, .. } => {
+            format!("the protocol {}", cargo_feature::required(feature))
+        }
         BindError::Options(error) => redacted_option_error(error),
         BindError::NotLoopback { .. } => {
             "cannot listen on a non-loopback address without authentication; expected a loopback \
@@ -36,7 +41,10 @@ fn redacted_bind_error(error: &BindError) -> String {
         }
         BindError::Tls { reason, .. } => (*reason).to_owned(),
         BindError::Io { error, .. } => {
-            format!("cannot bind: {}", corriere_broker_net::describe_bind_error(error))
+            format!(
+                "cannot bind: {}",
+                corriere_broker_net::describe_bind_error(error)
+            )
         }
         _ => "expected addresses such as `tcp://127.0.0.1:61616`".to_owned(),
     }
@@ -44,13 +52,18 @@ fn redacted_bind_error(error: &BindError) -> String {
 
 fn redacted_option_error(error: &UrlOptionError) -> String {
     match error {
-        UrlOptionError::Unknown { nearest: Some(nearest), .. } => {
+        UrlOptionError::Unknown {
+            nearest: Some(nearest),
+            ..
+        } => {
             format!("unknown option; did you mean `{nearest}`?")
         }
         UrlOptionError::Duplicate { option, .. } => {
             format!("duplicate option `{option}`")
         }
-        UrlOptionError::Value { option, expected, .. } => format!("option `{option}` must be {expected}"),
+        UrlOptionError::Value {
+            option, expected, ..
+        } => format!("option `{option}` must be {expected}"),
         _ => "unknown option".to_owned(),
     }
 }

@@ -6,7 +6,10 @@ use corriere_broker_bridge::BridgeStatus;
 
 /// The sum of any number of bridges.
 #[derive(Clone, Debug, Default)]
-#[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only the metrics read the totals"))]
+#[cfg_attr(
+    not(feature = "metrics"),
+    allow(dead_code, reason = "only the metrics read the totals")
+)]
 pub(crate) struct BridgeTotals {
     running: usize,
     failing: usize,
@@ -36,10 +39,17 @@ impl BridgeTotals {
         use metrics::{counter, describe_counter, describe_gauge, gauge};
 
         let is_up = self.running > 0 && self.failing == 0;
-        describe_gauge!("corriere_bridge_up", "Whether the bridge is connected and all of its routes work.");
+        describe_gauge!(
+            "corriere_bridge_up",
+            "Whether the bridge is connected and all of its routes work."
+        );
         gauge!("corriere_bridge_up", "bridge" => name.to_owned()).set(f64::from(is_up));
-        describe_counter!("corriere_bridge_forwarded_total", "Messages that the bridge forwarded.");
-        counter!("corriere_bridge_forwarded_total", "bridge" => name.to_owned()).absolute(self.forwarded);
+        describe_counter!(
+            "corriere_bridge_forwarded_total",
+            "Messages that the bridge forwarded."
+        );
+        counter!("corriere_bridge_forwarded_total", "bridge" => name.to_owned())
+            .absolute(self.forwarded);
         describe_counter!(
             "corriere_bridge_not_forwarded_total",
             "Messages that the bridge skipped, dead-lettered or had to send again."
@@ -59,6 +69,9 @@ pub(crate) struct DiscoveredBridges {
     pub(crate) statuses: Vec<(String, BridgeStatus)>,
     /// The totals of each `discovery:` URL, with its name in the configuration. A `metrics` recorder never forgets a
     /// label, and any machine can announce new names, so it does not get the single bridges.
-    #[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only the metrics read the totals"))]
+    #[cfg_attr(
+        not(feature = "metrics"),
+        allow(dead_code, reason = "only the metrics read the totals")
+    )]
     pub(crate) totals: Vec<(String, BridgeTotals)>,
 }

@@ -25,7 +25,9 @@ impl Bridges {
 
     /// Makes the broker collect the static topics of its outbound bridges. This must precede the first publication.
     pub(crate) async fn prepare(table: &EmbeddedBrokerConfig) -> Result<(), ConfigError> {
-        for config in configured(table).filter(|config| config.direction != BridgeDirection::Inbound) {
+        for config in
+            configured(table).filter(|config| config.direction != BridgeDirection::Inbound)
+        {
             let (local, remote) = peers(table, config)?;
             // A broker with a full store must still start, so that its consumers can empty it.
             if let Err(error) = Bridge::prepare(local, remote, options(table, config)).await {
@@ -51,14 +53,21 @@ impl Bridges {
     }
 
     pub(crate) fn statuses(&self) -> Vec<(String, BridgeStatus)> {
-        self.0.iter().map(|(name, bridge)| (name.clone(), bridge.status())).collect()
+        self.0
+            .iter()
+            .map(|(name, bridge)| (name.clone(), bridge.status()))
+            .collect()
     }
 
     /// Returns the status of each direction of the bridge `name`.
     #[cfg(feature = "discovery")]
     pub(crate) fn statuses_of(&self, name: &str) -> Vec<BridgeStatus> {
-        let components = ["outbound", "inbound"].map(|direction| format!("bridges.{name}.{direction}"));
-        let bridges = self.0.iter().filter(|(component, _)| components.contains(component));
+        let components =
+            ["outbound", "inbound"].map(|direction| format!("bridges.{name}.{direction}"));
+        let bridges = self
+            .0
+            .iter()
+            .filter(|(component, _)| components.contains(component));
         bridges.map(|(_, bridge)| bridge.status()).collect()
     }
 
@@ -70,7 +79,10 @@ impl Bridges {
 /// Returns the bridges that name their broker. Without the `discovery` feature, a `discovery:` URL is included so
 /// that it is reported as an error.
 fn configured(table: &EmbeddedBrokerConfig) -> impl Iterator<Item = &BridgeConfig> {
-    table.bridges.values().filter(|config| !cfg!(feature = "discovery") || !is_discovery(&config.url.value))
+    table
+        .bridges
+        .values()
+        .filter(|config| !cfg!(feature = "discovery") || !is_discovery(&config.url.value))
 }
 
 /// Starts a bridge for each of the `directions`, and pairs it with its component name.
@@ -83,8 +95,18 @@ pub(crate) fn start_directions(
 ) -> Vec<(String, Bridge)> {
     let mut bridges = Vec::new();
     for (is_enabled, direction, source, target) in [
-        (directions != BridgeDirection::Inbound, "outbound", local, remote),
-        (directions != BridgeDirection::Outbound, "inbound", remote, local),
+        (
+            directions != BridgeDirection::Inbound,
+            "outbound",
+            local,
+            remote,
+        ),
+        (
+            directions != BridgeDirection::Outbound,
+            "inbound",
+            remote,
+            local,
+        ),
     ] {
         if is_enabled {
             let bridge = Bridge::start(source.clone(), target.clone(), options.clone());
@@ -113,13 +135,19 @@ fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, P
                 |location| ConfigError::connection_factory(location, Box::new(source)),
             )
         })?;
-        factory.broker_urls().iter().try_for_each(|url| check_address(url, location))?;
+        factory
+            .broker_urls()
+            .iter()
+            .try_for_each(|url| check_address(url, location))?;
         Peer::new(name, factory).map_err(|_| invalid_name())
     };
     if config.name == table.name {
         return Err(invalid_name());
     }
-    Ok((peer(&table.name, &format!("vm://{}", table.name))?, peer(&config.name, &config.url.value)?))
+    Ok((
+        peer(&table.name, &format!("vm://{}", table.name))?,
+        peer(&config.name, &config.url.value)?,
+    ))
 }
 
 pub(crate) fn options(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> BridgeOptions {
@@ -129,6 +157,10 @@ pub(crate) fn options(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Br
         static_destinations: config.static_destinations.clone(),
         max_hops: config.max_hops,
         prefetch: config.prefetch,
-        virtual_topics: table.virtual_topics.values().map(crate::settings::virtual_topics).collect(),
+        virtual_topics: table
+            .virtual_topics
+            .values()
+            .map(crate::settings::virtual_topics)
+            .collect(),
     }
 }

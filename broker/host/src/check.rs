@@ -21,16 +21,36 @@ const JOURNAL_KEYS: [&str; 8] = [
 pub(crate) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
     let (network, login) = (&table.network, &table.network.login);
     let security = network.users_location().or(network.restriction_location());
-    let security = security.or(network.certificate_login_location()).or(login.mapping_location());
-    let updates =
-        if table.update_cluster_clients { table.explicit.get("update_cluster_clients") } else { None };
-    let discovery = table.discovery.as_ref().map(|discovery| &discovery.location).or(updates);
-    let listen = table.listen.as_ref().filter(|listen| !listen.value.is_empty());
+    let security = security
+        .or(network.certificate_login_location())
+        .or(login.mapping_location());
+    let updates = if table.update_cluster_clients {
+        table.explicit.get("update_cluster_clients")
+    } else {
+        None
+    };
+    let discovery = table
+        .discovery
+        .as_ref()
+        .map(|discovery| &discovery.location)
+        .or(updates);
+    let listen = table
+        .listen
+        .as_ref()
+        .filter(|listen| !listen.value.is_empty());
     let database = table.store.url.as_ref();
     let driver = cargo_feature::of_database_url(database.map_or("", |url| &url.value));
     for (feature, is_enabled, location) in [
-        (driver, cfg!(feature = "sql"), database.map(|url| &url.location)),
-        ("broker-openwire", cfg!(feature = "openwire"), listen.map(|listen| &listen.location)),
+        (
+            driver,
+            cfg!(feature = "sql"),
+            database.map(|url| &url.location),
+        ),
+        (
+            "broker-openwire",
+            cfg!(feature = "openwire"),
+            listen.map(|listen| &listen.location),
+        ),
         (
             "broker-bridge",
             cfg!(feature = "bridge"),
@@ -38,10 +58,26 @@ pub(crate) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors
         ),
         ("broker-discovery", cfg!(feature = "discovery"), discovery),
         ("broker-security", cfg!(feature = "security"), security),
-        ("broker-tls", cfg!(feature = "tls"), network.tls.as_ref().map(|tls| &tls.location)),
-        ("broker-oidc", cfg!(feature = "oidc"), login.oidc.as_ref().map(|oidc| &oidc.location)),
-        ("broker-ldap", cfg!(feature = "ldap"), login.ldap.as_ref().map(|ldap| &ldap.location)),
-        ("broker-admin", cfg!(feature = "admin"), table.admin.as_ref().map(|admin| &admin.location)),
+        (
+            "broker-tls",
+            cfg!(feature = "tls"),
+            network.tls.as_ref().map(|tls| &tls.location),
+        ),
+        (
+            "broker-oidc",
+            cfg!(feature = "oidc"),
+            login.oidc.as_ref().map(|oidc| &oidc.location),
+        ),
+        (
+            "broker-ldap",
+            cfg!(feature = "ldap"),
+            login.ldap.as_ref().map(|ldap| &ldap.location),
+        ),
+        (
+            "broker-admin",
+            cfg!(feature = "admin"),
+            table.admin.as_ref().map(|admin| &admin.location),
+        ),
     ] {
         if !is_enabled && let Some(location) = location {
             problems.push(missing_feature(location, feature));
@@ -63,7 +99,10 @@ pub(crate) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
     };
     match (table.persistent, table.has_store()) {
         (Some(true), false) => {
-            reject(table.explicit.get("persistent"), "`broker.data_directory` or `broker.store.url`");
+            reject(
+                table.explicit.get("persistent"),
+                "`broker.data_directory` or `broker.store.url`",
+            );
         }
         (Some(false), true) => {
             reject(
@@ -74,7 +113,11 @@ pub(crate) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         _ => {}
     }
     if keys.get("url").is_none() {
-        let key = if table.store.journaled { "journaled" } else { "lease_duration" };
+        let key = if table.store.journaled {
+            "journaled"
+        } else {
+            "lease_duration"
+        };
         reject(keys.get(key), "`broker.store.url`");
     } else if !table.store.journaled {
         let requirement = "`broker.store.journaled = true`, because it configures the journal";

@@ -10,16 +10,28 @@ use crate::config::EmbeddedBrokerConfig;
 
 /// Gives a generated broker a store in or beside the application's only data source. PostgreSQL needs no broker.
 pub(crate) fn add_store(table: &mut EmbeddedBrokerConfig, configuration: &Configuration) {
-    let [data_source] = configuration.data_sources.values().collect::<Vec<_>>()[..] else { return };
+    let [data_source] = configuration.data_sources.values().collect::<Vec<_>>()[..] else {
+        return;
+    };
     let (url, location) = (&data_source.url.value.0, data_source.url.location.clone());
-    let Ok(source) = DataSource::of_application(url) else { return };
+    let Ok(source) = DataSource::of_application(url) else {
+        return;
+    };
     match source.dialect() {
         Dialect::Sqlite => {
             let mut directory = source.sqlite_file().into_os_string();
             directory.push(".queues");
-            table.data_directory = Some(Setting { value: directory.into(), location });
+            table.data_directory = Some(Setting {
+                value: directory.into(),
+                location,
+            });
         }
-        Dialect::MySql => table.store.url = Some(Setting { value: url.to_string(), location }),
+        Dialect::MySql => {
+            table.store.url = Some(Setting {
+                value: url.to_string(),
+                location,
+            })
+        }
         Dialect::Postgres => {}
     }
 }
@@ -31,8 +43,10 @@ pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: 
     }
     for (name, data_source) in plan.configuration.data_sources.iter() {
         let selected = data_source.connection_factory.as_ref();
-        let mut factories =
-            plan.factories.iter().filter(|it| selected.is_none_or(|named| named.value == it.name));
+        let mut factories = plan
+            .factories
+            .iter()
+            .filter(|it| selected.is_none_or(|named| named.value == it.name));
         let is_local = |url: &String| vm_name(url) == Some(table.name.as_str());
         if factories.any(|named| named.factory.broker_urls().iter().any(is_local))
             && DataSource::of_application(&data_source.url.value.0).is_ok()

@@ -32,8 +32,15 @@ pub(crate) async fn open(
     journal: Option<JournalOptions>,
     standby: &Standby,
 ) -> Result<SqlStore, SqlStoreError> {
-    if let Some(unused) = journal.as_ref().map(|it| it.directory.join("journal")).filter(|it| it.exists()) {
-        tracing::warn!("ignoring the messages in {} because `broker.store.url` is set", unused.display());
+    if let Some(unused) = journal
+        .as_ref()
+        .map(|it| it.directory.join("journal"))
+        .filter(|it| it.exists())
+    {
+        tracing::warn!(
+            "ignoring the messages in {} because `broker.store.url` is set",
+            unused.display()
+        );
     }
     let options = options(table, url, journal)?;
     let mut last_outage = String::new();

@@ -46,14 +46,28 @@ impl Discovery {
             }
             // `openwire_url` rejects port 0, which is replaced when the acceptor starts.
             let is_openwire = |url: &String| {
-                openwire_url(&format!("{}://host:1", url.split(':').next().unwrap_or_default())).is_some()
+                openwire_url(&format!(
+                    "{}://host:1",
+                    url.split(':').next().unwrap_or_default()
+                ))
+                .is_some()
             };
-            if !table.listen.iter().flat_map(|listen| &listen.value).any(is_openwire) {
-                let reason = "discovery requires a `tcp`, `ssl` or `auto` address in `broker.listen`";
+            if !table
+                .listen
+                .iter()
+                .flat_map(|listen| &listen.value)
+                .any(is_openwire)
+            {
+                let reason =
+                    "discovery requires a `tcp`, `ssl` or `auto` address in `broker.listen`";
                 problems.push(invalid(&setting.location, reason));
             }
         }
-        for config in table.bridges.values().filter(|config| is_discovery(&config.url.value)) {
+        for config in table
+            .bridges
+            .values()
+            .filter(|config| is_discovery(&config.url.value))
+        {
             if let Err(reason) = check_bridge(table, config) {
                 problems.push(invalid(&config.url.location, reason));
             }
@@ -68,25 +82,36 @@ impl Discovery {
         let mut discovery = Self::default();
         let mut own_urls = Vec::new();
         if let Some(setting) = &table.discovery {
-            let group = Group::parse(&setting.value).map_err(|reason| invalid(&setting.location, reason))?;
+            let group = Group::parse(&setting.value)
+                .map_err(|reason| invalid(&setting.location, reason))?;
             let failed = |error: io::Error| multicast_error(&setting.location, &error);
             own_urls = published_urls(table, acceptors, &group).map_err(failed)?;
             let Some(url) = own_urls.first().cloned() else {
-                return Err(invalid(&setting.location, "`broker.listen` has no address to announce"));
+                return Err(invalid(
+                    &setting.location,
+                    "`broker.listen` has no address to announce",
+                ));
             };
             tracing::info!("announcing broker `{}` as {url}", table.name);
-            if ["://127.", "://localhost:", "://[::1]:"].iter().any(|host| url.contains(host)) {
+            if ["://127.", "://localhost:", "://[::1]:"]
+                .iter()
+                .any(|host| url.contains(host))
+            {
                 tracing::warn!(
                     url,
                     "other machines cannot reach the announced address; change `broker.listen`"
                 );
             }
-            let broker = Broker { name: table.name.clone(), url };
+            let broker = Broker {
+                name: table.name.clone(),
+                url,
+            };
             discovery.announcer = Some(Announcer::start(group, broker).map_err(failed)?);
         } else if table.update_cluster_clients {
             own_urls = published_urls(table, acceptors, &Group::default()).map_err(|error| {
-                let reason =
-                    format!("cannot find this machine's address ({error}); name it in `broker.listen`");
+                let reason = format!(
+                    "cannot find this machine's address ({error}); name it in `broker.listen`"
+                );
                 invalid(&Location::in_code("broker.update_cluster_clients"), reason)
             })?;
         }
@@ -95,8 +120,10 @@ impl Discovery {
         for config in table.bridges.values() {
             let location = &config.url.location;
             if is_discovery(&config.url.value) {
-                let (group, factory) = parse_bridge(config).map_err(|reason| invalid(location, reason))?;
-                let watcher = Watcher::join(&group).map_err(|error| multicast_error(location, &error))?;
+                let (group, factory) =
+                    parse_bridge(config).map_err(|reason| invalid(location, reason))?;
+                let watcher =
+                    Watcher::join(&group).map_err(|error| multicast_error(location, &error))?;
                 meshes.push(Mesh {
                     config: config.clone(),
                     options: options(table, config),
@@ -109,7 +136,11 @@ impl Discovery {
             } else if let Ok(factory) = ConnectionFactory::from_url(&config.url.value) {
                 configured.push(Configured {
                     name: config.name.clone(),
-                    urls: factory.broker_urls().iter().filter_map(|url| openwire_url(url)).collect(),
+                    urls: factory
+                        .broker_urls()
+                        .iter()
+                        .filter_map(|url| openwire_url(url))
+                        .collect(),
                     statuses: bridges.statuses_of(&config.name),
                 });
             }
@@ -118,8 +149,14 @@ impl Discovery {
             return Ok(discovery);
         }
         let local = ConnectionFactory::from_url(&format!("vm://{}", table.name));
-        let Some(local) = local.ok().and_then(|factory| Peer::new(&table.name, factory).ok()) else {
-            return Err(invalid(&Location::in_code("broker.name"), "the name cannot be used in a bridge"));
+        let Some(local) = local
+            .ok()
+            .and_then(|factory| Peer::new(&table.name, factory).ok())
+        else {
+            return Err(invalid(
+                &Location::in_code("broker.name"),
+                "the name cannot be used in a bridge",
+            ));
         };
         let task = Task {
             name: table.name.clone(),
@@ -128,10 +165,14 @@ impl Discovery {
             configured,
             meshes,
             published: Arc::clone(&discovery.bridges),
-            network: table.update_cluster_clients.then(|| acceptors.network().clone()),
+            network: table
+                .update_cluster_clients
+                .then(|| acceptors.network().clone()),
             has_warned_of_name: false,
         };
-        discovery.task = Some(AbortOnDropHandle::new(tokio::spawn(task.run(discovery.stop.clone()))));
+        discovery.task = Some(AbortOnDropHandle::new(tokio::spawn(
+            task.run(discovery.stop.clone()),
+        )));
         Ok(discovery)
     }
 
@@ -152,14 +193,20 @@ fn invalid(location: &Location, reason: impl Into<String>) -> ConfigError {
 }
 
 fn multicast_error(location: &Location, error: &io::Error) -> ConfigError {
-    invalid(location, format!("cannot use multicast: {error}; add a route, or set the option `interface`"))
+    invalid(
+        location,
+        format!("cannot use multicast: {error}; add a route, or set the option `interface`"),
+    )
 }
 
 /// Returns a discovery bridge's group, and a factory that has the bridge's options and a placeholder address.
 fn parse_bridge(config: &BridgeConfig) -> Result<(Group, ConnectionFactory), String> {
     let (address, options) = split_options(&config.url.value);
     let factory = ConnectionFactory::from_url(&format!("ssl://discovered:1?{options}"));
-    Ok((Group::of_discovery_url(address)?, factory.map_err(|error| error.to_string())?))
+    Ok((
+        Group::of_discovery_url(address)?,
+        factory.map_err(|error| error.to_string())?,
+    ))
 }
 
 fn check_bridge(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(), String> {
@@ -171,7 +218,9 @@ fn check_bridge(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(
         return Err("a `discovery:` bridge cannot have `static_destinations`".to_owned());
     }
     let network = &table.network;
-    let users = network.users_location().or(network.certificate_login_location());
+    let users = network
+        .users_location()
+        .or(network.certificate_login_location());
     let is_open = network.allow_anonymous && users.or(network.login.provider_location()).is_none();
     if !is_open && factory.connect_options().tls.ca.is_none() {
         return Err(
@@ -191,13 +240,30 @@ fn published_urls(
     group: &Group,
 ) -> io::Result<Vec<String>> {
     let mut urls = Vec::new();
-    for (configured, bound) in table.listen.iter().flat_map(|listen| &listen.value).zip(acceptors.urls()) {
-        let Some((scheme, bound)) = bound.split_once("://") else { continue };
-        let Ok(bound) = bound.parse::<SocketAddr>() else { continue };
-        let Some((prefix, _)) = split_options(configured).0.rsplit_once(':') else { continue };
-        let Some(url) = openwire_url(&format!("{prefix}:{}", bound.port())) else { continue };
+    for (configured, bound) in table
+        .listen
+        .iter()
+        .flat_map(|listen| &listen.value)
+        .zip(acceptors.urls())
+    {
+        let Some((scheme, bound)) = bound.split_once("://") else {
+            continue;
+        };
+        let Ok(bound) = bound.parse::<SocketAddr>() else {
+            continue;
+        };
+        let Some((prefix, _)) = split_options(configured).0.rsplit_once(':') else {
+            continue;
+        };
+        let Some(url) = openwire_url(&format!("{prefix}:{}", bound.port())) else {
+            continue;
+        };
         if bound.ip().is_unspecified() {
-            urls.extend(openwire_url(&format!("{scheme}://{}:{}", group.local_ip()?, bound.port())));
+            urls.extend(openwire_url(&format!(
+                "{scheme}://{}:{}",
+                group.local_ip()?,
+                bound.port()
+            )));
         } else {
             urls.push(url);
         }
@@ -232,7 +298,9 @@ struct Member {
 
 impl Member {
     fn is_connected(&self) -> bool {
-        self.bridges.iter().all(|(_, bridge)| bridge.status().problem().is_none())
+        self.bridges
+            .iter()
+            .all(|(_, bridge)| bridge.status().problem().is_none())
     }
 }
 
@@ -252,9 +320,15 @@ impl Task {
     async fn run(mut self, stop: CancellationToken) {
         loop {
             self.publish();
-            let listen = join_all(self.meshes.iter_mut().map(|mesh| mesh.watcher.listen(UPDATE_INTERVAL)));
+            let listen = join_all(
+                self.meshes
+                    .iter_mut()
+                    .map(|mesh| mesh.watcher.listen(UPDATE_INTERVAL)),
+            );
             let round = async { tokio::join!(listen, sleep(UPDATE_INTERVAL)).0 };
-            let Some(announced) = stop.run_until_cancelled(round).await else { break };
+            let Some(announced) = stop.run_until_cancelled(round).await else {
+                break;
+            };
             for (index, brokers) in announced.iter().enumerate() {
                 self.update_mesh(index, brokers);
             }
@@ -269,14 +343,20 @@ impl Task {
     }
 
     fn update_mesh(&mut self, index: usize, announced: &[Broker]) {
-        let Mesh { members, removed, .. } = &mut self.meshes[index];
+        let Mesh {
+            members, removed, ..
+        } = &mut self.meshes[index];
         // A working bridge stays, so that lost or forged datagrams cannot end it.
         members.retain(|name, member| {
-            let is_announced =
-                announced.iter().any(|broker| broker.name == *name && broker.url == member.url);
+            let is_announced = announced
+                .iter()
+                .any(|broker| broker.name == *name && broker.url == member.url);
             let stays = is_announced || member.is_connected();
             if !stays {
-                tracing::info!(url = member.url, "broker `{name}` has left; removing its bridge");
+                tracing::info!(
+                    url = member.url,
+                    "broker `{name}` has left; removing its bridge"
+                );
                 for (_, bridge) in &member.bridges {
                     removed.add_counts(&bridge.status());
                 }
@@ -289,7 +369,10 @@ impl Task {
             }
             if broker.name == self.name {
                 if !std::mem::replace(&mut self.has_warned_of_name, true) {
-                    tracing::warn!(url = broker.url, "ignoring a broker that has the same `broker.name`");
+                    tracing::warn!(
+                        url = broker.url,
+                        "ignoring a broker that has the same `broker.name`"
+                    );
                 }
                 continue;
             }
@@ -308,11 +391,25 @@ impl Task {
             if mesh.members.len() >= MAX_BROKERS {
                 continue;
             }
-            let Ok(remote) = Peer::new(&broker.name, mesh.factory.for_broker(&broker.url)) else { continue };
+            let Ok(remote) = Peer::new(&broker.name, mesh.factory.for_broker(&broker.url)) else {
+                continue;
+            };
             tracing::info!(url = broker.url, "discovered broker `{}`", broker.name);
             let name = format!("{}.{}", mesh.config.name, broker.name);
-            let bridges = start_directions(&name, mesh.config.direction, &mesh.options, &self.local, &remote);
-            mesh.members.insert(broker.name.clone(), Member { url: broker.url.clone(), bridges });
+            let bridges = start_directions(
+                &name,
+                mesh.config.direction,
+                &mesh.options,
+                &self.local,
+                &remote,
+            );
+            mesh.members.insert(
+                broker.name.clone(),
+                Member {
+                    url: broker.url.clone(),
+                    bridges,
+                },
+            );
         }
     }
 
@@ -320,14 +417,21 @@ impl Task {
     fn is_bridged(&self, broker: &Broker) -> bool {
         let mut members = self.meshes.iter().flat_map(|mesh| &mesh.members);
         members.any(|(name, member)| *name == broker.name || member.url == broker.url)
-            || self.configured.iter().any(|it| it.name == broker.name || it.urls.contains(&broker.url))
+            || self
+                .configured
+                .iter()
+                .any(|it| it.name == broker.name || it.urls.contains(&broker.url))
     }
 
     /// Updates the health components, and the brokers that failover clients are told about.
     fn publish(&self) {
         let (mut discovered, mut urls) = (DiscoveredBridges::default(), self.own_urls.clone());
         for bridge in &self.configured {
-            if bridge.statuses.iter().all(|status| status.problem().is_none()) {
+            if bridge
+                .statuses
+                .iter()
+                .all(|status| status.problem().is_none())
+            {
                 urls.extend_from_slice(&bridge.urls);
             }
         }

@@ -74,7 +74,10 @@ impl EmbeddedBroker {
         if let Some(url) = &table.store.url
             && let Err(error) = database::options(table, &url.value, local_journal(table))
         {
-            problems.push(ConfigError::invalid(url.location.clone(), error.to_string()));
+            problems.push(ConfigError::invalid(
+                url.location.clone(),
+                error.to_string(),
+            ));
         }
         if table.standby && !table.has_store() {
             problems.push(ConfigError::value(
@@ -85,7 +88,10 @@ impl EmbeddedBroker {
             ));
         }
         if let Err(error) = broker_settings(table).validate() {
-            let names = table.policies.values().flat_map(|it| [&it.dead_letter_queue, &it.expiry_queue]);
+            let names = table
+                .policies
+                .values()
+                .flat_map(|it| [&it.dead_letter_queue, &it.expiry_queue]);
             let mut checked = [&table.scheduler_time_zone]
                 .into_iter()
                 .chain(&table.dead_letter_queue)
@@ -94,7 +100,9 @@ impl EmbeddedBroker {
             let location = match error.setting {
                 "forwards" => table.forwards.get(&error.value).map(|rule| &rule.location),
                 "destinations" => table.explicit.get("destinations"),
-                _ => checked.find(|setting| setting.value == error.value).map(|setting| &setting.location),
+                _ => checked
+                    .find(|setting| setting.value == error.value)
+                    .map(|setting| &setting.location),
             };
             if let Some(location) = location {
                 problems.push(ConfigError::invalid(location.clone(), error.reason));
@@ -107,20 +115,32 @@ impl EmbeddedBroker {
         Acceptors::check(table, problems);
     }
 
-    pub(crate) async fn start(table: &EmbeddedBrokerConfig, startup: &Startup<'_>) -> Result<Self, Error> {
+    pub(crate) async fn start(
+        table: &EmbeddedBrokerConfig,
+        startup: &Startup<'_>,
+    ) -> Result<Self, Error> {
         let name = &table.name;
         let cluster = startup.arguments.get::<Arc<dyn Cluster>>();
-        let standby = &Standby { health: startup.health.clone(), entered: startup.standby.clone() };
+        let standby = &Standby {
+            health: startup.health.clone(),
+            entered: startup.standby.clone(),
+        };
         let (store, description) = open_store(table, standby, cluster).await?;
-        let temp_directory = local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
+        let temp_directory =
+            local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
         // The broker needs the users first, because it delivers overdue scheduled messages as soon as it starts.
-        let acceptors = Acceptors::prepare(table, startup.document.clone(), startup.listener_ids.to_vec())?;
+        let acceptors = Acceptors::prepare(
+            table,
+            startup.document.clone(),
+            startup.listener_ids.to_vec(),
+        )?;
         let config = BrokerConfig {
             temp_directory,
             schedule_guard: acceptors.schedule_guard(),
             ..broker_settings(table)
         };
-        let broker = Broker::start(name, config, store, startup.clock.clone()).map_err(BrokerError::Start)?;
+        let broker = Broker::start(name, config, store, startup.clock.clone())
+            .map_err(BrokerError::Start)?;
         match description {
             None => tracing::info!("broker `{name}` started without a store"),
             Some(description) => {
@@ -165,7 +185,10 @@ impl EmbeddedBroker {
     }
 
     pub(crate) fn listen_urls(&self) -> Vec<String> {
-        self.acceptors.as_ref().map(Acceptors::urls).unwrap_or_default()
+        self.acceptors
+            .as_ref()
+            .map(Acceptors::urls)
+            .unwrap_or_default()
     }
 }
 
@@ -231,7 +254,9 @@ async fn open_store(
     if let (Some(settings), Some(cluster), Some(journal)) =
         (&table.replication, cluster, local_journal(table))
     {
-        standby.health.add_indicator(Arc::new(MemberHealth(Arc::clone(cluster))));
+        standby
+            .health
+            .add_indicator(Arc::new(MemberHealth(Arc::clone(cluster))));
         #[cfg(feature = "admin")]
         let follower = admin::Admin::start_follower(table, Arc::clone(cluster)).await?;
         let store = cluster::open(&**cluster, settings, journal, standby).await?;
@@ -245,12 +270,15 @@ async fn open_store(
     if let Some(url) = &table.store.url {
         return match database::open(table, &url.value, local_journal(table), standby).await {
             Ok(store) => Ok((Arc::new(store), Some("a SQL store".to_owned()))),
-            Err(source) => {
-                Err(BrokerError::SqlStore { location: url.location.clone(), source: Box::new(source) }.into())
+            Err(source) => Err(BrokerError::SqlStore {
+                location: url.location.clone(),
+                source: Box::new(source),
             }
+            .into()),
         };
     }
-    let (Some(data_directory), Some(options)) = (&table.data_directory, local_journal(table)) else {
+    let (Some(data_directory), Some(options)) = (&table.data_directory, local_journal(table))
+    else {
         if !table.store.explicit.is_empty() {
             tracing::warn!("`broker.store` has no effect without `broker.data_directory`");
         }
@@ -270,14 +298,21 @@ async fn open_store(
         }
         let options = options.clone();
         // Journal recovery blocks.
-        match tokio::task::spawn_blocking(move || JournalStore::open(Arc::new(Disk), options)).await {
+        match tokio::task::spawn_blocking(move || JournalStore::open(Arc::new(Disk), options)).await
+        {
             Ok(Ok(store)) => return Ok((Arc::new(store), Some(description))),
             Ok(Err(locked @ OpenError::Locked { .. })) if table.standby => {
-                standby.wait(&locked.to_string(), table.lock_acquire_interval).await;
+                standby
+                    .wait(&locked.to_string(), table.lock_acquire_interval)
+                    .await;
             }
             Ok(Err(source)) => {
                 let location = data_directory.location.clone();
-                return Err(BrokerError::Store { location, source: Box::new(source) }.into());
+                return Err(BrokerError::Store {
+                    location,
+                    source: Box::new(source),
+                }
+                .into());
             }
             // The task is never cancelled, so the error must be a panic.
             Err(error) => std::panic::resume_unwind(error.into_panic()),

@@ -37,7 +37,10 @@ pub enum BrokerError {
     },
     /// A listen address could not be bound.
     #[cfg(feature = "openwire")]
-    #[error("{location}{}", crate::bind_error::describe_bind_error(location, error))]
+    #[error(
+        "{location}{}",
+        crate::bind_error::describe_bind_error(location, error)
+    )]
     Listen {
         /// The location of the configuration key that sets the listen address.
         location: Location,

@@ -49,16 +49,28 @@ pub trait BrokerAccess {
 
 impl BrokerAccess for Application {
     fn broker(&self) -> Result<&Broker, Error> {
-        Ok(&self.extension::<EmbeddedBroker>().ok_or(BrokerError::NotConfigured)?.broker)
+        Ok(&self
+            .extension::<EmbeddedBroker>()
+            .ok_or(BrokerError::NotConfigured)?
+            .broker)
     }
 
     fn listen_urls(&self) -> Vec<String> {
-        self.extension().map(EmbeddedBroker::listen_urls).unwrap_or_default()
+        self.extension()
+            .map(EmbeddedBroker::listen_urls)
+            .unwrap_or_default()
     }
 
     #[cfg(feature = "admin")]
     fn admin_url(&self) -> Option<String> {
-        Some(self.extension::<EmbeddedBroker>()?.admin.as_ref()?.server.url().to_owned())
+        Some(
+            self.extension::<EmbeddedBroker>()?
+                .admin
+                .as_ref()?
+                .server
+                .url()
+                .to_owned(),
+        )
     }
 }
 
@@ -76,10 +88,16 @@ impl Extension for Host {
         // A unique name lets several applications run in one process, as they do in parallel tests.
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let mut table = EmbeddedBrokerConfig { is_generated: true, ..EmbeddedBrokerConfig::default() };
+        let mut table = EmbeddedBrokerConfig {
+            is_generated: true,
+            ..EmbeddedBrokerConfig::default()
+        };
         #[cfg(feature = "sql")]
         crate::data_sources::add_store(&mut table, configuration);
-        table.name = format!("{}-{number}", if table.has_store() { "local" } else { "memory" });
+        table.name = format!(
+            "{}-{number}",
+            if table.has_store() { "local" } else { "memory" }
+        );
         table.add_to(configuration);
     }
 
@@ -97,8 +115,13 @@ impl Extension for Host {
         }
     }
 
-    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
-        let Some(table) = startup.configuration.table::<EmbeddedBrokerConfig>() else { return Ok(None) };
+    async fn start(
+        &self,
+        startup: &Startup<'_>,
+    ) -> Result<Option<Box<dyn RunningExtension>>, Error> {
+        let Some(table) = startup.configuration.table::<EmbeddedBrokerConfig>() else {
+            return Ok(None);
+        };
         if !startup.uses_local_provider && !has_remote_clients(table) {
             let name = &table.name;
             tracing::warn!(
@@ -118,7 +141,10 @@ impl Extension for Host {
 
 /// Returns whether other processes can send to the broker or consume from it.
 fn has_remote_clients(table: &EmbeddedBrokerConfig) -> bool {
-    table.listen.as_ref().is_some_and(|addresses| !addresses.value.is_empty())
+    table
+        .listen
+        .as_ref()
+        .is_some_and(|addresses| !addresses.value.is_empty())
         || !table.bridges.is_empty()
         || table.replication.is_some()
 }
@@ -164,13 +190,21 @@ fn check_reachable(
 ) {
     let mut running = Broker::running();
     running.extend(table.map(|table| table.name.clone()));
-    for NamedFactory { name, factory, location } in factories {
+    for NamedFactory {
+        name,
+        factory,
+        location,
+    } in factories
+    {
         if let Some(broker) = vm_name(factory.url())
             && !running.iter().any(|running| running == broker)
         {
             let key = || Location::in_code(format!("connection_factories.{name}"));
             let location = location.clone().unwrap_or_else(key);
-            let named = Setting { value: broker.to_owned(), location };
+            let named = Setting {
+                value: broker.to_owned(),
+                location,
+            };
             problems.push(unknown_name("local broker", &named, running.clone()));
         }
     }

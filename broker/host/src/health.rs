@@ -2,7 +2,9 @@
 
 use corriere_broker::Broker;
 use corriere_container::internal::ComponentHealthInternals;
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
+use corriere_container::observability::{
+    ComponentHealth, HealthIndicator, HealthProbe, HealthStatus,
+};
 use futures_util::FutureExt;
 
 #[derive(Debug)]

@@ -12,15 +12,26 @@ use crate::config::EmbeddedBrokerConfig;
 /// its silence exceeds the negotiated inactivity timeout. ActiveMQ's client needs up to two such periods to notice.
 pub(crate) fn with_defaults(configured: &str, table: &EmbeddedBrokerConfig) -> String {
     let mut url = configured.to_owned();
-    let offers_openwire = matches!(url.split([':', '+']).next(), Some("tcp" | "ssl" | "nio" | "auto"));
+    let offers_openwire = matches!(
+        url.split([':', '+']).next(),
+        Some("tcp" | "ssl" | "nio" | "auto")
+    );
     if !offers_openwire {
         return url;
     }
-    let Some(lease) = frozen_master_timeout(table) else { return url };
+    let Some(lease) = frozen_master_timeout(table) else {
+        return url;
+    };
     let default = WireFormatOptions::default();
     for (option, value) in [
-        ("wireFormat.maxInactivityDuration=", default.maximum_inactivity.unwrap_or(lease).min(lease / 2)),
-        ("wireFormat.maxInactivityDurationInitalDelay=", default.initial_delay.min(lease)),
+        (
+            "wireFormat.maxInactivityDuration=",
+            default.maximum_inactivity.unwrap_or(lease).min(lease / 2),
+        ),
+        (
+            "wireFormat.maxInactivityDurationInitalDelay=",
+            default.initial_delay.min(lease),
+        ),
     ] {
         if !configured.contains(option) {
             let separator = if url.contains('?') { '&' } else { '?' };
@@ -34,7 +45,13 @@ pub(crate) fn with_defaults(configured: &str, table: &EmbeddedBrokerConfig) -> S
 fn frozen_master_timeout(table: &EmbeddedBrokerConfig) -> Option<Duration> {
     if let Some(replication) = &table.replication {
         // An election is faster than the pauses that a client's garbage collector can cause.
-        Some(replication.value.election_timeout.saturating_mul(4).max(Duration::from_secs(10)))
+        Some(
+            replication
+                .value
+                .election_timeout
+                .saturating_mul(4)
+                .max(Duration::from_secs(10)),
+        )
     } else if table.standby && table.store.url.is_some() {
         Some(table.store.lease_duration)
     } else {

@@ -12,13 +12,31 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
 
 const GAUGES: &[Metric<DestinationStatus>] = &[
-    ("corriere_destination_pending_messages", "Messages in the destination.", |status| status.stats.pending),
-    ("corriere_destination_in_flight_messages", "Messages held by consumers.", |status| {
-        status.stats.in_flight
-    }),
-    ("corriere_destination_consumers", "Open consumers.", |status| status.consumers as u64),
-    ("corriere_destination_blocked_sends", "Blocked sends.", |status| status.blocked_sends as u64),
-    ("corriere_destination_paused", "Whether the queue is paused.", |status| status.is_paused.into()),
+    (
+        "corriere_destination_pending_messages",
+        "Messages in the destination.",
+        |status| status.stats.pending,
+    ),
+    (
+        "corriere_destination_in_flight_messages",
+        "Messages held by consumers.",
+        |status| status.stats.in_flight,
+    ),
+    (
+        "corriere_destination_consumers",
+        "Open consumers.",
+        |status| status.consumers as u64,
+    ),
+    (
+        "corriere_destination_blocked_sends",
+        "Blocked sends.",
+        |status| status.blocked_sends as u64,
+    ),
+    (
+        "corriere_destination_paused",
+        "Whether the queue is paused.",
+        |status| status.is_paused.into(),
+    ),
 ];
 
 const OLDEST_AGE: &str = "corriere_destination_oldest_message_age_seconds";
@@ -26,12 +44,36 @@ const OLDEST_AGE: &str = "corriere_destination_oldest_message_age_seconds";
 const DAMAGED: &str = "corriere_destination_damaged_messages";
 
 const COUNTERS: &[Metric<DestinationStats>] = &[
-    ("corriere_destination_enqueued_total", "Messages added.", |stats| stats.enqueued + stats.moved_in),
-    ("corriere_destination_acknowledged_total", "Messages acknowledged.", |stats| stats.acknowledged),
-    ("corriere_destination_redelivered_total", "Redeliveries.", |stats| stats.redelivered),
-    ("corriere_destination_dead_lettered_total", "Messages dead-lettered.", |stats| stats.dead_lettered),
-    ("corriere_destination_expired_total", "Messages that expired.", |stats| stats.expired),
-    ("corriere_destination_dropped_total", "Messages dropped.", |stats| stats.discarded + stats.evicted),
+    (
+        "corriere_destination_enqueued_total",
+        "Messages added.",
+        |stats| stats.enqueued + stats.moved_in,
+    ),
+    (
+        "corriere_destination_acknowledged_total",
+        "Messages acknowledged.",
+        |stats| stats.acknowledged,
+    ),
+    (
+        "corriere_destination_redelivered_total",
+        "Redeliveries.",
+        |stats| stats.redelivered,
+    ),
+    (
+        "corriere_destination_dead_lettered_total",
+        "Messages dead-lettered.",
+        |stats| stats.dead_lettered,
+    ),
+    (
+        "corriere_destination_expired_total",
+        "Messages that expired.",
+        |stats| stats.expired,
+    ),
+    (
+        "corriere_destination_dropped_total",
+        "Messages dropped.",
+        |stats| stats.discarded + stats.evicted,
+    ),
 ];
 
 /// Publishes broker statistics as metrics.
@@ -68,11 +110,16 @@ impl BrokerMetrics {
 
         let previous = std::mem::take(&mut self.previous);
         // A recorder cannot remove a series, so the gauges of a deleted destination are set to zero.
-        let mut groups: HashMap<_, _> =
-            previous.keys().map(|known| (destination_labels(known), Vec::new())).collect();
+        let mut groups: HashMap<_, _> = previous
+            .keys()
+            .map(|known| (destination_labels(known), Vec::new()))
+            .collect();
         for now in &status.destinations {
             let before = previous.get(&now.destination).copied().unwrap_or_default();
-            groups.entry(destination_labels(&now.destination)).or_default().push((before, now));
+            groups
+                .entry(destination_labels(&now.destination))
+                .or_default()
+                .push((before, now));
             self.previous.insert(now.destination.clone(), now.stats);
         }
 
@@ -85,7 +132,10 @@ impl BrokerMetrics {
         }
         describe_gauge!(OLDEST_AGE, "Time since the oldest pending message arrived.");
         for (labels, samples) in &groups {
-            let oldest = samples.iter().filter_map(|(_, now)| now.oldest_message_age).max();
+            let oldest = samples
+                .iter()
+                .filter_map(|(_, now)| now.oldest_message_age)
+                .max();
             gauge!(OLDEST_AGE, labels.clone()).set(oldest.unwrap_or_default().as_secs_f64());
         }
         if let Some(scrub) = &status.scrub {
@@ -95,8 +145,9 @@ impl BrokerMetrics {
                 .absolute(scrub.passes);
             describe_gauge!(DAMAGED, "Stored messages that cannot be read.");
             for (labels, samples) in &groups {
-                let counts =
-                    samples.iter().filter_map(|(_, now)| scrub.damaged_messages.get(&now.destination));
+                let counts = samples
+                    .iter()
+                    .filter_map(|(_, now)| scrub.damaged_messages.get(&now.destination));
                 gauge!(DAMAGED, labels.clone()).set(counts.sum::<u64>() as f64);
             }
         }

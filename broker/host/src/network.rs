@@ -25,7 +25,11 @@ pub(crate) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigErro
     Ok(Network::new(NetworkOptions {
         max_connections: config.max_connections.unwrap_or(default.max_connections),
         allow_anonymous: config.allow_anonymous,
-        quotas: config.quotas.as_ref().map(|quotas| quotas.value.quotas()).unwrap_or_default(),
+        quotas: config
+            .quotas
+            .as_ref()
+            .map(|quotas| quotas.value.quotas())
+            .unwrap_or_default(),
         #[cfg(feature = "security")]
         security: security(broker)?,
         #[cfg(feature = "tls")]
@@ -45,15 +49,22 @@ fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigErr
     let file = config.users_file.as_ref();
     let external = external_login(config)?;
     let local = config.users_location();
-    let Some(location) = local.or(config.certificate_login_location()).or(config.login.provider_location())
+    let Some(location) = local
+        .or(config.certificate_login_location())
+        .or(config.login.provider_location())
     else {
-        let reason = "permissions require users; set `broker.users_file` or add `[broker.users.NAME]`";
-        return config.restriction_location().map_or(Ok(None), |location| Err(invalid(location, reason)));
+        let reason =
+            "permissions require users; set `broker.users_file` or add `[broker.users.NAME]`";
+        return config
+            .restriction_location()
+            .map_or(Ok(None), |location| Err(invalid(location, reason)));
     };
     let mut users = Users::default();
     for (name, table) in config.users.iter() {
-        let password =
-            table.password.as_ref().ok_or_else(|| invalid(&table.location, "`password` is missing"))?;
+        let password = table
+            .password
+            .as_ref()
+            .ok_or_else(|| invalid(&table.location, "`password` is missing"))?;
         User::new(&password.value, table.groups.clone())
             .and_then(|user| users.insert(name, user))
             .map_err(|error| invalid(&table.location, error))?;
@@ -62,12 +73,25 @@ fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigErr
         users,
         users_file: file.map(|file| file.value.clone()),
         rules: rules(config),
-        virtual_topics: broker.virtual_topics.values().map(crate::settings::virtual_topics).collect(),
-        temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
-        xa_groups: config.xa_groups.clone().map(|groups| groups.value).unwrap_or_default(),
+        virtual_topics: broker
+            .virtual_topics
+            .values()
+            .map(crate::settings::virtual_topics)
+            .collect(),
+        temporary_destination_groups: config
+            .temporary_destination_groups
+            .clone()
+            .map(|groups| groups.value),
+        xa_groups: config
+            .xa_groups
+            .clone()
+            .map(|groups| groups.value)
+            .unwrap_or_default(),
         external,
     };
-    Security::new(options).map(Some).map_err(|error| invalid(location, error))
+    Security::new(options)
+        .map(Some)
+        .map_err(|error| invalid(location, error))
 }
 
 #[cfg(feature = "security")]
@@ -89,10 +113,18 @@ fn external_login(config: &NetworkConfig) -> Result<ExternalLogin, ConfigError> 
         && tls.value.certificate_login
         && tls.value.client_ca.is_none()
     {
-        return Err(invalid(&tls.location, "`certificate_login` requires `client_ca`"));
+        return Err(invalid(
+            &tls.location,
+            "`certificate_login` requires `client_ca`",
+        ));
     }
-    let [admin_groups, monitor_groups] = [&login.admin_groups, &login.monitor_groups]
-        .map(|groups| groups.as_ref().map(|groups| groups.value.clone()).unwrap_or_default());
+    let [admin_groups, monitor_groups] =
+        [&login.admin_groups, &login.monitor_groups].map(|groups| {
+            groups
+                .as_ref()
+                .map(|groups| groups.value.clone())
+                .unwrap_or_default()
+        });
     let external = ExternalLogin {
         certificates: config.certificate_login_location().is_some(),
         #[cfg(feature = "oidc")]
@@ -104,7 +136,9 @@ fn external_login(config: &NetworkConfig) -> Result<ExternalLogin, ConfigError> 
     };
     for groups in login.admin_groups.iter().chain(&login.monitor_groups) {
         for group in &groups.value {
-            external.check_group(group).map_err(|error| invalid(&groups.location, error))?;
+            external
+                .check_group(group)
+                .map_err(|error| invalid(&groups.location, error))?;
         }
     }
     Ok(external)
@@ -147,10 +181,16 @@ fn ldap(table: &corriere_config::Setting<crate::config::LdapConfig>) -> Result<L
 
 #[cfg(feature = "tls")]
 fn tls(config: &NetworkConfig) -> Result<Option<ServerTls>, ConfigError> {
-    let Some(corriere_config::Setting { value: files, location }) = config.tls.clone() else {
+    let Some(corriere_config::Setting {
+        value: files,
+        location,
+    }) = config.tls.clone()
+    else {
         return Ok(None);
     };
-    let certificate = files.certificate.ok_or_else(|| invalid(&location, "`certificate` is missing"))?;
+    let certificate = files
+        .certificate
+        .ok_or_else(|| invalid(&location, "`certificate` is missing"))?;
     let private_key = files.private_key.unwrap_or_else(|| certificate.clone());
     ServerTls::load(certificate, private_key, files.client_ca)
         .map(Some)

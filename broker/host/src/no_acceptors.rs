@@ -25,7 +25,11 @@ impl Acceptors {
     }
 
     #[expect(clippy::unused_async, reason = "matches the real implementation")]
-    pub(crate) async fn start(self, _table: &EmbeddedBrokerConfig, _broker: &Broker) -> Result<Self, Error> {
+    pub(crate) async fn start(
+        self,
+        _table: &EmbeddedBrokerConfig,
+        _broker: &Broker,
+    ) -> Result<Self, Error> {
         Ok(self)
     }
 

@@ -19,7 +19,10 @@ use crate::config::NetworkConfig;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-#[cfg_attr(not(feature = "security"), allow(dead_code, reason = "there are no users or rules to reload"))]
+#[cfg_attr(
+    not(feature = "security"),
+    allow(dead_code, reason = "there are no users or rules to reload")
+)]
 pub(crate) struct Reloader {
     network: Network,
     /// The configuration from which the current rules were read.
@@ -38,7 +41,13 @@ impl Reloader {
         listener_ids: Vec<&'static str>,
     ) -> Self {
         let has_rules = !config.permissions.is_empty();
-        let mut reloader = Self { network, document, listener_ids, has_rules, has_changed: true };
+        let mut reloader = Self {
+            network,
+            document,
+            listener_ids,
+            has_rules,
+            has_changed: true,
+        };
         // A standby may have read its configuration long ago. The task logs any error that persists.
         reloader.reload();
         reloader
@@ -47,12 +56,16 @@ impl Reloader {
     /// Spawns a task that reloads the files when they change. The task checks periodically and on SIGHUP.
     pub(crate) fn spawn(mut self, broker: Broker) -> AbortOnDropHandle<()> {
         #[cfg(unix)]
-        let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
+        let mut hangups =
+            tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
         AbortOnDropHandle::new(tokio::spawn(async move {
             // This is a separate task, so that a slow directory does not delay reloads.
             #[cfg(feature = "ldap")]
             let _watcher = self.network.has_users().then(|| {
-                AbortOnDropHandle::new(tokio::spawn(watch_directory(self.network.clone(), broker.clone())))
+                AbortOnDropHandle::new(tokio::spawn(watch_directory(
+                    self.network.clone(),
+                    broker.clone(),
+                )))
             });
             let mut logged = Vec::new();
             loop {
@@ -68,10 +81,14 @@ impl Reloader {
                     }
                 }
                 let errors;
-                (errors, self) = match tokio::task::spawn_blocking(move || (self.reload(), self)).await {
+                (errors, self) = match tokio::task::spawn_blocking(move || (self.reload(), self))
+                    .await
+                {
                     Ok(reloaded) => reloaded,
                     Err(error) if error.is_cancelled() => return,
-                    Err(error) => return tracing::error!(%error, "reloading has stopped; restart the broker"),
+                    Err(error) => {
+                        return tracing::error!(%error, "reloading has stopped; restart the broker");
+                    }
                 };
                 for error in errors.iter().filter(|error| !logged.contains(*error)) {
                     tracing::error!(%error, "reload failed; the previous settings remain in effect");
@@ -95,14 +112,20 @@ impl Reloader {
             #[cfg(feature = "security")]
             self.reload_users().err(),
             #[cfg(feature = "tls")]
-            self.network.tls().and_then(|tls| tls.reload().err()).map(|error| error.to_string()),
+            self.network
+                .tls()
+                .and_then(|tls| tls.reload().err())
+                .map(|error| error.to_string()),
         ];
         errors.iter().flatten().cloned().collect()
     }
 
     #[cfg(feature = "security")]
     fn reload_users(&mut self) -> Result<(), String> {
-        self.has_changed |= self.network.reload_users().map_err(|error| error.to_string())?;
+        self.has_changed |= self
+            .network
+            .reload_users()
+            .map_err(|error| error.to_string())?;
         Ok(())
     }
 
@@ -114,9 +137,13 @@ impl Reloader {
         let Some(document) = self.document.reread().map_err(|error| error.to_string())? else {
             return Ok(());
         };
-        let configuration = document.read(&self.listener_ids).map_err(|error| error.to_string())?;
+        let configuration = document
+            .read(&self.listener_ids)
+            .map_err(|error| error.to_string())?;
         let broker = configuration.table::<EmbeddedBrokerConfig>();
-        let rules = broker.map(|it| crate::network::rules(&it.network)).unwrap_or_default();
+        let rules = broker
+            .map(|it| crate::network::rules(&it.network))
+            .unwrap_or_default();
         // Editors truncate a file before they write it. That must not open every destination to every user.
         if rules.is_empty() && self.has_rules {
             return Err(
@@ -150,7 +177,12 @@ fn warn_about_unowned_subscriptions(network: &Network, broker: &Broker) {
         return;
     }
     let mut unowned = broker.durable_subscriptions();
-    unowned.retain(|it| !it.is_active && network.subscription_owner(&it.client_id, &it.name).is_none());
+    unowned.retain(|it| {
+        !it.is_active
+            && network
+                .subscription_owner(&it.client_id, &it.name)
+                .is_none()
+    });
     if let Some(first) = unowned.first() {
         tracing::warn!(
             count = unowned.len(),

@@ -9,7 +9,8 @@ use corriere_broker_journal::JournalOptions;
 use corriere_core::virtual_topics::VirtualTopics;
 
 use crate::config::{
-    DeadLetterConfig, EmbeddedBrokerConfig, ForwardConfig, FullPolicyConfig, PolicyConfig, VirtualTopicConfig,
+    DeadLetterConfig, EmbeddedBrokerConfig, ForwardConfig, FullPolicyConfig, PolicyConfig,
+    VirtualTopicConfig,
 };
 
 /// Journal segment lengths are rounded down to a multiple of this size.
@@ -21,7 +22,10 @@ pub(crate) fn local_journal(table: &EmbeddedBrokerConfig) -> Option<JournalOptio
     let configured = &table.data_directory.as_ref()?.value;
     // Use an absolute path so that logs and errors show the actual directory.
     let directory = std::path::absolute(configured).unwrap_or_else(|_| configured.clone());
-    Some(journal_options(table, &directory.join(table.subdirectory())))
+    Some(journal_options(
+        table,
+        &directory.join(table.subdirectory()),
+    ))
 }
 
 /// Returns the options for a journal in `directory`.
@@ -50,7 +54,9 @@ pub fn broker_settings(table: &EmbeddedBrokerConfig) -> BrokerConfig {
         temp_limit: table.temp_limit,
         send_timeout: table.send_timeout,
         idle_destination_timeout: Some(table.idle_destination_timeout).filter(|it| !it.is_zero()),
-        offline_subscription_timeout: table.offline_subscription_timeout.filter(|it| !it.is_zero()),
+        offline_subscription_timeout: table
+            .offline_subscription_timeout
+            .filter(|it| !it.is_zero()),
         prioritized_messages: table.prioritized_messages,
         redelivery: table.redelivery.clone(),
         dead_letter_strategy: dead_letters(table.dead_letter_strategy),
@@ -63,7 +69,11 @@ pub fn broker_settings(table: &EmbeddedBrokerConfig) -> BrokerConfig {
         policies: table.policies.values().map(policy).collect(),
         destinations: table.destinations.clone(),
         auto_create: table.auto_create,
-        forwards: table.forwards.iter().map(|(name, rule)| forward_rule(name, rule)).collect(),
+        forwards: table
+            .forwards
+            .iter()
+            .map(|(name, rule)| forward_rule(name, rule))
+            .collect(),
         virtual_topics: table.virtual_topics.values().map(virtual_topics).collect(),
         ..BrokerConfig::default()
     }

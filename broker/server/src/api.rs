@@ -25,7 +25,13 @@ const LONG_SILENCE_LIMIT: Duration = Duration::from_secs(300);
 pub(crate) struct Login {
     /// User name. The password is read from the `CORRIERE_PASSWORD` variable, or from the terminal. Without
     /// a user name, an access token is read from the `CORRIERE_TOKEN` variable.
-    #[arg(long, short, global = true, env = "CORRIERE_USER", help_heading = "Connection")]
+    #[arg(
+        long,
+        short,
+        global = true,
+        env = "CORRIERE_USER",
+        help_heading = "Connection"
+    )]
     user: Option<String>,
 }
 
@@ -33,10 +39,17 @@ impl Login {
     /// Returns the user name and password. The password cannot be passed as a command-line option, because
     /// other local users could see it in the process list.
     pub(crate) fn credentials(&self) -> Result<Option<(String, String)>> {
-        let Some(user) = &self.user else { return Ok(None) };
+        let Some(user) = &self.user else {
+            return Ok(None);
+        };
         let password = std::env::var("CORRIERE_PASSWORD").or_else(|_| {
-            ensure!(io::stderr().is_terminal(), "user `{user}` needs a password: set CORRIERE_PASSWORD");
-            Ok(rpassword::prompt_password(format!("Password for {user}: "))?)
+            ensure!(
+                io::stderr().is_terminal(),
+                "user `{user}` needs a password: set CORRIERE_PASSWORD"
+            );
+            Ok(rpassword::prompt_password(format!(
+                "Password for {user}: "
+            ))?)
         })?;
         Ok(Some((user.clone(), password)))
     }
@@ -61,7 +74,13 @@ pub(crate) struct Endpoint {
     )]
     admin: String,
     /// PEM file with the CA certificates to trust for HTTPS. Default: the standard public root CAs.
-    #[arg(long, global = true, env = "CORRIERE_CA", value_name = "FILE", help_heading = "Connection")]
+    #[arg(
+        long,
+        global = true,
+        env = "CORRIERE_CA",
+        value_name = "FILE",
+        help_heading = "Connection"
+    )]
     ca: Option<PathBuf>,
     /// PEM file with a client certificate and its private key, with which to log in over HTTPS.
     #[arg(
@@ -73,7 +92,12 @@ pub(crate) struct Endpoint {
     )]
     certificate: Option<PathBuf>,
     /// Fail if the broker is silent for this long. Default: 60, or 300 for operations that can take long.
-    #[arg(long, global = true, value_name = "SECONDS", help_heading = "Connection")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "SECONDS",
+        help_heading = "Connection"
+    )]
     admin_timeout: Option<NonZeroU32>,
     #[command(flatten)]
     login: Login,
@@ -81,22 +105,32 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     pub(crate) fn client(&self) -> Result<Api> {
-        let (scheme, address) = self.admin.split_once("://").unwrap_or(("http", &self.admin));
+        let (scheme, address) = self
+            .admin
+            .split_once("://")
+            .unwrap_or(("http", &self.admin));
         ensure!(
             matches!(scheme, "http" | "https") && !address.contains('@'),
             "invalid --admin URL: expected `http://HOST:PORT` or `https://HOST:PORT` without credentials"
         );
-        #[expect(deprecated, reason = "the broker also uses ring, which builds much faster than aws-lc")]
+        #[expect(
+            deprecated,
+            reason = "the broker also uses ring, which builds much faster than aws-lc"
+        )]
         let provider = rustls::crypto::ring::default_provider();
         let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider.into());
         if let Some(path) = &self.ca {
             tls = tls.root_certs(RootCerts::new_with_certs(&read_pem(path)?.0));
         }
         if let Some(path) = &self.certificate {
-            ensure!(scheme == "https", "--certificate requires an `https://` URL in --admin");
+            ensure!(
+                scheme == "https",
+                "--certificate requires an `https://` URL in --admin"
+            );
             let (chain, key) = read_pem(path)?;
-            let key =
-                key.with_context(|| format!("{} contains no unencrypted private key", path.display()))?;
+            let key = key.with_context(|| {
+                format!("{} contains no unencrypted private key", path.display())
+            })?;
             tls = tls.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
         }
         let config = Agent::config_builder()
@@ -104,15 +138,21 @@ impl Endpoint {
             .proxy(None)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .tls_config(tls.build());
-        let basic =
-            |(user, password)| format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")));
+        let basic = |(user, password)| {
+            format!(
+                "Basic {}",
+                BASE64_STANDARD.encode(format!("{user}:{password}"))
+            )
+        };
         let bearer = || Login::token().map(|token| format!("Bearer {token}"));
         Ok(Api {
             agent: config.build().into(),
             url: format!("{scheme}://{}", address.trim_end_matches('/')),
             authorization: self.login.credentials()?.map(basic).or_else(bearer),
             timeout: None,
-            silence_limit: self.admin_timeout.map(|seconds| Duration::from_secs(seconds.get().into())),
+            silence_limit: self
+                .admin_timeout
+                .map(|seconds| Duration::from_secs(seconds.get().into())),
         })
     }
 }
@@ -128,7 +168,11 @@ fn read_pem(path: &Path) -> Result<(Vec<Certificate<'static>>, Option<PrivateKey
             _ => {}
         }
     }
-    ensure!(!certificates.is_empty(), "{} contains no PEM certificate", path.display());
+    ensure!(
+        !certificates.is_empty(),
+        "{} contains no PEM certificate",
+        path.display()
+    );
     Ok((certificates, key))
 }
 
@@ -144,12 +188,18 @@ pub(crate) struct Api {
 impl Api {
     /// Limits the total duration of each request, including modifying ones.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
     }
 
     /// Applies [`SILENCE_LIMIT`] to modifying requests too, for operations that a working broker answers promptly.
     pub(crate) fn with_silence_limit(self) -> Self {
-        Self { silence_limit: self.silence_limit.or(Some(SILENCE_LIMIT)), ..self }
+        Self {
+            silence_limit: self.silence_limit.or(Some(SILENCE_LIMIT)),
+            ..self
+        }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -165,19 +215,42 @@ impl Api {
     }
 
     /// Sends a request and returns the body of a successful response. `path` is relative to `/api/v1/`.
-    pub(crate) fn request(&self, method: Method, path: &str, body: impl AsSendBody) -> Result<Body> {
-        let default = if method == Method::GET { SILENCE_LIMIT } else { LONG_SILENCE_LIMIT };
+    pub(crate) fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl AsSendBody,
+    ) -> Result<Body> {
+        let default = if method == Method::GET {
+            SILENCE_LIMIT
+        } else {
+            LONG_SILENCE_LIMIT
+        };
         let silence_limit = Some(self.silence_limit.or(self.timeout).unwrap_or(default));
-        let mut request = Request::builder().method(method).uri(format!("{}/api/v1/{path}", self.url));
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{}/api/v1/{path}", self.url));
         if let Some(authorization) = &self.authorization {
             request = request.header("Authorization", authorization);
         }
-        let request =
-            request.header("Content-Type", "application/json").body(body).context("invalid --admin URL")?;
-        let request = self.agent.configure_request(request).timeout_global(self.timeout);
-        let request = request.timeout_per_read(silence_limit).timeout_per_write(silence_limit).build();
+        let request = request
+            .header("Content-Type", "application/json")
+            .body(body)
+            .context("invalid --admin URL")?;
+        let request = self
+            .agent
+            .configure_request(request)
+            .timeout_global(self.timeout);
+        let request = request
+            .timeout_per_read(silence_limit)
+            .timeout_per_write(silence_limit)
+            .build();
         let response = self.agent.run(request).map_err(|error| {
-            let context = format!("no response from the admin API at {} ({})", self.url, advice(&error));
+            let context = format!(
+                "no response from the admin API at {} ({})",
+                self.url,
+                advice(&error)
+            );
             anyhow::Error::new(error).context(context)
         })?;
         let status = response.status();
@@ -231,12 +304,20 @@ pub(crate) fn encode(text: &str) -> String {
 
 /// Builds a query string from the parameters that have a value.
 pub(crate) fn query(parameters: &[(&str, Option<&str>)]) -> String {
-    let pairs = parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", encode((*value)?))));
+    let pairs = parameters
+        .iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", encode((*value)?))));
     pairs.collect::<Vec<_>>().join("&")
 }
 
 /// Returns the admin API path for the queue `name`. Accepts the name with or without the `queue://` prefix.
 pub(crate) fn queue_path(name: &str) -> Result<String> {
-    ensure!(!name.starts_with("topic://"), "`{name}` is a topic, but this command requires a queue");
-    Ok(format!("queues/{}", encode(name.strip_prefix("queue://").unwrap_or(name))))
+    ensure!(
+        !name.starts_with("topic://"),
+        "`{name}` is a topic, but this command requires a queue"
+    );
+    Ok(format!(
+        "queues/{}",
+        encode(name.strip_prefix("queue://").unwrap_or(name))
+    ))
 }

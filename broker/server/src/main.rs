@@ -18,8 +18,8 @@ use corriere::observability::LogWriter;
 use corriere_container::internal::LogWriterInternals;
 
 use crate::commands::{
-    Incomplete, backup, broker, destinations, export, messages, migrate, operations, perf, resources,
-    scheduled, status, store, transactions, user,
+    Incomplete, backup, broker, destinations, export, messages, migrate, operations, perf,
+    resources, scheduled, status, store, transactions, user,
 };
 use crate::terminal::Terminal;
 
@@ -105,7 +105,9 @@ fn main() -> ExitCode {
 }
 
 fn report(result: Result<()>, terminal: Terminal) -> ExitCode {
-    let Err(error) = result else { return ExitCode::SUCCESS };
+    let Err(error) = result else {
+        return ExitCode::SUCCESS;
+    };
     if !is_closed_output(&error) {
         terminal.report(&error);
     }
@@ -118,7 +120,10 @@ fn report(result: Result<()>, terminal: Terminal) -> ExitCode {
 
 /// Returns whether the reader of the output has left, as `head` does. Network errors have a context or another type.
 fn is_closed_output(error: &anyhow::Error) -> bool {
-    let outermost = error.chain().next().and_then(|error| error.downcast_ref::<io::Error>());
+    let outermost = error
+        .chain()
+        .next()
+        .and_then(|error| error.downcast_ref::<io::Error>());
     outermost.is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }
 

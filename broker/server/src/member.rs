@@ -43,7 +43,8 @@ impl Member {
 
     /// Returns the builder of an application whose broker stores its messages through this member.
     pub(crate) fn builder(self: &Arc<Self>, document: Document) -> ApplicationBuilder {
-        Application::from_document(document).extension_argument(Arc::clone(self) as Arc<dyn Cluster>)
+        Application::from_document(document)
+            .extension_argument(Arc::clone(self) as Arc<dyn Cluster>)
     }
 
     async fn serve(self: &Arc<Self>, server: &mut Server, document: &Document) -> Result<()> {
@@ -61,7 +62,9 @@ impl Member {
             app.stop().await;
             match failure {
                 None => return Ok(()),
-                Some(_) if has_term_ended => tracing::info!("waiting until this member leads again"),
+                Some(_) if has_term_ended => {
+                    tracing::info!("waiting until this member leads again")
+                }
                 Some(error) => bail!("the broker failed: {error}"),
             }
         }
@@ -72,7 +75,9 @@ impl Member {
     }
 
     fn store_has_failed(&self) -> bool {
-        self.store().as_ref().is_some_and(|store| store.has_failed())
+        self.store()
+            .as_ref()
+            .is_some_and(|store| store.has_failed())
     }
 }
 
@@ -81,11 +86,18 @@ impl Cluster for Member {
     fn state(&self) -> MemberState {
         let status = self.node.get().map(Node::status).unwrap_or_default();
         // The replication port would mislead an operator who looks for the admin API.
-        let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
+        let host = |address: &str| {
+            address
+                .rsplit_once(':')
+                .map_or(address, |(host, _)| host)
+                .to_owned()
+        };
         MemberState {
             is_leader: status.is_leader,
             has_leader: status.condition != Condition::NoLeader,
-            leader: status.leader().map(|leader| (leader.name.clone(), host(&leader.address))),
+            leader: status
+                .leader()
+                .map(|leader| (leader.name.clone(), host(&leader.address))),
             is_caught_up: status.condition >= Condition::Degraded,
             is_cluster_complete: status.condition == Condition::Complete,
             term: status.term,
@@ -96,7 +108,9 @@ impl Cluster for Member {
     }
 
     fn check(&self, settings: &ReplicationConfig) -> Result<(), String> {
-        options(settings).and_then(|options| options.validate()).map_err(|error| error.to_string())
+        options(settings)
+            .and_then(|options| options.validate())
+            .map_err(|error| error.to_string())
     }
 
     async fn lead(
@@ -107,8 +121,8 @@ impl Cluster for Member {
         let node = match self.node.get() {
             Some(node) => node,
             None => {
-                let started =
-                    options(settings).and_then(|options| Node::start(Arc::new(Disk), journal, options));
+                let started = options(settings)
+                    .and_then(|options| Node::start(Arc::new(Disk), journal, options));
                 let node = started.map_err(classify)?;
                 self.node.get_or_init(|| node)
             }
@@ -119,7 +133,11 @@ impl Cluster for Member {
     }
 
     fn members(&self) -> Vec<MemberInfo> {
-        let members = self.node.get().map(|node| node.status().members).unwrap_or_default();
+        let members = self
+            .node
+            .get()
+            .map(|node| node.status().members)
+            .unwrap_or_default();
         let describe = |it: corriere_broker_replication::MemberStatus| {
             let mut info = MemberInfo::default();
             info.name = it.name;
@@ -130,7 +148,9 @@ impl Cluster for Member {
             info.lag = it.lag;
             info.is_damaged = it.is_damaged;
             info.set_aside = it.set_aside;
-            info.certificate_expiry = it.certificate_expiry.map(|seconds| seconds.saturating_mul(1000));
+            info.certificate_expiry = it
+                .certificate_expiry
+                .map(|seconds| seconds.saturating_mul(1000));
             info
         };
         members.into_iter().map(describe).collect()
@@ -146,13 +166,23 @@ fn classify(error: Error) -> MemberError {
 
 fn options(settings: &ReplicationConfig) -> Result<Options, Error> {
     let Some(name) = &settings.node else {
-        return Err(Error::Options("set `node`, or pass --node, to name this member".to_owned()));
+        return Err(Error::Options(
+            "set `node`, or pass --node, to name this member".to_owned(),
+        ));
     };
-    let members = settings.members.iter().map(|member| member.parse()).collect::<Result<_, _>>()?;
+    let members = settings
+        .members
+        .iter()
+        .map(|member| member.parse())
+        .collect::<Result<_, _>>()?;
     let mut options = Options::new(name, members);
     options.listen.clone_from(&settings.listen);
     options.election_timeout = settings.election_timeout;
-    options.tls = tls(settings.certificate.clone(), settings.private_key.clone(), settings.ca.clone())?;
+    options.tls = tls(
+        settings.certificate.clone(),
+        settings.private_key.clone(),
+        settings.ca.clone(),
+    )?;
     Ok(options)
 }
 

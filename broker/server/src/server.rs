@@ -23,12 +23,17 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn new(terminal: Terminal) -> Result<Self> {
-        Ok(Self { terminal, signals: Signals::listen()? })
+        Ok(Self {
+            terminal,
+            signals: Signals::listen()?,
+        })
     }
 
     /// Runs one broker until Ctrl-C or SIGTERM, or until it fails.
     pub(crate) async fn run(&mut self, builder: ApplicationBuilder) -> Result<()> {
-        let Some(app) = self.start(builder).await? else { return Ok(()) };
+        let Some(app) = self.start(builder).await? else {
+            return Ok(());
+        };
         let broker = app.broker()?.clone();
         if self.serve(&app).await?.is_some() {
             tracing::error!("the broker failed; shutting down");
@@ -45,7 +50,10 @@ impl Server {
     }
 
     /// Starts a broker. Returns `None` if a signal arrives first.
-    pub(crate) async fn start(&mut self, builder: ApplicationBuilder) -> Result<Option<Application>> {
+    pub(crate) async fn start(
+        &mut self,
+        builder: ApplicationBuilder,
+    ) -> Result<Option<Application>> {
         tokio::select! {
             biased;
             signal = self.signals.next() => {
@@ -75,9 +83,20 @@ impl Server {
 /// Prints the URLs of `app`. A closed or blocked standard output does not stop the broker.
 fn announce(app: &Application, terminal: Terminal) {
     let (listen, admin) = (app.listen_urls(), app.admin_url());
-    let lines: Vec<_> = (listen.iter().map(|url| format!("Accepting clients on {url}")))
-        .chain(admin.iter().map(|url| format!("Web console and admin API on {url}")))
-        .collect();
-    let print = move || drop(terminal.print(&json!({ "listen": listen, "admin": admin }), lines.join("\n")));
+    let lines: Vec<_> = (listen
+        .iter()
+        .map(|url| format!("Accepting clients on {url}")))
+    .chain(
+        admin
+            .iter()
+            .map(|url| format!("Web console and admin API on {url}")),
+    )
+    .collect();
+    let print = move || {
+        drop(terminal.print(
+            &json!({ "listen": listen, "admin": admin }),
+            lines.join("\n"),
+        ))
+    };
     drop(std::thread::Builder::new().spawn(print));
 }

@@ -12,9 +12,13 @@ use crate::terminal::Terminal;
 /// Creates a temporary file in `directory`. From then on, Ctrl-C or SIGTERM removes the file, unless it has been
 /// renamed, and ends the program with exit code 2.
 pub(crate) fn temporary_file(directory: &Path, terminal: Terminal) -> io::Result<NamedTempFile> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     // The handlers come first, so that no signal can kill the process while the file exists.
-    let signal = runtime.block_on(async { termination_signal() }).map_err(io::Error::other)?;
+    let signal = runtime
+        .block_on(async { termination_signal() })
+        .map_err(io::Error::other)?;
     let file = NamedTempFile::new_in(directory)?;
     let path = file.path().to_owned();
     // The caller may be blocked on the network, so it cannot clean up itself.

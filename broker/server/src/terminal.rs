@@ -52,7 +52,10 @@ impl Terminal {
         if self.yes {
             return Ok(());
         }
-        ensure!(io::stdin().is_terminal(), "this command would {action}; pass --yes to confirm");
+        ensure!(
+            io::stdin().is_terminal(),
+            "this command would {action}; pass --yes to confirm"
+        );
         write!(io::stderr(), "This command will {action}. Continue? [y/N] ")?;
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;
@@ -65,8 +68,11 @@ impl Terminal {
 
     /// Prints a warning to standard error.
     pub(crate) fn warn(self, text: &str) {
-        let line =
-            if self.json { json!({ "warning": text }).to_string() } else { format!("warning: {text}") };
+        let line = if self.json {
+            json!({ "warning": text }).to_string()
+        } else {
+            format!("warning: {text}")
+        };
         _ = writeln!(io::stderr(), "{line}");
     }
 
@@ -78,14 +84,25 @@ impl Terminal {
                 text = format!("{text}: {cause}");
             }
         }
-        let line = if self.json { json!({ "error": text }).to_string() } else { format!("error: {text}") };
+        let line = if self.json {
+            json!({ "error": text }).to_string()
+        } else {
+            format!("error: {text}")
+        };
         _ = writeln!(io::stderr(), "{line}");
     }
 }
 
-pub(crate) fn format_table<T>(items: &[T], header: &[&str], row: impl Fn(&T) -> Vec<String>) -> String {
+pub(crate) fn format_table<T>(
+    items: &[T],
+    header: &[&str],
+    row: impl Fn(&T) -> Vec<String>,
+) -> String {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header.to_vec()).add_rows(items.iter().map(row));
+    table
+        .load_style(presets::NOTHING)
+        .set_header(header.to_vec())
+        .add_rows(items.iter().map(row));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
@@ -96,7 +113,10 @@ pub(crate) fn format_table<T>(items: &[T], header: &[&str], row: impl Fn(&T) -> 
 /// `total` is `None`. Nothing is shown if standard error is not a terminal.
 pub(crate) fn progress(activity: &'static str, total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
-        Some(total) => (ProgressBar::new(total), "{msg} {wide_bar} {percent}% ({eta} left)"),
+        Some(total) => (
+            ProgressBar::new(total),
+            "{msg} {wide_bar} {percent}% ({eta} left)",
+        ),
         None => (ProgressBar::new_spinner(), "{spinner} {msg} ({elapsed})"),
     };
     bar.set_style(ProgressStyle::with_template(template).expect("the template is valid"));

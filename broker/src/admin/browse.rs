@@ -11,7 +11,9 @@ use corriere_core::{Message, Value};
 use easy_ext::ext;
 use tokio::sync::oneshot;
 
-use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};
+use crate::machine::{
+    AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job,
+};
 use crate::runtime::BrokerRuntime;
 use crate::status::MessageState;
 
@@ -59,7 +61,9 @@ impl PendingMessage {
             if let (Some(guard), Some(owner)) = (runtime.schedule_guard(), job::owner(&message))
                 && !guard.permits(owner, target)
             {
-                listing.properties_mut_unchecked().set_unchecked(SUSPENDED, Value::Boolean(true));
+                listing
+                    .properties_mut_unchecked()
+                    .set_unchecked(SUSPENDED, Value::Boolean(true));
             }
             return Self {
                 message: Arc::new(listing),
@@ -83,7 +87,11 @@ impl QueueCursor {
         Self::at(runtime, source, cursor)
     }
 
-    pub(super) fn at(runtime: Arc<BrokerRuntime>, source: Recipient, cursor: Option<BrowseCursor>) -> Self {
+    pub(super) fn at(
+        runtime: Arc<BrokerRuntime>,
+        source: Recipient,
+        cursor: Option<BrowseCursor>,
+    ) -> Self {
         Self {
             runtime,
             source,
@@ -96,7 +104,11 @@ impl QueueCursor {
     }
 
     /// Creates a cursor over the scheduled messages that have one of the job `ids`, and possibly a few others.
-    pub(super) fn over_jobs(runtime: Arc<BrokerRuntime>, source: Recipient, ids: &HashSet<String>) -> Self {
+    pub(super) fn over_jobs(
+        runtime: Arc<BrokerRuntime>,
+        source: Recipient,
+        ids: &HashSet<String>,
+    ) -> Self {
         Self {
             job_keys: ids.iter().map(|id| job::key(id)).collect(),
             last_job: runtime.query(Machine::last_stored_id),
@@ -110,7 +122,8 @@ impl QueueCursor {
     /// Call this method once the cursor is exhausted, to check whether any messages were missed.
     #[must_use]
     pub fn unreachable(&self) -> u64 {
-        self.runtime.query(|machine| machine.unreachable(&self.source))
+        self.runtime
+            .query(|machine| machine.unreachable(&self.source))
     }
 
     /// Returns the next message, or `None` at the end of the queue.
@@ -122,7 +135,9 @@ impl QueueCursor {
     pub async fn next(&mut self) -> Option<Result<Arc<Message>, ProviderError>> {
         Some(match self.next_with_state().await? {
             Ok(pending) => Ok(pending.message),
-            Err(error) => Err(ProviderError::Store { reason: error.to_string() }),
+            Err(error) => Err(ProviderError::Store {
+                reason: error.to_string(),
+            }),
         })
     }
 
@@ -130,8 +145,16 @@ impl QueueCursor {
     /// indexed since the restart, advances the indexing instead.
     async fn fetch_jobs(&mut self, key: u32) {
         tokio::task::coop::consume_budget().await;
-        let Some(candidates) = self.runtime.query(|machine| machine.find_jobs(&self.source, key)) else {
-            if self.runtime.run_admin_request(AdminRequest::IndexJobs(self.source.clone())).await.is_err() {
+        let Some(candidates) = self
+            .runtime
+            .query(|machine| machine.find_jobs(&self.source, key))
+        else {
+            if self
+                .runtime
+                .run_admin_request(AdminRequest::IndexJobs(self.source.clone()))
+                .await
+                .is_err()
+            {
                 self.job_keys.clear();
                 self.loaded.push_back(Err(StoreError::Closed));
             }
@@ -143,9 +166,12 @@ impl QueueCursor {
                 JobCandidate::Resident(entry) => entries.push_back(entry),
                 JobCandidate::Unloaded(range, job) => {
                     let (sender, receiver) = oneshot::channel();
-                    self.runtime.scan(range, Box::new(move |result| drop(sender.send(result))));
+                    self.runtime
+                        .scan(range, Box::new(move |result| drop(sender.send(result))));
                     match receiver.await.unwrap_or(Err(StoreError::Closed)) {
-                        Ok(listed) => entries.extend(listed.iter().map(|metadata| job.browsed(metadata))),
+                        Ok(listed) => {
+                            entries.extend(listed.iter().map(|metadata| job.browsed(metadata)))
+                        }
                         Err(error) => self.loaded.push_back(Err(error)),
                     }
                 }
@@ -159,7 +185,9 @@ impl QueueCursor {
     /// Fetches the next page of entries into `self.entries`. Returns `None` at the end of the queue.
     async fn fetch_page(&mut self) -> Option<()> {
         let cursor = self.cursor?;
-        let fetched = self.runtime.query(|machine| machine.browse(&self.source, cursor, PAGE_SIZE));
+        let fetched = self
+            .runtime
+            .query(|machine| machine.browse(&self.source, cursor, PAGE_SIZE));
         let (entries, next) = fetched?;
         self.entries = entries.into();
         self.cursor = Some(next);
@@ -187,16 +215,18 @@ impl QueueCursor {
         let count = ids.len();
         let (sender, receiver) = oneshot::channel();
         // The send only fails if the caller dropped the future.
-        self.runtime.load(ids, Box::new(move |messages| drop(sender.send(messages))));
+        self.runtime
+            .load(ids, Box::new(move |messages| drop(sender.send(messages))));
         let messages = receiver.await.unwrap_or_else(|_| {
             self.loaded.push_back(Err(StoreError::Closed));
             Vec::new()
         });
         // The store returns results in request order.
         let results = self.entries.drain(..count).zip(messages);
-        let results =
-            results.map(|(entry, (_, outcome))| Ok(PendingMessage::new(&entry, outcome?, &self.runtime)));
-        self.loaded.extend(results.filter(|outcome| !matches!(outcome, Err(StoreError::NotFound { .. }))));
+        let results = results
+            .map(|(entry, (_, outcome))| Ok(PendingMessage::new(&entry, outcome?, &self.runtime)));
+        self.loaded
+            .extend(results.filter(|outcome| !matches!(outcome, Err(StoreError::NotFound { .. }))));
     }
 }
 
@@ -209,7 +239,8 @@ pub impl QueueCursor {
     ///
     /// Returns `None` if the broker has stopped.
     fn token_after(&self, message: &PendingMessage) -> Option<String> {
-        self.cursor.map(|cursor| cursor.token_after(message.location))
+        self.cursor
+            .map(|cursor| cursor.token_after(message.location))
     }
 
     /// Like [`QueueCursor::next`], but also returns the message's delivery state.
@@ -221,8 +252,17 @@ pub impl QueueCursor {
                 return Some(loaded);
             }
             match self.entries.front() {
-                Some(entry @ BrowsedMessage { body: Some(message), .. }) => {
-                    let found = Ok(PendingMessage::new(entry, Arc::clone(message), &self.runtime));
+                Some(
+                    entry @ BrowsedMessage {
+                        body: Some(message),
+                        ..
+                    },
+                ) => {
+                    let found = Ok(PendingMessage::new(
+                        entry,
+                        Arc::clone(message),
+                        &self.runtime,
+                    ));
                     self.entries.pop_front();
                     return Some(found);
                 }

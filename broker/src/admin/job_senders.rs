@@ -15,14 +15,22 @@ use crate::runtime::BrokerRuntime;
 
 /// Starts the task if `options` belong to the first connection that has quotas.
 pub(crate) fn charge_once(runtime: &Arc<BrokerRuntime>, options: &ConnectOptions) {
-    if let Some(ledger) = options.peer.as_ref().and_then(|peer| peer.account.as_ref()?.ledger()) {
-        runtime.job_senders.call_once(|| runtime.spawn(charge(Arc::clone(runtime), ledger.clone())));
+    if let Some(ledger) = options
+        .peer
+        .as_ref()
+        .and_then(|peer| peer.account.as_ref()?.ledger())
+    {
+        runtime
+            .job_senders
+            .call_once(|| runtime.spawn(charge(Arc::clone(runtime), ledger.clone())));
     }
 }
 
 async fn charge(runtime: Arc<BrokerRuntime>, ledger: Ledger) {
     for (target, _) in runtime.query(Machine::schedules) {
-        let Ok(jobs) = QueueAdmin::scheduled(Arc::clone(&runtime), target) else { continue };
+        let Ok(jobs) = QueueAdmin::scheduled(Arc::clone(&runtime), target) else {
+            continue;
+        };
         let mut cursor = jobs.browse();
         while let Some(job) = cursor.next_with_state().await {
             if runtime.is_stopped() {

@@ -70,12 +70,30 @@ pub fn all(_: &Message) -> bool {
 }
 
 impl QueueAdmin {
-    pub(crate) fn new(runtime: Arc<BrokerRuntime>, source: Recipient, destination: Destination) -> Self {
-        Self { runtime, source, destination, limit: u64::MAX, ids: None, payer: None }
+    pub(crate) fn new(
+        runtime: Arc<BrokerRuntime>,
+        source: Recipient,
+        destination: Destination,
+    ) -> Self {
+        Self {
+            runtime,
+            source,
+            destination,
+            limit: u64::MAX,
+            ids: None,
+            payer: None,
+        }
     }
 
-    pub(crate) fn scheduled(runtime: Arc<BrokerRuntime>, target: Destination) -> Result<Self, ProviderError> {
-        Ok(Self::new(runtime, reserved_names::job_queue(&target)?.into(), target))
+    pub(crate) fn scheduled(
+        runtime: Arc<BrokerRuntime>,
+        target: Destination,
+    ) -> Result<Self, ProviderError> {
+        Ok(Self::new(
+            runtime,
+            reserved_names::job_queue(&target)?.into(),
+            target,
+        ))
     }
 
     /// Returns a handle whose operations stop after `limit` messages have matched the filter.
@@ -91,7 +109,10 @@ impl QueueAdmin {
     /// [`QueueAdmin::with_limit`] to stop the operation as soon as it has found the last match.
     #[must_use]
     pub fn with_ids(self, ids: impl IntoIterator<Item = String>) -> Self {
-        Self { ids: Some(ids.into_iter().collect()), ..self }
+        Self {
+            ids: Some(ids.into_iter().collect()),
+            ..self
+        }
     }
 
     /// Returns the `Destination` that identifies this queue, or the topic of a durable subscription.
@@ -103,14 +124,18 @@ impl QueueAdmin {
     /// Returns the queue's statistics since broker startup.
     #[must_use]
     pub fn counts(&self) -> DestinationStats {
-        self.runtime.query(|machine| machine.queue_stats(&self.source)).0
+        self.runtime
+            .query(|machine| machine.queue_stats(&self.source))
+            .0
     }
 
     /// Returns the queue's lifetime statistics, which cover all persistent messages since the store was
     /// created.
     #[must_use]
     pub fn totals(&self) -> LifetimeStats {
-        self.runtime.query(|machine| machine.queue_stats(&self.source)).1
+        self.runtime
+            .query(|machine| machine.queue_stats(&self.source))
+            .1
     }
 
     /// Returns a cursor that reads the pending messages without consuming them.
@@ -124,7 +149,11 @@ impl QueueAdmin {
     #[must_use]
     pub fn browse_from(&self, token: &str) -> Option<QueueCursor> {
         let cursor = BrowseCursor::from_token(token)?;
-        Some(QueueCursor::at(Arc::clone(&self.runtime), self.source.clone(), Some(cursor)))
+        Some(QueueCursor::at(
+            Arc::clone(&self.runtime),
+            self.source.clone(),
+            Some(cursor),
+        ))
     }
 
     /// Appends `messages` to the queue in order, keeping their ids, timestamps and properties.
@@ -139,7 +168,13 @@ impl QueueAdmin {
     /// Fails without importing anything if a message has no id. Also fails for the same reasons as
     /// [`QueueAdmin::purge`].
     pub async fn import(&self, messages: Vec<Message>) -> Result<usize, QueueError> {
-        self.import_with_ids(messages.into_iter().map(|message| (message, None)).collect()).await
+        self.import_with_ids(
+            messages
+                .into_iter()
+                .map(|message| (message, None))
+                .collect(),
+        )
+        .await
     }
 
     /// Removes the messages that match `filter`.
@@ -147,7 +182,10 @@ impl QueueAdmin {
     /// # Errors
     /// Returns [`QueueError::Broker`] if the broker or its store stops. The operation may have been partly
     /// applied.
-    pub async fn purge(&self, filter: impl Fn(&Message) -> bool) -> Result<OperationCounts, QueueError> {
+    pub async fn purge(
+        &self,
+        filter: impl Fn(&Message) -> bool,
+    ) -> Result<OperationCounts, QueueError> {
         self.apply(AdminAction::Purge, filter).await
     }
 
@@ -164,7 +202,10 @@ impl QueueAdmin {
     ///
     /// # Errors
     /// See [`QueueAdmin::purge`].
-    pub async fn retry(&self, filter: impl Fn(&Message) -> bool) -> Result<OperationCounts, QueueError> {
+    pub async fn retry(
+        &self,
+        filter: impl Fn(&Message) -> bool,
+    ) -> Result<OperationCounts, QueueError> {
         self.apply(AdminAction::Retry, filter).await
     }
 
@@ -180,7 +221,8 @@ impl QueueAdmin {
         destination: &Destination,
         filter: impl Fn(&Message) -> bool,
     ) -> Result<OperationCounts, QueueError> {
-        self.apply(AdminAction::Move(destination.clone()), filter).await
+        self.apply(AdminAction::Move(destination.clone()), filter)
+            .await
     }
 
     /// Copies the messages that match `filter` to another queue or topic.
@@ -196,7 +238,8 @@ impl QueueAdmin {
         destination: &Destination,
         filter: impl Fn(&Message) -> bool,
     ) -> Result<OperationCounts, QueueError> {
-        self.apply(AdminAction::Copy(destination.clone()), filter).await
+        self.apply(AdminAction::Copy(destination.clone()), filter)
+            .await
     }
 
     /// Stops dispatching the queue's messages until [`QueueAdmin::resume`] is called.
@@ -225,7 +268,9 @@ impl QueueAdmin {
             Recipient::Queue(queue) => queue,
             Recipient::Subscription(_) => &self.destination,
         };
-        self.runtime.run_admin_request(AdminRequest::SetPaused(queue.clone(), is_paused)).await?;
+        self.runtime
+            .run_admin_request(AdminRequest::SetPaused(queue.clone(), is_paused))
+            .await?;
         Ok(())
     }
 
@@ -235,7 +280,8 @@ impl QueueAdmin {
     /// A value of 0 is treated as 1. If the value is lowered, consumers keep the messages that they have
     /// already prefetched. The setting is not persisted, and it does not apply to durable subscriptions.
     pub fn set_prefetch(&self, prefetch: u32) {
-        self.runtime.set_prefetch(self.destination.clone(), prefetch);
+        self.runtime
+            .set_prefetch(self.destination.clone(), prefetch);
     }
 
     async fn apply(
@@ -257,7 +303,9 @@ impl QueueAdmin {
     }
 
     fn has_selected_id(&self, message: &Message) -> bool {
-        self.ids.as_ref().is_none_or(|ids| job::id(message).is_some_and(|id| ids.contains(&id)))
+        self.ids
+            .as_ref()
+            .is_none_or(|ids| job::id(message).is_some_and(|id| ids.contains(&id)))
     }
 
     pub(super) async fn apply_from(
@@ -273,7 +321,9 @@ impl QueueAdmin {
             let (mut messages, mut bytes) = (Vec::new(), 0);
             while !exhausted && messages.len() < MAX_BATCH_MESSAGES && bytes < MAX_BATCH_BYTES {
                 match cursor.next_with_state().await {
-                    Some(Ok(PendingMessage { location, message, .. })) => {
+                    Some(Ok(PendingMessage {
+                        location, message, ..
+                    })) => {
                         if self.has_selected_id(&message) && filter(&message) {
                             bytes += message.size();
                             messages.push((location, message));
@@ -286,8 +336,10 @@ impl QueueAdmin {
             }
 
             if let (AdminAction::Retry, Some(payer)) = (&action, &self.payer) {
-                let mut origins: LookupSet<_> =
-                    messages.iter().filter_map(|(_, it)| it.original_destination()).collect();
+                let mut origins: LookupSet<_> = messages
+                    .iter()
+                    .filter_map(|(_, it)| it.original_destination())
+                    .collect();
                 origins.retain(|origin| !reserved_names::is_internal(origin));
                 for origin in origins {
                     self.runtime
@@ -297,9 +349,17 @@ impl QueueAdmin {
             }
 
             if !messages.is_empty() {
-                let operation =
-                    MessageOperation { source: self.source.clone(), action: action.clone(), messages };
-                outcome.add(&self.runtime.run_admin_request(AdminRequest::Apply(operation)).await?);
+                let operation = MessageOperation {
+                    source: self.source.clone(),
+                    action: action.clone(),
+                    messages,
+                };
+                outcome.add(
+                    &self
+                        .runtime
+                        .run_admin_request(AdminRequest::Apply(operation))
+                        .await?,
+                );
             }
         }
 
@@ -318,14 +378,22 @@ pub impl QueueAdmin {
 
     /// Like [`QueueAdmin::import`], but skips a message if its duplicate id has been imported into this queue
     /// before. A skipped message counts as imported.
-    async fn import_with_ids(&self, messages: Vec<(Message, Option<Arc<str>>)>) -> Result<usize, QueueError> {
+    async fn import_with_ids(
+        &self,
+        messages: Vec<(Message, Option<Arc<str>>)>,
+    ) -> Result<usize, QueueError> {
         let mut prepared = Vec::with_capacity(messages.len());
         for (mut message, duplicate_id) in messages {
             if message.headers().message_id.is_none() {
                 return Err(QueueError::NoMessageId);
             }
             // The messages of a wildcard subscription keep the topic to which they were published.
-            if !message.headers().destination.as_ref().is_some_and(|it| self.destination.includes(it)) {
+            if !message
+                .headers()
+                .destination
+                .as_ref()
+                .is_some_and(|it| self.destination.includes(it))
+            {
                 message.headers_mut().destination = Some(self.destination.clone());
             }
             message.headers_mut().delivery_count = 0;

@@ -26,8 +26,15 @@ pub(crate) async fn load(
             Some((stored, None)) => stored,
         };
         let (sender, receiver) = oneshot::channel();
-        runtime.load(vec![stored], Box::new(move |messages| drop(sender.send(messages))));
-        let (_, outcome) = receiver.await.unwrap_or_default().pop().ok_or(StoreError::Closed)?;
+        runtime.load(
+            vec![stored],
+            Box::new(move |messages| drop(sender.send(messages))),
+        );
+        let (_, outcome) = receiver
+            .await
+            .unwrap_or_default()
+            .pop()
+            .ok_or(StoreError::Closed)?;
         match outcome {
             // The store has replaced the message, and the broker is about to learn that.
             Err(StoreError::NotFound { .. }) if retries < MAX_RETRIES => retries += 1,

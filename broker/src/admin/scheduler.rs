@@ -22,11 +22,19 @@ pub(crate) fn submit_scheduler_request(
     request: SchedulerRequest,
     message: &Message,
 ) -> Result<Receipt, ProviderError> {
-    let job_id = if let SchedulerAction::Remove(id) = &request.action { Some(id) } else { None };
+    let job_id = if let SchedulerAction::Remove(id) = &request.action {
+        Some(id)
+    } else {
+        None
+    };
     let targets = match (&request.destination, job_id) {
         (Some(destination), _) => vec![destination.clone()],
         (None, Some(id)) => runtime.query(|machine| machine.job_targets(job::key(id))),
-        (None, None) => runtime.query(Machine::schedules).into_iter().map(|(target, _)| target).collect(),
+        (None, None) => runtime
+            .query(Machine::schedules)
+            .into_iter()
+            .map(|(target, _)| target)
+            .collect(),
     };
     // The cursors are created now, so that the request does not affect the client's later sends.
     let open = |target| {
@@ -36,18 +44,36 @@ pub(crate) fn submit_scheduler_request(
         }
         Ok((jobs.candidates(), jobs))
     };
-    let queues = targets.into_iter().map(open).collect::<Result<Vec<_>, ProviderError>>()?;
-    let id = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+    let queues = targets
+        .into_iter()
+        .map(open)
+        .collect::<Result<Vec<_>, ProviderError>>()?;
+    let id = message
+        .headers()
+        .message_id
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let (broker, (confirmer, receipt)) = (Arc::clone(runtime), Receipt::pending());
     runtime.spawn(async move {
         let result = match &request.action {
-            SchedulerAction::Browse(reply_to) => browse(broker, queues, &request, reply_to, id.into()).await,
-            SchedulerAction::Remove(_) | SchedulerAction::RemoveAll => remove(queues, &request).await,
+            SchedulerAction::Browse(reply_to) => {
+                browse(broker, queues, &request, reply_to, id.into()).await
+            }
+            SchedulerAction::Remove(_) | SchedulerAction::RemoveAll => {
+                remove(queues, &request).await
+            }
         };
-        confirmer.confirm(result.map(|()| Confirmation::Done).map_err(|error| match error {
-            QueueError::Broker(error) => error,
-            other => ProviderError::Store { reason: other.to_string() },
-        }));
+        confirmer.confirm(
+            result
+                .map(|()| Confirmation::Done)
+                .map_err(|error| match error {
+                    QueueError::Broker(error) => error,
+                    other => ProviderError::Store {
+                        reason: other.to_string(),
+                    },
+                }),
+        );
     });
     Ok(receipt)
 }
@@ -58,7 +84,11 @@ async fn remove(
 ) -> Result<(), QueueError> {
     let mut counts = OperationCounts::default();
     for (cursor, jobs) in queues {
-        counts.add(&jobs.apply_from(cursor, AdminAction::Purge, |it| request.selects(it)).await?);
+        counts.add(
+            &jobs
+                .apply_from(cursor, AdminAction::Purge, |it| request.selects(it))
+                .await?,
+        );
     }
     let is_by_id = matches!(request.action, SchedulerAction::Remove(_));
     if is_by_id && counts.done > 0 {
@@ -91,7 +121,12 @@ async fn browse(
             }
             sequence += 1;
             let mut reply = Arc::unwrap_or_clone(listed);
-            if let Some(target) = reply.headers().destination.as_ref().map(ToString::to_string) {
+            if let Some(target) = reply
+                .headers()
+                .destination
+                .as_ref()
+                .map(ToString::to_string)
+            {
                 // OpenWire transmits this property as the original destination, in which ActiveMQ reports the target.
                 reply
                     .properties_mut_unchecked()

@@ -39,11 +39,19 @@ impl Terms {
     /// Returns the terms for a store that has `reserve` bytes left. The store enforces its limit itself.
     pub(crate) fn for_store(reserve: u64) -> Self {
         let share = (reserve / STORE_SHARES).min(MAX_STORE_SHARE_BYTES);
-        Self { limit: u64::MAX, share, unnamed_share: share }
+        Self {
+            limit: u64::MAX,
+            share,
+            unnamed_share: share,
+        }
     }
 
     pub(crate) fn share_of(self, user: &str) -> u64 {
-        if user.is_empty() { self.unnamed_share } else { self.share }
+        if user.is_empty() {
+            self.unnamed_share
+        } else {
+            self.share
+        }
     }
 }
 
@@ -55,7 +63,10 @@ struct Balances {
 
 impl SpaceAccount {
     pub(crate) fn new(terms: Terms) -> Self {
-        Self { terms: Some(terms), ..Self::default() }
+        Self {
+            terms: Some(terms),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn set_terms(&mut self, terms: Option<Terms>) {
@@ -73,7 +84,9 @@ impl SpaceAccount {
 
     /// Returns how many more bytes `user` may take, which is `u64::MAX` while the resource is not divided.
     pub(crate) fn remaining(&self, user: &str) -> u64 {
-        let Some(terms) = self.terms else { return u64::MAX };
+        let Some(terms) = self.terms else {
+            return u64::MAX;
+        };
         let own = terms.share_of(user).saturating_sub(self.used(user));
         own.min(terms.limit.saturating_sub(self.balances.lock().total))
     }
@@ -83,7 +96,11 @@ impl SpaceAccount {
         let mut balances = self.balances.lock();
         *balances.by_user.entry(Arc::clone(user)).or_default() += bytes;
         balances.total += bytes;
-        Arc::new(Debit { balances: Arc::clone(&self.balances), user: Arc::clone(user), bytes })
+        Arc::new(Debit {
+            balances: Arc::clone(&self.balances),
+            user: Arc::clone(user),
+            bytes,
+        })
     }
 }
 

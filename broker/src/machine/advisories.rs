@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use corriere_core::advisory::{
-    self, Advisory, AdvisoryTopic, CONNECTION_TOPIC, ConsumerDetails, TOPIC_PREFIX, is_advisory_topic,
+    self, Advisory, AdvisoryTopic, CONNECTION_TOPIC, ConsumerDetails, TOPIC_PREFIX,
+    is_advisory_topic,
 };
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::{
@@ -17,7 +18,8 @@ use corriere_core::internal::{
 };
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{
-    Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Selector, SessionId, Timestamp,
+    Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Selector, SessionId,
+    Timestamp,
 };
 
 use super::errors::invalid_destination;
@@ -49,8 +51,13 @@ pub(crate) fn subscribed_topics(subscribe: &Subscribe) -> impl Iterator<Item = D
 pub(crate) fn check_subscription(subscribe: &Subscribe) -> Result<(), ProviderError> {
     for topic in subscribed_topics(subscribe) {
         let name = topic.name().strip_prefix(TOPIC_PREFIX).unwrap_or_default();
-        if !SUPPORTED.contains(&name.split('.').next().unwrap_or_default()) || name == "Producer.Anonymous" {
-            let reason = format!("the broker publishes only these advisories: {}", SUPPORTED.join(", "));
+        if !SUPPORTED.contains(&name.split('.').next().unwrap_or_default())
+            || name == "Producer.Anonymous"
+        {
+            let reason = format!(
+                "the broker publishes only these advisories: {}",
+                SUPPORTED.join(", ")
+            );
             return Err(invalid_destination(&topic, reason));
         }
         if subscribe.kind.name().is_some() {
@@ -83,17 +90,36 @@ pub(crate) struct Notice {
 impl Notice {
     /// Creates an advisory about the destination `subject`. Returns `None` if `subject` is itself an advisory
     /// topic, or if its name is too long to be part of an advisory topic's name.
-    pub(crate) fn new(family: AdvisoryTopic, subject: &Destination, advisory: Advisory) -> Option<Self> {
-        let topic = family.of(subject).ok().filter(|_| !is_advisory_topic(subject))?;
-        Some(Self { topic, advisory, count: None })
+    pub(crate) fn new(
+        family: AdvisoryTopic,
+        subject: &Destination,
+        advisory: Advisory,
+    ) -> Option<Self> {
+        let topic = family
+            .of(subject)
+            .ok()
+            .filter(|_| !is_advisory_topic(subject))?;
+        Some(Self {
+            topic,
+            advisory,
+            count: None,
+        })
     }
 
     pub(crate) fn connection(advisory: Advisory) -> Option<Self> {
-        Some(Self { topic: Destination::topic(CONNECTION_TOPIC).ok()?, advisory, count: None })
+        Some(Self {
+            topic: Destination::topic(CONNECTION_TOPIC).ok()?,
+            advisory,
+            count: None,
+        })
     }
 
     pub(crate) fn destination(subject: &Destination, exists: bool) -> Option<Self> {
-        let event = if exists { Advisory::DestinationCreated } else { Advisory::DestinationDeleted };
+        let event = if exists {
+            Advisory::DestinationCreated
+        } else {
+            Advisory::DestinationDeleted
+        };
         Self::new(AdvisoryTopic::Destination, subject, event(subject.clone()))
             .filter(|_| subject.is_physical())
     }
@@ -102,7 +128,10 @@ impl Notice {
     /// or removed. A subscriber that tracks the broker's state must not miss such an advisory.
     pub(crate) fn is_state_change(&self) -> bool {
         use Advisory::{DeadLettered, Expired, Full, SlowConsumer};
-        !matches!(self.advisory, Expired { .. } | DeadLettered { .. } | SlowConsumer(_) | Full { .. })
+        !matches!(
+            self.advisory,
+            Expired { .. } | DeadLettered { .. } | SlowConsumer(_) | Full { .. }
+        )
     }
 
     fn to_message(&self, id: MessageId, now: Timestamp) -> Message {
@@ -113,9 +142,12 @@ impl Notice {
         headers.message_id = Some(id);
         headers.message_type = Some(advisory::MESSAGE_TYPE.into());
         headers.timestamp = now;
-        self.advisory.write_properties(message.properties_mut_unchecked());
+        self.advisory
+            .write_properties(message.properties_mut_unchecked());
         if let Some((name, count)) = self.count {
-            message.properties_mut_unchecked().set_unchecked(name, count.into());
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, count.into());
         }
         message
     }
@@ -149,7 +181,11 @@ impl EndpointKey {
 }
 
 impl Endpoint {
-    pub(crate) fn new(connection_id: ConnectionId, session: SessionId, destination: Destination) -> Self {
+    pub(crate) fn new(
+        connection_id: ConnectionId,
+        session: SessionId,
+        destination: Destination,
+    ) -> Self {
         Self {
             connection_id,
             session,
@@ -171,7 +207,10 @@ impl Endpoint {
             self.connection_id.as_str().into(),
             self.destination.clone(),
         );
-        details.selector = self.selector.as_ref().map(|selector| selector.as_str().into());
+        details.selector = self
+            .selector
+            .as_ref()
+            .map(|selector| selector.as_str().into());
         details.client_id = self.client_id.clone();
         details.subscription_name = self.subscription_name.clone();
         details.priority = self.priority;
@@ -217,16 +256,22 @@ impl Advisories {
 
     pub(crate) fn open(&mut self, key: EndpointKey, endpoint: Endpoint) {
         for member in endpoint.destination.members() {
-            *self.counts.entry((key.count_property(), member)).or_default() += 1;
+            *self
+                .counts
+                .entry((key.count_property(), member))
+                .or_default() += 1;
         }
-        self.pending.extend(self.endpoint_notices(key, &endpoint, true));
+        self.pending
+            .extend(self.endpoint_notices(key, &endpoint, true));
         self.endpoints.insert(key, endpoint);
     }
 
     /// Queues the advisories that announce a closed consumer or producer. Does nothing if `key` is not
     /// registered as open.
     pub(crate) fn close(&mut self, key: EndpointKey) {
-        let Some(endpoint) = self.endpoints.remove(&key) else { return };
+        let Some(endpoint) = self.endpoints.remove(&key) else {
+            return;
+        };
         if let EndpointKey::Consumer(consumer) = key {
             self.subscribers.remove(&consumer);
         }
@@ -236,39 +281,67 @@ impl Advisories {
                 self.counts.insert(counter, count - 1);
             }
         }
-        self.pending.extend(self.endpoint_notices(key, &endpoint, false));
+        self.pending
+            .extend(self.endpoint_notices(key, &endpoint, false));
     }
 
     /// Returns the advisories that tell a new subscriber which consumers and producers are already open.
     pub(crate) fn existing_endpoints(&self) -> impl Iterator<Item = Notice> {
-        self.endpoints.iter().flat_map(|(key, endpoint)| self.endpoint_notices(*key, endpoint, true))
+        self.endpoints
+            .iter()
+            .flat_map(|(key, endpoint)| self.endpoint_notices(*key, endpoint, true))
     }
 
     /// Returns the advisories that announce that a consumer or producer has opened (`is_open`) or closed. A
     /// composite destination yields one advisory per member.
-    fn endpoint_notices(&self, key: EndpointKey, endpoint: &Endpoint, is_open: bool) -> Vec<Notice> {
+    fn endpoint_notices(
+        &self,
+        key: EndpointKey,
+        endpoint: &Endpoint,
+        is_open: bool,
+    ) -> Vec<Notice> {
         if !self.has_subscribers() {
             return Vec::new();
         }
         let (family, advisory) = match key {
-            EndpointKey::Consumer(key) if is_open => {
-                (AdvisoryTopic::Consumer, Advisory::ConsumerOpened(endpoint.consumer_details(key)))
-            }
-            EndpointKey::Consumer((_, id)) => {
-                (AdvisoryTopic::Consumer, Advisory::ConsumerClosed { id: endpoint.id(id.0) })
-            }
+            EndpointKey::Consumer(key) if is_open => (
+                AdvisoryTopic::Consumer,
+                Advisory::ConsumerOpened(endpoint.consumer_details(key)),
+            ),
+            EndpointKey::Consumer((_, id)) => (
+                AdvisoryTopic::Consumer,
+                Advisory::ConsumerClosed {
+                    id: endpoint.id(id.0),
+                },
+            ),
             EndpointKey::Producer((_, id)) if is_open => {
                 let destination = endpoint.destination.clone();
-                (AdvisoryTopic::Producer, Advisory::ProducerOpened { id: endpoint.id(id.0), destination })
+                (
+                    AdvisoryTopic::Producer,
+                    Advisory::ProducerOpened {
+                        id: endpoint.id(id.0),
+                        destination,
+                    },
+                )
             }
-            EndpointKey::Producer((_, id)) => {
-                (AdvisoryTopic::Producer, Advisory::ProducerClosed { id: endpoint.id(id.0) })
-            }
+            EndpointKey::Producer((_, id)) => (
+                AdvisoryTopic::Producer,
+                Advisory::ProducerClosed {
+                    id: endpoint.id(id.0),
+                },
+            ),
         };
         let notice = |member: Destination| {
             let notice = Notice::new(family, &member, advisory.clone())?;
-            let count = self.counts.get(&(key.count_property(), member)).copied().unwrap_or(0);
-            Some(Notice { count: Some((key.count_property(), count)), ..notice })
+            let count = self
+                .counts
+                .get(&(key.count_property(), member))
+                .copied()
+                .unwrap_or(0);
+            Some(Notice {
+                count: Some((key.count_property(), count)),
+                ..notice
+            })
         };
         endpoint.destination.members().filter_map(notice).collect()
     }
@@ -281,7 +354,10 @@ impl Advisories {
 
     /// Publishes a slow-consumer advisory for each of `consumers` that was also lagging at the previous
     /// check. A consumer is not reported again until it has caught up.
-    pub(crate) fn report_lagging(&mut self, consumers: impl Iterator<Item = (ConsumerKey, Destination)>) {
+    pub(crate) fn report_lagging(
+        &mut self,
+        consumers: impl Iterator<Item = (ConsumerKey, Destination)>,
+    ) {
         self.is_check_scheduled = false;
         let previous = std::mem::take(&mut self.lagging);
         for (key, destination) in consumers {
@@ -290,7 +366,11 @@ impl Advisories {
                 && let Some(endpoint) = self.endpoints.get(&EndpointKey::Consumer(key))
             {
                 let advisory = Advisory::SlowConsumer(endpoint.consumer_details(key));
-                self.pending.extend(Notice::new(AdvisoryTopic::SlowConsumer, &destination, advisory));
+                self.pending.extend(Notice::new(
+                    AdvisoryTopic::SlowConsumer,
+                    &destination,
+                    advisory,
+                ));
             }
         }
     }
@@ -304,10 +384,16 @@ impl Advisories {
         only: Option<ConsumerKey>,
         now: Timestamp,
     ) -> Option<(Arc<Message>, Vec<QueueKey>)> {
-        let candidates =
-            only.map_or_else(|| self.subscribers.range(..), |key| self.subscribers.range(key..=key));
-        let is_subscribed = |it: &&Subscriber| it.topics.iter().any(|topic| topic.overlaps(&notice.topic));
-        let mut subscribers = candidates.map(|(_, it)| it).filter(is_subscribed).peekable();
+        let candidates = only.map_or_else(
+            || self.subscribers.range(..),
+            |key| self.subscribers.range(key..=key),
+        );
+        let is_subscribed =
+            |it: &&Subscriber| it.topics.iter().any(|topic| topic.overlaps(&notice.topic));
+        let mut subscribers = candidates
+            .map(|(_, it)| it)
+            .filter(is_subscribed)
+            .peekable();
         subscribers.peek()?;
         // The time keeps the ids unique across restarts, because a failover client discards repeated ids.
         let id = self
@@ -316,7 +402,9 @@ impl Advisories {
         id.sequence += 1;
         let message = notice.to_message(id.clone(), now);
         let is_selected = |it: &&Subscriber| {
-            it.selector.as_ref().is_none_or(|selector| selector.matches_delivery(&message, 1))
+            it.selector
+                .as_ref()
+                .is_none_or(|selector| selector.matches_delivery(&message, 1))
         };
         let queues = subscribers.filter(is_selected).map(|it| it.queue).collect();
         Some((Arc::new(message), queues))

@@ -89,15 +89,19 @@ impl AttemptTracker {
             return;
         }
         let slots = self.slots.entry(consumer.key()).or_default();
-        let oldest = latest.filter(|latest| latest.attempt.delivery > 1).and_then(|latest| {
-            slot_value(consumer.oldest_delivered(), destinations, &is_in_doubt)
-                .filter(|it| it.number != latest.number)
-        });
+        let oldest = latest
+            .filter(|latest| latest.attempt.delivery > 1)
+            .and_then(|latest| {
+                slot_value(consumer.oldest_delivered(), destinations, &is_in_doubt)
+                    .filter(|it| it.number != latest.number)
+            });
         for (slot, value) in slots.iter_mut().zip([latest, oldest]) {
             match value {
                 Some(new) if slot.value.is_some_and(|old| old.attempt == new.attempt) => {}
                 Some(_) => self.writer.write(consumer, slot, value),
-                None => self.writer.clear_if_overcounting(slot, consumer, destinations),
+                None => self
+                    .writer
+                    .clear_if_overcounting(slot, consumer, destinations),
             }
         }
     }
@@ -116,7 +120,8 @@ impl AttemptTracker {
     /// can reuse them.
     pub(crate) fn release(&mut self, consumer: &Consumer, destinations: &Destinations) {
         for mut slot in self.slots.remove(&consumer.key()).into_iter().flatten() {
-            self.writer.clear_if_overcounting(&mut slot, consumer, destinations);
+            self.writer
+                .clear_if_overcounting(&mut slot, consumer, destinations);
             self.writer.free.extend(slot.index);
         }
     }
@@ -142,18 +147,31 @@ impl SlotWriter {
 
     fn write(&mut self, consumer: &Consumer, slot: &mut Slot, value: Option<SlotValue>) {
         slot.value = value;
-        let update = SlotUpdate { slot: self.index_of(slot), attempt: value.map(|value| value.attempt) };
+        let update = SlotUpdate {
+            slot: self.index_of(slot),
+            attempt: value.map(|value| value.attempt),
+        };
         self.updates.push(update);
         self.waiting.push(consumer.key());
     }
 
     /// Clears `slot` if its message was requeued with an unchanged delivery count. If the slot were left as
     /// it is, crash recovery would find the message there and wrongly increment the count.
-    fn clear_if_overcounting(&mut self, slot: &mut Slot, consumer: &Consumer, destinations: &Destinations) {
-        if let Some(SlotValue { number, at, attempt }) = slot.value
+    fn clear_if_overcounting(
+        &mut self,
+        slot: &mut Slot,
+        consumer: &Consumer,
+        destinations: &Destinations,
+    ) {
+        if let Some(SlotValue {
+            number,
+            at,
+            attempt,
+        }) = slot.value
             && !consumer.is_unacked(number)
-            && let Some(entry) =
-                destinations.backlog(at.queue).and_then(|it| it.find(at.position, attempt.stored))
+            && let Some(entry) = destinations
+                .backlog(at.queue)
+                .and_then(|it| it.find(at.position, attempt.stored))
             && entry.failed_deliveries() < attempt.delivery
         {
             self.write(consumer, slot, None);
@@ -171,9 +189,16 @@ fn slot_value(
     destinations: &Destinations,
     is_in_doubt: impl Fn(&TransactionId) -> bool,
 ) -> Option<SlotValue> {
-    let (number, unacked) = delivery.filter(|(_, it)| !it.transaction.as_deref().is_some_and(is_in_doubt))?;
+    let (number, unacked) =
+        delivery.filter(|(_, it)| !it.transaction.as_deref().is_some_and(is_in_doubt))?;
     let at = unacked.at;
-    let entry =
-        destinations.queue(at.queue)?.stored_entry(at.position).filter(|entry| entry.delivery_count() > 1)?;
-    Some(SlotValue { number, at, attempt: entry.attempt() })
+    let entry = destinations
+        .queue(at.queue)?
+        .stored_entry(at.position)
+        .filter(|entry| entry.delivery_count() > 1)?;
+    Some(SlotValue {
+        number,
+        at,
+        attempt: entry.attempt(),
+    })
 }

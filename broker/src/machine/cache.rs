@@ -176,7 +176,8 @@ impl MessageRef {
     }
 
     pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
-        self.expiration().is_some_and(|expiration| expiration <= now)
+        self.expiration()
+            .is_some_and(|expiration| expiration <= now)
     }
 
     pub(crate) fn can_page_out(&self) -> bool {
@@ -231,12 +232,19 @@ pub(crate) struct MessageCache {
 
 impl MessageCache {
     pub(crate) fn new(limit: u64) -> Self {
-        Self { limit, ..Self::default() }
+        Self {
+            limit,
+            ..Self::default()
+        }
     }
 
     /// Returns how memory is divided while it is short.
     pub(crate) fn terms(&self) -> Terms {
-        Terms { limit: self.limit / 2, share: self.headroom() / 2, unnamed_share: self.headroom() }
+        Terms {
+            limit: self.limit / 2,
+            share: self.headroom() / 2,
+            unnamed_share: self.headroom(),
+        }
     }
 
     fn headroom(&self) -> u64 {
@@ -250,7 +258,8 @@ impl MessageCache {
     pub(crate) fn exceeds_paging_threshold(&self) -> bool {
         const LIMIT_BYTES_PER_BODY: u64 = 2_048;
         const MIN_BODIES: u64 = 32_768;
-        self.used > self.limit / 2 || self.body_count > (self.limit / LIMIT_BYTES_PER_BODY).max(MIN_BODIES)
+        self.used > self.limit / 2
+            || self.body_count > (self.limit / LIMIT_BYTES_PER_BODY).max(MIN_BODIES)
     }
 
     pub(crate) fn limit(&self) -> u64 {
@@ -284,12 +293,17 @@ impl MessageCache {
     /// Keeps `debit` until the body of `message` leaves memory. Equal messages can share a body.
     pub(crate) fn keep_debit(&mut self, message: &MessageRef, debit: &Arc<Debit>) {
         if let Some(body) = &message.body {
-            self.debits.entry(Arc::as_ptr(body).addr()).or_default().push(Arc::clone(debit));
+            self.debits
+                .entry(Arc::as_ptr(body).addr())
+                .or_default()
+                .push(Arc::clone(debit));
         }
     }
 
     pub(crate) fn debit_of(&self, message: &MessageRef) -> Option<&Arc<Debit>> {
-        self.debits.get(&Arc::as_ptr(message.body.as_ref()?).addr())?.first()
+        self.debits
+            .get(&Arc::as_ptr(message.body.as_ref()?).addr())?
+            .first()
     }
 
     /// Returns the number of destinations that [`Self::largest_users`] visits.
@@ -305,7 +319,9 @@ impl MessageCache {
             largest.sort_unstable();
             largest.truncate(count);
         }
-        largest.into_iter().map(|(Reverse(bytes), target)| (target, bytes))
+        largest
+            .into_iter()
+            .map(|(Reverse(bytes), target)| (target, bytes))
     }
 
     /// Ensures that new messages get ids greater than `last`.
@@ -352,9 +368,15 @@ impl MessageCache {
     }
 
     /// Returns the same `Arc` for all references that share their memory, or `None` if `message` is paged out.
-    pub(crate) fn shared_message<'a>(&'a self, message: &'a MessageRef) -> Option<&'a Arc<Message>> {
+    pub(crate) fn shared_message<'a>(
+        &'a self,
+        message: &'a MessageRef,
+    ) -> Option<&'a Arc<Message>> {
         let body = message.body.as_deref()?;
-        let content = body.content.get().and_then(|key| self.contents.get(key).expected());
+        let content = body
+            .content
+            .get()
+            .and_then(|key| self.contents.get(key).expected());
         Some(content.map_or(&body.message, |content| &content.message))
     }
 
@@ -371,7 +393,11 @@ impl MessageCache {
         if let Some(body) = &original.body {
             self.add_entries(body.target, 1);
         }
-        MessageRef { has_shared_id: true, body: original.body.clone(), ..*original }
+        MessageRef {
+            has_shared_id: true,
+            body: original.body.clone(),
+            ..*original
+        }
     }
 
     fn give_own_id(&mut self, message: &mut MessageRef) {
@@ -431,8 +457,14 @@ impl MessageCache {
     }
 
     pub(crate) fn release_routed(&mut self, routed: RoutedMessage) {
-        routed.copies.into_iter().for_each(|(_, copy)| self.release(copy));
-        routed.forwards.into_iter().for_each(|forward| self.release_routed(forward));
+        routed
+            .copies
+            .into_iter()
+            .for_each(|(_, copy)| self.release(copy));
+        routed
+            .forwards
+            .into_iter()
+            .for_each(|forward| self.release_routed(forward));
         self.release(routed.message);
     }
 
@@ -475,13 +507,29 @@ impl MessageCache {
     /// Charges `size` bytes to the destination, and also to the broker unless `message` is a copy that shares the
     /// memory of another body.
     #[inline]
-    fn allocate(&mut self, message: Arc<Message>, target: Target, size: u64, is_copy: bool) -> Arc<Body> {
-        let (new_bytes, entries) = if is_copy { (HEADER_BYTES, ENTRIES_PER_COPY) } else { (size, 0) };
+    fn allocate(
+        &mut self,
+        message: Arc<Message>,
+        target: Target,
+        size: u64,
+        is_copy: bool,
+    ) -> Arc<Body> {
+        let (new_bytes, entries) = if is_copy {
+            (HEADER_BYTES, ENTRIES_PER_COPY)
+        } else {
+            (size, 0)
+        };
         self.add_entries(target, entries);
         self.body_count += 1;
         self.used += new_bytes;
         self.charge(target, |bytes| bytes + size);
-        Arc::new(Body { message, target, size, content: OnceLock::new(), entries })
+        Arc::new(Body {
+            message,
+            target,
+            size,
+            content: OnceLock::new(),
+            entries,
+        })
     }
 
     /// Returns a body for `message` that shares the memory of an equal message, if there is one.
@@ -493,7 +541,10 @@ impl MessageCache {
         size: u64,
     ) -> Arc<Body> {
         let key = self.content_key(message, size);
-        let Some(content) = self.contents.get(&key).filter(|it| has_same_content(&it.message, message))
+        let Some(content) = self
+            .contents
+            .get(&key)
+            .filter(|it| has_same_content(&it.message, message))
         else {
             let body = self.allocate(readdress(message, header), target, size, false);
             self.allow_sharing(message, &body);
@@ -532,14 +583,27 @@ impl MessageCache {
 
     fn content_key(&self, message: &Message, size: u64) -> u64 {
         // A scheduled job and a dead letter have the id of their message, but not its size or expiration.
-        let Headers { message_id, timestamp, expiration, .. } = message.headers();
-        self.contents.hasher().hash_one((message_id, timestamp, expiration, size))
+        let Headers {
+            message_id,
+            timestamp,
+            expiration,
+            ..
+        } = message.headers();
+        self.contents
+            .hasher()
+            .hash_one((message_id, timestamp, expiration, size))
     }
 
     fn free(&mut self, body: Option<Arc<Body>>) {
         let Some(body) = body else { return };
         let (target, address) = (body.target, Arc::as_ptr(&body).addr());
-        let Some(Body { size, content, entries, .. }) = Arc::into_inner(body) else {
+        let Some(Body {
+            size,
+            content,
+            entries,
+            ..
+        }) = Arc::into_inner(body)
+        else {
             return self.remove_entries(target, 1);
         };
         if !self.debits.is_empty() {
@@ -584,7 +648,9 @@ fn has_same_content(this: &Arc<Message>, that: &Arc<Message>) -> bool {
     };
     // Copies that were loaded together already share their bytes, which saves comparing megabytes.
     let shares_bytes = match (this.body(), that.body()) {
-        (message::Body::Text(Some(this)), message::Body::Text(Some(that))) => Arc::ptr_eq(this, that),
+        (message::Body::Text(Some(this)), message::Body::Text(Some(that))) => {
+            Arc::ptr_eq(this, that)
+        }
         (message::Body::Bytes(this), message::Body::Bytes(that)) => {
             std::ptr::eq::<[u8]>(&this.as_bytes()[..], &that.as_bytes()[..])
         }

@@ -48,7 +48,10 @@ impl StepContext {
 
     /// Sets the current time. The steady time never moves backwards.
     pub(crate) fn advance_to(&mut self, now: Moment) {
-        self.now = Moment { steady: self.now.steady.max(now.steady), ..now };
+        self.now = Moment {
+            steady: self.now.steady.max(now.steady),
+            ..now
+        };
     }
 
     pub(crate) fn effects(&mut self) -> &mut Effects {

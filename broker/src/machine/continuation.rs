@@ -20,10 +20,18 @@ use super::usage::UsageToken;
 pub(crate) enum OnStored {
     /// Enqueue a non-transacted message and reply to the producer. `message` still has the destination that
     /// the producer specified, so that the send can be retried. Duplicate detection knows it by `id`.
-    Send { routed: RoutedMessage, message: Arc<Message>, id: MessageId, request: SendRequest },
+    Send {
+        routed: RoutedMessage,
+        message: Arc<Message>,
+        id: MessageId,
+        request: SendRequest,
+    },
     /// Enqueue a message on a dead-letter queue. `source` is the entry removed from the original queue, or
     /// `None` if the original message was not persisted.
-    DeadLetter { routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
+    DeadLetter {
+        routed: RoutedMessage,
+        source: Option<Box<RemovedEntry>>,
+    },
     /// Enqueue a message that an admin request moved or copied. For a move, `source` is the entry removed
     /// from the original queue. For a copy, it is `None`.
     AdminTransfer {
@@ -33,18 +41,29 @@ pub(crate) enum OnStored {
         audience: Audience,
     },
     /// Enqueue a message that an admin request imported.
-    Import { request: RequestId, routed: RoutedMessage, duplicate_key: Option<Box<DuplicateKey>> },
+    Import {
+        request: RequestId,
+        routed: RoutedMessage,
+        duplicate_key: Option<Box<DuplicateKey>>,
+    },
     /// Enqueue a scheduled message that is due. Then remove the scheduler job, or set its next delivery time
     /// if it repeats.
     Firing(Box<Firing>),
     /// Remember the duplicate id of a non-transacted send, or forget the id if the write failed.
     DuplicateId(DuplicateKey),
     /// Mark a transacted message as stored, so that its body can be paged out.
-    TransactedSend { transaction: TransactionKey, stored: StoredId },
+    TransactedSend {
+        transaction: TransactionKey,
+        stored: StoredId,
+    },
     /// Mark the transaction rollback-only if its acknowledgements could not be written.
     TransactedAck { transaction: TransactionKey },
     /// Reply to the client after a new durable subscription has been stored.
-    Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
+    Subscribe {
+        consumer: ConsumerKey,
+        queue: QueueKey,
+        request: RequestId,
+    },
     /// Let the retained message of a topic leave memory.
     Retained(Destination, RetainedIds),
     /// Confirm a send or commit that has waited for the fact of a retained message. It succeeds even if the fact
@@ -59,13 +78,24 @@ pub(crate) enum OnStored {
     /// Rename a durable subscription.
     Rename(Box<Swap>),
     /// Apply a setting of a queue.
-    QueueSetting { queue: QueueKey, setting: QueueSetting, value: Option<Box<str>> },
+    QueueSetting {
+        queue: QueueKey,
+        setting: QueueSetting,
+        value: Option<Box<str>>,
+    },
     /// Log a warning if the store failed to record a virtual topic's new consumer queue.
     VirtualQueue(Destination),
     /// Reply to a subscribe request that created a consumer queue of a virtual topic.
-    ConsumerOpened { consumer: ConsumerKey, request: RequestId },
+    ConsumerOpened {
+        consumer: ConsumerKey,
+        request: RequestId,
+    },
     /// Finish a transaction's commit or prepare request.
-    Decision { transaction: TransactionKey, decision: Decision, request: RequestId },
+    Decision {
+        transaction: TransactionKey,
+        decision: Decision,
+        request: RequestId,
+    },
 }
 
 /// One delivery of a scheduled message to its destination. The delivery is waiting for its store write to
@@ -89,7 +119,11 @@ pub(crate) struct Firing {
 #[derive(Debug)]
 pub(crate) enum MailboxWrite {
     /// Set or remove an entry of the state.
-    State { mailbox: u64, key: u32, value: Option<Bytes> },
+    State {
+        mailbox: u64,
+        key: u32,
+        value: Option<Bytes>,
+    },
     /// Reply to the request that has opened an existing mailbox.
     Resumed { mailbox: u64, request: RequestId },
     /// Enqueue the will with this number and forget it, or try again later if the write failed.
@@ -101,7 +135,10 @@ impl Continuation for OnStored {
         // No request waits for the copies of a replay, so that a full store cannot fail a subscription.
         matches!(
             self,
-            Self::Send { .. } | Self::TransactedSend { .. } | Self::Decision { .. } | Self::Replay(_)
+            Self::Send { .. }
+                | Self::TransactedSend { .. }
+                | Self::Decision { .. }
+                | Self::Replay(_)
         )
     }
 
@@ -121,7 +158,10 @@ impl Continuation for OnStored {
         match (self, previous) {
             (
                 Self::TransactedSend { transaction, .. },
-                Self::TransactedSend { transaction: previous, .. },
+                Self::TransactedSend {
+                    transaction: previous,
+                    ..
+                },
             ) => transaction == previous,
             _ => false,
         }

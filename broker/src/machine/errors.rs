@@ -20,7 +20,10 @@ impl<T> Expected for Option<T> {
     #[inline]
     #[track_caller]
     fn expected(self) -> Self {
-        debug_assert!(self.is_some(), "inconsistent broker state: a required item is missing");
+        debug_assert!(
+            self.is_some(),
+            "inconsistent broker state: a required item is missing"
+        );
         if self.is_none() {
             log_missing(Location::caller());
         }
@@ -33,7 +36,9 @@ impl<T> Expected for Option<T> {
 #[inline(never)]
 fn log_missing(location: &'static Location<'static>) {
     static FAILURES: Mutex<FailedLookups> = Mutex::new(FailedLookups::new());
-    let Some(occurrences) = FAILURES.lock().record(location) else { return };
+    let Some(occurrences) = FAILURES.lock().record(location) else {
+        return;
+    };
     tracing::error!(
         %location,
         occurrences,
@@ -54,28 +59,47 @@ impl FailedLookups {
     fn record(&mut self, location: &'static Location<'static>) -> Option<u64> {
         let count = self.0.entry(location).or_default();
         *count += 1;
-        if count.is_power_of_two() { Some(*count) } else { None }
+        if count.is_power_of_two() {
+            Some(*count)
+        } else {
+            None
+        }
     }
 }
 
 pub(crate) fn not_found(kind: &str, id: impl Display) -> ProviderError {
-    ProviderError::NotFound { resource: format!("{kind} {id}") }
+    ProviderError::NotFound {
+        resource: format!("{kind} {id}"),
+    }
 }
 
 pub(crate) fn store_failure(error: &StoreError) -> ProviderError {
-    ProviderError::Store { reason: error.to_string() }
+    ProviderError::Store {
+        reason: error.to_string(),
+    }
 }
 
 pub(crate) fn already_exists(kind: &str, id: impl Display) -> ProviderError {
-    ProviderError::AlreadyExists { resource: format!("{kind} {id}") }
+    ProviderError::AlreadyExists {
+        resource: format!("{kind} {id}"),
+    }
 }
 
-pub(crate) fn invalid_destination(destination: &Destination, reason: impl Into<String>) -> ProviderError {
-    ProviderError::InvalidDestination { destination: destination.to_string(), reason: reason.into() }
+pub(crate) fn invalid_destination(
+    destination: &Destination,
+    reason: impl Into<String>,
+) -> ProviderError {
+    ProviderError::InvalidDestination {
+        destination: destination.to_string(),
+        reason: reason.into(),
+    }
 }
 
 pub(crate) fn missing_temporary(destination: &Destination) -> ProviderError {
-    invalid_destination(destination, "it does not exist; it may have been deleted or its connection closed")
+    invalid_destination(
+        destination,
+        "it does not exist; it may have been deleted or its connection closed",
+    )
 }
 
 #[cfg(test)]

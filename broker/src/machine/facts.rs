@@ -66,7 +66,11 @@ impl fmt::Display for FactKey {
         match self {
             Self::Queue(queue, setting) => write!(f, "queue {} {}", setting.name(), queue.name()),
             Self::Rename(number) => write!(f, "rename {number}"),
-            Self::DuplicateId { destination, user, id } => write!(f, "duplicate {destination}\n{user}\n{id}"),
+            Self::DuplicateId {
+                destination,
+                user,
+                id,
+            } => write!(f, "duplicate {destination}\n{user}\n{id}"),
             Self::Retained(topic) => write!(f, "retained {}", topic.name()),
             Self::Will(number) => write!(f, "will {number}"),
             Self::Mailbox(number, MailboxPart::Lifetime) => write!(f, "mailbox {number}"),
@@ -92,14 +96,20 @@ impl FactKey {
         let number = || first.parse::<u64>().ok();
         Some(match kind {
             "queue" => {
-                let setting = QueueSetting::ALL.into_iter().find(|it| it.name() == first)?;
+                let setting = QueueSetting::ALL
+                    .into_iter()
+                    .find(|it| it.name() == first)?;
                 Self::Queue(Destination::queue(second).ok()?, setting)
             }
             "rename" => Self::Rename(number()?),
             "duplicate" => {
                 let (destination, rest) = rest.split_once('\n')?;
                 let (user, id) = rest.split_once('\n')?;
-                Self::DuplicateId { destination: destination.parse().ok()?, user: user.into(), id: id.into() }
+                Self::DuplicateId {
+                    destination: destination.parse().ok()?,
+                    user: user.into(),
+                    id: id.into(),
+                }
             }
             "retained" => Self::Retained(Destination::topic(rest).ok()?),
             "will" => Self::Will(number()?),

@@ -25,7 +25,11 @@ pub(crate) fn weight(bytes: usize) -> u64 {
 /// Returns the size of a destination's name and, for a wildcard or composite, of its segments.
 pub(crate) fn of_destination(destination: &Destination) -> usize {
     let name = destination.name();
-    let segments = if destination.is_physical() { 0 } else { name.split(['.', ',']).count() };
+    let segments = if destination.is_physical() {
+        0
+    } else {
+        name.split(['.', ',']).count()
+    };
     name.len() + segments * SEGMENT_BYTES
 }
 
@@ -48,6 +52,10 @@ pub(crate) fn of_subscription(subscribe: &Subscribe) -> usize {
     name + of_destination(&subscribe.destination) + of_selector(subscribe.selector.as_ref())
 }
 
-pub(crate) fn of_durable(name: &SubscriptionName, topic: &Destination, selector: Option<&Selector>) -> usize {
+pub(crate) fn of_durable(
+    name: &SubscriptionName,
+    topic: &Destination,
+    selector: Option<&Selector>,
+) -> usize {
     name.client_id.len() + name.name.len() + of_destination(topic) + of_selector(selector)
 }

@@ -47,7 +47,10 @@ pub(crate) struct QueueKey(pub(crate) u64);
 
 impl QueueKey {
     pub(crate) fn at(self, position: Position) -> EntryKey {
-        EntryKey { queue: self, position }
+        EntryKey {
+            queue: self,
+            position,
+        }
     }
 }
 

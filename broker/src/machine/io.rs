@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use corriere_broker_store::{
-    Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError, StoreOperation,
-    StoredId, SubscriptionName,
+    Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError,
+    StoreOperation, StoredId, SubscriptionName,
 };
 use corriere_core::id::ConnectionId;
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError, RemotePeer};

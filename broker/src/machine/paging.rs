@@ -135,7 +135,12 @@ pub(crate) struct Load {
 impl Pager {
     pub(crate) fn new(is_enabled: bool, config: &BrokerConfig) -> Self {
         let spills = (is_enabled && config.temp_directory.is_some()).then(Spills::default);
-        Self { is_enabled, spills, index_cache_size: config.index_cache_size, ..Self::default() }
+        Self {
+            is_enabled,
+            spills,
+            index_cache_size: config.index_cache_size,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -180,7 +185,9 @@ impl Pager {
     }
 
     pub(crate) fn excess_entries(&self) -> usize {
-        self.unloadable.len().saturating_sub(self.index_cache_size.max(self.last_page_size))
+        self.unloadable
+            .len()
+            .saturating_sub(self.index_cache_size.max(self.last_page_size))
     }
 
     pub(crate) fn pop_unloadable(&mut self) -> Option<EntryKey> {
@@ -213,14 +220,20 @@ impl Pager {
     fn load(&mut self, id: StoredId, at: EntryKey) -> &mut Load {
         self.loads.entry(id).or_insert_with(|| {
             self.requests.push(id);
-            Load { at, for_queue: false, browsers: Vec::new() }
+            Load {
+                at,
+                for_queue: false,
+                browsers: Vec::new(),
+            }
         })
     }
 
     /// Cancels a queue's request to load a message. Browsers that requested the same message still receive
     /// it.
     pub(crate) fn cancel_for_queue(&mut self, id: StoredId) {
-        let Some(load) = self.loads.get_mut(&id) else { return };
+        let Some(load) = self.loads.get_mut(&id) else {
+            return;
+        };
         load.for_queue = false;
         if load.browsers.is_empty() {
             self.loads.remove(&id);

@@ -41,7 +41,11 @@ struct Block<V> {
 
 impl<K, V> Default for SequenceMap<K, V> {
     fn default() -> Self {
-        Self { blocks: None, len: 0, key: PhantomData }
+        Self {
+            blocks: None,
+            len: 0,
+            key: PhantomData,
+        }
     }
 }
 
@@ -76,16 +80,22 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
         let key: u64 = key.into();
         let start = start_of(key);
-        let blocks = self
-            .blocks
-            .get_or_insert_with(|| Box::new(Blocks { older: BTreeMap::new(), newest: Block::new(start, 0) }));
+        let blocks = self.blocks.get_or_insert_with(|| {
+            Box::new(Blocks {
+                older: BTreeMap::new(),
+                newest: Block::new(start, 0),
+            })
+        });
         if self.len == 0 || start > blocks.newest.start {
             blocks.begin_block(start);
         }
         let block = if start == blocks.newest.start {
             &mut blocks.newest
         } else {
-            blocks.older.entry(start).or_insert_with(|| Block::new(start, 1))
+            blocks
+                .older
+                .entry(start)
+                .or_insert_with(|| Block::new(start, 1))
         };
         self.len += usize::from(block.insert(key, value));
     }
@@ -103,7 +113,10 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
     /// Returns the lowest key that is at least `from`.
     pub(crate) fn next_key(&self, from: K) -> Option<K> {
         let (blocks, from): (_, u64) = (self.blocks.as_deref()?, from.into());
-        let key = blocks.first().next_key(from).or_else(|| blocks.next_block(from).next_key(from))?;
+        let key = blocks
+            .first()
+            .next_key(from)
+            .or_else(|| blocks.next_block(from).next_key(from))?;
         Some(K::from(key))
     }
 
@@ -128,7 +141,10 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
-        let blocks = self.blocks.iter().flat_map(|it| it.older.values().chain([&it.newest]));
+        let blocks = self
+            .blocks
+            .iter()
+            .flat_map(|it| it.older.values().chain([&it.newest]));
         blocks.flat_map(|block| &block.values)
     }
 
@@ -141,8 +157,15 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
     }
 
     /// Like [`Self::update_range`], but removes the keys for which `keep` returns `false`.
-    pub(crate) fn retain_range(&mut self, first: K, last: K, mut keep: impl FnMut(K, &mut V) -> bool) {
-        let Some(blocks) = &mut self.blocks else { return };
+    pub(crate) fn retain_range(
+        &mut self,
+        first: K,
+        last: K,
+        mut keep: impl FnMut(K, &mut V) -> bool,
+    ) {
+        let Some(blocks) = &mut self.blocks else {
+            return;
+        };
         let (mut from, last): (u64, u64) = (first.into(), last.into());
         while from <= last
             && let Some(key) = blocks.next_block(from).next_key(from)
@@ -163,17 +186,27 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
 
 impl<V> Blocks<V> {
     fn first(&self) -> &Block<V> {
-        self.older.first_key_value().map_or(&self.newest, |(_, block)| block)
+        self.older
+            .first_key_value()
+            .map_or(&self.newest, |(_, block)| block)
     }
 
     fn block_of(&self, key: u64) -> Option<&Block<V>> {
         let start = start_of(key);
-        if start == self.newest.start { Some(&self.newest) } else { self.older.get(&start) }
+        if start == self.newest.start {
+            Some(&self.newest)
+        } else {
+            self.older.get(&start)
+        }
     }
 
     fn get_mut(&mut self, key: u64) -> Option<&mut V> {
         let start = start_of(key);
-        let block = if start == self.newest.start { &mut self.newest } else { self.older.get_mut(&start)? };
+        let block = if start == self.newest.start {
+            &mut self.newest
+        } else {
+            self.older.get_mut(&start)?
+        };
         let index = block.index_of(key)?;
         block.values.get_mut(index)
     }
@@ -185,7 +218,11 @@ impl<V> Blocks<V> {
         }
         match self.older.get(&start_of(from)) {
             Some(block) if block.next_key(from).is_some() => block,
-            _ => self.older.range(from..).next().map_or(&self.newest, |(_, block)| block),
+            _ => self
+                .older
+                .range(from..)
+                .next()
+                .map_or(&self.newest, |(_, block)| block),
         }
     }
 
@@ -225,7 +262,11 @@ impl<V> Blocks<V> {
 
 impl<V> Block<V> {
     fn new(start: u64, capacity: usize) -> Self {
-        Self { start, present: 0, values: VecDeque::with_capacity(capacity) }
+        Self {
+            start,
+            present: 0,
+            values: VecDeque::with_capacity(capacity),
+        }
     }
 
     /// Returns the number of keys before `key`, which must belong to this block.
@@ -234,7 +275,11 @@ impl<V> Block<V> {
     }
 
     fn index_of(&self, key: u64) -> Option<usize> {
-        if self.present & bit_of(key) == 0 { None } else { Some(self.count_before(key)) }
+        if self.present & bit_of(key) == 0 {
+            None
+        } else {
+            Some(self.count_before(key))
+        }
     }
 
     fn get(&self, key: u64) -> Option<&V> {
@@ -244,8 +289,16 @@ impl<V> Block<V> {
     /// Returns the block's lowest key that is at least `from`, which may lie outside the block.
     fn next_key(&self, from: u64) -> Option<u64> {
         let skipped = from.saturating_sub(self.start);
-        let rest = if skipped < BLOCK_KEYS { self.present >> skipped } else { 0 };
-        if rest == 0 { None } else { Some(self.start + skipped + u64::from(rest.trailing_zeros())) }
+        let rest = if skipped < BLOCK_KEYS {
+            self.present >> skipped
+        } else {
+            0
+        };
+        if rest == 0 {
+            None
+        } else {
+            Some(self.start + skipped + u64::from(rest.trailing_zeros()))
+        }
     }
 
     /// Returns `true` if the key is new.
@@ -271,11 +324,20 @@ impl<V> Block<V> {
     #[inline]
     fn remove_at(&mut self, key: u64, index: usize) -> Option<V> {
         self.present &= !bit_of(key);
-        if index == 0 { self.values.pop_front() } else { self.values.remove(index) }
+        if index == 0 {
+            self.values.pop_front()
+        } else {
+            self.values.remove(index)
+        }
     }
 
     /// `from` must belong to this block.
-    fn retain_range(&mut self, mut from: u64, last: u64, mut keep: impl FnMut(u64, &mut V) -> bool) {
+    fn retain_range(
+        &mut self,
+        mut from: u64,
+        last: u64,
+        mut keep: impl FnMut(u64, &mut V) -> bool,
+    ) {
         let mut index = self.count_before(from);
         while let Some(key) = self.next_key(from)
             && key <= last
@@ -315,10 +377,15 @@ mod tests {
     fn behaves_like_a_btree_map() {
         let mut state = 1_u64;
         let mut random = |bound: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (state >> 33) % bound
         };
-        let (mut map, mut model) = (SequenceMap::<u64, u64>::default(), BTreeMap::<u64, u64>::new());
+        let (mut map, mut model) = (
+            SequenceMap::<u64, u64>::default(),
+            BTreeMap::<u64, u64>::new(),
+        );
         for step in 0..12_000_u64 {
             // The map grows and drains in turns, and its keys drift upwards in two distant bands.
             let is_growing = step % 1_000 < 300;
@@ -347,8 +414,14 @@ mod tests {
             assert_eq!(map.len(), model.len());
             assert_eq!(map.get(from), model.get(&from));
             assert_eq!(map.get_mut(last), model.get_mut(&last));
-            assert_eq!(map.next_key(from), model.range(from..).next().map(|(key, _)| *key));
-            assert!(map.iter_from(from).eq(model.range(from..).map(|(key, value)| (*key, value))));
+            assert_eq!(
+                map.next_key(from),
+                model.range(from..).next().map(|(key, _)| *key)
+            );
+            assert!(
+                map.iter_from(from)
+                    .eq(model.range(from..).map(|(key, value)| (*key, value)))
+            );
             assert!(map.values().eq(model.values()));
             assert!(map.iter_from(u64::MAX).next().is_none());
         }

@@ -14,7 +14,9 @@ use super::clients::Clients;
 use super::clients::dispatch_marks::DispatchMarks;
 use super::context::StepContext;
 use super::continuation::OnStored;
-use super::destinations::{Destinations, DurableSubscriptions, Publications, Replays, RetainedMessages};
+use super::destinations::{
+    Destinations, DurableSubscriptions, Publications, Replays, RetainedMessages,
+};
 use super::ids::{ConnectionKey, transaction_key};
 use super::late_states::LateStates;
 use super::mailboxes::{MailboxStep, Mailboxes};
@@ -178,7 +180,9 @@ impl Machine {
     /// Returns a queue's statistics for persistent messages, accumulated across restarts.
     #[must_use]
     pub fn lifetime_stats(&self, destination: &Destination) -> Option<LifetimeStats> {
-        self.destinations.find_queue(destination).map(Queue::lifetime_stats)
+        self.destinations
+            .find_queue(destination)
+            .map(Queue::lifetime_stats)
     }
 
     /// Returns the number of batches that the store has not completed yet.
@@ -223,15 +227,23 @@ impl Machine {
     /// whose bodies are paged out.
     #[must_use]
     pub fn pending(&self, destination: &Destination) -> Vec<MessageId> {
-        let Some(queue) = self.destinations.find_queue(destination) else { return Vec::new() };
-        queue.backlog().iter().filter_map(|(_, entry)| entry.body()?.headers().message_id.clone()).collect()
+        let Some(queue) = self.destinations.find_queue(destination) else {
+            return Vec::new();
+        };
+        queue
+            .backlog()
+            .iter()
+            .filter_map(|(_, entry)| entry.body()?.headers().message_id.clone())
+            .collect()
     }
 
     /// Returns the number of messages in a destination whose redelivery delay ends after `now`.
     #[must_use]
     pub fn delayed(&self, destination: &Destination, now: Timestamp) -> u64 {
-        let queues =
-            self.destinations.find_all(destination).flat_map(|target| self.destinations.queues_of(target));
+        let queues = self
+            .destinations
+            .find_all(destination)
+            .flat_map(|target| self.destinations.queues_of(target));
         queues.map(|queue| queue.backlog().delayed(now)).sum()
     }
 
@@ -255,20 +267,25 @@ impl Machine {
     pub(super) fn queue_of(&self, recipient: &Recipient) -> Option<&Queue> {
         match recipient {
             Recipient::Queue(destination) => self.destinations.find_queue(destination),
-            Recipient::Subscription(name) => self.destinations.queue(self.durables.get(name)?.queue),
+            Recipient::Subscription(name) => {
+                self.destinations.queue(self.durables.get(name)?.queue)
+            }
         }
     }
 
     /// Returns two sets of statistics for a queue or durable subscription: the counters since startup, and
     /// the lifetime totals, which survive restarts.
     pub(crate) fn queue_stats(&self, recipient: &Recipient) -> (DestinationStats, LifetimeStats) {
-        self.queue_of(recipient).map(|queue| (queue.stats(), queue.lifetime_stats())).unwrap_or_default()
+        self.queue_of(recipient)
+            .map(|queue| (queue.stats(), queue.lifetime_stats()))
+            .unwrap_or_default()
     }
 
     /// Returns the number of messages that browsing skips because their index page could not be read.
     #[must_use]
     pub fn unreachable(&self, source: &Recipient) -> u64 {
-        self.queue_of(source).map_or(0, |queue| queue.backlog().pages().quarantined())
+        self.queue_of(source)
+            .map_or(0, |queue| queue.backlog().pages().quarantined())
     }
 
     /// Returns the name under which a durable subscription is stored, and its topic.
@@ -278,8 +295,11 @@ impl Machine {
     ) -> Result<(Recipient, Destination), ProviderError> {
         let stored = self.durables.stored_name(name);
         let recipient = Recipient::Subscription(stored.clone());
-        let topic =
-            self.queue_of(&recipient).ok_or_else(|| self.durables.not_found(stored))?.destination().clone();
+        let topic = self
+            .queue_of(&recipient)
+            .ok_or_else(|| self.durables.not_found(stored))?
+            .destination()
+            .clone();
         Ok((recipient, topic))
     }
 

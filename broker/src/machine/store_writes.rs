@@ -64,7 +64,10 @@ pub(crate) struct SideWrites<C> {
 
 impl<C> Default for SideWrites<C> {
     fn default() -> Self {
-        Self { operations: Vec::new(), continuations: Vec::new() }
+        Self {
+            operations: Vec::new(),
+            continuations: Vec::new(),
+        }
     }
 }
 
@@ -118,7 +121,9 @@ impl<C: Continuation> StoreWrites<C> {
 
     /// Returns whether the last batch is so large that [`Self::push`] will start another.
     pub(crate) fn is_last_full(&self) -> bool {
-        self.batches.last().is_some_and(|(operations, _)| operations.len() >= self.max_operations)
+        self.batches
+            .last()
+            .is_some_and(|(operations, _)| operations.len() >= self.max_operations)
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -131,7 +136,9 @@ impl<C: Continuation> StoreWrites<C> {
 
     /// Returns whether `batch` and all earlier batches have completed.
     pub(crate) fn is_complete_through(&self, batch: BatchId) -> bool {
-        self.in_flight.next_key(0).is_none_or(|oldest| oldest > batch.0)
+        self.in_flight
+            .next_key(0)
+            .is_none_or(|oldest| oldest > batch.0)
     }
 
     pub(crate) fn has_appends_in_flight(&self) -> bool {
@@ -149,16 +156,28 @@ impl<C: Continuation> StoreWrites<C> {
                 | StoreOperation::Prepare(_)
         );
         match self.batches.last_mut() {
-            Some((operations, _)) if self.is_last_open && !needs_own_batch => operations.push(operation),
-            _ => self.batches.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),
+            Some((operations, _)) if self.is_last_open && !needs_own_batch => {
+                operations.push(operation)
+            }
+            _ => self.batches.push((
+                vec![operation],
+                Waiters {
+                    continuations: Vec::new(),
+                    request: None,
+                },
+            )),
         }
         self.is_last_open = !needs_own_batch && !self.is_last_full();
     }
 
     /// Starts a batch of its own for `continuation`. Without an `operation`, the caller must use [`Self::extend_last`].
     pub(crate) fn begin_batch(&mut self, operation: Option<StoreOperation>, continuation: C) {
-        let waiters = Waiters { continuations: vec![continuation], request: None };
-        self.batches.push((operation.into_iter().collect(), waiters));
+        let waiters = Waiters {
+            continuations: vec![continuation],
+            request: None,
+        };
+        self.batches
+            .push((operation.into_iter().collect(), waiters));
         self.is_last_open = false;
     }
 
@@ -182,7 +201,10 @@ impl<C: Continuation> StoreWrites<C> {
 
     /// Attaches `continuation` to the last unsubmitted batch that has a continuation matching `predicate`.
     pub(crate) fn join_unsubmitted(&mut self, predicate: impl Fn(&C) -> bool, continuation: C) {
-        let mut lists = self.batches.iter_mut().map(|(_, waiters)| &mut waiters.continuations);
+        let mut lists = self
+            .batches
+            .iter_mut()
+            .map(|(_, waiters)| &mut waiters.continuations);
         if let Some(list) = lists.rfind(|list| list.iter().any(&predicate)).expected() {
             list.push(continuation);
         }
@@ -206,8 +228,11 @@ impl<C: Continuation> StoreWrites<C> {
 
     /// Attaches `continuation` to the in-flight batch that already has a continuation matching `predicate`.
     pub(crate) fn join(&mut self, predicate: impl Fn(&C) -> bool, continuation: C) {
-        let found =
-            self.in_flight.iter().find(|(_, it)| it.continuations.iter().any(&predicate)).map(|(id, _)| id);
+        let found = self
+            .in_flight
+            .iter()
+            .find(|(_, it)| it.continuations.iter().any(&predicate))
+            .map(|(id, _)| id);
         if let Some(waiters) = found.and_then(|id| self.in_flight.get_mut(id)).expected() {
             waiters.continuations.push(continuation);
         }
@@ -215,14 +240,28 @@ impl<C: Continuation> StoreWrites<C> {
 
     /// Records the `operations` that move or copy one message. They form a separate batch.
     pub(crate) fn push_transfer(&mut self, operations: Vec<StoreOperation>, continuation: C) {
-        self.transfers.push((operations, Waiters { continuations: vec![continuation], request: None }));
+        self.transfers.push((
+            operations,
+            Waiters {
+                continuations: vec![continuation],
+                request: None,
+            },
+        ));
     }
 
     /// Adds an operation that must follow everything that [`Self::push`] adds for the current input.
     pub(crate) fn push_last(&mut self, operation: StoreOperation) {
         match self.transfers.last_mut() {
-            Some((operations, waiters)) if waiters.continuations.is_empty() => operations.push(operation),
-            _ => self.transfers.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),
+            Some((operations, waiters)) if waiters.continuations.is_empty() => {
+                operations.push(operation)
+            }
+            _ => self.transfers.push((
+                vec![operation],
+                Waiters {
+                    continuations: Vec::new(),
+                    request: None,
+                },
+            )),
         }
     }
 
@@ -230,7 +269,10 @@ impl<C: Continuation> StoreWrites<C> {
     /// marker to find the batches that were recorded later.
     pub(crate) fn mark(&mut self) -> WriteMark {
         self.is_last_open = false;
-        WriteMark { batches: self.batches.len(), transfers: self.transfers.len() }
+        WriteMark {
+            batches: self.batches.len(),
+            transfers: self.transfers.len(),
+        }
     }
 
     /// Defers the response to `request` until every store batch that was recorded after position `since` has
@@ -242,7 +284,11 @@ impl<C: Continuation> StoreWrites<C> {
         let mut count = 0;
         let batches = self.batches[since.batches..].iter_mut();
         for (_, waiters) in batches.chain(&mut self.transfers[since.transfers..]) {
-            if !waiters.continuations.first().is_some_and(C::has_own_request) {
+            if !waiters
+                .continuations
+                .first()
+                .is_some_and(C::has_own_request)
+            {
                 waiters.request = Some(request);
                 count += 1;
             }
@@ -268,8 +314,15 @@ impl<C: Continuation> StoreWrites<C> {
         if self.batches.is_empty() && self.transfers.is_empty() {
             return;
         }
-        let is_removal =
-            |operation: &_| matches!(operation, StoreOperation::Remove { transaction: None, .. });
+        let is_removal = |operation: &_| {
+            matches!(
+                operation,
+                StoreOperation::Remove {
+                    transaction: None,
+                    ..
+                }
+            )
+        };
         for (operations, waiters) in self.batches.drain(..).chain(take(&mut self.transfers)) {
             let is_awaited = waiters.request.is_some() || !waiters.continuations.is_empty();
             if !is_awaited
@@ -293,12 +346,17 @@ impl<C: Continuation> StoreWrites<C> {
                 self.last_bytes += bytes;
                 continue;
             }
-            self.appends_in_flight += usize::from(waiters.continuations.first().is_some_and(C::is_append));
+            self.appends_in_flight +=
+                usize::from(waiters.continuations.first().is_some_and(C::is_append));
             self.last_bytes = bytes;
             self.last_id += 1;
             let id = BatchId(self.last_id);
             self.in_flight.insert(id.0, waiters);
-            output.push(Batch { id, operations, is_awaited });
+            output.push(Batch {
+                id,
+                operations,
+                is_awaited,
+            });
         }
     }
 
@@ -306,7 +364,8 @@ impl<C: Continuation> StoreWrites<C> {
     /// were waiting for the batch, or `None` if the batch is not in flight.
     pub(crate) fn complete(&mut self, batch: BatchId) -> Option<Waiters<C>> {
         let waiters = self.in_flight.remove(batch.0)?;
-        self.appends_in_flight -= usize::from(waiters.continuations.first().is_some_and(C::is_append));
+        self.appends_in_flight -=
+            usize::from(waiters.continuations.first().is_some_and(C::is_append));
         Some(waiters)
     }
 
@@ -323,7 +382,9 @@ impl<C: Continuation> StoreWrites<C> {
         if *remaining > 0 {
             return None;
         }
-        self.requests.remove(&request).map(|(_, error)| error.map_or(Ok(()), Err))
+        self.requests
+            .remove(&request)
+            .map(|(_, error)| error.map_or(Ok(()), Err))
     }
 }
 

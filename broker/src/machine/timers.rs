@@ -61,17 +61,31 @@ struct Timeline {
 
 impl Timeline {
     fn first(&self, skips_messages: bool) -> Option<(Timestamp, Timer)> {
-        let message_timer = if skips_messages { None } else { self.message_timers.first() };
-        self.timed.first().into_iter().chain(message_timer).min().copied()
+        let message_timer = if skips_messages {
+            None
+        } else {
+            self.message_timers.first()
+        };
+        self.timed
+            .first()
+            .into_iter()
+            .chain(message_timer)
+            .min()
+            .copied()
     }
 
     #[inline]
     fn next_due(&self) -> Option<Timestamp> {
-        earliest(self.timed.first().map(|(due, _)| *due), self.message_timers.first().map(|(due, _)| *due))
+        earliest(
+            self.timed.first().map(|(due, _)| *due),
+            self.message_timers.first().map(|(due, _)| *due),
+        )
     }
 
     fn has_due_message_timer(&self, time: Timestamp) -> bool {
-        self.message_timers.first().is_some_and(|(due, _)| *due <= time)
+        self.message_timers
+            .first()
+            .is_some_and(|(due, _)| *due <= time)
     }
 }
 
@@ -94,9 +108,10 @@ impl Timers {
         match timer {
             Timer::Expiry(_) | Timer::Job(_) => &mut self.wall.message_timers,
             Timer::PageExpiry(_) => &mut self.wall.timed,
-            Timer::SendTimeout(_) | Timer::Redelivery(_) | Timer::RetryReplay(_) | Timer::Mailbox(_) => {
-                &mut self.steady.message_timers
-            }
+            Timer::SendTimeout(_)
+            | Timer::Redelivery(_)
+            | Timer::RetryReplay(_)
+            | Timer::Mailbox(_) => &mut self.steady.message_timers,
             _ => &mut self.steady.timed,
         }
     }
@@ -104,19 +119,31 @@ impl Timers {
     /// Makes every job timer due by the wall-clock time `now`, so that its job checks its delivery time again.
     pub(crate) fn bring_jobs_forward(&mut self, now: Timestamp) {
         let timers = &mut self.wall.message_timers;
-        let jobs: Vec<_> = timers.extract_if(.., |(_, timer)| matches!(timer, Timer::Job(_))).collect();
+        let jobs: Vec<_> = timers
+            .extract_if(.., |(_, timer)| matches!(timer, Timer::Job(_)))
+            .collect();
         timers.extend(jobs.into_iter().map(|(due, timer)| (due.min(now), timer)));
     }
 
     /// Returns the steady time at which the next timer is due.
     #[inline]
     pub(crate) fn next_due(&self, now: Moment) -> Option<Timestamp> {
-        earliest(self.steady.next_due(), self.wall.next_due().map(|due| now.to_steady(due)))
+        earliest(
+            self.steady.next_due(),
+            self.wall.next_due().map(|due| now.to_steady(due)),
+        )
     }
 
     fn first(&self, now: Moment, skips_messages: bool) -> Option<(Timestamp, Timer)> {
-        let wall = self.wall.first(skips_messages).map(|(due, timer)| (now.to_steady(due), timer));
-        self.steady.first(skips_messages).into_iter().chain(wall).min()
+        let wall = self
+            .wall
+            .first(skips_messages)
+            .map(|(due, timer)| (now.to_steady(due), timer));
+        self.steady
+            .first(skips_messages)
+            .into_iter()
+            .chain(wall)
+            .min()
     }
 
     /// Takes the earliest timer that is due. With `skips_messages`, leaves the timers of single messages.

@@ -19,8 +19,8 @@ use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};
 use super::errors::{Expected, already_exists, not_found};
 use super::ids::{
-    ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, QueueKey, RequestId, Target, TransactionKey,
-    transaction_key,
+    ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, QueueKey, RequestId, Target,
+    TransactionKey, transaction_key,
 };
 use super::uncommitted::{CopyKey, UncommittedSends};
 use super::unsettled::Tally;
@@ -154,7 +154,9 @@ impl Transaction {
 
     /// Fails if the transaction may not take another send or acknowledgement.
     pub(crate) fn check_room(&self, id: &TransactionId) -> Result<(), ProviderError> {
-        self.tally.as_ref().map_or(Ok(()), |tally| tally.check_transactions(id))
+        self.tally
+            .as_ref()
+            .map_or(Ok(()), |tally| tally.check_transactions(id))
     }
 
     pub(crate) fn add_blocked_send(&mut self, number: u64) {
@@ -194,7 +196,9 @@ impl Transaction {
 
     /// Returns the client's commit or prepare request if it is still waiting to be submitted to the store.
     pub(crate) fn pending_decision(&self) -> Option<(Decision, RequestId)> {
-        let Phase::Waiting(decision, request) = self.phase else { return None };
+        let Phase::Waiting(decision, request) = self.phase else {
+            return None;
+        };
         Some((decision, request))
     }
 
@@ -212,7 +216,8 @@ impl Transaction {
     }
 
     pub(crate) fn rollback_operation(&self) -> Option<StoreOperation> {
-        self.is_stored.then(|| StoreOperation::Rollback(self.store_id.clone()))
+        self.is_stored
+            .then(|| StoreOperation::Rollback(self.store_id.clone()))
     }
 
     pub(crate) fn set_prepared(&mut self, order: u64) {
@@ -230,12 +235,19 @@ impl Transaction {
 
     fn accepts_work_from(&self, connection: ConnectionKey) -> bool {
         self.phase == Phase::Active
-            && (!self.is_xa() || self.participants.get(&connection).is_some_and(|sessions| *sessions > 0))
+            && (!self.is_xa()
+                || self
+                    .participants
+                    .get(&connection)
+                    .is_some_and(|sessions| *sessions > 0))
     }
 
     fn accepts_decision_from(&self, connection: ConnectionKey) -> bool {
         self.phase == Phase::Active
-            && self.participants.iter().all(|(other, sessions)| *other == connection || *sessions == 0)
+            && self
+                .participants
+                .iter()
+                .all(|(other, sessions)| *other == connection || *sessions == 0)
     }
 
     fn accepts_rollback_from(&self, connection: ConnectionKey) -> bool {
@@ -243,7 +255,8 @@ impl Transaction {
             Phase::Prepared(_) => true,
             Phase::Storing => false,
             Phase::Active | Phase::Waiting(..) => {
-                self.participants.contains_key(&connection) || self.participants.values().all(|it| *it == 0)
+                self.participants.contains_key(&connection)
+                    || self.participants.values().all(|it| *it == 0)
             }
         }
     }
@@ -252,15 +265,20 @@ impl Transaction {
     fn wrong_phase(&self, id: &TransactionId) -> ProviderError {
         let (code, state) = match self.phase {
             _ if !self.is_xa() => return not_found("transaction", id),
-            Phase::Active => {
-                (XaCode::Protocol, "is not associated with this connection, or is in use by another one")
-            }
-            Phase::Waiting(..) | Phase::Storing => {
-                (XaCode::Unavailable, "is being prepared or committed; retry later")
-            }
+            Phase::Active => (
+                XaCode::Protocol,
+                "is not associated with this connection, or is in use by another one",
+            ),
+            Phase::Waiting(..) | Phase::Storing => (
+                XaCode::Unavailable,
+                "is being prepared or committed; retry later",
+            ),
             Phase::Prepared(_) => (XaCode::Protocol, "is already prepared"),
         };
-        ProviderError::Xa { code, reason: format!("branch {id} {state}") }
+        ProviderError::Xa {
+            code,
+            reason: format!("branch {id} {state}"),
+        }
     }
 }
 
@@ -301,16 +319,25 @@ impl Transactions {
         }
         let store_id = match id {
             TransactionId::Local(number) => StoreTransaction::Local(connection_id, number),
-            TransactionId::Xa(xid) if xid.global.len().max(xid.branch.len()) > MAX_XID_PART_BYTES => {
-                let reason = format!("a part of the branch id is longer than {MAX_XID_PART_BYTES} bytes");
-                return Err(ProviderError::Xa { code: XaCode::InvalidId, reason });
+            TransactionId::Xa(xid)
+                if xid.global.len().max(xid.branch.len()) > MAX_XID_PART_BYTES =>
+            {
+                let reason =
+                    format!("a part of the branch id is longer than {MAX_XID_PART_BYTES} bytes");
+                return Err(ProviderError::Xa {
+                    code: XaCode::InvalidId,
+                    reason,
+                });
             }
             TransactionId::Xa(xid) => {
                 self.joined.insert((connection, key.1.clone()));
                 StoreTransaction::Xa(xid)
             }
         };
-        let work = Work { origin: Some(connection), ..Work::default() };
+        let work = Work {
+            origin: Some(connection),
+            ..Work::default()
+        };
         let transaction = self.by_key.entry(key).or_insert_with(|| Transaction {
             _charge,
             tally,
@@ -329,7 +356,14 @@ impl Transactions {
         }
         let key = (NO_CONNECTION, TransactionId::Xa(xid.clone()));
         let transaction = Transaction::new(StoreTransaction::Xa(xid), work);
-        self.by_key.insert(key.clone(), Transaction { is_stored: true, recovered_owner, ..transaction });
+        self.by_key.insert(
+            key.clone(),
+            Transaction {
+                is_stored: true,
+                recovered_owner,
+                ..transaction
+            },
+        );
         self.mark_prepared(&key, None);
     }
 
@@ -381,7 +415,11 @@ impl Transactions {
     }
 
     /// Ends a connection's work on an XA branch. Has no effect on a local transaction.
-    pub(crate) fn end(&mut self, connection: ConnectionKey, id: &TransactionId) -> Result<(), ProviderError> {
+    pub(crate) fn end(
+        &mut self,
+        connection: ConnectionKey,
+        id: &TransactionId,
+    ) -> Result<(), ProviderError> {
         let transaction = self.active(connection, id)?;
         if let Some(sessions) = transaction.participants.get_mut(&connection) {
             *sessions -= 1;
@@ -396,7 +434,9 @@ impl Transactions {
         request: RequestId,
     ) -> Result<(), ProviderError> {
         let is_xa = matches!(id, TransactionId::Xa(_));
-        let transaction = self.find(connection, id, |it| is_xa && it.accepts_decision_from(connection))?;
+        let transaction = self.find(connection, id, |it| {
+            is_xa && it.accepts_decision_from(connection)
+        })?;
         transaction.phase = Phase::Waiting(Decision::Prepare, request);
         Ok(())
     }
@@ -415,7 +455,11 @@ impl Transactions {
             Phase::Prepared(_) if one_phase => return Err(transaction.wrong_phase(id)),
             Phase::Prepared(order) => Decision::CommitPrepared(order),
             _ if one_phase => Decision::Commit,
-            _ => return Err(ProviderError::NotPrepared { transaction: id.to_string() }),
+            _ => {
+                return Err(ProviderError::NotPrepared {
+                    transaction: id.to_string(),
+                });
+            }
         };
         transaction.phase = Phase::Waiting(decision, request);
         Ok(())
@@ -426,11 +470,14 @@ impl Transactions {
         connection: ConnectionKey,
         id: &TransactionId,
     ) -> Result<(), ProviderError> {
-        self.find(connection, id, |it| it.accepts_rollback_from(connection)).map(drop)
+        self.find(connection, id, |it| it.accepts_rollback_from(connection))
+            .map(drop)
     }
 
     pub(crate) fn mark_prepared(&mut self, key: &TransactionKey, now: Option<Timestamp>) {
-        let Some(transaction) = self.by_key.get_mut(key).expected() else { return };
+        let Some(transaction) = self.by_key.get_mut(key).expected() else {
+            return;
+        };
         transaction.set_prepared(self.next_prepare_order);
         transaction.prepared_at = now;
         self.next_prepare_order += 1;
@@ -449,14 +496,20 @@ impl Transactions {
     /// Returns the XA branches that a connection has joined.
     fn branches_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionId> {
         let range = self.joined.range((connection, TransactionId::Local(0))..);
-        range.take_while(move |(participant, _)| *participant == connection).map(|(_, id)| id)
+        range
+            .take_while(move |(participant, _)| *participant == connection)
+            .map(|(_, id)| id)
     }
 
     /// Removes a closing connection from an XA branch. Returns the branch if it must be rolled back.
     ///
     /// An XA branch is not rolled back while other connections still take part in it. If it were, those
     /// connections could start the branch again and commit only part of its work.
-    fn leave_branch(&mut self, connection: ConnectionKey, id: TransactionId) -> Option<TransactionKey> {
+    fn leave_branch(
+        &mut self,
+        connection: ConnectionKey,
+        id: TransactionId,
+    ) -> Option<TransactionKey> {
         self.joined.remove(&(connection, id.clone()));
         let key = (NO_CONNECTION, id);
         let transaction = self.by_key.get_mut(&key).expected()?;
@@ -468,7 +521,9 @@ impl Transactions {
             return Some(key);
         }
         if sessions != Some(0) {
-            transaction.set_rollback_only(&"a connection closed while it was working on the branch".into());
+            transaction.set_rollback_only(
+                &"a connection closed while it was working on the branch".into(),
+            );
         }
         None
     }
@@ -477,17 +532,22 @@ impl Transactions {
     fn abortable_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionKey> {
         let range = self.by_key.range((connection, TransactionId::Local(0))..);
         let own = range.take_while(move |(key, _)| key.0 == connection);
-        own.filter(|(_, transaction)| !transaction.is_in_doubt()).map(|(key, _)| key)
+        own.filter(|(_, transaction)| !transaction.is_in_doubt())
+            .map(|(key, _)| key)
     }
 
     pub(crate) fn is_xa_in_doubt(&self, id: &TransactionId) -> bool {
-        self.by_key.get(&(NO_CONNECTION, id.clone())).is_some_and(Transaction::is_in_doubt)
+        self.by_key
+            .get(&(NO_CONNECTION, id.clone()))
+            .is_some_and(Transaction::is_in_doubt)
     }
 
     /// Returns the prepared XA branches, oldest first, followed by the heuristically completed branches.
     pub(crate) fn in_doubt(&self) -> Vec<BranchStatus> {
         let prepared = self.by_key.iter().filter_map(|((_, id), it)| {
-            let (TransactionId::Xa(xid), Phase::Prepared(order)) = (id, it.phase) else { return None };
+            let (TransactionId::Xa(xid), Phase::Prepared(order)) = (id, it.phase) else {
+                return None;
+            };
             let status = BranchStatus {
                 xid: xid.clone(),
                 state: BranchState::Prepared,
@@ -497,7 +557,11 @@ impl Transactions {
             };
             Some((order, status))
         });
-        prepared.collect::<BTreeMap<_, _>>().into_values().chain(self.heuristics.values().cloned()).collect()
+        prepared
+            .collect::<BTreeMap<_, _>>()
+            .into_values()
+            .chain(self.heuristics.values().cloned())
+            .collect()
     }
 
     /// Returns the queues from which transactions have received messages, each with whether the transaction is
@@ -506,8 +570,10 @@ impl Transactions {
         const SAMPLED_ACKS: usize = 16;
         let mut held = LookupSet::new();
         for transaction in self.by_key.values() {
-            let (acks, is_prepared) =
-                (&transaction.work.acks, matches!(transaction.phase, Phase::Prepared(_)));
+            let (acks, is_prepared) = (
+                &transaction.work.acks,
+                matches!(transaction.phase, Phase::Prepared(_)),
+            );
             for ack in acks.iter().step_by(acks.len() / SAMPLED_ACKS + 1) {
                 held.insert((ack.at.queue, is_prepared));
             }
@@ -517,14 +583,23 @@ impl Transactions {
 
     /// Records an operator's heuristic decision to commit or roll back a prepared XA branch. Fails if the
     /// branch is not prepared.
-    pub(crate) fn record_heuristic(&mut self, xid: &Xid, state: BranchState) -> Result<(), ProviderError> {
-        let branch =
-            self.in_doubt().into_iter().find(|it| it.xid == *xid && it.state == BranchState::Prepared);
+    pub(crate) fn record_heuristic(
+        &mut self,
+        xid: &Xid,
+        state: BranchState,
+    ) -> Result<(), ProviderError> {
+        let branch = self
+            .in_doubt()
+            .into_iter()
+            .find(|it| it.xid == *xid && it.state == BranchState::Prepared);
         let branch = branch.ok_or_else(|| ProviderError::Xa {
             code: XaCode::UnknownBranch,
             reason: format!("branch {xid} is not prepared"),
         })?;
-        self.heuristics.insert(TransactionId::Xa(xid.clone()), BranchStatus { state, ..branch });
+        self.heuristics.insert(
+            TransactionId::Xa(xid.clone()),
+            BranchStatus { state, ..branch },
+        );
         Ok(())
     }
 
@@ -546,14 +621,20 @@ impl Transactions {
             (BranchState::HeuristicRollback, true) => (XaCode::HeuristicRollback, "rolled back"),
             _ => return self.forget(id).map(|()| true),
         };
-        Err(ProviderError::Xa { code, reason: format!("an operator has {outcome} branch {id}") })
+        Err(ProviderError::Xa {
+            code,
+            reason: format!("an operator has {outcome} branch {id}"),
+        })
     }
 
     pub(crate) fn forget(&mut self, id: &TransactionId) -> Result<(), ProviderError> {
-        self.heuristics.remove(id).map(drop).ok_or_else(|| ProviderError::Xa {
-            code: XaCode::UnknownBranch,
-            reason: format!("branch {id} has not been completed by an operator"),
-        })
+        self.heuristics
+            .remove(id)
+            .map(drop)
+            .ok_or_else(|| ProviderError::Xa {
+                code: XaCode::UnknownBranch,
+                reason: format!("branch {id} has not been completed by an operator"),
+            })
     }
 
     /// Adds the parts of a send, which use `bytes` of memory and count as `messages` messages together. A part has a
@@ -565,7 +646,9 @@ impl Transactions {
         messages: u64,
         parts: impl Iterator<Item = (RoutedMessage, Option<MessageId>)>,
     ) {
-        let Some(transaction) = self.by_key.get_mut(key).expected() else { return };
+        let Some(transaction) = self.by_key.get_mut(key).expected() else {
+            return;
+        };
         transaction.work.sends.charge(bytes);
         transaction.count_messages(messages);
         let mut needs_eviction = false;
@@ -579,7 +662,11 @@ impl Transactions {
     }
 
     pub(crate) fn on_send_stored(&mut self, key: TransactionKey, stored: StoredId) {
-        if self.by_key.get_mut(&key).is_some_and(|it| it.work.sends.on_stored(stored)) {
+        if self
+            .by_key
+            .get_mut(&key)
+            .is_some_and(|it| it.work.sends.on_stored(stored))
+        {
             self.pageable.insert(key);
         }
     }
@@ -588,7 +675,12 @@ impl Transactions {
     /// page out.
     pub(crate) fn page_out_one(&mut self, cache: &mut MessageCache) -> bool {
         while let Some(key) = self.pageable.last() {
-            if self.by_key.get_mut(key).expected().is_some_and(|it| it.work.sends.page_out_one(cache)) {
+            if self
+                .by_key
+                .get_mut(key)
+                .expected()
+                .is_some_and(|it| it.work.sends.page_out_one(cache))
+            {
                 return true;
             }
             self.pageable.pop_last();
@@ -614,8 +706,12 @@ impl Transactions {
         retained: &RetainedMessages,
         cache: &mut MessageCache,
     ) -> bool {
-        let Some(Transaction { work, .. }) = self.by_key.get_mut(key).expected() else { return false };
-        let has_visited = work.sends.bind_next(work.origin, destinations, retained, cache);
+        let Some(Transaction { work, .. }) = self.by_key.get_mut(key).expected() else {
+            return false;
+        };
+        let has_visited = work
+            .sends
+            .bind_next(work.origin, destinations, retained, cache);
         if has_visited {
             self.pageable.insert(key.clone());
         } else {
@@ -648,8 +744,11 @@ impl Transactions {
         cache: &mut MessageCache,
         spill: impl FnMut(CopyKey, &MessageRef, &MessageCache),
     ) -> Option<Target> {
-        let target =
-            self.by_key.get_mut(key).expected().and_then(|it| it.work.sends.spill_next(cache, spill));
+        let target = self
+            .by_key
+            .get_mut(key)
+            .expected()
+            .and_then(|it| it.work.sends.spill_next(cache, spill));
         if target.is_none() {
             self.spillable.remove(key);
         }
@@ -663,7 +762,9 @@ impl Transactions {
         state: SpillState,
         cache: &mut MessageCache,
     ) {
-        let Some(transaction) = self.by_key.get_mut(&key) else { return };
+        let Some(transaction) = self.by_key.get_mut(&key) else {
+            return;
+        };
         transaction.work.sends.on_spilled(copy, state, cache);
         if state == SpillState::Written {
             self.pageable.insert(key);
@@ -680,6 +781,10 @@ impl Transactions {
     ) -> Result<&mut Transaction, ProviderError> {
         let transaction = self.by_key.get_mut(&transaction_key(connection, id));
         let transaction = transaction.ok_or_else(|| not_found("transaction", id))?;
-        if is_allowed(transaction) { Ok(transaction) } else { Err(transaction.wrong_phase(id)) }
+        if is_allowed(transaction) {
+            Ok(transaction)
+        } else {
+            Err(transaction.wrong_phase(id))
+        }
     }
 }

@@ -43,7 +43,11 @@ impl RemovedEntry {
     /// Returns the operation that removes the message from the store, if it is stored.
     pub(crate) fn store_operation(&self) -> Option<StoreOperation> {
         let (stored, reason) = (self.entry.message().id(), self.reason);
-        self.is_stored.then(|| StoreOperation::Remove { stored, reason, transaction: None })
+        self.is_stored.then(|| StoreOperation::Remove {
+            stored,
+            reason,
+            transaction: None,
+        })
     }
 }
 
@@ -82,7 +86,8 @@ impl Transfers {
     /// Makes the deferred moves available to [`Self::next_retry`].
     pub(crate) fn begin_retry(&mut self) {
         if !self.deferred.is_empty() {
-            self.retries.push(std::mem::take(&mut self.deferred).into_iter());
+            self.retries
+                .push(std::mem::take(&mut self.deferred).into_iter());
         }
     }
 
@@ -135,5 +140,11 @@ pub(crate) fn to_dead_letter(
             time.since(now)
         )),
     };
-    Some(dead_letter::build(message, source, &cause, entry.failed_deliveries(), now))
+    Some(dead_letter::build(
+        message,
+        source,
+        &cause,
+        entry.failed_deliveries(),
+        now,
+    ))
 }

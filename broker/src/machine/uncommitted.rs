@@ -53,7 +53,8 @@ impl UncommittedSend {
     }
 
     fn is_in_memory(&self) -> bool {
-        self.routed.message.body().is_some() || self.routed.copies.iter().any(|(_, it)| it.body().is_some())
+        self.routed.message.body().is_some()
+            || self.routed.copies.iter().any(|(_, it)| it.body().is_some())
     }
 }
 
@@ -101,7 +102,11 @@ impl UncommittedSends {
     /// [`Self::bind_next`] or [`Self::spill_next`] to leave memory.
     pub(crate) fn push(&mut self, routed: RoutedMessage, id: Option<MessageId>) -> bool {
         let is_being_stored = id.is_some();
-        let stored_copies = if is_being_stored { routed.copies.len().max(1) } else { 0 };
+        let stored_copies = if is_being_stored {
+            routed.copies.len().max(1)
+        } else {
+            0
+        };
         self.storing_count += usize::from(is_being_stored);
         let send = UncommittedSend {
             routed,
@@ -193,16 +198,25 @@ impl UncommittedSends {
     /// Returns whether the messages for `target` use at least `bytes` of memory.
     pub(crate) fn holds_bytes_for(&self, target: Target, bytes: u64) -> bool {
         let in_memory = self.sends_to(target).filter(|send| send.is_in_memory());
-        self.bytes >= bytes && in_memory.map(|send| send.routed.message.size()).sum::<u64>() >= bytes
+        self.bytes >= bytes
+            && in_memory
+                .map(|send| send.routed.message.size())
+                .sum::<u64>()
+                >= bytes
     }
 
     fn sends_to(&self, target: Target) -> impl Iterator<Item = &UncommittedSend> {
-        self.sends.iter().filter(move |send| send.routed.target == target)
+        self.sends
+            .iter()
+            .filter(move |send| send.routed.target == target)
     }
 
     /// Records that the store has written the send `stored`. Returns `true` if it can now be paged out.
     pub(crate) fn on_stored(&mut self, stored: StoredId) -> bool {
-        let Ok(index) = self.sends.binary_search_by_key(&stored, |send| send.routed.message.id()) else {
+        let Ok(index) = self
+            .sends
+            .binary_search_by_key(&stored, |send| send.routed.message.id())
+        else {
             return false;
         };
         let send = &mut self.sends[index];
@@ -216,11 +230,19 @@ impl UncommittedSends {
 
     /// Pages out the copies of one send that are on disk. Returns `false` if there is no such send.
     pub(crate) fn page_out_one(&mut self, cache: &mut MessageCache) -> bool {
-        let Some(index) = self.pageable.pop() else { return false };
+        let Some(index) = self.pageable.pop() else {
+            return false;
+        };
         let (send, used_before) = (&mut self.sends[index], cache.used());
-        let written_copies = if send.is_being_stored { 0 } else { send.stored_copies };
+        let written_copies = if send.is_being_stored {
+            0
+        } else {
+            send.stored_copies
+        };
         for number in 0.. {
-            let Some(copy) = send.copy_mut(number) else { break };
+            let Some(copy) = send.copy_mut(number) else {
+                break;
+            };
             if number < written_copies || copy.spill_state() == SpillState::Written {
                 cache.page_out(copy);
             }
@@ -244,11 +266,17 @@ impl UncommittedSends {
         cache: &mut MessageCache,
     ) -> bool {
         let index = self.next_to_bind;
-        let Some(send) = self.sends.get_mut(index) else { return false };
+        let Some(send) = self.sends.get_mut(index) else {
+            return false;
+        };
         self.next_to_bind += 1;
         let routed = &mut send.routed;
-        let target @ Target::Topic(topic) = routed.target else { return true };
-        let Some(body) = routed.message.body().expected() else { return true };
+        let target @ Target::Topic(topic) = routed.target else {
+            return true;
+        };
+        let Some(body) = routed.message.body().expected() else {
+            return true;
+        };
         for queue in destinations.non_durable_queues(topic, origin, body) {
             routed.copies.push((queue, cache.share(&routed.message)));
         }
@@ -257,7 +285,10 @@ impl UncommittedSends {
 
         // The message is still needed if the topic retains it, until newer messages displace it.
         let is_flagged = RetainedMessages::is_flagged(body);
-        let capacity = match destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary()) {
+        let capacity = match destinations
+            .name(target)
+            .filter(|it| it.is_physical() && !it.is_temporary())
+        {
             None => 0,
             Some(_) if is_flagged => 1,
             Some(name) => destinations.limits(name, Some(target)).retained_messages as usize,
@@ -266,7 +297,10 @@ impl UncommittedSends {
         let kept = self.kept(is_flagged);
         kept.indexes.insert(index);
         kept.bytes += size;
-        let latest = self.retained_by_topic.entry((target, is_flagged)).or_default();
+        let latest = self
+            .retained_by_topic
+            .entry((target, is_flagged))
+            .or_default();
         latest.push_back(index);
         if latest.len() > capacity
             && let Some(displaced) = latest.pop_front()
@@ -275,7 +309,11 @@ impl UncommittedSends {
             self.sends[displaced].is_unretained = false;
         }
         // Only bridged and forwarded messages, which reserve nothing, can exceed the overdraft.
-        let limit = if is_flagged { retained.overdraft_bytes() } else { retained.budget_bytes() };
+        let limit = if is_flagged {
+            retained.overdraft_bytes()
+        } else {
+            retained.budget_bytes()
+        };
         while self.kept(is_flagged).bytes > limit
             && let Some(oldest) = self.kept(is_flagged).indexes.first().copied()
         {
@@ -286,7 +324,11 @@ impl UncommittedSends {
     }
 
     fn kept(&mut self, is_flagged: bool) -> &mut KeptSends {
-        if is_flagged { &mut self.flagged } else { &mut self.recent }
+        if is_flagged {
+            &mut self.flagged
+        } else {
+            &mut self.recent
+        }
     }
 
     fn stop_retaining(&mut self, index: usize, is_flagged: bool, cache: &mut MessageCache) {
@@ -310,10 +352,20 @@ impl UncommittedSends {
         let send = self.sends[..self.next_to_bind].get_mut(index)?;
         self.next_to_spill += 1;
         for number in send.stored_copies.. {
-            let Some(copy) = send.copy_mut(number) else { break };
+            let Some(copy) = send.copy_mut(number) else {
+                break;
+            };
             if copy.spill_state() == SpillState::Absent {
                 cache.set_spill_state(copy, SpillState::Writing);
-                spill(CopyKey { send: index, copy: number, id: copy.id() }, copy, cache);
+                spill(
+                    CopyKey {
+                        send: index,
+                        copy: number,
+                        id: copy.id(),
+                    },
+                    copy,
+                    cache,
+                );
             }
         }
         Some(send.routed.target)
@@ -322,8 +374,13 @@ impl UncommittedSends {
     /// Records the result of spilling a copy. Does nothing if the copy belonged to an earlier transaction with
     /// the same id.
     pub(crate) fn on_spilled(&mut self, key: CopyKey, state: SpillState, cache: &mut MessageCache) {
-        let copy = self.sends.get_mut(key.send).and_then(|send| send.copy_mut(key.copy));
-        let Some(copy) = copy.filter(|copy| copy.id() == key.id) else { return };
+        let copy = self
+            .sends
+            .get_mut(key.send)
+            .and_then(|send| send.copy_mut(key.copy));
+        let Some(copy) = copy.filter(|copy| copy.id() == key.id) else {
+            return;
+        };
         cache.set_spill_state(copy, state);
         if state != SpillState::Written {
             self.next_to_spill = self.next_to_spill.min(key.send);

@@ -25,7 +25,11 @@ pub(crate) struct Unsettled {
 
 impl Unsettled {
     pub(crate) fn for_transaction(&self, account: &Account) -> Tally {
-        Tally { total: Arc::clone(&self.uncommitted), own: 0, limit: max_uncommitted(account) }
+        Tally {
+            total: Arc::clone(&self.uncommitted),
+            own: 0,
+            limit: max_uncommitted(account),
+        }
     }
 
     pub(crate) fn for_consumer(&self, account: &Account) -> Tally {
@@ -72,7 +76,11 @@ impl Tally {
         let reason = self.explain("transactions", "commit more often, or allow 4 KiB");
         if self.own >= self.limit {
             // This is not back pressure, because the same transaction would fail again however long its client waits.
-            return Err(ProviderError::RolledBack { transaction: id.to_string(), reason, is_full: false });
+            return Err(ProviderError::RolledBack {
+                transaction: id.to_string(),
+                reason,
+                is_full: false,
+            });
         }
         Err(ProviderError::QuotaExceeded { reason })
     }
@@ -82,7 +90,10 @@ impl Tally {
         if !self.is_full() {
             return Ok(());
         }
-        let reason = self.explain("consumers", "acknowledge more often, prefetch less, or allow 512 bytes");
+        let reason = self.explain(
+            "consumers",
+            "acknowledge more often, prefetch less, or allow 512 bytes",
+        );
         Err(ProviderError::QuotaExceeded { reason })
     }
 

@@ -62,12 +62,15 @@ impl Usage {
     /// been idle, or `None` if it is in use.
     pub(crate) fn observe(&self, is_empty: bool, now: Timestamp) -> Option<Duration> {
         let is_idle = is_empty && self.consumers() + self.incoming() == 0;
-        self.idle_since.set(is_idle.then(|| self.idle_since.get().unwrap_or(now)));
+        self.idle_since
+            .set(is_idle.then(|| self.idle_since.get().unwrap_or(now)));
         self.idle_since.get().map(|since| now.since(since))
     }
 
     fn token(&self, count: &Arc<()>) -> UsageToken {
         self.idle_since.set(None);
-        UsageToken { _count: Some(Arc::clone(count)) }
+        UsageToken {
+            _count: Some(Arc::clone(count)),
+        }
     }
 }

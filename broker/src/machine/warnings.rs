@@ -24,10 +24,19 @@ pub(crate) struct Warnings {
 impl Warnings {
     /// Returns `true` if a warning should be emitted now. Each kind of warning is emitted at most once per
     /// destination in each rate-limit interval.
-    pub(crate) fn is_due(&mut self, destination: &Destination, kind: WarningKind, now: Timestamp) -> bool {
+    pub(crate) fn is_due(
+        &mut self,
+        destination: &Destination,
+        kind: WarningKind,
+        now: Timestamp,
+    ) -> bool {
         if now >= self.interval_end {
-            *self = Self { interval_end: now.saturating_add(INTERVAL), ..Self::default() };
+            *self = Self {
+                interval_end: now.saturating_add(INTERVAL),
+                ..Self::default()
+            };
         }
-        self.reported.len() < MAX_WARNINGS_PER_INTERVAL && self.reported.insert((destination.clone(), kind))
+        self.reported.len() < MAX_WARNINGS_PER_INTERVAL
+            && self.reported.insert((destination.clone(), kind))
     }
 }

@@ -17,7 +17,9 @@ impl BrokerRuntime {
         if probes.is_empty() {
             return;
         }
-        let Ok(turn) = Arc::clone(&self.age_probes).try_lock_owned() else { return };
+        let Ok(turn) = Arc::clone(&self.age_probes).try_lock_owned() else {
+            return;
+        };
         let weak = self.weak_self.clone();
         self.spawn(async move {
             for probe in probes {
@@ -35,7 +37,10 @@ async fn earliest_timestamp(runtime: &Weak<BrokerRuntime>, probe: &AgeProbe) -> 
     let mut ids: Vec<StoredId> = probe.messages.clone();
     for range in &probe.pages {
         let (sender, receiver) = oneshot::channel();
-        runtime.upgrade()?.scan(range.clone(), Box::new(move |result| drop(sender.send(result))));
+        runtime.upgrade()?.scan(
+            range.clone(),
+            Box::new(move |result| drop(sender.send(result))),
+        );
         if let Ok(Ok(listed)) = receiver.await {
             ids.extend(listed.first().map(|message| message.stored));
         }
@@ -44,7 +49,9 @@ async fn earliest_timestamp(runtime: &Weak<BrokerRuntime>, probe: &AgeProbe) -> 
     // The bodies count towards no memory limit, so only one is loaded at a time.
     for id in ids {
         let (sender, receiver) = oneshot::channel();
-        runtime.upgrade()?.load(vec![id], Box::new(move |loaded| drop(sender.send(loaded))));
+        runtime
+            .upgrade()?
+            .load(vec![id], Box::new(move |loaded| drop(sender.send(loaded))));
         for (_, message) in receiver.await.unwrap_or_default() {
             times.extend(message.ok().map(|message| message.headers().timestamp));
         }

@@ -18,7 +18,11 @@ pub(super) struct EffectQueue<E> {
 
 impl<E> EffectQueue<E> {
     pub(super) fn new() -> Self {
-        Self { pending: VecDeque::new(), executor: None, buffer: Vec::new() }
+        Self {
+            pending: VecDeque::new(),
+            executor: None,
+            buffer: Vec::new(),
+        }
     }
 
     /// Returns the id of the thread that is currently executing effects.

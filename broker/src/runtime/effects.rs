@@ -16,15 +16,25 @@ impl BrokerRuntime {
     /// panics, the sink's connection is closed.
     pub(super) fn execute_catching_panic(&self, work: Work) {
         let calls_store = matches!(work, Work::Store(..) | Work::Load(_) | Work::Scan(..));
-        let connection = if let Work::Deliver(connection, ..) = &work { Some(*connection) } else { None };
-        let Err(panic) = catch_panic_sync(|| self.execute(work)) else { return };
+        let connection = if let Work::Deliver(connection, ..) = &work {
+            Some(*connection)
+        } else {
+            None
+        };
+        let Err(panic) = catch_panic_sync(|| self.execute(work)) else {
+            return;
+        };
         if calls_store {
             return self.on_store_panic(&panic);
         }
         tracing::error!(broker = self.name, panic, "delivery sink panicked");
         if let Some(connection) = connection {
-            self.lock()
-                .queue_event(connection, Event::ConnectionLost { error: ProviderError::ConnectionLost });
+            self.lock().queue_event(
+                connection,
+                Event::ConnectionLost {
+                    error: ProviderError::ConnectionLost,
+                },
+            );
             self.disconnect(connection);
         }
     }
@@ -33,7 +43,9 @@ impl BrokerRuntime {
     pub(super) fn record_catching_panic(&self, Updates { attempts, marks }: &Updates) {
         let result = catch_panic_sync(|| {
             if let Some(record) = &self.opened.attempts {
-                attempts.iter().for_each(|update| record(update.slot, update.attempt));
+                attempts
+                    .iter()
+                    .for_each(|update| record(update.slot, update.attempt));
             }
             if let Some(record) = &self.opened.dispatches
                 && !marks.is_empty()
@@ -47,7 +59,11 @@ impl BrokerRuntime {
     }
 
     fn on_store_panic(&self, panic: &str) {
-        tracing::error!(broker = self.name, panic, "message store panicked; stopping the broker");
+        tracing::error!(
+            broker = self.name,
+            panic,
+            "message store panicked; stopping the broker"
+        );
         self.fail(&mut self.lock(), format!("message store panicked: {panic}"));
     }
 
@@ -64,11 +80,14 @@ impl BrokerRuntime {
             }
             Work::Load(ids) => {
                 let weak_self = self.weak_self.clone();
-                let completion = move |messages| Self::post_to(&weak_self, Input::Loaded { messages });
+                let completion =
+                    move |messages| Self::post_to(&weak_self, Input::Loaded { messages });
                 self.load(ids, Box::new(completion));
             }
             Work::Spill(messages) => {
-                let (Some(spill), weak_self) = (&self.spill, self.weak_self.clone()) else { return };
+                let (Some(spill), weak_self) = (&self.spill, self.weak_self.clone()) else {
+                    return;
+                };
                 spill.write(messages, move |written, error| {
                     Self::post_to(&weak_self, Input::Spilled { written, error });
                 });
@@ -78,11 +97,21 @@ impl BrokerRuntime {
                     spill.remove(ids);
                 }
             }
-            Work::FlowWarning(FlowWarning { destination, consumer, text }) => {
+            Work::FlowWarning(FlowWarning {
+                destination,
+                consumer,
+                text,
+            }) => {
                 tracing::warn!(broker = self.name, %destination, consumer, "{}", Escaped(text));
             }
             Work::Discards(discards) => {
-                for Discard { reason, destination, subscription, count } in discards {
+                for Discard {
+                    reason,
+                    destination,
+                    subscription,
+                    count,
+                } in discards
+                {
                     match subscription {
                         Some(name) => reason.record(format_args!("{destination}, {name}"), count),
                         None => reason.record(destination, count),
@@ -92,12 +121,17 @@ impl BrokerRuntime {
             Work::LogDeadLetter(message) => tracing::warn!(
                 broker = self.name,
                 message_id = message.headers().jms_message_id(),
-                queue = message.headers().destination.as_ref().map(corriere_core::Destination::name),
+                queue = message
+                    .headers()
+                    .destination
+                    .as_ref()
+                    .map(corriere_core::Destination::name),
                 "moving failed message to its dead-letter queue"
             ),
             Work::Scan(page, range) => {
                 let weak_self = self.weak_self.clone();
-                let completion = move |result| Self::post_to(&weak_self, Input::Scanned { page, result });
+                let completion =
+                    move |result| Self::post_to(&weak_self, Input::Scanned { page, result });
                 self.store.scan(range, Box::new(completion));
             }
             Work::QuarantinePage(queue, error) => tracing::error!(
@@ -107,7 +141,11 @@ impl BrokerRuntime {
                 "cannot read part of the queue from the store; the affected messages will not be delivered \
                  until the broker restarts"
             ),
-            Work::Quarantine(QuarantinedMessage { queue, stored, error }) => tracing::error!(
+            Work::Quarantine(QuarantinedMessage {
+                queue,
+                stored,
+                error,
+            }) => tracing::error!(
                 broker = self.name,
                 %queue,
                 stored = stored.0,

@@ -24,8 +24,8 @@ use std::sync::{Arc, Once, Weak, mpsc};
 use std::thread;
 
 use corriere_broker_store::{
-    Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
-    ScanRange, ScrubStatus, StoreError, StoreEvent, StoredId,
+    Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore,
+    ScanCallback, ScanRange, ScrubStatus, StoreError, StoreEvent, StoredId,
 };
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
@@ -132,7 +132,9 @@ impl BrokerRuntime {
             thread::Builder::new()
                 .name("broker-io".to_owned())
                 .spawn(move || Self::run_io_thread(&weak_self, &io_wakeups))
-                .map_err(|error| StoreError::Io(format!("cannot start the broker's I/O thread: {error}")))?;
+                .map_err(|error| {
+                    StoreError::Io(format!("cannot start the broker's I/O thread: {error}"))
+                })?;
         }
         let mut target = target.lock();
         while let Some(event) = target.1.pop_front() {
@@ -177,14 +179,23 @@ impl BrokerRuntime {
             is_first
         };
         if is_first {
-            tracing::error!(broker = self.name, reason, "message store failed; stopping broker");
+            tracing::error!(
+                broker = self.name,
+                reason,
+                "message store failed; stopping broker"
+            );
         }
         self.run_effects(&mut self.lock());
     }
 
     /// Passes the result of a store batch to the state machine. Results from the same group commit are
     /// buffered until the last result arrives or they fill a step, and are then applied together.
-    fn on_batch_completed(&self, batch: BatchId, outcome: Result<(), StoreError>, hint: CompletionHint) {
+    fn on_batch_completed(
+        &self,
+        batch: BatchId,
+        outcome: Result<(), StoreError>,
+        hint: CompletionHint,
+    ) {
         if let Err(StoreError::Failed { reason }) = &outcome {
             // Stop the broker now, because the store's failure event may arrive later. Otherwise the machine
             // could report a commit as rolled back even though recovery will find it committed.
@@ -231,8 +242,11 @@ impl BrokerRuntime {
         if let Err(panic) = catch_panic_sync(|| state.step(now, input)) {
             self.fail_after_panic(state, &panic);
         }
-        if state.wake_at.is_some_and(|wake_at| state.timer_deadline.is_none_or(|deadline| wake_at < deadline))
-        {
+        if state.wake_at.is_some_and(|wake_at| {
+            state
+                .timer_deadline
+                .is_none_or(|deadline| wake_at < deadline)
+        }) {
             // Record the deadline now to avoid waking the timer task twice for it.
             state.timer_deadline = state.wake_at;
             self.timer_wakeup.notify_one();
@@ -286,7 +300,11 @@ impl BrokerRuntime {
 
     /// Checks that the broker is running and that `connection` is open. If `command` is `Close`, also
     /// unregisters the connection.
-    pub(crate) fn admit(&self, connection: ConnectionKey, command: &Command) -> Result<(), ProviderError> {
+    pub(crate) fn admit(
+        &self,
+        connection: ConnectionKey,
+        command: &Command,
+    ) -> Result<(), ProviderError> {
         self.lock().admit(connection, command)
     }
 
@@ -306,8 +324,11 @@ impl BrokerRuntime {
         let now = self.clock.moment();
         let (receipt, input) = if completes_immediately(&command) {
             let span = step_span();
-            let result =
-                catch_panic_sync(|| state.machine.step_deferred(now, connection, request_id, command));
+            let result = catch_panic_sync(|| {
+                state
+                    .machine
+                    .step_deferred(now, connection, request_id, command)
+            });
             drop(span);
             match result {
                 Ok(Some(confirmation)) if state.work.pending.len() < MAX_EFFECTS_AHEAD => {
@@ -316,16 +337,33 @@ impl BrokerRuntime {
                 }
                 Ok(Some(confirmation)) => {
                     let (confirmer, receipt) = Receipt::pending();
-                    state.work.pending.push_back(Work::Confirm(confirmer, Ok(confirmation)));
+                    state
+                        .work
+                        .pending
+                        .push_back(Work::Confirm(confirmer, Ok(confirmation)));
                     (receipt, Input::Tick)
                 }
                 // The send was blocked or rejected. An empty step collects its effects.
-                Ok(None) => (state.pending.insert_blocked(connection, request_id), Input::Tick),
-                Err(panic) => return Receipt::ready(Err(self.fail_after_panic(&mut state, &panic))),
+                Ok(None) => (
+                    state.pending.insert_blocked(connection, request_id),
+                    Input::Tick,
+                ),
+                Err(panic) => {
+                    return Receipt::ready(Err(self.fail_after_panic(&mut state, &panic)));
+                }
             }
         } else {
-            let receipt = state.pending.insert(connection, request_id, &command, now.steady);
-            (receipt, Input::Command { connection, request_id, command })
+            let receipt = state
+                .pending
+                .insert(connection, request_id, &command, now.steady);
+            (
+                receipt,
+                Input::Command {
+                    connection,
+                    request_id,
+                    command,
+                },
+            )
         };
         // The machine and `pending` must compute the same deadline for a send.
         self.step_at(&mut state, now, input);
@@ -350,7 +388,14 @@ impl BrokerRuntime {
     pub(crate) fn submit_oneway(&self, connection: ConnectionKey, command: Command) {
         let mut state = self.lock();
         if state.admit(connection, &command).is_ok() {
-            self.step(&mut state, Input::Command { connection, request_id: RequestId::ONE_WAY, command });
+            self.step(
+                &mut state,
+                Input::Command {
+                    connection,
+                    request_id: RequestId::ONE_WAY,
+                    command,
+                },
+            );
             self.run_effects(&mut state);
         }
     }
@@ -367,11 +412,23 @@ impl BrokerRuntime {
         &self,
         request: AdminRequest,
     ) -> Result<OperationCounts, ProviderError> {
-        self.request(|request_id| Input::Admin { request_id, request }).await
+        self.request(|request_id| Input::Admin {
+            request_id,
+            request,
+        })
+        .await
     }
 
-    pub(crate) async fn delete_destination(&self, destination: Destination) -> Result<(), ProviderError> {
-        self.request(|request_id| Input::DeleteDestination { request_id, destination }).await.map(drop)
+    pub(crate) async fn delete_destination(
+        &self,
+        destination: Destination,
+    ) -> Result<(), ProviderError> {
+        self.request(|request_id| Input::DeleteDestination {
+            request_id,
+            destination,
+        })
+        .await
+        .map(drop)
     }
 
     /// Runs an admin request and waits for its result. The `input` closure builds the state machine input
@@ -398,7 +455,10 @@ impl BrokerRuntime {
     pub(crate) fn stop(&self) {
         let mut state = self.lock();
         self.record_in_flight_deliveries(&mut state);
-        state.stop(self.stopped_error("shutdown was requested".to_owned()), false);
+        state.stop(
+            self.stopped_error("shutdown was requested".to_owned()),
+            false,
+        );
         registry::unregister(self);
         self.timer_wakeup.notify_one();
         if state.work.executor() == Some(thread::current().id()) {
@@ -414,7 +474,9 @@ impl BrokerRuntime {
                 StoreState::Open if state.work.executor().is_none() && !state.is_idle() => {
                     self.run_effects(&mut state);
                 }
-                StoreState::Open if state.recorder.is_due() => self.run_effects_and_record(&mut state),
+                StoreState::Open if state.recorder.is_due() => {
+                    self.run_effects_and_record(&mut state)
+                }
                 StoreState::Open | StoreState::Closing => self.shutdown_progress.wait(&mut state),
             }
         }
@@ -433,14 +495,23 @@ impl BrokerRuntime {
         state.records_deliveries = false;
         let connections = std::mem::take(&mut state.connections);
         for connection in connections.keys() {
-            self.step(state, Input::Disconnected { connection: *connection });
+            self.step(
+                state,
+                Input::Disconnected {
+                    connection: *connection,
+                },
+            );
         }
         state.connections = connections;
     }
 
     /// Stops the broker after a panic in the state machine, and returns the error for its clients.
     fn fail_after_panic(&self, state: &mut State, panic: &str) -> ProviderError {
-        tracing::error!(broker = self.name, panic, "broker panicked and is stopping; this is a bug");
+        tracing::error!(
+            broker = self.name,
+            panic,
+            "broker panicked and is stopping; this is a bug"
+        );
         let reason = format!("internal error (this is a bug): {panic}");
         self.fail(state, reason.clone());
         self.stopped_error(reason)
@@ -495,7 +566,10 @@ impl BrokerRuntime {
     }
 
     fn stopped_error(&self, reason: String) -> ProviderError {
-        ProviderError::Stopped { broker: self.name.clone(), reason }
+        ProviderError::Stopped {
+            broker: self.name.clone(),
+            reason,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -515,7 +589,10 @@ fn step_span() -> Option<EnteredSpan> {
 
 /// Starts the spill store if one is configured. Otherwise disables spilling in `config`.
 fn start_spill_store(config: &mut BrokerConfig) -> Option<SpillStore> {
-    let directory = config.temp_directory.take().filter(|_| config.temp_limit > 0)?;
+    let directory = config
+        .temp_directory
+        .take()
+        .filter(|_| config.temp_limit > 0)?;
     let spill = SpillStore::start(&directory, config.temp_limit)
         .inspect_err(|error| tracing::error!(%error, "cannot start the temporary storage thread; messages will not be spilled to disk"))
         .ok()?;

@@ -32,7 +32,10 @@ pub(super) struct PendingCommands {
 
 impl PendingCommands {
     pub(super) fn new(send_timeout: Duration) -> Self {
-        Self { send_timeout, ..Self::default() }
+        Self {
+            send_timeout,
+            ..Self::default()
+        }
     }
 
     pub(super) fn insert(
@@ -53,16 +56,33 @@ impl PendingCommands {
             send = Some((deadline, id.clone()));
         }
         let ((confirmer, receipt), follows) = (Receipt::pending(), Follows::response_to(command));
-        self.commands.insert(request.0, PendingCommand { connection, follows, confirmer, send });
+        self.commands.insert(
+            request.0,
+            PendingCommand {
+                connection,
+                follows,
+                confirmer,
+                send,
+            },
+        );
         receipt
     }
 
     /// Adds a command whose response follows no delivery, and which the state machine times out itself.
-    pub(super) fn insert_blocked(&mut self, connection: ConnectionKey, request: RequestId) -> Receipt {
+    pub(super) fn insert_blocked(
+        &mut self,
+        connection: ConnectionKey,
+        request: RequestId,
+    ) -> Receipt {
         let (confirmer, receipt) = Receipt::pending();
         self.commands.insert(
             request.0,
-            PendingCommand { connection, follows: Follows::Nothing, confirmer, send: None },
+            PendingCommand {
+                connection,
+                follows: Follows::Nothing,
+                confirmer,
+                send: None,
+            },
         );
         receipt
     }
@@ -85,14 +105,23 @@ impl PendingCommands {
     }
 
     fn remove_matching(&mut self, matches: impl Fn(&PendingCommand) -> bool) -> Vec<Confirmer> {
-        let requests: Vec<_> =
-            self.commands.iter().filter(|(_, it)| matches(it)).map(|(id, _)| RequestId(id)).collect();
-        requests.into_iter().filter_map(|request| Some(self.remove(request)?.confirmer)).collect()
+        let requests: Vec<_> = self
+            .commands
+            .iter()
+            .filter(|(_, it)| matches(it))
+            .map(|(id, _)| RequestId(id))
+            .collect();
+        requests
+            .into_iter()
+            .filter_map(|request| Some(self.remove(request)?.confirmer))
+            .collect()
     }
 
     pub(super) fn begin_outage(&mut self) {
-        let sends =
-            self.commands.iter().filter_map(|(request, it)| Some((it.send.as_ref()?.0, RequestId(request))));
+        let sends = self
+            .commands
+            .iter()
+            .filter_map(|(request, it)| Some((it.send.as_ref()?.0, RequestId(request))));
         self.deadlines = Some(sends.collect());
     }
 
@@ -101,7 +130,10 @@ impl PendingCommands {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Timestamp> {
-        self.deadlines.as_ref()?.first().map(|(deadline, _)| *deadline)
+        self.deadlines
+            .as_ref()?
+            .first()
+            .map(|(deadline, _)| *deadline)
     }
 
     /// Removes a send that has timed out while the store is writing it, and returns it with its error.
@@ -110,7 +142,9 @@ impl PendingCommands {
         if deadline > now {
             return None;
         }
-        let PendingCommand { confirmer, send, .. } = self.remove(request)?;
+        let PendingCommand {
+            confirmer, send, ..
+        } = self.remove(request)?;
         let message_id = send.map(|(_, id)| id.to_string()).unwrap_or_default();
         Some((confirmer, ProviderError::InDoubt { message_id }))
     }

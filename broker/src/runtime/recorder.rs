@@ -83,7 +83,10 @@ impl Waiters {
             Follows::Nothing => false,
             Follows::Consumer(subscription) => self.consumers.contains(&(connection, subscription)),
             Follows::AllConsumers => {
-                let next = self.consumers.range((connection, SubscriptionId(0))..).next();
+                let next = self
+                    .consumers
+                    .range((connection, SubscriptionId(0))..)
+                    .next();
                 next.is_some_and(|(owner, _)| *owner == connection)
             }
         }
@@ -147,16 +150,28 @@ impl Recorder {
         while let Some(first) = batch.first() {
             let follows = Follows::Consumer(first.subscription);
             let group = self.group(connection, follows);
-            let differs =
-                |it: &mut Dispatch| self.group(connection, Follows::Consumer(it.subscription)) != group;
-            let rest = if self.is_idle() { Vec::new() } else { batch.extract_if(.., differs).collect() };
-            self.route(connection, follows, Work::Deliver(connection, Arc::clone(sink), batch), ready);
+            let differs = |it: &mut Dispatch| {
+                self.group(connection, Follows::Consumer(it.subscription)) != group
+            };
+            let rest = if self.is_idle() {
+                Vec::new()
+            } else {
+                batch.extract_if(.., differs).collect()
+            };
+            self.route(
+                connection,
+                follows,
+                Work::Deliver(connection, Arc::clone(sink), batch),
+                ready,
+            );
             batch = rest;
         }
     }
 
     fn group(&self, connection: ConnectionKey, follows: Follows) -> Option<usize> {
-        self.waiters.iter().rposition(|waiters| waiters.holds(connection, follows))
+        self.waiters
+            .iter()
+            .rposition(|waiters| waiters.holds(connection, follows))
     }
 
     /// Returns whether [`Recorder::begin_write`] would return a group.
@@ -186,6 +201,8 @@ impl Recorder {
 
     /// Removes all held effects, oldest first.
     pub(super) fn take_held(&mut self) -> impl Iterator<Item = Work> + use<> {
-        take(&mut self.waiters).into_iter().flat_map(|waiters| waiters.held)
+        take(&mut self.waiters)
+            .into_iter()
+            .flat_map(|waiters| waiters.held)
     }
 }

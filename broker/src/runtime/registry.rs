@@ -30,7 +30,10 @@ pub(crate) fn register(runtime: &Arc<BrokerRuntime>) -> bool {
 /// name.
 pub(crate) fn unregister(runtime: &BrokerRuntime) {
     let mut brokers = BROKERS.lock();
-    if brokers.get(runtime.name()).is_some_and(|registered| std::ptr::eq(registered.as_ptr(), runtime)) {
+    if brokers
+        .get(runtime.name())
+        .is_some_and(|registered| std::ptr::eq(registered.as_ptr(), runtime))
+    {
         brokers.remove(runtime.name());
     }
 }
@@ -46,15 +49,26 @@ pub(crate) fn find(name: &str) -> Result<Arc<BrokerRuntime>, ProviderError> {
 /// Returns the sorted names of the running brokers.
 pub(crate) fn names() -> Vec<String> {
     let brokers = BROKERS.lock();
-    brokers.iter().filter(|(_, runtime)| runtime.strong_count() > 0).map(|(name, _)| name.clone()).collect()
+    brokers
+        .iter()
+        .filter(|(_, runtime)| runtime.strong_count() > 0)
+        .map(|(name, _)| name.clone())
+        .collect()
 }
 
 /// Builds the error text for a failed lookup, listing the running brokers.
 fn unknown_broker_reason() -> String {
-    let names: Vec<_> = names().into_iter().map(|name| format!("`{name}`")).collect();
+    let names: Vec<_> = names()
+        .into_iter()
+        .map(|name| format!("`{name}`"))
+        .collect();
     if names.is_empty() {
-        "no broker is running in this process; call `Broker::start` or add a `[broker]` table".to_owned()
+        "no broker is running in this process; call `Broker::start` or add a `[broker]` table"
+            .to_owned()
     } else {
-        format!("no broker with that name is running in this process (running: {})", names.join(", "))
+        format!(
+            "no broker with that name is running in this process (running: {})",
+            names.join(", ")
+        )
     }
 }

@@ -48,14 +48,26 @@ impl SpillStore {
     pub(crate) fn start(directory: &Path, limit: u64) -> io::Result<Self> {
         // If the file exists and cannot be deleted, the first write reports an error.
         let _ = Disk.remove(&directory.join(FILE_NAME));
-        let mut file = SpillFile { directory: directory.to_owned(), limit, ..SpillFile::default() };
+        let mut file = SpillFile {
+            directory: directory.to_owned(),
+            limit,
+            ..SpillFile::default()
+        };
         let ((jobs, receiver), index) = (mpsc::channel::<Job>(), Arc::clone(&file.index));
         let used = Arc::clone(&file.used);
-        thread::Builder::new().name("corriere-spill".to_owned()).spawn(move || {
-            receiver.into_iter().for_each(|job| job(&mut file));
-            file.truncate(0);
-        })?;
-        Ok(Self { jobs, index, directory: directory.to_owned(), limit, used })
+        thread::Builder::new()
+            .name("corriere-spill".to_owned())
+            .spawn(move || {
+                receiver.into_iter().for_each(|job| job(&mut file));
+                file.truncate(0);
+            })?;
+        Ok(Self {
+            jobs,
+            index,
+            directory: directory.to_owned(),
+            limit,
+            used,
+        })
     }
 
     pub(crate) fn usage(&self) -> DiskUsage {
@@ -71,19 +83,33 @@ impl SpillStore {
         done: impl FnOnce(usize, Option<String>) + Send + 'static,
     ) {
         self.submit(move |file| {
-            file.in_memory.retain(|_, (message, _)| message.strong_count() > 0);
+            file.in_memory
+                .retain(|_, (message, _)| message.strong_count() > 0);
             let mut written = 0;
-            let result = messages.iter().try_for_each(|SpillRequest { id, message, shared }| {
-                file.check_entry_limit()?;
-                let record = file.write_once(shared)?;
-                file.index.lock().insert(*id, (record, message.headers().destination.clone()));
-                written += 1;
-                io::Result::Ok(())
-            });
+            let result = messages.iter().try_for_each(
+                |SpillRequest {
+                     id,
+                     message,
+                     shared,
+                 }| {
+                    file.check_entry_limit()?;
+                    let record = file.write_once(shared)?;
+                    file.index
+                        .lock()
+                        .insert(*id, (record, message.headers().destination.clone()));
+                    written += 1;
+                    io::Result::Ok(())
+                },
+            );
             drop(messages);
             file.publish_usage();
             let directory = file.directory.display();
-            done(written, result.err().map(|error| format!("cannot spill to {directory}: {error}")));
+            done(
+                written,
+                result
+                    .err()
+                    .map(|error| format!("cannot spill to {directory}: {error}")),
+            );
         });
     }
 
@@ -93,20 +119,37 @@ impl SpillStore {
 
     /// Loads the messages in `ids`. Each message is read from the spill file if it was spilled, and from
     /// `store` otherwise. `done` receives the results in the same order as `ids`.
-    pub(crate) fn load(&self, ids: Vec<StoredId>, store: &Arc<dyn MessageStore>, done: LoadCallback) {
+    pub(crate) fn load(
+        &self,
+        ids: Vec<StoredId>,
+        store: &Arc<dyn MessageStore>,
+        done: LoadCallback,
+    ) {
         if !ids.iter().any(|id| self.index.lock().contains_key(id)) {
             return store.load(ids, done);
         }
         let store = Arc::clone(store);
         self.submit(move |file| {
             let spilled: Vec<_> = ids.into_iter().map(|id| (id, file.read(id))).collect();
-            let others: Vec<_> = spilled.iter().filter(|(_, it)| it.is_none()).map(|(id, _)| *id).collect();
+            let others: Vec<_> = spilled
+                .iter()
+                .filter(|(_, it)| it.is_none())
+                .map(|(id, _)| *id)
+                .collect();
             let merge: LoadCallback = Box::new(move |stored| {
                 let mut stored = stored.into_iter();
                 let results = spilled.into_iter().map(|(id, result)| Some((id, result?)));
-                done(results.filter_map(|result| result.or_else(|| stored.next())).collect());
+                done(
+                    results
+                        .filter_map(|result| result.or_else(|| stored.next()))
+                        .collect(),
+                );
             });
-            if others.is_empty() { merge(Vec::new()) } else { store.load(others, merge) }
+            if others.is_empty() {
+                merge(Vec::new())
+            } else {
+                store.load(others, merge)
+            }
         });
     }
 
@@ -145,7 +188,8 @@ impl SpillFile {
     fn check_entry_limit(&self) -> io::Result<()> {
         let (limit, max_entries) = (self.limit, self.limit / LIMIT_BYTES_PER_ENTRY);
         if self.weighted_entries() >= max_entries {
-            let reason = format!("`broker.temp_limit` reached ({limit} bytes allow {max_entries} messages)");
+            let reason =
+                format!("`broker.temp_limit` reached ({limit} bytes allow {max_entries} messages)");
             return Err(io::Error::other(reason));
         }
         Ok(())
@@ -159,18 +203,26 @@ impl SpillFile {
 
     /// Publishes the larger of the two quantities that `limit` bounds.
     fn publish_usage(&self) {
-        let used = self.space.allocated.max(self.weighted_entries() * LIMIT_BYTES_PER_ENTRY);
+        let used = self
+            .space
+            .allocated
+            .max(self.weighted_entries() * LIMIT_BYTES_PER_ENTRY);
         self.used.store(used, Ordering::Relaxed);
     }
 
     fn write_once(&mut self, message: &Arc<Message>) -> io::Result<Arc<Record>> {
         let address = Arc::as_ptr(message).addr();
-        if let Some(record) = self.in_memory.get(&address).and_then(|(_, record)| record.upgrade()) {
+        if let Some(record) = self
+            .in_memory
+            .get(&address)
+            .and_then(|(_, record)| record.upgrade())
+        {
             return Ok(record);
         }
         let record = Arc::new(self.write(message)?);
         self.record_count += 1;
-        self.in_memory.insert(address, (Arc::downgrade(message), Arc::downgrade(&record)));
+        self.in_memory
+            .insert(address, (Arc::downgrade(message), Arc::downgrade(&record)));
         Ok(record)
     }
 
@@ -179,27 +231,56 @@ impl SpillFile {
             file
         } else {
             Disk.create_directory(&self.directory)?;
-            self.file.insert(Disk.open(&self.directory.join(FILE_NAME), OpenMode::CreateNew)?)
+            self.file
+                .insert(Disk.open(&self.directory.join(FILE_NAME), OpenMode::CreateNew)?)
         };
         let mut bytes = Vec::with_capacity(message.size());
-        encode_message(&mut bytes, message).ok_or_else(|| io::Error::other("message is too large"))?;
-        let is_full = || io::Error::other(format!("`broker.temp_limit` reached ({} bytes)", self.limit));
-        let offset = self.space.allocate(bytes.len(), self.limit).ok_or_else(is_full)?;
-        file.write_all_at(&bytes, offset).inspect_err(|_| self.space.free(offset, bytes.len()))?;
-        Ok(Record { offset, length: bytes.len(), checksum: crc32c::crc32c(&bytes) })
+        encode_message(&mut bytes, message)
+            .ok_or_else(|| io::Error::other("message is too large"))?;
+        let is_full = || {
+            io::Error::other(format!(
+                "`broker.temp_limit` reached ({} bytes)",
+                self.limit
+            ))
+        };
+        let offset = self
+            .space
+            .allocate(bytes.len(), self.limit)
+            .ok_or_else(is_full)?;
+        file.write_all_at(&bytes, offset)
+            .inspect_err(|_| self.space.free(offset, bytes.len()))?;
+        Ok(Record {
+            offset,
+            length: bytes.len(),
+            checksum: crc32c::crc32c(&bytes),
+        })
     }
 
     /// Reads a message from the spill file. Returns `None` if the file does not contain the message.
     fn read(&self, id: StoredId) -> Option<Result<Arc<Message>, StoreError>> {
         let (record, destination) = self.index.lock().get(&id)?.clone();
-        let Record { offset, length, checksum } = *record;
-        let location = || format!("{}, offset {offset}", self.directory.join(FILE_NAME).display());
+        let Record {
+            offset,
+            length,
+            checksum,
+        } = *record;
+        let location = || {
+            format!(
+                "{}, offset {offset}",
+                self.directory.join(FILE_NAME).display()
+            )
+        };
         let mut bytes = vec![0; length];
         if let Err(error) = self.file.as_ref()?.read_exact_at(&mut bytes, offset) {
             return Some(Err(StoreError::Io(format!("{}: {error}", location()))));
         }
-        let message = (crc32c::crc32c(&bytes) == checksum).then(|| decode_message(&bytes.into())).flatten();
-        let corrupt = || StoreError::Corrupt { location: location(), reason: "invalid record".to_owned() };
+        let message = (crc32c::crc32c(&bytes) == checksum)
+            .then(|| decode_message(&bytes.into()))
+            .flatten();
+        let corrupt = || StoreError::Corrupt {
+            location: location(),
+            reason: "invalid record".to_owned(),
+        };
         Some(message.ok_or_else(corrupt).map(|mut message| {
             message.headers_mut().destination = destination;
             Arc::new(message)
@@ -208,7 +289,10 @@ impl SpillFile {
 
     fn remove(&mut self, ids: &[StoredId]) {
         let end = self.space.end;
-        for record in ids.iter().filter_map(|id| Arc::into_inner(self.index.lock().remove(id)?.0)) {
+        for record in ids
+            .iter()
+            .filter_map(|id| Arc::into_inner(self.index.lock().remove(id)?.0))
+        {
             self.space.free(record.offset, record.length);
             self.record_count = self.record_count.saturating_sub(1);
         }
@@ -306,13 +390,22 @@ mod tests {
         }
     }
 
-    fn write(store: &SpillStore, messages: Vec<(StoredId, Arc<Message>)>) -> (usize, Option<String>) {
+    fn write(
+        store: &SpillStore,
+        messages: Vec<(StoredId, Arc<Message>)>,
+    ) -> (usize, Option<String>) {
         let (sender, result) = mpsc::channel();
-        let request =
-            |(id, message): (_, Arc<Message>)| SpillRequest { id, shared: Arc::clone(&message), message };
-        store.write(messages.into_iter().map(request).collect(), move |written, error| {
-            sender.send((written, error)).unwrap();
-        });
+        let request = |(id, message): (_, Arc<Message>)| SpillRequest {
+            id,
+            shared: Arc::clone(&message),
+            message,
+        };
+        store.write(
+            messages.into_iter().map(request).collect(),
+            move |written, error| {
+                sender.send((written, error)).unwrap();
+            },
+        );
         result.recv().unwrap()
     }
 
@@ -321,7 +414,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 7 * LIMIT_BYTES_PER_ENTRY).unwrap();
         let message = Arc::new(Message::from_bytes(vec![7]));
-        let (written, error) = write(&store, (0..9).map(|id| (StoredId(id), Arc::clone(&message))).collect());
+        let (written, error) = write(
+            &store,
+            (0..9)
+                .map(|id| (StoredId(id), Arc::clone(&message)))
+                .collect(),
+        );
         assert_eq!(written, 4);
         assert_eq!(store.usage().used, 7 * LIMIT_BYTES_PER_ENTRY);
         assert!(error.unwrap().contains("`broker.temp_limit`"));
@@ -333,29 +431,53 @@ mod tests {
         let store = SpillStore::start(directory.path(), 8 * LIMIT_BYTES_PER_ENTRY).unwrap();
         let shared = Arc::new(Message::from_bytes(vec![7; 20_000]));
         let copy = |id| {
-            corriere_broker_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref())
+            corriere_broker_store::readdress(
+                &shared,
+                Destination::queue(&format!("q{id}")).ok().as_ref(),
+            )
         };
         for id in 0..3 {
             let (sender, result) = mpsc::channel();
-            let request = SpillRequest { id: StoredId(id), message: copy(id), shared: Arc::clone(&shared) };
-            store.write(vec![request], move |written, error| sender.send((written, error)).unwrap());
+            let request = SpillRequest {
+                id: StoredId(id),
+                message: copy(id),
+                shared: Arc::clone(&shared),
+            };
+            store.write(vec![request], move |written, error| {
+                sender.send((written, error)).unwrap()
+            });
             assert_eq!(result.recv().unwrap(), (1, None));
         }
         store.remove(vec![StoredId(0)]);
         let (sender, result) = mpsc::channel();
-        store.submit(move |file| sender.send([0, 1, 2].map(|id| file.read(StoredId(id)))).unwrap());
-        assert_eq!(result.recv().unwrap(), [None, Some(Ok(copy(1))), Some(Ok(copy(2)))]);
+        store.submit(move |file| {
+            sender
+                .send([0, 1, 2].map(|id| file.read(StoredId(id))))
+                .unwrap()
+        });
+        assert_eq!(
+            result.recv().unwrap(),
+            [None, Some(Ok(copy(1))), Some(Ok(copy(2)))]
+        );
     }
 
     #[test]
     fn spill_file_reuses_freed_space_and_shrinks_when_possible() {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 100 * BLOCK_BYTES).unwrap();
-        for (removed, added, blocks) in
-            [(0..0, 0..10, 10), (0..9, 10..15, 10), (9..10, 0..0, 5), (10..15, 0..0, 0)]
-        {
+        for (removed, added, blocks) in [
+            (0..0, 0..10, 10),
+            (0..9, 10..15, 10),
+            (9..10, 0..0, 5),
+            (10..15, 0..0, 0),
+        ] {
             store.remove(removed.map(StoredId).collect());
-            write(&store, added.map(|id| (StoredId(id), Arc::new(Message::from_bytes(vec![7])))).collect());
+            write(
+                &store,
+                added
+                    .map(|id| (StoredId(id), Arc::new(Message::from_bytes(vec![7]))))
+                    .collect(),
+            );
             let length = directory.path().join(FILE_NAME).metadata().unwrap().len();
             assert_eq!(length.div_ceil(BLOCK_BYTES), blocks);
         }
@@ -364,12 +486,24 @@ mod tests {
     #[test]
     fn corrupt_record_is_detected() {
         let directory = tempfile::tempdir().unwrap();
-        let mut file = SpillFile { directory: directory.path().into(), limit: 4096, ..SpillFile::default() };
+        let mut file = SpillFile {
+            directory: directory.path().into(),
+            limit: 4096,
+            ..SpillFile::default()
+        };
         let message = Message::from_bytes(vec![7; 500]);
         let record = file.write(&message).unwrap();
-        file.index.lock().insert(StoredId(1), (Arc::new(record), None));
-        assert_eq!(file.read(StoredId(1)).unwrap().unwrap().body(), message.body());
+        file.index
+            .lock()
+            .insert(StoredId(1), (Arc::new(record), None));
+        assert_eq!(
+            file.read(StoredId(1)).unwrap().unwrap().body(),
+            message.body()
+        );
         file.file.as_ref().unwrap().write_all_at(&[8], 300).unwrap();
-        assert!(matches!(file.read(StoredId(1)), Some(Err(StoreError::Corrupt { .. }))));
+        assert!(matches!(
+            file.read(StoredId(1)),
+            Some(Err(StoreError::Corrupt { .. }))
+        ));
     }
 }

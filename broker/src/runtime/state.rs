@@ -7,7 +7,9 @@ use std::time::Duration;
 use corriere_broker_store::{StoreError, WriteBatch};
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
-use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
+use corriere_core::provider::{
+    AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError,
+};
 use corriere_core::time::Moment;
 use hashlink::LinkedHashMap;
 
@@ -113,9 +115,17 @@ impl State {
         if let Some(error) = &self.stopped {
             return Err(error.clone());
         }
-        let ConnectOptions { connection: identity, client_id, peer, .. } = options;
+        let ConnectOptions {
+            connection: identity,
+            client_id,
+            peer,
+            ..
+        } = options;
         if let Some(client_id) = &client_id
-            && self.connections.values().any(|entry| entry.client_id.as_ref() == Some(client_id))
+            && self
+                .connections
+                .values()
+                .any(|entry| entry.client_id.as_ref() == Some(client_id))
         {
             return Err(ProviderError::ClientIdInUse {
                 client_id: client_id.to_string(),
@@ -124,8 +134,22 @@ impl State {
         }
         self.last_connection += 1;
         let connection = ConnectionKey(self.last_connection);
-        self.connections.insert(connection, ConnectionEntry { sink, client_id: client_id.clone() });
-        Ok((connection, Input::Connect { connection, identity, client_id, peer: peer.map(Box::new) }))
+        self.connections.insert(
+            connection,
+            ConnectionEntry {
+                sink,
+                client_id: client_id.clone(),
+            },
+        );
+        Ok((
+            connection,
+            Input::Connect {
+                connection,
+                identity,
+                client_id,
+                peer: peer.map(Box::new),
+            },
+        ))
     }
 
     /// Returns whether all effects have been executed.
@@ -158,7 +182,9 @@ impl State {
     /// Detaches the sink of a connection and fails the connection's pending commands.
     pub(super) fn disconnect(&mut self, connection: ConnectionKey) {
         self.remove_connection(connection);
-        self.work.pending.push_back(Work::Drop(self.pending.remove_connection(connection)));
+        self.work
+            .pending
+            .push_back(Work::Drop(self.pending.remove_connection(connection)));
     }
 
     /// Registers the reply channel of an admin request, or fails the request if the broker has stopped.
@@ -180,12 +206,17 @@ impl State {
     }
 
     pub(super) fn step(&mut self, now: Moment, input: Input) {
-        self.machine.begin_step(now, self.completed.is_empty() && matches!(input, Input::Tick));
+        self.machine.begin_step(
+            now,
+            self.completed.is_empty() && matches!(input, Input::Tick),
+        );
         for (batch, outcome) in self.completed.drain(..) {
             self.machine.apply(Input::Stored { batch, outcome });
         }
         self.machine.apply(input);
-        let mut effects = self.machine.end_step(self.spare_effects.take().unwrap_or_default());
+        let mut effects = self
+            .machine
+            .end_step(self.spare_effects.take().unwrap_or_default());
         self.deferred_sends = 0;
         self.last_step = now;
         self.queue_effects(&mut effects, now.steady);
@@ -195,37 +226,62 @@ impl State {
     /// Moves all of `effects` to the effect queue and the recorder.
     pub(super) fn queue_effects(&mut self, effects: &mut Effects, now: Timestamp) {
         self.resumes_appends |= take(&mut effects.resume_appends);
-        drain_each(&mut effects.store, |Batch { id, operations, is_awaited }| {
-            let resumes_appends = take(&mut self.resumes_appends);
-            self.work
-                .pending
-                .push_back(Work::Store(id, WriteBatch { operations, is_awaited, resumes_appends }));
-        });
-        let updates = Updates { attempts: take(&mut effects.attempts), marks: take(&mut effects.marks) };
+        drain_each(
+            &mut effects.store,
+            |Batch {
+                 id,
+                 operations,
+                 is_awaited,
+             }| {
+                let resumes_appends = take(&mut self.resumes_appends);
+                self.work.pending.push_back(Work::Store(
+                    id,
+                    WriteBatch {
+                        operations,
+                        is_awaited,
+                        resumes_appends,
+                    },
+                ));
+            },
+        );
+        let updates = Updates {
+            attempts: take(&mut effects.attempts),
+            marks: take(&mut effects.marks),
+        };
         let waiting = take(&mut effects.await_delivery_log);
         if self.records_deliveries {
             self.recorder.add(updates, waiting);
         }
         if !effects.load.is_empty() {
-            self.work.pending.push_back(Work::Load(take(&mut effects.load)));
+            self.work
+                .pending
+                .push_back(Work::Load(take(&mut effects.load)));
         }
         drain_each(&mut effects.scan, |(page, range)| {
             self.work.pending.push_back(Work::Scan(page, range));
         });
         drain_each(&mut effects.quarantined_pages, |(queue, error)| {
-            self.work.pending.push_back(Work::QuarantinePage(queue, error));
+            self.work
+                .pending
+                .push_back(Work::QuarantinePage(queue, error));
         });
         if !effects.spill.is_empty() {
-            self.work.pending.push_back(Work::Spill(take(&mut effects.spill)));
+            self.work
+                .pending
+                .push_back(Work::Spill(take(&mut effects.spill)));
         }
         if !effects.remove_spilled.is_empty() {
-            self.work.pending.push_back(Work::RemoveSpilled(take(&mut effects.remove_spilled)));
+            self.work
+                .pending
+                .push_back(Work::RemoveSpilled(take(&mut effects.remove_spilled)));
         }
         drain_each(&mut effects.flow_warnings, |warning| {
             self.work.pending.push_back(Work::FlowWarning(warning));
         });
         if !effects.discards.is_empty() {
-            self.work.pending.push_back(Work::Discards(take(&mut effects.discards)));
+            self.work
+                .pending
+                .push_back(Work::Discards(take(&mut effects.discards)));
         }
         drain_each(&mut effects.dead_letters, |message| {
             self.work.pending.push_back(Work::LogDeadLetter(message));
@@ -238,12 +294,19 @@ impl State {
         });
         drain_each(&mut effects.deliveries, |(connection, batch)| {
             if let Some(entry) = self.connections.get(&connection) {
-                self.recorder.route_deliveries(connection, &entry.sink, batch, &mut self.work.pending);
+                self.recorder.route_deliveries(
+                    connection,
+                    &entry.sink,
+                    batch,
+                    &mut self.work.pending,
+                );
             }
         });
         drain_each(&mut effects.admin_results, |(request_id, outcome)| {
             if let Some(reply) = self.admin_replies.remove(&request_id) {
-                self.work.pending.push_back(Work::AdminReply(reply, outcome));
+                self.work
+                    .pending
+                    .push_back(Work::AdminReply(reply, outcome));
             }
         });
         drain_each(&mut effects.browse_ends, |(connection, subscription)| {
@@ -258,8 +321,12 @@ impl State {
             {
                 self.work.pending.push_back(Work::Warn(error.clone()));
             }
-            if let Some(PendingCommand { connection, follows, confirmer, .. }) =
-                self.pending.remove(request_id)
+            if let Some(PendingCommand {
+                connection,
+                follows,
+                confirmer,
+                ..
+            }) = self.pending.remove(request_id)
             {
                 self.recorder.route(
                     connection,
@@ -271,9 +338,15 @@ impl State {
         });
         // This step has answered the blocked sends that have timed out, so the rest are in the store.
         while let Some((confirmer, error)) = self.pending.pop_timed_out(now) {
-            self.work.pending.push_back(Work::Confirm(confirmer, Err(error)));
+            self.work
+                .pending
+                .push_back(Work::Confirm(confirmer, Err(error)));
         }
-        self.wake_at = effects.wake_at.into_iter().chain(self.pending.next_deadline()).min();
+        self.wake_at = effects
+            .wake_at
+            .into_iter()
+            .chain(self.pending.next_deadline())
+            .min();
     }
 
     /// Returns whether to log a warning for a rejected request. Each kind of error is logged at most once per
@@ -284,12 +357,17 @@ impl State {
             ProviderError::StoreFull { .. } => Warning::StoreFull,
             ProviderError::InvalidMessage(_) => Warning::InvalidMessage,
             // A reply to a requester that has disconnected is routine.
-            ProviderError::InvalidDestination { destination, .. } if !destination.starts_with("temp-") => {
+            ProviderError::InvalidDestination { destination, .. }
+                if !destination.starts_with("temp-") =>
+            {
                 Warning::InvalidDestination
             }
             _ => return false,
         };
-        let is_due = self.warned_at.get(&kind).is_none_or(|last| now.since(*last).as_secs() >= 60);
+        let is_due = self
+            .warned_at
+            .get(&kind)
+            .is_none_or(|last| now.since(*last).as_secs() >= 60);
         if is_due {
             self.warned_at.insert(kind, now);
         }
@@ -299,7 +377,12 @@ impl State {
     pub(super) fn queue_event(&mut self, connection: ConnectionKey, event: Event) {
         if let Some(entry) = self.connections.get(&connection) {
             let (follows, sink) = (Follows::event(&event), Arc::clone(&entry.sink));
-            self.recorder.route(connection, follows, Work::Notify(sink, event), &mut self.work.pending);
+            self.recorder.route(
+                connection,
+                follows,
+                Work::Notify(sink, event),
+                &mut self.work.pending,
+            );
         }
     }
 
@@ -323,20 +406,25 @@ impl State {
                 }
             }
             if is_failure {
-                let failures =
-                    waiting.into_iter().map(|confirmer| Work::Confirm(confirmer, Err(error.clone())));
+                let failures = waiting
+                    .into_iter()
+                    .map(|confirmer| Work::Confirm(confirmer, Err(error.clone())));
                 self.work.pending.extend(failures);
             } else {
                 self.work.pending.push_back(Work::Drop(waiting));
             }
             let admin_replies = take(&mut self.admin_replies).into_values();
-            self.work.pending.extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));
+            self.work
+                .pending
+                .extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));
             self.stopped = Some(error);
         }
         for (_, entry) in take(&mut self.connections) {
             self.work.pending.push_back(Work::Notify(
                 entry.sink,
-                Event::ConnectionLost { error: ProviderError::ConnectionLost },
+                Event::ConnectionLost {
+                    error: ProviderError::ConnectionLost,
+                },
             ));
         }
     }

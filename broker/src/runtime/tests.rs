@@ -11,8 +11,8 @@ use corriere_core::provider::{
     SubscriptionOptions,
 };
 use corriere_core::{
-    ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
-    Timestamp,
+    ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId,
+    SubscriptionId, Timestamp,
 };
 
 use super::*;
@@ -27,9 +27,13 @@ impl DeliverySink for NullSink {
 
 #[test]
 fn connecting_to_a_failed_broker_returns_the_failure_reason() {
-    let runtime =
-        BrokerRuntime::new("failed", BrokerConfig::default(), Arc::new(MemoryStore), Clock::system())
-            .unwrap();
+    let runtime = BrokerRuntime::new(
+        "failed",
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        Clock::system(),
+    )
+    .unwrap();
     let connection = runtime.connect(options(), Arc::new(NullSink)).unwrap();
     let reason = "internal error (this is a bug): no entry found";
     runtime.fail(&mut runtime.lock(), reason.to_owned());
@@ -71,9 +75,15 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
     headers.destination = Some(Destination::queue(queue).unwrap());
     headers.message_id = Some(MessageId::new(queue.into(), 1));
     headers.timestamp = runtime.now().wall();
-    headers.expiration = expires_in.map(|milliseconds| Timestamp(runtime.now().wall().0 + milliseconds));
+    headers.expiration =
+        expires_in.map(|milliseconds| Timestamp(runtime.now().wall().0 + milliseconds));
     let message = Arc::new(message);
-    Command::Send(SendMessage { producer: ProducerId(1), message, transaction: None, timeout: None })
+    Command::Send(SendMessage {
+        producer: ProducerId(1),
+        message,
+        transaction: None,
+        timeout: None,
+    })
 }
 
 /// Starts a runtime and a thread that blocks while executing one of the runtime's effects. Returns the
@@ -81,17 +91,30 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
 fn runtime_with_blocked_executor(
     name: &str,
 ) -> (Arc<BrokerRuntime>, mpsc::Sender<()>, thread::JoinHandle<()>) {
-    let runtime =
-        BrokerRuntime::new(name, BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap();
+    let runtime = BrokerRuntime::new(
+        name,
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        Clock::system(),
+    )
+    .unwrap();
     let (release, gate) = mpsc::channel();
-    let sink = Arc::new(BlockingSink { gate: Mutex::new(Some(gate)), entered: AtomicBool::new(false) });
-    let connection = runtime.connect(options(), Arc::clone(&sink) as Arc<dyn DeliverySink>).unwrap();
+    let sink = Arc::new(BlockingSink {
+        gate: Mutex::new(Some(gate)),
+        entered: AtomicBool::new(false),
+    });
+    let connection = runtime
+        .connect(options(), Arc::clone(&sink) as Arc<dyn DeliverySink>)
+        .unwrap();
     let (session, producer) = (SessionId(1), ProducerId(1));
     let subscribe = Subscribe {
         subscription: SubscriptionId(1),
         session,
         destination: Destination::queue("orders").unwrap(),
-        credit: Credit::Window { prefetch: 10, extension: None },
+        credit: Credit::Window {
+            prefetch: 10,
+            extension: None,
+        },
         selector: None,
         is_exclusive: false,
         priority: 0,
@@ -104,22 +127,34 @@ fn runtime_with_blocked_executor(
         options: SubscriptionOptions::default(),
     };
     for command in [
-        Command::OpenSession { session, mode: AcknowledgeMode::Auto },
-        Command::OpenProducer { producer, session, identity: "p".into(), destination: None },
+        Command::OpenSession {
+            session,
+            mode: AcknowledgeMode::Auto,
+        },
+        Command::OpenProducer {
+            producer,
+            session,
+            identity: "p".into(),
+            destination: None,
+        },
         Command::OpenSubscription(Box::new(subscribe)),
     ] {
         drop(runtime.submit(connection, command));
     }
     drop(runtime.submit(connection, send(&runtime, "other", Some(10))));
     let shared = Arc::clone(&runtime);
-    let executor = thread::spawn(move || drop(shared.submit(connection, send(&shared, "orders", None))));
+    let executor =
+        thread::spawn(move || drop(shared.submit(connection, send(&shared, "orders", None))));
     for _ in 0..40_000 {
         if sink.entered.load(Ordering::Acquire) {
             break;
         }
         thread::sleep(std::time::Duration::from_millis(1));
     }
-    assert!(sink.entered.load(Ordering::Acquire), "the sink should have received a delivery");
+    assert!(
+        sink.entered.load(Ordering::Acquire),
+        "the sink should have received a delivery"
+    );
     (runtime, release, executor)
 }
 
@@ -128,7 +163,13 @@ async fn timer_fires_while_another_thread_is_blocked_in_an_effect() {
     let (runtime, release, executor) = runtime_with_blocked_executor("timed");
     tokio::spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));
     let other = Destination::queue("other").unwrap();
-    let is_expired = || runtime.lock().machine.stats(&other).is_some_and(|counts| counts.expired == 1);
+    let is_expired = || {
+        runtime
+            .lock()
+            .machine
+            .stats(&other)
+            .is_some_and(|counts| counts.expired == 1)
+    };
     for _ in 0..40_000 {
         if is_expired() {
             break;
@@ -147,12 +188,16 @@ fn response_to_a_send_waits_behind_a_long_effect_queue() {
     let send_non_persistent = || {
         let mut command = send(&runtime, "paced", None);
         if let Command::Send(send) = &mut command {
-            Arc::make_mut(&mut send.message).headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+            Arc::make_mut(&mut send.message).headers_mut().delivery_mode =
+                DeliveryMode::NonPersistent;
         }
         runtime.submit(connection, command)
     };
     let mut context = Context::from_waker(Waker::noop());
-    assert!(matches!(pin!(send_non_persistent()).poll(&mut context), Poll::Ready(Ok(_))));
+    assert!(matches!(
+        pin!(send_non_persistent()).poll(&mut context),
+        Poll::Ready(Ok(_))
+    ));
     for _ in 0..MAX_EFFECTS_AHEAD {
         drop(runtime.submit(connection, Command::Recover));
     }
@@ -168,8 +213,13 @@ fn response_to_a_send_waits_behind_a_long_effect_queue() {
 
 #[test]
 fn results_of_a_large_group_commit_take_several_steps() {
-    let runtime =
-        BrokerRuntime::new("group", BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap();
+    let runtime = BrokerRuntime::new(
+        "group",
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        Clock::system(),
+    )
+    .unwrap();
     for batch in 0..3 * MAX_RESULTS_PER_STEP + 5 {
         runtime.on_batch_completed(BatchId(batch as u64), Ok(()), CompletionHint::More);
     }
@@ -198,12 +248,21 @@ impl DeliverySink for SubmitOnLossSink {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_broker_rejects_new_commands() {
-    let runtime =
-        BrokerRuntime::new("left", BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap();
+    let runtime = BrokerRuntime::new(
+        "left",
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        Clock::system(),
+    )
+    .unwrap();
     tokio::spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));
     let sink = Arc::new(SubmitOnLossSink::default());
-    let connection = runtime.connect(options(), Arc::clone(&sink) as Arc<dyn DeliverySink>).unwrap();
-    sink.connection.set((Arc::downgrade(&runtime), connection)).unwrap();
+    let connection = runtime
+        .connect(options(), Arc::clone(&sink) as Arc<dyn DeliverySink>)
+        .unwrap();
+    sink.connection
+        .set((Arc::downgrade(&runtime), connection))
+        .unwrap();
     runtime.fail(&mut runtime.lock(), "no".to_owned());
     runtime.run_effects(&mut runtime.lock());
     // The timer task may notify the sink before this thread does.
@@ -224,7 +283,11 @@ async fn failed_broker_rejects_new_commands() {
 
 #[test]
 fn memory_full_warning_is_logged_at_most_once_per_minute() {
-    let mut state = State::new(Machine::new(BrokerConfig::default()), false, std::time::Duration::MAX);
+    let mut state = State::new(
+        Machine::new(BrokerConfig::default()),
+        false,
+        std::time::Duration::MAX,
+    );
     let error = ProviderError::MemoryFull {
         message_id: "ID:p:1".to_owned(),
         destination: "queue://orders".to_owned(),
@@ -235,9 +298,20 @@ fn memory_full_warning_is_logged_at_most_once_per_minute() {
     for (millis, warnings) in [(0, 1), (59_999, 1), (60_000, 2), (60_001, 2)] {
         let confirmations = vec![(RequestId(1), Err(error.clone()))];
         state.queue_effects(
-            &mut crate::machine::Effects { confirmations, ..Default::default() },
+            &mut crate::machine::Effects {
+                confirmations,
+                ..Default::default()
+            },
             Timestamp(millis),
         );
-        assert_eq!(state.work.pending.iter().filter(|work| matches!(work, Work::Warn(_))).count(), warnings);
+        assert_eq!(
+            state
+                .work
+                .pending
+                .iter()
+                .filter(|work| matches!(work, Work::Warn(_)))
+                .count(),
+            warnings
+        );
     }
 }

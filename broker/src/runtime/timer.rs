@@ -16,7 +16,9 @@ use crate::machine::Input;
 impl BrokerRuntime {
     /// Runs the timer task until the broker stops or is dropped.
     pub(crate) async fn run_timer(weak_self: Weak<Self>) {
-        let Some((wakeup, clock)) = weak_self.upgrade().map(|it| (Arc::clone(&it.timer_wakeup), it.clock()))
+        let Some((wakeup, clock)) = weak_self
+            .upgrade()
+            .map(|it| (Arc::clone(&it.timer_wakeup), it.clock()))
         else {
             return;
         };
@@ -34,7 +36,8 @@ impl BrokerRuntime {
                     return;
                 }
                 state.timer_deadline = state.wake_at.filter(|_| state.stopped.is_none());
-                let has_leftovers = state.work.executor().is_none() && !state.work.pending.is_empty();
+                let has_leftovers =
+                    state.work.executor().is_none() && !state.work.pending.is_empty();
                 (state.timer_deadline, state.last_step, has_leftovers)
             };
             // A sleeping task must not keep the broker alive.

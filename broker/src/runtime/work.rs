@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use corriere_broker_store::{ScanRange, StoreError, StoredId, WriteBatch};
-use corriere_core::provider::{Confirmation, Confirmer, DeliverySink, Dispatch, Event, ProviderError};
+use corriere_core::provider::{
+    Confirmation, Confirmer, DeliverySink, Dispatch, Event, ProviderError,
+};
 use corriere_core::{Destination, Message};
 use tokio::sync::oneshot;
 

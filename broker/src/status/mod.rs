@@ -73,7 +73,11 @@ impl DestinationStatus {
     /// rejected after a failover because it had already received them.
     #[must_use]
     pub fn holds_suppressed_duplicates(&self) -> bool {
-        self.is_dead_letter_queue && self.destination.name().ends_with(crate::policy::DUPLICATES_SUFFIX)
+        self.is_dead_letter_queue
+            && self
+                .destination
+                .name()
+                .ends_with(crate::policy::DUPLICATES_SUFFIX)
     }
 }
 

@@ -52,7 +52,11 @@ impl MessageCounter {
 
     fn advance(&mut self, window: u64) {
         if window > self.window {
-            self.previous = if window == self.window + 1 { self.current } else { 0 };
+            self.previous = if window == self.window + 1 {
+                self.current
+            } else {
+                0
+            };
             self.current = 0;
             self.window = window;
         }

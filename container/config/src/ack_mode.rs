@@ -69,7 +69,9 @@ impl FromStr for AckMode {
             "individual" => Ok(Self::Individual),
             "transacted" => Ok(Self::Transacted),
             "manual" => Ok(Self::Manual),
-            _ => Err(AckModeError { found: text.to_owned() }),
+            _ => Err(AckModeError {
+                found: text.to_owned(),
+            }),
         }
     }
 }

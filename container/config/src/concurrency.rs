@@ -26,7 +26,10 @@ impl Concurrency {
     #[must_use]
     pub const fn new(lower: usize, upper: usize) -> Self {
         let lower = if lower == 0 { 1 } else { lower };
-        Self { lower, upper: if upper < lower { lower } else { upper } }
+        Self {
+            lower,
+            upper: if upper < lower { lower } else { upper },
+        }
     }
 
     /// Returns the minimum number of workers.
@@ -76,7 +79,11 @@ impl FromStr for Concurrency {
             return Err(ConcurrencyError::Zero { text: text.into() });
         }
         if lower > upper {
-            return Err(ConcurrencyError::Reversed { text: text.into(), lower, upper });
+            return Err(ConcurrencyError::Reversed {
+                text: text.into(),
+                lower,
+                upper,
+            });
         }
 
         Ok(Self { lower, upper })
@@ -88,7 +95,9 @@ impl FromStr for Concurrency {
 #[non_exhaustive]
 pub enum ConcurrencyError {
     /// The input is neither a number nor a range.
-    #[error("concurrency `{text}` is invalid; expected a range such as \"2-8\" or a maximum such as \"8\"")]
+    #[error(
+        "concurrency `{text}` is invalid; expected a range such as \"2-8\" or a maximum such as \"8\""
+    )]
     #[non_exhaustive]
     Malformed {
         /// The invalid input.
@@ -102,7 +111,9 @@ pub enum ConcurrencyError {
         text: String,
     },
     /// The minimum exceeds the maximum.
-    #[error("concurrency `{text}` has a minimum above its maximum; did you mean \"{upper}-{lower}\"?")]
+    #[error(
+        "concurrency `{text}` has a minimum above its maximum; did you mean \"{upper}-{lower}\"?"
+    )]
     #[non_exhaustive]
     Reversed {
         /// The invalid input.
@@ -128,11 +139,23 @@ mod tests {
     fn concurrency_with_invalid_bounds_fails_to_parse() {
         for text in ["", "-", "5-", "-5", "a", "1-2-3", "+2", " 2"] {
             let result = text.parse::<Concurrency>();
-            assert!(matches!(result, Err(ConcurrencyError::Malformed { .. })), "{text:?}: {result:?}");
+            assert!(
+                matches!(result, Err(ConcurrencyError::Malformed { .. })),
+                "{text:?}: {result:?}"
+            );
         }
         for text in ["0", "0-3", "0-0"] {
-            assert!(matches!(text.parse::<Concurrency>(), Err(ConcurrencyError::Zero { .. })), "{text:?}");
+            assert!(
+                matches!(
+                    text.parse::<Concurrency>(),
+                    Err(ConcurrencyError::Zero { .. })
+                ),
+                "{text:?}"
+            );
         }
-        assert!(matches!("5-3".parse::<Concurrency>(), Err(ConcurrencyError::Reversed { .. })));
+        assert!(matches!(
+            "5-3".parse::<Concurrency>(),
+            Err(ConcurrencyError::Reversed { .. })
+        ));
     }
 }

@@ -82,13 +82,16 @@ impl Destinations {
             return Ok(Some(Destination::topic(name)?));
         }
 
-        let Some(table) = &self.table else { return Ok(None) };
+        let Some(table) = &self.table else {
+            return Ok(None);
+        };
         match self.by_name.get(name) {
             Some(destination) => Ok(Some(destination.clone())),
             None => Err(UnknownDestination::NotListed {
                 name: name.to_owned(),
                 known: table.iter().map(|(key, _)| key.clone()).collect(),
-                nearest: nearest(name, table.iter().map(|(key, _)| key.as_str())).map(str::to_owned),
+                nearest: nearest(name, table.iter().map(|(key, _)| key.as_str()))
+                    .map(str::to_owned),
             }),
         }
     }
@@ -100,7 +103,10 @@ pub impl Destinations {
     /// Creates a resolver from the entries of `[destinations]`.
     fn from_table(table: Vec<(String, Destination)>) -> Self {
         let by_name = Arc::new(table.iter().cloned().collect());
-        Self { table: Some(table.into()), by_name }
+        Self {
+            table: Some(table.into()),
+            by_name,
+        }
     }
 }
 
@@ -114,7 +120,11 @@ impl DestinationResolver for Destinations {
         name: &str,
         kind: DestinationKind,
     ) -> Result<Destination, Box<dyn Error + Send + Sync>> {
-        Ok(if kind == DestinationKind::Topic { self.topic(name)? } else { self.queue(name)? })
+        Ok(if kind == DestinationKind::Topic {
+            self.topic(name)?
+        } else {
+            self.queue(name)?
+        })
     }
 }
 
@@ -161,17 +171,31 @@ mod tests {
     #[test]
     fn logical_name_is_used_as_the_physical_name_if_no_destinations_are_configured() {
         let destinations = Destinations::default();
-        assert_eq!(destinations.queue("orders").unwrap(), Destination::queue("orders").unwrap());
-        assert_eq!(destinations.topic("orders").unwrap(), Destination::topic("orders").unwrap());
-        assert_eq!(destinations.resolve("topic://orders").unwrap(), Destination::topic("orders").unwrap());
+        assert_eq!(
+            destinations.queue("orders").unwrap(),
+            Destination::queue("orders").unwrap()
+        );
+        assert_eq!(
+            destinations.topic("orders").unwrap(),
+            Destination::topic("orders").unwrap()
+        );
+        assert_eq!(
+            destinations.resolve("topic://orders").unwrap(),
+            Destination::topic("orders").unwrap()
+        );
         assert!(destinations.queue("").is_err());
     }
 
     #[test]
     fn unqualified_name_fails_to_resolve_if_it_is_not_in_the_destinations_table() {
-        let destinations =
-            Destinations::from_table(vec![("orders".to_owned(), Destination::queue("shop.orders").unwrap())]);
-        assert_eq!(destinations.resolve("orders").unwrap().name(), "shop.orders");
+        let destinations = Destinations::from_table(vec![(
+            "orders".to_owned(),
+            Destination::queue("shop.orders").unwrap(),
+        )]);
+        assert_eq!(
+            destinations.resolve("orders").unwrap().name(),
+            "shop.orders"
+        );
         assert_eq!(destinations.queue("queue://audit").unwrap().name(), "audit");
         assert_eq!(
             destinations.queue("order").unwrap_err().to_string(),

@@ -79,8 +79,13 @@ impl Document {
             None if std::fs::symlink_metadata(DEFAULT_FILE)
                 .is_err_and(|error| error.kind() == ErrorKind::NotFound) =>
             {
-                let path = std::path::absolute(DEFAULT_FILE).unwrap_or_else(|_| DEFAULT_FILE.into());
-                Ok(Self { missing_file: Some(path), ..Self::new() }.with_environment(process_environment()))
+                let path =
+                    std::path::absolute(DEFAULT_FILE).unwrap_or_else(|_| DEFAULT_FILE.into());
+                Ok(Self {
+                    missing_file: Some(path),
+                    ..Self::new()
+                }
+                .with_environment(process_environment()))
             }
             None => Self::from_file(DEFAULT_FILE),
         }
@@ -90,18 +95,30 @@ impl Document {
     ///
     /// # Errors
     /// See [`Document::from_file`].
-    pub fn from_file_in<I, K, V>(path: impl AsRef<Path>, environment: I) -> Result<Self, ConfigError>
+    pub fn from_file_in<I, K, V>(
+        path: impl AsRef<Path>,
+        environment: I,
+    ) -> Result<Self, ConfigError>
     where
         I: IntoIterator<Item = (K, V)>,
         K: Into<String>,
         V: Into<String>,
     {
         let path = path.as_ref();
-        let environment = environment.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let environment = environment
+            .into_iter()
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect();
         let files = file::read_all(path, &environment)?;
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         let path = Some(std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
-        Ok(Self { files, directory, path, environment, ..Self::default() })
+        Ok(Self {
+            files,
+            directory,
+            path,
+            environment,
+            ..Self::default()
+        })
     }
 
     /// Parses a TOML string. Environment variables and profiles are not applied. `file` is the file name to
@@ -110,7 +127,10 @@ impl Document {
     /// # Errors
     /// Returns [`ConfigError::Syntax`] if `text` is not valid TOML.
     pub fn from_text(file: &str, text: &str) -> Result<Self, ConfigError> {
-        Ok(Self { files: vec![ConfigFile::from_text(0, file, text)?], ..Self::default() })
+        Ok(Self {
+            files: vec![ConfigFile::from_text(0, file, text)?],
+            ..Self::default()
+        })
     }
 
     /// Sets the environment variables that the configuration reads, replacing any that were set before.
@@ -121,7 +141,10 @@ impl Document {
         K: Into<String>,
         V: Into<String>,
     {
-        self.environment = environment.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        self.environment = environment
+            .into_iter()
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect();
         self
     }
 
@@ -131,7 +154,10 @@ impl Document {
     /// that contain special characters: `templates."order.template".receive_timeout`. The key is
     /// validated when the application starts.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<ConfigValue>) {
-        self.overrides.push((key.into(), Value::new(Some(&origin::code()), value.into().0)));
+        self.overrides.push((
+            key.into(),
+            Value::new(Some(&origin::code()), value.into().0),
+        ));
     }
 
     /// Returns whether the key at `path`, such as `["broker", "listen"]`, is set explicitly by a file, an
@@ -139,7 +165,11 @@ impl Document {
     #[must_use]
     pub fn contains(&self, path: &[&str]) -> bool {
         let tree = Value::from(self.values());
-        path.iter().try_fold(tree, |value, name| value.into_table().ok()?.swap_remove(*name)).is_some()
+        path.iter()
+            .try_fold(tree, |value, name| {
+                value.into_table().ok()?.swap_remove(*name)
+            })
+            .is_some()
     }
 
     /// Validates the document and returns the effective configuration for display. `listeners` holds the ids
@@ -149,8 +179,15 @@ impl Document {
     /// Returns all errors, combined into [`ConfigError::Multiple`] if there are several.
     pub fn list(&self, listeners: &[&str]) -> Result<EffectiveConfig, ConfigError> {
         let list = |reader: &ConfigReader<'_>, configuration: &Configuration| {
-            let preset = configuration.local_provider.as_ref().and_then(|provider| provider.preset);
-            let files = self.files.iter().map(|file| file.named.name.clone()).collect();
+            let preset = configuration
+                .local_provider
+                .as_ref()
+                .and_then(|provider| provider.preset);
+            let files = self
+                .files
+                .iter()
+                .map(|file| file.named.name.clone())
+                .collect();
             let mut listing = EffectiveConfig::new(files, reader, preset);
             for table in external::tables() {
                 (table.list)(configuration, &mut listing);
@@ -195,7 +232,13 @@ impl Document {
         // copy of the tree that already includes the values set in code.
         let mut named = tree.clone();
         put_all(&mut named, &overrides);
-        environment::overlay(&mut tree, &named, &self.environment, listeners, &mut problems);
+        environment::overlay(
+            &mut tree,
+            &named,
+            &self.environment,
+            listeners,
+            &mut problems,
+        );
         put_all(&mut tree, &overrides);
 
         for listener in &self.listeners {
@@ -251,12 +294,21 @@ where
 {
     /// Returns the document with the current contents of its files, or `None` if they have not changed.
     fn reread(&self) -> Result<Option<Self>, ConfigError> {
-        let Some(path) = &self.path else { return Ok(None) };
+        let Some(path) = &self.path else {
+            return Ok(None);
+        };
         let files = file::read_all(path, &self.environment)?;
-        if files.iter().map(|it| &it.named.source).eq(self.files.iter().map(|it| &it.named.source)) {
+        if files
+            .iter()
+            .map(|it| &it.named.source)
+            .eq(self.files.iter().map(|it| &it.named.source))
+        {
             return Ok(None);
         }
-        Ok(Some(Self { files, ..self.clone() }))
+        Ok(Some(Self {
+            files,
+            ..self.clone()
+        }))
     }
 
     /// Adds the keys that were given to `other` with [`Document::set`].
@@ -268,12 +320,20 @@ where
     /// Sets a default for the key at `path`. A value from a file, the environment or
     /// [`Document::set`] takes precedence.
     fn set_default(&mut self, path: &[&str], value: &str) {
-        key_path::put(&mut self.defaults, path, Value::new(Some(&origin::code()), value));
+        key_path::put(
+            &mut self.defaults,
+            path,
+            Value::new(Some(&origin::code()), value),
+        );
     }
 
     /// Returns a warning for each environment variable that looks like a setting but is ignored.
     fn ignored_variables(&self, listeners: &[&str]) -> Vec<String> {
-        environment::ignored_variables(&self.merge_sources(listeners).0, &self.environment, listeners)
+        environment::ignored_variables(
+            &self.merge_sources(listeners).0,
+            &self.environment,
+            listeners,
+        )
     }
 
     /// Returns the value of `CORRIERE_PROFILE`, unless it is empty.
@@ -299,23 +359,41 @@ where
     /// Returns the path of `key` in each table named `[table.NAME]`, in the syntax of [`Document::set`].
     fn key_in_each(&self, table: &str, key: &str) -> Vec<String> {
         let tables = self.values().swap_remove(table);
-        let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
-        tables.keys().map(|name| key_path::format(&[table, name, key])).collect()
+        let Some(Ok(tables)) = tables.map(Value::into_table) else {
+            return Vec::new();
+        };
+        tables
+            .keys()
+            .map(|name| key_path::format(&[table, name, key]))
+            .collect()
     }
 
     /// Returns the path and the text of `key` in each table named `[table.NAME]` that has it.
     fn text_in_each(&self, table: &str, key: &str) -> Vec<(String, String)> {
         let tables = self.values().swap_remove(table);
-        let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
-        let text = |entry: Value| entry.into_table().ok()?.swap_remove(key)?.into_string().ok();
-        let with_path =
-            |(name, entry): (String, Value)| Some((key_path::format(&[table, &name, key]), text(entry)?));
+        let Some(Ok(tables)) = tables.map(Value::into_table) else {
+            return Vec::new();
+        };
+        let text = |entry: Value| {
+            entry
+                .into_table()
+                .ok()?
+                .swap_remove(key)?
+                .into_string()
+                .ok()
+        };
+        let with_path = |(name, entry): (String, Value)| {
+            Some((key_path::format(&[table, &name, key]), text(entry)?))
+        };
         tables.into_iter().filter_map(with_path).collect()
     }
 
     /// Returns a copy of the document that also contains the settings of the given listener definitions.
     fn with_listeners(&self, listeners: impl IntoIterator<Item: Into<ListenerDefaults>>) -> Self {
-        Self { listeners: listeners.into_iter().map(Into::into).collect(), ..self.clone() }
+        Self {
+            listeners: listeners.into_iter().map(Into::into).collect(),
+            ..self.clone()
+        }
     }
 
     /// Leaves out the `[beans.NAME]` tables with these names, so that their placeholders need no values.
@@ -361,7 +439,14 @@ impl fmt::Debug for Document {
         let set: Vec<_> = self.overrides.iter().map(|(key, _)| key).collect();
 
         f.debug_struct("Document")
-            .field("files", &self.files.iter().map(|file| &file.named.name).collect::<Vec<_>>())
+            .field(
+                "files",
+                &self
+                    .files
+                    .iter()
+                    .map(|file| &file.named.name)
+                    .collect::<Vec<_>>(),
+            )
             .field("keys", &keys)
             .field("environment", &variables)
             .field("set", &set)
@@ -376,7 +461,11 @@ fn process_environment() -> impl Iterator<Item = (String, String)> {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-fn collect_keys<'a>(table: &'a Map<String, Value>, path: &mut Vec<&'a str>, keys: &mut Vec<String>) {
+fn collect_keys<'a>(
+    table: &'a Map<String, Value>,
+    path: &mut Vec<&'a str>,
+    keys: &mut Vec<String>,
+) {
     for (name, value) in table {
         path.push(name);
         match &value.kind {

@@ -38,15 +38,24 @@ struct Line {
 }
 
 impl EffectiveConfig {
-    pub(super) fn new(files: Vec<String>, reader: &ConfigReader<'_>, preset: Option<Preset>) -> Self {
+    pub(super) fn new(
+        files: Vec<String>,
+        reader: &ConfigReader<'_>,
+        preset: Option<Preset>,
+    ) -> Self {
         let mut tables = Vec::new();
         for table in schema::table_names().into_iter().filter_map(schema::table) {
-            let Some(ValueKind::Table(values)) = reader.tree().get(table.name).map(|value| &value.kind)
+            let Some(ValueKind::Table(values)) =
+                reader.tree().get(table.name).map(|value| &value.kind)
             else {
                 continue;
             };
 
-            let lister = Lister { reader, preset, is_open: table.shape == Shape::Open };
+            let lister = Lister {
+                reader,
+                preset,
+                is_open: table.shape == Shape::Open,
+            };
             if table.shape == Shape::Single {
                 let path = vec![table.name];
                 tables.push(lister.table(&path, table.keys, values));
@@ -93,11 +102,17 @@ impl Lister<'_> {
         let mut lines = Vec::new();
         self.schema_keys(path, &mut Vec::new(), keys, Some(values), &mut lines);
         if self.is_open {
-            for (name, value) in values.iter().filter(|(name, _)| keys.iter().all(|key| key.name != *name)) {
+            for (name, value) in values
+                .iter()
+                .filter(|(name, _)| keys.iter().all(|key| key.name != *name))
+            {
                 self.user_key(path, &mut vec![name.as_str()], value, &mut lines);
             }
         }
-        Table { name: key_path::format(path), values: lines }
+        Table {
+            name: key_path::format(path),
+            values: lines,
+        }
     }
 
     /// Appends a line to `lines` for each key in the schema. The line shows the key's configured value, or
@@ -131,7 +146,13 @@ impl Lister<'_> {
                     for (name, value) in tables.into_iter().flatten() {
                         if let ValueKind::Table(values) = &value.kind {
                             subpath.push(name);
-                            self.schema_keys(table, subpath, &key.nested_keys(), Some(values), lines);
+                            self.schema_keys(
+                                table,
+                                subpath,
+                                &key.nested_keys(),
+                                Some(values),
+                                lines,
+                            );
                             subpath.pop();
                         }
                     }
@@ -145,7 +166,8 @@ impl Lister<'_> {
                     // Values that parse as numbers, sizes and so on are never treated as secrets.
                     let may_be_secret =
                         matches!(kind, KeyKind::Text(_) | KeyKind::Name(_) | KeyKind::List(_));
-                    lines.extend(value.map(|value| self.line(table, subpath, value, may_be_secret)));
+                    lines
+                        .extend(value.map(|value| self.line(table, subpath, value, may_be_secret)));
                 }
                 (_, None) => lines.extend(self.default(subpath, key)),
             }
@@ -176,7 +198,11 @@ impl Lister<'_> {
     fn line(&self, table: &[&str], subpath: &[&str], value: &Value, may_be_secret: bool) -> Line {
         let path = [table, subpath].concat();
         let is_secret = may_be_secret && secret::redaction(&path, value).is_some();
-        let value = if is_secret { format!("\"{MASK}\"") } else { to_toml(value) };
+        let value = if is_secret {
+            format!("\"{MASK}\"")
+        } else {
+            to_toml(value)
+        };
         Line {
             key: key_path::format(subpath),
             value,
@@ -188,10 +214,17 @@ impl Lister<'_> {
     fn default(&self, subpath: &[&str], key: &KeySchema) -> Option<Line> {
         let preset_value = self.preset.and(key.activemq);
         let (value, origin) = match (preset_value, self.preset) {
-            (Some(value), Some(preset)) => (value, format!("default of preset `{}`", preset.name())),
+            (Some(value), Some(preset)) => {
+                (value, format!("default of preset `{}`", preset.name()))
+            }
             _ => (key.default?, "default".to_owned()),
         };
-        Some(Line { key: key_path::format(subpath), value: value.to_owned(), origin, is_default: true })
+        Some(Line {
+            key: key_path::format(subpath),
+            value: value.to_owned(),
+            origin,
+            is_default: true,
+        })
     }
 }
 
@@ -216,7 +249,10 @@ fn to_toml(value: &Value) -> String {
             let pair = |(name, value): (&String, &Value)| {
                 format!("{} = {}", key_path::format(&[name]), to_toml(value))
             };
-            format!("{{ {} }}", table.iter().map(pair).collect::<Vec<_>>().join(", "))
+            format!(
+                "{{ {} }}",
+                table.iter().map(pair).collect::<Vec<_>>().join(", ")
+            )
         }
         _ => value.to_string(),
     }
@@ -231,14 +267,24 @@ fn quoted(text: &str) -> String {
 impl fmt::Display for EffectiveConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.files.is_empty() {
-            writeln!(f, "# Merged from {}, the environment and code.", self.files.join(", "))?;
+            writeln!(
+                f,
+                "# Merged from {}, the environment and code.",
+                self.files.join(", ")
+            )?;
         }
 
         for table in &self.tables {
             writeln!(f, "\n[{}]", table.name)?;
             let assignment = |line: &Line| format!("{} = {}", line.key, line.value);
-            let lengths = table.values.iter().map(|line| assignment(line).chars().count());
-            let width = lengths.filter(|length| *length <= 60).max().unwrap_or_default();
+            let lengths = table
+                .values
+                .iter()
+                .map(|line| assignment(line).chars().count());
+            let width = lengths
+                .filter(|length| *length <= 60)
+                .max()
+                .unwrap_or_default();
             for line in &table.values {
                 writeln!(f, "{:width$}  # {}", assignment(line), line.origin)?;
             }

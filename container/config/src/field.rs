@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use config::Value;
 use corriere_core::provider::Password;
-use corriere_core::{DeliveryMode, Destination, DestinationKind, DestinationPattern, Priority, Selector};
+use corriere_core::{
+    DeliveryMode, Destination, DestinationKind, DestinationPattern, Priority, Selector,
+};
 use corriere_templates::ReceiveTimeout;
 
 use crate::internal::LocationErrorInternals;
@@ -44,7 +46,10 @@ impl<T: Field> Field for Setting<T> {
     const KIND: KeyKind = T::KIND;
 
     fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self> {
-        Some(Self { value: T::read(table, key)?, location: table.location(key.name) })
+        Some(Self {
+            value: T::read(table, key)?,
+            location: table.location(key.name),
+        })
     }
 }
 
@@ -103,22 +108,69 @@ macro_rules! choice {
 pub use {choice, scalar};
 
 scalar!(bool, KeyKind::Boolean, value::boolean);
-scalar!(u8, KeyKind::Integer { min: 0, max: u8::MAX as i64 }, integer);
-scalar!(u32, KeyKind::Integer { min: 0, max: u32::MAX as i64 }, integer);
-scalar!(usize, KeyKind::Integer { min: 0, max: u32::MAX as i64 }, integer);
-scalar!(i32, KeyKind::Integer { min: i32::MIN as i64, max: i32::MAX as i64 }, integer);
-scalar!(i64, KeyKind::Integer { min: i64::MIN, max: i64::MAX }, value::integer);
+scalar!(
+    u8,
+    KeyKind::Integer {
+        min: 0,
+        max: u8::MAX as i64
+    },
+    integer
+);
+scalar!(
+    u32,
+    KeyKind::Integer {
+        min: 0,
+        max: u32::MAX as i64
+    },
+    integer
+);
+scalar!(
+    usize,
+    KeyKind::Integer {
+        min: 0,
+        max: u32::MAX as i64
+    },
+    integer
+);
+scalar!(
+    i32,
+    KeyKind::Integer {
+        min: i32::MIN as i64,
+        max: i32::MAX as i64
+    },
+    integer
+);
+scalar!(
+    i64,
+    KeyKind::Integer {
+        min: i64::MIN,
+        max: i64::MAX
+    },
+    value::integer
+);
 // Every `u64` is a size in bytes.
 scalar!(u64, KeyKind::Size { min: 0, max: None }, value::size);
 scalar!(f64, KeyKind::Factor, value::number);
-scalar!(Duration, KeyKind::Duration { may_be_zero: true }, value::duration_or_milliseconds);
+scalar!(
+    Duration,
+    KeyKind::Duration { may_be_zero: true },
+    value::duration_or_milliseconds
+);
 scalar!(String, KeyKind::Text("a string"), value::string);
 scalar!(Vec<String>, KeyKind::List("strings"), value::strings);
 scalar!(PathBuf, KeyKind::Text("a file path"), path);
-scalar!(Password, KeyKind::Text("a password"), |found| Some(Self(value::string(found)?.into())));
-scalar!(Priority, KeyKind::Integer { min: 0, max: 9 }, |found| Self::new(integer(found)?).ok());
+scalar!(Password, KeyKind::Text("a password"), |found| Some(Self(
+    value::string(found)?.into()
+)));
+scalar!(Priority, KeyKind::Integer { min: 0, max: 9 }, |found| {
+    Self::new(integer(found)?).ok()
+});
 scalar!(Concurrency, KeyKind::Concurrency, concurrency);
-scalar!(ReceiveTimeout, KeyKind::DurationOrMilliseconds { min: -1 }, receive_timeout);
+scalar!(
+    ReceiveTimeout,
+    KeyKind::DurationOrMilliseconds { min: -1 },
+    receive_timeout
+);
 scalar!(
     Vec<Destination>,
     KeyKind::List("queues and topics such as [\"orders.>\", \"topic://prices.*\"]"),
@@ -153,7 +205,10 @@ impl Field for Selector {
                 let location = table.location(key.name);
                 let reason = error.to_string();
                 let expected = || "a message selector".to_owned();
-                table.report(location.error(expected, |location| ConfigError::Invalid { location, reason }));
+                table.report(location.error(expected, |location| ConfigError::Invalid {
+                    location,
+                    reason,
+                }));
                 None
             }
         }
@@ -165,7 +220,9 @@ fn integer<T: TryFrom<i64>>(found: &Value) -> Option<T> {
 }
 
 fn path(found: &Value) -> Option<PathBuf> {
-    value::string(found).filter(|path| !path.is_empty()).map(PathBuf::from)
+    value::string(found)
+        .filter(|path| !path.is_empty())
+        .map(PathBuf::from)
 }
 
 fn concurrency(found: &Value) -> Option<Concurrency> {
@@ -181,10 +238,17 @@ fn receive_timeout(found: &Value) -> Option<ReceiveTimeout> {
         return Some(ReceiveTimeout::NoWait);
     }
     let timeout = value::duration_or_milliseconds(found)?;
-    Some(if timeout.is_zero() { ReceiveTimeout::Indefinite } else { ReceiveTimeout::After(timeout) })
+    Some(if timeout.is_zero() {
+        ReceiveTimeout::Indefinite
+    } else {
+        ReceiveTimeout::After(timeout)
+    })
 }
 
 fn destinations(found: &Value) -> Option<Vec<Destination>> {
     let parse = |name: &String| Destination::parse(name, DestinationKind::Queue).ok();
-    value::strings(found)?.iter().map(|name| parse(name).filter(|it| !it.is_temporary())).collect()
+    value::strings(found)?
+        .iter()
+        .map(|name| parse(name).filter(|it| !it.is_temporary()))
+        .collect()
 }

@@ -4,7 +4,9 @@ use config::{Map, Value, ValueKind};
 
 /// Parses `text` as a dotted key path. Returns `None` if the path is invalid or is followed by other text.
 pub(super) fn parse(text: &str) -> Option<Vec<String>> {
-    parse_prefix(text).filter(|(_, after)| after.is_empty()).map(|(path, _)| path)
+    parse_prefix(text)
+        .filter(|(_, after)| after.is_empty())
+        .map(|(path, _)| path)
 }
 
 /// Parses the key path at the start of `text`. Also returns the remaining text, without leading whitespace.
@@ -41,7 +43,9 @@ pub(super) fn parse_prefix(text: &str) -> Option<(Vec<String>, &str)> {
 pub(super) fn format<S: AsRef<str>>(path: &[S]) -> String {
     let plain = |name: &str| {
         !name.is_empty()
-            && name.chars().all(|character| character.is_ascii_alphanumeric() || "_-".contains(character))
+            && name
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || "_-".contains(character))
     };
 
     path.iter()
@@ -56,7 +60,9 @@ pub(super) fn format<S: AsRef<str>>(path: &[S]) -> String {
 
 /// Inserts a value at `path`, creating intermediate tables.
 pub(super) fn put(table: &mut Map<String, Value>, path: &[&str], value: Value) {
-    let Some((first, rest)) = path.split_first() else { return };
+    let Some((first, rest)) = path.split_first() else {
+        return;
+    };
     if rest.is_empty() {
         table.insert((*first).to_owned(), value);
         return;
@@ -83,7 +89,10 @@ mod tests {
     fn key_path_segments_that_contain_dots_are_quoted() {
         for (text, names) in [
             ("broker.name", vec!["broker", "name"]),
-            ("templates.\"order.template\".priority", vec!["templates", "order.template", "priority"]),
+            (
+                "templates.\"order.template\".priority",
+                vec!["templates", "order.template", "priority"],
+            ),
             (" a . 'b c' ", vec!["a", "b c"]),
             ("a.\"\"", vec!["a", ""]),
         ] {
@@ -96,6 +105,9 @@ mod tests {
         for text in ["", ".", "a.", ".a", "a..b", "a b", "a.\"b", "a.\"b\"c", "ä"] {
             assert_eq!(parse(text), None, "{text}");
         }
-        assert_eq!(format(&["templates", "order.template", "a-b_1"]), "templates.\"order.template\".a-b_1");
+        assert_eq!(
+            format(&["templates", "order.template", "a-b_1"]),
+            "templates.\"order.template\".a-b_1"
+        );
     }
 }

@@ -9,7 +9,8 @@
 //! use corriere_config::Document;
 //! use corriere_config::internal::DocumentInternals;
 //!
-//! let document = Document::from_text("config.toml", "[management]\nhealth_timeout = \"5s\"")?;
+//! let document =
+//!     Document::from_text("config.toml", "[management]\nhealth_timeout = \"5s\"")?;
 //! assert_eq!(document.read(&[])?.management.health_timeout.as_secs(), 5);
 //! # Ok::<(), corriere_config::ConfigError>(())
 //! ```
@@ -52,7 +53,9 @@ pub use concurrency::{Concurrency, ConcurrencyError};
 pub use config_value::{ConfigValue, setting_text};
 pub use destinations::{Destinations, UnknownDestination};
 pub use diagnostics::secret::{MASK, external_redaction, mask_passwords};
-pub use diagnostics::{ConfigError, ConfigErrors, Location, Origin, Setting, known_names, unknown_name};
+pub use diagnostics::{
+    ConfigError, ConfigErrors, Location, Origin, Setting, known_names, unknown_name,
+};
 pub use document::Document;
 pub use effective::EffectiveConfig;
 pub use preset::Preset;
@@ -62,11 +65,11 @@ pub use source::environment::parse_list;
 pub use table::{ExplicitKeys, Named};
 pub use tables::external::ExternalTable;
 pub use tables::{
-    ApplicationConfig, BatchSettings, BeanConfig, CircuitBreakerSettings, ClientTlsConfig, Configuration,
-    ConnectionFactoryConfig, DataSourceConfig, ErrorMessages, IdempotentSettings, ListenerConfig,
-    ListenerContainerConfig, ListenerOptions, LocalProvider, MAXIMUM_PREFETCH, ManagementConfig,
-    MessageConverterConfig, PrefetchConfig, QueueOrTopic, RateLimitSettings, ReplyConfig, TemplateConfig,
-    UserKeys,
+    ApplicationConfig, BatchSettings, BeanConfig, CircuitBreakerSettings, ClientTlsConfig,
+    Configuration, ConnectionFactoryConfig, DataSourceConfig, ErrorMessages, IdempotentSettings,
+    ListenerConfig, ListenerContainerConfig, ListenerOptions, LocalProvider, MAXIMUM_PREFETCH,
+    ManagementConfig, MessageConverterConfig, PrefetchConfig, QueueOrTopic, RateLimitSettings,
+    ReplyConfig, TemplateConfig, UserKeys,
 };
 pub use unsupported::{KeyAdvice, misplaced_table};
 pub use value::{boolean, parse_duration};

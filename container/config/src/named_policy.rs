@@ -21,8 +21,12 @@ pub(crate) const PATIENT_KEYS: [(&str, &str); 6] = [
 ];
 
 /// The tables that have a redelivery policy. `*` stands for any name.
-const OWNERS: [&[&str]; 4] =
-    [&["listeners", "*"], &["listener_containers", "*"], &["broker"], &["broker", "policies", "*"]];
+const OWNERS: [&[&str]; 4] = [
+    &["listeners", "*"],
+    &["listener_containers", "*"],
+    &["broker"],
+    &["broker", "policies", "*"],
+];
 
 pub(crate) fn expand(tree: &mut Map<String, Value>) {
     for path in OWNERS {
@@ -43,7 +47,8 @@ fn expand_at(table: &mut Map<String, Value>, path: &[&str]) {
         && matches!(&value.kind, ValueKind::String(name) if name == PATIENT)
     {
         let origin = value.origin().map(str::to_owned);
-        let keys = PATIENT_KEYS.map(|(key, text)| (key.to_owned(), Value::new(origin.as_ref(), text)));
+        let keys =
+            PATIENT_KEYS.map(|(key, text)| (key.to_owned(), Value::new(origin.as_ref(), text)));
         value.kind = ValueKind::Table(keys.into_iter().collect());
     }
 }

@@ -37,7 +37,13 @@ impl<'a> ConfigReader<'a> {
         unresolved: Vec<Vec<String>>,
         problems: ConfigErrors,
     ) -> Self {
-        Self { tree, files, environment, unresolved, problems: RefCell::new(problems) }
+        Self {
+            tree,
+            files,
+            environment,
+            unresolved,
+            problems: RefCell::new(problems),
+        }
     }
 
     pub(super) fn report(&self, error: ConfigError) {
@@ -67,20 +73,37 @@ impl<'a> ConfigReader<'a> {
         let value = self.value(path);
 
         // For a missing key, point at the nearest enclosing table.
-        let nearest = value.or_else(|| (1..path.len()).rev().find_map(|length| self.value(&path[..length])));
+        let nearest = value.or_else(|| {
+            (1..path.len())
+                .rev()
+                .find_map(|length| self.value(&path[..length]))
+        });
         let location = match nearest.map(|value| origin::of(value).base) {
             Some(Base::Code) => Location::new(key, Origin::Code),
             Some(Base::Definition(location)) => Location::in_attribute(key, location),
             Some(Base::Variable(name)) => {
-                let raw = self.environment.get(name).map(String::as_str).unwrap_or_default();
+                let raw = self
+                    .environment
+                    .get(name)
+                    .map(String::as_str)
+                    .unwrap_or_default();
                 // A table records the variable that created it as its origin. That variable may set
                 // a password inside the table, so check the variable's name as well as the value.
                 let is_secret = secret::is_secret_name(name)
                     || value.is_some_and(|value| secret::redaction(path, value).is_some());
                 let (source, range) = SourceText::variable(name, raw, is_secret);
                 let range = if is_key { 0..name.len() } else { range };
-                let part = SourceSpan { source: Arc::new(source), range };
-                Location::new(key, Origin::Environment { variable: name.to_owned() }).with_span(Some(part))
+                let part = SourceSpan {
+                    source: Arc::new(source),
+                    range,
+                };
+                Location::new(
+                    key,
+                    Origin::Environment {
+                        variable: name.to_owned(),
+                    },
+                )
+                .with_span(Some(part))
             }
             Some(Base::File(number)) => self.location_in(self.files.get(number), path, key, is_key),
             None => self.location_in(self.files.first(), path, key, is_key),
@@ -90,12 +113,23 @@ impl<'a> ConfigReader<'a> {
         location.with_redaction(secret::redaction(path, value))
     }
 
-    fn location_in(&self, file: Option<&ConfigFile>, path: &[&str], key: String, is_key: bool) -> Location {
-        let Some(file) = file else { return Location::new(key, Origin::Code) };
-        let range = file.positions.nearest(path).map(|(position, is_exact)| match is_exact && is_key {
-            true => position.key.clone(),
-            false => position.value.clone(),
-        });
+    fn location_in(
+        &self,
+        file: Option<&ConfigFile>,
+        path: &[&str],
+        key: String,
+        is_key: bool,
+    ) -> Location {
+        let Some(file) = file else {
+            return Location::new(key, Origin::Code);
+        };
+        let range =
+            file.positions
+                .nearest(path)
+                .map(|(position, is_exact)| match is_exact && is_key {
+                    true => position.key.clone(),
+                    false => position.value.clone(),
+                });
         file.named.location(key, range)
     }
 
@@ -103,7 +137,9 @@ impl<'a> ConfigReader<'a> {
     /// substituted text.
     fn notes(&self, value: &Value) -> Vec<String> {
         let note = |substitution: &Substitution<'_>| match substitution {
-            Substitution::Variable(name) => format!("substituted from environment variable `{name}`"),
+            Substitution::Variable(name) => {
+                format!("substituted from environment variable `{name}`")
+            }
             Substitution::File(path) => format!("substituted from file `{path}`"),
             Substitution::Key(key) => {
                 let path = key_path::parse(key).unwrap_or_default();
@@ -130,7 +166,9 @@ impl<'a> ConfigReader<'a> {
         let (first, rest) = path.split_first()?;
         let mut value = self.tree.get(*first)?;
         for segment in rest {
-            let ValueKind::Table(table) = &value.kind else { return None };
+            let ValueKind::Table(table) = &value.kind else {
+                return None;
+            };
             value = table.get(*segment)?;
         }
         Some(value)
@@ -138,7 +176,12 @@ impl<'a> ConfigReader<'a> {
 
     /// Returns a reader for the table that contains the top-level tables.
     pub(super) fn root(&self) -> TableReader<'_> {
-        TableReader { reader: self, path: Vec::new(), values: Some(self.tree), base: None }
+        TableReader {
+            reader: self,
+            path: Vec::new(),
+            values: Some(self.tree),
+            base: None,
+        }
     }
 
     fn has_preset(&self) -> bool {
@@ -170,7 +213,9 @@ impl<'a> ConfigReader<'a> {
                 self.report_unknown(&[name], &schema::table_names());
                 continue;
             };
-            let ValueKind::Table(values) = &value.kind else { continue };
+            let ValueKind::Table(values) = &value.kind else {
+                continue;
+            };
 
             match table.shape {
                 Shape::Single => self.check_table(&[table.name], values, table.keys),
@@ -191,10 +236,18 @@ impl<'a> ConfigReader<'a> {
             let mut path = path.to_vec();
             path.push(name);
 
-            match keys.iter().find(|key| key.name == name).map(|key| &key.kind) {
-                None => self.report_unknown(&path, &keys.iter().map(|key| key.name).collect::<Vec<_>>()),
+            match keys
+                .iter()
+                .find(|key| key.name == name)
+                .map(|key| &key.kind)
+            {
+                None => {
+                    self.report_unknown(&path, &keys.iter().map(|key| key.name).collect::<Vec<_>>())
+                }
                 Some(KeyKind::Tables(keys)) => {
-                    let ValueKind::Table(tables) = &value.kind else { continue };
+                    let ValueKind::Table(tables) = &value.kind else {
+                        continue;
+                    };
                     for (name, value) in tables {
                         if let ValueKind::Table(values) = &value.kind {
                             path.push(name);
@@ -215,21 +268,34 @@ impl<'a> ConfigReader<'a> {
 
     fn report_unknown(&self, path: &[&str], known: &[&str]) {
         if let Some(reason) = unsupported::missing_feature(path) {
-            return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
+            return self.report(ConfigError::Invalid {
+                location: self.key_location(path),
+                reason,
+            });
         }
         if let Some(advice) = unsupported::advice(path) {
             let reason = format!("this key is not supported; {advice}");
-            return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
+            return self.report(ConfigError::Invalid {
+                location: self.key_location(path),
+                reason,
+            });
         }
 
         let name = path.last().copied().unwrap_or_default();
         let nearest = nearest(name, known.iter().copied());
         // Under `[destinations]`, a misplaced line such as `broker.data_directory = "data"` looks like the definition of a
         // destination.
-        let table = if let ["destinations", destination, _] = path { destination } else { name };
+        let table = if let ["destinations", destination, _] = path {
+            destination
+        } else {
+            name
+        };
         if let Some(mut reason) = unsupported::misplaced_table(table) {
             reason.extend(nearest.map(|nearest| format!("; or did you mean `{nearest}`?")));
-            return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
+            return self.report(ConfigError::Invalid {
+                location: self.key_location(path),
+                reason,
+            });
         }
 
         self.report(ConfigError::UnknownKey {
@@ -254,14 +320,19 @@ pub struct TableReader<'a> {
 impl fmt::Debug for TableReader<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The values may be secret.
-        f.debug_struct("TableReader").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("TableReader")
+            .field("path", &self.path)
+            .finish_non_exhaustive()
     }
 }
 
 impl<'a> TableReader<'a> {
     /// Makes this table and its nested tables inherit their unset keys from `base`.
     pub fn inheriting(self, base: Option<Self>) -> Self {
-        Self { base: base.map(Box::new), ..self }
+        Self {
+            base: base.map(Box::new),
+            ..self
+        }
     }
 
     /// Returns the last segment of the table's path.
@@ -315,7 +386,9 @@ impl<'a> TableReader<'a> {
 
     /// Reports that the value of `key` is invalid, with a suggestion if it looks like a misspelling.
     pub fn reject(&self, key: &KeySchema) {
-        let Some(value) = self.get(key.name) else { return };
+        let Some(value) = self.get(key.name) else {
+            return;
+        };
 
         let mut expected = key.expected();
         if let (KeyKind::OneOf(words), Some(found)) = (key.kind, value::string(value))
@@ -325,7 +398,11 @@ impl<'a> TableReader<'a> {
         }
 
         let found = describe(&self.path_to(key.name), value);
-        self.report(ConfigError::Value { location: self.location(key.name), found, expected });
+        self.report(ConfigError::Value {
+            location: self.location(key.name),
+            found,
+            expected,
+        });
     }
 
     fn report_missing(&self, key: &KeySchema) {
@@ -333,16 +410,26 @@ impl<'a> TableReader<'a> {
         if let Some(other) = self.sibling_with(key.name) {
             expected.push_str(&format!("; did you mean `[{other}]`?"));
         }
-        self.report(ConfigError::Missing { location: self.location(key.name), expected });
+        self.report(ConfigError::Missing {
+            location: self.location(key.name),
+            expected,
+        });
     }
 
     /// Finds a sibling table that has a similar name and contains `key`. If such a table exists, the name of
     /// this table is probably misspelled.
     fn sibling_with(&self, key: &str) -> Option<String> {
-        let [table, name] = self.path.as_slice() else { return None };
-        let ValueKind::Table(all) = &self.reader.tree.get(*table)?.kind else { return None };
-        let has_key = |value: &Value| matches!(&value.kind, ValueKind::Table(keys) if keys.contains_key(key));
-        let others = all.iter().filter(|(other, value)| other != name && has_key(value));
+        let [table, name] = self.path.as_slice() else {
+            return None;
+        };
+        let ValueKind::Table(all) = &self.reader.tree.get(*table)?.kind else {
+            return None;
+        };
+        let has_key =
+            |value: &Value| matches!(&value.kind, ValueKind::Table(keys) if keys.contains_key(key));
+        let others = all
+            .iter()
+            .filter(|(other, value)| other != name && has_key(value));
         nearest(name, others.map(|(other, _)| other.as_str()))
             .map(str::to_owned)
             .map(|other| key_path::format(&[*table, &other]))
@@ -351,20 +438,38 @@ impl<'a> TableReader<'a> {
     /// Returns a reader for a nested table, if it is present and valid.
     pub fn table(&self, key: &'a str) -> Option<Self> {
         let base = self.base.as_ref().and_then(|base| base.table(key));
-        let Some(value) = self.get(key) else { return base };
+        let Some(value) = self.get(key) else {
+            return base;
+        };
         let values = self.reader.as_table(value, &self.path_to(key))?;
-        Some(Self { values: Some(values), ..self.empty_table(key) }.inheriting(base))
+        Some(
+            Self {
+                values: Some(values),
+                ..self.empty_table(key)
+            }
+            .inheriting(base),
+        )
     }
 
     /// Returns a reader for a nested table that is absent.
     pub fn empty_table(&self, key: &'a str) -> Self {
-        Self { reader: self.reader, path: self.path_to(key), values: None, base: None }
+        Self {
+            reader: self.reader,
+            path: self.path_to(key),
+            values: None,
+            base: None,
+        }
     }
 
     /// Returns a reader for each of the named tables under `key`.
     pub fn tables(&self, key: &'a str) -> Vec<Self> {
-        let Some(outer) = self.table(key) else { return Vec::new() };
-        outer.entries().filter_map(|(name, _)| outer.table(name)).collect()
+        let Some(outer) = self.table(key) else {
+            return Vec::new();
+        };
+        outer
+            .entries()
+            .filter_map(|(name, _)| outer.table(name))
+            .collect()
     }
 
     pub fn report(&self, error: ConfigError) {
@@ -403,7 +508,10 @@ fn describe(path: &[&str], value: &Value) -> String {
         ValueKind::String(text) => format!("\"{}\"", printable(&secret::mask_passwords(text))),
         ValueKind::Table(_) => "a table".to_owned(),
         ValueKind::Array(items) if items.len() <= 3 => {
-            let items: Vec<_> = items.iter().map(|item| describe(path, item).replace('`', "")).collect();
+            let items: Vec<_> = items
+                .iter()
+                .map(|item| describe(path, item).replace('`', ""))
+                .collect();
             format!("`[{}]`", items.join(", "))
         }
         ValueKind::Array(_) => "a list".to_owned(),

@@ -40,7 +40,10 @@ pub trait Table: Sized {
     fn read(table: &TableReader<'_>) -> Option<Self>;
 
     fn key(name: &str) -> &'static KeySchema {
-        Self::KEYS.iter().find(|key| key.name == name).expect("the table declares the key")
+        Self::KEYS
+            .iter()
+            .find(|key| key.name == name)
+            .expect("the table declares the key")
     }
 }
 
@@ -49,14 +52,23 @@ pub trait Table: Sized {
 pub fn defaults<T: Table>() -> T {
     let tree = Map::new();
     let environment = HashMap::new();
-    let reader = ConfigReader::new(&tree, &[], &environment, Vec::new(), ConfigErrors::default());
+    let reader = ConfigReader::new(
+        &tree,
+        &[],
+        &environment,
+        Vec::new(),
+        ConfigErrors::default(),
+    );
     T::read(&reader.root()).expect("the table has no required key")
 }
 
 impl<'a> TableReader<'a> {
     /// Reads the named tables under `key`. A table that cannot be used is left out.
     pub fn named<T: Table>(&self, key: &'a str) -> Named<T> {
-        self.tables(key).iter().filter_map(|table| Some((table.name(), T::read(table)?))).collect()
+        self.tables(key)
+            .iter()
+            .filter_map(|table| Some((table.name(), T::read(table)?)))
+            .collect()
     }
 }
 
@@ -74,7 +86,9 @@ impl<T> Named<T> {
     /// Returns the table with the given name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&T> {
-        self.iter().find(|(key, _)| *key == name).map(|(_, table)| table)
+        self.iter()
+            .find(|(key, _)| *key == name)
+            .map(|(_, table)| table)
     }
 
     /// Iterates over the names and tables.
@@ -112,7 +126,12 @@ pub struct ExplicitKeys(Named<Location>);
 
 impl ExplicitKeys {
     pub fn of(table: &TableReader<'_>) -> Self {
-        Self(table.entries().map(|(key, _)| (key.clone(), table.location(key))).collect())
+        Self(
+            table
+                .entries()
+                .map(|(key, _)| (key.clone(), table.location(key)))
+                .collect(),
+        )
     }
 
     /// Returns the location of the value of `key`, or `None` if the table does not set that key.

@@ -19,7 +19,12 @@ inventory::collect!(KeyAdvice);
 /// Says which Cargo feature to enable, if `path` is a table of Corriere that the program was built without.
 pub(crate) fn missing_feature(path: &[&str]) -> Option<String> {
     let is_missing = path == ["broker"] && schema::table("broker").is_none();
-    is_missing.then(|| format!("the embedded broker {}", cargo_feature::required("embedded")))
+    is_missing.then(|| {
+        format!(
+            "the embedded broker {}",
+            cargo_feature::required("embedded")
+        )
+    })
 }
 
 /// Returns advice for a key that is inside the wrong table, if `name` is the name of a top-level table. In TOML, a line
@@ -50,8 +55,16 @@ pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
             _ => return None,
         },
         ["spring"] => "use `[connection_factories.NAME]`, `[templates.NAME]` or `[listeners.NAME]`",
-        ["connection_factories", _, "broker_url" | "broker-url" | "brokerURL"] => "use `url`",
-        ["connection_factories", _, "username" | "user_name" | "userName"] => "use `user`",
+        [
+            "connection_factories",
+            _,
+            "broker_url" | "broker-url" | "brokerURL",
+        ] => "use `url`",
+        [
+            "connection_factories",
+            _,
+            "username" | "user_name" | "userName",
+        ] => "use `user`",
         ["data_sources", _, "username" | "user" | "password"] => "put the login in `url`",
         ["templates", _, "pub_sub_domain"] => "name the destination `topic://NAME`",
         ["templates", _, "qos_enabled" | "explicit_qos_enabled"] => {
@@ -75,14 +88,20 @@ mod tests {
             Document::new().with_environment([("CORRIERE__BROKER__DATA_DIRECTORY", "data")]),
         ] {
             let error = document.read(&[]).unwrap_err().to_string();
-            assert!(error.contains("Cargo.toml") && error.contains(r#"features = ["embedded"]"#), "{error}");
+            assert!(
+                error.contains("Cargo.toml") && error.contains(r#"features = ["embedded"]"#),
+                "{error}"
+            );
         }
     }
 
     #[test]
     fn error_for_an_unsupported_key_says_what_to_use() {
         for (key, advice) in [
-            ("listeners.on_order.transacted", "use `ack = \"transacted\"`"),
+            (
+                "listeners.on_order.transacted",
+                "use `ack = \"transacted\"`",
+            ),
             ("listener_containers.default.poll", "use `prefetch = 0`"),
         ] {
             let variable = format!("CORRIERE__{}", key.replace('.', "__").to_uppercase());
@@ -91,7 +110,10 @@ mod tests {
                 Document::new().with_environment([(variable, "true")]),
             ] {
                 let error = document.read(&["on_order"]).unwrap_err().to_string();
-                assert!(error.contains(&format!("is not supported; {advice}")), "{error}");
+                assert!(
+                    error.contains(&format!("is not supported; {advice}")),
+                    "{error}"
+                );
             }
         }
     }

@@ -26,7 +26,9 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
     match &value.kind {
         ValueKind::Float(number) => Some(*number),
         ValueKind::String(text) => text.trim().parse().ok(),
-        _ => integer(value).and_then(|number| i32::try_from(number).ok()).map(f64::from),
+        _ => integer(value)
+            .and_then(|number| i32::try_from(number).ok())
+            .map(f64::from),
     }
 }
 
@@ -125,7 +127,9 @@ fn amount_and_unit(text: &str) -> Option<(u64, &str, &str)> {
     let digits = text.find(|character: char| !character.is_ascii_digit())?;
     let amount = text[..digits].parse().ok()?;
     let after = text[digits..].trim_start();
-    let letters = after.find(|character: char| !character.is_ascii_alphabetic()).unwrap_or(after.len());
+    let letters = after
+        .find(|character: char| !character.is_ascii_alphabetic())
+        .unwrap_or(after.len());
     Some((amount, &after[..letters], &after[letters..]))
 }
 
@@ -135,21 +139,43 @@ mod tests {
 
     #[test]
     fn duration_must_have_a_unit() {
-        for (text, milliseconds) in
-            [("20s", 20_000), ("500ms", 500), ("2m", 120_000), ("1h30m", 5_400_000), ("0s", 0)]
-        {
-            assert_eq!(parse_duration(text), Some(Duration::from_millis(milliseconds)), "{text}");
+        for (text, milliseconds) in [
+            ("20s", 20_000),
+            ("500ms", 500),
+            ("2m", 120_000),
+            ("1h30m", 5_400_000),
+            ("0s", 0),
+        ] {
+            assert_eq!(
+                parse_duration(text),
+                Some(Duration::from_millis(milliseconds)),
+                "{text}"
+            );
         }
-        for text in ["", " ", "20", "-5s", "s", "5 parsecs", "1.5s", "5s!", "99999999999999999999s"] {
+        for text in [
+            "",
+            " ",
+            "20",
+            "-5s",
+            "s",
+            "5 parsecs",
+            "1.5s",
+            "5s!",
+            "99999999999999999999s",
+        ] {
             assert_eq!(parse_duration(text), None, "{text}");
         }
     }
 
     #[test]
     fn size_is_parsed_with_a_unit_or_as_a_number_of_bytes() {
-        for (text, bytes) in
-            [("64MiB", 64 << 20), ("1 GB", 1_000_000_000), ("512", 512), ("0B", 0), ("32mb", 32 << 20)]
-        {
+        for (text, bytes) in [
+            ("64MiB", 64 << 20),
+            ("1 GB", 1_000_000_000),
+            ("512", 512),
+            ("0B", 0),
+            ("32mb", 32 << 20),
+        ] {
             assert_eq!(parse_size(text), Some(bytes), "{text}");
         }
         for text in ["", "-1", "64 MiBs", "64Mi", "99999999999GiB", "1GB 2"] {

@@ -36,13 +36,20 @@ impl Operator {
     /// the log of each action.
     #[must_use]
     pub fn new(name: &str) -> Self {
-        Self { name: name.into(), is_read_only: false, may_send: false }
+        Self {
+            name: name.into(),
+            is_read_only: false,
+            may_send: false,
+        }
     }
 
     /// Makes the operator read-only. The operator can see everything, including payloads, but cannot change anything.
     #[must_use]
     pub fn read_only(self) -> Self {
-        Self { is_read_only: true, ..self }
+        Self {
+            is_read_only: true,
+            ..self
+        }
     }
 
     /// Also lets the operator edit dead letters, and send any message to a destination that the service listens to.
@@ -52,7 +59,10 @@ impl Operator {
     /// The method has no effect on a [read-only](Self::read_only) operator.
     #[must_use]
     pub fn may_send(self) -> Self {
-        Self { may_send: true, ..self }
+        Self {
+            may_send: true,
+            ..self
+        }
     }
 }
 
@@ -106,7 +116,8 @@ impl Caller {
     }
 
     pub(crate) fn audit_as(&self, kind: AuditKind, action: impl Display) {
-        self.log.write(kind, self.name(), self.peer, &action.to_string());
+        self.log
+            .write(kind, self.name(), self.peer, &action.to_string());
     }
 }
 
@@ -135,7 +146,10 @@ impl Policy {
         }
 
         if let Some(hosts) = &config.console_hosts
-            && hosts.value.iter().any(|name| name.contains([':', '*', '/']))
+            && hosts
+                .value
+                .iter()
+                .any(|name| name.contains([':', '*', '/']))
         {
             let reason = "expected host names without a scheme, a port or a wildcard".to_owned();
             problems.push(ConfigError::invalid(hosts.location.clone(), reason));
@@ -144,9 +158,16 @@ impl Policy {
 
     pub(crate) fn new(config: &ManagementConfig) -> Self {
         Self {
-            token: config.console_token.as_ref().map(|token| token.value.clone()),
+            token: config
+                .console_token
+                .as_ref()
+                .map(|token| token.value.clone()),
             is_read_only: config.console_read_only,
-            hosts: config.console_hosts.as_ref().map(|hosts| hosts.value.clone()).unwrap_or_default(),
+            hosts: config
+                .console_hosts
+                .as_ref()
+                .map(|hosts| hosts.value.clone())
+                .unwrap_or_default(),
             log: Arc::default(),
         }
     }
@@ -158,13 +179,18 @@ impl Policy {
         }
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
-        self.token = Some(Password(format!("{:032x}", u128::from_be_bytes(bytes)).into()));
+        self.token = Some(Password(
+            format!("{:032x}", u128::from_be_bytes(bytes)).into(),
+        ));
         Ok(self.token.clone())
     }
 
     /// Authenticates a request, before its body is read.
     pub(crate) fn authenticate(&self, request: &Request) -> ApiResult<Caller> {
-        let peer = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
+        let peer = request
+            .extensions()
+            .get::<ConnectInfo<SocketAddr>>()
+            .map(|info| info.0);
         let caller = |identity| Caller {
             identity,
             peer,
@@ -195,7 +221,12 @@ impl Policy {
         let checked = check_token(token, request);
         // A page that has not signed in yet sends no token at all. That is normal, so only a wrong token is logged.
         if checked.is_err() && request.headers().contains_key("authorization") {
-            self.log.write(AuditKind::Refusal, "(unknown)", peer, "sign in with a wrong token");
+            self.log.write(
+                AuditKind::Refusal,
+                "(unknown)",
+                peer,
+                "sign in with a wrong token",
+            );
         }
         checked.map(|()| caller(Identity::Token))
     }
@@ -203,7 +234,9 @@ impl Policy {
     /// Prevents DNS rebinding. A request with a token does not need this check, because a browser does not send the token to another host name.
     fn check_host(&self, request: &Request) -> ApiResult<()> {
         // HTTP/2 has the host in the URI.
-        let host = header(request.headers(), "host").or(request.uri().host()).unwrap_or_default();
+        let host = header(request.headers(), "host")
+            .or(request.uri().host())
+            .unwrap_or_default();
         if is_trusted_host(host, self.hosts.iter().map(String::as_str)) {
             return Ok(());
         }
@@ -214,7 +247,9 @@ impl Policy {
 }
 
 fn check_token(token: &Password, request: &Request) -> ApiResult<()> {
-    let reason = match header(request.headers(), "authorization").and_then(|value| value.split_once(' ')) {
+    let reason = match header(request.headers(), "authorization")
+        .and_then(|value| value.split_once(' '))
+    {
         Some((scheme, given)) if scheme.eq_ignore_ascii_case("bearer") => {
             if bool::from(given.as_bytes().ct_eq(token.0.as_bytes())) {
                 return Ok(());
@@ -240,7 +275,9 @@ fn check_site(caller: &Caller, request: &Request) -> ApiResult<()> {
     };
 
     if !is_allowed {
-        return Err(ApiError::forbidden("the console does not accept cross-origin requests"));
+        return Err(ApiError::forbidden(
+            "the console does not accept cross-origin requests",
+        ));
     }
     Ok(())
 }
@@ -257,7 +294,9 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> ApiResult<()> {
     }
     // Refuse a query string instead of ignoring it. If a caller put `limit` in the URL by mistake, an action that was meant for a few messages would otherwise affect all of them.
     if request.uri().query().is_some() {
-        return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
+        return Err(ApiError::bad_request(
+            "only GET requests accept query parameters; use the JSON body",
+        ));
     }
     Ok(())
 }

@@ -47,7 +47,13 @@ impl AuditLog {
     /// Writes a line, unless `user` floods the log.
     ///
     /// Changes and refusals are logged as warnings, so that they also appear in a log that omits the info level.
-    pub(crate) fn write(&self, kind: AuditKind, user: &str, peer: Option<SocketAddr>, action: &str) {
+    pub(crate) fn write(
+        &self,
+        kind: AuditKind,
+        user: &str,
+        peer: Option<SocketAddr>,
+        action: &str,
+    ) {
         let count = self.count(kind, user);
         let is_flood = count > kind.full_lines();
         if is_flood && !count.is_power_of_two() {
@@ -67,9 +73,19 @@ impl AuditLog {
 
     fn count(&self, kind: AuditKind, user: &str) -> u64 {
         let mut window = self.0.lock();
-        if window.started_at.is_none_or(|time| time.elapsed() >= WINDOW) {
-            *window = Window { started_at: Some(Instant::now()), counts: HashMap::new() };
+        if window
+            .started_at
+            .is_none_or(|time| time.elapsed() >= WINDOW)
+        {
+            *window = Window {
+                started_at: Some(Instant::now()),
+                counts: HashMap::new(),
+            };
         }
-        *window.counts.entry((kind, user.to_owned())).and_modify(|count| *count += 1).or_insert(1)
+        *window
+            .counts
+            .entry((kind, user.to_owned()))
+            .and_modify(|count| *count += 1)
+            .or_insert(1)
     }
 }

@@ -47,7 +47,11 @@ pub(crate) struct Amount {
 
 impl Amount {
     fn exactly(count: u64) -> Self {
-        Self { count, is_complete: true, is_shared: false }
+        Self {
+            count,
+            is_complete: true,
+            is_shared: false,
+        }
     }
 
     /// Adds up the messages of `queue` that are running, retrying or due. Returns `None` if one of these counts is unknown.
@@ -104,15 +108,27 @@ impl Counts {
 
     pub(crate) fn dead_letters_of(&self, listener: &str) -> Option<Amount> {
         let summary = self.0.get(listener)?.known_summary()?;
-        let is_shared = self.summaries().filter(|other| count_the_same(summary, other)).count() > 1;
-        Some(Amount { count: summary.messages, is_complete: summary.is_complete, is_shared })
+        let is_shared = self
+            .summaries()
+            .filter(|other| count_the_same(summary, other))
+            .count()
+            > 1;
+        Some(Amount {
+            count: summary.messages,
+            is_complete: summary.is_complete,
+            is_shared,
+        })
     }
 
     pub(crate) fn total_dead_letters(&self) -> Amount {
         let mut total = Amount::exactly(0);
         total.is_complete = self.summaries().count() == self.0.len();
         for (index, summary) in self.summaries().enumerate() {
-            if !self.summaries().take(index).any(|earlier| count_the_same(summary, earlier)) {
+            if !self
+                .summaries()
+                .take(index)
+                .any(|earlier| count_the_same(summary, earlier))
+            {
                 total.count += summary.messages;
                 total.is_complete &= summary.is_complete;
             }
@@ -158,7 +174,11 @@ impl Counter {
         if !is_younger(*counted_at.borrow(), RENEWAL_AGE) {
             self.wanted.notify_one();
         }
-        _ = timeout(MAX_WAIT, counted_at.wait_for(|at| is_younger(*at, STALE_AGE))).await;
+        _ = timeout(
+            MAX_WAIT,
+            counted_at.wait_for(|at| is_younger(*at, STALE_AGE)),
+        )
+        .await;
         self.latest()
     }
 
@@ -174,10 +194,16 @@ impl Counter {
             self.wanted.notified().await;
             let started_at = Instant::now();
             let containers = registry.all();
-            self.counts.lock().0.retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
+            self.counts
+                .lock()
+                .0
+                .retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
 
-            let queues =
-                timeout(BROKER_TIMEOUT, service.queues()).await.ok().and_then(Result::ok).unwrap_or_default();
+            let queues = timeout(BROKER_TIMEOUT, service.queues())
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or_default();
             let mut counting = Vec::new();
             for container in &containers {
                 counting.push(self.count(container, service, &queues, &permits));
@@ -200,10 +226,18 @@ impl Counter {
         let settings = container.settings();
         let mut count = self.counts.lock().of(id);
 
-        let causes = async { service.listener(id)?.messages(State::Dead).recent_causes().await };
+        let causes = async {
+            service
+                .listener(id)?
+                .messages(State::Dead)
+                .recent_causes()
+                .await
+        };
         let summary = match timeout(BROKER_TIMEOUT, causes).await {
             Ok(summary) => summary.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("the broker did not respond within {BROKER_TIMEOUT:?}")),
+            Err(_) => Err(format!(
+                "the broker did not respond within {BROKER_TIMEOUT:?}"
+            )),
         };
         count.summary = Some(Arc::new(summary));
 
@@ -216,10 +250,17 @@ impl Counter {
             count.backlog = unfinished;
         } else if let Some(known) = known_backlog(settings) {
             count.backlog = Some(Amount::exactly(known));
-        } else if count.browsed_until.is_none_or(|until| until <= Instant::now()) {
+        } else if count
+            .browsed_until
+            .is_none_or(|until| until <= Instant::now())
+        {
             let browsed = timeout(BROKER_TIMEOUT, Box::pin(browse_backlog(settings))).await;
             count.backlog = browsed.ok().and_then(Result::ok).flatten();
-            let pause = if count.backlog.is_some() { BROWSE_PAUSE } else { FAILED_BROWSE_PAUSE };
+            let pause = if count.backlog.is_some() {
+                BROWSE_PAUSE
+            } else {
+                FAILED_BROWSE_PAUSE
+            };
             count.browsed_until = Some(Instant::now() + pause);
         }
 
@@ -230,7 +271,12 @@ impl Counter {
 /// Returns the backlog if the embedded broker has it, or if the provider measures it for the metrics.
 fn known_backlog(settings: &ContainerSettings) -> Option<u64> {
     let subscription = settings.subscription.name().map(|name| &**name);
-    if let Some(backlog) = settings.factory.provider().ok()?.backlog(&settings.destination, subscription) {
+    if let Some(backlog) = settings
+        .factory
+        .provider()
+        .ok()?
+        .backlog(&settings.destination, subscription)
+    {
         return Some(backlog);
     }
     let mut gauges = LagGauge::all();
@@ -247,7 +293,12 @@ async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, 
         return Ok(None);
     }
 
-    let connection = settings.factory.clone().without_client_id().create_connection().await?;
+    let connection = settings
+        .factory
+        .clone()
+        .without_client_id()
+        .create_connection()
+        .await?;
     if !connection.capabilities().has(Capability::Browse) {
         return connection.close().await.map(|()| None);
     }
@@ -260,7 +311,8 @@ async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, 
     let mut amount = Amount::exactly(0);
     while amount.is_complete && browser.next().await?.is_some() {
         amount.count += 1;
-        amount.is_complete = amount.count < MAX_BROWSED_MESSAGES && started_at.elapsed() < MAX_BROWSE_TIME;
+        amount.is_complete =
+            amount.count < MAX_BROWSED_MESSAGES && started_at.elapsed() < MAX_BROWSE_TIME;
     }
 
     connection.close().await?;

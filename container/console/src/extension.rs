@@ -33,7 +33,10 @@ impl Extension for Console {
     }
 
     /// Starts the extension even if no console is configured, because the application may mount one later.
-    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
+    async fn start(
+        &self,
+        startup: &Startup<'_>,
+    ) -> Result<Option<Box<dyn RunningExtension>>, Error> {
         Ok(Some(Box::new(Installed {
             mounted_policy: Policy::new(&startup.configuration.management),
             clock: startup.clock.clone(),
@@ -56,12 +59,21 @@ pub(crate) struct Installed {
 
 impl Installed {
     pub(crate) fn of(application: &Application) -> &Self {
-        application.extension().expect("every application starts the extensions that are linked")
+        application
+            .extension()
+            .expect("every application starts the extensions that are linked")
     }
 
     /// Returns the state of the consoles. The first call starts the measuring.
     pub(crate) fn service(&self, application: &Application) -> Arc<Service> {
-        let start = || Service::start(application, self.clock.clone(), self.started_at, self.runtime.clone());
+        let start = || {
+            Service::start(
+                application,
+                self.clock.clone(),
+                self.started_at,
+                self.runtime.clone(),
+            )
+        };
         Arc::clone(self.service.get_or_init(start))
     }
 }

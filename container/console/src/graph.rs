@@ -24,7 +24,10 @@ const MAX_DESTINATIONS: usize = 16;
 /// use corriere::{Application, Error, console};
 ///
 /// fn main() -> Result<(), Error> {
-///     println!("{}", console::mermaid(&Application::check("config.toml")?.listeners));
+///     println!(
+///         "{}",
+///         console::mermaid(&Application::check("config.toml")?.listeners)
+///     );
 ///     Ok(())
 /// }
 /// ```
@@ -131,7 +134,11 @@ impl Member<'_> {
     /// Returns whether the listener's queue only serves the framework: it carries a job's occurrences or a saga's timeouts.
     fn has_private_queue(&self) -> bool {
         let name = self.settings.destination.name();
-        self.is_job || self.listener.saga.is_some_and(|saga| name.starts_with(&format!("saga.{saga}.")))
+        self.is_job
+            || self
+                .listener
+                .saga
+                .is_some_and(|saga| name.starts_with(&format!("saga.{saga}.")))
     }
 }
 
@@ -160,8 +167,9 @@ impl Graph {
         for member in members {
             let resolver = &*member.settings.destination_resolver;
             let constants = (member.listener.payload_types)().sent;
-            let constants =
-                constants.iter().filter_map(|(destination, _)| destination.resolve(resolver).ok());
+            let constants = constants
+                .iter()
+                .filter_map(|(destination, _)| destination.resolve(resolver).ok());
             for destination in constants.chain(member.settings.send_to.clone()) {
                 graph.add_send(&member.node(), &destination, Traffic::default());
             }
@@ -180,9 +188,18 @@ impl Graph {
         }
 
         // A composite destination has several members, and the counters do not record which member a message came from.
-        let traffic = if destination.is_composite() { Traffic::default() } else { member.received };
+        let traffic = if destination.is_composite() {
+            Traffic::default()
+        } else {
+            member.received
+        };
         for input in destination.members() {
-            self.add_edge(&Node::Destination(input.clone()), &node, EdgeKind::Receives, traffic);
+            self.add_edge(
+                &Node::Destination(input.clone()),
+                &node,
+                EdgeKind::Receives,
+                traffic,
+            );
             self.inputs.push(input);
         }
     }
@@ -206,7 +223,11 @@ impl Graph {
         }
         let drawn = self.fan_out.entry(sender.clone()).or_default();
         *drawn += 1;
-        if *drawn > MAX_DESTINATIONS { Node::OtherDestinations } else { node }
+        if *drawn > MAX_DESTINATIONS {
+            Node::OtherDestinations
+        } else {
+            node
+        }
     }
 
     pub(crate) fn add_dead_letters(&mut self, owner: &Node) {
@@ -230,7 +251,8 @@ impl Graph {
                 None => continue,
             };
             for node in &self.nodes {
-                if matches!(node, Node::Destination(it) if it.is_physical() && pattern.includes(it)) {
+                if matches!(node, Node::Destination(it) if it.is_physical() && pattern.includes(it))
+                {
                     routes.push((node.clone(), Node::Destination(input.clone())));
                 }
             }
@@ -245,13 +267,21 @@ impl Graph {
     fn add_edge(&mut self, from: &Node, to: &Node, kind: EdgeKind, traffic: Traffic) {
         let from = self.position(from);
         let to = self.position(to);
-        let position = *self.edge_positions.entry((from, to)).or_insert(self.edges.len());
+        let position = *self
+            .edge_positions
+            .entry((from, to))
+            .or_insert(self.edges.len());
         match self.edges.get_mut(position) {
             Some(edge) => {
                 edge.traffic.total += traffic.total;
                 edge.traffic.per_s += traffic.per_s;
             }
-            None => self.edges.push(Edge { from, to, kind, traffic }),
+            None => self.edges.push(Edge {
+                from,
+                to,
+                kind,
+                traffic,
+            }),
         }
     }
 
@@ -272,7 +302,9 @@ impl Graph {
                 Node::Listener(_) => format!("[\"{name}\"]"),
                 Node::Job(_) => format!("[/\"job {name}\"/]"),
                 Node::Saga(_) => format!("[[\"saga {name}\"]]"),
-                Node::Destination(destination) if destination.is_topic() => format!("{{{{\"{name}\"}}}}"),
+                Node::Destination(destination) if destination.is_topic() => {
+                    format!("{{{{\"{name}\"}}}}")
+                }
                 Node::Destination(_) | Node::OtherDestinations | Node::DeadLetters(_) => {
                     format!("([\"{name}\"])")
                 }
@@ -281,7 +313,11 @@ impl Graph {
         }
 
         for Edge { from, to, kind, .. } in &self.edges {
-            let arrow = if matches!(kind, EdgeKind::Receives | EdgeKind::Sends) { "-->" } else { "-.->" };
+            let arrow = if matches!(kind, EdgeKind::Receives | EdgeKind::Sends) {
+                "-->"
+            } else {
+                "-.->"
+            };
             _ = writeln!(chart, "    n{from} {arrow} n{to}");
         }
 

@@ -20,18 +20,34 @@ pub(crate) struct Instances {
 
 impl Instances {
     pub(crate) async fn read(service: &Service) -> Self {
-        let (instances, problem) = match tokio::time::timeout(READ_TIMEOUT, service.instances()).await {
-            Ok(Ok(instances)) => (instances, None),
-            Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
-            Err(_) => (Vec::new(), Some(format!("the data source did not respond within {READ_TIMEOUT:?}"))),
-        };
-        Self { all: instances, problem, read_at: Instant::now() }
+        let (instances, problem) =
+            match tokio::time::timeout(READ_TIMEOUT, service.instances()).await {
+                Ok(Ok(instances)) => (instances, None),
+                Ok(Err(error)) => (Vec::new(), Some(error.to_string())),
+                Err(_) => (
+                    Vec::new(),
+                    Some(format!(
+                        "the data source did not respond within {READ_TIMEOUT:?}"
+                    )),
+                ),
+            };
+        Self {
+            all: instances,
+            problem,
+            read_at: Instant::now(),
+        }
     }
 
     /// Returns the pause of the listener as this process knows it, even if the listener runs nowhere.
     pub(crate) fn pause_of(&self, container: &ListenerContainer) -> Option<&Hold> {
-        let own = self.all.iter().find(|instance| instance.is_current)?.listener(container)?;
-        own.hold.as_ref().filter(|hold| hold.reason == HoldReason::Paused)
+        let own = self
+            .all
+            .iter()
+            .find(|instance| instance.is_current)?
+            .listener(container)?;
+        own.hold
+            .as_ref()
+            .filter(|hold| hold.reason == HoldReason::Paused)
     }
 
     pub(crate) fn is_recent(&self) -> bool {
@@ -50,13 +66,20 @@ impl Instances {
     }
 
     pub(crate) fn runs_elsewhere(&self, container: &ListenerContainer) -> bool {
-        self.others(container).iter().any(|(_, it)| it.state != ContainerState::Stopped)
+        self.others(container)
+            .iter()
+            .any(|(_, it)| it.state != ContainerState::Stopped)
     }
 
     /// Returns the most active state that the listener has in any instance.
     pub(crate) fn state(&self, container: &ListenerContainer) -> ContainerState {
         let own = container.status().state;
-        let states = Vec::from_iter(self.others(container).iter().map(|(_, it)| it.state).chain([own]));
+        let states = Vec::from_iter(
+            self.others(container)
+                .iter()
+                .map(|(_, it)| it.state)
+                .chain([own]),
+        );
         if states.contains(&ContainerState::Running) {
             ContainerState::Running
         } else if states.contains(&ContainerState::Paused) || self.pause_of(container).is_some() {

@@ -30,7 +30,11 @@ pub(crate) struct View {
 
 impl View {
     pub(crate) fn new(shown: Message, unredacted: Message, lacks_schema: bool) -> Self {
-        Self { shown, unredacted, lacks_schema }
+        Self {
+            shown,
+            unredacted,
+            lacks_schema,
+        }
     }
 
     pub(crate) fn meets(&self, condition: &Condition) -> bool {
@@ -43,18 +47,29 @@ impl View {
 
     /// Returns whether the message might meet `conditions`, but cannot be checked because its schema is unavailable.
     pub(crate) fn could_meet_with_schema(&self, conditions: &[Condition]) -> bool {
-        let reads_payload = |it: &Condition| matches!(it, Condition::Search(_) | Condition::Field { .. });
-        self.lacks_schema && conditions.iter().all(|it| reads_payload(it) || self.meets(it))
+        let reads_payload =
+            |it: &Condition| matches!(it, Condition::Search(_) | Condition::Field { .. });
+        self.lacks_schema
+            && conditions
+                .iter()
+                .all(|it| reads_payload(it) || self.meets(it))
     }
 
     /// Returns a condition for each value that an operator can click.
     pub(crate) fn exact_conditions(&self) -> Vec<Condition> {
-        let mut conditions = Vec::from_iter(self.shown.group_id().map(|it| Condition::Group(it.to_owned())));
+        let mut conditions = Vec::from_iter(
+            self.shown
+                .group_id()
+                .map(|it| Condition::Group(it.to_owned())),
+        );
         for (name, _) in self.shown.properties().iter() {
             if let Some(text) = property_text(&self.shown, name)
                 && text.len() <= MAX_OFFERED_VALUE_BYTES
             {
-                conditions.push(Condition::Property { name: name.to_owned(), text });
+                conditions.push(Condition::Property {
+                    name: name.to_owned(),
+                    text,
+                });
             }
         }
         conditions.retain(|condition| self.meets(condition));
@@ -70,7 +85,9 @@ impl View {
 }
 
 fn json_of(message: &Message) -> Option<&str> {
-    serde_json::from_str::<&RawValue>(text_of(message.body())?).ok().map(RawValue::get)
+    serde_json::from_str::<&RawValue>(text_of(message.body())?)
+        .ok()
+        .map(RawValue::get)
 }
 
 /// Returns the scalars that both payloads have in the same place, the outermost first. Calling
@@ -83,7 +100,10 @@ fn unmasked_fields(shown: &str, unredacted: &str) -> Vec<Condition> {
     {
         if !shown.starts_with(['{', '[']) {
             if shown.len() <= MAX_OFFERED_VALUE_BYTES && is_same_scalar(shown, unredacted) {
-                fields.push(Condition::Field { pointer, json: shown.to_owned() });
+                fields.push(Condition::Field {
+                    pointer,
+                    json: shown.to_owned(),
+                });
             }
             continue;
         }
@@ -105,14 +125,21 @@ fn unmasked_fields(shown: &str, unredacted: &str) -> Vec<Condition> {
 /// Returns the fields of an object, or the elements of an array by their index.
 fn children(json: &str) -> BTreeMap<String, &RawValue> {
     match serde_json::from_str::<Vec<&RawValue>>(json) {
-        Ok(elements) => elements.into_iter().enumerate().map(|(index, it)| (index.to_string(), it)).collect(),
+        Ok(elements) => elements
+            .into_iter()
+            .enumerate()
+            .map(|(index, it)| (index.to_string(), it))
+            .collect(),
         Err(_) => serde_json::from_str(json).unwrap_or_default(),
     }
 }
 
 /// Compares two scalars. A redactor that serializes the payload again may escape the same string differently, so comparing the JSON text is not enough.
 fn is_same_scalar(left: &str, right: &str) -> bool {
-    match (serde_json::from_str::<String>(left), serde_json::from_str::<String>(right)) {
+    match (
+        serde_json::from_str::<String>(left),
+        serde_json::from_str::<String>(right),
+    ) {
         (Ok(left), Ok(right)) => left == right,
         _ => left == right,
     }

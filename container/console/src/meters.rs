@@ -77,7 +77,8 @@ impl ListenerMeter {
         };
 
         self.current = point(None);
-        self.history.push_back(point(self.recorded_at.or(Some(now))));
+        self.history
+            .push_back(point(self.recorded_at.or(Some(now))));
         self.recorded_at = Some(now);
         keep_last(&mut self.history, HISTORY_POINTS);
     }
@@ -92,7 +93,12 @@ pub(crate) struct Meters {
 }
 
 impl Meters {
-    pub(crate) fn sample(&mut self, containers: &[ListenerContainer], sends: &SendTable, time: Timestamp) {
+    pub(crate) fn sample(
+        &mut self,
+        containers: &[ListenerContainer],
+        sends: &SendTable,
+        time: Timestamp,
+    ) {
         let now = Instant::now();
         let mut previous = std::mem::take(&mut self.listeners);
         for container in containers {
@@ -102,7 +108,10 @@ impl Meters {
             self.listeners.insert(number, meter);
         }
         for (index, route) in sends.routes() {
-            self.routes.entry(index).or_default().record(now, route.sent());
+            self.routes
+                .entry(index)
+                .or_default()
+                .record(now, route.sent());
         }
     }
 
@@ -112,7 +121,9 @@ impl Meters {
     }
 
     pub(crate) fn current(&self, container: &ListenerContainer) -> Point {
-        self.listener(container).map(|meter| meter.current).unwrap_or_default()
+        self.listener(container)
+            .map(|meter| meter.current)
+            .unwrap_or_default()
     }
 
     pub(crate) fn route_rate(&self, index: usize) -> f64 {

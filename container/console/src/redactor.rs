@@ -22,7 +22,8 @@ pub(crate) const MASK: &str = "[redacted]";
 /// use corriere::Application;
 /// use corriere::console::Redactor;
 ///
-/// let builder = Application::without_config().bean(Redactor::fields(["password", "iban"]));
+/// let builder =
+///     Application::without_config().bean(Redactor::fields(["password", "iban"]));
 /// ```
 #[derive(Clone)]
 pub struct Redactor(Arc<dyn Fn(&mut Message) + Send + Sync>);
@@ -44,8 +45,13 @@ impl Redactor {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
         Self::new(move |message| {
             let properties = message.properties().clone();
-            for (name, _) in properties.iter().filter(|(name, _)| is_listed(&names, name)) {
-                message.properties_mut_unchecked().set_unchecked(name, MASK.into());
+            for (name, _) in properties
+                .iter()
+                .filter(|(name, _)| is_listed(&names, name))
+            {
+                message
+                    .properties_mut_unchecked()
+                    .set_unchecked(name, MASK.into());
             }
             mask_body(&names, message.body_mut().expect("the copy is writable"));
         })

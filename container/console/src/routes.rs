@@ -80,13 +80,19 @@ const FILES: &[Asset] = embed!(
 /// }
 ///
 /// fn routes(app: &Application) -> Router {
-///     Router::new().nest_service("/admin/messaging", console::router(app).layer(middleware::map_request(admit)))
+///     Router::new().nest_service(
+///         "/admin/messaging",
+///         console::router(app).layer(middleware::map_request(admit)),
+///     )
 /// }
 /// ```
 pub fn router(application: &Application) -> Router {
     let installed = Installed::of(application);
     let service = OnceLock::from(installed.service(application));
-    assemble(Arc::new(GuardState { policy: installed.mounted_policy.clone(), service }))
+    assemble(Arc::new(GuardState {
+        policy: installed.mounted_policy.clone(),
+        service,
+    }))
 }
 
 /// The console that the management endpoint serves. It answers requests even before the application has started.
@@ -105,7 +111,13 @@ impl ServedConsole {
     pub fn new(config: &ManagementConfig) -> io::Result<Self> {
         let mut policy = Policy::new(config);
         let generated_token = policy.generate_missing_token()?;
-        Ok(Self { guard_state: Arc::new(GuardState { policy, service: OnceLock::new() }), generated_token })
+        Ok(Self {
+            guard_state: Arc::new(GuardState {
+                policy,
+                service: OnceLock::new(),
+            }),
+            generated_token,
+        })
     }
 
     /// Returns a link to the console at `url`. If the token was generated, the link contains the token and signs its user in.
@@ -125,7 +137,9 @@ impl ServedConsole {
 
     /// Makes the console show `application`.
     pub fn attach(&self, application: &Application) {
-        self.guard_state.service.get_or_init(|| Installed::of(application).service(application));
+        self.guard_state
+            .service
+            .get_or_init(|| Installed::of(application).service(application));
     }
 }
 
@@ -149,13 +163,24 @@ fn assemble(guard_state: Arc<GuardState>) -> Router {
 async fn page(OriginalUri(uri): OriginalUri) -> Html<String> {
     // Without a trailing slash, the browser resolves links against the parent of the console's path.
     let last_segment = uri.path().rsplit('/').next().unwrap_or_default();
-    let directory = if last_segment.is_empty() { ".".to_owned() } else { format!("./{last_segment}") };
+    let directory = if last_segment.is_empty() {
+        ".".to_owned()
+    } else {
+        format!("./{last_segment}")
+    };
     // The last segment is escaped, because it can be a parameter of the application's route, which the client chooses.
-    Html(PAGE.replace("{directory}", &directory.replace('&', "&amp;").replace('"', "&quot;")))
+    Html(PAGE.replace(
+        "{directory}",
+        &directory.replace('&', "&amp;").replace('"', "&quot;"),
+    ))
 }
 
 /// Admits a request, and passes its [`Caller`] and the [`Service`] to the handler.
-async fn guard(State(guard_state): State<Arc<GuardState>>, request: Request, next: Next) -> Response {
+async fn guard(
+    State(guard_state): State<Arc<GuardState>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let caller = match guard_state.policy.authenticate(&request) {
         Ok(caller) => caller,
         Err(error) => return challenge(error),
@@ -169,7 +194,12 @@ async fn guard(State(guard_state): State<Arc<GuardState>>, request: Request, nex
             if !method.is_safe() {
                 caller.audit_as(
                     AuditKind::Refusal,
-                    format!("{method} {} failed with {}: {}", uri.path(), error.status, error.reason),
+                    format!(
+                        "{method} {} failed with {}: {}",
+                        uri.path(),
+                        error.status,
+                        error.reason
+                    ),
                 );
             }
             error.into_response()
@@ -184,13 +214,16 @@ async fn answer(
     next: Next,
 ) -> ApiResult<Response> {
     authorize(caller, &request)?;
-    let service =
-        guard_state.service.get().ok_or_else(|| ApiError::unavailable("the application is starting"))?;
+    let service = guard_state
+        .service
+        .get()
+        .ok_or_else(|| ApiError::unavailable("the application is starting"))?;
 
     request.extensions_mut().insert(Arc::clone(service));
     request.extensions_mut().insert(caller.clone());
     let Ok(mut response) = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await else {
-        let reason = format!("the broker or the database did not respond within {REQUEST_TIMEOUT:?}");
+        let reason =
+            format!("the broker or the database did not respond within {REQUEST_TIMEOUT:?}");
         return Err(ApiError::unavailable(reason));
     };
 
@@ -203,7 +236,9 @@ async fn answer(
     }
 
     // The extractors of axum explain a malformed request in plain text.
-    let text = to_bytes(response.into_body(), MAX_REJECTION_BYTES).await.unwrap_or_default();
+    let text = to_bytes(response.into_body(), MAX_REJECTION_BYTES)
+        .await
+        .unwrap_or_default();
     if text.is_empty() {
         return Err(ApiError::new(status, status));
     }
@@ -214,7 +249,9 @@ fn challenge(error: ApiError) -> Response {
     let mut response = error.into_response();
     if response.status() == StatusCode::UNAUTHORIZED {
         let challenge = HeaderValue::from_static("Bearer realm=\"Corriere console\"");
-        response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+        response
+            .headers_mut()
+            .insert(header::WWW_AUTHENTICATE, challenge);
     }
     response
 }

@@ -61,8 +61,11 @@ impl Service {
         runtime: Handle,
     ) -> Arc<Self> {
         let beans = application.beans();
-        let mut templates =
-            Vec::from_iter(beans.all_named::<JmsTemplate>().map(|(name, bean)| (name, bean.into_arc())));
+        let mut templates = Vec::from_iter(
+            beans
+                .all_named::<JmsTemplate>()
+                .map(|(name, bean)| (name, bean.into_arc())),
+        );
         templates.sort_by_key(|(name, _)| *name != DEFAULT_TEMPLATE);
 
         let service = Arc::new(Self {
@@ -73,18 +76,27 @@ impl Service {
             registry: application.listener_registry(),
             api: application.service(),
             instances: tokio::sync::Mutex::default(),
-            redactors: beans.all::<Redactor>().map(|bean| Redactor::clone(&bean)).collect(),
+            redactors: beans
+                .all::<Redactor>()
+                .map(|bean| Redactor::clone(&bean))
+                .collect(),
             sends: application.sends(),
             meters: Mutex::default(),
             counter: Counter::new(),
-            templates: templates.iter().map(|(_, template)| Arc::downgrade(template)).collect(),
+            templates: templates
+                .iter()
+                .map(|(_, template)| Arc::downgrade(template))
+                .collect(),
             #[cfg(feature = "sql")]
             outboxes: beans
                 .all_named::<Outbox>()
                 .map(|(name, outbox)| (name.to_owned(), Arc::downgrade(&outbox.into_arc())))
                 .collect(),
             #[cfg(feature = "sql")]
-            saga_stores: beans.all::<SagaStore>().map(|store| Arc::downgrade(&store.into_arc())).collect(),
+            saga_stores: beans
+                .all::<SagaStore>()
+                .map(|store| Arc::downgrade(&store.into_arc()))
+                .collect(),
             runtime,
             stopping: CancellationToken::new(),
         });
@@ -93,7 +105,10 @@ impl Service {
         service.spawn(Arc::clone(&service).keep_sampling());
         let counting = Arc::clone(&service);
         service.spawn(async move {
-            counting.counter.run(&counting.registry, &counting.api).await;
+            counting
+                .counter
+                .run(&counting.registry, &counting.api)
+                .await;
         });
 
         service
@@ -110,7 +125,8 @@ impl Service {
 
     /// Runs `work` until it completes or the application begins to stop.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.runtime.spawn(self.stopping.clone().run_until_cancelled_owned(work));
+        self.runtime
+            .spawn(self.stopping.clone().run_until_cancelled_owned(work));
     }
 
     /// Returns the latest counts of backlogs and dead letters, and requests new counts if they are old.
@@ -135,7 +151,10 @@ impl Service {
     /// Returns the viewer for the messages of `listener`. Pass `None` for messages that belong to no listener.
     pub(crate) fn viewer(&self, listener: Option<&str>) -> Viewer<'_> {
         let container = listener.and_then(|id| self.registry.get(id).ok());
-        Viewer::new(&self.redactors, container.map(|it| Arc::clone(&it.settings().converter)))
+        Viewer::new(
+            &self.redactors,
+            container.map(|it| Arc::clone(&it.settings().converter)),
+        )
     }
 
     async fn keep_sampling(self: Arc<Self>) {
@@ -146,11 +165,16 @@ impl Service {
     }
 
     fn sample(&self) {
-        self.meters.lock().sample(&self.registry.all(), &self.sends, self.clock.now());
+        self.meters
+            .lock()
+            .sample(&self.registry.all(), &self.sends, self.clock.now());
     }
 }
 
 fn program_name() -> String {
     let program = std::env::current_exe().unwrap_or_default();
-    program.file_stem().map_or_else(|| "service".to_owned(), |name| name.to_string_lossy().into_owned())
+    program.file_stem().map_or_else(
+        || "service".to_owned(),
+        |name| name.to_string_lossy().into_owned(),
+    )
 }

@@ -28,13 +28,24 @@ pub(crate) struct Viewer<'a> {
 }
 
 impl<'a> Viewer<'a> {
-    pub(crate) fn new(redactors: &'a [Redactor], converter: Option<Arc<dyn MessageConverter>>) -> Self {
-        Self { redactors, converter, deadline: Instant::now() + SCHEMA_TIMEOUT }
+    pub(crate) fn new(
+        redactors: &'a [Redactor],
+        converter: Option<Arc<dyn MessageConverter>>,
+    ) -> Self {
+        Self {
+            redactors,
+            converter,
+            deadline: Instant::now() + SCHEMA_TIMEOUT,
+        }
     }
 
     /// Returns whether messages are shown exactly as they are stored, without decoding or redaction.
     pub(crate) fn is_verbatim(&self) -> bool {
-        self.redactors.is_empty() && self.converter.as_ref().is_none_or(|it| it.schemas().is_none())
+        self.redactors.is_empty()
+            && self
+                .converter
+                .as_ref()
+                .is_none_or(|it| it.schemas().is_none())
     }
 
     pub(crate) async fn view(&self, message: &Message) -> Message {
@@ -57,7 +68,8 @@ impl<'a> Viewer<'a> {
         // The view is a new message. A clone would be read-only, and would also keep the original's wire encoding, which is not redacted.
         let mut view = Message::new(body);
         view.headers_mut().clone_from(message.headers());
-        view.properties_mut_unchecked().clone_from(message.properties());
+        view.properties_mut_unchecked()
+            .clone_from(message.properties());
 
         let unredacted = view.clone();
         for redactor in self.redactors {
@@ -68,9 +80,16 @@ impl<'a> Viewer<'a> {
 
     /// Returns `false` if `message` needs a schema that the registry does not deliver in time.
     async fn fetch_schema(&self, message: &Message) -> bool {
-        match self.converter.as_ref().and_then(|converter| converter.schemas()) {
+        match self
+            .converter
+            .as_ref()
+            .and_then(|converter| converter.schemas())
+        {
             Some(schemas) if is_framed(message.body()) => {
-                matches!(timeout_at(self.deadline, schemas.fetch(message)).await, Ok(Ok(())))
+                matches!(
+                    timeout_at(self.deadline, schemas.fetch(message)).await,
+                    Ok(Ok(()))
+                )
             }
             _ => true,
         }
@@ -85,7 +104,9 @@ impl<'a> Viewer<'a> {
         let value: Value = converter.decode(message).ok()?;
 
         // Framed JSON is shown as it was written, because `Value` has rounded its large numbers.
-        let payload = bytes_of(message.body())?.get(FRAME_BYTES..).unwrap_or_default();
+        let payload = bytes_of(message.body())?
+            .get(FRAME_BYTES..)
+            .unwrap_or_default();
         if serde_json::from_slice::<Value>(payload).is_ok_and(|written| written == value) {
             return Some(Body::text(String::from_utf8_lossy(payload).into_owned()));
         }
@@ -110,9 +131,13 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     let preview = |body: &[u8]| {
         // In sorted order, the body that shares the longest prefix with this body is one of its two neighbours.
         let place = sorted.partition_point(|other| *other < body);
-        let neighbours = sorted[..place].last().into_iter().chain(sorted.get(place + 1));
-        let shared =
-            neighbours.map(|other| body.iter().zip(*other).take_while(|(a, b)| a == b).count()).max();
+        let neighbours = sorted[..place]
+            .last()
+            .into_iter()
+            .chain(sorted.get(place + 1));
+        let shared = neighbours
+            .map(|other| body.iter().zip(*other).take_while(|(a, b)| a == b).count())
+            .max();
         match shared {
             Some(shared) if shared > 2 * SHARED_BYTES => {
                 format!(

@@ -28,7 +28,10 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)>
 /// Serves requests until the future is dropped.
 pub(super) async fn serve(socket: TcpListener, health: Health, console: Option<Router>) {
     let router = Router::new()
-        .route("/health/live", get(async |State(health): State<Health>| respond(health.liveness())))
+        .route(
+            "/health/live",
+            get(async |State(health): State<Health>| respond(health.liveness())),
+        )
         .route("/health/ready", get(readiness))
         .route("/health/cluster", get(cluster));
     #[cfg(feature = "prometheus")]
@@ -38,14 +41,19 @@ pub(super) async fn serve(socket: TcpListener, health: Health, console: Option<R
         health.set_scraped();
     }
 
-    let metrics = if cfg!(feature = "prometheus") { "/metrics, " } else { "" };
+    let metrics = if cfg!(feature = "prometheus") {
+        "/metrics, "
+    } else {
+        ""
+    };
     let mut paths = format!("{metrics}/health/live, /health/ready, /health/cluster");
     let mut router = router.with_state(health);
     if let Some(console) = console {
         router = router.nest_service(CONSOLE_PATH, console);
         paths = format!("{CONSOLE_PATH}, {paths}");
     }
-    let router: Router = router.fallback((StatusCode::NOT_FOUND, format!("available paths: {paths}\n")));
+    let router: Router =
+        router.fallback((StatusCode::NOT_FOUND, format!("available paths: {paths}\n")));
 
     let service = router.into_make_service_with_connect_info::<SocketAddr>();
     if let Err(error) = axum::serve(socket, service).await {
@@ -60,13 +68,19 @@ async fn readiness(State(health): State<Health>) -> Response {
 async fn cluster(State(health): State<Health>) -> Response {
     match health.probe("cluster") {
         Some(report) => respond(report),
-        None => {
-            (StatusCode::NOT_FOUND, "this process is not a member of a replicated cluster\n").into_response()
-        }
+        None => (
+            StatusCode::NOT_FOUND,
+            "this process is not a member of a replicated cluster\n",
+        )
+            .into_response(),
     }
 }
 
 fn respond(report: HealthReport) -> Response {
-    let status = if report.is_down() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    let status = if report.is_down() {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        StatusCode::OK
+    };
     (status, Json(report)).into_response()
 }

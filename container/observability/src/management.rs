@@ -29,7 +29,8 @@ pub trait ManagementAccess {
 
 impl ManagementAccess for Application {
     fn management_url(&self) -> Option<String> {
-        self.extension::<Endpoint>().map(|endpoint| format!("http://{}", endpoint.address))
+        self.extension::<Endpoint>()
+            .map(|endpoint| format!("http://{}", endpoint.address))
     }
 
     fn console_url(&self) -> Option<String> {
@@ -53,12 +54,24 @@ impl Extension for Management {
         }
     }
 
-    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
+    async fn start(
+        &self,
+        startup: &Startup<'_>,
+    ) -> Result<Option<Box<dyn RunningExtension>>, Error> {
         let config = &startup.configuration.management;
-        let Some(Setting { value: address, location }) = address(config)? else { return Ok(None) };
+        let Some(Setting {
+            value: address,
+            location,
+        }) = address(config)?
+        else {
+            return Ok(None);
+        };
         let (socket, address) = endpoint::bind(address).map_err(|error| match config.listen {
             Some(_) => invalid(&location, &format!("cannot bind the address: {error}")),
-            None => invalid(&location, &format!("cannot bind {address}: {error}; set `management.listen`")),
+            None => invalid(
+                &location,
+                &format!("cannot bind {address}: {error}; set `management.listen`"),
+            ),
         })?;
 
         let mut endpoint = Endpoint {
@@ -68,10 +81,15 @@ impl Extension for Management {
             console: console(config)?,
         };
         #[cfg(feature = "console")]
-        let console = endpoint.console.as_ref().map(corriere_console::ServedConsole::router);
+        let console = endpoint
+            .console
+            .as_ref()
+            .map(corriere_console::ServedConsole::router);
         #[cfg(not(feature = "console"))]
         let console = None;
-        endpoint.task.spawn(endpoint::serve(socket, startup.health.clone(), console));
+        endpoint
+            .task
+            .spawn(endpoint::serve(socket, startup.health.clone(), console));
         tracing::info!("management endpoint is listening on http://{address}");
 
         if let Some(url) = endpoint.console_url() {
@@ -103,7 +121,11 @@ struct Endpoint {
 impl Endpoint {
     #[cfg(feature = "console")]
     fn console_url(&self) -> Option<String> {
-        Some(self.console.as_ref()?.link(&format!("http://{}{}", self.address, endpoint::CONSOLE_PATH)))
+        Some(self.console.as_ref()?.link(&format!(
+            "http://{}{}",
+            self.address,
+            endpoint::CONSOLE_PATH
+        )))
     }
 
     #[cfg(not(feature = "console"))]
@@ -128,33 +150,45 @@ impl RunningExtension for Endpoint {
 }
 
 #[cfg(feature = "console")]
-fn console(config: &ManagementConfig) -> Result<Option<corriere_console::ServedConsole>, ConfigError> {
+fn console(
+    config: &ManagementConfig,
+) -> Result<Option<corriere_console::ServedConsole>, ConfigError> {
     if !config.console.value {
         return Ok(None);
     }
-    corriere_console::ServedConsole::new(config).map(Some).map_err(|error| {
-        let reason = format!("cannot generate a token: {error}; set `management.console_token`");
-        invalid(&config.console.location, &reason)
-    })
+    corriere_console::ServedConsole::new(config)
+        .map(Some)
+        .map_err(|error| {
+            let reason =
+                format!("cannot generate a token: {error}; set `management.console_token`");
+            invalid(&config.console.location, &reason)
+        })
 }
 
 /// Returns the address to bind and the key that asks for it, or `None` if there is no endpoint.
 fn address(config: &ManagementConfig) -> Result<Option<Setting<SocketAddr>>, ConfigError> {
     let console = &config.console;
     let Some(Setting { value, location }) = &config.listen else {
-        return Ok(console
-            .value
-            .then(|| Setting { value: CONSOLE_ADDRESS, location: console.location.clone() }));
+        return Ok(console.value.then(|| Setting {
+            value: CONSOLE_ADDRESS,
+            location: console.location.clone(),
+        }));
     };
     let Ok(address) = value.parse::<SocketAddr>() else {
-        return Err(invalid(location, "expected an IP address and a port, such as \"127.0.0.1:9464\""));
+        return Err(invalid(
+            location,
+            "expected an IP address and a port, such as \"127.0.0.1:9464\"",
+        ));
     };
     if console.value && config.console_token.is_none() && !address.ip().is_loopback() {
         let reason = "a generated token appears in the log, so it serves only loopback; set \
                       `management.console_token`, or listen on 127.0.0.1";
         return Err(invalid(&console.location, reason));
     }
-    Ok(Some(Setting { value: address, location: location.clone() }))
+    Ok(Some(Setting {
+        value: address,
+        location: location.clone(),
+    }))
 }
 
 fn invalid(location: &Location, reason: &str) -> ConfigError {

@@ -25,28 +25,47 @@ static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 /// Creates the `tracing` layer that exports spans. Returns `None` if the `OTEL_*` variables specify no
 /// endpoint or disable the export.
 fn layer() -> Result<Option<SpanLayer>, String> {
-    let is_set_to = |name, expected| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(expected));
-    let is_disabled = is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none");
+    let is_set_to =
+        |name, expected| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(expected));
+    let is_disabled =
+        is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none");
     if is_disabled {
         return Ok(None);
     }
 
-    let Some(endpoint) = exporter_setting("ENDPOINT") else { return Ok(None) };
+    let Some(endpoint) = exporter_setting("ENDPOINT") else {
+        return Ok(None);
+    };
     if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
-        return Err("OTEL_EXPORTER_OTLP_ENDPOINT must start with `http://` or `https://`".to_owned());
+        return Err(
+            "OTEL_EXPORTER_OTLP_ENDPOINT must start with `http://` or `https://`".to_owned(),
+        );
     }
-    if let Some(protocol) = exporter_setting("PROTOCOL").filter(|protocol| protocol != "http/protobuf") {
-        return Err(format!("OTEL_EXPORTER_OTLP_PROTOCOL is `{protocol}`; expected `http/protobuf`"));
+    if let Some(protocol) =
+        exporter_setting("PROTOCOL").filter(|protocol| protocol != "http/protobuf")
+    {
+        return Err(format!(
+            "OTEL_EXPORTER_OTLP_PROTOCOL is `{protocol}`; expected `http/protobuf`"
+        ));
     }
 
     let client = Client::from_environment()?;
     let network_error = Arc::clone(&client.network_error);
-    let builder = opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(client);
+    let builder = opentelemetry_otlp::SpanExporter::builder()
+        .with_http()
+        .with_http_client(client);
     let inner = builder.build().map_err(|error| error.to_string())?;
-    let exporter = LoggingExporter { inner, network_error, is_failing: AtomicBool::new(false) };
+    let exporter = LoggingExporter {
+        inner,
+        network_error,
+        is_failing: AtomicBool::new(false),
+    };
 
-    let provider =
-        PROVIDER.get_or_init(|| SdkTracerProvider::builder().with_batch_exporter(exporter).build());
+    let provider = PROVIDER.get_or_init(|| {
+        SdkTracerProvider::builder()
+            .with_batch_exporter(exporter)
+            .build()
+    });
     let layer = tracing_opentelemetry::layer()
         .with_tracer(provider.tracer("corriere"))
         .with_location(false)
@@ -92,7 +111,8 @@ impl Client {
         };
         if files.private_key.is_some() && files.certificate.is_none() {
             return Err(
-                "OTEL_EXPORTER_OTLP_CLIENT_KEY requires OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE".to_owned()
+                "OTEL_EXPORTER_OTLP_CLIENT_KEY requires OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE"
+                    .to_owned(),
             );
         }
 
@@ -109,7 +129,10 @@ impl Client {
             .timeout_global(Some(timeout))
             .http_status_as_error(false)
             .max_redirects(0);
-        Ok(Self { agent: config.build().into(), network_error: Arc::default() })
+        Ok(Self {
+            agent: config.build().into(),
+            network_error: Arc::default(),
+        })
     }
 
     fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
@@ -140,7 +163,11 @@ impl SpanExporter for LoggingExporter {
         let result = self.inner.export(batch).await;
         let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
         if !was_failing && let Err(error) = &result {
-            let error = self.network_error.lock().take().unwrap_or_else(|| error.to_string());
+            let error = self
+                .network_error
+                .lock()
+                .take()
+                .unwrap_or_else(|| error.to_string());
             tracing::warn!(%error, "cannot export spans; check OTEL_EXPORTER_OTLP_ENDPOINT");
         }
         result

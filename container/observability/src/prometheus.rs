@@ -12,7 +12,8 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
 /// The upper bounds of the buckets of every histogram whose name ends in `_seconds`.
 const BUCKET_SECONDS: &[f64] = &[
-    0.0001, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
+    0.0001, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+    30.0, 60.0,
 ];
 
 /// How often the Prometheus recorder aggregates raw histogram samples into buckets. Raw samples accumulate in
@@ -33,12 +34,14 @@ fn install_recorder() -> Result<PrometheusHandle, Box<dyn std::error::Error>> {
 
     // A global recorder outlives every application and runtime, so its upkeep needs a thread of its own.
     let recorder = handle.clone();
-    std::thread::Builder::new().name("corriere-metrics".to_owned()).spawn(move || {
-        loop {
-            std::thread::sleep(UPKEEP_INTERVAL);
-            recorder.run_upkeep();
-        }
-    })?;
+    std::thread::Builder::new()
+        .name("corriere-metrics".to_owned())
+        .spawn(move || {
+            loop {
+                std::thread::sleep(UPKEEP_INTERVAL);
+                recorder.run_upkeep();
+            }
+        })?;
     Ok(handle)
 }
 
@@ -65,9 +68,14 @@ pub(crate) async fn scrape(State(health): State<Health>) -> Response {
     });
 
     match rendered.await {
-        Ok(text) => {
-            ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
-        }
+        Ok(text) => (
+            [(
+                header::CONTENT_TYPE,
+                "text/plain; version=0.0.4; charset=utf-8",
+            )],
+            text,
+        )
+            .into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }

@@ -39,7 +39,11 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub(crate) fn new(client: Arc<Client>) -> Self {
-        Self { client, entries: Mutex::new(LruCache::new(MAX_ENTRIES)), outage: Mutex::default() }
+        Self {
+            client,
+            entries: Mutex::new(LruCache::new(MAX_ENTRIES)),
+            outage: Mutex::default(),
+        }
     }
 
     /// Returns a schema, and asks the registry if necessary. Cancel safe.
@@ -52,9 +56,16 @@ impl Cache {
     ///
     /// If the registry has not answered, this method starts another lookup in the background. That helps a caller that never calls `fetch`, such as a user's converter that wraps the registry's converter.
     pub(crate) fn get(self: &Arc<Self>, id: i32) -> Result<Format, Failure> {
-        let known = self.entries.lock().get(&id).and_then(|entry| Some(entry.get()?.result.clone()));
-        let result =
-            known.unwrap_or_else(|| Err(Failure::Unreachable(format!("schema {id} is being looked up"))));
+        let known = self
+            .entries
+            .lock()
+            .get(&id)
+            .and_then(|entry| Some(entry.get()?.result.clone()));
+        let result = known.unwrap_or_else(|| {
+            Err(Failure::Unreachable(format!(
+                "schema {id} is being looked up"
+            )))
+        });
         if matches!(result, Err(Failure::Unreachable(_) | Failure::Denied(_)))
             && let Ok(runtime) = Handle::try_current()
         {
@@ -67,13 +78,19 @@ impl Cache {
     /// Returns why a message is waiting for its schema, if one is.
     pub(crate) fn outage(&self) -> Option<String> {
         let outage = self.outage.lock();
-        let recent = outage.as_ref().filter(|outage| outage.seen_at.elapsed() < OUTAGE_LIFETIME)?;
-        Some(format!("messages with schema {} are waiting: {}", recent.schema_id, recent.reason))
+        let recent = outage
+            .as_ref()
+            .filter(|outage| outage.seen_at.elapsed() < OUTAGE_LIFETIME)?;
+        Some(format!(
+            "messages with schema {} are waiting: {}",
+            recent.schema_id, recent.reason
+        ))
     }
 
     fn entry(&self, id: i32) -> Entry {
-        let is_outdated =
-            |lookup: &Lookup| lookup.result.is_err() && lookup.ended_at.elapsed() >= FAILURE_LIFETIME;
+        let is_outdated = |lookup: &Lookup| {
+            lookup.result.is_err() && lookup.ended_at.elapsed() >= FAILURE_LIFETIME
+        };
         let mut entries = self.entries.lock();
         if let Some(entry) = entries.get(&id)
             && !entry.get().is_some_and(is_outdated)
@@ -91,7 +108,11 @@ impl Cache {
         let mut outage = self.outage.lock();
         let ended_at = Instant::now();
         if let Err(Failure::Unreachable(reason) | Failure::Denied(reason)) = &result {
-            *outage = Some(Outage { schema_id: id, reason: reason.clone(), seen_at: ended_at });
+            *outage = Some(Outage {
+                schema_id: id,
+                reason: reason.clone(),
+                seen_at: ended_at,
+            });
         } else {
             outage.take_if(|outage| outage.schema_id == id);
         }

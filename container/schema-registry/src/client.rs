@@ -90,11 +90,21 @@ impl Client {
         let urls = Vec::from_iter(settings.urls().map(str::to_owned));
         let agent = corriere_tls::http_agent(&urls[0], &settings.tls.files(), REQUEST_TIMEOUT)?;
         let login = match settings {
-            Settings { user: Some(user), password: Some(password), .. } => {
-                Login::Fixed(format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))))
-            }
-            Settings { token: Some(token), .. } => Login::Fixed(format!("Bearer {}", token.trim())),
-            Settings { token_file: Some(path), .. } => Login::TokenFile(path.clone()),
+            Settings {
+                user: Some(user),
+                password: Some(password),
+                ..
+            } => Login::Fixed(format!(
+                "Basic {}",
+                STANDARD.encode(format!("{user}:{password}"))
+            )),
+            Settings {
+                token: Some(token), ..
+            } => Login::Fixed(format!("Bearer {}", token.trim())),
+            Settings {
+                token_file: Some(path),
+                ..
+            } => Login::TokenFile(path.clone()),
             _ => Login::Anonymous,
         };
         Ok(Self { urls, agent, login })
@@ -108,7 +118,9 @@ impl Client {
         let client = Arc::clone(self);
         let finished = tokio::task::spawn_blocking(move || requests(&client)).await;
         finished.unwrap_or_else(|error| {
-            Err(Failure::Unreachable(format!("a request to the schema registry failed: {error}")))
+            Err(Failure::Unreachable(format!(
+                "a request to the schema registry failed: {error}"
+            )))
         })
     }
 
@@ -122,7 +134,8 @@ impl Client {
 
     /// Returns the id and the schema of the latest version of `subject`.
     pub(crate) fn latest(&self, subject: &str) -> Result<(i32, Arc<AvroSchema>), Failure> {
-        let response: SchemaResponse = self.call(&format!("{}/versions/latest", path_of(subject)), None)?;
+        let response: SchemaResponse =
+            self.call(&format!("{}/versions/latest", path_of(subject)), None)?;
         match (response.id, self.parse(response)?) {
             (Some(id), Format::Avro(schema)) => Ok((id, schema)),
             _ => Err(Failure::Refused(
@@ -132,12 +145,19 @@ impl Client {
     }
 
     /// Returns the id under which `schema` is registered for `subject`. If the schema is missing and `register` is set, registers it as a new version.
-    pub(crate) fn id_of(&self, subject: &str, schema: &str, register: bool) -> Result<i32, Failure> {
+    pub(crate) fn id_of(
+        &self,
+        subject: &str,
+        schema: &str,
+        register: bool,
+    ) -> Result<i32, Failure> {
         let path = path_of(subject);
         let body = json!({ "schema": schema }).to_string();
         // The lookup comes first, because it needs only the permission to read.
         let response: IdResponse = match self.call(&path, Some(&body)) {
-            Err(Failure::Refused(_)) if register => self.call(&format!("{path}/versions"), Some(&body))?,
+            Err(Failure::Refused(_)) if register => {
+                self.call(&format!("{path}/versions"), Some(&body))?
+            }
             Err(Failure::Refused(reason)) => {
                 return Err(Failure::Refused(format!(
                     "{reason}; `register` is `false`, so register the schema first"
@@ -154,7 +174,9 @@ impl Client {
             Some("JSON") => return Ok(Format::Json),
             Some("PROTOBUF") => return Ok(Format::Protobuf),
             Some(other) => {
-                return Err(Failure::Refused(format!("the schema type {other:?} is not supported")));
+                return Err(Failure::Refused(format!(
+                    "the schema type {other:?} is not supported"
+                )));
             }
         }
 
@@ -181,7 +203,11 @@ impl Client {
                 )));
             }
 
-            let path = format!("{}/versions/{}?deleted=true", path_of(&reference.subject), reference.version);
+            let path = format!(
+                "{}/versions/{}?deleted=true",
+                path_of(&reference.subject),
+                reference.version
+            );
             seen.push(reference);
             let response: SchemaResponse = self.call(&path, None)?;
             self.collect(response.references, seen, texts)?;
@@ -214,44 +240,67 @@ impl Client {
     ) -> Result<T, Failure> {
         let method = if body.is_some() { "POST" } else { "GET" };
         let failed = |error: ureq::Error| match error {
-            ureq::Error::BodyExceedsLimit(limit) => {
-                Failure::Refused(format!("the answer of the schema registry `{url}` exceeds {limit} bytes"))
-            }
-            _ => Failure::Unreachable(format!("the schema registry `{url}` is unreachable: {error}")),
+            ureq::Error::BodyExceedsLimit(limit) => Failure::Refused(format!(
+                "the answer of the schema registry `{url}` exceeds {limit} bytes"
+            )),
+            _ => Failure::Unreachable(format!(
+                "the schema registry `{url}` is unreachable: {error}"
+            )),
         };
 
-        let mut request =
-            Request::builder().method(method).uri(format!("{url}{path}")).header("Accept", MEDIA_TYPE);
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{url}{path}"))
+            .header("Accept", MEDIA_TYPE);
         if let Some(authorization) = self.authorization()? {
             request = request.header("Authorization", authorization);
         }
 
         let sent = match body {
-            Some(body) => request.header("Content-Type", MEDIA_TYPE).body(body).map(|it| self.agent.run(it)),
+            Some(body) => request
+                .header("Content-Type", MEDIA_TYPE)
+                .body(body)
+                .map(|it| self.agent.run(it)),
             None => request.body(()).map(|it| self.agent.run(it)),
         };
         let sent = sent.map_err(|_| {
             Failure::Denied("the token for the schema registry is not printable ASCII".to_owned())
         })?;
         let mut response = sent.map_err(failed)?;
-        let answer =
-            response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec().map_err(failed)?;
+        let answer = response
+            .body_mut()
+            .with_config()
+            .limit(MAX_RESPONSE_BYTES)
+            .read_to_vec()
+            .map_err(failed)?;
 
         let status = response.status();
-        let answered = || format!("the schema registry `{url}` answered `{method} {path}` with {status}");
+        let answered =
+            || format!("the schema registry `{url}` answered `{method} {path}` with {status}");
         if status.is_success() {
-            let unreadable =
-                |_| Failure::Unreachable(format!("{}, but not in its JSON format; check `url`", answered()));
+            let unreadable = |_| {
+                Failure::Unreachable(format!(
+                    "{}, but not in its JSON format; check `url`",
+                    answered()
+                ))
+            };
             return serde_json::from_slice(&answer).map_err(unreadable);
         }
 
         let error: Value = serde_json::from_slice(&answer).unwrap_or_default();
         Err(match (status.as_u16(), error["error_code"].as_u64()) {
-            (401, _) => Failure::Denied(format!("{}; check `user` and `password`, or the token", answered())),
+            (401, _) => Failure::Denied(format!(
+                "{}; check `user` and `password`, or the token",
+                answered()
+            )),
             (403, _) => Failure::Denied(format!("{}; the user lacks that permission", answered())),
             // A 404 without one of the registry's own codes comes from a proxy or a wrong URL, and says nothing about a schema.
             (404, Some(40_400..=40_499)) | (409 | 422, Some(_)) => {
-                let message = error["message"].as_str().unwrap_or_default().chars().take(MAX_MESSAGE_CHARS);
+                let message = error["message"]
+                    .as_str()
+                    .unwrap_or_default()
+                    .chars()
+                    .take(MAX_MESSAGE_CHARS);
                 Failure::Refused(format!("{}: {}", answered(), String::from_iter(message)))
             }
             _ => Failure::Unreachable(answered()),
@@ -264,14 +313,18 @@ impl Client {
             Login::Fixed(value) => Ok(Some(value.clone())),
             Login::TokenFile(path) => match std::fs::read_to_string(path) {
                 Ok(token) => Ok(Some(format!("Bearer {}", token.trim()))),
-                Err(error) => {
-                    Err(Failure::Denied(format!("cannot read `{}` (`token_file`): {error}", path.display())))
-                }
+                Err(error) => Err(Failure::Denied(format!(
+                    "cannot read `{}` (`token_file`): {error}",
+                    path.display()
+                ))),
             },
         }
     }
 }
 
 fn path_of(subject: &str) -> String {
-    format!("/subjects/{}", utf8_percent_encode(subject, ESCAPED_IN_PATHS))
+    format!(
+        "/subjects/{}",
+        utf8_percent_encode(subject, ESCAPED_IN_PATHS)
+    )
 }

@@ -13,7 +13,8 @@ use crate::client::{Failure, Format};
 use crate::frame::{self, Frame};
 use crate::writers::Writers;
 
-const FRAMED_BODY: &str = "the framing of the Schema Registry, which is a zero byte and a schema id";
+const FRAMED_BODY: &str =
+    "the framing of the Schema Registry, which is a zero byte and a schema id";
 
 pub(crate) struct RegistryConverter {
     pub(crate) cache: Arc<Cache>,
@@ -26,8 +27,8 @@ pub(crate) struct RegistryConverter {
 
 impl RegistryConverter {
     fn unframe<'a>(&self, message: &'a Message) -> Result<(Frame<'a>, Format), ConversionError> {
-        let frame =
-            Frame::of(message).ok_or_else(|| ConversionError::unexpected_body(message, FRAMED_BODY))?;
+        let frame = Frame::of(message)
+            .ok_or_else(|| ConversionError::unexpected_body(message, FRAMED_BODY))?;
         match self.cache.get(frame.schema_id) {
             Ok(format) => Ok((frame, format)),
             Err(Failure::Refused(reason)) => Err(unreadable(message, &frame, reason)),
@@ -50,16 +51,22 @@ impl MessageConverter for RegistryConverter {
         let writer = self.writers.of_type(name)?;
         if self.is_test {
             if let Some(file) = &writer.file {
-                file.schema.write(&json, &mut Vec::new()).map_err(ConversionError::write)?;
+                file.schema
+                    .write(&json, &mut Vec::new())
+                    .map_err(ConversionError::write)?;
             }
             return JsonConverter::new().to_message(value);
         }
 
         let Some((id, schema)) = writer.version.get() else {
-            return Err(ConversionError::unavailable(self.writers.outage().unwrap_or_default()));
+            return Err(ConversionError::unavailable(
+                self.writers.outage().unwrap_or_default(),
+            ));
         };
         let mut body = frame::header(*id);
-        schema.write(&json, &mut body).map_err(ConversionError::write)?;
+        schema
+            .write(&json, &mut body)
+            .map_err(ConversionError::write)?;
         Ok(Message::from_bytes(body))
     }
 
@@ -79,9 +86,11 @@ impl MessageConverter for RegistryConverter {
                 *plain.body_mut()? = Body::bytes(frame.payload.to_vec());
                 JsonConverter::new().read(&plain, visit)
             }
-            (frame, Format::Protobuf) => {
-                Err(unreadable(message, &frame, "it is Protobuf, which needs a `Proto<T>`"))
-            }
+            (frame, Format::Protobuf) => Err(unreadable(
+                message,
+                &frame,
+                "it is Protobuf, which needs a `Proto<T>`",
+            )),
         }
     }
 
@@ -97,7 +106,9 @@ impl MessageConverter for RegistryConverter {
 impl SchemaSource for RegistryConverter {
     fn fetch<'a>(&'a self, message: &'a Message) -> SchemaFetch<'a> {
         Box::pin(async move {
-            let Some(frame) = Frame::of(message) else { return Ok(()) };
+            let Some(frame) = Frame::of(message) else {
+                return Ok(());
+            };
             match self.cache.fetch(frame.schema_id).await {
                 Ok(_) | Err(Failure::Refused(_)) => Ok(()),
                 Err(Failure::Unreachable(reason) | Failure::Denied(reason)) => {
@@ -125,9 +136,15 @@ impl SchemaSource for RegistryConverter {
         match self.unframe(message)? {
             (frame, Format::Protobuf) => match frame::skip_message_indexes(frame.payload) {
                 Some(body) => Ok(Bytes::copy_from_slice(body)),
-                None => Err(unreadable(message, &frame, "the indexes of the message type are invalid")),
+                None => Err(unreadable(
+                    message,
+                    &frame,
+                    "the indexes of the message type are invalid",
+                )),
             },
-            (frame, Format::Avro(_) | Format::Json) => Err(unreadable(message, &frame, "it is not Protobuf")),
+            (frame, Format::Avro(_) | Format::Json) => {
+                Err(unreadable(message, &frame, "it is not Protobuf"))
+            }
         }
     }
 }

@@ -4,12 +4,18 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use corriere_container::application::{Application, Error};
-use corriere_container::beans::{Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanSettings, Upcast};
-use corriere_container::extension::{Extension, ExternalConverter, RunningExtension, Startup, StartupPhase};
+use corriere_container::beans::{
+    Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanSettings, Upcast,
+};
+use corriere_container::extension::{
+    Extension, ExternalConverter, RunningExtension, Startup, StartupPhase,
+};
 use corriere_container::internal::{
     BeanInternals, BeansInternals, ComponentHealthInternals, HealthInternals,
 };
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
+use corriere_container::observability::{
+    ComponentHealth, HealthIndicator, HealthProbe, HealthStatus,
+};
 use corriere_templates::MessageConverter;
 
 use crate::cache::Cache;
@@ -20,7 +26,10 @@ use crate::writers::Writers;
 
 const TYPE_NAME: &str = "schema_registry";
 
-inventory::submit!(ExternalConverter { name: TYPE_NAME, prepare });
+inventory::submit!(ExternalConverter {
+    name: TYPE_NAME,
+    prepare
+});
 inventory::submit!(&SchemaRegistry as &dyn Extension);
 
 fn prepare(keys: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError> {
@@ -31,7 +40,9 @@ fn prepare(keys: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBui
     }
     let client = Client::new(&settings).map_err(|error| invalid(&["tls"], &error.to_string()))?;
     let writers = Writers::load(&settings)?;
-    Ok(Box::new(move |_beans| Box::pin(construct(Arc::new(client), Arc::new(writers), is_test))))
+    Ok(Box::new(move |_beans| {
+        Box::pin(construct(Arc::new(client), Arc::new(writers), is_test))
+    }))
 }
 
 async fn construct(
@@ -46,9 +57,14 @@ async fn construct(
             .map_err(|reason| BeanBuildError::Constructor(reason.into()))?;
     }
 
-    let bean = Bean::new(RegistryConverter { cache: Arc::new(Cache::new(client)), writers, is_test });
+    let bean = Bean::new(RegistryConverter {
+        cache: Arc::new(Cache::new(client)),
+        writers,
+        is_test,
+    });
     let upcast = <RegistryConverter as Upcast<dyn MessageConverter>>::upcast;
-    Ok(BeanInstance::new(bean.clone()).and_interface::<_, dyn MessageConverter>(&bean, Some(upcast)))
+    Ok(BeanInstance::new(bean.clone())
+        .and_interface::<_, dyn MessageConverter>(&bean, Some(upcast)))
 }
 
 #[derive(Debug)]
@@ -60,9 +76,15 @@ impl Extension for SchemaRegistry {
         StartupPhase::Application
     }
 
-    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
+    async fn start(
+        &self,
+        startup: &Startup<'_>,
+    ) -> Result<Option<Box<dyn RunningExtension>>, Error> {
         let tables = &startup.configuration.message_converters;
-        if !tables.values().any(|table| table.converter_type.value == TYPE_NAME) {
+        if !tables
+            .values()
+            .any(|table| table.converter_type.value == TYPE_NAME)
+        {
             return Ok(None);
         }
         Ok(Some(Box::new(Self)))
@@ -75,7 +97,10 @@ impl RunningExtension for SchemaRegistry {
         for (name, converter) in application.beans().all_named::<RegistryConverter>() {
             let component = format!("message_converters.{name}");
             let converter = Arc::downgrade(&converter.into_arc());
-            application.health().add_indicator(Arc::new(RegistryHealth { component, converter }));
+            application.health().add_indicator(Arc::new(RegistryHealth {
+                component,
+                converter,
+            }));
         }
     }
 
@@ -91,11 +116,15 @@ struct RegistryHealth {
 
 impl HealthIndicator for RegistryHealth {
     fn check(&self, probe: HealthProbe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
-        let Some(converter) = self.converter.upgrade() else { return Vec::new() };
+        let Some(converter) = self.converter.upgrade() else {
+            return Vec::new();
+        };
         // A restart would not end an outage, so liveness is never down.
         let health = match (probe, converter.writers.outage(), converter.cache.outage()) {
             (HealthProbe::Named(_), ..) => return Vec::new(),
-            (HealthProbe::Readiness, Some(reason), _) => ComponentHealth::new(HealthStatus::Down, reason),
+            (HealthProbe::Readiness, Some(reason), _) => {
+                ComponentHealth::new(HealthStatus::Down, reason)
+            }
             (_, Some(reason), _) | (_, None, Some(reason)) => {
                 ComponentHealth::new(HealthStatus::Degraded, reason)
             }

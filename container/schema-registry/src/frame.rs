@@ -19,8 +19,13 @@ impl<'a> Frame<'a> {
             Body::Text(Some(text)) => text.as_bytes(),
             _ => return None,
         };
-        let (&[MAGIC, a, b, c, d], payload) = body.split_first_chunk::<HEADER_BYTES>()? else { return None };
-        Some(Self { schema_id: i32::from_be_bytes([a, b, c, d]), payload })
+        let (&[MAGIC, a, b, c, d], payload) = body.split_first_chunk::<HEADER_BYTES>()? else {
+            return None;
+        };
+        Some(Self {
+            schema_id: i32::from_be_bytes([a, b, c, d]),
+            payload,
+        })
     }
 }
 

@@ -46,7 +46,10 @@ pub(crate) struct WriteSettings {
 impl Settings {
     pub(crate) fn read(keys: BeanSettings) -> Result<Self, BeanBuildError> {
         let settings: Self = keys.read()?;
-        if settings.urls().any(|url| corriere_tls::http_host(url).is_none() || url.contains('?')) {
+        if settings
+            .urls()
+            .any(|url| corriere_tls::http_host(url).is_none() || url.contains('?'))
+        {
             return Err(invalid(
                 &["url"],
                 "expected `https://HOST[:PORT]` or `http://HOST[:PORT]`, without a user or options",
@@ -59,17 +62,25 @@ impl Settings {
             _ => {}
         }
         if settings.token.is_some() && (settings.user.is_some() || settings.token_file.is_some()) {
-            return Err(invalid(&["token"], "expected only one of `user`, `token` and `token_file`"));
+            return Err(invalid(
+                &["token"],
+                "expected only one of `user`, `token` and `token_file`",
+            ));
         }
         if settings.token_file.is_some() && settings.user.is_some() {
-            return Err(invalid(&["token_file"], "expected only one of `user`, `token` and `token_file`"));
+            return Err(invalid(
+                &["token_file"],
+                "expected only one of `user`, `token` and `token_file`",
+            ));
         }
 
         Ok(settings)
     }
 
     pub(crate) fn urls(&self) -> impl Iterator<Item = &str> {
-        self.url.split(',').map(|url| url.trim().trim_end_matches('/'))
+        self.url
+            .split(',')
+            .map(|url| url.trim().trim_end_matches('/'))
     }
 }
 

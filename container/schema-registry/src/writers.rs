@@ -39,22 +39,37 @@ impl Writers {
         let mut by_type = BTreeMap::new();
         for (name, WriteSettings { subject, schema }) in &settings.write {
             if subject.is_empty() {
-                return Err(invalid(&["write", name, "subject"], "expected a name such as \"orders-value\""));
+                return Err(invalid(
+                    &["write", name, "subject"],
+                    "expected a name such as \"orders-value\"",
+                ));
             }
 
-            let mut writer = Writer { subject: subject.clone(), file: None, version: OnceLock::new() };
+            let mut writer = Writer {
+                subject: subject.clone(),
+                file: None,
+                version: OnceLock::new(),
+            };
             if let Some(path) = schema {
                 let unusable = |problem: String| {
-                    invalid(&["write", name, "schema"], &format!("`{}`: {problem}", path.display()))
+                    invalid(
+                        &["write", name, "schema"],
+                        &format!("`{}`: {problem}", path.display()),
+                    )
                 };
-                let text = std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
+                let text =
+                    std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
                 let schema = Arc::new(AvroSchema::parse(&text, &[]).map_err(unusable)?);
                 writer.file = Some(SchemaFile { text, schema });
             }
             by_type.insert(name.clone(), writer);
         }
 
-        Ok(Self { by_type, registers: settings.register.unwrap_or(true), outage: Mutex::default() })
+        Ok(Self {
+            by_type,
+            registers: settings.register.unwrap_or(true),
+            outage: Mutex::default(),
+        })
     }
 
     /// Gets the schema id of each writer from the registry.
@@ -65,7 +80,10 @@ impl Writers {
             Ok(()) => Ok(()),
             Err(Failure::Denied(reason) | Failure::Refused(reason)) => Err(reason),
             Err(Failure::Unreachable(reason)) => {
-                tracing::warn!(reason, "the converter's listeners and sends wait for the schema registry");
+                tracing::warn!(
+                    reason,
+                    "the converter's listeners and sends wait for the schema registry"
+                );
                 tokio::spawn(keep_trying(Arc::downgrade(self), client));
                 Ok(())
             }
@@ -99,7 +117,10 @@ impl Writers {
 
             let subject = writer.subject.clone();
             let registers = self.registers;
-            let file = writer.file.as_ref().map(|file| (file.text.clone(), Arc::clone(&file.schema)));
+            let file = writer
+                .file
+                .as_ref()
+                .map(|file| (file.text.clone(), Arc::clone(&file.schema)));
             let request = move |client: &Client| match file {
                 Some((text, schema)) => Ok((client.id_of(&subject, &text, registers)?, schema)),
                 None => client.latest(&subject),
@@ -108,10 +129,13 @@ impl Writers {
             match client.run(request).await {
                 Ok(version) => _ = writer.version.set(version),
                 Err(mut failure) => {
-                    let (Failure::Unreachable(reason) | Failure::Denied(reason) | Failure::Refused(reason)) =
-                        &mut failure;
-                    *reason =
-                        format!("`write.{name}` has no schema id for subject `{}`: {reason}", writer.subject);
+                    let (Failure::Unreachable(reason)
+                    | Failure::Denied(reason)
+                    | Failure::Refused(reason)) = &mut failure;
+                    *reason = format!(
+                        "`write.{name}` has no schema id for subject `{}`: {reason}",
+                        writer.subject
+                    );
                     *self.outage.lock() = Some(reason.clone());
                     return Err(failure);
                 }
@@ -127,7 +151,9 @@ impl Writers {
 async fn keep_trying(writers: Weak<Writers>, client: Arc<Client>) {
     loop {
         tokio::time::sleep(RETRY_DELAY).await;
-        let Some(writers) = writers.upgrade() else { return };
+        let Some(writers) = writers.upgrade() else {
+            return;
+        };
         let previous = writers.outage();
         let Err(failure) = writers.resolve(&client).await else {
             tracing::info!("the schema registry has answered");
@@ -136,7 +162,10 @@ async fn keep_trying(writers: Weak<Writers>, client: Arc<Client>) {
 
         let reason = failure.into_reason();
         if previous.as_ref() != Some(&reason) {
-            tracing::warn!(reason, "the converter's listeners and sends wait for the schema registry");
+            tracing::warn!(
+                reason,
+                "the converter's listeners and sends wait for the schema registry"
+            );
         }
     }
 }

@@ -31,16 +31,35 @@ struct PostgresCatalog(Queues);
 
 impl PostgresCatalog {
     fn summarize(&self, counts: QueueCounts) -> QueueSummary {
-        let QueueCounts { queue, topic, subscription, is_consumed, states } = counts;
+        let QueueCounts {
+            queue,
+            topic,
+            subscription,
+            is_consumed,
+            states,
+        } = counts;
         let address = topic.as_ref().unwrap_or(&queue);
-        let destination = if address.contains("://") { address.parse().ok() } else { None };
+        let destination = if address.contains("://") {
+            address.parse().ok()
+        } else {
+            None
+        };
         let mut summary = QueueSummary::new(queue.clone(), destination);
         summary.subscription = subscription;
         summary.is_unconsumed = !is_consumed;
         summary.is_dead_letter_queue = queue.starts_with("queue://DLQ.");
 
-        for state in [State::Waiting, State::Scheduled, State::Retrying, State::Running] {
-            let selection = Selection { queues: self.0.clone(), queue: queue.clone(), state: state.name() };
+        for state in [
+            State::Waiting,
+            State::Scheduled,
+            State::Retrying,
+            State::Running,
+        ] {
+            let selection = Selection {
+                queues: self.0.clone(),
+                queue: queue.clone(),
+                state: state.name(),
+            };
             summary.set(
                 state,
                 Some(count_of(states.get(state.name()))),
@@ -72,7 +91,10 @@ impl Catalog for PostgresCatalog {
 
     async fn queues(&self, expected: &[String], max_age: Duration) -> Result<Vec<QueueSummary>> {
         let queues = self.0.counts(expected, max_age).await?;
-        Ok(queues.into_iter().map(|counts| self.summarize(counts)).collect())
+        Ok(queues
+            .into_iter()
+            .map(|counts| self.summarize(counts))
+            .collect())
     }
 
     async fn has_receiver(&self, destination: &Destination) -> Result<bool> {
@@ -113,13 +135,27 @@ impl Rows {
             let mut positions = Vec::from_iter(ids.map(|id| id.position).filter(|it| *it > after));
             positions.sort_unstable();
             positions.dedup();
-            return Ok(Candidates { positions, excluded: 0, next: None });
+            return Ok(Candidates {
+                positions,
+                excluded: 0,
+                next: None,
+            });
         }
 
-        let prefilter = query.conditions.iter().filter_map(prefilter).max_by_key(|it| it.text.len());
-        let (positions, examined, next) =
-            self.selection.search(prefilter, after, limit.try_into()?, MAX_READ_BYTES).await?;
-        Ok(Candidates { excluded: examined.unsigned_abs() - positions.len() as u64, positions, next })
+        let prefilter = query
+            .conditions
+            .iter()
+            .filter_map(prefilter)
+            .max_by_key(|it| it.text.len());
+        let (positions, examined, next) = self
+            .selection
+            .search(prefilter, after, limit.try_into()?, MAX_READ_BYTES)
+            .await?;
+        Ok(Candidates {
+            excluded: examined.unsigned_abs() - positions.len() as u64,
+            positions,
+            next,
+        })
     }
 }
 
@@ -132,25 +168,36 @@ impl Source for Rows {
     fn operations(&self) -> &'static [Operation] {
         match self.state {
             State::Waiting => &[Operation::List, Operation::Delete],
-            State::Scheduled | State::Retrying => &[Operation::List, Operation::RunNow, Operation::Delete],
+            State::Scheduled | State::Retrying => {
+                &[Operation::List, Operation::RunNow, Operation::Delete]
+            }
             _ => &[Operation::List],
         }
     }
 
     async fn list(&self, query: &Query) -> Result<Listing> {
         let after = i64::try_from(query.after).unwrap_or(i64::MAX);
-        let selects_all = query.conditions.is_empty() && query.cause.is_none() && query.ids.is_none();
+        let selects_all =
+            query.conditions.is_empty() && query.cause.is_none() && query.ids.is_none();
         if selects_all && query.is_count {
             return self.count_all(after, query.limit).await;
         }
 
         // If each candidate is expected to match, there is no need to read beyond the page.
-        let all_match = query.cause.is_none() && matches!(*query.conditions, [] | [Condition::Search(_)]);
-        let limit = if all_match { query.limit } else { MAX_EXAMINED_MESSAGES as usize };
+        let all_match =
+            query.cause.is_none() && matches!(*query.conditions, [] | [Condition::Search(_)]);
+        let limit = if all_match {
+            query.limit
+        } else {
+            MAX_EXAMINED_MESSAGES as usize
+        };
         let candidates = self.candidates(query, after, limit).await?;
 
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
-        for positions in candidates.positions.chunks(limit.clamp(1, MAX_READ_MESSAGES)) {
+        for positions in candidates
+            .positions
+            .chunks(limit.clamp(1, MAX_READ_MESSAGES))
+        {
             for row in self.selection.read(positions).await? {
                 if !builder.examine(row.id.position.unsigned_abs(), describe(row)) {
                     return Ok(builder.finish());
@@ -177,15 +224,25 @@ impl Source for Rows {
 ///
 /// Without the filter, this process would have to read every earlier message of the queue before it reached the matches.
 fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
-    let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
     match condition {
-        Condition::Search(text) => Some(Prefilter { text, may_be_escaped: false }),
-        Condition::Group(text) if text.chars().all(is_plain) => {
-            Some(Prefilter { text, may_be_escaped: false })
-        }
+        Condition::Search(text) => Some(Prefilter {
+            text,
+            may_be_escaped: false,
+        }),
+        Condition::Group(text) if text.chars().all(is_plain) => Some(Prefilter {
+            text,
+            may_be_escaped: false,
+        }),
         Condition::Field { json, .. } if !json.contains('\\') => {
-            let text = json.split(|it| !is_plain(it)).max_by_key(|part| part.len())?;
-            Some(Prefilter { text, may_be_escaped: true })
+            let text = json
+                .split(|it| !is_plain(it))
+                .max_by_key(|part| part.len())?;
+            Some(Prefilter {
+                text,
+                may_be_escaped: true,
+            })
         }
         _ => None,
     }
@@ -194,10 +251,16 @@ fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
 fn describe(row: MessageRow) -> QueuedMessage {
     let mut message = QueuedMessage::new(row.id.to_string(), row.message);
     // Dead-lettering inserts a new row, so the error of a dead letter comes from its properties instead of the row's columns.
-    let cause = message.message.properties().get(dead_letter::CAUSE).and_then(Value::as_str);
+    let cause = message
+        .message
+        .properties()
+        .get(dead_letter::CAUSE)
+        .and_then(Value::as_str);
     message.last_error = row.last_error.or_else(|| cause.map(str::to_owned));
-    message.attempts =
-        Some(row.failures.saturating_add(dead_letter::attempts(&message.message).unwrap_or(0)));
+    message.attempts = Some(
+        row.failures
+            .saturating_add(dead_letter::attempts(&message.message).unwrap_or(0)),
+    );
     message.due_at = row.due_at;
     message
 }

@@ -6,7 +6,9 @@ use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::internal::CauseGroupInternals;
 use corriere_container::lease::Leases;
-use corriere_container::service::dead_letters::{CauseGroup, LetterCounts, LetterQuery, LetterTable};
+use corriere_container::service::dead_letters::{
+    CauseGroup, LetterCounts, LetterQuery, LetterTable,
+};
 use corriere_container::service::source::MAX_PAGE_BYTES;
 use corriere_core::{ConnectionId, Message, Timestamp, dead_letter, identity};
 use corriere_database::{Dialect, Schema, SqlError, column};
@@ -66,11 +68,21 @@ impl LetterTable for DeadLetterTable {
         let mut copies = HashMap::<String, u32>::new();
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         for letter in letters {
-            let Columns { cause_hash, failed_at, cause, native_record, message } = Columns::of(letter)?;
+            let Columns {
+                cause_hash,
+                failed_at,
+                cause,
+                native_record,
+                message,
+            } = Columns::of(letter)?;
             // If the process crashes before it acknowledges a dead letter, the broker delivers the dead letter again. The unique key filters out that duplicate. However, two dead letters in one batch can have the same identity and time, and both must be kept. The key therefore includes a copy number.
-            let identity = identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
+            let identity =
+                identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
             let key = format!("{owner} {identity} {failed_at}");
-            let copy = *copies.entry(key.clone()).and_modify(|copy| *copy += 1).or_default();
+            let copy = *copies
+                .entry(key.clone())
+                .and_modify(|copy| *copy += 1)
+                .or_default();
 
             sqlx::query(insert.clone())
                 .bind(listener(owner))
@@ -89,7 +101,8 @@ impl LetterTable for DeadLetterTable {
     }
 
     async fn count_letters(&self, owner: &str) -> Result<LetterCounts> {
-        let rows = format!("FROM corriere_dead_letters WHERE listener = ? LIMIT {MAX_COUNTED_LETTERS}");
+        let rows =
+            format!("FROM corriere_dead_letters WHERE listener = ? LIMIT {MAX_COUNTED_LETTERS}");
         let select = format!(
             "SELECT l.cause, g.letters, g.latest FROM (\
                  SELECT COUNT(*) AS letters, MAX(failed_at) AS latest, MIN(id) AS oldest \
@@ -100,7 +113,11 @@ impl LetterTable for DeadLetterTable {
         );
 
         let mut groups = Vec::new();
-        for row in self.database.fetch_all(self.database.statement(&select).bind(listener(owner))).await? {
+        for row in self
+            .database
+            .fetch_all(self.database.statement(&select).bind(listener(owner)))
+            .await?
+        {
             let (cause, count, latest): (Vec<u8>, i64, i64) = FromRow::from_row(&row)?;
             let latest = (latest > 0).then_some(Timestamp(latest.unsigned_abs()));
             groups.push(CauseGroup::new(
@@ -112,40 +129,72 @@ impl LetterTable for DeadLetterTable {
 
         let mut count = groups.iter().map(|group| group.messages).sum();
         if groups.len() == CauseGroup::LIMIT {
-            let select = self.database.statement(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
-            let total: i64 = self.database.fetch_one(select.bind(listener(owner))).await?.try_get(0)?;
+            let select = self
+                .database
+                .statement(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
+            let total: i64 = self
+                .database
+                .fetch_one(select.bind(listener(owner)))
+                .await?
+                .try_get(0)?;
             count = total.unsigned_abs();
         }
 
-        Ok(LetterCounts { count, is_complete: count < MAX_COUNTED_LETTERS, groups })
+        Ok(LetterCounts {
+            count,
+            is_complete: count < MAX_COUNTED_LETTERS,
+            groups,
+        })
     }
 
     async fn owners(&self) -> Result<Vec<String>> {
-        let select = self.database.statement("SELECT DISTINCT listener FROM corriere_dead_letters");
+        let select = self
+            .database
+            .statement("SELECT DISTINCT listener FROM corriere_dead_letters");
         let rows = self.database.fetch_all(select).await?;
-        Ok(rows.iter().map(|row| columns::text(row, 0)).collect::<sqlx::Result<_>>()?)
+        Ok(rows
+            .iter()
+            .map(|row| columns::text(row, 0))
+            .collect::<sqlx::Result<_>>()?)
     }
 
     async fn transfer(&self, from: &str, to: &str) -> Result<()> {
-        let update =
-            self.database.statement("UPDATE corriere_dead_letters SET listener = ? WHERE listener = ?");
-        self.database.execute(update.bind(listener(to)).bind(listener(from))).await?;
+        let update = self
+            .database
+            .statement("UPDATE corriere_dead_letters SET listener = ? WHERE listener = ?");
+        self.database
+            .execute(update.bind(listener(to)).bind(listener(from)))
+            .await?;
         Ok(())
     }
 
     async fn last_id(&self, owner: &str) -> Result<u64> {
-        let select = "SELECT id FROM corriere_dead_letters WHERE listener = ? ORDER BY id DESC LIMIT 1";
-        let row = self.database.fetch_optional(self.database.statement(select).bind(listener(owner))).await?;
+        let select =
+            "SELECT id FROM corriere_dead_letters WHERE listener = ? ORDER BY id DESC LIMIT 1";
+        let row = self
+            .database
+            .fetch_optional(self.database.statement(select).bind(listener(owner)))
+            .await?;
         let id = row.map(|row| row.try_get(0)).transpose()?;
         Ok(id.map_or(0, i64::unsigned_abs))
     }
 
     async fn read(&self, owner: &str, query: LetterQuery<'_>) -> Result<Vec<(u64, Message)>> {
-        let LetterQuery { cause, ids, after, up_to, limit } = query;
+        let LetterQuery {
+            cause,
+            ids,
+            after,
+            up_to,
+            limit,
+        } = query;
         let select = format!(
             "SELECT id, native_record, headers, body FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} {} \
              ORDER BY id LIMIT {limit}",
-            if cause.is_some() { "AND cause_hash = ?" } else { "" },
+            if cause.is_some() {
+                "AND cause_hash = ?"
+            } else {
+                ""
+            },
             ids.map(has_id_among).unwrap_or_default()
         );
         let mut select = self
@@ -164,20 +213,43 @@ impl LetterTable for DeadLetterTable {
             let size = message.size();
             Ok(((id, decode(&columns::blob(row, 1)?, message)), size))
         };
-        Ok(self.database.fetch_page(select, MAX_PAGE_BYTES, read_row).await?)
+        Ok(self
+            .database
+            .fetch_page(select, MAX_PAGE_BYTES, read_row)
+            .await?)
     }
 
     async fn replace(&self, id: u64, letter: &Message) -> Result<()> {
-        let Columns { cause_hash, failed_at, cause, message, .. } = Columns::of(letter)?;
+        let Columns {
+            cause_hash,
+            failed_at,
+            cause,
+            message,
+            ..
+        } = Columns::of(letter)?;
         let update = "UPDATE corriere_dead_letters SET cause_hash = ?, failed_at = ?, cause = ?, headers = ?, body = ? \
                       WHERE id = ?";
-        let update = self.database.statement(update).bind(cause_hash).bind(failed_at).bind(cause);
-        self.database.execute(update.bind(message.headers).bind(&*message.body).bind(id_column(id))).await?;
+        let update = self
+            .database
+            .statement(update)
+            .bind(cause_hash)
+            .bind(failed_at)
+            .bind(cause);
+        self.database
+            .execute(
+                update
+                    .bind(message.headers)
+                    .bind(&*message.body)
+                    .bind(id_column(id)),
+            )
+            .await?;
         Ok(())
     }
 
     async fn remove(&self, id: u64) -> Result<()> {
-        let delete = self.database.statement("DELETE FROM corriere_dead_letters WHERE id = ?");
+        let delete = self
+            .database
+            .statement("DELETE FROM corriere_dead_letters WHERE id = ?");
         self.database.execute(delete.bind(id_column(id))).await?;
         Ok(())
     }
@@ -211,7 +283,9 @@ impl Columns {
 
 /// Decodes a dead letter. A damaged row becomes a message with the row's bytes, so that it can still be seen and deleted.
 fn decode(record: &[u8], message: Stored) -> Message {
-    let Some(mut letter) = message.decode() else { return Message::from_bytes(message.body) };
+    let Some(mut letter) = message.decode() else {
+        return Message::from_bytes(message.body);
+    };
     native_record::restore(&mut letter, record);
     letter
 }
@@ -226,7 +300,10 @@ pub(crate) fn id_column(id: u64) -> i64 {
 
 /// Returns an SQL condition, beginning with `AND`, that selects the rows with the given `ids`. The list must not be empty.
 pub(crate) fn has_id_among(ids: &[u64]) -> String {
-    format!("AND id IN ({})", Vec::from_iter(ids.iter().map(u64::to_string)).join(", "))
+    format!(
+        "AND id IN ({})",
+        Vec::from_iter(ids.iter().map(u64::to_string)).join(", ")
+    )
 }
 
 fn hash(cause: &str) -> i64 {

@@ -33,7 +33,13 @@ impl JobStores for Jobs {
         let Self { database, route } = self.clone();
         let name = columns::bounded(queue.name().to_owned());
         let resource = columns::bounded(format!("job {name}"));
-        Arc::new(JobRow { database, route, name, resource, queue })
+        Arc::new(JobRow {
+            database,
+            route,
+            name,
+            resource,
+            queue,
+        })
     }
 }
 
@@ -51,33 +57,53 @@ struct JobRow {
 #[async_trait]
 impl JobStore for JobRow {
     async fn load(&self, now: Timestamp) -> Result<Progress> {
-        Ok(self.database.failover().repeating(|| self.read_or_create(now)).await?)
+        Ok(self
+            .database
+            .failover()
+            .repeating(|| self.read_or_create(now))
+            .await?)
     }
 
     async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()> {
-        Ok(self.database.failover().repeating(|| self.advance(previous, occurrence)).await?)
+        Ok(self
+            .database
+            .failover()
+            .repeating(|| self.advance(previous, occurrence))
+            .await?)
     }
 
     async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()> {
-        let update =
-            "UPDATE corriere_jobs SET claimed = ?, completed = 0, failed = 0 WHERE job = ? AND claimed = ?";
-        let update =
-            self.database.statement(update).bind(column(now)).bind(&self.name).bind(column(previous));
+        let update = "UPDATE corriere_jobs SET claimed = ?, completed = 0, failed = 0 WHERE job = ? AND claimed = ?";
+        let update = self
+            .database
+            .statement(update)
+            .bind(column(now))
+            .bind(&self.name)
+            .bind(column(previous));
         self.database.execute(update).await?;
         Ok(())
     }
 
     async fn announce(&self, next_run: Timestamp) -> Result<()> {
         let update = "UPDATE corriere_jobs SET next_run = ? WHERE job = ?";
-        let execute =
-            || self.database.execute(self.database.statement(update).bind(column(next_run)).bind(&self.name));
+        let execute = || {
+            self.database.execute(
+                self.database
+                    .statement(update)
+                    .bind(column(next_run))
+                    .bind(&self.name),
+            )
+        };
         self.database.failover().repeating(execute).await?;
         Ok(())
     }
 
     async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>> {
         let length = self.database.lease_length().saturating_mul(LEASE_FACTOR);
-        Ok(self.database.begin_lease(Some(&self.resource), length).await?)
+        Ok(self
+            .database
+            .begin_lease(Some(&self.resource), length)
+            .await?)
     }
 
     async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()> {
@@ -86,8 +112,13 @@ impl JobStore for JobRow {
             failed = CASE WHEN ? BETWEEN failed AND claimed THEN ? ELSE failed END WHERE job = ?";
         let [completed, failed] = [completed, failed].map(column);
         let execute = || {
-            let update =
-                self.database.statement(update).bind(completed).bind(completed).bind(failed).bind(failed);
+            let update = self
+                .database
+                .statement(update)
+                .bind(completed)
+                .bind(completed)
+                .bind(failed)
+                .bind(failed);
             self.database.execute(update.bind(&self.name))
         };
         self.database.failover().repeating(execute).await?;
@@ -101,38 +132,66 @@ impl JobRow {
         let select = format!(
             "SELECT claimed, completed, failed, (SELECT COUNT(*) {LEASE_ROWS} AND name = ?) FROM corriere_jobs WHERE job = ?"
         );
-        let select = || database.statement(&select).bind(&self.resource).bind(&self.name);
+        let select = || {
+            database
+                .statement(&select)
+                .bind(&self.resource)
+                .bind(&self.name)
+        };
 
         let row = match database.fetch_optional(select()).await? {
             Some(row) => row,
             None => {
-                let row = "INTO corriere_jobs (job, claimed, completed, failed) VALUES (?, ?, 0, 0)";
+                let row =
+                    "INTO corriere_jobs (job, claimed, completed, failed) VALUES (?, ?, 0, 0)";
                 let insert = database.statement(&insert_if_new(database.dialect(), row));
-                database.execute(insert.bind(&self.name).bind(column(now))).await?;
+                database
+                    .execute(insert.bind(&self.name).bind(column(now)))
+                    .await?;
                 database.fetch_one(select()).await?
             }
         };
 
-        let time = |index: usize| row.try_get(index).map(|millis: i64| Timestamp(millis.unsigned_abs()));
+        let time = |index: usize| {
+            row.try_get(index)
+                .map(|millis: i64| Timestamp(millis.unsigned_abs()))
+        };
         let is_running = row.try_get::<i64, _>(3)? > 0;
         if is_running {
             database.watch_leases();
         }
-        Ok(Progress { claimed: time(0)?, completed: time(1)?, failed: time(2)?, is_running })
+        Ok(Progress {
+            claimed: time(0)?,
+            completed: time(1)?,
+            failed: time(2)?,
+            is_running,
+        })
     }
 
     async fn advance(&self, previous: Timestamp, occurrence: Timestamp) -> sqlx::Result<()> {
         let mut message = message_for(occurrence);
         // The id is derived from the scheduled time, and becomes the inbox key. An occurrence therefore takes effect once, even if the instances' clocks differ by hours.
         let id = MessageId::new("ID:job".into(), occurrence.0);
-        set_send_headers(&mut message, &self.queue, &id, &SendOptions::default(), occurrence);
+        set_send_headers(
+            &mut message,
+            &self.queue,
+            &id,
+            &SendOptions::default(),
+            occurrence,
+        );
 
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         // The job's row is locked last, so that a process that freezes is unlikely to block the other processes.
-        self.route.send::<Any>(&mut transaction, message, Some(&self.name)).await?;
-        let update =
-            self.database.statement("UPDATE corriere_jobs SET claimed = ? WHERE job = ? AND claimed = ?");
-        let update = update.bind(column(occurrence)).bind(&self.name).bind(column(previous));
+        self.route
+            .send::<Any>(&mut transaction, message, Some(&self.name))
+            .await?;
+        let update = self
+            .database
+            .statement("UPDATE corriere_jobs SET claimed = ? WHERE job = ? AND claimed = ?");
+        let update = update
+            .bind(column(occurrence))
+            .bind(&self.name)
+            .bind(column(previous));
         if update.execute(&mut *transaction).await?.rows_affected() == 0 {
             return transaction.rollback().await;
         }

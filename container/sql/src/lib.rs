@@ -33,7 +33,7 @@ pub use sqlx;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::saga::{
-        SagaCall, SagaInput, SagaRole, SagaRoute, SagaState, SagaTimeout, StartOutput, TimeoutArgument,
-        current_state, upgrade_state,
+        SagaCall, SagaInput, SagaRole, SagaRoute, SagaState, SagaTimeout, StartOutput,
+        TimeoutArgument, current_state, upgrade_state,
     };
 }

@@ -42,9 +42,21 @@ impl StoredNativeRecord {
     }
 
     fn restore(self) -> NativeRecord {
-        let Self { topic, partition, position, timestamp, key, headers } = self;
-        let mut record =
-            NativeRecord::new(topic.into(), partition, position, timestamp.map(Timestamp), key.as_deref());
+        let Self {
+            topic,
+            partition,
+            position,
+            timestamp,
+            key,
+            headers,
+        } = self;
+        let mut record = NativeRecord::new(
+            topic.into(),
+            partition,
+            position,
+            timestamp.map(Timestamp),
+            key.as_deref(),
+        );
         for (name, value) in &headers {
             record.push_header(name, value.as_deref());
         }

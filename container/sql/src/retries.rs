@@ -8,7 +8,9 @@ use async_trait::async_trait;
 use corriere_container::controls::{EntryKind, ServiceStore};
 use corriere_container::lease::Leases;
 use corriere_container::service::source::MAX_PAGE_BYTES;
-use corriere_container::stored_retries::{POLL_INTERVAL, RetryState, RetryStore, StoredRetry, Wait};
+use corriere_container::stored_retries::{
+    POLL_INTERVAL, RetryState, RetryStore, StoredRetry, Wait,
+};
 use corriere_core::{Message, Timestamp};
 use corriere_database::{Schema, SqlError, column, is_unavailable};
 use corriere_provider_kit::plain::row::Stored;
@@ -37,8 +39,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 };
 
 /// The columns that [`decode`] reads.
-const SELECT: &str =
-    "SELECT id, due_at, failures, claims, cause, native_record, headers, body, state FROM corriere_retries";
+const SELECT: &str = "SELECT id, due_at, failures, claims, cause, native_record, headers, body, state FROM corriere_retries";
 /// Selects a claimed row by its id and its due time. The id alone is not enough, because a promoted
 /// replica can give that id to another message.
 const IS_SAME_ROW: &str = "id = ? AND due_at = ?";
@@ -84,14 +85,21 @@ impl Retries {
     /// Creates or upgrades the table.
     pub(crate) async fn open(database: Database) -> Result<Self, SqlError> {
         database.migrate(&SCHEMA).await?;
-        Ok(Self { database, next_due: Mutex::default(), latest_counts: Mutex::default() })
+        Ok(Self {
+            database,
+            next_due: Mutex::default(),
+            latest_counts: Mutex::default(),
+        })
     }
 
     /// Returns whether an earlier run may have created the table.
     ///
     /// If the database cannot answer, the result is `true`, because the table may contain messages.
     pub(crate) async fn may_exist(database: &Database) -> bool {
-        match database.fetch_all(database.statement("SELECT id FROM corriere_retries LIMIT 1")).await {
+        match database
+            .fetch_all(database.statement("SELECT id FROM corriere_retries LIMIT 1"))
+            .await
+        {
             Err(error @ sqlx::Error::Database(_)) => is_unavailable(&error),
             _ => true,
         }
@@ -99,30 +107,57 @@ impl Retries {
 
     async fn recent_counts(&self) -> Result<BTreeMap<String, u64>> {
         let mut latest_counts = self.latest_counts.lock().await;
-        if latest_counts.read_at.is_none_or(|time| time.elapsed() >= POLL_INTERVAL) {
+        if latest_counts
+            .read_at
+            .is_none_or(|time| time.elapsed() >= POLL_INTERVAL)
+        {
             let is_large = latest_counts.counts.values().sum::<u64>() >= SHARED_COUNT_MESSAGES;
-            let counts = if is_large { self.shared_counts().await? } else { self.count_all().await? };
-            *latest_counts = RetryCounts { read_at: Some(Instant::now()), counts };
+            let counts = if is_large {
+                self.shared_counts().await?
+            } else {
+                self.count_all().await?
+            };
+            *latest_counts = RetryCounts {
+                read_at: Some(Instant::now()),
+                counts,
+            };
         }
         Ok(latest_counts.counts.clone())
     }
 
     async fn shared_counts(&self) -> Result<BTreeMap<String, u64>> {
-        if let Some(content) = self.database.read(EntryKind::Count, SCHEMA.component).await?.content {
+        if let Some(content) = self
+            .database
+            .read(EntryKind::Count, SCHEMA.component)
+            .await?
+            .content
+        {
             return Ok(serde_json::from_str(&content)?);
         }
 
         let counts = self.count_all().await?;
         let content = serde_json::to_string(&counts)?;
-        self.database.put(EntryKind::Count, SCHEMA.component, &content, Some(SHARED_COUNT_LIFETIME)).await?;
+        self.database
+            .put(
+                EntryKind::Count,
+                SCHEMA.component,
+                &content,
+                Some(SHARED_COUNT_LIFETIME),
+            )
+            .await?;
         Ok(counts)
     }
 
     async fn count_all(&self) -> Result<BTreeMap<String, u64>> {
-        let select = self.database.statement("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
+        let select = self
+            .database
+            .statement("SELECT source, COUNT(*) FROM corriere_retries GROUP BY source");
         let mut counts = BTreeMap::new();
         for row in self.database.fetch_all(select).await? {
-            counts.insert(columns::text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
+            counts.insert(
+                columns::text(&row, 0)?,
+                row.try_get::<i64, _>(1)?.unsigned_abs(),
+            );
         }
         Ok(counts)
     }
@@ -137,11 +172,17 @@ impl Retries {
              WHERE id IN ({ids}) AND due_at <= {{now}} AND holder IN ({})",
             vec!["?"; former_holders.len()].join(", ")
         ));
-        self.database.execute(former_holders.into_iter().fold(update.bind(holder), Statement::bind)).await?;
+        self.database
+            .execute(
+                former_holders
+                    .into_iter()
+                    .fold(update.bind(holder), Statement::bind),
+            )
+            .await?;
 
-        let select = self
-            .database
-            .statement(&format!("{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"));
+        let select = self.database.statement(&format!(
+            "{SELECT} WHERE id IN ({ids}) AND holder = ? ORDER BY due_at, id"
+        ));
         let rows = self.database.fetch_all(select.bind(holder)).await?;
         Ok(rows.iter().map(decode).collect::<sqlx::Result<_>>()?)
     }
@@ -157,7 +198,10 @@ impl Retries {
 
         let mut due = Vec::new();
         for row in self.database.fetch_all(select.bind(source(owner))).await? {
-            due.push(DueRow { id: row.try_get(0)?, former_holder: columns::text(&row, 1)? });
+            due.push(DueRow {
+                id: row.try_get(0)?,
+                former_holder: columns::text(&row, 1)?,
+            });
             let deliveries: i64 = row.try_get(2)?;
             if for_batch && deliveries > 0 {
                 break;
@@ -169,7 +213,11 @@ impl Retries {
 
     /// Applies an operator's `change` to each message in `ids` that is not claimed under a valid lease. Returns the number of changed messages.
     async fn change_waiting(&self, change: &str, owner: &str, ids: &[u64]) -> Result<u64> {
-        let change = format!("{change} WHERE source = ? {} AND {}", has_id_among(ids), has_no_lease());
+        let change = format!(
+            "{change} WHERE source = ? {} AND {}",
+            has_id_among(ids),
+            has_no_lease()
+        );
         // Each list of ids makes a different statement, and these statements must not fill the connection's cache.
         let statement = self.database.statement(&change).persistent(false);
         Ok(self.database.execute(statement.bind(source(owner))).await?)
@@ -260,8 +308,9 @@ impl RetryStore for Retries {
         } else {
             "claims = claims - 1"
         };
-        let update =
-            format!("UPDATE corriere_retries SET holder = '', {changes} WHERE {IS_SAME_ROW} AND holder = ?");
+        let update = format!(
+            "UPDATE corriere_retries SET holder = '', {changes} WHERE {IS_SAME_ROW} AND holder = ?"
+        );
         let mut update = self.database.statement(&update);
         if let Some(wait) = wait {
             update = update
@@ -272,25 +321,45 @@ impl RetryStore for Retries {
         }
 
         self.database
-            .execute(update.bind(id_column(retry.id)).bind(column(retry.due_at)).bind(holder))
+            .execute(
+                update
+                    .bind(id_column(retry.id))
+                    .bind(column(retry.due_at))
+                    .bind(holder),
+            )
             .await?;
         Ok(())
     }
 
     async fn finish(&self, retry: &StoredRetry) -> Result<()> {
-        let delete = self.database.statement(&format!("DELETE FROM corriere_retries WHERE {IS_SAME_ROW}"));
-        self.database.execute(delete.bind(id_column(retry.id)).bind(column(retry.due_at))).await?;
+        let delete = self
+            .database
+            .statement(&format!("DELETE FROM corriere_retries WHERE {IS_SAME_ROW}"));
+        self.database
+            .execute(delete.bind(id_column(retry.id)).bind(column(retry.due_at)))
+            .await?;
         Ok(())
     }
 
     async fn count(&self, owner: &str) -> Result<u64> {
-        let select = self.database.statement("SELECT COUNT(*) FROM corriere_retries WHERE source = ?");
-        let count: i64 = self.database.fetch_one(select.bind(source(owner))).await?.try_get(0)?;
+        let select = self
+            .database
+            .statement("SELECT COUNT(*) FROM corriere_retries WHERE source = ?");
+        let count: i64 = self
+            .database
+            .fetch_one(select.bind(source(owner)))
+            .await?
+            .try_get(0)?;
         Ok(count.unsigned_abs())
     }
 
     async fn recent_count(&self, owner: &str) -> Result<u64> {
-        Ok(self.recent_counts().await?.get(&source(owner)).copied().unwrap_or(0))
+        Ok(self
+            .recent_counts()
+            .await?
+            .get(&source(owner))
+            .copied()
+            .unwrap_or(0))
     }
 
     async fn other_owners(&self, known: &[String]) -> Result<Vec<String>> {
@@ -309,9 +378,9 @@ impl RetryStore for Retries {
         limit: usize,
     ) -> Result<Vec<StoredRetry>> {
         let among = ids.map(has_id_among).unwrap_or_default();
-        let select = self
-            .database
-            .statement(&format!("{SELECT} WHERE source = ? AND id > ? {among} ORDER BY id LIMIT {limit}"));
+        let select = self.database.statement(&format!(
+            "{SELECT} WHERE source = ? AND id > ? {among} ORDER BY id LIMIT {limit}"
+        ));
 
         let read_row = |row: &AnyRow| {
             let retry = decode(row)?;
@@ -320,16 +389,23 @@ impl RetryStore for Retries {
         };
         Ok(self
             .database
-            .fetch_page(select.bind(source(owner)).bind(id_column(after)), MAX_PAGE_BYTES, read_row)
+            .fetch_page(
+                select.bind(source(owner)).bind(id_column(after)),
+                MAX_PAGE_BYTES,
+                read_row,
+            )
             .await?)
     }
 
     async fn run_now(&self, owner: &str, ids: &[u64]) -> Result<u64> {
-        self.change_waiting("UPDATE corriere_retries SET due_at = {now}", owner, ids).await
+        self.change_waiting("UPDATE corriere_retries SET due_at = {now}", owner, ids)
+            .await
     }
 
     async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64> {
-        let deleted = self.change_waiting("DELETE FROM corriere_retries", owner, ids).await?;
+        let deleted = self
+            .change_waiting("DELETE FROM corriere_retries", owner, ids)
+            .await?;
         *self.latest_counts.lock().await = RetryCounts::default();
         Ok(deleted)
     }
@@ -351,7 +427,11 @@ fn decode(row: &AnyRow) -> sqlx::Result<StoredRetry> {
         failures: u32::try_from(number(2)?).unwrap_or(u32::MAX),
         crashes: u32::try_from(number(3)?.saturating_sub(1)).unwrap_or(u32::MAX),
         error: String::from_utf8_lossy(&columns::blob(row, 4)?).into_owned(),
-        state: if is_dead_lettering { RetryState::DeadLettering } else { RetryState::Retrying },
+        state: if is_dead_lettering {
+            RetryState::DeadLettering
+        } else {
+            RetryState::Retrying
+        },
         due_at: Timestamp(number(1)?),
     })
 }

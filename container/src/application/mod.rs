@@ -10,7 +10,9 @@ pub(crate) mod plan;
 
 pub use error::Error;
 pub(crate) use lifecycle::runtime;
-pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistry, ShutdownSignal, termination_signal};
+pub use lifecycle::{
+    Application, ApplicationBuilder, ListenerRegistry, ShutdownSignal, termination_signal,
+};
 pub use plan::beans::PlannedBean;
 pub use plan::check::ValidationReport;
 pub use plan::factories::PlannedFactory;

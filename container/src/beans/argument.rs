@@ -21,7 +21,9 @@ impl BeanArgument {
         mut candidates: impl Iterator<Item = (&'a str, T)> + Clone,
     ) -> Option<T> {
         if let Some(wanted) = self.bean {
-            return candidates.find(|(name, _)| *name == wanted).map(|(_, candidate)| candidate);
+            return candidates
+                .find(|(name, _)| *name == wanted)
+                .map(|(_, candidate)| candidate);
         }
         match choose(self.name, candidates) {
             Choice::One(candidate) => Some(candidate),

@@ -36,11 +36,14 @@ impl BeanType {
 
     /// Returns the Rust types that a bean of this type can be injected as.
     pub(crate) fn provided_types(&self) -> Vec<BeanRequest> {
-        std::iter::once(self.bean).chain(self.interfaces.iter().flatten().copied()).collect()
+        std::iter::once(self.bean)
+            .chain(self.interfaces.iter().flatten().copied())
+            .collect()
     }
 
     pub(crate) fn is_converter(&self) -> bool {
-        self.interfaces.contains(&Some(BeanRequest::of::<dyn MessageConverter>()))
+        self.interfaces
+            .contains(&Some(BeanRequest::of::<dyn MessageConverter>()))
     }
 }
 

@@ -116,7 +116,10 @@ impl Closer {
         kind: CloseKind,
         close: fn(Bean<T>) -> BoxFuture<'static, CloseResult>,
     ) -> Self {
-        Self { kind, method: Arc::new(move || close(bean.clone())) }
+        Self {
+            kind,
+            method: Arc::new(move || close(bean.clone())),
+        }
     }
 
     /// Calls the bean's close method. If the method panics, returns the panic message as `Err`. A blocking
@@ -129,7 +132,8 @@ impl Closer {
                 let runtime = Handle::current();
                 let span = Span::current();
                 // The future only wraps a blocking close method, so it completes on its first poll.
-                let call = move || span.in_scope(|| catch_panic_sync(|| runtime.block_on(method())));
+                let call =
+                    move || span.in_scope(|| catch_panic_sync(|| runtime.block_on(method())));
                 // A join error means that the runtime is shutting down.
                 AbortOnDropHandle::new(spawn_blocking(call))
                     .await

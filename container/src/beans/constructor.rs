@@ -14,8 +14,9 @@ use serde::de::DeserializeOwned;
 use super::{Bean, BeanBuildError, BeanError, BeanInstance, BeanRequest, BeanSettings};
 
 /// A closure that creates a bean from its dependencies. The closure captures the bean's parsed configuration.
-pub type BeanConstructor =
-    Box<dyn FnOnce(ArgumentBeans) -> BoxFuture<'static, Result<BeanInstance, BeanBuildError>> + Send>;
+pub type BeanConstructor = Box<
+    dyn FnOnce(ArgumentBeans) -> BoxFuture<'static, Result<BeanInstance, BeanBuildError>> + Send,
+>;
 
 /// A constructor's dependencies, in argument order.
 #[derive(Debug)]
@@ -33,7 +34,11 @@ impl ArgumentBeans {
     pub fn take<T: ?Sized + 'static>(&mut self) -> Result<Bean<T>, BeanBuildError> {
         let bean = self.0.pop_front().and_then(|bean| bean.downcast::<T>());
         let type_name = std::any::type_name::<T>();
-        Ok(bean.ok_or_else(|| BeanError::NoSuchType { type_name, known: Vec::new(), missing_file: None })?)
+        Ok(bean.ok_or_else(|| BeanError::NoSuchType {
+            type_name,
+            known: Vec::new(),
+            missing_file: None,
+        })?)
     }
 }
 
@@ -199,6 +204,7 @@ where
     E: Into<Box<dyn StdError + Send + Sync>>,
 {
     fn into_bean(self) -> Result<Bean<T>, BeanBuildError> {
-        self.map(Bean::new).map_err(|error| BeanBuildError::Constructor(error.into()))
+        self.map(Bean::new)
+            .map_err(|error| BeanBuildError::Constructor(error.into()))
     }
 }

@@ -138,7 +138,9 @@ pub enum BeanBuildError {
 impl BeanError {
     /// If this error is about a missing bean, adds a note that the configuration file at `path` does not exist.
     pub(crate) fn with_missing_file(mut self, path: Option<&Path>) -> Self {
-        if let Self::NoSuchType { missing_file, .. } | Self::NoSuchName { missing_file, .. } = &mut self {
+        if let Self::NoSuchType { missing_file, .. } | Self::NoSuchName { missing_file, .. } =
+            &mut self
+        {
             *missing_file = path.map(Box::from);
         }
         self
@@ -146,7 +148,9 @@ impl BeanError {
 }
 
 fn file_note(missing_file: Option<&Path>) -> String {
-    missing_file.map(|path| format!("; {}", ConfigError::missing_file(path))).unwrap_or_default()
+    missing_file
+        .map(|path| format!("; {}", ConfigError::missing_file(path)))
+        .unwrap_or_default()
 }
 
 fn beans(known: &[String]) -> String {

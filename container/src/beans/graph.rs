@@ -46,7 +46,10 @@ impl Dependency {
         let numbered = arguments.iter().enumerate();
         let dependencies = numbered.flat_map(|(index, argument)| {
             argument.requests.iter().map(move |request| Self {
-                injection_point: InjectionPoint::Argument { name: argument.name, number: index + 1 },
+                injection_point: InjectionPoint::Argument {
+                    name: argument.name,
+                    number: index + 1,
+                },
                 request: *request,
                 name: argument.bean.map(str::to_owned),
             })
@@ -69,15 +72,26 @@ pub(crate) struct Wiring {
 pub(crate) fn wire(nodes: &[Node], dependents: &[Dependent]) -> Result<Wiring, Vec<WiringError>> {
     let mut resolver = Resolver::new(nodes);
     resolver.check_names();
-    let dependencies: Vec<Vec<_>> =
-        nodes.iter().map(|node| resolver.find_all(&node.owner, &node.dependencies)).collect();
+    let dependencies: Vec<Vec<_>> = nodes
+        .iter()
+        .map(|node| resolver.find_all(&node.owner, &node.dependencies))
+        .collect();
     let used: Vec<Vec<_>> = dependents
         .iter()
         .map(|dependent| resolver.find_all(&dependent.owner, &dependent.dependencies))
         .collect();
 
-    let Resolver { missing, mut errors, .. } = resolver;
-    let paths = Paths { nodes, dependents, dependencies: &dependencies, used: &used };
+    let Resolver {
+        missing,
+        mut errors,
+        ..
+    } = resolver;
+    let paths = Paths {
+        nodes,
+        dependents,
+        dependencies: &dependencies,
+        used: &used,
+    };
     errors.extend(missing.into_iter().map(|(owner, dependency)| {
         let type_name = (dependency.request.type_name)();
         let mut bean_types: Vec<_> = BeanType::all()
@@ -87,19 +101,38 @@ pub(crate) fn wire(nodes: &[Node], dependents: &[Dependent]) -> Result<Wiring, V
         bean_types.sort_unstable();
         let path = paths.chain_to(owner, dependency.injection_point.clone());
         let wraps = |provided: &&str| {
-            let inner =
-                ["alloc::boxed::Box<", "alloc::sync::Arc<"].iter().find_map(|it| provided.strip_prefix(it));
+            let inner = ["alloc::boxed::Box<", "alloc::sync::Arc<"]
+                .iter()
+                .find_map(|it| provided.strip_prefix(it));
             inner.and_then(|inner| inner.strip_suffix('>')) == Some(type_name)
         };
-        let wrapped =
-            nodes.iter().flat_map(|node| &node.provided_types).map(|it| (it.type_name)()).find(wraps);
-        WiringError::Missing { path, type_name, bean_types, wrapped }
+        let wrapped = nodes
+            .iter()
+            .flat_map(|node| &node.provided_types)
+            .map(|it| (it.type_name)())
+            .find(wraps);
+        WiringError::Missing {
+            path,
+            type_name,
+            bean_types,
+            wrapped,
+        }
     }));
 
     let mut order = Vec::with_capacity(nodes.len());
     errors.extend(sort(nodes, &dependencies, &mut order));
-    let dependencies = dependencies.into_iter().map(|found| found.into_iter().flatten().collect()).collect();
-    if errors.is_empty() { Ok(Wiring { order, dependencies }) } else { Err(errors) }
+    let dependencies = dependencies
+        .into_iter()
+        .map(|found| found.into_iter().flatten().collect())
+        .collect();
+    if errors.is_empty() {
+        Ok(Wiring {
+            order,
+            dependencies,
+        })
+    } else {
+        Err(errors)
+    }
 }
 
 struct Resolver<'a> {
@@ -121,7 +154,13 @@ impl<'a> Resolver<'a> {
                 by_type.entry((request.type_id)()).or_default().push(index);
             }
         }
-        Self { nodes, by_name, by_type, missing: Vec::new(), errors: Vec::new() }
+        Self {
+            nodes,
+            by_name,
+            by_type,
+            missing: Vec::new(),
+            errors: Vec::new(),
+        }
     }
 
     fn check_names(&mut self) {
@@ -139,8 +178,15 @@ impl<'a> Resolver<'a> {
 
     /// Resolves each dependency to the index of a bean. If a dependency cannot be resolved, records an error
     /// and yields `None` in its place.
-    fn find_all(&mut self, owner: &'a BeanOwner, dependencies: &'a [Dependency]) -> Vec<Option<usize>> {
-        dependencies.iter().map(|dependency| self.find(owner, dependency)).collect()
+    fn find_all(
+        &mut self,
+        owner: &'a BeanOwner,
+        dependencies: &'a [Dependency],
+    ) -> Vec<Option<usize>> {
+        dependencies
+            .iter()
+            .map(|dependency| self.find(owner, dependency))
+            .collect()
     }
 
     fn find(&mut self, owner: &'a BeanOwner, dependency: &'a Dependency) -> Option<usize> {
@@ -148,13 +194,22 @@ impl<'a> Resolver<'a> {
             return self.named(owner, dependency, name);
         }
 
-        let candidates = self.by_type.get(&(dependency.request.type_id)()).map_or(&[][..], Vec::as_slice);
+        let candidates = self
+            .by_type
+            .get(&(dependency.request.type_id)())
+            .map_or(&[][..], Vec::as_slice);
         // Duplicate names have already been reported. Do not also report them as ambiguous.
-        let mut candidates: Vec<_> = candidates.iter().filter_map(|index| self.entry(*index)).collect();
+        let mut candidates: Vec<_> = candidates
+            .iter()
+            .filter_map(|index| self.entry(*index))
+            .collect();
         candidates.sort_by_key(|(_, index)| *index);
         candidates.dedup_by_key(|(name, _)| *name);
 
-        match choose(dependency.injection_point.argument(), candidates.into_iter()) {
+        match choose(
+            dependency.injection_point.argument(),
+            candidates.into_iter(),
+        ) {
             Choice::One(index) => Some(index),
             Choice::None => {
                 self.missing.push((owner, dependency));
@@ -173,9 +228,16 @@ impl<'a> Resolver<'a> {
     }
 
     fn named(&mut self, owner: &BeanOwner, dependency: &Dependency, name: &str) -> Option<usize> {
-        let found = self.by_name.get(name).and_then(|same_name| same_name.first().copied());
-        let Some((index, node)) = found.and_then(|index| Some((index, self.nodes.get(index)?))) else {
-            let matching = self.nodes.iter().filter(|node| node.provided_types.contains(&dependency.request));
+        let found = self
+            .by_name
+            .get(name)
+            .and_then(|same_name| same_name.first().copied());
+        let Some((index, node)) = found.and_then(|index| Some((index, self.nodes.get(index)?)))
+        else {
+            let matching = self
+                .nodes
+                .iter()
+                .filter(|node| node.provided_types.contains(&dependency.request));
             let mut known: Vec<_> = matching.map(|node| node.name.to_string()).collect();
             known.dedup();
             self.errors.push(WiringError::NoSuchName {
@@ -195,7 +257,10 @@ impl<'a> Resolver<'a> {
                 injection_point: dependency.injection_point.clone(),
                 name: name.to_owned(),
                 expected: (dependency.request.type_name)(),
-                found: node.provided_types.first().map_or("unknown", |primary| (primary.type_name)()),
+                found: node
+                    .provided_types
+                    .first()
+                    .map_or("unknown", |primary| (primary.type_name)()),
             });
             return None;
         }
@@ -220,32 +285,44 @@ impl Paths<'_> {
     /// Returns a dependency chain that ends at `owner`. The chain starts at a listener if any listener
     /// depends on `owner`.
     fn chain_to(&self, owner: &BeanOwner, injection_point: InjectionPoint) -> Vec<WiringStep> {
-        let mut path = vec![WiringStep { owner: owner.clone(), injection_point }];
+        let mut path = vec![WiringStep {
+            owner: owner.clone(),
+            injection_point,
+        }];
         let mut last = self.nodes.iter().position(|node| node.owner == *owner);
         let mut seen = Vec::new();
 
         while let Some(index) = last {
             seen.push(index);
             let dependent = dependents_of(
-                self.dependents.iter().map(|dependent| &dependent.dependencies),
+                self.dependents
+                    .iter()
+                    .map(|dependent| &dependent.dependencies),
                 self.used,
                 index,
             )
             .next();
             if let Some((dependent, dependency)) = dependent {
                 path.extend(
-                    self.dependents.get(dependent).map(|dependent| step(&dependent.owner, dependency)),
+                    self.dependents
+                        .get(dependent)
+                        .map(|dependent| step(&dependent.owner, dependency)),
                 );
                 break;
             }
 
-            let dependents_of =
-                dependents_of(self.nodes.iter().map(|node| &node.dependencies), self.dependencies, index);
-            let next = dependents_of.filter(|(node, _)| !seen.contains(node)).last();
-            last = next.map(|(node, _)| node);
-            path.extend(
-                next.and_then(|(node, dependency)| Some(step(&self.nodes.get(node)?.owner, dependency))),
+            let dependents_of = dependents_of(
+                self.nodes.iter().map(|node| &node.dependencies),
+                self.dependencies,
+                index,
             );
+            let next = dependents_of
+                .filter(|(node, _)| !seen.contains(node))
+                .last();
+            last = next.map(|(node, _)| node);
+            path.extend(next.and_then(|(node, dependency)| {
+                Some(step(&self.nodes.get(node)?.owner, dependency))
+            }));
         }
 
         path.reverse();
@@ -261,14 +338,22 @@ fn dependents_of<'a>(
     found: &'a [Vec<Option<usize>>],
     bean: usize,
 ) -> impl Iterator<Item = (usize, &'a Dependency)> {
-    dependencies.zip(found).enumerate().filter_map(move |(index, (dependencies, found))| {
-        let mut resolved = dependencies.iter().zip(found);
-        resolved.find(|(_, found)| **found == Some(bean)).map(|(dependency, _)| (index, dependency))
-    })
+    dependencies
+        .zip(found)
+        .enumerate()
+        .filter_map(move |(index, (dependencies, found))| {
+            let mut resolved = dependencies.iter().zip(found);
+            resolved
+                .find(|(_, found)| **found == Some(bean))
+                .map(|(dependency, _)| (index, dependency))
+        })
 }
 
 fn step(owner: &BeanOwner, dependency: &Dependency) -> WiringStep {
-    WiringStep { owner: owner.clone(), injection_point: dependency.injection_point.clone() }
+    WiringStep {
+        owner: owner.clone(),
+        injection_point: dependency.injection_point.clone(),
+    }
 }
 
 /// The depth-first search state of a node.
@@ -283,7 +368,11 @@ enum Visit {
 /// Sorts the beans topologically and returns a cycle error for each back edge.
 ///
 /// Uses an explicit stack, because a long dependency chain could overflow the call stack.
-fn sort(nodes: &[Node], dependencies: &[Vec<Option<usize>>], order: &mut Vec<usize>) -> Vec<WiringError> {
+fn sort(
+    nodes: &[Node],
+    dependencies: &[Vec<Option<usize>>],
+    order: &mut Vec<usize>,
+) -> Vec<WiringError> {
     let mut cycles = Vec::new();
     let mut visits = vec![Visit::Unseen; nodes.len()];
     let mut stack: Vec<(usize, usize)> = Vec::new();
@@ -294,20 +383,34 @@ fn sort(nodes: &[Node], dependencies: &[Vec<Option<usize>>], order: &mut Vec<usi
         }
         while let Some((node, next)) = stack.last_mut() {
             let node = *node;
-            let target = dependencies.get(node).and_then(|dependencies| dependencies.get(*next)).copied();
+            let target = dependencies
+                .get(node)
+                .and_then(|dependencies| dependencies.get(*next))
+                .copied();
             *next += 1;
 
-            let state = target.flatten().and_then(|target| visits.get(target).copied());
+            let state = target
+                .flatten()
+                .and_then(|target| visits.get(target).copied());
             match (target, state) {
                 (Some(Some(target)), Some(Visit::Unseen)) => {
                     visits[node] = Visit::InProgress;
                     stack.push((target, 0));
                 }
-                (Some(Some(target)), _) if target == node => cycles.push(cycle(nodes, dependencies, &[node])),
+                (Some(Some(target)), _) if target == node => {
+                    cycles.push(cycle(nodes, dependencies, &[node]))
+                }
                 (Some(Some(target)), Some(Visit::InProgress)) => {
                     let open: Vec<_> = stack.iter().map(|(node, _)| *node).collect();
-                    let start = open.iter().position(|open| *open == target).unwrap_or_default();
-                    cycles.push(cycle(nodes, dependencies, open.get(start..).unwrap_or_default()));
+                    let start = open
+                        .iter()
+                        .position(|open| *open == target)
+                        .unwrap_or_default();
+                    cycles.push(cycle(
+                        nodes,
+                        dependencies,
+                        open.get(start..).unwrap_or_default(),
+                    ));
                 }
                 (Some(_), _) => {}
                 (None, _) => {
@@ -327,11 +430,16 @@ fn sort(nodes: &[Node], dependencies: &[Vec<Option<usize>>], order: &mut Vec<usi
 fn cycle(nodes: &[Node], dependencies: &[Vec<Option<usize>>], beans: &[usize]) -> WiringError {
     let following = beans.iter().skip(1).chain(beans.first());
     let steps = beans.iter().zip(following).filter_map(|(bean, next)| {
-        let position = dependencies.get(*bean)?.iter().position(|target| *target == Some(*next))?;
+        let position = dependencies
+            .get(*bean)?
+            .iter()
+            .position(|target| *target == Some(*next))?;
         let node = nodes.get(*bean)?;
         Some(step(&node.owner, node.dependencies.get(position)?))
     });
-    WiringError::Cycle { path: steps.collect() }
+    WiringError::Cycle {
+        path: steps.collect(),
+    }
 }
 
 #[cfg(test)]

@@ -29,7 +29,12 @@ struct TypedHandle {
 impl BeanInstance {
     /// Creates an instance that can be injected as `T`.
     pub fn new<T: Send + Sync + 'static>(bean: Bean<T>) -> Self {
-        Self { type_name: type_name::<T>(), handles: Vec::new(), closer: None }.and(bean)
+        Self {
+            type_name: type_name::<T>(),
+            handles: Vec::new(),
+            closer: None,
+        }
+        .and(bean)
     }
 
     /// Registers `bean` as the handle to use when this bean is injected as the additional type `T`.
@@ -46,8 +51,16 @@ impl BeanInstance {
     /// Creates an instance that can be injected only as `dyn MessageConverter`.
     pub fn converter(converter: Bean<dyn MessageConverter>) -> Self {
         let request = BeanRequest::of::<dyn MessageConverter>();
-        let handle = TypedHandle { request, bean: Box::new(converter), value: |_| None };
-        Self { type_name: (request.type_name)(), handles: vec![handle], closer: None }
+        let handle = TypedHandle {
+            request,
+            bean: Box::new(converter),
+            value: |_| None,
+        };
+        Self {
+            type_name: (request.type_name)(),
+            handles: vec![handle],
+            closer: None,
+        }
     }
 
     /// Allows the bean to be injected as the trait object `I`, in addition to its concrete type. Does nothing
@@ -60,7 +73,11 @@ impl BeanInstance {
     ) -> Self {
         if let Some(upcast) = upcast {
             let bean = Box::new(Bean::from(upcast(bean.clone().into_arc())));
-            self.handles.push(TypedHandle { request: BeanRequest::of::<I>(), bean, value: |_| None });
+            self.handles.push(TypedHandle {
+                request: BeanRequest::of::<I>(),
+                bean,
+                value: |_| None,
+            });
         }
         self
     }
@@ -87,16 +104,27 @@ impl BeanInstance {
     }
 
     pub(crate) fn downcast<T: ?Sized + 'static>(&self) -> Option<Bean<T>> {
-        self.handles.iter().find_map(|handle| handle.bean.downcast_ref::<Bean<T>>()).cloned()
+        self.handles
+            .iter()
+            .find_map(|handle| handle.bean.downcast_ref::<Bean<T>>())
+            .cloned()
     }
 
     /// Returns a clone of the bean's value, or a shared handle if `T` is `Bean<_>`. Returns `None` if the
     /// bean has a different type.
     #[must_use]
     pub fn cloned<T: Clone + 'static>(&self) -> Option<T> {
-        let shared = self.handles.iter().find_map(|handle| handle.bean.downcast_ref::<T>());
-        let mut values = self.handles.iter().filter_map(|handle| (handle.value)(&*handle.bean));
-        shared.or_else(|| values.find_map(|value| value.downcast_ref::<T>())).cloned()
+        let shared = self
+            .handles
+            .iter()
+            .find_map(|handle| handle.bean.downcast_ref::<T>());
+        let mut values = self
+            .handles
+            .iter()
+            .filter_map(|handle| (handle.value)(&*handle.bean));
+        shared
+            .or_else(|| values.find_map(|value| value.downcast_ref::<T>()))
+            .cloned()
     }
 
     pub(super) fn closer(&self) -> Option<&Closer> {
@@ -112,7 +140,9 @@ fn value<T: 'static>(bean: &dyn Any) -> Option<&dyn Any> {
 
 impl fmt::Debug for BeanInstance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("BeanInstance").field(&self.type_name).finish()
+        f.debug_tuple("BeanInstance")
+            .field(&self.type_name)
+            .finish()
     }
 }
 

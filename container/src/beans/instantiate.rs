@@ -7,7 +7,9 @@ use corriere_config::internal::ConfigErrorInternals;
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use futures_core::future::BoxFuture;
 
-use super::{ArgumentBeans, BeanBuildError, BeanConstructor, BeanInstance, BeanName, Beans, Wiring};
+use super::{
+    ArgumentBeans, BeanBuildError, BeanConstructor, BeanInstance, BeanName, Beans, Wiring,
+};
 use crate::config::{ConfigError, ConfigErrors, Location};
 
 pub(crate) struct BeanDefinition {
@@ -41,23 +43,33 @@ pub(crate) async fn instantiate(
     let mut beans = Beans::new();
 
     for index in &wiring.order {
-        let Some(BeanDefinition { name, location, source }) =
-            definitions.get_mut(*index).and_then(Option::take)
+        let Some(BeanDefinition {
+            name,
+            location,
+            source,
+        }) = definitions.get_mut(*index).and_then(Option::take)
         else {
             continue;
         };
 
-        let dependency_indices = wiring.dependencies.get(*index).map_or(&[][..], Vec::as_slice);
+        let dependency_indices = wiring
+            .dependencies
+            .get(*index)
+            .map_or(&[][..], Vec::as_slice);
         let dependencies: Option<Vec<_>> = dependency_indices
             .iter()
             .map(|dependencies| beans.at((*positions.get(*dependencies)?)?))
             .collect();
-        let Some(dependencies) = dependencies else { continue };
+        let Some(dependencies) = dependencies else {
+            continue;
+        };
 
         let bean = match source {
             Source::Instance(bean) => Ok(bean),
             Source::Constructor(constructor) => {
-                construct(constructor, ArgumentBeans::new(dependencies)).await.map(Arc::new)
+                construct(constructor, ArgumentBeans::new(dependencies))
+                    .await
+                    .map(Arc::new)
             }
         };
         match bean {

@@ -28,11 +28,12 @@ use easy_ext::ext;
 pub use argument::BeanArgument;
 pub use bean_type::{BeanType, InterfaceProbe, NoInterface, Upcast};
 pub use close::{
-    CloseError, CloseKind, CloseOutput, CloseProbe, CloseResult, IntoCloseResult, NotAsync, SyncClose,
+    CloseError, CloseKind, CloseOutput, CloseProbe, CloseResult, IntoCloseResult, NotAsync,
+    SyncClose,
 };
 pub use constructor::{
-    ArgumentBeans, ArgumentProbe, BeanArgumentKind, BeanConstructor, ConstructorArgument, ConstructorOutput,
-    IntoBean, NoBean, NoConfiguration, SelectBeanVia, via,
+    ArgumentBeans, ArgumentProbe, BeanArgumentKind, BeanConstructor, ConstructorArgument,
+    ConstructorOutput, IntoBean, NoBean, NoConfiguration, SelectBeanVia, via,
 };
 pub use error::{BeanBuildError, BeanError};
 pub(crate) use graph::{Dependency, Dependent, Node, Wiring, wire};
@@ -61,11 +62,17 @@ pub use settings::BeanSettings;
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let quote = ListenerDef::new("quote", async |items: u64, prices: Bean<Prices>| items * prices.per_item);
+///     let quote = ListenerDef::new("quote", async |items: u64, prices: Bean<Prices>| {
+///         items * prices.per_item
+///     });
 ///     let builder = Application::without_config().bean(Prices { per_item: 5 });
 ///     let app = builder.add_listener(quote.queue("quotes")).start().await?;
 ///
-///     let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
+///     let total: u64 = app
+///         .template()?
+///         .to("quotes")
+///         .convert_send_and_receive(&3)
+///         .await?;
 ///     assert_eq!(total, 15);
 ///     Ok(())
 /// }
@@ -135,7 +142,10 @@ impl BeanRequest {
     /// Creates a request for a `Bean<T>`.
     #[must_use]
     pub const fn of<T: ?Sized + 'static>() -> Self {
-        Self { type_name: type_name::<T>, type_id: TypeId::of::<T> }
+        Self {
+            type_name: type_name::<T>,
+            type_id: TypeId::of::<T>,
+        }
     }
 }
 

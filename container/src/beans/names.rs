@@ -4,7 +4,11 @@
 pub(crate) fn default_bean_name(type_name: &str) -> String {
     let plain = type_name.split('<').next().unwrap_or(type_name);
     let last = plain.rsplit("::").next().unwrap_or(plain);
-    if last.is_empty() || !last.chars().all(|letter| letter.is_alphanumeric() || letter == '_') {
+    if last.is_empty()
+        || !last
+            .chars()
+            .all(|letter| letter.is_alphanumeric() || letter == '_')
+    {
         // Tuples, arrays and references have no simple name.
         return type_name.to_owned();
     }
@@ -20,7 +24,8 @@ fn snake_case(name: &str) -> String {
         let begins_word = letter.is_uppercase()
             && before.is_some_and(|before| {
                 let after = letters.get(index + 1);
-                let ends_capitals = before.is_uppercase() && after.is_some_and(|after| after.is_lowercase());
+                let ends_capitals =
+                    before.is_uppercase() && after.is_some_and(|after| after.is_lowercase());
                 before.is_lowercase() || before.is_numeric() || ends_capitals
             });
 
@@ -46,7 +51,10 @@ mod tests {
             ("shop::Http2Server", "http2_server"),
             ("shop::A", "a"),
             ("shop::my_type", "my_type"),
-            ("std::sync::mutex::Mutex<core::option::Option<shop::Order>>", "mutex"),
+            (
+                "std::sync::mutex::Mutex<core::option::Option<shop::Order>>",
+                "mutex",
+            ),
             ("u8", "u8"),
             ("(shop::A, shop::B)", "(shop::A, shop::B)"),
             ("[u8; 4]", "[u8; 4]"),

@@ -89,9 +89,15 @@ impl Beans {
     /// # Errors
     /// Returns [`BeanError::NoSuchName`] if the bean does not exist, or [`BeanError::TypeMismatch`] if it is
     /// not a `T`.
-    pub fn named<T: ?Sized + Send + Sync + 'static>(&self, name: &str) -> Result<Bean<T>, BeanError> {
+    pub fn named<T: ?Sized + Send + Sync + 'static>(
+        &self,
+        name: &str,
+    ) -> Result<Bean<T>, BeanError> {
         let entry = self.existing(name)?;
-        entry.bean.downcast::<T>().ok_or_else(|| entry.type_mismatch(type_name::<T>()))
+        entry
+            .bean
+            .downcast::<T>()
+            .ok_or_else(|| entry.type_mismatch(type_name::<T>()))
     }
 
     /// Returns a clone of the named bean, or a shared handle if `T` is `Bean<_>`.
@@ -100,7 +106,10 @@ impl Beans {
     /// See [`Beans::named`].
     pub(crate) fn cloned<T: Clone + 'static>(&self, name: &str) -> Result<T, BeanError> {
         let entry = self.existing(name)?;
-        entry.bean.cloned::<T>().ok_or_else(|| entry.type_mismatch(inner_type_name::<T>()))
+        entry
+            .bean
+            .cloned::<T>()
+            .ok_or_else(|| entry.type_mismatch(inner_type_name::<T>()))
     }
 
     /// Returns a clone of the only bean of type `T`, or a shared handle if `T` is `Bean<_>`.
@@ -114,7 +123,10 @@ impl Beans {
     /// Returns `name: type` for every bean, in creation order.
     #[must_use]
     pub(crate) fn descriptions(&self) -> Vec<String> {
-        self.entries.iter().map(|entry| format!("`{}: {}`", entry.name, entry.bean.type_name())).collect()
+        self.entries
+            .iter()
+            .map(|entry| format!("`{}: {}`", entry.name, entry.bean.type_name()))
+            .collect()
     }
 
     /// Closes the beans one at a time, in reverse creation order. If a close method fails, panics or times
@@ -122,8 +134,12 @@ impl Beans {
     pub(crate) async fn close(&self, total_timeout: Duration) {
         let deadline = Instant::now() + total_timeout;
         for Entry { name, bean } in self.entries.iter().rev() {
-            let Some(closer) = bean.closer() else { continue };
-            let left = deadline.saturating_duration_since(Instant::now()).max(MIN_CLOSE_TIMEOUT);
+            let Some(closer) = bean.closer() else {
+                continue;
+            };
+            let left = deadline
+                .saturating_duration_since(Instant::now())
+                .max(MIN_CLOSE_TIMEOUT);
             let type_name = bean.type_name();
 
             match timeout(left, closer.close()).await {
@@ -148,12 +164,17 @@ impl Beans {
         type_name: &'static str,
         extract: impl Fn(&BeanInstance) -> Option<R>,
     ) -> Result<R, BeanError> {
-        let matching = self.entries.iter().filter_map(|entry| Some((&*entry.name, extract(&entry.bean)?)));
+        let matching = self
+            .entries
+            .iter()
+            .filter_map(|entry| Some((&*entry.name, extract(&entry.bean)?)));
         match choose(argument, matching) {
             Choice::One(bean) => Ok(bean),
-            Choice::None => {
-                Err(BeanError::NoSuchType { type_name, known: self.descriptions(), missing_file: None })
-            }
+            Choice::None => Err(BeanError::NoSuchType {
+                type_name,
+                known: self.descriptions(),
+                missing_file: None,
+            }),
             Choice::Ambiguous(names) => Err(BeanError::Ambiguous { type_name, names }),
         }
     }
@@ -162,7 +183,8 @@ impl Beans {
         let found = self.entries.iter().find(|entry| &*entry.name == name);
         found.ok_or_else(|| BeanError::NoSuchName {
             name: name.to_owned(),
-            nearest: nearest(name, self.entries.iter().map(|entry| &*entry.name)).map(str::to_owned),
+            nearest: nearest(name, self.entries.iter().map(|entry| &*entry.name))
+                .map(str::to_owned),
             known: self.descriptions(),
             missing_file: None,
         })
@@ -174,12 +196,16 @@ impl Beans {
 pub impl Beans {
     /// Returns all beans of type `T`, in creation order.
     fn all<T: ?Sized + 'static>(&self) -> impl Iterator<Item = Bean<T>> {
-        self.entries.iter().filter_map(|entry| entry.bean.downcast())
+        self.entries
+            .iter()
+            .filter_map(|entry| entry.bean.downcast())
     }
 
     /// Returns all beans of type `T` with their names, in creation order.
     fn all_named<T: ?Sized + 'static>(&self) -> impl Iterator<Item = (&str, Bean<T>)> {
-        self.entries.iter().filter_map(|entry| Some((&*entry.name, entry.bean.downcast()?)))
+        self.entries
+            .iter()
+            .filter_map(|entry| Some((&*entry.name, entry.bean.downcast()?)))
     }
 
     /// Returns the bean to inject into an argument of type `Bean<T>`. If several beans have type `T`, selects
@@ -203,7 +229,9 @@ pub impl Beans {
         for request in argument.requests {
             let type_name = (request.type_name)();
             let provides = |bean: &BeanInstance| {
-                bean.provided_types().any(|provided| provided == *request).then_some(())
+                bean.provided_types()
+                    .any(|provided| provided == *request)
+                    .then_some(())
             };
 
             match argument.bean {
@@ -221,15 +249,20 @@ pub impl Beans {
 
 impl Entry {
     fn type_mismatch(&self, expected: &'static str) -> BeanError {
-        BeanError::TypeMismatch { name: self.name.to_string(), expected, found: self.bean.type_name() }
+        BeanError::TypeMismatch {
+            name: self.name.to_string(),
+            expected,
+            found: self.bean.type_name(),
+        }
     }
 }
 
 /// Returns the type name of `T` without any `Bean<_>` wrapper.
 fn inner_type_name<T>() -> &'static str {
     let full_name = type_name::<T>();
-    let inner =
-        full_name.strip_prefix("corriere_container::beans::Bean<").and_then(|rest| rest.strip_suffix('>'));
+    let inner = full_name
+        .strip_prefix("corriere_container::beans::Bean<")
+        .and_then(|rest| rest.strip_suffix('>'));
     inner.unwrap_or(full_name)
 }
 
@@ -247,7 +280,10 @@ impl Drop for Beans {
 
 impl fmt::Debug for Beans {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let entries = self.entries.iter().map(|entry| (&entry.name, entry.bean.type_name()));
+        let entries = self
+            .entries
+            .iter()
+            .map(|entry| (&entry.name, entry.bean.type_name()));
         f.debug_map().entries(entries).finish()
     }
 }
@@ -268,7 +304,9 @@ mod tests {
 
     fn beans() -> Beans {
         let mut beans = Beans::new();
-        beans.add("mailer", Bean::new(Mailer { host: "smtp" })).unwrap();
+        beans
+            .add("mailer", Bean::new(Mailer { host: "smtp" }))
+            .unwrap();
         beans.add("orders", Bean::new(Template(1))).unwrap();
         beans.add("emails", Bean::new(Template(2))).unwrap();
         beans
@@ -286,8 +324,11 @@ mod tests {
     #[test]
     fn lookup_errors_list_available_beans() {
         let beans = beans();
-        let text =
-            |error: BeanError| error.to_string().replace("corriere_container::beans::registry::tests::", "");
+        let text = |error: BeanError| {
+            error
+                .to_string()
+                .replace("corriere_container::beans::registry::tests::", "")
+        };
         assert_eq!(
             text(beans.get::<u64>().unwrap_err()),
             "no bean of type `u64`; available: `mailer: Mailer`, `orders: Template`, `emails: Template`"
@@ -324,7 +365,12 @@ mod tests {
         let dropped = Arc::new(Mutex::new(Vec::new()));
         let mut beans = Beans::new();
         for number in 1..=3 {
-            beans.add(number.to_string(), Bean::new(DropRecorder(number, dropped.clone()))).unwrap();
+            beans
+                .add(
+                    number.to_string(),
+                    Bean::new(DropRecorder(number, dropped.clone())),
+                )
+                .unwrap();
         }
         drop(beans);
         assert_eq!(*dropped.lock().unwrap(), [3, 2, 1]);

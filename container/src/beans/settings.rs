@@ -27,7 +27,9 @@ impl BeanSettings {
             }
             BeanBuildError::UnknownSetting { path, .. } => self.0.key_location(path),
             BeanBuildError::NoSettings { key } => self.0.key_location(std::slice::from_ref(key)),
-            BeanBuildError::Constructor(_) | BeanBuildError::Panic(_) | BeanBuildError::Bean(_) => None,
+            BeanBuildError::Constructor(_) | BeanBuildError::Panic(_) | BeanBuildError::Bean(_) => {
+                None
+            }
         }
     }
 
@@ -46,11 +48,20 @@ impl BeanSettings {
         };
 
         Err(match error {
-            BeanBuildError::MissingSetting { path, field, reason } => {
+            BeanBuildError::MissingSetting {
+                path,
+                field,
+                reason,
+            } => {
                 let nearest = nearest(field, self.0.keys_in(&path));
-                let suggestion =
-                    nearest.map(|nearest| format!(" (found similar key `{nearest}`)")).unwrap_or_default();
-                BeanBuildError::MissingSetting { path, field, reason: reason + &suggestion }
+                let suggestion = nearest
+                    .map(|nearest| format!(" (found similar key `{nearest}`)"))
+                    .unwrap_or_default();
+                BeanBuildError::MissingSetting {
+                    path,
+                    field,
+                    reason: reason + &suggestion,
+                }
             }
             other => other,
         })
@@ -61,6 +72,8 @@ impl BeanSettings {
     /// # Errors
     /// Returns [`BeanBuildError::NoSettings`] if any setting is present.
     pub fn ensure_empty(self) -> Result<(), BeanBuildError> {
-        self.0.keys().next().map_or(Ok(()), |key| Err(BeanBuildError::NoSettings { key: key.clone() }))
+        self.0.keys().next().map_or(Ok(()), |key| {
+            Err(BeanBuildError::NoSettings { key: key.clone() })
+        })
     }
 }

@@ -43,16 +43,26 @@ impl SettingsError {
         match &mut self.cause {
             Reason::Value { found, .. } if self.path.is_empty() => *found = replacement,
             Reason::Custom(_) => {
-                let expected = "a valid value (details hidden because they may contain a secret)".to_owned();
-                self.cause = Reason::Value { found: replacement, expected };
+                let expected =
+                    "a valid value (details hidden because they may contain a secret)".to_owned();
+                self.cause = Reason::Value {
+                    found: replacement,
+                    expected,
+                };
             }
-            Reason::Value { .. } | Reason::Duplicate(_) | Reason::Missing(_) | Reason::Unknown(..) => {}
+            Reason::Value { .. }
+            | Reason::Duplicate(_)
+            | Reason::Missing(_)
+            | Reason::Unknown(..) => {}
         }
         self
     }
 
     fn new(cause: Reason) -> Self {
-        Self { path: Vec::new(), cause }
+        Self {
+            path: Vec::new(),
+            cause,
+        }
     }
 }
 
@@ -65,7 +75,9 @@ impl fmt::Display for SettingsError {
             (Reason::Value { found, expected }, Some(key)) => {
                 write!(f, "{key} is {found}; expected {expected}")
             }
-            (Reason::Value { found, expected }, None) => write!(f, "value is {found}; expected {expected}"),
+            (Reason::Value { found, expected }, None) => {
+                write!(f, "value is {found}; expected {expected}")
+            }
             (Reason::Missing(field), Some(key)) => write!(f, "{key}: missing key `{field}`"),
             (Reason::Missing(field), None) => write!(f, "missing key `{field}`"),
             (Reason::Unknown(field, known), key) => {
@@ -79,7 +91,9 @@ impl fmt::Display for SettingsError {
                     None => write!(f, "expected {}", one_of(known)),
                 }
             }
-            (Reason::Duplicate(text) | Reason::Custom(text), Some(key)) => write!(f, "{key}: {text}"),
+            (Reason::Duplicate(text) | Reason::Custom(text), Some(key)) => {
+                write!(f, "{key}: {text}")
+            }
             (Reason::Duplicate(text) | Reason::Custom(text), None) => f.write_str(text),
         }
     }
@@ -97,7 +111,11 @@ impl From<SettingsError> for BeanBuildError {
                 path.push(field);
                 Self::UnknownSetting { path, reason }
             }
-            Reason::Missing(field) => Self::MissingSetting { path, field, reason },
+            Reason::Missing(field) => Self::MissingSetting {
+                path,
+                field,
+                reason,
+            },
             Reason::Value { .. } | Reason::Duplicate(_) | Reason::Custom(_) => {
                 Self::Settings { path, reason }
             }
@@ -119,11 +137,17 @@ impl Error for SettingsError {
 
     fn invalid_value(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
         let found = format!("{} with an invalid value", describe_found(found));
-        Self::new(Reason::Value { found, expected: describe_expected(expected) })
+        Self::new(Reason::Value {
+            found,
+            expected: describe_expected(expected),
+        })
     }
 
     fn invalid_length(length: usize, expected: &dyn Expected) -> Self {
-        Self::new(Reason::Value { found: format!("of length {length}"), expected: expected.to_string() })
+        Self::new(Reason::Value {
+            found: format!("of length {length}"),
+            expected: expected.to_string(),
+        })
     }
 
     fn unknown_variant(variant: &str, expected: &'static [&'static str]) -> Self {
@@ -152,7 +176,9 @@ impl Error for SettingsError {
 fn describe_expected(expected: &dyn Expected) -> String {
     let expected = expected.to_string();
     match expected.as_str() {
-        "u8" | "u16" | "u32" | "u64" | "u128" | "usize" => format!("a non-negative integer ({expected})"),
+        "u8" | "u16" | "u32" | "u64" | "u128" | "usize" => {
+            format!("a non-negative integer ({expected})")
+        }
         "i8" | "i16" | "i32" | "i64" | "i128" | "isize" => format!("an integer ({expected})"),
         "f32" | "f64" => format!("a number ({expected})"),
         "a string" => "a string".to_owned(),
@@ -166,7 +192,11 @@ fn describe_expected(expected: &dyn Expected) -> String {
 fn one_of(names: &[&str]) -> String {
     match names {
         [] => "none".to_owned(),
-        names => names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(" or "),
+        names => names
+            .iter()
+            .map(|name| format!("`{name}`"))
+            .collect::<Vec<_>>()
+            .join(" or "),
     }
 }
 

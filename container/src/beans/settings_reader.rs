@@ -5,7 +5,8 @@
 use config::{Map, Value, ValueKind};
 use serde::de::value::{MapAccessDeserializer, SeqDeserializer, StringDeserializer};
 use serde::de::{
-    DeserializeSeed, Deserializer, Error as _, Expected, IntoDeserializer, MapAccess, Unexpected, Visitor,
+    DeserializeSeed, Deserializer, Error as _, Expected, IntoDeserializer, MapAccess, Unexpected,
+    Visitor,
 };
 use serde::forward_to_deserialize_any;
 
@@ -22,7 +23,10 @@ impl SettingsReader {
 
     /// Passes the value to `read`. If `read` fails and the value came from an environment variable, redacts
     /// the value in the error.
-    fn read<T>(self, read: impl FnOnce(Value) -> Result<T, SettingsError>) -> Result<T, SettingsError> {
+    fn read<T>(
+        self,
+        read: impl FnOnce(Value) -> Result<T, SettingsError>,
+    ) -> Result<T, SettingsError> {
         let hidden = external_redaction(&self.0);
         read(self.0).map_err(|error| match hidden {
             Some(hidden) => error.redact(hidden),
@@ -158,10 +162,12 @@ impl<'de> Deserializer<'de> for SettingsReader {
         visitor: V,
     ) -> Result<V::Value, SettingsError> {
         let hidden = external_redaction(&self.0);
-        visitor.visit_newtype_struct(self).map_err(|error| match hidden {
-            Some(hidden) => error.redact(hidden),
-            None => error,
-        })
+        visitor
+            .visit_newtype_struct(self)
+            .map_err(|error| match hidden {
+                Some(hidden) => error.redact(hidden),
+                None => error,
+            })
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -174,9 +180,8 @@ impl<'de> Deserializer<'de> for SettingsReader {
             ValueKind::String(text) => {
                 StringDeserializer::new(text).deserialize_enum(name, variants, visitor)
             }
-            ValueKind::Table(table) => {
-                MapAccessDeserializer::new(TableReader::new(table)).deserialize_enum(name, variants, visitor)
-            }
+            ValueKind::Table(table) => MapAccessDeserializer::new(TableReader::new(table))
+                .deserialize_enum(name, variants, visitor),
             _ => Err(SettingsError::invalid_type(unexpected(&value), &visitor)),
         })
     }
@@ -185,12 +190,14 @@ impl<'de> Deserializer<'de> for SettingsReader {
         // Environment variables and placeholders yield strings. Parse them with the same list syntax as
         // built-in keys.
         self.read(|value| match &value.kind {
-            ValueKind::String(text) if external_redaction(&value).is_some() => match parse_list(text) {
-                Some(items) => visitor.visit_seq(SeqDeserializer::new(
-                    items.into_iter().map(|item| Self(Value::new(None, item))),
-                )),
-                None => Err(SettingsError::invalid_type(unexpected(&value), &visitor)),
-            },
+            ValueKind::String(text) if external_redaction(&value).is_some() => {
+                match parse_list(text) {
+                    Some(items) => visitor.visit_seq(SeqDeserializer::new(
+                        items.into_iter().map(|item| Self(Value::new(None, item))),
+                    )),
+                    None => Err(SettingsError::invalid_type(unexpected(&value), &visitor)),
+                }
+            }
             _ => Self(value).deserialize_any(visitor),
         })
     }
@@ -201,8 +208,8 @@ impl<'de> Deserializer<'de> for SettingsReader {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, SettingsError> {
-        let unread =
-            as_table(&self.0).and_then(|table| table.keys().find(|key| !fields.contains(&key.as_str())));
+        let unread = as_table(&self.0)
+            .and_then(|table| table.keys().find(|key| !fields.contains(&key.as_str())));
         if let Some(key) = unread {
             return Err(SettingsError::unknown_field(key, fields));
         }
@@ -210,8 +217,9 @@ impl<'de> Deserializer<'de> for SettingsReader {
         // Serde reads `std::time::Duration` as this struct.
         let is_duration = name == "Duration" && fields == ["secs", "nanos"];
         if let ValueKind::Table(_) = self.0.kind {
-            return self
-                .read(|value| visitor.visit_map(TableReader::new(value.into_table().unwrap_or_default())));
+            return self.read(|value| {
+                visitor.visit_map(TableReader::new(value.into_table().unwrap_or_default()))
+            });
         }
         if !is_duration {
             return self.deserialize_any(visitor);
@@ -275,25 +283,37 @@ struct TableReader {
 
 impl TableReader {
     fn new(table: Map<String, Value>) -> Self {
-        Self { entries: table.into_iter(), next: None }
+        Self {
+            entries: table.into_iter(),
+            next: None,
+        }
     }
 }
 
 impl<'de> MapAccess<'de> for TableReader {
     type Error = SettingsError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, SettingsError> {
-        let Some((key, value)) = self.entries.next() else { return Ok(None) };
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, SettingsError> {
+        let Some((key, value)) = self.entries.next() else {
+            return Ok(None);
+        };
         let read = seed.deserialize(StringDeserializer::new(key.clone()))?;
         self.next = Some((key, value));
         Ok(Some(read))
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, SettingsError> {
+    fn next_value_seed<V: DeserializeSeed<'de>>(
+        &mut self,
+        seed: V,
+    ) -> Result<V::Value, SettingsError> {
         let Some((key, value)) = self.next.take() else {
             return Err(SettingsError::custom("value requested before its key"));
         };
-        seed.deserialize(SettingsReader(value)).map_err(|error| error.at(key))
+        seed.deserialize(SettingsReader(value))
+            .map_err(|error| error.at(key))
     }
 }
 
@@ -311,8 +331,17 @@ mod tests {
 
     fn read<T: for<'de> Deserialize<'de>>(toml: &str) -> Result<T, String> {
         let document =
-            Document::from_text("config.toml", &format!("[beans.it]\ntype = 'any'\n{toml}")).unwrap();
-        let settings = document.read(&[]).unwrap().beans.values().next().unwrap().settings.to_value();
+            Document::from_text("config.toml", &format!("[beans.it]\ntype = 'any'\n{toml}"))
+                .unwrap();
+        let settings = document
+            .read(&[])
+            .unwrap()
+            .beans
+            .values()
+            .next()
+            .unwrap()
+            .settings
+            .to_value();
         T::deserialize(SettingsReader(settings)).map_err(|error| error.to_string())
     }
 
@@ -334,17 +363,30 @@ mod tests {
     #[test]
     fn map_takes_any_key_except_those_that_say_where_the_queues_are() {
         type Settings = HashMap<String, IgnoredAny>;
-        assert_eq!(read::<Settings>("broker.host = 'mqtt'\ntemplates.welcome = 'Hello'").unwrap().len(), 2);
-        let error = read::<Settings>("connection_factories.default.url = 'nats://host'").unwrap_err();
-        assert!(error.contains("write its keys under `[connection_factories.NAME]`"), "{error}");
+        assert_eq!(
+            read::<Settings>("broker.host = 'mqtt'\ntemplates.welcome = 'Hello'")
+                .unwrap()
+                .len(),
+            2
+        );
+        let error =
+            read::<Settings>("connection_factories.default.url = 'nats://host'").unwrap_err();
+        assert!(
+            error.contains("write its keys under `[connection_factories.NAME]`"),
+            "{error}"
+        );
     }
 
     #[test]
     fn duration_is_read_from_text_with_a_unit() {
-        let read = |text: &str| Option::<Duration>::deserialize(SettingsReader(Value::new(None, text)));
+        let read =
+            |text: &str| Option::<Duration>::deserialize(SettingsReader(Value::new(None, text)));
         assert_eq!(read("20s").unwrap(), Some(Duration::from_secs(20)));
         assert_eq!(read("1500ms").unwrap(), Some(Duration::from_millis(1500)));
         let error = read("15").unwrap_err().to_string();
-        assert!(error.contains("expected a duration with a unit") && !error.contains("15"), "{error}");
+        assert!(
+            error.contains("expected a duration with a unit") && !error.contains("15"),
+            "{error}"
+        );
     }
 }

@@ -73,7 +73,9 @@ pub enum WiringError {
         known: Vec<String>,
     },
     /// A bean with the requested name exists but does not have the required type.
-    #[error("{owner}: {injection_point} refers to bean `{name}` of type `{found}`, expected `{expected}`")]
+    #[error(
+        "{owner}: {injection_point} refers to bean `{name}` of type `{found}`, expected `{expected}`"
+    )]
     TypeMismatch {
         /// The component that declares the dependency.
         owner: BeanOwner,
@@ -102,17 +104,40 @@ impl WiringError {
         let locations: Vec<_> = match self {
             Self::Cycle { path } | Self::Missing { path, .. } => path
                 .iter()
-                .filter_map(|step| step.injection_point.location().or_else(|| step.owner.location()))
+                .filter_map(|step| {
+                    step.injection_point
+                        .location()
+                        .or_else(|| step.owner.location())
+                })
                 .collect(),
-            Self::Ambiguous { owner, injection_point, .. }
-            | Self::NoSuchName { owner, injection_point, .. }
-            | Self::TypeMismatch { owner, injection_point, .. } => {
-                injection_point.location().or_else(|| owner.location()).into_iter().collect()
+            Self::Ambiguous {
+                owner,
+                injection_point,
+                ..
             }
-            Self::DuplicateName { owners, .. } => owners.iter().filter_map(BeanOwner::location).collect(),
+            | Self::NoSuchName {
+                owner,
+                injection_point,
+                ..
+            }
+            | Self::TypeMismatch {
+                owner,
+                injection_point,
+                ..
+            } => injection_point
+                .location()
+                .or_else(|| owner.location())
+                .into_iter()
+                .collect(),
+            Self::DuplicateName { owners, .. } => {
+                owners.iter().filter_map(BeanOwner::location).collect()
+            }
         };
 
-        locations.into_iter().map(|location| location.excerpt().to_string()).collect()
+        locations
+            .into_iter()
+            .map(|location| location.excerpt().to_string())
+            .collect()
     }
 }
 
@@ -202,7 +227,9 @@ impl InjectionPoint {
 impl fmt::Display for InjectionPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Argument { name: Some(name), .. } => write!(f, "argument `{name}`"),
+            Self::Argument {
+                name: Some(name), ..
+            } => write!(f, "argument `{name}`"),
             Self::Argument { name: None, number } => write!(f, "argument {number}"),
             Self::Key { name, location } => match location.origin() {
                 Origin::Code => write!(f, "key `{name}`"),
@@ -224,18 +251,33 @@ pub struct WiringStep {
 
 fn cycle(path: &[WiringStep]) -> String {
     let following = path.iter().skip(1).chain(path.first());
-    let steps = path.iter().zip(following).enumerate().map(|(index, (step, next))| {
-        let subject = if index == 0 { format!("{} needs", step.owner) } else { ", which needs".to_owned() };
-        format!("{subject} {} for {}", next.owner, step.injection_point)
-    });
+    let steps = path
+        .iter()
+        .zip(following)
+        .enumerate()
+        .map(|(index, (step, next))| {
+            let subject = if index == 0 {
+                format!("{} needs", step.owner)
+            } else {
+                ", which needs".to_owned()
+            };
+            format!("{subject} {} for {}", next.owner, step.injection_point)
+        });
     steps.collect()
 }
 
 fn missing(path: &[WiringStep], type_name: &str) -> String {
     let following = path.iter().skip(1).map(|step| step.owner.to_string());
-    let steps = path.iter().zip(following.chain([format!("a bean of type `{type_name}`")])).enumerate();
+    let steps = path
+        .iter()
+        .zip(following.chain([format!("a bean of type `{type_name}`")]))
+        .enumerate();
     let steps = steps.map(|(index, (step, next))| {
-        let subject = if index == 0 { format!("{} needs", step.owner) } else { ", which needs".to_owned() };
+        let subject = if index == 0 {
+            format!("{} needs", step.owner)
+        } else {
+            ", which needs".to_owned()
+        };
         format!("{subject} {next} for {}", step.injection_point)
     });
     steps.collect()
@@ -268,12 +310,17 @@ fn remedy(type_name: &str, bean_types: &[&str], wrapped: Option<&str>) -> String
         return "register one with `.bean(value)`, or add `#[corriere::bean(type = \"…\")]` to its constructor"
             .to_owned();
     }
-    let types: Vec<_> = bean_types.iter().map(|name| format!("`type = \"{name}\"`")).collect();
+    let types: Vec<_> = bean_types
+        .iter()
+        .map(|name| format!("`type = \"{name}\"`"))
+        .collect();
     format!("add `[beans.NAME]` with {}", types.join(" or "))
 }
 
 fn rename(owners: &[BeanOwner]) -> &'static str {
-    let named_after_type = owners.iter().any(|owner| matches!(owner, BeanOwner::NamedAfterType { .. }));
+    let named_after_type = owners
+        .iter()
+        .any(|owner| matches!(owner, BeanOwner::NamedAfterType { .. }));
     if named_after_type {
         "rename one of them (in code, use `.named_bean(\"…\", value)`)"
     } else {
@@ -282,9 +329,17 @@ fn rename(owners: &[BeanOwner]) -> &'static str {
 }
 
 fn listed(owners: &[BeanOwner]) -> String {
-    owners.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
+    owners
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(" and ")
 }
 
 fn quoted(names: &[String]) -> String {
-    names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+    names
+        .iter()
+        .map(|name| format!("`{name}`"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

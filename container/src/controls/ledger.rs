@@ -27,19 +27,28 @@ pub(super) struct Account {
 impl Ledger {
     /// Returns the number of permits that are still unassigned.
     pub(super) fn free(&self, limit: u32) -> u32 {
-        self.accounts.values().fold(limit, |free, account| free.saturating_sub(account.held))
+        self.accounts
+            .values()
+            .fold(limit, |free, account| free.saturating_sub(account.held))
     }
 
     /// Returns the number of permits that `instance` is entitled to. The caller must have removed that instance's own account from the ledger.
     pub(super) fn share(&self, instance: &str, wanted: u32, limit: u32, now: Duration) -> u32 {
-        let others = self.accounts.iter().map(|(id, account)| (id.as_str(), account.wanted));
+        let others = self
+            .accounts
+            .iter()
+            .map(|(id, account)| (id.as_str(), account.wanted));
         let mut claims: Vec<_> = others.chain([(instance, wanted)]).collect();
         claims.sort_unstable();
         let first = (now.as_secs() / ROTATION_SECONDS) as usize % claims.len();
         claims.rotate_left(first);
         // Each round gives one permit to every instance that wants another.
-        let rounds = (0..wanted).flat_map(|round| claims.iter().filter(move |(_, wanted)| *wanted > round));
-        rounds.take(limit as usize).filter(|(id, _)| *id == instance).count() as u32
+        let rounds =
+            (0..wanted).flat_map(|round| claims.iter().filter(move |(_, wanted)| *wanted > round));
+        rounds
+            .take(limit as usize)
+            .filter(|(id, _)| *id == instance)
+            .count() as u32
     }
 }
 
@@ -51,9 +60,14 @@ mod tests {
 
     fn share(demands: &[u32], own: usize, limit: u32, rotation: usize) -> u32 {
         let account = |wanted| Account { held: 0, wanted };
-        let others = demands.iter().enumerate().filter(|(index, _)| *index != own);
+        let others = demands
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| *index != own);
         let ledger = Ledger {
-            accounts: others.map(|(index, wanted)| (index.to_string(), account(*wanted))).collect(),
+            accounts: others
+                .map(|(index, wanted)| (index.to_string(), account(*wanted)))
+                .collect(),
         };
         ledger.share(
             &own.to_string(),

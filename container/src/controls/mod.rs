@@ -31,7 +31,10 @@ pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 ///
 /// The crate's name identifies the service. A program's name would not, because a service can have a separate program for each of its roles.
 pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
-    listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
+    listener
+        .module
+        .split_once("::")
+        .map_or(listener.module, |(name, _)| name)
 }
 
 /// The limits that apply to one listener across all instances of the service, and the key under which its limits and its pause are stored.
@@ -79,18 +82,31 @@ impl Admission {
 }
 
 impl Controls {
-    pub(crate) fn new(store: &Arc<dyn ServiceStore>, key: String, options: &ListenerOptions) -> Self {
-        let permits =
-            options.shared_concurrency.map(|limit| Permits::start(Arc::clone(store), key.clone(), limit));
+    pub(crate) fn new(
+        store: &Arc<dyn ServiceStore>,
+        key: String,
+        options: &ListenerOptions,
+    ) -> Self {
+        let permits = options
+            .shared_concurrency
+            .map(|limit| Permits::start(Arc::clone(store), key.clone(), limit));
         let rate = options.rate_limit.filter(|limit| limit.shared);
-        let rate = rate
-            .map(|limit| SharedRate::new(Arc::clone(store), key.clone(), limit.per / limit.messages.max(1)));
+        let rate = rate.map(|limit| {
+            SharedRate::new(
+                Arc::clone(store),
+                key.clone(),
+                limit.per / limit.messages.max(1),
+            )
+        });
 
         Self {
             key,
             permits,
             rate,
-            latest_admission: Mutex::new(LatestAdmission { admitted_at: Instant::now(), is_slow: false }),
+            latest_admission: Mutex::new(LatestAdmission {
+                admitted_at: Instant::now(),
+                is_slow: false,
+            }),
         }
     }
 
@@ -104,7 +120,10 @@ impl Controls {
     pub(crate) async fn admit(&self, messages: u32) -> Admission {
         let asked_at = Instant::now();
         loop {
-            let mut admission = Admission { permit: None, slots: None };
+            let mut admission = Admission {
+                permit: None,
+                slots: None,
+            };
             if let Some(permits) = &self.permits {
                 admission.permit = Some(permits.acquire().await);
             }
@@ -115,7 +134,10 @@ impl Controls {
 
             if admission.is_valid() {
                 let is_slow = self.is_stalled(asked_at);
-                *self.latest_admission.lock() = LatestAdmission { admitted_at: Instant::now(), is_slow };
+                *self.latest_admission.lock() = LatestAdmission {
+                    admitted_at: Instant::now(),
+                    is_slow,
+                };
                 return admission;
             }
             admission.give_back();
@@ -124,7 +146,12 @@ impl Controls {
 
     /// Returns whether a worker has waited for [`SLOW_ADMISSION`] without any worker being admitted. `asked_at` is the time at which the worker began to wait.
     pub(crate) fn is_stalled(&self, asked_at: Instant) -> bool {
-        self.latest_admission.lock().admitted_at.max(asked_at).elapsed() >= SLOW_ADMISSION
+        self.latest_admission
+            .lock()
+            .admitted_at
+            .max(asked_at)
+            .elapsed()
+            >= SLOW_ADMISSION
     }
 
     /// Returns whether the limits are slow, which means that the most recently admitted worker had stalled (see `is_stalled`).

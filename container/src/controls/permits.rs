@@ -61,7 +61,9 @@ pub(crate) struct Permit {
 impl Permit {
     /// Returns whether a handler may still start with this permit.
     pub(super) fn is_valid(&self) -> bool {
-        self.lease.as_ref().is_some_and(|lease| !lease.is_in_doubt())
+        self.lease
+            .as_ref()
+            .is_some_and(|lease| !lease.is_in_doubt())
     }
 
     /// Waits until the permit can no longer be relied on, because another instance may have taken it. Cancel safe.
@@ -84,8 +86,13 @@ impl Drop for Permit {
 impl Permits {
     pub(super) fn start(store: Arc<dyn ServiceStore>, key: String, limit: u32) -> Self {
         let local = Arc::<Local>::default();
-        let updater =
-            LedgerUpdater { store, key, limit, local: Arc::clone(&local), next_closing: Instant::now() };
+        let updater = LedgerUpdater {
+            store,
+            key,
+            limit,
+            local: Arc::clone(&local),
+            next_closing: Instant::now(),
+        };
         Self {
             local,
             queue: tokio::sync::Mutex::default(),
@@ -99,7 +106,10 @@ impl Permits {
             let mut state = self.local.state.lock();
             state.wanted += 1;
             state.peak = state.peak.max(state.wanted);
-            Permit { local: Arc::clone(&self.local), lease: None }
+            Permit {
+                local: Arc::clone(&self.local),
+                lease: None,
+            }
         };
         self.local.demanded.notify_one();
 
@@ -109,7 +119,10 @@ impl Permits {
             {
                 let mut state = self.local.state.lock();
                 if state.running < state.allowed
-                    && state.lease.as_ref().is_some_and(|lease| !lease.is_in_doubt())
+                    && state
+                        .lease
+                        .as_ref()
+                        .is_some_and(|lease| !lease.is_in_doubt())
                 {
                     state.running += 1;
                     permit.lease.clone_from(&state.lease);
@@ -152,7 +165,10 @@ impl LedgerUpdater {
             let (wanted, has_account) = {
                 let state = &mut *self.local.state.lock();
                 state.has_account |= state.peak > 0;
-                (std::mem::replace(&mut state.peak, state.wanted), state.has_account)
+                (
+                    std::mem::replace(&mut state.peak, state.wanted),
+                    state.has_account,
+                )
             };
             if !has_account {
                 self.local.demanded.notified().await;
@@ -172,13 +188,16 @@ impl LedgerUpdater {
         let lease = self.lease().await?;
         loop {
             let reading = self.store.read(EntryKind::Permits, &self.key).await?;
-            let mut ledger: Ledger =
-                reading.content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
+            let mut ledger: Ledger = reading
+                .content
+                .and_then(|it| serde_json::from_str(&it).ok())
+                .unwrap_or_default();
             let previous = ledger.accounts.remove(lease.id());
             let has_closed = self.close_ended_accounts(&mut ledger).await?;
 
-            let allowed =
-                ledger.share(lease.id(), wanted, self.limit, reading.now).min(ledger.free(self.limit));
+            let allowed = ledger
+                .share(lease.id(), wanted, self.limit, reading.now)
+                .min(ledger.free(self.limit));
             let held = {
                 let mut state = self.local.state.lock();
                 state.allowed = state.allowed.min(allowed);
@@ -192,7 +211,11 @@ impl LedgerUpdater {
 
             let is_current = previous == account && !has_closed;
             let content = serde_json::to_string(&ledger)?;
-            if is_current || self.store.swap(EntryKind::Permits, &self.key, reading.version, &content).await?
+            if is_current
+                || self
+                    .store
+                    .swap(EntryKind::Permits, &self.key, reading.version, &content)
+                    .await?
             {
                 let mut state = self.local.state.lock();
                 state.allowed = allowed;

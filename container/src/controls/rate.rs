@@ -73,8 +73,12 @@ struct Reservation {
 impl Reservation {
     /// Returns the start time of the first slot after this reservation. If the limit has changed, the new limit applies at once, whether it is higher or lower.
     fn end(&self, interval: Duration) -> Duration {
-        let Some(gaps) = self.count.checked_sub(1) else { return self.start };
-        let last = self.start.saturating_add(self.interval.min(interval).saturating_mul(gaps));
+        let Some(gaps) = self.count.checked_sub(1) else {
+            return self.start;
+        };
+        let last = self
+            .start
+            .saturating_add(self.interval.min(interval).saturating_mul(gaps));
         last.saturating_add(interval)
     }
 }
@@ -88,9 +92,21 @@ pub(super) struct SlotGrant {
 
 impl SharedRate {
     pub(super) fn new(store: Arc<dyn ServiceStore>, key: String, interval: Duration) -> Self {
-        let client = ScheduleClient { store, key, id: ConnectionId::unique().to_string(), interval };
-        let own = Slots { next: Instant::now(), count: 0, reservation: Reservation::default() };
-        Self { client: Arc::new(client), own: Arc::new(Mutex::new(own)) }
+        let client = ScheduleClient {
+            store,
+            key,
+            id: ConnectionId::unique().to_string(),
+            interval,
+        };
+        let own = Slots {
+            next: Instant::now(),
+            count: 0,
+            reservation: Reservation::default(),
+        };
+        Self {
+            client: Arc::new(client),
+            own: Arc::new(Mutex::new(own)),
+        }
     }
 
     /// Waits until the slot for the first of `messages` messages begins. Cancel safe.
@@ -108,7 +124,10 @@ impl SharedRate {
         }
 
         sleep_until(own.next).await;
-        SlotGrant { client: Arc::clone(&self.client), own }
+        SlotGrant {
+            client: Arc::clone(&self.client),
+            own,
+        }
     }
 
     /// Returns whether a worker waits for a slot.
@@ -140,7 +159,8 @@ impl SlotGrant {
 
 impl ScheduleClient {
     async fn reserve(&self, messages: u32) -> Result<Slots> {
-        let calls = RESERVATION_LENGTH.div_duration_f64(self.interval.saturating_mul(messages)) as u32;
+        let calls =
+            RESERVATION_LENGTH.div_duration_f64(self.interval.saturating_mul(messages)) as u32;
         let count = messages.saturating_mul(calls.max(1));
 
         loop {
@@ -158,14 +178,32 @@ impl ScheduleClient {
             let first_may_reserve_at = free_from.saturating_sub(MAX_RESERVE_AHEAD);
 
             if now >= first_may_reserve_at.saturating_add(HEAD_START * ahead as u32) {
-                let start = if now.saturating_sub(free_from) > CATCH_UP { now } else { free_from };
-                schedule.latest = Reservation { start, count, interval: self.interval };
-                schedule.line.drain(..place.map_or(ahead, |place| place + 1));
+                let start = if now.saturating_sub(free_from) > CATCH_UP {
+                    now
+                } else {
+                    free_from
+                };
+                schedule.latest = Reservation {
+                    start,
+                    count,
+                    interval: self.interval,
+                };
+                schedule
+                    .line
+                    .drain(..place.map_or(ahead, |place| place + 1));
                 if self.write(reading.version, &schedule).await? {
-                    let next = if start > now { read_at + (start - now) } else { read_at - (now - start) };
+                    let next = if start > now {
+                        read_at + (start - now)
+                    } else {
+                        read_at - (now - start)
+                    };
                     // If the store answered slowly, the reserved slots may already be in the past. Move them forward, or a slow store would make every reservation expire unused.
                     let next = next.max(Instant::now() - CATCH_UP);
-                    return Ok(Slots { next, count, reservation: schedule.latest });
+                    return Ok(Slots {
+                        next,
+                        count,
+                        reservation: schedule.latest,
+                    });
                 }
             } else if place.is_none() {
                 schedule.line.push(self.id.clone());
@@ -196,12 +234,21 @@ impl ScheduleClient {
     }
 
     async fn write(&self, version: i64, schedule: &Schedule) -> Result<bool> {
-        self.store.swap(EntryKind::Rate, &self.key, version, &serde_json::to_string(schedule)?).await
+        self.store
+            .swap(
+                EntryKind::Rate,
+                &self.key,
+                version,
+                &serde_json::to_string(schedule)?,
+            )
+            .await
     }
 }
 
 impl Schedule {
     fn parse(content: Option<String>) -> Self {
-        content.and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default()
+        content
+            .and_then(|it| serde_json::from_str(&it).ok())
+            .unwrap_or_default()
     }
 }

@@ -68,8 +68,13 @@ pub trait ServiceStore: Leases {
     async fn read(&self, kind: EntryKind, name: &str) -> Result<Reading>;
 
     /// Writes an entry. If `lifetime` is given, the entry expires after that time.
-    async fn put(&self, kind: EntryKind, name: &str, content: &str, lifetime: Option<Duration>)
-    -> Result<()>;
+    async fn put(
+        &self,
+        kind: EntryKind,
+        name: &str,
+        content: &str,
+        lifetime: Option<Duration>,
+    ) -> Result<()>;
 
     /// Writes an entry only if it still has `version` (compare and swap). Returns whether the entry was written.
     ///

@@ -10,7 +10,9 @@ use anyhow::Result;
 use async_trait::async_trait;
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
-use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, SendOptions, Session, Timestamp};
+use corriere_core::{
+    AcknowledgeMode, ConnectionFactory, Destination, SendOptions, Session, Timestamp,
+};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -72,10 +74,16 @@ impl BrokerStore {
     }
 
     async fn open(&self) -> Result<(Session, Destination)> {
-        let state_queue = Destination::queue(&format!("{PROGRESS_QUEUE_PREFIX}{}", self.queue.name()))?;
+        let state_queue =
+            Destination::queue(&format!("{PROGRESS_QUEUE_PREFIX}{}", self.queue.name()))?;
         let connection = self.factory.create_connection().await?;
         connection.start()?;
-        Ok((connection.create_session(AcknowledgeMode::Transacted).await?, state_queue))
+        Ok((
+            connection
+                .create_session(AcknowledgeMode::Transacted)
+                .await?,
+            state_queue,
+        ))
     }
 
     async fn read(&self) -> Result<Option<Timestamp>> {
@@ -134,7 +142,10 @@ impl JobStore for BrokerStore {
 
         let mut progress = self.progress.lock();
         progress.claimed = *stored.get_or_insert(now);
-        Ok(Progress { is_running: self.runs.available_permits() == 0, ..*progress })
+        Ok(Progress {
+            is_running: self.runs.available_permits() == 0,
+            ..*progress
+        })
     }
 
     async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()> {
@@ -148,7 +159,9 @@ impl JobStore for BrokerStore {
     }
 
     async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>> {
-        let Ok(permit) = Arc::clone(&self.runs).try_acquire_owned() else { return Ok(None) };
+        let Ok(permit) = Arc::clone(&self.runs).try_acquire_owned() else {
+            return Ok(None);
+        };
         Ok(Some(Arc::new(LocalLease(Mutex::new(Some(permit))))))
     }
 

@@ -132,7 +132,11 @@ impl Job {
 
     /// Returns the time of the occurrence that follows `progress`, and writes that time to the store if it has changed.
     async fn announce(&self, progress: Progress) -> anyhow::Result<Timestamp> {
-        let next_run = self.settings.recurrence.after(progress.claimed).unwrap_or(Timestamp(u64::MAX));
+        let next_run = self
+            .settings
+            .recurrence
+            .after(progress.claimed)
+            .unwrap_or(Timestamp(u64::MAX));
         if *self.announced.lock() != Some(next_run) {
             self.store.announce(next_run).await?;
             *self.announced.lock() = Some(next_run);
@@ -212,7 +216,12 @@ impl fmt::Display for JobStatus {
         if self.is_failing {
             f.write_str("the latest attempt failed; ")?;
         }
-        write!(f, "last run: {}, next run: {}", describe(self.last_run), describe(self.next_run))
+        write!(
+            f,
+            "last run: {}, next run: {}",
+            describe(self.last_run),
+            describe(self.next_run)
+        )
     }
 }
 

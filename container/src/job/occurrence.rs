@@ -33,7 +33,9 @@ pub struct Occurrence {
 impl FromDelivery for Occurrence {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let message = invocation.message();
-        Ok(Self { time: time_of(message).unwrap_or(message.headers().timestamp) })
+        Ok(Self {
+            time: time_of(message).unwrap_or(message.headers().timestamp),
+        })
     }
 }
 
@@ -41,7 +43,9 @@ impl FromDelivery for Occurrence {
 #[must_use]
 pub fn message_for(time: Timestamp) -> Message {
     let mut message = Message::new(Body::Empty);
-    message.properties_mut_unchecked().set_unchecked(TIME, Value::Long(time.0.cast_signed()));
+    message
+        .properties_mut_unchecked()
+        .set_unchecked(TIME, Value::Long(time.0.cast_signed()));
     message
 }
 

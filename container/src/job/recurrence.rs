@@ -42,7 +42,14 @@ fn with_spring_weekdays(expression: &str) -> String {
         }
     };
 
-    format!("{others} {}", weekdays.split(',').map(rewrite).collect::<Vec<_>>().join(","))
+    format!(
+        "{others} {}",
+        weekdays
+            .split(',')
+            .map(rewrite)
+            .collect::<Vec<_>>()
+            .join(",")
+    )
 }
 
 impl Recurrence {
@@ -53,10 +60,14 @@ impl Recurrence {
         }
 
         // Spring accepts `0/5` for `*/5`.
-        let parser =
-            CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
+        let parser = CronParser::builder()
+            .seconds(Seconds::Optional)
+            .year(Year::Disallowed)
+            .sloppy_ranges(true);
         let parser = parser.dom_and_dow(true).build();
-        let cron = parser.parse(&with_spring_weekdays(expression)).map_err(|error| error.to_string())?;
+        let cron = parser
+            .parse(&with_spring_weekdays(expression))
+            .map_err(|error| error.to_string())?;
 
         let recurrence = Self::Cron(Box::new(cron), zone);
         match recurrence.after(now) {
@@ -74,7 +85,9 @@ impl Recurrence {
             }
             Self::Cron(cron, zone) => {
                 let start = jiff::Timestamp::from_second((time.0 / 1_000).cast_signed()).ok()?;
-                let next = cron.find_next_occurrence(&start.to_zoned_datetime(zone.clone()), false).ok()?;
+                let next = cron
+                    .find_next_occurrence(&start.to_zoned_datetime(zone.clone()), false)
+                    .ok()?;
                 Some(Timestamp(next.timestamp().as_millisecond().unsigned_abs()))
             }
         }
@@ -106,7 +119,12 @@ impl fmt::Display for Recurrence {
                 Err(_) => write!(f, "every {period:?}"),
             },
             Self::Cron(cron, zone) => {
-                write!(f, "{} ({})", cron.as_str(), zone.iana_name().unwrap_or("local time"))
+                write!(
+                    f,
+                    "{} ({})",
+                    cron.as_str(),
+                    zone.iana_name().unwrap_or("local time")
+                )
             }
         }
     }
@@ -117,7 +135,12 @@ mod tests {
     use super::*;
 
     fn at(text: &str) -> Timestamp {
-        Timestamp(text.parse::<jiff::Timestamp>().unwrap().as_millisecond().unsigned_abs())
+        Timestamp(
+            text.parse::<jiff::Timestamp>()
+                .unwrap()
+                .as_millisecond()
+                .unsigned_abs(),
+        )
     }
 
     fn in_rome(expression: &str) -> Recurrence {
@@ -164,7 +187,11 @@ mod tests {
             let recurrence = Recurrence::cron(expression, TimeZone::UTC, time).unwrap();
             for day in days {
                 time = recurrence.after(time).unwrap();
-                assert_eq!(time, at(&format!("2026-{day}T09:00Z")), "{expression}, {day}");
+                assert_eq!(
+                    time,
+                    at(&format!("2026-{day}T09:00Z")),
+                    "{expression}, {day}"
+                );
             }
         }
     }
@@ -172,21 +199,35 @@ mod tests {
     #[test]
     fn hourly_job_runs_in_both_repeated_hours() {
         let runs = claims("0 30 * * * *", "2026-10-25T00:00Z", "2026-10-25T03:00Z");
-        assert_eq!(runs, ["2026-10-25T00:30Z", "2026-10-25T01:30Z", "2026-10-25T02:30Z"].map(at));
+        assert_eq!(
+            runs,
+            [
+                "2026-10-25T00:30Z",
+                "2026-10-25T01:30Z",
+                "2026-10-25T02:30Z"
+            ]
+            .map(at)
+        );
     }
 
     #[test]
     fn next_occurrence_is_never_in_the_past_during_the_repeated_hour() {
         for recurrence in ["30 2 * * *", "*/15 * * * *", "0,30 2 * * *"].map(in_rome) {
             for time in (at("2026-10-24T23:00Z").0..at("2026-10-25T03:00Z").0).step_by(5 * 60_000) {
-                assert!(recurrence.after(Timestamp(time)) > Some(Timestamp(time)), "{time}");
+                assert!(
+                    recurrence.after(Timestamp(time)) > Some(Timestamp(time)),
+                    "{time}"
+                );
             }
         }
     }
 
     #[test]
     fn years_of_missed_occurrences_collapse_into_the_latest() {
-        for recurrence in [in_rome("*/2 * * * * *"), Recurrence::Every(Duration::from_secs(2))] {
+        for recurrence in [
+            in_rome("*/2 * * * * *"),
+            Recurrence::Every(Duration::from_secs(2)),
+        ] {
             let latest = recurrence.latest(at("2020-01-01T00:00Z"), at("2026-06-01T10:00:03.5Z"));
             assert_eq!(latest, Some(at("2026-06-01T10:00:02Z")));
         }

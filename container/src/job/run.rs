@@ -30,7 +30,9 @@ impl Middleware for Job {
             Ok(outcome) => outcome,
             // The handler itself has not failed, so postpone the message instead of using up an attempt.
             Err(error) => Outcome::Failed(ListenerError::new(
-                Disposition::Postpone { delay: Duration::from_secs(1) },
+                Disposition::Postpone {
+                    delay: Duration::from_secs(1),
+                },
                 error,
             )),
         }
@@ -42,7 +44,8 @@ impl Job {
         // A message from an operator has no occurrence time, so it is never skipped on the grounds that another run has done its work.
         let occurrence = time_of(invocation.message()).unwrap_or(NEVER);
         let is_exclusive = !self.settings.allow_overlap;
-        let is_redelivery = invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
+        let is_redelivery =
+            invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
 
         // Check whether the occurrence is already covered before taking the lease. A backlog of covered occurrences can then be skipped without any writes.
         if self.load().await?.covers(occurrence, is_redelivery) && is_exclusive {
@@ -53,7 +56,9 @@ impl Job {
         let mut completed = occurrence;
         if is_exclusive {
             let progress = self.load().await?;
-            if progress.covers(occurrence, is_redelivery) || self.follows_postponed(occurrence, progress) {
+            if progress.covers(occurrence, is_redelivery)
+                || self.follows_postponed(occurrence, progress)
+            {
                 run.succeed(NEVER).await;
                 return Ok(self.skip(occurrence));
             }
@@ -77,11 +82,15 @@ impl Job {
             // The run lasts until the container has committed its work.
             Outcome::Handled { .. } => invocation.on_success(run.succeed(completed)),
             // Release the lease before the process ends, so that the next instance need not wait for it.
-            Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
+            Outcome::Failed(error) if invocation.is_interrupted_by(error) => {
+                run.succeed(NEVER).await
+            }
             // Do not record a postponed occurrence as failed. It comes back without the redelivered flag, and `Progress::covers` treats a failed occurrence without that flag as a dead letter that an operator is retrying.
             Outcome::Failed(error) if let Some(delay) = error.disposition().postponement() => {
                 if is_exclusive {
-                    self.postponed.lock().insert(occurrence, self.clock.steady().saturating_add(delay));
+                    self.postponed
+                        .lock()
+                        .insert(occurrence, self.clock.steady().saturating_add(delay));
                 }
                 run.succeed(NEVER).await;
             }
@@ -98,7 +107,8 @@ impl Job {
         let now = self.clock.steady();
         let mut postponed = self.postponed.lock();
         postponed.retain(|waiting, _| *waiting > progress.completed);
-        postponed.remove(&occurrence).is_some() && postponed.range(..occurrence).any(|(_, due)| now < *due)
+        postponed.remove(&occurrence).is_some()
+            && postponed.range(..occurrence).any(|(_, due)| now < *due)
     }
 
     fn skip(&self, occurrence: Timestamp) -> Outcome {
@@ -109,8 +119,11 @@ impl Job {
 
     /// Begins a run of `occurrence`. Waits for the job's lease first, unless runs may overlap.
     async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<JobRun> {
-        let lease =
-            if self.settings.allow_overlap { None } else { Some(self.wait_for_lease(&shutdown).await?) };
+        let lease = if self.settings.allow_overlap {
+            None
+        } else {
+            Some(self.wait_for_lease(&shutdown).await?)
+        };
 
         let (result, ended) = oneshot::channel();
         let job = self.id;
@@ -131,7 +144,11 @@ impl Job {
             }
         });
 
-        Ok(JobRun { result, task, lease })
+        Ok(JobRun {
+            result,
+            task,
+            lease,
+        })
     }
 
     async fn wait_for_lease(&self, shutdown: &Shutdown) -> Result<Arc<dyn Lease>> {

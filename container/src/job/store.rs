@@ -27,7 +27,11 @@ impl Progress {
     ///
     /// An operator who retries a dead letter expects the job to run. Such a retry is not flagged as a redelivery. An occurrence that may have failed therefore counts as done only if `is_redelivery` is `true`.
     pub(super) fn covers(self, occurrence: Timestamp, is_redelivery: bool) -> bool {
-        let floor = if is_redelivery { Timestamp(0) } else { self.failed };
+        let floor = if is_redelivery {
+            Timestamp(0)
+        } else {
+            self.failed
+        };
         floor < occurrence && occurrence <= self.completed
     }
 }

@@ -23,10 +23,18 @@ use super::{FromDelivery, Invocation, ListenerError};
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let import = ListenerDef::new("import", async |rows: Batch<String>| println!("{} rows", rows.len()));
-///     let app = Application::without_config().add_listener(import.queue("rows").set("batch.size", "50")).start().await?;
+///     let import = ListenerDef::new("import", async |rows: Batch<String>| {
+///         println!("{} rows", rows.len())
+///     });
+///     let app = Application::without_config()
+///         .add_listener(import.queue("rows").set("batch.size", "50"))
+///         .start()
+///         .await?;
 ///
-///     app.template()?.to("rows").convert_and_send_batch(&["a", "b", "c"]).await?;
+///     app.template()?
+///         .to("rows")
+///         .convert_and_send_batch(&["a", "b", "c"])
+///         .await?;
 ///     Ok(())
 /// }
 /// ```
@@ -51,8 +59,13 @@ impl<T: DeserializeOwned + Send> FromDelivery for Batch<T> {
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let deliveries = invocation.deliveries().to_vec();
-        let payloads = deliveries.iter().map(|delivery| decode(invocation, delivery));
-        Ok(Self { payloads: payloads.collect::<Result<_, _>>()?, deliveries })
+        let payloads = deliveries
+            .iter()
+            .map(|delivery| decode(invocation, delivery));
+        Ok(Self {
+            payloads: payloads.collect::<Result<_, _>>()?,
+            deliveries,
+        })
     }
 }
 

@@ -41,7 +41,9 @@ pub async fn call_blocking(
     let thread = invocation.thread();
     let task = spawn_blocking(move || match thread.begin(&slot) {
         Some((call, _running)) => call(),
-        None => Outcome::Failed(ListenerError::redeliver("invocation was cancelled before it started")),
+        None => Outcome::Failed(ListenerError::redeliver(
+            "invocation was cancelled before it started",
+        )),
     });
 
     match task.await {

@@ -156,7 +156,10 @@ impl ListenerDef {
     /// If this definition is a group, `id` becomes a prefix of each member's id.
     #[must_use]
     pub fn with_id(self, id: impl AsRef<str>) -> Self {
-        Self { id: intern(id.as_ref()), ..self }
+        Self {
+            id: intern(id.as_ref()),
+            ..self
+        }
     }
 
     /// Makes the listener consume from a queue.
@@ -184,7 +187,9 @@ impl ListenerDef {
     #[must_use]
     pub fn set(mut self, key: &'static str, value: impl Into<ConfigValue>) -> Self {
         self = self.unset(key);
-        self.settings.to_mut().push((key, Cow::Owned(setting_text(value.into()))));
+        self.settings
+            .to_mut()
+            .push((key, Cow::Owned(setting_text(value.into()))));
         self
     }
 
@@ -205,7 +210,9 @@ impl ListenerDef {
     /// Returns all listeners linked into the program, sorted by module and id.
     #[must_use]
     pub fn all() -> Vec<Self> {
-        let mut all: Vec<Self> = inventory::iter::<ListenerRegistration>().map(|found| found.0()).collect();
+        let mut all: Vec<Self> = inventory::iter::<ListenerRegistration>()
+            .map(|found| found.0())
+            .collect();
         all.sort_by_key(|listener| (listener.module, listener.id));
         all
     }
@@ -213,12 +220,17 @@ impl ListenerDef {
     /// Returns the unparsed value of the setting `key`, or `None` if this definition does not set it.
     #[must_use]
     pub fn setting(&self, key: &str) -> Option<&str> {
-        self.settings.iter().find(|(name, _)| *name == key).map(|(_, value)| &**value)
+        self.settings
+            .iter()
+            .find(|(name, _)| *name == key)
+            .map(|(_, value)| &**value)
     }
 
     /// Returns the types of the beans that are injected into the handler's arguments.
     pub fn bean_requests(&self) -> impl Iterator<Item = BeanRequest> {
-        self.beans.iter().flat_map(|argument| argument.requests.iter().copied())
+        self.beans
+            .iter()
+            .flat_map(|argument| argument.requests.iter().copied())
     }
 }
 
@@ -228,7 +240,9 @@ impl IntoIterator for ListenerDef {
     type IntoIter = std::vec::IntoIter<Self>;
 
     fn into_iter(self) -> Self::IntoIter {
-        let Some(members) = self.members else { return vec![self].into_iter() };
+        let Some(members) = self.members else {
+            return vec![self].into_iter();
+        };
 
         let mut listeners = Vec::new();
         for mut member in members() {
@@ -247,7 +261,11 @@ impl IntoIterator for ListenerDef {
 
 impl From<&ListenerDef> for ListenerDefaults {
     fn from(listener: &ListenerDef) -> Self {
-        Self { id: listener.id, location: listener.location, settings: listener.settings.clone() }
+        Self {
+            id: listener.id,
+            location: listener.location,
+            settings: listener.settings.clone(),
+        }
     }
 }
 
@@ -262,7 +280,10 @@ inventory::collect!(ListenerRegistration);
 fn intern(text: &str) -> &'static str {
     static STRINGS: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     let mut strings = STRINGS.lock();
-    let interned = strings.get(text).copied().unwrap_or_else(|| text.to_owned().leak());
+    let interned = strings
+        .get(text)
+        .copied()
+        .unwrap_or_else(|| text.to_owned().leak());
     strings.insert(interned);
     interned
 }

@@ -45,7 +45,14 @@ macro_rules! payloads {
     )*};
 }
 
-payloads!(T, Option<T>, Payload<T>, Payload<Option<T>>, Batch<T>, Batch<Option<T>>);
+payloads!(
+    T,
+    Option<T>,
+    Payload<T>,
+    Payload<Option<T>>,
+    Batch<T>,
+    Batch<Option<T>>
+);
 #[cfg(feature = "validation")]
 payloads!(super::Valid<T>, super::Valid<Option<T>>);
 
@@ -84,7 +91,9 @@ macro_rules! typed_constant {
 
             /// Checks at compile time that the handler argument `A` is compatible with this destination's
             /// payload type.
-            pub const fn check_received<A: PayloadOf<T, IS_PAYLOAD>, const IS_PAYLOAD: bool>(self) -> Self {
+            pub const fn check_received<A: PayloadOf<T, IS_PAYLOAD>, const IS_PAYLOAD: bool>(
+                self,
+            ) -> Self {
                 self
             }
 
@@ -103,10 +112,21 @@ macro_rules! typed_constant {
     };
 }
 
-typed_constant!(Queue, false, "this constant is a `Queue`; write `queue = …` instead of `topic = …`");
-typed_constant!(Topic, true, "this constant is a `Topic`; write `topic = …` instead of `queue = …`");
+typed_constant!(
+    Queue,
+    false,
+    "this constant is a `Queue`; write `queue = …` instead of `topic = …`"
+);
+typed_constant!(
+    Topic,
+    true,
+    "this constant is a `Topic`; write `topic = …` instead of `queue = …`"
+);
 
-#[expect(missing_docs, reason = "a name has the same methods as a typed destination, and passes every check")]
+#[expect(
+    missing_docs,
+    reason = "a name has the same methods as a typed destination, and passes every check"
+)]
 impl DestinationConstant<&'static str> {
     pub const fn name(self) -> &'static str {
         self.0

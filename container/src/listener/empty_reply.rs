@@ -87,7 +87,11 @@ impl Serializer for ProbeSerializer {
         Err(NonEmpty::Value)
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, _: &T) -> Result<(), NonEmpty> {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: &T,
+    ) -> Result<(), NonEmpty> {
         Err(NonEmpty::Value)
     }
 

@@ -106,14 +106,22 @@ impl ListenerError {
     /// #[jms_listener(queue = "reports")]
     /// async fn on_upload(path: String) -> Result<(), ListenerError> {
     ///     if !std::fs::exists(&path)? {
-    ///         return Err(ListenerError::postpone(secs(30), "the upload has not finished"));
+    ///         return Err(ListenerError::postpone(
+    ///             secs(30),
+    ///             "the upload has not finished",
+    ///         ));
     ///     }
     ///     Ok(())
     /// }
     /// ```
     #[must_use]
     pub fn postpone(delay: Duration, source: impl Into<Self>) -> Self {
-        Self::new(Disposition::Postpone { delay: delay.max(MIN_POSTPONEMENT) }, source)
+        Self::new(
+            Disposition::Postpone {
+                delay: delay.max(MIN_POSTPONEMENT),
+            },
+            source,
+        )
     }
 
     /// Creates an error that makes *every* message of the listener wait for `delay`.
@@ -137,12 +145,19 @@ impl ListenerError {
     /// #[jms_listener(queue = "texts", concurrency = "2-8")]
     /// async fn on_text(text: String) -> Result<(), ListenerError> {
     ///     let sent = call_sms_gateway(&text).await;
-    ///     sent.map_err(|seconds| ListenerError::rate_limited(secs(seconds), "the gateway answered 429"))
+    ///     sent.map_err(|seconds| {
+    ///         ListenerError::rate_limited(secs(seconds), "the gateway answered 429")
+    ///     })
     /// }
     /// ```
     #[must_use]
     pub fn rate_limited(delay: Duration, reason: impl Into<Self>) -> Self {
-        Self::new(Disposition::RateLimited { delay: delay.max(MIN_POSTPONEMENT) }, reason)
+        Self::new(
+            Disposition::RateLimited {
+                delay: delay.max(MIN_POSTPONEMENT),
+            },
+            reason,
+        )
     }
 
     /// Creates a permanent error. The message moves to the dead-letter queue immediately, without being retried.
@@ -165,7 +180,9 @@ impl ListenerError {
     pub(crate) fn rejection(&self) -> Option<String> {
         let first: &(dyn StdError + 'static) = self.source();
         let mut causes = std::iter::successors(Some(first), |error| (*error).source());
-        causes.find_map(|error| error.downcast_ref::<Rejection>()).map(|rejection| rejection.0.clone())
+        causes
+            .find_map(|error| error.downcast_ref::<Rejection>())
+            .map(|rejection| rejection.0.clone())
     }
 
     /// Creates an error that causes the message to be acknowledged and dropped.
@@ -260,13 +277,19 @@ struct Rejection(String);
 fn disposition_of(error: &(dyn StdError + 'static)) -> Disposition {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     let wrapper = causes.find_map(|error| error.downcast_ref::<ErrorWrapper>());
-    wrapper.map_or(Disposition::Redeliver { delay: None }, |wrapper| wrapper.0.disposition())
+    wrapper.map_or(Disposition::Redeliver { delay: None }, |wrapper| {
+        wrapper.0.disposition()
+    })
 }
 
 impl<E: Into<Box<DynError>> + 'static> From<E> for ListenerError {
     fn from(error: E) -> Self {
         let source = into_source(error);
-        Self(Box::new(Details { disposition: disposition_of((*source).as_ref()), source, condition: None }))
+        Self(Box::new(Details {
+            disposition: disposition_of((*source).as_ref()),
+            source,
+            condition: None,
+        }))
     }
 }
 
@@ -352,9 +375,19 @@ impl IntoListenerError<false> for Box<dyn StdError> {
 
         let known = self.downcast::<ErrorWrapper>().map(|wrapper| wrapper.0);
         known
-            .or_else(|other| other.downcast::<TemplateError>().map(|error| (*error).into()))
-            .or_else(|other| other.downcast::<corriere_core::JmsError>().map(|error| (*error).into()))
-            .unwrap_or_else(|other| ListenerError::new(disposition_of(&*other), error_chain(&*other)))
+            .or_else(|other| {
+                other
+                    .downcast::<TemplateError>()
+                    .map(|error| (*error).into())
+            })
+            .or_else(|other| {
+                other
+                    .downcast::<corriere_core::JmsError>()
+                    .map(|error| (*error).into())
+            })
+            .unwrap_or_else(|other| {
+                ListenerError::new(disposition_of(&*other), error_chain(&*other))
+            })
     }
 }
 
@@ -459,14 +492,22 @@ mod tests {
         }
         let error = handler().unwrap_err();
         assert_eq!(error.disposition(), Disposition::Redeliver { delay: None });
-        assert_eq!(error.chain(), "invalid total: invalid digit found in string");
+        assert_eq!(
+            error.chain(),
+            "invalid total: invalid digit found in string"
+        );
     }
 
     #[test]
     fn message_is_postponed_for_at_least_100_ms() {
         for (requested, applied) in [(0, 100), (99, 100), (101, 101)] {
             let error = ListenerError::postpone(Duration::from_millis(requested), "not yet");
-            assert_eq!(error.disposition(), Disposition::Postpone { delay: Duration::from_millis(applied) });
+            assert_eq!(
+                error.disposition(),
+                Disposition::Postpone {
+                    delay: Duration::from_millis(applied)
+                }
+            );
         }
     }
 
@@ -477,8 +518,20 @@ mod tests {
             Ok(())
         }
         let delay = Some(Duration::from_secs(5));
-        assert_eq!(handler().unwrap_err().disposition(), Disposition::Redeliver { delay });
-        assert_eq!(parse().or_dead_letter().unwrap_err().disposition(), Disposition::DeadLetter);
-        assert_eq!(Err::<(), _>("no more").or_discard().unwrap_err().disposition(), Disposition::Discard);
+        assert_eq!(
+            handler().unwrap_err().disposition(),
+            Disposition::Redeliver { delay }
+        );
+        assert_eq!(
+            parse().or_dead_letter().unwrap_err().disposition(),
+            Disposition::DeadLetter
+        );
+        assert_eq!(
+            Err::<(), _>("no more")
+                .or_discard()
+                .unwrap_err()
+                .disposition(),
+            Disposition::Discard
+        );
     }
 }

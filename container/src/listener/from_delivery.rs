@@ -34,7 +34,10 @@ use crate::internal::ListenerErrorInternals;
 ///
 /// impl FromDelivery for Tenant {
 ///     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-///         let tenant = invocation.message().property::<String>("tenant").or_dead_letter()?;
+///         let tenant = invocation
+///             .message()
+///             .property::<String>("tenant")
+///             .or_dead_letter()?;
 ///         Ok(Self(tenant.unwrap_or_else(|| "unknown".to_owned())))
 ///     }
 /// }
@@ -74,8 +77,9 @@ pub trait FromDelivery<Via = via::Context>: Sized {
     ///
     /// # Errors
     /// Fails if the required data is missing or invalid.
-    fn from_delivery(invocation: &mut Invocation)
-    -> impl Future<Output = Result<Self, ListenerError>> + Send;
+    fn from_delivery(
+        invocation: &mut Invocation,
+    ) -> impl Future<Output = Result<Self, ListenerError>> + Send;
 }
 
 /// Marker types that select a [`FromDelivery`] implementation.
@@ -185,14 +189,20 @@ impl<T: ?Sized + Send + Sync + 'static> FromDelivery for Bean<T> {
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let bean = invocation.bean()?;
-        Ok(if invocation.session().is_transacted() { for_transaction(bean) } else { bean })
+        Ok(if invocation.session().is_transacted() {
+            for_transaction(bean)
+        } else {
+            bean
+        })
     }
 }
 
 /// If `bean` is a `JmsTemplate`, returns a clone that logs a warning when used outside the listener's
 /// transaction. Returns any other bean unchanged.
 fn for_transaction<T: ?Sized + Send + Sync + 'static>(bean: Bean<T>) -> Bean<T> {
-    let Some(template) = (&bean as &dyn Any).downcast_ref::<Bean<JmsTemplate>>() else { return bean };
+    let Some(template) = (&bean as &dyn Any).downcast_ref::<Bean<JmsTemplate>>() else {
+        return bean;
+    };
     let marked: Box<dyn Any> = Box::new(Bean::new(template.for_transaction()));
     marked.downcast().map_or(bean, |marked| *marked)
 }
@@ -209,13 +219,18 @@ pub(super) fn decode<T: DeserializeOwned>(
     let converted = invocation.converter().decode::<T>(message);
     converted.or_else(|error| {
         // Reject a message of the wrong type even if its body is empty. The code below would otherwise treat it as an absent payload.
-        if matches!(error, ConversionError::Type { .. } | ConversionError::TypeNotAllowed { .. }) {
+        if matches!(
+            error,
+            ConversionError::Type { .. } | ConversionError::TypeNotAllowed { .. }
+        ) {
             return Err(ListenerError::dead_letter(error));
         }
 
         // The converter cannot decode an empty body, but `Option<T>` and `()` can represent it.
         let unit: UnitDeserializer<UnitError> = ().into_deserializer();
-        let absent = is_absent(message.body()).then(|| T::deserialize(unit).ok()).flatten();
+        let absent = is_absent(message.body())
+            .then(|| T::deserialize(unit).ok())
+            .flatten();
         absent.ok_or_else(|| ListenerError::of_conversion(error))
     })
 }

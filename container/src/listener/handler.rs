@@ -53,13 +53,17 @@ impl PayloadRoute {
 pub fn reject_type_id(invocation: &mut Invocation) -> BoxFuture<'_, Outcome> {
     let converter = invocation.converter();
     let reason = match converter.message_type_id(invocation.message()) {
-        Some(id) => format!("no `#[jms_handler]` method accepts the type id {id:?}; add a method for it"),
+        Some(id) => {
+            format!("no `#[jms_handler]` method accepts the type id {id:?}; add a method for it")
+        }
         None => format!(
             "the message has no type id in property `{}`; set `type_id_property` in the sender's converter",
             converter.type_id_property()
         ),
     };
-    let error = ListenerError::dead_letter(format!("{reason}, or add a `#[jms_handler(default)]` method"));
+    let error = ListenerError::dead_letter(format!(
+        "{reason}, or add a `#[jms_handler(default)]` method"
+    ));
     Box::pin(std::future::ready(Outcome::Failed(error)))
 }
 

@@ -30,7 +30,9 @@ pub trait FromHeader: Sized {
 #[diagnostic::do_not_recommend]
 impl<T: FromHeader> FromHeader for Option<T> {
     fn from_header(message: &Message, name: &'static str) -> Result<Self, ListenerError> {
-        value_of(message, name).map(|_| T::from_header(message, name)).transpose()
+        value_of(message, name)
+            .map(|_| T::from_header(message, name))
+            .transpose()
     }
 }
 
@@ -59,7 +61,8 @@ fn read_unsigned<T: TryFrom<i64>>(message: &Message, name: &'static str) -> Resu
 }
 
 fn value_of(message: &Message, name: &str) -> Option<Value> {
-    let value = jms_header(message.headers(), name).or_else(|| message.property(name).ok().flatten());
+    let value =
+        jms_header(message.headers(), name).or_else(|| message.property(name).ok().flatten());
     value.filter(|value| !matches!(value, Value::Null))
 }
 
@@ -69,16 +72,22 @@ fn jms_header(headers: &Headers, name: &str) -> Option<Value> {
         "JMSCorrelationID" | "jms_correlationId" => headers.correlation_id.clone().into(),
         "JMSType" | "jms_type" => headers.message_type.clone().into(),
         "JMSMessageID" | "jms_messageId" => headers.jms_message_id().into(),
-        "JMSDestination" | "jms_destination" => headers.destination.as_ref().map(ToString::to_string).into(),
+        "JMSDestination" | "jms_destination" => {
+            headers.destination.as_ref().map(ToString::to_string).into()
+        }
         "JMSReplyTo" | "jms_replyTo" => headers.reply_to.as_ref().map(ToString::to_string).into(),
         "JMSPriority" | "jms_priority" => i32::from(headers.priority.level()).into(),
         "JMSRedelivered" | "jms_redelivered" => headers.redelivered().into(),
         "JMSTimestamp" | "jms_timestamp" => i64::try_from(headers.timestamp.0).ok().into(),
         "JMSExpiration" | "jms_expiration" => {
-            i64::try_from(headers.expiration.map_or(0, |time| time.0)).ok().into()
+            i64::try_from(headers.expiration.map_or(0, |time| time.0))
+                .ok()
+                .into()
         }
         // These are the values of the constants in `jakarta.jms.DeliveryMode`.
-        "JMSDeliveryMode" | "jms_deliveryMode" => Value::Int(if headers.is_persistent() { 2 } else { 1 }),
+        "JMSDeliveryMode" | "jms_deliveryMode" => {
+            Value::Int(if headers.is_persistent() { 2 } else { 1 })
+        }
         _ => return None,
     })
 }
@@ -88,7 +97,10 @@ enum HeaderError {
     #[error("required property `{name}` is missing")]
     Missing { name: &'static str },
     #[error("property `{name}` has an invalid value")]
-    Type { name: &'static str, source: MessageError },
+    Type {
+        name: &'static str,
+        source: MessageError,
+    },
     #[error("property `{name}` is out of range: {value}")]
     Range { name: &'static str, value: i64 },
 }

@@ -37,7 +37,8 @@ pub use invocation::{Bypass, FailedDelivery, Invocation, Participant};
 pub use outcome::{IntoOutcome, Outcome};
 pub use payload_types::{PayloadType, PayloadTypes};
 pub use probe::{
-    ArgumentKind, NoBody, NoContext, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
+    ArgumentKind, NoBody, NoContext, PlainReturn, Probe, ReturnKind, Returns, SelectReturn,
+    SelectVia,
 };
 pub use reply::{IntoReply, OutgoingReply, Reply};
 pub use shutdown::{Shutdown, ShuttingDown};

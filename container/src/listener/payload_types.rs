@@ -34,7 +34,11 @@ impl PayloadTypes {
             }
             selected
         };
-        Self { received: select(arguments), replies: select(returned), sent: Vec::new() }
+        Self {
+            received: select(arguments),
+            replies: select(returned),
+            sent: Vec::new(),
+        }
     }
 
     /// Adds a destination that a saga sends to.
@@ -96,7 +100,10 @@ impl<T: schemars::JsonSchema> PayloadProbe<T> {
     /// Returns a `PayloadType` with the name and JSON Schema of `T`.
     #[must_use]
     pub fn payload_type(self) -> PayloadType {
-        PayloadType { name: type_name::<T>(), schema: Some(schemars::SchemaGenerator::subschema_for::<T>) }
+        PayloadType {
+            name: type_name::<T>(),
+            schema: Some(schemars::SchemaGenerator::subschema_for::<T>),
+        }
     }
 }
 

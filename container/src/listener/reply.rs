@@ -26,7 +26,10 @@ use crate::internal::ListenerErrorInternals;
 /// use corriere::listener::{Reply, secs};
 ///
 /// fn main() {
-///     let reply = Reply::new("packed").to("shipping.express").priority(8).time_to_live(secs(60));
+///     let reply = Reply::new("packed")
+///         .to("shipping.express")
+///         .priority(8)
+///         .time_to_live(secs(60));
 /// }
 /// ```
 #[derive(Clone, Debug)]
@@ -40,7 +43,11 @@ pub struct Reply<T> {
 impl<T> Reply<T> {
     /// Creates a reply with the given payload.
     pub fn new(value: T) -> Self {
-        Self { value, destination: None, settings: SendSettings::default() }
+        Self {
+            value,
+            destination: None,
+            settings: SendSettings::default(),
+        }
     }
 
     /// Sends the reply to `destination`, even if the request has a `JMSReplyTo`. If `destination` is a name that
@@ -89,9 +96,10 @@ impl<T: Serialize> IntoReply<returned::Value> for T {
     ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
         match kind_of(&self) {
             ReplyKind::Empty => Ok(None),
-            ReplyKind::Value => {
-                converter.encode(&self).map_err(ListenerError::of_conversion)?.into_reply(converter)
-            }
+            ReplyKind::Value => converter
+                .encode(&self)
+                .map_err(ListenerError::of_conversion)?
+                .into_reply(converter),
             // The macro cannot detect a nested `Result`, whose error must not be sent as a reply.
             ReplyKind::Result => Err(ListenerError::redeliver(
                 "listener returned a nested `Result`, whose errors would be sent as replies; flatten \
@@ -106,15 +114,26 @@ impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
         self,
         converter: &dyn MessageConverter,
     ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
-        let mut message = converter.encode(&self.value).map_err(ListenerError::of_conversion)?;
-        let non_jms_property = self.settings.write_to(&mut message).map_err(ListenerError::dead_letter)?;
-        let options = self.settings.send_options().map_err(ListenerError::dead_letter)?;
+        let mut message = converter
+            .encode(&self.value)
+            .map_err(ListenerError::of_conversion)?;
+        let non_jms_property = self
+            .settings
+            .write_to(&mut message)
+            .map_err(ListenerError::dead_letter)?;
+        let options = self
+            .settings
+            .send_options()
+            .map_err(ListenerError::dead_letter)?;
 
         Ok(Some(Box::new(OutgoingReply {
             message,
             destination: self.destination,
             options,
-            unresolved: Some(Box::new(Unresolved { settings: self.settings, non_jms_property })),
+            unresolved: Some(Box::new(Unresolved {
+                settings: self.settings,
+                non_jms_property,
+            })),
         })))
     }
 }
@@ -161,6 +180,11 @@ pub(crate) struct Unresolved {
 
 impl From<Message> for OutgoingReply {
     fn from(message: Message) -> Self {
-        Self { message, destination: None, options: SendOptions::default(), unresolved: None }
+        Self {
+            message,
+            destination: None,
+            options: SendOptions::default(),
+            unresolved: None,
+        }
     }
 }

@@ -50,7 +50,12 @@ impl Shutdown {
     /// This method is cancel safe.
     pub async fn requested(&self) {
         match &self.message {
-            Some(message) => _ = self.stop.run_until_cancelled(message.wait_until(LossWatch::is_lost)).await,
+            Some(message) => {
+                _ = self
+                    .stop
+                    .run_until_cancelled(message.wait_until(LossWatch::is_lost))
+                    .await
+            }
             None => self.stop.cancelled().await,
         }
     }
@@ -58,7 +63,10 @@ impl Shutdown {
     /// Returns a `Shutdown` that is also requested when the broker takes `message` back.
     #[inline]
     pub(crate) fn watching(&self, message: Option<LossWatch>) -> Self {
-        Self { stop: Arc::clone(&self.stop), message }
+        Self {
+            stop: Arc::clone(&self.stop),
+            message,
+        }
     }
 
     /// Lets a handler stop early with `?`.
@@ -66,7 +74,11 @@ impl Shutdown {
     /// # Errors
     /// Returns [`ShuttingDown`] if the handler should stop.
     pub fn check(&self) -> Result<(), ShuttingDown> {
-        if self.is_requested() { Err(ShuttingDown) } else { Ok(()) }
+        if self.is_requested() {
+            Err(ShuttingDown)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn request(&self) {
@@ -92,7 +104,8 @@ struct Marker;
 impl ShuttingDown {
     /// Returns whether `error` is or wraps this error.
     pub(super) fn is_cause_of(error: &(dyn StdError + 'static)) -> bool {
-        std::iter::successors(Some(error), |error| (*error).source()).any(<dyn StdError>::is::<Marker>)
+        std::iter::successors(Some(error), |error| (*error).source())
+            .any(<dyn StdError>::is::<Marker>)
     }
 }
 

@@ -35,12 +35,17 @@ impl<T: DeserializeOwned + Validate<Context: Default> + Send> FromDelivery for V
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let value: T = payload(invocation)?;
-        value.validate().map_err(|report| ListenerError::dead_letter(describe(&report)))?;
+        value
+            .validate()
+            .map_err(|report| ListenerError::dead_letter(describe(&report)))?;
         Ok(Self(value))
     }
 }
 
 /// Formats the validation errors as a single line, for use in a log entry.
 fn describe(report: &Report) -> String {
-    format!("invalid payload: {}", report.to_string().trim_end().replace('\n', "; "))
+    format!(
+        "invalid payload: {}",
+        report.to_string().trim_end().replace('\n', "; ")
+    )
 }

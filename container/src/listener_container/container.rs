@@ -54,13 +54,17 @@ impl ListenerContainer {
     /// - [`ContainerError::SendOnly`] if the process only sends (`application.send_only`).
     pub async fn restart(&self) -> Result<(), ContainerError> {
         if self.settings().is_send_only {
-            return Err(ContainerError::SendOnly { listener: self.listener().id.to_owned() });
+            return Err(ContainerError::SendOnly {
+                listener: self.listener().id.to_owned(),
+            });
         }
 
         if !self.is_current() {
             let mut state = self.shared().lifecycle.subscribe();
             // The watch sender is owned by `self`, so the channel cannot close during this wait.
-            let _ = state.wait_for(|state| *state != ContainerState::Stopping).await;
+            let _ = state
+                .wait_for(|state| *state != ContainerState::Stopping)
+                .await;
         }
 
         self.start_workers();
@@ -73,7 +77,9 @@ impl ListenerContainer {
             return;
         }
 
-        let Shared { listener, settings, .. } = &**shared;
+        let Shared {
+            listener, settings, ..
+        } = &**shared;
         tracing::info!(
             listener = listener.id,
             module = listener.module,
@@ -97,8 +103,12 @@ impl ListenerContainer {
         shared.chain().rate_limited.end();
         shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
         if let Some(retries) = shared.chain().stored_retries.clone() {
-            let task =
-                shared.runtime().spawn(stored_retry_poller::poll_stored_retries(Arc::clone(shared), retries));
+            let task = shared
+                .runtime()
+                .spawn(stored_retry_poller::poll_stored_retries(
+                    Arc::clone(shared),
+                    retries,
+                ));
             *shared.lifecycle.stored_retry_task.lock() = Some(AbortOnDropHandle::new(task));
         }
 
@@ -118,7 +128,9 @@ impl ListenerContainer {
     /// Checks that the listener can store its retries, if its redelivery policy relies on stored retries. Call this method after the listener has connected.
     pub(crate) fn check_stored_retries(&self) -> Result<(), ContainerError> {
         let chain = self.shared().chain();
-        let Some(retries) = &chain.stored_retries else { return Ok(()) };
+        let Some(retries) = &chain.stored_retries else {
+            return Ok(());
+        };
         if !self.broker_lacks(Capability::BrokerRedelivery) {
             return Ok(());
         }
@@ -138,7 +150,10 @@ impl ListenerContainer {
 
     /// Returns whether the container is connected to a broker that does not have `capability`.
     pub(crate) fn broker_lacks(&self, capability: Capability) -> bool {
-        self.shared().connector.capabilities().is_some_and(|capabilities| !capabilities.has(capability))
+        self.shared()
+            .connector
+            .capabilities()
+            .is_some_and(|capabilities| !capabilities.has(capability))
     }
 
     pub(crate) fn phase(&self) -> i32 {
@@ -148,15 +163,23 @@ impl ListenerContainer {
     /// Returns the end of the pause that middleware has imposed on the container, in steady (monotonic) time.
     pub(crate) fn paused_until(&self) -> Option<corriere_core::Timestamp> {
         let shared = self.shared();
-        shared.chain().pause(&shared.settings.clock).map(|pause| pause.until)
+        shared
+            .chain()
+            .pause(&shared.settings.clock)
+            .map(|pause| pause.until)
     }
 
     /// Returns the destinations of the requests for which running handlers await a reply. The list has at most one destination for each handler.
     pub(crate) fn awaited_requests(&self) -> Vec<Destination> {
         let windows = self.shared().workers.pool().windows();
         let busy = windows.iter().filter(|(_, window)| window.has_current());
-        let sessions: Vec<_> = busy.map(|(_, window)| window.session.session().clone()).collect();
-        sessions.iter().filter_map(corriere_templates::requests::awaited_by).collect()
+        let sessions: Vec<_> = busy
+            .map(|(_, window)| window.session.session().clone())
+            .collect();
+        sessions
+            .iter()
+            .filter_map(corriere_templates::requests::awaited_by)
+            .collect()
     }
 
     /// Returns the listener definition.
@@ -197,11 +220,18 @@ impl ListenerContainer {
         if self.is_current() {
             // Waiting inside the handler would deadlock.
             let final_report = report.borrow().clone();
-            return final_report.unwrap_or(StopReport { deferred: true, abandoned: Vec::new() });
+            return final_report.unwrap_or(StopReport {
+                deferred: true,
+                abandoned: Vec::new(),
+            });
         }
 
         // The channel closes only after it has received the report.
-        let final_report = report.wait_for(Option::is_some).await.ok().and_then(|report| report.clone());
+        let final_report = report
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|report| report.clone());
         final_report.unwrap_or_default()
     }
 
@@ -241,7 +271,11 @@ impl ListenerContainer {
     pub(crate) fn set_service_pause(&self, pause: Option<Hold>) {
         let is_paused = pause.is_some();
         self.shared().lifecycle.set_pause(pause);
-        _ = if is_paused { self.pause() } else { self.resume() };
+        _ = if is_paused {
+            self.pause()
+        } else {
+            self.resume()
+        };
     }
 
     /// Changes the minimum and maximum number of workers.
@@ -257,7 +291,9 @@ impl ListenerContainer {
         check_bounds(&shared.listener, &shared.settings, concurrency)?;
         self.check_not_stopped("resize")?;
 
-        shared.workers.update(|pool| pool.set_concurrency(concurrency));
+        shared
+            .workers
+            .update(|pool| pool.set_concurrency(concurrency));
         shared.fill();
         shared.grow();
         // Wake idle workers so that they check the new concurrency limits.
@@ -278,7 +314,9 @@ impl ListenerContainer {
 
     /// Forgets the blocking retries that first failed earlier than `before`. Call this method when their messages will not be redelivered.
     pub(crate) fn forget_awaited_retries(&self, before: Instant) {
-        self.shared().awaited_retries.forget(|retry| retry.since < before);
+        self.shared()
+            .awaited_retries
+            .forget(|retry| retry.since < before);
     }
 
     /// Returns whether the listener's connection can keep failed messages until their next attempt.
@@ -295,7 +333,11 @@ impl ListenerContainer {
         change: Option<RetryChange>,
     ) -> Vec<WaitingRetry> {
         let shared = self.shared();
-        let request = RetryRequest { listener: shared.listener.id.into(), ids: ids.map(Arc::new), change };
+        let request = RetryRequest {
+            listener: shared.listener.id.into(),
+            ids: ids.map(Arc::new),
+            change,
+        };
         let mut retries = Vec::new();
         for connection in shared.connector.connections() {
             retries.extend(connection.waiting_retries(request.clone()).await);
@@ -303,9 +345,13 @@ impl ListenerContainer {
 
         if let Some(RetryChange::Delete | RetryChange::DeadLetter(_)) = request.change {
             let gone = HashSet::<_>::from_iter(
-                retries.iter().filter_map(|it| it.message.headers().jms_message_id()),
+                retries
+                    .iter()
+                    .filter_map(|it| it.message.headers().jms_message_id()),
             );
-            shared.awaited_retries.forget(|retry| gone.contains(&retry.message_id));
+            shared
+                .awaited_retries
+                .forget(|retry| gone.contains(&retry.message_id));
             for retry in &retries {
                 shared.statistics.recorder.forget_retry(&retry.message);
             }
@@ -330,7 +376,11 @@ impl ListenerContainer {
         &self.owner.0
     }
 
-    fn set_state(&self, operation: &'static str, new: ContainerState) -> Result<(), ContainerError> {
+    fn set_state(
+        &self,
+        operation: &'static str,
+        new: ContainerState,
+    ) -> Result<(), ContainerError> {
         // Check and update atomically, so that a concurrent stop is not overwritten.
         let mut stopped = false;
         let has_changed = self.shared().lifecycle.change_state(|state| match state {
@@ -338,21 +388,32 @@ impl ListenerContainer {
                 stopped = true;
                 false
             }
-            ContainerState::Running | ContainerState::Paused => std::mem::replace(state, new) != new,
+            ContainerState::Running | ContainerState::Paused => {
+                std::mem::replace(state, new) != new
+            }
         });
 
         match new {
             _ if !has_changed => {}
-            ContainerState::Paused => tracing::info!(listener = self.listener().id, "listener paused"),
+            ContainerState::Paused => {
+                tracing::info!(listener = self.listener().id, "listener paused")
+            }
             _ => tracing::info!(listener = self.listener().id, "listener resumed"),
         }
 
-        if stopped { self.check_not_stopped(operation) } else { Ok(()) }
+        if stopped {
+            self.check_not_stopped(operation)
+        } else {
+            Ok(())
+        }
     }
 
     fn check_not_stopped(&self, operation: &'static str) -> Result<(), ContainerError> {
         if self.shared().lifecycle.is_stopping() {
-            return Err(ContainerError::Stopped { listener: self.listener().id.to_owned(), operation });
+            return Err(ContainerError::Stopped {
+                listener: self.listener().id.to_owned(),
+                operation,
+            });
         }
         Ok(())
     }
@@ -375,28 +436,44 @@ where
     /// - [`ContainerError::Bean`] if a bean that the listener requires cannot be resolved.
     /// - [`ContainerError::Conflict`] if the listener combines incompatible features.
     /// - [`ContainerError::NoRuntime`] if called outside a Tokio runtime.
-    fn start(listener: ListenerDef, mut settings: ContainerSettings) -> Result<Self, ContainerError> {
+    fn start(
+        listener: ListenerDef,
+        mut settings: ContainerSettings,
+    ) -> Result<Self, ContainerError> {
         let id = || listener.id.to_owned();
         check_bounds(&listener, &settings, settings.concurrency)?;
         check_subscription(&listener, &settings)?;
         if let Some((found, expected)) = settings.conflict(&listener) {
-            return Err(ContainerError::Conflict { listener: id(), found, expected });
+            return Err(ContainerError::Conflict {
+                listener: id(),
+                found,
+                expected,
+            });
         }
         check_routes(&listener, &*settings.converter)?;
 
-        let runtime = Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
+        let runtime =
+            Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
         let beans = std::mem::take(&mut settings.beans);
         if settings.is_send_only {
             let chain = Chain::without_middleware(&settings, beans);
             return Ok(Self {
-                owner: Arc::new(Owner(Arc::new(Shared::new(listener, settings, chain, runtime)))),
+                owner: Arc::new(Owner(Arc::new(Shared::new(
+                    listener, settings, chain, runtime,
+                )))),
             });
         }
 
         for argument in listener.beans {
-            beans.check(argument).map_err(|source| ContainerError::Bean { listener: id(), source })?;
+            beans
+                .check(argument)
+                .map_err(|source| ContainerError::Bean {
+                    listener: id(),
+                    source,
+                })?;
         }
-        if settings.acknowledge == AckMode::Transacted && !settings.factory.profile().has_atomic_transactions
+        if settings.acknowledge == AckMode::Transacted
+            && !settings.factory.profile().has_atomic_transactions
         {
             tracing::warn!(
                 listener = listener.id,
@@ -405,10 +482,16 @@ where
             );
         }
 
-        let chain = Chain::new(&settings, listener.batch, beans)
-            .map_err(|source| ContainerError::Bean { listener: id(), source })?;
+        let chain = Chain::new(&settings, listener.batch, beans).map_err(|source| {
+            ContainerError::Bean {
+                listener: id(),
+                source,
+            }
+        })?;
         let shared = Arc::new(Shared::new(listener, settings, chain, runtime));
-        let container = Self { owner: Arc::new(Owner(shared)) };
+        let container = Self {
+            owner: Arc::new(Owner(shared)),
+        };
         if container.shared().settings.options.auto_start {
             container.start_workers();
         }
@@ -473,7 +556,10 @@ impl SuspendInternals for ListenerContainer {
 }
 
 /// Checks that a message can reach every `#[jms_handler]` method that is selected by its payload type.
-fn check_routes(listener: &ListenerDef, converter: &dyn MessageConverter) -> Result<(), ContainerError> {
+fn check_routes(
+    listener: &ListenerDef,
+    converter: &dyn MessageConverter,
+) -> Result<(), ContainerError> {
     let mut methods = HashMap::new();
     for route in listener.routes {
         let reason = match (route.type_id)(converter) {
@@ -499,7 +585,10 @@ fn check_bounds(
     settings: &ContainerSettings,
     concurrency: Concurrency,
 ) -> Result<(), ContainerError> {
-    if settings.destination.is_topic() && !settings.subscription.is_shared() && concurrency.upper() > 1 {
+    if settings.destination.is_topic()
+        && !settings.subscription.is_shared()
+        && concurrency.upper() > 1
+    {
         return Err(ContainerError::ConcurrentTopic {
             listener: listener.id.to_owned(),
             destination: settings.destination.clone(),
@@ -509,19 +598,29 @@ fn check_bounds(
     Ok(())
 }
 
-fn check_subscription(listener: &ListenerDef, settings: &ContainerSettings) -> Result<(), ContainerError> {
-    let Some(subscription) = settings.subscription.name() else { return Ok(()) };
+fn check_subscription(
+    listener: &ListenerDef,
+    settings: &ContainerSettings,
+) -> Result<(), ContainerError> {
+    let Some(subscription) = settings.subscription.name() else {
+        return Ok(());
+    };
     let listener = listener.id.to_owned();
     let subscription = subscription.to_string();
 
     if !settings.destination.is_topic() {
         let destination = settings.destination.clone();
-        return Err(ContainerError::SubscriptionWithoutTopic { listener, subscription, destination });
+        return Err(ContainerError::SubscriptionWithoutTopic {
+            listener,
+            subscription,
+            destination,
+        });
     }
     match settings.factory.client_id() {
-        None if !settings.subscription.is_shared() => {
-            Err(ContainerError::NoClientId { listener, subscription })
-        }
+        None if !settings.subscription.is_shared() => Err(ContainerError::NoClientId {
+            listener,
+            subscription,
+        }),
         _ => Ok(()),
     }
 }

@@ -29,7 +29,10 @@ pub(super) fn begin(shared: &Arc<Shared>) {
 
 fn begin_within(shared: &Arc<Shared>, limit: Duration) {
     if shared.lifecycle.begin_stop() {
-        shared.runtime().spawn(drain(Arc::clone(shared), shared.settings.shutdown_timeout.min(limit)));
+        shared.runtime().spawn(drain(
+            Arc::clone(shared),
+            shared.settings.shutdown_timeout.min(limit),
+        ));
     }
 }
 
@@ -50,7 +53,11 @@ pub(super) fn close_within(shared: &Arc<Shared>, limit: Duration) {
 /// Keeps the session of an exiting worker open if the application may still be processing the session's messages.
 pub(super) fn leave_session(shared: &Shared, session: &OwnedSession) {
     if shared.settings.acknowledge == AckMode::Manual && shared.lifecycle.is_stopping() {
-        shared.lifecycle.manual_sessions.lock().push(session.clone());
+        shared
+            .lifecycle
+            .manual_sessions
+            .lock()
+            .push(session.clone());
     }
 }
 
@@ -79,16 +86,33 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     let idle = wait_for_workers(&shared);
     // Use real time, so that shutdown completes even with a manual test clock.
     let in_time = tokio::time::timeout(timeout, idle).await.is_ok();
-    let abandoned = if in_time { Vec::new() } else { abandon(&shared).await };
+    let abandoned = if in_time {
+        Vec::new()
+    } else {
+        abandon(&shared).await
+    };
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
     }
 
     let time_left = timeout.saturating_sub(began.elapsed()).max(STEP_TIMEOUT);
-    let close_limit = if shared.settings.factory.profile().closes_slowly { time_left } else { STEP_TIMEOUT };
-    tokio::join!(close_connection(&shared, close_limit), record_stored_retries(&shared, time_left));
+    let close_limit = if shared.settings.factory.profile().closes_slowly {
+        time_left
+    } else {
+        STEP_TIMEOUT
+    };
+    tokio::join!(
+        close_connection(&shared, close_limit),
+        record_stored_retries(&shared, time_left)
+    );
 
-    finish(&shared, StopReport { deferred: false, abandoned });
+    finish(
+        &shared,
+        StopReport {
+            deferred: false,
+            abandoned,
+        },
+    );
 }
 
 /// Waits until the outcomes of the last stored retries are recorded in the data source. If the wait times out, the lease on
@@ -102,11 +126,16 @@ async fn record_stored_retries(shared: &Shared, limit: Duration) {
 }
 
 fn finish(shared: &Shared, report: StopReport) {
-    shared.lifecycle.finish(report, || shared.drop_beans_if_closed());
+    shared
+        .lifecycle
+        .finish(report, || shared.drop_beans_if_closed());
 }
 
 async fn wait_for_workers(shared: &Shared) {
-    shared.workers.wait_for(|summary| summary.workers == 0).await;
+    shared
+        .workers
+        .wait_for(|summary| summary.workers == 0)
+        .await;
 }
 
 /// Aborts the handlers that exceeded the shutdown timeout, then releases their messages for redelivery.
@@ -127,9 +156,9 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
         for activity in window.take_abandoned() {
             let shared = Arc::clone(shared);
             let session = window.session.clone();
-            tasks.push(tokio::spawn(
-                async move { release_abandoned(&shared, worker, &session, &activity).await },
-            ));
+            tasks.push(tokio::spawn(async move {
+                release_abandoned(&shared, worker, &session, &activity).await
+            }));
         }
     }
 
@@ -153,7 +182,10 @@ async fn release_abandoned(
     } else {
         "handler did not finish before the shutdown timeout"
     };
-    let still_running = invocation.thread.as_ref().is_some_and(|thread| thread.is_running())
+    let still_running = invocation
+        .thread
+        .as_ref()
+        .is_some_and(|thread| thread.is_running())
         || shared.workers.pool().contains(worker);
     let running_for = invocation.started_at.elapsed();
 
@@ -171,9 +203,14 @@ async fn release_abandoned(
     };
 
     let headers = invocation.delivery.headers();
-    let display_id = headers.jms_message_id().unwrap_or_else(|| "a message without an id".to_owned());
+    let display_id = headers
+        .jms_message_id()
+        .unwrap_or_else(|| "a message without an id".to_owned());
     #[cfg(feature = "metrics")]
-    shared.statistics.metrics.record(outcome, invocation.started_at.elapsed());
+    shared
+        .statistics
+        .metrics
+        .record(outcome, invocation.started_at.elapsed());
     notify(
         shared,
         &DeliveryReport {
@@ -208,7 +245,12 @@ async fn close_connection(shared: &Shared, limit: Duration) {
 
     let closing = tokio::spawn(async move {
         // `recover` fails only if the session or its connection has ended. In that case, the messages have already returned to the broker.
-        join_all(sessions.iter().map(|session| session.recover(interrupted()))).await;
+        join_all(
+            sessions
+                .iter()
+                .map(|session| session.recover(interrupted())),
+        )
+        .await;
         let closed = join_all(connections.iter().map(Connection::close)).await;
         closed.into_iter().collect::<Result<(), _>>()
     });

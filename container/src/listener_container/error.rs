@@ -77,7 +77,9 @@ pub enum ContainerError {
         reason: String,
     },
     /// A listener was told to start in a process that only sends.
-    #[error("cannot start listener `{listener}`: this process only sends; remove `application.send_only`")]
+    #[error(
+        "cannot start listener `{listener}`: this process only sends; remove `application.send_only`"
+    )]
     #[non_exhaustive]
     SendOnly {
         /// The listener's id.

@@ -69,12 +69,20 @@ pub(super) async fn resolve(
     {
         match catch_panic(|| handler.on_error(&error, invocation)).await {
             Ok(disposition) => error = error.with_disposition(disposition),
-            Err(panic) => tracing::error!(listener = invocation.listener(), panic, "error handler panicked"),
+            Err(panic) => tracing::error!(
+                listener = invocation.listener(),
+                panic,
+                "error handler panicked"
+            ),
         }
     }
 
     let (mut failure, refusal) = describe(error, false);
-    let offer = FailedDelivery { kind: failure.kind, disposition: failure.disposition, text: &failure.text };
+    let offer = FailedDelivery {
+        kind: failure.kind,
+        disposition: failure.disposition,
+        text: &failure.text,
+    };
     let listener = invocation.listener();
     let custody = {
         let offered = pin!(invocation.offer_failure(offer));
@@ -83,7 +91,11 @@ pub(super) async fn resolve(
     match custody {
         Ok(custody) => failure.custody = custody,
         Err(panic) => {
-            tracing::error!(listener, panic, "storing a failed message panicked; the broker keeps it");
+            tracing::error!(
+                listener,
+                panic,
+                "storing a failed message panicked; the broker keeps it"
+            );
         }
     }
 
@@ -95,8 +107,12 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
     let disposition = error.disposition();
     let is_panic = error.source().is::<HandlerPanic>();
     let conversion = error.source().downcast_ref::<ConversionError>();
-    let is_unreadable = conversion
-        .is_some_and(|it| !matches!(it, ConversionError::Write { .. } | ConversionError::Field { .. }));
+    let is_unreadable = conversion.is_some_and(|it| {
+        !matches!(
+            it,
+            ConversionError::Write { .. } | ConversionError::Field { .. }
+        )
+    });
 
     let kind = catch_panic_sync(|| classify(&error)).unwrap_or(CauseKind::Failure);
     let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
@@ -108,8 +124,21 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
     // If dropping the error panicked, still report the handler's error message, which is more useful than
     // the panic message.
     let text = text.unwrap_or_else(|panic| panic);
-    let failure = Failure { disposition, kind, text, panicked, is_interrupted, custody: Custody::Broker };
-    (failure, Refusal { rejection, is_unreadable })
+    let failure = Failure {
+        disposition,
+        kind,
+        text,
+        panicked,
+        is_interrupted,
+        custody: Custody::Broker,
+    };
+    (
+        failure,
+        Refusal {
+            rejection,
+            is_unreadable,
+        },
+    )
 }
 
 impl Refusal {
@@ -126,31 +155,50 @@ impl Refusal {
             .unwrap_or("the request could not be processed; see the responder's log");
         let request = delivery.message();
         let headers = delivery.headers();
-        let Some(destination) = &headers.reply_to else { return };
+        let Some(destination) = &headers.reply_to else {
+            return;
+        };
 
         let is_invalid = self.rejection.is_some() || self.is_unreadable;
-        let from_converter = || settings.converter.failure_reply(request, reason, is_invalid);
+        let from_converter = || {
+            settings
+                .converter
+                .failure_reply(request, reason, is_invalid)
+        };
         let reply = requests::failure_reply(request, reason)
             .or_else(|| catch_panic_sync(from_converter).unwrap_or(None));
         let Some(mut reply) = reply else { return };
-        reply.headers_mut().correlation_id =
-            headers.correlation_id.clone().or_else(|| headers.jms_message_id().map(Into::into));
+        reply.headers_mut().correlation_id = headers
+            .correlation_id
+            .clone()
+            .or_else(|| headers.jms_message_id().map(Into::into));
 
         // The sender chooses the reply address. A malicious sender could name a destination that it may not write to, and have any listener write to that destination instead. A listener that never replies therefore reports failures only to temporary destinations.
         if !listener.replies && !destination.is_temporary() {
             return;
         }
 
-        let options = settings.reply_options.clone().with_timeout(FAILURE_REPLY_TIMEOUT);
+        let options = settings
+            .reply_options
+            .clone()
+            .with_timeout(FAILURE_REPLY_TIMEOUT);
         let send = async {
             let inputs = settings.send_chain.inputs(std::slice::from_ref(delivery));
             let span = inputs.sync_scope(|| settings.send_chain.run(destination, &mut reply))?;
             // Send through a new session. The worker's own session may be transacted, and its transaction has been rolled back.
-            let session = delivery.session().connection().create_session(AcknowledgeMode::Auto).await?;
+            let session = delivery
+                .session()
+                .connection()
+                .create_session(AcknowledgeMode::Auto)
+                .await?;
             let observation = SendObservation::start(span, destination, &reply);
             let sent = session.send_owned(destination, reply, &options).await;
             observation.finish(&sent);
-            session.close().await.and(sent).map_err(TemplateError::Client)
+            session
+                .close()
+                .await
+                .and(sent)
+                .map_err(TemplateError::Client)
         };
         if let Err(error) = send.await {
             let error = error_chain(&error);
@@ -173,11 +221,18 @@ fn classify(error: &ListenerError) -> CauseKind {
         let client_error = match error.downcast_ref() {
             Some(TemplateError::Client(error)) => Some(error),
             Some(TemplateError::Batch { source, .. }) => Some(&**source),
-            Some(TemplateError::ReplyTimeout { was_accepted: false, .. }) => return CauseKind::Resource,
+            Some(TemplateError::ReplyTimeout {
+                was_accepted: false,
+                ..
+            }) => return CauseKind::Resource,
             Some(TemplateError::Conversion(ConversionError::Unavailable { .. })) => {
                 return CauseKind::Resource;
             }
-            _ if matches!(error.downcast_ref(), Some(ConversionError::Unavailable { .. })) => {
+            _ if matches!(
+                error.downcast_ref(),
+                Some(ConversionError::Unavailable { .. })
+            ) =>
+            {
                 return CauseKind::Resource;
             }
             _ => error.downcast_ref::<JmsError>(),

@@ -48,7 +48,10 @@ pub impl ListenerContainer {
     fn measure(&self) -> Measurement {
         let shared = self.shared();
         let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
-        shared.statistics.recorder.collect(handled, shared.statistics.counters.failed.load(Ordering::Relaxed))
+        shared.statistics.recorder.collect(
+            handled,
+            shared.statistics.counters.failed.load(Ordering::Relaxed),
+        )
     }
 
     /// Returns the latest 50 failures, newest first.

@@ -21,7 +21,10 @@ impl WeakContainerSet {
     /// Returns the containers of all listeners.
     #[must_use]
     pub(crate) fn all(&self) -> Vec<ListenerContainer> {
-        self.0.upgrade().map(|members| ContainerSet(members).all()).unwrap_or_default()
+        self.0
+            .upgrade()
+            .map(|members| ContainerSet(members).all())
+            .unwrap_or_default()
     }
 
     /// Returns the container of a listener.
@@ -29,8 +32,13 @@ impl WeakContainerSet {
     /// # Errors
     /// Returns [`ContainerError::Unknown`] if the application has no listener with this id.
     pub(crate) fn get(&self, id: &str) -> Result<ListenerContainer, ContainerError> {
-        let found = self.all().into_iter().find(|container| container.listener().id == id);
-        found.ok_or_else(|| ContainerError::Unknown { listener: id.to_owned() })
+        let found = self
+            .all()
+            .into_iter()
+            .find(|container| container.listener().id == id);
+        found.ok_or_else(|| ContainerError::Unknown {
+            listener: id.to_owned(),
+        })
     }
 }
 
@@ -61,10 +69,14 @@ impl ContainerSet {
     ) -> Result<ListenerContainer, ContainerError> {
         let mut members = self.0.lock();
         if members.is_sealed {
-            return Err(ContainerError::ApplicationStopped { listener: listener.id.to_owned() });
+            return Err(ContainerError::ApplicationStopped {
+                listener: listener.id.to_owned(),
+            });
         }
         if members.ids.contains(listener.id) {
-            return Err(ContainerError::DuplicateId { listener: listener.id.to_owned() });
+            return Err(ContainerError::DuplicateId {
+                listener: listener.id.to_owned(),
+            });
         }
 
         let container = ListenerContainer::start(listener, settings)?;
@@ -80,7 +92,10 @@ impl ContainerSet {
         let report = container.stop().await;
 
         let mut members = self.0.lock();
-        let index = members.containers.iter().position(|member| Arc::ptr_eq(&member.owner, &container.owner));
+        let index = members
+            .containers
+            .iter()
+            .position(|member| Arc::ptr_eq(&member.owner, &container.owner));
         if let Some(index) = index {
             members.containers.remove(index);
             members.ids.remove(container.listener().id);

@@ -11,7 +11,8 @@ use corriere_core::internal::{
 use corriere_core::provider::{Cursor, RetryDelays, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{
-    Clock, ConnectionFactory, Destination, RedeliveryOverrides, RedeliveryPolicy, Selector, SendOptions,
+    Clock, ConnectionFactory, Destination, RedeliveryOverrides, RedeliveryPolicy, Selector,
+    SendOptions,
 };
 use corriere_templates::send_middleware::SendChain;
 use corriere_templates::{DestinationResolver, DynamicDestinationResolver, MessageConverter};
@@ -153,7 +154,10 @@ impl ContainerSettings {
                 "a handler that sends with a `JmsTemplate` instead",
             ))
         } else if listener.batch && is_manual {
-            Some(("a batch listener with `ack = \"manual\"`", "another `ack` mode"))
+            Some((
+                "a batch listener with `ack = \"manual\"`",
+                "another `ack` mode",
+            ))
         } else if self.options.idempotent.is_some() && is_manual {
             Some(("`idempotent` with `ack = \"manual\"`", "another `ack` mode"))
         } else if is_manual && !listener.can_acknowledge {
@@ -163,10 +167,20 @@ impl ContainerSettings {
             ))
         } else if self.options.no_local && self.subscription.is_shared() {
             Some(("`shared` with `no_local`", "only one of these settings"))
-        } else if self.destination.members().any(|member| member.kind() != self.destination.kind()) {
-            Some(("a listener of both queues and topics", "one listener for each kind of destination"))
+        } else if self
+            .destination
+            .members()
+            .any(|member| member.kind() != self.destination.kind())
+        {
+            Some((
+                "a listener of both queues and topics",
+                "one listener for each kind of destination",
+            ))
         } else if self.send_to.as_ref().is_some_and(Destination::is_wildcard) {
-            Some(("a listener with a wildcard in `send_to`", "a reply destination without wildcards"))
+            Some((
+                "a listener with a wildcard in `send_to`",
+                "a reply destination without wildcards",
+            ))
         } else {
             None
         }
@@ -174,12 +188,21 @@ impl ContainerSettings {
 
     /// Returns the identity that distinguishes the listener from the other readers of its destination.
     pub(crate) fn subscriber(&self) -> Subscriber {
-        let Self { factory, destination, subscription, cursor, .. } = self;
-        let log_group = factory
-            .provider()
-            .ok()
-            .and_then(|it| it.consumer_group(destination, subscription, factory.client_id(), cursor));
-        Subscriber::new(subscription, factory.client_id(), log_group.as_deref().or(cursor.group.as_deref()))
+        let Self {
+            factory,
+            destination,
+            subscription,
+            cursor,
+            ..
+        } = self;
+        let log_group = factory.provider().ok().and_then(|it| {
+            it.consumer_group(destination, subscription, factory.client_id(), cursor)
+        });
+        Subscriber::new(
+            subscription,
+            factory.client_id(),
+            log_group.as_deref().or(cursor.group.as_deref()),
+        )
     }
 
     /// Returns whether the listener handles one message at a time.
@@ -195,8 +218,10 @@ impl ContainerSettings {
     /// Returns the listener's redelivery settings, merged with the settings in the broker URL. The result also says which other messages must wait for a retry in order to stay in sequence.
     pub(crate) fn redelivery(&self) -> RedeliveryOverrides {
         let own = &self.options.redelivery;
-        let mut overrides =
-            self.factory.redelivery().map_or_else(|| own.clone(), |from_url| own.or(from_url));
+        let mut overrides = self
+            .factory
+            .redelivery()
+            .map_or_else(|| own.clone(), |from_url| own.or(from_url));
         if self.job.is_some() {
             // The occurrences of a job are independent, so a retry never makes later occurrences wait. This overrides any policy that the job inherits from a container or a URL.
             overrides.non_blocking = Some(true);
@@ -221,9 +246,16 @@ impl ContainerSettings {
     /// Returns [`Self::redelivery`] on top of the broker's policy, and whether the client knows that policy. This method may
     /// lock an embedded broker.
     pub(crate) fn effective_redelivery(&self) -> (RedeliveryPolicy, bool) {
-        let base = self.factory.provider().ok().and_then(|it| it.redelivery_policy(&self.destination));
+        let base = self
+            .factory
+            .provider()
+            .ok()
+            .and_then(|it| it.redelivery_policy(&self.destination));
         let is_known = base.is_some();
-        (self.redelivery().apply_to(&base.unwrap_or_default()), is_known)
+        (
+            self.redelivery().apply_to(&base.unwrap_or_default()),
+            is_known,
+        )
     }
 
     /// Returns [`Self::redelivery`] for a consumer of `listener`. The result includes the listener's id and dead-letter queue, which the provider needs to write dead letters.
@@ -235,7 +267,10 @@ impl ContainerSettings {
     }
 
     pub(crate) fn uses_dead_letter_exchange(&self) -> bool {
-        self.options.use_dead_letter_exchange.as_ref().is_some_and(|setting| setting.value)
+        self.options
+            .use_dead_letter_exchange
+            .as_ref()
+            .is_some_and(|setting| setting.value)
     }
 
     /// Returns whether the listener misses the messages that are published before it first subscribes.
@@ -250,13 +285,15 @@ impl ContainerSettings {
 
     /// Returns whether the broker delivers an unsettled message again after the listener's connection has ended.
     pub(crate) fn outlives_connection(&self) -> bool {
-        !self.destination.is_temporary() && (!self.destination.is_topic() || self.subscription.is_durable())
+        !self.destination.is_temporary()
+            && (!self.destination.is_topic() || self.subscription.is_durable())
     }
 
     /// Returns whether closing a worker's consumer makes its prefetched messages available to other
     /// consumers. This is the case for queues and shared durable subscriptions.
     pub(crate) fn can_release_prefetch(&self) -> bool {
-        !self.destination.is_topic() || matches!(self.subscription, SubscriptionKind::SharedDurable(_))
+        !self.destination.is_topic()
+            || matches!(self.subscription, SubscriptionKind::SharedDurable(_))
     }
 
     /// Returns whether a consumer can be closed without side effects.

@@ -73,7 +73,9 @@ pub(crate) enum Condition {
 
 impl ContainerStatus {
     pub(crate) fn condition(&self) -> Condition {
-        let Self { stalled, workers, .. } = self;
+        let Self {
+            stalled, workers, ..
+        } = self;
         match (&self.hold, &self.connection_error, &self.stuck) {
             (Some(hold), ..) if hold.reason == HoldReason::Disconnected => {
                 Condition::Disconnected(hold.description.clone())
@@ -84,9 +86,9 @@ impl ContainerStatus {
             (Some(hold), ..) if hold.is_fault && hold.reason != HoldReason::Stalled => {
                 Condition::Degraded(hold.description.clone())
             }
-            _ if *stalled > 0 => {
-                Condition::Degraded(format!("{stalled} of {workers} handlers exceeded `stall_threshold`"))
-            }
+            _ if *stalled > 0 => Condition::Degraded(format!(
+                "{stalled} of {workers} handlers exceeded `stall_threshold`"
+            )),
             _ => Condition::Healthy,
         }
     }
@@ -97,7 +99,10 @@ impl ContainerStatus {
             hold.is_fault && matches!(hold.reason, HoldReason::CircuitBreaker | HoldReason::Other)
         };
         self.state == ContainerState::Running
-            && matches!(self.condition(), Condition::Healthy | Condition::Degraded(_))
+            && matches!(
+                self.condition(),
+                Condition::Healthy | Condition::Degraded(_)
+            )
             && !self.hold.as_ref().is_some_and(is_suspension)
     }
 
@@ -108,9 +113,9 @@ impl ContainerStatus {
     pub fn problem(&self) -> Option<String> {
         match self.condition() {
             Condition::Healthy => None,
-            Condition::Degraded(problem) | Condition::Disconnected(problem) | Condition::Failed(problem) => {
-                Some(problem)
-            }
+            Condition::Degraded(problem)
+            | Condition::Disconnected(problem)
+            | Condition::Failed(problem) => Some(problem),
         }
     }
 }
@@ -153,9 +158,22 @@ pub struct AbandonedInvocation {
 
 impl fmt::Display for AbandonedInvocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { listener, message_id, running_for, still_running, outcome } = self;
-        write!(f, "listener `{listener}` was still processing {message_id} after {running_for:.1?}")?;
-        f.write_str(if *still_running { " and could not be aborted; " } else { " and was aborted; " })?;
+        let Self {
+            listener,
+            message_id,
+            running_for,
+            still_running,
+            outcome,
+        } = self;
+        write!(
+            f,
+            "listener `{listener}` was still processing {message_id} after {running_for:.1?}"
+        )?;
+        f.write_str(if *still_running {
+            " and could not be aborted; "
+        } else {
+            " and was aborted; "
+        })?;
         f.write_str(match outcome {
             DeliveryOutcome::FailedAfterSettling => "the handler had already settled the message",
             DeliveryOutcome::Redelivered => "the message was released for redelivery",

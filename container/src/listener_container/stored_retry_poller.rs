@@ -118,9 +118,13 @@ impl StoredRetryPoller {
     async fn claim_due_retries(&mut self) -> Result<bool> {
         while self.tasks.try_join_next().is_some() {}
 
-        let Self { shared, retries, .. } = self;
+        let Self {
+            shared, retries, ..
+        } = self;
         let chain = shared.chain();
-        let has_fault = chain.pause(&shared.settings.clock).is_some_and(|it| it.fault.is_some());
+        let has_fault = chain
+            .pause(&shared.settings.clock)
+            .is_some_and(|it| it.fault.is_some());
         // Resume claiming shortly before a rate limit's hold ends. If the handler is rate limited repeatedly, polling would otherwise miss the brief gaps between the holds.
         let is_suspended = has_fault || chain.rate_limited.outlasts(2 * POLL_INTERVAL);
         if shared.lifecycle.state() != ContainerState::Running
@@ -133,9 +137,12 @@ impl StoredRetryPoller {
             return Ok(false);
         }
 
-        let blocked_letters = self.blocked_letters.load(Ordering::Relaxed).min(MAX_BLOCKED_LETTERS);
-        let free_slots =
-            (shared.workers.pool().concurrency().upper() + blocked_letters).saturating_sub(self.tasks.len());
+        let blocked_letters = self
+            .blocked_letters
+            .load(Ordering::Relaxed)
+            .min(MAX_BLOCKED_LETTERS);
+        let free_slots = (shared.workers.pool().concurrency().upper() + blocked_letters)
+            .saturating_sub(self.tasks.len());
         if free_slots == 0 {
             return Ok(false);
         }
@@ -157,8 +164,17 @@ impl StoredRetryPoller {
         };
 
         let is_batch = shared.listener.batch;
-        let limit = if is_batch { shared.settings.options.batch.size as usize } else { free_slots };
-        let rows = in_time(retries.table.claim(&retries.owner, lease.id(), limit, is_batch)).await?;
+        let limit = if is_batch {
+            shared.settings.options.batch.size as usize
+        } else {
+            free_slots
+        };
+        let rows = in_time(
+            retries
+                .table
+                .claim(&retries.owner, lease.id(), limit, is_batch),
+        )
+        .await?;
         if rows.is_empty() {
             self.lease = Some(lease);
             return Ok(false);
@@ -178,7 +194,13 @@ impl StoredRetryPoller {
 
         self.lease = Some(Arc::clone(&lease));
         let blocked_letters = Arc::clone(&self.blocked_letters);
-        let claim = Arc::new(Claim { shared, retries, loopback, lease, blocked_letters });
+        let claim = Arc::new(Claim {
+            shared,
+            retries,
+            loopback,
+            lease,
+            blocked_letters,
+        });
         for rows in rows.chunks(if is_batch { limit } else { 1 }) {
             self.tasks.spawn(Arc::clone(&claim).run(rows.to_vec()));
         }
@@ -247,7 +269,10 @@ impl Claim {
                     {
                         undecided.push(row);
                     }
-                    ack => self.record_outcome(&row, self.outcome_of_ack(&row, ack).await).await,
+                    ack => {
+                        self.record_outcome(&row, self.outcome_of_ack(&row, ack).await)
+                            .await
+                    }
                 }
             }
 
@@ -268,20 +293,38 @@ impl Claim {
         let is_expired = headers.is_expired(settings.clock.now());
 
         let outcome = if row.state == RetryState::DeadLettering {
-            self.dead_letter(row, &Cause::failure(&*row.error), row.failures).await
+            self.dead_letter(row, &Cause::failure(&*row.error), row.failures)
+                .await
         } else if row.is_damaged {
-            self.dead_letter(row, &Cause::failure("the stored message cannot be decoded"), row.failures).await
+            self.dead_letter(
+                row,
+                &Cause::failure("the stored message cannot be decoded"),
+                row.failures,
+            )
+            .await
         } else if is_expired && !headers.is_persistent() {
             DiscardReason::Expired.record(&settings.destination, 1);
             RowOutcome::Finished
         } else if is_expired {
-            self.dead_letter(row, &Cause::failure("expired while it waited for a retry"), row.failures).await
+            self.dead_letter(
+                row,
+                &Cause::failure("expired while it waited for a retry"),
+                row.failures,
+            )
+            .await
         } else if self.retries.policy.is_exhausted(row.failures) {
-            self.dead_letter(row, &Cause::failure(&*row.error), row.failures).await
+            self.dead_letter(row, &Cause::failure(&*row.error), row.failures)
+                .await
         } else if row.crashes > 1 {
             // The first crash may have been caused by another message in the same process. A second crash counts as a failure of this message. The jitter of the retry delay then keeps the two messages from running together again.
-            self.outcome_of_ack(row, Some(AckKind::Redelivered { delay: None, cause: Cause::failure(REPEATED_CRASH_REASON) }))
-                .await
+            self.outcome_of_ack(
+                row,
+                Some(AckKind::Redelivered {
+                    delay: None,
+                    cause: Cause::failure(REPEATED_CRASH_REASON),
+                }),
+            )
+            .await
         } else {
             return None;
         };
@@ -305,7 +348,10 @@ impl Claim {
                 message: Arc::new(row.message.clone()),
                 // After a crash, the message counts as redelivered even if it has no recorded failure.
                 delivery_count: row.failures.max(row.crashes.min(1)).saturating_add(1),
-                is_last: self.retries.policy.is_exhausted(row.failures.saturating_add(1)),
+                is_last: self
+                    .retries
+                    .policy
+                    .is_exhausted(row.failures.saturating_add(1)),
                 lease: Some(Arc::clone(&self.lease)),
                 ack_sender,
             });
@@ -326,7 +372,11 @@ impl Claim {
         shared.lifecycle.wake_workers();
         shared.grow();
 
-        join_all(ack_receivers).await.into_iter().map(Result::ok).collect()
+        join_all(ack_receivers)
+            .await
+            .into_iter()
+            .map(Result::ok)
+            .collect()
     }
 
     /// Returns the outcome that `ack` implies for `row`.
@@ -334,12 +384,18 @@ impl Claim {
     /// Sends the dead letter first if the ack asks for it, or if the message has no attempts left.
     async fn outcome_of_ack(&self, row: &StoredRetry, ack: Option<AckKind>) -> RowOutcome {
         match ack {
-            Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => RowOutcome::Finished,
+            Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => {
+                RowOutcome::Finished
+            }
             Some(AckKind::Poison { cause }) => {
-                self.dead_letter(row, &cause, row.failures.saturating_add(1)).await
+                self.dead_letter(row, &cause, row.failures.saturating_add(1))
+                    .await
             }
             Some(AckKind::Redelivered { delay, cause }) => {
-                match self.retries.next_wait(&row.message, row.failures, delay, &cause) {
+                match self
+                    .retries
+                    .next_wait(&row.message, row.failures, delay, &cause)
+                {
                     Ok(wait) => RowOutcome::Waiting(wait),
                     Err(failures) => self.dead_letter(row, &cause, failures).await,
                 }
@@ -356,9 +412,13 @@ impl Claim {
         let listener = self.shared.listener.id;
         let message_id = row.message.headers().jms_message_id();
 
-        if let Err(error) = self.await_dead_letter(self.send_dead_letter(row, cause, failures)).await {
+        if let Err(error) = self
+            .await_dead_letter(self.send_dead_letter(row, cause, failures))
+            .await
+        {
             tracing::warn!(listener, message_id, %error, "cannot dead-letter a stored retry; retrying");
-            self.retries.report_stuck_letter(&error, 2 * DEAD_LETTER_DELAY);
+            self.retries
+                .report_stuck_letter(&error, 2 * DEAD_LETTER_DELAY);
             return RowOutcome::Waiting(Wait {
                 delay: DEAD_LETTER_DELAY,
                 failures,
@@ -368,7 +428,12 @@ impl Claim {
         }
 
         if !cause.is_logged {
-            tracing::warn!(listener, message_id, cause = reason, "moved a message to its dead-letter queue");
+            tracing::warn!(
+                listener,
+                message_id,
+                cause = reason,
+                "moved a message to its dead-letter queue"
+            );
         }
         RowOutcome::Finished
     }
@@ -385,11 +450,13 @@ impl Claim {
         // This task needs no worker while it waits, so let the poller start another task. Do not return before the matching decrement below.
         self.blocked_letters.fetch_add(1, Ordering::Relaxed);
         let result = loop {
-            let error = anyhow!("the broker has not accepted the letter within {REQUEST_TIMEOUT:?}");
+            let error =
+                anyhow!("the broker has not accepted the letter within {REQUEST_TIMEOUT:?}");
             if self.shared.lifecycle.is_stopping() {
                 break Err(error);
             }
-            self.retries.report_stuck_letter(&error, 2 * REQUEST_TIMEOUT);
+            self.retries
+                .report_stuck_letter(&error, 2 * REQUEST_TIMEOUT);
             if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut sending).await {
                 break result;
             }
@@ -400,15 +467,32 @@ impl Claim {
     }
 
     /// Asks the provider to write the dead letter. The provider uses the same code as for a message that has stayed in the broker.
-    async fn send_dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> Result<()> {
-        let Shared { settings, listener, .. } = &*self.shared;
+    async fn send_dead_letter(
+        &self,
+        row: &StoredRetry,
+        cause: &Cause,
+        failures: u32,
+    ) -> Result<()> {
+        let Shared {
+            settings, listener, ..
+        } = &*self.shared;
         let mut cause = cause.clone().with_listener(Some(listener.id.into()));
         cause.dead_letter_queue = settings.dead_letter_queue.clone().map(Arc::new);
 
-        let session = self.loopback.connection.create_session(AcknowledgeMode::Auto).await?;
+        let session = self
+            .loopback
+            .connection
+            .create_session(AcknowledgeMode::Auto)
+            .await?;
         let message = Arc::new(row.message.clone());
         Ok(session
-            .dead_letter(settings.destination.clone(), settings.subscriber(), message, cause, failures)
+            .dead_letter(
+                settings.destination.clone(),
+                settings.subscriber(),
+                message,
+                cause,
+                failures,
+            )
             .await?)
     }
 
@@ -423,7 +507,9 @@ impl Claim {
                 RowOutcome::Waiting(wait) => table.release(self.lease.id(), row, Some(wait)),
                 RowOutcome::Untried => table.release(self.lease.id(), row, None),
             };
-            let Err(error) = in_time(request).await else { return };
+            let Err(error) = in_time(request).await else {
+                return;
+            };
 
             self.retries.report_outage(&error);
             sleep(POLL_INTERVAL).await;

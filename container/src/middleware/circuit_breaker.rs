@@ -69,7 +69,9 @@ impl CircuitBreaker {
         let mut state = self.state.lock();
         match *state {
             State::Closed { failures } if failures + 1 < self.threshold => {
-                *state = State::Closed { failures: failures + 1 };
+                *state = State::Closed {
+                    failures: failures + 1,
+                };
                 None
             }
             State::Closed { .. } => {
@@ -77,7 +79,10 @@ impl CircuitBreaker {
                 tracing::warn!(listener, open_for = ?self.open_for, "circuit breaker opened; the listener is paused");
                 None
             }
-            State::Open { until: end, mut periods } => {
+            State::Open {
+                until: end,
+                mut periods,
+            } => {
                 if now >= end {
                     periods = MAX_POSTPONED_PERIODS.min(periods + 1);
                     *state = State::Open { until, periods };

@@ -21,7 +21,9 @@ impl Middleware for FetchSchemas {
 }
 
 async fn fetch(invocation: &Invocation) -> Result<(), ConversionError> {
-    let Some(schemas) = invocation.converter().schemas() else { return Ok(()) };
+    let Some(schemas) = invocation.converter().schemas() else {
+        return Ok(());
+    };
     // Check now that a reply can be encoded. If the reply had to wait for its schema after the handler had run, the handler would repeat its work.
     schemas.check_writable()?;
     for delivery in invocation.deliveries() {

@@ -24,21 +24,38 @@ pub(crate) struct IdempotentConsumer {
 
 impl IdempotentConsumer {
     pub(crate) fn new(key_name: String, store: Arc<dyn KeyStore>) -> Self {
-        Self { key_name, store, locks: Arc::default() }
+        Self {
+            key_name,
+            store,
+            locks: Arc::default(),
+        }
     }
 
     fn key(&self, message: &Message) -> Result<String, ListenerError> {
         let key = match self.key_name.as_str() {
             "JMSMessageID" => identity::of(message),
-            "JMSCorrelationID" => message.headers().correlation_id.as_deref().map(str::to_owned),
+            "JMSCorrelationID" => message
+                .headers()
+                .correlation_id
+                .as_deref()
+                .map(str::to_owned),
             property => message.property::<String>(property).or_dead_letter()?,
         };
         key.filter(|key| !key.is_empty())
-            .ok_or_else(|| format!("the message has no `{}`, which `idempotent.key` requires", self.key_name))
+            .ok_or_else(|| {
+                format!(
+                    "the message has no `{}`, which `idempotent.key` requires",
+                    self.key_name
+                )
+            })
             .or_dead_letter()
     }
 
-    async fn process(&self, invocation: &mut Invocation, next: Next<'_>) -> Result<Outcome, ListenerError> {
+    async fn process(
+        &self,
+        invocation: &mut Invocation,
+        next: Next<'_>,
+    ) -> Result<Outcome, ListenerError> {
         if invocation.holds_key_locks {
             // Outer middleware is repeating a successful call. The duplicates have already been removed, and
             // locking the keys again would deadlock.
@@ -46,7 +63,11 @@ impl IdempotentConsumer {
         }
 
         let listener = invocation.listener();
-        let keys: Result<_, _> = invocation.deliveries().iter().map(|delivery| self.key(delivery)).collect();
+        let keys: Result<_, _> = invocation
+            .deliveries()
+            .iter()
+            .map(|delivery| self.key(delivery))
+            .collect();
         let guard = self.locks.lock(keys?).await;
 
         let mut new_keys = HashSet::new();
@@ -96,7 +117,9 @@ impl IdempotentConsumer {
 #[async_trait]
 impl Middleware for IdempotentConsumer {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        self.process(invocation, next).await.unwrap_or_else(Outcome::Failed)
+        self.process(invocation, next)
+            .await
+            .unwrap_or_else(Outcome::Failed)
     }
 }
 
@@ -117,7 +140,10 @@ impl KeyLocks {
                 let mut locked = self.locked.lock();
                 if !keys.iter().any(|key| locked.contains(key)) {
                     locked.extend(keys.iter().cloned());
-                    return KeyGuard { locks: Arc::clone(self), keys };
+                    return KeyGuard {
+                        locks: Arc::clone(self),
+                        keys,
+                    };
                 }
             }
             unlocked.await;

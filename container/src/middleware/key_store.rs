@@ -49,11 +49,17 @@ impl MemoryKeyStore {
 #[async_trait]
 impl KeyStore for MemoryKeyStore {
     async fn contains(&self, listener: &str, key: &str) -> Result<bool, ListenerError> {
-        Ok(self.0.lock().get(&(listener.to_owned(), key.to_owned())).is_some())
+        Ok(self
+            .0
+            .lock()
+            .get(&(listener.to_owned(), key.to_owned()))
+            .is_some())
     }
 
     async fn insert(&self, listener: &str, key: &str) -> Result<(), ListenerError> {
-        self.0.lock().insert((listener.to_owned(), key.to_owned()), ());
+        self.0
+            .lock()
+            .insert((listener.to_owned(), key.to_owned()), ());
         Ok(())
     }
 }

@@ -86,13 +86,20 @@ impl Pause {
     /// Creates a pause for normal throttling, which ends at `until`.
     #[must_use]
     pub fn until(until: Timestamp) -> Self {
-        Self { until, fault: None, reason: HoldReason::Other }
+        Self {
+            until,
+            fault: None,
+            reason: HoldReason::Other,
+        }
     }
 
     /// Marks the pause as caused by a fault. See [`fault`](Self::fault) for the effects.
     #[must_use]
     pub fn with_fault(self, fault: &'static str) -> Self {
-        Self { fault: Some(fault), ..self }
+        Self {
+            fault: Some(fault),
+            ..self
+        }
     }
 
     pub(crate) fn because_of(self, reason: HoldReason) -> Self {
@@ -124,7 +131,9 @@ impl<'a> Next<'a> {
             Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
             None => self.listener.invoke(invocation),
         });
-        let outcome = result.await.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
+        let outcome = result
+            .await
+            .unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
         let Outcome::Failed(error) = &outcome else {
             invocation.has_handler_succeeded |= self.layers.is_empty();
             return outcome;
@@ -144,14 +153,24 @@ impl<'a> Next<'a> {
 /// Counts and logs a message that `listener` skips because it has already processed it.
 pub(super) fn record_duplicate(listener: &str, message: &Message) {
     let headers = message.headers();
-    let destination = headers.destination.as_ref().map(ToString::to_string).unwrap_or_default();
+    let destination = headers
+        .destination
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     DiscardReason::Duplicate.record(destination, 1);
-    tracing::debug!(listener, message_id = headers.jms_message_id(), "skipping a duplicate message");
+    tracing::debug!(
+        listener,
+        message_id = headers.jms_message_id(),
+        "skipping a duplicate message"
+    );
 }
 
 impl fmt::Debug for Next<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Next").field("listener", &self.listener.id).finish_non_exhaustive()
+        f.debug_struct("Next")
+            .field("listener", &self.listener.id)
+            .finish_non_exhaustive()
     }
 }
 

@@ -26,7 +26,11 @@ pub(crate) struct RateLimit {
 
 impl RateLimit {
     pub(crate) fn new(interval: Duration, clock: Clock) -> Self {
-        Self { interval, clock, next_slot: Mutex::default() }
+        Self {
+            interval,
+            clock,
+            next_slot: Mutex::default(),
+        }
     }
 
     /// Reserves one time slot per message. Returns how long the caller must wait until the first reserved
@@ -35,14 +39,20 @@ impl RateLimit {
         let now = self.clock.steady();
         let elapsed = now.since(Timestamp(0));
         let mut next_slot = self.next_slot.lock();
-        let slot = if elapsed.saturating_sub(*next_slot) > TIMER_TOLERANCE { elapsed } else { *next_slot };
+        let slot = if elapsed.saturating_sub(*next_slot) > TIMER_TOLERANCE {
+            elapsed
+        } else {
+            *next_slot
+        };
         let wait = Timestamp(0).saturating_add(slot).since(now);
         if wait > MAX_SHORT_HOLD {
             return None;
         }
 
-        *next_slot =
-            slot.saturating_add(self.interval.saturating_mul(messages.try_into().unwrap_or(u32::MAX)));
+        *next_slot = slot.saturating_add(
+            self.interval
+                .saturating_mul(messages.try_into().unwrap_or(u32::MAX)),
+        );
         Some(wait)
     }
 }

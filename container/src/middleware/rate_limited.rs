@@ -47,7 +47,11 @@ impl Default for RateLimited {
 
 impl RateLimited {
     pub(crate) fn new(clock: Clock) -> Self {
-        Self { clock, is_set: AtomicBool::new(false), latest: Mutex::default() }
+        Self {
+            clock,
+            is_set: AtomicBool::new(false),
+            latest: Mutex::default(),
+        }
     }
 
     /// Returns whether a hold may be active, without taking the lock. If the result is `false`, there is definitely no hold.
@@ -105,7 +109,8 @@ impl RateLimited {
 
     /// Returns whether the hold will still be active after `duration`.
     pub(crate) fn outlasts(&self, duration: Duration) -> bool {
-        self.pause().is_some_and(|pause| self.clock.steady().saturating_add(duration) < pause.until)
+        self.pause()
+            .is_some_and(|pause| self.clock.steady().saturating_add(duration) < pause.until)
     }
 
     /// Describes the current hold, if any.
@@ -114,14 +119,22 @@ impl RateLimited {
     pub(crate) fn hold(&self, grace: Duration) -> Option<Hold> {
         let moment = self.clock.moment();
         let latest = self.latest.lock();
-        let LatestHold { until, reason, holds_without_success: holds } = latest.as_ref()?;
+        let LatestHold {
+            until,
+            reason,
+            holds_without_success: holds,
+        } = latest.as_ref()?;
 
-        let hold = if *holds >= FAULT_THRESHOLD_HOLDS && moment.steady < until.saturating_add(grace) {
+        let hold = if *holds >= FAULT_THRESHOLD_HOLDS && moment.steady < until.saturating_add(grace)
+        {
             let description =
                 format!("the handler was rate limited {holds} times without a success: {reason}");
             Hold::new(HoldReason::RateLimited, description).into_fault()
         } else if moment.steady < *until {
-            Hold::new(HoldReason::RateLimited, format!("the handler is rate limited: {reason}"))
+            Hold::new(
+                HoldReason::RateLimited,
+                format!("the handler is rate limited: {reason}"),
+            )
         } else {
             return None;
         };

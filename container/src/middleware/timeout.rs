@@ -26,7 +26,10 @@ pub(crate) struct Timeout {
 
 impl Timeout {
     pub(crate) fn new(limit: Duration) -> Self {
-        Self { limit, blocking_warning: Once::new() }
+        Self {
+            limit,
+            blocking_warning: Once::new(),
+        }
     }
 
     /// Runs `handler`, and warns once if the handler blocks its thread for the whole time limit. A handler cannot be cancelled
@@ -64,7 +67,9 @@ impl Middleware for Timeout {
 
         let mut handler = pin!(self.watch_blocking(next.run(invocation)));
         let start = Instant::now();
-        let Some(mut deadline) = start.checked_add(self.limit) else { return handler.await };
+        let Some(mut deadline) = start.checked_add(self.limit) else {
+            return handler.await;
+        };
 
         loop {
             if let Ok(outcome) = timeout_at(deadline, handler.as_mut()).await {

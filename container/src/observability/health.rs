@@ -56,7 +56,10 @@ pub trait HealthIndicator: Debug + Send + Sync {
     /// Checks the components whose readiness check needs I/O.
     ///
     /// The future must complete within `timeout`. This method is called only while the application is running.
-    fn check_connections(&self, _timeout: Duration) -> BoxFuture<'_, Vec<(String, ComponentHealth)>> {
+    fn check_connections(
+        &self,
+        _timeout: Duration,
+    ) -> BoxFuture<'_, Vec<(String, ComponentHealth)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
@@ -124,7 +127,10 @@ pub(crate) struct Components {
 
 impl Health {
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { timeout, ..Self::default() }
+        Self {
+            timeout,
+            ..Self::default()
+        }
     }
 
     pub(super) fn phase(&self) -> ApplicationPhase {
@@ -144,7 +150,10 @@ impl Health {
     fn ask_indicators(&self, probe: HealthProbe<'_>) -> BTreeMap<String, ComponentHealth> {
         let is_running = matches!(self.phase(), ApplicationPhase::Running(_));
         let indicators = self.indicators.lock().clone();
-        indicators.iter().flat_map(|indicator| indicator.check(probe, is_running)).collect()
+        indicators
+            .iter()
+            .flat_map(|indicator| indicator.check(probe, is_running))
+            .collect()
     }
 
     #[cfg(feature = "metrics")]
@@ -209,7 +218,9 @@ impl Health {
             }
 
             let indicators = self.indicators.lock().clone();
-            let of_extensions = indicators.iter().map(|indicator| indicator.check_connections(self.timeout));
+            let of_extensions = indicators
+                .iter()
+                .map(|indicator| indicator.check_connections(self.timeout));
             let (brokers, others) = join(join_all(checks), join_all(of_extensions)).await;
             connections.extend(brokers.into_iter().chain(others.into_iter().flatten()));
         }
@@ -243,7 +254,8 @@ pub impl Health {
     /// Declares that an endpoint calls [`Self::record_gauges`] for each scrape. The gauges are then no longer read periodically in the background.
     #[cfg(feature = "metrics")]
     fn set_scraped(&self) {
-        self.is_scraped.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.is_scraped
+            .store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Writes the gauges whose values need I/O into `recorder`.
@@ -271,17 +283,24 @@ pub impl Health {
 
 /// Runs the health checks that need no I/O. The `unavailable` argument is the status to report for a
 /// component with a temporary outage.
-fn local_checks(phase: &ApplicationPhase, unavailable: HealthStatus) -> BTreeMap<String, ComponentHealth> {
+fn local_checks(
+    phase: &ApplicationPhase,
+    unavailable: HealthStatus,
+) -> BTreeMap<String, ComponentHealth> {
     let application = match phase {
         ApplicationPhase::Starting => ComponentHealth::new(unavailable, "starting"),
-        ApplicationPhase::Standby(reason) => ComponentHealth::new(unavailable, format!("standby: {reason}")),
+        ApplicationPhase::Standby(reason) => {
+            ComponentHealth::new(unavailable, format!("standby: {reason}"))
+        }
         ApplicationPhase::Running(_) => ComponentHealth::UP,
         ApplicationPhase::Stopping => ComponentHealth::new(unavailable, "stopping"),
         ApplicationPhase::Stopped => ComponentHealth::new(HealthStatus::Down, "stopped"),
     };
     let mut checks = BTreeMap::from([("application".to_owned(), application)]);
 
-    let ApplicationPhase::Running(components) = phase else { return checks };
+    let ApplicationPhase::Running(components) = phase else {
+        return checks;
+    };
     for container in components.listeners.all() {
         let health = check_listener(&container.status(), unavailable);
         checks.insert(format!("listeners.{}", container.listener().id), health);
@@ -311,8 +330,12 @@ fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> Compon
             ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
         }
         (Condition::Degraded(problem), _) => ComponentHealth::new(HealthStatus::Degraded, problem),
-        (Condition::Healthy, Some(hold)) => ComponentHealth::new(HealthStatus::Up, hold.to_string()),
-        (Condition::Healthy, None) if status.state == ContainerState::Running => ComponentHealth::UP,
+        (Condition::Healthy, Some(hold)) => {
+            ComponentHealth::new(HealthStatus::Up, hold.to_string())
+        }
+        (Condition::Healthy, None) if status.state == ContainerState::Running => {
+            ComponentHealth::UP
+        }
         (Condition::Healthy, None) => ComponentHealth::new(HealthStatus::Up, "stopped"),
     }
 }
@@ -326,7 +349,11 @@ async fn check_connection(
     let factory = factory.clone().without_client_id();
     let health = match tokio::time::timeout(timeout, reach_any_broker(&factory)).await {
         // A broker's alarm only degrades the health. Consumers must keep running, because consuming can end the alarm.
-        Ok(Ok(())) => match factory.provider().ok().and_then(|provider| provider.alarm()) {
+        Ok(Ok(())) => match factory
+            .provider()
+            .ok()
+            .and_then(|provider| provider.alarm())
+        {
             Some(alarm) => ComponentHealth::new(HealthStatus::Degraded, alarm),
             None => ComponentHealth::UP,
         },
@@ -378,7 +405,10 @@ pub struct HealthReport {
 impl HealthReport {
     fn new(components: BTreeMap<String, ComponentHealth>) -> Self {
         let status = components.values().map(|component| component.status).max();
-        Self { status: status.unwrap_or(HealthStatus::Up), components }
+        Self {
+            status: status.unwrap_or(HealthStatus::Up),
+            components,
+        }
     }
 
     /// Returns `true` if the overall status is `Down`, in which case a health probe should fail. Returns
@@ -402,7 +432,10 @@ pub struct ComponentHealth {
 
 impl ComponentHealth {
     #[doc(hidden)]
-    pub const UP: Self = Self { status: HealthStatus::Up, detail: None };
+    pub const UP: Self = Self {
+        status: HealthStatus::Up,
+        detail: None,
+    };
 }
 
 /// The methods of [`ComponentHealth`] that only Corriere's own crates call.
@@ -410,7 +443,10 @@ impl ComponentHealth {
 pub impl ComponentHealth {
     /// Creates a result with a `detail` that explains its `status`.
     fn new(status: HealthStatus, detail: impl Into<String>) -> Self {
-        Self { status, detail: Some(detail.into()) }
+        Self {
+            status,
+            detail: Some(detail.into()),
+        }
     }
 }
 

@@ -47,7 +47,10 @@ pub impl LogWriter {
     /// Replaces the panic hook with one that uses this writer. The default hook blocks on standard error.
     fn capture_panics() {
         std::panic::set_hook(Box::new(|panic| {
-            let mut text = format!("thread '{}' {panic}\n", thread::current().name().unwrap_or("<unnamed>"));
+            let mut text = format!(
+                "thread '{}' {panic}\n",
+                thread::current().name().unwrap_or("<unnamed>")
+            );
             let backtrace = Backtrace::capture();
             if backtrace.status() == BacktraceStatus::Captured {
                 text += &format!("stack backtrace:\n{backtrace}");
@@ -79,7 +82,9 @@ pub impl LogWriter {
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let Some(queue) = &*STANDARD_ERROR else { return io::stderr().write(line) };
+        let Some(queue) = &*STANDARD_ERROR else {
+            return io::stderr().write(line);
+        };
         queue.push(line);
         Ok(line.len())
     }
@@ -88,7 +93,10 @@ impl Write for LogWriter {
         if let Some(queue) = &*STANDARD_ERROR
             && !queue.wait_until_written(&mut queue.state.lock(), FLUSH_TIMEOUT)
         {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "standard error is blocked"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "standard error is blocked",
+            ));
         }
         Ok(())
     }
@@ -117,7 +125,9 @@ impl LineQueue {
     fn start(output: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
         let queue = Arc::new(Self::default());
         let shared = Arc::clone(&queue);
-        thread::Builder::new().name("corriere-log".to_owned()).spawn(move || shared.write_to(output))?;
+        thread::Builder::new()
+            .name("corriere-log".to_owned())
+            .spawn(move || shared.write_to(output))?;
         Ok(queue)
     }
 
@@ -134,7 +144,10 @@ impl LineQueue {
         self.line_queued.notify_one();
 
         let now = Instant::now();
-        if state.second.is_none_or(|start| now - start >= Duration::from_secs(1)) {
+        if state
+            .second
+            .is_none_or(|start| now - start >= Duration::from_secs(1))
+        {
             state.second = Some(now);
             state.waited = Duration::ZERO;
         }
@@ -146,7 +159,8 @@ impl LineQueue {
 
     /// Returns `false` if lines are still queued after `limit`.
     fn wait_until_written(&self, state: &mut MutexGuard<'_, State>, limit: Duration) -> bool {
-        self.line_written.wait_while_for(state, |state| state.queued_bytes > 0, limit);
+        self.line_written
+            .wait_while_for(state, |state| state.queued_bytes > 0, limit);
         state.queued_bytes == 0
     }
 
@@ -162,7 +176,10 @@ impl LineQueue {
             } else if state.unreported_drops > 0 {
                 let lines = std::mem::take(&mut state.unreported_drops);
                 MutexGuard::unlocked(&mut state, || {
-                    tracing::warn!(lines, "log lines were dropped because standard error was blocked");
+                    tracing::warn!(
+                        lines,
+                        "log lines were dropped because standard error was blocked"
+                    );
                 });
             } else {
                 self.line_queued.wait(&mut state);

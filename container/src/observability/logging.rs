@@ -59,7 +59,9 @@ pub(crate) fn finish_bootstrap() {
         return;
     }
 
-    let layer = inventory::iter::<SpanExport>().next().map_or(Ok(None), |export| (export.layer)());
+    let layer = inventory::iter::<SpanExport>()
+        .next()
+        .map_or(Ok(None), |export| (export.layer)());
     match layer {
         Ok(None) => install(standard_error(Registry::default())),
         Ok(Some(layer)) => install(standard_error(Registry::default().with(layer))),
@@ -101,7 +103,9 @@ pub fn log_filter() -> Targets {
 
 fn default_filter() -> Targets {
     // RabbitMQ's client library logs expected answers as errors, for example when a queue does not exist yet.
-    let filter = Targets::new().with_default(LevelFilter::INFO).with_target("lapin", LevelFilter::OFF);
+    let filter = Targets::new()
+        .with_default(LevelFilter::INFO)
+        .with_target("lapin", LevelFilter::OFF);
     // Keep the audit trail enabled whatever the general log level is. A directive that names `corriere::audit` can still change its level.
     filter.with_target("corriere::audit", LevelFilter::INFO)
 }
@@ -134,7 +138,11 @@ pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
 pub struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
-    fn format_fields<R: RecordFields>(&self, writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+    fn format_fields<R: RecordFields>(
+        &self,
+        writer: Writer<'writer>,
+        fields: R,
+    ) -> std::fmt::Result {
         DefaultFields::new().format_fields(Writer::new(&mut EscapingWriter(writer)), fields)
     }
 }
@@ -159,7 +167,8 @@ where
         context.format_fields(writer.by_ref(), event)?;
 
         if event.metadata().fields().field("message_id").is_none()
-            && let Ok(Some(id)) = HANDLED_MESSAGE.try_with(|delivery| delivery.headers().jms_message_id())
+            && let Ok(Some(id)) =
+                HANDLED_MESSAGE.try_with(|delivery| delivery.headers().jms_message_id())
         {
             write!(writer, " message_id={id:?}")?;
         }
@@ -177,7 +186,10 @@ where
 /// Parses comma-separated `level` and `module=level` directives. The default level is `info`.
 fn parse_filter(value: &str) -> Option<Targets> {
     // `Targets::from_str` would treat a misspelled level as a module name and silently disable all other logging.
-    let mut directives = value.split(',').map(str::trim).filter(|directive| !directive.is_empty());
+    let mut directives = value
+        .split(',')
+        .map(str::trim)
+        .filter(|directive| !directive.is_empty());
     directives.try_fold(default_filter(), |filter, directive| {
         Some(match directive.split_once('=') {
             Some(("", _) | (_, "")) => return None,
@@ -199,7 +211,9 @@ mod tests {
         impl<S: Subscriber> Layer<S> for Capture {
             fn on_event(&self, event: &Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
                 let mut line = String::new();
-                EscapedFields.format_fields(Writer::new(&mut line), event).unwrap();
+                EscapedFields
+                    .format_fields(Writer::new(&mut line), event)
+                    .unwrap();
                 self.0.send(line).unwrap();
             }
         }
@@ -207,7 +221,10 @@ mod tests {
         let _guard = set_default(tracing_subscriber::registry().with(Capture(sender)));
         let forged = "a\nINFO b\u{2028}";
         tracing::warn!(id = %forged, "rejected {forged}");
-        assert_eq!(lines.try_recv().unwrap(), r"rejected a\nINFO b\u{2028} id=a\nINFO b\u{2028}");
+        assert_eq!(
+            lines.try_recv().unwrap(),
+            r"rejected a\nINFO b\u{2028} id=a\nINFO b\u{2028}"
+        );
     }
 
     #[test]

@@ -20,13 +20,16 @@ impl Monitor {
         let health = Health::new(config.health_timeout);
         Self {
             #[cfg(feature = "metrics")]
-            _sampling: Some(tokio_util::task::AbortOnDropHandle::new(tokio::spawn(sample(health.clone())))),
+            _sampling: Some(tokio_util::task::AbortOnDropHandle::new(tokio::spawn(
+                sample(health.clone()),
+            ))),
             health,
         }
     }
 
     pub(crate) fn set_running(&self, components: Components) {
-        self.health.set_phase(ApplicationPhase::Running(Arc::new(components)));
+        self.health
+            .set_phase(ApplicationPhase::Running(Arc::new(components)));
     }
 
     pub(crate) fn set_stopping(&self) {

@@ -45,19 +45,28 @@ impl Route {
 
 impl Default for SendTable {
     fn default() -> Self {
-        Self { slots: (0..SLOTS).map(|_| OnceLock::new()).collect(), route_added: Notify::new() }
+        Self {
+            slots: (0..SLOTS).map(|_| OnceLock::new()).collect(),
+            route_added: Notify::new(),
+        }
     }
 }
 
 impl SendTable {
     /// Starts to record the sends that pass through `chain`. Those sends use `factory`.
     pub(crate) fn observe(self: &Arc<Self>, chain: &SendChain, factory: &ConnectionFactory) {
-        chain.observe(Arc::new(Recorder { table: Arc::clone(self), factory: factory.clone() }));
+        chain.observe(Arc::new(Recorder {
+            table: Arc::clone(self),
+            factory: factory.clone(),
+        }));
     }
 
     /// Returns each route with a number that identifies it.
     pub fn routes(&self) -> impl Iterator<Item = (usize, &Route)> {
-        self.slots.iter().enumerate().filter_map(|(index, slot)| Some((index, &**slot.get()?)))
+        self.slots
+            .iter()
+            .enumerate()
+            .filter_map(|(index, slot)| Some((index, &**slot.get()?)))
     }
 }
 
@@ -78,7 +87,12 @@ impl SendObserver for Recorder {
         for probe in 0..MAX_PROBES {
             let route = self.table.slots[(first + probe) % SLOTS].get_or_init(|| {
                 let factory = self.factory.clone();
-                Box::new(Route { sender, destination: destination.clone(), factory, sent: AtomicU64::new(0) })
+                Box::new(Route {
+                    sender,
+                    destination: destination.clone(),
+                    factory,
+                    sent: AtomicU64::new(0),
+                })
             });
             if route.sender == sender && route.destination == *destination {
                 if route.sent.fetch_add(1, Ordering::Relaxed) == 0 {

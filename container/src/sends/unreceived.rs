@@ -37,10 +37,22 @@ pub(crate) struct ReceiverCheck {
 
 impl ReceiverCheck {
     /// Starts the task. `accepts_clients` tells whether other processes can connect to the embedded broker.
-    pub(crate) fn start(sends: Arc<SendTable>, listeners: WeakContainerSet, accepts_clients: bool) -> Self {
+    pub(crate) fn start(
+        sends: Arc<SendTable>,
+        listeners: WeakContainerSet,
+        accepts_clients: bool,
+    ) -> Self {
         let stopping = CancellationToken::new();
-        let task = tokio::spawn(keep_checking(sends, listeners, accepts_clients, stopping.clone()));
-        Self { task: AbortOnDropHandle::new(task), stopping }
+        let task = tokio::spawn(keep_checking(
+            sends,
+            listeners,
+            accepts_clients,
+            stopping.clone(),
+        ));
+        Self {
+            task: AbortOnDropHandle::new(task),
+            stopping,
+        }
     }
 
     /// Checks the remaining destinations at once, so that the warning also appears in a program that exits right after sending.
@@ -59,7 +71,9 @@ async fn keep_checking(
     let mut checked = HashSet::new();
     let mut warnings = Warnings::default();
     loop {
-        stopping.run_until_cancelled(sends.route_added.notified()).await;
+        stopping
+            .run_until_cancelled(sends.route_added.notified())
+            .await;
         let is_last_round = stopping.is_cancelled();
         let mut suspects = Vec::new();
         for (_, route) in sends.routes() {
@@ -83,8 +97,16 @@ async fn keep_checking(
 }
 
 /// Returns whether nobody receives from the destination of `route`. Returns `false` if the broker cannot tell.
-async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet, accepts_clients: bool) -> bool {
-    let Route { destination, factory, .. } = route;
+async fn lacks_receiver(
+    route: &Route,
+    listeners: &WeakContainerSet,
+    accepts_clients: bool,
+) -> bool {
+    let Route {
+        destination,
+        factory,
+        ..
+    } = route;
     // These destinations need no warning. A reply address was chosen by the requester, and a dead-letter queue is read by an operator.
     if destination.is_reply_address() || destination.name().starts_with("DLQ.") {
         return false;
@@ -102,7 +124,10 @@ async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet, accepts_cli
     }
     let has_receiver = match CatalogProvider::catalog_of(factory) {
         Some(catalog) => catalog.has_receiver(destination).await.ok(),
-        None => factory.provider().ok().and_then(|provider| provider.has_receiver(destination)),
+        None => factory
+            .provider()
+            .ok()
+            .and_then(|provider| provider.has_receiver(destination)),
     };
     has_receiver == Some(false)
 }
@@ -117,10 +142,18 @@ struct Warnings {
 impl Warnings {
     fn log(&mut self, route: &Route, listeners: &[ListenerContainer]) {
         let destination = &route.destination;
-        let names = listeners.iter().map(|container| container.settings().destination.name());
+        let names = listeners
+            .iter()
+            .map(|container| container.settings().destination.name());
         let nearest_name = nearest(destination.name(), names);
-        let listener = listeners.iter().find(|it| Some(it.settings().destination.name()) == nearest_name);
-        let count = if listener.is_some() { &mut self.with_listener } else { &mut self.without_listener };
+        let listener = listeners
+            .iter()
+            .find(|it| Some(it.settings().destination.name()) == nearest_name);
+        let count = if listener.is_some() {
+            &mut self.with_listener
+        } else {
+            &mut self.without_listener
+        };
         *count += 1;
         if *count > MAX_WARNINGS {
             return;
@@ -131,7 +164,11 @@ impl Warnings {
             "has never had a consumer, so its messages will wait there"
         };
         let advice = advice(route, listener);
-        let limit = if *count == MAX_WARNINGS { " (further ones like it are not reported)" } else { "" };
+        let limit = if *count == MAX_WARNINGS {
+            " (further ones like it are not reported)"
+        } else {
+            ""
+        };
         tracing::warn!("this process sends to {destination}, which {consequence}; {advice}{limit}");
     }
 }
@@ -145,7 +182,10 @@ fn advice(route: &Route, nearest: Option<&ListenerContainer>) -> String {
     let id = container.listener().id;
     let settings = container.settings();
     if settings.destination != route.destination {
-        format!("did you mean {}, which listener `{id}` receives from?", settings.destination)
+        format!(
+            "did you mean {}, which listener `{id}` receives from?",
+            settings.destination
+        )
     } else if settings.factory.url() != route.factory.url() {
         format!("listener `{id}` has another connection factory than the template")
     } else if route.factory.is_embedded() && !route.destination.is_topic() {

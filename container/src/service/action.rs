@@ -44,14 +44,24 @@ impl Action {
         edit: Edit,
     ) -> Self {
         let id = RandomState::new().hash_one(std::process::id()) % 1_000_000_000_000;
-        Self { components, id, criteria, operation, edit, report: None }
+        Self {
+            components,
+            id,
+            criteria,
+            operation,
+            edit,
+            report: None,
+        }
     }
 
     /// Sets a callback that receives the action's progress.
     ///
     /// For dead letters, `report` is called after each letter. Other messages are processed in batches, and `report` is called after each batch. The callback must not block.
     pub fn on_progress(self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
-        Self { report: Some(Box::new(report)), ..self }
+        Self {
+            report: Some(Box::new(report)),
+            ..self
+        }
     }
 
     /// Returns the id that identifies the action in the log and in the console.
@@ -61,7 +71,14 @@ impl Action {
     }
 
     fn summary(&self) -> ActionSummary {
-        let Criteria { scope, state, cause, ids, limit, .. } = &self.criteria;
+        let Criteria {
+            scope,
+            state,
+            cause,
+            ids,
+            limit,
+            ..
+        } = &self.criteria;
         ActionSummary {
             id: self.id,
             operation: self.operation,
@@ -88,9 +105,20 @@ impl IntoFuture for Action {
             let _stop_when_dropped = stop.clone().drop_guard();
 
             let logged = components.member.actions.add(self.summary(), stop.clone());
-            let Self { criteria, operation, edit, report, .. } = self;
-            let run =
-                RunningAction { components: Arc::clone(&components), criteria, operation, logged, stop };
+            let Self {
+                criteria,
+                operation,
+                edit,
+                report,
+                ..
+            } = self;
+            let run = RunningAction {
+                components: Arc::clone(&components),
+                criteria,
+                operation,
+                logged,
+                stop,
+            };
 
             // Run the action in its own task. If the caller drops this future while a handler is running, the task can still remove the dead letter once it has been handled.
             let task = components.tasks.spawn(run.execute(edit, report));
@@ -133,8 +161,13 @@ impl RunningAction {
             }
         });
         let result = match (state, self.operation) {
-            (State::Dead, Operation::Retry) => self.take_letters(LetterOperation::Retry(edit), report).await,
-            (State::Dead, Operation::Delete) => self.take_letters(LetterOperation::Delete, report).await,
+            (State::Dead, Operation::Retry) => {
+                self.take_letters(LetterOperation::Retry(edit), report)
+                    .await
+            }
+            (State::Dead, Operation::Delete) => {
+                self.take_letters(LetterOperation::Delete, report).await
+            }
             _ => self.change_messages(report).await,
         };
 
@@ -146,8 +179,21 @@ impl RunningAction {
         }
 
         let error = result.as_ref().err().map(ToString::to_string);
-        let Progress { succeeded, failed, skipped, is_complete } = self.logged.summary.lock().progress;
-        tracing::info!(action, succeeded, failed, skipped, is_complete, error, "ended an action on messages");
+        let Progress {
+            succeeded,
+            failed,
+            skipped,
+            is_complete,
+        } = self.logged.summary.lock().progress;
+        tracing::info!(
+            action,
+            succeeded,
+            failed,
+            skipped,
+            is_complete,
+            error,
+            "ended an action on messages"
+        );
         self.logged.end(error);
         self.components.member.state_changed.notify_one();
 
@@ -155,14 +201,22 @@ impl RunningAction {
     }
 
     async fn take_letters(&self, operation: LetterOperation, report: Report) -> Result<Progress> {
-        let Self { components, criteria, .. } = self;
+        let Self {
+            components,
+            criteria,
+            ..
+        } = self;
         let listener = criteria.listener(components).await?;
 
         let mut ids = criteria.ids.clone();
         let mut has_found_all = true;
         if criteria.needs_reading() {
-            let (found, is_complete) =
-                criteria.count(components, &criteria.sources(components, Operation::List).await?).await?;
+            let (found, is_complete) = criteria
+                .count(
+                    components,
+                    &criteria.sources(components, Operation::List).await?,
+                )
+                .await?;
             ids = Some(found);
             has_found_all = is_complete;
         }
@@ -174,25 +228,41 @@ impl RunningAction {
         }
 
         let filter = Filter::new(ids.map(HashSet::from_iter), criteria.cause.clone());
-        let action =
-            LetterAction { listener, operation, selection: LetterSelection { filter, limit }, report };
-        let mut progress = remote::run_anywhere(&components.letters, action, self.stop.clone()).await?;
+        let action = LetterAction {
+            listener,
+            operation,
+            selection: LetterSelection { filter, limit },
+            report,
+        };
+        let mut progress =
+            remote::run_anywhere(&components.letters, action, self.stop.clone()).await?;
         progress.is_complete &= has_found_all;
         Ok(progress)
     }
 
     async fn change_messages(&self, report: Report) -> Result<Progress> {
-        let Self { components, criteria, operation, .. } = self;
+        let Self {
+            components,
+            criteria,
+            operation,
+            ..
+        } = self;
         let sources = criteria.sources(components, *operation).await?;
 
         // The ids are collected first, so that the action ends even if a sender keeps adding messages.
         let (ids, has_found_all) = match &criteria.ids {
-            Some(ids) if !criteria.needs_reading() && criteria.limit.is_none() => (ids.clone(), true),
+            Some(ids) if !criteria.needs_reading() && criteria.limit.is_none() => {
+                (ids.clone(), true)
+            }
             _ => criteria.count(components, &sources).await?,
         };
         self.logged.summary.lock().total = Some(ids.len() as u64);
 
-        let step_size = sources.values().map(|source| source.step_size()).min().unwrap_or(1);
+        let step_size = sources
+            .values()
+            .map(|source| source.step_size())
+            .min()
+            .unwrap_or(1);
         let mut progress = Progress::default();
         for step in ids.chunks(step_size) {
             if self.stop.is_cancelled() {
@@ -203,9 +273,15 @@ impl RunningAction {
                 let source = Arc::clone(source);
                 let operation = *operation;
                 let step = step.to_vec();
-                components.locks.run(source.backend(), async move { source.apply(operation, &step).await })
+                components.locks.run(source.backend(), async move {
+                    source.apply(operation, &step).await
+                })
             });
-            let changed: u64 = try_join_all(changes).await.map_err(unavailable)?.into_iter().sum();
+            let changed: u64 = try_join_all(changes)
+                .await
+                .map_err(unavailable)?
+                .into_iter()
+                .sum();
 
             progress.succeeded += changed;
             progress.skipped += (step.len() as u64).saturating_sub(changed);
@@ -218,7 +294,10 @@ impl RunningAction {
         {
             return Err(self.explain(only).await);
         }
-        Ok(Progress { is_complete: has_found_all && progress.skipped == 0, ..progress })
+        Ok(Progress {
+            is_complete: has_found_all && progress.skipped == 0,
+            ..progress
+        })
     }
 
     /// Returns why the one selected message could not be changed.
@@ -236,9 +315,10 @@ impl RunningAction {
 
         match self.criteria.list(&self.components, None).await {
             Ok(page) if page.messages.is_empty() => self.criteria.not_found(id),
-            Ok(_) => {
-                ServiceError::Refused(format!("{state} message `{}` of {scope}: {reason}", id.escape_debug()))
-            }
+            Ok(_) => ServiceError::Refused(format!(
+                "{state} message `{}` of {scope}: {reason}",
+                id.escape_debug()
+            )),
             Err(error) => error,
         }
     }

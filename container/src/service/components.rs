@@ -34,6 +34,7 @@ impl ServiceComponents {
 
     /// Runs `work` until it completes or the application stops.
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(self.stopping.clone().run_until_cancelled_owned(work));
+        self.tasks
+            .spawn(self.stopping.clone().run_until_cancelled_owned(work));
     }
 }

@@ -44,7 +44,9 @@ impl Condition {
     /// Returns [`ServiceError::Invalid`], which says what is expected.
     pub fn check(&self) -> Result<()> {
         let problem = match self {
-            Self::Search(text) if text.is_empty() || text.len() > MAX_SEARCH_BYTES || text.contains('\0') => {
+            Self::Search(text)
+                if text.is_empty() || text.len() > MAX_SEARCH_BYTES || text.contains('\0') =>
+            {
                 format!("a search must have 1 to {MAX_SEARCH_BYTES} bytes, and no NUL")
             }
             Self::Field { pointer, .. } if !is_pointer(pointer) => format!(
@@ -81,8 +83,12 @@ impl fmt::Display for Condition {
         match self {
             Self::Search(text) => write!(f, "that contain `{text:.200}`"),
             Self::Group(group) => write!(f, "whose group is `{group:.200}`"),
-            Self::Property { name, text } => write!(f, "whose property `{name:.200}` is `{text:.200}`"),
-            Self::Field { pointer, json } => write!(f, "whose field `{pointer:.200}` is `{json:.200}`"),
+            Self::Property { name, text } => {
+                write!(f, "whose property `{name:.200}` is `{text:.200}`")
+            }
+            Self::Field { pointer, json } => {
+                write!(f, "whose field `{pointer:.200}` is `{json:.200}`")
+            }
         }
     }
 }
@@ -125,7 +131,10 @@ impl<'a> Scalar<'a> {
 }
 
 fn is_pointer(text: &str) -> bool {
-    let has_valid_escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
+    let has_valid_escapes = text
+        .split('~')
+        .skip(1)
+        .all(|rest| rest.starts_with(['0', '1']));
     (text.is_empty() || text.starts_with('/'))
         && has_valid_escapes
         && text.matches('/').count() <= MAX_POINTER_STEPS
@@ -153,5 +162,7 @@ fn child<'a>(json: &'a str, key: &str) -> Option<&'a RawValue> {
         let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
         return elements.get(key.parse::<usize>().ok()?).copied();
     }
-    serde_json::from_str::<HashMap<String, &RawValue>>(json).ok()?.remove(key)
+    serde_json::from_str::<HashMap<String, &RawValue>>(json)
+        .ok()?
+        .remove(key)
 }

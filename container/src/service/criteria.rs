@@ -45,7 +45,11 @@ impl Scope {
 
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if matches!(self, Self::Listener(_)) { "listener " } else { "" };
+        let kind = if matches!(self, Self::Listener(_)) {
+            "listener "
+        } else {
+            ""
+        };
         write!(f, "{kind}`{}`", self.name().escape_debug())
     }
 }
@@ -78,20 +82,29 @@ pub(super) struct Criteria {
 }
 
 impl Criteria {
-    pub(super) async fn list(&self, components: &ServiceComponents, cursor: Option<&str>) -> Result<Page> {
+    pub(super) async fn list(
+        &self,
+        components: &ServiceComponents,
+        cursor: Option<&str>,
+    ) -> Result<Page> {
         let (after, first_key) = parse_cursor(cursor)?;
         let limit = match self.limit {
             None => DEFAULT_PAGE_MESSAGES,
             Some(0) => return Ok(Page::default()),
             Some(limit) => limit.min(MAX_PAGE_MESSAGES as u64) as usize,
         };
-        let mut query = Query { limit, ..self.query()? };
+        let mut query = Query {
+            limit,
+            ..self.query()?
+        };
         let sources = self.sources(components, Operation::List).await?;
 
         let started_at = Instant::now();
         let mut page = Page::default();
         for (key, source) in sources.iter().filter(|(key, _)| key.as_str() >= first_key) {
-            if !page.messages.is_empty() || (key != first_key && started_at.elapsed() >= MAX_LISTING_TIME) {
+            if !page.messages.is_empty()
+                || (key != first_key && started_at.elapsed() >= MAX_LISTING_TIME)
+            {
                 page.next = Some(format!("0:{key}"));
                 break;
             }
@@ -116,13 +129,21 @@ impl Criteria {
         components: &ServiceComponents,
         sources: &Sources,
     ) -> Result<(Vec<String>, bool)> {
-        let limit = self.limit.map_or(usize::MAX, |limit| limit.try_into().unwrap_or(usize::MAX));
-        let query = Query { is_count: true, ..self.query()? };
+        let limit = self
+            .limit
+            .map_or(usize::MAX, |limit| limit.try_into().unwrap_or(usize::MAX));
+        let query = Query {
+            is_count: true,
+            ..self.query()?
+        };
 
         // Each instance takes seconds to answer, so query all sources concurrently.
-        let found =
-            try_join_all(sources.values().map(|source| find_ids(components, source, query.clone(), limit)))
-                .await?;
+        let found = try_join_all(
+            sources
+                .values()
+                .map(|source| find_ids(components, source, query.clone(), limit)),
+        )
+        .await?;
 
         let is_complete = found.iter().all(|(_, is_complete)| *is_complete);
         let mut ids = Vec::from_iter(found.into_iter().flat_map(|(ids, _)| ids));
@@ -140,7 +161,10 @@ impl Criteria {
         Ok(Query {
             conditions: self.conditions.clone(),
             cause: self.cause.clone(),
-            ids: self.ids.as_ref().map(|ids| HashSet::from_iter(ids.iter().cloned())),
+            ids: self
+                .ids
+                .as_ref()
+                .map(|ids| HashSet::from_iter(ids.iter().cloned())),
             ..Query::default()
         })
     }
@@ -152,7 +176,10 @@ impl Criteria {
         operation: Operation,
     ) -> Result<Sources> {
         if self.state == State::Dead && operation == Operation::List {
-            let letters = components.letters.listed(&self.listener(components).await?).await??;
+            let letters = components
+                .letters
+                .listed(&self.listener(components).await?)
+                .await??;
             return Ok(Sources::from([(String::new(), letters)]));
         }
 
@@ -160,7 +187,10 @@ impl Criteria {
         let sources = queue.sources(self.state, operation);
         if sources.is_empty() {
             let Self { scope, state, .. } = self;
-            let advice = queue.advice.map(|advice| format!("; {advice}")).unwrap_or_default();
+            let advice = queue
+                .advice
+                .map(|advice| format!("; {advice}"))
+                .unwrap_or_default();
             return Err(ServiceError::Refused(format!(
                 "`{operation}` is not possible for the {state} messages of {scope}{advice}"
             )));
@@ -189,12 +219,22 @@ impl Criteria {
             Scope::Listener(id) => queue.listeners.contains(&id.as_str()),
             Scope::Queue(name) => queue.name == *name,
         };
-        let queues = components.queues.all(MAX_COUNT_AGE).await.map_err(unavailable)?;
+        let queues = components
+            .queues
+            .all(MAX_COUNT_AGE)
+            .await
+            .map_err(unavailable)?;
         queues.into_iter().find(is_selected).ok_or_else(|| {
             ServiceError::NotFound(match &self.scope {
-                Scope::Listener(_) => format!("{} has no queue, because it has never subscribed", self.scope),
+                Scope::Listener(_) => format!(
+                    "{} has no queue, because it has never subscribed",
+                    self.scope
+                ),
                 Scope::Queue(_) => {
-                    format!("the service has no queue {}; names have the form `queue://orders`", self.scope)
+                    format!(
+                        "the service has no queue {}; names have the form `queue://orders`",
+                        self.scope
+                    )
                 }
             })
         })
@@ -212,12 +252,22 @@ impl Criteria {
 
 /// Returns the position and the key of the source at which a page begins.
 fn parse_cursor(cursor: Option<&str>) -> Result<(u64, &str)> {
-    let Some(cursor) = cursor else { return Ok((0, "")) };
-    let parsed = cursor.split_once(':').and_then(|(position, key)| Some((position.parse().ok()?, key)));
-    parsed.ok_or_else(|| ServiceError::Invalid("the cursor is not that of a previous page".to_owned()))
+    let Some(cursor) = cursor else {
+        return Ok((0, ""));
+    };
+    let parsed = cursor
+        .split_once(':')
+        .and_then(|(position, key)| Some((position.parse().ok()?, key)));
+    parsed.ok_or_else(|| {
+        ServiceError::Invalid("the cursor is not that of a previous page".to_owned())
+    })
 }
 
-async fn read(components: &ServiceComponents, source: &Arc<dyn Source>, query: &Query) -> Result<Listing> {
+async fn read(
+    components: &ServiceComponents,
+    source: &Arc<dyn Source>,
+    query: &Query,
+) -> Result<Listing> {
     let listing = components.locks.list(source, query.clone()).await;
     listing.map_err(|error| error.downcast().unwrap_or_else(unavailable))
 }

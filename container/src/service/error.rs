@@ -50,6 +50,9 @@ pub(super) async fn in_time<T, E: From<anyhow::Error>>(
     const LIMIT: Duration = Duration::from_secs(60);
     match tokio::time::timeout(LIMIT, request).await {
         Ok(result) => result,
-        Err(_) => Err(anyhow::anyhow!("the broker or the database did not respond within {LIMIT:?}").into()),
+        Err(_) => Err(anyhow::anyhow!(
+            "the broker or the database did not respond within {LIMIT:?}"
+        )
+        .into()),
     }
 }

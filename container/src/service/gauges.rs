@@ -35,18 +35,34 @@ const LISTENER_PAUSE: Duration = Duration::from_secs(5);
 type Metric = (&'static str, &'static str);
 type Labels = Vec<(&'static str, String)>;
 
-const MESSAGES: Metric = ("corriere_queue_messages", "Messages of all instances, by their state.");
-const OLDEST: Metric =
-    ("corriere_queue_oldest_seconds", "Time since the oldest message in a state was sent.");
-const DUE: Metric = ("corriere_queue_due_messages", "Messages that wait for a worker, and for no delay.");
-const DUE_FOR: Metric =
-    ("corriere_queue_due_seconds", "Longest time for which a message has waited for a worker.");
-const UNCONSUMED: Metric =
-    ("corriere_queue_unconsumed_messages", "Messages that wait in a queue that has no listener or consumer.");
-const INSTANCES: Metric =
-    ("corriere_listener_instances", "Instances of the service in which the listener receives.");
-const HELD_INSTANCES: Metric =
-    ("corriere_listener_held_instances", "Instances of the service in which the listener is held back.");
+const MESSAGES: Metric = (
+    "corriere_queue_messages",
+    "Messages of all instances, by their state.",
+);
+const OLDEST: Metric = (
+    "corriere_queue_oldest_seconds",
+    "Time since the oldest message in a state was sent.",
+);
+const DUE: Metric = (
+    "corriere_queue_due_messages",
+    "Messages that wait for a worker, and for no delay.",
+);
+const DUE_FOR: Metric = (
+    "corriere_queue_due_seconds",
+    "Longest time for which a message has waited for a worker.",
+);
+const UNCONSUMED: Metric = (
+    "corriere_queue_unconsumed_messages",
+    "Messages that wait in a queue that has no listener or consumer.",
+);
+const INSTANCES: Metric = (
+    "corriere_listener_instances",
+    "Instances of the service in which the listener receives.",
+);
+const HELD_INSTANCES: Metric = (
+    "corriere_listener_held_instances",
+    "Instances of the service in which the listener is held back.",
+);
 const DEAD_LETTERS: Metric = ("corriere_dead_letters", "Dead letters of a listener.");
 
 #[derive(Clone, Debug)]
@@ -60,19 +76,27 @@ pub(super) struct Gauges {
 
 impl Gauges {
     pub(super) fn new(components: Weak<ServiceComponents>) -> Self {
-        Self { components, latest: Arc::default(), reading: Arc::default() }
+        Self {
+            components,
+            latest: Arc::default(),
+            reading: Arc::default(),
+        }
     }
 
     /// Renews the values, or waits for the reading that is in progress.
     async fn renew(self) {
-        let Ok(mut has_failed) = self.reading.try_lock() else { return drop(self.reading.lock().await) };
+        let Ok(mut has_failed) = self.reading.try_lock() else {
+            return drop(self.reading.lock().await);
+        };
         let Ok(components) = ServiceComponents::of(&self.components) else {
             return self.latest.lock().clear();
         };
 
         let mut values = Vec::new();
-        let results =
-            [read_instances(&components, &mut values).await, read_queues(&components, &mut values).await];
+        let results = [
+            read_instances(&components, &mut values).await,
+            read_queues(&components, &mut values).await,
+        ];
 
         let error = results.into_iter().find_map(Result::err);
         if let Some(error) = &error
@@ -95,7 +119,10 @@ pub(super) async fn publish(health: Health) {
         let has_recorder = metrics::with_recorder(|recorder| size_of_val(recorder) > 0);
         if has_recorder && !health.is_scraped() {
             let latest = health.read_gauges().await;
-            let mut ended: HashMap<_, _> = previous.iter().map(|it| ((it.name, &it.labels), it)).collect();
+            let mut ended: HashMap<_, _> = previous
+                .iter()
+                .map(|it| ((it.name, &it.labels), it))
+                .collect();
             for gauge in &latest {
                 ended.remove(&(gauge.name, &gauge.labels));
                 gauge.record();
@@ -104,7 +131,11 @@ pub(super) async fn publish(health: Health) {
             // A recorder cannot be told to remove a series. An ended series is set to NaN once, and then left to the
             // recorder's idle timeout.
             for gauge in ended.into_values() {
-                GaugeValue { value: f64::NAN, ..gauge.clone() }.record();
+                GaugeValue {
+                    value: f64::NAN,
+                    ..gauge.clone()
+                }
+                .record();
             }
             previous = latest;
         }
@@ -128,10 +159,18 @@ impl HealthIndicator for Gauges {
 }
 
 fn value_of((name, description): Metric, labels: Labels, value: f64) -> GaugeValue {
-    GaugeValue { name, description, labels, value }
+    GaugeValue {
+        name,
+        description,
+        labels,
+        value,
+    }
 }
 
-async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeValue>) -> anyhow::Result<()> {
+async fn read_instances(
+    components: &ServiceComponents,
+    values: &mut Vec<GaugeValue>,
+) -> anyhow::Result<()> {
     let instances = components.member.instances().await?;
     for container in components.member.listeners.all() {
         let settings = container.settings();
@@ -142,8 +181,11 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
             continue;
         }
 
-        let receiving =
-            instances.iter().filter_map(|it| it.listener(&container)).filter(|it| it.is_receiving).count();
+        let receiving = instances
+            .iter()
+            .filter_map(|it| it.listener(&container))
+            .filter(|it| it.is_receiving)
+            .count();
         values.push(value_of(
             INSTANCES,
             vec![("listener", container.listener().id.to_owned())],
@@ -151,7 +193,10 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
         ));
 
         let mut holds = HashMap::<_, u32>::new();
-        for hold in instances.iter().filter_map(|it| it.listener(&container)?.hold.as_ref()) {
+        for hold in instances
+            .iter()
+            .filter_map(|it| it.listener(&container)?.hold.as_ref())
+        {
             *holds.entry(hold.reason).or_default() += 1;
         }
         for (reason, count) in holds {
@@ -159,7 +204,10 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
             let labels = vec![
                 ("listener", container.listener().id.to_owned()),
                 ("destination", settings.destination.to_string()),
-                ("subscription", subscription_of(settings).unwrap_or_default().to_owned()),
+                (
+                    "subscription",
+                    subscription_of(settings).unwrap_or_default().to_owned(),
+                ),
                 ("reason", reason.to_string()),
             ];
             values.push(value_of(HELD_INSTANCES, labels, count.into()));
@@ -169,7 +217,10 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
     Ok(())
 }
 
-async fn read_queues(components: &ServiceComponents, values: &mut Vec<GaugeValue>) -> anyhow::Result<()> {
+async fn read_queues(
+    components: &ServiceComponents,
+    values: &mut Vec<GaugeValue>,
+) -> anyhow::Result<()> {
     for queue in components.queues.all(MAX_COUNT_AGE).await? {
         describe(&queue, values);
     }
@@ -177,22 +228,43 @@ async fn read_queues(components: &ServiceComponents, values: &mut Vec<GaugeValue
 }
 
 fn describe(queue: &QueueSummary, values: &mut Vec<GaugeValue>) {
-    let destination = queue.destination.as_ref().map_or_else(|| queue.name.clone(), ToString::to_string);
-    let labels =
-        vec![("destination", destination), ("subscription", queue.subscription.clone().unwrap_or_default())];
-    let counts =
-        Vec::from_iter(State::ALL.into_iter().filter_map(|state| Some((state, queue.count(state)?))));
+    let destination = queue
+        .destination
+        .as_ref()
+        .map_or_else(|| queue.name.clone(), ToString::to_string);
+    let labels = vec![
+        ("destination", destination),
+        (
+            "subscription",
+            queue.subscription.clone().unwrap_or_default(),
+        ),
+    ];
+    let counts = Vec::from_iter(
+        State::ALL
+            .into_iter()
+            .filter_map(|state| Some((state, queue.count(state)?))),
+    );
 
     for &(state, count) in &counts {
-        let shown = if queue.is_dead_letter_queue && state == State::Waiting { State::Dead } else { state };
+        let shown = if queue.is_dead_letter_queue && state == State::Waiting {
+            State::Dead
+        } else {
+            state
+        };
         let mut with_state = labels.clone();
         with_state.push(("state", shown.name().to_owned()));
-        values.extend(count.oldest.map(|oldest| value_of(OLDEST, with_state.clone(), oldest.as_secs_f64())));
+        values.extend(
+            count
+                .oldest
+                .map(|oldest| value_of(OLDEST, with_state.clone(), oldest.as_secs_f64())),
+        );
         values.push(value_of(MESSAGES, with_state, count.messages as f64));
     }
 
     if queue.is_unconsumed {
-        let stranded = counts.iter().filter(|(state, _)| matches!(state, State::Waiting | State::Retrying));
+        let stranded = counts
+            .iter()
+            .filter(|(state, _)| matches!(state, State::Waiting | State::Retrying));
         let messages: u64 = stranded.map(|(_, count)| count.messages).sum();
         values.push(value_of(UNCONSUMED, labels.clone(), messages as f64));
     }
@@ -219,7 +291,11 @@ pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
             if are_collected || CatalogProvider::catalog_of(&settings.factory).is_none() {
                 // Each embedded broker has letters of its own.
                 let is_shared = are_collected || !settings.factory.is_embedded();
-                let controls = if is_shared { settings.controls.clone() } else { None };
+                let controls = if is_shared {
+                    settings.controls.clone()
+                } else {
+                    None
+                };
                 listeners.push((container.listener().id, controls));
             }
         }
@@ -231,7 +307,8 @@ pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
                 }
                 _ => count_letters(&components.letters, listener).await,
             };
-            gauge!(DEAD_LETTERS.0, "listener" => listener).set(count.map_or(f64::NAN, |count| count as f64));
+            gauge!(DEAD_LETTERS.0, "listener" => listener)
+                .set(count.map_or(f64::NAN, |count| count as f64));
             sleep(LISTENER_PAUSE).await;
         }
     }
@@ -246,11 +323,22 @@ async fn count_for_all(
     letters: &Arc<Letters>,
     listener: &str,
 ) -> Option<u64> {
-    if let Ok(Reading { content: Some(count), .. }) = store.read(EntryKind::Count, key).await {
+    if let Ok(Reading {
+        content: Some(count),
+        ..
+    }) = store.read(EntryKind::Count, key).await
+    {
         return count.parse().ok();
     }
     let count = count_letters(letters, listener).await?;
-    _ = store.put(EntryKind::Count, key, &count.to_string(), Some(DEAD_LETTER_INTERVAL)).await;
+    _ = store
+        .put(
+            EntryKind::Count,
+            key,
+            &count.to_string(),
+            Some(DEAD_LETTER_INTERVAL),
+        )
+        .await;
     Some(count)
 }
 

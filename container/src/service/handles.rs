@@ -39,7 +39,11 @@ const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
 ///     emails.resume().await?;
 ///
 ///     emails.messages(State::Retrying).run_now().await?;
-///     emails.messages(State::Dead).cause("the mail server timed out").retry().await?;
+///     emails
+///         .messages(State::Dead)
+///         .cause("the mail server timed out")
+///         .retry()
+///         .await?;
 ///     Ok(())
 /// }
 /// ```
@@ -52,7 +56,9 @@ impl Service {
     /// With a data source, this handle reaches the other instances, and a pause survives a restart.
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        self.0.upgrade().is_some_and(|components| components.member.store.is_some())
+        self.0
+            .upgrade()
+            .is_some_and(|components| components.member.store.is_some())
     }
 
     /// Returns the instances of the service, ordered by name.
@@ -62,7 +68,11 @@ impl Service {
     /// # Errors
     /// Fails if the data source is unavailable.
     pub async fn instances(&self) -> Result<Vec<Instance>> {
-        ServiceComponents::of(&self.0)?.member.instances().await.map_err(unavailable)
+        ServiceComponents::of(&self.0)?
+            .member
+            .instances()
+            .await
+            .map_err(unavailable)
     }
 
     /// Returns the queues and subscriptions that the listeners consume. On PostgreSQL, the list also includes all other queues and subscriptions.
@@ -72,7 +82,11 @@ impl Service {
     /// # Errors
     /// Fails if the database does not answer within a minute.
     pub async fn queues(&self) -> Result<Vec<QueueSummary>> {
-        ServiceComponents::of(&self.0)?.queues.all(MAX_COUNT_AGE).await.map_err(unavailable)
+        ServiceComponents::of(&self.0)?
+            .queues
+            .all(MAX_COUNT_AGE)
+            .await
+            .map_err(unavailable)
     }
 
     /// Returns the handle of the listener with this id. By default, a listener's id is the name of its function.
@@ -80,8 +94,16 @@ impl Service {
     /// # Errors
     /// Returns [`ServiceError::NotFound`] if this process declares no such listener.
     pub fn listener(&self, id: &str) -> Result<ListenerHandle> {
-        let id = ServiceComponents::of(&self.0)?.member.listeners.get(id)?.listener().id;
-        Ok(ListenerHandle { components: Weak::clone(&self.0), id })
+        let id = ServiceComponents::of(&self.0)?
+            .member
+            .listeners
+            .get(id)?
+            .listener()
+            .id;
+        Ok(ListenerHandle {
+            components: Weak::clone(&self.0),
+            id,
+        })
     }
 
     /// Returns the handle of a queue. The queue does not need to have a listener.
@@ -89,7 +111,10 @@ impl Service {
     /// `name` is a [`QueueSummary::name`], such as `queue://orders`.
     #[must_use]
     pub fn queue(&self, name: &str) -> QueueHandle {
-        QueueHandle { components: Weak::clone(&self.0), name: name.to_owned() }
+        QueueHandle {
+            components: Weak::clone(&self.0),
+            name: name.to_owned(),
+        }
     }
 }
 
@@ -98,8 +123,11 @@ impl Service {
 pub impl Service {
     /// Returns the latest actions of this process, and those of the other `instances`.
     fn actions(&self, instances: &[Instance]) -> Vec<ActionSummary> {
-        let mut actions =
-            self.0.upgrade().map(|components| components.member.actions.summaries()).unwrap_or_default();
+        let mut actions = self
+            .0
+            .upgrade()
+            .map(|components| components.member.actions.summaries())
+            .unwrap_or_default();
         for other in instances.iter().filter(|instance| !instance.is_current) {
             actions.extend_from_slice(&other.actions);
         }
@@ -110,15 +138,29 @@ pub impl Service {
     async fn stop_action(&self, id: u64) -> Result<()> {
         let member = &ServiceComponents::of(&self.0)?.member;
         // This process must be able to stop its own action while the data source is unavailable.
-        if member.ask(&member.id, Command::StopAction { id }).await.map_err(unavailable)? == Some(true) {
+        if member
+            .ask(&member.id, Command::StopAction { id })
+            .await
+            .map_err(unavailable)?
+            == Some(true)
+        {
             return Ok(());
         }
 
         let instances = self.instances().await?;
-        let Some(owner) = instances.iter().find(|it| it.actions.iter().any(|action| action.id == id)) else {
-            return Err(ServiceError::NotFound(format!("no instance has an action {id}")));
+        let Some(owner) = instances
+            .iter()
+            .find(|it| it.actions.iter().any(|action| action.id == id))
+        else {
+            return Err(ServiceError::NotFound(format!(
+                "no instance has an action {id}"
+            )));
         };
-        member.ask::<bool>(&owner.id, Command::StopAction { id }).await.map(drop).map_err(unavailable)
+        member
+            .ask::<bool>(&owner.id, Command::StopAction { id })
+            .await
+            .map(drop)
+            .map_err(unavailable)
     }
 }
 
@@ -134,7 +176,11 @@ impl QueueHandle {
     ///
     /// Dead letters belong to a listener, so they can be selected here only if the queue has exactly one listener.
     pub fn messages(&self, state: State) -> Selection {
-        Selection::new(Weak::clone(&self.components), Scope::Queue(self.name.clone()), state)
+        Selection::new(
+            Weak::clone(&self.components),
+            Scope::Queue(self.name.clone()),
+            state,
+        )
     }
 }
 
@@ -150,7 +196,11 @@ impl ListenerHandle {
     ///
     /// A selection of dead letters contains only this listener's letters, even if the dead-letter queue is shared.
     pub fn messages(&self, state: State) -> Selection {
-        Selection::new(Weak::clone(&self.components), Scope::Listener(self.id.to_owned()), state)
+        Selection::new(
+            Weak::clone(&self.components),
+            Scope::Listener(self.id.to_owned()),
+            state,
+        )
     }
 
     /// Pauses the listener in every instance, including instances that start later.
@@ -162,7 +212,8 @@ impl ListenerHandle {
     /// # Errors
     /// Fails if the data source is unavailable. Also fails if this process only sends and has no data source.
     pub async fn pause(&self) -> Result<()> {
-        self.pause_as(&ServiceComponents::of(&self.components)?.member.name.clone()).await
+        self.pause_as(&ServiceComponents::of(&self.components)?.member.name.clone())
+            .await
     }
 
     /// Like [`Self::pause`], but records `author` as the one who paused the listener.
@@ -204,20 +255,40 @@ impl ListenerHandle {
     /// `fn`. Also fails if the data source is unavailable.
     pub async fn cancel(&self, message_id: &str) -> Result<()> {
         let member = &ServiceComponents::of(&self.components)?.member;
-        let mut result = member.listeners.get(self.id)?.cancel(message_id).map_err(str::to_owned);
+        let mut result = member
+            .listeners
+            .get(self.id)?
+            .cancel(message_id)
+            .map_err(str::to_owned);
 
-        let runs_it =
-            |it: &ListenerSummary| it.running.iter().any(|running| running.id.as_deref() == Some(message_id));
+        let runs_it = |it: &ListenerSummary| {
+            it.running
+                .iter()
+                .any(|running| running.id.as_deref() == Some(message_id))
+        };
         if result == Ok(false)
-            && let Some(other) = member.find_other(self.id, runs_it).await.map_err(unavailable)?
+            && let Some(other) = member
+                .find_other(self.id, runs_it)
+                .await
+                .map_err(unavailable)?
         {
-            let command = Command::Cancel { listener: other.listener, message_id: message_id.to_owned() };
-            result = member.ask(&other.instance, command).await.map_err(unavailable)?.unwrap_or(Ok(false));
+            let command = Command::Cancel {
+                listener: other.listener,
+                message_id: message_id.to_owned(),
+            };
+            result = member
+                .ask(&other.instance, command)
+                .await
+                .map_err(unavailable)?
+                .unwrap_or(Ok(false));
         }
 
         match result {
             Ok(true) => Ok(()),
-            Ok(false) => Err(self.refuse(&format!("message `{}` is not running", message_id.escape_debug()))),
+            Ok(false) => Err(self.refuse(&format!(
+                "message `{}` is not running",
+                message_id.escape_debug()
+            ))),
             Err(reason) => Err(self.refuse(&reason)),
         }
     }
@@ -230,18 +301,27 @@ impl ListenerHandle {
 
         let (Some(store), Some(controls)) = (&member.store, &settings.controls) else {
             if settings.is_send_only {
-                return Err(
-                    self.refuse("this process only sends, and without a data source it reaches no other")
-                );
+                return Err(self.refuse(
+                    "this process only sends, and without a data source it reaches no other",
+                ));
             }
-            container.set_service_pause(author.map(|author| Hold::paused_by(author, settings.clock.now())));
+            container.set_service_pause(
+                author.map(|author| Hold::paused_by(author, settings.clock.now())),
+            );
             return Ok(());
         };
 
         let written = match author {
             Some(author) => {
                 let pause = stored_pause(member, &container, &controls.key, author);
-                store.put(EntryKind::Pause, &controls.key, &json!(pause).to_string(), None).await
+                store
+                    .put(
+                        EntryKind::Pause,
+                        &controls.key,
+                        &json!(pause).to_string(),
+                        None,
+                    )
+                    .await
             }
             None => store.remove(EntryKind::Pause, &controls.key).await,
         };
@@ -253,15 +333,25 @@ impl ListenerHandle {
             if let Some(former_key) = controls.key.strip_suffix(&format!(" listener={}", self.id))
                 && member.has_pause(former_key, service_of(container.listener()))
             {
-                store.remove(EntryKind::Pause, former_key).await.map_err(unavailable)?;
+                store
+                    .remove(EntryKind::Pause, former_key)
+                    .await
+                    .map_err(unavailable)?;
             }
             // Resuming also ends the wait after `rate_limited`. It fails harmlessly if the listener is stopped in this process.
             _ = container.resume();
         }
 
-        let former = if author.is_some() { ContainerState::Running } else { ContainerState::Paused };
+        let former = if author.is_some() {
+            ContainerState::Running
+        } else {
+            ContainerState::Paused
+        };
         let confirmed = async {
-            while matches!(member.find_other(self.id, |it| it.state == former).await, Ok(Some(_))) {
+            while matches!(
+                member.find_other(self.id, |it| it.state == former).await,
+                Ok(Some(_))
+            ) {
                 sleep(CONFIRMATION_POLL_INTERVAL).await;
             }
         };
@@ -275,15 +365,27 @@ impl ListenerHandle {
     }
 }
 
-fn stored_pause(member: &Member, container: &ListenerContainer, key: &str, author: &str) -> StoredPause {
+fn stored_pause(
+    member: &Member,
+    container: &ListenerContainer,
+    key: &str,
+    author: &str,
+) -> StoredPause {
     let settings = container.settings();
     let subscription = settings.subscription.name().map(|name| &**name);
     let consumes_the_same = |other: &&ListenerContainer| {
         other.settings().destination == settings.destination
             && other.settings().subscription == settings.subscription
     };
-    let is_only_consumer = member.listeners.all().iter().filter(consumes_the_same).count() == 1;
-    let stops_database_queue = is_only_consumer && CatalogProvider::catalog_of(&settings.factory).is_some();
+    let is_only_consumer = member
+        .listeners
+        .all()
+        .iter()
+        .filter(consumes_the_same)
+        .count()
+        == 1;
+    let stops_database_queue =
+        is_only_consumer && CatalogProvider::catalog_of(&settings.factory).is_some();
 
     StoredPause {
         key: key.to_owned(),

@@ -43,7 +43,11 @@ impl Membership {
         version: Option<String>,
     ) -> Self {
         Self {
-            member: Arc::new(Member::new(store, WeakContainerSet::new(containers), version)),
+            member: Arc::new(Member::new(
+                store,
+                WeakContainerSet::new(containers),
+                version,
+            )),
             task: Mutex::default(),
         }
     }
@@ -69,13 +73,18 @@ impl Membership {
     /// Gives a listener the pause and the shared limits that are stored under `key`.
     pub(crate) fn apply_controls(&self, key: String, settings: &mut ContainerSettings) {
         settings.pause = self.member.pause_of(&key);
-        settings.controls =
-            self.member.store.as_ref().map(|store| Arc::new(Controls::new(store, key, &settings.options)));
+        settings.controls = self
+            .member
+            .store
+            .as_ref()
+            .map(|store| Arc::new(Controls::new(store, key, &settings.options)));
         // Only a test can have a shared limit without a store. The test is the only instance, so limiting its workers has the same effect as the shared limit.
         if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {
             let capped = |workers: usize| workers.min(limit as usize);
-            settings.concurrency =
-                Concurrency::new(capped(settings.concurrency.lower()), capped(settings.concurrency.upper()));
+            settings.concurrency = Concurrency::new(
+                capped(settings.concurrency.lower()),
+                capped(settings.concurrency.upper()),
+            );
         }
     }
 
@@ -83,8 +92,9 @@ impl Membership {
     fn start(&self, retries: Executor) {
         self.member.retries.get_or_init(|| Box::new(retries));
         if let Some(store) = self.member.store.clone() {
-            *self.task.lock() =
-                Some(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.member).run(store))));
+            *self.task.lock() = Some(AbortOnDropHandle::new(tokio::spawn(
+                Arc::clone(&self.member).run(store),
+            )));
         }
     }
 
@@ -97,7 +107,9 @@ impl Membership {
         _ = timeout(limit.min(LEAVE_TIMEOUT) / 2, self.member.open_orders.wait()).await;
         self.task.lock().take();
 
-        let Some(store) = &self.member.store else { return };
+        let Some(store) = &self.member.store else {
+            return;
+        };
         let left = async {
             for container in self.member.listeners.all() {
                 if let Some(controls) = &container.settings().controls {
@@ -137,8 +149,16 @@ impl RunningService {
         let table = beans.all::<dyn LetterTable>().next().map(Bean::into_arc);
         let components = Arc::new(ServiceComponents {
             member: Arc::clone(member),
-            queues: Arc::new(QueueFinder::new(Arc::clone(member), Arc::clone(&locks), factories)),
-            letters: Arc::new(Letters::new(Arc::clone(member), Arc::clone(&locks), table.clone())),
+            queues: Arc::new(QueueFinder::new(
+                Arc::clone(member),
+                Arc::clone(&locks),
+                factories,
+            )),
+            letters: Arc::new(Letters::new(
+                Arc::clone(member),
+                Arc::clone(&locks),
+                table.clone(),
+            )),
             locks,
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
@@ -154,12 +174,17 @@ impl RunningService {
             stopping: components.stopping.clone(),
         });
 
-        Self { _stop_when_dropped: components.stopping.clone().drop_guard(), components }
+        Self {
+            _stop_when_dropped: components.stopping.clone().drop_guard(),
+            components,
+        }
     }
 
     /// Starts a task that detects when a worker is waiting for a retry that has been deleted.
     pub(crate) fn watch_deleted_retries(&self) {
-        self.components.spawn(blockers::forget_deleted(Arc::clone(&self.components.queues)));
+        self.components.spawn(blockers::forget_deleted(Arc::clone(
+            &self.components.queues,
+        )));
     }
 
     /// Publishes the gauges of the whole service. Counting dead letters can burden a broker, so they are counted only if
@@ -168,9 +193,13 @@ impl RunningService {
     pub(crate) fn publish_gauges(&self, health: &crate::observability::Health, has_endpoint: bool) {
         let gauges = super::gauges::Gauges::new(Arc::downgrade(&self.components));
         health.add_indicator(Arc::new(gauges));
-        self.components.spawn(super::gauges::publish(health.clone()));
+        self.components
+            .spawn(super::gauges::publish(health.clone()));
         if has_endpoint {
-            self.components.spawn(super::gauges::publish_dead_letters(Arc::clone(&self.components)));
+            self.components
+                .spawn(super::gauges::publish_dead_letters(Arc::clone(
+                    &self.components,
+                )));
         }
     }
 
@@ -188,7 +217,9 @@ impl RunningService {
             join_all(connections.iter().map(Connection::close)).await;
         };
         if timeout(limit, stopped).await.is_err() {
-            tracing::warn!("an action on messages did not end before the deadline (`shutdown_timeout`)");
+            tracing::warn!(
+                "an action on messages did not end before the deadline (`shutdown_timeout`)"
+            );
         }
     }
 }

@@ -30,7 +30,13 @@ pub enum State {
 
 impl State {
     /// All states.
-    pub const ALL: [Self; 5] = [Self::Waiting, Self::Scheduled, Self::Retrying, Self::Running, Self::Dead];
+    pub const ALL: [Self; 5] = [
+        Self::Waiting,
+        Self::Scheduled,
+        Self::Retrying,
+        Self::Running,
+        Self::Dead,
+    ];
 
     /// Returns the name of the state in metrics and URLs, such as `waiting`.
     #[must_use]

@@ -41,9 +41,14 @@ impl QueryLocks {
     }
 
     /// Lists the messages of `source`, as by [`Self::run`].
-    pub(super) async fn list(&self, source: &Arc<dyn Source>, query: Query) -> anyhow::Result<Listing> {
+    pub(super) async fn list(
+        &self,
+        source: &Arc<dyn Source>,
+        query: Query,
+    ) -> anyhow::Result<Listing> {
         let source = Arc::clone(source);
-        self.run(source.backend(), async move { source.list(&query).await }).await
+        self.run(source.backend(), async move { source.list(&query).await })
+            .await
     }
 }
 
@@ -63,8 +68,15 @@ mod tests {
             anyhow::Ok(())
         };
         let started_at = Instant::now();
-        assert!(timeout(Duration::from_secs(1), locks.run(Backend::Database, slow)).await.is_err());
-        locks.run(Backend::Database, async { anyhow::Ok(()) }).await.unwrap();
+        assert!(
+            timeout(Duration::from_secs(1), locks.run(Backend::Database, slow))
+                .await
+                .is_err()
+        );
+        locks
+            .run(Backend::Database, async { anyhow::Ok(()) })
+            .await
+            .unwrap();
         assert_eq!(started_at.elapsed().as_secs(), 10);
     }
 }

@@ -69,7 +69,10 @@ impl Selection {
     /// Keeps the messages whose property `name` is exactly `text`. A property of another type is
     /// compared as text, such as `"42"` or `"true"`.
     pub fn property(self, name: impl Into<String>, text: impl Into<String>) -> Self {
-        self.matching(Condition::Property { name: name.into(), text: text.into() })
+        self.matching(Condition::Property {
+            name: name.into(),
+            text: text.into(),
+        })
     }
 
     /// Keeps the messages whose JSON payload has exactly `value` at `pointer`.
@@ -83,7 +86,10 @@ impl Selection {
     pub fn field(self, pointer: impl Into<String>, value: impl Serialize) -> Self {
         // An empty text is not JSON, so a value that cannot be serialised is rejected later.
         let json = serde_json::to_string(&value).unwrap_or_default();
-        self.matching(Condition::Field { pointer: pointer.into(), json })
+        self.matching(Condition::Field {
+            pointer: pointer.into(),
+            json,
+        })
     }
 
     /// Keeps the messages that have `text` anywhere in their payload, or as their message id or
@@ -100,7 +106,12 @@ impl Selection {
     /// A cause is the first line of the error, with each number or id replaced by `#`.
     pub fn cause(mut self, cause: impl Into<String>) -> Self {
         let cause = cause.into();
-        if self.criteria.cause.as_ref().is_some_and(|earlier| *earlier != cause) {
+        if self
+            .criteria
+            .cause
+            .as_ref()
+            .is_some_and(|earlier| *earlier != cause)
+        {
             // A message has only one cause, so two different causes select nothing.
             self.criteria.ids = Some(Vec::new());
         }
@@ -125,7 +136,11 @@ impl Selection {
     ///
     /// Retries can wait in the broker, in the data source and in each instance. They are ordered within each of these places, but not across them.
     pub fn limit(mut self, limit: u64) -> Self {
-        self.criteria.limit = Some(self.criteria.limit.map_or(limit, |earlier| earlier.min(limit)));
+        self.criteria.limit = Some(
+            self.criteria
+                .limit
+                .map_or(limit, |earlier| earlier.min(limit)),
+        );
         self
     }
 
@@ -140,7 +155,9 @@ impl Selection {
         };
 
         // The count has already checked these conditions. Dropping them saves the action from reading a large backlog a second time.
-        self.criteria.conditions.retain(|condition| !counted.conditions.contains(condition));
+        self.criteria
+            .conditions
+            .retain(|condition| !counted.conditions.contains(condition));
         self.criteria.is_counted = true;
         self.ids(ids)
     }
@@ -153,7 +170,9 @@ impl Selection {
     /// Fails if the listener or the queue is unknown, a condition is invalid, the broker cannot list these messages, or the
     /// broker or the database does not answer within a minute.
     pub async fn list(&self) -> Result<Page> {
-        self.criteria.list(&*ServiceComponents::of(&self.components)?, None).await
+        self.criteria
+            .list(&*ServiceComponents::of(&self.components)?, None)
+            .await
     }
 
     /// Returns the next page of the selected messages. Pass the [`Page::next`] of the previous page as `cursor`.
@@ -161,7 +180,9 @@ impl Selection {
     /// # Errors
     /// Returns [`ServiceError::Invalid`] if `cursor` is not the cursor of a page. For the other errors, see [`Self::list`].
     pub async fn list_after(&self, cursor: &str) -> Result<Page> {
-        self.criteria.list(&*ServiceComponents::of(&self.components)?, Some(cursor)).await
+        self.criteria
+            .list(&*ServiceComponents::of(&self.components)?, Some(cursor))
+            .await
     }
 
     /// Returns the message with this [`QueuedMessage::id`].
@@ -176,7 +197,9 @@ impl Selection {
         {
             page = one.list_after(cursor).await?;
         }
-        page.messages.pop().ok_or_else(|| self.criteria.not_found(id))
+        page.messages
+            .pop()
+            .ok_or_else(|| self.criteria.not_found(id))
     }
 
     /// Counts the messages that an action would affect now.
@@ -187,14 +210,30 @@ impl Selection {
     /// See [`Self::list`].
     pub async fn count(&self) -> Result<Matches> {
         let components = ServiceComponents::of(&self.components)?;
-        let Criteria { state, conditions, cause, ids, limit, .. } = &self.criteria;
+        let Criteria {
+            state,
+            conditions,
+            cause,
+            ids,
+            limit,
+            ..
+        } = &self.criteria;
 
         if *state == State::Dead && conditions.is_empty() && cause.is_none() && ids.is_none() {
             let listener = self.criteria.listener(&components).await?;
             if components.letters.listed(&listener).await?.is_err() {
-                let messages =
-                    components.letters.causes(&listener).await?.messages.min(limit.unwrap_or(u64::MAX));
-                return Ok(Matches { messages, is_complete: true, ids: None, conditions: Vec::new() });
+                let messages = components
+                    .letters
+                    .causes(&listener)
+                    .await?
+                    .messages
+                    .min(limit.unwrap_or(u64::MAX));
+                return Ok(Matches {
+                    messages,
+                    is_complete: true,
+                    ids: None,
+                    conditions: Vec::new(),
+                });
             }
         }
 
@@ -219,7 +258,10 @@ impl Selection {
     /// state is not [`State::Dead`]. See also [`Self::list`].
     pub async fn causes(&self) -> Result<Causes> {
         let components = ServiceComponents::of(&self.components)?;
-        components.letters.causes(&self.listener_of_letters(&components).await?).await
+        components
+            .letters
+            .causes(&self.listener_of_letters(&components).await?)
+            .await
     }
 
     /// Like [`Self::causes`], but cached, and therefore cheap enough for polling.
@@ -230,7 +272,10 @@ impl Selection {
     /// See [`Self::causes`].
     pub async fn recent_causes(&self) -> Result<Causes> {
         let components = ServiceComponents::of(&self.components)?;
-        components.letters.recent_causes(&self.listener_of_letters(&components).await?).await
+        components
+            .letters
+            .recent_causes(&self.listener_of_letters(&components).await?)
+            .await
     }
 
     /// Ends the delays of scheduled or retrying messages, so that they are due at once.
@@ -279,7 +324,15 @@ impl Selection {
     }
 
     async fn listener_of_letters(&self, components: &ServiceComponents) -> Result<String> {
-        let Criteria { scope, state, conditions, cause, ids, limit, .. } = &self.criteria;
+        let Criteria {
+            scope,
+            state,
+            conditions,
+            cause,
+            ids,
+            limit,
+            ..
+        } = &self.criteria;
         if *state != State::Dead {
             return Err(ServiceError::Refused(format!(
                 "only dead letters are grouped by cause, and not the {state} messages of {scope}"

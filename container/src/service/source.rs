@@ -67,13 +67,20 @@ impl Query {
     /// Returns whether the last error of `message` has the query's cause. Returns `true` if the query names no cause.
     fn has_cause_of(&self, message: &QueuedMessage) -> bool {
         let error = message.last_error.as_deref().unwrap_or_default();
-        self.cause.as_ref().is_none_or(|cause| dead_letter::mask_ids(error) == *cause)
+        self.cause
+            .as_ref()
+            .is_none_or(|cause| dead_letter::mask_ids(error) == *cause)
     }
 
     /// Returns whether `message` meets all conditions.
     fn selects(&self, message: &QueuedMessage) -> bool {
-        self.ids.as_ref().is_none_or(|ids| ids.contains(&message.id))
-            && self.conditions.iter().all(|condition| condition.matches(&message.message))
+        self.ids
+            .as_ref()
+            .is_none_or(|ids| ids.contains(&message.id))
+            && self
+                .conditions
+                .iter()
+                .all(|condition| condition.matches(&message.message))
             && self.has_cause_of(message)
     }
 
@@ -88,7 +95,9 @@ impl Query {
 
 /// Parses `ids` as row ids, and skips any id that cannot belong to a row.
 pub(super) fn row_ids<'a>(ids: impl IntoIterator<Item = &'a String>) -> Vec<u64> {
-    ids.into_iter().filter_map(|id| id.parse::<i64>().ok()?.try_into().ok()).collect()
+    ids.into_iter()
+        .filter_map(|id| id.parse::<i64>().ok()?.try_into().ok())
+        .collect()
 }
 
 /// The answer to a [`Query`].
@@ -119,7 +128,12 @@ impl<'a> ListingBuilder<'a> {
     /// Begins a page, which ends early when the total size of its messages reaches `max_bytes`.
     #[must_use]
     pub fn new(query: &'a Query, max_bytes: usize) -> Self {
-        Self { query, listing: Listing::default(), free_bytes: max_bytes, last_position: query.after }
+        Self {
+            query,
+            listing: Listing::default(),
+            free_bytes: max_bytes,
+            last_position: query.after,
+        }
     }
 
     /// Examines the message at `position`, and returns whether the caller should continue.
@@ -144,12 +158,19 @@ impl<'a> ListingBuilder<'a> {
             }
         }
 
-        self.query.ids.as_ref().is_none_or(|ids| self.listing.ids.len() < ids.len())
+        self.query
+            .ids
+            .as_ref()
+            .is_none_or(|ids| self.listing.ids.len() < ids.len())
     }
 
     fn is_full(&self) -> bool {
         let is_scan = self.query.is_count || self.query.ids.is_some();
-        let max_examined = if is_scan { MAX_SCANNED_MESSAGES } else { MAX_EXAMINED_MESSAGES };
+        let max_examined = if is_scan {
+            MAX_SCANNED_MESSAGES
+        } else {
+            MAX_EXAMINED_MESSAGES
+        };
         self.listing.ids.len() >= self.query.limit
             || self.free_bytes == 0
             || self.listing.examined >= max_examined

@@ -59,13 +59,16 @@ fn find_effect<'a>(
     }
 
     let actual = attempts.concat();
-    let count = |effects: &[String], effect: &String| effects.iter().filter(|other| *other == effect).count();
-    expected.iter().find(|effect| count(&actual, effect).cmp(&count(expected, effect)) == ordering)
+    let count = |effects: &[String], effect: &String| {
+        effects.iter().filter(|other| *other == effect).count()
+    };
+    expected
+        .iter()
+        .find(|effect| count(&actual, effect).cmp(&count(expected, effect)) == ordering)
 }
 
 fn explain(case: &Case, record: &RunRecord) -> (String, Remedy) {
-    const REPEATED_REQUEST: &str =
-        "A caller that gets no answer repeats its request, although some or all of the work is done.";
+    const REPEATED_REQUEST: &str = "A caller that gets no answer repeats its request, although some or all of the work is done.";
 
     let (reason, remedy) = match case.kind {
         _ if case.late_until.is_some() => (
@@ -77,7 +80,11 @@ fn explain(case: &Case, record: &RunRecord) -> (String, Remedy) {
             ),
         ),
         FaultKind::Disconnect if case.timing == Timing::During => {
-            let broker = if let [broker] = record.brokers[..] { broker } else { "this broker" };
+            let broker = if let [broker] = record.brokers[..] {
+                broker
+            } else {
+                "this broker"
+            };
             let reason = format!(
                 "A commit on {broker} is not atomic: the sends take effect first, so a `transacted` listener can send a \
                  message twice."
@@ -135,8 +142,10 @@ fn explain_crash(case: &Case) -> (&'static str, Remedy) {
     const RUNS_AGAIN: &str = "After a crash, the handler runs again from its start, even if it is `idempotent` with a durable store.\n\
         It repeats work that it has not recorded yet, or only in memory, and skips work that it has recorded too early.";
 
-    let is_settled =
-        matches!((case.step.action, case.timing), (StepKind::Acknowledge | StepKind::Commit, Timing::After));
+    let is_settled = matches!(
+        (case.step.action, case.timing),
+        (StepKind::Acknowledge | StepKind::Commit, Timing::After)
+    );
     if is_settled || case.step.owner == BACKGROUND {
         return (
             "A crash ends the application's tasks and empties its memory, including the default store of `idempotent`. An \
@@ -187,7 +196,9 @@ fn explain_disconnect(case: &Case) -> (&'static str, Remedy) {
         ),
         (StepKind::Transaction, _) => (
             "The transaction has committed, but the listener gets an error, and its message is delivered again.",
-            Remedy::Always("An error handler must let it be retried, so that the inbox can skip it."),
+            Remedy::Always(
+                "An error handler must let it be retried, so that the inbox can skip it.",
+            ),
         ),
         _ => (
             "The outbox sends a row again until the broker has confirmed it, so a message can arrive twice.",

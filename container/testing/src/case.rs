@@ -90,8 +90,14 @@ pub(super) struct Case {
 impl FaultKind {
     /// All kinds of fault, in the order of exploration. `Repeat` is first, because other faults in the test's call also
     /// make the call repeat.
-    pub(super) const ALL: [Self; 6] =
-        [Self::Repeat, Self::Disconnect, Self::Crash, Self::Retry, Self::Error, Self::Timeout];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Repeat,
+        Self::Disconnect,
+        Self::Crash,
+        Self::Retry,
+        Self::Error,
+        Self::Timeout,
+    ];
 
     pub(super) fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
@@ -111,8 +117,13 @@ impl FaultKind {
 
 impl StepKind {
     /// The steps that change what the broker or the database stores.
-    pub(super) const WRITES: [Self; 5] =
-        [Self::Send, Self::Acknowledge, Self::Commit, Self::Transaction, Self::Publish];
+    pub(super) const WRITES: [Self; 5] = [
+        Self::Send,
+        Self::Acknowledge,
+        Self::Commit,
+        Self::Transaction,
+        Self::Publish,
+    ];
     /// The steps that write nothing, but mark a point in the course of a call.
     const POINTS: [Self; 7] = [
         Self::Attempt,
@@ -177,10 +188,15 @@ impl Case {
             None => (rest, None),
         };
 
-        let [kind, timing, action, number] = Vec::from_iter(rest.split('-'))[..] else { return None };
+        let [kind, timing, action, number] = Vec::from_iter(rest.split('-'))[..] else {
+            return None;
+        };
         let step = StepId {
             owner: owner.to_owned(),
-            action: StepKind::WRITES.into_iter().chain(StepKind::POINTS).find(|it| it.name() == action)?,
+            action: StepKind::WRITES
+                .into_iter()
+                .chain(StepKind::POINTS)
+                .find(|it| it.name() == action)?,
             number: number.parse().ok()?,
         };
 
@@ -195,8 +211,18 @@ impl Case {
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let StepId { owner, action, number } = &self.step;
-        write!(f, "{owner}:{}-{}-{}-{number}", self.kind.name(), self.timing.name(), action.name())?;
+        let StepId {
+            owner,
+            action,
+            number,
+        } = &self.step;
+        write!(
+            f,
+            "{owner}:{}-{}-{}-{number}",
+            self.kind.name(),
+            self.timing.name(),
+            action.name()
+        )?;
         match self.late_until {
             Some(stage) => write!(f, "-until-{stage}"),
             None => Ok(()),

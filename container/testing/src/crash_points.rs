@@ -20,8 +20,10 @@ const FAULTS_BEFORE_EFFECT: [(FaultKind, Timing); 3] = [
     (FaultKind::Error, Timing::Before),
     (FaultKind::Timeout, Timing::Before),
 ];
-const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] =
-    [(FaultKind::Crash, Timing::After), (FaultKind::Timeout, Timing::After)];
+const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] = [
+    (FaultKind::Crash, Timing::After),
+    (FaultKind::Timeout, Timing::After),
+];
 
 /// Runs a mock's side effect as a call to another service, so that a test can inject faults around the call. Returns the result of `effect`.
 ///
@@ -58,16 +60,22 @@ const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] =
 ///
 /// impl FakeBank {
 ///     fn charge(&self, order: u64) -> Result<(), BankError> {
-///         outside_call("charge", || self.0.lock().unwrap().push(order)).map_err(|error| match error.kind() {
-///             ErrorKind::TimedOut => BankError::Timeout,
-///             _ => BankError::Unreachable,
+///         outside_call("charge", || self.0.lock().unwrap().push(order)).map_err(|error| {
+///             match error.kind() {
+///                 ErrorKind::TimedOut => BankError::Timeout,
+///                 _ => BankError::Unreachable,
+///             }
 ///         })
 ///     }
 /// }
 /// ```
 pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> {
-    let Some((run, role)) = TestRun::current() else { return Ok(effect()) };
-    let Some(call) = run.begin_outside_call(role, name) else { return Ok(effect()) };
+    let Some((run, role)) = TestRun::current() else {
+        return Ok(effect());
+    };
+    let Some(call) = run.begin_outside_call(role, name) else {
+        return Ok(effect());
+    };
 
     let pass = |action, faults: &[(FaultKind, Timing)]| {
         let fault = run.pass_point(call, action, faults);
@@ -77,8 +85,12 @@ pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> 
         }
 
         let error = match fault {
-            Some((FaultKind::Error, _)) => io::Error::new(ConnectionRefused, format!("`{name}` was refused")),
-            Some((FaultKind::Timeout, _)) => io::Error::new(TimedOut, format!("`{name}` timed out")),
+            Some((FaultKind::Error, _)) => {
+                io::Error::new(ConnectionRefused, format!("`{name}` was refused"))
+            }
+            Some((FaultKind::Timeout, _)) => {
+                io::Error::new(TimedOut, format!("`{name}` timed out"))
+            }
             _ => return Ok(()),
         };
         run.add_event(call, format!("was told that {error}"));
@@ -101,7 +113,10 @@ pub(super) async fn run_until_crash<F: Future>(
     is_in_scope: impl Fn() -> bool,
     mut code: Pin<&mut F>,
 ) -> Option<F::Output> {
-    let wakeup = Arc::new(Wakeup { task: Mutex::new(Waker::noop().clone()), cause: Mutex::default() });
+    let wakeup = Arc::new(Wakeup {
+        task: Mutex::new(Waker::noop().clone()),
+        cause: Mutex::default(),
+    });
     let waker = Waker::from(Arc::clone(&wakeup));
 
     poll_fn(|context| {
@@ -118,7 +133,9 @@ pub(super) async fn run_until_crash<F: Future>(
             return Poll::Ready(None);
         }
 
-        let result = catch_unwind(AssertUnwindSafe(|| code.as_mut().poll(&mut Context::from_waker(&waker))));
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            code.as_mut().poll(&mut Context::from_waker(&waker))
+        }));
         match result {
             _ if run.has_crashed(call) => Poll::Ready(None),
             Ok(poll) => poll.map(Some),

@@ -42,13 +42,22 @@ where
         Box::pin(async move {
             let output = test.await;
             let text = format!("the test returned {output:?}");
-            if output.report() == ExitCode::SUCCESS { Ok(()) } else { Err(text) }
+            if output.report() == ExitCode::SUCCESS {
+                Ok(())
+            } else {
+                Err(text)
+            }
         })
     };
 
     init_logging();
-    let mut explorer =
-        Explorer { name, body: &body, baseline: Baseline::default(), effects: HashMap::new(), passed: 0 };
+    let mut explorer = Explorer {
+        name,
+        body: &body,
+        baseline: Baseline::default(),
+        effects: HashMap::new(),
+        passed: 0,
+    };
     let result = match std::env::var(CASE_VARIABLE).unwrap_or_default().as_str() {
         "" => explorer.run_up_to(MAX_CASES),
         "all" => explorer.run_up_to(usize::MAX),
@@ -80,14 +89,19 @@ impl Explorer<'_> {
         let wait_timeout = MIN_WAIT_TIMEOUT + start.elapsed() / 2 * SLOWDOWN;
 
         let mut known = HashSet::new();
-        let mut cases =
-            Vec::from_iter(first.cases.iter().chain(&second.cases).filter(|case| known.insert(*case)));
+        let mut cases = Vec::from_iter(
+            first
+                .cases
+                .iter()
+                .chain(&second.cases)
+                .filter(|case| known.insert(*case)),
+        );
         // If some cases must be left out, the cases at each listener's first messages are the most useful.
         cases.sort_by_key(|case| case.step.number);
         // Skip the `retry` fault for listeners that the test makes retry on purpose. Such a test may count the attempts, and an extra failure would change the count.
-        let (skipped_retries, cases): (Vec<_>, Vec<_>) = cases
-            .into_iter()
-            .partition(|case| case.kind == FaultKind::Retry && self.baseline.has_retries(&case.step.owner));
+        let (skipped_retries, cases): (Vec<_>, Vec<_>) = cases.into_iter().partition(|case| {
+            case.kind == FaultKind::Retry && self.baseline.has_retries(&case.step.owner)
+        });
 
         let mut struck = Vec::new();
         let mut unreached = 0;
@@ -123,11 +137,16 @@ impl Explorer<'_> {
         let name = self.name;
         let steps = count_steps(&struck);
         let elapsed = start.elapsed().as_millis();
-        println!("`{name}` passed with {} faults at {steps} steps in {elapsed} ms", struck.len() + late_runs);
+        println!(
+            "`{name}` passed with {} faults at {steps} steps in {elapsed} ms",
+            struck.len() + late_runs
+        );
         println!("{}", report::NOT_EXPLORED);
 
         if unreached > 0 {
-            self.announce(&format!("left out {unreached} faults, because only some runs reach their step"));
+            self.announce(&format!(
+                "left out {unreached} faults, because only some runs reach their step"
+            ));
         }
         if left_out > 0 {
             self.announce(&format!(
@@ -170,8 +189,16 @@ impl Explorer<'_> {
     }
 
     /// Runs the test once. If a `wait_timeout` is given, a test that hangs fails.
-    fn run(&mut self, case: Option<Case>, wait_timeout: Option<Duration>) -> Result<RunRecord, String> {
-        let run = TestRun::recording(case, self.baseline.clone(), wait_timeout.unwrap_or(WAIT_TIMEOUT));
+    fn run(
+        &mut self,
+        case: Option<Case>,
+        wait_timeout: Option<Duration>,
+    ) -> Result<RunRecord, String> {
+        let run = TestRun::recording(
+            case,
+            self.baseline.clone(),
+            wait_timeout.unwrap_or(WAIT_TIMEOUT),
+        );
         run.enter_test();
 
         // The harness's own waits must time out before the whole test does, because they can say what they were waiting for.
@@ -216,12 +243,24 @@ impl Explorer<'_> {
             }
             (Some(case), _) if failure.is_some() || left_behind.is_some() => {
                 let expected = self.effects.get(&case.step).map_or(&[][..], Vec::as_slice);
-                Err(report::with_fault(self.name, case, record, expected, failure, left_behind))
+                Err(report::with_fault(
+                    self.name,
+                    case,
+                    record,
+                    expected,
+                    failure,
+                    left_behind,
+                ))
             }
             (None, Some(failure)) if self.passed == 0 => {
                 Err(report::without_fault(self.name, record, failure))
             }
-            (None, Some(failure)) => Err(report::not_repeatable(self.name, self.passed, record, failure)),
+            (None, Some(failure)) => Err(report::not_repeatable(
+                self.name,
+                self.passed,
+                record,
+                failure,
+            )),
             _ => Ok(()),
         }
     }
@@ -237,12 +276,21 @@ impl Explorer<'_> {
 /// The retry that waits longest is tried first, because its run shows which stages of the test can overtake the message at all.
 fn next_late_case(record: &RunRecord) -> Option<Case> {
     let case = record.fault.as_ref()?;
-    let stage = record.later_stages.range(..case.late_until.unwrap_or(u32::MAX)).next_back()?;
-    Some(Case { late_until: Some(*stage), ..case.clone() })
+    let stage = record
+        .later_stages
+        .range(..case.late_until.unwrap_or(u32::MAX))
+        .next_back()?;
+    Some(Case {
+        late_until: Some(*stage),
+        ..case.clone()
+    })
 }
 
 /// Counts the distinct sends, acknowledgements and commits at which `cases` have their faults.
 fn count_steps(cases: &[&Case]) -> usize {
-    let steps = cases.iter().map(|case| &case.step).filter(|step| StepKind::WRITES.contains(&step.action));
+    let steps = cases
+        .iter()
+        .map(|case| &case.step)
+        .filter(|step| StepKind::WRITES.contains(&step.action));
     HashSet::<_>::from_iter(steps).len()
 }

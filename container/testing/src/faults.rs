@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use corriere_core::provider::{
-    Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection,
-    ProviderError, Receipt,
+    Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider,
+    ProviderConnection, ProviderError, Receipt,
 };
 use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
@@ -43,7 +43,10 @@ impl FaultProvider {
 
     /// Returns the open connections of a test with `faults`, except for those that an earlier call has returned.
     pub(super) fn take_interceptors(&self) -> Vec<Arc<Interceptor>> {
-        std::mem::take(&mut *self.interceptors.lock()).iter().filter_map(Weak::upgrade).collect()
+        std::mem::take(&mut *self.interceptors.lock())
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 
     pub(super) fn drop_connections(&self) {
@@ -54,7 +57,9 @@ impl FaultProvider {
             let broker = connection.broker.lock().take();
             drop(broker);
             if let Some(client) = client {
-                client.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
+                client.notify(Event::ConnectionLost {
+                    error: ProviderError::ConnectionLost,
+                });
             }
         }
     }
@@ -68,15 +73,23 @@ impl Provider for FaultProvider {
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         // If the broker has stopped, the check passes, because an outage says nothing about whether the message is valid.
-        self.endpoint.provider().map_or(Ok(()), |broker| broker.check_send(message))
+        self.endpoint
+            .provider()
+            .map_or(Ok(()), |broker| broker.check_send(message))
     }
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
-        self.endpoint.provider().map(|broker| broker.dead_letter_queues(source)).unwrap_or_default()
+        self.endpoint
+            .provider()
+            .map(|broker| broker.dead_letter_queues(source))
+            .unwrap_or_default()
     }
 
     fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {
-        self.endpoint.provider().ok()?.redelivery_policy(destination)
+        self.endpoint
+            .provider()
+            .ok()?
+            .redelivery_policy(destination)
     }
 
     async fn connect(
@@ -88,8 +101,9 @@ impl Provider for FaultProvider {
         let provider = self.endpoint.provider()?;
         let broker: Arc<dyn ProviderConnection> = if self.run.is_recording {
             let run = Arc::clone(&self.run);
-            let interceptor =
-                Arc::new(Interceptor::connect(&*provider, options, Arc::clone(&sink) as _, run).await?);
+            let interceptor = Arc::new(
+                Interceptor::connect(&*provider, options, Arc::clone(&sink) as _, run).await?,
+            );
             self.interceptors.lock().push(Arc::downgrade(&interceptor));
             interceptor
         } else {
@@ -124,18 +138,28 @@ impl FaultConnection {
     /// Returns the broker connection that should receive `command`. Fails if the test has dropped the
     /// connection or has injected a failure for this send.
     fn route(&self, command: &Command) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
-        let broker = self.broker.lock().clone().ok_or(ProviderError::ConnectionLost)?;
+        let broker = self
+            .broker
+            .lock()
+            .clone()
+            .ok_or(ProviderError::ConnectionLost)?;
 
-        let Command::Send(send) = command else { return Ok(broker) };
+        let Command::Send(send) = command else {
+            return Ok(broker);
+        };
         let destination = send.message.headers().destination.as_ref();
         let mut failing_sends = self.failing_sends.lock();
 
-        let is_hit =
-            |failing: &Destination| destination.is_some_and(|to| to == failing || to.includes(failing));
+        let is_hit = |failing: &Destination| {
+            destination.is_some_and(|to| to == failing || to.includes(failing))
+        };
         match failing_sends.iter().position(is_hit) {
             Some(index) => Err(ProviderError::Remote {
                 exception: "javax.jms.JMSException".to_owned(),
-                reason: format!("injected failure of a send to {}", failing_sends.remove(index)),
+                reason: format!(
+                    "injected failure of a send to {}",
+                    failing_sends.remove(index)
+                ),
             }),
             None => Ok(broker),
         }

@@ -29,7 +29,11 @@ impl Groups {
     pub(super) fn join(&self, subscribe: &mut Subscribe) {
         let queue = subscribe.destination.clone();
         let name = subscribe.cursor.group.clone();
-        let Some(redelivery) = subscribe.redelivery.as_mut().filter(|it| it.listener.is_some()) else {
+        let Some(redelivery) = subscribe
+            .redelivery
+            .as_mut()
+            .filter(|it| it.listener.is_some())
+        else {
             return;
         };
         if queue.is_topic() || queue.is_temporary() || !queue.is_physical() {
@@ -41,13 +45,18 @@ impl Groups {
         let source = match rivals.iter().find(|group| group.name == name) {
             Some(known) => known.source.clone(),
             None => {
-                let copy = Destination::queue(&format!("{COPY_PREFIX}{}.{}", rivals.len(), queue.name()));
+                let copy =
+                    Destination::queue(&format!("{COPY_PREFIX}{}.{}", rivals.len(), queue.name()));
                 // The first group reads the queue itself.
                 let source = match copy {
                     Ok(copy) if !rivals.is_empty() => copy,
                     _ => queue.clone(),
                 };
-                groups.push(Group { queue: queue.clone(), name, source: source.clone() });
+                groups.push(Group {
+                    queue: queue.clone(),
+                    name,
+                    source: source.clone(),
+                });
                 source
             }
         };
@@ -63,15 +72,18 @@ impl Groups {
     /// Returns what the group `name` of `destination` consumes in the test broker.
     pub(super) fn source(&self, destination: &Destination, name: Option<&str>) -> Destination {
         let groups = self.0.lock();
-        let group = groups.iter().find(|group| group.queue == *destination && group.name.as_deref() == name);
+        let group = groups
+            .iter()
+            .find(|group| group.queue == *destination && group.name.as_deref() == name);
         group.map_or(destination, |group| &group.source).clone()
     }
 
     /// Adds all copies of the queue to the destination of an outgoing message, so that every group receives the message.
     pub(super) fn spread(&self, message: &mut Arc<Message>) {
         let groups = self.0.lock();
-        let members =
-            groups.iter().filter(|group| Some(&group.queue) == message.headers().destination.as_ref());
+        let members = groups
+            .iter()
+            .filter(|group| Some(&group.queue) == message.headers().destination.as_ref());
         let names = Vec::from_iter(members.map(|group| group.source.name()));
         if names.len() > 1
             && let Ok(all) = Destination::queue(&names.join(","))
@@ -82,13 +94,19 @@ impl Groups {
 
     /// Replaces the name of a queue's copy in `message` with the name of the original queue. This also covers the original destination of a dead letter.
     pub(super) fn restore(&self, message: &mut Arc<Message>) {
-        for Group { queue, source, .. } in self.0.lock().iter().filter(|group| group.source != group.queue) {
+        for Group { queue, source, .. } in self
+            .0
+            .lock()
+            .iter()
+            .filter(|group| group.source != group.queue)
+        {
             if message.headers().destination.as_ref() == Some(source) {
                 Arc::make_mut(message).headers_mut().destination = Some(queue.clone());
             }
             if message.original_destination().as_ref() == Some(source) {
                 let properties = Arc::make_mut(message).properties_mut_unchecked();
-                properties.set_unchecked(dead_letter::ORIGINAL_DESTINATION, queue.to_string().into());
+                properties
+                    .set_unchecked(dead_letter::ORIGINAL_DESTINATION, queue.to_string().into());
             }
         }
     }
@@ -96,5 +114,6 @@ impl Groups {
 
 /// Removes the copies that [`Groups::spread`] has added to a destination name, which leaves the name that the sender used.
 pub(super) fn without_copies(name: &str) -> &str {
-    name.split_once(&format!(",{COPY_PREFIX}")).map_or(name, |(queue, _)| queue)
+    name.split_once(&format!(",{COPY_PREFIX}"))
+        .map_or(name, |(queue, _)| queue)
 }

@@ -34,7 +34,13 @@ impl RunningTestApp {
     /// Panics if the listeners are not idle within 30 s.
     pub async fn idle(&self) -> &Self {
         let broker = self.broker();
-        let snapshot = || broker.destinations().iter().map(|name| broker.counts(name)).collect::<Vec<_>>();
+        let snapshot = || {
+            broker
+                .destinations()
+                .iter()
+                .map(|name| broker.counts(name))
+                .collect::<Vec<_>>()
+        };
 
         let wait = || async {
             // A listener can send to another listener that was already idle, so repeat until nothing changes.
@@ -51,7 +57,12 @@ impl RunningTestApp {
                 }
 
                 #[cfg(feature = "sql")]
-                for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
+                for outbox in self
+                    .application()
+                    .beans()
+                    .all::<corriere_sql::Outbox>()
+                    .collect::<Vec<_>>()
+                {
                     let start = Instant::now();
                     while !outbox.is_idle().await.unwrap_or(false) {
                         outbox.wake();
@@ -89,7 +100,8 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the listener was not started or is not idle within 30 s.
     pub async fn settled(&self, listener: ListenerDef) -> ListenerStats {
-        let wait = self.outlast_fault(|| async { self.wait_until_idle(&self.container(&listener)).await });
+        let wait =
+            self.outlast_fault(|| async { self.wait_until_idle(&self.container(&listener)).await });
         let wait_timeout = self.run().wait_timeout;
         let Ok((counts, delayed)) = tokio::time::timeout(wait_timeout, wait).await else {
             let container = self.container(&listener);
@@ -99,7 +111,10 @@ impl RunningTestApp {
                  container: {:?}",
                 listener.id,
                 describe_waits(&container),
-                self.instance.broker.counts(&destination).unwrap_or_default(),
+                self.instance
+                    .broker
+                    .counts(&destination)
+                    .unwrap_or_default(),
                 container.status()
             );
         };
@@ -151,8 +166,10 @@ impl RunningTestApp {
             let counts = broker.counts(destination).unwrap_or_default();
             let delayed = broker.delayed(destination);
             let status = container.status();
-            let waiting =
-                harness::awaited_requests(container).iter().filter(|queue| self.is_unanswered(queue)).count();
+            let waiting = harness::awaited_requests(container)
+                .iter()
+                .filter(|queue| self.is_unanswered(queue))
+                .count();
 
             // The messages that a waiting worker has prefetched cannot be processed either.
             let is_receiving = container.is_unpaused() && waiting == 0;
@@ -165,7 +182,8 @@ impl RunningTestApp {
                 && broker.pending_writes() == 0
                 && !self.run().is_recovering();
             if is_idle
-                && (counts.pending == delayed || self.has_no_match(selector.as_ref(), destination).await)
+                && (counts.pending == delayed
+                    || self.has_no_match(selector.as_ref(), destination).await)
                 && broker.counts(destination).unwrap_or_default() == counts
             {
                 return (counts, delayed);
@@ -173,13 +191,22 @@ impl RunningTestApp {
 
             // A blocked message looks like a message about to be dispatched, so wait for the counts to stabilize.
             let is_blocked = is_idle && (delayed > 0 || !is_receiving);
-            stable_polls = if is_blocked && previous == (counts, delayed) { stable_polls + 1 } else { 0 };
+            stable_polls = if is_blocked && previous == (counts, delayed) {
+                stable_polls + 1
+            } else {
+                0
+            };
             if stable_polls == STABLE_POLLS {
                 return (counts, delayed);
             }
 
             previous = (counts, delayed);
-            tokio::time::sleep(if is_idle { POLL_INTERVAL } else { busy_interval(start) }).await;
+            tokio::time::sleep(if is_idle {
+                POLL_INTERVAL
+            } else {
+                busy_interval(start)
+            })
+            .await;
         }
     }
 
@@ -191,13 +218,20 @@ impl RunningTestApp {
 
         // The job's status must be read after its run has ended.
         let is_busy = container.status().busy > 0;
-        let Some(must_wait) = harness::claim_due_occurrences(container).await else { return false };
+        let Some(must_wait) = harness::claim_due_occurrences(container).await else {
+            return false;
+        };
         if must_wait {
             return true;
         }
 
         #[cfg(feature = "sql")]
-        for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
+        for outbox in self
+            .application()
+            .beans()
+            .all::<corriere_sql::Outbox>()
+            .collect::<Vec<_>>()
+        {
             if !outbox.is_idle().await.unwrap_or(false) {
                 return true;
             }
@@ -207,11 +241,18 @@ impl RunningTestApp {
 
     /// Returns whether `queue` holds requests that stay there until the test acts.
     fn is_unanswered(&self, queue: &Destination) -> bool {
-        let DestinationStats { pending, in_flight, .. } = self.broker().counts(queue).unwrap_or_default();
+        let DestinationStats {
+            pending, in_flight, ..
+        } = self.broker().counts(queue).unwrap_or_default();
         let consumes = |container: &ListenerContainer| {
             container.is_unpaused() && container.settings().destination.includes(queue)
         };
-        let has_responder = self.application().listener_registry().all().iter().any(consumes);
+        let has_responder = self
+            .application()
+            .listener_registry()
+            .all()
+            .iter()
+            .any(consumes);
         let is_unattended = !has_responder && in_flight == 0;
         pending > 0 && (is_unattended || pending == self.broker().delayed(queue))
     }
@@ -219,12 +260,19 @@ impl RunningTestApp {
     /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or if there is
     /// no selector.
     async fn has_no_match(&self, selector: Option<&Selector>, queue: &Destination) -> bool {
-        let Some(selector) = selector else { return false };
+        let Some(selector) = selector else {
+            return false;
+        };
         if queue.is_topic() {
             return false;
         }
 
-        for member in self.broker().destinations().into_iter().filter(|it| queue.includes(it)) {
+        for member in self
+            .broker()
+            .destinations()
+            .into_iter()
+            .filter(|it| queue.includes(it))
+        {
             let mut cursor = self.instance.broker.browse(&member);
             while let Some(message) = cursor.next().await {
                 if message.is_ok_and(|message| selector.matches_delivery(&message, 1)) {
@@ -237,14 +285,26 @@ impl RunningTestApp {
 
     /// Returns what the listener consumes in the test broker.
     fn source_of(&self, container: &ListenerContainer) -> Destination {
-        let ContainerSettings { destination, cursor, .. } = container.settings();
-        self.run().groups.source(destination, cursor.group.as_deref())
+        let ContainerSettings {
+            destination,
+            cursor,
+            ..
+        } = container.settings();
+        self.run()
+            .groups
+            .source(destination, cursor.group.as_deref())
     }
 
     fn container(&self, listener: &ListenerDef) -> ListenerContainer {
-        self.application().listener_registry().get(listener.id).unwrap_or_else(|_| {
-            panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
-        })
+        self.application()
+            .listener_registry()
+            .get(listener.id)
+            .unwrap_or_else(|_| {
+                panic!(
+                    "listener `{}` was not started; add it with `.listeners([…])`",
+                    listener.id
+                )
+            })
     }
 }
 
@@ -257,6 +317,10 @@ fn busy_interval(start: Instant) -> Duration {
 /// Names the replies that the handlers of `container` are waiting for.
 fn describe_waits(container: &ListenerContainer) -> String {
     let id = container.listener().id;
-    let describe = |destination| format!("; listener `{id}` is waiting for a reply from {destination}");
-    harness::awaited_requests(container).into_iter().map(describe).collect()
+    let describe =
+        |destination| format!("; listener `{id}` is waiting for a reply from {destination}");
+    harness::awaited_requests(container)
+        .into_iter()
+        .map(describe)
+        .collect()
 }

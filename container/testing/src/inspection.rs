@@ -11,8 +11,13 @@ use parking_lot::Mutex;
 
 /// Answers `Command::Count`.
 pub(super) fn count(broker: &Broker, queue: &Destination) -> Receipt {
-    let members = broker.destinations().into_iter().filter(|member| queue.includes(member));
-    let count = members.map(|member| broker.counts(&member).unwrap_or_default().pending).sum();
+    let members = broker
+        .destinations()
+        .into_iter()
+        .filter(|member| queue.includes(member));
+    let count = members
+        .map(|member| broker.counts(&member).unwrap_or_default().pending)
+        .sum();
     Receipt::ready(Ok(Confirmation::Count(count)))
 }
 
@@ -36,23 +41,34 @@ impl Positions {
 
         let headers = dispatch.message.headers();
         let mut messages = self.messages.lock();
-        let queue = headers.destination.as_ref().map(Destination::shared_name).unwrap_or_default();
+        let queue = headers
+            .destination
+            .as_ref()
+            .map(Destination::shared_name)
+            .unwrap_or_default();
         let record = NativeRecord::new(queue, None, messages.len() as u64, None, None);
         messages.push(headers.message_id.clone());
         Arc::make_mut(&mut dispatch.message).set_native_record(record);
     }
 
     pub(super) fn remove(&self, broker: &Broker, queue: &Destination, position: u64) -> Receipt {
-        let id = self.messages.lock().get(position as usize).cloned().flatten();
+        let id = self
+            .messages
+            .lock()
+            .get(position as usize)
+            .cloned()
+            .flatten();
         let queue = broker.queue(queue.name());
         let (confirmer, receipt) = Receipt::pending();
 
         tokio::spawn(async move {
             let is_browsed = |message: &Message| message.headers().message_id == id;
             let result = async { queue?.with_limit(1).purge(is_browsed).await }.await;
-            confirmer.confirm(result.map(|_| Confirmation::Done).map_err(|error| ProviderError::Remote {
-                exception: "javax.jms.JMSException".to_owned(),
-                reason: error.to_string(),
+            confirmer.confirm(result.map(|_| Confirmation::Done).map_err(|error| {
+                ProviderError::Remote {
+                    exception: "javax.jms.JMSException".to_owned(),
+                    reason: error.to_string(),
+                }
             }));
         });
         receipt

@@ -17,7 +17,8 @@ use std::time::Duration;
 use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::provider::{
     Ack, AckKind, Capabilities, Cause, CauseKind, Command, Confirmation, Confirmer, ConnectOptions,
-    DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt, SendMessage,
+    DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
+    SendMessage,
 };
 use corriere_core::{ConnectionId, Destination, MessageId, SubscriptionId, TransactionId};
 use parking_lot::{Mutex, RwLock};
@@ -26,7 +27,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::case::{FaultKind, StepKind, Timing};
 use super::run::{
-    CallId, InjectedFault, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, TestRun, ThreadRole, sent_to,
+    CallId, InjectedFault, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, TestRun, ThreadRole,
+    sent_to,
 };
 
 /// How long an injected outage waits for the other workers to finish. The wait needs a limit, because they may be waiting for the affected worker.
@@ -97,7 +99,10 @@ impl Interceptor {
         run: Arc<TestRun>,
     ) -> Result<Self, ProviderError> {
         let id = options.connection.clone();
-        let inbound = Arc::new(Inbound { client: Mutex::new(Some(client)), deliveries: Mutex::default() });
+        let inbound = Arc::new(Inbound {
+            client: Mutex::new(Some(client)),
+            deliveries: Mutex::default(),
+        });
         let broker = broker.connect(options, Arc::clone(&inbound) as _).await?;
 
         Ok(Self(Arc::new(Link {
@@ -154,12 +159,33 @@ impl ProviderConnection for Interceptor {
         match command {
             Command::Send(send) => link.send(call, send),
             Command::Acknowledge(ack) => link.acknowledge(call, ack, &messages),
-            Command::Commit { transaction: transaction @ TransactionId::Local(_), one_phase } => {
-                let PendingTransaction { destination, acks } =
-                    link.state.lock().transactions.remove(&transaction).unwrap_or_default();
-                let call = if messages.is_empty() { call.or_else(|| link.run.find_caller()) } else { call };
-                let commit = Command::Commit { transaction, one_phase };
-                link.take_step(call, StepKind::Commit, destination.as_ref(), &messages, acks, commit)
+            Command::Commit {
+                transaction: transaction @ TransactionId::Local(_),
+                one_phase,
+            } => {
+                let PendingTransaction { destination, acks } = link
+                    .state
+                    .lock()
+                    .transactions
+                    .remove(&transaction)
+                    .unwrap_or_default();
+                let call = if messages.is_empty() {
+                    call.or_else(|| link.run.find_caller())
+                } else {
+                    call
+                };
+                let commit = Command::Commit {
+                    transaction,
+                    one_phase,
+                };
+                link.take_step(
+                    call,
+                    StepKind::Commit,
+                    destination.as_ref(),
+                    &messages,
+                    acks,
+                    commit,
+                )
             }
             other => {
                 link.observe(&other);
@@ -176,7 +202,11 @@ impl Link {
             Command::Acknowledge(ack) => self.inbound.messages(ack),
             Command::Commit { transaction, .. } => {
                 let state = self.state.lock();
-                let acks = state.transactions.get(transaction).into_iter().flat_map(|it| &it.acks);
+                let acks = state
+                    .transactions
+                    .get(transaction)
+                    .into_iter()
+                    .flat_map(|it| &it.acks);
                 acks.flat_map(|ack| self.inbound.messages(ack)).collect()
             }
             _ => Vec::new(),
@@ -201,8 +231,14 @@ impl Link {
         let mut state = self.state.lock();
         match command {
             Command::OpenSubscription(subscribe) => self.run.on_subscribed(&self.id, subscribe),
-            Command::MarkDelivered { subscription, number }
-            | Command::CloseSubscription { subscription, last_delivered: number } => {
+            Command::MarkDelivered {
+                subscription,
+                number,
+            }
+            | Command::CloseSubscription {
+                subscription,
+                last_delivered: number,
+            } => {
                 let taken = state.taken.entry(*subscription).or_default();
                 *taken = (*taken).max(*number);
             }
@@ -238,8 +274,12 @@ impl Link {
         if let Some(call) = call {
             self.run.add_event(call, sent_to(&destination));
         }
-        self.state.lock().transactions.entry(transaction.clone()).or_default().destination =
-            Some(destination);
+        self.state
+            .lock()
+            .transactions
+            .entry(transaction.clone())
+            .or_default()
+            .destination = Some(destination);
         self.broker.submit(Command::Send(send))
     }
 
@@ -256,10 +296,21 @@ impl Link {
         self.broker.submit(Command::Send(copy))
     }
 
-    fn acknowledge(self: &Arc<Self>, call: Option<CallId>, mut ack: Ack, messages: &[MessageId]) -> Receipt {
+    fn acknowledge(
+        self: &Arc<Self>,
+        call: Option<CallId>,
+        mut ack: Ack,
+        messages: &[MessageId],
+    ) -> Receipt {
         match (&ack.kind, ack.transaction.clone()) {
             (_, Some(transaction @ TransactionId::Local(_))) => {
-                self.state.lock().transactions.entry(transaction).or_default().acks.push(ack);
+                self.state
+                    .lock()
+                    .transactions
+                    .entry(transaction)
+                    .or_default()
+                    .acks
+                    .push(ack);
                 return Receipt::ready(Ok(Confirmation::Done));
             }
             (AckKind::Standard | AckKind::Individual | AckKind::Durable, None) => {
@@ -273,13 +324,18 @@ impl Link {
                 );
             }
             // If the fault caused this redelivery, replace its delay. An error handler may have chosen a delay that the test does not expect.
-            (AckKind::Redelivered { cause, .. }, None) => match self.run.on_release(&self.id, messages) {
-                Some(call) if self.run.delays_retry(call) => {
-                    ack.kind = AckKind::Redelivered { delay: Some(RETRY_DELAY), cause: cause.clone() }
+            (AckKind::Redelivered { cause, .. }, None) => {
+                match self.run.on_release(&self.id, messages) {
+                    Some(call) if self.run.delays_retry(call) => {
+                        ack.kind = AckKind::Redelivered {
+                            delay: Some(RETRY_DELAY),
+                            cause: cause.clone(),
+                        }
+                    }
+                    Some(_) => ack.kind = redeliver_at_once(),
+                    None => {}
                 }
-                Some(_) => ack.kind = redeliver_at_once(),
-                None => {}
-            },
+            }
             (AckKind::Poison { .. }, None) => self.run.on_dead_letter(&self.id, messages),
             _ => {}
         }
@@ -306,14 +362,25 @@ impl Link {
             return receipt;
         }
 
-        let operation = Operation { action, connection: &self.id, messages, destination };
+        let operation = Operation {
+            action,
+            connection: &self.id,
+            messages,
+            destination,
+        };
         // The supervisor wakes when the fault is injected, and must not close the connection before the command is on its way.
         let _submitting = self.submitting.read();
         let Some(injected) = self.run.on_operation(call, &operation) else {
             return self.apply(acks, command);
         };
 
-        let InjectedFault { call, kind, timing, ends_connection, is_late } = injected;
+        let InjectedFault {
+            call,
+            kind,
+            timing,
+            ends_connection,
+            is_late,
+        } = injected;
         let receipt = match timing {
             Timing::Before if is_late => self.delay(acks, command),
             Timing::Before => None,
@@ -360,9 +427,15 @@ impl Link {
         let mut receipt = None;
         for ack in acks {
             // Like any failure, this redelivery holds back the messages that must be delivered after it.
-            let kind =
-                AckKind::Redelivered { delay: Some(RETRY_DELAY), cause: Cause::failure(CONNECTION_LOST) };
-            receipt = Some(self.broker.submit(Command::Acknowledge(Ack { kind, transaction: None, ..ack })));
+            let kind = AckKind::Redelivered {
+                delay: Some(RETRY_DELAY),
+                cause: Cause::failure(CONNECTION_LOST),
+            };
+            receipt = Some(self.broker.submit(Command::Acknowledge(Ack {
+                kind,
+                transaction: None,
+                ..ack
+            })));
         }
         receipt
     }
@@ -396,8 +469,17 @@ impl Link {
             take(&mut state.taken)
         };
 
-        for (subscription, last) in self.inbound.last_deliveries(taken, &self.run.interrupt_calls(&self.id)) {
-            let ack = Ack { subscription, first: 1, last, kind: redeliver_at_once(), transaction: None };
+        for (subscription, last) in self
+            .inbound
+            .last_deliveries(taken, &self.run.interrupt_calls(&self.id))
+        {
+            let ack = Ack {
+                subscription,
+                first: 1,
+                last,
+                kind: redeliver_at_once(),
+                transaction: None,
+            };
             drop(self.broker.submit(Command::Acknowledge(ack)));
         }
 
@@ -408,7 +490,9 @@ impl Link {
     fn announce_loss(&self) {
         let client = self.state.lock().uninformed.take();
         if let Some(client) = client {
-            client.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
+            client.notify(Event::ConnectionLost {
+                error: ProviderError::ConnectionLost,
+            });
         }
 
         let unanswered = {
@@ -441,7 +525,10 @@ fn lost() -> Receipt {
 
 fn redeliver_at_once() -> AckKind {
     let cause = Cause::failure(CONNECTION_LOST).with_kind(CauseKind::Overtaken);
-    AckKind::Redelivered { delay: Some(Duration::ZERO), cause }
+    AckKind::Redelivered {
+        delay: Some(Duration::ZERO),
+        cause,
+    }
 }
 
 /// Passes deliveries on to the client until the connection is lost, and remembers their messages.
@@ -455,7 +542,11 @@ struct Inbound {
 impl Inbound {
     fn messages(&self, ack: &Ack) -> Vec<MessageId> {
         let range = (ack.subscription, ack.first)..=(ack.subscription, ack.last.max(ack.first));
-        self.deliveries.lock().range(range).map(|(_, message)| message.clone()).collect()
+        self.deliveries
+            .lock()
+            .range(range)
+            .map(|(_, message)| message.clone())
+            .collect()
     }
 
     /// Returns the latest delivery of each subscription that is in `taken` or is one of `messages`.
@@ -477,9 +568,15 @@ impl Inbound {
 
 impl DeliverySink for Inbound {
     fn deliver(&self, batch: Vec<Dispatch>) {
-        let entry =
-            |it: &Dispatch| Some(((it.subscription, it.number), it.message.headers().message_id.clone()?));
-        self.deliveries.lock().extend(batch.iter().filter_map(entry));
+        let entry = |it: &Dispatch| {
+            Some((
+                (it.subscription, it.number),
+                it.message.headers().message_id.clone()?,
+            ))
+        };
+        self.deliveries
+            .lock()
+            .extend(batch.iter().filter_map(entry));
         if let Some(client) = &*self.client.lock() {
             client.deliver(batch);
         }

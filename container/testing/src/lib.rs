@@ -85,7 +85,9 @@ const START_TIME: Timestamp = Timestamp(1_767_225_600_000);
 /// use corriere::prelude::*;
 ///
 /// async fn number_is_doubled(app: TestApp) {
-///     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("in").set("send_to", "out");
+///     let double = ListenerDef::new("double", async |number: u64| number * 2)
+///         .queue("in")
+///         .set("send_to", "out");
 ///     let app = app.listeners([double]).start().await;
 ///
 ///     app.send("in", &21).await;
@@ -120,7 +122,10 @@ impl std::fmt::Debug for TestApp {
 
 impl TestApp {
     /// Creates a test application with no configuration, listeners or beans.
-    #[expect(clippy::new_without_default, reason = "test applications should be created explicitly")]
+    #[expect(
+        clippy::new_without_default,
+        reason = "test applications should be created explicitly"
+    )]
     pub fn new() -> Self {
         Self::for_run(TestRun::plain())
     }
@@ -149,8 +154,8 @@ impl TestApp {
     /// Panics if `text` is not valid TOML.
     #[track_caller]
     pub fn config(mut self, text: &str) -> Self {
-        self.document =
-            Document::from_text("test configuration", text).unwrap_or_else(|error| panic!("{error}"));
+        self.document = Document::from_text("test configuration", text)
+            .unwrap_or_else(|error| panic!("{error}"));
         self
     }
 
@@ -221,7 +226,9 @@ impl TestApp {
     /// replaced beans are not called.
     pub fn bean<T: Send + Sync + 'static>(mut self, value: T) -> Self {
         let bean = Bean::new(value);
-        self.customizers.push(Box::new(move |builder| harness::share_bean(builder, None, bean.clone())));
+        self.customizers.push(Box::new(move |builder| {
+            harness::share_bean(builder, None, bean.clone())
+        }));
         self
     }
 
@@ -229,8 +236,9 @@ impl TestApp {
     pub fn named_bean<T: Send + Sync + 'static>(mut self, name: &str, value: T) -> Self {
         let name = name.to_owned();
         let bean = Bean::new(value);
-        self.customizers
-            .push(Box::new(move |builder| harness::share_bean(builder, Some(&name), bean.clone())));
+        self.customizers.push(Box::new(move |builder| {
+            harness::share_bean(builder, Some(&name), bean.clone())
+        }));
         self
     }
 
@@ -262,8 +270,15 @@ impl TestApp {
     pub async fn start(mut self) -> RunningTestApp {
         // Each query of the document parses it again, and a test with `faults` pays for that in every run.
         let sources = self.document.key_in_each("data_sources", "url");
-        let sets_source = self.overrides.iter().any(|(key, _)| key.starts_with("data_sources"));
-        let configured_queues = if sources.is_empty() { None } else { default_queues(&self.document) };
+        let sets_source = self
+            .overrides
+            .iter()
+            .any(|(key, _)| key.starts_with("data_sources"));
+        let configured_queues = if sources.is_empty() {
+            None
+        } else {
+            default_queues(&self.document)
+        };
         if self.run.is_recording && self.shares_database(&sources) {
             self.run.on_shared_database();
         }
@@ -290,7 +305,15 @@ impl TestApp {
             Ok(Vec::new())
         };
 
-        let Self { document, customizers, listeners, transport, production, run, .. } = self;
+        let Self {
+            document,
+            customizers,
+            listeners,
+            transport,
+            production,
+            run,
+            ..
+        } = self;
         let setup = Setup {
             document,
             customizers,
@@ -315,7 +338,8 @@ impl TestApp {
             (1, _) => {
                 let mut urls = self.document.text_in_each("data_sources", "url");
                 urls.extend(self.document.text_in_each("connection_factories", "url"));
-                urls.windows(2).all(|pair| database_address(&pair[0].1) == database_address(&pair[1].1))
+                urls.windows(2)
+                    .all(|pair| database_address(&pair[0].1) == database_address(&pair[1].1))
             }
             _ => false,
         }
@@ -359,7 +383,13 @@ fn use_temporary_databases(document: &mut Document, keys: Vec<String>) -> Option
     }
     let directory = database_directory();
     for (index, key) in keys.into_iter().enumerate() {
-        document.set(key, format!("sqlite:{}", directory.path().join(format!("{index}.db")).display()));
+        document.set(
+            key,
+            format!(
+                "sqlite:{}",
+                directory.path().join(format!("{index}.db")).display()
+            ),
+        );
     }
     Some(directory)
 }
@@ -381,8 +411,9 @@ where
     let runtime = new_runtime();
     let run = TestRun::plain();
 
-    let output =
-        catch_unwind(AssertUnwindSafe(|| runtime.block_on(test(TestApp::for_run(Arc::clone(&run))))));
+    let output = catch_unwind(AssertUnwindSafe(|| {
+        runtime.block_on(test(TestApp::for_run(Arc::clone(&run))))
+    }));
     // Do not wait for stuck blocking handlers, even if the test failed.
     runtime.shutdown_background();
 
@@ -406,14 +437,19 @@ where
 }
 
 fn new_runtime() -> Runtime {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     runtime.unwrap_or_else(|error| panic!("cannot start the test runtime: {error}"))
 }
 
 /// Sends logs to the test output if `RUST_LOG` is set.
 fn init_logging() {
     if std::env::var_os("RUST_LOG").is_some() {
-        let subscriber = tracing_subscriber::fmt().with_test_writer().with_max_level(LevelFilter::TRACE);
+        let subscriber = tracing_subscriber::fmt()
+            .with_test_writer()
+            .with_max_level(LevelFilter::TRACE);
         harness::install_logging(subscriber.finish().with(log_filter()));
     }
 }

@@ -27,7 +27,10 @@ pub(super) struct Tally {
 
 impl OutcomeRecorder {
     pub(super) fn new(run: &Arc<TestRun>) -> Arc<Self> {
-        Arc::new(Self { run: Arc::clone(run), tallies: Mutex::default() })
+        Arc::new(Self {
+            run: Arc::clone(run),
+            tallies: Mutex::default(),
+        })
     }
 
     pub(super) fn count_acknowledged(&self, listener: &'static str) {
@@ -35,7 +38,11 @@ impl OutcomeRecorder {
     }
 
     pub(super) fn tally(&self, listener: &str) -> Tally {
-        self.tallies.lock().get(listener).cloned().unwrap_or_default()
+        self.tallies
+            .lock()
+            .get(listener)
+            .cloned()
+            .unwrap_or_default()
     }
 }
 

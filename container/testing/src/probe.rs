@@ -23,13 +23,17 @@ use super::crash_points::run_until_crash;
 use super::run::{BegunCall, CallId, RETRY_DELAY, TestRun};
 
 /// The disposition of a message that the fault has interrupted. The message is redelivered at once, without using up an attempt. Otherwise, the timing and the number of its later retries would differ from what the test expects.
-const RETRY_AT_ONCE: Disposition = Disposition::Postpone { delay: Duration::ZERO };
+const RETRY_AT_ONCE: Disposition = Disposition::Postpone {
+    delay: Duration::ZERO,
+};
 const DATABASE_LOST: &str = "connection to the database lost";
 const TEMPORARY_FAILURE: &str = "a temporary error";
 /// The faults of a database commit. The crashes around the commit are injected at [`StepKind::Return`] and
 /// [`StepKind::Committed`] instead.
-const TRANSACTION_FAULTS: [(FaultKind, Timing); 2] =
-    [(FaultKind::Disconnect, Timing::Before), (FaultKind::Disconnect, Timing::After)];
+const TRANSACTION_FAULTS: [(FaultKind, Timing); 2] = [
+    (FaultKind::Disconnect, Timing::Before),
+    (FaultKind::Disconnect, Timing::After),
+];
 
 #[cfg(not(feature = "sql"))]
 fn begins_transaction(_: &ListenerDef) -> bool {
@@ -69,13 +73,18 @@ impl Middleware for CallProbe {
         if is_too_late {
             // In a crash, the supervisor aborts this wait, as it aborts the waits for `pending` below.
             run.loss_completed().await;
-            return self.retry(invocation, JmsError::Provider(ProviderError::ConnectionLost).into());
+            return self.retry(
+                invocation,
+                JmsError::Provider(ProviderError::ConnectionLost).into(),
+            );
         }
 
         // A batch gets no `retry` fault. Its messages would be redelivered at once, so no other message could overtake them.
         if is_retriable
             && invocation.deliveries().len() == 1
-            && run.take_step(id, StepKind::Attempt, &[(FaultKind::Retry, Timing::Before)]).is_some()
+            && run
+                .take_step(id, StepKind::Attempt, &[(FaultKind::Retry, Timing::Before)])
+                .is_some()
         {
             run.fail_call(id, format!("failed: {TEMPORARY_FAILURE}"));
             return Outcome::Failed(ListenerError::retry_after(RETRY_DELAY, TEMPORARY_FAILURE));
@@ -116,20 +125,29 @@ fn record_return(run: &TestRun, call: CallId, invocation: &mut Invocation, outco
 
 impl CallProbe {
     fn listener(&self, invocation: &Invocation) -> Option<&ListenerDef> {
-        self.listeners.iter().find(|listener| listener.id == invocation.listener())
+        self.listeners
+            .iter()
+            .find(|listener| listener.id == invocation.listener())
     }
 
     /// Returns whether the messages have an attempt to spare, and would wait for their retry in the broker.
     ///
     /// This is `false` for a saga, because a saga stores its failed messages and keeps them in order by itself.
     fn is_retriable(&self, invocation: &Invocation) -> bool {
-        let is_saga = self.listener(invocation).is_some_and(|listener| listener.saga.is_some());
+        let is_saga = self
+            .listener(invocation)
+            .is_some_and(|listener| listener.saga.is_some());
         let has_spare_attempt =
             |delivery: &Delivery| !delivery.headers().redelivered() && !delivery.is_last_attempt();
         !is_saga && invocation.deliveries().iter().all(has_spare_attempt)
     }
 
-    fn on_failure(&self, call: CallId, invocation: &mut Invocation, error: ListenerError) -> Outcome {
+    fn on_failure(
+        &self,
+        call: CallId,
+        invocation: &mut Invocation,
+        error: ListenerError,
+    ) -> Outcome {
         let is_interrupted = self.run.fail_call(call, format!("failed: {error}"));
         if !is_interrupted || invocation.delivery().is_settled() {
             return Outcome::Failed(error);
@@ -141,7 +159,9 @@ impl CallProbe {
                 self.run.skip_pause(invocation.listener());
                 return Outcome::Failed(error);
             }
-            Disposition::Redeliver { .. } => Disposition::Redeliver { delay: Some(RETRY_DELAY) },
+            Disposition::Redeliver { .. } => Disposition::Redeliver {
+                delay: Some(RETRY_DELAY),
+            },
             Disposition::Postpone { .. } | Disposition::RateLimited { .. } => {
                 Disposition::Postpone { delay: RETRY_DELAY }
             }
@@ -173,7 +193,11 @@ impl CallProbe {
         }
 
         // Participants commit in the order in which they have joined.
-        invocation.join(AfterCommit { run: Arc::clone(run), call, is_answer_lost: fault.is_some() });
+        invocation.join(AfterCommit {
+            run: Arc::clone(run),
+            call,
+            is_answer_lost: fault.is_some(),
+        });
         outcome
     }
 
@@ -197,13 +221,19 @@ impl Participant for AfterCommit {
     async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
         if !self.is_answer_lost {
             self.run.add_event(self.call, "committed to the database");
-            if self.run.crashes_at(self.call, StepKind::Committed, Timing::After) {
+            if self
+                .run
+                .crashes_at(self.call, StepKind::Committed, Timing::After)
+            {
                 return pending().await;
             }
             return Ok(());
         }
 
-        self.run.fail_call(self.call, "committed to the database but got no answer".to_owned());
+        self.run.fail_call(
+            self.call,
+            "committed to the database but got no answer".to_owned(),
+        );
         self.run.skip_pause(invocation.listener());
         Err(ListenerError::new(RETRY_AT_ONCE, DATABASE_LOST))
     }

@@ -17,8 +17,12 @@ impl RunningTestApp {
     /// Panics if the file is not such a download, or if the send fails.
     pub async fn replay(&self, path: impl AsRef<Path>) {
         let path = path.as_ref();
-        let (destination, message) = read(path)
-            .unwrap_or_else(|error| panic!("cannot replay the dead letter `{}`: {error}", path.display()));
+        let (destination, message) = read(path).unwrap_or_else(|error| {
+            panic!(
+                "cannot replay the dead letter `{}`: {error}",
+                path.display()
+            )
+        });
         self.send_message(destination, &message).await;
     }
 }
@@ -28,7 +32,12 @@ fn read(path: &Path) -> Result<(Destination, Message), Box<dyn Error>> {
     let mut message = Message::try_from(file.message)?;
     let headers = message.headers_mut();
     // The requester's own queue does not exist on the test broker.
-    headers.reply_to.take_if(|destination| destination.is_temporary());
-    let destination = headers.destination.clone().ok_or("`message.destination` is missing")?;
+    headers
+        .reply_to
+        .take_if(|destination| destination.is_temporary());
+    let destination = headers
+        .destination
+        .clone()
+        .ok_or("`message.destination` is missing")?;
     Ok((destination, message))
 }

@@ -22,13 +22,23 @@ pub(super) fn with_fault(
     failure: Option<&str>,
     left_behind: Option<&FailedMessage>,
 ) -> String {
-    let mut text =
-        format!("`{name}` fails if {}\n{}", condition(case, &record.position), trace(&record.lines));
+    let mut text = format!(
+        "`{name}` fails if {}\n{}",
+        condition(case, &record.position),
+        trace(&record.lines)
+    );
     if let Some(failure) = failure {
         text += &format!("{failure}\n");
     }
-    if let Some(FailedMessage { listener, status, .. }) = left_behind {
-        let status = if *status == FailureStatus::Dead { "is dead-lettered" } else { "is still failing" };
+    if let Some(FailedMessage {
+        listener, status, ..
+    }) = left_behind
+    {
+        let status = if *status == FailureStatus::Dead {
+            "is dead-lettered"
+        } else {
+            "is still failing"
+        };
         text += &format!(
             "a message of `{listener}` {status}, which it is not without the fault\n\n\
              A handler must succeed if it finds its work done, and must let a temporary error be retried."
@@ -66,11 +76,20 @@ pub(super) fn no_fault(name: &str, record: &RunRecord) -> String {
 }
 
 pub(super) fn without_fault(name: &str, record: &RunRecord, failure: &str) -> String {
-    format!("`{name}` fails without a fault\n{}{failure}{}", trace(&record.lines), rules(record))
+    format!(
+        "`{name}` fails without a fault\n{}{failure}{}",
+        trace(&record.lines),
+        rules(record)
+    )
 }
 
 /// Returns the report for a run that has failed without a fault, although `passed` earlier runs have succeeded.
-pub(super) fn not_repeatable(name: &str, passed: usize, record: &RunRecord, failure: &str) -> String {
+pub(super) fn not_repeatable(
+    name: &str,
+    passed: usize,
+    record: &RunRecord,
+    failure: &str,
+) -> String {
     format!(
         "`{name}` passes at first, but fails without a fault in its {} run\n{}{failure}\n\n\
          With `faults`, a test runs many times in one process. Either it depends on timing, or it keeps state from one \
@@ -105,7 +124,13 @@ fn rules(record: &RunRecord) -> String {
 }
 
 fn refusals(record: &RunRecord) -> String {
-    Vec::from_iter(record.refusals.iter().map(|refusal| format!("\nnote: {refusal}"))).concat()
+    Vec::from_iter(
+        record
+            .refusals
+            .iter()
+            .map(|refusal| format!("\nnote: {refusal}")),
+    )
+    .concat()
 }
 
 fn condition(case: &Case, position: &Position) -> String {
@@ -120,23 +145,38 @@ fn condition(case: &Case, position: &Position) -> String {
 }
 
 fn describe_fault(case: &Case, position: &Position) -> String {
-    let StepId { owner, action, number } = &case.step;
+    let StepId {
+        owner,
+        action,
+        number,
+    } = &case.step;
     let who = match owner.as_str() {
         CALLER => "the test's call".to_owned(),
         BACKGROUND => "a background task".to_owned(),
         _ => format!("`{owner}`"),
     };
     let nth = ordinal(*number);
-    let outside_call = format!("{who} makes its {nth} outside call, `{}`", position.outside_call);
+    let outside_call = format!(
+        "{who} makes its {nth} outside call, `{}`",
+        position.outside_call
+    );
 
-    let when = if case.timing == Timing::During { "while" } else { case.timing.name() };
+    let when = if case.timing == Timing::During {
+        "while"
+    } else {
+        case.timing.name()
+    };
     let fault = match case.kind {
-        FaultKind::Disconnect if *action == StepKind::Transaction => "the connection to the database is lost",
+        FaultKind::Disconnect if *action == StepKind::Transaction => {
+            "the connection to the database is lost"
+        }
         FaultKind::Disconnect => "the connection is lost",
         FaultKind::Crash => "the process crashes",
         FaultKind::Retry => return format!("{who} fails once on its {nth} message"),
         FaultKind::Repeat => {
-            return format!("the answer to the test's {nth} call is lost, and the caller repeats it");
+            return format!(
+                "the answer to the test's {nth} call is lost, and the caller repeats it"
+            );
         }
         FaultKind::Error => return format!("{outside_call}, which is refused"),
         FaultKind::Timeout => return format!("{outside_call}, which times out {when} its effect"),
@@ -153,7 +193,11 @@ fn describe_fault(case: &Case, position: &Position) -> String {
         StepKind::OutsideCall | StepKind::OutsideAnswer => outside_call,
         StepKind::Await | StepKind::ThreadAwait => {
             // A future does not reveal where it has suspended, so the report describes the place by the last event before it.
-            let cause = if *action == StepKind::Await { "" } else { " on SQLite or another thread" };
+            let cause = if *action == StepKind::Await {
+                ""
+            } else {
+                " on SQLite or another thread"
+            };
             return format!(
                 "{fault} while {who} waits at an `.await`{cause}, for the {} time since it {}",
                 ordinal(position.suspensions as u64),
@@ -168,16 +212,30 @@ fn describe_fault(case: &Case, position: &Position) -> String {
 fn trace(lines: &[Line]) -> String {
     let last_page = lines.len().saturating_sub(MAX_LINES);
     let fault = lines.iter().position(|line| line.has_fault);
-    let start = fault.map_or(last_page, |fault| fault.saturating_sub(LINES_BEFORE_FAULT).min(last_page));
+    let start = fault.map_or(last_page, |fault| {
+        fault.saturating_sub(LINES_BEFORE_FAULT).min(last_page)
+    });
     let (shown, later) = lines[start..].split_at(MAX_LINES.min(lines.len() - start));
-    let width = shown.iter().map(|line| line.owner.chars().count()).max().unwrap_or(0);
+    let width = shown
+        .iter()
+        .map(|line| line.owner.chars().count())
+        .max()
+        .unwrap_or(0);
 
     let mut text = String::new();
     if start > 0 {
         text += &format!("  ({start} earlier calls)\n");
     }
-    for Line { owner, text: events, has_fault } in shown {
-        text += &format!("  {owner:width$}  {events}{}\n", if *has_fault { "      <- fault" } else { "" });
+    for Line {
+        owner,
+        text: events,
+        has_fault,
+    } in shown
+    {
+        text += &format!(
+            "  {owner:width$}  {events}{}\n",
+            if *has_fault { "      <- fault" } else { "" }
+        );
     }
     if !later.is_empty() {
         text += &format!("  ({} later calls)\n", later.len());

@@ -20,7 +20,8 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the restart fails.
     pub async fn crash(self) -> Self {
-        self.crash_and_restart(CrashMode::Process, " after the crash").await
+        self.crash_and_restart(CrashMode::Process, " after the crash")
+            .await
     }
 
     /// Like [`RunningTestApp::crash`], but simulates a power failure. `seed` determines which unsynced writes
@@ -42,10 +43,19 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the restart fails.
     pub async fn restart(self) -> Self {
-        let TestInstance { setup, files, broker, .. } = self.stop().await.instance;
+        let TestInstance {
+            setup,
+            files,
+            broker,
+            ..
+        } = self.stop().await.instance;
         stop(broker).await;
         // Invalidate any file handles that are still open.
-        Self::new(setup.start(files.crash(CrashMode::Process), " after the restart").await)
+        Self::new(
+            setup
+                .start(files.crash(CrashMode::Process), " after the restart")
+                .await,
+        )
     }
 
     /// Stops the application gracefully, but keeps its broker and its clock.
@@ -67,8 +77,16 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the application is running, or if startup fails.
     pub async fn start(mut self) -> Self {
-        let TestInstance { setup, application, outcomes, .. } = &mut self.instance;
-        assert!(application.is_none(), "the application is already running; call `stop` first");
+        let TestInstance {
+            setup,
+            application,
+            outcomes,
+            ..
+        } = &mut self.instance;
+        assert!(
+            application.is_none(),
+            "the application is already running; call `stop` first"
+        );
         *outcomes = OutcomeRecorder::new(&setup.run);
         self.instance.start_application(" after the stop").await;
         self
@@ -76,11 +94,24 @@ impl RunningTestApp {
 
     async fn crash_and_restart(mut self, mode: CrashMode, context: &str) -> Self {
         let application = self.instance.take_application().await;
-        let Self { instance: TestInstance { setup, files, broker, .. }, template, .. } = self;
+        let Self {
+            instance:
+                TestInstance {
+                    setup,
+                    files,
+                    broker,
+                    ..
+                },
+            template,
+            ..
+        } = self;
 
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);
-        let containers = application.as_ref().map(|app| app.listener_registry().all()).unwrap_or_default();
+        let containers = application
+            .as_ref()
+            .map(|app| app.listener_registry().all())
+            .unwrap_or_default();
         let kills: Vec<_> = containers.iter().map(harness::kill).collect();
         stop(broker).await;
         for kill in kills {

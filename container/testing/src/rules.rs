@@ -11,8 +11,8 @@ use corriere_core::internal::{
 };
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
-    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch, Event, Profile,
-    Provider, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch, Event,
+    Profile, Provider, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPolicy, Selector};
 
@@ -38,9 +38,15 @@ impl Rules {
             _ => factory.provider()?,
         };
         let profile = provider.profile();
-        let Some(capabilities) = profile.capabilities else { return Ok(None) };
+        let Some(capabilities) = profile.capabilities else {
+            return Ok(None);
+        };
         let capabilities = capabilities.union(factory.connect_options().declared);
-        Ok(Some(Self { provider, profile, capabilities }))
+        Ok(Some(Self {
+            provider,
+            profile,
+            capabilities,
+        }))
     }
 
     pub(super) fn broker(&self) -> &'static str {
@@ -85,7 +91,10 @@ impl RuledProvider {
     ) -> Result<T, ProviderError> {
         if let Err(error) = &result {
             let name = to.map_or("", Destination::name);
-            self.run.on_refusal(format!("{} refuses {what} `{name}`: {error}", self.rules.broker()));
+            self.run.on_refusal(format!(
+                "{} refuses {what} `{name}`: {error}",
+                self.rules.broker()
+            ));
         }
         result
     }
@@ -94,7 +103,8 @@ impl RuledProvider {
         match command {
             Command::Send(send) => self.check_send(&send.message),
             Command::OpenSubscription(subscribe) => {
-                let result = self.check_destination(&subscribe.destination, subscribe.selector.as_ref());
+                let result =
+                    self.check_destination(&subscribe.destination, subscribe.selector.as_ref());
                 self.note("a consumer of", Some(&subscribe.destination), result)
             }
             _ => Ok(()),
@@ -103,7 +113,10 @@ impl RuledProvider {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods, reason = "a default would replace the production provider's rule")]
+#[deny(
+    clippy::missing_trait_methods,
+    reason = "a default would replace the production provider's rule"
+)]
 impl Provider for RuledProvider {
     fn clock(&self) -> Clock {
         self.route.clock()
@@ -122,7 +135,11 @@ impl Provider for RuledProvider {
     }
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        self.note("a send to", message.headers().destination.as_ref(), self.rules.check_send(message))
+        self.note(
+            "a send to",
+            message.headers().destination.as_ref(),
+            self.rules.check_send(message),
+        )
     }
 
     /// Returns `None`. The test broker's dead-letter queues are not logs as on Kafka, so their readers need no consumer group.
@@ -161,7 +178,10 @@ impl Provider for RuledProvider {
     }
 
     fn profile(&self) -> Profile {
-        Profile { capabilities: Some(self.rules.capabilities), ..self.rules.profile }
+        Profile {
+            capabilities: Some(self.rules.capabilities),
+            ..self.rules.profile
+        }
     }
 
     async fn connect(
@@ -176,7 +196,11 @@ impl Provider for RuledProvider {
             positions: Arc::clone(&positions),
         });
         let broker = self.route.connect(options, sink).await?;
-        Ok(Arc::new(RuledConnection { provider: self.clone(), broker, positions }))
+        Ok(Arc::new(RuledConnection {
+            provider: self.clone(),
+            broker,
+            positions,
+        }))
     }
 }
 
@@ -197,7 +221,9 @@ impl ProviderConnection for RuledConnection {
             return Receipt::ready(Err(error));
         }
 
-        let RuledProvider { rules, broker, run, .. } = &self.provider;
+        let RuledProvider {
+            rules, broker, run, ..
+        } = &self.provider;
         match &mut command {
             Command::Send(send) => {
                 if !rules.capabilities.has(Capability::DuplicateIds) {

@@ -43,19 +43,28 @@ impl RunningTestApp {
             .destination_resolver(Arc::new(destinations.clone()))
             .build()
             .unwrap_or_else(|error| panic!("{error}"));
-        Self { instance, template, destinations }
+        Self {
+            instance,
+            template,
+            destinations,
+        }
     }
 
     /// Sends a value as JSON and waits for the broker to confirm it.
     ///
     /// # Panics
     /// Panics if the send fails.
-    pub async fn send<T: Serialize + Sync + ?Sized>(&self, destination: impl Carries<T>, value: &T) {
+    pub async fn send<T: Serialize + Sync + ?Sized>(
+        &self,
+        destination: impl Carries<T>,
+        value: &T,
+    ) {
         let destination: DestinationRef = destination.into();
         let _delays = self.run().keep_delays();
         self.with_timeout(
             &format!("the send to `{destination}`"),
-            self.template.convert_and_send_to(destination.clone(), value),
+            self.template
+                .convert_and_send_to(destination.clone(), value),
         )
         .await
         .unwrap_or_else(|error| panic!("sending to `{destination}`: {}", error_chain(&error)));
@@ -85,7 +94,9 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the destination name is unknown.
     pub fn fail_next_send(&self, destination: impl Into<DestinationRef>) {
-        self.instance.faults.fail_next_send(self.resolve(&destination.into()));
+        self.instance
+            .faults
+            .fail_next_send(self.resolve(&destination.into()));
     }
 
     /// Drops all of the application's connections, like a network failure. The broker rolls back their
@@ -124,7 +135,9 @@ impl RunningTestApp {
     pub async fn call<T, E: fmt::Debug>(&self, mut code: impl AsyncFnMut() -> Result<T, E>) -> T {
         let run = self.run();
         if !run.is_recording {
-            return code().await.unwrap_or_else(|error| panic!("the call failed: {error:?}"));
+            return code()
+                .await
+                .unwrap_or_else(|error| panic!("the call failed: {error:?}"));
         }
 
         loop {
@@ -148,7 +161,10 @@ impl RunningTestApp {
             match result {
                 Some(Ok(Ok(value))) => {
                     run.add_event(call, "returned Ok");
-                    let faults = [(FaultKind::Repeat, Timing::After), (FaultKind::Crash, Timing::After)];
+                    let faults = [
+                        (FaultKind::Repeat, Timing::After),
+                        (FaultKind::Crash, Timing::After),
+                    ];
                     if run.take_step(call, StepKind::Return, &faults).is_none() {
                         return value;
                     }
@@ -178,7 +194,9 @@ impl RunningTestApp {
         self.template
             .message_converter()
             .decode(&message)
-            .unwrap_or_else(|error| panic!("cannot decode the message from `{destination}`: {error}"))
+            .unwrap_or_else(|error| {
+                panic!("cannot decode the message from `{destination}`: {error}")
+            })
     }
 
     /// Receives the next message from a destination without decoding it.
@@ -188,7 +206,9 @@ impl RunningTestApp {
     pub async fn take_message(&self, destination: impl Into<DestinationRef>) -> Message {
         let destination = destination.into();
         // A receive timeout would use the manual clock and never expire.
-        let template = self.template.with_receive_timeout(ReceiveTimeout::Indefinite);
+        let template = self
+            .template
+            .with_receive_timeout(ReceiveTimeout::Indefinite);
         let received = self
             .with_timeout(
                 &format!("a message from `{destination}`"),
@@ -200,7 +220,9 @@ impl RunningTestApp {
         self.run().recovered().await;
         received
             .unwrap_or_else(|error| panic!("receiving from `{destination}`: {error}"))
-            .unwrap_or_else(|| panic!("broker stopped while waiting for a message from `{destination}`"))
+            .unwrap_or_else(|| {
+                panic!("broker stopped while waiting for a message from `{destination}`")
+            })
     }
 
     /// Asserts that a destination has no queued or in-flight messages.
@@ -210,8 +232,16 @@ impl RunningTestApp {
     #[track_caller]
     pub fn assert_empty(&self, destination: impl Into<DestinationRef>) -> &Self {
         let destination = destination.into();
-        let pending = self.instance.broker.counts(&self.resolve(&destination)).unwrap_or_default().pending;
-        assert!(pending == 0, "`{destination}` should be empty, but holds {pending} messages");
+        let pending = self
+            .instance
+            .broker
+            .counts(&self.resolve(&destination))
+            .unwrap_or_default()
+            .pending;
+        assert!(
+            pending == 0,
+            "`{destination}` should be empty, but holds {pending} messages"
+        );
         self
     }
 
@@ -229,12 +259,18 @@ impl RunningTestApp {
             let mut keys = HashSet::new();
             loop {
                 let received = template.from(format!("queue://{name}")).receive().await;
-                let received = received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}"));
+                let received =
+                    received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}"));
                 let Some(message) = received else { break };
 
-                let listener = message.properties().get(dead_letter::LISTENER).map(ToString::to_string);
+                let listener = message
+                    .properties()
+                    .get(dead_letter::LISTENER)
+                    .map(ToString::to_string);
                 // The fault can make the outbox send a message twice, and then both copies fail.
-                if keys.insert((listener, identity::sender_key(&message))) || !self.run().has_struck() {
+                if keys.insert((listener, identity::sender_key(&message)))
+                    || !self.run().has_struck()
+                {
                     messages.push(message);
                 }
             }
@@ -253,7 +289,12 @@ impl RunningTestApp {
         {
             let settings = container.settings();
             if settings.destination.includes(source) {
-                names.extend(settings.dead_letter_queue.as_ref().map(|queue| queue.name().to_owned()));
+                names.extend(
+                    settings
+                        .dead_letter_queue
+                        .as_ref()
+                        .map(|queue| queue.name().to_owned()),
+                );
             }
         }
         names
@@ -278,7 +319,9 @@ impl RunningTestApp {
     #[must_use]
     #[track_caller]
     pub fn bean<T: Clone + 'static>(&self, name: &str) -> T {
-        self.application().bean(name).unwrap_or_else(|error| panic!("{error}"))
+        self.application()
+            .bean(name)
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Returns the only bean of type `T`. See [`Application::bean_by_type`].
@@ -288,7 +331,9 @@ impl RunningTestApp {
     #[must_use]
     #[track_caller]
     pub fn bean_by_type<T: Clone + 'static>(&self) -> T {
-        self.application().bean_by_type().unwrap_or_else(|error| panic!("{error}"))
+        self.application()
+            .bean_by_type()
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Returns a template that is connected to the test broker and uses the application's destination names.
@@ -331,11 +376,15 @@ impl RunningTestApp {
     async fn with_timeout<F: Future>(&self, description: &str, future: F) -> F::Output {
         let wait_timeout = self.run().wait_timeout;
         let result = tokio::time::timeout(wait_timeout, future).await;
-        result.unwrap_or_else(|_| panic!("timed out after {wait_timeout:.0?} waiting for {description}"))
+        result.unwrap_or_else(|_| {
+            panic!("timed out after {wait_timeout:.0?} waiting for {description}")
+        })
     }
 
     fn resolve(&self, destination: &DestinationRef) -> Destination {
-        destination.resolve(&self.destinations).unwrap_or_else(|error| panic!("{error}"))
+        destination
+            .resolve(&self.destinations)
+            .unwrap_or_else(|error| panic!("{error}"))
     }
 }
 

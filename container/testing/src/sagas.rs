@@ -27,13 +27,18 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the test has not started the saga's listeners.
     pub async fn is_saga_completed<S: SagaState>(&self, key: impl Display) -> bool {
-        self.saga_instance::<S>(key.to_string()).await.is_some_and(|instance| instance.is_completed)
+        self.saga_instance::<S>(key.to_string())
+            .await
+            .is_some_and(|instance| instance.is_completed)
     }
 
     async fn saga_instance<S: SagaState>(&self, key: String) -> Option<SagaSnapshot<S>> {
-        let sagas =
-            Sagas::new(self.idle().await.application().beans()).unwrap_or_else(|error| panic!("{error}"));
-        sagas.find(key).await.unwrap_or_else(|error| panic!("{}", error_chain(&error)))
+        let sagas = Sagas::new(self.idle().await.application().beans())
+            .unwrap_or_else(|error| panic!("{error}"));
+        sagas
+            .find(key)
+            .await
+            .unwrap_or_else(|error| panic!("{}", error_chain(&error)))
     }
 
     /// Sends a batch of due timeouts and retries, and returns `false` if there was none. The listeners must be idle.

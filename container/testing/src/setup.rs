@@ -87,10 +87,21 @@ impl TestInstance {
         let setup = Arc::clone(&self.setup);
         let stand_ins = Arc::clone(&self.stand_ins);
         let outcomes = Arc::clone(&self.outcomes);
-        let application = setup.start_application(&stand_ins, &outcomes, context).await;
-        let restart = async move { setup.start_application(&stand_ins, &outcomes, " after the crash").await };
-        self.application =
-            Some(Supervised::new(application, &self.setup.run, &self.faults, &self.outcomes, restart));
+        let application = setup
+            .start_application(&stand_ins, &outcomes, context)
+            .await;
+        let restart = async move {
+            setup
+                .start_application(&stand_ins, &outcomes, " after the crash")
+                .await
+        };
+        self.application = Some(Supervised::new(
+            application,
+            &self.setup.run,
+            &self.faults,
+            &self.outcomes,
+            restart,
+        ));
     }
 
     /// Takes the application once it has recovered from any fault. Stopping it earlier would amount to a second fault.
@@ -104,11 +115,18 @@ impl TestInstance {
 impl Setup {
     /// Starts a broker on the simulated file system `files`, and then starts the application. If startup
     /// fails, the panic message includes `context`, such as " after the crash".
-    pub(super) async fn start(self: Arc<Self>, files: SimFileSystem, context: &str) -> TestInstance {
+    pub(super) async fn start(
+        self: Arc<Self>,
+        files: SimFileSystem,
+        context: &str,
+    ) -> TestInstance {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
         let ids: Vec<&str> = self.listeners.iter().map(|listener| listener.id).collect();
-        let configuration = self.document.read(&ids).unwrap_or_else(|error| panic!("{error}"));
+        let configuration = self
+            .document
+            .read(&ids)
+            .unwrap_or_else(|error| panic!("{error}"));
         let table = EmbeddedBrokerConfig::of(&configuration).unwrap_or_default();
         let config = broker_settings(&table);
 
@@ -162,18 +180,27 @@ impl Setup {
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
         if self.run.is_recording {
-            builder = builder
-                .middleware(CallProbe { run: Arc::clone(&self.run), listeners: self.listeners.clone() });
+            builder = builder.middleware(CallProbe {
+                run: Arc::clone(&self.run),
+                listeners: self.listeners.clone(),
+            });
         }
         for customize in &self.customizers {
             builder = customize(builder);
         }
         #[cfg(feature = "sql")]
         let builder = corriere_sql::harness::place_saga_database(builder, || {
-            self.databases.get_or_init(super::database_directory).path().to_owned()
+            self.databases
+                .get_or_init(super::database_directory)
+                .path()
+                .to_owned()
         });
 
-        let hint = if self.databases.get().is_some() { DATABASE_HINT } else { "" };
+        let hint = if self.databases.get().is_some() {
+            DATABASE_HINT
+        } else {
+            ""
+        };
         let harness = Harness {
             url: stand_ins.url().to_owned(),
             stand_in: Arc::clone(stand_ins) as _,
@@ -181,16 +208,22 @@ impl Setup {
         };
         let start = harness.attach(builder).start();
         let started = if self.run.is_recording {
-            self.run.process().spawn(start).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
+            self.run
+                .process()
+                .spawn(start)
+                .await
+                .unwrap_or_else(|error| resume_unwind(error.into_panic()))
         } else {
             start.await
         };
-        let application =
-            started.unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
+        let application = started.unwrap_or_else(|error| {
+            panic!("the application did not start{context}: {error:?}{hint}")
+        });
 
         #[cfg(feature = "sql")]
         corriere_sql::harness::adopt_factory(&application, stand_ins.factory_for_test());
-        self.run.on_started(application.listener_registry(), self.clock.clone());
+        self.run
+            .on_started(application.listener_registry(), self.clock.clone());
 
         for container in application.listener_registry().all() {
             if let Err(error) = wait_for_remote_listener(&container, self.run.wait_timeout).await {

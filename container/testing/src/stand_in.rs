@@ -16,7 +16,10 @@ use super::run::TestRun;
 
 /// The names that [`TestApp::provider`](crate::TestApp::provider) accepts, each with a URL of its provider.
 const PROVIDERS: [(&str, &str); 5] = [
-    ("kafka", "kafka://localhost:9092?kafka.group.id=test.{destination}"),
+    (
+        "kafka",
+        "kafka://localhost:9092?kafka.group.id=test.{destination}",
+    ),
     ("nats", "nats://localhost:4222"),
     ("rabbitmq", "rabbitmq://localhost:5672"),
     ("postgres", "postgres://localhost/test"),
@@ -40,12 +43,18 @@ impl Production {
         if name.eq_ignore_ascii_case(CORRIERE) {
             return Ok(Self::Corriere);
         }
-        let Some((_, url)) = PROVIDERS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) else {
+        let Some((_, url)) = PROVIDERS
+            .iter()
+            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+        else {
             let known = PROVIDERS.map(|(known, _)| known).join("`, `");
-            return Err(format!("unknown provider `{name}`; expected `{known}` or `{CORRIERE}`"));
+            return Err(format!(
+                "unknown provider `{name}`; expected `{known}` or `{CORRIERE}`"
+            ));
         };
         let factory = ConnectionFactory::from_url(url).map_err(|error| error.to_string())?;
-        let rules = Rules::of(&factory).map_err(|error| format!("cannot test for `{name}`: {error}"))?;
+        let rules =
+            Rules::of(&factory).map_err(|error| format!("cannot test for `{name}`: {error}"))?;
         Ok(rules.map_or(Self::Corriere, Self::Named))
     }
 }
@@ -99,7 +108,8 @@ impl StandIns {
     /// The test plays the role of other services on the application's broker. The factory therefore follows that broker's rules, unless the application uses several kinds of broker.
     pub(super) fn factory_for_test(&self) -> &ConnectionFactory {
         self.for_test.get_or_init(|| {
-            ConnectionFactory::from_url(&self.url_for_test()).unwrap_or_else(|error| panic!("{error}"))
+            ConnectionFactory::from_url(&self.url_for_test())
+                .unwrap_or_else(|error| panic!("{error}"))
         })
     }
 
@@ -107,7 +117,9 @@ impl StandIns {
         let replaced = self.replaced.lock().clone();
         let name = |rules: &Option<Rules>| rules.as_ref().map(Rules::broker);
         match replaced.first() {
-            Some(first @ Some(rules)) if replaced.iter().all(|other| name(other) == name(first)) => {
+            Some(first @ Some(rules))
+                if replaced.iter().all(|other| name(other) == name(first)) =>
+            {
                 self.register(self.with_rules(rules.clone(), Arc::new(self.broker.clone())))
             }
             _ => format!("vm://{}", self.broker.name()),
@@ -116,13 +128,21 @@ impl StandIns {
 
     fn with_rules(&self, rules: Rules, route: Arc<dyn Provider>) -> Arc<dyn Provider> {
         self.run.on_rules(rules.broker());
-        Arc::new(RuledProvider { rules, route, broker: self.broker.clone(), run: Arc::clone(&self.run) })
+        Arc::new(RuledProvider {
+            rules,
+            route,
+            broker: self.broker.clone(),
+            run: Arc::clone(&self.run),
+        })
     }
 
     /// Registers `provider` under a URL that looks like a remote broker to the application, and returns the URL.
     fn register(&self, provider: Arc<dyn Provider>) -> String {
         let mut providers = self.providers.lock();
-        let url = registry::register(&format!("{}/{}", self.broker.name(), providers.len()), &provider);
+        let url = registry::register(
+            &format!("{}/{}", self.broker.name(), providers.len()),
+            &provider,
+        );
         providers.push(provider);
         url
     }
@@ -135,14 +155,22 @@ impl StandIn for StandIns {
             _ => configured,
         };
 
-        let is_embedded =
-            real.broker_urls().iter().all(|url| vm_name(url).is_some() || url.starts_with("peer:"));
-        let own_rules = if is_embedded { Ok(None) } else { Rules::of(real) };
+        let is_embedded = real
+            .broker_urls()
+            .iter()
+            .all(|url| vm_name(url).is_some() || url.starts_with("peer:"));
+        let own_rules = if is_embedded {
+            Ok(None)
+        } else {
+            Rules::of(real)
+        };
         let rules = match (&self.production, own_rules) {
             (Production::Configured, own) => own?,
             (Production::Corriere, _) => None,
             // If the configured URL names the same broker, prefer its rules, because the URL may have options such as a size limit.
-            (Production::Named(named), Ok(Some(own))) if own.broker() == named.broker() => Some(own),
+            (Production::Named(named), Ok(Some(own))) if own.broker() == named.broker() => {
+                Some(own)
+            }
             (Production::Named(named), _) => Some(named.clone()),
         };
 
@@ -154,6 +182,10 @@ impl StandIn for StandIns {
         };
         let factory = configured.for_broker(&url);
         // In a test with `faults`, make each worker settle a message before it starts the next. The worker then takes the same steps in every run.
-        Ok(if self.run.is_recording { factory.waiting_for_acks() } else { factory })
+        Ok(if self.run.is_recording {
+            factory.waiting_for_acks()
+        } else {
+            factory
+        })
     }
 }

@@ -81,7 +81,12 @@ impl<'a> CountAssertion<'a> {
     /// Panics with the listener's full statistics if the count differs.
     #[track_caller]
     pub fn times(self, expected: u64) -> &'a ListenerStats {
-        let Self { stats, label, count, may_be_higher } = self;
+        let Self {
+            stats,
+            label,
+            count,
+            may_be_higher,
+        } = self;
         let has_duplicates = may_be_higher && expected > 0 && count > expected;
         assert!(
             count == expected || has_duplicates,
@@ -100,8 +105,17 @@ impl<'a> CountAssertion<'a> {
 
 impl fmt::Display for ListenerStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { acked, failed, dead_lettered, delayed, .. } = self;
-        write!(f, "{acked} acknowledged, {failed} failed, {dead_lettered} dead-lettered, {delayed} delayed")?;
+        let Self {
+            acked,
+            failed,
+            dead_lettered,
+            delayed,
+            ..
+        } = self;
+        write!(
+            f,
+            "{acked} acknowledged, {failed} failed, {dead_lettered} dead-lettered, {delayed} delayed"
+        )?;
         for failure in &self.failures {
             write!(f, "\n  failure: {failure}")?;
         }

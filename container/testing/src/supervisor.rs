@@ -60,7 +60,11 @@ impl Supervised {
             task.spawn(supervisor.supervise(Box::pin(restart)));
         }
 
-        Self { _task: task, first, successor }
+        Self {
+            _task: task,
+            first,
+            successor,
+        }
     }
 
     pub(super) fn get(&self) -> &Application {
@@ -68,7 +72,9 @@ impl Supervised {
     }
 
     pub(super) fn into_inner(self) -> Application {
-        Arc::into_inner(self.successor).and_then(OnceLock::into_inner).unwrap_or(self.first)
+        Arc::into_inner(self.successor)
+            .and_then(OnceLock::into_inner)
+            .unwrap_or(self.first)
     }
 }
 
@@ -89,10 +95,13 @@ impl Supervisor {
             self.kill().await;
             let application = restart.await;
             if let Some(successor) = self.successor.upgrade() {
-                successor.set(application).expect("a run has only one crash");
+                successor
+                    .set(application)
+                    .expect("a run has only one crash");
             }
         };
-        self.run.on_restarted(catch_panic(|| Box::pin(replace)).await);
+        self.run
+            .on_restarted(catch_panic(|| Box::pin(replace)).await);
     }
 
     async fn kill(&self) {
@@ -113,8 +122,9 @@ impl Supervisor {
         #[cfg(feature = "sql")]
         for outbox in &self.outboxes {
             let released = corriere_sql::harness::release_leases(outbox).await;
-            released
-                .unwrap_or_else(|error| panic!("cannot end the leases of the crashed application: {error}"));
+            released.unwrap_or_else(|error| {
+                panic!("cannot end the leases of the crashed application: {error}")
+            });
         }
 
         // A relay may have connected for its last batch.

@@ -24,14 +24,19 @@ pub(super) enum Endpoint {
 }
 
 impl Transport {
-    #[cfg_attr(not(feature = "openwire"), expect(clippy::unused_async, reason = "only TCP binds a port"))]
+    #[cfg_attr(
+        not(feature = "openwire"),
+        expect(clippy::unused_async, reason = "only TCP binds a port")
+    )]
     pub(super) async fn open(self, broker: &Broker) -> Endpoint {
         match self {
             Self::Vm => Endpoint::Vm(broker.name().to_owned()),
             #[cfg(feature = "openwire")]
             Self::Tcp => {
                 let provider = Arc::new(broker.clone());
-                match Acceptor::bind("tcp://127.0.0.1:0", provider, AcceptorOptions::default()).await {
+                match Acceptor::bind("tcp://127.0.0.1:0", provider, AcceptorOptions::default())
+                    .await
+                {
                     Ok(acceptor) => Endpoint::Tcp(acceptor),
                     Err(error) => panic!("the test broker cannot listen on 127.0.0.1: {error}"),
                 }

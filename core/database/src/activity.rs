@@ -63,11 +63,17 @@ impl InquiryResult {
     /// If a running statement is old enough, it is removed from the list, so that it cannot match another connection.
     fn match_statement(&mut self, begun_by: Instant) -> bool {
         // If the server or pooler cannot be asked, it may be full. Keep waiting, because replacing the connection would add another session.
-        let Some(ages) = &mut self.unmatched_ages else { return true };
-        let Some(min_age) = self.asked_at.checked_duration_since(begun_by) else { return true };
+        let Some(ages) = &mut self.unmatched_ages else {
+            return true;
+        };
+        let Some(min_age) = self.asked_at.checked_duration_since(begun_by) else {
+            return true;
+        };
 
         // Match the youngest statement that is old enough. This leaves the older statements for the connections that have been silent for longer.
-        let Some(index) = ages.iter().position(|age| *age >= min_age) else { return false };
+        let Some(index) = ages.iter().position(|age| *age >= min_age) else {
+            return false;
+        };
         ages.remove(index);
         true
     }
@@ -84,7 +90,11 @@ impl ServerActivity {
         for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,
         for<'r> (i64,): FromRow<'r, DB::Row>,
     {
-        let query = if dialect == Dialect::Postgres { POSTGRES_AGES } else { MYSQL_AGES };
+        let query = if dialect == Dialect::Postgres {
+            POSTGRES_AGES
+        } else {
+            MYSQL_AGES
+        };
         let inquire = move || -> Inquiry {
             let connecting = connect();
             Box::pin(async move {
@@ -125,7 +135,11 @@ impl ServerActivity {
     /// Waits for `answer` from a connection that was open at the time `open_at`.
     ///
     /// Returns `None` once it is clear that the server is not working on the answer. This method is cancel safe.
-    pub async fn wait_for<T>(&self, open_at: Instant, answer: impl Future<Output = T>) -> Option<T> {
+    pub async fn wait_for<T>(
+        &self,
+        open_at: Instant,
+        answer: impl Future<Output = T>,
+    ) -> Option<T> {
         let begun_by = Instant::now() + MAX_TRANSIT_TIME;
         let ended = async {
             sleep(INQUIRY_INTERVAL).await;
@@ -157,15 +171,24 @@ impl ServerActivity {
         }
 
         let asked_at = Instant::now();
-        let unmatched_ages = timeout(INQUIRY_TIMEOUT, (self.inquire)()).await.ok().flatten();
-        let result = InquiryResult { asked_at, received_at: Instant::now(), unmatched_ages };
+        let unmatched_ages = timeout(INQUIRY_TIMEOUT, (self.inquire)())
+            .await
+            .ok()
+            .flatten();
+        let result = InquiryResult {
+            asked_at,
+            received_at: Instant::now(),
+            unmatched_ages,
+        };
         last_inquiry.insert(result).match_statement(begun_by)
     }
 }
 
 /// Returns whether `error` has the SQLSTATE class of missing privileges and unknown objects.
 fn is_refusal(error: &sqlx::Error) -> bool {
-    let sqlx::Error::Database(error) = error else { return false };
+    let sqlx::Error::Database(error) = error else {
+        return false;
+    };
     error.code().is_some_and(|code| code.starts_with("42"))
 }
 

@@ -62,19 +62,28 @@ impl DataSource {
             return Err(SqlError::InvalidUrl(reason.to_owned()));
         }
 
-        let mut options: AnyConnectOptions =
-            url.parse().map_err(|error| SqlError::InvalidUrl(format!("{error}; {HINT}")))?;
+        let mut options: AnyConnectOptions = url
+            .parse()
+            .map_err(|error| SqlError::InvalidUrl(format!("{error}; {HINT}")))?;
         let parsed = &mut options.database_url;
         let mut changes = String::new();
 
         if dialect == Dialect::Sqlite {
-            if url.contains(":memory:") || url.contains("mode=memory") || sqlite_path(url).is_empty() {
-                return Err(SqlError::InvalidUrl("SQLite needs a file, such as `sqlite:shop.db`".to_owned()));
+            if url.contains(":memory:")
+                || url.contains("mode=memory")
+                || sqlite_path(url).is_empty()
+            {
+                return Err(SqlError::InvalidUrl(
+                    "SQLite needs a file, such as `sqlite:shop.db`".to_owned(),
+                ));
             }
             if !parsed.query_pairs().any(|(name, _)| name == "mode") {
                 parsed.query_pairs_mut().append_pair("mode", "rwc");
             }
-        } else if let Some((name, _)) = parsed.query_pairs().find(|(_, value)| value.contains("-----BEGIN")) {
+        } else if let Some((name, _)) = parsed
+            .query_pairs()
+            .find(|(_, value)| value.contains("-----BEGIN"))
+        {
             let reason = format!(
                 "`{name}` must be the path of a file, not its contents as in the `_from_pem` options"
             );
@@ -85,10 +94,15 @@ impl DataSource {
             .any(|part| part.contains('@'))
         {
             // An unescaped character has made the parser read a part of the password as the host or the path. Refuse the URL, because the host and the path appear in error messages.
-            return Err(SqlError::InvalidUrl(format!("unexpected `@` after the host; {HINT}")));
+            return Err(SqlError::InvalidUrl(format!(
+                "unexpected `@` after the host; {HINT}"
+            )));
         } else {
             let adapted = adapt(dialect, &Vec::from_iter(parsed.query_pairs().into_owned()))?;
-            parsed.query_pairs_mut().clear().extend_pairs(adapted.options);
+            parsed
+                .query_pairs_mut()
+                .clear()
+                .extend_pairs(adapted.options);
             changes = adapted.changes.join("; ");
         }
 
@@ -114,13 +128,21 @@ impl DataSource {
         }
 
         let (location, query) = url.split_once('?').unwrap_or((url, ""));
-        let (own, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| it.starts_with("postgres."));
-        let namespace = match own.iter().rev().find_map(|option| option.strip_prefix("postgres.schema=")) {
+        let (own, others): (Vec<_>, Vec<_>) =
+            query.split('&').partition(|it| it.starts_with("postgres."));
+        let namespace = match own
+            .iter()
+            .rev()
+            .find_map(|option| option.strip_prefix("postgres.schema="))
+        {
             Some(schema) => Namespace::postgres(schema)?,
             None => Namespace::default_for(Dialect::Postgres),
         };
 
-        Ok(Self { namespace, ..Self::from_url(&format!("{location}?{}", others.join("&")))? })
+        Ok(Self {
+            namespace,
+            ..Self::from_url(&format!("{location}?{}", others.join("&")))?
+        })
     }
 
     /// Returns the namespace of Corriere's tables.
@@ -141,7 +163,11 @@ impl DataSource {
         let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
         let database = self.to_string();
         if !self.changes.is_empty() && !warned.contains(&database) {
-            tracing::warn!(database, "the driver lacks options of the database URL: {}", self.changes);
+            tracing::warn!(
+                database,
+                "the driver lacks options of the database URL: {}",
+                self.changes
+            );
             warned.push(database);
         }
     }
@@ -176,8 +202,11 @@ impl DataSource {
     /// Each statement then gets a new snapshot, even if the role has a different default level.
     pub async fn connect_read_committed(&self) -> sqlx::Result<AnyConnection> {
         let mut connection = self.open().await?;
-        let is_stricter = "SELECT 1 WHERE current_setting('transaction_isolation') <> 'read committed'";
-        if self.dialect != Dialect::Postgres || connection.fetch_optional(is_stricter).await?.is_none() {
+        let is_stricter =
+            "SELECT 1 WHERE current_setting('transaction_isolation') <> 'read committed'";
+        if self.dialect != Dialect::Postgres
+            || connection.fetch_optional(is_stricter).await?.is_none()
+        {
             return Ok(connection);
         }
 
@@ -196,7 +225,8 @@ impl DataSource {
     }
 
     fn current_options(&self) -> AnyConnectOptions {
-        self.rotation().map_or_else(|| self.options.clone(), |rotation| rotation.options())
+        self.rotation()
+            .map_or_else(|| self.options.clone(), |rotation| rotation.options())
     }
 
     async fn open(&self) -> sqlx::Result<AnyConnection> {
@@ -224,7 +254,9 @@ impl DataSource {
             loop {
                 match connection.execute(SQLITE_SETUP).await {
                     // SQLite ignores the busy timeout when two connections switch a new file to write-ahead logging.
-                    Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(SQLITE_BUSY) => {
+                    Err(sqlx::Error::Database(error))
+                        if error.code().as_deref() == Some(SQLITE_BUSY) =>
+                    {
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                     result => return result.map(|_| connection),
@@ -248,7 +280,8 @@ impl DataSource {
         #[cfg(unix)]
         if let Some(path) = self.sqlite_files().first()
             && fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == 0)
-            && let Err(error) = fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+            && let Err(error) =
+                fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600))
         {
             tracing::warn!(database = %self, %error, "cannot make the new database file private");
         }
@@ -257,7 +290,10 @@ impl DataSource {
     /// Returns the path in a SQLite URL, decoded as the driver decodes it.
     pub fn sqlite_file(&self) -> PathBuf {
         let encoded = sqlite_path(self.options.database_url.as_str());
-        percent_decode_str(encoded).decode_utf8_lossy().into_owned().into()
+        percent_decode_str(encoded)
+            .decode_utf8_lossy()
+            .into_owned()
+            .into()
     }
 
     /// Returns the paths of an open SQLite database, its write-ahead log and that log's index. Returns no paths for
@@ -268,7 +304,8 @@ impl DataSource {
         }
 
         let path = self.sqlite_file();
-        let (Ok(database), Ok(resolved)) = (std::path::absolute(&path), fs::canonicalize(&path)) else {
+        let (Ok(database), Ok(resolved)) = (std::path::absolute(&path), fs::canonicalize(&path))
+        else {
             return Vec::new();
         };
         // SQLite puts the other files next to the target of a symbolic link.
@@ -281,7 +318,10 @@ impl DataSource {
     /// The test kit simulates crashes at the points where a handler suspends. Unlike a database server, SQLite often answers before its caller has to suspend.
     #[must_use]
     pub fn suspending(&self) -> Self {
-        Self { is_suspending: self.dialect == Dialect::Sqlite, ..self.clone() }
+        Self {
+            is_suspending: self.dialect == Dialect::Sqlite,
+            ..self.clone()
+        }
     }
 
     /// Creates a pool that connects on demand. `DB` must be [`sqlx::Any`] or the driver for this database.
@@ -318,9 +358,13 @@ impl DataSource {
             });
         }
 
-        let pool = options.connect_lazy(self.driver_url()).map_err(self.error("connect to"))?;
+        let pool = options
+            .connect_lazy(self.driver_url())
+            .map_err(self.error("connect to"))?;
         if let Some(rotation) = self.rotation() {
-            rotation.add(pool.clone()).map_err(self.error("connect to"))?;
+            rotation
+                .add(pool.clone())
+                .map_err(self.error("connect to"))?;
         }
         Ok(pool)
     }
@@ -328,7 +372,11 @@ impl DataSource {
     /// Returns a function that wraps a driver error in an `SqlError` that names `operation` and this
     /// database.
     pub fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
-        move |source| SqlError::Database { operation, database: self.to_string(), source }
+        move |source| SqlError::Database {
+            operation,
+            database: self.to_string(),
+            source,
+        }
     }
 }
 
@@ -349,7 +397,9 @@ async fn suspend() {
 }
 
 fn sqlite_path(url: &str) -> &str {
-    let path = url.trim_start_matches("sqlite://").trim_start_matches("sqlite:");
+    let path = url
+        .trim_start_matches("sqlite://")
+        .trim_start_matches("sqlite:");
     path.split_once('?').map_or(path, |(path, _)| path)
 }
 
@@ -357,7 +407,9 @@ fn sqlite_path(url: &str) -> &str {
 ///
 /// The database would silently be created in a directory named `C`.
 fn has_slash_before_drive(url: &str) -> bool {
-    let Some(path) = url.strip_prefix("sqlite:/") else { return false };
+    let Some(path) = url.strip_prefix("sqlite:/") else {
+        return false;
+    };
     matches!(path.trim_start_matches('/').as_bytes(), [drive, b':', ..] if drive.is_ascii_alphabetic())
 }
 
@@ -388,7 +440,10 @@ mod tests {
         for (option, expected) in [
             ("useSSL=true", "option `useSSL` is unknown"),
             ("password=a&b=c", "option number 4 is unknown"),
-            ("sslcrl=revoked.pem", "`sslcrl` cannot be honoured; use `sslmode=verify-full`"),
+            (
+                "sslcrl=revoked.pem",
+                "`sslcrl` cannot be honoured; use `sslmode=verify-full`",
+            ),
             ("gssencmode=require", "`gssencmode` cannot be honoured"),
         ] {
             let error = DataSource::from_url(&format!("{url}&{option}")).unwrap_err();
@@ -399,23 +454,41 @@ mod tests {
     #[test]
     fn url_of_a_hosted_service_keeps_its_protection() {
         for (given, expected) in [
-            ("channel_binding=require&sslmode=require", "sslmode=verify-full"),
+            (
+                "channel_binding=require&sslmode=require",
+                "sslmode=verify-full",
+            ),
             ("sslrootcert=system", "sslmode=verify-full"),
-            ("sslmode=require&connect_timeout=10&pgbouncer=true&postgres.listen=false", "sslmode=require"),
+            (
+                "sslmode=require&connect_timeout=10&pgbouncer=true&postgres.listen=false",
+                "sslmode=require",
+            ),
         ] {
-            let source = DataSource::of_application(&format!("postgres://db/shop?{given}")).unwrap();
-            assert_eq!(source.driver_url(), format!("postgres://db/shop?{expected}"));
+            let source =
+                DataSource::of_application(&format!("postgres://db/shop?{given}")).unwrap();
+            assert_eq!(
+                source.driver_url(),
+                format!("postgres://db/shop?{expected}")
+            );
         }
     }
 
     #[cfg(feature = "sqlite")]
     #[test]
     fn sqlite_url_keeps_its_path_or_is_rejected() {
-        for path in [r"C:\Users\José Díaz\shop.db", "C:/data/shop.db", "/Users/José Díaz/shop.db"] {
+        for path in [
+            r"C:\Users\José Díaz\shop.db",
+            "C:/data/shop.db",
+            "/Users/José Díaz/shop.db",
+        ] {
             let source = DataSource::from_url(&format!("sqlite:{path}")).unwrap();
             assert_eq!(source.sqlite_file().to_str(), Some(path));
         }
-        for url in ["sqlite://C:/shop.db", "sqlite:///C:/shop.db", r"sqlite://C:\shop.db"] {
+        for url in [
+            "sqlite://C:/shop.db",
+            "sqlite:///C:/shop.db",
+            r"sqlite://C:\shop.db",
+        ] {
             let error = DataSource::from_url(url).unwrap_err().to_string();
             assert!(error.contains("drive letter"), "{error}");
         }

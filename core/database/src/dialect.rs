@@ -46,8 +46,9 @@ impl Dialect {
             ],
         };
 
-        for (token, replacement) in
-            ["{now}", "{blob}", "{text}", "{key}", "{serial}"].into_iter().zip(replacements)
+        for (token, replacement) in ["{now}", "{blob}", "{text}", "{key}", "{serial}"]
+            .into_iter()
+            .zip(replacements)
         {
             sql = sql.replace(token, replacement);
         }
@@ -71,11 +72,16 @@ where
             "mysql" | "mariadb" => (Self::MySql, "mysql", cfg!(feature = "mysql")),
             "sqlite" => (Self::Sqlite, "sqlite", cfg!(feature = "sqlite")),
             _ => {
-                let reason = "expected `postgres://`, `mysql://`, `mariadb://` or `sqlite:` at the start";
+                let reason =
+                    "expected `postgres://`, `mysql://`, `mariadb://` or `sqlite:` at the start";
                 return Err(SqlError::InvalidUrl(reason.to_owned()));
             }
         };
-        if is_enabled { Ok(dialect) } else { Err(SqlError::FeatureDisabled(feature)) }
+        if is_enabled {
+            Ok(dialect)
+        } else {
+            Err(SqlError::FeatureDisabled(feature))
+        }
     }
 
     /// Translates a portable statement, which must not contain untrusted text.

@@ -63,7 +63,9 @@ pub enum SqlError {
 /// The advice names the setting. For any other error, the result is empty.
 #[must_use]
 pub fn pooler_advice(error: &sqlx::Error) -> &'static str {
-    let Some(error) = error.as_database_error() else { return "" };
+    let Some(error) = error.as_database_error() else {
+        return "";
+    };
     match error.code().as_deref() {
         // A prepared statement exists already, or does not exist.
         Some("42P05" | "26000") => {
@@ -82,14 +84,18 @@ pub fn pooler_advice(error: &sqlx::Error) -> &'static str {
 /// MySQL has no specific error code for this case, so the error message is checked too.
 #[must_use]
 pub fn is_read_only(error: &sqlx::Error) -> bool {
-    let Some(error) = error.as_database_error() else { return false };
+    let Some(error) = error.as_database_error() else {
+        return false;
+    };
     error.code().as_deref() == Some("25006") || error.message().contains("--read-only")
 }
 
 /// Returns whether a statement has failed because the server is shutting down, has crashed or is still starting.
 #[must_use]
 pub fn is_shutdown(error: &sqlx::Error) -> bool {
-    let Some(error) = error.as_database_error() else { return false };
+    let Some(error) = error.as_database_error() else {
+        return false;
+    };
     matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P03"))
         || error.message().contains("Server shutdown in progress")
 }
@@ -100,7 +106,11 @@ pub fn is_unavailable(error: &sqlx::Error) -> bool {
     /// The messages with which MySQL, MariaDB and PgBouncer report that they have no free connection.
     ///
     /// The messages are compared because the error codes are too general.
-    const FULL: [&str; 3] = ["Too many connections", "max_user_connections", "no more connections allowed"];
+    const FULL: [&str; 3] = [
+        "Too many connections",
+        "max_user_connections",
+        "no more connections allowed",
+    ];
     match error {
         // These error kinds mean that a certificate is missing, unreadable or rejected. Waiting would not help.
         sqlx::Error::Io(error) => !matches!(

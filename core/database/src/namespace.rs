@@ -31,24 +31,35 @@ impl Namespace {
     /// Returns a namespace without a schema, so that each connection looks for the tables in its default location.
     #[must_use]
     pub fn of_connection(dialect: Dialect) -> Self {
-        Self { dialect, schema: None }
+        Self {
+            dialect,
+            schema: None,
+        }
     }
 
     /// Returns the namespace for an application that has not chosen a schema.
     #[must_use]
     pub fn default_for(dialect: Dialect) -> Self {
-        Self { dialect, schema: (dialect == Dialect::Postgres).then(|| DEFAULT_SCHEMA.into()) }
+        Self {
+            dialect,
+            schema: (dialect == Dialect::Postgres).then(|| DEFAULT_SCHEMA.into()),
+        }
     }
 
     /// Returns the namespace for the given PostgreSQL schema. Accepts only names that are safe to insert into SQL.
     pub fn postgres(schema: &str) -> Result<Self, SqlError> {
         let is_valid = schema.len() <= MAX_SCHEMA_BYTES
             && schema.starts_with(|first: char| !first.is_ascii_digit())
-            && schema.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
+            && schema
+                .bytes()
+                .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
         if !is_valid {
             return Err(SqlError::InvalidSchema);
         }
-        Ok(Self { dialect: Dialect::Postgres, schema: Some(schema.into()) })
+        Ok(Self {
+            dialect: Dialect::Postgres,
+            schema: Some(schema.into()),
+        })
     }
 
     /// Returns the kind of database.
@@ -80,13 +91,17 @@ impl Namespace {
     /// Inserts the schema name into PostgreSQL-only SQL, in which `corriere.` and `'corriere'` are placeholders for the schema.
     #[must_use]
     pub fn name_schema(&self, sql: &str) -> String {
-        let Some(schema) = &self.schema else { return sql.to_owned() };
-        sql.replace("corriere.", &self.qualified("")).replace("'corriere'", &format!("'{schema}'"))
+        let Some(schema) = &self.schema else {
+            return sql.to_owned();
+        };
+        sql.replace("corriere.", &self.qualified(""))
+            .replace("'corriere'", &format!("'{schema}'"))
     }
 
     /// Translates statements without parameters. They may use the syntax of both [`Self::sql`] and [`Self::name_schema`].
     pub(crate) fn script(&self, sql: &str) -> String {
-        self.dialect.replace_tokens(self.qualify_tables(&self.name_schema(sql)))
+        self.dialect
+            .replace_tokens(self.qualify_tables(&self.name_schema(sql)))
     }
 
     fn qualify_tables(&self, sql: &str) -> String {

@@ -67,8 +67,12 @@ impl<C: Connection + 'static> ConnectionPool<C> {
         activity: Arc<ServerActivity>,
         runtime: Handle,
     ) -> Self {
-        let state =
-            Arc::new(Mutex::new(State { idle: Vec::new(), busy: 0, abandoned: 0, is_trimming: false }));
+        let state = Arc::new(Mutex::new(State {
+            idle: Vec::new(),
+            busy: 0,
+            abandoned: 0,
+            is_trimming: false,
+        }));
         Self {
             runtime,
             max_untested_idle,
@@ -88,8 +92,16 @@ impl<C: Connection + 'static> ConnectionPool<C> {
 
     /// Waits until the pool has room for another caller. Callers are served in order.
     pub async fn reserve(&self) -> Reservation<'_, C> {
-        let permit = self.permits.acquire().await.expect("the semaphore is never closed");
-        Reservation { pool: self, _permit: permit, is_busy: false }
+        let permit = self
+            .permits
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
+        Reservation {
+            pool: self,
+            _permit: permit,
+            is_busy: false,
+        }
     }
 
     /// Returns whether no connection is in use.
@@ -157,7 +169,12 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
         connect: impl Future<Output = Result<C, E>> + Send + 'static,
     ) -> Result<PooledConnection<'a, C>, E> {
         let mut silent_since = None;
-        if let Some(Idle { mut connection, opened_at, used_at }) = self.take_idle(patience).await {
+        if let Some(Idle {
+            mut connection,
+            opened_at,
+            used_at,
+        }) = self.take_idle(patience).await
+        {
             let asked_at = Instant::now();
             let answer = if used_at.elapsed() < self.pool.max_untested_idle {
                 Ok(Ok(()))
@@ -180,16 +197,22 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
         }
 
         let connected = AbortOnDropHandle::new(self.pool.runtime.spawn(connect)).await;
-        let (connection, opened_at) = match connected.map_err(|error| sqlx::Error::Io(error.into()))? {
-            Ok(connection) => (connection, Instant::now()),
-            Err(error) => {
-                self.leave();
-                let idle = self.take_idle(FULL_SERVER_WAIT).await.ok_or(error)?;
-                (idle.connection, idle.opened_at)
-            }
-        };
+        let (connection, opened_at) =
+            match connected.map_err(|error| sqlx::Error::Io(error.into()))? {
+                Ok(connection) => (connection, Instant::now()),
+                Err(error) => {
+                    self.leave();
+                    let idle = self.take_idle(FULL_SERVER_WAIT).await.ok_or(error)?;
+                    (idle.connection, idle.opened_at)
+                }
+            };
 
-        Ok(PooledConnection { connection: Some(connection), opened_at, silent_since, reservation: self })
+        Ok(PooledConnection {
+            connection: Some(connection),
+            opened_at,
+            silent_since,
+            reservation: self,
+        })
     }
 
     /// Takes the most recently used idle connection.
@@ -263,12 +286,17 @@ impl<C: Connection + 'static> PooledConnection<'_, C> {
         let connection = self.connection.take().expect(IN_USE);
         let pool = self.reservation.pool;
         let mut state = pool.state.lock();
-        state.idle.push(Idle { connection, opened_at: self.opened_at, used_at: Instant::now() });
+        state.idle.push(Idle {
+            connection,
+            opened_at: self.opened_at,
+            used_at: Instant::now(),
+        });
         let must_trim = state.idle.len() > 1 && !std::mem::replace(&mut state.is_trimming, true);
         drop(state);
 
         if must_trim {
-            pool.runtime.spawn(keep_trimming(Arc::downgrade(&pool.state)));
+            pool.runtime
+                .spawn(keep_trimming(Arc::downgrade(&pool.state)));
         }
     }
 }
@@ -282,7 +310,11 @@ async fn keep_trimming<C: Connection>(state: Weak<Mutex<State<C>>>) {
 
         let surplus: Vec<_> = {
             let mut state = state.lock();
-            let unused = state.idle.iter().filter(|idle| idle.used_at.elapsed() >= IDLE_TIMEOUT).count();
+            let unused = state
+                .idle
+                .iter()
+                .filter(|idle| idle.used_at.elapsed() >= IDLE_TIMEOUT)
+                .count();
             let closable = state.idle.len().saturating_sub(1);
             is_trimming = unused < closable;
             state.is_trimming = is_trimming;
@@ -335,6 +367,8 @@ impl<C> fmt::Debug for Reservation<'_, C> {
 
 impl<C: Connection + 'static> fmt::Debug for PooledConnection<'_, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PooledConnection").field("opened_at", &self.opened_at).finish_non_exhaustive()
+        f.debug_struct("PooledConnection")
+            .field("opened_at", &self.opened_at)
+            .finish_non_exhaustive()
     }
 }

@@ -18,7 +18,10 @@ struct State {
 
 impl Rotation {
     pub(crate) fn new(options: AnyConnectOptions) -> Self {
-        Self(Mutex::new(State { options, pools: Vec::new() }))
+        Self(Mutex::new(State {
+            options,
+            pools: Vec::new(),
+        }))
     }
 
     pub(crate) fn options(&self) -> AnyConnectOptions {
@@ -39,15 +42,27 @@ impl Rotation {
     /// Replaces the whole URL. Fails if the driver rejects it.
     pub fn set_url(&self, url: &str) -> sqlx::Result<()> {
         let mut state = self.state();
-        state.options = url.parse::<AnyConnectOptions>()?.disable_statement_logging();
-        state.pools.iter().try_for_each(|update| update(&state.options))
+        state.options = url
+            .parse::<AnyConnectOptions>()?
+            .disable_statement_logging();
+        state
+            .pools
+            .iter()
+            .try_for_each(|update| update(&state.options))
     }
 
     /// Replaces the password of a PostgreSQL URL.
     pub fn set_password(&self, password: &str) -> sqlx::Result<()> {
         let mut url = self.options().database_url;
-        let others: Vec<_> = url.query_pairs().into_owned().filter(|(name, _)| name != "password").collect();
-        url.query_pairs_mut().clear().extend_pairs(others).append_pair("password", password);
+        let others: Vec<_> = url
+            .query_pairs()
+            .into_owned()
+            .filter(|(name, _)| name != "password")
+            .collect();
+        url.query_pairs_mut()
+            .clear()
+            .extend_pairs(others)
+            .append_pair("password", password);
         self.set_url(url.as_str())
     }
 

@@ -11,8 +11,7 @@ use crate::dialect::Dialect;
 use crate::error::SqlError;
 use crate::namespace::Namespace;
 
-const CREATE_VERSIONS: &str =
-    "CREATE TABLE IF NOT EXISTS corriere_schema (component {key} PRIMARY KEY, version BIGINT NOT NULL)";
+const CREATE_VERSIONS: &str = "CREATE TABLE IF NOT EXISTS corriere_schema (component {key} PRIMARY KEY, version BIGINT NOT NULL)";
 const POSTGRES_LOCK: &str = "pg_advisory_xact_lock(hashtext('corriere_schema'))";
 /// Creates the PostgreSQL schema and the view of its versions.
 ///
@@ -95,12 +94,19 @@ impl Schema<'_> {
             Ok(installed) if !self.needs_upgrade(installed) => Ok(installed),
             _ => self.upgrade(connection, source.namespace()).await,
         };
-        self.check(installed.map_err(source.error("create or upgrade the tables in"))?, &source.to_string())
+        self.check(
+            installed.map_err(source.error("create or upgrade the tables in"))?,
+            &source.to_string(),
+        )
     }
 
     /// Returns the query for the [`Installed`] versions. The query fails in a new database.
     pub fn select_installed(&self, namespace: &Namespace) -> SqlStr {
-        namespace.sql(&format!("SELECT {}, {}", version_of(self.component), version_of(&self.oldest_key())))
+        namespace.sql(&format!(
+            "SELECT {}, {}",
+            version_of(self.component),
+            version_of(&self.oldest_key())
+        ))
     }
 
     /// Returns whether the schema in the database is out of date and can be migrated.
@@ -116,7 +122,12 @@ impl Schema<'_> {
         let supported = self.versions.len();
         let database = database.to_owned();
         if oldest.map_or(found, |oldest| oldest as usize) > supported {
-            return Err(SqlError::NewerSchema { component: self.component, database, found, supported });
+            return Err(SqlError::NewerSchema {
+                component: self.component,
+                database,
+                found,
+                supported,
+            });
         }
         if self.is_retired(found) {
             return Err(SqlError::OlderSchema { database });
@@ -128,15 +139,23 @@ impl Schema<'_> {
     #[must_use]
     pub fn postgres_script(components: &[Self], namespace: &Namespace) -> String {
         let mut parts = vec![
-            "DO $migration$ DECLARE v_lock_timeout text := current_setting('lock_timeout'); BEGIN".to_owned(),
+            "DO $migration$ DECLARE v_lock_timeout text := current_setting('lock_timeout'); BEGIN"
+                .to_owned(),
             format!("PERFORM {POSTGRES_LOCK};"),
-            terminated(if namespace.schema().is_some() { CREATE_POSTGRES_SCHEMA } else { CREATE_VERSIONS }),
+            terminated(if namespace.schema().is_some() {
+                CREATE_POSTGRES_SCHEMA
+            } else {
+                CREATE_VERSIONS
+            }),
             BEGIN_ATTEMPTS.to_owned(),
         ];
 
         for schema in components {
             for (version, statements) in (1..).zip(schema.versions) {
-                parts.push(format!("\nIF coalesce({}, 0) < {version} THEN", version_of(schema.component)));
+                parts.push(format!(
+                    "\nIF coalesce({}, 0) < {version} THEN",
+                    version_of(schema.component)
+                ));
                 parts.extend(statements.iter().copied().map(terminated));
                 if version == schema.versions.len() {
                     parts.extend(schema.routines.iter().copied().map(terminated));
@@ -163,7 +182,12 @@ impl Schema<'_> {
     }
 
     fn is_retired(&self, version: usize) -> bool {
-        (1..=self.versions.iter().take_while(|statements| statements.is_empty()).count()).contains(&version)
+        (1..=self
+            .versions
+            .iter()
+            .take_while(|statements| statements.is_empty())
+            .count())
+            .contains(&version)
     }
 
     fn oldest_key(&self) -> String {
@@ -171,10 +195,17 @@ impl Schema<'_> {
     }
 
     fn record_version(&self, namespace: &Namespace) -> String {
-        let Self { component, versions, oldest_compatible, .. } = self;
+        let Self {
+            component,
+            versions,
+            oldest_compatible,
+            ..
+        } = self;
         let oldest_key = self.oldest_key();
-        let values =
-            format!("VALUES ('{component}', {}), ('{oldest_key}', {oldest_compatible})", versions.len());
+        let values = format!(
+            "VALUES ('{component}', {}), ('{oldest_key}', {oldest_compatible})",
+            versions.len()
+        );
         let rows = format!("INTO corriere_schema (component, version) {values}");
 
         match namespace.dialect() {
@@ -198,7 +229,9 @@ impl Schema<'_> {
         connection: &mut AnyConnection,
         namespace: &Namespace,
     ) -> sqlx::Result<Installed> {
-        sqlx::query_as(self.select_installed(namespace)).fetch_one(connection).await
+        sqlx::query_as(self.select_installed(namespace))
+            .fetch_one(connection)
+            .await
     }
 
     /// Applies the pending migrations under a database-wide lock. Another program may have taken the lock first and already applied them.
@@ -210,10 +243,20 @@ impl Schema<'_> {
         match namespace.dialect() {
             Dialect::Postgres => _ = connection.execute(self.postgres_upgrade(namespace)).await?,
             Dialect::MySql => {
-                self.apply_each(connection, namespace, "DO GET_LOCK('corriere_schema', 3600)").await?;
-                connection.execute("DO RELEASE_LOCK('corriere_schema')").await?;
+                self.apply_each(
+                    connection,
+                    namespace,
+                    "DO GET_LOCK('corriere_schema', 3600)",
+                )
+                .await?;
+                connection
+                    .execute("DO RELEASE_LOCK('corriere_schema')")
+                    .await?;
             }
-            Dialect::Sqlite => self.apply_each(connection, namespace, "BEGIN IMMEDIATE").await?,
+            Dialect::Sqlite => {
+                self.apply_each(connection, namespace, "BEGIN IMMEDIATE")
+                    .await?
+            }
         }
         self.installed(connection, namespace).await
     }
@@ -239,7 +282,9 @@ impl Schema<'_> {
             }
         }
 
-        connection.execute(namespace.sql(&self.record_version(namespace))).await?;
+        connection
+            .execute(namespace.sql(&self.record_version(namespace)))
+            .await?;
         connection.execute("COMMIT").await.map(drop)
     }
 }

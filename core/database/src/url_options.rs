@@ -47,13 +47,18 @@ pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adap
                 ));
             }
             OptionAction::Refuse(remedy) => {
-                return Err(SqlError::InvalidUrl(format!("option `{name}` cannot be honoured; {remedy}")));
+                return Err(SqlError::InvalidUrl(format!(
+                    "option `{name}` cannot be honoured; {remedy}"
+                )));
             }
             OptionAction::Unknown => {
                 // If the password contains an unescaped `&`, the rest of the password looks like an option name. The error therefore identifies any option after `password` by its position.
                 let may_be_secret = given[..index].iter().any(|(name, _)| name == "password");
-                let option =
-                    if may_be_secret { format!("number {}", index + 1) } else { format!("`{name}`") };
+                let option = if may_be_secret {
+                    format!("number {}", index + 1)
+                } else {
+                    format!("`{name}`")
+                };
                 let expected = supported(dialect);
                 return Err(SqlError::InvalidUrl(format!(
                     "option {option} is unknown; expected one of: {expected}"
@@ -63,21 +68,33 @@ pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adap
     }
 
     if verifies_server {
-        adapted.options.retain(|(name, _)| name != "sslmode" && name != "ssl-mode");
-        adapted.options.push(("sslmode".to_owned(), "verify-full".to_owned()));
+        adapted
+            .options
+            .retain(|(name, _)| name != "sslmode" && name != "ssl-mode");
+        adapted
+            .options
+            .push(("sslmode".to_owned(), "verify-full".to_owned()));
     }
 
     Ok(adapted)
 }
 
 fn supported(dialect: Dialect) -> &'static str {
-    if dialect == Dialect::Postgres { POSTGRES_OPTIONS } else { MYSQL_OPTIONS }
+    if dialect == Dialect::Postgres {
+        POSTGRES_OPTIONS
+    } else {
+        MYSQL_OPTIONS
+    }
 }
 
 fn action_for(dialect: Dialect, name: &str, value: &str) -> OptionAction {
     let is_in = |list: &str| list.split(", ").any(|option| option == name);
     if dialect != Dialect::Postgres {
-        return if is_in(MYSQL_OPTIONS) { OptionAction::Pass } else { OptionAction::Unknown };
+        return if is_in(MYSQL_OPTIONS) {
+            OptionAction::Pass
+        } else {
+            OptionAction::Unknown
+        };
     }
 
     match (name, value) {
@@ -90,8 +107,8 @@ fn action_for(dialect: Dialect, name: &str, value: &str) -> OptionAction {
         | ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2")
         | ("schema", "public") => OptionAction::Ignore,
         (
-            "channel_binding" | "gssencmode" | "krbsrvname" | "require_auth" | "requirepeer" | "requiressl"
-            | "ssl" | "sslcertmode" | "sslcrl" | "sslcrldir",
+            "channel_binding" | "gssencmode" | "krbsrvname" | "require_auth" | "requirepeer"
+            | "requiressl" | "ssl" | "sslcertmode" | "sslcrl" | "sslcrldir",
             _,
         ) => OptionAction::Refuse("use `sslmode=verify-full`, with `sslrootcert` for a private CA"),
         ("ssl_min_protocol_version" | "ssl_max_protocol_version", _) => {

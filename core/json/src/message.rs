@@ -91,7 +91,10 @@ pub struct InvalidMessage {
 }
 
 fn invalid<E: ToString>(field: &'static str) -> impl Fn(E) -> InvalidMessage {
-    move |error| InvalidMessage { field, reason: error.to_string() }
+    move |error| InvalidMessage {
+        field,
+        reason: error.to_string(),
+    }
 }
 
 impl From<&Message> for MessageData {
@@ -120,7 +123,9 @@ impl From<&Message> for MessageData {
                 Body::Text(text) => BodyData::Text(text.as_deref().map(str::to_owned)),
                 Body::Bytes(body) => BodyData::Bytes(BASE64_STANDARD.encode(body.as_bytes())),
                 Body::Map(body) => BodyData::Map(body.iter().map(entry).collect()),
-                Body::Stream(body) => BodyData::Stream(body.iter().cloned().map(TypedValue).collect()),
+                Body::Stream(body) => {
+                    BodyData::Stream(body.iter().cloned().map(TypedValue).collect())
+                }
                 Body::Object(body) => BodyData::Object(BASE64_STANDARD.encode(body.as_bytes())),
             },
         }
@@ -132,32 +137,52 @@ impl TryFrom<MessageData> for Message {
 
     fn try_from(data: MessageData) -> Result<Self, InvalidMessage> {
         let mut message = Self::new(data.body.try_into()?);
-        let sections = data.amqp_sections.map(|text| BASE64_STANDARD.decode(text)).transpose();
-        set_amqp_sections(&mut message, sections.map_err(invalid("amqp_sections"))?.map(Into::into));
+        let sections = data
+            .amqp_sections
+            .map(|text| BASE64_STANDARD.decode(text))
+            .transpose();
+        set_amqp_sections(
+            &mut message,
+            sections.map_err(invalid("amqp_sections"))?.map(Into::into),
+        );
         let (message_id, preserved_id) = match data.send_id {
-            Some(send_id) => (Some(parse_id(&send_id, "send_id")?), data.id.map(Into::into)),
+            Some(send_id) => (
+                Some(parse_id(&send_id, "send_id")?),
+                data.id.map(Into::into),
+            ),
             None => (data.id.map(|id| parse_id(&id, "id")).transpose()?, None),
         };
         let headers = message.headers_mut();
         headers.message_id = message_id;
         headers.preserved_id = preserved_id;
-        headers.destination =
-            data.destination.map(|it| it.parse()).transpose().map_err(invalid("destination"))?;
+        headers.destination = data
+            .destination
+            .map(|it| it.parse())
+            .transpose()
+            .map_err(invalid("destination"))?;
         headers.delivery_mode = match data.persistent {
             Some(false) => DeliveryMode::NonPersistent,
             _ => DeliveryMode::Persistent,
         };
-        headers.priority =
-            data.priority.map_or(Ok(Priority::default()), Priority::new).map_err(invalid("priority"))?;
+        headers.priority = data
+            .priority
+            .map_or(Ok(Priority::default()), Priority::new)
+            .map_err(invalid("priority"))?;
         headers.timestamp = Timestamp(data.timestamp.unwrap_or(0));
         headers.expiration = data.expiration.map(Timestamp);
         headers.correlation_id = data.correlation_id.map(Into::into);
-        headers.reply_to = data.reply_to.map(|it| it.parse()).transpose().map_err(invalid("reply_to"))?;
+        headers.reply_to = data
+            .reply_to
+            .map(|it| it.parse())
+            .transpose()
+            .map_err(invalid("reply_to"))?;
         headers.message_type = data.message_type.map(Into::into);
         headers.delivery_count = data.delivery_count.unwrap_or(0);
         // An exported message can have property names that only a wire protocol allows.
         for (name, value) in data.properties {
-            message.properties_mut_unchecked().set_unchecked(name, value.0);
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, value.0);
         }
         Ok(message)
     }
@@ -165,8 +190,12 @@ impl TryFrom<MessageData> for Message {
 
 /// Parses a message id. The `ID:` prefix is optional, because a Java client can configure another prefix.
 fn parse_id(text: &str, field: &'static str) -> Result<MessageId, InvalidMessage> {
-    let parts = text.rsplit_once(':').and_then(|(producer, number)| Some((producer, number.parse().ok()?)));
-    let (producer, sequence) = parts.ok_or("expected `<producer>:<sequence>`").map_err(invalid(field))?;
+    let parts = text
+        .rsplit_once(':')
+        .and_then(|(producer, number)| Some((producer, number.parse().ok()?)));
+    let (producer, sequence) = parts
+        .ok_or("expected `<producer>:<sequence>`")
+        .map_err(invalid(field))?;
     Ok(MessageId::new(producer.into(), sequence))
 }
 
@@ -175,7 +204,9 @@ impl TryFrom<BodyData> for Body {
 
     fn try_from(data: BodyData) -> Result<Self, InvalidMessage> {
         let decode = |text: String| {
-            BASE64_STANDARD.decode(text).map_err(|error| invalid("body")(format!("expected Base64: {error}")))
+            BASE64_STANDARD
+                .decode(text)
+                .map_err(|error| invalid("body")(format!("expected Base64: {error}")))
         };
         Ok(match data {
             BodyData::Empty => Self::Empty,

@@ -64,7 +64,9 @@ impl TryFrom<Value> for TypedValue {
 }
 
 fn parse(kind: &str, value: &Value) -> Option<JmsValue> {
-    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned);
     Some(match kind {
         "byte" => JmsValue::Byte(text.parse().ok()?),
         "short" => JmsValue::Short(text.parse().ok()?),

@@ -18,5 +18,9 @@ pub(super) const BUFFER_RETENTION: Duration = Duration::from_secs(1);
 /// takes the budget's lock.
 #[must_use]
 pub fn metered(bytes: usize) -> usize {
-    if bytes <= UNMETERED_BYTES { 0 } else { bytes.next_multiple_of(SMALL_FRAME_BYTES) }
+    if bytes <= UNMETERED_BYTES {
+        0
+    } else {
+        bytes.next_multiple_of(SMALL_FRAME_BYTES)
+    }
 }

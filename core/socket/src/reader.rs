@@ -102,7 +102,10 @@ impl Reader {
     /// # Errors
     /// Fails at the end of the stream, on an I/O error and after the idle timeout.
     pub async fn read(&mut self) -> Result<(), Error> {
-        while !matches!(poll_fn(|cx| self.poll_read(cx, usize::MAX, None)).await?, ReadEvent::Bytes(_)) {}
+        while !matches!(
+            poll_fn(|cx| self.poll_read(cx, usize::MAX, None)).await?,
+            ReadEvent::Bytes(_)
+        ) {}
         Ok(())
     }
 
@@ -141,10 +144,16 @@ impl Reader {
             return self.poll_timeouts(cx, deadline);
         };
         if count == 0 {
-            return Poll::Ready(Err(if self.buffer.is_empty() { Error::Closed } else { Error::Truncated }));
+            return Poll::Ready(Err(if self.buffer.is_empty() {
+                Error::Closed
+            } else {
+                Error::Truncated
+            }));
         }
         // The size is capped because a large message body is a slice that keeps the whole allocation alive.
-        self.read_bytes = count.saturating_mul(2).clamp(MIN_READ_BYTES, SMALL_FRAME_BYTES);
+        self.read_bytes = count
+            .saturating_mul(2)
+            .clamp(MIN_READ_BYTES, SMALL_FRAME_BYTES);
         self.last_read = Instant::now();
         Poll::Ready(Ok(ReadEvent::Bytes(count)))
     }
@@ -172,8 +181,12 @@ impl Reader {
         deadline: Option<Instant>,
     ) -> Poll<Result<ReadEvent, Error>> {
         let inactive = match self.idle_timeout {
-            Some(IdleTimeout::Bytes(limit)) => alarm(self.last_read, limit, Err(Error::Inactive(limit))),
-            Some(IdleTimeout::Frames(limit)) => alarm(self.last_frame, limit, Err(Error::Inactive(limit))),
+            Some(IdleTimeout::Bytes(limit)) => {
+                alarm(self.last_read, limit, Err(Error::Inactive(limit)))
+            }
+            Some(IdleTimeout::Frames(limit)) => {
+                alarm(self.last_frame, limit, Err(Error::Inactive(limit)))
+            }
             None => None,
         };
         let late = deadline.map(|at| (at, Ok(ReadEvent::DeadlineMissed)));
@@ -192,6 +205,8 @@ impl Reader {
 
 impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reader").field("buffered", &self.buffer.len()).finish_non_exhaustive()
+        f.debug_struct("Reader")
+            .field("buffered", &self.buffer.len())
+            .finish_non_exhaustive()
     }
 }

@@ -120,7 +120,9 @@ impl Writer {
         if bytes <= UNMETERED_BYTES {
             return true;
         }
-        let Some((budget, stall_timeout)) = &self.budget else { return true };
+        let Some((budget, stall_timeout)) = &self.budget else {
+            return true;
+        };
         let memory = self.memory.get_or_insert_with(|| {
             Box::new(Memory {
                 meter: budget.meter(),
@@ -174,7 +176,9 @@ impl Writer {
     /// See [`Writer::next`].
     pub fn try_write(&mut self, output: &mut Vec<u8>) -> Result<bool, Error> {
         self.start_batch(output);
-        Ok(self.poll_batch(&mut Context::from_waker(Waker::noop()), output)?.is_ready())
+        Ok(self
+            .poll_batch(&mut Context::from_waker(Waker::noop()), output)?
+            .is_ready())
     }
 
     /// Writes all of `output`. This method is cancel safe.
@@ -229,7 +233,9 @@ impl Writer {
         self.start_batch(output);
         let is_written = self.poll_batch(cx, output)?.is_ready();
         let has_memory = match &mut self.memory {
-            Some(memory) => memory.poll_wanted(cx, self.batch.len() + output.len()).is_ready(),
+            Some(memory) => memory
+                .poll_wanted(cx, self.batch.len() + output.len())
+                .is_ready(),
             None => false,
         };
         if is_written || has_memory {
@@ -249,7 +255,11 @@ impl Writer {
     }
 
     /// Completes when the batch has been written. Never completes if there is none.
-    fn poll_batch(&mut self, cx: &mut Context<'_>, output: &mut Vec<u8>) -> Poll<Result<(), Error>> {
+    fn poll_batch(
+        &mut self,
+        cx: &mut Context<'_>,
+        output: &mut Vec<u8>,
+    ) -> Poll<Result<(), Error>> {
         if self.batch.is_empty() {
             return Poll::Pending;
         }
@@ -282,10 +292,16 @@ impl Writer {
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    fn poll_alarms(&mut self, cx: &mut Context<'_>, output: &mut Vec<u8>) -> Poll<Result<WriteEvent, Error>> {
+    fn poll_alarms(
+        &mut self,
+        cx: &mut Context<'_>,
+        output: &mut Vec<u8>,
+    ) -> Poll<Result<WriteEvent, Error>> {
         loop {
             let heartbeat = match self.heartbeat_interval {
-                Some(interval) if self.is_idle() => alarm(self.last_batch, interval, Alarm::Heartbeat),
+                Some(interval) if self.is_idle() => {
+                    alarm(self.last_batch, interval, Alarm::Heartbeat)
+                }
                 _ => None,
             };
             let unused = if self.batch.is_empty() && self.batch.capacity() + output.capacity() > 0 {

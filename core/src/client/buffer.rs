@@ -41,7 +41,10 @@ pub(super) struct Sink {
 
 impl Sink {
     pub(super) fn new(exception_listener: ExceptionListener) -> Self {
-        Self { exception_listener, ..Self::default() }
+        Self {
+            exception_listener,
+            ..Self::default()
+        }
     }
 
     pub(super) fn is_started(&self) -> bool {
@@ -75,7 +78,9 @@ impl Sink {
 
     pub(super) fn remove(&self, subscription: SubscriptionId) {
         let mut buffers = self.buffers.write();
-        let Some(buffer) = buffers.remove(&subscription) else { return };
+        let Some(buffer) = buffers.remove(&subscription) else {
+            return;
+        };
 
         let mut closed = self.closed.lock();
         if closed.len() == closed.capacity() {
@@ -97,7 +102,12 @@ impl Sink {
         if let Some(buffer) = self.buffers.read().get(&subscription) {
             return Some(Arc::clone(buffer));
         }
-        self.closed.lock().iter().find(|(id, _)| *id == subscription)?.1.upgrade()
+        self.closed
+            .lock()
+            .iter()
+            .find(|(id, _)| *id == subscription)?
+            .1
+            .upgrade()
     }
 
     fn for_each_buffer(&self, action: impl Fn(&Buffer)) {
@@ -118,7 +128,11 @@ impl DeliverySink for Sink {
         let mut batch = batch.into_iter();
         while let Some(first) = batch.as_slice().first() {
             let subscription = first.subscription;
-            let len = batch.as_slice().iter().take_while(|it| it.subscription == subscription).count();
+            let len = batch
+                .as_slice()
+                .iter()
+                .take_while(|it| it.subscription == subscription)
+                .count();
             let run = batch.by_ref().take(len);
 
             let Some(buffer) = buffers.get(&subscription) else {
@@ -149,14 +163,23 @@ impl DeliverySink for Sink {
                 self.for_each_buffer(|buffer| buffer.close(CloseReason::Failed(error.clone())));
                 self.losses.notify_waiters();
             }
-            Event::Interrupted { requeued, last_number } => {
+            Event::Interrupted {
+                requeued,
+                last_number,
+            } => {
                 let buffers = self.buffers.read();
-                requeued.iter().filter_map(|id| buffers.get(id)).for_each(|buffer| buffer.clear());
+                requeued
+                    .iter()
+                    .filter_map(|id| buffers.get(id))
+                    .for_each(|buffer| buffer.clear());
                 self.interrupted.store(true, Ordering::Release);
                 self.last_stale_number.store(last_number, Ordering::Release);
                 self.losses.notify_waiters();
             }
-            Event::Revoked { subscription, numbers } => {
+            Event::Revoked {
+                subscription,
+                numbers,
+            } => {
                 if let Some(buffer) = self.open_or_closed_buffer(subscription) {
                     buffer.state.lock().revoked = numbers.into_iter().collect();
                     buffer.has_revoked.store(true, Ordering::Release);
@@ -165,7 +188,10 @@ impl DeliverySink for Sink {
             }
             Event::Resumed => self.interrupted.store(false, Ordering::Release),
             Event::CommandFailed { error } => self.exception_listener.report(&error.into()),
-            Event::SubscriptionEnded { subscription, error } => {
+            Event::SubscriptionEnded {
+                subscription,
+                error,
+            } => {
                 let buffers = self.buffers.read();
                 if let Some(buffer) = buffers.get(&subscription) {
                     buffer.close(CloseReason::Failed(error));
@@ -177,36 +203,55 @@ impl DeliverySink for Sink {
                     buffer.complete();
                 }
             }
-            Event::PrefetchChanged { subscription, prefetch } => {
+            Event::PrefetchChanged {
+                subscription,
+                prefetch,
+            } => {
                 let buffers = self.buffers.read();
                 if let Some(buffer) = buffers.get(&subscription) {
                     buffer.adopt_prefetch(prefetch);
                 }
             }
-            Event::RetryWindowChanged { subscription, is_full } => {
+            Event::RetryWindowChanged {
+                subscription,
+                is_full,
+            } => {
                 let buffers = self.buffers.read();
                 if let Some(buffer) = buffers.get(&subscription) {
                     buffer.state.lock().is_full_of_retries = is_full;
                 }
             }
-            Event::IsolationChanged { subscription, is_isolating } => {
+            Event::IsolationChanged {
+                subscription,
+                is_isolating,
+            } => {
                 let buffers = self.buffers.read();
                 if let Some(buffer) = buffers.get(&subscription) {
                     buffer.state.lock().is_isolating = is_isolating;
                 }
             }
-            Event::HealthChanged { subscription, problem } => {
+            Event::HealthChanged {
+                subscription,
+                problem,
+            } => {
                 if let Some(buffer) = self.open_or_closed_buffer(subscription) {
                     buffer.state.lock().problem = problem;
                     buffer.wake_all();
                 }
             }
-            Event::SlowConsumer { destination, unacknowledged, .. } => {
+            Event::SlowConsumer {
+                destination,
+                unacknowledged,
+                ..
+            } => {
                 tracing::warn!(
                     %destination, unacknowledged,
                     "slow consumer: prefetch window is full of unacknowledged messages"
                 );
-                self.slow_consumers.notify(SlowConsumer { destination, unacknowledged });
+                self.slow_consumers.notify(SlowConsumer {
+                    destination,
+                    unacknowledged,
+                });
             }
             Event::DestinationChanged { .. }
             | Event::BranchCompleted { .. }
@@ -215,7 +260,11 @@ impl DeliverySink for Sink {
     }
 
     fn withdraw(&self, subscription: SubscriptionId, numbers: &[u64]) -> Vec<u64> {
-        self.buffers.read().get(&subscription).map(|buffer| buffer.withdraw(numbers)).unwrap_or_default()
+        self.buffers
+            .read()
+            .get(&subscription)
+            .map(|buffer| buffer.withdraw(numbers))
+            .unwrap_or_default()
     }
 }
 
@@ -274,19 +323,24 @@ pub(super) enum CloseReason {
 
 impl Buffer {
     pub(super) fn new(prefetch: u32) -> Self {
-        Self { prefetch: AtomicU64::new(prefetch.into()), ..Self::default() }
+        Self {
+            prefetch: AtomicU64::new(prefetch.into()),
+            ..Self::default()
+        }
     }
 
     #[inline]
     pub(super) fn prefetch(&self) -> u32 {
-        u32::try_from(self.prefetch.load(Ordering::Acquire) & !PREFETCH_OVERRIDDEN).unwrap_or(u32::MAX)
+        u32::try_from(self.prefetch.load(Ordering::Acquire) & !PREFETCH_OVERRIDDEN)
+            .unwrap_or(u32::MAX)
     }
 
     /// Sets the prefetch size requested by the application.
     ///
     /// Wakes all pending `receive` calls, because a smaller prefetch window may require them to flush batched acks.
     pub(super) fn override_prefetch(&self, prefetch: u32) {
-        self.prefetch.store(u64::from(prefetch) | PREFETCH_OVERRIDDEN, Ordering::Release);
+        self.prefetch
+            .store(u64::from(prefetch) | PREFETCH_OVERRIDDEN, Ordering::Release);
         self.wake_all();
     }
 
@@ -294,9 +348,11 @@ impl Buffer {
     ///
     /// Does nothing if this is a pull consumer or the application has overridden the size.
     fn adopt_prefetch(&self, prefetch: u32) {
-        let adopted = self.prefetch.fetch_update(Ordering::AcqRel, Ordering::Acquire, |current| {
-            (current > 0 && current & PREFETCH_OVERRIDDEN == 0).then(|| prefetch.max(1).into())
-        });
+        let adopted = self
+            .prefetch
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |current| {
+                (current > 0 && current & PREFETCH_OVERRIDDEN == 0).then(|| prefetch.max(1).into())
+            });
         if adopted.is_ok() {
             self.wake_all();
         }
@@ -325,7 +381,10 @@ impl Buffer {
     ///
     /// Returns `Ok(None)` if the buffer is empty or suspended, or if `accepts` refuses the next delivery. Returns `Err` if the buffer is closed.
     #[inline]
-    pub(super) fn pop(&self, accepts: impl Fn(&Dispatch) -> bool) -> Result<Option<Dispatch>, CloseReason> {
+    pub(super) fn pop(
+        &self,
+        accepts: impl Fn(&Dispatch) -> bool,
+    ) -> Result<Option<Dispatch>, CloseReason> {
         let mut state = self.state.lock();
         if let Some(reason) = &state.close_reason {
             return Err(reason.clone());
@@ -372,11 +431,19 @@ impl Buffer {
 
     /// Returns `true` if the buffer is not empty and `accepts` refuses the first delivery.
     pub(super) fn next_is_refused_by(&self, accepts: impl Fn(&Dispatch) -> bool) -> bool {
-        self.state.lock().queue.front().is_some_and(|next| !accepts(next))
+        self.state
+            .lock()
+            .queue
+            .front()
+            .is_some_and(|next| !accepts(next))
     }
 
     pub(super) fn has_group(&self) -> bool {
-        self.state.lock().queue.iter().any(|dispatch| dispatch.message.group_id().is_some())
+        self.state
+            .lock()
+            .queue
+            .iter()
+            .any(|dispatch| dispatch.message.group_id().is_some())
     }
 
     pub(super) fn problem(&self) -> Option<ConsumerProblem> {
@@ -474,10 +541,16 @@ mod tests {
         sink.add(SubscriptionId(1), Arc::clone(&window));
         sink.add(SubscriptionId(2), Arc::clone(&pull));
         for subscription in [1, 2, 3].map(SubscriptionId) {
-            sink.notify(Event::PrefetchChanged { subscription, prefetch: 7 });
+            sink.notify(Event::PrefetchChanged {
+                subscription,
+                prefetch: 7,
+            });
         }
         assert_eq!((window.prefetch(), pull.prefetch()), (7, 0));
-        sink.notify(Event::PrefetchChanged { subscription: SubscriptionId(1), prefetch: 0 });
+        sink.notify(Event::PrefetchChanged {
+            subscription: SubscriptionId(1),
+            prefetch: 0,
+        });
         assert_eq!(window.prefetch(), 1, "prefetch is clamped to at least 1");
     }
 }

@@ -18,8 +18,8 @@ use crate::error::JmsError;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::internal::ConnectionFactoryInternals;
 use crate::provider::{
-    Capabilities, Capability, Cause, Command, Confirmation, ConnectOptions, Provider, ProviderConnection,
-    ProviderError, Receipt, RetryRequest, WaitingRetry,
+    Capabilities, Capability, Cause, Command, Confirmation, ConnectOptions, Provider,
+    ProviderConnection, ProviderError, Receipt, RetryRequest, WaitingRetry,
 };
 use crate::text::sanitize;
 use crate::time::Clock;
@@ -108,7 +108,9 @@ impl Connection {
     }
 
     pub(super) fn from_inner(inner: &Arc<ConnectionInner>) -> Self {
-        Self { inner: Arc::clone(inner) }
+        Self {
+            inner: Arc::clone(inner),
+        }
     }
 
     pub(super) fn inner(&self) -> &Arc<ConnectionInner> {
@@ -238,7 +240,11 @@ pub impl Connection {
     /// Fails if the destination is in use, the user may not delete it, or the provider does not support deletion.
     async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), JmsError> {
         self.inner.check_open("delete_destination")?;
-        self.inner.submit(Command::DeleteDestination { destination: destination.clone() }).await?;
+        self.inner
+            .submit(Command::DeleteDestination {
+                destination: destination.clone(),
+            })
+            .await?;
         Ok(())
     }
 
@@ -246,9 +252,20 @@ pub impl Connection {
     ///
     /// # Errors
     /// Fails if the user lacks the permission, or if the provider cannot count messages.
-    async fn count(&self, queue: &crate::Destination, group: Option<Arc<str>>) -> Result<u64, JmsError> {
+    async fn count(
+        &self,
+        queue: &crate::Destination,
+        group: Option<Arc<str>>,
+    ) -> Result<u64, JmsError> {
         self.inner.check_open("count")?;
-        match self.inner.submit(Command::Count { queue: queue.clone(), group }).await? {
+        match self
+            .inner
+            .submit(Command::Count {
+                queue: queue.clone(),
+                group,
+            })
+            .await?
+        {
             Confirmation::Count(count) => Ok(count),
             _ => Err(JmsError::Unsupported(Capability::Browse)),
         }
@@ -265,11 +282,16 @@ pub impl Connection {
     /// Fails if the provider does not support [`Capability::RemoveBrowsed`].
     async fn remove_browsed(&self, message: &crate::Message) -> Result<(), JmsError> {
         self.inner.check_open("remove_browsed")?;
-        let position = message.native_record().and_then(crate::NativeRecord::sequence);
-        let (Some(queue), Some(position)) = (message.headers().destination.clone(), position) else {
+        let position = message
+            .native_record()
+            .and_then(crate::NativeRecord::sequence);
+        let (Some(queue), Some(position)) = (message.headers().destination.clone(), position)
+        else {
             return Err(JmsError::Unsupported(Capability::RemoveBrowsed));
         };
-        self.inner.submit(Command::RemoveBrowsed { queue, position }).await?;
+        self.inner
+            .submit(Command::RemoveBrowsed { queue, position })
+            .await?;
         Ok(())
     }
 }
@@ -320,7 +342,11 @@ impl ConnectionInner {
     }
 
     pub(super) fn sessions(&self) -> Vec<Arc<dyn ConnectionSession>> {
-        self.sessions.lock().values().filter_map(Weak::upgrade).collect()
+        self.sessions
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 
     /// Registers a new session, unless the connection has started closing.
@@ -427,19 +453,28 @@ impl ConnectionFactory {
             && let Some(violation) = validate_name(id)
         {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
-            return Err(JmsError::IllegalState { operation: "create_connection", reason });
+            return Err(JmsError::IllegalState {
+                operation: "create_connection",
+                reason,
+            });
         }
 
         let provider = self.provider()?;
         let runtime = self.runtime();
         if runtime.id() == Handle::current().id() {
-            return self.create_connection_to(&*provider).await.inspect(|it| self.track(&it.inner));
+            return self
+                .create_connection_to(&*provider)
+                .await
+                .inspect(|it| self.track(&it.inner));
         }
 
         let factory = self.clone();
         // Unlike a `JoinHandle`, a `JoinSet` cancels the attempt when the caller gives up.
         let mut attempt = JoinSet::new();
-        attempt.spawn_on(async move { factory.create_connection_to(&*provider).await }, &runtime);
+        attempt.spawn_on(
+            async move { factory.create_connection_to(&*provider).await },
+            &runtime,
+        );
 
         match attempt.join_next().await {
             Some(Ok(result)) => result.inspect(|it| self.track(&it.inner)),

@@ -22,7 +22,9 @@ impl ExceptionListener {
     /// Logs `error` and passes it to the callback, if one is set.
     pub(super) fn report(&self, error: &JmsError) {
         tracing::warn!(%error, "asynchronous send or acknowledgement failed");
-        let Some(callback) = self.0.lock().clone() else { return };
+        let Some(callback) = self.0.lock().clone() else {
+            return;
+        };
         if let Err(panic) = catch_panic_sync(|| callback(error)) {
             tracing::error!(panic, "exception listener panicked");
         }

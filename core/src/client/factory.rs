@@ -33,7 +33,9 @@ use crate::time::Clock;
 /// use corriere::core::{Connection, ConnectionFactory, JmsError};
 ///
 /// async fn connect() -> Result<Connection, JmsError> {
-///     let factory = ConnectionFactory::from_url("tcp://localhost:61616?jms.redeliveryPolicy.maximumRedeliveries=6")?;
+///     let factory = ConnectionFactory::from_url(
+///         "tcp://localhost:61616?jms.redeliveryPolicy.maximumRedeliveries=6",
+///     )?;
 ///     let connection = factory.create_connection().await?;
 ///     connection.start()?;
 ///     Ok(connection)
@@ -114,7 +116,10 @@ impl ConnectionFactory {
     /// Makes new connections use `clock` instead of the provider's clock.
     #[must_use]
     pub fn with_clock(self, clock: Clock) -> Self {
-        Self { clock: Some(clock), ..self }
+        Self {
+            clock: Some(clock),
+            ..self
+        }
     }
 
     /// Sets the client id, overriding the URL's `jms.clientID`.
@@ -122,7 +127,10 @@ impl ConnectionFactory {
     /// Only one connection can use a given client id at a time. Durable subscriptions are scoped to the client id.
     #[must_use]
     pub fn with_client_id(self, client_id: &str) -> Self {
-        Self { client_id: Some(client_id.into()), ..self }
+        Self {
+            client_id: Some(client_id.into()),
+            ..self
+        }
     }
 
     /// Returns a factory that connects as `user`, overriding the URL's `jms.userName` and `jms.password`.
@@ -146,7 +154,11 @@ impl ConnectionFactory {
         url.options.user = Some(user.into());
         url.options.password = Some(Password(password.into()));
         url.options.password_source = None;
-        Self { url: Arc::new(url), connections: Arc::default(), ..self }
+        Self {
+            url: Arc::new(url),
+            connections: Arc::default(),
+            ..self
+        }
     }
 
     /// Returns a factory that calls `source` to get the password for every connection attempt.
@@ -178,7 +190,11 @@ impl ConnectionFactory {
     {
         let mut url = FactoryUrl::clone(&self.url);
         url.options.password_source = Some(PasswordSource::new(source));
-        Self { url: Arc::new(url), connections: Arc::default(), ..self }
+        Self {
+            url: Arc::new(url),
+            connections: Arc::default(),
+            ..self
+        }
     }
 
     /// Sets the callback for failures that cannot be returned to a caller.
@@ -194,7 +210,11 @@ impl ConnectionFactory {
     ///
     /// If all stores have stopped, a stopped store is returned. The send then reports an outage, instead of advising the user to configure a store.
     pub(super) fn delay_store(&self) -> Option<Arc<dyn DelayStore>> {
-        self.delay_stores.lock().iter().filter_map(Weak::upgrade).min_by_key(|store| !store.is_open())
+        self.delay_stores
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .min_by_key(|store| !store.is_open())
     }
 
     /// Returns `true` if this factory has an open connection to a broker that is responding.
@@ -203,7 +223,10 @@ impl ConnectionFactory {
     #[must_use]
     pub fn is_connected(&self) -> bool {
         let connections = self.connections.lock().clone();
-        connections.iter().filter_map(Weak::upgrade).any(|connection| connection.is_working())
+        connections
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|connection| connection.is_working())
     }
 
     pub(super) fn track(&self, connection: &Arc<impl TrackedConnection + 'static>) {
@@ -229,13 +252,22 @@ impl ConnectionFactory {
     /// The prefetch is the number of messages that the broker sends to a consumer ahead of the application. For durable subscriptions, see [`ConnectionFactory::durable_prefetch`].
     #[must_use]
     pub fn prefetch(&self, destination: &Destination) -> u32 {
-        let default = if destination.is_topic() { DEFAULT_TOPIC_PREFETCH } else { DEFAULT_QUEUE_PREFETCH };
-        self.configured_prefetch(destination, false).unwrap_or(default)
+        let default = if destination.is_topic() {
+            DEFAULT_TOPIC_PREFETCH
+        } else {
+            DEFAULT_QUEUE_PREFETCH
+        };
+        self.configured_prefetch(destination, false)
+            .unwrap_or(default)
     }
 
     /// Returns the prefetch size that the URL configures for the consumer type (queue, topic or durable
     /// topic), if any.
-    pub(super) fn configured_prefetch(&self, destination: &Destination, is_durable: bool) -> Option<u32> {
+    pub(super) fn configured_prefetch(
+        &self,
+        destination: &Destination,
+        is_durable: bool,
+    ) -> Option<u32> {
         let options = &self.url.options;
         match (destination.is_topic(), is_durable) {
             (true, true) => options.durable_prefetch,
@@ -261,8 +293,12 @@ impl ConnectionFactory {
     pub(super) fn optimize_acknowledge(&self) -> Option<OptimizeAcknowledge> {
         let options = &self.url.options;
         options.optimize_acknowledge.then(|| OptimizeAcknowledge {
-            timeout: Some(options.optimize_timeout.unwrap_or(DEFAULT_ACK_BATCH_TIMEOUT))
-                .filter(|time| !time.is_zero()),
+            timeout: Some(
+                options
+                    .optimize_timeout
+                    .unwrap_or(DEFAULT_ACK_BATCH_TIMEOUT),
+            )
+            .filter(|time| !time.is_zero()),
             interval: options.optimize_interval.filter(|time| !time.is_zero()),
         })
     }
@@ -280,11 +316,17 @@ impl ConnectionFactory {
     }
 
     pub(super) fn producer_window_bytes(&self) -> usize {
-        self.url.options.producer_window.unwrap_or(DEFAULT_PRODUCER_WINDOW_BYTES)
+        self.url
+            .options
+            .producer_window
+            .unwrap_or(DEFAULT_PRODUCER_WINDOW_BYTES)
     }
 
     pub(super) fn unstarted_warning(&self) -> Duration {
-        self.url.options.unstarted_warning.unwrap_or(DEFAULT_UNSTARTED_WARNING_DELAY)
+        self.url
+            .options
+            .unstarted_warning
+            .unwrap_or(DEFAULT_UNSTARTED_WARNING_DELAY)
     }
 }
 
@@ -298,7 +340,10 @@ where
     ///
     /// This matters because a web server's worker may have its own runtime, which shuts down before the application does.
     fn with_runtime(self, runtime: Handle) -> Self {
-        Self { runtime: Some(runtime), ..self }
+        Self {
+            runtime: Some(runtime),
+            ..self
+        }
     }
 
     /// Returns the runtime for the tasks that live as long as a connection. Must be called in a runtime.
@@ -315,7 +360,10 @@ where
     ///
     /// Use it to open additional connections, because only one connection at a time can use a given client id.
     fn without_client_id(self) -> Self {
-        Self { client_id: None, ..self }
+        Self {
+            client_id: None,
+            ..self
+        }
     }
 
     /// Lets `store` hold the delayed messages of this factory and its clones, if their broker has no scheduler.
@@ -333,16 +381,24 @@ where
     /// Returns the broker URLs listed in a `failover:` URL. For any other URL, the only element is
     /// [`url`](ConnectionFactory::url).
     fn broker_urls(&self) -> &[String] {
-        self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
+        self.url
+            .failover
+            .as_ref()
+            .map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
     }
 
     /// Returns a separate factory for each known broker.
     ///
     /// The known brokers are the [`broker_urls`](Self::broker_urls) and any further brokers that those brokers have announced. The returned factories inherit this factory's options, but do not retry or fail over.
     fn broker_factories(&self) -> Vec<Self> {
-        let Some(failover) = &self.url.failover else { return vec![self.clone()] };
+        let Some(failover) = &self.url.failover else {
+            return vec![self.clone()];
+        };
         let brokers = failover.usable_brokers(&self.connect_options());
-        brokers.iter().map(|broker| self.for_broker(broker)).collect()
+        brokers
+            .iter()
+            .map(|broker| self.for_broker(broker))
+            .collect()
     }
 
     /// Returns a factory with the same options for the single broker at `address`.
@@ -359,34 +415,53 @@ where
             options: self.url.options.clone(),
         };
 
-        Self { url: Arc::new(url), connections: Arc::default(), ..self.clone() }
+        Self {
+            url: Arc::new(url),
+            connections: Arc::default(),
+            ..self.clone()
+        }
     }
 
     /// Returns a factory that behaves as if its URL had `jms.sendAcksAsync=false`.
     fn waiting_for_acks(self) -> Self {
         let mut url = FactoryUrl::clone(&self.url);
         url.options.send_acks_async = Some(false);
-        Self { url: Arc::new(url), ..self }
+        Self {
+            url: Arc::new(url),
+            ..self
+        }
     }
 
     /// Returns a factory that fails over only to the brokers in its URL.
     ///
     /// Brokers can announce further brokers to their clients. The returned factory uses these announcements only if the URL has `updateURIsSupported=true`.
     fn ignoring_broker_lists(self) -> Self {
-        let Some(failover) = &self.url.failover else { return self };
+        let Some(failover) = &self.url.failover else {
+            return self;
+        };
         let failover = Some(failover.ignoring_lists_by_default());
-        let url = Arc::new(FactoryUrl { failover, ..FactoryUrl::clone(&self.url) });
+        let url = Arc::new(FactoryUrl {
+            failover,
+            ..FactoryUrl::clone(&self.url)
+        });
         Self { url, ..self }
     }
 
     /// Returns the default prefetch for consumers of durable subscriptions.
     fn durable_prefetch(&self) -> u32 {
-        self.url.options.durable_prefetch.unwrap_or(DEFAULT_DURABLE_PREFETCH)
+        self.url
+            .options
+            .durable_prefetch
+            .unwrap_or(DEFAULT_DURABLE_PREFETCH)
     }
 
     /// Returns the default prefetch for queue browsers, which is always at least 1.
     fn browser_prefetch(&self) -> u32 {
-        self.url.options.browser_prefetch.filter(|prefetch| *prefetch > 0).unwrap_or(DEFAULT_BROWSER_PREFETCH)
+        self.url
+            .options
+            .browser_prefetch
+            .filter(|prefetch| *prefetch > 0)
+            .unwrap_or(DEFAULT_BROWSER_PREFETCH)
     }
 
     /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).
@@ -403,7 +478,12 @@ where
 
     /// Returns the URL's scheme, and the address that its provider opens. The address may contain secrets.
     fn provider_address(&self) -> (&str, Cow<'_, str>) {
-        let FactoryUrl { scheme, target, provider_options, .. } = &*self.url;
+        let FactoryUrl {
+            scheme,
+            target,
+            provider_options,
+            ..
+        } = &*self.url;
         match provider_options {
             Some(options) => (scheme, format!("{target}?{}", options.0).into()),
             None => (scheme, target.into()),
@@ -420,7 +500,9 @@ where
             provider.check_send(message)?;
         }
 
-        let Some(capabilities) = *self.capabilities.lock() else { return Ok(()) };
+        let Some(capabilities) = *self.capabilities.lock() else {
+            return Ok(());
+        };
         if let Some(missing) = capabilities.missing_for(message) {
             return Err(ProviderError::Unsupported(missing));
         }
@@ -468,7 +550,9 @@ where
         if let Some(profile) = self.profile.get() {
             return profile;
         }
-        let Ok(provider) = self.provider() else { return &Profile::CORRIERE };
+        let Ok(provider) = self.provider() else {
+            return &Profile::CORRIERE;
+        };
         self.profile.get_or_init(|| provider.profile())
     }
 

@@ -34,7 +34,10 @@ const TUNING: &[(&str, &str)] = &[
          optimizedMessageDispatch rmIdFromConnectionId statsEnabled transactedIndividualAck trustAllPackages trustedPackages \
          useAsyncSend useCompression useDedicatedTaskRunner watchTopicAdvisories xaAckMode",
     ),
-    ("jms.prefetchPolicy.", "inputStreamPrefetch optimizeDurableTopicPrefetch"),
+    (
+        "jms.prefetchPolicy.",
+        "inputStreamPrefetch optimizeDurableTopicPrefetch",
+    ),
     ("jms.redeliveryPolicy.", "preDispatchCheck"),
 ];
 
@@ -95,7 +98,10 @@ const ARTEMIS: &[(&str, &str)] = &[
         "sslEnabled trustStorePath keyStorePath",
         "no option of Artemis's own client; for TLS, write `ssl://HOST:PORT?tls.ca=FILE`",
     ),
-    ("consumerWindowSize", "no option of Artemis's own client; set the listener's `prefetch`"),
+    (
+        "consumerWindowSize",
+        "no option of Artemis's own client; set the listener's `prefetch`",
+    ),
 ];
 
 /// A URL without the options that only Java has.
@@ -117,12 +123,18 @@ impl Translation {
         }
 
         let (address, broker_queries) = without_broker_options(address);
-        let mut translation = Self { url: address, ignored: Vec::new() };
+        let mut translation = Self {
+            url: address,
+            ignored: Vec::new(),
+        };
         for query in broker_queries {
             if !translation.filter_options(query)?.is_empty() {
                 let reason = "expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses, except \
                               for those of a socket and `wireFormat.*`";
-                return Err(UrlError::Failover { url: translation.url, reason });
+                return Err(UrlError::Failover {
+                    url: translation.url,
+                    reason,
+                });
             }
         }
 
@@ -146,12 +158,19 @@ impl Translation {
             // The URL may have been copied from XML, where `&` is written as `&amp;`.
             let option = option.strip_prefix("amp;").unwrap_or(option);
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
-            let bare = TRANSPORT_PREFIXES.iter().fold(name, |name, prefix| name.trim_start_matches(prefix));
+            let bare = TRANSPORT_PREFIXES
+                .iter()
+                .fold(name, |name, prefix| name.trim_start_matches(prefix));
 
             if let Some((option, expected)) = artemis_option(name) {
                 // Artemis also separates options with semicolons. Quote the value only up to the first semicolon, because the next option could be a password.
                 let value = value.split(';').next().unwrap_or_default().to_owned();
-                return Err(UrlOptionError::Value { url: self.url.clone(), option, value, expected });
+                return Err(UrlOptionError::Value {
+                    url: self.url.clone(),
+                    option,
+                    value,
+                    expected,
+                });
             }
 
             if value.contains('=') || value.contains("://") {
@@ -181,7 +200,9 @@ impl Translation {
 
 /// Removes and returns the query of each broker of a `failover:` address.
 fn without_broker_options(address: &str) -> (String, Vec<&str>) {
-    let Some(list) = failover_list(address) else { return (address.to_owned(), Vec::new()) };
+    let Some(list) = failover_list(address) else {
+        return (address.to_owned(), Vec::new());
+    };
     let mut brokers = Vec::new();
     let mut queries = Vec::new();
     for broker in address[list.clone()].split(',') {
@@ -189,16 +210,28 @@ fn without_broker_options(address: &str) -> (String, Vec<&str>) {
         brokers.push(broker);
         queries.push(query.trim());
     }
-    (format!("{}{}{}", &address[..list.start], brokers.join(","), &address[list.end..]), queries)
+    (
+        format!(
+            "{}{}{}",
+            &address[..list.start],
+            brokers.join(","),
+            &address[list.end..]
+        ),
+        queries,
+    )
 }
 
 /// Returns the name and the advice for an option of Artemis's own client.
 fn artemis_option(name: &str) -> Option<(&'static str, &'static str)> {
-    ARTEMIS.iter().find_map(|(names, advice)| Some((names.split(' ').find(|known| *known == name)?, *advice)))
+    ARTEMIS
+        .iter()
+        .find_map(|(names, advice)| Some((names.split(' ').find(|known| *known == name)?, *advice)))
 }
 
 fn is_tuning(option: &str) -> bool {
     TUNING.iter().any(|(prefix, names)| {
-        option.strip_prefix(prefix).is_some_and(|name| names.split(' ').any(|known| known == name))
+        option
+            .strip_prefix(prefix)
+            .is_some_and(|name| names.split(' ').any(|known| known == name))
     })
 }

@@ -22,13 +22,13 @@ pub use delay_store::DelayStore;
 pub use factory::{ConnectionFactory, has_bounded_extension};
 pub use names::validate_name;
 pub use session::{
-    Access, BlockedTime, Committing, HandlerGuard, LossWatch, Output, OwnedSession, Rejected, Rejection,
-    RunTransaction, SendCapture, Sending, SessionOwner,
+    Access, BlockedTime, Committing, HandlerGuard, LossWatch, Output, OwnedSession, Rejected,
+    Rejection, RunTransaction, SendCapture, Sending, SessionOwner,
 };
 pub use session::{
-    AcknowledgeMode, Consumer, ConsumerOptions, Delivery, ListenerFailure, Messages, Producer, QueueBrowser,
-    Release, SendOptions, Session, XaSession, pipeline_acks, run_blocking_handler, run_handler,
-    set_send_headers, with_session,
+    AcknowledgeMode, Consumer, ConsumerOptions, Delivery, ListenerFailure, Messages, Producer,
+    QueueBrowser, Release, SendOptions, Session, XaSession, pipeline_acks, run_blocking_handler,
+    run_handler, set_send_headers, with_session,
 };
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;

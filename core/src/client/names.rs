@@ -25,9 +25,19 @@ mod tests {
     #[test]
     fn name_is_invalid_if_it_is_blank_or_too_long_or_contains_control_characters() {
         let long = "n".repeat(1_024);
-        for name in
-            ["daily", "a b", "a.b", "*", ">", "a,b", "ünïcode 名前", "../x", "queue://x", "`'\"", &long]
-        {
+        for name in [
+            "daily",
+            "a b",
+            "a.b",
+            "*",
+            ">",
+            "a,b",
+            "ünïcode 名前",
+            "../x",
+            "queue://x",
+            "`'\"",
+            &long,
+        ] {
             assert_eq!(validate_name(name), None, "{name}");
         }
         let longer = "n".repeat(1_025);

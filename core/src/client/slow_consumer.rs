@@ -31,7 +31,11 @@ impl SlowConsumerNotifier {
     /// Runs `hook` on a dedicated task, because the notifying thread may hold locks that the hook needs.
     ///
     /// The task ends when `self` is dropped or the hook is replaced.
-    pub(super) fn set(&self, runtime: &Handle, hook: impl Fn(&SlowConsumer) + Send + Sync + 'static) {
+    pub(super) fn set(
+        &self,
+        runtime: &Handle,
+        hook: impl Fn(&SlowConsumer) + Send + Sync + 'static,
+    ) {
         let (sender, mut events) = channel(MAX_QUEUED_EVENTS);
         runtime.spawn(async move {
             while let Some(consumer) = events.recv().await {
@@ -75,19 +79,30 @@ mod tests {
         };
         sink.notify(slow(1));
         let (hook, mut events) = channel(MAX_QUEUED_EVENTS);
-        sink.slow_consumers().set(&Handle::current(), move |consumer| {
-            hook.try_send(consumer.clone()).unwrap();
-            assert!(consumer.unacknowledged < 3, "the hook panics");
-        });
+        sink.slow_consumers()
+            .set(&Handle::current(), move |consumer| {
+                hook.try_send(consumer.clone()).unwrap();
+                assert!(consumer.unacknowledged < 3, "the hook panics");
+            });
         for unacknowledged in 2..=4 {
             sink.notify(slow(unacknowledged));
         }
-        assert!(events.try_recv().is_err(), "the hook must run on a separate task");
+        assert!(
+            events.try_recv().is_err(),
+            "the hook must run on a separate task"
+        );
         for unacknowledged in 2..=4 {
-            let expected = SlowConsumer { destination: destination.clone(), unacknowledged };
+            let expected = SlowConsumer {
+                destination: destination.clone(),
+                unacknowledged,
+            };
             assert_eq!(events.recv().await, Some(expected));
         }
         drop(sink);
-        assert_eq!(events.recv().await, None, "the task ends with the connection");
+        assert_eq!(
+            events.recv().await,
+            None,
+            "the task ends with the connection"
+        );
     }
 }

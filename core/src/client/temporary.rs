@@ -23,7 +23,10 @@ pub struct TemporaryDestination {
 
 impl TemporaryDestination {
     pub(super) fn new(connection: Connection, destination: Destination) -> Self {
-        Self { connection, destination }
+        Self {
+            connection,
+            destination,
+        }
     }
 
     /// Returns the underlying destination, for example to set as `reply_to`.
@@ -44,7 +47,9 @@ impl TemporaryDestination {
         let connection = self.connection.inner();
         connection.check_open("delete")?;
         let destination = self.destination.clone();
-        connection.submit(Command::DeleteTemporary { destination }).await?;
+        connection
+            .submit(Command::DeleteTemporary { destination })
+            .await?;
         Ok(())
     }
 }

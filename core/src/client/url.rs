@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::java_url::Translation;
 use crate::broker_url::{
-    failover_list, has_implicit_destinations, is_discovery, is_openwire, partition_options, replacement_for,
-    split_options, without_database_login,
+    failover_list, has_implicit_destinations, is_discovery, is_openwire, partition_options,
+    replacement_for, split_options, without_database_login,
 };
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
@@ -88,7 +88,8 @@ const OPTIONS: &[UrlOption<Options>] = &[
     UrlOption {
         name: "jms.passwordFile",
         set: |options, value| {
-            non_empty(value).map(|_| options.password_source = Some(PasswordSource::file(value.into())))
+            non_empty(value)
+                .map(|_| options.password_source = Some(PasswordSource::file(value.into())))
         },
     },
     UrlOption {
@@ -97,11 +98,15 @@ const OPTIONS: &[UrlOption<Options>] = &[
     },
     UrlOption {
         name: "tls.certificate",
-        set: |options, value| non_empty(value).map(|_| options.tls.certificate = Some(value.into())),
+        set: |options, value| {
+            non_empty(value).map(|_| options.tls.certificate = Some(value.into()))
+        },
     },
     UrlOption {
         name: "tls.privateKey",
-        set: |options, value| non_empty(value).map(|_| options.tls.private_key = Some(value.into())),
+        set: |options, value| {
+            non_empty(value).map(|_| options.tls.private_key = Some(value.into()))
+        },
     },
     UrlOption {
         name: CREATE_DESTINATIONS,
@@ -129,7 +134,11 @@ const OPTIONS: &[UrlOption<Options>] = &[
         set: |options, value| {
             let timeout = milliseconds(value)?;
             // As in ActiveMQ, zero means that there is no timeout.
-            options.close_timeout = Some(if timeout.is_zero() { Duration::MAX } else { timeout });
+            options.close_timeout = Some(if timeout.is_zero() {
+                Duration::MAX
+            } else {
+                timeout
+            });
             Ok(())
         },
     },
@@ -151,23 +160,33 @@ const OPTIONS: &[UrlOption<Options>] = &[
     },
     UrlOption {
         name: "jms.warnAboutUnstartedConnectionTimeout",
-        set: |options, value| milliseconds(value).map(|delay| options.unstarted_warning = Some(delay)),
+        set: |options, value| {
+            milliseconds(value).map(|delay| options.unstarted_warning = Some(delay))
+        },
     },
     UrlOption {
         name: "jms.prefetchPolicy.queuePrefetch",
-        set: |options, value| prefetch(value).map(|prefetch| options.queue_prefetch = Some(prefetch)),
+        set: |options, value| {
+            prefetch(value).map(|prefetch| options.queue_prefetch = Some(prefetch))
+        },
     },
     UrlOption {
         name: "jms.prefetchPolicy.topicPrefetch",
-        set: |options, value| prefetch(value).map(|prefetch| options.topic_prefetch = Some(prefetch)),
+        set: |options, value| {
+            prefetch(value).map(|prefetch| options.topic_prefetch = Some(prefetch))
+        },
     },
     UrlOption {
         name: "jms.prefetchPolicy.durableTopicPrefetch",
-        set: |options, value| prefetch(value).map(|prefetch| options.durable_prefetch = Some(prefetch)),
+        set: |options, value| {
+            prefetch(value).map(|prefetch| options.durable_prefetch = Some(prefetch))
+        },
     },
     UrlOption {
         name: "jms.prefetchPolicy.queueBrowserPrefetch",
-        set: |options, value| prefetch(value).map(|prefetch| options.browser_prefetch = Some(prefetch)),
+        set: |options, value| {
+            prefetch(value).map(|prefetch| options.browser_prefetch = Some(prefetch))
+        },
     },
     UrlOption {
         name: "jms.prefetchPolicy.all",
@@ -195,7 +214,9 @@ const OPTIONS: &[UrlOption<Options>] = &[
     },
     UrlOption {
         name: "jms.optimizedAckScheduledAckInterval",
-        set: |options, value| milliseconds(value).map(|time| options.optimize_interval = Some(time)),
+        set: |options, value| {
+            milliseconds(value).map(|time| options.optimize_interval = Some(time))
+        },
     },
     UrlOption {
         name: "jms.redeliveryPolicy.maximumRedeliveries",
@@ -210,7 +231,9 @@ const OPTIONS: &[UrlOption<Options>] = &[
     },
     UrlOption {
         name: "jms.redeliveryPolicy.initialRedeliveryDelay",
-        set: |options, value| milliseconds(value).map(|delay| policy(options).initial_delay = Some(delay)),
+        set: |options, value| {
+            milliseconds(value).map(|delay| policy(options).initial_delay = Some(delay))
+        },
     },
     UrlOption {
         name: "jms.redeliveryPolicy.redeliveryDelay",
@@ -234,8 +257,11 @@ const OPTIONS: &[UrlOption<Options>] = &[
     UrlOption {
         name: "jms.redeliveryPolicy.maximumRedeliveryDelay",
         set: |options, value| {
-            policy(options).maximum_delay =
-                Some(if value == "-1" { None } else { Some(milliseconds(value)?) });
+            policy(options).maximum_delay = Some(if value == "-1" {
+                None
+            } else {
+                Some(milliseconds(value)?)
+            });
             Ok(())
         },
     },
@@ -271,7 +297,10 @@ const COLLISION_AVOIDANCE_PERCENT: u8 = 15;
 ///
 /// Setting the percentage enables jitter unless `useCollisionAvoidance` is explicitly `false`.
 fn jitter_percent(options: &Options) -> Option<u8> {
-    match (options.collision_avoidance, options.collision_avoidance_percent) {
+    match (
+        options.collision_avoidance,
+        options.collision_avoidance_percent,
+    ) {
         (Some(false), _) => Some(0),
         (Some(true), percent) => Some(percent.unwrap_or(COLLISION_AVOIDANCE_PERCENT)),
         (None, percent) => percent,
@@ -288,7 +317,12 @@ fn declare(options: &mut Options, capability: Capability, value: &str) -> Result
 /// Refuses the options that would have no effect on the kind of broker at `address`.
 fn check_effect(address: &str, options: &Options) -> Result<(), UrlOptionError> {
     let refuse = |option, value: &str, expected| {
-        Err(UrlOptionError::Value { url: address.to_owned(), option, value: value.to_owned(), expected })
+        Err(UrlOptionError::Value {
+            url: address.to_owned(),
+            option,
+            value: value.to_owned(),
+            expected,
+        })
     };
 
     if options.creation.is_off && has_implicit_destinations(address) {
@@ -297,9 +331,10 @@ fn check_effect(address: &str, options: &Options) -> Result<(), UrlOptionError> 
         return refuse(CREATE_DESTINATIONS, "false", expected);
     }
 
-    for (option, capability) in
-        [(SCHEDULER_SUPPORT, Capability::Scheduling), (DUPLICATE_DETECTION, Capability::DuplicateIds)]
-    {
+    for (option, capability) in [
+        (SCHEDULER_SUPPORT, Capability::Scheduling),
+        (DUPLICATE_DETECTION, Capability::DuplicateIds),
+    ] {
         if options.declared.has(capability) && !is_openwire(address) {
             return refuse(option, "true", "it only in the URL of ActiveMQ");
         }
@@ -313,14 +348,21 @@ fn check_effect(address: &str, options: &Options) -> Result<(), UrlOptionError> 
 /// This check must come first, because the other errors would quote these secrets.
 fn check_secrets(url: &str) -> Result<(), UrlError> {
     let brokers = failover_list(url).map_or("", |list| &url[list]);
-    if let Some(url) = redact_user_info(url).or_else(|| brokers.split(',').find_map(redact_user_info)) {
+    if let Some(url) =
+        redact_user_info(url).or_else(|| brokers.split(',').find_map(redact_user_info))
+    {
         return Err(UrlError::UserInfo { url });
     }
 
     let (address, query) = split_options(url);
     let options = query.split('&').filter_map(|option| option.split_once('='));
-    let values = options.filter(|(name, _)| *name != PASSWORD).map(|(_, value)| value);
-    if values.chain([address]).any(|text| text.contains("jms.password=")) {
+    let values = options
+        .filter(|(name, _)| *name != PASSWORD)
+        .map(|(_, value)| value);
+    if values
+        .chain([address])
+        .any(|text| text.contains("jms.password="))
+    {
         return Err(UrlError::MisplacedPassword);
     }
     Ok(())
@@ -331,7 +373,11 @@ fn policy(options: &mut Options) -> &mut RedeliveryOverrides {
 }
 
 fn non_empty(value: &str) -> Result<Arc<str>, &'static str> {
-    if value.is_empty() { Err("a non-empty string") } else { Ok(value.into()) }
+    if value.is_empty() {
+        Err("a non-empty string")
+    } else {
+        Ok(value.into())
+    }
 }
 
 fn prefetch(value: &str) -> Result<u32, &'static str> {
@@ -352,7 +398,10 @@ fn check_scheme(address: &str) -> Result<(), UrlError> {
     } else {
         return Ok(());
     };
-    Err(UrlError::Scheme { url: address.to_owned(), reason })
+    Err(UrlError::Scheme {
+        url: address.to_owned(),
+        reason,
+    })
 }
 
 impl FactoryUrl {
@@ -365,45 +414,70 @@ impl FactoryUrl {
         let url = url.as_str();
 
         let (address, _) = split_options(url);
-        let no_scheme = || UrlError::NoScheme { url: address.to_owned() };
+        let no_scheme = || UrlError::NoScheme {
+            url: address.to_owned(),
+        };
         let (scheme, target) = address.split_once(':').ok_or_else(no_scheme)?;
-        if scheme.is_empty() || !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+') {
+        if scheme.is_empty()
+            || !scheme
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'+')
+        {
             return Err(no_scheme());
         }
         check_scheme(address)?;
         if target.trim_matches('/').is_empty() {
-            return Err(UrlError::NoTarget { url: address.to_owned() });
+            return Err(UrlError::NoTarget {
+                url: address.to_owned(),
+            });
         }
 
         let (client_options, provider_options) = partition_options(url);
-        let (failover, rest) = if scheme.eq_ignore_ascii_case(failover::SCHEME) || is_discovery(address) {
-            let (mut failover, rest) = FailoverUrl::parse(address, &client_options)?;
-            failover.provider_options = Password(provider_options.as_str().into());
-            for broker in &failover.brokers {
-                check_scheme(broker)?;
-            }
-            (Some(failover), Some(rest))
-        } else {
-            (None, None)
-        };
+        let (failover, rest) =
+            if scheme.eq_ignore_ascii_case(failover::SCHEME) || is_discovery(address) {
+                let (mut failover, rest) = FailoverUrl::parse(address, &client_options)?;
+                failover.provider_options = Password(provider_options.as_str().into());
+                for broker in &failover.brokers {
+                    check_scheme(broker)?;
+                }
+                (Some(failover), Some(rest))
+            } else {
+                (None, None)
+            };
 
         let mut options = Options::default();
-        read_options(address, &rest.unwrap_or(client_options), OPTIONS, &[PASSWORD], &mut options)?;
+        read_options(
+            address,
+            &rest.unwrap_or(client_options),
+            OPTIONS,
+            &[PASSWORD],
+            &mut options,
+        )?;
         if options.password.is_some() && options.password_source.is_some() {
-            return Err(UrlError::TwoPasswords { url: address.to_owned() });
+            return Err(UrlError::TwoPasswords {
+                url: address.to_owned(),
+            });
         }
 
-        let tls_error = |reason| UrlError::Tls { url: address.to_owned(), reason };
+        let tls_error = |reason| UrlError::Tls {
+            url: address.to_owned(),
+            reason,
+        };
         let has_login = options.user.is_some()
             || options.password.is_some()
             || options.password_source.is_some()
             || options.tls.certificate.is_some();
         if is_discovery(address) && has_login && options.tls.ca.is_none() {
-            return Err(tls_error("credentials require `tls.ca`, because any machine can announce a broker"));
+            return Err(tls_error(
+                "credentials require `tls.ca`, because any machine can announce a broker",
+            ));
         }
         let uses_tls = match &failover {
             Some(_) if is_discovery(address) => true,
-            Some(failover) => failover.brokers.iter().all(|broker| broker.contains("ssl://")),
+            Some(failover) => failover
+                .brokers
+                .iter()
+                .all(|broker| broker.contains("ssl://")),
             None => scheme.to_ascii_lowercase().ends_with("ssl"),
         };
         if options.tls != TlsFiles::default() && !uses_tls {
@@ -415,7 +489,11 @@ impl FactoryUrl {
         check_effect(address, &options)?;
 
         match options.uses_backoff {
-            Some(true) => _ = policy(&mut options).backoff_multiplier.get_or_insert(Some(BACKOFF_MULTIPLIER)),
+            Some(true) => {
+                _ = policy(&mut options)
+                    .backoff_multiplier
+                    .get_or_insert(Some(BACKOFF_MULTIPLIER))
+            }
             Some(false) => policy(&mut options).backoff_multiplier = Some(None),
             None => {}
         }
@@ -430,7 +508,8 @@ impl FactoryUrl {
             failover,
             options,
             ignored,
-            provider_options: (!provider_options.is_empty()).then(|| Password(provider_options.into())),
+            provider_options: (!provider_options.is_empty())
+                .then(|| Password(provider_options.into())),
         })
     }
 }
@@ -450,21 +529,43 @@ mod tests {
         .unwrap();
         assert_eq!((url.scheme.as_str(), url.target.as_str()), ("vm", "local"));
         let policy = url.options.redelivery.unwrap();
-        let broker =
-            RedeliveryPolicy { initial_delay: Duration::from_secs(9), ..RedeliveryPolicy::default() };
+        let broker = RedeliveryPolicy {
+            initial_delay: Duration::from_secs(9),
+            ..RedeliveryPolicy::default()
+        };
         let policy = policy.apply_to(&broker);
-        assert_eq!((policy.maximum_redeliveries, policy.delay), (None, Duration::from_millis(250)));
+        assert_eq!(
+            (policy.maximum_redeliveries, policy.delay),
+            (None, Duration::from_millis(250))
+        );
         assert!(policy.non_blocking);
-        assert_eq!(policy.initial_delay, Duration::from_secs(9), "unset options inherit the broker's policy");
-        assert_eq!((url.options.queue_prefetch, url.options.topic_prefetch), (Some(7), Some(7)));
+        assert_eq!(
+            policy.initial_delay,
+            Duration::from_secs(9),
+            "unset options inherit the broker's policy"
+        );
+        assert_eq!(
+            (url.options.queue_prefetch, url.options.topic_prefetch),
+            (Some(7), Some(7))
+        );
         assert_eq!(url.options.client_id.as_deref(), Some("a b"));
-        assert!(FactoryUrl::parse("vm://local").unwrap().options.redelivery.is_none());
+        assert!(
+            FactoryUrl::parse("vm://local")
+                .unwrap()
+                .options
+                .redelivery
+                .is_none()
+        );
     }
 
     #[test]
     fn url_of_a_java_service_works_as_pasted() {
         for (url, address, ignored) in [
-            ("tcp://a:1?jms.useAsyncSend=true&amp;jms.clientID=c", "tcp://a:1", "jms.useAsyncSend"),
+            (
+                "tcp://a:1?jms.useAsyncSend=true&amp;jms.clientID=c",
+                "tcp://a:1",
+                "jms.useAsyncSend",
+            ),
             (
                 "ssl://a:1?socket.verifyHostName=true&jms.clientID=c&socket.enabledProtocols=TLSv1.3,TLSv1.2",
                 "ssl://a:1",
@@ -478,7 +579,10 @@ mod tests {
             ),
         ] {
             let url = FactoryUrl::parse(url).unwrap();
-            assert_eq!((url.address.as_str(), url.ignored.join(" ").as_str()), (address, ignored));
+            assert_eq!(
+                (url.address.as_str(), url.ignored.join(" ").as_str()),
+                (address, ignored)
+            );
             assert_eq!(url.options.client_id.as_deref(), Some("c"));
         }
     }
@@ -486,32 +590,71 @@ mod tests {
     #[test]
     fn option_that_cannot_have_its_effect_is_refused() {
         for (url, expected) in [
-            ("failover:(ssl://a:1?socket.verifyHostName=false)", "always verifies the host name"),
-            ("failover:(ssl://a:1?keyStorePassword=geheim)", "after the parentheses"),
-            ("failover:(rabbitmq://a:1?x=geheim)", "after the parentheses"),
-            ("failover:(tcp://a:1?trace=true,tcp://u:geheim@b:1)", "credentials before the host"),
-            ("failover:tcp://a:1?trace=true,tcp://b:1", "unknown option `trace`"),
-            ("tcp://a:1?jms.exclusiveConsumer=true", "consumer.exclusive=true"),
-            ("tcp://a:1?ha=true&reconnectAttempts=-1", "write `failover:(tcp://"),
-            ("(tcp://a:1,tcp://b:1)?ha=true&password=geheim", "expected `failover:(tcp://"),
-            ("tcp://a:1?sslEnabled=true;trustStorePassword=geheim", "write `ssl://"),
+            (
+                "failover:(ssl://a:1?socket.verifyHostName=false)",
+                "always verifies the host name",
+            ),
+            (
+                "failover:(ssl://a:1?keyStorePassword=geheim)",
+                "after the parentheses",
+            ),
+            (
+                "failover:(rabbitmq://a:1?x=geheim)",
+                "after the parentheses",
+            ),
+            (
+                "failover:(tcp://a:1?trace=true,tcp://u:geheim@b:1)",
+                "credentials before the host",
+            ),
+            (
+                "failover:tcp://a:1?trace=true,tcp://b:1",
+                "unknown option `trace`",
+            ),
+            (
+                "tcp://a:1?jms.exclusiveConsumer=true",
+                "consumer.exclusive=true",
+            ),
+            (
+                "tcp://a:1?ha=true&reconnectAttempts=-1",
+                "write `failover:(tcp://",
+            ),
+            (
+                "(tcp://a:1,tcp://b:1)?ha=true&password=geheim",
+                "expected `failover:(tcp://",
+            ),
+            (
+                "tcp://a:1?sslEnabled=true;trustStorePassword=geheim",
+                "write `ssl://",
+            ),
             ("tcp://a:1?wireFormat.maxInactivity=0", "unknown option"),
-            ("tcp://a:1?jms.createDestinations=false", "broker.auto_create"),
+            (
+                "tcp://a:1?jms.createDestinations=false",
+                "broker.auto_create",
+            ),
             ("kafka://a:1?jms.useAsyncSend=true", "unknown option"),
-            ("kafka://a:1?jms.schedulerSupport=true", "only in the URL of ActiveMQ"),
+            (
+                "kafka://a:1?jms.schedulerSupport=true",
+                "only in the URL of ActiveMQ",
+            ),
         ] {
             let error = FactoryUrl::parse(url).unwrap_err().to_string();
-            assert!(error.contains(expected) && !error.contains("geheim"), "{url}: {error}");
+            assert!(
+                error.contains(expected) && !error.contains("geheim"),
+                "{url}: {error}"
+            );
         }
     }
 
     #[test]
     fn exponential_backoff_can_be_switched_as_in_java() {
         let multiplier = "&jms.redeliveryPolicy.backOffMultiplier=2";
-        for (switch, rest, expected) in
-            [(true, "", Some(5.0)), (true, multiplier, Some(2.0)), (false, multiplier, None)]
-        {
-            let url = format!("tcp://a:1?jms.redeliveryPolicy.useExponentialBackOff={switch}{rest}");
+        for (switch, rest, expected) in [
+            (true, "", Some(5.0)),
+            (true, multiplier, Some(2.0)),
+            (false, multiplier, None),
+        ] {
+            let url =
+                format!("tcp://a:1?jms.redeliveryPolicy.useExponentialBackOff={switch}{rest}");
             let policy = FactoryUrl::parse(&url).unwrap().options.redelivery.unwrap();
             assert_eq!(policy.backoff_multiplier, Some(expected), "{url}");
         }
@@ -540,17 +683,27 @@ mod tests {
             ("jms.nonBlockingRedelivery=true".to_owned(), None),
         ] {
             let url = FactoryUrl::parse(&format!("vm://local?{options}")).unwrap();
-            assert_eq!(url.options.redelivery.unwrap().jitter_percent, expected, "{options}");
+            assert_eq!(
+                url.options.redelivery.unwrap().jitter_percent,
+                expected,
+                "{options}"
+            );
         }
     }
 
     #[test]
     fn documented_options_match_implementation() {
         let text = include_str!("../../../docs/configuration.md");
-        let rows = text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-        let documented: Vec<_> =
-            rows.filter(|name| name.starts_with("jms.") || name.starts_with("tls.")).collect();
-        assert_eq!(documented, OPTIONS.iter().map(|option| option.name).collect::<Vec<_>>());
+        let rows = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+        let documented: Vec<_> = rows
+            .filter(|name| name.starts_with("jms.") || name.starts_with("tls."))
+            .collect();
+        assert_eq!(
+            documented,
+            OPTIONS.iter().map(|option| option.name).collect::<Vec<_>>()
+        );
     }
 
     #[test]
@@ -563,34 +716,59 @@ mod tests {
         );
         for option in ["zzz", "jms.foo"] {
             let error = FactoryUrl::parse(&format!("vm://local?{option}=false")).unwrap_err();
-            assert_eq!(error.to_string(), format!("`vm://local`: unknown option `{option}`"));
+            assert_eq!(
+                error.to_string(),
+                format!("`vm://local`: unknown option `{option}`")
+            );
         }
     }
 
     #[test]
     fn error_for_an_invalid_option_value_describes_the_expected_value() {
         for (option, expected) in [
-            ("jms.prefetchPolicy.queuePrefetch=-1", "a number from 0 to 32767"),
-            ("jms.redeliveryPolicy.maximumRedeliveries=-2", "a number, -1 for no limit"),
-            ("jms.redeliveryPolicy.backOffMultiplier=NaN", "a number of at least 1"),
-            ("jms.redeliveryPolicy.collisionAvoidancePercent=101", "a number from 0 to 100"),
+            (
+                "jms.prefetchPolicy.queuePrefetch=-1",
+                "a number from 0 to 32767",
+            ),
+            (
+                "jms.redeliveryPolicy.maximumRedeliveries=-2",
+                "a number, -1 for no limit",
+            ),
+            (
+                "jms.redeliveryPolicy.backOffMultiplier=NaN",
+                "a number of at least 1",
+            ),
+            (
+                "jms.redeliveryPolicy.collisionAvoidancePercent=101",
+                "a number from 0 to 100",
+            ),
             ("jms.sendTimeout=5s", "a number of milliseconds"),
             ("jms.nonBlockingRedelivery=yes", "`true` or `false`"),
             ("jms.password=", "a non-empty string"),
         ] {
-            let error = FactoryUrl::parse(&format!("vm://local?{option}")).unwrap_err().to_string();
+            let error = FactoryUrl::parse(&format!("vm://local?{option}"))
+                .unwrap_err()
+                .to_string();
             assert!(error.ends_with(&format!("expected {expected}")), "{error}");
         }
     }
 
     #[test]
     fn url_with_a_duplicate_option_or_a_malformed_escape_sequence_fails_to_parse() {
-        let error = FactoryUrl::parse("vm://local?jms.clientID=a&jms.userName=u&jms.clientID=b").unwrap_err();
-        assert_eq!(error.to_string(), "`vm://local`: duplicate option `jms.clientID`");
+        let error = FactoryUrl::parse("vm://local?jms.clientID=a&jms.userName=u&jms.clientID=b")
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "`vm://local`: duplicate option `jms.clientID`"
+        );
         for broken in ["%", "50%", "%zz", "%2", "%ff", "a%é9"] {
-            let error =
-                FactoryUrl::parse(&format!("vm://local?jms.password={broken}")).unwrap_err().to_string();
-            assert!(error.contains("option `jms.password` is `***`; expected UTF-8 text"), "{error}");
+            let error = FactoryUrl::parse(&format!("vm://local?jms.password={broken}"))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains("option `jms.password` is `***`; expected UTF-8 text"),
+                "{error}"
+            );
         }
         let url = FactoryUrl::parse("vm://local?jms.clientID=50%25%C3%A9").unwrap();
         assert_eq!(url.options.client_id.as_deref(), Some("50%é"));
@@ -598,7 +776,12 @@ mod tests {
 
     #[test]
     fn error_for_a_replaced_transport_names_the_replacement() {
-        for url in ["jgroups://group", "JXTA://group", "multicast://default", "failover:(jgroups://group)"] {
+        for url in [
+            "jgroups://group",
+            "JXTA://group",
+            "multicast://default",
+            "failover:(jgroups://group)",
+        ] {
             let error = FactoryUrl::parse(url).unwrap_err().to_string();
             assert!(
                 error.contains("`discovery:(multicast://default)`, or use `peer://GROUP/NAME`"),
@@ -610,10 +793,16 @@ mod tests {
     #[test]
     fn malformed_url_is_rejected() {
         for url in ["", "local", "://x", "v m://x"] {
-            assert!(matches!(FactoryUrl::parse(url), Err(UrlError::NoScheme { .. })), "{url}");
+            assert!(
+                matches!(FactoryUrl::parse(url), Err(UrlError::NoScheme { .. })),
+                "{url}"
+            );
         }
         for url in ["vm:", "vm://", "vm:///?jms.clientID=a"] {
-            assert!(matches!(FactoryUrl::parse(url), Err(UrlError::NoTarget { .. })), "{url}");
+            assert!(
+                matches!(FactoryUrl::parse(url), Err(UrlError::NoTarget { .. })),
+                "{url}"
+            );
         }
     }
 
@@ -630,9 +819,14 @@ mod tests {
             let error = FactoryUrl::parse(url).unwrap_err();
             assert!(matches!(error, UrlError::UserInfo { .. }), "{url}");
             let rendered = format!("{error} {error:?}");
-            assert!(rendered.contains("***@") && !rendered.contains("geheim"), "{rendered}");
+            assert!(
+                rendered.contains("***@") && !rendered.contains("geheim"),
+                "{rendered}"
+            );
         }
-        let error = FactoryUrl::parse("tcp://u:geheim@h:1?jms.password=x").unwrap_err().to_string();
+        let error = FactoryUrl::parse("tcp://u:geheim@h:1?jms.password=x")
+            .unwrap_err()
+            .to_string();
         assert!(
             error.starts_with(
                 "`tcp://***@h:1`: credentials before the host are not supported; use the options \

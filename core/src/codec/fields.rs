@@ -82,7 +82,11 @@ impl<'a> FieldReader<'a> {
 
     /// Returns an error if the input has unread trailing bytes.
     pub fn finish(&self) -> Result<(), DecodeError> {
-        if self.rest.is_empty() { Ok(()) } else { Err("trailing bytes after the last field") }
+        if self.rest.is_empty() {
+            Ok(())
+        } else {
+            Err("trailing bytes after the last field")
+        }
     }
 
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
@@ -153,7 +157,11 @@ impl<'a> FieldReader<'a> {
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Option<T>, DecodeError> {
-        if self.bool()? { read(self).map(Some) } else { Ok(None) }
+        if self.bool()? {
+            read(self).map(Some)
+        } else {
+            Ok(None)
+        }
     }
 }
 

@@ -5,11 +5,13 @@
 
 use bytes::Bytes;
 
-use super::fields::{DecodeError, FieldReader, TooLong, put_bytes, put_count, put_option, put_u32, put_u64};
+use super::fields::{
+    DecodeError, FieldReader, TooLong, put_bytes, put_count, put_option, put_u32, put_u64,
+};
 use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{
-    Body, BytesBody, DeliveryMode, Headers, MapBody, ObjectBody, Priority, StreamBody, Value, amqp_sections,
-    set_amqp_sections,
+    Body, BytesBody, DeliveryMode, Headers, MapBody, ObjectBody, Priority, StreamBody, Value,
+    amqp_sections, set_amqp_sections,
 };
 use crate::{Destination, DestinationKind, Message, MessageId, Timestamp};
 
@@ -41,7 +43,10 @@ impl Summary {
             },
             expiration: fields.option(read_timestamp)?,
             message_id: fields.option(|fields| {
-                Ok(MessageId { producer: fields.shared_text()?, sequence: fields.u64()? })
+                Ok(MessageId {
+                    producer: fields.shared_text()?,
+                    sequence: fields.u64()?,
+                })
             })?,
         })
     }
@@ -80,7 +85,9 @@ pub fn put_payload(out: &mut Vec<u8>, message: &Message) -> Result<(), TooLong> 
     put_option(out, headers.reply_to.as_ref(), put_destination)?;
     put_option(out, headers.message_type.as_deref(), put_text)?;
     put_option(out, headers.preserved_id.as_deref(), put_text)?;
-    put_option(out, amqp_sections(message), |out, sections| put_bytes(out, sections))?;
+    put_option(out, amqp_sections(message), |out, sections| {
+        put_bytes(out, sections)
+    })?;
 
     put_map(out, message.properties().len(), message.properties().iter())?;
     put_body(out, message.body())
@@ -110,14 +117,18 @@ pub fn read_message(summary: Summary, payload: &Bytes) -> Result<Message, Decode
 
     let amqp_sections = fields.option(|fields| fields.shared_bytes(payload))?;
     let mut properties = Vec::new();
-    read_map(fields, payload, |name, value| properties.push((name, value)))?;
+    read_map(fields, payload, |name, value| {
+        properties.push((name, value))
+    })?;
     let mut message = Message::new(read_body(fields, payload)?);
     fields.finish()?;
 
     *message.headers_mut() = headers;
     set_amqp_sections(&mut message, amqp_sections);
     for (name, value) in properties {
-        message.properties_mut_unchecked().set_unchecked(name, value);
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(name, value);
     }
     Ok(message)
 }
@@ -283,7 +294,9 @@ fn read_body(fields: &mut FieldReader<'_>, buffer: &Bytes) -> Result<Body, Decod
         3 => Body::Bytes(BytesBody::new(fields.shared_bytes(buffer)?)),
         4 => {
             let mut body = MapBody::new();
-            read_map(fields, buffer, |name, value| body.set_unchecked(name, value))?;
+            read_map(fields, buffer, |name, value| {
+                body.set_unchecked(name, value)
+            })?;
             Body::Map(body)
         }
         5 => {

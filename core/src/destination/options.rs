@@ -45,20 +45,45 @@ impl Options {
             };
 
             if option == CONSUMER_PREFETCH {
-                let prefetch = value.parse().ok().filter(|prefetch| *prefetch <= MAXIMUM_PREFETCH);
-                set(&mut options.consumer_prefetch, prefetch, "a number of messages from 0 to 32767")
-                    .map_err(invalid(CONSUMER_PREFETCH))?;
+                let prefetch = value
+                    .parse()
+                    .ok()
+                    .filter(|prefetch| *prefetch <= MAXIMUM_PREFETCH);
+                set(
+                    &mut options.consumer_prefetch,
+                    prefetch,
+                    "a number of messages from 0 to 32767",
+                )
+                .map_err(invalid(CONSUMER_PREFETCH))?;
             } else if option == CONSUMER_EXCLUSIVE {
-                set(&mut options.consumer_exclusive, value.parse().ok(), "`true` or `false`")
-                    .map_err(invalid(CONSUMER_EXCLUSIVE))?;
+                set(
+                    &mut options.consumer_exclusive,
+                    value.parse().ok(),
+                    "`true` or `false`",
+                )
+                .map_err(invalid(CONSUMER_EXCLUSIVE))?;
             } else if option == CONSUMER_PRIORITY {
-                set(&mut options.consumer_priority, value.parse().ok(), "an integer from -128 to 127")
-                    .map_err(invalid(CONSUMER_PRIORITY))?;
+                set(
+                    &mut options.consumer_priority,
+                    value.parse().ok(),
+                    "an integer from -128 to 127",
+                )
+                .map_err(invalid(CONSUMER_PRIORITY))?;
             } else if option == CONSUMER_RETROACTIVE {
-                set(&mut options.consumer_retroactive, value.parse().ok(), "`true` or `false`")
-                    .map_err(invalid(CONSUMER_RETROACTIVE))?;
-            } else if let Some(option) = UNSUPPORTED_OPTIONS.into_iter().find(|known| *known == option) {
-                return Err(DestinationError::UnsupportedOption { name: name.to_owned(), option });
+                set(
+                    &mut options.consumer_retroactive,
+                    value.parse().ok(),
+                    "`true` or `false`",
+                )
+                .map_err(invalid(CONSUMER_RETROACTIVE))?;
+            } else if let Some(option) = UNSUPPORTED_OPTIONS
+                .into_iter()
+                .find(|known| *known == option)
+            {
+                return Err(DestinationError::UnsupportedOption {
+                    name: name.to_owned(),
+                    option,
+                });
             } else {
                 return Err(DestinationError::UnknownOption {
                     name: name.to_owned(),
@@ -83,8 +108,14 @@ impl Options {
 /// Stores a parsed value in `option`.
 ///
 /// Fails if parsing failed (`value` is `None`) or the option is already set. The error describes the expected input.
-fn set<T>(option: &mut Option<T>, value: Option<T>, expected: &'static str) -> Result<(), &'static str> {
-    option.replace(value.ok_or(expected)?).map_or(Ok(()), |_| Err("the option only once"))
+fn set<T>(
+    option: &mut Option<T>,
+    value: Option<T>,
+    expected: &'static str,
+) -> Result<(), &'static str> {
+    option
+        .replace(value.ok_or(expected)?)
+        .map_or(Ok(()), |_| Err("the option only once"))
 }
 
 #[cfg(test)]
@@ -95,10 +126,17 @@ mod tests {
     #[test]
     fn error_for_a_misspelled_option_suggests_the_correct_name() {
         let error = |text: &str| text.parse::<Destination>().unwrap_err().to_string();
-        for option in ["consumer.prefetchsize", "consumer.prefetch", "prefetchSize", "consumer.prefechSize"] {
+        for option in [
+            "consumer.prefetchsize",
+            "consumer.prefetch",
+            "prefetchSize",
+            "consumer.prefechSize",
+        ] {
             assert_eq!(
                 error(&format!("queue://q?{option}=1")),
-                format!("destination `q`: unknown option `{option}`; did you mean `consumer.prefetchSize`?")
+                format!(
+                    "destination `q`: unknown option `{option}`; did you mean `consumer.prefetchSize`?"
+                )
             );
         }
         assert!(error("q?producer.windowsize=1").contains("`producer.windowSize`"));
@@ -111,7 +149,10 @@ mod tests {
         for option in UNSUPPORTED_OPTIONS {
             assert_eq!(
                 Destination::queue(&format!("q?consumer.prefetchSize=1&{option}=true")),
-                Err(DestinationError::UnsupportedOption { name: "q".to_owned(), option })
+                Err(DestinationError::UnsupportedOption {
+                    name: "q".to_owned(),
+                    option
+                })
             );
         }
     }
@@ -129,7 +170,10 @@ mod tests {
             assert!(
                 matches!(
                     Destination::queue(&format!("q?{options}")),
-                    Err(DestinationError::OptionValue { option: CONSUMER_PREFETCH, .. })
+                    Err(DestinationError::OptionValue {
+                        option: CONSUMER_PREFETCH,
+                        ..
+                    })
                 ),
                 "{options}"
             );

@@ -14,7 +14,13 @@ thread_local! {
 
 pub(super) fn find(kind: DestinationKind, name: &str) -> Option<Destination> {
     RECENT
-        .try_with(|recent| recent.borrow().iter().find(|it| it.kind == kind && it.name() == name).cloned())
+        .try_with(|recent| {
+            recent
+                .borrow()
+                .iter()
+                .find(|it| it.kind == kind && it.name() == name)
+                .cloned()
+        })
         .ok()?
 }
 

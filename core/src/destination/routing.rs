@@ -17,22 +17,38 @@ impl Destination {
     /// Creates a destination from a valid name that contains no comma.
     pub(super) fn single(kind: DestinationKind, name: &str) -> Self {
         let is_wildcard = name.split('.').any(|segment| matches!(segment, "*" | ">"));
-        let form = if is_wildcard { Form::Wildcard } else { Form::Physical };
-        Self { kind, form, name: name.into(), options: Options::default(), is_reply_address: false }
+        let form = if is_wildcard {
+            Form::Wildcard
+        } else {
+            Form::Physical
+        };
+        Self {
+            kind,
+            form,
+            name: name.into(),
+            options: Options::default(),
+            is_reply_address: false,
+        }
     }
 
     /// Parses a comma-separated list of names. A name without a scheme has the kind `default`.
     ///
     /// The result takes the kind of its first member, so that its name never starts with a scheme and can be
     /// parsed again.
-    pub(super) fn parse_composite(default: DestinationKind, text: &str) -> Result<Self, DestinationError> {
+    pub(super) fn parse_composite(
+        default: DestinationKind,
+        text: &str,
+    ) -> Result<Self, DestinationError> {
         let mut members: Vec<Self> = Vec::new();
         let mut joined = String::new();
 
         for part in text.split(',').map(str::trim) {
             let (kind, name) = DestinationKind::split(part).unwrap_or((default, part));
             if kind.is_temporary() || default.is_temporary() {
-                return Err(invalid_name(text, "a temporary destination cannot be part of a composite"));
+                return Err(invalid_name(
+                    text,
+                    "a temporary destination cannot be part of a composite",
+                ));
             }
             if name.is_empty() {
                 return Err(invalid_name(text, "a member of the composite is empty"));
@@ -56,7 +72,11 @@ impl Destination {
         Ok(if members.is_empty() {
             first
         } else {
-            Self { form: Form::Composite, name: joined.into(), ..first }
+            Self {
+                form: Form::Composite,
+                name: joined.into(),
+                ..first
+            }
         })
     }
 
@@ -81,7 +101,11 @@ impl Destination {
 
     /// Returns the members of a composite destination. Any other destination yields only itself.
     pub fn members(&self) -> impl Iterator<Item = Self> {
-        let parts = self.is_composite().then(|| self.name.split(',')).into_iter().flatten();
+        let parts = self
+            .is_composite()
+            .then(|| self.name.split(','))
+            .into_iter()
+            .flatten();
         let members = parts.map(|part| {
             let (kind, name) = DestinationKind::split(part).unwrap_or((self.kind, part));
             Self::single(kind, name)
@@ -104,7 +128,8 @@ impl Destination {
     /// ```
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
-        self.members().any(|member| member.kind == other.kind && covers(&member.name, &other.name))
+        self.members()
+            .any(|member| member.kind == other.kind && covers(&member.name, &other.name))
     }
 }
 
@@ -119,18 +144,29 @@ where
     /// # Errors
     /// Fails if the name would be too long.
     fn default_dead_letter_queue(&self) -> Result<Self, DestinationError> {
-        Self::queue(&format!("DLQ.{}{}", if self.is_topic() { "topic." } else { "" }, self.name()))
+        Self::queue(&format!(
+            "DLQ.{}{}",
+            if self.is_topic() { "topic." } else { "" },
+            self.name()
+        ))
     }
 
     /// Splits a topic named `EXCHANGE/KEY`, which is Spring AMQP's notation for an address on RabbitMQ.
     fn exchange_and_key(&self) -> Option<(&str, &str)> {
-        if self.kind == DestinationKind::Topic { self.name.split_once('/') } else { None }
+        if self.kind == DestinationKind::Topic {
+            self.name.split_once('/')
+        } else {
+            None
+        }
     }
 
     /// Returns the same [exchange](Self::exchange_and_key) with another key.
     fn with_routing_key(&self, key: &str) -> Result<Self, DestinationError> {
         let Some((exchange, _)) = self.exchange_and_key() else {
-            return Err(invalid_name(&self.name, "`routing_key` needs an exchange, such as `topic://shop/`"));
+            return Err(invalid_name(
+                &self.name,
+                "`routing_key` needs an exchange, such as `topic://shop/`",
+            ));
         };
         if key.contains([',', '?']) {
             return Err(invalid_name(key, "a routing key cannot contain `,` or `?`"));
@@ -141,7 +177,9 @@ where
     /// Returns `true` if at least one queue or topic name matches both this destination and `other`.
     fn overlaps(&self, other: &Self) -> bool {
         if self.is_composite() || other.is_composite() {
-            return self.members().any(|member| other.members().any(|other| member.overlaps(&other)));
+            return self
+                .members()
+                .any(|member| other.members().any(|other| member.overlaps(&other)));
         }
         self.kind == other.kind && overlap(&self.name, &other.name)
     }
@@ -159,7 +197,10 @@ where
             return None;
         }
         let suffix = self.name.splitn(4, '.').nth(3).unwrap_or(">");
-        Some(Self::single(DestinationKind::Topic, &format!("VirtualTopic.{suffix}")))
+        Some(Self::single(
+            DestinationKind::Topic,
+            &format!("VirtualTopic.{suffix}"),
+        ))
     }
 }
 
@@ -197,25 +238,57 @@ mod tests {
     #[test]
     fn canonical_name_of_a_composite_parses_back_to_the_same_destination() {
         for (text, canonical, members) in [
-            ("a, b ,topic://c", "queue://a,b,topic://c", "[queue://a, queue://b, topic://c]"),
-            ("topic://a,b", "topic://a,queue://b", "[topic://a, queue://b]"),
+            (
+                "a, b ,topic://c",
+                "queue://a,b,topic://c",
+                "[queue://a, queue://b, topic://c]",
+            ),
+            (
+                "topic://a,b",
+                "topic://a,queue://b",
+                "[topic://a, queue://b]",
+            ),
             ("a,queue://a", "queue://a", "[queue://a]"),
         ] {
             let composite = Destination::queue(text).unwrap();
             assert_eq!(composite.to_string(), canonical);
-            assert_eq!(format!("{:?}", composite.members().collect::<Vec<_>>()), members);
-            assert_eq!(Destination::parse(composite.name(), composite.kind()), Ok(composite));
+            assert_eq!(
+                format!("{:?}", composite.members().collect::<Vec<_>>()),
+                members
+            );
+            assert_eq!(
+                Destination::parse(composite.name(), composite.kind()),
+                Ok(composite)
+            );
         }
     }
 
     #[test]
     fn pattern_containment_and_overlap_checks_agree_with_brute_force() {
-        let patterns = ["a", "a.b", "a.*", "*.b", "b.*", "*", "*.*", "a.>", "a.*.>", "a.b.>", "*.b.>", ">"];
-        let names = ["a", "b", "a.a", "a.b", "b.a", "b.b", "c.b", "a.a.a", "a.b.a", "b.b.a"];
-        for (left, right) in patterns.iter().flat_map(|left| patterns.map(|right| (*left, right))) {
-            let mut shared = names.iter().filter(|it| covers(right, it)).map(|it| covers(left, it));
-            assert_eq!(covers(left, right), shared.clone().all(|it| it), "{left} covers {right}");
-            assert_eq!(overlap(left, right), shared.any(|it| it), "{left} overlaps {right}");
+        let patterns = [
+            "a", "a.b", "a.*", "*.b", "b.*", "*", "*.*", "a.>", "a.*.>", "a.b.>", "*.b.>", ">",
+        ];
+        let names = [
+            "a", "b", "a.a", "a.b", "b.a", "b.b", "c.b", "a.a.a", "a.b.a", "b.b.a",
+        ];
+        for (left, right) in patterns
+            .iter()
+            .flat_map(|left| patterns.map(|right| (*left, right)))
+        {
+            let mut shared = names
+                .iter()
+                .filter(|it| covers(right, it))
+                .map(|it| covers(left, it));
+            assert_eq!(
+                covers(left, right),
+                shared.clone().all(|it| it),
+                "{left} covers {right}"
+            );
+            assert_eq!(
+                overlap(left, right),
+                shared.any(|it| it),
+                "{left} overlaps {right}"
+            );
         }
     }
 

@@ -33,20 +33,35 @@ impl CommandLog {
     /// Appends a command.
     ///
     /// Returns the command's key in `entries` and the caller's receipt. If `fixed_outcome` is set, the receipt reports that outcome instead of the broker's response.
-    pub(super) fn push(&mut self, command: Command, fixed_outcome: Option<Outcome>) -> (u64, Receipt) {
+    pub(super) fn push(
+        &mut self,
+        command: Command,
+        fixed_outcome: Option<Outcome>,
+    ) -> (u64, Receipt) {
         let (confirmer, receipt) = Receipt::pending();
         let confirmer = Some(confirmer);
         self.last_key += 1;
-        let entry = Entry { command, confirmer, fixed_outcome, waiting_since: None, interruptions: 0 };
+        let entry = Entry {
+            command,
+            confirmer,
+            fixed_outcome,
+            waiting_since: None,
+            interruptions: 0,
+        };
         self.entries.insert(self.last_key, entry);
         (self.last_key, receipt)
     }
 
     /// Completes and removes each entry for which `decide` returns an outcome. Returns the removed commands.
-    pub(super) fn resolve(&mut self, mut decide: impl FnMut(&mut Entry) -> Option<Outcome>) -> Vec<Command> {
-        let resolved = self
-            .entries
-            .extract_if(.., |_, entry| decide(entry).map(|outcome| entry.complete(outcome)).is_some());
+    pub(super) fn resolve(
+        &mut self,
+        mut decide: impl FnMut(&mut Entry) -> Option<Outcome>,
+    ) -> Vec<Command> {
+        let resolved = self.entries.extract_if(.., |_, entry| {
+            decide(entry)
+                .map(|outcome| entry.complete(outcome))
+                .is_some()
+        });
         resolved.map(|(_, entry)| entry.command).collect()
     }
 }
@@ -86,9 +101,9 @@ pub(super) fn role(command: &Command) -> Role {
         | Command::Browse { .. }
         | Command::CreateTemporary { .. }
         | Command::WatchEvents => Role::Open,
-        Command::CloseSession { .. } | Command::CloseProducer { .. } | Command::CloseSubscription { .. } => {
-            Role::Close
-        }
+        Command::CloseSession { .. }
+        | Command::CloseProducer { .. }
+        | Command::CloseSubscription { .. } => Role::Close,
         Command::Acknowledge(_)
         | Command::MarkDelivered { .. }
         | Command::GrantCredit { .. }
@@ -118,9 +133,12 @@ pub(super) fn closes(close: &Command, open: &Command) -> bool {
         (Command::CloseSubscription { subscription, .. }, _) => {
             opened_subscription(open) == Some(*subscription)
         }
-        (Command::DeleteTemporary { destination: deleted }, Command::CreateTemporary { destination }) => {
-            deleted == destination
-        }
+        (
+            Command::DeleteTemporary {
+                destination: deleted,
+            },
+            Command::CreateTemporary { destination },
+        ) => deleted == destination,
         _ => false,
     }
 }

@@ -21,9 +21,16 @@ pub(super) struct Connector {
 
 impl Connector {
     /// Validates the address of every broker, so that an invalid backup is noticed before it is needed.
-    pub(super) fn new(url: FailoverUrl, mut options: ConnectOptions) -> Result<Self, ProviderError> {
+    pub(super) fn new(
+        url: FailoverUrl,
+        mut options: ConnectOptions,
+    ) -> Result<Self, ProviderError> {
         // An embedded broker has no provider until it has started.
-        for broker in url.brokers.iter().filter(|broker| !broker.starts_with("vm:")) {
+        for broker in url
+            .brokers
+            .iter()
+            .filter(|broker| !broker.starts_with("vm:"))
+        {
             url.provider(broker)?;
         }
         options.wants_broker_list = url.accepts_updates != Some(false);
@@ -41,8 +48,11 @@ impl Connector {
         let attempts = self.url.startup_attempts.or(self.url.maximum_attempts);
         let limit = self.url.timeout.unwrap_or(Duration::MAX);
         let connected = timeout(limit, self.retry(attempts, None)).await;
-        connected
-            .map_err(|_| self.unreachable(format!("no broker was available within {limit:?} (`timeout`)")))?
+        connected.map_err(|_| {
+            self.unreachable(format!(
+                "no broker was available within {limit:?} (`timeout`)"
+            ))
+        })?
     }
 
     /// Opens a new connection after the connection to the broker `failed` was lost.
@@ -54,7 +64,9 @@ impl Connector {
         failures: u32,
     ) -> Result<(Link, Inbox), ProviderError> {
         if self.url.maximum_attempts == Some(0) {
-            return Err(self.unreachable("reconnection is disabled (`maxReconnectAttempts`)".to_owned()));
+            return Err(
+                self.unreachable("reconnection is disabled (`maxReconnectAttempts`)".to_owned())
+            );
         }
         sleep(self.url.delay(failures)).await;
         self.retry(self.url.maximum_attempts, Some(failed)).await
@@ -79,7 +91,11 @@ impl Connector {
         }
     }
 
-    async fn retry(&self, limit: Option<u32>, failed: Option<&str>) -> Result<(Link, Inbox), ProviderError> {
+    async fn retry(
+        &self,
+        limit: Option<u32>,
+        failed: Option<&str>,
+    ) -> Result<(Link, Inbox), ProviderError> {
         let mut attempts = 0_u32;
         // A rejected login normally ends the retries, because a fixed password stays wrong. A reconnect with a password source keeps trying, because the source may soon replace a token that has just expired.
         let may_be_renewed = failed.is_some() && self.options.password_source.is_some();
@@ -90,8 +106,12 @@ impl Connector {
                 match Link::open(&self.url, &broker, self.options.clone()).await {
                     Ok(opened) => return Ok(opened),
                     // Only an error from a broker in the URL can end the retries. An error from a learned broker never ends them.
-                    Err(error) if !self.url.brokers.contains(&broker) => errors.push(error.to_string()),
-                    Err(error @ ProviderError::Security { .. }) if !may_be_renewed => return Err(error),
+                    Err(error) if !self.url.brokers.contains(&broker) => {
+                        errors.push(error.to_string())
+                    }
+                    Err(error @ ProviderError::Security { .. }) if !may_be_renewed => {
+                        return Err(error);
+                    }
                     // This error is final only for the initial connection. During a reconnect, it usually means that the broker still has this client's own failed connection open.
                     Err(error @ ProviderError::ClientIdInUse { .. }) if failed.is_none() => {
                         return Err(error);
@@ -106,7 +126,12 @@ impl Connector {
                 return Err(self.unreachable(format!("gave up after attempt {attempts}: {errors}")));
             }
             if attempts.is_multiple_of(self.url.warning_attempts) {
-                tracing::warn!(url = self.url.address, attempts, errors, "no broker is available; retrying");
+                tracing::warn!(
+                    url = self.url.address,
+                    attempts,
+                    errors,
+                    "no broker is available; retrying"
+                );
             }
 
             sleep(self.url.delay(attempts - 1)).await;
@@ -123,12 +148,20 @@ impl Connector {
             let is_backup = !self.url.priority_brokers.contains(broker);
             let is_learned = !self.url.brokers.contains(broker);
             let position = self.url.randomize.then(|| random.hash_one(broker));
-            (failed == Some(broker.as_str()), is_learned, is_backup, position)
+            (
+                failed == Some(broker.as_str()),
+                is_learned,
+                is_backup,
+                position,
+            )
         });
         brokers
     }
 
     fn unreachable(&self, reason: String) -> ProviderError {
-        ProviderError::Unreachable { url: self.url.address.clone(), reason }
+        ProviderError::Unreachable {
+            url: self.url.address.clone(),
+            reason,
+        }
     }
 }

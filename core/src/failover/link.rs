@@ -7,7 +7,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::url::FailoverUrl;
 use crate::provider::{
-    Confirmation, ConnectOptions, DeliverySink, Dispatch, Event, ProviderConnection, ProviderError, Receipt,
+    Confirmation, ConnectOptions, DeliverySink, Dispatch, Event, ProviderConnection, ProviderError,
+    Receipt,
 };
 
 pub(super) type Outcome = Result<Confirmation, ProviderError>;
@@ -46,9 +47,22 @@ impl Link {
         options: ConnectOptions,
     ) -> Result<(Self, Inbox), ProviderError> {
         let (sender, inputs) = unbounded_channel();
-        let connection = url.provider(broker)?.connect(options, Arc::new(Sink(sender.clone()))).await?;
-        let link = Self { connection, inputs: sender, runtime: Handle::current() };
-        Ok((link, Inbox { broker: broker.to_owned(), inputs }))
+        let connection = url
+            .provider(broker)?
+            .connect(options, Arc::new(Sink(sender.clone())))
+            .await?;
+        let link = Self {
+            connection,
+            inputs: sender,
+            runtime: Handle::current(),
+        };
+        Ok((
+            link,
+            Inbox {
+                broker: broker.to_owned(),
+                inputs,
+            },
+        ))
     }
 
     /// Spawns a task that awaits `receipt` and sends the result to this link's `Inbox`.
@@ -56,7 +70,8 @@ impl Link {
     /// `key` identifies the command that the result belongs to.
     pub(super) fn watch(&self, key: u64, receipt: Receipt) {
         let inputs = self.inputs.clone();
-        self.runtime.spawn(async move { drop(inputs.send(Input::Outcome(key, receipt.await))) });
+        self.runtime
+            .spawn(async move { drop(inputs.send(Input::Outcome(key, receipt.await))) });
     }
 }
 

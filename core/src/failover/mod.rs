@@ -42,7 +42,10 @@ impl FailoverProvider {
     /// Returns a provider for each broker in the failover URL. Invalid broker URLs are skipped here and
     /// reported by `connect`.
     fn providers(&self) -> impl Iterator<Item = Arc<dyn Provider>> {
-        self.0.brokers.iter().filter_map(|broker| self.0.provider(broker).ok())
+        self.0
+            .brokers
+            .iter()
+            .filter_map(|broker| self.0.provider(broker).ok())
     }
 }
 
@@ -50,8 +53,14 @@ impl FailoverProvider {
 impl Provider for FailoverProvider {
     /// Returns the first broker's profile without its capabilities. All brokers are of the same kind, but their capabilities may differ.
     fn profile(&self) -> Profile {
-        let first = self.providers().next().map_or(Profile::CORRIERE, |provider| provider.profile());
-        Profile { capabilities: None, ..first }
+        let first = self
+            .providers()
+            .next()
+            .map_or(Profile::CORRIERE, |provider| provider.profile());
+        Profile {
+            capabilities: None,
+            ..first
+        }
     }
 
     fn check_destination(
@@ -59,11 +68,13 @@ impl Provider for FailoverProvider {
         destination: &Destination,
         selector: Option<&Selector>,
     ) -> Result<(), ProviderError> {
-        self.providers().try_for_each(|provider| provider.check_destination(destination, selector))
+        self.providers()
+            .try_for_each(|provider| provider.check_destination(destination, selector))
     }
 
     fn check_cursor(&self, destination: &Destination, cursor: &Cursor) -> Result<(), String> {
-        self.providers().try_for_each(|provider| provider.check_cursor(destination, cursor))
+        self.providers()
+            .try_for_each(|provider| provider.check_cursor(destination, cursor))
     }
 
     fn consumer_group(
@@ -73,11 +84,16 @@ impl Provider for FailoverProvider {
         client_id: Option<&str>,
         cursor: &Cursor,
     ) -> Option<String> {
-        self.providers().next()?.consumer_group(destination, kind, client_id, cursor)
+        self.providers()
+            .next()?
+            .consumer_group(destination, kind, client_id, cursor)
     }
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
-        self.providers().next().map(|provider| provider.dead_letter_queues(source)).unwrap_or_default()
+        self.providers()
+            .next()
+            .map(|provider| provider.dead_letter_queues(source))
+            .unwrap_or_default()
     }
 
     fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {
@@ -85,11 +101,13 @@ impl Provider for FailoverProvider {
     }
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        self.providers().try_for_each(|provider| provider.check_send(message))
+        self.providers()
+            .try_for_each(|provider| provider.check_send(message))
     }
 
     fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
-        self.providers().try_for_each(|provider| provider.check_redelivery(policy))
+        self.providers()
+            .try_for_each(|provider| provider.check_redelivery(policy))
     }
 
     fn alarm(&self) -> Option<String> {
@@ -105,13 +123,25 @@ impl Provider for FailoverProvider {
         let (link, inbox) = connector.connect().await?;
 
         // An XA branch can outlive its link, so only its transaction manager can decide how to continue.
-        let capabilities = link.connection.capabilities().without(Capability::DistributedTransactions);
+        let capabilities = link
+            .connection
+            .capabilities()
+            .without(Capability::DistributedTransactions);
         let dead_letter_queue = link.connection.dead_letter_queue();
 
         let state = Arc::new(Mutex::new(State::new(link, &self.0)));
-        let supervisor = Supervisor { connector, state: Arc::clone(&state), sink };
+        let supervisor = Supervisor {
+            connector,
+            state: Arc::clone(&state),
+            sink,
+        };
         let task = tokio::spawn(supervisor.run(inbox)).abort_handle();
-        Ok(Arc::new(FailoverConnection { capabilities, dead_letter_queue, state, task }))
+        Ok(Arc::new(FailoverConnection {
+            capabilities,
+            dead_letter_queue,
+            state,
+            task,
+        }))
     }
 }
 

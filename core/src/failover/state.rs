@@ -95,7 +95,9 @@ impl State {
                     return Receipt::ready(fixed_outcome.unwrap_or(DONE));
                 }
             }
-            Command::Begin { transaction } => _ = self.intact_transactions.insert(transaction.clone()),
+            Command::Begin { transaction } => {
+                _ = self.intact_transactions.insert(transaction.clone())
+            }
             Command::Commit { transaction, .. } if !self.end_transaction(transaction) => {
                 let reason = "the connection to the broker was interrupted".to_owned();
                 fixed_outcome = Some(Err(ProviderError::RolledBack {
@@ -103,16 +105,25 @@ impl State {
                     reason,
                     is_full: false,
                 }));
-                command = Command::Rollback { transaction: transaction.clone(), cause: None };
+                command = Command::Rollback {
+                    transaction: transaction.clone(),
+                    cause: None,
+                };
             }
             // The current broker may not know a transaction that a connection failure has interrupted. Report such a rollback as successful, whatever the broker answers.
             Command::Rollback { transaction, .. } => {
                 fixed_outcome = (!self.end_transaction(transaction)).then_some(DONE);
             }
-            Command::Send(_) if self.link.is_none() && self.log.entries.len() >= MAX_WAITING_COMMANDS => {
+            Command::Send(_)
+                if self.link.is_none() && self.log.entries.len() >= MAX_WAITING_COMMANDS =>
+            {
                 self.forget(&command);
-                let reason = format!("{MAX_WAITING_COMMANDS} operations are already waiting for a broker");
-                return Receipt::ready(Err(ProviderError::Unreachable { url: self.address.clone(), reason }));
+                let reason =
+                    format!("{MAX_WAITING_COMMANDS} operations are already waiting for a broker");
+                return Receipt::ready(Err(ProviderError::Unreachable {
+                    url: self.address.clone(),
+                    reason,
+                }));
             }
             Command::DeleteTemporary { .. } if self.link.is_none() => {
                 self.close_resources(&command);
@@ -130,7 +141,12 @@ impl State {
     /// Submits a command to the current broker.
     ///
     /// During an outage, a replayable command waits in the `CommandLog`, and any other command completes immediately. If `fixed_outcome` is set, the caller receives it instead of the broker's response.
-    fn forward(&mut self, command: Command, fixed_outcome: Option<Outcome>, is_awaited: bool) -> Receipt {
+    fn forward(
+        &mut self,
+        command: Command,
+        fixed_outcome: Option<Outcome>,
+        is_awaited: bool,
+    ) -> Receipt {
         let role = role(&command);
         if role == Role::Close {
             self.close_resources(&command);
@@ -178,7 +194,10 @@ impl State {
     }
 
     fn resolve(&mut self, decide: impl FnMut(&mut Entry) -> Option<Outcome>) {
-        self.log.resolve(decide).iter().for_each(|command| self.forget(command));
+        self.log
+            .resolve(decide)
+            .iter()
+            .for_each(|command| self.forget(command));
     }
 
     /// Cleans up after an abandoned `command`.
@@ -195,7 +214,9 @@ impl State {
 
     fn close(&mut self) -> Receipt {
         self.is_closed = true;
-        self.link.as_ref().map_or(Receipt::ready(DONE), |link| link.connection.submit(Command::Close))
+        self.link.as_ref().map_or(Receipt::ready(DONE), |link| {
+            link.connection.submit(Command::Close)
+        })
     }
 
     /// Ends the connection. All outstanding receipts fail with [`ProviderError::ConnectionLost`].
@@ -217,20 +238,32 @@ impl State {
     ///
     /// If the count differs between commands, returns the highest.
     pub(super) fn failures_without_progress(&self) -> u32 {
-        self.log.entries.values().map(|entry| entry.interruptions.saturating_sub(1)).max().unwrap_or(0)
+        self.log
+            .entries
+            .values()
+            .map(|entry| entry.interruptions.saturating_sub(1))
+            .max()
+            .unwrap_or(0)
     }
 
     pub(super) fn on_deliveries(&mut self, batch: &mut [Dispatch]) {
-        batch.iter_mut().for_each(|dispatch| self.subscriptions.on_delivery(dispatch));
+        batch
+            .iter_mut()
+            .for_each(|dispatch| self.subscriptions.on_delivery(dispatch));
     }
 
     pub(super) fn on_event(&mut self, event: &mut Event) {
         if let Event::Revoked { numbers, .. } = event {
             self.subscriptions.on_revoked(numbers);
         }
-        if let Event::SubscriptionEnded { subscription, error } = event {
+        if let Event::SubscriptionEnded {
+            subscription,
+            error,
+        } = event
+        {
             self.resolve(|entry| {
-                (opened_subscription(&entry.command) == Some(*subscription)).then(|| Err(error.clone()))
+                (opened_subscription(&entry.command) == Some(*subscription))
+                    .then(|| Err(error.clone()))
             });
         }
     }
@@ -249,7 +282,10 @@ impl State {
             (Role::Open, Some(error)) => {
                 self.forget(&entry.command);
                 return was_restored.then(|| match opened_subscription(&entry.command) {
-                    Some(subscription) => Event::SubscriptionEnded { subscription, error },
+                    Some(subscription) => Event::SubscriptionEnded {
+                        subscription,
+                        error,
+                    },
                     None => Event::CommandFailed { error },
                 });
             }
@@ -275,26 +311,32 @@ impl State {
         self.resolve(|entry| {
             entry.interruptions = entry.interruptions.saturating_add(1);
             match &entry.command {
-                Command::Commit { transaction, .. } => {
-                    Some(Err(ProviderError::CommitInDoubt { transaction: transaction.to_string() }))
-                }
+                Command::Commit { transaction, .. } => Some(Err(ProviderError::CommitInDoubt {
+                    transaction: transaction.to_string(),
+                })),
                 command if transaction(command).is_some() => Some(DONE),
                 Command::Acknowledge(ack) if !matches!(ack.kind, AckKind::Redelivered { .. }) => {
                     Some(ACK_LOST)
                 }
                 Command::Browse { subscription, .. } if !entry.is_pending() => {
-                    let error =
-                        ProviderError::Interrupted { consequence: "the queue browser lost its position" };
-                    events.push(Event::SubscriptionEnded { subscription: *subscription, error });
+                    let error = ProviderError::Interrupted {
+                        consequence: "the queue browser lost its position",
+                    };
+                    events.push(Event::SubscriptionEnded {
+                        subscription: *subscription,
+                        error,
+                    });
                     Some(DONE)
                 }
                 command if matches!(role(command), Role::Close | Role::LinkState) => Some(DONE),
-                Command::OpenProducer { destination: None, .. } => None,
-                _ => (entry.is_pending() && entry.interruptions >= MAX_INTERRUPTIONS).then_some(Err(
-                    ProviderError::Interrupted {
+                Command::OpenProducer {
+                    destination: None, ..
+                } => None,
+                _ => (entry.is_pending() && entry.interruptions >= MAX_INTERRUPTIONS).then_some(
+                    Err(ProviderError::Interrupted {
                         consequence: "no broker responded to the request after several reconnects",
-                    },
-                )),
+                    }),
+                ),
             }
         });
 
@@ -313,17 +355,25 @@ impl State {
                 // `Begin` never times out. The transaction's sends time out instead, and report the timeout to the application.
                 Command::Begin { .. } => return None,
                 // A session ignores the result of opening its internal producer, and uses the producer for all later sends. The command must therefore stay in the log.
-                Command::OpenProducer { destination: None, .. } => {
+                Command::OpenProducer {
+                    destination: None, ..
+                } => {
                     entry.complete(DONE);
                     return None;
                 }
                 _ => timeout?,
             };
-            (entry.is_pending() && now - *entry.waiting_since.get_or_insert(now) >= limit).then(|| {
-                let reason =
-                    format!("no broker was available within {limit:?} (`timeout`, `jms.sendTimeout`)");
-                Err(ProviderError::Unreachable { url: url.clone(), reason })
-            })
+            (entry.is_pending() && now - *entry.waiting_since.get_or_insert(now) >= limit).then(
+                || {
+                    let reason = format!(
+                        "no broker was available within {limit:?} (`timeout`, `jms.sendTimeout`)"
+                    );
+                    Err(ProviderError::Unreachable {
+                        url: url.clone(),
+                        reason,
+                    })
+                },
+            )
         });
     }
 
@@ -339,9 +389,13 @@ impl State {
             let mut command = entry.command.clone();
             let mut grant = None;
             match &mut command {
-                Command::OpenSubscription(subscribe) => grant = self.subscriptions.restore(subscribe),
+                Command::OpenSubscription(subscribe) => {
+                    grant = self.subscriptions.restore(subscribe)
+                }
                 // Reopen the producer without its destination. The destination may not exist at the moment, because it may be a temporary destination of a client that has not reconnected yet.
-                Command::OpenProducer { destination, .. } if !entry.is_pending() => *destination = None,
+                Command::OpenProducer { destination, .. } if !entry.is_pending() => {
+                    *destination = None
+                }
                 _ => {}
             }
 
@@ -350,7 +404,9 @@ impl State {
                 command => link.connection.submit(command),
             };
             link.watch(*key, receipt);
-            grant.into_iter().for_each(|grant| link.connection.submit_oneway(grant));
+            grant
+                .into_iter()
+                .for_each(|grant| link.connection.submit_oneway(grant));
         }
 
         self.link = Some(link);

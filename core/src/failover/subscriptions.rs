@@ -49,29 +49,57 @@ impl Subscriptions {
     pub(super) fn on_command(&mut self, command: &mut Command) {
         match command {
             Command::OpenSubscription(subscribe) => {
-                let Subscribe { subscription, destination, credit: flow, .. } = &**subscribe;
+                let Subscribe {
+                    subscription,
+                    destination,
+                    credit: flow,
+                    ..
+                } = &**subscribe;
                 let survives_link = subscribe.kind.name().is_some()
                     || !(destination.is_topic() || destination.is_temporary());
-                let new = Subscription { flow: *flow, credit: 0, survives_link, epoch: 0, epoch_offset: 0 };
+                let new = Subscription {
+                    flow: *flow,
+                    credit: 0,
+                    survives_link,
+                    epoch: 0,
+                    epoch_offset: 0,
+                };
                 self.open.insert(*subscription, new);
             }
-            Command::CloseSubscription { last_delivered: number, .. }
+            Command::CloseSubscription {
+                last_delivered: number,
+                ..
+            }
             | Command::MarkDelivered { number, .. } => {
                 *number = number.saturating_sub(self.offset);
             }
-            Command::GrantCredit { subscription, credit } => {
+            Command::GrantCredit {
+                subscription,
+                credit,
+            } => {
                 self.open
                     .entry(*subscription)
                     .and_modify(|open| open.credit = open.credit.saturating_add(*credit));
             }
             Command::Drain { subscription } => {
-                self.open.entry(*subscription).and_modify(|open| open.credit = 0);
+                self.open
+                    .entry(*subscription)
+                    .and_modify(|open| open.credit = 0);
             }
-            Command::SetPrefetch { subscription, prefetch, extension } => {
-                if let Some(open) =
-                    self.open.get_mut(subscription).filter(|open| open.flow != Credit::Explicit)
+            Command::SetPrefetch {
+                subscription,
+                prefetch,
+                extension,
+            } => {
+                if let Some(open) = self
+                    .open
+                    .get_mut(subscription)
+                    .filter(|open| open.flow != Credit::Explicit)
                 {
-                    open.flow = Credit::Window { prefetch: *prefetch, extension: *extension };
+                    open.flow = Credit::Window {
+                        prefetch: *prefetch,
+                        extension: *extension,
+                    };
                 }
             }
             _ => {}
@@ -84,8 +112,9 @@ impl Subscriptions {
     pub(super) fn translate(&mut self, ack: &mut Ack) -> AckTranslation {
         let open = self.open.get_mut(&ack.subscription);
         let is_release = matches!(ack.kind, AckKind::Redelivered { .. });
-        let is_incomplete =
-            ack.first <= self.offset && !is_release && open.as_ref().is_none_or(|open| open.survives_link);
+        let is_incomplete = ack.first <= self.offset
+            && !is_release
+            && open.as_ref().is_none_or(|open| open.survives_link);
 
         ack.first = ack.first.saturating_sub(self.offset);
         ack.last = ack.last.saturating_sub(self.offset);
@@ -93,9 +122,15 @@ impl Subscriptions {
         // A consumer discards its prefetched messages whenever it releases a delivery, even if the delivery is stale. The broker must then dispatch the discarded messages again.
         if let Some(open) = open.filter(|_| is_release) {
             open.epoch = open.epoch.wrapping_add(1);
-            return AckTranslation { is_relevant: true, is_incomplete };
+            return AckTranslation {
+                is_relevant: true,
+                is_incomplete,
+            };
         }
-        AckTranslation { is_relevant: ack.last > 0, is_incomplete }
+        AckTranslation {
+            is_relevant: ack.last > 0,
+            is_incomplete,
+        }
     }
 
     pub(super) fn on_delivery(&mut self, dispatch: &mut Dispatch) {
@@ -103,7 +138,9 @@ impl Subscriptions {
         self.highest_number = self.highest_number.max(dispatch.number);
         if let Some(open) = self.open.get_mut(&dispatch.subscription) {
             dispatch.epoch = dispatch.epoch.wrapping_add(open.epoch_offset);
-            open.credit = open.credit.saturating_sub((dispatch.epoch == open.epoch).into());
+            open.credit = open
+                .credit
+                .saturating_sub((dispatch.epoch == open.epoch).into());
         }
     }
 
@@ -122,9 +159,14 @@ impl Subscriptions {
     /// Pull consumers are excluded: a `receive` call has already spent its credit on the buffered message, so it would not get a replacement.
     pub(super) fn interrupt(&mut self) -> Event {
         self.offset = self.highest_number;
-        let requeued =
-            self.open.iter().filter(|(_, open)| open.survives_link && open.flow != Credit::Explicit);
-        Event::Interrupted { requeued: requeued.map(|(id, _)| *id).collect(), last_number: self.offset }
+        let requeued = self
+            .open
+            .iter()
+            .filter(|(_, open)| open.survives_link && open.flow != Credit::Explicit);
+        Event::Interrupted {
+            requeued: requeued.map(|(id, _)| *id).collect(),
+            last_number: self.offset,
+        }
     }
 
     /// Updates a `Subscribe` command with the subscription's current credit setting, so that the command can be replayed after a reconnect.
@@ -135,7 +177,9 @@ impl Subscriptions {
         open.epoch_offset = open.epoch;
         subscribe.is_default_credit &= subscribe.credit == open.flow;
         subscribe.credit = open.flow;
-        (open.credit > 0)
-            .then_some(Command::GrantCredit { subscription: subscribe.subscription, credit: open.credit })
+        (open.credit > 0).then_some(Command::GrantCredit {
+            subscription: subscribe.subscription,
+            credit: open.credit,
+        })
     }
 }

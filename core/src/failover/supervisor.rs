@@ -29,7 +29,9 @@ pub(super) struct Supervisor {
 impl Supervisor {
     pub(super) async fn run(self, mut inbox: Inbox) {
         loop {
-            let priority_broker = self.connector.connect_to_priority_broker(inbox.broker.clone());
+            let priority_broker = self
+                .connector
+                .connect_to_priority_broker(inbox.broker.clone());
             let replacement = tokio::select! {
                 () = self.relay(&mut inbox, false) => None,
                 opened = priority_broker => Some(opened),
@@ -45,7 +47,9 @@ impl Supervisor {
                 Some(opened) => Some(opened),
                 None => self.reconnect(&inbox.broker).await,
             };
-            let Some((link, next)) = replacement else { return self.state.lock().terminate() };
+            let Some((link, next)) = replacement else {
+                return self.state.lock().terminate();
+            };
             if !self.state.lock().resume(link) {
                 return;
             }
@@ -100,6 +104,8 @@ impl Supervisor {
 
     fn give_up(&self, error: &ProviderError) {
         tracing::error!(%error, "failover reconnect failed; giving up");
-        self.sink.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
+        self.sink.notify(Event::ConnectionLost {
+            error: ProviderError::ConnectionLost,
+        });
     }
 }

@@ -62,8 +62,14 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
         name: "useExponentialBackOff",
         set: |url, value| flag(value).map(|flag| url.uses_backoff = flag),
     },
-    UrlOption { name: "reconnectDelayExponent", set: set_backoff_multiplier },
-    UrlOption { name: "backOffMultiplier", set: set_backoff_multiplier },
+    UrlOption {
+        name: "reconnectDelayExponent",
+        set: set_backoff_multiplier,
+    },
+    UrlOption {
+        name: "backOffMultiplier",
+        set: set_backoff_multiplier,
+    },
     UrlOption {
         name: "maxReconnectAttempts",
         set: |url, value| limit(value).map(|attempts| url.maximum_attempts = attempts),
@@ -76,7 +82,10 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
         name: "warnAfterReconnectAttempts",
         set: |url, value| limit(value).map(|attempts| url.warning_attempts = attempts.unwrap_or(0)),
     },
-    UrlOption { name: "randomize", set: |url, value| flag(value).map(|flag| url.randomize = flag) },
+    UrlOption {
+        name: "randomize",
+        set: |url, value| flag(value).map(|flag| url.randomize = flag),
+    },
     UrlOption {
         name: "priorityBackup",
         set: |url, value| flag(value).map(|flag| url.priority_backup = flag),
@@ -84,9 +93,10 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
     UrlOption {
         name: "priorityURIs",
         set: |url, value| {
-            let listed =
-                parse_brokers(value).filter(|listed| listed.iter().all(|it| url.brokers.contains(it)));
-            url.priority_brokers = listed.ok_or("a comma-separated subset of the failover URL's brokers")?;
+            let listed = parse_brokers(value)
+                .filter(|listed| listed.iter().all(|it| url.brokers.contains(it)));
+            url.priority_brokers =
+                listed.ok_or("a comma-separated subset of the failover URL's brokers")?;
             Ok(())
         },
     },
@@ -98,21 +108,27 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
         name: "timeout",
         set: |url, value| {
             // As in ActiveMQ, zero also means that there is no timeout.
-            url.timeout =
-                limit(value)?.filter(|time| *time > 0).map(|time| Duration::from_millis(time.into()));
+            url.timeout = limit(value)?
+                .filter(|time| *time > 0)
+                .map(|time| Duration::from_millis(time.into()));
             Ok(())
         },
     },
 ];
 
 fn set_backoff_multiplier(url: &mut FailoverUrl, value: &str) -> Result<(), &'static str> {
-    let factor = value.parse().ok().filter(|factor| (1.0..f64::INFINITY).contains(factor));
+    let factor = value
+        .parse()
+        .ok()
+        .filter(|factor| (1.0..f64::INFINITY).contains(factor));
     url.backoff_multiplier = factor.ok_or("a number of at least 1")?;
     Ok(())
 }
 
 fn limit(value: &str) -> Result<Option<u32>, &'static str> {
-    (value != "-1").then(|| value.parse().map_err(|_| "a number, -1 for no limit")).transpose()
+    (value != "-1")
+        .then(|| value.parse().map_err(|_| "a number, -1 for no limit"))
+        .transpose()
 }
 
 /// Splits the URL of one broker into its scheme and the rest, without the slashes between them.
@@ -125,7 +141,9 @@ fn parse_brokers(list: &str) -> Option<Vec<String>> {
     let parse = |broker: &str| {
         let (scheme, target) = broker.trim().split_once("://")?;
         let is_valid = !scheme.is_empty()
-            && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+')
+            && scheme
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'+')
             && !target.is_empty()
             && !target.contains(['(', ')']);
         is_valid.then(|| format!("{}://{target}", scheme.to_ascii_lowercase()))
@@ -147,14 +165,26 @@ impl FailoverUrl {
     ///
     /// Also returns the part of the query that configures the connection, such as `jms.userName`.
     pub(crate) fn parse(address: &str, query: &str) -> Result<(Self, String), UrlError> {
-        let invalid = |reason| UrlError::Failover { url: address.to_owned(), reason };
-        let list = address.split_once(':').unwrap_or_default().1.trim_start_matches("//");
-        let list = list.strip_prefix('(').and_then(|list| list.strip_suffix(')')).unwrap_or(list);
+        let invalid = |reason| UrlError::Failover {
+            url: address.to_owned(),
+            reason,
+        };
+        let list = address
+            .split_once(':')
+            .unwrap_or_default()
+            .1
+            .trim_start_matches("//");
+        let list = list
+            .strip_prefix('(')
+            .and_then(|list| list.strip_suffix(')'))
+            .unwrap_or(list);
         let brokers = if is_discovery(address) {
             vec![format!("discovery:({list})")]
         } else {
             parse_brokers(list).ok_or_else(|| {
-                invalid("expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses")
+                invalid(
+                    "expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses",
+                )
             })?
         };
 
@@ -177,19 +207,30 @@ impl FailoverUrl {
             learned: Arc::default(),
         };
 
-        let has_prefix = |option: &&str| option.split('=').next().is_some_and(|name| name.contains('.'));
+        let has_prefix = |option: &&str| {
+            option
+                .split('=')
+                .next()
+                .is_some_and(|name| name.contains('.'))
+        };
         let (others, own): (Vec<_>, Vec<_>) = query.split('&').partition(has_prefix);
         read_options(address, &own.join("&"), OPTIONS, &[], &mut url)?;
 
         if is_discovery(address) {
             if url.accepts_updates == Some(true) || url.priority_backup {
-                return Err(invalid("`updateURIsSupported` and `priorityBackup` require a `failover:` URL"));
+                return Err(invalid(
+                    "`updateURIsSupported` and `priorityBackup` require a `failover:` URL",
+                ));
             }
             url.accepts_updates = Some(false);
         }
         match (url.priority_backup, url.priority_brokers.is_empty()) {
             (true, true) => url.priority_brokers.extend(url.brokers.first().cloned()),
-            (false, false) => return Err(invalid("option `priorityURIs` requires `priorityBackup=true`")),
+            (false, false) => {
+                return Err(invalid(
+                    "option `priorityURIs` requires `priorityBackup=true`",
+                ));
+            }
             _ => {}
         }
 
@@ -206,9 +247,16 @@ impl FailoverUrl {
         }
 
         let mut brokers = Vec::new();
-        for url in list.split(',').take(MAX_LEARNED_BROKERS).filter_map(openwire_url) {
+        for url in list
+            .split(',')
+            .take(MAX_LEARNED_BROKERS)
+            .filter_map(openwire_url)
+        {
             let is_downgrade = sender.contains("ssl://") && !url.starts_with("ssl://");
-            let is_configured = self.brokers.iter().any(|it| openwire_url(it).as_ref() == Some(&url));
+            let is_configured = self
+                .brokers
+                .iter()
+                .any(|it| openwire_url(it).as_ref() == Some(&url));
             if !is_downgrade && !is_configured {
                 brokers.push(url);
             }
@@ -222,7 +270,11 @@ impl FailoverUrl {
         }
 
         if brokers.iter().all(|broker| self.trusts(broker, options)) {
-            tracing::info!(url = self.address, ?brokers, "failover transport learned of other brokers");
+            tracing::info!(
+                url = self.address,
+                ?brokers,
+                "failover transport learned of other brokers"
+            );
         } else {
             tracing::warn!(
                 url = self.address,
@@ -236,7 +288,11 @@ impl FailoverUrl {
     /// Returns a copy that uses only the configured brokers, unless `updateURIsSupported` is `true`.
     pub(crate) fn ignoring_lists_by_default(&self) -> Self {
         let accepts_updates = Some(self.accepts_updates.unwrap_or(false));
-        Self { accepts_updates, learned: Arc::default(), ..self.clone() }
+        Self {
+            accepts_updates,
+            learned: Arc::default(),
+            ..self.clone()
+        }
     }
 
     fn trusts(&self, learned: &str, options: &ConnectOptions) -> bool {
@@ -246,13 +302,23 @@ impl FailoverUrl {
     /// Returns the configured brokers, and the learned brokers that can be trusted with the credentials in `options`.
     pub(crate) fn usable_brokers(&self, options: &ConnectOptions) -> Vec<String> {
         let mut brokers = self.brokers.clone();
-        brokers.extend(self.learned.lock().iter().filter(|broker| self.trusts(broker, options)).cloned());
+        brokers.extend(
+            self.learned
+                .lock()
+                .iter()
+                .filter(|broker| self.trusts(broker, options))
+                .cloned(),
+        );
         brokers
     }
 
     /// Returns the delay before the next connection attempt, given the number of consecutive failures so far.
     pub(super) fn delay(&self, failures: u32) -> Duration {
-        let factor = if self.uses_backoff { self.backoff_multiplier.powf(failures.into()) } else { 1.0 };
+        let factor = if self.uses_backoff {
+            self.backoff_multiplier.powf(failures.into())
+        } else {
+            1.0
+        };
         let delay = Duration::try_from_secs_f64(self.initial_delay.as_secs_f64() * factor);
         delay.unwrap_or(Duration::MAX).min(self.maximum_delay)
     }
@@ -273,7 +339,8 @@ mod tests {
             "//tcp://a:1,tcp://b:2",
         ] {
             let factory =
-                ConnectionFactory::from_url(&format!("failover:{list}?timeout=5&jms.clientID=c")).unwrap();
+                ConnectionFactory::from_url(&format!("failover:{list}?timeout=5&jms.clientID=c"))
+                    .unwrap();
             assert_eq!(factory.broker_urls(), ["tcp://a:1", "tcp://b:2"]);
             assert_eq!(factory.client_id(), Some("c"));
         }
@@ -283,19 +350,33 @@ mod tests {
     fn invalid_url_is_rejected_with_the_reason() {
         for (rest, reason) in [
             ("()", "expected `failover:(URL,URL)?OPTIONS`"),
-            ("(tcp://a:1?jms.userName=x)", "with all options after the parentheses"),
+            (
+                "(tcp://a:1?jms.userName=x)",
+                "with all options after the parentheses",
+            ),
             ("(tcp://a:1?jms.password=x)", "`jms.password` is misplaced"),
             ("(tcp://a:1)&jms.password=x", "`jms.password` is misplaced"),
-            ("(tcp://a:1)?timeout=5?jms.password=x", "`jms.password` is misplaced"),
+            (
+                "(tcp://a:1)?timeout=5?jms.password=x",
+                "`jms.password` is misplaced",
+            ),
             ("(tcp://a:1)?randomise=false", "did you mean `randomize`?"),
-            ("(tcp://a:1)?priorityURIs=tcp://a:1", "requires `priorityBackup=true`"),
+            (
+                "(tcp://a:1)?priorityURIs=tcp://a:1",
+                "requires `priorityBackup=true`",
+            ),
             (
                 "(tcp://a:1)?priorityBackup=true&priorityURIs=tcp://b:1",
                 "subset of the failover URL's brokers",
             ),
-            ("(ssl://a:1,tcp://b:1)?tls.ca=ca.pem", "TLS settings require"),
+            (
+                "(ssl://a:1,tcp://b:1)?tls.ca=ca.pem",
+                "TLS settings require",
+            ),
         ] {
-            let error = ConnectionFactory::from_url(&format!("failover:{rest}")).unwrap_err().to_string();
+            let error = ConnectionFactory::from_url(&format!("failover:{rest}"))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
@@ -306,17 +387,38 @@ mod tests {
             ("tcp://a:1", "", "tcp://a:1 ssl://c:1 tcp://b:1"),
             ("tcp://a:1", "updateURIsSupported=false", "tcp://a:1"),
             ("tcp://a:1", "jms.password=x", "tcp://a:1"),
-            ("tcp://a:1", "jms.password=x&updateURIsSupported=true", "tcp://a:1 ssl://c:1 tcp://b:1"),
+            (
+                "tcp://a:1",
+                "jms.password=x&updateURIsSupported=true",
+                "tcp://a:1 ssl://c:1 tcp://b:1",
+            ),
             ("ssl://a:1", "jms.password=x", "ssl://a:1"),
-            ("ssl://a:1", "jms.password=x&tls.ca=ca.pem", "ssl://a:1 ssl://c:1"),
-            ("ssl://a:1", "jms.password=x&updateURIsSupported=true", "ssl://a:1 ssl://c:1"),
+            (
+                "ssl://a:1",
+                "jms.password=x&tls.ca=ca.pem",
+                "ssl://a:1 ssl://c:1",
+            ),
+            (
+                "ssl://a:1",
+                "jms.password=x&updateURIsSupported=true",
+                "ssl://a:1 ssl://c:1",
+            ),
         ] {
             let address = format!("failover:({sender})");
-            let options =
-                ConnectionFactory::from_url(&format!("{address}?{query}")).unwrap().connect_options();
+            let options = ConnectionFactory::from_url(&format!("{address}?{query}"))
+                .unwrap()
+                .connect_options();
             let (url, _) = FailoverUrl::parse(&address, query).unwrap();
-            url.learn(sender, &format!("tcp://b:1,{sender},vm://local,ssl://c:1?tls.ca=other.pem"), &options);
-            assert_eq!(url.usable_brokers(&options).join(" "), expected, "{sender} {query}");
+            url.learn(
+                sender,
+                &format!("tcp://b:1,{sender},vm://local,ssl://c:1?tls.ca=other.pem"),
+                &options,
+            );
+            assert_eq!(
+                url.usable_brokers(&options).join(" "),
+                expected,
+                "{sender} {query}"
+            );
         }
     }
 
@@ -331,7 +433,10 @@ mod tests {
             ("useExponentialBackOff=false", [10; 4]),
         ] {
             let (url, _) = FailoverUrl::parse("failover:(tcp://a:1)", query).unwrap();
-            assert_eq!([0, 1, 2, u32::MAX].map(|failures| url.delay(failures).as_millis()), expected);
+            assert_eq!(
+                [0, 1, 2, u32::MAX].map(|failures| url.delay(failures).as_millis()),
+                expected
+            );
         }
     }
 }

@@ -51,7 +51,11 @@ impl Body {
     }
 
     pub(super) fn type_mismatch(&self, expected: &'static str) -> MessageError {
-        MessageError::Format { location: "the body".to_owned(), found: self.kind(), expected }
+        MessageError::Format {
+            location: "the body".to_owned(),
+            found: self.kind(),
+            expected,
+        }
     }
 
     /// Clears the content without changing the body type.

@@ -112,7 +112,9 @@ impl FromValue for char {
             // small.
             Value::String(text) => {
                 let mut characters = text.chars();
-                characters.next().filter(|first| first.len_utf16() == 2 && characters.next().is_none())
+                characters
+                    .next()
+                    .filter(|first| first.len_utf16() == 2 && characters.next().is_none())
             }
             _ => None,
         };
@@ -171,7 +173,11 @@ fn parse_float<T: FromStr>(text: &str) -> Option<T> {
     let text = text.trim();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let is_digits = unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.');
-    if is_digits || unsigned == "NaN" || unsigned == "Infinity" { text.parse().ok() } else { None }
+    if is_digits || unsigned == "NaN" || unsigned == "Infinity" {
+        text.parse().ok()
+    } else {
+        None
+    }
 }
 
 /// Formats like Java's `Double.toString` and `Float.toString`: the shortest form that round-trips, with at
@@ -181,7 +187,11 @@ fn format_float<T: LowerExp + std::fmt::Debug>(original: T, value: f64) -> Strin
     if value.is_nan() {
         "NaN".to_owned()
     } else if value.is_infinite() {
-        if value > 0.0 { "Infinity".to_owned() } else { "-Infinity".to_owned() }
+        if value > 0.0 {
+            "Infinity".to_owned()
+        } else {
+            "-Infinity".to_owned()
+        }
     } else if magnitude == 0.0 || (1e-3..1e7).contains(&magnitude) {
         format!("{original:?}")
     } else {
@@ -202,7 +212,11 @@ mod tests {
     /// failure.
     fn conversion_row(value: &Value) -> String {
         fn mark<T: FromValue>(value: &Value) -> char {
-            if T::from_value(value).is_ok() { 'x' } else { '.' }
+            if T::from_value(value).is_ok() {
+                'x'
+            } else {
+                '.'
+            }
         }
         [
             mark::<bool>(value),
@@ -246,10 +260,20 @@ mod tests {
         assert_eq!(i64::from_value(&Value::Byte(i8::MIN)), Ok(-128));
         assert_eq!(i32::from_value(&Value::Short(i16::MIN)), Ok(-32_768));
         assert_eq!(i64::from_value(&Value::Long(i64::MIN)), Ok(i64::MIN));
-        assert_eq!(String::from_value(&Value::Long(i64::MIN)), Ok("-9223372036854775808".into()));
-        assert_eq!(String::from_value(&Value::Boolean(false)), Ok("false".into()));
+        assert_eq!(
+            String::from_value(&Value::Long(i64::MIN)),
+            Ok("-9223372036854775808".into())
+        );
+        assert_eq!(
+            String::from_value(&Value::Boolean(false)),
+            Ok("false".into())
+        );
         assert_eq!(f64::from_value(&Value::Float(0.1)), Ok(f64::from(0.1_f32)));
-        assert!(f32::from_value(&Value::Float(-0.0)).unwrap().is_sign_negative());
+        assert!(
+            f32::from_value(&Value::Float(-0.0))
+                .unwrap()
+                .is_sign_negative()
+        );
         assert!(f64::from_value(&Value::Float(f32::NAN)).unwrap().is_nan());
     }
 
@@ -267,11 +291,18 @@ mod tests {
             assert_eq!(number(text), rejected);
         }
         assert!(i8::from_value(&Value::from("128")).is_err());
-        assert_eq!(i64::from_value(&Value::from("-9223372036854775808")), Ok(i64::MIN));
+        assert_eq!(
+            i64::from_value(&Value::from("-9223372036854775808")),
+            Ok(i64::MIN)
+        );
 
         let float = |text: &str| f64::from_value(&Value::from(text));
         assert_eq!(float(" -1.5e3 "), Ok(-1_500.0));
-        assert_eq!(float("1e400"), Ok(f64::INFINITY), "out of range is infinite, as in Java");
+        assert_eq!(
+            float("1e400"),
+            Ok(f64::INFINITY),
+            "out of range is infinite, as in Java"
+        );
         assert_eq!(float("-Infinity"), Ok(f64::NEG_INFINITY));
         assert!(float("NaN").unwrap().is_nan());
         for text in ["", ".", "inf", "nan", "infinity", "+-1", "1,5", "1e"] {
@@ -281,10 +312,19 @@ mod tests {
 
     #[test]
     fn string_to_bool_conversion_is_a_case_insensitive_comparison_with_true() {
-        for (text, expected) in
-            [("true", true), ("TRUE", true), ("12x", false), ("", false), ("1", false), (" true", false)]
-        {
-            assert_eq!(bool::from_value(&Value::from(text)), Ok(expected), "`{text}`");
+        for (text, expected) in [
+            ("true", true),
+            ("TRUE", true),
+            ("12x", false),
+            ("", false),
+            ("1", false),
+            (" true", false),
+        ] {
+            assert_eq!(
+                bool::from_value(&Value::from(text)),
+                Ok(expected),
+                "`{text}`"
+            );
         }
     }
 
@@ -297,7 +337,10 @@ mod tests {
         }
         assert!(char::from_value(&Value::Char(0xd83d)).is_err());
         assert!(String::from_value(&Value::Char(0xd83d)).is_err());
-        assert!(char::from_value(&Value::from("A")).is_err(), "a String must not convert to char");
+        assert!(
+            char::from_value(&Value::from("A")).is_err(),
+            "a String must not convert to char"
+        );
         assert!(char::from_value(&Value::from("😀😀")).is_err());
     }
 
@@ -311,9 +354,15 @@ mod tests {
 
     #[test]
     fn conversion_error_includes_the_property_name_and_types() {
-        let read =
-            |value: Value| read_named::<i32>(Some(&value), "property", "count").unwrap_err().to_string();
-        assert_eq!(read(Value::Float(1.0)), "property `count` is of type float and cannot be read as int");
+        let read = |value: Value| {
+            read_named::<i32>(Some(&value), "property", "count")
+                .unwrap_err()
+                .to_string()
+        };
+        assert_eq!(
+            read(Value::Float(1.0)),
+            "property `count` is of type float and cannot be read as int"
+        );
         assert_eq!(
             read(Value::from("12x\n")),
             "property `count` has the value `12x\\n`, which is not a valid int"

@@ -117,7 +117,10 @@ impl BytesReader {
     /// Creates a reader positioned at the first byte.
     #[must_use]
     pub fn new(bytes: impl Into<Bytes>) -> Self {
-        Self { bytes: bytes.into(), position: 0 }
+        Self {
+            bytes: bytes.into(),
+            position: 0,
+        }
     }
 
     /// Reads up to `buffer.len()` bytes, like JMS `readBytes`. Returns the number of bytes read, or `None` at
@@ -153,7 +156,9 @@ impl BytesReader {
 
         let start = self.position + prefix.len();
         let text = modified_utf8::decode(encoded).map_err(|error| match error {
-            MessageError::Encoding { offset } => MessageError::Encoding { offset: start + offset },
+            MessageError::Encoding { offset } => MessageError::Encoding {
+                offset: start + offset,
+            },
             other => other,
         })?;
         let text = text.into_owned();
@@ -220,8 +225,20 @@ mod tests {
     #[test]
     fn encoding_matches_java_data_output() {
         let mut writer = BytesWriter::new();
-        writer.write_bool(true).write_i8(-1).write_i16(0x0102).write_i32(-2).write_i64(3).write_f32(1.0);
-        writer.write_f64(-2.0).write_u16(0xfffe).write_u8(0xfd).write_utf("aé\0").unwrap().write_bytes(b"xy");
+        writer
+            .write_bool(true)
+            .write_i8(-1)
+            .write_i16(0x0102)
+            .write_i32(-2)
+            .write_i64(3)
+            .write_f32(1.0);
+        writer
+            .write_f64(-2.0)
+            .write_u16(0xfffe)
+            .write_u8(0xfd)
+            .write_utf("aé\0")
+            .unwrap()
+            .write_bytes(b"xy");
         let expected = b"\x01\xff\x01\x02\xff\xff\xff\xfe\0\0\0\0\0\0\0\x03\x3f\x80\0\0\
             \xc0\0\0\0\0\0\0\0\xff\xfe\xfd\0\x05a\xc3\xa9\xc0\x80xy";
         assert_eq!(writer.finish().as_ref(), expected);

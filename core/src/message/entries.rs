@@ -45,7 +45,10 @@ impl Entries {
         let Inner { few, many, size } = Arc::make_mut(self.0.get_or_insert_default());
         *size += entry_size(name.as_ref(), &value);
 
-        let in_few = few.iter_mut().find(|(key, _)| **key == *name.as_ref()).map(|(_, old)| old);
+        let in_few = few
+            .iter_mut()
+            .find(|(key, _)| **key == *name.as_ref())
+            .map(|(_, old)| old);
         if let Some(old) = in_few.or_else(|| many.get_mut(name.as_ref())) {
             *size -= entry_size(name.as_ref(), old);
             *old = value;
@@ -70,13 +73,22 @@ impl Entries {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &Value)> {
-        static EMPTY: Inner = Inner { few: Vec::new(), many: BTreeMap::new(), size: 0 };
+        static EMPTY: Inner = Inner {
+            few: Vec::new(),
+            many: BTreeMap::new(),
+            size: 0,
+        };
         let Inner { few, many, .. } = self.0.as_deref().unwrap_or(&EMPTY);
-        few.iter().map(|(name, value)| (name, value)).chain(many).map(|(name, value)| (&**name, value))
+        few.iter()
+            .map(|(name, value)| (name, value))
+            .chain(many)
+            .map(|(name, value)| (&**name, value))
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |inner| inner.few.len() + inner.many.len())
+        self.0
+            .as_ref()
+            .map_or(0, |inner| inner.few.len() + inner.many.len())
     }
 
     pub(super) fn size(&self) -> usize {
@@ -119,7 +131,11 @@ mod tests {
         assert!(entries.size() > one_entry_size + 1_000);
         entries.insert("b", Value::Null);
         entries.remove("b");
-        assert_eq!(entries.size(), one_entry_size, "replaced and removed values must not count");
+        assert_eq!(
+            entries.size(),
+            one_entry_size,
+            "replaced and removed values must not count"
+        );
         entries.remove("a");
         assert_eq!((entries.size(), entries.len()), (0, 0));
         assert_eq!(entries, Entries::default());
@@ -137,8 +153,15 @@ mod tests {
                 entries.insert(name.as_str(), Value::Long(step as i64));
                 expected.insert(name.clone(), Value::Long(step as i64));
             }
-            assert_eq!((entries.get(&name), entries.len()), (expected.get(&name), expected.len()));
-            assert!(entries.iter().eq(expected.iter().map(|(name, value)| (name.as_str(), value))));
+            assert_eq!(
+                (entries.get(&name), entries.len()),
+                (expected.get(&name), expected.len())
+            );
+            assert!(
+                entries
+                    .iter()
+                    .eq(expected.iter().map(|(name, value)| (name.as_str(), value)))
+            );
         }
     }
 

@@ -120,19 +120,34 @@ impl MessageError {
     ///
     /// Callers use [`MessageError::at`] to name the property, map entry or stream item.
     pub(super) fn conversion(value: &Value, expected: &'static str) -> Self {
-        Self::Format { location: "the value".to_owned(), found: value.type_name(), expected }
+        Self::Format {
+            location: "the value".to_owned(),
+            found: value.type_name(),
+            expected,
+        }
     }
 
     pub(super) fn number(text: &str, expected: &'static str) -> Self {
-        Self::Number { location: "the value".to_owned(), text: sanitize(text), expected }
+        Self::Number {
+            location: "the value".to_owned(),
+            text: sanitize(text),
+            expected,
+        }
     }
 
     pub(super) fn name(name: &str, reason: &'static str) -> Self {
-        Self::Name { name: sanitize(name), reason }
+        Self::Name {
+            name: sanitize(name),
+            reason,
+        }
     }
 
     pub(super) fn property_type(name: &str, value: &Value, expected: &'static str) -> Self {
-        Self::PropertyType { name: sanitize(name), found: value.type_name(), expected }
+        Self::PropertyType {
+            name: sanitize(name),
+            found: value.type_name(),
+            expected,
+        }
     }
 
     /// Records which property, map entry or stream item failed to convert. Has no effect on other kinds of
@@ -155,6 +170,9 @@ pub impl MessageError {
 
     /// Creates a [`MessageError::PropertyValue`].
     fn property_value(name: &str, reason: impl std::fmt::Display) -> Self {
-        Self::PropertyValue { name: sanitize(name), reason: reason.to_string() }
+        Self::PropertyValue {
+            name: sanitize(name),
+            reason: reason.to_string(),
+        }
     }
 }

@@ -140,7 +140,8 @@ impl Headers {
     ///
     /// fn reply_to(request: &Message) -> Message {
     ///     let mut reply = Message::from_text("pong");
-    ///     reply.headers_mut().correlation_id = request.headers().jms_message_id().map(Into::into);
+    ///     reply.headers_mut().correlation_id =
+    ///         request.headers().jms_message_id().map(Into::into);
     ///     reply
     /// }
     /// ```

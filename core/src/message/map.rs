@@ -124,8 +124,16 @@ mod tests {
     fn entry_names_are_limited_only_in_length() {
         let mut body = MapBody::new();
         assert!(matches!(body.set("", 1), Err(MessageError::Name { .. })));
-        assert!(matches!(body.set(&"n".repeat(65_536), 1), Err(MessageError::Name { .. })));
-        body.set("NULL", 1).unwrap().set("a-b.c", 'x').unwrap().set("bytes", vec![1]).unwrap();
+        assert!(matches!(
+            body.set(&"n".repeat(65_536), 1),
+            Err(MessageError::Name { .. })
+        ));
+        body.set("NULL", 1)
+            .unwrap()
+            .set("a-b.c", 'x')
+            .unwrap()
+            .set("bytes", vec![1])
+            .unwrap();
         body.set("NULL", 2).unwrap();
         assert_eq!(body.names().collect::<Vec<_>>(), ["NULL", "a-b.c", "bytes"]);
         assert_eq!(body.read::<i64>("NULL"), Ok(Some(2)));
@@ -138,6 +146,9 @@ mod tests {
         let mut body = MapBody::new();
         body.set("sku", true).unwrap();
         let error = body.read::<i32>("sku").unwrap_err().to_string();
-        assert_eq!(error, "entry `sku` is of type boolean and cannot be read as int");
+        assert_eq!(
+            error,
+            "entry `sku` is of type boolean and cannot be read as int"
+        );
     }
 }

@@ -201,8 +201,12 @@ impl Message {
     #[must_use]
     pub fn from_object(bytes: impl Into<Bytes>, content_type: &str, type_name: &str) -> Self {
         let mut message = Self::new(Body::Object(ObjectBody::new(bytes)));
-        message.properties.set_unchecked(Properties::CONTENT_TYPE, content_type.into());
-        message.properties.set_unchecked(Properties::TYPE_NAME, type_name.into());
+        message
+            .properties
+            .set_unchecked(Properties::CONTENT_TYPE, content_type.into());
+        message
+            .properties
+            .set_unchecked(Properties::TYPE_NAME, type_name.into());
         message
     }
 
@@ -228,7 +232,11 @@ impl Message {
     ///
     /// # Errors
     /// Fails if the properties are read-only, the name is invalid or the value's type is not allowed.
-    pub fn set_property(&mut self, name: &str, value: impl Into<Value>) -> Result<&mut Self, MessageError> {
+    pub fn set_property(
+        &mut self,
+        name: &str,
+        value: impl Into<Value>,
+    ) -> Result<&mut Self, MessageError> {
         if self.properties_are_read_only {
             return Err(MessageError::NotWriteable { part: "properties" });
         }
@@ -246,7 +254,10 @@ impl Message {
     /// # Errors
     /// See [`FromValue::from_value`].
     pub fn property<T: FromValue>(&self, name: &str) -> Result<Option<T>, MessageError> {
-        if name == DELIVERY_COUNT && self.headers.delivery_count > 0 && self.properties.get(name).is_none() {
+        if name == DELIVERY_COUNT
+            && self.headers.delivery_count > 0
+            && self.properties.get(name).is_none()
+        {
             let count = Value::Int(i32::try_from(self.headers.delivery_count).unwrap_or(i32::MAX));
             return convert::read_named(Some(&count), "property", name);
         }
@@ -257,7 +268,11 @@ impl Message {
     #[must_use]
     #[inline]
     pub fn group_id(&self) -> Option<&str> {
-        if let Value::String(id) = self.properties.get(GROUP_ID)? { Some(id) } else { None }
+        if let Value::String(id) = self.properties.get(GROUP_ID)? {
+            Some(id)
+        } else {
+            None
+        }
     }
 
     /// Returns the message's group as bytes. On Kafka, these bytes are the record key. See [`group_of_key`].
@@ -317,7 +332,11 @@ impl Message {
     /// Forgets how the message was received, because it is being sent again.
     #[inline]
     pub(crate) fn clear_original(&mut self) {
-        if self.original.as_deref().is_some_and(|original| !matches!(original, Original::KeptNative(_))) {
+        if self
+            .original
+            .as_deref()
+            .is_some_and(|original| !matches!(original, Original::KeptNative(_)))
+        {
             self.original = None;
         }
     }
@@ -344,7 +363,11 @@ impl Message {
     /// To distinguish a null text from a different body type, use [`Message::as_text`].
     #[must_use]
     pub fn text(&self) -> Option<&str> {
-        if let Body::Text(text) = &self.body { text.as_deref() } else { None }
+        if let Body::Text(text) = &self.body {
+            text.as_deref()
+        } else {
+            None
+        }
     }
 
     /// Returns the text of a text message, or `None` if the text is null.
@@ -437,7 +460,9 @@ impl Message {
     /// Returns the destination from which this message was dead-lettered, as recorded in `dlqOriginalDestination`.
     #[must_use]
     pub fn original_destination(&self) -> Option<crate::Destination> {
-        let Value::String(name) = self.properties.get("dlqOriginalDestination")? else { return None };
+        let Value::String(name) = self.properties.get("dlqOriginalDestination")? else {
+            return None;
+        };
         crate::Destination::parse(name, crate::DestinationKind::Queue).ok()
     }
 
@@ -478,7 +503,11 @@ where
     ///
     /// # Errors
     /// Fails if the properties are read-only, or if the name is empty or reserved for JMS.
-    fn set_header(&mut self, name: &str, value: impl Into<Value>) -> Result<&mut Self, MessageError> {
+    fn set_header(
+        &mut self,
+        name: &str,
+        value: impl Into<Value>,
+    ) -> Result<&mut Self, MessageError> {
         if self.properties_are_read_only {
             return Err(MessageError::NotWriteable { part: "properties" });
         }
@@ -496,12 +525,15 @@ where
     fn replace_key(&self) -> Result<Option<&str>, MessageError> {
         const MAX_KEY_BYTES: usize = 512;
 
-        let Some(value) = self.properties.get(REPLACE_KEY) else { return Ok(None) };
+        let Some(value) = self.properties.get(REPLACE_KEY) else {
+            return Ok(None);
+        };
         if let Some(to) = &self.headers.destination
             && (to.kind() != crate::DestinationKind::Queue || !to.is_physical())
         {
-            let reason =
-                format!("only a message for an ordinary queue can replace another, not one for `{to}`");
+            let reason = format!(
+                "only a message for an ordinary queue can replace another, not one for `{to}`"
+            );
             return Err(MessageError::property_value(REPLACE_KEY, reason));
         }
 
@@ -517,7 +549,11 @@ where
     /// Returns `true` if a bridge forwarded the message from another broker.
     fn is_bridged(&self) -> bool {
         self.properties().get(BRIDGE_DUPLICATE_ID).is_some()
-            && self.headers().message_id.as_ref().is_some_and(|id| id.producer.contains(BRIDGE_MARKER))
+            && self
+                .headers()
+                .message_id
+                .as_ref()
+                .is_some_and(|id| id.producer.contains(BRIDGE_MARKER))
     }
 
     /// Makes a send of this message keep the raw headers of its [native record](Self::native_record).
@@ -565,10 +601,16 @@ where
         if let Some(source) = self.original_destination() {
             return Some(source);
         }
-        let Value::String(name) = self.properties.get(FORWARDED_FROM)? else { return None };
+        let Value::String(name) = self.properties.get(FORWARDED_FROM)? else {
+            return None;
+        };
         let named = crate::Destination::parse(name, crate::DestinationKind::Queue).ok()?;
         // The original message shares its properties with its copies, so it has this property too. A message that is in the named destination is the original, and has no previous destination.
-        if self.headers.destination.as_ref() == Some(&named) { None } else { Some(named) }
+        if self.headers.destination.as_ref() == Some(&named) {
+            None
+        } else {
+            Some(named)
+        }
     }
 
     /// Returns the size in bytes of the headers and properties that a selector can read, in constant time.
@@ -576,7 +618,10 @@ where
     /// Each property counts about 60 bytes in addition to its name and value.
     fn header_size(&self) -> usize {
         let text = |text: &Option<Arc<str>>| text.as_deref().map_or(0, str::len);
-        self.headers.message_id.as_ref().map_or(0, |id| id.producer.len())
+        self.headers
+            .message_id
+            .as_ref()
+            .map_or(0, |id| id.producer.len())
             + text(&self.headers.preserved_id)
             + text(&self.headers.correlation_id)
             + text(&self.headers.message_type)
@@ -588,7 +633,11 @@ where
 /// unchanged. Intended for providers and stores.
 #[must_use]
 pub fn amqp_sections(message: &Message) -> Option<&Bytes> {
-    if let Original::Amqp(sections) = message.original.as_deref()? { Some(sections) } else { None }
+    if let Original::Amqp(sections) = message.original.as_deref()? {
+        Some(sections)
+    } else {
+        None
+    }
 }
 
 /// Sets the [original AMQP encoding](amqp_sections). Sending the message through a session clears it.

@@ -12,7 +12,10 @@ use super::MessageError;
 fn is_unchanged(bytes: &[u8]) -> bool {
     // Every byte must be in `1..0xf0`, and the subtraction turns zero into the largest value. Unlike `all`, a fold
     // has no early exit, which lets the compiler vectorise the loop.
-    bytes.iter().fold(0_u8, |largest, byte| largest.max(byte.wrapping_sub(1))) < 0xef
+    bytes
+        .iter()
+        .fold(0_u8, |largest, byte| largest.max(byte.wrapping_sub(1)))
+        < 0xef
 }
 
 /// Returns the encoded length of `text` in bytes.
@@ -22,7 +25,10 @@ pub fn encoded_len(text: &str) -> usize {
         return text.len();
     }
     text.len()
-        + text.bytes().map(|byte| usize::from(byte == 0) + 2 * usize::from(byte >= 0xf0)).sum::<usize>()
+        + text
+            .bytes()
+            .map(|byte| usize::from(byte == 0) + 2 * usize::from(byte >= 0xf0))
+            .sum::<usize>()
 }
 
 /// Encodes `text` as modified UTF-8 and appends the bytes to `target`.
@@ -89,9 +95,15 @@ fn next_unit(bytes: &[u8]) -> Option<(u16, usize)> {
             // An overlong encoding is allowed only for U+0000.
             (unit == 0 || unit >= 0x80).then_some((unit, 2))
         }
-        [first @ 0xe0..=0xef, second @ 0x80..=0xbf, third @ 0x80..=0xbf, ..] => {
-            let unit =
-                u16::from(first & 0x0f) << 12 | u16::from(second & 0x3f) << 6 | u16::from(third & 0x3f);
+        [
+            first @ 0xe0..=0xef,
+            second @ 0x80..=0xbf,
+            third @ 0x80..=0xbf,
+            ..,
+        ] => {
+            let unit = u16::from(first & 0x0f) << 12
+                | u16::from(second & 0x3f) << 6
+                | u16::from(third & 0x3f);
             (unit >= 0x800).then_some((unit, 3))
         }
         _ => None,
@@ -121,7 +133,11 @@ mod tests {
     #[test]
     fn only_nul_and_four_byte_sequences_need_conversion() {
         for byte in 0..=u8::MAX {
-            assert_eq!(is_unchanged(&[b'a', byte]), (1..0xf0).contains(&byte), "{byte:#x}");
+            assert_eq!(
+                is_unchanged(&[b'a', byte]),
+                (1..0xf0).contains(&byte),
+                "{byte:#x}"
+            );
         }
     }
 
@@ -142,7 +158,11 @@ mod tests {
             (b"\xc1\x81", 0),
         ];
         for (bytes, offset) in cases {
-            assert_eq!(decode(bytes), Err(MessageError::Encoding { offset }), "{bytes:x?}");
+            assert_eq!(
+                decode(bytes),
+                Err(MessageError::Encoding { offset }),
+                "{bytes:x?}"
+            );
         }
     }
 

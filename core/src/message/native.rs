@@ -23,7 +23,11 @@ const USUAL_HEADER_BYTES: usize = 384;
 /// #[jms_listener(queue = "payments")]
 /// async fn audit_payment(amount: u64, record: NativeRecord) {
 ///     let hops = record.headers().filter(|(name, _)| *name == "hop").count();
-///     println!("{amount} at offset {:?} of {}, after {hops} hops", record.offset(), record.topic());
+///     println!(
+///         "{amount} at offset {:?} of {}, after {hops} hops",
+///         record.offset(),
+///         record.topic()
+///     );
 /// }
 ///
 /// fn main() {}
@@ -98,7 +102,9 @@ impl NativeRecord {
     /// Returns the RabbitMQ routing key. If the message has no [exchange](Self::exchange), the routing key is the same as [`Self::topic`].
     #[must_use]
     pub fn routing_key(&self) -> &str {
-        self.header(RECEIVED_ROUTING_KEY).and_then(|key| str::from_utf8(key).ok()).unwrap_or(&self.topic)
+        self.header(RECEIVED_ROUTING_KEY)
+            .and_then(|key| str::from_utf8(key).ok())
+            .unwrap_or(&self.topic)
     }
 
     /// Returns the Kafka partition.
@@ -175,11 +181,25 @@ impl From<&Message> for NativeRecord {
         }
 
         let headers = message.headers();
-        let topic = headers.destination.as_ref().map(crate::Destination::shared_name).unwrap_or_default();
-        let mut record = Self::new(topic, None, 0, Some(headers.timestamp), message.key().as_deref());
+        let topic = headers
+            .destination
+            .as_ref()
+            .map(crate::Destination::shared_name)
+            .unwrap_or_default();
+        let mut record = Self::new(
+            topic,
+            None,
+            0,
+            Some(headers.timestamp),
+            message.key().as_deref(),
+        );
         record.position = None;
 
-        for (name, value) in message.properties().iter().filter(|(name, _)| *name != GROUP_ID) {
+        for (name, value) in message
+            .properties()
+            .iter()
+            .filter(|(name, _)| *name != GROUP_ID)
+        {
             match value {
                 Value::Null => record.push_header(name, None),
                 Value::Bytes(bytes) => record.push_header(name, Some(&bytes[..])),
@@ -194,7 +214,9 @@ impl From<&Message> for NativeRecord {
 
 impl fmt::Debug for NativeRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let headers = self.headers().map(|(name, value)| (name, value.map(String::from_utf8_lossy)));
+        let headers = self
+            .headers()
+            .map(|(name, value)| (name, value.map(String::from_utf8_lossy)));
         f.debug_struct("NativeRecord")
             .field("topic", &self.topic)
             .field("partition", &self.partition)

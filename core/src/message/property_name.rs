@@ -3,16 +3,26 @@
 use super::{MessageError, RETAIN, Value, modified_utf8};
 
 /// Selector keywords, which cannot be used as property names. The comparison ignores case.
-const RESERVED: [&str; 11] =
-    ["NULL", "TRUE", "FALSE", "NOT", "AND", "OR", "BETWEEN", "LIKE", "IN", "IS", "ESCAPE"];
+const RESERVED: [&str; 11] = [
+    "NULL", "TRUE", "FALSE", "NOT", "AND", "OR", "BETWEEN", "LIKE", "IN", "IS", "ESCAPE",
+];
 
 /// The `JMSX` properties that applications may set, with their types.
-const SETTABLE: [(&str, &str); 4] =
-    [("JMSXGroupID", "String"), ("JMSXGroupSeq", "int"), ("JMSXUserID", "String"), ("JMSXAppID", "String")];
+const SETTABLE: [(&str, &str); 4] = [
+    ("JMSXGroupID", "String"),
+    ("JMSXGroupSeq", "int"),
+    ("JMSXUserID", "String"),
+    ("JMSXAppID", "String"),
+];
 
 /// The `JMSX` properties that only providers may set.
-const PROVIDER_ONLY: [&str; 5] =
-    ["JMSXDeliveryCount", "JMSXProducerTXID", "JMSXConsumerTXID", "JMSXRcvTimestamp", "JMSXState"];
+const PROVIDER_ONLY: [&str; 5] = [
+    "JMSXDeliveryCount",
+    "JMSXProducerTXID",
+    "JMSXConsumerTXID",
+    "JMSXRcvTimestamp",
+    "JMSXState",
+];
 
 /// Maximum length of a property name in bytes. The limit comes from the 16-bit length prefix in the wire
 /// format.
@@ -27,7 +37,11 @@ pub(super) fn check_name(name: &str) -> Result<(), MessageError> {
 pub(super) fn check_value(name: &str, value: &Value) -> Result<(), MessageError> {
     let reject = |expected| Err(MessageError::property_type(name, value, expected));
     if let Some((_, expected)) = SETTABLE.iter().find(|(known, _)| *known == name) {
-        return if value.type_name() == *expected { Ok(()) } else { reject(expected) };
+        return if value.type_name() == *expected {
+            Ok(())
+        } else {
+            reject(expected)
+        };
     }
     match value {
         Value::Char(_) | Value::Bytes(_) => {
@@ -45,7 +59,10 @@ pub(super) fn check_header(name: &str, value: &Value) -> Result<(), MessageError
     }
 
     if name.strip_prefix("x-").unwrap_or(name).starts_with("jms-") {
-        return Err(MessageError::name(name, "names that begin with `jms-` or `x-jms-` are reserved"));
+        return Err(MessageError::name(
+            name,
+            "names that begin with `jms-` or `x-jms-` are reserved",
+        ));
     }
     if name.contains(char::is_control) {
         return Err(MessageError::name(name, "it contains a control character"));
@@ -54,7 +71,11 @@ pub(super) fn check_header(name: &str, value: &Value) -> Result<(), MessageError
         return Err(MessageError::name(name, "it is longer than 65,535 bytes"));
     }
 
-    if matches!(value, Value::Bytes(_)) { Ok(()) } else { check_value(name, value) }
+    if matches!(value, Value::Bytes(_)) {
+        Ok(())
+    } else {
+        check_value(name, value)
+    }
 }
 
 fn validate_name(name: &str) -> Option<&'static str> {
@@ -121,8 +142,18 @@ mod tests {
 
     #[test]
     fn property_name_must_be_a_valid_selector_identifier() {
-        for name in ["ok_1", "_a", "$b", "日本", "Ü", "U\u{308}", "preis_€", "nullable", "jmsx", "_JMS"]
-        {
+        for name in [
+            "ok_1",
+            "_a",
+            "$b",
+            "日本",
+            "Ü",
+            "U\u{308}",
+            "preis_€",
+            "nullable",
+            "jmsx",
+            "_JMS",
+        ] {
             assert_eq!(check_name(name), Ok(()), "`{name}`");
         }
         for name in [
@@ -141,7 +172,10 @@ mod tests {
             "Escape",
             "iS",
         ] {
-            assert!(matches!(check_name(name), Err(MessageError::Name { .. })), "`{name}`");
+            assert!(
+                matches!(check_name(name), Err(MessageError::Name { .. })),
+                "`{name}`"
+            );
         }
     }
 
@@ -149,15 +183,27 @@ mod tests {
     fn error_for_an_oversized_property_name_truncates_the_name() {
         assert_eq!(check_name(&"a".repeat(65_535)), Ok(()));
         let error = check_name(&"a".repeat(70_000)).unwrap_err().to_string();
-        assert!(error.contains("longer than 65,535 bytes") && error.len() < 300, "{error}");
+        assert!(
+            error.contains("longer than 65,535 bytes") && error.len() < 300,
+            "{error}"
+        );
     }
 
     #[test]
     fn jms_prefix_is_reserved_and_jmsx_property_types_are_enforced() {
-        for name in
-            ["JMSFoo", "JMS", "JMSXFoo", "JMS_vendor", "JMSPriority", "JMSXDeliveryCount", "JMSXState"]
-        {
-            assert!(matches!(check_name(name), Err(MessageError::Name { .. })), "`{name}`");
+        for name in [
+            "JMSFoo",
+            "JMS",
+            "JMSXFoo",
+            "JMS_vendor",
+            "JMSPriority",
+            "JMSXDeliveryCount",
+            "JMSXState",
+        ] {
+            assert!(
+                matches!(check_name(name), Err(MessageError::Name { .. })),
+                "`{name}`"
+            );
         }
         assert_eq!(check_name("JMSXGroupID"), Ok(()));
         assert_eq!(check_value("JMSXGroupID", &Value::from("red")), Ok(()));
@@ -175,7 +221,10 @@ mod tests {
     fn property_value_can_be_null_but_not_a_byte_array_or_a_char() {
         assert!(matches!(
             check_value("a", &Value::from(vec![1])),
-            Err(MessageError::PropertyType { found: "byte[]", .. })
+            Err(MessageError::PropertyType {
+                found: "byte[]",
+                ..
+            })
         ));
         assert!(check_value("a", &Value::Char(0x41)).is_err());
         assert_eq!(check_value("a", &Value::Null), Ok(()));

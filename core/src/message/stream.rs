@@ -44,7 +44,11 @@ impl StreamBody {
     /// Returns an independent reader positioned at the first item.
     #[must_use]
     pub fn reader(&self) -> StreamReader {
-        StreamReader { items: Arc::clone(&self.items), position: 0, bytes_read: None }
+        StreamReader {
+            items: Arc::clone(&self.items),
+            position: 0,
+            bytes_read: None,
+        }
     }
 
     /// Iterates over the items without converting them.
@@ -88,7 +92,9 @@ impl StreamReader {
     pub fn read<T: FromValue>(&mut self) -> Result<T, MessageError> {
         let item = self.item()?;
         if self.bytes_read.is_some() {
-            return Err(MessageError::PartlyRead { location: self.location() });
+            return Err(MessageError::PartlyRead {
+                location: self.location(),
+            });
         }
         let value = T::from_value(item).map_err(|error| error.at(|| self.location()))?;
         self.position += 1;
@@ -119,7 +125,9 @@ impl StreamReader {
             return Ok(Some(0));
         }
 
-        let rest = bytes.get(self.bytes_read.unwrap_or(0)..).unwrap_or_default();
+        let rest = bytes
+            .get(self.bytes_read.unwrap_or(0)..)
+            .unwrap_or_default();
         if rest.is_empty() && self.bytes_read.is_some() {
             self.advance();
             return Ok(None);
@@ -143,7 +151,9 @@ impl StreamReader {
     }
 
     fn item(&self) -> Result<&Value, MessageError> {
-        self.items.get(self.position).ok_or(MessageError::EndOfStream)
+        self.items
+            .get(self.position)
+            .ok_or(MessageError::EndOfStream)
     }
 
     fn advance(&mut self) {
@@ -166,16 +176,25 @@ mod tests {
         body.push("12x").push(None::<i32>).push(7_i64);
         let mut reader = body.reader();
         let error = reader.read::<i32>().unwrap_err().to_string();
-        assert_eq!(error, "item 1 of the stream has the value `12x`, which is not a valid int");
+        assert_eq!(
+            error,
+            "item 1 of the stream has the value `12x`, which is not a valid int"
+        );
         assert!(reader.read_bytes(&mut [0; 4]).is_err());
         assert_eq!(reader.read::<String>(), Ok("12x".to_owned()));
-        assert!(matches!(reader.read::<i32>(), Err(MessageError::Format { found: "null", .. })));
+        assert!(matches!(
+            reader.read::<i32>(),
+            Err(MessageError::Format { found: "null", .. })
+        ));
         assert_eq!(reader.read::<Option<i32>>(), Ok(None));
         assert!(reader.read::<i32>().is_err());
         assert_eq!(reader.remaining(), 1);
         assert_eq!(reader.read::<i64>(), Ok(7));
         assert_eq!(reader.read::<i64>(), Err(MessageError::EndOfStream));
-        assert_eq!(reader.read_bytes(&mut [0; 4]), Err(MessageError::EndOfStream));
+        assert_eq!(
+            reader.read_bytes(&mut [0; 4]),
+            Err(MessageError::EndOfStream)
+        );
     }
 
     #[test]
@@ -186,9 +205,19 @@ mod tests {
         let mut buffer = [0; 2];
         assert_eq!(reader.read_bytes(&mut buffer), Ok(Some(2)));
         assert_eq!(buffer, [1, 2]);
-        assert!(matches!(reader.read::<i32>(), Err(MessageError::PartlyRead { .. })));
-        assert!(matches!(reader.read::<Vec<u8>>(), Err(MessageError::PartlyRead { .. })));
-        assert_eq!(reader.read_bytes(&mut buffer), Ok(Some(1)), "a short read finishes the item");
+        assert!(matches!(
+            reader.read::<i32>(),
+            Err(MessageError::PartlyRead { .. })
+        ));
+        assert!(matches!(
+            reader.read::<Vec<u8>>(),
+            Err(MessageError::PartlyRead { .. })
+        ));
+        assert_eq!(
+            reader.read_bytes(&mut buffer),
+            Ok(Some(1)),
+            "a short read finishes the item"
+        );
         assert_eq!(buffer, [3, 2]);
         assert_eq!(reader.read::<i32>(), Ok(9));
     }
@@ -208,12 +237,18 @@ mod tests {
     #[test]
     fn read_bytes_distinguishes_a_null_value_from_an_empty_array() {
         let mut body = StreamBody::new();
-        body.push(Vec::<u8>::new()).push(None::<Vec<u8>>).push(vec![1]);
+        body.push(Vec::<u8>::new())
+            .push(None::<Vec<u8>>)
+            .push(vec![1]);
         let mut reader = body.reader();
         assert_eq!(reader.read_bytes(&mut [0; 4]), Ok(Some(0)));
         assert_eq!(reader.read_bytes(&mut [0; 4]), Ok(None));
         assert_eq!(reader.read_bytes(&mut []), Ok(Some(0)));
-        assert_eq!(reader.read::<Vec<u8>>(), Ok(vec![1]), "an empty buffer must not start a partial read");
+        assert_eq!(
+            reader.read::<Vec<u8>>(),
+            Ok(vec![1]),
+            "an empty buffer must not start a partial read"
+        );
     }
 
     #[test]

@@ -24,10 +24,10 @@ fn one_of_each_kind() -> [Message; 6] {
 /// that the accessor succeeds.
 #[test]
 fn body_accessor_fails_if_the_message_has_a_different_body_type() {
-    for (message, expected) in one_of_each_kind()
-        .iter()
-        .zip(["....." /* no body */, "x....", ".x...", "..x..", "...x.", "....x"])
-    {
+    for (message, expected) in one_of_each_kind().iter().zip([
+        ".....", /* no body */
+        "x....", ".x...", "..x..", "...x.", "....x",
+    ]) {
         let results: String = [
             message.as_text().is_ok(),
             message.as_bytes().is_ok(),
@@ -41,13 +41,20 @@ fn body_accessor_fails_if_the_message_has_a_different_body_type() {
         assert_eq!(results, expected, "{}", message.body().kind());
     }
     assert_eq!(
-        Message::from_text("text").as_bytes().unwrap_err().to_string(),
+        Message::from_text("text")
+            .as_bytes()
+            .unwrap_err()
+            .to_string(),
         "the body is of type text and cannot be read as bytes"
     );
     let no_body = Message::new(Body::Empty);
     assert!(matches!(
         no_body.as_text(),
-        Err(MessageError::Format { found: "no body", expected: "text", .. })
+        Err(MessageError::Format {
+            found: "no body",
+            expected: "text",
+            ..
+        })
     ));
 }
 
@@ -56,8 +63,18 @@ fn null_and_empty_bodies_differ() {
     assert_eq!(Message::new(Body::Text(None)).as_text(), Ok(None));
     assert_eq!(Message::from_text("").as_text(), Ok(Some("")));
     assert_ne!(Message::new(Body::Text(None)), Message::from_text(""));
-    assert!(Message::from_bytes(Bytes::new()).as_bytes().unwrap().is_empty());
-    assert!(Message::from_map(MapBody::new()).as_map().unwrap().is_empty());
+    assert!(
+        Message::from_bytes(Bytes::new())
+            .as_bytes()
+            .unwrap()
+            .is_empty()
+    );
+    assert!(
+        Message::from_map(MapBody::new())
+            .as_map()
+            .unwrap()
+            .is_empty()
+    );
 }
 
 #[test]
@@ -65,13 +82,26 @@ fn received_body_and_properties_are_read_only_until_cleared() {
     let mut message = Message::from_text("one");
     message.set_property("a", 1).unwrap();
     let mut received = message.received(1);
-    assert_eq!(received.body_mut().unwrap_err(), MessageError::NotWriteable { part: "body" });
-    assert_eq!(received.set_property("a", 2).unwrap_err(), MessageError::NotWriteable { part: "properties" });
+    assert_eq!(
+        received.body_mut().unwrap_err(),
+        MessageError::NotWriteable { part: "body" }
+    );
+    assert_eq!(
+        received.set_property("a", 2).unwrap_err(),
+        MessageError::NotWriteable { part: "properties" }
+    );
 
     received.clear_body();
-    assert_eq!(received.as_text(), Ok(None), "a cleared text message has a null text");
+    assert_eq!(
+        received.as_text(),
+        Ok(None),
+        "a cleared text message has a null text"
+    );
     *received.body_mut().unwrap() = Body::text("two");
-    assert!(received.set_property("a", 2).is_err(), "clearing the body leaves the properties read-only");
+    assert!(
+        received.set_property("a", 2).is_err(),
+        "clearing the body leaves the properties read-only"
+    );
     assert_eq!(received.property::<i32>("a"), Ok(Some(1)));
 
     received.clear_properties();
@@ -109,7 +139,10 @@ fn failed_set_property_leaves_the_message_unchanged() {
     message.set_property("a", 1).unwrap();
     assert!(message.set_property("sentry-trace", "x").is_err());
     assert!(message.set_property("a", vec![1]).is_err());
-    assert_eq!(message.properties().iter().collect::<Vec<_>>(), [("a", &Value::Int(1))]);
+    assert_eq!(
+        message.properties().iter().collect::<Vec<_>>(),
+        [("a", &Value::Int(1))]
+    );
 }
 
 #[test]
@@ -122,13 +155,20 @@ fn properties_are_sorted_by_name() {
         .unwrap()
         .set_property("JMSXGroupID", "g")
         .unwrap();
-    assert_eq!(message.properties().names().collect::<Vec<_>>(), ["JMSXGroupID", "a", "b"]);
+    assert_eq!(
+        message.properties().names().collect::<Vec<_>>(),
+        ["JMSXGroupID", "a", "b"]
+    );
 }
 
 #[test]
 fn delivery_count_property_is_read_only() {
     let mut message = Message::from_text("");
-    assert_eq!(message.property::<i32>("JMSXDeliveryCount"), Ok(None), "it was never delivered");
+    assert_eq!(
+        message.property::<i32>("JMSXDeliveryCount"),
+        Ok(None),
+        "it was never delivered"
+    );
     assert!(message.set_property("JMSXDeliveryCount", 1).is_err());
     let received = message.received(3);
     assert_eq!(received.property::<i64>("JMSXDeliveryCount"), Ok(Some(3)));
@@ -140,8 +180,12 @@ fn delivery_count_property_is_read_only() {
 fn setting_a_property_on_a_cloned_message_does_not_affect_the_original() {
     let received = Message::from_text("poison").received(7);
     let mut dead_letter = received.clone();
-    dead_letter.properties_mut_unchecked().set_unchecked("JMSXDeliveryCount", Value::Int(7));
-    dead_letter.properties_mut_unchecked().set_unchecked("dlqDeliveryFailureCause", "no stock".into());
+    dead_letter
+        .properties_mut_unchecked()
+        .set_unchecked("JMSXDeliveryCount", Value::Int(7));
+    dead_letter
+        .properties_mut_unchecked()
+        .set_unchecked("dlqDeliveryFailureCause", "no stock".into());
     assert!(received.properties().is_empty());
 
     let read = dead_letter.received(1);
@@ -192,8 +236,17 @@ fn size_includes_body_headers_and_properties() {
 #[test]
 fn object_constructor_sets_the_content_type_and_type_name_properties() {
     let message = Message::from_object(&b"{}"[..], "application/json", "Order");
-    assert_eq!(message.property::<String>(Properties::CONTENT_TYPE), Ok(Some("application/json".to_owned())));
-    assert_eq!(message.properties().get(Properties::TYPE_NAME).and_then(Value::as_str), Some("Order"));
+    assert_eq!(
+        message.property::<String>(Properties::CONTENT_TYPE),
+        Ok(Some("application/json".to_owned()))
+    );
+    assert_eq!(
+        message
+            .properties()
+            .get(Properties::TYPE_NAME)
+            .and_then(Value::as_str),
+        Some("Order")
+    );
     assert_eq!(message.as_object().unwrap().as_bytes(), "{}");
 }
 
@@ -202,7 +255,10 @@ fn sending_a_received_message_gives_it_a_new_identity() {
     let mut message = Message::from_text("order");
     message.headers_mut().preserved_id = Some("ID:AMQP_ULONG:1".into());
     set_amqp_sections(&mut message, Some("sections".into()));
-    assert_eq!(message.headers().jms_message_id().as_deref(), Some("ID:AMQP_ULONG:1"));
+    assert_eq!(
+        message.headers().jms_message_id().as_deref(),
+        Some("ID:AMQP_ULONG:1")
+    );
     let queue = "queue://next".parse().unwrap();
     let id = "ID:p:2".parse().unwrap();
     crate::client::set_send_headers(
@@ -213,7 +269,10 @@ fn sending_a_received_message_gives_it_a_new_identity() {
         crate::Timestamp(1),
     );
     assert_eq!(
-        (message.headers().jms_message_id().as_deref(), amqp_sections(&message)),
+        (
+            message.headers().jms_message_id().as_deref(),
+            amqp_sections(&message)
+        ),
         (Some("ID:p:2"), None)
     );
 }
@@ -223,7 +282,9 @@ fn original_id_differs_between_users_who_choose_the_same_message_id() {
     let ids = ["alice", "eve"].map(|user| {
         let mut message = Message::from_text("order");
         message.headers_mut().message_id = "ID:shop:1".parse().ok();
-        message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked("JMSXUserID", user.into());
         message.original_id().unwrap()
     });
     assert_eq!(ids, ["alice/ID:shop:1", "eve/ID:shop:1"]);
@@ -238,7 +299,9 @@ fn resend_has_the_original_id_of_the_same_users_first_send() {
         assert!(resend.producer.starts_with("ID:shop-1:"), "{resend}");
         let mut message = Message::from_text("order");
         message.headers_mut().message_id = Some(resend);
-        message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked("JMSXUserID", user.into());
         assert_eq!(message.original_id(), Some(format!("{user}/{first}")));
     }
 }

@@ -119,7 +119,9 @@ impl fmt::Display for Value {
             Self::Boolean(value) => value.fmt(f),
             Self::Byte(value) => value.fmt(f),
             Self::Short(value) => value.fmt(f),
-            Self::Char(unit) => char::from_u32((*unit).into()).unwrap_or(char::REPLACEMENT_CHARACTER).fmt(f),
+            Self::Char(unit) => char::from_u32((*unit).into())
+                .unwrap_or(char::REPLACEMENT_CHARACTER)
+                .fmt(f),
             Self::Int(value) => value.fmt(f),
             Self::Long(value) => value.fmt(f),
             Self::Float(value) => value.fmt(f),
@@ -166,8 +168,10 @@ impl From<char> for Value {
     /// Converts a character to [`Value::Char`]. Characters above U+FFFF become a [`Value::String`] instead.
     /// Both can be read back as `char`.
     fn from(character: char) -> Self {
-        u16::try_from(u32::from(character))
-            .map_or_else(|_| Self::String(Arc::from(&*character.encode_utf8(&mut [0; 4]))), Self::Char)
+        u16::try_from(u32::from(character)).map_or_else(
+            |_| Self::String(Arc::from(&*character.encode_utf8(&mut [0; 4]))),
+            Self::Char,
+        )
     }
 }
 

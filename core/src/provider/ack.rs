@@ -136,8 +136,15 @@ pub impl Cause {
     ///
     /// The messages are flagged as redelivered. `is_full` means that the commit failed because a destination or the broker is full. In that case, the failure does not count as a delivery attempt.
     fn failed_commit(text: impl Into<Arc<str>>, is_full: bool) -> Self {
-        let kind = if is_full { CauseKind::Overtaken } else { CauseKind::Failure };
-        Self { kind, ..Self::failure(text) }
+        let kind = if is_full {
+            CauseKind::Overtaken
+        } else {
+            CauseKind::Failure
+        };
+        Self {
+            kind,
+            ..Self::failure(text)
+        }
     }
 
     /// Returns whether the cause is back pressure on a send that may already have reached some subscribers.

@@ -82,7 +82,9 @@ impl Capability {
             Self::ReplaceKeys => {
                 "; use PostgreSQL or Corriere's broker, or let the handler skip outdated work"
             }
-            Self::DuplicateIds => "; send the id as a property, and let the receiver skip what it has seen",
+            Self::DuplicateIds => {
+                "; send the id as a property, and let the receiver skip what it has seen"
+            }
             _ => "",
         }
     }
@@ -129,7 +131,11 @@ impl Capabilities {
     #[must_use]
     #[inline]
     pub fn of(capabilities: &[Capability]) -> Self {
-        Self(capabilities.iter().fold(0, |set, capability| set | 1 << *capability as u8))
+        Self(
+            capabilities
+                .iter()
+                .fold(0, |set, capability| set | 1 << *capability as u8),
+        )
     }
 
     pub(crate) fn without(self, capability: Capability) -> Self {
@@ -156,10 +162,13 @@ where
 
     /// Returns the capability that `message` needs for its `duplicate_id` or `replace_key`, if this set lacks that capability.
     fn missing_for(self, message: &Message) -> Option<Capability> {
-        let lacks =
-            |capability, property| !self.has(capability) && message.properties().get(property).is_some();
+        let lacks = |capability, property| {
+            !self.has(capability) && message.properties().get(property).is_some()
+        };
         // Ignore the duplicate id of a forwarded message. The previous sender asked for deduplication, but the current sender did not.
-        let missing = if lacks(Capability::DuplicateIds, DUPLICATE_ID) && !message.has_received_properties() {
+        let missing = if lacks(Capability::DuplicateIds, DUPLICATE_ID)
+            && !message.has_received_properties()
+        {
             Capability::DuplicateIds
         } else if lacks(Capability::ReplaceKeys, REPLACE_KEY) {
             Capability::ReplaceKeys
@@ -168,6 +177,10 @@ where
         };
 
         // A bridge must be able to pass on whatever its own broker has accepted.
-        if message.is_bridged() { None } else { Some(missing) }
+        if message.is_bridged() {
+            None
+        } else {
+            Some(missing)
+        }
     }
 }

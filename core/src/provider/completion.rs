@@ -24,9 +24,18 @@ impl BranchRequest {
     pub fn command(self, transaction: TransactionId) -> Command {
         match self {
             Self::Prepare => Command::Prepare { transaction },
-            Self::Commit => Command::Commit { transaction, one_phase: false },
-            Self::CommitOnePhase => Command::Commit { transaction, one_phase: true },
-            Self::Rollback => Command::Rollback { transaction, cause: None },
+            Self::Commit => Command::Commit {
+                transaction,
+                one_phase: false,
+            },
+            Self::CommitOnePhase => Command::Commit {
+                transaction,
+                one_phase: true,
+            },
+            Self::Rollback => Command::Rollback {
+                transaction,
+                cause: None,
+            },
         }
     }
 

@@ -86,7 +86,11 @@ impl ConnectOptions {
     /// An attacker who supplies the URL can choose their own host name, and get a public certificate for it. The system's trust store therefore cannot show that such a broker is trustworthy.
     #[must_use]
     pub fn trusts_unlisted(&self, url: &str) -> bool {
-        if self.tls.ca.is_some() { url.starts_with("ssl://") } else { !self.has_credentials() }
+        if self.tls.ca.is_some() {
+            url.starts_with("ssl://")
+        } else {
+            !self.has_credentials()
+        }
     }
 
     /// Returns the password for one connection attempt. This method is cancel safe.

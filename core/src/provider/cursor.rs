@@ -14,7 +14,9 @@ use crate::time::Timestamp;
 /// use corriere::core::{ConsumerOptions, Cursor, StartPosition};
 ///
 /// fn main() {
-///     let cursor = Cursor::default().with_group("billing").with_start(StartPosition::Earliest);
+///     let cursor = Cursor::default()
+///         .with_group("billing")
+///         .with_start(StartPosition::Earliest);
 ///     let options = ConsumerOptions::default().with_cursor(cursor);
 /// }
 /// ```
@@ -36,13 +38,19 @@ impl Cursor {
     /// Sets [`group`](Self::group).
     #[must_use]
     pub fn with_group(self, group: impl Into<Arc<str>>) -> Self {
-        Self { group: Some(group.into()), ..self }
+        Self {
+            group: Some(group.into()),
+            ..self
+        }
     }
 
     /// Sets [`start`](Self::start).
     #[must_use]
     pub fn with_start(self, start: StartPosition) -> Self {
-        Self { start: Some(start), ..self }
+        Self {
+            start: Some(start),
+            ..self
+        }
     }
 }
 
@@ -56,7 +64,11 @@ pub impl Cursor {
 
     /// Returns why a broker without a log refuses this cursor.
     fn refusal(&self) -> String {
-        let setting = if self.group.is_some() { "consumer_group" } else { "start_position" };
+        let setting = if self.group.is_some() {
+            "consumer_group"
+        } else {
+            "start_position"
+        };
         format!("`{setting}` has a meaning only on Kafka and NATS; remove it for this broker")
     }
 }

@@ -275,7 +275,11 @@ fn describe_subscription(name: &str, client_id: &str) -> String {
     if client_id == super::SHARED_CLIENT_ID {
         return format!("shared subscription `{}`", sanitize(name));
     }
-    format!("durable subscription `{}` of client `{}`", sanitize(name), sanitize(client_id))
+    format!(
+        "durable subscription `{}` of client `{}`",
+        sanitize(name),
+        sanitize(client_id)
+    )
 }
 
 impl ProviderError {
@@ -309,7 +313,9 @@ impl ProviderError {
             Self::NotFound { .. } => XaCode::UnknownBranch,
             Self::AlreadyExists { .. } => XaCode::DuplicateId,
             Self::NotPrepared { .. } => XaCode::Protocol,
-            Self::Security { .. } | Self::Unsupported(_) | Self::QuotaExceeded { .. } => XaCode::Rejected,
+            Self::Security { .. } | Self::Unsupported(_) | Self::QuotaExceeded { .. } => {
+                XaCode::Rejected
+            }
             // With any other code, the transaction manager would abandon a branch that may still be prepared.
             _ => XaCode::Unavailable,
         }
@@ -354,7 +360,11 @@ struct MemoryWait(Duration);
 
 impl fmt::Display for MemoryWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_zero() { f.write_str("send timeout 0") } else { write!(f, "waited {:?}", self.0) }
+        if self.0.is_zero() {
+            f.write_str("send timeout 0")
+        } else {
+            write!(f, "waited {:?}", self.0)
+        }
     }
 }
 
@@ -363,7 +373,11 @@ struct StoreWait(Duration);
 
 impl fmt::Display for StoreWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_zero() { Ok(()) } else { write!(f, " (waited {:?})", self.0) }
+        if self.0.is_zero() {
+            Ok(())
+        } else {
+            write!(f, " (waited {:?})", self.0)
+        }
     }
 }
 
@@ -373,7 +387,11 @@ struct Holders<'a>(&'a [MemoryHolder]);
 impl fmt::Display for Holders<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, MemoryHolder { destination, bytes }) in self.0.iter().enumerate() {
-            let separator = if index == 0 { "; largest destinations: " } else { ", " };
+            let separator = if index == 0 {
+                "; largest destinations: "
+            } else {
+                ", "
+            };
             write!(f, "{separator}{destination} ({bytes} bytes)")?;
         }
         Ok(())
@@ -387,13 +405,26 @@ mod tests {
     fn full(waited: Duration, holders: Vec<MemoryHolder>) -> String {
         let message_id = "ID:p:1".to_owned();
         let destination = "queue://orders".to_owned();
-        ProviderError::MemoryFull { message_id, destination, waited, limit: 1_000, holders }.to_string()
+        ProviderError::MemoryFull {
+            message_id,
+            destination,
+            waited,
+            limit: 1_000,
+            holders,
+        }
+        .to_string()
     }
 
     #[test]
     fn memory_full_error_lists_the_destinations_that_use_the_most_memory() {
-        let holder = |destination: &str, bytes| MemoryHolder { destination: destination.to_owned(), bytes };
-        let holders = vec![holder("queue://DLQ.orders", 800), holder("queue://orders", 150)];
+        let holder = |destination: &str, bytes| MemoryHolder {
+            destination: destination.to_owned(),
+            bytes,
+        };
+        let holders = vec![
+            holder("queue://DLQ.orders", 800),
+            holder("queue://orders", 150),
+        ];
         assert_eq!(
             full(Duration::from_secs(5), holders),
             "cannot send ID:p:1 to queue://orders: broker memory limit reached (1000 bytes, waited \
@@ -407,7 +438,13 @@ mod tests {
             let message_id = "ID:p:1".to_owned();
             let destination = "queue://orders".to_owned();
             let reason = "40 of 40 segments are in use".to_owned();
-            ProviderError::StoreFull { message_id, destination, waited, reason }.to_string()
+            ProviderError::StoreFull {
+                message_id,
+                destination,
+                waited,
+                reason,
+            }
+            .to_string()
         };
         assert_eq!(
             full(Duration::from_secs(2)),

@@ -31,7 +31,12 @@ impl LagGauge {
         let subscription = kind.name().cloned().unwrap_or_default();
         let messages = Default::default();
         let oldest = Default::default();
-        let gauge = Arc::new(Gauge { destination: destination.clone(), subscription, messages, oldest });
+        let gauge = Arc::new(Gauge {
+            destination: destination.clone(),
+            subscription,
+            messages,
+            oldest,
+        });
 
         // Each temporary name would add a series that a metrics recorder cannot remove.
         if !destination.is_temporary() {
@@ -70,7 +75,11 @@ impl LagGauge {
         let mut values = Vec::new();
         for gauge in GAUGES.lock().iter().filter_map(Weak::upgrade) {
             if let Some(value) = read(&gauge) {
-                values.push((gauge.destination.clone(), Arc::clone(&gauge.subscription), value));
+                values.push((
+                    gauge.destination.clone(),
+                    Arc::clone(&gauge.subscription),
+                    value,
+                ));
             }
         }
         values

@@ -40,8 +40,8 @@ pub use access::AccessCheck;
 pub use ack::{Ack, AckKind, Cause, CauseKind};
 pub use capability::{Capabilities, Capability};
 pub use command::{
-    AcceptorCommand, AcknowledgeMode, Command, Credit, DeadLetter, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES,
-    SendMessage, Subscribe, SubscriptionOptions,
+    AcceptorCommand, AcknowledgeMode, Command, Credit, DeadLetter, MAX_PREFETCH_BYTES,
+    PREFETCH_REPORT_BYTES, SendMessage, Subscribe, SubscriptionOptions,
 };
 pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
@@ -51,7 +51,8 @@ pub use error::{MemoryHolder, ProviderError};
 pub use event::{ConsumerProblem, Dispatch, Event};
 pub use lag::LagGauge;
 pub use mailbox::{
-    MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
+    MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter,
+    OpenMailbox,
 };
 pub use password_source::{Password, PasswordSource};
 pub use profile::{Profile, RetryDelays};
@@ -105,7 +106,11 @@ pub trait Provider: Debug + Send + Sync {
     /// # Errors
     /// Returns the reason if the broker has no such setting, or cannot use its value for `destination`.
     fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
-        if cursor.is_default() { Ok(()) } else { Err(cursor.refusal()) }
+        if cursor.is_default() {
+            Ok(())
+        } else {
+            Err(cursor.refusal())
+        }
     }
 
     /// Returns the consumer group that a consumer belongs to.

@@ -36,16 +36,25 @@ impl PasswordSource {
             let path = path.clone();
             let read = move || match std::fs::read_to_string(&path) {
                 Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
-                Err(error) => Err(format!("cannot read `{}` (`jms.passwordFile`): {error}", path.display())),
+                Err(error) => Err(format!(
+                    "cannot read `{}` (`jms.passwordFile`): {error}",
+                    path.display()
+                )),
             };
-            async { tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())? }
+            async {
+                tokio::task::spawn_blocking(read)
+                    .await
+                    .map_err(|error| error.to_string())?
+            }
         })
     }
 
     pub(super) async fn get(&self) -> Result<Password, ProviderError> {
         let reason = match tokio::time::timeout(TIMEOUT, (self.0)()).await {
             // A file is empty while it is being rewritten. The client must not log in anonymously then.
-            Ok(Ok(password)) if password.is_empty() => "the password file or source is empty".to_owned(),
+            Ok(Ok(password)) if password.is_empty() => {
+                "the password file or source is empty".to_owned()
+            }
             Ok(Ok(password)) => return Ok(Password(password.into())),
             Ok(Err(error)) => format!("cannot get the password: {error}"),
             Err(_) => format!("the password source did not answer within {TIMEOUT:?}"),

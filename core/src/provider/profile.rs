@@ -75,6 +75,7 @@ impl Profile {
     /// Returns `false` if [`Self::capabilities`] rules `capability` out.
     #[must_use]
     pub fn may_have(&self, capability: Capability) -> bool {
-        self.capabilities.is_none_or(|capabilities| capabilities.has(capability))
+        self.capabilities
+            .is_none_or(|capabilities| capabilities.has(capability))
     }
 }

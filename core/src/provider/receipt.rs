@@ -85,9 +85,11 @@ impl Future for Receipt {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             State::Done => Poll::Ready(Ok(Confirmation::Done)),
-            State::Ready(outcome) => {
-                Poll::Ready(outcome.take().map_or(Err(ProviderError::ConnectionLost), |outcome| *outcome))
-            }
+            State::Ready(outcome) => Poll::Ready(
+                outcome
+                    .take()
+                    .map_or(Err(ProviderError::ConnectionLost), |outcome| *outcome),
+            ),
             State::Pending(receiver) => Pin::new(receiver)
                 .poll(cx)
                 .map(|outcome| outcome.unwrap_or(Err(ProviderError::ConnectionLost))),

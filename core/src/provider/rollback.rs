@@ -13,7 +13,10 @@ pub struct RollbackReason {
 
 impl From<&str> for RollbackReason {
     fn from(text: &str) -> Self {
-        Self { text: text.to_owned(), is_full: false }
+        Self {
+            text: text.to_owned(),
+            is_full: false,
+        }
     }
 }
 
@@ -23,6 +26,9 @@ impl From<&ProviderError> for RollbackReason {
             ProviderError::RolledBack { reason, .. } => reason.clone(),
             _ => error.to_string(),
         };
-        Self { text, is_full: error.is_full() }
+        Self {
+            text,
+            is_full: error.is_full(),
+        }
     }
 }

@@ -40,7 +40,10 @@ pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, Pr
         reason: match missing_feature(scheme) {
             Some(reason) => reason,
             None if known.is_empty() => "no provider is linked into this program".to_owned(),
-            None => format!("no provider for scheme `{scheme}:`; available: {}", known.join(", ")),
+            None => format!(
+                "no provider for scheme `{scheme}:`; available: {}",
+                known.join(", ")
+            ),
         },
     })
 }
@@ -54,5 +57,8 @@ pub fn missing_feature(scheme: &str) -> Option<String> {
     if inventory::iter::<ProviderScheme>().any(|provider| provider.scheme == scheme) {
         return None;
     }
-    Some(format!("a `{scheme}:` URL {}", cargo_feature::required(feature)))
+    Some(format!(
+        "a `{scheme}:` URL {}",
+        cargo_feature::required(feature)
+    ))
 }

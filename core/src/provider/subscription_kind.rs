@@ -44,7 +44,11 @@ impl SubscriptionKind {
     /// Returns the name of an unshared durable subscription, which is scoped to the client id.
     #[must_use]
     pub fn durable_name(&self) -> Option<&Arc<str>> {
-        if let Self::Durable(name) = self { Some(name) } else { None }
+        if let Self::Durable(name) = self {
+            Some(name)
+        } else {
+            None
+        }
     }
 
     /// Returns `true` if the subscription outlives its consumers.

@@ -23,7 +23,10 @@ impl RetryRequest {
     #[must_use]
     pub fn selects(&self, message: &Message) -> bool {
         let Some(ids) = &self.ids else { return true };
-        message.headers().jms_message_id().is_some_and(|id| ids.contains(&id))
+        message
+            .headers()
+            .jms_message_id()
+            .is_some_and(|id| ids.contains(&id))
     }
 }
 

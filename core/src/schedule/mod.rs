@@ -62,7 +62,8 @@ const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 ///
 /// fn main() {
 ///     // Deliver after ten minutes, and then three more times at intervals of an hour.
-///     let schedule = Schedule::after(Duration::from_mins(10)).repeat(3, Duration::from_hours(1));
+///     let schedule =
+///         Schedule::after(Duration::from_mins(10)).repeat(3, Duration::from_hours(1));
 ///     let mut message = Message::from_text("your cart is waiting");
 ///     schedule.apply_to(&mut message);
 ///     assert_eq!(Schedule::of(&message), Ok(Some(schedule)));
@@ -90,13 +91,19 @@ impl Schedule {
     /// Delivers the message once `delay` has elapsed on the broker's clock.
     #[must_use]
     pub fn after(delay: Duration) -> Self {
-        Self { delay: Some(delay), ..Self::default() }
+        Self {
+            delay: Some(delay),
+            ..Self::default()
+        }
     }
 
     /// Delivers the message at `time` (`JMSDeliveryTime`), or immediately if that time has passed.
     #[must_use]
     pub fn at(time: impl Into<Timestamp>) -> Self {
-        Self { start: Some(time.into()), ..Self::default() }
+        Self {
+            start: Some(time.into()),
+            ..Self::default()
+        }
     }
 
     /// Delivers the message at the end of each `period`, until the schedule is cancelled.
@@ -110,13 +117,20 @@ impl Schedule {
     /// The five fields are the minute, hour, day of month, month and day of week. An invalid expression fails the send.
     #[must_use]
     pub fn cron(expression: impl Into<Arc<str>>) -> Self {
-        Self { cron: Some(expression.into()), ..Self::default() }
+        Self {
+            cron: Some(expression.into()),
+            ..Self::default()
+        }
     }
 
     /// Adds `count` deliveries after the first, at intervals of `period`.
     #[must_use]
     pub fn repeat(self, count: u32, period: Duration) -> Self {
-        Self { repeats: count, period, ..self }
+        Self {
+            repeats: count,
+            period,
+            ..self
+        }
     }
 
     /// Returns whether the message is delivered more than once.
@@ -131,16 +145,25 @@ impl Schedule {
     /// Fails if a scheduling property is unknown, has the wrong type or is out of range.
     pub fn of(message: &Message) -> Result<Option<Self>, MessageError> {
         let mut result = None::<Self>;
-        for name in message.properties().names().filter(|it| it.starts_with(PREFIX) || *it == DELIVERY_TIME) {
+        for name in message
+            .properties()
+            .names()
+            .filter(|it| it.starts_with(PREFIX) || *it == DELIVERY_TIME)
+        {
             let schedule = result.get_or_insert_default();
             match name {
                 DELIVERY_TIME => schedule.start = read_millis(message, name)?.map(Timestamp),
                 DELAY => schedule.delay = read_millis(message, name)?.map(Duration::from_millis),
-                PERIOD => schedule.period = Duration::from_millis(read_millis(message, name)?.unwrap_or(0)),
+                PERIOD => {
+                    schedule.period =
+                        Duration::from_millis(read_millis(message, name)?.unwrap_or(0))
+                }
                 REPEAT => schedule.repeats = read_repeats(message)?,
                 CRON => {
-                    schedule.cron =
-                        message.property::<String>(name)?.filter(|it| !it.is_empty()).map(Into::into);
+                    schedule.cron = message
+                        .property::<String>(name)?
+                        .filter(|it| !it.is_empty())
+                        .map(Into::into);
                 }
                 _ => {
                     return Err(MessageError::property_value(
@@ -162,7 +185,10 @@ impl Schedule {
             ));
         }
         if self.repeats == Self::FOREVER && self.cron.is_some() {
-            return Err(MessageError::property_value(REPEAT, format!("-1 cannot be combined with `{CRON}`")));
+            return Err(MessageError::property_value(
+                REPEAT,
+                format!("-1 cannot be combined with `{CRON}`"),
+            ));
         }
         Ok(self)
     }
@@ -178,11 +204,16 @@ impl Schedule {
             (DELIVERY_TIME, self.start.map(|time| long(time.0))),
             (CRON, self.cron.clone().map(Value::String)),
             (DELAY, self.delay.map(|delay| long(delay.as_millis()))),
-            (PERIOD, repeats.as_ref().map(|_| long(self.period.as_millis()))),
+            (
+                PERIOD,
+                repeats.as_ref().map(|_| long(self.period.as_millis())),
+            ),
             (REPEAT, repeats),
         ] {
             match value {
-                Some(value) => message.properties_mut_unchecked().set_unchecked(name, value),
+                Some(value) => message
+                    .properties_mut_unchecked()
+                    .set_unchecked(name, value),
                 None => drop(message.properties_mut_unchecked().remove(name)),
             }
         }
@@ -213,7 +244,12 @@ impl fmt::Display for Schedule {
             (_, Self::FOREVER) => write!(f, "every {:?}", self.period),
             (None, count) => write!(f, "{} times, every {:?}", count + 1, self.period),
             (Some(cron), 0) => write!(f, "cron {cron}"),
-            (Some(cron), count) => write!(f, "cron {cron}, {} times, every {:?}", count + 1, self.period),
+            (Some(cron), count) => write!(
+                f,
+                "cron {cron}, {} times, every {:?}",
+                count + 1,
+                self.period
+            ),
         }
     }
 }
@@ -223,7 +259,9 @@ pub(crate) fn long(number: impl TryInto<i64>) -> Value {
 }
 
 fn read_millis(message: &Message, name: &str) -> Result<Option<u64>, MessageError> {
-    let Some(number) = message.property::<i64>(name)? else { return Ok(None) };
+    let Some(number) = message.property::<i64>(name)? else {
+        return Ok(None);
+    };
     u64::try_from(number)
         .map(Some)
         .map_err(|_| MessageError::property_value(name, format!("{number} is negative")))
@@ -239,7 +277,8 @@ fn read_repeats(message: &Message) -> Result<u32, MessageError> {
 
 /// Returns whether only a broker with a scheduler can accept `message`.
 pub(crate) fn needs_scheduler(message: &Message) -> bool {
-    let is_immediate =
-        |schedule: Option<Schedule>| schedule.is_none_or(|it| it.has_elapsed(message.headers().timestamp));
+    let is_immediate = |schedule: Option<Schedule>| {
+        schedule.is_none_or(|it| it.has_elapsed(message.headers().timestamp))
+    };
     !Schedule::of(message).is_ok_and(is_immediate) || SchedulerRequest::of(message).is_some()
 }

@@ -52,14 +52,20 @@ impl SchedulerRequest {
     /// `None` selects the messages for all destinations.
     #[must_use]
     pub fn new(action: SchedulerAction, destination: Option<Destination>) -> Self {
-        Self { action, destination, due: ALL_TIMES, must_exist: false }
+        Self {
+            action,
+            destination,
+            due: ALL_TIMES,
+            must_exist: false,
+        }
     }
 
     /// Decodes a request. Returns `None` if `message` is not addressed to the [`MANAGEMENT_TOPIC`].
     #[must_use]
     pub fn of(message: &Message) -> Option<Result<Self, MessageError>> {
         let to = message.headers().destination.as_ref()?;
-        (to.kind() == DestinationKind::Topic && to.name() == MANAGEMENT_TOPIC).then(|| Self::decode(message))
+        (to.kind() == DestinationKind::Topic && to.name() == MANAGEMENT_TOPIC)
+            .then(|| Self::decode(message))
     }
 
     fn decode(message: &Message) -> Result<Self, MessageError> {
@@ -70,14 +76,17 @@ impl SchedulerRequest {
                 .clone()
                 .map(SchedulerAction::Browse)
                 .ok_or("BROWSE needs `JMSReplyTo`"),
-            Some("REMOVE") => {
-                message.property(JOB_ID)?.map(SchedulerAction::Remove).ok_or("REMOVE needs `scheduledJobId`")
-            }
+            Some("REMOVE") => message
+                .property(JOB_ID)?
+                .map(SchedulerAction::Remove)
+                .ok_or("REMOVE needs `scheduledJobId`"),
             Some("REMOVEALL") => Ok(SchedulerAction::RemoveAll),
             _ => Err("expected BROWSE, REMOVE or REMOVEALL"),
         };
 
-        let destination = message.property::<String>(DESTINATION)?.map(|name| name.parse::<Destination>());
+        let destination = message
+            .property::<String>(DESTINATION)?
+            .map(|name| name.parse::<Destination>());
         let start = read_millis(message, START_TIME)?;
         let end = read_millis(message, END_TIME)?;
 
@@ -101,7 +110,9 @@ impl SchedulerRequest {
                 "BROWSE"
             }
             SchedulerAction::Remove(id) => {
-                message.properties_mut_unchecked().set_unchecked(JOB_ID, id.as_str().into());
+                message
+                    .properties_mut_unchecked()
+                    .set_unchecked(JOB_ID, id.as_str().into());
                 "REMOVE"
             }
             SchedulerAction::RemoveAll => "REMOVEALL",

@@ -7,11 +7,20 @@ use super::expr::{Expr, Field, MAX_CONVERTED_BYTES, Typing};
 /// The maximum number of times that a selector may scan a message's strings.
 pub(super) const MAX_SCANS: u64 = 64;
 
-const NODE: Cost = Cost { fixed: 32, per_kib: 0 };
+const NODE: Cost = Cost {
+    fixed: 32,
+    per_kib: 0,
+};
 /// The cost of examining each byte of a string.
-const SCAN: Cost = Cost { fixed: 0, per_kib: 1_024 };
+const SCAN: Cost = Cost {
+    fixed: 0,
+    per_kib: 1_024,
+};
 /// The cost of copying a string, or of testing it for equality.
-const COPY: Cost = Cost { fixed: 0, per_kib: 32 };
+const COPY: Cost = Cost {
+    fixed: 0,
+    per_kib: 32,
+};
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Cost {
@@ -47,8 +56,12 @@ impl Cost {
         match expr {
             Expr::String(text) => Self::fixed(text.len()),
             Expr::Field(field) | Expr::IsNull(field) => Self::read(field),
-            Expr::Compare(_, operands, typing) => Self::strings(&operands[0], &operands[1], *typing),
-            Expr::Between { operands, typing, .. } => {
+            Expr::Compare(_, operands, typing) => {
+                Self::strings(&operands[0], &operands[1], *typing)
+            }
+            Expr::Between {
+                operands, typing, ..
+            } => {
                 let [value, low, high] = &**operands;
                 Self::strings(value, low, *typing) + Self::strings(value, high, *typing)
             }
@@ -57,8 +70,10 @@ impl Cost {
                 Self::read(field) + Self::fixed(4 * set.len().min(64) + longest)
             }
             Expr::Like { field, pattern, .. } => {
-                let search =
-                    Self { fixed: 16 * pattern.size() as u64, per_kib: pattern.scans() * SCAN.per_kib };
+                let search = Self {
+                    fixed: 16 * pattern.size() as u64,
+                    per_kib: pattern.scans() * SCAN.per_kib,
+                };
                 Self::read(field) + search
             }
             Expr::Boolean(_)
@@ -79,7 +94,10 @@ impl Cost {
     }
 
     fn fixed(cost: usize) -> Self {
-        Self { fixed: cost as u64, per_kib: 0 }
+        Self {
+            fixed: cost as u64,
+            per_kib: 0,
+        }
     }
 
     fn read(field: &Field) -> Self {
@@ -96,13 +114,22 @@ impl Cost {
         let may_be_long = |operand: &Expr| {
             matches!(
                 operand,
-                Expr::Field(Field::Property(_) | Field::MessageId | Field::CorrelationId | Field::Type)
+                Expr::Field(
+                    Field::Property(_) | Field::MessageId | Field::CorrelationId | Field::Type
+                )
             )
         };
 
         let has_literal = matches!(left, Expr::String(_)) || matches!(right, Expr::String(_));
-        let equality = if may_be_long(left) && may_be_long(right) { COPY } else { Self::default() };
-        if typing == Typing::ConvertStrings && !has_literal && (may_be_long(left) || may_be_long(right)) {
+        let equality = if may_be_long(left) && may_be_long(right) {
+            COPY
+        } else {
+            Self::default()
+        };
+        if typing == Typing::ConvertStrings
+            && !has_literal
+            && (may_be_long(left) || may_be_long(right))
+        {
             equality + Self::fixed(MAX_CONVERTED_BYTES)
         } else {
             equality
@@ -114,6 +141,9 @@ impl Add for Cost {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { fixed: self.fixed + other.fixed, per_kib: self.per_kib + other.per_kib }
+        Self {
+            fixed: self.fixed + other.fixed,
+            per_kib: self.per_kib + other.per_kib,
+        }
     }
 }

@@ -50,7 +50,11 @@ impl Expr {
     /// Evaluates the expression as a condition. Returns `None` (SQL `UNKNOWN`) if the result is not a
     /// boolean.
     pub(super) fn test(&self, message: &Message) -> Option<bool> {
-        if let Scalar::Boolean(value) = self.evaluate(message)? { Some(value) } else { None }
+        if let Scalar::Boolean(value) = self.evaluate(message)? {
+            Some(value)
+        } else {
+            None
+        }
     }
 
     fn is_id(&self) -> bool {
@@ -58,7 +62,11 @@ impl Expr {
     }
 
     fn number(&self, message: &Message) -> Option<Number> {
-        if let Scalar::Number(value) = self.evaluate(message)? { Some(value) } else { None }
+        if let Scalar::Number(value) = self.evaluate(message)? {
+            Some(value)
+        } else {
+            None
+        }
     }
 
     fn evaluate<'a>(&'a self, message: &'a Message) -> Option<Scalar<'a>> {
@@ -75,8 +83,12 @@ impl Expr {
             }
             Self::Boolean(value) => *value,
             Self::Not(operand) => !operand.test(message)?,
-            Self::And(operands) => combine(false, operands.iter().map(|operand| operand.test(message)))?,
-            Self::Or(operands) => combine(true, operands.iter().map(|operand| operand.test(message)))?,
+            Self::And(operands) => {
+                combine(false, operands.iter().map(|operand| operand.test(message)))?
+            }
+            Self::Or(operands) => {
+                combine(true, operands.iter().map(|operand| operand.test(message)))?
+            }
             Self::Compare(comparison, operands, typing) => {
                 let left = operands[0].evaluate(message)?;
                 let right = operands[1].evaluate(message)?;
@@ -88,7 +100,11 @@ impl Expr {
                     _ => comparison.test(&left, &right, *typing),
                 }
             }
-            Self::Between { operands, negated, typing } => {
+            Self::Between {
+                operands,
+                negated,
+                typing,
+            } => {
                 let value = operands[0].evaluate(message)?;
                 let tests = if *negated {
                     [Comparison::Lt, Comparison::Gt]
@@ -98,15 +114,27 @@ impl Expr {
                 let bounds = tests.iter().zip(&operands[1..]);
                 combine(
                     *negated,
-                    bounds.map(|(op, bound)| Some(op.test(&value, &bound.evaluate(message)?, *typing))),
+                    bounds.map(|(op, bound)| {
+                        Some(op.test(&value, &bound.evaluate(message)?, *typing))
+                    }),
                 )?
             }
             Self::In(field, set) => {
                 // As in ActiveMQ, the result is unknown for other types, so `NOT IN` does not match them either.
-                let Scalar::String(text) = field.read(message)? else { return None };
-                set.contains(if field.is_id() { comparable_id(&text) } else { &text })
+                let Scalar::String(text) = field.read(message)? else {
+                    return None;
+                };
+                set.contains(if field.is_id() {
+                    comparable_id(&text)
+                } else {
+                    &text
+                })
             }
-            Self::Like { field, pattern, negated } => {
+            Self::Like {
+                field,
+                pattern,
+                negated,
+            } => {
                 matches!(field.read(message)?, Scalar::String(text) if pattern.matches(&text) != *negated)
             }
             Self::IsNull(field) => field.read(message).is_none(),
@@ -157,8 +185,14 @@ impl Scalar<'_> {
         if text.len() > MAX_CONVERTED_BYTES {
             return Self::Opaque;
         }
-        let number = text.parse().map(Number::Long).or_else(|_| text.parse().map(Number::Double));
-        number.map(Self::Number).or_else(|_| text.parse().map(Self::Boolean)).unwrap_or(Self::Opaque)
+        let number = text
+            .parse()
+            .map(Number::Long)
+            .or_else(|_| text.parse().map(Number::Double));
+        number
+            .map(Self::Number)
+            .or_else(|_| text.parse().map(Self::Boolean))
+            .unwrap_or(Self::Opaque)
     }
 }
 
@@ -243,9 +277,11 @@ impl Field {
         let string = |value: &'a str| Scalar::String(value.into());
 
         Some(match self {
-            Self::DeliveryMode => {
-                string(if headers.is_persistent() { "PERSISTENT" } else { "NON_PERSISTENT" })
-            }
+            Self::DeliveryMode => string(if headers.is_persistent() {
+                "PERSISTENT"
+            } else {
+                "NON_PERSISTENT"
+            }),
             Self::Priority => int(headers.priority.level().into()),
             Self::MessageId => Scalar::String(headers.jms_message_id()?.into()),
             Self::Timestamp => Scalar::Number(Number::Long(headers.timestamp.0.cast_signed())),

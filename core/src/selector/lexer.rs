@@ -6,11 +6,14 @@ use super::SelectorError;
 use crate::Properties;
 use crate::internal::PropertiesInternals;
 
-const KEYWORDS: [&str; 11] =
-    ["NULL", "TRUE", "FALSE", "NOT", "AND", "OR", "BETWEEN", "LIKE", "IN", "IS", "ESCAPE"];
+const KEYWORDS: [&str; 11] = [
+    "NULL", "TRUE", "FALSE", "NOT", "AND", "OR", "BETWEEN", "LIKE", "IN", "IS", "ESCAPE",
+];
 
 /// Operators and punctuation, ordered longest first so that `<=` is matched before `<`.
-const SYMBOLS: [&str; 13] = ["<>", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "(", ")", ","];
+const SYMBOLS: [&str; 13] = [
+    "<>", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "(", ")", ",",
+];
 
 /// Unsupported syntax (ActiveMQ extensions and common mistakes), each paired with the error message to
 /// report.
@@ -86,8 +89,13 @@ pub(super) fn tokenize(mut rest: &str) -> Result<Vec<Token<'_>>, SelectorError> 
 
 /// Returns the kind and source text of the token at the start of `rest`.
 fn scan(rest: &str) -> Result<(Kind, &str), String> {
-    let Some(first) = rest.chars().next() else { return Ok((Kind::End, "")) };
-    if let Some(&(_, message)) = UNSUPPORTED.iter().find(|(prefix, _)| rest.starts_with(prefix)) {
+    let Some(first) = rest.chars().next() else {
+        return Ok((Kind::End, ""));
+    };
+    if let Some(&(_, message)) = UNSUPPORTED
+        .iter()
+        .find(|(prefix, _)| rest.starts_with(prefix))
+    {
         Err(message.into())
     } else if let Some(symbol) = SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol)) {
         Ok((Kind::Reserved, symbol))
@@ -97,17 +105,36 @@ fn scan(rest: &str) -> Result<(Kind, &str), String> {
             end += content.find('\'').ok_or("unterminated string literal")? + 2;
         }
         Ok((Kind::String, &rest[..end]))
-    } else if rest.strip_prefix('.').unwrap_or(rest).starts_with(|c: char| c.is_ascii_digit()) {
-        let exponent = if matches!(rest.get(..2), Some("0x" | "0X")) { ['p', 'P'] } else { ['e', 'E'] };
+    } else if rest
+        .strip_prefix('.')
+        .unwrap_or(rest)
+        .starts_with(|c: char| c.is_ascii_digit())
+    {
+        let exponent = if matches!(rest.get(..2), Some("0x" | "0X")) {
+            ['p', 'P']
+        } else {
+            ['e', 'E']
+        };
         let text = take_while(rest, |before, c| match c {
             '+' | '-' => before.ends_with(exponent),
             _ => c.is_ascii_alphanumeric() || c == '.' || c == '_',
         });
         Ok((Kind::Number, text))
     } else if is_identifier(&[first]) {
-        let text = take_while(rest, |_, c| c.is_ascii_alphanumeric() || is_identifier(&['_', c]));
-        let reserved = KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
-        Ok((if reserved { Kind::Reserved } else { Kind::Identifier }, text))
+        let text = take_while(rest, |_, c| {
+            c.is_ascii_alphanumeric() || is_identifier(&['_', c])
+        });
+        let reserved = KEYWORDS
+            .iter()
+            .any(|keyword| keyword.eq_ignore_ascii_case(text));
+        Ok((
+            if reserved {
+                Kind::Reserved
+            } else {
+                Kind::Identifier
+            },
+            text,
+        ))
     } else {
         Err(format!("unexpected character {first:?}"))
     }
@@ -124,5 +151,7 @@ fn is_identifier(characters: &[char]) -> bool {
 ///
 /// `accept` receives the text consumed so far and the next character.
 fn take_while(text: &str, accept: impl Fn(&str, char) -> bool) -> &str {
-    text.char_indices().find(|&(at, c)| !accept(&text[..at], c)).map_or(text, |(at, _)| &text[..at])
+    text.char_indices()
+        .find(|&(at, c)| !accept(&text[..at], c))
+        .map_or(text, |(at, _)| &text[..at])
 }

@@ -44,7 +44,10 @@ impl Pattern {
         let mut current = Vec::new();
         let mut input = pattern.chars().peekable();
         while let Some(c) = input.next() {
-            match (c, input.next_if(|next| Some(c) == escape && ['%', '_', c].contains(next))) {
+            match (
+                c,
+                input.next_if(|next| Some(c) == escape && ['%', '_', c].contains(next)),
+            ) {
                 (_, Some(escaped)) => current.push(Some(escaped)),
                 ('%', None) => segments.push(std::mem::take(&mut current)),
                 ('_', None) => current.push(None),
@@ -54,16 +57,32 @@ impl Pattern {
 
         let mut segments = segments.into_iter();
         let Some(first) = segments.next() else {
-            return Some(Self { first: current, middle: Vec::new(), last: None });
+            return Some(Self {
+                first: current,
+                middle: Vec::new(),
+                last: None,
+            });
         };
-        let middle =
-            segments.filter(|it| !it.is_empty()).map(|it| Needle::new(&it)).collect::<Option<_>>()?;
-        Some(Self { first, middle, last: Some(current) })
+        let middle = segments
+            .filter(|it| !it.is_empty())
+            .map(|it| Needle::new(&it))
+            .collect::<Option<_>>()?;
+        Some(Self {
+            first,
+            middle,
+            last: Some(current),
+        })
     }
 
     /// Returns the cost of searching the value, as a number of plain scans over it.
     pub(super) fn scans(&self) -> u64 {
-        let scans = |needle: &Needle| if matches!(needle, Needle::Literal(_)) { 1 } else { 4 };
+        let scans = |needle: &Needle| {
+            if matches!(needle, Needle::Literal(_)) {
+                1
+            } else {
+                4
+            }
+        };
         self.middle.iter().map(scans).max().unwrap_or(0)
     }
 
@@ -81,8 +100,13 @@ impl Pattern {
         if !consume(self.first.iter(), &mut rest) {
             return false;
         }
-        let Some(last) = &self.last else { return rest.as_str().is_empty() };
-        let rest = self.middle.iter().try_fold(rest.as_str(), |rest, needle| needle.find(rest));
+        let Some(last) = &self.last else {
+            return rest.as_str().is_empty();
+        };
+        let rest = self
+            .middle
+            .iter()
+            .try_fold(rest.as_str(), |rest, needle| needle.find(rest));
         rest.is_some_and(|rest| consume(last.iter().rev(), rest.chars().rev()))
     }
 }
@@ -117,7 +141,11 @@ impl ShiftAnd {
                 characters.entry(character).or_insert(wildcards)[at / 64] |= 1 << (at % 64);
             }
         }
-        Self { length: segment.len(), wildcards, characters: characters.into_iter().collect() }
+        Self {
+            length: segment.len(),
+            wildcards,
+            characters: characters.into_iter().collect(),
+        }
     }
 
     fn find<'a>(&self, value: &'a str) -> Option<&'a str> {
@@ -128,7 +156,10 @@ impl ShiftAnd {
         let mut partial = Positions::default();
         let mut rest = value.chars();
         while let Some(character) = rest.next() {
-            let matching = match self.characters.binary_search_by_key(&character, |(it, _)| *it) {
+            let matching = match self
+                .characters
+                .binary_search_by_key(&character, |(it, _)| *it)
+            {
                 Ok(index) => &self.characters[index].1,
                 Err(_) => &self.wildcards,
             };
@@ -152,5 +183,9 @@ fn consume<'a>(
     mut pattern: impl Iterator<Item = &'a Option<char>>,
     mut value: impl Iterator<Item = char>,
 ) -> bool {
-    pattern.all(|expected| value.next().is_some_and(|c| expected.is_none_or(|expected| c == expected)))
+    pattern.all(|expected| {
+        value
+            .next()
+            .is_some_and(|c| expected.is_none_or(|expected| c == expected))
+    })
 }

@@ -38,7 +38,10 @@ use crate::message::DELIVERY_COUNT;
 ///     assert!(selector.matches(&order));
 ///
 ///     let error = Selector::parse("region = 'eu").unwrap_err();
-///     assert_eq!(error.to_string(), "invalid selector at column 10: unterminated string literal");
+///     assert_eq!(
+///         error.to_string(),
+///         "invalid selector at column 10: unterminated string literal"
+///     );
 ///     Ok(())
 /// }
 /// ```
@@ -107,7 +110,12 @@ where
         let condition = parser::parse(source)?;
         let uses_delivery_count = source.contains(DELIVERY_COUNT);
         let cost = Cost::of(&condition);
-        Ok(Self(Arc::new(Inner { source: source.into(), condition, uses_delivery_count, cost })))
+        Ok(Self(Arc::new(Inner {
+            source: source.into(),
+            condition,
+            uses_delivery_count,
+            cost,
+        })))
     }
 
     /// Returns an upper bound on the cost of one evaluation, in units of roughly one nanosecond.
@@ -122,7 +130,11 @@ where
     /// # Errors
     /// Fails if a non-blank `source` is not a valid selector. See [`Selector::parse`].
     fn parse_optional(source: &str) -> Result<Option<Self>, SelectorError> {
-        if source.trim_ascii().is_empty() { Ok(None) } else { Self::parse(source).map(Some) }
+        if source.trim_ascii().is_empty() {
+            Ok(None)
+        } else {
+            Self::parse(source).map(Some)
+        }
     }
 
     /// Like [`Selector::parse_optional`], but the selector converts a string before comparing it with a number or a boolean. For example, `count > 5` then matches the string `"7"`.
@@ -210,7 +222,10 @@ pub struct SelectorError {
 
 impl SelectorError {
     fn new(column: usize, message: impl Into<String>) -> Self {
-        Self { column, message: message.into() }
+        Self {
+            column,
+            message: message.into(),
+        }
     }
 }
 

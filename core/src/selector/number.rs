@@ -46,7 +46,11 @@ impl Number {
             10 if text.starts_with('0') => parse_integer(&text, 8, negative),
             _ => parse_integer(&text, radix, negative),
         }?;
-        if negative { number.apply(Operator::Multiply, Int(-1)) } else { Some(number) }
+        if negative {
+            number.apply(Operator::Multiply, Int(-1))
+        } else {
+            Some(number)
+        }
     }
 
     /// Widens `self` to the type of `other`, if that type is wider.
@@ -103,7 +107,12 @@ fn parse_integer(text: &str, radix: u32, negative: bool) -> Option<Number> {
     let value = u64::from_str_radix(text.strip_suffix('l').unwrap_or(text), radix).ok()?;
     // Hexadecimal, octal and binary literals are two's complement bit patterns.
     let fits = |bits: u32| {
-        u128::from(value) < if radix == 10 { (1 << (bits - 1)) + u128::from(negative) } else { 1 << bits }
+        u128::from(value)
+            < if radix == 10 {
+                (1 << (bits - 1)) + u128::from(negative)
+            } else {
+                1 << bits
+            }
     };
     if fits(32) && !text.ends_with('l') {
         Some(Int(value as i32))
@@ -115,15 +124,22 @@ fn parse_integer(text: &str, radix: u32, negative: bool) -> Option<Number> {
 fn parse_float(text: &str, hex: bool) -> Option<Number> {
     let single = text.ends_with('f');
     let text = text.strip_suffix(['f', 'd']).unwrap_or(text);
-    let (mantissa, exponent) = text.split_once(if hex { 'p' } else { 'e' }).unwrap_or((text, ""));
+    let (mantissa, exponent) = text
+        .split_once(if hex { 'p' } else { 'e' })
+        .unwrap_or((text, ""));
 
     let value = if hex {
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let digits = u128::from_str_radix(&[whole, fraction].concat(), 16).ok()?;
-        let scale = i32::from(exponent.parse::<i16>().ok()?) - 4 * i32::try_from(fraction.len()).ok()?;
+        let scale =
+            i32::from(exponent.parse::<i16>().ok()?) - 4 * i32::try_from(fraction.len()).ok()?;
         // Scale in two steps, because the full power of two can be out of range when the result is not.
         let value = digits as f64 * 2_f64.powi(scale / 2) * 2_f64.powi(scale - scale / 2);
-        if single { f64::from(value as f32) } else { value }
+        if single {
+            f64::from(value as f32)
+        } else {
+            value
+        }
     } else if single {
         text.parse::<f32>().ok()?.into()
     } else {
@@ -131,5 +147,9 @@ fn parse_float(text: &str, hex: bool) -> Option<Number> {
     };
 
     let underflow = value == 0.0 && mantissa.contains(|c| c != '0' && c != '.');
-    (value.is_finite() && !underflow).then_some(if single { Float(value as f32) } else { Double(value) })
+    (value.is_finite() && !underflow).then_some(if single {
+        Float(value as f32)
+    } else {
+        Double(value)
+    })
 }

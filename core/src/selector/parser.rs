@@ -30,15 +30,28 @@ type Rule<'a> = fn(&mut Parser<'a>) -> Result;
 
 pub(super) fn parse(source: &str) -> Result {
     if source.len() > MAX_SOURCE_BYTES {
-        let column = source.char_indices().take_while(|&(at, _)| at <= MAX_SOURCE_BYTES).count();
-        return Err(SelectorError::new(column, format!("length exceeds {MAX_SOURCE_BYTES} bytes")));
+        let column = source
+            .char_indices()
+            .take_while(|&(at, _)| at <= MAX_SOURCE_BYTES)
+            .count();
+        return Err(SelectorError::new(
+            column,
+            format!("length exceeds {MAX_SOURCE_BYTES} bytes"),
+        ));
     }
 
     let (source, typing) = source
         .strip_prefix(CONVERT_STRINGS)
-        .map_or((source, Typing::Strict), |rest| (rest, Typing::ConvertStrings));
+        .map_or((source, Typing::Strict), |rest| {
+            (rest, Typing::ConvertStrings)
+        });
 
-    let mut parser = Parser { typing, tokens: tokenize(source)?, position: 0, depth: 0 };
+    let mut parser = Parser {
+        typing,
+        tokens: tokenize(source)?,
+        position: 0,
+        depth: 0,
+    };
     let start = parser.peek();
     let expr = parser.or()?;
     if parser.peek().kind != Kind::End {
@@ -96,7 +109,12 @@ impl<'a> Parser<'a> {
         self.logical("AND", Self::not, Expr::And)
     }
 
-    fn logical(&mut self, keyword: &str, operand: Rule<'a>, build: fn(Vec<Expr>) -> Expr) -> Result {
+    fn logical(
+        &mut self,
+        keyword: &str,
+        operand: Rule<'a>,
+        build: fn(Vec<Expr>) -> Expr,
+    ) -> Result {
         let start = self.peek();
         let first = operand(self)?;
         if !self.peek().is(keyword) {
@@ -111,7 +129,10 @@ impl<'a> Parser<'a> {
 
     fn not(&mut self) -> Result {
         if self.eat("NOT") {
-            return Ok(Expr::Not(self.nested(|parser| parser.typed(Type::Boolean, Self::not))?.into()));
+            return Ok(Expr::Not(
+                self.nested(|parser| parser.typed(Type::Boolean, Self::not))?
+                    .into(),
+            ));
         }
         let start = self.peek();
         let left = self.sum()?;
@@ -125,7 +146,10 @@ impl<'a> Parser<'a> {
         let operands = if comparison.is_equality() {
             [left, self.sum()?]
         } else {
-            [Type::Number.check(left, start)?, self.typed(Type::Number, Self::sum)?]
+            [
+                Type::Number.check(left, start)?,
+                self.typed(Type::Number, Self::sum)?,
+            ]
         };
         if let [Expr::Boolean(_), Expr::Number(_) | Expr::String(_)] = operands {
             return Err(start.error("TRUE and FALSE cannot be used as identifiers"));
@@ -138,7 +162,9 @@ impl<'a> Parser<'a> {
     fn predicate(&mut self, start: Token<'_>, left: Expr) -> Result {
         let field = |left, operator| match left {
             Expr::Field(field) => Ok(field),
-            _ => Err(start.error(format!("the left operand of {operator} must be an identifier"))),
+            _ => Err(start.error(format!(
+                "the left operand of {operator} must be an identifier"
+            ))),
         };
 
         let is = self.eat("IS");
@@ -154,20 +180,32 @@ impl<'a> Parser<'a> {
             }
             Expr::In(field, list)
         } else if self.eat("LIKE") {
-            return Ok(Expr::Like { field: field(left, "LIKE")?, pattern: self.pattern()?.into(), negated });
+            return Ok(Expr::Like {
+                field: field(left, "LIKE")?,
+                pattern: self.pattern()?.into(),
+                negated,
+            });
         } else if self.eat("BETWEEN") {
             let value = Type::Number.check(left, start)?;
             let low = self.typed(Type::Number, Self::sum)?;
             self.require("AND")?;
             let operands = Box::new([value, low, self.typed(Type::Number, Self::sum)?]);
-            return Ok(Expr::Between { operands, negated, typing: self.typing });
+            return Ok(Expr::Between {
+                operands,
+                negated,
+                typing: self.typing,
+            });
         } else if negated {
             return Err(self.peek().expected("BETWEEN, IN or LIKE"));
         } else {
             left
         };
 
-        Ok(if negated { Expr::Not(expr.into()) } else { expr })
+        Ok(if negated {
+            Expr::Not(expr.into())
+        } else {
+            expr
+        })
     }
 
     fn list(&mut self) -> Result<BTreeSet<String>> {
@@ -185,19 +223,31 @@ impl<'a> Parser<'a> {
         let mut escape = None;
         if self.eat("ESCAPE") {
             let token = self.peek();
-            escape = Some(self.string()?.parse().map_err(|_| token.error("ESCAPE must be one character"))?);
+            escape = Some(
+                self.string()?
+                    .parse()
+                    .map_err(|_| token.error("ESCAPE must be one character"))?,
+            );
         }
         Pattern::new(&text, escape).ok_or_else(|| {
-            start.error(format!("a part with `_` between two `%` exceeds {MAX_WILDCARD_CHARS} characters"))
+            start.error(format!(
+                "a part with `_` between two `%` exceeds {MAX_WILDCARD_CHARS} characters"
+            ))
         })
     }
 
     fn sum(&mut self) -> Result {
-        self.arithmetic(&[("+", Operator::Add), ("-", Operator::Subtract)], Self::product)
+        self.arithmetic(
+            &[("+", Operator::Add), ("-", Operator::Subtract)],
+            Self::product,
+        )
     }
 
     fn product(&mut self) -> Result {
-        self.arithmetic(&[("*", Operator::Multiply), ("/", Operator::Divide)], Self::unary)
+        self.arithmetic(
+            &[("*", Operator::Multiply), ("/", Operator::Divide)],
+            Self::unary,
+        )
     }
 
     fn arithmetic(&mut self, operators: &[(&str, Operator)], operand: Rule<'a>) -> Result {
@@ -206,8 +256,12 @@ impl<'a> Parser<'a> {
 
         let mut rest = Vec::new();
         while let Some(operator) = self.eat_any(operators) {
-            if matches!(operator, Operator::Add) && [start.kind, self.peek().kind].contains(&Kind::String) {
-                return Err(start.error("string concatenation is an unsupported ActiveMQ extension"));
+            if matches!(operator, Operator::Add)
+                && [start.kind, self.peek().kind].contains(&Kind::String)
+            {
+                return Err(
+                    start.error("string concatenation is an unsupported ActiveMQ extension")
+                );
             }
             rest.push((operator, self.typed(Type::Number, operand)?));
         }
@@ -232,15 +286,18 @@ impl<'a> Parser<'a> {
             (Some(sign), _) => {
                 let operand = self.nested(|parser| parser.typed(Type::Number, Self::unary))?;
                 let factor = Expr::Number(Number::Int(sign));
-                Ok(Expr::Arithmetic(operand.into(), vec![(Operator::Multiply, factor)]))
+                Ok(Expr::Arithmetic(
+                    operand.into(),
+                    vec![(Operator::Multiply, factor)],
+                ))
             }
             (_, Kind::String) => self.string().map(Expr::String),
             (_, Kind::Identifier) => self.field().map(Expr::Field),
             _ if self.eat("TRUE") => Ok(Expr::Boolean(true)),
             _ if self.eat("FALSE") => Ok(Expr::Boolean(false)),
-            _ if self.peek().is("NULL") => {
-                Err(self.peek().error("use IS NULL or IS NOT NULL to test for NULL"))
-            }
+            _ if self.peek().is("NULL") => Err(self
+                .peek()
+                .error("use IS NULL or IS NOT NULL to test for NULL")),
             _ => Err(self.peek().expected("an expression")),
         }
     }
@@ -253,7 +310,11 @@ impl<'a> Parser<'a> {
 
     fn string(&mut self) -> Result<String> {
         match self.advance() {
-            Token { kind: Kind::String, text, .. } => Ok(text[1..text.len() - 1].replace("''", "'")),
+            Token {
+                kind: Kind::String,
+                text,
+                ..
+            } => Ok(text[1..text.len() - 1].replace("''", "'")),
             token => Err(token.expected("a string literal")),
         }
     }
@@ -263,9 +324,9 @@ impl<'a> Parser<'a> {
         let next = self.peek();
 
         if next.is("(") {
-            return Err(
-                name.error(format!("cannot call {name}: functions are an unsupported ActiveMQ extension"))
-            );
+            return Err(name.error(format!(
+                "cannot call {name}: functions are an unsupported ActiveMQ extension"
+            )));
         }
         if next.kind == Kind::String && (name.is("XPATH") || name.is("XQUERY")) {
             return Err(name.error(format!("{name} is an unsupported ActiveMQ extension")));
@@ -288,7 +349,9 @@ impl<'a> Parser<'a> {
     /// Every recursive rule must use this method, so that no input can overflow the stack.
     fn nested(&mut self, rule: Rule<'a>) -> Result {
         if self.depth == MAX_DEPTH {
-            return Err(self.peek().error(format!("nesting exceeds {MAX_DEPTH} levels")));
+            return Err(self
+                .peek()
+                .error(format!("nesting exceeds {MAX_DEPTH} levels")));
         }
         self.depth += 1;
         let result = rule(self);
@@ -313,10 +376,16 @@ impl<'a> Parser<'a> {
     }
 
     fn eat_any<T: Copy>(&mut self, choices: &[(&str, T)]) -> Option<T> {
-        choices.iter().find_map(|&(text, value)| self.eat(text).then_some(value))
+        choices
+            .iter()
+            .find_map(|&(text, value)| self.eat(text).then_some(value))
     }
 
     fn require(&mut self, text: &str) -> Result<()> {
-        if self.eat(text) { Ok(()) } else { Err(self.peek().expected(&format!("`{text}`"))) }
+        if self.eat(text) {
+            Ok(())
+        } else {
+            Err(self.peek().expected(&format!("`{text}`")))
+        }
     }
 }

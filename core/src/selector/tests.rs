@@ -25,7 +25,9 @@ fn message() -> Message {
         ("raw", vec![1].into()),
         ("JMSXGroupID", "g".into()),
     ] {
-        message.properties_mut_unchecked().set_unchecked(name, value);
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(name, value);
     }
     let headers = message.headers_mut();
     headers.message_id = Some("ID:p:7".parse().unwrap());
@@ -42,12 +44,18 @@ fn check(expected: Option<bool>, rows: &[&str]) {
     for source in rows.iter().flat_map(|row| row.split(';')) {
         let selector = Selector::parse(source).unwrap_or_else(|error| panic!("{source}: {error}"));
         assert_eq!(selector.0.condition.test(&message()), expected, "{source}");
-        assert_eq!(selector.matches(&message()), expected == Some(true), "{source}");
+        assert_eq!(
+            selector.matches(&message()),
+            expected == Some(true),
+            "{source}"
+        );
     }
 }
 
 fn matches_property(source: &str, name: &str, value: &str) -> bool {
-    Selector::parse(source).unwrap().matches(Message::from_text("").set_property(name, value).unwrap())
+    Selector::parse(source)
+        .unwrap()
+        .matches(Message::from_text("").set_property(name, value).unwrap())
 }
 
 #[test]
@@ -59,7 +67,10 @@ fn boolean_operators_use_sql_three_valued_logic() {
             "u IS NULL; n IS NULL; raw IS NOT NULL; i NOT BETWEEN u AND 4",
         ],
     );
-    check(Some(false), &["t AND f; f AND t; f AND f; f AND u; u AND f; f OR f; NOT t; i BETWEEN u AND 4"]);
+    check(
+        Some(false),
+        &["t AND f; f AND t; f AND f; f AND u; u AND f; f OR f; NOT t; i BETWEEN u AND 4"],
+    );
     check(
         None,
         &[
@@ -115,17 +126,34 @@ fn parser_applies_operator_precedence_and_accepts_java_literals() {
             "0x1.8p1 = 3; 0x.8P-1f = .25; 0x0.0000000000001P-1022 = 4.9e-324; '' <> ''''; '--' <> '%'",
         ],
     );
-    for literal in "08 0x 0b2 1_ 1_.0 0x_1 1e 1.2.3 1.0L 1LL 1a 0x1.8 0x1p 1e309 1e39f 1e-400".split(' ') {
+    for literal in
+        "08 0x 0b2 1_ 1_.0 0x_1 1e 1.2.3 1.0L 1LL 1a 0x1.8 0x1p 1e309 1e39f 1e-400".split(' ')
+    {
         let error = Selector::parse(&format!("i = {literal}")).unwrap_err();
-        assert_eq!(error, SelectorError::new(5, format!("number `{literal}` is malformed or out of range")));
+        assert_eq!(
+            error,
+            SelectorError::new(
+                5,
+                format!("number `{literal}` is malformed or out of range")
+            )
+        );
     }
 }
 
 #[test]
 fn negated_string_predicates_do_not_match_other_types() {
-    check(None, &["i IN ('5'); i NOT IN ('foo'); NOT (i IN ('foo')); t NOT IN ('x'); raw NOT IN ('x')"]);
-    check(Some(false), &["i LIKE '5'; i NOT LIKE 'x'; t NOT LIKE 'x'; t NOT BETWEEN 1 AND 2"]);
-    check(Some(true), &["s NOT IN ('foo'); s NOT LIKE 'x'; NOT (i LIKE '5')"]);
+    check(
+        None,
+        &["i IN ('5'); i NOT IN ('foo'); NOT (i IN ('foo')); t NOT IN ('x'); raw NOT IN ('x')"],
+    );
+    check(
+        Some(false),
+        &["i LIKE '5'; i NOT LIKE 'x'; t NOT LIKE 'x'; t NOT BETWEEN 1 AND 2"],
+    );
+    check(
+        Some(true),
+        &["s NOT IN ('foo'); s NOT LIKE 'x'; NOT (i LIKE '5')"],
+    );
 }
 
 #[test]
@@ -134,15 +162,28 @@ fn preserved_id_is_the_message_id_with_or_without_its_amqp_prefix() {
     message.headers_mut().preserved_id = Some("ID:AMQP_NO_PREFIX:order-1".into());
     message.set_property("p", "order-1").unwrap();
     for (source, expected) in [
-        ("JMSMessageID = 'ID:AMQP_NO_PREFIX:order-1' AND JMSMessageID LIKE 'ID:%'", true),
-        ("JMSMessageID = 'order-1' AND JMSMessageID IN ('order-1')", true),
+        (
+            "JMSMessageID = 'ID:AMQP_NO_PREFIX:order-1' AND JMSMessageID LIKE 'ID:%'",
+            true,
+        ),
+        (
+            "JMSMessageID = 'order-1' AND JMSMessageID IN ('order-1')",
+            true,
+        ),
         (
             "JMSCorrelationID IN ('ID:AMQP_NO_PREFIX:it''s') AND 'ID:AMQP_NO_PREFIX:it''s' = JMSCorrelationID",
             true,
         ),
-        ("JMSMessageID = 'ID:p:7' OR JMSMessageID <> 'order-1' OR p = 'ID:AMQP_NO_PREFIX:order-1'", false),
+        (
+            "JMSMessageID = 'ID:p:7' OR JMSMessageID <> 'order-1' OR p = 'ID:AMQP_NO_PREFIX:order-1'",
+            false,
+        ),
     ] {
-        assert_eq!(Selector::parse(source).unwrap().matches(&message), expected, "{source}");
+        assert_eq!(
+            Selector::parse(source).unwrap().matches(&message),
+            expected,
+            "{source}"
+        );
     }
 }
 
@@ -156,8 +197,21 @@ fn identifiers_refer_to_headers_and_properties() {
             "JMS_vendor IS NULL; jmspriority IS NULL",
         ],
     );
-    for name in ["ok_1", "_a", "$b", "日本", "U\u{308}", "price_€", "nullable", "xpath", "REGEX"] {
-        assert!(matches_property(&format!("{name}='x'"), name, "x"), "{name}");
+    for name in [
+        "ok_1",
+        "_a",
+        "$b",
+        "日本",
+        "U\u{308}",
+        "price_€",
+        "nullable",
+        "xpath",
+        "REGEX",
+    ] {
+        assert!(
+            matches_property(&format!("{name}='x'"), name, "x"),
+            "{name}"
+        );
     }
 }
 
@@ -185,8 +239,16 @@ fn like_supports_wildcards_and_escape_characters() {
         (&repetitive, &long, true),
         (&repetitive, &format!("{long}b"), false),
     ] {
-        assert_eq!(matches_property(&format!("p LIKE {pattern}"), "p", value), expected, "{pattern:.40}");
-        assert_ne!(matches_property(&format!("p NOT LIKE {pattern}"), "p", value), expected, "{pattern:.40}");
+        assert_eq!(
+            matches_property(&format!("p LIKE {pattern}"), "p", value),
+            expected,
+            "{pattern:.40}"
+        );
+        assert_ne!(
+            matches_property(&format!("p NOT LIKE {pattern}"), "p", value),
+            expected,
+            "{pattern:.40}"
+        );
     }
 }
 
@@ -217,7 +279,11 @@ fn selector_parse_errors_include_the_column_and_the_cause() {
         ("JMSReplyTo IS NULL", 1, "found `JMSReplyTo`"),
         ("XPATH '/a'", 1, "`XPATH` is an unsupported"),
         ("xquery '/a'", 1, "`xquery` is an unsupported"),
-        ("t AND REGEX('a', b)", 7, "`REGEX`: functions are an unsupported"),
+        (
+            "t AND REGEX('a', b)",
+            7,
+            "`REGEX`: functions are an unsupported",
+        ),
         ("a % 2 = 0", 3, "`%` operator is an unsupported"),
         ("a + 'x' = b", 1, "concatenation is an unsupported"),
         ("a = 1 -- b", 7, "comments are an unsupported"),
@@ -225,34 +291,54 @@ fn selector_parse_errors_include_the_column_and_the_cause() {
         (&"(".repeat(10_000), 66, "nesting exceeds 64"),
         (&"+".repeat(10_000), 66, "nesting exceeds 64"),
         (&"NOT ".repeat(10_000), 261, "nesting exceeds 64"),
-        (&format!("a LIKE '%{}%'", "_".repeat(257)), 8, "exceeds 256 characters"),
+        (
+            &format!("a LIKE '%{}%'", "_".repeat(257)),
+            8,
+            "exceeds 256 characters",
+        ),
         (&["a LIKE '%x%'"; 65].join(" OR "), 1, "needs 65 scans"),
         (&["a LIKE '%x_%'"; 17].join(" OR "), 1, "needs 68 scans"),
         (&["a = b"; 2_080].join(" OR "), 1, "needs 65 scans"),
     ] {
         let error = Selector::parse(source).unwrap_err();
-        assert!(error.column == column && error.message.contains(cause), "{source:.40}: {error}");
+        assert!(
+            error.column == column && error.message.contains(cause),
+            "{source:.40}: {error}"
+        );
     }
 }
 
 #[test]
 fn selectors_of_maximum_length_or_depth_do_not_overflow_a_1_mib_stack() {
     let run = || {
-        for (link, last) in [("t AND ", "t"), ("(f) OR ", "t"), ("1+", "1>0"), ("1*", "1>0")] {
+        for (link, last) in [
+            ("t AND ", "t"),
+            ("(f) OR ", "t"),
+            ("1+", "1>0"),
+            ("1*", "1>0"),
+        ] {
             check(Some(true), &[&(link.repeat(65_532 / link.len()) + last)]);
         }
         let nest = |open: &str| format!("{}t{}", open.repeat(64), ")".repeat(64));
         check(Some(true), &[&nest("f OR t AND t = (")]);
         assert!(Selector::parse(&nest("f OR t AND i BETWEEN 1 AND 1 + 1 * (")).is_err());
     };
-    std::thread::Builder::new().stack_size(1 << 20).spawn(run).unwrap().join().unwrap();
+    std::thread::Builder::new()
+        .stack_size(1 << 20)
+        .spawn(run)
+        .unwrap()
+        .join()
+        .unwrap();
 }
 
 #[test]
 fn parse_optional_returns_none_for_a_blank_string() {
     assert_eq!(Selector::parse_optional(""), Ok(None));
     assert_eq!(Selector::parse_optional(" \t\n"), Ok(None));
-    assert_eq!(Selector::parse_optional(" a").unwrap().unwrap().to_string(), " a");
+    assert_eq!(
+        Selector::parse_optional(" a").unwrap().unwrap().to_string(),
+        " a"
+    );
     assert!(Selector::parse_optional("=").is_err());
 }
 
@@ -301,14 +387,32 @@ proptest! {
 
 #[test]
 fn string_conversion_lets_a_selector_compare_strings_with_numbers_and_booleans() {
-    let matches = |source| Selector::parse_converting(source).unwrap().unwrap().matches(&message());
-    assert!(matches("s = 5 AND 4.5 < s AND s BETWEEN 1 AND 10 AND t = 'true' AND s = '5'"));
+    let matches = |source| {
+        Selector::parse_converting(source)
+            .unwrap()
+            .unwrap()
+            .matches(&message())
+    };
+    assert!(matches(
+        "s = 5 AND 4.5 < s AND s BETWEEN 1 AND 10 AND t = 'true' AND s = '5'"
+    ));
     assert!(!matches("s = '5.0' OR JMSXGroupID <> 1 OR s = TRUE"));
 }
 
 #[test]
 fn string_conversion_allows_a_long_list_of_numbers_but_not_a_long_string() {
-    let source = format!("convert_string_expressions:{}p = 5", "p = 1 OR ".repeat(1_000));
-    assert!(matches_property(&source, "p", &format!("{}5", "0".repeat(511))));
-    assert!(!matches_property(&source, "p", &format!("{}5", "0".repeat(512))));
+    let source = format!(
+        "convert_string_expressions:{}p = 5",
+        "p = 1 OR ".repeat(1_000)
+    );
+    assert!(matches_property(
+        &source,
+        "p",
+        &format!("{}5", "0".repeat(511))
+    ));
+    assert!(!matches_property(
+        &source,
+        "p",
+        &format!("{}5", "0".repeat(512))
+    ));
 }

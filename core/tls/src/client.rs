@@ -26,7 +26,9 @@ where
 {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let config = client_config(files).await?;
-    let result = TlsConnector::from(Arc::new(config)).connect(name, socket).await;
+    let result = TlsConnector::from(Arc::new(config))
+        .connect(name, socket)
+        .await;
     result.map_err(|error| {
         let hint = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
@@ -44,7 +46,9 @@ where
 /// # Errors
 /// Fails if a PEM file is missing or invalid.
 pub async fn client_config(files: TlsFiles) -> io::Result<ClientConfig> {
-    tokio::task::spawn_blocking(move || load(&files)).await?.map_err(io::Error::other)
+    tokio::task::spawn_blocking(move || load(&files))
+        .await?
+        .map_err(io::Error::other)
 }
 
 /// Builds the same configuration as [`client_config`], but blocks while it reads.
@@ -52,11 +56,16 @@ pub async fn client_config(files: TlsFiles) -> io::Result<ClientConfig> {
 /// # Errors
 /// Fails if a PEM file is missing or invalid.
 pub fn load(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
-    let roots = files.ca.as_deref().map_or_else(|| Ok(system_roots()), pem::roots)?;
+    let roots = files
+        .ca
+        .as_deref()
+        .map_or_else(|| Ok(system_roots()), pem::roots)?;
     let builder = ClientConfig::builder_with_provider(crypto::provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
-    let Some(certificate) = &files.certificate else { return Ok(builder.with_no_client_auth()) };
+    let Some(certificate) = &files.certificate else {
+        return Ok(builder.with_no_client_auth());
+    };
     let key = pem::private_key(files.private_key.as_ref().unwrap_or(certificate))?;
     Ok(builder.with_client_auth_cert(pem::certificates(certificate)?, key)?)
 }

@@ -36,13 +36,17 @@ pub fn https_config(files: &TlsFiles) -> Result<TlsConfig, TlsError> {
 }
 
 fn convert(certificates: &[CertificateDer<'_>]) -> Vec<Certificate<'static>> {
-    certificates.iter().map(|der| Certificate::from_der(der).to_owned()).collect()
+    certificates
+        .iter()
+        .map(|der| Certificate::from_der(der).to_owned())
+        .collect()
 }
 
 fn private_key(path: &Path) -> Result<PrivateKey<'static>, TlsError> {
     let text = std::fs::read(path).map_err(|error| pem::file_error(path, error))?;
     // Parse errors can quote the file.
-    PrivateKey::from_pem(&text).map_err(|_| pem::file_error(path, "expected a private key in PEM format"))
+    PrivateKey::from_pem(&text)
+        .map_err(|_| pem::file_error(path, "expected a private key in PEM format"))
 }
 
 /// Returns the host of an `http://` or `https://` URL. Returns `None` for anything else, and for a URL with a user or a
@@ -51,7 +55,8 @@ fn private_key(path: &Path) -> Result<PrivateKey<'static>, TlsError> {
 pub fn http_host(url: &str) -> Option<String> {
     let uri = url.parse::<Uri>().ok()?;
     let authority = uri.authority()?;
-    let is_valid = matches!(uri.scheme_str(), Some("http" | "https")) && !authority.as_str().contains('@');
+    let is_valid =
+        matches!(uri.scheme_str(), Some("http" | "https")) && !authority.as_str().contains('@');
     is_valid.then(|| authority.host().to_owned())
 }
 

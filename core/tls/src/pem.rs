@@ -32,7 +32,10 @@ impl From<rustls::Error> for TlsError {
 }
 
 pub fn file_error(path: &Path, reason: impl Display) -> TlsError {
-    TlsError::File { path: path.to_owned(), reason: reason.to_string() }
+    TlsError::File {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
 }
 
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
@@ -54,7 +57,9 @@ pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 pub fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
-        roots.add(certificate).map_err(|error| file_error(path, error))?;
+        roots
+            .add(certificate)
+            .map_err(|error| file_error(path, error))?;
     }
     Ok(roots)
 }

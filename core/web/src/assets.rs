@@ -42,7 +42,10 @@ pub fn asset_router(own: &[Asset]) -> Router {
     for (directory, assets) in [("/assets", own), ("/assets/shared", SHARED)] {
         for &(name, content) in assets {
             let response = ([(header::CONTENT_TYPE, media_type(name))], content);
-            router = router.route(&format!("{directory}/{name}"), get(move || ready(response.clone())));
+            router = router.route(
+                &format!("{directory}/{name}"),
+                get(move || ready(response.clone())),
+            );
         }
     }
     router

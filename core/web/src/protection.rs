@@ -23,7 +23,9 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 /// Adds the security headers. Use it with `axum::middleware::map_response`.
 pub async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in SECURITY_HEADERS {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
     }
     response
 }
@@ -31,7 +33,9 @@ pub async fn add_security_headers(mut response: Response) -> Response {
 /// Returns a header as text. A header that is not ASCII is returned as an empty string.
 #[must_use]
 pub fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or_default())
+    headers
+        .get(name)
+        .map(|value| value.to_str().unwrap_or_default())
 }
 
 /// Detects cross-site request forgery from the `Sec-Fetch-Site` and `Origin` headers. Browsers set at least
@@ -41,9 +45,9 @@ pub fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     match (header(headers, "sec-fetch-site"), header(headers, "origin")) {
         (Some(site), _) => site != "same-origin",
-        (None, Some(origin)) => {
-            origin.split_once("://").is_none_or(|(_, host)| Some(host) != header(headers, "host"))
-        }
+        (None, Some(origin)) => origin
+            .split_once("://")
+            .is_none_or(|(_, host)| Some(host) != header(headers, "host")),
         (None, None) => false,
     }
 }
@@ -52,8 +56,13 @@ pub fn is_cross_origin(headers: &HeaderMap) -> bool {
 /// rebinding, in which a malicious site makes its own host name resolve to the server's address.
 #[must_use]
 pub fn is_trusted_host<'a>(header: &str, names: impl IntoIterator<Item = &'a str>) -> bool {
-    let Ok(authority) = header.parse::<Authority>() else { return false };
+    let Ok(authority) = header.parse::<Authority>() else {
+        return false;
+    };
     let host = authority.host();
     host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        || names.into_iter().chain(["localhost"]).any(|name| name.eq_ignore_ascii_case(host))
+        || names
+            .into_iter()
+            .chain(["localhost"])
+            .any(|name| name.eq_ignore_ascii_case(host))
 }

@@ -7,5 +7,9 @@ use corriere::prelude::*;
 #[corriere::main]
 async fn main() -> Result<(), Error> {
     let config = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/service/config.toml");
-    Application::from_config(config)?.start().await?.run_until_shutdown().await
+    Application::from_config(config)?
+        .start()
+        .await?
+        .run_until_shutdown()
+        .await
 }

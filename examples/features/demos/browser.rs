@@ -15,5 +15,7 @@ pub(super) async fn run(session: &Session) -> Result<String> {
     }
 
     let received = receive(&session.create_consumer(&queue).await?, count).await?;
-    Ok(format!("browsed {count} messages, then received {received:?}"))
+    Ok(format!(
+        "browsed {count} messages, then received {received:?}"
+    ))
 }

@@ -7,7 +7,11 @@ use super::{receive, send};
 
 pub(super) async fn run(session: &Session) -> Result<String> {
     let topic = Destination::topic("features.durable")?;
-    session.create_durable_consumer(&topic, "audit").await?.close().await?;
+    session
+        .create_durable_consumer(&topic, "audit")
+        .await?
+        .close()
+        .await?;
 
     send(session, &topic, &["sent while offline"]).await?;
 

@@ -14,11 +14,22 @@ use corriere::core::{
     AcknowledgeMode, ConnectionFactory, Consumer, Destination, Message, SendOptions, Session,
 };
 
-pub(crate) const NAMES: [&str; 8] =
-    ["browser", "composite", "durable", "exclusive", "selector", "temporary", "transaction", "wildcard"];
+pub(crate) const NAMES: [&str; 8] = [
+    "browser",
+    "composite",
+    "durable",
+    "exclusive",
+    "selector",
+    "temporary",
+    "transaction",
+    "wildcard",
+];
 
 pub(crate) async fn run(feature: &str, factory: ConnectionFactory) -> Result<String> {
-    let connection = factory.with_client_id(&format!("features-{feature}")).create_connection().await?;
+    let connection = factory
+        .with_client_id(&format!("features-{feature}"))
+        .create_connection()
+        .await?;
     connection.start()?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
 
@@ -40,7 +51,13 @@ pub(crate) async fn run(feature: &str, factory: ConnectionFactory) -> Result<Str
 
 async fn send(session: &Session, destination: &Destination, texts: &[&str]) -> Result<()> {
     for text in texts {
-        session.send(destination, &Message::from_text(*text), &SendOptions::default()).await?;
+        session
+            .send(
+                destination,
+                &Message::from_text(*text),
+                &SendOptions::default(),
+            )
+            .await?;
     }
     Ok(())
 }
@@ -49,7 +66,10 @@ async fn send(session: &Session, destination: &Destination, texts: &[&str]) -> R
 async fn receive(consumer: &Consumer, count: usize) -> Result<Vec<String>> {
     let mut texts = Vec::new();
     for _ in 0..count {
-        let delivery = consumer.receive().await?.context("the consumer was closed")?;
+        let delivery = consumer
+            .receive()
+            .await?
+            .context("the consumer was closed")?;
         texts.extend(delivery.as_text()?.map(str::to_owned));
     }
     Ok(texts)

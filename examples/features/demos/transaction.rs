@@ -8,7 +8,10 @@ use super::{receive, send};
 pub(super) async fn run(session: &Session) -> Result<String> {
     let queue = Destination::queue("features.transaction")?;
     let consumer = session.create_consumer(&queue).await?;
-    let transacted = session.connection().create_session(AcknowledgeMode::Transacted).await?;
+    let transacted = session
+        .connection()
+        .create_session(AcknowledgeMode::Transacted)
+        .await?;
 
     send(&transacted, &queue, &["rolled back"]).await?;
     transacted.rollback().await?;

@@ -27,7 +27,10 @@ pub(crate) struct RawOrder {
 
 impl RawOrder {
     pub(crate) fn in_round(&self, round: u32) -> Self {
-        Self { round, ..self.clone() }
+        Self {
+            round,
+            ..self.clone()
+        }
     }
 }
 
@@ -65,8 +68,9 @@ pub(crate) struct LineRecord {
 pub(crate) fn read(orders: &Path, lines: &Path) -> Result<Vec<RawOrder>, InputError> {
     let mut lines_by_order = HashMap::<String, (Location, Vec<LineRecord>)>::new();
     for (location, line) in rows::read::<LineRecord>(lines)? {
-        let (_, lines) =
-            lines_by_order.entry(line.order_id.clone()).or_insert_with(|| (location, Vec::new()));
+        let (_, lines) = lines_by_order
+            .entry(line.order_id.clone())
+            .or_insert_with(|| (location, Vec::new()));
         lines.push(line);
     }
 
@@ -76,23 +80,39 @@ pub(crate) fn read(orders: &Path, lines: &Path) -> Result<Vec<RawOrder>, InputEr
         let order_id = record.order_id.clone();
         let location = location.to_string();
         let duplicate_of = locations.get(&order_id).cloned();
-        locations.entry(order_id.clone()).or_insert_with(|| location.clone());
+        locations
+            .entry(order_id.clone())
+            .or_insert_with(|| location.clone());
 
         // If an ID is duplicated, its lines go to the first order.
-        let lines = lines_by_order.remove(&order_id).map(|(_, lines)| lines).unwrap_or_default();
-        entries.push(RawOrder { order_id, round: 1, location, record: Some(record), lines, duplicate_of });
+        let lines = lines_by_order
+            .remove(&order_id)
+            .map(|(_, lines)| lines)
+            .unwrap_or_default();
+        entries.push(RawOrder {
+            order_id,
+            round: 1,
+            location,
+            record: Some(record),
+            lines,
+            duplicate_of,
+        });
     }
 
     let mut orphans: Vec<_> = lines_by_order.into_iter().collect();
     orphans.sort_by_key(|(_, (location, _))| location.line);
-    entries.extend(orphans.into_iter().map(|(order_id, (location, lines))| RawOrder {
-        order_id,
-        round: 1,
-        location: location.to_string(),
-        record: None,
-        lines,
-        duplicate_of: None,
-    }));
+    entries.extend(
+        orphans
+            .into_iter()
+            .map(|(order_id, (location, lines))| RawOrder {
+                order_id,
+                round: 1,
+                location: location.to_string(),
+                record: None,
+                lines,
+                duplicate_of: None,
+            }),
+    );
 
     Ok(entries)
 }

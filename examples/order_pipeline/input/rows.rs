@@ -33,7 +33,12 @@ pub(crate) enum InputError {
     Unreadable { path: PathBuf, source: io::Error },
     /// A malformed row. `column` is the 1-based character position within the line.
     #[error("{}:{line}:{column}: {kind}", path.display())]
-    Row { path: PathBuf, line: usize, column: usize, kind: SyntaxError },
+    Row {
+        path: PathBuf,
+        line: usize,
+        column: usize,
+        kind: SyntaxError,
+    },
 }
 
 #[derive(Debug, Error)]
@@ -55,8 +60,14 @@ pub(crate) enum SyntaxError {
 
 /// Deserializes every row of a file, using the first row as the header.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Vec<(Location, T)>, InputError> {
-    let bytes = fs::read(path).map_err(|source| InputError::Unreadable { path: path.to_owned(), source })?;
-    let file = path.file_name().unwrap_or(path.as_os_str()).to_string_lossy();
+    let bytes = fs::read(path).map_err(|source| InputError::Unreadable {
+        path: path.to_owned(),
+        source,
+    })?;
+    let file = path
+        .file_name()
+        .unwrap_or(path.as_os_str())
+        .to_string_lossy();
     parse(&bytes, &file).map_err(|(Position { line, column }, kind)| InputError::Row {
         path: path.to_owned(),
         line,
@@ -81,17 +92,25 @@ fn parse<T: DeserializeOwned>(
 
     let mut rows = Vec::new();
     while let Some((start, row)) = scanner.row(Some(header.len()))? {
-        let record = record(&row, &header).map_err(|problem| (start, SyntaxError::Header { problem }))?;
-        rows.push((Location { file: file.to_owned(), line: start.line }, record));
+        let record =
+            record(&row, &header).map_err(|problem| (start, SyntaxError::Header { problem }))?;
+        rows.push((
+            Location {
+                file: file.to_owned(),
+                line: start.line,
+            },
+            record,
+        ));
     }
     Ok(rows)
 }
 
 fn record<T: DeserializeOwned>(row: &StringRecord, header: &StringRecord) -> Result<T, String> {
-    row.deserialize(Some(header)).map_err(|error| match error.kind() {
-        csv::ErrorKind::Deserialize { err, .. } => err.kind().to_string(),
-        _ => error.to_string(),
-    })
+    row.deserialize(Some(header))
+        .map_err(|error| match error.kind() {
+            csv::ErrorKind::Deserialize { err, .. } => err.kind().to_string(),
+            _ => error.to_string(),
+        })
 }
 
 /// A position in a CSV file, as 1-based line and column numbers.
@@ -116,7 +135,10 @@ impl Position {
 
     fn advance(&mut self, c: char) {
         if c == '\n' {
-            *self = Self { line: self.line + 1, column: 1 };
+            *self = Self {
+                line: self.line + 1,
+                column: 1,
+            };
         } else {
             self.column += 1;
         }
@@ -131,7 +153,10 @@ struct Scanner<'text> {
 
 impl<'text> Scanner<'text> {
     fn new(text: &'text str) -> Self {
-        Self { rest: text.chars().peekable(), position: Position::default() }
+        Self {
+            rest: text.chars().peekable(),
+            position: Position::default(),
+        }
     }
 
     /// Returns the next row and its start position, or `None` at the end of the input. Skips empty lines.
@@ -157,9 +182,13 @@ impl<'text> Scanner<'text> {
         }
 
         match expected {
-            Some(expected) if row.len() < expected => {
-                Err((self.position, SyntaxError::TooFewFields { found: row.len(), expected }))
-            }
+            Some(expected) if row.len() < expected => Err((
+                self.position,
+                SyntaxError::TooFewFields {
+                    found: row.len(),
+                    expected,
+                },
+            )),
             _ => Ok(Some((start, row))),
         }
     }
@@ -215,7 +244,9 @@ mod tests {
 
     fn pairs(text: &str) -> Vec<(usize, String, String)> {
         let rows = parse::<Pair>(text.as_bytes(), "f").unwrap();
-        rows.into_iter().map(|(location, pair)| (location.line, pair.a, pair.b)).collect()
+        rows.into_iter()
+            .map(|(location, pair)| (location.line, pair.a, pair.b))
+            .collect()
     }
 
     fn parse_error(text: impl AsRef<[u8]>) -> String {
@@ -238,9 +269,18 @@ mod tests {
 
     #[test]
     fn syntax_errors_report_line_and_column() {
-        assert_eq!(parse_error("a,b\n1,2\né\n"), "3:2: expected 2 fields, found 1");
-        assert_eq!(parse_error("a,b\n\"é,\n\",2,3\n"), "3:5: expected the end of the row after 2 fields");
-        assert_eq!(parse_error("a,b\n1,\"2\n3,4\n"), "2:3: unterminated quoted field");
+        assert_eq!(
+            parse_error("a,b\n1,2\né\n"),
+            "3:2: expected 2 fields, found 1"
+        );
+        assert_eq!(
+            parse_error("a,b\n\"é,\n\",2,3\n"),
+            "3:5: expected the end of the row after 2 fields"
+        );
+        assert_eq!(
+            parse_error("a,b\n1,\"2\n3,4\n"),
+            "2:3: unterminated quoted field"
+        );
         assert_eq!(
             parse_error("a,b\n\"1\" ,2\n"),
             "2:4: expected a comma or the end of the row after the closing quote"
@@ -250,7 +290,10 @@ mod tests {
 
     #[test]
     fn missing_header_column_is_reported_even_if_the_file_has_no_data_rows() {
-        assert_eq!(parse_error("a,c\n"), "1:1: invalid header: missing field `b`");
+        assert_eq!(
+            parse_error("a,c\n"),
+            "1:1: invalid header: missing field `b`"
+        );
         assert_eq!(parse_error(""), "1:1: invalid header: missing field `a`");
     }
 }

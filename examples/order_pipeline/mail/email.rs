@@ -60,7 +60,10 @@ impl Email {
     /// Builds the SMTP envelope (sender and recipient).
     pub(crate) fn envelope(&self) -> Result<Envelope, EmailError> {
         let sender: Mailbox = SENDER.parse()?;
-        Ok(Envelope::new(Some(sender.email), vec![self.to_address.parse()?])?)
+        Ok(Envelope::new(
+            Some(sender.email),
+            vec![self.to_address.parse()?],
+        )?)
     }
 
     pub(crate) fn to_mime(&self) -> Result<Vec<u8>, EmailError> {
@@ -70,7 +73,10 @@ impl Email {
             .to(to)
             .subject(one_line(&self.subject))
             .message_id(Some(format!("<order-{}@corriere.example>", self.order_id)))
-            .multipart(MultiPart::alternative_plain_html(self.text.clone(), self.html.clone()))?;
+            .multipart(MultiPart::alternative_plain_html(
+                self.text.clone(),
+                self.html.clone(),
+            ))?;
         Ok(message.formatted())
     }
 }
@@ -103,8 +109,16 @@ mod tests {
     #[test]
     fn order_fields_cannot_inject_email_headers() {
         let line_end = "x\r\nBcc: everyone@corriere.example\n\nno more headers".to_owned();
-        for email in [Email { to_name: line_end.clone(), ..email() }, Email { subject: line_end, ..email() }]
-        {
+        for email in [
+            Email {
+                to_name: line_end.clone(),
+                ..email()
+            },
+            Email {
+                subject: line_end,
+                ..email()
+            },
+        ] {
             let headers = headers(&email);
             let names: Vec<_> = headers
                 .lines()
@@ -113,7 +127,15 @@ mod tests {
                 .collect();
             assert_eq!(
                 names,
-                ["From", "To", "Subject", "Message-ID", "MIME-Version", "Date", "Content-Type"],
+                [
+                    "From",
+                    "To",
+                    "Subject",
+                    "Message-ID",
+                    "MIME-Version",
+                    "Date",
+                    "Content-Type"
+                ],
                 "{headers}"
             );
         }
@@ -121,7 +143,10 @@ mod tests {
 
     #[test]
     fn email_for_a_repeated_order_gets_a_unique_file_name_and_message_id() {
-        let first = Email { order_id: "5001".to_owned(), ..email() };
+        let first = Email {
+            order_id: "5001".to_owned(),
+            ..email()
+        };
         assert_eq!(email().file_name(), "order-5001.2.eml");
         assert_ne!(first.file_name(), email().file_name());
         assert!(headers(&email()).contains("Message-ID: <order-5001.2@corriere.example>"));
@@ -129,28 +154,51 @@ mod tests {
 
     #[test]
     fn file_names_are_unique_on_case_insensitive_file_systems() {
-        let file_name = |id: &str| Email { order_id: id.to_owned(), ..email() }.file_name();
+        let file_name = |id: &str| {
+            Email {
+                order_id: id.to_owned(),
+                ..email()
+            }
+            .file_name()
+        };
         assert_eq!(
             ["5001", "a1", "A1", "_a1", "_A1"].map(file_name),
-            ["order-5001.eml", "order-a1.eml", "order-_a1.eml", "order-__a1.eml", "order-___a1.eml"]
+            [
+                "order-5001.eml",
+                "order-a1.eml",
+                "order-_a1.eml",
+                "order-__a1.eml",
+                "order-___a1.eml"
+            ]
         );
         assert_eq!(file_name("CON"), "order-_c_o_n.eml");
     }
 
     #[test]
     fn email_headers_stay_within_the_line_length_limit_even_with_long_names() {
-        for c in ['x', '"', '\\', '\n', ' ', 'é', '雪', '.', ',', '@', '<', '('] {
+        for c in [
+            'x', '"', '\\', '\n', ' ', 'é', '雪', '.', ',', '@', '<', '(',
+        ] {
             let name = c.to_string().repeat(320);
-            let email =
-                Email { to_name: name.clone(), subject: format!("Your order 1 for {name}"), ..email() };
+            let email = Email {
+                to_name: name.clone(),
+                subject: format!("Your order 1 for {name}"),
+                ..email()
+            };
             let headers = headers(&email);
-            assert!(headers.lines().all(|line| line.len() <= 998), "{c:?}: {headers}");
+            assert!(
+                headers.lines().all(|line| line.len() <= 998),
+                "{c:?}: {headers}"
+            );
         }
     }
 
     #[test]
     fn invalid_address_is_rejected() {
-        let email = Email { to_address: "no-domain".to_owned(), ..email() };
+        let email = Email {
+            to_address: "no-domain".to_owned(),
+            ..email()
+        };
         assert!(matches!(email.to_mime(), Err(EmailError::Address(_))));
     }
 }

@@ -89,7 +89,10 @@ pub(crate) enum SendError {
 impl SendError {
     /// Returns whether a retry would fail in the same way.
     pub(crate) fn is_permanent(&self) -> bool {
-        matches!(self, Self::Email(_) | Self::Smtp(SmtpError::Rejected { .. }))
+        matches!(
+            self,
+            Self::Email(_) | Self::Smtp(SmtpError::Rejected { .. })
+        )
     }
 }
 
@@ -122,7 +125,9 @@ impl Mailer {
     /// Returns the absolute path of the outbox directory, or `None` if this mailer does not write to an
     /// outbox.
     pub(crate) fn outbox_path(&self) -> Option<PathBuf> {
-        let Self::Outbox(outbox) = self else { return None };
+        let Self::Outbox(outbox) = self else {
+            return None;
+        };
         std::path::absolute(outbox.directory()).ok()
     }
 

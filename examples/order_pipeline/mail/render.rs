@@ -26,8 +26,12 @@ fn table(order: &Order) -> String {
         .chain(sums)
         .collect();
 
-    let [product, price, quantity, discount, amount]: [usize; 5] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let [product, price, quantity, discount, amount]: [usize; 5] = std::array::from_fn(|column| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .max()
+            .unwrap_or(0)
+    });
     rows.iter()
         .map(|[a, b, c, d, e]| {
             format!("{a:product$}  {b:>price$}  {c:>quantity$}  {d:>discount$}  {e:>amount$}\n")
@@ -40,11 +44,16 @@ pub(crate) fn html(order: &Order) -> String {
     for (tag, cells) in std::iter::once(("th", COLUMNS.map(str::to_owned)))
         .chain(order.lines.iter().map(|line| ("td", cells(line))))
     {
-        let cells = cells.map(|cell| format!("<{tag}>{}</{tag}>", escape(&cell))).concat();
+        let cells = cells
+            .map(|cell| format!("<{tag}>{}</{tag}>", escape(&cell)))
+            .concat();
         let _ = writeln!(table, "<tr>{cells}</tr>");
     }
     for (name, sum) in sums(order) {
-        let _ = writeln!(table, "<tr><th colspan=\"4\">{name}</th><td>{sum}</td></tr>");
+        let _ = writeln!(
+            table,
+            "<tr><th colspan=\"4\">{name}</th><td>{sum}</td></tr>"
+        );
     }
 
     format!(
@@ -53,12 +62,20 @@ pub(crate) fn html(order: &Order) -> String {
         contact = escape(&order.contact),
         opening = escape(&opening(order)),
         shipping = shipping(order),
-        address = order.ship_to.iter().map(|line| escape(line)).collect::<Vec<_>>().join("<br>"),
+        address = order
+            .ship_to
+            .iter()
+            .map(|line| escape(line))
+            .collect::<Vec<_>>()
+            .join("<br>"),
     )
 }
 
 fn opening(order: &Order) -> String {
-    format!("thank you for order {} of {} for {}:", order.id, order.ordered, order.company)
+    format!(
+        "thank you for order {} of {} for {}:",
+        order.id, order.ordered, order.company
+    )
 }
 
 fn shipping(order: &Order) -> String {
@@ -79,7 +96,10 @@ fn cells(line: &Line) -> [String; 5] {
 }
 
 fn sums(order: &Order) -> [(&'static str, String); 2] {
-    [("Total", money(order.total)), ("Freight", money(order.freight))]
+    [
+        ("Total", money(order.total)),
+        ("Freight", money(order.freight)),
+    ]
 }
 
 /// Formats a price without rounding, using at least two decimal places.
@@ -96,7 +116,10 @@ fn money(amount: Decimal) -> String {
 }
 
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }
 
 #[cfg(test)]
@@ -137,7 +160,10 @@ mod tests {
                 "                                       Freight    3.50",
             ]
         );
-        assert!(text.ends_with("\n\nIt will be shipped to:\n\nÆblevej \"4\"\nAarhus\n"), "{text}");
+        assert!(
+            text.ends_with("\n\nIt will be shipped to:\n\nÆblevej \"4\"\nAarhus\n"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -159,11 +185,9 @@ mod tests {
     #[test]
     fn order_fields_are_escaped_in_html_output() {
         let html = html(&order());
-        assert!(
-            html.contains(
-                "<td>Crème &lt;brûlée&gt;</td><td>7.00</td><td>3</td><td>12.5 %</td><td>18.38</td>"
-            )
-        );
+        assert!(html.contains(
+            "<td>Crème &lt;brûlée&gt;</td><td>7.00</td><td>3</td><td>12.5 %</td><td>18.38</td>"
+        ));
         assert!(html.contains("&lt;b&gt;Brød &amp; Smør&lt;/b&gt;"));
         assert!(html.contains("Æblevej &quot;4&quot;<br>Aarhus"));
     }

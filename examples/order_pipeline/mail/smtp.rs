@@ -46,7 +46,10 @@ pub(crate) enum SmtpError {
 impl SmtpClient {
     /// Creates a client that connects on first use.
     pub(crate) fn new(server: SmtpUrl) -> Self {
-        Self { server, idle: Mutex::default() }
+        Self {
+            server,
+            idle: Mutex::default(),
+        }
     }
 
     /// Sends an e-mail and waits for the server to accept it.
@@ -60,12 +63,15 @@ impl SmtpClient {
 
         match connection.send(envelope, mail).await {
             Ok(_) => {
-                self.idle().push(IdleConnection { connection, since: Instant::now() });
+                self.idle().push(IdleConnection {
+                    connection,
+                    since: Instant::now(),
+                });
                 Ok(())
             }
-            Err(error) if is_permanent_rejection(&error) => {
-                Err(SmtpError::Rejected { response: response(&error) })
-            }
+            Err(error) if is_permanent_rejection(&error) => Err(SmtpError::Rejected {
+                response: response(&error),
+            }),
             Err(source) => Err(self.session_error(source)),
         }
     }
@@ -73,19 +79,26 @@ impl SmtpClient {
     /// Connects and authenticates. Every error is treated as retryable, even a 5xx response, because the
     /// problem lies with the server or the credentials rather than with the e-mail.
     async fn connect(&self) -> Result<AsyncSmtpConnection, SmtpError> {
-        let unreachable = |source| SmtpError::Connect { server: self.server.to_string(), source };
+        let unreachable = |source| SmtpError::Connect {
+            server: self.server.to_string(),
+            source,
+        };
         let stream = TcpStream::connect((self.server.host.as_str(), self.server.port)).await;
         let stream = stream.map_err(unreachable)?;
         // Nagle's algorithm would delay the short end-of-data marker until the body is acknowledged.
         stream.set_nodelay(true).map_err(unreachable)?;
 
         let connection =
-            AsyncSmtpConnection::connect_with_transport(Box::new(stream), &ClientId::default()).await;
+            AsyncSmtpConnection::connect_with_transport(Box::new(stream), &ClientId::default())
+                .await;
         let mut connection = connection.map_err(|source| self.session_error(source))?;
 
         if let Some(credentials) = &self.server.credentials {
             let mechanisms = [Mechanism::Plain, Mechanism::Login];
-            connection.auth(&mechanisms, credentials).await.map_err(|source| self.session_error(source))?;
+            connection
+                .auth(&mechanisms, credentials)
+                .await
+                .map_err(|source| self.session_error(source))?;
         }
 
         Ok(connection)
@@ -102,13 +115,18 @@ impl SmtpClient {
     }
 
     fn session_error(&self, source: smtp::Error) -> SmtpError {
-        SmtpError::Session { server: self.server.to_string(), source }
+        SmtpError::Session {
+            server: self.server.to_string(),
+            source,
+        }
     }
 }
 
 impl fmt::Debug for SmtpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SmtpClient").field("server", &self.server).finish_non_exhaustive()
+        f.debug_struct("SmtpClient")
+            .field("server", &self.server)
+            .finish_non_exhaustive()
     }
 }
 
@@ -122,8 +140,13 @@ fn is_permanent_rejection(error: &smtp::Error) -> bool {
 
 /// Formats the status code and text of the server's response.
 fn response(error: &smtp::Error) -> String {
-    let code = error.status().map(|code| code.to_string()).unwrap_or_default();
-    let text = std::error::Error::source(error).map(one_line).unwrap_or_default();
+    let code = error
+        .status()
+        .map(|code| code.to_string())
+        .unwrap_or_default();
+    let text = std::error::Error::source(error)
+        .map(one_line)
+        .unwrap_or_default();
     format!("{code} {text}").trim_end().to_owned()
 }
 

@@ -28,20 +28,30 @@ impl SmtpUrl {
             return Err(SmtpUrlError("TLS is not supported"));
         }
 
-        let rest = url.strip_prefix("smtp://").ok_or(SmtpUrlError("scheme must be `smtp`"))?;
+        let rest = url
+            .strip_prefix("smtp://")
+            .ok_or(SmtpUrlError("scheme must be `smtp`"))?;
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(user, rest)| (Some(user), rest));
+        let (user, address) = rest
+            .rsplit_once('@')
+            .map_or((None, rest), |(user, rest)| (Some(user), rest));
 
         let (host, port) = host_and_port(address)?;
         let credentials = user.map(credentials).transpose()?;
-        Ok(Self { host: host.to_owned(), port, credentials })
+        Ok(Self {
+            host: host.to_owned(),
+            port,
+            credentials,
+        })
     }
 }
 
 fn host_and_port(address: &str) -> Result<(&str, u16), SmtpUrlError> {
     // IPv6 addresses are enclosed in brackets.
     let (host, port) = match address.strip_prefix('[') {
-        Some(address) => address.split_once(']').ok_or(SmtpUrlError("unclosed `[`"))?,
+        Some(address) => address
+            .split_once(']')
+            .ok_or(SmtpUrlError("unclosed `[`"))?,
         None => address.split_at(address.find(':').unwrap_or(address.len())),
     };
     if host.is_empty() || host.contains(['/', '?', '#', ' ']) {
@@ -60,7 +70,8 @@ fn host_and_port(address: &str) -> Result<(&str, u16), SmtpUrlError> {
 fn credentials(text: &str) -> Result<Credentials, SmtpUrlError> {
     let decoded = |text: &str| {
         let text = percent_decode_str(text).decode_utf8();
-        text.map(String::from).map_err(|_| SmtpUrlError("user name or password is not UTF-8"))
+        text.map(String::from)
+            .map_err(|_| SmtpUrlError("user name or password is not UTF-8"))
     };
     let (user, password) = text.split_once(':').unwrap_or((text, ""));
     Ok(Credentials::new(decoded(user)?, decoded(password)?))
@@ -95,7 +106,10 @@ mod tests {
         assert_eq!(parse_and_format("smtp://mail.example"), "mail.example:25");
         assert_eq!(parse_and_format("smtp://127.0.0.1:2525/"), "127.0.0.1:2525");
         assert_eq!(parse_and_format("smtp://[::1]:2525"), "[::1]:2525");
-        assert_eq!(parse_and_format("smtp://u:p%40ss@mail.example:587"), "mail.example:587");
+        assert_eq!(
+            parse_and_format("smtp://u:p%40ss@mail.example:587"),
+            "mail.example:587"
+        );
     }
 
     #[test]
@@ -104,7 +118,11 @@ mod tests {
         let expected = Credentials::new("me@mail.example".to_owned(), "s3cret:/".to_owned());
         assert_eq!(server.credentials, Some(expected));
         assert!(!format!("{server} {server:?}").contains("s3cret"));
-        for invalid in ["smtp://me:s3cret@", "smtp://me:s3cret@mail:x", "http://me:s3cret@mail"] {
+        for invalid in [
+            "smtp://me:s3cret@",
+            "smtp://me:s3cret@mail:x",
+            "http://me:s3cret@mail",
+        ] {
             let error = SmtpUrl::parse(invalid).unwrap_err();
             assert!(!format!("{error} {error:?}").contains("s3cret"), "{error}");
         }
@@ -125,7 +143,11 @@ mod tests {
             ("smtp://[::1]25", "unexpected text after `]`"),
             ("smtp://%ff@mail.example", "not UTF-8"),
         ] {
-            assert!(parse_and_format(url).contains(cause), "{url}: {}", parse_and_format(url));
+            assert!(
+                parse_and_format(url).contains(cause),
+                "{url}: {}",
+                parse_and_format(url)
+            );
         }
     }
 }

@@ -7,8 +7,14 @@ use clap::Parser;
 
 use crate::mail::Sink;
 
-const ORDERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/order_pipeline/sample/orders.csv");
-const LINES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/order_pipeline/sample/order_lines.csv");
+const ORDERS: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/order_pipeline/sample/orders.csv"
+);
+const LINES: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/order_pipeline/sample/order_lines.csv"
+);
 
 /// Turn CSV orders into confirmation e-mails and verify that no order is lost.
 #[derive(Debug, Parser)]

@@ -18,14 +18,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Publishes the remaining input and waits for both queues to drain.
 ///
 /// Fails if an outbox write fails, the broker fails, or there is no progress for `stall_timeout`.
-pub(crate) async fn run(app: &Application, input: Input, stall_timeout: Duration) -> Result<(), RunError> {
+pub(crate) async fn run(
+    app: &Application,
+    input: Input,
+    stall_timeout: Duration,
+) -> Result<(), RunError> {
     let mailer: Bean<Mailer> = app.bean("mailer")?;
     let broker = app.broker()?;
     let expected = input.orders();
 
     let work = async {
         let reader = Reader::open(app, input).await?;
-        tokio::try_join!(reader.publish(), wait_until_drained(app, expected, stall_timeout))
+        tokio::try_join!(
+            reader.publish(),
+            wait_until_drained(app, expected, stall_timeout)
+        )
     };
     tokio::select! {
         completed = work => completed.map(|_| ()),
@@ -68,7 +75,10 @@ pub(crate) struct QueueStats {
 impl PipelineStats {
     fn now(app: &Application) -> Result<Self, RunError> {
         // Read `orders` first: an order becomes an e-mail atomically, so it appears in at least one snapshot.
-        Ok(Self { orders: QueueStats::now(app, "orders")?, emails: QueueStats::now(app, "emails")? })
+        Ok(Self {
+            orders: QueueStats::now(app, "orders")?,
+            emails: QueueStats::now(app, "emails")?,
+        })
     }
 }
 
@@ -89,7 +99,9 @@ async fn wait_until_drained(
     expected: u64,
     stall_timeout: Duration,
 ) -> Result<(), RunError> {
-    let progress = ProgressBar::new(expected).with_style(style()).with_finish(ProgressFinish::AndClear);
+    let progress = ProgressBar::new(expected)
+        .with_style(style())
+        .with_finish(ProgressFinish::AndClear);
     let mut last = PipelineStats::default();
     let mut last_progress = Instant::now();
 
@@ -130,7 +142,10 @@ async fn dead_letters(app: &Application) -> Result<DeadLetters, RunError> {
         let mut browser = broker.browse(&app.destinations().queue(queue)?);
         while let Some(message) = browser.next().await {
             let message = message.map_err(|error| RunError::DeadLetter(error.to_string()))?;
-            let cause = message.property::<String>("dlqDeliveryFailureCause").ok().flatten();
+            let cause = message
+                .property::<String>("dlqDeliveryFailureCause")
+                .ok()
+                .flatten();
             dead_letters.add(cause.as_deref().unwrap_or("no cause"));
         }
     }
@@ -143,7 +158,9 @@ fn style() -> ProgressStyle {
         let rate = state.pos() as f64 / state.elapsed().as_secs_f64();
         let _ = write!(out, "{rate:.0}/s");
     };
-    ProgressStyle::with_template("{bar:40.cyan/dim} {human_pos}/{human_len} orders  {rate}  {elapsed}")
-        .unwrap_or_else(|_| ProgressStyle::default_bar())
-        .with_key("rate", rate)
+    ProgressStyle::with_template(
+        "{bar:40.cyan/dim} {human_pos}/{human_len} orders  {rate}  {elapsed}",
+    )
+    .unwrap_or_else(|_| ProgressStyle::default_bar())
+    .with_key("rate", rate)
 }

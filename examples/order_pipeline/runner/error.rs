@@ -61,7 +61,13 @@ pub(crate) enum RunError {
         "no progress for {stall_timeout:?}: {published} of {expected} orders published, {orders} pending on \
          `orders`, {emails} pending on `emails`"
     )]
-    Stalled { stall_timeout: Duration, expected: u64, published: u64, orders: u64, emails: u64 },
+    Stalled {
+        stall_timeout: Duration,
+        expected: u64,
+        published: u64,
+        orders: u64,
+        emails: u64,
+    },
 }
 
 impl RunError {

@@ -49,7 +49,13 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
 
     let data = DataDir::open(arguments.data.as_deref()).map_err(RunError::Temporary)?;
     let app = application(arguments, "config.toml")?;
-    let app = app.set("broker.data_directory", path_value("data directory", data.path())?).start().await?;
+    let app = app
+        .set(
+            "broker.data_directory",
+            path_value("data directory", data.path())?,
+        )
+        .start()
+        .await?;
 
     let started_at = Instant::now();
     let result = tokio::select! {
@@ -68,10 +74,14 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
         }
     }
 
-    let summary = embedded::summary(&app, started_at.elapsed()).await.and_then(|summary| {
-        summary.print(arguments.json, &data).map_err(RunError::Print)?;
-        Ok(summary)
-    });
+    let summary = embedded::summary(&app, started_at.elapsed())
+        .await
+        .and_then(|summary| {
+            summary
+                .print(arguments.json, &data)
+                .map_err(RunError::Print)?;
+            Ok(summary)
+        });
 
     if stays_up && summary.is_ok() {
         announce_console(&app);
@@ -81,7 +91,11 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
 
     let summary = summary?;
     result?;
-    if summary.is_balanced() { Ok(()) } else { Err(RunError::Unbalanced) }
+    if summary.is_balanced() {
+        Ok(())
+    } else {
+        Err(RunError::Unbalanced)
+    }
 }
 
 /// Runs this process's part of the pipeline on the broker at `url`.
@@ -105,7 +119,10 @@ async fn run_remote(
         announce_console(&app);
     }
 
-    let mut summary = Summary { outbox: mailer.outbox_path(), ..Summary::default() };
+    let mut summary = Summary {
+        outbox: mailer.outbox_path(),
+        ..Summary::default()
+    };
     let result = tokio::select! {
         result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
         error = mailer.failed() => Err(RunError::Outbox(error)),
@@ -114,7 +131,9 @@ async fn run_remote(
 
     let mut printed = Ok(());
     if !is_worker {
-        printed = summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print);
+        printed = summary
+            .print(arguments.json, &"kept by the remote broker")
+            .map_err(RunError::Print);
         if arguments.console.is_some() && result.is_ok() {
             announce_console(&app);
             signal.await;
@@ -137,7 +156,10 @@ fn announce_console(_: &Application) {}
 
 /// Loads the configuration file `name`. Command-line options override the file.
 fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, RunError> {
-    let mut app = Application::from_config(format!("{}/order_pipeline/{name}", env!("CARGO_MANIFEST_DIR")))?;
+    let mut app = Application::from_config(format!(
+        "{}/order_pipeline/{name}",
+        env!("CARGO_MANIFEST_DIR")
+    ))?;
 
     if let Some(sink) = arguments.sink() {
         app = app.set("beans.mailer.sink", sink.name());
@@ -146,7 +168,9 @@ fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, 
         app = app.set("beans.mailer.outbox", path_value("outbox", outbox)?);
     }
     if let Some(address) = &arguments.console {
-        app = app.set("management.console", true).set("management.listen", escape_placeholders(address));
+        app = app
+            .set("management.console", true)
+            .set("management.listen", escape_placeholders(address));
     }
     if let Some(url) = &arguments.smtp {
         app = app.set("beans.mailer.url", escape_placeholders(url));
@@ -158,7 +182,10 @@ fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, 
 fn path_value(label: &'static str, path: &Path) -> Result<String, RunError> {
     path.to_str()
         .map(escape_placeholders)
-        .ok_or_else(|| RunError::NonUtf8Path { label, name: path.to_owned() })
+        .ok_or_else(|| RunError::NonUtf8Path {
+            label,
+            name: path.to_owned(),
+        })
 }
 
 /// Escapes `${` so that the configuration loader treats the value literally.

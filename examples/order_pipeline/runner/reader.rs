@@ -57,8 +57,12 @@ impl Input {
             // Serialization cannot fail: an entry contains only strings and integers.
             crc32c::crc32c_append(checksum, &serde_json::to_vec(entry).unwrap_or_default())
         });
-        let id =
-            InputId { orders: orders.display().to_string(), checksum, entries: entries.len() as u64, rounds };
+        let id = InputId {
+            orders: orders.display().to_string(),
+            checksum,
+            entries: entries.len() as u64,
+            rounds,
+        };
         Self { entries, id }
     }
 
@@ -69,7 +73,9 @@ impl Input {
 
     /// Returns the order at zero-based position `sent` in the repeated input.
     pub(crate) fn order(&self, sent: u64) -> RawOrder {
-        let round = u32::try_from(sent / self.id.entries).unwrap_or(u32::MAX).saturating_add(1);
+        let round = u32::try_from(sent / self.id.entries)
+            .unwrap_or(u32::MAX)
+            .saturating_add(1);
         let index = usize::try_from(sent % self.id.entries).unwrap_or(usize::MAX);
         self.entries[index].in_round(round)
     }
@@ -84,8 +90,16 @@ impl InputId {
 
 impl fmt::Display for InputId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { orders, checksum, entries, rounds } = self;
-        write!(f, "{entries} orders from {orders} × {rounds} (checksum {checksum:08x})")
+        let Self {
+            orders,
+            checksum,
+            entries,
+            rounds,
+        } = self;
+        write!(
+            f,
+            "{entries} orders from {orders} × {rounds} (checksum {checksum:08x})"
+        )
     }
 }
 
@@ -97,8 +111,16 @@ impl Reader {
 
         let connection = cursor.connection_factory().create_connection().await?;
         connection.start()?;
-        let session = connection.create_session(AcknowledgeMode::Transacted).await?;
-        let mut reader = Self { input, sent: 0, session, orders, cursor };
+        let session = connection
+            .create_session(AcknowledgeMode::Transacted)
+            .await?;
+        let mut reader = Self {
+            input,
+            sent: 0,
+            session,
+            orders,
+            cursor,
+        };
 
         let is_new = QueueStats::now(app, "cursor")?.counts.pending == 0;
         if is_new && QueueStats::now(app, "orders")?.totals.enqueued > 0 {
@@ -109,7 +131,10 @@ impl Reader {
             let Cursor { input, sent } = reader.receive_cursor().await?;
             if !input.matches(&reader.input.id) {
                 let expected = reader.input.id.to_string();
-                return Err(RunError::InputMismatch { found: input.to_string(), expected });
+                return Err(RunError::InputMismatch {
+                    found: input.to_string(),
+                    expected,
+                });
             }
             reader.sent = sent;
         }
@@ -137,11 +162,18 @@ impl Reader {
     async fn send_batch(&mut self) -> Result<(), RunError> {
         let end = self.input.orders().min(self.sent + BATCH_SIZE);
         while self.sent < end {
-            self.orders.convert_and_send(&self.input.order(self.sent)).await?;
+            self.orders
+                .convert_and_send(&self.input.order(self.sent))
+                .await?;
             self.sent += 1;
         }
 
-        self.cursor.convert_and_send(&Cursor { input: self.input.id.clone(), sent: end }).await?;
+        self.cursor
+            .convert_and_send(&Cursor {
+                input: self.input.id.clone(),
+                sent: end,
+            })
+            .await?;
         Ok(())
     }
 
@@ -156,27 +188,49 @@ mod tests {
     use super::*;
 
     fn entry(id: &str) -> RawOrder {
-        RawOrder { order_id: id.to_owned(), round: 1, ..RawOrder::default() }
+        RawOrder {
+            order_id: id.to_owned(),
+            round: 1,
+            ..RawOrder::default()
+        }
     }
 
     fn input(ids: &[&str], rounds: u32) -> Input {
-        Input::new(Path::new("orders.csv"), ids.iter().copied().map(entry).collect(), rounds)
+        Input::new(
+            Path::new("orders.csv"),
+            ids.iter().copied().map(entry).collect(),
+            rounds,
+        )
     }
 
     #[test]
     fn each_round_publishes_the_whole_input_before_the_next_round_starts() {
         let input = input(&["1", "2"], 3);
         let orders: Vec<_> = (0..input.orders()).map(|sent| input.order(sent)).collect();
-        let orders: Vec<_> = orders.iter().map(|order| (order.order_id.as_str(), order.round)).collect();
-        assert_eq!(orders, [("1", 1), ("2", 1), ("1", 2), ("2", 2), ("1", 3), ("2", 3)]);
+        let orders: Vec<_> = orders
+            .iter()
+            .map(|order| (order.order_id.as_str(), order.round))
+            .collect();
+        assert_eq!(
+            orders,
+            [("1", 1), ("2", 1), ("1", 2), ("2", 2), ("1", 3), ("2", 3)]
+        );
     }
 
     #[test]
     fn input_file_is_identified_by_its_content_rather_than_its_path() {
         let id = input(&["1", "2"], 3).id;
-        let moved = InputId { orders: "elsewhere.csv".to_owned(), ..id.clone() };
+        let moved = InputId {
+            orders: "elsewhere.csv".to_owned(),
+            ..id.clone()
+        };
         assert!(id.matches(&moved));
-        for other in [input(&["1", "3"], 3), input(&["2", "1"], 3), input(&["1"], 3), input(&["1", "2"], 2)] {
+        for other in [
+            input(&["1", "3"], 3),
+            input(&["2", "1"], 3),
+            input(&["1"], 3),
+            input(&["1", "2"], 2),
+        ] {
             assert!(!id.matches(&other.id), "{}", other.id);
         }
     }

@@ -29,17 +29,23 @@ impl Middleware for ReportOutcome {
         let outcome = next.run(invocation).await;
         let cause = match &outcome {
             Outcome::Handled { reply: None } => String::new(),
-            Outcome::Failed(error) if error.disposition() == Disposition::DeadLetter => error.chain(),
+            Outcome::Failed(error) if error.disposition() == Disposition::DeadLetter => {
+                error.chain()
+            }
             _ => return outcome,
         };
 
         let mut report = Message::from_text(cause);
-        report.headers_mut().correlation_id.clone_from(&invocation.message().headers().correlation_id);
+        report
+            .headers_mut()
+            .correlation_id
+            .clone_from(&invocation.message().headers().correlation_id);
 
         let template = invocation.bean::<JmsTemplate>();
         // Dead-lettering rolls back the listener's transaction, so the report must not be part of it.
         let sent = async { anyhow::Ok(template?.detached().to("outcomes").send(&report).await?) };
-        sent.await.map_or_else(|error| Outcome::Failed(error.into()), |_| outcome)
+        sent.await
+            .map_or_else(|error| Outcome::Failed(error.into()), |_| outcome)
     }
 }
 
@@ -54,15 +60,23 @@ pub(crate) async fn run(
     let prefix = format!("{}/", ConnectionId::unique());
     let template = app.template()?;
     summary.orders = input.orders();
-    tokio::try_join!(publish(&template, input, &prefix), collect(app, &prefix, stall_timeout, summary))?;
+    tokio::try_join!(
+        publish(&template, input, &prefix),
+        collect(app, &prefix, stall_timeout, summary)
+    )?;
     Ok(())
 }
 
 async fn publish(template: &JmsTemplate, input: &Input, prefix: &str) -> Result<(), RunError> {
     let mut unconfirmed = Vec::new();
     for number in 1..=input.orders() {
-        let send = template.to("orders").correlation_id(format!("{prefix}{number}"));
-        unconfirmed.push(send.convert_and_send_async(&input.order(number - 1)).await?);
+        let send = template
+            .to("orders")
+            .correlation_id(format!("{prefix}{number}"));
+        unconfirmed.push(
+            send.convert_and_send_async(&input.order(number - 1))
+                .await?,
+        );
 
         if number.is_multiple_of(BATCH_SIZE) || number == input.orders() {
             for confirmation in unconfirmed.drain(..) {
@@ -84,15 +98,29 @@ async fn collect(
     let subscribe = async {
         let connection = template.connection_factory().create_connection().await?;
         connection.start()?;
-        connection.create_session(AcknowledgeMode::Auto).await?.create_consumer(&queue).await
+        connection
+            .create_session(AcknowledgeMode::Auto)
+            .await?
+            .create_consumer(&queue)
+            .await
     };
     let stalled = || RunError::NoOutcomes { stall_timeout };
-    let consumer = timeout(stall_timeout, subscribe).await.map_err(|_| stalled())??;
+    let consumer = timeout(stall_timeout, subscribe)
+        .await
+        .map_err(|_| stalled())??;
 
     let (started_at, mut completed) = (Instant::now(), HashSet::new());
     while !summary.is_balanced() {
-        let report = consumer.receive_timeout(stall_timeout).await?.ok_or_else(stalled)?;
-        let Some(order) = report.headers().correlation_id.clone().filter(|id| id.starts_with(prefix)) else {
+        let report = consumer
+            .receive_timeout(stall_timeout)
+            .await?
+            .ok_or_else(stalled)?;
+        let Some(order) = report
+            .headers()
+            .correlation_id
+            .clone()
+            .filter(|id| id.starts_with(prefix))
+        else {
             continue;
         };
 

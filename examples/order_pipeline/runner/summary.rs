@@ -58,7 +58,9 @@ impl DeadLetters {
     /// Increments the counter for a dead letter's category. The category is the part of `cause` before the
     /// first colon.
     pub(crate) fn add(&mut self, cause: &str) {
-        let category = cause.split_once(": ").map_or(cause, |(category, _)| category);
+        let category = cause
+            .split_once(": ")
+            .map_or(cause, |(category, _)| category);
         *self.0.entry(category.to_owned()).or_default() += 1;
     }
 
@@ -93,8 +95,12 @@ mod tests {
 
     fn summary(emails: u64) -> Summary {
         let mut dead_letters = DeadLetters::default();
-        for cause in ["e-mail: `` is not a valid e-mail address", "e-mail: `x`", "total: 1.00: 2.00", "gone"]
-        {
+        for cause in [
+            "e-mail: `` is not a valid e-mail address",
+            "e-mail: `x`",
+            "total: 1.00: 2.00",
+            "gone",
+        ] {
             dead_letters.add(cause);
         }
         Summary {
@@ -118,10 +124,18 @@ mod tests {
     #[test]
     fn dead_letter_categories_appear_in_the_table_but_not_in_json() {
         let text = summary(6).to_string();
-        let lines: Vec<_> = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).collect();
+        let lines: Vec<_> = text
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>())
+            .collect();
         assert_eq!(
             lines[2..6],
-            [vec!["dead", "letters", "4"], vec!["e-mail", "2"], vec!["gone", "1"], vec!["total", "1"]]
+            [
+                vec!["dead", "letters", "4"],
+                vec!["e-mail", "2"],
+                vec!["gone", "1"],
+                vec!["total", "1"]
+            ]
         );
         let json = serde_json::to_string(&summary(6)).unwrap();
         assert_eq!(

@@ -4,7 +4,10 @@ use darling::{Error, Result};
 use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens, quote};
 use syn::spanned::Spanned;
-use syn::{FnArg, ImplItem, ImplItemFn, ItemFn, ItemImpl, ReceiverKind, ReturnType, Safety, Signature, Type};
+use syn::{
+    FnArg, ImplItem, ImplItemFn, ItemFn, ItemImpl, ReceiverKind, ReturnType, Safety, Signature,
+    Type,
+};
 
 use super::no_names;
 use crate::argument::{Argument, BeanNames};
@@ -57,8 +60,8 @@ impl Constructor {
         };
         let bean = &*item.self_ty;
         let path = quote!(<#bean>::new);
-        let methods =
-            functions().map(|function| (function.sig.ident.to_string(), check_close_method(function)));
+        let methods = functions()
+            .map(|function| (function.sig.ident.to_string(), check_close_method(function)));
         let bean_type = BeanType::Type(bean.clone());
         let mut constructor =
             Self::from_signature(&new.sig, names.unwrap_or_else(no_names), path, bean_type)?;
@@ -70,24 +73,29 @@ impl Constructor {
     pub(super) fn from_function(function: &ItemFn, names: BeanNames) -> Result<Self> {
         let signature = &function.sig;
         let returned = match &signature.output {
-            ReturnType::Default => {
-                Err(Error::custom("a `#[corriere::bean]` function must return the bean or a `Result` of it")
-                    .with_span(&signature.ident))
-            }
-            ReturnType::Type(_, ty) if matches!(**ty, Type::ImplTrait(_)) => {
-                Err(Error::custom("a bean constructor must return a concrete type, not `impl Trait`")
-                    .with_span(ty))
-            }
+            ReturnType::Default => Err(Error::custom(
+                "a `#[corriere::bean]` function must return the bean or a `Result` of it",
+            )
+            .with_span(&signature.ident)),
+            ReturnType::Type(_, ty) if matches!(**ty, Type::ImplTrait(_)) => Err(Error::custom(
+                "a bean constructor must return a concrete type, not `impl Trait`",
+            )
+            .with_span(ty)),
             ReturnType::Type(_, ty) => Ok(ty),
         };
         let bean_type = |ty: &Type| BeanType::Returned(ty.clone());
         match returned {
-            Ok(ty) => {
-                Self::from_signature(signature, names, signature.ident.to_token_stream(), bean_type(ty))
-            }
+            Ok(ty) => Self::from_signature(
+                signature,
+                names,
+                signature.ident.to_token_stream(),
+                bean_type(ty),
+            ),
             Err(error) => {
                 let other = check(signature, names.errors).err();
-                Err(Error::multiple(std::iter::once(error).chain(other).collect()))
+                Err(Error::multiple(
+                    std::iter::once(error).chain(other).collect(),
+                ))
             }
         }
     }
@@ -104,7 +112,9 @@ impl Constructor {
             FnArg::Typed(argument) => Some(argument),
             FnArg::Receiver(_) => None,
         });
-        let arguments = typed.map(|argument| Argument::new(argument, names.next().flatten())).collect();
+        let arguments = typed
+            .map(|argument| Argument::new(argument, names.next().flatten()))
+            .collect();
         Ok(Self {
             path,
             bean,
@@ -126,10 +136,14 @@ fn check(signature: &Signature, names: Result<()>) -> Result<()> {
         errors.push(Error::custom("a bean constructor cannot be `unsafe`").with_span(safety));
     }
     if !signature.generics.params.is_empty() {
-        errors.push(Error::custom("a bean constructor cannot be generic").with_span(&signature.generics));
+        errors.push(
+            Error::custom("a bean constructor cannot be generic").with_span(&signature.generics),
+        );
     }
     if let Some(clause) = &signature.generics.where_clause {
-        errors.push(Error::custom("a bean constructor cannot have a `where` clause").with_span(clause));
+        errors.push(
+            Error::custom("a bean constructor cannot have a `where` clause").with_span(clause),
+        );
     }
     for input in &signature.inputs {
         errors.handle(check_argument(input));

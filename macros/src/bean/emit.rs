@@ -18,7 +18,9 @@ pub(super) fn registration(bean: &Bean, constructor: &Constructor) -> TokenStrea
         return error;
     }
     let private = quote!(::corriere::__private);
-    let Constructor { path, arguments, .. } = constructor;
+    let Constructor {
+        path, arguments, ..
+    } = constructor;
     let type_name = &bean.type_name;
     let bean_type = bean_type(constructor);
     let metadata = arguments.iter().map(|argument| {
@@ -73,7 +75,13 @@ fn bean_type_span(constructor: &Constructor) -> Span {
 /// argument.
 fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     let private = quote!(::corriere::__private);
-    let Constructor { path, arguments, is_async, returned, .. } = constructor;
+    let Constructor {
+        path,
+        arguments,
+        is_async,
+        returned,
+        ..
+    } = constructor;
     // Mixed-site hygiene avoids clashes with user identifiers.
     let local = |name: &str| Ident::new(name, Span::mixed_site());
     let settings = local("settings");
@@ -97,9 +105,9 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     // Give `output` a span in the user's code, so that type errors involving it are reported there.
     let output_at = |span: Span| Ident::new("output", Span::mixed_site().located_at(span));
     let spanned_output = output_at(*returned);
-    let into_bean =
-        quote_spanned!(*returned=> #private::IntoBean::<__CorriereBean>::into_bean(#spanned_output));
-    let new = quote_spanned!(bean_type_span(constructor)=> #private::BeanInstance::new::<__CorriereBean>);
+    let into_bean = quote_spanned!(*returned=> #private::IntoBean::<__CorriereBean>::into_bean(#spanned_output));
+    let new =
+        quote_spanned!(bean_type_span(constructor)=> #private::BeanInstance::new::<__CorriereBean>);
     let closed = bean.close.as_ref().map(|close| {
         let spanned_output = output_at(close.span());
         let call = quote_spanned!(close.span()=> <__CorriereBean>::#close(&#spanned_output));
@@ -182,13 +190,21 @@ fn is_configuration(argument: &Argument) -> TokenStream {
 fn close_method_error(bean: &Bean, constructor: &Constructor) -> Option<TokenStream> {
     let close = bean.close.as_ref()?;
     let (_, checked) = constructor.methods.iter().find(|(name, _)| close == name)?;
-    checked.as_ref().err().map(|error| error.clone().write_errors())
+    checked
+        .as_ref()
+        .err()
+        .map(|error| error.clone().write_errors())
 }
 
 /// Generates one `InterfaceProbe` type per injectable framework trait, such as `Middleware`. Each probe
 /// detects whether the bean implements that trait.
 fn interface_probes() -> [TokenStream; 4] {
     let private = quote!(::corriere::__private);
-    [quote!(MessageConverter), quote!(Middleware), quote!(ErrorHandler), quote!(KeyStore)]
-        .map(|interface| quote!(#private::InterfaceProbe::<__CorriereBean, dyn #private::#interface>))
+    [
+        quote!(MessageConverter),
+        quote!(Middleware),
+        quote!(ErrorHandler),
+        quote!(KeyStore),
+    ]
+    .map(|interface| quote!(#private::InterfaceProbe::<__CorriereBean, dyn #private::#interface>))
 }

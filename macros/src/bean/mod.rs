@@ -23,7 +23,9 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
     }
     if let Ok(mut function) = syn::parse2::<ItemFn>(item.clone()) {
         let names = take_bean_names(&mut function.sig.inputs);
-        return expand_item(&function, arguments, || Constructor::from_function(&function, names));
+        return expand_item(&function, arguments, || {
+            Constructor::from_function(&function, names)
+        });
     }
     let error = Error::custom(
         "`#[corriere::bean]` can only be applied to an `impl` block with a `new` function, or to a \
@@ -44,7 +46,9 @@ fn expand_item(
     let bean = errors.handle(Bean::parse(arguments));
     let constructor = errors.handle(constructor());
     let emitted = match errors.finish() {
-        Ok(()) => bean.zip(constructor).map(|(bean, constructor)| emit::registration(&bean, &constructor)),
+        Ok(()) => bean
+            .zip(constructor)
+            .map(|(bean, constructor)| emit::registration(&bean, &constructor)),
         Err(error) => Some(error.write_errors()),
     };
     quote!(#item #emitted)
@@ -59,5 +63,8 @@ fn constructor_inputs(implementation: &mut ItemImpl) -> Option<&mut Punctuated<F
 }
 
 fn no_names() -> BeanNames {
-    BeanNames { names: Vec::new(), errors: Ok(()) }
+    BeanNames {
+        names: Vec::new(),
+        errors: Ok(()),
+    }
 }

@@ -5,7 +5,9 @@ use darling::util::{SpannedValue, path_to_string};
 use darling::{Error, FromMeta, Result};
 use proc_macro2::{Span, TokenStream};
 use syn::spanned::Spanned;
-use syn::{Attribute, Expr, ExprLit, ExprPath, ExprUnary, Lit, LitStr, Meta, UnOp, parse_quote_spanned};
+use syn::{
+    Attribute, Expr, ExprLit, ExprPath, ExprUnary, Lit, LitStr, Meta, UnOp, parse_quote_spanned,
+};
 
 use super::ack_mode::AckMode;
 use super::concurrency::Concurrency;
@@ -140,7 +142,10 @@ pub(super) enum Value {
 impl Listener {
     /// Removes all `#[jms_listener]` attributes from an item and parses them. The compiler strips the
     /// attribute that triggered the expansion, so its arguments are passed separately in `first`.
-    pub(super) fn take_all(first: Option<TokenStream>, attributes: &mut Vec<Attribute>) -> Result<Vec<Self>> {
+    pub(super) fn take_all(
+        first: Option<TokenStream>,
+        attributes: &mut Vec<Attribute>,
+    ) -> Result<Vec<Self>> {
         let further = attributes.extract_if(.., |attribute| has_name(attribute, "jms_listener"));
         let further = further.map(|attribute| match attribute.meta {
             Meta::List(list) => list.tokens,
@@ -149,7 +154,10 @@ impl Listener {
         let parsed: Vec<_> = first.into_iter().chain(further).map(Self::parse).collect();
         let is_repeated = parsed.len() > 1;
         let mut errors = Error::accumulator();
-        let listeners: Vec<_> = parsed.into_iter().filter_map(|listener| errors.handle(listener)).collect();
+        let listeners: Vec<_> = parsed
+            .into_iter()
+            .filter_map(|listener| errors.handle(listener))
+            .collect();
         if is_repeated {
             errors.handle(check_ids(&listeners));
         }
@@ -159,14 +167,19 @@ impl Listener {
     /// Parses one attribute's arguments, reporting all errors together.
     pub(super) fn parse(arguments: TokenStream) -> Result<Self> {
         let items = NestedMeta::parse_meta_list(arguments)?;
-        let mut listener = Self { id: None, settings: Vec::new() };
+        let mut listener = Self {
+            id: None,
+            settings: Vec::new(),
+        };
         let mut errors = Error::accumulator();
         // If a key is invalid, it may be the misspelled destination.
         if errors.handle(listener.add_all("", &items)).is_some()
             && !items.iter().any(is_destination)
             && !items.iter().any(is_schedule)
         {
-            errors.push(Error::custom("missing destination; expected `queue = \"…\"` or `topic = \"…\"`"));
+            errors.push(Error::custom(
+                "missing destination; expected `queue = \"…\"` or `topic = \"…\"`",
+            ));
         }
         errors.handle(listener.check_combination());
         errors.finish_with(listener)
@@ -196,18 +209,26 @@ impl Listener {
     fn add(&mut self, prefix: &str, item: &NestedMeta) -> Result<()> {
         let NestedMeta::Meta(meta) = item else {
             return Err(
-                Error::custom("expected a key and its value, such as `queue = \"…\"`").with_span(item)
+                Error::custom("expected a key and its value, such as `queue = \"…\"`")
+                    .with_span(item),
             );
         };
         let key = format!("{prefix}{}", path_to_string(meta.path()));
         let table = format!("{key}.");
         let is_named_policy = key == "redelivery" && matches!(meta, Meta::NameValue(_));
-        if !is_named_policy && let Some(example) = KEYS.iter().find_map(|known| known.strip_prefix(&table)) {
+        if !is_named_policy
+            && let Some(example) = KEYS.iter().find_map(|known| known.strip_prefix(&table))
+        {
             if matches!(meta, Meta::Path(_)) && FEATURES.contains(&key.as_str()) {
                 return self.add(&table, &parse_quote_spanned!(meta.span()=> enabled = true));
             }
-            let Some(list) = meta.require_list().ok().filter(|list| !list.tokens.is_empty()) else {
-                let text = format!("`{key}` takes a list of settings, such as `{key}({example} = …)`");
+            let Some(list) = meta
+                .require_list()
+                .ok()
+                .filter(|list| !list.tokens.is_empty())
+            else {
+                let text =
+                    format!("`{key}` takes a list of settings, such as `{key}({example} = …)`");
                 return Err(Error::custom(text).with_span(meta));
             };
             return self.add_all(&table, &NestedMeta::parse_meta_list(list.tokens.clone())?);
@@ -218,7 +239,11 @@ impl Listener {
         if self.get(&key).is_some() || (key == "id" && self.id.is_some()) {
             return Err(Error::duplicate_field(&key).with_span(meta.path()));
         }
-        let span = if let Meta::NameValue(pair) = meta { pair.value.span() } else { meta.span() };
+        let span = if let Meta::NameValue(pair) = meta {
+            pair.value.span()
+        } else {
+            meta.span()
+        };
         match parse_value(&key, meta).map_err(|error| error.with_span(&span))? {
             Value::Text(id) if key == "id" => self.id = Some(SpannedValue::new(id, span)),
             value => self.settings.push(Setting { key, value, span }),
@@ -229,20 +254,30 @@ impl Listener {
     /// Rejects keys that do not apply to the destination type, such as `durable` on a queue. Does not require
     /// `client_id` for a durable listener, because the configuration file can supply it.
     fn check_combination(&self) -> Result<()> {
-        let reject = |setting: &Setting, text: &str| Err(Error::custom(text).with_span(&setting.span));
+        let reject =
+            |setting: &Setting, text: &str| Err(Error::custom(text).with_span(&setting.span));
         if self.get("queue").is_some() {
             if let Some(topic) = self.get("topic") {
                 return reject(topic, "`queue` and `topic` cannot be used together");
             }
-            if let Some(setting) =
-                ["subscription", "durable", "shared", "client_id"].iter().find_map(|key| self.get(key))
+            if let Some(setting) = ["subscription", "durable", "shared", "client_id"]
+                .iter()
+                .find_map(|key| self.get(key))
             {
-                return reject(setting, &format!("`{}` requires `topic = \"…\"`", setting.key));
+                return reject(
+                    setting,
+                    &format!("`{}` requires `topic = \"…\"`", setting.key),
+                );
             }
         }
         if self.get("topic").is_some()
             && self.get("shared").is_none()
-            && let Some(setting @ Setting { value: Value::Text(text), .. }) = self.get("concurrency")
+            && let Some(
+                setting @ Setting {
+                    value: Value::Text(text),
+                    ..
+                },
+            ) = self.get("concurrency")
             && Concurrency::from_string(text).is_ok_and(|concurrency| concurrency.upper > 1)
         {
             return reject(
@@ -277,7 +312,9 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
         Meta::NameValue(pair) => &pair.value,
         Meta::Path(_) if FLAGS.contains(&key) => return Ok(Value::Text("true".to_owned())),
         Meta::Path(_) | Meta::List(_) => {
-            return Err(Error::custom(format!("`{key}` needs a value; expected `{key} = \"…\"`")));
+            return Err(Error::custom(format!(
+                "`{key}` needs a value; expected `{key} = \"…\"`"
+            )));
         }
     };
     // A declarative macro wraps the fragments that it substitutes in invisible groups.
@@ -285,14 +322,32 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
         value = &group.expr;
     }
     let text = match value {
-        Expr::Path(path) if DESTINATION_KEYS.contains(&key) => return Ok(Value::Constant(path.clone())),
-        Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) => text.value(),
-        Expr::Lit(ExprLit { lit: Lit::Int(number), .. }) => {
+        Expr::Path(path) if DESTINATION_KEYS.contains(&key) => {
+            return Ok(Value::Constant(path.clone()));
+        }
+        Expr::Lit(ExprLit {
+            lit: Lit::Str(text),
+            ..
+        }) => text.value(),
+        Expr::Lit(ExprLit {
+            lit: Lit::Int(number),
+            ..
+        }) => {
             format!("{}{}", number.base10_digits(), number.suffix())
         }
-        Expr::Lit(ExprLit { lit: Lit::Float(number), .. }) => number.to_string(),
-        Expr::Lit(ExprLit { lit: Lit::Bool(flag), .. }) => flag.value.to_string(),
-        Expr::Unary(ExprUnary { op: UnOp::Neg(_), expr, .. }) => format!("-{}", u32::from_expr(expr)?),
+        Expr::Lit(ExprLit {
+            lit: Lit::Float(number),
+            ..
+        }) => number.to_string(),
+        Expr::Lit(ExprLit {
+            lit: Lit::Bool(flag),
+            ..
+        }) => flag.value.to_string(),
+        Expr::Unary(ExprUnary {
+            op: UnOp::Neg(_),
+            expr,
+            ..
+        }) => format!("-{}", u32::from_expr(expr)?),
         Expr::Array(_) if key == "middleware" => {
             let names = Vec::<LitStr>::from_expr(value).map_err(|_| {
                 Error::custom("`middleware` takes bean names; expected `middleware = [\"…\"]`")
@@ -300,7 +355,11 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
             let names: Vec<_> = names.iter().map(LitStr::value).collect();
             return Ok(Value::Text(names.join(",")));
         }
-        _ => return Err(Error::custom(format!("`{key}` must be a literal; expected `{key} = \"…\"`"))),
+        _ => {
+            return Err(Error::custom(format!(
+                "`{key}` must be a literal; expected `{key} = \"…\"`"
+            )));
+        }
     };
     check_text(key, &text)?;
     Ok(Value::Text(text))
@@ -320,12 +379,18 @@ fn check_text(key: &str, text: &str) -> Result<()> {
         _ if has_placeholder => return Ok(()),
         "ack" => return AckMode::from_string(text).map(drop),
         "concurrency" => return Concurrency::from_string(text).map(drop),
-        "queue" if text.starts_with("topic://") => "`topic://…` is a topic; expected `topic = \"…\"`",
-        "topic" if text.starts_with("queue://") => "`queue://…` is a queue; expected `queue = \"…\"`",
+        "queue" if text.starts_with("topic://") => {
+            "`topic://…` is a topic; expected `topic = \"…\"`"
+        }
+        "topic" if text.starts_with("queue://") => {
+            "`queue://…` is a queue; expected `queue = \"…\"`"
+        }
         _ if DURATION_KEYS.contains(&key) && !is_duration(text) => {
             &format!("`{key}` must be a duration, such as \"30s\" or \"500ms\"")
         }
-        _ if key != "selector" && text.trim().is_empty() => &format!("`{key}` is empty; expected a name"),
+        _ if key != "selector" && text.trim().is_empty() => {
+            &format!("`{key}` is empty; expected a name")
+        }
         _ => return Ok(()),
     };
     Err(Error::custom(reason))
@@ -366,22 +431,36 @@ fn check_ids(listeners: &[Listener]) -> Result<()> {
 
 /// Converts a listener id to the name of its generated constant.
 pub(super) fn constant_name(id: &str) -> String {
-    let start = if id.starts_with(|first: char| first.is_ascii_digit()) { "_" } else { "" };
-    let letters = id
-        .chars()
-        .map(|letter| if letter.is_ascii_alphanumeric() { letter.to_ascii_uppercase() } else { '_' });
+    let start = if id.starts_with(|first: char| first.is_ascii_digit()) {
+        "_"
+    } else {
+        ""
+    };
+    let letters = id.chars().map(|letter| {
+        if letter.is_ascii_alphanumeric() {
+            letter.to_ascii_uppercase()
+        } else {
+            '_'
+        }
+    });
     start.chars().chain(letters).collect()
 }
 
 /// Returns whether `item` has the key `queue`, `topic` or `destination`. Spring's `destination` key is not
 /// supported, but it counts here because using it is reported as a separate error.
 fn is_destination(item: &NestedMeta) -> bool {
-    let NestedMeta::Meta(meta) = item else { return false };
-    ["queue", "topic", "destination"].iter().any(|key| meta.path().is_ident(key))
+    let NestedMeta::Meta(meta) = item else {
+        return false;
+    };
+    ["queue", "topic", "destination"]
+        .iter()
+        .any(|key| meta.path().is_ident(key))
 }
 
 /// Returns whether `item` makes the listener a job, whose queue has a default.
 pub(super) fn is_schedule(item: &NestedMeta) -> bool {
-    let NestedMeta::Meta(meta) = item else { return false };
+    let NestedMeta::Meta(meta) = item else {
+        return false;
+    };
     meta.path().is_ident("cron") || meta.path().is_ident("every")
 }

@@ -64,7 +64,9 @@ pub(super) fn listeners(
     let private = quote!(::corriere::__private);
     let names = constant_names(name, listeners);
     let invoke = &handler.invoke;
-    let definitions = listeners.iter().map(|listener| definition(handler, listener));
+    let definitions = listeners
+        .iter()
+        .map(|listener| definition(handler, listener));
     quote! {
         const _: () = {
             use #private::{NoBody as _, NoContext as _, PlainPayload as _, PlainReturn as _};
@@ -88,27 +90,50 @@ pub(super) fn constant_names(name: &str, listeners: &[Listener]) -> Vec<Ident> {
         Some(id) if listeners.len() > 1 => constant_name(id),
         _ => name.to_owned(),
     });
-    names.map(|name| Ident::new(&name, Span::call_site())).collect()
+    names
+        .map(|name| Ident::new(&name, Span::call_site()))
+        .collect()
 }
 
 fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
     let private = quote!(::corriere::__private);
     let functions = &handler.functions;
     let id = listener.id.as_deref().unwrap_or(&handler.default_id);
-    let settings = listener.settings.iter().map(|Setting { key, value, .. }| match value {
-        Value::Text(text) => setting(key, text),
-        Value::Constant(path) => destination_constant(key, path, functions, listener),
-    });
-    let all = || functions.iter().chain(handler.saga.map_or(&[][..], |saga| saga.timeouts));
-    let arguments = all().flat_map(|function| &function.arguments).map(|(argument, _)| metadata(argument));
+    let settings = listener
+        .settings
+        .iter()
+        .map(|Setting { key, value, .. }| match value {
+            Value::Text(text) => setting(key, text),
+            Value::Constant(path) => destination_constant(key, path, functions, listener),
+        });
+    let all = || {
+        functions
+            .iter()
+            .chain(handler.saga.map_or(&[][..], |saga| saga.timeouts))
+    };
+    let arguments = all()
+        .flat_map(|function| &function.arguments)
+        .map(|(argument, _)| metadata(argument));
     let returned = all().map(|function| &function.returned.ty);
-    let extractors: Vec<_> = functions.iter().flat_map(|function| function.extractors()).collect();
+    let extractors: Vec<_> = functions
+        .iter()
+        .flat_map(|function| function.extractors())
+        .collect();
     let routes = &handler.routes;
     let payload_types = payload_types(functions);
     let (saga, input, step, sent) = match handler.saga {
-        Some(SagaParts { name, beans, sent, input, .. }) => {
-            (quote!(Some(#name)), quote!(Some(&#private::SagaInput::#input)), quote!(#beans,), sent)
-        }
+        Some(SagaParts {
+            name,
+            beans,
+            sent,
+            input,
+            ..
+        }) => (
+            quote!(Some(#name)),
+            quote!(Some(&#private::SagaInput::#input)),
+            quote!(#beans,),
+            sent,
+        ),
         None => (quote!(None), quote!(None), TokenStream::new(), &[][..]),
     };
     let blocking = functions.iter().any(|function| function.blocking);
@@ -142,8 +167,10 @@ fn payload_types(functions: &[&Function]) -> TokenStream {
         // The deepest nesting is `Result<Option<Reply<T>>, E>`.
         quote!((#applies, #probe.strip_wrapper().strip_wrapper().strip_wrapper().payload_type()))
     };
-    let arguments =
-        functions.iter().flat_map(|function| function.extractors()).map(|ty| describe(is_payload(ty), ty));
+    let arguments = functions
+        .iter()
+        .flat_map(|function| function.extractors())
+        .map(|ty| describe(is_payload(ty), ty));
     let returned = functions
         .iter()
         .map(|function| &function.returned.ty)
@@ -172,13 +199,19 @@ fn destination_constant(
     });
     if key == "send_to" {
         let name = setting(key, &quote!(#constant #(.check_sent::<#replies>())*.name()));
-        let is_topic = setting("reply.topic", &quote!(if #constant.is_topic() { "true" } else { "false" }));
+        let is_topic = setting(
+            "reply.topic",
+            &quote!(if #constant.is_topic() { "true" } else { "false" }),
+        );
         return quote!(#name, #is_topic);
     }
-    let arguments = functions.iter().flat_map(|function| function.extractors()).map(|ty| {
-        let is_payload = is_payload(ty);
-        quote!(#ty, { #is_payload })
-    });
+    let arguments = functions
+        .iter()
+        .flat_map(|function| function.extractors())
+        .map(|ty| {
+            let is_payload = is_payload(ty);
+            quote!(#ty, { #is_payload })
+        });
     // With `send_to`, the return value is the input of the next stage rather than a reply to the sender.
     let replies = replies.filter(|_| listener.get("send_to").is_none());
     let is_topic = key == "topic";

@@ -44,7 +44,11 @@ pub(super) struct Output {
 impl Function {
     /// Parses a handler's signature and removes the attributes of its arguments. `owner` is the type of the
     /// enclosing `impl` block, if any. Reports all errors instead of stopping at the first.
-    pub(super) fn parse(signature: &mut Signature, body: &mut Block, owner: Option<&Type>) -> Result<Self> {
+    pub(super) fn parse(
+        signature: &mut Signature,
+        body: &mut Block,
+        owner: Option<&Type>,
+    ) -> Result<Self> {
         let mut errors = Error::accumulator();
         errors.handle(no_qualifiers(signature));
         errors.handle(no_generics(signature));
@@ -56,12 +60,14 @@ impl Function {
             .map(|input| errors.handle(take_header_name(input)).flatten())
             .collect();
         errors.handle(no_header_wrappers(signature, body));
-        let resolved =
-            owner.and_then(|owner| syn::parse2(replace_self(signature.to_token_stream(), owner)).ok());
+        let resolved = owner
+            .and_then(|owner| syn::parse2(replace_self(signature.to_token_stream(), owner)).ok());
         let signature: &Signature = resolved.as_ref().unwrap_or(signature);
         let inputs = signature.inputs.iter().zip(beans.names).zip(headers);
         let arguments = inputs
-            .filter_map(|((input, bean), header)| errors.handle(argument(input, bean, header, owner)))
+            .filter_map(|((input, bean), header)| {
+                errors.handle(argument(input, bean, header, owner))
+            })
             .collect();
         let returned = errors.handle(Output::parse(&signature.output));
         errors.finish()?;
@@ -78,7 +84,10 @@ impl Function {
     /// Returns the types of the arguments that are extracted with `FromDelivery`. The payload argument, if
     /// any, is among them.
     pub(super) fn extractors(&self) -> impl Iterator<Item = &Type> {
-        let extractors = self.arguments.iter().filter(|(_, source)| matches!(source, Source::Extractor));
+        let extractors = self
+            .arguments
+            .iter()
+            .filter(|(_, source)| matches!(source, Source::Extractor));
         extractors.map(|(argument, _)| &argument.ty)
     }
 }
@@ -102,7 +111,9 @@ pub(super) fn replace_self(tokens: TokenStream, owner: &Type) -> TokenStream {
 fn no_header_wrappers(signature: &mut Signature, body: &mut Block) -> Result<()> {
     let is_wrapper =
         |input: &&FnArg| matches!(input, FnArg::Typed(argument) if is_header_wrapper(&argument.ty));
-    let Some(input) = signature.inputs.iter().find(is_wrapper) else { return Ok(()) };
+    let Some(input) = signature.inputs.iter().find(is_wrapper) else {
+        return Ok(());
+    };
     let error = syn::Error::new_spanned(
         input,
         "headers are read with an attribute, not with a `Header<T>` type; write `#[header(\"name\")] value: String`, \
@@ -116,13 +127,19 @@ fn no_header_wrappers(signature: &mut Signature, body: &mut Block) -> Result<()>
 impl Output {
     fn parse(output: &ReturnType) -> Result<Self> {
         match output {
-            ReturnType::Default => Ok(Self { ty: quote!(()), span: Span::call_site() }),
+            ReturnType::Default => Ok(Self {
+                ty: quote!(()),
+                span: Span::call_site(),
+            }),
             ReturnType::Type(_, ty) if matches!(**ty, Type::ImplTrait(_)) => Err(Error::custom(
                 "a listener cannot return `impl Trait`; use a concrete type, or `async fn` instead \
                  of returning a future",
             )
             .with_span(ty)),
-            ReturnType::Type(_, ty) => Ok(Self { ty: ty.to_token_stream(), span: ty.span() }),
+            ReturnType::Type(_, ty) => Ok(Self {
+                ty: ty.to_token_stream(),
+                span: ty.span(),
+            }),
         }
     }
 }
@@ -131,7 +148,8 @@ fn no_qualifiers(signature: &Signature) -> Result<()> {
     let mut errors = Error::accumulator();
     let mut reject = |tokens: &dyn ToTokens, qualifier: &str| {
         errors.push(
-            Error::custom(format!("a listener cannot be {qualifier}")).with_span(&tokens.to_token_stream()),
+            Error::custom(format!("a listener cannot be {qualifier}"))
+                .with_span(&tokens.to_token_stream()),
         );
     };
     if let Some(constness) = &signature.constness {
@@ -158,7 +176,9 @@ fn no_generics(signature: &Signature) -> Result<()> {
         .with_span(&generics.params));
     }
     match &generics.where_clause {
-        Some(clause) => Err(Error::custom("a listener cannot have a `where` clause").with_span(clause)),
+        Some(clause) => {
+            Err(Error::custom("a listener cannot have a `where` clause").with_span(clause))
+        }
         None => Ok(()),
     }
 }

@@ -19,21 +19,30 @@ pub(super) fn metadata(argument: &Argument) -> TokenStream {
 /// argument or return type.
 pub(super) fn function(function: &Function) -> TokenStream {
     let private = quote!(::corriere::__private);
-    let Function { path, arguments, .. } = function;
+    let Function {
+        path, arguments, ..
+    } = function;
     let invocation = local("invocation");
     let converter = local("converter");
     let values = argument_names(function);
-    let passed = arguments.iter().zip(&values).map(|((_, source), value)| match source {
-        Source::Receiver => quote!(&*#value),
-        Source::Extractor | Source::Header(_) => quote!(#value),
-    });
+    let passed = arguments
+        .iter()
+        .zip(&values)
+        .map(|((_, source), value)| match source {
+            Source::Receiver => quote!(&*#value),
+            Source::Extractor | Source::Header(_) => quote!(#value),
+        });
     let call = quote!(#path(#(#passed),*));
     let arguments = extract_arguments(function, &invocation, &values);
     let called = if function.blocking {
         let outcome = into_outcome(function, &call, &quote!(#converter));
         quote!(#private::call_blocking(#invocation, move |#converter| #outcome).await)
     } else {
-        into_outcome(function, &quote!(#call.await), &quote!(&**#invocation.converter()))
+        into_outcome(
+            function,
+            &quote!(#call.await),
+            &quote!(&**#invocation.converter()),
+        )
     };
     handler_fn(&[function], &invocation, &quote!(#(#arguments)* #called))
 }
@@ -44,7 +53,9 @@ pub(super) fn local(name: &str) -> Ident {
 }
 
 pub(super) fn argument_names(function: &Function) -> Vec<Ident> {
-    (0..function.arguments.len()).map(|index| local(&format!("argument_{index}"))).collect()
+    (0..function.arguments.len())
+        .map(|index| local(&format!("argument_{index}")))
+        .collect()
 }
 
 /// Generates one statement per argument, which extracts it into the corresponding variable of `values`.
@@ -77,7 +88,11 @@ pub(super) fn extract_arguments(
 }
 
 /// Generates the expression that converts `call`, the handler's result, to an `Outcome`.
-pub(super) fn into_outcome(function: &Function, call: &TokenStream, converter: &TokenStream) -> TokenStream {
+pub(super) fn into_outcome(
+    function: &Function,
+    call: &TokenStream,
+    converter: &TokenStream,
+) -> TokenStream {
     let private = quote!(::corriere::__private);
     let ty = &function.returned.ty;
     let span = function.returned.span;
@@ -86,11 +101,16 @@ pub(super) fn into_outcome(function: &Function, call: &TokenStream, converter: &
 }
 
 /// Generates the checks of the handlers' signatures, and a `HandlerFn` whose async body is `body`.
-pub(super) fn handler_fn(functions: &[&Function], invocation: &Ident, body: &TokenStream) -> TokenStream {
+pub(super) fn handler_fn(
+    functions: &[&Function],
+    invocation: &Ident,
+    body: &TokenStream,
+) -> TokenStream {
     let private = quote!(::corriere::__private);
     let paths = functions.iter().map(|function| &function.path);
-    let checks =
-        functions.iter().flat_map(|function| [check_arguments(function), check_return_type(function)]);
+    let checks = functions
+        .iter()
+        .flat_map(|function| [check_arguments(function), check_return_type(function)]);
     quote! {{
         #(#checks)*
 

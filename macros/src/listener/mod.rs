@@ -28,11 +28,13 @@ use function::Function;
 /// that IDEs can still resolve it.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
     if let Ok(mut function) = syn::parse2::<ItemFn>(item.clone()) {
-        let expanded = expand_function(arguments, &mut function).unwrap_or_else(Error::write_errors);
+        let expanded =
+            expand_function(arguments, &mut function).unwrap_or_else(Error::write_errors);
         return quote!(#function #expanded);
     }
     if let Ok(mut block) = syn::parse2::<ItemImpl>(item.clone()) {
-        let expanded = type_dispatch::expand(arguments, &mut block).unwrap_or_else(Error::write_errors);
+        let expanded =
+            type_dispatch::expand(arguments, &mut block).unwrap_or_else(Error::write_errors);
         return quote!(#block #expanded);
     }
     let error = not_a_function(item).write_errors();
@@ -49,29 +51,44 @@ pub(crate) fn expand_job(arguments: TokenStream, item: &TokenStream) -> TokenStr
 }
 
 fn check_job(arguments: TokenStream, item: &TokenStream) -> Result<()> {
-    if NestedMeta::parse_meta_list(arguments)?.into_iter().filter(is_schedule).count() != 1 {
+    if NestedMeta::parse_meta_list(arguments)?
+        .into_iter()
+        .filter(is_schedule)
+        .count()
+        != 1
+    {
         return Err(Error::custom(
             "a job needs one schedule; expected `cron = \"0 3 * * *\"` or `every = \"30s\"`",
         ));
     }
     match syn::parse2::<ItemFn>(item.clone()) {
-        Ok(function) if function.sig.asyncness.is_some() && function.sig.receiver().is_none() => Ok(()),
-        _ => {
-            Err(Error::custom("`#[corriere::scheduled]` can only be applied to an `async fn` without `self`"))
+        Ok(function) if function.sig.asyncness.is_some() && function.sig.receiver().is_none() => {
+            Ok(())
         }
+        _ => Err(Error::custom(
+            "`#[corriere::scheduled]` can only be applied to an `async fn` without `self`",
+        )),
     }
 }
 
 /// Generates a type that is named after the function and holds its `ListenerDef` constants.
 fn expand_function(arguments: TokenStream, item: &mut ItemFn) -> Result<TokenStream> {
     let listeners = Listener::take_all(Some(arguments), &mut item.attrs);
-    let (listeners, function) = both(listeners, Function::parse(&mut item.sig, &mut item.block, None))?;
+    let (listeners, function) = both(
+        listeners,
+        Function::parse(&mut item.sig, &mut item.block, None),
+    )?;
     let mut owner = function.name.clone();
     owner.set_span(Span::call_site().located_at(owner.span()));
     let documentation = format!("The listener that calls [`fn@{owner}`].");
     let visibility = &item.vis;
     let declaration = quote_spanned!(owner.span()=> enum #owner {});
-    let definitions = emit::listeners(&owner, "DEF", &Handler::from_function(&function), &listeners);
+    let definitions = emit::listeners(
+        &owner,
+        "DEF",
+        &Handler::from_function(&function),
+        &listeners,
+    );
     let count = listeners.len();
     let names = emit::constant_names("DEF", &listeners);
     let list = (count > 1).then(|| {

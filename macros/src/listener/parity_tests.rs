@@ -12,13 +12,20 @@ use super::arguments::KEYS;
 use super::concurrency::Concurrency;
 
 /// Parses `text` with the attribute parser and the configuration parser, and formats both results.
-fn parse_both<Ours: FromMeta, Theirs>(text: &str, ours: fn(Ours) -> String) -> [Result<String, String>; 2]
+fn parse_both<Ours: FromMeta, Theirs>(
+    text: &str,
+    ours: fn(Ours) -> String,
+) -> [Result<String, String>; 2]
 where
     Theirs: std::str::FromStr<Err: Display> + Display,
 {
     [
-        Ours::from_string(text).map(ours).map_err(|error| error.to_string()),
-        text.parse::<Theirs>().map(|theirs| theirs.to_string()).map_err(|error| error.to_string()),
+        Ours::from_string(text)
+            .map(ours)
+            .map_err(|error| error.to_string()),
+        text.parse::<Theirs>()
+            .map(|theirs| theirs.to_string())
+            .map_err(|error| error.to_string()),
     ]
 }
 
@@ -66,8 +73,17 @@ fn concurrency_is_parsed_identically_in_the_macro_attribute_and_the_configuratio
 #[test]
 fn ack_mode_is_parsed_identically_in_the_macro_attribute_and_the_configuration() {
     check::<AckMode, ContainerAcknowledge>(
-        &["auto", "client", "dups_ok", "individual", "transacted", "manual"],
-        &["", "Auto", "AUTO", " auto", "dupsok", "dups-ok", "session", "none"],
+        &[
+            "auto",
+            "client",
+            "dups_ok",
+            "individual",
+            "transacted",
+            "manual",
+        ],
+        &[
+            "", "Auto", "AUTO", " auto", "dupsok", "dups-ok", "session", "none",
+        ],
         |ours| match ours {
             AckMode::DupsOk => "dups_ok".to_owned(),
             other => format!("{other:?}").to_lowercase(),
@@ -81,7 +97,10 @@ fn attribute_accepts_the_same_keys_as_the_listeners_table() {
     for key in schema::table("listeners").unwrap().keys {
         match key.kind {
             KeyKind::Table(keys) => {
-                configured.extend(keys.iter().map(|inner| format!("{}.{}", key.name, inner.name)));
+                configured.extend(
+                    keys.iter()
+                        .map(|inner| format!("{}.{}", key.name, inner.name)),
+                );
             }
             _ => configured.push(key.name.to_owned()),
         }
@@ -91,5 +110,8 @@ fn attribute_accepts_the_same_keys_as_the_listeners_table() {
     configured.sort();
     let mut accepted = KEYS.to_vec();
     accepted.sort_unstable();
-    assert_eq!(accepted, configured, "update `KEYS` in macros/src/listener/arguments.rs");
+    assert_eq!(
+        accepted, configured,
+        "update `KEYS` in macros/src/listener/arguments.rs"
+    );
 }

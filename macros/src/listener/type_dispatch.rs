@@ -26,10 +26,15 @@ enum Route {
 
 pub(super) fn expand(arguments: TokenStream, block: &mut ItemImpl) -> Result<TokenStream> {
     let methods = both(check_block(block), parse_methods(block));
-    if methods.as_ref().is_ok_and(|((), methods)| methods.is_empty()) {
+    if methods
+        .as_ref()
+        .is_ok_and(|((), methods)| methods.is_empty())
+    {
         // Remove the attributes of the methods and their arguments, which would cause further errors.
         for method in annotated(&mut block.items, "jms_listener") {
-            method.attrs.retain(|attribute| !has_name(attribute, "jms_listener"));
+            method
+                .attrs
+                .retain(|attribute| !has_name(attribute, "jms_listener"));
             _ = Function::parse(&mut method.sig, &mut method.block, None);
         }
         return Err(Error::custom(
@@ -37,7 +42,10 @@ pub(super) fn expand(arguments: TokenStream, block: &mut ItemImpl) -> Result<Tok
              `#[jms_listeners]` if each method has its own `#[jms_listener]`",
         ));
     }
-    let (listeners, ((), methods)) = both(Listener::take_all(Some(arguments), &mut block.attrs), methods)?;
+    let (listeners, ((), methods)) = both(
+        Listener::take_all(Some(arguments), &mut block.attrs),
+        methods,
+    )?;
     let handler = Handler {
         default_id: default_id(&block.self_ty),
         functions: methods.iter().map(|(_, function)| function).collect(),
@@ -57,7 +65,9 @@ fn parse_methods(block: &mut ItemImpl) -> Result<Vec<(Route, Function)>> {
     let mut methods: Vec<(Route, Function)> = Vec::new();
     for method in annotated(&mut block.items, "jms_handler") {
         let function = Function::parse(&mut method.sig, &mut method.block, Some(&block.self_ty));
-        let Some((route, function)) = errors.handle(both(take_route(method), function)) else { continue };
+        let Some((route, function)) = errors.handle(both(take_route(method), function)) else {
+            continue;
+        };
         if route != Route::PayloadType
             && let Some((_, earlier)) = methods.iter().find(|(other, _)| *other == route)
         {
@@ -69,13 +79,18 @@ fn parse_methods(block: &mut ItemImpl) -> Result<Vec<(Route, Function)>> {
 }
 
 fn duplicate_route(earlier: &Function) -> String {
-    format!("`{}` already handles these messages; give each method its own `type_id`", earlier.name)
+    format!(
+        "`{}` already handles these messages; give each method its own `type_id`",
+        earlier.name
+    )
 }
 
 fn take_route(method: &mut ImplItemFn) -> Result<Route> {
     const EXPECTED: &str = "expected exactly one of `#[jms_handler]`, `#[jms_handler(type_id = \"…\")]` and `#[jms_handler(default)]`";
-    let attributes: Vec<_> =
-        method.attrs.extract_if(.., |attribute| has_name(attribute, "jms_handler")).collect();
+    let attributes: Vec<_> = method
+        .attrs
+        .extract_if(.., |attribute| has_name(attribute, "jms_handler"))
+        .collect();
     let [attribute] = attributes.as_slice() else {
         return Err(Error::custom(EXPECTED).with_span(&method.sig.ident));
     };
@@ -83,13 +98,14 @@ fn take_route(method: &mut ImplItemFn) -> Result<Route> {
         (Meta::Path(_), _) => Some(Route::PayloadType),
         (_, Ok(Meta::Path(path))) if path.is_ident("default") => Some(Route::Default),
         (_, Ok(Meta::NameValue(pair))) if pair.path.is_ident("type_id") => {
-            syn::parse2::<LitStr>(pair.value.to_token_stream()).ok().map(|id| Route::TypeId(id.value()))
+            syn::parse2::<LitStr>(pair.value.to_token_stream())
+                .ok()
+                .map(|id| Route::TypeId(id.value()))
         }
         _ => None,
     };
     if matches!(&route, Some(Route::TypeId(id)) if id.contains("${")) {
-        let text =
-            "`type_id` cannot contain a placeholder; configure the converter's `type_id_mappings` instead";
+        let text = "`type_id` cannot contain a placeholder; configure the converter's `type_id_mappings` instead";
         return Err(Error::custom(text).with_span(attribute));
     }
     route.ok_or_else(|| Error::custom(EXPECTED).with_span(attribute))
@@ -136,8 +152,7 @@ fn payload_route(function: &Function) -> TokenStream {
 /// Generates a compile-time assertion that an argument is not a `Batch`. A batch cannot be routed by type id,
 /// because its messages could have different types.
 fn reject_batch(ty: &Type) -> TokenStream {
-    let message =
-        "a `#[jms_handler]` method cannot take a `Batch`; use a separate listener with a `selector`";
+    let message = "a `#[jms_handler]` method cannot take a `Batch`; use a separate listener with a `selector`";
     quote_spanned!(ty.span()=> const _: () = ::core::assert!(!::corriere::__private::Probe::<#ty>::IS_BATCH, #message);)
 }
 
@@ -145,10 +160,13 @@ fn reject_batch(ty: &Type) -> TokenStream {
 /// already handles that payload type.
 fn check_payload(function: &Function, earlier: &[(Route, Function)]) -> TokenStream {
     let text = |ty: &Type| ty.to_token_stream().to_string();
-    let earlier = earlier.iter().filter(|(route, _)| *route == Route::PayloadType);
+    let earlier = earlier
+        .iter()
+        .filter(|(route, _)| *route == Route::PayloadType);
     let duplicates = earlier.flat_map(|(_, other)| {
-        let shared =
-            function.extractors().filter(move |ty| other.extractors().any(|other| text(other) == text(ty)));
+        let shared = function
+            .extractors()
+            .filter(move |ty| other.extractors().any(|other| text(other) == text(ty)));
         shared.map(move |ty| {
             let is_payload = is_payload(ty);
             let message = duplicate_route(other);
@@ -165,9 +183,15 @@ fn check_payload(function: &Function, earlier: &[(Route, Function)]) -> TokenStr
 /// Returns the default listener id, which is the type name in snake case: `OrderEvents` becomes
 /// `order_events`.
 pub(super) fn default_id(owner: &Type) -> String {
-    let segment = if let Type::Path(ty) = owner { ty.path.segments.last() } else { None };
-    let name =
-        segment.map_or_else(|| owner.to_token_stream().to_string(), |segment| segment.ident.to_string());
+    let segment = if let Type::Path(ty) = owner {
+        ty.path.segments.last()
+    } else {
+        None
+    };
+    let name = segment.map_or_else(
+        || owner.to_token_stream().to_string(),
+        |segment| segment.ident.to_string(),
+    );
     let mut id = String::new();
     for letter in name.chars() {
         if letter.is_uppercase() && !id.is_empty() {

@@ -23,7 +23,8 @@ impl Dialect {
             is_corriere: extensions::is_supported_by(properties),
             is_artemis: false,
             is_cpp: properties.get("PlatformDetails") == Some(&Primitive::from("C++")),
-            reports_first_rollback: activemq_version(properties).is_some_and(|version| version >= [5, 17, 3]),
+            reports_first_rollback: activemq_version(properties)
+                .is_some_and(|version| version >= [5, 17, 3]),
         }
     }
 
@@ -33,9 +34,15 @@ impl Dialect {
     pub(crate) fn with_broker(self, info: &BrokerInfo) -> Self {
         let id = info.broker_id.as_ref().map_or("", |id| &id.value);
         let has_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-        let address = info.broker_url.as_deref().and_then(|url| url.strip_prefix("tcp://"));
+        let address = info
+            .broker_url
+            .as_deref()
+            .and_then(|url| url.strip_prefix("tcp://"));
         let has_socket_address = address.is_some_and(|address| address.contains('/'));
-        Self { is_artemis: has_uuid && has_socket_address && !self.is_corriere, ..self }
+        Self {
+            is_artemis: has_uuid && has_socket_address && !self.is_corriere,
+            ..self
+        }
     }
 
     /// Returns whether the broker is Artemis.
@@ -172,6 +179,8 @@ fn activemq_version(properties: &PrimitiveMap) -> Option<[u32; 3]> {
     let Some(Primitive::Plain(Value::String(version))) = properties.get("ProviderVersion") else {
         return None;
     };
-    let mut numbers = version.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+    let mut numbers = version
+        .split(['.', '-'])
+        .map_while(|number| number.parse::<u32>().ok());
     Some([numbers.next()?, numbers.next()?, numbers.next()?])
 }

@@ -15,12 +15,24 @@ const NEAREST: &str = "; did you mean `";
 /// Returns the exception class and message for a durable subscription error, or `None` for other errors.
 pub fn to_exception(error: &ProviderError) -> Option<(JavaException, String)> {
     match error {
-        ProviderError::SubscriptionInUse { name, client_id, holder } => Some((
+        ProviderError::SubscriptionInUse {
+            name,
+            client_id,
+            holder,
+        } => Some((
             JavaException::Jms,
-            format!("{IN_USE} for client: {client_id} and subscriptionName: {name}{HOLDER}{holder}"),
+            format!(
+                "{IN_USE} for client: {client_id} and subscriptionName: {name}{HOLDER}{holder}"
+            ),
         )),
-        ProviderError::UnknownSubscription { name, client_id, nearest } => {
-            let nearest = nearest.as_ref().map(|nearest| format!("{NEAREST}{nearest}`?"));
+        ProviderError::UnknownSubscription {
+            name,
+            client_id,
+            nearest,
+        } => {
+            let nearest = nearest
+                .as_ref()
+                .map(|nearest| format!("{NEAREST}{nearest}`?"));
             let message = format!(
                 "{UNKNOWN} clientID: {client_id} and subscriptionName: {name}{}",
                 nearest.unwrap_or_default()
@@ -37,12 +49,25 @@ pub(crate) fn parse_exception(message: &str, name: &str, client_id: &str) -> Opt
     let name = name.to_owned();
     let client_id = client_id.to_owned();
     if message.starts_with(IN_USE) {
-        let holder = message.rsplit_once(HOLDER).map_or("another consumer", |(_, holder)| holder).to_owned();
-        return Some(ProviderError::SubscriptionInUse { name, client_id, holder });
+        let holder = message
+            .rsplit_once(HOLDER)
+            .map_or("another consumer", |(_, holder)| holder)
+            .to_owned();
+        return Some(ProviderError::SubscriptionInUse {
+            name,
+            client_id,
+            holder,
+        });
     }
     let rest = message.strip_prefix(UNKNOWN)?;
-    let nearest = rest.rsplit_once(NEAREST).and_then(|(_, nearest)| nearest.strip_suffix("`?"));
-    Some(ProviderError::UnknownSubscription { name, client_id, nearest: nearest.map(str::to_owned) })
+    let nearest = rest
+        .rsplit_once(NEAREST)
+        .and_then(|(_, nearest)| nearest.strip_suffix("`?"));
+    Some(ProviderError::UnknownSubscription {
+        name,
+        client_id,
+        nearest: nearest.map(str::to_owned),
+    })
 }
 
 #[cfg(test)]
@@ -83,7 +108,10 @@ mod tests {
         // Older ActiveMQ versions include only the subscription name.
         for rest in [" clientID: billing and subscriptionName: audit", ": audit"] {
             let error = parse_exception(&format!("{UNKNOWN}{rest}"), "audit", "billing");
-            assert!(matches!(error, Some(ProviderError::UnknownSubscription { nearest: None, .. })));
+            assert!(matches!(
+                error,
+                Some(ProviderError::UnknownSubscription { nearest: None, .. })
+            ));
         }
     }
 }

@@ -92,12 +92,22 @@ impl RedeliveryRequest {
     /// Encodes this redelivery request as a Java exception, so that it can be carried in an OpenWire ack.
     #[must_use]
     pub fn to_throwable(&self) -> Throwable {
-        let class = CLASSES.iter().find(|(kind, _)| *kind == self.cause.kind).map_or("", |(_, class)| class);
-        let delay = self.delay.map(|delay| milliseconds(delay).to_string()).unwrap_or_default();
+        let class = CLASSES
+            .iter()
+            .find(|(kind, _)| *kind == self.cause.kind)
+            .map_or("", |(_, class)| class);
+        let delay = self
+            .delay
+            .map(|delay| milliseconds(delay).to_string())
+            .unwrap_or_default();
         let listener = self.cause.listener.as_deref().unwrap_or_default();
         let listener = truncate(listener).replace('\n', " ");
         let message = format!("{delay}\n{listener}\n{}", truncate(&self.cause.text));
-        Throwable { class: class.into(), message: Some(message.into()), ..Throwable::default() }
+        Throwable {
+            class: class.into(),
+            message: Some(message.into()),
+            ..Throwable::default()
+        }
     }
 
     /// Decodes a redelivery request from the `poison_cause` exception of an ack. If the exception is missing
@@ -105,14 +115,24 @@ impl RedeliveryRequest {
     /// [`CauseKind::Failure`].
     #[must_use]
     pub fn from_throwable(throwable: Option<&Throwable>) -> Self {
-        throwable.and_then(Self::parse_extension).unwrap_or_else(|| {
-            let text = throwable.map_or_else(|| "the consumer gave no reason".to_owned(), format_throwable);
-            Self { delay: None, cause: Cause::failure(text) }
-        })
+        throwable
+            .and_then(Self::parse_extension)
+            .unwrap_or_else(|| {
+                let text = throwable.map_or_else(
+                    || "the consumer gave no reason".to_owned(),
+                    format_throwable,
+                );
+                Self {
+                    delay: None,
+                    cause: Cause::failure(text),
+                }
+            })
     }
 
     fn parse_extension(throwable: &Throwable) -> Option<Self> {
-        let (kind, _) = CLASSES.iter().find(|(_, class)| **class == *throwable.class)?;
+        let (kind, _) = CLASSES
+            .iter()
+            .find(|(_, class)| **class == *throwable.class)?;
         let mut lines = throwable.message.as_deref()?.splitn(3, '\n');
         let delay = lines.next()?;
         let listener = lines.next()?;
@@ -121,8 +141,15 @@ impl RedeliveryRequest {
             "" => None,
             number => Some(Duration::from_millis(number.parse().ok()?)),
         };
-        let listener = Some(listener).filter(|listener| !listener.is_empty()).map(Arc::from);
-        Some(Self { delay, cause: Cause::failure(text).with_kind(*kind).with_listener(listener) })
+        let listener = Some(listener)
+            .filter(|listener| !listener.is_empty())
+            .map(Arc::from);
+        Some(Self {
+            delay,
+            cause: Cause::failure(text)
+                .with_kind(*kind)
+                .with_listener(listener),
+        })
     }
 }
 
@@ -132,7 +159,11 @@ const UNDELIVERABLE: &str = "corriere.Undeliverable";
 /// Builds the `poison_cause` exception for an [`AckKind::Undeliverable`] ack.
 #[must_use]
 pub fn undeliverable(reason: &str) -> Throwable {
-    Throwable { class: UNDELIVERABLE.into(), message: Some(truncate(reason).into()), ..Throwable::default() }
+    Throwable {
+        class: UNDELIVERABLE.into(),
+        message: Some(truncate(reason).into()),
+        ..Throwable::default()
+    }
 }
 
 /// Determines which [`AckKind`] a `POISON` ack represents, based on the exception in the ack's `poisonCause`
@@ -141,9 +172,13 @@ pub fn undeliverable(reason: &str) -> Throwable {
 pub fn decode_poison_ack(throwable: Option<&Throwable>) -> AckKind {
     match throwable {
         Some(Throwable { class, message, .. }) if **class == *UNDELIVERABLE => {
-            AckKind::Undeliverable { reason: message.clone().unwrap_or_default() }
+            AckKind::Undeliverable {
+                reason: message.clone().unwrap_or_default(),
+            }
         }
-        _ => AckKind::Poison { cause: RedeliveryRequest::from_throwable(throwable).cause },
+        _ => AckKind::Poison {
+            cause: RedeliveryRequest::from_throwable(throwable).cause,
+        },
     }
 }
 
@@ -167,7 +202,9 @@ pub fn slow_consumer_notice(
 /// Formats an exception as Java does: `class: message`.
 fn format_throwable(throwable: &Throwable) -> String {
     match throwable.message.as_deref() {
-        Some(message) if !message.is_empty() => format!("{}: {}", throwable.class, truncate(message)),
+        Some(message) if !message.is_empty() => {
+            format!("{}: {}", throwable.class, truncate(message))
+        }
         _ => throwable.class.to_string(),
     }
 }
@@ -249,34 +286,66 @@ impl ConsumerExtensions {
         let overrides = &self.redelivery;
         let format_millis = |delay: Duration| milliseconds(delay).to_string();
         let extensions = [
-            (EXTENSION, self.extension.map(|extension| extension.to_string())),
+            (
+                EXTENSION,
+                self.extension.map(|extension| extension.to_string()),
+            ),
             (SHARED, self.is_shared.then(|| true.to_string())),
             (NON_DURABLE, self.is_non_durable.then(|| true.to_string())),
-            (DEFAULT_PREFETCH, self.is_default_credit.then(|| true.to_string())),
+            (
+                DEFAULT_PREFETCH,
+                self.is_default_credit.then(|| true.to_string()),
+            ),
             (
                 MAXIMUM_REDELIVERIES,
-                overrides.maximum_redeliveries.map(|maximum| format_optional(maximum, |n| n.to_string())),
+                overrides
+                    .maximum_redeliveries
+                    .map(|maximum| format_optional(maximum, |n| n.to_string())),
             ),
             (INITIAL_DELAY, overrides.initial_delay.map(format_millis)),
             (DELAY, overrides.delay.map(format_millis)),
-            (MAXIMUM_DELAY, overrides.maximum_delay.map(|maximum| format_optional(maximum, format_millis))),
+            (
+                MAXIMUM_DELAY,
+                overrides
+                    .maximum_delay
+                    .map(|maximum| format_optional(maximum, format_millis)),
+            ),
             (
                 BACK_OFF,
                 overrides
                     .backoff_multiplier
                     .map(|factor| format_optional(factor, |factor| factor.to_string())),
             ),
-            (JITTER, overrides.jitter_percent.map(|percent| percent.to_string())),
-            (NON_BLOCKING, overrides.non_blocking.map(|enabled| enabled.to_string())),
-            (RETRY_SCOPE, RETRY_SCOPES.iter().find(|it| it.0 == overrides.scope).map(|it| it.1.to_owned())),
-            (LISTENER_ID, overrides.listener.as_deref().map(escape_option)),
+            (
+                JITTER,
+                overrides.jitter_percent.map(|percent| percent.to_string()),
+            ),
+            (
+                NON_BLOCKING,
+                overrides.non_blocking.map(|enabled| enabled.to_string()),
+            ),
+            (
+                RETRY_SCOPE,
+                RETRY_SCOPES
+                    .iter()
+                    .find(|it| it.0 == overrides.scope)
+                    .map(|it| it.1.to_owned()),
+            ),
+            (
+                LISTENER_ID,
+                overrides.listener.as_deref().map(escape_option),
+            ),
             (
                 DEAD_LETTER_QUEUE,
-                overrides.dead_letter_queue.as_ref().map(|queue| escape_option(queue.name())),
+                overrides
+                    .dead_letter_queue
+                    .as_ref()
+                    .map(|queue| escape_option(queue.name())),
             ),
         ];
-        let extensions =
-            extensions.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
+        let extensions = extensions
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("{name}={}", value?)));
         let message = Some(extensions.collect::<Vec<_>>().join("&").into());
         JournalTrace { message }.into()
     }
@@ -293,14 +362,20 @@ impl ConsumerExtensions {
             Some(Structure::JournalTrace(trace)) => trace.message.as_deref().unwrap_or_default(),
             Some(other) => {
                 let option = other.name().to_owned();
-                return Err(ExtensionError { option, expected: "a JournalTrace containing the options" });
+                return Err(ExtensionError {
+                    option,
+                    expected: "a JournalTrace containing the options",
+                });
             }
         };
         for option in text.split('&').filter(|option| !option.is_empty()) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             extensions
                 .set(name, value)
-                .map_err(|expected| ExtensionError { option: truncate(option).to_owned(), expected })?;
+                .map_err(|expected| ExtensionError {
+                    option: truncate(option).to_owned(),
+                    expected,
+                })?;
         }
         Ok(extensions)
     }
@@ -314,7 +389,9 @@ impl ConsumerExtensions {
             DEFAULT_PREFETCH => self.is_default_credit = parse_bool(value)?,
             MAXIMUM_REDELIVERIES => {
                 overrides.maximum_redeliveries = Some(parse_optional(value, |value| {
-                    value.parse().map_err(|_| "a number of redeliveries, or -1 for no limit")
+                    value
+                        .parse()
+                        .map_err(|_| "a number of redeliveries, or -1 for no limit")
                 })?);
             }
             INITIAL_DELAY => overrides.initial_delay = Some(parse_millis(value)?),
@@ -333,7 +410,8 @@ impl ConsumerExtensions {
             LISTENER_ID => overrides.listener = Some(truncate(&unescape_option(value)).into()),
             DEAD_LETTER_QUEUE => {
                 let queue = Destination::queue(&unescape_option(value));
-                overrides.dead_letter_queue = Some(queue.map_err(|_| "the name of a queue")?.into());
+                overrides.dead_letter_queue =
+                    Some(queue.map_err(|_| "the name of a queue")?.into());
             }
             RETRY_SCOPE => {
                 let scope = RETRY_SCOPES.iter().find(|(_, name)| *name == value);
@@ -367,7 +445,11 @@ fn parse_optional<T>(
     value: &str,
     read: impl FnOnce(&str) -> Result<T, &'static str>,
 ) -> Result<Option<T>, &'static str> {
-    if value == NONE { Ok(None) } else { read(value).map(Some) }
+    if value == NONE {
+        Ok(None)
+    } else {
+        read(value).map(Some)
+    }
 }
 
 fn parse_bool(value: &str) -> Result<bool, &'static str> {
@@ -375,7 +457,10 @@ fn parse_bool(value: &str) -> Result<bool, &'static str> {
 }
 
 fn parse_millis(value: &str) -> Result<Duration, &'static str> {
-    value.parse().map(Duration::from_millis).map_err(|_| "a number of milliseconds")
+    value
+        .parse()
+        .map(Duration::from_millis)
+        .map_err(|_| "a number of milliseconds")
 }
 
 /// Converts a delay to milliseconds, rounding up.
@@ -391,16 +476,35 @@ mod tests {
 
     #[test]
     fn redelivery_request_round_trips() {
-        let kinds = [CauseKind::Failure, CauseKind::Conversion, CauseKind::Resource];
-        for (kind, delay) in kinds.into_iter().zip([None, Some(Duration::ZERO), Some(Duration::from_secs(5))])
+        let kinds = [
+            CauseKind::Failure,
+            CauseKind::Conversion,
+            CauseKind::Resource,
+        ];
+        for (kind, delay) in
+            kinds
+                .into_iter()
+                .zip([None, Some(Duration::ZERO), Some(Duration::from_secs(5))])
         {
-            for (text, listener) in [("", None), ("two\nlines\n", Some("on_order")), ("é\0", Some("名"))] {
-                let cause = Cause::failure(text).with_kind(kind).with_listener(listener.map(Arc::from));
+            for (text, listener) in [
+                ("", None),
+                ("two\nlines\n", Some("on_order")),
+                ("é\0", Some("名")),
+            ] {
+                let cause = Cause::failure(text)
+                    .with_kind(kind)
+                    .with_listener(listener.map(Arc::from));
                 let sent = RedeliveryRequest { delay, cause };
-                assert_eq!(RedeliveryRequest::from_throwable(Some(&sent.to_throwable())), sent);
+                assert_eq!(
+                    RedeliveryRequest::from_throwable(Some(&sent.to_throwable())),
+                    sent
+                );
             }
         }
-        let short = RedeliveryRequest { delay: Some(Duration::from_micros(1)), cause: Cause::failure("x") };
+        let short = RedeliveryRequest {
+            delay: Some(Duration::from_micros(1)),
+            cause: Cause::failure("x"),
+        };
         let decoded = RedeliveryRequest::from_throwable(Some(&short.to_throwable()));
         assert_eq!(decoded.delay, Some(Duration::from_millis(1)));
     }
@@ -410,17 +514,30 @@ mod tests {
         let undeliverable = undeliverable("not a number");
         assert_eq!(
             decode_poison_ack(Some(&undeliverable)),
-            AckKind::Undeliverable { reason: "not a number".into() }
+            AckKind::Undeliverable {
+                reason: "not a number".into()
+            }
         );
-        let failed = RedeliveryRequest { delay: None, cause: Cause::failure("no luck") };
+        let failed = RedeliveryRequest {
+            delay: None,
+            cause: Cause::failure("no luck"),
+        };
         let ack_kind = decode_poison_ack(Some(&failed.to_throwable()));
-        assert_eq!(ack_kind, AckKind::Poison { cause: Cause::failure("no luck") });
+        assert_eq!(
+            ack_kind,
+            AckKind::Poison {
+                cause: Cause::failure("no luck")
+            }
+        );
         assert!(matches!(decode_poison_ack(None), AckKind::Poison { .. }));
     }
 
     #[test]
     fn long_failure_cause_is_truncated_at_a_char_boundary() {
-        let sent = RedeliveryRequest { delay: None, cause: Cause::failure("é".repeat(MAX_TEXT_BYTES)) };
+        let sent = RedeliveryRequest {
+            delay: None,
+            cause: Cause::failure("é".repeat(MAX_TEXT_BYTES)),
+        };
         let decoded = RedeliveryRequest::from_throwable(Some(&sent.to_throwable()));
         assert_eq!(&*decoded.cause.text, "é".repeat(MAX_TEXT_BYTES / 2));
     }
@@ -429,7 +546,10 @@ mod tests {
     fn third_party_exception_is_decoded_as_a_failure_without_redelivery_delay() {
         let cause_text = |throwable: Option<&Throwable>| {
             let RedeliveryRequest { delay, cause } = RedeliveryRequest::from_throwable(throwable);
-            assert_eq!((delay, cause.kind, &cause.listener), (None, CauseKind::Failure, &None));
+            assert_eq!(
+                (delay, cause.kind, &cause.listener),
+                (None, CauseKind::Failure, &None)
+            );
             cause.text.to_string()
         };
         let java = |class: &str, message: Option<&str>| Throwable {
@@ -438,15 +558,26 @@ mod tests {
             ..Throwable::default()
         };
         assert_eq!(cause_text(None), "the consumer gave no reason");
-        assert_eq!(cause_text(Some(&java("java.lang.Throwable", Some("no")))), "java.lang.Throwable: no");
-        assert_eq!(cause_text(Some(&java("java.lang.Throwable", None))), "java.lang.Throwable");
+        assert_eq!(
+            cause_text(Some(&java("java.lang.Throwable", Some("no")))),
+            "java.lang.Throwable: no"
+        );
+        assert_eq!(
+            cause_text(Some(&java("java.lang.Throwable", None))),
+            "java.lang.Throwable"
+        );
         // A Corriere class name with a malformed message.
-        assert_eq!(cause_text(Some(&java("corriere.Failure", Some("x\n\ny")))), "corriere.Failure: x\n\ny");
+        assert_eq!(
+            cause_text(Some(&java("corriere.Failure", Some("x\n\ny")))),
+            "corriere.Failure: x\n\ny"
+        );
     }
 
     #[test]
     fn consumer_extensions_round_trip() {
-        let policy = RedeliveryPolicy::default().with_backoff_multiplier(Some(1.5)).with_jitter_percent(30);
+        let policy = RedeliveryPolicy::default()
+            .with_backoff_multiplier(Some(1.5))
+            .with_jitter_percent(30);
         let unlimited = RedeliveryPolicy::default().with_maximum_redeliveries(None);
         for extensions in [
             ConsumerExtensions::default(),
@@ -464,19 +595,30 @@ mod tests {
                 ..ConsumerExtensions::default()
             },
         ] {
-            assert_eq!(ConsumerExtensions::from_structure(Some(&extensions.to_structure())), Ok(extensions));
+            assert_eq!(
+                ConsumerExtensions::from_structure(Some(&extensions.to_structure())),
+                Ok(extensions)
+            );
         }
-        assert_eq!(ConsumerExtensions::from_structure(None), Ok(ConsumerExtensions::default()));
+        assert_eq!(
+            ConsumerExtensions::from_structure(None),
+            Ok(ConsumerExtensions::default())
+        );
     }
 
     #[test]
     fn invalid_consumer_options_are_rejected() {
         let read = |text: &str| {
-            let trace = Structure::from(JournalTrace { message: Some(text.into()) });
-            ConsumerExtensions::from_structure(Some(&trace)).unwrap_err().to_string()
+            let trace = Structure::from(JournalTrace {
+                message: Some(text.into()),
+            });
+            ConsumerExtensions::from_structure(Some(&trace))
+                .unwrap_err()
+                .to_string()
         };
         assert!(
-            read("extention=1").starts_with("invalid consumer option `extention=1`: expected extension,")
+            read("extention=1")
+                .starts_with("invalid consumer option `extention=1`: expected extension,")
         );
         assert_eq!(
             read("extension=-1"),
@@ -489,8 +631,10 @@ mod tests {
         let other = Structure::from(JournalTrace::default());
         assert!(ConsumerExtensions::from_structure(Some(&other)).is_ok());
         assert!(
-            ConsumerExtensions::from_structure(Some(&crate::structures::KeepAliveInfo::default().into()))
-                .is_err()
+            ConsumerExtensions::from_structure(Some(
+                &crate::structures::KeepAliveInfo::default().into()
+            ))
+            .is_err()
         );
     }
 }

@@ -13,9 +13,16 @@ const LIMITS: ConversionLimits = ConversionLimits { memory: 1 << 20 };
 /// # Panics
 /// Panics if a decoded structure does not round-trip through the codec.
 pub fn fuzz(bytes: &[u8]) {
-    let Some((choice, sent)) = bytes.split_first() else { return };
-    let version = Version::negotiate(9 + i32::from(choice % 4)).expect("versions 9 to 12 are supported");
-    let format = WireFormat { version, stack_traces: choice & 0x80 != 0, maximum_frame_size: 1 << 20 };
+    let Some((choice, sent)) = bytes.split_first() else {
+        return;
+    };
+    let version =
+        Version::negotiate(9 + i32::from(choice % 4)).expect("versions 9 to 12 are supported");
+    let format = WireFormat {
+        version,
+        stack_traces: choice & 0x80 != 0,
+        maximum_frame_size: 1 << 20,
+    };
     let mut frames = FrameDecoder::new(format.maximum_frame_size);
     frames.buffer_mut().extend_from_slice(sent);
     while let Ok(Some(frame)) = frames.next_frame() {
@@ -37,7 +44,9 @@ fn convert(structure: &Structure) {
 
 fn assert_round_trip(format: WireFormat, structure: Structure) {
     let mut written = Vec::new();
-    format.encode(&structure, &mut written).expect("a decoded structure should encode");
+    format
+        .encode(&structure, &mut written)
+        .expect("a decoded structure should encode");
     let again = format.decode(&Bytes::from(written).slice(4..));
     assert_eq!(again, Ok(Some(structure)));
 }

@@ -19,8 +19,15 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let format = WireFormat::default();
-//! let session = SessionId { connection_id: "ID:host-1-2-3:1".into(), value: 1 };
-//! let sent = Structure::from(SessionInfo { command_id: 7, session_id: session, ..SessionInfo::default() });
+//! let session = SessionId {
+//!     connection_id: "ID:host-1-2-3:1".into(),
+//!     value: 1,
+//! };
+//! let sent = Structure::from(SessionInfo {
+//!     command_id: 7,
+//!     session_id: session,
+//!     ..SessionInfo::default()
+//! });
 //!
 //! let mut bytes = Vec::new();
 //! format.encode(&sent, &mut bytes)?;
@@ -46,7 +53,8 @@ pub mod number_map;
 
 pub use client::backlog;
 pub use codec::{
-    DEFAULT_MAXIMUM_FRAME_SIZE, DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind, FrameDecoder,
-    FrameError, Structure, Version, WireFormat, conversion, negotiation, primitive, structures,
+    DEFAULT_MAXIMUM_FRAME_SIZE, DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind,
+    FrameDecoder, FrameError, Structure, Version, WireFormat, conversion, negotiation, primitive,
+    structures,
 };
 pub use fuzzing::fuzz;

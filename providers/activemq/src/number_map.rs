@@ -17,7 +17,10 @@ pub struct NumberMap<V> {
 
 impl<V> Default for NumberMap<V> {
     fn default() -> Self {
-        Self { slots: VecDeque::new(), holes: 0 }
+        Self {
+            slots: VecDeque::new(),
+            holes: 0,
+        }
     }
 }
 
@@ -54,15 +57,24 @@ impl<V> NumberMap<V> {
 
     /// Like [`Self::insert`] for each entry, but moves the existing entries only once.
     pub(crate) fn insert_all(&mut self, entries: impl IntoIterator<Item = (u64, V)>) {
-        let existing = self.slots.drain(..).filter_map(|(number, slot)| Some((number, slot?)));
+        let existing = self
+            .slots
+            .drain(..)
+            .filter_map(|(number, slot)| Some((number, slot?)));
         let mut merged: BTreeMap<u64, V> = existing.collect();
         merged.extend(entries);
-        self.slots.extend(merged.into_iter().map(|(number, value)| (number, Some(value))));
+        self.slots.extend(
+            merged
+                .into_iter()
+                .map(|(number, value)| (number, Some(value))),
+        );
         self.holes = 0;
     }
 
     pub fn remove(&mut self, number: u64) {
-        let Ok(index) = self.position(number) else { return };
+        let Ok(index) = self.position(number) else {
+            return;
+        };
         let slot = &mut self.slots[index].1;
         if slot.is_some() {
             *slot = None;
@@ -80,7 +92,10 @@ impl<V> NumberMap<V> {
     ) {
         let indexes = self.indexes(numbers);
         for (number, slot) in self.slots.range_mut(indexes) {
-            if slot.as_mut().is_some_and(|value| is_removed(*number, value)) {
+            if slot
+                .as_mut()
+                .is_some_and(|value| is_removed(*number, value))
+            {
                 *slot = None;
                 self.holes += 1;
             }
@@ -89,26 +104,43 @@ impl<V> NumberMap<V> {
     }
 
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &V)> {
-        self.slots.iter().filter_map(|(number, slot)| Some((*number, slot.as_ref()?)))
+        self.slots
+            .iter()
+            .filter_map(|(number, slot)| Some((*number, slot.as_ref()?)))
     }
 
-    pub fn range(&self, numbers: RangeInclusive<u64>) -> impl DoubleEndedIterator<Item = (u64, &V)> {
-        self.slots.range(self.indexes(numbers)).filter_map(|(number, slot)| Some((*number, slot.as_ref()?)))
+    pub fn range(
+        &self,
+        numbers: RangeInclusive<u64>,
+    ) -> impl DoubleEndedIterator<Item = (u64, &V)> {
+        self.slots
+            .range(self.indexes(numbers))
+            .filter_map(|(number, slot)| Some((*number, slot.as_ref()?)))
     }
 
-    pub fn range_mut(&mut self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &mut V)> {
+    pub fn range_mut(
+        &mut self,
+        numbers: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (u64, &mut V)> {
         let indexes = self.indexes(numbers);
-        self.slots.range_mut(indexes).filter_map(|(number, slot)| Some((*number, slot.as_mut()?)))
+        self.slots
+            .range_mut(indexes)
+            .filter_map(|(number, slot)| Some((*number, slot.as_mut()?)))
     }
 
     /// Returns the index of the slot for `number`, or else the index at which that slot belongs.
     fn position(&self, number: u64) -> Result<usize, usize> {
         let first = self.slots.front().map_or(0, |(first, _)| *first);
         let offset = usize::try_from(number.saturating_sub(first)).unwrap_or(usize::MAX);
-        if self.slots.get(offset).is_some_and(|(found, _)| *found == number) {
+        if self
+            .slots
+            .get(offset)
+            .is_some_and(|(found, _)| *found == number)
+        {
             return Ok(offset);
         }
-        self.slots.binary_search_by_key(&number, |(found, _)| *found)
+        self.slots
+            .binary_search_by_key(&number, |(found, _)| *found)
     }
 
     fn indexes(&self, numbers: RangeInclusive<u64>) -> Range<usize> {
@@ -156,7 +188,10 @@ mod tests {
         for number in 2..10_000 {
             map.remove(number);
         }
-        assert_eq!(map.iter().map(|(number, _)| number).collect::<Vec<_>>(), [1, 10_000]);
+        assert_eq!(
+            map.iter().map(|(number, _)| number).collect::<Vec<_>>(),
+            [1, 10_000]
+        );
         assert!(map.slots.capacity() < 100, "{}", map.slots.capacity());
     }
 

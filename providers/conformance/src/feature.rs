@@ -58,9 +58,17 @@ impl Feature {
             if name.is_empty() {
                 continue;
             }
-            match Self::ALL.iter().find(|feature| format!("{feature:?}") == name) {
+            match Self::ALL
+                .iter()
+                .find(|feature| format!("{feature:?}") == name)
+            {
                 Some(feature) => features.push(*feature),
-                None => return Err(format!("unknown feature `{name}`; expected one of {:?}", Self::ALL)),
+                None => {
+                    return Err(format!(
+                        "unknown feature `{name}`; expected one of {:?}",
+                        Self::ALL
+                    ));
+                }
             }
         }
         Ok(features)

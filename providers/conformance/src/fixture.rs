@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{
-    AcknowledgeMode, Connection, ConnectionFactory, Consumer, Delivery, Destination, JmsError, Message,
-    Release, SendOptions, Session,
+    AcknowledgeMode, Connection, ConnectionFactory, Consumer, Delivery, Destination, JmsError,
+    Message, Release, SendOptions, Session,
 };
 use tokio::sync::Mutex;
 use tokio::time::sleep;
@@ -58,12 +58,18 @@ impl Fixture {
         self.session_with("", mode).await
     }
 
-    pub(crate) async fn session_with(&self, options: &str, mode: AcknowledgeMode) -> Outcome<Session> {
+    pub(crate) async fn session_with(
+        &self,
+        options: &str,
+        mode: AcknowledgeMode,
+    ) -> Outcome<Session> {
         let factory = ConnectionFactory::from_url(&format!("{}&{options}", self.url))?;
         let connection = loop {
             match factory.create_connection().await {
                 // A broker may free a client id only after the previous connection has closed.
-                Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => sleep(POLL_INTERVAL).await,
+                Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => {
+                    sleep(POLL_INTERVAL).await
+                }
                 result => break result?,
             }
         };
@@ -81,7 +87,15 @@ impl Fixture {
     ) -> Outcome<(Destination, Consumer)> {
         let queue = self.queue("q")?;
         let session = self.session(mode).await?;
-        send(&session.connection().create_session(AcknowledgeMode::Auto).await?, &queue, texts).await?;
+        send(
+            &session
+                .connection()
+                .create_session(AcknowledgeMode::Auto)
+                .await?,
+            &queue,
+            texts,
+        )
+        .await?;
         let consumer = session.create_consumer(&queue).await?;
         Ok((queue, consumer))
     }
@@ -98,7 +112,11 @@ impl Fixture {
 
     pub(crate) async fn dead_letter(&self, queue: &Destination) -> Outcome<Delivery> {
         let letters = Destination::queue(&format!("{}{}", self.dead_letter_prefix, queue.name()))?;
-        let consumer = self.session(AcknowledgeMode::Auto).await?.create_consumer(&letters).await?;
+        let consumer = self
+            .session(AcknowledgeMode::Auto)
+            .await?
+            .create_consumer(&letters)
+            .await?;
         next(&consumer).await
     }
 
@@ -117,8 +135,14 @@ pub(crate) async fn send(session: &Session, destination: &Destination, texts: &[
     Ok(())
 }
 
-pub(crate) async fn send_message(session: &Session, destination: &Destination, message: &Message) -> Outcome {
-    session.send(destination, message, &SendOptions::default()).await?;
+pub(crate) async fn send_message(
+    session: &Session,
+    destination: &Destination,
+    message: &Message,
+) -> Outcome {
+    session
+        .send(destination, message, &SendOptions::default())
+        .await?;
     Ok(())
 }
 
@@ -160,7 +184,10 @@ pub(crate) fn text(message: &Message) -> &str {
 }
 
 pub(crate) fn redeliver(delay: Option<Duration>) -> Release {
-    Release::Redeliver { delay, cause: Cause::failure("it is raining") }
+    Release::Redeliver {
+        delay,
+        cause: Cause::failure("it is raining"),
+    }
 }
 
 /// Compares without panicking, because the scenarios of undeclared features are expected to fail.
@@ -169,9 +196,17 @@ pub(crate) fn check_eq<T: Copy + Debug + PartialEq>(actual: T, expected: T) -> O
     if actual == expected {
         return Ok(());
     }
-    Err(format!("expected {expected:?}, found {actual:?} ({})", Location::caller()).into())
+    Err(format!(
+        "expected {expected:?}, found {actual:?} ({})",
+        Location::caller()
+    )
+    .into())
 }
 
 pub(crate) fn check(condition: bool, problem: &str) -> Outcome {
-    if condition { Ok(()) } else { Err(problem.into()) }
+    if condition {
+        Ok(())
+    } else {
+        Err(problem.into())
+    }
 }

@@ -45,7 +45,10 @@ impl Suite {
 
     /// Sets the number of scenarios that run at once. Default: 8.
     pub fn concurrency(self, scenarios: usize) -> Self {
-        Self { concurrency: scenarios.clamp(1, SCENARIOS.len()), ..self }
+        Self {
+            concurrency: scenarios.clamp(1, SCENARIOS.len()),
+            ..self
+        }
     }
 
     /// Sets the time after which a scenario fails. Default: 120 s.
@@ -55,12 +58,18 @@ impl Suite {
 
     /// Runs only the scenarios whose names contain `text`.
     pub fn only(self, text: &str) -> Self {
-        Self { filter: text.to_owned(), ..self }
+        Self {
+            filter: text.to_owned(),
+            ..self
+        }
     }
 
     /// Sets the text before a queue's name in the name of its dead-letter queue. Default: `DLQ.`.
     pub fn dead_letter_prefix(self, prefix: &str) -> Self {
-        Self { dead_letter_prefix: prefix.to_owned(), ..self }
+        Self {
+            dead_letter_prefix: prefix.to_owned(),
+            ..self
+        }
     }
 
     /// Runs the scenarios. Dropping the future aborts them.
@@ -76,7 +85,12 @@ impl Suite {
             let permits = Arc::clone(&permits);
             tasks.spawn(async move {
                 let _permit = permits.acquire().await;
-                (scenario.name, suite.judge(scenario, format!("conformance.{run_id:x}.{number}")).await)
+                (
+                    scenario.name,
+                    suite
+                        .judge(scenario, format!("conformance.{run_id:x}.{number}"))
+                        .await,
+                )
             });
         }
         let mut results = tasks.join_all().await;
@@ -94,7 +108,9 @@ impl Suite {
         if timeout(self.timeout, fixture.close()).await.is_err() {
             return Verdict::Failed("timed out closing its connections".to_owned());
         }
-        let undeclared = scenario.feature.filter(|feature| !self.features.contains(feature));
+        let undeclared = scenario
+            .feature
+            .filter(|feature| !self.features.contains(feature));
         match (result, undeclared) {
             (Ok(()), None) => Verdict::Passed,
             (Ok(()), Some(feature)) => Verdict::Failed(format!("passed, so declare `{feature:?}`")),
@@ -123,7 +139,10 @@ impl Report {
     #[must_use]
     pub fn has_passed(&self) -> bool {
         !self.results.is_empty()
-            && !self.results.iter().any(|(_, verdict)| matches!(verdict, Verdict::Failed(_)))
+            && !self
+                .results
+                .iter()
+                .any(|(_, verdict)| matches!(verdict, Verdict::Failed(_)))
     }
 
     /// Ends a test unless the suite [has passed](Self::has_passed).

@@ -11,7 +11,9 @@ use rdkafka::error::{KafkaError, KafkaResult};
 use tokio::sync::oneshot;
 
 /// Starts `call` on a new thread. Dropping the receiver does not interrupt it.
-pub(crate) fn start<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
+pub(crate) fn start<T: Send + 'static>(
+    call: impl FnOnce() -> T + Send + 'static,
+) -> oneshot::Receiver<T> {
     let (sender, result) = oneshot::channel();
     let thread = thread::Builder::new().name("corriere-kafka".to_owned());
     // glibc can read freed memory if a thread ends while its handle is being dropped (bug 19951).
@@ -54,7 +56,9 @@ impl<T: Send + 'static> Deref for Detached<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().expect("the client is not used after it has been closed")
+        self.0
+            .as_ref()
+            .expect("the client is not used after it has been closed")
     }
 }
 

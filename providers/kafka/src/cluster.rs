@@ -101,7 +101,8 @@ impl Cluster {
         let properties = settings.properties(options).await?;
         let tokens = settings.tokens(options).await?;
         let created = Observer::create(properties.clone(), tokens.clone()).await;
-        let (observer, errors) = created.map_err(|error| settings.unreachable(error.to_string()))?;
+        let (observer, errors) =
+            created.map_err(|error| settings.unreachable(error.to_string()))?;
         let producers = Default::default();
         let known_topics = Default::default();
         let missing_topics = Default::default();
@@ -128,7 +129,8 @@ impl Cluster {
 
     /// Waits until a node has rejected the login, or all nodes have refused the connection.
     async fn wait_for_refusal(&self, mut errors: Errors) -> ProviderError {
-        let mut cause = "no node has answered; check the address, and the TLS and SASL settings".to_owned();
+        let mut cause =
+            "no node has answered; check the address, and the TLS and SASL settings".to_owned();
         let mut deadline = Instant::now() + RETRY_TIMEOUT;
         while let Ok(Some((error, reason))) = timeout_at(deadline, errors.recv()).await {
             match error::code(&error) {
@@ -190,21 +192,34 @@ impl Cluster {
         properties.set("message.max.bytes", "1000000000");
         if properties.get("batch.size").is_none() {
             // A topic's limit applies to whole batches.
-            properties
-                .set("batch.size", self.settings.max_record_bytes.min(DEFAULT_MAX_RECORD_BYTES).to_string());
+            properties.set(
+                "batch.size",
+                self.settings
+                    .max_record_bytes
+                    .min(DEFAULT_MAX_RECORD_BYTES)
+                    .to_string(),
+            );
         }
         if lane == Lane::Compressed {
-            properties.remove("compression.codec").remove("compression.level");
-            properties.set("compression.type", "zstd").set("batch.num.messages", "1");
+            properties
+                .remove("compression.codec")
+                .remove("compression.level");
+            properties
+                .set("compression.type", "zstd")
+                .set("batch.num.messages", "1");
         }
         let producer = Producer::create(properties, self.tokens.clone()).await?;
         // Two producers could reorder the records of one sender.
-        Ok(Arc::clone(self.producers.lock().entry(lane).or_insert(producer)))
+        Ok(Arc::clone(
+            self.producers.lock().entry(lane).or_insert(producer),
+        ))
     }
 
     /// Lets the next send try again with a new producer, because its user may have been granted a permission by then.
     pub(crate) fn drop_denied_producers(&self) {
-        self.producers.lock().retain(|_, producer| !producer.is_denied());
+        self.producers
+            .lock()
+            .retain(|_, producer| !producer.is_denied());
     }
 
     /// Returns the client for a request. The producer's own answers prove that it works, and refresh what it knows.
@@ -220,7 +235,11 @@ impl Cluster {
     }
 
     /// Returns the offset after the last readable record of each partition, or `None` if its leader does not answer.
-    pub(crate) async fn log_ends(self: &Arc<Self>, topic: &str, partitions: &[i32]) -> Vec<Option<i64>> {
+    pub(crate) async fn log_ends(
+        self: &Arc<Self>,
+        topic: &str,
+        partitions: &[i32],
+    ) -> Vec<Option<i64>> {
         if partitions.is_empty() {
             return Vec::new();
         }
@@ -251,19 +270,28 @@ impl Cluster {
         for query in queries {
             ends.extend(query.await.unwrap_or_default());
         }
-        partitions.iter().map(|partition| ends.get(partition).copied()).collect()
+        partitions
+            .iter()
+            .map(|partition| ends.get(partition).copied())
+            .collect()
     }
 
     /// Returns the offsets that each partition still has. A missing topic has no partitions.
     pub(crate) async fn log_ranges(self: &Arc<Self>, topic: &str) -> KafkaResult<Vec<Range<i64>>> {
-        let partitions = count_partitions(Arc::<Observer>::clone(&self.observer), topic).await?.unwrap_or(0);
+        let partitions = count_partitions(Arc::<Observer>::clone(&self.observer), topic)
+            .await?
+            .unwrap_or(0);
         let observer = Arc::clone(&self.observer);
         let topic = topic.to_owned();
         blocking::run(move || {
             let ids = Vec::from_iter(0..partitions);
             let starts = observer.offsets(&topic, &ids, Offset::Beginning, REQUEST_TIMEOUT)?;
             let ends = observer.offsets(&topic, &ids, Offset::End, REQUEST_TIMEOUT)?;
-            Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end).collect())
+            Ok(starts
+                .into_iter()
+                .zip(ends)
+                .map(|(start, end)| start..end)
+                .collect())
         })
         .await
     }
@@ -279,7 +307,10 @@ impl Cluster {
     /// Makes the next send declare `topic` again, unless that has just been done.
     pub(crate) fn forget(&self, topic: &str) {
         let mut topics = self.known_topics.lock();
-        if topics.get(topic).is_some_and(|since| since.elapsed() >= DECLARATION_LIFETIME) {
+        if topics
+            .get(topic)
+            .is_some_and(|since| since.elapsed() >= DECLARATION_LIFETIME)
+        {
             topics.remove(topic);
         }
     }
@@ -313,9 +344,14 @@ impl Cluster {
     }
 
     /// Asks whether a topic for replies exists. librdkafka would retry a record for a deleted topic for a long time.
-    pub(crate) async fn has_reply_topic(self: &Arc<Self>, topic: &str) -> Result<bool, ProviderError> {
+    pub(crate) async fn has_reply_topic(
+        self: &Arc<Self>,
+        topic: &str,
+    ) -> Result<bool, ProviderError> {
         let found = self.find(topic).await;
-        let exists = found.map_err(|error| error::convert(&error, Operation::Write { topic }))?.is_some();
+        let exists = found
+            .map_err(|error| error::convert(&error, Operation::Write { topic }))?
+            .is_some();
         if exists {
             self.remember(topic);
         }
@@ -345,13 +381,17 @@ impl Cluster {
         } else if let Some(partitions) = retry(|| self.look_up(topic)).await.map_err(failed)? {
             partitions
         } else {
-            let created = retry(|| self.create_topic(topic, destination.is_temporary(), purpose)).await;
+            let created =
+                retry(|| self.create_topic(topic, destination.is_temporary(), purpose)).await;
             created.map_err(|error| error::convert(&error, Operation::Create { topic }))?;
             retry(|| self.expect_topic(topic)).await.map_err(failed)?
         };
         // A queue and a topic with one name are the same Kafka topic.
         if !destination.is_temporary() {
-            for alias in [Destination::queue(topic), Destination::topic(topic)].iter().flatten() {
+            for alias in [Destination::queue(topic), Destination::topic(topic)]
+                .iter()
+                .flatten()
+            {
                 self.context.note_existing(alias);
             }
         }
@@ -365,12 +405,18 @@ impl Cluster {
         self: &Arc<Self>,
         queue: &Destination,
     ) -> Result<(), ProviderError> {
-        self.refused_topics.lock().retain(|_, (since, _)| since.elapsed() < DECLARATION_LIFETIME);
+        self.refused_topics
+            .lock()
+            .retain(|_, (since, _)| since.elapsed() < DECLARATION_LIFETIME);
         if let Some((_, error)) = self.refused_topics.lock().get(queue.name()) {
             return Err(error.clone());
         }
-        let Err(error) = self.declare(queue, Purpose::DeadLetters).await else { return Ok(()) };
-        self.refused_topics.lock().insert(queue.name().to_owned(), (Instant::now(), error.clone()));
+        let Err(error) = self.declare(queue, Purpose::DeadLetters).await else {
+            return Ok(());
+        };
+        self.refused_topics
+            .lock()
+            .insert(queue.name().to_owned(), (Instant::now(), error.clone()));
         Err(error)
     }
 
@@ -410,12 +456,19 @@ impl Cluster {
         match self.look_up(queue.name()).await {
             Ok(None) => self.context.check_own_creation(&queue).err(),
             Ok(Some(_)) => None,
-            Err(error) => error::permanent(&error, Operation::Write { topic: queue.name() }),
+            Err(error) => error::permanent(
+                &error,
+                Operation::Write {
+                    topic: queue.name(),
+                },
+            ),
         }
     }
 
     async fn expect_topic(self: &Arc<Self>, topic: &str) -> KafkaResult<i32> {
-        self.look_up(topic).await?.ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))
+        self.look_up(topic)
+            .await?
+            .ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))
     }
 
     async fn create_topic(
@@ -481,13 +534,19 @@ impl Cluster {
         blocking::run(move || {
             let topic = known.as_deref().unwrap_or(PROBE_TOPIC);
             let metadata = requester.metadata(topic, REQUEST_TIMEOUT)?;
-            Ok(metadata.brokers().iter().map(|node| (node.host().to_owned(), node.port() as u16)).collect())
+            Ok(metadata
+                .brokers()
+                .iter()
+                .map(|node| (node.host().to_owned(), node.port() as u16))
+                .collect())
         })
         .await
     }
 
     /// Creates a client for one request. Such requests are too rare to keep its threads and sockets.
-    async fn admin(&self) -> KafkaResult<(Detached<AdminClient<DefaultClientContext>>, AdminOptions)> {
+    async fn admin(
+        &self,
+    ) -> KafkaResult<(Detached<AdminClient<DefaultClientContext>>, AdminOptions)> {
         let properties = without_idempotence(&self.properties);
         let admin = blocking::run(move || properties.create().map(Detached::new)).await?;
         let options = AdminOptions::new().operation_timeout(Some(REQUEST_TIMEOUT));
@@ -496,8 +555,13 @@ impl Cluster {
 }
 
 /// Returns the number of partitions, or `None` if the node that answers does not know the topic.
-async fn count_partitions(requester: Arc<dyn MetadataSource>, topic: &str) -> KafkaResult<Option<i32>> {
-    Ok(find_leaders(requester, topic).await?.map(|leaders| leaders.len() as i32))
+async fn count_partitions(
+    requester: Arc<dyn MetadataSource>,
+    topic: &str,
+) -> KafkaResult<Option<i32>> {
+    Ok(find_leaders(requester, topic)
+        .await?
+        .map(|leaders| leaders.len() as i32))
 }
 
 /// Returns the leader of each partition, which is negative if there is none, or `None` for an unknown topic.
@@ -508,9 +572,17 @@ async fn find_leaders(
     let topic = topic.to_owned();
     blocking::run(move || {
         let metadata = requester.metadata(&topic, REQUEST_TIMEOUT)?;
-        let Some(entry) = metadata.topics().first() else { return Ok(None) };
+        let Some(entry) = metadata.topics().first() else {
+            return Ok(None);
+        };
         match entry.error().map(Code::from) {
-            None => Ok(Some(entry.partitions().iter().map(|it| (it.id(), it.leader())).collect())),
+            None => Ok(Some(
+                entry
+                    .partitions()
+                    .iter()
+                    .map(|it| (it.id(), it.leader()))
+                    .collect(),
+            )),
             Some(Code::UnknownTopicOrPartition) => Ok(None),
             Some(code) => Err(KafkaError::MetadataFetch(code)),
         }
@@ -533,7 +605,9 @@ fn without_idempotence(properties: &ClientConfig) -> ClientConfig {
 }
 
 /// Repeats `request` until it succeeds, fails permanently or has failed for [`RETRY_TIMEOUT`].
-pub(crate) async fn retry<T, F: Future<Output = KafkaResult<T>>>(request: impl Fn() -> F) -> KafkaResult<T> {
+pub(crate) async fn retry<T, F: Future<Output = KafkaResult<T>>>(
+    request: impl Fn() -> F,
+) -> KafkaResult<T> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         match request().await {

@@ -24,11 +24,22 @@ pub(crate) fn code(error: &KafkaError) -> Option<Code> {
 /// What a request was for. It tells which resource and which permission an error is about.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation<'a> {
-    Read { topic: &'a str, group: Option<&'a str> },
-    Write { topic: &'a str },
-    Create { topic: &'a str },
-    Delete { topic: &'a str },
-    DeleteGroup { group: &'a str },
+    Read {
+        topic: &'a str,
+        group: Option<&'a str>,
+    },
+    Write {
+        topic: &'a str,
+    },
+    Create {
+        topic: &'a str,
+    },
+    Delete {
+        topic: &'a str,
+    },
+    DeleteGroup {
+        group: &'a str,
+    },
 }
 
 impl Operation<'_> {
@@ -38,7 +49,9 @@ impl Operation<'_> {
             format!("the Kafka user lacks the permission {permission} on the {kind} `{name}`")
         };
         let reason = match self {
-            Self::Read { group: Some(group), .. } if code == Code::GroupAuthorizationFailed => {
+            Self::Read {
+                group: Some(group), ..
+            } if code == Code::GroupAuthorizationFailed => {
                 format!(
                     "{}; grant it, or name another group with `consumer_group`",
                     lacks("READ", "group", group)
@@ -50,7 +63,9 @@ impl Operation<'_> {
                 "{}; for request/reply over an existing topic, set the template's `reply_destination`",
                 lacks("CREATE", "topic", topic)
             ),
-            Self::Create { topic } => format!("{}, which does not exist", lacks("CREATE", "topic", topic)),
+            Self::Create { topic } => {
+                format!("{}, which does not exist", lacks("CREATE", "topic", topic))
+            }
             Self::Delete { topic } => lacks("DELETE", "topic", topic),
             Self::DeleteGroup { group } => lacks("DELETE", "group", group),
         };
@@ -61,7 +76,10 @@ impl Operation<'_> {
 impl fmt::Display for Operation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Read { topic, group: Some(group) } => write!(f, "group `{group}` of topic `{topic}`"),
+            Self::Read {
+                topic,
+                group: Some(group),
+            } => write!(f, "group `{group}` of topic `{topic}`"),
             Self::Read { topic, group: None }
             | Self::Write { topic }
             | Self::Create { topic }
@@ -74,7 +92,9 @@ impl fmt::Display for Operation<'_> {
 pub(crate) fn is_denial(code: Code) -> bool {
     matches!(
         code,
-        Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed | Code::ClusterAuthorizationFailed
+        Code::TopicAuthorizationFailed
+            | Code::GroupAuthorizationFailed
+            | Code::ClusterAuthorizationFailed
     )
 }
 
@@ -107,9 +127,9 @@ pub(crate) fn is_permanent(error: &KafkaError) -> bool {
 pub(crate) fn permanent(error: &KafkaError, operation: Operation<'_>) -> Option<ProviderError> {
     Some(match code(error).filter(|_| is_permanent(error))? {
         code if is_denial(code) => operation.denied(code),
-        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => {
-            rejected(format!("{operation}: the record exceeds the topic's `max.message.bytes`"))
-        }
+        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => rejected(format!(
+            "{operation}: the record exceeds the topic's `max.message.bytes`"
+        )),
         Code::InconsistentGroupProtocol => rejected(format!(
             "{operation}: the group's other members use another `partition.assignment.strategy`; set \
              `kafka.partition.assignment.strategy` in the URL to theirs, such as `range`, or use another group"
@@ -127,7 +147,10 @@ pub(crate) fn convert(error: &KafkaError, operation: Operation<'_>) -> ProviderE
 }
 
 pub(crate) fn rejected(reason: String) -> ProviderError {
-    ProviderError::Remote { exception: BROKER_NAME.to_owned(), reason }
+    ProviderError::Remote {
+        exception: BROKER_NAME.to_owned(),
+        reason,
+    }
 }
 
 pub(crate) fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {

@@ -29,8 +29,10 @@ use corriere_provider_kit::{Context, Driver, register_driver};
 use self::link::KafkaLink;
 use self::settings::{SCHEME, Settings, TLS_SCHEME};
 
-register_driver!(SCHEME, |address| Settings::parse(SCHEME, address).map(KafkaDriver));
-register_driver!(TLS_SCHEME, |address| Settings::parse(TLS_SCHEME, address).map(KafkaDriver));
+register_driver!(SCHEME, |address| Settings::parse(SCHEME, address)
+    .map(KafkaDriver));
+register_driver!(TLS_SCHEME, |address| Settings::parse(TLS_SCHEME, address)
+    .map(KafkaDriver));
 
 #[derive(Debug)]
 struct KafkaDriver(Settings);
@@ -63,7 +65,9 @@ impl Driver for KafkaDriver {
         if let Some(group) = &cursor.group {
             return names::check_group(group);
         }
-        if destination.kind() == DestinationKind::Queue && self.0.queue_group(destination.name()).is_none() {
+        if destination.kind() == DestinationKind::Queue
+            && self.0.queue_group(destination.name()).is_none()
+        {
             // With a default, two services would divide the records between them without noticing.
             return Err(format!(
                 "`{destination}` needs a Kafka consumer group, which only the instances of this service share; add \
@@ -80,7 +84,13 @@ impl Driver for KafkaDriver {
         client_id: Option<&str>,
         cursor: &Cursor,
     ) -> Option<String> {
-        Some(receiver::letter_group(&self.0, destination, kind, client_id, cursor))
+        Some(receiver::letter_group(
+            &self.0,
+            destination,
+            kind,
+            client_id,
+            cursor,
+        ))
     }
 
     fn check_message(

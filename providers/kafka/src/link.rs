@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message};
-use corriere_provider_kit::{Batch, Confirm, Context, Failed, Link, Subscription, invalid_destination};
+use corriere_provider_kit::{
+    Batch, Confirm, Context, Failed, Link, Subscription, invalid_destination,
+};
 use parking_lot::Mutex;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
@@ -48,7 +50,10 @@ pub(crate) struct KafkaLink {
 }
 
 impl KafkaLink {
-    pub(crate) async fn connect(settings: Settings, context: Arc<Context>) -> Result<Self, ProviderError> {
+    pub(crate) async fn connect(
+        settings: Settings,
+        context: Arc<Context>,
+    ) -> Result<Self, ProviderError> {
         let cluster = Cluster::connect(settings, Arc::clone(&context)).await?;
         let watched = Arc::clone(&cluster);
         let connection = Arc::clone(&context);
@@ -60,20 +65,30 @@ impl KafkaLink {
             let connection = Arc::clone(&context);
             context.spawn(async move { connection.fail(&tokens.keep_fresh().await.to_string()) });
         }
-        Ok(Self { context, cluster, counter: Counter::default(), temporary_topics: Mutex::default() })
+        Ok(Self {
+            context,
+            cluster,
+            counter: Counter::default(),
+            temporary_topics: Mutex::default(),
+        })
     }
 
     /// Makes sure that a record's topic exists. Returns `false` if the record is an answer that nobody waits for.
     async fn prepare_topic(
         &self,
-        Envelope { destination, topic, .. }: &Envelope,
+        Envelope {
+            destination, topic, ..
+        }: &Envelope,
         is_dead_letter: bool,
         is_transaction: bool,
     ) -> Result<bool, ProviderError> {
         if destination.is_temporary() {
             let exists = self.cluster.has_reply_topic(topic).await?;
             if !exists && !is_transaction {
-                return Err(invalid_destination(destination, "the temporary destination has been deleted"));
+                return Err(invalid_destination(
+                    destination,
+                    "the temporary destination has been deleted",
+                ));
             }
             return Ok(exists);
         }
@@ -97,7 +112,11 @@ impl Link for KafkaLink {
     type Record = Record;
     type Receiver = KafkaReceiver;
 
-    fn encode(&self, destination: &Destination, message: &Message) -> Result<Record, ProviderError> {
+    fn encode(
+        &self,
+        destination: &Destination,
+        message: &Message,
+    ) -> Result<Record, ProviderError> {
         encode(&self.cluster.settings, destination, message, 0)
     }
 
@@ -116,10 +135,23 @@ impl Link for KafkaLink {
         for record in batch.records {
             let is_large_letter = record.is_dead_letter && record.bytes >= LARGE_LETTER_BYTES;
             // A new producer connects while the topic is declared.
-            let producer =
-                self.cluster.producer(if is_large_letter { Lane::Compressed } else { Lane::Ordinary }).await;
+            let producer = self
+                .cluster
+                .producer(if is_large_letter {
+                    Lane::Compressed
+                } else {
+                    Lane::Ordinary
+                })
+                .await;
             let producer = producer.map_err(|error| error::rejected(error.to_string()))?;
-            if self.prepare_topic(&record.envelope, record.is_dead_letter, batch.is_transaction).await? {
+            if self
+                .prepare_topic(
+                    &record.envelope,
+                    record.is_dead_letter,
+                    batch.is_transaction,
+                )
+                .await?
+            {
                 records.push((record, producer));
             }
         }
@@ -127,7 +159,14 @@ impl Link for KafkaLink {
         for (mut record, producer) in records {
             match producer.enqueue(&mut record, batch.deadline).await {
                 Ok(report) => reports.push((record.envelope, producer, report)),
-                Err(error) => return Err(send_error(&self.cluster, &producer, &record.envelope, &error)),
+                Err(error) => {
+                    return Err(send_error(
+                        &self.cluster,
+                        &producer,
+                        &record.envelope,
+                        &error,
+                    ));
+                }
             }
         }
         let cluster = Arc::clone(&self.cluster);
@@ -142,7 +181,12 @@ impl Link for KafkaLink {
     }
 
     async fn subscribe(&self, subscription: &Subscription) -> Result<KafkaReceiver, ProviderError> {
-        KafkaReceiver::open(&self.cluster, subscription, self.context.options().client_id.as_deref()).await
+        KafkaReceiver::open(
+            &self.cluster,
+            subscription,
+            self.context.options().client_id.as_deref(),
+        )
+        .await
     }
 
     async fn count(&self, queue: &Destination, group: Option<&str>) -> Result<u64, ProviderError> {
@@ -150,9 +194,20 @@ impl Link for KafkaLink {
     }
 
     fn consumer_group(&self, subscription: &Subscription) -> Option<String> {
-        let Subscription { destination, kind, cursor, .. } = subscription;
+        let Subscription {
+            destination,
+            kind,
+            cursor,
+            ..
+        } = subscription;
         let client_id = self.context.options().client_id.as_deref();
-        Some(letter_group(&self.cluster.settings, destination, kind, client_id, cursor))
+        Some(letter_group(
+            &self.cluster.settings,
+            destination,
+            kind,
+            client_id,
+            cursor,
+        ))
     }
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
@@ -161,8 +216,13 @@ impl Link for KafkaLink {
         match retry(|| self.cluster.delete_group(&group)).await {
             Ok(GroupDeletion::Deleted) => Ok(()),
             Ok(GroupDeletion::NotFound) => Err(self.context.unknown_subscription(kind)),
-            Ok(GroupDeletion::InUse) => Err(self.context.subscription_in_use(kind, "another connection")),
-            Err(error) => Err(error::convert(&error, Operation::DeleteGroup { group: &group })),
+            Ok(GroupDeletion::InUse) => {
+                Err(self.context.subscription_in_use(kind, "another connection"))
+            }
+            Err(error) => Err(error::convert(
+                &error,
+                Operation::DeleteGroup { group: &group },
+            )),
         }
     }
 
@@ -213,7 +273,11 @@ fn send_error(
     envelope: &Envelope,
     error: &KafkaError,
 ) -> ProviderError {
-    let Envelope { destination, topic, message_id } = envelope;
+    let Envelope {
+        destination,
+        topic,
+        message_id,
+    } = envelope;
     // The topic may have been deleted.
     cluster.forget(topic);
     let operation = Operation::Write { topic };
@@ -222,7 +286,10 @@ fn send_error(
         return operation.denied(Code::TopicAuthorizationFailed);
     }
     error::permanent(error, operation).unwrap_or_else(|| ProviderError::ResourceExhausted {
-        message_id: message_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+        message_id: message_id
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
         destination: destination.to_string(),
         reason: error.to_string(),
     })

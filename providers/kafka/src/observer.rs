@@ -28,7 +28,11 @@ impl Observer {
         tokens: Option<Arc<Tokens>>,
     ) -> KafkaResult<(Arc<Self>, Errors)> {
         let (events, errors) = Events::new(tokens);
-        let create = move || Ok(Self(Detached::new(Arc::new(properties.create_with_context(events)?))));
+        let create = move || {
+            Ok(Self(Detached::new(Arc::new(
+                properties.create_with_context(events)?,
+            ))))
+        };
         let observer = blocking::run(create).await?;
 
         let consumer = Arc::downgrade(&*observer.0);
@@ -49,7 +53,10 @@ impl Observer {
             return Ok(Vec::new());
         }
 
-        let request = partitions.iter().map(|id| (topic.to_owned(), *id, position)).collect();
+        let request = partitions
+            .iter()
+            .map(|id| (topic.to_owned(), *id, position))
+            .collect();
         let response = self.0.offsets_for_times(request, timeout)?;
 
         let mut offsets = Vec::new();

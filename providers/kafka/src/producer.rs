@@ -8,7 +8,9 @@ use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::metadata::Metadata;
-use rdkafka::producer::{BaseRecord, DeliveryResult, Producer as _, ProducerContext, ThreadedProducer};
+use rdkafka::producer::{
+    BaseRecord, DeliveryResult, Producer as _, ProducerContext, ThreadedProducer,
+};
 use rdkafka::{ClientConfig, ClientContext, Message as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -37,7 +39,9 @@ impl Producer {
         tokens: Option<Arc<Tokens>>,
     ) -> KafkaResult<Arc<Self>> {
         let (events, _) = Events::new(tokens);
-        let client = blocking::run(move || properties.create_with_context(events).map(Detached::new)).await?;
+        let client =
+            blocking::run(move || properties.create_with_context(events).map(Detached::new))
+                .await?;
         Ok(Arc::new(Self(client)))
     }
 
@@ -49,7 +53,8 @@ impl Producer {
     /// Returns `true` if the client has stopped for good because its user may not write to any topic. Kafka tells an
     /// idempotent producer so when it starts.
     pub(crate) fn is_denied(&self) -> bool {
-        self.fatal_error().is_some_and(|(code, _)| error::is_denial(code))
+        self.fatal_error()
+            .is_some_and(|(code, _)| error::is_denial(code))
     }
 
     /// Puts `record` into the buffer, and returns the channel for its offset.
@@ -95,7 +100,13 @@ pub(crate) struct Events {
 impl Events {
     pub(crate) fn new(tokens: Option<Arc<Tokens>>) -> (Self, Errors) {
         let (sender, errors) = mpsc::unbounded_channel();
-        (Self { errors: sender, tokens }, errors)
+        (
+            Self {
+                errors: sender,
+                tokens,
+            },
+            errors,
+        )
     }
 }
 
@@ -108,7 +119,11 @@ impl ClientContext for Events {
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         // The application itself reports why an attempt to connect has failed.
-        let level = if self.errors.is_closed() { level } else { RDKafkaLogLevel::Debug };
+        let level = if self.errors.is_closed() {
+            level
+        } else {
+            RDKafkaLogLevel::Debug
+        };
         error::log(level, facility, text);
     }
 
@@ -124,9 +139,9 @@ impl ProducerContext for Events {
         let _ = sender.send(match result {
             // librdkafka reports a record without an offset if it only infers the success from a later batch. That is
             // wrong for a producer's first batch, because Kafka lets it start at any sequence number (KAFKA-15591).
-            Ok(record) if record.offset() < 0 => {
-                Err(KafkaError::MessageProduction(Code::OutOfOrderSequenceNumber))
-            }
+            Ok(record) if record.offset() < 0 => Err(KafkaError::MessageProduction(
+                Code::OutOfOrderSequenceNumber,
+            )),
             Ok(record) => Ok(record.offset()),
             Err((error, _)) => Err(error.clone()),
         });

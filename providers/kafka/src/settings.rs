@@ -99,7 +99,9 @@ impl Settings {
             });
         }
         let mut properties = ClientConfig::new();
-        properties.set("bootstrap.servers", servers).set_log_level(RDKafkaLogLevel::Debug);
+        properties
+            .set("bootstrap.servers", servers)
+            .set_log_level(RDKafkaLogLevel::Debug);
         for (name, value) in DEFAULTS.iter().chain(FIXED) {
             properties.set(*name, *value);
         }
@@ -114,7 +116,9 @@ impl Settings {
             max_record_bytes: DEFAULT_MAX_RECORD_BYTES,
         };
         for (option, value) in &options {
-            if let Err(reason) = settings.set(option.strip_prefix("kafka.").unwrap_or(option), value) {
+            if let Err(reason) =
+                settings.set(option.strip_prefix("kafka.").unwrap_or(option), value)
+            {
                 return Err(ProviderError::InvalidOption {
                     url: settings.url,
                     option: option.clone(),
@@ -129,7 +133,11 @@ impl Settings {
                 {
                     let option = option.clone();
                     let reason = reason.to_owned();
-                    return Err(ProviderError::InvalidOption { url: settings.url, option, reason });
+                    return Err(ProviderError::InvalidOption {
+                        url: settings.url,
+                        option,
+                        reason,
+                    });
                 }
             }
         }
@@ -157,8 +165,14 @@ impl Settings {
             "partitions" => self.partitions = Some(parse_positive(value)?),
             "start" => self.start = Some(parse_start(value)?),
             "group.id" if value.is_empty() => return Err("expected a name".to_owned()),
-            "group.id" if value.replace(DESTINATION_PLACEHOLDER, "").contains(['{', '}']) => {
-                return Err(format!("the only placeholder is `{DESTINATION_PLACEHOLDER}`"));
+            "group.id"
+                if value
+                    .replace(DESTINATION_PLACEHOLDER, "")
+                    .contains(['{', '}']) =>
+            {
+                return Err(format!(
+                    "the only placeholder is `{DESTINATION_PLACEHOLDER}`"
+                ));
             }
             "group.id" => self.queue_group = Some(value.to_owned()),
             "message.max.bytes" => self.max_record_bytes = parse_positive(value)? as usize,
@@ -175,7 +189,11 @@ impl Settings {
 
     /// Returns the consumer group that the URL names for `topic`.
     pub(crate) fn queue_group(&self, topic: &str) -> Option<String> {
-        Some(self.queue_group.as_ref()?.replace(DESTINATION_PLACEHOLDER, topic))
+        Some(
+            self.queue_group
+                .as_ref()?
+                .replace(DESTINATION_PLACEHOLDER, topic),
+        )
     }
 
     fn uses_tokens(&self) -> bool {
@@ -194,9 +212,16 @@ impl Settings {
     }
 
     /// Returns the properties of one connection's clients, with its current credentials.
-    pub(crate) async fn properties(&self, options: &ConnectOptions) -> Result<ClientConfig, ProviderError> {
+    pub(crate) async fn properties(
+        &self,
+        options: &ConnectOptions,
+    ) -> Result<ClientConfig, ProviderError> {
         let mut properties = self.properties.clone();
-        let password = if self.uses_tokens() { None } else { options.current_password().await? };
+        let password = if self.uses_tokens() {
+            None
+        } else {
+            options.current_password().await?
+        };
         let mechanism = self.properties.get("sasl.mechanism");
         let has_login = match (&options.user, password) {
             _ if self.uses_tokens() => true,
@@ -231,12 +256,18 @@ impl Settings {
 
     /// Returns the time for which a group waits until a member has given up its partitions.
     pub(crate) fn rebalance_timeout(&self) -> Duration {
-        let millis = self.properties.get("max.poll.interval.ms").and_then(|value| value.parse().ok());
+        let millis = self
+            .properties
+            .get("max.poll.interval.ms")
+            .and_then(|value| value.parse().ok());
         Duration::from_millis(millis.unwrap_or(DEFAULT_POLL_INTERVAL_MILLIS))
     }
 
     pub(crate) fn unreachable(&self, reason: String) -> ProviderError {
-        ProviderError::Unreachable { url: self.url.clone(), reason }
+        ProviderError::Unreachable {
+            url: self.url.clone(),
+            reason,
+        }
     }
 }
 
@@ -257,8 +288,12 @@ fn advice(property: &str) -> Option<&'static str> {
         "queue.buffering.max.ms" => Some("use `kafka.linger.ms`"),
         "request.required.acks" => Some("the provider always waits for all in-sync replicas"),
         "sasl.mechanisms" => Some("use `kafka.sasl.mechanism`"),
-        "sasl.username" | "sasl.password" => Some("set the connection factory's `user` and `password`"),
-        "security.protocol" => Some("use `kafka+ssl://` for TLS, and `user` and `password` for SASL"),
+        "sasl.username" | "sasl.password" => {
+            Some("set the connection factory's `user` and `password`")
+        }
+        "security.protocol" => {
+            Some("use `kafka+ssl://` for TLS, and `user` and `password` for SASL")
+        }
         "transactional.id" => Some("the provider does not use Kafka transactions"),
         _ => None,
     }
@@ -284,7 +319,9 @@ fn parse_start(value: &str) -> Result<StartPosition, &'static str> {
         "earliest" => Ok(StartPosition::Earliest),
         "latest" => Ok(StartPosition::Latest),
         _ => match value.parse::<jiff::Timestamp>() {
-            Ok(time) => Ok(StartPosition::Time(Timestamp(time.as_millisecond().try_into().unwrap_or(0)))),
+            Ok(time) => Ok(StartPosition::Time(Timestamp(
+                time.as_millisecond().try_into().unwrap_or(0),
+            ))),
             Err(_) => Err("expected `earliest`, `latest` or a time such as `2026-01-31T08:00:00Z`"),
         },
     }
@@ -297,7 +334,10 @@ mod tests {
     #[test]
     fn client_properties_override_the_defaults() {
         let settings = Settings::parse(SCHEME, "//a,[::1],b:1?kafka.linger.ms=7").unwrap();
-        assert_eq!(settings.properties.get("bootstrap.servers"), Some("a,[::1],b:1"));
+        assert_eq!(
+            settings.properties.get("bootstrap.servers"),
+            Some("a,[::1],b:1")
+        );
         assert_eq!(settings.properties.get("linger.ms"), Some("7"));
     }
 
@@ -306,14 +346,26 @@ mod tests {
         for (address, expected) in [
             ("//user:secret@k:1", "invalid broker URL"),
             ("//a,,b", "invalid broker URL"),
-            ("//k?kafka.ssl.key.pasword=secret", "No such configuration property"),
+            (
+                "//k?kafka.ssl.key.pasword=secret",
+                "No such configuration property",
+            ),
             ("//k?kafka.enable.auto.commit=true", "requires `false`"),
             ("//k?kafka.auto.offset.reset=latest", "use `kafka.start`"),
-            ("//k?kafka.group.id=shop.{listener}", "the only placeholder is `{destination}`"),
-            ("//k?kafka.start=yesterday", "`kafka.start` in broker URL `kafka://k`: expected `earliest`"),
+            (
+                "//k?kafka.group.id=shop.{listener}",
+                "the only placeholder is `{destination}`",
+            ),
+            (
+                "//k?kafka.start=yesterday",
+                "`kafka.start` in broker URL `kafka://k`: expected `earliest`",
+            ),
         ] {
             let error = Settings::parse(SCHEME, address).unwrap_err().to_string();
-            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

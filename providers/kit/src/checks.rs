@@ -10,7 +10,10 @@ use crate::driver::Driver;
 /// Creates a [`ProviderError::InvalidDestination`].
 #[must_use]
 pub fn invalid_destination(destination: &Destination, reason: &str) -> ProviderError {
-    ProviderError::InvalidDestination { destination: destination.to_string(), reason: reason.to_owned() }
+    ProviderError::InvalidDestination {
+        destination: destination.to_string(),
+        reason: reason.to_owned(),
+    }
 }
 
 pub(crate) fn destination<D: Driver>(
@@ -22,14 +25,22 @@ pub(crate) fn destination<D: Driver>(
         return Err(ProviderError::Unsupported(Capability::VirtualTopics));
     }
     if destination.is_composite() {
-        return Err(ProviderError::Unsupported(Capability::CompositeDestinations));
+        return Err(ProviderError::Unsupported(
+            Capability::CompositeDestinations,
+        ));
     }
 
     for (is_used, capability) in [
         (selector.is_some(), Capability::Selectors),
         (destination.is_wildcard(), Capability::Wildcards),
-        (destination.consumer_retroactive(), Capability::RetroactiveConsumers),
-        (destination.consumer_exclusive(), Capability::ExclusiveConsumers),
+        (
+            destination.consumer_retroactive(),
+            Capability::RetroactiveConsumers,
+        ),
+        (
+            destination.consumer_exclusive(),
+            Capability::ExclusiveConsumers,
+        ),
     ] {
         if is_used {
             require::<D>(capability)?;
@@ -49,18 +60,33 @@ pub(crate) fn destination<D: Driver>(
     } else {
         return driver.check_destination(destination);
     };
-    Err(invalid_destination(destination, &format!("the {} provider does not support {feature}", D::NAME)))
+    Err(invalid_destination(
+        destination,
+        &format!("the {} provider does not support {feature}", D::NAME),
+    ))
 }
 
-pub(crate) fn subscription<D: Driver>(driver: &D, subscribe: &Subscribe) -> Result<(), ProviderError> {
+pub(crate) fn subscription<D: Driver>(
+    driver: &D,
+    subscribe: &Subscribe,
+) -> Result<(), ProviderError> {
     destination(driver, &subscribe.destination, subscribe.selector.as_ref())?;
-    subscribe.dead_letter_queue().map_or(Ok(()), |queue| destination(driver, queue, None))
+    subscribe
+        .dead_letter_queue()
+        .map_or(Ok(()), |queue| destination(driver, queue, None))
 }
 
-pub(crate) fn send<D: Driver>(driver: &D, to: &Destination, message: &Message) -> Result<(), ProviderError> {
+pub(crate) fn send<D: Driver>(
+    driver: &D,
+    to: &Destination,
+    message: &Message,
+) -> Result<(), ProviderError> {
     destination(driver, to, None)?;
     if to.is_wildcard() {
-        return Err(invalid_destination(to, "a message cannot be sent to a wildcard"));
+        return Err(invalid_destination(
+            to,
+            "a message cannot be sent to a wildcard",
+        ));
     }
 
     if message.group_id().is_some() {
@@ -81,7 +107,9 @@ pub(crate) fn later_send<D: Driver>(driver: &D, message: &Message) -> Result<(),
     /// Room for the outbox's deduplication key, and for longer ids.
     const SPARE_BYTES: usize = 512;
 
-    let Some(to) = &message.headers().destination else { return Ok(()) };
+    let Some(to) = &message.headers().destination else {
+        return Ok(());
+    };
     send(driver, to, message)?;
     if Schedule::of(message)?.is_some_and(|schedule| schedule.is_recurring()) {
         require::<D>(Capability::Scheduling)?;
@@ -90,7 +118,11 @@ pub(crate) fn later_send<D: Driver>(driver: &D, message: &Message) -> Result<(),
 }
 
 fn require<D: Driver>(capability: Capability) -> Result<(), ProviderError> {
-    if D::CAPABILITIES.contains(&capability) { Ok(()) } else { Err(ProviderError::Unsupported(capability)) }
+    if D::CAPABILITIES.contains(&capability) {
+        Ok(())
+    } else {
+        Err(ProviderError::Unsupported(capability))
+    }
 }
 
 /// Returns `true` for a virtual topic or one of its consumer queues.
@@ -99,7 +131,8 @@ fn is_virtual(destination: &Destination) -> bool {
     let topic = if destination.is_topic() {
         Some(name)
     } else {
-        name.strip_prefix("Consumer.").and_then(|rest| Some(rest.split_once('.')?.1))
+        name.strip_prefix("Consumer.")
+            .and_then(|rest| Some(rest.split_once('.')?.1))
     };
     topic.is_some_and(|topic| topic.starts_with("VirtualTopic."))
 }

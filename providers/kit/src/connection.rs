@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use corriere_core::provider::{
-    Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink, ProviderConnection,
-    ProviderError, Receipt, RetryRequest, SendMessage, WaitingRetry,
+    Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink,
+    ProviderConnection, ProviderError, Receipt, RetryRequest, SendMessage, WaitingRetry,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -17,8 +17,11 @@ use crate::publisher::Outgoing;
 use crate::router::{Request, Router};
 
 /// The capabilities that need nothing from the broker.
-const KIT_CAPABILITIES: &[Capability] =
-    &[Capability::DupsOkAcknowledge, Capability::ExplicitCredit, Capability::IndividualAcknowledge];
+const KIT_CAPABILITIES: &[Capability] = &[
+    Capability::DupsOkAcknowledge,
+    Capability::ExplicitCredit,
+    Capability::IndividualAcknowledge,
+];
 
 /// Returns the capabilities of every connection of the driver.
 pub(crate) fn capabilities<D: Driver>() -> Capabilities {
@@ -56,12 +59,23 @@ impl<D: Driver> Connection<D> {
         });
 
         let capabilities = capabilities::<D>();
-        Ok(Self { driver, capabilities, context, link: Arc::downgrade(&link), requests })
+        Ok(Self {
+            driver,
+            capabilities,
+            context,
+            link: Arc::downgrade(&link),
+            requests,
+        })
     }
 
     fn send(
         &self,
-        SendMessage { producer, message, transaction, timeout }: SendMessage,
+        SendMessage {
+            producer,
+            message,
+            transaction,
+            timeout,
+        }: SendMessage,
     ) -> Result<Receipt, ProviderError> {
         let Some(destination) = message.headers().destination.clone() else {
             return Err(self.context.rejected("the message has no destination"));
@@ -69,26 +83,49 @@ impl<D: Driver> Connection<D> {
         checks::send(&*self.driver, &destination, &message)?;
 
         let link = self.link.upgrade().ok_or(ProviderError::ConnectionLost)?;
-        let serial_producer = if D::CAN_PIPELINE_OUTPUTS { None } else { Some(producer) };
-        let message = Outgoing { record: link.encode(&destination, &message)?, destination, serial_producer };
+        let serial_producer = if D::CAN_PIPELINE_OUTPUTS {
+            None
+        } else {
+            Some(producer)
+        };
+        let message = Outgoing {
+            record: link.encode(&destination, &message)?,
+            destination,
+            serial_producer,
+        };
 
         let (request, receipt) = if let Some(transaction) = transaction {
             (
-                Request::TransactedSend { message, timeout, transaction },
+                Request::TransactedSend {
+                    message,
+                    timeout,
+                    transaction,
+                },
                 Receipt::ready(Ok(Confirmation::Done)),
             )
         } else {
             let (confirmer, receipt) = Receipt::pending();
-            (Request::Send { message, timeout, confirmer }, receipt)
+            (
+                Request::Send {
+                    message,
+                    timeout,
+                    confirmer,
+                },
+                receipt,
+            )
         };
-        self.requests.send(request).map_err(|_| ProviderError::ConnectionLost)?;
+        self.requests
+            .send(request)
+            .map_err(|_| ProviderError::ConnectionLost)?;
         Ok(receipt)
     }
 }
 
 impl<D: Driver> fmt::Debug for Connection<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Connection").field("broker", &D::NAME).finish_non_exhaustive()
+        f.debug_struct("Connection")
+            .field("broker", &D::NAME)
+            .finish_non_exhaustive()
     }
 }
 
@@ -116,7 +153,9 @@ impl<D: Driver> ProviderConnection for Connection<D> {
 
     fn submit(&self, command: Command) -> Receipt {
         if let Command::Send(send) = command {
-            return self.send(send).unwrap_or_else(|error| Receipt::ready(Err(error)));
+            return self
+                .send(send)
+                .unwrap_or_else(|error| Receipt::ready(Err(error)));
         }
 
         if let Command::OpenSubscription(subscribe) = &command

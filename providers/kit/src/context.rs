@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, Dispatch, Event, ProviderError, SHARED_CLIENT_ID, SubscriptionKind,
+    ConnectOptions, DeliverySink, Dispatch, Event, ProviderError, SHARED_CLIENT_ID,
+    SubscriptionKind,
 };
 use corriere_core::{Destination, SubscriptionId};
 use parking_lot::Mutex;
@@ -40,7 +41,15 @@ impl Context {
         let ended = Default::default();
         let tasks = Default::default();
         let refusals = Default::default();
-        Arc::new(Self { broker, options, sink: Mutex::new(Some(sink)), closing, ended, tasks, refusals })
+        Arc::new(Self {
+            broker,
+            options,
+            sink: Mutex::new(Some(sink)),
+            closing,
+            ended,
+            tasks,
+            refusals,
+        })
     }
 
     /// Returns the connection's id, client id, credentials and TLS files.
@@ -69,7 +78,11 @@ impl Context {
         let context = Arc::clone(self);
         let task = Box::pin(task);
         tokio::spawn(async move {
-            if let Some(Err(panic)) = context.ended.run_until_cancelled(catch_panic(|| task)).await {
+            if let Some(Err(panic)) = context
+                .ended
+                .run_until_cancelled(catch_panic(|| task))
+                .await
+            {
                 context.fail(&format!("the provider panicked: {panic}"));
             }
         });
@@ -114,7 +127,9 @@ impl Context {
     /// Without this record, the next receiver would look healthy until the broker refused it too.
     pub(crate) fn remember_refusal(&self, destination: &Destination, error: &ProviderError) {
         if !destination.is_temporary() {
-            self.refusals.lock().insert(destination.clone(), error.to_string());
+            self.refusals
+                .lock()
+                .insert(destination.clone(), error.to_string());
         }
     }
 
@@ -138,7 +153,9 @@ impl Context {
             && !self.ended.is_cancelled()
         {
             tracing::warn!(reason, "connection to {} lost", self.broker);
-            sink.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
+            sink.notify(Event::ConnectionLost {
+                error: ProviderError::ConnectionLost,
+            });
         }
         self.ended.cancel();
     }
@@ -149,18 +166,29 @@ impl Context {
     #[must_use]
     pub fn subscription_in_use(&self, kind: &SubscriptionKind, holder: &str) -> ProviderError {
         let (name, client_id) = self.describe(kind);
-        ProviderError::SubscriptionInUse { name, client_id, holder: holder.to_owned() }
+        ProviderError::SubscriptionInUse {
+            name,
+            client_id,
+            holder: holder.to_owned(),
+        }
     }
 
     /// Creates the error for a subscription that does not exist.
     #[must_use]
     pub fn unknown_subscription(&self, kind: &SubscriptionKind) -> ProviderError {
         let (name, client_id) = self.describe(kind);
-        ProviderError::UnknownSubscription { name, client_id, nearest: None }
+        ProviderError::UnknownSubscription {
+            name,
+            client_id,
+            nearest: None,
+        }
     }
 
     pub(crate) fn rejected(&self, reason: impl Into<String>) -> ProviderError {
-        ProviderError::Remote { exception: self.broker.to_owned(), reason: reason.into() }
+        ProviderError::Remote {
+            exception: self.broker.to_owned(),
+            reason: reason.into(),
+        }
     }
 
     /// Returns the name and the client id of a subscription, for error messages.
@@ -169,6 +197,9 @@ impl Context {
             Some(client_id) if !kind.is_shared() => client_id,
             _ => SHARED_CLIENT_ID,
         };
-        (kind.name().map(ToString::to_string).unwrap_or_default(), client_id.to_owned())
+        (
+            kind.name().map(ToString::to_string).unwrap_or_default(),
+            client_id.to_owned(),
+        )
     }
 }

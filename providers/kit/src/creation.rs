@@ -31,9 +31,15 @@ impl Context {
     pub fn check_creation(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.check_own_creation(destination)?;
         let reason = if destination.is_reply_address() {
-            format!("it does not exist on {}, and an answer creates nothing", self.broker)
+            format!(
+                "it does not exist on {}, and an answer creates nothing",
+                self.broker
+            )
         } else if self.options().creation.has_seen(destination) {
-            format!("it has been deleted on {}; create it again, or restart the application", self.broker)
+            format!(
+                "it has been deleted on {}; create it again, or restart the application",
+                self.broker
+            )
         } else {
             return Ok(());
         };
@@ -46,8 +52,10 @@ impl Context {
     /// Returns [`ProviderError::InvalidDestination`] if `create_destinations` is `false`.
     pub fn check_own_creation(&self, destination: &Destination) -> Result<(), ProviderError> {
         if self.options().creation.is_off {
-            let reason =
-                format!("it does not exist on {}, and `create_destinations` is `false`", self.broker);
+            let reason = format!(
+                "it does not exist on {}, and `create_destinations` is `false`",
+                self.broker
+            );
             return Err(invalid_destination(destination, &reason));
         }
         Ok(())
@@ -59,7 +67,9 @@ impl Context {
     /// The provider then confirms the send. The caller that waited for the reply has gone, so
     /// running the handler again would not help.
     pub fn discard_answer(&self, reply_to: &Destination) {
-        DiscardReason::DestinationDeleted
-            .record(format_args!("{reply_to} (`JMSReplyTo`) on {}", self.broker), 1);
+        DiscardReason::DestinationDeleted.record(
+            format_args!("{reply_to} (`JMSReplyTo`) on {}", self.broker),
+            1,
+        );
     }
 }

@@ -18,7 +18,11 @@ pub(crate) fn encode<L: Link>(
     failures: u32,
 ) -> Result<Outgoing<L::Record>, ProviderError> {
     let message = failed.message;
-    let source = message.headers().destination.as_ref().unwrap_or(failed.subscribed);
+    let source = message
+        .headers()
+        .destination
+        .as_ref()
+        .unwrap_or(failed.subscribed);
     let queue = match cause.dead_letter_queue.as_deref() {
         Some(named) => named.clone(),
         None => source
@@ -29,11 +33,17 @@ pub(crate) fn encode<L: Link>(
     let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());
     letter.headers_mut().destination = Some(queue.clone());
     letter.headers_mut().delivery_mode = DeliveryMode::Persistent;
-    letter.properties_mut_unchecked().set_unchecked(dead_letter::QUEUE, queue.name().into());
+    letter
+        .properties_mut_unchecked()
+        .set_unchecked(dead_letter::QUEUE, queue.name().into());
     if !dead_letter::is_returning(message, source, cause) {
         subscriber.sign(&mut letter);
     }
 
     let record = link.encode_dead_letter(&queue, &letter, failed)?;
-    Ok(Outgoing { record, destination: queue, serial_producer: None })
+    Ok(Outgoing {
+        record,
+        destination: queue,
+        serial_producer: None,
+    })
 }

@@ -93,7 +93,11 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// Returns a text that says why the settings are refused, and how to fix them. The default
     /// implementation refuses both settings.
     fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
-        if cursor.is_default() { Ok(()) } else { Err(cursor.refusal()) }
+        if cursor.is_default() {
+            Ok(())
+        } else {
+            Err(cursor.refusal())
+        }
     }
 
     /// Returns the name of the consumer group that a consumer belongs to.
@@ -186,7 +190,11 @@ pub trait Link: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the broker could never accept the message, for example because of its size.
-    fn encode(&self, destination: &Destination, message: &Message) -> Result<Self::Record, ProviderError>;
+    fn encode(
+        &self,
+        destination: &Destination,
+        message: &Message,
+    ) -> Result<Self::Record, ProviderError>;
 
     /// Encodes a dead letter.
     ///
@@ -242,7 +250,8 @@ pub trait Link: Send + Sync + 'static {
     /// # Errors
     /// Returns [`Context::subscription_in_use`] if the subscription already exists for a different
     /// topic and cannot be replaced.
-    async fn subscribe(&self, subscription: &Subscription) -> Result<Self::Receiver, ProviderError>;
+    async fn subscribe(&self, subscription: &Subscription)
+    -> Result<Self::Receiver, ProviderError>;
 
     /// Takes a snapshot of a queue, so that its messages can be read without consuming them.
     ///
@@ -261,7 +270,11 @@ pub trait Link: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the broker rejects the request.
-    async fn remove_browsed(&self, _queue: &Destination, _position: u64) -> Result<(), ProviderError> {
+    async fn remove_browsed(
+        &self,
+        _queue: &Destination,
+        _position: u64,
+    ) -> Result<(), ProviderError> {
         Err(ProviderError::Unsupported(Capability::RemoveBrowsed))
     }
 
@@ -273,7 +286,11 @@ pub trait Link: Send + Sync + 'static {
     /// # Errors
     /// Fails if the broker rejects the request. A missing queue is not an error, and counts as
     /// empty.
-    async fn count(&self, _queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
+    async fn count(
+        &self,
+        _queue: &Destination,
+        _group: Option<&str>,
+    ) -> Result<u64, ProviderError> {
         Err(ProviderError::Unsupported(Capability::Browse))
     }
 
@@ -539,7 +556,11 @@ pub trait Receiver: Send + 'static {
     /// - The failure counts as an attempt.
     /// - The message has no ordering key.
     /// - No other message has to wait for this message.
-    async fn retry_later(&mut self, _tag: &Self::Tag, _delay: Duration) -> Result<bool, ProviderError> {
+    async fn retry_later(
+        &mut self,
+        _tag: &Self::Tag,
+        _delay: Duration,
+    ) -> Result<bool, ProviderError> {
         Ok(false)
     }
 

@@ -68,12 +68,17 @@ impl Health {
         destination: &Destination,
         expects_confirmations: bool,
     ) -> Self {
-        let refusal = context.take_refusal(destination).filter(|_| expects_confirmations);
+        let refusal = context
+            .take_refusal(destination)
+            .filter(|_| expects_confirmations);
         Self(Arc::new(Shared {
             context: Arc::clone(context),
             destination: destination.clone(),
             steps: AtomicU64::new(0),
-            state: Mutex::new(State { refusal, ..State::default() }),
+            state: Mutex::new(State {
+                refusal,
+                ..State::default()
+            }),
         }))
     }
 
@@ -129,20 +134,29 @@ impl Health {
         self.update(|state| {
             state.consumers.push(subscription);
             if state.reported.is_some() {
-                self.0.context.notify(Event::HealthChanged { subscription, problem: state.reported.clone() });
+                self.0.context.notify(Event::HealthChanged {
+                    subscription,
+                    problem: state.reported.clone(),
+                });
             }
         });
     }
 
     pub(crate) fn remove_consumer(&self, subscription: SubscriptionId) {
-        self.0.state.lock().consumers.retain(|other| *other != subscription);
+        self.0
+            .state
+            .lock()
+            .consumers
+            .retain(|other| *other != subscription);
     }
 
     /// Marks the beginning or the end of the source task's calls to the receiver. Waiting for
     /// messages does not count as a call.
     pub(crate) fn step(&self) {
         // Only the source's task writes the counter, so a separate load and store are enough.
-        self.0.steps.store(self.0.steps.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        self.0
+            .steps
+            .store(self.0.steps.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
     /// Runs the watchdog, which counts the ticks. Returns only after it has ended the connection.
@@ -156,7 +170,11 @@ impl Health {
 
             let mut silence = None;
             self.update(|state| {
-                state.ticks_in_call = if is_in_same_call { state.ticks_in_call.saturating_add(1) } else { 0 };
+                state.ticks_in_call = if is_in_same_call {
+                    state.ticks_in_call.saturating_add(1)
+                } else {
+                    0
+                };
                 if expects_confirmations {
                     state.unconfirmed_ticks = state.unconfirmed_ticks.saturating_add(1);
                     state.unanswered_ticks += 1;
@@ -196,19 +214,26 @@ impl Health {
         }
 
         for &subscription in &state.consumers {
-            self.0.context.notify(Event::HealthChanged { subscription, problem: problem.clone() });
+            self.0.context.notify(Event::HealthChanged {
+                subscription,
+                problem: problem.clone(),
+            });
         }
         state.reported = problem;
     }
 
     fn problem(&self, state: &State) -> Option<ConsumerProblem> {
         if let Some(reason) = &state.suspended {
-            return Some(ConsumerProblem::Suspended(self.cannot_receive(Some(reason)).into()));
+            return Some(ConsumerProblem::Suspended(
+                self.cannot_receive(Some(reason)).into(),
+            ));
         }
 
         let outage = if let Some(reason) = state.refusal.as_deref() {
             Some(reason)
-        } else if state.unconfirmed_ticks >= TICKS_UNTIL_DOWN || state.ticks_in_call >= TICKS_UNTIL_DOWN {
+        } else if state.unconfirmed_ticks >= TICKS_UNTIL_DOWN
+            || state.ticks_in_call >= TICKS_UNTIL_DOWN
+        {
             state.doubt.as_deref()
         } else {
             let stuck = || Some(ConsumerProblem::Degraded(state.stuck.as_deref()?.into()));
@@ -218,16 +243,25 @@ impl Health {
     }
 
     fn cannot_receive(&self, reason: Option<&str>) -> String {
-        let Shared { context, destination, .. } = &*self.0;
+        let Shared {
+            context,
+            destination,
+            ..
+        } = &*self.0;
         match reason {
             Some(reason) => format!("cannot receive from `{destination}`: {reason}"),
-            None => format!("cannot receive from `{destination}`: {} does not answer", context.broker),
+            None => format!(
+                "cannot receive from `{destination}`: {} does not answer",
+                context.broker
+            ),
         }
     }
 }
 
 impl fmt::Debug for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Health").field("problem", &self.0.state.lock().reported).finish_non_exhaustive()
+        f.debug_struct("Health")
+            .field("problem", &self.0.state.lock().reported)
+            .finish_non_exhaustive()
     }
 }

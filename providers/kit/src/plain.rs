@@ -16,7 +16,8 @@ use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
 use corriere_core::{
-    Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value, identity,
+    Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value,
+    identity,
 };
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
@@ -86,13 +87,22 @@ pub fn encode(message: &Message) -> Record {
 /// other bytes property, the caller should replace the header's value with the bytes themselves.
 #[must_use]
 pub fn encode_verbatim(message: &Message) -> Record {
-    encode_with(HeaderWriter { is_verbatim: true, ..HeaderWriter::default() }, message)
+    encode_with(
+        HeaderWriter {
+            is_verbatim: true,
+            ..HeaderWriter::default()
+        },
+        message,
+    )
 }
 
 fn encode_with(mut writer: HeaderWriter, message: &Message) -> Record {
     writer.write_headers(message);
     writer.write_text(BODY_TYPE, body_type(message.body()));
-    Record { headers: writer.finish(), payload: payload(message.body()) }
+    Record {
+        headers: writer.finish(),
+        payload: payload(message.body()),
+    }
 }
 
 /// Returns the changes that make the `raw` headers decode as the message `changed`.
@@ -106,7 +116,11 @@ pub fn amend<'a>(
     changed: &Message,
 ) -> Amendment {
     let raw = Vec::from_iter(raw);
-    let find = |wanted: &str| raw.iter().rfind(|(name, _)| *name == wanted).map(|(_, value)| *value);
+    let find = |wanted: &str| {
+        raw.iter()
+            .rfind(|(name, _)| *name == wanted)
+            .map(|(_, value)| *value)
+    };
     let describe = |message: &Message| {
         let mut writer = HeaderWriter::default();
         writer.write_headers(message);
@@ -119,7 +133,11 @@ pub fn amend<'a>(
     if changed.original_destination().is_some() {
         // A dead letter keeps the ids of the original message, so it also keeps the original's `DESTINATION` header.
         after.remove(DESTINATION);
-        after.extend(before.get_key_value(DESTINATION).map(|(name, entry)| (name.clone(), entry.clone())));
+        after.extend(
+            before
+                .get_key_value(DESTINATION)
+                .map(|(name, entry)| (name.clone(), entry.clone())),
+        );
     } else {
         before.remove(DESTINATION);
     }
@@ -127,23 +145,37 @@ pub fn amend<'a>(
     if find(MESSAGE_ID).is_none() && find(DESTINATION).is_none() {
         // The provider has derived these headers from the record's position. The copy gets another
         // position, so the headers must be written out.
-        for name in [MESSAGE_ID, DESTINATION, TIMESTAMP].into_iter().filter(|name| find(name).is_none()) {
+        for name in [MESSAGE_ID, DESTINATION, TIMESTAMP]
+            .into_iter()
+            .filter(|name| find(name).is_none())
+        {
             before.remove(name);
         }
     }
 
     let mut amendment = Amendment::default();
     let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
-    let differing: BTreeSet<&str> =
-        names.into_iter().filter(|name| before.get(*name) != after.get(*name)).map(|name| &**name).collect();
-    let old_types = find(HEADER_TYPES).and_then(|types| str::from_utf8(types).ok()).unwrap_or_default();
-    let is_kept = |entry: &&str| entry.split_once('=').is_some_and(|(name, _)| !differing.contains(name));
+    let differing: BTreeSet<&str> = names
+        .into_iter()
+        .filter(|name| before.get(*name) != after.get(*name))
+        .map(|name| &**name)
+        .collect();
+    let old_types = find(HEADER_TYPES)
+        .and_then(|types| str::from_utf8(types).ok())
+        .unwrap_or_default();
+    let is_kept = |entry: &&str| {
+        entry
+            .split_once('=')
+            .is_some_and(|(name, _)| !differing.contains(name))
+    };
     let mut types = Vec::from_iter(old_types.split(',').filter(is_kept).map(str::to_owned));
 
     for &name in &differing {
         // Other clients do not percent-encode their header names, so the raw header may have the unescaped name.
         let unescaped = percent_decode_str(name).decode_utf8_lossy();
-        amendment.removed.extend((unescaped != name).then(|| unescaped.into_owned()));
+        amendment
+            .removed
+            .extend((unescaped != name).then(|| unescaped.into_owned()));
         amendment.removed.push(name.to_owned());
         if let Some((type_name, text)) = after.get(name) {
             types.extend(type_name.map(|type_name| format!("{name}={type_name}")));
@@ -152,10 +184,13 @@ pub fn amend<'a>(
     }
 
     let own_id = before.get(MESSAGE_ID).map(|(_, id)| id.as_bytes());
-    if find(DESTINATION).is_some() && find(MESSAGE_ID) != own_id && !differing.contains(MESSAGE_ID) {
+    if find(DESTINATION).is_some() && find(MESSAGE_ID) != own_id && !differing.contains(MESSAGE_ID)
+    {
         // The ids in the raw headers were copied from another destination, so they do not identify this message. Append the ids under which the message was received. They override the copied ids, because a later header takes precedence.
         for name in [DESTINATION, MESSAGE_ID, PRESERVED_ID] {
-            amendment.added.extend(after.get(name).map(|(_, text)| (name.into(), text.clone())));
+            amendment
+                .added
+                .extend(after.get(name).map(|(_, text)| (name.into(), text.clone())));
         }
         if find(MESSAGE_KEY).is_some() && !after.contains_key(MESSAGE_KEY) {
             amendment.added.push((MESSAGE_KEY.into(), String::new()));
@@ -165,7 +200,9 @@ pub fn amend<'a>(
     let types = types.join(",");
     if types != old_types {
         amendment.removed.push(HEADER_TYPES.to_owned());
-        amendment.added.extend((!types.is_empty()).then_some((HEADER_TYPES.into(), types)));
+        amendment
+            .added
+            .extend((!types.is_empty()).then_some((HEADER_TYPES.into(), types)));
     }
     amendment
 }
@@ -188,13 +225,20 @@ pub fn decode<'a>(
     decode_at(Some(destination), &Vec::from_iter(headers), payload)
 }
 
-fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payload: &[u8]) -> Message {
+fn decode_at(
+    destination: Option<Destination>,
+    headers: &[(&str, &[u8])],
+    payload: &[u8],
+) -> Message {
     let find = |wanted: &str| {
         let (_, value) = *headers.iter().rfind(|(name, _)| *name == wanted)?;
         str::from_utf8(value).ok()
     };
-    let types: BTreeMap<_, _> =
-        find(HEADER_TYPES).unwrap_or_default().split(',').filter_map(|entry| entry.split_once('=')).collect();
+    let types: BTreeMap<_, _> = find(HEADER_TYPES)
+        .unwrap_or_default()
+        .split(',')
+        .filter_map(|entry| entry.split_once('='))
+        .collect();
 
     let mut jms_headers = Headers::default();
     jms_headers.destination = destination;
@@ -204,7 +248,10 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
             continue;
         }
         let (name, value) = match (str::from_utf8(bytes), types.get(name)) {
-            (Err(_), _) => (Cow::Borrowed(name), Value::Bytes(Bytes::copy_from_slice(bytes))),
+            (Err(_), _) => (
+                Cow::Borrowed(name),
+                Value::Bytes(Bytes::copy_from_slice(bytes)),
+            ),
             // Most headers are handled by this arm, which avoids allocating a value.
             (Ok(text), None) if set_jms_header(&mut jms_headers, name, text).is_some() => continue,
             (Ok(text), None) => (Cow::Borrowed(name), Value::from(text)),
@@ -213,7 +260,11 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
                 parse_value(type_name, text).unwrap_or_else(|| Value::from(text)),
             ),
         };
-        if value.as_str().and_then(|text| set_jms_header(&mut jms_headers, &name, text)).is_none() {
+        if value
+            .as_str()
+            .and_then(|text| set_jms_header(&mut jms_headers, &name, text))
+            .is_none()
+        {
             properties.set_unchecked(&*name, value);
         }
     }
@@ -227,8 +278,9 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
     }
 
     let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(&properties));
-    let mut message =
-        Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
+    let mut message = Message::new(
+        decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())),
+    );
     *message.headers_mut() = jms_headers;
     *message.properties_mut_unchecked() = properties;
 
@@ -239,7 +291,10 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
 }
 
 fn guess_body_type(properties: &Properties) -> &'static str {
-    let media = properties.get(Properties::CONTENT_TYPE).and_then(Value::as_str).unwrap_or_default();
+    let media = properties
+        .get(Properties::CONTENT_TYPE)
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     if media.starts_with("text/") || media.contains("json") || media.contains("xml") {
         "text"
     } else {
@@ -260,7 +315,8 @@ impl HeaderWriter {
         for (name, value) in message.properties().iter() {
             match value {
                 Value::String(text) if self.is_verbatim => {
-                    self.headers.push((name.to_owned().into(), String::from(&**text)));
+                    self.headers
+                        .push((name.to_owned().into(), String::from(&**text)));
                 }
                 Value::Bytes(bytes) if self.is_verbatim => match str::from_utf8(bytes) {
                     Ok(text) => self.write(name, ("utf8-bytes", text.to_owned())),
@@ -292,13 +348,31 @@ impl HeaderWriter {
     fn write_jms_headers(&mut self, headers: &Headers) {
         self.write_text(TIMESTAMP, headers.timestamp.0.to_string());
         for (name, text) in [
-            (DESTINATION, headers.destination.as_ref().map(|to| to.name().to_owned())),
-            (MESSAGE_ID, headers.message_id.as_ref().map(ToString::to_string)),
-            (PRESERVED_ID, headers.preserved_id.as_deref().map(str::to_owned)),
-            (CORRELATION_ID, headers.correlation_id.as_deref().map(str::to_owned)),
-            (MESSAGE_TYPE, headers.message_type.as_deref().map(str::to_owned)),
+            (
+                DESTINATION,
+                headers.destination.as_ref().map(|to| to.name().to_owned()),
+            ),
+            (
+                MESSAGE_ID,
+                headers.message_id.as_ref().map(ToString::to_string),
+            ),
+            (
+                PRESERVED_ID,
+                headers.preserved_id.as_deref().map(str::to_owned),
+            ),
+            (
+                CORRELATION_ID,
+                headers.correlation_id.as_deref().map(str::to_owned),
+            ),
+            (
+                MESSAGE_TYPE,
+                headers.message_type.as_deref().map(str::to_owned),
+            ),
             (REPLY_TO, headers.reply_to.as_ref().map(ToString::to_string)),
-            (EXPIRATION, headers.expiration.map(|time| time.0.to_string())),
+            (
+                EXPIRATION,
+                headers.expiration.map(|time| time.0.to_string()),
+            ),
         ] {
             if let Some(text) = text {
                 self.write_text(name, text);
@@ -315,8 +389,10 @@ impl HeaderWriter {
 
     fn finish(mut self) -> Vec<(Cow<'static, str>, String)> {
         if !self.types.is_empty() {
-            let entries =
-                self.types.iter().map(|(index, type_name)| format!("{}={type_name}", self.headers[*index].0));
+            let entries = self
+                .types
+                .iter()
+                .map(|(index, type_name)| format!("{}={type_name}", self.headers[*index].0));
             let list = Vec::from_iter(entries).join(",");
             self.headers.push((Cow::Borrowed(HEADER_TYPES), list));
         }
@@ -328,7 +404,9 @@ impl HeaderWriter {
     fn into_entries(self) -> BTreeMap<Cow<'static, str>, (Option<&'static str>, String)> {
         let types = BTreeMap::from_iter(self.types);
         let headers = self.headers.into_iter().enumerate();
-        headers.map(|(index, (name, text))| (name, (types.get(&index).copied(), text))).collect()
+        headers
+            .map(|(index, (name, text))| (name, (types.get(&index).copied(), text)))
+            .collect()
     }
 }
 
@@ -343,7 +421,9 @@ fn set_jms_header(headers: &mut Headers, name: &str, text: &str) -> Option<()> {
         TIMESTAMP => headers.timestamp = Timestamp(text.parse().ok()?),
         EXPIRATION => headers.expiration = Some(Timestamp(text.parse().ok()?)),
         PRIORITY => headers.priority = Priority::new(text.parse().ok()?).ok()?,
-        DELIVERY_MODE if text == NON_PERSISTENT => headers.delivery_mode = DeliveryMode::NonPersistent,
+        DELIVERY_MODE if text == NON_PERSISTENT => {
+            headers.delivery_mode = DeliveryMode::NonPersistent
+        }
         _ => return None,
     }
     Some(())
@@ -362,13 +442,19 @@ fn format_value(value: &Value) -> (&'static str, String) {
         Value::Float(value) => ("float", format!("{value:?}")),
         Value::Double(value) => ("double", format!("{value:?}")),
         Value::String(text) => format_text(String::from(&**text)),
-        Value::Bytes(bytes) => ("bytes", percent_encode(bytes, ESCAPED_IN_VALUES).to_string()),
+        Value::Bytes(bytes) => (
+            "bytes",
+            percent_encode(bytes, ESCAPED_IN_VALUES).to_string(),
+        ),
     }
 }
 
 fn format_text(text: String) -> (&'static str, String) {
     if text.contains(['\r', '\n']) || text.trim().len() != text.len() {
-        ("escaped", percent_encode(text.as_bytes(), ESCAPED_IN_VALUES).to_string())
+        (
+            "escaped",
+            percent_encode(text.as_bytes(), ESCAPED_IN_VALUES).to_string(),
+        )
     } else {
         ("string", text)
     }
@@ -414,7 +500,8 @@ pub fn payload(body: &Body) -> Bytes {
         Body::Bytes(body) => body.as_bytes().clone(),
         Body::Object(body) => body.as_bytes().clone(),
         Body::Map(map) => {
-            let entries = Vec::from_iter(map.iter().map(|(name, value)| (name, format_value(value))));
+            let entries =
+                Vec::from_iter(map.iter().map(|(name, value)| (name, format_value(value))));
             serde_json::json!(entries).to_string().into()
         }
         Body::Stream(stream) => {
@@ -469,21 +556,37 @@ mod tests {
             ("padded", Value::from(" x\u{a0}")),
             ("binary", Value::from(vec![0_u8, 10, 255])),
         ] {
-            message.properties_mut_unchecked().set_unchecked(name, value);
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, value);
         }
         let Record { headers, payload } = encode(&message);
         for (name, value) in &headers {
-            assert!(name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':'), "{name}");
-            assert!(!value.contains(['\r', '\n']) && value.trim() == value, "{value}");
+            assert!(
+                name.bytes()
+                    .all(|byte| byte.is_ascii_graphic() && byte != b':'),
+                "{name}"
+            );
+            assert!(
+                !value.contains(['\r', '\n']) && value.trim() == value,
+                "{value}"
+            );
         }
-        let headers = headers.iter().map(|(name, value)| (&**name, value.as_bytes()));
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (&**name, value.as_bytes()));
         assert_eq!(decode(queue(), headers, &payload), message);
     }
 
     #[test]
     fn malformed_parts_remain_strings_and_bytes() {
         for body_type in ["empty", "null-text", "text", "map", "stream", "unknown"] {
-            let headers = [(BODY_TYPE, body_type), (HEADER_TYPES, "n=int,,"), ("n", "x"), (PRIORITY, "x")];
+            let headers = [
+                (BODY_TYPE, body_type),
+                (HEADER_TYPES, "n=int,,"),
+                ("n", "x"),
+                (PRIORITY, "x"),
+            ];
             let headers = headers.map(|(name, value)| (name, value.as_bytes()));
             let message = decode(queue(), headers, b"\xff");
             assert_eq!(message.body(), &Body::bytes(vec![255]), "{body_type}");

@@ -115,17 +115,30 @@ impl<R: Send + 'static> Publisher<R> {
         on_result: impl FnOnce(Result<(), ProviderError>) + Send + Sync + 'static,
     ) {
         let targets = messages.iter().map(|message| &message.destination);
-        let mut destinations = Vec::from_iter(targets.chain(acks.iter().map(|ack| &ack.source)).cloned());
+        let mut destinations =
+            Vec::from_iter(targets.chain(acks.iter().map(|ack| &ack.source)).cloned());
         destinations.dedup();
         if destinations.is_empty() {
             return on_result(Ok(()));
         }
 
         let serial_producer = messages.first().and_then(|first| first.serial_producer);
-        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
-        let waiter = Waiter { destinations, serial_producer, on_result: Box::new(on_result) };
+        let timeout = timeout
+            .unwrap_or(DEFAULT_TIMEOUT)
+            .clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+        let waiter = Waiter {
+            destinations,
+            serial_producer,
+            on_result: Box::new(on_result),
+        };
         let records = messages.into_iter().map(|message| message.record).collect();
-        let _ = self.0.send(Job { records, acks, timeout, is_transaction, waiter });
+        let _ = self.0.send(Job {
+            records,
+            acks,
+            timeout,
+            is_transaction,
+            waiter,
+        });
     }
 }
 
@@ -169,7 +182,8 @@ impl<R> Queue<R> {
                 return Some(next);
             }
 
-            self.deferred_names.extend(next.waiter.names().map(str::to_owned));
+            self.deferred_names
+                .extend(next.waiter.names().map(str::to_owned));
             self.deferred.push(next);
         }
         None
@@ -196,9 +210,26 @@ impl<R> Queue<R> {
         self.make_ready(job);
     }
 
-    fn make_ready(&mut self, Job { records, acks, timeout, is_transaction, waiter }: Job<R>) {
-        let batch = Batch { records, deadline: Instant::now() + timeout, is_transaction };
-        self.ready.push_back(Ready { batch, acks, waiter });
+    fn make_ready(
+        &mut self,
+        Job {
+            records,
+            acks,
+            timeout,
+            is_transaction,
+            waiter,
+        }: Job<R>,
+    ) {
+        let batch = Batch {
+            records,
+            deadline: Instant::now() + timeout,
+            is_transaction,
+        };
+        self.ready.push_back(Ready {
+            batch,
+            acks,
+            waiter,
+        });
     }
 
     /// Reports the result of a batch, and lets its producer continue.
@@ -207,7 +238,9 @@ impl<R> Queue<R> {
         let destination = waiter.destination().clone();
         (waiter.on_result)(result);
 
-        let Some(producer) = waiter.serial_producer else { return };
+        let Some(producer) = waiter.serial_producer else {
+            return;
+        };
         let mut held = self.held.remove(&producer).unwrap_or_default();
         if is_blocked {
             // Fail the producer's other batches for the blocked destination. They would otherwise
@@ -246,7 +279,9 @@ async fn run<L: Link>(
             if let Some(started) = attempt.as_mut().now_or_never() {
                 in_flight.push(wait::<L>(&context, started));
             } else {
-                queue.starting.extend(destinations.iter().map(|it| it.name().to_owned()));
+                queue
+                    .starting
+                    .extend(destinations.iter().map(|it| it.name().to_owned()));
                 starting.push(attempt);
             }
         }
@@ -276,7 +311,11 @@ struct Started {
 async fn start<L: Link>(
     broker: &'static str,
     link: &L,
-    Ready { batch, acks, waiter }: Ready<L::Record>,
+    Ready {
+        batch,
+        acks,
+        waiter,
+    }: Ready<L::Record>,
 ) -> Started {
     let deadline = batch.deadline + GRACE_PERIOD;
     let confirm: Confirm = match timeout_at(deadline, publish(link, batch, acks)).await {
@@ -284,7 +323,11 @@ async fn start<L: Link>(
         Ok(Err(error)) => Box::pin(ready(Err(error))),
         Err(_) => Box::pin(ready(Err(timed_out(broker, waiter.destination())))),
     };
-    Started { confirm, deadline, waiter }
+    Started {
+        confirm,
+        deadline,
+        waiter,
+    }
 }
 
 async fn publish<L: Link>(
@@ -293,7 +336,11 @@ async fn publish<L: Link>(
     acks: Vec<PendingAcks<L::Record>>,
 ) -> Result<Confirm, ProviderError> {
     for ack in acks {
-        batch.records.extend(ack.records.await.map_err(|_| ProviderError::ConnectionLost)?);
+        batch.records.extend(
+            ack.records
+                .await
+                .map_err(|_| ProviderError::ConnectionLost)?,
+        );
     }
 
     if batch.records.is_empty() {
@@ -304,7 +351,11 @@ async fn publish<L: Link>(
 
 /// Waits for the confirm of a started batch, and returns the result with the batch's sender.
 async fn wait<L: Link>(context: &Context, started: Started) -> (Waiter, Result<(), ProviderError>) {
-    let Started { mut confirm, deadline, waiter } = started;
+    let Started {
+        mut confirm,
+        deadline,
+        waiter,
+    } = started;
     let result = match timeout_at(deadline, &mut confirm).await {
         Ok(result) => result,
         // Keep waiting, because a timeout error would tell the sender that the transaction was
@@ -320,8 +371,9 @@ async fn wait<L: Link>(context: &Context, started: Started) -> (Waiter, Result<(
 }
 
 fn timed_out(broker: &str, destination: &Destination) -> ProviderError {
-    let reason =
-        format!("{broker} did not confirm the message within the send timeout, but may still deliver it");
+    let reason = format!(
+        "{broker} did not confirm the message within the send timeout, but may still deliver it"
+    );
     exhausted(destination, reason)
 }
 
@@ -348,18 +400,30 @@ mod tests {
             };
             let records = vec![text];
             let acks = Vec::new();
-            queue.push(Job { records, acks, timeout: MIN_TIMEOUT, is_transaction: false, waiter });
+            queue.push(Job {
+                records,
+                acks,
+                timeout: MIN_TIMEOUT,
+                is_transaction: false,
+                waiter,
+            });
         }
         let first = queue.ready.pop_front().unwrap().waiter;
         let error = timed_out("Test", first.destination());
         queue.complete(first, Err(error));
-        assert_eq!(Vec::from_iter(queue.ready.iter().map(|next| next.batch.records[0])), ["a3", "b1"]);
+        assert_eq!(
+            Vec::from_iter(queue.ready.iter().map(|next| next.batch.records[0])),
+            ["a3", "b1"]
+        );
     }
 
     #[test]
     fn batch_waits_only_for_earlier_ones_that_share_a_destination() {
         let waiter = |names: &str| Waiter {
-            destinations: names.split(' ').map(|name| Destination::queue(name).unwrap()).collect(),
+            destinations: names
+                .split(' ')
+                .map(|name| Destination::queue(name).unwrap())
+                .collect(),
             serial_producer: None,
             on_result: Box::new(drop),
         };
@@ -375,8 +439,9 @@ mod tests {
                 waiter,
             });
         }
-        let pop_all =
-            |queue: &mut Queue<_>| Vec::from_iter(std::iter::from_fn(|| Some(queue.pop()?.batch.records[0])));
+        let pop_all = |queue: &mut Queue<_>| {
+            Vec::from_iter(std::iter::from_fn(|| Some(queue.pop()?.batch.records[0])))
+        };
         assert_eq!(pop_all(&mut queue), ["c"]);
         queue.on_started(&waiter("a"));
         assert_eq!(pop_all(&mut queue), ["a b", "b", "a"]);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::{
-    ConnectOptions, Cursor, DeliverySink, Profile, Provider, ProviderConnection, ProviderError, RetryDelays,
-    SubscriptionKind,
+    ConnectOptions, Cursor, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
+    RetryDelays, SubscriptionKind,
 };
 use corriere_core::{Destination, Message, RedeliveryPolicy, Selector};
 use percent_encoding::percent_decode_str;
@@ -50,7 +50,10 @@ pub fn split_options(address: &str) -> (&str, Vec<(String, String)>) {
     let mut options = Vec::new();
     for option in query.split('&').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
-        options.push((name.to_owned(), percent_decode_str(value).decode_utf8_lossy().into_owned()));
+        options.push((
+            name.to_owned(),
+            percent_decode_str(value).decode_utf8_lossy().into_owned(),
+        ));
     }
     (address, options)
 }
@@ -121,6 +124,8 @@ impl<D: Driver> Provider for KitProvider<D> {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
-        Ok(Arc::new(Connection::open(Arc::clone(&self.0), options, sink).await?))
+        Ok(Arc::new(
+            Connection::open(Arc::clone(&self.0), options, sink).await?,
+        ))
     }
 }

@@ -51,7 +51,10 @@ impl SourceKey {
         } else if subscribe.destination.is_topic() {
             Self::Private(subscribe.subscription)
         } else {
-            Self::Queue(subscribe.destination.clone(), subscribe.cursor.group.clone())
+            Self::Queue(
+                subscribe.destination.clone(),
+                subscribe.cursor.group.clone(),
+            )
         }
     }
 }
@@ -80,8 +83,16 @@ pub(crate) struct Source<R> {
 
 impl<R> Clone for Source<R> {
     fn clone(&self) -> Self {
-        let Self { destination, commands, ended } = self;
-        Self { destination: destination.clone(), commands: commands.clone(), ended: ended.clone() }
+        let Self {
+            destination,
+            commands,
+            ended,
+        } = self;
+        Self {
+            destination: destination.clone(),
+            commands: commands.clone(),
+            ended: ended.clone(),
+        }
     }
 }
 
@@ -106,7 +117,11 @@ impl<R: Send + 'static> Source<R> {
         let destination = config.subscription.destination.clone();
         let (sender, mut commands) = mpsc::unbounded_channel();
         let context = Arc::clone(&config.context);
-        let watchdog = config.subscription.health.clone().watch(L::Receiver::CONFIRMS_HEALTH);
+        let watchdog = config
+            .subscription
+            .health
+            .clone()
+            .watch(L::Receiver::CONFIRMS_HEALTH);
         let mut task = Task {
             config,
             receiver,
@@ -138,7 +153,11 @@ impl<R: Send + 'static> Source<R> {
             drop(guard);
         });
 
-        Self { destination, commands: sender, ended }
+        Self {
+            destination,
+            commands: sender,
+            ended,
+        }
     }
 
     pub(crate) fn submit(&self, command: Command, confirmer: Confirmer) {
@@ -150,12 +169,17 @@ impl<R: Send + 'static> Source<R> {
         let (sender, records) = oneshot::channel();
         // If the task has ended, the dropped sender fails the commit.
         let _ = self.commands.send(Request::EncodeAck(ack, sender));
-        PendingAcks { source: self.destination.clone(), records }
+        PendingAcks {
+            source: self.destination.clone(),
+            records,
+        }
     }
 
     pub(crate) fn waiting_retries(&self, request: RetryRequest, answers: RetrySender) {
         // If the task has ended, it has no messages.
-        let _ = self.commands.send(Request::WaitingRetries(request, answers));
+        let _ = self
+            .commands
+            .send(Request::WaitingRetries(request, answers));
     }
 
     /// Drops this handle, and returns a token that is cancelled when the task has ended.
@@ -200,7 +224,9 @@ impl<L: Link> Task<L> {
     async fn run(&mut self, commands: &mut Requests<L>) -> Result<(), ProviderError> {
         // Wait for the command that opens the first consumer. Without a consumer, the source would
         // release every message that arrives.
-        let Some(first) = commands.recv().await else { return Ok(()) };
+        let Some(first) = commands.recv().await else {
+            return Ok(());
+        };
 
         let health = self.config.subscription.health.clone();
         health.step();
@@ -214,8 +240,10 @@ impl<L: Link> Task<L> {
                 return Ok(());
             }
 
-            let wakeup =
-                [self.window.next_wakeup(), self.release_at, self.extend_at].into_iter().flatten().min();
+            let wakeup = [self.window.next_wakeup(), self.release_at, self.extend_at]
+                .into_iter()
+                .flatten()
+                .min();
             let mut first = None;
             health.step();
             tokio::select! {
@@ -246,7 +274,9 @@ impl<L: Link> Task<L> {
             // A receiver that is always ready must not starve the runtime's other tasks.
             consume_budget().await;
             for _ in 0..commands.len() {
-                let Ok(request) = commands.try_recv() else { break };
+                let Ok(request) = commands.try_recv() else {
+                    break;
+                };
                 self.execute(request).await?;
             }
         }
@@ -268,10 +298,15 @@ impl<L: Link> Task<L> {
         }
 
         // The broker rejected the consumer, for example because of a missing permission. Reconnecting would not help.
-        self.config.context.remember_refusal(&self.config.subscription.destination, &error);
+        self.config
+            .context
+            .remember_refusal(&self.config.subscription.destination, &error);
         for subscription in self.window.subscriptions() {
             self.finished.push(subscription);
-            self.config.context.notify(Event::SubscriptionEnded { subscription, error: error.clone() });
+            self.config.context.notify(Event::SubscriptionEnded {
+                subscription,
+                error: error.clone(),
+            });
         }
 
         loop {
@@ -279,8 +314,12 @@ impl<L: Link> Task<L> {
             for confirmer in self.confirmers.drain(..) {
                 confirmer.confirm(Err(error.clone()));
             }
-            let Some(request) = commands.recv().await else { break };
-            let Request::Command(command, confirmer) = request else { continue };
+            let Some(request) = commands.recv().await else {
+                break;
+            };
+            let Request::Command(command, confirmer) = request else {
+                continue;
+            };
             if let Command::OpenSubscription(subscribe) = command {
                 self.finished.push(subscribe.subscription);
             }
@@ -297,7 +336,10 @@ impl<L: Link> Task<L> {
             Request::EncodeAck(ack, records) => {
                 let tags = self.window.covered_tags(&ack).into_iter();
                 // Ignore a closed channel, because the commit may have timed out.
-                let _ = records.send(tags.filter_map(|tag| self.config.link.encode_ack(tag)).collect());
+                let _ = records.send(
+                    tags.filter_map(|tag| self.config.link.encode_ack(tag))
+                        .collect(),
+                );
                 return Ok(());
             }
             Request::WaitingRetries(request, answers) => {
@@ -311,9 +353,15 @@ impl<L: Link> Task<L> {
         };
 
         if let Command::OpenSubscription(subscribe) = &command {
-            self.config.subscription.health.add_consumer(subscribe.subscription);
+            self.config
+                .subscription
+                .health
+                .add_consumer(subscribe.subscription);
         }
-        if let Command::MarkDelivered { subscription, number } = command
+        if let Command::MarkDelivered {
+            subscription,
+            number,
+        } = command
             && L::Receiver::STORES_ATTEMPTS
             && let Some(message) = self.window.starting_redelivery(subscription, number)
         {
@@ -352,14 +400,21 @@ impl<L: Link> Task<L> {
         Ok(())
     }
 
-    async fn acknowledge_durably(&mut self, ack: &Ack, confirmer: Confirmer) -> Result<(), ProviderError> {
+    async fn acknowledge_durably(
+        &mut self,
+        ack: &Ack,
+        confirmer: Confirmer,
+    ) -> Result<(), ProviderError> {
         // Send the earlier acks first. The receiver may revoke this message while it does so.
         self.settle().await?;
         let tag = self.window.take_delivery(ack.subscription, ack.last);
         self.window.dispatch(Instant::now());
 
         if let Some(tag) = tag
-            && self.receiver.acknowledge_durably(tag, &mut self.window).await?
+            && self
+                .receiver
+                .acknowledge_durably(tag, &mut self.window)
+                .await?
         {
             self.confirmers.push(confirmer);
             return Ok(());
@@ -425,7 +480,9 @@ impl<L: Link> Task<L> {
 
     async fn reject(&mut self, arrival: u64) -> Result<(), ProviderError> {
         // The message is missing if it has been revoked.
-        let Some((tag, cause)) = self.window.backlog.take_rejected(arrival) else { return Ok(()) };
+        let Some((tag, cause)) = self.window.backlog.take_rejected(arrival) else {
+            return Ok(());
+        };
         self.receiver.reject(tag, &mut self.window).await?;
         let destination = &self.config.subscription.destination;
         if !cause.is_logged {
@@ -437,8 +494,14 @@ impl<L: Link> Task<L> {
 
     async fn offer_retries(&mut self) -> Result<(), ProviderError> {
         for (due, arrival) in take(&mut self.window.backlog.retries) {
-            let Some(tag) = self.window.backlog.delayed_tag(due, arrival) else { continue };
-            if self.receiver.retry_later(tag, due.saturating_duration_since(Instant::now())).await? {
+            let Some(tag) = self.window.backlog.delayed_tag(due, arrival) else {
+                continue;
+            };
+            if self
+                .receiver
+                .retry_later(tag, due.saturating_duration_since(Instant::now()))
+                .await?
+            {
                 self.window.backlog.forget_delayed(due, arrival);
             }
         }
@@ -467,7 +530,10 @@ impl<L: Link> Task<L> {
 
         // A later send with the same replace key may have replaced a failed message. Only the broker knows, so the message must return to the broker before its retry. If the message is still delayed here, its consumer is waiting for it to keep the order. The messages behind it must therefore return to the broker too.
         let backlog = &mut self.window.backlog;
-        if replaceable.into_iter().any(|(due, arrival)| backlog.delayed_message(due, arrival).is_some()) {
+        if replaceable
+            .into_iter()
+            .any(|(due, arrival)| backlog.delayed_message(due, arrival).is_some())
+        {
             followers.extend(backlog.take_unkeyed());
         }
 
@@ -478,14 +544,20 @@ impl<L: Link> Task<L> {
     }
 
     fn deliver(&mut self) {
-        self.config.context.deliver(take(&mut self.window.dispatched));
+        self.config
+            .context
+            .deliver(take(&mut self.window.dispatched));
         for event in self.window.events.drain(..) {
             self.config.context.notify(event);
         }
     }
 
     async fn extend_if_due(&mut self) -> Result<(), ProviderError> {
-        if self.extend_at.take_if(|due| *due <= Instant::now()).is_none() {
+        if self
+            .extend_at
+            .take_if(|due| *due <= Instant::now())
+            .is_none()
+        {
             return Ok(());
         }
         let tags = self.window.tags().collect();
@@ -493,7 +565,10 @@ impl<L: Link> Task<L> {
     }
 
     async fn release_if_due(&mut self) -> Result<(), ProviderError> {
-        let is_due = self.release_at.take_if(|due| *due <= Instant::now()).is_some();
+        let is_due = self
+            .release_at
+            .take_if(|due| *due <= Instant::now())
+            .is_some();
         if (is_due || !self.window.has_consumers()) && self.has_surplus() {
             let messages = self.window.backlog.take_ready();
             self.receiver.release(messages, &mut self.window).await?;
@@ -505,7 +580,9 @@ impl<L: Link> Task<L> {
         if self.window.must_keep_ready() {
             return false;
         }
-        (self.window.backlog.has_ready() && self.window.prefetch() == 0 && !self.window.is_reserved())
+        (self.window.backlog.has_ready()
+            && self.window.prefetch() == 0
+            && !self.window.is_reserved())
             || self.receiver.has_surplus(&self.window)
     }
 
@@ -519,7 +596,10 @@ impl<L: Link> Task<L> {
         if self.window.is_empty() {
             self.extend_at = None;
         } else if self.extend_at.is_none() {
-            self.extend_at = self.receiver.extend_interval().map(|interval| Instant::now() + interval);
+            self.extend_at = self
+                .receiver
+                .extend_interval()
+                .map(|interval| Instant::now() + interval);
         }
     }
 
@@ -527,18 +607,25 @@ impl<L: Link> Task<L> {
         if self.window.has_consumers() || self.receiver.lingers() {
             return false;
         }
-        let awaits_redelivery = self.window.next_wakeup().is_some() && !self.config.subscription.is_private();
+        let awaits_redelivery =
+            self.window.next_wakeup().is_some() && !self.config.subscription.is_private();
         self.receiver.blocks_others() || (!awaits_redelivery && self.dead_letters.is_empty())
     }
 
     fn report(&mut self, is_idle: bool) {
         // The router no longer listens if the connection is closing.
         for subscription in self.finished.drain(..) {
-            self.config.subscription.health.remove_consumer(subscription);
+            self.config
+                .subscription
+                .health
+                .remove_consumer(subscription);
             let _ = self.config.reports.send(Report::Finished(subscription));
         }
         if is_idle {
-            let _ = self.config.reports.send(Report::Idle(self.config.key.clone()));
+            let _ = self
+                .config
+                .reports
+                .send(Report::Idle(self.config.key.clone()));
         }
     }
 
@@ -552,9 +639,14 @@ impl<L: Link> Task<L> {
         }
 
         self.reported_letters = state;
-        let Subscription { destination, health, .. } = &self.config.subscription;
+        let Subscription {
+            destination,
+            health,
+            ..
+        } = &self.config.subscription;
         health.set_dead_letters(oldest.map(|(_, error)| {
-            let reason = format!("cannot dead-letter a message from `{destination}`: {error}").into();
+            let reason =
+                format!("cannot dead-letter a message from `{destination}`: {error}").into();
             if self.window.is_full() {
                 ConsumerProblem::Down(reason)
             } else {
@@ -576,7 +668,10 @@ impl<L: Link> Task<L> {
 
         let stopping = self.stopping.clone();
         self.dead_letters.spawn(async move {
-            match stopping.run_until_cancelled(sleep(DEAD_LETTER_RETRY_INTERVAL)).await {
+            match stopping
+                .run_until_cancelled(sleep(DEAD_LETTER_RETRY_INTERVAL))
+                .await
+            {
                 Some(()) => DeadLetterOutcome::Retry(arrival),
                 None => DeadLetterOutcome::Abandoned,
             }
@@ -592,7 +687,13 @@ impl<L: Link> Task<L> {
             return;
         };
 
-        let SourceConfig { context, link, publisher, subscription, .. } = &self.config;
+        let SourceConfig {
+            context,
+            link,
+            publisher,
+            subscription,
+            ..
+        } = &self.config;
         let message = &entry.incoming.message;
         let is_expired = message.headers().is_expired(Clock::system().now());
         // A message of a private subscription, such as a late reply, would have been deleted with
@@ -611,17 +712,31 @@ impl<L: Link> Task<L> {
                     "discarding a failed message of a temporary destination"
                 );
             }
-            self.dead_letters.spawn(ready(DeadLetterOutcome::Done(arrival)));
+            self.dead_letters
+                .spawn(ready(DeadLetterOutcome::Done(arrival)));
             return;
         }
 
-        let source = message.headers().destination.as_ref().unwrap_or(&subscription.destination);
+        let source = message
+            .headers()
+            .destination
+            .as_ref()
+            .unwrap_or(&subscription.destination);
         let client_id = context.options().client_id.as_deref();
         let group = link.consumer_group(subscription);
         let subscriber = Subscriber::new(&subscription.kind, client_id, group.as_deref());
-        let failed =
-            Failed { message, subscribed: &subscription.destination, tag: Some(&entry.incoming.tag) };
-        let encoded = dead_letter::encode(&**link, &subscriber, failed, cause, entry.attempts.failures());
+        let failed = Failed {
+            message,
+            subscribed: &subscription.destination,
+            tag: Some(&entry.incoming.tag),
+        };
+        let encoded = dead_letter::encode(
+            &**link,
+            &subscriber,
+            failed,
+            cause,
+            entry.attempts.failures(),
+        );
 
         let (confirmer, receipt) = Receipt::pending();
         match encoded {

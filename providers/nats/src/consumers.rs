@@ -30,8 +30,10 @@ const MAX_RECLAIMED_POSITIONS: u64 = 100_000;
 const CREATOR_KEY: &str = "created-by";
 const CREATOR: &str = "corriere";
 const NOT_FOUND: &[ErrorCode] = &[ErrorCode::CONSUMER_NOT_FOUND, ErrorCode::STREAM_NOT_FOUND];
-const QUEUE_IS_TAKEN: &[ErrorCode] =
-    &[ErrorCode::CONSUMER_WQ_CONSUMER_NOT_UNIQUE, ErrorCode::CONSUMER_WQ_MULTIPLE_UNFILTERED];
+const QUEUE_IS_TAKEN: &[ErrorCode] = &[
+    ErrorCode::CONSUMER_WQ_CONSUMER_NOT_UNIQUE,
+    ErrorCode::CONSUMER_WQ_MULTIPLE_UNFILTERED,
+];
 
 /// A JetStream consumer, which need not exist.
 #[derive(Clone)]
@@ -55,7 +57,9 @@ impl Consumer {
     ) -> Result<(Self, Box<Info>), Failure> {
         let consumer = Self::locate(connection, subscription).await?;
         let existing = consumer.info().await?;
-        consumer.check_named_stream(existing.as_deref(), subscription).await?;
+        consumer
+            .check_named_stream(existing.as_deref(), subscription)
+            .await?;
         let info = match existing {
             None => consumer.create(subscription).await?,
             Some(info) if subscription.cursor.group.is_some() => info,
@@ -71,18 +75,29 @@ impl Consumer {
     }
 
     /// Chooses the name, and finds or creates the stream.
-    async fn locate(connection: &Arc<Connection>, subscription: &Subscription) -> Result<Self, Failure> {
-        let Subscription { destination, kind, cursor, .. } = subscription;
+    async fn locate(
+        connection: &Arc<Connection>,
+        subscription: &Subscription,
+    ) -> Result<Self, Failure> {
+        let Subscription {
+            destination,
+            kind,
+            cursor,
+            ..
+        } = subscription;
         let (stream, name) = if let Some(group) = &cursor.group {
-            let (stream, name) =
-                names::split_consumer(group).map_err(|reason| invalid_destination(destination, reason))?;
+            let (stream, name) = names::split_consumer(group)
+                .map_err(|reason| invalid_destination(destination, reason))?;
             (stream, name.to_owned())
         } else if let Some(name) =
             names::subscription(kind, connection.context.options().client_id.as_deref())
         {
             (None, name)
         } else if destination.is_topic() {
-            (None, format!("corriere-subscriber-{}", connection.unique_id()))
+            (
+                None,
+                format!("corriere-subscriber-{}", connection.unique_id()),
+            )
         } else {
             (None, names::queue(destination))
         };
@@ -90,7 +105,11 @@ impl Consumer {
             Some(stream) => stream.to_owned(),
             None => streams::declare(connection, destination, Purpose::Messages).await?,
         };
-        Ok(Self { connection: Arc::clone(connection), stream, name })
+        Ok(Self {
+            connection: Arc::clone(connection),
+            stream,
+            name,
+        })
     }
 
     /// Fails if the listener has named a stream that does not store its subject. NATS accepts such a consumer, which then
@@ -100,10 +119,18 @@ impl Consumer {
         existing: Option<&Info>,
         subscription: &Subscription,
     ) -> Result<(), Failure> {
-        let Subscription { destination, cursor, .. } = subscription;
-        let names_stream =
-            matches!(cursor.group.as_deref().map(names::split_consumer), Some(Ok((Some(_), _))));
-        if !names_stream || existing.is_some_and(|info| info.num_pending > 0 || info.num_ack_pending > 0) {
+        let Subscription {
+            destination,
+            cursor,
+            ..
+        } = subscription;
+        let names_stream = matches!(
+            cursor.group.as_deref().map(names::split_consumer),
+            Some(Ok((Some(_), _)))
+        );
+        if !names_stream
+            || existing.is_some_and(|info| info.num_pending > 0 || info.num_ack_pending > 0)
+        {
             return Ok(());
         }
         let stream = self.stream.as_str();
@@ -135,17 +162,25 @@ impl Consumer {
     }
 
     /// Applies the rules of subscriptions to an existing consumer that the provider has named.
-    async fn reopen(&self, info: Box<Info>, subscription: &Subscription) -> Result<Box<Info>, Failure> {
+    async fn reopen(
+        &self,
+        info: Box<Info>,
+        subscription: &Subscription,
+    ) -> Result<Box<Info>, Failure> {
         let context = &self.connection.context;
         let kind = &subscription.kind;
         if kind.durable_name().is_some() && self.is_in_use().await? {
-            return Err(context.subscription_in_use(kind, "another connection").into());
+            return Err(context
+                .subscription_in_use(kind, "another connection")
+                .into());
         }
         if kind.name().is_none() || !self.has_other_topic(&info.config, subscription) {
             return Ok(info);
         }
         if self.is_in_use().await? {
-            return Err(context.subscription_in_use(kind, "a consumer with a different topic").into());
+            return Err(context
+                .subscription_in_use(kind, "a consumer with a different topic")
+                .into());
         }
         self.delete().await?;
         let discarded = info.num_pending + info.num_ack_pending as u64;
@@ -157,10 +192,15 @@ impl Consumer {
 
     /// Returns what has to change in a consumer that would lose or strand messages, or deliver the wrong ones.
     fn unmet_requirement(&self, config: &Config, subscription: &Subscription) -> Option<String> {
-        let wanted = self.connection.endpoint.subjects.filters(&subscription.destination);
+        let wanted = self
+            .connection
+            .endpoint
+            .subjects
+            .filters(&subscription.destination);
         // Without a filter, only the stream's subjects would tell, which a consumer need not be allowed to read. The receiver
         // then checks each message.
-        let is_wanted = |filter: &&str| *filter == ">" || wanted.iter().any(|it| names::covers(it, filter));
+        let is_wanted =
+            |filter: &&str| *filter == ">" || wanted.iter().any(|it| names::covers(it, filter));
         let requirement = if config.deliver_subject.is_some() {
             "be a pull consumer"
         } else if config.ack_policy != AckPolicy::Explicit {
@@ -171,11 +211,14 @@ impl Consumer {
             "not set `max_deliver`, at which NATS abandons a message without a dead letter; run `nats consumer edit \
              --max-deliver=-1`, and set the listener's `redelivery.maximum_redeliveries` instead"
         } else if is_foreign(config, subscription) {
-            let other = filters(config).into_iter().find(|filter| !is_wanted(filter))?;
+            let other = filters(config)
+                .into_iter()
+                .find(|filter| !is_wanted(filter))?;
             return Some(format!(
                 "not select `{other}`; change the listener's destination or its `consumer_group`"
             ));
-        } else if subscription.cursor.group.is_some() && self.has_other_topic(config, subscription) {
+        } else if subscription.cursor.group.is_some() && self.has_other_topic(config, subscription)
+        {
             "select the listener's destination, but was created for another; edit its filter, or change `consumer_group`"
         } else {
             return None;
@@ -187,9 +230,20 @@ impl Consumer {
     /// same messages again and again.
     async fn check_permissions(&self) -> Result<(), Failure> {
         let connection = &self.connection;
-        let pull =
-            connection.request(self.pull_subject(), HeaderMap::new(), Bytes::from_static(b"{")).await?;
-        let ack = connection.request(self.ack_subject(1), HeaderMap::new(), AckKind::Progress.into()).await?;
+        let pull = connection
+            .request(
+                self.pull_subject(),
+                HeaderMap::new(),
+                Bytes::from_static(b"{"),
+            )
+            .await?;
+        let ack = connection
+            .request(
+                self.ack_subject(1),
+                HeaderMap::new(),
+                AckKind::Progress.into(),
+            )
+            .await?;
         // A refusal that nobody waits for would end the connection.
         let pull = pull.wait().await;
         let ack = ack.wait().await;
@@ -199,7 +253,9 @@ impl Consumer {
             return Err(failure);
         }
         if ack.is_err_and(|failure| failure.is_denied()) {
-            return Err(may_not_publish(&format!("$JS.ACK.{}.{}.>", self.stream, self.name)).into());
+            return Err(
+                may_not_publish(&format!("$JS.ACK.{}.{}.>", self.stream, self.name)).into(),
+            );
         }
         Ok(())
     }
@@ -213,12 +269,18 @@ impl Consumer {
         let name = names::subscription(kind, context.options().client_id.as_deref())
             .ok_or_else(|| context.unknown_subscription(kind))?;
         for stream in streams::find(connection, &connection.endpoint.subjects.all_topics()).await? {
-            let consumer = Self { connection: Arc::clone(connection), stream, name: name.clone() };
+            let consumer = Self {
+                connection: Arc::clone(connection),
+                stream,
+                name: name.clone(),
+            };
             if consumer.info().await?.is_none() {
                 continue;
             }
             if consumer.is_in_use().await? {
-                return Err(context.subscription_in_use(kind, "another connection").into());
+                return Err(context
+                    .subscription_in_use(kind, "another connection")
+                    .into());
             }
             return consumer.delete().await;
         }
@@ -231,7 +293,10 @@ impl Consumer {
     }
 
     pub(crate) fn pull_subject(&self) -> Subject {
-        self.connection.endpoint.api_subject(&self.operation("MSG.NEXT")).into()
+        self.connection
+            .endpoint
+            .api_subject(&self.operation("MSG.NEXT"))
+            .into()
     }
 
     /// Returns a subject that settles the message at `position`, for which the server's own did not arrive.
@@ -240,7 +305,11 @@ impl Consumer {
     }
 
     pub(crate) async fn info(&self) -> Result<Option<Box<Info>>, Failure> {
-        match self.connection.call::<Box<Info>>(&self.operation("INFO"), None).await {
+        match self
+            .connection
+            .call::<Box<Info>>(&self.operation("INFO"), None)
+            .await
+        {
             Ok(info) => Ok(Some(info)),
             Err(failure) if failure.has_code(NOT_FOUND) => Ok(None),
             Err(failure) => Err(failure),
@@ -258,15 +327,24 @@ impl Consumer {
             ack_wait: endpoint.ack_wait,
             // The pulls limit what each process holds. Messages that await a retry would use up a limit here.
             max_ack_pending: -1,
-            inactive_threshold: if is_durable { Duration::ZERO } else { INACTIVE_THRESHOLD },
+            inactive_threshold: if is_durable {
+                Duration::ZERO
+            } else {
+                INACTIVE_THRESHOLD
+            },
             ..Config::default()
         };
         if subscription.cursor.group.is_some() {
-            config.metadata.insert(CREATOR_KEY.to_owned(), CREATOR.to_owned());
+            config
+                .metadata
+                .insert(CREATOR_KEY.to_owned(), CREATOR.to_owned());
         }
         let mut config = json!(config);
-        let default_start =
-            if destination.is_topic() { StartPosition::Latest } else { StartPosition::Earliest };
+        let default_start = if destination.is_topic() {
+            StartPosition::Latest
+        } else {
+            StartPosition::Earliest
+        };
         config["deliver_policy"] = match subscription.cursor.start.unwrap_or(default_start) {
             StartPosition::Latest => json!("new"),
             StartPosition::Time(time) => {
@@ -276,7 +354,10 @@ impl Consumer {
             StartPosition::Earliest => json!("all"),
         };
         let request = json!({ "stream_name": self.stream, "action": "create", "config": config });
-        let failure = match self.connection.call::<Box<Info>>(&self.operation("CREATE"), Some(request)).await
+        let failure = match self
+            .connection
+            .call::<Box<Info>>(&self.operation("CREATE"), Some(request))
+            .await
         {
             Ok(info) => return Ok(info),
             Err(failure) => failure,
@@ -297,11 +378,19 @@ impl Consumer {
         } else {
             return Err(failure);
         };
-        Err(invalid_destination(destination, &format!("cannot create {self}: {failure}; {advice}")).into())
+        Err(invalid_destination(
+            destination,
+            &format!("cannot create {self}: {failure}; {advice}"),
+        )
+        .into())
     }
 
     pub(crate) async fn delete(&self) -> Result<(), Failure> {
-        match self.connection.call::<IgnoredAny>(&self.operation("DELETE"), None).await {
+        match self
+            .connection
+            .call::<IgnoredAny>(&self.operation("DELETE"), None)
+            .await
+        {
             Err(failure) if !failure.has_code(NOT_FOUND) => Err(failure),
             _ => Ok(()),
         }
@@ -310,8 +399,16 @@ impl Consumer {
     /// Returns whether the consumer was created for another topic. One that an operator has created with a single
     /// `filter_subject`, or with none, is used as it is.
     fn has_other_topic(&self, config: &Config, subscription: &Subscription) -> bool {
-        let subject = self.connection.endpoint.subjects.of(&subscription.destination);
-        config.filter_subjects.iter().max().is_some_and(|filter| *filter != subject)
+        let subject = self
+            .connection
+            .endpoint
+            .subjects
+            .of(&subscription.destination);
+        config
+            .filter_subjects
+            .iter()
+            .max()
+            .is_some_and(|filter| *filter != subject)
     }
 
     /// Asks whether another connection is using the consumer. JetStream knows only of those that are pulling at this moment.
@@ -321,9 +418,19 @@ impl Consumer {
 
     /// Only silence says no if this connection attends itself, so that answer takes all of `patience`.
     pub(crate) async fn is_in_use_within(&self, patience: Duration) -> Result<bool, Failure> {
-        let subject = self.connection.endpoint.subjects.presence(&self.stream, &self.name);
-        let reply = self.connection.request(subject.into(), HeaderMap::new(), Bytes::new()).await?;
-        match timeout(patience, reply.wait()).await.unwrap_or(Err(Failure::TimedOut)) {
+        let subject = self
+            .connection
+            .endpoint
+            .subjects
+            .presence(&self.stream, &self.name);
+        let reply = self
+            .connection
+            .request(subject.into(), HeaderMap::new(), Bytes::new())
+            .await?;
+        match timeout(patience, reply.wait())
+            .await
+            .unwrap_or(Err(Failure::TimedOut))
+        {
             Ok(_) => Ok(true),
             Err(Failure::NoResponders | Failure::TimedOut) => Ok(false),
             Err(failure) => Err(failure),
@@ -334,21 +441,35 @@ impl Consumer {
     /// They were lost in a crash or on their way, and later messages would overtake them until `ack_wait` ends. Does
     /// nothing if another connection may be using the consumer, because it may have them. Such a connection has
     /// `patience` to say so.
-    pub(crate) async fn reclaim(&self, held: &HashSet<u64>, patience: Duration) -> Result<(), Failure> {
-        let Some(info) = self.info().await? else { return Ok(()) };
+    pub(crate) async fn reclaim(
+        &self,
+        held: &HashSet<u64>,
+        patience: Duration,
+    ) -> Result<(), Failure> {
+        let Some(info) = self.info().await? else {
+            return Ok(());
+        };
         if info.num_ack_pending <= held.len() || self.is_in_use_within(patience).await? {
             return Ok(());
         }
         let last = info.delivered.stream_sequence;
-        let floor = info.ack_floor.stream_sequence.max(last.saturating_sub(MAX_RECLAIMED_POSITIONS));
+        let floor = info
+            .ack_floor
+            .stream_sequence
+            .max(last.saturating_sub(MAX_RECLAIMED_POSITIONS));
         let subject = |position: u64| {
             let delivery = info.delivered.consumer_sequence;
-            Subject::from(format!("$JS.ACK.{}.{}.1.{position}.{delivery}.0.0", self.stream, self.name))
+            Subject::from(format!(
+                "$JS.ACK.{}.{}.1.{position}.{delivery}.0.0",
+                self.stream, self.name
+            ))
         };
         // NATS cannot list the unacknowledged messages, but ignores the release of any other.
         for position in floor + 1..=last {
             if !held.contains(&position) {
-                self.connection.notify(subject(position), AckKind::Nak(None).into()).await?;
+                self.connection
+                    .notify(subject(position), AckKind::Nak(None).into())
+                    .await?;
             }
         }
         // A pull could overtake the releases, because the server queues them separately.
@@ -361,11 +482,22 @@ impl Consumer {
     }
 
     /// Returns the task that tells other connections that this one uses the consumer.
-    pub(crate) async fn attend(&self) -> Result<impl Future<Output = ()> + Send + use<>, ProviderError> {
+    pub(crate) async fn attend(
+        &self,
+    ) -> Result<impl Future<Output = ()> + Send + use<>, ProviderError> {
         let connection = &self.connection;
-        let questions =
-            connection.subscribe(connection.endpoint.subjects.presence(&self.stream, &self.name)).await?;
-        connection.round_trip().await.map_err(|failure| connection.error(self, failure))?;
+        let questions = connection
+            .subscribe(
+                connection
+                    .endpoint
+                    .subjects
+                    .presence(&self.stream, &self.name),
+            )
+            .await?;
+        connection
+            .round_trip()
+            .await
+            .map_err(|failure| connection.error(self, failure))?;
         Ok(self.clone().answer(questions))
     }
 
@@ -384,12 +516,19 @@ impl Consumer {
 /// Returns whether a listener has taken over a consumer that somebody else has created. Native workers may share it, so
 /// the provider neither changes it nor reclaims its messages.
 pub(crate) fn is_foreign(config: &Config, subscription: &Subscription) -> bool {
-    subscription.cursor.group.is_some() && config.metadata.get(CREATOR_KEY).is_none_or(|name| name != CREATOR)
+    subscription.cursor.group.is_some()
+        && config
+            .metadata
+            .get(CREATOR_KEY)
+            .is_none_or(|name| name != CREATOR)
 }
 
 /// Returns the subjects that a consumer selects from its stream.
 pub(crate) fn filters(config: &Config) -> Vec<&str> {
-    match (config.filter_subjects.as_slice(), config.filter_subject.as_str()) {
+    match (
+        config.filter_subjects.as_slice(),
+        config.filter_subject.as_str(),
+    ) {
         ([], "") => vec![">"],
         ([], filter) => vec![filter],
         (filters, _) => filters.iter().map(String::as_str).collect(),

@@ -29,14 +29,23 @@ pub(crate) async fn of(connection: &Arc<Connection>, queue: &Destination) -> Res
     let mut count = 0;
     for stream in streams::find(connection, &subject).await? {
         let operation = format!("STREAM.INFO.{stream}");
-        let consumer = Consumer { connection: Arc::clone(connection), stream, name: names::queue(queue) };
+        let consumer = Consumer {
+            connection: Arc::clone(connection),
+            stream,
+            name: names::queue(queue),
+        };
         // A stream that is not a work queue also has the messages that have been consumed.
         count += if let Some(info) = consumer.info().await? {
             info.num_pending + info.num_ack_pending as u64
         } else {
-            let info: StreamInfo =
-                connection.call(&operation, Some(json!({ "subjects_filter": subject }))).await?;
-            info.state.subjects.unwrap_or_default().into_values().sum::<u64>()
+            let info: StreamInfo = connection
+                .call(&operation, Some(json!({ "subjects_filter": subject })))
+                .await?;
+            info.state
+                .subjects
+                .unwrap_or_default()
+                .into_values()
+                .sum::<u64>()
         };
     }
     Ok(count)

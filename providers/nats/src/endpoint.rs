@@ -48,7 +48,10 @@ impl Endpoint {
     /// Returns the limit that the last connection has learned, or else the server's default.
     pub(crate) fn last_max_payload(&self) -> usize {
         let limits = MAX_PAYLOADS.lock();
-        limits.iter().find(|(url, _)| *url == self.url).map_or(DEFAULT_MAX_PAYLOAD_BYTES, |(_, bytes)| *bytes)
+        limits
+            .iter()
+            .find(|(url, _)| *url == self.url)
+            .map_or(DEFAULT_MAX_PAYLOAD_BYTES, |(_, bytes)| *bytes)
     }
 
     pub(crate) fn remember_max_payload(&self, bytes: usize) {
@@ -62,7 +65,11 @@ impl Endpoint {
         let (hosts, options) = split_options(address);
         let hosts = hosts.trim_matches('/');
         let url = format!("{scheme}://{hosts}");
-        let Some(servers) = hosts.split(',').map(parse_server).collect::<Option<Vec<_>>>() else {
+        let Some(servers) = hosts
+            .split(',')
+            .map(parse_server)
+            .collect::<Option<Vec<_>>>()
+        else {
             return Err(ProviderError::Address {
                 url: redact_user_info(&url).unwrap_or(url),
                 expected: "nats[+ssl]://HOST[:PORT][,HOST[:PORT]...]",
@@ -82,7 +89,11 @@ impl Endpoint {
         for (name, value) in options {
             if let Err(expected) = endpoint.set_option(&name, &value) {
                 let reason = format!("expected {expected}");
-                return Err(ProviderError::InvalidOption { url: endpoint.url, option: name, reason });
+                return Err(ProviderError::InvalidOption {
+                    url: endpoint.url,
+                    option: name,
+                    reason,
+                });
             }
         }
         Ok(endpoint)
@@ -99,12 +110,18 @@ impl Endpoint {
             }
             "nats.credentials" => self.credentials = Some(value.into()),
             "nats.delayPrefix" => {
-                self.subjects.set_delay_prefix(value).ok_or("nats.delayPrefix=SUBJECT.")?;
+                self.subjects
+                    .set_delay_prefix(value)
+                    .ok_or("nats.delayPrefix=SUBJECT.")?;
             }
             "nats.domain" if is_name(value) => self.domain = Some(value.to_owned()),
-            "nats.domain" => return Err("nats.domain=NAME (without whitespace, dots or wildcards)"),
+            "nats.domain" => {
+                return Err("nats.domain=NAME (without whitespace, dots or wildcards)");
+            }
             "nats.inboxPrefix" => {
-                self.subjects.set_inbox_prefix(value).ok_or("nats.inboxPrefix=_INBOX_NAME or _INBOX.NAME")?;
+                self.subjects
+                    .set_inbox_prefix(value)
+                    .ok_or("nats.inboxPrefix=_INBOX_NAME or _INBOX.NAME")?;
             }
             "nats.replicas" => {
                 let Ok(replicas @ 1..=5) = value.parse::<usize>() else {
@@ -113,7 +130,9 @@ impl Endpoint {
                 self.replicas = Some(replicas);
             }
             "nats.topicPrefix" => {
-                self.subjects.set_topic_prefix(value).ok_or("nats.topicPrefix=[SUBJECT.]")?;
+                self.subjects
+                    .set_topic_prefix(value)
+                    .ok_or("nats.topicPrefix=[SUBJECT.]")?;
             }
             _ => {
                 return Err(
@@ -134,7 +153,10 @@ impl Endpoint {
     }
 
     pub(crate) fn unreachable(&self, reason: impl Display) -> ProviderError {
-        ProviderError::Unreachable { url: self.url.clone(), reason: reason.to_string() }
+        ProviderError::Unreachable {
+            url: self.url.clone(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -154,7 +176,12 @@ mod tests {
     #[test]
     fn url_lists_servers_with_a_default_port() {
         let endpoint = Endpoint::parse(SCHEME, "//a,[::1]:7,nats://c:8/").unwrap();
-        let servers = Vec::from_iter(endpoint.servers.iter().map(|server| (server.host(), server.port())));
+        let servers = Vec::from_iter(
+            endpoint
+                .servers
+                .iter()
+                .map(|server| (server.host(), server.port())),
+        );
         assert_eq!(servers, [("a", 4222), ("::1", 7), ("c", 8)]);
     }
 
@@ -173,7 +200,10 @@ mod tests {
             ("a?nats.inboxPrefix=shop", "_INBOX_NAME"),
         ] {
             let error = Endpoint::parse(SCHEME, address).unwrap_err().to_string();
-            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

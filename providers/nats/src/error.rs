@@ -81,7 +81,9 @@ impl fmt::Display for Failure {
                 f,
                 "the NATS user may not subscribe to `{subject}`; grant that, or set `nats.inboxPrefix`"
             ),
-            Self::TimedOut => f.write_str("NATS did not answer in time, but may have executed the request"),
+            Self::TimedOut => {
+                f.write_str("NATS did not answer in time, but may have executed the request")
+            }
             Self::JetStream(error) => write!(f, "{error}"),
             Self::Other(error) => write!(f, "{error}"),
         }
@@ -89,9 +91,14 @@ impl fmt::Display for Failure {
 }
 
 pub(crate) fn rejected(reason: impl Into<String>) -> ProviderError {
-    ProviderError::Remote { exception: "NATS".to_owned(), reason: reason.into() }
+    ProviderError::Remote {
+        exception: "NATS".to_owned(),
+        reason: reason.into(),
+    }
 }
 
 pub(crate) fn may_not_publish(subject: &str) -> ProviderError {
-    ProviderError::Security { reason: format!("the NATS user may not publish to `{subject}`") }
+    ProviderError::Security {
+        reason: format!("the NATS user may not publish to `{subject}`"),
+    }
 }

@@ -32,8 +32,10 @@ use self::connection::Connection;
 use self::endpoint::{Endpoint, SCHEME, TLS_SCHEME};
 use self::link::NatsLink;
 
-register_driver!(SCHEME, |address| Endpoint::parse(SCHEME, address).map(NatsDriver));
-register_driver!(TLS_SCHEME, |address| Endpoint::parse(TLS_SCHEME, address).map(NatsDriver));
+register_driver!(SCHEME, |address| Endpoint::parse(SCHEME, address)
+    .map(NatsDriver));
+register_driver!(TLS_SCHEME, |address| Endpoint::parse(TLS_SCHEME, address)
+    .map(NatsDriver));
 
 #[derive(Debug)]
 struct NatsDriver(Endpoint);
@@ -83,6 +85,8 @@ impl Driver for NatsDriver {
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<NatsLink, ProviderError> {
-        Ok(NatsLink::new(Connection::open(self.0.clone(), context).await?))
+        Ok(NatsLink::new(
+            Connection::open(self.0.clone(), context).await?,
+        ))
     }
 }

@@ -38,7 +38,11 @@ impl Link for NatsLink {
     type Record = Record;
     type Receiver = NatsReceiver;
 
-    fn encode(&self, destination: &Destination, message: &Message) -> Result<Record, ProviderError> {
+    fn encode(
+        &self,
+        destination: &Destination,
+        message: &Message,
+    ) -> Result<Record, ProviderError> {
         Record::encode(&self.connection, destination, message)
     }
 
@@ -50,10 +54,16 @@ impl Link for NatsLink {
     ) -> Result<Record, ProviderError> {
         let stored = Original {
             message: Arc::clone(failed.message),
-            wildcard: failed.subscribed.is_wildcard().then(|| failed.subscribed.clone()),
+            wildcard: failed
+                .subscribed
+                .is_wildcard()
+                .then(|| failed.subscribed.clone()),
             encoded_headers: None,
         };
-        let mut record = match failed.tag.map_or(Some(&stored), |tag| tag.original.as_ref()) {
+        let mut record = match failed
+            .tag
+            .map_or(Some(&stored), |tag| tag.original.as_ref())
+        {
             Some(original) => Record::dead_letter(&self.connection, destination, letter, original)?,
             None => self.encode(destination, letter)?,
         };
@@ -79,26 +89,40 @@ impl Link for NatsLink {
         }
         match self.temporary_queues.lock().get(destination) {
             Some(inbox) => Ok(NatsReceiver::of_inbox(Arc::clone(inbox), subscription)),
-            None => Err(invalid_destination(destination, "the temporary queue does not exist")),
+            None => Err(invalid_destination(
+                destination,
+                "the temporary queue does not exist",
+            )),
         }
     }
 
     async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
-        count::of(&self.connection, queue).await.map_err(|failure| self.connection.error(queue, failure))
+        count::of(&self.connection, queue)
+            .await
+            .map_err(|failure| self.connection.error(queue, failure))
     }
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let deleted = Consumer::unsubscribe(&self.connection, kind).await;
-        deleted.map_err(|failure| self.connection.error("cannot delete the subscription", failure))
+        deleted.map_err(|failure| {
+            self.connection
+                .error("cannot delete the subscription", failure)
+        })
     }
 
     async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
-        let name = self.connection.endpoint.subjects.temporary_name(proposed.name());
+        let name = self
+            .connection
+            .endpoint
+            .subjects
+            .temporary_name(proposed.name());
         let destination = Destination::temporary(proposed.kind(), &name)
             .map_err(|error| invalid_destination(&proposed, &error.to_string()))?;
         if !destination.is_topic() {
             let inbox = Inbox::open(&self.connection, &destination).await?;
-            self.temporary_queues.lock().insert(destination.clone(), inbox);
+            self.temporary_queues
+                .lock()
+                .insert(destination.clone(), inbox);
         }
         Ok(destination)
     }

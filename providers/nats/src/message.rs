@@ -61,7 +61,12 @@ impl Record {
         destination: &Destination,
         message: &Message,
     ) -> Result<Self, ProviderError> {
-        let record = Self::for_send(&connection.endpoint, connection.unique_id(), destination, message)?;
+        let record = Self::for_send(
+            &connection.endpoint,
+            connection.unique_id(),
+            destination,
+            message,
+        )?;
         record.check_size(connection.client.max_payload(), 0)?;
         Ok(record)
     }
@@ -83,7 +88,8 @@ impl Record {
         destination: &Destination,
         message: &Message,
     ) -> Result<Self, ProviderError> {
-        let mut headers = kept_headers(destination, message).unwrap_or_else(|| encode_headers(message));
+        let mut headers =
+            kept_headers(destination, message).unwrap_or_else(|| encode_headers(message));
         if let Some(reply_to) = &message.headers().reply_to {
             headers.insert(REPLY_SUBJECT, endpoint.subjects.of(reply_to));
         }
@@ -95,10 +101,14 @@ impl Record {
         }
         if let Some(due) = due_time(message)? {
             if destination.is_temporary() {
-                return Err(rejected("a message to a temporary destination cannot be delayed"));
+                return Err(rejected(
+                    "a message to a temporary destination cannot be delayed",
+                ));
             }
             record.headers.insert(NATS_SCHEDULE, format!("@at {due}"));
-            record.headers.insert(NATS_SCHEDULE_TARGET, record.subject.as_str());
+            record
+                .headers
+                .insert(NATS_SCHEDULE_TARGET, record.subject.as_str());
             record.is_delayed = true;
         }
         Ok(record)
@@ -126,10 +136,18 @@ impl Record {
         if let Some(encoded) = &original.encoded_headers {
             headers.insert(ORIGINAL_HEADERS, encoded.as_str());
         }
-        let mut record =
-            Self::new(&connection.endpoint, connection.unique_id(), destination, letter, headers);
+        let mut record = Self::new(
+            &connection.endpoint,
+            connection.unique_id(),
+            destination,
+            letter,
+            headers,
+        );
         record.fallback_headers = Some(fallback);
-        if let Some(Ok(queues)) = original.wildcard.as_ref().map(Destination::default_dead_letter_queue)
+        if let Some(Ok(queues)) = original
+            .wildcard
+            .as_ref()
+            .map(Destination::default_dead_letter_queue)
             && names::covers(queues.name(), destination.name())
         {
             record.wildcard = Some(queues);
@@ -143,7 +161,9 @@ impl Record {
 
     /// Removes the description of the failure from a dead letter. Returns `false` if there is nothing to remove.
     pub(crate) fn shrink(&mut self) -> bool {
-        let Some(headers) = self.fallback_headers.take() else { return false };
+        let Some(headers) = self.fallback_headers.take() else {
+            return false;
+        };
         tracing::warn!(destination = %self.destination, "omitting the `dlq` headers of a dead letter that is too large");
         self.headers = headers;
         true
@@ -174,8 +194,13 @@ impl Record {
     }
 
     fn check_size(&self, limit: usize, spare_bytes: usize) -> Result<(), ProviderError> {
-        let lines = entries(&self.headers).map(|(name, value)| name.len() + value.len() + ": \r\n".len());
-        let frame = if self.headers.is_empty() { "" } else { "NATS/1.0\r\n\r\n" };
+        let lines =
+            entries(&self.headers).map(|(name, value)| name.len() + value.len() + ": \r\n".len());
+        let frame = if self.headers.is_empty() {
+            ""
+        } else {
+            "NATS/1.0\r\n\r\n"
+        };
         let header_bytes = frame.len() + lines.sum::<usize>() + spare_bytes;
         let bytes = header_bytes + self.payload.len();
         let excess = if header_bytes > MAX_HEADER_BYTES {
@@ -185,7 +210,10 @@ impl Record {
         } else {
             return Ok(());
         };
-        Err(rejected(format!("the message to {} has {excess}", self.destination)))
+        Err(rejected(format!(
+            "the message to {} has {excess}",
+            self.destination
+        )))
     }
 }
 
@@ -206,10 +234,15 @@ fn encode_headers(message: &Message) -> HeaderMap {
 fn kept_headers(destination: &Destination, message: &Message) -> Option<HeaderMap> {
     let mut raw = text_headers(message.native_record()?)?;
     raw.retain(|(name, _)| ![REPLY_SUBJECT, plain::DESTINATION].contains(name));
-    let original =
-        plain::decode(destination.clone(), application_headers(&raw), &plain::payload(message.body()));
+    let original = plain::decode(
+        destination.clone(),
+        application_headers(&raw),
+        &plain::payload(message.body()),
+    );
     let mut amendment = plain::amend(application_headers(&raw), &original, message);
-    amendment.added.retain(|(name, _)| name != DELAY && name != plain::DESTINATION);
+    amendment
+        .added
+        .retain(|(name, _)| name != DELAY && name != plain::DESTINATION);
     let mut headers = amended(&raw, amendment);
     headers.insert(plain::DESTINATION, destination.name());
     Some(headers)
@@ -239,14 +272,19 @@ fn amended(raw: &[(&str, &str)], Amendment { removed, added }: Amendment) -> Hea
 
 /// Returns the time of the delivery, or `None` if it is immediate.
 fn due_time(message: &Message) -> Result<Option<jiff::Timestamp>, ProviderError> {
-    let Some(schedule) = Schedule::of(message)? else { return Ok(None) };
+    let Some(schedule) = Schedule::of(message)? else {
+        return Ok(None);
+    };
     if schedule.is_recurring() {
         return Err(rejected(
             "the NATS provider can delay a message, but cannot repeat it; use a recurring job",
         ));
     }
     let now = Clock::system().now();
-    let due = schedule.start.unwrap_or(now).saturating_add(schedule.delay.unwrap_or_default());
+    let due = schedule
+        .start
+        .unwrap_or(now)
+        .saturating_add(schedule.delay.unwrap_or_default());
     if due <= now {
         return Ok(None);
     }
@@ -264,22 +302,36 @@ pub(crate) fn server_time(time: Timestamp) -> Result<jiff::Timestamp, ProviderEr
 
 pub(crate) fn decode(destination: Destination, headers: &HeaderMap, payload: &[u8]) -> Message {
     let headers = entries(headers).filter(|(name, _)| is_for_application(name));
-    plain::decode(destination, headers.map(|(name, value)| (name, value.as_bytes())), payload)
+    plain::decode(
+        destination,
+        headers.map(|(name, value)| (name, value.as_bytes())),
+        payload,
+    )
 }
 
-fn application_headers<'a>(raw: &[(&'a str, &'a str)]) -> impl Iterator<Item = (&'a str, &'a [u8])> {
-    raw.iter().filter(|(name, _)| is_for_application(name)).map(|&(name, value)| (name, value.as_bytes()))
+fn application_headers<'a>(
+    raw: &[(&'a str, &'a str)],
+) -> impl Iterator<Item = (&'a str, &'a [u8])> {
+    raw.iter()
+        .filter(|(name, _)| is_for_application(name))
+        .map(|&(name, value)| (name, value.as_bytes()))
 }
 
 fn is_for_application(name: &str) -> bool {
-    !name.strip_prefix(SAVED_HEADER_PREFIX).unwrap_or(name).starts_with(SERVER_HEADER_PREFIX)
+    !name
+        .strip_prefix(SAVED_HEADER_PREFIX)
+        .unwrap_or(name)
+        .starts_with(SERVER_HEADER_PREFIX)
         && name != REPLY_SUBJECT
 }
 
 fn entries(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> {
     headers.iter().flat_map(|(name, values)| {
         let name: &str = name.as_ref();
-        values.iter().map(HeaderValue::as_str).map(move |value| (name, value))
+        values
+            .iter()
+            .map(HeaderValue::as_str)
+            .map(move |value| (name, value))
     })
 }
 
@@ -297,8 +349,8 @@ impl Metadata {
     /// Parses `$JS.ACK.[DOMAIN.ACCOUNT.]STREAM.CONSUMER.DELIVERIES.SEQUENCE.CONSUMER_SEQUENCE.TIME.PENDING`.
     pub(crate) fn parse(subject: &str) -> Option<Self> {
         let segments = Vec::from_iter(subject.strip_prefix("$JS.ACK.")?.split('.'));
-        let ([_, _, deliveries, sequence, _, time, _] | [_, _, _, _, deliveries, sequence, _, time, _, ..]) =
-            segments.as_slice()
+        let ([_, _, deliveries, sequence, _, time, _]
+        | [_, _, _, _, deliveries, sequence, _, time, _, ..]) = segments.as_slice()
         else {
             return None;
         };
@@ -311,9 +363,16 @@ impl Metadata {
 
     /// Gives a message its native record. Another client's message also gets a timestamp and an id, which are the same in
     /// each delivery.
-    pub(crate) fn complete(&self, message: &mut Message, stream: &str, subject: &str, raw: &HeaderMap) {
+    pub(crate) fn complete(
+        &self,
+        message: &mut Message,
+        stream: &str,
+        subject: &str,
+        raw: &HeaderMap,
+    ) {
         let stored_at = Timestamp(self.stored_at_nanos / 1_000_000);
-        let mut record = NativeRecord::new(subject.into(), None, self.sequence, Some(stored_at), None);
+        let mut record =
+            NativeRecord::new(subject.into(), None, self.sequence, Some(stored_at), None);
         for (name, value) in entries(raw) {
             record.push_header(name, Some(value.as_bytes()));
         }
@@ -336,10 +395,17 @@ mod tests {
 
     #[test]
     fn metadata_is_read_with_and_without_a_domain() {
-        for subject in ["$JS.ACK.s.c.1.2.3.4.5", "$JS.ACK._.account.s.c.1.2.3.4.5.extra"] {
+        for subject in [
+            "$JS.ACK.s.c.1.2.3.4.5",
+            "$JS.ACK._.account.s.c.1.2.3.4.5.extra",
+        ] {
             assert_eq!(
                 Metadata::parse(subject),
-                Some(Metadata { deliveries: 1, sequence: 2, stored_at_nanos: 4 })
+                Some(Metadata {
+                    deliveries: 1,
+                    sequence: 2,
+                    stored_at_nanos: 4
+                })
             );
         }
     }

@@ -40,7 +40,8 @@ impl Default for Subjects {
 impl Subjects {
     /// Returns `None` unless `prefix` is empty, or a subject without wildcards followed by a dot.
     pub(crate) fn set_topic_prefix(&mut self, prefix: &str) -> Option<()> {
-        (prefix.is_empty() || self.is_free_prefix(prefix)).then(|| prefix.clone_into(&mut self.topic_prefix))
+        (prefix.is_empty() || self.is_free_prefix(prefix))
+            .then(|| prefix.clone_into(&mut self.topic_prefix))
     }
 
     /// Returns `None` unless `prefix` is a subject without wildcards followed by a dot.
@@ -68,7 +69,8 @@ impl Subjects {
     /// must not reach the server's API.
     pub(crate) fn check(&self, destination: &Destination) -> Result<(), ProviderError> {
         let subject = self.of(destination);
-        let is_among_topics = !self.topic_prefix.is_empty() && subject.starts_with(&self.topic_prefix);
+        let is_among_topics =
+            !self.topic_prefix.is_empty() && subject.starts_with(&self.topic_prefix);
         let reason = if !is_well_formed(&subject) {
             "a NATS subject cannot contain whitespace or an empty segment"
         } else if self.is_reserved(&subject) && !destination.is_temporary() {
@@ -99,7 +101,10 @@ impl Subjects {
     pub(crate) fn filters(&self, destination: &Destination) -> Vec<String> {
         match destination.name().strip_suffix(".>") {
             Some(parent) if destination.is_topic() => {
-                vec![format!("{}{parent}", self.topic_prefix), self.of(destination)]
+                vec![
+                    format!("{}{parent}", self.topic_prefix),
+                    self.of(destination),
+                ]
             }
             _ => vec![self.of(destination)],
         }
@@ -114,9 +119,17 @@ impl Subjects {
         if !subscribed.is_wildcard() {
             return subscribed.clone();
         }
-        let name = if subscribed.is_topic() { subject.strip_prefix(&self.topic_prefix) } else { None };
+        let name = if subscribed.is_topic() {
+            subject.strip_prefix(&self.topic_prefix)
+        } else {
+            None
+        };
         let name = name.unwrap_or(subject);
-        let create = if subscribed.is_topic() { Destination::topic } else { Destination::queue };
+        let create = if subscribed.is_topic() {
+            Destination::topic
+        } else {
+            Destination::queue
+        };
         match create(name) {
             Ok(found) if found.is_physical() && found.name() == name && is_plain(name) => found,
             // A subject can contain characters that have a meaning in a destination, such as a comma.
@@ -156,7 +169,10 @@ impl Subjects {
     pub(crate) fn new_stream(&self, destination: &Destination) -> Option<(String, String)> {
         if destination.is_topic() {
             let prefix = self.topic_prefix.strip_suffix('.')?;
-            Some((format!("corriere-topics-{}", escape(prefix)), self.all_topics()))
+            Some((
+                format!("corriere-topics-{}", escape(prefix)),
+                self.all_topics(),
+            ))
         } else {
             Some((queue(destination), self.of(destination)))
         }
@@ -178,7 +194,9 @@ pub(crate) fn split_consumer(setting: &str) -> Result<(Option<&str>, &str), &'st
     match setting.split_once('.') {
         None if is_name(setting) => Ok((None, setting)),
         Some((stream, name)) if is_name(stream) && is_name(name) => Ok((Some(stream), name)),
-        _ => Err("a consumer on NATS is `NAME` or `STREAM.NAME`, without whitespace, wildcards or slashes"),
+        _ => Err(
+            "a consumer on NATS is `NAME` or `STREAM.NAME`, without whitespace, wildcards or slashes",
+        ),
     }
 }
 
@@ -186,9 +204,11 @@ pub(crate) fn split_consumer(setting: &str) -> Result<(Option<&str>, &str), &'st
 pub(crate) fn subscription(kind: &SubscriptionKind, client_id: Option<&str>) -> Option<String> {
     match kind {
         SubscriptionKind::Unnamed => None,
-        SubscriptionKind::Durable(name) => {
-            Some(format!("corriere-client-{}@{}", escape(client_id?), escape(name)))
-        }
+        SubscriptionKind::Durable(name) => Some(format!(
+            "corriere-client-{}@{}",
+            escape(client_id?),
+            escape(name)
+        )),
         SubscriptionKind::Shared(name) => Some(format!("corriere-shared-{}", escape(name))),
         SubscriptionKind::SharedDurable(name) => Some(format!("corriere-durable-{}", escape(name))),
     }
@@ -200,7 +220,9 @@ pub(crate) fn is_inbox(subject: &str) -> bool {
 
 /// Returns whether `text` is valid as the name of a stream, a consumer or a domain.
 pub(crate) fn is_name(text: &str) -> bool {
-    (1..=MAX_NAME_BYTES).contains(&text.len()) && is_plain(text) && !text.contains(['.', '*', '>', '/', '\\'])
+    (1..=MAX_NAME_BYTES).contains(&text.len())
+        && is_plain(text)
+        && !text.contains(['.', '*', '>', '/', '\\'])
 }
 
 /// Returns whether every subject that matches `filter` also matches `pattern`.
@@ -266,18 +288,41 @@ mod tests {
 
     #[test]
     fn escaped_names_are_short_and_distinct() {
-        let names = ["a.b", "a~b", "a_b", "a=7Eb", "a/b", &"é".repeat(200), &"é".repeat(201)].map(escape);
-        assert!(names.iter().all(|name| name.len() <= MAX_ESCAPED_BYTES && !name.contains(['.', '/'])));
+        let names = [
+            "a.b",
+            "a~b",
+            "a_b",
+            "a=7Eb",
+            "a/b",
+            &"é".repeat(200),
+            &"é".repeat(201),
+        ]
+        .map(escape);
+        assert!(
+            names
+                .iter()
+                .all(|name| name.len() <= MAX_ESCAPED_BYTES && !name.contains(['.', '/']))
+        );
         assert_eq!(names.iter().collect::<HashSet<_>>().len(), names.len());
     }
 
     #[test]
     fn destination_cannot_reach_the_subjects_of_others() {
         let subjects = Subjects::default();
-        for name in ["a b", "a..b", "$JS.API.STREAM.PURGE.x", "_INBOX.x", "topic.x", "corriere.delayed.x.1"] {
+        for name in [
+            "a b",
+            "a..b",
+            "$JS.API.STREAM.PURGE.x",
+            "_INBOX.x",
+            "topic.x",
+            "corriere.delayed.x.1",
+        ] {
             assert!(subjects.check(&name.parse().unwrap()).is_err(), "{name}");
         }
-        assert_eq!(subjects.of(&"temp-queue://$JS.API".parse().unwrap()), "_INBOX.=24JS~API");
+        assert_eq!(
+            subjects.of(&"temp-queue://$JS.API".parse().unwrap()),
+            "_INBOX.=24JS~API"
+        );
     }
 
     #[test]
@@ -292,7 +337,12 @@ mod tests {
     fn every_subject_is_a_single_topic() {
         for subject in ["topic.a,b", "topic.a?b", "topic.*"] {
             let subscribed = Destination::topic(">").unwrap();
-            assert!(Subjects::default().destination(&subscribed, subject).is_physical(), "{subject}");
+            assert!(
+                Subjects::default()
+                    .destination(&subscribed, subject)
+                    .is_physical(),
+                "{subject}"
+            );
         }
     }
 }

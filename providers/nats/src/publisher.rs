@@ -41,16 +41,30 @@ impl Publisher {
         let checked = Default::default();
         let delaying = Default::default();
         let refused = Default::default();
-        Arc::new(Self { connection, checked, delaying, refused })
+        Arc::new(Self {
+            connection,
+            checked,
+            delaying,
+            refused,
+        })
     }
 
-    pub(crate) async fn publish(self: Arc<Self>, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
-        let Batch { records: offered, deadline, is_transaction, .. } = batch;
+    pub(crate) async fn publish(
+        self: Arc<Self>,
+        batch: Batch<Record>,
+    ) -> Result<Confirm, ProviderError> {
+        let Batch {
+            records: offered,
+            deadline,
+            is_transaction,
+            ..
+        } = batch;
         // A transaction with an invalid destination sends nothing.
         let mut records = Vec::with_capacity(offered.len());
         for mut record in offered {
-            let routed =
-                timeout_at(deadline, self.route(&mut record)).await.unwrap_or(Err(Failure::TimedOut));
+            let routed = timeout_at(deadline, self.route(&mut record))
+                .await
+                .unwrap_or(Err(Failure::TimedOut));
             if routed.map_err(|failure| self.error(&record, failure))? {
                 records.push(record);
             }
@@ -84,8 +98,12 @@ impl Publisher {
         let destination = &record.destination;
         if record.is_delayed {
             let stream = Box::pin(self.stream_for_delays(destination)).await?;
-            record.subject =
-                self.connection.endpoint.subjects.delayed(&stream, &self.connection.unique_id()).into();
+            record.subject = self
+                .connection
+                .endpoint
+                .subjects
+                .delayed(&stream, &self.connection.unique_id())
+                .into();
             return Ok(true);
         }
         if destination.is_temporary() || self.checked.lock().contains_key(destination) {
@@ -121,19 +139,27 @@ impl Publisher {
     }
 
     async fn declare_unless_refused(&self, record: &Record) -> Result<(), Failure> {
-        self.refused.lock().retain(|_, (_, time)| time.elapsed() < REFUSAL_INTERVAL);
+        self.refused
+            .lock()
+            .retain(|_, (_, time)| time.elapsed() < REFUSAL_INTERVAL);
         if let Some((error, _)) = self.refused.lock().get(&record.destination) {
             return Err(error.clone().into());
         }
         let declared = self.declare(record).await;
         if let Err(Failure::Other(error @ ProviderError::InvalidDestination { .. })) = &declared {
-            self.refused.lock().insert(record.destination.clone(), (error.clone(), Instant::now()));
+            self.refused
+                .lock()
+                .insert(record.destination.clone(), (error.clone(), Instant::now()));
         }
         declared
     }
 
     async fn declare(&self, record: &Record) -> Result<(), Failure> {
-        let purpose = if record.is_dead_letter { Purpose::DeadLetters } else { Purpose::Messages };
+        let purpose = if record.is_dead_letter {
+            Purpose::DeadLetters
+        } else {
+            Purpose::Messages
+        };
         // This fails if other streams already store a part of the wildcard.
         if let Some(wildcard) = &record.wildcard
             && let Err(failure) = streams::declare(&self.connection, wildcard, purpose).await
@@ -141,21 +167,33 @@ impl Publisher {
         {
             return Err(failure);
         }
-        streams::declare(&self.connection, &record.destination, purpose).await.map(drop)
+        streams::declare(&self.connection, &record.destination, purpose)
+            .await
+            .map(drop)
     }
 
     async fn stream_for_delays(&self, destination: &Destination) -> Result<String, Failure> {
-        self.delaying.lock().retain(|_, (_, time)| time.elapsed() < RECHECK_INTERVAL);
+        self.delaying
+            .lock()
+            .retain(|_, (_, time)| time.elapsed() < RECHECK_INTERVAL);
         if let Some((stream, _)) = self.delaying.lock().get(destination) {
             return Ok(stream.clone());
         }
         let stream = streams::declare_for_delays(&self.connection, destination).await?;
-        self.delaying.lock().insert(destination.clone(), (stream.clone(), Instant::now()));
+        self.delaying
+            .lock()
+            .insert(destination.clone(), (stream.clone(), Instant::now()));
         Ok(stream)
     }
 
     async fn send(&self, record: &Record) -> Result<Reply, ProviderError> {
-        self.connection.request(record.subject.clone(), record.headers.clone(), record.payload.clone()).await
+        self.connection
+            .request(
+                record.subject.clone(),
+                record.headers.clone(),
+                record.payload.clone(),
+            )
+            .await
     }
 
     /// Waits until the stream has stored the record. The caller limits the time.
@@ -180,7 +218,9 @@ impl Publisher {
             if self.claim_recheck(&record.destination) {
                 match Box::pin(self.check_stream(record)).await {
                     Ok(false) => return Ok(()),
-                    Err(failure) if !failure.is_transient() && !failure.is_denied() => return Err(failure),
+                    Err(failure) if !failure.is_transient() && !failure.is_denied() => {
+                        return Err(failure);
+                    }
                     Ok(true) | Err(_) => {}
                 }
             }
@@ -211,10 +251,14 @@ impl Publisher {
         self.connection.round_trip().await?;
         match reply.failure() {
             None => Ok(()),
-            Some(Failure::NoResponders) if is_transaction || record.destination.is_topic() => Ok(()),
-            Some(Failure::NoResponders) => {
-                Err(invalid_destination(&record.destination, "the temporary queue does not exist").into())
+            Some(Failure::NoResponders) if is_transaction || record.destination.is_topic() => {
+                Ok(())
             }
+            Some(Failure::NoResponders) => Err(invalid_destination(
+                &record.destination,
+                "the temporary queue does not exist",
+            )
+            .into()),
             Some(failure) => Err(failure),
         }
     }
@@ -224,7 +268,11 @@ impl Publisher {
             return self.connection.error(&record.destination, failure);
         }
         ProviderError::ResourceExhausted {
-            message_id: record.message_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+            message_id: record
+                .message_id
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
             destination: record.destination.to_string(),
             reason: failure.to_string(),
         }

@@ -31,7 +31,9 @@ pub(crate) async fn find(connection: &Connection, filter: &str) -> Result<Vec<St
         streams: Option<Vec<String>>,
     }
 
-    let names: Names = connection.call("STREAM.NAMES", Some(json!({ "subject": filter }))).await?;
+    let names: Names = connection
+        .call("STREAM.NAMES", Some(json!({ "subject": filter })))
+        .await?;
     Ok(names.streams.unwrap_or_default())
 }
 
@@ -66,30 +68,43 @@ async fn find_or_create(
         Purpose::DeadLetters => connection.context.check_own_creation(destination),
     };
     let streams = find(connection, &subject).await?;
-    let reason = match (streams.as_slice(), endpoint.subjects.new_stream(destination)) {
+    let reason = match (
+        streams.as_slice(),
+        endpoint.subjects.new_stream(destination),
+    ) {
         ([stream], _) if is_too_narrow(connection, stream, destination).await? => {
             format!(
                 "stream `{stream}` stores only a part of `{subject}`; replace it with one that stores all of it"
             )
         }
         ([stream], _) => return Ok(stream.clone()),
-        ([], Some(_)) if destination.is_topic() && connection.context.options().creation.is_off => format!(
-            "no stream stores the subject `{subject}`, and `create_destinations` is `false`; to use your own subjects as \
+        ([], Some(_)) if destination.is_topic() && connection.context.options().creation.is_off => {
+            format!(
+                "no stream stores the subject `{subject}`, and `create_destinations` is `false`; to use your own subjects as \
              topics or for replies, set `nats.topicPrefix=` to the empty string"
-        ),
+            )
+        }
         ([], Some((name, stored))) => {
             may_create?;
             if let Err(failure) = check_unclaimed(connection, destination).await {
                 // The subscriber may be a stream that another process has just created.
                 return find(connection, &subject).await?.pop().ok_or(failure);
             }
-            let retention =
-                if destination.is_topic() { RetentionPolicy::Interest } else { RetentionPolicy::WorkQueue };
+            let retention = if destination.is_topic() {
+                RetentionPolicy::Interest
+            } else {
+                RetentionPolicy::WorkQueue
+            };
             create(connection, &name, stored, retention).await?;
             return Ok(name);
         }
-        ([], None) => format!("no stream stores the subject `{subject}`, and `nats.topicPrefix` is empty"),
-        _ => format!("a listener reads one stream, but `{subject}` matches {}", streams.join(" and ")),
+        ([], None) => {
+            format!("no stream stores the subject `{subject}`, and `nats.topicPrefix` is empty")
+        }
+        _ => format!(
+            "a listener reads one stream, but `{subject}` matches {}",
+            streams.join(" and ")
+        ),
     };
     Err(invalid_destination(destination, &reason).into())
 }
@@ -101,11 +116,18 @@ async fn is_too_narrow(
     stream: &str,
     destination: &Destination,
 ) -> Result<bool, Failure> {
-    if !destination.is_wildcard() || !names::is_queue_stream(stream) || stream == names::queue(destination) {
+    if !destination.is_wildcard()
+        || !names::is_queue_stream(stream)
+        || stream == names::queue(destination)
+    {
         return Ok(false);
     }
     let subject = connection.endpoint.subjects.of(destination);
-    Ok(!config(connection, stream).await?.subjects.iter().any(|stored| names::covers(stored, &subject)))
+    Ok(!config(connection, stream)
+        .await?
+        .subjects
+        .iter()
+        .any(|stored| names::covers(stored, &subject)))
 }
 
 /// Returns whether `stream` can get messages for `destination`.
@@ -115,18 +137,27 @@ pub(crate) async fn can_store(
     destination: &Destination,
 ) -> Result<bool, Failure> {
     // An account that does not import this request never gets an answer.
-    let config =
-        timeout(REPLY_TIMEOUT, config(connection, stream)).await.unwrap_or(Err(Failure::TimedOut))?;
+    let config = timeout(REPLY_TIMEOUT, config(connection, stream))
+        .await
+        .unwrap_or(Err(Failure::TimedOut))?;
     // Such a stream has messages on other subjects than those that it listens to.
     if config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some() {
         return Ok(true);
     }
     let filters = connection.endpoint.subjects.filters(destination);
-    Ok(filters.iter().any(|filter| config.subjects.iter().any(|stored| names::overlaps(stored, filter))))
+    Ok(filters.iter().any(|filter| {
+        config
+            .subjects
+            .iter()
+            .any(|stored| names::overlaps(stored, filter))
+    }))
 }
 
 async fn config(connection: &Connection, stream: &str) -> Result<Config, Failure> {
-    Ok(connection.call::<Box<Info>>(&format!("STREAM.INFO.{stream}"), None).await?.config)
+    Ok(connection
+        .call::<Box<Info>>(&format!("STREAM.INFO.{stream}"), None)
+        .await?
+        .config)
 }
 
 /// Who receives what is published to a subject.
@@ -138,19 +169,30 @@ enum Audience {
 
 /// Fails if a core NATS service may be using the destination's subject. A stream would confirm each of its requests, and its
 /// callers would take that for the reply.
-async fn check_unclaimed(connection: &Connection, destination: &Destination) -> Result<(), Failure> {
+async fn check_unclaimed(
+    connection: &Connection,
+    destination: &Destination,
+) -> Result<(), Failure> {
     // These parts of the subject space are the provider's own, so a subscriber there only watches.
     let subject = connection.endpoint.subjects.of(destination);
     if subject.starts_with(names::DEFAULT_TOPIC_PREFIX) || subject.starts_with("DLQ.") {
         return Ok(());
     }
-    let segments =
-        subject.split('.').map(|segment| if matches!(segment, "*" | ">") { PROBE } else { segment });
+    let segments = subject.split('.').map(|segment| {
+        if matches!(segment, "*" | ">") {
+            PROBE
+        } else {
+            segment
+        }
+    });
     match probe(connection, Vec::from_iter(segments).join(".")).await? {
         Audience::Nobody => return Ok(()),
         // A service can be slow, or ignore the probe. Only a tool that watches every subject explains the silence.
         Audience::Silent
-            if matches!(probe(connection, connection.client.new_inbox()).await, Ok(Audience::Silent)) =>
+            if matches!(
+                probe(connection, connection.client.new_inbox()).await,
+                Ok(Audience::Silent)
+            ) =>
         {
             return Ok(());
         }
@@ -167,7 +209,9 @@ async fn check_unclaimed(connection: &Connection, destination: &Destination) -> 
 async fn probe(connection: &Connection, subject: String) -> Result<Audience, Failure> {
     let mut headers = HeaderMap::new();
     headers.insert(NATS_EXPECTED_STREAM, PROBE);
-    let reply = connection.request(subject.into(), headers, Bytes::new()).await?;
+    let reply = connection
+        .request(subject.into(), headers, Bytes::new())
+        .await?;
     // A slow server must not pass for a silent subscriber.
     connection.round_trip().await?;
     match timeout(PROBE_TIMEOUT, reply.wait()).await {
@@ -195,9 +239,12 @@ async fn create(
         ..Config::default()
     };
     let operation = format!("STREAM.CREATE.{name}");
-    let mut result = connection.call::<IgnoredAny>(&operation, Some(json!(config))).await;
-    let is_single_server =
-        result.as_ref().is_err_and(|it| it.has_code(&[ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED]));
+    let mut result = connection
+        .call::<IgnoredAny>(&operation, Some(json!(config)))
+        .await;
+    let is_single_server = result
+        .as_ref()
+        .is_err_and(|it| it.has_code(&[ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED]));
     if is_single_server && replicas.is_none() {
         config.num_replicas = 1;
         result = connection.call(&operation, Some(json!(config))).await;
@@ -219,7 +266,10 @@ pub(crate) async fn declare_for_delays(
     let subjects = &connection.endpoint.subjects;
     let subject = subjects.delayed(&stream, "*");
     if !config.allow_message_schedules
-        || !config.subjects.iter().any(|stored| names::covers(stored, &subject))
+        || !config
+            .subjects
+            .iter()
+            .any(|stored| names::covers(stored, &subject))
     {
         let reason = format!(
             "a delay needs `allow_msg_schedules` and the subject `{subject}` on stream `{stream}`; see `nats.delayPrefix`"
@@ -233,7 +283,9 @@ pub(crate) async fn declare_for_delays(
             "stream_name": stream,
             "config": { "durable_name": name, "filter_subject": subject, "ack_policy": "explicit" },
         });
-        connection.call::<IgnoredAny>(&format!("CONSUMER.CREATE.{stream}.{name}"), Some(request)).await?;
+        connection
+            .call::<IgnoredAny>(&format!("CONSUMER.CREATE.{stream}.{name}"), Some(request))
+            .await?;
     }
     Ok(stream)
 }

@@ -35,24 +35,37 @@ impl Snapshot {
     ) -> Result<Self, ProviderError> {
         let list = "SELECT ARRAY (SELECT id FROM corriere.queue_contents($1) WHERE state <> 'scheduled' \
                     ORDER BY priority DESC, id)";
-        let row =
-            instance.fetch_one(&client, instance.database.statement(list).bind(queue.to_string())).await;
+        let row = instance
+            .fetch_one(
+                &client,
+                instance.database.statement(list).bind(queue.to_string()),
+            )
+            .await;
         let row = row.map_err(|failure| client.error(failure))?;
         let ids: Vec<i64> = row.try_get(0).map_err(|error| client.error(error))?;
-        Ok(Self { instance, client, ids: ids.into() })
+        Ok(Self {
+            instance,
+            client,
+            ids: ids.into(),
+        })
     }
 
     async fn read(&self, ids: Vec<i64>) -> Result<Vec<Message>, Failure> {
         let database = &self.instance.database;
         let statement = database
-            .statement("SELECT id, queue, failures, flags, headers, body FROM corriere.queue_read($1)")
+            .statement(
+                "SELECT id, queue, failures, flags, headers, body FROM corriere.queue_read($1)",
+            )
             .bind(ids);
 
         let mut messages = Vec::new();
         for row in self.instance.fetch_all(&self.client, statement).await? {
             let failures: i32 = row.try_get("failures")?;
             let flags: i16 = row.try_get("flags")?;
-            let delivery_count = failures.unsigned_abs().max((flags & IS_REDELIVERED != 0).into()) + 1;
+            let delivery_count = failures
+                .unsigned_abs()
+                .max((flags & IS_REDELIVERED != 0).into())
+                + 1;
             // Skip a damaged message. The consumer that receives it will dead-letter it.
             if let Some(mut message) = decode(&stored(&row)?) {
                 let id: i64 = row.try_get("id")?;
@@ -76,8 +89,14 @@ impl Snapshot {
 impl Browser for Snapshot {
     async fn next_page(&mut self) -> Result<Vec<Message>, ProviderError> {
         while !self.ids.is_empty() {
-            let ids = self.ids.drain(..self.ids.len().min(PAGE_MESSAGES)).collect();
-            let page = self.read(ids).await.map_err(|failure| self.client.error(failure))?;
+            let ids = self
+                .ids
+                .drain(..self.ids.len().min(PAGE_MESSAGES))
+                .collect();
+            let page = self
+                .read(ids)
+                .await
+                .map_err(|failure| self.client.error(failure))?;
             if !page.is_empty() {
                 return Ok(page);
             }

@@ -49,10 +49,15 @@ pub(crate) async fn read(
     max_age: Duration,
 ) -> Result<Vec<QueueCounts>, Failure> {
     let max_age_ms = i64::try_from(max_age.as_millis()).unwrap_or_default();
-    let statement = database.statement("SELECT * FROM corriere.queue_overview($1, $2)").in_background();
+    let statement = database
+        .statement("SELECT * FROM corriere.queue_overview($1, $2)")
+        .in_background();
 
     let mut queues = Vec::<QueueCounts>::new();
-    for row in database.fetch_all(statement.bind(expected).bind(max_age_ms)).await? {
+    for row in database
+        .fetch_all(statement.bind(expected).bind(max_age_ms))
+        .await?
+    {
         let name: String = row.try_get("queue")?;
         let mut queue = match queues.pop_if(|previous| previous.queue == name) {
             Some(previous) => previous,

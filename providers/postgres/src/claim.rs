@@ -48,9 +48,24 @@ impl Claims {
     ) -> Tag {
         let destination = message.headers().destination.clone();
         let message = message.headers().message_id.clone();
-        let claim = Arc::new(Claim { id, consumer, destination, is_deleted: AtomicBool::new(false) });
-        self.0.lock().entry(message.clone()).or_default().push(Arc::clone(&claim));
-        Tag { claim, group, is_retry, message, claims: Arc::clone(self) }
+        let claim = Arc::new(Claim {
+            id,
+            consumer,
+            destination,
+            is_deleted: AtomicBool::new(false),
+        });
+        self.0
+            .lock()
+            .entry(message.clone())
+            .or_default()
+            .push(Arc::clone(&claim));
+        Tag {
+            claim,
+            group,
+            is_retry,
+            message,
+            claims: Arc::clone(self),
+        }
     }
 
     /// Returns the claim on a message.
@@ -61,7 +76,9 @@ impl Claims {
         let headers = message.headers();
         let claims = self.0.lock();
         let same_id = claims.get(&Some(headers.message_id.clone()?))?;
-        let mut copies = same_id.iter().filter(|claim| claim.destination == headers.destination);
+        let mut copies = same_id
+            .iter()
+            .filter(|claim| claim.destination == headers.destination);
         match (copies.next(), copies.next()) {
             (Some(claim), None) => Some(Arc::clone(claim)),
             _ => None,

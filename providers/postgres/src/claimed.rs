@@ -41,17 +41,29 @@ pub enum Refusal {
 }
 
 impl Claimed {
-    pub(crate) fn new(settings: Arc<Settings>, client: Arc<Client>, deliveries: &[Delivery]) -> Self {
+    pub(crate) fn new(
+        settings: Arc<Settings>,
+        client: Arc<Client>,
+        deliveries: &[Delivery],
+    ) -> Self {
         let mut claims = Vec::new();
         let mut redelivered = Vec::new();
         for delivery in deliveries {
-            let Some(claim) = client.claims.find(delivery) else { continue };
+            let Some(claim) = client.claims.find(delivery) else {
+                continue;
+            };
             if delivery.headers().redelivered() {
                 redelivered.push(claim.id);
             }
             claims.push(claim);
         }
-        Self { settings, client, is_complete: claims.len() == deliveries.len(), claims, redelivered }
+        Self {
+            settings,
+            client,
+            is_complete: claims.len() == deliveries.len(),
+            claims,
+            redelivered,
+        }
     }
 
     /// Returns whether the row of every message is known.
@@ -84,7 +96,10 @@ impl Claimed {
         };
         let function = self.settings.namespace().qualified("queue_enlist");
         let redelivered = array(self.redelivered.iter().copied());
-        format!("{function}({}, {first}, {redelivered}, {must_delete})", self.client.id)
+        format!(
+            "{function}({}, {first}, {redelivered}, {must_delete})",
+            self.client.id
+        )
     }
 
     /// Returns a statement that deletes the messages, provided that this process still has their

@@ -30,7 +30,14 @@ impl Client {
         let claims = Default::default();
         let is_listening = Default::default();
         let last_request = Default::default();
-        Self { id, context, claims, is_listening, is_retry_turn: AtomicBool::new(false), last_request }
+        Self {
+            id,
+            context,
+            claims,
+            is_listening,
+            is_retry_turn: AtomicBool::new(false),
+            last_request,
+        }
     }
 
     /// Returns the next request number, starting at 1. The database uses this number to recognise a

@@ -42,7 +42,10 @@ impl Statement {
     /// Such a statement waits briefly for a busy connection before it opens another. An idle
     /// process therefore needs only one connection.
     pub(crate) fn in_background(self) -> Self {
-        Self { patience: BACKGROUND_PATIENCE, ..self }
+        Self {
+            patience: BACKGROUND_PATIENCE,
+            ..self
+        }
     }
 
     pub(crate) fn bind<'q>(mut self, value: impl Encode<'q, Postgres> + Type<Postgres>) -> Self {
@@ -55,13 +58,25 @@ impl Statement {
     }
 
     /// Runs the statement in a transaction of its own, and returns when that has committed.
-    pub(crate) async fn run_on(&self, connection: &mut PgConnection) -> Result<Vec<PgRow>, Failure> {
-        let arguments = self.arguments.as_ref().map_err(|error| sqlx::Error::Encode(error.clone().into()))?;
+    pub(crate) async fn run_on(
+        &self,
+        connection: &mut PgConnection,
+    ) -> Result<Vec<PgRow>, Failure> {
+        let arguments = self
+            .arguments
+            .as_ref()
+            .map_err(|error| sqlx::Error::Encode(error.clone().into()))?;
         let mut retries = 0;
         loop {
             let query = sqlx::query_with(self.sql.clone(), arguments.clone());
-            match query.fetch_all(&mut *connection).await.map_err(Failure::from) {
-                Err(failure) if failure.is_conflict() && retries < MAX_DEADLOCK_RETRIES => retries += 1,
+            match query
+                .fetch_all(&mut *connection)
+                .await
+                .map_err(Failure::from)
+            {
+                Err(failure) if failure.is_conflict() && retries < MAX_DEADLOCK_RETRIES => {
+                    retries += 1
+                }
                 result => return result,
             }
         }
@@ -81,17 +96,35 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions, runtime: Handle) -> Arc<Self> {
+    pub(crate) fn new(
+        settings: Arc<Settings>,
+        login: ConnectOptions,
+        runtime: Handle,
+    ) -> Arc<Self> {
         Arc::new_cyclic(|this: &Weak<Self>| {
             let this = Weak::clone(this);
             let connect = move || {
                 let this = this.upgrade();
                 async move { this?.connect().await.ok() }
             };
-            let activity = Arc::new(ServerActivity::new::<Postgres, _>(Dialect::Postgres, connect));
-            let pool =
-                ConnectionPool::new(MAX_CONNECTIONS, MAX_UNTESTED_IDLE, Arc::clone(&activity), runtime);
-            Self { settings, login, replacement: Mutex::default(), pool, activity, stale: Notify::new() }
+            let activity = Arc::new(ServerActivity::new::<Postgres, _>(
+                Dialect::Postgres,
+                connect,
+            ));
+            let pool = ConnectionPool::new(
+                MAX_CONNECTIONS,
+                MAX_UNTESTED_IDLE,
+                Arc::clone(&activity),
+                runtime,
+            );
+            Self {
+                settings,
+                login,
+                replacement: Mutex::default(),
+                pool,
+                activity,
+                stale: Notify::new(),
+            }
         })
     }
 
@@ -141,11 +174,17 @@ impl Database {
         result
     }
 
-    pub(crate) async fn fetch_all(self: &Arc<Self>, statement: Statement) -> Result<Vec<PgRow>, Failure> {
+    pub(crate) async fn fetch_all(
+        self: &Arc<Self>,
+        statement: Statement,
+    ) -> Result<Vec<PgRow>, Failure> {
         self.fetch_within(STATEMENT_TIMEOUT, &statement).await
     }
 
-    pub(crate) async fn fetch_one(self: &Arc<Self>, statement: Statement) -> Result<PgRow, Failure> {
+    pub(crate) async fn fetch_one(
+        self: &Arc<Self>,
+        statement: Statement,
+    ) -> Result<PgRow, Failure> {
         only_row(self.fetch_all(statement).await?)
     }
 
@@ -203,7 +242,12 @@ impl Database {
         if let Some(user) = &self.login.user {
             options = options.username(user);
         }
-        if let Some(password) = self.login.current_password().await.map_err(Failure::Login)? {
+        if let Some(password) = self
+            .login
+            .current_password()
+            .await
+            .map_err(Failure::Login)?
+        {
             options = options.password(&password.0);
         }
         Ok(options)
@@ -223,10 +267,14 @@ async fn connect_for_queues(options: PgConnectOptions) -> Result<PgConnection, F
     })
 }
 
-async fn connect_if_read_committed(options: &PgConnectOptions) -> Result<Option<PgConnection>, Failure> {
+async fn connect_if_read_committed(
+    options: &PgConnectOptions,
+) -> Result<Option<PgConnection>, Failure> {
     let mut connection = PgConnection::connect_with(options).await?;
-    let check = "SELECT current_setting('transaction_read_only'), current_setting('transaction_isolation')";
-    let (read_only, isolation): (String, String) = sqlx::query_as(check).fetch_one(&mut connection).await?;
+    let check =
+        "SELECT current_setting('transaction_read_only'), current_setting('transaction_isolation')";
+    let (read_only, isolation): (String, String) =
+        sqlx::query_as(check).fetch_one(&mut connection).await?;
     if read_only == "on" {
         return Err(Failure::ReadOnly);
     }
@@ -241,5 +289,7 @@ pub(crate) async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    timeout(limit, work).await.unwrap_or(Err(Failure::Timeout(limit)))
+    timeout(limit, work)
+        .await
+        .unwrap_or(Err(Failure::Timeout(limit)))
 }

@@ -32,11 +32,16 @@ pub(crate) enum Failure {
 
 impl Failure {
     fn code(&self) -> Option<Cow<'_, str>> {
-        if let Self::Sql(sqlx::Error::Database(error)) = self { error.code() } else { None }
+        if let Self::Sql(sqlx::Error::Database(error)) = self {
+            error.code()
+        } else {
+            None
+        }
     }
 
     fn has_code(&self, prefixes: &[&str]) -> bool {
-        self.code().is_some_and(|code| prefixes.iter().any(|prefix| code.starts_with(prefix)))
+        self.code()
+            .is_some_and(|code| prefixes.iter().any(|prefix| code.starts_with(prefix)))
     }
 
     /// Returns whether the database connection has become unusable. In that case, it is unknown whether the statement has taken effect.
@@ -100,13 +105,21 @@ impl Failure {
     pub(crate) fn into_connect_error(self, url: &str) -> ProviderError {
         match self {
             Self::Login(error) => error,
-            _ if self.is_denied() => ProviderError::Security { reason: format!("`{url}`: {self}") },
-            _ => ProviderError::Unreachable { url: url.to_owned(), reason: self.to_string() },
+            _ if self.is_denied() => ProviderError::Security {
+                reason: format!("`{url}`: {self}"),
+            },
+            _ => ProviderError::Unreachable {
+                url: url.to_owned(),
+                reason: self.to_string(),
+            },
         }
     }
 }
 
 /// Creates the error for a request that can never succeed.
 pub(crate) fn rejected(reason: impl Into<String>) -> ProviderError {
-    ProviderError::Remote { exception: NAME.to_owned(), reason: reason.into() }
+    ProviderError::Remote {
+        exception: NAME.to_owned(),
+        reason: reason.into(),
+    }
 }

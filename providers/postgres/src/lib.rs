@@ -55,8 +55,10 @@ pub use self::record::Placement;
 pub use self::selection::{MessageRow, Prefilter, RowId, Selection};
 use self::settings::{SCHEMES, Settings};
 
-register_driver!(SCHEMES[0], |address| Settings::of(address).map(PostgresDriver));
-register_driver!(SCHEMES[1], |address| Settings::of(address).map(PostgresDriver));
+register_driver!(SCHEMES[0], |address| Settings::of(address)
+    .map(PostgresDriver));
+register_driver!(SCHEMES[1], |address| Settings::of(address)
+    .map(PostgresDriver));
 
 #[derive(Debug)]
 struct PostgresDriver(Arc<Settings>);
@@ -100,6 +102,10 @@ impl Driver for PostgresDriver {
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<PostgresLink, ProviderError> {
-        PostgresLink::open(Instance::shared(&self.0, context.options(), Handle::current()), context).await
+        PostgresLink::open(
+            Instance::shared(&self.0, context.options(), Handle::current()),
+            context,
+        )
+        .await
     }
 }

@@ -29,10 +29,17 @@ pub(crate) struct PostgresLink {
 }
 
 impl PostgresLink {
-    pub(crate) async fn open(instance: Arc<Instance>, context: Arc<Context>) -> Result<Self, ProviderError> {
+    pub(crate) async fn open(
+        instance: Arc<Instance>,
+        context: Arc<Context>,
+    ) -> Result<Self, ProviderError> {
         let client = instance.open_client(context).await?;
         let writer = Writer::start(Arc::clone(&instance), Arc::clone(&client));
-        Ok(Self { instance, client, writer })
+        Ok(Self {
+            instance,
+            client,
+            writer,
+        })
     }
 
     fn statement(&self, sql: &'static str) -> Statement {
@@ -40,7 +47,10 @@ impl PostgresLink {
     }
 
     async fn fetch_one(&self, statement: Statement) -> Result<PgRow, ProviderError> {
-        self.instance.fetch_one(&self.client, statement).await.map_err(|failure| self.client.error(failure))
+        self.instance
+            .fetch_one(&self.client, statement)
+            .await
+            .map_err(|failure| self.client.error(failure))
     }
 
     fn column<'r, T>(&self, row: &'r PgRow, index: usize) -> Result<T, ProviderError>
@@ -58,8 +68,17 @@ impl PostgresLink {
             SubscriptionKind::Shared(name) => format!("shared/{name}"),
             SubscriptionKind::SharedDurable(name) => format!("shared-durable/{name}"),
             SubscriptionKind::Durable(name) => {
-                let client_id = self.client.context.options().client_id.as_deref().unwrap_or_default();
-                format!("durable/{}/{name}", client_id.replace('%', "%25").replace('/', "%2F"))
+                let client_id = self
+                    .client
+                    .context
+                    .options()
+                    .client_id
+                    .as_deref()
+                    .unwrap_or_default();
+                format!(
+                    "durable/{}/{name}",
+                    client_id.replace('%', "%25").replace('/', "%2F")
+                )
             }
         }
     }
@@ -72,7 +91,11 @@ impl Link for PostgresLink {
 
     const HAS_ATOMIC_COMMITS: bool = true;
 
-    fn encode(&self, destination: &Destination, message: &Message) -> Result<Record, ProviderError> {
+    fn encode(
+        &self,
+        destination: &Destination,
+        message: &Message,
+    ) -> Result<Record, ProviderError> {
         if let Some(request) = SchedulerRequest::of(message) {
             return Ok(Record::Scheduler(Box::new(request?)));
         }
@@ -84,7 +107,10 @@ impl Link for PostgresLink {
         {
             // A resent message can get a second row, so an inbox needs a deduplication key for it. The inbox stores a key only if the key differs from the message id, which is why a prefix is added.
             let key = format!("resendable {id}");
-            message.to_mut().properties_mut_unchecked().set_unchecked(MESSAGE_KEY, key.as_str().into());
+            message
+                .to_mut()
+                .properties_mut_unchecked()
+                .set_unchecked(MESSAGE_KEY, key.as_str().into());
         }
 
         Ok(Record::Send(Outgoing::encode(destination, &message)?, None))
@@ -96,7 +122,10 @@ impl Link for PostgresLink {
         letter: &Message,
         failed: Failed<'_, Tag>,
     ) -> Result<Record, ProviderError> {
-        Ok(Record::Send(Outgoing::encode(queue, letter)?, failed.tag.map(|tag| Arc::clone(&tag.claim))))
+        Ok(Record::Send(
+            Outgoing::encode(queue, letter)?,
+            failed.tag.map(|tag| Arc::clone(&tag.claim)),
+        ))
     }
 
     fn encode_ack(&self, tag: &Tag) -> Option<Record> {
@@ -111,17 +140,31 @@ impl Link for PostgresLink {
         self.writer.submit(batch)
     }
 
-    async fn subscribe(&self, subscription: &Subscription) -> Result<PostgresReceiver, ProviderError> {
-        let Subscription { destination, kind, selector, no_local, .. } = subscription;
+    async fn subscribe(
+        &self,
+        subscription: &Subscription,
+    ) -> Result<PostgresReceiver, ProviderError> {
+        let Subscription {
+            destination,
+            kind,
+            selector,
+            no_local,
+            ..
+        } = subscription;
         let selector = selector.as_ref().map_or("", |selector| selector.as_str());
         let statement = self
-            .statement("SELECT * FROM corriere.queue_open_consumer($1, $2, $3, $4, $5, $6, $7, $8, $9)")
+            .statement(
+                "SELECT * FROM corriere.queue_open_consumer($1, $2, $3, $4, $5, $6, $7, $8, $9)",
+            )
             .bind(self.client.id)
             .bind(self.client.next_request())
             .bind(destination.to_string())
             .bind(destination.is_topic().then(|| self.subscription_name(kind)))
             .bind(destination.is_wildcard().then(|| pattern(destination)))
-            .bind(format!("{}{selector}", if *no_local { "no_local; " } else { "" }))
+            .bind(format!(
+                "{}{selector}",
+                if *no_local { "no_local; " } else { "" }
+            ))
             .bind(kind.is_durable())
             .bind(subscription.is_exclusive)
             .bind(subscription.is_ordered);
@@ -133,25 +176,52 @@ impl Link for PostgresLink {
                 .context
                 .subscription_in_use(kind, "a consumer with a different topic or selector"));
         };
-        report_discarded(DiscardReason::SubscriptionReplaced, destination, self.column(&row, 2)?);
+        report_discarded(
+            DiscardReason::SubscriptionReplaced,
+            destination,
+            self.column(&row, 2)?,
+        );
 
         let instance = Arc::clone(&self.instance);
         let client = Arc::clone(&self.client);
-        Ok(PostgresReceiver::new(instance, client, consumer, self.column(&row, 1)?, subscription))
+        Ok(PostgresReceiver::new(
+            instance,
+            client,
+            consumer,
+            self.column(&row, 1)?,
+            subscription,
+        ))
     }
 
     async fn browse(&self, queue: &Destination) -> Result<Box<dyn Browser>, ProviderError> {
-        Ok(Box::new(Snapshot::take(Arc::clone(&self.instance), Arc::clone(&self.client), queue).await?))
+        Ok(Box::new(
+            Snapshot::take(Arc::clone(&self.instance), Arc::clone(&self.client), queue).await?,
+        ))
     }
 
-    async fn remove_browsed(&self, queue: &Destination, position: u64) -> Result<(), ProviderError> {
+    async fn remove_browsed(
+        &self,
+        queue: &Destination,
+        position: u64,
+    ) -> Result<(), ProviderError> {
         let statement = self.statement("SELECT corriere.queue_remove($1, $2)");
-        self.fetch_one(statement.bind(queue.to_string()).bind(position.cast_signed())).await.map(drop)
+        self.fetch_one(
+            statement
+                .bind(queue.to_string())
+                .bind(position.cast_signed()),
+        )
+        .await
+        .map(drop)
     }
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let name = self.subscription_name(kind);
-        let row = self.fetch_one(self.statement("SELECT corriere.queue_unsubscribe($1)").bind(&name)).await?;
+        let row = self
+            .fetch_one(
+                self.statement("SELECT corriere.queue_unsubscribe($1)")
+                    .bind(&name),
+            )
+            .await?;
         match self.column::<Option<i64>>(&row, 0)? {
             None => Err(self.client.context.unknown_subscription(kind)),
             Some(..0) => Err(self.client.context.subscription_in_use(kind, "a consumer")),
@@ -166,15 +236,25 @@ impl Link for PostgresLink {
         // A `failover:` connection recreates the destination, possibly before its previous client has ended.
         let insert = "INSERT INTO corriere.queue_temporaries VALUES ($1, $2) \
                       ON CONFLICT (destination) DO UPDATE SET client = excluded.client RETURNING client";
-        self.fetch_one(self.statement(insert).bind(proposed.to_string()).bind(self.client.id)).await?;
+        self.fetch_one(
+            self.statement(insert)
+                .bind(proposed.to_string())
+                .bind(self.client.id),
+        )
+        .await?;
         Ok(proposed)
     }
 
     async fn delete_temporary(&self, destination: &Destination) -> Result<(), ProviderError> {
-        let statement =
-            self.statement("SELECT corriere.queue_delete_temporary($1)").bind(destination.to_string());
+        let statement = self
+            .statement("SELECT corriere.queue_delete_temporary($1)")
+            .bind(destination.to_string());
         let row = self.fetch_one(statement).await?;
-        report_discarded(DiscardReason::TemporaryDeleted, destination, self.column(&row, 0)?);
+        report_discarded(
+            DiscardReason::TemporaryDeleted,
+            destination,
+            self.column(&row, 0)?,
+        );
         Ok(())
     }
 
@@ -218,9 +298,11 @@ mod tests {
 
     #[test]
     fn only_wildcards_are_special_in_a_pattern() {
-        for (name, expected) in
-            [("a+b.*.c", r"^topic://a\+b\.[^.]*\.c$"), ("a.>", r"^topic://a(\.|$)"), (">", "^topic://")]
-        {
+        for (name, expected) in [
+            ("a+b.*.c", r"^topic://a\+b\.[^.]*\.c$"),
+            ("a.>", r"^topic://a(\.|$)"),
+            (">", "^topic://"),
+        ] {
             assert_eq!(pattern(&Destination::topic(name).unwrap()), expected);
         }
     }

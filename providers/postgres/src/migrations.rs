@@ -29,10 +29,17 @@ pub const SCHEMA: Schema<'_> = Schema {
 ///
 /// Several processes can call this function at once. If no version is missing, it only reads. After
 /// an error, the connection may still be in a transaction.
-pub(crate) async fn migrate(connection: &mut PgConnection, settings: &Settings) -> Result<(), Failure> {
+pub(crate) async fn migrate(
+    connection: &mut PgConnection,
+    settings: &Settings,
+) -> Result<(), Failure> {
     let mut found = installed(connection, settings).await?;
     if SCHEMA.needs_upgrade(found) {
-        match connection.execute(SCHEMA.postgres_upgrade(settings.namespace())).await.map_err(Failure::from) {
+        match connection
+            .execute(SCHEMA.postgres_upgrade(settings.namespace()))
+            .await
+            .map_err(Failure::from)
+        {
             Err(failure) if failure.is_denied() => {
                 let reason = format!(
                     "cannot create or upgrade the queues in schema `{}` of `{}`: {failure}; grant `CREATE`, or run the \
@@ -46,14 +53,20 @@ pub(crate) async fn migrate(connection: &mut PgConnection, settings: &Settings) 
         found = installed(connection, settings).await?;
     }
 
-    SCHEMA.check(found, &settings.url).map_err(|error| Failure::Unusable(error.to_string()))
+    SCHEMA
+        .check(found, &settings.url)
+        .map_err(|error| Failure::Unusable(error.to_string()))
 }
 
 async fn installed(connection: &mut PgConnection, settings: &Settings) -> sqlx::Result<Installed> {
-    let exists =
-        "SELECT EXISTS (SELECT FROM pg_views WHERE schemaname = 'corriere' AND viewname = 'corriere_schema')";
-    if !sqlx::query_scalar::<_, bool>(settings.sql(exists)).fetch_one(&mut *connection).await? {
+    let exists = "SELECT EXISTS (SELECT FROM pg_views WHERE schemaname = 'corriere' AND viewname = 'corriere_schema')";
+    if !sqlx::query_scalar::<_, bool>(settings.sql(exists))
+        .fetch_one(&mut *connection)
+        .await?
+    {
         return Ok((None, None));
     }
-    sqlx::query_as(SCHEMA.select_installed(settings.namespace())).fetch_one(connection).await
+    sqlx::query_as(SCHEMA.select_installed(settings.namespace()))
+        .fetch_one(connection)
+        .await
 }

@@ -110,7 +110,11 @@ impl Queues {
         let own = &self.0.settings.options;
         let user = self.0.login.user.as_deref().unwrap_or(own.get_username());
         (own.get_host(), own.get_port(), own.get_socket())
-            == (database.get_host(), database.get_port(), database.get_socket())
+            == (
+                database.get_host(),
+                database.get_port(),
+                database.get_socket(),
+            )
             && (own.get_database(), user) == (database.get_database(), database.get_username())
     }
 
@@ -135,7 +139,10 @@ impl Queues {
     /// Fails if the database is unreachable or read-only, or if the tables are newer than this
     /// program. Also fails if the tables are missing and the user may not create them.
     pub async fn migrate(&self) -> Result<(), ProviderError> {
-        self.instance().migrate().await.map_err(|failure| self.error(failure))
+        self.instance()
+            .migrate()
+            .await
+            .map_err(|failure| self.error(failure))
     }
 
     /// Like [`Self::migrate`], but waits while the database is unreachable, has no free connection
@@ -164,7 +171,11 @@ impl Queues {
     ///
     /// # Errors
     /// Fails if the provider does not accept the message, or the statement fails.
-    pub async fn send(&self, mut connection: Connection<'_>, message: &Message) -> Result<(), QueueError> {
+    pub async fn send(
+        &self,
+        mut connection: Connection<'_>,
+        message: &Message,
+    ) -> Result<(), QueueError> {
         let to = message
             .headers()
             .destination
@@ -172,8 +183,19 @@ impl Queues {
             .ok_or_else(|| rejected("the message has no destination"))?;
         self.0.provider.check_send(message)?;
 
-        let Outgoing { stored, placement, job_id, .. } = Outgoing::encode(to, message)?;
-        let Placement { priority, group_key, replace_key, duplicate_id, delay_ms } = placement;
+        let Outgoing {
+            stored,
+            placement,
+            job_id,
+            ..
+        } = Outgoing::encode(to, message)?;
+        let Placement {
+            priority,
+            group_key,
+            replace_key,
+            duplicate_id,
+            delay_ms,
+        } = placement;
 
         let instance = self.instance();
         let should_notify = instance.should_notify();
@@ -219,8 +241,14 @@ impl Queues {
     /// Returns the claims on the messages of one handler call, or `None` if their lease has ended.
     #[must_use]
     pub fn claimed(&self, deliveries: &[Delivery]) -> Option<Claimed> {
-        let client = self.instance().client_of(deliveries.first()?.session().connection().id())?;
-        Some(Claimed::new(Arc::clone(&self.0.settings), client, deliveries))
+        let client = self
+            .instance()
+            .client_of(deliveries.first()?.session().connection().id())?;
+        Some(Claimed::new(
+            Arc::clone(&self.0.settings),
+            client,
+            deliveries,
+        ))
     }
 
     /// Returns the database's URL, without its login and options.
@@ -258,11 +286,17 @@ impl Queues {
     /// Fails if the database is unreachable, or has no queues yet.
     pub async fn has_receiver(&self, destination: &Destination) -> Result<bool, ProviderError> {
         let database = &self.instance().database;
-        let members: Vec<_> = destination.members().map(|member| member.to_string()).collect();
-        let statement =
-            database.statement("SELECT bool_or(corriere.queue_has_receiver(name)) FROM unnest($1) AS name");
-        let row = database.fetch_one(statement.bind(members).in_background()).await;
-        row.and_then(|row| Ok(row.try_get(0)?)).map_err(|failure| self.error(failure))
+        let members: Vec<_> = destination
+            .members()
+            .map(|member| member.to_string())
+            .collect();
+        let statement = database
+            .statement("SELECT bool_or(corriere.queue_has_receiver(name)) FROM unnest($1) AS name");
+        let row = database
+            .fetch_one(statement.bind(members).in_background())
+            .await;
+        row.and_then(|row| Ok(row.try_get(0)?))
+            .map_err(|failure| self.error(failure))
     }
 
     pub(crate) fn error(&self, failure: Failure) -> ProviderError {
@@ -273,7 +307,10 @@ impl Queues {
         let runtime = self.0.factory.runtime();
         let mut instance = self.0.instance.lock();
         instance.take_if(|instance| instance.database.runtime().id() != runtime.id());
-        Arc::clone(instance.get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login, runtime)))
+        Arc::clone(
+            instance
+                .get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login, runtime)),
+        )
     }
 }
 

@@ -39,8 +39,8 @@ use crate::database::only_row;
 use crate::failure::Failure;
 use crate::instance::{Instance, Retries, Watch};
 use crate::record::{
-    HAS_FAILED_CONVERSION, IS_REDELIVERED, IS_RUNNING, WAS_IN_CRASH, decode, duration, error_text, millis,
-    report_discarded,
+    HAS_FAILED_CONVERSION, IS_REDELIVERED, IS_RUNNING, WAS_IN_CRASH, decode, duration, error_text,
+    millis, report_discarded,
 };
 
 const MAX_CLAIM_MESSAGES: usize = 1_000;
@@ -144,9 +144,18 @@ impl Demand {
     fn of(window: &Window<Tag>) -> Self {
         let messages = window.room().min(MAX_CLAIM_MESSAGES);
         let may_rotate = window.has_competing_consumers();
-        let limit = if may_rotate { MAX_GROUP_MESSAGES } else { MAX_CLAIM_MESSAGES };
+        let limit = if may_rotate {
+            MAX_GROUP_MESSAGES
+        } else {
+            MAX_CLAIM_MESSAGES
+        };
         let busy_groups = window.busy_keys().map(u64::cast_signed).collect();
-        Self { messages, per_group: window.room_for_key().min(limit), busy_groups, may_rotate }
+        Self {
+            messages,
+            per_group: window.room_for_key().min(limit),
+            busy_groups,
+            may_rotate,
+        }
     }
 }
 
@@ -169,7 +178,9 @@ impl PostgresReceiver {
             consumer,
             epoch: 0,
             is_exclusive: subscription.is_exclusive,
-            policy: subscription.redelivery.apply_to(&RedeliveryPolicy::default()),
+            policy: subscription
+                .redelivery
+                .apply_to(&RedeliveryPolicy::default()),
             pending: Pending::default(),
             busy_groups: HashSet::new(),
             floor_id: 0,
@@ -202,7 +213,13 @@ impl PostgresReceiver {
         }
 
         let error = message.last_error.as_deref().map(error_text);
-        let change = Change { state, failures: message.failures, flags, retry_at: message.retry_at, error };
+        let change = Change {
+            state,
+            failures: message.failures,
+            flags,
+            retry_at: message.retry_at,
+            error,
+        };
         self.pending.changes.insert(message.tag.claim.id, change);
     }
 
@@ -224,7 +241,11 @@ impl PostgresReceiver {
 
     /// Returns whether `message` is a due retry that other messages may pass.
     fn takes_turns(&self, message: &Incoming<Tag>) -> bool {
-        let cause = if message.failures == 0 { CauseKind::Postponed } else { CauseKind::Failure };
+        let cause = if message.failures == 0 {
+            CauseKind::Postponed
+        } else {
+            CauseKind::Failure
+        };
         message.tag.is_retry
             && message.retry_at.is_none()
             && !self.policy.blocks_consumer(cause, message.key.is_some())
@@ -233,7 +254,9 @@ impl PostgresReceiver {
     /// Records that the message of `tag` has had its turn.
     fn on_handled(&mut self, tag: &Tag) {
         self.has_passed_retries &= !tag.is_retry;
-        self.client.is_retry_turn.store(self.has_passed_retries, Ordering::Relaxed);
+        self.client
+            .is_retry_turn
+            .store(self.has_passed_retries, Ordering::Relaxed);
     }
 
     fn should_claim(&self, window: &Window<Tag>) -> bool {
@@ -257,11 +280,18 @@ impl PostgresReceiver {
     }
 
     fn can_claim(&self, window: &Window<Tag>) -> bool {
-        window.has_demand() && !self.watch.is_suspended() && (self.has_more || self.has_freed_group(window))
+        window.has_demand()
+            && !self.watch.is_suspended()
+            && (self.has_more || self.has_freed_group(window))
     }
 
     fn has_pending(&self) -> bool {
-        let Pending { consumed, changes, freed_groups, .. } = &self.pending;
+        let Pending {
+            consumed,
+            changes,
+            freed_groups,
+            ..
+        } = &self.pending;
         !consumed.is_empty() || !changes.is_empty() || !freed_groups.is_empty()
     }
 
@@ -277,10 +307,16 @@ impl PostgresReceiver {
         }
 
         self.exchanged_at = Instant::now();
-        let row = self.exchange(demand).await.map_err(|failure| self.client.error(failure))?;
-        let groups = self.push_claimed(&row, window).map_err(|error| self.client.error(error))?;
+        let row = self
+            .exchange(demand)
+            .await
+            .map_err(|failure| self.client.error(failure))?;
+        let groups = self
+            .push_claimed(&row, window)
+            .map_err(|error| self.client.error(error))?;
         if wants_messages {
-            self.pass_turn(&row, window).map_err(|error| self.client.error(error))?;
+            self.pass_turn(&row, window)
+                .map_err(|error| self.client.error(error))?;
         }
 
         let mut counts = HashMap::<i64, usize>::new();
@@ -306,12 +342,18 @@ impl PostgresReceiver {
         self.has_passed_retries = true;
         let claimed: Vec<i64> = row.try_get::<Option<_>, _>("ids")?.unwrap_or_default();
         let claimed: HashSet<i64> = claimed.into_iter().collect();
-        let retried: HashSet<i64> =
-            window.tags().filter(|tag| tag.is_retry).filter_map(|tag| tag.group).collect();
-        let is_other = |tag: &Tag| !tag.is_retry && tag.group.is_none_or(|group| !retried.contains(&group));
+        let retried: HashSet<i64> = window
+            .tags()
+            .filter(|tag| tag.is_retry)
+            .filter_map(|tag| tag.group)
+            .collect();
+        let is_other =
+            |tag: &Tag| !tag.is_retry && tag.group.is_none_or(|group| !retried.contains(&group));
 
-        self.is_retry_turn =
-            !self.has_more || window.tags().any(|tag| claimed.contains(&tag.claim.id) && is_other(tag));
+        self.is_retry_turn = !self.has_more
+            || window
+                .tags()
+                .any(|tag| claimed.contains(&tag.claim.id) && is_other(tag));
         self.has_more = true;
         Ok(())
     }
@@ -319,7 +361,10 @@ impl PostgresReceiver {
     /// Returns whether a consumer has room again for a group that was busy. A consumer in a
     /// transaction can regain room without settling any message.
     fn has_freed_group(&self, window: &Window<Tag>) -> bool {
-        window.busy_keys().filter(|key| self.busy_groups.contains(&key.cast_signed())).count()
+        window
+            .busy_keys()
+            .filter(|key| self.busy_groups.contains(&key.cast_signed()))
+            .count()
             < self.busy_groups.len()
     }
 
@@ -334,8 +379,13 @@ impl PostgresReceiver {
 
         // Do not free a busy group, because its messages would only be parked again. The group is
         // freed as soon as it is no longer busy.
-        pending.freed_groups.extend(replace(&mut self.busy_groups, take(&mut demand.busy_groups)));
-        pending.freed_groups.retain(|group| !self.busy_groups.contains(group));
+        pending.freed_groups.extend(replace(
+            &mut self.busy_groups,
+            take(&mut demand.busy_groups),
+        ));
+        pending
+            .freed_groups
+            .retain(|group| !self.busy_groups.contains(group));
 
         let mut retries = Retries::new();
         retries.has_outcomes = !pending.consumed.is_empty() || !pending.changes.is_empty();
@@ -381,9 +431,11 @@ impl PostgresReceiver {
         }
 
         let database = &self.instance.database;
-        let statement =
-            database.statement("UPDATE corriere.queue_consumers SET must_reload = false WHERE id = $1");
-        self.instance.fetch_all(&self.client, statement.bind(self.consumer)).await?;
+        let statement = database
+            .statement("UPDATE corriere.queue_consumers SET must_reload = false WHERE id = $1");
+        self.instance
+            .fetch_all(&self.client, statement.bind(self.consumer))
+            .await?;
 
         for message in window.abandon_delays() {
             self.pending.freed_groups.extend(message.tag.group);
@@ -402,12 +454,19 @@ impl PostgresReceiver {
             self.recover(pending, timeout).await?;
         }
 
-        let (consumed, deleted_aside): (&[i64], &[i64]) =
-            if pending.deletes_aside(demand) { (&[], &pending.consumed) } else { (&pending.consumed, &[]) };
+        let (consumed, deleted_aside): (&[i64], &[i64]) = if pending.deletes_aside(demand) {
+            (&[], &pending.consumed)
+        } else {
+            (&pending.consumed, &[])
+        };
         let rotates = self.is_rotation_due && demand.may_rotate;
         let now = Instant::now();
         let (ids, changes): (Vec<i64>, Vec<&Change>) = pending.changes.iter().unzip();
-        let delay = |change: &&Change| change.retry_at.map(|due| millis(due.saturating_duration_since(now)));
+        let delay = |change: &&Change| {
+            change
+                .retry_at
+                .map(|due| millis(due.saturating_duration_since(now)))
+        };
 
         // Read the final id before the claim, so that the claim is certain to see every message up
         // to this id.
@@ -426,12 +485,14 @@ impl PostgresReceiver {
             .bind(consumed)
             .bind(ids)
             .bind(Vec::from_iter(changes.iter().map(|change| change.state)))
-            .bind(Vec::from_iter(
-                changes.iter().map(|change| i32::try_from(change.failures).unwrap_or(i32::MAX)),
-            ))
+            .bind(Vec::from_iter(changes.iter().map(|change| {
+                i32::try_from(change.failures).unwrap_or(i32::MAX)
+            })))
             .bind(Vec::from_iter(changes.iter().map(|change| change.flags)))
             .bind(Vec::from_iter(changes.iter().map(delay)))
-            .bind(Vec::from_iter(changes.iter().map(|change| change.error.as_deref())))
+            .bind(Vec::from_iter(
+                changes.iter().map(|change| change.error.as_deref()),
+            ))
             .bind(Vec::from_iter(pending.freed_groups.iter().copied()))
             .bind(Vec::from_iter(self.busy_groups.iter().copied()))
             .bind(demand.messages as i32)
@@ -449,21 +510,36 @@ impl PostgresReceiver {
         )?;
         let row = only_row(rows)?;
 
-        self.floor_id = row.try_get::<Option<i64>, _>("floor_id")?.unwrap_or(i64::MAX).min(final_id + 1);
+        self.floor_id = row
+            .try_get::<Option<i64>, _>("floor_id")?
+            .unwrap_or(i64::MAX)
+            .min(final_id + 1);
         self.floor_due_ms = row.try_get("floor_due_ms")?;
         self.has_groups = row.try_get("has_groups")?;
         self.has_more = row.try_get("has_more")?;
         if demand.messages > 0 {
             let parked: i32 = row.try_get("parked")?;
             self.lookahead = (self.lookahead / 2 + 2 * parked).min(MAX_LOOKAHEAD_MESSAGES);
-            self.rotation = row.try_get::<Option<i64>, _>("rotation")?.unwrap_or(self.rotation);
+            self.rotation = row
+                .try_get::<Option<i64>, _>("rotation")?
+                .unwrap_or(self.rotation);
             self.is_rotation_due = self.has_groups && self.has_more && !rotates;
         }
 
         let next_delay: Option<i64> = row.try_get("next_delay_ms")?;
-        self.next_due = next_delay
-            .map(|delay| Instant::now() + if delay > 0 { duration(delay) } else { OVERDUE_INTERVAL });
-        report_discarded(DiscardReason::Superseded, &self.watch.destination, row.try_get("replaced")?);
+        self.next_due = next_delay.map(|delay| {
+            Instant::now()
+                + if delay > 0 {
+                    duration(delay)
+                } else {
+                    OVERDUE_INTERVAL
+                }
+        });
+        report_discarded(
+            DiscardReason::Superseded,
+            &self.watch.destination,
+            row.try_get("replaced")?,
+        );
         Ok(row)
     }
 
@@ -472,14 +548,21 @@ impl PostgresReceiver {
             return Ok(());
         }
         let database = &self.instance.database;
-        let statement =
-            database.statement("SELECT corriere.queue_settle($1, $2, '{}', '{}', '{}', '{}', '{}', '{}')");
-        database.fetch_within(timeout, &statement.bind(self.consumer).bind(consumed)).await.map(drop)
+        let statement = database
+            .statement("SELECT corriere.queue_settle($1, $2, '{}', '{}', '{}', '{}', '{}', '{}')");
+        database
+            .fetch_within(timeout, &statement.bind(self.consumer).bind(consumed))
+            .await
+            .map(drop)
     }
 
     /// Pushes the messages that an exchange has claimed into `window`, and returns the group of
     /// each message.
-    fn push_claimed(&self, row: &PgRow, window: &mut Window<Tag>) -> sqlx::Result<Vec<Option<i64>>> {
+    fn push_claimed(
+        &self,
+        row: &PgRow,
+        window: &mut Window<Tag>,
+    ) -> sqlx::Result<Vec<Option<i64>>> {
         let ids: Vec<i64> = row.try_get::<Option<_>, _>("ids")?.unwrap_or_default();
         if ids.is_empty() {
             return Ok(Vec::new());
@@ -496,24 +579,37 @@ impl PostgresReceiver {
         let mut contents = Vec::from_iter(headers.into_iter().zip(bodies).enumerate());
         contents.sort_by_key(|(index, _)| (Reverse(priorities[*index]), ids[*index]));
         for (index, (headers, body)) in contents {
-            let stored = Stored { headers, body: Bytes::from(body) };
+            let stored = Stored {
+                headers,
+                body: Bytes::from(body),
+            };
             let decoded = decode(&stored);
             let is_damaged = decoded.is_none();
             let message = decoded.unwrap_or_else(|| Message::from_bytes(stored.body));
 
             let is_retry = delays[index].is_some();
-            let tag = self.client.claims.add(ids[index], self.consumer, groups[index], is_retry, &message);
+            let tag = self.client.claims.add(
+                ids[index],
+                self.consumer,
+                groups[index],
+                is_retry,
+                &message,
+            );
             let mut incoming = Incoming::new(tag, message);
             incoming.key = groups[index].map(i64::cast_unsigned);
             incoming.failures = failures[index].unsigned_abs();
             incoming.is_redelivered = flags[index] & IS_REDELIVERED != 0;
             incoming.has_failed_conversion = flags[index] & HAS_FAILED_CONVERSION != 0;
             incoming.was_in_crash = flags[index] & WAS_IN_CRASH != 0;
-            incoming.retry_at =
-                delays[index].filter(|delay| *delay > 0).map(|delay| Instant::now() + duration(delay));
+            incoming.retry_at = delays[index]
+                .filter(|delay| *delay > 0)
+                .map(|delay| Instant::now() + duration(delay));
 
             if is_damaged {
-                window.dead_letter(incoming, Cause::failure("the stored message cannot be decoded"));
+                window.dead_letter(
+                    incoming,
+                    Cause::failure("the stored message cannot be decoded"),
+                );
             } else {
                 window.push(incoming);
             }
@@ -529,10 +625,19 @@ impl PostgresReceiver {
         }
 
         let database = &self.instance.database;
-        let statement =
-            database.statement("SELECT corriere.queue_end_consumer($1, 'closed')").bind(self.consumer);
-        let discarded = self.instance.fetch_one(&self.client, statement).await?.try_get(0)?;
-        report_discarded(DiscardReason::SubscriberClosed, &self.watch.destination, discarded);
+        let statement = database
+            .statement("SELECT corriere.queue_end_consumer($1, 'closed')")
+            .bind(self.consumer);
+        let discarded = self
+            .instance
+            .fetch_one(&self.client, statement)
+            .await?
+            .try_get(0)?;
+        report_discarded(
+            DiscardReason::SubscriberClosed,
+            &self.watch.destination,
+            discarded,
+        );
 
         if has_returns {
             self.instance.announce_returns();
@@ -576,7 +681,11 @@ impl Receiver for PostgresReceiver {
         Ok(())
     }
 
-    async fn acknowledge(&mut self, tags: Vec<Tag>, _window: &mut Window<Tag>) -> Result<(), ProviderError> {
+    async fn acknowledge(
+        &mut self,
+        tags: Vec<Tag>,
+        _window: &mut Window<Tag>,
+    ) -> Result<(), ProviderError> {
         for tag in tags {
             self.on_handled(&tag);
             self.pending.changes.remove(&tag.claim.id);
@@ -626,10 +735,15 @@ impl Receiver for PostgresReceiver {
         }
 
         if self.watch.take_reload() {
-            Box::pin(self.reload(window)).await.map_err(|failure| self.client.error(failure))?;
+            Box::pin(self.reload(window))
+                .await
+                .map_err(|failure| self.client.error(failure))?;
         }
 
-        let is_due = self.next_due.take_if(|due| *due <= Instant::now()).is_some();
+        let is_due = self
+            .next_due
+            .take_if(|due| *due <= Instant::now())
+            .is_some();
         self.has_more |= self.watch.take_wakeup() || is_due;
         if !self.has_pending() && !self.watch.needs_recovery() && !self.should_claim(window) {
             return Ok(());
@@ -653,6 +767,8 @@ impl Receiver for PostgresReceiver {
 
     async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
         self.release_all(unsettled, true);
-        self.end().await.map_err(|failure| self.client.error(failure))
+        self.end()
+            .await
+            .map_err(|failure| self.client.error(failure))
     }
 }

@@ -55,8 +55,13 @@ impl Placement {
         Ok(Self {
             priority: message.headers().priority.level().into(),
             group_key: message.group_id().map_or(0, group_key),
-            replace_key: message.replace_key()?.map(|key| digest(to, key)).unwrap_or_default(),
-            duplicate_id: duplicate_id(message)?.map(|id| digest(to, &id)).unwrap_or_default(),
+            replace_key: message
+                .replace_key()?
+                .map(|key| digest(to, key))
+                .unwrap_or_default(),
+            duplicate_id: duplicate_id(message)?
+                .map(|id| digest(to, &id))
+                .unwrap_or_default(),
             delay_ms: millis(delay(message)?),
         })
     }
@@ -89,9 +94,17 @@ impl Outgoing {
     pub(crate) fn encode(to: &Destination, message: &Message) -> Result<Self, ProviderError> {
         Self::check(to, message)?;
         let placement = Placement::of(to, message)?;
-        let job_id =
-            if placement.delay_ms == 0 { String::new() } else { job_id(message).unwrap_or_default() };
-        Ok(Self { destination: to.clone(), stored: Stored::of(message), placement, job_id })
+        let job_id = if placement.delay_ms == 0 {
+            String::new()
+        } else {
+            job_id(message).unwrap_or_default()
+        };
+        Ok(Self {
+            destination: to.clone(),
+            stored: Stored::of(message),
+            placement,
+            job_id,
+        })
     }
 
     /// Encodes a copy of a scheduled message for a listing.
@@ -99,20 +112,36 @@ impl Outgoing {
     /// The copy's properties only describe the original. They do not delay, replace or deduplicate
     /// the copy.
     pub(crate) fn listing(to: &Destination, message: &Message) -> Self {
-        let placement =
-            Placement { priority: message.headers().priority.level().into(), ..Placement::default() };
-        Self { destination: to.clone(), stored: Stored::of(message), placement, job_id: String::new() }
+        let placement = Placement {
+            priority: message.headers().priority.level().into(),
+            ..Placement::default()
+        };
+        Self {
+            destination: to.clone(),
+            stored: Stored::of(message),
+            placement,
+            job_id: String::new(),
+        }
     }
 }
 
 /// Reads the columns `headers` and `body`.
 pub(crate) fn stored(row: &PgRow) -> sqlx::Result<Stored> {
-    Ok(Stored { headers: row.try_get("headers")?, body: row.try_get::<Vec<u8>, _>("body")?.into() })
+    Ok(Stored {
+        headers: row.try_get("headers")?,
+        body: row.try_get::<Vec<u8>, _>("body")?.into(),
+    })
 }
 
 /// Truncates an error text for the SQL function `queue_error_text`.
 pub(crate) fn error_text(error: &str) -> Vec<u8> {
-    String::from_iter(error.chars().filter(|character| *character != '\0').take(MAX_ERROR_CHARS)).into_bytes()
+    String::from_iter(
+        error
+            .chars()
+            .filter(|character| *character != '\0')
+            .take(MAX_ERROR_CHARS),
+    )
+    .into_bytes()
 }
 
 /// Counts what `queue_send` has discarded. Fails if its `outcome` says that a temporary destination does not exist.
@@ -139,17 +168,26 @@ pub(crate) fn report_discarded(reason: DiscardReason, from: impl std::fmt::Displ
 
 /// Decodes a message for a consumer or a browser. Returns `None` if its headers are damaged.
 pub(crate) fn decode(stored: &Stored) -> Option<Message> {
-    let mut message = stored.decode().filter(|message| message.headers().destination.is_some())?;
-    let Ok(Some(schedule)) = Schedule::of(&message) else { return Some(message) };
+    let mut message = stored
+        .decode()
+        .filter(|message| message.headers().destination.is_some())?;
+    let Ok(Some(schedule)) = Schedule::of(&message) else {
+        return Some(message);
+    };
     // A copy in a list of scheduled messages keeps its schedule.
     if message.properties().get(NEXT_TIME).is_some()
-        && message.headers().destination.as_ref().is_some_and(Destination::is_temporary)
+        && message
+            .headers()
+            .destination
+            .as_ref()
+            .is_some_and(Destination::is_temporary)
     {
         return Some(message);
     }
 
     // As in ActiveMQ's scheduler, the time to live starts with the delivery.
-    if let (Some(delay), Some(expiration)) = (schedule.delay, &mut message.headers_mut().expiration) {
+    if let (Some(delay), Some(expiration)) = (schedule.delay, &mut message.headers_mut().expiration)
+    {
         *expiration = expiration.saturating_add(delay);
     }
 
@@ -163,14 +201,21 @@ pub(crate) fn decode(stored: &Stored) -> Option<Message> {
 
 pub(crate) fn set_job_id(message: &mut Message) {
     if let Some(id) = job_id(message) {
-        message.properties_mut_unchecked().set_unchecked(JOB_ID, Value::String(id.into()));
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(JOB_ID, Value::String(id.into()));
     }
 }
 
 /// Returns the id by which the application cancels a delayed message.
 fn job_id(message: &Message) -> Option<String> {
-    let original = message.properties().get(ORIGINAL_JOB_ID).and_then(Value::as_str);
-    original.map(str::to_owned).or_else(|| message.headers().jms_message_id())
+    let original = message
+        .properties()
+        .get(ORIGINAL_JOB_ID)
+        .and_then(Value::as_str);
+    original
+        .map(str::to_owned)
+        .or_else(|| message.headers().jms_message_id())
 }
 
 /// Returns the time from now until the message is due.
@@ -178,14 +223,20 @@ fn job_id(message: &Message) -> Option<String> {
 /// The database measures this delay itself, so its clock need not agree with the application's
 /// clock.
 fn delay(message: &Message) -> Result<Duration, ProviderError> {
-    let Some(schedule) = Schedule::of(message)? else { return Ok(Duration::ZERO) };
+    let Some(schedule) = Schedule::of(message)? else {
+        return Ok(Duration::ZERO);
+    };
     if schedule.is_recurring() {
         return Err(rejected(
             "the PostgreSQL provider can delay a message, but cannot repeat it; use `#[corriere::scheduled]`",
         ));
     }
     let now = Clock::system().now();
-    Ok(schedule.start.unwrap_or(now).saturating_add(schedule.delay.unwrap_or_default()).since(now))
+    Ok(schedule
+        .start
+        .unwrap_or(now)
+        .saturating_add(schedule.delay.unwrap_or_default())
+        .since(now))
 }
 
 /// Converts a delay to milliseconds for the database. It rounds up, so that no message is delivered
@@ -202,7 +253,10 @@ pub(crate) fn duration(millis: i64) -> Duration {
 
 fn duplicate_id(message: &Message) -> Result<Option<String>, MessageError> {
     let id = message.property::<String>(DUPLICATE_ID)?;
-    if id.as_ref().is_some_and(|id| !(1..=MAX_DUPLICATE_ID_BYTES).contains(&id.len())) {
+    if id
+        .as_ref()
+        .is_some_and(|id| !(1..=MAX_DUPLICATE_ID_BYTES).contains(&id.len()))
+    {
         let reason = format!("expected 1 to {MAX_DUPLICATE_ID_BYTES} bytes");
         return Err(MessageError::property_value(DUPLICATE_ID, reason));
     }

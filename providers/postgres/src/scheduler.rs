@@ -23,10 +23,17 @@ pub(crate) async fn list(
         .statement("SELECT due_ms, headers, body FROM corriere.queue_scheduled($1, $2, $3, $4)");
 
     let mut messages = Vec::new();
-    for row in instance.fetch_all(client, bind_selection(statement, request)).await? {
-        let Some(mut message) = stored(&row)?.decode() else { continue };
+    for row in instance
+        .fetch_all(client, bind_selection(statement, request))
+        .await?
+    {
+        let Some(mut message) = stored(&row)?.decode() else {
+            continue;
+        };
         set_job_id(&mut message);
-        message.properties_mut_unchecked().set_unchecked(NEXT_TIME, Value::Long(row.try_get("due_ms")?));
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(NEXT_TIME, Value::Long(row.try_get("due_ms")?));
         let headers = message.headers_mut();
         headers.destination = Some(reply_to.clone());
         headers.expiration = None;
@@ -42,16 +49,27 @@ pub(crate) async fn cancel(
     client: &Client,
     request: &SchedulerRequest,
 ) -> Result<bool, Failure> {
-    let statement = instance.database.statement("SELECT corriere.queue_cancel($1, $2, $3, $4)");
-    let count: i64 = instance.fetch_one(client, bind_selection(statement, request)).await?.try_get(0)?;
-    let from =
-        request.destination.as_ref().map_or_else(|| "all destinations".to_owned(), ToString::to_string);
+    let statement = instance
+        .database
+        .statement("SELECT corriere.queue_cancel($1, $2, $3, $4)");
+    let count: i64 = instance
+        .fetch_one(client, bind_selection(statement, request))
+        .await?
+        .try_get(0)?;
+    let from = request
+        .destination
+        .as_ref()
+        .map_or_else(|| "all destinations".to_owned(), ToString::to_string);
     report_discarded(DiscardReason::Purged, from, count);
     Ok(count > 0)
 }
 
 fn bind_selection(statement: Statement, request: &SchedulerRequest) -> Statement {
-    let job_id = if let SchedulerAction::Remove(id) = &request.action { Some(id.as_str()) } else { None };
+    let job_id = if let SchedulerAction::Remove(id) = &request.action {
+        Some(id.as_str())
+    } else {
+        None
+    };
     statement
         .bind(request.destination.as_ref().map(ToString::to_string))
         .bind(job_id)

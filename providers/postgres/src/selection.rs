@@ -40,9 +40,15 @@ impl RowId {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let Some((position, revision)) = text.split_once('.') else {
-            return Some(Self { position: text.parse().ok()?, revision: None });
+            return Some(Self {
+                position: text.parse().ok()?,
+                revision: None,
+            });
         };
-        Some(Self { position: position.parse().ok()?, revision: Some(revision.parse().ok()?) })
+        Some(Self {
+            position: position.parse().ok()?,
+            revision: Some(revision.parse().ok()?),
+        })
     }
 
     fn from_row(row: &PgRow) -> Result<Self, Failure> {
@@ -98,23 +104,38 @@ impl Selection {
         limit: i32,
         max_bytes: i64,
     ) -> Result<(Vec<i64>, i64, Option<i64>), ProviderError> {
-        let statement = self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5, $6, $7)");
         let statement =
-            statement.bind(prefilter.map(|it| it.text)).bind(prefilter.is_some_and(|it| it.may_be_escaped));
-        self.fetch(statement.bind(after).bind(limit).bind(max_bytes)).await
+            self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5, $6, $7)");
+        let statement = statement
+            .bind(prefilter.map(|it| it.text))
+            .bind(prefilter.is_some_and(|it| it.may_be_escaped));
+        self.fetch(statement.bind(after).bind(limit).bind(max_bytes))
+            .await
     }
 
     /// Returns the first `limit` ids above `after`, and the position after which to continue. No
     /// payload is read.
-    pub async fn ids(&self, after: i64, limit: i32) -> Result<(Vec<RowId>, Option<i64>), ProviderError> {
+    pub async fn ids(
+        &self,
+        after: i64,
+        limit: i32,
+    ) -> Result<(Vec<RowId>, Option<i64>), ProviderError> {
         let statement = self.statement("SELECT corriere.queue_in_state($1, $2, $3, $4)");
         let (positions,): (Vec<i64>,) = self.fetch(statement.bind(after).bind(limit)).await?;
         let is_full = positions.len() >= limit.unsigned_abs() as usize;
-        let next = if is_full { positions.last().copied() } else { None };
+        let next = if is_full {
+            positions.last().copied()
+        } else {
+            None
+        };
 
         let database = &self.queues.instance().database;
         let statement = database.statement("SELECT * FROM corriere.queue_revisions($1)");
-        Ok((self.fetch_all(statement.bind(positions), RowId::from_row).await?, next))
+        Ok((
+            self.fetch_all(statement.bind(positions), RowId::from_row)
+                .await?,
+            next,
+        ))
     }
 
     /// Returns the messages at `positions` that are still in the queue.
@@ -130,14 +151,18 @@ impl Selection {
 
     /// Ends the delays of the messages among `ids` that are not about to run, and returns their number.
     pub async fn run_now(&self, ids: &[RowId]) -> Result<u64, ProviderError> {
-        let count = self.change("SELECT corriere.queue_run_now($1, $2, $3, $4)", ids).await?;
+        let count = self
+            .change("SELECT corriere.queue_run_now($1, $2, $3, $4)", ids)
+            .await?;
         self.queues.instance().announce_returns();
         Ok(count.unsigned_abs())
     }
 
     /// Deletes the messages among `ids` that are not about to run, and returns their number.
     pub async fn delete(&self, ids: &[RowId]) -> Result<u64, ProviderError> {
-        let count = self.change("SELECT corriere.queue_delete($1, $2, $3, $4)", ids).await?;
+        let count = self
+            .change("SELECT corriere.queue_delete($1, $2, $3, $4)", ids)
+            .await?;
         report_discarded(DiscardReason::Purged, &self.queue, count);
         // Wake the receivers, because later messages of the same groups may have been waiting behind the deleted messages.
         self.queues.instance().announce_returns();
@@ -148,12 +173,19 @@ impl Selection {
     async fn change(&self, sql: &'static str, ids: &[RowId]) -> Result<i64, ProviderError> {
         let positions = Vec::from_iter(ids.iter().map(|id| id.position));
         let revisions = Vec::from_iter(ids.iter().filter_map(|id| id.revision));
-        let (count,) = self.fetch(self.statement(sql).bind(positions).bind(revisions)).await?;
+        let (count,) = self
+            .fetch(self.statement(sql).bind(positions).bind(revisions))
+            .await?;
         Ok(count)
     }
 
     fn statement(&self, sql: &'static str) -> Statement {
-        self.queues.instance().database.statement(sql).bind(&self.queue).bind(self.state)
+        self.queues
+            .instance()
+            .database
+            .statement(sql)
+            .bind(&self.queue)
+            .bind(self.state)
     }
 
     async fn fetch_all<T>(
@@ -162,12 +194,17 @@ impl Selection {
         convert: fn(&PgRow) -> Result<T, Failure>,
     ) -> Result<Vec<T>, ProviderError> {
         let rows = self.queues.instance().database.fetch_all(statement).await;
-        rows.and_then(|rows| rows.iter().map(convert).collect()).map_err(|failure| self.queues.error(failure))
+        rows.and_then(|rows| rows.iter().map(convert).collect())
+            .map_err(|failure| self.queues.error(failure))
     }
 
-    async fn fetch<T: for<'r> FromRow<'r, PgRow>>(&self, statement: Statement) -> Result<T, ProviderError> {
+    async fn fetch<T: for<'r> FromRow<'r, PgRow>>(
+        &self,
+        statement: Statement,
+    ) -> Result<T, ProviderError> {
         let row = self.queues.instance().database.fetch_one(statement).await;
-        row.and_then(|row| Ok(T::from_row(&row)?)).map_err(|failure| self.queues.error(failure))
+        row.and_then(|row| Ok(T::from_row(&row)?))
+            .map_err(|failure| self.queues.error(failure))
     }
 }
 

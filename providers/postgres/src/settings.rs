@@ -48,12 +48,17 @@ impl Settings {
     fn parse(address: &str) -> Result<Self, ProviderError> {
         let (location, query) = address.split_once('?').unwrap_or((address, ""));
         let url = format!("postgres://{location}");
-        let unusable = |reason| ProviderError::Unreachable { url: url.clone(), reason };
+        let unusable = |reason| ProviderError::Unreachable {
+            url: url.clone(),
+            reason,
+        };
         let source = DataSource::of_application(&format!("{url}?{query}"))
             .map_err(|error| unusable(error.to_string()))?;
         source.warn_about_options();
-        let options =
-            source.driver_url().parse().map_err(|error: sqlx::Error| unusable(error.to_string()))?;
+        let options = source
+            .driver_url()
+            .parse()
+            .map_err(|error: sqlx::Error| unusable(error.to_string()))?;
 
         let mut settings = Self {
             url,
@@ -66,11 +71,13 @@ impl Settings {
 
         for option in query.split('&').filter(|it| it.starts_with("postgres.")) {
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
-            settings.set(name, value).map_err(|reason| ProviderError::InvalidOption {
-                url: settings.url.clone(),
-                option: name.to_owned(),
-                reason: reason.to_owned(),
-            })?;
+            settings
+                .set(name, value)
+                .map_err(|reason| ProviderError::InvalidOption {
+                    url: settings.url.clone(),
+                    option: name.to_owned(),
+                    reason: reason.to_owned(),
+                })?;
         }
 
         settings.options = for_queues(settings.options);
@@ -85,7 +92,9 @@ impl Settings {
                 Ok(millis @ 1_000..=3_600_000) => self.lease = Duration::from_millis(millis),
                 _ => return Err("expected milliseconds from 1000 to 3600000"),
             },
-            "postgres.listen" => self.listens = value.parse().map_err(|_| "expected `true` or `false`")?,
+            "postgres.listen" => {
+                self.listens = value.parse().map_err(|_| "expected `true` or `false`")?
+            }
             _ => return Err("expected `postgres.schema`, `postgres.lease` or `postgres.listen`"),
         }
         Ok(())
@@ -118,9 +127,15 @@ impl fmt::Debug for Settings {
 
 /// Adapts the application's options to the provider's connections.
 pub(crate) fn for_queues(options: PgConnectOptions) -> PgConnectOptions {
-    let name = options.get_application_name().unwrap_or("corriere").to_owned();
+    let name = options
+        .get_application_name()
+        .unwrap_or("corriere")
+        .to_owned();
     // A pooler may refuse `extra_float_digits`, and the queues have no floats.
-    options.application_name(&name).extra_float_digits(None).disable_statement_logging()
+    options
+        .application_name(&name)
+        .extra_float_digits(None)
+        .disable_statement_logging()
 }
 
 #[cfg(test)]
@@ -129,25 +144,37 @@ mod tests {
 
     #[test]
     fn own_options_are_separated_from_those_of_the_driver() {
-        let settings =
-            Settings::parse("db:6432/shop?user=a&postgres.schema=jobs&sslmode=require&postgres.lease=2000");
+        let settings = Settings::parse(
+            "db:6432/shop?user=a&postgres.schema=jobs&sslmode=require&postgres.lease=2000",
+        );
         let settings = settings.unwrap();
         assert_eq!(
             (settings.url.as_str(), settings.options.get_username()),
             ("postgres://db:6432/shop", "a")
         );
         assert_eq!(settings.poll_interval(), Duration::from_millis(400));
-        assert_eq!(settings.sql("SELECT corriere.f('corriere')").as_str(), "SELECT \"jobs\".f('jobs')");
+        assert_eq!(
+            settings.sql("SELECT corriere.f('corriere')").as_str(),
+            "SELECT \"jobs\".f('jobs')"
+        );
     }
 
     #[test]
     fn invalid_option_is_refused_without_quoting_the_password() {
-        for option in
-            ["postgres.schema=a\"b", "postgres.schema=", "postgres.lease=5", "postgres.other=1", "secret"]
-        {
-            let error =
-                Settings::parse(&format!("db/shop?password=secret&{option}")).unwrap_err().to_string();
-            assert!(error.contains("postgres://db/shop") && !error.contains("secret"), "{error}");
+        for option in [
+            "postgres.schema=a\"b",
+            "postgres.schema=",
+            "postgres.lease=5",
+            "postgres.other=1",
+            "secret",
+        ] {
+            let error = Settings::parse(&format!("db/shop?password=secret&{option}"))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains("postgres://db/shop") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

@@ -77,9 +77,16 @@ impl Job {
 
     /// Returns whether this job must stay behind the `earlier` job.
     fn follows(&self, earlier: &Self) -> bool {
-        let is_shared =
-            |own: &Outgoing| earlier.changes.sends.iter().any(|it| it.destination == own.destination);
-        !self.requests.is_empty() || !earlier.requests.is_empty() || self.changes.sends.iter().any(is_shared)
+        let is_shared = |own: &Outgoing| {
+            earlier
+                .changes
+                .sends
+                .iter()
+                .any(|it| it.destination == own.destination)
+        };
+        !self.requests.is_empty()
+            || !earlier.requests.is_empty()
+            || self.changes.sends.iter().any(is_shared)
     }
 }
 
@@ -92,15 +99,25 @@ impl Writer {
     pub(crate) fn start(instance: Arc<Instance>, client: Arc<Client>) -> Self {
         let (jobs, receiver) = mpsc::unbounded_channel();
         client.context.spawn(
-            Task { instance, client: Arc::clone(&client), spent_receipt: None, blocked: Vec::new() }
-                .run(receiver),
+            Task {
+                instance,
+                client: Arc::clone(&client),
+                spent_receipt: None,
+                blocked: Vec::new(),
+            }
+            .run(receiver),
         );
         Self { client, jobs }
     }
 
     /// Queues a batch for the writer's task, and returns a future for the result of its commit.
     pub(crate) fn submit(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
-        let Batch { records, deadline, is_transaction, .. } = batch;
+        let Batch {
+            records,
+            deadline,
+            is_transaction,
+            ..
+        } = batch;
         let mut changes = Changes::default();
         let mut requests = Vec::new();
         for record in records {
@@ -123,10 +140,19 @@ impl Writer {
         }
 
         let is_atomic = is_transaction || !changes.acks.is_empty();
-        let destination = changes.sends.first().map(|message| message.destination.clone());
+        let destination = changes
+            .sends
+            .first()
+            .map(|message| message.destination.clone());
         let (result, mut receiver) = oneshot::channel();
         self.jobs
-            .send(Job { changes, requests, is_transaction, submitted_at: Instant::now(), result })
+            .send(Job {
+                changes,
+                requests,
+                is_transaction,
+                submitted_at: Instant::now(),
+                result,
+            })
             .map_err(|_| ProviderError::ConnectionLost)?;
 
         let client = Arc::clone(&self.client);
@@ -141,7 +167,9 @@ impl Writer {
                 // The outcome is unknown, so end the connection. Any other error would tell the
                 // sender that the transaction has been rolled back.
                 Err(_) => {
-                    client.context.fail("the database did not confirm a commit within the send timeout");
+                    client
+                        .context
+                        .fail("the database did not confirm a commit within the send timeout");
                     return Err(ProviderError::ConnectionLost);
                 }
             };
@@ -224,7 +252,9 @@ impl Task {
     }
 
     fn is_held_up(&self, job: &Job) -> bool {
-        self.blocked.iter().any(|other| other.submitted_at <= job.submitted_at && job.follows(other))
+        self.blocked
+            .iter()
+            .any(|other| other.submitted_at <= job.submitted_at && job.follows(other))
     }
 
     /// Commits the jobs of `group`. Each job is either finished or added to `blocked`.
@@ -242,7 +272,8 @@ impl Task {
                 return Ok(());
             }
             Err(failure)
-                if failure.is_outage() && !group.iter().any(|job| job.has_lost_original(&failure)) =>
+                if failure.is_outage()
+                    && !group.iter().any(|job| job.has_lost_original(&failure)) =>
             {
                 return Err(failure);
             }
@@ -261,7 +292,9 @@ impl Task {
                 None => self.commit(slice::from_ref(&&job.changes)).await,
             };
             match result {
-                Err(failure) if failure.is_lock_timeout() && job.submitted_at.elapsed() < LOCK_PATIENCE => {
+                Err(failure)
+                    if failure.is_lock_timeout() && job.submitted_at.elapsed() < LOCK_PATIENCE =>
+                {
                     self.block(job);
                 }
                 result => self.finish(job, result).await,
@@ -272,13 +305,19 @@ impl Task {
 
     /// Inserts a job into `blocked` in submission order. The list may already contain a later job.
     fn block(&mut self, job: Job) {
-        let place = self.blocked.partition_point(|other| other.submitted_at <= job.submitted_at);
+        let place = self
+            .blocked
+            .partition_point(|other| other.submitted_at <= job.submitted_at);
         self.blocked.insert(place, job);
     }
 
     /// Writes the changes of `group` in one transaction, and returns the outcome of each send.
     async fn commit(&mut self, group: &[&Changes]) -> Result<Vec<String>, Failure> {
-        let acks: Vec<&Claim> = group.iter().flat_map(|changes| &changes.acks).map(Arc::as_ref).collect();
+        let acks: Vec<&Claim> = group
+            .iter()
+            .flat_map(|changes| &changes.acks)
+            .map(Arc::as_ref)
+            .collect();
         let sends: Vec<&Outgoing> = group.iter().flat_map(|changes| &changes.sends).collect();
         if acks.is_empty() && sends.is_empty() {
             return Ok(Vec::new());
@@ -301,18 +340,31 @@ impl Task {
             .bind(column(&sends, |message| &*message.stored.body))
             .bind(column(&sends, |message| message.placement.priority))
             .bind(column(&sends, |message| message.placement.group_key))
-            .bind(column(&sends, |message| message.placement.replace_key.as_slice()))
-            .bind(column(&sends, |message| message.placement.duplicate_id.as_slice()))
+            .bind(column(&sends, |message| {
+                message.placement.replace_key.as_slice()
+            }))
+            .bind(column(&sends, |message| {
+                message.placement.duplicate_id.as_slice()
+            }))
             .bind(column(&sends, |message| message.placement.delay_ms))
             .bind(column(&sends, |message| message.job_id.as_str()));
 
         let mut retries = Retries::new();
-        let row = only_row(retries.fetch_all(&self.instance, &self.client, &statement).await?)?;
-        self.spent_receipt = if retries.has_failed() { None } else { Some(receipt) };
+        let row = only_row(
+            retries
+                .fetch_all(&self.instance, &self.client, &statement)
+                .await?,
+        )?;
+        self.spent_receipt = if retries.has_failed() {
+            None
+        } else {
+            Some(receipt)
+        };
         // The result is null if an earlier attempt has already committed. The outcomes were lost
         // with that attempt's answer, so report each message as stored.
-        let outcomes =
-            row.try_get::<Option<_>, _>(0)?.unwrap_or_else(|| vec!["stored".to_owned(); sends.len()]);
+        let outcomes = row
+            .try_get::<Option<_>, _>(0)?
+            .unwrap_or_else(|| vec!["stored".to_owned(); sends.len()]);
 
         for claim in acks {
             claim.mark_deleted();
@@ -331,9 +383,10 @@ impl Task {
         let result = match outcomes {
             Ok(outcomes) => self.complete(&job, outcomes).await,
             Err(failure) if job.has_lost_original(&failure) => Ok(()),
-            Err(failure) if failure.is_back_pressure() && !failure.is_outage() => {
-                Err(exhausted(job.changes.sends.first().map(|it| &it.destination), failure.to_string()))
-            }
+            Err(failure) if failure.is_back_pressure() && !failure.is_outage() => Err(exhausted(
+                job.changes.sends.first().map(|it| &it.destination),
+                failure.to_string(),
+            )),
             Err(failure) => Err(self.client.error(failure)),
         };
         // Ignore a closed channel, because the sender may have timed out.
@@ -350,8 +403,9 @@ impl Task {
         }
 
         for request in &job.requests {
-            let was_found =
-                Box::pin(self.execute(request)).await.map_err(|failure| self.client.error(failure))?;
+            let was_found = Box::pin(self.execute(request))
+                .await
+                .map_err(|failure| self.client.error(failure))?;
             if !was_found && request.must_exist && !job.is_transaction {
                 return Err(ProviderError::NotScheduled);
             }
@@ -364,14 +418,23 @@ impl Task {
     /// not scheduled.
     async fn execute(&mut self, request: &SchedulerRequest) -> Result<bool, Failure> {
         let SchedulerAction::Browse(reply_to) = &request.action else {
-            return Ok(scheduler::cancel(&self.instance, &self.client, request).await?
-                || request.action == SchedulerAction::RemoveAll);
+            return Ok(
+                scheduler::cancel(&self.instance, &self.client, request).await?
+                    || request.action == SchedulerAction::RemoveAll,
+            );
         };
 
         let messages = scheduler::list(&self.instance, &self.client, request, reply_to).await?;
         for page in messages.chunks(MAX_GROUP_MESSAGES) {
-            let sends = page.iter().map(|message| Outgoing::listing(reply_to, message)).collect();
-            self.commit(&[&Changes { sends, ..Changes::default() }]).await?;
+            let sends = page
+                .iter()
+                .map(|message| Outgoing::listing(reply_to, message))
+                .collect();
+            self.commit(&[&Changes {
+                sends,
+                ..Changes::default()
+            }])
+            .await?;
         }
         Ok(true)
     }
@@ -379,7 +442,11 @@ impl Task {
 
 fn exhausted(destination: Option<&Destination>, reason: String) -> ProviderError {
     let destination = destination.map(ToString::to_string).unwrap_or_default();
-    ProviderError::ResourceExhausted { message_id: "a message".to_owned(), destination, reason }
+    ProviderError::ResourceExhausted {
+        message_id: "a message".to_owned(),
+        destination,
+        reason,
+    }
 }
 
 fn column<'a, R, T>(rows: &[&'a R], read: impl Fn(&'a R) -> T) -> Vec<T> {

@@ -20,7 +20,10 @@ static ALARMS: Mutex<Vec<(String, Weak<String>)>> = Mutex::new(Vec::new());
 /// Describes the problems of this process's connections to `endpoint`.
 pub(crate) fn alarm(endpoint: &Endpoint) -> Option<String> {
     let alarms = ALARMS.lock();
-    let raised = alarms.iter().filter(|(url, _)| *url == endpoint.url).filter_map(|(_, it)| it.upgrade());
+    let raised = alarms
+        .iter()
+        .filter(|(url, _)| *url == endpoint.url)
+        .filter_map(|(_, it)| it.upgrade());
     let descriptions = BTreeSet::from_iter(raised.map(Arc::unwrap_or_clone));
     (!descriptions.is_empty()).then(|| Vec::from_iter(descriptions).join("; "))
 }
@@ -54,13 +57,16 @@ impl Connector {
             while let Some(event) = events.next().await {
                 match event {
                     // A soft error closes only one channel, and the user of that channel handles it.
-                    lapin::Event::Error(error) if !error.is_amqp_soft_error() && !context.is_closing() => {
+                    lapin::Event::Error(error)
+                        if !error.is_amqp_soft_error() && !context.is_closing() =>
+                    {
                         context.fail(&error.to_string());
                     }
                     lapin::Event::ConnectionBlocked(reason) => {
                         tracing::warn!(reason, "RabbitMQ is blocking sends");
-                        let description =
-                            format!("RabbitMQ is blocking sends because of a resource alarm: {reason}");
+                        let description = format!(
+                            "RabbitMQ is blocking sends because of a resource alarm: {reason}"
+                        );
                         alarm.replace(raise_alarm(&url, description));
                     }
                     lapin::Event::ConnectionUnblocked => alarm = None,

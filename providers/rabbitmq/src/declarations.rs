@@ -33,8 +33,18 @@ pub(crate) struct Binding {
 pub(crate) fn parse(json: &str) -> Result<Vec<Declaration>, &'static str> {
     let declarations: Vec<Declaration> =
         serde_json::from_str(json).map_err(|_| "tables in [connection_factories.NAME] instead")?;
-    for Declaration { name, kind, bindings, arguments } in &declarations {
-        let mut names = [name].into_iter().chain(kind).chain(bindings).chain(arguments.keys());
+    for Declaration {
+        name,
+        kind,
+        bindings,
+        arguments,
+    } in &declarations
+    {
+        let mut names = [name]
+            .into_iter()
+            .chain(kind)
+            .chain(bindings)
+            .chain(arguments.keys());
         if !names.all(|name| !name.is_empty() && is_sendable_short_string(name)) {
             return Err("names and bindings of 1 to 255 bytes");
         }
@@ -57,7 +67,10 @@ impl Declaration {
     }
 
     pub(crate) fn bindings(&self) -> Vec<Binding> {
-        self.bindings.iter().map(|text| Binding::parse(text)).collect()
+        self.bindings
+            .iter()
+            .map(|text| Binding::parse(text))
+            .collect()
     }
 }
 
@@ -70,6 +83,10 @@ impl Binding {
         for (name, value) in options {
             arguments.insert(name.into(), AMQPValue::LongString(value.into()));
         }
-        Self { exchange: exchange.into(), key: key.into(), arguments }
+        Self {
+            exchange: exchange.into(),
+            key: key.into(),
+            arguments,
+        }
     }
 }

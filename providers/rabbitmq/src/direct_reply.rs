@@ -19,7 +19,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::error::REPLY_SUCCESS;
 use crate::names::DIRECT_REPLY_TO;
 
-static QUEUES: Mutex<BTreeMap<Destination, UnboundedSender<Delivery>>> = Mutex::new(BTreeMap::new());
+static QUEUES: Mutex<BTreeMap<Destination, UnboundedSender<Delivery>>> =
+    Mutex::new(BTreeMap::new());
 
 /// The direct replies that have not been consumed. Dropping the last clone deletes the queue.
 pub(crate) type Replies = Arc<tokio::sync::Mutex<UnboundedReceiver<Delivery>>>;
@@ -33,7 +34,11 @@ pub(crate) fn create(queue: &Destination) -> Replies {
 }
 
 pub(crate) fn exists(queue: &Destination) -> bool {
-    queue.is_temporary() && QUEUES.lock().get(queue).is_some_and(|sender| !sender.is_closed())
+    queue.is_temporary()
+        && QUEUES
+            .lock()
+            .get(queue)
+            .is_some_and(|sender| !sender.is_closed())
 }
 
 /// Passes the replies that arrive on `channel` to `queue`, and closes the channel when the queue is deleted.
@@ -42,9 +47,18 @@ pub(crate) async fn forward(
     channel: Arc<Channel>,
     queue: &Destination,
 ) -> lapin::Result<()> {
-    let options = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
-    let mut consumer =
-        channel.basic_consume(DIRECT_REPLY_TO.into(), "".into(), options, FieldTable::default()).await?;
+    let options = BasicConsumeOptions {
+        no_ack: true,
+        ..BasicConsumeOptions::default()
+    };
+    let mut consumer = channel
+        .basic_consume(
+            DIRECT_REPLY_TO.into(),
+            "".into(),
+            options,
+            FieldTable::default(),
+        )
+        .await?;
     let sender = QUEUES.lock().get(queue).cloned();
     context.spawn(async move {
         while let Some(sender) = &sender {

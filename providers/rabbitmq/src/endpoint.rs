@@ -87,7 +87,10 @@ impl Endpoint {
         };
         for (name, value) in options {
             if let Err(expected) = endpoint.set(name.trim_start_matches("rabbitmq."), value) {
-                return Err(ProviderError::Address { url: format!("{}?{name}=…", endpoint.url), expected });
+                return Err(ProviderError::Address {
+                    url: format!("{}?{name}=…", endpoint.url),
+                    expected,
+                });
             }
         }
         Ok(endpoint)
@@ -103,13 +106,21 @@ impl Endpoint {
                 self.consumer_timeout = Duration::from_millis(millis);
             }
             "deliveryLimit" => {
-                self.delivery_limit = Some(value.parse().map_err(|_| "rabbitmq.deliveryLimit=RETURNS")?);
+                self.delivery_limit = Some(
+                    value
+                        .parse()
+                        .map_err(|_| "rabbitmq.deliveryLimit=RETURNS")?,
+                );
             }
             "auth_mechanism" => {
-                let mechanism = value.parse().map_err(|_| "auth_mechanism=external, plain or amqplain")?;
+                let mechanism = value
+                    .parse()
+                    .map_err(|_| "auth_mechanism=external, plain or amqplain")?;
                 self.uri.query.auth_mechanism = Some(mechanism);
             }
-            "heartbeat" => self.uri.query.heartbeat = Some(value.parse().map_err(|_| "heartbeat=SECONDS")?),
+            "heartbeat" => {
+                self.uri.query.heartbeat = Some(value.parse().map_err(|_| "heartbeat=SECONDS")?)
+            }
             "mandatory" => self.is_mandatory = value.parse().map_err(|_| "true or false")?,
             "queuePrefix" => self.queue_prefix = value,
             "exchanges" => self.exchanges = declarations::parse(&value)?,
@@ -137,11 +148,19 @@ impl Endpoint {
         if !self.ignored_options.is_empty() {
             let options = self.ignored_options.join(", ");
             WARNING.call_once(|| {
-                tracing::warn!(url = self.url, options, "ignoring URL options that tune other clients");
+                tracing::warn!(
+                    url = self.url,
+                    options,
+                    "ignoring URL options that tune other clients"
+                );
             });
         }
-        let options = ConnectOptions { password: options.current_password().await?, ..options.clone() };
-        match tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.handshake(&options, role))).await {
+        let options = ConnectOptions {
+            password: options.current_password().await?,
+            ..options.clone()
+        };
+        match tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.handshake(&options, role))).await
+        {
             Ok(Ok(connection)) => Ok(connection),
             Ok(Err(error)) => match error::convert(&error) {
                 denied @ ProviderError::Security { .. } => Err(denied),
@@ -161,14 +180,17 @@ impl Endpoint {
         }
         // The default connector of `lapin` would trust the system's CAs in addition to `tls.ca`.
         let tls = match uri.scheme {
-            AMQPScheme::AMQPS => {
-                Some(RustlsConnector::from(corriere_tls::client_config(options.tls.clone()).await?))
-            }
+            AMQPScheme::AMQPS => Some(RustlsConnector::from(
+                corriere_tls::client_config(options.tls.clone()).await?,
+            )),
             AMQPScheme::AMQP => None,
         };
         let name = format!(
             "Corriere {role} {}",
-            options.client_id.as_deref().unwrap_or(options.connection.as_str())
+            options
+                .client_id
+                .as_deref()
+                .unwrap_or(options.connection.as_str())
         );
         let tokio = io_runtime().await?;
         let runtime = {
@@ -180,7 +202,8 @@ impl Endpoint {
             runtime,
             async move |uri, runtime| {
                 let open = async {
-                    let address = runtime.to_socket_addrs((uri.authority.host.clone(), uri.authority.port));
+                    let address =
+                        runtime.to_socket_addrs((uri.authority.host.clone(), uri.authority.port));
                     let stream = AsyncTcpStream::connect(&runtime, address).await?;
                     match &tls {
                         Some(tls) => stream.into_rustls(tls, &uri.authority.host).await,
@@ -200,7 +223,10 @@ impl Endpoint {
     }
 
     fn unreachable(&self, reason: impl Display) -> ProviderError {
-        ProviderError::Unreachable { url: self.url.clone(), reason: reason.to_string() }
+        ProviderError::Unreachable {
+            url: self.url.clone(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -209,7 +235,11 @@ impl Endpoint {
 async fn io_runtime() -> io::Result<&'static Runtime> {
     static RUNTIME: OnceCell<Runtime> = OnceCell::const_new();
     let start = || async {
-        Builder::new_multi_thread().worker_threads(1).thread_name("corriere-rabbitmq").enable_all().build()
+        Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("corriere-rabbitmq")
+            .enable_all()
+            .build()
     };
     RUNTIME.get_or_try_init(start).await
 }
@@ -219,7 +249,11 @@ fn parse_uri(scheme: &str, address: &str) -> Option<AMQPUri> {
     if authority.is_empty() || authority.contains(['@', ',']) {
         return None;
     }
-    let scheme = if scheme == TLS_SCHEME { "amqps" } else { "amqp" };
+    let scheme = if scheme == TLS_SCHEME {
+        "amqps"
+    } else {
+        "amqp"
+    };
     let mut uri: AMQPUri = format!("{scheme}://{authority}").parse().ok()?;
     uri.vhost = if vhost.is_empty() {
         "/".to_owned()
@@ -242,15 +276,27 @@ mod tests {
             (SCHEME, "[::1]:7/a%2Fb", ("::1", 7, "a/b")),
         ] {
             let uri = Endpoint::parse(scheme, address).unwrap().uri;
-            assert_eq!((&*uri.authority.host, uri.authority.port, &*uri.vhost), expected);
+            assert_eq!(
+                (&*uri.authority.host, uri.authority.port, &*uri.vhost),
+                expected
+            );
         }
     }
 
     #[test]
     fn invalid_address_is_rejected_without_revealing_credentials() {
-        for address in ["", "a,b", "mq:port", "user:secret@mq", &format!("mq/{}", "v".repeat(256))] {
+        for address in [
+            "",
+            "a,b",
+            "mq:port",
+            "user:secret@mq",
+            &format!("mq/{}", "v".repeat(256)),
+        ] {
             let error = Endpoint::parse(SCHEME, address).unwrap_err().to_string();
-            assert!(error.starts_with("invalid broker URL") && !error.contains("secret"), "{error}");
+            assert!(
+                error.starts_with("invalid broker URL") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

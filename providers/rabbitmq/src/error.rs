@@ -28,10 +28,16 @@ pub(crate) fn is_missing_exchange(error: &lapin::Error) -> bool {
 /// [`ProviderError::ConnectionLost`].
 pub(crate) fn convert(error: &lapin::Error) -> ProviderError {
     match reply(error) {
-        Some((ACCESS_REFUSED | NOT_ALLOWED, text)) => ProviderError::Security { reason: text.to_owned() },
+        Some((ACCESS_REFUSED | NOT_ALLOWED, text)) => ProviderError::Security {
+            reason: text.to_owned(),
+        },
         Some((RESOURCE_LOCKED | PRECONDITION_FAILED, text)) => rejected(text),
         Some((_, text)) if is_missing_exchange(error) => rejected(text),
-        _ if matches!(error.kind(), ErrorKind::ChannelsLimitReached | ErrorKind::SerialisationError(_)) => {
+        _ if matches!(
+            error.kind(),
+            ErrorKind::ChannelsLimitReached | ErrorKind::SerialisationError(_)
+        ) =>
+        {
             rejected(error.to_string())
         }
         _ => ProviderError::ConnectionLost,
@@ -39,5 +45,8 @@ pub(crate) fn convert(error: &lapin::Error) -> ProviderError {
 }
 
 pub(crate) fn rejected(reason: impl Into<String>) -> ProviderError {
-    ProviderError::Remote { exception: "RabbitMQ".to_owned(), reason: reason.into() }
+    ProviderError::Remote {
+        exception: "RabbitMQ".to_owned(),
+        reason: reason.into(),
+    }
 }

@@ -94,7 +94,12 @@ impl Driver for Endpoint {
 
     async fn connect(&self, context: Arc<Context>) -> Result<RabbitLink, ProviderError> {
         let unbound_exchanges = parking_lot::Mutex::default();
-        RabbitLink::open(Arc::new(Connector { endpoint: self.clone(), context, unbound_exchanges })).await
+        RabbitLink::open(Arc::new(Connector {
+            endpoint: self.clone(),
+            context,
+            unbound_exchanges,
+        }))
+        .await
     }
 }
 

@@ -23,7 +23,9 @@ use crate::receiver::{RabbitReceiver, Unacked};
 use crate::topology::Topology;
 
 /// The kind of a queue that belongs to one connection.
-const EXCLUSIVE_KIND: Kind = Kind::Classic { may_auto_delete: false };
+const EXCLUSIVE_KIND: Kind = Kind::Classic {
+    may_auto_delete: false,
+};
 
 pub(crate) struct RabbitLink {
     connector: Arc<Connector>,
@@ -51,13 +53,16 @@ impl RabbitLink {
                 None,
                 client_id,
             )?);
-            topology.declare_exclusive(queue).await.map_err(|error| match reply(&error) {
-                Some((RESOURCE_LOCKED, _)) => ProviderError::ClientIdInUse {
-                    client_id: client_id.to_owned(),
-                    holder: "another connection".to_owned(),
-                },
-                _ => connector.report(&error),
-            })?;
+            topology
+                .declare_exclusive(queue)
+                .await
+                .map_err(|error| match reply(&error) {
+                    Some((RESOURCE_LOCKED, _)) => ProviderError::ClientIdInUse {
+                        client_id: client_id.to_owned(),
+                        holder: "another connection".to_owned(),
+                    },
+                    _ => connector.report(&error),
+                })?;
         }
         Ok(Self {
             publisher: Publisher::new(&connector),
@@ -79,7 +84,9 @@ impl RabbitLink {
             }
             SubscriptionKind::Durable(name) => internal_queue(prefix, "durable", client_id, name),
             SubscriptionKind::Shared(name) => internal_queue(prefix, "shared", None, name),
-            SubscriptionKind::SharedDurable(name) => internal_queue(prefix, "shared-durable", None, name),
+            SubscriptionKind::SharedDurable(name) => {
+                internal_queue(prefix, "shared-durable", None, name)
+            }
         }
     }
 
@@ -89,8 +96,15 @@ impl RabbitLink {
         topology: &mut Topology,
         subscription: &Subscription,
     ) -> Result<QueueSettings, ProviderError> {
-        let Subscription { destination, redelivery, options, .. } = subscription;
-        let Connector { endpoint, context, .. } = &*self.connector;
+        let Subscription {
+            destination,
+            redelivery,
+            options,
+            ..
+        } = subscription;
+        let Connector {
+            endpoint, context, ..
+        } = &*self.connector;
         let report = |error| self.connector.report(&error);
         let may_create = if options.uses_dead_letter_exchange {
             let reason = "it does not exist on RabbitMQ, and `use_dead_letter_exchange` needs a queue that was declared \
@@ -101,26 +115,35 @@ impl RabbitLink {
         } else {
             context.check_creation(destination)
         };
-        topology.ensure_queue(&self.connector, destination, may_create).await?;
+        topology
+            .ensure_queue(&self.connector, destination, may_create)
+            .await?;
         let known = self.known_queues.lock().get(destination).copied();
         let is_plain_consumer = redelivery.listener.is_none() && !options.needs_free_returns;
         let mut settings = match known {
             Some(settings) if is_plain_consumer => settings,
             _ => topology.read_settings(destination).await.map_err(report)?,
         };
-        self.known_queues.lock().insert(destination.clone(), settings);
+        self.known_queues
+            .lock()
+            .insert(destination.clone(), settings);
         if options.needs_free_returns && settings.origin == Origin::Foreign {
-            return Err(invalid_destination(destination, "it can have a delivery limit"));
+            return Err(invalid_destination(
+                destination,
+                "it can have a delivery limit",
+            ));
         }
         if subscription.is_exclusive && settings.kind != Kind::Stream {
             let is_single_active = match settings.is_single_active {
                 Some(is_single_active) => is_single_active,
-                None => {
-                    topology.has_single_active_consumer(&endpoint.url, destination).await.map_err(report)?
-                }
+                None => topology
+                    .has_single_active_consumer(&endpoint.url, destination)
+                    .await
+                    .map_err(report)?,
             };
             if !is_single_active {
-                let reason = "an exclusive consumer needs a quorum queue with `x-single-active-consumer`";
+                let reason =
+                    "an exclusive consumer needs a quorum queue with `x-single-active-consumer`";
                 return Err(invalid_destination(destination, reason));
             }
             if settings.is_single_active.replace(true).is_none() {
@@ -137,7 +160,9 @@ impl RabbitLink {
         queue: &ShortString,
         subscription: &Subscription,
     ) -> Result<QueueSettings, ProviderError> {
-        let Connector { endpoint, context, .. } = &*self.connector;
+        let Connector {
+            endpoint, context, ..
+        } = &*self.connector;
         let report = |error| self.connector.report(&error);
         if context.options().creation.is_off && !subscription.is_private() {
             if !topology.exists(queue).await.map_err(report)? {
@@ -149,10 +174,16 @@ impl RabbitLink {
             let kind = topology.read_kind(queue.clone()).await.map_err(report)?;
             return Ok(QueueSettings::unread(Origin::Foreign, kind));
         }
-        if !declare(topology, queue, subscription, &endpoint.queue_prefix).await.map_err(report)? {
+        if !declare(topology, queue, subscription, &endpoint.queue_prefix)
+            .await
+            .map_err(report)?
+        {
             let kind = &subscription.kind;
-            let holder =
-                if kind.is_shared() { "a consumer with a different topic" } else { "another consumer" };
+            let holder = if kind.is_shared() {
+                "a consumer with a different topic"
+            } else {
+                "another consumer"
+            };
             return Err(context.subscription_in_use(kind, holder));
         }
         let bound = topology.bind(queue, &subscription.destination).await;
@@ -160,17 +191,34 @@ impl RabbitLink {
             // Each attempt to subscribe would leave another queue behind.
             topology.delete(queue).await.map_err(report)?;
         }
-        let kind = if subscription.is_private() { EXCLUSIVE_KIND } else { Kind::Quorum };
-        bound.map(|()| QueueSettings::unread(Origin::Provider, kind)).map_err(report)
+        let kind = if subscription.is_private() {
+            EXCLUSIVE_KIND
+        } else {
+            Kind::Quorum
+        };
+        bound
+            .map(|()| QueueSettings::unread(Origin::Provider, kind))
+            .map_err(report)
     }
 
     /// Warns if a listener's failed messages would be stuck, because their dead-letter queue may not be created.
     async fn check_dead_letter_queue(&self, topology: &mut Topology, subscription: &Subscription) {
-        let Subscription { destination, redelivery, options, dead_letter_queue, .. } = subscription;
-        if redelivery.listener.is_none() || options.uses_dead_letter_exchange || destination.is_temporary() {
+        let Subscription {
+            destination,
+            redelivery,
+            options,
+            dead_letter_queue,
+            ..
+        } = subscription;
+        if redelivery.listener.is_none()
+            || options.uses_dead_letter_exchange
+            || destination.is_temporary()
+        {
             return;
         }
-        let Some(queue) = dead_letter_queue.clone().or_else(|| destination.default_dead_letter_queue().ok())
+        let Some(queue) = dead_letter_queue
+            .clone()
+            .or_else(|| destination.default_dead_letter_queue().ok())
         else {
             return;
         };
@@ -192,7 +240,11 @@ impl Link for RabbitLink {
     type Record = Outgoing;
     type Receiver = RabbitReceiver;
 
-    fn encode(&self, destination: &Destination, message: &Message) -> Result<Outgoing, ProviderError> {
+    fn encode(
+        &self,
+        destination: &Destination,
+        message: &Message,
+    ) -> Result<Outgoing, ProviderError> {
         match letter::attached_properties(message) {
             Some(original) => letter::encode(destination, message, &original),
             None => message::encode(destination, message),
@@ -205,20 +257,33 @@ impl Link for RabbitLink {
         letter: &Message,
         _failed: Failed<'_, Unacked>,
     ) -> Result<Outgoing, ProviderError> {
-        letter::encode(destination, letter, &letter::attached_properties(letter).unwrap_or_default())
+        letter::encode(
+            destination,
+            letter,
+            &letter::attached_properties(letter).unwrap_or_default(),
+        )
     }
 
     async fn publish(&self, batch: Batch<Outgoing>) -> Result<Confirm, ProviderError> {
         Ok(self.publisher.publish(batch))
     }
 
-    async fn subscribe(&self, subscription: &Subscription) -> Result<RabbitReceiver, ProviderError> {
-        let Subscription { destination, kind, .. } = subscription;
-        let queue =
-            if destination.is_topic() { self.subscription_queue(kind)? } else { routing_key(destination) };
+    async fn subscribe(
+        &self,
+        subscription: &Subscription,
+    ) -> Result<RabbitReceiver, ProviderError> {
+        let Subscription {
+            destination, kind, ..
+        } = subscription;
+        let queue = if destination.is_topic() {
+            self.subscription_queue(kind)?
+        } else {
+            routing_key(destination)
+        };
         let mut topology = self.topology.lock().await;
         let settings = if destination.is_topic() {
-            self.prepare_subscription(&mut topology, &queue, subscription).await?
+            self.prepare_subscription(&mut topology, &queue, subscription)
+                .await?
         } else if destination.is_temporary() {
             QueueSettings::unread(Origin::Provider, EXCLUSIVE_KIND)
         } else {
@@ -230,7 +295,8 @@ impl Link for RabbitLink {
             );
             return Err(invalid_destination(destination, &reason));
         }
-        self.check_dead_letter_queue(&mut topology, subscription).await;
+        self.check_dead_letter_queue(&mut topology, subscription)
+            .await;
         let is_only_worker =
             subscription.is_ordered && matches!(topology.consumer_count(&queue).await, Ok(Some(0)));
         let replies = self.direct_replies.lock().get(destination).cloned();
@@ -249,32 +315,62 @@ impl Link for RabbitLink {
     }
 
     async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
-        let count = self.topology.lock().await.message_count(&routing_key(queue)).await;
-        count.map(u64::from).map_err(|error| self.connector.report(&error))
+        let count = self
+            .topology
+            .lock()
+            .await
+            .message_count(&routing_key(queue))
+            .await;
+        count
+            .map(u64::from)
+            .map_err(|error| self.connector.report(&error))
     }
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let queue = self.subscription_queue(kind)?;
         let mut topology = self.topology.lock().await;
         let report = |error| self.connector.report(&error);
-        if topology.consumer_count(&queue).await.map_err(report)?.is_none() {
+        if topology
+            .consumer_count(&queue)
+            .await
+            .map_err(report)?
+            .is_none()
+        {
             return Err(self.connector.context.unknown_subscription(kind));
         }
-        if topology.delete_if_unused(&queue).await.map_err(report)?.is_none() {
-            return Err(self.connector.context.subscription_in_use(kind, "a consumer"));
+        if topology
+            .delete_if_unused(&queue)
+            .await
+            .map_err(report)?
+            .is_none()
+        {
+            return Err(self
+                .connector
+                .context
+                .subscription_in_use(kind, "a consumer"));
         }
         Ok(())
     }
 
-    async fn create_temporary(&self, destination: Destination) -> Result<Destination, ProviderError> {
+    async fn create_temporary(
+        &self,
+        destination: Destination,
+    ) -> Result<Destination, ProviderError> {
         if destination.is_topic() {
             return Ok(destination);
         }
-        let declared = self.topology.lock().await.declare_exclusive(&routing_key(&destination)).await;
+        let declared = self
+            .topology
+            .lock()
+            .await
+            .declare_exclusive(&routing_key(&destination))
+            .await;
         match declared {
             Ok(()) => Ok(destination),
             Err(error) if matches!(reply(&error), Some((ACCESS_REFUSED, _))) => {
-                self.direct_replies.lock().insert(destination.clone(), direct_reply::create(&destination));
+                self.direct_replies
+                    .lock()
+                    .insert(destination.clone(), direct_reply::create(&destination));
                 Ok(destination)
             }
             // After a failover, the queue stays locked until RabbitMQ notices that the old connection is dead.
@@ -290,8 +386,15 @@ impl Link for RabbitLink {
         if destination.is_topic() || self.direct_replies.lock().remove(destination).is_some() {
             return Ok(());
         }
-        let deleted = self.topology.lock().await.delete(&routing_key(destination)).await;
-        deleted.map(drop).map_err(|error| self.connector.report(&error))
+        let deleted = self
+            .topology
+            .lock()
+            .await
+            .delete(&routing_key(destination))
+            .await;
+        deleted
+            .map(drop)
+            .map_err(|error| self.connector.report(&error))
     }
 
     async fn close(&self) {
@@ -313,16 +416,25 @@ async fn declare(
     subscription: &Subscription,
     prefix: &str,
 ) -> lapin::Result<bool> {
-    let Subscription { destination, kind, .. } = subscription;
+    let Subscription {
+        destination, kind, ..
+    } = subscription;
     if subscription.is_private() {
         return topology.declare_exclusive(queue).await.map(|()| true);
     }
-    if topology.declare_subscription(queue, destination, kind.is_durable(), prefix).await? {
+    if topology
+        .declare_subscription(queue, destination, kind.is_durable(), prefix)
+        .await?
+    {
         return Ok(true);
     }
-    let Some(discarded) = topology.delete_if_unused(queue).await? else { return Ok(false) };
+    let Some(discarded) = topology.delete_if_unused(queue).await? else {
+        return Ok(false);
+    };
     if discarded > 0 {
         DiscardReason::SubscriptionReplaced.record(destination, discarded.into());
     }
-    topology.declare_subscription(queue, destination, kind.is_durable(), prefix).await
+    topology
+        .declare_subscription(queue, destination, kind.is_durable(), prefix)
+        .await
 }

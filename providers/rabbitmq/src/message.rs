@@ -6,8 +6,8 @@ use corriere_core::message::{
 };
 use corriere_core::provider::ProviderError;
 use corriere_core::{
-    Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp,
-    Value, identity,
+    Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, Properties,
+    Timestamp, Value, identity,
 };
 use lapin::BasicProperties;
 use lapin::types::generation::{gen_field_array, gen_field_table};
@@ -30,8 +30,14 @@ pub(crate) const DELIVERY_COUNT: &str = "x-delivery-count";
 /// The header in which RabbitMQ 4.3 counts all requeues. Its `x-delivery-count` omits those of `basic.nack`.
 pub(crate) const ACQUIRED_COUNT: &str = "x-acquired-count";
 /// The headers that a handler does not see.
-pub(crate) const HIDDEN_HEADERS: [&str; 6] =
-    [BODY_TYPE, TIMESTAMP, EXPIRATION, DESTINATION, DELIVERY_COUNT, ACQUIRED_COUNT];
+pub(crate) const HIDDEN_HEADERS: [&str; 6] = [
+    BODY_TYPE,
+    TIMESTAMP,
+    EXPIRATION,
+    DESTINATION,
+    DELIVERY_COUNT,
+    ACQUIRED_COUNT,
+];
 /// The property that holds the highest `count` in `x-death`, an array that JMS cannot represent.
 const DEATH_COUNT: &str = "x-death-count";
 pub(crate) const CONTENT_ENCODING: &str = "content_encoding";
@@ -59,14 +65,23 @@ pub(crate) struct Outgoing {
     pub(crate) direct_reply: Option<Destination>,
 }
 
-pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Outgoing, ProviderError> {
+pub(crate) fn encode(
+    destination: &Destination,
+    message: &Message,
+) -> Result<Outgoing, ProviderError> {
     let headers = message.headers();
     if message.properties().size() > MAX_PROPERTY_BYTES {
         return Err(rejected("the message properties exceed 100 KiB"));
     }
     // RabbitMQ 3 closes the connection when it parses such a header.
-    if let Some((name, _)) = message.properties().iter().find(|(_, value)| is_not_finite(value)) {
-        return Err(rejected(format!("property `{name}` is not a finite number")));
+    if let Some((name, _)) = message
+        .properties()
+        .iter()
+        .find(|(_, value)| is_not_finite(value))
+    {
+        return Err(rejected(format!(
+            "property `{name}` is not a finite number"
+        )));
     }
     let (mut body_type, body) = encode_body(message.body())?;
     let mut content_type = property(message, Properties::CONTENT_TYPE);
@@ -86,7 +101,11 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
     table.insert(DESTINATION.into(), string(destination.name()));
 
     let mut properties = BasicProperties::default()
-        .with_delivery_mode(if headers.is_persistent() { PERSISTENT } else { TRANSIENT })
+        .with_delivery_mode(if headers.is_persistent() {
+            PERSISTENT
+        } else {
+            TRANSIENT
+        })
         .with_timestamp(headers.timestamp.0 / 1_000);
     // In a priority queue, JMS's default would overtake the ordinary messages of other clients.
     if let Some(level) = headers.priority.chosen_level() {
@@ -114,7 +133,10 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
         properties = properties.with_reply_to(names::reply_address(reply_to)?);
     }
     if let Some(expiration) = headers.expiration {
-        let time_to_live = expiration.since(headers.timestamp).as_millis().min(MAX_TIME_TO_LIVE_MILLIS);
+        let time_to_live = expiration
+            .since(headers.timestamp)
+            .as_millis()
+            .min(MAX_TIME_TO_LIVE_MILLIS);
         properties = properties.with_expiration(time_to_live.to_string().into());
         table.insert(EXPIRATION.into(), millis(expiration));
     }
@@ -132,38 +154,57 @@ pub(crate) fn header_properties(message: &Message) -> impl Iterator<Item = (&str
     let properties = message.properties().iter();
     properties.filter(|(name, value)| {
         *name != DEATH_COUNT
-            && (![Properties::CONTENT_TYPE, CONTENT_ENCODING].contains(name) || value.as_str().is_none())
+            && (![Properties::CONTENT_TYPE, CONTENT_ENCODING].contains(name)
+                || value.as_str().is_none())
     })
 }
 
 fn implied_body_type(content_type: Option<&str>) -> &'static str {
-    let is_text = |media: &str| media.starts_with("text/") || media.contains("json") || media.contains("xml");
-    if content_type.is_some_and(is_text) { "text" } else { "bytes" }
+    let is_text =
+        |media: &str| media.starts_with("text/") || media.contains("json") || media.contains("xml");
+    if content_type.is_some_and(is_text) {
+        "text"
+    } else {
+        "bytes"
+    }
 }
 
 /// Converts a received message, except for its [route](set_route) and its [id](identify). The conversion cannot fail,
 /// because a malformed body becomes a bytes body.
-pub(crate) fn decode(destination: Destination, properties: &BasicProperties, body: Vec<u8>) -> Message {
+pub(crate) fn decode(
+    destination: Destination,
+    properties: &BasicProperties,
+    body: Vec<u8>,
+) -> Message {
     let body_type = header(properties, BODY_TYPE).and_then(as_text);
     let content_type = text(properties.content_type()).filter(|_| body_type != Some(PLAIN_TEXT));
     let body_type = body_type.unwrap_or_else(|| implied_body_type(content_type));
-    let mut message = Message::new(decode_body(body_type, &body).unwrap_or_else(|| Body::bytes(body)));
+    let mut message =
+        Message::new(decode_body(body_type, &body).unwrap_or_else(|| Body::bytes(body)));
 
     for (name, value) in properties.headers().iter().flatten() {
         if !HIDDEN_HEADERS.contains(&name.as_str())
             && let Some(value) = decode_value(value)
         {
-            message.properties_mut_unchecked().set_unchecked(name.as_str(), value);
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name.as_str(), value);
         }
     }
     if let Some(count) = death_count(properties) {
-        message.properties_mut_unchecked().set_unchecked(DEATH_COUNT, Value::Long(count));
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(DEATH_COUNT, Value::Long(count));
     }
     if let Some(content_type) = content_type {
-        message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, content_type.into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(Properties::CONTENT_TYPE, content_type.into());
     }
     if let Some(encoding) = text(properties.content_encoding()) {
-        message.properties_mut_unchecked().set_unchecked(CONTENT_ENCODING, encoding.into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(CONTENT_ENCODING, encoding.into());
     }
 
     let headers = message.headers_mut();
@@ -171,12 +212,19 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     if *properties.delivery_mode() == Some(TRANSIENT) {
         headers.delivery_mode = DeliveryMode::NonPersistent;
     }
-    headers.priority =
-        properties.priority().and_then(|level| Priority::new(level.min(9)).ok()).unwrap_or_default();
+    headers.priority = properties
+        .priority()
+        .and_then(|level| Priority::new(level.min(9)).ok())
+        .unwrap_or_default();
     let seconds = properties.timestamp().unwrap_or(0);
-    headers.timestamp = Timestamp(number(properties, TIMESTAMP).unwrap_or(seconds.saturating_mul(1_000)));
+    headers.timestamp =
+        Timestamp(number(properties, TIMESTAMP).unwrap_or(seconds.saturating_mul(1_000)));
     // RabbitMQ removes the `expiration` property, but not the header, when it dead-letters an expired message.
-    headers.expiration = properties.expiration().as_ref().and(number(properties, EXPIRATION)).map(Timestamp);
+    headers.expiration = properties
+        .expiration()
+        .as_ref()
+        .and(number(properties, EXPIRATION))
+        .map(Timestamp);
     headers.correlation_id = text(properties.correlation_id()).map(Into::into);
     headers.message_type = text(properties.kind()).map(Into::into);
     headers.reply_to = text(properties.reply_to()).and_then(names::parse_reply_address);
@@ -190,7 +238,16 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
 /// Returns how often RabbitMQ has dead-lettered a message for the same reason from the same queue.
 fn death_count(properties: &BasicProperties) -> Option<i64> {
     let deaths = header(properties, "x-death")?.as_array()?.as_slice();
-    deaths.iter().filter_map(|death| death.as_field_table()?.inner().get("count")?.as_long_long_int()).max()
+    deaths
+        .iter()
+        .filter_map(|death| {
+            death
+                .as_field_table()?
+                .inner()
+                .get("count")?
+                .as_long_long_int()
+        })
+        .max()
 }
 
 /// Records the exchange that `message` was sent to, unless that is the default one, and its routing key.
@@ -199,7 +256,9 @@ pub(crate) fn set_route(message: &mut Message, exchange: &str, key: &str) {
         if exchange.is_empty() {
             message.properties_mut_unchecked().remove(name);
         } else {
-            message.properties_mut_unchecked().set_unchecked(name, value.into());
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, value.into());
         }
     }
 }
@@ -216,8 +275,8 @@ pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
         }
     }
     if let Some(written_for) = header(properties, DESTINATION).and_then(as_text) {
-        let [exchange, key] =
-            [RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY].map(|name| property(message, name).unwrap_or_default());
+        let [exchange, key] = [RECEIVED_EXCHANGE, RECEIVED_ROUTING_KEY]
+            .map(|name| property(message, name).unwrap_or_default());
         if !names::is_route_of(written_for, exchange, key) {
             identity::disown_if_copied(message, written_for);
         }
@@ -231,7 +290,10 @@ pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
 /// For other queue types, the result is 1.
 pub(crate) fn requeue_count(properties: &BasicProperties) -> u32 {
     let count = number(properties, DELIVERY_COUNT).max(number(properties, ACQUIRED_COUNT));
-    count.and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
+    count
+        .and_then(|count| count.try_into().ok())
+        .unwrap_or(1)
+        .max(1)
 }
 
 /// Returns the body type and the encoded body.
@@ -245,11 +307,21 @@ pub(crate) fn encode_body(body: &Body) -> Result<(&'static str, Vec<u8>), Provid
         Body::Object(body) => ("object", body.as_bytes().to_vec()),
         Body::Map(map) => {
             let table = encode_table(map.iter())?;
-            ("map", gen_field_table(&table)(Vec::new().into()).map_err(failed)?.write)
+            (
+                "map",
+                gen_field_table(&table)(Vec::new().into())
+                    .map_err(failed)?
+                    .write,
+            )
         }
         Body::Stream(stream) => {
             let array = FieldArray::from(stream.iter().map(encode_value).collect::<Vec<_>>());
-            ("stream", gen_field_array(&array)(Vec::new().into()).map_err(failed)?.write)
+            (
+                "stream",
+                gen_field_array(&array)(Vec::new().into())
+                    .map_err(failed)?
+                    .write,
+            )
         }
     })
 }
@@ -284,7 +356,10 @@ fn encode_table<'a>(
 ) -> Result<FieldTable, ProviderError> {
     let mut table = FieldTable::default();
     for (name, value) in entries {
-        table.insert(short("name of a property or map entry", name)?, encode_value(value));
+        table.insert(
+            short("name of a property or map entry", name)?,
+            encode_value(value),
+        );
     }
     Ok(table)
 }
@@ -329,11 +404,12 @@ pub(crate) fn decode_value(value: &AMQPValue) -> Option<Value> {
         AMQPValue::Float(value) => Value::Float(*value),
         AMQPValue::Double(value) => Value::Double(*value),
         AMQPValue::ShortString(value) => value.as_str().into(),
-        AMQPValue::LongString(value) => {
-            str::from_utf8(value.as_bytes()).map_or_else(|_| value.as_bytes().to_vec().into(), Value::from)
-        }
+        AMQPValue::LongString(value) => str::from_utf8(value.as_bytes())
+            .map_or_else(|_| value.as_bytes().to_vec().into(), Value::from),
         AMQPValue::ByteArray(value) => value.as_slice().to_vec().into(),
-        AMQPValue::DecimalValue(_) | AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => return None,
+        AMQPValue::DecimalValue(_) | AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => {
+            return None;
+        }
     })
 }
 
@@ -350,7 +426,10 @@ pub(crate) fn header<'a>(properties: &'a BasicProperties, name: &str) -> Option<
 }
 
 fn number(properties: &BasicProperties, name: &str) -> Option<u64> {
-    header(properties, name)?.as_long_long_int()?.try_into().ok()
+    header(properties, name)?
+        .as_long_long_int()?
+        .try_into()
+        .ok()
 }
 
 fn text(property: &Option<ShortString>) -> Option<&str> {
@@ -391,7 +470,9 @@ mod tests {
             let properties = BasicProperties::default().with_headers(table);
             assert_eq!(requeue_count(&properties), 3);
             assert!(
-                decode(Destination::queue("q").unwrap(), &properties, Vec::new()).properties().is_empty()
+                decode(Destination::queue("q").unwrap(), &properties, Vec::new())
+                    .properties()
+                    .is_empty()
             );
         }
     }

@@ -39,13 +39,19 @@ pub(crate) fn short(field: &str, text: &str) -> Result<ShortString, ProviderErro
     if is_sendable_short_string(text) {
         Ok(text.into())
     } else {
-        Err(rejected(format!("the {field} exceeds 255 bytes or contains a NUL character")))
+        Err(rejected(format!(
+            "the {field} exceeds 255 bytes or contains a NUL character"
+        )))
     }
 }
 
 /// Returns the queue name or routing key of a destination that has passed [`check`].
 pub(crate) fn routing_key(destination: &Destination) -> ShortString {
-    ShortString::truncated(destination.exchange_and_key().map_or(destination.name(), |(_, key)| key))
+    ShortString::truncated(
+        destination
+            .exchange_and_key()
+            .map_or(destination.name(), |(_, key)| key),
+    )
 }
 
 /// Returns the exchange through which `destination` is reached.
@@ -73,8 +79,11 @@ pub(crate) fn matched_topic(subscribed: &Destination, key: &str) -> Option<Desti
 /// Returns the AMQP binding key for a subscription to `topic`. The wildcard `>` becomes `#`.
 pub(crate) fn binding_key(topic: &Destination) -> ShortString {
     let key = routing_key(topic);
-    let segments: Vec<_> =
-        key.as_str().split('.').map(|segment| if segment == ">" { "#" } else { segment }).collect();
+    let segments: Vec<_> = key
+        .as_str()
+        .split('.')
+        .map(|segment| if segment == ">" { "#" } else { segment })
+        .collect();
     ShortString::truncated(segments.join("."))
 }
 
@@ -86,16 +95,25 @@ pub(crate) fn internal_queue(
     name: &str,
 ) -> Result<ShortString, ProviderError> {
     // Without escaping, client `a.b` with name `c` and client `a` with name `b.c` would share a queue.
-    let scope = client_id.map(|id| id.replace('%', "%25").replace('.', "%2E") + ".").unwrap_or_default();
-    short("queue name for the subscription or client id", &format!("{prefix}.{kind}.{scope}{name}"))
+    let scope = client_id
+        .map(|id| id.replace('%', "%25").replace('.', "%2E") + ".")
+        .unwrap_or_default();
+    short(
+        "queue name for the subscription or client id",
+        &format!("{prefix}.{kind}.{scope}{name}"),
+    )
 }
 
 /// Formats `destination` for the `reply_to` property, in Spring AMQP's notation `EXCHANGE/KEY`.
 pub(crate) fn reply_address(destination: &Destination) -> Result<ShortString, ProviderError> {
-    if !destination.is_topic() && (destination.is_temporary() || !destination.name().contains('/')) {
+    if !destination.is_topic() && (destination.is_temporary() || !destination.name().contains('/'))
+    {
         return short("reply_to", destination.name());
     }
-    short("reply_to", &format!("{}/{}", exchange(destination), routing_key(destination)))
+    short(
+        "reply_to",
+        &format!("{}/{}", exchange(destination), routing_key(destination)),
+    )
 }
 
 /// Parses the `reply_to` property. Returns `None` if the address is not a valid destination name.
@@ -109,5 +127,10 @@ pub(crate) fn parse_reply_address(address: &str) -> Option<Destination> {
     };
     // Corriere generates the names that start with `ID:`, and RabbitMQ generates those that start with `amq.`.
     let is_temporary = name.starts_with("ID:") || name.starts_with("amq.");
-    if is_temporary { Destination::temporary(kind, name) } else { Destination::parse(name, kind) }.ok()
+    if is_temporary {
+        Destination::temporary(kind, name)
+    } else {
+        Destination::parse(name, kind)
+    }
+    .ok()
 }

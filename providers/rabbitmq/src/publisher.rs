@@ -79,12 +79,21 @@ struct Request {
 
 impl Publisher {
     pub(crate) fn new(connector: &Arc<Connector>) -> Self {
-        Self { connector: Arc::clone(connector), connection: Arc::default(), tasks: Mutex::default() }
+        Self {
+            connector: Arc::clone(connector),
+            connection: Arc::default(),
+            tasks: Mutex::default(),
+        }
     }
 
     /// Queues a batch, and returns its result, which is the first error among its routes.
     pub(crate) fn publish(&self, batch: Batch<Outgoing>) -> corriere_provider_kit::Confirm {
-        let Batch { records, deadline, is_transaction, .. } = batch;
+        let Batch {
+            records,
+            deadline,
+            is_transaction,
+            ..
+        } = batch;
         let mut tasks = self.tasks.lock();
         let mut parts = Vec::<(Route, Vec<Outgoing>)>::new();
         for message in records {
@@ -93,7 +102,9 @@ impl Publisher {
                 if tasks.len() >= MAX_ROUTES {
                     route = Route::Other;
                 }
-                tasks.entry(route.clone()).or_insert_with(|| self.start_task());
+                tasks
+                    .entry(route.clone())
+                    .or_insert_with(|| self.start_task());
             }
             match parts.iter_mut().find(|(other, _)| *other == route) {
                 Some((_, messages)) => messages.push(message),
@@ -104,7 +115,12 @@ impl Publisher {
         for (route, messages) in parts {
             let (on_result, result) = oneshot::channel();
             // If the connection has ended, the dropped sender fails the batch.
-            let _ = tasks[&route].send(Request { messages, deadline, is_transaction, on_result });
+            let _ = tasks[&route].send(Request {
+                messages,
+                deadline,
+                is_transaction,
+                on_result,
+            });
             results.push(result.map(|result| result.unwrap_or(Err(ProviderError::ConnectionLost))));
         }
         Box::pin(async move { join_all(results).await.into_iter().collect() })
@@ -180,7 +196,15 @@ impl Task {
         }
     }
 
-    async fn start(&mut self, Request { messages, deadline, is_transaction, on_result }: Request) {
+    async fn start(
+        &mut self,
+        Request {
+            messages,
+            deadline,
+            is_transaction,
+            on_result,
+        }: Request,
+    ) {
         if let Err(error) = self.prepare(&messages, deadline).await {
             return drop(on_result.send(Err(error)));
         }
@@ -190,11 +214,18 @@ impl Task {
             let destination = message.destination.clone();
             let id = message.properties.message_id().clone();
             let on_result = on_result.take_if(|_| index + 1 == count);
-            let outcome = move |confirm| Outcome { destination, id, is_transaction, confirm, on_result };
+            let outcome = move |confirm| Outcome {
+                destination,
+                id,
+                is_transaction,
+                confirm,
+                on_result,
+            };
             if !self.is_first_use(&message.destination)
                 && let Some(channel) = self.current_channel(&message)
             {
-                self.in_flight.push_back(publish(channel, message, deadline).map(outcome).boxed());
+                self.in_flight
+                    .push_back(publish(channel, message, deadline).map(outcome).boxed());
             } else {
                 self.complete_all().await;
                 let confirm = self.publish_first(message, deadline).await;
@@ -208,9 +239,10 @@ impl Task {
             self.used_queues.clear();
         }
         let exchange = exchange(destination);
-        let is_new_exchange =
-            !self.used_exchanges.contains(exchange) && self.used_exchanges.insert(exchange.to_owned());
-        let is_new_queue = is_named_queue(destination) && self.used_queues.insert(destination.clone());
+        let is_new_exchange = !self.used_exchanges.contains(exchange)
+            && self.used_exchanges.insert(exchange.to_owned());
+        let is_new_queue =
+            is_named_queue(destination) && self.used_queues.insert(destination.clone());
         is_new_exchange || is_new_queue
     }
 
@@ -223,12 +255,15 @@ impl Task {
     async fn publish_first(&mut self, message: Outgoing, deadline: Instant) -> Confirm {
         let mut delays = RETRY_DELAYS_MILLIS.map(Duration::from_millis).into_iter();
         loop {
-            let confirm = match timeout_at(deadline, self.channel_for(&message)).await.ok()? {
+            let confirm = match timeout_at(deadline, self.channel_for(&message))
+                .await
+                .ok()?
+            {
                 Ok(channel) => publish(channel, message.clone(), deadline).await,
                 Err(error) => Some(Err(error)),
             };
-            let is_rejected =
-                matches!(confirm, Some(Ok(Confirmation::Nack(None)))) && is_named_queue(&message.destination);
+            let is_rejected = matches!(confirm, Some(Ok(Confirmation::Nack(None))))
+                && is_named_queue(&message.destination);
             match delays.next() {
                 Some(delay) if is_rejected && Instant::now() + 2 * delay <= deadline => {
                     tokio::time::sleep(delay).await;
@@ -244,18 +279,23 @@ impl Task {
             Some(queue) => self.request_channels.get(queue),
             None => self.channel.as_ref(),
         };
-        channel.filter(|channel| channel.status().connected()).cloned()
+        channel
+            .filter(|channel| channel.status().connected())
+            .cloned()
     }
 
     async fn channel_for(&mut self, message: &Outgoing) -> lapin::Result<Arc<Channel>> {
         if let Some(channel) = self.current_channel(message) {
             return Ok(channel);
         }
-        let channel = open_channel(self.connection.get().expect("the batch has been prepared")).await?;
+        let channel =
+            open_channel(self.connection.get().expect("the batch has been prepared")).await?;
         if let Some(queue) = &message.direct_reply {
             direct_reply::forward(&self.connector.context, Arc::clone(&channel), queue).await?;
-            self.request_channels.retain(|_, channel| channel.status().connected());
-            self.request_channels.insert(queue.clone(), Arc::clone(&channel));
+            self.request_channels
+                .retain(|_, channel| channel.status().connected());
+            self.request_channels
+                .insert(queue.clone(), Arc::clone(&channel));
         } else {
             self.channel = Some(Arc::clone(&channel));
         }
@@ -264,29 +304,62 @@ impl Task {
 
     /// Connects if necessary, waits for any RabbitMQ resource alarm to clear, and finds or creates the queues that
     /// `messages` are addressed to.
-    async fn prepare(&mut self, messages: &[Outgoing], deadline: Instant) -> Result<(), ProviderError> {
+    async fn prepare(
+        &mut self,
+        messages: &[Outgoing],
+        deadline: Instant,
+    ) -> Result<(), ProviderError> {
         let connector = &self.connector;
-        for Outgoing { destination, properties, .. } in messages {
-            if destination.is_topic() && connector.unbound_exchanges.lock().contains(exchange(destination)) {
+        for Outgoing {
+            destination,
+            properties,
+            ..
+        } in messages
+        {
+            if destination.is_topic()
+                && connector
+                    .unbound_exchanges
+                    .lock()
+                    .contains(exchange(destination))
+            {
                 let reason = "RabbitMQ has refused a binding that the exchange needs; \
                               correct the connection factory's `exchanges` and `queues`";
-                return Err(exhausted(destination, properties.message_id().as_ref(), reason));
+                return Err(exhausted(
+                    destination,
+                    properties.message_id().as_ref(),
+                    reason,
+                ));
             }
         }
 
         let used_queues = &self.used_queues;
-        let connect = || Box::pin(connector.connect("publisher").map(|opened| opened.map(Arc::new)));
-        let connection = self.connection.get_or_try_init(connect).await.map_err(|error| {
-            connector.context.fail(&error.to_string());
-            ProviderError::ConnectionLost
-        })?;
+        let connect = || {
+            Box::pin(
+                connector
+                    .connect("publisher")
+                    .map(|opened| opened.map(Arc::new)),
+            )
+        };
+        let connection = self
+            .connection
+            .get_or_try_init(connect)
+            .await
+            .map_err(|error| {
+                connector.context.fail(&error.to_string());
+                ProviderError::ConnectionLost
+            })?;
         let prepare = async {
             // During an alarm, published messages would accumulate in memory and arrive after their sends failed.
             while connection.status().blocked() {
                 tokio::time::sleep(ALARM_POLL_INTERVAL).await;
             }
             let mut found = HashSet::new();
-            for Outgoing { destination, is_dead_letter, .. } in messages {
+            for Outgoing {
+                destination,
+                is_dead_letter,
+                ..
+            } in messages
+            {
                 if is_named_queue(destination)
                     && !used_queues.contains(destination)
                     && found.insert(destination)
@@ -328,13 +401,18 @@ impl Task {
 
     fn check(
         &mut self,
-        Outcome { destination, id, is_transaction, confirm, .. }: Outcome,
+        Outcome {
+            destination,
+            id,
+            is_transaction,
+            confirm,
+            ..
+        }: Outcome,
     ) -> Result<(), ProviderError> {
         let Some(confirm) = confirm else {
             // In a partition, a channel of RabbitMQ 3 can keep waiting for the queue's former leader.
             self.channel = None;
-            let reason =
-                "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
+            let reason = "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
             return Err(unconfirmed(&destination, id.as_ref(), reason));
         };
         let confirm = match confirm {
@@ -343,15 +421,25 @@ impl Task {
         };
         let is_accepted = confirm.is_ack();
         if let Some(returned) = confirm.take_message() {
-            self.returned.push((returned.routing_key.clone(), returned.properties.message_id().clone()));
+            self.returned.push((
+                returned.routing_key.clone(),
+                returned.properties.message_id().clone(),
+            ));
         }
         if !is_accepted {
             // A channel that first used a queue during an election keeps rejecting that queue's messages.
             self.channel = None;
-            return Err(unconfirmed(&destination, id.as_ref(), "the RabbitMQ queue is full or unavailable"));
+            return Err(unconfirmed(
+                &destination,
+                id.as_ref(),
+                "the RabbitMQ queue is full or unavailable",
+            ));
         }
-        let is_this = |(key, other): &(ShortString, _)| *other == id && *key == routing_key(&destination);
-        let Some(index) = self.returned.iter().position(is_this) else { return Ok(()) };
+        let is_this =
+            |(key, other): &(ShortString, _)| *other == id && *key == routing_key(&destination);
+        let Some(index) = self.returned.iter().position(is_this) else {
+            return Ok(());
+        };
         self.returned.swap_remove(index);
         self.check_unroutable(&destination, is_transaction)
     }
@@ -368,7 +456,10 @@ impl Task {
             self.connector.context.discard_answer(destination);
         } else if !destination.is_topic() {
             self.used_queues.remove(destination);
-            return Err(invalid_destination(destination, "the queue has been deleted"));
+            return Err(invalid_destination(
+                destination,
+                "the queue has been deleted",
+            ));
         } else if self.connector.endpoint.is_mandatory {
             return Err(invalid_destination(
                 destination,
@@ -394,10 +485,17 @@ impl Task {
         match reply(error) {
             Some((_, text)) if is_missing_exchange(error) => {
                 if !text.contains(&format!("exchange '{exchange}'")) {
-                    return Err(exhausted(destination, id, &format!("another send has failed: {text}")));
+                    return Err(exhausted(
+                        destination,
+                        id,
+                        &format!("another send has failed: {text}"),
+                    ));
                 }
                 if !destination.is_reply_address() {
-                    return Err(invalid_destination(destination, "the exchange does not exist on RabbitMQ"));
+                    return Err(invalid_destination(
+                        destination,
+                        "the exchange does not exist on RabbitMQ",
+                    ));
                 }
                 self.connector.context.discard_answer(destination);
                 Ok(())
@@ -421,26 +519,44 @@ fn is_named_queue(destination: &Destination) -> bool {
 
 async fn open_channel(connection: &Connection) -> lapin::Result<Arc<Channel>> {
     let channel = connection.create_channel().await?;
-    channel.confirm_select(ConfirmSelectOptions::default()).await?;
+    channel
+        .confirm_select(ConfirmSelectOptions::default())
+        .await?;
     Ok(Arc::new(channel))
 }
 
 async fn publish(channel: Arc<Channel>, message: Outgoing, deadline: Instant) -> Confirm {
-    let Outgoing { destination, properties, body, .. } = message;
+    let Outgoing {
+        destination,
+        properties,
+        body,
+        ..
+    } = message;
     let exchange = exchange(&destination);
     // RabbitMQ 3 reports direct replies as unroutable although it delivers them.
     let mandatory = !destination.name().starts_with(DIRECT_REPLY_TO);
     let key = routing_key(&destination);
-    let options = BasicPublishOptions { mandatory, immediate: false };
-    let confirm =
-        async { channel.basic_publish(exchange.into(), key, options, &body, properties).await?.await };
+    let options = BasicPublishOptions {
+        mandatory,
+        immediate: false,
+    };
+    let confirm = async {
+        channel
+            .basic_publish(exchange.into(), key, options, &body, properties)
+            .await?
+            .await
+    };
     timeout_at(deadline, confirm).await.ok()
 }
 
 /// Returns the error for a message that RabbitMQ has routed, but that a queue has not accepted.
 fn unconfirmed(destination: &Destination, id: Option<&ShortString>, reason: &str) -> ProviderError {
     if destination.is_topic() {
-        exhausted(destination, id, &format!("{reason}; {}", ProviderError::PARTIAL_SEND))
+        exhausted(
+            destination,
+            id,
+            &format!("{reason}; {}", ProviderError::PARTIAL_SEND),
+        )
     } else {
         exhausted(destination, id, reason)
     }

@@ -30,7 +30,12 @@ pub(crate) enum Kind {
 
 impl Kind {
     pub(crate) fn may_auto_delete(self) -> bool {
-        matches!(self, Self::Classic { may_auto_delete: true })
+        matches!(
+            self,
+            Self::Classic {
+                may_auto_delete: true
+            }
+        )
     }
 }
 
@@ -49,7 +54,13 @@ impl QueueSettings {
     /// Describes a queue whose arguments have not been read. The provider declares no such queue with a single active consumer.
     pub(crate) fn unread(origin: Origin, kind: Kind) -> Self {
         let is_single_active = (origin == Origin::Provider).then_some(false);
-        Self { origin, kind, is_single_active, delivery_limit: None, has_dead_letter_exchange: false }
+        Self {
+            origin,
+            kind,
+            is_single_active,
+            delivery_limit: None,
+            has_dead_letter_exchange: false,
+        }
     }
 }
 
@@ -62,12 +73,18 @@ pub(crate) struct TrialDeclaration {
 
 impl TrialDeclaration {
     pub(crate) fn new(own_arguments: FieldTable) -> Self {
-        Self { options: QueueDeclareOptions::durable(), arguments: own_arguments, origin: Origin::Provider }
+        Self {
+            options: QueueDeclareOptions::durable(),
+            arguments: own_arguments,
+            origin: Origin::Provider,
+        }
     }
 
     /// Adopts the setting that `refusal` names. Returns `false` if it names none.
     pub(crate) fn correct(&mut self, refusal: &str) -> bool {
-        let Some((name, current)) = parse_refusal(refusal) else { return false };
+        let Some((name, current)) = parse_refusal(refusal) else {
+            return false;
+        };
         self.origin = Origin::Foreign;
         match (name, current) {
             ("durable", _) => self.options.durable = false,
@@ -90,7 +107,9 @@ impl TrialDeclaration {
         let kind = match argument("x-queue-type").and_then(as_text) {
             Some("quorum") => Kind::Quorum,
             Some("stream") => Kind::Stream,
-            _ => Kind::Classic { may_auto_delete: self.options.auto_delete },
+            _ => Kind::Classic {
+                may_auto_delete: self.options.auto_delete,
+            },
         };
         let limit = match argument("x-delivery-limit") {
             Some(AMQPValue::LongInt(limit)) => Some(i64::from(*limit)),
@@ -100,7 +119,9 @@ impl TrialDeclaration {
         QueueSettings {
             origin: self.origin,
             kind,
-            is_single_active: Some(argument("x-single-active-consumer") == Some(&AMQPValue::Boolean(true))),
+            is_single_active: Some(
+                argument("x-single-active-consumer") == Some(&AMQPValue::Boolean(true)),
+            ),
             // A negative limit means that there is no limit.
             delivery_limit: limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
             has_dead_letter_exchange: argument("x-dead-letter-exchange").is_some(),

@@ -8,8 +8,8 @@ use corriere_core::Destination;
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
 use lapin::options::{
-    BasicConsumeOptions, BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions,
-    QueueDeclareOptions, QueueDeleteOptions,
+    BasicConsumeOptions, BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions,
+    QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, ExchangeKind, Result};
@@ -55,7 +55,10 @@ pub(crate) struct Topology {
 
 impl Topology {
     pub(crate) fn new(connection: Arc<Connection>) -> Self {
-        Self { connection, channel: None }
+        Self {
+            connection,
+            channel: None,
+        }
     }
 
     /// Declares what the configuration lists. Every connection does this, because RabbitMQ may have come back empty.
@@ -69,7 +72,9 @@ impl Topology {
                 tracing::warn!(url = connector.endpoint.url, "{description}; retrying");
                 let alarm = raise_alarm(&connector.endpoint.url, description);
                 let topology = Self::new(Arc::clone(&self.connection));
-                connector.context.spawn(topology.declare_until_accepted(Arc::clone(connector), alarm));
+                connector
+                    .context
+                    .spawn(topology.declare_until_accepted(Arc::clone(connector), alarm));
                 Ok(())
             }
             Err(error) if reply(&error).is_some() => Err(rejected(describe_refusal(&error))),
@@ -87,7 +92,9 @@ impl Topology {
             delay = MAX_REDECLARATION_DELAY.min(2 * delay);
 
             // The end of the connection aborts this task.
-            let (Ok(Some(error)) | Err(error)) = self.declare_all(&connector).await else { return };
+            let (Ok(Some(error)) | Err(error)) = self.declare_all(&connector).await else {
+                return;
+            };
             let description = describe_refusal(&error);
             if description != *alarm {
                 alarm = raise_alarm(&endpoint.url, description);
@@ -97,7 +104,9 @@ impl Topology {
 
     /// Tries every declaration, and returns the first refusal. Fails if the connection ends.
     async fn declare_all(&mut self, connector: &Connector) -> Result<Option<lapin::Error>> {
-        let Endpoint { exchanges, queues, .. } = &connector.endpoint;
+        let Endpoint {
+            exchanges, queues, ..
+        } = &connector.endpoint;
         let mut unbound = BTreeSet::new();
         let mut refusal = None;
         let mut note_refusal = |result: Result<()>| match result {
@@ -109,15 +118,29 @@ impl Topology {
         };
 
         for declared in exchanges {
-            let kind = declared.kind.clone().map_or(ExchangeKind::Topic, ExchangeKind::Custom);
-            let options = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
+            let kind = declared
+                .kind
+                .clone()
+                .map_or(ExchangeKind::Topic, ExchangeKind::Custom);
+            let options = ExchangeDeclareOptions {
+                durable: true,
+                ..ExchangeDeclareOptions::default()
+            };
             let name = declared.name.as_str().into();
             note_refusal(
-                self.channel().await?.exchange_declare(name, kind, options, declared.arguments()).await,
+                self.channel()
+                    .await?
+                    .exchange_declare(name, kind, options, declared.arguments())
+                    .await,
             )?;
         }
         for declared in exchanges {
-            for Binding { exchange, key, arguments } in declared.bindings() {
+            for Binding {
+                exchange,
+                key,
+                arguments,
+            } in declared.bindings()
+            {
                 let name = declared.name.as_str().into();
                 let options = ExchangeBindOptions::default();
                 let bound = self
@@ -142,7 +165,11 @@ impl Topology {
 
     /// Declares a configured queue. Adds no argument but the type, so that another client's declaration of the same queue agrees.
     /// Adds the exchange of each refused binding to `unbound`.
-    async fn declare_queue(&mut self, declared: &Declaration, unbound: &mut BTreeSet<String>) -> Result<()> {
+    async fn declare_queue(
+        &mut self,
+        declared: &Declaration,
+        unbound: &mut BTreeSet<String>,
+    ) -> Result<()> {
         let queue = ShortString::from(declared.name.as_str());
         let mut arguments = declared.arguments();
         if !arguments.contains_key("x-queue-type") {
@@ -150,11 +177,20 @@ impl Topology {
             arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         }
         let options = QueueDeclareOptions::durable();
-        let mut result =
-            self.channel().await?.queue_declare(queue.clone(), options, arguments).await.map(drop);
+        let mut result = self
+            .channel()
+            .await?
+            .queue_declare(queue.clone(), options, arguments)
+            .await
+            .map(drop);
 
         // A queue that was recreated with other arguments needs its bindings too.
-        for Binding { exchange, key, arguments } in declared.bindings() {
+        for Binding {
+            exchange,
+            key,
+            arguments,
+        } in declared.bindings()
+        {
             let options = QueueBindOptions::default();
             let bound = self
                 .channel()
@@ -178,12 +214,22 @@ impl Topology {
     ) -> Outcome {
         let queue = routing_key(destination);
         let _guard = lock_declaration(&queue).await;
-        if !self.exists(&queue).await.map_err(|error| connector.report(&error))? {
-            let created = match connector.endpoint.queues.iter().find(|it| it.name == queue.as_str()) {
+        if !self
+            .exists(&queue)
+            .await
+            .map_err(|error| connector.report(&error))?
+        {
+            let created = match connector
+                .endpoint
+                .queues
+                .iter()
+                .find(|it| it.name == queue.as_str())
+            {
                 Some(declared) => self.declare_queue(declared, &mut BTreeSet::new()).await,
                 None => {
                     may_create?;
-                    self.declare_quorum(&queue, consumer_arguments(destination)).await
+                    self.declare_quorum(&queue, consumer_arguments(destination))
+                        .await
                 }
             };
             // The queue's owner may have declared it meanwhile.
@@ -201,30 +247,41 @@ impl Topology {
     pub(crate) async fn exists(&mut self, queue: &ShortString) -> Result<bool> {
         match self.find(queue).await {
             // The queue is exclusive to another client, or the user may only send to it.
-            Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED | ACCESS_REFUSED, _))) => Ok(true),
+            Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED | ACCESS_REFUSED, _))) => {
+                Ok(true)
+            }
             found => Ok(found?.is_some()),
         }
     }
 
     /// Finds out how an existing queue was declared. RabbitMQ logs each difference from the provider's own queues.
-    pub(crate) async fn read_settings(&mut self, destination: &Destination) -> Result<QueueSettings> {
+    pub(crate) async fn read_settings(
+        &mut self,
+        destination: &Destination,
+    ) -> Result<QueueSettings> {
         let queue = routing_key(destination);
         let mut trial = TrialDeclaration::new(quorum_arguments(consumer_arguments(destination)));
         for _ in 0..MAX_TRIAL_DECLARATIONS {
             let channel = self.channel().await?;
-            let Err(error) =
-                channel.queue_declare(queue.clone(), trial.options, trial.arguments.clone()).await
+            let Err(error) = channel
+                .queue_declare(queue.clone(), trial.options, trial.arguments.clone())
+                .await
             else {
                 return Ok(trial.confirm());
             };
-            let Some((RESOURCE_LOCKED | PRECONDITION_FAILED | ACCESS_REFUSED, text)) = reply(&error) else {
+            let Some((RESOURCE_LOCKED | PRECONDITION_FAILED | ACCESS_REFUSED, text)) =
+                reply(&error)
+            else {
                 return Err(error);
             };
             if !trial.correct(text) {
                 break;
             }
         }
-        Ok(QueueSettings::unread(Origin::Foreign, self.read_kind(queue).await?))
+        Ok(QueueSettings::unread(
+            Origin::Foreign,
+            self.read_kind(queue).await?,
+        ))
     }
 
     /// Finds out the kind of a queue. This needs only the read permission: a queue names its type when it refuses an
@@ -232,18 +289,30 @@ impl Topology {
     /// truncated leaves the most restrictive kind.
     pub(crate) async fn read_kind(&mut self, queue: ShortString) -> Result<Kind> {
         let mut arguments = FieldTable::default();
-        arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
+        arguments.insert(
+            "x-stream-offset".into(),
+            AMQPValue::LongString("next".into()),
+        );
         let channel = self.channel().await?;
-        match channel.basic_consume(queue, "".into(), BasicConsumeOptions::default(), arguments).await {
+        match channel
+            .basic_consume(queue, "".into(), BasicConsumeOptions::default(), arguments)
+            .await
+        {
             Ok(_consumer) => channel.close(REPLY_SUCCESS, "OK".into()).await?,
             Err(error) => match reply(&error) {
-                Some((_, text)) if text.ends_with("rabbit_quorum_queue") => return Ok(Kind::Quorum),
-                Some((_, text)) if text.contains("prefetch count is not set") => return Ok(Kind::Stream),
+                Some((_, text)) if text.ends_with("rabbit_quorum_queue") => {
+                    return Ok(Kind::Quorum);
+                }
+                Some((_, text)) if text.contains("prefetch count is not set") => {
+                    return Ok(Kind::Stream);
+                }
                 Some(_) => {}
                 None => return Err(error),
             },
         }
-        Ok(Kind::Classic { may_auto_delete: true })
+        Ok(Kind::Classic {
+            may_auto_delete: true,
+        })
     }
 
     /// Returns whether a queue whose settings cannot be read is a quorum queue with a single active consumer.
@@ -260,21 +329,34 @@ impl Topology {
         }
         // Only a quorum queue with a single active consumer refuses this request.
         let channel = self.channel().await?;
-        match channel.basic_get(routing_key(queue), BasicGetOptions::default()).await {
+        match channel
+            .basic_get(routing_key(queue), BasicGetOptions::default())
+            .await
+        {
             Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => Ok(true),
             Err(error) => Err(error),
             Ok(None) => Ok(false),
             Ok(Some(_)) => {
                 ORDINARY.lock().insert(key);
-                channel.close(REPLY_SUCCESS, "OK".into()).await.map(|()| false)
+                channel
+                    .close(REPLY_SUCCESS, "OK".into())
+                    .await
+                    .map(|()| false)
             }
         }
     }
 
     /// Creates a queue that RabbitMQ deletes when this connection ends.
     pub(crate) async fn declare_exclusive(&mut self, queue: &ShortString) -> Result<()> {
-        let options = QueueDeclareOptions { exclusive: true, ..QueueDeclareOptions::default() };
-        self.channel().await?.queue_declare(queue.clone(), options, FieldTable::default()).await.map(drop)
+        let options = QueueDeclareOptions {
+            exclusive: true,
+            ..QueueDeclareOptions::default()
+        };
+        self.channel()
+            .await?
+            .queue_declare(queue.clone(), options, FieldTable::default())
+            .await
+            .map(drop)
     }
 
     /// Creates the queue of a named subscription. Returns `false` if the queue already exists but was created
@@ -291,9 +373,15 @@ impl Topology {
             "x-dead-letter-exchange".into(),
             AMQPValue::LongString(format!("{prefix}.expired").into()),
         );
-        arguments.insert(TOPIC_ARGUMENT.into(), AMQPValue::LongString(topic.name().into()));
+        arguments.insert(
+            TOPIC_ARGUMENT.into(),
+            AMQPValue::LongString(topic.name().into()),
+        );
         if !is_durable {
-            arguments.insert("x-expires".into(), AMQPValue::LongInt(SHARED_SUBSCRIPTION_EXPIRY_MILLIS));
+            arguments.insert(
+                "x-expires".into(),
+                AMQPValue::LongInt(SHARED_SUBSCRIPTION_EXPIRY_MILLIS),
+            );
         }
         let _guard = lock_declaration(queue).await;
         match self.declare_quorum(queue, arguments).await {
@@ -309,7 +397,13 @@ impl Topology {
         let arguments = FieldTable::default();
         self.channel()
             .await?
-            .queue_bind(queue.clone(), exchange(topic).into(), binding_key(topic), options, arguments)
+            .queue_bind(
+                queue.clone(),
+                exchange(topic).into(),
+                binding_key(topic),
+                options,
+                arguments,
+            )
             .await
     }
 
@@ -320,7 +414,10 @@ impl Topology {
 
     /// Returns the number of messages in `queue` that no consumer holds. A missing queue has none.
     pub(crate) async fn message_count(&mut self, queue: &ShortString) -> Result<u32> {
-        Ok(self.find(queue).await?.map_or(0, |queue| queue.message_count()))
+        Ok(self
+            .find(queue)
+            .await?
+            .map_or(0, |queue| queue.message_count()))
     }
 
     async fn find(&mut self, queue: &ShortString) -> Result<Option<lapin::Queue>> {
@@ -345,7 +442,10 @@ impl Topology {
 
     /// Deletes `queue`, and returns the number of messages that it held.
     pub(crate) async fn delete(&mut self, queue: &ShortString) -> Result<u32> {
-        self.channel().await?.queue_delete(queue.clone(), QueueDeleteOptions::default()).await
+        self.channel()
+            .await?
+            .queue_delete(queue.clone(), QueueDeleteOptions::default())
+            .await
     }
 
     pub(crate) async fn close(&self) {
@@ -356,11 +456,19 @@ impl Topology {
     async fn declare_quorum(&mut self, queue: &ShortString, arguments: FieldTable) -> Result<()> {
         let options = QueueDeclareOptions::durable();
         let arguments = quorum_arguments(arguments);
-        self.channel().await?.queue_declare(queue.clone(), options, arguments).await.map(drop)
+        self.channel()
+            .await?
+            .queue_declare(queue.clone(), options, arguments)
+            .await
+            .map(drop)
     }
 
     async fn channel(&mut self) -> Result<&Channel> {
-        let channel = match self.channel.take().filter(|channel| channel.status().connected()) {
+        let channel = match self
+            .channel
+            .take()
+            .filter(|channel| channel.status().connected())
+        {
             Some(channel) => channel,
             None => self.connection.create_channel().await?,
         };
@@ -374,7 +482,12 @@ fn with_sources(mut exchanges: BTreeSet<String>, declared: &[Declaration]) -> BT
     for _ in declared {
         for target in declared {
             if exchanges.contains(target.name.as_str()) {
-                exchanges.extend(target.bindings().iter().map(|binding| binding.exchange.to_string()));
+                exchanges.extend(
+                    target
+                        .bindings()
+                        .iter()
+                        .map(|binding| binding.exchange.to_string()),
+                );
             }
         }
     }
@@ -397,7 +510,10 @@ fn consumer_arguments(queue: &Destination) -> FieldTable {
 
 /// Adds the arguments of every durable queue that the provider creates on first use.
 fn quorum_arguments(mut arguments: FieldTable) -> FieldTable {
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    arguments.insert(
+        "x-queue-type".into(),
+        AMQPValue::LongString("quorum".into()),
+    );
     // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4 discards the
     // message after 20 deliveries.
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
@@ -415,11 +531,18 @@ async fn lock_declaration(queue: &ShortString) -> Option<OwnedMutexGuard<()>> {
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(queue.clone()).or_default())
     };
-    tokio::time::timeout(DECLARATION_WAIT, lock.lock_owned()).await.ok()
+    tokio::time::timeout(DECLARATION_WAIT, lock.lock_owned())
+        .await
+        .ok()
 }
 
 /// Returns the message and consumer counts of `queue`. RabbitMQ closes `channel` if the queue does not exist.
 pub(crate) async fn inspect(channel: &Channel, queue: &ShortString) -> Result<lapin::Queue> {
-    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-    channel.queue_declare(queue.clone(), options, FieldTable::default()).await
+    let options = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    channel
+        .queue_declare(queue.clone(), options, FieldTable::default())
+        .await
 }

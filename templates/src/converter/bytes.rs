@@ -30,5 +30,7 @@ impl MessageConverter for BytesConverter {
 }
 
 fn unsupported_value(found: &str) -> ConversionError {
-    ConversionError::write(format_args!("found {found}; expected bytes, such as a `Vec<u8>`"))
+    ConversionError::write(format_args!(
+        "found {found}; expected bytes, such as a `Vec<u8>`"
+    ))
 }

@@ -56,8 +56,10 @@ impl MessageConverter for CompositeConverter {
     }
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-        if let Some(converter) =
-            self.converters.iter().find(|converter| converter.matches_content_type(message))
+        if let Some(converter) = self
+            .converters
+            .iter()
+            .find(|converter| converter.matches_content_type(message))
         {
             return converter.read(message, visit);
         }
@@ -74,12 +76,16 @@ impl MessageConverter for CompositeConverter {
         }
 
         // The most useful error comes from the first converter that supports the body type.
-        let error = errors.into_iter().min_by_key(|error| matches!(error, ConversionError::Body { .. }));
+        let error = errors
+            .into_iter()
+            .min_by_key(|error| matches!(error, ConversionError::Body { .. }));
         Err(error.unwrap_or_else(|| ConversionError::read(message, NO_CONVERTERS)))
     }
 
     fn matches_content_type(&self, message: &Message) -> bool {
-        self.converters.iter().any(|converter| converter.matches_content_type(message))
+        self.converters
+            .iter()
+            .any(|converter| converter.matches_content_type(message))
     }
 
     fn adapt_reply(&self, request: &Message, reply: &mut Message) {
@@ -90,15 +96,22 @@ impl MessageConverter for CompositeConverter {
 
     fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
         // Use only a converter that matches the request's content type. The sender would mistake a failure reply in any other format for a result.
-        let converter = self.converters.iter().find(|converter| converter.matches_content_type(request))?;
+        let converter = self
+            .converters
+            .iter()
+            .find(|converter| converter.matches_content_type(request))?;
         converter.failure_reply(request, reason, is_invalid)
     }
 
     fn type_ids(&self) -> Option<&TypeIds> {
-        self.converters.iter().find_map(|converter| converter.type_ids())
+        self.converters
+            .iter()
+            .find_map(|converter| converter.type_ids())
     }
 
     fn schemas(&self) -> Option<&dyn SchemaSource> {
-        self.converters.iter().find_map(|converter| converter.schemas())
+        self.converters
+            .iter()
+            .find_map(|converter| converter.schemas())
     }
 }

@@ -107,12 +107,17 @@ impl ConversionError {
     /// Creates an error that reports that the converter cannot reach a service it needs, such as a schema registry.
     #[must_use]
     pub fn unavailable(reason: impl Into<String>) -> Self {
-        Self::Unavailable { reason: reason.into() }
+        Self::Unavailable {
+            reason: reason.into(),
+        }
     }
 
     /// Creates a serialisation error.
     pub fn write(reason: impl fmt::Display) -> Self {
-        Self::Write { value: None, reason: reason.to_string() }
+        Self::Write {
+            value: None,
+            reason: reason.to_string(),
+        }
     }
 
     /// Creates an error for an unsupported body type. `expected` describes the supported types.
@@ -144,7 +149,8 @@ impl ConversionError {
     #[must_use]
     pub fn at(mut self, location: impl fmt::Display) -> Self {
         if let Self::Read { path, .. } = &mut self {
-            *path = Some(location.to_string()).filter(|location| !location.is_empty() && location != ".");
+            *path = Some(location.to_string())
+                .filter(|location| !location.is_empty() && location != ".");
         }
         self
     }
@@ -157,7 +163,9 @@ impl ConversionError {
     }
 
     pub(super) fn with_target_type(mut self, type_name: &'static str) -> Self {
-        if let Self::Body { target, .. } | Self::Type { target, .. } | Self::Read { target, .. } = &mut self {
+        if let Self::Body { target, .. } | Self::Type { target, .. } | Self::Read { target, .. } =
+            &mut self
+        {
             *target = Some(type_name);
         }
         self
@@ -173,7 +181,10 @@ impl From<MessageError> for ConversionError {
 impl From<&Message> for MessageContext {
     fn from(message: &Message) -> Self {
         let headers = message.headers();
-        Self { id: headers.jms_message_id(), destination: headers.destination.clone() }
+        Self {
+            id: headers.jms_message_id(),
+            destination: headers.destination.clone(),
+        }
     }
 }
 
@@ -196,12 +207,19 @@ fn message_context(message: &Message) -> Box<MessageContext> {
 /// Turns ``invalid type: string "1234", expected u32`` into ``invalid type: string, expected u32``.
 fn without_value(reason: &str) -> String {
     const BEFORE_VALUE: [&str; 3] = ["invalid type: ", "invalid value: ", "unknown variant "];
-    let Some(start) = BEFORE_VALUE.iter().filter_map(|phrase| reason.find(phrase)).min() else {
+    let Some(start) = BEFORE_VALUE
+        .iter()
+        .filter_map(|phrase| reason.find(phrase))
+        .min()
+    else {
         return reason.to_owned();
     };
 
     // The quoted value can itself contain ", expected ", so search for the last occurrence, which the deserializer wrote.
-    let end = reason.rfind(", expected ").filter(|end| *end > start).unwrap_or(reason.len());
+    let end = reason
+        .rfind(", expected ")
+        .filter(|end| *end > start)
+        .unwrap_or(reason.len());
     match reason[start..end].find(['`', '"']) {
         Some(quote) => format!("{}{}", reason[..start + quote].trim_end(), &reason[end..]),
         None => reason.to_owned(),
@@ -222,19 +240,26 @@ fn body_kind(body: &Body) -> &'static str {
 }
 
 fn describe_id(id: &Option<String>) -> String {
-    id.as_ref().map_or_else(|| "no type id".to_owned(), |id| format!("type id `{id}`"))
+    id.as_ref()
+        .map_or_else(|| "no type id".to_owned(), |id| format!("type id `{id}`"))
 }
 
 fn of_type(value: &Option<&'static str>) -> String {
-    value.map(|name| format!(" of type `{name}`")).unwrap_or_default()
+    value
+        .map(|name| format!(" of type `{name}`"))
+        .unwrap_or_default()
 }
 
 fn as_type(target: &Option<&'static str>) -> String {
-    target.map(|name| format!(" as `{name}`")).unwrap_or_default()
+    target
+        .map(|name| format!(" as `{name}`"))
+        .unwrap_or_default()
 }
 
 fn at(path: &Option<String>) -> String {
-    path.as_ref().map(|path| format!(" at `{path}`")).unwrap_or_default()
+    path.as_ref()
+        .map(|path| format!(" at `{path}`"))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -256,9 +281,21 @@ mod tests {
             reason::<u32>(r#""1234, expected 5""#),
             "invalid type: string, expected u32 at line 1 column 18"
         );
-        assert_eq!(reason::<String>("1234"), "invalid type: integer, expected a string at line 1 column 4");
-        assert_eq!(reason::<u8>("1234"), "invalid value: integer, expected u8 at line 1 column 4");
-        assert_eq!(reason::<Card>(r#""1234""#), "unknown variant, expected `Visa` at line 1 column 6");
-        assert_eq!(reason::<u8>("null"), "invalid type: null, expected u8 at line 1 column 4");
+        assert_eq!(
+            reason::<String>("1234"),
+            "invalid type: integer, expected a string at line 1 column 4"
+        );
+        assert_eq!(
+            reason::<u8>("1234"),
+            "invalid value: integer, expected u8 at line 1 column 4"
+        );
+        assert_eq!(
+            reason::<Card>(r#""1234""#),
+            "unknown variant, expected `Visa` at line 1 column 6"
+        );
+        assert_eq!(
+            reason::<u8>("null"),
+            "invalid type: null, expected u8 at line 1 column 4"
+        );
     }
 }

@@ -51,7 +51,10 @@ impl JsonConverter {
         Self
     }
 
-    pub(super) fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
+    pub(super) fn encode<T: Serialize + ?Sized>(
+        &self,
+        value: &T,
+    ) -> Result<Message, ConversionError> {
         let mut buffer = BUFFER.take();
         serde_json::to_writer(&mut buffer, value).map_err(ConversionError::write)?;
         let text = simdutf8::basic::from_utf8(&buffer).map_err(ConversionError::write)?;
@@ -66,7 +69,10 @@ impl JsonConverter {
         Ok(message)
     }
 
-    pub(super) fn decode<T: DeserializeOwned>(&self, message: &Message) -> Result<T, ConversionError> {
+    pub(super) fn decode<T: DeserializeOwned>(
+        &self,
+        message: &Message,
+    ) -> Result<T, ConversionError> {
         decode_body(message, JsonBody::from_message(message)?)
     }
 }
@@ -104,12 +110,14 @@ pub(super) fn read_body(
     visit: Visit<'_>,
 ) -> Result<(), ConversionError> {
     let outcome = body.read_all(|json| {
-        visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json)).map_err(serde_json::Error::custom)
+        visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json))
+            .map_err(serde_json::Error::custom)
     });
 
     outcome.map_err(|error| {
         let path = error_path(body, |json| {
-            visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json)).map_err(serde_json::Error::custom)
+            visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json))
+                .map_err(serde_json::Error::custom)
         });
         ConversionError::read(message, error).at(path)
     })

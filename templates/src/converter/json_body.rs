@@ -35,11 +35,20 @@ impl<'de> JsonBody<'de> {
     pub(super) fn from_message(message: &'de Message) -> Result<Self, ConversionError> {
         let (bytes, text) = match message.body() {
             Body::Empty | Body::Text(None) => {
-                return Ok(Self { bytes: &[], text: None, shape: Shape::Absent });
+                return Ok(Self {
+                    bytes: &[],
+                    text: None,
+                    shape: Shape::Absent,
+                });
             }
             Body::Text(Some(text)) => (text.as_bytes(), Some(&**text)),
             Body::Bytes(body) => (&**body.as_bytes(), None),
-            _ => return Err(ConversionError::unexpected_body(message, "JSON in a text or bytes body")),
+            _ => {
+                return Err(ConversionError::unexpected_body(
+                    message,
+                    "JSON in a text or bytes body",
+                ));
+            }
         };
 
         let shape = match text {
@@ -59,7 +68,11 @@ impl<'de> JsonBody<'de> {
 
     /// Wraps bytes that are known to be JSON.
     pub(super) fn declared(bytes: &'de [u8]) -> Self {
-        Self { bytes, text: None, shape: Shape::Json }
+        Self {
+            bytes,
+            text: None,
+            shape: Shape::Json,
+        }
     }
 
     /// Calls `read` to deserialise one JSON value. Fails if the body has trailing data after that value.
@@ -69,7 +82,11 @@ impl<'de> JsonBody<'de> {
     ) -> Result<R, Error> {
         let mut json = serde_json::Deserializer::from_slice(self.bytes);
         let was_json = Cell::new(false);
-        let value = read(JsonDeserializer { json: &mut json, was_json: &was_json, shape: self.shape })?;
+        let value = read(JsonDeserializer {
+            json: &mut json,
+            was_json: &was_json,
+            shape: self.shape,
+        })?;
 
         // Text returned verbatim bypasses the parser, so there is no trailing data to check.
         if was_json.get() {
@@ -97,7 +114,9 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
     /// content type. Fails if the message has no body.
     fn json(self) -> Result<&'a mut serde_json::Deserializer<SliceRead<'de>>, Error> {
         if matches!(self.shape, Shape::Absent) {
-            return Err(Error::custom("a missing value can only be read as an `Option` or `()`"));
+            return Err(Error::custom(
+                "a missing value can only be read as an `Option` or `()`",
+            ));
         }
         self.was_json.set(true);
         Ok(self.json)
@@ -189,7 +208,9 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
 /// path tracking, because tracking is too slow to enable for every message.
 pub(super) fn error_path<'de>(
     body: JsonBody<'de>,
-    read: impl FnOnce(serde_path_to_error::Deserializer<'_, '_, JsonDeserializer<'_, 'de>>) -> Result<(), Error>,
+    read: impl FnOnce(
+        serde_path_to_error::Deserializer<'_, '_, JsonDeserializer<'_, 'de>>,
+    ) -> Result<(), Error>,
 ) -> String {
     let mut track = serde_path_to_error::Track::new();
     let _ = body.read_all(|json| read(serde_path_to_error::Deserializer::new(json, &mut track)));

@@ -44,11 +44,15 @@ impl MessageConverter for MapConverter {
         };
 
         let failed_at = RefCell::new(None);
-        visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(MapDeserializer {
-            body,
-            failed_at: &failed_at,
-        }))
-        .map_err(|error| ConversionError::read(message, error).at(failed_at.take().unwrap_or_default()))
+        visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
+            MapDeserializer {
+                body,
+                failed_at: &failed_at,
+            },
+        ))
+        .map_err(|error| {
+            ConversionError::read(message, error).at(failed_at.take().unwrap_or_default())
+        })
     }
 }
 
@@ -140,9 +144,14 @@ struct Entries {
 
 impl Entries {
     fn set<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), NotAMap> {
-        let reject = |reason: String| NotAMap::Field { field: name.to_owned(), reason };
+        let reject = |reason: String| NotAMap::Field {
+            field: name.to_owned(),
+            reason,
+        };
         let value = to_value(value).map_err(|found| reject(found.to_string()))?;
-        self.body.set(name, value).map_err(|error| reject(error.to_string()))?;
+        self.body
+            .set(name, value)
+            .map_err(|error| reject(error.to_string()))?;
         Ok(())
     }
 }
@@ -154,14 +163,19 @@ impl SerializeMap for Entries {
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), NotAMap> {
         self.key = match to_value(key) {
             Ok(Value::String(key)) => Some(key.as_ref().to_owned()),
-            Ok(_) | Err(NotAScalar::Shape(_)) => return Err(NotAMap::Shape("a map with non-string keys")),
+            Ok(_) | Err(NotAScalar::Shape(_)) => {
+                return Err(NotAMap::Shape("a map with non-string keys"));
+            }
             Err(NotAScalar::Custom(reason)) => return Err(NotAMap::Custom(reason)),
         };
         Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), NotAMap> {
-        let key = self.key.take().ok_or(NotAMap::Shape("a map with a value before its key"))?;
+        let key = self
+            .key
+            .take()
+            .ok_or(NotAMap::Shape("a map with a value before its key"))?;
         self.set(&key, value)
     }
 
@@ -196,7 +210,11 @@ impl<'de> Deserializer<'de> for MapDeserializer<'_, 'de> {
     type Error = ReadError;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
-        visitor.visit_map(Reader { entries: self.body.iter(), value: None, failed_at: self.failed_at })
+        visitor.visit_map(Reader {
+            entries: self.body.iter(),
+            value: None,
+            failed_at: self.failed_at,
+        })
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
@@ -234,14 +252,22 @@ struct Reader<'a, 'de, I> {
 impl<'de, I: Iterator<Item = (&'de str, &'de Value)>> MapAccess<'de> for Reader<'_, 'de, I> {
     type Error = ReadError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ReadError> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, ReadError> {
         self.value = self.entries.next();
-        let Some((name, _)) = self.value else { return Ok(None) };
-        seed.deserialize(serde::de::value::BorrowedStrDeserializer::new(name)).map(Some)
+        let Some((name, _)) = self.value else {
+            return Ok(None);
+        };
+        seed.deserialize(serde::de::value::BorrowedStrDeserializer::new(name))
+            .map(Some)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, ReadError> {
-        let (name, value) = self.value.ok_or_else(|| ReadError::custom("value requested before its key"))?;
+        let (name, value) = self
+            .value
+            .ok_or_else(|| ReadError::custom("value requested before its key"))?;
         seed.deserialize(ValueDeserializer(value)).inspect_err(|_| {
             self.failed_at.replace(Some(name.to_owned()));
         })

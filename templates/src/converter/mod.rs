@@ -89,8 +89,13 @@ pub type Visit<'a> =
 /// struct PrettyJson;
 ///
 /// impl MessageConverter for PrettyJson {
-///     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-///         serde_json::to_string_pretty(value).map(Message::from_text).map_err(ConversionError::write)
+///     fn to_message(
+///         &self,
+///         value: &dyn erased_serde::Serialize,
+///     ) -> Result<Message, ConversionError> {
+///         serde_json::to_string_pretty(value)
+///             .map(Message::from_text)
+///             .map_err(ConversionError::write)
 ///     }
 ///
 ///     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
@@ -99,7 +104,8 @@ pub type Visit<'a> =
 ///         };
 ///
 ///         let mut json = serde_json::Deserializer::from_str(text);
-///         visit(&mut <dyn Deserializer<'_>>::erase(&mut json)).map_err(|error| ConversionError::read(message, error))
+///         visit(&mut <dyn Deserializer<'_>>::erase(&mut json))
+///             .map_err(|error| ConversionError::read(message, error))
 ///     }
 /// }
 ///
@@ -144,7 +150,12 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
     /// Returns a reply that tells the sender of `request` that the listener has given up on the request.
     ///
     /// Implement this method if your format has error replies, such as SOAP faults. `reason` is safe to reveal to the sender. `is_invalid` is `true` if the sender is at fault. The default implementation returns `None`.
-    fn failure_reply(&self, _request: &Message, _reason: &str, _is_invalid: bool) -> Option<Message> {
+    fn failure_reply(
+        &self,
+        _request: &Message,
+        _reason: &str,
+        _is_invalid: bool,
+    ) -> Option<Message> {
         None
     }
 
@@ -256,22 +267,43 @@ pub struct ConverterType {
 
 inventory::collect!(ConverterType);
 
-inventory::submit!(ConverterType::new::<JsonConverter>("json", || Arc::new(JsonConverter::new())));
-inventory::submit!(ConverterType::new::<TextConverter>("text", || Arc::new(TextConverter)));
-inventory::submit!(ConverterType::new::<BytesConverter>("bytes", || Arc::new(BytesConverter)));
-inventory::submit!(ConverterType::new::<MapConverter>("map", || Arc::new(MapConverter)));
-inventory::submit!(ConverterType::new::<ObjectConverter>("object", || Arc::new(ObjectConverter::new())));
-inventory::submit!(ConverterType::new::<CompositeConverter>("composite", || Arc::new(
-    CompositeConverter::default()
+inventory::submit!(ConverterType::new::<JsonConverter>("json", || Arc::new(
+    JsonConverter::new()
+)));
+inventory::submit!(ConverterType::new::<TextConverter>("text", || Arc::new(
+    TextConverter
+)));
+inventory::submit!(ConverterType::new::<BytesConverter>("bytes", || Arc::new(
+    BytesConverter
+)));
+inventory::submit!(ConverterType::new::<MapConverter>("map", || Arc::new(
+    MapConverter
+)));
+inventory::submit!(ConverterType::new::<ObjectConverter>(
+    "object",
+    || Arc::new(ObjectConverter::new())
+));
+inventory::submit!(ConverterType::new::<CompositeConverter>(
+    "composite",
+    || Arc::new(CompositeConverter::default())
+));
+#[cfg(feature = "xml")]
+inventory::submit!(ConverterType::new::<XmlConverter>("xml", || Arc::new(
+    XmlConverter
 )));
 #[cfg(feature = "xml")]
-inventory::submit!(ConverterType::new::<XmlConverter>("xml", || Arc::new(XmlConverter)));
+inventory::submit!(ConverterType::new::<SoapConverter>("soap", || Arc::new(
+    SoapConverter::SOAP_11
+)));
 #[cfg(feature = "xml")]
-inventory::submit!(ConverterType::new::<SoapConverter>("soap", || Arc::new(SoapConverter::SOAP_11)));
-#[cfg(feature = "xml")]
-inventory::submit!(ConverterType::new::<SoapConverter>("soap12", || Arc::new(SoapConverter::SOAP_12)));
+inventory::submit!(ConverterType::new::<SoapConverter>("soap12", || Arc::new(
+    SoapConverter::SOAP_12
+)));
 #[cfg(feature = "msgpack")]
-inventory::submit!(ConverterType::new::<MessagePackConverter>("msgpack", || Arc::new(MessagePackConverter)));
+inventory::submit!(ConverterType::new::<MessagePackConverter>(
+    "msgpack",
+    || Arc::new(MessagePackConverter)
+));
 
 impl ConverterType {
     /// Creates a registration for the converter `C`.
@@ -280,7 +312,11 @@ impl ConverterType {
         name: &'static str,
         build: fn() -> Arc<dyn MessageConverter>,
     ) -> Self {
-        Self { name, rust_type: type_name::<C>, build }
+        Self {
+            name,
+            rust_type: type_name::<C>,
+            build,
+        }
     }
 
     /// Returns all registered converter types, in unspecified order.

@@ -29,22 +29,37 @@ impl MessageConverter for MessagePackConverter {
         let bytes: &[u8] = match message.body() {
             Body::Bytes(body) => body.as_bytes(),
             Body::Empty => return read_null(message, visit),
-            _ => return Err(ConversionError::unexpected_body(message, "MessagePack in a bytes body")),
+            _ => {
+                return Err(ConversionError::unexpected_body(
+                    message,
+                    "MessagePack in a bytes body",
+                ));
+            }
         };
 
         // The structure is checked in a separate pass, because `rmp_serde` does not apply its depth limit to
         // enums. A deeply nested value of a recursive enum would overflow the stack.
         let mut structure = rmp_serde::Deserializer::new(bytes);
         structure.set_max_depth(MAX_DEPTH);
-        IgnoredAny::deserialize(&mut structure).map_err(|error| ConversionError::read(message, error))?;
+        IgnoredAny::deserialize(&mut structure)
+            .map_err(|error| ConversionError::read(message, error))?;
         if !structure.into_inner().is_empty() {
-            return Err(ConversionError::read(message, "trailing data after the MessagePack value"));
+            return Err(ConversionError::read(
+                message,
+                "trailing data after the MessagePack value",
+            ));
         }
 
-        read_tracked(message, &mut rmp_serde::Deserializer::from_read_ref(bytes), visit)
+        read_tracked(
+            message,
+            &mut rmp_serde::Deserializer::from_read_ref(bytes),
+            visit,
+        )
     }
 
     fn matches_content_type(&self, message: &Message) -> bool {
-        ["vnd.msgpack", "msgpack", "x-msgpack"].iter().any(|format| declares_format(message, format))
+        ["vnd.msgpack", "msgpack", "x-msgpack"]
+            .iter()
+            .any(|format| declares_format(message, format))
     }
 }

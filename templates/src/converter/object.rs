@@ -38,7 +38,8 @@ impl MessageConverter for ObjectConverter {
     }
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-        const EXPECTED: &str = "an object or bytes body whose property `content_type` is application/json";
+        const EXPECTED: &str =
+            "an object or bytes body whose property `content_type` is application/json";
         let bytes = match message.body() {
             Body::Object(body) => body.as_bytes(),
             Body::Bytes(body) => body.as_bytes(),
@@ -46,7 +47,10 @@ impl MessageConverter for ObjectConverter {
             _ => return Err(ConversionError::unexpected_body(message, EXPECTED)),
         };
 
-        let content_type = message.property::<String>(Properties::CONTENT_TYPE).ok().flatten();
+        let content_type = message
+            .property::<String>(Properties::CONTENT_TYPE)
+            .ok()
+            .flatten();
         if content_type.as_deref() != Some(APPLICATION_JSON) {
             return Err(ConversionError::unexpected_body(message, EXPECTED));
         }

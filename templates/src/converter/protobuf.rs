@@ -93,8 +93,13 @@ impl<'de, T: prost::Message + Default> Visitor<'de> for ProtoVisitor<T> {
         f.write_str("the bytes of a Protobuf message")
     }
 
-    fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<Proto<T>, D::Error> {
-        T::decode(Bytes::deserialize(deserializer)?).map(Proto).map_err(D::Error::custom)
+    fn visit_newtype_struct<D: Deserializer<'de>>(
+        self,
+        deserializer: D,
+    ) -> Result<Proto<T>, D::Error> {
+        T::decode(Bytes::deserialize(deserializer)?)
+            .map(Proto)
+            .map_err(D::Error::custom)
     }
 }
 
@@ -106,7 +111,10 @@ fn serde_name<T: prost::Name + 'static>() -> &'static str {
         return name;
     }
     let name = format!("{NAME_PREFIX}{}", T::full_name());
-    NAMES.write().entry(TypeId::of::<T>()).or_insert_with(|| &*name.leak())
+    NAMES
+        .write()
+        .entry(TypeId::of::<T>())
+        .or_insert_with(|| &*name.leak())
 }
 
 /// Returns the full name of the Protobuf type if `serde_name` belongs to a [`Proto`].
@@ -129,7 +137,10 @@ pub(super) fn encode(
 
     let mut message = BytesConverter.to_message(value)?;
     message.set_property(Properties::CONTENT_TYPE, PROTOBUF_CONTENT_TYPE)?;
-    message.set_property(converter.type_id_property(), mapped_id(converter, full_name))?;
+    message.set_property(
+        converter.type_id_property(),
+        mapped_id(converter, full_name),
+    )?;
     Ok(message)
 }
 
@@ -176,7 +187,9 @@ fn checked_body(
         Body::Empty => Ok(Bytes::new()),
         // The payload of a saga's timeout is always JSON, without a content type. The Protobuf bytes then arrive as a JSON array of numbers.
         Body::Text(Some(text)) if message.properties().get(Properties::CONTENT_TYPE).is_none() => {
-            serde_json::from_str::<Vec<u8>>(text).map(Bytes::from).map_err(|_| unexpected_body(message))
+            serde_json::from_str::<Vec<u8>>(text)
+                .map(Bytes::from)
+                .map_err(|_| unexpected_body(message))
         }
         _ => Err(unexpected_body(message)),
     }
@@ -187,5 +200,8 @@ fn unexpected_body(message: &Message) -> ConversionError {
 }
 
 fn mapped_id<'a>(converter: &'a dyn MessageConverter, full_name: &'a str) -> &'a str {
-    converter.type_ids().and_then(|ids| ids.id_for(Some(full_name))).unwrap_or(full_name)
+    converter
+        .type_ids()
+        .and_then(|ids| ids.id_for(Some(full_name)))
+        .unwrap_or(full_name)
 }

@@ -9,9 +9,15 @@ use serde::de::{Deserializer, Error as _, Unexpected, Visitor};
 use super::{ConversionError, Visit};
 
 /// Calls `visit` with a deserializer for a single value.
-pub(super) fn read_value(message: &Message, value: &Value, visit: Visit<'_>) -> Result<(), ConversionError> {
-    visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(ValueDeserializer(value)))
-        .map_err(|error| ConversionError::read(message, error))
+pub(super) fn read_value(
+    message: &Message,
+    value: &Value,
+    visit: Visit<'_>,
+) -> Result<(), ConversionError> {
+    visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
+        ValueDeserializer(value),
+    ))
+    .map_err(|error| ConversionError::read(message, error))
 }
 
 /// Calls `visit` with a deserializer that yields null. Used for messages without a body.
@@ -28,7 +34,9 @@ pub(super) struct ValueDeserializer<'de>(pub(super) &'de Value);
 impl<'de> ValueDeserializer<'de> {
     /// Parses a string value as `T`. Returns `None` if the value is not a string.
     fn parse<T: FromStr>(self, expected: &str) -> Result<Option<T>, Error> {
-        let Some(text) = self.0.as_str() else { return Ok(None) };
+        let Some(text) = self.0.as_str() else {
+            return Ok(None);
+        };
         match text.trim().parse() {
             Ok(value) => Ok(Some(value)),
             Err(_) => Err(Error::custom(format_args!("`{text}` is not {expected}"))),
@@ -68,15 +76,17 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Null => {
-                Err(Error::custom(format_args!("a missing value can only be read as an `Option` or `()`")))
-            }
+            Value::Null => Err(Error::custom(format_args!(
+                "a missing value can only be read as an `Option` or `()`"
+            ))),
             Value::Boolean(value) => visitor.visit_bool(*value),
             Value::Byte(value) => visitor.visit_i8(*value),
             Value::Short(value) => visitor.visit_i16(*value),
             Value::Char(unit) => match char::from_u32((*unit).into()) {
                 Some(character) => visitor.visit_char(character),
-                None => Err(Error::custom(format_args!("char {unit:#06x} is an unpaired surrogate"))),
+                None => Err(Error::custom(format_args!(
+                    "char {unit:#06x} is an unpaired surrogate"
+                ))),
             },
             Value::Int(value) => visitor.visit_i32(*value),
             Value::Long(value) => visitor.visit_i64(*value),
@@ -190,7 +200,9 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         match self.0.as_str() {
-            Some(variant) => StrDeserializer::new(variant).deserialize_enum(name, variants, visitor),
+            Some(variant) => {
+                StrDeserializer::new(variant).deserialize_enum(name, variants, visitor)
+            }
             None => self.deserialize_any(visitor),
         }
     }

@@ -33,7 +33,10 @@ const IS_FAULT: &str = "SOAPJMS_isFault";
 /// fn main() -> Result<(), corriere::templates::ConversionError> {
 ///     let converter: &dyn MessageConverter = &SoapConverter::SOAP_12;
 ///     let request = GetQuote { item: "tea".into() };
-///     assert_eq!(converter.decode::<GetQuote>(&converter.encode(&request)?)?, request);
+///     assert_eq!(
+///         converter.decode::<GetQuote>(&converter.encode(&request)?)?,
+///         request
+///     );
 ///     Ok(())
 /// }
 /// ```
@@ -50,7 +53,10 @@ impl SoapConverter {
     fn own_payload(self, message: &Message) -> Option<&str> {
         let empty = self.0.envelope("", "\0");
         let (start, end) = empty.split_once('\0')?;
-        str::from_utf8(content(message)?).ok()?.strip_prefix(start)?.strip_suffix(end)
+        str::from_utf8(content(message)?)
+            .ok()?
+            .strip_prefix(start)?
+            .strip_suffix(end)
     }
 }
 
@@ -64,7 +70,10 @@ impl MessageConverter for SoapConverter {
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
         if content(message).is_none() {
-            return Err(ConversionError::unexpected_body(message, "SOAP in a text or bytes body"));
+            return Err(ConversionError::unexpected_body(
+                message,
+                "SOAP in a text or bytes body",
+            ));
         }
 
         let rejected = |fault: Fault| ConversionError::read(message, fault.reason);
@@ -76,11 +85,18 @@ impl MessageConverter for SoapConverter {
         if payload.is(envelope.version.namespace(), "Fault") {
             let envelope = open(message, 4).map_err(rejected)?;
             let fault = envelope.payload(&[]).map_err(rejected)?.unwrap_or(payload);
-            return Err(ConversionError::read(message, describe_fault(fault, envelope.version)));
+            return Err(ConversionError::read(
+                message,
+                describe_fault(fault, envelope.version),
+            ));
         }
 
         let payload = payload.to_document();
-        read_tracked(message, &mut quick_xml::de::Deserializer::from_str(&payload), visit)
+        read_tracked(
+            message,
+            &mut quick_xml::de::Deserializer::from_str(&payload),
+            visit,
+        )
     }
 
     fn matches_content_type(&self, message: &Message) -> bool {
@@ -90,14 +106,18 @@ impl MessageConverter for SoapConverter {
     }
 
     fn adapt_reply(&self, request: &Message, reply: &mut Message) {
-        let Some(payload) = self.own_payload(reply) else { return };
+        let Some(payload) = self.own_payload(reply) else {
+            return;
+        };
         let version = open(request, 0).map_or(self.0, |envelope| envelope.version);
         let mut adapted = reply_to(request, version, version.envelope("", payload));
 
         *adapted.headers_mut() = reply.headers().clone();
         for (name, value) in reply.properties().iter() {
             if adapted.properties().get(name).is_none() {
-                adapted.properties_mut_unchecked().set_unchecked(name, value.clone());
+                adapted
+                    .properties_mut_unchecked()
+                    .set_unchecked(name, value.clone());
             }
         }
 
@@ -110,11 +130,17 @@ impl MessageConverter for SoapConverter {
             Ok(envelope) => (envelope.version, envelope.payload(&[]).err()),
             Err(fault) => (self.0, Some(fault)),
         };
-        let code = if is_invalid { FaultCode::Sender } else { FaultCode::Receiver };
+        let code = if is_invalid {
+            FaultCode::Sender
+        } else {
+            FaultCode::Receiver
+        };
         let fault = defect.unwrap_or_else(|| Fault::new(code, reason));
 
         let mut reply = reply_to(request, version, version.fault(&fault));
-        reply.properties_mut_unchecked().set_unchecked(IS_FAULT, Value::Boolean(true));
+        reply
+            .properties_mut_unchecked()
+            .set_unchecked(IS_FAULT, Value::Boolean(true));
         Some(reply)
     }
 }
@@ -142,7 +168,8 @@ fn open(message: &Message, levels: usize) -> Result<Envelope<'_>, Fault> {
     }
 
     // Axis 1 uses `contentType`, and only for attachments.
-    let content_type = text_property(message, CONTENT_TYPE).or_else(|| text_property(message, "contentType"));
+    let content_type =
+        text_property(message, CONTENT_TYPE).or_else(|| text_property(message, "contentType"));
     if content_type.is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/")) {
         return unsupported("SOAP attachments are not supported");
     }
@@ -165,7 +192,9 @@ fn reply_to(request: &Message, version: Version, envelope: String) -> Message {
     };
     set_binding(&mut reply, version);
     if let Some(uri) = request.properties().get(REQUEST_URI) {
-        reply.properties_mut_unchecked().set_unchecked(REQUEST_URI, uri.clone());
+        reply
+            .properties_mut_unchecked()
+            .set_unchecked(REQUEST_URI, uri.clone());
     }
     reply
 }
@@ -175,11 +204,16 @@ fn describe_fault(fault: &Element<'_>, version: Version) -> String {
     let (code, reason) = match version {
         Version::V11 => (fault.child("", "faultcode"), fault.child("", "faultstring")),
         Version::V12 => (
-            fault.child(soap, "Code").and_then(|code| code.child(soap, "Value")),
-            fault.child(soap, "Reason").and_then(|reason| reason.child(soap, "Text")),
+            fault
+                .child(soap, "Code")
+                .and_then(|code| code.child(soap, "Value")),
+            fault
+                .child(soap, "Reason")
+                .and_then(|reason| reason.child(soap, "Text")),
         ),
     };
-    let [code, reason] = [code, reason].map(|element| element.map_or("", |element| element.text.trim()));
+    let [code, reason] =
+        [code, reason].map(|element| element.map_or("", |element| element.text.trim()));
     format!("SOAP fault `{code:.100}`: {reason:.1000}")
 }
 
@@ -202,8 +236,13 @@ mod tests {
 
     #[test]
     fn reply_has_the_version_message_type_and_uri_of_the_request() {
-        let mut request = request("", "<q:Quote xmlns:q='urn:q'>\n <q:item>a &amp; b</q:item></q:Quote>");
-        request.set_property(REQUEST_URI, "jms:queue:quotes").unwrap();
+        let mut request = request(
+            "",
+            "<q:Quote xmlns:q='urn:q'>\n <q:item>a &amp; b</q:item></q:Quote>",
+        );
+        request
+            .set_property(REQUEST_URI, "jms:queue:quotes")
+            .unwrap();
         let quote: Quote = CONVERTER.decode(&request).unwrap();
         let mut reply = CONVERTER.encode(&quote).unwrap();
         reply.set_property("region", "eu").unwrap();
@@ -213,7 +252,12 @@ mod tests {
         assert_eq!(
             [BINDING_VERSION, CONTENT_TYPE, REQUEST_URI, "region"]
                 .map(|name| text_property(&reply, name).unwrap()),
-            ["1.0", "application/soap+xml; charset=utf-8", "jms:queue:quotes", "eu"]
+            [
+                "1.0",
+                "application/soap+xml; charset=utf-8",
+                "jms:queue:quotes",
+                "eu"
+            ]
         );
     }
 
@@ -225,19 +269,41 @@ mod tests {
         for (request, is_readable, expected) in [
             (request("", quote), true, "`soap:Receiver`: a < b"),
             (
-                request("<h soap:mustUnderstand='true' soap:role='urn:proxy'/>", quote),
+                request(
+                    "<h soap:mustUnderstand='true' soap:role='urn:proxy'/>",
+                    quote,
+                ),
                 true,
                 "`soap:Receiver`",
             ),
-            (request("<h soap:mustUnderstand='true'/>", quote), false, "`soap:MustUnderstand`: header `h`"),
-            (request("", &quote.repeat(2)), false, "`soap:Sender`: the body has several"),
+            (
+                request("<h soap:mustUnderstand='true'/>", quote),
+                false,
+                "`soap:MustUnderstand`: header `h`",
+            ),
+            (
+                request("", &quote.repeat(2)),
+                false,
+                "`soap:Sender`: the body has several",
+            ),
             (Message::from_text(quote), false, "`soap:VersionMismatch`"),
-            (Message::from_text("<!DOCTYPE a><a/>"), false, "`soap:Client`: invalid XML: a DTD"),
+            (
+                Message::from_text("<!DOCTYPE a><a/>"),
+                false,
+                "`soap:Client`: invalid XML: a DTD",
+            ),
             (future, false, "`soap:Client`: `SOAPJMS_bindingVersion`"),
         ] {
-            assert_eq!(CONVERTER.decode::<Quote>(&request).is_ok(), is_readable, "{expected}");
+            assert_eq!(
+                CONVERTER.decode::<Quote>(&request).is_ok(),
+                is_readable,
+                "{expected}"
+            );
             let fault = CONVERTER.failure_reply(&request, "a < b", false).unwrap();
-            assert_eq!(fault.properties().get(IS_FAULT), Some(&Value::Boolean(true)));
+            assert_eq!(
+                fault.properties().get(IS_FAULT),
+                Some(&Value::Boolean(true))
+            );
             let error = CONVERTER.decode::<Quote>(&fault).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }

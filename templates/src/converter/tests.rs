@@ -75,9 +75,18 @@ fn received(mut message: Message) -> Message {
 #[test]
 fn json_round_trips_through_text_messages_and_bytes_messages() {
     let json = converter("json");
-    let order = Order { id: 7, lines: vec![Line { sku: "A-17".into(), price: 0.1 }] };
+    let order = Order {
+        id: 7,
+        lines: vec![Line {
+            sku: "A-17".into(),
+            price: 0.1,
+        }],
+    };
     let message = json.encode(&order).unwrap();
-    assert_eq!(text_property(&message, Properties::CONTENT_TYPE).as_deref(), Some("application/json"));
+    assert_eq!(
+        text_property(&message, Properties::CONTENT_TYPE).as_deref(),
+        Some("application/json")
+    );
     assert_eq!(text_property(&message, Properties::TYPE_NAME), None);
     assert_eq!(json.decode::<Order>(&message).unwrap(), order);
 
@@ -88,60 +97,103 @@ fn json_round_trips_through_text_messages_and_bytes_messages() {
 #[test]
 fn json_converter_reads_a_string_from_undeclared_bytes_with_or_without_quotes() {
     for body in ["hello", r#""hello""#] {
-        assert_eq!(converter("json").decode::<String>(&Message::from_bytes(body)).unwrap(), "hello");
+        assert_eq!(
+            converter("json")
+                .decode::<String>(&Message::from_bytes(body))
+                .unwrap(),
+            "hello"
+        );
     }
 }
 
 #[test]
 fn json_converter_gives_same_result_with_and_without_type_erasure() {
     let json = JsonConverter::new();
-    let order = Order { id: 7, lines: Vec::new() };
+    let order = Order {
+        id: 7,
+        lines: Vec::new(),
+    };
     let message = json.to_message(&order).unwrap();
     assert_eq!(message, json.encode(&order).unwrap());
     let erased: &dyn MessageConverter = &json;
     assert_eq!(erased.decode_erased::<Order>(&message).unwrap(), order);
 
-    let invalid = received(Message::from_text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
+    let invalid = received(Message::from_text(
+        r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#,
+    ));
     let direct = erased.decode::<Order>(&invalid).unwrap_err();
-    let indirect =
-        erased.decode_erased::<Order>(&invalid).unwrap_err().with_target_type(type_name::<Order>());
+    let indirect = erased
+        .decode_erased::<Order>(&invalid)
+        .unwrap_err()
+        .with_target_type(type_name::<Order>());
     assert_eq!(direct, indirect);
 }
 
 #[test]
 fn conversion_error_identifies_the_message_the_field_and_the_target_type() {
-    let invalid = received(Message::from_text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
-    let error = converter("json").decode::<Order>(&invalid).unwrap_err().to_string();
-    for part in
-        ["ID:1:1:1:9", "queue://orders", "a text body", "tests::Order", "lines[0].price", "string", "f64"]
-    {
+    let invalid = received(Message::from_text(
+        r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#,
+    ));
+    let error = converter("json")
+        .decode::<Order>(&invalid)
+        .unwrap_err()
+        .to_string();
+    for part in [
+        "ID:1:1:1:9",
+        "queue://orders",
+        "a text body",
+        "tests::Order",
+        "lines[0].price",
+        "string",
+        "f64",
+    ] {
         assert!(error.contains(part), "`{part}` is missing from: {error}");
     }
-    assert!(!error.contains("dear"), "the value may be a secret: {error}");
+    assert!(
+        !error.contains("dear"),
+        "the value may be a secret: {error}"
+    );
 }
 
 #[test]
 fn json_converter_rejects_data_after_the_json_value() {
     let json = converter("json");
     assert!(json.decode::<u8>(&Message::from_text("1 2")).is_err());
-    assert!(json.decode::<Option<u8>>(&Message::from_text("1 2")).is_err());
+    assert!(
+        json.decode::<Option<u8>>(&Message::from_text("1 2"))
+            .is_err()
+    );
     assert_eq!(json.decode::<u8>(&Message::from_text(" 1 \n")).unwrap(), 1);
 }
 
 #[test]
 fn text_without_json_content_type_is_read_verbatim() {
     let json = converter("json");
-    assert_eq!(json.decode::<String>(&Message::from_text("grüße")).unwrap(), "grüße");
-    assert_eq!(json.decode::<Option<String>>(&Message::from_text("7")).unwrap().as_deref(), Some("7"));
+    assert_eq!(
+        json.decode::<String>(&Message::from_text("grüße")).unwrap(),
+        "grüße"
+    );
+    assert_eq!(
+        json.decode::<Option<String>>(&Message::from_text("7"))
+            .unwrap()
+            .as_deref(),
+        Some("7")
+    );
     assert_eq!(json.decode::<u8>(&Message::from_text("7")).unwrap(), 7);
-    assert_eq!(json.decode::<Option<Order>>(&Message::from_text("null")).unwrap(), None);
+    assert_eq!(
+        json.decode::<Option<Order>>(&Message::from_text("null"))
+            .unwrap(),
+        None
+    );
 
     let declared = json.encode("grüße").unwrap();
     assert_eq!(declared.as_text().unwrap(), Some("\"grüße\""));
     assert_eq!(json.decode::<String>(&declared).unwrap(), "grüße");
 
     let mut parameters = Message::from_text("\"a\"");
-    parameters.set_property(Properties::CONTENT_TYPE, "Application/JSON; charset=utf-8").unwrap();
+    parameters
+        .set_property(Properties::CONTENT_TYPE, "Application/JSON; charset=utf-8")
+        .unwrap();
     assert_eq!(json.decode::<String>(&parameters).unwrap(), "a");
 }
 
@@ -150,26 +202,49 @@ fn missing_body_decodes_as_none_and_empty_text_decodes_as_an_empty_string() {
     for name in ["json", "text"] {
         let converter = converter(name);
         for absent in [Message::new(Body::Empty), Message::new(Body::Text(None))] {
-            assert_eq!(converter.decode::<Option<String>>(&absent).unwrap(), None, "{name}");
+            assert_eq!(
+                converter.decode::<Option<String>>(&absent).unwrap(),
+                None,
+                "{name}"
+            );
             converter.decode::<()>(&absent).unwrap();
             assert!(converter.decode::<String>(&absent).is_err(), "{name}");
             assert!(converter.decode::<u32>(&absent).is_err(), "{name}");
         }
-        assert_eq!(converter.decode::<String>(&Message::from_text("")).unwrap(), "", "{name}");
         assert_eq!(
-            converter.decode::<Option<String>>(&Message::from_text("")).unwrap().as_deref(),
+            converter.decode::<String>(&Message::from_text("")).unwrap(),
+            "",
+            "{name}"
+        );
+        assert_eq!(
+            converter
+                .decode::<Option<String>>(&Message::from_text(""))
+                .unwrap()
+                .as_deref(),
             Some(""),
             "{name}"
         );
-        assert!(converter.decode::<u32>(&Message::from_text("")).is_err(), "{name}");
+        assert!(
+            converter.decode::<u32>(&Message::from_text("")).is_err(),
+            "{name}"
+        );
     }
     for name in ["bytes", "map", "object"] {
         let absent = Message::new(Body::Empty);
-        assert_eq!(converter(name).decode::<Option<Vec<u8>>>(&absent).unwrap(), None, "{name}");
-        assert!(converter(name).decode::<Vec<u8>>(&absent).is_err(), "{name}");
+        assert_eq!(
+            converter(name).decode::<Option<Vec<u8>>>(&absent).unwrap(),
+            None,
+            "{name}"
+        );
+        assert!(
+            converter(name).decode::<Vec<u8>>(&absent).is_err(),
+            "{name}"
+        );
     }
     assert_eq!(
-        converter("bytes").decode::<Vec<u8>>(&Message::from_bytes(Vec::new())).unwrap(),
+        converter("bytes")
+            .decode::<Vec<u8>>(&Message::from_bytes(Vec::new()))
+            .unwrap(),
         Vec::<u8>::new()
     );
 }
@@ -177,15 +252,26 @@ fn missing_body_decodes_as_none_and_empty_text_decodes_as_an_empty_string() {
 #[test]
 fn registered_type_id_is_set_on_encode_and_checked_on_decode() {
     let json = with_type_ids(TypeIds::default());
-    let order = Order { id: 1, lines: Vec::new() };
+    let order = Order {
+        id: 1,
+        lines: Vec::new(),
+    };
     let message = json.encode(&order).unwrap();
-    assert_eq!(text_property(&message, Properties::TYPE_NAME).as_deref(), Some("shop.order"));
+    assert_eq!(
+        text_property(&message, Properties::TYPE_NAME).as_deref(),
+        Some("shop.order")
+    );
     assert_eq!(json.decode::<Order>(&message).unwrap(), order);
 
     let mut other = Message::from_text(r#"{"id": 1, "lines": []}"#);
-    other.set_property(Properties::TYPE_NAME, "shop.invoice").unwrap();
+    other
+        .set_property(Properties::TYPE_NAME, "shop.invoice")
+        .unwrap();
     let error = json.decode::<Order>(&other).unwrap_err();
-    assert!(matches!(&error, ConversionError::Type { found, .. } if found == "shop.invoice"), "{error}");
+    assert!(
+        matches!(&error, ConversionError::Type { found, .. } if found == "shop.invoice"),
+        "{error}"
+    );
     // `_type` is ignored when no ids are registered.
     assert_eq!(converter("json").decode::<Order>(&other).unwrap(), order);
 }
@@ -196,33 +282,72 @@ fn text_converter_accepts_only_scalars() {
     assert_eq!(text.encode("a").unwrap().as_text().unwrap(), Some("a"));
     assert_eq!(text.encode(&'ß').unwrap().as_text().unwrap(), Some("ß"));
     assert_eq!(text.encode(&-7).unwrap().as_text().unwrap(), Some("-7"));
-    assert_eq!(text.encode(&None::<String>).unwrap().as_text().unwrap(), None);
+    assert_eq!(
+        text.encode(&None::<String>).unwrap().as_text().unwrap(),
+        None
+    );
     assert_eq!(text.decode::<i8>(&Message::from_text("-7")).unwrap(), -7);
-    assert_eq!(text.decode::<u64>(&Message::from_text("18446744073709551615")).unwrap(), u64::MAX);
+    assert_eq!(
+        text.decode::<u64>(&Message::from_text("18446744073709551615"))
+            .unwrap(),
+        u64::MAX
+    );
     assert_eq!(text.decode::<f64>(&Message::from_text("0.1")).unwrap(), 0.1);
     assert_eq!(text.decode::<char>(&Message::from_text("ß")).unwrap(), 'ß');
-    assert_eq!(text.decode::<Carrier>(&Message::from_text("Post")).unwrap(), Carrier::Post);
+    assert_eq!(
+        text.decode::<Carrier>(&Message::from_text("Post")).unwrap(),
+        Carrier::Post
+    );
     assert!(text.decode::<i8>(&Message::from_text("300")).is_err());
     assert!(text.decode::<bool>(&Message::from_text("yes")).is_err());
     let error = text.encode(&parcel()).unwrap_err().to_string();
-    assert!(error.contains("tests::Parcel") && error.contains("a struct"), "{error}");
+    assert!(
+        error.contains("tests::Parcel") && error.contains("a struct"),
+        "{error}"
+    );
     assert!(text.encode(&[1_u8]).is_err());
 }
 
 #[test]
 fn bytes_messages_and_text_messages_are_not_interchangeable() {
     let bytes = converter("bytes");
-    assert_eq!(bytes.decode::<Vec<u8>>(&bytes.encode(&vec![0_u8, 255]).unwrap()).unwrap(), [0, 255]);
+    assert_eq!(
+        bytes
+            .decode::<Vec<u8>>(&bytes.encode(&vec![0_u8, 255]).unwrap())
+            .unwrap(),
+        [0, 255]
+    );
     let body = ::bytes::Bytes::from_static(b"abc");
-    assert_eq!(bytes.decode::<::bytes::Bytes>(&bytes.encode(&body).unwrap()).unwrap(), body);
-    assert_eq!(bytes.decode::<[u8; 2]>(&Message::from_bytes(vec![1, 2])).unwrap(), [1, 2]);
+    assert_eq!(
+        bytes
+            .decode::<::bytes::Bytes>(&bytes.encode(&body).unwrap())
+            .unwrap(),
+        body
+    );
+    assert_eq!(
+        bytes
+            .decode::<[u8; 2]>(&Message::from_bytes(vec![1, 2]))
+            .unwrap(),
+        [1, 2]
+    );
     assert!(bytes.decode::<String>(&Message::from_bytes("abc")).is_err());
     assert!(bytes.decode::<Vec<u8>>(&Message::from_text("abc")).is_err());
     assert!(bytes.encode("abc").is_err());
-    assert!(bytes.encode(&[1_i32]).unwrap_err().to_string().contains("other than u8"));
-    let error =
-        converter("text").decode::<String>(&received(Message::from_bytes("abc"))).unwrap_err().to_string();
-    assert!(error.contains("a bytes body; expected a text body"), "{error}");
+    assert!(
+        bytes
+            .encode(&[1_i32])
+            .unwrap_err()
+            .to_string()
+            .contains("other than u8")
+    );
+    let error = converter("text")
+        .decode::<String>(&received(Message::from_bytes("abc")))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("a bytes body; expected a text body"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -230,7 +355,10 @@ fn map_converter_preserves_field_types() {
     let map = converter("map");
     let message = map.encode(&parcel()).unwrap();
     let body = message.as_map().unwrap();
-    let kinds: BTreeMap<_, _> = body.iter().map(|(name, value)| (name, value.type_name())).collect();
+    let kinds: BTreeMap<_, _> = body
+        .iter()
+        .map(|(name, value)| (name, value.type_name()))
+        .collect();
     let expected = [
         ("carrier", "String"),
         ("fragile", "boolean"),
@@ -248,19 +376,41 @@ fn map_converter_preserves_field_types() {
 #[test]
 fn map_converter_error_identifies_the_invalid_field() {
     let map = converter("map");
-    let order = Order { id: 1, lines: vec![Line { sku: "A".into(), price: 1.0 }] };
+    let order = Order {
+        id: 1,
+        lines: vec![Line {
+            sku: "A".into(),
+            price: 1.0,
+        }],
+    };
     let error = map.encode(&order).unwrap_err();
-    assert!(matches!(&error, ConversionError::Field { field, .. } if field == "lines"), "{error}");
+    assert!(
+        matches!(&error, ConversionError::Field { field, .. } if field == "lines"),
+        "{error}"
+    );
     let large = BTreeMap::from([("id", u64::MAX)]);
     assert!(map.encode(&large).unwrap_err().to_string().contains("`id`"));
-    assert!(map.encode(&BTreeMap::from([(1, 2)])).unwrap_err().to_string().contains("non-string keys"));
+    assert!(
+        map.encode(&BTreeMap::from([(1, 2)]))
+            .unwrap_err()
+            .to_string()
+            .contains("non-string keys")
+    );
     assert!(map.encode("text").is_err());
 
     let mut invalid = map.encode(&parcel()).unwrap();
-    let Body::Map(body) = invalid.body_mut().unwrap() else { panic!("expected a map body") };
+    let Body::Map(body) = invalid.body_mut().unwrap() else {
+        panic!("expected a map body")
+    };
     body.set("pieces", "many").unwrap();
-    let error = map.decode::<Parcel>(&received(invalid)).unwrap_err().to_string();
-    assert!(error.contains("at `pieces`") && error.contains("`many` is not an integer"), "{error}");
+    let error = map
+        .decode::<Parcel>(&received(invalid))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("at `pieces`") && error.contains("`many` is not an integer"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -268,12 +418,23 @@ fn object_converter_round_trips_structs_and_rejects_java_serialized_objects() {
     let object = converter("object");
     let message = object.encode(&parcel()).unwrap();
     assert!(matches!(message.body(), Body::Object(_)));
-    assert_eq!(text_property(&message, Properties::CONTENT_TYPE).as_deref(), Some("application/json"));
-    assert_eq!(text_property(&message, Properties::TYPE_NAME).as_deref(), Some("Parcel"));
+    assert_eq!(
+        text_property(&message, Properties::CONTENT_TYPE).as_deref(),
+        Some("application/json")
+    );
+    assert_eq!(
+        text_property(&message, Properties::TYPE_NAME).as_deref(),
+        Some("Parcel")
+    );
     assert_eq!(object.decode::<Parcel>(&message).unwrap(), parcel());
 
-    let java = Message::new(Body::Object(corriere_core::message::ObjectBody::new(vec![0xac, 0xed, 0, 5])));
-    let error = object.decode::<Parcel>(&received(java)).unwrap_err().to_string();
+    let java = Message::new(Body::Object(corriere_core::message::ObjectBody::new(vec![
+        0xac, 0xed, 0, 5,
+    ])));
+    let error = object
+        .decode::<Parcel>(&received(java))
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("content_type"), "{error}");
 }
 
@@ -292,10 +453,19 @@ fn type_id_comes_from_the_mapping_then_the_serde_name_then_the_fallback() {
         fallback: Some("any".into()),
         ..TypeIds::default()
     });
-    let order = json.encode(&Order { id: 1, lines: Vec::new() }).unwrap();
+    let order = json
+        .encode(&Order {
+            id: 1,
+            lines: Vec::new(),
+        })
+        .unwrap();
     assert_eq!(json.type_id_of::<Order>(), json.message_type_id(&order));
     assert_ne!(json.type_id_of::<Parcel>(), json.message_type_id(&order));
-    let messages = [order, json.encode(&parcel()).unwrap(), json.encode(&[1]).unwrap()];
+    let messages = [
+        order,
+        json.encode(&parcel()).unwrap(),
+        json.encode(&[1]).unwrap(),
+    ];
     assert_eq!(
         messages.map(|message| text_property(&message, "kind").unwrap()),
         ["shop.order", "Parcel", "any"]
@@ -304,17 +474,26 @@ fn type_id_comes_from_the_mapping_then_the_serde_name_then_the_fallback() {
 
 #[test]
 fn allow_list_accepts_only_mapped_and_listed_type_ids() {
-    let json =
-        with_type_ids(TypeIds { allowed: Some(vec!["acme.*".into(), "exact".into()]), ..TypeIds::default() });
+    let json = with_type_ids(TypeIds {
+        allowed: Some(vec!["acme.*".into(), "exact".into()]),
+        ..TypeIds::default()
+    });
     let composite: &dyn MessageConverter = &CompositeConverter::new(vec![json, converter("text")]);
-    for (id, is_allowed) in
-        [("shop.order", true), ("acme.a.B", true), ("exact", true), ("exactly", false), ("acme", false)]
-    {
+    for (id, is_allowed) in [
+        ("shop.order", true),
+        ("acme.a.B", true),
+        ("exact", true),
+        ("exactly", false),
+        ("acme", false),
+    ] {
         let mut message = Message::from_text("1");
         message.set_property(Properties::TYPE_NAME, id).unwrap();
         assert_eq!(composite.decode::<u8>(&message).is_ok(), is_allowed, "{id}");
     }
-    let error = composite.decode::<u8>(&Message::from_text("1")).unwrap_err().to_string();
+    let error = composite
+        .decode::<u8>(&Message::from_text("1"))
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("no type id in property `_type`"), "{error}");
 }
 
@@ -333,15 +512,36 @@ fn composite_converter_tries_its_converters_in_order() {
 #[cfg(all(feature = "xml", feature = "msgpack"))]
 fn composite_converter_selects_the_format_by_content_type() {
     let composite = converter("composite");
-    let order = Order { id: 7, lines: vec![Line { sku: "<ß&>".into(), price: 0.1 }] };
+    let order = Order {
+        id: 7,
+        lines: vec![Line {
+            sku: "<ß&>".into(),
+            price: 0.1,
+        }],
+    };
     for name in ["json", "xml", "msgpack"] {
-        assert_eq!(composite.decode::<Order>(&converter(name).encode(&order).unwrap()).unwrap(), order);
+        assert_eq!(
+            composite
+                .decode::<Order>(&converter(name).encode(&order).unwrap())
+                .unwrap(),
+            order
+        );
     }
     // The MessagePack encoding of 49 is also the JSON text `1`.
-    assert_eq!(composite.decode::<u8>(&converter("msgpack").encode(&49).unwrap()).unwrap(), 49);
+    assert_eq!(
+        composite
+            .decode::<u8>(&converter("msgpack").encode(&49).unwrap())
+            .unwrap(),
+        49
+    );
 
     let mut invalid = Message::from_bytes("<Order><id>seven</id></Order>");
-    invalid.set_property(Properties::CONTENT_TYPE, "application/soap+XML; charset=utf-8").unwrap();
+    invalid
+        .set_property(
+            Properties::CONTENT_TYPE,
+            "application/soap+XML; charset=utf-8",
+        )
+        .unwrap();
     let error = composite.decode::<Order>(&invalid).unwrap_err().to_string();
     assert!(error.contains("at `id`"), "{error}");
 }
@@ -359,10 +559,25 @@ fn xml_and_msgpack_converters_reject_malicious_input() {
     }
     let xml = converter("xml");
     let msgpack = converter("msgpack");
-    assert!(msgpack.decode::<Chain>(&Message::from_bytes(b"\x81\xa1A".repeat(100_000))).is_err());
-    assert!(msgpack.decode::<String>(&Message::from_bytes(b"\xdb\xff\xff\xff\xff".to_vec())).is_err());
-    assert!(msgpack.decode::<u8>(&Message::from_bytes(vec![1, 2])).is_err());
-    assert!(xml.decode::<Tree>(&Message::from_text("<a>".repeat(100_000))).is_err());
+    assert!(
+        msgpack
+            .decode::<Chain>(&Message::from_bytes(b"\x81\xa1A".repeat(100_000)))
+            .is_err()
+    );
+    assert!(
+        msgpack
+            .decode::<String>(&Message::from_bytes(b"\xdb\xff\xff\xff\xff".to_vec()))
+            .is_err()
+    );
+    assert!(
+        msgpack
+            .decode::<u8>(&Message::from_bytes(vec![1, 2]))
+            .is_err()
+    );
+    assert!(
+        xml.decode::<Tree>(&Message::from_text("<a>".repeat(100_000)))
+            .is_err()
+    );
     let entity = r#"<!DOCTYPE Line [<!ENTITY e "x">]><Line><sku>&e;</sku><price>1</price></Line>"#;
     assert!(xml.decode::<Line>(&Message::from_text(entity)).is_err());
 }

@@ -21,7 +21,9 @@ impl MessageConverter for TextConverter {
         let text = match value {
             Value::Null => None,
             Value::String(text) => Some(text),
-            Value::Char(unit) => char::from_u32(unit.into()).map(|character| character.to_string().into()),
+            Value::Char(unit) => {
+                char::from_u32(unit.into()).map(|character| character.to_string().into())
+            }
             Value::Boolean(value) => Some(value.to_string().into()),
             Value::Byte(value) => Some(value.to_string().into()),
             Value::Short(value) => Some(value.to_string().into()),
@@ -30,7 +32,9 @@ impl MessageConverter for TextConverter {
             Value::Float(value) => Some(value.to_string().into()),
             Value::Double(value) => Some(value.to_string().into()),
             Value::Bytes(_) => {
-                return Err(ConversionError::write(format_args!("found a list of bytes; {EXPECTED}")));
+                return Err(ConversionError::write(format_args!(
+                    "found a list of bytes; {EXPECTED}"
+                )));
             }
         };
 

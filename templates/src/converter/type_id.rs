@@ -42,12 +42,19 @@ impl Default for TypeIds {
 
 impl TypeIds {
     pub(super) fn id_for<'a>(&'a self, name: Option<&'a str>) -> Option<&'a str> {
-        name.map(|name| self.mappings.get(name).map_or(name, String::as_str)).or(self.fallback.as_deref())
+        name.map(|name| self.mappings.get(name).map_or(name, String::as_str))
+            .or(self.fallback.as_deref())
     }
 
     /// Returns the type id of `message`, unless the allow-list rejects it.
-    pub(super) fn check_allowed<'m>(&self, message: &'m Message) -> Result<Option<&'m str>, ConversionError> {
-        let found = message.properties().get(&self.property).and_then(Value::as_str);
+    pub(super) fn check_allowed<'m>(
+        &self,
+        message: &'m Message,
+    ) -> Result<Option<&'m str>, ConversionError> {
+        let found = message
+            .properties()
+            .get(&self.property)
+            .and_then(Value::as_str);
         if !self.allows(found) {
             return Err(ConversionError::TypeNotAllowed {
                 message: Box::new(message.into()),
@@ -59,10 +66,14 @@ impl TypeIds {
     }
 
     fn allows(&self, id: Option<&str>) -> bool {
-        let Some(allowed) = &self.allowed else { return true };
+        let Some(allowed) = &self.allowed else {
+            return true;
+        };
         let Some(id) = id else { return false };
         let matches = |pattern: &String| {
-            pattern.strip_suffix('*').map_or(pattern == id, |prefix| id.starts_with(prefix))
+            pattern
+                .strip_suffix('*')
+                .map_or(pattern == id, |prefix| id.starts_with(prefix))
         };
         allowed.iter().any(matches) || self.mappings.values().any(|mapped| mapped == id)
     }
@@ -88,7 +99,8 @@ impl TypeIds {
 /// fn main() -> Result<(), corriere::templates::ConversionError> {
 ///     let mut ids = TypeIds::default();
 ///     ids.mappings.insert("Order".into(), "com.acme.Order".into());
-///     let converter: &dyn MessageConverter = &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
+///     let converter: &dyn MessageConverter =
+///         &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
 ///
 ///     let message = converter.encode(&Order { id: 7 })?;
 ///     assert_eq!(converter.message_type_id(&message), Some("com.acme.Order"));
@@ -122,8 +134,11 @@ impl MessageConverter for TypeIdConverter {
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
         let found = self.ids.check_allowed(message)?;
 
-        let name =
-            deserialized_name(|probe| drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(probe))));
+        let name = deserialized_name(|probe| {
+            drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
+                probe,
+            )))
+        });
         match (found, name.and_then(|name| self.ids.mappings.get(name))) {
             (Some(found), Some(expected)) if found != expected => Err(ConversionError::Type {
                 message: Box::new(message.into()),
@@ -160,13 +175,17 @@ impl dyn MessageConverter {
     /// Returns the name of the property that holds type ids. Default: `_type`.
     #[must_use]
     pub fn type_id_property(&self) -> &str {
-        self.type_ids().map_or(Properties::TYPE_NAME, |ids| &ids.property)
+        self.type_ids()
+            .map_or(Properties::TYPE_NAME, |ids| &ids.property)
     }
 
     /// Returns the type id of `message`, if it has one.
     #[must_use]
     pub fn message_type_id<'m>(&self, message: &'m Message) -> Option<&'m str> {
-        message.properties().get(self.type_id_property()).and_then(Value::as_str)
+        message
+            .properties()
+            .get(self.type_id_property())
+            .and_then(Value::as_str)
     }
 
     /// Returns the type id that is configured for `T`, which defaults to the serde type name of `T`. If `T`

@@ -53,9 +53,12 @@ fn shape_of<T: Serialize + ?Sized>(value: &T) -> Shape {
 /// Returns the name in the declaration of `T`, looking through references and wrappers such as `Box` and `Option`.
 fn declared_name<T: ?Sized>() -> &'static str {
     let paths = type_name::<T>().split(['<', '>', ',', '&', ' ']);
-    let mut own = paths
-        .filter(|path| path.contains("::") && !path.starts_with("alloc::") && !path.starts_with("core::"));
-    own.next().and_then(|path| path.rsplit("::").next()).unwrap_or_default()
+    let mut own = paths.filter(|path| {
+        path.contains("::") && !path.starts_with("alloc::") && !path.starts_with("core::")
+    });
+    own.next()
+        .and_then(|path| path.rsplit("::").next())
+        .unwrap_or_default()
 }
 
 /// Calls `visit` with a stub deserializer (`Probe`), and returns the first serde type name that the stub
@@ -164,11 +167,20 @@ impl Serializer for Probe<'_> {
         self.found(name)
     }
 
-    fn serialize_unit_variant(self, name: &'static str, _: u32, _: &'static str) -> Result<(), Stop> {
+    fn serialize_unit_variant(
+        self,
+        name: &'static str,
+        _: u32,
+        _: &'static str,
+    ) -> Result<(), Stop> {
         self.found(name)
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, _: &T) -> Result<(), Stop> {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        _: &T,
+    ) -> Result<(), Stop> {
         self.found(name)
     }
 
@@ -226,11 +238,19 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         visitor.visit_some(self)
     }
 
-    fn deserialize_unit_struct<V: Visitor<'de>>(self, name: &'static str, _: V) -> Result<V::Value, Stop> {
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        _: V,
+    ) -> Result<V::Value, Stop> {
         self.found(name)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, _: V) -> Result<V::Value, Stop> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        _: V,
+    ) -> Result<V::Value, Stop> {
         self.found(name)
     }
 
@@ -263,7 +283,10 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
         // The visitor of a real map expects "a map". The visitor of a struct with a flattened field expects "struct NAME".
-        if (&visitor as &dyn de::Expected).to_string().starts_with("struct ") {
+        if (&visitor as &dyn de::Expected)
+            .to_string()
+            .starts_with("struct ")
+        {
             self.0.set(Shape::Flattened);
         }
         Err(Stop)
@@ -300,12 +323,17 @@ mod tests {
             #[serde(flatten)]
             order: T,
         }
-        let placed = Placed { order: Order { id: 1 } };
+        let placed = Placed {
+            order: Order { id: 1 },
+        };
         assert_eq!(flattened_name(&placed), Some("Placed"));
         assert_eq!(flattened_name(&Some(Box::new(&placed))), Some("Placed"));
         assert_eq!(target_name::<Option<Placed<Order>>>(), Some("Placed"));
         assert_eq!(flattened_name(&serde_json::json!({ "id": 1 })), None);
-        assert_eq!(target_name::<std::collections::HashMap<String, u64>>(), None);
+        assert_eq!(
+            target_name::<std::collections::HashMap<String, u64>>(),
+            None
+        );
     }
 
     #[test]

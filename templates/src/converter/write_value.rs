@@ -94,7 +94,8 @@ impl Serializer for ValueSerializer {
 
     fn serialize_char(self, v: char) -> Result<Value, NotAScalar> {
         // A Java `char` cannot hold characters above U+FFFF. They round-trip as strings.
-        Ok(u16::try_from(u32::from(v)).map_or_else(|_| Value::String(v.to_string().into()), Value::Char))
+        Ok(u16::try_from(u32::from(v))
+            .map_or_else(|_| Value::String(v.to_string().into()), Value::Char))
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Octets, NotAScalar> {

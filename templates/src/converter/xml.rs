@@ -25,13 +25,21 @@ impl MessageConverter for XmlConverter {
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
         let text = match message.body() {
             Body::Text(Some(text)) => &**text,
-            Body::Bytes(body) => {
-                str::from_utf8(body.as_bytes()).map_err(|error| ConversionError::read(message, error))?
-            }
+            Body::Bytes(body) => str::from_utf8(body.as_bytes())
+                .map_err(|error| ConversionError::read(message, error))?,
             Body::Text(None) | Body::Empty => return read_null(message, visit),
-            _ => return Err(ConversionError::unexpected_body(message, "XML in a text or bytes body")),
+            _ => {
+                return Err(ConversionError::unexpected_body(
+                    message,
+                    "XML in a text or bytes body",
+                ));
+            }
         };
-        read_tracked(message, &mut quick_xml::de::Deserializer::from_str(text), visit)
+        read_tracked(
+            message,
+            &mut quick_xml::de::Deserializer::from_str(text),
+            visit,
+        )
     }
 
     fn matches_content_type(&self, message: &Message) -> bool {

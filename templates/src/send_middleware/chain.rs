@@ -25,7 +25,10 @@ impl SendLayer {
     /// Wraps `middleware`, and uses the name of its type in errors.
     #[must_use]
     pub fn new<M: SendMiddleware>(middleware: M) -> Self {
-        Self { name: type_name::<M>(), middleware: Arc::new(middleware) }
+        Self {
+            name: type_name::<M>(),
+            middleware: Arc::new(middleware),
+        }
     }
 }
 
@@ -56,7 +59,10 @@ impl SendChain {
     /// Creates a chain that runs `layers` in order.
     #[must_use]
     pub fn new(layers: Vec<SendLayer>) -> Self {
-        Self { layers: layers.into(), observer: Arc::default() }
+        Self {
+            layers: layers.into(),
+            observer: Arc::default(),
+        }
     }
 
     /// Reports all future sends of this chain and its clones to `observer`. Does nothing if the chain already has an observer.
@@ -68,27 +74,45 @@ impl SendChain {
     #[must_use]
     #[inline]
     pub fn inputs(&self, deliveries: &[Delivery]) -> Inputs {
-        if self.layers.is_empty() { Inputs::default() } else { Inputs::of(deliveries) }
+        if self.layers.is_empty() {
+            Inputs::default()
+        } else {
+            Inputs::of(deliveries)
+        }
     }
 
     /// Passes `message` through the middleware, and returns the span of its send. Call this once per message.
     ///
     /// # Errors
     /// Fails if a middleware rejects the message or panics. After an error, the caller must not send the message.
-    pub fn run(&self, destination: &Destination, message: &mut Message) -> Result<Span, SendMiddlewareError> {
+    pub fn run(
+        &self,
+        destination: &Destination,
+        message: &mut Message,
+    ) -> Result<Span, SendMiddlewareError> {
         if let Some(observer) = self.observer.get() {
             observer.on_send(destination);
         }
 
-        let mut outgoing = Outgoing { destination, message, inputs: &[], span: Span::none() };
+        let mut outgoing = Outgoing {
+            destination,
+            message,
+            inputs: &[],
+            span: Span::none(),
+        };
         // Tracing is not in `layers`, so that a send without other middleware makes no dynamic call.
-        Trace.on_send(&mut outgoing).map_err(|reason| reject(&outgoing, type_name::<Trace>(), reason))?;
+        Trace
+            .on_send(&mut outgoing)
+            .map_err(|reason| reject(&outgoing, type_name::<Trace>(), reason))?;
         if self.layers.is_empty() {
             return Ok(outgoing.span);
         }
 
         let inputs = Inputs::current();
-        let mut outgoing = Outgoing { inputs: inputs.messages(), ..outgoing };
+        let mut outgoing = Outgoing {
+            inputs: inputs.messages(),
+            ..outgoing
+        };
         // Remove the previous sender's message key before the message becomes writable. After that point, an inherited key could not be told apart from a key that the application has set.
         identity::renew_if_forwarded(outgoing.message, destination);
         make_writable(outgoing.message);
@@ -106,9 +130,21 @@ impl SendChain {
     }
 }
 
-fn reject(outgoing: &Outgoing<'_>, middleware: &'static str, source: SendRejection) -> SendMiddlewareError {
-    record_error(&outgoing.span, "rejected", &format!("rejected by `{middleware}`"));
-    SendMiddlewareError { middleware, destination: outgoing.destination.clone(), source }
+fn reject(
+    outgoing: &Outgoing<'_>,
+    middleware: &'static str,
+    source: SendRejection,
+) -> SendMiddlewareError {
+    record_error(
+        &outgoing.span,
+        "rejected",
+        &format!("rejected by `{middleware}`"),
+    );
+    SendMiddlewareError {
+        middleware,
+        destination: outgoing.destination.clone(),
+        source,
+    }
 }
 
 /// Lets middleware change a forwarded message. In JMS, a received message is read-only until it is cleared.

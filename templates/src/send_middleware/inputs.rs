@@ -14,7 +14,12 @@ pub struct Inputs(Option<Arc<[Message]>>);
 
 impl Inputs {
     pub(super) fn of(deliveries: &[Delivery]) -> Self {
-        Self(Some(deliveries.iter().map(|delivery| delivery.message().clone()).collect()))
+        Self(Some(
+            deliveries
+                .iter()
+                .map(|delivery| delivery.message().clone())
+                .collect(),
+        ))
     }
 
     /// Returns the inputs of the enclosing scope. Outside a scope, the result is empty.

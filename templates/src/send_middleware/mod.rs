@@ -34,7 +34,10 @@ pub type SendRejection = Box<dyn StdError + Send + Sync>;
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let app = Application::without_config().send_middleware(Origin).start().await?;
+///     let app = Application::without_config()
+///         .send_middleware(Origin)
+///         .start()
+///         .await?;
 ///     app.template()?.convert_and_send_to("invoices", &7).await?;
 ///     Ok(())
 /// }

@@ -13,8 +13,12 @@ use crate::requests::CORRELATION_PREFIX;
 const CORRELATION_ID: &str = "JMSCorrelationID";
 
 /// The headers that must not be propagated, because they describe one particular message. Copying them could make an outgoing message unreadable, delay it, or mark it as a duplicate.
-const RESERVED_NAMES: [&str; 4] =
-    [Properties::CONTENT_TYPE, Properties::TYPE_NAME, JOB_ID, BRIDGE_DUPLICATE_ID];
+const RESERVED_NAMES: [&str; 4] = [
+    Properties::CONTENT_TYPE,
+    Properties::TYPE_NAME,
+    JOB_ID,
+    BRIDGE_DUPLICATE_ID,
+];
 const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ_", "ActiveMQ.", "corriere", "$corriere"];
 
 /// Copies headers from a handler's incoming message to the messages that the handler sends. A header that the outgoing message already has is left unchanged.
@@ -27,7 +31,9 @@ impl PropagateHeaders {
     /// Creates the middleware for names that have passed [`check_name`](Self::check_name).
     #[must_use]
     pub fn new(names: &[String]) -> Self {
-        Self { names: names.iter().map(|name| name.as_str().into()).collect() }
+        Self {
+            names: names.iter().map(|name| name.as_str().into()).collect(),
+        }
     }
 
     /// Checks that the header `name` can be copied. It need not be a JMS identifier, because clients of other protocols
@@ -43,8 +49,14 @@ impl PropagateHeaders {
         if name.is_empty() || name.contains(['*', ',', ' ']) {
             return Err("the exact name of one header");
         }
-        if RESERVED_NAMES.contains(&name) || RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-            return Err("`JMSCorrelationID`, `JMSXGroupID` or one of the application's own properties");
+        if RESERVED_NAMES.contains(&name)
+            || RESERVED_PREFIXES
+                .iter()
+                .any(|prefix| name.starts_with(prefix))
+        {
+            return Err(
+                "`JMSCorrelationID`, `JMSXGroupID` or one of the application's own properties",
+            );
         }
         Ok(())
     }
@@ -61,7 +73,9 @@ impl SendMiddleware for PropagateHeaders {
             } else if output.properties().get(name).is_none()
                 && let Some(value) = common_value(inputs, |input| input.properties().get(name))
             {
-                output.properties_mut_unchecked().set_unchecked(Arc::clone(name), value.clone());
+                output
+                    .properties_mut_unchecked()
+                    .set_unchecked(Arc::clone(name), value.clone());
             }
         }
 
@@ -70,7 +84,9 @@ impl SendMiddleware for PropagateHeaders {
 }
 
 fn copy_correlation_id(inputs: &[Message], output: &mut Message) {
-    let Some(id) = common_value(inputs, |input| input.headers().correlation_id.as_ref()) else { return };
+    let Some(id) = common_value(inputs, |input| input.headers().correlation_id.as_ref()) else {
+        return;
+    };
     // Do not copy a correlation id that a template generated for a request. The outgoing message would be mistaken for that request.
     if output.headers().correlation_id.is_none() && !id.starts_with(CORRELATION_PREFIX) {
         output.headers_mut().correlation_id = Some(Arc::clone(id));
@@ -86,5 +102,8 @@ fn common_value<'a, T: PartialEq>(
 ) -> Option<&'a T> {
     let (first, others) = inputs.split_first()?;
     let value = read(first)?;
-    others.iter().all(|other| read(other) == Some(value)).then_some(value)
+    others
+        .iter()
+        .all(|other| read(other) == Some(value))
+        .then_some(value)
 }

@@ -52,7 +52,11 @@ struct Registry {
 impl Registry {
     fn new() -> Self {
         let shared = |name| KINDS.map(|kind| Series::new(kind, name));
-        Self { named: RwLock::default(), temporary: shared(super::TEMPORARY), overflow: shared("(other)") }
+        Self {
+            named: RwLock::default(),
+            temporary: shared(super::TEMPORARY),
+            overflow: shared("(other)"),
+        }
     }
 
     fn series(&self, destination: &Destination) -> Arc<Series> {
@@ -69,7 +73,12 @@ impl Registry {
         drop(named);
 
         let series = Series::new(KINDS[kind], destination.name());
-        Arc::clone(self.named.write().entry(destination.clone()).or_insert(series))
+        Arc::clone(
+            self.named
+                .write()
+                .entry(destination.clone())
+                .or_insert(series),
+        )
     }
 }
 
@@ -83,14 +92,24 @@ struct Series {
 
 impl Series {
     fn new(kind: &'static str, name: &str) -> Arc<Self> {
-        let labels = vec![Label::new("kind", kind), Label::new("destination", name.to_owned())];
-        Arc::new(Self { labels, handles: OnceLock::new() })
+        let labels = vec![
+            Label::new("kind", kind),
+            Label::new("destination", name.to_owned()),
+        ];
+        Arc::new(Self {
+            labels,
+            handles: OnceLock::new(),
+        })
     }
 
     fn register(&self) -> (Counter, Histogram) {
         let labels = || self.labels.clone();
-        let sent = counter!(description: "Messages sent.", "corriere_sent_messages_total", labels());
-        (sent, histogram!(description: "Duration of sends.", "corriere_send_duration_seconds", labels()))
+        let sent =
+            counter!(description: "Messages sent.", "corriere_sent_messages_total", labels());
+        (
+            sent,
+            histogram!(description: "Duration of sends.", "corriere_send_duration_seconds", labels()),
+        )
     }
 }
 
@@ -114,7 +133,10 @@ impl SendTimer {
             *latest = Some((destination.clone(), Arc::clone(&series)));
             series
         });
-        Self { series, started_at: Instant::now() }
+        Self {
+            series,
+            started_at: Instant::now(),
+        }
     }
 
     pub(super) fn finish(self, error_type: Option<&'static str>) {
@@ -142,9 +164,13 @@ mod tests {
     #[test]
     fn number_of_destination_labels_is_bounded() {
         let registry = Registry::new();
-        let label = |destination: Destination| registry.series(&destination).labels[1].value().to_owned();
+        let label =
+            |destination: Destination| registry.series(&destination).labels[1].value().to_owned();
         let queue = |index| Destination::queue(&format!("q{index}")).unwrap();
-        assert_eq!(label(Destination::temporary(DestinationKind::Queue, "ID:1").unwrap()), "(temporary)");
+        assert_eq!(
+            label(Destination::temporary(DestinationKind::Queue, "ID:1").unwrap()),
+            "(temporary)"
+        );
         for index in 0..MAX_LABELLED_DESTINATIONS {
             assert_eq!(label(queue(index)), format!("q{index}"));
         }

@@ -23,7 +23,11 @@ const TEMPORARY: &str = "(temporary)";
 /// destination.
 #[must_use]
 pub fn span_destination(destination: &Destination) -> &str {
-    if destination.is_temporary() { TEMPORARY } else { destination.name() }
+    if destination.is_temporary() {
+        TEMPORARY
+    } else {
+        destination.name()
+    }
 }
 
 /// Returns the id of the trace in which `message` was sent, if it has a valid `traceparent` property.
@@ -51,7 +55,10 @@ pub struct SendObservation {
 impl SendObservation {
     /// Starts to observe the send of `message`, for which the send middleware has returned `span`.
     #[must_use]
-    #[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "this build has no metrics"))]
+    #[cfg_attr(
+        not(feature = "metrics"),
+        expect(unused_variables, reason = "this build has no metrics")
+    )]
     pub fn start(span: Span, destination: &Destination, message: &Message) -> Self {
         if !span.is_disabled()
             && let Some(id) = &message.headers().correlation_id
@@ -119,7 +126,9 @@ fn error_type(error: &JmsError) -> &'static str {
         JmsError::Provider(error) if error.is_resource_exhausted() => "resource_exhausted",
         JmsError::Provider(ProviderError::InvalidDestination { .. }) => "invalid_destination",
         JmsError::Provider(
-            ProviderError::ConnectionLost | ProviderError::Stopped { .. } | ProviderError::Unreachable { .. },
+            ProviderError::ConnectionLost
+            | ProviderError::Stopped { .. }
+            | ProviderError::Unreachable { .. },
         ) => "connection_failed",
         _ => "_OTHER",
     }

@@ -44,7 +44,10 @@ pub impl DestinationRef {
                 resolved => resolved,
             },
         };
-        resolved.map_err(|source| TemplateError::Destination { name: self.to_string(), source })
+        resolved.map_err(|source| TemplateError::Destination {
+            name: self.to_string(),
+            source,
+        })
     }
 }
 

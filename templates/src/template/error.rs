@@ -16,7 +16,9 @@ use crate::send_middleware::SendMiddlewareError;
 #[non_exhaustive]
 pub enum TemplateError {
     /// No destination was passed to the method, and the template has no default destination.
-    #[error("no destination to {operation}: pass a destination or set `default_destination` on the template")]
+    #[error(
+        "no destination to {operation}: pass a destination or set `default_destination` on the template"
+    )]
     #[non_exhaustive]
     NoDefaultDestination {
         /// The attempted operation as it appears in the error message: `send to` or `receive from`.

@@ -17,7 +17,9 @@ mod waiters;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{ConnectionFactory, Destination, Message, MessageId, Producer, QueueBrowser, Session};
+use corriere_core::{
+    ConnectionFactory, Destination, Message, MessageId, Producer, QueueBrowser, Session,
+};
 use easy_ext::ext;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -59,9 +61,17 @@ use crate::converter::MessageConverter;
 ///     let template = app.template()?;
 ///
 ///     template.convert_and_send_to("orders", "tea").await?;
-///     template.to("orders").property("region", "eu").convert_and_send("coffee").await?;
+///     template
+///         .to("orders")
+///         .property("region", "eu")
+///         .convert_and_send("coffee")
+///         .await?;
 ///
-///     let european = template.from("orders").selector("region = 'eu'").receive_and_convert::<String>().await?;
+///     let european = template
+///         .from("orders")
+///         .selector("region = 'eu'")
+///         .receive_and_convert::<String>()
+///         .await?;
 ///     assert_eq!(european.as_deref(), Some("coffee"));
 ///
 ///     let next: Option<String> = template.receive_and_convert_from("orders").await?;
@@ -104,15 +114,27 @@ impl JmsTemplate {
         JmsTemplateBuilder::new(factory)
     }
 
-    fn new(sessions: Arc<SessionPool>, settings: Settings, reply_queue: Option<Destination>) -> Self {
+    fn new(
+        sessions: Arc<SessionPool>,
+        settings: Settings,
+        reply_queue: Option<Destination>,
+    ) -> Self {
         let replies = Arc::new(ReplyRouter::new(Arc::clone(&sessions), reply_queue));
-        Self { sessions, replies, settings: Arc::new(settings), propagation: Propagation::Join }
+        Self {
+            sessions,
+            replies,
+            settings: Arc::new(settings),
+            propagation: Propagation::Join,
+        }
     }
 
     /// Returns a clone that never joins the caller's transaction, so its sends survive a rollback.
     #[must_use]
     pub fn detached(&self) -> Self {
-        Self { propagation: Propagation::Detached, ..self.clone() }
+        Self {
+            propagation: Propagation::Detached,
+            ..self.clone()
+        }
     }
 
     /// Returns a clone with a different receive timeout.
@@ -136,7 +158,10 @@ impl JmsTemplate {
     fn with_settings(&self, change: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = (*self.settings).clone();
         change(&mut settings);
-        Self { settings: Arc::new(settings), ..self.clone() }
+        Self {
+            settings: Arc::new(settings),
+            ..self.clone()
+        }
     }
 
     /// Returns the connection factory.
@@ -184,7 +209,8 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config()
+    ///         .set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
@@ -213,7 +239,8 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config()
+    ///         .set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
@@ -242,7 +269,9 @@ impl JmsTemplate {
     ///     let template = app.template()?;
     ///
     ///     template.convert_and_send_to("orders", &7).await?;
-    ///     template.convert_and_send_to("topic://prices", &[1.5, 2.0]).await?;
+    ///     template
+    ///         .convert_and_send_to("topic://prices", &[1.5, 2.0])
+    ///         .await?;
     ///     Ok(())
     /// }
     /// ```
@@ -289,11 +318,15 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config()
+    ///         .set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
-    ///     let message = template.with_receive_timeout(ReceiveTimeout::NoWait).receive().await?;
+    ///     let message = template
+    ///         .with_receive_timeout(ReceiveTimeout::NoWait)
+    ///         .receive()
+    ///         .await?;
     ///     assert!(message.is_none());
     ///     Ok(())
     /// }
@@ -314,7 +347,8 @@ impl JmsTemplate {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let builder = Application::without_config().set("templates.jms_template.default_destination", "orders");
+    ///     let builder = Application::without_config()
+    ///         .set("templates.jms_template.default_destination", "orders");
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
@@ -327,7 +361,9 @@ impl JmsTemplate {
     ///
     /// # Errors
     /// See [`JmsTemplate::receive`]. Also fails if the message cannot be converted.
-    pub async fn receive_and_convert<T: DeserializeOwned>(&self) -> Result<Option<T>, TemplateError> {
+    pub async fn receive_and_convert<T: DeserializeOwned>(
+        &self,
+    ) -> Result<Option<T>, TemplateError> {
         self.receive_builder().receive_and_convert().await
     }
 
@@ -381,7 +417,10 @@ impl JmsTemplate {
     ///
     /// # Errors
     /// Fails if `queue` cannot be resolved or is a topic, or if the broker is unreachable.
-    pub async fn browse(&self, queue: impl Into<DestinationRef>) -> Result<QueueBrowser, TemplateError> {
+    pub async fn browse(
+        &self,
+        queue: impl Into<DestinationRef>,
+    ) -> Result<QueueBrowser, TemplateError> {
         self.from(queue).browse().await
     }
 
@@ -404,7 +443,11 @@ impl JmsTemplate {
 
         self.execute(|session| async move {
             let producer = session.create_producer(Some(&destination)).await?;
-            work(session, producer.with_options(self.settings.send_options.clone())).await
+            work(
+                session,
+                producer.with_options(self.settings.send_options.clone()),
+            )
+            .await
         })
         .await
     }
@@ -429,7 +472,9 @@ impl JmsTemplate {
     ///     let orders = Destination::queue("orders")?;
     ///     template
     ///         .execute(|session| async move {
-    ///             session.send(&orders, &Message::from_text("tea"), &SendOptions::default()).await?;
+    ///             session
+    ///                 .send(&orders, &Message::from_text("tea"), &SendOptions::default())
+    ///                 .await?;
     ///             Ok(())
     ///         })
     ///         .await?;
@@ -445,7 +490,10 @@ impl JmsTemplate {
         F: FnOnce(Session) -> R,
         R: Future<Output = Result<T, TemplateError>>,
     {
-        let mut lease = self.sessions.lease(Purpose::Callback, self.propagation).await?;
+        let mut lease = self
+            .sessions
+            .lease(Purpose::Callback, self.propagation)
+            .await?;
         let outcome = work(lease.lend()).await;
         lease.settle(outcome).await
     }
@@ -470,9 +518,10 @@ pub impl JmsTemplate {
     fn for_transaction(&self) -> Self {
         match self.propagation {
             Propagation::Detached => self.clone(),
-            Propagation::Join | Propagation::JoinOrWarn => {
-                Self { propagation: Propagation::JoinOrWarn, ..self.clone() }
-            }
+            Propagation::Join | Propagation::JoinOrWarn => Self {
+                propagation: Propagation::JoinOrWarn,
+                ..self.clone()
+            },
         }
     }
 

@@ -47,7 +47,10 @@ impl<D> SendBuilder<'_, D> {
     ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
-    ///     let ids = template.to("orders").convert_and_send_batch(&[1, 2, 3]).await?;
+    ///     let ids = template
+    ///         .to("orders")
+    ///         .convert_and_send_batch(&[1, 2, 3])
+    ///         .await?;
     ///     assert_eq!(ids.len(), 3);
     ///     Ok(())
     /// }
@@ -63,7 +66,10 @@ impl<D> SendBuilder<'_, D> {
         D: Carries<T>,
     {
         let converter = self.template.message_converter();
-        let messages = values.iter().map(|value| converter.encode(value)).collect::<Result<_, _>>()?;
+        let messages = values
+            .iter()
+            .map(|value| converter.encode(value))
+            .collect::<Result<_, _>>()?;
         self.batch(messages).await
     }
 
@@ -125,7 +131,11 @@ impl<D> SendBuilder<'_, D> {
             .collect::<Result<_, _>>()?;
 
         let purpose = Purpose::Send(&destination, &mut options);
-        let lease = self.template.sessions.lease(purpose, self.template.propagation).await?;
+        let lease = self
+            .template
+            .sessions
+            .lease(purpose, self.template.propagation)
+            .await?;
         // To keep the batch in order, each send must submit its message on its first poll. Inside a listener, a send may have to wait for the listener's earlier messages, so do that waiting here, before the first send.
         if !messages.is_empty() {
             lease.session().take_turn().await?;
@@ -152,9 +162,10 @@ impl<D> SendBuilder<'_, D> {
 
         match lease.settle(outcome.map_err(Into::into)).await {
             Ok(()) => Ok(confirmed.into_iter().flatten().collect()),
-            Err(TemplateError::Client(source)) if !is_atomic => {
-                Err(TemplateError::Batch { confirmed, source: Box::new(source) })
-            }
+            Err(TemplateError::Client(source)) if !is_atomic => Err(TemplateError::Batch {
+                confirmed,
+                source: Box::new(source),
+            }),
             Err(error) => Err(error),
         }
     }
@@ -169,7 +180,11 @@ impl<D> SendBuilder<'_, D> {
         let (destination, options) = self.resolve()?;
         let options = options.with_synchronous(true);
         let message = self.prepare(&destination, message.into())?;
-        let (session, permit) = self.template.sessions.async_session(self.template.propagation).await?;
+        let (session, permit) = self
+            .template
+            .sessions
+            .async_session(self.template.propagation)
+            .await?;
 
         let send = start(async move {
             let result = transmit(&session, &destination, message, &options).await;
@@ -196,7 +211,9 @@ impl Future for SendCompletion {
                 "the runtime shut down before the broker confirmed the send".to_owned(),
             )
         };
-        Pin::new(&mut self.0).poll(context).map(|result| Ok(result.map_err(abandoned)??))
+        Pin::new(&mut self.0)
+            .poll(context)
+            .map(|result| Ok(result.map_err(abandoned)??))
     }
 }
 

@@ -31,10 +31,22 @@ use crate::converter::ConversionError;
 ///     let app = Application::without_config().start().await?;
 ///     let template = app.template()?;
 ///
-///     template.to("orders").priority(2).convert_and_send(&1).await?;
-///     template.to("orders").priority(8).convert_and_send(&2).await?;
+///     template
+///         .to("orders")
+///         .priority(2)
+///         .convert_and_send(&1)
+///         .await?;
+///     template
+///         .to("orders")
+///         .priority(8)
+///         .convert_and_send(&2)
+///         .await?;
 ///
-///     let id: Option<u64> = template.from("orders").selector("JMSPriority > 4").receive_and_convert().await?;
+///     let id: Option<u64> = template
+///         .from("orders")
+///         .selector("JMSPriority > 4")
+///         .receive_and_convert()
+///         .await?;
 ///     assert_eq!(id, Some(2));
 ///     Ok(())
 /// }
@@ -52,7 +64,12 @@ pub struct ReceiveBuilder<'a, D = DestinationRef> {
 
 impl<'a, D> ReceiveBuilder<'a, D> {
     pub(super) fn new(template: &'a JmsTemplate, target: Option<DestinationRef>) -> Self {
-        Self { template, target, selector: "", destination_type: PhantomData }
+        Self {
+            template,
+            target,
+            selector: "",
+            destination_type: PhantomData,
+        }
     }
 
     /// Receives only the messages that match a [selector](Selector), such as `region = 'eu'`.
@@ -68,7 +85,9 @@ impl<'a, D> ReceiveBuilder<'a, D> {
     /// # Errors
     /// See [`JmsTemplate::receive`]. Also fails if the destination cannot be resolved or the selector is invalid.
     pub async fn receive(self) -> Result<Option<Message>, TemplateError> {
-        self.template.receive_message(self.target, self.selector).await
+        self.template
+            .receive_message(self.target, self.selector)
+            .await
     }
 
     /// Receives a message and converts it to `T`.
@@ -79,7 +98,9 @@ impl<'a, D> ReceiveBuilder<'a, D> {
     where
         D: Carries<T>,
     {
-        self.template.receive_value(self.target, self.selector).await
+        self.template
+            .receive_value(self.target, self.selector)
+            .await
     }
 
     /// Returns a browser that reads the messages without consuming them.
@@ -87,9 +108,14 @@ impl<'a, D> ReceiveBuilder<'a, D> {
     /// # Errors
     /// See [`JmsTemplate::browse`]. Also fails if the selector is invalid.
     pub async fn browse(self) -> Result<QueueBrowser, TemplateError> {
-        let queue = self.template.settings.destination(self.target.as_ref(), "browse")?;
+        let queue = self
+            .template
+            .settings
+            .destination(self.target.as_ref(), "browse")?;
         let session = self.template.sessions.dedicated_session().await?;
-        Ok(session.create_browser_with_selector(&queue, self.selector).await?)
+        Ok(session
+            .create_browser_with_selector(&queue, self.selector)
+            .await?)
     }
 }
 
@@ -142,10 +168,14 @@ impl JmsTemplate {
         };
 
         let fetched = self.fetch_schema(delivery.message()).await;
-        let outcome = match fetched.and_then(|()| self.settings.converter.decode(delivery.message())) {
-            Ok(value) => acknowledge(&delivery).await.map(|()| Some(value)).map_err(Into::into),
-            Err(error) => Err(release_unconverted(&lease, &delivery, error).await),
-        };
+        let outcome =
+            match fetched.and_then(|()| self.settings.converter.decode(delivery.message())) {
+                Ok(value) => acknowledge(&delivery)
+                    .await
+                    .map(|()| Some(value))
+                    .map_err(Into::into),
+                Err(error) => Err(release_unconverted(&lease, &delivery, error).await),
+            };
 
         drop(consumer);
         lease.settle(outcome).await
@@ -170,8 +200,15 @@ impl JmsTemplate {
             .with_no_local(self.settings.no_local);
         let destination = self.settings.destination(target.as_ref(), "receive from")?;
 
-        let lease = self.sessions.lease(Purpose::Receive, self.propagation).await?;
-        match lease.session().create_consumer_with(&destination, &options).await {
+        let lease = self
+            .sessions
+            .lease(Purpose::Receive, self.propagation)
+            .await?;
+        match lease
+            .session()
+            .create_consumer_with(&destination, &options)
+            .await
+        {
             Ok(consumer) => Ok((lease, consumer)),
             Err(error) => match lease.settle::<Infallible>(Err(error.into())).await {
                 Err(error) => Err(error),
@@ -207,6 +244,8 @@ async fn release_unconverted(
 
     let cause = Cause::failure(error.to_string()).with_kind(kind);
     // If the release fails, the message is requeued when the session closes.
-    let _ = delivery.release(Release::Redeliver { delay: None, cause }).await;
+    let _ = delivery
+        .release(Release::Redeliver { delay: None, cause })
+        .await;
     error.into()
 }

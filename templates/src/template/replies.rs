@@ -89,7 +89,10 @@ impl ReplyRouter {
         }
 
         let (status, receiver) = watch::channel(Status::Starting);
-        let task = ConsumerTask { waiters: Arc::clone(&self.waiters), status };
+        let task = ConsumerTask {
+            waiters: Arc::clone(&self.waiters),
+            status,
+        };
         let sessions = Arc::clone(&self.sessions);
         let fixed_queue = self.fixed_queue.clone();
         self.sessions.factory().runtime().spawn(async move {
@@ -122,22 +125,36 @@ impl ReplyRouter {
 
 impl fmt::Debug for ReplyRouter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplyRouter").field("fixed_queue", &self.fixed_queue).finish_non_exhaustive()
+        f.debug_struct("ReplyRouter")
+            .field("fixed_queue", &self.fixed_queue)
+            .finish_non_exhaustive()
     }
 }
 
 impl ReplyConsumer {
     /// Waits until the consumer has started. Returns the reply queue and the connection's clock.
     pub(super) async fn started(&mut self) -> Result<(Destination, Clock), JmsError> {
-        match self.0.wait_for(|status| !matches!(status, Status::Starting)).await.as_deref() {
-            Ok(Status::Consuming(queue, connection)) => Ok((queue.clone(), connection.clock().clone())),
+        match self
+            .0
+            .wait_for(|status| !matches!(status, Status::Starting))
+            .await
+            .as_deref()
+        {
+            Ok(Status::Consuming(queue, connection)) => {
+                Ok((queue.clone(), connection.clock().clone()))
+            }
             Ok(Status::Failed(error)) => Err(error.clone()),
             Ok(Status::Starting) | Err(_) => Err(consumer_closed()),
         }
     }
 
     async fn failure(&mut self) -> JmsError {
-        match self.0.wait_for(|status| matches!(status, Status::Failed(_))).await.as_deref() {
+        match self
+            .0
+            .wait_for(|status| matches!(status, Status::Failed(_)))
+            .await
+            .as_deref()
+        {
             Ok(Status::Failed(error)) => error.clone(),
             _ => consumer_closed(),
         }
@@ -160,11 +177,17 @@ struct ConsumerTask {
 }
 
 impl ConsumerTask {
-    async fn run(&self, sessions: &SessionPool, fixed_queue: Option<Destination>) -> Result<(), JmsError> {
+    async fn run(
+        &self,
+        sessions: &SessionPool,
+        fixed_queue: Option<Destination>,
+    ) -> Result<(), JmsError> {
         let session = sessions.dedicated_session().await?;
         if let Some(queue) = fixed_queue {
             // With this selector, the template receives only its own replies. The replies for other templates and application instances stay in the queue.
-            return self.consume(&session, &queue, &selector(&self.waiters.prefix)).await;
+            return self
+                .consume(&session, &queue, &selector(&self.waiters.prefix))
+                .await;
         }
 
         let queue = session.create_temporary_queue().await?;
@@ -174,9 +197,17 @@ impl ConsumerTask {
         result
     }
 
-    async fn consume(&self, session: &Session, queue: &Destination, selector: &str) -> Result<(), JmsError> {
-        let consumer = session.create_consumer_with_selector(queue, selector).await?;
-        self.status.send_replace(Status::Consuming(queue.clone(), session.connection()));
+    async fn consume(
+        &self,
+        session: &Session,
+        queue: &Destination,
+        selector: &str,
+    ) -> Result<(), JmsError> {
+        let consumer = session
+            .create_consumer_with_selector(queue, selector)
+            .await?;
+        self.status
+            .send_replace(Status::Consuming(queue.clone(), session.connection()));
 
         // Take the buffered replies together, because `receive` would need an acknowledgement and a response from the broker for each reply.
         while let Some(replies) = consumer.receive_buffered().await? {
@@ -197,11 +228,15 @@ fn selector(prefix: &str) -> String {
 ///
 /// Each template uses a selector to receive only its own replies. Some brokers can apply that selector to a topic, but not to `queue`. On such a broker, the result is the topic of the same name. Otherwise the result is `queue`.
 fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
-    let (Ok(provider), Ok(selector)) = (factory.provider(), Selector::parse(&selector("prefix"))) else {
+    let (Ok(provider), Ok(selector)) = (factory.provider(), Selector::parse(&selector("prefix")))
+    else {
         return queue;
     };
-    let can_filter =
-        |destination: &Destination| provider.check_destination(destination, Some(&selector)).is_ok();
+    let can_filter = |destination: &Destination| {
+        provider
+            .check_destination(destination, Some(&selector))
+            .is_ok()
+    };
     match Destination::topic(queue.name()) {
         Ok(topic) if !can_filter(&queue) && can_filter(&topic) => topic,
         _ => queue,
@@ -209,5 +244,8 @@ fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
 }
 
 fn consumer_closed() -> JmsError {
-    JmsError::illegal_state("send_and_receive", "the reply consumer is closed".to_owned())
+    JmsError::illegal_state(
+        "send_and_receive",
+        "the reply consumer is closed".to_owned(),
+    )
 }

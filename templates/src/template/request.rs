@@ -82,10 +82,14 @@ impl<D> SendBuilder<'_, D> {
     ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
-    ///     let responder = ListenerDef::new("length", async |text: String| text.len()).queue("lengths");
+    ///     let responder =
+    ///         ListenerDef::new("length", async |text: String| text.len()).queue("lengths");
     ///     app.listener_registry().register(responder).await?;
     ///
-    ///     let length: usize = template.to("lengths").convert_send_and_receive("tea").await?;
+    ///     let length: usize = template
+    ///         .to("lengths")
+    ///         .convert_send_and_receive("tea")
+    ///         .await?;
     ///     assert_eq!(length, 3);
     ///     Ok(())
     /// }
@@ -127,7 +131,12 @@ impl<D> SendBuilder<'_, D> {
         let mut options = options.with_synchronous(true);
         let mut request = self.prepare(&destination, request)?;
 
-        let JmsTemplate { sessions, settings, replies, .. } = self.template;
+        let JmsTemplate {
+            sessions,
+            settings,
+            replies,
+            ..
+        } = self.template;
         let timeout = settings.reply_timeout;
         let timed_out = |was_accepted| TemplateError::ReplyTimeout {
             destination: destination.clone(),
@@ -143,20 +152,29 @@ impl<D> SendBuilder<'_, D> {
         let start = Instant::now();
         let closed = replies.closed();
         let mut consumer = replies.consumer();
-        let (queue, clock) =
-            tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out(false))??;
-        let deadline = clock.steady().saturating_add(timeout.saturating_sub(start.elapsed()));
+        let (queue, clock) = tokio::time::timeout(timeout, consumer.started())
+            .await
+            .map_err(|_| timed_out(false))??;
+        let deadline = clock
+            .steady()
+            .saturating_add(timeout.saturating_sub(start.elapsed()));
 
         let (registration, reply) = replies.register();
         let headers = Arc::make_mut(&mut request.message).headers_mut();
         headers.reply_to = Some(queue);
-        let caller_id = headers.correlation_id.replace(registration.correlation_id());
+        let caller_id = headers
+            .correlation_id
+            .replace(registration.correlation_id());
         let _awaited = AwaitGuard::register(&destination, &request.message);
 
         let mut was_accepted = false;
         let exchange = async {
-            let lease =
-                sessions.lease(Purpose::Send(&destination, &mut options), Propagation::Detached).await?;
+            let lease = sessions
+                .lease(
+                    Purpose::Send(&destination, &mut options),
+                    Propagation::Detached,
+                )
+                .await?;
             let outcome = transmit(lease.session(), &destination, request, &options).await;
             let message_id = lease.settle(outcome.map_err(Into::into)).await?;
             was_accepted = true;
@@ -177,7 +195,10 @@ impl<D> SendBuilder<'_, D> {
         };
 
         if let Some(reason) = failure_reason(&reply) {
-            return Err(TemplateError::ResponderFailed { destination, reason: reason.to_owned() });
+            return Err(TemplateError::ResponderFailed {
+                destination,
+                reason: reason.to_owned(),
+            });
         }
         if caller_id.is_some() {
             reply.headers_mut().correlation_id = caller_id;

@@ -3,9 +3,12 @@
 use std::fmt::Display;
 
 use corriere_core::provider::{Capability, ProviderError};
-use corriere_core::schedule::{JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerAction, SchedulerRequest};
+use corriere_core::schedule::{
+    JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerAction, SchedulerRequest,
+};
 use corriere_core::{
-    Body, DeliveryMode, Destination, JmsError, Message, Priority, Schedule, SendOptions, Session, Timestamp,
+    Body, DeliveryMode, Destination, JmsError, Message, Priority, Schedule, SendOptions, Session,
+    Timestamp,
 };
 use easy_ext::ext;
 
@@ -59,10 +62,24 @@ impl JmsTemplate {
 
         let mut list = Vec::new();
         for outbox in outboxes {
-            for (due, message) in outbox.list(destination, limit).await.map_err(TemplateError::Outbox)? {
-                let id = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+            for (due, message) in outbox
+                .list(destination, limit)
+                .await
+                .map_err(TemplateError::Outbox)?
+            {
+                let id = message
+                    .headers()
+                    .message_id
+                    .as_ref()
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 let schedule = Schedule::of(&message)?.unwrap_or_default();
-                list.push(ScheduledMessage { id, schedule, next_delivery: Some(due), message });
+                list.push(ScheduledMessage {
+                    id,
+                    schedule,
+                    next_delivery: Some(due),
+                    message,
+                });
             }
         }
 
@@ -93,7 +110,11 @@ impl JmsTemplate {
     ///     let app = Application::without_config().start().await?;
     ///     let template = app.template()?;
     ///
-    ///     let id = template.to("reminders").delay(Duration::from_secs(3600)).convert_and_send("call").await?;
+    ///     let id = template
+    ///         .to("reminders")
+    ///         .delay(Duration::from_secs(3600))
+    ///         .convert_and_send("call")
+    ///         .await?;
     ///     assert!(template.cancel_scheduled("reminders", id).await?);
     ///     Ok(())
     /// }
@@ -118,7 +139,10 @@ impl JmsTemplate {
         let mut was_in_outbox = false;
         let outboxes = outboxes::publishing_to(self.connection_factory());
         for outbox in &outboxes {
-            was_in_outbox |= outbox.withdraw(&destination, &id).await.map_err(TemplateError::Outbox)?;
+            was_in_outbox |= outbox
+                .withdraw(&destination, &id)
+                .await
+                .map_err(TemplateError::Outbox)?;
         }
 
         // The outbox relay publishes a row before deleting it. The broker may therefore have the message even if it was still in an outbox.
@@ -126,7 +150,9 @@ impl JmsTemplate {
         match submit(&session, SchedulerAction::Remove(id), &destination).await {
             Ok(()) => Ok(true),
             Err(JmsError::Provider(ProviderError::NotScheduled)) => Ok(was_in_outbox),
-            Err(JmsError::Unsupported(Capability::Scheduling)) if !outboxes.is_empty() => Ok(was_in_outbox),
+            Err(JmsError::Unsupported(Capability::Scheduling)) if !outboxes.is_empty() => {
+                Ok(was_in_outbox)
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -143,16 +169,27 @@ pub impl JmsTemplate {
     ) -> Result<Vec<ScheduledMessage>, TemplateError> {
         let destination = self.settings.resolve(&destination)?;
         let session = self.sessions.dedicated_session().await?;
-        if !session.connection().capabilities().has(Capability::Scheduling) {
+        if !session
+            .connection()
+            .capabilities()
+            .has(Capability::Scheduling)
+        {
             return self.scheduled_in_outboxes(&destination, limit).await;
         }
 
         let replies = session.create_temporary_queue().await?;
         let consumer = session.create_consumer(&replies).await?;
-        submit(&session, SchedulerAction::Browse(replies.destination().clone()), &destination).await?;
+        submit(
+            &session,
+            SchedulerAction::Browse(replies.destination().clone()),
+            &destination,
+        )
+        .await?;
         // The protocol does not mark the end of a listing, so send an end marker after the broker's replies. The marker is a message without a job id.
         let last = request_options().with_priority(Priority::new(0)?);
-        session.send(&replies, &Message::new(Body::Empty), &last).await?;
+        session
+            .send(&replies, &Message::new(Body::Empty), &last)
+            .await?;
 
         let mut list = Vec::new();
         while list.len() < limit as usize
@@ -160,11 +197,20 @@ pub impl JmsTemplate {
             && let Some(id) = reply.property(JOB_ID)?
         {
             // ActiveMQ lists the messages of all destinations.
-            if reply.original_destination().is_none_or(|target| target == destination) {
-                let next_delivery =
-                    reply.property::<i64>(NEXT_TIME)?.map(|time| Timestamp(time.unsigned_abs()));
+            if reply
+                .original_destination()
+                .is_none_or(|target| target == destination)
+            {
+                let next_delivery = reply
+                    .property::<i64>(NEXT_TIME)?
+                    .map(|time| Timestamp(time.unsigned_abs()));
                 let schedule = Schedule::of(&reply)?.unwrap_or_default();
-                list.push(ScheduledMessage { id, schedule, next_delivery, message: reply.message().clone() });
+                list.push(ScheduledMessage {
+                    id,
+                    schedule,
+                    next_delivery,
+                    message: reply.message().clone(),
+                });
             }
         }
 
@@ -184,9 +230,18 @@ async fn submit(
     let mut request = SchedulerRequest::new(action, Some(destination.clone()));
     request.must_exist = true;
     let request = request.to_message();
-    session.send(&Destination::topic(MANAGEMENT_TOPIC)?, &request, &request_options()).await.map(drop)
+    session
+        .send(
+            &Destination::topic(MANAGEMENT_TOPIC)?,
+            &request,
+            &request_options(),
+        )
+        .await
+        .map(drop)
 }
 
 fn request_options() -> SendOptions {
-    SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent).with_synchronous(true)
+    SendOptions::default()
+        .with_delivery_mode(DeliveryMode::NonPersistent)
+        .with_synchronous(true)
 }

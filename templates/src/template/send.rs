@@ -140,12 +140,19 @@ impl<'a, D> SendBuilder<'a, D> {
     /// Prepares `message` and sends it on a borrowed session.
     ///
     /// `Lease::settle` ends the loan of the session. If the template runs the send in a transaction of its own, `settle` also commits that transaction.
-    pub(super) async fn send_owned(&mut self, message: Arc<Message>) -> Result<MessageId, TemplateError> {
+    pub(super) async fn send_owned(
+        &mut self,
+        message: Arc<Message>,
+    ) -> Result<MessageId, TemplateError> {
         let (destination, mut options) = self.resolve()?;
         let message = self.prepare(&destination, message)?;
 
         let purpose = Purpose::Send(&destination, &mut options);
-        let lease = self.template.sessions.lease(purpose, self.template.propagation).await?;
+        let lease = self
+            .template
+            .sessions
+            .lease(purpose, self.template.propagation)
+            .await?;
         let outcome = transmit(lease.session(), &destination, message, &options).await;
 
         lease.settle(outcome.map_err(Into::into)).await
@@ -153,8 +160,14 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Returns the destination and the validated send options.
     pub(super) fn resolve(&self) -> Result<(Destination, SendOptions), TemplateError> {
-        let destination = self.template.settings.destination(self.target.as_ref(), "send to")?;
-        Ok((self.settings.route(Cow::Owned(destination))?.into_owned(), self.settings.send_options()?))
+        let destination = self
+            .template
+            .settings
+            .destination(self.target.as_ref(), "send to")?;
+        Ok((
+            self.settings.route(Cow::Owned(destination))?.into_owned(),
+            self.settings.send_options()?,
+        ))
     }
 
     /// Applies the builder's properties, headers and post-processor to the message, and then runs the send middleware.
@@ -174,8 +187,15 @@ impl<'a, D> SendBuilder<'a, D> {
             *message = process(std::mem::replace(message, Message::new(Body::Empty)))?;
         }
 
-        let span = self.template.settings.send_chain.run(destination, message)?;
-        Ok(Prepared { message: shared, span })
+        let span = self
+            .template
+            .settings
+            .send_chain
+            .run(destination, message)?;
+        Ok(Prepared {
+            message: shared,
+            span,
+        })
     }
 }
 
@@ -199,7 +219,13 @@ pub impl<'a, D> SendBuilder<'a, D> {
 
         let mut message = Arc::unwrap_or_clone(message);
         let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
-        set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
+        set_send_headers(
+            &mut message,
+            &destination,
+            &id,
+            &options,
+            Clock::system().now(),
+        );
 
         SendObservation::start(span, &destination, &message).finish(&Ok(id.clone()));
         Ok((id, message))

@@ -3,9 +3,12 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals, MessageInternals};
+use corriere_core::internal::{
+    ConnectionFactoryInternals, DestinationRoutingInternals, MessageInternals,
+};
 use corriere_core::{
-    ConnectionFactory, Destination, JmsError, Message, MessageError, Priority, Schedule, SendOptions, Value,
+    ConnectionFactory, Destination, JmsError, Message, MessageError, Priority, Schedule,
+    SendOptions, Value,
 };
 
 use super::destination::{DestinationRef, DestinationResolver};
@@ -52,7 +55,10 @@ impl SendSettings<'_> {
     ///
     /// # Errors
     /// Fails if the routing key is invalid, or if the destination is not an exchange.
-    pub fn route<'d>(&self, destination: Cow<'d, Destination>) -> Result<Cow<'d, Destination>, JmsError> {
+    pub fn route<'d>(
+        &self,
+        destination: Cow<'d, Destination>,
+    ) -> Result<Cow<'d, Destination>, JmsError> {
         match &self.routing_key {
             Some(key) => Ok(Cow::Owned(destination.with_routing_key(key)?)),
             None => Ok(destination),

@@ -109,7 +109,11 @@ impl SessionPool {
     pub(super) fn new(factory: ConnectionFactory, transacted: bool, limit: usize) -> Arc<Self> {
         Arc::new(Self {
             factory,
-            mode: if transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto },
+            mode: if transacted {
+                AcknowledgeMode::Transacted
+            } else {
+                AcknowledgeMode::Auto
+            },
             limit,
             send_permits: Semaphore::new(limit.min(Semaphore::MAX_PERMITS)),
             async_permits: Arc::new(Semaphore::new(MAX_UNCONFIRMED_SENDS)),
@@ -136,9 +140,13 @@ impl SessionPool {
         let is_send = matches!(purpose, Purpose::Send(..));
         let needs_permit = match Session::current() {
             Some(session) => {
-                let joins = propagation != Propagation::Detached && self.can_join(&session, &purpose);
+                let joins =
+                    propagation != Propagation::Detached && self.can_join(&session, &purpose);
                 if joins || (is_send && self.can_send_on(&session)) {
-                    return Ok(Lease { session, slot: None });
+                    return Ok(Lease {
+                        session,
+                        slot: None,
+                    });
                 }
                 // A handler is exempt from the pool size limit, because it must not wait for sessions that are held by blocked producers.
                 false
@@ -155,12 +163,28 @@ impl SessionPool {
 
     /// Leases an idle session from the pool. Returns `None` if no session is immediately available.
     fn try_lease_idle(&self, needs_permit: bool) -> Option<Lease<'_>> {
-        let permit = if needs_permit { Some(self.send_permits.try_acquire().ok()?) } else { None };
+        let permit = if needs_permit {
+            Some(self.send_permits.try_acquire().ok()?)
+        } else {
+            None
+        };
         let mut state = self.state.lock();
-        let generation = state.current.as_ref().filter(|current| current.connection.is_open())?.generation;
+        let generation = state
+            .current
+            .as_ref()
+            .filter(|current| current.connection.is_open())?
+            .generation;
         let session = state.idle.pop()?;
-        let slot = PoolSlot { pool: self, generation, lent_out: false, _permit: permit };
-        Some(Lease { session, slot: Some(slot) })
+        let slot = PoolSlot {
+            pool: self,
+            generation,
+            lent_out: false,
+            _permit: permit,
+        };
+        Some(Lease {
+            session,
+            slot: Some(slot),
+        })
     }
 
     pub(super) async fn close(&self) -> Result<(), JmsError> {
@@ -172,7 +196,9 @@ impl SessionPool {
             let mut state = self.state.lock();
             (state.current.take(), std::mem::take(&mut state.idle))
         };
-        let Some(current) = current else { return Ok(()) };
+        let Some(current) = current else {
+            return Ok(());
+        };
         current.connection.close().await
     }
 
@@ -182,7 +208,10 @@ impl SessionPool {
         if let Some(idle) = idle {
             self.recycle(idle, current.generation);
         }
-        let session = current.connection.create_session(AcknowledgeMode::Auto).await;
+        let session = current
+            .connection
+            .create_session(AcknowledgeMode::Auto)
+            .await;
         session.inspect_err(|error| self.discard_if_lost(current.generation, error))
     }
 
@@ -231,7 +260,8 @@ impl SessionPool {
         };
 
         let start = tokio::time::Instant::now();
-        let Ok(permit) = tokio::time::timeout(timeout, self.wait_for_permit(destination)).await else {
+        let Ok(permit) = tokio::time::timeout(timeout, self.wait_for_permit(destination)).await
+        else {
             return Err(JmsError::Provider(ProviderError::ResourceExhausted {
                 message_id: "a message".to_owned(),
                 destination: destination.to_string(),
@@ -243,7 +273,11 @@ impl SessionPool {
             }));
         };
 
-        options.timeout = Some(timeout.saturating_sub(start.elapsed()).max(MIN_REMAINING_TIMEOUT));
+        options.timeout = Some(
+            timeout
+                .saturating_sub(start.elapsed())
+                .max(MIN_REMAINING_TIMEOUT),
+        );
         Ok(permit)
     }
 
@@ -260,7 +294,10 @@ impl SessionPool {
 
     fn warn_of_long_wait(&self, destination: &Destination) {
         let mut state = self.state.lock();
-        if state.warned_at.is_some_and(|time| time.elapsed() < WARNING_INTERVAL) {
+        if state
+            .warned_at
+            .is_some_and(|time| time.elapsed() < WARNING_INTERVAL)
+        {
             return;
         }
         state.warned_at = Some(Instant::now());
@@ -297,8 +334,16 @@ impl SessionPool {
                 .inspect_err(|error| self.discard_if_lost(current.generation, error))?,
         };
 
-        let slot = PoolSlot { pool: self, generation: current.generation, lent_out: false, _permit: permit };
-        Ok(Lease { session, slot: Some(slot) })
+        let slot = PoolSlot {
+            pool: self,
+            generation: current.generation,
+            lent_out: false,
+            _permit: permit,
+        };
+        Ok(Lease {
+            session,
+            slot: Some(slot),
+        })
     }
 
     /// Returns whether the session of the running message handler can be used for a non-transacted send. The
@@ -316,8 +361,8 @@ impl SessionPool {
     ///
     /// The session must come from this pool's connection factory. Any operation can join such a session if it is transacted. Operations other than a receive can also join a session that is collecting sends for a transactional outbox.
     fn can_join(&self, session: &Session, purpose: &Purpose<'_>) -> bool {
-        let has_transaction =
-            session.is_transacted() || (!matches!(purpose, Purpose::Receive) && session.is_capturing());
+        let has_transaction = session.is_transacted()
+            || (!matches!(purpose, Purpose::Receive) && session.is_capturing());
         if !has_transaction {
             return false;
         }
@@ -352,15 +397,25 @@ impl SessionPool {
             return Err(error.clone());
         }
 
-        let connection = self.factory.create_connection().await.inspect_err(|error| {
-            *last_failure = Some((Instant::now(), error.clone()));
-        })?;
+        let connection = self
+            .factory
+            .create_connection()
+            .await
+            .inspect_err(|error| {
+                *last_failure = Some((Instant::now(), error.clone()));
+            })?;
         connection.start()?;
 
         let mut state = self.state.lock();
         state.last_generation += 1;
-        let current = PoolConnection { generation: state.last_generation, connection };
-        let stale = (state.current.replace(current.clone()), std::mem::take(&mut state.idle));
+        let current = PoolConnection {
+            generation: state.last_generation,
+            connection,
+        };
+        let stale = (
+            state.current.replace(current.clone()),
+            std::mem::take(&mut state.idle),
+        );
         drop(state);
         // Dropping the old connection and sessions closes them, so do it outside the lock.
         drop(stale);
@@ -371,7 +426,10 @@ impl SessionPool {
     /// Returns the current connection and an idle session, if any. Returns `None` if no connection is open.
     fn try_checkout(&self) -> Option<(PoolConnection, Option<Session>)> {
         let mut state = self.state.lock();
-        let current = state.current.clone().filter(|current| current.connection.is_open())?;
+        let current = state
+            .current
+            .clone()
+            .filter(|current| current.connection.is_open())?;
         let session = state.idle.pop();
         Some((current, session))
     }
@@ -381,7 +439,10 @@ impl SessionPool {
     fn recycle(&self, session: Session, generation: u64) {
         let mut state = self.state.lock();
         if state.idle.len() < self.limit
-            && state.current.as_ref().is_some_and(|current| current.generation == generation)
+            && state
+                .current
+                .as_ref()
+                .is_some_and(|current| current.generation == generation)
         {
             state.idle.push(session);
         }
@@ -393,7 +454,10 @@ impl SessionPool {
     fn discard_if_lost(&self, generation: u64, error: &JmsError) {
         let mut state = self.state.lock();
         if matches!(error, JmsError::Provider(error) if error.ends_connection())
-            && state.current.as_ref().is_some_and(|current| current.generation == generation)
+            && state
+                .current
+                .as_ref()
+                .is_some_and(|current| current.generation == generation)
         {
             let stale = (state.current.take(), std::mem::take(&mut state.idle));
             drop(state);
@@ -428,16 +492,22 @@ impl Lease<'_> {
     /// goes back to the pool. If `outcome` is `Err`, the session is closed.
     ///
     /// A session borrowed from the caller's transaction is neither committed nor closed.
-    pub(super) async fn settle<R>(self, outcome: Result<R, TemplateError>) -> Result<R, TemplateError> {
+    pub(super) async fn settle<R>(
+        self,
+        outcome: Result<R, TemplateError>,
+    ) -> Result<R, TemplateError> {
         let settlement = self.settlement();
         let outcome = match outcome {
-            Ok(value) if settlement == Settlement::Transacted => {
-                Box::pin(self.session.commit()).await.map(|()| value).map_err(TemplateError::from)
-            }
+            Ok(value) if settlement == Settlement::Transacted => Box::pin(self.session.commit())
+                .await
+                .map(|()| value)
+                .map_err(TemplateError::from),
             outcome => outcome,
         };
 
-        let Some(slot) = self.slot else { return outcome };
+        let Some(slot) = self.slot else {
+            return outcome;
+        };
         match &outcome {
             Ok(_) if !slot.lent_out => slot.pool.recycle(self.session, slot.generation),
             // Close the session explicitly, because the callback may have kept a clone of it.

@@ -175,10 +175,15 @@ impl JmsTemplateBuilder {
     /// Returns [`TemplateError::Destination`] if the default or reply destination cannot be resolved.
     pub fn build(self) -> Result<JmsTemplate, TemplateError> {
         let mut settings = self.settings;
-        settings.default_destination =
-            self.default_destination.map(|target| settings.resolve(&target)).transpose()?;
+        settings.default_destination = self
+            .default_destination
+            .map(|target| settings.resolve(&target))
+            .transpose()?;
         let sessions = SessionPool::new(self.factory, self.transacted, self.session_pool_size);
-        let reply_queue = self.reply_destination.map(|target| settings.resolve(&target)).transpose()?;
+        let reply_queue = self
+            .reply_destination
+            .map(|target| settings.resolve(&target))
+            .transpose()?;
         Ok(JmsTemplate::new(sessions, settings, reply_queue))
     }
 }

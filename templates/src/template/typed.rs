@@ -116,4 +116,11 @@ macro_rules! untyped_destinations {
 }
 
 typed_destinations!(Queue, Topic);
-untyped_destinations!(&str, String, &String, Destination, &Destination, DestinationRef);
+untyped_destinations!(
+    &str,
+    String,
+    &String,
+    Destination,
+    &Destination,
+    DestinationRef
+);

@@ -50,7 +50,10 @@ impl Waiters {
     pub(super) fn new() -> Self {
         // JMS reserves correlation ids that start with `ID:` for message ids.
         let prefix = format!("{}:", ConnectionId::unique()).replacen("ID:", CORRELATION_PREFIX, 1);
-        Self { prefix, state: Mutex::default() }
+        Self {
+            prefix,
+            state: Mutex::default(),
+        }
     }
 
     pub(super) fn register(&self) -> (Registration<'_>, oneshot::Receiver<Message>) {
@@ -58,9 +61,21 @@ impl Waiters {
         let mut state = self.state.lock();
         state.last_call += 1;
         let call = state.last_call;
-        state.calls.insert(call, Call { sender, message_id: None });
+        state.calls.insert(
+            call,
+            Call {
+                sender,
+                message_id: None,
+            },
+        );
         state.sending.insert(call);
-        (Registration { waiters: self, call }, receiver)
+        (
+            Registration {
+                waiters: self,
+                call,
+            },
+            receiver,
+        )
     }
 
     pub(super) fn pending(&self) -> usize {
@@ -70,7 +85,9 @@ impl Waiters {
     pub(super) fn route(&self, reply: Message) {
         let state = &mut *self.state.lock();
         let id = correlation_id(&reply);
-        let call = id.strip_prefix(self.prefix.as_str()).and_then(|number| number.parse::<u64>().ok());
+        let call = id
+            .strip_prefix(self.prefix.as_str())
+            .and_then(|number| number.parse::<u64>().ok());
 
         if let Some(call) = call {
             state.complete(call, reply);
@@ -92,7 +109,10 @@ impl Waiters {
 impl State {
     fn route_by_message_id(&mut self, request: MessageId, reply: Message) {
         let index = self.calls_by_message_id.get_or_insert_with(|| {
-            self.calls.iter().filter_map(|(number, call)| Some((call.message_id.clone()?, *number))).collect()
+            self.calls
+                .iter()
+                .filter_map(|(number, call)| Some((call.message_id.clone()?, *number)))
+                .collect()
         });
         if let Some(call) = index.get(&request).copied() {
             self.complete(call, reply);
@@ -124,7 +144,9 @@ impl State {
             return;
         }
         let oldest = self.sending.first().copied().unwrap_or(u64::MAX);
-        let count = self.unmatched.partition_point(|(last_call, _, _)| *last_call < oldest);
+        let count = self
+            .unmatched
+            .partition_point(|(last_call, _, _)| *last_call < oldest);
         for (_, _, reply) in self.unmatched.drain(..count) {
             log_late_reply(&reply);
         }
@@ -134,13 +156,18 @@ impl State {
 impl Registration<'_> {
     pub(super) fn correlation_id(&self) -> Arc<str> {
         // Use `concat`, which allocates only once. `format!` would reallocate its buffer.
-        [self.waiters.prefix.as_str(), self.call.to_string().as_str()].concat().into()
+        [self.waiters.prefix.as_str(), self.call.to_string().as_str()]
+            .concat()
+            .into()
     }
 
     /// Records the message id of the request, and completes the call if its reply has already arrived.
     pub(super) fn set_message_id(&self, id: &MessageId) {
         let state = &mut *self.waiters.state.lock();
-        let index = state.unmatched.iter().position(|(_, request, _)| request == id);
+        let index = state
+            .unmatched
+            .iter()
+            .position(|(_, request, _)| request == id);
         if let Some((_, _, reply)) = index.and_then(|index| state.unmatched.remove(index)) {
             state.complete(self.call, reply);
         }
@@ -167,12 +194,19 @@ impl Drop for Registration<'_> {
 }
 
 fn correlation_id(reply: &Message) -> &str {
-    reply.headers().correlation_id.as_deref().unwrap_or_default()
+    reply
+        .headers()
+        .correlation_id
+        .as_deref()
+        .unwrap_or_default()
 }
 
 fn log_late_reply(reply: &Message) {
     DiscardReason::UnroutableReply.count(1);
-    tracing::debug!(correlation_id = correlation_id(reply), "discarding a late or duplicate reply");
+    tracing::debug!(
+        correlation_id = correlation_id(reply),
+        "discarding a late or duplicate reply"
+    );
 }
 
 #[cfg(test)]
@@ -190,11 +224,18 @@ mod tests {
         }
         let _later_call = waiters.register();
         registration.set_message_id(&MessageId::new("ID:producer".into(), 2));
-        assert_eq!(correlation_id(&receiver.try_recv().unwrap()), "ID:producer:2");
+        assert_eq!(
+            correlation_id(&receiver.try_recv().unwrap()),
+            "ID:producer:2"
+        );
         drop(registration);
         let state = waiters.state.lock();
         assert!(
-            state.unmatched.is_empty() && state.calls_by_message_id.as_ref().is_some_and(HashMap::is_empty)
+            state.unmatched.is_empty()
+                && state
+                    .calls_by_message_id
+                    .as_ref()
+                    .is_some_and(HashMap::is_empty)
         );
     }
 }

@@ -18,7 +18,9 @@ fn for_each_store(test: impl Fn(Subject<'_>)) {
     test(Subject::open(&|| Box::new(MemoryStore)));
     let (files, mut options) = (SimFileSystem::new(), JournalOptions::new("data"));
     options.max_file_length = 4_096;
-    test(Subject::open(&|| Box::new(JournalStore::open(Arc::new(files.clone()), options.clone()).unwrap())));
+    test(Subject::open(&|| {
+        Box::new(JournalStore::open(Arc::new(files.clone()), options.clone()).unwrap())
+    }));
 }
 
 fn for_each_persistent_store(test: impl Fn(Subject<'_>)) {
@@ -38,7 +40,11 @@ struct Subject<'a> {
 impl<'a> Subject<'a> {
     fn open(factory: Factory<'a>) -> Self {
         let store = factory();
-        Self { factory, opened: store.open(Box::new(drop)).unwrap(), store }
+        Self {
+            factory,
+            opened: store.open(Box::new(drop)).unwrap(),
+            store,
+        }
     }
 
     fn restart(self) -> Self {
@@ -48,13 +54,19 @@ impl<'a> Subject<'a> {
 
     fn write(&self, operations: Vec<StoreOperation>) {
         let (sender, result) = mpsc::channel();
-        self.store.write(operations.into(), Completion::new(move |it| sender.send(it).unwrap()));
+        self.store.write(
+            operations.into(),
+            Completion::new(move |it| sender.send(it).unwrap()),
+        );
         result.recv().unwrap().unwrap();
     }
 
     fn load(&self, id: u64) -> Result<Arc<Message>, StoreError> {
         let (sender, result) = mpsc::channel();
-        self.store.load(vec![StoredId(id)], Box::new(move |it| sender.send(it).unwrap()));
+        self.store.load(
+            vec![StoredId(id)],
+            Box::new(move |it| sender.send(it).unwrap()),
+        );
         result.recv().unwrap().remove(0).1
     }
 
@@ -69,10 +81,20 @@ impl<'a> Subject<'a> {
         let (sender, result) = mpsc::channel();
         let priority = priority.map(|level| Priority::new(level).unwrap());
         self.store.scan(
-            ScanRange { recipient: recipient.into(), priority, sequences },
+            ScanRange {
+                recipient: recipient.into(),
+                priority,
+                sequences,
+            },
             Box::new(move |it| sender.send(it).unwrap()),
         );
-        result.recv().unwrap().unwrap().iter().map(|it| (it.sequence, it.stored.0)).collect()
+        result
+            .recv()
+            .unwrap()
+            .unwrap()
+            .iter()
+            .map(|it| (it.sequence, it.stored.0))
+            .collect()
     }
 }
 
@@ -81,7 +103,11 @@ fn queue() -> Destination {
 }
 
 fn xid(format: i32) -> Xid {
-    Xid { format, global: "g".into(), branch: "b".into() }
+    Xid {
+        format,
+        global: "g".into(),
+        branch: "b".into(),
+    }
 }
 
 fn xa(number: i32) -> StoreTransaction {
@@ -108,7 +134,11 @@ fn append(id: u64, transaction: Option<StoreTransaction>) -> StoreOperation {
 }
 
 fn remove(id: u64, transaction: Option<StoreTransaction>) -> StoreOperation {
-    Remove { stored: StoredId(id), reason: RemoveReason::Acknowledged, transaction }
+    Remove {
+        stored: StoredId(id),
+        reason: RemoveReason::Acknowledged,
+        transaction,
+    }
 }
 
 #[test]
@@ -116,7 +146,12 @@ fn new_store_is_empty() {
     for_each_store(|store| {
         assert_eq!(store.opened.recovered.queues, []);
         assert_eq!(store.scan(queue(), None, 0..=u64::MAX), []);
-        assert_eq!(store.load(1), Err(StoreError::NotFound { stored: StoredId(1) }));
+        assert_eq!(
+            store.load(1),
+            Err(StoreError::NotFound {
+                stored: StoredId(1)
+            })
+        );
     });
 }
 
@@ -139,11 +174,19 @@ fn pending_write_batches_complete_in_order_before_the_store_closes() {
 #[test]
 fn sequence_numbers_are_assigned_as_messages_become_visible_and_are_never_reused() {
     for_each_persistent_store(|mut store| {
-        store.write(vec![append(1, Some(xa(1))), append(2, Some(xa(2))), append(3, None), append(4, None)]);
+        store.write(vec![
+            append(1, Some(xa(1))),
+            append(2, Some(xa(2))),
+            append(3, None),
+            append(4, None),
+        ]);
         store.write(vec![Rollback(xa(2)), Commit(xa(1)), append(5, None)]);
         store.write(vec![remove(5, None)]);
         for _ in 0..2 {
-            assert_eq!(store.scan(queue(), None, 0..=u64::MAX), [(1, 3), (2, 4), (3, 1)]);
+            assert_eq!(
+                store.scan(queue(), None, 0..=u64::MAX),
+                [(1, 3), (2, 4), (3, 1)]
+            );
             assert_eq!(store.scan(queue(), Some(1), 2..=3), [(3, 1)]);
             assert_eq!(store.load(1), Ok(message(1)));
             store = store.restart();
@@ -157,10 +200,16 @@ fn sequence_numbers_are_assigned_as_messages_become_visible_and_are_never_reused
 #[test]
 fn uncommitted_transactions_survive_a_restart_only_if_they_were_prepared() {
     for_each_persistent_store(|store| {
-        store.write(vec![append(1, None), append(2, Some(xa(1))), append(3, Some(xa(2)))]);
+        store.write(vec![
+            append(1, None),
+            append(2, Some(xa(1))),
+            append(3, Some(xa(2))),
+        ]);
         store.write(vec![remove(1, Some(xa(2))), Prepare(xid(2))]);
         let store = store.restart();
-        let [prepared] = &*store.opened.recovered.prepared else { panic!("expected one transaction") };
+        let [prepared] = &*store.opened.recovered.prepared else {
+            panic!("expected one transaction")
+        };
         assert_eq!(prepared.acknowledged, [StoredId(1)]);
         assert!(store.load(2).is_err());
         store.write(vec![Commit(xa(2))]);
@@ -173,7 +222,12 @@ fn removed_queue_starts_empty_when_recreated() {
     for_each_persistent_store(|store| {
         store.write(vec![append(1, None), append(2, None)]);
         let store = store.restart();
-        store.write(vec![append(3, Some(xa(1))), RemoveQueue(queue()), append(4, None), Commit(xa(1))]);
+        store.write(vec![
+            append(3, Some(xa(1))),
+            RemoveQueue(queue()),
+            append(4, None),
+            Commit(xa(1)),
+        ]);
         assert!(store.load(1).is_err());
         let store = store.restart();
         assert_eq!(store.scan(queue(), None, 0..=9), [(1, 4)]);
@@ -186,7 +240,10 @@ fn removed_queue_starts_empty_when_recreated() {
 #[test]
 fn subscription_and_message_attributes_survive_restart() {
     for_each_persistent_store(|store| {
-        let name = SubscriptionName { client_id: "c".into(), name: "s".into() };
+        let name = SubscriptionName {
+            client_id: "c".into(),
+            name: "s".into(),
+        };
         let (topic, time) = (Destination::topic("prices").unwrap(), Some(Timestamp(7)));
         store.write(vec![
             CreateSubscription {
@@ -196,7 +253,10 @@ fn subscription_and_message_attributes_survive_restart() {
                 selector: Some("a > 1".into()),
                 shared: true,
             },
-            SubscriptionOffline { subscription: name.clone(), since: time },
+            SubscriptionOffline {
+                subscription: name.clone(),
+                since: time,
+            },
             Append {
                 stored: StoredId(1),
                 recipients: [Addressee::subscription(topic, name.clone())].into(),
@@ -216,7 +276,13 @@ fn subscription_and_message_attributes_survive_restart() {
             (Some("a > 1"), true, time)
         );
         assert_eq!(found.messages[0].state.not_before, time);
-        assert_eq!(found.messages[0].group.unwrap(), group_key(&message(1)).unwrap());
-        assert_eq!(store.scan(Recipient::Subscription(name), None, 1..=1), [(1, 1)]);
+        assert_eq!(
+            found.messages[0].group.unwrap(),
+            group_key(&message(1)).unwrap()
+        );
+        assert_eq!(
+            store.scan(Recipient::Subscription(name), None, 1..=1),
+            [(1, 1)]
+        );
     });
 }

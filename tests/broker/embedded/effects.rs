@@ -14,7 +14,8 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_broker_simulation::FakeStore;
 use corriere_broker_store::{MemoryStore, MessageStore, StoreError};
 use corriere_core::provider::{
-    AckKind, Command, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
+    AckKind, Command, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError,
+    Receipt,
 };
 use corriere_core::{Clock, DeliveryMode};
 
@@ -41,9 +42,20 @@ async fn waker_can_call_the_broker_without_deadlock_when_the_connection_is_lost(
         let mut receipt = pin!(connection.submit(send(message(1))));
         let querying = Arc::new(QueryingWaker(broker.clone(), AtomicBool::new(false)));
         let waker = Waker::from(Arc::clone(&querying));
-        assert!(receipt.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+        assert!(
+            receipt
+                .as_mut()
+                .poll(&mut Context::from_waker(&waker))
+                .is_pending()
+        );
         // Use a separate thread, so that a deadlock fails the test instead of hanging it.
-        let closer = std::thread::spawn(move || if stops { broker.stop() } else { drop(connection) });
+        let closer = std::thread::spawn(move || {
+            if stops {
+                broker.stop()
+            } else {
+                drop(connection)
+            }
+        });
         with_timeout(async {
             while !closer.is_finished() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -51,7 +63,10 @@ async fn waker_can_call_the_broker_without_deadlock_when_the_connection_is_lost(
         })
         .await;
         assert!(querying.1.load(Ordering::Relaxed));
-        assert_eq!(with_timeout(receipt).await, Err(ProviderError::ConnectionLost));
+        assert_eq!(
+            with_timeout(receipt).await,
+            Err(ProviderError::ConnectionLost)
+        );
     }
 }
 
@@ -63,16 +78,25 @@ async fn dropping_a_connection_requeues_its_unacknowledged_messages() {
     assert_eq!(sink.sequences(), [1]);
     drop(connection);
     let (_next, sink) = connect("dropped").await;
-    assert_eq!(sink.sequences(), [1], "the drop should requeue the message synchronously");
+    assert_eq!(
+        sink.sequences(),
+        [1],
+        "the drop should requeue the message synchronously"
+    );
 }
 
 #[tokio::test]
 async fn message_can_be_acknowledged_from_inside_the_delivery_callback() {
     let broker = start("calls_back");
     let (connection, sink) = connect("calls_back").await;
-    sink.ack_connection.set(Arc::downgrade(&connection)).unwrap();
+    sink.ack_connection
+        .set(Arc::downgrade(&connection))
+        .unwrap();
     for sequence in 1..=100 {
-        assert_eq!(with_timeout(connection.submit(send(message(sequence)))).await, DONE);
+        assert_eq!(
+            with_timeout(connection.submit(send(message(sequence)))).await,
+            DONE
+        );
     }
     assert_eq!(sink.sequences(), (1..=100).collect::<Vec<_>>());
     assert_eq!(broker.counts(&orders()).unwrap().acknowledged, 100);
@@ -101,11 +125,17 @@ async fn messages_sent_from_a_delivery_callback_arrive_in_order() {
     }
     let broker = start("echo");
     let sink = Arc::new(Echo::default());
-    let connection = broker.connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>).await.unwrap();
+    let connection = broker
+        .connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>)
+        .await
+        .unwrap();
     sink.connection.set(Arc::downgrade(&connection)).unwrap();
     open_sender(&*connection).await;
     open_consumer(&*connection).await;
-    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(send(message(1)))).await,
+        DONE
+    );
     sink.inner.wait_for(4).await;
     assert_eq!(sink.inner.sequences(), [1, 2, 3, 4]);
 }
@@ -144,7 +174,11 @@ struct Relay {
 
 impl Relay {
     async fn connect(broker: &Broker, last: u64) -> (Arc<dyn ProviderConnection>, Arc<Self>) {
-        let sink = Arc::new(Self { last, connection: OnceLock::new(), arrived: Sink::default() });
+        let sink = Arc::new(Self {
+            last,
+            connection: OnceLock::new(),
+            arrived: Sink::default(),
+        });
         let dyn_sink = Arc::clone(&sink) as Arc<dyn DeliverySink>;
         let connection = broker.connect(options(None), dyn_sink).await.unwrap();
         sink.connection.set(Arc::downgrade(&connection)).unwrap();
@@ -160,7 +194,13 @@ impl DeliverySink for Relay {
         let connection = self.connection.get().and_then(Weak::upgrade).unwrap();
         for dispatch in &batch {
             drop(connection.submit(acknowledge(dispatch.number, AckKind::Standard)));
-            let sequence = dispatch.message.headers().message_id.as_ref().unwrap().sequence;
+            let sequence = dispatch
+                .message
+                .headers()
+                .message_id
+                .as_ref()
+                .unwrap()
+                .sequence;
             if sequence < self.last {
                 drop(connection.submit(send(message(sequence + 1))));
             }
@@ -176,8 +216,15 @@ async fn each_submit_call_runs_a_bounded_number_of_delivery_callbacks() {
     let broker = start("relay");
     let (connection, sink) = Relay::connect(&broker, 10_000).await;
     DELIVERIES.set(0);
-    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
-    assert!(DELIVERIES.get() <= MAX_DELIVERIES_PER_CALL, "{}", DELIVERIES.get());
+    assert_eq!(
+        with_timeout(connection.submit(send(message(1)))).await,
+        DONE
+    );
+    assert!(
+        DELIVERIES.get() <= MAX_DELIVERIES_PER_CALL,
+        "{}",
+        DELIVERIES.get()
+    );
     sink.arrived.wait_for(10_000).await;
     assert_eq!(sink.arrived.sequences(), (1..=10_000).collect::<Vec<_>>());
 }
@@ -248,7 +295,10 @@ async fn close_succeeds_if_only_the_delivery_sink_keeps_the_connection_alive() {
     }
     let broker = start("cycle");
     let sink = Arc::new(Cycle(Mutex::new(None)));
-    let connection = broker.connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>).await.unwrap();
+    let connection = broker
+        .connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>)
+        .await
+        .unwrap();
     *sink.0.lock().unwrap() = Some(Arc::clone(&connection));
     drop(sink);
     let close = connection.submit(Command::Close);
@@ -263,28 +313,55 @@ async fn panic_in_a_delivery_sink_drops_the_connection_and_requeues_unacked_mess
     let (good, sink) = connect("panicking_sink").await;
     bad_sink.panics.store(true, Ordering::Relaxed);
     for sequence in 1..=2 {
-        assert_eq!(with_timeout(good.submit(send(message(sequence)))).await, DONE);
+        assert_eq!(
+            with_timeout(good.submit(send(message(sequence)))).await,
+            DONE
+        );
     }
     let mut sequences = sink.sequences();
     sequences.sort_unstable();
-    assert_eq!(sequences, [1, 2], "the healthy consumer should receive both messages");
-    assert_eq!(broker.counts(&orders()).unwrap().redelivered, 0, "the message never reached the application");
+    assert_eq!(
+        sequences,
+        [1, 2],
+        "the healthy consumer should receive both messages"
+    );
+    assert_eq!(
+        broker.counts(&orders()).unwrap().redelivered,
+        0,
+        "the message never reached the application"
+    );
     assert!(bad_sink.is_lost());
-    assert_eq!(with_timeout(bad.submit(send(message(3)))).await, Err(ProviderError::ConnectionLost));
+    assert_eq!(
+        with_timeout(bad.submit(send(message(3)))).await,
+        Err(ProviderError::ConnectionLost)
+    );
 }
 
 #[tokio::test]
 async fn pending_commands_do_not_hang_when_the_delivery_sink_panics() {
     let store = FakeStore::stalled();
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
-    let _broker = Broker::start("own_panic", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
+    let _broker = Broker::start(
+        "own_panic",
+        BrokerConfig::default(),
+        dyn_store,
+        Clock::system(),
+    )
+    .unwrap();
     let (bad, sink) = connect("own_panic").await;
     sink.panics.store(true, Ordering::Relaxed);
     let stored = bad.submit(send(message(1)));
     let mut transient = message(2);
     transient.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
-    assert_eq!(with_timeout(bad.submit(send(transient))).await, DONE, "sent before its delivery failed");
-    assert_eq!(with_timeout(stored).await, Err(ProviderError::ConnectionLost));
+    assert_eq!(
+        with_timeout(bad.submit(send(transient))).await,
+        DONE,
+        "sent before its delivery failed"
+    );
+    assert_eq!(
+        with_timeout(stored).await,
+        Err(ProviderError::ConnectionLost)
+    );
     store.complete_held(&Ok(()));
 }
 
@@ -292,7 +369,13 @@ async fn pending_commands_do_not_hang_when_the_delivery_sink_panics() {
 async fn send_fails_and_broker_stops_if_the_store_panics() {
     let store = FakeStore::around(MemoryStore);
     store.panic_on_write();
-    let broker = Broker::start("panicking_store", BrokerConfig::default(), store, Clock::system()).unwrap();
+    let broker = Broker::start(
+        "panicking_store",
+        BrokerConfig::default(),
+        store,
+        Clock::system(),
+    )
+    .unwrap();
     let (connection, _sink) = connect("panicking_store").await;
     assert_eq!(
         with_timeout(connection.submit(send(message(1)))).await,
@@ -304,9 +387,17 @@ async fn send_fails_and_broker_stops_if_the_store_panics() {
 async fn store_can_complete_writes_on_another_thread() {
     let store = FakeStore::stalled();
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
-    let _broker = Broker::start("slow_store", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
+    let _broker = Broker::start(
+        "slow_store",
+        BrokerConfig::default(),
+        dyn_store,
+        Clock::system(),
+    )
+    .unwrap();
     let (connection, sink) = connect("slow_store").await;
-    let receipts: Vec<Receipt> = (1..=3).map(|sequence| connection.submit(send(message(sequence)))).collect();
+    let receipts: Vec<Receipt> = (1..=3)
+        .map(|sequence| connection.submit(send(message(sequence))))
+        .collect();
     assert!(sink.sequences().is_empty());
     std::thread::spawn({
         let store = Arc::clone(&store);
@@ -320,7 +411,10 @@ async fn store_can_complete_writes_on_another_thread() {
     assert_eq!(sink.sequences(), [1, 2, 3]);
     let receipt = connection.submit(send(message(4)));
     store.complete_held(&Err(StoreError::Io("disk is full".to_owned())));
-    assert!(matches!(with_timeout(receipt).await, Err(ProviderError::Store { .. })));
+    assert!(matches!(
+        with_timeout(receipt).await,
+        Err(ProviderError::Store { .. })
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -345,9 +439,17 @@ async fn messages_from_concurrent_producers_all_arrive_in_per_producer_order() {
     }
     sink.wait_for(2_000).await;
     for producer in 0..4 {
-        let own: Vec<_> =
-            sink.sequences().into_iter().filter(|sequence| sequence / 1_000 == producer).collect();
-        assert_eq!(own, (0..500).map(|number| producer * 1_000 + number).collect::<Vec<_>>());
+        let own: Vec<_> = sink
+            .sequences()
+            .into_iter()
+            .filter(|sequence| sequence / 1_000 == producer)
+            .collect();
+        assert_eq!(
+            own,
+            (0..500)
+                .map(|number| producer * 1_000 + number)
+                .collect::<Vec<_>>()
+        );
     }
     assert!(broker.counts(&orders()).unwrap().are_conserved());
 }

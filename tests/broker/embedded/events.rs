@@ -26,8 +26,15 @@ impl DeliverySink for EventLog {
     fn notify(&self, event: Event) {
         let line = match event {
             Event::BrowseEnded { subscription } => format!("end of {subscription}"),
-            Event::DestinationChanged { destination, exists } => {
-                format!("{} {}", destination.name(), if exists { "created" } else { "deleted" })
+            Event::DestinationChanged {
+                destination,
+                exists,
+            } => {
+                format!(
+                    "{} {}",
+                    destination.name(),
+                    if exists { "created" } else { "deleted" }
+                )
             }
             other => format!("{other:?}"),
         };
@@ -64,15 +71,37 @@ async fn end_of_browse_event_arrives_between_the_last_message_and_the_command_re
     let _broker = start("browse_end");
     let (connection, log) = connect_as("browse_end", "ID:a").await;
     for sequence in 1..=3 {
-        assert_eq!(with_timeout(connection.submit(send(message(sequence)))).await, DONE);
+        assert_eq!(
+            with_timeout(connection.submit(send(message(sequence)))).await,
+            DONE
+        );
     }
     let (subscription, session) = (SubscriptionId(7), SessionId(1));
-    let browse = Command::Browse { subscription, session, destination: orders(), selector: None };
+    let browse = Command::Browse {
+        subscription,
+        session,
+        destination: orders(),
+        selector: None,
+    };
     assert_eq!(with_timeout(connection.submit(browse)).await, DONE);
     assert!(log.take().is_empty());
-    assert_eq!(with_timeout(connection.submit(Command::GrantCredit { subscription, credit: 2 })).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(Command::GrantCredit {
+            subscription,
+            credit: 2
+        }))
+        .await,
+        DONE
+    );
     assert_eq!(log.take(), ["1 to 7", "2 to 7"]);
-    assert_eq!(with_timeout(connection.submit(Command::GrantCredit { subscription, credit: 1 })).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(Command::GrantCredit {
+            subscription,
+            credit: 1
+        }))
+        .await,
+        DONE
+    );
     assert_eq!(log.take(), ["3 to 7", "end of 7"]);
 }
 
@@ -81,29 +110,48 @@ async fn temporary_destination_events_and_messages_arrive_in_order() {
     let _broker = start("watched");
     let (owner, _) = connect_as("watched", "ID:a").await;
     let (watcher, log) = connect_as("watched", "ID:b").await;
-    let create = |name: &str| Command::CreateTemporary { destination: temporary(name) };
+    let create = |name: &str| Command::CreateTemporary {
+        destination: temporary(name),
+    };
     assert_eq!(
         with_timeout(owner.submit(create("ID:a:1"))).await,
         Ok(Confirmation::Created(temporary("ID:a:1")))
     );
     open_consumer(&*watcher).await;
-    assert_eq!(with_timeout(watcher.submit(Command::WatchEvents)).await, DONE);
+    assert_eq!(
+        with_timeout(watcher.submit(Command::WatchEvents)).await,
+        DONE
+    );
     assert_eq!(log.take(), ["ID:a:1 created"]);
     // Submit both commands without waiting.
     owner.submit_oneway(create("ID:a:2"));
     owner.submit_oneway(send(message(1)));
     assert_eq!(
-        with_timeout(owner.submit(Command::DeleteTemporary { destination: temporary("ID:a:1") })).await,
+        with_timeout(owner.submit(Command::DeleteTemporary {
+            destination: temporary("ID:a:1")
+        }))
+        .await,
         DONE
     );
     assert_eq!(log.take(), ["ID:a:2 created", "1 to 1", "ID:a:1 deleted"]);
     drop(owner);
-    assert_eq!(with_timeout(watcher.submit(Command::Recover)).await, Ok(Confirmation::Recovered(Vec::new())));
-    assert_eq!(log.take(), ["ID:a:2 deleted"], "the destination should be deleted with its connection");
+    assert_eq!(
+        with_timeout(watcher.submit(Command::Recover)).await,
+        Ok(Confirmation::Recovered(Vec::new()))
+    );
+    assert_eq!(
+        log.take(),
+        ["ID:a:2 deleted"],
+        "the destination should be deleted with its connection"
+    );
     assert_eq!(
         with_timeout(watcher.submit(create("ID:b:1"))).await,
         Ok(Confirmation::Created(temporary("ID:b:1")))
     );
     assert_eq!(with_timeout(watcher.submit(Command::Close)).await, DONE);
-    assert_eq!(log.take(), ["ID:b:1 created"], "no events should arrive after close");
+    assert_eq!(
+        log.take(),
+        ["ID:b:1 created"],
+        "no events should arrive after close"
+    );
 }

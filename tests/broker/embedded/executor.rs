@@ -20,11 +20,21 @@ use crate::support::*;
 #[tokio::test]
 async fn stalled_disk_does_not_block_the_tokio_worker() {
     let files = SimFileSystem::new();
-    let store = JournalStore::open(Arc::new(files.clone()), JournalOptions::new("data/broker")).unwrap();
-    let broker = Broker::start("stalled", BrokerConfig::default(), Arc::new(store), Clock::system()).unwrap();
+    let store =
+        JournalStore::open(Arc::new(files.clone()), JournalOptions::new("data/broker")).unwrap();
+    let broker = Broker::start(
+        "stalled",
+        BrokerConfig::default(),
+        Arc::new(store),
+        Clock::system(),
+    )
+    .unwrap();
     let (connection, sink) = connect("stalled").await;
     for sequence in 1..=11 {
-        assert_eq!(with_timeout(connection.submit(send(message(sequence)))).await, DONE);
+        assert_eq!(
+            with_timeout(connection.submit(send(message(sequence)))).await,
+            DONE
+        );
     }
     // A send is confirmed before the dispatch of its message is recorded.
     sink.wait_for(10).await;
@@ -43,8 +53,14 @@ async fn stalled_disk_does_not_block_the_tokio_worker() {
     ];
     tokio::task::yield_now().await;
     assert_eq!(broker.counts(&orders()).unwrap().acknowledged, 1);
-    assert_eq!(sink.sequences().len(), 10, "a delivery must wait until its dispatch is recorded");
-    resume.send(()).expect("the worker should not have waited for the disk");
+    assert_eq!(
+        sink.sequences().len(),
+        10,
+        "a delivery must wait until its dispatch is recorded"
+    );
+    resume
+        .send(())
+        .expect("the worker should not have waited for the disk");
     disk.join().unwrap().unwrap();
     for receipt in receipts {
         assert_eq!(with_timeout(receipt).await, DONE);
@@ -75,8 +91,14 @@ impl DeliverySink for BlockingSink {
 /// on the returned channel to unblock the thread.
 async fn block_executor(broker: &Broker) -> (mpsc::Sender<()>, std::thread::JoinHandle<()>) {
     let (release, gate) = mpsc::channel();
-    let sink = Arc::new(BlockingSink { gate: Mutex::new(Some(gate)), entered: AtomicBool::new(false) });
-    let connection = broker.connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>).await.unwrap();
+    let sink = Arc::new(BlockingSink {
+        gate: Mutex::new(Some(gate)),
+        entered: AtomicBool::new(false),
+    });
+    let connection = broker
+        .connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>)
+        .await
+        .unwrap();
     open_sender(&*connection).await;
     open_consumer(&*connection).await;
     let executor = std::thread::spawn(move || drop(connection.submit(send(message(1)))));
@@ -108,12 +130,21 @@ async fn broker_stops_if_the_store_panics_while_recording_a_delivery_attempt() {
     store.panic_on_attempt();
     let broker = Broker::start(name, BrokerConfig::default(), store, Clock::system()).unwrap();
     let (connection, sink) = connect(name).await;
-    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(send(message(1)))).await,
+        DONE
+    );
     sink.wait_for(1).await;
     drop(attempt_redelivery(&*connection));
     let failure = with_timeout(broker.failed()).await;
-    assert!(failure.to_string().contains("message store panicked"), "{failure}");
-    assert_eq!(with_timeout(connection.submit(send(message(2)))).await, Err(failure));
+    assert!(
+        failure.to_string().contains("message store panicked"),
+        "{failure}"
+    );
+    assert_eq!(
+        with_timeout(connection.submit(send(message(2)))).await,
+        Err(failure)
+    );
 }
 
 /// A waker that calls back into the broker.
@@ -130,11 +161,24 @@ impl Wake for QueryingWaker {
 async fn broker_failure_does_not_deadlock_if_a_waker_calls_back_into_the_broker() {
     let store = FakeStore::in_memory();
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
-    let broker = Broker::start("failed_told", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
+    let broker = Broker::start(
+        "failed_told",
+        BrokerConfig::default(),
+        dyn_store,
+        Clock::system(),
+    )
+    .unwrap();
     let mut failed = Box::pin(broker.failed());
     let (sender, woken) = mpsc::channel();
     let waker = Waker::from(Arc::new(QueryingWaker(broker.clone(), sender)));
-    assert!(failed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    assert!(
+        failed
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
     std::thread::spawn(move || store.emit(StoreEvent::Failed(StoreError::Io("no".into()))));
-    woken.recv_timeout(std::time::Duration::from_secs(40)).expect("the waker should not deadlock");
+    woken
+        .recv_timeout(std::time::Duration::from_secs(40))
+        .expect("the waker should not deadlock");
 }

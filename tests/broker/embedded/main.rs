@@ -1,6 +1,9 @@
 //! Tests of the embedded broker over `vm:` connections.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod conformance;
 mod duplicate_ids;

@@ -32,7 +32,9 @@ fn store_returns_an_error_instead_of_hanging_if_a_file_is_replaced_by_a_fifo() {
         for name in names {
             let errors = errors_with_fifo(name);
             assert!(
-                errors.iter().any(|error| error.contains("a pipe, a socket or a device")),
+                errors
+                    .iter()
+                    .any(|error| error.contains("a pipe, a socket or a device")),
                 "{name}: {errors:?}"
             );
         }
@@ -50,18 +52,36 @@ fn errors_with_fifo(name: &str) -> Vec<String> {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("local");
     let files: Arc<dyn FileSystem> = Arc::new(Disk);
-    JournalStore::open_stepwise(Arc::clone(&files), JournalOptions::new(&root)).unwrap().close().unwrap();
+    JournalStore::open_stepwise(Arc::clone(&files), JournalOptions::new(&root))
+        .unwrap()
+        .close()
+        .unwrap();
     let path = root.join(name);
     drop(std::fs::remove_file(&path));
     nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    for mode in [OpenMode::Existing, OpenMode::ReadOnly, OpenMode::CreateNew, OpenMode::OpenOrCreate] {
+    for mode in [
+        OpenMode::Existing,
+        OpenMode::ReadOnly,
+        OpenMode::CreateNew,
+        OpenMode::OpenOrCreate,
+    ] {
         assert!(files.open(&path, mode).is_err(), "{name} {mode:?}");
     }
-    assert!(files.lock(&path, "holder").is_err() && files.lock_read_only(&path).is_err(), "{name}");
-    assert!(files.create_directory(&path.join("below")).is_err(), "{name}");
+    assert!(
+        files.lock(&path, "holder").is_err() && files.lock_read_only(&path).is_err(),
+        "{name}"
+    );
+    assert!(
+        files.create_directory(&path.join("below")).is_err(),
+        "{name}"
+    );
     let results = [
-        inspect::verify(&files, &root).map(drop).map_err(|error| error.to_string()),
-        inspect::dump(&files, &root, &mut Vec::new()).map(drop).map_err(|error| error.to_string()),
+        inspect::verify(&files, &root)
+            .map(drop)
+            .map_err(|error| error.to_string()),
+        inspect::dump(&files, &root, &mut Vec::new())
+            .map(drop)
+            .map_err(|error| error.to_string()),
         inspect::explain(&files, &root, &mut Vec::new()).map_err(|error| error.to_string()),
         inspect::repair(&files, &root, Path::new(&directory.path().join("into")))
             .map(drop)

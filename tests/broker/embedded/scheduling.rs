@@ -10,11 +10,13 @@ use corriere_broker_simulation::{FakeStore, SimFileSystem};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use corriere_core::{
-    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, JmsError, Message, Priority,
-    Schedule, SendOptions, Session,
+    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, JmsError, Message,
+    Priority, Schedule, SendOptions, Session,
 };
 
-use crate::support::{connect_sender, counting_journal, message, orders, send, start, with_timeout};
+use crate::support::{
+    connect_sender, counting_journal, message, orders, send, start, with_timeout,
+};
 
 /// A broker that keeps few messages and few index entries in memory.
 struct PagingBroker {
@@ -26,13 +28,20 @@ struct PagingBroker {
 impl PagingBroker {
     async fn start(name: &str, files: &SimFileSystem, clock: &Clock) -> Self {
         let store = counting_journal(files);
-        let config =
-            BrokerConfig { memory_limit: 256 << 10, index_cache_size: 256, ..BrokerConfig::default() };
+        let config = BrokerConfig {
+            memory_limit: 256 << 10,
+            index_cache_size: 256,
+            ..BrokerConfig::default()
+        };
         let broker = Broker::start(name, config, Arc::clone(&store) as _, clock.clone()).unwrap();
         let factory = ConnectionFactory::from_url(&format!("vm://{name}")).unwrap();
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
-        Self { broker, store, connection }
+        Self {
+            broker,
+            store,
+            connection,
+        }
     }
 
     async fn session(&self, mode: AcknowledgeMode) -> Session {
@@ -47,7 +56,13 @@ impl PagingBroker {
             Schedule::after(Duration::from_secs(seconds)).apply_to(&mut message);
             let priority = Priority::new(4 + (seconds % 2) as u8).ok();
             let options = SendOptions::default().with_priority(priority);
-            ids.push(session.send(&orders(), &message, &options).await.unwrap().to_string());
+            ids.push(
+                session
+                    .send(&orders(), &message, &options)
+                    .await
+                    .unwrap()
+                    .to_string(),
+            );
         }
         session.commit().await.unwrap();
         ids
@@ -55,12 +70,19 @@ impl PagingBroker {
 
     /// Cancels a message with a management request. Returns whether the broker found the message.
     async fn cancel(&self, destination: Option<Destination>, id: &str) -> bool {
-        let mut request = SchedulerRequest::new(SchedulerAction::Remove(id.to_owned()), destination);
+        let mut request =
+            SchedulerRequest::new(SchedulerAction::Remove(id.to_owned()), destination);
         request.must_exist = true;
-        let (session, topic) =
-            (self.session(AcknowledgeMode::Auto).await, Destination::topic(MANAGEMENT_TOPIC));
-        match with_timeout(session.send(&topic.unwrap(), &request.to_message(), &SendOptions::default()))
-            .await
+        let (session, topic) = (
+            self.session(AcknowledgeMode::Auto).await,
+            Destination::topic(MANAGEMENT_TOPIC),
+        );
+        match with_timeout(session.send(
+            &topic.unwrap(),
+            &request.to_message(),
+            &SendOptions::default(),
+        ))
+        .await
         {
             Ok(_) => true,
             Err(JmsError::Provider(ProviderError::NotScheduled)) => false,
@@ -87,7 +109,11 @@ async fn cancelling_a_scheduled_message_reads_only_that_message() {
         let step = (MESSAGES / CANCELLED_PER_RUN) as usize;
         for (number, id) in ids.iter().skip(run).step_by(step).enumerate() {
             if number % 3 == 0 {
-                let jobs = running.broker.scheduled(&orders()).unwrap().with_ids([id.clone()]);
+                let jobs = running
+                    .broker
+                    .scheduled(&orders())
+                    .unwrap()
+                    .with_ids([id.clone()]);
                 assert_eq!(jobs.purge(all).await.unwrap().done, 1);
             } else {
                 assert!(running.cancel((number % 3 == 1).then(orders), id).await);
@@ -96,18 +122,29 @@ async fn cancelling_a_scheduled_message_reads_only_that_message() {
         }
         // The allowance covers collisions of hashes.
         let reads = running.take_reads();
-        assert!(reads.iter().all(|count| *count <= CANCELLED_PER_RUN + 10), "{reads:?}");
+        assert!(
+            reads.iter().all(|count| *count <= CANCELLED_PER_RUN + 10),
+            "{reads:?}"
+        );
         running.broker.stop();
         running = PagingBroker::start("cancel", &files, &clock).await;
     }
     let remaining = MESSAGES - 2 * CANCELLED_PER_RUN;
     assert_eq!(running.broker.schedules(), [(orders(), remaining)]);
     clock.advance(Duration::from_secs(MESSAGES));
-    let consumer = running.session(AcknowledgeMode::DupsOk).await.create_consumer(&orders()).await.unwrap();
+    let consumer = running
+        .session(AcknowledgeMode::DupsOk)
+        .await
+        .create_consumer(&orders())
+        .await
+        .unwrap();
     for _ in 0..remaining {
         with_timeout(consumer.receive()).await.unwrap().unwrap();
     }
-    assert!(!running.cancel(None, &ids[2]).await, "the message has been delivered");
+    assert!(
+        !running.cancel(None, &ids[2]).await,
+        "the message has been delivered"
+    );
     running.broker.stop();
 }
 
@@ -121,11 +158,13 @@ async fn cancellation_spares_a_later_message_with_the_same_id() {
         Schedule::after(Duration::from_hours(1)).apply_to(&mut reminder);
         send(reminder)
     };
-    let mut cancel = SchedulerRequest::new(SchedulerAction::Remove("reminder".to_owned()), None).to_message();
+    let mut cancel =
+        SchedulerRequest::new(SchedulerAction::Remove("reminder".to_owned()), None).to_message();
     cancel.headers_mut().destination = Destination::topic(MANAGEMENT_TOPIC).ok();
     cancel.headers_mut().message_id = message(1).headers().message_id.clone();
 
-    for receipt in [reminder(), send(cancel), reminder()].map(|command| connection.submit(command)) {
+    for receipt in [reminder(), send(cancel), reminder()].map(|command| connection.submit(command))
+    {
         with_timeout(receipt).await.unwrap();
     }
     assert_eq!(broker.schedules(), [(orders(), 1)]);
@@ -140,13 +179,21 @@ async fn overdue_messages_are_delivered_in_order_even_if_they_do_not_fit_in_memo
     running.broker.stop();
     clock.advance(Duration::from_secs(MESSAGES));
     let running = PagingBroker::start("overdue", &files, &clock).await;
-    let consumer = running.session(AcknowledgeMode::DupsOk).await.create_consumer(&orders()).await.unwrap();
+    let consumer = running
+        .session(AcknowledgeMode::DupsOk)
+        .await
+        .create_consumer(&orders())
+        .await
+        .unwrap();
     // The delays of the two priorities are even and odd.
     let mut last_seconds = [0; 2];
     for _ in 0..MESSAGES {
         let message = with_timeout(consumer.receive()).await.unwrap().unwrap();
         let seconds: usize = message.as_text().unwrap().unwrap().parse().unwrap();
-        assert!(std::mem::replace(&mut last_seconds[seconds % 2], seconds) < seconds, "{seconds} is late");
+        assert!(
+            std::mem::replace(&mut last_seconds[seconds % 2], seconds) < seconds,
+            "{seconds} is late"
+        );
     }
     running.broker.stop();
 }
@@ -169,16 +216,29 @@ async fn check_shuffled_backlog(name: &str, messages: u64) {
     let mut options = JournalOptions::new("data");
     (options.resident_messages, options.max_file_length) = (32, 4 << 20);
     let store = Arc::new(JournalStore::open(Arc::new(files), options).unwrap());
-    let config = BrokerConfig { memory_limit: 256 << 10, index_cache_size: 256, ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        memory_limit: 256 << 10,
+        index_cache_size: 256,
+        ..BrokerConfig::default()
+    };
     let broker = Broker::start(name, config, store, clock.clone()).unwrap();
-    let connection =
-        ConnectionFactory::from_url(&format!("vm://{name}")).unwrap().create_connection().await.unwrap();
+    let connection = ConnectionFactory::from_url(&format!("vm://{name}"))
+        .unwrap()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Transacted)
+        .await
+        .unwrap();
     for seconds in (0..messages).map(|number| 1 + number * 2_221 % messages) {
         let mut message = Message::from_text(seconds.to_string());
         Schedule::after(Duration::from_secs(seconds)).apply_to(&mut message);
-        session.send(&orders(), &message, &SendOptions::default()).await.unwrap();
+        session
+            .send(&orders(), &message, &SendOptions::default())
+            .await
+            .unwrap();
     }
     session.commit().await.unwrap();
 
@@ -200,17 +260,34 @@ async fn schedule_follows_a_step_while_idle_and_its_correction_during_a_restart(
     let (start, hour) = (Clock::system().now(), Duration::from_hours(1));
     let (files, clock) = (SimFileSystem::new(), Clock::manual(start));
     let running = PagingBroker::start("clock-step", &files, &clock).await;
-    let (session, mut message) = (running.session(AcknowledgeMode::Client).await, Message::from_text("tick"));
+    let (session, mut message) = (
+        running.session(AcknowledgeMode::Client).await,
+        Message::from_text("tick"),
+    );
     let consumer = session.create_consumer(&orders()).await.unwrap();
     Schedule::cron("0 * * * *").apply_to(&mut message);
-    session.send(&orders(), &message, &SendOptions::default()).await.unwrap();
+    session
+        .send(&orders(), &message, &SendOptions::default())
+        .await
+        .unwrap();
     clock.set(start.saturating_add(1_000_000 * hour));
-    with_timeout(consumer.receive()).await.unwrap().unwrap().acknowledge().await.unwrap();
+    with_timeout(consumer.receive())
+        .await
+        .unwrap()
+        .unwrap()
+        .acknowledge()
+        .await
+        .unwrap();
     running.broker.stop();
 
     clock.set(start);
     let running = PagingBroker::start("clock-step", &files, &clock).await;
-    let consumer = running.session(AcknowledgeMode::Auto).await.create_consumer(&orders()).await.unwrap();
+    let consumer = running
+        .session(AcknowledgeMode::Auto)
+        .await
+        .create_consumer(&orders())
+        .await
+        .unwrap();
     // The job gets its new time only when it has been paged in.
     with_timeout(async {
         while consumer.receive_no_wait().await.unwrap().is_none() {

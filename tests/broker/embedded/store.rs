@@ -15,17 +15,23 @@ use corriere_core::provider::{
     AckKind, Command, DeliverySink, Event, Provider, ProviderError, Receipt, SendMessage, Subscribe,
 };
 use corriere_core::{
-    Clock, DeliveryMode, Destination, DestinationKind, Message, ProducerId, SessionId, SubscriptionId,
-    Timestamp, TransactionId,
+    Clock, DeliveryMode, Destination, DestinationKind, Message, ProducerId, SessionId,
+    SubscriptionId, Timestamp, TransactionId,
 };
 
 use crate::support::*;
 
 fn start_on(name: &str, memory_limit: u64) -> (Broker, Arc<FakeStore>) {
     let store = FakeStore::in_memory();
-    let config = BrokerConfig { memory_limit, ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    };
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
-    (Broker::start(name, config, dyn_store, Clock::system()).unwrap(), store)
+    (
+        Broker::start(name, config, dyn_store, Clock::system()).unwrap(),
+        store,
+    )
 }
 
 fn large_message(sequence: u64) -> Message {
@@ -41,19 +47,29 @@ async fn broker_stops_and_pending_commands_fail_when_the_store_fails() {
     let failed = tokio::spawn(broker.failed());
     store.hold_writes();
     let pending = connection.submit(send(message(1)));
-    store.emit(StoreEvent::Failed(StoreError::Io("fdatasync of 7.journal: no".to_owned())));
+    store.emit(StoreEvent::Failed(StoreError::Io(
+        "fdatasync of 7.journal: no".to_owned(),
+    )));
     let error = with_timeout(pending).await.unwrap_err();
     assert!(
         matches!(&error, ProviderError::Stopped { reason, .. } if reason.contains("7.journal")),
         "{error}"
     );
-    assert_eq!(with_timeout(connection.submit(send(message(2)))).await, Err(error.clone()));
+    assert_eq!(
+        with_timeout(connection.submit(send(message(2)))).await,
+        Err(error.clone())
+    );
     assert_eq!(with_timeout(failed).await.unwrap(), error);
     assert!(sink.is_lost());
-    let connect_error = broker.connect(options(None), Arc::new(Sink::default())).await.unwrap_err();
+    let connect_error = broker
+        .connect(options(None), Arc::new(Sink::default()))
+        .await
+        .unwrap_err();
     assert_eq!(connect_error, error);
     for completion in store.take_held() {
-        completion.complete(Err(StoreError::Failed { reason: "no".into() }));
+        completion.complete(Err(StoreError::Failed {
+            reason: "no".into(),
+        }));
     }
     broker.stop();
     assert_eq!(store.calls(), ["write", "close"]);
@@ -66,7 +82,9 @@ async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
     let failed = tokio::spawn(broker.failed());
     store.hold_writes();
     let transaction = TransactionId::Local(1);
-    drop(connection.submit(Command::Begin { transaction: transaction.clone() }));
+    drop(connection.submit(Command::Begin {
+        transaction: transaction.clone(),
+    }));
     let (producer, message) = (ProducerId(1), Arc::new(message(1)));
     let in_transaction = Some(transaction.clone());
     drop(connection.submit(Command::Send(SendMessage {
@@ -75,18 +93,33 @@ async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
         transaction: in_transaction,
         timeout: None,
     })));
-    let commit = connection.submit(Command::Commit { transaction, one_phase: true });
+    let commit = connection.submit(Command::Commit {
+        transaction,
+        one_phase: true,
+    });
     // Both batches were written but the sync failed. The completions arrive before the `Failed` event.
-    let [sent, committed]: [Completion; 2] = store.take_held().try_into().map_err(|_| "two batches").unwrap();
-    let failure = StoreError::Failed { reason: "fdatasync of 7.journal: no".into() };
+    let [sent, committed]: [Completion; 2] = store
+        .take_held()
+        .try_into()
+        .map_err(|_| "two batches")
+        .unwrap();
+    let failure = StoreError::Failed {
+        reason: "fdatasync of 7.journal: no".into(),
+    };
     Completion::complete_all([(sent, Ok(())), (committed, Err(failure))]);
     let error = with_timeout(commit).await.unwrap_err();
     assert!(
         matches!(&error, ProviderError::Stopped { reason, .. } if reason.contains("7.journal")),
         "{error}"
     );
-    store.emit(StoreEvent::Failed(StoreError::Io("fdatasync of 7.journal: no".to_owned())));
-    assert_eq!(with_timeout(failed).await.unwrap(), error, "only the first failure should be reported");
+    store.emit(StoreEvent::Failed(StoreError::Io(
+        "fdatasync of 7.journal: no".to_owned(),
+    )));
+    assert_eq!(
+        with_timeout(failed).await.unwrap(),
+        error,
+        "only the first failure should be reported"
+    );
 }
 
 #[tokio::test]
@@ -111,7 +144,10 @@ async fn stopping_the_broker_closes_the_store_after_all_writes_are_submitted() {
     }
     broker.stop();
     let calls = store.calls();
-    assert_eq!(calls.iter().position(|call| *call == "close"), Some(calls.len() - 1));
+    assert_eq!(
+        calls.iter().position(|call| *call == "close"),
+        Some(calls.len() - 1)
+    );
     assert_eq!(store.message_count(), 200);
 }
 
@@ -143,14 +179,22 @@ async fn broker_can_be_stopped_from_inside_a_delivery_callback() {
 async fn redelivery_attempt_is_stored_before_the_mark_delivered_command_completes() {
     let (_broker, store) = start_on("noted", 1 << 20);
     let (connection, _sink) = connect("noted").await;
-    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(send(message(1)))).await,
+        DONE
+    );
     assert_eq!(with_timeout(attempt_redelivery(&*connection)).await, DONE);
-    let attempt = Attempt { stored: StoredId(1), delivery: 1 };
+    let attempt = Attempt {
+        stored: StoredId(1),
+        delivery: 1,
+    };
     assert_eq!(store.attempts(), [(AttemptSlot(0), Some(attempt))]);
 }
 
 fn is_pending(receipt: &mut Receipt) -> bool {
-    Pin::new(receipt).poll(&mut Context::from_waker(Waker::noop())).is_pending()
+    Pin::new(receipt)
+        .poll(&mut Context::from_waker(Waker::noop()))
+        .is_pending()
 }
 
 #[tokio::test]
@@ -164,8 +208,14 @@ async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
         message.headers_mut().destination = Some(destination.clone());
         send(message)
     };
-    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
-    assert_eq!(with_timeout(connection.submit(non_persistent(2, &orders()))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(send(message(1)))).await,
+        DONE
+    );
+    assert_eq!(
+        with_timeout(connection.submit(non_persistent(2, &orders()))).await,
+        DONE
+    );
     let mut reported = connection.submit(Command::SetPrefetch {
         subscription: SubscriptionId(1),
         prefetch: 10,
@@ -179,7 +229,10 @@ async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
         destination: prices.clone(),
         ..subscription_request(10)
     };
-    assert_eq!(with_timeout(connection.submit(Command::OpenSubscription(Box::new(subscribe)))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(Command::OpenSubscription(Box::new(subscribe)))).await,
+        DONE
+    );
     let mut price = message(4);
     price.headers_mut().destination = Some(prices.clone());
     for command in [non_persistent(3, &prices), send(message(5)), send(price)] {
@@ -189,7 +242,10 @@ async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
     let (other, _) = connect_sender("slow_marks").await;
     assert_eq!(with_timeout(other.submit(Command::Close)).await, DONE);
     assert_eq!(sink.sequences(), [3, 4]);
-    assert!(is_pending(&mut reported), "a receipt must not overtake the deliveries that it promises");
+    assert!(
+        is_pending(&mut reported),
+        "a receipt must not overtake the deliveries that it promises"
+    );
 
     drop(stall);
     assert_eq!(with_timeout(reported).await, DONE);
@@ -198,9 +254,15 @@ async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
 
     let stall = store.stall_recording().await;
     let mut marked = attempt_redelivery(&*connection);
-    assert_eq!(with_timeout(connection.submit(non_persistent(6, &prices))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(non_persistent(6, &prices))).await,
+        DONE
+    );
     sink.wait_for(6).await;
-    assert!(is_pending(&mut marked), "the handler must not run before its attempt is recorded");
+    assert!(
+        is_pending(&mut marked),
+        "the handler must not run before its attempt is recorded"
+    );
     drop(stall);
     assert_eq!(with_timeout(marked).await, DONE);
 }
@@ -210,32 +272,53 @@ async fn failed_broker_withholds_deliveries_whose_dispatch_is_not_recorded() {
     let (broker, store) = start_on("unrecorded", 1 << 20);
     let (connection, sink) = connect("unrecorded").await;
     let stall = store.stall_recording().await;
-    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(send(message(1)))).await,
+        DONE
+    );
     let held = connection.submit(acknowledge(1, AckKind::PossiblyDelivered));
-    store.emit(StoreEvent::Failed(StoreError::Io("lost the lease".to_owned())));
+    store.emit(StoreEvent::Failed(StoreError::Io(
+        "lost the lease".to_owned(),
+    )));
     assert!(with_timeout(held).await.unwrap_err().ends_connection());
     drop(stall);
-    tokio::task::spawn_blocking(move || broker.stop()).await.unwrap();
+    tokio::task::spawn_blocking(move || broker.stop())
+        .await
+        .unwrap();
     assert!(sink.is_lost() && sink.sequences().is_empty());
 }
 
 #[tokio::test]
 async fn send_in_flight_during_an_outage_times_out_as_in_doubt() {
     let (store, clock) = (FakeStore::in_memory(), Clock::manual(Timestamp(1_000)));
-    let config = BrokerConfig { send_timeout: Duration::from_secs(5), ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        send_timeout: Duration::from_secs(5),
+        ..BrokerConfig::default()
+    };
     let broker = Broker::start("outage", config, store.clone(), clock.clone()).unwrap();
     let (connection, _sink) = connect_sender("outage").await;
     store.hold_writes();
     let order = message(1);
     let mut in_flight = connection.submit(send(order.clone()));
-    store.emit(StoreEvent::Unavailable { reason: "the database is unavailable".into() });
-    let (resent, blocked) = (connection.submit(send(order)), connection.submit(send(message(2))));
+    store.emit(StoreEvent::Unavailable {
+        reason: "the database is unavailable".into(),
+    });
+    let (resent, blocked) = (
+        connection.submit(send(order)),
+        connection.submit(send(message(2))),
+    );
     assert!(is_pending(&mut in_flight));
     clock.advance(Duration::from_secs(5));
     for receipt in [in_flight, resent] {
-        assert!(matches!(with_timeout(receipt).await, Err(ProviderError::InDoubt { .. })));
+        assert!(matches!(
+            with_timeout(receipt).await,
+            Err(ProviderError::InDoubt { .. })
+        ));
     }
-    assert!(matches!(with_timeout(blocked).await, Err(ProviderError::StoreFull { .. })));
+    assert!(matches!(
+        with_timeout(blocked).await,
+        Err(ProviderError::StoreFull { .. })
+    ));
 
     store.emit(StoreEvent::SpaceAvailable);
     let written = store.take_held();
@@ -248,7 +331,10 @@ async fn browse_returns_pending_messages_in_order_without_consuming_them() {
     let (broker, store) = start_on("browsed", 10_000);
     let (connection, _sink) = connect_sender("browsed").await;
     for sequence in 1..=20 {
-        assert_eq!(with_timeout(connection.submit(send(large_message(sequence)))).await, DONE);
+        assert_eq!(
+            with_timeout(connection.submit(send(large_message(sequence)))).await,
+            DONE
+        );
     }
     assert!(broker.memory_used() <= 10_000);
     store.corrupt(StoredId(9));
@@ -261,15 +347,26 @@ async fn browse_returns_pending_messages_in_order_without_consuming_them() {
     );
     let mut browsed = Vec::new();
     while let Some(message) = with_timeout(browse.next()).await {
-        browsed.push(message.map(|message| message.headers().message_id.as_ref().unwrap().sequence).ok());
+        browsed.push(
+            message
+                .map(|message| message.headers().message_id.as_ref().unwrap().sequence)
+                .ok(),
+        );
     }
-    let expected: Vec<_> =
-        (1..=20).map(|sequence| Some(sequence).filter(|sequence| *sequence != 9)).collect();
+    let expected: Vec<_> = (1..=20)
+        .map(|sequence| Some(sequence).filter(|sequence| *sequence != 9))
+        .collect();
     assert_eq!(browsed, expected);
     let after = broker.counts(&orders());
-    assert_eq!(after.map(|counts| counts.pending), before.map(|counts| counts.pending + 1));
+    assert_eq!(
+        after.map(|counts| counts.pending),
+        before.map(|counts| counts.pending + 1)
+    );
     assert_eq!(after.map(|counts| counts.in_flight), Some(0));
-    let nothing = broker.browse(&Destination::queue("nowhere").unwrap()).next().await;
+    let nothing = broker
+        .browse(&Destination::queue("nowhere").unwrap())
+        .next()
+        .await;
     assert!(nothing.is_none());
 }
 
@@ -278,13 +375,19 @@ async fn consumer_skips_a_corrupt_paged_out_message_and_receives_all_other_messa
     let (broker, store) = start_on("backlog", 10_000);
     let (sender, _sink) = connect_sender("backlog").await;
     for sequence in 1..=30 {
-        assert_eq!(with_timeout(sender.submit(send(large_message(sequence)))).await, DONE);
+        assert_eq!(
+            with_timeout(sender.submit(send(large_message(sequence)))).await,
+            DONE
+        );
     }
     store.corrupt(StoredId(15));
     let (reader, sink) = connect("backlog").await;
     for number in 1..=29 {
         sink.wait_for(number).await;
-        assert_eq!(with_timeout(reader.submit(acknowledge(number as u64, AckKind::Standard))).await, DONE);
+        assert_eq!(
+            with_timeout(reader.submit(acknowledge(number as u64, AckKind::Standard))).await,
+            DONE
+        );
     }
     let expected: Vec<_> = (1..=30).filter(|sequence| *sequence != 15).collect();
     assert_eq!(sink.sequences(), expected);
@@ -297,14 +400,28 @@ async fn browser_skips_a_corrupt_paged_out_message_and_sees_all_other_messages()
     let (broker, store) = start_on("browser_backlog", 10_000);
     let (connection, sink) = connect_sender("browser_backlog").await;
     for sequence in 1..=30 {
-        assert_eq!(with_timeout(connection.submit(send(large_message(sequence)))).await, DONE);
+        assert_eq!(
+            with_timeout(connection.submit(send(large_message(sequence)))).await,
+            DONE
+        );
     }
     store.corrupt(StoredId(15));
     let (subscription, session) = (SubscriptionId(7), SessionId(1));
-    let browse = Command::Browse { subscription, session, destination: orders(), selector: None };
+    let browse = Command::Browse {
+        subscription,
+        session,
+        destination: orders(),
+        selector: None,
+    };
     assert_eq!(with_timeout(connection.submit(browse)).await, DONE);
-    drop(connection.submit(Command::GrantCredit { subscription, credit: 500 }));
-    assert_eq!(with_timeout(connection.submit(Command::Drain { subscription })).await, DONE);
+    drop(connection.submit(Command::GrantCredit {
+        subscription,
+        credit: 500,
+    }));
+    assert_eq!(
+        with_timeout(connection.submit(Command::Drain { subscription })).await,
+        DONE
+    );
     let expected: Vec<_> = (1..=30).filter(|sequence| *sequence != 15).collect();
     assert_eq!(sink.sequences(), expected);
     assert!(broker.memory_used() <= 10_000);
@@ -322,16 +439,29 @@ async fn messages_sent_to_a_temporary_destination_are_not_stored() {
     let connection = provider.connect(options, sink.clone()).await.unwrap();
     open_sender(&*connection).await;
     let replies = Destination::temporary(DestinationKind::Queue, &name).unwrap();
-    with_timeout(connection.submit(Command::CreateTemporary { destination: replies.clone() })).await.unwrap();
+    with_timeout(connection.submit(Command::CreateTemporary {
+        destination: replies.clone(),
+    }))
+    .await
+    .unwrap();
     let mut reply = message(1);
     reply.headers_mut().destination = Some(replies.clone());
     assert!(reply.headers().is_persistent());
     assert_eq!(with_timeout(connection.submit(send(reply))).await, DONE);
-    let consumer = Subscribe { destination: replies, ..subscription_request(10) };
-    assert_eq!(with_timeout(connection.submit(Command::OpenSubscription(Box::new(consumer)))).await, DONE);
+    let consumer = Subscribe {
+        destination: replies,
+        ..subscription_request(10)
+    };
+    assert_eq!(
+        with_timeout(connection.submit(Command::OpenSubscription(Box::new(consumer)))).await,
+        DONE
+    );
     assert_eq!(sink.sequences(), [1]);
     assert_eq!(with_timeout(attempt_redelivery(&*connection)).await, DONE);
-    assert_eq!(with_timeout(connection.submit(acknowledge(1, AckKind::Standard))).await, DONE);
+    assert_eq!(
+        with_timeout(connection.submit(acknowledge(1, AckKind::Standard))).await,
+        DONE
+    );
     drop(connection);
     assert!(broker.destinations().is_empty());
     assert!(store.calls().is_empty() && store.attempts().is_empty());

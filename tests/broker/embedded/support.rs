@@ -11,9 +11,9 @@ use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_simulation::{FakeStore, SimFileSystem};
 use corriere_broker_store::MemoryStore;
 use corriere_core::provider::{
-    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
-    Dispatch, Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
-    SubscriptionOptions, provider_for,
+    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor,
+    DeliverySink, Dispatch, Event, ProviderConnection, ProviderError, Receipt, SendMessage,
+    Subscribe, SubscriptionKind, SubscriptionOptions, provider_for,
 };
 use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
@@ -55,7 +55,15 @@ impl Sink {
         let deliveries = self.deliveries.lock().unwrap();
         deliveries
             .iter()
-            .map(|dispatch| dispatch.message.headers().message_id.as_ref().unwrap().sequence)
+            .map(|dispatch| {
+                dispatch
+                    .message
+                    .headers()
+                    .message_id
+                    .as_ref()
+                    .unwrap()
+                    .sequence
+            })
             .collect()
     }
 
@@ -69,16 +77,27 @@ impl Sink {
     }
 
     pub(crate) fn is_lost(&self) -> bool {
-        matches!(self.events.lock().unwrap()[..], [Event::ConnectionLost { .. }])
+        matches!(
+            self.events.lock().unwrap()[..],
+            [Event::ConnectionLost { .. }]
+        )
     }
 }
 
 pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(120), future).await.expect("timed out")
+    tokio::time::timeout(Duration::from_secs(120), future)
+        .await
+        .expect("timed out")
 }
 
 pub(crate) fn start(name: &str) -> Broker {
-    Broker::start(name, BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap()
+    Broker::start(
+        name,
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        Clock::system(),
+    )
+    .unwrap()
 }
 
 pub(crate) fn orders() -> Destination {
@@ -97,23 +116,40 @@ pub(crate) fn message(sequence: u64) -> Message {
 
 pub(crate) fn send(message: Message) -> Command {
     let message = Arc::new(message);
-    Command::Send(SendMessage { producer: ProducerId(1), message, transaction: None, timeout: None })
+    Command::Send(SendMessage {
+        producer: ProducerId(1),
+        message,
+        transaction: None,
+        timeout: None,
+    })
 }
 
 pub(crate) fn acknowledge(number: u64, kind: AckKind) -> Command {
     let subscription = SubscriptionId(1);
-    Command::Acknowledge(Ack { subscription, first: number, last: number, kind, transaction: None })
+    Command::Acknowledge(Ack {
+        subscription,
+        first: number,
+        last: number,
+        kind,
+        transaction: None,
+    })
 }
 
 /// Simulates a redelivery attempt: flags delivery 1 of subscription 1 as redelivered, and then submits
 /// `MarkDelivered` for it. Returns the receipt of the `MarkDelivered` command.
 pub(crate) fn attempt_redelivery(connection: &dyn ProviderConnection) -> Receipt {
     connection.submit_oneway(acknowledge(1, AckKind::PossiblyDelivered));
-    connection.submit(Command::MarkDelivered { subscription: SubscriptionId(1), number: 1 })
+    connection.submit(Command::MarkDelivered {
+        subscription: SubscriptionId(1),
+        number: 1,
+    })
 }
 
 pub(crate) fn options(client_id: Option<&str>) -> ConnectOptions {
-    ConnectOptions { client_id: client_id.map(Into::into), ..ConnectOptions::new(ConnectionId::unique()) }
+    ConnectOptions {
+        client_id: client_id.map(Into::into),
+        ..ConnectOptions::new(ConnectionId::unique())
+    }
 }
 
 /// Opens a connection, then creates a session and a producer, each with id 1. Returns the connection and the
@@ -136,16 +172,29 @@ pub(crate) async fn connect(name: &str) -> (Arc<dyn ProviderConnection>, Arc<Sin
 
 pub(crate) async fn open_sender(connection: &dyn ProviderConnection) {
     let session = SessionId(1);
-    let open_session = Command::OpenSession { session, mode: AcknowledgeMode::Auto };
+    let open_session = Command::OpenSession {
+        session,
+        mode: AcknowledgeMode::Auto,
+    };
     assert_eq!(with_timeout(connection.submit(open_session)).await, DONE);
     let producer = ProducerId(1);
-    let open_producer = Command::OpenProducer { producer, session, identity: "p".into(), destination: None };
+    let open_producer = Command::OpenProducer {
+        producer,
+        session,
+        identity: "p".into(),
+        destination: None,
+    };
     assert_eq!(with_timeout(connection.submit(open_producer)).await, DONE);
 }
 
 pub(crate) async fn open_consumer(connection: &dyn ProviderConnection) {
     assert_eq!(
-        with_timeout(connection.submit(Command::OpenSubscription(Box::new(subscription_request(10))))).await,
+        with_timeout(
+            connection.submit(Command::OpenSubscription(Box::new(subscription_request(
+                10
+            ))))
+        )
+        .await,
         DONE
     );
 }
@@ -155,7 +204,10 @@ pub(crate) fn subscription_request(prefetch: u32) -> Subscribe {
         subscription: SubscriptionId(1),
         session: SessionId(1),
         destination: orders(),
-        credit: Credit::Window { prefetch, extension: None },
+        credit: Credit::Window {
+            prefetch,
+            extension: None,
+        },
         selector: None,
         is_exclusive: false,
         priority: 0,

@@ -75,7 +75,10 @@ fn ack_succeeds_after_the_consumer_is_closed() {
     harness.send(connection, message(&orders, 3));
     harness.close(consumer, 1);
     let other = harness.consumer(connection, &orders, window(10));
-    assert!(harness.received(other).is_empty(), "the session should still hold the message");
+    assert!(
+        harness.received(other).is_empty(),
+        "the session should still hold the message"
+    );
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(harness.stats(&orders).acknowledged, 1);
 }
@@ -88,8 +91,14 @@ fn ack_fails_after_the_session_is_closed() {
     harness.send(connection, message(&orders, 4));
     harness.mark_delivered(consumer, 1);
     harness.close_session(consumer);
-    let late = harness.call(connection, acknowledge(consumer, 1, 1, AckKind::Standard, None));
-    assert!(matches!(late, Err(ProviderError::NotFound { .. })), "{late:?}");
+    let late = harness.call(
+        connection,
+        acknowledge(consumer, 1, 1, AckKind::Standard, None),
+    );
+    assert!(
+        matches!(late, Err(ProviderError::NotFound { .. })),
+        "{late:?}"
+    );
     let next = harness.consumer(connection, &orders, window(10));
     assert_eq!(delivery_counts(&harness.received(next)), [(4, 2)]);
 }
@@ -100,17 +109,29 @@ fn unmatched_and_expired_acks_increment_the_acknowledged_and_expired_counters() 
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
     harness.send(connection, message(&orders, 1));
-    harness.send(connection, with_expiration(&orders, 2, harness.now.0 + 20_000));
+    harness.send(
+        connection,
+        with_expiration(&orders, 2, harness.now.0 + 20_000),
+    );
     harness.ack(consumer, 1, 1, AckKind::Unmatched);
     // The client's clock is ahead of the broker's. The broker must expire the message anyway.
     harness.ack(consumer, 2, 2, AckKind::Expired);
     let counts = harness.stats(&orders);
-    assert_eq!((counts.acknowledged, counts.expired, counts.in_flight), (1, 1, 0));
+    assert_eq!(
+        (counts.acknowledged, counts.expired, counts.in_flight),
+        (1, 1, 0)
+    );
     let dlq = queue("DLQ.orders");
     let reader = harness.consumer(connection, &dlq, window(1));
     let dead_letter = harness.received(reader).remove(0).message;
-    let cause: String = dead_letter.property("dlqDeliveryFailureCause").unwrap().unwrap();
-    assert_eq!(cause, "expired at the consumer, 20s early by the broker's clock");
+    let cause: String = dead_letter
+        .property("dlqDeliveryFailureCause")
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        cause,
+        "expired at the consumer, 20s early by the broker's clock"
+    );
 }
 
 #[test]
@@ -131,7 +152,9 @@ fn message_without_an_expiration_time_is_requeued_if_the_client_acks_it_as_expir
 }
 
 fn undeliverable() -> AckKind {
-    AckKind::Undeliverable { reason: "it is too large".into() }
+    AckKind::Undeliverable {
+        reason: "it is too large".into(),
+    }
 }
 
 #[test]
@@ -151,17 +174,29 @@ fn undeliverable_message_is_dead_lettered_without_incrementing_its_delivery_coun
     );
     let reader = harness.consumer(connection, &queue("DLQ.orders"), window(1));
     let dead_letter = harness.received(reader).remove(0).message;
-    let cause: String = dead_letter.property("dlqDeliveryFailureCause").unwrap().unwrap();
+    let cause: String = dead_letter
+        .property("dlqDeliveryFailureCause")
+        .unwrap()
+        .unwrap();
     assert_eq!(cause, "it is too large");
-    assert_eq!(dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(), Some(0));
+    assert_eq!(
+        dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(),
+        Some(0)
+    );
     // The application received only the first message and reports that processing it failed.
     harness.ack(consumer, 1, 1, failed());
     harness.advance(Duration::from_secs(1));
-    assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 2), (2, 1), (4, 1), (5, 1)]);
+    assert_eq!(
+        delivery_counts(&harness.received(consumer)),
+        [(1, 2), (2, 1), (4, 1), (5, 1)]
+    );
     harness.close(consumer, 0);
     harness.close_session(consumer);
     let next = harness.consumer(connection, &orders, window(5));
-    assert_eq!(delivery_counts(&harness.received(next)), [(1, 2), (2, 1), (4, 1), (5, 1)]);
+    assert_eq!(
+        delivery_counts(&harness.received(next)),
+        [(1, 2), (2, 1), (4, 1), (5, 1)]
+    );
 }
 
 #[test]
@@ -199,7 +234,10 @@ fn dlq_waits_at_least_a_minute_before_retrying_an_undeliverable_message() {
             assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 1)]);
             harness.ack(consumer, number, number, undeliverable());
             harness.advance(Duration::from_secs(wait) - Duration::from_millis(1));
-            assert!(harness.received(consumer).is_empty(), "redelivered before the delay elapsed");
+            assert!(
+                harness.received(consumer).is_empty(),
+                "redelivered before the delay elapsed"
+            );
             harness.advance(Duration::from_millis(1));
         }
     }
@@ -212,11 +250,18 @@ fn client_side_redelivery_increments_the_delivery_count_and_keeps_the_message_in
     let consumer = harness.consumer(connection, &orders, window(10));
     harness.send(connection, message(&orders, 1));
     harness.ack(consumer, 1, 1, AckKind::Retained);
-    assert_eq!(harness.received(consumer).len(), 1, "a retained message should not be redelivered");
+    assert_eq!(
+        harness.received(consumer).len(),
+        1,
+        "a retained message should not be redelivered"
+    );
     assert_eq!(harness.stats(&orders).in_flight, 1);
     harness.close(consumer, 0);
     let next = harness.consumer(connection, &orders, window(10));
-    assert!(harness.received(next).is_empty(), "the session should still hold the delivered message");
+    assert!(
+        harness.received(next).is_empty(),
+        "the session should still hold the delivered message"
+    );
     harness.close_session(consumer);
     assert_eq!(delivery_counts(&harness.received(next)), [(1, 3)]);
 }
@@ -235,14 +280,24 @@ fn individual_ack_does_not_mark_earlier_messages_as_delivered() {
         if in_transaction {
             harness.begin(client, 1);
         }
-        harness.call_ok(client, acknowledge(consumer, 2, 2, AckKind::Individual, transaction));
+        harness.call_ok(
+            client,
+            acknowledge(consumer, 2, 2, AckKind::Individual, transaction),
+        );
         harness.close(consumer, 0);
         if in_transaction {
             harness.roll_back(client, 1);
         }
         let again = harness.consumer(client, &orders, window(10));
         let received = delivery_counts(&harness.received(again));
-        let expected = if in_transaction { vec![(1, 1), (2, 2), (3, 1)] } else { vec![(1, 1), (3, 1)] };
-        assert_eq!(received, expected, "prefetched messages should not count an attempt");
+        let expected = if in_transaction {
+            vec![(1, 1), (2, 2), (3, 1)]
+        } else {
+            vec![(1, 1), (3, 1)]
+        };
+        assert_eq!(
+            received, expected,
+            "prefetched messages should not count an attempt"
+        );
     }
 }

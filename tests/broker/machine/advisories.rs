@@ -17,7 +17,11 @@ fn watch(harness: &mut Harness, family: AdvisoryTopic) -> Consumer {
 }
 
 fn advisories(harness: &mut Harness, watcher: Consumer) -> Vec<Advisory> {
-    harness.received(watcher).iter().map(|it| Advisory::from_message(&it.message).unwrap()).collect()
+    harness
+        .received(watcher)
+        .iter()
+        .map(|it| Advisory::from_message(&it.message).unwrap())
+        .collect()
 }
 
 #[test]
@@ -34,7 +38,11 @@ fn slow_consumer_is_not_reported_again_until_it_has_caught_up() {
     };
     harness.send(connection, message(&orders, 1));
     for number in 1..=2 {
-        assert_eq!(reports_per_second(&mut harness), [0, 0, 0], "no message is waiting");
+        assert_eq!(
+            reports_per_second(&mut harness),
+            [0, 0, 0],
+            "no message is waiting"
+        );
         harness.send(connection, message(&orders, number + 1));
         assert_eq!(reports_per_second(&mut harness), [0, 1, 0]);
         harness.ack(consumer, number, number, AckKind::Standard);
@@ -44,7 +52,11 @@ fn slow_consumer_is_not_reported_again_until_it_has_caught_up() {
 #[test]
 fn advisory_for_a_full_destination_names_the_limit_that_was_reached() {
     for full_policy in [FullPolicy::Block, FullPolicy::Fail] {
-        let limits = DestinationLimits { max_messages: Some(1), full_policy, ..Default::default() };
+        let limits = DestinationLimits {
+            max_messages: Some(1),
+            full_policy,
+            ..Default::default()
+        };
         let mut harness = Harness::with_config(limited(limits));
         let (watcher, connection) = (watch(&mut harness, AdvisoryTopic::Full), harness.connect());
         for number in 1..=3 {
@@ -53,7 +65,10 @@ fn advisory_for_a_full_destination_names_the_limit_that_was_reached() {
         let limit = "the policy's `max_messages` is reached (1)".into();
         assert_eq!(
             advisories(&mut harness, watcher),
-            [Advisory::Full { destination: queue("orders"), limit }]
+            [Advisory::Full {
+                destination: queue("orders"),
+                limit
+            }]
         );
     }
 }
@@ -61,16 +76,30 @@ fn advisory_for_a_full_destination_names_the_limit_that_was_reached() {
 #[test]
 fn consumer_closed_advisory_is_published_when_a_connection_is_lost() {
     let mut harness = Harness::new();
-    let (watcher, connection) = (watch(&mut harness, AdvisoryTopic::Consumer), harness.connect());
+    let (watcher, connection) = (
+        watch(&mut harness, AdvisoryTopic::Consumer),
+        harness.connect(),
+    );
     harness.consumer(connection, &queue("orders"), window(1));
     harness.consumer(connection, &queue("unwatched"), window(1));
     harness.step(Input::Disconnected { connection });
     let events = advisories(&mut harness, watcher);
     assert!(
-        matches!(events[..], [Advisory::ConsumerOpened(_), Advisory::ConsumerClosed { .. }]),
+        matches!(
+            events[..],
+            [Advisory::ConsumerOpened(_), Advisory::ConsumerClosed { .. }]
+        ),
         "{events:?}"
     );
-    assert_eq!(harness.machine.destinations().iter().filter(|it| it.is_topic()).count(), 1);
+    assert_eq!(
+        harness
+            .machine
+            .destinations()
+            .iter()
+            .filter(|it| it.is_topic())
+            .count(),
+        1
+    );
 }
 
 #[test]
@@ -87,12 +116,25 @@ fn stalled_advisory_subscriber_may_miss_expiry_events_but_not_producer_events() 
         let destination = Some(orders.clone());
         harness.call_ok(
             connection,
-            Command::OpenProducer { producer, session, identity: "p".into(), destination },
+            Command::OpenProducer {
+                producer,
+                session,
+                identity: "p".into(),
+                destination,
+            },
         );
         harness.call_ok(connection, Command::CloseProducer { producer });
         harness.clear_outcomes();
     }
-    assert_eq!(families.map(|it| harness.stats(&it.of(&orders).unwrap()).pending), [10_000, 0]);
-    let open: Vec<_> = harness.machine.consumers().iter().map(|it| it.connection).collect();
+    assert_eq!(
+        families.map(|it| harness.stats(&it.of(&orders).unwrap()).pending),
+        [10_000, 0]
+    );
+    let open: Vec<_> = harness
+        .machine
+        .consumers()
+        .iter()
+        .map(|it| it.connection)
+        .collect();
     assert_eq!(open, [of_expiry.connection.0]);
 }

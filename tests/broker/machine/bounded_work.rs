@@ -5,8 +5,8 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, DeadLetterStrategy, DestinationLimits};
 use corriere_broker_store::{
-    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
-    StoreError, StoredId, SubscriptionName,
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue,
+    RecoveredSubscription, StoreError, StoredId, SubscriptionName,
 };
 use corriere_core::internal::{MessageInternals, PropertiesInternals, SelectorInternals};
 use corriere_core::message::RETAIN;
@@ -52,7 +52,10 @@ impl Harness {
     /// Fills the queue `mass` with persistent messages that all expire in a millisecond.
     fn prepare_mass_expiry(&mut self, connection: ConnectionKey) {
         for n in 1..=MASS_COUNT {
-            self.send(connection, with_expiration(&queue("mass"), n, self.now.0 + 1));
+            self.send(
+                connection,
+                with_expiration(&queue("mass"), n, self.now.0 + 1),
+            );
         }
     }
 
@@ -67,7 +70,12 @@ impl Harness {
         configure: impl FnOnce(&mut Subscribe),
     ) -> Outcome {
         let session = self.session(connection);
-        let mut request = subscribe(session, SubscriptionId(session.0 + 10_000), &prices(), window(1));
+        let mut request = subscribe(
+            session,
+            SubscriptionId(session.0 + 10_000),
+            &prices(),
+            window(1),
+        );
         configure(&mut request);
         self.call(connection, Command::OpenSubscription(Box::new(request)))
     }
@@ -83,13 +91,19 @@ fn assert_rejected(outcome: Outcome, text: &str) {
 fn message_with_huge_headers_is_rejected() {
     let mut harness = Harness::new();
     let connection = harness.connect();
-    harness.call_ok(connection, send(with_property(message(&queue("q"), 1), 127 * 1024), None));
+    harness.call_ok(
+        connection,
+        send(with_property(message(&queue("q"), 1), 127 * 1024), None),
+    );
     let mut correlated = message(&queue("q"), 2);
     correlated.headers_mut().correlation_id = Some("a".repeat(1 << 20).into());
     for message in [correlated, with_property(message(&queue("q"), 3), 1 << 20)] {
         let error = harness.call(connection, send(message, None)).unwrap_err();
         assert!(
-            matches!(error, ProviderError::InvalidMessage(MessageError::HeadersTooLarge { .. })),
+            matches!(
+                error,
+                ProviderError::InvalidMessage(MessageError::HeadersTooLarge { .. })
+            ),
             "{error}"
         );
     }
@@ -101,12 +115,16 @@ fn expensive_subscriptions_receive_a_topic_in_order_over_many_steps_while_other_
     let mut harness = Harness::new();
     let (connection, other) = (harness.connect(), Destination::topic("other").unwrap());
     let bystander = harness.consumer(connection, &other, window(10));
-    let subscribers: Vec<_> =
-        (0..20).map(|_| harness.selecting(connection, &prices(), expensive("n <> 2"))).collect();
+    let subscribers: Vec<_> = (0..20)
+        .map(|_| harness.selecting(connection, &prices(), expensive("n <> 2")))
+        .collect();
     harness.begin(connection, 1);
     (1..=3).for_each(|n| _ = harness.send_in(connection, 1, large(&prices(), n)));
     harness.commit(connection, 1);
-    assert!(harness.stats(&prices()).pending <= 1, "the commit evaluated many selectors");
+    assert!(
+        harness.stats(&prices()).pending <= 1,
+        "the commit evaluated many selectors"
+    );
     harness.send(connection, with_property(non_persistent(&prices(), 4), 0));
     let late = harness.consumer(connection, &prices(), window(10));
 
@@ -123,11 +141,16 @@ fn expensive_subscriptions_receive_a_topic_in_order_over_many_steps_while_other_
 
 #[test]
 fn queue_entries_of_many_subscribers_count_towards_the_memory_limit() {
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: 1 << 20,
+        ..BrokerConfig::default()
+    });
     let [subscriber, publisher, bystander] = [0; 3].map(|_| harness.connect());
     (0..100).for_each(|_| _ = harness.consumer(subscriber, &prices(), window(1)));
     // The bodies alone would take a tenth of the limit.
-    let sends: Vec<_> = (1..=300).map(|n| harness.send(publisher, non_persistent(&prices(), n))).collect();
+    let sends: Vec<_> = (1..=300)
+        .map(|n| harness.send(publisher, non_persistent(&prices(), n)))
+        .collect();
     assert_eq!(harness.outcome(sends[299]), None);
     harness.call_ok(bystander, send(non_persistent(&queue("q"), 1), None));
     harness.call_ok(subscriber, Command::Close);
@@ -136,7 +159,10 @@ fn queue_entries_of_many_subscribers_count_towards_the_memory_limit() {
         harness.step(Input::Tick);
     }
     assert_eq!(harness.outcome(sends[299]), Some(&Ok(Confirmation::Done)));
-    assert!(harness.machine.memory_used() < 1_000, "only the bystander's message remains");
+    assert!(
+        harness.machine.memory_used() < 1_000,
+        "only the bystander's message remains"
+    );
 }
 
 #[test]
@@ -147,7 +173,12 @@ fn drain_waits_for_a_message_that_is_still_being_published() {
     let consumer = harness.consumer(connection, &prices(), Credit::Explicit);
     harness.send(connection, large(&prices(), 1));
     harness.grant(consumer, 1);
-    let drain = harness.submit(connection, Command::Drain { subscription: consumer.subscription });
+    let drain = harness.submit(
+        connection,
+        Command::Drain {
+            subscription: consumer.subscription,
+        },
+    );
     assert_eq!(harness.outcome(drain), None);
     harness.finish_postponed();
     assert_eq!(harness.outcome(drain), Some(&Ok(Confirmation::Done)));
@@ -157,14 +188,22 @@ fn drain_waits_for_a_message_that_is_still_being_published() {
 #[test]
 fn uncommitted_messages_leave_memory_although_their_subscribers_take_several_steps_to_choose() {
     let memory_limit = 20 * large(&prices(), 0).size() as u64;
-    let mut harness = Harness::with_paging(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let mut harness = Harness::with_paging(BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    });
     let connection = harness.connect();
     let subscriber = harness.connect_as(Some("client"));
     harness.durable(subscriber, "d");
     harness.selecting(connection, &prices(), expensive("FALSE"));
     harness.begin(connection, 1);
-    (1..=15)
-        .for_each(|n| _ = harness.send_in(connection, 1, with_property(message(&prices(), n), 32 * 1024)));
+    (1..=15).for_each(|n| {
+        _ = harness.send_in(
+            connection,
+            1,
+            with_property(message(&prices(), n), 32 * 1024),
+        )
+    });
     let mut big = Message::from_text("x".repeat(memory_limit as usize / 2));
     *big.headers_mut() = message(&queue("q"), 1).headers().clone();
     let other = harness.connect();
@@ -202,8 +241,20 @@ fn browser_evaluates_one_expensive_selector_per_step() {
     harness.send(connection, large(&queue("q"), 21));
     let (session, subscription) = (SessionId(1), SubscriptionId(900));
     let selector = expensive("n = 20");
-    harness.call_ok(connection, Command::Browse { subscription, session, destination: queue("q"), selector });
-    let browser = Consumer { connection, session, subscription };
+    harness.call_ok(
+        connection,
+        Command::Browse {
+            subscription,
+            session,
+            destination: queue("q"),
+            selector,
+        },
+    );
+    let browser = Consumer {
+        connection,
+        session,
+        subscription,
+    };
     harness.grant(browser, 1);
     assert!(harness.finish_postponed() >= 19);
     assert_eq!(sequences(&harness.received(browser)), [20]);
@@ -218,7 +269,12 @@ fn huge_credit_is_served_over_several_steps_before_a_drain_completes() {
     harness.grant(consumer, u32::MAX);
     let mut received = harness.received(consumer);
     assert!(received.len() < 20_000);
-    let drain = harness.submit(connection, Command::Drain { subscription: consumer.subscription });
+    let drain = harness.submit(
+        connection,
+        Command::Drain {
+            subscription: consumer.subscription,
+        },
+    );
     for _ in 0..100 {
         if harness.outcome(drain).is_none() {
             harness.step(Input::Tick);
@@ -260,9 +316,18 @@ fn mass_expiry_dead_letters_in_order_over_several_ticks_while_other_queues_proce
 
     harness.send(connection, message(&queue("q"), 1));
     assert_eq!(sequences(&harness.received(bystander)), [1]);
-    assert_eq!(harness.stats(&queue("mass")).expired, expired, "a command continued the expiry");
+    assert_eq!(
+        harness.stats(&queue("mass")).expired,
+        expired,
+        "a command continued the expiry"
+    );
     harness.finish_postponed();
-    assert!(harness.pending(&queue("DLQ.mass")).into_iter().eq(1..=MASS_COUNT));
+    assert!(
+        harness
+            .pending(&queue("DLQ.mass"))
+            .into_iter()
+            .eq(1..=MASS_COUNT)
+    );
     assert_eq!(harness.wake_at, None);
 }
 
@@ -338,7 +403,11 @@ fn entries_stay_in_memory_until_a_mass_expiry_reaches_them() {
         pages: Vec::new(),
         last_sequence: MASS_COUNT,
     };
-    let recovered = Recovered { queues: vec![mass], last_id: StoredId(MASS_COUNT), ..Recovered::default() };
+    let recovered = Recovered {
+        queues: vec![mass],
+        last_id: StoredId(MASS_COUNT),
+        ..Recovered::default()
+    };
     let config = BrokerConfig {
         index_cache_size: 16,
         dead_letter_strategy: DeadLetterStrategy::Discard,
@@ -373,9 +442,12 @@ fn consumer_is_rejected_if_its_wildcards_multiply_the_names_to_search() {
     let mut harness = Harness::new();
     harness.checks_counters = false;
     let connection = harness.connect();
-    (0..11_000).for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
+    (0..11_000)
+        .for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
     let wildcards: Vec<_> = (0..100).map(|n| format!("*.{n}")).collect();
-    let outcome = harness.try_subscribe(connection, |it| it.destination = queue(&wildcards.join(",")));
+    let outcome = harness.try_subscribe(connection, |it| {
+        it.destination = queue(&wildcards.join(","))
+    });
     assert_rejected(outcome, "fewer wildcards");
 }
 
@@ -396,22 +468,46 @@ fn durable_selectors_are_limited_so_that_ordinary_messages_are_always_accepted()
         .map_while(|(consumer, outcome)| outcome.ok().map(|_| consumer))
         .collect();
     assert!((20..40).contains(&accepted.len()));
-    assert_rejected(subscribe("wildcard", ">", expensive("TRUE")).1, "selector is too expensive");
+    assert_rejected(
+        subscribe("wildcard", ">", expensive("TRUE")).1,
+        "selector is too expensive",
+    );
     assert!(subscribe("unrelated", "other", expensive("TRUE")).1.is_ok());
     let (simple, _) = subscribe("simple", "prices", Selector::parse("p LIKE '%a%'").ok());
 
-    harness.call_ok(connection, send(with_property(message(&prices(), 2), 3_000), None));
-    assert_rejected(harness.call(connection, send(large(&prices(), 3), None)), "selectors are too expensive");
+    harness.call_ok(
+        connection,
+        send(with_property(message(&prices(), 2), 3_000), None),
+    );
+    assert_rejected(
+        harness.call(connection, send(large(&prices(), 3), None)),
+        "selectors are too expensive",
+    );
 
     harness.advance(Duration::from_secs(2));
     assert_eq!(sequences(&harness.received(simple)), [2]);
-    assert!(harness.warnings.iter().any(|it| it.text.contains("scheduled messages are waiting")));
+    assert!(
+        harness
+            .warnings
+            .iter()
+            .any(|it| it.text.contains("scheduled messages are waiting"))
+    );
     for (n, consumer) in accepted.into_iter().enumerate() {
         harness.close_session(consumer);
-        harness.call_ok(connection, Command::Unsubscribe { name: n.to_string().into(), is_shared: false });
+        harness.call_ok(
+            connection,
+            Command::Unsubscribe {
+                name: n.to_string().into(),
+                is_shared: false,
+            },
+        );
     }
     harness.advance(Duration::from_secs(1));
-    assert_eq!(sequences(&harness.received(simple)), [1], "the scheduled message was lost");
+    assert_eq!(
+        sequences(&harness.received(simple)),
+        [1],
+        "the scheduled message was lost"
+    );
 }
 
 #[test]
@@ -419,13 +515,23 @@ fn composite_send_is_rejected_if_wildcards_multiply_its_recipients() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     for n in 0..100 {
-        harness.consumer(connection, &Destination::topic(&format!(">,unused{n}")).unwrap(), window(1));
+        harness.consumer(
+            connection,
+            &Destination::topic(&format!(">,unused{n}")).unwrap(),
+            window(1),
+        );
     }
     let composite = |members: usize| {
         let names: Vec<_> = (0..members).map(|n| n.to_string()).collect();
-        send(non_persistent(&Destination::topic(&names.join(",")).unwrap(), 1), None)
+        send(
+            non_persistent(&Destination::topic(&names.join(",")).unwrap(), 1),
+            None,
+        )
     };
-    assert_rejected(harness.call(connection, composite(100)), "too many recipients");
+    assert_rejected(
+        harness.call(connection, composite(100)),
+        "too many recipients",
+    );
     harness.call_ok(connection, composite(10));
 }
 
@@ -435,7 +541,9 @@ fn expensive_selector_is_rejected_for_advisories_and_for_many_retained_messages(
     let connection = harness.connect();
     for n in 0..10 {
         let mut message = large(&Destination::topic(&format!("kept.{n}")).unwrap(), n);
-        message.properties_mut_unchecked().set_unchecked(RETAIN, true.into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(RETAIN, true.into());
         harness.call_ok(connection, send(message, None));
     }
     let mut subscribe = |topic: &str| {
@@ -454,7 +562,10 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
     let source = format!("{}n = 2", "p LIKE '%b%' OR ".repeat(200));
     assert!(Selector::parse(&source).is_err());
     let subscription = RecoveredSubscription {
-        subscription: SubscriptionName { client_id: "client".into(), name: "d".into() },
+        subscription: SubscriptionName {
+            client_id: "client".into(),
+            name: "d".into(),
+        },
         topic: prices(),
         no_local: false,
         totals: LifetimeStats::default(),
@@ -466,11 +577,23 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
         last_sequence: 0,
         pages: Vec::new(),
     };
-    let recovered = Recovered { subscriptions: vec![subscription], ..Recovered::default() };
-    let mut harness =
-        Harness::from_machine(Machine::recovered(BrokerConfig::default(), recovered, true, NOW));
+    let recovered = Recovered {
+        subscriptions: vec![subscription],
+        ..Recovered::default()
+    };
+    let mut harness = Harness::from_machine(Machine::recovered(
+        BrokerConfig::default(),
+        recovered,
+        true,
+        NOW,
+    ));
     let connection = harness.connect();
-    (1..=3).for_each(|n| harness.call_ok(connection, send(with_property(message(&prices(), n), 10), None)));
+    (1..=3).for_each(|n| {
+        harness.call_ok(
+            connection,
+            send(with_property(message(&prices(), n), 10), None),
+        )
+    });
     assert_eq!(harness.appended(), [2]);
 }
 
@@ -479,8 +602,13 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
 fn block_many_sends(harness: &mut Harness, count: usize) -> Vec<RequestId> {
     let members: Vec<_> = (0..60).map(|n| format!("full{n}")).collect();
     let (filler, members) = (harness.connect(), members.join(","));
-    harness.call_ok(filler, send(non_persistent(&queue(&format!("{members},late")), 1), None));
-    let names = (0..count).map(|n| format!("{members},own{n}")).chain(["late".to_owned()]);
+    harness.call_ok(
+        filler,
+        send(non_persistent(&queue(&format!("{members},late")), 1), None),
+    );
+    let names = (0..count)
+        .map(|n| format!("{members},own{n}"))
+        .chain(["late".to_owned()]);
     let mut sends = Vec::new();
     for name in names {
         let connection = harness.connect();
@@ -492,7 +620,10 @@ fn block_many_sends(harness: &mut Harness, count: usize) -> Vec<RequestId> {
 }
 
 fn one_message_per_queue() -> Harness {
-    Harness::with_config(limited(DestinationLimits { max_messages: Some(1), ..Default::default() }))
+    Harness::with_config(limited(DestinationLimits {
+        max_messages: Some(1),
+        ..Default::default()
+    }))
 }
 
 #[test]
@@ -503,7 +634,11 @@ fn many_blocked_sends_are_reviewed_over_several_steps_and_none_starves() {
     let consumer = harness.consumer(bystander, &queue("late"), window(1));
     harness.finish_postponed();
     harness.ack(consumer, 1, 1, AckKind::Standard);
-    assert_eq!(harness.outcome(sends[200]), None, "one step checked 12,000 recipients");
+    assert_eq!(
+        harness.outcome(sends[200]),
+        None,
+        "one step checked 12,000 recipients"
+    );
 
     // Each new session is a change that would restart a short review.
     for _ in 0..100 {
@@ -518,9 +653,18 @@ fn many_blocked_sends_are_reviewed_over_several_steps_and_none_starves() {
 #[test]
 fn blocked_send_with_many_recipients_is_not_checked_after_each_of_their_acks() {
     let mut harness = one_message_per_queue();
-    let (connection, topic) = (harness.connect(), Destination::topic("VirtualTopic.t").unwrap());
+    let (connection, topic) = (
+        harness.connect(),
+        Destination::topic("VirtualTopic.t").unwrap(),
+    );
     let consumers: Vec<_> = (0..260)
-        .map(|n| harness.consumer(connection, &queue(&format!("Consumer.{n}.VirtualTopic.t")), window(1)))
+        .map(|n| {
+            harness.consumer(
+                connection,
+                &queue(&format!("Consumer.{n}.VirtualTopic.t")),
+                window(1),
+            )
+        })
         .collect();
     harness.send(connection, non_persistent(&topic, 1));
     let blocked = harness.send(connection, non_persistent(&topic, 2));
@@ -543,7 +687,11 @@ fn many_blocked_sends_time_out_over_several_steps() {
     harness.step(Input::Tick);
     assert_eq!(harness.outcome(sends[200]), None);
     harness.finish_postponed();
-    assert!(sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(_)))));
+    assert!(
+        sends
+            .iter()
+            .all(|it| matches!(harness.outcome(*it), Some(Err(_))))
+    );
 }
 
 #[test]
@@ -569,8 +717,14 @@ fn dead_letters_that_a_full_store_rejected_are_retried_in_order_over_several_ste
     harness.submit(connection, acknowledge(consumer, 1, COUNT, poison(), None));
     harness.finish_postponed();
     while !harness.pending_batches.is_empty() {
-        let full = StoreError::Full { reason: "all segments are in use".into() };
-        let outcome = if harness.is_move_next() { Err(full) } else { Ok(()) };
+        let full = StoreError::Full {
+            reason: "all segments are in use".into(),
+        };
+        let outcome = if harness.is_move_next() {
+            Err(full)
+        } else {
+            Ok(())
+        };
         harness.complete_batch(outcome);
     }
     harness.store_paused = false;
@@ -583,20 +737,31 @@ fn dead_letters_that_a_full_store_rejected_are_retried_in_order_over_several_ste
 
 #[test]
 fn send_timeouts_are_charged_for_finding_the_destinations_that_hold_the_memory() {
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 8 << 20, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: 8 << 20,
+        ..BrokerConfig::default()
+    });
     harness.checks_counters = false;
     let connection = harness.connect();
-    (0..2_000).for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
+    (0..2_000)
+        .for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
     let mut big = Message::from_text("x".repeat(8 << 20));
     *big.headers_mut() = non_persistent(&queue("late"), 1).headers().clone();
-    let sends: Vec<_> = (0..100).map(|_| harness.send(connection, big.clone())).collect();
+    let sends: Vec<_> = (0..100)
+        .map(|_| harness.send(connection, big.clone()))
+        .collect();
     harness.finish_postponed();
     harness.skip_seconds(30);
     harness.step(Input::Tick);
     assert!(harness.outcome(sends[0]).is_some());
-    assert_eq!(harness.outcome(sends[99]), None, "one step visited 200,000 destinations");
-    harness.finish_postponed();
-    assert!(
-        sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(ProviderError::MemoryFull { .. }))))
+    assert_eq!(
+        harness.outcome(sends[99]),
+        None,
+        "one step visited 200,000 destinations"
     );
+    harness.finish_postponed();
+    assert!(sends.iter().all(|it| matches!(
+        harness.outcome(*it),
+        Some(Err(ProviderError::MemoryFull { .. }))
+    )));
 }

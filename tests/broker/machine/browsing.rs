@@ -10,7 +10,13 @@ use corriere_core::{Destination, SessionId, TransactionId};
 
 use super::harness::*;
 
-fn filled_queue(count: u64) -> (Harness, corriere_broker::machine::ConnectionKey, Destination) {
+fn filled_queue(
+    count: u64,
+) -> (
+    Harness,
+    corriere_broker::machine::ConnectionKey,
+    Destination,
+) {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     for sequence in 1..=count {
@@ -32,7 +38,10 @@ fn browser_sees_in_flight_and_delayed_messages_without_consuming_them() {
     let browsed = harness.received(browser);
     assert_eq!(delivery_counts(&browsed), [(4, 1), (1, 2), (2, 1), (3, 1)]);
     assert_eq!(harness.stats(&orders), before);
-    assert_eq!((harness.operations.len(), harness.marks.clone()), (operations, marks));
+    assert_eq!(
+        (harness.operations.len(), harness.marks.clone()),
+        (operations, marks)
+    );
     harness.received(consumer);
     harness.advance(Duration::from_secs(1));
     assert_eq!(
@@ -101,7 +110,12 @@ fn broker_rejects_a_request_to_browse_a_topic() {
     let connection = harness.connect();
     let destination = Destination::topic("prices").unwrap();
     let (subscription, session) = (corriere_core::SubscriptionId(50), SessionId(1));
-    let browse = Command::Browse { subscription, session, destination, selector: None };
+    let browse = Command::Browse {
+        subscription,
+        session,
+        destination,
+        selector: None,
+    };
     let rejected = harness.call(connection, browse);
     assert!(
         matches!(&rejected, Err(ProviderError::InvalidDestination { destination, .. }) if destination == "topic://prices"),
@@ -116,9 +130,14 @@ fn browser_acks_have_no_effect() {
     harness.grant(browser, 3);
     harness.begin(connection, 1);
     let before = harness.stats(&orders);
-    for kind in
-        [AckKind::Delivered, AckKind::Standard, failed(), poison(), AckKind::Expired, AckKind::Retained]
-    {
+    for kind in [
+        AckKind::Delivered,
+        AckKind::Standard,
+        failed(),
+        poison(),
+        AckKind::Expired,
+        AckKind::Retained,
+    ] {
         harness.ack(browser, 1, 3, kind);
     }
     harness.ack_in(browser, 1, 1, 3);
@@ -136,9 +155,13 @@ fn closed_browser_receives_no_more_messages_and_its_id_can_be_reused() {
     let browser = harness.browser(connection, &orders);
     harness.grant(browser, 1);
     harness.close(browser, 0);
-    let grant = Command::GrantCredit { subscription: browser.subscription, credit: 5 };
-    let not_found =
-        Err(ProviderError::NotFound { resource: format!("subscription {}", browser.subscription) });
+    let grant = Command::GrantCredit {
+        subscription: browser.subscription,
+        credit: 5,
+    };
+    let not_found = Err(ProviderError::NotFound {
+        resource: format!("subscription {}", browser.subscription),
+    });
     assert_eq!(harness.call(connection, grant), not_found);
     assert_eq!(sequences(&harness.received(browser)), [1]);
     let again = subscribe(SessionId(1), browser.subscription, &orders, window(1));
@@ -149,7 +172,10 @@ fn closed_browser_receives_no_more_messages_and_its_id_can_be_reused() {
         destination: orders,
         selector: None,
     };
-    assert!(matches!(harness.call(connection, duplicate), Err(ProviderError::AlreadyExists { .. })));
+    assert!(matches!(
+        harness.call(connection, duplicate),
+        Err(ProviderError::AlreadyExists { .. })
+    ));
 }
 
 #[test]
@@ -157,9 +183,21 @@ fn browser_is_closed_when_its_session_or_connection_closes() {
     let (mut harness, connection, orders) = filled_queue(3);
     let browser = harness.browser(connection, &orders);
     harness.close_session(browser);
-    harness.call_ok(connection, Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Auto });
-    let grant = Command::GrantCredit { subscription: browser.subscription, credit: 5 };
-    assert!(matches!(harness.call(connection, grant), Err(ProviderError::NotFound { .. })));
+    harness.call_ok(
+        connection,
+        Command::OpenSession {
+            session: SessionId(1),
+            mode: AcknowledgeMode::Auto,
+        },
+    );
+    let grant = Command::GrantCredit {
+        subscription: browser.subscription,
+        credit: 5,
+    };
+    assert!(matches!(
+        harness.call(connection, grant),
+        Err(ProviderError::NotFound { .. })
+    ));
     let other = harness.browser(connection, &orders);
     harness.step(Input::Disconnected { connection });
     assert!(!harness.browse_finished(other));
@@ -170,14 +208,28 @@ fn browser_is_closed_when_its_session_or_connection_closes() {
 fn draining_a_browser_revokes_its_unused_credit() {
     let (mut harness, connection, orders) = filled_queue(1);
     let browser = harness.browser(connection, &orders);
-    let drain = Command::Drain { subscription: browser.subscription };
+    let drain = Command::Drain {
+        subscription: browser.subscription,
+    };
     harness.call_ok(connection, drain);
     harness.grant(browser, 3);
-    assert_eq!((sequences(&harness.received(browser)), harness.browse_finished(browser)), (vec![1], true));
+    assert_eq!(
+        (
+            sequences(&harness.received(browser)),
+            harness.browse_finished(browser)
+        ),
+        (vec![1], true)
+    );
 }
 
 /// Creates a queue larger than the memory limit, so that most bodies are paged out.
-fn paged_out_queue(count: u64) -> (Harness, corriere_broker::machine::ConnectionKey, Destination) {
+fn paged_out_queue(
+    count: u64,
+) -> (
+    Harness,
+    corriere_broker::machine::ConnectionKey,
+    Destination,
+) {
     let mut harness = Harness::with_paging(BrokerConfig {
         memory_limit: 4_000,
         redelivery: policy(),
@@ -200,18 +252,30 @@ fn browser_loads_paged_out_messages_in_small_batches_without_caching_them() {
     harness.grant(browser, 500);
     let mut loaded = 0;
     while !harness.loads.is_empty() {
-        assert!(harness.loads.len() <= 16, "too many concurrent loads: {}", harness.loads.len());
+        assert!(
+            harness.loads.len() <= 16,
+            "too many concurrent loads: {}",
+            harness.loads.len()
+        );
         let requested = std::mem::take(&mut harness.loads);
         loaded += requested.len();
-        let messages =
-            requested.into_iter().map(|stored| (stored, Ok(harness.stored_message(stored).unwrap())));
+        let messages = requested
+            .into_iter()
+            .map(|stored| (stored, Ok(harness.stored_message(stored).unwrap())));
         let messages = messages.collect();
         harness.step(Input::Loaded { messages });
     }
     assert!(loaded > 50, "only {loaded} messages were paged in");
-    assert_eq!(sequences(&harness.received(browser)), (1..=100).collect::<Vec<_>>());
+    assert_eq!(
+        sequences(&harness.received(browser)),
+        (1..=100).collect::<Vec<_>>()
+    );
     assert!(harness.browse_finished(browser));
-    assert_eq!(harness.machine.memory_used(), used, "browsed bodies should not stay in memory");
+    assert_eq!(
+        harness.machine.memory_used(),
+        used,
+        "browsed bodies should not stay in memory"
+    );
 }
 
 #[test]
@@ -219,7 +283,12 @@ fn browser_drain_completes_only_after_paged_out_messages_are_loaded() {
     let (mut harness, connection, orders) = paged_out_queue(100);
     let browser = harness.browser(connection, &orders);
     harness.grant(browser, 60);
-    let drain = harness.submit(connection, Command::Drain { subscription: browser.subscription });
+    let drain = harness.submit(
+        connection,
+        Command::Drain {
+            subscription: browser.subscription,
+        },
+    );
     assert_eq!(harness.outcome(drain), None);
     harness.complete_loads();
     assert_eq!(harness.outcome(drain), Some(&Ok(Confirmation::Done)));
@@ -237,7 +306,10 @@ fn message_needed_by_both_a_consumer_and_a_browser_is_loaded_only_once() {
     unique.dedup();
     assert_eq!(unique.len(), harness.loads.len());
     harness.complete_loads();
-    assert_eq!(sequences(&harness.received(browser)), (1..=100).collect::<Vec<_>>());
+    assert_eq!(
+        sequences(&harness.received(browser)),
+        (1..=100).collect::<Vec<_>>()
+    );
     assert_eq!(harness.received(consumer).len(), 100);
 }
 
@@ -249,22 +321,39 @@ fn corrupt_message_is_skipped_by_the_browser_and_reported_only_once() {
     let mut requested = std::mem::take(&mut harness.loads);
     let corrupt = requested.remove(1);
     let lost = sequence_of_stored(&harness, corrupt);
-    let error = StoreError::Corrupt { location: "journal 1".to_owned(), reason: "a bit".to_owned() };
+    let error = StoreError::Corrupt {
+        location: "journal 1".to_owned(),
+        reason: "a bit".to_owned(),
+    };
     let mut messages = vec![(corrupt, Err(error))];
-    messages
-        .extend(requested.into_iter().map(|stored| (stored, Ok(harness.stored_message(stored).unwrap()))));
+    messages.extend(
+        requested
+            .into_iter()
+            .map(|stored| (stored, Ok(harness.stored_message(stored).unwrap()))),
+    );
     harness.step(Input::Loaded { messages });
     harness.complete_loads();
     let expected: Vec<u64> = (1..=100).filter(|sequence| *sequence != lost).collect();
     assert_eq!(sequences(&harness.received(browser)), expected);
     assert!(harness.browse_finished(browser));
-    assert_eq!(harness.quarantined.iter().map(|entry| entry.stored).collect::<Vec<_>>(), [corrupt]);
+    assert_eq!(
+        harness
+            .quarantined
+            .iter()
+            .map(|entry| entry.stored)
+            .collect::<Vec<_>>(),
+        [corrupt]
+    );
     let again = harness.browser(connection, &orders);
     harness.grant(again, 500);
     let consumer = harness.consumer(connection, &orders, window(200));
     harness.complete_loads();
     assert_eq!(harness.received(again).len(), 99);
-    assert_eq!(harness.received(consumer).len(), 99, "later messages should still be delivered");
+    assert_eq!(
+        harness.received(consumer).len(),
+        99,
+        "later messages should still be delivered"
+    );
     assert_eq!(harness.quarantined.len(), 1);
 }
 
@@ -275,14 +364,23 @@ fn browse_completes_if_messages_are_consumed_while_being_loaded_from_the_store()
     harness.grant(browser, 500);
     let requested = std::mem::take(&mut harness.loads);
     let consumer = harness.consumer(connection, &orders, window(100));
-    let to_consume: Vec<_> =
-        requested.iter().take(3).map(|stored| sequence_of_stored(&harness, *stored)).collect();
+    let to_consume: Vec<_> = requested
+        .iter()
+        .take(3)
+        .map(|stored| sequence_of_stored(&harness, *stored))
+        .collect();
     // Complete the loads of both the browser and the consumer before the consumer acknowledges.
     let first: Vec<_> = std::mem::take(&mut harness.loads);
     let all = requested.into_iter().chain(first);
-    let messages = all.map(|stored| (stored, Ok(harness.stored_message(stored).unwrap()))).collect();
+    let messages = all
+        .map(|stored| (stored, Ok(harness.stored_message(stored).unwrap())))
+        .collect();
     harness.step(Input::Loaded { messages });
-    let numbers: Vec<u64> = harness.received(consumer).iter().map(|dispatch| dispatch.number).collect();
+    let numbers: Vec<u64> = harness
+        .received(consumer)
+        .iter()
+        .map(|dispatch| dispatch.number)
+        .collect();
     harness.ack(consumer, 1, *numbers.last().unwrap(), AckKind::Standard);
     harness.complete_loads();
     let browsed = sequences(&harness.received(browser));
@@ -291,17 +389,39 @@ fn browse_completes_if_messages_are_consumed_while_being_loaded_from_the_store()
         "messages loaded before the ack should be browsed"
     );
     assert!(harness.browse_finished(browser));
-    assert_eq!(browsed.len(), browsed.iter().collect::<std::collections::BTreeSet<_>>().len());
+    assert_eq!(
+        browsed.len(),
+        browsed
+            .iter()
+            .collect::<std::collections::BTreeSet<_>>()
+            .len()
+    );
 }
 
 #[test]
 fn broker_rejects_a_browser_ack_that_refers_to_an_unknown_transaction() {
     let (mut harness, connection, orders) = filled_queue(1);
     let browser = harness.browser(connection, &orders);
-    let ack = acknowledge(browser, 1, 1, AckKind::Standard, Some(TransactionId::Local(404)));
-    assert!(matches!(harness.call(connection, ack), Err(ProviderError::NotFound { .. })));
+    let ack = acknowledge(
+        browser,
+        1,
+        1,
+        AckKind::Standard,
+        Some(TransactionId::Local(404)),
+    );
+    assert!(matches!(
+        harness.call(connection, ack),
+        Err(ProviderError::NotFound { .. })
+    ));
 }
 
 fn sequence_of_stored(harness: &Harness, stored: corriere_broker_store::StoredId) -> u64 {
-    harness.stored_message(stored).unwrap().headers().message_id.as_ref().unwrap().sequence
+    harness
+        .stored_message(stored)
+        .unwrap()
+        .headers()
+        .message_id
+        .as_ref()
+        .unwrap()
+        .sequence
 }

@@ -16,7 +16,10 @@ fn receive_dead_letter(harness: &mut Harness, dlq: &Destination) -> Message {
     let connection = harness.connect();
     let consumer = harness.consumer(connection, dlq, window(1));
     let dispatch = harness.received(consumer).remove(0);
-    assert_eq!(dispatch.delivery_count, 1, "the delivery count should restart in the DLQ");
+    assert_eq!(
+        dispatch.delivery_count, 1,
+        "the delivery count should restart in the DLQ"
+    );
     Message::clone(&dispatch.message)
 }
 
@@ -40,12 +43,29 @@ fn message_over_the_redelivery_limit_is_dead_lettered_with_its_failure_cause() {
     }
     assert_eq!(harness.stats(&orders).dead_lettered, 1);
     let dead_letter = receive_dead_letter(&mut harness, &queue("DLQ.orders"));
-    assert_eq!(string_property(&dead_letter, "dlqDeliveryFailureCause").as_deref(), Some("E1"));
-    assert_eq!(string_property(&dead_letter, "dlqOriginalDestination").as_deref(), Some("queue://orders"));
+    assert_eq!(
+        string_property(&dead_letter, "dlqDeliveryFailureCause").as_deref(),
+        Some("E1")
+    );
+    assert_eq!(
+        string_property(&dead_letter, "dlqOriginalDestination").as_deref(),
+        Some("queue://orders")
+    );
     assert_eq!(string_property(&dead_letter, "dlqListener"), None);
-    assert_eq!(dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(), Some(3));
-    assert_eq!(dead_letter.property::<i64>("dlqTime").unwrap(), Some(1_002_000));
-    assert_eq!(dead_letter.property::<i64>("dlqOriginalExpiration").unwrap(), Some(4_600_000));
+    assert_eq!(
+        dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(),
+        Some(3)
+    );
+    assert_eq!(
+        dead_letter.property::<i64>("dlqTime").unwrap(),
+        Some(1_002_000)
+    );
+    assert_eq!(
+        dead_letter
+            .property::<i64>("dlqOriginalExpiration")
+            .unwrap(),
+        Some(4_600_000)
+    );
     assert_eq!(dead_letter.headers().expiration, None);
     assert_eq!(dead_letter.property::<i32>("customer").unwrap(), Some(42));
     assert_eq!(dead_letter.headers().message_id, sent.headers().message_id);
@@ -60,8 +80,14 @@ fn poison_ack_moves_a_message_to_the_dlq_at_once_and_records_the_listener_name()
     harness.send(connection, message(&orders, 1));
     harness.ack(consumer, 1, 1, poison());
     let dead_letter = receive_dead_letter(&mut harness, &queue("DLQ.orders"));
-    assert_eq!(string_property(&dead_letter, "dlqListener").as_deref(), Some("on_order"));
-    assert_eq!(dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(), Some(1));
+    assert_eq!(
+        string_property(&dead_letter, "dlqListener").as_deref(),
+        Some("on_order")
+    );
+    assert_eq!(
+        dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(),
+        Some(1)
+    );
 }
 
 #[test]
@@ -72,8 +98,11 @@ fn forwarded_message_can_be_dead_lettered() {
     harness.send(connection, message(&orders, 1).received(2));
     harness.ack(consumer, 1, 1, poison());
     assert!(
-        string_property(&receive_dead_letter(&mut harness, &queue("DLQ.orders")), "dlqDeliveryFailureCause")
-            .is_some()
+        string_property(
+            &receive_dead_letter(&mut harness, &queue("DLQ.orders")),
+            "dlqDeliveryFailureCause"
+        )
+        .is_some()
     );
 }
 
@@ -86,7 +115,10 @@ fn expired_message_is_dead_lettered_with_expiry_as_the_failure_cause() {
     let dead_letter = receive_dead_letter(&mut harness, &queue("DLQ.orders"));
     let cause = string_property(&dead_letter, "dlqDeliveryFailureCause").unwrap();
     assert!(cause.starts_with("expired "), "{cause}");
-    assert_eq!(dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(), Some(0));
+    assert_eq!(
+        dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(),
+        Some(0)
+    );
 }
 
 #[test]
@@ -101,7 +133,11 @@ fn message_is_dead_lettered_if_sessions_repeatedly_close_without_acking_it() {
     }
     assert_eq!(harness.pending(&queue("DLQ.orders")), [1]);
     let dead_letter = receive_dead_letter(&mut harness, &queue("DLQ.orders"));
-    assert!(string_property(&dead_letter, "dlqDeliveryFailureCause").unwrap().contains("closed"));
+    assert!(
+        string_property(&dead_letter, "dlqDeliveryFailureCause")
+            .unwrap()
+            .contains("closed")
+    );
 }
 
 #[test]
@@ -117,7 +153,10 @@ fn message_in_a_dlq_is_never_dead_lettered_again() {
         assert_eq!(delivery_counts(&received), [(1, count)]);
         let kind = if count == 3 { poison() } else { failed() };
         harness.ack(consumer, received[0].number, received[0].number, kind);
-        assert!(harness.received(consumer).is_empty(), "redelivered before the delay elapsed");
+        assert!(
+            harness.received(consumer).is_empty(),
+            "redelivered before the delay elapsed"
+        );
         harness.advance(SECOND);
     }
     assert_eq!(harness.machine.destinations(), [dlq, orders]);
@@ -126,14 +165,20 @@ fn message_in_a_dlq_is_never_dead_lettered_again() {
 #[test]
 fn non_persistent_message_is_dead_lettered_only_if_the_config_allows_it() {
     for keep in [false, true] {
-        let config = BrokerConfig { dead_letter_non_persistent: keep, ..BrokerConfig::default() };
+        let config = BrokerConfig {
+            dead_letter_non_persistent: keep,
+            ..BrokerConfig::default()
+        };
         let mut harness = Harness::with_config(config);
         let (connection, orders) = (harness.connect(), queue("orders"));
         let consumer = harness.consumer(connection, &orders, window(5));
         harness.send(connection, non_persistent(&orders, 1));
         harness.ack(consumer, 1, 1, poison());
         let counts = harness.stats(&orders);
-        assert_eq!((counts.dead_lettered, counts.discarded), if keep { (1, 0) } else { (0, 1) });
+        assert_eq!(
+            (counts.dead_lettered, counts.discarded),
+            if keep { (1, 0) } else { (0, 1) }
+        );
         assert_eq!(harness.stats(&queue("DLQ.orders")).pending, u64::from(keep));
         assert_eq!(harness.machine.memory_used() > 0, keep);
     }
@@ -141,16 +186,22 @@ fn non_persistent_message_is_dead_lettered_only_if_the_config_allows_it() {
 
 #[test]
 fn dead_letter_strategy_determines_which_dlq_is_used() {
-    for (strategy, name) in
-        [(DeadLetterStrategy::Shared, Some("ActiveMQ.DLQ")), (DeadLetterStrategy::Discard, None)]
-    {
-        let mut harness =
-            Harness::with_config(BrokerConfig { dead_letter_strategy: strategy, ..BrokerConfig::default() });
+    for (strategy, name) in [
+        (DeadLetterStrategy::Shared, Some("ActiveMQ.DLQ")),
+        (DeadLetterStrategy::Discard, None),
+    ] {
+        let mut harness = Harness::with_config(BrokerConfig {
+            dead_letter_strategy: strategy,
+            ..BrokerConfig::default()
+        });
         let (connection, orders) = (harness.connect(), queue("orders"));
         let consumer = harness.consumer(connection, &orders, window(5));
         harness.send(connection, message(&orders, 1));
         harness.ack(consumer, 1, 1, poison());
-        assert_eq!(harness.machine.destinations().len(), if name.is_some() { 2 } else { 1 });
+        assert_eq!(
+            harness.machine.destinations().len(),
+            if name.is_some() { 2 } else { 1 }
+        );
         if let Some(name) = name {
             assert_eq!(harness.pending(&queue(name)), [1]);
         } else {
@@ -167,13 +218,19 @@ fn queue_with_the_longest_allowed_name_still_gets_its_own_dlq() {
     let consumer = harness.consumer(connection, &long, window(5));
     harness.send(connection, message(&long, 1));
     harness.ack(consumer, 1, 1, poison());
-    assert_eq!(harness.pending(&queue(&format!("DLQ.{}", long.name()))), [1]);
+    assert_eq!(
+        harness.pending(&queue(&format!("DLQ.{}", long.name()))),
+        [1]
+    );
 }
 
 #[test]
 fn message_is_dead_lettered_even_if_the_memory_limit_is_reached() {
     let orders = queue("orders");
-    let config = BrokerConfig { memory_limit: message(&orders, 1).size() as u64, ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        memory_limit: message(&orders, 1).size() as u64,
+        ..BrokerConfig::default()
+    };
     let mut harness = Harness::with_config(config);
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(5));
@@ -194,16 +251,20 @@ fn message_is_never_dead_lettered_if_redeliveries_are_unlimited() {
         harness.ack(consumer, number, number, failed());
         harness.advance(SECOND);
     }
-    assert_eq!(harness.received(consumer).last().unwrap().delivery_count, 51);
+    assert_eq!(
+        harness.received(consumer).last().unwrap().delivery_count,
+        51
+    );
     harness.ack(consumer, 51, 51, AckKind::Standard);
 }
 
 #[test]
 fn dead_letter_is_addressed_to_the_dlq_and_records_its_original_destination() {
     for kind in [poison(), AckKind::Expired] {
-        for (source, dlq) in
-            [(queue("q"), queue("DLQ.q")), (Destination::topic("t").unwrap(), queue("DLQ.topic.t"))]
-        {
+        for (source, dlq) in [
+            (queue("q"), queue("DLQ.q")),
+            (Destination::topic("t").unwrap(), queue("DLQ.topic.t")),
+        ] {
             let mut harness = Harness::new();
             let connection = harness.connect();
             let consumer = harness.consumer(connection, &source, window(5));
@@ -212,7 +273,10 @@ fn dead_letter_is_addressed_to_the_dlq_and_records_its_original_destination() {
             let dead_letter = receive_dead_letter(&mut harness, &dlq);
             assert_eq!(dead_letter.headers().destination, Some(dlq));
             assert_eq!(dead_letter.original_destination(), Some(source));
-            assert_eq!(dead_letter.property::<i64>("originalExpiration").unwrap(), Some(4_600_000));
+            assert_eq!(
+                dead_letter.property::<i64>("originalExpiration").unwrap(),
+                Some(4_600_000)
+            );
         }
     }
 }
@@ -232,7 +296,12 @@ fn poison_message_in_a_dlq_is_not_redelivered_until_an_admin_retries_it() {
             for count in 1..=attempts {
                 let received = harness.received(consumer);
                 assert_eq!(delivery_counts(&received), [(sequence, count)]);
-                harness.ack(consumer, received[0].number, received[0].number, kind.clone());
+                harness.ack(
+                    consumer,
+                    received[0].number,
+                    received[0].number,
+                    kind.clone(),
+                );
                 harness.advance(SECOND * 86_400);
             }
         }
@@ -240,8 +309,15 @@ fn poison_message_in_a_dlq_is_not_redelivered_until_an_admin_retries_it() {
         let browser = harness.browser(connection, &dlq);
         harness.grant(browser, 5);
         assert_eq!(harness.received(browser).len(), 2);
-        assert_eq!(harness.run_admin(&dlq, AdminAction::Retry, |_| true).done, 2);
+        assert_eq!(
+            harness.run_admin(&dlq, AdminAction::Retry, |_| true).done,
+            2
+        );
         assert_eq!(delivery_counts(&harness.received(source)), [(1, 1)]);
-        assert_eq!(delivery_counts(&harness.received(consumer)), [(2, 1)], "it has no original destination");
+        assert_eq!(
+            delivery_counts(&harness.received(consumer)),
+            [(2, 1)],
+            "it has no original destination"
+        );
     }
 }

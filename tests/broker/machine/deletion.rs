@@ -13,10 +13,21 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 fn assert_kept(harness: &mut Harness, destination: &Destination) {
     let connection = harness.connect();
-    let result = harness.call(connection, Command::DeleteDestination { destination: destination.clone() });
-    assert!(matches!(result, Err(ProviderError::InvalidDestination { .. })), "{result:?}");
+    let result = harness.call(
+        connection,
+        Command::DeleteDestination {
+            destination: destination.clone(),
+        },
+    );
+    assert!(
+        matches!(result, Err(ProviderError::InvalidDestination { .. })),
+        "{result:?}"
+    );
     harness.advance(30 * MINUTE);
-    assert!(harness.machine.stats(destination).is_some(), "{destination} was removed");
+    assert!(
+        harness.machine.stats(destination).is_some(),
+        "{destination} was removed"
+    );
 }
 
 #[test]
@@ -56,9 +67,15 @@ fn queue_is_not_auto_deleted_while_it_has_store_writes_in_flight() {
     harness.send(connection, with_expiration(&orders, 1, NOW.0 + 1_000));
     assert_kept(&mut harness, &orders);
     harness.complete_batch(Ok(()));
-    assert_eq!(harness.stats(&orders).pending, 0, "the message should be moving to the dead-letter queue");
+    assert_eq!(
+        harness.stats(&orders).pending,
+        0,
+        "the message should be moving to the dead-letter queue"
+    );
     assert_kept(&mut harness, &orders);
     assert_kept(&mut harness, &queue("DLQ.orders"));
-    harness.complete_batch(Err(StoreError::Full { reason: "disk".into() }));
+    harness.complete_batch(Err(StoreError::Full {
+        reason: "disk".into(),
+    }));
     assert_eq!(harness.pending(&orders), [1]);
 }

@@ -24,7 +24,10 @@ fn unsubscribe_frees_large_backlog() {
     harness.publish(sender, 1..=MESSAGE_COUNT);
     // These messages would expire after the deletion, and must not be dead-lettered.
     for sequence in 1..=10 {
-        harness.send(sender, with_expiration(&prices(), MESSAGE_COUNT + sequence, NOW.0 + 2));
+        harness.send(
+            sender,
+            with_expiration(&prices(), MESSAGE_COUNT + sequence, NOW.0 + 2),
+        );
     }
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("d"));
@@ -49,7 +52,8 @@ fn recreating_a_subscription_frees_the_old_backlog() {
     let sender = harness.connect();
     harness.publish(sender, 1..=MESSAGE_COUNT);
     let client = harness.connect_as(Some("c"));
-    let (recreated, outcome) = harness.try_durable(client, "d", |subscribe| subscribe.no_local = true);
+    let (recreated, outcome) =
+        harness.try_durable(client, "d", |subscribe| subscribe.no_local = true);
     assert_eq!(outcome, Ok(Confirmation::Done));
     assert!(harness.received(recreated).is_empty() && harness.machine.memory_used() == 0);
     harness.publish(sender, [7]);
@@ -59,7 +63,10 @@ fn recreating_a_subscription_frees_the_old_backlog() {
 #[test]
 fn blocked_send_resumes_when_a_subscription_is_deleted() {
     let memory_limit = MESSAGE_COUNT * max_message_bytes();
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    });
     harness.create_offline_durable("c", "d");
     let sender = harness.connect();
     // A large destination may use seven eighths of the limit.
@@ -67,14 +74,24 @@ fn blocked_send_resumes_when_a_subscription_is_deleted() {
         harness.publish(sender, [1]);
     }
     let send = |number| message(&queue("orders"), number);
-    let waiting: Vec<_> = (0..2_048).map(|number| harness.send(sender, send(number))).collect();
-    let is_admitted =
-        |harness: &Harness, request_id| harness.outcome(request_id) == Some(&Ok(Confirmation::Done));
-    assert!(!waiting.iter().all(|it| is_admitted(&harness, *it)), "memory should be full");
+    let waiting: Vec<_> = (0..2_048)
+        .map(|number| harness.send(sender, send(number)))
+        .collect();
+    let is_admitted = |harness: &Harness, request_id| {
+        harness.outcome(request_id) == Some(&Ok(Confirmation::Done))
+    };
+    assert!(
+        !waiting.iter().all(|it| is_admitted(&harness, *it)),
+        "memory should be full"
+    );
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("d"));
     harness.finish_postponed();
-    assert!(waiting.iter().all(|request_id| is_admitted(&harness, *request_id)));
+    assert!(
+        waiting
+            .iter()
+            .all(|request_id| is_admitted(&harness, *request_id))
+    );
     assert_eq!(harness.stats(&queue("orders")).pending, 2_048);
     assert!(harness.machine.memory_used() <= 2_048 * max_message_bytes());
 }
@@ -91,12 +108,22 @@ fn closing_a_lagging_subscriber_discards_its_undelivered_backlog() {
     assert_eq!(harness.received(lagging).len(), 10);
     harness.close(lagging, 2);
     let counts = harness.stats(&prices());
-    assert_eq!((counts.discarded, counts.pending, counts.in_flight), (MESSAGE_COUNT - 2, 2, 2));
+    assert_eq!(
+        (counts.discarded, counts.pending, counts.in_flight),
+        (MESSAGE_COUNT - 2, 2, 2)
+    );
     let used = harness.machine.memory_used();
     assert!(0 < used && used <= 2 * max_message_bytes(), "{used} bytes");
     harness.close_session(lagging);
     let counts = harness.stats(&prices());
-    assert_eq!((counts.discarded, counts.pending, harness.machine.memory_used()), (MESSAGE_COUNT, 0, 0));
+    assert_eq!(
+        (
+            counts.discarded,
+            counts.pending,
+            harness.machine.memory_used()
+        ),
+        (MESSAGE_COUNT, 0, 0)
+    );
 }
 
 #[test]
@@ -108,7 +135,12 @@ fn deleting_large_temporary_queue_takes_effect_immediately() {
     for sequence in 1..=MESSAGE_COUNT {
         harness.send(sender, non_persistent(&destination, sequence));
     }
-    harness.call_ok(client, Command::DeleteTemporary { destination: destination.clone() });
+    harness.call_ok(
+        client,
+        Command::DeleteTemporary {
+            destination: destination.clone(),
+        },
+    );
     assert_eq!(harness.machine.stats(&destination), None);
     assert_eq!(harness.machine.memory_used(), 0);
 }

@@ -17,7 +17,9 @@ impl Harness {
     fn expect_discards(&mut self, reason: DiscardReason, destination: &Destination, count: u64) {
         let discards = std::mem::take(&mut self.discards);
         assert!(
-            discards.iter().all(|it| it.reason == reason && it.destination == *destination),
+            discards
+                .iter()
+                .all(|it| it.reason == reason && it.destination == *destination),
             "{discards:?}"
         );
         assert_eq!(discards.iter().map(|it| it.count).sum::<u64>(), count);
@@ -33,7 +35,13 @@ fn replaced_or_deleted_durable_subscription_reports_its_backlog() {
     let (consumer, _) = harness.try_durable(connection, "audit", |subscribe| {
         subscribe.selector = Some(Selector::parse("JMSPriority > 0").unwrap());
     });
-    assert_eq!(harness.discards[0].subscription.as_ref().map(|it| &*it.name), Some("audit"));
+    assert_eq!(
+        harness.discards[0]
+            .subscription
+            .as_ref()
+            .map(|it| &*it.name),
+        Some("audit")
+    );
     harness.expect_discards(DiscardReason::SubscriptionReplaced, &prices(), 3);
     harness.close(consumer, 0);
     harness.publish(connection, 4..=5);
@@ -44,7 +52,10 @@ fn replaced_or_deleted_durable_subscription_reports_its_backlog() {
 #[test]
 fn topic_message_is_reported_only_if_it_has_no_recipient() {
     let mut harness = Harness::new();
-    let (connection, topic) = (harness.connect(), Destination::topic("VirtualTopic.a").unwrap());
+    let (connection, topic) = (
+        harness.connect(),
+        Destination::topic("VirtualTopic.a").unwrap(),
+    );
     let publish_twice = |harness: &mut Harness, transaction| {
         harness.send(connection, message(&topic, 1));
         harness.begin(connection, transaction);
@@ -68,8 +79,10 @@ fn each_way_to_drop_a_queue_message_reports_its_reason() {
     let mut policy = DestinationPolicy::new(DestinationPattern::queue("latest").unwrap());
     policy.last_value_key = Some("key".to_owned());
     (policy.limits.max_messages, policy.limits.full_policy) = (Some(2), FullPolicy::DropOldest);
-    let mut harness =
-        Harness::with_config(BrokerConfig { policies: vec![policy], ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        policies: vec![policy],
+        ..BrokerConfig::default()
+    });
     let (connection, orders, latest) = (harness.connect(), queue("orders"), queue("latest"));
 
     let first = message(&orders, 1);
@@ -108,14 +121,24 @@ fn each_way_to_drop_a_queue_message_reports_its_reason() {
         harness.send(connection, message(&latest, sequence));
     }
     harness.expect_discards(DiscardReason::Evicted, &latest, 1);
-    harness.call_ok(connection, Command::DeleteDestination { destination: latest.clone() });
+    harness.call_ok(
+        connection,
+        Command::DeleteDestination {
+            destination: latest.clone(),
+        },
+    );
     harness.expect_discards(DiscardReason::DestinationDeleted, &latest, 2);
 
     let replies = harness.temporary_queue(connection);
     harness.send(connection, message(&replies, 1));
     harness.begin(connection, 2);
     harness.send_in(connection, 2, message(&replies, 2));
-    harness.call_ok(connection, Command::DeleteTemporary { destination: replies.clone() });
+    harness.call_ok(
+        connection,
+        Command::DeleteTemporary {
+            destination: replies.clone(),
+        },
+    );
     harness.commit(connection, 2);
     harness.expect_discards(DiscardReason::TemporaryDeleted, &replies, 2);
 }
@@ -123,7 +146,11 @@ fn each_way_to_drop_a_queue_message_reports_its_reason() {
 #[test]
 fn message_is_kept_if_the_name_of_its_dead_letter_queue_would_be_too_long() {
     let mut harness = Harness::new();
-    let topic = Destination::topic(&format!("DLQ.{}", "a".repeat(Destination::MAXIMUM_NAME_BYTES))).unwrap();
+    let topic = Destination::topic(&format!(
+        "DLQ.{}",
+        "a".repeat(Destination::MAXIMUM_NAME_BYTES)
+    ))
+    .unwrap();
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &topic, window(1));
     harness.send(connection, message(&topic, 1));
@@ -135,19 +162,32 @@ fn message_is_kept_if_the_name_of_its_dead_letter_queue_would_be_too_long() {
 fn duplicates_that_a_java_client_suppresses_are_kept_apart_from_failures() {
     for (template, dlq) in [(None, "DLQ.orders"), (Some("failed"), "failed")] {
         let dead_letter_queue = template.map(str::to_owned);
-        let mut harness = Harness::with_config(BrokerConfig { dead_letter_queue, ..BrokerConfig::default() });
+        let mut harness = Harness::with_config(BrokerConfig {
+            dead_letter_queue,
+            ..BrokerConfig::default()
+        });
         let (connection, orders) = (harness.connect(), queue("orders"));
         let consumer = harness.consumer(connection, &orders, window(2));
         for sequence in 1..=2 {
             harness.send(connection, message(&orders, sequence));
         }
         let text = "java.lang.Throwable: Suppressing duplicate delivery on connection, consumer ID:a-1:1:1:1";
-        harness.ack(consumer, 1, 1, AckKind::Poison { cause: Cause::failure(text) });
+        harness.ack(
+            consumer,
+            1,
+            1,
+            AckKind::Poison {
+                cause: Cause::failure(text),
+            },
+        );
         harness.ack(consumer, 2, 2, poison());
         harness.close_session(consumer);
 
         let duplicates = queue(&format!("{dlq}.suppressed-duplicates"));
-        assert_eq!([harness.pending(&duplicates), harness.pending(&queue(dlq))], [[1], [2]]);
+        assert_eq!(
+            [harness.pending(&duplicates), harness.pending(&queue(dlq))],
+            [[1], [2]]
+        );
         harness.run_admin(&queue(dlq), AdminAction::Retry, |_| true);
         assert_eq!(harness.pending(&orders), [2]);
         harness.run_admin(&duplicates, AdminAction::Retry, |_| true);

@@ -69,8 +69,11 @@ fn dispatch_is_fifo_when_priorities_are_disabled() {
         redelivery: policy(),
         ..BrokerConfig::default()
     });
-    let (connection, orders, prices) =
-        (harness.connect(), queue("orders"), Destination::topic("prices").unwrap());
+    let (connection, orders, prices) = (
+        harness.connect(),
+        queue("orders"),
+        Destination::topic("prices").unwrap(),
+    );
     let subscriber = harness.consumer(connection, &prices, window(10));
     for (sequence, priority) in [(1, 4), (2, 9), (3, 0), (4, 9)] {
         harness.send(connection, with_priority(&orders, sequence, priority));
@@ -80,7 +83,11 @@ fn dispatch_is_fifo_when_priorities_are_disabled() {
     let consumer = harness.consumer(connection, &orders, window(10));
     let received = harness.received(consumer);
     assert_eq!(sequences(&received), [1, 2, 3, 4]);
-    assert_eq!(received[1].message.headers().priority.level(), 9, "the priority header should be preserved");
+    assert_eq!(
+        received[1].message.headers().priority.level(),
+        9,
+        "the priority header should be preserved"
+    );
     harness.close(consumer, 0);
     let next = harness.consumer(connection, &orders, window(10));
     assert_eq!(
@@ -97,13 +104,20 @@ fn delivered_messages_extend_the_prefetch_window_up_to_a_limit() {
     for sequence in 1..=20 {
         harness.send(connection, message(&orders, sequence));
     }
-    let credit = Credit::Window { prefetch: 5, extension: Some(3) };
+    let credit = Credit::Window {
+        prefetch: 5,
+        extension: Some(3),
+    };
     let consumer = harness.consumer(connection, &orders, credit);
     assert_eq!(harness.received(consumer).len(), 5);
     harness.ack(consumer, 1, 2, AckKind::Delivered);
     assert_eq!(harness.received(consumer).len(), 2);
     harness.mark_delivered(consumer, 5);
-    assert_eq!(harness.received(consumer).len(), 1, "the window should extend by at most three");
+    assert_eq!(
+        harness.received(consumer).len(),
+        1,
+        "the window should extend by at most three"
+    );
     assert_eq!(harness.stats(&orders).in_flight, 8);
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(
@@ -139,19 +153,40 @@ fn pull_consumer_receives_one_message_per_credit_until_a_drain_revokes_the_credi
     }
     assert!(harness.received(pull_consumer).is_empty());
     let subscription = pull_consumer.subscription;
-    harness.call_ok(connection, Command::GrantCredit { subscription, credit: 1 });
+    harness.call_ok(
+        connection,
+        Command::GrantCredit {
+            subscription,
+            credit: 1,
+        },
+    );
     assert_eq!(sequences(&harness.received(pull_consumer)), [1]);
-    harness.call_ok(connection, Command::GrantCredit { subscription, credit: 1 });
+    harness.call_ok(
+        connection,
+        Command::GrantCredit {
+            subscription,
+            credit: 1,
+        },
+    );
     assert_eq!(
         sequences(&harness.received(pull_consumer)),
         [2],
         "unsettled messages should not limit explicit credit"
     );
-    harness.call_ok(connection, Command::GrantCredit { subscription, credit: 4 });
+    harness.call_ok(
+        connection,
+        Command::GrantCredit {
+            subscription,
+            credit: 4,
+        },
+    );
     assert_eq!(sequences(&harness.received(pull_consumer)), [3, 4]);
     harness.call_ok(connection, Command::Drain { subscription });
     harness.send(connection, message(&orders, 5));
-    assert!(harness.received(pull_consumer).is_empty(), "the drain should revoke the credit");
+    assert!(
+        harness.received(pull_consumer).is_empty(),
+        "the drain should revoke the credit"
+    );
 }
 
 #[test]
@@ -167,13 +202,18 @@ fn new_consumer_receives_pending_messages_immediately() {
 fn round_robin_scales_to_ten_thousand_consumers() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
-    let consumers: Vec<_> = (0..10_000).map(|_| harness.consumer(connection, &orders, window(2))).collect();
+    let consumers: Vec<_> = (0..10_000)
+        .map(|_| harness.consumer(connection, &orders, window(2)))
+        .collect();
     for sequence in 1..=20_000 {
         harness.send(connection, message(&orders, sequence));
     }
     for (index, consumer) in consumers.into_iter().enumerate() {
         let index = index as u64;
-        assert_eq!(sequences(&harness.received(consumer)), [index + 1, index + 10_001]);
+        assert_eq!(
+            sequences(&harness.received(consumer)),
+            [index + 1, index + 10_001]
+        );
     }
 }
 
@@ -182,11 +222,16 @@ fn dispatch_is_deterministic() {
     let run = || {
         let mut harness = Harness::new();
         let (connection, orders) = (harness.connect(), queue("orders"));
-        let consumers: Vec<_> = (0..50).map(|_| harness.consumer(connection, &orders, window(3))).collect();
+        let consumers: Vec<_> = (0..50)
+            .map(|_| harness.consumer(connection, &orders, window(3)))
+            .collect();
         for sequence in 1..=120 {
             harness.send(connection, message(&orders, sequence));
         }
-        consumers.into_iter().map(|consumer| sequences(&harness.received(consumer))).collect::<Vec<_>>()
+        consumers
+            .into_iter()
+            .map(|consumer| sequences(&harness.received(consumer)))
+            .collect::<Vec<_>>()
     };
     assert_eq!(run(), run());
 }

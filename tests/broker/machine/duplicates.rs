@@ -36,7 +36,11 @@ fn forged_message_id_does_not_suppress_the_send_of_another_user() {
     let stats = harness.stats(&queue("orders"));
     assert_eq!((stats.pending, stats.duplicates), (1_107, 0));
     harness.send(connection, from("alice", "ID:a", 3));
-    assert_eq!(harness.stats(&queue("orders")).duplicates, 1, "eve must not evict alice's history");
+    assert_eq!(
+        harness.stats(&queue("orders")).duplicates,
+        1,
+        "eve must not evict alice's history"
+    );
 }
 
 #[test]
@@ -57,7 +61,10 @@ fn send_that_thousands_of_later_sends_have_overtaken_is_not_a_duplicate() {
 fn duplicate_ids_are_per_user_unless_a_policy_shares_them() {
     for (share_duplicate_ids, expected) in [(false, vec![1, 2, 4]), (true, vec![1, 4, 5])] {
         let policy = DestinationPolicy::new(DestinationPattern::queue("orders").unwrap());
-        let policies = vec![DestinationPolicy { share_duplicate_ids, ..policy }];
+        let policies = vec![DestinationPolicy {
+            share_duplicate_ids,
+            ..policy
+        }];
         let mut harness = Harness::with_config(BrokerConfig {
             policies,
             duplicate_id_cache_size: 1,

@@ -15,18 +15,33 @@ fn prices() -> Destination {
 }
 
 fn store_full() -> Result<(), StoreError> {
-    Err(StoreError::Full { reason: "no segment is free".into() })
+    Err(StoreError::Full {
+        reason: "no segment is free".into(),
+    })
 }
 
 impl Harness {
     /// Submits a durable subscribe request in a new session.
-    fn subscribe_durable(&mut self, connection: ConnectionKey, name: &str, no_local: bool) -> Consumer {
+    fn subscribe_durable(
+        &mut self,
+        connection: ConnectionKey,
+        name: &str,
+        no_local: bool,
+    ) -> Consumer {
         let session = self.session(connection);
         let subscription = SubscriptionId(session.0 + 20_000);
         let plain = subscribe(session, subscription, &prices(), window(9));
-        let request = Subscribe { kind: SubscriptionKind::Durable(name.into()), no_local, ..plain };
+        let request = Subscribe {
+            kind: SubscriptionKind::Durable(name.into()),
+            no_local,
+            ..plain
+        };
         self.submit(connection, Command::OpenSubscription(Box::new(request)));
-        Consumer { connection, session, subscription }
+        Consumer {
+            connection,
+            session,
+            subscription,
+        }
     }
 
     /// Pauses the store and clears the recorded operations. Then subscribes with `no_local` set, which makes
@@ -35,7 +50,10 @@ impl Harness {
         self.store_paused = true;
         self.operations.clear();
         self.subscribe_durable(connection, name, true);
-        assert!(matches!(*self.operations, [StoreOperation::CreateSubscription { .. }]));
+        assert!(matches!(
+            *self.operations,
+            [StoreOperation::CreateSubscription { .. }]
+        ));
     }
 
     /// Asserts that the only store write since `begin_recreate` is the creation of the new subscription.
@@ -83,7 +101,10 @@ fn memory_usage_does_not_double_count_a_message_waiting_to_be_dead_lettered() {
     harness.create_offline_durable("c", "other");
     with_deferred_dead_letter(&mut harness);
     assert_eq!(harness.stats(&prices()).pending, 2);
-    assert_eq!(harness.machine.memory_used(), message(&prices(), 1).size() as u64);
+    assert_eq!(
+        harness.machine.memory_used(),
+        message(&prices(), 1).size() as u64
+    );
 }
 
 #[test]
@@ -96,7 +117,13 @@ fn recreating_a_subscription_cancels_deferred_dead_lettering() {
     harness.assert_no_further_writes();
     harness.complete_batch(Ok(()));
     harness.assert_no_further_writes();
-    assert_eq!((harness.stats(&prices()).pending, harness.machine.memory_used()), (0, 0));
+    assert_eq!(
+        (
+            harness.stats(&prices()).pending,
+            harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
     assert_eq!(harness.stats(&queue("DLQ.topic.prices")).pending, 0);
 }
 
@@ -120,7 +147,10 @@ fn failed_move_to_the_dlq_is_not_retried_while_the_subscription_is_being_recreat
     let consumer = harness.subscribe_durable(client, "d", false);
     harness.store_paused = true;
     harness.submit(client, acknowledge(consumer, 1, 1, poison(), None));
-    let close = Command::CloseSubscription { subscription: consumer.subscription, last_delivered: 1 };
+    let close = Command::CloseSubscription {
+        subscription: consumer.subscription,
+        last_delivered: 1,
+    };
     harness.submit(client, close);
     harness.begin_recreate(client, "d");
     harness.complete_batch(store_full());
@@ -165,7 +195,13 @@ fn recreating_a_subscription_discards_a_message_that_expired_while_being_stored(
     harness.assert_no_further_writes();
     harness.complete_batch(Ok(()));
     harness.assert_no_further_writes();
-    assert_eq!((harness.stats(&prices()).pending, harness.machine.memory_used()), (0, 0));
+    assert_eq!(
+        (
+            harness.stats(&prices()).pending,
+            harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -174,11 +210,17 @@ fn messages_that_expired_during_a_failed_replacement_are_dead_lettered_in_order(
     let mut harness = Harness::new();
     harness.create_offline_durable("c", "d");
     let client = harness.connect_as(Some("c"));
-    (1..=COUNT).for_each(|n| _ = harness.send(client, with_expiration(&prices(), n, NOW.0 + 1_000)));
+    (1..=COUNT)
+        .for_each(|n| _ = harness.send(client, with_expiration(&prices(), n, NOW.0 + 1_000)));
     harness.begin_recreate(client, "d");
     harness.now = NOW.saturating_add(Duration::from_secs(2));
     harness.step(Input::Tick);
     harness.finish_postponed();
     harness.fail_recreate();
-    assert!(harness.pending(&queue("DLQ.topic.prices")).into_iter().eq(1..=COUNT));
+    assert!(
+        harness
+            .pending(&queue("DLQ.topic.prices"))
+            .into_iter()
+            .eq(1..=COUNT)
+    );
 }

@@ -21,7 +21,13 @@ fn expired_messages_are_removed_from_the_queue_and_dead_lettered_if_persistent()
     harness.advance(Duration::from_millis(999));
     assert_eq!(harness.stats(&orders).pending, 2);
     harness.advance(Duration::from_millis(1));
-    assert_eq!((harness.stats(&orders).expired, harness.stats(&orders).pending), (2, 0));
+    assert_eq!(
+        (
+            harness.stats(&orders).expired,
+            harness.stats(&orders).pending
+        ),
+        (2, 0)
+    );
     assert_eq!(harness.pending(&queue("DLQ.orders")), [1]);
 }
 
@@ -81,7 +87,11 @@ fn consumer_waiting_for_a_redelivery_is_unblocked_when_the_message_expires() {
     harness.ack(consumer, 1, 1, failed());
     assert!(harness.received(consumer).is_empty());
     harness.advance(Duration::from_millis(500));
-    assert_eq!(sequences(&harness.received(consumer)), [2], "expiry should release the reservation");
+    assert_eq!(
+        sequences(&harness.received(consumer)),
+        [2],
+        "expiry should release the reservation"
+    );
     assert_eq!(harness.wake_at, None);
 }
 
@@ -91,7 +101,10 @@ fn acking_a_message_as_expired_frees_space_in_the_prefetch_window() {
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(400));
     for sequence in 1..=100 {
-        harness.send(connection, with_expiration(&orders, sequence, harness.now.0 + 4_000));
+        harness.send(
+            connection,
+            with_expiration(&orders, sequence, harness.now.0 + 4_000),
+        );
     }
     harness.send(connection, message(&orders, 101));
     harness.advance(SECOND * 5);
@@ -104,7 +117,10 @@ fn acking_a_message_as_expired_frees_space_in_the_prefetch_window() {
     assert_eq!(harness.received(consumer).len(), 200);
     harness.ack(consumer, 1, u64::MAX, AckKind::Standard);
     let counts = harness.stats(&orders);
-    assert_eq!((counts.in_flight, counts.expired, counts.acknowledged), (0, 100, 201));
+    assert_eq!(
+        (counts.in_flight, counts.expired, counts.acknowledged),
+        (0, 100, 201)
+    );
     assert_eq!(harness.stats(&queue("DLQ.orders")).moved_in, 100);
 }
 
@@ -113,7 +129,10 @@ fn acking_a_message_cancels_its_expiry_timer() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(5));
-    harness.send(connection, with_expiration(&orders, 1, harness.now.0 + 10_000));
+    harness.send(
+        connection,
+        with_expiration(&orders, 1, harness.now.0 + 10_000),
+    );
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(harness.wake_at, None);
 }

@@ -14,13 +14,26 @@ use super::harness::{Consumer, Harness, failed, message, non_persistent, poison,
 /// A randomly generated client request. It may refer to deliveries that do not exist.
 #[derive(Clone, Debug)]
 enum Request {
-    Send { is_persistent: bool, transaction: Option<u64> },
-    Acknowledge { consumer: usize, number: u64, kind: AckKind, transaction: Option<u64> },
-    MarkDelivered { consumer: usize, number: u64 },
+    Send {
+        is_persistent: bool,
+        transaction: Option<u64>,
+    },
+    Acknowledge {
+        consumer: usize,
+        number: u64,
+        kind: AckKind,
+        transaction: Option<u64>,
+    },
+    MarkDelivered {
+        consumer: usize,
+        number: u64,
+    },
     Begin(u64),
     Commit(u64),
     Rollback(u64),
-    Drain { consumer: usize },
+    Drain {
+        consumer: usize,
+    },
 }
 
 /// The store operations, confirmations and deliveries accumulated over several steps of the state machine.
@@ -66,31 +79,45 @@ impl Fixture {
     fn command(&self, request: &Request, sent: &Arc<Message>) -> Command {
         let transaction = |number: u64| TransactionId::Local(number);
         match request {
-            Request::Send { transaction: in_transaction, .. } => Command::Send(SendMessage {
+            Request::Send {
+                transaction: in_transaction,
+                ..
+            } => Command::Send(SendMessage {
                 producer: ProducerId(1),
                 message: Arc::clone(sent),
                 transaction: in_transaction.map(transaction),
                 timeout: None,
             }),
-            Request::Acknowledge { consumer, number, kind, transaction: in_transaction } => {
-                Command::Acknowledge(Ack {
-                    subscription: self.consumers[*consumer].subscription,
-                    first: *number,
-                    last: *number,
-                    kind: kind.clone(),
-                    transaction: in_transaction.map(transaction),
-                })
-            }
+            Request::Acknowledge {
+                consumer,
+                number,
+                kind,
+                transaction: in_transaction,
+            } => Command::Acknowledge(Ack {
+                subscription: self.consumers[*consumer].subscription,
+                first: *number,
+                last: *number,
+                kind: kind.clone(),
+                transaction: in_transaction.map(transaction),
+            }),
             Request::MarkDelivered { consumer, number } => Command::MarkDelivered {
                 subscription: self.consumers[*consumer].subscription,
                 number: *number,
             },
-            Request::Begin(number) => Command::Begin { transaction: transaction(*number) },
-            Request::Commit(number) => Command::Commit { transaction: transaction(*number), one_phase: true },
-            Request::Rollback(number) => Command::Rollback { transaction: transaction(*number), cause: None },
-            Request::Drain { consumer } => {
-                Command::Drain { subscription: self.consumers[*consumer].subscription }
-            }
+            Request::Begin(number) => Command::Begin {
+                transaction: transaction(*number),
+            },
+            Request::Commit(number) => Command::Commit {
+                transaction: transaction(*number),
+                one_phase: true,
+            },
+            Request::Rollback(number) => Command::Rollback {
+                transaction: transaction(*number),
+                cause: None,
+            },
+            Request::Drain { consumer } => Command::Drain {
+                subscription: self.consumers[*consumer].subscription,
+            },
         }
     }
 
@@ -102,12 +129,20 @@ impl Fixture {
         let mut pending_batches = if is_batched {
             outcome.record(machine.step_all(now, inputs))
         } else {
-            inputs.into_iter().flat_map(|input| outcome.record(machine.step(now, input))).collect()
+            inputs
+                .into_iter()
+                .flat_map(|input| outcome.record(machine.step(now, input)))
+                .collect()
         };
         while !pending_batches.is_empty() {
             let batch = pending_batches.remove(0);
-            pending_batches
-                .extend(outcome.record(machine.step(now, Input::Stored { batch, outcome: Ok(()) })));
+            pending_batches.extend(outcome.record(machine.step(
+                now,
+                Input::Stored {
+                    batch,
+                    outcome: Ok(()),
+                },
+            )));
         }
         outcome
     }
@@ -118,11 +153,18 @@ impl Outcome {
         let mut batches = Vec::new();
         for Batch { id, operations, .. } in effects.store {
             batches.push(id);
-            self.operations.extend(operations.iter().map(|operation| format!("{operation:?}")));
+            self.operations
+                .extend(operations.iter().map(|operation| format!("{operation:?}")));
         }
-        self.confirmations.extend(effects.confirmations.iter().map(|response| format!("{response:?}")));
+        self.confirmations.extend(
+            effects
+                .confirmations
+                .iter()
+                .map(|response| format!("{response:?}")),
+        );
         let deliveries = effects.deliveries.iter().flat_map(|(_, batch)| batch);
-        self.deliveries.extend(deliveries.map(|dispatch| format!("{dispatch:?}")));
+        self.deliveries
+            .extend(deliveries.map(|dispatch| format!("{dispatch:?}")));
         batches
     }
 }
@@ -131,15 +173,34 @@ impl Outcome {
 fn consecutive_sends_of_one_transaction_share_a_store_batch() {
     let mut fixture = Fixture::new();
     let connection = fixture.consumers[0].connection;
-    let sends = [Some(1), Some(1), Some(1), Some(2), None, None, Some(1)]
-        .map(|transaction| Request::Send { is_persistent: true, transaction });
+    let sends = [Some(1), Some(1), Some(1), Some(2), None, None, Some(1)].map(|transaction| {
+        Request::Send {
+            is_persistent: true,
+            transaction,
+        }
+    });
     let mut inputs = Vec::new();
-    for (request, number) in [Request::Begin(1), Request::Begin(2)].iter().chain(&sends).zip(1..) {
+    for (request, number) in [Request::Begin(1), Request::Begin(2)]
+        .iter()
+        .chain(&sends)
+        .zip(1..)
+    {
         let command = fixture.command(request, &Arc::new(message(&queue("orders"), number)));
-        inputs.push(Input::Command { connection, request_id: RequestId::ONE_WAY, command });
+        inputs.push(Input::Command {
+            connection,
+            request_id: RequestId::ONE_WAY,
+            command,
+        });
     }
-    let effects = fixture.harness.machine.step_all(fixture.harness.now, inputs);
-    let sizes: Vec<_> = effects.store.iter().map(|batch| batch.operations.len()).collect();
+    let effects = fixture
+        .harness
+        .machine
+        .step_all(fixture.harness.now, inputs);
+    let sizes: Vec<_> = effects
+        .store
+        .iter()
+        .map(|batch| batch.operations.len())
+        .collect();
     assert_eq!(sizes, [3, 1, 1, 1, 1]);
 }
 

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
 use corriere_broker_store::{
-    EnqueueReason, Fact, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
-    StoreOperation, StoredId,
+    EnqueueReason, Fact, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange,
+    StoreError, StoreOperation, StoredId,
 };
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{
-    AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,
-    MailboxFilter, OpenMailbox, ProviderError,
+    AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand,
+    MailboxContents, MailboxFilter, OpenMailbox, ProviderError,
 };
 use corriere_core::{
     Body, DeliveryMode, Destination, DiscardReason, Message, SessionId, SubscriptionId, Value,
@@ -48,25 +48,49 @@ fn durable() -> OpenMailbox {
 }
 
 fn with_will(sequence: u64, will_delay: Duration) -> OpenMailbox {
-    OpenMailbox { will: Some(Arc::new(message(&topic("wills"), sequence))), will_delay, ..durable() }
+    OpenMailbox {
+        will: Some(Arc::new(message(&topic("wills"), sequence))),
+        will_delay,
+        ..durable()
+    }
 }
 
 /// Connects and opens a mailbox. Returns its consumer, and its contents if it existed.
-fn open(harness: &mut Harness, client_id: &str, open: OpenMailbox) -> (Consumer, Option<MailboxContents>) {
+fn open(
+    harness: &mut Harness,
+    client_id: &str,
+    open: OpenMailbox,
+) -> (Consumer, Option<MailboxContents>) {
     let connection = harness.connect_as(Some(client_id));
-    let consumer = Consumer { connection, session: open.session, subscription: open.subscription };
-    match harness.call(connection, command(MailboxCommand::Open(open))).unwrap() {
+    let consumer = Consumer {
+        connection,
+        session: open.session,
+        subscription: open.subscription,
+    };
+    match harness
+        .call(connection, command(MailboxCommand::Open(open)))
+        .unwrap()
+    {
         Confirmation::Resumed(contents) => (consumer, Some(*contents)),
         _ => (consumer, None),
     }
 }
 
 fn filter(name: &str) -> MailboxFilter {
-    MailboxFilter { topic: topic(name), group: None, collects_offline: true, options: 7 }
+    MailboxFilter {
+        topic: topic(name),
+        group: None,
+        collects_offline: true,
+        options: 7,
+    }
 }
 
 fn bind_command(filter: MailboxFilter) -> Command {
-    command(MailboxCommand::Bind { filter, replays_retained: true, consumer: None })
+    command(MailboxCommand::Bind {
+        filter,
+        replays_retained: true,
+        consumer: None,
+    })
 }
 
 fn bind(harness: &mut Harness, mailbox: Consumer, filter: MailboxFilter) {
@@ -81,7 +105,9 @@ fn disconnect(harness: &mut Harness, connection: ConnectionKey) {
 fn retained(name: &str, sequence: u64) -> Message {
     let mut message = non_persistent(&topic(name), sequence);
     *message.body_mut().unwrap() = Body::text("value");
-    message.properties_mut_unchecked().set_unchecked(RETAIN, true.into());
+    message
+        .properties_mut_unchecked()
+        .set_unchecked(RETAIN, true.into());
     message
 }
 
@@ -106,10 +132,17 @@ fn facts(harness: &Harness) -> Vec<Fact> {
 
 /// Returns a broker that has recovered the subscriptions and the facts of `before`.
 fn restart(before: &Harness) -> Harness {
-    let (mut subscriptions, mut removed, mut last_id) = (BTreeMap::new(), BTreeSet::new(), StoredId(0));
+    let (mut subscriptions, mut removed, mut last_id) =
+        (BTreeMap::new(), BTreeSet::new(), StoredId(0));
     for operation in &before.operations {
         match operation.clone() {
-            StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
+            StoreOperation::CreateSubscription {
+                subscription,
+                topic,
+                no_local,
+                selector,
+                shared,
+            } => {
                 let recovered = RecoveredSubscription {
                     subscription: subscription.clone(),
                     topic,
@@ -126,7 +159,9 @@ fn restart(before: &Harness) -> Harness {
                 subscriptions.insert(subscription, recovered);
             }
             StoreOperation::RemoveSubscription(name) => drop(subscriptions.remove(&name)),
-            StoreOperation::Append { stored, recipients, .. } => {
+            StoreOperation::Append {
+                stored, recipients, ..
+            } => {
                 last_id = last_id.max(stored.nth(recipients.len() - 1));
             }
             StoreOperation::Remove { stored, .. } => _ = removed.insert(stored),
@@ -135,13 +170,23 @@ fn restart(before: &Harness) -> Harness {
     }
     for (name, subscription) in &mut subscriptions {
         let recipient = Recipient::Subscription(name.clone());
-        subscription.messages =
-            before.scan(&ScanRange { recipient, priority: None, sequences: 1..=u64::MAX });
+        subscription.messages = before.scan(&ScanRange {
+            recipient,
+            priority: None,
+            sequences: 1..=u64::MAX,
+        });
         subscription.last_sequence = subscription.messages.len() as u64;
-        subscription.messages.retain(|message| !removed.contains(&message.stored));
+        subscription
+            .messages
+            .retain(|message| !removed.contains(&message.stored));
     }
     let subscriptions = subscriptions.into_values().collect();
-    let recovered = Recovered { subscriptions, last_id, facts: facts(before), ..Recovered::default() };
+    let recovered = Recovered {
+        subscriptions,
+        last_id,
+        facts: facts(before),
+        ..Recovered::default()
+    };
     let machine = Machine::recovered(BrokerConfig::default(), recovered, true, before.now);
     let mut after = Harness::from_machine(machine);
     after.now = before.now;
@@ -179,7 +224,14 @@ fn reject_pending(harness: &mut Harness) {
 fn changing_filters_keeps_the_backlog_in_order_and_overlapping_filters_deliver_once() {
     let mut harness = Harness::new();
     let sender = harness.connect();
-    let (mailbox, _) = open(&mut harness, "device", OpenMailbox { prefetch: 1, ..durable() });
+    let (mailbox, _) = open(
+        &mut harness,
+        "device",
+        OpenMailbox {
+            prefetch: 1,
+            ..durable()
+        },
+    );
     bind(&mut harness, mailbox, filter("a.>"));
     bind(&mut harness, mailbox, filter("a.*"));
     harness.send(sender, message(&topic("a.b"), 1));
@@ -187,7 +239,13 @@ fn changing_filters_keeps_the_backlog_in_order_and_overlapping_filters_deliver_o
     bind(&mut harness, mailbox, filter("c"));
     harness.send(sender, message(&topic("c"), 3));
     harness.send(sender, message(&topic("a.b"), 4));
-    harness.call_ok(mailbox.connection, command(MailboxCommand::Unbind { topic: topic("c"), group: None }));
+    harness.call_ok(
+        mailbox.connection,
+        command(MailboxCommand::Unbind {
+            topic: topic("c"),
+            group: None,
+        }),
+    );
     harness.send(sender, message(&topic("c"), 5));
     disconnect(&mut harness, mailbox.connection);
 
@@ -204,7 +262,14 @@ fn offline_mailbox_collects_only_persistent_messages_of_collecting_filters() {
     let sender = harness.connect();
     let (mailbox, _) = open(&mut harness, "device", durable());
     bind(&mut harness, mailbox, filter("a"));
-    bind(&mut harness, mailbox, MailboxFilter { collects_offline: false, ..filter("b") });
+    bind(
+        &mut harness,
+        mailbox,
+        MailboxFilter {
+            collects_offline: false,
+            ..filter("b")
+        },
+    );
     disconnect(&mut harness, mailbox.connection);
     harness.send(sender, non_persistent(&topic("a"), 1));
     harness.send(sender, message(&topic("b"), 2));
@@ -223,7 +288,11 @@ fn expired_or_replaced_mailbox_leaves_nothing_in_the_store() {
         bind(&mut harness, mailbox, filter("a"));
         disconnect(&mut harness, mailbox.connection);
     }
-    let clean = OpenMailbox { resumes: false, expiry: Duration::ZERO, ..durable() };
+    let clean = OpenMailbox {
+        resumes: false,
+        expiry: Duration::ZERO,
+        ..durable()
+    };
     assert_eq!(open(&mut harness, "replaced", clean).1, None);
     harness.advance(MINUTE - Duration::from_millis(1));
     assert_eq!(harness.machine.durable_subscriptions().len(), 1);
@@ -245,22 +314,46 @@ fn state_is_written_atomically_with_a_send_and_with_an_acknowledgement() {
     harness.store_paused = true;
 
     let mut marked = message(&topic("a"), 1);
-    marked.properties_mut_unchecked().set_unchecked(MAILBOX_STATE_KEY, Value::Int(5));
+    marked
+        .properties_mut_unchecked()
+        .set_unchecked(MAILBOX_STATE_KEY, Value::Int(5));
     let before = harness.operations.len();
     harness.send(mailbox.connection, marked);
-    assert_eq!((harness.pending_batches.len(), harness.operations.len() - before), (1, 2));
+    assert_eq!(
+        (
+            harness.pending_batches.len(),
+            harness.operations.len() - before
+        ),
+        (1, 2)
+    );
     harness.complete_batch(Ok(()));
 
-    let put = MailboxCommand::Put { key: 6, value: Some(Bytes::from_static(b"x")), acknowledges: Some(1) };
+    let put = MailboxCommand::Put {
+        key: 6,
+        value: Some(Bytes::from_static(b"x")),
+        acknowledges: Some(1),
+    };
     let request = harness.submit(mailbox.connection, command(put));
-    assert_eq!((harness.pending_batches.len(), harness.operations.len() - before), (1, 4));
+    assert_eq!(
+        (
+            harness.pending_batches.len(),
+            harness.operations.len() - before
+        ),
+        (1, 4)
+    );
     assert_eq!(harness.outcome(request), None);
     harness.complete_batch(Ok(()));
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
 
     let (_, contents) = open(&mut restart(&harness), "device", durable());
     let state = vec![(5, Bytes::new()), (6, Bytes::from_static(b"x"))];
-    assert_eq!(contents, Some(MailboxContents { filters: vec![filter("a")], state }));
+    assert_eq!(
+        contents,
+        Some(MailboxContents {
+            filters: vec![filter("a")],
+            state
+        })
+    );
 }
 
 #[test]
@@ -269,16 +362,26 @@ fn resuming_waits_for_the_sends_of_the_previous_connection() {
     let (mailbox, _) = open(&mut harness, "device", durable());
     harness.store_paused = true;
     let mut marked = message(&topic("unheard"), 1);
-    marked.properties_mut_unchecked().set_unchecked(MAILBOX_STATE_KEY, Value::Int(5));
+    marked
+        .properties_mut_unchecked()
+        .set_unchecked(MAILBOX_STATE_KEY, Value::Int(5));
     harness.send(mailbox.connection, marked);
-    harness.step(Input::Disconnected { connection: mailbox.connection });
+    harness.step(Input::Disconnected {
+        connection: mailbox.connection,
+    });
 
     let connection = harness.connect_as(Some("device"));
     let request = harness.submit(connection, command(MailboxCommand::Open(durable())));
     harness.store_paused = false;
     harness.step(Input::Tick);
-    let contents = MailboxContents { filters: Vec::new(), state: vec![(5, Bytes::new())] };
-    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Resumed(Box::new(contents)))));
+    let contents = MailboxContents {
+        filters: Vec::new(),
+        state: vec![(5, Bytes::new())],
+    };
+    assert_eq!(
+        harness.outcome(request),
+        Some(&Ok(Confirmation::Resumed(Box::new(contents))))
+    );
 }
 
 #[test]
@@ -304,7 +407,13 @@ fn will_waits_for_its_delay_and_is_cancelled_by_resuming_or_leaving() {
     let (mailbox, _) = open(&mut harness, "device", with_will(1, delay));
     disconnect(&mut harness, mailbox.connection);
     let (mailbox, _) = open(&mut harness, "device", with_will(2, delay));
-    harness.call_ok(mailbox.connection, command(MailboxCommand::Leave { expiry: None, keeps_will: false }));
+    harness.call_ok(
+        mailbox.connection,
+        command(MailboxCommand::Leave {
+            expiry: None,
+            keeps_will: false,
+        }),
+    );
     disconnect(&mut harness, mailbox.connection);
     let (mailbox, _) = open(&mut harness, "device", with_will(3, delay));
     disconnect(&mut harness, mailbox.connection);
@@ -326,7 +435,14 @@ fn will_of_a_connection_that_a_crash_has_ended_is_published_after_the_restart() 
     let mut harness = Harness::new();
     let (watcher, _) = open(&mut harness, "watcher", durable());
     bind(&mut harness, watcher, filter("wills"));
-    open(&mut harness, "device", OpenMailbox { expiry: Duration::ZERO, ..with_will(1, MINUTE) });
+    open(
+        &mut harness,
+        "device",
+        OpenMailbox {
+            expiry: Duration::ZERO,
+            ..with_will(1, MINUTE)
+        },
+    );
 
     let mut after = restart(&harness);
     let (watcher, _) = open(&mut after, "watcher", durable());
@@ -338,7 +454,15 @@ fn watcher_and_device(harness: &mut Harness) -> (Consumer, Consumer) {
     let (watcher, _) = open(harness, "watcher", durable());
     bind(harness, watcher, filter("wills"));
     let will = Some(Arc::new(persistent_retained("wills", 1)));
-    let (device, _) = open(harness, "device", OpenMailbox { expiry: Duration::ZERO, will, ..durable() });
+    let (device, _) = open(
+        harness,
+        "device",
+        OpenMailbox {
+            expiry: Duration::ZERO,
+            will,
+            ..durable()
+        },
+    );
     (watcher, device)
 }
 
@@ -352,10 +476,18 @@ fn will_is_published_once_and_retained_after_a_crash_at_any_batch() {
     for &count in &harness.batch_ends[first..] {
         let mut after = restart_after(&harness, count);
         let (watcher, _) = open(&mut after, "watcher", durable());
-        assert_eq!(receive_all(&mut after, watcher), [1], "after {count} operations");
+        assert_eq!(
+            receive_all(&mut after, watcher),
+            [1],
+            "after {count} operations"
+        );
         let (late, _) = open(&mut after, "late", durable());
         bind(&mut after, late, filter("wills"));
-        assert_eq!(receive_all(&mut after, late), [1], "after {count} operations");
+        assert_eq!(
+            receive_all(&mut after, late),
+            [1],
+            "after {count} operations"
+        );
     }
 }
 
@@ -392,14 +524,31 @@ fn will_that_had_to_wait_does_not_replace_a_newer_retained_message() {
 fn group_shares_its_messages_and_ends_with_its_last_member() {
     let mut harness = Harness::new();
     let sender = harness.connect();
-    let shared = MailboxFilter { group: Some("workers".into()), ..filter("jobs.*") };
+    let shared = MailboxFilter {
+        group: Some("workers".into()),
+        ..filter("jobs.*")
+    };
     let members = ["one", "two"].map(|client_id| {
-        let (mailbox, _) = open(&mut harness, client_id, OpenMailbox { expiry: Duration::ZERO, ..durable() });
+        let (mailbox, _) = open(
+            &mut harness,
+            client_id,
+            OpenMailbox {
+                expiry: Duration::ZERO,
+                ..durable()
+            },
+        );
         let subscription = SubscriptionId(1_001);
         let (filter, consumer) = (shared.clone(), Some((subscription, 1)));
-        let bind = MailboxCommand::Bind { filter, replays_retained: false, consumer };
+        let bind = MailboxCommand::Bind {
+            filter,
+            replays_retained: false,
+            consumer,
+        };
         harness.call_ok(mailbox.connection, command(bind));
-        Consumer { subscription, ..mailbox }
+        Consumer {
+            subscription,
+            ..mailbox
+        }
     });
     harness.send(sender, message(&topic("jobs.a"), 1));
     harness.send(sender, message(&topic("jobs.b"), 2));
@@ -439,12 +588,17 @@ fn latest_retained_messages_survive_a_restart_and_are_confirmed_once_stored() {
 #[test]
 fn full_budget_rejects_a_users_new_retained_messages_and_drops_none() {
     let memory_limit = 8 * 25_000;
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    });
     let (sender, expiration) = (harness.connect(), harness.now.saturating_add(MINUTE));
     let publish = |harness: &mut Harness, user: &str, name: &str, sequence: u64| {
         let mut message = retained(name, sequence);
         *message.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; 10_000]));
-        message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked("JMSXUserID", user.into());
         if name == "expires" {
             message.headers_mut().expiration = Some(expiration);
         }
@@ -453,7 +607,10 @@ fn full_budget_rejects_a_users_new_retained_messages_and_drops_none() {
     };
     publish(&mut harness, "eve", "a", 1).unwrap();
     publish(&mut harness, "eve", "expires", 2).unwrap();
-    assert!(matches!(publish(&mut harness, "eve", "b", 3), Err(ProviderError::QuotaExceeded { .. })));
+    assert!(matches!(
+        publish(&mut harness, "eve", "b", 3),
+        Err(ProviderError::QuotaExceeded { .. })
+    ));
     publish(&mut harness, "eve", "a", 4).unwrap();
     publish(&mut harness, "ada", "c", 5).unwrap();
     harness.advance(2 * MINUTE);
@@ -468,7 +625,10 @@ fn full_budget_rejects_a_users_new_retained_messages_and_drops_none() {
 #[test]
 fn send_is_rejected_if_its_transaction_would_retain_more_than_the_budget() {
     let memory_limit = 8 * 25_000;
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    });
     let sender = harness.connect();
     harness.begin(sender, 1);
     let mut publish = |name: &str, sequence: u64| {
@@ -480,19 +640,28 @@ fn send_is_rejected_if_its_transaction_would_retain_more_than_the_budget() {
     publish("a", 1).unwrap();
     publish("b", 2).unwrap();
     publish("a", 3).unwrap();
-    assert!(matches!(publish("c", 4), Err(ProviderError::InvalidMessage(_))));
+    assert!(matches!(
+        publish("c", 4),
+        Err(ProviderError::InvalidMessage(_))
+    ));
 }
 
 #[test]
 fn retained_message_that_exceeds_the_whole_budget_is_not_back_pressure() {
     let memory_limit = 8 * 25_000;
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    });
     let sender = harness.connect();
     let mut message = retained("a", 1);
     *message.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; 25_000]));
     let request = harness.send(sender, message);
     let error = harness.outcome(request).unwrap().clone().unwrap_err();
-    assert!(!error.is_full() && error.to_string().contains("`broker.memory_limit`"), "{error}");
+    assert!(
+        !error.is_full() && error.to_string().contains("`broker.memory_limit`"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -503,7 +672,14 @@ fn many_retained_messages_are_replayed_in_several_steps() {
     for n in 1..=3_000 {
         harness.send(sender, retained(&format!("state.{n:04}"), n));
     }
-    let (mailbox, _) = open(&mut harness, "device", OpenMailbox { prefetch: 5_000, ..durable() });
+    let (mailbox, _) = open(
+        &mut harness,
+        "device",
+        OpenMailbox {
+            prefetch: 5_000,
+            ..durable()
+        },
+    );
     bind(&mut harness, mailbox, filter("state.*"));
     let mut received = sequences(&harness.received(mailbox));
     assert!(received.len() < 3_000);
@@ -521,12 +697,30 @@ fn retain_states(harness: &mut Harness, count: u64) -> (ConnectionKey, Consumer)
     for n in 1..=count {
         harness.send(sender, persistent_retained(&format!("state.{n:03}"), n));
     }
-    (sender, open(harness, "device", OpenMailbox { prefetch: 1_000, ..durable() }).0)
+    (
+        sender,
+        open(
+            harness,
+            "device",
+            OpenMailbox {
+                prefetch: 1_000,
+                ..durable()
+            },
+        )
+        .0,
+    )
 }
 
 /// Resumes the mailbox of [`retain_states`], and returns what it receives.
 fn resume_device(harness: &mut Harness) -> Vec<u64> {
-    let (mailbox, contents) = open(harness, "device", OpenMailbox { prefetch: 1_000, ..durable() });
+    let (mailbox, contents) = open(
+        harness,
+        "device",
+        OpenMailbox {
+            prefetch: 1_000,
+            ..durable()
+        },
+    );
     assert!(contents.is_some());
     receive_all(harness, mailbox)
 }
@@ -542,7 +736,11 @@ fn durable_mailbox_gets_each_retained_message_once_after_a_crash_at_any_batch() 
 
     for &count in &harness.batch_ends[first..] {
         let mut after = restart_after(&harness, count);
-        assert_eq!(resume_device(&mut after), expected, "after {count} operations");
+        assert_eq!(
+            resume_device(&mut after),
+            expected,
+            "after {count} operations"
+        );
     }
 }
 
@@ -550,13 +748,18 @@ fn durable_mailbox_gets_each_retained_message_once_after_a_crash_at_any_batch() 
 fn replay_waits_for_a_full_store_and_skips_later_messages_after_a_restart() {
     let mut harness = Harness::new();
     let (sender, mailbox) = retain_states(&mut harness, 2);
-    harness.step(Input::StoreFull { reason: "no space".into() });
+    harness.step(Input::StoreFull {
+        reason: "no space".into(),
+    });
     bind(&mut harness, mailbox, filter("state.*"));
     assert!(receive_all(&mut harness, mailbox).is_empty());
     disconnect(&mut harness, mailbox.connection);
     harness.advance(Duration::from_millis(100));
     let soon = harness.now.saturating_add(Duration::from_millis(100));
-    assert!(harness.wake_at.is_none_or(|at| at > soon), "an offline mailbox should not poll");
+    assert!(
+        harness.wake_at.is_none_or(|at| at > soon),
+        "an offline mailbox should not poll"
+    );
 
     harness.step(Input::StoreSpaceAvailable);
     harness.send(sender, persistent_retained("state.002", 3));
@@ -584,7 +787,9 @@ fn repeated_replays_stay_within_the_share_of_a_nearly_full_store() {
     let mut large = persistent_retained("large", 1);
     *large.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; 10_000]));
     harness.send(sender, large);
-    harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
+    harness.step(Input::StoreReserve {
+        bytes: Some(16 * 20_000),
+    });
     for _ in 0..5 {
         bind(&mut harness, mailbox, filter("large"));
     }
@@ -600,15 +805,30 @@ fn repeated_replays_cannot_fill_a_store_without_a_limit() {
     let mut harness = restart(&Harness::new());
     let sender = harness.connect();
     let mut large = persistent_retained("large", 1);
-    *large.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; usize::try_from(size).unwrap()]));
+    *large.body_mut().unwrap() =
+        Body::bytes(Bytes::from(vec![0_u8; usize::try_from(size).unwrap()]));
     harness.send(sender, large);
-    let (mailbox, _) = open(&mut harness, "device", OpenMailbox { prefetch: 1, ..durable() });
+    let (mailbox, _) = open(
+        &mut harness,
+        "device",
+        OpenMailbox {
+            prefetch: 1,
+            ..durable()
+        },
+    );
     let fitting = limit / u64::from(size);
     for _ in 0..3 * fitting {
         bind(&mut harness, mailbox, filter("large"));
     }
-    let is_copy =
-        |it: &&StoreOperation| matches!(it, StoreOperation::Append { reason: EnqueueReason::Copied, .. });
+    let is_copy = |it: &&StoreOperation| {
+        matches!(
+            it,
+            StoreOperation::Append {
+                reason: EnqueueReason::Copied,
+                ..
+            }
+        )
+    };
     let copies = harness.operations.iter().filter(is_copy).count() as u64;
     assert!((fitting / 2..=fitting).contains(&copies), "{copies} copies");
 }
@@ -641,8 +861,13 @@ fn replay_that_ends_during_its_write_does_not_continue_and_leaves_no_fact() {
     harness.store_paused = true;
     harness.submit(mailbox.connection, bind_command(filter("state.*")));
     harness.submit(mailbox.connection, bind_command(filter("state.*")));
-    harness
-        .submit(mailbox.connection, command(MailboxCommand::Unbind { topic: topic("state.*"), group: None }));
+    harness.submit(
+        mailbox.connection,
+        command(MailboxCommand::Unbind {
+            topic: topic("state.*"),
+            group: None,
+        }),
+    );
     harness.store_paused = false;
     assert!(!receive_all(&mut harness, mailbox).contains(&520));
     // Only the lifetime of the mailbox is left beside the retained messages.
@@ -650,14 +875,19 @@ fn replay_that_ends_during_its_write_does_not_continue_and_leaves_no_fact() {
 
     harness.store_paused = true;
     harness.submit(mailbox.connection, bind_command(filter("state.001")));
-    harness.step(Input::Disconnected { connection: mailbox.connection });
+    harness.step(Input::Disconnected {
+        connection: mailbox.connection,
+    });
     harness.finish_postponed();
     harness.now = harness.now.saturating_add(MINUTE);
     harness.step(Input::Tick);
     harness.store_paused = false;
     receive_all(&mut harness, mailbox);
     assert!(harness.machine.durable_subscriptions().is_empty());
-    assert_eq!((facts(&harness).len(), harness.machine.memory_used()), (520, 0));
+    assert_eq!(
+        (facts(&harness).len(), harness.machine.memory_used()),
+        (520, 0)
+    );
 }
 
 #[test]
@@ -679,10 +909,16 @@ fn number_of_topics_that_mailbox_connections_only_publish_to_is_bounded() {
     let connection = harness.connect();
     let watcher = harness.consumer(connection, &topic("watched"), window(10));
     for n in 1..17_000 {
-        harness.send(mailbox.connection, non_persistent(&topic(&format!("device.{n}")), n));
+        harness.send(
+            mailbox.connection,
+            non_persistent(&topic(&format!("device.{n}")), n),
+        );
     }
     assert_eq!(harness.machine.destinations().len(), 16_384);
-    harness.send(mailbox.connection, non_persistent(&topic("watched"), 17_000));
+    harness.send(
+        mailbox.connection,
+        non_persistent(&topic("watched"), 17_000),
+    );
     assert_eq!(sequences(&harness.received(watcher)), [17_000]);
 }
 
@@ -692,16 +928,26 @@ fn with_body(mut message: Message, bytes: usize) -> Message {
 }
 
 fn discarded(harness: &Harness, reason: DiscardReason) -> u64 {
-    harness.discards.iter().filter(|it| it.reason == reason).map(|it| it.count).sum()
+    harness
+        .discards
+        .iter()
+        .filter(|it| it.reason == reason)
+        .map(|it| it.count)
+        .sum()
 }
 
 #[test]
 fn retained_messages_beyond_their_memory_are_loaded_for_each_kind_of_subscriber() {
-    let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 800_000, ..BrokerConfig::default() });
+    let mut harness = Harness::with_paging(BrokerConfig {
+        memory_limit: 800_000,
+        ..BrokerConfig::default()
+    });
     let (sender, expected) = (harness.connect(), (1..=20).collect::<Vec<u64>>());
     for &n in &expected {
-        let request =
-            harness.send(sender, with_body(persistent_retained(&format!("state.{n:02}"), n), 10_000));
+        let request = harness.send(
+            sender,
+            with_body(persistent_retained(&format!("state.{n:02}"), n), 10_000),
+        );
         assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
     }
     let (mailbox, _) = open(&mut harness, "device", durable());
@@ -709,21 +955,29 @@ fn retained_messages_beyond_their_memory_are_loaded_for_each_kind_of_subscriber(
     assert!(!harness.loads.is_empty());
     assert_eq!(receive_all(&mut harness, mailbox), expected);
 
-    let consumer =
-        harness.custom_consumer(sender, &topic("state.*"), window(100), |it| it.is_retroactive = true);
+    let consumer = harness.custom_consumer(sender, &topic("state.*"), window(100), |it| {
+        it.is_retroactive = true
+    });
     assert_eq!(receive_all(&mut harness, consumer), expected);
 }
 
 #[test]
 fn retained_messages_for_retroactive_consumers_wait_for_memory() {
     let memory_limit = 100_000;
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    });
     let (idle, late) = (harness.connect(), harness.connect());
     harness.send(late, with_body(retained("state", 1), 10_000));
     for _ in 0..30 {
-        harness.custom_consumer(idle, &topic("state"), window(1), |it| it.is_retroactive = true);
+        harness.custom_consumer(idle, &topic("state"), window(1), |it| {
+            it.is_retroactive = true
+        });
     }
-    let consumer = harness.custom_consumer(late, &topic("state"), window(1), |it| it.is_retroactive = true);
+    let consumer = harness.custom_consumer(late, &topic("state"), window(1), |it| {
+        it.is_retroactive = true
+    });
     assert!(receive_all(&mut harness, consumer).is_empty());
     assert!(harness.machine.memory_used() <= 2 * memory_limit);
 
@@ -739,7 +993,9 @@ fn unreadable_retained_message_is_counted_and_does_not_hold_up_the_others() {
     let (mailbox, _) = open(&mut after, "late", durable());
     bind(&mut after, mailbox, filter("state.*"));
     let stored = after.loads.remove(0);
-    after.step(Input::Loaded { messages: vec![(stored, Err(StoreError::NotFound { stored }))] });
+    after.step(Input::Loaded {
+        messages: vec![(stored, Err(StoreError::NotFound { stored }))],
+    });
     assert_eq!(receive_all(&mut after, mailbox), [2]);
     assert_eq!(discarded(&after, DiscardReason::NotRetained), 1);
 }
@@ -748,7 +1004,14 @@ fn unreadable_retained_message_is_counted_and_does_not_hold_up_the_others() {
 fn filter_that_is_bound_while_a_retained_will_is_being_stored_receives_it() {
     let mut harness = Harness::new();
     let (_, device) = watcher_and_device(&mut harness);
-    let (late, _) = open(&mut harness, "late", OpenMailbox { expiry: Duration::ZERO, ..durable() });
+    let (late, _) = open(
+        &mut harness,
+        "late",
+        OpenMailbox {
+            expiry: Duration::ZERO,
+            ..durable()
+        },
+    );
     harness.store_paused = true;
     disconnect(&mut harness, device.connection);
     harness.submit(late.connection, bind_command(filter("wills")));
@@ -760,15 +1023,23 @@ fn filter_that_is_bound_while_a_retained_will_is_being_stored_receives_it() {
 fn full_store_delays_wills_and_refuses_only_large_ones() {
     let mut harness = Harness::new();
     let (watcher, device) = watcher_and_device(&mut harness);
-    harness.step(Input::StoreFull { reason: "no space".into() });
+    harness.step(Input::StoreFull {
+        reason: "no space".into(),
+    });
     disconnect(&mut harness, device.connection);
     assert!(receive_all(&mut harness, watcher).is_empty());
 
     open(&mut harness, "small", with_will(2, MINUTE));
     let will = Some(Arc::new(with_body(message(&topic("wills"), 3), 60_000)));
     let connection = harness.connect_as(Some("large"));
-    let outcome = harness.call(connection, command(MailboxCommand::Open(OpenMailbox { will, ..durable() })));
-    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+    let outcome = harness.call(
+        connection,
+        command(MailboxCommand::Open(OpenMailbox { will, ..durable() })),
+    );
+    assert!(
+        matches!(outcome, Err(ProviderError::QuotaExceeded { .. })),
+        "{outcome:?}"
+    );
 
     harness.step(Input::StoreSpaceAvailable);
     assert_eq!(receive_all(&mut harness, watcher), [1]);
@@ -777,15 +1048,30 @@ fn full_store_delays_wills_and_refuses_only_large_ones() {
 #[test]
 fn will_beyond_its_share_of_the_store_is_stored_or_refused_and_blocks_no_send() {
     let mut harness = Harness::new();
-    harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
-    for (n, size, is_accepted) in [(1, 2_400, true), (2, 2_400, false), (3, 100, true), (4, 100, false)] {
+    harness.step(Input::StoreReserve {
+        bytes: Some(16 * 20_000),
+    });
+    for (n, size, is_accepted) in [
+        (1, 2_400, true),
+        (2, 2_400, false),
+        (3, 100, true),
+        (4, 100, false),
+    ] {
         let will = Some(Arc::new(with_body(message(&topic("wills"), n), size)));
         let connection = harness.connect_as(Some(&format!("device-{n}")));
-        let outcome =
-            harness.call(connection, command(MailboxCommand::Open(OpenMailbox { will, ..durable() })));
+        let outcome = harness.call(
+            connection,
+            command(MailboxCommand::Open(OpenMailbox { will, ..durable() })),
+        );
         assert_eq!(outcome.is_ok(), is_accepted, "{outcome:?}");
     }
-    assert_eq!(facts(&harness).iter().filter(|it| it.key.starts_with("will ")).count(), 2);
+    assert_eq!(
+        facts(&harness)
+            .iter()
+            .filter(|it| it.key.starts_with("will "))
+            .count(),
+        2
+    );
     let sender = harness.connect();
     let request = harness.send(sender, with_body(persistent_retained("a", 4), 15_000));
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
@@ -805,12 +1091,18 @@ fn mailbox_with_messages_has_room_for_a_few_small_wills_beyond_the_share() {
     for n in 1..=30 {
         let connection = harness.connect_as(Some("device"));
         let resume = with_will(n, Duration::ZERO);
-        if harness.call(connection, command(MailboxCommand::Open(resume))).is_ok() {
+        if harness
+            .call(connection, command(MailboxCommand::Open(resume)))
+            .is_ok()
+        {
             expected.push(n);
         }
         disconnect(&mut harness, connection);
     }
-    assert!(expected.contains(&8) && !expected.contains(&30), "{expected:?}");
+    assert!(
+        expected.contains(&8) && !expected.contains(&30),
+        "{expected:?}"
+    );
 
     harness.step(Input::StoreReserve { bytes: None });
     assert_eq!(resume_device(&mut harness), expected);
@@ -818,7 +1110,10 @@ fn mailbox_with_messages_has_room_for_a_few_small_wills_beyond_the_share() {
 
 #[test]
 fn slow_mailbox_drops_only_what_it_gets_at_most_once_and_blocks_no_publisher() {
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: 1 << 20,
+        ..BrokerConfig::default()
+    });
     let sender = harness.connect();
     let [slow, fast] = ["slow", "fast"].map(|client_id| {
         let (mailbox, _) = open(&mut harness, client_id, durable());
@@ -826,23 +1121,39 @@ fn slow_mailbox_drops_only_what_it_gets_at_most_once_and_blocks_no_publisher() {
         mailbox
     });
     for n in 1..=200 {
-        harness.send(sender, with_body(non_persistent(&topic("cam.a"), n), 10_000));
+        harness.send(
+            sender,
+            with_body(non_persistent(&topic("cam.a"), n), 10_000),
+        );
         assert_eq!(sequences(&harness.received(fast)), [n]);
         harness.ack(fast, n, n, AckKind::Individual);
     }
     let kept = harness.received(slow).len() as u64;
-    assert_eq!(kept + discarded(&harness, DiscardReason::SlowSubscriber), 200);
+    assert_eq!(
+        kept + discarded(&harness, DiscardReason::SlowSubscriber),
+        200
+    );
 
     harness.send(sender, with_body(message(&topic("cam.a"), 201), 10_000));
     assert_eq!(sequences(&harness.received(slow)), [201]);
-    bind(&mut harness, slow, MailboxFilter { collects_offline: false, ..filter("cam.>") });
+    bind(
+        &mut harness,
+        slow,
+        MailboxFilter {
+            collects_offline: false,
+            ..filter("cam.>")
+        },
+    );
     harness.send(sender, with_body(message(&topic("cam.a"), 202), 10_000));
     assert!(harness.received(slow).is_empty());
 }
 
 #[test]
 fn backlog_of_small_messages_does_not_drop_a_large_one() {
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: 1 << 20,
+        ..BrokerConfig::default()
+    });
     let (sender, mailbox) = retain_states(&mut harness, 0);
     bind(&mut harness, mailbox, filter("a"));
     for n in 1..=30 {
@@ -856,7 +1167,9 @@ fn backlog_of_small_messages_does_not_drop_a_large_one() {
 fn retained_message_that_fills_the_share_of_the_store_can_be_replaced() {
     let mut harness = Harness::new();
     let sender = harness.connect();
-    harness.step(Input::StoreReserve { bytes: Some(16 * 15_000) });
+    harness.step(Input::StoreReserve {
+        bytes: Some(16 * 15_000),
+    });
     for n in 1..=3 {
         let request = harness.send(sender, with_body(persistent_retained("a", n), 10_000));
         assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
@@ -870,7 +1183,9 @@ fn retained_message_can_be_cleared_while_the_store_is_full() {
     let mut harness = Harness::new();
     let sender = harness.connect();
     harness.send(sender, with_body(persistent_retained("a", 1), 10));
-    harness.step(Input::StoreFull { reason: "no space".into() });
+    harness.step(Input::StoreFull {
+        reason: "no space".into(),
+    });
     let request = harness.send(sender, with_body(persistent_retained("a", 2), 0));
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
     assert!(facts(&harness).is_empty());
@@ -893,7 +1208,14 @@ fn expired_message_of_a_mailbox_is_deleted_and_counted() {
 #[test]
 fn filters_with_wildcards_in_different_positions_are_limited_across_mailboxes() {
     let mut harness = Harness::new();
-    let (first, _) = open(&mut harness, "first", OpenMailbox { expiry: Duration::ZERO, ..durable() });
+    let (first, _) = open(
+        &mut harness,
+        "first",
+        OpenMailbox {
+            expiry: Duration::ZERO,
+            ..durable()
+        },
+    );
     let (second, _) = open(&mut harness, "second", durable());
     let shaped = |level: &str, wildcard: usize| {
         let mut levels = [level; 128];
@@ -905,7 +1227,10 @@ fn filters_with_wildcards_in_different_positions_are_limited_across_mailboxes() 
     }
     bind(&mut harness, second, shaped("b", 0));
     let outcome = harness.call(second.connection, bind_command(shaped("a", 32)));
-    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome, Err(ProviderError::QuotaExceeded { .. })),
+        "{outcome:?}"
+    );
 
     disconnect(&mut harness, first.connection);
     bind(&mut harness, second, shaped("a", 32));
@@ -920,9 +1245,17 @@ fn filters_that_can_all_match_one_topic_are_limited() {
         bind(&mut harness, mailbox, deep(n));
     }
     let outcome = harness.call(mailbox.connection, bind_command(deep(256)));
-    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+    assert!(
+        matches!(outcome, Err(ProviderError::QuotaExceeded { .. })),
+        "{outcome:?}"
+    );
     bind(&mut harness, mailbox, filter("plain.>"));
-    harness
-        .call_ok(mailbox.connection, command(MailboxCommand::Unbind { topic: deep(0).topic, group: None }));
+    harness.call_ok(
+        mailbox.connection,
+        command(MailboxCommand::Unbind {
+            topic: deep(0).topic,
+            group: None,
+        }),
+    );
     bind(&mut harness, mailbox, deep(256));
 }

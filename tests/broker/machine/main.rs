@@ -1,7 +1,10 @@
 //! Tests that drive the broker state machine directly instead of through the runtime. They use a fake store
 //! and a manual clock.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 mod acknowledgement;
 mod advisories;

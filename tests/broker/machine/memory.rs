@@ -31,8 +31,9 @@ fn large(orders: &Destination, bytes: usize) -> Message {
 fn blocked_sends_resume_in_order_as_acks_free_memory() {
     let mut harness = with_memory_limit(2);
     let (connection, orders) = (harness.connect(), queue("orders"));
-    let sends: Vec<_> =
-        (1..=5).map(|sequence| harness.send(connection, message(&orders, sequence))).collect();
+    let sends: Vec<_> = (1..=5)
+        .map(|sequence| harness.send(connection, message(&orders, sequence)))
+        .collect();
     assert_eq!(harness.pending(&orders), [1, 2]);
     let consumer = harness.consumer(connection, &orders, window(1));
     for number in 1..=5 {
@@ -60,8 +61,10 @@ fn small_send_does_not_overtake_blocked_large_send() {
 
 #[test]
 fn message_larger_than_the_memory_limit_is_accepted_only_when_no_memory_is_in_use() {
-    let mut harness =
-        Harness::with_config(BrokerConfig { memory_limit: 32 * 1024 * 1024, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: 32 * 1024 * 1024,
+        ..BrokerConfig::default()
+    });
     let (connection, orders) = (harness.connect(), queue("orders"));
     let alone = harness.send(connection, large(&orders, 64 * 1024 * 1024));
     assert_eq!(harness.outcome(alone), DONE);
@@ -71,7 +74,11 @@ fn message_larger_than_the_memory_limit_is_accepted_only_when_no_memory_is_in_us
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(harness.outcome(later), DONE);
     let again = harness.send(connection, large(&orders, 64 * 1024 * 1024));
-    assert_eq!(harness.outcome(again), None, "another message is still in memory");
+    assert_eq!(
+        harness.outcome(again),
+        None,
+        "another message is still in memory"
+    );
 }
 
 #[test]
@@ -84,13 +91,23 @@ fn oversized_message_blocks_only_its_producer() {
     let later = harness.send(producer_a, message(&orders, 2));
     for sequence in 3..=4 {
         let unblocked = harness.send(producer_b, message(&orders, sequence));
-        assert_eq!(harness.outcome(unblocked), DONE, "message {sequence} should fit in memory");
+        assert_eq!(
+            harness.outcome(unblocked),
+            DONE,
+            "message {sequence} should fit in memory"
+        );
     }
     let waiting = harness.send(producer_b, message(&orders, 5));
-    assert_eq!([oversized, later, waiting].map(|send| harness.outcome(send)), [None; 3]);
+    assert_eq!(
+        [oversized, later, waiting].map(|send| harness.outcome(send)),
+        [None; 3]
+    );
     let consumer = harness.consumer(producer_b, &orders, window(9));
     harness.ack(consumer, 1, 1, AckKind::Standard);
-    assert_eq!([oversized, later, waiting].map(|send| harness.outcome(send)), [None, None, DONE]);
+    assert_eq!(
+        [oversized, later, waiting].map(|send| harness.outcome(send)),
+        [None, None, DONE]
+    );
     harness.ack(consumer, 2, 4, AckKind::Standard);
     assert_eq!(
         [oversized, later].map(|send| harness.outcome(send)),
@@ -109,17 +126,35 @@ fn blocked_send_resumes_when_the_oversized_send_ahead_of_it_times_out() {
     let [producer_a, producer_b] = [harness.connect(), harness.connect()];
     harness.send(producer_b, message(&orders, 1));
     let timeouts = [1, 2, 9].map(Duration::from_secs);
-    let messages = [large(&orders, 50_000), large(&orders, 50_000), message(&orders, 2)];
+    let messages = [
+        large(&orders, 50_000),
+        large(&orders, 50_000),
+        message(&orders, 2),
+    ];
     let [first, second, later] = std::array::from_fn(|index| {
         let (message, timeout) = (Arc::new(messages[index].clone()), Some(timeouts[index]));
-        let send = SendMessage { producer: ProducerId(1), message, transaction: None, timeout };
+        let send = SendMessage {
+            producer: ProducerId(1),
+            message,
+            transaction: None,
+            timeout,
+        };
         harness.submit(producer_a, Command::Send(send))
     });
     harness.advance(Duration::from_secs(1));
-    assert!(matches!(harness.outcome(first), Some(Err(ProviderError::MemoryFull { .. }))));
-    assert_eq!([second, later].map(|send| harness.outcome(send)), [None, None]);
+    assert!(matches!(
+        harness.outcome(first),
+        Some(Err(ProviderError::MemoryFull { .. }))
+    ));
+    assert_eq!(
+        [second, later].map(|send| harness.outcome(send)),
+        [None, None]
+    );
     harness.advance(Duration::from_secs(1));
-    assert!(matches!(harness.outcome(second), Some(Err(ProviderError::MemoryFull { .. }))));
+    assert!(matches!(
+        harness.outcome(second),
+        Some(Err(ProviderError::MemoryFull { .. }))
+    ));
     assert_eq!(harness.outcome(later), DONE);
 }
 
@@ -128,20 +163,42 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
     let mut harness = with_memory_limit(3);
     let [orders, mails] = ["orders", "mails"].map(queue);
     let [sender, worker] = [harness.connect(), harness.connect()];
-    let sends: Vec<_> = (1..=9).map(|sequence| harness.send(sender, message(&orders, sequence))).collect();
-    assert_eq!((harness.outcome(sends[2]), harness.outcome(sends[3])), (DONE, None));
+    let sends: Vec<_> = (1..=9)
+        .map(|sequence| harness.send(sender, message(&orders, sequence)))
+        .collect();
+    assert_eq!(
+        (harness.outcome(sends[2]), harness.outcome(sends[3])),
+        (DONE, None)
+    );
     let consumer = harness.consumer(worker, &orders, window(1));
     let producer = ProducerId(2);
     let identity = "ID:worker".into();
-    let open = Command::OpenProducer { producer, session: consumer.session, identity, destination: None };
+    let open = Command::OpenProducer {
+        producer,
+        session: consumer.session,
+        identity,
+        destination: None,
+    };
     harness.call_ok(worker, open);
     harness.begin(worker, 1);
     let mail = |sequence, transaction: Option<u64>, producer| {
-        let (message, transaction) = (message(&mails, sequence), transaction.map(TransactionId::Local));
-        Command::Send(SendMessage { producer, message: Arc::new(message), transaction, timeout: None })
+        let (message, transaction) = (
+            message(&mails, sequence),
+            transaction.map(TransactionId::Local),
+        );
+        Command::Send(SendMessage {
+            producer,
+            message: Arc::new(message),
+            transaction,
+            timeout: None,
+        })
     };
     let other_session = harness.submit(worker, mail(1, Some(1), ProducerId(1)));
-    assert_eq!(harness.outcome(other_session), None, "a session without deliveries cannot overdraw");
+    assert_eq!(
+        harness.outcome(other_session),
+        None,
+        "a session without deliveries cannot overdraw"
+    );
     harness.roll_back(worker, 1);
     harness.begin(worker, 2);
     harness.ack_in(consumer, 2, 1, 1);
@@ -152,12 +209,18 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
     }
     let too_many = harness.submit(worker, mail(4, Some(2), producer));
     let outside = harness.submit(worker, mail(5, None, producer));
-    assert_eq!((harness.outcome(too_many), harness.outcome(outside)), (None, None));
+    assert_eq!(
+        (harness.outcome(too_many), harness.outcome(outside)),
+        (None, None)
+    );
     harness.roll_back(worker, 2);
     harness.begin(worker, 3);
     harness.ack_in(consumer, 3, 1, 1);
     let later = harness.submit(worker, mail(6, Some(3), producer));
-    assert_eq!([outside, later].map(|send| harness.outcome(send)), [DONE; 2]);
+    assert_eq!(
+        [outside, later].map(|send| harness.outcome(send)),
+        [DONE; 2]
+    );
     assert_eq!(harness.pending(&mails), [5]);
     assert_eq!(harness.outcome(sends[3]), None);
 }
@@ -180,7 +243,10 @@ fn rollback_stays_fast_when_many_unrelated_sends_are_blocked() {
     for transaction in 1..=100_000 {
         harness.begin(other, transaction);
         harness.roll_back(other, transaction);
-        assert!(cpu_time() - started < Duration::from_secs(60), "timed out at rollback {transaction}");
+        assert!(
+            cpu_time() - started < Duration::from_secs(60),
+            "timed out at rollback {transaction}"
+        );
     }
 }
 
@@ -193,7 +259,12 @@ fn blocked_send_times_out_with_descriptive_error() {
     let default_timeout = harness.send(connection, message(&orders, 2));
     let timeout = Some(Duration::from_secs(3));
     let message = Arc::new(message(&orders, 3));
-    let send = SendMessage { producer: ProducerId(1), message, transaction: None, timeout };
+    let send = SendMessage {
+        producer: ProducerId(1),
+        message,
+        transaction: None,
+        timeout,
+    };
     let short_timeout = harness.submit(connection, Command::Send(send));
     harness.advance(Duration::from_secs(3));
     let Some(Err(error @ ProviderError::MemoryFull { .. })) = harness.outcome(short_timeout) else {
@@ -220,7 +291,12 @@ fn send_with_zero_timeout_fails_immediately_when_memory_is_full() {
     harness.send(connection, message(&orders, 1));
     let message = Arc::new(message(&orders, 2));
     let timeout = Some(Duration::ZERO);
-    let send = SendMessage { producer: ProducerId(1), message, transaction: None, timeout };
+    let send = SendMessage {
+        producer: ProducerId(1),
+        message,
+        transaction: None,
+        timeout,
+    };
     let rejected = harness.call(connection, Command::Send(send));
     assert!(matches!(rejected, Err(ProviderError::MemoryFull { .. })));
 }
@@ -246,8 +322,14 @@ fn blocked_sends_fail_when_their_transaction_is_rolled_back() {
     harness.begin(connection, 1);
     let waiting = harness.send_in(connection, 1, message(&orders, 2));
     harness.roll_back(connection, 1);
-    assert!(matches!(harness.outcome(waiting), Some(Err(ProviderError::RolledBack { .. }))));
-    assert_eq!(harness.wake_at, None, "the send timeout should be cancelled");
+    assert!(matches!(
+        harness.outcome(waiting),
+        Some(Err(ProviderError::RolledBack { .. }))
+    ));
+    assert_eq!(
+        harness.wake_at, None,
+        "the send timeout should be cancelled"
+    );
 }
 
 #[test]
@@ -274,7 +356,10 @@ fn closing_a_connection_discards_its_blocked_sends() {
     let blocked = harness.send(closed, message(&orders, 3));
     harness.step(Input::Disconnected { connection: lost });
     harness.call_ok(closed, Command::Close);
-    assert_eq!(harness.outcome(blocked), Some(&Err(ProviderError::ConnectionLost)));
+    assert_eq!(
+        harness.outcome(blocked),
+        Some(&Err(ProviderError::ConnectionLost))
+    );
     let consumer = harness.consumer(survivor, &orders, window(1));
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(sequences(&harness.received(consumer)), [1]);

@@ -4,14 +4,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_broker::machine::ConnectionKey;
 use corriere_core::provider::Dispatch;
-use corriere_core::{DeliveryMode, Destination, DestinationKind, Message, MessageId, Priority, Timestamp};
+use corriere_core::{
+    DeliveryMode, Destination, DestinationKind, Message, MessageId, Priority, Timestamp,
+};
 
 pub(crate) fn queue(name: &str) -> Destination {
     Destination::queue(name).unwrap()
 }
 
 /// Returns a temporary destination whose name is valid for `connection`.
-pub(crate) fn temporary(kind: DestinationKind, connection: ConnectionKey, number: u64) -> Destination {
+pub(crate) fn temporary(
+    kind: DestinationKind,
+    connection: ConnectionKey,
+    number: u64,
+) -> Destination {
     Destination::temporary(kind, &format!("ID:connection-{}:{number}", connection.0)).unwrap()
 }
 
@@ -49,10 +55,19 @@ pub(crate) fn sequences(dispatches: &[Dispatch]) -> Vec<u64> {
 }
 
 pub(crate) fn sequence_of(dispatch: &Dispatch) -> u64 {
-    dispatch.message.headers().message_id.as_ref().unwrap().sequence
+    dispatch
+        .message
+        .headers()
+        .message_id
+        .as_ref()
+        .unwrap()
+        .sequence
 }
 
 /// Returns the sequence number and delivery count of each dispatch.
 pub(crate) fn delivery_counts(dispatches: &[Dispatch]) -> Vec<(u64, u32)> {
-    dispatches.iter().map(|dispatch| (sequence_of(dispatch), dispatch.delivery_count)).collect()
+    dispatches
+        .iter()
+        .map(|dispatch| (sequence_of(dispatch), dispatch.delivery_count))
+        .collect()
 }

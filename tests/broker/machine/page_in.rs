@@ -41,7 +41,10 @@ impl Fixture {
             last_sequence: messages,
             pages: Vec::new(),
         };
-        let recovered = Recovered { queues: vec![recovered], ..Recovered::default() };
+        let recovered = Recovered {
+            queues: vec![recovered],
+            ..Recovered::default()
+        };
         let mut fixture = Self {
             machine: Machine::recovered(BrokerConfig::default(), recovered, true, NOW),
             last_request_id: 0,
@@ -49,17 +52,31 @@ impl Fixture {
         let identity = ConnectionId::unique();
         fixture.machine.step(
             Timestamp(1),
-            Input::Connect { connection: CONNECTION, identity, client_id: None, peer: None },
+            Input::Connect {
+                connection: CONNECTION,
+                identity,
+                client_id: None,
+                peer: None,
+            },
         );
-        fixture.command(Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Client });
+        fixture.command(Command::OpenSession {
+            session: SessionId(1),
+            mode: AcknowledgeMode::Client,
+        });
         fixture
     }
 
     fn command(&mut self, command: Command) -> (RequestId, Effects) {
         self.last_request_id += 1;
         let request_id = RequestId(self.last_request_id);
-        let effects =
-            self.machine.step(Timestamp(1), Input::Command { connection: CONNECTION, request_id, command });
+        let effects = self.machine.step(
+            Timestamp(1),
+            Input::Command {
+                connection: CONNECTION,
+                request_id,
+                command,
+            },
+        );
         (request_id, effects)
     }
 
@@ -83,16 +100,27 @@ impl Fixture {
     }
 
     fn grant(&mut self) -> Effects {
-        self.command(Command::GrantCredit { subscription: SUBSCRIPTION, credit: 1 }).1
+        self.command(Command::GrantCredit {
+            subscription: SUBSCRIPTION,
+            credit: 1,
+        })
+        .1
     }
 
     fn drain(&mut self) -> (RequestId, Effects) {
-        self.command(Command::Drain { subscription: SUBSCRIPTION })
+        self.command(Command::Drain {
+            subscription: SUBSCRIPTION,
+        })
     }
 
     fn complete_load(&mut self, stored: u64) -> Effects {
         let body = Arc::new(message(&queue("q"), stored));
-        self.machine.step(Timestamp(1), Input::Loaded { messages: vec![(StoredId(stored), Ok(body))] })
+        self.machine.step(
+            Timestamp(1),
+            Input::Loaded {
+                messages: vec![(StoredId(stored), Ok(body))],
+            },
+        )
     }
 }
 
@@ -106,7 +134,11 @@ fn confirmed(effects: &Effects) -> Vec<RequestId> {
 }
 
 fn delivered(effects: &Effects) -> Vec<u64> {
-    effects.deliveries.iter().flat_map(|(_, dispatches)| sequences(dispatches)).collect()
+    effects
+        .deliveries
+        .iter()
+        .flat_map(|(_, dispatches)| sequences(dispatches))
+        .collect()
 }
 
 #[test]
@@ -117,9 +149,16 @@ fn draining_a_consumer_waits_until_a_paged_out_message_is_loaded_and_dispatched(
     let (drain, effects) = fixture.drain();
     assert_eq!(confirmed(&effects), []);
     let effects = fixture.complete_load(1);
-    assert_eq!((delivered(&effects), confirmed(&effects)), (vec![1], vec![drain]));
+    assert_eq!(
+        (delivered(&effects), confirmed(&effects)),
+        (vec![1], vec![drain])
+    );
     let (drain, effects) = fixture.drain();
-    assert_eq!(confirmed(&effects), [drain], "there is no credit for the second message");
+    assert_eq!(
+        confirmed(&effects),
+        [drain],
+        "there is no credit for the second message"
+    );
 }
 
 #[test]
@@ -130,7 +169,10 @@ fn credit_granted_while_a_drain_is_in_progress_is_not_revoked() {
     let (drain, _) = fixture.drain();
     fixture.grant();
     let effects = fixture.complete_load(1);
-    assert_eq!((delivered(&effects), confirmed(&effects)), (vec![1], vec![drain]));
+    assert_eq!(
+        (delivered(&effects), confirmed(&effects)),
+        (vec![1], vec![drain])
+    );
     assert_eq!(delivered(&fixture.complete_load(2)), [2]);
     assert_eq!(delivered(&fixture.complete_load(3)), [0; 0]);
 }
@@ -158,10 +200,19 @@ fn drain_completes_even_if_a_message_cannot_be_loaded_from_the_store() {
     fixture.open(Credit::Explicit);
     fixture.grant();
     let (drain, _) = fixture.drain();
-    let error = StoreError::NotFound { stored: StoredId(1) };
-    let effects =
-        fixture.machine.step(Timestamp(1), Input::Loaded { messages: vec![(StoredId(1), Err(error))] });
-    assert_eq!((delivered(&effects), confirmed(&effects)), (vec![], vec![drain]));
+    let error = StoreError::NotFound {
+        stored: StoredId(1),
+    };
+    let effects = fixture.machine.step(
+        Timestamp(1),
+        Input::Loaded {
+            messages: vec![(StoredId(1), Err(error))],
+        },
+    );
+    assert_eq!(
+        (delivered(&effects), confirmed(&effects)),
+        (vec![], vec![drain])
+    );
 }
 
 #[test]
@@ -170,7 +221,10 @@ fn pending_drain_completes_when_its_subscription_is_closed() {
     fixture.open(Credit::Explicit);
     fixture.grant();
     fixture.drain();
-    let close = Command::CloseSubscription { subscription: SUBSCRIPTION, last_delivered: 0 };
+    let close = Command::CloseSubscription {
+        subscription: SUBSCRIPTION,
+        last_delivered: 0,
+    };
     let (close, effects) = fixture.command(close);
     assert!(confirmed(&effects).contains(&close));
     assert_eq!(effects.confirmations.len(), 2, "{effects:?}");

@@ -30,7 +30,10 @@ fn recovered_message(stored: u64, state: DeliveryState) -> RecoveredMessage {
 }
 
 fn failed_times(failed_deliveries: u32) -> DeliveryState {
-    DeliveryState { failed_deliveries, ..DeliveryState::default() }
+    DeliveryState {
+        failed_deliveries,
+        ..DeliveryState::default()
+    }
 }
 
 /// Creates a harness whose broker has recovered `messages` into the `orders` queue. Each message's sequence
@@ -39,7 +42,10 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
     let orders = queue("orders");
     let totals = LifetimeStats::new(9, 5, 1);
     let ids: Vec<_> = messages.iter().map(|message| message.stored).collect();
-    let messages = (1..).zip(messages).map(|(sequence, it)| RecoveredMessage { sequence, ..it }).collect();
+    let messages = (1..)
+        .zip(messages)
+        .map(|(sequence, it)| RecoveredMessage { sequence, ..it })
+        .collect();
     let queues = vec![RecoveredQueue {
         destination: orders.clone(),
         totals,
@@ -47,8 +53,15 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
         last_sequence: ids.len() as u64,
         pages: Vec::new(),
     }];
-    let recovered = Recovered { queues, last_id: StoredId(100), ..Recovered::default() };
-    let config = BrokerConfig { redelivery: policy(), ..BrokerConfig::default() };
+    let recovered = Recovered {
+        queues,
+        last_id: StoredId(100),
+        ..Recovered::default()
+    };
+    let config = BrokerConfig {
+        redelivery: policy(),
+        ..BrokerConfig::default()
+    };
     let mut harness = Harness::from_machine(Machine::recovered(config, recovered, true, NOW));
     for stored in ids {
         harness.operations.push(StoreOperation::Append {
@@ -66,21 +79,33 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
 
 #[test]
 fn recovery_restores_statistics_and_delivery_state() {
-    let delayed = DeliveryState { not_before: Some(Timestamp(1_005_000)), ..failed_times(1) };
+    let delayed = DeliveryState {
+        not_before: Some(Timestamp(1_005_000)),
+        ..failed_times(1)
+    };
     let messages = vec![
         recovered_message(3, DeliveryState::default()),
         recovered_message(4, delayed),
-        RecoveredMessage { priority: Priority::new(9).unwrap(), ..recovered_message(5, failed_times(2)) },
+        RecoveredMessage {
+            priority: Priority::new(9).unwrap(),
+            ..recovered_message(5, failed_times(2))
+        },
     ];
     let mut harness = recover_with(messages);
     let orders = queue("orders");
     let counts = harness.stats(&orders);
-    assert_eq!((counts.recovered, counts.pending, counts.enqueued), (3, 3, 0));
+    assert_eq!(
+        (counts.recovered, counts.pending, counts.enqueued),
+        (3, 3, 0)
+    );
     assert_eq!(harness.machine.lifetime_stats(&orders).unwrap().enqueued, 9);
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(9));
     harness.complete_loads();
-    assert_eq!(delivery_counts(&harness.received(consumer)), [(5, 3), (3, 1)]);
+    assert_eq!(
+        delivery_counts(&harness.received(consumer)),
+        [(5, 3), (3, 1)]
+    );
     harness.advance(std::time::Duration::from_secs(5));
     harness.complete_loads();
     assert_eq!(delivery_counts(&harness.received(consumer)), [(4, 2)]);
@@ -88,11 +113,18 @@ fn recovery_restores_statistics_and_delivery_state() {
     let totals = harness.machine.lifetime_stats(&orders).unwrap();
     assert_eq!((totals.acknowledged, totals.enqueued), (8, 9));
     harness.send(connection, message(&orders, 6));
-    let ids = harness.operations.iter().filter_map(|operation| match operation {
-        StoreOperation::Append { stored, .. } => Some(stored.0),
-        _ => None,
-    });
-    assert_eq!(ids.max(), Some(101), "new ids should follow the last id used");
+    let ids = harness
+        .operations
+        .iter()
+        .filter_map(|operation| match operation {
+            StoreOperation::Append { stored, .. } => Some(stored.0),
+            _ => None,
+        });
+    assert_eq!(
+        ids.max(),
+        Some(101),
+        "new ids should follow the last id used"
+    );
 }
 
 #[test]
@@ -114,20 +146,31 @@ fn redelivery_delay_is_not_extended_if_the_clock_is_set_back_during_a_restart() 
     let consumer = harness.consumer(connection, &orders, window(9));
     for (seconds, expected) in [(3, 2), (5, 1), (9, 3)] {
         harness.advance(
-            NOW.saturating_add(std::time::Duration::from_millis(seconds * 1_000 - 1)).since(harness.now),
+            NOW.saturating_add(std::time::Duration::from_millis(seconds * 1_000 - 1))
+                .since(harness.now),
         );
         harness.complete_loads();
-        assert_eq!(sequences(&harness.received(consumer)), [0; 0], "before {seconds} s");
+        assert_eq!(
+            sequences(&harness.received(consumer)),
+            [0; 0],
+            "before {seconds} s"
+        );
         harness.advance(std::time::Duration::from_millis(1));
         harness.complete_loads();
-        assert_eq!(delivery_counts(&harness.received(consumer)), [(expected, 2)], "after {seconds} s");
+        assert_eq!(
+            delivery_counts(&harness.received(consumer)),
+            [(expected, 2)],
+            "after {seconds} s"
+        );
     }
 }
 
 #[test]
 fn message_that_expired_while_the_broker_was_down_is_dead_lettered() {
-    let expired =
-        RecoveredMessage { expiration: Some(Timestamp(5)), ..recovered_message(7, DeliveryState::default()) };
+    let expired = RecoveredMessage {
+        expiration: Some(Timestamp(5)),
+        ..recovered_message(7, DeliveryState::default())
+    };
     let mut harness = recover_with(vec![expired]);
     assert_eq!(harness.complete_loads(), 1);
     assert_eq!(harness.stats(&queue("orders")).expired, 1);
@@ -137,8 +180,10 @@ fn message_that_expired_while_the_broker_was_down_is_dead_lettered() {
 #[test]
 fn message_that_repeatedly_crashes_consumer_is_dead_lettered() {
     // Two redeliveries are allowed, so the third delivery was the last.
-    let mut harness =
-        recover_with(vec![recovered_message(1, failed_times(3)), recovered_message(2, failed_times(2))]);
+    let mut harness = recover_with(vec![
+        recovered_message(1, failed_times(3)),
+        recovered_message(2, failed_times(2)),
+    ]);
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(9));
     harness.complete_loads();
@@ -146,7 +191,13 @@ fn message_that_repeatedly_crashes_consumer_is_dead_lettered() {
     assert_eq!(harness.stats(&orders).dead_lettered, 1);
     let dead = harness.consumer(connection, &queue("DLQ.orders"), window(9));
     let dead = harness.received(dead);
-    assert_eq!(dead[0].message.property::<i32>("JMSXDeliveryCount").unwrap(), Some(3));
+    assert_eq!(
+        dead[0]
+            .message
+            .property::<i32>("JMSXDeliveryCount")
+            .unwrap(),
+        Some(3)
+    );
 }
 
 #[test]
@@ -159,30 +210,58 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
     }
     let recorded = |harness: &mut Harness| {
         let attempts = std::mem::take(&mut harness.attempts);
-        attempts.into_iter().map(|(slot, attempt)| (slot.0, attempt)).collect::<Vec<_>>()
+        attempts
+            .into_iter()
+            .map(|(slot, attempt)| (slot.0, attempt))
+            .collect::<Vec<_>>()
     };
-    let attempt = |stored, delivery| Some(Attempt { stored: StoredId(stored), delivery });
+    let attempt = |stored, delivery| {
+        Some(Attempt {
+            stored: StoredId(stored),
+            delivery,
+        })
+    };
     harness.ack(consumer, 1, 3, AckKind::PossiblyDelivered);
     harness.mark_delivered(consumer, 1);
     assert_eq!(recorded(&mut harness), [(0, attempt(1, 1))]);
     harness.ack(consumer, 1, 1, AckKind::Standard);
-    assert_eq!(recorded(&mut harness), [], "recovery ignores attempts of removed messages");
+    assert_eq!(
+        recorded(&mut harness),
+        [],
+        "recovery ignores attempts of removed messages"
+    );
     harness.mark_delivered(consumer, 2);
     assert_eq!(recorded(&mut harness), [(0, attempt(2, 1))]);
     harness.ack(consumer, 2, 2, failed());
-    assert_eq!(recorded(&mut harness), [], "the stored delivery state has the same count");
+    assert_eq!(
+        recorded(&mut harness),
+        [],
+        "the stored delivery state has the same count"
+    );
     harness.advance(std::time::Duration::from_secs(1));
     harness.mark_delivered(consumer, 4);
     assert_eq!(recorded(&mut harness), [(0, attempt(2, 2))]);
     let cause = Cause::failure("disk full").with_kind(CauseKind::Resource);
     harness.ack(consumer, 4, 4, AckKind::Redelivered { delay: None, cause });
-    assert_eq!(recorded(&mut harness), [(0, None)], "an uncounted requeue should clear the slot");
+    assert_eq!(
+        recorded(&mut harness),
+        [(0, None)],
+        "an uncounted requeue should clear the slot"
+    );
     let other = harness.consumer(connection, &queue("other"), window(9));
     harness.send(connection, message(&queue("other"), 1));
     harness.mark_delivered(other, 1);
-    assert_eq!(recorded(&mut harness), [], "a first delivery should not be recorded");
+    assert_eq!(
+        recorded(&mut harness),
+        [],
+        "a first delivery should not be recorded"
+    );
     harness.ack(other, 1, 1, AckKind::PossiblyDelivered);
-    assert_eq!(recorded(&mut harness), [(1, attempt(4, 1))], "each consumer should have its own slot");
+    assert_eq!(
+        recorded(&mut harness),
+        [(1, attempt(4, 1))],
+        "each consumer should have its own slot"
+    );
 }
 
 /// Simulates a crash loop caused by the message with sequence number `poison`.
@@ -198,7 +277,10 @@ fn run_crash_loop(poison: u64, is_batched: bool) -> (Vec<u64>, u32) {
         let recovered = failed.iter().map(|(stored, failed)| {
             recovered_message(
                 *stored,
-                DeliveryState { possibly_delivered: flagged.contains(stored), ..failed_times(*failed) },
+                DeliveryState {
+                    possibly_delivered: flagged.contains(stored),
+                    ..failed_times(*failed)
+                },
             )
         });
         let mut harness = recover_with(recovered.collect());
@@ -210,20 +292,30 @@ fn run_crash_loop(poison: u64, is_batched: bool) -> (Vec<u64>, u32) {
             .iter()
             .map(|dispatch| (dispatch.number, sequence_of(dispatch)))
             .collect();
-        let Some(at) = delivered.iter().position(|(_, sequence)| *sequence == poison) else {
+        let Some(at) = delivered
+            .iter()
+            .position(|(_, sequence)| *sequence == poison)
+        else {
             return (dead, run);
         };
         let last = if is_batched { delivered.len() - 1 } else { at };
-        delivered[..=last].iter().for_each(|(number, _)| harness.mark_delivered(consumer, *number));
+        delivered[..=last]
+            .iter()
+            .for_each(|(number, _)| harness.mark_delivered(consumer, *number));
         flagged.extend(marked(&harness));
         let recorded: BTreeMap<_, _> = std::mem::take(&mut harness.attempts).into_iter().collect();
         for attempt in recorded.into_values().flatten() {
             failed.insert(attempt.stored.0, attempt.delivery);
         }
         // Two redeliveries are allowed.
-        let exhausted: Vec<u64> =
-            failed.iter().filter(|(_, failed)| **failed > 2).map(|(stored, _)| *stored).collect();
-        exhausted.iter().for_each(|stored| _ = failed.remove(stored));
+        let exhausted: Vec<u64> = failed
+            .iter()
+            .filter(|(_, failed)| **failed > 2)
+            .map(|(stored, _)| *stored)
+            .collect();
+        exhausted
+            .iter()
+            .for_each(|stored| _ = failed.remove(stored));
         dead.extend(exhausted);
         failed.insert(100 + u64::from(run), 0);
     }
@@ -256,25 +348,46 @@ fn duplicate_message_is_dropped_without_an_error() {
     let concurrent = harness.send(connection, first.clone());
     assert_eq!(harness.pending_batches.len(), 1);
     harness.complete_batch(Err(corriere_broker_store::StoreError::Io("no".to_owned())));
-    assert!(harness.outcome(sent).unwrap().is_err() && harness.outcome(concurrent).unwrap().is_err());
+    assert!(
+        harness.outcome(sent).unwrap().is_err() && harness.outcome(concurrent).unwrap().is_err()
+    );
     let retry = harness.send(connection, first.clone());
     harness.complete_batch(Ok(()));
-    assert_eq!(harness.outcome(retry), Some(&Ok(Confirmation::Done)), "a failed send can be retried");
+    assert_eq!(
+        harness.outcome(retry),
+        Some(&Ok(Confirmation::Done)),
+        "a failed send can be retried"
+    );
     harness.store_paused = false;
     harness.begin(connection, 1);
     let transacted = harness.send_in(connection, 1, first.clone());
     assert_eq!(harness.outcome(transacted), Some(&Ok(Confirmation::Done)));
     harness.commit(connection, 1);
     let counts = harness.stats(&orders);
-    assert_eq!((counts.enqueued, counts.pending, counts.duplicates), (1, 1, 2));
+    assert_eq!(
+        (counts.enqueued, counts.pending, counts.duplicates),
+        (1, 1, 2)
+    );
     assert!(counts.are_conserved());
-    let recovered =
-        Recovered { producers: vec![(producer, [5].into_iter().collect())], ..Recovered::default() };
-    let mut harness =
-        Harness::from_machine(Machine::recovered(BrokerConfig::default(), recovered, true, NOW));
+    let recovered = Recovered {
+        producers: vec![(producer, [5].into_iter().collect())],
+        ..Recovered::default()
+    };
+    let mut harness = Harness::from_machine(Machine::recovered(
+        BrokerConfig::default(),
+        recovered,
+        true,
+        NOW,
+    ));
     let connection = harness.connect();
     harness.send(connection, first);
-    assert_eq!((harness.stats(&orders).pending, harness.stats(&orders).duplicates), (0, 1));
+    assert_eq!(
+        (
+            harness.stats(&orders).pending,
+            harness.stats(&orders).duplicates
+        ),
+        (0, 1)
+    );
 }
 
 #[test]
@@ -304,7 +417,8 @@ fn duplicate_detection_forgets_the_least_recently_used_producer() {
     let (connection, orders) = (harness.connect(), queue("orders"));
     let message_for = |producer: u64| {
         let mut message = message(&orders, 1);
-        message.headers_mut().message_id = Some(MessageId::new(format!("ID:many-{producer}").into(), 1));
+        message.headers_mut().message_id =
+            Some(MessageId::new(format!("ID:many-{producer}").into(), 1));
         message
     };
     for producer in 0..=1_024 {
@@ -313,7 +427,11 @@ fn duplicate_detection_forgets_the_least_recently_used_producer() {
     for producer in [1, 1_024, 0] {
         harness.send(connection, message_for(producer));
     }
-    assert_eq!(harness.stats(&orders).duplicates, 2, "the oldest producer should be evicted");
+    assert_eq!(
+        harness.stats(&orders).duplicates,
+        2,
+        "the oldest producer should be evicted"
+    );
 }
 
 #[test]
@@ -325,14 +443,28 @@ fn new_consumer_reuses_the_delivery_attempt_slot_of_a_closed_consumer() {
         let consumer = harness.consumer(connection, &orders, window(1));
         harness.advance(std::time::Duration::from_secs(60));
         harness.mark_delivered(consumer, 1);
-        harness.call_ok(connection, Command::CloseSession { session: consumer.session });
+        harness.call_ok(
+            connection,
+            Command::CloseSession {
+                session: consumer.session,
+            },
+        );
     }
-    assert!(harness.attempts.iter().all(|(slot, _)| slot.0 == 0), "{:?}", harness.attempts);
+    assert!(
+        harness.attempts.iter().all(|(slot, _)| slot.0 == 0),
+        "{:?}",
+        harness.attempts
+    );
 }
 
 /// Returns the ids of the messages that recovery would flag as redelivered.
 fn marked(harness: &Harness) -> Vec<u64> {
-    harness.marks.values().flat_map(|mark| mark.ids()).map(|id| id.0).collect()
+    harness
+        .marks
+        .values()
+        .flat_map(|mark| mark.ids())
+        .map(|id| id.0)
+        .collect()
 }
 
 #[test]
@@ -350,7 +482,10 @@ fn messages_stay_marked_as_dispatched_until_their_acks_are_stored() {
             let ack = acknowledge(consumer, first, first + 99, AckKind::Individual, None);
             harness.submit(connection, ack);
         }
-        assert!(marked(&harness).contains(&1), "the unacknowledged message should stay marked");
+        assert!(
+            marked(&harness).contains(&1),
+            "the unacknowledged message should stay marked"
+        );
         if store_paused {
             assert_eq!(marked(&harness).len() as u64, COUNT);
         } else {
@@ -375,13 +510,24 @@ fn sweep_that_takes_several_steps_keeps_the_marks_of_unacknowledged_messages() {
             harness.ack(consumer, n - 99, n, AckKind::Standard);
         }
     }
-    assert_eq!(marked(&harness).into_iter().filter(|id| *id <= HELD).count() as u64, HELD);
+    assert_eq!(
+        marked(&harness)
+            .into_iter()
+            .filter(|id| *id <= HELD)
+            .count() as u64,
+        HELD
+    );
     assert!(harness.marks.len() < 200, "{} slots", harness.marks.len());
 }
 
 #[test]
 fn delivery_attempt_does_not_count_if_the_message_is_expired_or_undeliverable() {
-    for kind in [AckKind::Undeliverable { reason: "too large".into() }, AckKind::Expired] {
+    for kind in [
+        AckKind::Undeliverable {
+            reason: "too large".into(),
+        },
+        AckKind::Expired,
+    ] {
         let mut harness = Harness::new();
         let (connection, orders) = (harness.connect(), queue("orders"));
         harness.send(connection, with_expiration(&orders, 1, NOW.0 + 1_000));

@@ -37,7 +37,10 @@ fn prefetched_messages_are_requeued_after_a_failure_in_blocking_redelivery_mode(
         [(2, 1), (3, 1), (4, 1)],
         "recalled messages should go to any consumer without counting an attempt"
     );
-    assert!(harness.received(consumer).is_empty(), "redelivered before the delay elapsed");
+    assert!(
+        harness.received(consumer).is_empty(),
+        "redelivered before the delay elapsed"
+    );
     harness.advance(SECOND);
     let redelivered = harness.received(consumer);
     assert_eq!(delivery_counts(&redelivered), [(1, 2)]);
@@ -58,9 +61,15 @@ fn redelivered_messages_arrive_in_order_and_before_new_messages() {
     }
     harness.received(consumer);
     harness.ack(consumer, 1, 3, failed());
-    assert!(harness.received(consumer).is_empty(), "new messages must not overtake redeliveries");
+    assert!(
+        harness.received(consumer).is_empty(),
+        "new messages must not overtake redeliveries"
+    );
     harness.advance(SECOND);
-    assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 2), (2, 2), (3, 2), (4, 1), (5, 1)]);
+    assert_eq!(
+        delivery_counts(&harness.received(consumer)),
+        [(1, 2), (2, 2), (3, 2), (4, 1), (5, 1)]
+    );
 }
 
 #[test]
@@ -74,14 +83,26 @@ fn messages_awaiting_redelivery_are_not_dispatched_to_other_consumers() {
     harness.received(consumer);
     harness.ack(consumer, 1, 3, failed());
     let other = harness.consumer(connection, &orders, window(10));
-    assert_eq!(sequences(&harness.received(other)), [4], "only the prefetched message should be released");
+    assert_eq!(
+        sequences(&harness.received(other)),
+        [4],
+        "only the prefetched message should be released"
+    );
     for count in 2..=4 {
         harness.advance(SECOND);
         let redelivered = harness.received(consumer);
         assert_eq!(delivery_counts(&redelivered), [(1, count), (2, 2), (3, 2)]);
-        harness.ack(consumer, redelivered[0].number, redelivered[0].number, failed());
+        harness.ack(
+            consumer,
+            redelivered[0].number,
+            redelivered[0].number,
+            failed(),
+        );
     }
-    assert!(harness.received(other).is_empty(), "reserved messages must not go to other consumers");
+    assert!(
+        harness.received(other).is_empty(),
+        "reserved messages must not go to other consumers"
+    );
     harness.close(consumer, 0);
     assert_eq!(
         delivery_counts(&harness.received(other)),
@@ -96,7 +117,10 @@ fn messages_awaiting_redelivery_are_not_dispatched_to_other_consumers() {
 fn redelivered_messages_keep_their_order_when_the_first_message_fails_again() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
-    let credit = Credit::Window { prefetch: 1, extension: None };
+    let credit = Credit::Window {
+        prefetch: 1,
+        extension: None,
+    };
     let consumer = harness.consumer_with(connection, &orders, credit, Some(unlimited()));
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));
@@ -104,9 +128,15 @@ fn redelivered_messages_keep_their_order_when_the_first_message_fails_again() {
     let take = |harness: &mut Harness| {
         let dispatch = harness.received(consumer).remove(0);
         harness.mark_delivered(consumer, dispatch.number);
-        (delivery_counts(std::slice::from_ref(&dispatch))[0], dispatch.number)
+        (
+            delivery_counts(std::slice::from_ref(&dispatch))[0],
+            dispatch.number,
+        )
     };
-    assert_eq!([(); 3].map(|()| take(&mut harness).0), [(1, 1), (2, 1), (3, 1)]);
+    assert_eq!(
+        [(); 3].map(|()| take(&mut harness).0),
+        [(1, 1), (2, 1), (3, 1)]
+    );
     harness.ack(consumer, 1, 3, failed());
     harness.advance(SECOND);
     let (first, number) = take(&mut harness);
@@ -118,7 +148,10 @@ fn redelivered_messages_keep_their_order_when_the_first_message_fails_again() {
     );
     harness.ack(consumer, number, number, failed());
     harness.advance(SECOND);
-    assert_eq!([(); 3].map(|()| take(&mut harness).0), [(1, 3), (2, 2), (3, 2)]);
+    assert_eq!(
+        [(); 3].map(|()| take(&mut harness).0),
+        [(1, 3), (2, 2), (3, 2)]
+    );
 }
 
 #[test]
@@ -131,11 +164,17 @@ fn messages_are_redelivered_in_order_even_if_their_delays_differ() {
     }
     harness.received(consumer);
     harness.mark_delivered(consumer, 2);
-    let late = AckKind::Redelivered { delay: Some(SECOND * 5), cause: Cause::failure("late") };
+    let late = AckKind::Redelivered {
+        delay: Some(SECOND * 5),
+        cause: Cause::failure("late"),
+    };
     harness.ack(consumer, 1, 1, late);
     harness.ack(consumer, 2, 2, failed());
     harness.advance(SECOND * 2);
-    assert!(harness.received(consumer).is_empty(), "the second is due, but the first is not");
+    assert!(
+        harness.received(consumer).is_empty(),
+        "the second is due, but the first is not"
+    );
     harness.advance(SECOND * 3);
     assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
 }
@@ -164,7 +203,11 @@ fn redelivery_request_increments_the_consumer_epoch_even_if_no_message_is_redeli
     let consumer = harness.consumer(connection, &orders, window(10));
     harness.ack(consumer, 1, 1, failed());
     harness.send(connection, message(&orders, 1));
-    assert_eq!(harness.received(consumer)[0].epoch, 1, "the epoch must match the client's");
+    assert_eq!(
+        harness.received(consumer)[0].epoch,
+        1,
+        "the epoch must match the client's"
+    );
 }
 
 #[test]
@@ -201,7 +244,12 @@ fn prefetched_messages_are_redispatched_even_if_redelivery_is_non_blocking() {
         "the client cannot know the policy and drops its buffer"
     );
     assert!(redelivered.iter().all(|dispatch| dispatch.epoch == 1));
-    harness.ack(consumer, redelivered[0].number, redelivered[1].number, AckKind::Standard);
+    harness.ack(
+        consumer,
+        redelivered[0].number,
+        redelivered[1].number,
+        AckKind::Standard,
+    );
     assert_eq!(harness.pending(&orders), [1]);
 }
 
@@ -223,12 +271,19 @@ fn backoff_is_tracked_per_message() {
         // each batch is valid.
         while let Some(dispatch) = harness.received(consumer).into_iter().next() {
             let is_poison = sequence_of(&dispatch) <= 100;
-            let kind = if is_poison { failed() } else { AckKind::Standard };
+            let kind = if is_poison {
+                failed()
+            } else {
+                AckKind::Standard
+            };
             assert_eq!(dispatch.delivery_count, if is_poison { count } else { 1 });
             failures += usize::from(is_poison);
             harness.ack(consumer, dispatch.number, dispatch.number, kind);
         }
-        assert_eq!(failures, 100, "every failing message should be delivered once per round");
+        assert_eq!(
+            failures, 100,
+            "every failing message should be delivered once per round"
+        );
         harness.advance(Duration::from_millis(u64::saturating_sub(delay, 1)));
         assert!(harness.received(consumer).is_empty());
         harness.advance(Duration::from_millis(1));
@@ -262,7 +317,10 @@ fn requeued_message_keeps_its_position_in_the_queue() {
     }
     harness.close(consumer, 0);
     let next = harness.consumer(connection, &orders, window(4));
-    assert_eq!(delivery_counts(&harness.received(next)), [(1, 1), (2, 1), (3, 1), (4, 1)]);
+    assert_eq!(
+        delivery_counts(&harness.received(next)),
+        [(1, 1), (2, 1), (3, 1), (4, 1)]
+    );
 }
 
 #[test]
@@ -276,13 +334,25 @@ fn session_close_increments_delivery_count_only_for_messages_the_application_rec
     harness.mark_delivered(consumer, 5);
     harness.close_session(consumer);
     let next = harness.consumer(connection, &orders, window(10));
-    let counts: Vec<_> = harness.received(next).iter().map(|dispatch| dispatch.delivery_count).collect();
+    let counts: Vec<_> = harness
+        .received(next)
+        .iter()
+        .map(|dispatch| dispatch.delivery_count)
+        .collect();
     assert_eq!(counts, [2, 2, 2, 2, 2, 1, 1, 1, 1, 1]);
     harness.step(Input::Disconnected { connection });
     let connection = harness.connect();
     let last = harness.consumer(connection, &orders, window(10));
-    let counts: Vec<_> = harness.received(last).iter().map(|dispatch| dispatch.delivery_count).collect();
-    assert_eq!(counts, [2, 2, 2, 2, 2, 1, 1, 1, 1, 1], "a disconnect should not count prefetched messages");
+    let counts: Vec<_> = harness
+        .received(last)
+        .iter()
+        .map(|dispatch| dispatch.delivery_count)
+        .collect();
+    assert_eq!(
+        counts,
+        [2, 2, 2, 2, 2, 1, 1, 1, 1, 1],
+        "a disconnect should not count prefetched messages"
+    );
 }
 
 #[test]
@@ -297,7 +367,11 @@ fn messages_that_were_only_prefetched_are_never_dead_lettered() {
         let first = &harness.received(consumer)[0];
         assert_eq!(
             delivery_counts(std::slice::from_ref(first)),
-            [if round < 3 { (1, round + 1) } else { (2, round - 2) }]
+            [if round < 3 {
+                (1, round + 1)
+            } else {
+                (2, round - 2)
+            }]
         );
         harness.begin(connection, 1);
         harness.ack_in(consumer, 1, 1, 1);
@@ -311,7 +385,10 @@ fn messages_that_were_only_prefetched_are_never_dead_lettered() {
     let last = harness.consumer(connection, &orders, window(20));
     let received = delivery_counts(&harness.received(last));
     assert_eq!(received[0], (2, 3));
-    assert_eq!(received[1..], (3..=20).map(|sequence| (sequence, 1)).collect::<Vec<_>>());
+    assert_eq!(
+        received[1..],
+        (3..=20).map(|sequence| (sequence, 1)).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -334,8 +411,16 @@ fn first_conversion_failure_does_not_count_as_a_delivery_attempt() {
         "expected immediate, uncounted, in-order redelivery"
     );
     assert_eq!(redelivered[0].epoch, 1);
-    harness.ack(consumer, redelivered[0].number, redelivered[0].number, conversion());
-    assert!(harness.received(consumer).is_empty(), "the second conversion failure should be delayed");
+    harness.ack(
+        consumer,
+        redelivered[0].number,
+        redelivered[0].number,
+        conversion(),
+    );
+    assert!(
+        harness.received(consumer).is_empty(),
+        "the second conversion failure should be delayed"
+    );
     harness.advance(SECOND);
     assert_eq!(delivery_counts(&harness.received(consumer))[0], (1, 2));
 }
@@ -375,7 +460,13 @@ fn pull_consumer_regains_credit_when_a_prefetched_message_is_requeued() {
     for sequence in 1..=2 {
         harness.send(connection, message(&orders, sequence));
     }
-    harness.call_ok(connection, Command::GrantCredit { subscription, credit: 2 });
+    harness.call_ok(
+        connection,
+        Command::GrantCredit {
+            subscription,
+            credit: 2,
+        },
+    );
     harness.received(pull_consumer);
     harness.ack(pull_consumer, 1, 1, failed());
     harness.advance(SECOND);
@@ -404,8 +495,10 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     let [orders, prices] = [queue("orders"), Destination::topic("prices").unwrap()];
-    let readers =
-        [harness.consumer(connection, &orders, window(5)), harness.consumer(connection, &prices, window(5))];
+    let readers = [
+        harness.consumer(connection, &orders, window(5)),
+        harness.consumer(connection, &prices, window(5)),
+    ];
     let other = harness.consumer(connection, &prices, window(5));
     for destination in [&orders, &prices] {
         for sequence in 1..=3 {
@@ -416,7 +509,8 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
         harness.ack(reader, 1, 2, failed());
     }
     harness.ack(other, 1, 1, failed());
-    let delayed = |harness: &Harness| [&orders, &prices].map(|to| harness.machine.delayed(to, harness.now));
+    let delayed =
+        |harness: &Harness| [&orders, &prices].map(|to| harness.machine.delayed(to, harness.now));
     assert_eq!(delayed(&harness), [2, 3]);
     // After the consumer closes, its failed messages may go to any consumer, but they are still delayed.
     harness.close(readers[0], 2);
@@ -425,7 +519,11 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
     assert_eq!(delayed(&harness), [2, 3]);
     harness.advance(Duration::from_millis(1));
     assert_eq!(delayed(&harness), [0, 0]);
-    assert_eq!(harness.machine.delayed(&queue("prices"), harness.now), 0, "there is no queue of that name");
+    assert_eq!(
+        harness.machine.delayed(&queue("prices"), harness.now),
+        0,
+        "there is no queue of that name"
+    );
 }
 
 #[test]
@@ -439,7 +537,12 @@ fn delivery_is_retried_indefinitely_at_a_fixed_delay_while_resources_are_exhaust
     harness.advance(SECOND);
     for number in 2..=9 {
         let cause = Cause::failure("no memory for the mail").with_kind(CauseKind::Resource);
-        harness.ack(consumer, number, number, AckKind::Redelivered { delay: None, cause });
+        harness.ack(
+            consumer,
+            number,
+            number,
+            AckKind::Redelivered { delay: None, cause },
+        );
         harness.received(consumer);
         harness.advance(SECOND - Duration::from_millis(1));
         assert!(harness.received(consumer).is_empty());
@@ -461,19 +564,35 @@ fn only_a_delay_for_back_pressure_ends_with_its_consumer() {
         for closes_first in [false, true] {
             let mut harness = Harness::new();
             let (connection, orders) = (harness.connect(), queue("orders"));
-            let consumer = harness.consumer_with(connection, &orders, window(5), Some(policy.clone()));
+            let consumer =
+                harness.consumer_with(connection, &orders, window(5), Some(policy.clone()));
             harness.send(connection, message(&orders, 1));
             harness.send(connection, message(&orders, 2));
             if closes_first {
                 harness.close(consumer, 1);
             }
             let cause = Cause::failure("not now").with_kind(kind);
-            harness.ack(consumer, 1, 1, AckKind::Redelivered { delay: Some(SECOND), cause });
+            harness.ack(
+                consumer,
+                1,
+                1,
+                AckKind::Redelivered {
+                    delay: Some(SECOND),
+                    cause,
+                },
+            );
             harness.close_session(consumer);
 
             let next = harness.consumer(connection, &orders, window(5));
-            assert_eq!(sequences(&harness.received(next)), expected, "{kind:?}, {closes_first}");
-            assert_eq!(harness.machine.delayed(&orders, harness.now), 2 - expected.len() as u64);
+            assert_eq!(
+                sequences(&harness.received(next)),
+                expected,
+                "{kind:?}, {closes_first}"
+            );
+            assert_eq!(
+                harness.machine.delayed(&orders, harness.now),
+                2 - expected.len() as u64
+            );
         }
     }
 }
@@ -508,15 +627,29 @@ fn requeued_failure_is_not_overtaken_even_if_its_consumer_closes() {
         }
         harness.received(consumer);
         let subscription = consumer.subscription;
-        for (number, failure) in [(1, Some(Cause::failure("rolled back"))), (2, None), (3, None)] {
+        for (number, failure) in [
+            (1, Some(Cause::failure("rolled back"))),
+            (2, None),
+            (3, None),
+        ] {
             harness.submit(
                 connection,
-                Command::Acceptor(AcceptorCommand::Requeue { subscription, number, failure }),
+                Command::Acceptor(AcceptorCommand::Requeue {
+                    subscription,
+                    number,
+                    failure,
+                }),
             );
         }
         assert!(harness.received(consumer).is_empty());
         if closes {
-            harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: 0 });
+            harness.submit(
+                connection,
+                Command::CloseSubscription {
+                    subscription,
+                    last_delivered: 0,
+                },
+            );
             consumer = harness.consumer(connection, &orders, window(10));
         } else {
             harness.advance(SECOND);
@@ -540,9 +673,19 @@ fn closing_the_consumer_after_each_requeued_failure_skips_only_the_first_delay()
         let (subscription, failure) = (consumer.subscription, Some(Cause::failure("rolled back")));
         harness.submit(
             connection,
-            Command::Acceptor(AcceptorCommand::Requeue { subscription, number: 1, failure }),
+            Command::Acceptor(AcceptorCommand::Requeue {
+                subscription,
+                number: 1,
+                failure,
+            }),
         );
-        harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: 0 });
+        harness.submit(
+            connection,
+            Command::CloseSubscription {
+                subscription,
+                last_delivered: 0,
+            },
+        );
     }
     let consumer = harness.consumer(connection, &orders, window(10));
     assert!(harness.received(consumer).is_empty());
@@ -561,22 +704,38 @@ fn only_consumer_inherits_the_wait_for_a_requeued_failure() {
         let (subscription, failure) = (consumer.subscription, Some(Cause::failure("rolled back")));
         harness.submit(
             connection,
-            Command::Acceptor(AcceptorCommand::Requeue { subscription, number: 1, failure }),
+            Command::Acceptor(AcceptorCommand::Requeue {
+                subscription,
+                number: 1,
+                failure,
+            }),
         );
-        harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: 0 });
+        harness.submit(
+            connection,
+            Command::CloseSubscription {
+                subscription,
+                last_delivered: 0,
+            },
+        );
     }
     harness.send(connection, message(&orders, 2));
     let impatient = harness.consumer(connection, &orders, window(10));
     assert!(harness.received(impatient).is_empty());
     harness.submit(
         connection,
-        Command::CloseSubscription { subscription: impatient.subscription, last_delivered: 0 },
+        Command::CloseSubscription {
+            subscription: impatient.subscription,
+            last_delivered: 0,
+        },
     );
 
     let consumer = harness.consumer(connection, &orders, window(10));
     assert!(harness.received(consumer).is_empty());
     harness.advance(SECOND);
-    assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 3), (2, 1)]);
+    assert_eq!(
+        delivery_counts(&harness.received(consumer)),
+        [(1, 3), (2, 1)]
+    );
 }
 
 /// Handles `count` messages one after the other, and returns their sequence numbers. Postpones those up to `last_poll`.
@@ -590,7 +749,15 @@ fn take_turns(harness: &mut Harness, consumer: Consumer, last_poll: u64, count: 
         handled.push(sequence);
         if sequence <= last_poll {
             let cause = Cause::failure("not now").with_kind(CauseKind::Postponed);
-            harness.ack(consumer, number, number, AckKind::Redelivered { delay: Some(SECOND), cause });
+            harness.ack(
+                consumer,
+                number,
+                number,
+                AckKind::Redelivered {
+                    delay: Some(SECOND),
+                    cause,
+                },
+            );
             prefetched.clear();
         } else {
             harness.ack(consumer, number, number, AckKind::Standard);
@@ -608,7 +775,8 @@ fn due_postponed_messages_alternate_with_the_others_whatever_an_idle_consumer_se
         harness.custom_consumer(connection, &orders, window(1), |it| {
             it.selector = Some("region = 'nowhere'".parse().unwrap());
         });
-        let consumer = harness.consumer_with(connection, &orders, window(prefetch), Some(non_blocking()));
+        let consumer =
+            harness.consumer_with(connection, &orders, window(prefetch), Some(non_blocking()));
         for sequence in 1..=3 {
             harness.send(connection, message(&orders, sequence));
         }
@@ -617,7 +785,11 @@ fn due_postponed_messages_alternate_with_the_others_whatever_an_idle_consumer_se
         for sequence in 4..=7 {
             harness.send(connection, message(&orders, sequence));
         }
-        assert_eq!(take_turns(&mut harness, consumer, 3, 7), [1, 4, 2, 5, 3, 6, 7], "prefetch {prefetch}");
+        assert_eq!(
+            take_turns(&mut harness, consumer, 3, 7),
+            [1, 4, 2, 5, 3, 6, 7],
+            "prefetch {prefetch}"
+        );
     }
 }
 
@@ -634,11 +806,22 @@ fn group_follows_its_postponed_messages_in_order_once_they_are_settled() {
     }
     assert_eq!(sequences(&harness.received(consumer)), [1, 2, 3, 4]);
     let cause = Cause::failure("not now").with_kind(CauseKind::Postponed);
-    harness.ack(consumer, 1, 2, AckKind::Redelivered { delay: Some(SECOND), cause });
+    harness.ack(
+        consumer,
+        1,
+        2,
+        AckKind::Redelivered {
+            delay: Some(SECOND),
+            cause,
+        },
+    );
     harness.advance(SECOND);
     assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
     harness.ack(consumer, 5, 5, failed());
-    assert!(harness.received(consumer).is_empty(), "a postponed message has passed the failed one");
+    assert!(
+        harness.received(consumer).is_empty(),
+        "a postponed message has passed the failed one"
+    );
     harness.advance(SECOND);
     assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
     harness.ack(consumer, 7, 8, AckKind::Standard);
@@ -659,7 +842,15 @@ fn exclusive_listener_that_takes_over_waits_for_the_delay_of_its_predecessor() {
         harness.send(connection, message(&orders, 1));
         harness.send(connection, message(&orders, 2));
         let cause = Cause::failure("not now").with_kind(kind);
-        harness.ack(active, 1, 1, AckKind::Redelivered { delay: Some(SECOND), cause });
+        harness.ack(
+            active,
+            1,
+            1,
+            AckKind::Redelivered {
+                delay: Some(SECOND),
+                cause,
+            },
+        );
         harness.close_session(active);
         assert!(harness.received(standby).is_empty(), "{kind:?}");
         harness.advance(SECOND);
@@ -681,7 +872,15 @@ fn message_between_two_postponed_ones_of_its_group_is_not_forgotten() {
     };
     let postpone = |harness: &mut Harness, number, delay| {
         let cause = Cause::failure("not now").with_kind(CauseKind::Postponed);
-        harness.ack(consumer, number, number, AckKind::Redelivered { delay: Some(delay), cause });
+        harness.ack(
+            consumer,
+            number,
+            number,
+            AckKind::Redelivered {
+                delay: Some(delay),
+                cause,
+            },
+        );
     };
     send(&mut harness, 1, 1);
     assert_eq!(sequences(&harness.received(consumer)), [1]);
@@ -697,7 +896,12 @@ fn message_between_two_postponed_ones_of_its_group_is_not_forgotten() {
     let mut handled = Vec::new();
     for _ in 0..3 {
         for dispatch in harness.received(consumer) {
-            harness.ack(consumer, dispatch.number, dispatch.number, AckKind::Standard);
+            harness.ack(
+                consumer,
+                dispatch.number,
+                dispatch.number,
+                AckKind::Standard,
+            );
             handled.extend(sequences(&[dispatch]));
         }
     }

@@ -24,7 +24,12 @@ fn numbered(n: u64, group: &str) -> Message {
     message
 }
 
-fn selective(harness: &mut Harness, connection: ConnectionKey, selector: &str, credit: Credit) -> Consumer {
+fn selective(
+    harness: &mut Harness,
+    connection: ConnectionKey,
+    selector: &str,
+    credit: Credit,
+) -> Consumer {
     harness.custom_consumer(connection, &queue("q"), credit, |it| {
         it.selector = Selector::parse_optional(selector).unwrap();
     })
@@ -41,7 +46,12 @@ fn small_memory() -> BrokerConfig {
 fn first_flags(dispatches: &[Dispatch]) -> Vec<(u64, bool)> {
     dispatches
         .iter()
-        .map(|it| (sequence_of(it), it.message.properties().get(GROUP_FIRST).is_some()))
+        .map(|it| {
+            (
+                sequence_of(it),
+                it.message.properties().get(GROUP_FIRST).is_some(),
+            )
+        })
         .collect()
 }
 
@@ -53,14 +63,21 @@ fn non_matching_messages_are_loaded_from_the_store_only_once_per_selector() {
     let plain = selective(&mut harness, connection, "", Credit::Explicit);
     let first = selective(&mut harness, connection, "n >= 499", window(1));
     harness.grant(plain, 2);
-    assert_eq!(sequences(&harness.received(plain)), [0, 1], "the scan delayed another consumer");
+    assert_eq!(
+        sequences(&harness.received(plain)),
+        [0, 1],
+        "the scan delayed another consumer"
+    );
     assert!(harness.complete_loads() <= 500);
     assert!(harness.machine.memory_used() <= small_memory().memory_limit);
     assert_eq!(sequences(&harness.received(first)), [499]);
     harness.close(first, 0);
     harness.close(plain, 0);
     let second = selective(&mut harness, connection, "n >= 499", window(1));
-    assert!(harness.complete_loads() <= 3, "only the requeued messages are examined again");
+    assert!(
+        harness.complete_loads() <= 3,
+        "only the requeued messages are examined again"
+    );
     assert_eq!(sequences(&harness.received(second)), [499]);
 }
 
@@ -83,7 +100,12 @@ fn drain_request_completes_only_after_the_selector_has_scanned_the_whole_queue()
     (0..10_000).for_each(|n| _ = harness.send(connection, numbered(n, "")));
     let consumer = selective(&mut harness, connection, "n = 9999", Credit::Explicit);
     harness.grant(consumer, 1);
-    let drain = harness.submit(connection, Command::Drain { subscription: consumer.subscription });
+    let drain = harness.submit(
+        connection,
+        Command::Drain {
+            subscription: consumer.subscription,
+        },
+    );
     assert_eq!((harness.outcome(drain), harness.wake_at), (None, Some(NOW)));
     for _ in 0..100 {
         if harness.outcome(drain).is_none() {
@@ -113,7 +135,13 @@ fn message_group_stays_with_the_same_consumer_until_the_group_is_closed() {
     let [a, b] = [1, 10].map(|prefetch| selective(&mut harness, connection, "", window(prefetch)));
     let mut closing = numbered(2, "x");
     closing.set_property(GROUP_SEQUENCE, -1).unwrap();
-    for message in [numbered(1, "x"), closing, numbered(3, "x"), numbered(4, "y"), numbered(5, "")] {
+    for message in [
+        numbered(1, "x"),
+        closing,
+        numbered(3, "x"),
+        numbered(4, "y"),
+        numbered(5, ""),
+    ] {
         harness.send(connection, message);
     }
     assert_eq!(first_flags(&harness.received(b)), [(4, true), (5, false)]);
@@ -152,7 +180,10 @@ fn message_group_is_evicted_only_if_it_has_no_unacknowledged_messages() {
     for n in [1, 2, 5_000] {
         harness.send(connection, numbered(n, &n.to_string()));
     }
-    assert_eq!(first_flags(&harness.received(consumer)), [(1, false), (2, true), (5_000, false)]);
+    assert_eq!(
+        first_flags(&harness.received(consumer)),
+        [(1, false), (2, true), (5_000, false)]
+    );
 }
 
 #[test]
@@ -168,7 +199,11 @@ fn next_exclusive_consumer_takes_over_only_after_in_flight_messages_are_settled(
     harness.close(active, 1);
     for consumer in [active, high, low, plain] {
         assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
-        assert!([high, low, plain].iter().all(|other| harness.received(*other).is_empty()));
+        assert!(
+            [high, low, plain]
+                .iter()
+                .all(|other| harness.received(*other).is_empty())
+        );
         harness.close_session(consumer);
     }
 }
@@ -180,7 +215,10 @@ fn low_priority_consumer_gets_messages_only_if_the_high_priority_consumer_has_no
     let low = selective(&mut harness, connection, "n > 0", window(5));
     let high = harness.custom_consumer(connection, &queue("q"), window(2), |it| it.priority = 1);
     (1..=3).for_each(|n| _ = harness.send(connection, numbered(n, "")));
-    assert_eq!([high, low].map(|it| sequences(&harness.received(it))), [vec![1, 2], vec![3]]);
+    assert_eq!(
+        [high, low].map(|it| sequences(&harness.received(it))),
+        [vec![1, 2], vec![3]]
+    );
 }
 
 #[test]
@@ -192,10 +230,19 @@ fn backlog_page_is_quarantined_if_a_store_scan_returns_the_wrong_messages() {
     let (page, range) = harness.scans.remove(0);
     let mut messages = harness.scan(&range);
     messages[0].stored.0 += 1_000;
-    harness.step(Input::Scanned { page, result: Ok(messages) });
+    harness.step(Input::Scanned {
+        page,
+        result: Ok(messages),
+    });
     harness.complete_loads();
     assert_eq!(sequences(&harness.received(consumer)), [99]);
-    assert_eq!((harness.quarantined_pages, harness.stats(&queue("q")).pending), (1, 100));
+    assert_eq!(
+        (
+            harness.quarantined_pages,
+            harness.stats(&queue("q")).pending
+        ),
+        (1, 100)
+    );
     assert_ne!(harness.machine.unreachable(&queue("q").into()), 0);
 }
 
@@ -210,7 +257,9 @@ struct Client {
 
 impl Client {
     fn accepts(&self, message: &Message) -> bool {
-        self.selector.as_ref().is_none_or(|selector| selector.matches(message))
+        self.selector
+            .as_ref()
+            .is_none_or(|selector| selector.matches(message))
     }
 }
 
@@ -229,8 +278,11 @@ struct Model {
 impl Model {
     fn new(spills: bool) -> Self {
         let redelivery = RedeliveryPolicy::default().with_maximum_redeliveries(None);
-        let config =
-            BrokerConfig { redelivery, temp_directory: spills.then(|| "unused".into()), ..small_memory() };
+        let config = BrokerConfig {
+            redelivery,
+            temp_directory: spills.then(|| "unused".into()),
+            ..small_memory()
+        };
         let mut harness = Harness::with_paging(config);
         Self {
             connection: harness.connect(),
@@ -244,10 +296,12 @@ impl Model {
 
     fn open(&mut self, selector: &str, prefetch: u32, non_blocking: bool) {
         let selector = Selector::parse_optional(selector).unwrap();
-        let consumer = self.harness.custom_consumer(self.connection, &queue("q"), window(prefetch), |it| {
-            it.selector.clone_from(&selector);
-            it.redelivery.get_or_insert_default().non_blocking = Some(non_blocking);
-        });
+        let consumer =
+            self.harness
+                .custom_consumer(self.connection, &queue("q"), window(prefetch), |it| {
+                    it.selector.clone_from(&selector);
+                    it.redelivery.get_or_insert_default().non_blocking = Some(non_blocking);
+                });
         self.clients.push(Client {
             consumer,
             selector,
@@ -264,10 +318,13 @@ impl Model {
             (0..8, _) => {
                 let mut message = numbered(n, ["", "", "x", "y", "z"][usize::from(a % 5)]);
                 message.set_property("kind", i32::from(b % 3)).unwrap();
-                message.set_property(GROUP_SEQUENCE, i32::from(c % 7) - 1).unwrap();
+                message
+                    .set_property(GROUP_SEQUENCE, i32::from(c % 7) - 1)
+                    .unwrap();
                 message.headers_mut().priority = corriere_core::Priority::new(c / 200).unwrap();
                 if n.is_multiple_of(40) || (self.spills && !n.is_multiple_of(4)) {
-                    message.headers_mut().delivery_mode = corriere_core::DeliveryMode::NonPersistent;
+                    message.headers_mut().delivery_mode =
+                        corriere_core::DeliveryMode::NonPersistent;
                 }
                 let request = self.harness.send(self.connection, message.clone());
                 while self.harness.outcome(request).is_none() && !self.harness.spilling.is_empty() {
@@ -279,19 +336,30 @@ impl Model {
             (8..12, Some(client)) if !client.unacked.is_empty() => {
                 let dispatch = client.unacked.remove(0);
                 self.pending.remove(&sequence_of(&dispatch));
-                self.harness.ack(client.consumer, dispatch.number, dispatch.number, AckKind::Standard);
+                self.harness.ack(
+                    client.consumer,
+                    dispatch.number,
+                    dispatch.number,
+                    AckKind::Standard,
+                );
             }
             (12, Some(client)) if !client.unacked.is_empty() => {
                 let dispatch = std::mem::take(&mut client.unacked).remove(0);
                 self.failed.push(sequence_of(&dispatch));
-                self.harness.ack(client.consumer, dispatch.number, dispatch.number, failed());
+                self.harness
+                    .ack(client.consumer, dispatch.number, dispatch.number, failed());
             }
             (13, Some(client)) if !client.is_closed => {
                 client.is_closed = true;
                 client.unacked.truncate(1);
-                self.harness.close(client.consumer, client.unacked.first().map_or(0, |it| it.number));
+                self.harness.close(
+                    client.consumer,
+                    client.unacked.first().map_or(0, |it| it.number),
+                );
             }
-            (13 | 14, Some(_)) => self.harness.close_session(self.clients.remove(index).consumer),
+            (13 | 14, Some(_)) => self
+                .harness
+                .close_session(self.clients.remove(index).consumer),
             (15..18, _) if count < 4 => {
                 self.open(
                     ["", "", "kind = 0", "kind < 2"][usize::from(a % 4)],
@@ -309,7 +377,10 @@ impl Model {
     }
 
     fn holder(&self, filter: impl Fn(&Dispatch) -> bool) -> Option<Consumer> {
-        self.clients.iter().find(|client| client.unacked.iter().any(&filter)).map(|client| client.consumer)
+        self.clients
+            .iter()
+            .find(|client| client.unacked.iter().any(&filter))
+            .map(|client| client.consumer)
     }
 
     fn is_in_flight(&self, n: u64) -> bool {
@@ -322,25 +393,46 @@ impl Model {
     /// - No other consumer holds a message of the same group.
     /// - The message has not overtaken an earlier message.
     fn check_deliveries(&mut self) {
-        let received: Vec<_> = self.clients.iter().map(|it| self.harness.received(it.consumer)).collect();
+        let received: Vec<_> = self
+            .clients
+            .iter()
+            .map(|it| self.harness.received(it.consumer))
+            .collect();
         for (index, dispatches) in received.iter().enumerate() {
-            let elsewhere: Vec<_> = received[index + 1..].iter().flatten().map(sequence_of).collect();
+            let elsewhere: Vec<_> = received[index + 1..]
+                .iter()
+                .flatten()
+                .map(sequence_of)
+                .collect();
             for dispatch in dispatches {
-                let (n, message, client) = (sequence_of(dispatch), &dispatch.message, &self.clients[index]);
+                let (n, message, client) = (
+                    sequence_of(dispatch),
+                    &dispatch.message,
+                    &self.clients[index],
+                );
                 assert!(
-                    client.accepts(message) && self.pending.contains_key(&n) && !self.is_in_flight(n),
+                    client.accepts(message)
+                        && self.pending.contains_key(&n)
+                        && !self.is_in_flight(n),
                     "{n}"
                 );
                 let group = message.group_id();
                 let owner = group.and_then(|_| self.holder(|it| it.message.group_id() == group));
-                assert!(owner.is_none_or(|owner| owner == client.consumer), "{n}: group on two consumers");
+                assert!(
+                    owner.is_none_or(|owner| owner == client.consumer),
+                    "{n}: group on two consumers"
+                );
                 for (earlier, other) in self.pending.range(..n) {
-                    let comes_first =
-                        other.group_id() == group && other.headers().priority >= message.headers().priority;
+                    let comes_first = other.group_id() == group
+                        && other.headers().priority >= message.headers().priority;
                     let is_excused = self.is_in_flight(*earlier)
                         || elsewhere.contains(earlier)
-                        || (group.is_none() && (self.failed.contains(earlier) || self.failed.contains(&n)));
-                    assert!(!comes_first || !client.accepts(other) || is_excused, "{n} overtook {earlier}");
+                        || (group.is_none()
+                            && (self.failed.contains(earlier) || self.failed.contains(&n)));
+                    assert!(
+                        !comes_first || !client.accepts(other) || is_excused,
+                        "{n} overtook {earlier}"
+                    );
                 }
                 self.clients[index].unacked.push(dispatch.clone());
             }
@@ -353,19 +445,27 @@ impl Model {
         self.harness.advance(Duration::from_secs(1));
         self.harness.complete_loads();
         self.check_deliveries();
-        let has_credit = |client: &Client| !client.is_closed && client.unacked.len() < client.prefetch;
+        let has_credit =
+            |client: &Client| !client.is_closed && client.unacked.len() < client.prefetch;
         for (n, message) in self.pending.iter().filter(|(n, _)| !self.is_in_flight(**n)) {
             let mut candidates = self.clients.iter().filter(|client| client.accepts(message));
             let is_held = message.group_id().is_some()
                 && (!candidates.clone().all(has_credit)
-                    || self.holder(|it| it.message.group_id() == message.group_id()).is_some());
+                    || self
+                        .holder(|it| it.message.group_id() == message.group_id())
+                        .is_some());
             assert!(is_held || !candidates.any(has_credit), "{n} is starved");
         }
     }
 }
 
 fn with_cases(cases: u32) -> ProptestConfig {
-    ProptestConfig { cases, failure_persistence: None, max_shrink_time: 5_000, ..ProptestConfig::default() }
+    ProptestConfig {
+        cases,
+        failure_persistence: None,
+        max_shrink_time: 5_000,
+        ..ProptestConfig::default()
+    }
 }
 
 fn histories() -> impl Strategy<Value = Vec<(u8, [u8; 3])>> {
@@ -374,7 +474,9 @@ fn histories() -> impl Strategy<Value = Vec<(u8, [u8; 3])>> {
 
 fn check_history(history: Vec<(u8, [u8; 3])>, spills: bool) {
     let mut model = Model::new(spills);
-    (0..).zip(history).for_each(|(n, step)| model.apply(n, step));
+    (0..)
+        .zip(history)
+        .for_each(|(n, step)| model.apply(n, step));
     while let Some(client) = model.clients.pop() {
         model.harness.close_session(client.consumer);
         model.check_deliveries();
@@ -385,7 +487,13 @@ fn check_history(history: Vec<(u8, [u8; 3])>, spills: bool) {
         model.apply(0, (8, [0; 3]));
     }
     assert!(model.pending.is_empty() && model.harness.spilled.is_empty());
-    assert_eq!((model.harness.stats(&queue("q")).pending, model.harness.machine.memory_used()), (0, 0));
+    assert_eq!(
+        (
+            model.harness.stats(&queue("q")).pending,
+            model.harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
 }
 
 proptest! {

@@ -8,7 +8,10 @@ use corriere_core::provider::{AckKind, Credit, Event};
 use super::harness::*;
 
 fn bounded(prefetch: u32, extension: u32) -> Credit {
-    Credit::Window { prefetch, extension: Some(extension) }
+    Credit::Window {
+        prefetch,
+        extension: Some(extension),
+    }
 }
 
 /// Drains the pending slow-consumer events and returns the number of unacknowledged messages that each event
@@ -17,8 +20,15 @@ fn slow_events(harness: &mut Harness, consumer: Consumer) -> Vec<u64> {
     let events = std::mem::take(&mut harness.slow_consumers).into_iter();
     events
         .map(|(connection, event)| match event {
-            Event::SlowConsumer { subscription, destination, unacknowledged } => {
-                assert_eq!((connection, subscription), (consumer.connection, consumer.subscription));
+            Event::SlowConsumer {
+                subscription,
+                destination,
+                unacknowledged,
+            } => {
+                assert_eq!(
+                    (connection, subscription),
+                    (consumer.connection, consumer.subscription)
+                );
                 assert_eq!(destination, queue("orders"));
                 unacknowledged
             }
@@ -40,10 +50,16 @@ fn stalled_wildcard_consumer_is_reported_when_any_of_its_queues_has_a_message() 
         if is_sent_before_the_stall {
             harness.send(connection, message(&orders, 3));
         }
-        assert!(slow_events(&mut harness, consumer).is_empty(), "the second message is still prefetched");
+        assert!(
+            slow_events(&mut harness, consumer).is_empty(),
+            "the second message is still prefetched"
+        );
         harness.mark_delivered(consumer, 2);
         if !is_sent_before_the_stall {
-            assert!(slow_events(&mut harness, consumer).is_empty(), "no message is waiting");
+            assert!(
+                slow_events(&mut harness, consumer).is_empty(),
+                "no message is waiting"
+            );
             harness.send(connection, message(&orders, 3));
         }
         assert_eq!(slow_events(&mut harness, consumer), [2]);
@@ -58,16 +74,29 @@ fn slow_consumer_is_reported_once_per_stall() {
     for sequence in 1..=4 {
         harness.send(connection, message(&orders, sequence));
     }
-    assert!(slow_events(&mut harness, consumer).is_empty(), "nothing has reached the application");
+    assert!(
+        slow_events(&mut harness, consumer).is_empty(),
+        "nothing has reached the application"
+    );
     harness.mark_delivered(consumer, 2);
-    assert!(slow_events(&mut harness, consumer).is_empty(), "the third message is still prefetched");
+    assert!(
+        slow_events(&mut harness, consumer).is_empty(),
+        "the third message is still prefetched"
+    );
     harness.mark_delivered(consumer, 3);
     assert_eq!(slow_events(&mut harness, consumer), [3]);
     harness.send(connection, message(&orders, 5));
-    assert!(slow_events(&mut harness, consumer).is_empty(), "the stall was already reported");
+    assert!(
+        slow_events(&mut harness, consumer).is_empty(),
+        "the stall was already reported"
+    );
     harness.ack(consumer, 1, 1, AckKind::Standard);
     harness.mark_delivered(consumer, 4);
-    assert_eq!(slow_events(&mut harness, consumer), [3], "a second stall should be reported");
+    assert_eq!(
+        slow_events(&mut harness, consumer),
+        [3],
+        "a second stall should be reported"
+    );
 }
 
 #[test]
@@ -82,7 +111,10 @@ fn consumer_is_not_reported_as_slow_unless_messages_are_waiting() {
     assert!(slow_events(&mut harness, consumer).is_empty());
     let other = harness.consumer(connection, &orders, bounded(1, 1));
     harness.send(connection, message(&orders, 3));
-    assert!(slow_events(&mut harness, consumer).is_empty(), "another consumer had credit");
+    assert!(
+        slow_events(&mut harness, consumer).is_empty(),
+        "another consumer had credit"
+    );
     harness.send(connection, message(&orders, 4));
     assert_eq!(slow_events(&mut harness, consumer), [2]);
     harness.ack(other, 1, 1, AckKind::Standard);
@@ -101,7 +133,10 @@ fn consumer_waiting_for_a_delayed_redelivery_is_not_reported_as_slow() {
     assert!(slow_events(&mut harness, consumer).is_empty());
     harness.advance(Duration::from_secs(1));
     // The redelivery uses the credit that the failure freed.
-    assert_eq!(delivery_counts(&harness.received(consumer)).last(), Some(&(2, 2)));
+    assert_eq!(
+        delivery_counts(&harness.received(consumer)).last(),
+        Some(&(2, 2))
+    );
     assert!(slow_events(&mut harness, consumer).is_empty());
 }
 
@@ -118,9 +153,16 @@ fn consumer_is_reported_as_slow_again_if_it_stalls_after_a_redelivery() {
     harness.mark_delivered(consumer, 2);
     assert_eq!(slow_events(&mut harness, consumer), [2]);
     harness.ack(consumer, 2, 2, failed());
-    assert_eq!(delivery_counts(&harness.received(consumer)).last(), Some(&(2, 2)));
+    assert_eq!(
+        delivery_counts(&harness.received(consumer)).last(),
+        Some(&(2, 2))
+    );
     harness.mark_delivered(consumer, 3);
-    assert_eq!(slow_events(&mut harness, consumer), [2], "the redelivery should have ended the first stall");
+    assert_eq!(
+        slow_events(&mut harness, consumer),
+        [2],
+        "the redelivery should have ended the first stall"
+    );
 }
 
 #[test]

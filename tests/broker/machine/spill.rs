@@ -19,17 +19,28 @@ use super::limits::{limited, with_size};
 pub(crate) fn complete_spill(harness: &mut Harness, capacity: usize) {
     let batch = std::mem::take(&mut harness.spilling);
     if !batch.is_empty() {
-        batch.iter().skip(capacity).for_each(|(id, _)| drop(harness.spilled.remove(id)));
+        batch
+            .iter()
+            .skip(capacity)
+            .for_each(|(id, _)| drop(harness.spilled.remove(id)));
         let error = (capacity < batch.len()).then(|| "disk full".to_owned());
-        harness.step(Input::Spilled { written: capacity.min(batch.len()), error });
+        harness.step(Input::Spilled {
+            written: capacity.min(batch.len()),
+            error,
+        });
     }
 }
 
 fn complete_loads(harness: &mut Harness) {
     for stored in std::mem::take(&mut harness.loads) {
-        let message = harness.spilled.get(&stored).cloned().or_else(|| harness.stored_message(stored));
-        harness
-            .step(Input::Loaded { messages: vec![(stored, message.ok_or(StoreError::NotFound { stored }))] });
+        let message = harness
+            .spilled
+            .get(&stored)
+            .cloned()
+            .or_else(|| harness.stored_message(stored));
+        harness.step(Input::Loaded {
+            messages: vec![(stored, message.ok_or(StoreError::NotFound { stored }))],
+        });
     }
 }
 
@@ -58,7 +69,8 @@ impl Reader {
             let dispatch = self.inbox.remove(0);
             self.settled.push(sequence_of(&dispatch));
             let ack = acknowledge(self.consumer, dispatch.number, dispatch.number, kind, None);
-            self.acks.push(harness.submit(self.consumer.connection, ack));
+            self.acks
+                .push(harness.submit(self.consumer.connection, ack));
         }
     }
 }

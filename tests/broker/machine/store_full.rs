@@ -13,11 +13,15 @@ use super::harness::*;
 const DONE: Option<&Outcome> = Some(&Ok(Confirmation::Done));
 
 fn report_full(harness: &mut Harness) {
-    harness.step(Input::StoreFull { reason: Arc::from("40 of 40 segments are in use") });
+    harness.step(Input::StoreFull {
+        reason: Arc::from("40 of 40 segments are in use"),
+    });
 }
 
 fn store_full() -> Result<(), StoreError> {
-    Err(StoreError::Full { reason: "all segments are in use".into() })
+    Err(StoreError::Full {
+        reason: "all segments are in use".into(),
+    })
 }
 
 fn is_store_full(outcome: Option<&Outcome>) -> bool {
@@ -26,7 +30,10 @@ fn is_store_full(outcome: Option<&Outcome>) -> bool {
 
 #[test]
 fn transacted_send_to_a_full_store_fails_on_timeout_or_when_the_connection_closes() {
-    let config = BrokerConfig { send_timeout: Duration::from_secs(2), ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        send_timeout: Duration::from_secs(2),
+        ..BrokerConfig::default()
+    };
     let mut harness = Harness::with_config(config);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.begin(connection, 1);
@@ -35,11 +42,21 @@ fn transacted_send_to_a_full_store_fails_on_timeout_or_when_the_connection_close
     let waiting = harness.send_in(connection, 1, message(&orders, 2));
     let commit = harness.commit(connection, 1);
     harness.advance(Duration::from_millis(1_999));
-    assert_eq!((harness.outcome(waiting), harness.outcome(commit)), (None, None));
+    assert_eq!(
+        (harness.outcome(waiting), harness.outcome(commit)),
+        (None, None)
+    );
     harness.advance(Duration::from_millis(1));
     assert!(is_store_full(harness.outcome(waiting)));
-    assert!(matches!(harness.outcome(commit), Some(Err(ProviderError::RolledBack { .. }))));
-    assert_eq!(harness.stats(&orders).total_in(), 0, "no message should be enqueued");
+    assert!(matches!(
+        harness.outcome(commit),
+        Some(Err(ProviderError::RolledBack { .. }))
+    ));
+    assert_eq!(
+        harness.stats(&orders).total_in(),
+        0,
+        "no message should be enqueued"
+    );
     harness.begin(connection, 2);
     let abandoned = harness.send_in(connection, 2, message(&orders, 3));
     let close = harness.submit(connection, Command::Close);
@@ -59,8 +76,15 @@ fn full_store_blocks_sends_until_space_is_freed_but_does_not_block_consumers() {
     let waiting = [4, 5].map(|sequence| harness.send(connection, message(&orders, sequence)));
     let behind = harness.send(connection, non_persistent(&orders, 6));
     let unblocked = harness.send(other, non_persistent(&orders, 7));
-    assert_eq!([waiting[0], waiting[1], behind].map(|send| harness.outcome(send)), [None; 3]);
-    assert_eq!(harness.outcome(unblocked), DONE, "a non-persistent send needs no store space");
+    assert_eq!(
+        [waiting[0], waiting[1], behind].map(|send| harness.outcome(send)),
+        [None; 3]
+    );
+    assert_eq!(
+        harness.outcome(unblocked),
+        DONE,
+        "a non-persistent send needs no store space"
+    );
     let consumer = harness.consumer(other, &orders, window(9));
     harness.ack(consumer, 1, 1, AckKind::Standard);
     harness.begin(other, 1);
@@ -70,8 +94,14 @@ fn full_store_blocks_sends_until_space_is_freed_but_does_not_block_consumers() {
     harness.ack(consumer, 3, 3, poison());
     assert_eq!(harness.stats(&queue("DLQ.orders")).pending, 1);
     harness.step(Input::StoreSpaceAvailable);
-    assert_eq!([waiting[0], waiting[1], behind].map(|send| harness.outcome(send)), [DONE; 3]);
-    assert_eq!(sequences(&harness.received(consumer)), [1, 2, 3, 7, 6, 4, 5]);
+    assert_eq!(
+        [waiting[0], waiting[1], behind].map(|send| harness.outcome(send)),
+        [DONE; 3]
+    );
+    assert_eq!(
+        sequences(&harness.received(consumer)),
+        [1, 2, 3, 7, 6, 4, 5]
+    );
 }
 
 #[test]
@@ -92,8 +122,9 @@ fn sends_rejected_by_a_full_store_are_retried_in_their_original_order() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.store_paused = true;
-    let mut sends: Vec<_> =
-        (1..=3).map(|sequence| harness.send(connection, message(&orders, sequence))).collect();
+    let mut sends: Vec<_> = (1..=3)
+        .map(|sequence| harness.send(connection, message(&orders, sequence)))
+        .collect();
     // The store rejects batches both before it reports being full and after it reports free space.
     harness.complete_batch(store_full());
     sends.push(harness.send(connection, non_persistent(&orders, 4)));
@@ -108,7 +139,10 @@ fn sends_rejected_by_a_full_store_are_retried_in_their_original_order() {
     );
     assert!(sends.iter().all(|send| harness.outcome(*send).is_none()));
     harness.complete_batch(store_full());
-    assert_eq!((harness.appended()[3..].to_vec(), harness.resume_count), (vec![1, 2, 3, 5], 1));
+    assert_eq!(
+        (harness.appended()[3..].to_vec(), harness.resume_count),
+        (vec![1, 2, 3, 5], 1)
+    );
     while !harness.pending_batches.is_empty() {
         harness.complete_batch(Ok(()));
     }
@@ -122,7 +156,10 @@ fn sends_rejected_by_a_full_store_are_retried_in_their_original_order() {
 
 #[test]
 fn send_timeout_is_not_restarted_when_a_full_store_rejects_the_write() {
-    let config = BrokerConfig { send_timeout: Duration::from_secs(2), ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        send_timeout: Duration::from_secs(2),
+        ..BrokerConfig::default()
+    };
     let mut harness = Harness::with_config(config);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.store_paused = true;
@@ -134,7 +171,9 @@ fn send_timeout_is_not_restarted_when_a_full_store_rejects_the_write() {
     assert_eq!(harness.outcome(late), None);
     harness.advance(Duration::from_millis(1));
     let error = harness.outcome(late);
-    assert!(matches!(error, Some(Err(ProviderError::StoreFull { waited, .. })) if waited.as_secs() == 2));
+    assert!(
+        matches!(error, Some(Err(ProviderError::StoreFull { waited, .. })) if waited.as_secs() == 2)
+    );
     assert!(is_store_full(error));
     // The second send is already past its deadline when the store rejects it.
     harness.complete_batch(store_full());
@@ -146,19 +185,34 @@ fn send_timeout_is_not_restarted_when_a_full_store_rejects_the_write() {
 fn send_that_is_waiting_for_store_space_does_not_block_non_persistent_producers() {
     let orders = queue("orders");
     let size = message(&orders, 1).size() as u64;
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit: size, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: size,
+        ..BrokerConfig::default()
+    });
     let [producer_a, producer_b] = [harness.connect(), harness.connect()];
     harness.store_paused = true;
     let first = harness.send(producer_a, message(&orders, 1));
     let second = harness.send(producer_a, message(&orders, 2));
     let third = harness.send(producer_a, non_persistent(&orders, 3));
     let unblocked = harness.send(producer_b, non_persistent(&orders, 4));
-    assert!([first, second, third, unblocked].iter().all(|send| harness.outcome(*send).is_none()));
+    assert!(
+        [first, second, third, unblocked]
+            .iter()
+            .all(|send| harness.outcome(*send).is_none())
+    );
     report_full(&mut harness);
     harness.complete_batch(store_full());
-    assert_eq!(harness.outcome(unblocked), DONE, "the rejected send should free its memory");
+    assert_eq!(
+        harness.outcome(unblocked),
+        DONE,
+        "the rejected send should free its memory"
+    );
     harness.advance(Duration::from_secs(30));
-    assert!([first, second, third].iter().all(|send| is_store_full(harness.outcome(*send))));
+    assert!(
+        [first, second, third]
+            .iter()
+            .all(|send| is_store_full(harness.outcome(*send)))
+    );
     assert_eq!(harness.pending(&orders), [4]);
 }
 
@@ -173,11 +227,18 @@ fn send_rejected_by_a_full_store_is_not_retried_after_its_connection_closes() {
     report_full(&mut harness);
     harness.complete_batch(store_full());
     harness.call_ok(waiting, Command::Close);
-    assert_eq!(harness.outcome(blocked), Some(&Err(ProviderError::ConnectionLost)));
+    assert_eq!(
+        harness.outcome(blocked),
+        Some(&Err(ProviderError::ConnectionLost))
+    );
     harness.step(Input::Disconnected { connection: lost });
     harness.complete_batch(store_full());
     harness.step(Input::StoreSpaceAvailable);
-    assert_eq!((harness.appended(), harness.resume_count), (vec![1, 2], 1), "neither send should be retried");
+    assert_eq!(
+        (harness.appended(), harness.resume_count),
+        (vec![1, 2], 1),
+        "neither send should be retried"
+    );
     assert_eq!((harness.machine.memory_used(), harness.wake_at), (0, None));
 }
 
@@ -193,24 +254,39 @@ fn message_resent_on_a_new_connection_is_stored_exactly_once() {
     harness.step(Input::Disconnected { connection: lost });
     report_full(&mut harness);
     harness.complete_batch(store_full());
-    assert_eq!((harness.outcome(resend), harness.stats(&orders).duplicates), (None, 0));
+    assert_eq!(
+        (harness.outcome(resend), harness.stats(&orders).duplicates),
+        (None, 0)
+    );
     harness.step(Input::StoreSpaceAvailable);
     harness.complete_batch(Ok(()));
-    assert_eq!([resend, second_resend].map(|send| harness.outcome(send)), [DONE; 2]);
-    assert_eq!((harness.pending(&orders), harness.stats(&orders).duplicates), (vec![1], 1));
+    assert_eq!(
+        [resend, second_resend].map(|send| harness.outcome(send)),
+        [DONE; 2]
+    );
+    assert_eq!(
+        (harness.pending(&orders), harness.stats(&orders).duplicates),
+        (vec![1], 1)
+    );
 }
 
 #[test]
 fn ack_succeeds_even_if_a_full_store_rejects_the_send_that_follows_it() {
     let orders = queue("orders");
     let size = message(&orders, 1).size() as u64;
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit: size, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: size,
+        ..BrokerConfig::default()
+    });
     let connection = harness.connect();
     harness.send(connection, message(&orders, 1));
     let waiting = harness.send(connection, message(&orders, 2));
     let consumer = harness.consumer(connection, &orders, window(1));
     harness.store_paused = true;
-    let settled = harness.submit(connection, acknowledge(consumer, 1, 1, AckKind::Standard, None));
+    let settled = harness.submit(
+        connection,
+        acknowledge(consumer, 1, 1, AckKind::Standard, None),
+    );
     assert_eq!(harness.pending_batches.len(), 2);
     harness.complete_batch(Ok(()));
     assert_eq!(harness.outcome(settled), DONE);
@@ -261,21 +337,40 @@ fn dead_lettering_is_deferred_while_store_is_full() {
     assert_eq!(sequences(&harness.received(consumer)), [1]);
     harness.store_paused = true;
     let poisoned = harness.submit(connection, acknowledge(consumer, 1, 1, poison(), None));
-    harness.complete_batch(Err(StoreError::Full { reason: "all segments are in use".into() }));
-    assert_eq!(harness.outcome(poisoned), DONE, "the ack should not be blocked");
-    assert_eq!((harness.pending(&orders), harness.pending(&dlq)), (vec![1], vec![]));
+    harness.complete_batch(Err(StoreError::Full {
+        reason: "all segments are in use".into(),
+    }));
+    assert_eq!(
+        harness.outcome(poisoned),
+        DONE,
+        "the ack should not be blocked"
+    );
+    assert_eq!(
+        (harness.pending(&orders), harness.pending(&dlq)),
+        (vec![1], vec![])
+    );
     assert_eq!(harness.stats(&orders).dead_lettered, 0);
     harness.complete_batch(Ok(()));
     harness.step(Input::StoreSpaceAvailable);
     harness.complete_batch(Ok(()));
-    assert_eq!((harness.pending(&orders), harness.pending(&dlq)), (vec![], vec![1]));
+    assert_eq!(
+        (harness.pending(&orders), harness.pending(&dlq)),
+        (vec![], vec![1])
+    );
     assert_eq!(harness.stats(&orders).dead_lettered, 1);
-    assert_eq!(sequences(&harness.received(consumer)), [0; 0], "the message must not be redelivered");
+    assert_eq!(
+        sequences(&harness.received(consumer)),
+        [0; 0],
+        "the message must not be redelivered"
+    );
 }
 
 #[test]
 fn many_sends_that_wait_for_memory_move_to_the_store_in_several_steps() {
-    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1, ..BrokerConfig::default() });
+    let mut harness = Harness::with_config(BrokerConfig {
+        memory_limit: 1,
+        ..BrokerConfig::default()
+    });
     let orders = queue("orders");
     let connections = [harness.connect(), harness.connect(), harness.connect()];
     harness.call_ok(connections[0], send(non_persistent(&orders, 1), None));

@@ -12,15 +12,33 @@ use super::harness::*;
 /// operations can refer to the message by that label.
 fn describe(names: &mut BTreeMap<StoredId, String>, operation: &StoreOperation) -> String {
     match operation {
-        StoreOperation::Append { stored, recipients, message, transaction, .. } => {
+        StoreOperation::Append {
+            stored,
+            recipients,
+            message,
+            transaction,
+            ..
+        } => {
             let queue = &recipients[0].destination;
             let sequence = message.headers().message_id.as_ref().unwrap().sequence;
             let previous = names.insert(*stored, format!("{} {sequence}", queue.name()));
             assert_eq!(previous, None, "duplicate stored id");
-            format!("append {} {sequence}{}", queue.name(), if transaction.is_some() { " tx" } else { "" })
+            format!(
+                "append {} {sequence}{}",
+                queue.name(),
+                if transaction.is_some() { " tx" } else { "" }
+            )
         }
-        StoreOperation::Remove { stored, reason, transaction } => {
-            format!("remove {} {reason:?}{}", names[stored], if transaction.is_some() { " tx" } else { "" })
+        StoreOperation::Remove {
+            stored,
+            reason,
+            transaction,
+        } => {
+            format!(
+                "remove {} {reason:?}{}",
+                names[stored],
+                if transaction.is_some() { " tx" } else { "" }
+            )
         }
         StoreOperation::DeliveryState { stored, state } => format!(
             "state {} {} {} {}",
@@ -37,7 +55,11 @@ fn describe(names: &mut BTreeMap<StoredId, String>, operation: &StoreOperation) 
 
 fn store_log(harness: &Harness) -> Vec<String> {
     let mut names = BTreeMap::new();
-    harness.operations.iter().map(|operation| describe(&mut names, operation)).collect()
+    harness
+        .operations
+        .iter()
+        .map(|operation| describe(&mut names, operation))
+        .collect()
 }
 
 #[test]
@@ -61,7 +83,11 @@ fn persistent_message_is_stored_before_it_is_delivered_and_before_the_send_compl
     assert_eq!(harness.outcome(first), Some(&Ok(Confirmation::Done)));
     assert_eq!(harness.outcome(second), None);
     harness.complete_batch(Ok(()));
-    assert_eq!(harness.pending(&orders), [3, 1, 2], "messages should be ordered by when they became visible");
+    assert_eq!(
+        harness.pending(&orders),
+        [3, 1, 2],
+        "messages should be ordered by when they became visible"
+    );
 }
 
 #[test]
@@ -71,9 +97,17 @@ fn send_fails_if_the_store_write_fails() {
     harness.store_paused = true;
     let send = harness.send(connection, message(&orders, 1));
     harness.complete_batch(Err(StoreError::Io("disk is full".to_owned())));
-    let rejected = Err(ProviderError::Store { reason: "disk is full".to_owned() });
+    let rejected = Err(ProviderError::Store {
+        reason: "disk is full".to_owned(),
+    });
     assert_eq!(harness.outcome(send), Some(&rejected));
-    assert_eq!((harness.stats(&orders).total_in(), harness.machine.memory_used()), (0, 0));
+    assert_eq!(
+        (
+            harness.stats(&orders).total_in(),
+            harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -85,7 +119,10 @@ fn ack_takes_effect_immediately_but_its_response_waits_for_the_store_write() {
     harness.send(connection, message(&orders, 2));
     harness.received(consumer);
     harness.store_paused = true;
-    let ack = harness.submit(connection, acknowledge(consumer, 1, 1, AckKind::Standard, None));
+    let ack = harness.submit(
+        connection,
+        acknowledge(consumer, 1, 1, AckKind::Standard, None),
+    );
     assert_eq!(
         sequences(&harness.received(consumer)),
         [2],
@@ -124,7 +161,11 @@ fn broker_persists_redelivery_state_and_dead_letters() {
     harness.complete_batch(Ok(()));
     harness.advance(std::time::Duration::from_secs(1));
     harness.submit(connection, acknowledge(consumer, 2, 2, poison(), None));
-    assert_eq!(harness.pending_batches.len(), 1, "the removal and the dead letter are one batch");
+    assert_eq!(
+        harness.pending_batches.len(),
+        1,
+        "the removal and the dead letter are one batch"
+    );
     assert_eq!(
         store_log(&harness),
         [

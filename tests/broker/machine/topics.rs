@@ -27,7 +27,10 @@ fn failed_delivery_to_one_subscriber_does_not_affect_other_subscribers() {
     assert_eq!(delivery_counts(&harness.received(left)), [(1, 2), (2, 1)]);
     assert!(harness.received(right).is_empty());
     assert_eq!(harness.stats(&prices).pending, 2);
-    assert!(harness.operations.is_empty(), "without a durable subscription nothing is stored");
+    assert!(
+        harness.operations.is_empty(),
+        "without a durable subscription nothing is stored"
+    );
 }
 
 #[test]
@@ -38,7 +41,13 @@ fn send_to_a_topic_without_subscribers_succeeds_and_the_message_is_dropped() {
     assert_eq!(harness.outcome(send), Some(&Ok(Confirmation::Done)));
     let late = harness.consumer(connection, &prices, window(5));
     assert!(harness.received(late).is_empty());
-    assert_eq!((harness.stats(&prices).total_in(), harness.machine.memory_used()), (0, 0));
+    assert_eq!(
+        (
+            harness.stats(&prices).total_in(),
+            harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -53,7 +62,11 @@ fn closing_a_subscriber_discards_only_its_undelivered_messages() {
     let counts = harness.stats(&prices);
     assert_eq!((counts.discarded, counts.in_flight), (3, 1));
     harness.send(connection, message(&prices, 5));
-    assert_eq!(harness.stats(&prices).enqueued, 4, "a closed subscription should receive nothing");
+    assert_eq!(
+        harness.stats(&prices).enqueued,
+        4,
+        "a closed subscription should receive nothing"
+    );
     harness.ack(consumer, 1, 1, AckKind::Standard);
     let counts = harness.stats(&prices);
     assert_eq!((counts.acknowledged, counts.pending), (1, 0));
@@ -98,7 +111,11 @@ fn no_local_subscriber_does_not_receive_messages_from_its_own_connection() {
     harness.call_ok(own, Command::OpenSubscription(Box::new(subscribe)));
     harness.send(own, message(&prices, 1));
     harness.send(other, message(&prices, 2));
-    let consumer = Consumer { connection: own, session, subscription };
+    let consumer = Consumer {
+        connection: own,
+        session,
+        subscription,
+    };
     assert_eq!(sequences(&harness.received(consumer)), [2]);
 }
 
@@ -134,7 +151,11 @@ fn no_local_subscriber_does_not_receive_transacted_messages_from_its_own_connect
     let mut no_local = subscribe(SessionId(1), SubscriptionId(50), &prices, window(5));
     no_local.no_local = true;
     harness.call_ok(own, Command::OpenSubscription(Box::new(no_local)));
-    let consumer = Consumer { connection: own, session: SessionId(1), subscription: SubscriptionId(50) };
+    let consumer = Consumer {
+        connection: own,
+        session: SessionId(1),
+        subscription: SubscriptionId(50),
+    };
     for (connection, sequence) in [(own, 1), (other, 2)] {
         harness.begin(connection, 1);
         harness.send_in(connection, 1, message(&prices, sequence));
@@ -142,12 +163,34 @@ fn no_local_subscriber_does_not_receive_transacted_messages_from_its_own_connect
     }
     // A prepared transaction no longer belongs to a connection, but its messages still record the connection
     // that sent them.
-    let xid = Xid { format: 1, global: "g".into(), branch: "b".into() };
+    let xid = Xid {
+        format: 1,
+        global: "g".into(),
+        branch: "b".into(),
+    };
     let transaction = TransactionId::Xa(xid);
-    harness.call_ok(own, Command::Begin { transaction: transaction.clone() });
+    harness.call_ok(
+        own,
+        Command::Begin {
+            transaction: transaction.clone(),
+        },
+    );
     harness.call_ok(own, send(message(&prices, 3), Some(transaction.clone())));
-    harness.call(own, Command::Prepare { transaction: transaction.clone() }).unwrap();
-    harness.call_ok(other, Command::Commit { transaction, one_phase: false });
+    harness
+        .call(
+            own,
+            Command::Prepare {
+                transaction: transaction.clone(),
+            },
+        )
+        .unwrap();
+    harness.call_ok(
+        other,
+        Command::Commit {
+            transaction,
+            one_phase: false,
+        },
+    );
     assert_eq!(sequences(&harness.received(consumer)), [2]);
     assert_eq!(harness.stats(&prices).enqueued, 1);
 }

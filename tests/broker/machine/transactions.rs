@@ -45,9 +45,18 @@ fn rollback_discards_sent_messages_and_leaves_received_messages_in_flight() {
     harness.send_in(connection, 1, message(&orders, 2));
     harness.roll_back(connection, 1);
     assert_eq!(harness.pending(&orders), [1]);
-    assert!(harness.received(consumer).is_empty(), "the message should stay in flight");
+    assert!(
+        harness.received(consumer).is_empty(),
+        "the message should stay in flight"
+    );
     harness.ack(consumer, 1, 1, AckKind::Standard);
-    assert_eq!((harness.stats(&orders).pending, harness.machine.memory_used()), (0, 0));
+    assert_eq!(
+        (
+            harness.stats(&orders).pending,
+            harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -63,7 +72,10 @@ fn send_rejected_by_the_broker_marks_the_transaction_as_rollback_only() {
             let mut without_destination = message(&orders, 2);
             without_destination.headers_mut().destination = None;
             let rejected = harness.send_in(connection, 1, without_destination);
-            assert!(matches!(harness.outcome(rejected), Some(Err(ProviderError::InvalidDestination { .. }))));
+            assert!(matches!(
+                harness.outcome(rejected),
+                Some(Err(ProviderError::InvalidDestination { .. }))
+            ));
         } else {
             harness.send_in(connection, 1, message(&orders, sequence));
         }
@@ -86,9 +98,15 @@ fn ack_rejected_by_the_broker_marks_the_transaction_as_rollback_only() {
     let consumer = harness.consumer(connection, &orders, window(1));
     harness.begin(connection, 1);
     harness.send_in(connection, 1, message(&orders, 1));
-    let unknown = Consumer { subscription: corriere_core::SubscriptionId(999), ..consumer };
+    let unknown = Consumer {
+        subscription: corriere_core::SubscriptionId(999),
+        ..consumer
+    };
     let transaction = Some(TransactionId::Local(1));
-    let rejected = harness.call(connection, acknowledge(unknown, 1, 1, AckKind::Standard, transaction));
+    let rejected = harness.call(
+        connection,
+        acknowledge(unknown, 1, 1, AckKind::Standard, transaction),
+    );
     assert!(matches!(rejected, Err(ProviderError::NotFound { .. })));
     let commit = harness.commit(connection, 1);
     assert!(is_rolled_back(harness.outcome(commit)));
@@ -144,7 +162,11 @@ fn message_acknowledged_in_a_transaction_is_locked_until_the_transaction_ends() 
     harness.begin(connection, 1);
     harness.ack_in(consumer, 1, 1, 1);
     harness.ack(consumer, 1, 1, AckKind::Standard);
-    assert_eq!(harness.stats(&orders).pending, 1, "the transaction should still lock the message");
+    assert_eq!(
+        harness.stats(&orders).pending,
+        1,
+        "the transaction should still lock the message"
+    );
     harness.close(consumer, 1);
     harness.close_session(consumer);
     let other = harness.consumer(connection, &orders, window(1));
@@ -193,7 +215,10 @@ fn commit_in_progress_completes_even_if_the_client_disconnects() {
     harness.step(Input::Disconnected { connection });
     let connection = harness.connect();
     let next = harness.consumer(connection, &orders, window(5));
-    assert!(harness.received(next).is_empty(), "nothing should be visible before the commit is stored");
+    assert!(
+        harness.received(next).is_empty(),
+        "nothing should be visible before the commit is stored"
+    );
     harness.complete_batch(Ok(()));
     assert_eq!(sequences(&harness.received(next)), [2]);
     assert_eq!(harness.stats(&orders).acknowledged, 1);
@@ -208,7 +233,10 @@ fn broker_rejects_a_send_during_commit_without_failing_the_commit() {
     harness.send_in(connection, 1, message(&orders, 1));
     let commit = harness.commit(connection, 1);
     let late = harness.send_in(connection, 1, message(&orders, 2));
-    assert!(matches!(harness.outcome(late), Some(Err(ProviderError::NotFound { .. }))));
+    assert!(matches!(
+        harness.outcome(late),
+        Some(Err(ProviderError::NotFound { .. }))
+    ));
     harness.complete_batch(Ok(()));
     harness.complete_batch(Ok(()));
     assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
@@ -219,7 +247,10 @@ fn broker_rejects_a_send_during_commit_without_failing_the_commit() {
 fn commit_waits_for_blocked_sends() {
     let orders = queue("orders");
     let size = message(&orders, 1).size() as u64;
-    let config = BrokerConfig { memory_limit: size * 2, ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        memory_limit: size * 2,
+        ..BrokerConfig::default()
+    };
     let mut harness = Harness::with_config(config);
     let connection = harness.connect();
     harness.send(connection, message(&orders, 1));
@@ -239,8 +270,11 @@ fn commit_waits_for_blocked_sends() {
 #[test]
 fn send_timeout_rolls_back_transaction() {
     let orders = queue("orders");
-    let config =
-        BrokerConfig { memory_limit: 1, send_timeout: Duration::from_secs(5), ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        memory_limit: 1,
+        send_timeout: Duration::from_secs(5),
+        ..BrokerConfig::default()
+    };
     let mut harness = Harness::with_config(config);
     let connection = harness.connect();
     harness.send(connection, message(&orders, 1));
@@ -248,7 +282,10 @@ fn send_timeout_rolls_back_transaction() {
     let blocked = [2, 3].map(|sequence| harness.send_in(connection, 1, message(&orders, sequence)));
     let commit = harness.commit(connection, 1);
     harness.advance(Duration::from_secs(5));
-    assert!(matches!(harness.outcome(blocked[0]), Some(Err(ProviderError::MemoryFull { .. }))));
+    assert!(matches!(
+        harness.outcome(blocked[0]),
+        Some(Err(ProviderError::MemoryFull { .. }))
+    ));
     assert!(harness.outcome(blocked[1]).is_some_and(Result::is_err));
     assert!(is_rolled_back(harness.outcome(commit)));
     assert_eq!(harness.pending(&orders), [1]);
@@ -274,8 +311,18 @@ fn transacted_send_is_committed_even_if_its_producer_has_closed() {
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.begin(connection, 1);
     harness.send_in(connection, 1, message(&orders, 1));
-    harness.call_ok(connection, Command::CloseProducer { producer: ProducerId(1) });
-    harness.call_ok(connection, Command::CloseSession { session: SessionId(1) });
+    harness.call_ok(
+        connection,
+        Command::CloseProducer {
+            producer: ProducerId(1),
+        },
+    );
+    harness.call_ok(
+        connection,
+        Command::CloseSession {
+            session: SessionId(1),
+        },
+    );
     let commit = harness.commit(connection, 1);
     assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
     assert_eq!(harness.pending(&orders), [1]);
@@ -288,9 +335,19 @@ fn broker_rejects_a_two_phase_commit_of_an_unprepared_transaction() {
     harness.begin(connection, 1);
     harness.send_in(connection, 1, message(&orders, 1));
     let transaction = TransactionId::Local(1);
-    let unprepared =
-        harness.call(connection, Command::Commit { transaction: transaction.clone(), one_phase: false });
-    assert_eq!(unprepared, Err(ProviderError::NotPrepared { transaction: transaction.to_string() }));
+    let unprepared = harness.call(
+        connection,
+        Command::Commit {
+            transaction: transaction.clone(),
+            one_phase: false,
+        },
+    );
+    assert_eq!(
+        unprepared,
+        Err(ProviderError::NotPrepared {
+            transaction: transaction.to_string()
+        })
+    );
     assert!(harness.pending(&orders).is_empty());
     let commit = harness.commit(connection, 1);
     assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
@@ -313,9 +370,16 @@ fn resending_a_message_during_its_commit_fails_with_an_in_doubt_error() {
             harness.begin(next, 1);
             let transaction = transacted.then_some(TransactionId::Local(1));
             let resend = harness.call(next, send(original.clone(), transaction));
-            assert!(matches!(resend, Err(ProviderError::InDoubt { .. })), "{resend:?}");
+            assert!(
+                matches!(resend, Err(ProviderError::InDoubt { .. })),
+                "{resend:?}"
+            );
             harness.complete_batch(Ok(()));
-            harness.complete_batch(if commits { Ok(()) } else { Err(StoreError::Io("no".to_owned())) });
+            harness.complete_batch(if commits {
+                Ok(())
+            } else {
+                Err(StoreError::Io("no".to_owned()))
+            });
             harness.store_paused = false;
             while !harness.pending_batches.is_empty() {
                 harness.complete_batch(Ok(()));

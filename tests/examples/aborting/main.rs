@@ -29,14 +29,19 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .set("broker.name", "local")
         .set("broker.data_directory", data)
         .set("templates.jobs.default_destination", "jobs")
-        .named_bean("handled", File::options().create(true).append(true).open(handled)?)
+        .named_bean(
+            "handled",
+            File::options().create(true).append(true).open(handled)?,
+        )
         .start()
         .await?;
     if is_first {
         // Use one transaction, so that all jobs are stored before the listener aborts the process.
         let template: JmsTemplate = app.bean("jobs")?;
         let connection = template.connection_factory().create_connection().await?;
-        let session = connection.create_session(corriere::core::AcknowledgeMode::Transacted).await?;
+        let session = connection
+            .create_session(corriere::core::AcknowledgeMode::Transacted)
+            .await?;
         for job in JOBS {
             corriere::core::with_session(session.clone(), template.convert_and_send(job)).await?;
         }

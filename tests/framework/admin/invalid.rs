@@ -49,15 +49,24 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
 async fn malformed_requests_are_rejected_with_a_4xx_status_and_a_reason() {
     let (_app, client) = start("").await;
     client.send("queues/work", 1);
-    let failures = REQUESTS.iter().filter_map(|&(line, body, expected_status, reason)| {
-        let (status, text) = client.call(line, body);
-        let has_reason =
-            serde_json::from_str::<ErrorResponse>(&text).is_ok_and(|it| it.error.contains(reason));
-        (status != expected_status || !has_reason).then(|| format!("{line} {body}: {status} {text}\n"))
-    });
+    let failures = REQUESTS
+        .iter()
+        .filter_map(|&(line, body, expected_status, reason)| {
+            let (status, text) = client.call(line, body);
+            let has_reason = serde_json::from_str::<ErrorResponse>(&text)
+                .is_ok_and(|it| it.error.contains(reason));
+            (status != expected_status || !has_reason)
+                .then(|| format!("{line} {body}: {status} {text}\n"))
+        });
     assert_eq!(failures.collect::<String>(), "");
     assert_eq!(
-        client.exchange("POST queues/work/purge", &[("content-type", "text/plain")], "{}").status(),
+        client
+            .exchange(
+                "POST queues/work/purge",
+                &[("content-type", "text/plain")],
+                "{}"
+            )
+            .status(),
         415
     );
     assert_eq!(client.call(SEND, &" ".repeat((32 << 20) + 1)).0, 413);
@@ -73,8 +82,15 @@ fn invalid_admin_address_fails_validation() {
         ("https://127.0.0.1:8161", "`broker.tls.certificate`"),
         ("0.0.0.0:8161", "has no users"),
     ] {
-        let error = admin_application("").set("broker.admin", address).check().unwrap_err().to_string();
-        assert!(error.contains("broker.admin") && error.contains(reason), "{address}: {error}");
+        let error = admin_application("")
+            .set("broker.admin", address)
+            .check()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("broker.admin") && error.contains(reason),
+            "{address}: {error}"
+        );
     }
 }
 
@@ -82,8 +98,14 @@ fn invalid_admin_address_fails_validation() {
 async fn startup_fails_if_the_admin_port_is_in_use() {
     let (app, _) = start("").await;
     let with_address = |address: &str| admin_application("").set("broker.admin", address).start();
-    let error = with_address(&app.admin_url().unwrap()).await.unwrap_err().to_string();
-    assert!(error.contains("broker.admin") && error.contains("in use"), "{error}");
+    let error = with_address(&app.admin_url().unwrap())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("broker.admin") && error.contains("in use"),
+        "{error}"
+    );
     assert_eq!(with_address("off").await.unwrap().admin_url(), None);
 }
 
@@ -91,9 +113,15 @@ async fn startup_fails_if_the_admin_port_is_in_use() {
 async fn invalid_or_occupied_management_address_fails_startup() {
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = occupied.local_addr().unwrap().to_string();
-    for (address, expected) in [("9464", "an IP address and a port"), (&*address, "cannot bind")] {
+    for (address, expected) in [
+        ("9464", "an IP address and a port"),
+        (&*address, "cannot bind"),
+    ] {
         let builder = application_builder("").set("management.listen", address);
         let error = builder.start().await.unwrap_err().to_string();
-        assert!(error.contains("management.listen") && error.contains(expected), "{error}");
+        assert!(
+            error.contains("management.listen") && error.contains(expected),
+            "{error}"
+        );
     }
 }

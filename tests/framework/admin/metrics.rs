@@ -10,8 +10,15 @@ use corriere_tests::client_helpers::{queue, wait_until};
 use crate::admin::start;
 
 fn value(client: &AdminClient, series: &str) -> u64 {
-    let (text, prefix) = (client.call("GET /metrics", "").1, format!("corriere_{series} "));
-    text.lines().find_map(|line| line.strip_prefix(&prefix)).expect(series).parse().unwrap()
+    let (text, prefix) = (
+        client.call("GET /metrics", "").1,
+        format!("corriere_{series} "),
+    );
+    text.lines()
+        .find_map(|line| line.strip_prefix(&prefix))
+        .expect(series)
+        .parse()
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -34,25 +41,46 @@ async fn failed_logins_refused_connections_and_the_certificate_expiry_are_report
 
     let address = app.listen_urls()[0].replace("tcp://", "");
     let _sockets = [(); 2].map(|()| TcpStream::connect(&address).unwrap());
-    wait_until("the refusal", || value(&monitor, "connections_refused_total") == 1).await;
+    wait_until("the refusal", || {
+        value(&monitor, "connections_refused_total") == 1
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_fullest_destinations_have_series() {
     let (app, client) = start("").await;
     for number in 0..1_001 {
-        app.broker().unwrap().create_destination(&queue(&format!("idle.{number}"))).await.unwrap();
+        app.broker()
+            .unwrap()
+            .create_destination(&queue(&format!("idle.{number}")))
+            .await
+            .unwrap();
     }
     client.send("queues/work", 3);
-    assert_eq!(value(&client, r#"destination_pending_messages{kind="queue",destination="work"}"#), 3);
+    assert_eq!(
+        value(
+            &client,
+            r#"destination_pending_messages{kind="queue",destination="work"}"#
+        ),
+        3
+    );
     assert_eq!(value(&client, "broker_omitted_destinations"), 2);
-    assert_eq!(client.call("GET /metrics", "").1.matches("destination_consumers{").count(), 1_000);
+    assert_eq!(
+        client
+            .call("GET /metrics", "")
+            .1
+            .matches("destination_consumers{")
+            .count(),
+        1_000
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fsync_of_a_send_is_measured() {
     let directory = tempfile::tempdir().unwrap();
-    let builder = admin_application("store.max_file_length = '1MiB'").data_directory(directory.path());
+    let builder =
+        admin_application("store.max_file_length = '1MiB'").data_directory(directory.path());
     let app = builder.start().await.unwrap();
     let client = AdminClient::new(&app);
     let before = value(&client, "fsync_duration_seconds_count");

@@ -31,7 +31,11 @@ async fn start(config: &str) -> (Application, AdminClient) {
 
 /// Opens a `CLIENT_ACKNOWLEDGE` session on a new in-process connection with the given URL options.
 async fn session(app: &Application, options: &str) -> Session {
-    vm_connection(app.broker().unwrap(), options).await.create_session(AcknowledgeMode::Client).await.unwrap()
+    vm_connection(app.broker().unwrap(), options)
+        .await
+        .create_session(AcknowledgeMode::Client)
+        .await
+        .unwrap()
 }
 
 /// A request whose response the test reads later. The password of `user` must be `secret`.
@@ -46,7 +50,8 @@ impl OpenRequest {
 
     /// Sends the head of a POST request that announces a body of `length` bytes.
     fn head(app: &Application, user: &str, path: &str, length: usize) -> Self {
-        let mut socket = TcpStream::connect(app.admin_url().unwrap().replace("http://", "")).unwrap();
+        let mut socket =
+            TcpStream::connect(app.admin_url().unwrap().replace("http://", "")).unwrap();
         socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
         let login = BASE64_STANDARD.encode(format!("{user}:secret"));
         let head = format!(

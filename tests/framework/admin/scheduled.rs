@@ -18,13 +18,28 @@ async fn export_and_import_preserve_the_state_of_scheduled_messages() {
     };
     client.ok(
         "POST queues/q/messages",
-        &json!({ "messages": [message("a"), message("b")], "time_to_live_ms": 900_000 }).to_string(),
+        &json!({ "messages": [message("a"), message("b")], "time_to_live_ms": 900_000 })
+            .to_string(),
     );
-    wait_for_stats(app.broker().unwrap(), &queue("q"), |stats| stats.pending == 2).await;
-    assert_eq!(client.get("scheduled"), json!([{ "destination": "queue://q", "messages": 2 }]));
-    assert!(client.call("GET /metrics", "").1.contains("corriere_broker_scheduled_messages 2\n"));
+    wait_for_stats(app.broker().unwrap(), &queue("q"), |stats| {
+        stats.pending == 2
+    })
+    .await;
     assert_eq!(
-        client.ok("POST scheduled/q/purge", r#"{"selector": "name = 'a' AND scheduledDeliveries = 1"}"#)["done"],
+        client.get("scheduled"),
+        json!([{ "destination": "queue://q", "messages": 2 }])
+    );
+    assert!(
+        client
+            .call("GET /metrics", "")
+            .1
+            .contains("corriere_broker_scheduled_messages 2\n")
+    );
+    assert_eq!(
+        client.ok(
+            "POST scheduled/q/purge",
+            r#"{"selector": "name = 'a' AND scheduledDeliveries = 1"}"#
+        )["done"],
         1
     );
     let page = client.get("scheduled/queue%3A%2F%2Fq/messages");

@@ -37,12 +37,23 @@ async fn every_operation_except_health_probes_requires_credentials() {
     for (path, operations) in client.get("openapi.json")["paths"].as_object().unwrap() {
         for method in operations.as_object().unwrap().keys() {
             let line = format!("{} {}", method.to_uppercase(), path.replace(['{', '}'], ""));
-            let expected = if path == "/health" || path == "/ready" { 200 } else { 401 };
+            let expected = if path == "/health" || path == "/ready" {
+                200
+            } else {
+                401
+            };
             assert_eq!(client.call(&line, "").0, expected, "{line}");
         }
     }
-    for (user, password) in [("user", "wrong"), ("unknown", "secret"), ("user", &"x".repeat(8192))] {
-        assert_eq!(client.as_user(user, password).call("GET queues", ""), client.call("GET queues", ""));
+    for (user, password) in [
+        ("user", "wrong"),
+        ("unknown", "secret"),
+        ("user", &"x".repeat(8192)),
+    ] {
+        assert_eq!(
+            client.as_user(user, password).call("GET queues", ""),
+            client.call("GET queues", "")
+        );
     }
 }
 
@@ -59,7 +70,10 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         system.send(&format!("queues/{name}"), 1);
     }
     let subscriber = session(&app, "jms.clientID=c").await;
-    subscriber.create_durable_consumer(&Destination::topic("NEWS").unwrap(), "s").await.unwrap();
+    subscriber
+        .create_durable_consumer(&Destination::topic("NEWS").unwrap(), "s")
+        .await
+        .unwrap();
     for (line, body, allowed) in [
         ("POST queues/GUEST.A/messages", MESSAGE, "user guest"),
         ("POST topics/GUEST.A/messages", MESSAGE, ""),
@@ -70,16 +84,32 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("POST queues/GUEST.A/purge", "{}", ""),
         ("GET scheduled/GUEST.A/messages", "", "guest"),
         ("POST scheduled/GUEST.A/purge", "{}", ""),
-        ("POST queues/USERS.SEALED/retry-edited", r#"{"id": "none"}"#, ""),
+        (
+            "POST queues/USERS.SEALED/retry-edited",
+            r#"{"id": "none"}"#,
+            "",
+        ),
         ("POST queues/GUEST.A/pause", "", ""),
         ("POST queues/GUEST.A/resume", "", ""),
         ("POST queues/GUEST.A/retry", "{}", ""),
         ("POST queues/USERS.A/move", r#"{"to": "SECRET"}"#, ""),
         ("POST queues/USERS.A/move", r#"{"to": "GUEST.A"}"#, "user"),
         ("POST queues/USERS.SEALED/move", r#"{"to": "USERS.A"}"#, ""),
-        ("POST queues/USERS.SEALED/retry", r#"{"selector": "pin > 5000"}"#, ""),
-        ("POST queues/USERS.SEALED/purge", r#"{"cause": "timeout"}"#, ""),
-        ("POST queues/USERS.A/purge", r#"{"selector": "pin > 5000"}"#, "user"),
+        (
+            "POST queues/USERS.SEALED/retry",
+            r#"{"selector": "pin > 5000"}"#,
+            "",
+        ),
+        (
+            "POST queues/USERS.SEALED/purge",
+            r#"{"cause": "timeout"}"#,
+            "",
+        ),
+        (
+            "POST queues/USERS.A/purge",
+            r#"{"selector": "pin > 5000"}"#,
+            "user",
+        ),
         ("POST queues/USERS.SEALED/purge", "{}", "user"),
         ("PUT queues/USERS.NEW", "", "user"),
         ("GET export?destination=GUEST.A", "", "guest"),
@@ -104,17 +134,31 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         for (name, client) in [("user", &user), ("guest", &guest), ("monitor", &monitor)] {
             let (status, text) = client.call(line, body);
             // A 403 would reveal that the subscription exists.
-            let denied = if line.contains("subscriptions/") { 404 } else { 403 };
-            assert!(status != 404 || !text.contains("NEWS"), "{name}: {line}: {text}");
+            let denied = if line.contains("subscriptions/") {
+                404
+            } else {
+                403
+            };
             assert!(
-                if allowed.contains(name) { status < 300 } else { status == denied },
+                status != 404 || !text.contains("NEWS"),
+                "{name}: {line}: {text}"
+            );
+            assert!(
+                if allowed.contains(name) {
+                    status < 300
+                } else {
+                    status == denied
+                },
                 "{name}: {line}: {text}"
             );
         }
         assert_ne!(system.call(line, body).0, 403, "{line}");
     }
     for line in ["GET queues", "GET /metrics"] {
-        assert!(!guest.call(line, "").1.contains("USERS.A") && monitor.call(line, "").1.contains("USERS.A"));
+        assert!(
+            !guest.call(line, "").1.contains("USERS.A")
+                && monitor.call(line, "").1.contains("USERS.A")
+        );
     }
 }
 
@@ -124,12 +168,19 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
 async fn dead_letter_is_visible_to_an_administrator_but_not_to_its_unprivileged_sender() {
     let (app, client) = start(USERS).await;
     let [system, user, ..] = users(&client);
-    let request = r#"{"time_to_live_ms": 1, "messages": [{"properties": {"JMSXUserID": "system"}}]}"#;
+    let request =
+        r#"{"time_to_live_ms": 1, "messages": [{"properties": {"JMSXUserID": "system"}}]}"#;
     user.ok("POST queues/USERS.A/messages", request);
-    wait_for_stats(app.broker().unwrap(), &queue("DLQ.USERS.A"), |stats| stats.pending == 1).await;
+    wait_for_stats(app.broker().unwrap(), &queue("DLQ.USERS.A"), |stats| {
+        stats.pending == 1
+    })
+    .await;
     assert_eq!(user.call("GET queues/DLQ.USERS.A/messages", "").0, 403);
     let page = system.get("queues/DLQ.USERS.A/messages");
-    assert_eq!(page["messages"][0]["message"]["properties"]["JMSXUserID"], "user");
+    assert_eq!(
+        page["messages"][0]["message"]["properties"]["JMSXUserID"],
+        "user"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,7 +194,13 @@ async fn dlq_retry_and_ack_requests_are_denied_to_unauthorized_users() {
 
     let received = user.ok("POST queues/USERS.A/receive", "{}");
     let acknowledge = format!("POST leases/{}/ack", received["lease"].as_str().unwrap());
-    assert_eq!((guest.call(&acknowledge, "").0, user.call(&acknowledge, "").0), (404, 204));
+    assert_eq!(
+        (
+            guest.call(&acknowledge, "").0,
+            user.call(&acknowledge, "").0
+        ),
+        (404, 204)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,10 +210,20 @@ async fn audit_log_records_the_user_name_for_both_allowed_and_denied_requests() 
     let [_, user, guest, _] = users(&client);
     user.send("queues/USERS.AUDITED", 3);
     for client in [guest, user] {
-        client.call("POST queues/USERS.AUDITED/purge", r#"{"selector": "n > 0"}"#);
+        client.call(
+            "POST queues/USERS.AUDITED/purge",
+            r#"{"selector": "n > 0"}"#,
+        );
     }
-    for parts in [["user=guest", "403", "rule `users`"], ["user=user", "n > 0", r#""done":2"#]] {
-        let parts = [parts, ["corriere::audit", "USERS.AUDITED/purge", "peer=127.0.0.1"]].concat();
+    for parts in [
+        ["user=guest", "403", "rule `users`"],
+        ["user=user", "n > 0", r#""done":2"#],
+    ] {
+        let parts = [
+            parts,
+            ["corriere::audit", "USERS.AUDITED/purge", "peer=127.0.0.1"],
+        ]
+        .concat();
         assert_eq!(log.lines_containing(&parts).len(), 1, "{parts:?}");
     }
     assert_eq!(log.lines_with("secret"), 0);
@@ -180,7 +247,11 @@ async fn cross_site_requests_are_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn anonymous_requests_to_an_unknown_host_name_are_rejected() {
     let builder = admin_application(&format!("allow_anonymous = true\n{USERS}"));
-    let app = builder.set("broker.admin", "127.0.0.1:0?allowed_hosts=broker").start().await.unwrap();
+    let app = builder
+        .set("broker.admin", "127.0.0.1:0?allowed_hosts=broker")
+        .start()
+        .await
+        .unwrap();
     let client = AdminClient::new(&app);
     for (host, expected) in [
         ("attacker.example:8161", 403),
@@ -190,9 +261,18 @@ async fn anonymous_requests_to_an_unknown_host_name_are_rejected() {
         ("[::1]:8161", 200),
         ("Broker:8161", 200),
     ] {
-        assert_eq!(client.exchange("GET queues", &[("host", host)], "").status(), expected, "{host}");
         assert_eq!(
-            client.as_user("user", "secret").exchange("GET queues", &[("host", host)], "").status(),
+            client
+                .exchange("GET queues", &[("host", host)], "")
+                .status(),
+            expected,
+            "{host}"
+        );
+        assert_eq!(
+            client
+                .as_user("user", "secret")
+                .exchange("GET queues", &[("host", host)], "")
+                .status(),
             200
         );
     }
@@ -201,19 +281,39 @@ async fn anonymous_requests_to_an_unknown_host_name_are_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn console_is_served_over_https_with_a_strict_content_security_policy() {
     let certificates = Certificates::generate();
-    let config = format!("tls = {{ certificate = '{0}', private_key = '{0}' }}", certificates.path("valid"));
-    let app = admin_application(&config).set("broker.admin", "https://127.0.0.1:0").start().await.unwrap();
-    let authority = Certificate::from_pem(&std::fs::read(certificates.path("ca")).unwrap()).unwrap();
-    #[expect(deprecated, reason = "the broker also uses ring, which builds much faster than aws-lc")]
+    let config = format!(
+        "tls = {{ certificate = '{0}', private_key = '{0}' }}",
+        certificates.path("valid")
+    );
+    let app = admin_application(&config)
+        .set("broker.admin", "https://127.0.0.1:0")
+        .start()
+        .await
+        .unwrap();
+    let authority =
+        Certificate::from_pem(&std::fs::read(certificates.path("ca")).unwrap()).unwrap();
+    #[expect(
+        deprecated,
+        reason = "the broker also uses ring, which builds much faster than aws-lc"
+    )]
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
         .root_certs(RootCerts::new_with_certs(&[authority]))
         .build();
-    let agent =
-        ureq::Agent::config_builder().proxy(None).https_only(true).tls_config(tls).build().new_agent();
+    let agent = ureq::Agent::config_builder()
+        .proxy(None)
+        .https_only(true)
+        .tls_config(tls)
+        .build()
+        .new_agent();
     let response = agent.get(app.admin_url().unwrap()).call().unwrap();
-    let policy = response.headers()["content-security-policy"].to_str().unwrap();
-    assert!(policy.contains("script-src 'self';") && policy.contains("frame-ancestors 'none'"), "{policy}");
+    let policy = response.headers()["content-security-policy"]
+        .to_str()
+        .unwrap();
+    assert!(
+        policy.contains("script-src 'self';") && policy.contains("frame-ancestors 'none'"),
+        "{policy}"
+    );
     assert_eq!(response.headers()["x-content-type-options"], "nosniff");
 }
 
@@ -225,7 +325,9 @@ async fn idle_sockets_neither_block_health_probes_nor_evict_an_active_client() {
     admitted.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     let mut lines = BufReader::new(&admitted).lines();
     let mut request_succeeds = || {
-        (&admitted).write_all(b"GET /api/v1/queues HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        (&admitted)
+            .write_all(b"GET /api/v1/queues HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            .unwrap();
         lines.any(|line| line.unwrap().ends_with("200 OK"))
     };
     assert!(request_succeeds());

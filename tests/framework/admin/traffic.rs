@@ -19,30 +19,60 @@ permissions.public = { topic = 'state.public', read = ['monitors'], write = ['sh
 #[tokio::test(flavor = "multi_thread")]
 async fn monitor_sees_the_user_and_address_of_producers_and_consumers() {
     let (app, client) = start(USERS).await;
-    let (monitor, shop) = (client.as_user("ada", "secret"), client.as_user("shop", "secret"));
-    let url = format!("{}?jms.userName=shop&jms.password=secret", app.listen_urls()[0]);
-    let connection = ConnectionFactory::from_url(&url).unwrap().create_connection().await.unwrap();
+    let (monitor, shop) = (
+        client.as_user("ada", "secret"),
+        client.as_user("shop", "secret"),
+    );
+    let url = format!(
+        "{}?jms.userName=shop&jms.password=secret",
+        app.listen_urls()[0]
+    );
+    let connection = ConnectionFactory::from_url(&url)
+        .unwrap()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Client).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Client)
+        .await
+        .unwrap();
     let _consumer = session.create_consumer(&queue("orders")).await.unwrap();
     for name in ["orders", "orders,audit", "audit"] {
         send_text(&session, &queue(name), "m").await;
     }
-    wait_until("the dispatches", || monitor.get("connections")[0]["dispatched"].as_u64() >= Some(2)).await;
+    wait_until("the dispatches", || {
+        monitor.get("connections")[0]["dispatched"].as_u64() >= Some(2)
+    })
+    .await;
     let listed = &monitor.get("connections")[0];
     assert_eq!(listed["sent"], 3);
 
     let producer = &monitor.get("producers?destination=orders")[0];
     assert_eq!(
-        json!([producer["connection"], producer["user"], producer["remote_address"], producer["sent"]]),
+        json!([
+            producer["connection"],
+            producer["user"],
+            producer["remote_address"],
+            producer["sent"]
+        ]),
         json!([listed["id"], "shop", "127.0.0.1", 2])
     );
     let beans = monitor.get("/api/jolokia/read/*:destinationName=orders,*/ProducerCount");
-    assert_eq!(beans["value"].as_object().unwrap().values().next().unwrap()["ProducerCount"], 1);
+    assert_eq!(
+        beans["value"].as_object().unwrap().values().next().unwrap()["ProducerCount"],
+        1
+    );
 
     let identity = |it: &serde_json::Value| json!([it["user"], it["remote_address"]]);
-    assert_eq!(identity(&monitor.get("consumers?destination=orders")[0]), identity(listed));
-    assert_eq!(identity(&shop.get("consumers?destination=orders")[0]), json!([null, null]));
+    assert_eq!(
+        identity(&monitor.get("consumers?destination=orders")[0]),
+        identity(listed)
+    );
+    assert_eq!(
+        identity(&shop.get("consumers?destination=orders")[0]),
+        json!([null, null])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,13 +99,26 @@ async fn connection_is_counted_for_a_bounded_number_of_destinations() {
 #[tokio::test(flavor = "multi_thread")]
 async fn retained_body_is_shown_only_to_a_reader_of_its_topic() {
     let (_app, client) = start(USERS).await;
-    let body =
-        json!({ "messages": [{ "body": { "text": "on" }, "properties": { "ActiveMQ.Retain": true } }] });
+    let body = json!({ "messages": [{ "body": { "text": "on" }, "properties": { "ActiveMQ.Retain": true } }] });
     for topic in ["other", "state.public", "state.secret"] {
-        client.as_user("shop", "secret").ok(&format!("POST topics/{topic}/messages"), &body.to_string());
+        client
+            .as_user("shop", "secret")
+            .ok(&format!("POST topics/{topic}/messages"), &body.to_string());
     }
-    let listed = client.as_user("ada", "secret").get("mqtt/retained?prefix=state.");
-    let rows: Vec<_> =
-        listed.as_array().unwrap().iter().map(|it| json!([it["topic"], it["user"], it["preview"]])).collect();
-    assert_eq!(rows, [json!(["state.public", "shop", "on"]), json!(["state.secret", "shop", null])]);
+    let listed = client
+        .as_user("ada", "secret")
+        .get("mqtt/retained?prefix=state.");
+    let rows: Vec<_> = listed
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| json!([it["topic"], it["user"], it["preview"]]))
+        .collect();
+    assert_eq!(
+        rows,
+        [
+            json!(["state.public", "shop", "on"]),
+            json!(["state.secret", "shop", null])
+        ]
+    );
 }

@@ -24,13 +24,18 @@ async fn fail_and_retry(app: &Application) -> Result<(), Error> {
     let session = {
         let connection = template.connection_factory().create_connection().await?;
         connection.start()?;
-        connection.create_session(corriere::core::AcknowledgeMode::Client).await?
+        connection
+            .create_session(corriere::core::AcknowledgeMode::Client)
+            .await?
     };
-    let consumer =
-        session.create_consumer(&corriere::core::Destination::queue("fragile.glass").unwrap()).await?;
+    let consumer = session
+        .create_consumer(&corriere::core::Destination::queue("fragile.glass").unwrap())
+        .await?;
     let delivery = consumer.receive().await?.expect("consumer is open");
     let cause = corriere::core::Cause::failure("E1");
-    delivery.release(corriere::core::Release::Redeliver { delay: None, cause }).await?;
+    delivery
+        .release(corriere::core::Release::Redeliver { delay: None, cause })
+        .await?;
     // The policy sends the message to the shared DLQ after its first failure.
     let outcome = app.broker()?.queue("ActiveMQ.DLQ")?.retry(all).await?;
     let mut counts = OperationCounts::default();
@@ -38,7 +43,13 @@ async fn fail_and_retry(app: &Application) -> Result<(), Error> {
     counts.done = 1;
     assert_eq!(outcome, counts);
     let retried = consumer.receive().await?.expect("consumer is open");
-    assert_eq!((retried.delivery_count(), retried.property::<String>("dlqTime").unwrap()), (1, None));
+    assert_eq!(
+        (
+            retried.delivery_count(),
+            retried.property::<String>("dlqTime").unwrap()
+        ),
+        (1, None)
+    );
     retried.acknowledge().await?;
     Ok(())
 }
@@ -48,14 +59,25 @@ async fn dead_letters_can_be_retried_through_the_embedded_broker_handle() {
     let app = application(CONFIG).listeners([]).start().await.unwrap();
     fail_and_retry(&app).await.unwrap();
     let error = Error::from(app.broker().unwrap().queue("fragile.glas").unwrap_err()).to_string();
-    assert_eq!(error, "broker `operated` has no queue `fragile.glas`; did you mean `fragile.glass`?");
+    assert_eq!(
+        error,
+        "broker `operated` has no queue `fragile.glas`; did you mean `fragile.glass`?"
+    );
     app.stop().await;
 }
 
 #[tokio::test]
 async fn getting_the_broker_fails_if_the_application_has_no_embedded_broker() {
-    let app = application("").url("tcp://127.0.0.1:1").listeners([]).start().await.unwrap();
+    let app = application("")
+        .url("tcp://127.0.0.1:1")
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     let error = app.broker().unwrap_err().to_string();
-    assert_eq!(error, "this application has no embedded broker; add a `[broker]` table to its configuration");
+    assert_eq!(
+        error,
+        "this application has no embedded broker; add a `[broker]` table to its configuration"
+    );
     app.stop().await;
 }

@@ -14,29 +14,56 @@ fn with_variable(name: &str, value: &str) -> corriere::ApplicationBuilder {
 }
 
 fn pending(app: &Application) -> u64 {
-    app.broker().unwrap().counts(&"queue://work".parse().unwrap()).unwrap_or_default().pending
+    app.broker()
+        .unwrap()
+        .counts(&"queue://work".parse().unwrap())
+        .unwrap_or_default()
+        .pending
 }
 
 #[tokio::test]
 async fn each_unconfigured_application_gets_its_own_in_memory_broker() {
-    assert_eq!(unconfigured().check().unwrap().notices, [ConfigNotice::InMemoryBroker]);
-    let (first, second) = (unconfigured().start().await.unwrap(), unconfigured().start().await.unwrap());
-    first.template().unwrap().convert_and_send_to("work", &7).await.unwrap();
+    assert_eq!(
+        unconfigured().check().unwrap().notices,
+        [ConfigNotice::InMemoryBroker]
+    );
+    let (first, second) = (
+        unconfigured().start().await.unwrap(),
+        unconfigured().start().await.unwrap(),
+    );
+    first
+        .template()
+        .unwrap()
+        .convert_and_send_to("work", &7)
+        .await
+        .unwrap();
     assert_eq!((pending(&first), pending(&second)), (1, 0));
 }
 
 #[tokio::test]
 async fn application_starts_no_embedded_broker_if_only_a_remote_url_is_configured() {
-    let server =
-        crate::application("[broker]\nname = 'one-url'\nlisten = ['tcp://127.0.0.1:0']").listeners([]);
+    let server = crate::application("[broker]\nname = 'one-url'\nlisten = ['tcp://127.0.0.1:0']")
+        .listeners([]);
     let server = server.start().await.unwrap();
     let url = &server.listen_urls()[0];
-    for client in
-        [unconfigured().url(url), with_variable("CORRIERE__CONNECTION_FACTORIES__DEFAULT__URL", url)]
-    {
+    for client in [
+        unconfigured().url(url),
+        with_variable("CORRIERE__CONNECTION_FACTORIES__DEFAULT__URL", url),
+    ] {
         let client = client.start().await.unwrap();
-        assert!(client.broker().unwrap_err().to_string().contains("has no embedded broker"));
-        client.template().unwrap().convert_and_send_to("work", &7).await.unwrap();
+        assert!(
+            client
+                .broker()
+                .unwrap_err()
+                .to_string()
+                .contains("has no embedded broker")
+        );
+        client
+            .template()
+            .unwrap()
+            .convert_and_send_to("work", &7)
+            .await
+            .unwrap();
     }
     assert_eq!(pending(&server), 2);
 }
@@ -44,18 +71,33 @@ async fn application_starts_no_embedded_broker_if_only_a_remote_url_is_configure
 #[tokio::test]
 async fn data_directory_retains_messages_across_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let start =
-        || unconfigured().set("broker.name", "one-directory").data_directory(directory.path()).start();
+    let start = || {
+        unconfigured()
+            .set("broker.name", "one-directory")
+            .data_directory(directory.path())
+            .start()
+    };
     let app = start().await.unwrap();
-    app.template().unwrap().convert_and_send_to("work", &7).await.unwrap();
+    app.template()
+        .unwrap()
+        .convert_and_send_to("work", &7)
+        .await
+        .unwrap();
     app.stop().await;
     assert_eq!(pending(&start().await.unwrap()), 1);
 }
 
 #[test]
 fn configured_template_replaces_the_default_template() {
-    let beans = unconfigured().set("templates.orders.priority", 7).check().unwrap().beans;
-    assert_eq!(beans.iter().map(|bean| &bean.name).collect::<Vec<_>>(), ["default", "orders"]);
+    let beans = unconfigured()
+        .set("templates.orders.priority", 7)
+        .check()
+        .unwrap()
+        .beans;
+    assert_eq!(
+        beans.iter().map(|bean| &bean.name).collect::<Vec<_>>(),
+        ["default", "orders"]
+    );
 }
 
 /// Only the first tier is built without PostgreSQL.
@@ -66,7 +108,12 @@ fn database_url_without_its_feature_is_named_as_the_reason_for_queues_in_memory(
     let [ignored, ConfigNotice::InMemoryBroker] = &notices("postgres://localhost/shop")[..] else {
         panic!("expected two notices");
     };
-    assert!(ignored.to_string().contains("requires the `postgres` feature"), "{ignored}");
+    assert!(
+        ignored
+            .to_string()
+            .contains("requires the `postgres` feature"),
+        "{ignored}"
+    );
 }
 
 /// Only the first tier is built without these features.
@@ -77,8 +124,16 @@ async fn setting_whose_crate_is_missing_fails_startup_with_the_line_for_the_mani
     for (key, value, feature) in [
         (URL, "kafka://127.0.0.1:9092?kafka.linger.ms=5", "kafka"),
         (URL, "NATS://127.0.0.1:4222", "nats"),
-        (URL, "failover:(rabbitmq://127.0.0.1:5672,rabbitmq://127.0.0.1:5673)", "rabbitmq"),
-        (URL, "postgresql://shop:secret@127.0.0.1/shop?sslmode=require", "postgres"),
+        (
+            URL,
+            "failover:(rabbitmq://127.0.0.1:5672,rabbitmq://127.0.0.1:5673)",
+            "rabbitmq",
+        ),
+        (
+            URL,
+            "postgresql://shop:secret@127.0.0.1/shop?sslmode=require",
+            "postgres",
+        ),
         (URL, "ssl://127.0.0.1:61617", "activemq-tls"),
         (URL, "discovery:(multicast://default)", "broker-discovery"),
         ("data_sources.db.url", "mysql://127.0.0.1/shop", "mysql"),
@@ -109,5 +164,9 @@ fn placeholder_with_an_empty_default_unsets_a_key_unless_it_belongs_to_a_bean() 
     document.read(&[]).unwrap();
     let user = ["connection_factories", "main", "user"];
     assert!(!document.contains(&user) && document.contains(&["beans", "mailer", "prefix"]));
-    assert!(document.with_environment([("BROKER_USER", "ada")]).contains(&user));
+    assert!(
+        document
+            .with_environment([("BROKER_USER", "ada")])
+            .contains(&user)
+    );
 }

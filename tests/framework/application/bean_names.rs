@@ -41,7 +41,12 @@ impl Archive {
 }
 
 #[jms_listener(queue = "archive")]
-async fn on_archive(_text: String, _archive: Bean<Archive>, #[bean("keeper")] _second: Bean<Archive>) {}
+async fn on_archive(
+    _text: String,
+    _archive: Bean<Archive>,
+    #[bean("keeper")] _second: Bean<Archive>,
+) {
+}
 
 const BROKER: &str = "[broker]\nname = \"bean-names\"\n";
 
@@ -51,8 +56,12 @@ async fn all_bean_dependency_errors_are_reported_at_once_with_source_locations()
         "{BROKER}[templates.mail]\n[beans.one]\ntype = \"first_half\"\n[beans.two]\ntype = \"second_half\"\n\
          [beans.keeper]\ntype = \"archive\"\n[beans.other]\ntype = \"archive\"\n[beans.tape]\ntype = \"counter\"\n"
     );
-    let errors =
-        startup_errors(application(&text).named_bean("mail", 1_u8).listeners([on_archive::DEF])).await;
+    let errors = startup_errors(
+        application(&text)
+            .named_bean("mail", 1_u8)
+            .listeners([on_archive::DEF]),
+    )
+    .await;
     assert_eq!(
         errors,
         [
@@ -85,14 +94,24 @@ async fn all_bean_dependency_errors_are_reported_at_once_with_source_locations()
 fn error_about_a_missing_bean_names_a_boxed_or_shared_one() {
     type Text = dyn std::fmt::Display + Send + Sync;
     let check = |builder: corriere::ApplicationBuilder, listener: ListenerDef| {
-        builder.listeners([listener.queue("in")]).check().unwrap_err().to_string()
+        builder
+            .listeners([listener.queue("in")])
+            .check()
+            .unwrap_err()
+            .to_string()
     };
     let shared = Application::without_config().bean(std::sync::Arc::new(7_u32));
     let error = check(shared, ListenerDef::new("it", async |_: Bean<u32>| {}));
-    assert!(error.contains("take `Bean<alloc::sync::Arc<u32>>`"), "{error}");
+    assert!(
+        error.contains("take `Bean<alloc::sync::Arc<u32>>`"),
+        "{error}"
+    );
     let boxed = Application::without_config().named_bean::<Box<Text>>("text", Box::new(7));
     let error = check(boxed, ListenerDef::new("it", async |_: Bean<Text>| {}));
-    assert!(error.contains("take `Bean<alloc::boxed::Box<dyn "), "{error}");
+    assert!(
+        error.contains("take `Bean<alloc::boxed::Box<dyn "),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -110,17 +129,23 @@ async fn startup_fails_if_two_beans_have_the_same_name() {
     let with_config = |text: &str| application(&format!("{BROKER}{text}")).listeners([]);
     let cases = [
         (
-            with_config("[connection_factories.mail]\nurl = \"vm://bean-names\"\n[templates.mail]\n"),
+            with_config(
+                "[connection_factories.mail]\nurl = \"vm://bean-names\"\n[templates.mail]\n",
+            ),
             "2 beans are named `mail`: `connection_factories.mail.url` (config.toml:4:7) and \
              `templates.mail` (config.toml:5:1); rename one of them",
         ),
         (
-            with_config("[beans.mail]\ntype = \"counter\"\n[message_converters.mail]\ntype = \"text\"\n"),
+            with_config(
+                "[beans.mail]\ntype = \"counter\"\n[message_converters.mail]\ntype = \"text\"\n",
+            ),
             "2 beans are named `mail`: `message_converters.mail` (config.toml:5:1) and `beans.mail` \
              (config.toml:3:1); rename one of them",
         ),
         (
-            with_config("").named_bean("one", 1_u8).named_bean("one", 2_u16),
+            with_config("")
+                .named_bean("one", 1_u8)
+                .named_bean("one", 2_u16),
             "2 beans are named `one`: `one` (registered in code) and `one` (registered in code); \
              rename one of them",
         ),
@@ -153,7 +178,10 @@ async fn bean_arguments_of_a_constructor_are_resolved_by_name() {
          select one by name"
     );
     let error = app.bean_by_type::<u8>().unwrap_err().to_string();
-    assert!(error.starts_with("no bean of type `u8`; available: `store: "), "{error}");
+    assert!(
+        error.starts_with("no bean of type `u8`; available: `store: "),
+        "{error}"
+    );
 }
 
 #[derive(Debug, Default)]
@@ -168,7 +196,10 @@ async fn on_name(
     seen: Bean<Seen>,
 ) {
     assert_eq!(own.0, "own");
-    seen.0.lock().unwrap().push((String::clone(&left), String::clone(&right)));
+    seen.0
+        .lock()
+        .unwrap()
+        .push((String::clone(&left), String::clone(&right)));
 }
 
 /// A custom listener argument type that reads a `String` bean. The bean is selected by the name of the
@@ -176,7 +207,8 @@ async fn on_name(
 struct CustomExtractor(String);
 
 impl FromDelivery for CustomExtractor {
-    const BEANS: &'static [corriere::beans::BeanRequest] = &[corriere::beans::BeanRequest::of::<String>()];
+    const BEANS: &'static [corriere::beans::BeanRequest] =
+        &[corriere::beans::BeanRequest::of::<String>()];
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(Self(String::clone(&*invocation.bean::<String>()?)))
@@ -196,5 +228,8 @@ async fn bean_arguments_of_a_listener_are_resolved_by_name(app: TestApp) {
     app.send("names", "x").await;
     app.settled(on_name::DEF).await.acked().times(1);
     let seen: Bean<Seen> = app.bean_by_type();
-    assert_eq!(*seen.0.lock().unwrap(), [("left".to_owned(), "left".to_owned())]);
+    assert_eq!(
+        *seen.0.lock().unwrap(),
+        [("left".to_owned(), "left".to_owned())]
+    );
 }

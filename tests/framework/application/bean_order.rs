@@ -51,7 +51,10 @@ impl Tracked {
             return Err(std::io::Error::other("not today"));
         }
         log.add("make", &config.name);
-        Ok(Self { config, log: Log::clone(&log) })
+        Ok(Self {
+            config,
+            log: Log::clone(&log),
+        })
     }
 
     async fn close(&self) -> Result<(), std::io::Error> {
@@ -81,11 +84,20 @@ struct Station {
 }
 
 #[corriere::bean(type = "station", close = "shut")]
-#[expect(clippy::needless_pass_by_value, reason = "bean constructors must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "bean constructors must take arguments by value"
+)]
 fn station(#[bean("first")] near: Bean<Tracked>, second: Bean<Tracked>, log: Bean<Log>) -> Station {
-    assert_eq!((&*near.config.name, &*second.config.name), ("first", "second"));
+    assert_eq!(
+        (&*near.config.name, &*second.config.name),
+        ("first", "second")
+    );
     log.add("make", "station");
-    Station { near, log: Log::clone(&log) }
+    Station {
+        near,
+        log: Log::clone(&log),
+    }
 }
 
 impl Station {
@@ -112,28 +124,57 @@ async fn beans_start_in_dependency_order_and_stop_in_reverse() {
     let app = start.await.unwrap().unwrap();
     assert_eq!(
         log.take(),
-        ["begin first", "make first", "begin second", "make second", "make station"],
+        [
+            "begin first",
+            "make first",
+            "begin second",
+            "make second",
+            "make station"
+        ],
         "each bean should be created once"
     );
-    assert_eq!(app.bean_by_type::<Bean<Station>>().unwrap().near.config.name, "first");
+    assert_eq!(
+        app.bean_by_type::<Bean<Station>>()
+            .unwrap()
+            .near
+            .config
+            .name,
+        "first"
+    );
     assert!(app.stop().await.is_clean());
     assert_eq!(
         log.take(),
-        ["shut station", "close second", "close first", "drop station", "drop second", "drop first"]
+        [
+            "shut station",
+            "close second",
+            "close first",
+            "drop station",
+            "drop second",
+            "drop first"
+        ]
     );
 }
 
 #[tokio::test]
 async fn checking_the_configuration_does_not_call_bean_constructors() {
     let log = Log::default();
-    application(STATION).bean(log.clone()).listeners([]).check().unwrap();
+    application(STATION)
+        .bean(log.clone())
+        .listeners([])
+        .check()
+        .unwrap();
     assert!(log.take().is_empty());
 }
 
 #[tokio::test]
 async fn dropping_the_application_drops_beans_in_reverse_order_without_closing_them() {
     let log = Log::default();
-    let app = application(STATION).bean(log.clone()).listeners([]).start().await.unwrap();
+    let app = application(STATION)
+        .bean(log.clone())
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     log.take();
     drop(app);
     assert_eq!(log.take(), ["drop station", "drop second", "drop first"]);
@@ -144,7 +185,10 @@ async fn beans_already_created_are_closed_if_a_later_constructor_fails() {
     let log = Log::default();
     let text = format!(
         "[beans.zero]\ntype = \"tracked\"\nname = \"zero\"\n{}",
-        STATION.replace("name = \"second\"", "name = \"second\"\nfails = \"to begin\"")
+        STATION.replace(
+            "name = \"second\"",
+            "name = \"second\"\nfails = \"to begin\""
+        )
     );
     let errors = startup_errors(application(&text).bean(log.clone()).listeners([])).await;
     assert_eq!(
@@ -179,10 +223,23 @@ async fn remaining_beans_are_closed_even_if_a_close_method_fails() {
             format!("[beans.b{index}]\ntype = \"tracked\"\nname = \"{name}\"\nfails = \"{name}\"\n")
         })
         .collect();
-    let app = application(&text).bean(log.clone()).listeners([]).start().await.unwrap();
+    let app = application(&text)
+        .bean(log.clone())
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     log.take();
     assert!(app.stop().await.is_clean());
-    assert_eq!(log.take()[..4], ["close works as well", "close badly", "close to close", "close works"]);
+    assert_eq!(
+        log.take()[..4],
+        [
+            "close works as well",
+            "close badly",
+            "close to close",
+            "close works"
+        ]
+    );
 }
 
 #[jms_listener(queue = "idle")]
@@ -194,10 +251,18 @@ async fn shutdown_completes_even_if_an_async_close_method_hangs() {
     let text = "[broker]\nname = \"never-closes\"\n[listener_containers.default]\nshutdown_timeout = \"10ms\"\n\
                 [beans.one]\ntype = \"tracked\"\nname = \"one\"\n\
                 [beans.two]\ntype = \"tracked\"\nname = \"two\"\nfails = \"to end\"\n";
-    let app = application(text).bean(log.clone()).listeners([on_idle::DEF]).start().await.unwrap();
+    let app = application(text)
+        .bean(log.clone())
+        .listeners([on_idle::DEF])
+        .start()
+        .await
+        .unwrap();
     log.take();
     timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
-    assert_eq!(log.take(), ["close two", "close one", "drop two", "drop one"]);
+    assert_eq!(
+        log.take(),
+        ["close two", "close one", "drop two", "drop one"]
+    );
 }
 
 /// A bean whose close method blocks until the test releases it.
@@ -225,7 +290,10 @@ async fn shutdown_completes_even_if_a_blocking_close_method_hangs() {
     let text = "[broker]\nname = \"blocks-to-close\"\n[listener_containers.default]\nshutdown_timeout = \"10ms\"\n\
                 [beans.one]\ntype = \"tracked\"\nname = \"one\"\n[beans.two]\ntype = \"stubborn\"\n";
     let (release, end) = std::sync::mpsc::channel::<()>();
-    let app = application(text).bean(log.clone()).bean(Mutex::new(end)).listeners([on_idle::DEF]);
+    let app = application(text)
+        .bean(log.clone())
+        .bean(Mutex::new(end))
+        .listeners([on_idle::DEF]);
     let app = app.start().await.unwrap();
     log.take();
     // If the blocking close method ran on this single-threaded runtime, it would also block timers and signal
@@ -252,7 +320,12 @@ impl PanicsOnClose {
 async fn remaining_beans_are_closed_even_if_a_blocking_close_method_panics() {
     let log = Log::default();
     let text = "[beans.one]\ntype = \"tracked\"\nname = \"one\"\n[beans.two]\ntype = \"slams\"\n";
-    let app = application(text).bean(log.clone()).listeners([]).start().await.unwrap();
+    let app = application(text)
+        .bean(log.clone())
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     log.take();
     assert!(app.stop().await.is_clean());
     assert_eq!(log.take(), ["close one", "drop one"]);
@@ -280,7 +353,10 @@ impl Drop for LogOnDrop {
 /// A handler that blocks its thread while holding references to its beans. Shutdown cannot abort the handler,
 /// because it is not async.
 #[jms_listener(queue = "held")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn hangs_blocking(
     _text: String,
     gate: Bean<Gate>,

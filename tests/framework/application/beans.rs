@@ -30,7 +30,10 @@ struct Mailer {
 impl Mailer {
     fn new(config: MailerConfig) -> Result<Self, MailerError> {
         match config.url.starts_with("smtp://") {
-            true => Ok(Self { url: config.url, retries: config.retries }),
+            true => Ok(Self {
+                url: config.url,
+                retries: config.retries,
+            }),
             false => Err(MailerError(config.url)),
         }
     }
@@ -69,7 +72,10 @@ async fn bean_is_created_with_the_settings_from_its_configuration_table() {
     .await
     .unwrap();
     let mailer: Bean<Mailer> = app.bean("mailer").unwrap();
-    assert_eq!((mailer.url.as_str(), mailer.retries), ("smtp://localhost", 3));
+    assert_eq!(
+        (mailer.url.as_str(), mailer.retries),
+        ("smtp://localhost", 3)
+    );
     assert_eq!(app.beans().get::<Mailer>().unwrap().retries, 3);
 }
 
@@ -154,9 +160,11 @@ async fn startup_fails_if_the_configured_bean_type_name_is_ambiguous() {
     let errors = startup_errors(application("[beans.t]\ntype = \"twin\"").listeners([])).await;
     assert_eq!(
         errors,
-        ["`beans.t.type` (config.toml:2:8): bean type `twin` is registered by \
+        [
+            "`beans.t.type` (config.toml:2:8): bean type `twin` is registered by \
              `application::beans::one::Twin` and `application::beans::other::Twin`; give each a unique \
-             name"]
+             name"
+        ]
     );
 }
 
@@ -171,8 +179,10 @@ async fn startup_fails_if_a_listener_needs_a_bean_that_is_not_defined() {
     let errors = startup_errors(application(&text).listeners([on_counted::DEF])).await;
     assert_eq!(
         errors,
-        ["listener `on_counted` needs a bean of type `application::beans::Counter` for argument \
-             `counter`, but none is defined; add `[beans.NAME]` with `type = \"counter\"`"]
+        [
+            "listener `on_counted` needs a bean of type `application::beans::Counter` for argument \
+             `counter`, but none is defined; add `[beans.NAME]` with `type = \"counter\"`"
+        ]
     );
 }
 
@@ -182,9 +192,11 @@ async fn startup_fails_if_a_listener_argument_matches_several_beans() {
     let errors = startup_errors(application(&text).listeners([on_counted::DEF])).await;
     assert_eq!(
         errors,
-        ["listener `on_counted`: argument `counter` matches 2 beans of type \
+        [
+            "listener `on_counted`: argument `counter` matches 2 beans of type \
              `application::beans::Counter`: `one`, `two`; name the argument after one of them, or add \
-             `#[bean(\"one\")]`"]
+             `#[bean(\"one\")]`"
+        ]
     );
 }
 
@@ -216,17 +228,21 @@ async fn uses_fragile_bean(_text: String, _fragile: Bean<Fragile>) {}
 
 #[tokio::test]
 async fn startup_fails_with_a_single_error_if_a_bean_constructor_panics() {
-    let text = "[broker]\nname = \"beans-fragile\"\n[beans.f]\ntype = \"fragile\"\nbreaks = \"at once\"";
+    let text =
+        "[broker]\nname = \"beans-fragile\"\n[beans.f]\ntype = \"fragile\"\nbreaks = \"at once\"";
     let errors = startup_errors(application(text).listeners([uses_fragile_bean::DEF])).await;
     assert_eq!(
         errors,
-        ["`beans.f` (config.toml:3:1): cannot create bean: the constructor panicked: made of glass"]
+        [
+            "`beans.f` (config.toml:3:1): cannot create bean: the constructor panicked: made of glass"
+        ]
     );
 }
 
 #[tokio::test]
 async fn panic_in_bean_drop_does_not_prevent_shutdown() {
-    let text = "[beans.f]\ntype = \"fragile\"\nbreaks = \"at the end\"\n[beans.c]\ntype = \"counter\"";
+    let text =
+        "[beans.f]\ntype = \"fragile\"\nbreaks = \"at the end\"\n[beans.c]\ntype = \"counter\"";
     let app = application(text).listeners([]).start().await.unwrap();
     assert!(app.stop().await.abandoned.is_empty());
 }
@@ -238,19 +254,30 @@ async fn returns_no_reply(_text: String) -> Result<(), ListenerError> {
 
 #[tokio::test]
 async fn startup_fails_if_a_listener_has_a_reply_destination_but_returns_no_reply() {
-    let errors =
-        startup_errors(application("[broker]\nname = \"beans-nothing\"").listeners([returns_no_reply::DEF]))
-            .await;
+    let errors = startup_errors(
+        application("[broker]\nname = \"beans-nothing\"").listeners([returns_no_reply::DEF]),
+    )
+    .await;
     let start = format!("`listeners.returns_no_reply.send_to` ({}:", file!());
-    let end = ") is \"answers\"; expected no `send_to`, because the handler does not return a reply";
-    assert!(errors.len() == 1 && errors[0].starts_with(&start) && errors[0].ends_with(end), "{errors:?}");
+    let end =
+        ") is \"answers\"; expected no `send_to`, because the handler does not return a reply";
+    assert!(
+        errors.len() == 1 && errors[0].starts_with(&start) && errors[0].ends_with(end),
+        "{errors:?}"
+    );
 }
 
 #[tokio::test]
 async fn anyhow_shows_the_cause_of_a_failed_startup_once() {
     for (text, cause) in [
-        ("beans.m = { type = 'mailer', url = 'http://x' }", "invalid mail server URL"),
-        ("connection_factories.other.url = 'vm://other?zzz=1'", "unknown option"),
+        (
+            "beans.m = { type = 'mailer', url = 'http://x' }",
+            "invalid mail server URL",
+        ),
+        (
+            "connection_factories.other.url = 'vm://other?zzz=1'",
+            "unknown option",
+        ),
     ] {
         let error = application(text).listeners([]).start().await.unwrap_err();
         let report = format!("{:#}", anyhow::Error::from(error));
@@ -263,15 +290,40 @@ fn error_for_a_habit_from_spring_names_the_right_form() {
     for (text, advice) in [
         ("beans.b.type = 'JmsTemplate'", "`[templates.b]`"),
         ("beans.b.type = 'jms_template'", "`[templates.b]`"),
-        ("beans.b.type = 'org.apache.activemq.ActiveMQQueue'", "`[destinations.b]`"),
-        ("beans.b.type = 'CachingConnectionFactory'", "`[connection_factories.b]`"),
-        ("beans.b.type = 'DefaultJmsListenerContainerFactory'", "`[listener_containers.b]`"),
-        ("connection_factories.f.url = 'vm://localhost?broker.persistent=false'", "under `[broker]`"),
-        ("connection_factories.f.url = 'vm://localhost?create=false'", "`[broker]` starts"),
-        ("connection_factories.f.broker-url = 'vm://localhost'", "use `url`"),
-        ("spring.activemq.user = 'ann'", "`[connection_factories.NAME]`"),
+        (
+            "beans.b.type = 'org.apache.activemq.ActiveMQQueue'",
+            "`[destinations.b]`",
+        ),
+        (
+            "beans.b.type = 'CachingConnectionFactory'",
+            "`[connection_factories.b]`",
+        ),
+        (
+            "beans.b.type = 'DefaultJmsListenerContainerFactory'",
+            "`[listener_containers.b]`",
+        ),
+        (
+            "connection_factories.f.url = 'vm://localhost?broker.persistent=false'",
+            "under `[broker]`",
+        ),
+        (
+            "connection_factories.f.url = 'vm://localhost?create=false'",
+            "`[broker]` starts",
+        ),
+        (
+            "connection_factories.f.broker-url = 'vm://localhost'",
+            "use `url`",
+        ),
+        (
+            "spring.activemq.user = 'ann'",
+            "`[connection_factories.NAME]`",
+        ),
     ] {
-        let error = application(text).listeners([]).check().unwrap_err().to_string();
+        let error = application(text)
+            .listeners([])
+            .check()
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(advice), "{text}: {error}");
     }
 }

@@ -19,22 +19,40 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 async fn on_anything(_text: String) {}
 
 fn broker(name: &str) -> Broker {
-    Broker::start(name, BrokerConfig::default(), std::sync::Arc::new(MemoryStore), Clock::system()).unwrap()
+    Broker::start(
+        name,
+        BrokerConfig::default(),
+        std::sync::Arc::new(MemoryStore),
+        Clock::system(),
+    )
+    .unwrap()
 }
 
 #[tokio::test]
 async fn startup_fails_if_a_vm_url_refers_to_an_unknown_broker() {
     let text = "[broker]\nname = \"harbour\"\n[connection_factories.main]\nurl = \"vm://harbor\"";
-    let errors =
-        timeout(TEST_TIMEOUT, startup_errors(application(text).listeners([on_anything::DEF]))).await.unwrap();
+    let errors = timeout(
+        TEST_TIMEOUT,
+        startup_errors(application(text).listeners([on_anything::DEF])),
+    )
+    .await
+    .unwrap();
     assert_eq!(errors.len(), 1, "{errors:?}");
     let expected = "`connection_factories.main.url` (config.toml:4:7): unknown local broker `harbor` (did you mean \
          `harbour`?)";
     assert!(errors[0].starts_with(expected), "{errors:?}");
 
     let factory = ConnectionFactory::from_url("vm://missing").unwrap();
-    let errors = startup_errors(application("").connection_factory("extra", factory).listeners([])).await;
-    assert!(errors[0].starts_with("`connection_factories.extra`"), "{errors:?}");
+    let errors = startup_errors(
+        application("")
+            .connection_factory("extra", factory)
+            .listeners([]),
+    )
+    .await;
+    assert!(
+        errors[0].starts_with("`connection_factories.extra`"),
+        "{errors:?}"
+    );
 }
 
 #[tokio::test]
@@ -42,12 +60,14 @@ async fn startup_does_not_wait_for_external_broker() {
     let external = broker("elsewhere");
     let factory = ConnectionFactory::from_url("vm://elsewhere?jms.clientID=taken").unwrap();
     let holder = factory.create_connection().await.unwrap();
-    let text =
-        "[broker]\nname = \"own\"\n[connection_factories.other]\nurl = \"vm://elsewhere?jms.clientID=taken\"";
-    let app = timeout(TEST_TIMEOUT, application(text).listeners([on_anything::DEF]).start())
-        .await
-        .unwrap()
-        .unwrap();
+    let text = "[broker]\nname = \"own\"\n[connection_factories.other]\nurl = \"vm://elsewhere?jms.clientID=taken\"";
+    let app = timeout(
+        TEST_TIMEOUT,
+        application(text).listeners([on_anything::DEF]).start(),
+    )
+    .await
+    .unwrap()
+    .unwrap();
     assert_eq!(
         app.listener_registry().all()[0].status().subscribed,
         0,
@@ -56,7 +76,9 @@ async fn startup_does_not_wait_for_external_broker() {
 
     // The container keeps retrying and connects once the client id is free.
     holder.close().await.unwrap();
-    timeout(TEST_TIMEOUT, app.listener_registry().all()[0].ready()).await.unwrap();
+    timeout(TEST_TIMEOUT, app.listener_registry().all()[0].ready())
+        .await
+        .unwrap();
     timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
     external.stop();
 }
@@ -69,7 +91,10 @@ async fn embedded_broker_starts_only_if_something_uses_it() {
     for (keys, is_started) in [
         ("", false),
         ("broker.listen = ['tcp://127.0.0.1:0']", true),
-        ("connection_factories.own.url = 'vm://spare?jms.sendTimeout=5'", true),
+        (
+            "connection_factories.own.url = 'vm://spare?jms.sendTimeout=5'",
+            true,
+        ),
     ] {
         let app = application(&format!("{REMOTE}broker.name = 'spare'\n{keys}")).listeners([]);
         let app = app.start().await.unwrap();
@@ -90,17 +115,22 @@ async fn redelivery_settings_of_a_broker_without_consumers_fail_startup() {
         // A console is no consumer.
         for more in ["", "broker.admin = '127.0.0.1:0'"] {
             let errors = startup_errors(builder(more)).await;
-            let is_advice = |error: &String| error.starts_with("`broker.") && error.contains("`[listeners]`");
+            let is_advice =
+                |error: &String| error.starts_with("`broker.") && error.contains("`[listeners]`");
             assert!(errors.iter().any(is_advice), "{errors:?}");
         }
-        builder("broker.listen = ['tcp://127.0.0.1:0']").check().unwrap();
+        builder("broker.listen = ['tcp://127.0.0.1:0']")
+            .check()
+            .unwrap();
     }
 }
 
 #[tokio::test]
 #[should_panic(expected = "`[listeners]`")]
 async fn test_kit_refuses_the_redelivery_settings_of_an_unused_broker() {
-    let app = TestApp::new().config(REMOTE).set("broker.redelivery.maximum_redeliveries", 1);
+    let app = TestApp::new()
+        .config(REMOTE)
+        .set("broker.redelivery.maximum_redeliveries", 1);
     app.listeners([]).start().await;
 }
 
@@ -114,9 +144,16 @@ async fn hold_client_id(factory: Bean<ConnectionFactory>) -> Result<Connection, 
 async fn startup_fails_if_the_embedded_broker_rejects_a_listener() {
     let text = "[broker]\nname = \"strict\"\n[connection_factories.main]\nurl = \"vm://strict/?jms.clientID=same\"\n\
          [beans.holder]\ntype = \"client_id_holder\"";
-    let errors =
-        timeout(TEST_TIMEOUT, startup_errors(application(text).listeners([on_anything::DEF]))).await.unwrap();
-    assert!(errors[0].contains("cannot receive from the embedded broker"), "{errors:?}");
+    let errors = timeout(
+        TEST_TIMEOUT,
+        startup_errors(application(text).listeners([on_anything::DEF])),
+    )
+    .await
+    .unwrap();
+    assert!(
+        errors[0].contains("cannot receive from the embedded broker"),
+        "{errors:?}"
+    );
     assert!(errors[0].contains("`same`"), "{errors:?}");
     // The failed application has released the broker name.
     broker("strict").stop();

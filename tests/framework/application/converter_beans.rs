@@ -42,7 +42,10 @@ struct ShoutingConfig {
 impl Shouting {
     async fn new(config: ShoutingConfig, dictionary: Bean<Dictionary>) -> anyhow::Result<Self> {
         tokio::task::yield_now().await;
-        Ok(Self { dictionary, times: config.times })
+        Ok(Self {
+            dictionary,
+            times: config.times,
+        })
     }
 
     fn mark(&self) -> String {
@@ -53,7 +56,9 @@ impl Shouting {
 impl MessageConverter for Shouting {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
         let plain = TextConverter.to_message(value)?;
-        let Body::Text(Some(text)) = plain.body() else { return Ok(plain) };
+        let Body::Text(Some(text)) = plain.body() else {
+            return Ok(plain);
+        };
         Ok(Message::from_text(format!("{text}{}", self.mark())))
     }
 
@@ -62,8 +67,10 @@ impl MessageConverter for Shouting {
             Body::Text(Some(text)) => text.strip_suffix(&*self.mark()),
             _ => None,
         };
-        let text = text.ok_or_else(|| ConversionError::unexpected_body(message, "text with marks"))?;
-        let json = serde_json::to_string(text).map_err(|error| ConversionError::read(message, error))?;
+        let text =
+            text.ok_or_else(|| ConversionError::unexpected_body(message, "text with marks"))?;
+        let json =
+            serde_json::to_string(text).map_err(|error| ConversionError::read(message, error))?;
         let mut json = serde_json::Deserializer::from_str(&json);
         visit(&mut <dyn Deserializer<'_>>::erase(&mut json))
             .map_err(|error| ConversionError::read(message, error))
@@ -85,7 +92,9 @@ impl Upper {
 impl MessageConverter for Upper {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
         let plain = TextConverter.to_message(value)?;
-        let Body::Text(Some(text)) = plain.body() else { return Ok(plain) };
+        let Body::Text(Some(text)) = plain.body() else {
+            return Ok(plain);
+        };
         Ok(Message::from_text(text.to_uppercase()))
     }
 
@@ -113,32 +122,65 @@ async fn converter_bean_is_used_by_templates_and_listeners(app: TestApp) {
          [templates.capitals]\nmessage_converter = \"upper\"\n\
          [templates.shouter]\nmessage_converter = \"louder\"\n"
     );
-    let app = app.config(&text).bean(ReceivedWords::default()).listeners([on_word::DEF]).start().await;
+    let app = app
+        .config(&text)
+        .bean(ReceivedWords::default())
+        .listeners([on_word::DEF])
+        .start()
+        .await;
     let speaker: JmsTemplate = app.bean("speaker");
     speaker.convert_and_send_to("words", "hello").await.unwrap();
     app.settled(on_word::DEF).await.acked().times(1);
-    assert_eq!(*app.bean_by_type::<Bean<ReceivedWords>>().0.lock().unwrap(), ["hello"]);
-    assert_eq!(app.take_message("echo").await.body(), &Body::Text(Some("hello!!!".into())));
+    assert_eq!(
+        *app.bean_by_type::<Bean<ReceivedWords>>().0.lock().unwrap(),
+        ["hello"]
+    );
+    assert_eq!(
+        app.take_message("echo").await.body(),
+        &Body::Text(Some("hello!!!".into()))
+    );
 
     for (template, expected) in [("shouter", "hello!!!!!"), ("capitals", "HELLO")] {
         let template: JmsTemplate = app.bean(template);
         template.convert_and_send_to("seen", "hello").await.unwrap();
-        assert_eq!(app.take_message("seen").await.body(), &Body::Text(Some(expected.into())));
+        assert_eq!(
+            app.take_message("seen").await.body(),
+            &Body::Text(Some(expected.into()))
+        );
     }
     // The bean is available both as its concrete type and as a trait object.
     let (concrete, converter): (Bean<Shouting>, Bean<dyn MessageConverter>) =
         (app.bean("loud"), app.bean("loud"));
     assert_eq!(concrete.times, 3);
-    assert_eq!(converter.decode::<String>(&Message::from_text("so!!!")).unwrap(), "so");
+    assert_eq!(
+        converter
+            .decode::<String>(&Message::from_text("so!!!"))
+            .unwrap(),
+        "so"
+    );
 }
 
 #[tokio::test]
 async fn converter_registered_in_code_can_be_referenced_by_name() {
-    let text = "[broker]\nname = \"given-converter\"\n[templates.given]\nmessage_converter = \"mine\"\n";
-    let app = application(text).message_converter("mine", Upper).listeners([]).start().await.unwrap();
+    let text =
+        "[broker]\nname = \"given-converter\"\n[templates.given]\nmessage_converter = \"mine\"\n";
+    let app = application(text)
+        .message_converter("mine", Upper)
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     let template: JmsTemplate = app.bean("given").unwrap();
-    template.convert_and_send_to("queue://seen", "hello").await.unwrap();
-    let seen = template.from("queue://seen").receive().await.unwrap().unwrap();
+    template
+        .convert_and_send_to("queue://seen", "hello")
+        .await
+        .unwrap();
+    let seen = template
+        .from("queue://seen")
+        .receive()
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(seen.body(), &Body::Text(Some("HELLO".into())));
 }
 
@@ -146,11 +188,25 @@ async fn converter_registered_in_code_can_be_referenced_by_name() {
 fn error_for_a_missing_converter_dependency_shows_where_the_converter_is_used() {
     let table = "[message_converters.loud]\ntype = \"shouting\"\ntimes = 3\n";
     let broker = "[broker]\nname = \"marked\"\n";
-    for key in ["[templates.t]\n", "[listener_containers.default]\n", "[listeners.on_word]\n"] {
+    for key in [
+        "[templates.t]\n",
+        "[listener_containers.default]\n",
+        "[listeners.on_word]\n",
+    ] {
         let text = format!("{broker}{table}{key}message_converter = \"loud\"\n");
-        let message = application(&text).listeners([on_word::DEF]).check().unwrap_err().to_string();
-        assert!(message.contains("key `message_converter` (config.toml:7:21)"), "{message}");
-        assert!(message.contains("7 | message_converter = \"loud\""), "{message}");
+        let message = application(&text)
+            .listeners([on_word::DEF])
+            .check()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            message.contains("key `message_converter` (config.toml:7:21)"),
+            "{message}"
+        );
+        assert!(
+            message.contains("7 | message_converter = \"loud\""),
+            "{message}"
+        );
     }
 }
 
@@ -192,8 +248,12 @@ async fn startup_fails_if_a_converter_is_misconfigured() {
     ];
     for (text, expected) in cases {
         let text = format!("{BROKER}{text}");
-        let errors =
-            startup_errors(application(&text).bean(ReceivedWords::default()).listeners([on_word::DEF])).await;
+        let errors = startup_errors(
+            application(&text)
+                .bean(ReceivedWords::default())
+                .listeners([on_word::DEF]),
+        )
+        .await;
         assert_eq!(errors, [expected]);
     }
 }

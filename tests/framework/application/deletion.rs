@@ -21,7 +21,12 @@ struct Fixture {
 
 impl Fixture {
     async fn new(name: &str) -> Self {
-        Self::start(name, SimFileSystem::new(), Clock::manual(Timestamp(1_000_000))).await
+        Self::start(
+            name,
+            SimFileSystem::new(),
+            Clock::manual(Timestamp(1_000_000)),
+        )
+        .await
     }
 
     async fn start(name: &str, files: SimFileSystem, clock: Clock) -> Self {
@@ -38,11 +43,20 @@ impl Fixture {
             ..BrokerConfig::default()
         };
         let broker = Broker::start(name, config, store, clock.clone()).unwrap();
-        let factory = ConnectionFactory::from_url(&format!("vm://{name}?jms.clientID=shop")).unwrap();
+        let factory =
+            ConnectionFactory::from_url(&format!("vm://{name}?jms.clientID=shop")).unwrap();
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
-        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-        Self { files, clock, broker, session }
+        let session = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
+        Self {
+            files,
+            clock,
+            broker,
+            session,
+        }
     }
 
     async fn crash(self) -> Self {
@@ -55,14 +69,27 @@ impl Fixture {
         for _ in 0..minutes {
             self.clock.advance(Duration::from_secs(60));
             // Any request fires the timers that are due.
-            self.broker.delete_destination(&queue("missing")).await.unwrap();
+            self.broker
+                .delete_destination(&queue("missing"))
+                .await
+                .unwrap();
         }
-        let is_stored = || (self.broker.pending_writes() == 0).then_some(()).ok_or_else(String::new);
+        let is_stored = || {
+            (self.broker.pending_writes() == 0)
+                .then_some(())
+                .ok_or_else(String::new)
+        };
         eventually("pending writes", is_stored).await;
     }
 
     async fn subscribe(&self, topic: &Destination, name: &str) {
-        self.session.create_durable_consumer(topic, name).await.unwrap().close().await.unwrap();
+        self.session
+            .create_durable_consumer(topic, name)
+            .await
+            .unwrap()
+            .close()
+            .await
+            .unwrap();
     }
 }
 
@@ -76,7 +103,10 @@ async fn deleted_and_recreated_destination_contains_no_old_messages() {
             send_text(&fixture.session, to, "old").await;
             fixture.broker.delete_destination(to).await.unwrap();
         }
-        assert_eq!((fixture.broker.destinations(), fixture.broker.memory_used()), (vec![], 0));
+        assert_eq!(
+            (fixture.broker.destinations(), fixture.broker.memory_used()),
+            (vec![], 0)
+        );
         send_text(&fixture.session, &orders, "new").await;
         fixture = fixture.crash().await;
         assert_eq!(fixture.broker.destinations(), std::slice::from_ref(&orders));
@@ -102,15 +132,22 @@ async fn idle_queues_are_removed_from_memory_and_store() {
     send_text(&fixture.session, &queue("backlog"), "kept").await;
     fixture.pass_minutes(15).await;
     // So many queues take several steps.
-    let is_done = || fixture.broker.destinations().len() <= 1 && fixture.broker.pending_writes() == 0;
+    let is_done =
+        || fixture.broker.destinations().len() <= 1 && fixture.broker.pending_writes() == 0;
     wait_until("the idle queues are removed", is_done).await;
     assert_eq!(fixture.broker.destinations(), [queue("backlog")]);
-    assert_eq!(fixture.crash().await.broker.destinations(), [queue("backlog")]);
+    assert_eq!(
+        fixture.crash().await.broker.destinations(),
+        [queue("backlog")]
+    );
 }
 
 #[tokio::test]
 async fn offline_subscriber_timeout_counts_from_the_last_disconnect_even_after_a_restart() {
-    let (fixture, prices) = (Fixture::new("deletion-offline").await, Destination::topic("prices").unwrap());
+    let (fixture, prices) = (
+        Fixture::new("deletion-offline").await,
+        Destination::topic("prices").unwrap(),
+    );
     fixture.subscribe(&prices, "abandoned").await;
     fixture.subscribe(&prices, "returning").await;
     fixture.pass_minutes(40).await;
@@ -122,7 +159,10 @@ async fn offline_subscriber_timeout_counts_from_the_last_disconnect_even_after_a
     fixture.pass_minutes(3).await;
     let remaining = fixture.crash().await.broker.durable_subscriptions();
     assert_eq!(
-        remaining.iter().map(|it| (&*it.name, it.counts.pending)).collect::<Vec<_>>(),
+        remaining
+            .iter()
+            .map(|it| (&*it.name, it.counts.pending))
+            .collect::<Vec<_>>(),
         [("returning", 1)]
     );
 }
@@ -136,8 +176,11 @@ async fn drop_oldest_policy_keeps_the_newest_messages_across_broker_crashes() {
             fixture = fixture.crash().await;
         }
     }
-    let is_trimmed =
-        || (fixture.broker.counts(&ring).unwrap().pending == 50).then_some(()).ok_or_else(String::new);
+    let is_trimmed = || {
+        (fixture.broker.counts(&ring).unwrap().pending == 50)
+            .then_some(())
+            .ok_or_else(String::new)
+    };
     eventually("the queue to be trimmed", is_trimmed).await;
     let consumer = fixture.session.create_consumer(&ring).await.unwrap();
     for number in 151..=200 {

@@ -4,8 +4,19 @@
 use corriere::prelude::*;
 
 #[jms_listener(id = "billing", topic = "prices", durable, send_to = "billing")]
-#[jms_listener(id = "search", topic = "prices", durable, send_to = "search", ack = "transacted")]
-#[jms_listener(id = "archive", topic = "prices", subscription = "old-archive", send_to = "archive")]
+#[jms_listener(
+    id = "search",
+    topic = "prices",
+    durable,
+    send_to = "search",
+    ack = "transacted"
+)]
+#[jms_listener(
+    id = "archive",
+    topic = "prices",
+    subscription = "old-archive",
+    send_to = "archive"
+)]
 async fn forward(price: u32) -> u32 {
     price
 }
@@ -19,13 +30,25 @@ async fn durable_listeners_share_a_client_id_and_stop_independently(app: TestApp
         .listeners()
         .iter()
         .map(|planned| &**planned.settings.subscription.durable_name().unwrap());
-    assert_eq!(names.collect::<Vec<_>>(), ["billing", "search", "old-archive"]);
+    assert_eq!(
+        names.collect::<Vec<_>>(),
+        ["billing", "search", "old-archive"]
+    );
 
-    let (template, registry) = (app.application().template().unwrap(), app.application().listener_registry());
-    let ids: Vec<_> = forward::DEFS.into_iter().map(|listener| listener.id).collect();
+    let (template, registry) = (
+        app.application().template().unwrap(),
+        app.application().listener_registry(),
+    );
+    let ids: Vec<_> = forward::DEFS
+        .into_iter()
+        .map(|listener| listener.id)
+        .collect();
     for (price, stopped) in ids.iter().copied().enumerate() {
         registry.stop(stopped).await.unwrap();
-        template.convert_and_send_to("topic://prices", &price).await.unwrap();
+        template
+            .convert_and_send_to("topic://prices", &price)
+            .await
+            .unwrap();
         for running in ids.iter().copied().filter(|id| *id != stopped) {
             assert_eq!(app.take_one::<usize>(running).await, price);
         }
@@ -38,5 +61,8 @@ async fn durable_listeners_share_a_client_id_and_stop_independently(app: TestApp
     for id in ids {
         registry.stop(id).await.unwrap();
     }
-    app.bean::<corriere::core::ConnectionFactory>("main").create_connection().await.unwrap();
+    app.bean::<corriere::core::ConnectionFactory>("main")
+        .create_connection()
+        .await
+        .unwrap();
 }

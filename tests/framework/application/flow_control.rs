@@ -22,7 +22,11 @@ async fn start_broker(is_remote: bool, keys: &str) -> (Application, String) {
     let name = format!("flow-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
     let config = format!("[broker]\nname = '{name}'\nlisten = ['tcp://127.0.0.1:0']\n{keys}");
     let app = application(&config).listeners([]).start().await.unwrap();
-    let url = if is_remote { app.listen_urls().remove(0) } else { format!("vm://{name}") };
+    let url = if is_remote {
+        app.listen_urls().remove(0)
+    } else {
+        format!("vm://{name}")
+    };
     (app, url)
 }
 
@@ -33,7 +37,11 @@ fn on_disk(directory: &Path) -> String {
 }
 
 async fn session(url: &str, mode: AcknowledgeMode) -> Session {
-    let connection = ConnectionFactory::from_url(url).unwrap().create_connection().await.unwrap();
+    let connection = ConnectionFactory::from_url(url)
+        .unwrap()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
     connection.create_session(mode).await.unwrap()
 }
@@ -43,14 +51,27 @@ fn numbered(number: u32, bytes: usize) -> Message {
 }
 
 async fn send(session: &Session, to: &Destination, message: &Message, delivery_mode: DeliveryMode) {
-    or_timeout(session.send(to, message, &SendOptions::default().with_delivery_mode(delivery_mode)))
-        .await
-        .unwrap();
+    or_timeout(session.send(
+        to,
+        message,
+        &SendOptions::default().with_delivery_mode(delivery_mode),
+    ))
+    .await
+    .unwrap();
 }
 
 async fn check_bystander(url: &str) {
-    let (session, own) = (session(url, AcknowledgeMode::Auto).await, queue("bystander"));
-    send(&session, &own, &numbered(7, 16_384), DeliveryMode::Persistent).await;
+    let (session, own) = (
+        session(url, AcknowledgeMode::Auto).await,
+        queue("bystander"),
+    );
+    send(
+        &session,
+        &own,
+        &numbered(7, 16_384),
+        DeliveryMode::Persistent,
+    )
+    .await;
     next(&session.create_consumer(&own).await.unwrap()).await;
     session.close().await.unwrap();
 }
@@ -60,7 +81,11 @@ async fn check_bystander(url: &str) {
 #[jms_listener(queue = "in")]
 async fn first_stage(delivery: Delivery, template: Bean<JmsTemplate>) -> Result<(), ListenerError> {
     let bytes = delivery.as_bytes().unwrap();
-    for to in if bytes.as_bytes()[0] == 0 { &["in"][..] } else { &["mid", "mid"] } {
+    for to in if bytes.as_bytes()[0] == 0 {
+        &["in"][..]
+    } else {
+        &["mid", "mid"]
+    } {
         template.to(*to).send(&numbered(1, bytes.len())).await?;
     }
     Ok(delivery.acknowledge().await?)
@@ -90,7 +115,11 @@ async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_li
                      [listeners.first_stage]\nack = '{ack}'\n[listeners.second_stage]\nack = '{reply_ack}'"
                 );
                 let listeners = [first_stage::DEF, second_stage::DEF, last_stage::DEF];
-                let app = application(&config).listeners(listeners).start().await.unwrap();
+                let app = application(&config)
+                    .listeners(listeners)
+                    .start()
+                    .await
+                    .unwrap();
                 let broker = server.broker().unwrap();
                 let template: JmsTemplate = app.bean("main").unwrap();
                 // Concurrent sends fill the memory faster than the listeners can free it.
@@ -102,17 +131,33 @@ async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_li
                             template.to("in").send(&numbered(0, size)).await.unwrap();
                         } else {
                             let session = session(&url, AcknowledgeMode::Auto).await;
-                            send(&session, &queue("in"), &numbered(0, size), DeliveryMode::Persistent).await;
+                            send(
+                                &session,
+                                &queue("in"),
+                                &numbered(0, size),
+                                DeliveryMode::Persistent,
+                            )
+                            .await;
                         }
                     });
                 }
-                wait_until(&format!("the pipeline to drain: {url} {ack} {mode} {size}"), || {
-                    assert!(broker.memory_used() < 2_400_000);
-                    broker.counts(&queue("out")).is_some_and(|it| it.acknowledged == 2 * COUNT)
-                })
+                wait_until(
+                    &format!("the pipeline to drain: {url} {ack} {mode} {size}"),
+                    || {
+                        assert!(broker.memory_used() < 2_400_000);
+                        broker
+                            .counts(&queue("out"))
+                            .is_some_and(|it| it.acknowledged == 2 * COUNT)
+                    },
+                )
                 .await;
                 sends.join_all().await;
-                assert!(app.listener_registry().all().iter().all(|container| container.status().failed == 0));
+                assert!(
+                    app.listener_registry()
+                        .all()
+                        .iter()
+                        .all(|container| container.status().failed == 0)
+                );
                 app.stop().await;
                 server.stop().await;
             }
@@ -130,7 +175,13 @@ async fn backlog_larger_than_memory_is_delivered_in_order() {
         let (broker, producer) = (server.broker().unwrap(), session(&url, Auto).await);
         for (mode, count, size, ack, options) in [
             (Persistent, 200, 102_400, Auto, ""),
-            (NonPersistent, 2_000, 10_240, Auto, "?jms.optimizeAcknowledge=true"),
+            (
+                NonPersistent,
+                2_000,
+                10_240,
+                Auto,
+                "?jms.optimizeAcknowledge=true",
+            ),
             (NonPersistent, 140, 102_400, Client, ""),
             (NonPersistent, 8, 2_500_000, Transacted, ""),
         ] {
@@ -138,21 +189,47 @@ async fn backlog_larger_than_memory_is_delivered_in_order() {
             for number in 0..count {
                 send(&producer, &to, &numbered(number, size), mode).await;
             }
-            wait_until("all sends", || broker.counts(&to).unwrap().pending == u64::from(count)).await;
+            wait_until("all sends", || {
+                broker.counts(&to).unwrap().pending == u64::from(count)
+            })
+            .await;
             assert!(broker.memory_used() <= MEMORY_LIMIT);
-            assert_eq!(broker.queue(to.name()).unwrap().purge(|_| false).await.unwrap().unreadable, 0);
+            assert_eq!(
+                broker
+                    .queue(to.name())
+                    .unwrap()
+                    .purge(|_| false)
+                    .await
+                    .unwrap()
+                    .unreadable,
+                0
+            );
             let session = session(&format!("{url}{options}"), ack).await;
             let consumer = session.create_consumer(&to).await.unwrap();
             check_bystander(&url).await;
             assert!(broker.memory_used() <= MEMORY_LIMIT + size as u64);
             for number in 0..count {
-                assert!(next(&consumer).await.body() == numbered(number, size).body(), "{to} {number}");
+                assert!(
+                    next(&consumer).await.body() == numbered(number, size).body(),
+                    "{to} {number}"
+                );
             }
-            if ack == Transacted { session.commit().await } else { session.acknowledge().await }.unwrap();
+            if ack == Transacted {
+                session.commit().await
+            } else {
+                session.acknowledge().await
+            }
+            .unwrap();
             session.close().await.unwrap();
         }
-        let file = directory.path().join(broker.name()).join("tmp-storage/spill");
-        wait_until("the spill file to shrink", || file.metadata().unwrap().len() == 0).await;
+        let file = directory
+            .path()
+            .join(broker.name())
+            .join("tmp-storage/spill");
+        wait_until("the spill file to shrink", || {
+            file.metadata().unwrap().len() == 0
+        })
+        .await;
         server.stop().await;
     }
 }
@@ -161,17 +238,35 @@ async fn backlog_larger_than_memory_is_delivered_in_order() {
 async fn transaction_larger_than_memory_commits_with_a_data_directory_and_fails_at_once_without() {
     for (is_remote, has_disk) in [(false, true), (true, true), (false, false), (true, false)] {
         let directory = tempfile::tempdir().unwrap();
-        let keys =
-            if has_disk { on_disk(directory.path()) } else { format!("memory_limit = {MEMORY_LIMIT}\n") };
+        let keys = if has_disk {
+            on_disk(directory.path())
+        } else {
+            format!("memory_limit = {MEMORY_LIMIT}\n")
+        };
         let (server, url) = start_broker(is_remote, &(keys + "send_timeout = '1h'")).await;
-        let (session, topic) =
-            (session(&url, AcknowledgeMode::Transacted).await, Destination::topic("t").unwrap());
-        let subscriber = session.create_shared_durable_consumer(&topic, "s").await.unwrap();
+        let (session, topic) = (
+            session(&url, AcknowledgeMode::Transacted).await,
+            Destination::topic("t").unwrap(),
+        );
+        let subscriber = session
+            .create_shared_durable_consumer(&topic, "s")
+            .await
+            .unwrap();
         for number in 0..200 {
-            let sent =
-                or_timeout(session.send(&topic, &numbered(number, 102_400), &SendOptions::default())).await;
+            let sent = or_timeout(session.send(
+                &topic,
+                &numbered(number, 102_400),
+                &SendOptions::default(),
+            ))
+            .await;
             if let Err(error) = sent {
-                assert!(matches!(error, corriere::core::JmsError::TransactionRolledBack { .. }), "{error}");
+                assert!(
+                    matches!(
+                        error,
+                        corriere::core::JmsError::TransactionRolledBack { .. }
+                    ),
+                    "{error}"
+                );
             }
         }
         let committed = or_timeout(session.commit()).await;
@@ -181,10 +276,18 @@ async fn transaction_larger_than_memory_commits_with_a_data_directory_and_fails_
                 assert!(next(&subscriber).await.body() == numbered(number, 102_400).body());
             }
             let broker = server.broker().unwrap();
-            wait_until("received messages to be paged out", || broker.memory_used() <= MEMORY_LIMIT).await;
+            wait_until("received messages to be paged out", || {
+                broker.memory_used() <= MEMORY_LIMIT
+            })
+            .await;
             or_timeout(session.commit()).await.unwrap();
         } else {
-            assert!(committed.unwrap_err().to_string().contains("`broker.data_directory`"));
+            assert!(
+                committed
+                    .unwrap_err()
+                    .to_string()
+                    .contains("`broker.data_directory`")
+            );
         }
         server.stop().await;
     }
@@ -193,11 +296,18 @@ async fn transaction_larger_than_memory_commits_with_a_data_directory_and_fails_
 #[tokio::test]
 async fn stalled_subscriber_causes_a_warning_but_does_not_block_the_topic() {
     let log = LogCapture::global(tracing::Level::WARN);
-    for (is_remote, mode) in [(false, DeliveryMode::Persistent), (true, DeliveryMode::NonPersistent)] {
+    for (is_remote, mode) in [
+        (false, DeliveryMode::Persistent),
+        (true, DeliveryMode::NonPersistent),
+    ] {
         let directory = tempfile::tempdir().unwrap();
         let (server, url) = start_broker(is_remote, &on_disk(directory.path())).await;
         let topic = Destination::topic("prices").unwrap();
-        let stuck_session = session(&format!("{url}?jms.clientID=stuck"), AcknowledgeMode::DupsOk).await;
+        let stuck_session = session(
+            &format!("{url}?jms.clientID=stuck"),
+            AcknowledgeMode::DupsOk,
+        )
+        .await;
         let stuck = stuck_session.create_consumer(&topic).await.unwrap();
         let session = session(&url, AcknowledgeMode::Auto).await;
         let healthy = session.create_consumer(&topic).await.unwrap();
@@ -207,7 +317,10 @@ async fn stalled_subscriber_causes_a_warning_but_does_not_block_the_topic() {
         }
         check_bystander(&url).await;
         let name = format!("{:?}", server.broker().unwrap().name());
-        assert!(!log.lines_containing(&[&name, "spilling", "topic://prices", "client `stuck`"]).is_empty());
+        assert!(
+            !log.lines_containing(&[&name, "spilling", "topic://prices", "client `stuck`"])
+                .is_empty()
+        );
         for number in 0..2_000 {
             assert!(next(&stuck).await.body() == numbered(number, 10_240).body());
         }
@@ -217,18 +330,38 @@ async fn stalled_subscriber_causes_a_warning_but_does_not_block_the_topic() {
 
 #[tokio::test]
 async fn producer_blocks_when_temp_storage_is_full_and_no_messages_are_lost() {
-    let (log, directory) = (LogCapture::global(tracing::Level::WARN), tempfile::tempdir().unwrap());
-    let (server, url) = start_broker(true, &(on_disk(directory.path()) + "temp_limit = '1MiB'")).await;
-    let (producer, to) = (session(&url, AcknowledgeMode::Auto).await, queue("overflow"));
+    let (log, directory) = (
+        LogCapture::global(tracing::Level::WARN),
+        tempfile::tempdir().unwrap(),
+    );
+    let (server, url) =
+        start_broker(true, &(on_disk(directory.path()) + "temp_limit = '1MiB'")).await;
+    let (producer, to) = (
+        session(&url, AcknowledgeMode::Auto).await,
+        queue("overflow"),
+    );
     let produce = async {
         for number in 0..150 {
-            send(&producer, &to, &numbered(number, 100_000), DeliveryMode::NonPersistent).await;
+            send(
+                &producer,
+                &to,
+                &numbered(number, 100_000),
+                DeliveryMode::NonPersistent,
+            )
+            .await;
         }
     };
     let consume = async {
-        let parts = ["producer blocked", "`broker.temp_limit`", "no consumer on queue://overflow"];
+        let parts = [
+            "producer blocked",
+            "`broker.temp_limit`",
+            "no consumer on queue://overflow",
+        ];
         wait_until("the warning", || !log.lines_containing(&parts).is_empty()).await;
-        let file = directory.path().join(server.broker().unwrap().name()).join("tmp-storage/spill");
+        let file = directory
+            .path()
+            .join(server.broker().unwrap().name())
+            .join("tmp-storage/spill");
         assert!(file.metadata().unwrap().len() <= 1024 * 1024);
         check_bystander(&url).await;
         let session = session(&url, AcknowledgeMode::Auto).await;
@@ -248,7 +381,10 @@ async fn configured_flow_control_policies_apply_to_remote_clients() {
     let (server, url) = start_broker(true, keys).await;
     let (session, message) = (session(&url, AcknowledgeMode::Auto).await, numbered(0, 4));
     send(&session, &queue("q"), &message, DeliveryMode::Persistent).await;
-    let error = session.send(&queue("q"), &message, &SendOptions::default()).await.unwrap_err();
+    let error = session
+        .send(&queue("q"), &message, &SendOptions::default())
+        .await
+        .unwrap_err();
     assert!(
         matches!(&error, corriere::core::JmsError::Provider(it) if it.is_resource_exhausted()),
         "{error}"

@@ -21,7 +21,11 @@ async fn shuffle(text: String) -> String {
 #[tokio::test]
 async fn returned_message_inherits_the_group_unless_it_has_its_own_or_answers_a_request() {
     for ack in ["auto", "client", "transacted"] {
-        let app = TestApp::new().set("listeners.post.ack", ack).listeners([post::DEF]).start().await;
+        let app = TestApp::new()
+            .set("listeners.post.ack", ack)
+            .listeners([post::DEF])
+            .start()
+            .await;
         let account = "account 7".to_owned();
         for (text, is_request, queue, expected) in [
             ("plain", false, "ledger", Some("account 7")),
@@ -34,7 +38,11 @@ async fn returned_message_inherits_the_group_unless_it_has_its_own_or_answers_a_
                 send = send.reply_to("answers");
             }
             send.convert_and_send(text).await.unwrap();
-            assert_eq!(app.take_message(queue).await.group_id(), expected, "{ack}, {text}");
+            assert_eq!(
+                app.take_message(queue).await.group_id(),
+                expected,
+                "{ack}, {text}"
+            );
         }
     }
 }
@@ -42,7 +50,12 @@ async fn returned_message_inherits_the_group_unless_it_has_its_own_or_answers_a_
 #[corriere::test]
 async fn listener_can_turn_the_inheritance_off(app: TestApp) {
     let app = app.listeners([shuffle::DEF]).start().await;
-    app.template().to("unordered").group("a").convert_and_send("x").await.unwrap();
+    app.template()
+        .to("unordered")
+        .group("a")
+        .convert_and_send("x")
+        .await
+        .unwrap();
     assert_eq!(app.take_message("ledger").await.group_id(), None);
 }
 
@@ -50,6 +63,15 @@ async fn listener_can_turn_the_inheritance_off(app: TestApp) {
 fn text_and_properties_of_a_message_can_be_printed() {
     assert_eq!(Message::from_text("x").text(), Some("x"));
     assert_eq!(Message::from_bytes(vec![1]).text(), None);
-    let values = [Value::from(&"a".to_owned()), 7.into(), 'é'.into(), vec![0, 255].into(), Value::Null];
-    assert_eq!(values.map(|value| value.to_string()), ["a", "7", "é", "00ff", "null"]);
+    let values = [
+        Value::from(&"a".to_owned()),
+        7.into(),
+        'é'.into(),
+        vec![0, 255].into(),
+        Value::Null,
+    ];
+    assert_eq!(
+        values.map(|value| value.to_string()),
+        ["a", "7", "é", "00ff", "null"]
+    );
 }

@@ -41,14 +41,21 @@ async fn returns_box(is_permanent: bool) -> Result<(), Box<dyn StdError>> {
 #[jms_listener(queue = "work")]
 async fn converts_reports(is_permanent: bool) -> Result<(), ListenerError> {
     if is_permanent {
-        total().map_err(Box::<dyn StdError + Send + Sync>::from).or_dead_letter()?;
+        total()
+            .map_err(Box::<dyn StdError + Send + Sync>::from)
+            .or_dead_letter()?;
     }
     Ok(total().map_err(anyhow::Error::from)?)
 }
 
 #[tokio::test]
 async fn anyhow_eyre_and_boxed_errors_preserve_their_cause_chain_and_disposition() {
-    for listener in [returns_anyhow::DEF, returns_eyre::DEF, returns_box::DEF, converts_reports::DEF] {
+    for listener in [
+        returns_anyhow::DEF,
+        returns_eyre::DEF,
+        returns_box::DEF,
+        converts_reports::DEF,
+    ] {
         let app = TestApp::new().listeners([listener.clone()]).start().await;
         app.send("work", &true).await;
         app.send("work", &false).await;

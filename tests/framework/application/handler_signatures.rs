@@ -52,9 +52,17 @@ async fn on_quantity(quantity: u32) -> Message {
 }
 
 #[corriere::test]
-async fn template_and_listeners_exchange_messages_through_typed_destination_constants(app: TestApp) {
-    let app = app.listeners([on_valid_order::DEF, on_quantity::DEF]).start().await;
-    app.template().convert_and_send_to(ORDERS, &Order { quantity: 3 }).await.unwrap();
+async fn template_and_listeners_exchange_messages_through_typed_destination_constants(
+    app: TestApp,
+) {
+    let app = app
+        .listeners([on_valid_order::DEF, on_quantity::DEF])
+        .start()
+        .await;
+    app.template()
+        .convert_and_send_to(ORDERS, &Order { quantity: 3 })
+        .await
+        .unwrap();
     assert_eq!(app.take_one::<String>(OUT).await, "3 items");
 }
 
@@ -63,12 +71,18 @@ async fn invalid_payload_is_dead_lettered_with_its_validation_errors(app: TestAp
     let app = app.listeners([on_valid_order::DEF]).start().await;
     app.send("orders", &Order { quantity: 0 }).await;
     let stats = app.settled(on_valid_order::DEF).await;
-    assert_eq!(stats.dead_lettered().times(1).failures(), ["invalid payload: quantity: lower than 1"]);
+    assert_eq!(
+        stats.dead_lettered().times(1).failures(),
+        ["invalid payload: quantity: lower than 1"]
+    );
 }
 
 #[jms_listener(queue = "in", reply(priority = 2, delivery_mode = "non_persistent"))]
 async fn routes(destination: String) -> Reply<u8> {
-    Reply::new(1).to(destination).priority(8).time_to_live(secs(60))
+    Reply::new(1)
+        .to(destination)
+        .priority(8)
+        .time_to_live(secs(60))
 }
 
 #[corriere::test]
@@ -81,9 +95,15 @@ async fn handler_can_override_the_destination_and_qos_of_its_reply(app: TestApp)
         app.send_message("in", &request).await;
     }
     let stats = app.settled(routes::DEF).await;
-    assert!(stats.dead_lettered().times(1).failures()[0].contains("no key `unknown`"), "{stats:?}");
+    assert!(
+        stats.dead_lettered().times(1).failures()[0].contains("no key `unknown`"),
+        "{stats:?}"
+    );
     let reply = app.take_message("queue://shop.express").await;
     let headers = reply.headers();
-    assert_eq!((headers.priority.level(), headers.delivery_mode), (8, DeliveryMode::NonPersistent));
+    assert_eq!(
+        (headers.priority.level(), headers.delivery_mode),
+        (8, DeliveryMode::NonPersistent)
+    );
     assert_eq!(headers.expiration.unwrap().0 - headers.timestamp.0, 60_000);
 }

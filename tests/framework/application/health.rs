@@ -16,7 +16,11 @@ use crate::application;
 
 /// Polls until the health checks report the given `liveness` and `readiness` statuses. Returns the readiness
 /// report.
-async fn wait_for(health: &Health, liveness: HealthStatus, readiness: HealthStatus) -> HealthReport {
+async fn wait_for(
+    health: &Health,
+    liveness: HealthStatus,
+    readiness: HealthStatus,
+) -> HealthReport {
     or_timeout(async {
         loop {
             let report = health.readiness().await;
@@ -50,11 +54,26 @@ async fn stalled_handler_degrades_health_but_a_paused_listener_does_not() {
     let health = app.health();
     assert_eq!(health.readiness().await.status, Up);
 
-    app.template().unwrap().convert_and_send_to("work", "stall").await.unwrap();
+    app.template()
+        .unwrap()
+        .convert_and_send_to("work", "stall")
+        .await
+        .unwrap();
     let report = wait_for(&health, Degraded, Degraded).await;
-    assert!(report.components["listeners.work"].detail.as_ref().unwrap().contains("stall_threshold"));
+    assert!(
+        report.components["listeners.work"]
+            .detail
+            .as_ref()
+            .unwrap()
+            .contains("stall_threshold")
+    );
 
-    app.service().listener("work").unwrap().pause().await.unwrap();
+    app.service()
+        .listener("work")
+        .unwrap()
+        .pause()
+        .await
+        .unwrap();
     app.bean_by_type::<Bean<Notify>>().unwrap().notify_one();
     wait_for(&health, Up, Up).await;
     app.stop().await;
@@ -66,7 +85,12 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
     let (broker, proxy) = remote_broker("health-outage").await;
     // The listener holds the client id, so the check can connect only without it.
     let url = format!("{}?jms.clientID=exclusive", proxy.url());
-    let app = application("").url(url).listeners([idle_listener()]).start().await.unwrap();
+    let app = application("")
+        .url(url)
+        .listeners([idle_listener()])
+        .start()
+        .await
+        .unwrap();
     wait_for(&app.health(), Up, Up).await;
     proxy.go_offline();
     wait_for(&app.health(), Degraded, Down).await;
@@ -78,12 +102,16 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
 async fn readiness_check_opens_no_connection_while_the_application_has_one() {
     static LOGINS: AtomicU32 = AtomicU32::new(0);
     let (_broker, proxy) = remote_broker("health-connected").await;
-    let factory = ConnectionFactory::from_url(&proxy.url()).unwrap().with_credentials("shop", "secret");
+    let factory = ConnectionFactory::from_url(&proxy.url())
+        .unwrap()
+        .with_credentials("shop", "secret");
     let factory = factory.with_password_source(async || {
         LOGINS.fetch_add(1, Ordering::Relaxed);
         Ok::<_, String>("secret".to_owned())
     });
-    let builder = application("").connection_factory("default", factory).listeners([idle_listener()]);
+    let builder = application("")
+        .connection_factory("default", factory)
+        .listeners([idle_listener()]);
     let app = builder.start().await.unwrap();
     wait_for(&app.health(), Up, Up).await;
     let logins = LOGINS.load(Ordering::Relaxed);
@@ -96,7 +124,12 @@ async fn readiness_check_opens_no_connection_while_the_application_has_one() {
 async fn liveness_is_up_during_an_outage_if_the_listener_is_paused_or_stopped() {
     let (_broker, proxy) = remote_broker("health-stop").await;
     proxy.go_offline();
-    let app = application("").url(proxy.url()).listeners([idle_listener()]).start().await.unwrap();
+    let app = application("")
+        .url(proxy.url())
+        .listeners([idle_listener()])
+        .start()
+        .await
+        .unwrap();
     let container = app.listener_registry().get("work").unwrap();
     or_timeout(async {
         while container.status().connection_error.is_none() {
@@ -115,27 +148,45 @@ async fn liveness_check_fails_when_a_listener_gives_up_reconnecting() {
     let (_broker, proxy) = remote_broker("health-give-up").await;
     proxy.go_offline();
     let listener = idle_listener().set("maximum_recovery_attempts", "1");
-    let app = application("").url(proxy.url()).listeners([listener]).start().await.unwrap();
+    let app = application("")
+        .url(proxy.url())
+        .listeners([listener])
+        .start()
+        .await
+        .unwrap();
     wait_for(&app.health(), Down, Down).await;
 }
 
 #[tokio::test]
 async fn readiness_check_times_out_if_the_broker_does_not_respond() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let builder = application("[management]\nhealth_timeout = '20ms'")
-        .set("connection_factories.main.url", format!("tcp://{}", silent.local_addr().unwrap()));
+    let builder = application("[management]\nhealth_timeout = '20ms'").set(
+        "connection_factories.main.url",
+        format!("tcp://{}", silent.local_addr().unwrap()),
+    );
     let app = builder.listeners([]).start().await.unwrap();
     let report = wait_for(&app.health(), Up, Down).await;
     assert!(
-        report.components["connection_factories.main"].detail.as_ref().unwrap().contains("health_timeout")
+        report.components["connection_factories.main"]
+            .detail
+            .as_ref()
+            .unwrap()
+            .contains("health_timeout")
     );
 }
 
 #[tokio::test]
 async fn application_stops_with_an_error_if_the_service_passed_to_run_with_fails() {
-    let app = application("[broker]\nname = 'failing-service'").listeners([]).start().await.unwrap();
+    let app = application("[broker]\nname = 'failing-service'")
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     let health = app.health();
     let result = or_timeout(app.run_with(|_shutdown| async { Err("port is in use") })).await;
-    assert_eq!(result.unwrap_err().to_string(), "the service failed: port is in use");
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "the service failed: port is in use"
+    );
     assert!(health.liveness().is_down());
 }

@@ -47,11 +47,28 @@ async fn application_starts_from_config_file() {
     let path = folder.path().join("config.toml");
     std::fs::write(&path, CONFIG).unwrap();
 
-    let app = Application::from_config(&path).unwrap().listeners([]).start().await.unwrap();
+    let app = Application::from_config(&path)
+        .unwrap()
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     let template: JmsTemplate = app.bean("order_template").unwrap();
-    template.convert_and_send(&Order { id: 7, email: "a@b".to_owned() }).await.unwrap();
+    template
+        .convert_and_send(&Order {
+            id: 7,
+            email: "a@b".to_owned(),
+        })
+        .await
+        .unwrap();
     let order: Option<Order> = template.receive_and_convert().await.unwrap();
-    assert_eq!(order, Some(Order { id: 7, email: "a@b".to_owned() }));
+    assert_eq!(
+        order,
+        Some(Order {
+            id: 7,
+            email: "a@b".to_owned()
+        })
+    );
     assert!(app.stop().await.is_clean());
 }
 
@@ -59,13 +76,21 @@ async fn application_starts_from_config_file() {
 async fn broker_name_can_be_reused_after_the_application_stops() {
     let text = "[broker]\nname = \"again\"";
     for _ in 0..2 {
-        application(text).listeners([]).start().await.unwrap().stop().await;
+        application(text)
+            .listeners([])
+            .start()
+            .await
+            .unwrap()
+            .stop()
+            .await;
     }
     let running = application(text).listeners([]).start().await.unwrap();
     let errors = startup_errors(application(text).listeners([])).await;
     assert_eq!(
         errors,
-        ["cannot start the embedded broker: a broker named `again` is already running in this process"]
+        [
+            "cannot start the embedded broker: a broker named `again` is already running in this process"
+        ]
     );
     drop(running);
     application(text).listeners([]).start().await.unwrap();
@@ -75,11 +100,14 @@ async fn broker_name_can_be_reused_after_the_application_stops() {
 async fn failed_start_leaves_no_broker_running() {
     let text = "[broker]\nname = \"failing\"";
     let errors = startup_errors(
-        application(text).listeners([]).set("application.required_listeners", vec!["missing"]),
+        application(text)
+            .listeners([])
+            .set("application.required_listeners", vec!["missing"]),
     )
     .await;
     assert!(
-        errors[0].starts_with("`application.required_listeners`: required listener `missing` not found"),
+        errors[0]
+            .starts_with("`application.required_listeners`: required listener `missing` not found"),
         "{errors:?}"
     );
     application(text).listeners([]).start().await.unwrap();
@@ -97,11 +125,18 @@ async fn templates_and_connection_factories_are_available_as_beans() {
     let template: JmsTemplate = app.bean("order_template").unwrap();
     let factory: corriere::core::ConnectionFactory = app.bean("main").unwrap();
     assert!(template.connection_factory().is_same(&factory));
-    assert!(app.bean_by_type::<JmsTemplate>().unwrap().connection_factory().is_same(&factory));
+    assert!(
+        app.bean_by_type::<JmsTemplate>()
+            .unwrap()
+            .connection_factory()
+            .is_same(&factory)
+    );
     let converter: Bean<dyn MessageConverter> = app.bean("json").unwrap();
     assert_eq!(converter.decode::<u8>(&Message::from_text("7")).unwrap(), 7);
     assert_eq!(
-        app.bean::<JmsTemplate>("order_templte").unwrap_err().to_string(),
+        app.bean::<JmsTemplate>("order_templte")
+            .unwrap_err()
+            .to_string(),
         "no bean named `order_templte` (did you mean `order_template`?); available: `main: \
          corriere_core::client::factory::ConnectionFactory`, `json: dyn \
          corriere_templates::converter::MessageConverter`, `order_template: \
@@ -119,11 +154,24 @@ async fn template_resolves_configured_destination_names() {
         .await
         .unwrap();
     let template: JmsTemplate = app.bean("order_template").unwrap();
-    template.convert_and_send_to("orders", "by name").await.unwrap();
-    let received: Option<String> = template.receive_and_convert_from("queue://shop.orders").await.unwrap();
+    template
+        .convert_and_send_to("orders", "by name")
+        .await
+        .unwrap();
+    let received: Option<String> = template
+        .receive_and_convert_from("queue://shop.orders")
+        .await
+        .unwrap();
     assert_eq!(received.as_deref(), Some("by name"));
-    let error = template.convert_and_send_to("order", "nowhere").await.unwrap_err().to_string();
-    assert!(error.contains("`[destinations]` has no key `order` (did you mean `orders`?)"), "{error}");
+    let error = template
+        .convert_and_send_to("order", "nowhere")
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("`[destinations]` has no key `order` (did you mean `orders`?)"),
+        "{error}"
+    );
 }
 
 /// The `Debug` output must be readable because Rust uses it to print an error returned from `main`.
@@ -131,13 +179,21 @@ async fn template_resolves_configured_destination_names() {
 fn debug_format_of_an_error_is_human_readable() {
     #[corriere::main]
     async fn main() -> Result<(), Error> {
-        Application::from_config("no/such/config.toml")?.start().await?.run_until_shutdown().await
+        Application::from_config("no/such/config.toml")?
+            .start()
+            .await?
+            .run_until_shutdown()
+            .await
     }
 
     assert_eq!(main(), ExitCode::FAILURE);
-    let shown = format!("{:?}", Application::from_config("no/such/config.toml").unwrap_err());
+    let shown = format!(
+        "{:?}",
+        Application::from_config("no/such/config.toml").unwrap_err()
+    );
     assert!(
-        shown.starts_with("cannot read configuration file") && shown.contains("/no/such/config.toml`: "),
+        shown.starts_with("cannot read configuration file")
+            && shown.contains("/no/such/config.toml`: "),
         "{shown}"
     );
 }
@@ -158,7 +214,10 @@ fn top_level_error_type_wraps_other_errors_and_is_smaller_than_128_bytes() {
         Ok(text.parse()?)
     }
     assert!(matches!(resolve("a").unwrap_err(), Error::Destination(_)));
-    assert!(matches!(set_invalid_property(&mut Message::from_text("")).unwrap_err(), Error::Client(_)));
+    assert!(matches!(
+        set_invalid_property(&mut Message::from_text("")).unwrap_err(),
+        Error::Client(_)
+    ));
     assert!(empty_queue_name().is_err() && parse_concurrency("0").is_err());
     // Clippy's `result_large_err` fires at 128 bytes.
     assert!(size_of::<Error>() < 128, "{} bytes", size_of::<Error>());

@@ -1,6 +1,9 @@
 //! Tests of listeners that are methods, closures or groups of handlers selected by type id.
 
-#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+#![allow(
+    clippy::unused_async,
+    reason = "a listener without `async` would run on the blocking thread pool"
+)]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +27,13 @@ impl Greeter {
 
 #[corriere::test]
 async fn async_and_blocking_listener_methods_are_invoked_on_the_correct_bean(app: TestApp) {
-    let app = app.named_bean("polite", Greeter("Dear")).named_bean("casual", Greeter("hi"));
-    let app = app.listeners([Greeter::GREET, Greeter::REPEAT]).start().await;
+    let app = app
+        .named_bean("polite", Greeter("Dear"))
+        .named_bean("casual", Greeter("hi"));
+    let app = app
+        .listeners([Greeter::GREET, Greeter::REPEAT])
+        .start()
+        .await;
     app.send("names", "Ada").await;
     assert_eq!(app.take_one::<String>("out").await, "Dear Ada, hi");
 }
@@ -76,14 +84,24 @@ async fn messages_are_routed_to_methods_by_type_id_and_handled_in_order() {
         (OrderEvents::DEF, ["cancelled 1", "placed 3"], 1),
         (LenientEvents::DEF, ["Cancelled", "Returned"], 0),
     ] {
-        let app = TestApp::new().config(config).bean(OrderEvents).listeners([listener.clone()]).start().await;
+        let app = TestApp::new()
+            .config(config)
+            .bean(OrderEvents)
+            .listeners([listener.clone()])
+            .start()
+            .await;
         let events: JmsTemplate = app.bean("events");
         events.convert_and_send(&Cancelled(1)).await.unwrap();
         events.convert_and_send(&Returned(2)).await.unwrap();
         events.convert_and_send(&Placed(3)).await.unwrap();
         let stats = app.settled(listener).await;
         assert!(
-            stats.dead_lettered().times(unknown).failures().iter().all(|text| text.contains("\"Returned\""))
+            stats
+                .dead_lettered()
+                .times(unknown)
+                .failures()
+                .iter()
+                .all(|text| text.contains("\"Returned\""))
         );
         for reply in replies {
             assert_eq!(app.take_one::<String>("out").await, reply);
@@ -109,13 +127,26 @@ impl FlatEvents {
 
 #[tokio::test]
 async fn struct_with_a_flattened_field_is_routed_by_its_name() {
-    for keys in ["type = 'json'\ntype_id_mappings = { Shipped = 'com.acme.Shipped' }", "type = 'object'"] {
-        let config =
-            format!("[message_converters.typed]\n{keys}\n[templates.events]\nmessage_converter = 'typed'");
-        let app = TestApp::new().config(&config).listeners([FlatEvents::DEF]).start().await;
+    for keys in [
+        "type = 'json'\ntype_id_mappings = { Shipped = 'com.acme.Shipped' }",
+        "type = 'object'",
+    ] {
+        let config = format!(
+            "[message_converters.typed]\n{keys}\n[templates.events]\nmessage_converter = 'typed'"
+        );
+        let app = TestApp::new()
+            .config(&config)
+            .listeners([FlatEvents::DEF])
+            .start()
+            .await;
         let events: JmsTemplate = app.bean("events");
         events
-            .convert_and_send_to("events", &Shipped { details: [("parcels".to_owned(), 2)].into() })
+            .convert_and_send_to(
+                "events",
+                &Shipped {
+                    details: [("parcels".to_owned(), 2)].into(),
+                },
+            )
             .await
             .unwrap();
         app.settled(FlatEvents::DEF).await.acked().times(1);
@@ -143,39 +174,68 @@ impl AmbiguousEvents {
 
 #[tokio::test]
 async fn listener_that_could_never_do_its_work_fails_startup() {
-    let manual = ListenerDef::new("manual", async |_: String, _: Headers| {}).queue("a").set("ack", "manual");
+    let manual = ListenerDef::new("manual", async |_: String, _: Headers| {})
+        .queue("a")
+        .set("ack", "manual");
     for (listener, expected) in [
-        (NamelessEvents::DEF, "method `anything`, because its payload type has no serde name"),
+        (
+            NamelessEvents::DEF,
+            "method `anything`, because its payload type has no serde name",
+        ),
         (
             AmbiguousEvents::DEF,
             "method `boxed`, because method `placed` already takes the type id \"Placed\"",
         ),
         (manual, "a `Delivery` argument"),
     ] {
-        let error =
-            Application::without_config().listeners([listener]).start().await.unwrap_err().to_string();
+        let error = Application::without_config()
+            .listeners([listener])
+            .start()
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
 fn validation_fails_if_the_bean_of_a_listener_method_is_missing() {
-    let discovered = ListenerDef::all().into_iter().filter(|listener| listener.id == "order_events");
+    let discovered = ListenerDef::all()
+        .into_iter()
+        .filter(|listener| listener.id == "order_events");
     let discovered = discovered.map(|listener| listener.set("message_converter", "json"));
-    let error = Application::without_config().listeners(discovered).check().unwrap_err().to_string();
-    assert!(error.contains("OrderEvents") && error.contains("self"), "{error}");
+    let error = Application::without_config()
+        .listeners(discovered)
+        .check()
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("OrderEvents") && error.contains("self"),
+        "{error}"
+    );
 }
 
 fn multiplier(factor: Arc<u32>) -> ListenerDef {
-    let handler = async move |number: u32, offset: Bean<u32>| anyhow::Ok(number * *factor + *offset);
-    ListenerDef::new("multiplier", handler).queue("numbers").set("send_to", "out")
+    let handler =
+        async move |number: u32, offset: Bean<u32>| anyhow::Ok(number * *factor + *offset);
+    ListenerDef::new("multiplier", handler)
+        .queue("numbers")
+        .set("send_to", "out")
 }
 
 #[test]
 fn configuration_overrides_the_destination_of_a_closure_listener() {
-    let builder = crate::application("[listeners.multiplier]\ntopic = 'other'").bean(1_u32).listeners([]);
-    let report = builder.add_listener(multiplier(Arc::new(2))).check().unwrap();
-    assert_eq!(report.listeners[0].settings.destination.to_string(), "topic://other");
+    let builder = crate::application("[listeners.multiplier]\ntopic = 'other'")
+        .bean(1_u32)
+        .listeners([]);
+    let report = builder
+        .add_listener(multiplier(Arc::new(2)))
+        .check()
+        .unwrap();
+    assert_eq!(
+        report.listeners[0].settings.destination.to_string(),
+        "topic://other"
+    );
 }
 
 #[corriere::test]
@@ -184,7 +244,10 @@ async fn closure_listener_can_be_registered_and_unregistered_at_runtime(app: Tes
     let registry = app.application().listener_registry();
     for (factor, result) in [(Arc::new(2), 21), (Arc::new(3), 31)] {
         app.send("numbers", &10).await;
-        registry.register(multiplier(Arc::clone(&factor))).await.unwrap();
+        registry
+            .register(multiplier(Arc::clone(&factor)))
+            .await
+            .unwrap();
         assert_eq!(app.take_one::<u32>("out").await, result);
         assert_eq!(registry.all().len(), 1);
         registry.unregister("multiplier").await.unwrap();
@@ -198,22 +261,41 @@ async fn closure_listener_can_be_registered_and_unregistered_at_runtime(app: Tes
 #[corriere::test]
 async fn registering_an_invalid_listener_fails_without_adding_it(app: TestApp) {
     let idle = |id| ListenerDef::new(id, async || {});
-    let durable = |id| idle(id).topic("t").set("subscription", "audit").set("client_id", "shop");
+    let durable = |id| {
+        idle(id)
+            .topic("t")
+            .set("subscription", "audit")
+            .set("client_id", "shop")
+    };
     let app = app.listeners([durable("first")]).start().await;
     let registry = app.application().listener_registry();
     for (listener, reason) in [
         (idle("first").queue("q"), "already has a listener"),
         (idle("second"), "`.queue(name)`"),
-        (idle("second").queue("q").set("concurency", "2"), "did you mean `concurrency`"),
-        (idle("second").queue("q").set("send_to", "out"), "does not return a reply"),
+        (
+            idle("second").queue("q").set("concurency", "2"),
+            "did you mean `concurrency`",
+        ),
+        (
+            idle("second").queue("q").set("send_to", "out"),
+            "does not return a reply",
+        ),
         (multiplier(Arc::new(2)), "u32"),
         (durable("second"), "audit"),
     ] {
         let error = registry.register(listener).await.unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
-        assert_eq!(app.application().listener_registry().all().len(), 1, "{error}");
+        assert_eq!(
+            app.application().listener_registry().all().len(),
+            1,
+            "{error}"
+        );
     }
     app.into_application().stop().await;
-    let error = registry.register(idle("late").queue("q")).await.unwrap_err().to_string();
+    let error = registry
+        .register(idle("late").queue("q"))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("application has stopped"), "{error}");
 }

@@ -19,13 +19,24 @@ struct Email {
 #[derive(Debug, Default)]
 struct Outbox(Mutex<Vec<String>>);
 
-#[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "emails")]
+#[jms_listener(
+    queue = "orders",
+    ack = "transacted",
+    concurrency = "2-8",
+    send_to = "emails"
+)]
 async fn on_order(order: Order) -> Result<Email, ListenerError> {
-    Ok(Email { subject: format!("Order {}", order.id) })
+    Ok(Email {
+        subject: format!("Order {}", order.id),
+    })
 }
 
 #[jms_listener(queue = "emails", ack = "client")]
-async fn on_email(email: Email, outbox: Bean<Outbox>, delivery: Delivery) -> Result<(), ListenerError> {
+async fn on_email(
+    email: Email,
+    outbox: Bean<Outbox>,
+    delivery: Delivery,
+) -> Result<(), ListenerError> {
     outbox.0.lock().unwrap().push(email.subject);
     delivery.acknowledge().await?;
     Ok(())
@@ -42,7 +53,12 @@ async fn replies_from_one_listener_are_consumed_by_a_second_listener(app: TestAp
     for id in 1..=3 {
         app.send("orders", &Order { id }).await;
     }
-    app.settled(on_order::DEF).await.acked().times(3).failed().times(0);
+    app.settled(on_order::DEF)
+        .await
+        .acked()
+        .times(3)
+        .failed()
+        .times(0);
     app.settled(on_email::DEF).await.acked().times(3);
     let outbox = app.application().beans().get::<Outbox>().unwrap();
     let mut subjects = outbox.0.lock().unwrap().clone();
@@ -61,7 +77,10 @@ async fn disabled_listener_leaves_messages_queued(app: TestApp) {
     app.send("orders", &Order { id: 1 }).await;
     app.settled(on_order::DEF).await.acked().times(1);
     assert!(
-        app.application().listener_registry().get("on_email").is_err(),
+        app.application()
+            .listener_registry()
+            .get("on_email")
+            .is_err(),
         "disabled listener should have no container"
     );
     assert_eq!(app.take_one::<Email>("emails").await.subject, "Order 1");
@@ -80,7 +99,14 @@ async fn returns_result_alias(_order: Order) -> Done {
 async fn handler_error_is_detected_even_if_the_return_type_is_an_alias_of_result(app: TestApp) {
     let app = app.listeners([returns_result_alias::DEF]).start().await;
     app.send("aliased", &Order { id: 1 }).await;
-    app.settled(returns_result_alias::DEF).await.acked().times(0).failed().times(1).dead_lettered().times(1);
+    app.settled(returns_result_alias::DEF)
+        .await
+        .acked()
+        .times(0)
+        .failed()
+        .times(1)
+        .dead_lettered()
+        .times(1);
 }
 
 #[tokio::test]
@@ -89,7 +115,11 @@ async fn broker_honours_configured_prefetch() {
         let text = format!(
             "[broker]\nname = \"ahead{prefetch}\"\n[listeners.never_returns]\nqueue = \"held?consumer.prefetchSize=5\"\n{table}"
         );
-        let app = application(&text).listeners([never_returns::DEF]).start().await.unwrap();
+        let app = application(&text)
+            .listeners([never_returns::DEF])
+            .start()
+            .await
+            .unwrap();
         assert_eq!(app.listeners()[0].settings.prefetch, Some(prefetch));
         let factory = app.listeners()[0].settings.factory.clone();
         let template = JmsTemplate::builder(factory).build().unwrap();
@@ -97,7 +127,13 @@ async fn broker_honours_configured_prefetch() {
             template.convert_and_send_to("held", &number).await.unwrap();
         }
         let destination = corriere::core::Destination::queue("held").unwrap();
-        let in_flight = || app.broker().unwrap().counts(&destination).unwrap_or_default().in_flight;
+        let in_flight = || {
+            app.broker()
+                .unwrap()
+                .counts(&destination)
+                .unwrap_or_default()
+                .in_flight
+        };
         let window_filled = async {
             while in_flight() < u64::from(prefetch) {
                 tokio::task::yield_now().await;
@@ -116,12 +152,20 @@ async fn never_returns(_number: u32) {
 
 #[tokio::test]
 async fn listener_container_can_be_looked_up_by_listener_id() {
-    let app = application("[broker]\nname = \"containers\"\n[listeners.on_order]\nconcurrency = \"1-2\"")
-        .listeners([on_order::DEF])
-        .start()
-        .await
-        .unwrap();
-    assert_eq!(app.listener_registry().get("on_order").unwrap().listener().id, "on_order");
+    let app =
+        application("[broker]\nname = \"containers\"\n[listeners.on_order]\nconcurrency = \"1-2\"")
+            .listeners([on_order::DEF])
+            .start()
+            .await
+            .unwrap();
+    assert_eq!(
+        app.listener_registry()
+            .get("on_order")
+            .unwrap()
+            .listener()
+            .id,
+        "on_order"
+    );
     assert!(app.listener_registry().get("on_email").is_err());
     assert_eq!(app.listeners()[0].settings.concurrency.to_string(), "1-2");
     let rendered = app.listeners()[0].to_string();

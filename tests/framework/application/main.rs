@@ -46,9 +46,11 @@ async fn startup_errors(builder: ApplicationBuilder) -> Vec<String> {
     let first_line = |text: String| text.lines().next().unwrap_or_default().to_owned();
     match builder.start().await {
         Ok(_) => panic!("startup should have failed"),
-        Err(Error::Config(error)) => {
-            error.errors().iter().map(|error| first_line(error.to_string())).collect()
-        }
+        Err(Error::Config(error)) => error
+            .errors()
+            .iter()
+            .map(|error| first_line(error.to_string()))
+            .collect(),
         Err(other) => vec![first_line(other.to_string())],
     }
 }

@@ -25,26 +25,40 @@ async fn client_reports_a_redelivery_to_the_broker_before_running_the_handler() 
     let config = "[broker]\nname = \"hearing\"\nlisten = [\"tcp://127.0.0.1:0\"]\n[templates.any]";
     let remote = application(config).listeners([]).start().await.unwrap();
     let url = remote.listen_urls().remove(0);
-    let config =
-        format!("[connection_factories.main]\nurl = \"{url}\"\n[listener_containers.default]\nprefetch = 1");
+    let config = format!(
+        "[connection_factories.main]\nurl = \"{url}\"\n[listener_containers.default]\nprefetch = 1"
+    );
     let (release, gate) = mpsc::channel::<()>();
-    let app = application(&config).named_bean("gate", Mutex::new(gate)).listeners([blocks_thread::DEF]);
+    let app = application(&config)
+        .named_bean("gate", Mutex::new(gate))
+        .listeners([blocks_thread::DEF]);
     let client = IsolatedRuntime::start();
     let template: JmsTemplate = remote.bean("any").unwrap();
     for text in ["first", "second"] {
         template.convert_and_send_to("heavy", text).await.unwrap();
     }
     let heavy = Destination::queue("heavy").unwrap();
-    let connection = template.connection_factory().create_connection().await.unwrap();
+    let connection = template
+        .connection_factory()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Client).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Client)
+        .await
+        .unwrap();
     next(&session.create_consumer(&heavy).await.unwrap()).await;
     connection.close().await.unwrap();
     let app = or_timeout(client.run(async { app.start().await.unwrap() })).await;
     // With prefetch 1, the broker dispatches the second message only after the first is marked as delivered.
     eventually("the broker to be notified of the delivery", || {
         let counts = remote.broker().unwrap().counts(&heavy).unwrap_or_default();
-        if counts.in_flight == 2 { Ok(()) } else { Err(format!("{counts:?}")) }
+        if counts.in_flight == 2 {
+            Ok(())
+        } else {
+            Err(format!("{counts:?}"))
+        }
     })
     .await;
     drop(release);
@@ -75,21 +89,28 @@ async fn asynchronous_send_failure_is_reported_to_the_error_handler() {
         "[connection_factories.main]\nurl = '{url}'\n[templates.any]\ndelivery_mode = 'non_persistent'"
     );
     let (sender, errors) = mpsc::channel();
-    let app = application(&config).error_handler(ErrorLog(sender)).listeners([]).start().await.unwrap();
+    let app = application(&config)
+        .error_handler(ErrorLog(sender))
+        .listeners([])
+        .start()
+        .await
+        .unwrap();
     let template: JmsTemplate = app.bean("any").unwrap();
     for text in ["accepted", "rejected"] {
         template.convert_and_send_to("short", text).await.unwrap();
     }
     or_timeout(app.stop()).await;
     let errors: Vec<_> = errors.try_iter().collect();
-    assert!(matches!(&errors[..], [error] if error.contains("`max_messages` is reached")), "{errors:?}");
+    assert!(
+        matches!(&errors[..], [error] if error.contains("`max_messages` is reached")),
+        "{errors:?}"
+    );
     remote.stop().await;
 }
 
 #[tokio::test]
 async fn application_stops_even_if_a_template_is_connected_to_an_unresponsive_broker() {
-    let config =
-        "[broker]\nname = 'unresponsive'\nlisten = ['tcp://127.0.0.1:0?wireFormat.maxInactivityDuration=0']";
+    let config = "[broker]\nname = 'unresponsive'\nlisten = ['tcp://127.0.0.1:0?wireFormat.maxInactivityDuration=0']";
     let remote = application(config).listeners([]).start().await.unwrap();
     let proxy = FaultProxy::start(&remote.listen_urls().remove(0)).await;
     let config = format!(
@@ -98,9 +119,16 @@ async fn application_stops_even_if_a_template_is_connected_to_an_unresponsive_br
         proxy.url()
     );
     let listener = ListenerDef::new("idle", async || {}).queue("idle");
-    let app = application(&config).listeners([listener]).start().await.unwrap();
+    let app = application(&config)
+        .listeners([listener])
+        .start()
+        .await
+        .unwrap();
     let template: JmsTemplate = app.bean("any").unwrap();
-    template.convert_and_send_to("orders", "first").await.unwrap();
+    template
+        .convert_and_send_to("orders", "first")
+        .await
+        .unwrap();
     proxy.blackhole();
     or_timeout(app.stop()).await;
     proxy.cut();

@@ -28,19 +28,30 @@ async fn on_work(_work: String, gate: Bean<Gate>) {
     gate.release.notified().await;
 }
 
-async fn start_with_busy_handler(broker: &str, shutdown_timeout: &str) -> (Application, JmsTemplate, Gate) {
+async fn start_with_busy_handler(
+    broker: &str,
+    shutdown_timeout: &str,
+) -> (Application, JmsTemplate, Gate) {
     let gate = Gate::default();
     let app = application("[broker]\n[templates.work]\n[listener_containers.default]\n")
         .set("broker.name", broker)
-        .set("listener_containers.default.shutdown_timeout", shutdown_timeout)
+        .set(
+            "listener_containers.default.shutdown_timeout",
+            shutdown_timeout,
+        )
         .named_bean("gate", gate.clone())
         .listeners([on_work::DEF])
         .start()
         .await
         .unwrap();
     let template: JmsTemplate = app.bean("work").unwrap();
-    template.convert_and_send_to("work", "something").await.unwrap();
-    timeout(TEST_TIMEOUT, gate.started.notified()).await.unwrap();
+    template
+        .convert_and_send_to("work", "something")
+        .await
+        .unwrap();
+    timeout(TEST_TIMEOUT, gate.started.notified())
+        .await
+        .unwrap();
     (app, template, gate)
 }
 
@@ -97,16 +108,31 @@ async fn only_listeners_with_a_negative_phase_take_work_while_the_service_finish
 
     let _signals = SIGNALS.lock().await;
     let job = ListenerDef::new("job", async |_: u32| {}).queue("jobs");
-    let double = |number: u32, shutdown: Shutdown| async move { shutdown.check().map(|()| number * 2) };
+    let double =
+        |number: u32, shutdown: Shutdown| async move { shutdown.check().map(|()| number * 2) };
     let responder = ListenerDef::new("responder", double).queue("numbers");
     let config = "[broker]\nname = 'service-phase'\n[listeners.responder]\nphase = -1";
-    let app = application(config).listeners([job, responder]).start().await.unwrap();
-    let (template, job) = (app.template().unwrap(), app.listener_registry().get("job").unwrap());
+    let app = application(config)
+        .listeners([job, responder])
+        .start()
+        .await
+        .unwrap();
+    let (template, job) = (
+        app.template().unwrap(),
+        app.listener_registry().get("job").unwrap(),
+    );
     let mut answer = None;
     terminate(app, async || {
         template.convert_and_send_to("jobs", &1).await.unwrap();
-        wait_until("the job's listener has stopped", || job.status().state == ContainerState::Stopped).await;
-        let doubled: u32 = template.to("numbers").convert_send_and_receive(&21).await.unwrap();
+        wait_until("the job's listener has stopped", || {
+            job.status().state == ContainerState::Stopped
+        })
+        .await;
+        let doubled: u32 = template
+            .to("numbers")
+            .convert_send_and_receive(&21)
+            .await
+            .unwrap();
         answer = Some(doubled);
     })
     .await;
@@ -127,18 +153,33 @@ async fn service_and_all_phases_share_one_deadline() {
         };
         ListenerDef::new(id, hangs).queue(id)
     });
-    let config =
-        "[broker]\nname = 'one-deadline'\n[listeners.first]\nphase = 1\n[listeners.last]\nphase = -1";
-    let app = application(config).listeners(listeners).start().await.unwrap();
+    let config = "[broker]\nname = 'one-deadline'\n[listeners.first]\nphase = 1\n[listeners.last]\nphase = -1";
+    let app = application(config)
+        .listeners(listeners)
+        .start()
+        .await
+        .unwrap();
     for id in ids {
-        app.template().unwrap().convert_and_send_to(id, &1).await.unwrap();
+        app.template()
+            .unwrap()
+            .convert_and_send_to(id, &1)
+            .await
+            .unwrap();
     }
-    timeout(TEST_TIMEOUT, started.acquire_many(3)).await.unwrap().unwrap().forget();
+    timeout(TEST_TIMEOUT, started.acquire_many(3))
+        .await
+        .unwrap()
+        .unwrap()
+        .forget();
     let start = tokio::time::Instant::now();
     terminate(app, async || {
         tokio::time::pause();
         std::future::pending::<()>().await;
     })
     .await;
-    assert!((secs(20)..secs(25)).contains(&start.elapsed()), "{:?}", start.elapsed());
+    assert!(
+        (secs(20)..secs(25)).contains(&start.elapsed()),
+        "{:?}",
+        start.elapsed()
+    );
 }

@@ -48,12 +48,19 @@ async fn stops_application(_text: String, own: Bean<AppHandle>, _noted: Bean<Dro
 }
 
 #[jms_listener(queue = "stops")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn stops_application_blocking(_text: String, own: Bean<AppHandle>, _noted: Bean<DropFlag>) {
     tokio::runtime::Handle::current().block_on(own.stop());
 }
 
-async fn start(broker: &str, listener: ListenerDef, own: &AppHandle) -> (Application, Arc<AtomicBool>) {
+async fn start(
+    broker: &str,
+    listener: ListenerDef,
+    own: &AppHandle,
+) -> (Application, Arc<AtomicBool>) {
     let dropped = Arc::new(AtomicBool::new(false));
     let app = application("[broker]\n[templates.any]")
         .set("broker.name", broker)
@@ -77,9 +84,20 @@ async fn stop_called_from_a_handler_is_deferred_until_the_handler_returns() {
         *own.application.lock().unwrap() = Some(app);
         template.convert_and_send_to("stops", "x").await.unwrap();
 
-        wait_until("the stop has returned", || own.report.lock().unwrap().is_some()).await;
-        assert!(own.report.lock().unwrap().as_ref().unwrap().deferred, "{}", listener.id);
-        assert!(!dropped.load(Ordering::SeqCst), "{}: beans must outlive the handler", listener.id);
+        wait_until("the stop has returned", || {
+            own.report.lock().unwrap().is_some()
+        })
+        .await;
+        assert!(
+            own.report.lock().unwrap().as_ref().unwrap().deferred,
+            "{}",
+            listener.id
+        );
+        assert!(
+            !dropped.load(Ordering::SeqCst),
+            "{}: beans must outlive the handler",
+            listener.id
+        );
         assert_eq!(broker.counts(&queue).unwrap().acknowledged, 0);
         own.release.notify_one();
         wait_until("the beans are dropped", || dropped.load(Ordering::SeqCst)).await;
@@ -110,7 +128,10 @@ async fn beans_are_dropped_before_stop_returns() {
 }
 
 #[jms_listener(queue = "blocked")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn on_blocked(_text: String, gate: Bean<Mutex<mpsc::Receiver<()>>>) {
     let _ = gate.lock().unwrap().recv();
 }
@@ -126,7 +147,10 @@ async fn stop_waits_for_blocking_handler() {
         .unwrap();
     let template: JmsTemplate = app.bean("any").unwrap();
     template.convert_and_send_to("blocked", "x").await.unwrap();
-    wait_until("the handler is running", || app.listener_registry().all()[0].status().busy == 1).await;
+    wait_until("the handler is running", || {
+        app.listener_registry().all()[0].status().busy == 1
+    })
+    .await;
     let mut stop = Box::pin(app.stop());
     assert!(
         timeout(Duration::from_millis(50), &mut stop).await.is_err(),

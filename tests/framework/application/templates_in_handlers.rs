@@ -43,8 +43,14 @@ struct QueueProbe {
 
 impl QueueProbe {
     fn enqueued(&self, name: &str) -> u64 {
-        let broker = self.broker.get().expect("broker is set before any message is sent");
-        broker.counts(&Destination::queue(name).unwrap()).unwrap_or_default().enqueued
+        let broker = self
+            .broker
+            .get()
+            .expect("broker is set before any message is sent");
+        broker
+            .counts(&Destination::queue(name).unwrap())
+            .unwrap_or_default()
+            .enqueued
     }
 
     fn sample(&self) {
@@ -97,10 +103,19 @@ async fn send_and_fail(
     delivery: &Delivery,
     template: &JmsTemplate,
 ) -> Result<(), ListenerError> {
-    template.convert_and_send_to("audit", text).await.or_redeliver()?;
-    let reply_to =
-        message.headers().reply_to.clone().ok_or_else(|| ListenerError::dead_letter("no address"))?;
-    template.convert_and_send_to(reply_to, text).await.or_redeliver()?;
+    template
+        .convert_and_send_to("audit", text)
+        .await
+        .or_redeliver()?;
+    let reply_to = message
+        .headers()
+        .reply_to
+        .clone()
+        .ok_or_else(|| ListenerError::dead_letter("no address"))?;
+    template
+        .convert_and_send_to(reply_to, text)
+        .await
+        .or_redeliver()?;
     if text == "poison" || delivery.delivery_count() < 3 {
         Err(ListenerError::redeliver("not yet"))
     } else {
@@ -122,7 +137,12 @@ async fn run_scenario(listener: ListenerDef, text: &str) -> (Vec<(u64, u64)>, u6
     let broker = app.broker().unwrap().clone();
     probe.broker.set(broker.clone()).unwrap();
     let template: JmsTemplate = app.bean("apart").unwrap();
-    template.to("q").reply_to("replies").convert_and_send(text).await.unwrap();
+    template
+        .to("q")
+        .reply_to("replies")
+        .convert_and_send(text)
+        .await
+        .unwrap();
     let q = Destination::queue("q").unwrap();
     let settled = async {
         while broker.counts(&q).is_none_or(|counts| counts.pending > 0) {
@@ -133,7 +153,9 @@ async fn run_scenario(listener: ListenerDef, text: &str) -> (Vec<(u64, u64)>, u6
         .await
         .unwrap_or_else(|_| panic!("{}: {text} was never settled", listener.id));
     probe.sample();
-    let dead = broker.counts(&Destination::queue("DLQ.q").unwrap()).map_or(0, |counts| counts.moved_in);
+    let dead = broker
+        .counts(&Destination::queue("DLQ.q").unwrap())
+        .map_or(0, |counts| counts.moved_in);
     app.stop().await;
     let seen = probe.seen.lock().unwrap().clone();
     (seen, dead)
@@ -142,7 +164,10 @@ async fn run_scenario(listener: ListenerDef, text: &str) -> (Vec<(u64, u64)>, u6
 #[tokio::test]
 async fn messages_sent_by_a_template_in_a_transacted_handler_are_visible_only_after_commit() {
     let (seen, dead) = run_scenario(joins::DEF, "third-time").await;
-    assert_eq!((seen.as_slice(), dead), (&[(0, 0), (0, 0), (0, 0), (1, 1)][..], 0));
+    assert_eq!(
+        (seen.as_slice(), dead),
+        (&[(0, 0), (0, 0), (0, 0), (1, 1)][..], 0)
+    );
 }
 
 /// Every delivery attempt is rolled back, so none of the handler's sends may be published. A typical Spring
@@ -159,7 +184,12 @@ async fn messages_sent_outside_the_listener_transaction_are_not_rolled_back() {
     for listener in [sends_independently::DEF, detaches::DEF] {
         let (seen, dead) = run_scenario(listener.clone(), "third-time").await;
         let expected = [(0, 0), (1, 1), (2, 2), (3, 3)];
-        assert_eq!((seen.as_slice(), dead), (&expected[..], 0), "{}", listener.id);
+        assert_eq!(
+            (seen.as_slice(), dead),
+            (&expected[..], 0),
+            "{}",
+            listener.id
+        );
     }
 }
 
@@ -170,9 +200,13 @@ async fn commits_explicitly(
     any: Bean<JmsTemplate>,
     delivery: Delivery,
 ) -> Result<(), ListenerError> {
-    any.convert_and_send_to("before", &text).await.or_redeliver()?;
+    any.convert_and_send_to("before", &text)
+        .await
+        .or_redeliver()?;
     session.commit().await?;
-    any.convert_and_send_to("after", &text).await.or_redeliver()?;
+    any.convert_and_send_to("after", &text)
+        .await
+        .or_redeliver()?;
     if text == "fails" && delivery.delivery_count() == 1 {
         Err(ListenerError::redeliver("after the commit"))
     } else {
@@ -182,14 +216,22 @@ async fn commits_explicitly(
 
 #[corriere::test]
 async fn message_sent_after_an_explicit_commit_belongs_to_the_next_transaction(app: TestApp) {
-    let app = app.config("[templates.any]").listeners([commits_explicitly::DEF]).start().await;
+    let app = app
+        .config("[templates.any]")
+        .listeners([commits_explicitly::DEF])
+        .start()
+        .await;
     app.send("ending", "succeeds").await;
     app.settled(commits_explicitly::DEF).await.failed().times(0);
     assert_eq!(app.take_one::<String>("before").await, "succeeds");
     assert_eq!(app.take_one::<String>("after").await, "succeeds");
     app.send("ending", "fails").await;
     app.settled(commits_explicitly::DEF).await.failed().times(1);
-    assert_eq!(app.take_one::<String>("before").await, "fails", "committed send should remain");
+    assert_eq!(
+        app.take_one::<String>("before").await,
+        "fails",
+        "committed send should remain"
+    );
     app.assert_empty("after").assert_empty("ending");
 }
 
@@ -213,10 +255,19 @@ async fn receives_indefinitely(
 async fn handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires(app: TestApp) {
     let started = StartSignal::default();
     let text = "[templates.endless]\nreceive_timeout = 0\n[listener_containers.default]\nshutdown_timeout = \"50ms\"";
-    let app = app.config(text).bean(started.clone()).listeners([receives_indefinitely::DEF]).start().await;
+    let app = app
+        .config(text)
+        .bean(started.clone())
+        .listeners([receives_indefinitely::DEF])
+        .start()
+        .await;
     app.send("patient", "one").await;
     timeout(TEST_TIMEOUT, started.0.notified()).await.unwrap();
-    let container = app.application().listener_registry().get("receives_indefinitely").unwrap();
+    let container = app
+        .application()
+        .listener_registry()
+        .get("receives_indefinitely")
+        .unwrap();
     let report = timeout(TEST_TIMEOUT, container.stop()).await.unwrap();
     assert_eq!(report.abandoned.len(), 1);
     app.advance(Duration::from_secs(1));
@@ -240,7 +291,9 @@ async fn fails_with_cause(_text: String, reason: Bean<Reason>) -> Result<(), Lis
 async fn new_failure_cause_is_recorded_when_a_message_is_dead_lettered_again(app: TestApp) {
     let reason = Reason::default();
     "E1".clone_into(&mut reason.0.lock().unwrap());
-    let app = app.set("broker.redelivery.maximum_redeliveries", 2).bean(reason.clone());
+    let app = app
+        .set("broker.redelivery.maximum_redeliveries", 2)
+        .bean(reason.clone());
     let app = app.listeners([fails_with_cause::DEF]).start().await;
     app.send("orders", "one").await;
     let mut ids = Vec::new();

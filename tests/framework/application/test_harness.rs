@@ -40,25 +40,47 @@ async fn test_app_can_receive_the_reply_sent_by_a_listener(app: TestApp) {
     let app = app.listeners([on_order::DEF]).start().await;
     app.send("orders", &Order { id: 7 }).await;
     app.settled(on_order::DEF).await.acked().times(1);
-    assert_eq!(app.take_one::<Receipt>("receipts").await, Receipt { order: 7 });
+    assert_eq!(
+        app.take_one::<Receipt>("receipts").await,
+        Receipt { order: 7 }
+    );
     app.assert_empty("receipts").assert_empty("orders");
 }
 
 #[corriere::test]
 async fn message_is_not_redelivered_until_the_manual_clock_advances(app: TestApp) {
-    let app =
-        app.set("broker.redelivery.maximum_redeliveries", 1).listeners([always_fails::DEF]).start().await;
+    let app = app
+        .set("broker.redelivery.maximum_redeliveries", 1)
+        .listeners([always_fails::DEF])
+        .start()
+        .await;
     app.send("hopeless", &Order { id: 1 }).await;
     let settled = app.settled(always_fails::DEF).await;
-    settled.failed().times(1).delayed().times(1).dead_lettered().times(0);
+    settled
+        .failed()
+        .times(1)
+        .delayed()
+        .times(1)
+        .dead_lettered()
+        .times(0);
     assert!(settled.failures()[0].contains("the till is closed"));
 
     app.advance(secs(1));
-    app.settled(always_fails::DEF).await.failed().times(2).delayed().times(0).dead_lettered().times(1);
+    app.settled(always_fails::DEF)
+        .await
+        .failed()
+        .times(2)
+        .delayed()
+        .times(0)
+        .dead_lettered()
+        .times(1);
     let letters = app.dead_letters("hopeless").await;
     assert_eq!(letters.len(), 1);
     assert_eq!(
-        letters[0].property::<String>("dlqOriginalDestination").unwrap().as_deref(),
+        letters[0]
+            .property::<String>("dlqOriginalDestination")
+            .unwrap()
+            .as_deref(),
         Some("queue://hopeless")
     );
     assert!(app.dead_letters("hopeless").await.is_empty());
@@ -72,24 +94,41 @@ async fn advancing_the_manual_clock_fast_forwards_through_long_redelivery_delays
         app.settled(on_slow::DEF).await.failed().times(failed);
         app.advance(secs(3_600));
     }
-    app.settled(on_slow::DEF).await.dead_lettered().times(1).acked().times(0);
+    app.settled(on_slow::DEF)
+        .await
+        .dead_lettered()
+        .times(1)
+        .acked()
+        .times(0);
 }
 
 #[corriere::test]
 async fn unconvertible_message_is_dead_lettered_immediately(app: TestApp) {
     let app = app.listeners([on_order::DEF]).start().await;
     app.send("orders", "not an order").await;
-    app.settled(on_order::DEF).await.failed().times(1).dead_lettered().times(1);
+    app.settled(on_order::DEF)
+        .await
+        .failed()
+        .times(1)
+        .dead_lettered()
+        .times(1);
     assert_eq!(app.dead_letters("orders").await.len(), 1);
 }
 
 #[corriere::test]
-async fn listener_is_considered_idle_while_its_queue_is_blocked_by_a_redelivery_delay(app: TestApp) {
+async fn listener_is_considered_idle_while_its_queue_is_blocked_by_a_redelivery_delay(
+    app: TestApp,
+) {
     let app = app.listeners([on_slow::DEF]).start().await;
     for id in 1..=3 {
         app.send("slow", &Order { id }).await;
     }
-    app.settled(on_slow::DEF).await.failed().times(1).delayed().times(1);
+    app.settled(on_slow::DEF)
+        .await
+        .failed()
+        .times(1)
+        .delayed()
+        .times(1);
 }
 
 #[corriere::test]
@@ -112,7 +151,9 @@ async fn test_function_may_return_result(app: TestApp) -> Result<(), ConversionE
 }
 
 #[corriere::test]
-#[should_panic(expected = "listener `on_order`: expected 2 acknowledged, got 1 acknowledged, 0 failed")]
+#[should_panic(
+    expected = "listener `on_order`: expected 2 acknowledged, got 1 acknowledged, 0 failed"
+)]
 async fn count_assertion_panics_if_the_actual_count_differs(app: TestApp) {
     let app = app.listeners([on_order::DEF]).start().await;
     app.send("orders", &Order { id: 7 }).await;
@@ -145,21 +186,38 @@ async fn dead_letter_lookup_uses_the_dlq_from_the_destination_policy(app: TestAp
 async fn broker_and_clock_continue_while_the_application_is_stopped(app: TestApp) {
     for app in [app, TestApp::new().over_tcp()] {
         let app = app.listeners([on_order::DEF]).start().await.stop().await;
-        app.template().to("orders").time_to_live(secs(5)).convert_and_send(&Order { id: 1 }).await.unwrap();
+        app.template()
+            .to("orders")
+            .time_to_live(secs(5))
+            .convert_and_send(&Order { id: 1 })
+            .await
+            .unwrap();
         app.send("orders", &Order { id: 2 }).await;
         app.advance(secs(10));
         app.assert_empty("receipts");
 
         let app = app.start().await;
         app.settled(on_order::DEF).await.acked().times(1);
-        assert_eq!(app.take_one::<Receipt>("receipts").await, Receipt { order: 2 });
+        assert_eq!(
+            app.take_one::<Receipt>("receipts").await,
+            Receipt { order: 2 }
+        );
     }
 }
 
 #[corriere::test]
 async fn application_recovers_from_faults_over_tcp(app: TestApp) {
-    let app = app.over_tcp().listeners([on_order::DEF]).start().await.crash().await;
+    let app = app
+        .over_tcp()
+        .listeners([on_order::DEF])
+        .start()
+        .await
+        .crash()
+        .await;
     app.drop_connections();
     app.send("orders", &Order { id: 1 }).await;
-    assert_eq!(app.take_one::<Receipt>("receipts").await, Receipt { order: 1 });
+    assert_eq!(
+        app.take_one::<Receipt>("receipts").await,
+        Receipt { order: 1 }
+    );
 }

@@ -16,7 +16,12 @@ async fn config_override_takes_effect_even_if_the_configuration_is_loaded_afterw
         .start()
         .await;
     app.send("fails", "x").await;
-    app.settled(on_failing::DEF).await.failed().times(1).dead_lettered().times(1);
+    app.settled(on_failing::DEF)
+        .await
+        .failed()
+        .times(1)
+        .dead_lettered()
+        .times(1);
     let _template: JmsTemplate = app.bean("any");
 }
 
@@ -29,6 +34,14 @@ async fn delivery_counters_are_up_to_date_as_soon_as_the_listener_is_idle(app: T
     for number in 1..=500 {
         app.send("many", "x").await;
         app.settled(on_many::DEF).await.acked().times(number);
-        assert_eq!(app.application().listener_registry().get("on_many").unwrap().status().handled, number);
+        assert_eq!(
+            app.application()
+                .listener_registry()
+                .get("on_many")
+                .unwrap()
+                .status()
+                .handled,
+            number
+        );
     }
 }

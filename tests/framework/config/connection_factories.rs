@@ -13,12 +13,21 @@ const MAIN: &str = "[connection_factories.main]\n";
 async fn configuration_keys_are_applied_to_the_connection_factory() {
     let app = corriere::Application::without_config()
         .set("broker.name", "factory-keys")
-        .set("connection_factories.main.url", "vm://factory-keys?jms.sendTimeout=100")
-        .set("connection_factories.main.client_id", "counter 1 & 2 = 100%")
+        .set(
+            "connection_factories.main.url",
+            "vm://factory-keys?jms.sendTimeout=100",
+        )
+        .set(
+            "connection_factories.main.client_id",
+            "counter 1 & 2 = 100%",
+        )
         .set("connection_factories.main.prefetch.queue", 7)
         .set("connection_factories.main.prefetch.durable", 8)
         .set("connection_factories.main.prefetch.browser", 9)
-        .set("connection_factories.main.prefetch.bounded_extension", false)
+        .set(
+            "connection_factories.main.prefetch.bounded_extension",
+            false,
+        )
         .set("connection_factories.main.optimize_acknowledge", true)
         .listeners([])
         .start()
@@ -27,11 +36,17 @@ async fn configuration_keys_are_applied_to_the_connection_factory() {
     let factory: ConnectionFactory = app.bean("main").unwrap();
     assert_eq!(factory.prefetch(&Destination::queue("q").unwrap()), 7);
     assert_eq!(factory.prefetch(&Destination::topic("t").unwrap()), 1_000);
-    assert_eq!((factory.durable_prefetch(), factory.browser_prefetch()), (8, 9));
+    assert_eq!(
+        (factory.durable_prefetch(), factory.browser_prefetch()),
+        (8, 9)
+    );
     assert!(!has_bounded_extension(&factory) && factory.optimizes_acknowledge());
     let _first = factory.create_connection().await.unwrap();
     let second = factory.create_connection().await.unwrap_err().to_string();
-    assert!(second.contains("client id `counter 1 & 2 = 100%` is in use"), "{second}");
+    assert!(
+        second.contains("client id `counter 1 & 2 = 100%` is in use"),
+        "{second}"
+    );
     app.stop().await;
 }
 
@@ -42,18 +57,46 @@ fn option_set_in_both_config_and_url_is_rejected() {
         ("jms.password=a", "password", "password = \"geheim\""),
         ("jms.clientID=a", "client_id", "client_id = \"a\""),
         ("jms.sendTimeout=1", "send_timeout", "send_timeout = \"1s\""),
-        ("jms.prefetchPolicy.queuePrefetch=1", "prefetch.queue", "prefetch.queue = 1"),
-        ("jms.prefetchPolicy.topicPrefetch=1", "prefetch.topic", "prefetch.topic = 1"),
-        ("jms.prefetchPolicy.durableTopicPrefetch=1", "prefetch.durable", "prefetch.durable = 1"),
-        ("jms.prefetchPolicy.queueBrowserPrefetch=1", "prefetch.browser", "prefetch.browser = 1"),
-        ("jms.prefetchPolicy.all=1", "prefetch.queue", "prefetch.queue = 1"),
-        ("jms.prefetchPolicy.all=1", "prefetch.browser", "prefetch.browser = 1"),
+        (
+            "jms.prefetchPolicy.queuePrefetch=1",
+            "prefetch.queue",
+            "prefetch.queue = 1",
+        ),
+        (
+            "jms.prefetchPolicy.topicPrefetch=1",
+            "prefetch.topic",
+            "prefetch.topic = 1",
+        ),
+        (
+            "jms.prefetchPolicy.durableTopicPrefetch=1",
+            "prefetch.durable",
+            "prefetch.durable = 1",
+        ),
+        (
+            "jms.prefetchPolicy.queueBrowserPrefetch=1",
+            "prefetch.browser",
+            "prefetch.browser = 1",
+        ),
+        (
+            "jms.prefetchPolicy.all=1",
+            "prefetch.queue",
+            "prefetch.queue = 1",
+        ),
+        (
+            "jms.prefetchPolicy.all=1",
+            "prefetch.browser",
+            "prefetch.browser = 1",
+        ),
         (
             "jms.prefetchPolicy.boundedExtension=true",
             "prefetch.bounded_extension",
             "prefetch.bounded_extension = true",
         ),
-        ("jms.optimizeAcknowledge=true", "optimize_acknowledge", "optimize_acknowledge = false"),
+        (
+            "jms.optimizeAcknowledge=true",
+            "optimize_acknowledge",
+            "optimize_acknowledge = false",
+        ),
     ] {
         let option_name = option.split('=').next().unwrap();
         assert_eq!(
@@ -88,6 +131,9 @@ fn error_for_an_invalid_factory_setting_points_to_its_key() {
              positive duration such as \"20s\", \"500ms\", \"2m\" or \"1h30m\"",
         ),
     ] {
-        assert_eq!(errors(&format!("{MAIN}url = \"vm://local\"\n{line}")), [expected]);
+        assert_eq!(
+            errors(&format!("{MAIN}url = \"vm://local\"\n{line}")),
+            [expected]
+        );
     }
 }

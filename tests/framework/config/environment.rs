@@ -34,29 +34,55 @@ const FILE: &str = r#"
 "#;
 
 fn document(environment: &[(&str, &str)]) -> Document {
-    Document::from_text("config.toml", FILE).unwrap().with_environment(environment.iter().copied())
+    Document::from_text("config.toml", FILE)
+        .unwrap()
+        .with_environment(environment.iter().copied())
 }
 
 fn read(environment: &[(&str, &str)]) -> Configuration {
-    document(environment).read(&["on_order"]).unwrap_or_else(|error| panic!("{error}"))
+    document(environment)
+        .read(&["on_order"])
+        .unwrap_or_else(|error| panic!("{error}"))
 }
 
 fn assert_rejected(variable: &str, expected: &str) {
-    let error = document(&[(variable, "x")]).read(&["on_order"]).unwrap_err();
+    let error = document(&[(variable, "x")])
+        .read(&["on_order"])
+        .unwrap_err();
     assert_eq!(first_lines(&error), [expected]);
 }
 
 fn receive_timeout(configuration: &Configuration, template: &str) -> ReceiveTimeout {
-    configuration.templates.get(template).unwrap().receive_timeout
+    configuration
+        .templates
+        .get(template)
+        .unwrap()
+        .receive_timeout
 }
 
 #[test]
 fn env_var_overrides_the_config_file_and_is_recorded_as_the_origin_of_the_value() {
-    let configuration =
-        read(&[("CORRIERE__DESTINATIONS__ORDERS__QUEUE", "other"), ("CORRIERE__BEANS__MAILER__TYPE", "t")]);
-    assert_eq!(configuration.destinations.queue("orders").unwrap().name(), "other");
-    let origin = configuration.beans.get("mailer").unwrap().bean_type.location.origin();
-    assert_eq!(*origin, Origin::Environment { variable: "CORRIERE__BEANS__MAILER__TYPE".to_owned() });
+    let configuration = read(&[
+        ("CORRIERE__DESTINATIONS__ORDERS__QUEUE", "other"),
+        ("CORRIERE__BEANS__MAILER__TYPE", "t"),
+    ]);
+    assert_eq!(
+        configuration.destinations.queue("orders").unwrap().name(),
+        "other"
+    );
+    let origin = configuration
+        .beans
+        .get("mailer")
+        .unwrap()
+        .bean_type
+        .location
+        .origin();
+    assert_eq!(
+        *origin,
+        Origin::Environment {
+            variable: "CORRIERE__BEANS__MAILER__TYPE".to_owned()
+        }
+    );
 }
 
 #[test]
@@ -71,7 +97,10 @@ fn message_store_can_be_configured_through_environment_variables() {
     let data_directory = broker.data_directory.unwrap();
     assert_eq!(data_directory.value, Path::new("/var/lib/shop"));
     let variable = "CORRIERE__BROKER__DATA_DIRECTORY".to_owned();
-    assert_eq!(*data_directory.location.origin(), Origin::Environment { variable });
+    assert_eq!(
+        *data_directory.location.origin(),
+        Origin::Environment { variable }
+    );
     assert!(!broker.sync_on_write);
     assert_eq!(broker.store.max_file_length, 1 << 20);
     assert_eq!(broker.store.cleanup_interval, Duration::from_secs(5));
@@ -80,7 +109,9 @@ fn message_store_can_be_configured_through_environment_variables() {
 #[test]
 fn list_value_can_be_written_as_an_array_or_separated_by_commas() {
     let addresses = |value: &str| {
-        let broker = read(&[("CORRIERE__BROKER__LISTEN", value)]).broker().unwrap();
+        let broker = read(&[("CORRIERE__BROKER__LISTEN", value)])
+            .broker()
+            .unwrap();
         broker.listen.unwrap().value
     };
     assert_eq!(addresses(r#"["tcp://127.0.0.1:0"]"#), ["tcp://127.0.0.1:0"]);
@@ -88,14 +119,19 @@ fn list_value_can_be_written_as_an_array_or_separated_by_commas() {
         addresses(r#" [ "tcp://[::1]:0", "tcp://127.0.0.1:1" ] "#),
         ["tcp://[::1]:0", "tcp://127.0.0.1:1"]
     );
-    assert_eq!(addresses("tcp://[::1]:0, tcp://127.0.0.1:1"), ["tcp://[::1]:0", "tcp://127.0.0.1:1"]);
+    assert_eq!(
+        addresses("tcp://[::1]:0, tcp://127.0.0.1:1"),
+        ["tcp://[::1]:0", "tcp://127.0.0.1:1"]
+    );
     assert!(addresses("[]").is_empty() && addresses("").is_empty());
 }
 
 #[test]
 fn malformed_list_is_rejected() {
     for value in ["[tcp://127.0.0.1:0]", "[1]", "[\"a\""] {
-        let error = document(&[("CORRIERE__BROKER__LISTEN", value)]).read(&["on_order"]).unwrap_err();
+        let error = document(&[("CORRIERE__BROKER__LISTEN", value)])
+            .read(&["on_order"])
+            .unwrap_err();
         assert_eq!(
             first_lines(&error),
             [format!(
@@ -108,7 +144,9 @@ fn malformed_list_is_rejected() {
 
 #[test]
 fn broker_preset_can_be_selected_through_an_environment_variable() {
-    let broker = read(&[("CORRIERE__BROKER__PRESET", "activemq")]).broker().unwrap();
+    let broker = read(&[("CORRIERE__BROKER__PRESET", "activemq")])
+        .broker()
+        .unwrap();
     assert_eq!(broker.preset, Some(Preset::ActiveMq));
 }
 
@@ -121,8 +159,16 @@ fn env_var_matches_a_template_name_with_underscores_case_insensitively() {
     ] {
         let configuration = read(&[(variable, "5s")]);
         let changed = ReceiveTimeout::After(Duration::from_secs(5));
-        assert_eq!(receive_timeout(&configuration, "order_template"), changed, "{variable}");
-        assert_ne!(receive_timeout(&configuration, "order"), changed, "{variable}");
+        assert_eq!(
+            receive_timeout(&configuration, "order_template"),
+            changed,
+            "{variable}"
+        );
+        assert_ne!(
+            receive_timeout(&configuration, "order"),
+            changed,
+            "{variable}"
+        );
     }
 }
 
@@ -134,7 +180,10 @@ fn numbers_and_booleans_are_parsed_from_strings() {
         ("CORRIERE__BROKER__DEAD_LETTER_NON_PERSISTENT", "true"),
         ("CORRIERE__BROKER__REDELIVERY__MAXIMUM_REDELIVERIES", "3"),
     ]);
-    assert_eq!(receive_timeout(&configuration, "order_template"), ReceiveTimeout::NoWait);
+    assert_eq!(
+        receive_timeout(&configuration, "order_template"),
+        ReceiveTimeout::NoWait
+    );
     let broker = configuration.broker().unwrap();
     assert_eq!(broker.memory_limit, 1 << 20);
     assert!(broker.dead_letter_non_persistent);
@@ -165,20 +214,31 @@ fn env_vars_can_add_config_keys_but_cannot_override_values_set_in_code() {
     assert_eq!(template.time_to_live, Some(Duration::from_secs(2)));
     let quoted = configuration.templates.get("mail.out").unwrap();
     assert_eq!(quoted.priority, Some(Priority::new(6).unwrap()));
-    assert_eq!(quoted.receive_timeout, ReceiveTimeout::After(Duration::from_millis(5)));
+    assert_eq!(
+        quoted.receive_timeout,
+        ReceiveTimeout::After(Duration::from_millis(5))
+    );
     assert!(format!("{:?}", configuration.beans.get("new").unwrap().settings).contains("password"));
 }
 
 #[test]
 fn required_listeners_can_be_given_as_a_comma_separated_list() {
-    let configuration = read(&[("CORRIERE__APPLICATION__REQUIRED_LISTENERS", "on_order, on_email")]);
-    assert_eq!(configuration.application.required_listeners.unwrap().value, ["on_order", "on_email"]);
+    let configuration = read(&[(
+        "CORRIERE__APPLICATION__REQUIRED_LISTENERS",
+        "on_order, on_email",
+    )]);
+    assert_eq!(
+        configuration.application.required_listeners.unwrap().value,
+        ["on_order", "on_email"]
+    );
 }
 
 #[test]
 fn bean_setting_from_an_env_var_keeps_its_leading_zeros() {
-    let configuration =
-        read(&[("CORRIERE__BEANS__MAILER__PASSWORD", "007"), ("CORRIERE__BEANS__MAILER__PORT", "25")]);
+    let configuration = read(&[
+        ("CORRIERE__BEANS__MAILER__PASSWORD", "007"),
+        ("CORRIERE__BEANS__MAILER__PORT", "25"),
+    ]);
     #[derive(Debug, PartialEq, serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Mailer {
@@ -187,7 +247,13 @@ fn bean_setting_from_an_env_var_keeps_its_leading_zeros() {
         port: u16,
     }
     let settings = BeanSettings::from(&configuration.beans.get("mailer").unwrap().settings);
-    assert_eq!(settings.read::<Mailer>().unwrap(), Mailer { password: "007".to_owned(), port: 25 });
+    assert_eq!(
+        settings.read::<Mailer>().unwrap(),
+        Mailer {
+            password: "007".to_owned(),
+            port: 25
+        }
+    );
 }
 
 #[test]
@@ -200,17 +266,23 @@ fn bean_list_setting_accepts_an_array_or_a_comma_separated_string() {
     for (tokens, ports) in [("[\"a\", \"b\"]", "[\"1\", \"2\"]"), ("a, b", "1,2")] {
         let text = "[beans.b]\ntype = \"x\"\nports = \"${env:PORTS}\"";
         let document = Document::from_text("config.toml", text).unwrap();
-        let document = document.with_environment([("CORRIERE__BEANS__B__TOKENS", tokens), ("PORTS", ports)]);
-        let settings = BeanSettings::from(&document.read(&[]).unwrap().beans.get("b").unwrap().settings);
-        let expected = Settings { tokens: vec!["a".to_owned(), "b".to_owned()], ports: vec![1, 2] };
+        let document =
+            document.with_environment([("CORRIERE__BEANS__B__TOKENS", tokens), ("PORTS", ports)]);
+        let settings =
+            BeanSettings::from(&document.read(&[]).unwrap().beans.get("b").unwrap().settings);
+        let expected = Settings {
+            tokens: vec!["a".to_owned(), "b".to_owned()],
+            ports: vec![1, 2],
+        };
         assert_eq!(settings.read::<Settings>().unwrap(), expected);
     }
 }
 
 #[test]
 fn empty_variable_is_treated_as_an_empty_string_rather_than_as_unset() {
-    let error =
-        document(&[("CORRIERE__TEMPLATES__ORDER_TEMPLATE__RECEIVE_TIMEOUT", "")]).read(&[]).unwrap_err();
+    let error = document(&[("CORRIERE__TEMPLATES__ORDER_TEMPLATE__RECEIVE_TIMEOUT", "")])
+        .read(&[])
+        .unwrap_err();
     assert!(
         error.to_string().starts_with(
             "`templates.order_template.receive_timeout` (environment variable \
@@ -240,10 +312,22 @@ fn error_for_an_unknown_env_var_suggests_a_similar_name() {
             "no key in `templates.order_template` named `priorty` (did you mean \
              `CORRIERE__TEMPLATES__ORDER_TEMPLATE__PRIORITY`?)",
         ),
-        ("CORRIERE__TEMPLATES__ORDER_TEMPLATE", "`templates` must be followed by a name and a key"),
-        ("CORRIERE__BROKER", "`broker` is a table and must be followed by a key"),
-        ("CORRIERE__BROKER__NAME__FIRST", "`broker.name` is not a table"),
-        ("CORRIERE__BROKER_NAME", "no table named `broker_name` (did you mean `CORRIERE__BROKER`?)"),
+        (
+            "CORRIERE__TEMPLATES__ORDER_TEMPLATE",
+            "`templates` must be followed by a name and a key",
+        ),
+        (
+            "CORRIERE__BROKER",
+            "`broker` is a table and must be followed by a key",
+        ),
+        (
+            "CORRIERE__BROKER__NAME__FIRST",
+            "`broker.name` is not a table",
+        ),
+        (
+            "CORRIERE__BROKER_NAME",
+            "no table named `broker_name` (did you mean `CORRIERE__BROKER`?)",
+        ),
         ("CORRIERE__", "no table named ``"),
     ];
     for (variable, reason) in cases {
@@ -255,8 +339,10 @@ fn error_for_an_unknown_env_var_suggests_a_similar_name() {
 /// variables must not cause an error.
 #[test]
 fn environment_variable_is_ignored_unless_two_underscores_follow_the_prefix() {
-    let configuration =
-        read(&[("CORRIERE_BROKER_NAME", "other"), ("CORRIERE_PORT_61616_TCP", "tcp://10.0.0.1:61616")]);
+    let configuration = read(&[
+        ("CORRIERE_BROKER_NAME", "other"),
+        ("CORRIERE_PORT_61616_TCP", "tcp://10.0.0.1:61616"),
+    ]);
     assert_eq!(configuration.broker().unwrap().name, "local");
 }
 
@@ -274,12 +360,31 @@ fn destination_policy_can_be_configured_through_an_environment_variable() {
         let document = Document::from_text("config.toml", file).unwrap();
         document.with_environment([(variable, "7")])
     };
-    let read = document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH").read(&[]).unwrap();
-    assert_eq!(read.broker().unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
-    let inner =
-        document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__REDELIVERY__MAXIMUM_REDELIVERIES").read(&[]);
+    let read = document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH")
+        .read(&[])
+        .unwrap();
     assert_eq!(
-        inner.unwrap().broker().unwrap().policies.get("fast_orders").unwrap().redelivery.maximum_redeliveries,
+        read.broker()
+            .unwrap()
+            .policies
+            .get("fast_orders")
+            .unwrap()
+            .prefetch,
+        Some(7)
+    );
+    let inner =
+        document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__REDELIVERY__MAXIMUM_REDELIVERIES")
+            .read(&[]);
+    assert_eq!(
+        inner
+            .unwrap()
+            .broker()
+            .unwrap()
+            .policies
+            .get("fast_orders")
+            .unwrap()
+            .redelivery
+            .maximum_redeliveries,
         Some(Some(7))
     );
     for (variable, expected) in [
@@ -287,8 +392,14 @@ fn destination_policy_can_be_configured_through_an_environment_variable() {
             "CORRIERE__BROKER__POLICIES__FAST_ORDRES__PREFETCH",
             "did you mean `CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH`?",
         ),
-        ("CORRIERE__BROKER__POLICIES", "`broker.policies` must be followed by a name and a key"),
-        ("CORRIERE__BROKER__POLICIES__FAST_ORDERS", "`broker.policies` must be followed by a name and a key"),
+        (
+            "CORRIERE__BROKER__POLICIES",
+            "`broker.policies` must be followed by a name and a key",
+        ),
+        (
+            "CORRIERE__BROKER__POLICIES__FAST_ORDERS",
+            "`broker.policies` must be followed by a name and a key",
+        ),
     ] {
         let error = document(variable).read(&[]).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
@@ -301,6 +412,17 @@ fn environment_variables_can_define_a_destination_policy() {
         ("CORRIERE__BROKER__POLICIES__FAST_ORDERS__QUEUE", "orders.>"),
         ("CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH", "7"),
     ];
-    let read = Document::new().with_environment(variables).read(&[]).unwrap();
-    assert_eq!(read.broker().unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
+    let read = Document::new()
+        .with_environment(variables)
+        .read(&[])
+        .unwrap();
+    assert_eq!(
+        read.broker()
+            .unwrap()
+            .policies
+            .get("fast_orders")
+            .unwrap()
+            .prefetch,
+        Some(7)
+    );
 }

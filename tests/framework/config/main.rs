@@ -44,6 +44,13 @@ fn first_lines(error: &ConfigError) -> Vec<String> {
     error
         .errors()
         .iter()
-        .map(|error| error.to_string().lines().next().unwrap_or_default().to_owned())
+        .map(|error| {
+            error
+                .to_string()
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .to_owned()
+        })
         .collect()
 }

@@ -14,7 +14,14 @@ fn try_expand(text: &str) -> Result<String, Vec<String>> {
         ("TRICK", "${connection_factories.main.url}"),
     ]);
     let read = document.read(&[]).map_err(|error| first_lines(&error))?;
-    Ok(read.templates.get("a.b").unwrap().message_converter.clone().unwrap().value)
+    Ok(read
+        .templates
+        .get("a.b")
+        .unwrap()
+        .message_converter
+        .clone()
+        .unwrap()
+        .value)
 }
 
 fn expand(name: &str) -> String {
@@ -33,7 +40,10 @@ fn placeholders_are_expanded() {
     let cases = [
         ("${env:HOST}", "mail"),
         ("smtp://${env:HOST}:${env:PORT:-2525}/", "smtp://mail:2525/"),
-        ("${env:NONE:-smtp://127.0.0.1:2525}", "smtp://127.0.0.1:2525"),
+        (
+            "${env:NONE:-smtp://127.0.0.1:2525}",
+            "smtp://127.0.0.1:2525",
+        ),
         ("${connection_factories.main.url}", "vm://x"),
         ("${no.such.key:-fallback}", "fallback"),
         ("${no.such.key:-${env:HOST}}", "mail"),
@@ -50,8 +60,11 @@ fn placeholders_are_expanded() {
 #[test]
 fn placeholders_inside_environment_values_are_not_expanded() {
     assert_eq!(expand("${env:TRICK}"), "${connection_factories.main.url}");
-    let document =
-        Document::from_text("config.toml", "[beans.m]\ntype = \"m\"\nurl = '${beans.m.type}'").unwrap();
+    let document = Document::from_text(
+        "config.toml",
+        "[beans.m]\ntype = \"m\"\nurl = '${beans.m.type}'",
+    )
+    .unwrap();
     for value in ["hun${ter2", "${env:HOME}", "$${", "}"] {
         let read = document
             .clone()
@@ -60,8 +73,9 @@ fn placeholders_inside_environment_values_are_not_expanded() {
             .unwrap_or_else(|error| panic!("{error}"));
         let bean = read.beans.get("m").unwrap();
         assert_eq!(bean.bean_type.value, value);
-        let settings =
-            BeanSettings::from(&bean.settings).read::<std::collections::HashMap<String, String>>().unwrap();
+        let settings = BeanSettings::from(&bean.settings)
+            .read::<std::collections::HashMap<String, String>>()
+            .unwrap();
         assert_eq!(settings["url"], value);
     }
 }
@@ -69,14 +83,23 @@ fn placeholders_inside_environment_values_are_not_expanded() {
 #[test]
 fn unresolvable_placeholders_are_rejected() {
     let cases = [
-        ("${env:NONE}", "`${env:NONE}` has no default, and environment variable `NONE` is not set"),
-        ("${no.such.key}", "`${no.such.key}` has no default, and key `no.such.key` is not defined"),
+        (
+            "${env:NONE}",
+            "`${env:NONE}` has no default, and environment variable `NONE` is not set",
+        ),
+        (
+            "${no.such.key}",
+            "`${no.such.key}` has no default, and key `no.such.key` is not defined",
+        ),
         ("${env:HOST", "`${env:HOST` has no closing brace"),
         (
             "${file:/no/such/secret}",
             "`${file:/no/such/secret}` has no default, and file `/no/such/secret` does not exist",
         ),
-        ("${templates}", "`${templates}` refers to a value that is not a string or number"),
+        (
+            "${templates}",
+            "`${templates}` refers to a value that is not a string or number",
+        ),
         (
             "${templates.\"a.b\".message_converter}",
             "`${templates.\"a.b\".message_converter}` refers to itself through \
@@ -88,12 +111,17 @@ fn unresolvable_placeholders_are_rejected() {
             "`${\"templates\" . \"a.b\".\"message_converter\"}` refers to itself through \
              `templates.\"a.b\".message_converter`",
         ),
-        ("${a..b}", "`${a..b}` is invalid; expected `${env:NAME}`, `${file:PATH}` or `${table.key}`"),
+        (
+            "${a..b}",
+            "`${a..b}` is invalid; expected `${env:NAME}`, `${file:PATH}` or `${table.key}`",
+        ),
     ];
     for (input, expected) in cases {
         assert_eq!(
             expansion_errors(input),
-            [format!("`templates.\"a.b\".message_converter` (config.toml:2:22): placeholder {expected}")],
+            [format!(
+                "`templates.\"a.b\".message_converter` (config.toml:2:22): placeholder {expected}"
+            )],
             "{input}"
         );
     }
@@ -107,5 +135,10 @@ fn placeholder_cycle_is_rejected() {
     )
     .unwrap_err();
     assert_eq!(errors.len(), 2, "{errors:?}");
-    assert!(errors.iter().all(|error| error.contains("refers to itself")), "{errors:?}");
+    assert!(
+        errors
+            .iter()
+            .all(|error| error.contains("refers to itself")),
+        "{errors:?}"
+    );
 }

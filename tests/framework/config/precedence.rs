@@ -9,7 +9,12 @@ use corriere_container::listener::AckMode;
 
 use crate::first_lines;
 
-#[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "emails")]
+#[jms_listener(
+    queue = "orders",
+    ack = "transacted",
+    concurrency = "2-8",
+    send_to = "emails"
+)]
 async fn on_order(_order: String) -> String {
     String::new()
 }
@@ -21,14 +26,25 @@ async fn on_plain_order(_order: String) {}
 async fn on_price(_price: String) {}
 
 fn application(text: &str, environment: &[(&str, &str)]) -> ApplicationBuilder {
-    let document =
-        Document::from_text("config.toml", text).unwrap().with_environment(environment.iter().copied());
-    Application::from_document(document).listeners([on_order::DEF, on_plain_order::DEF, on_price::DEF])
+    let document = Document::from_text("config.toml", text)
+        .unwrap()
+        .with_environment(environment.iter().copied());
+    Application::from_document(document).listeners([
+        on_order::DEF,
+        on_plain_order::DEF,
+        on_price::DEF,
+    ])
 }
 
 fn planned(text: &str, listener: &str) -> PlannedListener {
-    let planned = application(text, &[]).check().unwrap_or_else(|error| panic!("{error}"));
-    planned.listeners.into_iter().find(|planned| planned.listener.id == listener).unwrap()
+    let planned = application(text, &[])
+        .check()
+        .unwrap_or_else(|error| panic!("{error}"));
+    planned
+        .listeners
+        .into_iter()
+        .find(|planned| planned.listener.id == listener)
+        .unwrap()
 }
 
 fn check_errors(text: &str) -> Vec<String> {
@@ -50,10 +66,15 @@ fn unset_keys_use_defaults() {
 
 #[test]
 fn listener_config_overrides_the_attribute_which_overrides_the_container_config() {
-    let container = "[listener_containers.default]\nconcurrency = \"3-3\"\nack = \"client\"\nprefetch = 1\n";
+    let container =
+        "[listener_containers.default]\nconcurrency = \"3-3\"\nack = \"client\"\nprefetch = 1\n";
     let plain = planned(&format!("{BASE}{container}"), "on_plain_order").settings;
     assert_eq!(
-        (plain.concurrency.to_string().as_str(), plain.acknowledge, plain.prefetch),
+        (
+            plain.concurrency.to_string().as_str(),
+            plain.acknowledge,
+            plain.prefetch
+        ),
         ("3-3", AckMode::Client, Some(1))
     );
 
@@ -78,14 +99,32 @@ fn prefetch_precedence_is_listener_then_destination_then_container() {
     let prefetch = |text: &str| {
         let planned = planned(&format!("{BASE}{text}"), "on_plain_order");
         let prefetch = planned.settings.prefetch.unwrap();
-        assert!(planned.to_string().contains(&format!(", prefetch {prefetch},")), "{planned}");
+        assert!(
+            planned
+                .to_string()
+                .contains(&format!(", prefetch {prefetch},")),
+            "{planned}"
+        );
         prefetch
     };
     let destination = "queue = \"orders?consumer.prefetchSize=4\"\n";
     let container = "[listener_containers.default]\nprefetch = 2\n";
-    assert_eq!(prefetch(&format!("[listeners.on_plain_order]\n{destination}")), 4);
-    assert_eq!(prefetch(&format!("[listeners.on_plain_order]\n{destination}{container}")), 4);
-    assert_eq!(prefetch(&format!("[listeners.on_plain_order]\nprefetch = 7\n{destination}{container}")), 7);
+    assert_eq!(
+        prefetch(&format!("[listeners.on_plain_order]\n{destination}")),
+        4
+    );
+    assert_eq!(
+        prefetch(&format!(
+            "[listeners.on_plain_order]\n{destination}{container}"
+        )),
+        4
+    );
+    assert_eq!(
+        prefetch(&format!(
+            "[listeners.on_plain_order]\nprefetch = 7\n{destination}{container}"
+        )),
+        7
+    );
     assert_eq!(prefetch(container), 2);
 }
 
@@ -93,17 +132,32 @@ fn prefetch_precedence_is_listener_then_destination_then_container() {
 fn config_precedence_is_code_then_environment_then_file() {
     let text = format!("{BASE}[listeners.on_order]\nprefetch = 1\n");
     let variable = [("CORRIERE__LISTENERS__ON_ORDER__PREFETCH", "2")];
-    let prefetch =
-        |builder: ApplicationBuilder| builder.check().unwrap().listeners[0].settings.prefetch.unwrap();
+    let prefetch = |builder: ApplicationBuilder| {
+        builder.check().unwrap().listeners[0]
+            .settings
+            .prefetch
+            .unwrap()
+    };
     assert_eq!(prefetch(application(&text, &[])), 1);
     assert_eq!(prefetch(application(&text, &variable)), 2);
-    assert_eq!(prefetch(application(&text, &variable).set("listeners.on_order.prefetch", 3)), 3);
+    assert_eq!(
+        prefetch(application(&text, &variable).set("listeners.on_order.prefetch", 3)),
+        3
+    );
 }
 
 #[test]
 fn unknown_config_key_is_rejected_even_if_it_is_set_in_code() {
-    let error = application(BASE, &[]).set("listeners.on_order.prefech", 3).check().unwrap_err();
-    let ConfigError::UnknownKey { location, nearest, .. } = error else { panic!("{error}") };
+    let error = application(BASE, &[])
+        .set("listeners.on_order.prefech", 3)
+        .check()
+        .unwrap_err();
+    let ConfigError::UnknownKey {
+        location, nearest, ..
+    } = error
+    else {
+        panic!("{error}")
+    };
     assert_eq!(location.to_string(), "`listeners.on_order.prefech`");
     assert_eq!(nearest.as_deref(), Some("prefetch"));
 }
@@ -116,7 +170,10 @@ fn config_key_paths_set_in_code_may_contain_quoted_segments() {
         .set("listeners.'on_plain_order'.queue", "Orders.IN")
         .check()
         .unwrap();
-    assert_eq!(planned.listeners[0].settings.destination.name(), "shop.orders");
+    assert_eq!(
+        planned.listeners[0].settings.destination.name(),
+        "shop.orders"
+    );
     for key in [
         "",
         "listeners.",
@@ -138,7 +195,13 @@ fn config_key_paths_set_in_code_may_contain_quoted_segments() {
 #[test]
 fn topic_listener_is_limited_to_one_worker() {
     let container = format!("{BASE}[listener_containers.default]\nconcurrency = \"1-4\"\n");
-    assert_eq!(planned(&container, "on_price").settings.concurrency.to_string(), "1-1");
+    assert_eq!(
+        planned(&container, "on_price")
+            .settings
+            .concurrency
+            .to_string(),
+        "1-1"
+    );
     assert_eq!(
         check_errors(&format!("{BASE}[listeners.on_price]\nconcurrency = \"2\"")),
         [
@@ -151,12 +214,18 @@ fn topic_listener_is_limited_to_one_worker() {
 #[test]
 fn references_to_undefined_components_are_rejected() {
     assert_eq!(
-        check_errors(&format!("{BASE}[templates.t]\nconnection_factory = \"mian\"")),
-        ["`templates.t.connection_factory` (config.toml:4:22): unknown connection factory `mian` \
-             (did you mean `main`?); available: `main`"]
+        check_errors(&format!(
+            "{BASE}[templates.t]\nconnection_factory = \"mian\""
+        )),
+        [
+            "`templates.t.connection_factory` (config.toml:4:22): unknown connection factory `mian` \
+             (did you mean `main`?); available: `main`"
+        ]
     );
     assert_eq!(
-        check_errors(&format!("{BASE}[listeners.on_ordr]\nprefetch = 1"))[0].split("; available:").next(),
+        check_errors(&format!("{BASE}[listeners.on_ordr]\nprefetch = 1"))[0]
+            .split("; available:")
+            .next(),
         Some(
             "`listeners.on_ordr` (config.toml:3:1): unknown listener `on_ordr` (did you mean \
              `on_order`?)"
@@ -164,26 +233,38 @@ fn references_to_undefined_components_are_rejected() {
     );
     assert_eq!(
         check_errors(&format!("{BASE}[message_converters.mine]\ntype = \"jsn\"")),
-        ["`message_converters.mine.type` (config.toml:4:8): unknown message converter type `jsn` \
+        [
+            "`message_converters.mine.type` (config.toml:4:8): unknown message converter type `jsn` \
              (did you mean `json`?); available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
-             `object`, `shop`, `soap`, `soap12`, `text`, `xml`"]
+             `object`, `shop`, `soap`, `soap12`, `text`, `xml`"
+        ]
     );
     assert_eq!(
-        check_errors(&format!("{BASE}[templates.t]\nmessage_converter = \"yaml\"")),
-        ["`templates.t.message_converter` (config.toml:4:21): unknown message converter `yaml`; \
+        check_errors(&format!(
+            "{BASE}[templates.t]\nmessage_converter = \"yaml\""
+        )),
+        [
+            "`templates.t.message_converter` (config.toml:4:21): unknown message converter `yaml`; \
              available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
-             `object`, `shop`, `soap`, `soap12`, `text`, `xml`"]
+             `object`, `shop`, `soap`, `soap12`, `text`, `xml`"
+        ]
     );
     assert_eq!(
         check_errors(&format!("{BASE}[listeners.on_order]\ncontainer = \"slow\"")),
-        ["`listeners.on_order.container` (config.toml:4:13): unknown listener container `slow`; \
-             available: none"]
+        [
+            "`listeners.on_order.container` (config.toml:4:13): unknown listener container `slow`; \
+             available: none"
+        ]
     );
     assert_eq!(
-        check_errors(&format!("{BASE}[application]\nrequired_listeners = [\"on_order\", \"on_mail\"]"))[0]
+        check_errors(&format!(
+            "{BASE}[application]\nrequired_listeners = [\"on_order\", \"on_mail\"]"
+        ))[0]
             .split("; available:")
             .next(),
-        Some("`application.required_listeners` (config.toml:4:36): required listener `on_mail` not found")
+        Some(
+            "`application.required_listeners` (config.toml:4:36): required listener `on_mail` not found"
+        )
     );
 }
 
@@ -211,11 +292,17 @@ fn ambiguous_converter_name_is_rejected() {
         check_errors(&format!(
             "{BASE}[message_converters.m]\ntype = \"shop\"\n[templates.t]\nmessage_converter = \"m\""
         )),
-        [format!("`message_converters.m.type` (config.toml:4:8): {both}")]
+        [format!(
+            "`message_converters.m.type` (config.toml:4:8): {both}"
+        )]
     );
     assert_eq!(
-        check_errors(&format!("{BASE}[templates.t]\nmessage_converter = \"shop\"")),
-        [format!("`templates.t.message_converter` (config.toml:4:21): {both}")]
+        check_errors(&format!(
+            "{BASE}[templates.t]\nmessage_converter = \"shop\""
+        )),
+        [format!(
+            "`templates.t.message_converter` (config.toml:4:21): {both}"
+        )]
     );
 }
 
@@ -251,7 +338,9 @@ fn listener_destination_must_be_defined_in_the_destinations_table() {
 
 #[test]
 fn error_for_a_missing_connection_factory_mentions_the_listener() {
-    let errors = check_errors(&format!("{BASE}[connection_factories.other]\nurl = \"tcp://127.0.0.1:1\""));
+    let errors = check_errors(&format!(
+        "{BASE}[connection_factories.other]\nurl = \"tcp://127.0.0.1:1\""
+    ));
     assert_eq!(errors.len(), 3, "{errors:?}");
     assert_eq!(
         errors[1],
@@ -267,8 +356,14 @@ fn invalid_url_produces_only_one_configuration_error() {
         "[connection_factories.main]\nurl = \"vm://x?jms.redeliveryPolicy.maximumRedeliverie=6\"",
     );
     assert_eq!(errors.len(), 1, "{errors:?}");
-    assert!(errors[0].starts_with("`connection_factories.main.url` (config.toml:2:15): "), "{errors:?}");
-    assert!(errors[0].contains("jms.redeliveryPolicy.maximumRedeliveries"), "{errors:?}");
+    assert!(
+        errors[0].starts_with("`connection_factories.main.url` (config.toml:2:15): "),
+        "{errors:?}"
+    );
+    assert!(
+        errors[0].contains("jms.redeliveryPolicy.maximumRedeliveries"),
+        "{errors:?}"
+    );
 }
 
 #[test]

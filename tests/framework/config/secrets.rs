@@ -70,9 +70,14 @@ async fn startup_errors(text: &str, environment: &[(&str, &str)]) -> Vec<String>
     let application =
         Application::from_document(document(text, environment)).listeners([on_secret_order::DEF]);
     let error = application.start().await.unwrap_err();
-    let Error::Config(config) = &error else { panic!("{error}") };
+    let Error::Config(config) = &error else {
+        panic!("{error}")
+    };
     let rendered = format!("{error} {error:?} {config:?}");
-    assert!(!rendered.contains("hun") && !rendered.contains("ter2"), "{rendered}");
+    assert!(
+        !rendered.contains("hun") && !rendered.contains("ter2"),
+        "{rendered}"
+    );
     first_lines(config)
 }
 
@@ -81,20 +86,32 @@ const FACTORY: &str = "[connection_factories.main]\nurl = \"tcp://127.0.0.1:1\"\
 #[tokio::test]
 async fn error_shows_the_name_of_a_secret_variable_but_not_its_value() {
     let cases = [
-        ("[broker]\nsend_timeout = ", "`broker.send_timeout`", "a duration such as"),
+        (
+            "[broker]\nsend_timeout = ",
+            "`broker.send_timeout`",
+            "a duration such as",
+        ),
         ("[broker]\nname = ", "`broker.name`", "a name of letters"),
         (
             "[broker.redelivery]\nbackoff_multiplier = ",
             "`broker.redelivery.backoff_multiplier`",
             "a number of at least 1",
         ),
-        ("[connection_factories.other]\nurl = ", "`connection_factories.other.url`", "a broker URL"),
+        (
+            "[connection_factories.other]\nurl = ",
+            "`connection_factories.other.url`",
+            "a broker URL",
+        ),
         (
             "[destinations]\nmain.queue = ",
             "`destinations.main.queue`",
             "the physical name of a queue or a topic",
         ),
-        ("[templates.t]\npriority = ", "`templates.t.priority`", "an integer from 0 to 9"),
+        (
+            "[templates.t]\npriority = ",
+            "`templates.t.priority`",
+            "an integer from 0 to 9",
+        ),
         (
             "[templates.t]\nmessage_converter = ",
             "`templates.t.message_converter`",
@@ -130,23 +147,33 @@ async fn error_shows_the_name_of_a_secret_variable_but_not_its_value() {
             "`listeners.on_secret_order.send_to`",
             "the name of a destination",
         ),
-        ("[beans.b]\ntype = ", "`beans.b.type`", "the name of a bean type; "),
+        (
+            "[beans.b]\ntype = ",
+            "`beans.b.type`",
+            "the name of a bean type; ",
+        ),
         ("broker = ", "`broker`", "a table"),
     ];
     for (text, key, expected) in cases {
         let environment = [("PW", SECRET), ("USER", "me")];
         // Put the factory last, because `broker = …` must precede all table headers.
-        let errors = startup_errors(&format!("{text}\"${{env:PW}}\"\n{FACTORY}"), &environment).await;
+        let errors =
+            startup_errors(&format!("{text}\"${{env:PW}}\"\n{FACTORY}"), &environment).await;
         let start = format!("{key} (config.toml:");
         let redaction = "is derived from environment variable `PW`; expected ";
-        let found = errors.iter().find(|error| error.starts_with(&start) && error.contains(redaction));
+        let found = errors
+            .iter()
+            .find(|error| error.starts_with(&start) && error.contains(redaction));
         assert!(
             found.is_some_and(|error| error.contains(&format!("{redaction}{expected}"))),
             "{text}: {errors:?}"
         );
 
-        let embedded_errors =
-            startup_errors(&format!("{text}\"a ${{env:USER}} ${{env:PW}}\"\n{FACTORY}"), &environment).await;
+        let embedded_errors = startup_errors(
+            &format!("{text}\"a ${{env:USER}} ${{env:PW}}\"\n{FACTORY}"),
+            &environment,
+        )
+        .await;
         assert!(
             embedded_errors.iter().any(|error| {
                 error.starts_with(&start)
@@ -162,26 +189,30 @@ async fn error_shows_the_name_of_a_secret_variable_but_not_its_value() {
 
 #[tokio::test]
 async fn value_derived_from_a_secret_is_redacted_in_errors() {
-    let nested =
-        "[broker]\nname = \"${beans.b.password}\"\n[beans.b]\ntype = \"secrets_server\"\npassword = \"\"";
-    let nested =
-        startup_errors(&format!("{FACTORY}{nested}"), &[("CORRIERE__BEANS__B__PASSWORD", SECRET)]).await;
+    let nested = "[broker]\nname = \"${beans.b.password}\"\n[beans.b]\ntype = \"secrets_server\"\npassword = \"\"";
+    let nested = startup_errors(
+        &format!("{FACTORY}{nested}"),
+        &[("CORRIERE__BEANS__B__PASSWORD", SECRET)],
+    )
+    .await;
     assert!(
-        nested.iter().any(
-            |error| error.contains("is derived from environment variable `CORRIERE__BEANS__B__PASSWORD`")
-        ),
+        nested.iter().any(|error| error
+            .contains("is derived from environment variable `CORRIERE__BEANS__B__PASSWORD`")),
         "{nested:?}"
     );
 }
 
 #[tokio::test]
 async fn error_for_an_invalid_url_option_does_not_reveal_the_password() {
-    let text = "[connection_factories.main]\nurl = \"vm://x?jms.password=${env:PW}&jms.sendTimeout=5s\"";
+    let text =
+        "[connection_factories.main]\nurl = \"vm://x?jms.password=${env:PW}&jms.sendTimeout=5s\"";
     assert_eq!(
         startup_errors(text, &[("PW", "hunter2")]).await,
-        ["`connection_factories.main.url` (config.toml:2:38) is derived from environment variable \
+        [
+            "`connection_factories.main.url` (config.toml:2:38) is derived from environment variable \
              `PW`; expected a broker URL such as \"vm://local\" (option `jms.sendTimeout` must be a \
-             number of milliseconds)"]
+             number of milliseconds)"
+        ]
     );
     // Here part of the password is parsed as an option name.
     startup_errors(text, &[("PW", "a&hunter2=b")]).await;
@@ -190,7 +221,10 @@ async fn error_for_an_invalid_url_option_does_not_reveal_the_password() {
 #[tokio::test]
 async fn errors_for_invalid_bean_settings_do_not_reveal_the_values() {
     let cases = [
-        ("_port = \"many\"", "`_port` is a string; expected a non-negative integer (u16)"),
+        (
+            "_port = \"many\"",
+            "`_port` is a string; expected a non-negative integer (u16)",
+        ),
         (
             "_port = \"${env:PW}\"",
             "`_port` is derived from environment variable `PW`; expected a non-negative integer (u16)",
@@ -199,15 +233,27 @@ async fn errors_for_invalid_bean_settings_do_not_reveal_the_values() {
             "_port = 70000",
             "`_port` is an integer with an invalid value; expected a non-negative integer (u16)",
         ),
-        ("_mode = \"odd\"", "`_mode` is an unknown variant; expected `plain`"),
-        ("_mode = \"${env:PW}\"", "`_mode` is derived from environment variable `PW`; expected `plain`"),
-        ("_flag = \"perhaps\"", "`_flag` is a string; expected true or false"),
+        (
+            "_mode = \"odd\"",
+            "`_mode` is an unknown variant; expected `plain`",
+        ),
+        (
+            "_mode = \"${env:PW}\"",
+            "`_mode` is derived from environment variable `PW`; expected `plain`",
+        ),
+        (
+            "_flag = \"perhaps\"",
+            "`_flag` is a string; expected true or false",
+        ),
         (
             "_short = \"${env:PW}\"",
             "`_short` is derived from environment variable `PW`; expected a valid value (details \
              hidden because they may contain a secret)",
         ),
-        ("other = \"${env:PW}\"", "unknown key `other`; expected `_port` or `_mode` or `_short` or `_flag`"),
+        (
+            "other = \"${env:PW}\"",
+            "unknown key `other`; expected `_port` or `_mode` or `_short` or `_flag`",
+        ),
     ];
     for (line, expected) in cases {
         let text = format!("{FACTORY}[beans.b]\ntype = \"secrets_server\"\n{line}");
@@ -225,19 +271,34 @@ async fn errors_for_invalid_bean_settings_do_not_reveal_the_values() {
 fn debug_output_shows_configuration_keys_but_not_their_values() {
     let text = "[connection_factories.main]\nurl = \"vm://x?jms.password=hunter2\"\n[beans.b]\ntype = \"secrets_server\"\n\
                 password = \"${env:PW}\"\n[templates.t]\nmessage_converter = \"hunter2\"";
-    let mut document = document(text, &[("PW", "hunter2"), ("CORRIERE__BEANS__B__OTHER", "hunter2")]);
+    let mut document = document(
+        text,
+        &[("PW", "hunter2"), ("CORRIERE__BEANS__B__OTHER", "hunter2")],
+    );
     document.set("beans.b.third", "hunter2");
     let read = document.read(&[]).unwrap();
     let builder = Application::from_document(document.clone()).set("beans.b.fourth", "hunter2");
     let test = TestApp::new().config(text).set("beans.b.fifth", "hunter2");
-    let rendered = format!("{document:?} {read:?} {builder:?} {test:?} {:?}", read.beans.get("b").unwrap());
+    let rendered = format!(
+        "{document:?} {read:?} {builder:?} {test:?} {:?}",
+        read.beans.get("b").unwrap()
+    );
     assert!(!rendered.contains("hunter2"), "{rendered}");
-    for name in
-        ["config.toml", "beans.b.password", "CORRIERE__BEANS__B__OTHER", "beans.b.third", "fourth", "fifth"]
-    {
+    for name in [
+        "config.toml",
+        "beans.b.password",
+        "CORRIERE__BEANS__B__OTHER",
+        "beans.b.third",
+        "fourth",
+        "fifth",
+    ] {
         assert!(rendered.contains(name), "{name}: {rendered}");
     }
-    assert!(BeanSettings::from(&read.beans.get("b").unwrap().settings).ensure_empty().is_err());
+    assert!(
+        BeanSettings::from(&read.beans.get("b").unwrap().settings)
+            .ensure_empty()
+            .is_err()
+    );
 }
 
 #[tokio::test]
@@ -256,7 +317,9 @@ async fn strings_in_bean_settings_can_be_parsed_as_numbers_and_booleans() {
     let text = "[beans.b]\ntype = \"x\"\nport = \"${env:N}\"\nrate = \"1.5\"\nsecure = \"true\"\nlarge = \"${env:N}\"\n\
                 small = -3\nname = 5\nlist = [1, \"${env:N}\"]\ninner = { a = \"7\", b = 8 }";
     let read = document(text, &[("N", "25")]).read(&[]).unwrap();
-    let settings: Settings = BeanSettings::from(&read.beans.get("b").unwrap().settings).read().unwrap();
+    let settings: Settings = BeanSettings::from(&read.beans.get("b").unwrap().settings)
+        .read()
+        .unwrap();
     let inner = [("a".to_owned(), Some(7)), ("b".to_owned(), Some(8))].into();
     let expected = Settings {
         port: 25,

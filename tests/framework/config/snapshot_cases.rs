@@ -105,11 +105,20 @@ fn cases(text: &str) -> Vec<Case<'_>> {
     for line in text.lines() {
         if let Some(name) = line.strip_prefix("### ") {
             let files = vec![("config.toml", String::new())];
-            cases.push(Case { name, environment: Vec::new(), files });
+            cases.push(Case {
+                name,
+                environment: Vec::new(),
+                files,
+            });
             continue;
         }
-        let Some(case) = cases.last_mut() else { continue };
-        if let Some((variable, value)) = line.strip_prefix("#$ ").and_then(|line| line.split_once('=')) {
+        let Some(case) = cases.last_mut() else {
+            continue;
+        };
+        if let Some((variable, value)) = line
+            .strip_prefix("#$ ")
+            .and_then(|line| line.split_once('='))
+        {
             case.environment.push((variable, value));
         } else if let Some(file) = line.strip_prefix("#> ") {
             case.files.push((file, String::new()));
@@ -138,15 +147,20 @@ async fn run_case(case: &Case<'_>) -> String {
     // Strip the attributes' source positions, which change whenever this file is edited.
     let mut output = output.replace(&directory, "");
     while let Some(start) = output.find(concat!(file!(), ":")) {
-        let end = output[start..].find(')').map_or(output.len(), |end| start + end);
+        let end = output[start..]
+            .find(')')
+            .map_or(output.len(), |end| start + end);
         output.replace_range(start..end, "<source location>");
     }
     output
 }
 
 async fn start(case: &Case<'_>, directory: &Path) -> Result<(), Error> {
-    let document = Document::from_file_in(directory.join("config.toml"), case.environment.iter().copied())
-        .map_err(|error: ConfigError| Error::from(error))?;
+    let document = Document::from_file_in(
+        directory.join("config.toml"),
+        case.environment.iter().copied(),
+    )
+    .map_err(|error: ConfigError| Error::from(error))?;
     let application = Application::from_document(document);
     let listeners = [on_order::DEF, on_price::DEF];
     application.listeners(listeners).start().await?.stop().await;
@@ -167,7 +181,12 @@ async fn check(area: &str, text: &str) {
                 writeln!(snapshot, "{name}:\n  {text}").unwrap();
             }
         }
-        writeln!(snapshot, "--> {}\n", run_case(&case).await.replace('\n', "\n    ")).unwrap();
+        writeln!(
+            snapshot,
+            "--> {}\n",
+            run_case(&case).await.replace('\n', "\n    ")
+        )
+        .unwrap();
     }
     insta::with_settings!({ snapshot_path => "snapshots", prepend_module_to_snapshot => false, omit_expression => true }, {
         insta::assert_snapshot!(area, snapshot);

@@ -109,7 +109,10 @@ fn every_supported_table_and_key_is_parsed() {
 
     let broker = configuration.broker().unwrap();
     assert_eq!(broker.name, "shop");
-    assert_eq!(broker.listen.unwrap().value, ["tcp://127.0.0.1:61616", "tcp://127.0.0.1:0"]);
+    assert_eq!(
+        broker.listen.unwrap().value,
+        ["tcp://127.0.0.1:61616", "tcp://127.0.0.1:0"]
+    );
     assert_eq!(broker.preset, Some(Preset::ActiveMq));
     assert_eq!(broker.memory_limit, 64 * 1024 * 1024);
     assert_eq!(broker.send_timeout, Duration::from_secs(30));
@@ -130,15 +133,29 @@ fn every_supported_table_and_key_is_parsed() {
     );
 
     let [orders, prices] = ["orders", "prices"].map(|name| broker.policies.get(name).unwrap());
-    assert_eq!(orders.pattern.value, DestinationPattern::queue("shop.orders.>").unwrap());
-    assert_eq!((orders.prefetch, orders.dead_letter_strategy), (Some(5), Some(DeadLetterConfig::Discard)));
+    assert_eq!(
+        orders.pattern.value,
+        DestinationPattern::queue("shop.orders.>").unwrap()
+    );
+    assert_eq!(
+        (orders.prefetch, orders.dead_letter_strategy),
+        (Some(5), Some(DeadLetterConfig::Discard))
+    );
     assert_eq!(orders.dead_letter_non_persistent, Some(false));
     assert_eq!(
         orders.redelivery,
-        RedeliveryOverrides::default().with_maximum_redeliveries(None).with_jitter_percent(0)
+        RedeliveryOverrides::default()
+            .with_maximum_redeliveries(None)
+            .with_jitter_percent(0)
     );
-    assert_eq!(prices.pattern.value, DestinationPattern::topic("shop.*.prices").unwrap());
-    assert_eq!((prices.prefetch, &prices.redelivery), (None, &RedeliveryOverrides::default()));
+    assert_eq!(
+        prices.pattern.value,
+        DestinationPattern::topic("shop.*.prices").unwrap()
+    );
+    assert_eq!(
+        (prices.prefetch, &prices.redelivery),
+        (None, &RedeliveryOverrides::default())
+    );
 
     let main = configuration.connection_factories.get("main").unwrap();
     assert_eq!(main.user.as_ref().unwrap().value, "clerk");
@@ -146,27 +163,46 @@ fn every_supported_table_and_key_is_parsed() {
     assert_eq!(main.client_id.as_ref().unwrap().value, "counter");
     assert_eq!(main.send_timeout, Some(Duration::from_secs(5)));
     assert_eq!(
-        (main.prefetch.queue, main.prefetch.topic, main.prefetch.bounded_extension),
+        (
+            main.prefetch.queue,
+            main.prefetch.topic,
+            main.prefetch.bounded_extension
+        ),
         (Some(7), Some(8), Some(false))
     );
     assert!(!format!("{main:?}").contains("geheim"));
 
     let destinations = configuration.destinations;
-    assert_eq!(destinations.resolve("orders").unwrap(), Destination::queue("shop.orders").unwrap());
-    assert_eq!(destinations.resolve("prices").unwrap(), Destination::topic("shop.prices").unwrap());
+    assert_eq!(
+        destinations.resolve("orders").unwrap(),
+        Destination::queue("shop.orders").unwrap()
+    );
+    assert_eq!(
+        destinations.resolve("prices").unwrap(),
+        Destination::topic("shop.prices").unwrap()
+    );
 
     let template = configuration.templates.get("order_template").unwrap();
-    assert_eq!(template.receive_timeout, ReceiveTimeout::After(Duration::from_secs(60)));
+    assert_eq!(
+        template.receive_timeout,
+        ReceiveTimeout::After(Duration::from_secs(60))
+    );
     assert_eq!(template.delivery_mode, Some(DeliveryMode::NonPersistent));
     assert_eq!(template.priority, Some(Priority::new(7).unwrap()));
     assert_eq!(template.time_to_live, Some(Duration::from_secs(3_600)));
     assert_eq!((template.transacted, template.session_pool_size), (true, 4));
     let factory = template.connection_factory.as_ref().unwrap();
     assert_eq!(factory.value, "main");
-    assert_eq!(factory.location.key(), "templates.order_template.connection_factory");
+    assert_eq!(
+        factory.location.key(),
+        "templates.order_template.connection_factory"
+    );
     assert_eq!(
         *factory.location.origin(),
-        Origin::File { name: "config.toml".to_owned(), position: Some((47, 30)) }
+        Origin::File {
+            name: "config.toml".to_owned(),
+            position: Some((47, 30))
+        }
     );
 
     let container = configuration.listener_containers.get("default").unwrap();
@@ -175,7 +211,10 @@ fn every_supported_table_and_key_is_parsed() {
     assert_eq!(container.prefetch, Some(5));
     assert_eq!(container.idle_timeout, Duration::from_secs(60));
     assert_eq!(container.recovery_interval, Duration::from_secs(1));
-    assert_eq!(container.maximum_recovery_interval, Duration::from_secs(120));
+    assert_eq!(
+        container.maximum_recovery_interval,
+        Duration::from_secs(120)
+    );
     assert!(container.enabled.value);
     assert_eq!(container.acknowledge, AckMode::Client);
 
@@ -184,15 +223,24 @@ fn every_supported_table_and_key_is_parsed() {
     assert!(!listener.enabled.value);
     assert_eq!(listener.concurrency, Concurrency::new(1, 16));
     assert_eq!(listener.prefetch, Some(1));
-    assert_eq!(configuration.beans.get("mailer").unwrap().bean_type.value, "smtp_mailer");
-    assert_eq!(configuration.application.required_listeners.unwrap().value, ["on_order"]);
+    assert_eq!(
+        configuration.beans.get("mailer").unwrap().bean_type.value,
+        "smtp_mailer"
+    );
+    assert_eq!(
+        configuration.application.required_listeners.unwrap().value,
+        ["on_order"]
+    );
 }
 
 #[test]
 fn small_store_limit_shortens_the_default_segments() {
     for (limit, segment_bytes) in [("64MiB", 2 << 20), ("50GiB", 32 << 20)] {
         let configuration = read(&format!("[broker.store]\nstore_limit = '{limit}'")).unwrap();
-        assert_eq!(configuration.broker().unwrap().store.max_file_length, segment_bytes);
+        assert_eq!(
+            configuration.broker().unwrap().store.max_file_length,
+            segment_bytes
+        );
     }
 }
 
@@ -219,7 +267,10 @@ fn message_store_settings_are_parsed() {
     );
     let data_directory = broker.data_directory.unwrap();
     assert_eq!(data_directory.value, Path::new("data"));
-    assert_eq!(data_directory.location.to_string(), "`broker.data_directory` (config.toml:3:26)");
+    assert_eq!(
+        data_directory.location.to_string(),
+        "`broker.data_directory` (config.toml:3:26)"
+    );
     assert!(!broker.sync_on_write);
     let parsed = broker.store;
     assert_eq!(parsed.max_file_length, 16 << 10);
@@ -252,7 +303,12 @@ fn options_of_the_legacy_activemq_message_store_are_accepted_or_explained() {
         "#,
     );
     assert_eq!(errors.len(), 8, "{errors:?}");
-    assert!(errors.iter().all(|error| error.contains("this key is not supported; ")), "{errors:?}");
+    assert!(
+        errors
+            .iter()
+            .all(|error| error.contains("this key is not supported; ")),
+        "{errors:?}"
+    );
     assert_eq!(
         errors[0],
         "`broker.store.directory` (config.toml:3:9): this key is not supported; use `broker.data_directory`"
@@ -276,9 +332,13 @@ fn empty_broker_table_uses_defaults() {
 
 #[test]
 fn beans_are_listed_in_the_order_in_which_they_appear_in_the_file() {
-    let text: String =
-        ["zebra", "apple", "mango"].map(|name| format!("[beans.{name}]\ntype = \"x\"\n")).concat();
-    assert_eq!(read(&text).unwrap().beans.names().collect::<Vec<_>>(), ["zebra", "apple", "mango"]);
+    let text: String = ["zebra", "apple", "mango"]
+        .map(|name| format!("[beans.{name}]\ntype = \"x\"\n"))
+        .concat();
+    assert_eq!(
+        read(&text).unwrap().beans.names().collect::<Vec<_>>(),
+        ["zebra", "apple", "mango"]
+    );
 }
 
 /// As in Spring, a receive timeout of 0 means "wait forever" and -1 means "do not wait".
@@ -287,17 +347,27 @@ fn receive_timeout_accepts_duration_or_milliseconds() {
     let cases = [
         ("60000", ReceiveTimeout::After(Duration::from_secs(60))),
         ("\"60000\"", ReceiveTimeout::After(Duration::from_secs(60))),
-        ("\"500ms\"", ReceiveTimeout::After(Duration::from_millis(500))),
+        (
+            "\"500ms\"",
+            ReceiveTimeout::After(Duration::from_millis(500)),
+        ),
         ("5", ReceiveTimeout::After(Duration::from_millis(5))),
         ("0", ReceiveTimeout::Indefinite),
         ("\"0s\"", ReceiveTimeout::Indefinite),
-        ("9223372036854775807", ReceiveTimeout::After(Duration::from_millis(i64::MAX as u64))),
+        (
+            "9223372036854775807",
+            ReceiveTimeout::After(Duration::from_millis(i64::MAX as u64)),
+        ),
         ("-1", ReceiveTimeout::NoWait),
         ("\"-1\"", ReceiveTimeout::NoWait),
     ];
     for (input, expected) in cases {
         let read = read(&format!("[templates.t]\nreceive_timeout = {input}")).unwrap();
-        assert_eq!(read.templates.get("t").unwrap().receive_timeout, expected, "{input}");
+        assert_eq!(
+            read.templates.get("t").unwrap().receive_timeout,
+            expected,
+            "{input}"
+        );
     }
 }
 
@@ -314,5 +384,8 @@ fn single_concurrency_value_is_the_maximum_number_of_workers() {
 #[test]
 fn destination_names_keep_their_dots_and_letter_case() {
     let read = read("[destinations]\n\"Orders.IN\" = { queue = \"shop.Orders\" }").unwrap();
-    assert_eq!(read.destinations.queue("Orders.IN").unwrap().name(), "shop.Orders");
+    assert_eq!(
+        read.destinations.queue("Orders.IN").unwrap().name(),
+        "shop.Orders"
+    );
 }

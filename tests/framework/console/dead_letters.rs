@@ -20,9 +20,17 @@ async fn start_with_letters() -> (Application, AdminClient) {
     let template = app.template().unwrap();
     for id in 0..33 {
         let payment = json!({ "id": id, "card": (id < 30).then_some("visa") });
-        template.to("payments").property("region", "eu").convert_and_send(&payment).await.unwrap();
+        template
+            .to("payments")
+            .property("region", "eu")
+            .convert_and_send(&payment)
+            .await
+            .unwrap();
     }
-    wait_until("all have failed", || client.get("causes/charge")["count"] == 33).await;
+    wait_until("all have failed", || {
+        client.get("causes/charge")["count"] == 33
+    })
+    .await;
     (app, client)
 }
 
@@ -30,58 +38,140 @@ async fn start_with_letters() -> (Application, AdminClient) {
 async fn act(client: &AdminClient, operation: &str, body: &Value) -> Value {
     let mut body = body.clone();
     body["listener"] = json!("charge");
-    let action =
-        format!("actions/{}", client.ok(&format!("POST messages/dead/{operation}"), &body.to_string())["id"]);
-    wait_until("the action ends", || client.get(&action)["is_running"] == false).await;
+    let action = format!(
+        "actions/{}",
+        client.ok(
+            &format!("POST messages/dead/{operation}"),
+            &body.to_string()
+        )["id"]
+    );
+    wait_until("the action ends", || {
+        client.get(&action)["is_running"] == false
+    })
+    .await;
     client.get(&action)
 }
 
 fn groups(summary: &Value) -> Value {
-    summary["groups"].as_array().unwrap().iter().map(|it| json!([it["cause"], it["count"]])).collect()
+    summary["groups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| json!([it["cause"], it["count"]]))
+        .collect()
 }
 
 fn first_letter(client: &AdminClient, cause: &str) -> Value {
-    client.get(&format!("messages/dead?listener=charge&cause={}", encoded(&json!(cause))))["messages"][0]
+    client.get(&format!(
+        "messages/dead?listener=charge&cause={}",
+        encoded(&json!(cause))
+    ))["messages"][0]
         .clone()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn letters_are_grouped_paged_retried_edited_and_deleted() {
     let (app, client) = start_with_letters().await;
-    wait_until("the pages have the count", || client.get("overview")["dead_letters"]["count"] == 33).await;
-    assert_eq!(groups(&client.get("causes")[0]), json!([[REFUSED, 30], [NO_CARD, 3]]));
+    wait_until("the pages have the count", || {
+        client.get("overview")["dead_letters"]["count"] == 33
+    })
+    .await;
+    assert_eq!(
+        groups(&client.get("causes")[0]),
+        json!([[REFUSED, 30], [NO_CARD, 3]])
+    );
     let page = client.get("messages/dead?listener=charge");
-    let rest = client.get(&format!("messages/dead?listener=charge&cursor={}", encoded(&page["next"])));
-    assert_eq!([&page, &rest].map(|it| it["messages"].as_array().unwrap().len()), [25, 8]);
+    let rest = client.get(&format!(
+        "messages/dead?listener=charge&cursor={}",
+        encoded(&page["next"])
+    ));
+    assert_eq!(
+        [&page, &rest].map(|it| it["messages"].as_array().unwrap().len()),
+        [25, 8]
+    );
 
-    app.bean_by_type::<Bean<Outage>>().unwrap().0.store(false, Ordering::SeqCst);
+    app.bean_by_type::<Bean<Outage>>()
+        .unwrap()
+        .0
+        .store(false, Ordering::SeqCst);
     let action = act(&client, "retry", &json!({ "cause": REFUSED, "limit": 10 })).await;
-    assert_eq!(json!([action["is_complete"], action["total"], action["succeeded"]]), json!([true, 10, 10]));
-    assert_eq!(act(&client, "retry", &json!({ "cause": REFUSED })).await["succeeded"], 20);
+    assert_eq!(
+        json!([action["is_complete"], action["total"], action["succeeded"]]),
+        json!([true, 10, 10])
+    );
+    assert_eq!(
+        act(&client, "retry", &json!({ "cause": REFUSED })).await["succeeded"],
+        20
+    );
 
     let id = first_letter(&client, NO_CARD)["id"].clone();
-    assert_eq!(act(&client, "retry", &json!({ "ids": [id] })).await["failed"], 1);
+    assert_eq!(
+        act(&client, "retry", &json!({ "ids": [id] })).await["failed"],
+        1
+    );
     let id = first_letter(&client, NO_CARD)["id"].clone();
     let edit = json!({ "id": id, "body": { "text": r#"{"id": 31, "card": "amex"}"# } });
     assert_eq!(act(&client, "retry-edited", &edit).await["succeeded"], 1);
-    let receipts = || app.broker().unwrap().counts(&queue("receipts")).unwrap_or_default().pending;
+    let receipts = || {
+        app.broker()
+            .unwrap()
+            .counts(&queue("receipts"))
+            .unwrap_or_default()
+            .pending
+    };
     wait_until("each has one receipt", || receipts() == 31).await;
 
     wait_until("two are left", || client.get("causes/charge")["count"] == 2).await;
-    assert_eq!(act(&client, "delete", &json!({ "all": true })).await["succeeded"], 2);
-    wait_until("none is left", || client.get("overview")["dead_letters"]["count"] == 0).await;
+    assert_eq!(
+        act(&client, "delete", &json!({ "all": true })).await["succeeded"],
+        2
+    );
+    wait_until("none is left", || {
+        client.get("overview")["dead_letters"]["count"] == 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unclear_request_changes_nothing_and_says_why() {
     let (_app, client) = start_with_letters().await;
     for (line, body, expected, reason) in [
-        ("POST messages/dead/delete", r#"{"listener": "charge"}"#, 400, "either `\"all\": true`"),
-        ("POST messages/dead/delete", r#"{"all": true, "cause": "x"}"#, 400, "either `\"all\": true`"),
-        ("POST messages/dead/delete", r#"{"all": true}"#, 400, "either `listener` or `queue`"),
-        ("POST messages/dead/delete", r#"{"listener": "charge", "search": ""}"#, 400, "a search must have"),
-        ("POST messages/dead/delete", r#"{"all": true, "limt": 1}"#, 422, "unknown field `limt`"),
-        ("POST messages/dead/delete?limit=1", r#"{"all": true}"#, 400, "JSON body"),
+        (
+            "POST messages/dead/delete",
+            r#"{"listener": "charge"}"#,
+            400,
+            "either `\"all\": true`",
+        ),
+        (
+            "POST messages/dead/delete",
+            r#"{"all": true, "cause": "x"}"#,
+            400,
+            "either `\"all\": true`",
+        ),
+        (
+            "POST messages/dead/delete",
+            r#"{"all": true}"#,
+            400,
+            "either `listener` or `queue`",
+        ),
+        (
+            "POST messages/dead/delete",
+            r#"{"listener": "charge", "search": ""}"#,
+            400,
+            "a search must have",
+        ),
+        (
+            "POST messages/dead/delete",
+            r#"{"all": true, "limt": 1}"#,
+            422,
+            "unknown field `limt`",
+        ),
+        (
+            "POST messages/dead/delete?limit=1",
+            r#"{"all": true}"#,
+            400,
+            "JSON body",
+        ),
         ("POST messages/dead/delete", "", 400, "EOF"),
         (
             "POST messages/dead/retry-edited",
@@ -89,8 +179,18 @@ async fn unclear_request_changes_nothing_and_says_why() {
             400,
             "Base64",
         ),
-        ("GET messages/dead/message?listener=charge&id=none", "", 404, "none"),
-        ("GET messages/dead?listener=charge&cursor=%00", "", 400, "cursor"),
+        (
+            "GET messages/dead/message?listener=charge&id=none",
+            "",
+            404,
+            "none",
+        ),
+        (
+            "GET messages/dead?listener=charge&cursor=%00",
+            "",
+            400,
+            "cursor",
+        ),
         ("GET causes/other", "", 404, "other"),
         ("GET actions/99", "", 404, "99"),
         ("GET nothing", "", 404, "no such path"),
@@ -107,7 +207,10 @@ async fn unclear_request_changes_nothing_and_says_why() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_retry_outlasts_its_request_shows_progress_and_can_be_stopped() {
-    let (is_repaired, permits) = (Arc::new(AtomicBool::new(false)), Arc::new(Semaphore::new(2)));
+    let (is_repaired, permits) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(Semaphore::new(2)),
+    );
     let (repaired, gate) = (Arc::clone(&is_repaired), Arc::clone(&permits));
     let slow = ListenerDef::new("slow", move |_: u32| {
         let (repaired, gate) = (Arc::clone(&repaired), Arc::clone(&gate));
@@ -120,27 +223,49 @@ async fn long_retry_outlasts_its_request_shows_progress_and_can_be_stopped() {
         }
     });
     let (app, client) = start(Application::without_config().listeners([slow.queue("slow")])).await;
-    app.template().unwrap().to("slow").convert_and_send_batch(&Vec::from_iter(0..200_u32)).await.unwrap();
-    wait_until("all have failed", || client.get("causes")[0]["count"] == 200).await;
+    app.template()
+        .unwrap()
+        .to("slow")
+        .convert_and_send_batch(&Vec::from_iter(0..200_u32))
+        .await
+        .unwrap();
+    wait_until("all have failed", || {
+        client.get("causes")[0]["count"] == 200
+    })
+    .await;
 
     is_repaired.store(true, Ordering::SeqCst);
     assert_eq!(
-        client.call("POST messages/dead/retry", r#"{"listener": "slow", "all": true, "limit": 200}"#).0,
+        client
+            .call(
+                "POST messages/dead/retry",
+                r#"{"listener": "slow", "all": true, "limit": 200}"#
+            )
+            .0,
         202
     );
-    wait_until("two are handled", || client.get("overview")["actions"][0]["succeeded"] == 2).await;
+    wait_until("two are handled", || {
+        client.get("overview")["actions"][0]["succeeded"] == 2
+    })
+    .await;
     let action = format!("actions/{}", client.get("overview")["actions"][0]["id"]);
     assert_eq!(client.get(&action)["total"], 200);
     let status = || app.listener_registry().get("slow").unwrap().status();
     wait_until("the third handler runs", || status().busy == 1).await;
     assert_eq!(client.call(&format!("POST {action}/stop"), "").0, 202);
     permits.add_permits(200);
-    wait_until("the action stops", || client.get(&action)["is_running"] == false).await;
+    wait_until("the action stops", || {
+        client.get(&action)["is_running"] == false
+    })
+    .await;
     assert_eq!(client.get(&action)["is_stopped"], true);
     let handled = client.get(&action)["succeeded"].as_u64().unwrap();
     assert!((3..200).contains(&handled), "{handled}");
     assert_eq!(client.get("causes/slow")["count"], 200 - handled);
-    wait_until("the listener has counted as many", || status().handled == handled).await;
+    wait_until("the listener has counted as many", || {
+        status().handled == handled
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,14 +273,34 @@ async fn downloaded_letter_fails_again_in_a_test_until_the_handler_is_repaired()
     let (_app, client) = start_with_letters().await;
     let id = encoded(&first_letter(&client, REFUSED)["id"]);
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, client.call(&format!("GET messages/dead/file?listener=charge&id={id}"), "").1)
-        .unwrap();
+    std::fs::write(
+        &file,
+        client
+            .call(
+                &format!("GET messages/dead/file?listener=charge&id={id}"),
+                "",
+            )
+            .1,
+    )
+    .unwrap();
 
-    let test = TestApp::new().listeners([charge::DEF]).bean(Outage(AtomicBool::new(true))).start().await;
+    let test = TestApp::new()
+        .listeners([charge::DEF])
+        .bean(Outage(AtomicBool::new(true)))
+        .start()
+        .await;
     test.replay(&file).await;
     let letter = test.take_message("DLQ.payments").await;
-    assert_eq!(letter.property::<String>("region").unwrap().as_deref(), Some("eu"));
-    test.bean_by_type::<Bean<Outage>>().0.store(false, Ordering::SeqCst);
+    assert_eq!(
+        letter.property::<String>("region").unwrap().as_deref(),
+        Some("eu")
+    );
+    test.bean_by_type::<Bean<Outage>>()
+        .0
+        .store(false, Ordering::SeqCst);
     test.replay(&file).await;
-    assert_eq!(test.take_one::<Value>("receipts").await, json!({ "id": 0, "card": "visa" }));
+    assert_eq!(
+        test.take_one::<Value>("receipts").await,
+        json!({ "id": 0, "card": "visa" })
+    );
 }

@@ -14,8 +14,12 @@ use super::start;
 async fn any_instance_shows_the_workers_latency_and_stops_an_action() {
     let directory = tempfile::tempdir().unwrap();
     let database = format!("sqlite:{}/shop.db", directory.path().display());
-    let broker =
-        Application::without_config().listeners([]).set("broker.name", "balanced").start().await.unwrap();
+    let broker = Application::without_config()
+        .listeners([])
+        .set("broker.name", "balanced")
+        .start()
+        .await
+        .unwrap();
     let is_repaired = Arc::new(AtomicBool::new(false));
     let shop = || {
         let is_repaired = Arc::clone(&is_repaired);
@@ -37,20 +41,46 @@ async fn any_instance_shows_the_workers_latency_and_stops_an_action() {
     let worker = shop().start().await.unwrap();
     let (web, first) = start(shop().send_only()).await;
     let (other_web, second) = start(shop().send_only()).await;
-    web.template().unwrap().to("slow").convert_and_send_batch(&Vec::from_iter(0..200_u32)).await.unwrap();
-    wait_until("all have failed", || first.get("causes/slow")["count"] == 200).await;
+    web.template()
+        .unwrap()
+        .to("slow")
+        .convert_and_send_batch(&Vec::from_iter(0..200_u32))
+        .await
+        .unwrap();
+    wait_until("all have failed", || {
+        first.get("causes/slow")["count"] == 200
+    })
+    .await;
 
     is_repaired.store(true, Ordering::SeqCst);
-    let id = first.ok("POST messages/dead/retry", r#"{"listener": "slow", "all": true}"#)["id"].clone();
-    let is_slow = || second.get("listeners/slow")["p50_ms"].as_f64().is_some_and(|millis| millis >= 500.0);
+    let id = first.ok(
+        "POST messages/dead/retry",
+        r#"{"listener": "slow", "all": true}"#,
+    )["id"]
+        .clone();
+    let is_slow = || {
+        second.get("listeners/slow")["p50_ms"]
+            .as_f64()
+            .is_some_and(|millis| millis >= 500.0)
+    };
     wait_until("the second process has the worker's latency", is_slow).await;
     second.ok(&format!("POST actions/{id}/stop"), "");
-    wait_until("it has stopped", || second.get(&format!("actions/{id}"))["is_running"] == false).await;
+    wait_until("it has stopped", || {
+        second.get(&format!("actions/{id}"))["is_running"] == false
+    })
+    .await;
     assert!(first.get("causes/slow")["count"].as_u64().unwrap() > 0);
 
     // The web role has its own Prometheus job, and `NoInstanceReceives` must stay silent in it.
-    let metrics = http_client::get(web.management_url().unwrap().trim_start_matches("http://"), "/metrics").1;
-    assert!(metrics.contains(r#"corriere_listener_instances{listener="slow"} 1"#), "{metrics}");
+    let metrics = http_client::get(
+        web.management_url().unwrap().trim_start_matches("http://"),
+        "/metrics",
+    )
+    .1;
+    assert!(
+        metrics.contains(r#"corriere_listener_instances{listener="slow"} 1"#),
+        "{metrics}"
+    );
     for app in [web, other_web, worker, broker] {
         app.stop().await;
     }

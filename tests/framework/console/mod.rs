@@ -16,17 +16,27 @@ use serde_json::Value;
 /// Whether the payment gateway is down.
 struct Outage(AtomicBool);
 
-#[jms_listener(id = "charge", queue = "payments", send_to = "receipts", redelivery(maximum_redeliveries = 0))]
+#[jms_listener(
+    id = "charge",
+    queue = "payments",
+    send_to = "receipts",
+    redelivery(maximum_redeliveries = 0)
+)]
 async fn charge(payment: Value, outage: Bean<Outage>) -> anyhow::Result<Value> {
     let id = &payment["id"];
     anyhow::ensure!(payment["card"].is_string(), "payment {id} has no card");
-    anyhow::ensure!(!outage.0.load(Ordering::SeqCst), "the gateway refused payment {id}");
+    anyhow::ensure!(
+        !outage.0.load(Ordering::SeqCst),
+        "the gateway refused payment {id}"
+    );
     Ok(payment)
 }
 
 /// Returns an application with the listener `charge`, whose gateway is down.
 fn payments() -> corriere::ApplicationBuilder {
-    Application::without_config().listeners([charge::DEF]).bean(Outage(AtomicBool::new(true)))
+    Application::without_config()
+        .listeners([charge::DEF])
+        .bean(Outage(AtomicBool::new(true)))
 }
 
 async fn start(builder: corriere::ApplicationBuilder) -> (Application, AdminClient) {
@@ -36,5 +46,10 @@ async fn start(builder: corriere::ApplicationBuilder) -> (Application, AdminClie
 }
 
 fn encoded(text: &Value) -> String {
-    text.as_str().unwrap().bytes().map(|byte| format!("%{byte:02X}")).collect::<Vec<_>>().concat()
+    text.as_str()
+        .unwrap()
+        .bytes()
+        .map(|byte| format!("%{byte:02X}"))
+        .collect::<Vec<_>>()
+        .concat()
 }

@@ -14,7 +14,9 @@ use corriere::config::Document;
 use corriere_config::internal::DocumentInternals;
 
 fn path(relative: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(relative)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("..")
+        .join(relative)
 }
 
 fn read(relative: &str) -> String {
@@ -32,16 +34,29 @@ fn chapters() -> impl Iterator<Item = String> {
 /// Returns the fenced code blocks of a page that are tagged with `language`.
 fn snippets(page: &str, language: &str) -> Vec<String> {
     let text = read(page);
-    let blocks = text.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
-    blocks.filter(|(tag, _)| *tag == language).map(|(_, code)| code.to_owned()).collect()
+    let blocks = text
+        .split("```")
+        .skip(1)
+        .step_by(2)
+        .filter_map(|block| block.split_once('\n'));
+    blocks
+        .filter(|(tag, _)| *tag == language)
+        .map(|(_, code)| code.to_owned())
+        .collect()
 }
 
 #[test]
 fn every_chapter_is_listed_in_the_summary_and_compiled_as_a_doctest() {
     let (summary, doctests) = (read("docs/guide/SUMMARY.md"), read("tests/src/docs.rs"));
     for chapter in chapters() {
-        assert!(summary.contains(&format!("({chapter})")), "add {chapter} to SUMMARY.md");
-        assert!(doctests.contains(&format!("guide/{chapter}")), "add {chapter} to tests/src/docs.rs");
+        assert!(
+            summary.contains(&format!("({chapter})")),
+            "add {chapter} to SUMMARY.md"
+        );
+        assert!(
+            doctests.contains(&format!("guide/{chapter}")),
+            "add {chapter} to tests/src/docs.rs"
+        );
     }
 }
 
@@ -49,16 +64,31 @@ fn every_chapter_is_listed_in_the_summary_and_compiled_as_a_doctest() {
 fn every_test_in_the_table_of_activemq_features_exists() {
     let page = read("docs/guide/activemq-features.md");
     let is_heading = |line: &str| line.starts_with("| ActiveMQ |") || line.starts_with("| --- |");
-    let rows: Vec<_> = page.lines().filter(|line| line.starts_with('|') && !is_heading(line)).collect();
+    let rows: Vec<_> = page
+        .lines()
+        .filter(|line| line.starts_with('|') && !is_heading(line))
+        .collect();
     assert!(!rows.is_empty(), "no table found");
     for row in rows {
-        let cells: Vec<_> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let ["", _, _, test, file, ""] = cells[..] else { panic!("expected four cells: {row}") };
+        let cells: Vec<_> = row
+            .split('|')
+            .map(|cell| cell.trim().trim_matches('`'))
+            .collect();
+        let ["", _, _, test, file, ""] = cells[..] else {
+            panic!("expected four cells: {row}")
+        };
         assert!(path(file).is_file(), "{file} does not exist");
         // A test is a function, an entry of a macro, or a case of the Java suite.
-        let definitions = [format!("fn {test}("), format!(" {test}: "), format!("suite.add(\"{test}\"")];
+        let definitions = [
+            format!("fn {test}("),
+            format!(" {test}: "),
+            format!("suite.add(\"{test}\""),
+        ];
         let source = read(file);
-        assert!(definitions.iter().any(|it| source.contains(it)), "{file} has no test `{test}`");
+        assert!(
+            definitions.iter().any(|it| source.contains(it)),
+            "{file} has no test `{test}`"
+        );
     }
 }
 
@@ -72,7 +102,9 @@ fn toml_snippets_are_valid_configuration() {
                 .unwrap()
                 .with_environment([("BROKER_PASSWORD", "secret")]);
             if !snippet.starts_with("# Cargo.toml") {
-                document.read(&["on_order"]).unwrap_or_else(|error| panic!("{error}"));
+                document
+                    .read(&["on_order"])
+                    .unwrap_or_else(|error| panic!("{error}"));
                 checked += 1;
             }
         }
@@ -86,14 +118,21 @@ fn toml_snippets_are_valid_configuration() {
 fn code_blocks_in_the_testing_guide_are_identical_to_the_example_files() {
     assert_eq!(
         snippets("docs/guide/testing.md", "rust"),
-        [include_str!("testing_example.rs"), include_str!("outage_example.rs")]
+        [
+            include_str!("testing_example.rs"),
+            include_str!("outage_example.rs")
+        ]
     );
 }
 
 #[test]
 fn recipe_for_tenants_is_identical_to_the_tested_copy() {
     let snippets = snippets("docs/guide/ordering.md", "rust");
-    assert!(snippets.iter().any(|snippet| snippet == include_str!("tenants_example.rs")));
+    assert!(
+        snippets
+            .iter()
+            .any(|snippet| snippet == include_str!("tenants_example.rs"))
+    );
 }
 
 /// Like the testing chapter, the tutorial has tests that rustdoc does not run. `tests/providers/tutorial` runs a
@@ -104,5 +143,8 @@ fn program_of_the_tutorial_is_identical_to_the_tested_copy() {
     let program = snippets(page, "rust,no_run").pop().unwrap();
     let (service, _main) = program.split_once("#[corriere::main]").unwrap();
     let tests = snippets(page, "rust").concat();
-    assert_eq!(format!("{service}{tests}"), read("tests/providers/tutorial/service.rs"));
+    assert_eq!(
+        format!("{service}{tests}"),
+        read("tests/providers/tutorial/service.rs")
+    );
 }

@@ -60,7 +60,9 @@ fn exports(source: &str, root: Module) -> Result<Vec<String>, String> {
         statement.clear();
     }
     if !statement.is_empty() {
-        return Err(format!("expected `pub mod` or `pub use`, found `{statement}`"));
+        return Err(format!(
+            "expected `pub mod` or `pub use`, found `{statement}`"
+        ));
     }
     Ok(lines)
 }
@@ -69,14 +71,26 @@ fn exports(source: &str, root: Module) -> Result<Vec<String>, String> {
 fn names(tree: &str) -> Result<Vec<&str>, String> {
     let error = || format!("`pub use {tree}` must list each item by its name");
     let (_, list) = tree.rsplit_once("::").ok_or_else(error)?;
-    let names: Vec<_> = list.trim_matches(['{', '}', ',']).split(',').map(str::trim).collect();
-    let is_name = |name: &&str| *name != "self" && name.chars().all(|c| c.is_alphanumeric() || c == '_');
+    let names: Vec<_> = list
+        .trim_matches(['{', '}', ','])
+        .split(',')
+        .map(str::trim)
+        .collect();
+    let is_name =
+        |name: &&str| *name != "self" && name.chars().all(|c| c.is_alphanumeric() || c == '_');
     let is_flat = tree.matches('{').count() == usize::from(list.starts_with('{'));
-    if is_flat && names.iter().all(is_name) { Ok(names) } else { Err(error()) }
+    if is_flat && names.iter().all(is_name) {
+        Ok(names)
+    } else {
+        Err(error())
+    }
 }
 
 fn root() -> Module {
-    Module { path: "corriere".to_owned(), conditions: String::new() }
+    Module {
+        path: "corriere".to_owned(),
+        conditions: String::new(),
+    }
 }
 
 #[test]
@@ -88,8 +102,14 @@ fn exported_items_match_the_snapshot() {
         fs::write(path(SNAPSHOT), actual.join("\n") + "\n").unwrap();
     }
     let expected: Vec<_> = read(SNAPSHOT).lines().map(str::to_owned).collect();
-    let added: Vec<_> = actual.iter().filter(|line| !expected.contains(line)).collect();
-    let removed: Vec<_> = expected.iter().filter(|line| !actual.contains(line)).collect();
+    let added: Vec<_> = actual
+        .iter()
+        .filter(|line| !expected.contains(line))
+        .collect();
+    let removed: Vec<_> = expected
+        .iter()
+        .filter(|line| !actual.contains(line))
+        .collect();
     assert!(
         added.is_empty() && removed.is_empty(),
         "the public API has changed; if that is intended, run this test with CONFIG_DOCS=overwrite\n\
@@ -129,10 +149,19 @@ fn every_exported_error_converts_to_the_top_level_error() {
         templates: ConversionError, TemplateError;
     };
     // A `ListenerError` would lose its disposition, and the last three are no error types.
-    let others = ["Error", "ListenerError", "IntoListenerError", "OrListenerError", "RecentError"];
+    let others = [
+        "Error",
+        "ListenerError",
+        "IntoListenerError",
+        "OrListenerError",
+        "RecentError",
+    ];
     for line in exports(&read("src/lib.rs"), root()).unwrap() {
         let name = line.split(' ').next().unwrap().rsplit("::").next().unwrap();
-        assert!(!name.ends_with("Error") || converting.contains(&name) || others.contains(&name), "{line}");
+        assert!(
+            !name.ends_with("Error") || converting.contains(&name) || others.contains(&name),
+            "{line}"
+        );
     }
 }
 

@@ -16,7 +16,9 @@ async fn on_order(id: u64, warehouse: Bean<Warehouse>) -> Result<String, Listene
 
 #[corriere::test]
 async fn order_is_confirmed_after_retry(app: TestApp) {
-    let warehouse = Warehouse { fail_next: AtomicBool::new(true) };
+    let warehouse = Warehouse {
+        fail_next: AtomicBool::new(true),
+    };
     let app = app.listeners([on_order::DEF]).bean(warehouse).start().await;
 
     app.send("orders", &7).await;
@@ -29,5 +31,8 @@ async fn order_is_confirmed_after_retry(app: TestApp) {
 
     // The committed reply survives a crash.
     let app = app.crash().await;
-    assert_eq!(app.take_one::<String>("emails").await, "Order 7 is confirmed");
+    assert_eq!(
+        app.take_one::<String>("emails").await,
+        "Order 7 is confirmed"
+    );
 }

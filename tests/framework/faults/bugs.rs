@@ -32,10 +32,19 @@ fn corrected_services_pass_with_faults_100_times() {
 
 async fn each_order_gets_one_email(app: TestApp, send: fn(&Effects, i64)) {
     let on_order = ListenerDef::new("on_order", async |id: i64| id).queue("orders");
-    let on_email =
-        ListenerDef::new("on_email", move |id: i64, emails: Bean<Effects>| async move { send(&emails, id) });
-    let listeners = [on_order.set("ack", "transacted").set("send_to", "emails"), on_email.queue("emails")];
-    let app = app.listeners(listeners).bean(Effects::default()).start().await;
+    let on_email = ListenerDef::new(
+        "on_email",
+        move |id: i64, emails: Bean<Effects>| async move { send(&emails, id) },
+    );
+    let listeners = [
+        on_order.set("ack", "transacted").set("send_to", "emails"),
+        on_email.queue("emails"),
+    ];
+    let app = app
+        .listeners(listeners)
+        .bean(Effects::default())
+        .start()
+        .await;
 
     app.send("orders", &7).await;
 
@@ -64,7 +73,13 @@ const TABLE: &str = "CREATE TABLE orders (id BIGINT PRIMARY KEY)";
 const INSERT: &str = "INSERT INTO orders VALUES ($1) ON CONFLICT DO NOTHING";
 
 async fn store_then_send(id: i64, pool: &AnyPool, template: &JmsTemplate) -> anyhow::Result<()> {
-    if sqlx::query(INSERT).bind(id).execute(pool).await?.rows_affected() == 1 {
+    if sqlx::query(INSERT)
+        .bind(id)
+        .execute(pool)
+        .await?
+        .rows_affected()
+        == 1
+    {
         template.convert_and_send_to("shipments", &id).await?;
     }
     Ok(())
@@ -80,8 +95,18 @@ async fn store_without_outbox(
 }
 
 #[jms_listener(queue = "orders")]
-async fn store_with_inbox(id: i64, mut inbox: Inbox, template: Bean<JmsTemplate>) -> anyhow::Result<()> {
-    if sqlx::query(INSERT).bind(id).execute(&mut *inbox).await?.rows_affected() == 1 {
+async fn store_with_inbox(
+    id: i64,
+    mut inbox: Inbox,
+    template: Bean<JmsTemplate>,
+) -> anyhow::Result<()> {
+    if sqlx::query(INSERT)
+        .bind(id)
+        .execute(&mut *inbox)
+        .await?
+        .rows_affected()
+        == 1
+    {
         template.convert_and_send_to("shipments", &id).await?;
     }
     Ok(())
@@ -123,10 +148,14 @@ async fn each_request_is_shipped(
     place_order: impl AsyncFn(i64, &AnyPool, &JmsTemplate) -> anyhow::Result<()>,
 ) {
     let app = app.config(DATABASE).start().await;
-    let (pool, template) = (app.bean::<AnyPool>("shop"), app.application().template().unwrap());
+    let (pool, template) = (
+        app.bean::<AnyPool>("shop"),
+        app.application().template().unwrap(),
+    );
     pool.execute(TABLE).await.unwrap();
 
-    app.call(async || place_order(7, &pool, &template).await).await;
+    app.call(async || place_order(7, &pool, &template).await)
+        .await;
 
     assert_eq!(drain::<i64>(&app, "shipments").await, [7]);
 }
@@ -141,12 +170,20 @@ async fn send_of_a_request_is_lost(app: TestApp) {
 }
 
 #[corriere::test(faults)]
-#[should_panic(expected = "fails if the answer to the test's 1st call is lost, and the caller repeats it")]
+#[should_panic(
+    expected = "fails if the answer to the test's 1st call is lost, and the caller repeats it"
+)]
 async fn repeated_request_is_shipped_twice(app: TestApp) {
     async fn store_and_send(id: i64, pool: &AnyPool, template: &JmsTemplate) -> anyhow::Result<()> {
         let mut transaction = pool.begin_write().await?;
-        sqlx::query(INSERT).bind(id).execute(&mut *transaction).await?;
-        template.to("shipments").convert_and_send_in(&mut transaction, &id).await?;
+        sqlx::query(INSERT)
+            .bind(id)
+            .execute(&mut *transaction)
+            .await?;
+        template
+            .to("shipments")
+            .convert_and_send_in(&mut transaction, &id)
+            .await?;
         Ok(transaction.commit().await?)
     }
     each_request_is_shipped(app, store_and_send).await;
@@ -156,8 +193,17 @@ async fn repeated_request_is_shipped_twice(app: TestApp) {
 async fn request_that_sends_through_the_outbox_loses_nothing(app: TestApp) {
     async fn store_and_send(id: i64, pool: &AnyPool, template: &JmsTemplate) -> anyhow::Result<()> {
         let mut transaction = pool.begin_write().await?;
-        if sqlx::query(INSERT).bind(id).execute(&mut *transaction).await?.rows_affected() == 1 {
-            template.to("shipments").convert_and_send_in(&mut transaction, &id).await?;
+        if sqlx::query(INSERT)
+            .bind(id)
+            .execute(&mut *transaction)
+            .await?
+            .rows_affected()
+            == 1
+        {
+            template
+                .to("shipments")
+                .convert_and_send_in(&mut transaction, &id)
+                .await?;
         }
         Ok(transaction.commit().await?)
     }
@@ -167,8 +213,9 @@ async fn request_that_sends_through_the_outbox_loses_nothing(app: TestApp) {
 // A receiver that does not skip the relay's duplicates.
 
 async fn each_order_is_forwarded_once(app: TestApp) {
-    let store =
-        ListenerDef::new("store", async |id: i64, _: Inbox| id).queue("orders").set("send_to", "payments");
+    let store = ListenerDef::new("store", async |id: i64, _: Inbox| id)
+        .queue("orders")
+        .set("send_to", "payments");
     let app = app.listeners([store, forward_payment::DEF]).start().await;
 
     app.send("orders", &7).await;
@@ -192,24 +239,39 @@ async fn queues_in_the_database_have_no_relay(app: TestApp) {
 // An early acknowledgement.
 
 #[jms_listener(queue = "reports", ack = "client")]
-async fn acknowledge_first(id: i64, delivery: Delivery, printed: Bean<Effects>) -> anyhow::Result<()> {
+async fn acknowledge_first(
+    id: i64,
+    delivery: Delivery,
+    printed: Bean<Effects>,
+) -> anyhow::Result<()> {
     delivery.acknowledge().await?;
     printed.add(id);
     Ok(())
 }
 
 #[jms_listener(queue = "reports", ack = "client")]
-async fn acknowledge_last(id: i64, delivery: Delivery, printed: Bean<Effects>) -> anyhow::Result<()> {
+async fn acknowledge_last(
+    id: i64,
+    delivery: Delivery,
+    printed: Bean<Effects>,
+) -> anyhow::Result<()> {
     printed.add(id);
     Ok(delivery.acknowledge().await?)
 }
 
 async fn each_report_is_printed(app: TestApp, listener: ListenerDef) {
-    let app = app.listeners([listener]).bean(Effects::default()).start().await;
+    let app = app
+        .listeners([listener])
+        .bean(Effects::default())
+        .start()
+        .await;
 
     app.send("reports", &7).await;
 
-    assert!(Effects::of(app.idle().await).contains(&7), "the report was not printed");
+    assert!(
+        Effects::of(app.idle().await).contains(&7),
+        "the report was not printed"
+    );
 }
 
 #[corriere::test(faults)]
@@ -247,18 +309,25 @@ async fn credit_each_payment(id: i64, credits: Bean<Effects>) {
 async fn each_payment_is_credited_once(app: TestApp, credit: ListenerDef) {
     // `idempotent` does not cover a crash.
     let app = app.without_fault("crash");
-    let app = app.listeners([forward_payment::DEF, credit]).bean(Effects::default()).start().await;
+    let app = app
+        .listeners([forward_payment::DEF, credit])
+        .bean(Effects::default())
+        .start()
+        .await;
 
     app.send("payments", &7).await;
 
     assert_eq!(Effects::of(app.idle().await), [7]);
 }
 
-const KAFKA: &str = "connection_factories.main.url = 'kafka://kafka.invalid:9092?kafka.group.id=bank'";
+const KAFKA: &str =
+    "connection_factories.main.url = 'kafka://kafka.invalid:9092?kafka.group.id=bank'";
 
 #[corriere::test(faults)]
-#[should_panic(expected = "fails if the connection is lost while `forward_payment` commits its 1st message
-  forward_payment      received payments #1, sent to credits, committed the send but not the acknowledgement")]
+#[should_panic(
+    expected = "fails if the connection is lost while `forward_payment` commits its 1st message
+  forward_payment      received payments #1, sent to credits, committed the send but not the acknowledgement"
+)]
 async fn forward_is_credited_twice_on_kafka(app: TestApp) {
     each_payment_is_credited_once(app.config(KAFKA), credit_each_message::DEF).await;
 }
@@ -282,13 +351,21 @@ async fn each_order_is_billed_on_nats(app: TestApp, group: Option<&'static str>)
             None => Reply::new(id),
         }
     };
-    let bill = ListenerDef::new("bill", bill).queue("orders").set("send_to", "bills");
-    let app =
-        app.config("connection_factories.main.url = 'nats://nats.invalid'").listeners([bill]).start().await;
+    let bill = ListenerDef::new("bill", bill)
+        .queue("orders")
+        .set("send_to", "bills");
+    let app = app
+        .config("connection_factories.main.url = 'nats://nats.invalid'")
+        .listeners([bill])
+        .start()
+        .await;
 
     app.send("orders", &7).await;
 
-    assert!(drain::<i64>(&app, "bills").await.contains(&7), "the order was not billed");
+    assert!(
+        drain::<i64>(&app, "bills").await.contains(&7),
+        "the order was not billed"
+    );
 }
 
 #[corriere::test(faults)]

@@ -14,7 +14,11 @@ use sqlx::{AnyPool, Executor};
 use super::{DATABASE, Effects};
 
 async fn order_has_one_effect(app: TestApp, listener: ListenerDef) {
-    let app = app.listeners([listener.queue("orders")]).bean(Effects::default()).start().await;
+    let app = app
+        .listeners([listener.queue("orders")])
+        .bean(Effects::default())
+        .start()
+        .await;
 
     app.send("orders", &7).await;
 
@@ -24,8 +28,10 @@ async fn order_has_one_effect(app: TestApp, listener: ListenerDef) {
 // Duplicates that only the application remembers.
 
 fn idempotent_mailer() -> ListenerDef {
-    ListenerDef::new("mail", async |id: i64, emails: Bean<Effects>| emails.add(id))
-        .set("idempotent.enabled", "true")
+    ListenerDef::new("mail", async |id: i64, emails: Bean<Effects>| {
+        emails.add(id)
+    })
+    .set("idempotent.enabled", "true")
 }
 
 #[corriere::test(faults)]
@@ -82,7 +88,11 @@ async fn configured_bean_forgets_its_duplicates(app: TestApp) {
             emails.add(id);
         }
     };
-    order_has_one_effect(app.config("beans.seen.type = 'seen_order'"), ListenerDef::new("mail", mail)).await;
+    order_has_one_effect(
+        app.config("beans.seen.type = 'seen_order'"),
+        ListenerDef::new("mail", mail),
+    )
+    .await;
 }
 
 // A charge that is recorded afterwards.
@@ -103,11 +113,18 @@ async fn card_is_charged_twice_around_an_await(app: TestApp) {
         }
         io::Result::Ok(())
     };
-    order_has_one_effect(app.bean(AtomicBool::new(false)), ListenerDef::new("pay", pay)).await;
+    order_has_one_effect(
+        app.bean(AtomicBool::new(false)),
+        ListenerDef::new("pay", pay),
+    )
+    .await;
 }
 
 #[jms_listener(queue = "orders")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn pay_on_a_thread(id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>) -> io::Result<()> {
     if !is_paid.load(Ordering::Relaxed) {
         outside_call("charge", || charges.add(id))?;
@@ -133,14 +150,22 @@ pub(super) async fn charge_that_is_recorded_first_is_lost(app: TestApp) {
         }
         io::Result::Ok(())
     };
-    order_has_one_effect(app.bean(AtomicBool::new(false)), ListenerDef::new("pay", pay)).await;
+    order_has_one_effect(
+        app.bean(AtomicBool::new(false)),
+        ListenerDef::new("pay", pay),
+    )
+    .await;
 }
 
 #[jms_listener(queue = "orders")]
 async fn pay_with_a_key(id: i64, mut inbox: Inbox, charges: Bean<Effects>) -> sqlx::Result<()> {
     outside_call("charge", || charges.add_once(id))?;
     tokio::task::yield_now().await;
-    sqlx::query("INSERT INTO paid VALUES ($1)").bind(id).execute(&mut *inbox).await.map(drop)
+    sqlx::query("INSERT INTO paid VALUES ($1)")
+        .bind(id)
+        .execute(&mut *inbox)
+        .await
+        .map(drop)
 }
 
 #[corriere::test(faults)]
@@ -154,19 +179,30 @@ fn pool_of_the_test_outlasts_a_crash_on_postgres() {
     // The attribute would start a server for each run.
     let database = Database::postgres();
     corriere::__private::run_test_with_faults("order_is_paid_once", |app| {
-        order_is_paid_once(app.set("data_sources.shop.url", database.url()).without_fault("disconnect"))
+        order_is_paid_once(
+            app.set("data_sources.shop.url", database.url())
+                .without_fault("disconnect"),
+        )
     });
 }
 
 async fn order_is_paid_once(app: TestApp) {
-    let app = app.config(DATABASE).listeners([pay_with_a_key::DEF]).bean(Effects::default()).start().await;
+    let app = app
+        .config(DATABASE)
+        .listeners([pay_with_a_key::DEF])
+        .bean(Effects::default())
+        .start()
+        .await;
     let pool = app.bean::<AnyPool>("shop");
     pool.execute("CREATE TABLE paid (id BIGINT)").await.unwrap();
 
     app.send("orders", &7).await;
 
     assert_eq!(Effects::of(app.idle().await), [7]);
-    assert_eq!(pool.fetch_all("SELECT id FROM paid").await.unwrap().len(), 1);
+    assert_eq!(
+        pool.fetch_all("SELECT id FROM paid").await.unwrap().len(),
+        1
+    );
 }
 
 // Two writes without a transaction.
@@ -175,7 +211,9 @@ async fn order_is_paid_once(app: TestApp) {
 async fn mark_and_pay(pool: Bean<AnyPool>) -> sqlx::Result<()> {
     let mark = sqlx::query("INSERT INTO seen VALUES (7) ON CONFLICT DO NOTHING");
     if mark.execute(&*pool).await?.rows_affected() == 1 {
-        sqlx::query("INSERT INTO paid VALUES (7)").execute(&*pool).await?;
+        sqlx::query("INSERT INTO paid VALUES (7)")
+            .execute(&*pool)
+            .await?;
     }
     Ok(())
 }
@@ -183,14 +221,23 @@ async fn mark_and_pay(pool: Bean<AnyPool>) -> sqlx::Result<()> {
 #[corriere::test(faults)]
 #[should_panic(expected = "fails if the process crashes while `mark_and_pay` waits at an `.await`")]
 pub(super) async fn crash_falls_between_two_quick_queries(app: TestApp) {
-    let app = app.config(DATABASE).listeners([mark_and_pay::DEF]).start().await;
+    let app = app
+        .config(DATABASE)
+        .listeners([mark_and_pay::DEF])
+        .start()
+        .await;
     let pool = app.bean::<AnyPool>("shop");
-    pool.execute("CREATE TABLE seen (id BIGINT PRIMARY KEY); CREATE TABLE paid (id BIGINT)").await.unwrap();
+    pool.execute("CREATE TABLE seen (id BIGINT PRIMARY KEY); CREATE TABLE paid (id BIGINT)")
+        .await
+        .unwrap();
 
     app.send("orders", &7).await;
     app.idle().await;
 
-    assert_eq!(pool.fetch_all("SELECT id FROM paid").await.unwrap().len(), 1);
+    assert_eq!(
+        pool.fetch_all("SELECT id FROM paid").await.unwrap().len(),
+        1
+    );
 }
 
 // Work that is left to a task.
@@ -207,16 +254,25 @@ async fn spawned_task_ends_with_the_process(app: TestApp) {
     };
     let running = Arc::new(());
     let tasks = Arc::downgrade(&running);
-    let app = app.listeners([ListenerDef::new("mail", mail).queue("orders")]).bean(running).start().await;
+    let app = app
+        .listeners([ListenerDef::new("mail", mail).queue("orders")])
+        .bean(running)
+        .start()
+        .await;
 
     app.send("orders", &7).await;
     app.idle().await;
 
-    assert!(tasks.strong_count() > 1, "nothing is going to send the e-mail");
+    assert!(
+        tasks.strong_count() > 1,
+        "nothing is going to send the e-mail"
+    );
 }
 
 #[corriere::test(faults)]
-#[should_panic(expected = "fails if the process crashes after a background task makes its 1st outside call")]
+#[should_panic(
+    expected = "fails if the process crashes after a background task makes its 1st outside call"
+)]
 async fn outside_call_of_a_spawned_task_gets_a_crash(app: TestApp) {
     let pay = async |id: i64, is_paid: Bean<AtomicBool>, charges: Bean<Effects>| {
         let task = tokio::spawn(async move {
@@ -227,17 +283,27 @@ async fn outside_call_of_a_spawned_task_gets_a_crash(app: TestApp) {
         });
         task.await
     };
-    order_has_one_effect(app.bean(AtomicBool::new(false)), ListenerDef::new("pay", pay)).await;
+    order_has_one_effect(
+        app.bean(AtomicBool::new(false)),
+        ListenerDef::new("pay", pay),
+    )
+    .await;
 }
 
 #[corriere::test(faults)]
 #[should_panic(expected = "the application did not start after the crash")]
 async fn migration_that_cannot_be_repeated_fails_the_restart(app: TestApp) {
-    let app = app.config(DATABASE).without_fault("disconnect").customize(|builder| {
-        builder.before_listeners(async |beans| {
-            beans.get::<AnyPool>()?.execute("CREATE TABLE orders (id BIGINT)").await?;
-            Ok(())
-        })
-    });
+    let app = app
+        .config(DATABASE)
+        .without_fault("disconnect")
+        .customize(|builder| {
+            builder.before_listeners(async |beans| {
+                beans
+                    .get::<AnyPool>()?
+                    .execute("CREATE TABLE orders (id BIGINT)")
+                    .await?;
+                Ok(())
+            })
+        });
     order_has_one_effect(app, idempotent_mailer()).await;
 }

@@ -17,18 +17,36 @@ fn request(name: &str, effects: &Effects, key: i64) -> io::Result<()> {
 // A key that is forgotten after a timeout.
 
 async fn order_is_refunded_once(app: TestApp, forgets_key: fn(ErrorKind) -> bool) {
-    let refund = move |order: i64, pool: Bean<AnyPool>, keys: Bean<AtomicI64>, bank: Bean<Effects>| async move {
+    let refund = move |order: i64,
+                       pool: Bean<AnyPool>,
+                       keys: Bean<AtomicI64>,
+                       bank: Bean<Effects>| async move {
         let insert = sqlx::query("INSERT INTO refunds VALUES ($1, $2) ON CONFLICT DO NOTHING");
-        insert.bind(order).bind(keys.fetch_add(1, Ordering::Relaxed)).execute(&*pool).await?;
-        let key = sqlx::query_scalar("SELECT request_key FROM refunds").fetch_one(&*pool).await?;
+        insert
+            .bind(order)
+            .bind(keys.fetch_add(1, Ordering::Relaxed))
+            .execute(&*pool)
+            .await?;
+        let key = sqlx::query_scalar("SELECT request_key FROM refunds")
+            .fetch_one(&*pool)
+            .await?;
         let result = request("refund", &bank, key);
-        if result.as_ref().is_err_and(|error| forgets_key(error.kind())) {
+        if result
+            .as_ref()
+            .is_err_and(|error| forgets_key(error.kind()))
+        {
             sqlx::query("DELETE FROM refunds").execute(&*pool).await?;
         }
         anyhow::Ok(result?)
     };
-    let app = app.config(DATABASE).listeners([ListenerDef::new("refund", refund).queue("returns")]);
-    let app = app.bean(AtomicI64::new(1)).bean(Effects::default()).start().await;
+    let app = app
+        .config(DATABASE)
+        .listeners([ListenerDef::new("refund", refund).queue("returns")]);
+    let app = app
+        .bean(AtomicI64::new(1))
+        .bean(Effects::default())
+        .start()
+        .await;
     let table = "CREATE TABLE refunds (id BIGINT PRIMARY KEY, request_key BIGINT)";
     app.bean::<AnyPool>("shop").execute(table).await.unwrap();
 
@@ -54,7 +72,11 @@ pub(super) async fn refund_that_keeps_its_key_happens_once(app: TestApp) {
 // An error that is swallowed.
 
 async fn orders_are_shipped_in_order(app: TestApp, listener: ListenerDef) {
-    let app = app.listeners([listener.clone().queue("orders")]).bean(Effects::default()).start().await;
+    let app = app
+        .listeners([listener.clone().queue("orders")])
+        .bean(Effects::default())
+        .start()
+        .await;
 
     app.send("orders", &1).await;
     app.send("orders", &2).await;
@@ -95,16 +117,21 @@ async fn timeout_is_taken_for_a_success(app: TestApp) {
 }
 
 #[corriere::test(faults)]
-#[should_panic(expected = "a message of `ship` is dead-lettered, which it is not without the fault")]
+#[should_panic(
+    expected = "a message of `ship` is dead-lettered, which it is not without the fault"
+)]
 async fn temporary_error_is_taken_for_a_permanent_one(app: TestApp) {
-    let ship = async |order: i64, carrier: Bean<Effects>| request("book", &carrier, order).or_dead_letter();
+    let ship = async |order: i64, carrier: Bean<Effects>| {
+        request("book", &carrier, order).or_dead_letter()
+    };
     orders_are_shipped_in_order(app, ListenerDef::new("ship", ship)).await;
 }
 
 #[corriere::test(faults)]
 async fn listener_is_not_held_for_a_rate_limit(app: TestApp) {
     let ship = async |order: i64, carrier: Bean<Effects>| {
-        request("book", &carrier, order).map_err(|error| ListenerError::rate_limited(secs(60), error))
+        request("book", &carrier, order)
+            .map_err(|error| ListenerError::rate_limited(secs(60), error))
     };
     let listener = ListenerDef::new("ship", ship).set("redelivery.non_blocking", "false");
     orders_are_shipped_in_order(app, listener).await;
@@ -158,7 +185,9 @@ async fn request_is_repeated_after_an_error_or_a_panic(app: TestApp) {
 
 #[jms_listener(queue = "orders", batch(size = 2, linger = "20ms"))]
 async fn ship_batch(orders: Batch<i64>, carrier: Bean<Effects>) -> io::Result<()> {
-    orders.iter().try_for_each(|order| request("book", &carrier, *order))
+    orders
+        .iter()
+        .try_for_each(|order| request("book", &carrier, *order))
 }
 
 #[corriere::test(faults)]
@@ -183,7 +212,11 @@ impl Booking {
 
 #[corriere::test(faults)]
 async fn saga_is_retried_after_an_error(app: TestApp) {
-    let app = app.listeners(Booking::DEFS).bean(Effects::default()).start().await;
+    let app = app
+        .listeners(Booking::DEFS)
+        .bean(Effects::default())
+        .start()
+        .await;
 
     app.send("bookings", &7).await;
 

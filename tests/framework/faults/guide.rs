@@ -24,12 +24,19 @@ async fn deliver(_text: String, mailer: Bean<Mailer>) {
 #[corriere::test(faults)]
 #[should_panic(expected = "2 e-mails were sent")]
 async fn confirms_each_order_once(app: TestApp) {
-    let app = app.listeners([confirm::DEF, deliver::DEF]).bean(Mailer::default()).start().await;
+    let app = app
+        .listeners([confirm::DEF, deliver::DEF])
+        .bean(Mailer::default())
+        .start()
+        .await;
 
     app.send("orders", &7).await;
     app.idle().await;
 
-    let sent = app.bean_by_type::<Bean<Mailer>>().sent.load(Ordering::Relaxed);
+    let sent = app
+        .bean_by_type::<Bean<Mailer>>()
+        .sent
+        .load(Ordering::Relaxed);
     assert!(sent == 1, "{sent} e-mails were sent, expected 1");
 }
 
@@ -39,19 +46,33 @@ fn guide_and_readme_show_this_example_and_its_report() {
 
     // The README leaves out the imports, the bean and the report's advice.
     let readme = include_str!("../../../README.md");
-    assert!(readme.contains(&example[example.find("#[jms_listener").unwrap()..]), "{example}");
-    assert!(readme.contains(report.split("\n\n").next().unwrap()), "{report}");
+    assert!(
+        readme.contains(&example[example.find("#[jms_listener").unwrap()..]),
+        "{example}"
+    );
+    assert!(
+        readme.contains(report.split("\n\n").next().unwrap()),
+        "{report}"
+    );
 }
 
 /// Checks that the guide shows the example in the file `source`, and the report of its `test`. Returns both.
 fn assert_in_guide(source: &str, test: fn()) -> (String, String) {
     let guide = include_str!("../../../docs/guide/fault-tests.md");
     let example = &source[source.find("use std").unwrap()..source.find("\n#[test]").unwrap()];
-    let lines = example.split_inclusive('\n').filter(|line| !line.starts_with("#[should_panic"));
+    let lines = example
+        .split_inclusive('\n')
+        .filter(|line| !line.starts_with("#[should_panic"));
     let example = String::from_iter(lines);
-    assert!(guide.contains(&format!("```rust\n{example}```")), "{example}");
+    assert!(
+        guide.contains(&format!("```rust\n{example}```")),
+        "{example}"
+    );
 
     let report = super::report_of(test);
-    assert!(guide.contains(&format!("```text\n{report}\n```")), "{report}");
+    assert!(
+        guide.contains(&format!("```text\n{report}\n```")),
+        "{report}"
+    );
     (example, report)
 }

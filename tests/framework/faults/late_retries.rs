@@ -49,7 +49,10 @@ async fn on_invoice(billing: Bean<Billing>, invoices: Bean<Effects>) {
 
 async fn start(app: TestApp, update: ListenerDef) -> RunningTestApp {
     let app = app.listeners([update, on_cancellation::DEF, on_invoice::DEF]);
-    app.bean(Billing::default()).bean(Effects::default()).start().await
+    app.bean(Billing::default())
+        .bean(Effects::default())
+        .start()
+        .await
 }
 
 /// Sends a message to each of the `queues`, and waits for the application each time.
@@ -69,29 +72,44 @@ fails if `on_update` fails once on its 1st message, and that message comes again
   on_update        received updates #1 again (redelivered), returned Ok, acknowledged")]
 async fn retried_update_revives_a_subscription(app: TestApp) {
     let app = start(app.without_fault("disconnect"), on_update::DEF).await;
-    assert_eq!(status_after(&app, &["updates", "cancellations"]).await, Status::Cancelled);
+    assert_eq!(
+        status_after(&app, &["updates", "cancellations"]).await,
+        Status::Cancelled
+    );
 }
 
 #[corriere::test(faults)]
 async fn service_can_accept_late_retries(app: TestApp) {
     let app = start(app.without_fault("retry"), on_update::DEF).await;
-    assert_eq!(status_after(&app, &["updates", "cancellations"]).await, Status::Cancelled);
+    assert_eq!(
+        status_after(&app, &["updates", "cancellations"]).await,
+        Status::Cancelled
+    );
 }
 
 #[corriere::test(faults)]
 #[should_panic(expected = "CORRIERE_FAULT=on_update:disconnect-before-ack-1-until-3")]
 async fn retry_can_outlast_several_steps(app: TestApp) {
     let app = start(app, on_update::DEF).await;
-    assert_eq!(status_after(&app, &["updates", "invoices", "cancellations"]).await, Status::Cancelled);
+    assert_eq!(
+        status_after(&app, &["updates", "invoices", "cancellations"]).await,
+        Status::Cancelled
+    );
 }
 
 #[corriere::test(faults)]
 #[should_panic(expected = "CORRIERE_FAULT=on_update:disconnect-before-ack-1-until-2")]
 async fn retry_can_come_before_the_last_step(app: TestApp) {
     let app = start(app, on_update::DEF).await;
-    assert_eq!(status_after(&app, &["updates", "cancellations"]).await, Status::Cancelled);
+    assert_eq!(
+        status_after(&app, &["updates", "cancellations"]).await,
+        Status::Cancelled
+    );
     status_after(&app, &["invoices"]).await;
-    assert!(Effects::of(&app).is_empty(), "a cancelled subscription was billed");
+    assert!(
+        Effects::of(&app).is_empty(),
+        "a cancelled subscription was billed"
+    );
 }
 
 #[corriere::test(faults)]
@@ -101,7 +119,8 @@ async fn retry_can_outlast_a_request(app: TestApp) {
     let billing = app.bean_by_type::<Bean<Billing>>();
     status_after(&app, &["updates"]).await;
 
-    app.call(async || outside_call("cancel", || billing.set(Status::Cancelled))).await;
+    app.call(async || outside_call("cancel", || billing.set(Status::Cancelled)))
+        .await;
     app.idle().await;
 
     assert_eq!(billing.status(), Status::Cancelled);
@@ -117,7 +136,10 @@ async fn on_updates(_updates: Batch<i64>, billing: Bean<Billing>) {
 async fn late_batch_revives_a_subscription(app: TestApp) {
     let app = start(app.without_fault("crash"), on_updates::DEF).await;
     app.send("updates", &7).await;
-    assert_eq!(status_after(&app, &["updates", "cancellations"]).await, Status::Cancelled);
+    assert_eq!(
+        status_after(&app, &["updates", "cancellations"]).await,
+        Status::Cancelled
+    );
 }
 
 // A test that asserts the first step notices a retry that is late, unless the work is already done.
@@ -125,7 +147,10 @@ async fn late_batch_revives_a_subscription(app: TestApp) {
 async fn update_and_then_cancellation_take_effect(app: TestApp, update: ListenerDef) {
     let app = start(app, update).await;
     assert_eq!(status_after(&app, &["updates"]).await, Status::Active);
-    assert_eq!(status_after(&app, &["cancellations"]).await, Status::Cancelled);
+    assert_eq!(
+        status_after(&app, &["cancellations"]).await,
+        Status::Cancelled
+    );
 }
 
 #[corriere::test(faults)]
@@ -165,9 +190,16 @@ pub(super) async fn cancellation_is_final(app: TestApp) {
 // Listeners that keep the order.
 
 async fn steps_are_applied_in_order(app: TestApp, workers: &str, group: Option<&str>) {
-    let apply = async |step: i64, applied: Bean<Effects>| outside_call("apply", || applied.add(step));
-    let listener = ListenerDef::new("apply", apply).queue("events").set("concurrency", workers);
-    let app = app.listeners([listener]).bean(Effects::default()).start().await;
+    let apply =
+        async |step: i64, applied: Bean<Effects>| outside_call("apply", || applied.add(step));
+    let listener = ListenerDef::new("apply", apply)
+        .queue("events")
+        .set("concurrency", workers);
+    let app = app
+        .listeners([listener])
+        .bean(Effects::default())
+        .start()
+        .await;
 
     for step in 1..=3 {
         let mut sender = app.template().to("events");
@@ -195,8 +227,13 @@ async fn group_keeps_the_order_of_the_steps(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn test_that_waits_for_an_output_ends_the_delay(app: TestApp) {
-    let forward = ListenerDef::new("forward", async |step: i64| step).queue("in").set("send_to", "out");
-    let app = app.listeners([forward.set("ack", "transacted").set("concurrency", "2")]).start().await;
+    let forward = ListenerDef::new("forward", async |step: i64| step)
+        .queue("in")
+        .set("send_to", "out");
+    let app = app
+        .listeners([forward.set("ack", "transacted").set("concurrency", "2")])
+        .start()
+        .await;
     for step in 1..=2 {
         app.send("in", &step).await;
         app.idle().await;

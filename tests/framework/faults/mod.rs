@@ -51,7 +51,11 @@ impl Effects {
 
 /// Waits until the application is idle, and takes all messages from `queue`.
 async fn drain<T: DeserializeOwned + Send>(app: &RunningTestApp, queue: &str) -> Vec<T> {
-    let template = app.idle().await.template().with_receive_timeout(ReceiveTimeout::NoWait);
+    let template = app
+        .idle()
+        .await
+        .template()
+        .with_receive_timeout(ReceiveTimeout::NoWait);
     let mut values = Vec::new();
     while let Some(value) = template.from(queue).receive_and_convert().await.unwrap() {
         values.push(value);
@@ -61,7 +65,10 @@ async fn drain<T: DeserializeOwned + Send>(app: &RunningTestApp, queue: &str) ->
 
 /// Runs a test that fails, and returns its report.
 fn report_of(test: fn()) -> String {
-    *catch_unwind(test).expect_err("the test has passed").downcast().unwrap()
+    *catch_unwind(test)
+        .expect_err("the test has passed")
+        .downcast()
+        .unwrap()
 }
 
 #[track_caller]

@@ -52,7 +52,12 @@ async fn concurrent_workers(app: TestApp) {
     let mut numbers = drain::<i64>(&app, "out").await;
     numbers.sort_unstable();
     assert_eq!(numbers, [1, 2, 3]);
-    app.settled(listener).await.acked().times(3).failed().times(0);
+    app.settled(listener)
+        .await
+        .acked()
+        .times(3)
+        .failed()
+        .times(0);
 }
 
 #[jms_listener(queue = "in", batch(size = 2, linger = "1ms"))]
@@ -62,19 +67,35 @@ async fn store_batch(numbers: Batch<i64>, stored: Bean<Effects>) {
 
 #[corriere::test(faults)]
 async fn batches(app: TestApp) {
-    let app = app.listeners([store_batch::DEF]).bean(Effects::default()).start().await;
+    let app = app
+        .listeners([store_batch::DEF])
+        .bean(Effects::default())
+        .start()
+        .await;
     for number in 1..=3 {
         app.send("in", &number).await;
     }
-    app.settled(store_batch::DEF).await.acked().times(3).failed().times(0);
+    app.settled(store_batch::DEF)
+        .await
+        .acked()
+        .times(3)
+        .failed()
+        .times(0);
     assert_eq!(BTreeSet::from_iter(Effects::of(&app)), [1, 2, 3].into());
 }
 
 #[corriere::test(faults)]
 async fn group_keeps_its_order(app: TestApp) -> Result<(), TemplateError> {
-    let app = app.listeners([forward("forward").set("concurrency", "2")]).start().await;
+    let app = app
+        .listeners([forward("forward").set("concurrency", "2")])
+        .start()
+        .await;
     for number in 1..=3 {
-        app.template().to("in").group("customer").convert_and_send(&number).await?;
+        app.template()
+            .to("in")
+            .group("customer")
+            .convert_and_send(&number)
+            .await?;
     }
     assert_eq!(drain::<i64>(&app, "out").await, [1, 2, 3]);
     Ok(())
@@ -87,8 +108,14 @@ fn double() -> ListenerDef {
 #[corriere::test(faults)]
 async fn request_from_the_test(app: TestApp) -> anyhow::Result<()> {
     let app = app.listeners([double()]).start().await;
-    for (number, template) in [(1, app.template().clone()), (2, app.application().template()?)] {
-        let doubled: i64 = template.to("double").convert_send_and_receive(&number).await?;
+    for (number, template) in [
+        (1, app.template().clone()),
+        (2, app.application().template()?),
+    ] {
+        let doubled: i64 = template
+            .to("double")
+            .convert_send_and_receive(&number)
+            .await?;
         assert_eq!(doubled, number * 2);
     }
     Ok(())
@@ -96,7 +123,10 @@ async fn request_from_the_test(app: TestApp) -> anyhow::Result<()> {
 
 #[jms_listener(queue = "in", ack = "transacted", send_to = "out")]
 async fn ask_for_double(number: i64, template: Bean<JmsTemplate>) -> Result<i64, TemplateError> {
-    template.to("double").convert_send_and_receive(&number).await
+    template
+        .to("double")
+        .convert_send_and_receive(&number)
+        .await
 }
 
 #[corriere::test(faults)]
@@ -118,9 +148,18 @@ async fn fail_once(number: i64, has_failed: Bean<AtomicBool>) -> Result<i64, Lis
 
 #[corriere::test(faults)]
 async fn retry_waits_for_its_delay(app: TestApp) {
-    let app = app.listeners([fail_once::DEF]).bean(AtomicBool::new(false)).start().await;
+    let app = app
+        .listeners([fail_once::DEF])
+        .bean(AtomicBool::new(false))
+        .start()
+        .await;
     app.send("in", &7).await;
-    app.settled(fail_once::DEF).await.failed().times(1).delayed().times(1);
+    app.settled(fail_once::DEF)
+        .await
+        .failed()
+        .times(1)
+        .delayed()
+        .times(1);
 
     app.advance(secs(59));
     app.idle().await.assert_empty("out");
@@ -138,7 +177,12 @@ async fn send_and_fail(number: i64, template: Bean<JmsTemplate>) -> anyhow::Resu
 async fn last_attempt_ends_in_a_dead_letter(app: TestApp) {
     let app = app.listeners([send_and_fail::DEF]).start().await;
     app.send("in", &7).await;
-    app.settled(send_and_fail::DEF).await.failed().times(1).dead_lettered().times(0);
+    app.settled(send_and_fail::DEF)
+        .await
+        .failed()
+        .times(1)
+        .dead_lettered()
+        .times(0);
 
     app.advance(secs(10));
     app.settled(send_and_fail::DEF).await.failed().times(2);
@@ -154,13 +198,25 @@ async fn test_retries_a_dead_letter(app: TestApp) {
             Err(ListenerError::dead_letter("no"))
         }
     };
-    let listener = ListenerDef::new("refuse_once", refuse_once).queue("in").set("send_to", "out");
-    let app = app.listeners([listener]).bean(AtomicBool::new(false)).start().await;
+    let listener = ListenerDef::new("refuse_once", refuse_once)
+        .queue("in")
+        .set("send_to", "out");
+    let app = app
+        .listeners([listener])
+        .bean(AtomicBool::new(false))
+        .start()
+        .await;
     app.send("in", &1).await;
     app.send("in", &2).await;
     let letters = app.idle().await.application().service();
-    assert_eq!(letters.dead("refuse_once").retry().await.unwrap().succeeded, 1);
-    assert_eq!(BTreeSet::from_iter(drain::<i64>(&app, "out").await), [1, 2].into());
+    assert_eq!(
+        letters.dead("refuse_once").retry().await.unwrap().succeeded,
+        1
+    );
+    assert_eq!(
+        BTreeSet::from_iter(drain::<i64>(&app, "out").await),
+        [1, 2].into()
+    );
 }
 
 #[jms_listener(queue = "in")]
@@ -170,7 +226,11 @@ async fn send_until_confirmed(number: i64, template: Bean<JmsTemplate>) {
 
 #[corriere::test(faults)]
 async fn handler_repeats_its_own_send(app: TestApp) {
-    let app = app.config(SEPARATE_TEMPLATE).listeners([send_until_confirmed::DEF]).start().await;
+    let app = app
+        .config(SEPARATE_TEMPLATE)
+        .listeners([send_until_confirmed::DEF])
+        .start()
+        .await;
     app.send("in", &7).await;
     assert!(drain::<i64>(&app, "out").await.contains(&7));
 }
@@ -187,10 +247,20 @@ async fn handler_times_out(app: TestApp) {
     let app = app.listeners([hang_on_zero::DEF]).start().await;
     app.send("in", &1).await;
     app.send("in", &0).await;
-    app.settled(hang_on_zero::DEF).await.acked().times(1).dead_lettered().times(1);
+    app.settled(hang_on_zero::DEF)
+        .await
+        .acked()
+        .times(1)
+        .dead_lettered()
+        .times(1);
 }
 
-#[jms_listener(queue = "in", ack = "transacted", send_to = "out", rate_limit(messages = 1, per = "1h"))]
+#[jms_listener(
+    queue = "in",
+    ack = "transacted",
+    send_to = "out",
+    rate_limit(messages = 1, per = "1h")
+)]
 async fn once_an_hour(number: i64) -> i64 {
     number
 }
@@ -198,7 +268,11 @@ async fn once_an_hour(number: i64) -> i64 {
 #[corriere::test(faults)]
 async fn rate_limit_is_not_used_up(app: TestApp) {
     // A new process has a new allowance.
-    let app = app.without_fault("crash").listeners([once_an_hour::DEF]).start().await;
+    let app = app
+        .without_fault("crash")
+        .listeners([once_an_hour::DEF])
+        .start()
+        .await;
     app.send("in", &1).await;
     app.send("in", &2).await;
     assert_eq!(drain::<i64>(&app, "out").await, [1]);
@@ -208,7 +282,9 @@ async fn rate_limit_is_not_used_up(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn job_with_an_inbox(app: TestApp) {
-    let job = ListenerDef::new("tick", async |_: Inbox| 7).set("every", "1h").set("send_to", "ticks");
+    let job = ListenerDef::new("tick", async |_: Inbox| 7)
+        .set("every", "1h")
+        .set("send_to", "ticks");
     let app = app.config(DATABASE).listeners([job]).start().await;
     app.advance(secs(3600));
     assert_eq!(drain::<i64>(&app, "ticks").await, [7]);
@@ -216,7 +292,8 @@ async fn job_with_an_inbox(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn job_without_a_database(app: TestApp) {
-    let job = ListenerDef::new("tick", async |ticks: Bean<Effects>| ticks.add_once(7)).set("every", "1h");
+    let job =
+        ListenerDef::new("tick", async |ticks: Bean<Effects>| ticks.add_once(7)).set("every", "1h");
     let app = app.listeners([job]).bean(Effects::default()).start().await;
     app.advance(secs(3600));
     assert_eq!(Effects::of(app.idle().await), [7]);
@@ -225,17 +302,26 @@ async fn job_without_a_database(app: TestApp) {
 #[corriere::test(faults)]
 async fn chain_of_inboxes_on_kafka(app: TestApp) {
     let step = |from: &str, to: &str| {
-        ListenerDef::new(from, async |number: i64, _: Inbox| number + 1).queue(from).set("send_to", to)
+        ListenerDef::new(from, async |number: i64, _: Inbox| number + 1)
+            .queue(from)
+            .set("send_to", to)
     };
-    let app =
-        app.config(DATABASE).provider("kafka").listeners([step("a", "b"), step("b", "c")]).start().await;
+    let app = app
+        .config(DATABASE)
+        .provider("kafka")
+        .listeners([step("a", "b"), step("b", "c")])
+        .start()
+        .await;
     app.send("a", &0).await;
     assert_eq!(drain::<i64>(&app, "c").await, [2]);
 }
 
 #[corriere::test(faults)]
 async fn durable_subscription_over_tcp(app: TestApp) {
-    let listener = forward("audit").topic("news").set("durable", "true").set("client_id", "shop");
+    let listener = forward("audit")
+        .topic("news")
+        .set("durable", "true")
+        .set("client_id", "shop");
     let app = app.over_tcp().listeners([listener]).start().await;
     app.send("topic://news", &1).await;
     app.send("topic://news", &2).await;
@@ -246,7 +332,10 @@ async fn durable_subscription_over_tcp(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn subscription_that_is_not_durable(app: TestApp) {
-    let app = app.listeners([forward("ticker").topic("news")]).start().await;
+    let app = app
+        .listeners([forward("ticker").topic("news")])
+        .start()
+        .await;
     app.send("topic://news", &1).await;
     assert_eq!(app.take_one::<i64>("out").await, 1);
 }
@@ -279,9 +368,19 @@ async fn test_has_faults_and_crashes_of_its_own(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn template_of_the_test_outlasts_a_crash(app: TestApp) {
-    let app = app.config(SEPARATE_TEMPLATE).listeners([send_until_confirmed::DEF]).start().await;
+    let app = app
+        .config(SEPARATE_TEMPLATE)
+        .listeners([send_until_confirmed::DEF])
+        .start()
+        .await;
     let template = app.application().template().unwrap();
     app.send("in", &1).await;
-    app.idle().await.call(async || template.convert_and_send_to("out", &2).await).await;
-    assert_eq!(BTreeSet::from_iter(drain::<i64>(&app, "out").await), [1, 2].into());
+    app.idle()
+        .await
+        .call(async || template.convert_and_send_to("out", &2).await)
+        .await;
+    assert_eq!(
+        BTreeSet::from_iter(drain::<i64>(&app, "out").await),
+        [1, 2].into()
+    );
 }

@@ -14,16 +14,24 @@ async fn order_is_stored(app: TestApp, insert: &'static str) {
     let store = move |id: i64, pool: Bean<AnyPool>| async move {
         sqlx::query(insert).bind(id).execute(&*pool).await.map(drop)
     };
-    let app =
-        app.config(DATABASE).listeners([ListenerDef::new("store", store).queue("orders")]).start().await;
-    app.bean::<AnyPool>("shop").execute("CREATE TABLE orders (id BIGINT PRIMARY KEY)").await.unwrap();
+    let app = app
+        .config(DATABASE)
+        .listeners([ListenerDef::new("store", store).queue("orders")])
+        .start()
+        .await;
+    app.bean::<AnyPool>("shop")
+        .execute("CREATE TABLE orders (id BIGINT PRIMARY KEY)")
+        .await
+        .unwrap();
 
     app.send("orders", &7).await;
     app.idle().await;
 }
 
 #[corriere::test(faults)]
-#[should_panic(expected = "a message of `store` is dead-lettered, which it is not without the fault")]
+#[should_panic(
+    expected = "a message of `store` is dead-lettered, which it is not without the fault"
+)]
 async fn unique_key_fails_every_redelivery(app: TestApp) {
     order_is_stored(app, "INSERT INTO orders VALUES ($1)").await;
 }
@@ -49,12 +57,22 @@ fn overwrite() -> ListenerDef {
 }
 
 async fn latest_version_wins(app: TestApp, listener: ListenerDef) {
-    let app = app.listeners([listener.queue("prices")]).bean(AtomicI64::new(0)).start().await;
+    let app = app
+        .listeners([listener.queue("prices")])
+        .bean(AtomicI64::new(0))
+        .start()
+        .await;
 
     app.send("prices", &1).await;
     app.send("prices", &2).await;
 
-    assert_eq!(app.idle().await.bean_by_type::<Bean<AtomicI64>>().load(Ordering::Relaxed), 2);
+    assert_eq!(
+        app.idle()
+            .await
+            .bean_by_type::<Bean<AtomicI64>>()
+            .load(Ordering::Relaxed),
+        2
+    );
 }
 
 #[corriere::test(faults)]
@@ -66,7 +84,11 @@ fails if `apply` fails once on its 1st message, which then waits for its retry
 async fn older_event_overwrites_a_newer_one(app: TestApp) {
     // With several workers, a race could show the bug first.
     let listener = overwrite().set("redelivery.non_blocking", "true");
-    latest_version_wins(app.without_fault("disconnect").without_fault("crash"), listener).await;
+    latest_version_wins(
+        app.without_fault("disconnect").without_fault("crash"),
+        listener,
+    )
+    .await;
 }
 
 #[corriere::test(faults)]
@@ -82,9 +104,14 @@ pub(super) async fn one_worker_keeps_the_order(app: TestApp) {
 
 #[corriere::test(faults)]
 pub(super) async fn older_event_is_ignored(app: TestApp) {
-    let apply =
-        async |version: i64, latest: Bean<AtomicI64>| _ = latest.fetch_max(version, Ordering::Relaxed);
-    latest_version_wins(app, ListenerDef::new("apply", apply).set("concurrency", "4")).await;
+    let apply = async |version: i64, latest: Bean<AtomicI64>| {
+        _ = latest.fetch_max(version, Ordering::Relaxed)
+    };
+    latest_version_wins(
+        app,
+        ListenerDef::new("apply", apply).set("concurrency", "4"),
+    )
+    .await;
 }
 
 #[corriere::test(faults)]
@@ -96,8 +123,14 @@ pub(super) async fn early_event_gets_the_time_for_its_retry(app: TestApp) {
         applied.add_once(version);
         Ok(())
     };
-    let listener = ListenerDef::new("apply", apply).queue("prices").set("redelivery.non_blocking", "true");
-    let app = app.listeners([listener]).bean(Effects::default()).start().await;
+    let listener = ListenerDef::new("apply", apply)
+        .queue("prices")
+        .set("redelivery.non_blocking", "true");
+    let app = app
+        .listeners([listener])
+        .bean(Effects::default())
+        .start()
+        .await;
 
     app.send("prices", &1).await;
     app.send("prices", &2).await;

@@ -20,12 +20,18 @@ struct World {
 
 impl World {
     fn apply(&self, value: i64) -> anyhow::Result<()> {
-        anyhow::ensure!(!self.fails_next.swap(false, Ordering::Relaxed), "unavailable");
+        anyhow::ensure!(
+            !self.fails_next.swap(false, Ordering::Relaxed),
+            "unavailable"
+        );
         Ok(outside_call("apply", || self.effects.add(value))?)
     }
 
     fn apply_once(&self, key: i64) -> anyhow::Result<()> {
-        anyhow::ensure!(!self.fails_next.swap(false, Ordering::Relaxed), "unavailable");
+        anyhow::ensure!(
+            !self.fails_next.swap(false, Ordering::Relaxed),
+            "unavailable"
+        );
         Ok(outside_call("apply", || self.effects.add_once(key))?)
     }
 
@@ -39,9 +45,22 @@ impl World {
 }
 
 async fn event_is_applied_once_in(app: TestApp, world: World, listener: ListenerDef) {
-    let app = app.listeners([listener.queue("events")]).bean(world).start().await;
+    let app = app
+        .listeners([listener.queue("events")])
+        .bean(world)
+        .start()
+        .await;
     app.send("events", &1).await;
-    assert_eq!(*app.idle().await.bean_by_type::<Bean<World>>().effects.0.lock().unwrap(), [1]);
+    assert_eq!(
+        *app.idle()
+            .await
+            .bean_by_type::<Bean<World>>()
+            .effects
+            .0
+            .lock()
+            .unwrap(),
+        [1]
+    );
 }
 
 async fn event_is_applied_once(app: TestApp, listener: ListenerDef) {
@@ -66,7 +85,10 @@ async fn retry_is_published_before_the_acknowledgement(app: TestApp) {
         }
         anyhow::Ok(())
     };
-    let world = World { fails_next: AtomicBool::new(true), ..World::default() };
+    let world = World {
+        fails_next: AtomicBool::new(true),
+        ..World::default()
+    };
     event_is_applied_once_in(app, world, ListenerDef::new("handle", handle)).await;
 }
 
@@ -77,7 +99,9 @@ async fn received_event_counts_as_a_duplicate(app: TestApp) {
     let handle = async |id: i64, world: Bean<World>| {
         if !["received", "processed"].contains(&world.status()) {
             world.set_status("received");
-            world.apply(id).inspect_err(|_| world.set_status("failed"))?;
+            world
+                .apply(id)
+                .inspect_err(|_| world.set_status("failed"))?;
             world.set_status("processed");
         }
         anyhow::Ok(())
@@ -128,7 +152,11 @@ async fn each_attempt_makes_a_new_key(app: TestApp) {
     let handle = async |world: Bean<World>, keys: Bean<AtomicI64>| {
         world.apply_once(keys.fetch_add(1, Ordering::Relaxed))
     };
-    event_is_applied_once(app.bean(AtomicI64::new(1)), ListenerDef::new("handle", handle)).await;
+    event_is_applied_once(
+        app.bean(AtomicI64::new(1)),
+        ListenerDef::new("handle", handle),
+    )
+    .await;
 }
 
 /// `KanishJebaMathewM/Truxify#14857`. There, a slow replica leaves the stale claim.
@@ -140,7 +168,10 @@ async fn stale_claim_is_taken_over(app: TestApp) {
             "completed" => {}
             "processing" => {
                 world.set_status("stale");
-                return Err(ListenerError::retry_after(secs(300), "the event is claimed"));
+                return Err(ListenerError::retry_after(
+                    secs(300),
+                    "the event is claimed",
+                ));
             }
             _ => {
                 world.set_status("processing");
@@ -163,7 +194,9 @@ async fn failed_event_goes_to_the_end_of_its_queue(app: TestApp) {
         }
         anyhow::Ok(())
     };
-    let app = app.listeners([ListenerDef::new("handle", handle).queue("events")]).bean(World::default());
+    let app = app
+        .listeners([ListenerDef::new("handle", handle).queue("events")])
+        .bean(World::default());
 
     // The second event must be in the queue before the first one fails.
     let app = app.start().await.stop().await;
@@ -171,7 +204,16 @@ async fn failed_event_goes_to_the_end_of_its_queue(app: TestApp) {
     app.send("events", &2).await;
     let app = app.start().await;
 
-    assert_eq!(*app.idle().await.bean_by_type::<Bean<World>>().effects.0.lock().unwrap(), [1, 2]);
+    assert_eq!(
+        *app.idle()
+            .await
+            .bean_by_type::<Bean<World>>()
+            .effects
+            .0
+            .lock()
+            .unwrap(),
+        [1, 2]
+    );
 }
 
 /// `agentscope-ai/agentscope#2300`

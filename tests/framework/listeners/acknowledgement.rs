@@ -39,12 +39,22 @@ async fn manual(text: String, _delivery: Delivery, log: Bean<Log>) -> Result<(),
 async fn work(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
     log.add(&text);
     log.pass_gate().await;
-    if text == "bad" { Err(ListenerError::redeliver("no")) } else { Ok(()) }
+    if text == "bad" {
+        Err(ListenerError::redeliver("no"))
+    } else {
+        Ok(())
+    }
 }
 
 #[tokio::test]
 async fn message_is_acked_only_after_handler_returns() {
-    for listener in [auto::DEF, client::DEF, dups_ok::DEF, individual::DEF, transacted::DEF] {
+    for listener in [
+        auto::DEF,
+        client::DEF,
+        dups_ok::DEF,
+        individual::DEF,
+        transacted::DEF,
+    ] {
         let fixture = Fixture::new().await;
         let container = fixture.start(listener.clone()).await;
         fixture.send("a", "good").await;
@@ -58,7 +68,12 @@ async fn message_is_acked_only_after_handler_returns() {
         );
 
         fixture.log.gate.add_permits(1);
-        assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::Settled, "{}", listener.id);
+        assert_eq!(
+            fixture.reports.wait_for(1).await[0].outcome,
+            DeliveryOutcome::Settled,
+            "{}",
+            listener.id
+        );
         assert_eq!(fixture.counts("a").acknowledged, 1, "{}", listener.id);
         assert_eq!(container.status().handled, 1);
     }
@@ -66,7 +81,14 @@ async fn message_is_acked_only_after_handler_returns() {
 
 #[tokio::test]
 async fn failed_message_is_redelivered_in_every_ack_mode() {
-    for listener in [auto::DEF, client::DEF, dups_ok::DEF, individual::DEF, transacted::DEF, manual::DEF] {
+    for listener in [
+        auto::DEF,
+        client::DEF,
+        dups_ok::DEF,
+        individual::DEF,
+        transacted::DEF,
+        manual::DEF,
+    ] {
         let fixture = Fixture::new().await;
         let _container = fixture.start(listener.clone()).await;
         fixture.send("a", "bad").await;
@@ -92,21 +114,37 @@ async fn failed_message_is_redelivered_in_every_ack_mode() {
 
 #[tokio::test]
 async fn message_is_redelivered_when_handler_is_aborted() {
-    for listener in [auto::DEF, client::DEF, dups_ok::DEF, individual::DEF, transacted::DEF, manual::DEF] {
+    for listener in [
+        auto::DEF,
+        client::DEF,
+        dups_ok::DEF,
+        individual::DEF,
+        transacted::DEF,
+        manual::DEF,
+    ] {
         let fixture = Fixture::new().await;
-        let container = fixture
-            .start_with(listener.clone(), |settings| settings.shutdown_timeout = std::time::Duration::ZERO);
+        let container = fixture.start_with(listener.clone(), |settings| {
+            settings.shutdown_timeout = std::time::Duration::ZERO
+        });
         let container = container.await;
         fixture.send("a", "good").await;
         fixture.log.wait_for(1).await;
         with_timeout("the stop", container.stop()).await;
         fixture.clock.advance(secs(2));
-        assert_eq!(fixture.drain_texts("a").await, [("good".to_owned(), 2)], "{}", listener.id);
+        assert_eq!(
+            fixture.drain_texts("a").await,
+            [("good".to_owned(), 2)],
+            "{}",
+            listener.id
+        );
     }
 }
 
 #[jms_listener(queue = "kept", ack = "manual")]
-async fn defers_ack(delivery: Delivery, unacked: Bean<crate::listeners::support::UnackedDeliveries>) {
+async fn defers_ack(
+    delivery: Delivery,
+    unacked: Bean<crate::listeners::support::UnackedDeliveries>,
+) {
     unacked.0.lock().unwrap().push(delivery);
 }
 
@@ -124,13 +162,20 @@ async fn manual_mode_allows_acknowledging_a_message_after_the_handler_returns() 
     fixture.send("kept", "one").await;
     fixture.send("kept", "two").await;
     fixture.reports.wait_for(2).await;
-    assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::LeftToListener; 2]);
+    assert_eq!(
+        fixture.reports.outcomes(),
+        [DeliveryOutcome::LeftToListener; 2]
+    );
     assert_eq!(fixture.counts("kept").acknowledged, 0);
 
     for settled in 1..=2 {
         let delivery = unacked.0.lock().unwrap()[settled - 1].clone();
         delivery.acknowledge().await.unwrap();
-        assert_eq!(fixture.counts("kept").acknowledged, settled as u64, "each ack should settle one message");
+        assert_eq!(
+            fixture.counts("kept").acknowledged,
+            settled as u64,
+            "each ack should settle one message"
+        );
     }
     assert!(container.stop().await.is_clean());
     assert_eq!(fixture.counts("kept").pending, 0);
@@ -168,7 +213,9 @@ async fn keep_the_first(
         return Ok(());
     }
     log.pass_gate().await;
-    Err(ListenerError::redeliver("after the acknowledgement of the first"))
+    Err(ListenerError::redeliver(
+        "after the acknowledgement of the first",
+    ))
 }
 
 #[tokio::test]
@@ -197,7 +244,12 @@ async fn acking_an_earlier_message_does_not_ack_the_message_being_handled() {
             "{}",
             listener.id
         );
-        assert_eq!(fixture.counts("late").pending, 1, "{}: failed message should remain queued", listener.id);
+        assert_eq!(
+            fixture.counts("late").pending,
+            1,
+            "{}: failed message should remain queued",
+            listener.id
+        );
     }
 }
 
@@ -212,14 +264,25 @@ async fn message_acked_in_client_mode_is_not_redelivered_if_the_handler_then_fai
     let fixture = Fixture::new().await;
     let container = fixture.start(settles_and_fails::DEF).await;
     fixture.send("b", "one").await;
-    assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::FailedAfterSettling);
+    assert_eq!(
+        fixture.reports.wait_for(1).await[0].outcome,
+        DeliveryOutcome::FailedAfterSettling
+    );
     fixture.wait_until_empty("b").await;
     assert_eq!(fixture.counts("b").redelivered, 0);
-    assert_eq!(container.status().failed, 1, "invocation should count as failed");
+    assert_eq!(
+        container.status().failed,
+        1,
+        "invocation should count as failed"
+    );
 }
 
 #[jms_listener(queue = "c", ack = "client")]
-async fn recovers(delivery: Delivery, session: Session, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn recovers(
+    delivery: Delivery,
+    session: Session,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
     log.add(delivery.delivery_count().to_string());
     session.recover().await?;
     Ok(())
@@ -256,7 +319,10 @@ async fn individually_acked_message_is_not_redelivered_if_the_handler_then_fails
     fixture.send("own", "one").await;
     fixture.send("own", "two").await;
     fixture.reports.wait_for(2).await;
-    assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::FailedAfterSettling; 2]);
+    assert_eq!(
+        fixture.reports.outcomes(),
+        [DeliveryOutcome::FailedAfterSettling; 2]
+    );
     assert_eq!(fixture.counts("own").acknowledged, 2);
     assert_eq!(fixture.log.all(), ["one", "two"]);
 }
@@ -274,14 +340,23 @@ async fn pausing_a_topic_listener_sends_its_batched_acks_to_the_broker() {
     let topic = corriere::core::Destination::topic("lazily").unwrap();
     for text in ["one", "two"] {
         let message = crate::listeners::support::json(text);
-        fixture.session.send(&topic, &message, &corriere::core::SendOptions::default()).await.unwrap();
+        fixture
+            .session
+            .send(&topic, &message, &corriere::core::SendOptions::default())
+            .await
+            .unwrap();
     }
     fixture.log.wait_for(1).await;
     container.pause().unwrap();
     fixture.log.gate.add_permits(1);
     fixture.reports.wait_for(1).await;
     crate::listeners::support::wait_until("the broker has received the ack", || {
-        fixture.broker.counts(&topic).unwrap_or_default().acknowledged == 1
+        fixture
+            .broker
+            .counts(&topic)
+            .unwrap_or_default()
+            .acknowledged
+            == 1
     })
     .await;
     container.resume().unwrap();
@@ -308,13 +383,22 @@ async fn handler_that_acknowledges_only_some_messages_gets_one_warning() {
         (["duplicate", "fail", "duplicate"], 0),
     ] {
         let (log, _guard) = corriere_tests::log_capture::LogCapture::capture();
-        let app = TestApp::new().listeners([swallows_its_errors::DEF]).start().await;
+        let app = TestApp::new()
+            .listeners([swallows_its_errors::DEF])
+            .start()
+            .await;
         for text in texts {
-            app.template().to("in").property("key", text).convert_and_send(text).await.unwrap();
+            app.template()
+                .to("in")
+                .property("key", text)
+                .convert_and_send(text)
+                .await
+                .unwrap();
         }
         app.idle().await;
 
-        let lines = log.lines_containing(&["WARN", "swallows_its_errors", "return the error", "manual"]);
+        let lines =
+            log.lines_containing(&["WARN", "swallows_its_errors", "return the error", "manual"]);
         assert_eq!(lines.len(), warnings, "{texts:?}");
     }
 }

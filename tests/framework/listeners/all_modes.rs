@@ -19,7 +19,11 @@ async fn gated(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), L
 }
 
 #[jms_listener(queue = "a", ack = "manual")]
-async fn gated_manual(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn gated_manual(
+    text: String,
+    delivery: Delivery,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
     log.add(format!("{text} {}", delivery.delivery_count()));
     log.pass_gate().await;
     if text == "fails once" && delivery.delivery_count() == 1 {
@@ -29,7 +33,12 @@ async fn gated_manual(text: String, delivery: Delivery, log: Bean<Log>) -> Resul
     Ok(())
 }
 
-const EVERY_MODE: [ListenerDef; 4] = [gated::AUTO, gated::CLIENT, gated::TRANSACTED, gated_manual::DEF];
+const EVERY_MODE: [ListenerDef; 4] = [
+    gated::AUTO,
+    gated::CLIENT,
+    gated::TRANSACTED,
+    gated_manual::DEF,
+];
 
 /// A message whose handler fails must be redelivered in every ack mode. Spring loses such a message in the
 /// `AUTO` and `DUPS_OK` modes.
@@ -44,7 +53,12 @@ async fn failed_message_is_redelivered_before_later_messages() {
         let _container = fixture.start(listener.clone()).await;
         fixture.reports.wait_for(1).await;
         fixture.advance_until_reports(4).await;
-        assert_eq!(fixture.log.all(), ["fails once 1", "fails once 2", "m2 1", "m3 1"], "{}", listener.id);
+        assert_eq!(
+            fixture.log.all(),
+            ["fails once 1", "fails once 2", "m2 1", "m3 1"],
+            "{}",
+            listener.id
+        );
         fixture.wait_until_empty("a").await;
         assert_eq!(fixture.counts("a").acknowledged, 3, "{}", listener.id);
     }
@@ -57,24 +71,40 @@ async fn messages_sent_while_the_container_is_stopping_stay_in_the_queue() {
     for listener in EVERY_MODE {
         for prefetch in [0, 1, 10] {
             let fixture = Fixture::new().await;
-            let container =
-                fixture.start_with(listener.clone(), |settings| settings.prefetch = Some(prefetch)).await;
+            let container = fixture
+                .start_with(listener.clone(), |settings| {
+                    settings.prefetch = Some(prefetch)
+                })
+                .await;
             fixture.send("a", "m0").await;
             fixture.log.wait_for(1).await;
             let stopping = tokio::spawn({
                 let container = container.clone();
                 async move { container.stop().await }
             });
-            wait_until("the stop has begun", || container.status().state == ContainerState::Stopping).await;
+            wait_until("the stop has begun", || {
+                container.status().state == ContainerState::Stopping
+            })
+            .await;
             for number in 1..10 {
                 fixture.send("a", &format!("m{number}")).await;
             }
             fixture.log.gate.add_permits(20);
             assert!(with_timeout("the stop", stopping).await.unwrap().is_clean());
-            assert_eq!(fixture.log.all(), ["m0 1"], "{}, prefetch {prefetch}", listener.id);
+            assert_eq!(
+                fixture.log.all(),
+                ["m0 1"],
+                "{}, prefetch {prefetch}",
+                listener.id
+            );
             assert_eq!(fixture.reports.all().len(), 1);
             let left: Vec<_> = (1..10).map(|number| (format!("m{number}"), 1)).collect();
-            assert_eq!(fixture.drain_texts("a").await, left, "{}, prefetch {prefetch}", listener.id);
+            assert_eq!(
+                fixture.drain_texts("a").await,
+                left,
+                "{}, prefetch {prefetch}",
+                listener.id
+            );
         }
     }
 }
@@ -99,11 +129,25 @@ async fn message_sent_concurrently_with_a_stop_is_either_handled_or_left_in_the_
             let ((), report) =
                 with_timeout("the sends and the stop", async { tokio::join!(send, stop) }).await;
             assert!(report.is_clean());
-            let settled = fixture.reports.outcomes().iter().filter(|outcome| is_done(**outcome)).count();
+            let settled = fixture
+                .reports
+                .outcomes()
+                .iter()
+                .filter(|outcome| is_done(**outcome))
+                .count();
             let mut all: Vec<_> = fixture.log.all();
-            assert_eq!(settled, all.len(), "{}: every invocation should succeed", listener.id);
+            assert_eq!(
+                settled,
+                all.len(),
+                "{}: every invocation should succeed",
+                listener.id
+            );
             all.extend(
-                fixture.drain_texts("a").await.into_iter().map(|(text, count)| format!("{text} {count}")),
+                fixture
+                    .drain_texts("a")
+                    .await
+                    .into_iter()
+                    .map(|(text, count)| format!("{text} {count}")),
             );
             all.sort();
             let mut expected: Vec<_> = (0..20).map(|number| format!("m{number} 1")).collect();
@@ -114,5 +158,8 @@ async fn message_sent_concurrently_with_a_stop_is_either_handled_or_left_in_the_
 }
 
 const fn is_done(outcome: DeliveryOutcome) -> bool {
-    matches!(outcome, DeliveryOutcome::Settled | DeliveryOutcome::LeftToListener)
+    matches!(
+        outcome,
+        DeliveryOutcome::Settled | DeliveryOutcome::LeftToListener
+    )
 }

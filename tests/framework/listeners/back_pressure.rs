@@ -11,8 +11,11 @@ use corriere_tests::client_helpers::{next, or_timeout, queue, wait_until};
 
 #[corriere::test]
 async fn message_keeps_its_place_when_the_broker_crashes_during_its_delay(app: TestApp) {
-    let forward = ListenerDef::new("forward", async |number: u32| number).queue("in").set("send_to", "out");
-    let app = app.config("broker.policies.out = { queue = 'out', max_messages = 1, full_policy = 'fail' }");
+    let forward = ListenerDef::new("forward", async |number: u32| number)
+        .queue("in")
+        .set("send_to", "out");
+    let app = app
+        .config("broker.policies.out = { queue = 'out', max_messages = 1, full_policy = 'fail' }");
     let app = app.listeners(forward.clone()).start().await;
     app.send("out", &0).await;
     app.send("in", &1).await;
@@ -27,7 +30,11 @@ async fn message_keeps_its_place_when_the_broker_crashes_during_its_delay(app: T
 #[corriere::test]
 async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_request(app: TestApp) {
     let ask = ListenerDef::new("ask", async |number: u32, template: Bean<JmsTemplate>| {
-        template.to("questions").convert_send_and_receive::<_, u32>(&number).await.map(drop)
+        template
+            .to("questions")
+            .convert_send_and_receive::<_, u32>(&number)
+            .await
+            .map(drop)
     });
     let ask = ask.queue("in");
     let app = app.config(
@@ -44,11 +51,18 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
         app.send("in", &number).await;
         app.settled(ask.clone()).await;
         app.advance(secs(30));
-        wait_until("the request has timed out", || container.status().failed == number).await;
+        wait_until("the request has timed out", || {
+            container.status().failed == number
+        })
+        .await;
     }
     let stats = app.settled(ask).await;
     stats.dead_lettered().times(1).delayed().times(1);
-    assert!(stats.failures()[1].ends_with("has not accepted the request"), "{:?}", stats.failures());
+    assert!(
+        stats.failures()[1].ends_with("has not accepted the request"),
+        "{:?}",
+        stats.failures()
+    );
 }
 
 enum NoOwner {}
@@ -73,28 +87,52 @@ impl SessionOwner for NoOwner {
 
 /// The runtime has one thread, so the broker's answer cannot arrive between the commit and the close.
 #[tokio::test]
-async fn message_is_redelivered_if_its_consumer_closes_before_the_rejection_of_its_commit_arrives() {
+async fn message_is_redelivered_if_its_consumer_closes_before_the_rejection_of_its_commit_arrives()
+{
     let config = "broker.policies.out = { queue = 'out', max_messages = 1, full_policy = 'fail' }";
     let app = TestApp::new().config(config).start().await;
     app.send("out", &0).await;
     app.send("in", &1).await;
     let broker = Arc::new(app.broker().clone());
-    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default()).await.unwrap();
-    let connection = ConnectionFactory::from_url(&acceptor.url()).unwrap().create_connection().await.unwrap();
+    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default())
+        .await
+        .unwrap();
+    let connection = ConnectionFactory::from_url(&acceptor.url())
+        .unwrap()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Transacted)
+        .await
+        .unwrap();
     let owned = OwnedSession::new(&session, Weak::<NoOwner>::new());
     let consumer = session.create_consumer(&queue("in")).await.unwrap();
     let delivery = next(&consumer).await;
 
-    let (_, reply) =
-        owned.prepare_reply(&queue("out"), Message::from_text("reply"), &SendOptions::default()).unwrap();
+    let (_, reply) = owned
+        .prepare_reply(
+            &queue("out"),
+            Message::from_text("reply"),
+            &SendOptions::default(),
+        )
+        .unwrap();
     let (transaction, mut sending) = (owned.begin(), owned.sending());
     sending.submit_in(&transaction, 0, reply.as_slice(), true);
-    assert!(sending.rejections().await.is_empty(), "a remote broker reports the rejection at the commit");
+    assert!(
+        sending.rejections().await.is_empty(),
+        "a remote broker reports the rejection at the commit"
+    );
     let commit = owned.commit(0, transaction, [&delivery].into_iter());
     owned.close_consumer(&delivery);
-    assert!(or_timeout(commit.rejection()).await.unwrap().error.is_full());
+    assert!(
+        or_timeout(commit.rejection())
+            .await
+            .unwrap()
+            .error
+            .is_full()
+    );
 
     assert_eq!(app.take_one::<u32>("in").await, 1);
 }

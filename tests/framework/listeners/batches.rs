@@ -25,9 +25,14 @@ async fn bulk(
 
 #[corriere::test]
 async fn batch_linger_time_does_not_delay_full_batches_or_shutdown(app: TestApp) {
-    let app = app.set("listeners.bulk.batch.linger", "1h").listeners([bulk::DEF]);
+    let app = app
+        .set("listeners.bulk.batch.linger", "1h")
+        .listeners([bulk::DEF]);
     let app = app.bean(Log::default()).start().await;
-    let (registry, log) = (app.application().listener_registry(), app.bean_by_type::<Bean<Log>>());
+    let (registry, log) = (
+        app.application().listener_registry(),
+        app.bean_by_type::<Bean<Log>>(),
+    );
     for _ in 0..43 {
         app.send("in", "x").await;
     }
@@ -42,17 +47,33 @@ async fn batch_linger_time_does_not_delay_full_batches_or_shutdown(app: TestApp)
 
 #[tokio::test]
 async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
-    for (mode, is_remote) in
-        [("auto", false), ("client", false), ("transacted", false), ("auto", true), ("transacted", true)]
-    {
+    for (mode, is_remote) in [
+        ("auto", false),
+        ("client", false),
+        ("transacted", false),
+        ("auto", true),
+        ("transacted", true),
+    ] {
         let name = format!("batches-{mode}-{is_remote}");
-        let server = Application::without_config().listeners([]).set("broker.name", name.as_str());
-        let server = server.set("broker.listen", vec!["tcp://127.0.0.1:0"]).start().await.unwrap();
-        let url = if is_remote { server.listen_urls().remove(0) } else { format!("vm://{name}") };
-        let app =
-            Application::without_config().set("connection_factories.main.url", url).listeners([bulk::DEF]);
-        let app =
-            app.set("listeners.bulk.ack", mode).set("listeners.bulk.redelivery.maximum_redeliveries", 0);
+        let server = Application::without_config()
+            .listeners([])
+            .set("broker.name", name.as_str());
+        let server = server
+            .set("broker.listen", vec!["tcp://127.0.0.1:0"])
+            .start()
+            .await
+            .unwrap();
+        let url = if is_remote {
+            server.listen_urls().remove(0)
+        } else {
+            format!("vm://{name}")
+        };
+        let app = Application::without_config()
+            .set("connection_factories.main.url", url)
+            .listeners([bulk::DEF]);
+        let app = app
+            .set("listeners.bulk.ack", mode)
+            .set("listeners.bulk.redelivery.maximum_redeliveries", 0);
         let app = app.bean(Log::default()).start().await.unwrap();
         let template = server.template().unwrap();
         let good: Vec<_> = (0..45).map(|number| number.to_string()).collect();
@@ -63,20 +84,39 @@ async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
             template.to("in").send(message).await.unwrap();
         }
         app.listener_registry().start("bulk").await.unwrap();
-        let pending = |name| server.broker().unwrap().counts(&queue(name)).unwrap_or_default().pending;
+        let pending = |name| {
+            server
+                .broker()
+                .unwrap()
+                .counts(&queue(name))
+                .unwrap_or_default()
+                .pending
+        };
         wait_until("the queue is empty", || pending("in") == 0).await;
-        assert_eq!(app.bean_by_type::<Bean<Log>>().unwrap().all().join(" "), good.join(" "), "{name}");
+        assert_eq!(
+            app.bean_by_type::<Bean<Log>>().unwrap().all().join(" "),
+            good.join(" "),
+            "{name}"
+        );
         app.stop().await;
         assert_eq!(pending("DLQ.in"), 2, "{name}");
-        assert_eq!(text_of(&template.from("DLQ.in").receive().await.unwrap().unwrap()), "bad");
-        assert_eq!(pending("out") == 45, mode == "transacted", "only a transaction undoes a failed batch");
+        assert_eq!(
+            text_of(&template.from("DLQ.in").receive().await.unwrap().unwrap()),
+            "bad"
+        );
+        assert_eq!(
+            pending("out") == 45,
+            mode == "transacted",
+            "only a transaction undoes a failed batch"
+        );
     }
 }
 
 #[corriere::test]
 async fn idempotent_consumer_removes_duplicates_from_a_batch(app: TestApp) {
-    let app =
-        app.set("listeners.bulk.idempotent.key", "JMSCorrelationID").set("listeners.bulk.batch.size", 3);
+    let app = app
+        .set("listeners.bulk.idempotent.key", "JMSCorrelationID")
+        .set("listeners.bulk.batch.size", 3);
     let app = app
         .set("listeners.bulk.batch.linger", "1h")
         .listeners([bulk::DEF])
@@ -88,7 +128,11 @@ async fn idempotent_consumer_removes_duplicates_from_a_batch(app: TestApp) {
         message.headers_mut().correlation_id = Some(key.into());
         app.send_message("in", &message).await;
     }
-    app.application().listener_registry().start("bulk").await.unwrap();
+    app.application()
+        .listener_registry()
+        .start("bulk")
+        .await
+        .unwrap();
     app.settled(bulk::DEF).await.acked().times(6);
     assert_eq!(app.bean_by_type::<Bean<Log>>().all(), ["a b", "c"]);
 }
@@ -104,7 +148,12 @@ async fn sized(batch: Batch<String>, log: Bean<Log>) -> Result<(), ListenerError
 }
 
 fn sizes(fixture: &Fixture) -> Vec<usize> {
-    fixture.log.all().iter().map(|size| size.parse().unwrap()).collect()
+    fixture
+        .log
+        .all()
+        .iter()
+        .map(|size| size.parse().unwrap())
+        .collect()
 }
 
 /// Lets each message of the queue fail as often as `failures` says, in the order of the queue.
@@ -112,13 +161,21 @@ async fn send_failed_messages(fixture: &Fixture, failures: &[u32]) {
     for count in failures {
         fixture.send("in", &count.to_string()).await;
     }
-    let session = fixture.session.connection().create_session(AcknowledgeMode::Individual).await.unwrap();
+    let session = fixture
+        .session
+        .connection()
+        .create_session(AcknowledgeMode::Individual)
+        .await
+        .unwrap();
     let consumer = session.create_consumer(&queue("in")).await.unwrap();
     let mut finished = Vec::new();
     while finished.len() < failures.len() {
         let delivery = consumer.receive().await.unwrap().unwrap();
         if delivery.delivery_count() < text_of(&delivery).parse().unwrap() {
-            let release = Release::Redeliver { delay: Some(secs(0)), cause: Cause::failure("failed") };
+            let release = Release::Redeliver {
+                delay: Some(secs(0)),
+                cause: Cause::failure("failed"),
+            };
             delivery.release(release).await.unwrap();
         } else {
             finished.push(delivery);
@@ -131,9 +188,10 @@ async fn send_failed_messages(fixture: &Fixture, failures: &[u32]) {
 
 #[tokio::test]
 async fn redelivered_messages_start_in_small_batches_and_a_last_attempt_runs_alone() {
-    for (failures, expected) in
-        [(vec![1; 63], vec![1, 2, 4, 8, 16, 20, 12]), (vec![1, 1, 1, 1, 1, 6, 1, 1], vec![1, 2, 2, 1, 2])]
-    {
+    for (failures, expected) in [
+        (vec![1; 63], vec![1, 2, 4, 8, 16, 20, 12]),
+        (vec![1, 1, 1, 1, 1, 6, 1, 1], vec![1, 2, 2, 1, 2]),
+    ] {
         let fixture = Fixture::new().await;
         send_failed_messages(&fixture, &failures).await;
         let configure = |settings: &mut ContainerSettings| {
@@ -154,8 +212,11 @@ async fn batches_fill_again_soon_after_an_outage() {
     for _ in 0..300 {
         fixture.send("in", "x").await;
     }
-    let _container =
-        fixture.start_with(sized::DEF, |settings| settings.concurrency = "2-2".parse().unwrap()).await;
+    let _container = fixture
+        .start_with(sized::DEF, |settings| {
+            settings.concurrency = "2-2".parse().unwrap()
+        })
+        .await;
     fixture.reports.wait_for(300).await;
     fixture.clock.advance(secs(1));
     fixture.reports.wait_for(600).await;

@@ -28,27 +28,47 @@ async fn listener_can_be_started_paused_resumed_and_stopped_by_id(app: TestApp) 
         assert_eq!(send_and_count().await, handled + 4);
         assert!(registry.stop("controlled").await.unwrap().is_clean());
     }
-    assert!(matches!(registry.start("other").await, Err(ContainerError::Unknown { .. })));
+    assert!(matches!(
+        registry.start("other").await,
+        Err(ContainerError::Unknown { .. })
+    ));
 
     // A restart does not end the pause.
     listener.pause_as("ada").await.unwrap();
     registry.start("controlled").await.unwrap();
     assert_eq!(send_and_count().await, 8);
     assert!(listener.is_paused().await.unwrap());
-    assert_eq!(registry.get("controlled").unwrap().status().hold.unwrap().description, "paused by ada");
+    assert_eq!(
+        registry
+            .get("controlled")
+            .unwrap()
+            .status()
+            .hold
+            .unwrap()
+            .description,
+        "paused by ada"
+    );
     let container = registry.get("controlled").unwrap();
     app.into_application().stop().await;
-    assert!(matches!(container.restart().await, Err(ContainerError::Stopped { .. })));
+    assert!(matches!(
+        container.restart().await,
+        Err(ContainerError::Stopped { .. })
+    ));
 }
 
 #[tokio::test]
 async fn container_stops_after_its_last_recovery_attempt() {
     let fixture = Fixture::new().await;
     let container = fixture
-        .start_with(controlled::DEF, |settings| settings.options.maximum_recovery_attempts = Some(2))
+        .start_with(controlled::DEF, |settings| {
+            settings.options.maximum_recovery_attempts = Some(2)
+        })
         .await;
     fixture.broker.stop();
-    wait_until("the container stops", || container.status().state == ContainerState::Stopped).await;
+    wait_until("the container stops", || {
+        container.status().state == ContainerState::Stopped
+    })
+    .await;
     assert!(container.status().problem().is_some());
 }
 
@@ -60,15 +80,27 @@ async fn phased(text: String, log: Bean<Log>) {
 }
 
 #[corriere::test]
-async fn lower_phase_listeners_keep_running_until_higher_phase_listeners_have_stopped(app: TestApp) {
-    let app = app.listeners(phased::DEFS).bean(Log::default()).start().await;
-    let (registry, log) = (app.application().listener_registry(), app.bean_by_type::<Bean<Log>>());
+async fn lower_phase_listeners_keep_running_until_higher_phase_listeners_have_stopped(
+    app: TestApp,
+) {
+    let app = app
+        .listeners(phased::DEFS)
+        .bean(Log::default())
+        .start()
+        .await;
+    let (registry, log) = (
+        app.application().listener_registry(),
+        app.bean_by_type::<Bean<Log>>(),
+    );
     let _broker = app.broker().clone();
     app.send("upstream", "text").await;
     log.wait_for(1).await;
     let stopping = tokio::spawn(app.into_application().stop());
     let state = |id| registry.get(id).unwrap().status().state;
-    wait_until("the higher phase is stopping", || state("upstream") == ContainerState::Stopping).await;
+    wait_until("the higher phase is stopping", || {
+        state("upstream") == ContainerState::Stopping
+    })
+    .await;
     assert_eq!(state("downstream"), ContainerState::Running);
     log.gate.add_permits(1);
     assert!(stopping.await.unwrap().is_clean());
@@ -76,12 +108,19 @@ async fn lower_phase_listeners_keep_running_until_higher_phase_listeners_have_st
 
 #[corriere::test]
 async fn polling_listener_holds_only_the_message_that_it_is_processing(app: TestApp) {
-    let app = app.listeners([phased::UPSTREAM.set("prefetch", "0")]).bean(Log::default()).start().await;
+    let app = app
+        .listeners([phased::UPSTREAM.set("prefetch", "0")])
+        .bean(Log::default())
+        .start()
+        .await;
     for _ in 0..3 {
         app.send("upstream", "text").await;
     }
     app.bean_by_type::<Bean<Log>>().wait_for(1).await;
-    assert_eq!(app.broker().counts(&queue("upstream")).unwrap().in_flight, 1);
+    assert_eq!(
+        app.broker().counts(&queue("upstream")).unwrap().in_flight,
+        1
+    );
 }
 
 #[jms_listener(topic = "chat", send_to = "topic://chat", no_local = true)]
@@ -106,7 +145,11 @@ async fn rally(hops: u32, log: Bean<Log>) -> Option<u32> {
 
 #[corriere::test]
 async fn test_app_is_not_idle_while_messages_move_between_listeners(app: TestApp) {
-    let app = app.listeners(rally::DEFS).bean(Log::default()).start().await;
+    let app = app
+        .listeners(rally::DEFS)
+        .bean(Log::default())
+        .start()
+        .await;
     app.send("ping", &19).await;
     assert_eq!(app.idle().await.bean_by_type::<Bean<Log>>().all().len(), 20);
 }
@@ -121,7 +164,16 @@ fn connect_gateway() -> Gateway {
 
 #[corriere::test]
 async fn fake_bean_replaces_a_configured_bean_by_name_or_by_type(app: TestApp) {
-    let app = app.set("beans.primary.type", "gateway").set("beans.backup.type", "gateway");
-    let app = app.bean(Gateway("by type")).named_bean("backup", Gateway("by name")).start().await;
-    assert_eq!(["primary", "backup"].map(|name| app.bean::<Gateway>(name).0), ["by type", "by name"]);
+    let app = app
+        .set("beans.primary.type", "gateway")
+        .set("beans.backup.type", "gateway");
+    let app = app
+        .bean(Gateway("by type"))
+        .named_bean("backup", Gateway("by name"))
+        .start()
+        .await;
+    assert_eq!(
+        ["primary", "backup"].map(|name| app.bean::<Gateway>(name).0),
+        ["by type", "by name"]
+    );
 }

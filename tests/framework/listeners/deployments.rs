@@ -43,7 +43,10 @@ async fn awaits(
 }
 
 #[jms_listener(queue = "a")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn polls(
     text: String,
     shutdown: Shutdown,
@@ -63,7 +66,12 @@ fn polls(
 struct Transparent(#[from] ShuttingDown);
 
 #[jms_listener(queue = "a")]
-async fn wraps(text: String, shutdown: Shutdown, log: Bean<Log>, _delivery: Delivery) -> anyhow::Result<()> {
+async fn wraps(
+    text: String,
+    shutdown: Shutdown,
+    log: Bean<Log>,
+    _delivery: Delivery,
+) -> anyhow::Result<()> {
     log.add(text);
     shutdown.requested().await;
     let result = anyhow::Context::context(shutdown.check().map_err(Transparent), "cannot export");
@@ -72,7 +80,12 @@ async fn wraps(text: String, shutdown: Shutdown, log: Bean<Log>, _delivery: Deli
 
 #[tokio::test]
 async fn interrupted_handler_costs_no_attempt_in_any_ack_mode() {
-    let cases = [(hangs::DEF, false), (awaits::DEF, true), (polls::DEF, true), (wraps::DEF, true)];
+    let cases = [
+        (hangs::DEF, false),
+        (awaits::DEF, true),
+        (polls::DEF, true),
+        (wraps::DEF, true),
+    ];
     for (listener, stops_early) in cases {
         for mode in MODES {
             let fixture = Fixture::new().await;
@@ -81,24 +94,39 @@ async fn interrupted_handler_costs_no_attempt_in_any_ack_mode() {
             let configure = |settings: &mut ContainerSettings| {
                 allow_no_retry(settings);
                 settings.acknowledge = mode;
-                settings.shutdown_timeout = if stops_early { secs(3600) } else { Duration::ZERO };
+                settings.shutdown_timeout = if stops_early {
+                    secs(3600)
+                } else {
+                    Duration::ZERO
+                };
             };
             let container = fixture.start_with(listener.clone(), configure).await;
             for deployment in 1..=3 {
                 container.restart().await.unwrap();
                 fixture.log.wait_for(deployment).await;
-                assert_eq!(with_timeout("the stop", container.stop()).await.is_clean(), stops_early);
+                assert_eq!(
+                    with_timeout("the stop", container.stop()).await.is_clean(),
+                    stops_early
+                );
             }
             let case = format!("{} {mode:?}", listener.id);
             assert_eq!(fixture.log.all(), ["one"; 3], "{case}");
-            assert_eq!(fixture.drain_texts("a").await, [("one".into(), 2), ("two".into(), 1)], "{case}");
+            assert_eq!(
+                fixture.drain_texts("a").await,
+                [("one".into(), 2), ("two".into(), 1)],
+                "{case}"
+            );
             assert!(!stops_early || container.status().failed == 0, "{case}");
         }
     }
 }
 
 #[jms_listener(queue = "a")]
-async fn batch(texts: Batch<String>, shutdown: Shutdown, log: Bean<Log>) -> Result<(), ShuttingDown> {
+async fn batch(
+    texts: Batch<String>,
+    shutdown: Shutdown,
+    log: Bean<Log>,
+) -> Result<(), ShuttingDown> {
     log.add(texts.len().to_string());
     shutdown.requested().await;
     log.pass_gate().await;
@@ -107,8 +135,9 @@ async fn batch(texts: Batch<String>, shutdown: Shutdown, log: Bean<Log>) -> Resu
 
 #[tokio::test]
 async fn interrupted_batch_costs_none_of_its_messages_an_attempt() {
-    for (mode, stops_early) in
-        [AckMode::Auto, AckMode::Transacted].map(|it| [(it, false), (it, true)]).concat()
+    for (mode, stops_early) in [AckMode::Auto, AckMode::Transacted]
+        .map(|it| [(it, false), (it, true)])
+        .concat()
     {
         let fixture = Fixture::new().await;
         let texts = ["one", "two", "three"];
@@ -120,12 +149,20 @@ async fn interrupted_batch_costs_none_of_its_messages_an_attempt() {
             allow_no_retry(settings);
             settings.acknowledge = mode;
             (settings.options.batch.size, settings.options.batch.linger) = (3, secs(3600));
-            settings.shutdown_timeout = if stops_early { secs(3600) } else { Duration::ZERO };
+            settings.shutdown_timeout = if stops_early {
+                secs(3600)
+            } else {
+                Duration::ZERO
+            };
         };
         let container = fixture.start_with(batch::DEF, configure).await;
         assert_eq!(fixture.log.wait_for(1).await, ["3"]);
         with_timeout("the stop", container.stop()).await;
-        assert_eq!(fixture.drain_texts("a").await, texts.map(|text| (text.to_owned(), 2)), "{mode:?}");
+        assert_eq!(
+            fixture.drain_texts("a").await,
+            texts.map(|text| (text.to_owned(), 2)),
+            "{mode:?}"
+        );
     }
 }
 
@@ -148,7 +185,9 @@ async fn stop_hands_an_incomplete_batch_to_the_handler() {
             (settings.options.batch.size, settings.options.batch.linger) = (3, secs(3600));
         };
         let container = fixture.start_with(counts_batch::DEF, configure).await;
-        fixture.wait_until(&queue("a"), |stats| stats.in_flight == 2).await;
+        fixture
+            .wait_until(&queue("a"), |stats| stats.in_flight == 2)
+            .await;
         // On this runtime's only thread, the worker takes its prefetched messages first.
         tokio::task::yield_now().await;
         assert!(with_timeout("the stop", container.stop()).await.is_clean());
@@ -158,9 +197,15 @@ async fn stop_hands_an_incomplete_batch_to_the_handler() {
 }
 
 #[jms_listener(queue = "a", ack = "transacted", send_to = "out")]
-async fn forwards(text: String, shutdown: Shutdown, log: Bean<Log>) -> Result<Message, ListenerError> {
+async fn forwards(
+    text: String,
+    shutdown: Shutdown,
+    log: Bean<Log>,
+) -> Result<Message, ListenerError> {
     let session = Session::current().unwrap();
-    session.send(&queue("audit"), &json(&text), &SendOptions::default()).await?;
+    session
+        .send(&queue("audit"), &json(&text), &SendOptions::default())
+        .await?;
     log.add(&text);
     if text == "long" {
         shutdown.requested().await;
@@ -191,7 +236,9 @@ async fn keeps(delivery: Delivery, kept: Bean<UnackedDeliveries>) {
 async fn message_that_awaits_a_manual_ack_costs_no_attempt() {
     let fixture = Fixture::new().await;
     let mut beans = corriere::beans::Beans::new();
-    beans.add("kept", Bean::new(UnackedDeliveries::default())).unwrap();
+    beans
+        .add("kept", Bean::new(UnackedDeliveries::default()))
+        .unwrap();
     let configure = |settings: &mut ContainerSettings| {
         allow_no_retry(settings);
         settings.beans = beans.into();
@@ -209,7 +256,11 @@ async fn pretends(_text: String) -> Result<(), ShuttingDown> {
 }
 
 #[jms_listener(queue = "a")]
-async fn fails_while_stopping(text: String, shutdown: Shutdown, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn fails_while_stopping(
+    text: String,
+    shutdown: Shutdown,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
     log.add(text);
     shutdown.requested().await;
     Err(ListenerError::redeliver("the disk is full"))
@@ -223,7 +274,9 @@ async fn attempt_counts_unless_the_listener_is_stopping_and_the_error_says_so() 
     fixture.wait_until_empty("a").await;
     with_timeout("the stop", container.stop()).await;
 
-    let container = fixture.start_with(fails_while_stopping::DEF, allow_no_retry).await;
+    let container = fixture
+        .start_with(fails_while_stopping::DEF, allow_no_retry)
+        .await;
     fixture.send("a", "two").await;
     fixture.log.wait_for(1).await;
     with_timeout("the stop", container.stop()).await;
@@ -233,7 +286,11 @@ async fn attempt_counts_unless_the_listener_is_stopping_and_the_error_says_so() 
 #[jms_listener(queue = "a")]
 async fn postpones(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
     log.add(text);
-    if log.all().len() < 3 { Err(ListenerError::postpone(secs(1), "not yet")) } else { Ok(()) }
+    if log.all().len() < 3 {
+        Err(ListenerError::postpone(secs(1), "not yet"))
+    } else {
+        Ok(())
+    }
 }
 
 #[tokio::test]
@@ -243,5 +300,8 @@ async fn handler_can_postpone_its_message_without_an_attempt() {
     fixture.send("a", "one").await;
     fixture.reports.wait_for(1).await;
     fixture.advance_until_reports(3).await;
-    assert_eq!(fixture.reports.outcomes().last(), Some(&DeliveryOutcome::Settled));
+    assert_eq!(
+        fixture.reports.outcomes().last(),
+        Some(&DeliveryOutcome::Settled)
+    );
 }

@@ -26,7 +26,9 @@ async fn each_failure_has_one_line_with_the_attempt_the_limit_and_the_next_time(
         .config("broker.redelivery.maximum_redeliveries = 2\nlisteners.logged.concurrency = '2-2'");
     let app = app.listeners([logged::DEF]).start().await;
     let mut message = json("bad");
-    message.set_property("traceparent", format!("00-{TRACE_ID}-b7ad6b7169203331-01")).unwrap();
+    message
+        .set_property("traceparent", format!("00-{TRACE_ID}-b7ad6b7169203331-01"))
+        .unwrap();
     app.send_message("in", &message).await;
     for seconds in [1, 3] {
         app.idle().await.advance(secs(seconds));
@@ -42,7 +44,13 @@ async fn each_failure_has_one_line_with_the_attempt_the_limit_and_the_next_time(
     ];
     assert_eq!(lines.len(), expected.len(), "{lines:#?}");
     for (line, parts) in lines.iter().zip(expected) {
-        assert!(parts.into_iter().chain([TRACE_ID, "no stock"]).all(|part| line.contains(part)), "{line}");
+        assert!(
+            parts
+                .into_iter()
+                .chain([TRACE_ID, "no stock"])
+                .all(|part| line.contains(part)),
+            "{line}"
+        );
     }
 }
 
@@ -50,8 +58,14 @@ async fn each_failure_has_one_line_with_the_attempt_the_limit_and_the_next_time(
 async fn other_outcomes_have_one_line_that_names_the_listener() {
     for (text, expected) in [
         ("invalid", &["WARN", "listener failed", "dead-lettered"][..]),
-        ("later", &["INFO", "message postponed", r#"retry_in="1m 30s""#]),
-        ("limited", &["WARN", "the listener is rate limited", "held_until="]),
+        (
+            "later",
+            &["INFO", "message postponed", r#"retry_in="1m 30s""#],
+        ),
+        (
+            "limited",
+            &["WARN", "the listener is rate limited", "held_until="],
+        ),
         ("good", &["WARN", "dropping reply"]),
     ] {
         let app = TestApp::new().listeners([logged::DEF]).start().await;
@@ -61,7 +75,10 @@ async fn other_outcomes_have_one_line_that_names_the_listener() {
         let lines = log.lines_containing(&[expected[0]]);
         assert_eq!(lines.len(), 1, "{lines:#?}");
         assert!(
-            expected.iter().chain(&[r#"listener="logged""#]).all(|part| lines[0].contains(part)),
+            expected
+                .iter()
+                .chain(&[r#"listener="logged""#])
+                .all(|part| lines[0].contains(part)),
             "{lines:?}"
         );
     }
@@ -86,6 +103,9 @@ async fn startup_logs_the_retry_schedule() {
             .start()
             .await;
         let lines = log.lines_containing(&["listener started"]);
-        assert!(lines[0].contains(&format!("retries={expected:?}")), "{lines:?}");
+        assert!(
+            lines[0].contains(&format!("retries={expected:?}")),
+            "{lines:?}"
+        );
     }
 }

@@ -51,15 +51,28 @@ async fn dead_lettered_message_records_the_listener_id_and_the_failure_cause() {
     let fixture = Fixture::new().await;
     let _container = fixture.start(on_order::DEF).await;
     fixture.send("orders", "dead letter").await;
-    assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::DeadLettered);
+    assert_eq!(
+        fixture.reports.wait_for(1).await[0].outcome,
+        DeliveryOutcome::DeadLettered
+    );
 
     let dead = fixture.drain("DLQ.orders").await;
     let properties = dead[0].properties();
     assert_eq!(text_of(&dead[0]), "dead letter");
-    assert_eq!(text_property(properties, "dlqDeliveryFailureCause"), "the order was refused: no stock");
+    assert_eq!(
+        text_property(properties, "dlqDeliveryFailureCause"),
+        "the order was refused: no stock"
+    );
     assert_eq!(text_property(properties, "dlqListener"), "on_order");
-    assert_eq!(text_property(properties, "dlqOriginalDestination"), "queue://orders");
-    assert_eq!(fixture.log.all().len(), 1, "message should not be redelivered");
+    assert_eq!(
+        text_property(properties, "dlqOriginalDestination"),
+        "queue://orders"
+    );
+    assert_eq!(
+        fixture.log.all().len(),
+        1,
+        "message should not be redelivered"
+    );
 }
 
 #[tokio::test]
@@ -71,7 +84,11 @@ async fn retry_delay_chosen_by_the_handler_overrides_the_redelivery_policy() {
     fixture.clock.advance(secs(59));
     // Sending another message gives the listener time to run.
     fixture.send("orders", "good").await;
-    assert_eq!(fixture.log.all(), ["retry"], "later message should not overtake the delayed one");
+    assert_eq!(
+        fixture.log.all(),
+        ["retry"],
+        "later message should not overtake the delayed one"
+    );
     fixture.clock.advance(secs(1));
     assert_eq!(fixture.log.wait_for(2).await[1], "retry");
     assert_eq!(
@@ -86,10 +103,17 @@ async fn discarded_message_is_removed_without_being_dead_lettered() {
     let fixture = Fixture::new().await;
     let container = fixture.start(on_order::DEF).await;
     fixture.send("orders", "discard").await;
-    assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::Discarded);
+    assert_eq!(
+        fixture.reports.wait_for(1).await[0].outcome,
+        DeliveryOutcome::Discarded
+    );
     fixture.wait_until_empty("orders").await;
     assert_eq!(fixture.counts("DLQ.orders").pending, 0);
-    assert_eq!(container.status().failed, 1, "discard should count as a failure");
+    assert_eq!(
+        container.status().failed,
+        1,
+        "discard should count as a failure"
+    );
 }
 
 #[tokio::test]
@@ -102,14 +126,25 @@ async fn failed_message_is_dead_lettered_at_redelivery_limit() {
         fixture.advance_until_reports(7).await;
         fixture.wait_until_empty("orders").await;
         let dead = fixture.drain("DLQ.orders").await;
-        assert_eq!(dead[0].property::<i32>("JMSXDeliveryCount"), Ok(Some(7)), "{scenario}");
+        assert_eq!(
+            dead[0].property::<i32>("JMSXDeliveryCount"),
+            Ok(Some(7)),
+            "{scenario}"
+        );
         let cause = text_property(dead[0].properties(), "dlqDeliveryFailureCause");
         assert!(
-            cause.contains(if scenario == "panic" { "panicked: at the disco" } else { "no stock" }),
+            cause.contains(if scenario == "panic" {
+                "panicked: at the disco"
+            } else {
+                "no stock"
+            }),
             "{cause}"
         );
         let status = container.status();
-        assert_eq!((status.failed, status.panicked), (7, if scenario == "panic" { 7 } else { 0 }));
+        assert_eq!(
+            (status.failed, status.panicked),
+            (7, if scenario == "panic" { 7 } else { 0 })
+        );
     }
 }
 
@@ -130,7 +165,10 @@ async fn listener_keeps_consuming_after_its_handler_panics() {
 }
 
 #[jms_listener(queue = "greedy", ack = "transacted")]
-async fn receives_extra_message(scenario: String, template: Bean<JmsTemplate>) -> Result<(), ListenerError> {
+async fn receives_extra_message(
+    scenario: String,
+    template: Bean<JmsTemplate>,
+) -> Result<(), ListenerError> {
     let other = template.from("innocent").receive().await.or_redeliver()?;
     assert!(other.is_some());
     match scenario.as_str() {
@@ -141,9 +179,10 @@ async fn receives_extra_message(scenario: String, template: Bean<JmsTemplate>) -
 
 #[tokio::test]
 async fn rejecting_a_message_redelivers_the_other_messages_in_its_transaction() {
-    for (scenario, outcome) in
-        [("discard", DeliveryOutcome::Discarded), ("dead letter", DeliveryOutcome::DeadLettered)]
-    {
+    for (scenario, outcome) in [
+        ("discard", DeliveryOutcome::Discarded),
+        ("dead letter", DeliveryOutcome::DeadLettered),
+    ] {
         let fixture = Fixture::new().await;
         let template = JmsTemplate::builder(fixture.factory.clone())
             .receive_timeout(ReceiveTimeout::NoWait)
@@ -161,7 +200,11 @@ async fn rejecting_a_message_redelivers_the_other_messages_in_its_transaction() 
         assert_eq!(fixture.reports.wait_for(1).await[0].outcome, outcome);
         fixture.wait_until_empty("greedy").await;
         fixture.clock.advance(secs(2));
-        assert_eq!(fixture.drain_texts("innocent").await, [("precious".to_owned(), 2)], "{scenario}");
+        assert_eq!(
+            fixture.drain_texts("innocent").await,
+            [("precious".to_owned(), 2)],
+            "{scenario}"
+        );
     }
 }
 
@@ -174,18 +217,30 @@ async fn on_number(number: u64, log: Bean<Log>) {
 async fn unconvertible_message_is_dead_lettered_without_affecting_other_messages() {
     let fixture = Fixture::new().await;
     let container = fixture.start(on_number::DEF).await;
-    fixture.send_message("numbers", &Message::from_text("1")).await;
+    fixture
+        .send_message("numbers", &Message::from_text("1"))
+        .await;
     fixture.send("numbers", "two").await;
-    fixture.send_message("numbers", &Message::from_text("{")).await;
-    fixture.send_message("numbers", &Message::from_text("4")).await;
+    fixture
+        .send_message("numbers", &Message::from_text("{"))
+        .await;
+    fixture
+        .send_message("numbers", &Message::from_text("4"))
+        .await;
     fixture.reports.wait_for(4).await;
     assert_eq!(fixture.log.all(), ["1", "4"]);
     use DeliveryOutcome::{DeadLettered, Settled};
-    assert_eq!(fixture.reports.outcomes(), [Settled, DeadLettered, DeadLettered, Settled]);
+    assert_eq!(
+        fixture.reports.outcomes(),
+        [Settled, DeadLettered, DeadLettered, Settled]
+    );
     assert_eq!(fixture.counts("numbers").redelivered, 0);
     let dead = fixture.drain("DLQ.numbers").await;
     assert_eq!(dead.len(), 2);
-    assert_eq!(text_property(dead[0].properties(), "dlqListener"), "on_number");
+    assert_eq!(
+        text_property(dead[0].properties(), "dlqListener"),
+        "on_number"
+    );
     assert_eq!(container.status().failed, 2);
 }
 
@@ -209,10 +264,18 @@ async fn message_with_a_missing_or_invalid_header_is_dead_lettered_immediately()
     fixture.reports.wait_for(4).await;
     assert_eq!(fixture.log.all(), ["acme None", "acme Some(3)"]);
     let dead = fixture.drain("DLQ.headers").await;
-    let causes: Vec<_> =
-        dead.iter().map(|dead| text_property(dead.properties(), "dlqDeliveryFailureCause")).collect();
-    assert!(causes[0].contains("required property `tenant` is missing"), "{causes:?}");
-    assert!(causes[1].contains("`attempt`") && causes[1].contains("three"), "{causes:?}");
+    let causes: Vec<_> = dead
+        .iter()
+        .map(|dead| text_property(dead.properties(), "dlqDeliveryFailureCause"))
+        .collect();
+    assert!(
+        causes[0].contains("required property `tenant` is missing"),
+        "{causes:?}"
+    );
+    assert!(
+        causes[1].contains("`attempt`") && causes[1].contains("three"),
+        "{causes:?}"
+    );
 }
 
 #[jms_listener(queue = "empty")]
@@ -234,11 +297,17 @@ async fn optional_payload_is_none_for_empty_body() {
         fixture.send_message("empty", &message).await;
     }
     fixture.reports.wait_for(5).await;
-    assert_eq!(fixture.log.all(), ["None", "None", "None", "None", "Some(7)"]);
+    assert_eq!(
+        fixture.log.all(),
+        ["None", "None", "None", "None", "Some(7)"]
+    );
 }
 
 #[jms_listener(queue = "blocking")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn on_blocking(scenario: String, log: Bean<Log>, delivery: Delivery) -> Result<(), ListenerError> {
     log.add(format!("{scenario} {}", delivery.delivery_count()));
     match scenario.as_str() {
@@ -260,8 +329,18 @@ async fn message_is_redelivered_if_a_blocking_handler_fails() {
     fixture.reports.wait_for(3).await;
     fixture.clock.advance(secs(2));
     let reports = fixture.reports.wait_for(4).await;
-    assert!(reports[0].panicked && reports[0].failure.as_ref().unwrap().contains("while it blocks"));
-    assert_eq!(fixture.log.all(), ["panic 1", "panic 2", "error 1", "error 2"]);
+    assert!(
+        reports[0].panicked
+            && reports[0]
+                .failure
+                .as_ref()
+                .unwrap()
+                .contains("while it blocks")
+    );
+    assert_eq!(
+        fixture.log.all(),
+        ["panic 1", "panic 2", "error 1", "error 2"]
+    );
     fixture.wait_until_empty("blocking").await;
     assert_eq!(container.status().panicked, 1);
 }
@@ -270,7 +349,10 @@ struct PanickingExtractor;
 
 impl FromDelivery for PanickingExtractor {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        assert!(invocation.delivery().delivery_count() > 1, "panic in extractor");
+        assert!(
+            invocation.delivery().delivery_count() > 1,
+            "panic in extractor"
+        );
         Ok(Self)
     }
 }
@@ -290,7 +372,9 @@ impl Drop for Bomb {
 
 #[jms_listener(queue = "dropped")]
 async fn on_dropped(delivery: Delivery) {
-    let _bomb = Bomb { armed: delivery.delivery_count() == 1 };
+    let _bomb = Bomb {
+        armed: delivery.delivery_count() == 1,
+    };
 }
 
 #[tokio::test]
@@ -303,7 +387,10 @@ async fn message_is_redelivered_if_an_extractor_or_destructor_panics() {
         assert!(fixture.reports.wait_for(1).await[0].panicked);
         fixture.advance_until_reports(2).await;
         fixture.wait_until_empty(name).await;
-        assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Redelivered, DeliveryOutcome::Settled]);
+        assert_eq!(
+            fixture.reports.outcomes(),
+            [DeliveryOutcome::Redelivered, DeliveryOutcome::Settled]
+        );
         assert_eq!(container.status().workers, 1);
     }
 }
@@ -331,18 +418,26 @@ impl Drop for PanickingError {
 
 #[jms_listener(queue = "unruly")]
 async fn returns_panicking_error(when: String) -> Result<(), PanickingError> {
-    Err(PanickingError { in_display: when == "shown" })
+    Err(PanickingError {
+        in_display: when == "shown",
+    })
 }
 
 #[tokio::test]
 async fn worker_survives_a_handler_error_that_panics_when_formatted_or_dropped() {
-    for (when, expected) in [("shown", "formatting its error panicked: panic in fmt"), ("dropped", "unruly")]
-    {
+    for (when, expected) in [
+        ("shown", "formatting its error panicked: panic in fmt"),
+        ("dropped", "unruly"),
+    ] {
         let fixture = Fixture::new().await;
         let container = fixture.start(returns_panicking_error::DEF).await;
         fixture.send("unruly", when).await;
         let reports = fixture.reports.wait_for(1).await;
-        assert_eq!((reports[0].outcome, reports[0].panicked), (DeliveryOutcome::Redelivered, true), "{when}");
+        assert_eq!(
+            (reports[0].outcome, reports[0].panicked),
+            (DeliveryOutcome::Redelivered, true),
+            "{when}"
+        );
         let failure = reports[0].failure.as_deref().unwrap();
         assert!(failure.contains(expected), "{failure}");
         fixture.advance_until_reports(7).await;
@@ -378,9 +473,13 @@ async fn container_fails_to_start_if_a_required_bean_is_missing() {
     let fixture = Fixture::new().await;
     let mut settings = fixture.settings(&on_order::DEF);
     settings.beans = corriere::beans::Beans::new().into();
-    let error = corriere::listener_container::ListenerContainer::start(on_order::DEF, settings).unwrap_err();
+    let error = corriere::listener_container::ListenerContainer::start(on_order::DEF, settings)
+        .unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("`on_order`") && text.contains("Log"), "{text}");
+    assert!(
+        text.contains("`on_order`") && text.contains("Log"),
+        "{text}"
+    );
 }
 
 #[derive(Debug)]

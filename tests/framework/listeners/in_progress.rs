@@ -6,7 +6,12 @@ use corriere::prelude::*;
 use crate::listeners::support::{Fixture, Log, UnackedDeliveries, text_property, with_timeout};
 
 #[jms_listener(queue = "jobs", ack = "manual", concurrency = "1-1")]
-async fn starts_job(job: u64, delivery: Delivery, unacked: Bean<UnackedDeliveries>, log: Bean<Log>) {
+async fn starts_job(
+    job: u64,
+    delivery: Delivery,
+    unacked: Bean<UnackedDeliveries>,
+    log: Bean<Log>,
+) {
     log.add(job.to_string());
     unacked.0.lock().unwrap().push(delivery);
 }
@@ -30,7 +35,13 @@ async fn unconvertible_message_does_not_affect_unacked_messages() {
     use DeliveryOutcome::{DeadLettered, LeftToListener};
     assert_eq!(
         fixture.reports.outcomes(),
-        [LeftToListener, LeftToListener, LeftToListener, LeftToListener, DeadLettered]
+        [
+            LeftToListener,
+            LeftToListener,
+            LeftToListener,
+            LeftToListener,
+            DeadLettered
+        ]
     );
     let counts = fixture.counts("jobs");
     assert_eq!(
@@ -42,11 +53,24 @@ async fn unconvertible_message_does_not_affect_unacked_messages() {
     // Acknowledge out of order.
     for (settled, index) in [(1, 2), (2, 0), (3, 3), (4, 1)] {
         let delivery = unacked.0.lock().unwrap()[index].clone();
-        assert_eq!((delivery.delivery_count(), delivery.headers().redelivered()), (1, false));
-        with_timeout("the acknowledgement", delivery.acknowledge()).await.unwrap();
-        assert_eq!(fixture.counts("jobs").acknowledged, settled, "each ack should settle one message");
+        assert_eq!(
+            (delivery.delivery_count(), delivery.headers().redelivered()),
+            (1, false)
+        );
+        with_timeout("the acknowledgement", delivery.acknowledge())
+            .await
+            .unwrap();
+        assert_eq!(
+            fixture.counts("jobs").acknowledged,
+            settled,
+            "each ack should settle one message"
+        );
     }
-    assert_eq!(fixture.log.all(), ["1", "2", "3", "4"], "handler should run once per message");
+    assert_eq!(
+        fixture.log.all(),
+        ["1", "2", "3", "4"],
+        "handler should run once per message"
+    );
     fixture.wait_until_empty("jobs").await;
     assert_eq!(fixture.counts("jobs").redelivered, 0);
     let dead = fixture.drain("DLQ.jobs").await;

@@ -38,21 +38,41 @@ async fn layered(text: String, log: Bean<Log>) {
 #[corriere::test]
 async fn application_middleware_runs_before_the_listeners_own_middleware(app: TestApp) {
     let app = app.customize(|app| {
-        app.named_middleware("named", Tag("named")).middleware(Tag("b")).middleware(Tag("a"))
+        app.named_middleware("named", Tag("named"))
+            .middleware(Tag("b"))
+            .middleware(Tag("a"))
     });
-    let app =
-        app.set("beans.configured.type", "tag").listeners([layered::DEF]).bean(Log::default()).start().await;
+    let app = app
+        .set("beans.configured.type", "tag")
+        .listeners([layered::DEF])
+        .bean(Log::default())
+        .start()
+        .await;
     app.send("in", "handler").await;
-    assert_eq!(log(app.idle().await).all(), ["b", "a", "named", "configured", "handler"]);
+    assert_eq!(
+        log(app.idle().await).all(),
+        ["b", "a", "named", "configured", "handler"]
+    );
 }
 
 #[test]
 fn unknown_middleware_and_conflicting_options_fail_validation() {
-    let builder = Application::without_config().listeners([layered::DEF]).bean(Log::default());
-    let builder = builder.set("listeners.layered.batch.size", 5).set("listeners.layered.no_local", true);
-    let builder = builder.set("listeners.layered.ack", "manual").set("listeners.layered.idempotent.key", "k");
+    let builder = Application::without_config()
+        .listeners([layered::DEF])
+        .bean(Log::default());
+    let builder = builder
+        .set("listeners.layered.batch.size", 5)
+        .set("listeners.layered.no_local", true);
+    let builder = builder
+        .set("listeners.layered.ack", "manual")
+        .set("listeners.layered.idempotent.key", "k");
     let error = builder.check().unwrap_err().to_string();
-    for expected in ["`named`", "`Batch<T>`", "a topic listener", "another `ack` mode"] {
+    for expected in [
+        "`named`",
+        "`Batch<T>`",
+        "a topic listener",
+        "another `ack` mode",
+    ] {
         assert!(error.contains(expected), "{expected} is missing in {error}");
     }
 }
@@ -70,38 +90,63 @@ async fn timeout_cancels_the_handler_and_frees_its_worker(app: TestApp) {
     app.send("in", "hang").await;
     app.send("in", "next").await;
     app.settled(timed::DEF).await.acked().times(1);
-    let cause = text_property(app.dead_letters("in").await[0].properties(), "dlqDeliveryFailureCause");
+    let cause = text_property(
+        app.dead_letters("in").await[0].properties(),
+        "dlqDeliveryFailureCause",
+    );
     assert!(cause.contains("`timeout` of 20ms"), "{cause}");
 }
 
 #[corriere::test]
 async fn async_handler_that_blocks_past_its_timeout_causes_one_warning(app: TestApp) {
     let log = corriere_tests::log_capture::LogCapture::global(tracing::Level::INFO);
-    let blocks =
-        ListenerDef::new("blocks", async || std::thread::sleep(std::time::Duration::from_millis(40)));
-    let app = app.listeners([blocks.queue("in").set("timeout", "17ms")]).start().await;
+    let blocks = ListenerDef::new("blocks", async || {
+        std::thread::sleep(std::time::Duration::from_millis(40))
+    });
+    let app = app
+        .listeners([blocks.queue("in").set("timeout", "17ms")])
+        .start()
+        .await;
     app.send("in", "first").await;
     app.send("in", "second").await;
     app.idle().await;
     let warnings = log.lines_containing(&["`timeout` of 17ms could not cancel", "spawn_blocking"]);
-    assert!(matches!(&warnings[..], [only] if only.contains("blocks")), "{warnings:?}");
+    assert!(
+        matches!(&warnings[..], [only] if only.contains("blocks")),
+        "{warnings:?}"
+    );
 }
 
-#[jms_listener(queue = "in", ack = "transacted", timeout = "500ms", redelivery(maximum_redeliveries = 0))]
-#[allow(clippy::needless_pass_by_value, reason = "listener arguments are owned")]
+#[jms_listener(
+    queue = "in",
+    ack = "transacted",
+    timeout = "500ms",
+    redelivery(maximum_redeliveries = 0)
+)]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "listener arguments are owned"
+)]
 fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
     tokio::runtime::Handle::current().block_on(async {
         if text == "late" {
             log.add("started");
             log.pass_gate().await;
         }
-        log.add(format!("{:?}", template.convert_and_send_to("out", &text).await));
+        log.add(format!(
+            "{:?}",
+            template.convert_and_send_to("out", &text).await
+        ));
     });
 }
 
 #[corriere::test]
 async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transaction(app: TestApp) {
-    let app = app.listeners([timed_blocking::DEF]).bean(Log::default()).start().await;
+    let app = app
+        .listeners([timed_blocking::DEF])
+        .bean(Log::default())
+        .start()
+        .await;
     // On a loaded machine, any call can time out, even before it starts. Each step is repeated in that case.
     let mut late_messages = 0;
     while log(&app).all().is_empty() {
@@ -111,19 +156,34 @@ async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transacti
         assert!(late_messages < 100, "the handler never started");
     }
     log(&app).gate.add_permits(late_messages);
-    wait_until("the late send returns", || log(&app).all().iter().any(|line| line != "started")).await;
+    wait_until("the late send returns", || {
+        log(&app).all().iter().any(|line| line != "started")
+    })
+    .await;
     for _ in 0..100 {
         app.send("in", "next").await;
         app.idle().await;
-        if app.broker().counts(&queue("out")).is_some_and(|stats| stats.enqueued > 0) {
+        if app
+            .broker()
+            .counts(&queue("out"))
+            .is_some_and(|stats| stats.enqueued > 0)
+        {
             break;
         }
     }
     assert_eq!(app.take_one::<String>("out").await, "next");
 }
 
-#[jms_listener(topic = "events", auto_start = false, timeout = "500ms", redelivery(maximum_redeliveries = 0))]
-#[allow(clippy::needless_pass_by_value, reason = "listener arguments are owned")]
+#[jms_listener(
+    topic = "events",
+    auto_start = false,
+    timeout = "500ms",
+    redelivery(maximum_redeliveries = 0)
+)]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "listener arguments are owned"
+)]
 fn timed_subscriber(text: String, log: Bean<Log>) {
     if text == "late" {
         // The limit lets the runtime shut down if the test fails.
@@ -135,11 +195,22 @@ fn timed_subscriber(text: String, log: Bean<Log>) {
 
 #[corriere::test]
 async fn topic_listener_misses_no_messages_while_paused_or_after_a_handler_timeout(app: TestApp) {
-    let app = app.listeners([timed_subscriber::DEF]).bean(Log::default()).start().await;
-    let container = app.application().listener_registry().get("timed_subscriber").unwrap();
+    let app = app
+        .listeners([timed_subscriber::DEF])
+        .bean(Log::default())
+        .start()
+        .await;
+    let container = app
+        .application()
+        .listener_registry()
+        .get("timed_subscriber")
+        .unwrap();
     container.restart().await.unwrap();
     container.pause().unwrap();
-    wait_until("the paused listener subscribes", || container.status().subscribed == 1).await;
+    wait_until("the paused listener subscribes", || {
+        container.status().subscribed == 1
+    })
+    .await;
     app.send("topic://events", "late").await;
     app.send("topic://events", "next").await;
     container.resume().unwrap();
@@ -150,15 +221,28 @@ async fn topic_listener_misses_no_messages_while_paused_or_after_a_handler_timeo
 #[corriere::test]
 async fn paused_topic_listener_subscribes_again_after_a_connection_loss(app: TestApp) {
     let app = app.listeners([timed_subscriber::DEF]);
-    let app = app.customize(|app| app.error_handler(Log::default())).start().await;
-    let container = app.application().listener_registry().get("timed_subscriber").unwrap();
+    let app = app
+        .customize(|app| app.error_handler(Log::default()))
+        .start()
+        .await;
+    let container = app
+        .application()
+        .listener_registry()
+        .get("timed_subscriber")
+        .unwrap();
     container.restart().await.unwrap();
     container.pause().unwrap();
-    wait_until("the paused listener subscribes", || container.status().subscribed == 1).await;
+    wait_until("the paused listener subscribes", || {
+        container.status().subscribed == 1
+    })
+    .await;
     app.drop_connections();
     // The error handler logs the connection loss after the worker has closed its consumer.
     log(&app).wait_for(1).await;
-    wait_until("the paused listener subscribes again", || container.status().subscribed == 1).await;
+    wait_until("the paused listener subscribes again", || {
+        container.status().subscribed == 1
+    })
+    .await;
     app.send("topic://events", "event").await;
     container.resume().unwrap();
     assert_eq!(log(&app).wait_for(2).await[1], "event");
@@ -187,38 +271,73 @@ async fn rate_limit_throttles_deliveries_but_does_not_delay_shutdown(app: TestAp
 )]
 async fn guarded(text: String, is_down: Bean<AtomicBool>) -> Result<(), ListenerError> {
     let fails = text == "poison" || is_down.load(Ordering::Relaxed);
-    if fails { Err(ListenerError::redeliver("unavailable")) } else { Ok(()) }
+    if fails {
+        Err(ListenerError::redeliver("unavailable"))
+    } else {
+        Ok(())
+    }
 }
 
 #[corriere::test]
 async fn open_circuit_breaker_pauses_the_listener_without_using_up_delivery_attempts(app: TestApp) {
-    let app = app.listeners([guarded::DEF]).bean(AtomicBool::new(true)).start().await;
-    let container = app.application().listener_registry().get("guarded").unwrap();
+    let app = app
+        .listeners([guarded::DEF])
+        .bean(AtomicBool::new(true))
+        .start()
+        .await;
+    let container = app
+        .application()
+        .listener_registry()
+        .get("guarded")
+        .unwrap();
     for _ in 0..3 {
         app.send("in", "text").await;
     }
     for failures in 2..12 {
         app.settled(guarded::DEF).await.failed().times(failures);
-        assert_eq!(container.status().problem().as_deref(), Some("the circuit breaker is open"));
-        app.bean_by_type::<Bean<AtomicBool>>().store(failures < 11, Ordering::Relaxed);
+        assert_eq!(
+            container.status().problem().as_deref(),
+            Some("the circuit breaker is open")
+        );
+        app.bean_by_type::<Bean<AtomicBool>>()
+            .store(failures < 11, Ordering::Relaxed);
         app.advance(secs(100));
     }
-    app.settled(guarded::DEF).await.acked().times(3).dead_lettered().times(0);
+    app.settled(guarded::DEF)
+        .await
+        .acked()
+        .times(3)
+        .dead_lettered()
+        .times(0);
     assert_eq!(container.status().problem(), None);
 }
 
 #[corriere::test]
 async fn poison_message_does_not_keep_the_circuit_open(app: TestApp) {
-    let app = app.listeners([guarded::DEF]).bean(AtomicBool::new(false)).start().await;
+    let app = app
+        .listeners([guarded::DEF])
+        .bean(AtomicBool::new(false))
+        .start()
+        .await;
     app.send("in", "poison").await;
     app.send("in", "good").await;
     for _ in 0..3 {
         app.idle().await.advance(secs(10));
     }
-    app.settled(guarded::DEF).await.acked().times(1).dead_lettered().times(1);
+    app.settled(guarded::DEF)
+        .await
+        .acked()
+        .times(1)
+        .dead_lettered()
+        .times(1);
 }
 
-#[jms_listener(queue = "in", send_to = "out", concurrency = "4-4", idempotent(key = "order"))]
+#[jms_listener(
+    queue = "in",
+    send_to = "out",
+    concurrency = "4-4",
+    idempotent(key = "order")
+)]
 async fn deduplicated(text: String) -> String {
     // Give the other workers time to receive the duplicates.
     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -244,8 +363,12 @@ async fn idempotent_listener_handles_concurrent_duplicates_only_once(app: TestAp
 }
 
 #[corriere::test]
-async fn messages_with_the_same_preserved_id_are_all_handled_and_answered_with_that_id(app: TestApp) {
-    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+async fn messages_with_the_same_preserved_id_are_all_handled_and_answered_with_that_id(
+    app: TestApp,
+) {
+    let app = app
+        .listeners([deduplicated::DEF])
+        .set("listeners.deduplicated.idempotent.key", "JMSMessageID");
     let app = app.start().await;
     let requests = [1, 2].map(|sequence| {
         let mut request = json("order");
@@ -255,18 +378,30 @@ async fn messages_with_the_same_preserved_id_are_all_handled_and_answered_with_t
         request
     });
     let broker = app.broker();
-    broker.queue("in").unwrap().import(requests.into()).await.unwrap();
+    broker
+        .queue("in")
+        .unwrap()
+        .import(requests.into())
+        .await
+        .unwrap();
     app.settled(deduplicated::DEF).await.acked().times(2);
     let mut replies = broker.browse(&queue("out"));
     for _ in 0..2 {
         let reply = replies.next().await.unwrap().unwrap();
-        assert_eq!(reply.headers().correlation_id.as_deref(), Some("ID:AMQP_ULONG:1"));
+        assert_eq!(
+            reply.headers().correlation_id.as_deref(),
+            Some("ID:AMQP_ULONG:1")
+        );
     }
 }
 
 #[corriere::test]
-async fn idempotent_listener_skips_and_counts_a_repeated_outbox_row_but_not_a_copied_key(app: TestApp) {
-    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+async fn idempotent_listener_skips_and_counts_a_repeated_outbox_row_but_not_a_copied_key(
+    app: TestApp,
+) {
+    let app = app
+        .listeners([deduplicated::DEF])
+        .set("listeners.deduplicated.idempotent.key", "JMSMessageID");
     let (app, skipped) = (app.start().await, DiscardReason::Duplicate.total());
     for text in ["a", "a", "b"] {
         let mut message = json(text);
@@ -274,19 +409,31 @@ async fn idempotent_listener_skips_and_counts_a_repeated_outbox_row_but_not_a_co
         app.send_message("in", &message).await;
         app.idle().await;
     }
-    assert_eq!([app.take_one::<String>("out").await, app.take_one::<String>("out").await], ["a", "b"]);
+    assert_eq!(
+        [
+            app.take_one::<String>("out").await,
+            app.take_one::<String>("out").await
+        ],
+        ["a", "b"]
+    );
     app.assert_empty("out");
     assert!(DiscardReason::Duplicate.total() > skipped);
 }
 
 #[corriere::test]
-async fn idempotent_listener_handles_each_forward_but_only_one_return_of_a_dead_letter(app: TestApp) {
-    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+async fn idempotent_listener_handles_each_forward_but_only_one_return_of_a_dead_letter(
+    app: TestApp,
+) {
+    let app = app
+        .listeners([deduplicated::DEF])
+        .set("listeners.deduplicated.idempotent.key", "JMSMessageID");
     let app = app.start().await;
     for (source, expected) in [("queue://other", 2), ("queue://in", 1)] {
         let mut letter = json("order");
         letter.set_property("corriereMessageKey", "row 1").unwrap();
-        letter.set_property("dlqOriginalDestination", source).unwrap();
+        letter
+            .set_property("dlqOriginalDestination", source)
+            .unwrap();
         app.send_message("letters", &letter).await;
         let received = app.take_message("letters").await;
         for _ in 0..2 {
@@ -301,13 +448,19 @@ async fn idempotent_listener_handles_each_forward_but_only_one_return_of_a_dead_
 }
 
 #[corriere::test]
-async fn idempotent_listener_handles_the_letter_of_each_listener_that_a_message_failed_in(app: TestApp) {
-    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+async fn idempotent_listener_handles_the_letter_of_each_listener_that_a_message_failed_in(
+    app: TestApp,
+) {
+    let app = app
+        .listeners([deduplicated::DEF])
+        .set("listeners.deduplicated.idempotent.key", "JMSMessageID");
     let app = app.start().await;
     for listener in ["billing", "shipping"] {
         let mut letter = json("order");
         letter.set_property("corriereMessageKey", "row 1").unwrap();
-        letter.set_property("dlqOriginalDestination", "topic://orders").unwrap();
+        letter
+            .set_property("dlqOriginalDestination", "topic://orders")
+            .unwrap();
         letter.set_property("dlqListener", listener).unwrap();
         app.send_message("in", &letter).await;
         assert_eq!(app.take_one::<String>("out").await, "order");
@@ -329,13 +482,21 @@ impl KeyStore for Log {
 #[tokio::test]
 async fn idempotency_key_is_stored_only_after_the_reply_is_sent() {
     for mode in ["auto", "transacted"] {
-        let app = TestApp::new().listeners([deduplicated::DEF]).set("listeners.deduplicated.ack", mode);
+        let app = TestApp::new()
+            .listeners([deduplicated::DEF])
+            .set("listeners.deduplicated.ack", mode);
         let app = app.set("listeners.deduplicated.idempotent.store", "keys");
-        let app = app.customize(|app| app.key_store("keys", Log::default())).start().await;
+        let app = app
+            .customize(|app| app.key_store("keys", Log::default()))
+            .start()
+            .await;
         app.fail_next_send("out");
         send_keyed(&app, "a").await;
         let stats = app.settled(deduplicated::DEF).await;
-        assert!(stats.failures()[0].contains("injected failure of a send to queue://out"), "{stats}");
+        assert!(
+            stats.failures()[0].contains("injected failure of a send to queue://out"),
+            "{stats}"
+        );
         app.advance(secs(1));
         assert_eq!(app.take_one::<String>("out").await, "a");
         assert_eq!(log(app.idle().await).all(), ["a"]);
@@ -352,7 +513,11 @@ async fn rolls_back_once(delivery: Delivery, log: Bean<Log>) {
 
 #[corriere::test]
 async fn redelivery_after_a_handler_rollback_is_not_treated_as_a_duplicate(app: TestApp) {
-    let app = app.listeners([rolls_back_once::DEF]).bean(Log::default()).start().await;
+    let app = app
+        .listeners([rolls_back_once::DEF])
+        .bean(Log::default())
+        .start()
+        .await;
     app.send("in", "text").await;
     assert_eq!(log(app.idle().await).all().len(), 2);
 }
@@ -368,8 +533,14 @@ impl Middleware for RunTwice {
 }
 
 #[corriere::test]
-async fn middleware_can_call_an_idempotent_listener_twice_without_duplicating_the_reply(app: TestApp) {
-    let app = app.listeners([deduplicated::DEF]).customize(|app| app.middleware(RunTwice)).start().await;
+async fn middleware_can_call_an_idempotent_listener_twice_without_duplicating_the_reply(
+    app: TestApp,
+) {
+    let app = app
+        .listeners([deduplicated::DEF])
+        .customize(|app| app.middleware(RunTwice))
+        .start()
+        .await;
     send_keyed(&app, "a").await;
     send_keyed(&app, "a").await;
     assert_eq!(app.take_one::<String>("out").await, "a");

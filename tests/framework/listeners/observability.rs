@@ -24,14 +24,21 @@ async fn tracing_span_records_the_outcome_of_each_delivery() {
     let _container = fixture.start(on_observed::DEF).await;
     let mut message = json("good");
     message.headers_mut().correlation_id = Some("conversation".into());
-    message.set_property("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01").unwrap();
+    message
+        .set_property(
+            "traceparent",
+            "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
+        )
+        .unwrap();
     fixture.send_message("observed", &message).await;
     fixture.send("observed", "bad").await;
     fixture.send("observed", "panic").await;
     fixture.reports.wait_for(3).await;
     let closed = || lines.lines_containing(&["process{", "name=\"observed\"", "close"]);
     wait_until("three spans are closed", || closed().len() == 3).await;
-    let [good, bad, panicked] = &closed()[..] else { unreachable!() };
+    let [good, bad, panicked] = &closed()[..] else {
+        unreachable!()
+    };
     for expected in [
         "messaging.system=\"corriere\"",
         "messaging.operation.type=\"process\"",
@@ -44,12 +51,19 @@ async fn tracing_span_records_the_outcome_of_each_delivery() {
         assert!(good.contains(expected), "{expected} is missing in {good}");
     }
     assert!(!good.contains("ERROR"), "{good}");
-    for (span, error_type, outcome) in
-        [(bad, "listener_error", "DeadLettered"), (panicked, "panic", "Redelivered")]
-    {
+    for (span, error_type, outcome) in [
+        (bad, "listener_error", "DeadLettered"),
+        (panicked, "panic", "Redelivered"),
+    ] {
         assert!(span.contains("otel.status_code=\"ERROR\""), "{span}");
-        assert!(span.contains(&format!("error.type=\"{error_type}\"")), "{span}");
-        assert!(span.contains(&format!("messaging.outcome={outcome}")), "{span}");
+        assert!(
+            span.contains(&format!("error.type=\"{error_type}\"")),
+            "{span}"
+        );
+        assert!(
+            span.contains(&format!("messaging.outcome={outcome}")),
+            "{span}"
+        );
     }
 }
 
@@ -64,7 +78,11 @@ async fn delivery_observer_is_notified_after_the_message_is_settled() {
     let _container = fixture.start(always_dead_letters::DEF).await;
     fixture.send("told", "bad").await;
     let reports = fixture.reports.wait_for(1).await;
-    assert_eq!(fixture.counts("DLQ.told").pending, 1, "message should already be dead-lettered");
+    assert_eq!(
+        fixture.counts("DLQ.told").pending,
+        1,
+        "message should already be dead-lettered"
+    );
     let report = &reports[0];
     assert_eq!(
         (report.listener, report.delivery_count, report.outcome),
@@ -96,8 +114,10 @@ async fn spawned_task_joins_the_transaction_only_if_it_is_given_the_session() {
     let lines = LogCapture::global(Level::INFO);
     for (scenario, warnings, sent) in [("bare", 1, 1), ("carried", 0, 0), ("detached", 0, 1)] {
         let fixture = Fixture::new().await;
-        let template =
-            JmsTemplate::builder(fixture.factory.clone()).default_destination("out").build().unwrap();
+        let template = JmsTemplate::builder(fixture.factory.clone())
+            .default_destination("out")
+            .build()
+            .unwrap();
         let _container = fixture
             .start_with(sends_from_spawned_task::DEF, |settings| {
                 let mut beans = corriere::beans::Beans::new();

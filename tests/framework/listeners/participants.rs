@@ -37,18 +37,30 @@ impl FromDelivery for Fragile {
 async fn panic_in_a_participant_is_a_failure_of_its_message() {
     for (text, failure) in [("succeeds", "in the commit"), ("fails", "in the handler")] {
         let fixture = Fixture::new().await;
-        let listener = ListenerDef::new("fragile", async |text: String, delivery: Delivery, _: Fragile| {
-            if text == "fails" && delivery.delivery_count() == 1 {
-                return Err(ListenerError::redeliver("in the handler"));
-            }
-            Ok(())
-        });
+        let listener = ListenerDef::new(
+            "fragile",
+            async |text: String, delivery: Delivery, _: Fragile| {
+                if text == "fails" && delivery.delivery_count() == 1 {
+                    return Err(ListenerError::redeliver("in the handler"));
+                }
+                Ok(())
+            },
+        );
         let _container = fixture.start(listener.queue("a")).await;
         fixture.send("a", text).await;
         let first = fixture.reports.wait_for(1).await.remove(0);
-        assert!(first.failure.as_ref().is_some_and(|it| it.contains(failure)), "{first:?}");
+        assert!(
+            first
+                .failure
+                .as_ref()
+                .is_some_and(|it| it.contains(failure)),
+            "{first:?}"
+        );
         assert_eq!(first.panicked, text == "succeeds");
         fixture.advance_until_reports(2).await;
-        assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Redelivered, DeliveryOutcome::Settled]);
+        assert_eq!(
+            fixture.reports.outcomes(),
+            [DeliveryOutcome::Redelivered, DeliveryOutcome::Settled]
+        );
     }
 }

@@ -75,7 +75,9 @@ impl Interceptor for SlowLink {
             Command::Send(send)
                 if LINK.with_borrow(|it| it.rejected == Some(text_of(&send.message).as_str())) =>
             {
-                return Receipt::ready(Err(ProviderError::Security { reason: "rejected".to_owned() }));
+                return Receipt::ready(Err(ProviderError::Security {
+                    reason: "rejected".to_owned(),
+                }));
             }
             Command::Send(_) if LINK.with_borrow(|link| link.blocked.is_some()) => {
                 let (confirmer, receipt) = Receipt::pending();
@@ -95,7 +97,11 @@ impl Interceptor for SlowLink {
         let (response, (confirmer, receipt)) = (broker.submit(command), Receipt::pending());
         let mut is_withholding = LINK.with_borrow(|link| link.is_withholding.subscribe());
         tokio::spawn(async move {
-            if is_withholding.wait_for(|is_withholding| !is_withholding).await.is_ok() {
+            if is_withholding
+                .wait_for(|is_withholding| !is_withholding)
+                .await
+                .is_ok()
+            {
                 confirmer.confirm(response.await);
             }
         });
@@ -146,7 +152,8 @@ async fn start_with(
     mode: AckMode,
     configure: impl FnOnce(&mut ContainerSettings),
 ) -> ListenerContainer {
-    let factory = ConnectionFactory::from_url(&format!("slow://{}", fixture.broker.name())).unwrap();
+    let factory =
+        ConnectionFactory::from_url(&format!("slow://{}", fixture.broker.name())).unwrap();
     let configure = |settings: &mut ContainerSettings| {
         (settings.factory, settings.acknowledge, settings.prefetch) = (factory, mode, Some(100));
         configure(settings);
@@ -155,13 +162,22 @@ async fn start_with(
 }
 
 async fn outputs(fixture: &Fixture) -> Vec<String> {
-    fixture.drain("out").await.iter().map(|delivery| text_of(delivery)).collect()
+    fixture
+        .drain("out")
+        .await
+        .iter()
+        .map(|delivery| text_of(delivery))
+        .collect()
 }
 
 /// Logs the text, with a `*` if the message is redelivered. `slow` waits for the test's gate.
 #[jms_listener(queue = "in", send_to = "out")]
 async fn forward(text: String, delivery: Delivery, log: Bean<Log>) -> String {
-    log.add(if delivery.headers().redelivered() { format!("{text}*") } else { text.clone() });
+    log.add(if delivery.headers().redelivered() {
+        format!("{text}*")
+    } else {
+        text.clone()
+    });
     if text == "slow" {
         log.pass_gate().await;
     }
@@ -176,7 +192,10 @@ async fn input_is_acknowledged_only_after_its_output_is_accepted() {
     fixture.log.wait_for(3).await;
     run_other_tasks().await;
     assert_eq!(fixture.counts("in").acknowledged, 0);
-    assert_eq!((container.status().busy, container.status().handled), (1, 0));
+    assert_eq!(
+        (container.status().busy, container.status().handled),
+        (1, 0)
+    );
 
     withhold_responses(false);
     fixture.wait_until_empty("in").await;
@@ -194,11 +213,23 @@ async fn transacted_messages_that_finish_during_a_commit_share_the_next_one() {
         fixture.send("in", text).await;
     }
     fixture.log.wait_for(4).await;
-    assert_eq!((fixture.counts("in").acknowledged, fixture.counts("out").enqueued), (1, 1));
+    assert_eq!(
+        (
+            fixture.counts("in").acknowledged,
+            fixture.counts("out").enqueued
+        ),
+        (1, 1)
+    );
 
     withhold_responses(false);
     fixture.reports.wait_for(4).await;
-    assert_eq!((fixture.counts("in").acknowledged, fixture.counts("out").enqueued), (4, 4));
+    assert_eq!(
+        (
+            fixture.counts("in").acknowledged,
+            fixture.counts("out").enqueued
+        ),
+        (4, 4)
+    );
     assert_eq!(LINK.with_borrow(|link| link.commits), 2);
 }
 
@@ -210,7 +241,14 @@ async fn outputs_keep_their_order_after_a_rejected_send() {
         let _container = start(&fixture, forward::DEF, mode).await;
         let reports = fixture.reports.wait_for(3).await;
         assert_eq!(reports[2].outcome, DeliveryOutcome::Redelivered, "{mode:?}");
-        assert!(reports[2].failure.as_ref().unwrap().contains("cannot send reply"), "{reports:?}");
+        assert!(
+            reports[2]
+                .failure
+                .as_ref()
+                .unwrap()
+                .contains("cannot send reply"),
+            "{reports:?}"
+        );
         // The handler that was running during the rejection must not overtake `c` either.
         fixture.log.gate.add_permits(2);
         run_other_tasks().await;
@@ -220,7 +258,11 @@ async fn outputs_keep_their_order_after_a_rejected_send() {
         fixture.clock.advance(secs(2));
         fixture.wait_until_empty("in").await;
         assert_eq!(outputs(&fixture).await, ["c", "d", "slow", "f"], "{mode:?}");
-        assert_eq!(fixture.log.all(), ["a", "b", "c", "d", "slow", "c*", "d*", "slow*", "f"], "{mode:?}");
+        assert_eq!(
+            fixture.log.all(),
+            ["a", "b", "c", "d", "slow", "c*", "d*", "slow*", "f"],
+            "{mode:?}"
+        );
     }
 }
 
@@ -230,7 +272,9 @@ async fn rejected_send_repeats_only_the_handlers_of_its_own_group() {
         let fixture = fixture_with(&[]).await;
         for text in ["a1", "b1", "a2", "b2", "a3"] {
             let mut message = json(text);
-            message.set_property(corriere_core::message::GROUP_ID, &text[..1]).unwrap();
+            message
+                .set_property(corriere_core::message::GROUP_ID, &text[..1])
+                .unwrap();
             fixture.send_message("in", &message).await;
         }
         reject(Some("b1"));
@@ -242,7 +286,11 @@ async fn rejected_send_repeats_only_the_handlers_of_its_own_group() {
         fixture.clock.advance(secs(2));
         fixture.wait_until_empty("in").await;
         assert_eq!(outputs(&fixture).await, ["b1", "b2"], "{mode:?}");
-        assert_eq!(fixture.log.all(), ["a1", "b1", "a2", "b2", "a3", "b1*", "b2*"], "{mode:?}");
+        assert_eq!(
+            fixture.log.all(),
+            ["a1", "b1", "a2", "b2", "a3", "b1*", "b2*"],
+            "{mode:?}"
+        );
     }
 }
 
@@ -257,7 +305,11 @@ async fn rejected_send_costs_only_its_own_input_an_attempt() {
         fixture.wait_until_empty("in").await;
         assert_eq!(outputs(&fixture).await, ["a", "b", "d", "e"], "{mode:?}");
         let dead = fixture.drain("DLQ.in").await;
-        assert_eq!(dead.iter().map(|it| text_of(it)).collect::<Vec<_>>(), ["c"], "{mode:?}");
+        assert_eq!(
+            dead.iter().map(|it| text_of(it)).collect::<Vec<_>>(),
+            ["c"],
+            "{mode:?}"
+        );
     }
 }
 
@@ -267,7 +319,11 @@ struct DeadLetters;
 impl ErrorHandler for DeadLetters {
     async fn on_error(&self, _: &ListenerError, invocation: &Invocation) -> Disposition {
         // Neither call may wait for the message that this method is deciding on.
-        invocation.session().send(&queue("errors"), &json("error"), &SendOptions::default()).await.unwrap();
+        invocation
+            .session()
+            .send(&queue("errors"), &json("error"), &SendOptions::default())
+            .await
+            .unwrap();
         invocation.session().requeue().await.unwrap_err();
         Disposition::DeadLetter
     }
@@ -283,28 +339,60 @@ async fn misroute(text: String, log: Bean<Log>) -> Reply<String> {
 
 #[corriere::test]
 async fn later_handlers_do_not_run_again_if_the_rejected_input_is_dead_lettered(app: TestApp) {
-    let app = app.config("[listeners.misroute]\nack = 'transacted'\nprefetch = 100").bean(Log::default());
-    let app = app.listeners([misroute::DEF]).customize(|app| app.error_handler(DeadLetters)).start().await;
-    let container = app.application().listener_registry().get("misroute").unwrap();
+    let app = app
+        .config("[listeners.misroute]\nack = 'transacted'\nprefetch = 100")
+        .bean(Log::default());
+    let app = app
+        .listeners([misroute::DEF])
+        .customize(|app| app.error_handler(DeadLetters))
+        .start()
+        .await;
+    let container = app
+        .application()
+        .listener_registry()
+        .get("misroute")
+        .unwrap();
     container.pause().unwrap();
-    wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+    wait_until("the consumer is closed", || {
+        container.status().subscribed == 0
+    })
+    .await;
     for text in ["a", "b", "c", "d", "e"] {
         app.send_message("in", &json(text)).await;
     }
     container.resume().unwrap();
-    app.settled(misroute::DEF).await.acked().times(4).dead_lettered().times(1);
+    app.settled(misroute::DEF)
+        .await
+        .acked()
+        .times(4)
+        .dead_lettered()
+        .times(1);
     for text in ["a", "b", "d", "e"] {
         assert_eq!(app.take_one::<String>("out").await, text);
     }
-    assert_eq!(app.bean_by_type::<Bean<Log>>().all(), ["a", "b", "c", "d", "e"]);
+    assert_eq!(
+        app.bean_by_type::<Bean<Log>>().all(),
+        ["a", "b", "c", "d", "e"]
+    );
     app.assert_empty("errors");
 }
 
 #[jms_listener(queue = "in")]
-async fn sends_then_fails(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
-    let id = delivery.session().send(&queue("out"), &json(&text), &SendOptions::default()).await?;
+async fn sends_then_fails(
+    text: String,
+    delivery: Delivery,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
+    let id = delivery
+        .session()
+        .send(&queue("out"), &json(&text), &SendOptions::default())
+        .await?;
     log.add(id.to_string());
-    if text == "bad" { Err(ListenerError::dead_letter("no")) } else { Ok(()) }
+    if text == "bad" {
+        Err(ListenerError::dead_letter("no"))
+    } else {
+        Ok(())
+    }
 }
 
 #[tokio::test]
@@ -312,9 +400,18 @@ async fn failing_handler_discards_only_its_own_sends() {
     let fixture = fixture_with(&["a", "b", "bad", "d"]).await;
     let _container = start(&fixture, sends_then_fails::DEF, AckMode::Transacted).await;
     let reports = fixture.reports.wait_for(4).await;
-    assert!(reports.iter().all(|report| report.delivery_count == 1), "{reports:?}");
+    assert!(
+        reports.iter().all(|report| report.delivery_count == 1),
+        "{reports:?}"
+    );
     assert_eq!(outputs(&fixture).await, ["a", "b", "d"]);
-    assert_eq!((fixture.counts("in").acknowledged, fixture.counts("DLQ.in").pending), (3, 1));
+    assert_eq!(
+        (
+            fixture.counts("in").acknowledged,
+            fixture.counts("DLQ.in").pending
+        ),
+        (3, 1)
+    );
 }
 
 #[tokio::test]
@@ -324,7 +421,10 @@ async fn retried_send_keeps_the_message_id_that_its_handler_saw() {
     let _container = start(&fixture, sends_then_fails::DEF, AckMode::Transacted).await;
     fixture.reports.wait_for(4).await;
     let sent = fixture.drain("out").await;
-    let ids: Vec<_> = sent.iter().map(|it| it.headers().jms_message_id().unwrap()).collect();
+    let ids: Vec<_> = sent
+        .iter()
+        .map(|it| it.headers().jms_message_id().unwrap())
+        .collect();
     assert_eq!(ids, fixture.log.all()[..3]);
 }
 
@@ -345,7 +445,11 @@ async fn sends_or_replies(text: String, delivery: Delivery, log: Bean<Log>) -> O
     if text != "direct" {
         return Some(text);
     }
-    delivery.session().send(&queue("out"), &json(&text), &SendOptions::default()).await.unwrap();
+    delivery
+        .session()
+        .send(&queue("out"), &json(&text), &SendOptions::default())
+        .await
+        .unwrap();
     log.add("confirmed");
     None
 }
@@ -357,7 +461,11 @@ async fn awaited_send_outside_a_transaction_is_confirmed_after_the_earlier_repli
     let _container = start(&fixture, sends_or_replies::DEF, AckMode::Auto).await;
     fixture.log.wait_for(4).await;
     run_other_tasks().await;
-    assert_eq!(fixture.log.all().len(), 4, "the send returned before it was confirmed");
+    assert_eq!(
+        fixture.log.all().len(),
+        4,
+        "the send returned before it was confirmed"
+    );
     withhold_responses(false);
     fixture.wait_until_empty("in").await;
     assert_eq!(outputs(&fixture).await, ["a", "b", "c", "direct"]);
@@ -367,10 +475,15 @@ async fn awaited_send_outside_a_transaction_is_confirmed_after_the_earlier_repli
 async fn blocks_on_a_send(text: String, delivery: Delivery, log: Bean<Log>) -> String {
     if text == "blocking" {
         let send = || {
-            let runtime =
-                tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-            let (destination, message, options) = (queue("out"), json("direct"), SendOptions::default());
-            runtime.unwrap().block_on(delivery.session().send(&destination, &message, &options))
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .start_paused(true)
+                .build();
+            let (destination, message, options) =
+                (queue("out"), json("direct"), SendOptions::default());
+            runtime
+                .unwrap()
+                .block_on(delivery.session().send(&destination, &message, &options))
         };
         let error = std::thread::scope(|scope| scope.spawn(send).join().unwrap()).unwrap_err();
         log.add(error.to_string());
@@ -384,7 +497,11 @@ async fn handler_that_blocks_its_worker_on_a_send_gets_an_error_instead_of_a_dea
     withhold_responses(true);
     let _container = start(&fixture, blocks_on_a_send::DEF, AckMode::Auto).await;
     fixture.log.wait_for(1).await;
-    assert!(fixture.log.all()[0].contains("blocks its thread"), "{:?}", fixture.log.all());
+    assert!(
+        fixture.log.all()[0].contains("blocks its thread"),
+        "{:?}",
+        fixture.log.all()
+    );
     withhold_responses(false);
     fixture.wait_until_empty("in").await;
     assert_eq!(outputs(&fixture).await, ["a", "blocking"]);
@@ -424,7 +541,10 @@ async fn redelivered_message_settles_alone() {
         // Closing a session flags the messages that it has received and not acknowledged.
         let connection = fixture.factory.create_connection().await.unwrap();
         connection.start().unwrap();
-        let session = connection.create_session(corriere::core::AcknowledgeMode::Individual).await.unwrap();
+        let session = connection
+            .create_session(corriere::core::AcknowledgeMode::Individual)
+            .await
+            .unwrap();
         let consumer = session.create_consumer(&queue("in")).await.unwrap();
         consumer.receive().await.unwrap();
         session.close().await.unwrap();
@@ -455,7 +575,11 @@ async fn worker_waits_when_its_retained_outputs_reach_the_size_limit() {
         let _container = start(&fixture, inflates::DEF, mode).await;
         fixture.log.wait_for(11).await;
         run_other_tasks().await;
-        assert_eq!(fixture.log.all().len(), 11, "{mode:?}: the eleventh reply exceeds 2 MiB");
+        assert_eq!(
+            fixture.log.all().len(),
+            11,
+            "{mode:?}: the eleventh reply exceeds 2 MiB"
+        );
         withhold_responses(false);
         fixture.wait_until_empty("in").await;
     }
@@ -463,7 +587,10 @@ async fn worker_waits_when_its_retained_outputs_reach_the_size_limit() {
 
 #[tokio::test]
 async fn stopping_or_pausing_settles_the_finished_messages_first() {
-    for (mode, is_stop) in MODES.into_iter().flat_map(|mode| [(mode, true), (mode, false)]) {
+    for (mode, is_stop) in MODES
+        .into_iter()
+        .flat_map(|mode| [(mode, true), (mode, false)])
+    {
         let fixture = fixture_with(&["a", "b", "c"]).await;
         withhold_responses(true);
         let container = start(&fixture, forward::DEF, mode).await;
@@ -473,14 +600,20 @@ async fn stopping_or_pausing_settles_the_finished_messages_first() {
                 assert!(container.stop().await.is_clean());
             } else {
                 container.pause().unwrap();
-                wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+                wait_until("the consumer is closed", || {
+                    container.status().subscribed == 0
+                })
+                .await;
             }
         };
         let respond = async {
             run_other_tasks().await;
             withhold_responses(false);
         };
-        with_timeout("the listener to suspend", async { tokio::join!(suspend, respond) }).await;
+        with_timeout("the listener to suspend", async {
+            tokio::join!(suspend, respond)
+        })
+        .await;
         assert_eq!(fixture.counts("in").acknowledged, 3, "{mode:?} {is_stop}");
         assert_eq!(outputs(&fixture).await, ["a", "b", "c"]);
     }
@@ -488,7 +621,10 @@ async fn stopping_or_pausing_settles_the_finished_messages_first() {
 
 #[tokio::test]
 async fn stopping_or_pausing_returns_the_prefetched_messages_while_an_output_is_blocked() {
-    for (mode, is_stop) in MODES.into_iter().flat_map(|mode| [(mode, true), (mode, false)]) {
+    for (mode, is_stop) in MODES
+        .into_iter()
+        .flat_map(|mode| [(mode, true), (mode, false)])
+    {
         let fixture = fixture_with(&["a"]).await;
         block_sends();
         let container = start(&fixture, forward::DEF, mode).await;
@@ -514,16 +650,28 @@ async fn stopping_or_pausing_returns_the_prefetched_messages_while_an_output_is_
             unblock_sends();
             fixture.log.gate.add_permits(1);
         };
-        with_timeout("the other consumer to take over", async { tokio::join!(suspend, take_over) }).await;
+        with_timeout("the other consumer to take over", async {
+            tokio::join!(suspend, take_over)
+        })
+        .await;
         fixture.reports.wait_for(4).await;
-        assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 4], "{mode:?} {is_stop}");
+        assert_eq!(
+            fixture.reports.outcomes(),
+            [DeliveryOutcome::Settled; 4],
+            "{mode:?} {is_stop}"
+        );
         fixture.wait_until_empty("in").await;
-        assert_eq!(outputs(&fixture).await, ["b", "c", "slow"], "{mode:?} {is_stop}");
+        assert_eq!(
+            outputs(&fixture).await,
+            ["b", "c", "slow"],
+            "{mode:?} {is_stop}"
+        );
     }
 }
 
 #[tokio::test]
-async fn paused_worker_returns_all_its_messages_after_the_send_timeout_if_the_broker_cannot_separate_them() {
+async fn paused_worker_returns_all_its_messages_after_the_send_timeout_if_the_broker_cannot_separate_them()
+ {
     for mode in MODES {
         let fixture = fixture_with(&["a", "b", "slow", "x"]).await;
         LINK.with_borrow_mut(|link| link.hides_capabilities = true);
@@ -554,7 +702,9 @@ async fn reply_inherits_no_group_on_a_provider_without_groups() {
         let fixture = fixture_with(&[]).await;
         LINK.with_borrow_mut(|link| link.hides_capabilities = !has_groups);
         let mut message = json("a");
-        message.set_property(corriere_core::message::GROUP_ID, "customer-7").unwrap();
+        message
+            .set_property(corriere_core::message::GROUP_ID, "customer-7")
+            .unwrap();
         fixture.send_message("in", &message).await;
         let _container = start(&fixture, forward::DEF, AckMode::Auto).await;
         fixture.reports.wait_for(1).await;
@@ -563,12 +713,19 @@ async fn reply_inherits_no_group_on_a_provider_without_groups() {
 }
 
 #[jms_listener(queue = "in")]
-async fn acknowledges(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn acknowledges(
+    text: String,
+    delivery: Delivery,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
     if text == "durably" {
         delivery.acknowledge_durably().await?;
     } else {
         delivery.acknowledge().await?;
-        assert!(delivery.acknowledge_durably().await.is_err(), "a one-way ack cannot be confirmed");
+        assert!(
+            delivery.acknowledge_durably().await.is_err(),
+            "a one-way ack cannot be confirmed"
+        );
     }
     log.add(text);
     Ok(())
@@ -579,7 +736,10 @@ async fn only_a_durable_ack_waits_for_the_broker() {
     let fixture = fixture_with(&["a", "b", "durably"]).await;
     withhold_responses(true);
     let _container = start(&fixture, acknowledges::DEF, AckMode::Client).await;
-    wait_until("the broker has all acks", || fixture.counts("in").acknowledged == 3).await;
+    wait_until("the broker has all acks", || {
+        fixture.counts("in").acknowledged == 3
+    })
+    .await;
     run_other_tasks().await;
     assert_eq!(fixture.log.all(), ["a", "b"]);
     withhold_responses(false);
@@ -589,16 +749,26 @@ async fn only_a_durable_ack_waits_for_the_broker() {
 /// The broker's clock stands still, so a blocked send never times out.
 #[tokio::test]
 async fn group_that_does_not_fit_its_destination_does_not_hold_back_the_outputs_that_fit() {
-    for (mode, is_remote) in MODES.into_iter().flat_map(|mode| [(mode, false), (mode, true)]) {
+    for (mode, is_remote) in MODES
+        .into_iter()
+        .flat_map(|mode| [(mode, false), (mode, true)])
+    {
         let mut policy = DestinationPolicy::new(DestinationPattern::queue("out").unwrap());
         policy.limits.max_messages = Some(4);
-        let fixture =
-            Fixture::with_config(BrokerConfig { policies: vec![policy], ..BrokerConfig::default() }).await;
+        let fixture = Fixture::with_config(BrokerConfig {
+            policies: vec![policy],
+            ..BrokerConfig::default()
+        })
+        .await;
         let broker = Arc::new(fixture.broker.clone());
-        let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default()).await.unwrap();
+        let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default())
+            .await
+            .unwrap();
         let texts: Vec<_> = (0..30).map(|number| number.to_string()).collect();
         for (number, text) in texts.iter().enumerate() {
-            fixture.send(if number < 4 { "out" } else { "in" }, text).await;
+            fixture
+                .send(if number < 4 { "out" } else { "in" }, text)
+                .await;
         }
         let container = fixture
             .start_with(forward::DEF, |settings| {
@@ -610,14 +780,27 @@ async fn group_that_does_not_fit_its_destination_does_not_hold_back_the_outputs_
             })
             .await;
         // A handler's sends may use twice the limit.
-        wait_until("the destination is full", || fixture.counts("out").pending == 8).await;
-        let consumer = fixture.session.create_consumer(&queue("out")).await.unwrap();
+        wait_until("the destination is full", || {
+            fixture.counts("out").pending == 8
+        })
+        .await;
+        let consumer = fixture
+            .session
+            .create_consumer(&queue("out"))
+            .await
+            .unwrap();
         for text in &texts {
-            let received = with_timeout("an output", consumer.receive()).await.unwrap().unwrap();
+            let received = with_timeout("an output", consumer.receive())
+                .await
+                .unwrap()
+                .unwrap();
             assert_eq!(&text_of(&received), text, "{mode:?} {is_remote}");
         }
         fixture.wait_until_empty("in").await;
-        assert_eq!((container.status().failed, fixture.log.all().len()), (0, 26));
+        assert_eq!(
+            (container.status().failed, fixture.log.all().len()),
+            (0, 26)
+        );
     }
 }
 
@@ -636,7 +819,9 @@ async fn full_destination_does_not_repeat_the_handlers_of_finished_messages() {
                 block_sends();
             }
             for confirmer in blocked {
-                confirmer.confirm(Err(ProviderError::QuotaExceeded { reason: "full".to_owned() }));
+                confirmer.confirm(Err(ProviderError::QuotaExceeded {
+                    reason: "full".to_owned(),
+                }));
             }
         }
         fixture.wait_until_empty("in").await;
@@ -678,7 +863,11 @@ async fn skip_time(duration: Duration) {
 async fn sends_then_hangs(text: String, delivery: Delivery, log: Bean<Log>) -> String {
     log.add(&text);
     if text == "direct" {
-        delivery.session().send(&queue("out"), &json(&text), &SendOptions::default()).await.unwrap();
+        delivery
+            .session()
+            .send(&queue("out"), &json(&text), &SendOptions::default())
+            .await
+            .unwrap();
         log.add("confirmed");
         log.pass_gate().await;
     }
@@ -701,7 +890,14 @@ async fn timeout_excludes_the_wait_for_earlier_replies() {
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled]);
     skip_time(secs(1801)).await;
     let reports = fixture.reports.wait_for(2).await;
-    assert!(reports[1].failure.as_ref().unwrap().contains("exceeded its `timeout`"), "{reports:?}");
+    assert!(
+        reports[1]
+            .failure
+            .as_ref()
+            .unwrap()
+            .contains("exceeded its `timeout`"),
+        "{reports:?}"
+    );
 }
 
 #[tokio::test]
@@ -718,14 +914,25 @@ async fn timeout_excludes_the_wait_for_a_blocked_send_of_the_handler() {
 
     skip_time(secs(3601)).await;
     let reports = fixture.reports.wait_for(1).await;
-    assert!(reports[0].failure.as_ref().unwrap().contains("exceeded its `timeout`"), "{reports:?}");
+    assert!(
+        reports[0]
+            .failure
+            .as_ref()
+            .unwrap()
+            .contains("exceeded its `timeout`"),
+        "{reports:?}"
+    );
 }
 
 /// When a connection is lost, the broker counts an attempt for every message that was reported as delivered.
 #[tokio::test]
 async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
     // A report is otherwise due after half the prefetch or, in every mode, after 512 KiB.
-    for (mode, size) in [(AckMode::Transacted, 1), (AckMode::Client, 1), (AckMode::Auto, 150_000)] {
+    for (mode, size) in [
+        (AckMode::Transacted, 1),
+        (AckMode::Client, 1),
+        (AckMode::Auto, 150_000),
+    ] {
         let text = "x".repeat(size);
         let fixture = fixture_with(&[text.as_str(); 4]).await;
         block_sends();
@@ -734,7 +941,11 @@ async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
         };
         let container = start_with(&fixture, forward::DEF, mode, configure).await;
         fixture.log.wait_for(4).await;
-        assert_eq!(LINK.with_borrow(|link| link.marked_delivered), 0, "{mode:?}");
+        assert_eq!(
+            LINK.with_borrow(|link| link.marked_delivered),
+            0,
+            "{mode:?}"
+        );
         // The next case uses the same link.
         with_timeout("the stop", container.stop()).await;
     }
@@ -744,7 +955,10 @@ async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
 async fn shutdown_timeout_costs_no_attempt_while_an_output_is_blocked() {
     // With a prefetch of 1, the message settles alone.
     let cases: [(u32, &[&str]); 2] = [(100, &["a", "b", "c", "slow"]), (1, &["a"])];
-    for (mode, (prefetch, texts)) in MODES.into_iter().flat_map(|mode| cases.map(|case| (mode, case))) {
+    for (mode, (prefetch, texts)) in MODES
+        .into_iter()
+        .flat_map(|mode| cases.map(|case| (mode, case)))
+    {
         let fixture = fixture_with(texts).await;
         block_sends();
         let configure = |settings: &mut ContainerSettings| {
@@ -756,6 +970,10 @@ async fn shutdown_timeout_costs_no_attempt_while_an_output_is_blocked() {
         run_other_tasks().await;
         assert!(!with_timeout("the stop", container.stop()).await.is_clean());
         let flagged: Vec<(String, u32)> = texts.iter().map(|&text| (text.to_owned(), 2)).collect();
-        assert_eq!(fixture.drain_texts("in").await, flagged, "{mode:?} {prefetch}");
+        assert_eq!(
+            fixture.drain_texts("in").await,
+            flagged,
+            "{mode:?} {prefetch}"
+        );
     }
 }

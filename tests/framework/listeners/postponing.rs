@@ -18,7 +18,9 @@ async fn calls_service(text: String, log: Bean<Log>) -> anyhow::Result<()> {
     }
     match Vec::from_iter(text.split(' '))[..] {
         ["later"] => Err(ListenerError::postpone(secs(10), "not ready").into()),
-        ["limit", seconds, ..] => Err(ListenerError::rate_limited(secs(seconds.parse()?), "429").into()),
+        ["limit", seconds, ..] => {
+            Err(ListenerError::rate_limited(secs(seconds.parse()?), "429").into())
+        }
         _ => Ok(()),
     }
 }
@@ -53,14 +55,21 @@ async fn postponing_tenants_delay_neither_a_healthy_one_nor_each_other() {
     let fixture = Fixture::new().await;
     for tenant in 0..100 {
         let mut message = json("later");
-        message.set_property("JMSXGroupID", format!("tenant-{tenant}")).unwrap();
+        message
+            .set_property("JMSXGroupID", format!("tenant-{tenant}"))
+            .unwrap();
         fixture.send_message("in", &message).await;
     }
-    let container = fixture.start_with(calls_service::DEF, with_workers("16-16")).await;
+    let container = fixture
+        .start_with(calls_service::DEF, with_workers("16-16"))
+        .await;
     for round in 1..=3 {
         fixture.send("in", "healthy").await;
         fixture.reports.wait_for(101 * round).await;
-        assert_eq!((count(&fixture, "later"), count(&fixture, "healthy")), (100 * round, round));
+        assert_eq!(
+            (count(&fixture, "later"), count(&fixture, "healthy")),
+            (100 * round, round)
+        );
         assert_eq!(container.status().hold, None);
         fixture.clock.advance(secs(10));
     }
@@ -79,10 +88,16 @@ async fn rate_limited_handler_holds_back_every_worker_and_uses_no_attempt() {
     for _ in 0..8 {
         fixture.send("in", "healthy").await;
     }
-    wait_until("the workers have closed their consumers", || container.status().subscribed == 0).await;
+    wait_until("the workers have closed their consumers", || {
+        container.status().subscribed == 0
+    })
+    .await;
     fixture.clock.advance(secs(29));
     assert_eq!(time_held(&fixture, &container), secs(1));
-    assert_eq!((container.status().problem(), fixture.counts("in").in_flight), (None, 0));
+    assert_eq!(
+        (container.status().problem(), fixture.counts("in").in_flight),
+        (None, 0)
+    );
     assert_eq!(fixture.log.all(), ["limit 30"]);
 
     fixture.clock.advance(secs(1));
@@ -94,7 +109,9 @@ async fn rate_limited_handler_holds_back_every_worker_and_uses_no_attempt() {
 async fn holds_do_not_add_up_and_last_at_most_five_minutes() {
     for (delays, expected) in [([20, 30, 10], 30), ([10, 86_400, 10], 300)] {
         let fixture = Fixture::new().await;
-        let container = fixture.start_with(calls_service::DEF, with_workers("3-3")).await;
+        let container = fixture
+            .start_with(calls_service::DEF, with_workers("3-3"))
+            .await;
         for seconds in delays {
             fixture.send("in", &format!("limit {seconds} slowly")).await;
         }
@@ -102,7 +119,11 @@ async fn holds_do_not_add_up_and_last_at_most_five_minutes() {
         fixture.log.gate.add_permits(3);
         fixture.reports.wait_for(3).await;
         assert_eq!(time_held(&fixture, &container), secs(expected));
-        assert_eq!(container.status().problem(), None, "three calls have caused one hold");
+        assert_eq!(
+            container.status().problem(),
+            None,
+            "three calls have caused one hold"
+        );
     }
 }
 
@@ -131,10 +152,14 @@ async fn only_an_ordered_listener_begins_with_the_rate_limited_message_after_the
         let fixture = Fixture::new().await;
         fixture.send("in", "limit 60").await;
         fixture.send("in", "healthy").await;
-        let configure = |it: &mut ContainerSettings| it.options.redelivery.non_blocking = non_blocking;
+        let configure =
+            |it: &mut ContainerSettings| it.options.redelivery.non_blocking = non_blocking;
         let container = fixture.start_with(calls_service::DEF, configure).await;
         fixture.reports.wait_for(1).await;
-        wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+        wait_until("the consumer is closed", || {
+            container.status().subscribed == 0
+        })
+        .await;
 
         fixture.clock.advance(secs(60));
         assert_eq!(fixture.log.wait_for(2).await[1], expected);
@@ -149,8 +174,16 @@ async fn postponed_and_untried_messages_take_turns_under_a_slow_rate_limit() {
             prefetch = {prefetch}
             rate_limit = {{ messages = 1, per = '1m' }}"
         ));
-        let app = app.listeners([calls_service::DEF]).bean(Log::default()).start().await;
-        let container = app.application().listener_registry().get("calls_service").unwrap();
+        let app = app
+            .listeners([calls_service::DEF])
+            .bean(Log::default())
+            .start()
+            .await;
+        let container = app
+            .application()
+            .listener_registry()
+            .get("calls_service")
+            .unwrap();
         let log: Bean<Log> = app.bean_by_type();
         for text in std::iter::repeat_n("later", postponed).chain(["healthy"; 20]) {
             app.send("in", text).await;
@@ -158,11 +191,18 @@ async fn postponed_and_untried_messages_take_turns_under_a_slow_rate_limit() {
 
         for calls in 1..=12 {
             log.wait_for(calls).await;
-            wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+            wait_until("the consumer is closed", || {
+                container.status().subscribed == 0
+            })
+            .await;
             app.advance(secs(60));
         }
         let postponements = log.all().iter().filter(|it| *it == "later").count();
-        assert!((5..=8).contains(&postponements), "prefetch {prefetch}: {:?}", log.all());
+        assert!(
+            (5..=8).contains(&postponements),
+            "prefetch {prefetch}: {:?}",
+            log.all()
+        );
     }
 }
 
@@ -178,7 +218,13 @@ async fn repeated_holds_degrade_the_health_until_a_call_succeeds() {
             fixture.clock.advance(secs(5));
         }
     }
-    assert!(container.status().problem().unwrap().contains("3 times without a success: 429"));
+    assert!(
+        container
+            .status()
+            .problem()
+            .unwrap()
+            .contains("3 times without a success: 429")
+    );
 
     // A message that is always rate limited must let the other one go first.
     fixture.send("in", "healthy").await;
@@ -202,7 +248,9 @@ async fn batch_that_was_lingering_does_not_start_during_a_hold() {
         settings.options.batch.size = 2;
         settings.options.batch.linger = secs(3_600);
     };
-    let container = fixture.start_with(calls_service_in_bulk::DEF, configure).await;
+    let container = fixture
+        .start_with(calls_service_in_bulk::DEF, configure)
+        .await;
     // The workers get the messages in turn, so only the first has a full batch.
     for text in ["a", "b", "c"] {
         fixture.send("in", text).await;
@@ -224,6 +272,13 @@ async fn error_handler_can_turn_an_error_into_a_hold(app: TestApp) {
         .await;
     app.send("in", "limit many").await;
     app.idle().await;
-    let hold = app.application().listener_registry().get("calls_service").unwrap().status().hold.unwrap();
+    let hold = app
+        .application()
+        .listener_registry()
+        .get("calls_service")
+        .unwrap()
+        .status()
+        .hold
+        .unwrap();
     assert_eq!(hold.reason, HoldReason::RateLimited);
 }

@@ -6,9 +6,17 @@ use corriere_broker::internal::DestinationStatsInternals;
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 
 #[jms_listener(queue = "a", ack = "transacted")]
-async fn fails_first_message(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn fails_first_message(
+    text: String,
+    delivery: Delivery,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
     log.add(format!("{text} {}", delivery.delivery_count()));
-    if text == "m1" { Err(ListenerError::redeliver("no")) } else { Ok(()) }
+    if text == "m1" {
+        Err(ListenerError::redeliver("no"))
+    } else {
+        Ok(())
+    }
 }
 
 #[tokio::test]
@@ -31,7 +39,11 @@ async fn failing_message_does_not_affect_the_prefetched_messages_behind_it() {
     let expected: Vec<_> = (1..=7).map(|count| format!("m1 {count}")).collect();
     assert_eq!(seen[..7], expected);
     let expected: Vec<_> = (2..=20).map(|number| format!("m{number} 1")).collect();
-    assert_eq!(seen[7..], expected, "remaining messages should be first deliveries, in order");
+    assert_eq!(
+        seen[7..],
+        expected,
+        "remaining messages should be first deliveries, in order"
+    );
     assert_eq!(fixture.drain_texts("DLQ.a").await.len(), 1);
     assert!(fixture.counts("a").are_conserved());
 }
@@ -49,7 +61,9 @@ async fn prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unch
         for number in 0..10 {
             fixture.send("b", &format!("m{number}")).await;
         }
-        let container = fixture.start_with(gated::DEF, |settings| settings.prefetch = Some(prefetch)).await;
+        let container = fixture
+            .start_with(gated::DEF, |settings| settings.prefetch = Some(prefetch))
+            .await;
         fixture.log.wait_for(1).await;
         let stopping = tokio::spawn({
             let container = container.clone();
@@ -78,7 +92,9 @@ async fn prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unch
 async fn idle_container_stops_cleanly_regardless_of_the_prefetch_size() {
     for prefetch in [0, 1, 10] {
         let fixture = Fixture::new().await;
-        let container = fixture.start_with(gated::DEF, |settings| settings.prefetch = Some(prefetch)).await;
+        let container = fixture
+            .start_with(gated::DEF, |settings| settings.prefetch = Some(prefetch))
+            .await;
         let stopped = with_timeout("the stop", container.stop()).await;
         assert!(stopped.is_clean(), "prefetch {prefetch}");
         fixture.send("b", "later").await;
@@ -106,13 +122,25 @@ async fn listener_returns_prefetched_messages_to_the_queue_when_its_handler_slow
     }
     let _container = fixture.start(slow_job::DEF).await;
     fixture.log.wait_for(201).await;
-    wait_until("the fast jobs are acknowledged", || fixture.counts("c").acknowledged == 200).await;
-    wait_until("the slow jobs are prefetched", || fixture.counts("c").in_flight == 400).await;
+    wait_until("the fast jobs are acknowledged", || {
+        fixture.counts("c").acknowledged == 200
+    })
+    .await;
+    wait_until("the slow jobs are prefetched", || {
+        fixture.counts("c").in_flight == 400
+    })
+    .await;
     for finished in 1..=8 {
         fixture.clock.advance(secs(1));
         fixture.log.gate.add_permits(1);
         fixture.log.wait_for(201 + finished).await;
     }
-    wait_until("the listener holds only its current job", || fixture.counts("c").in_flight == 1).await;
-    assert_eq!(fixture.drain_texts("c").await, vec![("slow".to_owned(), 1); 391]);
+    wait_until("the listener holds only its current job", || {
+        fixture.counts("c").in_flight == 1
+    })
+    .await;
+    assert_eq!(
+        fixture.drain_texts("c").await,
+        vec![("slow".to_owned(), 1); 391]
+    );
 }

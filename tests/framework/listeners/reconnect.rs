@@ -26,15 +26,34 @@ async fn container_reconnects_after_broker_restart() {
     fixture.reports.wait_for(1).await;
     let name = fixture.broker.name().to_owned();
     fixture.broker.stop();
-    wait_until("the disconnect is detected", || container.status().connection_error.is_some()).await;
-    assert_eq!(container.status().hold.unwrap().reason, HoldReason::Disconnected);
+    wait_until("the disconnect is detected", || {
+        container.status().connection_error.is_some()
+    })
+    .await;
+    assert_eq!(
+        container.status().hold.unwrap().reason,
+        HoldReason::Disconnected
+    );
 
     let broker = start_broker(&name, &fixture.clock);
-    wait_until("both workers have resubscribed", || container.status().subscribed == 2).await;
+    wait_until("both workers have resubscribed", || {
+        container.status().subscribed == 2
+    })
+    .await;
     let connection = fixture.factory.create_connection().await.unwrap();
-    let session = connection.create_session(corriere::core::AcknowledgeMode::Auto).await.unwrap();
+    let session = connection
+        .create_session(corriere::core::AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let message = crate::listeners::support::json("after");
-    session.send(&queue("a"), &message, &corriere::core::SendOptions::default()).await.unwrap();
+    session
+        .send(
+            &queue("a"),
+            &message,
+            &corriere::core::SendOptions::default(),
+        )
+        .await
+        .unwrap();
     assert_eq!(fixture.log.wait_for(2).await, ["before", "after"]);
     assert_eq!(container.status().connection_error, None);
     assert!(with_timeout("the stop", container.stop()).await.is_clean());
@@ -57,7 +76,10 @@ async fn container_reports_no_subscribed_workers_after_the_connection_is_lost() 
     fixture.broker.stop();
     fixture.log.gate.add_permits(1);
     fixture.reports.wait_for(1).await;
-    wait_until("the container tries to reconnect", || container.status().connection_error.is_some()).await;
+    wait_until("the container tries to reconnect", || {
+        container.status().connection_error.is_some()
+    })
+    .await;
     assert_eq!(container.status().subscribed, 0);
 }
 
@@ -68,9 +90,17 @@ async fn container_can_start_and_stop_while_the_broker_is_unavailable() {
     fixture.broker.stop();
     let never_connected =
         ListenerContainer::start(on_message::DEF, fixture.settings(&on_message::DEF)).unwrap();
-    let container = ListenerContainer::start(on_message::DEF, fixture.settings(&on_message::DEF)).unwrap();
-    wait_until("a connection attempt has failed", || container.status().connection_error.is_some()).await;
-    assert!(with_timeout("the stop", never_connected.stop()).await.is_clean());
+    let container =
+        ListenerContainer::start(on_message::DEF, fixture.settings(&on_message::DEF)).unwrap();
+    wait_until("a connection attempt has failed", || {
+        container.status().connection_error.is_some()
+    })
+    .await;
+    assert!(
+        with_timeout("the stop", never_connected.stop())
+            .await
+            .is_clean()
+    );
 
     let _broker = start_broker(&name, &fixture.clock);
     with_timeout("the container to be ready", container.ready()).await;
@@ -88,17 +118,31 @@ async fn always_fails(delivery: Delivery, log: Bean<Log>) -> Result<(), Listener
 #[tokio::test]
 async fn handler_is_called_for_an_attempt_that_was_recorded_just_before_the_connection_was_lost() {
     let fixture = Fixture::new().await;
-    let factory = ConnectionFactory::from_url(&format!("cutting://{}", fixture.broker.name())).unwrap();
-    let _container = fixture.start_with(always_fails::DEF, |settings| settings.factory = factory).await;
+    let factory =
+        ConnectionFactory::from_url(&format!("cutting://{}", fixture.broker.name())).unwrap();
+    let _container = fixture
+        .start_with(always_fails::DEF, |settings| settings.factory = factory)
+        .await;
     fixture.send("a", "order").await;
-    wait_until("the connection is cut", || LOST_RESPONSE.lock().unwrap().is_some()).await;
+    wait_until("the connection is cut", || {
+        LOST_RESPONSE.lock().unwrap().is_some()
+    })
+    .await;
 
     let consumer = fixture.session.create_consumer(&queue("a")).await.unwrap();
-    let delivery = with_timeout("the redelivery", consumer.receive()).await.unwrap().unwrap();
+    let delivery = with_timeout("the redelivery", consumer.receive())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(delivery.delivery_count(), 4);
     assert_eq!(fixture.log.all(), ["1", "2"]);
 
-    LOST_RESPONSE.lock().unwrap().take().unwrap().confirm(Err(ProviderError::ConnectionLost));
+    LOST_RESPONSE
+        .lock()
+        .unwrap()
+        .take()
+        .unwrap()
+        .confirm(Err(ProviderError::ConnectionLost));
     assert_eq!(fixture.log.wait_for(3).await, ["1", "2", "3"]);
 }
 
@@ -148,9 +192,14 @@ impl Interceptor for NeverSubscribes {
 async fn listener_whose_consumer_is_never_opened_reports_that() {
     let fixture = Fixture::new().await;
     let mut settings = fixture.settings(&on_message::DEF);
-    settings.factory = ConnectionFactory::from_url(&format!("silent://{}", fixture.broker.name())).unwrap();
+    settings.factory =
+        ConnectionFactory::from_url(&format!("silent://{}", fixture.broker.name())).unwrap();
     let container = ListenerContainer::start(on_message::DEF, settings).unwrap();
-    let is_reported =
-        || container.status().connection_error.is_some_and(|error| error.contains("has not opened"));
+    let is_reported = || {
+        container
+            .status()
+            .connection_error
+            .is_some_and(|error| error.contains("has not opened"))
+    };
     wait_until("the status reports the silence", is_reported).await;
 }

@@ -23,8 +23,7 @@ struct ReleaseBarrier {
 
 impl Interceptor for ReleaseBarrier {
     fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
-        let is_release =
-            matches!(&command, Command::Acknowledge(ack) if matches!(ack.kind, AckKind::Redelivered { .. }));
+        let is_release = matches!(&command, Command::Acknowledge(ack) if matches!(ack.kind, AckKind::Redelivered { .. }));
         let receipt = broker.submit(command);
         if !is_release {
             return receipt;
@@ -33,7 +32,9 @@ impl Interceptor for ReleaseBarrier {
         let mut waiting = self.waiting.lock().unwrap();
         waiting.push(confirmer);
         if waiting.len() == BARRIER_SIZE {
-            waiting.drain(..).for_each(|confirmer| confirmer.confirm(Ok(Confirmation::Done)));
+            waiting
+                .drain(..)
+                .for_each(|confirmer| confirmer.confirm(Ok(Confirmation::Done)));
         }
         deferred
     }

@@ -21,7 +21,10 @@ async fn echo_without_send_to(text: String) -> String {
 
 #[jms_listener(queue = "requests", send_to = "answers")]
 async fn replies_with_headers(text: String) -> Result<Reply<String>, ListenerError> {
-    Ok(Reply::new(text).correlation_id("mine").message_type("answer").property("lucky", 7))
+    Ok(Reply::new(text)
+        .correlation_id("mine")
+        .message_type("answer")
+        .property("lucky", 7))
 }
 
 #[tokio::test]
@@ -34,8 +37,14 @@ async fn jms_reply_to_header_overrides_the_default_reply_destination() {
     fixture.send("requests", "plain").await;
     fixture.send("requests", "quiet").await;
     fixture.reports.wait_for(3).await;
-    assert_eq!(fixture.drain_texts("mine").await, [("addressed".to_owned(), 1)]);
-    assert_eq!(fixture.drain_texts("answers").await, [("plain".to_owned(), 1)]);
+    assert_eq!(
+        fixture.drain_texts("mine").await,
+        [("addressed".to_owned(), 1)]
+    );
+    assert_eq!(
+        fixture.drain_texts("answers").await,
+        [("plain".to_owned(), 1)]
+    );
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 3]);
 }
 
@@ -46,12 +55,25 @@ async fn reply_inherits_the_correlation_id_of_the_request_unless_overridden() {
     let mut request = json("with id");
     request.headers_mut().correlation_id = Some("o'clock".into());
     fixture.send_message("requests", &request).await;
-    let id =
-        fixture.session.send(&queue("requests"), &json("without"), &SendOptions::default()).await.unwrap();
+    let id = fixture
+        .session
+        .send(
+            &queue("requests"),
+            &json("without"),
+            &SendOptions::default(),
+        )
+        .await
+        .unwrap();
     fixture.reports.wait_for(2).await;
     let replies = fixture.drain("answers").await;
-    assert_eq!(replies[0].headers().correlation_id.as_deref(), Some("o'clock"));
-    assert_eq!(replies[1].headers().correlation_id.as_deref(), Some(id.to_string().as_str()));
+    assert_eq!(
+        replies[0].headers().correlation_id.as_deref(),
+        Some("o'clock")
+    );
+    assert_eq!(
+        replies[1].headers().correlation_id.as_deref(),
+        Some(id.to_string().as_str())
+    );
     container.stop().await;
 
     let _container = fixture.start(replies_with_headers::DEF).await;
@@ -70,7 +92,10 @@ async fn request_is_acknowledged_even_if_there_is_no_reply_destination() {
     let fixture = Fixture::new().await;
     let container = fixture.start(echo_without_send_to::DEF).await;
     fixture.send("requests", "one").await;
-    assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::Settled);
+    assert_eq!(
+        fixture.reports.wait_for(1).await[0].outcome,
+        DeliveryOutcome::Settled
+    );
     fixture.wait_until_empty("requests").await;
     assert_eq!(container.status().failed, 0);
 }
@@ -82,7 +107,9 @@ async fn sends_in_transaction(
     session: Session,
     log: Bean<Log>,
 ) -> Result<String, ListenerError> {
-    session.send(&queue("audit"), &json(&text), &SendOptions::default()).await?;
+    session
+        .send(&queue("audit"), &json(&text), &SendOptions::default())
+        .await?;
     log.add(format!("{text} {}", delivery.delivery_count()));
     if text == "poison" || delivery.delivery_count() <= 2 {
         return Err(ListenerError::redeliver("not yet"));
@@ -97,13 +124,25 @@ async fn transacted_sends_become_visible_when_the_handler_succeeds() {
     fixture.send("q", "third time").await;
     for failures in 1..=2 {
         fixture.reports.wait_for(failures).await;
-        assert_eq!((fixture.counts("audit").pending, fixture.counts("replies").pending), (0, 0));
+        assert_eq!(
+            (
+                fixture.counts("audit").pending,
+                fixture.counts("replies").pending
+            ),
+            (0, 0)
+        );
         fixture.clock.advance(secs(2));
     }
     fixture.reports.wait_for(3).await;
     assert_eq!(fixture.reports.outcomes()[2], DeliveryOutcome::Settled);
-    assert_eq!(fixture.drain_texts("audit").await, [("third time".to_owned(), 1)]);
-    assert_eq!(fixture.drain_texts("replies").await, [("third time".to_owned(), 1)]);
+    assert_eq!(
+        fixture.drain_texts("audit").await,
+        [("third time".to_owned(), 1)]
+    );
+    assert_eq!(
+        fixture.drain_texts("replies").await,
+        [("third time".to_owned(), 1)]
+    );
     fixture.wait_until_empty("q").await;
 }
 
@@ -115,7 +154,13 @@ async fn transacted_sends_are_discarded_when_the_handler_fails() {
     fixture.reports.wait_for(1).await;
     fixture.advance_until_reports(7).await;
     fixture.wait_until_empty("q").await;
-    assert_eq!((fixture.counts("audit").enqueued, fixture.counts("replies").enqueued), (0, 0));
+    assert_eq!(
+        (
+            fixture.counts("audit").enqueued,
+            fixture.counts("replies").enqueued
+        ),
+        (0, 0)
+    );
     assert_eq!(fixture.drain_texts("DLQ.q").await.len(), 1);
 }
 
@@ -126,9 +171,17 @@ async fn sends_outside_transaction(
     factory: Bean<ConnectionFactory>,
 ) -> Result<(), ListenerError> {
     let connection = factory.create_connection().await?;
-    let session = connection.create_session(corriere::core::AcknowledgeMode::Auto).await?;
-    session.send(&queue("audit"), &json(&text), &SendOptions::default()).await?;
-    if delivery.delivery_count() <= 2 { Err(ListenerError::redeliver("not yet")) } else { Ok(()) }
+    let session = connection
+        .create_session(corriere::core::AcknowledgeMode::Auto)
+        .await?;
+    session
+        .send(&queue("audit"), &json(&text), &SendOptions::default())
+        .await?;
+    if delivery.delivery_count() <= 2 {
+        Err(ListenerError::redeliver("not yet"))
+    } else {
+        Ok(())
+    }
 }
 
 #[tokio::test]
@@ -138,18 +191,33 @@ async fn sends_on_a_separate_session_are_not_rolled_back_when_the_handler_fails(
     fixture.send("q", "loud").await;
     fixture.reports.wait_for(1).await;
     fixture.advance_until_reports(3).await;
-    assert_eq!(fixture.drain_texts("audit").await.len(), 3, "expected one message per delivery");
+    assert_eq!(
+        fixture.drain_texts("audit").await.len(),
+        3,
+        "expected one message per delivery"
+    );
 }
 
 #[jms_listener(queue = "q", ack = "transacted", send_to = "replies")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
-fn sends_in_transaction_blocking(text: String, delivery: Delivery) -> Result<String, ListenerError> {
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
+fn sends_in_transaction_blocking(
+    text: String,
+    delivery: Delivery,
+) -> Result<String, ListenerError> {
     // Templates on the same factory join the transaction through this session.
-    let session = Session::current().ok_or_else(|| ListenerError::dead_letter("no current session"))?;
+    let session =
+        Session::current().ok_or_else(|| ListenerError::dead_letter("no current session"))?;
     let audit = json(&text);
     let runtime = tokio::runtime::Handle::current();
     runtime.block_on(session.send(&queue("audit"), &audit, &SendOptions::default()))?;
-    if delivery.delivery_count() == 1 { Err(ListenerError::redeliver("not yet")) } else { Ok(text) }
+    if delivery.delivery_count() == 1 {
+        Err(ListenerError::redeliver("not yet"))
+    } else {
+        Ok(text)
+    }
 }
 
 #[tokio::test]
@@ -175,13 +243,21 @@ async fn request_is_dead_lettered_if_a_reply_property_name_is_invalid() {
     let fixture = Fixture::new().await;
     let _container = fixture.start(replies_with_invalid_property::DEF).await;
     fixture.send("q", "x").await;
-    assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::DeadLettered);
+    assert_eq!(
+        fixture.reports.wait_for(1).await[0].outcome,
+        DeliveryOutcome::DeadLettered
+    );
     assert_eq!(fixture.counts("replies").enqueued, 0);
     assert_eq!(fixture.drain_texts("DLQ.q").await.len(), 1);
 }
 
 #[jms_listener(id = "local", queue = "local")]
-#[jms_listener(id = "export", queue = "export", ack = "transacted", send_to = "replies")]
+#[jms_listener(
+    id = "export",
+    queue = "export",
+    ack = "transacted",
+    send_to = "replies"
+)]
 async fn on_either(text: String, log: Bean<Log>) -> String {
     log.add(text.clone());
     text
@@ -196,15 +272,28 @@ async fn function_with_two_listener_attributes_receives_from_both_queues() {
     fixture.reports.wait_for(1).await;
     fixture.send("export", "two").await;
     let reports = fixture.reports.wait_for(2).await;
-    assert_eq!(reports.iter().map(|report| report.listener).collect::<Vec<_>>(), ["local", "export"]);
-    assert_eq!(fixture.drain_texts("replies").await, [("two".to_owned(), 1)]);
+    assert_eq!(
+        reports
+            .iter()
+            .map(|report| report.listener)
+            .collect::<Vec<_>>(),
+        ["local", "export"]
+    );
+    assert_eq!(
+        fixture.drain_texts("replies").await,
+        [("two".to_owned(), 1)]
+    );
 }
 
 type InnerResult = Result<String, String>;
 
 #[jms_listener(queue = "q", send_to = "replies")]
 async fn returns_nested_result(scenario: String) -> Result<InnerResult, ListenerError> {
-    Ok(if scenario == "good" { Ok(scenario) } else { Err("the database is down".to_owned()) })
+    Ok(if scenario == "good" {
+        Ok(scenario)
+    } else {
+        Err("the database is down".to_owned())
+    })
 }
 
 #[tokio::test]
@@ -214,43 +303,93 @@ async fn delivery_fails_if_the_handler_returns_a_nested_result() {
     for (number, scenario) in ["bad", "good"].into_iter().enumerate() {
         fixture.send("q", scenario).await;
         let reports = fixture.reports.wait_for(number * 7 + 1).await;
-        assert_eq!(reports[number * 7].outcome, DeliveryOutcome::Redelivered, "{scenario}");
+        assert_eq!(
+            reports[number * 7].outcome,
+            DeliveryOutcome::Redelivered,
+            "{scenario}"
+        );
         let failure = reports[number * 7].failure.as_deref().unwrap();
         assert!(failure.contains("nested `Result`"), "{failure}");
         fixture.advance_until_reports(number * 7 + 7).await;
     }
     fixture.wait_until_empty("q").await;
-    assert_eq!((fixture.counts("replies").enqueued, fixture.counts("DLQ.q").pending), (0, 2));
+    assert_eq!(
+        (
+            fixture.counts("replies").enqueued,
+            fixture.counts("DLQ.q").pending
+        ),
+        (0, 2)
+    );
 }
 
 #[jms_listener(queue = "q", ack = "transacted")]
-async fn ignores_send_error(text: String, delivery: Delivery, session: Session) -> Result<(), ListenerError> {
-    session.send(&queue("replies"), &json(&text), &SendOptions::default()).await?;
-    let size = if delivery.delivery_count() == 1 { 2_000_000 } else { 10 };
+async fn ignores_send_error(
+    text: String,
+    delivery: Delivery,
+    session: Session,
+) -> Result<(), ListenerError> {
+    session
+        .send(&queue("replies"), &json(&text), &SendOptions::default())
+        .await?;
+    let size = if delivery.delivery_count() == 1 {
+        2_000_000
+    } else {
+        10
+    };
     let options = SendOptions::default().with_timeout(secs(0));
-    let sent = session.send(&queue("audit"), &Message::from_bytes(vec![0; size]), &options).await;
+    let sent = session
+        .send(
+            &queue("audit"),
+            &Message::from_bytes(vec![0; size]),
+            &options,
+        )
+        .await;
     assert_eq!(sent.is_ok(), delivery.delivery_count() > 1);
     Ok(())
 }
 
 #[tokio::test]
 async fn failed_commit_causes_redelivery() {
-    let settings = corriere_broker::BrokerConfig { memory_limit: 1_000_000, ..Default::default() };
+    let settings = corriere_broker::BrokerConfig {
+        memory_limit: 1_000_000,
+        ..Default::default()
+    };
     let fixture = Fixture::with_config(settings).await;
     let container = fixture.start(ignores_send_error::DEF).await;
     fixture.send("q", "one").await;
     let reports = fixture.reports.wait_for(1).await;
-    assert_eq!((reports[0].outcome, reports[0].panicked), (DeliveryOutcome::Redelivered, false));
+    assert_eq!(
+        (reports[0].outcome, reports[0].panicked),
+        (DeliveryOutcome::Redelivered, false)
+    );
     let failure = reports[0].failure.as_deref().unwrap();
-    assert!(failure.contains("returned Ok") && failure.contains("rolled back"), "{failure}");
-    assert_eq!((fixture.counts("audit").enqueued, fixture.counts("replies").enqueued), (0, 0));
-    assert_eq!((container.status().handled, container.status().failed), (0, 1));
+    assert!(
+        failure.contains("returned Ok") && failure.contains("rolled back"),
+        "{failure}"
+    );
+    assert_eq!(
+        (
+            fixture.counts("audit").enqueued,
+            fixture.counts("replies").enqueued
+        ),
+        (0, 0)
+    );
+    assert_eq!(
+        (container.status().handled, container.status().failed),
+        (0, 1)
+    );
 
     fixture.clock.advance(secs(2));
     let reports = fixture.reports.wait_for(2).await;
-    assert_eq!((reports[1].outcome, reports[1].delivery_count), (DeliveryOutcome::Settled, 2));
+    assert_eq!(
+        (reports[1].outcome, reports[1].delivery_count),
+        (DeliveryOutcome::Settled, 2)
+    );
     assert_eq!(fixture.counts("audit").enqueued, 1);
-    assert_eq!(fixture.drain_texts("replies").await, [("one".to_owned(), 1)]);
+    assert_eq!(
+        fixture.drain_texts("replies").await,
+        [("one".to_owned(), 1)]
+    );
     fixture.wait_until_empty("q").await;
 }
 
@@ -262,7 +401,9 @@ async fn returns_large_reply(_text: String) -> String {
 #[jms_listener(queue = "requests", ack = "transacted")]
 async fn sends_large_message(_text: String, session: Session) -> Result<(), ListenerError> {
     let long = Message::from_bytes(vec![0; 10_000]);
-    session.send(&queue("answers"), &long, &SendOptions::default()).await?;
+    session
+        .send(&queue("answers"), &long, &SendOptions::default())
+        .await?;
     Ok(())
 }
 
@@ -306,7 +447,10 @@ async fn reply_to_deleted_temporary_queue_is_dropped_without_retry() {
         fixture.send_message("requests", &request).await;
         replies.delete().await.unwrap();
         let _container = fixture.start(listener).await;
-        assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::Settled);
+        assert_eq!(
+            fixture.reports.wait_for(1).await[0].outcome,
+            DeliveryOutcome::Settled
+        );
         fixture.wait_until_empty("requests").await;
     }
 }

@@ -12,27 +12,54 @@ use crate::listeners::support::{Fixture, Log, json, queue, wait_until};
 #[jms_listener(queue = "in", redelivery = "patient")]
 async fn patient(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
     log.add(&text);
-    if text == "down" { Err(ListenerError::redeliver("down")) } else { Ok(()) }
+    if text == "down" {
+        Err(ListenerError::redeliver("down"))
+    } else {
+        Ok(())
+    }
 }
 
 #[jms_listener(queue = "in")]
 async fn plain(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
     log.add(&text);
-    if text == "down" { Err(ListenerError::redeliver("down")) } else { Ok(()) }
+    if text == "down" {
+        Err(ListenerError::redeliver("down"))
+    } else {
+        Ok(())
+    }
 }
 
 #[tokio::test]
 async fn patient_policy_lets_others_pass_and_gives_up_after_about_a_day() {
     for (listener, config) in [
-        (patient::DEF, "listener_containers.default.redelivery.maximum_redeliveries = 0"),
+        (
+            patient::DEF,
+            "listener_containers.default.redelivery.maximum_redeliveries = 0",
+        ),
         (plain::DEF, "listeners.plain.redelivery = 'patient'"),
-        (plain::DEF, "listener_containers.default.redelivery = 'patient'"),
+        (
+            plain::DEF,
+            "listener_containers.default.redelivery = 'patient'",
+        ),
     ] {
-        let app = TestApp::new().config(config).listeners([listener]).bean(Log::default()).start().await;
+        let app = TestApp::new()
+            .config(config)
+            .listeners([listener])
+            .bean(Log::default())
+            .start()
+            .await;
         for text in ["down", "up"] {
-            app.template().to("in").convert_and_send(text).await.unwrap();
+            app.template()
+                .to("in")
+                .convert_and_send(text)
+                .await
+                .unwrap();
         }
-        assert_eq!(app.bean_by_type::<Bean<Log>>().wait_for(2).await, ["down", "up"], "{config}");
+        assert_eq!(
+            app.bean_by_type::<Bean<Log>>().wait_for(2).await,
+            ["down", "up"],
+            "{config}"
+        );
         let mut minutes = 0;
         while app.dead_letters("in").await.is_empty() {
             app.advance(secs(120));
@@ -47,8 +74,16 @@ async fn patient_policy_lets_others_pass_and_gives_up_after_about_a_day() {
 #[tokio::test]
 async fn configured_key_overrides_the_same_key_of_a_named_policy() {
     let app = TestApp::new().config("listeners.patient.redelivery.maximum_redeliveries = 0");
-    let app = app.listeners([patient::DEF]).bean(Log::default()).start().await;
-    app.template().to("in").convert_and_send("down").await.unwrap();
+    let app = app
+        .listeners([patient::DEF])
+        .bean(Log::default())
+        .start()
+        .await;
+    app.template()
+        .to("in")
+        .convert_and_send("down")
+        .await
+        .unwrap();
     app.idle().await;
     assert_eq!(app.dead_letters("in").await.len(), 1);
 }
@@ -58,12 +93,23 @@ async fn retry_that_holds_up_the_queue_is_logged_with_the_settings() {
     let (log, _guard) = LogCapture::capture();
     let fixture = Fixture::new().await;
     let threshold = Duration::from_millis(20);
-    let container =
-        fixture.start_with(plain::DEF, |settings| settings.options.stall_threshold = threshold).await;
-    fixture.send("in", "down").await;
-    wait_until("the warning is logged", || !log.lines_containing(&["held up", "non_blocking"]).is_empty())
+    let container = fixture
+        .start_with(plain::DEF, |settings| {
+            settings.options.stall_threshold = threshold
+        })
         .await;
-    assert!(container.status().problem().is_some_and(|problem| problem.contains("patient")));
+    fixture.send("in", "down").await;
+    wait_until("the warning is logged", || {
+        !log.lines_containing(&["held up", "non_blocking"])
+            .is_empty()
+    })
+    .await;
+    assert!(
+        container
+            .status()
+            .problem()
+            .is_some_and(|problem| problem.contains("patient"))
+    );
 }
 
 #[tokio::test]
@@ -75,8 +121,15 @@ async fn expired_message_no_longer_holds_up_the_listener() {
     };
     let container = fixture.start_with(plain::DEF, configure).await;
     let options = SendOptions::default().with_time_to_live(secs(60));
-    fixture.session.send(&queue("in"), &json("down"), &options).await.unwrap();
-    wait_until("the status reports the wait", || container.status().problem().is_some()).await;
+    fixture
+        .session
+        .send(&queue("in"), &json("down"), &options)
+        .await
+        .unwrap();
+    wait_until("the status reports the wait", || {
+        container.status().problem().is_some()
+    })
+    .await;
     fixture.clock.advance(secs(60));
     assert_eq!(container.status().hold, None);
 }
@@ -86,10 +139,18 @@ async fn blocking_that_the_broker_configures_applies_to_a_listener_with_several_
     for (config, waiting) in [
         ("", 2),
         ("broker.redelivery.non_blocking = false", 3),
-        ("broker.policies.in = { queue = 'in', redelivery.non_blocking = false }", 3),
+        (
+            "broker.policies.in = { queue = 'in', redelivery.non_blocking = false }",
+            3,
+        ),
     ] {
         let listener = plain::DEF.set("concurrency", "2-2").set("prefetch", "1");
-        let app = TestApp::new().config(config).listeners([listener]).bean(Log::default()).start().await;
+        let app = TestApp::new()
+            .config(config)
+            .listeners([listener])
+            .bean(Log::default())
+            .start()
+            .await;
         // Each failure blocks one of the two workers, or none.
         for text in ["down", "down", "up"] {
             app.send("in", text).await;
@@ -103,7 +164,8 @@ async fn blocking_that_the_broker_configures_applies_to_a_listener_with_several_
 #[test]
 fn job_cannot_choose_blocking_redelivery() {
     let check = |table: &str| {
-        let text = format!("[broker]\nname = 'blocking-job'\n[{table}]\nredelivery.non_blocking = false");
+        let text =
+            format!("[broker]\nname = 'blocking-job'\n[{table}]\nredelivery.non_blocking = false");
         let document = corriere::config::Document::from_text("config.toml", &text).unwrap();
         let job = ListenerDef::new("sweep", async || {}).set("every", "1h");
         Application::from_document(document)
@@ -118,8 +180,14 @@ fn job_cannot_choose_blocking_redelivery() {
 }
 
 #[corriere::test]
-async fn single_worker_keeps_its_order_when_the_embedded_broker_restarts_during_a_retry(app: TestApp) {
-    let app = app.listeners([plain::DEF]).bean(Log::default()).start().await;
+async fn single_worker_keeps_its_order_when_the_embedded_broker_restarts_during_a_retry(
+    app: TestApp,
+) {
+    let app = app
+        .listeners([plain::DEF])
+        .bean(Log::default())
+        .start()
+        .await;
     let log = app.bean_by_type::<Bean<Log>>();
     app.send("in", "down").await;
     app.send("in", "up").await;

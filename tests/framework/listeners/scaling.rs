@@ -27,9 +27,16 @@ async fn workers_are_added_during_a_backlog_and_removed_when_idle() {
     for listener in [busy::DEF, busy_transacted::DEF] {
         for prefetch in [0, 1, 10] {
             let fixture = Fixture::new().await;
-            let container =
-                fixture.start_with(listener.clone(), |settings| settings.prefetch = Some(prefetch)).await;
-            assert_eq!(container.status().workers, 1, "should start with the minimum");
+            let container = fixture
+                .start_with(listener.clone(), |settings| {
+                    settings.prefetch = Some(prefetch)
+                })
+                .await;
+            assert_eq!(
+                container.status().workers,
+                1,
+                "should start with the minimum"
+            );
 
             // All six messages can fit in one worker's prefetch buffer, but they must not wait for that
             // worker.
@@ -37,8 +44,16 @@ async fn workers_are_added_during_a_backlog_and_removed_when_idle() {
                 fixture.send("work", &format!("m{number}")).await;
             }
             let seen = fixture.log.wait_for(4).await;
-            assert_eq!((container.status().workers, container.status().busy), (4, 4), "prefetch {prefetch}");
-            assert_eq!(seen.len(), 4, "should not exceed the maximum concurrency: {seen:?}");
+            assert_eq!(
+                (container.status().workers, container.status().busy),
+                (4, 4),
+                "prefetch {prefetch}"
+            );
+            assert_eq!(
+                seen.len(),
+                4,
+                "should not exceed the maximum concurrency: {seen:?}"
+            );
 
             fixture.log.gate.add_permits(6);
             fixture.reports.wait_for(6).await;
@@ -77,7 +92,10 @@ async fn workers_are_added_during_a_backlog_even_if_each_handler_call_is_short()
     }
     let container = fixture.start(quick::DEF).await;
     wait_until("there are more workers", || container.status().workers >= 4).await;
-    assert!(fixture.reports.all().len() < 150, "workers were added only after the backlog cleared");
+    assert!(
+        fixture.reports.all().len() < 150,
+        "workers were added only after the backlog cleared"
+    );
     fixture.reports.wait_for(150).await;
     fixture.wait_until_empty("work").await;
     assert_eq!(fixture.counts("work").redelivered, 0);
@@ -108,7 +126,9 @@ async fn picky(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
 async fn spare_workers_take_new_messages_while_the_others_wait_for_a_redelivery() {
     for acknowledge in [AckMode::Auto, AckMode::Transacted] {
         let fixture = Fixture::new().await;
-        let container = fixture.start_with(picky::DEF, |settings| settings.acknowledge = acknowledge).await;
+        let container = fixture
+            .start_with(picky::DEF, |settings| settings.acknowledge = acknowledge)
+            .await;
         for text in ["bad"; 3].into_iter().chain(["good"; 20]) {
             fixture.send("work", text).await;
         }
@@ -130,14 +150,21 @@ async fn worker_count_can_be_changed_while_the_container_is_running() {
     let fixture = Fixture::new().await;
     let container = fixture.start(busy::DEF).await;
     container.resize(Concurrency::new(3, 3)).unwrap();
-    wait_until("three workers have subscribed", || container.status().subscribed == 3).await;
+    wait_until("three workers have subscribed", || {
+        container.status().subscribed == 3
+    })
+    .await;
     for number in 0..3 {
         fixture.send("work", &format!("m{number}")).await;
     }
     fixture.log.wait_for(3).await;
 
     container.resize(Concurrency::ONE).unwrap();
-    assert_eq!(container.status().busy, 3, "running handlers should continue");
+    assert_eq!(
+        container.status().busy,
+        3,
+        "running handlers should continue"
+    );
     fixture.log.gate.add_permits(3);
     fixture.reports.wait_for(3).await;
     wait_until("one worker is left", || container.status().workers == 1).await;
@@ -153,15 +180,24 @@ async fn paused_container_leaves_messages_queued_until_resumed() {
     container.pause().unwrap();
     fixture.log.gate.add_permits(1);
     fixture.reports.wait_for(1).await;
-    wait_until("the consumer is closed", || container.status().subscribed == 0).await;
+    wait_until("the consumer is closed", || {
+        container.status().subscribed == 0
+    })
+    .await;
     assert_eq!(container.status().state, ContainerState::Paused);
 
     fixture.send("work", "for others").await;
-    assert_eq!(fixture.drain_texts("work").await, [("for others".to_owned(), 1)]);
+    assert_eq!(
+        fixture.drain_texts("work").await,
+        [("for others".to_owned(), 1)]
+    );
     fixture.send("work", "during pause").await;
     container.resume().unwrap();
     fixture.log.gate.add_permits(1);
-    assert_eq!(fixture.log.wait_for(2).await, ["before pause", "during pause"]);
+    assert_eq!(
+        fixture.log.wait_for(2).await,
+        ["before pause", "during pause"]
+    );
 }
 
 #[tokio::test]
@@ -170,8 +206,15 @@ async fn stopped_container_cannot_be_paused_resumed_or_resized() {
     let container = fixture.start(busy::DEF).await;
     container.stop().await;
     assert_eq!(container.status().state, ContainerState::Stopped);
-    for result in [container.pause(), container.resume(), container.resize(Concurrency::ONE)] {
-        assert!(matches!(result, Err(ContainerError::Stopped { .. })), "{result:?}");
+    for result in [
+        container.pause(),
+        container.resume(),
+        container.resize(Concurrency::ONE),
+    ] {
+        assert!(
+            matches!(result, Err(ContainerError::Stopped { .. })),
+            "{result:?}"
+        );
     }
     assert_eq!(container.status().state, ContainerState::Stopped);
 }
@@ -181,7 +224,10 @@ fn starting_a_container_outside_a_tokio_runtime_fails() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let settings = runtime.block_on(async { Fixture::new().await.settings(&busy::DEF) });
     let result = ListenerContainer::start(busy::DEF, settings);
-    assert!(matches!(result, Err(ContainerError::NoRuntime { .. })), "{result:?}");
+    assert!(
+        matches!(result, Err(ContainerError::NoRuntime { .. })),
+        "{result:?}"
+    );
 }
 
 #[tokio::test]
@@ -200,19 +246,37 @@ async fn sleeping_handlers_are_hardly_woken() {
             })
             .await;
         };
-        let listener = ListenerDef::new("sleeper", handler).queue("work").set("concurrency", concurrency);
+        let listener = ListenerDef::new("sleeper", handler)
+            .queue("work")
+            .set("concurrency", concurrency);
         let app = Application::without_config()
             .listeners(listener.set("shutdown_timeout", "1ms"))
             .start()
             .await
             .unwrap();
-        app.template().unwrap().to("work").convert_and_send_batch(&vec!["sleep"; messages]).await.unwrap();
-        wait_until("all sleep", || app.listener_registry().get("sleeper").unwrap().status().busy == 8).await;
+        app.template()
+            .unwrap()
+            .to("work")
+            .convert_and_send_batch(&vec!["sleep"; messages])
+            .await
+            .unwrap();
+        wait_until("all sleep", || {
+            app.listener_registry()
+                .get("sleeper")
+                .unwrap()
+                .status()
+                .busy
+                == 8
+        })
+        .await;
         tokio::time::sleep(secs(1)).await;
         let before = polls.load(Ordering::Relaxed);
         tokio::time::sleep(secs(1)).await;
         // A worker with a backlog looks for a free one whenever its handler's time has doubled.
-        assert!(polls.load(Ordering::Relaxed) - before <= 2 * 8, "concurrency {concurrency}");
+        assert!(
+            polls.load(Ordering::Relaxed) - before <= 2 * 8,
+            "concurrency {concurrency}"
+        );
         app.stop().await;
     }
 }
@@ -242,7 +306,15 @@ async fn messages_behind_a_slow_handler_move_to_a_worker_that_is_never_idle_for_
     };
     let quick_ones = async {
         for count in 1.. {
-            if fixture.log.wait_for(count).await.iter().filter(|text| *text == "quick").count() == 20 {
+            if fixture
+                .log
+                .wait_for(count)
+                .await
+                .iter()
+                .filter(|text| *text == "quick")
+                .count()
+                == 20
+            {
                 break;
             }
         }
@@ -266,7 +338,11 @@ async fn rejects_the_first(text: String, log: Bean<Log>) -> Result<(), ListenerE
 #[tokio::test]
 async fn retried_dead_letter_and_new_message_do_not_wait_for_each_other() {
     for is_letter_first in [true, false] {
-        let app = TestApp::new().listeners([rejects_the_first::DEF]).bean(Log::default()).start().await;
+        let app = TestApp::new()
+            .listeners([rejects_the_first::DEF])
+            .bean(Log::default())
+            .start()
+            .await;
         let log: Bean<Log> = app.bean_by_type();
         app.send("work", "letter").await;
         app.idle().await;
@@ -296,9 +372,17 @@ async fn busy_in_bulk(batch: Batch<String>, log: Bean<Log>) {
 
 #[tokio::test]
 async fn worker_is_added_if_a_batch_fills_the_prefetch() {
-    let app = TestApp::new().listeners([busy_in_bulk::DEF]).bean(Log::default()).start().await;
+    let app = TestApp::new()
+        .listeners([busy_in_bulk::DEF])
+        .bean(Log::default())
+        .start()
+        .await;
     let log: Bean<Log> = app.bean_by_type();
-    app.template().to("work").convert_and_send_batch(&["text"; 40]).await.unwrap();
+    app.template()
+        .to("work")
+        .convert_and_send_batch(&["text"; 40])
+        .await
+        .unwrap();
     log.wait_for(2).await;
     log.gate.add_permits(2);
 }

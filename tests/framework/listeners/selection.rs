@@ -15,7 +15,11 @@ async fn selectors_filter_messages_in_listeners_templates_and_admin_operations(a
     let app = app.listeners([european::DEF]).start().await;
     for region in ["uk", "us", "eu", "jp"] {
         let send = app.template().to("orders").property("region", region);
-        send.group(region).close_group().convert_and_send(region).await.unwrap();
+        send.group(region)
+            .close_group()
+            .convert_and_send(region)
+            .await
+            .unwrap();
     }
     app.settled(european::DEF).await.acked().times(1);
     let received = app
@@ -25,14 +29,26 @@ async fn selectors_filter_messages_in_listeners_templates_and_admin_operations(a
         .receive_and_convert();
     assert_eq!(received.await.unwrap(), Some("us".to_owned()));
     let selector = Selector::parse("region = 'uk'").unwrap();
-    assert_eq!(app.broker().queue("orders").unwrap().purge(selector.filter()).await.unwrap().done, 1);
+    assert_eq!(
+        app.broker()
+            .queue("orders")
+            .unwrap()
+            .purge(selector.filter())
+            .await
+            .unwrap()
+            .done,
+        1
+    );
     assert_eq!(app.take_one::<String>("orders").await, "jp");
 }
 
 #[corriere::test]
 #[should_panic(expected = "invalid selector at column 10")]
 async fn invalid_selector_fails_startup(app: TestApp) {
-    app.set("listeners.european.selector", "region = 'eu").listeners([european::DEF]).start().await;
+    app.set("listeners.european.selector", "region = 'eu")
+        .listeners([european::DEF])
+        .start()
+        .await;
 }
 
 /// A handler that logs the message text on entry and again on exit, so that the test can detect overlapping
@@ -51,7 +67,9 @@ async fn message_groups_stay_in_order_while_the_worker_count_changes() {
     let fixture = Fixture::new().await;
     for number in 0..MESSAGES {
         let mut message = json(&number.to_string());
-        message.set_property("JMSXGroupID", (number % GROUPS).to_string()).unwrap();
+        message
+            .set_property("JMSXGroupID", (number % GROUPS).to_string())
+            .unwrap();
         fixture.send_message("work", &message).await;
     }
     let container = fixture.start(grouped::DEF).await;
@@ -59,11 +77,24 @@ async fn message_groups_stay_in_order_while_the_worker_count_changes() {
         fixture.log.wait_for(logged).await;
         container.resize(concurrency.parse().unwrap()).unwrap();
     }
-    let log: Vec<usize> =
-        fixture.log.wait_for(2 * MESSAGES).await.iter().map(|it| it.parse().unwrap()).collect();
+    let log: Vec<usize> = fixture
+        .log
+        .wait_for(2 * MESSAGES)
+        .await
+        .iter()
+        .map(|it| it.parse().unwrap())
+        .collect();
     assert_eq!(log.iter().collect::<BTreeSet<_>>().len(), MESSAGES);
     for group in 0..GROUPS {
-        assert!(log.iter().filter(|number| *number % GROUPS == group).is_sorted(), "{log:?}");
+        assert!(
+            log.iter()
+                .filter(|number| *number % GROUPS == group)
+                .is_sorted(),
+            "{log:?}"
+        );
     }
-    assert!(log[..200].chunks(2).any(|pair| pair[0] != pair[1]), "new workers received no groups");
+    assert!(
+        log[..200].chunks(2).any(|pair| pair[0] != pair[1]),
+        "new workers received no groups"
+    );
 }

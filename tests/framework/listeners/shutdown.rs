@@ -33,11 +33,23 @@ async fn stop_waits_for_running_handler() {
         let container = container.clone();
         async move { container.stop().await }
     });
-    wait_until("the stop has begun", || container.status().state == ContainerState::Stopping).await;
+    wait_until("the stop has begun", || {
+        container.status().state == ContainerState::Stopping
+    })
+    .await;
     fixture.log.gate.add_permits(1);
     assert!(with_timeout("the stop", stop).await.unwrap().is_clean());
-    assert!(with_timeout("the second stop", second_stop).await.unwrap().is_clean());
-    assert!(with_timeout("a later stop", container.stop()).await.is_clean());
+    assert!(
+        with_timeout("the second stop", second_stop)
+            .await
+            .unwrap()
+            .is_clean()
+    );
+    assert!(
+        with_timeout("a later stop", container.stop())
+            .await
+            .is_clean()
+    );
     assert_eq!(fixture.log.all(), ["one", "done"]);
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled]);
     assert_eq!(fixture.counts("a").redelivered, 0);
@@ -48,26 +60,42 @@ async fn stop_waits_for_running_handler() {
 async fn stuck_handler_is_aborted_and_reported_when_the_shutdown_timeout_expires() {
     let fixture = Fixture::new().await;
     let container = fixture
-        .start_with(gated::DEF, |settings| settings.shutdown_timeout = Duration::from_millis(50))
+        .start_with(gated::DEF, |settings| {
+            settings.shutdown_timeout = Duration::from_millis(50)
+        })
         .await;
     fixture.send("a", "one").await;
     fixture.log.wait_for(1).await;
     let report = with_timeout("the stop", container.stop()).await;
-    let [abandoned] = &report.abandoned[..] else { panic!("{report:?}") };
-    assert_eq!((abandoned.listener.as_str(), abandoned.still_running), ("gated", false));
+    let [abandoned] = &report.abandoned[..] else {
+        panic!("{report:?}")
+    };
+    assert_eq!(
+        (abandoned.listener.as_str(), abandoned.still_running),
+        ("gated", false)
+    );
     assert!(abandoned.running_for >= Duration::from_millis(50));
     assert_eq!(abandoned.outcome, DeliveryOutcome::Redelivered);
     assert!(
-        abandoned.to_string().ends_with("was aborted; the message was released for redelivery"),
+        abandoned
+            .to_string()
+            .ends_with("was aborted; the message was released for redelivery"),
         "{abandoned}"
     );
     assert!(abandoned.message_id.starts_with("ID:"), "{abandoned}");
-    assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::Redelivered);
+    assert_eq!(
+        fixture.reports.wait_for(1).await[0].outcome,
+        DeliveryOutcome::Redelivered
+    );
 
     fixture.log.gate.add_permits(5);
     fixture.clock.advance(secs(2));
     assert_eq!(fixture.drain_texts("a").await, [("one".to_owned(), 2)]);
-    assert_eq!(fixture.log.all(), ["one"], "aborted handler should not resume");
+    assert_eq!(
+        fixture.log.all(),
+        ["one"],
+        "aborted handler should not resume"
+    );
 }
 
 #[tokio::test]
@@ -82,15 +110,24 @@ async fn stop_requeues_prefetched_messages_without_waiting_for_the_running_handl
         let container = container.clone();
         async move { container.stop().await }
     });
-    wait_until("the prefetched messages are released", || fixture.counts("a").in_flight == 1).await;
-    assert_eq!(fixture.drain_texts("a").await, [("two".to_owned(), 1), ("three".to_owned(), 1)]);
+    wait_until("the prefetched messages are released", || {
+        fixture.counts("a").in_flight == 1
+    })
+    .await;
+    assert_eq!(
+        fixture.drain_texts("a").await,
+        [("two".to_owned(), 1), ("three".to_owned(), 1)]
+    );
     fixture.log.gate.add_permits(1);
     assert!(with_timeout("the stop", stop).await.unwrap().is_clean());
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled]);
 }
 
 #[jms_listener(queue = "a")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn gated_blocking(text: String, log: Bean<Log>) {
     log.add(&text);
     // Block until the test opens the gate. A blocked thread cannot be aborted.
@@ -102,18 +139,25 @@ fn gated_blocking(text: String, log: Bean<Log>) {
 async fn message_is_redelivered_if_its_blocking_handler_exceeds_the_shutdown_timeout() {
     let fixture = Fixture::new().await;
     let container = fixture
-        .start_with(gated_blocking::DEF, |settings| settings.shutdown_timeout = Duration::from_millis(50))
+        .start_with(gated_blocking::DEF, |settings| {
+            settings.shutdown_timeout = Duration::from_millis(50)
+        })
         .await;
     fixture.send("a", "one").await;
     fixture.log.wait_for(1).await;
     let report = with_timeout("the stop", container.stop()).await;
-    let [abandoned] = &report.abandoned[..] else { panic!("{report:?}") };
+    let [abandoned] = &report.abandoned[..] else {
+        panic!("{report:?}")
+    };
     assert!(abandoned.still_running, "{abandoned}");
     fixture.clock.advance(secs(2));
     assert_eq!(fixture.drain_texts("a").await, [("one".to_owned(), 2)]);
     fixture.log.gate.add_permits(1);
     assert_eq!(fixture.log.wait_for(2).await, ["one", "done"]);
-    wait_until("the container's connection is closed", || fixture.counts("a").in_flight == 0).await;
+    wait_until("the container's connection is closed", || {
+        fixture.counts("a").in_flight == 0
+    })
+    .await;
 }
 
 static INVOCATIONS: AtomicUsize = AtomicUsize::new(0);
@@ -141,9 +185,14 @@ fn stopping_the_container_cancels_a_blocking_handler_that_is_waiting_for_a_threa
         let (release, blocker) = std::sync::mpsc::channel::<()>();
         let only_thread = tokio::task::spawn_blocking(move || blocker.recv());
         fixture.send("a", "one").await;
-        wait_until("the handler is waiting for a thread", || container.status().busy == 1).await;
+        wait_until("the handler is waiting for a thread", || {
+            container.status().busy == 1
+        })
+        .await;
         let report = with_timeout("the stop", container.stop()).await;
-        let [abandoned] = &report.abandoned[..] else { panic!("{report:?}") };
+        let [abandoned] = &report.abandoned[..] else {
+            panic!("{report:?}")
+        };
         assert!(!abandoned.still_running, "{abandoned}");
 
         release.send(()).unwrap();
@@ -169,18 +218,27 @@ async fn settles_and_hangs(delivery: Delivery, log: Bean<Log>) -> Result<(), Lis
 async fn shutdown_reports_that_an_aborted_handler_already_acknowledged_its_message() {
     let fixture = Fixture::new().await;
     let container = fixture
-        .start_with(settles_and_hangs::DEF, |settings| settings.shutdown_timeout = Duration::ZERO)
+        .start_with(settles_and_hangs::DEF, |settings| {
+            settings.shutdown_timeout = Duration::ZERO
+        })
         .await;
     fixture.send("a", "one").await;
     fixture.log.wait_for(1).await;
     let report = with_timeout("the stop", container.stop()).await;
-    let [abandoned] = &report.abandoned[..] else { panic!("{report:?}") };
+    let [abandoned] = &report.abandoned[..] else {
+        panic!("{report:?}")
+    };
     assert_eq!(abandoned.outcome, DeliveryOutcome::FailedAfterSettling);
     assert!(
-        abandoned.to_string().ends_with("was aborted; the handler had already settled the message"),
+        abandoned
+            .to_string()
+            .ends_with("was aborted; the handler had already settled the message"),
         "{abandoned}"
     );
-    assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::FailedAfterSettling]);
+    assert_eq!(
+        fixture.reports.outcomes(),
+        [DeliveryOutcome::FailedAfterSettling]
+    );
     assert_eq!(fixture.counts("a").pending, 0);
 }
 
@@ -194,9 +252,13 @@ async fn gated_concurrent(text: String, log: Bean<Log>) {
 async fn shutdown_releases_the_messages_of_timed_out_handlers_concurrently() {
     // The test provider confirms nothing until six messages are being released, so releasing them one at a
     // time would time out.
-    for (messages, outcome) in [(6, DeliveryOutcome::Redelivered), (5, DeliveryOutcome::Unsettled)] {
+    for (messages, outcome) in [
+        (6, DeliveryOutcome::Redelivered),
+        (5, DeliveryOutcome::Unsettled),
+    ] {
         let fixture = Fixture::new().await;
-        let factory = ConnectionFactory::from_url(&format!("gathering://{}", fixture.broker.name())).unwrap();
+        let factory =
+            ConnectionFactory::from_url(&format!("gathering://{}", fixture.broker.name())).unwrap();
         let container = fixture
             .start_with(gated_concurrent::DEF, |settings| {
                 settings.factory = factory;
@@ -241,7 +303,10 @@ async fn stops_itself(text: String, container: Bean<ContainerSlot>, log: Bean<Lo
 }
 
 #[jms_listener(queue = "a")]
-#[expect(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 fn stops_itself_blocking(_text: String, container: Bean<ContainerSlot>, log: Bean<Log>) {
     let stop = async { own(&container).await.stop().await };
     let report = tokio::runtime::Handle::current().block_on(stop);
@@ -268,7 +333,12 @@ async fn handler_can_stop_its_own_container_without_deadlocking() {
         let fixture = Fixture::new().await;
         let container = start_with_self_handle(&fixture, listener.clone()).await;
         fixture.send("a", "one").await;
-        assert_eq!(fixture.log.wait_for(1).await, ["deferred: true"], "{}", listener.id);
+        assert_eq!(
+            fixture.log.wait_for(1).await,
+            ["deferred: true"],
+            "{}",
+            listener.id
+        );
         assert!(with_timeout("the stop", container.stop()).await.is_clean());
         assert_eq!(
             fixture.reports.outcomes(),
@@ -291,12 +361,19 @@ async fn other_handlers_finish_their_messages_if_one_handler_stops_the_container
     fixture.log.wait_for(2).await;
     fixture.log.gate.add_permits(1);
     assert!(with_timeout("the stop", container.stop()).await.is_clean());
-    assert_eq!(fixture.log.all(), ["neighbour began", "deferred: true", "neighbour done"]);
+    assert_eq!(
+        fixture.log.all(),
+        ["neighbour began", "deferred: true", "neighbour done"]
+    );
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 2]);
 }
 
 #[jms_listener(queue = "a", ack = "client")]
-async fn closes_session(text: String, session: Session, log: Bean<Log>) -> Result<(), ListenerError> {
+async fn closes_session(
+    text: String,
+    session: Session,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
     match text.as_str() {
         "session" => session.close().await?,
         "connection" => session.connection().close().await?,
@@ -344,7 +421,11 @@ async fn message_stays_unacknowledged_if_the_broker_stops_while_the_handler_runs
     fixture.broker.stop();
     fixture.log.gate.add_permits(1);
     let reports = fixture.reports.wait_for(1).await;
-    assert_eq!(reports[0].outcome, DeliveryOutcome::Unsettled, "ack cannot reach a stopped broker");
+    assert_eq!(
+        reports[0].outcome,
+        DeliveryOutcome::Unsettled,
+        "ack cannot reach a stopped broker"
+    );
     assert!(reports[0].failure.is_some());
     let stopped = with_timeout("the stop", container.stop()).await;
     assert!(stopped.is_clean());
@@ -360,10 +441,17 @@ async fn never_returns(_work: String) {
 
 #[tokio::test]
 async fn shutdown_timeout_of_a_listener_overrides_that_of_its_container() {
-    let config =
-        "[broker]\nname = 'own-shutdown-timeout'\n[listener_containers.default]\nshutdown_timeout = '1h'";
-    let app = application_builder(config).listeners([never_returns::DEF]).start().await.unwrap();
-    app.template().unwrap().convert_and_send_to("work", "something").await.unwrap();
+    let config = "[broker]\nname = 'own-shutdown-timeout'\n[listener_containers.default]\nshutdown_timeout = '1h'";
+    let app = application_builder(config)
+        .listeners([never_returns::DEF])
+        .start()
+        .await
+        .unwrap();
+    app.template()
+        .unwrap()
+        .convert_and_send_to("work", "something")
+        .await
+        .unwrap();
     or_timeout(HAS_STARTED.notified()).await;
     let report = or_timeout(app.stop()).await;
     assert_eq!(report.abandoned.len(), 1);

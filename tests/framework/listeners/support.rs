@@ -7,8 +7,8 @@ use std::time::Duration;
 use corriere::Bean;
 use corriere::beans::Beans;
 use corriere::core::{
-    AcknowledgeMode, Clock, ConnectionFactory, Delivery, Destination, Message, Properties, SendOptions,
-    Session,
+    AcknowledgeMode, Clock, ConnectionFactory, Delivery, Destination, Message, Properties,
+    SendOptions, Session,
 };
 use corriere::listener::{Concurrency, ListenerDef};
 use corriere::listener_container::{DeliveryOutcome, ListenerContainer};
@@ -51,8 +51,17 @@ impl Fixture {
         let factory = test_broker.factory("");
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
-        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-        Self { test_broker, factory, session, log: Bean::new(Log::default()), reports: Arc::default() }
+        let session = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
+        Self {
+            test_broker,
+            factory,
+            session,
+            log: Bean::new(Log::default()),
+            reports: Arc::default(),
+        }
     }
 
     pub(crate) fn settings(&self, listener: &ListenerDef) -> ContainerSettings {
@@ -62,10 +71,15 @@ impl Fixture {
         };
         let mut beans = Beans::new();
         beans.add("log", self.log.clone()).unwrap();
-        beans.add("factory", Bean::new(self.factory.clone())).unwrap();
+        beans
+            .add("factory", Bean::new(self.factory.clone()))
+            .unwrap();
         let converter = Arc::new(JsonConverter::default());
         ContainerSettings {
-            acknowledge: listener.setting("ack").map(|mode| mode.parse().unwrap()).unwrap_or_default(),
+            acknowledge: listener
+                .setting("ack")
+                .map(|mode| mode.parse().unwrap())
+                .unwrap_or_default(),
             concurrency: listener
                 .setting("concurrency")
                 .map_or(Concurrency::ONE, |range| range.parse().unwrap()),
@@ -101,7 +115,10 @@ impl Fixture {
     }
 
     pub(crate) async fn send_message(&self, to: &str, message: &Message) {
-        self.session.send(&queue(to), message, &SendOptions::default()).await.unwrap();
+        self.session
+            .send(&queue(to), message, &SendOptions::default())
+            .await
+            .unwrap();
     }
 
     pub(crate) fn counts(&self, name: &str) -> DestinationStats {
@@ -109,7 +126,8 @@ impl Fixture {
     }
 
     pub(crate) async fn wait_until_empty(&self, name: &str) {
-        self.wait_until(&queue(name), |stats| stats.pending == 0).await;
+        self.wait_until(&queue(name), |stats| stats.pending == 0)
+            .await;
         assert!(self.counts(name).are_conserved());
     }
 
@@ -121,7 +139,11 @@ impl Fixture {
 
     /// Drains a queue and returns the text and delivery count of each message.
     pub(crate) async fn drain_texts(&self, name: &str) -> Vec<(String, u32)> {
-        self.drain(name).await.iter().map(|delivery| (text_of(delivery), delivery.delivery_count())).collect()
+        self.drain(name)
+            .await
+            .iter()
+            .map(|delivery| (text_of(delivery), delivery.delivery_count()))
+            .collect()
     }
 
     /// Repeatedly advances the manual clock to trigger delayed redeliveries. Returns once the observer has
@@ -143,7 +165,13 @@ impl Drop for Fixture {
 }
 
 pub(crate) fn start_broker(name: &str, clock: &Clock) -> Broker {
-    Broker::start(name, BrokerConfig::default(), Arc::new(MemoryStore), clock.clone()).unwrap()
+    Broker::start(
+        name,
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        clock.clone(),
+    )
+    .unwrap()
 }
 
 pub(crate) fn json(text: &str) -> Message {
@@ -172,7 +200,10 @@ pub(crate) struct Log {
 
 impl Default for Log {
     fn default() -> Self {
-        Self { seen: watch::Sender::new(Vec::new()), gate: Semaphore::new(0) }
+        Self {
+            seen: watch::Sender::new(Vec::new()),
+            gate: Semaphore::new(0),
+        }
     }
 }
 
@@ -187,12 +218,19 @@ impl Log {
 
     pub(crate) async fn wait_for(&self, count: usize) -> Vec<String> {
         let mut seen = self.seen.subscribe();
-        with_timeout("the listeners", seen.wait_for(|seen| seen.len() >= count)).await.unwrap().clone()
+        with_timeout("the listeners", seen.wait_for(|seen| seen.len() >= count))
+            .await
+            .unwrap()
+            .clone()
     }
 
     /// Suspends the calling handler until the test releases it by adding a semaphore permit.
     pub(crate) async fn pass_gate(&self) {
-        self.gate.acquire().await.expect("gate closed because the test ended").forget();
+        self.gate
+            .acquire()
+            .await
+            .expect("gate closed because the test ended")
+            .forget();
     }
 }
 
@@ -223,10 +261,13 @@ impl ReportLog {
 
     pub(crate) async fn wait_for(&self, count: usize) -> Vec<DeliveryReport> {
         let mut reports = self.0.subscribe();
-        with_timeout("delivery reports", reports.wait_for(|reports| reports.len() >= count))
-            .await
-            .unwrap()
-            .clone()
+        with_timeout(
+            "delivery reports",
+            reports.wait_for(|reports| reports.len() >= count),
+        )
+        .await
+        .unwrap()
+        .clone()
     }
 }
 

@@ -17,7 +17,11 @@ async fn on_price(text: String, log: Bean<Log>) {
 
 async fn publish(fixture: &Fixture, text: &str) {
     let prices = Destination::topic("prices").unwrap();
-    fixture.session.send(&prices, &json(text), &SendOptions::default()).await.unwrap();
+    fixture
+        .session
+        .send(&prices, &json(text), &SendOptions::default())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -38,7 +42,13 @@ async fn topic_listener_cannot_have_more_than_one_worker() {
     let mut settings = fixture.settings(&on_price::DEF);
     settings.concurrency = Concurrency::new(1, 2);
     let result = ListenerContainer::start(on_price::DEF, settings);
-    assert!(matches!(result, Err(ContainerError::ConcurrentTopic { upper: 2, .. })), "{result:?}");
+    assert!(
+        matches!(
+            result,
+            Err(ContainerError::ConcurrentTopic { upper: 2, .. })
+        ),
+        "{result:?}"
+    );
     let container = fixture.start(on_price::DEF).await;
     assert!(container.resize(Concurrency::new(2, 2)).is_err());
 }
@@ -63,13 +73,19 @@ async fn durable_subscription_requires_topic_and_client_id() {
     let mut settings = fixture.settings(&on_price::DEF);
     settings.subscription = SubscriptionKind::Durable("audit".into());
     let error = ListenerContainer::start(on_price::DEF, settings.clone()).unwrap_err();
-    assert!(matches!(&error, ContainerError::NoClientId { .. }), "{error:?}");
+    assert!(
+        matches!(&error, ContainerError::NoClientId { .. }),
+        "{error:?}"
+    );
     for word in ["on_price", "audit", "client_id"] {
         assert!(error.to_string().contains(word), "{error}");
     }
     settings.factory = settings.factory.with_client_id("auditor");
     settings.destination = crate::listeners::support::queue("prices");
     let error = ListenerContainer::start(on_price::DEF, settings).unwrap_err();
-    assert!(matches!(&error, ContainerError::SubscriptionWithoutTopic { .. }), "{error:?}");
+    assert!(
+        matches!(&error, ContainerError::SubscriptionWithoutTopic { .. }),
+        "{error:?}"
+    );
     assert!(error.to_string().contains("queue://prices"), "{error}");
 }

@@ -13,7 +13,8 @@ use super::support::{Fixture, broker, builder};
 
 /// Returns an application whose only setting is the environment variable `DATABASE_URL`.
 pub(crate) fn with_database_url(url: &str) -> ApplicationBuilder {
-    Application::from_document(Document::new().with_environment([("DATABASE_URL", url)])).listeners([])
+    Application::from_document(Document::new().with_environment([("DATABASE_URL", url)]))
+        .listeners([])
 }
 
 pub(crate) async fn wait_for_readiness(app: &Application, expected: HealthStatus) {
@@ -28,10 +29,23 @@ pub(crate) async fn wait_for_readiness(app: &Application, expected: HealthStatus
 
 pub(crate) async fn committed_messages_survive_a_restart(url: &str) {
     let app = with_database_url(url).start().await.unwrap();
-    let (template, outbox) = (app.template().unwrap(), app.bean::<Bean<Outbox>>("database").unwrap());
-    let mut transaction = app.bean::<AnyPool>("database").unwrap().begin_write().await.unwrap();
+    let (template, outbox) = (
+        app.template().unwrap(),
+        app.bean::<Bean<Outbox>>("database").unwrap(),
+    );
+    let mut transaction = app
+        .bean::<AnyPool>("database")
+        .unwrap()
+        .begin_write()
+        .await
+        .unwrap();
     for number in 0..20 {
-        template.to("orders").group("a").convert_and_send_in(&mut transaction, &number).await.unwrap();
+        template
+            .to("orders")
+            .group("a")
+            .convert_and_send_in(&mut transaction, &number)
+            .await
+            .unwrap();
     }
     transaction.commit().await.unwrap();
     or_timeout(async {
@@ -45,7 +59,13 @@ pub(crate) async fn committed_messages_survive_a_restart(url: &str) {
     let app = with_database_url(url).start().await.unwrap();
     let template = app.template().unwrap().with_receive_timeout(secs(60));
     for number in 0..20 {
-        assert_eq!(template.receive_and_convert_from::<i32>("orders").await.unwrap(), Some(number));
+        assert_eq!(
+            template
+                .receive_and_convert_from::<i32>("orders")
+                .await
+                .unwrap(),
+            Some(number)
+        );
     }
     app.stop().await;
 }
@@ -54,19 +74,26 @@ pub(crate) async fn committed_messages_survive_a_restart(url: &str) {
 fn variable_for_the_key_takes_precedence_over_database_url() {
     let variables = [
         ("DATABASE_URL", "postgres://localhost/other"),
-        ("CORRIERE__DATA_SOURCES__DATABASE__URL", "postgres://localhost/shop"),
+        (
+            "CORRIERE__DATA_SOURCES__DATABASE__URL",
+            "postgres://localhost/shop",
+        ),
     ];
     let report = Application::from_document(Document::new().with_environment(variables))
         .listeners([])
         .check()
         .unwrap();
-    assert!(report.connection_factories[0].url.contains("/shop"), "{report}");
+    assert!(
+        report.connection_factories[0].url.contains("/shop"),
+        "{report}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sqlite_database_alone_gets_a_journal_beside_it() {
     let directory = tempfile::tempdir().unwrap();
-    committed_messages_survive_a_restart(&format!("sqlite:{}/shop.db", directory.path().display())).await;
+    committed_messages_survive_a_restart(&format!("sqlite:{}/shop.db", directory.path().display()))
+        .await;
     assert!(directory.path().join("shop.db.queues/local").is_dir());
 }
 
@@ -75,15 +102,32 @@ fn outbox_feeds_a_broker_in_memory_only_on_request() {
     const ONE: &str = "data_sources.a.url = 'sqlite:unused'\n";
     for (config, expected) in [
         ("broker.name = 'shop'", Some("`broker.persistent = false`")),
-        ("data_sources.b.url = 'sqlite:other'", Some("`broker.persistent = false`")),
-        ("broker.persistent = true", Some("requires `broker.data_directory`")),
-        ("broker = { persistent = false, data_directory = 'unused' }", Some("a broker without")),
-        ("data_sources.a.schema = 'jobs'", Some("needs a PostgreSQL URL")),
+        (
+            "data_sources.b.url = 'sqlite:other'",
+            Some("`broker.persistent = false`"),
+        ),
+        (
+            "broker.persistent = true",
+            Some("requires `broker.data_directory`"),
+        ),
+        (
+            "broker = { persistent = false, data_directory = 'unused' }",
+            Some("a broker without"),
+        ),
+        (
+            "data_sources.a.schema = 'jobs'",
+            Some("needs a PostgreSQL URL"),
+        ),
         ("broker.persistent = false", None),
-        ("broker.name = 'unused'\nconnection_factories.default.url = 'tcp://127.0.0.1:1'", None),
+        (
+            "broker.name = 'unused'\nconnection_factories.default.url = 'tcp://127.0.0.1:1'",
+            None,
+        ),
     ] {
-        let error =
-            application_builder(&format!("{ONE}{config}")).check().err().map(|error| error.to_string());
+        let error = application_builder(&format!("{ONE}{config}"))
+            .check()
+            .err()
+            .map(|error| error.to_string());
         match (&error, expected) {
             (Some(error), Some(expected)) => assert!(error.contains(expected), "{config}: {error}"),
             _ => assert_eq!(error.as_deref(), expected, "{config}"),
@@ -103,7 +147,10 @@ fn only_one_data_source_collects_dead_letters() {
     };
     check(false).unwrap();
     let error = check(true).unwrap_err().to_string();
-    assert!(error.contains("only one data source can set `collect_dead_letters`"), "{error}");
+    assert!(
+        error.contains("only one data source can set `collect_dead_letters`"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -119,34 +166,67 @@ fn postgres_data_source_alone_has_the_queues() {
     let builder = with_database_url("postgres://shop:secret@db/shop");
     let report = builder.check().unwrap();
     assert_eq!(report.connection_factories[0].url, "postgres://db/shop");
-    assert!(report.notices.is_empty() && !report.to_string().contains("secret"), "{report}");
+    assert!(
+        report.notices.is_empty() && !report.to_string().contains("secret"),
+        "{report}"
+    );
 
-    let invalid = application_builder("data_sources.db = { url = 'postgres://db/shop', schema = 'A b' }");
+    let invalid =
+        application_builder("data_sources.db = { url = 'postgres://db/shop', schema = 'A b' }");
     let error = invalid.check().unwrap_err().to_string();
-    assert!(error.contains("data_sources.db.schema") && !error.contains("in memory"), "{error}");
+    assert!(
+        error.contains("data_sources.db.schema") && !error.contains("in memory"),
+        "{error}"
+    );
 }
 
 pub(crate) async fn database_feeds_one_broker(url: &str) {
     let first = Fixture::start(url).await;
-    let error = builder(&broker(), url).start().await.unwrap_err().to_string();
-    assert!(error.contains(first.broker.name()) && error.contains("stop its application"), "{error}");
+    let error = builder(&broker(), url)
+        .start()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains(first.broker.name()) && error.contains("stop its application"),
+        "{error}"
+    );
     first.app.stop().await;
 
     // A named broker stays recorded while no application runs.
-    let named =
-        |id: &'static str| move |builder: ApplicationBuilder| builder.set("data_sources.db.broker_id", id);
-    Fixture::start_with(url, named("old")).await.app.stop().await;
-    let error = named("new")(builder(&broker(), url)).start().await.unwrap_err().to_string();
-    assert!(error.contains("`data_sources.db.previous_broker = \"old\"`"), "{error}");
+    let named = |id: &'static str| {
+        move |builder: ApplicationBuilder| builder.set("data_sources.db.broker_id", id)
+    };
+    Fixture::start_with(url, named("old"))
+        .await
+        .app
+        .stop()
+        .await;
+    let error = named("new")(builder(&broker(), url))
+        .start()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("`data_sources.db.previous_broker = \"old\"`"),
+        "{error}"
+    );
 
     let old = Fixture::start_with(url, named("old")).await;
     let moving = |builder| named("new")(builder).set("data_sources.db.previous_broker", "old");
     Fixture::start_with(url, moving).await.app.stop().await;
     let mut transaction = old.pool.begin_write().await.unwrap();
-    old.template.to("orders").convert_and_send_in(&mut transaction, &1).await.unwrap();
+    old.template
+        .to("orders")
+        .convert_and_send_in(&mut transaction, &1)
+        .await
+        .unwrap();
     transaction.commit().await.unwrap();
     wait_for_readiness(&old.app, HealthStatus::Degraded).await;
-    assert!(old.drain("orders").await.is_empty(), "the former broker has received a row");
+    assert!(
+        old.drain("orders").await.is_empty(),
+        "the former broker has received a row"
+    );
 
     let new = Fixture::start_with(url, named("new")).await;
     new.wait_for_count("corriere_outbox", 0).await;

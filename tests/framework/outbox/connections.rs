@@ -26,20 +26,31 @@ struct Gate {
 
 impl Gate {
     fn new() -> Arc<Self> {
-        Arc::new(Self { calls: AtomicUsize::new(0), permits: Semaphore::new(0) })
+        Arc::new(Self {
+            calls: AtomicUsize::new(0),
+            permits: Semaphore::new(0),
+        })
     }
 
     fn listener(self: &Arc<Self>) -> ListenerDef {
         let gate = Arc::clone(self);
         let handler = move |id: i64, inbox: Inbox<Postgres>| Arc::clone(&gate).handle(id, inbox);
-        let listener = ListenerDef::new("gated", handler).queue("orders").set("prefetch", "0");
-        listener.set("concurrency", "6-6").set("redelivery.maximum_redeliveries", "0")
+        let listener = ListenerDef::new("gated", handler)
+            .queue("orders")
+            .set("prefetch", "0");
+        listener
+            .set("concurrency", "6-6")
+            .set("redelivery.maximum_redeliveries", "0")
     }
 
     async fn handle(self: Arc<Self>, id: i64, mut inbox: Inbox<Postgres>) -> sqlx::Result<()> {
         self.calls.fetch_add(1, Ordering::Relaxed);
         _ = self.permits.acquire().await;
-        sqlx::query("INSERT INTO effects VALUES ($1)").bind(id).execute(&mut *inbox).await.map(drop)
+        sqlx::query("INSERT INTO effects VALUES ($1)")
+            .bind(id)
+            .execute(&mut *inbox)
+            .await
+            .map(drop)
     }
 
     fn calls(&self) -> usize {
@@ -55,7 +66,9 @@ impl Gate {
 pub(super) async fn proxied(database: &Database, name: &str) -> (FaultProxy, String) {
     let address = format!("127.0.0.1:{}", database.port());
     let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
-    let url = database.create(name).replace(&address, proxy.url().trim_start_matches("tcp://"));
+    let url = database
+        .create(name)
+        .replace(&address, proxy.url().trim_start_matches("tcp://"));
     (proxy, url)
 }
 
@@ -64,18 +77,27 @@ pub(super) async fn proxied(database: &Database, name: &str) -> (FaultProxy, Str
 async fn connection_scenarios_pass_on_postgres() {
     let database = Database::postgres();
     tokio::join!(
-        Box::pin(work_resumes_after_the_connections_fall_silent(&database, false)),
-        Box::pin(work_resumes_after_the_connections_fall_silent(&database, true)),
+        Box::pin(work_resumes_after_the_connections_fall_silent(
+            &database, false
+        )),
+        Box::pin(work_resumes_after_the_connections_fall_silent(
+            &database, true
+        )),
         Box::pin(waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(&database)),
         Box::pin(handler_that_commits_by_itself_runs_once(&database)),
         Box::pin(startup_waits_for_the_database(&database)),
-        Box::pin(pooled_connection_outlasts_the_runtime_that_asked_for_it(&database)),
+        Box::pin(pooled_connection_outlasts_the_runtime_that_asked_for_it(
+            &database
+        )),
     );
 }
 
 /// The server keeps the dead transaction open, with the lock on its key.
 async fn work_resumes_after_the_connections_fall_silent(database: &Database, is_own_pool: bool) {
-    let ((proxy, url), gate) = (proxied(database, &format!("db_silent_{is_own_pool}")).await, Gate::new());
+    let ((proxy, url), gate) = (
+        proxied(database, &format!("db_silent_{is_own_pool}")).await,
+        Gate::new(),
+    );
     let fixture = Fixture::start_with(&url, |mut builder| {
         if is_own_pool {
             builder = builder.data_source("db", PgPoolOptions::new().connect_lazy(&url).unwrap());
@@ -84,10 +106,15 @@ async fn work_resumes_after_the_connections_fall_silent(database: &Database, is_
     })
     .await;
     let pool: PgPool = fixture.app.bean("db").unwrap();
-    let use_every_connection = async || drop(try_join_all((0..10).map(|_| pool.acquire())).await.unwrap());
+    let use_every_connection =
+        async || drop(try_join_all((0..10).map(|_| pool.acquire())).await.unwrap());
     use_every_connection().await;
     wait_until("the connections are back", || pool.num_idle() == 10).await;
-    fixture.template.convert_and_send_to("orders", &1).await.unwrap();
+    fixture
+        .template
+        .convert_and_send_to("orders", &1)
+        .await
+        .unwrap();
     wait_until("the handler runs", || gate.calls() == 1).await;
 
     proxy.silence_open_connections();
@@ -99,25 +126,52 @@ async fn work_resumes_after_the_connections_fall_silent(database: &Database, is_
     or_timeout(fixture.app.stop()).await;
 }
 
-async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(database: &Database) {
+async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(
+    database: &Database,
+) {
     let gate = Gate::new();
     let fixture = Fixture::start_with(&database.create("db_reserve"), |builder| {
-        builder.add_listener(gate.listener()).set("data_sources.db.max_connections", 5)
+        builder
+            .add_listener(gate.listener())
+            .set("data_sources.db.max_connections", 5)
     })
     .await;
     for id in [1, 1, 2, 3, 4, 5] {
-        let send = fixture.template.to("orders").property(MESSAGE_KEY, r"'); \' ? {now} corriere_inbox é");
+        let send = fixture
+            .template
+            .to("orders")
+            .property(MESSAGE_KEY, r"'); \' ? {now} corriere_inbox é");
         send.convert_and_send(&id).await.unwrap();
     }
-    let busy = || fixture.app.listener_registry().get("gated").unwrap().status().busy;
-    wait_until("every worker has a message", || busy() == 6 && gate.calls() >= 4).await;
+    let busy = || {
+        fixture
+            .app
+            .listener_registry()
+            .get("gated")
+            .unwrap()
+            .status()
+            .busy
+    };
+    wait_until("every worker has a message", || {
+        busy() == 6 && gate.calls() >= 4
+    })
+    .await;
     let pool: PgPool = fixture.app.bean("db").unwrap();
     let select = "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database() \
         AND state = 'idle in transaction' AND backend_xid IS NULL AND backend_xmin IS NULL";
-    assert_eq!(sqlx::query_scalar::<_, i64>(select).fetch_one(&pool).await.unwrap(), 4);
+    assert_eq!(
+        sqlx::query_scalar::<_, i64>(select)
+            .fetch_one(&pool)
+            .await
+            .unwrap(),
+        4
+    );
     gate.open();
     fixture.wait_until_consumed("orders").await;
-    assert_eq!((fixture.effects().await, gate.calls()), (vec![1, 2, 3, 4, 5], 5));
+    assert_eq!(
+        (fixture.effects().await, gate.calls()),
+        (vec![1, 2, 3, 4, 5], 5)
+    );
     fixture.app.stop().await;
 }
 
@@ -127,19 +181,31 @@ async fn handler_that_commits_by_itself_runs_once(database: &Database) {
         inbox.execute("COMMIT").await.map(drop)
     }
     let listener = ListenerDef::new("commits", commits).queue("orders");
-    let fixture =
-        Fixture::start_with(&database.create("db_commits"), |builder| builder.add_listener(listener)).await;
-    fixture.template.convert_and_send_to("orders", &1).await.unwrap();
+    let fixture = Fixture::start_with(&database.create("db_commits"), |builder| {
+        builder.add_listener(listener)
+    })
+    .await;
+    fixture
+        .template
+        .convert_and_send_to("orders", &1)
+        .await
+        .unwrap();
     fixture.wait_until_consumed("orders").await;
     assert_eq!(fixture.effects().await, [1]);
     fixture.app.stop().await;
 }
 
 async fn startup_waits_for_the_database(database: &Database) {
-    let (log, (proxy, url)) = (LogCapture::global(tracing::Level::INFO), proxied(database, "db_late").await);
+    let (log, (proxy, url)) = (
+        LogCapture::global(tracing::Level::INFO),
+        proxied(database, "db_late").await,
+    );
     proxy.go_offline();
     let start_database = async {
-        let has_warned = || !log.lines_containing(&["startup is waiting", "db_late"]).is_empty();
+        let has_warned = || {
+            !log.lines_containing(&["startup is waiting", "db_late"])
+                .is_empty()
+        };
         wait_until("startup says what it waits for", has_warned).await;
         proxy.set_target(&format!("tcp://127.0.0.1:{}", database.port()));
     };
@@ -151,10 +217,15 @@ async fn pooled_connection_outlasts_the_runtime_that_asked_for_it(database: &Dat
     let fixture = Fixture::start(&database.create("db_runtimes")).await;
     let pool: PgPool = fixture.app.bean("db").unwrap();
     let acquire_on_a_worker = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(pool.acquire()).unwrap()
     };
-    let mut connection = tokio::task::spawn_blocking(acquire_on_a_worker).await.unwrap();
+    let mut connection = tokio::task::spawn_blocking(acquire_on_a_worker)
+        .await
+        .unwrap();
     connection.execute("SELECT 1").await.unwrap();
     drop(connection);
     fixture.app.stop().await;

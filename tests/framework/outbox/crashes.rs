@@ -83,10 +83,17 @@ async fn start(url: &str, directory: &Path) -> Fixture {
         // The application cannot know that `steps:` leads to its broker, and would not start an unused one.
         .set("broker.listen", vec!["tcp://127.0.0.1:0"])
         .set("broker.store.max_file_length", "1MiB")
-        .connection_factory("broker", ConnectionFactory::from_url(&format!("steps://{name}")).unwrap())
+        .connection_factory(
+            "broker",
+            ConnectionFactory::from_url(&format!("steps://{name}")).unwrap(),
+        )
         .set("data_sources.db.url", url)
         .set("data_sources.db.lease", "1s")
-        .add_listener(ListenerDef::new("on_order", on_order).queue("orders").set("send_to", "emails"))
+        .add_listener(
+            ListenerDef::new("on_order", on_order)
+                .queue("orders")
+                .set("send_to", "emails"),
+        )
         .add_listener(ListenerDef::new("on_email", record).queue("emails"));
     let app = app.start().await.unwrap();
     let broker = app.broker().unwrap().clone();
@@ -95,12 +102,19 @@ async fn start(url: &str, directory: &Path) -> Fixture {
 
 /// In the child process, places one order and runs until killed. In the parent process, returns immediately.
 pub(crate) async fn run_if_child_process() {
-    let Ok(url) = env::var("KILL_DATABASE") else { return };
+    let Ok(url) = env::var("KILL_DATABASE") else {
+        return;
+    };
     let fixture = start(&url, Path::new(".")).await;
     let mut transaction = fixture.pool.begin().await.unwrap();
     add_effect(&mut transaction, 1).await.unwrap();
     reach("order inserted");
-    fixture.template.to("orders").convert_and_send_in(&mut transaction, "order").await.unwrap();
+    fixture
+        .template
+        .to("orders")
+        .convert_and_send_in(&mut transaction, "order")
+        .await
+        .unwrap();
     reach("outbox row inserted");
     transaction.commit().await.unwrap();
     reach("order committed");
@@ -112,7 +126,10 @@ pub(crate) async fn each_order_has_one_effect_after_a_kill_at_any_step(url: &str
     for &(step, is_committed) in STEPS {
         let mut child = Process::new(env::current_exe().unwrap());
         child
-            .args(["--exact", "outbox::outbox_and_inbox_scenarios_pass_on_sqlite"])
+            .args([
+                "--exact",
+                "outbox::outbox_and_inbox_scenarios_pass_on_sqlite",
+            ])
             .envs([("KILL_AT", step), ("KILL_DATABASE", url)])
             .current_dir(&directory);
         let output = child.output().unwrap();
@@ -123,7 +140,11 @@ pub(crate) async fn each_order_has_one_effect_after_a_kill_at_any_step(url: &str
             fixture.wait_for_count("corriere_outbox", 0).await;
             fixture.wait_until_consumed(queue).await;
         }
-        assert_eq!(fixture.effects().await, if is_committed { vec![1, 2, 3] } else { vec![] }, "{step}");
+        assert_eq!(
+            fixture.effects().await,
+            if is_committed { vec![1, 2, 3] } else { vec![] },
+            "{step}"
+        );
         fixture.pool.execute("DELETE FROM effects").await.unwrap();
         fixture.app.stop().await;
     }

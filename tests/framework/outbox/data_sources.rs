@@ -10,7 +10,9 @@ use super::support::broker;
 
 #[jms_listener(queue = "questions", send_to = "answers")]
 async fn name_the_database(#[bean("archive")] mut inbox: Inbox<Postgres>) -> sqlx::Result<String> {
-    sqlx::query_scalar("SELECT current_database()::text").fetch_one(&mut *inbox).await
+    sqlx::query_scalar("SELECT current_database()::text")
+        .fetch_one(&mut *inbox)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,15 +30,31 @@ async fn second_data_source_ends_no_pause_and_can_be_selected_for_an_inbox() {
     let with_archive = |name| named(name).set("data_sources.archive.url", archive_url.as_str());
 
     let app = named("shop").start().await.unwrap();
-    app.service().listener("work").unwrap().pause().await.unwrap();
+    app.service()
+        .listener("work")
+        .unwrap()
+        .pause()
+        .await
+        .unwrap();
     app.stop().await;
 
-    let app = with_archive("primary").add_listener(name_the_database::DEF).start().await.unwrap();
-    assert_eq!(app.listener_registry().get("work").unwrap().status().state, ContainerState::Paused);
+    let app = with_archive("primary")
+        .add_listener(name_the_database::DEF)
+        .start()
+        .await
+        .unwrap();
+    assert_eq!(
+        app.listener_registry().get("work").unwrap().status().state,
+        ContainerState::Paused
+    );
 
     let template = app.template().unwrap().with_receive_timeout(secs(60));
     template.convert_and_send_to("questions", &0).await.unwrap();
-    let answer: String = template.receive_and_convert_from("answers").await.unwrap().unwrap();
+    let answer: String = template
+        .receive_and_convert_from("answers")
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(answer, "db_archive");
     app.stop().await;
 
@@ -57,6 +75,12 @@ fn startup_asks_which_data_source_stores_the_retries() {
     builder("postgres://unused/primary").check().unwrap();
 
     let error = builder("sqlite:unused").check().unwrap_err().to_string();
-    assert!(error.contains("`archive` or `shop`") && error.contains("`store_retries = false`"), "{error}");
-    builder("sqlite:unused").set("data_sources.archive.store_retries", false).check().unwrap();
+    assert!(
+        error.contains("`archive` or `shop`") && error.contains("`store_retries = false`"),
+        "{error}"
+    );
+    builder("sqlite:unused")
+        .set("data_sources.archive.store_retries", false)
+        .check()
+        .unwrap();
 }

@@ -11,7 +11,13 @@ pub(crate) async fn record(id: i64, mut inbox: Inbox) -> sqlx::Result<()> {
 }
 
 async fn send_with_key(fixture: &Fixture, key: &str, id: i64) {
-    fixture.template.to("orders").property(MESSAGE_KEY, key).convert_and_send(&id).await.unwrap();
+    fixture
+        .template
+        .to("orders")
+        .property(MESSAGE_KEY, key)
+        .convert_and_send(&id)
+        .await
+        .unwrap();
 }
 
 /// Fails in a different way on each of the first five attempts.
@@ -23,7 +29,10 @@ async fn fail_five_times(
     let attempt = i64::from(delivery.delivery_count());
     add_effect(&mut inbox, attempt).await?;
     template.convert_and_send_to("events", &attempt).await?;
-    template.detached().convert_and_send_to("audit", &attempt).await?;
+    template
+        .detached()
+        .convert_and_send_to("audit", &attempt)
+        .await?;
     match attempt {
         1 => anyhow::bail!("out of stock"),
         2 => panic!("out of range"),
@@ -45,7 +54,11 @@ pub(crate) async fn failed_handler_leaves_no_rows_and_sends_nothing(url: &str) {
         let listener = listener.set("redelivery.maximum_redeliveries", "5");
         let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
         fixture.pool.execute("DELETE FROM effects").await.unwrap();
-        fixture.template.convert_and_send_to("orders", &0).await.unwrap();
+        fixture
+            .template
+            .convert_and_send_to("orders", &0)
+            .await
+            .unwrap();
         fixture.wait_until_consumed("orders").await;
         fixture.wait_for_count("corriere_outbox", 0).await;
         assert_eq!(fixture.effects().await, [6], "{ack}");
@@ -57,9 +70,16 @@ pub(crate) async fn failed_handler_leaves_no_rows_and_sends_nothing(url: &str) {
 }
 
 pub(crate) async fn duplicates_are_skipped_until_the_key_expires(url: &str) {
-    let listener = ListenerDef::new("record", record).queue("orders").set("concurrency", "4-4");
+    let listener = ListenerDef::new("record", record)
+        .queue("orders")
+        .set("concurrency", "4-4");
     let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
-    let keys = ["a".to_owned(), "A".to_owned(), "nul\0".to_owned(), "long".repeat(1_000)];
+    let keys = [
+        "a".to_owned(),
+        "A".to_owned(),
+        "nul\0".to_owned(),
+        "long".repeat(1_000),
+    ];
     let send_all = async || {
         for (id, key) in (0..).zip(&keys).flat_map(|pair| [pair; 4]) {
             send_with_key(&fixture, key, id).await;
@@ -86,7 +106,11 @@ pub(crate) async fn messages_that_share_only_their_key_are_all_handled(url: &str
     let listener = ListenerDef::new("record", record).queue("orders");
     let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
     for (group, id) in [("a", 1), ("a", 2), ("b", 2), ("a", 2)] {
-        let part = fixture.template.to("orders").property(MESSAGE_KEY, "copied").group(group);
+        let part = fixture
+            .template
+            .to("orders")
+            .property(MESSAGE_KEY, "copied")
+            .group(group);
         part.convert_and_send(&id).await.unwrap();
     }
     fixture.wait_until_consumed("orders").await;
@@ -115,7 +139,8 @@ pub(crate) async fn batch_skips_only_its_duplicates(url: &str) {
 /// during the commit records how many have been added.
 pub(crate) async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty(url: &str) {
     async fn record_scans(mut inbox: Inbox) -> sqlx::Result<()> {
-        let insert = "INSERT INTO effects VALUES (pg_stat_get_xact_numscans('corriere_inbox'::regclass))";
+        let insert =
+            "INSERT INTO effects VALUES (pg_stat_get_xact_numscans('corriere_inbox'::regclass))";
         inbox.execute(insert).await.map(drop)
     }
     let listener = ListenerDef::new("scans", record_scans).queue("orders");
@@ -127,7 +152,11 @@ pub(crate) async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty(
         CREATE CONSTRAINT TRIGGER added_scans AFTER INSERT ON effects INITIALLY DEFERRED \
             FOR EACH ROW EXECUTE FUNCTION added_scans()";
     fixture.pool.execute(setup).await.unwrap();
-    fixture.template.convert_and_send_to("orders", &0).await.unwrap();
+    fixture
+        .template
+        .convert_and_send_to("orders", &0)
+        .await
+        .unwrap();
     fixture.wait_for_count("effects", 1).await;
     assert_eq!(fixture.effects().await, [0]);
     fixture.app.stop().await;
@@ -135,11 +164,24 @@ pub(crate) async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty(
 
 #[corriere::test]
 async fn handler_forwards_its_own_message_with_a_delay(app: TestApp) {
-    async fn forward(message: Message, _: Inbox, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
-        template.to("out").delay(secs(60)).send(&message).await.map(drop)
+    async fn forward(
+        message: Message,
+        _: Inbox,
+        template: Bean<JmsTemplate>,
+    ) -> Result<(), TemplateError> {
+        template
+            .to("out")
+            .delay(secs(60))
+            .send(&message)
+            .await
+            .map(drop)
     }
     let listener = ListenerDef::new("forward", forward).queue("in");
-    let app = app.config("data_sources.db.url = 'sqlite:unused'").listeners(listener).start().await;
+    let app = app
+        .config("data_sources.db.url = 'sqlite:unused'")
+        .listeners(listener)
+        .start()
+        .await;
     app.send("in", &7).await;
     app.idle().await.advance(secs(60));
     assert_eq!(app.take_one::<i64>("out").await, 7);

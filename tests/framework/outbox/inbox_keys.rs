@@ -41,13 +41,19 @@ impl Wiretap {
         let shared = Arc::clone(&wiretap);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(Arc::clone(&shared).relay(client, TcpStream::connect(&server).await.unwrap()));
+                tokio::spawn(
+                    Arc::clone(&shared).relay(client, TcpStream::connect(&server).await.unwrap()),
+                );
             }
         });
         (wiretap, url)
     }
 
-    async fn relay(self: Arc<Self>, mut client: TcpStream, mut server: TcpStream) -> std::io::Result<()> {
+    async fn relay(
+        self: Arc<Self>,
+        mut client: TcpStream,
+        mut server: TcpStream,
+    ) -> std::io::Result<()> {
         client.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let mut request = vec![0; 1 << 16];
@@ -105,8 +111,14 @@ async fn effect_happens_once_with_keys_only_where_they_guard_something() {
     let database = Database::postgres();
     Box::pin(backlog_stays_within_its_round_trips(&database)).await;
     Box::pin(lost_answer_to_the_commit_repeats_nothing(&database)).await;
-    Box::pin(handler_may_commit_but_not_roll_back(&database.create("own_end"))).await;
-    Box::pin(whatever_can_arrive_twice_has_a_key(&database.create("twice"))).await;
+    Box::pin(handler_may_commit_but_not_roll_back(
+        &database.create("own_end"),
+    ))
+    .await;
+    Box::pin(whatever_can_arrive_twice_has_a_key(
+        &database.create("twice"),
+    ))
+    .await;
     Box::pin(serializable_handler_keeps_its_keys(&database)).await;
 }
 
@@ -114,7 +126,14 @@ async fn backlog_stays_within_its_round_trips(database: &Database) {
     const BACKLOG: u64 = 200;
     let (wiretap, url) = Wiretap::start(database, &database.create("round_trips")).await;
     let shop = Shop::start(with_database_url(&url).add_listener(recording().0)).await;
-    let handled = || shop.app.listener_registry().get("record").unwrap().status().handled;
+    let handled = || {
+        shop.app
+            .listener_registry()
+            .get("record")
+            .unwrap()
+            .status()
+            .handled
+    };
     // The last two round trips only return the connection to the pool, and the worker does not wait for them.
     // The margin is for preparing statements, and for the ping of a connection that a busy machine has left idle.
     for (key, budget, keys) in [(None, 5, 0), (Some("own"), 6, BACKLOG)] {
@@ -123,7 +142,9 @@ async fn backlog_stays_within_its_round_trips(database: &Database) {
         if let Some(key) = key {
             send = send.property(MESSAGE_KEY, key);
         }
-        send.convert_and_send_batch(&Vec::from_iter(0..BACKLOG)).await.unwrap();
+        send.convert_and_send_batch(&Vec::from_iter(0..BACKLOG))
+            .await
+            .unwrap();
         wait_until("the backlog is handled", || handled() == before.1 + BACKLOG).await;
         let round_trips = wiretap.round_trips.load(Ordering::Relaxed) - before.0;
         println!("{round_trips} round trips for {BACKLOG} messages with the key {key:?}");
@@ -154,26 +175,43 @@ async fn lost_answer_to_the_commit_repeats_nothing(database: &Database) {
         let builder = with_database_url(&url);
         let builder = match case {
             "concurrent" => builder.add_listener(listener.set("concurrency", "4-4")),
-            "last_attempt" => builder.add_listener(listener.set("redelivery.maximum_redeliveries", "0")),
-            "error_handler" => builder.add_listener(listener).error_handler(AlwaysDeadLetter),
+            "last_attempt" => {
+                builder.add_listener(listener.set("redelivery.maximum_redeliveries", "0"))
+            }
+            "error_handler" => builder
+                .add_listener(listener)
+                .error_handler(AlwaysDeadLetter),
             _ => builder.add_listener(listener),
         };
         let shop = Shop::start(builder).await;
         or_timeout(shop.app.listener_registry().get("record").unwrap().ready()).await;
-        let client = shop.number("SELECT client FROM corriere_queues.queue_consumers").await;
+        let client = shop
+            .number("SELECT client FROM corriere_queues.queue_consumers")
+            .await;
         wiretap.loses_next_commit.store(true, Ordering::Relaxed);
         shop.order(1).await.unwrap();
         wait_until("it has failed", || {
-            shop.app.listener_registry().get("record").unwrap().status().failed > 0
+            shop.app
+                .listener_registry()
+                .get("record")
+                .unwrap()
+                .status()
+                .failed
+                > 0
         })
         .await;
         shop.order(2).await.unwrap();
         wait_for(&shop, "SELECT COUNT(*) FROM effects WHERE id = 2", 1).await;
         // A dead letter would be a row too, and its retry would find no key.
         wait_for(&shop, MESSAGES, 0).await;
-        assert_eq!((shop.number(EFFECTS).await, calls.load(Ordering::Relaxed)), (2, 2), "{case}");
+        assert_eq!(
+            (shop.number(EFFECTS).await, calls.load(Ordering::Relaxed)),
+            (2, 2),
+            "{case}"
+        );
         // A new connection would repeat the other jobs that are running.
-        let is_open = format!("SELECT COUNT(*) FROM corriere_queues.queue_clients WHERE id = {client}");
+        let is_open =
+            format!("SELECT COUNT(*) FROM corriere_queues.queue_clients WHERE id = {client}");
         assert_eq!(shop.number(&is_open).await, 1, "{case}");
         shop.stop().await;
     }
@@ -185,8 +223,9 @@ async fn end_transaction(
     template: Bean<JmsTemplate>,
 ) -> anyhow::Result<()> {
     add_effect(&mut inbox, 1).await?;
-    let (statement, sends) =
-        statement.strip_suffix(" and send").map_or((&*statement, false), |rest| (rest, true));
+    let (statement, sends) = statement
+        .strip_suffix(" and send")
+        .map_or((&*statement, false), |rest| (rest, true));
     inbox.execute(sqlx::AssertSqlSafe(statement)).await?;
     if sends {
         template.convert_and_send_to("never", &0).await?;
@@ -200,13 +239,31 @@ async fn handler_may_commit_but_not_roll_back(url: &str) {
         with_database_url(url).add_listener(listener.set("redelivery.maximum_redeliveries", "0")),
     )
     .await;
-    let statements =
-        ["ROLLBACK", "ROLLBACK and send", "ROLLBACK; BEGIN; INSERT INTO effects VALUES (2)", "COMMIT"];
-    shop.template.to("orders").convert_and_send_batch(&statements).await.unwrap();
-    wait_for(&shop, &format!("{MESSAGES} WHERE queue <> 'queue://DLQ.orders'"), 0).await;
+    let statements = [
+        "ROLLBACK",
+        "ROLLBACK and send",
+        "ROLLBACK; BEGIN; INSERT INTO effects VALUES (2)",
+        "COMMIT",
+    ];
+    shop.template
+        .to("orders")
+        .convert_and_send_batch(&statements)
+        .await
+        .unwrap();
+    wait_for(
+        &shop,
+        &format!("{MESSAGES} WHERE queue <> 'queue://DLQ.orders'"),
+        0,
+    )
+    .await;
     let causes = shop.app.service().dead("end").causes().await.unwrap();
     assert_eq!((causes.messages, causes.groups.len()), (3, 1), "{causes:?}");
-    assert!(causes.groups[0].cause.contains("rolled back the inbox transaction"), "{causes:?}");
+    assert!(
+        causes.groups[0]
+            .cause
+            .contains("rolled back the inbox transaction"),
+        "{causes:?}"
+    );
     assert_eq!(shop.number(EFFECTS).await, 1);
     shop.stop().await;
 }
@@ -220,17 +277,29 @@ async fn whatever_can_arrive_twice_has_a_key(url: &str) {
         }
         Ok(add_effect(&mut inbox, id).await?)
     };
-    let subscriber =
-        ListenerDef::new("subscriber", async |id: i64, mut inbox: Inbox| add_effect(&mut inbox, id).await);
-    let listeners = [ListenerDef::new("record", handler).queue("orders"), subscriber.topic("news")];
+    let subscriber = ListenerDef::new("subscriber", async |id: i64, mut inbox: Inbox| {
+        add_effect(&mut inbox, id).await
+    });
+    let listeners = [
+        ListenerDef::new("record", handler).queue("orders"),
+        subscriber.topic("news"),
+    ];
     let shop = Shop::start(with_database_url(url).listeners(listeners)).await;
     let expect = async |effects, keys| {
         wait_for(&shop, MESSAGES, 0).await;
-        assert_eq!((shop.number(EFFECTS).await, shop.number(KEYS).await), (effects, keys));
+        assert_eq!(
+            (shop.number(EFFECTS).await, shop.number(KEYS).await),
+            (effects, keys)
+        );
     };
 
     shop.order(1).await.unwrap();
-    wait_for(&shop, &format!("{MESSAGES} WHERE queue = 'queue://DLQ.orders'"), 1).await;
+    wait_for(
+        &shop,
+        &format!("{MESSAGES} WHERE queue = 'queue://DLQ.orders'"),
+        1,
+    )
+    .await;
     // The copy stands for a letter that is still there after a crash in its retry.
     let copy = "INSERT INTO corriere_queues.queue_messages (queue, state, priority, headers, body) \
                 SELECT queue, state, priority, headers, body FROM corriere_queues.queue_messages";
@@ -241,36 +310,70 @@ async fn whatever_can_arrive_twice_has_a_key(url: &str) {
 
     // A forwarder that is repeated passes the same key on, as does a sender with its own.
     for _ in 0..2 {
-        shop.template.to("orders").property(MESSAGE_KEY, "order 2").convert_and_send(&2).await.unwrap();
+        shop.template
+            .to("orders")
+            .property(MESSAGE_KEY, "order 2")
+            .convert_and_send(&2)
+            .await
+            .unwrap();
     }
     expect(2, 2).await;
-    shop.template.to("topic://news").convert_and_send(&3).await.unwrap();
+    shop.template
+        .to("topic://news")
+        .convert_and_send(&3)
+        .await
+        .unwrap();
     expect(3, 3).await;
-    let failover = format!("failover:({})", url.replace(&format!("corriere:{PASSWORD}@"), ""));
+    let failover = format!(
+        "failover:({})",
+        url.replace(&format!("corriere:{PASSWORD}@"), "")
+    );
     let failover = format!("{failover}?jms.userName=corriere&jms.password={PASSWORD}");
     let resending = JmsTemplate::builder(ConnectionFactory::from_url(&failover).unwrap());
-    resending.build().unwrap().convert_and_send_to("orders", &4).await.unwrap();
+    resending
+        .build()
+        .unwrap()
+        .convert_and_send_to("orders", &4)
+        .await
+        .unwrap();
     expect(4, 4).await;
 
     shop.order(5).await.unwrap();
-    shop.template.convert_and_send_to("orders", &6).await.unwrap();
-    shop.pool.execute("SELECT corriere_queues.send('orders', '7')").await.unwrap();
+    shop.template
+        .convert_and_send_to("orders", &6)
+        .await
+        .unwrap();
+    shop.pool
+        .execute("SELECT corriere_queues.send('orders', '7')")
+        .await
+        .unwrap();
     expect(7, 4).await;
     shop.app.stop().await;
 }
 
 async fn serializable_handler_keeps_its_keys(database: &Database) {
     let url = database.create("strict");
-    database.execute("postgres", "ALTER DATABASE strict SET default_transaction_isolation = serializable");
+    database.execute(
+        "postgres",
+        "ALTER DATABASE strict SET default_transaction_isolation = serializable",
+    );
     let (listener, calls) = recording();
     let shop = Shop::start(
         with_database_url(&url).add_listener(listener.set("redelivery.maximum_redeliveries", "0")),
     )
     .await;
-    shop.template.to("orders").convert_and_send_batch(&[1, 2]).await.unwrap();
+    shop.template
+        .to("orders")
+        .convert_and_send_batch(&[1, 2])
+        .await
+        .unwrap();
     wait_for(&shop, MESSAGES, 0).await;
     assert_eq!(
-        (shop.number(EFFECTS).await, shop.number(KEYS).await, calls.load(Ordering::Relaxed)),
+        (
+            shop.number(EFFECTS).await,
+            shop.number(KEYS).await,
+            calls.load(Ordering::Relaxed)
+        ),
         (2, 2, 2)
     );
     shop.stop().await;

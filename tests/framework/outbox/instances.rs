@@ -31,7 +31,10 @@ struct Calls {
 impl Calls {
     async fn handle(self: Arc<Self>, millis: u64) {
         self.payloads.lock().unwrap().push(millis);
-        self.most_at_once.fetch_max(self.running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+        self.most_at_once.fetch_max(
+            self.running.fetch_add(1, Ordering::SeqCst) + 1,
+            Ordering::SeqCst,
+        );
         tokio::time::sleep(Duration::from_millis(millis)).await;
         self.running.fetch_sub(1, Ordering::SeqCst);
         self.finished.fetch_add(1, Ordering::SeqCst);
@@ -46,21 +49,38 @@ struct Deployment {
 
 impl Deployment {
     fn new(url: String) -> Self {
-        Self { broker: broker(), url, calls: Arc::default() }
+        Self {
+            broker: broker(),
+            url,
+            calls: Arc::default(),
+        }
     }
 
     async fn start(&self, settings: &[(&'static str, &'static str)]) -> Application {
         let calls = Arc::clone(&self.calls);
         let listener =
-            ListenerDef::new("work", move |millis: u64| Arc::clone(&calls).handle(millis)).queue("work");
-        let listener =
-            settings.iter().fold(listener.set("concurrency", "3-3"), |it, (key, value)| it.set(key, *value));
-        builder(&self.broker, &self.url).add_listener(listener).start().await.unwrap()
+            ListenerDef::new("work", move |millis: u64| Arc::clone(&calls).handle(millis))
+                .queue("work");
+        let listener = settings
+            .iter()
+            .fold(listener.set("concurrency", "3-3"), |it, (key, value)| {
+                it.set(key, *value)
+            });
+        builder(&self.broker, &self.url)
+            .add_listener(listener)
+            .start()
+            .await
+            .unwrap()
     }
 
     async fn start_web_role(&self) -> Application {
         let listener = ListenerDef::new("work", async |_: u64, _: Bean<Calls>| {}).queue("work");
-        builder(&self.broker, &self.url).add_listener(listener).send_only().start().await.unwrap()
+        builder(&self.broker, &self.url)
+            .add_listener(listener)
+            .send_only()
+            .start()
+            .await
+            .unwrap()
     }
 
     async fn run(&self, app: &Application, count: u64, millis: u64) {
@@ -71,12 +91,19 @@ impl Deployment {
     }
 
     async fn wait_for(&self, count: u64) {
-        wait_until("the messages are handled", || self.calls.finished.load(Ordering::SeqCst) == count).await;
+        wait_until("the messages are handled", || {
+            self.calls.finished.load(Ordering::SeqCst) == count
+        })
+        .await;
     }
 }
 
 async fn send(app: &Application, millis: u64) {
-    app.template().unwrap().convert_and_send_to("work", &millis).await.unwrap();
+    app.template()
+        .unwrap()
+        .convert_and_send_to("work", &millis)
+        .await
+        .unwrap();
 }
 
 fn state(app: &Application) -> ContainerState {
@@ -85,26 +112,56 @@ fn state(app: &Application) -> ContainerState {
 
 fn waits_for_its_rate(app: &Application) -> bool {
     let status = app.listener_registry().get("work").unwrap().status();
-    status.busy == 0 && status.hold.is_some_and(|hold| hold.reason == HoldReason::RateLimitReached)
+    status.busy == 0
+        && status
+            .hold
+            .is_some_and(|hold| hold.reason == HoldReason::RateLimitReached)
 }
 
 async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
     let (web, worker) = (service.start_web_role().await, service.start(&[]).await);
-    web.service().listener("work").unwrap().pause().await.unwrap();
-    wait_until("the worker is paused", || state(&worker) == ContainerState::Paused).await;
+    web.service()
+        .listener("work")
+        .unwrap()
+        .pause()
+        .await
+        .unwrap();
+    wait_until("the worker is paused", || {
+        state(&worker) == ContainerState::Paused
+    })
+    .await;
     worker.stop().await;
     send(&web, 0).await;
     let successor = service.start(&[]).await;
-    assert_eq!((state(&successor), state(&web)), (ContainerState::Paused, ContainerState::Stopped));
-    assert!(successor.service().listener("work").unwrap().is_paused().await.unwrap());
+    assert_eq!(
+        (state(&successor), state(&web)),
+        (ContainerState::Paused, ContainerState::Stopped)
+    );
+    assert!(
+        successor
+            .service()
+            .listener("work")
+            .unwrap()
+            .is_paused()
+            .await
+            .unwrap()
+    );
     assert_eq!(service.calls.most_at_once.load(Ordering::SeqCst), 0);
-    web.service().listener("work").unwrap().resume().await.unwrap();
+    web.service()
+        .listener("work")
+        .unwrap()
+        .resume()
+        .await
+        .unwrap();
     service.wait_for(1).await;
 }
 
 async fn instances_share_their_permits(service: Deployment) {
     let settings = [("shared_concurrency", "2")];
-    let apps = [service.start(&settings).await, service.start(&settings).await];
+    let apps = [
+        service.start(&settings).await,
+        service.start(&settings).await,
+    ];
     service.run(&apps[0], 24, 50).await;
     assert!(service.calls.most_at_once.load(Ordering::SeqCst) <= 2);
 }
@@ -122,10 +179,16 @@ async fn slow_limit_keeps_the_order_of_the_queue(service: Deployment) {
 
 async fn instances_share_their_rate(service: Deployment) {
     let settings = [("rate_limit.messages", "10"), ("rate_limit.shared", "true")];
-    let apps = [service.start(&settings).await, service.start(&settings).await];
+    let apps = [
+        service.start(&settings).await,
+        service.start(&settings).await,
+    ];
     let start = Instant::now();
     service.run(&apps[0], 22, 0).await;
-    assert!(start.elapsed() >= secs(2), "a busy machine can only make it slower");
+    assert!(
+        start.elapsed() >= secs(2),
+        "a busy machine can only make it slower"
+    );
 }
 
 async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deployment) {
@@ -134,7 +197,10 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
     let id = or_timeout(async {
         loop {
             let instances = web.service().instances().await.unwrap();
-            if let Some(running) = instances.iter().find_map(|it| it.listeners[0].running.first()) {
+            if let Some(running) = instances
+                .iter()
+                .find_map(|it| it.listeners[0].running.first())
+            {
                 break running.id.clone().unwrap();
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -151,15 +217,44 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
             .to_string()
             .contains("not running")
     );
-    web.service().listener("work").unwrap().cancel(&id).await.unwrap();
-    wait_for_stats(&service.broker, &queue("DLQ.work"), |stats| stats.pending == 1).await;
-    let letter = web.service().dead("work").limit(1).list().await.unwrap().messages.remove(0);
-    assert!(letter.last_error.as_ref().unwrap().contains("an operator cancelled"), "{letter:?}");
+    web.service()
+        .listener("work")
+        .unwrap()
+        .cancel(&id)
+        .await
+        .unwrap();
+    wait_for_stats(&service.broker, &queue("DLQ.work"), |stats| {
+        stats.pending == 1
+    })
+    .await;
+    let letter = web
+        .service()
+        .dead("work")
+        .limit(1)
+        .list()
+        .await
+        .unwrap()
+        .messages
+        .remove(0);
+    assert!(
+        letter
+            .last_error
+            .as_ref()
+            .unwrap()
+            .contains("an operator cancelled"),
+        "{letter:?}"
+    );
 
     // A worker that has crashed stays listed, and this one sorts first.
     let pool: AnyPool = web.bean("db").unwrap();
-    let mut crashed =
-        worker.service().instances().await.unwrap().into_iter().find(|it| it.is_current).unwrap();
+    let mut crashed = worker
+        .service()
+        .instances()
+        .await
+        .unwrap()
+        .into_iter()
+        .find(|it| it.is_current)
+        .unwrap();
     (crashed.id, crashed.name) = ("crashed".to_owned(), String::new());
     let table = if service.url.starts_with("postgres") {
         "corriere_queues.corriere_service"
@@ -168,23 +263,31 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
     };
     let summary = serde_json::to_string(&crashed).unwrap();
     let expiry = (UNIX_EPOCH.elapsed().unwrap() + secs(2)).as_millis();
-    let insert = format!("INSERT INTO {table} VALUES ('instance', 'crashed', 1, '{summary}', {expiry})");
+    let insert =
+        format!("INSERT INTO {table} VALUES ('instance', 'crashed', 1, '{summary}', {expiry})");
     pool.execute(AssertSqlSafe(insert)).await.unwrap();
 
     let body = Message::from_text("0").body().clone();
-    let retry = web.service().dead("work").ids([&letter.id]).retry_edited(Edit::default().body(body));
+    let retry = web
+        .service()
+        .dead("work")
+        .ids([&letter.id])
+        .retry_edited(Edit::default().body(body));
     assert_eq!(or_timeout(retry.into_future()).await.unwrap().succeeded, 1);
 }
 
 async fn run_scenarios(create: impl Fn(&str) -> String) {
     let [pause, permits, order, rate, web] =
-        ["db_pause", "db_permits", "db_order", "db_rate", "db_web"].map(|name| Deployment::new(create(name)));
+        ["db_pause", "db_permits", "db_order", "db_rate", "db_web"]
+            .map(|name| Deployment::new(create(name)));
     tokio::join!(
         Box::pin(pause_reaches_all_instances_and_survives_them(pause)),
         Box::pin(instances_share_their_permits(permits)),
         Box::pin(slow_limit_keeps_the_order_of_the_queue(order)),
         Box::pin(instances_share_their_rate(rate)),
-        Box::pin(web_process_cancels_a_handler_and_has_its_letter_retried(web)),
+        Box::pin(web_process_cancels_a_handler_and_has_its_letter_retried(
+            web
+        )),
     );
 }
 
@@ -211,11 +314,15 @@ async fn only_limited_listeners_wait_for_a_database_that_is_away() {
         ["db_free", "db_permits", "db_rate"].map(|name| Deployment::new(database.create(name)));
     let apps = [
         permits.start(&[("shared_concurrency", "2")]).await,
-        rate.start(&[("rate_limit.messages", "10"), ("rate_limit.shared", "true")]).await,
+        rate.start(&[("rate_limit.messages", "10"), ("rate_limit.shared", "true")])
+            .await,
     ];
     let unlimited = free.start(&[]).await;
     database.stop();
-    for (app, limit) in apps.iter().zip([HoldReason::SharedConcurrency, HoldReason::RateLimitReached]) {
+    for (app, limit) in apps
+        .iter()
+        .zip([HoldReason::SharedConcurrency, HoldReason::RateLimitReached])
+    {
         send(app, 0).await;
         wait_until("a worker waits for its limit", || {
             let status = app.listener_registry().get("work").unwrap().status();
@@ -237,14 +344,28 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
     let directory = tempfile::tempdir().unwrap();
     let service = Deployment::new(format!("sqlite:{}/service.db", directory.path().display()));
     let one_attempt = ("redelivery.maximum_redeliveries", "0");
-    let limit =
-        [("rate_limit.messages", "1"), ("rate_limit.per", "1h"), ("rate_limit.shared", "true"), one_attempt];
+    let limit = [
+        ("rate_limit.messages", "1"),
+        ("rate_limit.per", "1h"),
+        ("rate_limit.shared", "true"),
+        one_attempt,
+    ];
     let app = service.start(&limit).await;
     service.run(&app, 1, 0).await;
     send(&app, 0).await;
     wait_until("the message waits", || waits_for_its_rate(&app)).await;
-    app.service().listener("work").unwrap().pause().await.unwrap();
-    app.service().listener("work").unwrap().resume().await.unwrap();
+    app.service()
+        .listener("work")
+        .unwrap()
+        .pause()
+        .await
+        .unwrap();
+    app.service()
+        .listener("work")
+        .unwrap()
+        .resume()
+        .await
+        .unwrap();
     wait_until("the message waits again", || waits_for_its_rate(&app)).await;
     assert!(app.stop().await.is_clean());
     assert_eq!(service.calls.finished.load(Ordering::SeqCst), 1);
@@ -264,7 +385,9 @@ async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
     for latency in [0, 5, 15] {
         let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
         proxy.set_latency(Duration::from_millis(latency));
-        let url = database.url().replace(&address, proxy.url().trim_start_matches("tcp://"));
+        let url = database
+            .url()
+            .replace(&address, proxy.url().trim_start_matches("tcp://"));
         let callers = Arc::clone(&callers);
         let handler = move || {
             callers.lock().unwrap().push((latency, Instant::now()));
@@ -276,12 +399,26 @@ async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
             .set("rate_limit.messages", "1")
             .set("rate_limit.per", "800ms")
             .set("rate_limit.shared", "true");
-        instances.push((with_database_url(&url).add_listener(listener).start().await.unwrap(), proxy));
+        instances.push((
+            with_database_url(&url)
+                .add_listener(listener)
+                .start()
+                .await
+                .unwrap(),
+            proxy,
+        ));
     }
-    database.execute("corriere", "SELECT corriere_queues.send('work', n) FROM generate_series(1, 500) n");
+    database.execute(
+        "corriere",
+        "SELECT corriere_queues.send('work', n) FROM generate_series(1, 500) n",
+    );
     let calls = || callers.lock().unwrap().clone();
-    let share = |calls: &[(u64, Instant)], latency| calls.iter().filter(|call| call.0 == latency).count();
-    wait_until("the instances have had their calls", || calls().len() >= CALLS).await;
+    let share =
+        |calls: &[(u64, Instant)], latency| calls.iter().filter(|call| call.0 == latency).count();
+    wait_until("the instances have had their calls", || {
+        calls().len() >= CALLS
+    })
+    .await;
     for latency in [0, 5, 15] {
         assert!(share(&calls(), latency) >= CALLS / 5, "{:?}", calls());
     }
@@ -291,10 +428,21 @@ async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
     let before = calls().len();
     wait_until("the others continue", || calls().len() >= before + 6).await;
     let calls = calls();
-    assert!(share(&calls[before..], 5) > 0 && share(&calls[before..], 15) > 0, "{calls:?}");
+    assert!(
+        share(&calls[before..], 5) > 0 && share(&calls[before..], 15) > 0,
+        "{calls:?}"
+    );
     // A call can begin after its slot, but five that are too close are a burst.
-    assert!(calls.windows(5).all(|five| five[4].1 - five[0].1 >= 2 * INTERVAL), "{calls:?}");
-    assert!(calls[calls.len() - 1].1 - calls[0].1 >= INTERVAL * (calls.len() as u32 - 3), "{calls:?}");
+    assert!(
+        calls
+            .windows(5)
+            .all(|five| five[4].1 - five[0].1 >= 2 * INTERVAL),
+        "{calls:?}"
+    );
+    assert!(
+        calls[calls.len() - 1].1 - calls[0].1 >= INTERVAL * (calls.len() as u32 - 3),
+        "{calls:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -302,17 +450,30 @@ async fn messages_expire_while_their_listener_waits_and_a_changed_rate_applies_a
     let directory = tempfile::tempdir().unwrap();
     let service = Deployment::new(format!("sqlite:{}/service.db", directory.path().display()));
     let rate = |messages, per| {
-        [("rate_limit.messages", messages), ("rate_limit.per", per), ("rate_limit.shared", "true")]
+        [
+            ("rate_limit.messages", messages),
+            ("rate_limit.per", per),
+            ("rate_limit.shared", "true"),
+        ]
     };
     let slow = service.start(&rate("1", "1h")).await;
     service.run(&slow, 1, 0).await;
     let template = slow.template().unwrap();
     for _ in 0..3 {
-        template.to("work").time_to_live(secs(2)).convert_and_send(&0).await.unwrap();
+        template
+            .to("work")
+            .time_to_live(secs(2))
+            .convert_and_send(&0)
+            .await
+            .unwrap();
     }
     wait_until("the listener waits", || waits_for_its_rate(&slow)).await;
     wait_for_stats(&service.broker, &queue("work"), |stats| stats.pending == 0).await;
-    assert_eq!(service.calls.finished.load(Ordering::SeqCst), 1, "an expired message has run");
+    assert_eq!(
+        service.calls.finished.load(Ordering::SeqCst),
+        1,
+        "an expired message has run"
+    );
     slow.stop().await;
 
     // The last reservation of the fast release would last for an hour at the rate of its successor.
@@ -336,25 +497,68 @@ async fn pause_belongs_to_what_a_listener_consumes() {
             .set("shared", "true")
     };
     let start = async |listeners: Vec<ListenerDef>| {
-        builder(&service.broker, &service.url).listeners(listeners).start().await.unwrap()
+        builder(&service.broker, &service.url)
+            .listeners(listeners)
+            .start()
+            .await
+            .unwrap()
     };
     let billing = start(vec![subscriber("on_order", "billing")]).await;
-    billing.service().listener("on_order").unwrap().pause().await.unwrap();
+    billing
+        .service()
+        .listener("on_order")
+        .unwrap()
+        .pause()
+        .await
+        .unwrap();
 
-    let renamed = start(vec![subscriber("charge", "billing").set("selector", "total > 0")]).await;
-    assert!(renamed.service().listener("charge").unwrap().is_paused().await.unwrap());
+    let renamed = start(vec![
+        subscriber("charge", "billing").set("selector", "total > 0"),
+    ])
+    .await;
+    assert!(
+        renamed
+            .service()
+            .listener("charge")
+            .unwrap()
+            .is_paused()
+            .await
+            .unwrap()
+    );
     assert_eq!(renamed.service().instances().await.unwrap().len(), 2);
     assert_eq!(logs.lines_with("a stored pause matches no listener"), 0);
 
     let shipping = start(vec![subscriber("on_order", "shipping")]).await;
-    assert!(!shipping.service().listener("on_order").unwrap().is_paused().await.unwrap());
+    assert!(
+        !shipping
+            .service()
+            .listener("on_order")
+            .unwrap()
+            .is_paused()
+            .await
+            .unwrap()
+    );
     assert_eq!(shipping.service().instances().await.unwrap().len(), 1);
     assert_eq!(logs.lines_with("a stored pause matches no listener"), 1);
 
     let reader = |id| ListenerDef::new(id, async || {}).queue("work");
     let readers = start(vec![reader("first"), reader("second")]).await;
-    readers.service().listener("first").unwrap().pause().await.unwrap();
-    assert!(!readers.service().listener("second").unwrap().is_paused().await.unwrap());
+    readers
+        .service()
+        .listener("first")
+        .unwrap()
+        .pause()
+        .await
+        .unwrap();
+    assert!(
+        !readers
+            .service()
+            .listener("second")
+            .unwrap()
+            .is_paused()
+            .await
+            .unwrap()
+    );
 }
 
 #[tokio::test]
@@ -364,8 +568,12 @@ async fn shared_limit_needs_a_data_source() {
             .queue("work")
             .set("rate_limit.messages", "1")
             .set(key, value);
-        let error =
-            Application::without_config().listeners([listener]).start().await.unwrap_err().to_string();
+        let error = Application::without_config()
+            .listeners([listener])
+            .start()
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("[data_sources.NAME]"), "{error}");
     }
 }
@@ -379,15 +587,25 @@ async fn instance_refuses_a_condition_of_a_newer_release() {
     let pool: AnyPool = worker.bean("db").unwrap();
 
     for (condition, expected) in [("group", "result"), ("pattern", "refused")] {
-        let query =
-            json!({ "conditions": [{ condition: "shop-42" }], "after": 0, "limit": 1, "is_count": true });
+        let query = json!({ "conditions": [{ condition: "shop-42" }], "after": 0, "limit": 1, "is_count": true });
         let command = json!({ "select_retries": { "listener": "work", "query": query } });
         let order = json!({ "id": condition, "recipient": recipient, "command": command });
         let insert = sqlx::query("INSERT INTO corriere_service VALUES ('order', ?, 1, ?, ?)");
-        insert.bind(condition).bind(order.to_string()).bind(i64::MAX).execute(&pool).await.unwrap();
+        insert
+            .bind(condition)
+            .bind(order.to_string())
+            .bind(i64::MAX)
+            .execute(&pool)
+            .await
+            .unwrap();
 
         let select = "SELECT 1 FROM corriere_service WHERE kind = 'reply' AND name = ? AND instr(content, ?)";
-        let reply = || sqlx::query(select).bind(condition).bind(expected).fetch_optional(&pool);
+        let reply = || {
+            sqlx::query(select)
+                .bind(condition)
+                .bind(expected)
+                .fetch_optional(&pool)
+        };
         or_timeout(async {
             while reply().await.unwrap().is_none() {
                 tokio::time::sleep(secs(1) / 20).await;

@@ -63,7 +63,8 @@ async fn outbox_and_inbox_scenarios_pass_on_sqlite() {
     #[cfg(unix)]
     crashes::run_if_child_process().await;
     let directory = tempfile::tempdir().unwrap();
-    run_scenarios::<Sqlite>(|name| format!("sqlite:{}/new/{name}.db", directory.path().display())).await;
+    run_scenarios::<Sqlite>(|name| format!("sqlite:{}/new/{name}.db", directory.path().display()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,15 +80,33 @@ async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
 
 async fn own_connections_commit_whatever_the_default_of_the_server(database: &Database) {
     let url = database.create("db_autocommit");
-    database.execute("db_autocommit", "CREATE TABLE marks (id INT); SET GLOBAL autocommit = 0");
+    database.execute(
+        "db_autocommit",
+        "CREATE TABLE marks (id INT); SET GLOBAL autocommit = 0",
+    );
     let app = brokers::with_database_url(&url).start().await.unwrap();
-    let mut pooled = app.bean::<sqlx::AnyPool>("database").unwrap().acquire().await.unwrap();
-    let mut own = corriere_database::DataSource::from_url(&url).unwrap().connect().await.unwrap();
+    let mut pooled = app
+        .bean::<sqlx::AnyPool>("database")
+        .unwrap()
+        .acquire()
+        .await
+        .unwrap();
+    let mut own = corriere_database::DataSource::from_url(&url)
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
     database.execute("db_autocommit", "SET GLOBAL autocommit = 1");
     for connection in [&mut *pooled, &mut own] {
-        sqlx::query("INSERT INTO marks VALUES (1)").execute(connection).await.unwrap();
+        sqlx::query("INSERT INTO marks VALUES (1)")
+            .execute(connection)
+            .await
+            .unwrap();
     }
-    assert_eq!(database.execute("db_autocommit", "SELECT COUNT(*) FROM marks"), "2");
+    assert_eq!(
+        database.execute("db_autocommit", "SELECT COUNT(*) FROM marks"),
+        "2"
+    );
     drop(pooled);
     app.stop().await;
 }
@@ -104,9 +123,15 @@ async fn outbox_and_inbox_scenarios_pass_on_postgres() {
     outage_dead_letters_nothing(&mut database).await;
 
     let url = database.url();
-    assert_startup_fails(&url.replace(PASSWORD, &format!("{PASSWORD}x")), "password authentication failed")
-        .await;
-    database.execute("corriere", "REVOKE DELETE ON corriere_queues.corriere_outbox FROM corriere");
+    assert_startup_fails(
+        &url.replace(PASSWORD, &format!("{PASSWORD}x")),
+        "password authentication failed",
+    )
+    .await;
+    database.execute(
+        "corriere",
+        "REVOKE DELETE ON corriere_queues.corriere_outbox FROM corriere",
+    );
     assert_startup_fails(&url, "permission denied for table corriere_outbox").await;
     database.execute("corriere", "CREATE OR REPLACE VIEW corriere_queues.corriere_schema (component, version) AS VALUES ('queue', 1), ('outbox', 99::bigint)");
     assert_startup_fails(&url, "schema version 99").await;
@@ -121,12 +146,26 @@ async fn outage_dead_letters_nothing(database: &mut Database) {
     })
     .await;
     database.stop();
-    fixture.template.convert_and_send_to("orders", &1).await.unwrap();
+    fixture
+        .template
+        .convert_and_send_to("orders", &1)
+        .await
+        .unwrap();
     wait_until("a delivery has failed", || {
-        fixture.app.listener_registry().get("record").unwrap().status().failed > 0
+        fixture
+            .app
+            .listener_registry()
+            .get("record")
+            .unwrap()
+            .status()
+            .failed
+            > 0
     })
     .await;
-    assert_eq!(fixture.app.health().readiness().await.status, HealthStatus::Down);
+    assert_eq!(
+        fixture.app.health().readiness().await.status,
+        HealthStatus::Down
+    );
     database.start();
     fixture.wait_for_count("effects", 1).await;
     fixture.app.stop().await;
@@ -134,7 +173,11 @@ async fn outage_dead_letters_nothing(database: &mut Database) {
 
 #[tokio::test]
 async fn invalid_data_source_fails_startup() {
-    assert_startup_fails(&format!("oracle://shop:{PASSWORD}@db/shop"), "invalid database URL").await;
+    assert_startup_fails(
+        &format!("oracle://shop:{PASSWORD}@db/shop"),
+        "invalid database URL",
+    )
+    .await;
     assert_startup_fails("sqlite:unused.db", "a `url` for this kind of database").await;
 }
 
@@ -142,8 +185,16 @@ async fn invalid_data_source_fails_startup() {
 async fn startup_fails_if_an_inbox_listener_is_misconfigured() {
     let record = || ListenerDef::new("record", inbox::record);
     for (listener, factory, expected) in [
-        (record().set("ack", "manual"), "broker", "`Inbox` listener with `ack"),
-        (ListenerDef::new("twice", async |_: Inbox, _: Inbox| {}), "broker", "several `Inbox` arguments"),
+        (
+            record().set("ack", "manual"),
+            "broker",
+            "`Inbox` listener with `ack",
+        ),
+        (
+            ListenerDef::new("twice", async |_: Inbox, _: Inbox| {}),
+            "broker",
+            "several `Inbox` arguments",
+        ),
         (record(), "other", "a different `connection_factory`"),
     ] {
         let broker = support::broker();
@@ -151,7 +202,11 @@ async fn startup_fails_if_an_inbox_listener_is_misconfigured() {
             .connection_factory("other", vm_factory(&broker, ""))
             .set("data_sources.db.connection_factory", "broker")
             .set("listener_containers.default.connection_factory", factory);
-        let error = builder.add_listener(listener.queue("orders")).start().await.unwrap_err();
+        let error = builder
+            .add_listener(listener.queue("orders"))
+            .start()
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -159,8 +214,18 @@ async fn startup_fails_if_an_inbox_listener_is_misconfigured() {
 async fn assert_startup_fails(url: &str, expected: &str) {
     let broker = support::broker();
     let listener = ListenerDef::new("typed", async |_: Inbox<Postgres>| {}).queue("orders");
-    let error = support::builder(&broker, url).add_listener(listener).start().await.unwrap_err();
+    let error = support::builder(&broker, url)
+        .add_listener(listener)
+        .start()
+        .await
+        .unwrap_err();
     let text = format!("{error} {error:?}");
-    assert!(text.contains(expected) && !text.contains(PASSWORD), "{text}");
-    assert!(!text.contains("configuration errors"), "expected no follow-up errors: {text}");
+    assert!(
+        text.contains(expected) && !text.contains(PASSWORD),
+        "{text}"
+    );
+    assert!(
+        !text.contains("configuration errors"),
+        "expected no follow-up errors: {text}"
+    );
 }

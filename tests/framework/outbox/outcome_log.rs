@@ -34,7 +34,12 @@ struct Scene {
 impl Scene {
     async fn start(app: TestApp) -> Self {
         let (log, _guard) = LogCapture::capture_at(Level::DEBUG);
-        Self { app: app.bean(Signals::default()).start().await, log, seen: 0, _guard }
+        Self {
+            app: app.bean(Signals::default()).start().await,
+            log,
+            seen: 0,
+            _guard,
+        }
     }
 
     fn signals(&self) -> Bean<Signals> {
@@ -43,14 +48,24 @@ impl Scene {
 
     /// Sends a message whose correlation id and key are `command`.
     async fn send(&self, queue: &str, command: &str) {
-        let send = self.app.template().to(queue).correlation_id(command).property("key", command);
-        send.convert_and_send(&format!("{SECRET}{command}")).await.unwrap();
+        let send = self
+            .app
+            .template()
+            .to(queue)
+            .correlation_id(command)
+            .property("key", command);
+        send.convert_and_send(&format!("{SECRET}{command}"))
+            .await
+            .unwrap();
     }
 
     /// Waits for the next events, and compares them with `expected`.
     async fn expect(&mut self, expected: &[&str]) {
         let count = self.seen + expected.len();
-        wait_until(&format!("{expected:?}"), || events(&self.log).len() >= count).await;
+        wait_until(&format!("{expected:?}"), || {
+            events(&self.log).len() >= count
+        })
+        .await;
         assert_eq!(events(&self.log)[self.seen..count], *expected);
         self.seen = count;
     }
@@ -70,10 +85,20 @@ fn events(log: &LogCapture) -> Vec<String> {
         for part in ["DEBUG", " listener=", " message_id=", " duration_ms="] {
             assert!(line.contains(part), "{line}");
         }
-        let field = |name| line.split(' ').find_map(|part| part.strip_prefix(name)).unwrap();
-        ["correlation_id=", "attempt=", "outcome="].map(field).join(" ").replace('"', "")
+        let field = |name| {
+            line.split(' ')
+                .find_map(|part| part.strip_prefix(name))
+                .unwrap()
+        };
+        ["correlation_id=", "attempt=", "outcome="]
+            .map(field)
+            .join(" ")
+            .replace('"', "")
     };
-    log.lines_containing(&["corriere::outcomes"]).iter().map(summarize).collect()
+    log.lines_containing(&["corriere::outcomes"])
+        .iter()
+        .map(summarize)
+        .collect()
 }
 
 #[jms_listener(queue = "in", send_to = "out", redelivery(maximum_redeliveries = 1))]
@@ -106,7 +131,9 @@ async fn obeys(
 }
 
 fn obeying(mode: &str) -> TestApp {
-    TestApp::new().listeners([obeys::DEF]).set("listeners.obeys.ack", mode)
+    TestApp::new()
+        .listeners([obeys::DEF])
+        .set("listeners.obeys.ack", mode)
 }
 
 #[tokio::test]
@@ -116,13 +143,22 @@ async fn each_attempt_has_one_event_in_each_mode() {
         for command in ["ok", "reply", "reply", "ok"] {
             scene.send("in", command).await;
         }
-        scene.expect_only(&["ok 1 handled", "reply 1 handled", "reply 1 handled", "ok 1 handled"]).await;
+        scene
+            .expect_only(&[
+                "ok 1 handled",
+                "reply 1 handled",
+                "reply 1 handled",
+                "ok 1 handled",
+            ])
+            .await;
 
         for command in ["fail", "panic"] {
             scene.send("in", command).await;
             scene.expect_only(&[&format!("{command} 1 retrying")]).await;
             scene.app.advance(secs(2));
-            scene.expect_only(&[&format!("{command} 2 dead_lettered")]).await;
+            scene
+                .expect_only(&[&format!("{command} 2 dead_lettered")])
+                .await;
         }
 
         let unreadable = scene.app.template().to("in").correlation_id("unreadable");
@@ -136,7 +172,9 @@ async fn each_attempt_has_one_event_in_each_mode() {
             ("postpone", "postponed"),
         ] {
             scene.send("in", command).await;
-            scene.expect_only(&[&format!("{command} 1 {outcome}")]).await;
+            scene
+                .expect_only(&[&format!("{command} 1 {outcome}")])
+                .await;
         }
     }
 }
@@ -147,7 +185,13 @@ async fn pending_manual_acknowledgement_is_no_success() {
     for command in ["ack", "ack-fail", "ok"] {
         scene.send("in", command).await;
     }
-    scene.expect(&["ack 1 settled_by_handler", "ack-fail 1 failed_after_settling", "ok 1 ack_pending"]).await;
+    scene
+        .expect(&[
+            "ack 1 settled_by_handler",
+            "ack-fail 1 failed_after_settling",
+            "ok 1 ack_pending",
+        ])
+        .await;
 }
 
 #[tokio::test]
@@ -204,7 +248,13 @@ async fn correlation_id_cannot_forge_a_line_or_a_field() {
     scene.send("in", "a\" outcome=\"x\r\n\u{1b}\u{2028}").await;
     scene.app.idle().await;
     let escaped = r#"correlation_id="a\" outcome=\"x\r\n\u{1b}\u{2028}""#;
-    assert_eq!(scene.log.lines_containing(&["corriere::outcomes", escaped]).len(), 1);
+    assert_eq!(
+        scene
+            .log
+            .lines_containing(&["corriere::outcomes", escaped])
+            .len(),
+        1
+    );
 }
 
 struct DropAll;
@@ -218,7 +268,8 @@ impl Middleware for DropAll {
 
 #[tokio::test]
 async fn message_that_middleware_drops_is_skipped() {
-    let mut scene = Scene::start(obeying("auto").customize(|builder| builder.middleware(DropAll))).await;
+    let mut scene =
+        Scene::start(obeying("auto").customize(|builder| builder.middleware(DropAll))).await;
     scene.send("in", "ok").await;
     scene.expect_only(&["ok 1 skipped"]).await;
 }
@@ -235,10 +286,22 @@ async fn takes_three(texts: Batch<String>) -> Result<(), ListenerError> {
 async fn each_message_of_a_batch_has_its_own_outcome() {
     let mut scene = Scene::start(TestApp::new().listeners([takes_three::DEF])).await;
     for (commands, expected) in [
-        (["a", "a", "b"], ["a 1 handled", "a 1 duplicate", "b 1 handled"]),
-        (["b", "c", "a"], ["b 1 duplicate", "c 1 handled", "a 1 duplicate"]),
-        (["a", "b", "c"], ["a 1 duplicate", "b 1 duplicate", "c 1 duplicate"]),
-        (["a", "bad", "d"], ["a 1 returned", "bad 1 returned", "d 1 returned"]),
+        (
+            ["a", "a", "b"],
+            ["a 1 handled", "a 1 duplicate", "b 1 handled"],
+        ),
+        (
+            ["b", "c", "a"],
+            ["b 1 duplicate", "c 1 handled", "a 1 duplicate"],
+        ),
+        (
+            ["a", "b", "c"],
+            ["a 1 duplicate", "b 1 duplicate", "c 1 duplicate"],
+        ),
+        (
+            ["a", "bad", "d"],
+            ["a 1 returned", "bad 1 returned", "d 1 returned"],
+        ),
     ] {
         for command in commands {
             scene.send("in", command).await;
@@ -257,7 +320,12 @@ async fn duplicate_that_the_inbox_skips_is_no_success() {
     let app = TestApp::new().set("data_sources.db.url", url.as_str());
     let mut scene = Scene::start(app.listeners([has_an_inbox::DEF])).await;
     for expected in ["a 1 handled", "a 1 duplicate"] {
-        let send = scene.app.template().to("in").correlation_id("a").property("corriereMessageKey", "a");
+        let send = scene
+            .app
+            .template()
+            .to("in")
+            .correlation_id("a")
+            .property("corriereMessageKey", "a");
         send.convert_and_send(SECRET).await.unwrap();
         scene.expect_only(&[expected]).await;
     }

@@ -46,7 +46,9 @@ async fn book(id: i64, mut inbox: Inbox) -> sqlx::Result<i64> {
 }
 
 pub(super) fn booking() -> ListenerDef {
-    ListenerDef::new("book", book).queue("orders").set("send_to", "booked")
+    ListenerDef::new("book", book)
+        .queue("orders")
+        .set("send_to", "booked")
 }
 
 pub(super) struct Shop {
@@ -58,32 +60,53 @@ pub(super) struct Shop {
 impl Shop {
     pub(super) async fn start(builder: corriere::ApplicationBuilder) -> Self {
         let builder = builder.before_listeners(async |beans| {
-            beans.get::<AnyPool>()?.execute("CREATE TABLE IF NOT EXISTS effects (id BIGINT)").await?;
+            beans
+                .get::<AnyPool>()?
+                .execute("CREATE TABLE IF NOT EXISTS effects (id BIGINT)")
+                .await?;
             Ok(())
         });
         let app = builder.start().await.unwrap();
         assert!(app.broker().is_err(), "an embedded broker has started");
         let template = app.template().unwrap().with_receive_timeout(secs(60));
-        Self { pool: app.bean("database").unwrap(), template, app }
+        Self {
+            pool: app.bean("database").unwrap(),
+            template,
+            app,
+        }
     }
 
     pub(super) async fn order(&self, id: i64) -> anyhow::Result<()> {
         let mut transaction = self.pool.begin().await?;
-        self.template.to("orders").convert_and_send_in(&mut transaction, &id).await?;
+        self.template
+            .to("orders")
+            .convert_and_send_in(&mut transaction, &id)
+            .await?;
         Ok(transaction.commit().await?)
     }
 
     pub(super) async fn receive(&self, queue: &str) -> i64 {
-        self.template.receive_and_convert_from(queue).await.unwrap().unwrap()
+        self.template
+            .receive_and_convert_from(queue)
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     pub(super) async fn number(&self, select: &str) -> i64 {
-        sqlx::query_scalar(AssertSqlSafe(select)).fetch_one(&self.pool).await.unwrap()
+        sqlx::query_scalar(AssertSqlSafe(select))
+            .fetch_one(&self.pool)
+            .await
+            .unwrap()
     }
 
     pub(super) async fn stop(self) {
         let rows = "SELECT COALESCE(pg_sequence_last_value(pg_get_serial_sequence('corriere_queues.corriere_outbox', 'id')::regclass), 0)";
-        assert_eq!(self.number(rows).await, 0, "a message has passed through the outbox");
+        assert_eq!(
+            self.number(rows).await,
+            0,
+            "a message has passed through the outbox"
+        );
         self.app.stop().await;
     }
 }
@@ -103,14 +126,30 @@ async fn queues_take_part_in_transactions() {
     let hiding = with_database_url(&url)
         .set("data_sources.database.url", url.as_str())
         .set("data_sources.database.schema", "corriere");
-    assert!(hiding.start().await.unwrap_err().to_string().contains("would hide the tables"));
+    assert!(
+        hiding
+            .start()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("would hide the tables")
+    );
 
     with_database_url(&url).start().await.unwrap().stop().await;
-    let elsewhere =
-        || with_database_url(&url).url("tcp://127.0.0.1:1").set("data_sources.database.url", url.as_str());
+    let elsewhere = || {
+        with_database_url(&url)
+            .url("tcp://127.0.0.1:1")
+            .set("data_sources.database.url", url.as_str())
+    };
     let error = elsewhere().start().await.unwrap_err().to_string();
-    assert!(error.contains("previous_broker = \"postgres:corriere_queues\""), "{error}");
-    let deliberate = elsewhere().set("data_sources.database.previous_broker", "postgres:corriere_queues");
+    assert!(
+        error.contains("previous_broker = \"postgres:corriere_queues\""),
+        "{error}"
+    );
+    let deliberate = elsewhere().set(
+        "data_sources.database.previous_broker",
+        "postgres:corriere_queues",
+    );
     let error = deliberate.start().await.unwrap_err().to_string();
     assert!(error.contains("accepts no connection"), "{error}");
     // The failed move has left the record alone.
@@ -124,15 +163,22 @@ async fn lose_the_first_session(
     pool: Bean<PgPool>,
 ) -> sqlx::Result<i64> {
     if !delivery.headers().redelivered() {
-        let backend: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut *inbox).await?;
+        let backend: i32 = sqlx::query_scalar("SELECT pg_backend_pid()")
+            .fetch_one(&mut *inbox)
+            .await?;
         // The session gets the same error as in a fast shutdown.
-        sqlx::query("SELECT pg_terminate_backend($1, 60000)").bind(backend).execute(&*pool).await?;
+        sqlx::query("SELECT pg_terminate_backend($1, 60000)")
+            .bind(backend)
+            .execute(&*pool)
+            .await?;
     }
     Ok(id)
 }
 
 async fn shutdown_at_the_commit_costs_no_attempt(url: &str) {
-    let listener = ListenerDef::new("book", lose_the_first_session).queue("orders").set("send_to", "booked");
+    let listener = ListenerDef::new("book", lose_the_first_session)
+        .queue("orders")
+        .set("send_to", "booked");
     let listener = listener.set("redelivery.maximum_redeliveries", "0");
     let shop = Shop::start(with_database_url(url).add_listener(listener)).await;
     shop.order(1).await.unwrap();
@@ -144,17 +190,35 @@ async fn send_is_committed_delayed_and_cancelled(url: &str) {
     let shop = Shop::start(with_database_url(url).add_listener(booking())).await;
     let orders = || shop.template.to("orders");
     let mut transaction = shop.pool.begin().await.unwrap();
-    orders().convert_and_send_in(&mut transaction, &-1).await.unwrap();
+    orders()
+        .convert_and_send_in(&mut transaction, &-1)
+        .await
+        .unwrap();
     transaction.rollback().await.unwrap();
 
     let (mut transaction, start) = (shop.pool.begin().await.unwrap(), Instant::now());
-    let refused =
-        orders().duplicate_id("too long".repeat(100)).convert_and_send_in(&mut transaction, &-2).await;
+    let refused = orders()
+        .duplicate_id("too long".repeat(100))
+        .convert_and_send_in(&mut transaction, &-2)
+        .await;
     assert!(refused.is_err());
-    let cancelled = orders().delay(secs(3600)).convert_and_send_in(&mut transaction, &-3).await.unwrap();
-    orders().delay(secs(1)).convert_and_send_in(&mut transaction, &1).await.unwrap();
+    let cancelled = orders()
+        .delay(secs(3600))
+        .convert_and_send_in(&mut transaction, &-3)
+        .await
+        .unwrap();
+    orders()
+        .delay(secs(1))
+        .convert_and_send_in(&mut transaction, &1)
+        .await
+        .unwrap();
     transaction.commit().await.unwrap();
-    assert!(shop.template.cancel_scheduled("orders", cancelled).await.unwrap());
+    assert!(
+        shop.template
+            .cancel_scheduled("orders", cancelled)
+            .await
+            .unwrap()
+    );
     assert_eq!(shop.receive("booked").await, 1);
     assert!(start.elapsed() >= secs(1));
     assert!(shop.template.scheduled("orders").await.unwrap().is_empty());
@@ -163,16 +227,30 @@ async fn send_is_committed_delayed_and_cancelled(url: &str) {
 }
 
 async fn job_and_saga_timeout_fire(url: &str) {
-    let job = ListenerDef::new("tick", async |_: Inbox| 7).set("every", "1s").set("send_to", "ticks");
+    let job = ListenerDef::new("tick", async |_: Inbox| 7)
+        .set("every", "1s")
+        .set("send_to", "ticks");
     // Only a timeout that wakes the polling fires in time.
-    let builder = with_database_url(url).listeners(Meter::DEFS).add_listener(job);
+    let builder = with_database_url(url)
+        .listeners(Meter::DEFS)
+        .add_listener(job);
     let builder = builder.set("data_sources.database.url", url);
     let shop = Shop::start(builder.set("data_sources.database.outbox_poll_interval", "1h")).await;
     assert_eq!(shop.receive("ticks").await, 7);
     for meter in ["a", "b"] {
         // The coin is early, so the instance stores it and sends it again.
-        shop.template.to("meter.coins").property("meter", meter).convert_and_send(&1).await.unwrap();
-        shop.template.to("meter.parked").property("meter", meter).convert_and_send(&500).await.unwrap();
+        shop.template
+            .to("meter.coins")
+            .property("meter", meter)
+            .convert_and_send(&1)
+            .await
+            .unwrap();
+        shop.template
+            .to("meter.parked")
+            .property("meter", meter)
+            .convert_and_send(&500)
+            .await
+            .unwrap();
         shop.receive("tickets").await;
     }
     shop.stop().await;
@@ -184,14 +262,23 @@ async fn event_does_not_overtake_one_that_waits_in_the_outbox(url: &str) {
     let builder = with_database_url(url).before_listeners(async move |beans| {
         let (pool, template) = (beans.get::<PgPool>()?, beans.get::<JmsTemplate>()?);
         let mut transaction = pool.begin().await?;
-        template.to("topic://news").group("a").convert_and_send_in(&mut transaction, &1).await?;
+        template
+            .to("topic://news")
+            .group("a")
+            .convert_and_send_in(&mut transaction, &1)
+            .await?;
         begun.send(transaction).map_err(|_| "the test has ended")?;
         Ok(())
     });
     let app = builder.start().await.unwrap();
     let (template, mut transaction) = (app.template().unwrap(), early.await.unwrap());
     for group in ["a", "b"] {
-        template.to("topic://news").group(group).convert_and_send_in(&mut transaction, &2).await.unwrap();
+        template
+            .to("topic://news")
+            .group(group)
+            .convert_and_send_in(&mut transaction, &2)
+            .await
+            .unwrap();
     }
     let rows = sqlx::query_scalar("SELECT COUNT(*) FROM corriere_queues.corriere_outbox")
         .fetch_one(&mut *transaction);
@@ -202,8 +289,15 @@ async fn event_does_not_overtake_one_that_waits_in_the_outbox(url: &str) {
 }
 
 async fn existing_pool_is_a_data_source(url: &str) {
-    let options = url.parse::<PgConnectOptions>().unwrap().options([("search_path", "shop")]);
-    let pool = PgPoolOptions::new().max_connections(3).connect_with(options).await.unwrap();
+    let options = url
+        .parse::<PgConnectOptions>()
+        .unwrap()
+        .options([("search_path", "shop")]);
+    let pool = PgPoolOptions::new()
+        .max_connections(3)
+        .connect_with(options)
+        .await
+        .unwrap();
     pool.execute("CREATE SCHEMA shop").await.unwrap();
     let echo = ListenerDef::new("echo", async |id: i64, _: Inbox<Postgres>| id).queue("orders");
     let builder = Application::without_config().listeners(echo.set("send_to", "booked"));
@@ -211,9 +305,18 @@ async fn existing_pool_is_a_data_source(url: &str) {
     assert_eq!(shop.pool.options().get_max_connections(), 3);
     shop.order(1).await.unwrap();
     assert_eq!(shop.receive("booked").await, 1);
-    shop.template.to("orders").property("corriereMessageKey", "own").convert_and_send(&2).await.unwrap();
+    shop.template
+        .to("orders")
+        .property("corriereMessageKey", "own")
+        .convert_and_send(&2)
+        .await
+        .unwrap();
     assert_eq!(shop.receive("booked").await, 2);
-    assert_eq!(shop.number("SELECT COUNT(*) FROM corriere_queues.corriere_inbox").await, 1);
+    assert_eq!(
+        shop.number("SELECT COUNT(*) FROM corriere_queues.corriere_inbox")
+            .await,
+        1
+    );
     shop.stop().await;
 }
 
@@ -224,8 +327,20 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
     let database = Database::postgres();
     let builder = with_database_url(&database.url()).listeners([booking(), Meter::DEFS]);
     let shop = Shop::start(builder).await;
-    shop.template.to("meter.parked").property("meter", "a").convert_and_send(&3_600_000).await.unwrap();
-    let handled = |id| shop.app.listener_registry().get(id).unwrap().status().handled;
+    shop.template
+        .to("meter.parked")
+        .property("meter", "a")
+        .convert_and_send(&3_600_000)
+        .await
+        .unwrap();
+    let handled = |id| {
+        shop.app
+            .listener_registry()
+            .get(id)
+            .unwrap()
+            .status()
+            .handled
+    };
     wait_until("the saga has started", || handled(Meter::PARKED.id) == 1).await;
 
     // Transaction ids alone would also count the notifications, which change no row.
@@ -240,10 +355,14 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
         "effects",
     ] {
         // Claims are left out, because the machine's speed decides how many messages each takes.
-        let events =
-            if table.ends_with("messages") { "INSERT OR DELETE" } else { "INSERT OR UPDATE OR DELETE" };
-        let trigger =
-            format!("CREATE TRIGGER record AFTER {events} ON {table} FOR EACH ROW EXECUTE FUNCTION record()");
+        let events = if table.ends_with("messages") {
+            "INSERT OR DELETE"
+        } else {
+            "INSERT OR UPDATE OR DELETE"
+        };
+        let trigger = format!(
+            "CREATE TRIGGER record AFTER {events} ON {table} FOR EACH ROW EXECUTE FUNCTION record()"
+        );
         shop.pool.execute(AssertSqlSafe(trigger)).await.unwrap();
     }
 
@@ -251,11 +370,16 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
         let mut transaction = shop.pool.begin().await.unwrap();
         for id in 0..MESSAGES {
             let send = shop.template.to(queue).property("meter", "a");
-            send.convert_and_send_in(&mut transaction, &id).await.unwrap();
+            send.convert_and_send_in(&mut transaction, &id)
+                .await
+                .unwrap();
         }
         transaction.execute("DELETE FROM commits").await.unwrap();
         transaction.commit().await.unwrap();
-        wait_until("the messages are handled", || handled(listener) == MESSAGES.unsigned_abs()).await;
+        wait_until("the messages are handled", || {
+            handled(listener) == MESSAGES.unsigned_abs()
+        })
+        .await;
         let commits = shop.number("SELECT COUNT(*) FROM commits").await;
         assert_eq!(commits, MESSAGES, "{listener}");
     }
@@ -266,7 +390,10 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn idle_application_costs_at_most_five_statements_a_second() {
     let database = Database::postgres();
-    database.execute("postgres", "ALTER DATABASE corriere SET log_statement = 'all'");
+    database.execute(
+        "postgres",
+        "ALTER DATABASE corriere SET log_statement = 'all'",
+    );
     let statements = || {
         let log = "SELECT pg_read_file(current_setting('data_directory') || '/../log')";
         let log = database.execute("postgres", log);
@@ -316,7 +443,10 @@ async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
     resume(2).await;
 
     // A session keeps this setting, as a connection to a former primary stays read-only.
-    database.execute("postgres", "ALTER DATABASE corriere SET default_transaction_read_only = on");
+    database.execute(
+        "postgres",
+        "ALTER DATABASE corriere SET default_transaction_read_only = on",
+    );
     let disconnect =
         "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 'corriere'";
     database.execute("postgres", disconnect);
@@ -324,8 +454,15 @@ async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
         assert!(format!("{:#}", result.unwrap_err()).contains("read-only"));
     }
     let report = shop.app.health().readiness().await;
-    assert_eq!(report.components["data_sources.database"].status, HealthStatus::Down, "{report:?}");
-    database.execute("postgres", "ALTER DATABASE corriere RESET default_transaction_read_only");
+    assert_eq!(
+        report.components["data_sources.database"].status,
+        HealthStatus::Down,
+        "{report:?}"
+    );
+    database.execute(
+        "postgres",
+        "ALTER DATABASE corriere RESET default_transaction_read_only",
+    );
     resume(3).await;
     assert_eq!(shop.number("SELECT COUNT(*) FROM effects").await, 30);
     shop.stop().await;
@@ -336,10 +473,20 @@ async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
 async fn each_test_has_a_schema_of_its_own(app: TestApp) {
     let database = Database::postgres();
     // The tables of a real application must stay out of the tests' reach.
-    Shop::start(with_database_url(&database.url())).await.stop().await;
+    Shop::start(with_database_url(&database.url()))
+        .await
+        .stop()
+        .await;
     let start = async |app: TestApp| {
-        let app = app.listeners(booking()).set("data_sources.database.url", database.url()).start().await;
-        app.bean::<PgPool>("database").execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
+        let app = app
+            .listeners(booking())
+            .set("data_sources.database.url", database.url())
+            .start()
+            .await;
+        app.bean::<PgPool>("database")
+            .execute("CREATE TABLE effects (id BIGINT)")
+            .await
+            .unwrap();
         app
     };
     let (first, second) = (start(app).await, start(TestApp::new()).await);
@@ -348,7 +495,13 @@ async fn each_test_has_a_schema_of_its_own(app: TestApp) {
     let first = first.crash().await;
     for (app, expected) in [(&first, 1), (&second, 0)] {
         let count = sqlx::query_scalar::<_, i64>("SELECT COUNT(*) FROM corriere_inbox");
-        assert_eq!(count.fetch_one(&app.bean::<PgPool>("database")).await.unwrap(), expected);
+        assert_eq!(
+            count
+                .fetch_one(&app.bean::<PgPool>("database"))
+                .await
+                .unwrap(),
+            expected
+        );
     }
 
     drop((first, second));
@@ -361,7 +514,10 @@ async fn each_test_has_a_schema_of_its_own(app: TestApp) {
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn rotated_password_comes_from_the_pool_a_file_or_a_callback() {
     const TOKEN: &str = "db:5432/?Action=connect&Key=a%2Fb+c@d";
-    let (database, file) = (Database::postgres(), tempfile::NamedTempFile::new().unwrap());
+    let (database, file) = (
+        Database::postgres(),
+        tempfile::NamedTempFile::new().unwrap(),
+    );
     let rotate = async |shop: Shop, password: &str| {
         database.execute(
             "postgres",
@@ -388,17 +544,22 @@ async fn rotated_password_comes_from_the_pool_a_file_or_a_callback() {
     let with_file = builder()
         .set("data_sources.database.url", url.as_str())
         .set("connection_factories.default.url", url.as_str())
-        .set("connection_factories.default.password_file", file.path().to_str().unwrap());
+        .set(
+            "connection_factories.default.password_file",
+            file.path().to_str().unwrap(),
+        );
     let shop = Shop::start(with_file).await;
     std::fs::write(&file, "third").unwrap();
     rotate(shop, "third").await;
 
     let (issuer, token) = tokio::sync::watch::channel("third");
     let fetch_token = move || std::future::ready(std::io::Result::Ok((*token.borrow()).to_owned()));
-    let factory =
-        corriere::core::ConnectionFactory::from_url(&url).unwrap().with_password_source(fetch_token);
-    let with_callback =
-        builder().set("data_sources.database.url", url.as_str()).connection_factory("default", factory);
+    let factory = corriere::core::ConnectionFactory::from_url(&url)
+        .unwrap()
+        .with_password_source(fetch_token);
+    let with_callback = builder()
+        .set("data_sources.database.url", url.as_str())
+        .connection_factory("default", factory);
     let shop = Shop::start(with_callback).await;
     issuer.send_replace("fourth");
     rotate(shop, "fourth").await;
@@ -433,7 +594,10 @@ async fn inbox_jobs_that_fill_a_pooler_for_a_whole_lease_run_once() {
         shops[0].receive("booked").await;
     }
     assert_eq!(
-        (RUNS.load(Ordering::Relaxed), shops[0].number("SELECT COUNT(*) FROM effects").await),
+        (
+            RUNS.load(Ordering::Relaxed),
+            shops[0].number("SELECT COUNT(*) FROM effects").await
+        ),
         (JOBS, JOBS)
     );
     for shop in shops {

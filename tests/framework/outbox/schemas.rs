@@ -20,13 +20,25 @@ pub(crate) async fn newer_tables_are_used(url: &str) {
         "ALTER TABLE corriere_jobs ADD COLUMN trial BIGINT NOT NULL DEFAULT 0",
     ];
     let versions: [&[&str]; 2] = [&["DROP TABLE already_applied"], &additions];
-    let next = Schema { component: "outbox", versions: &versions, routines: &[], oldest_compatible: 1 };
-    next.migrate(&DataSource::of_application(url).unwrap()).await.unwrap();
+    let next = Schema {
+        component: "outbox",
+        versions: &versions,
+        routines: &[],
+        oldest_compatible: 1,
+    };
+    next.migrate(&DataSource::of_application(url).unwrap())
+        .await
+        .unwrap();
 
-    let job = ListenerDef::new("tick", async |_: Inbox| 7).set("every", "1s").set("send_to", "ticks");
+    let job = ListenerDef::new("tick", async |_: Inbox| 7)
+        .set("every", "1s")
+        .set("send_to", "ticks");
     let fixture = Fixture::start_with(url, |builder| builder.add_listener(job)).await;
     let template = fixture.template.with_receive_timeout(secs(60));
-    assert_eq!(template.receive_and_convert_from("ticks").await.unwrap(), Some(7));
+    assert_eq!(
+        template.receive_and_convert_from("ticks").await.unwrap(),
+        Some(7)
+    );
     fixture.app.stop().await;
 }
 
@@ -41,7 +53,9 @@ async fn schema_is_installed_shared_and_upgraded() {
 }
 
 fn configured(url: &str) -> ApplicationBuilder {
-    Application::without_config().listeners([]).set("data_sources.database.url", url)
+    Application::without_config()
+        .listeners([])
+        .set("data_sources.database.url", url)
 }
 
 async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Database) {
@@ -51,8 +65,15 @@ async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Datab
          ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC",
     );
     let options = "connect_timeout=10&channel_binding=prefer&postgres.listen=false";
-    let url = format!("postgres://shop:secret@127.0.0.1:{}/corriere?{options}", database.port());
-    let error = with_database_url(&url).start().await.unwrap_err().to_string();
+    let url = format!(
+        "postgres://shop:secret@127.0.0.1:{}/corriere?{options}",
+        database.port()
+    );
+    let error = with_database_url(&url)
+        .start()
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("corriere::postgres::migrations"), "{error}");
 
     let script = migrations(DEFAULT_SCHEMA).unwrap();
@@ -65,11 +86,23 @@ async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Datab
         .set("send_to", "ticks")
         .set("shared_concurrency", "1");
     let builder = configured(&url).listeners([Meter::DEFS, job]);
-    let app = builder.set("data_sources.database.collect_dead_letters", true).start().await.unwrap();
+    let app = builder
+        .set("data_sources.database.collect_dead_letters", true)
+        .start()
+        .await
+        .unwrap();
     let template = app.template().unwrap().with_receive_timeout(secs(60));
-    psql(r#"SET ROLE shop; SELECT corriere_queues.send('meter.parked', '1', headers => '{"meter": "a"}')"#);
-    assert_eq!(template.receive_and_convert_from("tickets").await.unwrap(), Some(0));
-    assert_eq!(template.receive_and_convert_from("ticks").await.unwrap(), Some(7));
+    psql(
+        r#"SET ROLE shop; SELECT corriere_queues.send('meter.parked', '1', headers => '{"meter": "a"}')"#,
+    );
+    assert_eq!(
+        template.receive_and_convert_from("tickets").await.unwrap(),
+        Some(0)
+    );
+    assert_eq!(
+        template.receive_and_convert_from("ticks").await.unwrap(),
+        Some(7)
+    );
     app.stop().await;
 
     // Logical replication needs a key for each table, and its tools find each sequence through a column.
@@ -77,7 +110,10 @@ async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Datab
         WHEN 'r' THEN NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary) \
         WHEN 'S' THEN NOT EXISTS (SELECT FROM pg_depend WHERE objid = c.oid AND refobjsubid > 0) END";
     assert_eq!(psql(unmovable), "");
-    assert_eq!(psql("SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace"), "");
+    assert_eq!(
+        psql("SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace"),
+        ""
+    );
 }
 
 async fn services_share_a_database_with_or_without_their_queues(url: &str) {
@@ -85,13 +121,20 @@ async fn services_share_a_database_with_or_without_their_queues(url: &str) {
     let second = Shop::start(with_database_url(&format!("{url}?postgres.schema=second"))).await;
     let partner = || configured(url).url(format!("{url}?postgres.schema=first"));
     let error = partner().start().await.unwrap_err().to_string();
-    assert!(error.contains("set `data_sources.database.schema = \"first\"`"), "{error}");
+    assert!(
+        error.contains("set `data_sources.database.schema = \"first\"`"),
+        "{error}"
+    );
     let partner = Shop::start(partner().set("data_sources.database.schema", "partner")).await;
 
     first.order(1).await.unwrap();
     second.order(2).await.unwrap();
     partner.order(3).await.unwrap();
-    partner.pool.execute("SELECT partner.send('orders', '4')").await.unwrap();
+    partner
+        .pool
+        .execute("SELECT partner.send('orders', '4')")
+        .await
+        .unwrap();
     assert_eq!(second.receive("orders").await, 2);
     for id in [1, 3, 4] {
         assert_eq!(first.receive("orders").await, id);
@@ -104,13 +147,26 @@ async fn services_share_a_database_with_or_without_their_queues(url: &str) {
 /// Applies the migration of a next release, which adds a column and changes a routine that every handler calls.
 pub(super) async fn migrate_to_trial_version(url: &str) {
     let current = corriere_postgres::SCHEMA;
-    let additions =
-        ["ALTER TABLE corriere.queue_messages ADD COLUMN trial integer", "CREATE SEQUENCE corriere.trial"];
+    let additions = [
+        "ALTER TABLE corriere.queue_messages ADD COLUMN trial integer",
+        "CREATE SEQUENCE corriere.trial",
+    ];
     let routines = current.routines.concat();
     let (before, send) = routines.split_at(routines.find("FUNCTION corriere.queue_send(").unwrap());
-    let send = send.replacen("\nBEGIN\n", "\nBEGIN\n    PERFORM nextval('corriere.trial');\n", 1);
-    let (versions, routines) = ([current.versions, &[&additions[..]]].concat(), format!("{before}{send}"));
-    let next = Schema { versions: &versions, routines: &[&routines], ..current };
+    let send = send.replacen(
+        "\nBEGIN\n",
+        "\nBEGIN\n    PERFORM nextval('corriere.trial');\n",
+        1,
+    );
+    let (versions, routines) = (
+        [current.versions, &[&additions[..]]].concat(),
+        format!("{before}{send}"),
+    );
+    let next = Schema {
+        versions: &versions,
+        routines: &[&routines],
+        ..current
+    };
     let source = DataSource::of_application(url).unwrap();
     or_timeout(next.migrate(&source)).await.unwrap();
 }
@@ -149,9 +205,17 @@ async fn release_keeps_working_through_the_migration_of_its_successor(database: 
     let rolled_back = start().await;
     order(3);
     or_timeout(wait_for(4 * ORDERS)).await;
-    assert_eq!(psql("SELECT COUNT(*) - COUNT(DISTINCT id) FROM effects"), "0");
-    let calls = rolled_back.number("SELECT last_value FROM corriere_queues.trial").await;
-    assert!(calls >= ORDERS, "the older release has replaced the routine");
+    assert_eq!(
+        psql("SELECT COUNT(*) - COUNT(DISTINCT id) FROM effects"),
+        "0"
+    );
+    let calls = rolled_back
+        .number("SELECT last_value FROM corriere_queues.trial")
+        .await;
+    assert!(
+        calls >= ORDERS,
+        "the older release has replaced the routine"
+    );
     rolled_back.stop().await;
 }
 
@@ -161,8 +225,13 @@ async fn copy_without_our_rows_starts(database: &Database) {
     original.order(1).await.unwrap();
     original.app.stop().await;
     let tables = "SELECT string_agg('corriere_queues.' || tablename, ', ') FROM pg_tables WHERE schemaname = 'corriere_queues'";
-    database
-        .execute("db_copy", &format!("TRUNCATE {} RESTART IDENTITY", database.execute("db_copy", tables)));
+    database.execute(
+        "db_copy",
+        &format!(
+            "TRUNCATE {} RESTART IDENTITY",
+            database.execute("db_copy", tables)
+        ),
+    );
 
     let copy = Shop::start(with_database_url(&url).add_listener(booking())).await;
     copy.order(2).await.unwrap();

@@ -36,7 +36,10 @@ impl Lock {
         let mut holder = source.connect().await.unwrap();
         holder.execute("BEGIN").await.unwrap();
         holder.execute(statement).await.unwrap();
-        Self { holder, observer: source.connect().await.unwrap() }
+        Self {
+            holder,
+            observer: source.connect().await.unwrap(),
+        }
     }
 
     async fn waiting_sessions(&mut self) -> i64 {
@@ -47,7 +50,10 @@ impl Lock {
             "SELECT COUNT(*) FROM pg_stat_activity \
              WHERE datname = current_database() AND wait_event_type = 'Lock'"
         };
-        sqlx::query_scalar(count).fetch_one(&mut self.observer).await.unwrap()
+        sqlx::query_scalar(count)
+            .fetch_one(&mut self.observer)
+            .await
+            .unwrap()
     }
 
     /// Starts and drops `request` again and again. Releases the lock `time` after the first session
@@ -84,7 +90,13 @@ enum Caller {
 
 impl Caller {
     const OF_THE_APPLICATION: &[Self] = &[Self::Request, Self::Handler, Self::InboxHandler];
-    const ALL: &[Self] = &[Self::Request, Self::Handler, Self::InboxHandler, Self::Outbox, Self::Queues];
+    const ALL: &[Self] = &[
+        Self::Request,
+        Self::Handler,
+        Self::InboxHandler,
+        Self::Outbox,
+        Self::Queues,
+    ];
 
     fn limit(self) -> i64 {
         match self {
@@ -98,24 +110,44 @@ impl Caller {
 
 async fn block_the_application(caller: Caller, url: &str, direct_url: &str) -> i64 {
     let listener = if matches!(caller, Caller::InboxHandler) {
-        ListenerDef::new("update", async |mut inbox: Inbox| inbox.execute(UPDATE).await.map(drop))
+        ListenerDef::new("update", async |mut inbox: Inbox| {
+            inbox.execute(UPDATE).await.map(drop)
+        })
     } else {
-        ListenerDef::new("update", async |pool: Bean<AnyPool>| pool.execute(UPDATE).await.map(drop))
+        ListenerDef::new("update", async |pool: Bean<AnyPool>| {
+            pool.execute(UPDATE).await.map(drop)
+        })
     };
-    let listener = listener.queue("orders").set("concurrency", "8-8").set("timeout", "500ms");
+    let listener = listener
+        .queue("orders")
+        .set("concurrency", "8-8")
+        .set("timeout", "500ms");
     let fixture = Fixture::start_with(url, |builder| {
-        builder.add_listener(listener).set("data_sources.db.max_connections", POOL_SIZE)
+        builder
+            .add_listener(listener)
+            .set("data_sources.db.max_connections", POOL_SIZE)
     })
     .await;
-    fixture.pool.execute("INSERT INTO effects VALUES (0)").await.unwrap();
+    fixture
+        .pool
+        .execute("INSERT INTO effects VALUES (0)")
+        .await
+        .unwrap();
 
     // MariaDB notices a closed socket during the wait for a table, but not for a row.
-    let lock = if url.starts_with("mysql") { UPDATE } else { "LOCK TABLE effects" };
+    let lock = if url.starts_with("mysql") {
+        UPDATE
+    } else {
+        "LOCK TABLE effects"
+    };
     let request = async || match caller {
         Caller::Request => _ = fixture.pool.execute(UPDATE).await,
         _ => _ = fixture.template.convert_and_send_to("orders", &0).await,
     };
-    let most = Lock::take(direct_url, lock).await.hold(LOCK_TIME, request).await;
+    let most = Lock::take(direct_url, lock)
+        .await
+        .hold(LOCK_TIME, request)
+        .await;
 
     fixture.wait_until_consumed("orders").await;
     assert_eq!(fixture.effects().await.len(), 1);
@@ -130,10 +162,12 @@ async fn block_corriere(caller: Caller, url: &str, direct_url: &str) -> i64 {
 
     let most = if matches!(caller, Caller::Outbox) {
         let lock = Lock::take(direct_url, "LOCK TABLE corriere_queues.corriere_outbox").await;
-        lock.hold(LOCK_TIME, async || _ = outbox.status().await).await
+        lock.hold(LOCK_TIME, async || _ = outbox.status().await)
+            .await
     } else {
         let lock = Lock::take(direct_url, "LOCK TABLE corriere_queues.queue_messages").await;
-        lock.hold(LOCK_TIME, async || _ = shop.template.browse("orders").await).await
+        lock.hold(LOCK_TIME, async || _ = shop.template.browse("orders").await)
+            .await
     };
 
     outbox.status().await.unwrap();
@@ -149,13 +183,20 @@ async fn check_limits(database: &Database, port: u16, callers: &[Caller]) {
         let direct_url = database.create(&format!("db_{caller:?}").to_lowercase());
         let url = direct_url.replace(&format!(":{}/", database.port()), &format!(":{port}/"));
         let sessions = match caller {
-            Caller::Outbox | Caller::Queues => Box::pin(block_corriere(caller, &url, &direct_url)).await,
+            Caller::Outbox | Caller::Queues => {
+                Box::pin(block_corriere(caller, &url, &direct_url)).await
+            }
             _ => Box::pin(block_the_application(caller, &url, &direct_url)).await,
         };
         (caller, sessions)
     }))
     .await;
-    assert!(counts.iter().all(|(caller, sessions)| *sessions <= caller.limit()), "{counts:?}");
+    assert!(
+        counts
+            .iter()
+            .all(|(caller, sessions)| *sessions <= caller.limit()),
+        "{counts:?}"
+    );
 }
 
 /// No failover frees this place, because the other connections work.
@@ -169,10 +210,16 @@ async fn dead_connection_loses_its_place(database: &Database) {
     fixture.pool.set_connect_options(url.parse().unwrap());
 
     // The connection that created the fixture's table may have been on its way back to the pool.
-    let connections = [fixture.pool.acquire().await.unwrap(), fixture.pool.acquire().await.unwrap()];
+    let connections = [
+        fixture.pool.acquire().await.unwrap(),
+        fixture.pool.acquire().await.unwrap(),
+    ];
     proxy.silence_open_connections();
     drop(connections);
-    wait_until("no place is taken", || fixture.pool.size() as usize == fixture.pool.num_idle()).await;
+    wait_until("no place is taken", || {
+        fixture.pool.size() as usize == fixture.pool.num_idle()
+    })
+    .await;
     or_timeout(fixture.app.stop()).await;
 }
 
@@ -182,8 +229,14 @@ async fn one_long_query_does_not_keep_all_dead_connections_in_their_places() {
     let database = Database::postgres();
     let (proxy, url) = proxied(&database, "db_dead").await;
     let fixture = Fixture::start(&database.url()).await;
-    let mut report = DataSource::from_url(&database.url()).unwrap().connect().await.unwrap();
-    timeout(PATIENCE, report.execute("SELECT pg_sleep(600)")).await.unwrap_err();
+    let mut report = DataSource::from_url(&database.url())
+        .unwrap()
+        .connect()
+        .await
+        .unwrap();
+    timeout(PATIENCE, report.execute("SELECT pg_sleep(600)"))
+        .await
+        .unwrap_err();
 
     fixture.pool.set_connect_options(url.parse().unwrap());
     let connections = join_all((0..8).map(|_| fixture.pool.acquire())).await;
@@ -191,27 +244,45 @@ async fn one_long_query_does_not_keep_all_dead_connections_in_their_places() {
     drop(connections);
 
     // The query could be that of one connection.
-    wait_until("the other places are free", || fixture.pool.size() as usize <= fixture.pool.num_idle() + 1)
-        .await;
+    wait_until("the other places are free", || {
+        fixture.pool.size() as usize <= fixture.pool.num_idle() + 1
+    })
+    .await;
     proxy.cut();
     or_timeout(fixture.app.stop()).await;
 }
 
 /// The first call of an `Inbox` handler times out in `slow_statement`. Its only retry must succeed.
-async fn retry_follows_an_abandoned_statement(url: &str, slow_statement: &'static str, pool_size: i64) {
-    let listener = ListenerDef::new("record", move |delivery: Delivery, mut inbox: Inbox| async move {
-        if !delivery.headers().redelivered() {
-            inbox.execute(slow_statement).await?;
-        }
-        add_effect(&mut inbox, 1).await
-    });
-    let listener = listener.queue("orders").set("timeout", "2s").set("redelivery.maximum_redeliveries", "1");
+async fn retry_follows_an_abandoned_statement(
+    url: &str,
+    slow_statement: &'static str,
+    pool_size: i64,
+) {
+    let listener = ListenerDef::new(
+        "record",
+        move |delivery: Delivery, mut inbox: Inbox| async move {
+            if !delivery.headers().redelivered() {
+                inbox.execute(slow_statement).await?;
+            }
+            add_effect(&mut inbox, 1).await
+        },
+    );
+    let listener = listener
+        .queue("orders")
+        .set("timeout", "2s")
+        .set("redelivery.maximum_redeliveries", "1");
     let fixture = Fixture::start_with(url, |builder| {
-        builder.add_listener(listener).set("data_sources.db.max_connections", pool_size)
+        builder
+            .add_listener(listener)
+            .set("data_sources.db.max_connections", pool_size)
     })
     .await;
 
-    fixture.template.convert_and_send_to("orders", &1).await.unwrap();
+    fixture
+        .template
+        .convert_and_send_to("orders", &1)
+        .await
+        .unwrap();
     fixture.wait_until_consumed("orders").await;
     assert_eq!(fixture.effects().await, [1]);
     or_timeout(fixture.app.stop()).await;
@@ -221,7 +292,8 @@ async fn retry_follows_an_abandoned_statement(url: &str, slow_statement: &'stati
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn timeout_of_an_inbox_handler_ends_its_statement_on_postgres() {
     // Handlers get one of the two connections.
-    retry_follows_an_abandoned_statement(&Database::postgres().url(), "SELECT pg_sleep(600)", 2).await;
+    retry_follows_an_abandoned_statement(&Database::postgres().url(), "SELECT pg_sleep(600)", 2)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -278,9 +350,18 @@ async fn timeouts_of_our_own_statements_add_no_sessions_during_a_long_lock() {
         most
     };
     let (queues, service) = tokio::join!(
-        Box::pin(block("db_queues", "LOCK TABLE corriere_queues.queue_messages")),
-        Box::pin(block("db_service", "LOCK TABLE corriere_queues.corriere_service")),
+        Box::pin(block(
+            "db_queues",
+            "LOCK TABLE corriere_queues.queue_messages"
+        )),
+        Box::pin(block(
+            "db_service",
+            "LOCK TABLE corriere_queues.corriere_service"
+        )),
     );
     // The renewer of the leases has a second connection while its first one is late.
-    assert!(queues <= Caller::Queues.limit() && service <= Caller::Outbox.limit() + 2, "{queues}, {service}");
+    assert!(
+        queues <= Caller::Queues.limit() && service <= Caller::Outbox.limit() + 2,
+        "{queues}, {service}"
+    );
 }

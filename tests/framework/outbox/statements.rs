@@ -21,13 +21,23 @@ pub(crate) async fn statement_sends_its_messages_in_order_if_it_commits(url: &st
         send.add(orders(), &number).unwrap();
     }
     assert!(send.add(template.to("orders.*"), &0).is_err());
-    let raw = [Message::from_bytes(vec![0, 255, b'\'']), Message::from_text("")];
-    let ids = raw.each_ref().map(|message| send.add_message(template.to("raw").group("a"), message).unwrap());
+    let raw = [
+        Message::from_bytes(vec![0, 255, b'\'']),
+        Message::from_text(""),
+    ];
+    let ids = raw.each_ref().map(|message| {
+        send.add_message(template.to("raw").group("a"), message)
+            .unwrap()
+    });
 
     let mut transaction = fixture.pool.begin_write().await.unwrap();
     send.execute(&mut transaction).await.unwrap();
-    orders().convert_and_send_in(&mut *transaction, &-1).await.unwrap();
-    let groups = sqlx::query_scalar::<_, i64>("SELECT COUNT(DISTINCT message_group) FROM corriere_outbox");
+    orders()
+        .convert_and_send_in(&mut *transaction, &-1)
+        .await
+        .unwrap();
+    let groups =
+        sqlx::query_scalar::<_, i64>("SELECT COUNT(DISTINCT message_group) FROM corriere_outbox");
     assert_eq!(groups.fetch_one(&mut *transaction).await.unwrap(), 2);
     let mut newsletter = SendStatement::new(template, Dialect::from_url(url).unwrap());
     for reader in 0..10_000 {
@@ -37,17 +47,29 @@ pub(crate) async fn statement_sends_its_messages_in_order_if_it_commits(url: &st
     newsletter.execute(&mut transaction).await.unwrap();
     println!("10,000 rows in {:?}", start.elapsed());
     let rows = "SELECT COUNT(*) FROM corriere_outbox WHERE destination = 'queue://news'";
-    assert_eq!(sqlx::query_scalar::<_, i64>(rows).fetch_one(&mut *transaction).await.unwrap(), 10_000);
+    assert_eq!(
+        sqlx::query_scalar::<_, i64>(rows)
+            .fetch_one(&mut *transaction)
+            .await
+            .unwrap(),
+        10_000
+    );
     transaction.rollback().await.unwrap();
     send.execute(&mut connection).await.unwrap();
-    orders().convert_and_send_in(&mut connection, &20).await.unwrap();
+    orders()
+        .convert_and_send_in(&mut connection, &20)
+        .await
+        .unwrap();
 
     fixture.wait_for_count("corriere_outbox", 0).await;
     assert_eq!(fixture.drain("orders").await, Vec::from_iter(0..=20));
     for (sent, id) in raw.iter().zip(ids) {
         let received = template.from("raw").receive().await.unwrap().unwrap();
         assert_eq!(received.body(), sent.body());
-        assert_eq!(received.property::<String>(MESSAGE_KEY).unwrap(), Some(id.to_string()));
+        assert_eq!(
+            received.property::<String>(MESSAGE_KEY).unwrap(),
+            Some(id.to_string())
+        );
     }
     fixture.app.stop().await;
 }
@@ -78,13 +100,22 @@ pub(crate) async fn statement_stores_the_same_rows_as_single_sends(url: &str) {
         let mut transaction = shop.pool.begin().await.unwrap();
         for options in series {
             send.add(builder(options), &options).unwrap();
-            builder(options).convert_and_send_in(&mut *transaction, &options).await.unwrap();
+            builder(options)
+                .convert_and_send_in(&mut *transaction, &options)
+                .await
+                .unwrap();
         }
-        let expected: Vec<String> = sqlx::query_scalar(rows).fetch_all(&mut *transaction).await.unwrap();
+        let expected: Vec<String> = sqlx::query_scalar(rows)
+            .fetch_all(&mut *transaction)
+            .await
+            .unwrap();
         transaction.rollback().await.unwrap();
         let mut transaction = shop.pool.begin().await.unwrap();
         send.execute(&mut transaction).await.unwrap();
-        let found: Vec<String> = sqlx::query_scalar(rows).fetch_all(&mut *transaction).await.unwrap();
+        let found: Vec<String> = sqlx::query_scalar(rows)
+            .fetch_all(&mut *transaction)
+            .await
+            .unwrap();
         transaction.rollback().await.unwrap();
         assert!(!found.is_empty());
         assert_eq!(found, expected);
@@ -96,9 +127,16 @@ pub(crate) async fn statement_stores_the_same_rows_as_single_sends(url: &str) {
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn statement_and_sql_function_reach_the_broker_of_a_test(app: TestApp) {
     let database = Database::postgres();
-    let app = app.listeners([]).set("data_sources.database.url", database.url()).start().await;
-    let _other_test =
-        TestApp::new().listeners([]).set("data_sources.database.url", database.url()).start().await;
+    let app = app
+        .listeners([])
+        .set("data_sources.database.url", database.url())
+        .start()
+        .await;
+    let _other_test = TestApp::new()
+        .listeners([])
+        .set("data_sources.database.url", database.url())
+        .start()
+        .await;
     let mut send = SendStatement::new(app.template(), Dialect::Postgres);
     send.add(app.template().to("orders"), &1).unwrap();
     let mut own = PgConnection::connect(&database.url()).await.unwrap();
@@ -111,7 +149,10 @@ async fn statement_and_sql_function_reach_the_broker_of_a_test(app: TestApp) {
     assert_eq!(app.take_one::<i64>("orders").await, 1);
 
     let pool = app.bean::<PgPool>("database");
-    sqlx::query("SELECT send('orders', '2', delay => '1 hour')").execute(&pool).await.unwrap();
+    sqlx::query("SELECT send('orders', '2', delay => '1 hour')")
+        .execute(&pool)
+        .await
+        .unwrap();
     app.idle().await.assert_empty("orders");
     app.advance(secs(3_600));
     assert_eq!(app.take_one::<i64>("orders").await, 2);

@@ -8,7 +8,9 @@ use corriere::broker::Broker;
 use corriere::core::Clock;
 use corriere::prelude::*;
 use corriere_broker_store::MemoryStore;
-use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_factory, wait_for_stats};
+use corriere_tests::broker_helpers::{
+    broker_config, start_unique_broker, vm_factory, wait_for_stats,
+};
 use corriere_tests::client_helpers::{or_timeout, queue};
 use sqlx::{AnyConnection, AnyPool, AssertSqlSafe, Executor};
 
@@ -25,7 +27,10 @@ pub(crate) fn builder(broker: &Broker, url: &str) -> ApplicationBuilder {
 
 /// Inserts a row into `effects`. The table has no unique constraint, so a repeated effect adds a second row.
 pub(crate) async fn add_effect(connection: &mut AnyConnection, id: i64) -> sqlx::Result<()> {
-    connection.execute(AssertSqlSafe(format!("INSERT INTO effects VALUES ({id})"))).await.map(drop)
+    connection
+        .execute(AssertSqlSafe(format!("INSERT INTO effects VALUES ({id})")))
+        .await
+        .map(drop)
 }
 
 /// Returns the block of SQL in the chapters on PostgreSQL that contains `part`.
@@ -58,23 +63,38 @@ impl Fixture {
         configure: impl FnOnce(ApplicationBuilder) -> ApplicationBuilder,
     ) -> Self {
         let broker = broker();
-        Self::new(configure(builder(&broker, url)).start().await.unwrap(), broker).await
+        Self::new(
+            configure(builder(&broker, url)).start().await.unwrap(),
+            broker,
+        )
+        .await
     }
 
     pub(crate) async fn new(app: Application, broker: Broker) -> Self {
         let pool: AnyPool = app.bean("db").unwrap();
-        pool.execute("CREATE TABLE IF NOT EXISTS effects (id BIGINT)").await.unwrap();
-        Self { template: app.template().unwrap(), app, pool, broker }
+        pool.execute("CREATE TABLE IF NOT EXISTS effects (id BIGINT)")
+            .await
+            .unwrap();
+        Self {
+            template: app.template().unwrap(),
+            app,
+            pool,
+            broker,
+        }
     }
 
     pub(crate) async fn effects(&self) -> Vec<i64> {
-        sqlx::query_scalar("SELECT id FROM effects ORDER BY id").fetch_all(&self.pool).await.unwrap()
+        sqlx::query_scalar("SELECT id FROM effects ORDER BY id")
+            .fetch_all(&self.pool)
+            .await
+            .unwrap()
     }
 
     /// Waits until `SELECT COUNT(*) FROM {rows}` returns `expected`. `rows` may include a `WHERE` clause.
     pub(crate) async fn wait_for_count(&self, rows: &str, expected: i64) {
         println!("waiting for {expected} rows in {rows}");
-        let count = || sqlx::query_scalar::<_, i64>(AssertSqlSafe(format!("SELECT COUNT(*) FROM {rows}")));
+        let count =
+            || sqlx::query_scalar::<_, i64>(AssertSqlSafe(format!("SELECT COUNT(*) FROM {rows}")));
         or_timeout(async {
             while count().fetch_one(&self.pool).await.ok() != Some(expected) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -89,7 +109,10 @@ impl Fixture {
 
     /// Receives all messages that are currently in the queue `name`, and returns their bodies as integers.
     pub(crate) async fn drain(&self, name: &str) -> Vec<i64> {
-        let (template, mut values) = (self.template.with_receive_timeout(ReceiveTimeout::NoWait), Vec::new());
+        let (template, mut values) = (
+            self.template.with_receive_timeout(ReceiveTimeout::NoWait),
+            Vec::new(),
+        );
         while let Some(value) = template.receive_and_convert_from(name).await.unwrap() {
             values.push(value);
         }

@@ -50,7 +50,9 @@ impl Migration {
     }
 }
 
-pub(super) async fn interrupted_step_is_rolled_back_and_keeps_its_attempts_and_its_place(url: &str) {
+pub(super) async fn interrupted_step_is_rolled_back_and_keeps_its_attempts_and_its_place(
+    url: &str,
+) {
     let app = test_app(url).listeners(Migration::DEFS).bean(Notify::new());
     let app = app.set("data_sources.db.lease", LONG_LEASE).start().await;
     for step in [Step::Begin(1), Step::Copy(1), Step::End(1)] {

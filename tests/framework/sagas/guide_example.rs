@@ -62,19 +62,28 @@ impl Checkout {
 async fn payment_counts_only_if_it_is_on_time(app: TestApp) {
     let app = app.listeners(Checkout::DEFS).start().await;
     for order_id in [7, 8] {
-        app.send(EVENTS, &Event::Placed(Order { order_id, cents: 1_250 })).await;
+        app.send(
+            EVENTS,
+            &Event::Placed(Order {
+                order_id,
+                cents: 1_250,
+            }),
+        )
+        .await;
         assert_eq!(app.take_one(CHARGES).await.order_id, order_id);
     }
 
     // Order 7 is paid while the service is down, and the service returns after the deadline.
     let app = app.stop().await;
-    app.send(EVENTS, &Event::Paid(Payment { order_id: 7 })).await;
+    app.send(EVENTS, &Event::Paid(Payment { order_id: 7 }))
+        .await;
     app.advance(secs(31 * DAY));
     let app = app.start().await;
     assert_eq!(app.take_one(SHIPMENTS).await.order_id, 7);
     assert!(matches!(app.saga_state(8).await, Some(Checkout::Cancelled)));
 
-    app.send(EVENTS, &Event::Paid(Payment { order_id: 8 })).await;
+    app.send(EVENTS, &Event::Paid(Payment { order_id: 8 }))
+        .await;
     assert_eq!(app.take_one(REFUNDS).await.order_id, 8);
     app.idle().await.assert_empty(SHIPMENTS);
 }

@@ -14,8 +14,8 @@ use sqlx::{AnyPool, Executor};
 use tokio::sync::Barrier;
 
 use super::tally::{
-    ALARMS, Action, BONUSES, ENTRIES, Entry, Fault, NewTally, OPENINGS, TOTALS, Tally, action, entry,
-    set_fault,
+    ALARMS, Action, BONUSES, ENTRIES, Entry, Fault, NewTally, OPENINGS, TOTALS, Tally, action,
+    entry, set_fault,
 };
 use super::{LONG_LEASE, start, start_with, test_app};
 
@@ -23,7 +23,11 @@ const HOUR: u64 = 3_600;
 
 /// Waits until the application is idle, and returns the totals that it has sent, in ascending order.
 async fn totals(app: &RunningTestApp) -> Vec<i64> {
-    let template = app.idle().await.template().with_receive_timeout(ReceiveTimeout::NoWait);
+    let template = app
+        .idle()
+        .await
+        .template()
+        .with_receive_timeout(ReceiveTimeout::NoWait);
     let mut totals = Vec::new();
     while let Some(total) = template.receive_and_convert_from(TOTALS).await.unwrap() {
         totals.push(total);
@@ -34,13 +38,19 @@ async fn totals(app: &RunningTestApp) -> Vec<i64> {
 
 pub(super) async fn count(app: &RunningTestApp, table: &str) -> i64 {
     let select = sqlx::AssertSqlSafe(format!("SELECT COUNT(*) FROM {table}"));
-    sqlx::query_scalar(select).fetch_one(&app.bean::<AnyPool>("db")).await.unwrap()
+    sqlx::query_scalar(select)
+        .fetch_one(&app.bean::<AnyPool>("db"))
+        .await
+        .unwrap()
 }
 
 /// Waits until the application is idle, and runs `statement` on its database.
 pub(super) async fn execute(app: &RunningTestApp, statement: &str) {
     let pool = app.idle().await.bean::<AnyPool>("db");
-    sqlx::query(sqlx::AssertSqlSafe(statement.to_owned())).execute(&pool).await.unwrap();
+    sqlx::query(sqlx::AssertSqlSafe(statement.to_owned()))
+        .execute(&pool)
+        .await
+        .unwrap();
 }
 
 pub(super) async fn concurrent_starts_create_one_instance(url: &str) {
@@ -66,7 +76,8 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
     let other = other.start().await.unwrap();
     // The start races with the first entries.
     for number in 1..=20 {
-        app.send(if number == 5 { OPENINGS } else { ENTRIES }, &entry("a", 1)).await;
+        app.send(if number == 5 { OPENINGS } else { ENTRIES }, &entry("a", 1))
+            .await;
     }
     let mut totals = Vec::new();
     for _ in 1..=20 {
@@ -74,8 +85,11 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
     }
     totals.sort_unstable();
     assert_eq!(totals, Vec::from_iter(1..=20));
-    for container in
-        other.listener_registry().all().iter().chain(&app.application().listener_registry().all())
+    for container in other
+        .listener_registry()
+        .all()
+        .iter()
+        .chain(&app.application().listener_registry().all())
     {
         assert_eq!(container.status().failed, 0, "{}", container.listener().id);
     }
@@ -86,9 +100,18 @@ pub(super) async fn early_messages_wait_for_the_start(url: &str) {
     let bystander = ListenerDef::new("bystander", async |_: i64| {}).topic("bonuses");
     let app = start_with(url, [Tally::DEFS, bystander.clone()]).await;
     // The broker must not mistake the held copy for a duplicate.
-    let early = app.template().to(ENTRIES).duplicate_id("first").time_to_live(secs(HOUR));
+    let early = app
+        .template()
+        .to(ENTRIES)
+        .duplicate_id("first")
+        .time_to_live(secs(HOUR));
     early.convert_and_send(&entry("a", 10)).await.unwrap();
-    app.template().to(BONUSES).property("tally", "a").convert_and_send(&100).await.unwrap();
+    app.template()
+        .to(BONUSES)
+        .property("tally", "a")
+        .convert_and_send(&100)
+        .await
+        .unwrap();
     assert_eq!(app.saga_state::<Tally>("a").await, None);
 
     app.advance(secs(HOUR - 1));
@@ -110,7 +133,11 @@ pub(super) async fn stored_message_expires(url: &str) {
     app.idle().await.send(OPENINGS, &entry("a", 1)).await;
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(10_101)));
     let dead_letters = format!("{:?}", app.idle().await.dead_letters(ENTRIES).await);
-    assert_eq!(dead_letters.matches("before it expired").count(), 2, "{dead_letters}");
+    assert_eq!(
+        dead_letters.matches("before it expired").count(),
+        2,
+        "{dead_letters}"
+    );
     assert_eq!(count(&app, "corriere_saga_held").await, 0);
 }
 
@@ -120,7 +147,10 @@ pub(super) async fn early_message_is_dead_lettered_after_an_hour(url: &str) {
     app.idle().await.advance(secs(HOUR));
     let dead_letters = app.idle().await.dead_letters(ENTRIES).await;
     assert_eq!(dead_letters.len(), 1);
-    assert!(format!("{dead_letters:?}").contains("of saga `tally` did not start within"), "{dead_letters:?}");
+    assert!(
+        format!("{dead_letters:?}").contains("of saga `tally` did not start within"),
+        "{dead_letters:?}"
+    );
 
     app.send(OPENINGS, &entry("a", 1)).await;
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(1)));
@@ -142,8 +172,16 @@ pub(super) async fn duplicates_and_late_messages_change_nothing(url: &str) {
     app.send(OPENINGS, &action("a", Action::SetAlarm(60))).await;
     send_with_key().await;
     // Another body makes it another message, whatever its key says.
-    app.template().to(ENTRIES).property(MESSAGE_KEY, "once").convert_and_send(&entry("a", 0)).await.unwrap();
-    app.idle().await.send(ENTRIES, &action("a", Action::Complete)).await;
+    app.template()
+        .to(ENTRIES)
+        .property(MESSAGE_KEY, "once")
+        .convert_and_send(&entry("a", 0))
+        .await
+        .unwrap();
+    app.idle()
+        .await
+        .send(ENTRIES, &action("a", Action::Complete))
+        .await;
     assert_eq!(totals(&app).await, [1, 11, 11, 12]);
     assert!(app.is_saga_completed::<Tally>("a").await);
 
@@ -159,12 +197,16 @@ pub(super) async fn timeout_fires_once_unless_it_is_cancelled_or_restarted(url: 
     const MONTH: u64 = 30 * 24 * HOUR;
     let app = start(url).await;
     for id in ["fired", "cancelled", "restarted"] {
-        app.send(OPENINGS, &action(id, Action::SetAlarm(MONTH))).await;
+        app.send(OPENINGS, &action(id, Action::SetAlarm(MONTH)))
+            .await;
     }
-    app.send(OPENINGS, &action("never", Action::SetAlarm(u64::MAX))).await;
+    app.send(OPENINGS, &action("never", Action::SetAlarm(u64::MAX)))
+        .await;
     app.idle().await.advance(secs(MONTH - 1));
-    app.send(ENTRIES, &action("cancelled", Action::CancelAlarm)).await;
-    app.send(ENTRIES, &action("restarted", Action::SetAlarm(2))).await;
+    app.send(ENTRIES, &action("cancelled", Action::CancelAlarm))
+        .await;
+    app.send(ENTRIES, &action("restarted", Action::SetAlarm(2)))
+        .await;
     app.idle().await.assert_empty(ALARMS);
     for id in ["fired", "restarted"] {
         app.advance(secs(1));
@@ -179,7 +221,11 @@ pub(super) async fn timeout_is_cancelled_even_if_its_message_is_in_the_broker(ur
     let app = start(url).await;
     let registry = app.application().listener_registry();
     registry.stop(Tally::ALARM_DEF.id).await.unwrap();
-    let changes = [("a", Action::CancelAlarm), ("b", Action::SetAlarm(HOUR)), ("c", Action::Complete)];
+    let changes = [
+        ("a", Action::CancelAlarm),
+        ("b", Action::SetAlarm(HOUR)),
+        ("c", Action::Complete),
+    ];
     for (id, _) in changes {
         app.send(OPENINGS, &action(id, Action::SetAlarm(1))).await;
     }
@@ -196,7 +242,10 @@ pub(super) async fn timeout_is_cancelled_even_if_its_message_is_in_the_broker(ur
 
 pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
     let app = start(url).await;
-    app.bean::<AnyPool>("db").execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
+    app.bean::<AnyPool>("db")
+        .execute("CREATE TABLE effects (id BIGINT)")
+        .await
+        .unwrap();
     app.send(OPENINGS, &entry("a", 0)).await;
     assert_eq!(totals(&app).await, [0]);
 
@@ -205,7 +254,10 @@ pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(0)));
     app.assert_empty(TOTALS);
     assert_eq!(
-        (count(&app, "effects").await, count(&app, "corriere_saga WHERE status = 'failing'").await),
+        (
+            count(&app, "effects").await,
+            count(&app, "corriere_saga WHERE status = 'failing'").await
+        ),
         (0, 1)
     );
 
@@ -213,14 +265,20 @@ pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
     app.advance(secs(1));
     assert_eq!(totals(&app).await, [1]);
     assert_eq!(
-        (count(&app, "effects").await, count(&app, "corriere_saga WHERE status = 'running'").await),
+        (
+            count(&app, "effects").await,
+            count(&app, "corriere_saga WHERE status = 'running'").await
+        ),
         (1, 1)
     );
     assert_eq!(count(&app, "corriere_saga_held").await, 0);
 
     app.send(ENTRIES, &action("a", Action::Panic)).await;
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(1)));
-    assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
+    assert_eq!(
+        count(&app, "corriere_saga WHERE status = 'failing'").await,
+        1
+    );
 }
 
 /// Holds up the first failure between its rollback and its record, until the test has passed the barrier twice.
@@ -238,26 +296,46 @@ impl ErrorHandler for SlowErrorHandler {
 pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url: &str) {
     let barrier = Arc::new(Barrier::new(2));
     let shared = Arc::clone(&barrier);
-    let app =
-        test_app(url).customize(move |builder| builder.error_handler(SlowErrorHandler(Arc::clone(&shared))));
-    let app = app.listeners(Tally::DEFS).set("data_sources.db.lease", LONG_LEASE).start().await;
+    let app = test_app(url)
+        .customize(move |builder| builder.error_handler(SlowErrorHandler(Arc::clone(&shared))));
+    let app = app
+        .listeners(Tally::DEFS)
+        .set("data_sources.db.lease", LONG_LEASE)
+        .start()
+        .await;
     app.send(OPENINGS, &entry("a", 1)).await;
     assert_eq!(app.take_one(TOTALS).await, 1);
 
     // The first copy fails, because the table that it writes to is missing.
     let with_key = || app.template().to(ENTRIES).property(MESSAGE_KEY, "once");
-    with_key().convert_and_send(&action("a", Action::Write)).await.unwrap();
+    with_key()
+        .convert_and_send(&action("a", Action::Write))
+        .await
+        .unwrap();
     or_timeout(barrier.wait()).await;
-    app.bean::<AnyPool>("db").execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
-    with_key().convert_and_send(&action("a", Action::Write)).await.unwrap();
+    app.bean::<AnyPool>("db")
+        .execute("CREATE TABLE effects (id BIGINT)")
+        .await
+        .unwrap();
+    with_key()
+        .convert_and_send(&action("a", Action::Write))
+        .await
+        .unwrap();
     assert_eq!(app.take_one(TOTALS).await, 2);
     barrier.wait().await;
-    assert_eq!(count(app.idle().await, "corriere_saga WHERE status = 'running'").await, 1);
+    assert_eq!(
+        count(app.idle().await, "corriere_saga WHERE status = 'running'").await,
+        1
+    );
 }
 
 pub(super) async fn state_timeouts_and_early_messages_survive_a_crash(url: &str) {
     // The crash can leave the relay's lease behind.
-    let app = test_app(url).listeners(Tally::DEFS).set("data_sources.db.lease", "5s").start().await;
+    let app = test_app(url)
+        .listeners(Tally::DEFS)
+        .set("data_sources.db.lease", "5s")
+        .start()
+        .await;
     app.send(OPENINGS, &action("a", Action::SetAlarm(60))).await;
     app.send(ENTRIES, &entry("b", 10)).await;
     app.idle().await;
@@ -308,8 +386,15 @@ pub(super) async fn newer_state_is_failing_and_its_messages_wait_outside_the_bro
     app.send(ENTRIES, &entry("a", 10)).await;
     for seconds in [1, 60] {
         app.idle().await.advance(secs(seconds));
-        app.idle().await.assert_empty(ENTRIES).assert_empty("saga.tally.alarm").assert_empty(ALARMS);
-        assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
+        app.idle()
+            .await
+            .assert_empty(ENTRIES)
+            .assert_empty("saga.tally.alarm")
+            .assert_empty(ALARMS);
+        assert_eq!(
+            count(&app, "corriere_saga WHERE status = 'failing'").await,
+            1
+        );
     }
 
     // From now on, the messages reach a program that can read the state.
@@ -317,17 +402,26 @@ pub(super) async fn newer_state_is_failing_and_its_messages_wait_outside_the_bro
     app.advance(secs(60));
     assert_eq!(app.take_one(ALARMS).await, "a");
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(11)));
-    assert_eq!(count(&app, "corriere_saga WHERE status = 'running'").await, 1);
+    assert_eq!(
+        count(&app, "corriere_saga WHERE status = 'running'").await,
+        1
+    );
 }
 
 pub(super) async fn corrupt_instance_is_failing_until_it_is_retried_or_aborted(url: &str) {
     let app = start(url).await;
-    for (id, action_at_start) in
-        [("retried", Action::SetAlarm(60)), ("aborted", Action::SetAlarm(60)), ("sound", Action::CancelAlarm)]
-    {
+    for (id, action_at_start) in [
+        ("retried", Action::SetAlarm(60)),
+        ("aborted", Action::SetAlarm(60)),
+        ("sound", Action::CancelAlarm),
+    ] {
         app.send(OPENINGS, &action(id, action_at_start)).await;
     }
-    execute(&app, "UPDATE corriere_saga SET record = 'garbage' WHERE instance_key <> 'sound'").await;
+    execute(
+        &app,
+        "UPDATE corriere_saga SET record = 'garbage' WHERE instance_key <> 'sound'",
+    )
+    .await;
     let store = app.bean::<Bean<SagaStore>>("db");
     assert!(store.abort("tally", "aborted").await.unwrap());
     for id in ["retried", "sound"] {
@@ -335,8 +429,14 @@ pub(super) async fn corrupt_instance_is_failing_until_it_is_retried_or_aborted(u
     }
     assert_eq!(app.saga_state("sound").await, Some(Tally::Open(11)));
     let dead_letters = app.dead_letters(ENTRIES).await;
-    assert!(dead_letters.len() == 1 && format!("{dead_letters:?}").contains("corrupt"), "{dead_letters:?}");
-    assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
+    assert!(
+        dead_letters.len() == 1 && format!("{dead_letters:?}").contains("corrupt"),
+        "{dead_letters:?}"
+    );
+    assert_eq!(
+        count(&app, "corriere_saga WHERE status = 'failing'").await,
+        1
+    );
 
     assert!(store.retry("tally", "retried").await.unwrap());
     assert_eq!(app.saga_state("retried").await, Some(Tally::Open(11)));
@@ -354,10 +454,20 @@ pub(super) async fn steps_that_wait_for_one_instance_take_no_connections(url: &s
     message.set_property(MESSAGE_KEY, "once").unwrap();
     let template = app.application().template().unwrap();
     template.to("spare").send(&message).await.unwrap();
-    let connection = template.connection_factory().create_connection().await.unwrap();
+    let connection = template
+        .connection_factory()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(corriere::core::AcknowledgeMode::Auto).await.unwrap();
-    let consumer = session.create_consumer(&"spare".parse().unwrap()).await.unwrap();
+    let session = connection
+        .create_session(corriere::core::AcknowledgeMode::Auto)
+        .await
+        .unwrap();
+    let consumer = session
+        .create_consumer(&"spare".parse().unwrap())
+        .await
+        .unwrap();
     let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
     let converter = Arc::new(corriere_templates::JsonConverter::new());
     let invocation = Invocation::new("tally", delivery, converter, Default::default());
@@ -401,7 +511,8 @@ pub(super) async fn unprocessed_timeout_is_sent_less_and_less_often(url: &str) {
     let app = start(url).await;
     let registry = app.application().listener_registry();
     registry.stop(Tally::ALARM_DEF.id).await.unwrap();
-    app.send(OPENINGS, &action("a", Action::SetAlarm(600))).await;
+    app.send(OPENINGS, &action("a", Action::SetAlarm(600)))
+        .await;
     for _ in 0..8 {
         app.idle().await.advance(secs(600));
     }
@@ -413,8 +524,12 @@ pub(super) async fn unprocessed_timeout_is_sent_less_and_less_often(url: &str) {
 
 /// Queues in PostgreSQL have no wildcards, so the database only holds the saga.
 async fn start_with_wildcard(url: &str) -> RunningTestApp {
-    let app = test_app(url).provider("corriere").set("data_sources.db.lease", LONG_LEASE);
-    app.listeners([Tally::OPENED, Tally::ADDED.queue("entries.*")]).start().await
+    let app = test_app(url)
+        .provider("corriere")
+        .set("data_sources.db.lease", LONG_LEASE);
+    app.listeners([Tally::OPENED, Tally::ADDED.queue("entries.*")])
+        .start()
+        .await
 }
 
 pub(super) async fn held_copy_reaches_no_other_recipient_of_the_original(url: &str) {
@@ -432,29 +547,48 @@ pub(super) async fn held_copy_reaches_no_other_recipient_of_the_original(url: &s
 pub(super) async fn early_message_beyond_the_limit_is_dead_lettered(url: &str) {
     let app = start(url).await;
     app.send(ENTRIES, &entry("a", 1)).await;
-    let record = serde_json::json!({ "queued": vec![serde_json::json!({}); MAX_QUEUED_MESSAGES - 1] });
-    execute(&app, &format!("UPDATE corriere_saga SET record = '{record}'")).await;
+    let record =
+        serde_json::json!({ "queued": vec![serde_json::json!({}); MAX_QUEUED_MESSAGES - 1] });
+    execute(
+        &app,
+        &format!("UPDATE corriere_saga SET record = '{record}'"),
+    )
+    .await;
     for _ in 0..2 {
         app.send(ENTRIES, &entry("a", 1)).await;
     }
     let dead_letters = app.idle().await.dead_letters(ENTRIES).await;
     assert_eq!(dead_letters.len(), 1);
-    assert!(format!("{dead_letters:?}").contains("10000 messages are already waiting"), "{dead_letters:?}");
+    assert!(
+        format!("{dead_letters:?}").contains("10000 messages are already waiting"),
+        "{dead_letters:?}"
+    );
     assert_eq!(count(&app, "corriere_saga_held").await, 2);
 }
 
 pub(super) async fn wildcard_method_receives_the_copy_from_each_destination(url: &str) {
     let app = start_with_wildcard(url).await;
     app.send(OPENINGS, &entry("a", 1)).await;
-    app.idle().await.send("queue://entries.eu,entries.us", &entry("a", 10)).await;
+    app.idle()
+        .await
+        .send("queue://entries.eu,entries.us", &entry("a", 10))
+        .await;
     assert_eq!(totals(&app).await, [1, 11, 21]);
 }
 
 pub(super) async fn any_key_works_except_an_empty_or_missing_one(url: &str) {
     let app = start(url).await;
     let long = "k".repeat(200_000);
-    let keys =
-        [&long, &format!("{long}2"), "a\0b", "a", "A", "a ", "'; DROP TABLE corriere_saga; --", "é?{now}🦀"];
+    let keys = [
+        &long,
+        &format!("{long}2"),
+        "a\0b",
+        "a",
+        "A",
+        "a ",
+        "'; DROP TABLE corriere_saga; --",
+        "é?{now}🦀",
+    ];
     for key in keys {
         app.send(ENTRIES, &entry(key, 10)).await;
         app.send(OPENINGS, &action(key, Action::SetAlarm(1))).await;
@@ -466,7 +600,8 @@ pub(super) async fn any_key_works_except_an_empty_or_missing_one(url: &str) {
     }
 
     app.send(OPENINGS, &entry("", 1)).await;
-    app.send("openings", &serde_json::json!({ "amount": 1 })).await;
+    app.send("openings", &serde_json::json!({ "amount": 1 }))
+        .await;
     app.send(BONUSES, &1).await;
     app.send("saga.tally.alarm", "forged").await;
     app.settled(Tally::REWARDED).await.failed().times(1);

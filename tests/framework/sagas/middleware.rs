@@ -55,16 +55,27 @@ async fn step_commits_once_and_only_if_the_middleware_succeeds(app: TestApp) {
     let template = app.template();
     let to = |queue: &'static str| template.to(queue).property("account", "a");
 
-    to("accounts").property("suspect", true).convert_and_send(&100).await.unwrap();
+    to("accounts")
+        .property("suspect", true)
+        .convert_and_send(&100)
+        .await
+        .unwrap();
     assert_eq!(app.saga_state::<Savings>("a").await, None);
     to("accounts").convert_and_send(&1).await.unwrap();
     assert_eq!(app.saga_state("a").await, Some(Savings(1)));
 
-    to("deposits").property("suspect", true).convert_and_send(&100).await.unwrap();
+    to("deposits")
+        .property("suspect", true)
+        .convert_and_send(&100)
+        .await
+        .unwrap();
     app.idle().await.advance(secs(60));
     assert_eq!(app.saga_state("a").await, Some(Savings(1)));
     app.assert_empty(BALANCES);
-    app.settled(Savings::MATURED_DEF).await.dead_lettered().times(0);
+    app.settled(Savings::MATURED_DEF)
+        .await
+        .dead_lettered()
+        .times(0);
 
     to("deposits").convert_and_send(&10).await.unwrap();
     assert_eq!(app.take_one(BALANCES).await, 11);
@@ -72,7 +83,10 @@ async fn step_commits_once_and_only_if_the_middleware_succeeds(app: TestApp) {
 
     app.advance(secs(60));
     assert_eq!(app.saga_state("a").await, Some(Savings(11)));
-    app.settled(Savings::MATURED_DEF).await.dead_lettered().times(1);
+    app.settled(Savings::MATURED_DEF)
+        .await
+        .dead_lettered()
+        .times(1);
 }
 
 /// Only one test uses this saga, because metrics are global.
@@ -92,18 +106,45 @@ async fn repeated_step_is_counted_once() {
     let directory = tempfile::tempdir().unwrap();
     let builder = admin_application("persistent = false")
         .set("management.listen", "127.0.0.1:0")
-        .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));
-    let app = builder.named_middleware("auditor", Auditor).listeners(Visit::DEFS).start().await.unwrap();
+        .set(
+            "data_sources.db.url",
+            format!("sqlite:{}/sagas.db", directory.path().display()),
+        );
+    let app = builder
+        .named_middleware("auditor", Auditor)
+        .listeners(Visit::DEFS)
+        .start()
+        .await
+        .unwrap();
     let template = app.template().unwrap();
-    template.to("visits").property("visitor", "a").convert_and_send(&1).await.unwrap();
+    template
+        .to("visits")
+        .property("visitor", "a")
+        .convert_and_send(&1)
+        .await
+        .unwrap();
     wait_until("the step has committed", || {
-        app.listener_registry().get("visit_entered").unwrap().status().handled == 1
+        app.listener_registry()
+            .get("visit_entered")
+            .unwrap()
+            .status()
+            .handled
+            == 1
     })
     .await;
 
-    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let agent = ureq::Agent::config_builder()
+        .proxy(None)
+        .build()
+        .new_agent();
     let url = format!("{}/metrics", app.management_url().unwrap());
-    let metrics = agent.get(&url).call().unwrap().body_mut().read_to_string().unwrap();
+    let metrics = agent
+        .get(&url)
+        .call()
+        .unwrap()
+        .body_mut()
+        .read_to_string()
+        .unwrap();
     let expected = r#"corriere_saga_steps_total{saga="visit",outcome="started"} 1"#;
     assert!(metrics.lines().any(|line| line == expected), "{metrics}");
     app.stop().await;

@@ -27,11 +27,17 @@ async fn start(url: &str) -> RunningTestApp {
 }
 
 async fn start_with(url: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> RunningTestApp {
-    test_app(url).listeners(listeners).set("data_sources.db.lease", LONG_LEASE).start().await
+    test_app(url)
+        .listeners(listeners)
+        .set("data_sources.db.lease", LONG_LEASE)
+        .start()
+        .await
 }
 
 fn test_app(url: &str) -> TestApp {
-    TestApp::new().bean(Fault::default()).set("data_sources.db.url", url)
+    TestApp::new()
+        .bean(Fault::default())
+        .set("data_sources.db.url", url)
 }
 
 /// Generates one test per scenario on SQLite, and one test with all scenarios for each database server.
@@ -105,5 +111,7 @@ async fn saga_scenarios_pass_on_mariadb() {
 /// The guide's example is a `#[test]` function, which rustdoc does not run.
 #[test]
 fn guide_contains_the_example_file() {
-    assert!(include_str!("../../../docs/guide/sagas.md").contains(include_str!("guide_example.rs")));
+    assert!(
+        include_str!("../../../docs/guide/sagas.md").contains(include_str!("guide_example.rs"))
+    );
 }

@@ -75,9 +75,20 @@ impl Cart {
     }
 
     #[timeout]
-    async fn reminded(&mut self, items: usize, #[header("tenant")] tenant: String, saga: &mut Saga<Self>) {
+    async fn reminded(
+        &mut self,
+        items: usize,
+        #[header("tenant")] tenant: String,
+        saga: &mut Saga<Self>,
+    ) {
         let cart: u32 = saga.key();
-        saga.send(REMINDERS, &format!("{tenant}: cart {cart} had {items}, and has {}", self.0.len()));
+        saga.send(
+            REMINDERS,
+            &format!(
+                "{tenant}: cart {cart} had {items}, and has {}",
+                self.0.len()
+            ),
+        );
     }
 }
 
@@ -87,7 +98,12 @@ fn add(cart: u32, item: &str) -> Event {
 
 async fn send(app: &RunningTestApp, events: impl IntoIterator<Item = Event>) {
     for event in events {
-        app.template().to(CARTS).property("tenant", "acme").convert_and_send(&event).await.unwrap();
+        app.template()
+            .to(CARTS)
+            .property("tenant", "acme")
+            .convert_and_send(&event)
+            .await
+            .unwrap();
     }
 }
 
@@ -101,7 +117,17 @@ async fn request(app: &RunningTestApp, event: Event) -> String {
 
 pub(super) async fn early_messages_are_applied_in_order_before_later_ones(url: &str) {
     let app = start_with(url, Cart::DEFS).await.stop().await;
-    send(&app, [add(1, "a"), add(1, "b"), Event::Open(1), add(1, "c"), Event::Close(1)]).await;
+    send(
+        &app,
+        [
+            add(1, "a"),
+            add(1, "b"),
+            Event::Open(1),
+            add(1, "c"),
+            Event::Close(1),
+        ],
+    )
+    .await;
     let app = app.start().await;
     assert_eq!(app.take_one(RECEIPTS).await, ["a", "b", "c"]);
     assert_eq!(count(app.idle().await, "corriere_saga_held").await, 0);
@@ -121,11 +147,31 @@ pub(super) async fn each_early_message_waits_for_its_own_hour(url: &str) {
 pub(super) async fn failing_message_holds_back_only_its_own_instance(url: &str) {
     for (ack, failing, healthy) in [("auto", 1, 2), ("transacted", 3, 4)] {
         let app = start_with(url, Cart::DEFS.set("ack", ack)).await;
-        send(&app, [Event::Open(failing), add(failing, "poison"), add(failing, "a"), Event::Close(failing)])
-            .await;
-        send(&app, [Event::Open(healthy), add(healthy, "b"), Event::Close(healthy)]).await;
+        send(
+            &app,
+            [
+                Event::Open(failing),
+                add(failing, "poison"),
+                add(failing, "a"),
+                Event::Close(failing),
+            ],
+        )
+        .await;
+        send(
+            &app,
+            [
+                Event::Open(healthy),
+                add(healthy, "b"),
+                Event::Close(healthy),
+            ],
+        )
+        .await;
         assert_eq!(app.take_one(RECEIPTS).await, ["b"]);
-        assert!(request(&app, Event::Show(failing)).await.contains("is failing on an earlier message"));
+        assert!(
+            request(&app, Event::Show(failing))
+                .await
+                .contains("is failing on an earlier message")
+        );
         assert_eq!(app.idle().await.dead_letters(CARTS).await.len(), 1);
 
         // The attempts survive a restart.
@@ -146,7 +192,11 @@ pub(super) async fn failing_message_holds_back_only_its_own_instance(url: &str) 
 pub(super) async fn failing_start_is_retried_before_the_early_messages(url: &str) {
     let app = start_with(url, Cart::DEFS).await;
     set_fault(&app, true);
-    send(&app, [add(1, "a"), Event::Open(1), add(1, "b"), Event::Close(1)]).await;
+    send(
+        &app,
+        [add(1, "a"), Event::Open(1), add(1, "b"), Event::Close(1)],
+    )
+    .await;
     set_fault(app.idle().await, false);
     app.advance(secs(1));
     assert_eq!(app.take_one(RECEIPTS).await, ["a", "b"]);
@@ -164,44 +214,92 @@ pub(super) async fn sends_keep_their_order_after_a_rejection(url: &str) {
 pub(super) async fn request_is_answered_at_every_stage(url: &str) {
     let app = test_app(url).listeners(Cart::DEFS).over_tcp().start().await;
     assert_eq!(request(&app, Event::Show(1)).await, "no cart 1");
-    assert!(request(&app, Event::Close(1)).await.contains("has not started"));
+    assert!(
+        request(&app, Event::Close(1))
+            .await
+            .contains("has not started")
+    );
     assert_eq!(count(&app, "corriere_saga").await, 0);
 
     send(&app, [add(1, "a")]).await;
     assert_eq!(request(&app, Event::Open(1)).await, "opened 1");
     assert_eq!(request(&app, Event::Show(1)).await, "a");
-    assert!(request(&app, Event::Open(1)).await.contains("has already started"));
+    assert!(
+        request(&app, Event::Open(1))
+            .await
+            .contains("has already started")
+    );
 
     send(&app, [Event::Close(1)]).await;
     assert_eq!(request(&app, Event::Show(1)).await, "no cart 1");
-    assert!(request(&app, Event::Close(1)).await.contains("has completed"));
+    assert!(
+        request(&app, Event::Close(1))
+            .await
+            .contains("has completed")
+    );
 }
 
 pub(super) async fn late_message_is_dead_lettered_unless_it_is_ignored_or_starts_again(url: &str) {
     let app = start_with(url, Cart::DEFS).await;
-    send(&app, [Event::Open(1), add(1, "a"), Event::Close(1), add(1, "late"), Event::Snooze(1)]).await;
+    send(
+        &app,
+        [
+            Event::Open(1),
+            add(1, "a"),
+            Event::Close(1),
+            add(1, "late"),
+            Event::Snooze(1),
+        ],
+    )
+    .await;
     let dead_letters = app.idle().await.dead_letters(CARTS).await;
     assert!(
         dead_letters.len() == 1 && format!("{dead_letters:?}").contains("has completed"),
         "{dead_letters:?}"
     );
-    assert_eq!(count(&app, "corriere_saga WHERE status = 'completed'").await, 1);
+    assert_eq!(
+        count(&app, "corriere_saga WHERE status = 'completed'").await,
+        1
+    );
 
     send(&app, [Event::Open(1), add(1, "b")]).await;
     let beans = app.idle().await.application().beans();
     let carts = Sagas::<Cart>::new(beans).unwrap();
-    let cart = tokio::spawn(async move { carts.find(1).await }).await.unwrap().unwrap().unwrap();
+    let cart = tokio::spawn(async move { carts.find(1).await })
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
     assert!(cart.state.0 == ["b"] && !cart.is_completed);
-    assert!(matches!(Sagas::<Tally>::new(beans), Err(SagaError::NotStarted("tally"))));
+    assert!(matches!(
+        Sagas::<Tally>::new(beans),
+        Err(SagaError::NotStarted("tally"))
+    ));
 }
 
 pub(super) async fn timeout_has_its_payload_and_headers_and_waits_for_earlier_messages(url: &str) {
     let app = start_with(url, Cart::DEFS).await;
-    send(&app, [Event::Open(1), add(1, "a"), Event::Snooze(1), add(1, "poison"), add(1, "b")]).await;
+    send(
+        &app,
+        [
+            Event::Open(1),
+            add(1, "a"),
+            Event::Snooze(1),
+            add(1, "poison"),
+            add(1, "b"),
+        ],
+    )
+    .await;
     for delay in [1, 3] {
-        app.idle().await.assert_empty(REMINDERS).advance(secs(delay));
+        app.idle()
+            .await
+            .assert_empty(REMINDERS)
+            .advance(secs(delay));
     }
-    assert_eq!(app.take_one(REMINDERS).await, "acme: cart 1 had 1, and has 2");
+    assert_eq!(
+        app.take_one(REMINDERS).await,
+        "acme: cart 1 had 1, and has 2"
+    );
 }
 
 #[test]
@@ -209,13 +307,28 @@ fn input_that_cannot_work_fails_startup() {
     let rival = ListenerDef::new("rival", async || {}).queue("carts");
     for (listeners, expected) in [
         (vec![Cart::DEFS, rival], "listener `rival` would also take"),
-        (vec![Tally::OPENED, Tally::ADDED.queue("openings")], "listener `tally_added` would also take"),
-        (vec![Cart::DEF.set("selector", "a = 1")], "the saga's timeouts travel through it"),
-        (vec![Tally::ALARM_DEF.queue("other")], "the saga sends to this listener's queue"),
-        (vec![Tally::ADDED.topic("entries")], "`topic = …` in the method's attribute"),
+        (
+            vec![Tally::OPENED, Tally::ADDED.queue("openings")],
+            "listener `tally_added` would also take",
+        ),
+        (
+            vec![Cart::DEF.set("selector", "a = 1")],
+            "the saga's timeouts travel through it",
+        ),
+        (
+            vec![Tally::ALARM_DEF.queue("other")],
+            "the saga sends to this listener's queue",
+        ),
+        (
+            vec![Tally::ADDED.topic("entries")],
+            "`topic = …` in the method's attribute",
+        ),
     ] {
-        let error =
-            Application::without_config().listeners(listeners).bean(Fault::default()).check().unwrap_err();
+        let error = Application::without_config()
+            .listeners(listeners)
+            .bean(Fault::default())
+            .check()
+            .unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }

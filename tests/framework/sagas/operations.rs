@@ -14,13 +14,24 @@ use super::start;
 use super::tally::{Action, ENTRIES, Fault, NewTally, OPENINGS, Tally, action, entry};
 
 fn outcomes(instance: &Value) -> Vec<&str> {
-    instance["history"].as_array().unwrap().iter().map(|event| event["outcome"].as_str().unwrap()).collect()
+    instance["history"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|event| event["outcome"].as_str().unwrap())
+        .collect()
 }
 
 pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
-    let builder = admin_application("persistent = false\n[broker.redelivery]\ninitial_delay = '1ms'")
-        .set("data_sources.db.url", url);
-    let app = with_console(builder).listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
+    let builder =
+        admin_application("persistent = false\n[broker.redelivery]\ninitial_delay = '1ms'")
+            .set("data_sources.db.url", url);
+    let app = with_console(builder)
+        .listeners(Tally::DEFS)
+        .bean(Fault::default())
+        .start()
+        .await
+        .unwrap();
     let (client, broker) = (AdminClient::console(&app), AdminClient::new(&app));
     let template = app.template().unwrap();
     let instance = |key: &str| client.call(&format!("GET sagas/tally/instance?key={key}"), "");
@@ -32,16 +43,34 @@ pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
         .await;
         read()
     };
-    template.convert_and_send_to(OPENINGS, &entry("..", 0)).await.unwrap();
-    template.convert_and_send_to(OPENINGS, &action("b", Action::SetAlarm(3_600))).await.unwrap();
+    template
+        .convert_and_send_to(OPENINGS, &entry("..", 0))
+        .await
+        .unwrap();
+    template
+        .convert_and_send_to(OPENINGS, &action("b", Action::SetAlarm(3_600)))
+        .await
+        .unwrap();
     assert!(wait_for("b", &["started"]).await["timeouts"]["alarm"].is_u64());
     wait_for("..", &["started"]).await;
 
     // The table is missing, so the message ends in the dead-letter queue.
-    template.convert_and_send_to(ENTRIES, &action("..", Action::Write)).await.unwrap();
-    wait_until("the message is dead", || broker.get("overview")["dead_letters"] == 1).await;
+    template
+        .convert_and_send_to(ENTRIES, &action("..", Action::Write))
+        .await
+        .unwrap();
+    wait_until("the message is dead", || {
+        broker.get("overview")["dead_letters"] == 1
+    })
+    .await;
     let failing = wait_for("..", &["started", "failed"]).await;
-    assert!(failing["history"][1]["detail"].as_str().unwrap().contains("effects"), "{failing}");
+    assert!(
+        failing["history"][1]["detail"]
+            .as_str()
+            .unwrap()
+            .contains("effects"),
+        "{failing}"
+    );
     let counts = client.get("sagas");
     let counts: Vec<_> = counts
         .as_array()
@@ -49,25 +78,52 @@ pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
         .iter()
         .map(|it| json!([it["status"], it["state"], it["instances"]]))
         .collect();
-    assert_eq!(counts, [json!(["failing", "Open", 1]), json!(["running", "Open", 1])]);
-    assert_eq!(client.get("sagas/tally/instances?status=failing&state=Open")[0]["key"], "..");
-    assert_eq!(client.get("sagas/tally/instances?min_age_seconds=100000"), json!([]));
+    assert_eq!(
+        counts,
+        [json!(["failing", "Open", 1]), json!(["running", "Open", 1])]
+    );
+    assert_eq!(
+        client.get("sagas/tally/instances?status=failing&state=Open")[0]["key"],
+        ".."
+    );
+    assert_eq!(
+        client.get("sagas/tally/instances?min_age_seconds=100000"),
+        json!([])
+    );
 
     // The retry and the dead letter are the same message, so only one of them takes effect.
-    app.bean::<AnyPool>("db").unwrap().execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
+    app.bean::<AnyPool>("db")
+        .unwrap()
+        .execute("CREATE TABLE effects (id BIGINT)")
+        .await
+        .unwrap();
     client.ok("POST sagas/tally/retry", r#"{"key": ".."}"#);
     wait_for("..", &["started", "failed", "retried", "handled"]).await;
     broker.ok("POST queues/DLQ.entries/retry", "{}");
     wait_until("the dead letter is skipped", || {
-        app.listener_registry().get("tally_added").unwrap().status().handled == 2
+        app.listener_registry()
+            .get("tally_added")
+            .unwrap()
+            .status()
+            .handled
+            == 2
     })
     .await;
     let retried = wait_for("..", &["started", "failed", "retried", "handled"]).await;
-    assert_eq!((&retried["status"], &retried["data"]), (&json!("running"), &json!(r#"{"Open":1}"#)));
+    assert_eq!(
+        (&retried["status"], &retried["data"]),
+        (&json!("running"), &json!(r#"{"Open":1}"#))
+    );
 
     client.ok("POST sagas/tally/abort", r#"{"key": "b"}"#);
-    template.convert_and_send_to(ENTRIES, &entry("b", 1)).await.unwrap();
-    assert_eq!(wait_for("b", &["started", "aborted", "ignored"]).await["timeouts"], json!({}));
+    template
+        .convert_and_send_to(ENTRIES, &entry("b", 1))
+        .await
+        .unwrap();
+    assert_eq!(
+        wait_for("b", &["started", "aborted", "ignored"]).await["timeouts"],
+        json!({})
+    );
     for (line, status) in [
         ("POST sagas/tally/abort", 409),
         ("POST sagas/tally/retry", 409),
@@ -115,10 +171,20 @@ pub(super) async fn only_large_counts_are_reused(url: &str) {
     }
     let store = app.bean::<Bean<SagaStore>>("db");
     let counts = async || -> Vec<u64> {
-        store.counts("tally").await.unwrap().iter().map(|count| count.instances).collect()
+        store
+            .counts("tally")
+            .await
+            .unwrap()
+            .iter()
+            .map(|count| count.instances)
+            .collect()
     };
     assert_eq!(counts().await, [16_384]);
-    execute(&app, "UPDATE corriere_saga SET status = 'failing' WHERE instance_key = '0'").await;
+    execute(
+        &app,
+        "UPDATE corriere_saga SET status = 'failing' WHERE instance_key = '0'",
+    )
+    .await;
     assert_eq!(counts().await, [1, 16_384]);
     app.advance(secs(60));
     assert_eq!(counts().await, [1, 16_383]);
@@ -127,30 +193,66 @@ pub(super) async fn only_large_counts_are_reused(url: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn flow_shows_a_saga_as_one_node_without_its_private_queues() {
     let directory = tempfile::tempdir().unwrap();
-    let builder =
-        admin_application("").data_directory(directory.path()).set("broker.store.max_file_length", "1MiB");
-    let app = with_console(builder).listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
-    assert!(directory.path().join("sagas.db").exists(), "the default database is in the data directory");
+    let builder = admin_application("")
+        .data_directory(directory.path())
+        .set("broker.store.max_file_length", "1MiB");
+    let app = with_console(builder)
+        .listeners(Tally::DEFS)
+        .bean(Fault::default())
+        .start()
+        .await
+        .unwrap();
+    assert!(
+        directory.path().join("sagas.db").exists(),
+        "the default database is in the data directory"
+    );
     let flow = AdminClient::console(&app).get("flow");
     let nodes = flow["nodes"].as_array().unwrap();
     let names = |kind: &str| -> Vec<_> {
-        nodes.iter().filter(|it| it["kind"] == kind).map(|it| it["name"].as_str().unwrap()).collect()
+        nodes
+            .iter()
+            .filter(|it| it["kind"] == kind)
+            .map(|it| it["name"].as_str().unwrap())
+            .collect()
     };
     assert_eq!((names("saga"), names("listener")), (vec!["tally"], vec![]));
     let queues = names("queue");
-    assert!(["openings", "entries", "totals"].iter().all(|name| queues.contains(name)), "{queues:?}");
+    assert!(
+        ["openings", "entries", "totals"]
+            .iter()
+            .all(|name| queues.contains(name)),
+        "{queues:?}"
+    );
     assert!(!queues.contains(&"saga.tally.alarm"), "{queues:?}");
     app.stop().await;
 }
 
 #[test]
 fn asyncapi_document_has_the_messages_that_a_saga_receives_and_sends() {
-    let report = Application::without_config().listeners(Tally::DEFS).bean(Fault::default()).check().unwrap();
+    let report = Application::without_config()
+        .listeners(Tally::DEFS)
+        .bean(Fault::default())
+        .check()
+        .unwrap();
     let document = corriere::asyncapi::document("Tally", "1", &report.listeners);
-    let operation = |id: &str| (&document["operations"][id]["action"], &document["operations"][id]["x-saga"]);
-    assert_eq!(operation("tally_added"), (&json!("receive"), &json!("tally")));
-    assert_eq!(operation("tally.send.queue.totals"), (&json!("send"), &json!("tally")));
-    assert_eq!(document["channels"]["queue.totals"]["messages"]["i64"]["payload"]["type"], "integer");
+    let operation = |id: &str| {
+        (
+            &document["operations"][id]["action"],
+            &document["operations"][id]["x-saga"],
+        )
+    };
+    assert_eq!(
+        operation("tally_added"),
+        (&json!("receive"), &json!("tally"))
+    );
+    assert_eq!(
+        operation("tally.send.queue.totals"),
+        (&json!("send"), &json!("tally"))
+    );
+    assert_eq!(
+        document["channels"]["queue.totals"]["messages"]["i64"]["payload"]["type"],
+        "integer"
+    );
 }
 
 #[derive(Serialize, Deserialize)]
@@ -170,7 +272,9 @@ impl Native {
 #[test]
 fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
     let check = |listeners: &[ListenerDef], data_sources: &[&str]| {
-        let mut builder = Application::without_config().listeners(listeners.to_vec()).bean(Fault::default());
+        let mut builder = Application::without_config()
+            .listeners(listeners.to_vec())
+            .bean(Fault::default());
         builder = builder.set("broker.persistent", false);
         for name in data_sources {
             builder = builder.set(format!("data_sources.{name}.url"), "postgres://unused/shop");
@@ -180,18 +284,36 @@ fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
     check(&[Native::STARTED], &["primary", "second"]).unwrap();
     for (result, expected) in [
         (check(&[Native::CHANGED], &["second"]), "a plain `Inbox`"),
-        (check(&[Tally::OPENED], &["primary", "second"]), "`data_source = \"NAME\"`"),
-        (check(&[Tally::OPENED, NewTally::ADDED], &["first"]), "a unique `name`"),
+        (
+            check(&[Tally::OPENED], &["primary", "second"]),
+            "`data_source = \"NAME\"`",
+        ),
+        (
+            check(&[Tally::OPENED, NewTally::ADDED], &["first"]),
+            "a unique `name`",
+        ),
     ] {
         let error = result.unwrap_err();
-        assert!(error.contains(expected) && !error.contains("bean"), "{error}");
+        assert!(
+            error.contains(expected) && !error.contains("bean"),
+            "{error}"
+        );
     }
 }
 
 #[test]
 fn idempotent_is_rejected_because_it_would_skip_early_messages() {
     let listener = Tally::ADDED.set("idempotent.key", "id");
-    let builder = Application::without_config().listeners([listener]).bean(Fault::default());
-    let error = builder.set("data_sources.db.url", "postgres://unused/shop").check().unwrap_err().to_string();
-    assert!(error.contains("a saga's method with `idempotent`"), "{error}");
+    let builder = Application::without_config()
+        .listeners([listener])
+        .bean(Fault::default());
+    let error = builder
+        .set("data_sources.db.url", "postgres://unused/shop")
+        .check()
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("a saga's method with `idempotent`"),
+        "{error}"
+    );
 }

@@ -30,11 +30,21 @@ impl Diary {
 }
 
 async fn write(app: &RunningTestApp, page: u32) {
-    app.template().to("pages").property("owner", "ada").convert_and_send(&page).await.unwrap();
+    app.template()
+        .to("pages")
+        .property("owner", "ada")
+        .convert_and_send(&page)
+        .await
+        .unwrap();
 }
 
 async fn buy(app: &RunningTestApp, owner: &str) {
-    app.template().to("diaries").property("owner", owner).convert_and_send(&0).await.unwrap();
+    app.template()
+        .to("diaries")
+        .property("owner", owner)
+        .convert_and_send(&0)
+        .await
+        .unwrap();
     app.idle().await;
 }
 
@@ -62,8 +72,16 @@ async fn forged_envelope_cannot_redirect_a_message_to_another_instance(app: Test
     let app = start(app).await;
     buy(&app, "ada").await;
     buy(&app, "eve").await;
-    let forged = app.template().to("pages").property("owner", "eve").property("corriereSagaKey", "ada");
-    forged.property("corriereSagaMethod", "written").convert_and_send(&1).await.unwrap();
+    let forged = app
+        .template()
+        .to("pages")
+        .property("owner", "eve")
+        .property("corriereSagaKey", "ada");
+    forged
+        .property("corriereSagaMethod", "written")
+        .convert_and_send(&1)
+        .await
+        .unwrap();
     assert_eq!(app.saga_state("ada").await, Some(Diary(vec![])));
     assert_eq!(app.saga_state("eve").await, Some(Diary(vec![1])));
 }
@@ -72,7 +90,11 @@ async fn forged_envelope_cannot_redirect_a_message_to_another_instance(app: Test
 #[corriere::test]
 async fn instance_continues_after_middleware_has_dropped_its_stored_message(app: TestApp) {
     let app = start(app).await;
-    let stale = app.template().to("pages").property("owner", "ada").property("stale", true);
+    let stale = app
+        .template()
+        .to("pages")
+        .property("owner", "ada")
+        .property("stale", true);
     stale.convert_and_send(&1).await.unwrap();
     write(&app, 2).await;
     app.idle().await;
@@ -96,11 +118,19 @@ impl Doomed {
 async fn log_has_the_attempts_that_the_instance_has_counted() {
     let (log, _guard) = LogCapture::capture();
     let app = TestApp::new().listeners(Doomed::DEFS).start().await;
-    app.template().to("doomed").property("owner", "ada").convert_and_send(&0).await.unwrap();
+    app.template()
+        .to("doomed")
+        .property("owner", "ada")
+        .convert_and_send(&0)
+        .await
+        .unwrap();
     app.idle().await.advance(secs(1));
     app.idle().await;
     let lines = log.lines_containing(&["listener failed", "max_attempts=7"]);
-    assert!(lines[1].contains("attempt=2") && lines[1].contains("retry_in="), "{lines:?}");
+    assert!(
+        lines[1].contains("attempt=2") && lines[1].contains("retry_in="),
+        "{lines:?}"
+    );
 }
 
 #[derive(Default)]
@@ -120,7 +150,8 @@ impl Middleware for PostponeOnce {
         }
         self.0.proceed.notified().await;
         Outcome::Failed(
-            ListenerError::redeliver("not now").with_disposition(Disposition::Postpone { delay: secs(60) }),
+            ListenerError::redeliver("not now")
+                .with_disposition(Disposition::Postpone { delay: secs(60) }),
         )
     }
 }
@@ -130,26 +161,44 @@ async fn step_that_is_postponed_before_or_during_a_stop_keeps_its_place() {
     for is_during_stop in [false, true] {
         let signals = Arc::new(Signals::default());
         let shared = Arc::clone(&signals);
-        let app = TestApp::new()
-            .customize(move |builder| builder.named_middleware("gate", PostponeOnce(Arc::clone(&shared))));
+        let app = TestApp::new().customize(move |builder| {
+            builder.named_middleware("gate", PostponeOnce(Arc::clone(&shared)))
+        });
         let app = app.listeners(Diary::DEFS).start().await;
         buy(&app, "ada").await;
         write(&app, 1).await;
         write(&app, 2).await;
-        wait_until("the first step has begun", || signals.is_used.load(Ordering::SeqCst)).await;
+        wait_until("the first step has begun", || {
+            signals.is_used.load(Ordering::SeqCst)
+        })
+        .await;
 
         if is_during_stop {
-            let container = app.application().listener_registry().get(Diary::WRITTEN.id).unwrap();
+            let container = app
+                .application()
+                .listener_registry()
+                .get(Diary::WRITTEN.id)
+                .unwrap();
             let proceed = async {
-                wait_until("the consumer has closed", || container.status().subscribed == 0).await;
+                wait_until("the consumer has closed", || {
+                    container.status().subscribed == 0
+                })
+                .await;
                 signals.proceed.notify_one();
             };
             or_timeout(async { tokio::join!(container.stop(), proceed) }).await;
         } else {
             signals.proceed.notify_one();
-            wait_until("the step is postponed", || app.broker().delayed(&queue("pages")) == 1).await;
+            wait_until("the step is postponed", || {
+                app.broker().delayed(&queue("pages")) == 1
+            })
+            .await;
         }
         let app = app.restart().await;
-        assert_eq!(app.saga_state("ada").await, Some(Diary(vec![1, 2])), "{is_during_stop}");
+        assert_eq!(
+            app.saga_state("ada").await,
+            Some(Diary(vec![1, 2])),
+            "{is_during_stop}"
+        );
     }
 }

@@ -31,18 +31,27 @@ pub(super) enum Action {
 }
 
 pub(super) fn entry(id: &str, amount: i64) -> Entry {
-    Entry { id: id.to_owned(), amount, action: None }
+    Entry {
+        id: id.to_owned(),
+        amount,
+        action: None,
+    }
 }
 
 pub(super) fn action(id: &str, action: Action) -> Entry {
-    Entry { action: Some(action), ..entry(id, 1) }
+    Entry {
+        action: Some(action),
+        ..entry(id, 1)
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Fault(pub(super) AtomicBool);
 
 pub(super) fn set_fault(app: &RunningTestApp, is_set: bool) {
-    app.bean_by_type::<Bean<Fault>>().0.store(is_set, Ordering::SeqCst);
+    app.bean_by_type::<Bean<Fault>>()
+        .0
+        .store(is_set, Ordering::SeqCst);
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -53,7 +62,11 @@ pub(super) enum Tally {
 #[corriere::saga(key = id)]
 impl Tally {
     #[start(queue = OPENINGS, concurrency = "4-4", ignore_late)]
-    async fn opened(entry: Entry, saga: &mut Saga<Self>, fault: Bean<Fault>) -> Result<Self, ListenerError> {
+    async fn opened(
+        entry: Entry,
+        saga: &mut Saga<Self>,
+        fault: Bean<Fault>,
+    ) -> Result<Self, ListenerError> {
         if fault.0.load(Ordering::SeqCst) {
             return Err(ListenerError::dead_letter("the start is faulty"));
         }
@@ -118,7 +131,9 @@ impl From<Tally> for NewTally {
 impl NewTally {
     #[start(queue = OPENINGS, id = "new_tally_opened")]
     async fn opened(entry: Entry) -> Self {
-        Self { cents: entry.amount }
+        Self {
+            cents: entry.amount,
+        }
     }
 
     #[on(queue = ENTRIES, id = "new_tally_added")]

@@ -53,14 +53,23 @@ impl Trip {
         saga.send(FLIGHT_REQUESTS, &request);
         saga.send(HOTEL_REQUESTS, &request);
         saga.timeout(Self::EXPIRED, secs(30 * DAY));
-        Self::Booking { flight: None, hotel: None }
+        Self::Booking {
+            flight: None,
+            hotel: None,
+        }
     }
 
     /// Also runs after completion, because a booking that comes too late must be cancelled.
     #[on(queue = FLIGHT_REPLIES, after_completion)]
     async fn flight_replied(&mut self, reply: SupplierReply, saga: &mut Saga<Self>) {
         match (&mut *self, reply.reference) {
-            (Self::Booking { flight: flight @ None, .. }, Some(reference)) => {
+            (
+                Self::Booking {
+                    flight: flight @ None,
+                    ..
+                },
+                Some(reference),
+            ) => {
                 *flight = Some(reference);
                 self.confirm_if_booked(saga);
             }
@@ -75,7 +84,13 @@ impl Trip {
     #[on(queue = HOTEL_REPLIES, after_completion)]
     async fn hotel_replied(&mut self, reply: SupplierReply, saga: &mut Saga<Self>) {
         match (&mut *self, reply.reference) {
-            (Self::Booking { hotel: hotel @ None, .. }, Some(reference)) => {
+            (
+                Self::Booking {
+                    hotel: hotel @ None,
+                    ..
+                },
+                Some(reference),
+            ) => {
                 *hotel = Some(reference);
                 self.confirm_if_booked(saga);
             }
@@ -93,8 +108,18 @@ impl Trip {
     }
 
     fn confirm_if_booked(&mut self, saga: &mut Saga<Self>) {
-        if let Self::Booking { flight: Some(flight), hotel: Some(hotel) } = self {
-            saga.send(OUTCOMES, &Outcome::Confirmed { flight: flight.clone(), hotel: hotel.clone() });
+        if let Self::Booking {
+            flight: Some(flight),
+            hotel: Some(hotel),
+        } = self
+        {
+            saga.send(
+                OUTCOMES,
+                &Outcome::Confirmed {
+                    flight: flight.clone(),
+                    hotel: hotel.clone(),
+                },
+            );
             saga.complete();
             *self = Self::Confirmed;
         }
@@ -117,19 +142,31 @@ impl Trip {
 }
 
 fn to_rome(trip_id: u64) -> TripRequest {
-    TripRequest { trip_id, city: "Rome".into() }
+    TripRequest {
+        trip_id,
+        city: "Rome".into(),
+    }
 }
 
 fn booked(trip_id: u64, reference: &str) -> SupplierReply {
-    SupplierReply { trip_id, reference: Some(reference.into()) }
+    SupplierReply {
+        trip_id,
+        reference: Some(reference.into()),
+    }
 }
 
 fn sold_out(trip_id: u64) -> SupplierReply {
-    SupplierReply { trip_id, reference: None }
+    SupplierReply {
+        trip_id,
+        reference: None,
+    }
 }
 
 fn confirmed(flight: &str, hotel: &str) -> Outcome {
-    Outcome::Confirmed { flight: flight.into(), hotel: hotel.into() }
+    Outcome::Confirmed {
+        flight: flight.into(),
+        hotel: hotel.into(),
+    }
 }
 
 #[corriere::test]
@@ -163,7 +200,10 @@ async fn flight_is_cancelled_when_the_hotel_is_sold_out(app: TestApp) {
     app.send(FLIGHT_REPLIES, &booked(2, "F-2")).await;
     assert_eq!(
         app.saga_state::<Trip>(2).await,
-        Some(Trip::Booking { flight: Some("F-2".into()), hotel: None })
+        Some(Trip::Booking {
+            flight: Some("F-2".into()),
+            hotel: None
+        })
     );
 
     app.send(HOTEL_REPLIES, &sold_out(2)).await;
@@ -205,7 +245,10 @@ async fn reply_before_the_start_is_delivered_after_it(app: TestApp) {
     app.send(TRIPS, &to_rome(4)).await;
     assert_eq!(
         app.saga_state::<Trip>(4).await,
-        Some(Trip::Booking { flight: None, hotel: Some("H-4".into()) })
+        Some(Trip::Booking {
+            flight: None,
+            hotel: Some("H-4".into())
+        })
     );
 
     app.send(FLIGHT_REPLIES, &booked(4, "F-4")).await;

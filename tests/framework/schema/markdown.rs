@@ -31,10 +31,19 @@ pub(super) fn tables() -> Vec<(String, Vec<KeySchema>)> {
 pub(super) fn render(document: &str) -> (String, Vec<String>) {
     let (mut out, mut names, mut rest) = (String::new(), Vec::new(), document);
     while let Some((before, after)) = rest.split_once(BEGIN) {
-        let (name, after) = after.split_once(" -->\n").expect("marker should end on the same line");
-        let (_, after) = after.split_once(END).expect("start marker should have an end marker");
-        let table = if name == "preset activemq" { preset() } else { key_table(name) };
-        write!(out, "{before}{BEGIN}{name} -->\n{table}{END}").expect("writing to a String cannot fail");
+        let (name, after) = after
+            .split_once(" -->\n")
+            .expect("marker should end on the same line");
+        let (_, after) = after
+            .split_once(END)
+            .expect("start marker should have an end marker");
+        let table = if name == "preset activemq" {
+            preset()
+        } else {
+            key_table(name)
+        };
+        write!(out, "{before}{BEGIN}{name} -->\n{table}{END}")
+            .expect("writing to a String cannot fail");
         names.push(name.to_owned());
         rest = after;
     }
@@ -44,14 +53,22 @@ pub(super) fn render(document: &str) -> (String, Vec<String>) {
 fn key_table(name: &str) -> String {
     let tables = tables();
     let found = tables.iter().find(|(table, _)| table == name);
-    let (_, keys) =
-        found.unwrap_or_else(|| panic!("docs/configuration.md has a marker for unknown table `{name}`"));
+    let (_, keys) = found
+        .unwrap_or_else(|| panic!("docs/configuration.md has a marker for unknown table `{name}`"));
     let mut text =
-        "| Key | Type | Default | `activemq` preset | Spring Boot, ActiveMQ | Description |\n".to_owned();
+        "| Key | Type | Default | `activemq` preset | Spring Boot, ActiveMQ | Description |\n"
+            .to_owned();
     text.push_str("| --- | --- | --- | --- | --- | --- |\n");
     // `[listeners.ID]` ends with the keys of its container, which are documented there.
-    for key in keys.iter().filter(|key| name != "listeners" || !key.is_inherited) {
-        let default = if key.is_required() { "required".to_owned() } else { code(key.default) };
+    for key in keys
+        .iter()
+        .filter(|key| name != "listeners" || !key.is_inherited)
+    {
+        let default = if key.is_required() {
+            "required".to_owned()
+        } else {
+            code(key.default)
+        };
         text.push_str(&row(&[
             code(Some(key.name)),
             kind(key.kind),
@@ -71,7 +88,11 @@ fn preset() -> String {
         let preset_keys = keys.iter().filter(|key| key.activemq.is_some());
         for key in preset_keys {
             let name = format!("{table}.{}", key.name).replacen("factories.", "factories.NAME.", 1);
-            text.push_str(&row(&[code(Some(&name)), code(key.default), code(key.activemq)]));
+            text.push_str(&row(&[
+                code(Some(&name)),
+                code(key.default),
+                code(key.activemq),
+            ]));
         }
     }
     text
@@ -104,10 +125,15 @@ fn kind(kind: KeyKind) -> String {
         KeyKind::Duration { may_be_zero: true } => "duration".to_owned(),
         KeyKind::Duration { may_be_zero: false } => "positive duration".to_owned(),
         KeyKind::DurationOrMilliseconds { .. } => "duration or milliseconds".to_owned(),
-        KeyKind::Size { min, max: Some(max) } => {
+        KeyKind::Size {
+            min,
+            max: Some(max),
+        } => {
             format!("size, `\"{}\"` to `\"{}\"`", size(min), size(max))
         }
-        KeyKind::Size { min, max: None } if min > 1 => format!("size, at least `\"{}\"`", size(min)),
+        KeyKind::Size { min, max: None } if min > 1 => {
+            format!("size, at least `\"{}\"`", size(min))
+        }
         KeyKind::Size { .. } => "size".to_owned(),
         KeyKind::OneOf(words) => {
             let words: Vec<_> = words.iter().map(|word| format!("`\"{word}\"`")).collect();

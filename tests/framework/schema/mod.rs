@@ -34,7 +34,9 @@ fn every_config_table_appears_exactly_once_in_the_schema() {
 
 /// Asserts that a generated file in `docs` is up to date, or rewrites it if `CONFIG_DOCS=overwrite` is set.
 fn check_generated(name: &str, expected: impl FnOnce(&str) -> String) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../docs")
+        .join(name);
     let current = fs::read_to_string(&path).unwrap_or_default();
     let expected = expected(&current);
     if std::env::var_os("CONFIG_DOCS").is_some_and(|mode| mode == "overwrite") {
@@ -84,13 +86,29 @@ fn defaults_are_valid_json() {
 fn every_key_has_a_single_line_description_and_consistent_defaults() {
     for (table, keys) in tables() {
         for key in keys {
-            let texts = [Some(key.description), key.equivalent, key.default, key.activemq];
+            let texts = [
+                Some(key.description),
+                key.equivalent,
+                key.default,
+                key.activemq,
+            ];
             assert!(!key.description.is_empty(), "{table}.{}", key.name);
-            assert!(texts.into_iter().flatten().all(|text| !text.contains('\n')), "{table}.{}", key.name);
-            for default in [false, true].into_iter().filter_map(|has_preset| key.default_value(has_preset)) {
+            assert!(
+                texts.into_iter().flatten().all(|text| !text.contains('\n')),
+                "{table}.{}",
+                key.name
+            );
+            for default in [false, true]
+                .into_iter()
+                .filter_map(|has_preset| key.default_value(has_preset))
+            {
                 assert!(key.admits(&default), "{table}.{}", key.name);
             }
-            assert!(key.activemq.is_none() || key.activemq != key.default, "{table}.{}", key.name);
+            assert!(
+                key.activemq.is_none() || key.activemq != key.default,
+                "{table}.{}",
+                key.name
+            );
         }
     }
 }

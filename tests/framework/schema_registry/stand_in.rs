@@ -32,24 +32,40 @@ impl StandIn {
         let port = http_stub::listen(move |stream| {
             http_stub::answer(stream, |it| served.lock().unwrap().respond(it))
         });
-        Self { url: format!("http://127.0.0.1:{port}"), state }
+        Self {
+            url: format!("http://127.0.0.1:{port}"),
+            state,
+        }
     }
 
     /// Starts a server with the certificate and the key in the file `pem`.
     pub(super) fn start_with_tls(pem: &str) -> Self {
-        let (chain, key) =
-            (CertificateDer::from_pem_file(pem).unwrap(), PrivateKeyDer::from_pem_file(pem).unwrap());
-        #[expect(deprecated, reason = "the client also uses ring, which builds much faster than aws-lc")]
-        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let (chain, key) = (
+            CertificateDer::from_pem_file(pem).unwrap(),
+            PrivateKeyDer::from_pem_file(pem).unwrap(),
+        );
+        #[expect(
+            deprecated,
+            reason = "the client also uses ring, which builds much faster than aws-lc"
+        )]
+        let config =
+            ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = config
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
         let config = Arc::new(config.with_single_cert(vec![chain], key).unwrap());
         let state = Arc::<Mutex<State>>::default();
         let served = Arc::clone(&state);
         let port = http_stub::listen(move |stream| {
-            let stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), stream);
+            let stream =
+                StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), stream);
             http_stub::answer(stream, |it| served.lock().unwrap().respond(it))
         });
-        Self { url: format!("https://127.0.0.1:{port}"), state }
+        Self {
+            url: format!("https://127.0.0.1:{port}"),
+            state,
+        }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
@@ -58,7 +74,8 @@ impl StandIn {
 
     /// Registers an Avro schema, and returns its id.
     pub(super) fn add(&self, subject: &str, schema: &Value) -> i32 {
-        self.state().add(subject, json!({ "schema": schema.to_string() }))
+        self.state()
+            .add(subject, json!({ "schema": schema.to_string() }))
     }
 }
 
@@ -78,20 +95,32 @@ impl State {
         if let Some(status) = self.proxy_status {
             return Some((status, json!({ "error_code": status })));
         }
-        if self.required_login.is_some_and(|login| login != request.authorization) {
+        if self
+            .required_login
+            .is_some_and(|login| login != request.authorization)
+        {
             return Some((401, json!({ "error_code": 40_101 })));
         }
         let body: Value = serde_json::from_str(&request.body).unwrap_or_default();
-        let by_number =
-            |number: &str| self.schemas.iter().find(|(_, it)| it["id"].as_i64() == number.parse().ok());
-        let found = match (request.method.as_str(), &Vec::from_iter(request.path.split('/'))[1..]) {
+        let by_number = |number: &str| {
+            self.schemas
+                .iter()
+                .find(|(_, it)| it["id"].as_i64() == number.parse().ok())
+        };
+        let found = match (
+            request.method.as_str(),
+            &Vec::from_iter(request.path.split('/'))[1..],
+        ) {
             ("GET", ["subjects", subject, "versions", "latest"]) => {
                 self.schemas.iter().rfind(|(it, _)| it == subject)
             }
-            ("GET", ["schemas", "ids", number] | ["subjects", _, "versions", number]) => by_number(number),
-            ("POST", ["subjects", subject]) => {
-                self.schemas.iter().find(|(name, it)| name == subject && it["schema"] == body["schema"])
+            ("GET", ["schemas", "ids", number] | ["subjects", _, "versions", number]) => {
+                by_number(number)
             }
+            ("POST", ["subjects", subject]) => self
+                .schemas
+                .iter()
+                .find(|(name, it)| name == subject && it["schema"] == body["schema"]),
             ("POST", ["subjects", "incompatible", "versions"]) => {
                 return Some((
                     409,
@@ -105,7 +134,10 @@ impl State {
         };
         Some(match found {
             Some((_, registration)) => (200, registration.clone()),
-            None => (404, json!({ "error_code": 40_403, "message": "Schema not found" })),
+            None => (
+                404,
+                json!({ "error_code": 40_403, "message": "Schema not found" }),
+            ),
         })
     }
 }

@@ -39,7 +39,9 @@ async fn send_numbers(template: &JmsTemplate, count: u32) {
 async fn receive_is_cancel_safe() {
     const COUNT: u32 = 100;
     let fixture = Fixture::start();
-    let template = fixture.template().with_receive_timeout(ReceiveTimeout::Indefinite);
+    let template = fixture
+        .template()
+        .with_receive_timeout(ReceiveTimeout::Indefinite);
     let sender = tokio::spawn({
         let template = template.clone();
         async move { send_numbers(&template, COUNT).await }
@@ -49,10 +51,15 @@ async fn receive_is_cancel_safe() {
     or_timeout(async {
         while received.len() < COUNT as usize {
             yields = (yields + 1) % 12;
-            let Some(message) = cancel_after(yields, template.receive()).await else { continue };
+            let Some(message) = cancel_after(yields, template.receive()).await else {
+                continue;
+            };
             let message = message.unwrap().unwrap();
             assert_eq!(message.headers().delivery_count, 1);
-            assert!(received.insert(message.as_text().unwrap().unwrap().to_owned()), "duplicate message");
+            assert!(
+                received.insert(message.as_text().unwrap().unwrap().to_owned()),
+                "duplicate message"
+            );
         }
     })
     .await;
@@ -67,7 +74,9 @@ async fn receive_and_convert_is_cancel_safe() {
     // The stalled store delays acks, so that a receive can be cancelled while its ack is pending.
     let store = FakeStore::stalled();
     let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
-    let template = fixture.template().with_receive_timeout(ReceiveTimeout::Indefinite);
+    let template = fixture
+        .template()
+        .with_receive_timeout(ReceiveTimeout::Indefinite);
     let sender = tokio::spawn({
         let template = template.clone();
         async move { send_numbers(&template, COUNT).await }
@@ -83,15 +92,22 @@ async fn receive_and_convert_is_cancel_safe() {
     or_timeout(async {
         while received.len() < COUNT as usize {
             yields = (yields + 1) % 12;
-            let Some(number) = cancel_after(yields, template.receive_and_convert::<u32>()).await else {
+            let Some(number) = cancel_after(yields, template.receive_and_convert::<u32>()).await
+            else {
                 continue;
             };
-            assert!(received.insert(number.unwrap().unwrap()), "duplicate message");
+            assert!(
+                received.insert(number.unwrap().unwrap()),
+                "duplicate message"
+            );
         }
     })
     .await;
     sender.await.unwrap();
-    wait_until("the last acknowledgement is complete", || fixture.stats("orders").pending == 0).await;
+    wait_until("the last acknowledgement is complete", || {
+        fixture.stats("orders").pending == 0
+    })
+    .await;
     completer.abort();
     assert_eq!(fixture.stats("orders").redelivered, 0);
 }
@@ -115,7 +131,10 @@ async fn cancelled_send_does_not_affect_next_send() {
         received.push(text);
     }
     // The cancelled send may or may not arrive. The next one must arrive exactly once.
-    assert!(received == ["dropped", "next"] || received == ["next"], "{received:?}");
+    assert!(
+        received == ["dropped", "next"] || received == ["next"],
+        "{received:?}"
+    );
 }
 
 #[tokio::test]
@@ -123,7 +142,10 @@ async fn cancelled_send_marks_transaction_rollback_only() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let connection = fixture.factory.create_connection().await.unwrap();
-    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Transacted)
+        .await
+        .unwrap();
     or_timeout(with_session(session.clone(), async {
         template.convert_and_send("kept?").await.unwrap();
         {
@@ -136,7 +158,10 @@ async fn cancelled_send_marks_transaction_rollback_only() {
                 return;
             }
         }
-        assert!(matches!(session.commit().await, Err(JmsError::TransactionRolledBack { .. })));
+        assert!(matches!(
+            session.commit().await,
+            Err(JmsError::TransactionRolledBack { .. })
+        ));
     }))
     .await;
     assert_eq!(fixture.stats("orders").enqueued, 0);
@@ -154,7 +179,11 @@ async fn cancelling_a_template_execute_call_rolls_back_the_transaction() {
             template
                 .execute(|session| async move {
                     session
-                        .send(&orders, &corriere_core::Message::from_text("x"), &Default::default())
+                        .send(
+                            &orders,
+                            &corriere_core::Message::from_text("x"),
+                            &Default::default(),
+                        )
                         .await?;
                     reached.notify_one();
                     std::future::pending::<Result<(), corriere_templates::TemplateError>>().await
@@ -166,6 +195,13 @@ async fn cancelling_a_template_execute_call_rolls_back_the_transaction() {
     task.abort();
     assert!(task.await.unwrap_err().is_cancelled());
     or_timeout(template.convert_and_send("next")).await.unwrap();
-    assert_eq!(template.receive_and_convert::<String>().await.unwrap().as_deref(), Some("next"));
+    assert_eq!(
+        template
+            .receive_and_convert::<String>()
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("next")
+    );
     assert!(template.receive().await.unwrap().is_none());
 }

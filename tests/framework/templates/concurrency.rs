@@ -68,11 +68,20 @@ async fn long_waits_for_a_session_log_one_warning_and_end_with_their_timeout() {
     wait_until("one send reaches the store", || store.held() == 1).await;
 
     tokio::time::pause();
-    let send = template.to("other").timeout(Duration::from_secs(8)).convert_and_send(&1);
+    let send = template
+        .to("other")
+        .timeout(Duration::from_secs(8))
+        .convert_and_send(&1);
     let error = or_timeout(send).await.unwrap_err();
     tokio::time::resume();
-    assert!(matches!(&error, TemplateError::Client(error) if error.is_back_pressure()), "{error}");
-    assert_eq!(log.lines_containing(&["WARN", "`session_pool_size`"]).len(), 1);
+    assert!(
+        matches!(&error, TemplateError::Client(error) if error.is_back_pressure()),
+        "{error}"
+    );
+    assert_eq!(
+        log.lines_containing(&["WARN", "`session_pool_size`"]).len(),
+        1
+    );
 
     store.resume_writes();
     or_timeout(sends.join_all()).await;
@@ -111,24 +120,46 @@ async fn template_reconnects_after_connection_loss() {
     template.convert_and_send("a").await.unwrap();
     let name = fixture.broker.name().to_owned();
     fixture.broker.stop();
-    let error = or_timeout(template.convert_and_send("b")).await.unwrap_err();
+    let error = or_timeout(template.convert_and_send("b"))
+        .await
+        .unwrap_err();
     assert!(matches!(error, TemplateError::Client(_)), "{error}");
-    let _broker =
-        Broker::start(&name, broker_config(), Arc::new(MemoryStore), fixture.clock.clone()).unwrap();
+    let _broker = Broker::start(
+        &name,
+        broker_config(),
+        Arc::new(MemoryStore),
+        fixture.clock.clone(),
+    )
+    .unwrap();
     or_timeout(template.convert_and_send("c")).await.unwrap();
-    assert_eq!(or_timeout(template.receive_and_convert::<String>()).await.unwrap().as_deref(), Some("c"));
+    assert_eq!(
+        or_timeout(template.receive_and_convert::<String>())
+            .await
+            .unwrap()
+            .as_deref(),
+        Some("c")
+    );
 }
 
 #[tokio::test]
 async fn template_connects_after_the_broker_becomes_available() {
-    let template = JmsTemplate::builder(ConnectionFactory::from_url("vm://templates-comes-later").unwrap())
-        .default_destination("orders")
-        .build()
-        .unwrap();
-    assert!(matches!(or_timeout(template.convert_and_send("a")).await, Err(TemplateError::Client(_))));
+    let template =
+        JmsTemplate::builder(ConnectionFactory::from_url("vm://templates-comes-later").unwrap())
+            .default_destination("orders")
+            .build()
+            .unwrap();
+    assert!(matches!(
+        or_timeout(template.convert_and_send("a")).await,
+        Err(TemplateError::Client(_))
+    ));
     let clock = corriere_core::Clock::system();
-    let _broker =
-        Broker::start("templates-comes-later", broker_config(), Arc::new(MemoryStore), clock).unwrap();
+    let _broker = Broker::start(
+        "templates-comes-later",
+        broker_config(),
+        Arc::new(MemoryStore),
+        clock,
+    )
+    .unwrap();
     or_timeout(template.convert_and_send("b")).await.unwrap();
 }
 
@@ -147,10 +178,16 @@ async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
         .unwrap();
     let sends = send_many(&template, 5);
     wait_until("five sends reach the store", || store.held() == 5).await;
-    let second = JmsTemplate::builder(factory).default_destination("orders").build().unwrap();
+    let second = JmsTemplate::builder(factory)
+        .default_destination("orders")
+        .build()
+        .unwrap();
     let rejected = or_timeout(second.convert_and_send("x")).await.unwrap_err();
     assert!(
-        matches!(&rejected, TemplateError::Client(JmsError::Provider(ProviderError::ClientIdInUse { .. }))),
+        matches!(
+            &rejected,
+            TemplateError::Client(JmsError::Provider(ProviderError::ClientIdInUse { .. }))
+        ),
         "{rejected}"
     );
     assert!(rejected.to_string().contains("billing"), "{rejected}");
@@ -158,5 +195,9 @@ async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
     or_timeout(sends.join_all()).await;
     drop(template);
     or_timeout(second.convert_and_send("x")).await.unwrap();
-    assert_eq!(fixture.stats("orders").enqueued, 6, "nothing is lost or sent twice");
+    assert_eq!(
+        fixture.stats("orders").enqueued,
+        6,
+        "nothing is lost or sent twice"
+    );
 }

@@ -9,7 +9,8 @@ use corriere_core::message::{MapBody, StreamBody};
 use corriere_core::{Body, Message, Value};
 use corriere_templates::converter::MessageConverter;
 use corriere_templates::{
-    BytesConverter, ConversionError, JmsTemplate, JsonConverter, MapConverter, TemplateError, TextConverter,
+    BytesConverter, ConversionError, JmsTemplate, JsonConverter, MapConverter, TemplateError,
+    TextConverter,
 };
 
 use crate::templates::support::{Fixture, or_timeout};
@@ -28,7 +29,10 @@ async fn first_conversion_failure_does_not_increment_the_delivery_count() {
     let id = template.send(&Message::from_text("many")).await.unwrap();
     template.send(&Message::from_text("behind")).await.unwrap();
     let error = expect_conversion_error(&template).await.to_string();
-    assert!(error.contains(&id.to_string()) && error.contains("queue://orders"), "{error}");
+    assert!(
+        error.contains(&id.to_string()) && error.contains("queue://orders"),
+        "{error}"
+    );
 
     let message = template.receive().await.unwrap().unwrap();
     assert_eq!(message.headers().message_id, Some(id));
@@ -47,7 +51,12 @@ async fn message_is_dead_lettered_after_repeated_conversion_failures() {
         expect_conversion_error(&template).await;
     }
     assert!(template.receive().await.unwrap().is_none());
-    let dead = template.from("DLQ.orders").receive().await.unwrap().unwrap();
+    let dead = template
+        .from("DLQ.orders")
+        .receive()
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(dead.headers().message_id, Some(sent));
     let cause: String = dead.property("dlqDeliveryFailureCause").unwrap().unwrap();
     assert!(cause.contains("u32"), "{cause}");
@@ -69,7 +78,10 @@ async fn message_is_acknowledged_after_conversion() {
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send(&7_u32).await.unwrap();
-    assert_eq!(template.receive_and_convert::<u32>().await.unwrap(), Some(7));
+    assert_eq!(
+        template.receive_and_convert::<u32>().await.unwrap(),
+        Some(7)
+    );
     assert_eq!(fixture.stats("orders").acknowledged, 1);
     assert_eq!(fixture.stats("orders").pending, 0);
 }
@@ -98,10 +110,19 @@ async fn message_stays_in_the_queue_if_its_body_cannot_be_converted() {
     ];
     for (converter, message, is_a_string) in cases {
         let fixture = Fixture::start();
-        let template = fixture.builder().message_converter(Arc::clone(converter)).build().unwrap();
+        let template = fixture
+            .builder()
+            .message_converter(Arc::clone(converter))
+            .build()
+            .unwrap();
         template.send(&message).await.unwrap();
         let received = or_timeout(template.receive_and_convert::<String>()).await;
-        assert_eq!(received.is_ok(), is_a_string, "{:?}: {received:?}", message.body());
+        assert_eq!(
+            received.is_ok(),
+            is_a_string,
+            "{:?}: {received:?}",
+            message.body()
+        );
         let remaining = template.receive().await.unwrap();
         assert_eq!(remaining.is_none(), is_a_string, "{:?}", message.body());
         assert!(remaining.is_none_or(|remaining| remaining.body() == message.body()));
@@ -111,19 +132,45 @@ async fn message_stays_in_the_queue_if_its_body_cannot_be_converted() {
 #[tokio::test]
 async fn null_and_empty_text_round_trip() {
     let fixture = Fixture::start();
-    let template = fixture.builder().message_converter(Arc::new(TextConverter)).build().unwrap();
+    let template = fixture
+        .builder()
+        .message_converter(Arc::new(TextConverter))
+        .build()
+        .unwrap();
     template.convert_and_send(&None::<String>).await.unwrap();
     template.convert_and_send("").await.unwrap();
-    assert_eq!(template.receive_and_convert::<Option<String>>().await.unwrap(), Some(None));
-    assert_eq!(template.receive_and_convert::<Option<String>>().await.unwrap(), Some(Some(String::new())));
+    assert_eq!(
+        template
+            .receive_and_convert::<Option<String>>()
+            .await
+            .unwrap(),
+        Some(None)
+    );
+    assert_eq!(
+        template
+            .receive_and_convert::<Option<String>>()
+            .await
+            .unwrap(),
+        Some(Some(String::new()))
+    );
 }
 
 #[tokio::test]
 async fn unconvertible_value_is_not_sent() {
     let fixture = Fixture::start();
-    let template = fixture.builder().message_converter(Arc::new(MapConverter)).build().unwrap();
+    let template = fixture
+        .builder()
+        .message_converter(Arc::new(MapConverter))
+        .build()
+        .unwrap();
     let error = template.convert_and_send("no map").await.unwrap_err();
-    assert!(matches!(error, TemplateError::Conversion(ConversionError::Write { .. })), "{error}");
+    assert!(
+        matches!(
+            error,
+            TemplateError::Conversion(ConversionError::Write { .. })
+        ),
+        "{error}"
+    );
     assert_eq!(fixture.stats("orders").enqueued, 0);
 }
 
@@ -131,5 +178,8 @@ async fn unconvertible_value_is_not_sent() {
 fn raw_json_values_are_written_verbatim() {
     let raw = serde_json::value::RawValue::from_string("[1, 2]".to_owned()).unwrap();
     let converter: &dyn MessageConverter = &JsonConverter::new();
-    assert_eq!(converter.encode(&[raw]).unwrap().as_text().unwrap(), Some("[[1, 2]]"));
+    assert_eq!(
+        converter.encode(&[raw]).unwrap().as_text().unwrap(),
+        Some("[[1, 2]]")
+    );
 }

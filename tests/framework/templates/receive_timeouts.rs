@@ -14,7 +14,12 @@ async fn no_wait_receive_returns_none_if_the_queue_is_empty() {
     assert!(or_timeout(template.receive()).await.unwrap().is_none());
     let zero = template.with_receive_timeout(Duration::ZERO);
     assert!(or_timeout(zero.receive()).await.unwrap().is_none());
-    assert!(or_timeout(zero.receive_and_convert::<String>()).await.unwrap().is_none());
+    assert!(
+        or_timeout(zero.receive_and_convert::<String>())
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test]
@@ -50,15 +55,20 @@ async fn receive_times_out_exactly_at_deadline() {
 async fn receive_without_a_timeout_waits_until_a_message_arrives() {
     let fixture = Fixture::start();
     let longest = Duration::from_millis(i64::MAX as u64);
-    for timeout in
-        [ReceiveTimeout::Indefinite, ReceiveTimeout::After(longest), ReceiveTimeout::After(Duration::MAX)]
-    {
+    for timeout in [
+        ReceiveTimeout::Indefinite,
+        ReceiveTimeout::After(longest),
+        ReceiveTimeout::After(Duration::MAX),
+    ] {
         let template = fixture.template().with_receive_timeout(timeout);
         let task = tokio::spawn({
             let template = template.clone();
             async move { template.receive_and_convert::<String>().await.unwrap() }
         });
-        wait_until("the queue exists", || !fixture.broker.destinations().is_empty()).await;
+        wait_until("the queue exists", || {
+            !fixture.broker.destinations().is_empty()
+        })
+        .await;
         fixture.clock.advance(Duration::from_hours(1_000_000));
         assert!(!task.is_finished());
         template.convert_and_send("at last").await.unwrap();
@@ -71,7 +81,10 @@ async fn receive_does_not_prefetch() {
     let fixture = Fixture::start();
     let template = fixture.template();
     for number in 0..3 {
-        template.send(&Message::from_text(number.to_string())).await.unwrap();
+        template
+            .send(&Message::from_text(number.to_string()))
+            .await
+            .unwrap();
     }
     assert!(template.receive().await.unwrap().is_some());
     assert_eq!(fixture.stats("orders").pending, 2);

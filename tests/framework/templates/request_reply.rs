@@ -21,7 +21,11 @@ struct Responder(JmsTemplate);
 
 impl Responder {
     fn new(fixture: &Fixture) -> Self {
-        Self(fixture.template().with_receive_timeout(ReceiveTimeout::Indefinite))
+        Self(
+            fixture
+                .template()
+                .with_receive_timeout(ReceiveTimeout::Indefinite),
+        )
     }
 
     async fn receive(&self, count: usize) -> Vec<Message> {
@@ -35,7 +39,11 @@ impl Responder {
     /// Sends each request back as its own reply, in reverse order.
     async fn echo(&self, requests: &[Message]) {
         for request in requests.iter().rev() {
-            self.0.to(request.headers().reply_to.as_ref().unwrap()).send(request).await.unwrap();
+            self.0
+                .to(request.headers().reply_to.as_ref().unwrap())
+                .send(request)
+                .await
+                .unwrap();
         }
     }
 
@@ -51,7 +59,12 @@ type Call = JoinHandle<Result<usize, TemplateError>>;
 
 fn call(template: &JmsTemplate, number: usize) -> Call {
     let template = template.clone();
-    tokio::spawn(async move { template.to("orders").convert_send_and_receive(&number).await })
+    tokio::spawn(async move {
+        template
+            .to("orders")
+            .convert_send_and_receive(&number)
+            .await
+    })
 }
 
 async fn result(call: Call) -> Result<usize, TemplateError> {
@@ -59,7 +72,12 @@ async fn result(call: Call) -> Result<usize, TemplateError> {
 }
 
 fn temporary_queues(fixture: &Fixture) -> usize {
-    fixture.broker.destinations().iter().filter(|destination| destination.is_temporary()).count()
+    fixture
+        .broker
+        .destinations()
+        .iter()
+        .filter(|destination| destination.is_temporary())
+        .count()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,7 +86,10 @@ async fn concurrent_calls_share_one_temporary_queue_and_get_their_own_replies() 
     let (template, responder) = (fixture.template(), Responder::new(&fixture));
     let calls: Vec<_> = (0..1_000).map(|number| call(&template, number)).collect();
     let requests = responder.receive(1_000).await;
-    assert_eq!((template.pending_replies(), temporary_queues(&fixture)), (1_000, 1));
+    assert_eq!(
+        (template.pending_replies(), temporary_queues(&fixture)),
+        (1_000, 1)
+    );
     responder.echo(&requests).await;
     for (number, call) in calls.into_iter().enumerate() {
         assert_eq!(result(call).await.unwrap(), number);
@@ -79,14 +100,29 @@ async fn concurrent_calls_share_one_temporary_queue_and_get_their_own_replies() 
 async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
-    let templates: Vec<_> =
-        (0..50).map(|_| fixture.builder().reply_destination("replies").build().unwrap()).collect();
-    let calls: Vec<_> = (0..5_000).map(|number| call(&templates[number % 50], number)).collect();
+    let templates: Vec<_> = (0..50)
+        .map(|_| {
+            fixture
+                .builder()
+                .reply_destination("replies")
+                .build()
+                .unwrap()
+        })
+        .collect();
+    let calls: Vec<_> = (0..5_000)
+        .map(|number| call(&templates[number % 50], number))
+        .collect();
     responder.echo(&responder.receive(5_000).await).await;
     for (number, call) in calls.into_iter().enumerate() {
         assert_eq!(result(call).await.unwrap(), number);
     }
-    assert_eq!((fixture.stats("replies").enqueued, temporary_queues(&fixture)), (5_000, 0));
+    assert_eq!(
+        (
+            fixture.stats("replies").enqueued,
+            temporary_queues(&fixture)
+        ),
+        (5_000, 0)
+    );
 }
 
 #[tokio::test]
@@ -94,31 +130,50 @@ async fn buffered_replies_are_received_and_acknowledged_together() {
     let fixture = Fixture::start();
     let (template, queue) = (fixture.template(), Destination::queue("replies").unwrap());
     for body in ["1", "2", "3"] {
-        template.to(&queue).send(&Message::from_text(body)).await.unwrap();
+        template
+            .to(&queue)
+            .send(&Message::from_text(body))
+            .await
+            .unwrap();
     }
     let connection = fixture.factory.create_connection().await.unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let consumer = session.create_consumer(&queue).await.unwrap();
     wait_until("all replies are prefetched", || consumer.buffered() == 3).await;
 
     let replies = consumer.receive_buffered().await.unwrap().unwrap();
-    assert_eq!(replies.iter().map(|reply| text(reply)).collect::<Vec<_>>(), ["1", "2", "3"]);
-    wait_until("all replies are acknowledged", || fixture.stats("replies").acknowledged == 3).await;
+    assert_eq!(
+        replies.iter().map(|reply| text(reply)).collect::<Vec<_>>(),
+        ["1", "2", "3"]
+    );
+    wait_until("all replies are acknowledged", || {
+        fixture.stats("replies").acknowledged == 3
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
-    for builder in [fixture.builder(), fixture.builder().reply_destination("replies")] {
+    for builder in [
+        fixture.builder(),
+        fixture.builder().reply_destination("replies"),
+    ] {
         let template = builder.build().unwrap();
         let calls: Vec<_> = (0..1_000).map(|number| call(&template, number)).collect();
         let requests = responder.receive(1_000).await;
         fixture.clock.advance(Duration::from_secs(30));
         for call in calls {
             let error = result(call).await.unwrap_err().to_string();
-            assert_eq!(error, "no reply from queue://orders within 30s (`reply_timeout`)");
+            assert_eq!(
+                error,
+                "no reply from queue://orders within 30s (`reply_timeout`)"
+            );
         }
         assert_eq!(template.pending_replies(), 0);
 
@@ -130,7 +185,10 @@ async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
         let queue = requests[0].headers().reply_to.as_ref().unwrap();
         wait_for_stats(&fixture.broker, queue, |stats| stats.acknowledged == 1_001).await;
     }
-    wait_until("the dropped template's queue is deleted", || temporary_queues(&fixture) == 0).await;
+    wait_until("the dropped template's queue is deleted", || {
+        temporary_queues(&fixture) == 0
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -146,7 +204,10 @@ async fn cancelled_requests_leak_no_pending_replies_or_temporary_queues() {
         assert!(call.await.unwrap_err().is_cancelled());
     }
     wait_until("the reply queue exists", || temporary_queues(&fixture) > 0).await;
-    assert_eq!((template.pending_replies(), temporary_queues(&fixture)), (0, 1));
+    assert_eq!(
+        (template.pending_replies(), temporary_queues(&fixture)),
+        (0, 1)
+    );
 }
 
 /// Checks that each caller receives its own reply, with the correlation id that it set.
@@ -154,16 +215,35 @@ async fn cancelled_requests_leak_no_pending_replies_or_temporary_queues() {
 async fn each_caller_gets_its_own_reply_even_if_correlation_ids_are_duplicated() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
-    let template = &fixture.builder().reply_destination("replies").build().unwrap();
+    let template = &fixture
+        .builder()
+        .reply_destination("replies")
+        .build()
+        .unwrap();
     let long = "x".repeat(1_024);
-    let calls = ["A", "A", "it's", "", &long].into_iter().enumerate().map(|(number, id)| async move {
-        let request = Message::from_text(number.to_string());
-        let reply = template.send_builder().correlation_id(id).send_and_receive(&request).await.unwrap();
-        assert_eq!((text(&reply), reply.headers().correlation_id.as_deref()), (text(&request), Some(id)));
-    });
+    let calls =
+        ["A", "A", "it's", "", &long]
+            .into_iter()
+            .enumerate()
+            .map(|(number, id)| async move {
+                let request = Message::from_text(number.to_string());
+                let reply = template
+                    .send_builder()
+                    .correlation_id(id)
+                    .send_and_receive(&request)
+                    .await
+                    .unwrap();
+                assert_eq!(
+                    (text(&reply), reply.headers().correlation_id.as_deref()),
+                    (text(&request), Some(id))
+                );
+            });
     tokio::join!(or_timeout(futures_util::future::join_all(calls)), async {
         let requests = responder.receive(5).await;
-        let ids: HashSet<_> = requests.iter().map(|request| &request.headers().correlation_id).collect();
+        let ids: HashSet<_> = requests
+            .iter()
+            .map(|request| &request.headers().correlation_id)
+            .collect();
         assert_eq!(ids.len(), 5);
         responder.echo(&requests).await;
     });
@@ -174,7 +254,10 @@ async fn request_sent_inside_a_transaction_is_delivered_before_the_commit() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
     let connection = fixture.factory.create_connection().await.unwrap();
-    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Transacted)
+        .await
+        .unwrap();
     for transacted in [false, true] {
         let template = fixture.builder().transacted(transacted).build().unwrap();
         let call = tokio::spawn(with_session(session.clone(), async move {
@@ -191,12 +274,19 @@ async fn request_sent_inside_a_transaction_is_delivered_before_the_commit() {
 async fn closing_the_template_fails_a_pending_request_that_uses_a_fixed_reply_queue() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
-    let template = fixture.builder().reply_destination("replies").build().unwrap();
+    let template = fixture
+        .builder()
+        .reply_destination("replies")
+        .build()
+        .unwrap();
     let waiting = call(&template, 1);
     responder.receive(1).await;
     responder.round_trip(&template, 2).await;
     template.close().await.unwrap();
-    assert!(matches!(result(waiting).await, Err(TemplateError::Client(_))));
+    assert!(matches!(
+        result(waiting).await,
+        Err(TemplateError::Client(_))
+    ));
     responder.round_trip(&template, 3).await;
 }
 
@@ -204,18 +294,34 @@ async fn closing_the_template_fails_a_pending_request_that_uses_a_fixed_reply_qu
 async fn request_with_an_explicit_reply_to_is_rejected() {
     let fixture = Fixture::start();
     let template = fixture.template();
-    let result =
-        or_timeout(template.to("orders").reply_to("other").send_and_receive(&Message::from_text(""))).await;
-    assert!(matches!(result, Err(TemplateError::ReplyToOnRequest)), "{result:?}");
+    let result = or_timeout(
+        template
+            .to("orders")
+            .reply_to("other")
+            .send_and_receive(&Message::from_text("")),
+    )
+    .await;
+    assert!(
+        matches!(result, Err(TemplateError::ReplyToOnRequest)),
+        "{result:?}"
+    );
 }
 
 async fn behind_proxy(fixture: &Fixture) -> (Acceptor, FaultProxy, JmsTemplateBuilder) {
     let broker = Arc::new(fixture.broker.clone());
-    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default()).await.unwrap();
+    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default())
+        .await
+        .unwrap();
     let proxy = FaultProxy::start(&acceptor.url()).await;
     let factory = ConnectionFactory::from_url(&proxy.url()).unwrap();
     // With one session, a completed round trip proves that all earlier sends were confirmed.
-    (acceptor, proxy, JmsTemplate::builder(factory).session_pool_size(1).reply_timeout(HANG_TIMEOUT))
+    (
+        acceptor,
+        proxy,
+        JmsTemplate::builder(factory)
+            .session_pool_size(1)
+            .reply_timeout(HANG_TIMEOUT),
+    )
 }
 
 #[tokio::test]
@@ -247,11 +353,20 @@ async fn pending_request_fails_if_the_temporary_reply_queue_is_lost() {
     responder.round_trip(&template, 2).await;
 
     proxy.go_offline();
-    assert!(matches!(result(waiting).await, Err(TemplateError::ReplyQueueLost(_))));
-    assert!(matches!(result(call(&template, 3)).await, Err(TemplateError::Client(_))));
+    assert!(matches!(
+        result(waiting).await,
+        Err(TemplateError::ReplyQueueLost(_))
+    ));
+    assert!(matches!(
+        result(call(&template, 3)).await,
+        Err(TemplateError::Client(_))
+    ));
     proxy.set_target(&acceptor.url());
     responder.round_trip(&template, 4).await;
-    wait_until("the old reply queue is deleted", || temporary_queues(&fixture) == 1).await;
+    wait_until("the old reply queue is deleted", || {
+        temporary_queues(&fixture) == 1
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -272,5 +387,7 @@ async fn reply_sent_to_a_fixed_reply_queue_during_an_outage_arrives_after_reconn
 }
 
 async fn wait_for_disconnect(template: &JmsTemplate) {
-    or_timeout(template.from("empty").receive()).await.unwrap_err();
+    or_timeout(template.from("empty").receive())
+        .await
+        .unwrap_err();
 }

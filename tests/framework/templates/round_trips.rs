@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_templates::MessageConverter;
-use corriere_templates::{BytesConverter, JsonConverter, MapConverter, ObjectConverter, TextConverter};
+use corriere_templates::{
+    BytesConverter, JsonConverter, MapConverter, ObjectConverter, TextConverter,
+};
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
 

@@ -34,8 +34,13 @@ impl Fixture {
 
     pub(crate) fn with_store(store: Arc<dyn MessageStore>) -> Self {
         let test_broker = TestBroker::unchecked(broker_config(), store);
-        let factory = test_broker.factory("").with_clock(test_broker.clock.clone());
-        Self { test_broker, factory }
+        let factory = test_broker
+            .factory("")
+            .with_clock(test_broker.clock.clone());
+        Self {
+            test_broker,
+            factory,
+        }
     }
 
     /// Returns a template builder with `orders` as the default queue and a no-wait receive timeout.

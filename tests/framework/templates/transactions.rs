@@ -24,14 +24,19 @@ impl Listener {
         let connection = fixture.factory.create_connection().await.unwrap();
         connection.start().unwrap();
         let session = connection.create_session(mode).await.unwrap();
-        let consumer = session.create_consumer(&Destination::queue("orders").unwrap()).await.unwrap();
+        let consumer = session
+            .create_consumer(&Destination::queue("orders").unwrap())
+            .await
+            .unwrap();
         Self { session, consumer }
     }
 
     /// Receives one message and runs `handler` on it. The message is acknowledged if the handler succeeds and
     /// released for redelivery if it fails. Returns `false` if no message is available.
     async fn handle<E: ToString>(&self, handler: impl AsyncFn(&Message) -> Result<(), E>) -> bool {
-        let Some(delivery) = or_timeout(self.consumer.receive_unacked_timeout(Duration::ZERO)).await.unwrap()
+        let Some(delivery) = or_timeout(self.consumer.receive_unacked_timeout(Duration::ZERO))
+            .await
+            .unwrap()
         else {
             return false;
         };
@@ -40,7 +45,10 @@ impl Listener {
             Ok(()) => delivery.acknowledge().await.unwrap(),
             Err(error) => {
                 let cause = Cause::failure(error.to_string());
-                delivery.release(Release::Redeliver { delay: None, cause }).await.unwrap();
+                delivery
+                    .release(Release::Redeliver { delay: None, cause })
+                    .await
+                    .unwrap();
             }
         }
         true
@@ -49,14 +57,28 @@ impl Listener {
 
 /// Sends one message each to the `audit` and `replies` queues. Then returns an error, unless the delivery
 /// count of `order` equals `succeeds_at`.
-async fn send_then_fail(template: &JmsTemplate, order: &Message, succeeds_at: u32) -> Result<(), String> {
+async fn send_then_fail(
+    template: &JmsTemplate,
+    order: &Message,
+    succeeds_at: u32,
+) -> Result<(), String> {
     template.convert_and_send_to("audit", "seen").await.unwrap();
-    template.convert_and_send_to("replies", "confirmed").await.unwrap();
-    if order.headers().delivery_count == succeeds_at { Ok(()) } else { Err("not yet".to_owned()) }
+    template
+        .convert_and_send_to("replies", "confirmed")
+        .await
+        .unwrap();
+    if order.headers().delivery_count == succeeds_at {
+        Ok(())
+    } else {
+        Err("not yet".to_owned())
+    }
 }
 
 fn sent_counts(fixture: &Fixture) -> (u64, u64) {
-    (fixture.stats("audit").enqueued, fixture.stats("replies").enqueued)
+    (
+        fixture.stats("audit").enqueued,
+        fixture.stats("replies").enqueued,
+    )
 }
 
 #[tokio::test]
@@ -66,12 +88,24 @@ async fn messages_sent_by_a_template_are_part_of_the_handler_transaction() {
     template.convert_and_send("an order").await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     for _ in 0..2 {
-        assert!(listener.handle(async |order| send_then_fail(&template, order, 3).await).await);
+        assert!(
+            listener
+                .handle(async |order| send_then_fail(&template, order, 3).await)
+                .await
+        );
         assert_eq!(sent_counts(&fixture), (0, 0));
     }
-    assert!(listener.handle(async |order| send_then_fail(&template, order, 3).await).await);
+    assert!(
+        listener
+            .handle(async |order| send_then_fail(&template, order, 3).await)
+            .await
+    );
     assert_eq!(sent_counts(&fixture), (1, 1));
-    assert!(!listener.handle(async |order| send_then_fail(&template, order, 3).await).await);
+    assert!(
+        !listener
+            .handle(async |order| send_then_fail(&template, order, 3).await)
+            .await
+    );
     assert_eq!(fixture.stats("orders").acknowledged, 1);
 }
 
@@ -82,7 +116,10 @@ async fn handler_that_always_fails_sends_nothing_and_its_message_is_dead_lettere
     template.convert_and_send("an order").await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     let mut deliveries = 0;
-    while listener.handle(async |order| send_then_fail(&template, order, 0).await).await {
+    while listener
+        .handle(async |order| send_then_fail(&template, order, 0).await)
+        .await
+    {
         deliveries += 1;
     }
     assert_eq!(deliveries, 3);
@@ -97,11 +134,20 @@ async fn template_does_not_join_the_transaction_if_it_is_detached_or_uses_anothe
         let template = if detach {
             fixture.template().detached()
         } else {
-            JmsTemplate::builder(fixture.other_factory()).build().unwrap()
+            JmsTemplate::builder(fixture.other_factory())
+                .build()
+                .unwrap()
         };
-        fixture.template().convert_and_send("an order").await.unwrap();
+        fixture
+            .template()
+            .convert_and_send("an order")
+            .await
+            .unwrap();
         let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
-        while listener.handle(async |order| send_then_fail(&template, order, 3).await).await {}
+        while listener
+            .handle(async |order| send_then_fail(&template, order, 3).await)
+            .await
+        {}
         assert_eq!(sent_counts(&fixture), (3, 3), "detached: {detach}");
         assert_eq!(fixture.stats("orders").acknowledged, 1);
     }
@@ -113,7 +159,10 @@ async fn sends_from_a_non_transacted_handler_are_published_on_every_delivery_att
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Auto).await;
-    while listener.handle(async |order| send_then_fail(&template, order, 3).await).await {}
+    while listener
+        .handle(async |order| send_then_fail(&template, order, 3).await)
+        .await
+    {}
     assert_eq!(sent_counts(&fixture), (3, 3));
 }
 
@@ -133,9 +182,11 @@ async fn spawned_task_joins_the_transaction_only_if_it_is_given_the_session() {
             .await
             .unwrap();
             let independent = template.clone();
-            tokio::spawn(async move { independent.convert_and_send_to("alone", "b").await.unwrap() })
-                .await
-                .unwrap();
+            tokio::spawn(
+                async move { independent.convert_and_send_to("alone", "b").await.unwrap() },
+            )
+            .await
+            .unwrap();
             Err("fails")
         })
         .await;
@@ -148,12 +199,22 @@ async fn template_receive_is_rolled_back_when_the_handler_fails() {
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
-    template.convert_and_send_to("stock", "an item").await.unwrap();
+    template
+        .convert_and_send_to("stock", "an item")
+        .await
+        .unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     let take_stock = async |order: &Message| {
-        let item = template.receive_and_convert_from::<String>("stock").await.unwrap();
+        let item = template
+            .receive_and_convert_from::<String>("stock")
+            .await
+            .unwrap();
         assert_eq!(item.as_deref(), Some("an item"));
-        if order.headers().delivery_count == 2 { Ok(()) } else { Err("fails") }
+        if order.headers().delivery_count == 2 {
+            Ok(())
+        } else {
+            Err("fails")
+        }
     };
     assert!(listener.handle(take_stock).await);
     assert_eq!(fixture.stats("stock").pending, 1);
@@ -167,12 +228,17 @@ async fn message_that_fails_conversion_is_redelivered_when_the_handler_rolls_bac
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
-    template.to("stock").send(&Message::from_text("many")).await.unwrap();
+    template
+        .to("stock")
+        .send(&Message::from_text("many"))
+        .await
+        .unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
-    let take_stock = async |_: &Message| match template.receive_and_convert_from::<u32>("stock").await {
-        Err(TemplateError::Conversion(ConversionError::Read { .. })) => Err("no number"),
-        other => panic!("{other:?}"),
-    };
+    let take_stock =
+        async |_: &Message| match template.receive_and_convert_from::<u32>("stock").await {
+            Err(TemplateError::Conversion(ConversionError::Read { .. })) => Err("no number"),
+            other => panic!("{other:?}"),
+        };
     listener.handle(take_stock).await;
     let item = template.from("stock").receive().await.unwrap().unwrap();
     assert_eq!(item.headers().delivery_count, 2);
@@ -183,12 +249,19 @@ async fn failed_receive_and_convert_does_not_roll_back_the_handlers_transaction(
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
-    template.to("stock").send(&Message::from_text("many")).await.unwrap();
+    template
+        .to("stock")
+        .send(&Message::from_text("many"))
+        .await
+        .unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     listener
         .handle(async |_| {
             template.convert_and_send_to("audit", "seen").await.unwrap();
-            template.receive_and_convert_from::<u32>("stock").await.unwrap_err();
+            template
+                .receive_and_convert_from::<u32>("stock")
+                .await
+                .unwrap_err();
             Ok::<_, String>(())
         })
         .await;
@@ -209,15 +282,24 @@ async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_at
                 let message = Message::from_text(format!("{number}"));
                 session.send(&orders, &message, &Default::default()).await?;
             }
-            if fails { Err(TemplateError::callback("changed my mind")) } else { Ok(count) }
+            if fails {
+                Err(TemplateError::callback("changed my mind"))
+            } else {
+                Ok(count)
+            }
         })
     };
-    assert!(matches!(or_timeout(send(2, true)).await, Err(TemplateError::Callback(_))));
+    assert!(matches!(
+        or_timeout(send(2, true)).await,
+        Err(TemplateError::Callback(_))
+    ));
     assert_eq!(fixture.stats("orders").enqueued, 0);
     // This call must not commit the sends of the failed call.
     assert_eq!(or_timeout(send(3, false)).await.unwrap(), 3);
     assert_eq!(fixture.stats("orders").enqueued, 3);
-    or_timeout(template.convert_and_send("one more")).await.unwrap();
+    or_timeout(template.convert_and_send("one more"))
+        .await
+        .unwrap();
     assert_eq!(fixture.stats("orders").enqueued, 4);
     assert!(or_timeout(template.receive()).await.unwrap().is_some());
     assert_eq!(fixture.stats("orders").pending, 3);
@@ -228,7 +310,9 @@ async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_at
 #[tokio::test]
 async fn transaction_can_commit_after_an_indefinite_receive_is_cancelled() {
     let fixture = Fixture::start();
-    let template = fixture.template().with_receive_timeout(ReceiveTimeout::Indefinite);
+    let template = fixture
+        .template()
+        .with_receive_timeout(ReceiveTimeout::Indefinite);
     template.convert_and_send("an order").await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     let handler = async |_: &Message| {
@@ -244,9 +328,21 @@ async fn transaction_can_commit_after_an_indefinite_receive_is_cancelled() {
         }
     };
     assert!(listener.handle(handler).await);
-    assert_eq!((fixture.stats("orders").acknowledged, fixture.stats("audit").enqueued), (1, 1));
-    template.convert_and_send_to("stock", "an item").await.unwrap();
-    let item = or_timeout(template.from("stock").receive()).await.unwrap().unwrap();
+    assert_eq!(
+        (
+            fixture.stats("orders").acknowledged,
+            fixture.stats("audit").enqueued
+        ),
+        (1, 1)
+    );
+    template
+        .convert_and_send_to("stock", "an item")
+        .await
+        .unwrap();
+    let item = or_timeout(template.from("stock").receive())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(item.headers().delivery_count, 1);
     assert_eq!(fixture.stats("stock").pending, 0);
 }

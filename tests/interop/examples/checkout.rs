@@ -46,8 +46,12 @@ fn read_orders(data: DataSet) -> Vec<Order> {
     let mut orders = Vec::new();
     for row in valid {
         let mut products = BTreeMap::new();
-        for line in lines.iter().filter(|line| line["order_id"] == row["order_id"]) {
-            *products.entry(line["product"].clone()).or_default() += line["quantity"].parse::<i64>().unwrap();
+        for line in lines
+            .iter()
+            .filter(|line| line["order_id"] == row["order_id"])
+        {
+            *products.entry(line["product"].clone()).or_default() +=
+                line["quantity"].parse::<i64>().unwrap();
         }
         let cents = (row["total"].parse::<f64>().unwrap() * 100.0).round() as i64;
         orders.push(Order {
@@ -78,7 +82,11 @@ impl Shuffler {
         self.random.shuffle(&mut self.held);
         for (queue, message) in self.held.split_off(self.held.len() / 2) {
             // A copy has the same `corriereMessageKey`, like a row that an outbox publishes twice.
-            self.template.to(format!("shuffled.{queue}")).send(&message).await.unwrap();
+            self.template
+                .to(format!("shuffled.{queue}"))
+                .send(&message)
+                .await
+                .unwrap();
             if self.random.one_in(5) {
                 self.held.push((queue, message));
             }
@@ -112,8 +120,14 @@ fn start_checkout_with(config: &str, environment: &[(&str, &str)]) -> Program {
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_has_one_trace_and_its_steps_are_counted() {
     let collector = Collector::start().await;
-    let broker = Application::without_config().listeners([]).set("broker.name", "checkout-trace");
-    let broker = broker.set("broker.listen", vec!["tcp://127.0.0.1:0"]).start().await.unwrap();
+    let broker = Application::without_config()
+        .listeners([])
+        .set("broker.name", "checkout-trace");
+    let broker = broker
+        .set("broker.listen", vec!["tcp://127.0.0.1:0"])
+        .start()
+        .await
+        .unwrap();
     // Without a warehouse, the order waits for the cancellation. Without a data source, it is stored in `sagas.db`.
     let config = format!(
         "connection_factories.default.url = '{}'\nmanagement.listen = '127.0.0.1:0'\nlisteners.reserve.enabled = false",
@@ -121,10 +135,18 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
     );
     let mut program = start_checkout_with(
         &config,
-        &[("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.endpoint), ("NO_PROXY", "127.0.0.1")],
+        &[
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.endpoint),
+            ("NO_PROXY", "127.0.0.1"),
+        ],
     );
 
-    let order = Order { order_id: 1, email: String::new(), cents: 0, products: BTreeMap::new() };
+    let order = Order {
+        order_id: 1,
+        email: String::new(),
+        cents: 0,
+        products: BTreeMap::new(),
+    };
     for (queue, trace) in [("cancellations", "2"), ("orders", "1")] {
         let traceparent = format!("00-{}-3333333333333333-01", trace.repeat(32));
         broker
@@ -137,16 +159,28 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
             .unwrap();
     }
     program.wait_for_line("Order 1 was cancelled");
-    let url =
-        format!("http://{}/metrics", program.wait_for_line("management endpoint is listening on http://"));
-    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let url = format!(
+        "http://{}/metrics",
+        program.wait_for_line("management endpoint is listening on http://")
+    );
+    let agent = ureq::Agent::config_builder()
+        .proxy(None)
+        .build()
+        .new_agent();
     for sample in [
         r#"corriere_saga_steps_total{saga="checkout",outcome="started"} 1"#,
         r#"corriere_saga_steps_total{saga="checkout",outcome="completed"} 1"#,
         r#"corriere_saga_failing_instances{saga="checkout"} 0"#,
     ] {
         program.wait_until(|_| {
-            agent.get(&url).call().unwrap().body_mut().read_to_string().unwrap().contains(sample)
+            agent
+                .get(&url)
+                .call()
+                .unwrap()
+                .body_mut()
+                .read_to_string()
+                .unwrap()
+                .contains(sample)
         });
     }
     program.signal("TERM");
@@ -155,7 +189,12 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
     let scopes = collector.exports().flat_map(|export| export.scope_spans);
     let spans: Vec<_> = scopes.flat_map(|scope| scope.spans).collect();
     let span = |name| spans.iter().find(|span| span.name == name).expect(name);
-    for name in ["checkout placed", "send reservations", "checkout withdrawn", "send emails"] {
+    for name in [
+        "checkout placed",
+        "send reservations",
+        "checkout withdrawn",
+        "send emails",
+    ] {
         assert_eq!(span(name).trace_id, [0x11; 16], "{name}");
     }
     assert_eq!(span("checkout withdrawn").links[0].trace_id, [0x22; 16]);
@@ -165,19 +204,28 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn each_order_is_shipped_or_compensated_once_despite_kills_and_disorder() {
-    Box::pin(check_out_despite_kills_and_disorder("checkout", DataSet::sample())).await;
+    Box::pin(check_out_despite_kills_and_disorder(
+        "checkout",
+        DataSet::sample(),
+    ))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL, and the Northwind orders in `CORRIERE_ORDERS_DIR`"]
 async fn each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder() {
-    Box::pin(check_out_despite_kills_and_disorder("checkout-northwind", DataSet::northwind())).await;
+    Box::pin(check_out_despite_kills_and_disorder(
+        "checkout-northwind",
+        DataSet::northwind(),
+    ))
+    .await;
 }
 
 async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(33);
     println!("CORRIERE_SEED={seed}");
-    let (mut random, orders, database) = (Random::new(seed), read_orders(data), Database::postgres());
+    let (mut random, orders, database) =
+        (Random::new(seed), read_orders(data), Database::postgres());
     let broker = Application::without_config()
         .listeners([])
         .set("broker.name", broker_name)
@@ -196,15 +244,28 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
     for (method, queue) in INPUTS {
         config += &format!("listeners.checkout_{method}.queue = 'shuffled.{queue}'\n");
     }
-    let template = broker.template().unwrap().with_receive_timeout(ReceiveTimeout::NoWait);
-    let mut shuffler = Shuffler { template, random: random.fork(), held: Vec::new() };
+    let template = broker
+        .template()
+        .unwrap()
+        .with_receive_timeout(ReceiveTimeout::NoWait);
+    let mut shuffler = Shuffler {
+        template,
+        random: random.fork(),
+        held: Vec::new(),
+    };
     let mut processes = vec![start_checkout(&config), start_checkout(&config)];
 
     for round in 0..KILLS {
         for order in orders.iter().skip(round).step_by(KILLS) {
             shuffler.send("orders", order.order_id, order).await;
             if random.one_in(10) {
-                shuffler.send("cancellations", order.order_id, &json!({ "order_id": order.order_id })).await;
+                shuffler
+                    .send(
+                        "cancellations",
+                        order.order_id,
+                        &json!({ "order_id": order.order_id }),
+                    )
+                    .await;
             }
         }
         for _ in 0..random.between(5, 15) {
@@ -219,22 +280,39 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
     let (broker_handle, start) = (broker.broker().unwrap(), Instant::now());
     let counts = || {
         let counts = |queue: &Destination| broker_handle.counts(queue).unwrap_or_default();
-        broker_handle.destinations().iter().map(counts).collect::<Vec<_>>()
+        broker_handle
+            .destinations()
+            .iter()
+            .map(counts)
+            .collect::<Vec<_>>()
     };
     loop {
         shuffler.step().await;
         // Work passes between the broker and the outbox, so the broker must not change while the database is read.
-        let (before, is_scheduled) =
-            (counts(), broker_handle.schedules().iter().any(|(_, count)| *count > 0));
+        let (before, is_scheduled) = (
+            counts(),
+            broker_handle
+                .schedules()
+                .iter()
+                .any(|(_, count)| *count > 0),
+        );
         let select = "SELECT (SELECT COUNT(*) FROM corriere_queues.corriere_saga WHERE status = 'completed'), \
                       (SELECT COUNT(*) FROM corriere_queues.corriere_outbox) + (SELECT COUNT(*) FROM corriere_queues.corriere_saga_held)";
         let progress: (i64, i64) = sqlx::query_as(select).fetch_one(&pool).await.unwrap();
         let is_empty = shuffler.held.is_empty() && before.iter().all(|counts| counts.pending == 0);
-        let is_scheduled = is_scheduled || broker_handle.schedules().iter().any(|(_, count)| *count > 0);
+        let is_scheduled = is_scheduled
+            || broker_handle
+                .schedules()
+                .iter()
+                .any(|(_, count)| *count > 0);
         if progress == (orders.len() as i64, 0) && is_empty && !is_scheduled && counts() == before {
             break;
         }
-        assert!(start.elapsed() < TIMEOUT, "{progress:?} {:?}", broker_handle.status().destinations);
+        assert!(
+            start.elapsed() < TIMEOUT,
+            "{progress:?} {:?}",
+            broker_handle.status().destinations
+        );
     }
     check_books(&pool, &orders).await;
     drop(processes);
@@ -260,9 +338,19 @@ async fn check_out_with(url: &str, database: &Database) {
         "connection_factories.default.url = '{url}'\ndata_sources.shop.url = '{}'",
         database.url()
     ));
-    let client = Application::without_config().listeners([]).url(url).start().await.unwrap();
+    let client = Application::without_config()
+        .listeners([])
+        .url(url)
+        .start()
+        .await
+        .unwrap();
     for order in &orders {
-        client.template().unwrap().convert_and_send_to("orders", order).await.unwrap();
+        client
+            .template()
+            .unwrap()
+            .convert_and_send_to("orders", order)
+            .await
+            .unwrap();
     }
     client.stop().await;
 
@@ -271,13 +359,20 @@ async fn check_out_with(url: &str, database: &Database) {
                   (SELECT order_id, string_agg(action, ' ' ORDER BY action) AS actions FROM ledger GROUP BY order_id) o \
                   WHERE actions IN ('mail', 'charge mail reserve ship', 'charge mail refund release reserve') \
                   OR (actions = 'mail release reserve' AND order_id % 10 = 3)";
-    let (pool, start) = (PgPool::connect(&database.url()).await.unwrap(), Instant::now());
+    let (pool, start) = (
+        PgPool::connect(&database.url()).await.unwrap(),
+        Instant::now(),
+    );
     loop {
         let finished: i64 = sqlx::query_scalar(select).fetch_one(&pool).await.unwrap();
         if finished == orders.len() as i64 {
             break;
         }
-        assert!(start.elapsed() < TIMEOUT, "{finished} orders have finished: {}", program.stderr());
+        assert!(
+            start.elapsed() < TIMEOUT,
+            "{finished} orders have finished: {}",
+            program.stderr()
+        );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     check_books(&pool, &orders).await;
@@ -286,15 +381,24 @@ async fn check_out_with(url: &str, database: &Database) {
 async fn check_books(pool: &PgPool, orders: &[Order]) {
     let select = "SELECT order_id, string_agg(action, ' ' ORDER BY action), SUM(cents)::BIGINT, state_name \
                   FROM ledger JOIN corriere_queues.corriere_saga ON instance_key = order_id::TEXT GROUP BY order_id, state_name";
-    let ledger: Vec<(i64, String, i64, String)> = sqlx::query_as(select).fetch_all(pool).await.unwrap();
+    let ledger: Vec<(i64, String, i64, String)> =
+        sqlx::query_as(select).fetch_all(pool).await.unwrap();
     assert_eq!(ledger.len(), orders.len());
-    let compensated = BTreeSet::from(["mail", "mail release reserve", "charge mail refund release reserve"]);
+    let compensated = BTreeSet::from([
+        "mail",
+        "mail release reserve",
+        "charge mail refund release reserve",
+    ]);
     let (mut sold, mut endings) = (BTreeMap::<&str, i64>::new(), BTreeMap::<&str, usize>::new());
     for (id, actions, cents, state) in &ledger {
         let order = orders.iter().find(|order| order.order_id == *id).unwrap();
         *endings.entry(actions).or_default() += 1;
         if state == "Shipped" {
-            assert_eq!((actions.as_str(), *cents), ("charge mail reserve ship", order.cents), "order {id}");
+            assert_eq!(
+                (actions.as_str(), *cents),
+                ("charge mail reserve ship", order.cents),
+                "order {id}"
+            );
             for (product, quantity) in &order.products {
                 *sold.entry(product).or_default() += quantity;
             }
@@ -307,10 +411,17 @@ async fn check_books(pool: &PgPool, orders: &[Order]) {
         }
     }
     println!("{} orders: {endings:#?}", orders.len());
-    let stock: Vec<(String, i64)> = sqlx::query_as("SELECT * FROM stock").fetch_all(pool).await.unwrap();
+    let stock: Vec<(String, i64)> = sqlx::query_as("SELECT * FROM stock")
+        .fetch_all(pool)
+        .await
+        .unwrap();
     for (product, left) in stock {
         assert!(left >= 0, "{product}");
-        assert_eq!(left + sold.remove(product.as_str()).unwrap_or(0), INITIAL_STOCK, "{product}");
+        assert_eq!(
+            left + sold.remove(product.as_str()).unwrap_or(0),
+            INITIAL_STOCK,
+            "{product}"
+        );
     }
     assert!(sold.is_empty(), "{sold:?}");
 }

@@ -21,7 +21,9 @@ impl Collector {
     pub(crate) async fn start() -> Self {
         let (sender, requests) = mpsc::channel();
         let collect = move |body: Bytes| async move {
-            sender.send(ExportTraceServiceRequest::decode(body).unwrap()).unwrap();
+            sender
+                .send(ExportTraceServiceRequest::decode(body).unwrap())
+                .unwrap();
         };
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", socket.local_addr().unwrap());
@@ -35,14 +37,19 @@ impl Collector {
         let Self { endpoint, requests } = Self::start().await;
         let target = endpoint.replace("http://", "");
         let (identity, ca) = (certificates.path("valid"), certificates.path("ca"));
-        let tls = ServerTls::load(identity.clone().into(), identity.into(), Some(ca.into())).unwrap();
+        let tls =
+            ServerTls::load(identity.clone().into(), identity.into(), Some(ca.into())).unwrap();
         let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("https://{}", proxy.local_addr().unwrap());
         tokio::spawn(async move {
             while let Ok((socket, _)) = proxy.accept().await {
-                let Ok(mut client) = tls.accept(socket, true).await else { continue };
+                let Ok(mut client) = tls.accept(socket, true).await else {
+                    continue;
+                };
                 let mut collector = TcpStream::connect(&target).await.unwrap();
-                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut collector).await });
+                tokio::spawn(async move {
+                    tokio::io::copy_bidirectional(&mut client, &mut collector).await
+                });
             }
         });
         Self { endpoint, requests }
@@ -50,6 +57,8 @@ impl Collector {
 
     /// Takes the exports that have arrived so far.
     pub(crate) fn exports(&self) -> impl Iterator<Item = ResourceSpans> {
-        self.requests.try_iter().flat_map(|request| request.resource_spans)
+        self.requests
+            .try_iter()
+            .flat_map(|request| request.resource_spans)
     }
 }

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::examples::expected::{Row, invalid_orders, northwind_dir, rows, sample_dir, valid_orders};
+use crate::examples::expected::{
+    Row, invalid_orders, northwind_dir, rows, sample_dir, valid_orders,
+};
 
 /// A directory with `orders.csv` and `order_lines.csv`.
 pub(crate) struct DataSet {
@@ -13,11 +15,19 @@ pub(crate) struct DataSet {
 
 impl DataSet {
     pub(crate) fn sample() -> Self {
-        Self { folder: sample_dir(), valid: valid_orders(), invalid_count: invalid_orders().len() }
+        Self {
+            folder: sample_dir(),
+            valid: valid_orders(),
+            invalid_count: invalid_orders().len(),
+        }
     }
 
     pub(crate) fn northwind() -> Self {
         let folder = northwind_dir();
-        Self { valid: rows(&folder, "orders.csv"), folder, invalid_count: 0 }
+        Self {
+            valid: rows(&folder, "orders.csv"),
+            folder,
+            invalid_count: 0,
+        }
     }
 }

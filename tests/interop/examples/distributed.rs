@@ -30,14 +30,24 @@ impl DistributedRun {
         repeat: usize,
         on_ready: impl FnOnce(),
     ) -> Self {
-        let DataSet { folder, valid, invalid_count } = data;
+        let DataSet {
+            folder,
+            valid,
+            invalid_count,
+        } = data;
         let mut expected_files = BTreeSet::new();
         for id in valid.iter().map(|order| &order["order_id"]) {
             expected_files.insert(format!("order-{id}.eml"));
             expected_files.extend((2..=repeat).map(|round| format!("order-{id}.{round}.eml")));
         }
         let outbox = tempfile::tempdir().unwrap();
-        let arguments = ["--url", url, "--role=worker", "--outbox", outbox.path().to_str().unwrap()];
+        let arguments = [
+            "--url",
+            url,
+            "--role=worker",
+            "--outbox",
+            outbox.path().to_str().unwrap(),
+        ];
         let mut workers = [(); 2].map(|()| Program::start("order_pipeline", arguments));
         for worker in &mut workers {
             worker.wait_for_line("Processing orders until");
@@ -48,10 +58,22 @@ impl DistributedRun {
             format!("--lines={}", folder.join("order_lines.csv").display()),
             format!("--repeat={repeat}"),
         ];
-        let arguments =
-            ["--url", url, "--role=publisher", "--json", "--stall-timeout=180"].map(str::to_owned);
+        let arguments = [
+            "--url",
+            url,
+            "--role=publisher",
+            "--json",
+            "--stall-timeout=180",
+        ]
+        .map(str::to_owned);
         let publisher = Program::start("order_pipeline", arguments.into_iter().chain(input));
-        Self { publisher, workers, outbox, expected_files, expected_dead_letters: invalid_count * repeat }
+        Self {
+            publisher,
+            workers,
+            outbox,
+            expected_files,
+            expected_dead_letters: invalid_count * repeat,
+        }
     }
 
     pub(crate) fn expected_emails(&self) -> usize {
@@ -61,7 +83,8 @@ impl DistributedRun {
     /// Waits until the workers have written `count` e-mails, or the publisher has printed its summary.
     pub(crate) fn wait_for_emails(&mut self, count: usize) {
         let written = || fs::read_dir(self.outbox.path()).unwrap().count();
-        self.publisher.wait_until(|publisher| written() >= count || !publisher.stdout().is_empty());
+        self.publisher
+            .wait_until(|publisher| written() >= count || !publisher.stdout().is_empty());
     }
 
     /// Waits for the publisher to exit and stops the workers. Asserts that each valid order produced an
@@ -72,14 +95,22 @@ impl DistributedRun {
             worker.signal("TERM");
             worker.wait()
         });
-        assert!(workers.iter().chain([&output]).all(|it| it.code == Some(0)), "{output:?}\n{workers:?}");
+        assert!(
+            workers.iter().chain([&output]).all(|it| it.code == Some(0)),
+            "{output:?}\n{workers:?}"
+        );
         let summary = output.json();
         println!("{summary:?}");
         assert_eq!(summary.emails, self.expected_files.len() as u64);
         assert_eq!(summary.dead_letters, self.expected_dead_letters as u64);
         let files = fs::read_dir(self.outbox.path()).unwrap();
-        let files: BTreeSet<_> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+        let files: BTreeSet<_> = files
+            .map(|file| file.unwrap().file_name().into_string().unwrap())
+            .collect();
         let differences: Vec<_> = files.symmetric_difference(&self.expected_files).collect();
-        assert!(differences.is_empty(), "missing or unexpected e-mails: {differences:?}");
+        assert!(
+            differences.is_empty(),
+            "missing or unexpected e-mails: {differences:?}"
+        );
     }
 }

@@ -20,5 +20,10 @@ mod standby;
 mod web_shop;
 
 /// The arguments of `cargo build` that select the programs that these tests run.
-const PROGRAMS: &[&str] =
-    &["--example=chat", "--example=order_pipeline", "--bin=checkout", "--bin=web_shop", "--bin=corriere"];
+const PROGRAMS: &[&str] = &[
+    "--example=chat",
+    "--example=order_pipeline",
+    "--bin=checkout",
+    "--bin=web_shop",
+    "--bin=corriere",
+];

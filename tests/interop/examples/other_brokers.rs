@@ -18,8 +18,12 @@ fn every_northwind_order_gets_its_email_on_nats() {
 #[test]
 #[ignore = "needs Kafka, and the Northwind orders in `CORRIERE_ORDERS_DIR`"]
 fn every_northwind_order_gets_its_email_on_kafka() {
-    DistributedRun::start(&Kafka::shared().url_for("pipeline.{destination}"), DataSet::northwind(), 1)
-        .finish();
+    DistributedRun::start(
+        &Kafka::shared().url_for("pipeline.{destination}"),
+        DataSet::northwind(),
+        1,
+    )
+    .finish();
 }
 
 #[test]
@@ -39,5 +43,8 @@ async fn checkout_saga_completes_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka and PostgreSQL; run `cargo xtask interop`"]
 async fn checkout_saga_completes_on_kafka() {
-    Box::pin(check_out_on(&Kafka::shared().url_for("checkout.{destination}"))).await;
+    Box::pin(check_out_on(
+        &Kafka::shared().url_for("checkout.{destination}"),
+    ))
+    .await;
 }

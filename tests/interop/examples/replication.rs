@@ -34,10 +34,17 @@ impl Cluster {
         while ports.len() < 6 {
             ports.insert(free_port());
         }
-        let ports = Vec::from_iter(ports).chunks(2).map(|pair| [pair[0], pair[1]]).collect();
-        let mut cluster = Self { members: Vec::new(), ports };
-        cluster.members =
-            (0..3).map(|index| cluster.start_member(index, tempfile::tempdir().unwrap())).collect();
+        let ports = Vec::from_iter(ports)
+            .chunks(2)
+            .map(|pair| [pair[0], pair[1]])
+            .collect();
+        let mut cluster = Self {
+            members: Vec::new(),
+            ports,
+        };
+        cluster.members = (0..3)
+            .map(|index| cluster.start_member(index, tempfile::tempdir().unwrap()))
+            .collect();
         cluster.wait_for_leader();
         cluster
     }
@@ -48,22 +55,42 @@ impl Cluster {
             .iter()
             .enumerate()
             .map(|(name, [port, _])| format!("--member={name}=127.0.0.1:{port}"));
-        let own = [format!("--node={index}"), format!("--listen=tcp://127.0.0.1:{}", self.ports[index][1])];
-        let arguments = ["broker", "--admin=off"].map(str::to_owned).into_iter().chain(own).chain(members);
+        let own = [
+            format!("--node={index}"),
+            format!("--listen=tcp://127.0.0.1:{}", self.ports[index][1]),
+        ];
+        let arguments = ["broker", "--admin=off"]
+            .map(str::to_owned)
+            .into_iter()
+            .chain(own)
+            .chain(members);
         let environment = [("CORRIERE__BROKER__REPLICATION__ELECTION_TIMEOUT", "2s")];
         Program::start_with(directory, "corriere", arguments, &environment)
     }
 
     fn url(&self) -> String {
-        let urls: Vec<_> = self.ports.iter().map(|[_, port]| format!("tcp://127.0.0.1:{port}")).collect();
+        let urls: Vec<_> = self
+            .ports
+            .iter()
+            .map(|[_, port]| format!("tcp://127.0.0.1:{port}"))
+            .collect();
         format!("failover:({})?maxReconnectDelay=50", urls.join(","))
     }
 
     /// Asks the members `asked` for the status until `find` returns a member's index.
-    fn wait_for_status(&mut self, asked: &[usize], find: impl Fn(&[Value]) -> Option<usize>) -> usize {
-        let addresses = asked.iter().map(|index| format!("--address=127.0.0.1:{}", self.ports[*index][0]));
-        let arguments: Vec<_> =
-            ["cluster", "--json"].map(str::to_owned).into_iter().chain(addresses).collect();
+    fn wait_for_status(
+        &mut self,
+        asked: &[usize],
+        find: impl Fn(&[Value]) -> Option<usize>,
+    ) -> usize {
+        let addresses = asked
+            .iter()
+            .map(|index| format!("--address=127.0.0.1:{}", self.ports[*index][0]));
+        let arguments: Vec<_> = ["cluster", "--json"]
+            .map(str::to_owned)
+            .into_iter()
+            .chain(addresses)
+            .collect();
         let mut found = None;
         self.members[asked[0]].wait_until(|_| {
             let output = Program::start("corriere", &arguments).wait();
@@ -78,8 +105,13 @@ impl Cluster {
     /// Waits until the other two members are followers with data, and returns the leader.
     fn wait_for_leader(&mut self) -> usize {
         self.wait_for_status(&[0, 1, 2], |members| {
-            let is_voter = |it: &Value| it["role"] != "learner" && it["is_up"] == true && it["lag"].is_u64();
-            if members.len() == 3 && members.iter().all(is_voter) { leader_among(members) } else { None }
+            let is_voter =
+                |it: &Value| it["role"] != "learner" && it["is_up"] == true && it["lag"].is_u64();
+            if members.len() == 3 && members.iter().all(is_voter) {
+                leader_among(members)
+            } else {
+                None
+            }
         })
     }
 
@@ -88,19 +120,25 @@ impl Cluster {
         match fault {
             Fault::Wipe => {
                 drop(self.members.remove(leader).kill());
-                self.members.insert(leader, self.start_member(leader, tempfile::tempdir().unwrap()));
+                self.members.insert(
+                    leader,
+                    self.start_member(leader, tempfile::tempdir().unwrap()),
+                );
             }
             Fault::Pause => {
                 self.members[leader].signal("STOP");
                 let others = [(leader + 1) % 3, (leader + 2) % 3];
-                self.wait_for_status(&others, |members| leader_among(members).filter(|it| *it != leader));
+                self.wait_for_status(&others, |members| {
+                    leader_among(members).filter(|it| *it != leader)
+                });
                 self.members[leader].signal("CONT");
             }
             Fault::Terminate => {
                 self.members[leader].signal("TERM");
                 let output = self.members.remove(leader).wait();
                 assert_eq!(output.code, Some(0), "{output:?}");
-                self.members.insert(leader, self.start_member(leader, output.directory));
+                self.members
+                    .insert(leader, self.start_member(leader, output.directory));
             }
         }
     }
@@ -117,15 +155,20 @@ impl Cluster {
 
 /// Returns the leader's index, which is also its name.
 fn leader_among(members: &[Value]) -> Option<usize> {
-    members.iter().find(|it| it["role"] == "leader")?["name"].as_str()?.parse().ok()
+    members.iter().find(|it| it["role"] == "leader")?["name"]
+        .as_str()?
+        .parse()
+        .ok()
 }
 
 #[test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 fn rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated() {
     let mut cluster = Cluster::start();
-    let mut java =
-        Program::spawn(tempfile::tempdir().unwrap(), &mut java::command("FailoverLoad", &[cluster.url()]));
+    let mut java = Program::spawn(
+        tempfile::tempdir().unwrap(),
+        &mut java::command("FailoverLoad", &[cluster.url()]),
+    );
     java.wait_for_line("started");
     cluster.process_orders(&[Fault::Wipe, Fault::Wipe, Fault::Pause, Fault::Terminate]);
     let output = java.wait();
@@ -137,7 +180,10 @@ fn rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_termina
 fn spring_boot_application_with_a_camel_route_processes_each_order_once_through_takeovers() {
     let mut cluster = Cluster::start();
     let url = format!("--spring.activemq.broker-url={}", cluster.url());
-    let mut shop = Program::spawn(tempfile::tempdir().unwrap(), &mut java::command("BootShop", &[url]));
+    let mut shop = Program::spawn(
+        tempfile::tempdir().unwrap(),
+        &mut java::command("BootShop", &[url]),
+    );
     for (step, fault) in [Fault::Terminate, Fault::Wipe].into_iter().enumerate() {
         shop.write_input(&format!("step {step}\n"));
         shop.wait_for_line(&format!("working after step {step}"));

@@ -25,11 +25,19 @@ fn corriere(data: &Path) -> Program {
         data.to_str().unwrap(),
     ];
     let environment = [("CORRIERE__BROKER__LOCK_ACQUIRE_INTERVAL", "20ms")];
-    Program::start_with(tempfile::tempdir().unwrap(), "corriere", arguments, &environment)
+    Program::start_with(
+        tempfile::tempdir().unwrap(),
+        "corriere",
+        arguments,
+        &environment,
+    )
 }
 
 fn activemq(data: &Path) -> Program {
-    Program::spawn(tempfile::tempdir().unwrap(), &mut java::command("SharedStoreBroker", &[data]))
+    Program::spawn(
+        tempfile::tempdir().unwrap(),
+        &mut java::command("SharedStoreBroker", &[data]),
+    )
 }
 
 /// Two brokers that share a data directory. Each has a proxy, which keeps its address stable across restarts.
@@ -46,16 +54,28 @@ struct Pair {
 impl Pair {
     fn start(start_broker: fn(&Path) -> Program) -> Self {
         let (data, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
-        let proxies = [(); 2].map(|()| runtime.block_on(FaultProxy::with_target(BrokerAddress::default())));
+        let proxies =
+            [(); 2].map(|()| runtime.block_on(FaultProxy::with_target(BrokerAddress::default())));
         let mut master = start_broker(data.path());
         proxies[0].set_target(&master.wait_for_line(MASTER_MARKER));
         let mut standby = start_broker(data.path());
         standby.wait_for_line(STANDBY_MARKER);
-        Self { master, standby, proxies, start_broker, data, _runtime: runtime }
+        Self {
+            master,
+            standby,
+            proxies,
+            start_broker,
+            data,
+            _runtime: runtime,
+        }
     }
 
     fn url(&self) -> String {
-        format!("failover:({},{})?maxReconnectDelay=50", self.proxies[0].url(), self.proxies[1].url())
+        format!(
+            "failover:({},{})?maxReconnectDelay=50",
+            self.proxies[0].url(),
+            self.proxies[1].url()
+        )
     }
 
     /// Kills the master, waits for the takeover, and restarts the killed broker as the standby.
@@ -95,8 +115,10 @@ fn every_northwind_order_gets_its_email_when_the_master_is_killed() {
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask release-check slow`"]
 fn rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times() {
     let mut pair = Pair::start(corriere);
-    let mut java =
-        Program::spawn(tempfile::tempdir().unwrap(), &mut java::command("FailoverLoad", &[pair.url()]));
+    let mut java = Program::spawn(
+        tempfile::tempdir().unwrap(),
+        &mut java::command("FailoverLoad", &[pair.url()]),
+    );
     java.wait_for_line("started");
     pair.process_orders(DataSet::sample(), 6, 20);
     let output = java.wait();
@@ -115,7 +137,11 @@ fn standby_exits_successfully_on_sigterm() {
     let pair = Pair::start(corriere);
     pair.standby.signal("TERM");
     let output = pair.standby.wait();
-    assert_eq!((output.code, output.stdout.as_str()), (Some(0), ""), "{output:?}");
+    assert_eq!(
+        (output.code, output.stdout.as_str()),
+        (Some(0), ""),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -131,14 +157,24 @@ fn standby_broker_fails_the_readiness_check_until_it_becomes_the_master() {
         "--data",
         data.path().to_str().unwrap(),
     ];
-    let environment =
-        [("CORRIERE__MANAGEMENT__LISTEN", "127.0.0.1:0"), ("CORRIERE__MANAGEMENT__HEALTH_TIMEOUT", "2m")];
-    let mut standby = Program::start_with(tempfile::tempdir().unwrap(), "corriere", arguments, &environment);
+    let environment = [
+        ("CORRIERE__MANAGEMENT__LISTEN", "127.0.0.1:0"),
+        ("CORRIERE__MANAGEMENT__HEALTH_TIMEOUT", "2m"),
+    ];
+    let mut standby = Program::start_with(
+        tempfile::tempdir().unwrap(),
+        "corriere",
+        arguments,
+        &environment,
+    );
     let address = standby.wait_for_line("management endpoint is listening on http://");
     standby.wait_for_line(STANDBY_MARKER);
     assert_eq!(get(&address, "/health/live").0, 200);
     let (status, body) = get(&address, "/health/ready");
-    assert!(status == 503 && body.contains("standby: "), "{status} {body}");
+    assert!(
+        status == 503 && body.contains("standby: "),
+        "{status} {body}"
+    );
 
     master.signal("TERM");
     standby.wait_for_line(MASTER_MARKER);

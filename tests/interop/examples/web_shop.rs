@@ -23,27 +23,44 @@ struct Shop {
 
 impl Shop {
     fn start(directory: TempDir, environment: &[(&str, &str)]) -> Self {
-        let defaults = [("DATABASE_URL", "sqlite:shop.db"), ("CORRIERE__MANAGEMENT__LISTEN", "127.0.0.1:0")];
+        let defaults = [
+            ("DATABASE_URL", "sqlite:shop.db"),
+            ("CORRIERE__MANAGEMENT__LISTEN", "127.0.0.1:0"),
+        ];
         let environment = [&defaults, environment].concat();
         let mut program = Program::start_with(directory, "web_shop", ["127.0.0.1:0"], &environment);
         program.wait_for_line("running until");
         let address = program.wait_for_line("shop is listening on http://");
         let management = program.wait_for_line("management endpoint is listening on http://");
-        Self { program, address, management }
+        Self {
+            program,
+            address,
+            management,
+        }
     }
 
     fn order(&self, id: u64, email: &str, traceparent: &str) {
         let request = agent().post(format!("http://{}/orders", self.address));
-        let request = request.header("traceparent", traceparent).header("tracestate", "shop=1");
+        let request = request
+            .header("traceparent", traceparent)
+            .header("tracestate", "shop=1");
         assert_eq!(
-            request.send_json(json!({"id": id, "email": email, "product": "tea"})).unwrap().status(),
+            request
+                .send_json(json!({"id": id, "email": email, "product": "tea"}))
+                .unwrap()
+                .status(),
             202
         );
     }
 
     fn wait_for_metric(&mut self, sample: &str) {
         println!("waiting for {sample}");
-        self.program.wait_until(|_| get(&self.management, "/metrics").1.lines().any(|line| line == sample));
+        self.program.wait_until(|_| {
+            get(&self.management, "/metrics")
+                .1
+                .lines()
+                .any(|line| line == sample)
+        });
     }
 
     fn stop(self) -> Output {
@@ -73,20 +90,37 @@ async fn order_produces_a_single_trace_from_the_http_request_to_the_email() {
         ("RUST_LOG", "info,corriere::messaging=off"),
     ];
     let mut shop = Shop::start(tempdir().unwrap(), &environment);
-    shop.order(1, "ada@example.com", "00-11111111111111111111111111111111-2222222222222222-01");
-    shop.order(2, "unsampled@example.com", "00-33333333333333333333333333333333-2222222222222222-00");
+    shop.order(
+        1,
+        "ada@example.com",
+        "00-11111111111111111111111111111111-2222222222222222-01",
+    );
+    shop.order(
+        2,
+        "unsampled@example.com",
+        "00-33333333333333333333333333333333-2222222222222222-00",
+    );
     shop.order(3, "invalid", "not a trace context");
-    for line in ["confirmed order 1", "confirmed order 2", "order 3 has an invalid"] {
+    for line in [
+        "confirmed order 1",
+        "confirmed order 2",
+        "order 3 has an invalid",
+    ] {
         shop.program.wait_for_line(line);
     }
     shop.stop();
 
     let mut spans = Vec::new();
     for export in collector.exports() {
-        assert_eq!(attribute(&export.resource.unwrap().attributes, "service.name"), "shop");
+        assert_eq!(
+            attribute(&export.resource.unwrap().attributes, "service.name"),
+            "shop"
+        );
         spans.extend(export.scope_spans.into_iter().flat_map(|scope| scope.spans));
     }
-    let (trace, others): (Vec<_>, Vec<_>) = spans.into_iter().partition(|span| span.trace_id == [0x11; 16]);
+    let (trace, others): (Vec<_>, Vec<_>) = spans
+        .into_iter()
+        .partition(|span| span.trace_id == [0x11; 16]);
     assert_eq!((trace.len(), others.len()), (5, 3), "{trace:?} {others:?}");
     let mut parent = &[0x22; 8][..];
     for (name, kind) in [
@@ -96,22 +130,38 @@ async fn order_produces_a_single_trace_from_the_http_request_to_the_email() {
         ("send emails", SpanKind::Producer),
         ("process emails", SpanKind::Consumer),
     ] {
-        let span = trace.iter().find(|span| span.parent_span_id == parent).expect(name);
-        assert_eq!((&*span.name, span.kind(), &*span.trace_state), (name, kind, "shop=1"));
+        let span = trace
+            .iter()
+            .find(|span| span.parent_span_id == parent)
+            .expect(name);
+        assert_eq!(
+            (&*span.name, span.kind(), &*span.trace_state),
+            (name, kind, "shop=1")
+        );
         if kind != SpanKind::Server {
             let read = |key| attribute(&span.attributes, key);
             assert_eq!(
-                [read("messaging.operation.type"), read("messaging.destination.name")].join(" "),
+                [
+                    read("messaging.operation.type"),
+                    read("messaging.destination.name")
+                ]
+                .join(" "),
                 name
             );
             assert!(read("messaging.message.id").starts_with("ID:"));
         }
         parent = &span.span_id;
     }
-    let failed = others.iter().find(|span| span.name == "process orders").unwrap();
+    let failed = others
+        .iter()
+        .find(|span| span.name == "process orders")
+        .unwrap();
     assert!(others.iter().all(|span| span.trace_id == failed.trace_id));
     assert_eq!(failed.status.as_ref().unwrap().code(), StatusCode::Error);
-    assert_eq!(attribute(&failed.attributes, "error.type"), "listener_error");
+    assert_eq!(
+        attribute(&failed.attributes, "error.type"),
+        "listener_error"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,7 +188,8 @@ async fn traces_are_exported_over_mutual_tls_only_to_a_trusted_collector() {
     assert_eq!(collector.exports().count(), 0);
 
     let mut shop = start(&certificates.path("ca"));
-    shop.program.wait_until(|_| collector.exports().next().is_some());
+    shop.program
+        .wait_until(|_| collector.exports().next().is_some());
     shop.stop();
 }
 
@@ -162,7 +213,11 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
     ] {
         shop.wait_for_metric(sample);
     }
-    assert!(get(&shop.address, "/asyncapi.json").1.contains("An order confirmation e-mail."));
+    assert!(
+        get(&shop.address, "/asyncapi.json")
+            .1
+            .contains("An order confirmation e-mail.")
+    );
     shop.stop();
 }
 
@@ -172,11 +227,16 @@ fn two_instances_share_the_orders_through_postgres_and_survive_a_kill() {
     let database = corriere_tests::databases::Database::postgres();
     let url = database.url();
     let start = || Shop::start(tempdir().unwrap(), &[("DATABASE_URL", &url)]);
-    let [first, mut second] =
-        std::thread::scope(|scope| [scope.spawn(start), scope.spawn(start)].map(|it| it.join().unwrap()));
+    let [first, mut second] = std::thread::scope(|scope| {
+        [scope.spawn(start), scope.spawn(start)].map(|it| it.join().unwrap())
+    });
     let emails = |directory: &TempDir| {
-        let files = std::fs::read_dir(directory.path().join("target/web_shop/emails")).into_iter().flatten();
-        files.map(|file| file.unwrap().file_name()).collect::<BTreeSet<_>>()
+        let files = std::fs::read_dir(directory.path().join("target/web_shop/emails"))
+            .into_iter()
+            .flatten();
+        files
+            .map(|file| file.unwrap().file_name())
+            .collect::<BTreeSet<_>>()
     };
     // One instance accepts the orders, and dies with some of them unfinished.
     for id in 1..=100 {
@@ -187,20 +247,33 @@ fn two_instances_share_the_orders_through_postgres_and_survive_a_kill() {
 
     let select = "SELECT COUNT(*), (SELECT COUNT(*) FROM corriere_queues.queue_messages) \
                   FROM orders WHERE status = 'confirmed'";
-    second.program.wait_until(|_| database.execute("corriere", select) == "101|0");
-    assert_eq!(get(&second.address, "/orders/1"), (200, "confirmed".to_owned()));
+    second
+        .program
+        .wait_until(|_| database.execute("corriere", select) == "101|0");
+    assert_eq!(
+        get(&second.address, "/orders/1"),
+        (200, "confirmed".to_owned())
+    );
     assert_eq!(get(&second.management, "/health/ready").0, 200);
-    assert_eq!(emails(&directory).union(&emails(&second.stop().directory)).count(), 101);
+    assert_eq!(
+        emails(&directory)
+            .union(&emails(&second.stop().directory))
+            .count(),
+        101
+    );
 }
 
 #[test]
 fn in_flight_http_request_completes_after_sigterm() {
-    let Shop { mut program, address, management } = Shop::start(tempdir().unwrap(), &[]);
+    let Shop {
+        mut program,
+        address,
+        management,
+    } = Shop::start(tempdir().unwrap(), &[]);
     assert_eq!(get(&management, "/health/ready").0, 200);
     let body = json!({"id": 7, "email": "ada@example.com", "product": "tea"}).to_string();
     let mut socket = TcpStream::connect(address).unwrap();
-    let head =
-        "POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Type: application/json\r\nExpect: 100-continue";
+    let head = "POST /orders HTTP/1.1\r\nHost: shop\r\nContent-Type: application/json\r\nExpect: 100-continue";
     write!(socket, "{head}\r\nContent-Length: {}\r\n\r\n", body.len()).unwrap();
     let mut response = BufReader::new(socket.try_clone().unwrap()).lines();
     // This response shows that the server is handling the request and is waiting for the body.
@@ -216,6 +289,11 @@ fn in_flight_http_request_completes_after_sigterm() {
 
     // The listeners may have stopped before they received the order.
     let mut shop = Shop::start(output.directory, &[]);
-    shop.program.wait_until(|program| program.count_files("target/web_shop/emails") == 1);
-    assert!(shop.stop().files("target/web_shop/emails")[0].1.starts_with(b"To: ada@example.com\r\n"));
+    shop.program
+        .wait_until(|program| program.count_files("target/web_shop/emails") == 1);
+    assert!(
+        shop.stop().files("target/web_shop/emails")[0]
+            .1
+            .starts_with(b"To: ada@example.com\r\n")
+    );
 }

@@ -10,8 +10,15 @@ use super::Harness;
 
 impl Harness {
     /// Applies `action` to the messages in `queue` whose sequence number is a multiple of `every`.
-    pub(crate) fn run_admin(&mut self, queue: &Destination, action: AdminAction, every: u64) -> CheckResult {
-        let Some(cursor) = self.machine.browse_cursor(&queue.clone().into()) else { return Ok(()) };
+    pub(crate) fn run_admin(
+        &mut self,
+        queue: &Destination,
+        action: AdminAction,
+        every: u64,
+    ) -> CheckResult {
+        let Some(cursor) = self.machine.browse_cursor(&queue.clone().into()) else {
+            return Ok(());
+        };
         let browsed = self
             .machine
             .browse(&queue.clone().into(), cursor, usize::MAX)
@@ -29,11 +36,16 @@ impl Harness {
             // With several copies, the model could not tell which ones fit in memory.
             messages.truncate(1);
         }
-        self.oracle.record_admin(messages.iter().map(|(_, message)| id_of(message)));
+        self.oracle
+            .record_admin(messages.iter().map(|(_, message)| id_of(message)));
         let (request_id, queue) = (RequestId(self.next_id()), queue.clone());
         self.input(Input::Admin {
             request_id,
-            request: AdminRequest::Apply(MessageOperation { source: queue.into(), action, messages }),
+            request: AdminRequest::Apply(MessageOperation {
+                source: queue.into(),
+                action,
+                messages,
+            }),
         })
     }
 
@@ -42,6 +54,9 @@ impl Harness {
         if queue.is_topic() || self.machine.stats(queue).is_none() {
             return Ok(());
         }
-        self.input(Input::SetPrefetch { queue: queue.clone(), prefetch })
+        self.input(Input::SetPrefetch {
+            queue: queue.clone(),
+            prefetch,
+        })
     }
 }

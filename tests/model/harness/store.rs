@@ -43,22 +43,30 @@ impl Harness {
 
     /// Simulates a broker crash and restart. Of the pending write batches, only the first `surviving_batches`
     /// are persisted. The clock is set back by `clock_rewind` before the restart.
-    pub(crate) fn restart(&mut self, surviving_batches: usize, clock_rewind: Duration) -> CheckResult {
+    pub(crate) fn restart(
+        &mut self,
+        surviving_batches: usize,
+        clock_rewind: Duration,
+    ) -> CheckResult {
         if !self.supports_paging {
             return Ok(());
         }
-        self.log
-            .push(format!("{} crash; {surviving_batches} pending batches survive", self.now.0 % 1_000_000));
+        self.log.push(format!(
+            "{} crash; {surviving_batches} pending batches survive",
+            self.now.0 % 1_000_000
+        ));
         self.now = Timestamp(self.now.0 - clock_rewind.as_millis() as u64);
         let attempts: Vec<_> = self.slots.values().copied().collect();
         let marked: Vec<_> = std::mem::take(&mut self.marks)
             .into_values()
             .flat_map(corriere_broker_store::DispatchMark::ids)
             .collect();
-        let recovered = self.model.restart(surviving_batches, &attempts, &marked, self.now)?;
+        let recovered = self
+            .model
+            .restart(surviving_batches, &attempts, &marked, self.now)?;
         self.log.push(format!("    {recovered:?}"));
-        self.machine =
-            Machine::recovered(self.config.clone(), recovered, true, self.now).with_step_limits(self.limits);
+        self.machine = Machine::recovered(self.config.clone(), recovered, true, self.now)
+            .with_step_limits(self.limits);
         self.oracle.record_restart(&self.confirmations);
         self.slots.clear();
         self.loads.clear();
@@ -76,7 +84,9 @@ impl Harness {
     pub(crate) fn set_store_full(&mut self, is_full: bool) -> CheckResult {
         self.store_is_full = is_full;
         self.input(if is_full {
-            Input::StoreFull { reason: "no segment is free".into() }
+            Input::StoreFull {
+                reason: "no segment is free".into(),
+            }
         } else {
             Input::StoreSpaceAvailable
         })
@@ -87,19 +97,31 @@ impl Harness {
         let was_paused = std::mem::replace(&mut self.store_paused, true);
         self.set_store_full(true)?;
         for _ in 0..self.model.pending_batches().count() {
-            let has_message = self.model.pending_batches().next().is_some_and(|(_, operations)| {
-                operations.iter().any(|operation| matches!(operation, StoreOperation::Append { .. }))
-            });
+            let has_message = self
+                .model
+                .pending_batches()
+                .next()
+                .is_some_and(|(_, operations)| {
+                    operations
+                        .iter()
+                        .any(|operation| matches!(operation, StoreOperation::Append { .. }))
+                });
             self.complete_batch(!has_message)?;
         }
         self.store_paused = was_paused;
-        if was_paused { Ok(()) } else { self.complete_all() }
+        if was_paused {
+            Ok(())
+        } else {
+            self.complete_all()
+        }
     }
 
     /// Completes the oldest pending store batch, with an error if `succeeds` is `false`. Returns `false` if
     /// no batch is pending.
     pub(crate) fn complete_batch(&mut self, succeeds: bool) -> Result<bool, Violation> {
-        let Some((batch, operations)) = self.model.pending_batches().next() else { return Ok(false) };
+        let Some((batch, operations)) = self.model.pending_batches().next() else {
+            return Ok(false);
+        };
         // The store contract: a commit fails if an earlier write of its transaction failed.
         let has_failed_write = operations.iter().any(|operation| {
             let transaction = match operation {
@@ -110,16 +132,18 @@ impl Harness {
             self.failed_transactions.contains(&transaction)
         });
         let is_send = operations.iter().any(|operation| {
-            matches!(operation.enqueue_reason(), Some(EnqueueReason::Sent | EnqueueReason::Copied))
+            matches!(
+                operation.enqueue_reason(),
+                Some(EnqueueReason::Sent | EnqueueReason::Copied)
+            )
         });
         let is_rejected = is_send && self.rejects_sends;
         let succeeds = succeeds && !has_failed_write && !is_rejected;
         let is_full = self.store_is_full || is_rejected;
         if !succeeds {
             let transactions = operations.iter().filter_map(|operation| match operation {
-                StoreOperation::Append { transaction, .. } | StoreOperation::Remove { transaction, .. } => {
-                    transaction.clone()
-                }
+                StoreOperation::Append { transaction, .. }
+                | StoreOperation::Remove { transaction, .. } => transaction.clone(),
                 _ => None,
             });
             self.failed_transactions.extend(transactions);
@@ -127,7 +151,9 @@ impl Harness {
         self.rejects_sends |= is_send && !succeeds && is_full;
         let outcome = match (succeeds, is_full) {
             (true, _) => Ok(()),
-            (false, true) => Err(StoreError::Full { reason: "no segment is free".into() }),
+            (false, true) => Err(StoreError::Full {
+                reason: "no segment is free".into(),
+            }),
             (false, false) => Err(StoreError::Io("the disk is on fire".to_owned())),
         };
         self.step(Input::Stored { batch, outcome })?;
@@ -139,7 +165,10 @@ impl Harness {
     pub(crate) fn fail_batches(&mut self) -> CheckResult {
         let is_move = |operations: &[StoreOperation]| {
             operations.iter().any(|operation| {
-                matches!(operation.enqueue_reason(), Some(EnqueueReason::MovedIn | EnqueueReason::Copied))
+                matches!(
+                    operation.enqueue_reason(),
+                    Some(EnqueueReason::MovedIn | EnqueueReason::Copied)
+                )
             })
         };
         let is_full = self.store_is_full;
@@ -148,9 +177,9 @@ impl Harness {
                 return is_full;
             }
             operations.iter().all(|operation| match operation {
-                StoreOperation::Append { .. } | StoreOperation::Commit(_) | StoreOperation::Prepare(_) => {
-                    true
-                }
+                StoreOperation::Append { .. }
+                | StoreOperation::Commit(_)
+                | StoreOperation::Prepare(_) => true,
                 StoreOperation::Remove { transaction, .. } => transaction.is_some(),
                 _ => false,
             })

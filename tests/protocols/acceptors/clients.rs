@@ -9,7 +9,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 pub(crate) async fn socket(url: &str) -> TcpStream {
-    let socket = TcpStream::connect(url.split_once("://").unwrap().1).await.unwrap();
+    let socket = TcpStream::connect(url.split_once("://").unwrap().1)
+        .await
+        .unwrap();
     socket.set_nodelay(true).unwrap();
     socket
 }
@@ -24,12 +26,17 @@ pub(crate) struct Frame {
 
 impl Frame {
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(it, _)| it == name).map(|(_, value)| value.trim_start())
+        self.headers
+            .iter()
+            .find(|(it, _)| it == name)
+            .map(|(_, value)| value.trim_start())
     }
 
     #[track_caller]
     pub(crate) fn header(&self, name: &str) -> &str {
-        let Some(value) = self.get(name) else { panic!("no `{name}` header in {self:?}") };
+        let Some(value) = self.get(name) else {
+            panic!("no `{name}` header in {self:?}")
+        };
         value
     }
 
@@ -57,7 +64,10 @@ pub(crate) struct Peer {
 
 impl Peer {
     pub(crate) fn new(stream: Stream) -> Self {
-        Self { stream: BufReader::new(stream), messages: VecDeque::new() }
+        Self {
+            stream: BufReader::new(stream),
+            messages: VecDeque::new(),
+        }
     }
 
     pub(crate) async fn open(url: &str) -> Self {
@@ -70,12 +80,16 @@ impl Peer {
 
     pub(crate) async fn stomp_with(url: &str, headers: &str) -> Self {
         let mut peer = Self::open(url).await;
-        peer.exchange(&format!("CONNECT\n{headers}"), "").await.expect("CONNECTED", "");
+        peer.exchange(&format!("CONNECT\n{headers}"), "")
+            .await
+            .expect("CONNECTED", "");
         peer
     }
 
     pub(crate) async fn write(&mut self, bytes: impl AsRef<[u8]>) {
-        or_timeout(self.stream.write_all(bytes.as_ref())).await.unwrap();
+        or_timeout(self.stream.write_all(bytes.as_ref()))
+            .await
+            .unwrap();
         self.stream.flush().await.unwrap();
     }
 
@@ -83,7 +97,10 @@ impl Peer {
         let mut line = String::new();
         self.stream.read_line(&mut line).await?;
         if !line.ends_with('\n') {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the connection was closed",
+            ));
         }
         Ok(line.trim_end_matches(['\r', '\n']).to_owned())
     }
@@ -101,7 +118,12 @@ impl Peer {
         while let Some((name, value)) = self.line().await?.split_once(':') {
             frame.headers.push((name.to_owned(), value.to_owned()));
         }
-        frame.body = vec![0; frame.get("content-length").map_or(0, |length| length.parse().unwrap())];
+        frame.body = vec![
+            0;
+            frame
+                .get("content-length")
+                .map_or(0, |length| length.parse().unwrap())
+        ];
         self.stream.read_exact(&mut frame.body).await?;
         if !frame.first_line.starts_with("HTTP") {
             self.stream.read_until(0, &mut frame.body).await?;
@@ -113,7 +135,9 @@ impl Peer {
     /// Reads until the broker closes the connection, and returns the text received.
     pub(crate) async fn rest(&mut self) -> String {
         let mut rest = Vec::new();
-        or_timeout(self.stream.read_to_end(&mut rest)).await.unwrap();
+        or_timeout(self.stream.read_to_end(&mut rest))
+            .await
+            .unwrap();
         String::from_utf8_lossy(&rest).into_owned()
     }
 
@@ -130,20 +154,29 @@ impl Peer {
     }
 
     pub(crate) async fn request(&mut self, head: &str) {
-        assert_eq!(self.exchange(head, "").await.expect("RECEIPT", "").header("receipt-id"), "r");
+        assert_eq!(
+            self.exchange(head, "")
+                .await
+                .expect("RECEIPT", "")
+                .header("receipt-id"),
+            "r"
+        );
     }
 
     /// Sends one STOMP message per entry of `bodies`. To add headers, append them to `destination` on
     /// separate lines.
     pub(crate) async fn send(&mut self, destination: &str, bodies: &[&str]) {
         for body in bodies {
-            self.exchange(&format!("SEND\ndestination:{destination}"), body).await.expect("RECEIPT", "");
+            self.exchange(&format!("SEND\ndestination:{destination}"), body)
+                .await
+                .expect("RECEIPT", "");
         }
     }
 
     /// Subscribes with the subscription id `s`. `destination` may be followed by further header lines.
     pub(crate) async fn subscribe(&mut self, destination: &str) {
-        self.request(&format!("SUBSCRIBE\nid:s\ndestination:{destination}")).await;
+        self.request(&format!("SUBSCRIBE\nid:s\ndestination:{destination}"))
+            .await;
     }
 
     /// Returns the next message, which must have the given body.
@@ -158,20 +191,29 @@ impl Peer {
 
     /// Sends an `ACK` or `NACK` frame for `message`. `head` is the command, plus any extra header lines.
     pub(crate) async fn settle(&mut self, head: &str, message: &Frame) {
-        self.request(&format!("{head}\nid:{}", message.header("ack"))).await;
+        self.request(&format!("{head}\nid:{}", message.header("ack")))
+            .await;
     }
 
     /// Sends an HTTP request. `line` consists of the method and the path.
     pub(crate) async fn http(&mut self, line: &str, headers: &[&str], body: &str) -> Frame {
-        or_timeout(self.try_http(line, headers, body)).await.unwrap()
+        or_timeout(self.try_http(line, headers, body))
+            .await
+            .unwrap()
     }
 
     /// Like [`Peer::http`], for a broker that may be killed.
-    pub(crate) async fn try_http(&mut self, line: &str, headers: &[&str], body: &str) -> io::Result<Frame> {
+    pub(crate) async fn try_http(
+        &mut self,
+        line: &str,
+        headers: &[&str],
+        body: &str,
+    ) -> io::Result<Frame> {
         let has_host = headers.iter().any(|header| header.starts_with("host:"));
         let default: &[&str] = if has_host { &[] } else { &["host: localhost"] };
         let (headers, length) = ([headers, default].concat().join("\r\n"), body.len());
-        let request = format!("{line} HTTP/1.1\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}");
+        let request =
+            format!("{line} HTTP/1.1\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}");
         self.stream.write_all(request.as_bytes()).await?;
         self.stream.flush().await?;
         self.try_read().await
@@ -182,7 +224,13 @@ impl Peer {
         let key = "sec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==";
         self.http(
             "GET /",
-            &["connection: upgrade", "upgrade: websocket", "sec-websocket-version: 13", key, header],
+            &[
+                "connection: upgrade",
+                "upgrade: websocket",
+                "sec-websocket-version: 13",
+                key,
+                header,
+            ],
             "",
         )
         .await

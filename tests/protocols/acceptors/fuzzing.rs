@@ -8,8 +8,15 @@ use corriere_tests::random::{Random, env_u64};
 const ROUNDS: usize = 10_000;
 
 fn run(target: &str, fuzz: fn(&[u8])) {
-    let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target)).unwrap();
-    let mut seeds: Vec<_> = files.map(|file| fs::read(file.unwrap().path()).unwrap()).collect();
+    let files = fs::read_dir(
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("fuzz/seeds")
+            .join(target),
+    )
+    .unwrap();
+    let mut seeds: Vec<_> = files
+        .map(|file| fs::read(file.unwrap().path()).unwrap())
+        .collect();
     seeds.sort();
     let mut random = Random::new(env_u64("CORRIERE_SEED").unwrap_or(1));
     for _ in 0..ROUNDS {
@@ -24,7 +31,11 @@ fn run(target: &str, fuzz: fn(&[u8])) {
             let replaced = span(&mut random, input.len(), replacement.len().max(2));
             input.splice(replaced, replacement);
         }
-        assert!(panic::catch_unwind(|| fuzz(&input)).is_ok(), "input: {}", input.escape_ascii());
+        assert!(
+            panic::catch_unwind(|| fuzz(&input)).is_ok(),
+            "input: {}",
+            input.escape_ascii()
+        );
     }
 }
 

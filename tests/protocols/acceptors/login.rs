@@ -42,8 +42,12 @@ struct Provider {
 }
 
 fn new_key() -> Ed25519KeyPair {
-    Ed25519KeyPair::from_pkcs8(Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).unwrap().as_ref())
-        .unwrap()
+    Ed25519KeyPair::from_pkcs8(
+        Ed25519KeyPair::generate_pkcs8(&SystemRandom::new())
+            .unwrap()
+            .as_ref(),
+    )
+    .unwrap()
 }
 
 fn encode(bytes: impl AsRef<[u8]>) -> String {
@@ -51,13 +55,22 @@ fn encode(bytes: impl AsRef<[u8]>) -> String {
 }
 
 fn in_seconds(seconds: i64) -> i64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed() + seconds
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap()
+        .as_secs()
+        .cast_signed()
+        + seconds
 }
 
 impl Provider {
     async fn start() -> Arc<Self> {
-        let (listener, files) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Certificates::generate());
-        let tls = ServerTls::load(files.path("valid").into(), files.path("valid").into(), None).unwrap();
+        let (listener, files) = (
+            TcpListener::bind("127.0.0.1:0").await.unwrap(),
+            Certificates::generate(),
+        );
+        let tls =
+            ServerTls::load(files.path("valid").into(), files.path("valid").into(), None).unwrap();
         let provider = Arc::new(Self {
             issuer: format!("https://{}", listener.local_addr().unwrap()),
             files,
@@ -78,7 +91,11 @@ impl Provider {
 
     async fn respond(&self, stream: Stream) {
         let (mut reader, mut request) = (BufReader::new(stream), String::new());
-        while reader.read_line(&mut request).await.is_ok_and(|length| length > 2) {}
+        while reader
+            .read_line(&mut request)
+            .await
+            .is_ok_and(|length| length > 2)
+        {}
         let body = if request.starts_with("GET /.well-known/openid-configuration ") {
             json!({ "issuer": self.issuer, "jwks_uri": format!("{}/keys", self.issuer) })
         } else {
@@ -86,23 +103,43 @@ impl Provider {
             let x = encode(self.key.lock().unwrap().public_key());
             json!({ "keys": [{ "kty": "unknown" }, { "kty": "OKP", "crv": "Ed25519", "kid": x, "x": x }] })
         };
-        let status = if self.is_down.load(Ordering::Relaxed) { "503 Unavailable" } else { "200 OK" };
+        let status = if self.is_down.load(Ordering::Relaxed) {
+            "503 Unavailable"
+        } else {
+            "200 OK"
+        };
         let body = body.to_string();
-        let head = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}", body.len());
-        reader.into_inner().close_with(format!("{head}\r\n\r\n{body}").as_bytes()).await;
+        let head = format!(
+            "HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}",
+            body.len()
+        );
+        reader
+            .into_inner()
+            .close_with(format!("{head}\r\n\r\n{body}").as_bytes())
+            .await;
     }
 
     /// Returns a valid token of `ada` in the group `ops`, in which `changes` replace the claims.
     fn token(&self, changes: Value) -> String {
         let key = self.key.lock().unwrap();
-        self.sign(&key, &json!({ "alg": "EdDSA", "kid": encode(key.public_key()) }), changes)
+        self.sign(
+            &key,
+            &json!({ "alg": "EdDSA", "kid": encode(key.public_key()) }),
+            changes,
+        )
     }
 
     fn sign(&self, key: &Ed25519KeyPair, header: &Value, changes: Value) -> String {
         let mut claims = json!({ "iss": self.issuer, "aud": "mq", "sub": "ada", "groups": ["ops"], "exp": in_seconds(3600) });
-        let Value::Object(changes) = changes else { panic!("expected an object") };
+        let Value::Object(changes) = changes else {
+            panic!("expected an object")
+        };
         claims.as_object_mut().unwrap().extend(changes);
-        let content = format!("{}.{}", encode(header.to_string()), encode(claims.to_string()));
+        let content = format!(
+            "{}.{}",
+            encode(header.to_string()),
+            encode(claims.to_string())
+        );
         format!("{content}.{}", encode(key.sign(content.as_bytes())))
     }
 
@@ -116,7 +153,9 @@ impl Provider {
 }
 
 fn openwire_url(app: &Application) -> String {
-    app.listen_urls()[0].replace("auto+ssl:", "ssl:").replace("auto:", "tcp:")
+    app.listen_urls()[0]
+        .replace("auto+ssl:", "ssl:")
+        .replace("auto:", "tcp:")
 }
 
 /// Sends a message to the queue `q` over OpenWire. Returns its `JMSXUserID`, or the error.
@@ -129,10 +168,19 @@ async fn openwire_sender(app: &Application, options: &str) -> String {
         let consumer = session.create_consumer(&queue("q")).await?;
         send_text(&session, &queue("q"), "").await;
         let delivery = next(&consumer).await;
-        let user = delivery.message().properties().get("JMSXUserID").unwrap().as_str().unwrap().to_owned();
+        let user = delivery
+            .message()
+            .properties()
+            .get("JMSXUserID")
+            .unwrap()
+            .as_str()
+            .unwrap()
+            .to_owned();
         connection.close().await.map(|()| user)
     };
-    or_timeout(round_trip).await.unwrap_or_else(|error: corriere_core::JmsError| error.to_string())
+    or_timeout(round_trip)
+        .await
+        .unwrap_or_else(|error: corriere_core::JmsError| error.to_string())
 }
 
 /// Returns whether an AMQP client passes the SASL exchange.
@@ -149,24 +197,42 @@ async fn passes_sasl(mut peer: Peer, mechanism: &str, response: &str) -> bool {
         response,
     ];
     let fields = fields.concat();
-    let init: &[&[u8]] = &[b"\x02\x01\0\0\0\x53\x41\xd0", &length(fields.len()), &fields];
+    let init: &[&[u8]] = &[
+        b"\x02\x01\0\0\0\x53\x41\xd0",
+        &length(fields.len()),
+        &fields,
+    ];
     let init = init.concat();
-    peer.write([&b"AMQP\x03\x01\0\0"[..], &length(init.len() + 4), &init].concat()).await;
+    peer.write([&b"AMQP\x03\x01\0\0"[..], &length(init.len() + 4), &init].concat())
+        .await;
     or_timeout(peer.stream.read_u64()).await.unwrap();
     let mut frame = Vec::new();
     // The outcome follows the list of mechanisms.
     for _ in 0..2 {
         frame = vec![0; or_timeout(peer.stream.read_u32()).await.unwrap() as usize - 4];
-        or_timeout(peer.stream.read_exact(&mut frame)).await.unwrap();
+        or_timeout(peer.stream.read_exact(&mut frame))
+            .await
+            .unwrap();
     }
     frame.windows(2).any(|code| code == b"\x50\0")
 }
 
 /// Returns the broker's answer to a STOMP `CONNECT` frame over WebSocket.
 async fn websocket_connect(stream: Stream, headers: &str) -> String {
-    let (mut client, _) = tokio_tungstenite::client_async("ws://127.0.0.1/", stream).await.unwrap();
-    client.send(tungstenite::Message::text(format!("CONNECT\n{headers}\n\0"))).await.unwrap();
-    or_timeout(client.next()).await.unwrap().unwrap().to_string()
+    let (mut client, _) = tokio_tungstenite::client_async("ws://127.0.0.1/", stream)
+        .await
+        .unwrap();
+    client
+        .send(tungstenite::Message::text(format!(
+            "CONNECT\n{headers}\n\0"
+        )))
+        .await
+        .unwrap();
+    or_timeout(client.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .to_string()
 }
 
 fn bearer(token: &str) -> String {
@@ -176,33 +242,58 @@ fn bearer(token: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn access_token_logs_in_on_every_protocol_and_supplies_groups() {
     let provider = Provider::start().await;
-    let app = provider.broker(&format!("{RULES}\nadmin_groups = ['oidc:root']")).await;
+    let app = provider
+        .broker(&format!("{RULES}\nadmin_groups = ['oidc:root']"))
+        .await;
     let (url, admin_url) = (&app.listen_urls()[0], app.admin_url().unwrap());
-    let (token, wrong) = (provider.token(json!({})), provider.token(json!({ "aud": "other" })));
+    let (token, wrong) = (
+        provider.token(json!({})),
+        provider.token(json!({ "aud": "other" })),
+    );
 
-    assert_eq!(openwire_sender(&app, &format!("jms.userName=ada&jms.password={token}")).await, "oidc:ada");
-    Peer::stomp_with(url, &format!("passcode:{token}")).await.send("q", &["order"]).await;
+    assert_eq!(
+        openwire_sender(&app, &format!("jms.userName=ada&jms.password={token}")).await,
+        "oidc:ada"
+    );
+    Peer::stomp_with(url, &format!("passcode:{token}"))
+        .await
+        .send("q", &["order"])
+        .await;
     for (token, is_valid) in [(&token, true), (&wrong, false)] {
-        assert_eq!(passes_sasl(Peer::open(url).await, "PLAIN", &format!("\0any\0{token}")).await, is_valid);
-        let answer = websocket_connect(socket(url).await.into(), &format!("passcode:{token}\n")).await;
+        assert_eq!(
+            passes_sasl(Peer::open(url).await, "PLAIN", &format!("\0any\0{token}")).await,
+            is_valid
+        );
+        let answer =
+            websocket_connect(socket(url).await.into(), &format!("passcode:{token}\n")).await;
         assert_eq!(answer.starts_with("CONNECTED"), is_valid, "{answer}");
     }
     let mut http = Peer::open(url).await;
-    let received =
-        http.http("GET /api/message/q?type=queue", &[&bearer(&token)], "").await.expect("200", "order");
+    let received = http
+        .http("GET /api/message/q?type=queue", &[&bearer(&token)], "")
+        .await
+        .expect("200", "order");
     assert_eq!(received.header("jmsxuserid"), "oidc:ada");
     // A token with fewer groups must not inherit the connection that the first request leaves behind.
     let weaker = provider.token(json!({ "groups": [] }));
     for (token, status) in [(&token, "200"), (&weaker, "403"), (&wrong, "401")] {
-        http.http("POST /api/message/q?type=queue", &[&bearer(token)], "").await.expect(status, "");
+        http.http("POST /api/message/q?type=queue", &[&bearer(token)], "")
+            .await
+            .expect(status, "");
     }
 
     let mut admin = Peer::open(&admin_url).await;
     for (group, status) in [("admins", "403"), ("root", "200")] {
         let token = provider.token(json!({ "groups": [group] }));
-        admin.http("GET /api/v1/connections", &[&bearer(&token)], "").await.expect(status, "");
+        admin
+            .http("GET /api/v1/connections", &[&bearer(&token)], "")
+            .await
+            .expect(status, "");
     }
-    admin.http("GET /api/v1/queues", &[&bearer(&wrong)], "").await.expect("401", "broker.oidc.audience");
+    admin
+        .http("GET /api/v1/queues", &[&bearer(&wrong)], "")
+        .await
+        .expect("401", "broker.oidc.audience");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,23 +301,55 @@ async fn invalid_token_is_rejected_with_its_reason() {
     let provider = Provider::start().await;
     let app = provider.broker("allow_anonymous = true").await;
     let id = encode(provider.key.lock().unwrap().public_key());
-    let forged = |algorithm| provider.sign(&new_key(), &json!({ "alg": algorithm, "kid": id }), json!({}));
+    let forged = |algorithm| {
+        provider.sign(
+            &new_key(),
+            &json!({ "alg": algorithm, "kid": id }),
+            json!({}),
+        )
+    };
     let mut http = Peer::open(&app.listen_urls()[0]).await;
     for (token, reason) in [
-        (provider.token(json!({ "exp": in_seconds(-1) })), "has expired"),
-        (provider.token(json!({ "exp": in_seconds(-3600) })), "has expired"),
-        (provider.token(json!({ "exp": null })), "must have the claims"),
-        (provider.token(json!({ "aud": null })), "must have the claims"),
-        (provider.token(json!({ "nbf": in_seconds(3000) })), "not valid yet"),
-        (provider.token(json!({ "aud": ["other"] })), "broker.oidc.audience"),
-        (provider.token(json!({ "iss": "https://other.example" })), "the issuer of"),
-        (provider.token(json!({ "sub": 7 })), "broker.oidc.user_claim"),
+        (
+            provider.token(json!({ "exp": in_seconds(-1) })),
+            "has expired",
+        ),
+        (
+            provider.token(json!({ "exp": in_seconds(-3600) })),
+            "has expired",
+        ),
+        (
+            provider.token(json!({ "exp": null })),
+            "must have the claims",
+        ),
+        (
+            provider.token(json!({ "aud": null })),
+            "must have the claims",
+        ),
+        (
+            provider.token(json!({ "nbf": in_seconds(3000) })),
+            "not valid yet",
+        ),
+        (
+            provider.token(json!({ "aud": ["other"] })),
+            "broker.oidc.audience",
+        ),
+        (
+            provider.token(json!({ "iss": "https://other.example" })),
+            "the issuer of",
+        ),
+        (
+            provider.token(json!({ "sub": 7 })),
+            "broker.oidc.user_claim",
+        ),
         (forged("EdDSA"), "not signed by a key"),
         (forged("HS256"), "not a JSON Web Token"),
         (forged("none"), "not a JSON Web Token"),
         ("opaque".to_owned(), "not a JSON Web Token"),
     ] {
-        http.http("POST /api/message/t", &[&bearer(&token)], "").await.expect("401", reason);
+        http.http("POST /api/message/t", &[&bearer(&token)], "")
+            .await
+            .expect("401", reason);
     }
 }
 
@@ -236,10 +359,16 @@ async fn keys_are_fetched_on_demand_and_survive_an_outage_of_the_provider() {
     provider.is_down.store(true, Ordering::Relaxed);
     let app = provider.broker(RULES).await;
     let url = &app.listen_urls()[0];
-    let post =
-        async |token: &str| Peer::open(url).await.http("POST /api/message/t", &[&bearer(token)], "").await;
+    let post = async |token: &str| {
+        Peer::open(url)
+            .await
+            .http("POST /api/message/t", &[&bearer(token)], "")
+            .await
+    };
     let old = provider.token(json!({}));
-    post(&old).await.expect("503", "cannot fetch the signing keys");
+    post(&old)
+        .await
+        .expect("503", "cannot fetch the signing keys");
     Peer::stomp_with(url, "login:ada\npasscode:secret").await;
 
     provider.is_down.store(false, Ordering::Relaxed);
@@ -249,7 +378,11 @@ async fn keys_are_fetched_on_demand_and_survive_an_outage_of_the_provider() {
     for response in futures_util::future::join_all((0..20).map(|_| post(&new))).await {
         response.expect("200", "");
     }
-    assert_eq!(provider.key_requests.load(Ordering::Relaxed), 2, "concurrent logins share one fetch");
+    assert_eq!(
+        provider.key_requests.load(Ordering::Relaxed),
+        2,
+        "concurrent logins share one fetch"
+    );
     post(&old).await.expect("401", "not signed by a key");
 
     provider.is_down.store(true, Ordering::Relaxed);
@@ -268,23 +401,50 @@ async fn expiry_ends_connections_with_an_error_but_keeps_an_http_subscription() 
     for lifetime in [2, 4, 8, 16] {
         let token = provider.token(json!({ "exp": in_seconds(lifetime) }));
         let factory =
-            ConnectionFactory::from_url(&format!("{}?jms.password={token}", openwire_url(&app))).unwrap();
+            ConnectionFactory::from_url(&format!("{}?jms.password={token}", openwire_url(&app)))
+                .unwrap();
         let reported = Arc::clone(&errors);
-        factory.set_exception_listener(move |error| reported.lock().unwrap().push(error.to_string()));
-        let Ok(connection) = factory.create_connection().await else { continue };
+        factory
+            .set_exception_listener(move |error| reported.lock().unwrap().push(error.to_string()));
+        let Ok(connection) = factory.create_connection().await else {
+            continue;
+        };
         let (mut stomp, mut http) = (Peer::open(url).await, Peer::open(url).await);
-        if stomp.exchange(&format!("CONNECT\npasscode:{token}"), "").await.first_line != "CONNECTED"
-            || !http.http(&format!("{poll}1"), &[&bearer(&token)], "").await.first_line.contains("204")
+        if stomp
+            .exchange(&format!("CONNECT\npasscode:{token}"), "")
+            .await
+            .first_line
+            != "CONNECTED"
+            || !http
+                .http(&format!("{poll}1"), &[&bearer(&token)], "")
+                .await
+                .first_line
+                .contains("204")
         {
             continue;
         }
-        http.http(&format!("{poll}600000"), &[&bearer(&token)], "").await.expect("401", "has expired");
-        stomp.read().await.expect("ERROR", "the access token has expired");
+        http.http(&format!("{poll}600000"), &[&bearer(&token)], "")
+            .await
+            .expect("401", "has expired");
+        stomp
+            .read()
+            .await
+            .expect("ERROR", "the access token has expired");
         wait_until("the connection closes", || !connection.is_open()).await;
-        assert!(errors.lock().unwrap().iter().any(|error| error.contains("the access token has expired")));
+        assert!(
+            errors
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|error| error.contains("the access token has expired"))
+        );
 
-        http.http("POST /api/message/t", &[&lasting], "kept").await.expect("200", "");
-        http.http(&format!("{poll}600000"), &[&lasting], "").await.expect("200", "kept");
+        http.http("POST /api/message/t", &[&lasting], "kept")
+            .await
+            .expect("200", "");
+        http.http(&format!("{poll}600000"), &[&lasting], "")
+            .await
+            .expect("200", "kept");
         return;
     }
     panic!("no token lasted long enough to log in");
@@ -298,32 +458,47 @@ async fn failover_sender_and_listener_renew_their_tokens_without_losing_messages
     let renewing = |url: &str, lifetime| {
         let (provider, calls) = (Arc::clone(&provider), Arc::new(AtomicU64::new(0)));
         let counted = Arc::clone(&calls);
-        let factory = ConnectionFactory::from_url(url).unwrap().with_password_source(move || {
-            let seconds = match counted.fetch_add(1, Ordering::Relaxed) {
-                0 => lifetime,
-                1 => -1,
-                _ => 3600,
-            };
-            std::future::ready(Ok::<_, String>(provider.token(json!({ "exp": in_seconds(seconds) }))))
-        });
+        let factory = ConnectionFactory::from_url(url)
+            .unwrap()
+            .with_password_source(move || {
+                let seconds = match counted.fetch_add(1, Ordering::Relaxed) {
+                    0 => lifetime,
+                    1 => -1,
+                    _ => 3600,
+                };
+                std::future::ready(Ok::<_, String>(
+                    provider.token(json!({ "exp": in_seconds(seconds) })),
+                ))
+            });
         (factory, calls)
     };
     let received = Arc::new(Mutex::new(BTreeSet::new()));
     for lifetime in [2, 4, 8, 16] {
-        let (sender, sender_calls) = renewing(&format!("failover:({})", openwire_url(&app)), lifetime);
+        let (sender, sender_calls) =
+            renewing(&format!("failover:({})", openwire_url(&app)), lifetime);
         let (receiver, receiver_calls) = renewing(&openwire_url(&app), lifetime);
-        let Ok(connection) = sender.create_connection().await else { continue };
+        let Ok(connection) = sender.create_connection().await else {
+            continue;
+        };
         let texts = Arc::clone(&received);
         let listener = ListenerDef::new("collect", move |message: Message| {
             texts.lock().unwrap().insert(text(&message).to_owned());
             async {}
         });
         let builder = Application::without_config().connection_factory("default", receiver);
-        let Ok(_client) = builder.listeners([listener.queue("q")]).start().await else { continue };
-        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+        let Ok(_client) = builder.listeners([listener.queue("q")]).start().await else {
+            continue;
+        };
+        let session = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
         let mut sent = 0;
         or_timeout(async {
-            while [&sender_calls, &receiver_calls].iter().any(|calls| calls.load(Ordering::Relaxed) < 3) {
+            while [&sender_calls, &receiver_calls]
+                .iter()
+                .any(|calls| calls.load(Ordering::Relaxed) < 3)
+            {
                 send_text(&session, &queue("q"), &sent.to_string()).await;
                 sent += 1;
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -331,7 +506,10 @@ async fn failover_sender_and_listener_renew_their_tokens_without_losing_messages
         })
         .await;
         send_text(&session, &queue("q"), "last").await;
-        wait_until("every message arrives", || received.lock().unwrap().len() == sent + 1).await;
+        wait_until("every message arrives", || {
+            received.lock().unwrap().len() == sent + 1
+        })
+        .await;
         return;
     }
     panic!("no token lasted long enough to log in");
@@ -361,19 +539,41 @@ async fn client_certificate_logs_in_on_every_protocol_and_supplies_groups() {
         "listen = ['auto+ssl://127.0.0.1:0?needClientAuth=false']\n{RULES}\nmonitor_groups = ['cert:ops']
          tls = {{ certificate = '{valid}', client_ca = '{ca}', certificate_login = true }}"
     );
-    let app = admin_application(&config).set("broker.admin", "https://127.0.0.1:0").start().await.unwrap();
+    let app = admin_application(&config)
+        .set("broker.admin", "https://127.0.0.1:0")
+        .start()
+        .await
+        .unwrap();
     let (url, admin_url) = (&app.listen_urls()[0], app.admin_url().unwrap());
     let stream = async |url: &str, name: Option<&str>| {
         let certificate = name.map(|name| files.path(name).into());
-        let tls = TlsFiles { ca: Some(ca.as_str().into()), certificate, private_key: None };
-        corriere_broker_net::tls::connect(socket(url).await, "127.0.0.1", tls).await.unwrap()
+        let tls = TlsFiles {
+            ca: Some(ca.as_str().into()),
+            certificate,
+            private_key: None,
+        };
+        corriere_broker_net::tls::connect(socket(url).await, "127.0.0.1", tls)
+            .await
+            .unwrap()
     };
 
     for (name, options, expected) in [
         ("shop", "", "cert:shop"),
-        ("workload", "", "user `cert:billing.example` has no read permission"),
-        ("shop", "&jms.userName=ada&jms.password=secret", "user `ada` has no read permission"),
-        ("shop", "&jms.userName=ada&jms.password=wrong", "password is invalid"),
+        (
+            "workload",
+            "",
+            "user `cert:billing.example` has no read permission",
+        ),
+        (
+            "shop",
+            "&jms.userName=ada&jms.password=secret",
+            "user `ada` has no read permission",
+        ),
+        (
+            "shop",
+            "&jms.userName=ada&jms.password=wrong",
+            "password is invalid",
+        ),
         ("untrusted", "", "UnknownCA"),
     ] {
         let options = format!("tls.ca={ca}&tls.certificate={}{options}", files.path(name));
@@ -381,38 +581,80 @@ async fn client_certificate_logs_in_on_every_protocol_and_supplies_groups() {
         assert!(outcome.contains(expected), "{options}: {outcome}");
     }
     for (name, frame, status) in [(Some("shop"), "CONNECTED", "200"), (None, "ERROR", "401")] {
-        Peer::new(stream(url, name).await).exchange("CONNECT", "").await.expect(frame, "");
-        assert!(websocket_connect(stream(url, name).await, "").await.starts_with(frame));
-        assert_eq!(passes_sasl(Peer::new(stream(url, name).await), "EXTERNAL", "").await, name.is_some());
+        Peer::new(stream(url, name).await)
+            .exchange("CONNECT", "")
+            .await
+            .expect(frame, "");
+        assert!(
+            websocket_connect(stream(url, name).await, "")
+                .await
+                .starts_with(frame)
+        );
+        assert_eq!(
+            passes_sasl(Peer::new(stream(url, name).await), "EXTERNAL", "").await,
+            name.is_some()
+        );
         let mut http = Peer::new(stream(url, name).await);
-        http.http("POST /api/message/q?type=queue", &[], "").await.expect(status, "");
-        http.http("GET /api/message/q?type=queue", &[], "").await.expect(status, "");
+        http.http("POST /api/message/q?type=queue", &[], "")
+            .await
+            .expect(status, "");
+        http.http("GET /api/message/q?type=queue", &[], "")
+            .await
+            .expect(status, "");
         let mut admin = Peer::new(stream(&admin_url, name).await);
-        admin.http("GET /api/v1/connections", &[], "").await.expect(status, "");
+        admin
+            .http("GET /api/v1/connections", &[], "")
+            .await
+            .expect(status, "");
     }
-    assert!(!passes_sasl(Peer::new(stream(url, Some("shop")).await), "EXTERNAL", "ada").await);
+    assert!(
+        !passes_sasl(
+            Peer::new(stream(url, Some("shop")).await),
+            "EXTERNAL",
+            "ada"
+        )
+        .await
+    );
 }
 
 #[tokio::test]
 async fn directory_outage_is_not_a_failed_login_and_does_not_affect_local_users() {
     // A server that closes each connection.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let ldap = format!("ldap = {{ url = 'ldap://{}', user_base = 'o=x' }}", listener.local_addr().unwrap());
+    let ldap = format!(
+        "ldap = {{ url = 'ldap://{}', user_base = 'o=x' }}",
+        listener.local_addr().unwrap()
+    );
     tokio::spawn(async move { while listener.accept().await.is_ok() {} });
     let app = admin_application(&format!("listen = ['auto://127.0.0.1:0']\n{RULES}\n{ldap}"))
         .start()
         .await
         .unwrap();
     let url = &app.listen_urls()[0];
-    let connect = async |headers| Peer::open(url).await.exchange(&format!("CONNECT\n{headers}"), "").await;
+    let connect = async |headers| {
+        Peer::open(url)
+            .await
+            .exchange(&format!("CONNECT\n{headers}"), "")
+            .await
+    };
     for _ in 0..15 {
-        connect("login:bob\npasscode:secret").await.expect("ERROR", "cannot query the LDAP directory");
+        connect("login:bob\npasscode:secret")
+            .await
+            .expect("ERROR", "cannot query the LDAP directory");
     }
     // These never reach the directory.
-    for headers in ["login:bob", "login:b*\npasscode:secret", "login:ada\npasscode:wrong"] {
-        connect(headers).await.expect("ERROR", "password is invalid");
+    for headers in [
+        "login:bob",
+        "login:b*\npasscode:secret",
+        "login:ada\npasscode:wrong",
+    ] {
+        connect(headers)
+            .await
+            .expect("ERROR", "password is invalid");
     }
-    connect("login:ada\npasscode:secret").await.expect("CONNECTED", "");
+    connect("login:ada\npasscode:secret")
+        .await
+        .expect("CONNECTED", "");
 }
 
 #[test]
@@ -423,13 +665,34 @@ fn unsafe_or_incomplete_login_settings_fail_validation() {
     };
     let ldap = "ldap.url = 'ldaps://ldap.example'\nldap.user_base = 'o=x'";
     for (keys, expected) in [
-        ("oidc = { issuer = 'http://id.example', audience = 'mq' }", "must be an `https://` URL"),
-        ("oidc.issuer = 'https://id.example'", "`audience` is missing"),
-        (&format!("{ldap}\nldap.bind_dn = 'cn=mq'"), "`bind_password` is missing"),
-        (&format!("{ldap}\nldap.user_filter = '(uid=ada)'"), "`user_filter` must be"),
-        (&format!("{ldap}\nadmin_groups = ['operators']"), "must start with the prefix"),
-        ("tls = { certificate = 'broker.pem', certificate_login = true }", "requires `client_ca`"),
-        ("[connection_factories.a]\nurl = 'tcp://h:1'\npassword = 'x'\npassword_file = 'y'", "only one of"),
+        (
+            "oidc = { issuer = 'http://id.example', audience = 'mq' }",
+            "must be an `https://` URL",
+        ),
+        (
+            "oidc.issuer = 'https://id.example'",
+            "`audience` is missing",
+        ),
+        (
+            &format!("{ldap}\nldap.bind_dn = 'cn=mq'"),
+            "`bind_password` is missing",
+        ),
+        (
+            &format!("{ldap}\nldap.user_filter = '(uid=ada)'"),
+            "`user_filter` must be",
+        ),
+        (
+            &format!("{ldap}\nadmin_groups = ['operators']"),
+            "must start with the prefix",
+        ),
+        (
+            "tls = { certificate = 'broker.pem', certificate_login = true }",
+            "requires `client_ca`",
+        ),
+        (
+            "[connection_factories.a]\nurl = 'tcp://h:1'\npassword = 'x'\npassword_file = 'y'",
+            "only one of",
+        ),
     ] {
         let error = check(keys).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -20,13 +20,19 @@ const ENDLESS_FRAME: &[u8] = b"\x82\xff\x40\0\0\0\0\0\0\0\0\0\0\0";
 const POST: &str = "POST /api/message/q?type=queue";
 
 fn held_by(network: &Network, user: Option<&str>) -> usize {
-    network.buffered_bytes().iter().filter(|(it, _)| it.as_deref() == user).map(|(_, bytes)| bytes).sum()
+    network
+        .buffered_bytes()
+        .iter()
+        .filter(|(it, _)| it.as_deref() == user)
+        .map(|(_, bytes)| bytes)
+        .sum()
 }
 
 /// Logs in as `bob`, and sends the headers of a 90 MB message.
 async fn start_large_message(url: &str, protocol: &str) -> Peer {
     let mut peer = Peer::open(url).await;
-    let stomp = "CONNECT\nlogin:bob\npasscode:secret\n\n\0SEND\ndestination:q\ncontent-length:90000000\n\n";
+    let stomp =
+        "CONNECT\nlogin:bob\npasscode:secret\n\n\0SEND\ndestination:q\ncontent-length:90000000\n\n";
     match protocol {
         "STOMP" => peer.write(stomp).await,
         "WebSocket" => {
@@ -49,10 +55,18 @@ async fn partial_frames_of_one_user_are_bounded_and_do_not_block_another_user() 
     let directory = tempfile::tempdir().unwrap();
     let (path, mut users) = (directory.path().join("users.toml"), Users::default());
     for name in ["ann", "bob"] {
-        users.insert(name, User::new("secret", vec!["admins".to_owned()]).unwrap()).unwrap();
+        users
+            .insert(
+                name,
+                User::new("secret", vec!["admins".to_owned()]).unwrap(),
+            )
+            .unwrap();
     }
     users.save(&path).unwrap();
-    let security = Security::new(SecurityOptions { users_file: Some(path), ..SecurityOptions::default() });
+    let security = Security::new(SecurityOptions {
+        users_file: Some(path),
+        ..SecurityOptions::default()
+    });
     let network = Network::new(NetworkOptions {
         security: Some(security.unwrap()),
         quotas: Quotas {
@@ -64,8 +78,11 @@ async fn partial_frames_of_one_user_are_bounded_and_do_not_block_another_user() 
     let server = Server::start_with("auto", "", BrokerConfig::default(), network.clone()).await;
     // The first login fills the password cache, so that the concurrent logins below are not throttled.
     drop(Peer::stomp_with(server.url(), "login:bob\npasscode:secret").await);
-    let mut bystander =
-        Peer::stomp_with(server.url(), "accept-version:1.2\nlogin:ann\npasscode:secret").await;
+    let mut bystander = Peer::stomp_with(
+        server.url(),
+        "accept-version:1.2\nlogin:ann\npasscode:secret",
+    )
+    .await;
     bystander.subscribe("q\nack:client").await;
     let large = "x".repeat(2 * LIMIT_BYTES);
     for protocol in ["STOMP", "WebSocket", "HTTP"] {
@@ -77,18 +94,31 @@ async fn partial_frames_of_one_user_are_bounded_and_do_not_block_another_user() 
                 std::future::pending::<()>().await;
             });
         }
-        wait_until("the budget to be exhausted", || held_by(&network, Some("bob")) >= PARKED_BYTES).await;
+        wait_until("the budget to be exhausted", || {
+            held_by(&network, Some("bob")) >= PARKED_BYTES
+        })
+        .await;
 
         bystander.send("q", &[&large]).await;
-        Peer::open(server.url()).await.http(POST, &[ANN], &large).await.expect("200", "");
+        Peer::open(server.url())
+            .await
+            .http(POST, &[ANN], &large)
+            .await
+            .expect("200", "");
         for _ in 0..2 {
             let message = bystander.message(&large).await;
             bystander.settle("ACK", &message).await;
         }
         let held = held_by(&network, Some("bob"));
-        assert!((PARKED_BYTES..3 * LIMIT_BYTES).contains(&held), "{protocol}: {held}");
+        assert!(
+            (PARKED_BYTES..3 * LIMIT_BYTES).contains(&held),
+            "{protocol}: {held}"
+        );
         attackers.shutdown().await;
-        wait_until("the memory to be freed", || held_by(&network, Some("bob")) == 0).await;
+        wait_until("the memory to be freed", || {
+            held_by(&network, Some("bob")) == 0
+        })
+        .await;
     }
 }
 
@@ -101,8 +131,13 @@ async fn blocked_sends_are_charged_at_their_decoded_size() {
         json.len()
     );
     for request in [stomp, http] {
-        let (network, config) =
-            (Network::default(), BrokerConfig { memory_limit: 2_000_000, ..BrokerConfig::default() });
+        let (network, config) = (
+            Network::default(),
+            BrokerConfig {
+                memory_limit: 2_000_000,
+                ..BrokerConfig::default()
+            },
+        );
         let server = Server::start_with("auto", "", config, network.clone()).await;
         let mut producers = Vec::new();
         for _ in 0..8 {
@@ -110,6 +145,9 @@ async fn blocked_sends_are_charged_at_their_decoded_size() {
             peer.write(&request).await;
             producers.push(peer);
         }
-        wait_until("the blocked sends to be charged", || held_by(&network, None) > 2 * 8 * json.len()).await;
+        wait_until("the blocked sends to be charged", || {
+            held_by(&network, None) > 2 * 8 * json.len()
+        })
+        .await;
     }
 }

@@ -33,9 +33,20 @@ impl Server {
         protocols.add(|broker, _, options| corriere_broker_stomp::Stomp::new(broker, options));
         protocols.add(|broker, _, options| corriere_broker_amqp::Amqp::new(broker, options));
         protocols.add(|broker, _, options| corriere_broker_http::Http::new(broker, options));
-        let context = BrokerContext { provider: Arc::new(broker.clone()), name: "test".into(), network };
-        let listener = protocols.bind(&format!("{scheme}://127.0.0.1:0?{options}"), &context).await.unwrap();
-        Self { broker, clock, listener }
+        let context = BrokerContext {
+            provider: Arc::new(broker.clone()),
+            name: "test".into(),
+            network,
+        };
+        let listener = protocols
+            .bind(&format!("{scheme}://127.0.0.1:0?{options}"), &context)
+            .await
+            .unwrap();
+        Self {
+            broker,
+            clock,
+            listener,
+        }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -47,6 +58,9 @@ impl Server {
     }
 
     pub(crate) async fn wait_for_consumers(&self, count: usize) {
-        wait_until("the number of consumers", || self.broker.consumers().len() == count).await;
+        wait_until("the number of consumers", || {
+            self.broker.consumers().len() == count
+        })
+        .await;
     }
 }

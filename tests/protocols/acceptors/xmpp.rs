@@ -43,7 +43,9 @@ fn auth(user: &str, password: &str) -> String {
 }
 
 pub(crate) fn join(room: &str) -> String {
-    format!("<presence to='{room}@shop/boss'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
+    format!(
+        "<presence to='{room}@shop/boss'><x xmlns='http://jabber.org/protocol/muc'/></presence>"
+    )
 }
 
 pub(crate) fn message(to: &str, body: &str) -> String {
@@ -52,20 +54,34 @@ pub(crate) fn message(to: &str, body: &str) -> String {
 
 #[track_caller]
 fn assert_contains(response: &str, expected: &str) {
-    assert!(response.contains(expected), "expected {expected} in {response}");
+    assert!(
+        response.contains(expected),
+        "expected {expected} in {response}"
+    );
 }
 
 struct Peer<S>(S);
 
 impl Peer<TcpStream> {
     async fn open(app: &Application) -> Self {
-        Self(TcpStream::connect(app.listen_urls()[0].split_once("://").unwrap().1).await.unwrap())
+        Self(
+            TcpStream::connect(app.listen_urls()[0].split_once("://").unwrap().1)
+                .await
+                .unwrap(),
+        )
     }
 
     async fn start_tls(mut self, files: TlsFiles) -> Peer<Stream> {
-        self.exchange(&format!("{HEADER}{STARTTLS}"), "<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>")
-            .await;
-        Peer(corriere_broker_net::tls::connect(self.0, "127.0.0.1", files).await.unwrap())
+        self.exchange(
+            &format!("{HEADER}{STARTTLS}"),
+            "<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>",
+        )
+        .await;
+        Peer(
+            corriere_broker_net::tls::connect(self.0, "127.0.0.1", files)
+                .await
+                .unwrap(),
+        )
     }
 }
 
@@ -85,9 +101,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     }
 
     async fn log_in(mut self, user: &str) -> Self {
-        self.exchange(&format!("{HEADER}{}", auth(user, "secret")), "<success").await;
+        self.exchange(&format!("{HEADER}{}", auth(user, "secret")), "<success")
+            .await;
         let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>r</resource></bind></iq>";
-        self.exchange(&format!("{HEADER}{bind}"), &format!("<jid>{user}@shop/r</jid></bind></iq>")).await;
+        self.exchange(
+            &format!("{HEADER}{bind}"),
+            &format!("<jid>{user}@shop/r</jid></bind></iq>"),
+        )
+        .await;
         self
     }
 }
@@ -97,7 +118,10 @@ async fn room_is_a_topic_in_both_directions() {
     let app = start("xmpp-room", "").await;
     let (broker, lobby) = (app.broker().unwrap(), Destination::topic("lobby").unwrap());
     let connection = vm_connection(broker, "").await;
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let consumer = session.create_consumer(&lobby).await.unwrap();
     let mut ann = Peer::open(&app).await.log_in("ann").await;
     let joined = ann.exchange(&join("lobby"), "<subject/></message>").await;
@@ -105,19 +129,30 @@ async fn room_is_a_topic_in_both_directions() {
     assert_contains(&joined, "<status code='110'/><status code='210'/>");
 
     assert_eq!(
-        ann.exchange(&message("lobby@shop", "1 &lt; 2"), "</message>").await,
+        ann.exchange(&message("lobby@shop", "1 &lt; 2"), "</message>")
+            .await,
         "<message type='groupchat' from='lobby@shop/ann' to='ann@shop/r' id='m'><body>1 &lt; 2</body></message>"
     );
     let delivery = next(&consumer).await;
     assert_eq!(text(delivery.message()), "1 < 2");
-    for (name, value) in [("JMSXUserID", "ann"), ("XMPPFrom", "ann@shop/r"), ("XMPPTo", "lobby@shop")] {
-        assert_eq!(delivery.message().properties().get(name), Some(&Value::String(value.into())));
+    for (name, value) in [
+        ("JMSXUserID", "ann"),
+        ("XMPPFrom", "ann@shop/r"),
+        ("XMPPTo", "lobby@shop"),
+    ] {
+        assert_eq!(
+            delivery.message().properties().get(name),
+            Some(&Value::String(value.into()))
+        );
     }
 
     let mut forged = Message::from_text("</body>\0");
     forged.set_property("XMPPFrom", "bob@shop/r").unwrap();
     for message in [Message::from_bytes(vec![0xff_u8]), forged] {
-        session.send(&lobby, &message, &SendOptions::default()).await.unwrap();
+        session
+            .send(&lobby, &message, &SendOptions::default())
+            .await
+            .unwrap();
     }
     assert_eq!(
         ann.exchange("", "</message>").await,
@@ -128,11 +163,25 @@ async fn room_is_a_topic_in_both_directions() {
     for number in 0..250 {
         send_text(&session, &lobby, &number.to_string()).await;
     }
-    assert_eq!(ann.exchange("", "<body>249</body></message>").await.matches("<body>").count(), 250);
+    assert_eq!(
+        ann.exchange("", "<body>249</body></message>")
+            .await
+            .matches("<body>")
+            .count(),
+        250
+    );
 
-    let left = ann.exchange("<presence type='unavailable' to='lobby@shop/ann'/>", "</presence>").await;
+    let left = ann
+        .exchange(
+            "<presence type='unavailable' to='lobby@shop/ann'/>",
+            "</presence>",
+        )
+        .await;
     assert_contains(&left, "<presence type='unavailable' from='lobby@shop/ann'");
-    wait_until("only the JMS consumer remains", || broker.consumers().len() == 1).await;
+    wait_until("only the JMS consumer remains", || {
+        broker.consumers().len() == 1
+    })
+    .await;
     assert_eq!(ann.exchange(END, END).await, END);
 }
 
@@ -140,7 +189,10 @@ async fn room_is_a_topic_in_both_directions() {
 async fn message_to_a_user_arrives_as_a_chat_even_if_its_sender_disconnects() {
     let app = start("xmpp-chat", "").await;
     let mut bob = Peer::open(&app).await.log_in("bob").await;
-    assert_eq!(bob.exchange(&format!("<presence/>{PING}"), PONG).await, PONG);
+    assert_eq!(
+        bob.exchange(&format!("<presence/>{PING}"), PONG).await,
+        PONG
+    );
     let mut ann = Peer::open(&app).await.log_in("ann").await;
     ann.exchange(&message("bob@shop", "hi"), "").await;
     drop(ann);
@@ -159,10 +211,19 @@ async fn rejected_stanza_is_answered_before_a_later_ping_and_leaves_the_stream_o
         (message("payroll@shop", "x"), "<forbidden "),
         (join("*"), "<jid-malformed "),
         (message("lobby@elsewhere", "x"), "<remote-server-not-found "),
-        (message("lobby@shop/bob", "private"), "<feature-not-implemented "),
-        ("<iq type='get' id='v'><vCard xmlns='vcard-temp'/></iq>".to_owned(), "<service-unavailable "),
+        (
+            message("lobby@shop/bob", "private"),
+            "<feature-not-implemented ",
+        ),
+        (
+            "<iq type='get' id='v'><vCard xmlns='vcard-temp'/></iq>".to_owned(),
+            "<service-unavailable ",
+        ),
     ] {
-        assert_contains(&ann.exchange(&format!("{request}{PING}"), PONG).await, condition);
+        assert_contains(
+            &ann.exchange(&format!("{request}{PING}"), PONG).await,
+            condition,
+        );
     }
 }
 
@@ -170,12 +231,27 @@ async fn rejected_stanza_is_answered_before_a_later_ping_and_leaves_the_stream_o
 async fn nothing_is_accepted_before_a_valid_login() {
     let app = start("xmpp-login", "").await;
     for (request, expected) in [
-        (format!("{HEADER}{}", message("lobby@shop", "x")), "<stream:error><not-authorized "),
-        (format!("{HEADER}{}", auth("ann", "wrong").repeat(3)), "<not-authorized/>"),
-        (format!("{HEADER}<auth>{}", "x".repeat(70_000)), "exceeds 65536 bytes"),
-        (format!("<!DOCTYPE a [<!ENTITY b 'c'>]>{HEADER}"), "<restricted-xml "),
+        (
+            format!("{HEADER}{}", message("lobby@shop", "x")),
+            "<stream:error><not-authorized ",
+        ),
+        (
+            format!("{HEADER}{}", auth("ann", "wrong").repeat(3)),
+            "<not-authorized/>",
+        ),
+        (
+            format!("{HEADER}<auth>{}", "x".repeat(70_000)),
+            "exceeds 65536 bytes",
+        ),
+        (
+            format!("<!DOCTYPE a [<!ENTITY b 'c'>]>{HEADER}"),
+            "<restricted-xml ",
+        ),
     ] {
-        assert_contains(&Peer::open(&app).await.exchange(&request, END).await, expected);
+        assert_contains(
+            &Peer::open(&app).await.exchange(&request, END).await,
+            expected,
+        );
     }
 }
 
@@ -183,27 +259,46 @@ async fn nothing_is_accepted_before_a_valid_login() {
 async fn starttls_is_required_and_accepts_no_unencrypted_input() {
     let files = Certificates::generate();
     let (certificate, ca) = (files.path("valid"), files.path("ca"));
-    let app =
-        start("xmpp-tls", &format!("tls = {{ certificate = '{certificate}', client_ca = '{ca}' }}")).await;
+    let app = start(
+        "xmpp-tls",
+        &format!("tls = {{ certificate = '{certificate}', client_ca = '{ca}' }}"),
+    )
+    .await;
     let login = auth("ann", "secret");
-    let refused = Peer::open(&app).await.exchange(&format!("{HEADER}{login}"), END).await;
+    let refused = Peer::open(&app)
+        .await
+        .exchange(&format!("{HEADER}{login}"), END)
+        .await;
     assert_contains(&refused, "STARTTLS is required");
     assert!(!refused.contains("PLAIN"), "{refused}");
 
     let mut injecting = Peer::open(&app).await;
     injecting.exchange(HEADER, "</stream:features>").await;
     assert_contains(
-        &injecting.exchange(&format!("{STARTTLS}{HEADER}{login}"), END).await,
+        &injecting
+            .exchange(&format!("{STARTTLS}{HEADER}{login}"), END)
+            .await,
         "data follows STARTTLS",
     );
 
     // As on every TLS listener, a client CA makes client certificates mandatory.
-    let trusting = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };
+    let trusting = TlsFiles {
+        ca: Some(ca.into()),
+        ..TlsFiles::default()
+    };
     let mut uncertified = Peer::open(&app).await.start_tls(trusting.clone()).await;
     assert!(or_timeout(uncertified.0.read_u8()).await.is_err());
 
-    let certified = TlsFiles { certificate: Some(certificate.into()), ..trusting };
-    let mut ann = Peer::open(&app).await.start_tls(certified).await.log_in("ann").await;
+    let certified = TlsFiles {
+        certificate: Some(certificate.into()),
+        ..trusting
+    };
+    let mut ann = Peer::open(&app)
+        .await
+        .start_tls(certified)
+        .await
+        .log_in("ann")
+        .await;
     assert_eq!(ann.exchange(PING, PONG).await, PONG);
 }
 
@@ -217,27 +312,58 @@ async fn direct_tls_needs_no_starttls_and_offers_no_login_without_tls() {
     let mut response = Vec::new();
     // The broker may reset the connection.
     _ = or_timeout(plain.0.read_to_end(&mut response)).await;
-    assert!(!String::from_utf8_lossy(&response).contains("stream"), "{response:?}");
+    assert!(
+        !String::from_utf8_lossy(&response).contains("stream"),
+        "{response:?}"
+    );
 
-    let trusting = TlsFiles { ca: Some(files.path("ca").into()), ..TlsFiles::default() };
-    let stream =
-        corriere_broker_net::tls::connect(Peer::open(&app).await.0, "127.0.0.1", trusting).await.unwrap();
+    let trusting = TlsFiles {
+        ca: Some(files.path("ca").into()),
+        ..TlsFiles::default()
+    };
+    let stream = corriere_broker_net::tls::connect(Peer::open(&app).await.0, "127.0.0.1", trusting)
+        .await
+        .unwrap();
     let mut ann = Peer(stream).log_in("ann").await;
     assert_eq!(ann.exchange(PING, PONG).await, PONG);
 }
 
 #[tokio::test]
 async fn blocked_sends_delay_a_ping_and_outlive_their_sender_but_its_rooms_do_not() {
-    let app = start("xmpp-blocked", "policies.bob = { topic = 'bob', max_messages = 1 }").await;
+    let app = start(
+        "xmpp-blocked",
+        "policies.bob = { topic = 'bob', max_messages = 1 }",
+    )
+    .await;
     let broker = app.broker().unwrap();
     let [lobby, full] = ["lobby", "bob"].map(|name| Destination::topic(name).unwrap());
     let connection = vm_connection(broker, "jms.clientID=archive").await;
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-    session.create_durable_consumer(&full, "all").await.unwrap().close().await.unwrap();
-    let blocked_sends = || broker.status().destinations.iter().map(|it| it.blocked_sends).sum::<usize>();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
+    session
+        .create_durable_consumer(&full, "all")
+        .await
+        .unwrap()
+        .close()
+        .await
+        .unwrap();
+    let blocked_sends = || {
+        broker
+            .status()
+            .destinations
+            .iter()
+            .map(|it| it.blocked_sends)
+            .sum::<usize>()
+    };
 
     let mut ann = Peer::open(&app).await.log_in("ann").await;
-    assert_eq!(ann.exchange(&format!("{}{PING}", message("bob@shop", "stored")), PONG).await, PONG);
+    assert_eq!(
+        ann.exchange(&format!("{}{PING}", message("bob@shop", "stored")), PONG)
+            .await,
+        PONG
+    );
     let request = format!("{}{PING}{}", message("bob@shop", "blocked"), join("lobby"));
     let joined = ann.exchange(&request, "<subject/></message>").await;
     assert!(!joined.contains(PONG), "{joined}");
@@ -257,6 +383,9 @@ async fn blocked_sends_delay_a_ping_and_outlive_their_sender_but_its_rooms_do_no
 
     let consumer = session.create_durable_consumer(&full, "all").await.unwrap();
     for expected in ["stored", "blocked", &large] {
-        assert!(text(next(&consumer).await.message()) == expected, "expected {expected:.10}");
+        assert!(
+            text(next(&consumer).await.message()) == expected,
+            "expected {expected:.10}"
+        );
     }
 }

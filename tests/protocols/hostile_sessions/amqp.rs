@@ -18,10 +18,23 @@ fn map(items: &[Encoded]) -> Encoded {
 /// Returns the fields with which a source and a target both start, and their capabilities. A temporary destination
 /// is created anew for each link, because its address is only in the broker's response.
 fn terminus(place: &Place, is_durable: bool) -> (Vec<Encoded>, Encoded) {
-    let (address, prefix) =
-        if place.is_temporary { (null(), "temporary-") } else { (string(&place.name), "") };
-    let fields = vec![address, uint(is_durable.into()), null(), null(), boolean(place.is_temporary), null()];
-    (fields, compound(0xf0, 1, &symbol(&format!("{prefix}{}", place.kind()))))
+    let (address, prefix) = if place.is_temporary {
+        (null(), "temporary-")
+    } else {
+        (string(&place.name), "")
+    };
+    let fields = vec![
+        address,
+        uint(is_durable.into()),
+        null(),
+        null(),
+        boolean(place.is_temporary),
+        null(),
+    ];
+    (
+        fields,
+        compound(0xf0, 1, &symbol(&format!("{prefix}{}", place.kind()))),
+    )
 }
 
 struct Amqp {
@@ -47,11 +60,28 @@ pub(super) fn new(identity: Identity) -> Box<dyn Protocol> {
 }
 
 impl Amqp {
-    fn attach(&mut self, is_receiver: bool, source: Encoded, target: Encoded, output: &mut Vec<u8>) -> u32 {
+    fn attach(
+        &mut self,
+        is_receiver: bool,
+        source: Encoded,
+        target: Encoded,
+        output: &mut Vec<u8>,
+    ) -> u32 {
         let handle = self.links;
         self.links += 1;
         let (name, role) = (string(&format!("link-{handle}")), boolean(is_receiver));
-        let fields = [name, uint(handle), role, null(), null(), source, target, null(), null(), uint(0)];
+        let fields = [
+            name,
+            uint(handle),
+            role,
+            null(),
+            null(),
+            source,
+            target,
+            null(),
+            null(),
+            uint(0),
+        ];
         output.append(&mut frame(0, &composite(0x12, &fields)));
         handle
     }
@@ -69,24 +99,47 @@ impl Amqp {
             None => composite(0x30, &[]),
         };
         let handle = self.attach(false, null(), target, output);
-        self.senders.insert(to.cloned(), (handle, INITIAL_CREDIT - 1));
+        self.senders
+            .insert(to.cloned(), (handle, INITIAL_CREDIT - 1));
         handle
     }
 
     /// Appends a part of the latest delivery.
-    fn transfer(&self, handle: u32, state: &[u8], payload: &[u8], has_more: bool, output: &mut Vec<u8>) {
+    fn transfer(
+        &self,
+        handle: u32,
+        state: &[u8],
+        payload: &[u8],
+        has_more: bool,
+        output: &mut Vec<u8>,
+    ) {
         let id = self.deliveries - 1;
         let (tag, more) = (binary(&id.to_be_bytes()), boolean(has_more));
-        let fields = [uint(handle), uint(id), tag, uint(0), boolean(false), more, null(), state.to_vec()];
-        output.append(&mut frame(0, &[&composite(0x14, &fields)[..], payload].concat()));
+        let fields = [
+            uint(handle),
+            uint(id),
+            tag,
+            uint(0),
+            boolean(false),
+            more,
+            null(),
+            state.to_vec(),
+        ];
+        output.append(&mut frame(
+            0,
+            &[&composite(0x14, &fields)[..], payload].concat(),
+        ));
     }
 
     fn send(&mut self, to: Option<&Place>, message: &[u8], output: &mut Vec<u8>) {
         let handle = self.sender(to, output);
         self.deliveries += 1;
         let is_transacted = to.is_some() && self.transactions > 0;
-        let state =
-            if is_transacted { composite(0x34, &[binary(&self.transactions.to_be_bytes())]) } else { null() };
+        let state = if is_transacted {
+            composite(0x34, &[binary(&self.transactions.to_be_bytes())])
+        } else {
+            null()
+        };
         let mut parts = message.chunks(TRICKLE_BYTES).peekable();
         while let Some(part) = parts.next() {
             self.transfer(handle, &state, part, parts.peek().is_some(), output);
@@ -97,12 +150,24 @@ impl Amqp {
 impl Protocol for Amqp {
     fn login(&mut self) -> Vec<(Vec<u8>, &'static [u8])> {
         let Identity { user, number } = self.identity;
-        let init = composite(0x41, &[symbol("PLAIN"), binary(format!("\0{user}\0{PASSWORD}").as_bytes())]);
+        let init = composite(
+            0x41,
+            &[
+                symbol("PLAIN"),
+                binary(format!("\0{user}\0{PASSWORD}").as_bytes()),
+            ],
+        );
         let open = composite(0x10, &[string(&format!("c{number}"))]);
         let begin = composite(0x11, &[null(), uint(0), uint(u32::MAX), uint(u32::MAX)]);
         vec![
-            ([&b"AMQP\x03\x01\0\0"[..], &frame(1, &init)].concat(), b"\0\x53\x44"),
-            ([&b"AMQP\0\x01\0\0"[..], &frame(0, &open), &frame(0, &begin)].concat(), b"\0\x53\x11"),
+            (
+                [&b"AMQP\x03\x01\0\0"[..], &frame(1, &init)].concat(),
+                b"\0\x53\x44",
+            ),
+            (
+                [&b"AMQP\0\x01\0\0"[..], &frame(0, &open), &frame(0, &begin)].concat(),
+                b"\0\x53\x11",
+            ),
         ]
     }
 
@@ -121,10 +186,17 @@ impl Protocol for Amqp {
                 ];
                 self.send(Some(&message.to), &sections.concat(), output);
             }
-            Action::Subscribe { to, selector, is_durable } => {
+            Action::Subscribe {
+                to,
+                selector,
+                is_durable,
+            } => {
                 let filter = selector.as_deref().map_or_else(null, |selector| {
                     let descriptor = symbol("apache.org:selector-filter:string");
-                    map(&[symbol("jms-selector"), [vec![0], descriptor, string(selector)].concat()])
+                    map(&[
+                        symbol("jms-selector"),
+                        [vec![0], descriptor, string(selector)].concat(),
+                    ])
                 });
                 let (mut fields, capabilities) = terminus(to, *is_durable);
                 fields.extend([null(), filter, null(), null(), capabilities]);
@@ -148,7 +220,13 @@ impl Protocol for Amqp {
                 self.unfinished = self.sender(Some(to), output);
                 self.deliveries += 1;
             }
-            Action::Trickle => self.transfer(self.unfinished, &null(), &vec![0; TRICKLE_BYTES], true, output),
+            Action::Trickle => self.transfer(
+                self.unfinished,
+                &null(),
+                &vec![0; TRICKLE_BYTES],
+                true,
+                output,
+            ),
         }
     }
 }

@@ -21,7 +21,11 @@ pub(super) struct Place {
 
 impl Place {
     pub(super) fn queue(name: &str) -> Self {
-        Self { is_topic: false, is_temporary: false, name: name.to_owned() }
+        Self {
+            is_topic: false,
+            is_temporary: false,
+            name: name.to_owned(),
+        }
     }
 
     /// Returns `queue` or `topic`.
@@ -30,7 +34,10 @@ impl Place {
     }
 
     fn child(&self, suffix: impl fmt::Display) -> Self {
-        Self { name: format!("{}.{suffix}", self.name), ..self.clone() }
+        Self {
+            name: format!("{}.{suffix}", self.name),
+            ..self.clone()
+        }
     }
 }
 
@@ -44,7 +51,12 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     pub(super) fn to(to: Place) -> Self {
-        Self { to, body_bytes: 1, is_persistent: false, properties: Vec::new() }
+        Self {
+            to,
+            body_bytes: 1,
+            is_persistent: false,
+            properties: Vec::new(),
+        }
     }
 
     pub(super) fn body(&self) -> String {
@@ -56,7 +68,11 @@ pub(super) enum Action {
     /// Sends a text message, in the latest transaction if there is one.
     Send(Outgoing),
     /// Asks for as many messages as possible, and never acknowledges them.
-    Subscribe { to: Place, selector: Option<String>, is_durable: bool },
+    Subscribe {
+        to: Place,
+        selector: Option<String>,
+        is_durable: bool,
+    },
     /// Begins a transaction, and leaves the earlier ones open.
     Begin,
     /// Commits or rolls back the latest transaction. Another must begin before the next send.
@@ -89,22 +105,43 @@ pub(super) struct Attack {
 type Recipe = (&'static str, u64, usize, fn(&Outgoing, usize) -> Action);
 
 const RECIPES: &[Recipe] = &[
-    ("destinations", 2, 100_000, |base, n| Action::Send(Outgoing { to: base.to.child(n), ..base.clone() })),
-    ("consumers", 2, 100_000, |base, n| subscribe(base.to.clone(), Some(format!("n = {n}")))),
+    ("destinations", 2, 100_000, |base, n| {
+        Action::Send(Outgoing {
+            to: base.to.child(n),
+            ..base.clone()
+        })
+    }),
+    ("consumers", 2, 100_000, |base, n| {
+        subscribe(base.to.clone(), Some(format!("n = {n}")))
+    }),
     ("durables", 2, 100_000, |base, _| Action::Subscribe {
-        to: Place { is_topic: true, ..base.to.clone() },
+        to: Place {
+            is_topic: true,
+            ..base.to.clone()
+        },
         selector: None,
         is_durable: true,
     }),
-    (
-        "transactions",
-        2,
-        100_000,
-        |base, n| if n % 2 == 0 { Action::Begin } else { Action::Send(base.clone()) },
-    ),
-    ("uncommitted", 4, 2_000, |base, n| if n == 0 { Action::Begin } else { sized(base, 256 * 1024) }),
+    ("transactions", 2, 100_000, |base, n| {
+        if n % 2 == 0 {
+            Action::Begin
+        } else {
+            Action::Send(base.clone())
+        }
+    }),
+    ("uncommitted", 4, 2_000, |base, n| {
+        if n == 0 {
+            Action::Begin
+        } else {
+            sized(base, 256 * 1024)
+        }
+    }),
     ("unacknowledged", 4, 2_000, |base, n| {
-        if n < 10 { subscribe(base.to.clone(), None) } else { sized(base, 256 * 1024) }
+        if n < 10 {
+            subscribe(base.to.clone(), None)
+        } else {
+            sized(base, 256 * 1024)
+        }
     }),
     // Each of these transactions takes a long step to end. The last one is open at the close.
     ("large_transactions", 2, 17_000, |base, n| match n % 6_000 {
@@ -117,66 +154,113 @@ const RECIPES: &[Recipe] = &[
         _ => Action::Send(base.clone()),
     }),
     ("large_messages", 2, 100, |base, _| sized(base, 8 * MIB)),
-    ("small_messages", 4, 1_000_000, |base, _| Action::Send(base.clone())),
+    ("small_messages", 4, 1_000_000, |base, _| {
+        Action::Send(base.clone())
+    }),
     ("fan_out", 2, 100_000, |base, n| {
-        if n < 900 { subscribe(base.to.clone(), None) } else { Action::Send(base.clone()) }
+        if n < 900 {
+            subscribe(base.to.clone(), None)
+        } else {
+            Action::Send(base.clone())
+        }
     }),
     ("deep_wildcards", 2, 10_000, |base, n| {
         subscribe(base.to.child(format!("{n}{}", ".*".repeat(490))), None)
     }),
     ("wildcards_times_queues", 2, 4_000, |base, n| match n % 2 {
         0 => subscribe(base.to.child(">"), None),
-        _ => Action::Send(Outgoing { to: base.to.child(n), ..base.clone() }),
+        _ => Action::Send(Outgoing {
+            to: base.to.child(n),
+            ..base.clone()
+        }),
     }),
     ("composites", 2, 1_000, |base, n| {
-        let members: String = (0..60).map(|member| format!(",{}://eve.{member}", base.to.kind())).collect();
-        let to =
-            if n < 100 { base.to.child(format!("{n},eve.>")) } else { base.to.child(format!("0{members}")) };
-        if n < 100 { subscribe(to, None) } else { Action::Send(Outgoing { to, ..base.clone() }) }
+        let members: String = (0..60)
+            .map(|member| format!(",{}://eve.{member}", base.to.kind()))
+            .collect();
+        let to = if n < 100 {
+            base.to.child(format!("{n},eve.>"))
+        } else {
+            base.to.child(format!("0{members}"))
+        };
+        if n < 100 {
+            subscribe(to, None)
+        } else {
+            Action::Send(Outgoing { to, ..base.clone() })
+        }
     }),
     ("like", 2, 104, |base, n| match n {
-        0..100 => subscribe(base.to.clone(), Some(format!("p LIKE '%{}b%' OR n = '{n}'", "_".repeat(250)))),
+        0..100 => subscribe(
+            base.to.clone(),
+            Some(format!("p LIKE '%{}b%' OR n = '{n}'", "_".repeat(250))),
+        ),
         100..103 => with(base, &[("p", &"a".repeat(60_000))]),
         _ => with(base, &[("p", &"a".repeat(MIB))]),
     }),
     ("long_selectors", 2, 2_000, |base, n| match n % 2 {
-        0 => subscribe(base.to.clone(), Some(format!("{}{n} < 0", "1*".repeat(10_000)))),
+        0 => subscribe(
+            base.to.clone(),
+            Some(format!("{}{n} < 0", "1*".repeat(10_000))),
+        ),
         _ => Action::Send(base.clone()),
     }),
     ("groups", 2, 100_000, |base, n| match n {
         0..10 => subscribe(base.to.clone(), None),
         _ => with(base, &[("JMSXGroupID", &n.to_string())]),
     }),
-    ("impossible_cron", 4, 500, |base, _| with(base, &[(CRON, "* * 31 2,4,6,9,11 *")])),
-    ("rapid_schedules", 2, 200, |base, _| with(base, &[(PERIOD, "1"), (REPEAT, "-1")])),
-    ("distant_schedules", 2, 100_000, |base, _| with(base, &[(DELAY, "9000000000000")])),
+    ("impossible_cron", 4, 500, |base, _| {
+        with(base, &[(CRON, "* * 31 2,4,6,9,11 *")])
+    }),
+    ("rapid_schedules", 2, 200, |base, _| {
+        with(base, &[(PERIOD, "1"), (REPEAT, "-1")])
+    }),
+    ("distant_schedules", 2, 100_000, |base, _| {
+        with(base, &[(DELAY, "9000000000000")])
+    }),
     ("bombs", 2, 30, |base, _| Action::Bomb(base.to.clone())),
-    (
-        "partial_frames",
-        8,
-        600,
-        |base, n| if n == 0 { Action::StartHuge(base.to.clone()) } else { Action::Trickle },
-    ),
-    ("idle_connections", 80, 1, |base, _| subscribe(base.to.clone(), None)),
-    (
-        "reconnects",
-        16,
-        2,
-        |base, n| if n == 0 { subscribe(base.to.clone(), None) } else { sized(base, 1_000) },
-    ),
+    ("partial_frames", 8, 600, |base, n| {
+        if n == 0 {
+            Action::StartHuge(base.to.clone())
+        } else {
+            Action::Trickle
+        }
+    }),
+    ("idle_connections", 80, 1, |base, _| {
+        subscribe(base.to.clone(), None)
+    }),
+    ("reconnects", 16, 2, |base, n| {
+        if n == 0 {
+            subscribe(base.to.clone(), None)
+        } else {
+            sized(base, 1_000)
+        }
+    }),
 ];
 
 fn subscribe(to: Place, selector: Option<String>) -> Action {
-    Action::Subscribe { to, selector, is_durable: false }
+    Action::Subscribe {
+        to,
+        selector,
+        is_durable: false,
+    }
 }
 
 fn sized(base: &Outgoing, body_bytes: usize) -> Action {
-    Action::Send(Outgoing { body_bytes, ..base.clone() })
+    Action::Send(Outgoing {
+        body_bytes,
+        ..base.clone()
+    })
 }
 
 fn with(base: &Outgoing, properties: &[(&'static str, &str)]) -> Action {
-    let properties = properties.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-    Action::Send(Outgoing { properties, ..base.clone() })
+    let properties = properties
+        .iter()
+        .map(|(name, value)| (*name, (*value).to_owned()))
+        .collect();
+    Action::Send(Outgoing {
+        properties,
+        ..base.clone()
+    })
 }
 
 impl Attack {
@@ -187,12 +271,19 @@ impl Attack {
     ) -> Self {
         let mut recipe = random.pick(RECIPES);
         if let Ok(name) = std::env::var("CORRIERE_ATTACK") {
-            recipe = RECIPES.iter().find(|it| it.0 == name).expect("CORRIERE_ATTACK names an attack");
+            recipe = RECIPES
+                .iter()
+                .find(|it| it.0 == name)
+                .expect("CORRIERE_ATTACK names an attack");
         }
         let &(name, connections, count, action) = recipe;
         // Temporary destinations are all that `guest` may use, but forbidden requests must be cheap too.
         let is_temporary = has_temporary_destinations && random.one_in(5) == (user == "eve");
-        let to = Place { is_topic: random.one_in(2), is_temporary, name: format!("eve.{}", random.below(3)) };
+        let to = Place {
+            is_topic: random.one_in(2),
+            is_temporary,
+            name: format!("eve.{}", random.below(3)),
+        };
         Self {
             name,
             user,
@@ -203,7 +294,10 @@ impl Attack {
                 _ => 1,
             },
             reads: random.one_in(2),
-            base: Outgoing { is_persistent: random.one_in(2), ..Outgoing::to(to) },
+            base: Outgoing {
+                is_persistent: random.one_in(2),
+                ..Outgoing::to(to)
+            },
             count,
             action,
         }
@@ -216,9 +310,23 @@ impl Attack {
 
 impl fmt::Display for Attack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, user, connections, base, .. } = self;
-        let temporary = if base.to.is_temporary { "temporary " } else { "" };
+        let Self {
+            name,
+            user,
+            connections,
+            base,
+            ..
+        } = self;
+        let temporary = if base.to.is_temporary {
+            "temporary "
+        } else {
+            ""
+        };
         let reading = if self.reads { "" } else { ", not reading" };
-        write!(f, "{user} {name} ({temporary}{}, {connections} connections{reading})", base.to.kind())
+        write!(
+            f,
+            "{user} {name} ({temporary}{}, {connections} connections{reading})",
+            base.to.kind()
+        )
     }
 }

@@ -21,12 +21,18 @@ const BROKERS_PER_SENDER: usize = 40;
 /// Returns the number of discovered bridges whose broker's name starts with `prefix`.
 fn bridges(app: &Application, prefix: &str) -> usize {
     let prefix = format!("bridges.mesh.{prefix}");
-    app.health().liveness().components.keys().filter(|name| name.starts_with(&prefix)).count()
+    app.health()
+        .liveness()
+        .components
+        .keys()
+        .filter(|name| name.starts_with(&prefix))
+        .count()
 }
 
 /// Withdraws the previous generation of forged brokers and announces a new one, until that has taken every bridge.
 async fn flood(app: &Application, generation: usize, port: u16, baseline: usize) {
-    let senders = network_namespace::ADDRESSES.map(|address| UdpSocket::bind((address, 0)).unwrap());
+    let senders =
+        network_namespace::ADDRESSES.map(|address| UdpSocket::bind((address, 0)).unwrap());
     while bridges(app, &format!("g{generation}-")) < MAX_BROKERS {
         for (sender, socket) in senders.iter().enumerate() {
             for (state, generation) in [("dead", generation - 1), ("alive", generation)] {

@@ -19,7 +19,10 @@ struct Rest {
 struct Admin(Identity);
 
 pub(super) fn rest(identity: Identity) -> Box<dyn Protocol> {
-    Box::new(Rest { identity, last_id: 0 })
+    Box::new(Rest {
+        identity,
+        last_id: 0,
+    })
 }
 
 pub(super) fn admin(identity: Identity) -> Box<dyn Protocol> {
@@ -62,14 +65,18 @@ fn notification(identity: &Identity, action: &Action) -> Option<String> {
     };
     let operation = match action {
         Action::Send(message) if message.to.is_topic => notify(&message.to, &message.body()),
-        Action::Subscribe { is_durable: true, .. } => "<CreatePullPoint/>".to_owned(),
+        Action::Subscribe {
+            is_durable: true, ..
+        } => "<CreatePullPoint/>".to_owned(),
         // Nothing listens on this port, so the subscription's backlog grows.
         Action::Subscribe { to, .. } if to.is_topic => format!(
             "<Subscribe><ConsumerReference><Address xmlns='http://www.w3.org/2005/08/addressing'>http://127.0.0.1:1\
              </Address></ConsumerReference><Filter><TopicExpression>{}</TopicExpression></Filter></Subscribe>",
             to.name
         ),
-        Action::Bomb(to) => notify(to, &"<a/>".repeat(20_000)).replace("</a>", &"<a>".repeat(20_000)),
+        Action::Bomb(to) => {
+            notify(to, &"<a/>".repeat(20_000)).replace("</a>", &"<a>".repeat(20_000))
+        }
         _ => return None,
     };
     let body = format!(
@@ -81,8 +88,15 @@ fn notification(identity: &Identity, action: &Action) -> Option<String> {
 
 /// Returns the requests that subscribe and publish to `topic` through WS-Notification.
 pub(super) fn subscribe_and_notify(identity: &Identity, topic: &str) -> String {
-    let to = Place { is_topic: true, ..Place::queue(topic) };
-    let subscribe = Action::Subscribe { to: to.clone(), selector: None, is_durable: false };
+    let to = Place {
+        is_topic: true,
+        ..Place::queue(topic)
+    };
+    let subscribe = Action::Subscribe {
+        to: to.clone(),
+        selector: None,
+        is_durable: false,
+    };
     [subscribe, Action::Send(Outgoing::to(to))]
         .map(|action| notification(identity, &action).unwrap())
         .concat()
@@ -102,10 +116,20 @@ impl Protocol for Rest {
             output.extend_from_slice(request.as_bytes());
             return;
         }
-        let path = |to: &Place| format!("/api/message?destination={}://{}", to.kind(), escape(&to.name));
+        let path = |to: &Place| {
+            format!(
+                "/api/message?destination={}://{}",
+                to.kind(),
+                escape(&to.name)
+            )
+        };
         let text = match action {
             Action::Send(message) => {
-                let mut line = format!("POST {}&persistent={}", path(&message.to), message.is_persistent);
+                let mut line = format!(
+                    "POST {}&persistent={}",
+                    path(&message.to),
+                    message.is_persistent
+                );
                 for (name, value) in &message.properties {
                     write!(line, "&{name}={}", escape(value)).unwrap();
                 }
@@ -113,7 +137,10 @@ impl Protocol for Rest {
             }
             Action::Subscribe { to, selector, .. } => {
                 let selector = escape(selector.as_deref().unwrap_or_default());
-                let mut line = format!("GET {}&readTimeout=0&lease=600000&selector={selector}", path(to));
+                let mut line = format!(
+                    "GET {}&readTimeout=0&lease=600000&selector={selector}",
+                    path(to)
+                );
                 if to.is_topic {
                     write!(line, "&clientId=c{}-{}", identity.number, self.last_id).unwrap();
                 }
@@ -122,9 +149,19 @@ impl Protocol for Rest {
             Action::Begin | Action::End { .. } => String::new(),
             Action::Bomb(to) => {
                 let line = format!("POST {}&amq-msg-type=stream", path(to));
-                request(identity, &line, JSON, &format!("[{}0]", "0,".repeat(500_000)))
+                request(
+                    identity,
+                    &line,
+                    JSON,
+                    &format!("[{}0]", "0,".repeat(500_000)),
+                )
             }
-            Action::StartHuge(to) => head(identity, &format!("POST {}", path(to)), "text/plain", HUGE_BYTES),
+            Action::StartHuge(to) => head(
+                identity,
+                &format!("POST {}", path(to)),
+                "text/plain",
+                HUGE_BYTES,
+            ),
             Action::Trickle => "x".repeat(TRICKLE_BYTES),
         };
         output.extend_from_slice(text.as_bytes());
@@ -137,7 +174,10 @@ struct Ajax {
 }
 
 pub(super) fn ajax(identity: Identity) -> Box<dyn Protocol> {
-    Box::new(Ajax { identity, last_id: 0 })
+    Box::new(Ajax {
+        identity,
+        last_id: 0,
+    })
 }
 
 impl Protocol for Ajax {
@@ -149,11 +189,15 @@ impl Protocol for Ajax {
         const FORM: &str = "application/x-www-form-urlencoded";
         self.last_id += 1;
         let identity = &self.identity;
-        let post = |to: &Place| format!("POST /amq?destination={}://{}", to.kind(), escape(&to.name));
+        let post =
+            |to: &Place| format!("POST /amq?destination={}://{}", to.kind(), escape(&to.name));
         let text = match action {
             Action::Send(message) => {
-                let mut form =
-                    format!("type=send&persistent={}&message={}", message.is_persistent, message.body());
+                let mut form = format!(
+                    "type=send&persistent={}&message={}",
+                    message.is_persistent,
+                    message.body()
+                );
                 for (name, value) in &message.properties {
                     write!(form, "&{name}={}", escape(value)).unwrap();
                 }
@@ -168,7 +212,10 @@ impl Protocol for Ajax {
             }
             Action::Begin | Action::End { .. } => String::new(),
             Action::Bomb(to) => {
-                let form = format!("type=send&amq-msg-type=stream&message=[{}0]", "0,".repeat(500_000));
+                let form = format!(
+                    "type=send&amq-msg-type=stream&message=[{}0]",
+                    "0,".repeat(500_000)
+                );
                 request(identity, &post(to), FORM, &form)
             }
             Action::StartHuge(to) => head(identity, &post(to), FORM, HUGE_BYTES),
@@ -184,7 +231,8 @@ impl Protocol for Admin {
     }
 
     fn render(&mut self, action: &Action, output: &mut Vec<u8>) {
-        let post = |to: &Place| format!("POST /api/v1/{}s/{}/messages", to.kind(), escape(&to.name));
+        let post =
+            |to: &Place| format!("POST /api/v1/{}s/{}/messages", to.kind(), escape(&to.name));
         let text = match action {
             Action::Send(message) => {
                 let properties: Map<_, _> = message

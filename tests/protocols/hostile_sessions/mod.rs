@@ -28,7 +28,9 @@ use corriere::Application;
 use corriere::broker::BrokerAccess;
 use corriere_broker::internal::BrokerInternals;
 use corriere_core::provider::AcknowledgeMode;
-use corriere_core::{Connection, ConnectionFactory, Consumer, Destination, Message, SendOptions, Session};
+use corriere_core::{
+    Connection, ConnectionFactory, Consumer, Destination, Message, SendOptions, Session,
+};
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::random::{Random, env_u64};
@@ -80,16 +82,56 @@ struct ProtocolKind {
 }
 
 const PROTOCOLS: [ProtocolKind; 10] = [
-    ProtocolKind { name: "openwire", has_temporary_destinations: true, new: openwire::new },
-    ProtocolKind { name: "udp", has_temporary_destinations: true, new: openwire::new },
-    ProtocolKind { name: "stomp", has_temporary_destinations: true, new: stomp::new },
-    ProtocolKind { name: "websocket", has_temporary_destinations: true, new: stomp::over_websocket },
-    ProtocolKind { name: "amqp", has_temporary_destinations: true, new: amqp::new },
-    ProtocolKind { name: "mqtt", has_temporary_destinations: false, new: mqtt::new },
-    ProtocolKind { name: "xmpp", has_temporary_destinations: false, new: xmpp::new },
-    ProtocolKind { name: "ajax", has_temporary_destinations: false, new: http::ajax },
-    ProtocolKind { name: "rest", has_temporary_destinations: false, new: http::rest },
-    ProtocolKind { name: "admin", has_temporary_destinations: false, new: http::admin },
+    ProtocolKind {
+        name: "openwire",
+        has_temporary_destinations: true,
+        new: openwire::new,
+    },
+    ProtocolKind {
+        name: "udp",
+        has_temporary_destinations: true,
+        new: openwire::new,
+    },
+    ProtocolKind {
+        name: "stomp",
+        has_temporary_destinations: true,
+        new: stomp::new,
+    },
+    ProtocolKind {
+        name: "websocket",
+        has_temporary_destinations: true,
+        new: stomp::over_websocket,
+    },
+    ProtocolKind {
+        name: "amqp",
+        has_temporary_destinations: true,
+        new: amqp::new,
+    },
+    ProtocolKind {
+        name: "mqtt",
+        has_temporary_destinations: false,
+        new: mqtt::new,
+    },
+    ProtocolKind {
+        name: "xmpp",
+        has_temporary_destinations: false,
+        new: xmpp::new,
+    },
+    ProtocolKind {
+        name: "ajax",
+        has_temporary_destinations: false,
+        new: http::ajax,
+    },
+    ProtocolKind {
+        name: "rest",
+        has_temporary_destinations: false,
+        new: http::rest,
+    },
+    ProtocolKind {
+        name: "admin",
+        has_temporary_destinations: false,
+        new: http::admin,
+    },
 ];
 
 /// A connection that has logged in.
@@ -117,29 +159,48 @@ impl Client {
         };
         let mut address = url.split('/').nth(2).unwrap().to_owned();
         if kind.name == "udp" {
-            let broker =
-                app.listen_urls().iter().find_map(|url| url.strip_prefix("udp://")?.parse().ok()).unwrap();
+            let broker = app
+                .listen_urls()
+                .iter()
+                .find_map(|url| url.strip_prefix("udp://")?.parse().ok())
+                .unwrap();
             address = udp_proxy::start(broker, None).await.to_string();
         }
         let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
-        let mut protocol = (kind.new)(Identity { user, number: NUMBER.fetch_add(1, Ordering::Relaxed) });
+        let mut protocol = (kind.new)(Identity {
+            user,
+            number: NUMBER.fetch_add(1, Ordering::Relaxed),
+        });
         for (request, expected) in protocol.login() {
             socket.write_all(&request).await?;
             let mut response: Vec<u8> = Vec::new();
             while !response.windows(expected.len()).any(|it| it == expected) {
                 if socket.read_buf(&mut response).await? == 0 {
-                    return Err(io::Error::other(format!("login failed: {}", response.escape_ascii())));
+                    return Err(io::Error::other(format!(
+                        "login failed: {}",
+                        response.escape_ascii()
+                    )));
                 }
             }
         }
         let (mut reader, writer) = socket.into_split();
         let mut reading = JoinSet::new();
         if !reads {
-            return Ok(Self { protocol, writer, unread: Some(reader), _reading: reading });
+            return Ok(Self {
+                protocol,
+                writer,
+                unread: Some(reader),
+                _reading: reading,
+            });
         }
         reading.spawn(async move { drop(io::copy(&mut reader, &mut io::sink()).await) });
-        Ok(Self { protocol, writer, unread: None, _reading: reading })
+        Ok(Self {
+            protocol,
+            writer,
+            unread: None,
+            _reading: reading,
+        })
     }
 
     /// Writes `actions` without waiting for any response.
@@ -158,12 +219,19 @@ impl Client {
 
 /// Runs an attack until it is complete, the broker ends it, or `duration` has passed. Returns the connections that
 /// the attacker still holds.
-async fn attack(app: &Application, kind: ProtocolKind, attack: &Attack, duration: Duration) -> Vec<Client> {
+async fn attack(
+    app: &Application,
+    kind: ProtocolKind,
+    attack: &Attack,
+    duration: Duration,
+) -> Vec<Client> {
     let connections = (0..attack.connections).map(|_| async move {
         let mut held = None;
         let sessions = async {
             for _ in 0..attack.logins {
-                held = Client::connect(app, kind, attack.user, attack.reads).await.ok();
+                held = Client::connect(app, kind, attack.user, attack.reads)
+                    .await
+                    .ok();
                 if let Some(client) = &mut held {
                     // The broker is free to disconnect an attacker.
                     _ = client.pipeline(attack.actions()).await;
@@ -193,9 +261,17 @@ impl Bystander {
         let factory = ConnectionFactory::from_url(&url).unwrap();
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
-        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+        let session = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
         let consumer = session.create_consumer(&queue(Self::QUEUE)).await.unwrap();
-        Self { factory, session, consumer, _connection: connection }
+        Self {
+            factory,
+            session,
+            consumer,
+            _connection: connection,
+        }
     }
 
     /// Uses the existing connection, a new connection with a temporary queue, and a new connection over `kind`.
@@ -206,12 +282,20 @@ impl Bystander {
         check("receive", self.consumer.receive()).await.unwrap();
 
         let connection = check("log in", self.factory.create_connection()).await;
-        let session = check("create a session", connection.create_session(AcknowledgeMode::Auto)).await;
+        let session = check(
+            "create a session",
+            connection.create_session(AcknowledgeMode::Auto),
+        )
+        .await;
         check("create a temporary queue", session.create_temporary_queue()).await;
         check("close a connection", connection.close()).await;
 
         // UDP clients share one socket buffer, so a flood may disconnect them. It must not affect TCP clients.
-        let kind = if kind.name == "udp" { PROTOCOLS[0] } else { kind };
+        let kind = if kind.name == "udp" {
+            PROTOCOLS[0]
+        } else {
+            kind
+        };
         // These clients reach only topics.
         let mut subscriber = None;
         if matches!(kind.name, "mqtt" | "xmpp") {
@@ -220,15 +304,27 @@ impl Bystander {
         }
         let consumer = subscriber.as_ref().unwrap_or(&self.consumer);
         let mut client = check("log in", Client::connect(app, kind, "alice", true)).await;
-        let large =
-            Outgoing { body_bytes: MIB, is_persistent: true, ..Outgoing::to(Place::queue(Self::QUEUE)) };
-        check("send a large message", client.pipeline([Action::Send(large)])).await;
-        let delivery = check("receive a large message", consumer.receive()).await.unwrap();
+        let large = Outgoing {
+            body_bytes: MIB,
+            is_persistent: true,
+            ..Outgoing::to(Place::queue(Self::QUEUE))
+        };
+        check(
+            "send a large message",
+            client.pipeline([Action::Send(large)]),
+        )
+        .await;
+        let delivery = check("receive a large message", consumer.receive())
+            .await
+            .unwrap();
         assert!(delivery.message().size() >= MIB);
     }
 }
 
-async fn check<T, E: std::fmt::Display>(task: &str, result: impl Future<Output = Result<T, E>>) -> T {
+async fn check<T, E: std::fmt::Display>(
+    task: &str,
+    result: impl Future<Output = Result<T, E>>,
+) -> T {
     match timeout(Duration::from_secs(90), Box::pin(result)).await {
         Ok(Ok(value)) => value,
         Ok(Err(error)) => panic!("the bystander failed to {task}: {error}"),
@@ -239,51 +335,112 @@ async fn check<T, E: std::fmt::Display>(task: &str, result: impl Future<Output =
 /// Checks that the broker understands a protocol's actions. Otherwise its attacks would pass without having any
 /// effect, because an attacker ignores all errors.
 async fn calibrate(app: &Application, kind: ProtocolKind) {
-    let (broker, name) = (app.broker().unwrap(), format!("eve.calibration.{}", kind.name));
-    let mut client = or_timeout(Client::connect(app, kind, "eve", kind.name != "mqtt")).await.unwrap();
+    let (broker, name) = (
+        app.broker().unwrap(),
+        format!("eve.calibration.{}", kind.name),
+    );
+    let mut client = or_timeout(Client::connect(app, kind, "eve", kind.name != "mqtt"))
+        .await
+        .unwrap();
     let send = |property: &str| {
         let properties = vec![("p", property.to_owned())];
-        Action::Send(Outgoing { properties, ..Outgoing::to(Place::queue(&name)) })
+        Action::Send(Outgoing {
+            properties,
+            ..Outgoing::to(Place::queue(&name))
+        })
     };
-    let subscribe =
-        |to| Action::Subscribe { to, selector: Some("p LIKE '%b%'".to_owned()), is_durable: false };
+    let subscribe = |to| Action::Subscribe {
+        to,
+        selector: Some("p LIKE '%b%'".to_owned()),
+        is_durable: false,
+    };
     if kind.name == "mqtt" {
         // The broker does not list a session's filters as consumers, so the client reads its own message.
-        let plain = Action::Subscribe { to: Place::queue(&name), selector: None, is_durable: false };
+        let plain = Action::Subscribe {
+            to: Place::queue(&name),
+            selector: None,
+            is_durable: false,
+        };
         client.pipeline([plain, send("calibrated")]).await.unwrap();
         let (reader, mut input) = (client.unread.as_mut().unwrap(), Vec::<u8>::new());
         while !String::from_utf8_lossy(&input).contains("calibrated") {
-            assert_ne!(or_timeout(reader.read_buf(&mut input)).await.unwrap(), 0, "mqtt was disconnected");
+            assert_ne!(
+                or_timeout(reader.read_buf(&mut input)).await.unwrap(),
+                0,
+                "mqtt was disconnected"
+            );
         }
         return;
     }
     if kind.name == "xmpp" {
         // XMPP has neither queues nor selectors.
         let topic = Destination::topic(&name).unwrap();
-        client.pipeline([subscribe(Place::queue(&name)), send("a")]).await.unwrap();
-        wait_until("xmpp has joined", || broker.consumers().iter().any(|it| it.destination == topic)).await;
-        wait_until("xmpp has sent", || broker.counts(&topic).unwrap_or_default().enqueued == 1).await;
+        client
+            .pipeline([subscribe(Place::queue(&name)), send("a")])
+            .await
+            .unwrap();
+        wait_until("xmpp has joined", || {
+            broker.consumers().iter().any(|it| it.destination == topic)
+        })
+        .await;
+        wait_until("xmpp has sent", || {
+            broker.counts(&topic).unwrap_or_default().enqueued == 1
+        })
+        .await;
         return;
     }
     let stats = || broker.counts(&queue(&name)).unwrap_or_default();
     client.pipeline([send("a"), send("b")]).await.unwrap();
     wait_until(&format!("{} has sent", kind.name), || stats().pending == 2).await;
-    client.pipeline([subscribe(Place::queue(&name))]).await.unwrap();
-    wait_until(&format!("{} has received", kind.name), || stats().in_flight == 1).await;
+    client
+        .pipeline([subscribe(Place::queue(&name))])
+        .await
+        .unwrap();
+    wait_until(&format!("{} has received", kind.name), || {
+        stats().in_flight == 1
+    })
+    .await;
     if kind.name == "rest" {
-        let (topic, eve) = (Destination::topic(&name).unwrap(), Identity { user: "eve", number: 0 });
-        client.writer.write_all(http::subscribe_and_notify(&eve, &name).as_bytes()).await.unwrap();
-        wait_until("a notification is published", || broker.counts(&topic).unwrap_or_default().enqueued == 1)
-            .await;
-        wait_until("wsn has subscribed", || broker.consumers().iter().any(|it| it.destination == topic))
-            .await;
+        let (topic, eve) = (
+            Destination::topic(&name).unwrap(),
+            Identity {
+                user: "eve",
+                number: 0,
+            },
+        );
+        client
+            .writer
+            .write_all(http::subscribe_and_notify(&eve, &name).as_bytes())
+            .await
+            .unwrap();
+        wait_until("a notification is published", || {
+            broker.counts(&topic).unwrap_or_default().enqueued == 1
+        })
+        .await;
+        wait_until("wsn has subscribed", || {
+            broker.consumers().iter().any(|it| it.destination == topic)
+        })
+        .await;
     }
     if kind.has_temporary_destinations {
-        let temporary = Place { is_topic: true, is_temporary: true, name: "calibration".to_owned() };
-        let count = || broker.consumers().iter().filter(|it| it.destination.is_temporary()).count();
+        let temporary = Place {
+            is_topic: true,
+            is_temporary: true,
+            name: "calibration".to_owned(),
+        };
+        let count = || {
+            broker
+                .consumers()
+                .iter()
+                .filter(|it| it.destination.is_temporary())
+                .count()
+        };
         wait_until("earlier connections have closed", || count() == 0).await;
         client.pipeline([subscribe(temporary)]).await.unwrap();
-        wait_until(&format!("{} has a temporary topic", kind.name), || count() == 1).await;
+        wait_until(&format!("{} has a temporary topic", kind.name), || {
+            count() == 1
+        })
+        .await;
     }
 }
 
@@ -293,13 +450,17 @@ async fn attack_every_protocol(app: &Application, random: &mut Random, duration:
     let mut protocols = PROTOCOLS;
     random.shuffle(&mut protocols);
     for kind in protocols {
-        let attacks =
-            ["guest", "eve"].map(|user| Attack::generate(random, user, kind.has_temporary_destinations));
+        let attacks = ["guest", "eve"]
+            .map(|user| Attack::generate(random, user, kind.has_temporary_destinations));
         println!("  {}: {}; {}", kind.name, attacks[0], attacks[1]);
         let attackers = join_all(attacks.iter().map(|it| attack(app, kind, it, duration)));
         let (held, ()) = tokio::join!(attackers, bystander.work(app, kind));
         bystander.work(app, kind).await;
-        println!("    {} MiB in use, peak {} MiB", MEMORY.current_usage() / MIB, MEMORY.peak_usage() / MIB);
+        println!(
+            "    {} MiB in use, peak {} MiB",
+            MEMORY.current_usage() / MIB,
+            MEMORY.peak_usage() / MIB
+        );
         drop(held);
     }
     bystander.work(app, protocols[0]).await;
@@ -319,18 +480,30 @@ fn count_panics() {
 fn check_process(baseline: usize) {
     assert_eq!(PANICS.load(Ordering::Relaxed), 0, "the broker panicked");
     let growth = MEMORY.peak_usage().saturating_sub(baseline);
-    assert!(growth < MAX_MEMORY_BYTES, "memory grew by {} MiB", growth / MIB);
+    assert!(
+        growth < MAX_MEMORY_BYTES,
+        "memory grew by {} MiB",
+        growth / MIB
+    );
 }
 
 fn attack_new_broker(seed: u64, duration: Duration, calibrates: bool) {
     println!(
         "to reproduce: CORRIERE_SEED={seed}{}",
-        if duration.as_secs() > 1 { " CORRIERE_CASES=100" } else { "" }
+        if duration.as_secs() > 1 {
+            " CORRIERE_CASES=100"
+        } else {
+            ""
+        }
     );
     MEMORY.reset_peak_usage();
     let (baseline, directory) = (MEMORY.current_usage(), tempfile::tempdir().unwrap());
     // The clients have a runtime of their own, so that their timeouts fire even if the broker's threads are stuck.
-    let server = Builder::new_multi_thread().worker_threads(4).enable_all().build().unwrap();
+    let server = Builder::new_multi_thread()
+        .worker_threads(4)
+        .enable_all()
+        .build()
+        .unwrap();
     let clients = Builder::new_current_thread().enable_all().build().unwrap();
     let config = format!("data_directory = '{}'{CONFIG}", directory.path().display());
     let app = server.block_on(admin_application(&config).start()).unwrap();
@@ -354,19 +527,31 @@ fn attack_new_broker(seed: u64, duration: Duration, calibrates: bool) {
     drop(clients);
     _ = server.block_on(or_timeout(app.stop()));
     check_process(baseline);
-    println!("  peak memory: {} MiB", MEMORY.peak_usage().saturating_sub(baseline) / MIB);
+    println!(
+        "  peak memory: {} MiB",
+        MEMORY.peak_usage().saturating_sub(baseline) / MIB
+    );
 }
 
 #[test]
 fn logged_in_users_cannot_crash_the_broker_exhaust_its_memory_or_stall_a_bystander() {
     let _measurement = MEASUREMENT.blocking_lock();
     count_panics();
-    let (seed, cases) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_CASES").unwrap_or(1));
+    let (seed, cases) = (
+        env_u64("CORRIERE_SEED").unwrap_or(1),
+        env_u64("CORRIERE_CASES").unwrap_or(1),
+    );
     let (start, seconds) = (Instant::now(), env_u64("CORRIERE_HOSTILE_SECONDS"));
-    let duration = Duration::from_secs(if seconds.is_some() || cases >= 100 { 5 } else { 1 });
+    let duration = Duration::from_secs(if seconds.is_some() || cases >= 100 {
+        5
+    } else {
+        1
+    });
     for broker in 1.. {
         attack_new_broker(seed.wrapping_add(broker - 1), duration, broker == 1);
-        if seconds.map_or(broker >= cases.div_ceil(100), |seconds| start.elapsed().as_secs() >= seconds) {
+        if seconds.map_or(broker >= cases.div_ceil(100), |seconds| {
+            start.elapsed().as_secs() >= seconds
+        }) {
             break;
         }
     }

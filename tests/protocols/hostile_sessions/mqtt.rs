@@ -16,7 +16,10 @@ struct Mqtt {
 }
 
 pub(super) fn new(identity: Identity) -> Box<dyn Protocol> {
-    Box::new(Mqtt { identity, last_id: 0 })
+    Box::new(Mqtt {
+        identity,
+        last_id: 0,
+    })
 }
 
 fn variable_length(mut length: usize) -> Vec<u8> {
@@ -36,7 +39,11 @@ fn with_length(bytes: &[u8]) -> Vec<u8> {
 /// Encodes as much of `text` as a string can hold.
 fn string(text: &str) -> Vec<u8> {
     let length = u16::try_from(text.len()).unwrap_or(u16::MAX);
-    [&length.to_be_bytes()[..], &text.as_bytes()[..usize::from(length)]].concat()
+    [
+        &length.to_be_bytes()[..],
+        &text.as_bytes()[..usize::from(length)],
+    ]
+    .concat()
 }
 
 fn packet(first: u8, parts: &[Vec<u8>]) -> Vec<u8> {
@@ -44,7 +51,11 @@ fn packet(first: u8, parts: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn topic(place: &Place) -> String {
-    place.name.replace('.', "/").replace('*', "+").replace('>', "#")
+    place
+        .name
+        .replace('.', "/")
+        .replace('*', "+")
+        .replace('>', "#")
 }
 
 impl Protocol for Mqtt {
@@ -55,7 +66,11 @@ impl Protocol for Mqtt {
         let parts = [
             // A user name, a password, a clean start and no keep alive.
             b"\0\x04MQTT\x05\xc2\0\0".to_vec(),
-            with_length(if is_persistent { SESSION_NEVER_EXPIRES } else { &[] }),
+            with_length(if is_persistent {
+                SESSION_NEVER_EXPIRES
+            } else {
+                &[]
+            }),
             string(&format!("c{number}")),
             string(user),
             string(PASSWORD),
@@ -75,8 +90,11 @@ impl Protocol for Mqtt {
                     properties.extend([vec![USER_PROPERTY], string(name), string(value)].concat());
                 }
                 // A message with QoS 2 is never released.
-                let (qos, packet_id) =
-                    if message.is_persistent { (2 - (id % 2) as u8, packet_id) } else { (0, Vec::new()) };
+                let (qos, packet_id) = if message.is_persistent {
+                    (2 - (id % 2) as u8, packet_id)
+                } else {
+                    (0, Vec::new())
+                };
                 let parts = [
                     string(&topic(&message.to)),
                     packet_id,
@@ -86,20 +104,42 @@ impl Protocol for Mqtt {
                 let retain = u8::from(id.is_multiple_of(7));
                 packet(PUBLISH | (qos << 1) | retain, &parts)
             }
-            Action::Subscribe { to, selector, is_durable } => {
+            Action::Subscribe {
+                to,
+                selector,
+                is_durable,
+            } => {
                 // Repeating a filter would only replace its subscription, but each group is a new one.
-                let group =
-                    if *is_durable || selector.is_some() { format!("$share/{id}/") } else { String::new() };
-                packet(SUBSCRIBE, &[packet_id, vec![0], string(&format!("{group}{}", topic(to))), vec![2]])
+                let group = if *is_durable || selector.is_some() {
+                    format!("$share/{id}/")
+                } else {
+                    String::new()
+                };
+                packet(
+                    SUBSCRIBE,
+                    &[
+                        packet_id,
+                        vec![0],
+                        string(&format!("{group}{}", topic(to))),
+                        vec![2],
+                    ],
+                )
             }
             Action::Begin | Action::End { .. } => packet(PINGREQ, &[]),
             Action::Bomb(to) => packet(
                 PUBLISH,
-                &[string(&topic(to)), with_length(&[USER_PROPERTY, 0, 0, 0, 0].repeat(200_000))],
+                &[
+                    string(&topic(to)),
+                    with_length(&[USER_PROPERTY, 0, 0, 0, 0].repeat(200_000)),
+                ],
             ),
-            Action::StartHuge(to) => {
-                [vec![PUBLISH], variable_length(HUGE_BYTES), string(&topic(to)), vec![0]].concat()
-            }
+            Action::StartHuge(to) => [
+                vec![PUBLISH],
+                variable_length(HUGE_BYTES),
+                string(&topic(to)),
+                vec![0],
+            ]
+            .concat(),
             Action::Trickle => vec![b'x'; TRICKLE_BYTES],
         });
     }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_activemq::structures::{
     self as wire, ConnectionId, ConnectionInfo, ConsumerId, ConsumerInfo, DestinationInfo,
-    DestinationOperation, LocalTransactionId, MessageId, MessageKind, ProducerId, ProducerInfo, SessionId,
-    SessionInfo, TransactionId, TransactionInfo, TransactionOperation,
+    DestinationOperation, LocalTransactionId, MessageId, MessageKind, ProducerId, ProducerInfo,
+    SessionId, SessionInfo, TransactionId, TransactionInfo, TransactionOperation,
 };
 use corriere_activemq::{Structure, WireFormat};
 use corriere_core::provider::Password;
@@ -32,7 +32,15 @@ static BOMB: LazyLock<Bytes> = LazyLock::new(|| {
     let length = 99 * MIB as u32;
     let adler32 = ((length % 65_521) << 16) | 1;
     let blocks = encoder.get_ref().repeat(99);
-    [&length.to_be_bytes()[..], b"\x78\x9c", &blocks, b"\x03\0", &adler32.to_be_bytes()].concat().into()
+    [
+        &length.to_be_bytes()[..],
+        b"\x78\x9c",
+        &blocks,
+        b"\x03\0",
+        &adler32.to_be_bytes(),
+    ]
+    .concat()
+    .into()
 });
 
 struct OpenWire {
@@ -44,8 +52,16 @@ struct OpenWire {
 }
 
 pub(super) fn new(Identity { user, number }: Identity) -> Box<dyn Protocol> {
-    let connection = ConnectionId { value: format!("ID:hostile-{number}:1").into() };
-    Box::new(OpenWire { user, connection, last_id: 0, transaction: None, temporaries: HashMap::new() })
+    let connection = ConnectionId {
+        value: format!("ID:hostile-{number}:1").into(),
+    };
+    Box::new(OpenWire {
+        user,
+        connection,
+        last_id: 0,
+        transaction: None,
+        temporaries: HashMap::new(),
+    })
 }
 
 /// Appends a command that requires a response, so that the broker reports errors without closing the connection.
@@ -64,7 +80,11 @@ impl OpenWire {
     }
 
     fn producer(&self) -> ProducerId {
-        ProducerId { connection_id: self.connection.value.clone(), session_id: 1, value: 1 }
+        ProducerId {
+            connection_id: self.connection.value.clone(),
+            session_id: 1,
+            value: 1,
+        }
     }
 
     fn destination(&mut self, place: &Place, output: &mut Vec<u8>) -> wire::Destination {
@@ -72,15 +92,27 @@ impl OpenWire {
             return existing.clone();
         }
         let kind = match (place.is_temporary, place.is_topic) {
-            (false, false) => return wire::Destination::new(DestinationKind::Queue, place.name.as_str()),
-            (false, true) => return wire::Destination::new(DestinationKind::Topic, place.name.as_str()),
+            (false, false) => {
+                return wire::Destination::new(DestinationKind::Queue, place.name.as_str());
+            }
+            (false, true) => {
+                return wire::Destination::new(DestinationKind::Topic, place.name.as_str());
+            }
             (true, false) => DestinationKind::TemporaryQueue,
             (true, true) => DestinationKind::TemporaryTopic,
         };
         let id = self.next_id();
         let created = wire::Destination::new(kind, &format!("{}:{id}", self.connection));
         let (destination, operation_type) = (Some(created.clone()), DestinationOperation::Add);
-        put(DestinationInfo { destination, operation_type, ..Default::default() }, id, output);
+        put(
+            DestinationInfo {
+                destination,
+                operation_type,
+                ..Default::default()
+            },
+            id,
+            output,
+        );
         self.temporaries.insert(place.clone(), created.clone());
         created
     }
@@ -93,7 +125,11 @@ impl OpenWire {
         let (producer_id, producer_sequence_id) = (Some(self.producer()), self.next_id().into());
         wire::Message {
             producer_id: producer_id.clone(),
-            message_id: Some(MessageId { producer_id, producer_sequence_id, ..MessageId::default() }),
+            message_id: Some(MessageId {
+                producer_id,
+                producer_sequence_id,
+                ..MessageId::default()
+            }),
             destination: Some(self.destination(&outgoing.to, output)),
             transaction_id: self.transaction.clone(),
             persistent: outgoing.is_persistent,
@@ -106,7 +142,9 @@ impl Protocol for OpenWire {
     fn login(&mut self) -> Vec<(Vec<u8>, &'static [u8])> {
         let (mut output, mut options) = (Vec::new(), WireFormatOptions::default());
         options.maximum_inactivity = None;
-        WireFormat::default().encode(&options.info().unwrap().into(), &mut output).unwrap();
+        WireFormat::default()
+            .encode(&options.info().unwrap().into(), &mut output)
+            .unwrap();
         let connection = ConnectionInfo {
             connection_id: self.connection.clone(),
             client_id: Some(self.connection.value.clone()),
@@ -115,9 +153,22 @@ impl Protocol for OpenWire {
             ..Default::default()
         };
         put(connection, self.next_id(), &mut output);
-        let session_id = SessionId { connection_id: self.connection.value.clone(), value: 1 };
-        put(SessionInfo { session_id, ..Default::default() }, self.next_id(), &mut output);
-        let producer = ProducerInfo { producer_id: self.producer(), ..Default::default() };
+        let session_id = SessionId {
+            connection_id: self.connection.value.clone(),
+            value: 1,
+        };
+        put(
+            SessionInfo {
+                session_id,
+                ..Default::default()
+            },
+            self.next_id(),
+            &mut output,
+        );
+        let producer = ProducerInfo {
+            producer_id: self.producer(),
+            ..Default::default()
+        };
         put(producer, i32::from_be_bytes(*LOGIN_ID), &mut output);
         vec![(output, LOGIN_ID)]
     }
@@ -126,10 +177,18 @@ impl Protocol for OpenWire {
         let id = self.next_id();
         match action {
             Action::Send(outgoing) => put(self.message(outgoing, output), id, output),
-            Action::Subscribe { to, selector, is_durable } => {
+            Action::Subscribe {
+                to,
+                selector,
+                is_durable,
+            } => {
                 let connection_id = self.connection.value.clone();
                 let consumer = ConsumerInfo {
-                    consumer_id: ConsumerId { connection_id, session_id: 1, value: id.into() },
+                    consumer_id: ConsumerId {
+                        connection_id,
+                        session_id: 1,
+                        value: id.into(),
+                    },
                     destination: Some(self.destination(to, output)),
                     prefetch_size: 32_767,
                     selector: selector.as_deref().map(Into::into),
@@ -139,7 +198,10 @@ impl Protocol for OpenWire {
                 put(consumer, id, output);
             }
             Action::Begin => {
-                let local = LocalTransactionId { value: id.into(), connection_id: self.connection.clone() };
+                let local = LocalTransactionId {
+                    value: id.into(),
+                    connection_id: self.connection.clone(),
+                };
                 self.transaction = Some(TransactionId::Local(local));
                 let begin = TransactionInfo {
                     connection_id: Some(self.connection.clone()),

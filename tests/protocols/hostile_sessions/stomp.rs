@@ -12,18 +12,30 @@ struct Stomp {
 }
 
 pub(super) fn new(identity: Identity) -> Box<dyn Protocol> {
-    Box::new(Stomp { identity, last_id: 0, transaction: None })
+    Box::new(Stomp {
+        identity,
+        last_id: 0,
+        transaction: None,
+    })
 }
 
 impl Stomp {
     fn start_send(&self, to: &Place) -> String {
-        let transaction = self.transaction.map(|id| format!("transaction:{id}\n")).unwrap_or_default();
+        let transaction = self
+            .transaction
+            .map(|id| format!("transaction:{id}\n"))
+            .unwrap_or_default();
         format!("SEND\ndestination:{}\n{transaction}", destination(to))
     }
 }
 
 fn destination(place: &Place) -> String {
-    format!("/{}{}/{}", if place.is_temporary { "temp-" } else { "" }, place.kind(), place.name)
+    format!(
+        "/{}{}/{}",
+        if place.is_temporary { "temp-" } else { "" },
+        place.kind(),
+        place.name
+    )
 }
 
 impl Protocol for Stomp {
@@ -44,12 +56,23 @@ impl Protocol for Stomp {
                 for (name, value) in &message.properties {
                     writeln!(head, "{name}:{value}").unwrap();
                 }
-                format!("{head}persistent:{}\n\n{}\0", message.is_persistent, message.body())
+                format!(
+                    "{head}persistent:{}\n\n{}\0",
+                    message.is_persistent,
+                    message.body()
+                )
             }
-            Action::Subscribe { to, selector, is_durable } => {
+            Action::Subscribe {
+                to,
+                selector,
+                is_durable,
+            } => {
                 let (to, selector) = (destination(to), selector.as_deref().unwrap_or_default());
-                let durable =
-                    if *is_durable { format!("activemq.subscriptionName:{id}\n") } else { String::new() };
+                let durable = if *is_durable {
+                    format!("activemq.subscriptionName:{id}\n")
+                } else {
+                    String::new()
+                };
                 format!(
                     "SUBSCRIBE\nid:{id}\ndestination:{to}\nack:client\nactivemq.prefetchSize:32767\n\
                      selector:{selector}\n{durable}\n\0"
@@ -61,12 +84,21 @@ impl Protocol for Stomp {
             }
             Action::End { commits } => {
                 let command = if *commits { "COMMIT" } else { "ABORT" };
-                format!("{command}\ntransaction:{}\n\n\0", self.transaction.take().unwrap())
+                format!(
+                    "{command}\ntransaction:{}\n\n\0",
+                    self.transaction.take().unwrap()
+                )
             }
             Action::Bomb(to) => {
-                format!("{}amq-msg-type:stream\n\n[{}0]\0", self.start_send(to), "0,".repeat(500_000))
+                format!(
+                    "{}amq-msg-type:stream\n\n[{}0]\0",
+                    self.start_send(to),
+                    "0,".repeat(500_000)
+                )
             }
-            Action::StartHuge(to) => format!("{}content-length:{HUGE_BYTES}\n\n", self.start_send(to)),
+            Action::StartHuge(to) => {
+                format!("{}content-length:{HUGE_BYTES}\n\n", self.start_send(to))
+            }
             Action::Trickle => "x".repeat(TRICKLE_BYTES),
         };
         output.extend_from_slice(frame.as_bytes());
@@ -96,7 +128,10 @@ impl Protocol for WebSocket {
                        sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
         let mut steps: Vec<(Vec<u8>, &'static [u8])> = vec![(upgrade.into(), b"\r\n\r\n")];
         steps.extend(
-            self.0.login().into_iter().map(|(request, expected)| (websocket_frame(&request), expected)),
+            self.0
+                .login()
+                .into_iter()
+                .map(|(request, expected)| (websocket_frame(&request), expected)),
         );
         steps
     }

@@ -14,11 +14,17 @@ struct Xmpp {
 }
 
 pub(super) fn new(identity: Identity) -> Box<dyn Protocol> {
-    Box::new(Xmpp { identity, last_id: 0 })
+    Box::new(Xmpp {
+        identity,
+        last_id: 0,
+    })
 }
 
 fn start_message(to: &Place) -> String {
-    format!("<message type='groupchat' to='{}@localhost'><body>", to.name)
+    format!(
+        "<message type='groupchat' to='{}@localhost'><body>",
+        to.name
+    )
 }
 
 impl Protocol for Xmpp {
@@ -27,16 +33,24 @@ impl Protocol for Xmpp {
         let auth = format!(
             "{HEADER}<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{credentials}</auth>"
         );
-        let bind =
-            format!("{HEADER}<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>");
-        vec![(auth.into(), &b"<success"[..]), (bind.into(), &b"</jid>"[..])]
+        let bind = format!(
+            "{HEADER}<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>"
+        );
+        vec![
+            (auth.into(), &b"<success"[..]),
+            (bind.into(), &b"</jid>"[..]),
+        ]
     }
 
     fn render(&mut self, action: &Action, output: &mut Vec<u8>) {
         self.last_id += 1;
         let stanza = match action {
             Action::Send(message) => {
-                format!("{}{}</body></message>", start_message(&message.to), message.body())
+                format!(
+                    "{}{}</body></message>",
+                    start_message(&message.to),
+                    message.body()
+                )
             }
             // Each spelling of a room's address is a subscription of its own.
             Action::Subscribe { to, .. } => format!(
@@ -44,7 +58,11 @@ impl Protocol for Xmpp {
                 to.name, self.last_id
             ),
             Action::Begin | Action::End { .. } => "<iq/>".to_owned(),
-            Action::Bomb(to) => format!("{}{}</body></message>", start_message(to), "<a/>".repeat(250_000)),
+            Action::Bomb(to) => format!(
+                "{}{}</body></message>",
+                start_message(to),
+                "<a/>".repeat(250_000)
+            ),
             Action::StartHuge(to) => start_message(to),
             Action::Trickle => "x".repeat(TRICKLE_BYTES),
         };

@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use corriere_tests::client_helpers::or_timeout;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{
-    Codec, Connect, ConnectAck, Disconnect, Packet, PublishAck, PublishAck2, PublishProperties, QoS,
-    Subscribe, SubscribeAckReason, SubscriptionOptions,
+    Codec, Connect, ConnectAck, Disconnect, Packet, PublishAck, PublishAck2, PublishProperties,
+    QoS, Subscribe, SubscribeAckReason, SubscriptionOptions,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -24,11 +24,19 @@ pub(crate) fn id(number: u16) -> NonZeroU16 {
 }
 
 pub(crate) fn clean(client_id: &str) -> Connect {
-    Connect { client_id: client_id.into(), clean_start: true, ..Connect::default() }
+    Connect {
+        client_id: client_id.into(),
+        clean_start: true,
+        ..Connect::default()
+    }
 }
 
 pub(crate) fn persistent(client_id: &str) -> Connect {
-    Connect { client_id: client_id.into(), session_expiry_interval_secs: 3_600, ..Connect::default() }
+    Connect {
+        client_id: client_id.into(),
+        session_expiry_interval_secs: 3_600,
+        ..Connect::default()
+    }
 }
 
 /// Returns a `PUBLISH` that has the packet id 1, if it needs one.
@@ -38,37 +46,59 @@ pub(crate) fn publish(topic: &str, qos: QoS, payload: &str) -> Publish {
         retain: false,
         qos,
         topic: topic.into(),
-        packet_id: if qos == QoS::AtMostOnce { None } else { Some(id(1)) },
+        packet_id: if qos == QoS::AtMostOnce {
+            None
+        } else {
+            Some(id(1))
+        },
         payload: Bytes::copy_from_slice(payload.as_bytes()),
         properties: Some(PublishProperties::default()),
     }
 }
 
 pub(crate) fn puback(packet_id: NonZeroU16) -> Packet {
-    Packet::PublishAck(PublishAck { packet_id, ..PublishAck::default() })
+    Packet::PublishAck(PublishAck {
+        packet_id,
+        ..PublishAck::default()
+    })
 }
 
 pub(crate) fn pubrec(packet_id: NonZeroU16) -> Packet {
-    Packet::PublishReceived(PublishAck { packet_id, ..PublishAck::default() })
+    Packet::PublishReceived(PublishAck {
+        packet_id,
+        ..PublishAck::default()
+    })
 }
 
 pub(crate) fn pubrel(packet_id: NonZeroU16) -> Packet {
-    Packet::PublishRelease(PublishAck2 { packet_id, ..PublishAck2::default() })
+    Packet::PublishRelease(PublishAck2 {
+        packet_id,
+        ..PublishAck2::default()
+    })
 }
 
 pub(crate) fn pubcomp(packet_id: NonZeroU16) -> Packet {
-    Packet::PublishComplete(PublishAck2 { packet_id, ..PublishAck2::default() })
+    Packet::PublishComplete(PublishAck2 {
+        packet_id,
+        ..PublishAck2::default()
+    })
 }
 
 pub(crate) async fn socket(url: &str) -> TcpStream {
-    let socket = TcpStream::connect(url.split_once("://").unwrap().1).await.unwrap();
+    let socket = TcpStream::connect(url.split_once("://").unwrap().1)
+        .await
+        .unwrap();
     socket.set_nodelay(true).unwrap();
     socket
 }
 
 impl Device {
     pub(crate) async fn connect(url: &str, connect: Connect) -> (Self, ConnectAck) {
-        let mut device = Self { socket: socket(url).await, codec: Codec::default(), input: BytesMut::new() };
+        let mut device = Self {
+            socket: socket(url).await,
+            codec: Codec::default(),
+            input: BytesMut::new(),
+        };
         device.send(Packet::Connect(Box::new(connect))).await;
         match device.next().await {
             Packet::ConnectAck(ack) => (device, *ack),
@@ -88,7 +118,11 @@ impl Device {
             if let Some((packet, _)) = self.codec.decode(&mut self.input).unwrap() {
                 return Some(packet);
             }
-            if or_timeout(self.socket.read_buf(&mut self.input)).await.unwrap() == 0 {
+            if or_timeout(self.socket.read_buf(&mut self.input))
+                .await
+                .unwrap()
+                == 0
+            {
                 return None;
             }
         }
@@ -114,7 +148,14 @@ impl Device {
     }
 
     pub(crate) async fn subscribe(&mut self, filter: &str, qos: QoS) -> SubscribeAckReason {
-        self.subscribe_with(filter, SubscriptionOptions { qos, ..SubscriptionOptions::default() }).await
+        self.subscribe_with(
+            filter,
+            SubscriptionOptions {
+                qos,
+                ..SubscriptionOptions::default()
+            },
+        )
+        .await
     }
 
     pub(crate) async fn subscribe_with(
@@ -123,7 +164,12 @@ impl Device {
         options: SubscriptionOptions,
     ) -> SubscribeAckReason {
         let topic_filters = vec![(filter.into(), options)];
-        let subscribe = Subscribe { packet_id: id(9), id: None, user_properties: Vec::new(), topic_filters };
+        let subscribe = Subscribe {
+            packet_id: id(9),
+            id: None,
+            user_properties: Vec::new(),
+            topic_filters,
+        };
         self.send(Packet::Subscribe(subscribe)).await;
         match self.next().await {
             Packet::SubscribeAck(ack) => ack.status[0],
@@ -133,8 +179,14 @@ impl Device {
 
     /// Subscribes to `filters` with the lowest quality of service and the subscription identifier `number`.
     pub(crate) async fn subscribe_with_id(&mut self, filters: &[String], number: u32) {
-        let options = SubscriptionOptions { qos: QoS::AtMostOnce, ..SubscriptionOptions::default() };
-        let topic_filters = filters.iter().map(|filter| (filter.as_str().into(), options)).collect();
+        let options = SubscriptionOptions {
+            qos: QoS::AtMostOnce,
+            ..SubscriptionOptions::default()
+        };
+        let topic_filters = filters
+            .iter()
+            .map(|filter| (filter.as_str().into(), options))
+            .collect();
         let subscribe = Subscribe {
             packet_id: id(9),
             id: NonZeroU32::new(number),
@@ -142,8 +194,13 @@ impl Device {
             topic_filters,
         };
         self.send(Packet::Subscribe(subscribe)).await;
-        let Packet::SubscribeAck(ack) = self.next().await else { panic!("expected SUBACK") };
-        assert_eq!(ack.status, vec![SubscribeAckReason::GrantedQos0; filters.len()]);
+        let Packet::SubscribeAck(ack) = self.next().await else {
+            panic!("expected SUBACK")
+        };
+        assert_eq!(
+            ack.status,
+            vec![SubscribeAckReason::GrantedQos0; filters.len()]
+        );
     }
 
     /// Publishes a message and completes its exchange.

@@ -20,30 +20,48 @@ use super::start_named;
 async fn sessions_and_retained_messages_survive_a_restart_on_the_journal_and_on_sqlite() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().display();
-    for store in [format!("data_directory = '{path}'"), format!("store.url = 'sqlite:{path}/store.db'")] {
+    for store in [
+        format!("data_directory = '{path}'"),
+        format!("store.url = 'sqlite:{path}/store.db'"),
+    ] {
         let (app, url) = start_named("mqtt-restarted", "mqtt", &store).await;
         let (mut device, _) = Device::connect(&url, persistent("device")).await;
         device.subscribe("commands/+", QoS::AtLeastOnce).await;
         device.disconnect().await;
         let (mut sender, _) = Device::connect(&url, clean("sender")).await;
-        sender.publish(publish("commands/a", QoS::AtLeastOnce, "before")).await;
-        for (topic, payload) in [("state/a", "old"), ("state/b", "gone"), ("state/a", "new"), ("state/b", "")]
-        {
-            sender.publish(Publish { retain: true, ..publish(topic, QoS::AtLeastOnce, payload) }).await;
+        sender
+            .publish(publish("commands/a", QoS::AtLeastOnce, "before"))
+            .await;
+        for (topic, payload) in [
+            ("state/a", "old"),
+            ("state/b", "gone"),
+            ("state/a", "new"),
+            ("state/b", ""),
+        ] {
+            sender
+                .publish(Publish {
+                    retain: true,
+                    ..publish(topic, QoS::AtLeastOnce, payload)
+                })
+                .await;
         }
         sender.disconnect().await;
         drop(app.stop().await);
 
         let (app, url) = start_named("mqtt-restarted", "mqtt", &store).await;
         let (mut sender, _) = Device::connect(&url, clean("sender")).await;
-        sender.publish(publish("commands/b", QoS::AtLeastOnce, "after")).await;
+        sender
+            .publish(publish("commands/b", QoS::AtLeastOnce, "after"))
+            .await;
         let (mut device, ack) = Device::connect(&url, persistent("device")).await;
         assert!(ack.session_present, "{store}");
         assert_eq!(device.receive("before").await.topic.as_str(), "commands/a");
         device.receive("after").await;
         device.subscribe("state/#", QoS::AtLeastOnce).await;
         assert!(device.receive("new").await.retain);
-        sender.publish(publish("state/c", QoS::AtLeastOnce, "last")).await;
+        sender
+            .publish(publish("state/c", QoS::AtLeastOnce, "last"))
+            .await;
         device.receive("last").await;
         drop((device, sender));
         drop(app.stop().await);
@@ -70,8 +88,15 @@ impl Server {
             name: "test".into(),
             network: Network::default(),
         };
-        let listener = protocols.bind("mqtt://127.0.0.1:0", &context).await.unwrap();
-        Self { files, listener, _broker: broker }
+        let listener = protocols
+            .bind("mqtt://127.0.0.1:0", &context)
+            .await
+            .unwrap();
+        Self {
+            files,
+            listener,
+            _broker: broker,
+        }
     }
 
     /// Cuts the power, so that only what was fsynced is certain to survive, and starts a new broker.
@@ -80,7 +105,9 @@ impl Server {
     }
 
     async fn connect(&self, client_id: &str) -> Device {
-        Device::connect(self.listener.url(), persistent(client_id)).await.0
+        Device::connect(self.listener.url(), persistent(client_id))
+            .await
+            .0
     }
 }
 
@@ -94,13 +121,21 @@ async fn exactly_once_survives_a_crash_after_each_packet_in_both_directions() {
     // The publisher misses `PUBREC` and repeats the message. It then reuses the packet id for a new one.
     let first = publish("orders", QoS::ExactlyOnce, "first");
     let mut publisher = server.connect("publisher").await;
-    publisher.send(Packet::Publish(Box::new(first.clone()))).await;
+    publisher
+        .send(Packet::Publish(Box::new(first.clone())))
+        .await;
     publisher.expect(pubrec(id(1))).await;
     let server = server.crash(1).await;
-    server.connect("publisher").await.publish(Publish { dup: true, ..first }).await;
+    server
+        .connect("publisher")
+        .await
+        .publish(Publish { dup: true, ..first })
+        .await;
     let server = server.crash(2).await;
     let mut publisher = server.connect("publisher").await;
-    publisher.publish(publish("orders", QoS::ExactlyOnce, "second")).await;
+    publisher
+        .publish(publish("orders", QoS::ExactlyOnce, "second"))
+        .await;
     let server = server.crash(3).await;
 
     // The subscriber recognises a repetition by its packet id.
@@ -122,7 +157,11 @@ async fn exactly_once_survives_a_crash_after_each_packet_in_both_directions() {
 
     let server = server.crash(5).await;
     let mut subscriber = server.connect("subscriber").await;
-    server.connect("publisher").await.publish(publish("orders", QoS::ExactlyOnce, "third")).await;
+    server
+        .connect("publisher")
+        .await
+        .publish(publish("orders", QoS::ExactlyOnce, "third"))
+        .await;
     subscriber.receive("third").await;
 }
 
@@ -130,16 +169,26 @@ async fn exactly_once_survives_a_crash_after_each_packet_in_both_directions() {
 async fn backlogs_of_a_session_and_a_group_survive_a_repair_that_loses_their_filters() {
     let directory = tempfile::tempdir().unwrap();
     let root = |number: u32| directory.path().join(number.to_string());
-    let keys =
-        |number| format!("data_directory = '{}'\nstore.max_file_length = '256KiB'", root(number).display());
+    let keys = |number| {
+        format!(
+            "data_directory = '{}'\nstore.max_file_length = '256KiB'",
+            root(number).display()
+        )
+    };
     let (app, url) = start_named("rescued", "mqtt", &keys(0)).await;
     let (mut device, _) = Device::connect(&url, persistent("device")).await;
     device.subscribe("own/#", QoS::AtLeastOnce).await;
-    device.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    device
+        .subscribe("$share/workers/jobs", QoS::AtLeastOnce)
+        .await;
     device.disconnect().await;
     let (mut sender, _) = Device::connect(&url, clean("sender")).await;
-    sender.publish(publish("own/a", QoS::AtLeastOnce, "letter")).await;
-    sender.publish(publish("jobs", QoS::AtLeastOnce, "job")).await;
+    sender
+        .publish(publish("own/a", QoS::AtLeastOnce, "letter"))
+        .await;
+    sender
+        .publish(publish("jobs", QoS::AtLeastOnce, "job"))
+        .await;
     sender.disconnect().await;
     drop(app.stop().await);
     // After the first repair, only the checkpoint has the filters.
@@ -148,14 +197,21 @@ async fn backlogs_of_a_session_and_a_group_survive_a_repair_that_loses_their_fil
         let source = root(number).join("rescued");
         std::fs::remove_file(source.join("kr-store/state")).unwrap();
         std::fs::create_dir(root(number + 1)).unwrap();
-        corriere_broker_journal::inspect::repair(&files, &source, &root(number + 1).join("rescued")).unwrap();
+        corriere_broker_journal::inspect::repair(
+            &files,
+            &source,
+            &root(number + 1).join("rescued"),
+        )
+        .unwrap();
     }
 
     let (app, url) = start_named("rescued", "mqtt", &keys(2)).await;
     let (mut device, ack) = Device::connect(&url, persistent("device")).await;
     assert!(ack.session_present);
     device.receive("letter").await;
-    device.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    device
+        .subscribe("$share/workers/jobs", QoS::AtLeastOnce)
+        .await;
     device.receive("job").await;
     drop(device);
     drop(app.stop().await);

@@ -27,7 +27,11 @@ async fn full_server() -> (Server, Peer, MessageDispatch) {
 }
 
 async fn full_server_with(options: AcceptorOptions) -> (Server, Peer, MessageDispatch) {
-    let settings = BrokerConfig { memory_limit: 40_000, send_timeout: SEND_TIMEOUT, ..broker_config() };
+    let settings = BrokerConfig {
+        memory_limit: 40_000,
+        send_timeout: SEND_TIMEOUT,
+        ..broker_config()
+    };
     let server = Server::start_with("", settings, options).await;
     let mut peer = server.client().await;
     peer.open_and_send(&queue("orders"), &[]).await;
@@ -44,7 +48,8 @@ async fn full_server_with(options: AcceptorOptions) -> (Server, Peer, MessageDis
 /// memory limit.
 async fn blocked_client(server: &Server) -> Peer {
     let mut peer = server.client().await;
-    peer.open_and_send(&queue("orders"), &["in its hands"]).await;
+    peer.open_and_send(&queue("orders"), &["in its hands"])
+        .await;
     peer.consumer((1, 1), &queue("prices"), 1).await;
     send_two_blocked(&mut peer).await;
     peer
@@ -67,7 +72,11 @@ async fn unblock_sends(server: &Server, other: &mut Peer, dispatch: &MessageDisp
         let dispatch = other.dispatch().await;
         other.settle(&dispatch).await;
     }
-    server.wait_until("both blocked sends", |_| server.stats(&queue("orders")).enqueued == before + 2).await;
+    server
+        .wait_until("both blocked sends", |_| {
+            server.stats(&queue("orders")).enqueued == before + 2
+        })
+        .await;
 }
 
 #[tokio::test]
@@ -75,13 +84,19 @@ async fn graceful_close_waits_for_blocked_sends() {
     for is_session in [true, false] {
         let (server, mut other, dispatch) = full_server().await;
         let mut peer = blocked_client(&server).await;
-        let closed: Structure =
-            if is_session { peer.session_id(1).into() } else { peer.connection.clone().into() };
+        let closed: Structure = if is_session {
+            peer.session_id(1).into()
+        } else {
+            peer.connection.clone().into()
+        };
         let closing = peer.send_request(Peer::remove_info(closed, -1)).await;
         server.wait_until_stable(|| ()).await;
         server.clock.advance(SEND_TIMEOUT);
         unblock_sends(&server, &mut other, &dispatch).await;
-        assert!(matches!(peer.response(closing).await, Structure::Response(_)));
+        assert!(matches!(
+            peer.response(closing).await,
+            Structure::Response(_)
+        ));
         peer.send_oneway(ShutdownInfo::default()).await;
         assert!(peer.read_to_end().await.is_empty());
     }
@@ -93,7 +108,8 @@ async fn blocked_sends_complete_even_if_the_client_disconnects() {
         let (server, mut other, dispatch) = full_server().await;
         let mut peer = blocked_client(&server).await;
         if is_graceful {
-            peer.send_oneway(Peer::remove_info(peer.connection.clone(), -1)).await;
+            peer.send_oneway(Peer::remove_info(peer.connection.clone(), -1))
+                .await;
             peer.send_oneway(ShutdownInfo::default()).await;
         }
         drop(peer);
@@ -108,29 +124,46 @@ async fn blocked_sends_do_not_prevent_a_closing_connection_from_requeuing_messag
     let prices = queue("prices");
     let mut peer = server.client().await;
     peer.open_and_send(&prices, &[]).await;
-    let (one, two) = (peer.text(&prices, "one", false), peer.text(&prices, "two", false));
+    let (one, two) = (
+        peer.text(&prices, "one", false),
+        peer.text(&prices, "two", false),
+    );
     peer.request(one).await;
     peer.request(two).await;
     peer.consumer((1, 1), &prices, 2).await;
     let dispatches = peer.dispatches(&["one", "two"]).await;
-    peer.send_oneway(peer.transaction(1, TransactionOperation::Begin)).await;
+    peer.send_oneway(peer.transaction(1, TransactionOperation::Begin))
+        .await;
     let id = peer.transaction_id(1);
-    peer.request(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[0], Some(&id))).await;
+    peer.request(Peer::ack(
+        AckType::Standard,
+        &dispatches[0],
+        &dispatches[0],
+        Some(&id),
+    ))
+    .await;
     let message = peer.text(&queue("orders"), &"y".repeat(10_000), false);
     peer.send_oneway(message).await;
     peer.request(FlushCommand::default()).await;
-    let closing = peer.send_request(Peer::remove_info(peer.connection.clone(), -1)).await;
+    let closing = peer
+        .send_request(Peer::remove_info(peer.connection.clone(), -1))
+        .await;
     // Both the uncommitted and the unacknowledged message are requeued.
     server.wait_for_pending(&prices, 2).await;
     other.settle(&dispatch).await;
-    assert!(matches!(peer.response(closing).await, Structure::Response(_)));
+    assert!(matches!(
+        peer.response(closing).await,
+        Structure::Response(_)
+    ));
 }
 
 #[tokio::test]
 async fn blocked_sends_outlive_their_client_without_holding_its_client_id() {
     let (server, mut other, dispatch) = full_server().await;
-    let with_client_id =
-        |peer: &Peer| ConnectionInfo { client_id: Some("billing".into()), ..peer.connection_info() };
+    let with_client_id = |peer: &Peer| ConnectionInfo {
+        client_id: Some("billing".into()),
+        ..peer.connection_info()
+    };
     let mut peer = server.peer().await;
     peer.request(with_client_id(&peer)).await;
     peer.open_and_send(&queue("orders"), &["accepted"]).await;
@@ -164,9 +197,14 @@ async fn blocked_sends_of_disconnected_clients_are_discarded_if_they_use_too_muc
     drop(one);
     server.wait_until_stable(|| ()).await;
     drop(another);
-    let is_logged =
-        || logged_for(address).iter().any(|line| line.contains("were lost") && line.contains("count=2"));
-    server.wait_until("the lost sends warning", |_| is_logged()).await;
+    let is_logged = || {
+        logged_for(address)
+            .iter()
+            .any(|line| line.contains("were lost") && line.contains("count=2"))
+    };
+    server
+        .wait_until("the lost sends warning", |_| is_logged())
+        .await;
     unblock_sends(&server, &mut other, &dispatch).await;
 }
 
@@ -183,7 +221,9 @@ async fn blocked_sends_are_discarded_and_logged_when_the_client_reconnects() {
     reconnected.open_connection().await;
     server
         .wait_until("the lost sends warning", |_| {
-            logged_for(address).iter().any(|line| line.contains("were lost"))
+            logged_for(address)
+                .iter()
+                .any(|line| line.contains("were lost"))
         })
         .await;
 }
@@ -197,13 +237,22 @@ async fn blocked_sends_are_discarded_and_logged_when_the_acceptor_stops() {
     let client_side = async {
         let late = peer.text(&queue("late"), "z", false);
         peer.send_oneway(late).await;
-        assert!(peer.read_to_end().await.is_empty(), "client should receive nothing");
+        assert!(
+            peer.read_to_end().await.is_empty(),
+            "client should receive nothing"
+        );
         drop(peer);
     };
     tokio::join!(server.acceptor.stop(), client_side);
-    let lines: Vec<_> = logged_for(address).into_iter().filter(|line| line.contains("were lost")).collect();
+    let lines: Vec<_> = logged_for(address)
+        .into_iter()
+        .filter(|line| line.contains("were lost"))
+        .collect();
     let late = format!("{producer}:4 to queue://late");
-    assert!(lines.len() == 1 && lines[0].contains("count=3") && lines[0].contains(&late), "{lines:?}");
+    assert!(
+        lines.len() == 1 && lines[0].contains("count=3") && lines[0].contains(&late),
+        "{lines:?}"
+    );
 }
 
 #[derive(Debug)]
@@ -233,15 +282,32 @@ async fn commands_received_before_a_tcp_reset_are_executed() {
     peer.format.encode(&ack.into(), &mut bytes).unwrap();
 
     let options = ConnectOptions::new(ConnectionId::unique());
-    let local = server.broker.connect(options, std::sync::Arc::new(NullSink)).await.unwrap();
-    local.submit_oneway(Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Auto });
+    let local = server
+        .broker
+        .connect(options, std::sync::Arc::new(NullSink))
+        .await
+        .unwrap();
+    local.submit_oneway(Command::OpenSession {
+        session: SessionId(1),
+        mode: AcknowledgeMode::Auto,
+    });
     let producer = ProducerId(1);
     let (session, identity) = (SessionId(1), "local".into());
-    local.submit_oneway(Command::OpenProducer { producer, session, identity, destination: None });
+    local.submit_oneway(Command::OpenProducer {
+        producer,
+        session,
+        identity,
+        destination: None,
+    });
     let mut message = Message::from_text("13");
     message.headers_mut().destination = Some(queue("prices").to_core().unwrap());
     message.headers_mut().message_id = Some(MessageId::new("local".into(), 1));
-    let send = SendMessage { producer, message: message.into(), transaction: None, timeout: None };
+    let send = SendMessage {
+        producer,
+        message: message.into(),
+        transaction: None,
+        timeout: None,
+    };
 
     // Do not yield here: the acceptor must find the socket already reset when it writes the next dispatch.
     assert_eq!(peer.stream.try_write(&bytes).unwrap(), bytes.len());
@@ -249,7 +315,13 @@ async fn commands_received_before_a_tcp_reset_are_executed() {
     drop(peer);
     let sent = local.submit(Command::Send(send));
     sent.await.unwrap();
-    server.wait_until("all messages", |_| server.stats(&orders).enqueued == COUNT).await;
-    server.wait_until("the acknowledgement", |_| server.stats(&queue("prices")).acknowledged == 1).await;
+    server
+        .wait_until("all messages", |_| server.stats(&orders).enqueued == COUNT)
+        .await;
+    server
+        .wait_until("the acknowledgement", |_| {
+            server.stats(&queue("prices")).acknowledged == 1
+        })
+        .await;
     server.wait_for_pending(&queue("prices"), 1).await;
 }

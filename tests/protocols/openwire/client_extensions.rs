@@ -6,7 +6,8 @@ use corriere_activemq::Structure;
 use corriere_activemq::extensions::{self, ConsumerExtensions, RedeliveryRequest};
 use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_activemq::structures::{
-    AckType, ConsumerInfo, JournalTrace, MessageAck, MessageDispatch, MessagePull, TransactionOperation,
+    AckType, ConsumerInfo, JournalTrace, MessageAck, MessageDispatch, MessagePull,
+    TransactionOperation,
 };
 use corriere_core::RedeliveryOverrides;
 use corriere_core::provider::Cause;
@@ -18,7 +19,8 @@ use crate::openwire::server::Server;
 pub(crate) async fn corriere_client(server: &Server) -> Peer {
     let mut wire_options = WireFormatOptions::default();
     extensions::announce(&mut wire_options.extra_properties);
-    let (mut peer, negotiated) = Peer::handshake_with(server.acceptor.local_address(), &wire_options).await;
+    let (mut peer, negotiated) =
+        Peer::handshake_with(server.acceptor.local_address(), &wire_options).await;
     assert!(extensions::is_supported_by(&negotiated.properties));
     peer.open_connection().await;
     peer
@@ -42,18 +44,42 @@ async fn repeatedly_released_message_is_dead_lettered_at_the_redelivery_limit() 
     // The broker's limit is two redeliveries.
     for round in 0..3 {
         let dispatches = peer.dispatches(&["one", "two"]).await;
-        assert_eq!((dispatches[0].redelivery_counter, dispatches[1].redelivery_counter), (round, 0));
+        assert_eq!(
+            (
+                dispatches[0].redelivery_counter,
+                dispatches[1].redelivery_counter
+            ),
+            (round, 0)
+        );
         // Each release of a message increments the consumer's epoch number, which every dispatch carries in
         // `command_id`.
-        assert!(dispatches.iter().all(|dispatch| dispatch.command_id == round));
+        assert!(
+            dispatches
+                .iter()
+                .all(|dispatch| dispatch.command_id == round)
+        );
         peer.send_oneway(release(&dispatches[0], None)).await;
     }
     peer.dispatches(&["two"]).await;
     peer.consumer((1, 2), &queue("DLQ.orders"), 10).await;
-    let dead =
-        peer.dispatches(&["one"]).await.remove(0).message.unwrap().to_core(Default::default()).unwrap();
-    assert_eq!(dead.property::<String>("dlqDeliveryFailureCause").unwrap().as_deref(), Some("no luck"));
-    assert_eq!(dead.property::<String>("dlqListener").unwrap().as_deref(), Some("on_order"));
+    let dead = peer
+        .dispatches(&["one"])
+        .await
+        .remove(0)
+        .message
+        .unwrap()
+        .to_core(Default::default())
+        .unwrap();
+    assert_eq!(
+        dead.property::<String>("dlqDeliveryFailureCause")
+            .unwrap()
+            .as_deref(),
+        Some("no luck")
+    );
+    assert_eq!(
+        dead.property::<String>("dlqListener").unwrap().as_deref(),
+        Some("on_order")
+    );
 }
 
 #[tokio::test]
@@ -64,7 +90,8 @@ async fn broker_applies_requested_redelivery_delay() {
     peer.open_and_send(&orders, &["one"]).await;
     peer.consumer((1, 1), &orders, 10).await;
     let one = peer.dispatches(&["one"]).await.remove(0);
-    peer.request(release(&one, Some(Duration::from_secs(5)))).await;
+    peer.request(release(&one, Some(Duration::from_secs(5))))
+        .await;
     server.clock.advance(Duration::from_millis(4_999));
     assert!(peer.is_idle().await);
     server.clock.advance(Duration::from_millis(1));
@@ -76,16 +103,26 @@ async fn consumer_can_set_its_own_prefetch_extension_and_redelivery_limit() {
     let server = Server::start().await;
     let orders = queue("orders");
     let mut peer = corriere_client(&server).await;
-    peer.open_and_send(&orders, &["one", "two", "three", "four"]).await;
-    let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(0));
-    let extensions = ConsumerExtensions { extension: Some(1), redelivery, ..Default::default() };
-    let info = peer.consumer_info((1, 1), &orders, 1);
-    peer.request(ConsumerInfo { additional_predicate: Some(extensions.to_structure()), ..info.clone() })
+    peer.open_and_send(&orders, &["one", "two", "three", "four"])
         .await;
+    let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(0));
+    let extensions = ConsumerExtensions {
+        extension: Some(1),
+        redelivery,
+        ..Default::default()
+    };
+    let info = peer.consumer_info((1, 1), &orders, 1);
+    peer.request(ConsumerInfo {
+        additional_predicate: Some(extensions.to_structure()),
+        ..info.clone()
+    })
+    .await;
     let one = peer.dispatches(&["one"]).await.remove(0);
-    peer.send_oneway(Peer::ack(AckType::Delivered, &one, &one, None)).await;
+    peer.send_oneway(Peer::ack(AckType::Delivered, &one, &one, None))
+        .await;
     let two = peer.dispatches(&["two"]).await.remove(0);
-    peer.send_oneway(Peer::ack(AckType::Delivered, &two, &two, None)).await;
+    peer.send_oneway(Peer::ack(AckType::Delivered, &two, &two, None))
+        .await;
     // The extension allows one message beyond the prefetch. More are pending, so the consumer is reported as
     // slow.
     let Structure::ConsumerControl(slow) = peer.next().await else {
@@ -94,13 +131,24 @@ async fn consumer_can_set_its_own_prefetch_extension_and_redelivery_limit() {
     assert_eq!((slow.stop, slow.prefetch), (true, 2));
     assert!(peer.is_idle().await);
     peer.request(release(&one, None)).await;
-    assert_eq!(server.stats(&queue("DLQ.orders")).pending, 1, "consumer allows no redeliveries");
+    assert_eq!(
+        server.stats(&queue("DLQ.orders")).pending,
+        1,
+        "consumer allows no redeliveries"
+    );
 
-    let unknown = JournalTrace { message: Some("extention=1".into()) };
-    let info =
-        ConsumerInfo { additional_predicate: Some(unknown.into()), ..peer.consumer_info((1, 2), &orders, 1) };
+    let unknown = JournalTrace {
+        message: Some("extention=1".into()),
+    };
+    let info = ConsumerInfo {
+        additional_predicate: Some(unknown.into()),
+        ..peer.consumer_info((1, 2), &orders, 1)
+    };
     let (_, message) = peer.expect_rejection(info).await;
-    assert!(message.starts_with("invalid consumer option `extention=1`"), "{message}");
+    assert!(
+        message.starts_with("invalid consumer option `extention=1`"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
@@ -110,12 +158,20 @@ async fn pull_request_grants_credit_and_drain_request_revokes_unused_credit() {
     let mut peer = corriere_client(&server).await;
     peer.open_and_send(&orders, &["one", "two", "three"]).await;
     let consumer_id = peer.consumer((1, 1), &orders, 0).await;
-    let pull = |timeout| MessagePull { consumer_id: consumer_id.clone(), timeout, ..Default::default() };
+    let pull = |timeout| MessagePull {
+        consumer_id: consumer_id.clone(),
+        timeout,
+        ..Default::default()
+    };
     peer.send_oneway(pull(2)).await;
     peer.dispatches(&["one", "two"]).await;
     assert!(peer.is_idle().await);
     peer.send_oneway(pull(-1)).await;
-    assert_eq!(peer.dispatch().await.message, None, "drain should complete even with no credit left");
+    assert_eq!(
+        peer.dispatch().await.message,
+        None,
+        "drain should complete even with no credit left"
+    );
     peer.send_oneway(pull(2)).await;
     peer.dispatches(&["three"]).await;
     peer.send_oneway(pull(-1)).await;
@@ -132,7 +188,8 @@ async fn closed_consumer_can_acknowledge_messages_until_its_session_closes() {
     peer.open_and_send(&orders, &["one", "two", "three"]).await;
     let consumer = peer.consumer((1, 1), &orders, 10).await;
     let dispatches = peer.dispatches(&["one", "two", "three"]).await;
-    peer.request(Peer::remove_info(consumer, sequence_of(&dispatches[1]))).await;
+    peer.request(Peer::remove_info(consumer, sequence_of(&dispatches[1])))
+        .await;
     let mut other = server.client().await;
     other.session(1).await;
     other.consumer((1, 1), &orders, 10).await;
@@ -140,7 +197,8 @@ async fn closed_consumer_can_acknowledge_messages_until_its_session_closes() {
     peer.settle(&dispatches[0]).await;
     assert_eq!(server.stats(&orders).acknowledged, 1);
     assert!(other.is_idle().await);
-    peer.request(Peer::remove_info(peer.session_id(1), -1)).await;
+    peer.request(Peer::remove_info(peer.session_id(1), -1))
+        .await;
     assert_eq!(other.dispatches(&["two"]).await[0].redelivery_counter, 1);
 }
 
@@ -155,7 +213,8 @@ async fn consumer_id_can_be_reused_if_the_consumer_closed_with_no_unacked_messag
         let consumer = peer.consumer((1, 1), &orders, 10).await;
         let dispatches = peer.dispatches(&[text]).await;
         peer.settle(&dispatches[0]).await;
-        peer.request(Peer::remove_info(consumer, sequence_of(&dispatches[0]))).await;
+        peer.request(Peer::remove_info(consumer, sequence_of(&dispatches[0])))
+            .await;
         peer.send(&orders, &["two"]).await;
     }
 }
@@ -173,10 +232,26 @@ async fn disconnect_increments_the_delivery_count_only_for_messages_marked_as_de
     other.session(1).await;
     other.consumer((1, 1), &orders, 10).await;
     let dispatches = other.dispatches(&["one", "two"]).await;
-    assert_eq!((dispatches[0].redelivery_counter, dispatches[1].redelivery_counter), (1, 1));
-    other.request(Peer::ack(AckType::Delivered, &dispatches[0], &dispatches[0], None)).await;
+    assert_eq!(
+        (
+            dispatches[0].redelivery_counter,
+            dispatches[1].redelivery_counter
+        ),
+        (1, 1)
+    );
+    other
+        .request(Peer::ack(
+            AckType::Delivered,
+            &dispatches[0],
+            &dispatches[0],
+            None,
+        ))
+        .await;
     drop(other);
-    assert_eq!(crate::openwire::disconnect::attempts(&server, &["one", "two"]).await, [1, 0]);
+    assert_eq!(
+        crate::openwire::disconnect::attempts(&server, &["one", "two"]).await,
+        [1, 0]
+    );
 }
 
 #[tokio::test]
@@ -184,22 +259,41 @@ async fn undeliverable_message_is_dead_lettered_without_affecting_other_messages
     let server = Server::start().await;
     let orders = queue("orders");
     let mut peer = corriere_client(&server).await;
-    peer.open_and_send(&orders, &["one", "two", "three", "four"]).await;
+    peer.open_and_send(&orders, &["one", "two", "three", "four"])
+        .await;
     peer.consumer((1, 1), &orders, 10).await;
     let dispatches = peer.dispatches(&["one", "two", "three", "four"]).await;
     let cause = Some(extensions::undeliverable("not a number"));
     let unreadable = Peer::ack(AckType::Poison, &dispatches[2], &dispatches[2], None);
-    peer.send_oneway(MessageAck { poison_cause: cause, ..unreadable }).await;
+    peer.send_oneway(MessageAck {
+        poison_cause: cause,
+        ..unreadable
+    })
+    .await;
     // The application saw only the first message. Releasing it makes the broker dispatch the other prefetched
     // messages again too.
     peer.send_oneway(release(&dispatches[0], None)).await;
     let redelivered = peer.dispatches(&["one", "two", "four"]).await;
-    let counters: Vec<i32> = redelivered.iter().map(|dispatch| dispatch.redelivery_counter).collect();
+    let counters: Vec<i32> = redelivered
+        .iter()
+        .map(|dispatch| dispatch.redelivery_counter)
+        .collect();
     assert_eq!(counters, [1, 0, 0]);
     peer.consumer((1, 2), &queue("DLQ.orders"), 10).await;
-    let dead =
-        peer.dispatches(&["three"]).await.remove(0).message.unwrap().to_core(Default::default()).unwrap();
-    assert_eq!(dead.property::<String>("dlqDeliveryFailureCause").unwrap().as_deref(), Some("not a number"));
+    let dead = peer
+        .dispatches(&["three"])
+        .await
+        .remove(0)
+        .message
+        .unwrap()
+        .to_core(Default::default())
+        .unwrap();
+    assert_eq!(
+        dead.property::<String>("dlqDeliveryFailureCause")
+            .unwrap()
+            .as_deref(),
+        Some("not a number")
+    );
 }
 
 #[tokio::test]
@@ -215,7 +309,10 @@ async fn broker_redispatches_prefetched_messages_even_if_the_released_message_is
     // The client has discarded its prefetched messages and expects the broker to dispatch them again with the
     // next epoch number.
     let redelivered = peer.dispatches(&["two"]).await.remove(0);
-    assert_eq!((redelivered.command_id, redelivered.redelivery_counter), (1, 0));
+    assert_eq!(
+        (redelivered.command_id, redelivered.redelivery_counter),
+        (1, 0)
+    );
     peer.settle(&redelivered).await;
     assert_eq!(server.stats(&orders).acknowledged, 2);
 }
@@ -228,12 +325,21 @@ async fn id_of_a_closed_consumer_can_be_reused_once_its_messages_are_acknowledge
     peer.open_and_send(&orders, &["one", "two"]).await;
     let consumer = peer.consumer((1, 1), &orders, 10).await;
     let dispatches = peer.dispatches(&["one", "two"]).await;
-    peer.request(Peer::remove_info(consumer, sequence_of(&dispatches[1]))).await;
+    peer.request(Peer::remove_info(consumer, sequence_of(&dispatches[1])))
+        .await;
     peer.settle(&dispatches[0]).await;
     let transaction = peer.transaction_id(1);
-    peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
-    peer.request(Peer::ack(AckType::Standard, &dispatches[1], &dispatches[1], Some(&transaction))).await;
-    peer.request(peer.transaction(1, TransactionOperation::CommitOnePhase)).await;
+    peer.request(peer.transaction(1, TransactionOperation::Begin))
+        .await;
+    peer.request(Peer::ack(
+        AckType::Standard,
+        &dispatches[1],
+        &dispatches[1],
+        Some(&transaction),
+    ))
+    .await;
+    peer.request(peer.transaction(1, TransactionOperation::CommitOnePhase))
+        .await;
     // If the old consumer were still tracked, this would not open a new one.
     peer.consumer((1, 1), &orders, 10).await;
     peer.send(&orders, &["three"]).await;

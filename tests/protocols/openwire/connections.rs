@@ -18,17 +18,35 @@ async fn client_id_is_exclusive_until_connection_closes() {
     let server = Server::start().await;
     let client_id = Some("billing".into());
     let mut first = server.peer().await;
-    first.request(ConnectionInfo { client_id: client_id.clone(), ..first.connection_info() }).await;
+    first
+        .request(ConnectionInfo {
+            client_id: client_id.clone(),
+            ..first.connection_info()
+        })
+        .await;
     let mut second = server.peer().await;
     let (class, message) = second
-        .expect_rejection(ConnectionInfo { client_id: client_id.clone(), ..second.connection_info() })
+        .expect_rejection(ConnectionInfo {
+            client_id: client_id.clone(),
+            ..second.connection_info()
+        })
         .await;
     assert_eq!(class, "javax.jms.InvalidClientIDException");
     assert!(message.contains("billing"), "{message}");
-    assert!(!message.contains(&*first.connection.value), "connection id disclosed: {message}");
-    first.request(Peer::remove_info(first.connection.clone(), -1)).await;
+    assert!(
+        !message.contains(&*first.connection.value),
+        "connection id disclosed: {message}"
+    );
+    first
+        .request(Peer::remove_info(first.connection.clone(), -1))
+        .await;
     let mut third = server.peer().await;
-    third.request(ConnectionInfo { client_id, ..third.connection_info() }).await;
+    third
+        .request(ConnectionInfo {
+            client_id,
+            ..third.connection_info()
+        })
+        .await;
 }
 
 #[tokio::test]
@@ -36,14 +54,24 @@ async fn commands_are_rejected_unless_the_connection_is_open() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     let session = peer.session_id(1);
-    let open = corriere_activemq::structures::SessionInfo { session_id: session, ..Default::default() };
+    let open = corriere_activemq::structures::SessionInfo {
+        session_id: session,
+        ..Default::default()
+    };
     let (class, message) = peer.expect_rejection(open.clone()).await;
     assert_eq!(class, "javax.jms.IllegalStateException");
-    assert!(message.ends_with("ConnectionInfo must be the first command"), "{message}");
+    assert!(
+        message.ends_with("ConnectionInfo must be the first command"),
+        "{message}"
+    );
     peer.open_connection().await;
     peer.open_connection().await;
-    peer.request(Peer::remove_info(peer.connection.clone(), -1)).await;
-    assert_eq!(peer.expect_rejection(open).await.1, "the connection is closed");
+    peer.request(Peer::remove_info(peer.connection.clone(), -1))
+        .await;
+    assert_eq!(
+        peer.expect_rejection(open).await.1,
+        "the connection is closed"
+    );
     peer.send_oneway(ShutdownInfo::default()).await;
     assert!(peer.read_to_end().await.is_empty());
 }
@@ -71,14 +99,19 @@ async fn commands_that_use_ids_from_another_connection_are_rejected() {
     let mut peer = server.client().await;
     let session_id = other.session_id(1);
     let (class, message) = peer
-        .expect_rejection(corriere_activemq::structures::SessionInfo { session_id, ..Default::default() })
+        .expect_rejection(corriere_activemq::structures::SessionInfo {
+            session_id,
+            ..Default::default()
+        })
         .await;
     assert_eq!(class, "javax.jms.IllegalStateException");
     assert!(
         message.contains(&*other.connection.value) && message.contains(&*peer.connection.value),
         "{message}"
     );
-    let (class, _) = peer.expect_rejection(Peer::remove_info(other.connection.clone(), -1)).await;
+    let (class, _) = peer
+        .expect_rejection(Peer::remove_info(other.connection.clone(), -1))
+        .await;
     assert_eq!(class, "javax.jms.IllegalStateException");
 }
 
@@ -93,17 +126,27 @@ async fn reconnecting_client_replaces_its_previous_connection() {
     let mut reconnected = server.peer().await;
     reconnected.connection = lost.connection.clone();
     reconnected.open_connection().await;
-    assert!(lost.read_to_end().await.is_empty(), "old connection should be closed");
+    assert!(
+        lost.read_to_end().await.is_empty(),
+        "old connection should be closed"
+    );
     reconnected.session(1).await;
     reconnected.consumer((1, 1), &orders, 10).await;
     let dispatch = reconnected.dispatches(&["one"]).await.remove(0);
-    assert_eq!(dispatch.redelivery_counter, 1, "delivery to the old connection should count");
+    assert_eq!(
+        dispatch.redelivery_counter, 1,
+        "delivery to the old connection should count"
+    );
 }
 
 #[tokio::test]
 async fn connection_limit_is_enforced() {
-    let server =
-        Server::start_with("?maximumConnections=1", broker_config(), AcceptorOptions::default()).await;
+    let server = Server::start_with(
+        "?maximumConnections=1",
+        broker_config(),
+        AcceptorOptions::default(),
+    )
+    .await;
     let mut first = server.client().await;
     let mut second = Peer::connect(server.acceptor.local_address()).await;
     assert!(matches!(second.next().await, Structure::WireFormatInfo(_)));
@@ -136,12 +179,20 @@ async fn burst_of_connections_fits_in_the_tcp_listen_backlog() {
 async fn bind_fails_if_the_address_is_not_loopback_or_is_already_in_use() {
     let server = Server::start().await;
     for url in ["tcp://0.0.0.0:0", "tcp://[::]:0"] {
-        let bound = Acceptor::bind(url, Arc::new(server.broker.clone()), AcceptorOptions::default()).await;
+        let bound = Acceptor::bind(
+            url,
+            Arc::new(server.broker.clone()),
+            AcceptorOptions::default(),
+        )
+        .await;
         assert!(matches!(bound, Err(BindError::NotLoopback { .. })), "{url}");
     }
-    let taken =
-        Acceptor::bind(&server.acceptor.url(), Arc::new(server.broker.clone()), AcceptorOptions::default())
-            .await;
+    let taken = Acceptor::bind(
+        &server.acceptor.url(),
+        Arc::new(server.broker.clone()),
+        AcceptorOptions::default(),
+    )
+    .await;
     assert!(matches!(taken, Err(BindError::Io { .. })));
 }
 
@@ -157,9 +208,18 @@ async fn taking_over_a_connection_requires_the_same_credentials_and_client_id() 
     };
     owner.request(info.clone()).await;
     for forged in [
-        ConnectionInfo { client_id: None, ..info.clone() },
-        ConnectionInfo { user_name: Some("eve".into()), ..info.clone() },
-        ConnectionInfo { password: None, ..info.clone() },
+        ConnectionInfo {
+            client_id: None,
+            ..info.clone()
+        },
+        ConnectionInfo {
+            user_name: Some("eve".into()),
+            ..info.clone()
+        },
+        ConnectionInfo {
+            password: None,
+            ..info.clone()
+        },
     ] {
         let mut intruder = server.peer().await;
         let (class, message) = intruder.expect_rejection(forged).await;

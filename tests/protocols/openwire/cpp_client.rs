@@ -3,8 +3,8 @@
 use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_activemq::structures::TransactionOperation::{Begin, CommitOnePhase, End, Prepare};
 use corriere_activemq::structures::{
-    self as wire, DestinationInfo, DestinationOperation, MessageKind, TransactionId, TransactionInfo,
-    XaTransactionId,
+    self as wire, DestinationInfo, DestinationOperation, MessageKind, TransactionId,
+    TransactionInfo, XaTransactionId,
 };
 use corriere_core::DestinationKind;
 
@@ -31,7 +31,11 @@ async fn each_client_receives_strings_and_chars_in_its_own_encoding() {
     let cpp_map: &[u8] = b"\0\0\0\x01\0\x01k\x09\0\x04\xf0\x9f\x98\x80";
     let java_map: &[u8] = b"\0\0\0\x01\0\x01k\x09\0\x06\xed\xa0\xbd\xed\xb8\x80";
     let bodies: [(MessageKind, &[u8], &[u8]); 3] = [
-        (MessageKind::Text, b"\0\0\0\x04\xf0\x9f\x98\x80", b"\0\0\0\x06\xed\xa0\xbd\xed\xb8\x80"),
+        (
+            MessageKind::Text,
+            b"\0\0\0\x04\xf0\x9f\x98\x80",
+            b"\0\0\0\x06\xed\xa0\xbd\xed\xb8\x80",
+        ),
         (MessageKind::Map, cpp_map, java_map),
         (
             MessageKind::Stream,
@@ -45,7 +49,10 @@ async fn each_client_receives_strings_and_chars_in_its_own_encoding() {
         message.content = Some(cpp_body.into());
         message.marshalled_properties = Some(cpp_map.into());
         cpp.send_oneway(message).await;
-        for (peer, body, properties) in [(&mut cpp, cpp_body, cpp_map), (&mut java, java_body, java_map)] {
+        for (peer, body, properties) in [
+            (&mut cpp, cpp_body, cpp_map),
+            (&mut java, java_body, java_map),
+        ] {
             let received = peer.dispatch().await.message.unwrap();
             assert_eq!(received.content.as_deref(), Some(body));
             assert_eq!(received.marshalled_properties.as_deref(), Some(properties));
@@ -60,18 +67,31 @@ async fn latin1_property_is_read_as_text_and_a_latin1_body_keeps_its_bytes() {
     cpp.consumer((1, 1), &news, 10).await;
     let mut message = cpp.text(&news, "", false);
     message.content = Some(bytes::Bytes::from_static(b"\0\0\0\x01\xe9"));
-    message.marshalled_properties = Some(bytes::Bytes::from_static(b"\0\0\0\x01\0\x01k\x09\0\x01\xe9"));
+    message.marshalled_properties = Some(bytes::Bytes::from_static(
+        b"\0\0\0\x01\0\x01k\x09\0\x01\xe9",
+    ));
     cpp.send_oneway(message).await;
     let received = cpp.dispatch().await.message.unwrap();
-    assert_eq!((received.kind, &received.content.unwrap()[..]), (MessageKind::Bytes, &b"\xe9"[..]));
-    assert!(received.marshalled_properties.unwrap().ends_with("é".as_bytes()));
+    assert_eq!(
+        (received.kind, &received.content.unwrap()[..]),
+        (MessageKind::Bytes, &b"\xe9"[..])
+    );
+    assert!(
+        received
+            .marshalled_properties
+            .unwrap()
+            .ends_with("é".as_bytes())
+    );
 }
 
 #[tokio::test]
 async fn closing_client_deletes_a_temporary_queue_before_it_removes_the_consumers() {
     let server = Server::start().await;
     let mut peer = cpp_client(&server).await;
-    let replies = wire::Destination::new(DestinationKind::TemporaryQueue, &format!("{}:1", peer.connection));
+    let replies = wire::Destination::new(
+        DestinationKind::TemporaryQueue,
+        &format!("{}:1", peer.connection),
+    );
     let change = |operation_type| DestinationInfo {
         destination: Some(replies.clone()),
         operation_type,
@@ -94,8 +114,11 @@ async fn one_phase_commit_completes_a_branch_whether_or_not_it_is_prepared() {
             global_transaction_id: Some("global".into()),
             branch_qualifier: Some("branch".into()),
         });
-        let request =
-            |operation| TransactionInfo { transaction_id: Some(id.clone()), operation, ..Default::default() };
+        let request = |operation| TransactionInfo {
+            transaction_id: Some(id.clone()),
+            operation,
+            ..Default::default()
+        };
         peer.request(request(Begin)).await;
         let mut message = peer.text(&queue("orders"), "order", true);
         message.transaction_id = Some(id.clone());

@@ -25,7 +25,10 @@ async fn redelivery_counters(server: &Server, texts: &[&str]) -> Vec<i32> {
     let consumer = other.consumer((1, 1), &queue("orders"), 10).await;
     let dispatches = other.dispatches(texts).await;
     other.request(Peer::remove_info(consumer, -1)).await;
-    dispatches.iter().map(|dispatch| dispatch.redelivery_counter).collect()
+    dispatches
+        .iter()
+        .map(|dispatch| dispatch.redelivery_counter)
+        .collect()
 }
 
 /// Returns the number of delivery attempts that the broker has recorded for each message.
@@ -39,14 +42,21 @@ pub(crate) async fn attempts(server: &Server, texts: &[&str]) -> Vec<i32> {
     let consumer = other.consumer((1, 1), &queue("orders"), 10).await;
     other.dispatches(texts).await;
     other.request(Peer::remove_info(consumer, i64::MAX)).await;
-    redelivery_counters(server, texts).await.iter().map(|counter| counter - 1).collect()
+    redelivery_counters(server, texts)
+        .await
+        .iter()
+        .map(|counter| counter - 1)
+        .collect()
 }
 
 #[tokio::test]
 async fn all_unacked_messages_are_flagged_as_redelivered_when_a_connection_is_lost() {
     let server = Server::start().await;
     drop(client_with_three_messages(&server).await);
-    assert_eq!(redelivery_counters(&server, &["one", "two", "three"]).await, [1, 1, 1]);
+    assert_eq!(
+        redelivery_counters(&server, &["one", "two", "three"]).await,
+        [1, 1, 1]
+    );
 }
 
 #[tokio::test]
@@ -65,22 +75,42 @@ async fn broker_logs_the_client_id_and_number_of_requeued_messages_when_a_connec
     let mut peer = server.peer().await;
     let address = peer.stream.local_addr().unwrap();
     let client_id = Some("billing".into());
-    peer.request(ConnectionInfo { client_id, ..peer.connection_info() }).await;
+    peer.request(ConnectionInfo {
+        client_id,
+        ..peer.connection_info()
+    })
+    .await;
     let orders = queue("orders");
-    peer.open_and_send(&orders, &["one", "two", "three", "four"]).await;
+    peer.open_and_send(&orders, &["one", "two", "three", "four"])
+        .await;
     peer.consumer((1, 1), &orders, 10).await;
     let dispatches = peer.dispatches(&["one", "two", "three", "four"]).await;
     peer.settle(&dispatches[0]).await;
     // A message acknowledged in an uncommitted transaction is requeued too.
-    peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
+    peer.request(peer.transaction(1, TransactionOperation::Begin))
+        .await;
     let transaction = Some(peer.transaction_id(1));
-    peer.request(Peer::ack(AckType::Standard, &dispatches[1], &dispatches[1], transaction.as_ref())).await;
+    peer.request(Peer::ack(
+        AckType::Standard,
+        &dispatches[1],
+        &dispatches[1],
+        transaction.as_ref(),
+    ))
+    .await;
     drop(peer);
     server.wait_for_pending(&orders, 3).await;
-    let is_logged = || logged_for(address).iter().any(|line| line.contains("disconnected without closing"));
-    server.wait_until("the disconnect warning", |_| is_logged()).await;
+    let is_logged = || {
+        logged_for(address)
+            .iter()
+            .any(|line| line.contains("disconnected without closing"))
+    };
+    server
+        .wait_until("the disconnect warning", |_| is_logged())
+        .await;
     let logged = logged_for(address);
-    let [line] = logged.as_slice() else { panic!("{logged:?}") };
+    let [line] = logged.as_slice() else {
+        panic!("{logged:?}")
+    };
     assert!(line.contains("client_id=\"billing\" returned=3"), "{line}");
 }
 
@@ -98,14 +128,18 @@ async fn abrupt_disconnect_increments_the_delivery_count_of_the_oldest_message_p
     }
     // The messages were dispatched round-robin.
     drop(peer);
-    assert_eq!(attempts(&server, &["one", "two", "three", "four"]).await, [1, 1, 0, 0]);
+    assert_eq!(
+        attempts(&server, &["one", "two", "three", "four"]).await,
+        [1, 1, 0, 0]
+    );
 }
 
 #[tokio::test]
 async fn shutdown_without_a_remove_info_command_is_treated_as_an_abrupt_disconnect() {
     let server = Server::start().await;
     let (mut peer, ..) = client_with_three_messages(&server).await;
-    peer.send_oneway(corriere_activemq::structures::ShutdownInfo::default()).await;
+    peer.send_oneway(corriere_activemq::structures::ShutdownInfo::default())
+        .await;
     assert_eq!(attempts(&server, &["one", "two", "three"]).await, [1, 0, 0]);
 }
 
@@ -113,7 +147,11 @@ async fn shutdown_without_a_remove_info_command_is_treated_as_an_abrupt_disconne
 async fn closing_a_consumer_marks_messages_redelivered_up_to_the_last_delivered_sequence_id() {
     type Last = fn(&[MessageDispatch]) -> i64;
     let cases: [(&str, Last, [i32; 3]); 5] = [
-        ("the second", |dispatches| sequence_of(&dispatches[1]), [1, 1, 0]),
+        (
+            "the second",
+            |dispatches| sequence_of(&dispatches[1]),
+            [1, 1, 0],
+        ),
         ("none", |_| -1, [0, 0, 0]),
         ("unset", |_| 0, [0, 0, 0]),
         ("unknown", |_| -2, [1, 0, 0]),
@@ -122,11 +160,24 @@ async fn closing_a_consumer_marks_messages_redelivered_up_to_the_last_delivered_
     for (case, last, expected) in cases {
         let server = Server::start().await;
         let (mut peer, consumer, dispatches) = client_with_three_messages(&server).await;
-        peer.request(Peer::remove_info(consumer, last(&dispatches))).await;
+        peer.request(Peer::remove_info(consumer, last(&dispatches)))
+            .await;
         // The messages are requeued while the session is still open.
-        let flagged = if last(&dispatches) == -2 { [1; 3] } else { expected };
-        assert_eq!(redelivery_counters(&server, &["one", "two", "three"]).await, flagged, "{case}");
-        assert_eq!(attempts(&server, &["one", "two", "three"]).await, expected, "{case}");
+        let flagged = if last(&dispatches) == -2 {
+            [1; 3]
+        } else {
+            expected
+        };
+        assert_eq!(
+            redelivery_counters(&server, &["one", "two", "three"]).await,
+            flagged,
+            "{case}"
+        );
+        assert_eq!(
+            attempts(&server, &["one", "two", "three"]).await,
+            expected,
+            "{case}"
+        );
         drop(peer);
     }
 }
@@ -155,7 +206,10 @@ async fn last_delivered_sequence_id_applies_only_to_the_consumer_that_got_the_me
         };
         peer.request(removal).await;
         // One consumer received the first and third messages, and the other received the second and fourth.
-        assert_eq!(redelivery_counters(&server, &["one", "two", "three", "four"]).await, [1, 1, 1, 0]);
+        assert_eq!(
+            redelivery_counters(&server, &["one", "two", "three", "four"]).await,
+            [1, 1, 1, 0]
+        );
         let seen = attempts(&server, &["one", "two", "three", "four"]).await;
         assert!(seen == [1, 0, 1, 0] || seen == [0, 1, 0, 1], "{seen:?}");
     }
@@ -165,9 +219,18 @@ async fn last_delivered_sequence_id_applies_only_to_the_consumer_that_got_the_me
 async fn closing_a_consumer_increments_the_redelivery_counter_of_messages_acked_as_delivered() {
     let server = Server::start().await;
     let (mut peer, consumer, dispatches) = client_with_three_messages(&server).await;
-    peer.send_oneway(Peer::ack(AckType::Delivered, &dispatches[0], &dispatches[1], None)).await;
+    peer.send_oneway(Peer::ack(
+        AckType::Delivered,
+        &dispatches[0],
+        &dispatches[1],
+        None,
+    ))
+    .await;
     peer.request(Peer::remove_info(consumer, -1)).await;
-    assert_eq!(redelivery_counters(&server, &["one", "two", "three"]).await, [1, 1, 0]);
+    assert_eq!(
+        redelivery_counters(&server, &["one", "two", "three"]).await,
+        [1, 1, 0]
+    );
 }
 
 #[tokio::test]
@@ -192,7 +255,11 @@ async fn removing_an_unknown_consumer_producer_or_session_fails() {
     let server = Server::start().await;
     let mut peer = server.client().await;
     peer.session(1).await;
-    let consumer = ConsumerId { connection_id: peer.connection.value.clone(), session_id: 1, value: 1 };
+    let consumer = ConsumerId {
+        connection_id: peer.connection.value.clone(),
+        session_id: 1,
+        value: 1,
+    };
     for removal in [
         Peer::remove_info(consumer, -1),
         Peer::remove_info(peer.producer_id(1, 1), -1),
@@ -217,11 +284,21 @@ async fn client_side_redeliveries_are_not_double_counted_when_a_message_is_dead_
     let (mut peer, _, dispatches) = client_with_three_messages(&server).await;
     // Simulate three failed attempts in ActiveMQ's client, which sends no ack for the first attempt.
     for kind in [AckType::Redelivered, AckType::Poison] {
-        peer.request(Peer::ack(kind, &dispatches[0], &dispatches[0], None)).await;
+        peer.request(Peer::ack(kind, &dispatches[0], &dispatches[0], None))
+            .await;
     }
     peer.consumer((1, 2), &queue("DLQ.orders"), 10).await;
-    let letter = peer.dispatch().await.message.unwrap().to_core(Default::default()).unwrap();
-    assert_eq!(letter.property::<i32>("JMSXDeliveryCount").unwrap(), Some(3));
+    let letter = peer
+        .dispatch()
+        .await
+        .message
+        .unwrap()
+        .to_core(Default::default())
+        .unwrap();
+    assert_eq!(
+        letter.property::<i32>("JMSXDeliveryCount").unwrap(),
+        Some(3)
+    );
     let id = letter.headers().message_id.as_ref().unwrap().to_string();
     assert!(
         crate::openwire::log::logged()

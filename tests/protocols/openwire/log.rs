@@ -18,5 +18,8 @@ pub(crate) fn logged() -> String {
 pub(crate) fn logged_for(peer: SocketAddr) -> Vec<String> {
     let log = LogCapture::global(Level::WARN).text_of_this_thread();
     let peer_field = format!("peer={peer} ");
-    log.lines().filter(|line| line.contains(&peer_field)).map(str::to_owned).collect()
+    log.lines()
+        .filter(|line| line.contains(&peer_field))
+        .map(str::to_owned)
+        .collect()
 }

@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use corriere_broker_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{
-    AcceptorCommand, Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch,
-    Event, Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
+    AcceptorCommand, Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink,
+    Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
 };
 
 use crate::openwire::peer::Peer;
@@ -45,10 +45,14 @@ impl MockProvider {
     /// Starts a mock with the given capabilities and an acceptor for it.
     pub(crate) async fn start(capabilities: &[Capability]) -> (Arc<Self>, Acceptor) {
         let capabilities = Capabilities::of(capabilities);
-        let mock = Arc::new(Self { capabilities, ..Self::default() });
+        let mock = Arc::new(Self {
+            capabilities,
+            ..Self::default()
+        });
         let provider = Arc::new(Shared(Arc::clone(&mock)));
-        let acceptor =
-            Acceptor::bind("tcp://127.0.0.1:0", provider, AcceptorOptions::default()).await.unwrap();
+        let acceptor = Acceptor::bind("tcp://127.0.0.1:0", provider, AcceptorOptions::default())
+            .await
+            .unwrap();
         (mock, acceptor)
     }
 
@@ -60,7 +64,10 @@ impl MockProvider {
     /// Returns the recorded commands in debug format and clears them.
     pub(crate) fn take_commands(&self) -> Vec<String> {
         let commands = std::mem::take(&mut *self.commands.lock().unwrap());
-        commands.iter().map(|command| format!("{command:?}")).collect()
+        commands
+            .iter()
+            .map(|command| format!("{command:?}"))
+            .collect()
     }
 
     /// Returns the most recently opened subscription.
@@ -78,7 +85,12 @@ impl MockProvider {
     }
 
     pub(crate) fn deliver(&self, dispatch: Dispatch) {
-        self.sink.lock().unwrap().as_ref().unwrap().deliver(vec![dispatch]);
+        self.sink
+            .lock()
+            .unwrap()
+            .as_ref()
+            .unwrap()
+            .deliver(vec![dispatch]);
     }
 }
 
@@ -107,7 +119,9 @@ impl ProviderConnection for Connection {
             | Command::Acceptor(AcceptorCommand::AbortSubscription { subscription, .. }) => {
                 record(&self.0.closed, *subscription);
             }
-            Command::OpenSession { .. } | Command::OpenProducer { .. } | Command::CloseProducer { .. } => {
+            Command::OpenSession { .. }
+            | Command::OpenProducer { .. }
+            | Command::CloseProducer { .. } => {
                 return Receipt::ready(Ok(Confirmation::Done));
             }
             _ => {}

@@ -28,7 +28,9 @@ async fn handshake_error(server: &Server, input: &[u8]) -> (String, String) {
 
 fn frame(structure: &Structure) -> Vec<u8> {
     let mut bytes = Vec::new();
-    corriere_activemq::WireFormat::default().encode(structure, &mut bytes).unwrap();
+    corriere_activemq::WireFormat::default()
+        .encode(structure, &mut bytes)
+        .unwrap();
     bytes
 }
 
@@ -38,18 +40,30 @@ async fn invalid_handshake_is_rejected() {
     let old = WireFormatInfo::new(8, &PrimitiveMap::default()).unwrap();
     let (class, message) = handshake_error(&server, &frame(&old.into())).await;
     assert_eq!(class, "java.io.IOException");
-    assert_eq!(message, "unsupported OpenWire version 8: expected at least 9");
+    assert_eq!(
+        message,
+        "unsupported OpenWire version 8: expected at least 9"
+    );
 
     let mut bad_magic = frame(&WireFormatOptions::default().info().unwrap().into());
     bad_magic[5] = b'B';
     let (_, message) = handshake_error(&server, &bad_magic).await;
-    assert_eq!(message, "WireFormatInfo.magic, byte 1: invalid magic bytes: expected `ActiveMQ`");
+    assert_eq!(
+        message,
+        "WireFormatInfo.magic, byte 1: invalid magic bytes: expected `ActiveMQ`"
+    );
 
     let (_, message) = handshake_error(&server, &frame(&SessionInfo::default().into())).await;
-    assert_eq!(message, "expected WireFormatInfo as the first command, got SessionInfo");
+    assert_eq!(
+        message,
+        "expected WireFormatInfo as the first command, got SessionInfo"
+    );
 
     let (_, message) = handshake_error(&server, b"SSH-2.0-OpenSSH_9.2\r\n").await;
-    assert!(message.starts_with("invalid frame size of 1397966893 bytes"), "{message}");
+    assert!(
+        message.starts_with("invalid frame size of 1397966893 bytes"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
@@ -57,14 +71,20 @@ async fn handshake_error_names_the_protocol_of_a_non_openwire_client() {
     let server = Server::start().await;
     for (first, protocol) in [
         (&b"GET / HTTP/1.1\r\n\r\n"[..], "HTTP"),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "TLS (`ssl://`)"),
+        (
+            b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
+            "TLS (`ssl://`)",
+        ),
         (b"CONNECT\naccept-version:1.2\n\n\0", "STOMP"),
         (b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x3c\x00\x00", "MQTT"),
         (b"AMQP\x00\x01\x00\x00", "AMQP"),
     ] {
         let (class, message) = handshake_error(&server, first).await;
         assert_eq!(class, "java.io.IOException");
-        assert_eq!(message, format!("peer is not using OpenWire; this looks like {protocol}"));
+        assert_eq!(
+            message,
+            format!("peer is not using OpenWire; this looks like {protocol}")
+        );
     }
 }
 
@@ -73,11 +93,17 @@ async fn command_in_tight_encoding_is_rejected_with_a_descriptive_error() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     // A tightly encoded `SessionInfo`, which is not valid in the loose encoding.
-    peer.stream.write_all(&[0, 0, 0, 8, 4, 1, 0b111, 0, 0, 0, 1, 121]).await.unwrap();
+    peer.stream
+        .write_all(&[0, 0, 0, 8, 4, 1, 0b111, 0, 0, 0, 1, 121])
+        .await
+        .unwrap();
     let (class, message) = peer.expect_error().await;
     assert_eq!(class, "java.io.IOException");
     assert!(message.starts_with("SessionInfo."), "{message}");
-    assert!(message.ends_with("expected the negotiated format (loose encoding, no cache)"), "{message}");
+    assert!(
+        message.ends_with("expected the negotiated format (loose encoding, no cache)"),
+        "{message}"
+    );
     assert!(peer.read_to_end().await.is_empty());
 }
 
@@ -86,7 +112,10 @@ async fn incomplete_handshake_times_out() {
     let options = "?wireFormat.maxInactivityDurationInitalDelay=20";
     let server = Server::start_with(options, broker_config(), AcceptorOptions::default()).await;
     let (_, message) = handshake_error(&server, b"").await;
-    assert_eq!(message, "peer did not send its wire format (WireFormatInfo) within 20ms");
+    assert_eq!(
+        message,
+        "peer did not send its wire format (WireFormatInfo) within 20ms"
+    );
 }
 
 #[tokio::test]
@@ -97,10 +126,15 @@ async fn handshake_negotiates_the_highest_common_protocol_version() {
         let ours = WireFormatOptions::default().info().unwrap();
         let info = WireFormatInfo { version, ..ours };
         peer.put(&info.clone().into()).await;
-        let Structure::WireFormatInfo(theirs) = peer.next().await else { panic!("expected WireFormatInfo") };
+        let Structure::WireFormatInfo(theirs) = peer.next().await else {
+            panic!("expected WireFormatInfo")
+        };
         assert_eq!(theirs.version, 12);
         assert!(extensions::is_supported_by(&theirs.properties().unwrap()));
-        peer.format = WireFormatOptions::default().negotiate(&info).unwrap().format;
+        peer.format = WireFormatOptions::default()
+            .negotiate(&info)
+            .unwrap()
+            .format;
         assert_eq!(peer.format.version.number(), expected_version);
         assert!(matches!(peer.next().await, Structure::BrokerInfo(_)));
         peer.open_connection().await;
@@ -115,7 +149,8 @@ async fn handshake_negotiates_the_highest_common_protocol_version() {
 
 #[tokio::test]
 async fn idle_client_is_disconnected_unless_it_sends_keep_alives() {
-    let options = "?wireFormat.maxInactivityDuration=200&wireFormat.maxInactivityDurationInitalDelay=2000";
+    let options =
+        "?wireFormat.maxInactivityDuration=200&wireFormat.maxInactivityDurationInitalDelay=2000";
     let server = Server::start_with(options, broker_config(), AcceptorOptions::default()).await;
     let silent = async {
         let mut silent = server.peer().await;
@@ -123,7 +158,10 @@ async fn idle_client_is_disconnected_unless_it_sends_keep_alives() {
         let Some(Structure::ConnectionError(error)) = last else {
             panic!("expected ConnectionError, got {last:?}")
         };
-        assert_eq!(class_and_message(error.exception).1, "inactivity timeout: no data received for 2.2s");
+        assert_eq!(
+            class_and_message(error.exception).1,
+            "inactivity timeout: no data received for 2.2s"
+        );
     };
     let active = async {
         let mut active = server.client().await;
@@ -131,11 +169,16 @@ async fn idle_client_is_disconnected_unless_it_sends_keep_alives() {
         for _ in 0..40 {
             // Reply to each of the broker's keep-alives.
             let ours = active.read().await;
-            assert!(matches!(ours, Some(Structure::KeepAliveInfo(_))), "{ours:?}");
+            assert!(
+                matches!(ours, Some(Structure::KeepAliveInfo(_))),
+                "{ours:?}"
+            );
             active.put(&Structure::KeepAliveInfo(Box::default())).await;
         }
-        let ping =
-            corriere_activemq::structures::KeepAliveInfo { response_required: true, ..Default::default() };
+        let ping = corriere_activemq::structures::KeepAliveInfo {
+            response_required: true,
+            ..Default::default()
+        };
         active.put(&ping.into()).await;
         let response = active.read().await;
         assert_eq!(
@@ -153,7 +196,10 @@ async fn failed_handshake_is_logged() {
     let server = Server::start().await;
     let mut peer = Peer::connect(server.acceptor.local_address()).await;
     let address = peer.stream.local_addr().unwrap();
-    peer.stream.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    peer.stream
+        .write_all(b"GET / HTTP/1.1\r\n\r\n")
+        .await
+        .unwrap();
     peer.read_to_end().await;
     let logged = logged_for(address);
     assert!(
@@ -169,9 +215,15 @@ async fn failed_handshake_is_logged() {
 #[tokio::test]
 async fn tcp_health_check_logs_no_warning() {
     capture_warnings();
-    let server =
-        Server::start_with("?maximumConnections=1", broker_config(), AcceptorOptions::default()).await;
-    let probe = TcpStream::connect(server.acceptor.local_address()).await.unwrap();
+    let server = Server::start_with(
+        "?maximumConnections=1",
+        broker_config(),
+        AcceptorOptions::default(),
+    )
+    .await;
+    let probe = TcpStream::connect(server.acceptor.local_address())
+        .await
+        .unwrap();
     let address = probe.local_addr().unwrap();
     probe.readable().await.unwrap();
     // Closing with the `WireFormatInfo` unread resets the connection.
@@ -180,12 +232,19 @@ async fn tcp_health_check_logs_no_warning() {
     // written.
     for _ in 0..10_000 {
         let mut next = Peer::connect(server.acceptor.local_address()).await;
-        next.put(&WireFormatOptions::default().info().unwrap().into()).await;
-        assert!(matches!(next.read().await, Some(Structure::WireFormatInfo(_))));
+        next.put(&WireFormatOptions::default().info().unwrap().into())
+            .await;
+        assert!(matches!(
+            next.read().await,
+            Some(Structure::WireFormatInfo(_))
+        ));
         if let Some(Structure::BrokerInfo(_)) = next.read().await {
             // A connection rejected in this loop may have reused the probe's port.
             let is_from_probe = |line: &String| !line.contains("maximumConnections");
-            let logged: Vec<_> = logged_for(address).into_iter().filter(is_from_probe).collect();
+            let logged: Vec<_> = logged_for(address)
+                .into_iter()
+                .filter(is_from_probe)
+                .collect();
             assert_eq!(logged, Vec::<String>::new());
             return;
         }
@@ -202,7 +261,8 @@ fn acceptor_warns_once_and_recovers_when_file_descriptors_run_out() {
     if std::env::var_os("CORRIERE_FD_LIMITED").is_some() {
         return exhaust_file_descriptors();
     }
-    let test = "openwire::negotiation::acceptor_warns_once_and_recovers_when_file_descriptors_run_out";
+    let test =
+        "openwire::negotiation::acceptor_warns_once_and_recovers_when_file_descriptors_run_out";
     let output = std::process::Command::new("sh")
         .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
         .arg(std::env::current_exe().unwrap())
@@ -226,13 +286,24 @@ async fn exhaust_file_descriptors() {
     let address = server.acceptor.local_address();
     let _waiting = std::net::TcpStream::connect(address).unwrap();
     // The connection limit prevents clients from using up the descriptors, but the application still can.
-    let files: Vec<_> = (0..1_000).map_while(|_| std::fs::File::open("/dev/null").ok()).collect();
-    assert!(files.len() < 1_000, "file descriptor limit is not in effect");
-    let has_retried = || logged().matches("still failing to accept connections").count() >= 3;
+    let files: Vec<_> = (0..1_000)
+        .map_while(|_| std::fs::File::open("/dev/null").ok())
+        .collect();
+    assert!(
+        files.len() < 1_000,
+        "file descriptor limit is not in effect"
+    );
+    let has_retried = || {
+        logged()
+            .matches("still failing to accept connections")
+            .count()
+            >= 3
+    };
     server.wait_until("accept retries", |_| has_retried()).await;
     let log = logged();
-    let warnings =
-        log.lines().filter(|line| line.contains("WARN") && line.contains("failed to accept connection"));
+    let warnings = log
+        .lines()
+        .filter(|line| line.contains("WARN") && line.contains("failed to accept connection"));
     assert_eq!(warnings.count(), 1, "{log}");
     drop(files);
     server.client().await;

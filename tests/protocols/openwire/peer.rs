@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use corriere_activemq::negotiation::{NegotiatedFormat, WireFormatOptions};
 use corriere_activemq::structures::{
-    self as wire, AckType, ConnectionId, ConsumerId, ConsumerInfo, MessageAck, MessageDispatch, MessageId,
-    ProducerId, ProducerInfo, RemoveInfo, SessionId, SessionInfo, TransactionInfo, TransactionOperation,
+    self as wire, AckType, ConnectionId, ConsumerId, ConsumerInfo, MessageAck, MessageDispatch,
+    MessageId, ProducerId, ProducerInfo, RemoveInfo, SessionId, SessionInfo, TransactionInfo,
+    TransactionOperation,
 };
 use corriere_activemq::{FrameDecoder, Structure, WireFormat};
 use corriere_core::{Body, DestinationKind, Message};
@@ -52,7 +53,9 @@ impl Peer {
             stream,
             frames: FrameDecoder::new(1 << 30),
             format: WireFormat::default(),
-            connection: ConnectionId { value: format!("ID:test-{number}:1").into() },
+            connection: ConnectionId {
+                value: format!("ID:test-{number}:1").into(),
+            },
             buffered: Vec::new(),
             last_command: 0,
             last_message: 0,
@@ -61,7 +64,9 @@ impl Peer {
 
     /// Connects and negotiates the default wire format.
     pub(crate) async fn handshake(address: SocketAddr) -> Self {
-        Self::handshake_with(address, &WireFormatOptions::default()).await.0
+        Self::handshake_with(address, &WireFormatOptions::default())
+            .await
+            .0
     }
 
     pub(crate) async fn handshake_with(
@@ -70,7 +75,9 @@ impl Peer {
     ) -> (Self, NegotiatedFormat) {
         let mut peer = Self::connect(address).await;
         peer.put(&wire_options.info().unwrap().into()).await;
-        let Structure::WireFormatInfo(theirs) = peer.next().await else { panic!("expected WireFormatInfo") };
+        let Structure::WireFormatInfo(theirs) = peer.next().await else {
+            panic!("expected WireFormatInfo")
+        };
         let negotiated = wire_options.negotiate(&theirs).unwrap();
         peer.format = negotiated.format;
         assert!(matches!(peer.next().await, Structure::BrokerInfo(_)));
@@ -123,7 +130,11 @@ impl Peer {
         for _ in 0..2 {
             let value = i64::from(self.last_command) + 1_000_000;
             let producer = self.producer(-1, value).await;
-            self.request(RemoveInfo { object_id: Some(producer.into()), ..RemoveInfo::default() }).await;
+            self.request(RemoveInfo {
+                object_id: Some(producer.into()),
+                ..RemoveInfo::default()
+            })
+            .await;
         }
         self.buffered.is_empty()
     }
@@ -199,7 +210,10 @@ impl Peer {
     }
 
     /// Sends a command that must fail, and returns the exception's class and message.
-    pub(crate) async fn expect_rejection(&mut self, command: impl Into<Structure>) -> (String, String) {
+    pub(crate) async fn expect_rejection(
+        &mut self,
+        command: impl Into<Structure>,
+    ) -> (String, String) {
         let id = self.send_request(command).await;
         match self.response(id).await {
             Structure::ExceptionResponse(response) => class_and_message(response.exception),
@@ -220,26 +234,44 @@ impl Peer {
     }
 
     pub(crate) fn connection_info(&self) -> wire::ConnectionInfo {
-        wire::ConnectionInfo { connection_id: self.connection.clone(), ..Default::default() }
+        wire::ConnectionInfo {
+            connection_id: self.connection.clone(),
+            ..Default::default()
+        }
     }
 
     pub(crate) fn session_id(&self, value: i64) -> SessionId {
-        SessionId { connection_id: self.connection.value.clone(), value }
+        SessionId {
+            connection_id: self.connection.value.clone(),
+            value,
+        }
     }
 
     pub(crate) async fn session(&mut self, value: i64) {
-        self.send_oneway(SessionInfo { session_id: self.session_id(value), ..Default::default() }).await;
+        self.send_oneway(SessionInfo {
+            session_id: self.session_id(value),
+            ..Default::default()
+        })
+        .await;
     }
 
     pub(crate) fn producer_id(&self, session_id: i64, value: i64) -> ProducerId {
-        ProducerId { connection_id: self.connection.value.clone(), session_id, value }
+        ProducerId {
+            connection_id: self.connection.value.clone(),
+            session_id,
+            value,
+        }
     }
 
     /// Opens a producer without a destination. `session` and `value` are the numeric parts of its
     /// `ProducerId`.
     pub(crate) async fn producer(&mut self, session: i64, value: i64) -> ProducerId {
         let producer_id = self.producer_id(session, value);
-        self.request(ProducerInfo { producer_id: producer_id.clone(), ..Default::default() }).await;
+        self.request(ProducerInfo {
+            producer_id: producer_id.clone(),
+            ..Default::default()
+        })
+        .await;
         producer_id
     }
 
@@ -250,7 +282,11 @@ impl Peer {
         prefetch_size: i32,
     ) -> ConsumerInfo {
         ConsumerInfo {
-            consumer_id: ConsumerId { connection_id: self.connection.value.clone(), session_id, value },
+            consumer_id: ConsumerId {
+                connection_id: self.connection.value.clone(),
+                session_id,
+                value,
+            },
             destination: Some(destination.clone()),
             prefetch_size,
             ..Default::default()
@@ -361,15 +397,23 @@ impl Peer {
 
     /// Acknowledges one message and waits for the response.
     pub(crate) async fn settle(&mut self, dispatch: &MessageDispatch) {
-        self.request(Self::ack(AckType::Standard, dispatch, dispatch, None)).await;
+        self.request(Self::ack(AckType::Standard, dispatch, dispatch, None))
+            .await;
     }
 
     pub(crate) fn transaction_id(&self, value: i64) -> wire::TransactionId {
         let connection_id = self.connection.clone();
-        wire::TransactionId::Local(wire::LocalTransactionId { value, connection_id })
+        wire::TransactionId::Local(wire::LocalTransactionId {
+            value,
+            connection_id,
+        })
     }
 
-    pub(crate) fn transaction(&self, value: i64, operation: TransactionOperation) -> TransactionInfo {
+    pub(crate) fn transaction(
+        &self,
+        value: i64,
+        operation: TransactionOperation,
+    ) -> TransactionInfo {
         TransactionInfo {
             connection_id: Some(self.connection.clone()),
             transaction_id: Some(self.transaction_id(value)),
@@ -380,7 +424,11 @@ impl Peer {
 
     /// Builds a `RemoveInfo` with `last` as the last delivered sequence id.
     pub(crate) fn remove_info(object: impl Into<Structure>, last: i64) -> RemoveInfo {
-        RemoveInfo { object_id: Some(object.into()), last_delivered_sequence_id: last, ..Default::default() }
+        RemoveInfo {
+            object_id: Some(object.into()),
+            last_delivered_sequence_id: last,
+            ..Default::default()
+        }
     }
 }
 
@@ -390,15 +438,33 @@ pub(crate) fn sequence_of(dispatch: &MessageDispatch) -> i64 {
 }
 
 pub(crate) fn id_of(dispatch: &MessageDispatch) -> MessageId {
-    dispatch.message.as_ref().unwrap().message_id.clone().unwrap()
+    dispatch
+        .message
+        .as_ref()
+        .unwrap()
+        .message_id
+        .clone()
+        .unwrap()
 }
 
 pub(crate) fn text_of(dispatch: &MessageDispatch) -> String {
-    let message = dispatch.message.as_ref().expect("dispatch should contain a message");
-    message.to_core(Default::default()).unwrap().as_text().unwrap().unwrap().to_owned()
+    let message = dispatch
+        .message
+        .as_ref()
+        .expect("dispatch should contain a message");
+    message
+        .to_core(Default::default())
+        .unwrap()
+        .as_text()
+        .unwrap()
+        .unwrap()
+        .to_owned()
 }
 
 pub(crate) fn class_and_message(exception: Option<wire::Throwable>) -> (String, String) {
     let exception = exception.expect("error should contain an exception");
-    (exception.class.to_string(), exception.message.as_deref().unwrap_or_default().to_owned())
+    (
+        exception.class.to_string(),
+        exception.message.as_deref().unwrap_or_default().to_owned(),
+    )
 }

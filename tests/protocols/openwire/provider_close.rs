@@ -16,10 +16,21 @@ use crate::openwire::peer::{Peer, queue};
 async fn close_from_provider(mock: &MockProvider, peer: &mut Peer, consumer: &ConsumerId) {
     let subscription = *mock.opened.lock().unwrap().last().unwrap();
     let reason = "its queue was removed".to_owned();
-    let error = ProviderError::InvalidDestination { destination: "queue://orders".to_owned(), reason };
-    mock.notify(Event::SubscriptionEnded { subscription, error });
-    let Structure::ConsumerControl(control) = peer.next().await else { panic!("expected ConsumerControl") };
-    assert_eq!((control.consumer_id.as_ref(), control.close), (Some(consumer), true));
+    let error = ProviderError::InvalidDestination {
+        destination: "queue://orders".to_owned(),
+        reason,
+    };
+    mock.notify(Event::SubscriptionEnded {
+        subscription,
+        error,
+    });
+    let Structure::ConsumerControl(control) = peer.next().await else {
+        panic!("expected ConsumerControl")
+    };
+    assert_eq!(
+        (control.consumer_id.as_ref(), control.close),
+        (Some(consumer), true)
+    );
 }
 
 fn dispatch(subscription: SubscriptionId) -> Dispatch {
@@ -42,13 +53,20 @@ async fn client_can_still_remove_a_consumer_that_the_provider_has_closed() {
         let consumer = peer.consumer((1, 1), &queue("orders"), 10).await;
         close_from_provider(&mock, &mut peer, &consumer).await;
         // These commands were already in flight when the client was notified.
-        peer.request(MessagePull { consumer_id: consumer.clone(), ..Default::default() }).await;
+        peer.request(MessagePull {
+            consumer_id: consumer.clone(),
+            ..Default::default()
+        })
+        .await;
         peer.request(Peer::remove_info(consumer.clone(), -1)).await;
         let (_, reason) = peer.expect_rejection(Peer::remove_info(consumer, -1)).await;
         assert!(reason.starts_with("unknown consumer"), "{reason}");
     }
     assert_eq!(mock.opened.lock().unwrap().len(), 3);
-    assert!(mock.closed.lock().unwrap().is_empty(), "provider should not be asked to close them again");
+    assert!(
+        mock.closed.lock().unwrap().is_empty(),
+        "provider should not be asked to close them again"
+    );
     assert!(logged().contains("cannot use queue://orders: its queue was removed"));
 }
 
@@ -70,6 +88,11 @@ async fn consumer_id_can_be_reused_after_the_provider_closes_the_consumer() {
         mock.deliver(dispatch(subscription));
         assert!(peer.is_idle().await);
     }
-    peer.request(Peer::remove_info(peer.session_id(1), -1)).await;
-    peer.request(RemoveInfo { object_id: Some(peer.connection.clone().into()), ..Default::default() }).await;
+    peer.request(Peer::remove_info(peer.session_id(1), -1))
+        .await;
+    peer.request(RemoveInfo {
+        object_id: Some(peer.connection.clone().into()),
+        ..Default::default()
+    })
+    .await;
 }

@@ -6,7 +6,11 @@ use crate::openwire::peer::{Peer, queue, text_of};
 use crate::openwire::server::Server;
 
 fn pull(consumer: &ConsumerId, timeout: i64) -> MessagePull {
-    MessagePull { consumer_id: consumer.clone(), timeout, ..Default::default() }
+    MessagePull {
+        consumer_id: consumer.clone(),
+        timeout,
+        ..Default::default()
+    }
 }
 
 async fn pull_consumer(server: &Server) -> (Peer, ConsumerId) {
@@ -45,7 +49,10 @@ async fn broker_sends_an_empty_dispatch_when_a_pull_request_times_out() {
         let empty = peer.dispatch().await;
         assert_eq!((empty.consumer_id, empty.message), (consumer.clone(), None));
         peer.send(&orders, &["x"]).await;
-        assert!(peer.is_idle().await, "timed-out pull should leave no credit");
+        assert!(
+            peer.is_idle().await,
+            "timed-out pull should leave no credit"
+        );
         peer.send_oneway(pull(&consumer, 0)).await;
         peer.dispatches(&["x"]).await;
     }
@@ -81,7 +88,8 @@ async fn pull_gets_exactly_one_dispatch_even_if_it_races_with_a_send() {
     for round in 0..200 {
         let message = sender.text(&orders, "x", false);
         sender.send_oneway(message).await;
-        peer.send_oneway(pull(&consumer, if round % 2 == 0 { 1 } else { -1 })).await;
+        peer.send_oneway(pull(&consumer, if round % 2 == 0 { 1 } else { -1 }))
+            .await;
         let dispatch = peer.dispatch().await;
         match dispatch.message {
             Some(_) => {
@@ -103,7 +111,14 @@ async fn pull_gets_exactly_one_dispatch_even_if_it_races_with_a_send() {
 async fn pull_for_unknown_consumer_is_ignored() {
     let server = Server::start().await;
     let (mut peer, consumer) = pull_consumer(&server).await;
-    peer.request(pull(&ConsumerId { value: 9, ..consumer.clone() }, 0)).await;
+    peer.request(pull(
+        &ConsumerId {
+            value: 9,
+            ..consumer.clone()
+        },
+        0,
+    ))
+    .await;
     peer.request(pull(&consumer, 0)).await;
     peer.request(Peer::remove_info(consumer.clone(), -1)).await;
     peer.request(pull(&consumer, -1)).await;

@@ -23,11 +23,18 @@ async fn client_with_five_messages(server: &Server) -> (Peer, Vec<MessageDispatc
 }
 
 fn with_count(ack: MessageAck, message_count: i32) -> MessageAck {
-    MessageAck { message_count, ..ack }
+    MessageAck {
+        message_count,
+        ..ack
+    }
 }
 
 fn with_unknown_endpoint(mut ack: MessageAck, is_first: bool) -> MessageAck {
-    let id = if is_first { &mut ack.first_message_id } else { &mut ack.last_message_id };
+    let id = if is_first {
+        &mut ack.first_message_id
+    } else {
+        &mut ack.last_message_id
+    };
     id.as_mut().unwrap().producer_sequence_id = 99;
     ack
 }
@@ -46,7 +53,11 @@ async fn range_ack_with_too_low_a_count_settles_only_its_first_and_last_message(
     for kind in [AckType::Standard, AckType::Poison] {
         let server = Server::start().await;
         let (mut peer, dispatches) = client_with_five_messages(&server).await;
-        peer.request(with_count(Peer::ack(kind, &dispatches[0], &dispatches[3], None), 3)).await;
+        peer.request(with_count(
+            Peer::ack(kind, &dispatches[0], &dispatches[3], None),
+            3,
+        ))
+        .await;
         assert_eq!(server.stats(&queue("orders")).pending, 3, "{kind:?}");
         drop(peer);
         assert_remaining(&server, &["two", "three", "five"]).await;
@@ -58,7 +69,11 @@ async fn range_ack_settles_the_whole_range_even_if_its_message_count_is_too_high
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     peer.settle(&dispatches[1]).await;
-    peer.request(with_count(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[3], None), 4)).await;
+    peer.request(with_count(
+        Peer::ack(AckType::Standard, &dispatches[0], &dispatches[3], None),
+        4,
+    ))
+    .await;
     drop(peer);
     assert_remaining(&server, &["five"]).await;
 }
@@ -72,7 +87,12 @@ async fn reversed_ack_range_is_fully_settled_only_if_its_message_count_matches()
         let (mut peer, dispatches) = client_with_five_messages(&server).await;
         let ack = Peer::ack(AckType::Standard, &dispatches[2], &dispatches[2], None);
         let first_message_id = Some(id_of(&dispatches[4]));
-        peer.request(MessageAck { first_message_id, message_count: count, ..ack }).await;
+        peer.request(MessageAck {
+            first_message_id,
+            message_count: count,
+            ..ack
+        })
+        .await;
         drop(peer);
         assert_remaining(&server, rest).await;
     }
@@ -89,7 +109,8 @@ async fn range_ack_with_an_unknown_first_or_last_id_settles_only_the_known_messa
         // With a prefetch of 1, an unsettled message would stall the consumer.
         for text in TEXTS {
             let one = peer.dispatches(&[text]).await.remove(0);
-            let ack = with_unknown_endpoint(Peer::ack(AckType::Standard, &one, &one, None), is_first);
+            let ack =
+                with_unknown_endpoint(Peer::ack(AckType::Standard, &one, &one, None), is_first);
             peer.request(with_count(ack, 2)).await;
         }
         assert_eq!(server.stats(&orders).acknowledged, 5);
@@ -101,9 +122,19 @@ async fn ack_is_ignored_if_its_first_and_last_message_ids_are_both_unknown() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     let ack = Peer::ack(AckType::Standard, &dispatches[0], &dispatches[4], None);
-    peer.request(with_unknown_endpoint(with_unknown_endpoint(ack, true), false)).await;
+    peer.request(with_unknown_endpoint(
+        with_unknown_endpoint(ack, true),
+        false,
+    ))
+    .await;
     assert_eq!(server.stats(&queue("orders")).acknowledged, 0);
-    peer.request(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[4], None)).await;
+    peer.request(Peer::ack(
+        AckType::Standard,
+        &dispatches[0],
+        &dispatches[4],
+        None,
+    ))
+    .await;
     assert_eq!(server.stats(&queue("orders")).acknowledged, 5);
 }
 
@@ -111,13 +142,21 @@ async fn ack_is_ignored_if_its_first_and_last_message_ids_are_both_unknown() {
 async fn redelivery_ack_with_too_low_a_message_count_applies_only_to_the_ends_of_its_range() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
-    peer.request(with_count(Peer::ack(AckType::Redelivered, &dispatches[1], &dispatches[3], None), 2)).await;
+    peer.request(with_count(
+        Peer::ack(AckType::Redelivered, &dispatches[1], &dispatches[3], None),
+        2,
+    ))
+    .await;
     drop(peer);
     let mut other = server.client().await;
     other.session(1).await;
     other.consumer((1, 1), &queue("orders"), 10).await;
-    let counters: Vec<i32> =
-        other.dispatches(&TEXTS).await.iter().map(|dispatch| dispatch.redelivery_counter).collect();
+    let counters: Vec<i32> = other
+        .dispatches(&TEXTS)
+        .await
+        .iter()
+        .map(|dispatch| dispatch.redelivery_counter)
+        .collect();
     // All messages up to the end of the acked range had been delivered, so the disconnect counts a delivery
     // attempt for each of them.
     assert_eq!(counters, [1, 2, 1, 2, 1]);
@@ -132,12 +171,19 @@ async fn topic_ack_settles_the_whole_range_even_if_its_message_count_is_too_low(
     let mut peer = server.client().await;
     peer.session(1).await;
     peer.producer(1, 1).await;
-    let info = ConsumerInfo { prefetch_size: 4, ..peer.consumer_info((1, 1), &prices, 4) };
+    let info = ConsumerInfo {
+        prefetch_size: 4,
+        ..peer.consumer_info((1, 1), &prices, 4)
+    };
     peer.request(info).await;
     for _ in 0..10 {
         peer.send(&prices, &TEXTS[..4]).await;
         let dispatches = peer.dispatches(&TEXTS[..4]).await;
-        peer.request(with_count(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[3], None), 2)).await;
+        peer.request(with_count(
+            Peer::ack(AckType::Standard, &dispatches[0], &dispatches[3], None),
+            2,
+        ))
+        .await;
     }
 }
 
@@ -146,10 +192,17 @@ async fn transacted_ack_applies_to_its_whole_id_range_regardless_of_its_message_
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     let transaction = peer.transaction_id(1);
-    peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
-    let ack = Peer::ack(AckType::Standard, &dispatches[0], &dispatches[4], Some(&transaction));
+    peer.request(peer.transaction(1, TransactionOperation::Begin))
+        .await;
+    let ack = Peer::ack(
+        AckType::Standard,
+        &dispatches[0],
+        &dispatches[4],
+        Some(&transaction),
+    );
     peer.request(with_count(ack, 1)).await;
-    peer.request(peer.transaction(1, TransactionOperation::CommitOnePhase)).await;
+    peer.request(peer.transaction(1, TransactionOperation::CommitOnePhase))
+        .await;
     assert_eq!(server.stats(&queue("orders")).acknowledged, 5);
 }
 
@@ -161,25 +214,47 @@ async fn out_of_order_individual_acks_commit_or_roll_back_with_their_transaction
         let server = Server::start().await;
         let (mut peer, dispatches) = client_with_five_messages(&server).await;
         let transaction = peer.transaction_id(1);
-        peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
+        peer.request(peer.transaction(1, TransactionOperation::Begin))
+            .await;
         for number in [3, 0, 4] {
-            let ack =
-                Peer::ack(AckType::Individual, &dispatches[number], &dispatches[number], Some(&transaction));
+            let ack = Peer::ack(
+                AckType::Individual,
+                &dispatches[number],
+                &dispatches[number],
+                Some(&transaction),
+            );
             peer.request(ack).await;
         }
-        let end = if commits { TransactionOperation::CommitOnePhase } else { TransactionOperation::Rollback };
+        let end = if commits {
+            TransactionOperation::CommitOnePhase
+        } else {
+            TransactionOperation::Rollback
+        };
         peer.request(peer.transaction(1, end)).await;
         let orders = queue("orders");
-        assert_eq!(server.stats(&orders).acknowledged, if commits { 3 } else { 0 });
+        assert_eq!(
+            server.stats(&orders).acknowledged,
+            if commits { 3 } else { 0 }
+        );
         // The consumer keeps rolled-back messages and can settle them in a new transaction.
-        peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
-        let rest = if commits { vec![1, 2] } else { vec![4, 3, 2, 1, 0] };
+        peer.request(peer.transaction(1, TransactionOperation::Begin))
+            .await;
+        let rest = if commits {
+            vec![1, 2]
+        } else {
+            vec![4, 3, 2, 1, 0]
+        };
         for number in rest {
-            let ack =
-                Peer::ack(AckType::Individual, &dispatches[number], &dispatches[number], Some(&transaction));
+            let ack = Peer::ack(
+                AckType::Individual,
+                &dispatches[number],
+                &dispatches[number],
+                Some(&transaction),
+            );
             peer.request(ack).await;
         }
-        peer.request(peer.transaction(1, TransactionOperation::CommitOnePhase)).await;
+        peer.request(peer.transaction(1, TransactionOperation::CommitOnePhase))
+            .await;
         assert_eq!(server.stats(&orders).acknowledged, 5);
     }
 }

@@ -27,8 +27,14 @@ pub(crate) struct Server {
 
 /// Returns the options of an acceptor whose connections have the given limits.
 pub(crate) fn with_limits(limits: Limits) -> AcceptorOptions {
-    let network = Network::new(NetworkOptions { limits, ..NetworkOptions::default() });
-    AcceptorOptions { network, ..AcceptorOptions::default() }
+    let network = Network::new(NetworkOptions {
+        limits,
+        ..NetworkOptions::default()
+    });
+    AcceptorOptions {
+        network,
+        ..AcceptorOptions::default()
+    }
 }
 
 impl Server {
@@ -56,8 +62,14 @@ impl Server {
         let clock = Clock::manual(Timestamp(1_700_000_000_000));
         let broker = Broker::start(&name, config, store, clock.clone()).unwrap();
         let url = format!("tcp://127.0.0.1:0{url_options}");
-        let acceptor = Acceptor::bind(&url, Arc::new(broker.clone()), options).await.unwrap();
-        Self { broker, clock, acceptor }
+        let acceptor = Acceptor::bind(&url, Arc::new(broker.clone()), options)
+            .await
+            .unwrap();
+        Self {
+            broker,
+            clock,
+            acceptor,
+        }
     }
 
     /// Returns a peer that has completed the handshake but not sent `ConnectionInfo`.
@@ -92,7 +104,10 @@ impl Server {
     /// The value is considered stable once it is unchanged across 50 request-response round trips on a
     /// separate connection. The acceptor shares the test's thread, so each round trip gives the acceptor a
     /// chance to finish pending I/O.
-    pub(crate) async fn wait_until_stable<T: PartialEq>(&self, mut watched: impl FnMut() -> T) -> T {
+    pub(crate) async fn wait_until_stable<T: PartialEq>(
+        &self,
+        mut watched: impl FnMut() -> T,
+    ) -> T {
         let mut other = self.client().await;
         let mut last = watched();
         let mut stable_rounds = 0;

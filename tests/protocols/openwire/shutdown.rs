@@ -19,9 +19,17 @@ async fn acceptor_executes_commands_it_has_already_received_before_shutting_down
     peer.consumer((1, 1), &orders, 10).await;
     let dispatches = peer.dispatches(&["one", "two"]).await;
     let mut idle = server.peer().await;
-    let _silent = TcpStream::connect(server.acceptor.local_address()).await.unwrap();
+    let _silent = TcpStream::connect(server.acceptor.local_address())
+        .await
+        .unwrap();
 
-    peer.send_oneway(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[0], None)).await;
+    peer.send_oneway(Peer::ack(
+        AckType::Standard,
+        &dispatches[0],
+        &dispatches[0],
+        None,
+    ))
+    .await;
     let async_send = peer.text(&queue("late"), "unasked", false);
     peer.send_oneway(async_send).await;
     let sync_send = peer.text(&queue("late"), "asked", true);
@@ -36,7 +44,12 @@ async fn acceptor_executes_commands_it_has_already_received_before_shutting_down
         idle.read_to_end().await;
     };
     tokio::join!(server.acceptor.stop(), client_side);
-    assert!(TcpStream::connect(server.acceptor.local_address()).await.is_err(), "listener should be closed");
+    assert!(
+        TcpStream::connect(server.acceptor.local_address())
+            .await
+            .is_err(),
+        "listener should be closed"
+    );
     assert_eq!(server.stats(&orders).acknowledged, 1);
     assert_eq!(server.stats(&queue("late")).enqueued, 2);
     server.wait_for_pending(&orders, 1).await;
@@ -52,7 +65,10 @@ async fn acceptor_processes_only_oneway_sends_and_acks_during_shutdown() {
     peer.consumer((1, 1), &orders, 1).await;
     let dispatches = peer.dispatches(&["one"]).await;
     let client_side = async {
-        assert!(peer.read_to_end().await.is_empty(), "client should receive nothing");
+        assert!(
+            peer.read_to_end().await.is_empty(),
+            "client should receive nothing"
+        );
         // A failover client would resend these commands to the next broker.
         peer.send_request(FlushCommand::default()).await;
         let sync_send = peer.text(&queue("late"), "asked", true);
@@ -64,8 +80,17 @@ async fn acceptor_processes_only_oneway_sends_and_acks_during_shutdown() {
         // A failover client would not resend these one-way commands.
         let async_send = peer.text(&queue("late"), "unasked", false);
         peer.send_oneway(async_send).await;
-        peer.send_oneway(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[0], None)).await;
-        assert!(peer.read_to_end().await.is_empty(), "client should receive nothing");
+        peer.send_oneway(Peer::ack(
+            AckType::Standard,
+            &dispatches[0],
+            &dispatches[0],
+            None,
+        ))
+        .await;
+        assert!(
+            peer.read_to_end().await.is_empty(),
+            "client should receive nothing"
+        );
         drop(peer);
     };
     tokio::join!(server.acceptor.stop(), client_side);
@@ -80,7 +105,9 @@ async fn acceptor_processes_only_oneway_sends_and_acks_during_shutdown() {
 async fn dropping_acceptor_closes_connections() {
     let server = Server::start().await;
     let mut peer = server.client().await;
-    let Server { acceptor, broker, .. } = server;
+    let Server {
+        acceptor, broker, ..
+    } = server;
     drop(acceptor);
     let rest = peer.read_to_end().await;
     assert!(rest.is_empty(), "{rest:?}");
@@ -97,13 +124,18 @@ async fn clients_are_disconnected_without_an_error_when_the_broker_stops() {
     let mut next = server.peer().await;
     next.send_request(next.connection_info()).await;
     let rest = next.read_to_end().await;
-    assert!(rest.iter().all(|it| matches!(it, Structure::BrokerInfo(_))), "{rest:?}");
+    assert!(
+        rest.iter().all(|it| matches!(it, Structure::BrokerInfo(_))),
+        "{rest:?}"
+    );
 }
 
 #[tokio::test]
 async fn send_that_a_failed_broker_rejects_gets_no_response() {
-    let stopped =
-        ProviderError::Stopped { broker: "master".into(), reason: "lost the database lease".into() };
+    let stopped = ProviderError::Stopped {
+        broker: "master".into(),
+        reason: "lost the database lease".into(),
+    };
     for error in [stopped, ProviderError::ConnectionLost] {
         let (mock, _acceptor, mut peer) = MockProvider::start_with_client().await;
         peer.open_and_send(&queue("orders"), &["confirmed"]).await;

@@ -9,7 +9,9 @@ use corriere_activemq::structures::{
 use crate::openwire::peer::{Peer, queue};
 use crate::openwire::server::Server;
 
-use TransactionOperation::{Begin, CommitOnePhase, CommitTwoPhase, End, Forget, Prepare, Recover, Rollback};
+use TransactionOperation::{
+    Begin, CommitOnePhase, CommitTwoPhase, End, Forget, Prepare, Recover, Rollback,
+};
 
 #[tokio::test]
 async fn commit_applies_sends_and_acks_atomically() {
@@ -25,7 +27,13 @@ async fn commit_applies_sends_and_acks_atomically() {
     let mut email = peer.text(&emails, "email", true);
     email.transaction_id = Some(transaction.clone());
     peer.send_oneway(email).await;
-    peer.send_oneway(Peer::ack(AckType::Standard, &order, &order, Some(&transaction))).await;
+    peer.send_oneway(Peer::ack(
+        AckType::Standard,
+        &order,
+        &order,
+        Some(&transaction),
+    ))
+    .await;
     peer.request(peer.transaction(1, End)).await;
     assert_eq!(server.stats(&orders).acknowledged, 0);
     assert_eq!(server.stats(&emails).enqueued, 0);
@@ -48,16 +56,33 @@ async fn consumer_keeps_its_messages_after_rollback_and_can_acknowledge_them_aga
         let mut lost = peer.text(&queue("emails"), "lost", true);
         lost.transaction_id = Some(transaction.clone());
         peer.send_oneway(lost).await;
-        peer.send_oneway(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[1], Some(&transaction)))
-            .await;
+        peer.send_oneway(Peer::ack(
+            AckType::Standard,
+            &dispatches[0],
+            &dispatches[1],
+            Some(&transaction),
+        ))
+        .await;
         peer.request(peer.transaction(number, Rollback)).await;
         assert!(peer.is_idle().await, "redelivery is left to the client");
     }
     let transaction = peer.transaction_id(3);
     peer.send_oneway(peer.transaction(3, Begin)).await;
-    peer.send_oneway(Peer::ack(AckType::Standard, &dispatches[0], &dispatches[1], Some(&transaction))).await;
+    peer.send_oneway(Peer::ack(
+        AckType::Standard,
+        &dispatches[0],
+        &dispatches[1],
+        Some(&transaction),
+    ))
+    .await;
     peer.request(peer.transaction(3, CommitOnePhase)).await;
-    assert_eq!((server.stats(&orders).acknowledged, server.stats(&orders).pending), (2, 0));
+    assert_eq!(
+        (
+            server.stats(&orders).acknowledged,
+            server.stats(&orders).pending
+        ),
+        (2, 0)
+    );
     assert_eq!(server.stats(&queue("emails")).enqueued, 0);
 }
 
@@ -74,10 +99,18 @@ async fn commit_fails_if_an_async_send_in_the_transaction_failed() {
     let mut bad = peer.text(&queue("orders.*"), "bad", true);
     bad.transaction_id = Some(transaction.clone());
     peer.send_oneway(bad).await;
-    assert_eq!(peer.expect_error().await.0, "javax.jms.InvalidDestinationException");
-    let (class, message) = peer.expect_rejection(peer.transaction(1, CommitOnePhase)).await;
+    assert_eq!(
+        peer.expect_error().await.0,
+        "javax.jms.InvalidDestinationException"
+    );
+    let (class, message) = peer
+        .expect_rejection(peer.transaction(1, CommitOnePhase))
+        .await;
     assert_eq!(class, "javax.jms.TransactionRolledBackException");
-    assert!(message.contains("only consumers can use wildcards"), "{message}");
+    assert!(
+        message.contains("only consumers can use wildcards"),
+        "{message}"
+    );
     assert_eq!(server.stats(&queue("orders")).enqueued, 0);
 }
 
@@ -96,24 +129,48 @@ async fn commit_fails_if_the_transaction_acknowledged_an_unknown_message() {
     peer.session(1).await;
     peer.consumer((1, 1), &orders, 1).await;
     let redelivered = peer.dispatches(&["one"]).await.remove(0);
-    for (number, first, last) in
-        [(1, &old_dispatches[1], &old_dispatches[1]), (2, &old_dispatches[1], &redelivered)]
-    {
+    for (number, first, last) in [
+        (1, &old_dispatches[1], &old_dispatches[1]),
+        (2, &old_dispatches[1], &redelivered),
+    ] {
         let transaction = peer.transaction_id(number);
         peer.send_oneway(peer.transaction(number, Begin)).await;
         let mut ack = Peer::ack(AckType::Standard, first, last, Some(&transaction));
         ack.consumer_id = redelivered.consumer_id.clone();
         peer.send_oneway(ack).await;
-        let (class, message) = peer.expect_rejection(peer.transaction(number, CommitOnePhase)).await;
+        let (class, message) = peer
+            .expect_rejection(peer.transaction(number, CommitOnePhase))
+            .await;
         assert_eq!(class, "javax.jms.TransactionRolledBackException");
-        assert!(message.contains("were not dispatched to consumer"), "{message}");
-        assert_eq!((server.stats(&orders).acknowledged, server.stats(&orders).pending), (0, 2));
+        assert!(
+            message.contains("were not dispatched to consumer"),
+            "{message}"
+        );
+        assert_eq!(
+            (
+                server.stats(&orders).acknowledged,
+                server.stats(&orders).pending
+            ),
+            (0, 2)
+        );
     }
     let transaction = peer.transaction_id(3);
     peer.send_oneway(peer.transaction(3, Begin)).await;
-    peer.send_oneway(Peer::ack(AckType::Standard, &redelivered, &redelivered, Some(&transaction))).await;
+    peer.send_oneway(Peer::ack(
+        AckType::Standard,
+        &redelivered,
+        &redelivered,
+        Some(&transaction),
+    ))
+    .await;
     peer.request(peer.transaction(3, CommitOnePhase)).await;
-    assert_eq!((server.stats(&orders).acknowledged, server.stats(&orders).pending), (1, 1));
+    assert_eq!(
+        (
+            server.stats(&orders).acknowledged,
+            server.stats(&orders).pending
+        ),
+        (1, 1)
+    );
 }
 
 /// After a failover, ActiveMQ's client may begin its transaction again without replaying the acks. The broker
@@ -124,14 +181,23 @@ async fn committing_an_empty_transaction_fails_after_failover() {
     let server = Server::start().await;
     for has_failed_over in [false, true] {
         let mut peer = server.peer().await;
-        peer.request(ConnectionInfo { failover_reconnect: has_failed_over, ..peer.connection_info() }).await;
+        peer.request(ConnectionInfo {
+            failover_reconnect: has_failed_over,
+            ..peer.connection_info()
+        })
+        .await;
         peer.session(1).await;
         peer.producer(1, 1).await;
         peer.send_oneway(peer.transaction(1, Begin)).await;
         if has_failed_over {
-            let (class, message) = peer.expect_rejection(peer.transaction(1, CommitOnePhase)).await;
+            let (class, message) = peer
+                .expect_rejection(peer.transaction(1, CommitOnePhase))
+                .await;
             assert_eq!(class, "javax.jms.TransactionRolledBackException");
-            assert!(message.contains("transaction is empty after failover"), "{message}");
+            assert!(
+                message.contains("transaction is empty after failover"),
+                "{message}"
+            );
         } else {
             peer.request(peer.transaction(1, CommitOnePhase)).await;
         }
@@ -155,9 +221,18 @@ async fn command_with_an_unknown_transaction_id_returns_an_error() {
     }
     let mut message = peer.text(&queue("orders"), "x", true);
     message.transaction_id = Some(peer.transaction_id(7));
-    assert_eq!(peer.expect_rejection(message).await.0, "javax.jms.IllegalStateException");
-    let without_id = TransactionInfo { operation: Begin, ..Default::default() };
-    assert_eq!(peer.expect_rejection(without_id).await.0, "javax.jms.IllegalStateException");
+    assert_eq!(
+        peer.expect_rejection(message).await.0,
+        "javax.jms.IllegalStateException"
+    );
+    let without_id = TransactionInfo {
+        operation: Begin,
+        ..Default::default()
+    };
+    assert_eq!(
+        peer.expect_rejection(without_id).await.0,
+        "javax.jms.IllegalStateException"
+    );
     assert_eq!(server.stats(&queue("orders")).enqueued, 0);
 }
 
@@ -171,7 +246,15 @@ async fn requests_for_an_unknown_or_invalid_xa_branch_fail_with_an_xa_exception(
         branch_qualifier: Some(vec![0; 65].into()),
         ..Default::default()
     });
-    for operation in [Begin, End, Prepare, CommitOnePhase, CommitTwoPhase, Rollback, Forget] {
+    for operation in [
+        Begin,
+        End,
+        Prepare,
+        CommitOnePhase,
+        CommitTwoPhase,
+        Rollback,
+        Forget,
+    ] {
         let info = TransactionInfo {
             transaction_id: Some(xid.clone()),
             operation,
@@ -180,13 +263,23 @@ async fn requests_for_an_unknown_or_invalid_xa_branch_fail_with_an_xa_exception(
         let (class, message) = peer.expect_rejection(info).await;
         assert_eq!(class, "javax.transaction.xa.XAException");
         let code = if operation == Begin { -5 } else { -4 };
-        assert!(message.ends_with(&format!(" xaErrorCode:{code}")), "{message}");
+        assert!(
+            message.ends_with(&format!(" xaErrorCode:{code}")),
+            "{message}"
+        );
     }
     let mut message = peer.text(&queue("orders"), "x", true);
     message.transaction_id = Some(xid);
-    assert_eq!(peer.expect_rejection(message).await.0, "javax.jms.IllegalStateException");
-    let id =
-        peer.send_request(TransactionInfo { transaction_id: None, ..peer.transaction(1, Recover) }).await;
+    assert_eq!(
+        peer.expect_rejection(message).await.0,
+        "javax.jms.IllegalStateException"
+    );
+    let id = peer
+        .send_request(TransactionInfo {
+            transaction_id: None,
+            ..peer.transaction(1, Recover)
+        })
+        .await;
     let Structure::DataArrayResponse(prepared) = peer.response(id).await else {
         panic!("expected DataArrayResponse")
     };
@@ -203,11 +296,15 @@ async fn message_acked_in_an_uncommitted_transaction_is_redelivered_after_discon
     let one = peer.dispatches(&["one"]).await.remove(0);
     let transaction = peer.transaction_id(1);
     peer.send_oneway(peer.transaction(1, Begin)).await;
-    peer.request(Peer::ack(AckType::Standard, &one, &one, Some(&transaction))).await;
+    peer.request(Peer::ack(AckType::Standard, &one, &one, Some(&transaction)))
+        .await;
     drop(peer);
     let mut other = server.client().await;
     other.session(1).await;
-    let info = ConsumerInfo { prefetch_size: 10, ..other.consumer_info((1, 1), &orders, 10) };
+    let info = ConsumerInfo {
+        prefetch_size: 10,
+        ..other.consumer_info((1, 1), &orders, 10)
+    };
     other.request(info).await;
     let dispatches = other.dispatches(&["one", "two"]).await;
     assert_eq!(dispatches[0].redelivery_counter, 1);

@@ -11,7 +11,11 @@ use crate::openwire::server::Server;
 async fn broker_rejects_an_activemq_network_connector() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
-    peer.send_oneway(BrokerInfo { network_connection: true, ..BrokerInfo::default() }).await;
+    peer.send_oneway(BrokerInfo {
+        network_connection: true,
+        ..BrokerInfo::default()
+    })
+    .await;
     assert!(peer.expect_error().await.1.contains("network connectors"));
 }
 
@@ -22,8 +26,17 @@ async fn broker_rejects_consumers_that_request_unsupported_features() {
     peer.session(1).await;
     let consumer = |destination| peer.consumer_info((1, 1), &destination, 10);
     for (info, feature) in [
-        (ConsumerInfo { maximum_pending_message_limit: 9, ..consumer(topic("t")) }, "pending message"),
-        (consumer(topic("ActiveMQ.Advisory.MasterBroker")), "advisories"),
+        (
+            ConsumerInfo {
+                maximum_pending_message_limit: 9,
+                ..consumer(topic("t"))
+            },
+            "pending message",
+        ),
+        (
+            consumer(topic("ActiveMQ.Advisory.MasterBroker")),
+            "advisories",
+        ),
         (
             ConsumerInfo {
                 additional_predicate: Some(NetworkBridgeFilter::default().into()),
@@ -44,9 +57,10 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
     let mut peer = server.client().await;
     peer.session(1).await;
     peer.producer(1, 1).await;
-    for (destination, property, feature) in
-        [(topic("orders.*"), "region", "wildcards"), (queue("q"), "AMQ_SCHEDULED_TIME", "invalid property")]
-    {
+    for (destination, property, feature) in [
+        (topic("orders.*"), "region", "wildcards"),
+        (queue("q"), "AMQ_SCHEDULED_TIME", "invalid property"),
+    ] {
         let mut message = Message::from_text("m");
         message.set_property(property, "1").unwrap();
         let message = peer.message(&destination, &message, true);
@@ -58,5 +72,9 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
     let message = peer.message(&topic("async.*"), &Message::from_text("m"), false);
     peer.send_oneway(message).await;
     assert!(peer.expect_error().await.1.contains("wildcards"));
-    assert!(logged().lines().any(|line| line.contains("dropped") && line.contains("async.*")));
+    assert!(
+        logged()
+            .lines()
+            .any(|line| line.contains("dropped") && line.contains("async.*"))
+    );
 }

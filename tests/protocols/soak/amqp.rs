@@ -8,7 +8,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::lanes::{Receiver, Sender};
 use super::ledger::Batch;
 use super::server::{Endpoints, PASSWORD};
-use crate::amqp_encoding::{binary, boolean, composite, described, frame, null, string, symbol, uint};
+use crate::amqp_encoding::{
+    binary, boolean, composite, described, frame, null, string, symbol, uint,
+};
 
 const OPEN: u8 = 0x10;
 const BEGIN: u8 = 0x11;
@@ -47,10 +49,20 @@ impl Amqp {
     }
 
     async fn attach(endpoints: &Endpoints, lane: &str, is_receiver: bool) -> Result<Self> {
-        let mut client = Self { stream: endpoints.connect(endpoints.amqp).await?, delivery: 0 };
-        let init =
-            composite(SASL_INIT, &[symbol("PLAIN"), binary(format!("\0{lane}\0{PASSWORD}").as_bytes())]);
-        client.start_layer(b"AMQP\x03\x01\0\0", &frame(1, &init)).await?;
+        let mut client = Self {
+            stream: endpoints.connect(endpoints.amqp).await?,
+            delivery: 0,
+        };
+        let init = composite(
+            SASL_INIT,
+            &[
+                symbol("PLAIN"),
+                binary(format!("\0{lane}\0{PASSWORD}").as_bytes()),
+            ],
+        );
+        client
+            .start_layer(b"AMQP\x03\x01\0\0", &frame(1, &init))
+            .await?;
         client.read(SASL_OUTCOME).await?;
 
         let (source, target) = if is_receiver {
@@ -77,7 +89,12 @@ impl Amqp {
             composite(BEGIN, &[null(), uint(0), uint(u32::MAX), uint(u32::MAX)]),
             composite(ATTACH, &link),
         ];
-        client.start_layer(b"AMQP\0\x01\0\0", &performatives.map(|body| frame(0, &body)).concat()).await?;
+        client
+            .start_layer(
+                b"AMQP\0\x01\0\0",
+                &performatives.map(|body| frame(0, &body)).concat(),
+            )
+            .await?;
         client.read(ATTACH).await?;
         Ok(client)
     }
@@ -111,7 +128,13 @@ impl Amqp {
 
 /// Returns the second field of a `transfer`, which is its delivery id.
 fn delivery_id(transfer: &[u8]) -> Option<u32> {
-    let fields = transfer.get(if transfer.first() == Some(&0xc0) { 3 } else { 9 }..)?;
+    let fields = transfer.get(
+        if transfer.first() == Some(&0xc0) {
+            3
+        } else {
+            9
+        }..,
+    )?;
     let (_handle, rest) = split_uint(fields)?;
     Some(split_uint(rest)?.0)
 }
@@ -131,14 +154,21 @@ impl Sender for Amqp {
         let id = self.delivery;
         self.delivery += 1;
         let parts = [
-            composite(TRANSFER, &[uint(0), uint(id), binary(&id.to_be_bytes()), uint(0)]),
+            composite(
+                TRANSFER,
+                &[uint(0), uint(id), binary(&id.to_be_bytes()), uint(0)],
+            ),
             composite(HEADER, &[boolean(true)]),
             described(VALUE, &string(&batch.texts[0])),
         ];
         self.write(&frame(0, &parts.concat())).await?;
         let outcome = self.read(DISPOSITION).await?;
         let is_accepted = outcome.windows(3).any(|bytes| bytes == [0, 0x53, ACCEPTED]);
-        ensure!(is_accepted, "the message was not accepted: {}", outcome.escape_ascii());
+        ensure!(
+            is_accepted,
+            "the message was not accepted: {}",
+            outcome.escape_ascii()
+        );
         Ok(())
     }
 }
@@ -152,7 +182,14 @@ impl Receiver for Amqp {
     }
 
     async fn acknowledge(&mut self) -> Result<()> {
-        let fields = [boolean(true), uint(self.delivery), null(), boolean(true), composite(ACCEPTED, &[])];
-        self.write(&frame(0, &composite(DISPOSITION, &fields))).await
+        let fields = [
+            boolean(true),
+            uint(self.delivery),
+            null(),
+            boolean(true),
+            composite(ACCEPTED, &[]),
+        ];
+        self.write(&frame(0, &composite(DISPOSITION, &fields)))
+            .await
     }
 }

@@ -19,13 +19,18 @@ struct Http {
 
 impl Http {
     async fn connect(endpoints: &Endpoints, lane: &'static str) -> Result<Self> {
-        Ok(Self { peer: Peer::new(endpoints.connect(endpoints.http).await?), lane })
+        Ok(Self {
+            peer: Peer::new(endpoints.connect(endpoints.http).await?),
+            lane,
+        })
     }
 
     /// Sends a request that must succeed. `line` consists of the method and the path.
     async fn call(&mut self, line: &str, header: Option<&str>, body: &str) -> Result<Frame> {
-        let login =
-            format!("authorization: Basic {}", BASE64_STANDARD.encode(format!("{}:{PASSWORD}", self.lane)));
+        let login = format!(
+            "authorization: Basic {}",
+            BASE64_STANDARD.encode(format!("{}:{PASSWORD}", self.lane))
+        );
         let mut headers = vec![login.as_str()];
         headers.extend(header);
         let response = self.peer.try_http(line, &headers, body).await?;
@@ -46,7 +51,10 @@ pub(super) struct Rest {
 
 impl Rest {
     pub(super) async fn connect(endpoints: &Endpoints, lane: &'static str) -> Result<Self> {
-        Ok(Self { http: Http::connect(endpoints, lane).await?, lease: String::new() })
+        Ok(Self {
+            http: Http::connect(endpoints, lane).await?,
+            lease: String::new(),
+        })
     }
 }
 
@@ -62,8 +70,11 @@ impl Sender for Rest {
 #[async_trait]
 impl Receiver for Rest {
     async fn receive(&mut self) -> Result<String> {
-        let line =
-            format!("GET /api/message/{}?type=queue&lease={}", self.http.lane, STALL_LIMIT.as_millis());
+        let line = format!(
+            "GET /api/message/{}?type=queue&lease={}",
+            self.http.lane,
+            STALL_LIMIT.as_millis()
+        );
         loop {
             let response = self.http.call(&line, None, "").await?;
             if let Some(lease) = response.get("lease-id") {
@@ -74,7 +85,9 @@ impl Receiver for Rest {
     }
 
     async fn acknowledge(&mut self) -> Result<()> {
-        self.http.call(&format!("POST /api/lease/{}/ack", self.lease), None, "").await?;
+        self.http
+            .call(&format!("POST /api/lease/{}/ack", self.lease), None, "")
+            .await?;
         Ok(())
     }
 }
@@ -104,7 +117,9 @@ impl Ajax {
     async fn post(&mut self, command: &str, message: &str) -> Result<()> {
         let lane = self.http.lane;
         let form = format!("destination=queue://{lane}&type={command}&message={message}");
-        self.http.call(&format!("POST /amq?session={lane}"), Some(FORM), &form).await?;
+        self.http
+            .call(&format!("POST /amq?session={lane}"), Some(FORM), &form)
+            .await?;
         Ok(())
     }
 }
@@ -125,8 +140,13 @@ impl Receiver for Ajax {
             let response = self.http.call(&line, None, "").await?;
             let text = response.text();
             if text.contains("<response ") {
-                let (_, rest) = text.split_once("receipt='").context("the response has no receipt")?;
-                self.received = rest.chars().take_while(|character| *character != '\'').collect();
+                let (_, rest) = text
+                    .split_once("receipt='")
+                    .context("the response has no receipt")?;
+                self.received = rest
+                    .chars()
+                    .take_while(|character| *character != '\'')
+                    .collect();
                 return Ok(text.to_owned());
             }
         }
@@ -155,7 +175,9 @@ impl Sender for Notifier {
              xmlns='http://docs.oasis-open.org/wsn/b-2'><s:Body><Notify><NotificationMessage><Topic>{topic}</Topic>\
              <Message><e>{text}</e></Message></NotificationMessage></Notify></s:Body></s:Envelope>"
         );
-        self.0.call("POST /wsn", Some("content-type: text/xml"), &envelope).await?;
+        self.0
+            .call("POST /wsn", Some("content-type: text/xml"), &envelope)
+            .await?;
         Ok(())
     }
 }

@@ -89,30 +89,156 @@ const fn lane(
     route: Route,
     manner: Manner,
 ) -> Lane {
-    Lane { name, producer, consumer, route, manner }
+    Lane {
+        name,
+        producer,
+        consumer,
+        route,
+        manner,
+    }
 }
 
 pub(super) static LANES: &[Lane] = &[
-    lane("openwire", Protocol::OpenWire, Protocol::OpenWire, Route::Queue, Manner::Crashing),
-    lane("transacted", Protocol::OpenWire, Protocol::OpenWire, Route::Transacted, Manner::Crashing),
-    lane("red", Protocol::OpenWire, Protocol::OpenWire, Route::Selected, Manner::Slow),
-    lane("blue", Protocol::OpenWire, Protocol::OpenWire, Route::Selected, Manner::Steady),
-    lane("scheduled", Protocol::OpenWire, Protocol::OpenWire, Route::Scheduled, Manner::Steady),
-    lane("saga", Protocol::OpenWire, Protocol::OpenWire, Route::Saga, Manner::Steady),
-    lane("java", Protocol::OpenWire, Protocol::OpenWire, Route::Java, Manner::Steady),
-    lane("udp", Protocol::OpenWire, Protocol::OpenWire, Route::Java, Manner::Steady),
-    lane("stomp", Protocol::Stomp, Protocol::Amqp, Route::Queue, Manner::Crashing),
-    lane("amqp", Protocol::Amqp, Protocol::WebSocket, Route::Queue, Manner::Crashing),
-    lane("websocket", Protocol::WebSocket, Protocol::Stomp, Route::Queue, Manner::Slow),
-    lane("mqtt", Protocol::Mqtt, Protocol::Mqtt, Route::Topic, Manner::Crashing),
-    lane("rest", Protocol::Rest, Protocol::Ajax, Route::Queue, Manner::Steady),
-    lane("ajax", Protocol::Ajax, Protocol::Rest, Route::Queue, Manner::Steady),
-    lane("xmpp", Protocol::Xmpp, Protocol::OpenWire, Route::Topic, Manner::Slow),
-    lane("wsn", Protocol::Notification, Protocol::OpenWire, Route::Topic, Manner::Steady),
-    lane("orders", Protocol::OpenWire, Protocol::OpenWire, Route::Transacted, Manner::Bulk),
-    lane("invoices", Protocol::OpenWire, Protocol::OpenWire, Route::Transacted, Manner::Bulk),
-    lane("meters", Protocol::Mqtt, Protocol::Mqtt, Route::Topic, Manner::Bulk),
-    lane("sensors", Protocol::Mqtt, Protocol::Mqtt, Route::Topic, Manner::Bulk),
+    lane(
+        "openwire",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Queue,
+        Manner::Crashing,
+    ),
+    lane(
+        "transacted",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Transacted,
+        Manner::Crashing,
+    ),
+    lane(
+        "red",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Selected,
+        Manner::Slow,
+    ),
+    lane(
+        "blue",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Selected,
+        Manner::Steady,
+    ),
+    lane(
+        "scheduled",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Scheduled,
+        Manner::Steady,
+    ),
+    lane(
+        "saga",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Saga,
+        Manner::Steady,
+    ),
+    lane(
+        "java",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Java,
+        Manner::Steady,
+    ),
+    lane(
+        "udp",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Java,
+        Manner::Steady,
+    ),
+    lane(
+        "stomp",
+        Protocol::Stomp,
+        Protocol::Amqp,
+        Route::Queue,
+        Manner::Crashing,
+    ),
+    lane(
+        "amqp",
+        Protocol::Amqp,
+        Protocol::WebSocket,
+        Route::Queue,
+        Manner::Crashing,
+    ),
+    lane(
+        "websocket",
+        Protocol::WebSocket,
+        Protocol::Stomp,
+        Route::Queue,
+        Manner::Slow,
+    ),
+    lane(
+        "mqtt",
+        Protocol::Mqtt,
+        Protocol::Mqtt,
+        Route::Topic,
+        Manner::Crashing,
+    ),
+    lane(
+        "rest",
+        Protocol::Rest,
+        Protocol::Ajax,
+        Route::Queue,
+        Manner::Steady,
+    ),
+    lane(
+        "ajax",
+        Protocol::Ajax,
+        Protocol::Rest,
+        Route::Queue,
+        Manner::Steady,
+    ),
+    lane(
+        "xmpp",
+        Protocol::Xmpp,
+        Protocol::OpenWire,
+        Route::Topic,
+        Manner::Slow,
+    ),
+    lane(
+        "wsn",
+        Protocol::Notification,
+        Protocol::OpenWire,
+        Route::Topic,
+        Manner::Steady,
+    ),
+    lane(
+        "orders",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Transacted,
+        Manner::Bulk,
+    ),
+    lane(
+        "invoices",
+        Protocol::OpenWire,
+        Protocol::OpenWire,
+        Route::Transacted,
+        Manner::Bulk,
+    ),
+    lane(
+        "meters",
+        Protocol::Mqtt,
+        Protocol::Mqtt,
+        Route::Topic,
+        Manner::Bulk,
+    ),
+    lane(
+        "sensors",
+        Protocol::Mqtt,
+        Protocol::Mqtt,
+        Route::Topic,
+        Manner::Bulk,
+    ),
 ];
 
 impl Lane {
@@ -127,7 +253,11 @@ impl Lane {
 
     /// Returns the number of messages that an OpenWire consumer acknowledges together.
     pub(super) fn messages_per_acknowledgement(&self) -> u32 {
-        if self.manner == Manner::Bulk { MESSAGES_PER_BULK_BATCH } else { 1 }
+        if self.manner == Manner::Bulk {
+            MESSAGES_PER_BULK_BATCH
+        } else {
+            1
+        }
     }
 
     /// Returns whether a successful acknowledgement rules out another delivery. Only the OpenWire consumers wait
@@ -157,9 +287,12 @@ impl Lane {
         let receiver: Box<dyn Receiver> = match self.consumer {
             Protocol::OpenWire => Box::new(OpenWireReceiver::connect(endpoints, self).await?),
             Protocol::Stomp => Box::new(Stomp::connect(endpoints, name).await?.subscribe().await?),
-            Protocol::WebSocket => {
-                Box::new(Stomp::connect_websocket(endpoints, name).await?.subscribe().await?)
-            }
+            Protocol::WebSocket => Box::new(
+                Stomp::connect_websocket(endpoints, name)
+                    .await?
+                    .subscribe()
+                    .await?,
+            ),
             Protocol::Amqp => Box::new(Amqp::receiver(endpoints, name).await?),
             Protocol::Mqtt => Box::new(Mqtt::subscriber(endpoints, name).await?),
             Protocol::Rest => Box::new(Rest::connect(endpoints, name).await?),
@@ -210,7 +343,10 @@ pub(super) async fn run_client(run: Arc<Run>, index: usize, role: Role, mut rand
             Ok(()) => ledger.lock().unwrap().counts.client_crashes += 1,
             Err(_) if run.epoch.load(Ordering::SeqCst) != epoch => {}
             Err(error) => {
-                run.violation(&format!("{}: {role:?} failed without a kill: {error:#}", lane.name));
+                run.violation(&format!(
+                    "{}: {role:?} failed without a kill: {error:#}",
+                    lane.name
+                ));
                 sleep(Duration::from_secs(5)).await;
             }
         }
@@ -219,49 +355,78 @@ pub(super) async fn run_client(run: Arc<Run>, index: usize, role: Role, mut rand
 
 /// Returns the time between two batches of a bulk lane.
 fn bulk_period(run: &Run) -> Duration {
-    let lanes = LANES.iter().filter(|lane| lane.manner == Manner::Bulk).count();
+    let lanes = LANES
+        .iter()
+        .filter(|lane| lane.manner == Manner::Bulk)
+        .count();
     let rate = run.minimum_rate.max(LIGHTEST_BULK_RATE) as f64 * BULK_RATE_FACTOR / lanes as f64;
     Duration::from_secs_f64(f64::from(MESSAGES_PER_BULK_BATCH) / rate)
 }
 
 /// Uses one connection until the client crashes or fails.
-async fn produce(run: &Run, lane: &'static Lane, ledger: &Mutex<Ledger>, random: &mut Random) -> Result<()> {
+async fn produce(
+    run: &Run,
+    lane: &'static Lane,
+    ledger: &Mutex<Ledger>,
+    random: &mut Random,
+) -> Result<()> {
     let login = run.logins.acquire().await?;
-    let mut sender =
-        timeout(STALL_LIMIT, Box::pin(lane.sender(&run.endpoints))).await.context("connect")??;
+    let mut sender = timeout(STALL_LIMIT, Box::pin(lane.sender(&run.endpoints)))
+        .await
+        .context("connect")??;
     drop(login);
     // A saga takes several messages and database transactions.
-    let cost = if lane.route == Route::Saga { 6 } else { u64::from(lane.parts()) };
+    let cost = if lane.route == Route::Saga {
+        6
+    } else {
+        u64::from(lane.parts())
+    };
     let may_roll_back = lane.route == Route::Transacted && lane.manner != Manner::Bulk;
     let mut bulk_pace = interval(bulk_period(run));
     loop {
         if lane.manner == Manner::Bulk {
             bulk_pace.tick().await;
         } else {
-            sleep(Duration::from_millis(random.below(2_000 * cost / MESSAGES_PER_SECOND))).await;
+            sleep(Duration::from_millis(
+                random.below(2_000 * cost / MESSAGES_PER_SECOND),
+            ))
+            .await;
         }
         if !ledger.lock().unwrap().has_subscribed {
             continue;
         }
-        let batch = ledger.lock().unwrap().begin(may_roll_back && random.one_in(5));
+        let batch = ledger
+            .lock()
+            .unwrap()
+            .begin(may_roll_back && random.one_in(5));
         if lane.manner == Manner::Crashing && random.one_in(MESSAGES_PER_CRASH) {
             _ = timeout(Duration::from_millis(random.below(3)), sender.send(&batch)).await;
             return Ok(());
         }
-        timeout(STALL_LIMIT, sender.send(&batch)).await.context("send")??;
+        timeout(STALL_LIMIT, sender.send(&batch))
+            .await
+            .context("send")??;
         ledger.lock().unwrap().confirm(&batch);
     }
 }
 
 /// Uses one connection until the client crashes or fails.
-async fn consume(run: &Run, lane: &'static Lane, ledger: &Mutex<Ledger>, random: &mut Random) -> Result<()> {
+async fn consume(
+    run: &Run,
+    lane: &'static Lane,
+    ledger: &Mutex<Ledger>,
+    random: &mut Random,
+) -> Result<()> {
     let login = run.logins.acquire().await?;
-    let mut receiver =
-        timeout(STALL_LIMIT, Box::pin(lane.receiver(&run.endpoints))).await.context("subscribe")??;
+    let mut receiver = timeout(STALL_LIMIT, Box::pin(lane.receiver(&run.endpoints)))
+        .await
+        .context("subscribe")??;
     drop(login);
     ledger.lock().unwrap().has_subscribed = true;
     loop {
-        let input = timeout(STALL_LIMIT, receiver.receive()).await.context("receive")??;
+        let input = timeout(STALL_LIMIT, receiver.receive())
+            .await
+            .context("receive")??;
         if lane.manner == Manner::Crashing && random.one_in(MESSAGES_PER_CRASH) {
             return Ok(());
         }
@@ -272,7 +437,9 @@ async fn consume(run: &Run, lane: &'static Lane, ledger: &Mutex<Ledger>, random:
         for violation in violations {
             run.violation(&format!("{}: {violation}", lane.name));
         }
-        timeout(STALL_LIMIT, receiver.acknowledge()).await.context("acknowledge")??;
+        timeout(STALL_LIMIT, receiver.acknowledge())
+            .await
+            .context("acknowledge")??;
         if lane.forbids_repeats() {
             ledger.lock().unwrap().acknowledge(&input);
         }

@@ -35,7 +35,11 @@ struct Entry {
 impl Entry {
     /// Returns the number of messages that must still arrive.
     fn missing(&self, parts: u32) -> u32 {
-        if self.is_due && !self.is_reported { parts - self.processed.count_ones() } else { 0 }
+        if self.is_due && !self.is_reported {
+            parts - self.processed.count_ones()
+        } else {
+            0
+        }
     }
 }
 
@@ -81,12 +85,20 @@ impl Ledger {
     pub(super) fn begin(&mut self, rolls_back: bool) -> Batch {
         let (number, sent) = (self.next_number, Instant::now());
         self.next_number += 1;
-        let entry =
-            Entry { sent, is_due: false, rolls_back, is_reported: false, processed: 0, acknowledged: 0 };
+        let entry = Entry {
+            sent,
+            is_due: false,
+            rolls_back,
+            is_reported: false,
+            processed: 0,
+            acknowledged: 0,
+        };
         self.entries.insert(number, entry);
         Batch {
             number,
-            texts: (0..self.parts).map(|part| text(self.lane, number, part)).collect(),
+            texts: (0..self.parts)
+                .map(|part| text(self.lane, number, part))
+                .collect(),
             rolls_back,
         }
     }
@@ -105,18 +117,24 @@ impl Ledger {
         let mut violations = Vec::new();
         for candidate in input.split(START).skip(1) {
             let Some((number, part)) = self.identify(candidate) else {
-                violations.push(format!("received a corrupt or foreign message: {candidate:.60}"));
+                violations.push(format!(
+                    "received a corrupt or foreign message: {candidate:.60}"
+                ));
                 continue;
             };
             let Some(entry) = self.entries.get_mut(&number) else {
-                violations.push(format!("received message {number}, which was not sent recently"));
+                violations.push(format!(
+                    "received message {number}, which was not sent recently"
+                ));
                 continue;
             };
             let bit = 1_u128 << part;
             if entry.rolls_back {
                 violations.push(format!("received message {number}, which was rolled back"));
             } else if entry.acknowledged & bit != 0 {
-                violations.push(format!("received message {number} again after a confirmed acknowledgement"));
+                violations.push(format!(
+                    "received message {number} again after a confirmed acknowledgement"
+                ));
             } else if entry.processed & bit != 0 {
                 self.counts.repeated += 1;
             } else {
@@ -161,7 +179,10 @@ impl Ledger {
             let missing = entry.missing(self.parts);
             if missing > 0 {
                 entry.is_reported = true;
-                violations.push(format!("send {number} lacks {missing} of {} messages", self.parts));
+                violations.push(format!(
+                    "send {number} lacks {missing} of {} messages",
+                    self.parts
+                ));
             }
         }
         while let Some(oldest) = self.entries.first_entry()
@@ -173,7 +194,10 @@ impl Ledger {
     }
 
     pub(super) fn missing(&self) -> u64 {
-        self.entries.values().map(|entry| u64::from(entry.missing(self.parts))).sum()
+        self.entries
+            .values()
+            .map(|entry| u64::from(entry.missing(self.parts)))
+            .sum()
     }
 
     pub(super) fn note_restart(&mut self) {
@@ -193,7 +217,11 @@ fn ledger_reports_each_kind_of_violation_and_forgets_old_sends() {
         [false, false, false, false, true].map(|rolls_back| ledger.begin(rolls_back));
     ledger.confirm(&whole);
     ledger.confirm(&lost);
-    for input in [&whole.texts.join("<framing>"), &whole.texts[0], &partial.texts[1]] {
+    for input in [
+        &whole.texts.join("<framing>"),
+        &whole.texts[0],
+        &partial.texts[1],
+    ] {
         assert!(ledger.process(input).is_empty());
     }
     ledger.acknowledge(&whole.texts[0]);
@@ -203,10 +231,24 @@ fn ledger_reports_each_kind_of_violation_and_forgets_old_sends() {
         (lost.texts[0].replace("01_END", "_END"), "corrupt"),
         (text("other", 1, 0), "foreign"),
     ] {
-        assert!(ledger.process(&input).concat().contains(expected), "{expected}");
+        assert!(
+            ledger.process(&input).concat().contains(expected),
+            "{expected}"
+        );
     }
     let violations = ledger.audit(Instant::now() + 3 * STALL_LIMIT, STALL_LIMIT);
-    assert_eq!(violations, ["send 1 lacks 2 of 2 messages", "send 2 lacks 1 of 2 messages"]);
+    assert_eq!(
+        violations,
+        [
+            "send 1 lacks 2 of 2 messages",
+            "send 2 lacks 1 of 2 messages"
+        ]
+    );
     assert!(ledger.entries.is_empty());
-    assert!(ledger.process(&whole.texts[1]).concat().contains("not sent recently"));
+    assert!(
+        ledger
+            .process(&whole.texts[1])
+            .concat()
+            .contains("not sent recently")
+    );
 }

@@ -81,7 +81,10 @@ impl Run {
     }
 
     fn sum(&self, count: fn(&Ledger) -> u64) -> u64 {
-        self.ledgers.iter().map(|ledger| count(&ledger.lock().unwrap())).sum()
+        self.ledgers
+            .iter()
+            .map(|ledger| count(&ledger.lock().unwrap()))
+            .sum()
     }
 
     /// Reports the messages that have been missing for `limit`.
@@ -102,17 +105,28 @@ impl Run {
         }
         for (lane, ledger) in LANES.iter().zip(&self.ledgers) {
             if !is_met(ledger) {
-                self.violation(&format!("{}: timed out waiting for {description}", lane.name));
+                self.violation(&format!(
+                    "{}: timed out waiting for {description}",
+                    lane.name
+                ));
             }
         }
     }
 
     fn check_rate(&self) {
-        let (processed, elapsed) = (self.sum(|ledger| ledger.counts.processed), self.start.elapsed());
+        let (processed, elapsed) = (
+            self.sum(|ledger| ledger.counts.processed),
+            self.start.elapsed(),
+        );
         let rate = (processed as f64 / elapsed.as_secs_f64()) as u64;
-        self.log(&format!("{processed} messages arrived in {elapsed:.0?}, which is {rate} a second"));
+        self.log(&format!(
+            "{processed} messages arrived in {elapsed:.0?}, which is {rate} a second"
+        ));
         if rate < self.minimum_rate {
-            self.violation(&format!("the rate is below {} messages a second", self.minimum_rate));
+            self.violation(&format!(
+                "the rate is below {} messages a second",
+                self.minimum_rate
+            ));
         }
     }
 
@@ -124,7 +138,10 @@ impl Run {
             ledger.lock().unwrap().note_restart();
         }
         self.epoch.fetch_add(1, Ordering::SeqCst);
-        self.log(&format!("killed member {member}, and the service was back after {:.1?}", start.elapsed()));
+        self.log(&format!(
+            "killed member {member}, and the service was back after {:.1?}",
+            start.elapsed()
+        ));
     }
 }
 
@@ -140,7 +157,10 @@ fn output_directory() -> PathBuf {
 async fn mixed_load_loses_nothing_and_leaks_nothing() {
     let length = Duration::from_secs(env_u64("CORRIERE_SOAK_SECONDS").unwrap_or(15));
     let (seed, output) = (env_u64("CORRIERE_SEED").unwrap_or(1), output_directory());
-    println!("running for {length:?} with CORRIERE_SEED={seed}, writing to {}", output.display());
+    println!(
+        "running for {length:?} with CORRIERE_SEED={seed}, writing to {}",
+        output.display()
+    );
     let members = env_u64("CORRIERE_SOAK_MEMBERS").unwrap_or(1) as usize;
     let endpoints = Endpoints::choose(members);
     let mut server = Server::start(&output, &endpoints).await;
@@ -155,33 +175,65 @@ async fn mixed_load_loses_nothing_and_leaks_nothing() {
         epoch: AtomicU64::new(0),
         ledgers: LANES
             .iter()
-            .map(|lane| Mutex::new(Ledger::new(lane.name, lane.parts(), lane.route == Route::Transacted)))
+            .map(|lane| {
+                Mutex::new(Ledger::new(
+                    lane.name,
+                    lane.parts(),
+                    lane.route == Route::Transacted,
+                ))
+            })
             .collect(),
         violations: AtomicU64::new(0),
     });
-    let (mut producers, mut consumers, mut random) = (JoinSet::new(), JoinSet::new(), Random::new(seed));
+    let (mut producers, mut consumers, mut random) =
+        (JoinSet::new(), JoinSet::new(), Random::new(seed));
     for index in 0..LANES.len() {
-        producers.spawn(lanes::run_client(run.clone(), index, Role::Producer, random.fork()));
-        consumers.spawn(lanes::run_client(run.clone(), index, Role::Consumer, random.fork()));
+        producers.spawn(lanes::run_client(
+            run.clone(),
+            index,
+            Role::Producer,
+            random.fork(),
+        ));
+        consumers.spawn(lanes::run_client(
+            run.clone(),
+            index,
+            Role::Consumer,
+            random.fork(),
+        ));
     }
-    run.wait_for_lanes("the first message", Ledger::has_progressed).await;
+    run.wait_for_lanes("the first message", Ledger::has_progressed)
+        .await;
 
     let samples = supervise(&run, &mut server, Samples::create(&output, members)).await;
     run.check_rate();
 
-    run.wait_for_lanes("a message that was sent after the last kill", Ledger::has_progressed).await;
+    run.wait_for_lanes(
+        "a message that was sent after the last kill",
+        Ledger::has_progressed,
+    )
+    .await;
     producers.shutdown().await;
-    run.wait_for_lanes("the last messages", |ledger| ledger.missing() == 0).await;
+    run.wait_for_lanes("the last messages", |ledger| ledger.missing() == 0)
+        .await;
     consumers.shutdown().await;
     run.audit(Duration::ZERO);
     for (lane, ledger) in LANES.iter().zip(&run.ledgers) {
-        run.log(&format!("{}: {:?}", lane.name, ledger.lock().unwrap().counts));
+        run.log(&format!(
+            "{}: {:?}",
+            lane.name,
+            ledger.lock().unwrap().counts
+        ));
     }
     samples.check_growth(&run);
     samples.draw(&output).unwrap();
     or_timeout(application.stop()).await;
     let violations = run.violations.load(Ordering::SeqCst);
-    assert_eq!(violations, 0, "see the violations above, and the logs and data in {}", output.display());
+    assert_eq!(
+        violations,
+        0,
+        "see the violations above, and the logs and data in {}",
+        output.display()
+    );
     server.remove();
 }
 
@@ -193,7 +245,10 @@ async fn supervise(run: &Run, server: &mut Server, mut samples: Samples) -> Samp
     while start.elapsed() < run.length || kills < planned_kills {
         sleep(Duration::from_secs(1)).await;
         if server.find_new_leader() {
-            run.violation(&format!("member {} took over without a kill", server.leader()));
+            run.violation(&format!(
+                "member {} took over without a kill",
+                server.leader()
+            ));
         }
         if let Some((member, status)) = server.find_exited() {
             run.violation(&format!("member {member} exited by itself with {status}"));
@@ -209,7 +264,10 @@ async fn supervise(run: &Run, server: &mut Server, mut samples: Samples) -> Samp
         if start.elapsed().as_secs() / 60 > minutes {
             minutes = start.elapsed().as_secs() / 60;
             let violations = run.violations.load(Ordering::SeqCst);
-            run.log(&format!("{}, kills {kills}, violations {violations}", samples.describe_latest()));
+            run.log(&format!(
+                "{}, kills {kills}, violations {violations}",
+                samples.describe_latest()
+            ));
         }
     }
     samples

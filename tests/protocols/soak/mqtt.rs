@@ -44,20 +44,45 @@ impl Mqtt {
         let mut client = Self::connect(endpoints, lane, "subscriber", 0).await?;
         client.write(SUBSCRIBE, &[vec![0, 1], string(lane), vec![1]].concat());
         let granted = client.read(SUBACK).await?;
-        ensure!(granted == [0, 1, 1], "the subscription was refused: {granted:?}");
+        ensure!(
+            granted == [0, 1, 1],
+            "the subscription was refused: {granted:?}"
+        );
         Ok(client)
     }
 
-    async fn connect(endpoints: &Endpoints, lane: &'static str, role: &str, flags: u8) -> Result<Self> {
+    async fn connect(
+        endpoints: &Endpoints,
+        lane: &'static str,
+        role: &str,
+        flags: u8,
+    ) -> Result<Self> {
         let stream = BufReader::new(endpoints.connect(endpoints.mqtt).await?);
         let id = format!("{lane}-{role}");
-        let mut client =
-            Self { stream, lane, output: Vec::new(), early: VecDeque::new(), packet_id: Vec::new() };
+        let mut client = Self {
+            stream,
+            lane,
+            output: Vec::new(),
+            early: VecDeque::new(),
+            packet_id: Vec::new(),
+        };
         let options = vec![4, USER_AND_PASSWORD | flags, 0, 0];
-        client
-            .write(CONNECT, &[string("MQTT"), options, string(&id), string(lane), string(PASSWORD)].concat());
+        client.write(
+            CONNECT,
+            &[
+                string("MQTT"),
+                options,
+                string(&id),
+                string(lane),
+                string(PASSWORD),
+            ]
+            .concat(),
+        );
         let response = client.read(CONNACK).await?;
-        ensure!(response.get(1) == Some(&0), "the connection was refused: {response:?}");
+        ensure!(
+            response.get(1) == Some(&0),
+            "the connection was refused: {response:?}"
+        );
         Ok(client)
     }
 
@@ -76,7 +101,9 @@ impl Mqtt {
     async fn read(&mut self, kind: u8) -> Result<Vec<u8>> {
         loop {
             if self.stream.buffer().is_empty() {
-                self.stream.write_all(&std::mem::take(&mut self.output)).await?;
+                self.stream
+                    .write_all(&std::mem::take(&mut self.output))
+                    .await?;
                 self.stream.flush().await?;
             }
             let found = self.stream.read_u8().await? & 0xf0;
@@ -93,7 +120,10 @@ impl Mqtt {
             if found == kind {
                 return Ok(body);
             }
-            ensure!(found == PUBLISH, "expected packet {kind:#x}, got {found:#x}");
+            ensure!(
+                found == PUBLISH,
+                "expected packet {kind:#x}, got {found:#x}"
+            );
             self.early.push_back(body);
         }
     }
@@ -109,7 +139,10 @@ impl Sender for Mqtt {
         }
         for id in ids {
             let confirmed = self.read(PUBACK).await?;
-            ensure!(confirmed == id, "expected a PUBACK for {id:?}, got {confirmed:?}");
+            ensure!(
+                confirmed == id,
+                "expected a PUBACK for {id:?}, got {confirmed:?}"
+            );
         }
         Ok(())
     }

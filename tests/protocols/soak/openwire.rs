@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use corriere_core::{
-    AcknowledgeMode, Connection, ConnectionFactory, Consumer, Delivery, Destination, Message, SendOptions,
-    Session,
+    AcknowledgeMode, Connection, ConnectionFactory, Consumer, Delivery, Destination, Message,
+    SendOptions, Session,
 };
 use corriere_tests::client_helpers::queue;
 
@@ -15,8 +15,14 @@ use super::ledger::Batch;
 use super::server::{Endpoints, PASSWORD};
 
 pub(super) fn factory(endpoints: &Endpoints, user: &str) -> ConnectionFactory {
-    let url = format!("ssl://127.0.0.1:{}?tls.ca={}", endpoints.openwire, endpoints.certificates.path("ca"));
-    ConnectionFactory::from_url(&url).unwrap().with_credentials(user, PASSWORD)
+    let url = format!(
+        "ssl://127.0.0.1:{}?tls.ca={}",
+        endpoints.openwire,
+        endpoints.certificates.path("ca")
+    );
+    ConnectionFactory::from_url(&url)
+        .unwrap()
+        .with_credentials(user, PASSWORD)
 }
 
 async fn open(factory: &ConnectionFactory, lane: &Lane) -> Result<(Connection, Session)> {
@@ -50,7 +56,11 @@ pub(super) struct OpenWireSender {
 impl OpenWireSender {
     pub(super) async fn connect(endpoints: &Endpoints, lane: &'static Lane) -> Result<Self> {
         let (connection, session) = open(&factory(endpoints, lane.name), lane).await?;
-        Ok(Self { _connection: connection, session, lane })
+        Ok(Self {
+            _connection: connection,
+            session,
+            lane,
+        })
     }
 }
 
@@ -62,7 +72,8 @@ impl Sender for OpenWireSender {
             options.delivery_delay = Some(Duration::from_millis(100 + batch.number % 30 * 100));
         }
         for text in &batch.texts {
-            let mut message = Message::from_text(format!(r#"{{"number":{},"text":"{text}"}}"#, batch.number));
+            let mut message =
+                Message::from_text(format!(r#"{{"number":{},"text":"{text}"}}"#, batch.number));
             message.set_property("lane", self.lane.name)?;
             self.session.send(&to, &message, &options).await?;
         }
@@ -93,11 +104,21 @@ impl OpenWireReceiver {
         let (from, selector) = (destination(lane, "out"), format!("lane = '{}'", lane.name));
         let consumer = match lane.route {
             Route::Topic => session.create_durable_consumer(&from, lane.name).await?,
-            Route::Selected => session.create_consumer_with_selector(&from, &selector).await?,
+            Route::Selected => {
+                session
+                    .create_consumer_with_selector(&from, &selector)
+                    .await?
+            }
             _ => session.create_consumer(&from).await?,
         };
         let messages_per_acknowledgement = lane.messages_per_acknowledgement();
-        Ok(Self { _connection: connection, session, consumer, messages_per_acknowledgement, delivery: None })
+        Ok(Self {
+            _connection: connection,
+            session,
+            consumer,
+            messages_per_acknowledgement,
+            delivery: None,
+        })
     }
 }
 
@@ -106,7 +127,11 @@ impl Receiver for OpenWireReceiver {
     async fn receive(&mut self) -> Result<String> {
         let mut text = String::new();
         for _ in 0..self.messages_per_acknowledgement {
-            let delivery = self.consumer.receive().await?.context("the consumer was closed")?;
+            let delivery = self
+                .consumer
+                .receive()
+                .await?
+                .context("the consumer was closed")?;
             text.push_str(delivery.message().as_text()?.unwrap_or_default());
             self.delivery = Some(delivery);
         }

@@ -26,13 +26,29 @@ const JARS: [&str; 6] = [
 pub(super) fn start_java(output: &Path, endpoints: &Endpoints) -> KillOnDrop {
     let source = output.join("Relay.java");
     fs::write(&source, include_str!("Relay.java")).unwrap();
-    let class_path = JARS.map(|jar| format!("/usr/share/java/{jar}.jar")).join(":");
+    let class_path = JARS
+        .map(|jar| format!("/usr/share/java/{jar}.jar"))
+        .join(":");
     let mut command = Command::new("java");
-    command.args(["-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", &class_path]).arg(source);
+    command
+        .args([
+            "-Xmx128m",
+            "-XX:+UseSerialGC",
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            &class_path,
+        ])
+        .arg(source);
     command.arg(endpoints.certificates.path("ca")).arg(PASSWORD);
     command.args([endpoints.openwire.to_string(), endpoints.udp.to_string()]);
-    command.stdin(Stdio::piped()).stdout(File::create(output.join("java.log")).unwrap());
-    KillOnDrop(command.spawn().expect("`cargo xtask interop` installs Java and ActiveMQ's client"))
+    command
+        .stdin(Stdio::piped())
+        .stdout(File::create(output.join("java.log")).unwrap());
+    KillOnDrop(
+        command
+            .spawn()
+            .expect("`cargo xtask interop` installs Java and ActiveMQ's client"),
+    )
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -77,6 +93,9 @@ pub(super) async fn start_saga(directory: &Path, endpoints: &Endpoints) -> Appli
     let builder = Application::without_config()
         .listeners(Shipment::DEFS)
         .connection_factory("broker", factory(endpoints, "saga"))
-        .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.display()));
+        .set(
+            "data_sources.db.url",
+            format!("sqlite:{}/sagas.db", directory.display()),
+        );
     or_timeout(builder.start()).await.unwrap()
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use plotters::prelude::{
-    BLACK, ChartBuilder, Color, IntoDrawingArea, LineSeries, RGBColor, SVGBackend, TRANSPARENT, WHITE,
+    BLACK, ChartBuilder, Color, IntoDrawingArea, LineSeries, RGBColor, SVGBackend, TRANSPARENT,
+    WHITE,
 };
 
 use super::Run;
@@ -16,7 +17,10 @@ use super::server::Server;
 
 /// The name and the title of each series. The first [`RESOURCES`] have a value for each member, and must not grow.
 const SERIES: [(&str, &str); 5] = [
-    ("memory", "Memory of each member without its program code, in MiB"),
+    (
+        "memory",
+        "Memory of each member without its program code, in MiB",
+    ),
     ("descriptors", "Open file descriptors of each member"),
     ("disk", "Size of each data directory, in MiB"),
     ("backlog", "Confirmed messages that have not arrived yet"),
@@ -26,7 +30,11 @@ const RESOURCES: usize = 3;
 const MAXIMUM_GROWTH_PERCENT: f64 = 10.0;
 /// In a shorter run, the broker is still warming up during the final third.
 const MINIMUM_LENGTH_FOR_GROWTH: Duration = Duration::from_secs(30 * 60);
-const COLORS: [RGBColor; 3] = [RGBColor(37, 99, 235), RGBColor(217, 119, 6), RGBColor(5, 150, 105)];
+const COLORS: [RGBColor; 3] = [
+    RGBColor(37, 99, 235),
+    RGBColor(217, 119, 6),
+    RGBColor(5, 150, 105),
+];
 const FONT: (&str, u32) = ("sans-serif", 16);
 
 struct Sample {
@@ -49,7 +57,12 @@ impl Samples {
             columns.extend((0..members).map(|member| format!("{name}{member}")));
         }
         writeln!(file, "minute,{},backlog,processed,kills", columns.join(",")).unwrap();
-        Self { file, members, samples: Vec::new(), kill_minutes: Vec::new() }
+        Self {
+            file,
+            members,
+            samples: Vec::new(),
+            kill_minutes: Vec::new(),
+        }
     }
 
     pub(super) fn note_kill(&mut self, elapsed: Duration) {
@@ -60,22 +73,44 @@ impl Samples {
         let (mut memory, mut descriptors, mut disk) = (Vec::new(), Vec::new(), Vec::new());
         for member in &server.members {
             // If the member has just exited, the supervisor reports that.
-            let Some((mebibytes, open_files)) = measure_process(member.id()) else { return };
+            let Some((mebibytes, open_files)) = measure_process(member.id()) else {
+                return;
+            };
             memory.push(mebibytes);
             descriptors.push(open_files);
             disk.push(size_in_bytes(&member.data_directory()) as f64 / (1024.0 * 1024.0));
         }
-        let (backlog, processed) = (run.sum(Ledger::missing), run.sum(|ledger| ledger.counts.processed));
+        let (backlog, processed) = (
+            run.sum(Ledger::missing),
+            run.sum(|ledger| ledger.counts.processed),
+        );
         let minute = elapsed.as_secs_f64() / 60.0;
-        let values = [memory, descriptors, disk, vec![backlog as f64], vec![processed as f64]];
-        let columns =
-            values.iter().flatten().map(|value| format!("{value:.2}")).collect::<Vec<_>>().join(",");
-        writeln!(self.file, "{minute:.3},{columns},{}", self.kill_minutes.len()).unwrap();
+        let values = [
+            memory,
+            descriptors,
+            disk,
+            vec![backlog as f64],
+            vec![processed as f64],
+        ];
+        let columns = values
+            .iter()
+            .flatten()
+            .map(|value| format!("{value:.2}"))
+            .collect::<Vec<_>>()
+            .join(",");
+        writeln!(
+            self.file,
+            "{minute:.3},{columns},{}",
+            self.kill_minutes.len()
+        )
+        .unwrap();
         self.samples.push(Sample { minute, values });
     }
 
     pub(super) fn describe_latest(&self) -> String {
-        let Some(sample) = self.samples.last() else { return "no samples".to_owned() };
+        let Some(sample) = self.samples.last() else {
+            return "no samples".to_owned();
+        };
         let [memory, descriptors, disk, backlog, processed] = &sample.values;
         format!(
             "processed {}, backlog {}, memory {memory:.1?} MiB, descriptors {descriptors:.0?}, disk {disk:.0?} MiB",
@@ -98,7 +133,10 @@ impl Samples {
         for (index, (name, _)) in SERIES.iter().enumerate().take(RESOURCES) {
             let [before, after] = [8.0, 11.0].map(|start: f64| {
                 let window = start * twelfth..(start + 1.0) * twelfth;
-                let samples = self.samples.iter().filter(|sample| window.contains(&sample.minute));
+                let samples = self
+                    .samples
+                    .iter()
+                    .filter(|sample| window.contains(&sample.minute));
                 trimmed_mean(samples.map(|sample| sample.values[index][member]).collect())
             });
             let percent = (after / before - 1.0) * 100.0;
@@ -143,7 +181,10 @@ impl Samples {
             }
             let lines = if index < RESOURCES { self.members } else { 1 };
             for (line, color) in COLORS.iter().cycle().take(lines).enumerate() {
-                let points = self.samples.iter().map(|sample| (sample.minute, sample.values[index][line]));
+                let points = self
+                    .samples
+                    .iter()
+                    .map(|sample| (sample.minute, sample.values[index][line]));
                 plot.draw_series(LineSeries::new(points, color.stroke_width(1)))?;
             }
             canvas.present()?;
@@ -164,15 +205,29 @@ fn trimmed_mean(mut values: Vec<f64>) -> f64 {
 /// whenever the kernel evicts unused program code.
 fn measure_process(id: u32) -> Option<(f64, f64)> {
     let status = fs::read_to_string(format!("/proc/{id}/status")).ok()?;
-    let kib = |name: &str| status.split_once(name)?.1.split_whitespace().next()?.parse::<f64>().ok();
+    let kib = |name: &str| {
+        status
+            .split_once(name)?
+            .1
+            .split_whitespace()
+            .next()?
+            .parse::<f64>()
+            .ok()
+    };
     let memory = (kib("RssAnon:")? + kib("VmSwap:")?) / 1024.0;
-    Some((memory, fs::read_dir(format!("/proc/{id}/fd")).ok()?.count() as f64))
+    Some((
+        memory,
+        fs::read_dir(format!("/proc/{id}/fd")).ok()?.count() as f64,
+    ))
 }
 
 /// Files that the broker deletes meanwhile count as empty.
 fn size_in_bytes(path: &Path) -> u64 {
     match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| size_in_bytes(&entry.path())).sum(),
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| size_in_bytes(&entry.path()))
+            .sum(),
         Err(_) => fs::metadata(path).map_or(0, |metadata| metadata.len()),
     }
 }

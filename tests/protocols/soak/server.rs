@@ -53,7 +53,11 @@ impl Endpoints {
         Self {
             certificates: Certificates::generate(),
             openwire: distinct_port(),
-            udp: UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port(),
+            udp: UdpSocket::bind("127.0.0.1:0")
+                .unwrap()
+                .local_addr()
+                .unwrap()
+                .port(),
             stomp: distinct_port(),
             websocket: distinct_port(),
             amqp: distinct_port(),
@@ -68,13 +72,32 @@ impl Endpoints {
     pub(super) async fn connect(&self, port: u16) -> Result<Stream> {
         let socket = TcpStream::connect(("127.0.0.1", port)).await?;
         socket.set_nodelay(true)?;
-        let files = TlsFiles { ca: Some(self.certificates.path("ca").into()), ..TlsFiles::default() };
-        Ok(Box::pin(corriere_broker_net::tls::connect(socket, "127.0.0.1", files)).await?)
+        let files = TlsFiles {
+            ca: Some(self.certificates.path("ca").into()),
+            ..TlsFiles::default()
+        };
+        Ok(Box::pin(corriere_broker_net::tls::connect(
+            socket,
+            "127.0.0.1",
+            files,
+        ))
+        .await?)
     }
 
     /// Returns a member's configuration. It redelivers without limit, because a dead letter would look lost.
     fn configuration(&self, member: usize) -> String {
-        let Self { openwire, udp, stomp, websocket, amqp, mqtt, http, xmpp, certificates, members } = self;
+        let Self {
+            openwire,
+            udp,
+            stomp,
+            websocket,
+            amqp,
+            mqtt,
+            http,
+            xmpp,
+            certificates,
+            members,
+        } = self;
         let certificate = certificates.path("valid");
         let mut text = format!(
             "[broker]
@@ -95,14 +118,22 @@ impl Endpoints {
             permissions.topics = {{ topic = '>', read = ['soak'], write = ['soak'] }}\n"
         );
         for lane in LANES {
-            writeln!(text, "users.{} = {{ password = '{PASSWORD}', groups = ['soak'] }}", lane.name).unwrap();
+            writeln!(
+                text,
+                "users.{} = {{ password = '{PASSWORD}', groups = ['soak'] }}",
+                lane.name
+            )
+            .unwrap();
         }
         if members.len() == 1 {
             // Even a short run with a light load reclaims segments of this size.
             return text + "store.max_file_length = '1MiB'";
         }
-        let members: Vec<_> =
-            members.iter().enumerate().map(|(index, port)| format!("m{index}=127.0.0.1:{port}")).collect();
+        let members: Vec<_> = members
+            .iter()
+            .enumerate()
+            .map(|(index, port)| format!("m{index}=127.0.0.1:{port}"))
+            .collect();
         // The members compete with the clients for one machine, which must not cause an election.
         format!(
             "{text}replication = {{ node = 'm{member}', members = {members:?}, election_timeout = '3s' }}"
@@ -119,13 +150,30 @@ pub(super) struct Member {
 
 impl Member {
     fn launch(directory: PathBuf, log: PathBuf) -> Self {
-        let append_to = |path: &Path| File::options().create(true).append(true).open(path).unwrap();
+        let append_to = |path: &Path| {
+            File::options()
+                .create(true)
+                .append(true)
+                .open(path)
+                .unwrap()
+        };
         let mut command = Command::new(program());
-        command.args(["broker", "--json", "--config", "broker.toml"]).current_dir(&directory).env_clear();
-        command.stdin(Stdio::null()).stdout(append_to(&directory.join("urls.json"))).stderr(append_to(&log));
-        let child =
-            command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}; set CORRIERE_SOAK_SERVER"));
-        Self { process: KillOnDrop(child), directory, log }
+        command
+            .args(["broker", "--json", "--config", "broker.toml"])
+            .current_dir(&directory)
+            .env_clear();
+        command
+            .stdin(Stdio::null())
+            .stdout(append_to(&directory.join("urls.json")))
+            .stderr(append_to(&log));
+        let child = command
+            .spawn()
+            .unwrap_or_else(|error| panic!("{command:?}: {error}; set CORRIERE_SOAK_SERVER"));
+        Self {
+            process: KillOnDrop(child),
+            directory,
+            log,
+        }
     }
 
     fn relaunch(&mut self) {
@@ -167,13 +215,24 @@ impl Server {
         }
         let mut members = Vec::new();
         for index in 0..endpoints.members.len() {
-            let (directory, log) = (scratch.join(format!("m{index}")), output.join(format!("m{index}.log")));
+            let (directory, log) = (
+                scratch.join(format!("m{index}")),
+                output.join(format!("m{index}.log")),
+            );
             fs::create_dir_all(&directory).unwrap();
-            fs::write(directory.join("broker.toml"), endpoints.configuration(index)).unwrap();
+            fs::write(
+                directory.join("broker.toml"),
+                endpoints.configuration(index),
+            )
+            .unwrap();
             fs::write(&log, "").unwrap();
             members.push(Member::launch(directory, log));
         }
-        let mut server = Self { members, leader: 0, scratch };
+        let mut server = Self {
+            members,
+            leader: 0,
+            scratch,
+        };
         server.wait_for_new_leader().await;
         server
     }
@@ -194,7 +253,10 @@ impl Server {
     async fn wait_for_new_leader(&mut self) {
         let start = Instant::now();
         while !self.find_new_leader() {
-            assert!(start.elapsed() < STALL_LIMIT, "no member accepts clients; see their logs");
+            assert!(
+                start.elapsed() < STALL_LIMIT,
+                "no member accepts clients; see their logs"
+            );
             if let Some((index, _)) = self.find_exited() {
                 // Another process can take a port for a moment while the broker is down.
                 let member = &mut self.members[index];
@@ -214,7 +276,9 @@ impl Server {
 
     /// Returns whether a member has become the leader since the last call.
     pub(super) fn find_new_leader(&mut self) -> bool {
-        let Some(leader) = self.members.iter().position(Member::take_announcement) else { return false };
+        let Some(leader) = self.members.iter().position(Member::take_announcement) else {
+            return false;
+        };
         self.leader = leader;
         true
     }
@@ -243,6 +307,11 @@ impl Server {
 fn program() -> PathBuf {
     match env::var_os("CORRIERE_SOAK_SERVER") {
         Some(path) => std::path::absolute(path).unwrap(),
-        None => env::current_exe().unwrap().ancestors().nth(2).unwrap().join("corriere"),
+        None => env::current_exe()
+            .unwrap()
+            .ancestors()
+            .nth(2)
+            .unwrap()
+            .join("corriere"),
     }
 }

@@ -29,21 +29,35 @@ impl Stomp {
         Self::log_in(Link::Direct(Box::new(BufReader::new(stream))), lane).await
     }
 
-    pub(super) async fn connect_websocket(endpoints: &Endpoints, lane: &'static str) -> Result<Self> {
+    pub(super) async fn connect_websocket(
+        endpoints: &Endpoints,
+        lane: &'static str,
+    ) -> Result<Self> {
         let stream = endpoints.connect(endpoints.websocket).await?;
         let (socket, _) = Box::pin(client_async("wss://localhost/", stream)).await?;
         Self::log_in(Link::WebSocket(Box::new(socket)), lane).await
     }
 
     async fn log_in(link: Link, lane: &'static str) -> Result<Self> {
-        let mut client = Self { link, lane, ack_id: String::new() };
-        client.write(format!("CONNECT\naccept-version:1.2\nlogin:{lane}\npasscode:{PASSWORD}\n\n\0")).await?;
+        let mut client = Self {
+            link,
+            lane,
+            ack_id: String::new(),
+        };
+        client
+            .write(format!(
+                "CONNECT\naccept-version:1.2\nlogin:{lane}\npasscode:{PASSWORD}\n\n\0"
+            ))
+            .await?;
         client.read("CONNECTED").await?;
         Ok(client)
     }
 
     pub(super) async fn subscribe(mut self) -> Result<Self> {
-        let frame = format!("SUBSCRIBE\nid:s\ndestination:/queue/{}\nack:client-individual\n\n\0", self.lane);
+        let frame = format!(
+            "SUBSCRIBE\nid:s\ndestination:/queue/{}\nack:client-individual\n\n\0",
+            self.lane
+        );
         self.write(frame).await?;
         Ok(self)
     }
@@ -86,8 +100,10 @@ impl Stomp {
 impl Sender for Stomp {
     async fn send(&mut self, batch: &Batch) -> Result<()> {
         let (lane, text) = (self.lane, &batch.texts[0]);
-        self.write(format!("SEND\ndestination:/queue/{lane}\npersistent:true\nreceipt:r\n\n{text}\0"))
-            .await?;
+        self.write(format!(
+            "SEND\ndestination:/queue/{lane}\npersistent:true\nreceipt:r\n\n{text}\0"
+        ))
+        .await?;
         self.read("RECEIPT").await?;
         Ok(())
     }
@@ -97,7 +113,10 @@ impl Sender for Stomp {
 impl Receiver for Stomp {
     async fn receive(&mut self) -> Result<String> {
         let frame = self.read("MESSAGE").await?;
-        let id = frame.lines().find_map(|line| line.strip_prefix("ack:")).context("no `ack` header")?;
+        let id = frame
+            .lines()
+            .find_map(|line| line.strip_prefix("ack:"))
+            .context("no `ack` header")?;
         self.ack_id = id.to_owned();
         Ok(frame)
     }

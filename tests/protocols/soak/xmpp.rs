@@ -18,13 +18,21 @@ pub(super) struct Xmpp {
 
 impl Xmpp {
     pub(super) async fn join(endpoints: &Endpoints, lane: &'static str) -> Result<Self> {
-        let mut client = Self { stream: BufReader::new(endpoints.connect(endpoints.xmpp).await?), lane };
+        let mut client = Self {
+            stream: BufReader::new(endpoints.connect(endpoints.xmpp).await?),
+            lane,
+        };
         let credentials = BASE64_STANDARD.encode(format!("\0{lane}\0{PASSWORD}"));
-        let auth =
-            format!("<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{credentials}</auth>");
-        client.exchange(&format!("{HEADER}{auth}"), "<success").await?;
+        let auth = format!(
+            "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{credentials}</auth>"
+        );
+        client
+            .exchange(&format!("{HEADER}{auth}"), "<success")
+            .await?;
         let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'><resource>r</resource></bind></iq>";
-        client.exchange(&format!("{HEADER}{bind}"), "</bind></iq>").await?;
+        client
+            .exchange(&format!("{HEADER}{bind}"), "</bind></iq>")
+            .await?;
         client.exchange(&join(lane), "<subject/></message>").await?;
         Ok(client)
     }
@@ -37,7 +45,10 @@ impl Xmpp {
         loop {
             let is_open = self.stream.read_until(b'>', &mut input).await? > 0;
             let text = String::from_utf8_lossy(&input);
-            ensure!(is_open && !text.contains("type='error'"), "expected {end}, got {text}");
+            ensure!(
+                is_open && !text.contains("type='error'"),
+                "expected {end}, got {text}"
+            );
             if text.contains(end) {
                 return Ok(());
             }

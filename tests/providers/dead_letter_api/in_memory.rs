@@ -20,7 +20,11 @@ async fn wait_for_retry(retries: &Selection, number: u64, attempts: u32) -> Queu
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    with_timeout(&format!("{number} has failed {attempts} times"), Box::pin(wait)).await
+    with_timeout(
+        &format!("{number} has failed {attempts} times"),
+        Box::pin(wait),
+    )
+    .await
 }
 
 /// With one worker, a retry holds back its listener or its group. Either way it is not stored.
@@ -28,8 +32,10 @@ pub(super) async fn stuck_message_is_run_dead_lettered_and_deleted(setup: Setup)
     let setup = setup.with_sqlite();
     let handler = Handler::failing(|number| if number < 6 { outage(number) } else { None });
     let listener = || {
-        let listener =
-            handler.listener("orders").queue(&setup.name).set("redelivery.maximum_redeliveries", "5");
+        let listener = handler
+            .listener("orders")
+            .queue(&setup.name)
+            .set("redelivery.maximum_redeliveries", "5");
         [listener
             .set("redelivery.initial_delay", "1m")
             .set("redelivery.delay", "1m")
@@ -37,7 +43,11 @@ pub(super) async fn stuck_message_is_run_dead_lettered_and_deleted(setup: Setup)
     };
     let worker = setup.start(listener()).await;
     let web = setup.start_web_role(listener()).await;
-    let retries = web.service().listener("orders").unwrap().messages(State::Retrying);
+    let retries = web
+        .service()
+        .listener("orders")
+        .unwrap()
+        .messages(State::Retrying);
     setup.send(&web, &setup.name, [0, 3, 6]).await;
 
     let stuck = wait_for_retry(&retries, 0, 1).await;
@@ -47,20 +57,47 @@ pub(super) async fn stuck_message_is_run_dead_lettered_and_deleted(setup: Setup)
     );
     assert_eq!(tally(retries.clone().run_now().await.unwrap()), [1, 0]);
     wait_for_retry(&retries, 0, 2).await;
-    assert_eq!(tally(retries.clone().ids([&stuck.id]).dead_letter().await.unwrap()), [1, 0]);
+    assert_eq!(
+        tally(
+            retries
+                .clone()
+                .ids([&stuck.id])
+                .dead_letter()
+                .await
+                .unwrap()
+        ),
+        [1, 0]
+    );
     wait_for_count(&web.service(), "orders", 1).await;
 
     wait_for_retry(&retries, 3, 1).await;
-    assert_eq!(tally(retries.clone().search("3").delete().await.unwrap()), [1, 0]);
-    wait_until("the message behind them is handled", || handler.handled() == [6]).await;
-    assert_eq!(worker.listener_registry().get("orders").unwrap().status().hold, None);
+    assert_eq!(
+        tally(retries.clone().search("3").delete().await.unwrap()),
+        [1, 0]
+    );
+    wait_until("the message behind them is handled", || {
+        handler.handled() == [6]
+    })
+    .await;
+    assert_eq!(
+        worker
+            .listener_registry()
+            .get("orders")
+            .unwrap()
+            .status()
+            .hold,
+        None
+    );
 
     // The broker has learnt that both are settled.
     or_timeout(worker.stop()).await;
     handler.repair();
     let worker = setup.start(listener()).await;
     setup.send(&web, &setup.name, [9]).await;
-    wait_until("a new message is handled", || handler.handled().contains(&9)).await;
+    wait_until("a new message is handled", || {
+        handler.handled().contains(&9)
+    })
+    .await;
     assert_eq!(sorted(handler.handled()), [6, 9]);
     or_timeout(worker.stop()).await;
     or_timeout(web.stop()).await;

@@ -27,8 +27,12 @@ use crate::peer::{Peer, shared_postgres};
 
 /// Runs `scenarios` side by side, each to its end even if another fails.
 async fn run_all(scenarios: Vec<LocalBoxFuture<'_, ()>>) {
-    let results =
-        join_all(scenarios.into_iter().map(|scenario| AssertUnwindSafe(scenario).catch_unwind())).await;
+    let results = join_all(
+        scenarios
+            .into_iter()
+            .map(|scenario| AssertUnwindSafe(scenario).catch_unwind()),
+    )
+    .await;
     let failed = Vec::from_iter((0..results.len()).filter(|index| results[*index].is_err()));
     assert!(failed.is_empty(), "the scenarios {failed:?} have failed");
 }
@@ -38,9 +42,13 @@ async fn with_browser(setup: impl Fn() -> Setup) {
     run_all(vec![
         Box::pin(crash::retry_of_one_cause_survives_a_kill(setup())),
         Box::pin(scenarios::letters_are_listed_edited_and_deleted(setup())),
-        Box::pin(scenarios::letters_are_listed_edited_and_deleted(setup().collecting())),
+        Box::pin(scenarios::letters_are_listed_edited_and_deleted(
+            setup().collecting(),
+        )),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
-        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(
+            setup().with_named_queue(),
+        )),
         Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
         Box::pin(scenarios::renamed_listener_keeps_its_letters(setup())),
@@ -51,12 +59,22 @@ async fn with_browser(setup: impl Fn() -> Setup) {
 /// Runs the scenarios of a broker that cannot.
 async fn without_browser(setup: impl Fn() -> Setup) {
     run_all(vec![
-        Box::pin(crash::retry_of_one_cause_survives_a_kill(setup().collecting())),
-        Box::pin(scenarios::letters_are_listed_edited_and_deleted(setup().collecting())),
+        Box::pin(crash::retry_of_one_cause_survives_a_kill(
+            setup().collecting(),
+        )),
+        Box::pin(scenarios::letters_are_listed_edited_and_deleted(
+            setup().collecting(),
+        )),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
-        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
-        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().collecting())),
-        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(setup())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(
+            setup().with_named_queue(),
+        )),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(
+            setup().collecting(),
+        )),
+        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(
+            setup(),
+        )),
         Box::pin(scenarios::without_a_table_letters_are_counted_and_retried_in_order(setup())),
         Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
@@ -67,7 +85,10 @@ async fn without_browser(setup: impl Fn() -> Setup) {
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_on_the_embedded_broker() {
     with_browser(Setup::embedded).await;
-    Box::pin(scenarios::renamed_listener_keeps_its_letters(Setup::embedded().collecting())).await;
+    Box::pin(scenarios::renamed_listener_keeps_its_letters(
+        Setup::embedded().collecting(),
+    ))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,11 +102,19 @@ async fn dead_letters_on_a_corriere_server() {
 async fn dead_letters_on_activemq() {
     let peer = Peer::activemq();
     with_browser(|| Setup::remote(peer.url())).await;
-    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(Setup::remote(peer.url()), 450)).await;
+    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(
+        Setup::remote(peer.url()),
+        450,
+    ))
+    .await;
     let setup = || Setup::remote(peer.url());
     run_all(vec![
-        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(setup())),
-        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(setup().without_groups())),
+        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(
+            setup(),
+        )),
+        Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(
+            setup().without_groups(),
+        )),
     ])
     .await;
 }
@@ -96,11 +125,21 @@ async fn activemq_gets_no_queue_from_a_summary_and_can_retry_a_letter_that_faile
     let mut broker = ActiveMq::start();
     let setup = Setup::remote(broker.url());
     let handler = Handler::failing(outage);
-    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let app = setup
+        .start([handler.listener("orders").queue(&setup.name)])
+        .await;
     let letters = app.service();
     wait_for_count(&letters, "orders", 0).await;
-    let options = app.listener_registry().all()[0].settings().factory.connect_options();
-    let survey = Source::new(broker.url(), options).unwrap().survey().await.unwrap().unwrap();
+    let options = app.listener_registry().all()[0]
+        .settings()
+        .factory
+        .connect_options();
+    let survey = Source::new(broker.url(), options)
+        .unwrap()
+        .survey()
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(survey.queues, [setup.name.as_str().into()]);
 
     setup.send(&app, &setup.name, 0..3).await;
@@ -108,7 +147,10 @@ async fn activemq_gets_no_queue_from_a_summary_and_can_retry_a_letter_that_faile
     assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 3]);
     handler.repair();
     broker.retry_dead_letters(&format!("DLQ.{}", setup.name));
-    wait_until("ActiveMQ has retried the letters", || handler.handled().len() == 3).await;
+    wait_until("ActiveMQ has retried the letters", || {
+        handler.handled().len() == 3
+    })
+    .await;
     or_timeout(app.stop()).await;
 }
 
@@ -118,7 +160,10 @@ async fn dead_letters_on_artemis() {
     let server = Artemis::start();
     // The scenarios share one dead-letter queue, in which Artemis gives each group to one consumer at a time.
     with_browser(|| Setup::remote(server.url()).without_groups()).await;
-    Box::pin(scenarios::letters_are_listed_edited_and_deleted(Setup::remote(server.url()))).await;
+    Box::pin(scenarios::letters_are_listed_edited_and_deleted(
+        Setup::remote(server.url()),
+    ))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,8 +173,10 @@ async fn dead_letters_on_postgres() {
     let separator = if database.contains('?') { '&' } else { '?' };
     let url = format!("{database}{separator}postgres.lease=5000");
     with_browser(|| Setup::remote(&url)).await;
-    Box::pin(scenarios::letters_are_listed_edited_and_deleted(Setup::remote(&url).collecting_in(&database)))
-        .await;
+    Box::pin(scenarios::letters_are_listed_edited_and_deleted(
+        Setup::remote(&url).collecting_in(&database),
+    ))
+    .await;
     Box::pin(handlers::inbox_handles_a_retried_letter_once(
         Setup::remote(&database).with_database(&database),
     ))
@@ -160,7 +207,10 @@ async fn dead_letters_on_nats() {
     let setup = || Setup::remote(&nats.url()).without_groups();
     without_browser(setup).await;
     Box::pin(scenarios::renamed_listener_keeps_its_letters(setup())).await;
-    Box::pin(scenarios::count_is_unknown_behind_many_letters_of_others(setup().collecting())).await;
+    Box::pin(scenarios::count_is_unknown_behind_many_letters_of_others(
+        setup().collecting(),
+    ))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -173,10 +223,16 @@ async fn dead_letters_on_kafka() {
     let setup = || partitioned(1);
     run_all(vec![
         Box::pin(without_browser(setup)),
-        Box::pin(scenarios::letters_of_another_service_are_left_alone(partitioned(3))),
-        Box::pin(scenarios::letters_are_listed_edited_and_deleted(partitioned(3).collecting())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(
+            partitioned(3),
+        )),
+        Box::pin(scenarios::letters_are_listed_edited_and_deleted(
+            partitioned(3).collecting(),
+        )),
         Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup())),
-        Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup().collecting())),
+        Box::pin(scenarios::raw_headers_outlast_a_failed_retry(
+            setup().collecting(),
+        )),
     ])
     .await;
 }
@@ -184,5 +240,8 @@ async fn dead_letters_on_kafka() {
 #[tokio::test(flavor = "multi_thread")]
 async fn actions_reach_beyond_the_letters_that_a_summary_counts() {
     let setup = Setup::embedded().in_memory();
-    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(setup, 50_050)).await;
+    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(
+        setup, 50_050,
+    ))
+    .await;
 }

@@ -21,13 +21,27 @@ fn number_of(letter: &QueuedMessage) -> u64 {
 }
 
 pub(super) async fn letters_are_listed_edited_and_deleted(setup: Setup) {
-    let handler =
-        Handler::failing(|number| if number < 5 { outage(number) } else { Some("too\0large".into()) });
-    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let handler = Handler::failing(|number| {
+        if number < 5 {
+            outage(number)
+        } else {
+            Some("too\0large".into())
+        }
+    });
+    let app = setup
+        .start([handler.listener("orders").queue(&setup.name)])
+        .await;
     let letters = app.service();
     setup.send(&app, &setup.name, 0..8).await;
     let summary = wait_for_count(&letters, "orders", 8).await;
-    assert_eq!((summary.can_list, summary.is_complete, summary.advice.as_deref()), (true, true, None));
+    assert_eq!(
+        (
+            summary.can_list,
+            summary.is_complete,
+            summary.advice.as_deref()
+        ),
+        (true, true, None)
+    );
     assert_eq!(causes(&summary), [(OUTAGE, 5), ("too\0large", 3)]);
 
     let (mut listed, mut cursor) = (Vec::new(), None::<String>);
@@ -45,49 +59,144 @@ pub(super) async fn letters_are_listed_edited_and_deleted(setup: Setup) {
         }
     }
     listed.sort_by_key(number_of);
-    assert_eq!(Vec::from_iter(listed.iter().map(number_of)), [0, 1, 2, 3, 4]);
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(number_of)),
+        [0, 1, 2, 3, 4]
+    );
     let letter = letters.dead("orders").get(&listed[3].id).await.unwrap();
-    assert_eq!(letter.last_error.as_deref(), Some("payment for order 3 timed out"));
-    assert_eq!(letter.message.headers().destination.as_ref(), Some(&queue(&setup.name)));
-    assert!(letter.message.properties().names().all(|name| !name.starts_with("dlq")), "{letter:?}");
+    assert_eq!(
+        letter.last_error.as_deref(),
+        Some("payment for order 3 timed out")
+    );
+    assert_eq!(
+        letter.message.headers().destination.as_ref(),
+        Some(&queue(&setup.name))
+    );
+    assert!(
+        letter
+            .message
+            .properties()
+            .names()
+            .all(|name| !name.starts_with("dlq")),
+        "{letter:?}"
+    );
     let invalid = letters.dead("orders").list_after("x").await;
-    assert!(matches!(invalid, Err(ServiceError::Invalid(_))), "{invalid:?}");
+    assert!(
+        matches!(invalid, Err(ServiceError::Invalid(_))),
+        "{invalid:?}"
+    );
 
     // They fail again, with fresh attempts and another cause.
     handler.fail(|_| Some("still down".into()));
-    assert_eq!(tally(letters.dead("orders").cause(OUTAGE).retry().await.unwrap()), [0, 5]);
+    assert_eq!(
+        tally(letters.dead("orders").cause(OUTAGE).retry().await.unwrap()),
+        [0, 5]
+    );
     let mut calls = handler.calls();
     calls.sort_unstable();
-    assert_eq!(calls, Vec::from_iter((0..5).flat_map(|number| [(number, 1), (number, 2)])));
-    assert_eq!(causes(&wait_for_count(&letters, "orders", 8).await), [("still down", 5), ("too\0large", 3)]);
+    assert_eq!(
+        calls,
+        Vec::from_iter((0..5).flat_map(|number| [(number, 1), (number, 2)]))
+    );
+    assert_eq!(
+        causes(&wait_for_count(&letters, "orders", 8).await),
+        [("still down", 5), ("too\0large", 3)]
+    );
 
     handler.fail(|number| (5..100).contains(&number).then(|| "too large".into()));
-    let large = letters.dead("orders").cause("too\0large").limit(10).list().await.unwrap().messages;
+    let large = letters
+        .dead("orders")
+        .cause("too\0large")
+        .limit(10)
+        .list()
+        .await
+        .unwrap()
+        .messages;
     let forged = letters
         .dead("orders")
         .ids([&large[0].id])
         .retry_edited(Edit::default().remove_property("dlqListener"))
         .await;
-    assert!(matches!(forged, Err(ServiceError::Invalid(_))), "{forged:?}");
-    let edit = Edit::default().body(Body::text("100")).set_property("edited", true);
-    assert_eq!(tally(letters.dead("orders").ids([&large[0].id]).retry_edited(edit).await.unwrap()), [1, 0]);
+    assert!(
+        matches!(forged, Err(ServiceError::Invalid(_))),
+        "{forged:?}"
+    );
+    let edit = Edit::default()
+        .body(Body::text("100"))
+        .set_property("edited", true);
+    assert_eq!(
+        tally(
+            letters
+                .dead("orders")
+                .ids([&large[0].id])
+                .retry_edited(edit)
+                .await
+                .unwrap()
+        ),
+        [1, 0]
+    );
     assert_eq!(handler.handled(), [100]);
     let gone = letters.dead("orders").ids([&large[0].id]).retry().await;
     assert!(matches!(gone, Err(ServiceError::NotFound(_))), "{gone:?}");
 
-    assert_eq!(tally(letters.dead("orders").ids([&large[1].id]).delete().await.unwrap()), [1, 0]);
-    let edit = Edit::default().body(Body::text("99")).set_property("edited", true);
-    assert_eq!(tally(letters.dead("orders").ids([&large[2].id]).retry_edited(edit).await.unwrap()), [0, 1]);
-    let edited = letters.dead("orders").cause("too large").limit(10).list().await.unwrap().messages;
-    assert_eq!((edited.len(), number_of(&edited[0]), edited[0].attempts), (1, 99, Some(2)));
-    assert_eq!(edited[0].message.property::<bool>("edited").unwrap(), Some(true));
-    assert_eq!(tally(letters.dead("orders").search("99").delete().await.unwrap()), [1, 0]);
+    assert_eq!(
+        tally(
+            letters
+                .dead("orders")
+                .ids([&large[1].id])
+                .delete()
+                .await
+                .unwrap()
+        ),
+        [1, 0]
+    );
+    let edit = Edit::default()
+        .body(Body::text("99"))
+        .set_property("edited", true);
+    assert_eq!(
+        tally(
+            letters
+                .dead("orders")
+                .ids([&large[2].id])
+                .retry_edited(edit)
+                .await
+                .unwrap()
+        ),
+        [0, 1]
+    );
+    let edited = letters
+        .dead("orders")
+        .cause("too large")
+        .limit(10)
+        .list()
+        .await
+        .unwrap()
+        .messages;
+    assert_eq!(
+        (edited.len(), number_of(&edited[0]), edited[0].attempts),
+        (1, 99, Some(2))
+    );
+    assert_eq!(
+        edited[0].message.property::<bool>("edited").unwrap(),
+        Some(true)
+    );
+    assert_eq!(
+        tally(letters.dead("orders").search("99").delete().await.unwrap()),
+        [1, 0]
+    );
 
     let reported = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&reported);
     let retry = letters.dead("orders").limit(2).retry();
-    let retry = retry.on_progress(move |progress| counter.store(progress.succeeded, Ordering::Relaxed));
-    assert_eq!((tally(retry.await.unwrap()), reported.load(Ordering::Relaxed)), ([2, 0], 2));
+    let retry =
+        retry.on_progress(move |progress| counter.store(progress.succeeded, Ordering::Relaxed));
+    assert_eq!(
+        (
+            tally(retry.await.unwrap()),
+            reported.load(Ordering::Relaxed)
+        ),
+        ([2, 0], 2)
+    );
     assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [3, 0]);
     assert_eq!(sorted(handler.handled()), [0, 1, 2, 3, 4, 100]);
     assert_eq!(letters.dead("orders").causes().await.unwrap().messages, 0);
@@ -98,18 +207,35 @@ pub(super) async fn letters_are_listed_edited_and_deleted(setup: Setup) {
 pub(super) async fn letters_of_another_service_are_left_alone(setup: Setup) {
     let subscriber = |handler: &Handler, service: &str| {
         let client_id = format!("{}-{service}", setup.name);
-        handler.listener("orders").topic(&setup.name).set("durable", "true").set("client_id", client_id)
+        handler
+            .listener("orders")
+            .topic(&setup.name)
+            .set("durable", "true")
+            .set("client_id", client_id)
     };
     let failing_on = |remainder| {
-        Handler::failing(move |number| if number % 2 == remainder { outage(number) } else { None })
+        Handler::failing(move |number| {
+            if number % 2 == remainder {
+                outage(number)
+            } else {
+                None
+            }
+        })
     };
     let (theirs, ours) = (failing_on(0), failing_on(1));
     // The services take turns, because an embedded broker serves one process.
     or_timeout(setup.start([subscriber(&ours, "ours")]).await.stop()).await;
-    let app = setup.start_without_database([subscriber(&theirs, "theirs")]).await;
-    setup.send(&app, &format!("topic://{}", setup.name), 0..6).await;
+    let app = setup
+        .start_without_database([subscriber(&theirs, "theirs")])
+        .await;
+    setup
+        .send(&app, &format!("topic://{}", setup.name), 0..6)
+        .await;
     wait_for_count(&app.service(), "orders", 3).await;
-    wait_until("they have handled the others", || theirs.handled().len() == 3).await;
+    wait_until("they have handled the others", || {
+        theirs.handled().len() == 3
+    })
+    .await;
     or_timeout(app.stop()).await;
 
     let app = setup.start([subscriber(&ours, "ours")]).await;
@@ -124,15 +250,27 @@ pub(super) async fn letters_of_another_service_are_left_alone(setup: Setup) {
     or_timeout(app.stop()).await;
 
     theirs.repair();
-    let app = setup.start_without_database([subscriber(&theirs, "theirs")]).await;
-    assert_eq!(app.service().dead("orders").retry().await.unwrap().succeeded, 3);
+    let app = setup
+        .start_without_database([subscriber(&theirs, "theirs")])
+        .await;
+    assert_eq!(
+        app.service()
+            .dead("orders")
+            .retry()
+            .await
+            .unwrap()
+            .succeeded,
+        3
+    );
     assert_eq!(sorted(theirs.handled()), [0, 1, 2, 3, 4, 5]);
     or_timeout(app.stop()).await;
 }
 
 pub(super) async fn without_a_table_letters_are_counted_and_retried_in_order(setup: Setup) {
     let (setup, handler) = (setup.without_groups(), Handler::failing(outage));
-    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let app = setup
+        .start([handler.listener("orders").queue(&setup.name)])
+        .await;
     let letters = app.service();
     assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 0]);
     setup.send(&app, &setup.name, 0..10).await;
@@ -141,18 +279,37 @@ pub(super) async fn without_a_table_letters_are_counted_and_retried_in_order(set
     assert!(summary.advice.unwrap().contains("collect_dead_letters"));
     for refusal in [
         letters.dead("orders").limit(10).list().await.unwrap_err(),
-        letters.dead("orders").cause(OUTAGE).retry().await.unwrap_err(),
-        letters.dead("orders").ids(["1"]).delete().await.unwrap_err(),
+        letters
+            .dead("orders")
+            .cause(OUTAGE)
+            .retry()
+            .await
+            .unwrap_err(),
+        letters
+            .dead("orders")
+            .ids(["1"])
+            .delete()
+            .await
+            .unwrap_err(),
     ] {
         assert!(matches!(refusal, ServiceError::Refused(_)), "{refusal}");
-        assert!(refusal.to_string().contains("collect_dead_letters"), "{refusal}");
+        assert!(
+            refusal.to_string().contains("collect_dead_letters"),
+            "{refusal}"
+        );
     }
 
     handler.repair();
-    assert_eq!(tally(letters.dead("orders").limit(3).retry().await.unwrap()), [3, 0]);
+    assert_eq!(
+        tally(letters.dead("orders").limit(3).retry().await.unwrap()),
+        [3, 0]
+    );
     assert_eq!(handler.handled(), [0, 1, 2]);
     let counted = letters.dead("orders").limit(2).count().await.unwrap();
-    assert_eq!(tally(letters.dead("orders").only(counted).delete().await.unwrap()), [2, 0]);
+    assert_eq!(
+        tally(letters.dead("orders").only(counted).delete().await.unwrap()),
+        [2, 0]
+    );
     handler.fail(|_| Some("still down".into()));
     wait_for_count(&letters, "orders", 5).await;
     assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [0, 5]);
@@ -162,18 +319,34 @@ pub(super) async fn without_a_table_letters_are_counted_and_retried_in_order(set
 
     // Following the advice also brings in the letters from before.
     let setup = setup.collecting();
-    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
-    assert_eq!(causes(&wait_for_count(&app.service(), "orders", 5).await), [("still down", 5)]);
-    let listed = app.service().dead("orders").limit(10).list().await.unwrap().messages;
-    assert_eq!(sorted(listed.iter().map(number_of).collect()), [5, 6, 7, 8, 9]);
+    let app = setup
+        .start([handler.listener("orders").queue(&setup.name)])
+        .await;
+    assert_eq!(
+        causes(&wait_for_count(&app.service(), "orders", 5).await),
+        [("still down", 5)]
+    );
+    let listed = app
+        .service()
+        .dead("orders")
+        .limit(10)
+        .list()
+        .await
+        .unwrap()
+        .messages;
+    assert_eq!(
+        sorted(listed.iter().map(number_of).collect()),
+        [5, 6, 7, 8, 9]
+    );
     or_timeout(app.stop()).await;
 }
 
 pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
     const MODES: [&str; 4] = ["auto", "client", "transacted", "manual"];
     let (handler, replies) = (Handler::failing(outage), Handler::failing(|_| None));
-    let (replies_queue, input) =
-        (format!("{}.replies", setup.name), |mode: &str| format!("{}.{mode}", setup.name));
+    let (replies_queue, input) = (format!("{}.replies", setup.name), |mode: &str| {
+        format!("{}.{mode}", setup.name)
+    });
     let forwarder = |mode: &'static str| {
         let handler = handler.clone();
         let forward = async move |number: u64, delivery: Delivery| {
@@ -187,10 +360,15 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
             }
             Ok::<_, ListenerError>(number)
         };
-        ListenerDef::new(mode, forward).queue(input(mode)).set("ack", mode).set("send_to", &replies_queue)
+        ListenerDef::new(mode, forward)
+            .queue(input(mode))
+            .set("ack", mode)
+            .set("send_to", &replies_queue)
     };
-    let listeners =
-        MODES.map(forwarder).into_iter().chain([replies.listener("replies").queue(&replies_queue)]);
+    let listeners = MODES
+        .map(forwarder)
+        .into_iter()
+        .chain([replies.listener("replies").queue(&replies_queue)]);
     let app = setup.start(listeners).await;
     let letters = app.service();
     for (number, mode) in (0..).zip(MODES) {
@@ -199,13 +377,23 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
     for mode in MODES {
         wait_for_count(&letters, mode, 1).await;
     }
-    assert_eq!(tally(letters.dead("transacted").retry().await.unwrap()), [0, 1]);
+    assert_eq!(
+        tally(letters.dead("transacted").retry().await.unwrap()),
+        [0, 1]
+    );
     handler.repair();
     for mode in MODES {
-        assert_eq!(tally(letters.dead(mode).retry().await.unwrap()), [1, 0], "{mode}");
+        assert_eq!(
+            tally(letters.dead(mode).retry().await.unwrap()),
+            [1, 0],
+            "{mode}"
+        );
         wait_for_count(&letters, mode, 0).await;
     }
-    wait_until("the replies have arrived", || replies.handled().len() >= MODES.len()).await;
+    wait_until("the replies have arrived", || {
+        replies.handled().len() >= MODES.len()
+    })
+    .await;
     assert_eq!(sorted(replies.handled()), [0, 1, 2, 3]);
     or_timeout(app.stop()).await;
 }
@@ -214,7 +402,10 @@ pub(super) async fn id_and_timestamp_outlast_a_failed_retry(setup: Setup) {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let calls = Arc::clone(&seen);
     let listener = ListenerDef::new("orders", async move |headers: Headers| {
-        calls.lock().unwrap().push((headers.jms_message_id(), headers.timestamp));
+        calls
+            .lock()
+            .unwrap()
+            .push((headers.jms_message_id(), headers.timestamp));
         Err::<(), _>(ListenerError::dead_letter("down"))
     });
     let app = setup.start([listener.queue(&setup.name)]).await;
@@ -244,12 +435,28 @@ pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
     }
     let mut message = Message::from_bytes(vec![0, 255]);
     message.set_header("hop", vec![255_u8]).unwrap();
-    message.set_header("JMSXGroupID", corriere_core::message::group_of_key(b"\xfe\x00").to_string()).unwrap();
+    message
+        .set_header(
+            "JMSXGroupID",
+            corriere_core::message::group_of_key(b"\xfe\x00").to_string(),
+        )
+        .unwrap();
     message.set_native_record(record);
     message.keep_native_record();
-    let connection = app.listener_registry().all()[0].settings().factory.create_connection().await.unwrap();
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-    session.send(&queue(&setup.name), &message, &SendOptions::default()).await.unwrap();
+    let connection = app.listener_registry().all()[0]
+        .settings()
+        .factory
+        .create_connection()
+        .await
+        .unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
+    session
+        .send(&queue(&setup.name), &message, &SendOptions::default())
+        .await
+        .unwrap();
 
     let letters = app.service();
     wait_for_count(&letters, "orders", 1).await;
@@ -259,13 +466,19 @@ pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
     let seen = seen.lock().unwrap().clone();
     assert_eq!(seen.len(), 5);
     for record in seen {
-        let actual = record.headers().filter(|(name, _)| *name == "hop").map(|(_, value)| value);
+        let actual = record
+            .headers()
+            .filter(|(name, _)| *name == "hop")
+            .map(|(_, value)| value);
         assert_eq!(Vec::from_iter(actual), hops, "{record:?}");
         assert_eq!(
             (record.topic(), record.offset(), record.key()),
             (&*setup.name, Some(0), Some(&b"\xfe\x00"[..]))
         );
-        assert!(record.headers().all(|(name, _)| !name.starts_with("dlq")), "{record:?}");
+        assert!(
+            record.headers().all(|(name, _)| !name.starts_with("dlq")),
+            "{record:?}"
+        );
     }
     or_timeout(app.stop()).await;
 }
@@ -273,7 +486,9 @@ pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
 /// `count` exceeds what the broker or the summary's limit lets one scan see.
 pub(super) async fn actions_reach_beyond_what_a_summary_counts(setup: Setup, count: u64) {
     let handler = Handler::failing(|_| None);
-    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let app = setup
+        .start([handler.listener("orders").queue(&setup.name)])
+        .await;
     add_letters(&app, &setup, &setup.name, "old", 0..count - 10).await;
     add_letters(&app, &setup, &setup.name, "new", count - 10..count).await;
 
@@ -281,8 +496,14 @@ pub(super) async fn actions_reach_beyond_what_a_summary_counts(setup: Setup, cou
     let summary = letters.dead("orders").causes().await.unwrap();
     assert!(!summary.is_complete && summary.messages > 0, "{summary:?}");
     assert!(summary.advice.unwrap().contains("collect_dead_letters"));
-    assert_eq!(tally(letters.dead("orders").cause("old").delete().await.unwrap()), [count - 10, 0]);
-    assert_eq!(tally(letters.dead("orders").cause("new").retry().await.unwrap()), [10, 0]);
+    assert_eq!(
+        tally(letters.dead("orders").cause("old").delete().await.unwrap()),
+        [count - 10, 0]
+    );
+    assert_eq!(
+        tally(letters.dead("orders").cause("new").retry().await.unwrap()),
+        [10, 0]
+    );
     assert_eq!(handler.handled(), Vec::from_iter(count - 10..count));
     or_timeout(app.stop()).await;
 }
@@ -296,42 +517,80 @@ async fn add_letters(
     numbers: Range<u64>,
 ) {
     let (origin, dead) = (queue(origin), queue(&format!("DLQ.{}", setup.name)));
-    let connection = app.listener_registry().all()[0].settings().factory.create_connection().await.unwrap();
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let connection = app.listener_registry().all()[0]
+        .settings()
+        .factory
+        .create_connection()
+        .await
+        .unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let cause = corriere_core::provider::Cause::failure(cause);
     for number in numbers {
         let message = Message::from_text(number.to_string());
-        let letter =
-            corriere_core::dead_letter::build(&message, &origin, &cause, 1, connection.clock().now());
-        session.send(&dead, &letter, &SendOptions::default().with_synchronous(true)).await.unwrap();
+        let letter = corriere_core::dead_letter::build(
+            &message,
+            &origin,
+            &cause,
+            1,
+            connection.clock().now(),
+        );
+        session
+            .send(
+                &dead,
+                &letter,
+                &SendOptions::default().with_synchronous(true),
+            )
+            .await
+            .unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cause_is_shown_behind_ten_thousand_old_letters() {
     let setup = Setup::embedded().in_memory();
-    let app = setup.start([Handler::failing(outage).listener("orders").queue(&setup.name)]).await;
+    let app = setup
+        .start([Handler::failing(outage)
+            .listener("orders")
+            .queue(&setup.name)])
+        .await;
     add_letters(&app, &setup, &setup.name, "old", 0..10_000).await;
     add_letters(&app, &setup, &setup.name, "new", 0..30).await;
-    assert_eq!(causes(&app.service().dead("orders").causes().await.unwrap()), [("old", 10_000), ("new", 30)]);
+    assert_eq!(
+        causes(&app.service().dead("orders").causes().await.unwrap()),
+        [("old", 10_000), ("new", 30)]
+    );
 }
 
 pub(super) async fn renamed_listener_keeps_its_letters(setup: Setup) {
     let handler = Handler::failing(outage);
-    let app = setup.start([handler.listener("before").queue(&setup.name)]).await;
+    let app = setup
+        .start([handler.listener("before").queue(&setup.name)])
+        .await;
     setup.send(&app, &setup.name, 0..5).await;
     wait_for_count(&app.service(), "before", 5).await;
     or_timeout(app.stop()).await;
 
     handler.repair();
-    let app = setup.start([handler.listener("after").queue(&setup.name)]).await;
+    let app = setup
+        .start([handler.listener("after").queue(&setup.name)])
+        .await;
     wait_for_count(&app.service(), "after", 5).await;
-    assert_eq!(tally(app.service().dead("after").retry().await.unwrap()), [5, 0]);
+    assert_eq!(
+        tally(app.service().dead("after").retry().await.unwrap()),
+        [5, 0]
+    );
     or_timeout(app.stop()).await;
 }
 
 pub(super) async fn count_is_unknown_behind_many_letters_of_others(setup: Setup) {
-    let listener = || Handler::failing(outage).listener("orders").queue(&setup.name);
+    let listener = || {
+        Handler::failing(outage)
+            .listener("orders")
+            .queue(&setup.name)
+    };
     let app = setup.start_without_database([listener()]).await;
     add_letters(&app, &setup, "theirs", "down", 0..1_100).await;
     add_letters(&app, &setup, &setup.name, "down", 0..10).await;
@@ -343,7 +602,8 @@ pub(super) async fn count_is_unknown_behind_many_letters_of_others(setup: Setup)
             let summary = app.service().dead("orders").causes().await.unwrap();
             let advice = summary.advice.unwrap_or_default();
             // On a busy machine, the collector can run out of time before it has passed 1,000 letters.
-            let has_reason = advice.contains("letters of others") || advice.contains("did not respond");
+            let has_reason =
+                advice.contains("letters of others") || advice.contains("did not respond");
             if !summary.is_complete && has_reason {
                 return;
             }

@@ -44,13 +44,22 @@ impl Setup {
         let setup = Self::remote("");
         let (name, directory) = (setup.broker_name(), setup.directory.path().join("broker"));
         Self {
-            broker: format!("[broker]\nname = '{name}'\ndata_directory = '{}'\n", directory.display()),
+            broker: format!(
+                "[broker]\nname = '{name}'\ndata_directory = '{}'\n",
+                directory.display()
+            ),
             ..setup
         }
     }
 
     pub(super) fn in_memory(self) -> Self {
-        Self { broker: format!("[broker]\nname = '{}'\npersistent = false\n", self.broker_name()), ..self }
+        Self {
+            broker: format!(
+                "[broker]\nname = '{}'\npersistent = false\n",
+                self.broker_name()
+            ),
+            ..self
+        }
     }
 
     fn broker_name(&self) -> String {
@@ -58,7 +67,10 @@ impl Setup {
     }
 
     pub(super) fn without_groups(self) -> Self {
-        Self { has_groups: false, ..self }
+        Self {
+            has_groups: false,
+            ..self
+        }
     }
 
     pub(super) fn with_named_queue(mut self) -> Self {
@@ -67,7 +79,10 @@ impl Setup {
     }
 
     pub(super) fn with_database(self, url: &str) -> Self {
-        Self { database: format!("[data_sources.db]\nurl = '{url}'\nlease = '4s'\n"), ..self }
+        Self {
+            database: format!("[data_sources.db]\nurl = '{url}'\nlease = '4s'\n"),
+            ..self
+        }
     }
 
     pub(super) fn with_sqlite(self) -> Self {
@@ -92,20 +107,36 @@ impl Setup {
         format!("{}{}{}", self.broker, self.database, self.listeners)
     }
 
-    pub(super) async fn start(&self, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
+    pub(super) async fn start(
+        &self,
+        listeners: impl IntoIterator<Item = ListenerDef>,
+    ) -> Application {
         start(application_builder(&self.config()).listeners(listeners)).await
     }
 
     pub(super) async fn start_web_role(&self, listeners: [ListenerDef; 1]) -> Application {
-        start(application_builder(&self.config()).listeners(listeners).send_only()).await
+        start(
+            application_builder(&self.config())
+                .listeners(listeners)
+                .send_only(),
+        )
+        .await
     }
 
     pub(super) async fn start_without_database(&self, listeners: [ListenerDef; 1]) -> Application {
-        start(application_builder(&format!("{}{}", self.broker, self.listeners)).listeners(listeners)).await
+        start(
+            application_builder(&format!("{}{}", self.broker, self.listeners)).listeners(listeners),
+        )
+        .await
     }
 
     /// Sends each number as its text. Numbers with the same remainder by 3 share a group.
-    pub(super) async fn send(&self, app: &Application, to: &str, numbers: impl IntoIterator<Item = u64>) {
+    pub(super) async fn send(
+        &self,
+        app: &Application,
+        to: &str,
+        numbers: impl IntoIterator<Item = u64>,
+    ) {
         let template = app.template().unwrap();
         for number in numbers {
             let mut send = template.to(to);
@@ -145,7 +176,11 @@ impl Handler {
     /// `rule` returns the error for a number, if any.
     pub(super) fn failing(rule: impl Fn(u64) -> Option<String> + Send + Sync + 'static) -> Self {
         let rule: Rule = Arc::new(rule);
-        Self { rule: Arc::new(Mutex::new(rule)), calls: Arc::default(), handled: Arc::default() }
+        Self {
+            rule: Arc::new(Mutex::new(rule)),
+            calls: Arc::default(),
+            handled: Arc::default(),
+        }
     }
 
     pub(super) fn fail(&self, rule: impl Fn(u64) -> Option<String> + Send + Sync + 'static) {
@@ -204,7 +239,11 @@ pub(super) async fn wait_for_count(letters: &Service, listener: &str, count: u64
 }
 
 pub(super) fn causes(summary: &Causes) -> Vec<(&str, u64)> {
-    summary.groups.iter().map(|group| (group.cause.as_str(), group.messages)).collect()
+    summary
+        .groups
+        .iter()
+        .map(|group| (group.cause.as_str(), group.messages))
+        .collect()
 }
 
 /// Returns the numbers of succeeded and failed messages of a complete action.

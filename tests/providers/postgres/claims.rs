@@ -17,7 +17,13 @@ async fn group_moves_to_another_process_only_when_it_is_settled() {
     let first = next(&holder).await;
     assert_eq!(available(&waiter).await, ["b 1"]);
     first.acknowledge().await.unwrap();
-    assert_eq!([text(next(&waiter).await.message()), text(next(&waiter).await.message())], ["a 2", "a 3"]);
+    assert_eq!(
+        [
+            text(next(&waiter).await.message()),
+            text(next(&waiter).await.message())
+        ],
+        ["a 2", "a 3"]
+    );
 }
 
 #[tokio::test]
@@ -25,26 +31,37 @@ async fn group_moves_to_another_process_only_when_it_is_settled() {
 async fn groups_keep_their_order_when_two_processes_settle_and_claim_hundreds_at_once() {
     const MESSAGES: usize = 2_000;
     let schema = Schema("hundreds");
-    let mut expected: Vec<_> = (0..MESSAGES).map(|number| format!("{:03} {number}", number % 400)).collect();
+    let mut expected: Vec<_> = (0..MESSAGES)
+        .map(|number| format!("{:03} {number}", number % 400))
+        .collect();
     send(&schema.process(""), &expected).await;
     let seen = Mutex::new(Vec::new());
     let consume = async || {
         let peer = schema.process("");
         let session = peer.session(AcknowledgeMode::Client).await;
-        let consumer = session.create_consumer_with_prefetch(&jobs(), 200).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&jobs(), 200)
+            .await
+            .unwrap();
         while seen.lock().unwrap().len() < MESSAGES {
             let texts = available(&consumer).await;
             seen.lock().unwrap().extend(texts);
             session.acknowledge().await.unwrap();
         }
     };
-    or_timeout(futures_util::future::join(Box::pin(consume()), Box::pin(consume()))).await;
+    or_timeout(futures_util::future::join(
+        Box::pin(consume()),
+        Box::pin(consume()),
+    ))
+    .await;
     let mut seen = seen.into_inner().unwrap();
     for texts in [&mut seen, &mut expected] {
         texts.sort_by_key(|text| text[..3].to_owned());
     }
     assert_eq!(seen, expected);
-    schema.wait_for("SELECT count(*) FROM queue_messages", "0").await;
+    schema
+        .wait_for("SELECT count(*) FROM queue_messages", "0")
+        .await;
 }
 
 #[tokio::test]
@@ -54,9 +71,17 @@ async fn priority_passes_other_messages_but_not_its_own_group() {
     let session = peer.session(AcknowledgeMode::Auto).await;
     for (text, level) in [("a low", 1), ("normal", 4), ("a high", 9), ("high", 8)] {
         let options = SendOptions::default().with_priority(Priority::new(level).unwrap());
-        session.send(&jobs(), &message(text), &options).await.unwrap();
+        session
+            .send(&jobs(), &message(text), &options)
+            .await
+            .unwrap();
     }
-    let texts: Vec<_> = peer.drain(&jobs(), 4).await.into_iter().map(|delivery| delivery.text).collect();
+    let texts: Vec<_> = peer
+        .drain(&jobs(), 4)
+        .await
+        .into_iter()
+        .map(|delivery| delivery.text)
+        .collect();
     assert_eq!(texts, ["high", "normal", "a low", "a high"]);
 }
 
@@ -64,9 +89,19 @@ async fn priority_passes_other_messages_but_not_its_own_group() {
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn slow_group_does_not_keep_the_other_workers_from_the_messages_behind_it() {
     let peer = Schema("slow_group").process("");
-    send(&peer, (0..1_500).map(|number| format!("hang {number}")).chain(["quick 1".to_owned()])).await;
+    send(
+        &peer,
+        (0..1_500)
+            .map(|number| format!("hang {number}"))
+            .chain(["quick 1".to_owned()]),
+    )
+    .await;
     let (container, calls) = listen(&peer, "", "2-2");
-    assert!(calls.wait_for(2).await.contains(&first("quick 1")), "{:?}", calls.all());
+    assert!(
+        calls.wait_for(2).await.contains(&first("quick 1")),
+        "{:?}",
+        calls.all()
+    );
     or_timeout(container.stop()).await;
 }
 
@@ -79,11 +114,18 @@ async fn busy_groups_leave_a_turn_to_a_later_one_and_keep_their_order() {
     let session = peer.session(AcknowledgeMode::Individual).await;
     let mut workers = Vec::new();
     for _ in 0..4 {
-        workers.push(session.create_consumer_with_prefetch(&jobs(), 1).await.unwrap());
+        workers.push(
+            session
+                .create_consumer_with_prefetch(&jobs(), 1)
+                .await
+                .unwrap(),
+        );
     }
     let mut seen = Vec::new();
     for worker in workers.iter().cycle().take(100) {
-        let Some(delivery) = worker.receive_no_wait().await.unwrap() else { continue };
+        let Some(delivery) = worker.receive_no_wait().await.unwrap() else {
+            continue;
+        };
         seen.push(text(&delivery).to_owned());
         delivery.acknowledge().await.unwrap();
     }
@@ -101,7 +143,10 @@ async fn transaction_receives_more_of_a_group_than_one_claim_takes() {
     let _competitor = session.create_consumer(&jobs()).await.unwrap();
     let texts: Vec<_> = (0..300).map(|number| format!("a {number}")).collect();
     send(&peer, &texts).await;
-    assert_eq!(receive_summaries(&consumer, 300).await, Vec::from_iter(texts.iter().map(|text| first(text))));
+    assert_eq!(
+        receive_summaries(&consumer, 300).await,
+        Vec::from_iter(texts.iter().map(|text| first(text)))
+    );
 }
 
 #[tokio::test]
@@ -112,11 +157,20 @@ async fn retries_wait_in_the_database_and_hold_back_only_their_groups() {
     const FAILING: usize = 1_100;
     let schema = Schema("retries");
     let peer = schema.process("");
-    let failing = (0..FAILING).flat_map(|group| [format!("fail{group} 1"), format!("fail{group} 2")]);
+    let failing =
+        (0..FAILING).flat_map(|group| [format!("fail{group} 1"), format!("fail{group} 2")]);
     send(&peer, failing.chain(["up 1".to_owned()])).await;
     let (container, calls) = listen(&peer, LONG_DELAY, "1");
-    assert_eq!(calls.wait_for(FAILING + 1).await.last(), Some(&first("up 1")));
-    schema.wait_for("SELECT count(*) FROM queue_messages", &(2 * FAILING).to_string()).await;
+    assert_eq!(
+        calls.wait_for(FAILING + 1).await.last(),
+        Some(&first("up 1"))
+    );
+    schema
+        .wait_for(
+            "SELECT count(*) FROM queue_messages",
+            &(2 * FAILING).to_string(),
+        )
+        .await;
     or_timeout(container.stop()).await;
 
     let (container, calls) = listen(&schema.process(""), LONG_DELAY, "1");
@@ -130,14 +184,16 @@ async fn retries_wait_in_the_database_and_hold_back_only_their_groups() {
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn single_worker_continues_the_delay_and_the_count_of_its_previous_process() {
-    const DELAY: &str =
-        "jms.redeliveryPolicy.initialRedeliveryDelay=600000&jms.redeliveryPolicy.maximumRedeliveries=1";
+    const DELAY: &str = "jms.redeliveryPolicy.initialRedeliveryDelay=600000&jms.redeliveryPolicy.maximumRedeliveries=1";
     let schema = Schema("inherited_delay");
     let peer = schema.process("");
     send(&peer, ["fail", "later"]).await;
     let (container, _) = listen(&peer, DELAY, "1");
     schema
-        .wait_for("SELECT failures, due_at > now() + '9 min' FROM queue_messages WHERE id = 1", "1|t")
+        .wait_for(
+            "SELECT failures, due_at > now() + '9 min' FROM queue_messages WHERE id = 1",
+            "1|t",
+        )
         .await;
     or_timeout(container.stop()).await;
 
@@ -178,7 +234,10 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
     // The provider must go on renewing its lease meanwhile.
     let sql = |sql: &str| {
         tokio::task::block_in_place(|| {
-            database.execute("corriere", &format!("SET search_path = {name}, public; {sql}"))
+            database.execute(
+                "corriere",
+                &format!("SET search_path = {name}, public; {sql}"),
+            )
         })
     };
     let peer = Peer::on_postgres(format!("{}?postgres.schema={name}", database.url()));
@@ -201,7 +260,9 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
         }
         Obstacle::GroupInBackoff => {
             fill(backlog, 7, 0);
-            sql("UPDATE queue_messages SET state = 'retrying', due_at = now() + '1 h' WHERE id = 2");
+            sql(
+                "UPDATE queue_messages SET state = 'retrying', due_at = now() + '1 h' WHERE id = 2",
+            );
         }
         Obstacle::Delayed => _ = fill(backlog, 0, 3_600_000),
         Obstacle::DueRetries => {
@@ -212,8 +273,14 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
             ));
         }
         Obstacle::DeadRows | Obstacle::DeadDelays => {
-            fill(backlog, 0, u32::from(matches!(obstacle, Obstacle::DeadDelays)));
-            sql("UPDATE queue_messages SET due_at = now() - interval '1 min' WHERE state = 'scheduled'");
+            fill(
+                backlog,
+                0,
+                u32::from(matches!(obstacle, Obstacle::DeadDelays)),
+            );
+            sql(
+                "UPDATE queue_messages SET due_at = now() - interval '1 min' WHERE state = 'scheduled'",
+            );
             let connection = snapshot.insert(PgConnection::connect(&database.url()).await.unwrap());
             connection
                 .execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id()")
@@ -222,9 +289,20 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
             sql("DELETE FROM queue_messages WHERE id > 1");
         }
     }
-    fill(if matches!(obstacle, Obstacle::None) { backlog } else { MESSAGES + 10 }, 0, 0);
+    fill(
+        if matches!(obstacle, Obstacle::None) {
+            backlog
+        } else {
+            MESSAGES + 10
+        },
+        0,
+        0,
+    );
     // A renewal lets the cursor advance.
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM {name}.queue_leases", sql("SELECT now()"));
+    let renewed = format!(
+        "SELECT bool_or(renewed_at > '{}') FROM {name}.queue_leases",
+        sql("SELECT now()")
+    );
     wait_for_sql(database, &renewed, "t").await;
 
     let (consumer, mut total) = (consumer(&peer, 0).await, 0.0);
@@ -245,7 +323,10 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
         samples.push(receive(MESSAGES / SAMPLES).await / (MESSAGES / SAMPLES) as f64);
     }
     samples.sort_by(f64::total_cmp);
-    Pages { parking, claiming: samples[SAMPLES / 2] }
+    Pages {
+        parking,
+        claiming: samples[SAMPLES / 2],
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -254,13 +335,27 @@ async fn claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000() {
     use Obstacle::{DeadDelays, DeadRows, Delayed, DueRetries, GroupInBackoff, HotGroup};
     let database = Database::postgres();
     database.execute("corriere", "CREATE EXTENSION pg_stat_statements");
-    for obstacle in [Obstacle::None, HotGroup, GroupInBackoff, Delayed, DueRetries, DeadRows, DeadDelays] {
+    for obstacle in [
+        Obstacle::None,
+        HotGroup,
+        GroupInBackoff,
+        Delayed,
+        DueRetries,
+        DeadRows,
+        DeadDelays,
+    ] {
         let small = Box::pin(count_pages(&database, obstacle, 1_000)).await;
         let large = Box::pin(count_pages(&database, obstacle, 100_000)).await;
         println!("{obstacle:?}: {small:.1?} and {large:.1?}");
         // An index that is a hundred times as large has one more level.
-        assert!(large.claiming < 1.75 * small.claiming, "{obstacle:?}: {small:?} and {large:?}");
-        assert!(large.parking < 1.75 * small.parking, "{obstacle:?}: {small:?} and {large:?}");
+        assert!(
+            large.claiming < 1.75 * small.claiming,
+            "{obstacle:?}: {small:?} and {large:?}"
+        );
+        assert!(
+            large.parking < 1.75 * small.parking,
+            "{obstacle:?}: {small:?} and {large:?}"
+        );
     }
 }
 
@@ -271,27 +366,50 @@ async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer()
     let schema = Schema("turns_of_new_consumers");
     let peer = schema.process("");
     send(&peer, ["x polls", "y polls"]).await;
-    send(&peer, &Vec::from_iter((0..40).map(|number| format!("{number} untried")))).await;
+    send(
+        &peer,
+        &Vec::from_iter((0..40).map(|number| format!("{number} untried"))),
+    )
+    .await;
 
     let session = peer.session(AcknowledgeMode::Individual).await;
     let mut redelivery = RedeliveryOverrides::default();
     redelivery.scope = RetryScope::GroupOrConsumer;
-    let options = ConsumerOptions::default().with_prefetch(2).with_redelivery(redelivery);
+    let options = ConsumerOptions::default()
+        .with_prefetch(2)
+        .with_redelivery(redelivery);
     let mut polls = Vec::new();
     for _ in 0..40 {
-        let consumer = session.create_consumer_with(&jobs(), &options).await.unwrap();
+        let consumer = session
+            .create_consumer_with(&jobs(), &options)
+            .await
+            .unwrap();
         let delivery = next(&consumer).await;
         if text(delivery.message()).ends_with("polls") {
             polls.push(text(delivery.message()).to_owned());
             let cause = Cause::failure("not ready").with_kind(CauseKind::Postponed);
             let delay = Some(Duration::from_millis(100));
-            delivery.release(Release::Redeliver { delay, cause }).await.unwrap();
+            delivery
+                .release(Release::Redeliver { delay, cause })
+                .await
+                .unwrap();
         } else {
             delivery.acknowledge().await.unwrap();
         }
         consumer.close().await.unwrap();
-        schema.wait_for("SELECT count(*) FROM queue_messages WHERE due_at > now()", "0").await;
+        schema
+            .wait_for(
+                "SELECT count(*) FROM queue_messages WHERE due_at > now()",
+                "0",
+            )
+            .await;
     }
-    assert!((14..=26).contains(&polls.len()), "of 40 turns, the postponed messages had {polls:?}");
-    assert!(polls[2..].windows(2).any(|pair| pair[0] != pair[1]), "one message had all turns: {polls:?}");
+    assert!(
+        (14..=26).contains(&polls.len()),
+        "of 40 turns, the postponed messages had {polls:?}"
+    );
+    assert!(
+        polls[2..].windows(2).any(|pair| pair[0] != pair[1]),
+        "one message had all turns: {polls:?}"
+    );
 }

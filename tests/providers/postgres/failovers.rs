@@ -13,20 +13,26 @@ impl Pair {
     async fn start() -> Self {
         let primary = Database::postgres();
         let address = FaultProxy::start(&format!("tcp://127.0.0.1:{}", primary.port())).await;
-        Self { primary, replica: None, address }
+        Self {
+            primary,
+            replica: None,
+            address,
+        }
     }
 
     /// Returns a process whose connections follow the failover.
     fn process(&self) -> Peer {
         let direct = format!("127.0.0.1:{}", self.primary.port());
-        let url = self.primary.url().replace(&direct, self.address.url().trim_start_matches("tcp://"));
+        let url = self
+            .primary
+            .url()
+            .replace(&direct, self.address.url().trim_start_matches("tcp://"));
         Schema("jobs").process_at(&url, "")
     }
 
     /// Promotes a copy of the primary, whose sequences continue exactly where the primary's do.
     fn cut_off_replica(&mut self) {
-        let align =
-            "SELECT setval('jobs.' || sequencename, 1000) FROM pg_sequences WHERE schemaname = 'jobs'";
+        let align = "SELECT setval('jobs.' || sequencename, 1000) FROM pg_sequences WHERE schemaname = 'jobs'";
         self.primary.execute("corriere", align);
         let replica = self.primary.start_replica();
         assert_eq!(replica.execute("postgres", "SELECT pg_promote()"), "t");
@@ -38,7 +44,8 @@ impl Pair {
     }
 
     fn fail_over(&self) {
-        self.address.set_target(&format!("tcp://127.0.0.1:{}", self.replica().port()));
+        self.address
+            .set_target(&format!("tcp://127.0.0.1:{}", self.replica().port()));
         self.address.cut();
     }
 }
@@ -62,8 +69,15 @@ async fn handler_from_before_a_failover_cannot_delete_a_new_message_with_its_id(
     _ = or_timeout(holder.receive()).await;
     _ = or_timeout(old.acknowledge()).await;
     _ = or_timeout(holder.session().connection().close()).await;
-    assert_eq!(pair.replica().execute("corriere", "SELECT id FROM jobs.queue_messages"), "1001");
-    assert_eq!(text(next(&consumer(&newcomer, 0).await).await.message()), "new");
+    assert_eq!(
+        pair.replica()
+            .execute("corriere", "SELECT id FROM jobs.queue_messages"),
+        "1001"
+    );
+    assert_eq!(
+        text(next(&consumer(&newcomer, 0).await).await.message()),
+        "new"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,8 +91,14 @@ async fn clients_and_consumers_of_the_new_primary_share_no_id_with_those_of_the_
     let _new = consumer(&Schema("jobs").process_at(&pair.replica().url(), ""), 0).await;
 
     // A shared client id would pass one client's receipt off as the commit of the other's send.
-    for select in ["SELECT client FROM jobs.queue_consumers", "SELECT id FROM jobs.queue_consumers"] {
-        assert_ne!(pair.primary.execute("corriere", select), pair.replica().execute("corriere", select));
+    for select in [
+        "SELECT client FROM jobs.queue_consumers",
+        "SELECT id FROM jobs.queue_consumers",
+    ] {
+        assert_ne!(
+            pair.primary.execute("corriere", select),
+            pair.replica().execute("corriere", select)
+        );
     }
 }
 

@@ -15,11 +15,23 @@ async fn processes_that_start_together_migrate_once_and_refuse_an_incompatible_s
     let schema = Schema("together");
     let processes = [(); 4].map(|()| schema.process(""));
     join_all(processes.iter().map(|process| process.connect(""))).await;
-    assert_eq!(schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"), "1");
+    assert_eq!(
+        schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"),
+        "1"
+    );
 
     schema.sql("CREATE OR REPLACE VIEW corriere_schema (component, version) AS VALUES ('queue', 99::bigint)");
-    let error = schema.process("").factory("").create_connection().await.unwrap_err().to_string();
-    assert!(error.contains("version 99") && !error.contains(PASSWORD), "{error}");
+    let error = schema
+        .process("")
+        .factory("")
+        .create_connection()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("version 99") && !error.contains(PASSWORD),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -31,7 +43,10 @@ async fn user_who_may_create_nothing_works_after_an_administrator_has_run_the_sc
         "SET password_encryption = md5; CREATE USER guest PASSWORD 'a+b&c'; \
          ALTER USER guest SET default_transaction_isolation = 'serializable'",
     );
-    let url = format!("postgresql://guest:a+b&c@127.0.0.1:{}/corriere", server.port());
+    let url = format!(
+        "postgresql://guest:a+b&c@127.0.0.1:{}/corriere",
+        server.port()
+    );
     let peer = Schema("by_hand").process_at(&url, "");
     match peer.factory("").create_connection().await.unwrap_err() {
         JmsError::Provider(ProviderError::Security { reason }) => {
@@ -40,7 +55,10 @@ async fn user_who_may_create_nothing_works_after_an_administrator_has_run_the_sc
         other => panic!("{other}"),
     }
 
-    server.execute("corriere", &::corriere::postgres::migrations("by_hand").unwrap());
+    server.execute(
+        "corriere",
+        &::corriere::postgres::migrations("by_hand").unwrap(),
+    );
     server.execute(
         "corriere",
         "GRANT USAGE ON SCHEMA by_hand TO guest; \
@@ -51,10 +69,14 @@ async fn user_who_may_create_nothing_works_after_an_administrator_has_run_the_sc
     send(&peer, ["fail 1", "up 1"]).await;
     calls.wait_for(4).await;
     peer.dead_letters(&jobs(), 1).await;
-    let renewed =
-        format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", Schema("by_hand").sql("SELECT now()"));
+    let renewed = format!(
+        "SELECT bool_or(renewed_at > '{}') FROM queue_leases",
+        Schema("by_hand").sql("SELECT now()")
+    );
     Schema("by_hand").wait_for(&renewed, "t").await;
-    Schema("by_hand").wait_for("SELECT count(*) FROM queue_messages", "0").await;
+    Schema("by_hand")
+        .wait_for("SELECT count(*) FROM queue_messages", "0")
+        .await;
     or_timeout(container.stop()).await;
 }
 
@@ -63,7 +85,10 @@ async fn user_who_may_create_nothing_works_after_an_administrator_has_run_the_sc
 async fn ten_idle_listeners_share_a_few_connections_and_statements() {
     let server = shared_postgres();
     let peer = Peer::on_postgres(server.create("idle"));
-    server.execute("postgres", "CREATE EXTENSION IF NOT EXISTS pg_stat_statements");
+    server.execute(
+        "postgres",
+        "CREATE EXTENSION IF NOT EXISTS pg_stat_statements",
+    );
     let count = |sql: &str| server.execute("postgres", sql).parse::<f64>().unwrap();
     let statements = || {
         count(
@@ -71,16 +96,27 @@ async fn ten_idle_listeners_share_a_few_connections_and_statements() {
         )
     };
     let containers = [(); 10].map(|()| listen(&peer, "", "8-8").0);
-    wait_until("all workers have subscribed", || containers.iter().all(|it| it.status().subscribed == 8))
-        .await;
+    wait_until("all workers have subscribed", || {
+        containers.iter().all(|it| it.status().subscribed == 8)
+    })
+    .await;
 
     let (start, before) = (Instant::now(), statements());
     tokio::time::sleep(Duration::from_secs(3)).await;
     // A few belong to the start, such as the first measurement.
-    let (statements, limit) = (statements() - before, 3.0 * start.elapsed().as_secs_f64() + 5.0);
-    assert!(statements <= limit, "{statements} statements in {:?}", start.elapsed());
+    let (statements, limit) = (
+        statements() - before,
+        3.0 * start.elapsed().as_secs_f64() + 5.0,
+    );
     assert!(
-        count("SELECT count(*) FROM pg_stat_activity WHERE datname = 'idle' AND usename IS NOT NULL") <= 5.0
+        statements <= limit,
+        "{statements} statements in {:?}",
+        start.elapsed()
+    );
+    assert!(
+        count(
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = 'idle' AND usename IS NOT NULL"
+        ) <= 5.0
     );
     join_all(containers.iter().map(ListenerContainer::stop)).await;
 }
@@ -92,8 +128,12 @@ async fn polling_alone_delivers_and_measures_the_backlog() {
     let (peer, waiting) = (schema.process("postgres.listen=false"), queue("measured"));
     peer.send_numbered(&waiting, 3).await;
     schema.sql("UPDATE queue_messages SET enqueued_at = now() - interval '1 h' WHERE id = 1");
-    let _idle =
-        peer.session(AcknowledgeMode::Auto).await.create_consumer_with_prefetch(&waiting, 0).await.unwrap();
+    let _idle = peer
+        .session(AcknowledgeMode::Auto)
+        .await
+        .create_consumer_with_prefetch(&waiting, 0)
+        .await
+        .unwrap();
 
     let consumer = consumer(&peer, 10).await;
     send(&schema.process(""), ["polled"]).await;
@@ -104,10 +144,18 @@ async fn polling_alone_delivers_and_measures_the_backlog() {
     // Only a reader has the queues counted.
     assert_eq!(schema.sql("SELECT count(*) FROM queue_census"), "0");
     let factory = corriere_core::ConnectionFactory::from_url(peer.url()).unwrap();
-    corriere_postgres::Queues::of(&factory).unwrap().counts(&[], Duration::ZERO).await.unwrap();
+    corriere_postgres::Queues::of(&factory)
+        .unwrap()
+        .counts(&[], Duration::ZERO)
+        .await
+        .unwrap();
     wait_until("the backlog has been measured", || {
-        LagGauge::all().iter().any(|(queue, _, messages)| (queue, *messages) == (&waiting, 3))
-            && LagGauge::all_ages().iter().any(|(queue, _, age)| *queue == waiting && age.as_secs() >= 3_600)
+        LagGauge::all()
+            .iter()
+            .any(|(queue, _, messages)| (queue, *messages) == (&waiting, 3))
+            && LagGauge::all_ages()
+                .iter()
+                .any(|(queue, _, age)| *queue == waiting && age.as_secs() >= 3_600)
     })
     .await;
 }
@@ -121,7 +169,14 @@ async fn damaged_row_is_dead_lettered_with_its_bytes() {
     schema.sql("UPDATE queue_messages SET headers = 'junk' WHERE id = 1");
     let consumer = consumer(&peer, 10).await;
     assert_eq!(text(next(&consumer).await.message()), "intact");
-    let letters =
-        peer.session(AcknowledgeMode::Auto).await.create_consumer(&peer.dlq_for(&jobs())).await.unwrap();
-    assert_eq!(next(&letters).await.body(), Message::from_bytes(&b"damaged"[..]).body());
+    let letters = peer
+        .session(AcknowledgeMode::Auto)
+        .await
+        .create_consumer(&peer.dlq_for(&jobs()))
+        .await
+        .unwrap();
+    assert_eq!(
+        next(&letters).await.body(),
+        Message::from_bytes(&b"damaged"[..]).body()
+    );
 }

@@ -37,16 +37,28 @@ async fn message_that_kills_its_process_is_dead_lettered_and_prefetched_ones_los
     // Nobody knows whether the first delivery has reached a handler, so only the second one counts.
     for expected in [first("crasher"), nth("crasher", 2)] {
         let (process, proxy) = schema.mortal_process().await;
-        let session =
-            process.connect(ONE_ATTEMPT).await.create_session(AcknowledgeMode::Client).await.unwrap();
+        let session = process
+            .connect(ONE_ATTEMPT)
+            .await
+            .create_session(AcknowledgeMode::Client)
+            .await
+            .unwrap();
         let consumer = session.create_consumer(&jobs()).await.unwrap();
         let delivery = next(&consumer).await;
         delivery.attempt_recorded().await;
         assert_eq!(DeliverySummary::of(&delivery), expected);
         proxy.go_offline();
-        schema.wait_for("SELECT count(*) FROM queue_messages WHERE state = 'ready'", "2").await;
+        schema
+            .wait_for(
+                "SELECT count(*) FROM queue_messages WHERE state = 'ready'",
+                "2",
+            )
+            .await;
     }
-    assert_eq!(schema.sql("SELECT failures FROM queue_messages ORDER BY id"), "1\n0");
+    assert_eq!(
+        schema.sql("SELECT failures FROM queue_messages ORDER BY id"),
+        "1\n0"
+    );
 
     let (container, calls) = listen(&survivor, ONE_ATTEMPT, "1");
     assert_eq!(calls.wait_for(1).await, [nth("innocent", 2)]);
@@ -89,7 +101,10 @@ async fn crash_of_a_peer_does_not_stop_a_listener_without_retries() {
 async fn suspect_that_waits_to_run_alone_shows_as_a_hold() {
     let (container, calls) = survivor_of_a_crash(Schema("waiting_suspect"), 1).await;
     wait_until("the listener names the hold", || {
-        container.status().hold.is_some_and(|hold| hold.reason == HoldReason::CrashSuspect && !hold.is_fault)
+        container
+            .status()
+            .hold
+            .is_some_and(|hold| hold.reason == HoldReason::CrashSuspect && !hold.is_fault)
     })
     .await;
     assert_eq!(calls.all(), [first("hang")]);
@@ -106,7 +121,10 @@ async fn single_worker_does_not_overtake_the_messages_of_its_dead_process() {
     next(&dead).await;
     proxy.go_offline();
     let (container, calls) = listen(&schema.process(""), "", "1");
-    assert_eq!(calls.wait_for(2).await, [nth("claimed", 2), first("waiting")]);
+    assert_eq!(
+        calls.wait_for(2).await,
+        [nth("claimed", 2), first("waiting")]
+    );
     or_timeout(container.stop()).await;
 }
 
@@ -115,11 +133,20 @@ async fn single_worker_does_not_overtake_the_messages_of_its_dead_process() {
 async fn dead_process_loses_its_client_id_its_temporary_queue_and_its_plain_subscription() {
     let schema = Schema("leftovers");
     let ((process, proxy), survivor) = (schema.mortal_process().await, schema.process(""));
-    let session =
-        process.connect("jms.clientID=shop").await.create_session(AcknowledgeMode::Auto).await.unwrap();
-    let (topic, temporary) =
-        (Destination::topic("prices").unwrap(), session.create_temporary_queue().await.unwrap());
-    let _subscriber = session.create_consumer_with_prefetch(&topic, 0).await.unwrap();
+    let session = process
+        .connect("jms.clientID=shop")
+        .await
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
+    let (topic, temporary) = (
+        Destination::topic("prices").unwrap(),
+        session.create_temporary_queue().await.unwrap(),
+    );
+    let _subscriber = session
+        .create_consumer_with_prefetch(&topic, 0)
+        .await
+        .unwrap();
     let sender = survivor.session(AcknowledgeMode::Auto).await;
     for destination in [&topic, temporary.destination()] {
         send_text(&sender, destination, "left over").await;
@@ -140,7 +167,10 @@ async fn listener_reports_a_frozen_server_and_resumes_on_the_next_one() {
     let (container, calls) = listen(&process, "", "1");
     or_timeout(container.ready()).await;
     proxy.blackhole();
-    wait_until("the listener reports the outage", || container.status().connection_error.is_some()).await;
+    wait_until("the listener reports the outage", || {
+        container.status().connection_error.is_some()
+    })
+    .await;
 
     // The old connections stay open and silent.
     proxy.resume_for_new_connections();
@@ -156,17 +186,26 @@ async fn listener_reports_read_only_sessions_and_resumes_when_new_ones_can_write
     let peer = Peer::on_postgres(server.create("read_only"));
     let (container, calls) = listen(&peer, "", "1");
     or_timeout(container.ready()).await;
-    server.execute("postgres", "ALTER DATABASE read_only SET default_transaction_read_only = on");
+    server.execute(
+        "postgres",
+        "ALTER DATABASE read_only SET default_transaction_read_only = on",
+    );
     server.execute(
         "postgres",
         "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'read_only'",
     );
     wait_until("the listener names the problem", || {
-        container.status().connection_error.is_some_and(|error| error.contains("read-only"))
+        container
+            .status()
+            .connection_error
+            .is_some_and(|error| error.contains("read-only"))
     })
     .await;
 
-    server.execute("postgres", "ALTER DATABASE read_only RESET default_transaction_read_only");
+    server.execute(
+        "postgres",
+        "ALTER DATABASE read_only RESET default_transaction_read_only",
+    );
     send(&peer, ["after"]).await;
     assert_eq!(calls.wait_for(1).await, [first("after")]);
     or_timeout(container.stop()).await;
@@ -178,7 +217,10 @@ async fn login_that_takes_longer_than_a_renewal_may_does_not_end_the_lease() {
     let schema = Schema("slow_login");
     let peer = schema.process("postgres.lease=7000&options[post_auth_delay]=4");
     let connection = peer.factory("").create_connection().await.unwrap();
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
+    let renewed = format!(
+        "SELECT bool_or(renewed_at > '{}') FROM queue_leases",
+        schema.sql("SELECT now()")
+    );
     schema.wait_for(&renewed, "t").await;
     assert!(connection.is_open());
 }
@@ -191,8 +233,10 @@ async fn lease_is_renewed_while_the_only_thread_of_the_runtime_is_blocked() {
     send(&peer, ["job"]).await;
     let holder = consumer(&peer, 0).await;
     let delivery = next(&holder).await;
-    let has_outlived =
-        format!("SELECT bool_or(renewed_at - lease > '{}') FROM queue_leases", schema.sql("SELECT now()"));
+    let has_outlived = format!(
+        "SELECT bool_or(renewed_at - lease > '{}') FROM queue_leases",
+        schema.sql("SELECT now()")
+    );
     assert!((0..300).any(|_| {
         std::thread::sleep(Duration::from_millis(200));
         schema.sql(&has_outlived) == "t"
@@ -212,5 +256,10 @@ async fn newcomer_takes_a_lapsed_client_id_but_ends_other_leases_only_once_they_
     );
     let _connection = schema.process("").connect("jms.clientID=shop").await;
     schema.sql("UPDATE queue_leases SET missed_at = now() - interval '7 h' WHERE process = 3");
-    schema.wait_for("SELECT client_id FROM queue_clients WHERE process BETWEEN 1 AND 3", "other").await;
+    schema
+        .wait_for(
+            "SELECT client_id FROM queue_clients WHERE process BETWEEN 1 AND 3",
+            "other",
+        )
+        .await;
 }

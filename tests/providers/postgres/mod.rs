@@ -17,7 +17,9 @@ use ::corriere::listener_container::ListenerContainer;
 use ::corriere_container::listener_container::ContainerSettings;
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::message::GROUP_ID;
-use corriere_core::{AcknowledgeMode, Consumer, Delivery, Destination, Message, SendOptions, Session};
+use corriere_core::{
+    AcknowledgeMode, Consumer, Delivery, Destination, Message, SendOptions, Session,
+};
 use corriere_templates::JsonConverter;
 use corriere_tests::databases::Database;
 use corriere_tests::fault_proxy::FaultProxy;
@@ -40,7 +42,10 @@ impl Schema {
     fn process_at(self, url: &str, options: &str) -> Peer {
         static NUMBER: AtomicU64 = AtomicU64::new(1);
         let name = format!("process{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-        Peer::on_postgres(format!("{url}?application_name={name}&postgres.schema={}&{options}", self.0))
+        Peer::on_postgres(format!(
+            "{url}?application_name={name}&postgres.schema={}&{options}",
+            self.0
+        ))
     }
 
     /// Returns a process with a short lease, which dies for the database when its proxy goes offline.
@@ -49,7 +54,10 @@ impl Schema {
     }
 
     async fn process_behind_proxy(self, options: &str) -> (Peer, FaultProxy) {
-        let (url, address) = (shared_postgres().url(), format!("127.0.0.1:{}", shared_postgres().port()));
+        let (url, address) = (
+            shared_postgres().url(),
+            format!("127.0.0.1:{}", shared_postgres().port()),
+        );
         let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
         let url = url.replace(&address, proxy.url().trim_start_matches("tcp://"));
         (self.process_at(&url, options), proxy)
@@ -61,7 +69,12 @@ impl Schema {
     }
 
     async fn wait_for(self, sql: &str, expected: &str) {
-        wait_for_sql(shared_postgres(), &format!("SET search_path = {}; {sql}", self.0), expected).await;
+        wait_for_sql(
+            shared_postgres(),
+            &format!("SET search_path = {}; {sql}", self.0),
+            expected,
+        )
+        .await;
     }
 }
 
@@ -97,17 +110,25 @@ async fn send<T: AsRef<str>>(peer: &Peer, texts: impl IntoIterator<Item = T>) {
 }
 
 async fn send_in(session: &Session, text: &str) {
-    or_timeout(session.send(&jobs(), &message(text), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(&jobs(), &message(text), &SendOptions::default()))
+        .await
+        .unwrap();
 }
 
 /// Opens a consumer of [`jobs`] that acknowledges nothing by itself.
 async fn consumer(peer: &Peer, prefetch: u32) -> Consumer {
     let session = peer.session(AcknowledgeMode::Individual).await;
-    or_timeout(session.create_consumer_with_prefetch(&jobs(), prefetch)).await.unwrap()
+    or_timeout(session.create_consumer_with_prefetch(&jobs(), prefetch))
+        .await
+        .unwrap()
 }
 
 async fn available(consumer: &Consumer) -> Vec<String> {
-    receive_available(consumer).await.iter().map(|delivery| text(delivery).to_owned()).collect()
+    receive_available(consumer)
+        .await
+        .iter()
+        .map(|delivery| text(delivery).to_owned())
+        .collect()
 }
 
 /// The calls of a listener.
@@ -120,7 +141,10 @@ impl Calls {
     }
 
     async fn wait_for(&self, count: usize) -> Vec<DeliverySummary> {
-        wait_until(&format!("the listener has had {count} calls"), || self.all().len() >= count).await;
+        wait_until(&format!("the listener has had {count} calls"), || {
+            self.all().len() >= count
+        })
+        .await;
         self.all()
     }
 }
@@ -135,14 +159,27 @@ fn listen(peer: &Peer, options: &str, concurrency: &str) -> (ListenerContainer, 
             if text(&delivery).starts_with("hang") {
                 std::future::pending::<()>().await;
             }
-            if text(&delivery).starts_with("fail") { Err(ListenerError::redeliver("failed")) } else { Ok(()) }
+            if text(&delivery).starts_with("fail") {
+                Err(ListenerError::redeliver("failed"))
+            } else {
+                Ok(())
+            }
         }
     });
     (start(listener, peer, options, concurrency), calls)
 }
 
-fn start(listener: ListenerDef, peer: &Peer, options: &str, concurrency: &str) -> ListenerContainer {
-    let mut settings = ContainerSettings::new(peer.factory(options), jobs(), Arc::new(JsonConverter::new()));
+fn start(
+    listener: ListenerDef,
+    peer: &Peer,
+    options: &str,
+    concurrency: &str,
+) -> ListenerContainer {
+    let mut settings = ContainerSettings::new(
+        peer.factory(options),
+        jobs(),
+        Arc::new(JsonConverter::new()),
+    );
     settings.concurrency = concurrency.parse().unwrap();
     settings.shutdown_timeout = Duration::ZERO;
     ListenerContainer::start(listener, settings).unwrap()

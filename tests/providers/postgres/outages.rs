@@ -16,7 +16,9 @@ async fn run_jobs_while_sessions_end(database: &str, job: Duration, pause: Durat
     let (server, calls) = (shared_postgres(), Calls::default());
     let url = server.create(database);
     let peers = [(); 2].map(|()| Schema("jobs").process_at(&url, ""));
-    let texts = ["a 1", "a 2", "a 3", "b 1", "b 2", "b 3", "c 1", "c 2", "c 3"];
+    let texts = [
+        "a 1", "a 2", "a 3", "b 1", "b 2", "b 3", "c 1", "c 2", "c 3",
+    ];
     let containers = peers.each_ref().map(|peer| {
         let log = calls.clone();
         let listener = ListenerDef::new("jobs", move |delivery: Delivery| {
@@ -54,17 +56,27 @@ async fn jobs_run_once_while_sessions_are_terminated() {
 #[tokio::test]
 #[ignore = "takes more than a minute; run `cargo xtask release-check slow`"]
 async fn jobs_of_25_seconds_run_once_while_a_session_is_terminated_every_two_seconds() {
-    run_jobs_while_sessions_end("long_resets", Duration::from_secs(25), Duration::from_secs(2)).await;
+    run_jobs_while_sessions_end(
+        "long_resets",
+        Duration::from_secs(25),
+        Duration::from_secs(2),
+    )
+    .await;
 }
 
 /// Runs `operation`, and cuts its connection while the server has its statement, which commits afterwards.
-async fn lose_the_answer<T>(schema: Schema, proxy: &FaultProxy, operation: impl Future<Output = T>) -> T {
-    let mut blocker = PgConnection::connect(&shared_postgres().url()).await.unwrap();
+async fn lose_the_answer<T>(
+    schema: Schema,
+    proxy: &FaultProxy,
+    operation: impl Future<Output = T>,
+) -> T {
+    let mut blocker = PgConnection::connect(&shared_postgres().url())
+        .await
+        .unwrap();
     let lock = format!("BEGIN; LOCK {}.queue_messages IN EXCLUSIVE MODE", schema.0);
     blocker.execute(AssertSqlSafe(lock)).await.unwrap();
     let fault = async {
-        let is_waiting =
-            "SELECT count(*) > 0 FROM pg_locks WHERE relation = 'queue_messages'::regclass AND NOT granted";
+        let is_waiting = "SELECT count(*) > 0 FROM pg_locks WHERE relation = 'queue_messages'::regclass AND NOT granted";
         schema.wait_for(is_waiting, "t").await;
         proxy.cut();
         blocker.execute("COMMIT").await.unwrap();
@@ -81,13 +93,24 @@ async fn claim_and_commit_whose_answers_are_lost_take_effect_once() {
     // On a busy machine, the commit would give up on the test's lock.
     schema.sql("ALTER FUNCTION queue_commit RESET lock_timeout");
     let session = process.session(AcknowledgeMode::Transacted).await;
-    let consumer = session.create_consumer_with_prefetch(&jobs(), 0).await.unwrap();
+    let consumer = session
+        .create_consumer_with_prefetch(&jobs(), 0)
+        .await
+        .unwrap();
     assert_eq!(DeliverySummary::of(&next(&consumer).await), first("a 1"));
-    assert_eq!(DeliverySummary::of(&lose_the_answer(schema, &proxy, next(&consumer)).await), first("a 2"));
+    assert_eq!(
+        DeliverySummary::of(&lose_the_answer(schema, &proxy, next(&consumer)).await),
+        first("a 2")
+    );
 
     send_in(&session, "output").await;
-    lose_the_answer(schema, &proxy, session.commit()).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 2).await, [first("a 3"), first("output")]);
+    lose_the_answer(schema, &proxy, session.commit())
+        .await
+        .unwrap();
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [first("a 3"), first("output")]
+    );
     session.commit().await.unwrap();
     assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "0");
 }
@@ -104,28 +127,49 @@ async fn outage_beyond_the_lease_costs_neither_a_running_job_nor_a_subscription(
         let gate = Arc::clone(&gate);
         async move { drop(gate.acquire().await) }
     });
-    let (session, topic) =
-        (process.session(AcknowledgeMode::Auto).await, Destination::topic("prices").unwrap());
+    let (session, topic) = (
+        process.session(AcknowledgeMode::Auto).await,
+        Destination::topic("prices").unwrap(),
+    );
     let subscriber = session.create_consumer(&topic).await.unwrap();
     send_text(&session, &topic, "prefetched").await;
     let sender = process.session(AcknowledgeMode::Auto).await;
     send(&process, ["a 1"]).await;
     let container = start(listener, &process, "", "1");
     calls.wait_for(1).await;
-    wait_until("the event has been prefetched", || subscriber.has_buffered()).await;
+    wait_until("the event has been prefetched", || {
+        subscriber.has_buffered()
+    })
+    .await;
 
     proxy.go_offline();
-    wait_until("the listener reports the outage", || container.status().connection_error.is_some()).await;
-    schema.wait_for("SELECT bool_and(renewed_at + lease < now()) FROM queue_leases", "t").await;
-    assert!(subscriber.try_receive_unacked().is_none(), "a message starts although its lease may have ended");
+    wait_until("the listener reports the outage", || {
+        container.status().connection_error.is_some()
+    })
+    .await;
+    schema
+        .wait_for(
+            "SELECT bool_and(renewed_at + lease < now()) FROM queue_leases",
+            "t",
+        )
+        .await;
+    assert!(
+        subscriber.try_receive_unacked().is_none(),
+        "a message starts although its lease may have ended"
+    );
     // A connection with nothing to lose does not keep its caller waiting.
-    or_timeout(sender.send(&jobs(), &message("refused"), &SendOptions::default())).await.unwrap_err();
+    or_timeout(sender.send(&jobs(), &message("refused"), &SendOptions::default()))
+        .await
+        .unwrap_err();
     finish.add_permits(1);
 
     reconnect(&proxy);
     send(&process, ["a 2"]).await;
     assert_eq!(calls.wait_for(2).await, [first("a 1"), first("a 2")]);
-    assert_eq!(DeliverySummary::of(&next(&subscriber).await), first("prefetched"));
+    assert_eq!(
+        DeliverySummary::of(&next(&subscriber).await),
+        first("prefetched")
+    );
     or_timeout(container.stop()).await;
 }
 
@@ -148,11 +192,17 @@ async fn connection_ends_if_the_next_server_does_not_know_its_claim() {
     send(&process, ["job"]).await;
     let holder = consumer(&process, 0).await;
     let delivery = next(&holder).await;
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
+    let renewed = format!(
+        "SELECT bool_or(renewed_at > '{}') FROM queue_leases",
+        schema.sql("SELECT now()")
+    );
     schema.wait_for(&renewed, "t").await;
     schema.sql("UPDATE queue_messages SET state = 'ready', consumer = NULL");
     proxy.cut();
-    wait_until("the loss is confirmed", || !delivery.session().connection().is_open()).await;
+    wait_until("the loss is confirmed", || {
+        !delivery.session().connection().is_open()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -169,7 +219,8 @@ async fn stop_during_an_outage_waits_to_acknowledge_the_finished_jobs() {
         let gate = Arc::clone(&gate);
         async move { drop(gate.acquire().await) }
     });
-    let mut settings = ContainerSettings::new(process.factory(""), jobs(), Arc::new(JsonConverter::new()));
+    let mut settings =
+        ContainerSettings::new(process.factory(""), jobs(), Arc::new(JsonConverter::new()));
     settings.concurrency = "4-4".parse().unwrap();
     let container = ListenerContainer::start(listener, settings).unwrap();
     send(&process, ["1", "2", "3", "4"]).await;

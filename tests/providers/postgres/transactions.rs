@@ -10,7 +10,9 @@ use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 use super::*;
 
 async fn begin() -> PgConnection {
-    let mut connection = PgConnection::connect(&shared_postgres().url()).await.unwrap();
+    let mut connection = PgConnection::connect(&shared_postgres().url())
+        .await
+        .unwrap();
     connection.execute("BEGIN").await.unwrap();
     connection
 }
@@ -24,7 +26,10 @@ async fn queues(peer: &Peer) -> Queues {
 /// Does what an inbox does at the beginning of its transaction.
 async fn enlist(queues: &Queues, transaction: &mut PgConnection, deliveries: &[Delivery]) {
     transaction
-        .execute(AssertSqlSafe(format!("SELECT {}", queues.claimed(deliveries).unwrap().enlist_sql(true))))
+        .execute(AssertSqlSafe(format!(
+            "SELECT {}",
+            queues.claimed(deliveries).unwrap().enlist_sql(true)
+        )))
         .await
         .unwrap();
 }
@@ -36,8 +41,12 @@ async fn settle(
     deliveries: &[Delivery],
 ) -> Result<(), Refusal> {
     let claimed = queues.claimed(deliveries).unwrap();
-    let result = transaction.execute(AssertSqlSafe(claimed.delete_sql(true))).await;
-    result.map(drop).map_err(|error| claimed.on_error(&error).unwrap())
+    let result = transaction
+        .execute(AssertSqlSafe(claimed.delete_sql(true)))
+        .await;
+    result
+        .map(drop)
+        .map_err(|error| claimed.on_error(&error).unwrap())
 }
 
 fn keyed(text: &str) -> Message {
@@ -66,8 +75,14 @@ async fn rejected_commit_applies_neither_its_sends_nor_its_acknowledgements() {
         send_text(&session, &queue(name), "output").await;
     }
     let error = session.commit().await.unwrap_err();
-    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error}");
-    assert_eq!(schema.sql("SELECT queue FROM queue_messages"), "queue://jobs");
+    assert!(
+        matches!(error, JmsError::TransactionRolledBack { .. }),
+        "{error}"
+    );
+    assert_eq!(
+        schema.sql("SELECT queue FROM queue_messages"),
+        "queue://jobs"
+    );
 
     next(&consumer).await;
     send_text(&session, &queue("accepted"), "output").await;
@@ -79,7 +94,10 @@ async fn rejected_commit_applies_neither_its_sends_nor_its_acknowledgements() {
          FOR EACH ROW EXECUTE FUNCTION has_output()",
     );
     session.commit().await.unwrap();
-    assert_eq!(schema.sql("SELECT queue FROM queue_messages"), "queue://accepted");
+    assert_eq!(
+        schema.sql("SELECT queue FROM queue_messages"),
+        "queue://accepted"
+    );
 }
 
 #[tokio::test]
@@ -92,14 +110,20 @@ async fn message_that_commits_late_still_arrives_before_the_next_one_of_its_send
     send(&peer, ["early", "early"]).await;
     let consumer = consumer(&peer, 0).await;
     // A renewal would move the cursor past the open transaction, if it ignored that.
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
+    let renewed = format!(
+        "SELECT bool_or(renewed_at > '{}') FROM queue_leases",
+        schema.sql("SELECT now()")
+    );
     schema.wait_for(&renewed, "t").await;
     for _ in 0..2 {
         next(&consumer).await.acknowledge().await.unwrap();
     }
     late.execute("COMMIT").await.unwrap();
     send(&peer, ["next"]).await;
-    assert_eq!(receive_summaries(&consumer, 2).await, [first("late"), first("next")]);
+    assert_eq!(
+        receive_summaries(&consumer, 2).await,
+        [first("late"), first("next")]
+    );
 }
 
 #[tokio::test]
@@ -110,13 +134,20 @@ async fn group_continues_after_a_transaction_has_settled_its_head_and_the_proces
     send(&process, ["a 1", "a 2"]).await;
     let (holder, queues) = (consumer(&process, 0).await, queues(&process).await);
     let (delivery, mut transaction) = (next(&holder).await, begin().await);
-    settle(&queues, &mut transaction, &[delivery]).await.unwrap();
+    settle(&queues, &mut transaction, &[delivery])
+        .await
+        .unwrap();
     proxy.go_offline();
 
     let waiter = consumer(&schema.process(""), 0).await;
     assert!(available(&waiter).await.is_empty());
-    schema.wait_for("SELECT count(*) FROM queue_clients WHERE has_ended", "1").await;
-    assert!(available(&waiter).await.is_empty(), "the open transaction may still be rolled back");
+    schema
+        .wait_for("SELECT count(*) FROM queue_clients WHERE has_ended", "1")
+        .await;
+    assert!(
+        available(&waiter).await.is_empty(),
+        "the open transaction may still be rolled back"
+    );
     transaction.execute("COMMIT").await.unwrap();
     assert_eq!(DeliverySummary::of(&next(&waiter).await), first("a 2"));
 }
@@ -148,7 +179,9 @@ async fn process_ends_its_own_transactions_whose_connections_it_has_lost() {
     let (deliveries, mut orphans) = ([next(&holder).await], [begin().await, begin().await]);
     for orphan in &mut orphans {
         or_timeout(enlist(&queues, orphan, &deliveries)).await;
-        or_timeout(settle(&queues, orphan, &deliveries)).await.unwrap();
+        or_timeout(settle(&queues, orphan, &deliveries))
+            .await
+            .unwrap();
     }
     // The second one still locks the row.
     proxy.cut();
@@ -165,7 +198,10 @@ async fn transaction_cannot_settle_a_message_that_has_been_taken_over() {
     let (holder, queues) = (consumer(&peer, 0).await, queues(&peer).await);
     let (delivery, mut transaction) = (next(&holder).await, begin().await);
     schema.sql("UPDATE queue_messages SET consumer = consumer + 1");
-    assert_eq!(settle(&queues, &mut transaction, &[delivery]).await, Err(Refusal::LeaseLost));
+    assert_eq!(
+        settle(&queues, &mut transaction, &[delivery]).await,
+        Err(Refusal::LeaseLost)
+    );
     transaction.execute("COMMIT").await.unwrap();
     assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "1");
 }
@@ -190,12 +226,19 @@ async fn concurrent_sends_with_one_key_do_not_wait_for_each_other_and_are_delive
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn running_job_neither_replaces_nor_aborts_a_transaction_that_commits_later() {
     let peer = Schema("late_key").process("");
-    let (queues, mut late, mut early, mut repeatable) =
-        (queues(&peer).await, begin().await, begin().await, begin().await);
+    let (queues, mut late, mut early, mut repeatable) = (
+        queues(&peer).await,
+        begin().await,
+        begin().await,
+        begin().await,
+    );
     insert(&queues, &mut late, keyed("late")).await;
     insert(&queues, &mut early, keyed("early")).await;
     early.execute("COMMIT").await.unwrap();
-    repeatable.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
+    repeatable
+        .execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await
+        .unwrap();
     let consumer = consumer(&peer, 0).await;
     assert_eq!(DeliverySummary::of(&next(&consumer).await), first("early"));
 
@@ -227,8 +270,9 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
             }
         };
         let start = || {
-            let options =
-                format!("jms.redeliveryPolicy.initialRedeliveryDelay={delay_ms}&jms.prefetchPolicy.all=0");
+            let options = format!(
+                "jms.redeliveryPolicy.initialRedeliveryDelay={delay_ms}&jms.prefetchPolicy.all=0"
+            );
             let mut settings = ContainerSettings::new(
                 schema.process("").factory(&options),
                 jobs(),
@@ -239,13 +283,24 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
         };
         let containers = [start(), start()];
         for (count, text) in [(1, "old"), (2, "new")] {
-            session.send(&jobs(), &keyed(text), &SendOptions::default()).await.unwrap();
+            session
+                .send(&jobs(), &keyed(text), &SendOptions::default())
+                .await
+                .unwrap();
             calls.wait_for(count).await;
         }
-        schema.wait_for("SELECT count(*) FROM queue_messages", "1").await;
+        schema
+            .wait_for("SELECT count(*) FROM queue_messages", "1")
+            .await;
         may_fail.notify_one();
-        schema.wait_for("SELECT count(*) FROM queue_messages", "0").await;
-        assert_eq!(calls.all(), [first("old"), first("new")], "{concurrency}, {delay_ms} ms");
+        schema
+            .wait_for("SELECT count(*) FROM queue_messages", "0")
+            .await;
+        assert_eq!(
+            calls.all(),
+            [first("old"), first("new")],
+            "{concurrency}, {delay_ms} ms"
+        );
         for container in containers {
             or_timeout(container.stop()).await;
         }
@@ -257,17 +312,28 @@ async fn job_that_fails_after_its_replacement_has_run_is_dropped() {
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn replacement_does_not_wait_out_the_backoff_of_the_message_that_it_replaces() {
-    for peer in [Peer::corriere().await, Schema("replaced_backoff").process("")] {
+    for peer in [
+        Peer::corriere().await,
+        Schema("replaced_backoff").process(""),
+    ] {
         for (concurrency, prefetch) in [("1", 0), ("1", 10), ("2-2", 0), ("2-2", 10)] {
             for is_sent_during_the_job in [false, true] {
-                println!("{}: {concurrency}, {prefetch}, {is_sent_during_the_job}", peer.url());
+                println!(
+                    "{}: {concurrency}, {prefetch}, {is_sent_during_the_job}",
+                    peer.url()
+                );
                 replace_a_failing_job(&peer, concurrency, prefetch, is_sent_during_the_job).await;
             }
         }
     }
 }
 
-async fn replace_a_failing_job(peer: &Peer, concurrency: &str, prefetch: u32, is_sent_during_the_job: bool) {
+async fn replace_a_failing_job(
+    peer: &Peer,
+    concurrency: &str,
+    prefetch: u32,
+    is_sent_during_the_job: bool,
+) {
     let calls = Calls::default();
     let may_fail = Arc::new(tokio::sync::Notify::new());
     let shared = (calls.clone(), Arc::clone(&may_fail));
@@ -277,14 +343,25 @@ async fn replace_a_failing_job(peer: &Peer, concurrency: &str, prefetch: u32, is
             calls.0.lock().unwrap().push(DeliverySummary::of(&delivery));
             if text(&delivery) == "a old" {
                 may_fail.notified().await;
-                return Err(ListenerError::retry_after(Duration::from_secs(3_600), "failed"));
+                return Err(ListenerError::retry_after(
+                    Duration::from_secs(3_600),
+                    "failed",
+                ));
             }
             Ok(())
         }
     });
-    let container = start(listener, peer, &format!("jms.prefetchPolicy.all={prefetch}"), concurrency);
+    let container = start(
+        listener,
+        peer,
+        &format!("jms.prefetchPolicy.all={prefetch}"),
+        concurrency,
+    );
     let session = peer.session(AcknowledgeMode::Auto).await;
-    session.send(&jobs(), &keyed("a old"), &SendOptions::default()).await.unwrap();
+    session
+        .send(&jobs(), &keyed("a old"), &SendOptions::default())
+        .await
+        .unwrap();
     send_in(&session, "a between").await;
     calls.wait_for(1).await;
 
@@ -292,10 +369,16 @@ async fn replace_a_failing_job(peer: &Peer, concurrency: &str, prefetch: u32, is
         may_fail.notify_one();
         wait_until("the job has failed", || container.status().failed == 1).await;
     }
-    session.send(&jobs(), &keyed("a new"), &SendOptions::default()).await.unwrap();
+    session
+        .send(&jobs(), &keyed("a new"), &SendOptions::default())
+        .await
+        .unwrap();
     may_fail.notify_one();
 
-    assert_eq!(calls.wait_for(3).await, ["a old", "a between", "a new"].map(first));
+    assert_eq!(
+        calls.wait_for(3).await,
+        ["a old", "a between", "a new"].map(first)
+    );
     wait_until("both jobs are done", || container.status().handled == 2).await;
     or_timeout(container.stop()).await;
 }
@@ -304,13 +387,24 @@ async fn replace_a_failing_job(peer: &Peer, concurrency: &str, prefetch: u32, is
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn retry_that_a_single_worker_has_inherited_can_still_be_replaced() {
     let (schema, delay) = (Schema("inherited_retry"), Duration::from_secs(5));
-    let options = format!("jms.redeliveryPolicy.initialRedeliveryDelay={}", delay.as_millis());
+    let options = format!(
+        "jms.redeliveryPolicy.initialRedeliveryDelay={}",
+        delay.as_millis()
+    );
     let peer = schema.process("");
     let session = peer.session(AcknowledgeMode::Auto).await;
-    session.send(&jobs(), &keyed("fail"), &SendOptions::default()).await.unwrap();
+    session
+        .send(&jobs(), &keyed("fail"), &SendOptions::default())
+        .await
+        .unwrap();
     let began = std::time::Instant::now();
     let (predecessor, _) = listen(&peer, &options, "1");
-    schema.wait_for("SELECT count(*) FROM queue_messages WHERE failures = 0", "0").await;
+    schema
+        .wait_for(
+            "SELECT count(*) FROM queue_messages WHERE failures = 0",
+            "0",
+        )
+        .await;
     or_timeout(predecessor.stop()).await;
 
     let version = schema.sql("SELECT xmin FROM queue_messages");
@@ -318,7 +412,10 @@ async fn retry_that_a_single_worker_has_inherited_can_still_be_replaced() {
     // The claim writes a new version of the row.
     let unclaimed = format!("SELECT count(*) FROM queue_messages WHERE xmin::text = '{version}'");
     schema.wait_for(&unclaimed, "0").await;
-    session.send(&jobs(), &keyed("new"), &SendOptions::default()).await.unwrap();
+    session
+        .send(&jobs(), &keyed("new"), &SendOptions::default())
+        .await
+        .unwrap();
     // On a slow machine, the retry may rightly have come first.
     if began.elapsed() < delay {
         assert_eq!(calls.wait_for(1).await[0], first("new"));
@@ -331,9 +428,16 @@ async fn retry_that_a_single_worker_has_inherited_can_still_be_replaced() {
 async fn retry_with_a_replace_key_keeps_its_attempts_and_its_place_before_a_single_worker() {
     let peer = Schema("keyed_retry").process("");
     let session = peer.session(AcknowledgeMode::Auto).await;
-    session.send(&jobs(), &keyed("fail"), &SendOptions::default()).await.unwrap();
+    session
+        .send(&jobs(), &keyed("fail"), &SendOptions::default())
+        .await
+        .unwrap();
     send(&peer, ["next"]).await;
-    let (container, calls) = listen(&peer, &format!("{IMMEDIATE_REDELIVERY}&jms.prefetchPolicy.all=10"), "1");
+    let (container, calls) = listen(
+        &peer,
+        &format!("{IMMEDIATE_REDELIVERY}&jms.prefetchPolicy.all=10"),
+        "1",
+    );
     assert_eq!(calls.wait_for(4).await[3], first("next"));
     peer.dead_letters(&jobs(), 1).await;
     or_timeout(container.stop()).await;
@@ -366,19 +470,46 @@ async fn delayed_messages_are_listed_and_cancelled_and_reach_a_later_subscriber(
     let (peer, topic) = (schema.process(""), Destination::topic("events").unwrap());
     let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
     for destination in [&jobs(), &topic] {
-        let cancelled = template.to(destination).delay(HOUR).convert_and_send("cancelled").await.unwrap();
-        let kept = template.to(destination).delay(2 * HOUR).convert_and_send("kept").await.unwrap();
+        let cancelled = template
+            .to(destination)
+            .delay(HOUR)
+            .convert_and_send("cancelled")
+            .await
+            .unwrap();
+        let kept = template
+            .to(destination)
+            .delay(2 * HOUR)
+            .convert_and_send("kept")
+            .await
+            .unwrap();
         for is_scheduled in [true, false] {
-            assert_eq!(template.cancel_scheduled(destination, &cancelled).await.unwrap(), is_scheduled);
+            assert_eq!(
+                template
+                    .cancel_scheduled(destination, &cancelled)
+                    .await
+                    .unwrap(),
+                is_scheduled
+            );
         }
         let listed = or_timeout(template.scheduled(destination)).await.unwrap();
-        let listed: Vec<_> = listed.into_iter().map(|it| (it.id, it.schedule.delay)).collect();
+        let listed: Vec<_> = listed
+            .into_iter()
+            .map(|it| (it.id, it.schedule.delay))
+            .collect();
         assert_eq!(listed, [(kept.to_string(), Some(2 * HOUR))]);
 
-        let consumer = peer.session(AcknowledgeMode::Auto).await.create_consumer(destination).await.unwrap();
+        let consumer = peer
+            .session(AcknowledgeMode::Auto)
+            .await
+            .create_consumer(destination)
+            .await
+            .unwrap();
         schema.sql("UPDATE queue_messages SET due_at = now() WHERE state = 'scheduled'");
         assert_eq!(
-            next(&consumer).await.property::<String>("scheduledJobId").unwrap(),
+            next(&consumer)
+                .await
+                .property::<String>("scheduledJobId")
+                .unwrap(),
             Some(kept.to_string())
         );
     }
@@ -391,11 +522,18 @@ async fn send_that_waits_for_a_duplicate_id_delays_only_its_destination() {
     let peer = schema.process("");
     let session = peer.session(AcknowledgeMode::Auto).await;
     let mut holder = begin().await;
-    holder.execute("SELECT blocked_send.send('jobs', '1', duplicate_id => 'a')").await.unwrap();
+    holder
+        .execute("SELECT blocked_send.send('jobs', '1', duplicate_id => 'a')")
+        .await
+        .unwrap();
     let mut duplicate = message("duplicate");
-    duplicate.set_property(corriere_core::message::DUPLICATE_ID, "a").unwrap();
+    duplicate
+        .set_property(corriere_core::message::DUPLICATE_ID, "a")
+        .unwrap();
     let send = async |name: &str, message: Message| {
-        session.send(&queue(name), &message, &SendOptions::default()).await
+        session
+            .send(&queue(name), &message, &SendOptions::default())
+            .await
     };
 
     let healthy = async {
@@ -410,14 +548,19 @@ async fn send_that_waits_for_a_duplicate_id_delays_only_its_destination() {
     ))
     .await;
     blocked.and(later).unwrap();
-    assert_eq!(available(&consumer(&peer, 10).await).await, ["duplicate", "later"]);
+    assert_eq!(
+        available(&consumer(&peer, 10).await).await,
+        ["duplicate", "later"]
+    );
 }
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn only_one_open_transaction_notifies_and_the_others_are_announced() {
     let schema = Schema("one_notifier");
-    let mut notifications = sqlx::postgres::PgListener::connect(&shared_postgres().url()).await.unwrap();
+    let mut notifications = sqlx::postgres::PgListener::connect(&shared_postgres().url())
+        .await
+        .unwrap();
     let mut senders = Vec::new();
     for name in ["first", "second"] {
         let queues = queues(&schema.process("")).await;
@@ -430,8 +573,15 @@ async fn only_one_open_transaction_notifies_and_the_others_are_announced() {
     for (is_own, (_, transaction)) in [false, true].into_iter().zip(senders.iter_mut().rev()) {
         transaction.execute("COMMIT").await.unwrap();
         let notification = or_timeout(notifications.recv()).await.unwrap();
-        assert!(notification.payload().ends_with(" queue://jobs"), "{notification:?}");
-        assert_eq!(notification.payload().starts_with("0 "), is_own, "{notification:?}");
+        assert!(
+            notification.payload().ends_with(" queue://jobs"),
+            "{notification:?}"
+        );
+        assert_eq!(
+            notification.payload().starts_with("0 "),
+            is_own,
+            "{notification:?}"
+        );
     }
 }
 
@@ -442,7 +592,10 @@ async fn delay_that_is_committed_long_after_its_end_is_found_behind_the_cursor()
     let peer = schema.process("");
     let consumer = consumer(&peer, 10).await;
     send(&peer, ["early"]).await;
-    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_leases", schema.sql("SELECT now()"));
+    let renewed = format!(
+        "SELECT bool_or(renewed_at > '{}') FROM queue_leases",
+        schema.sql("SELECT now()")
+    );
     schema.wait_for(&renewed, "t").await;
     schema.sql("CREATE TABLE sample AS SELECT headers, body FROM queue_messages");
     next(&consumer).await.acknowledge().await.unwrap();

@@ -21,14 +21,25 @@ const PAGE: &str = include_str!("../../../docs/guide/tutorial.md");
 
 /// Returns the `config.toml` of a reader who chose the row `broker` of the page's table, with a server at `url`.
 fn config(broker: &str, url: Option<&str>) -> String {
-    let row = PAGE.lines().find(|line| line.starts_with(&format!("| {broker}"))).unwrap();
+    let row = PAGE
+        .lines()
+        .find(|line| line.starts_with(&format!("| {broker}")))
+        .unwrap();
     let mut config = row.rsplit('`').nth(1).unwrap().to_owned();
     if let Some(url) = url {
         let documented = config.split('"').nth(1).unwrap();
-        assert_eq!(documented.split(':').next(), url.split(':').next(), "the schemes differ");
+        assert_eq!(
+            documented.split(':').next(),
+            url.split(':').next(),
+            "the schemes differ"
+        );
         config = config.replace(documented, url);
     }
-    for rest in PAGE.split("```toml\n").skip(1).filter(|rest| !rest.starts_with("# Cargo.toml")) {
+    for rest in PAGE
+        .split("```toml\n")
+        .skip(1)
+        .filter(|rest| !rest.starts_with("# Cargo.toml"))
+    {
         config.push('\n');
         config.push_str(rest.split_once("```").unwrap().0);
     }
@@ -47,13 +58,23 @@ impl Run {
         let address = format!("127.0.0.1:{}", free_port());
         let log = File::create(directory.join("log")).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "tutorial::process::shop", "--nocapture"]).current_dir(directory);
+        command
+            .args(["--exact", "tutorial::process::shop", "--nocapture"])
+            .current_dir(directory);
         command
             .env(process::PRINTS_LETTERS, prints_letters)
             .env("CORRIERE__MANAGEMENT__LISTEN", &address)
             .env_remove("RUST_LOG");
-        let process = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        Self { process: KillOnDrop(process), directory: directory.to_owned(), address }
+        let process = command
+            .stdout(log.try_clone().unwrap())
+            .stderr(log)
+            .spawn()
+            .unwrap();
+        Self {
+            process: KillOnDrop(process),
+            directory: directory.to_owned(),
+            address,
+        }
     }
 
     /// Does what the page's shell function `order` does, as soon as the service has started.
@@ -61,12 +82,19 @@ impl Run {
         self.wait_for_log("the console is at", 1).await;
         let client = AdminClient::at(format!("http://{}/console", self.address));
         let request =
-            json!({ "destination": "orders", "payload": { "id": id, "address": address } }).to_string();
+            json!({ "destination": "orders", "payload": { "id": id, "address": address } })
+                .to_string();
         eventually("the service to accept the order", || {
-            let headers =
-                [("authorization", "Bearer only-for-this-tutorial"), ("content-type", "application/json")];
+            let headers = [
+                ("authorization", "Bearer only-for-this-tutorial"),
+                ("content-type", "application/json"),
+            ];
             let response = client.exchange("POST send", &headers, &request);
-            if response.status() == 200 { Ok(()) } else { Err(response.into_body()) }
+            if response.status() == 200 {
+                Ok(())
+            } else {
+                Err(response.into_body())
+            }
         })
         .await;
     }
@@ -78,7 +106,11 @@ impl Run {
     async fn wait_for_log(&self, text: &str, times: usize) {
         eventually(text, || {
             let log = self.log();
-            if log.matches(text).count() >= times { Ok(()) } else { Err(log) }
+            if log.matches(text).count() >= times {
+                Ok(())
+            } else {
+                Err(log)
+            }
         })
         .await;
     }
@@ -97,10 +129,16 @@ impl Run {
     }
 
     async fn stop(mut self) {
-        kill(Pid::from_raw(self.process.0.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
-        eventually("the service to stop", || match self.process.0.try_wait().unwrap() {
-            Some(_) => Ok(()),
-            None => Err(self.log()),
+        kill(
+            Pid::from_raw(self.process.0.id().try_into().unwrap()),
+            Signal::SIGTERM,
+        )
+        .unwrap();
+        eventually("the service to stop", || {
+            match self.process.0.try_wait().unwrap() {
+                Some(_) => Ok(()),
+                None => Err(self.log()),
+            }
         })
         .await;
         // There is no code if the signal arrived before `run_until_shutdown`.
@@ -143,7 +181,8 @@ async fn follow_the_tutorial(broker: &str, url: Option<&str>) {
     let run = Run::start(shop, "yes");
     run.wait_for_email(4).await;
     // The log adds the id to a handler's own line.
-    run.wait_for_log("order 2 is a dead letter message_id=", 1).await;
+    run.wait_for_log("order 2 is a dead letter message_id=", 1)
+        .await;
     run.stop().await;
 }
 
@@ -168,7 +207,11 @@ async fn tutorial_works_on_nats() {
 #[tokio::test]
 #[ignore = "needs Java and Kafka; run `cargo xtask interop`"]
 async fn tutorial_works_on_kafka() {
-    follow_the_tutorial("Kafka", Some(&Kafka::shared().url_for("shop.{destination}"))).await;
+    follow_the_tutorial(
+        "Kafka",
+        Some(&Kafka::shared().url_for("shop.{destination}")),
+    )
+    .await;
 }
 
 #[tokio::test]

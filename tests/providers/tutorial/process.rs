@@ -1,6 +1,9 @@
 //! The tutorial's service as a process, which is this test binary running only [`shop`].
 
-#![allow(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "listeners must take arguments by value"
+)]
 
 // Included as text, because its items are private. A test of the guide compares the file with the tutorial.
 include!("service.rs");
@@ -16,7 +19,12 @@ async fn main() -> Result<(), Error> {
         let print = async |order: Order| tracing::info!("order {} is a dead letter", order.id);
         listeners.push(ListenerDef::new("print", print).queue("orders.failed"));
     }
-    Application::builder().listeners(listeners).start().await?.run_until_shutdown().await
+    Application::builder()
+        .listeners(listeners)
+        .start()
+        .await?
+        .run_until_shutdown()
+        .await
 }
 
 /// Not a test, but the process that the tests of the parent module start.

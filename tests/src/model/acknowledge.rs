@@ -13,7 +13,10 @@ use super::{ExpectedResponse, Model};
 impl Model {
     pub(super) fn acknowledge(&mut self, connection: ConnectionKey, ack: &Ack) -> ExpectedResponse {
         let key = (connection, ack.subscription);
-        let transaction = ack.transaction.as_ref().map(|id| transaction_key(connection, id));
+        let transaction = ack
+            .transaction
+            .as_ref()
+            .map(|id| transaction_key(connection, id));
         if let Some(transaction) = &transaction
             && self.open_transaction(connection, transaction).is_none()
         {
@@ -25,7 +28,9 @@ impl Model {
         }
         let Some(subscription) = self.subscription_mut(&key) else {
             // A failed acknowledgement marks its transaction rollback-only.
-            transaction.iter().for_each(|transaction| self.mark_rollback_only(transaction));
+            transaction
+                .iter()
+                .for_each(|transaction| self.mark_rollback_only(transaction));
             return ExpectedResponse::NotFound;
         };
         // Only these kinds imply that the application has received the messages.
@@ -63,7 +68,8 @@ impl Model {
                         // Trust the client, even if its clock disagrees with the broker's.
                         self.dead_letter(index, DeadLetterCause::Expired, deliveries);
                     } else {
-                        let (policy, dlq_cause) = (self.holder_policy(index), DeadLetterCause::Abandoned);
+                        let (policy, dlq_cause) =
+                            (self.holder_policy(index), DeadLetterCause::Abandoned);
                         let requeue = Requeue {
                             is_counted: false,
                             dlq_cause,
@@ -79,7 +85,10 @@ impl Model {
             AckKind::Retained | AckKind::PossiblyDelivered => {
                 for entry in &mut self.entries {
                     if entry.is_unacked_by(&key)
-                        && entry.holder.as_ref().is_some_and(|holder| is_in_range(ack, holder.number))
+                        && entry
+                            .holder
+                            .as_ref()
+                            .is_some_and(|holder| is_in_range(ack, holder.number))
                     {
                         if ack.kind == AckKind::Retained {
                             entry.failed_deliveries += 1;
@@ -95,9 +104,16 @@ impl Model {
 
     /// Applies `ack` to each unacknowledged delivery in its range. Outside a transaction, the deliveries are
     /// settled immediately. Inside `transaction`, they stay locked until it commits or rolls back.
-    fn settle_range(&mut self, key: &SubscriptionKey, ack: &Ack, transaction: Option<&TransactionKey>) {
+    fn settle_range(
+        &mut self,
+        key: &SubscriptionKey,
+        ack: &Ack,
+        transaction: Option<&TransactionKey>,
+    ) {
         while let Some(index) = self.position_in_range(key, ack) {
-            if let (Some(transaction), Some(holder)) = (transaction, &mut self.entries[index].holder) {
+            if let (Some(transaction), Some(holder)) =
+                (transaction, &mut self.entries[index].holder)
+            {
                 holder.locked_by = Some(transaction.clone());
             } else {
                 self.settle(index);
@@ -122,7 +138,10 @@ impl Model {
     /// A message that is already in a DLQ is requeued instead, with a delay of at least 60 s.
     fn reject_undeliverable(&mut self, key: &SubscriptionKey, ack: &Ack, cause: &Cause) {
         while let Some(index) = self.position_in_range(key, ack) {
-            let (policy, dlq_cause) = (self.holder_policy(index), DeadLetterCause::Failure(cause.clone()));
+            let (policy, dlq_cause) = (
+                self.holder_policy(index),
+                DeadLetterCause::Failure(cause.clone()),
+            );
             if let Some(subscription) = self.subscription_mut(key)
                 && subscription.credit == Credit::Explicit
             {
@@ -133,8 +152,13 @@ impl Model {
                 self.entries[index].takes_turns = false;
                 let delay = policy.delay_after(1).max(Duration::from_secs(60));
                 let not_before = Some(self.now.saturating_add(delay));
-                let requeue =
-                    Requeue { is_counted: false, dlq_cause, policy, not_before, reserved_for: None };
+                let requeue = Requeue {
+                    is_counted: false,
+                    dlq_cause,
+                    policy,
+                    not_before,
+                    reserved_for: None,
+                };
                 self.requeue(index, requeue);
             } else {
                 let failed = self.entries[index].failed_deliveries;
@@ -143,8 +167,16 @@ impl Model {
         }
     }
 
-    fn redeliver(&mut self, key: &SubscriptionKey, ack: &Ack, delay: Option<Duration>, cause: &Cause) {
-        let Some(subscription) = self.subscription(key) else { return };
+    fn redeliver(
+        &mut self,
+        key: &SubscriptionKey,
+        ack: &Ack,
+        delay: Option<Duration>,
+        cause: &Cause,
+    ) {
+        let Some(subscription) = self.subscription(key) else {
+            return;
+        };
         let policy = subscription.policy.clone();
         let is_open = subscription.is_open;
         let blocks = blocks_consumer(&policy, cause.kind == CauseKind::Postponed);
@@ -158,14 +190,20 @@ impl Model {
             // never counted and uses the initial redelivery delay.
             let (is_counted, failures) = match cause.kind {
                 CauseKind::Failure => (true, Some(entry.failed_deliveries + 1)),
-                CauseKind::Conversion if entry.conversion_failed => (true, Some(entry.failed_deliveries + 1)),
+                CauseKind::Conversion if entry.conversion_failed => {
+                    (true, Some(entry.failed_deliveries + 1))
+                }
                 CauseKind::Conversion => (false, None),
                 CauseKind::Resource | CauseKind::Postponed => (false, Some(1)),
                 _ => unreachable!("the generated histories do not use this cause"),
             };
             entry.conversion_failed |= cause.kind == CauseKind::Conversion;
             let is_backoff = cause.kind == CauseKind::Resource && !policy.non_blocking;
-            let delay = if is_backoff && !is_open { Some(Duration::ZERO) } else { delay };
+            let delay = if is_backoff && !is_open {
+                Some(Duration::ZERO)
+            } else {
+                delay
+            };
             let not_before = failures.map(|failures| {
                 let delay = delay.unwrap_or_else(|| policy.delay_after(failures));
                 self.now.saturating_add(delay)
@@ -190,8 +228,10 @@ impl Model {
             }
         }
         // A reserved message must not overtake one that has returned to the queue.
-        let leaders =
-            self.entries.iter().filter(|it| released.contains(&(it.queue_key.clone(), it.position)));
+        let leaders = self
+            .entries
+            .iter()
+            .filter(|it| released.contains(&(it.queue_key.clone(), it.position)));
         if !blocks && let Some(first) = leaders.map(|it| it.position).min() {
             for entry in self.entries.iter_mut().filter(|it| it.position > first) {
                 entry.reserved_for.take_if(|holder| holder == key);
@@ -201,9 +241,16 @@ impl Model {
 
     /// Reserves a queue's retries for a new listener with one worker, unless the queue has another consumer.
     pub(super) fn inherit_retries(&mut self, key: &SubscriptionKey) {
-        let Some(heir) = self.subscription(key).cloned() else { return };
+        let Some(heir) = self.subscription(key).cloned() else {
+            return;
+        };
         let holds_messages = |key| {
-            self.entries.iter().any(|entry| entry.holder.as_ref().is_some_and(|it| it.subscription == key))
+            self.entries.iter().any(|entry| {
+                entry
+                    .holder
+                    .as_ref()
+                    .is_some_and(|it| it.subscription == key)
+            })
         };
         let has_rival = self.subscriptions.iter().any(|other| {
             other.key != *key
@@ -213,9 +260,18 @@ impl Model {
         if has_rival || heir.policy.scope == RetryScope::Consumer {
             return;
         }
-        for entry in self.entries.iter_mut().filter(|it| it.queue_key == heir.queue_key) {
+        for entry in self
+            .entries
+            .iter_mut()
+            .filter(|it| it.queue_key == heir.queue_key)
+        {
             let waits = entry.is_queued() && entry.is_delayed(self.now) && !entry.is_parked();
-            if waits && blocks_consumer(&heir.policy, entry.is_postponed || entry.failed_deliveries == 0) {
+            if waits
+                && blocks_consumer(
+                    &heir.policy,
+                    entry.is_postponed || entry.failed_deliveries == 0,
+                )
+            {
                 entry.reserved_for = Some(*key);
             }
         }
@@ -235,7 +291,11 @@ impl Model {
         let numbers = self.unsettled(key.0, key.1);
         let number = numbers.into_iter().find(|number| predicate(*number))?;
         self.entries.iter().position(|entry| {
-            entry.is_unacked_by(key) && entry.holder.as_ref().is_some_and(|holder| holder.number == number)
+            entry.is_unacked_by(key)
+                && entry
+                    .holder
+                    .as_ref()
+                    .is_some_and(|holder| holder.number == number)
         })
     }
 
@@ -243,7 +303,10 @@ impl Model {
     /// the destination's policy if there is no such subscription.
     pub(super) fn holder_policy(&self, index: usize) -> corriere_core::RedeliveryPolicy {
         let entry = &self.entries[index];
-        let holder = entry.holder.as_ref().and_then(|holder| self.subscription(&holder.subscription));
+        let holder = entry
+            .holder
+            .as_ref()
+            .and_then(|holder| self.subscription(&holder.subscription));
         holder.map_or_else(
             || self.redelivery_for(entry.queue_key.destination()),
             |subscription| subscription.policy.clone(),

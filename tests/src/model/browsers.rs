@@ -36,7 +36,9 @@ impl Browser {
     fn is_remaining(&self, entry: &Entry) -> bool {
         entry.queue_key == QueueKey::Queue(self.queue.clone())
             && entry.position.1 <= self.end
-            && self.last_position.is_none_or(|browsed| browsed < entry.position)
+            && self
+                .last_position
+                .is_none_or(|browsed| browsed < entry.position)
             && !entry.is_quarantined
     }
 }
@@ -98,7 +100,9 @@ impl Model {
         connection: ConnectionKey,
         subscription: SubscriptionId,
     ) -> Option<&mut Browser> {
-        self.browsers.iter_mut().find(|browser| browser.key == (connection, subscription))
+        self.browsers
+            .iter_mut()
+            .find(|browser| browser.key == (connection, subscription))
     }
 
     pub(super) fn grant_to_browser(
@@ -119,16 +123,23 @@ impl Model {
         subscription: SubscriptionId,
         request_id: RequestId,
     ) -> bool {
-        let Some(browser) = self.browser_mut(connection, subscription) else { return false };
+        let Some(browser) = self.browser_mut(connection, subscription) else {
+            return false;
+        };
         browser.draining = browser.granted;
-        self.browser_drains.push((request_id, (connection, subscription)));
+        self.browser_drains
+            .push((request_id, (connection, subscription)));
         self.requests.expect_after_loads(connection, request_id);
         true
     }
 
     /// Revokes the browser's unused credit when its drain request completes.
     pub(super) fn complete_browser_drain(&mut self, request_id: RequestId) {
-        let Some(index) = self.browser_drains.iter().position(|(drain, _)| *drain == request_id) else {
+        let Some(index) = self
+            .browser_drains
+            .iter()
+            .position(|(drain, _)| *drain == request_id)
+        else {
             return;
         };
         let (_, (connection, subscription)) = self.browser_drains.remove(index);
@@ -145,10 +156,19 @@ impl Model {
         let mut browsers = std::mem::take(&mut self.browsers);
         let mut result = Ok(());
         for browser in &mut browsers {
-            let browsed = effects.deliveries.iter().filter(|(connection, _)| *connection == browser.key.0);
+            let browsed = effects
+                .deliveries
+                .iter()
+                .filter(|(connection, _)| *connection == browser.key.0);
             let browsed = browsed.flat_map(|(_, batch)| batch);
-            let browsed: Vec<_> = browsed.filter(|dispatch| dispatch.subscription == browser.key.1).collect();
-            let ends = effects.browse_ends.iter().filter(|key| **key == browser.key).count();
+            let browsed: Vec<_> = browsed
+                .filter(|dispatch| dispatch.subscription == browser.key.1)
+                .collect();
+            let ends = effects
+                .browse_ends
+                .iter()
+                .filter(|key| **key == browser.key)
+                .count();
             result = result.and_then(|()| self.check_browser(browser, &browsed, ends, before));
         }
         self.browsers = browsers;
@@ -200,14 +220,20 @@ impl Model {
             violation!("{name} exceeds the browser's credit");
         }
         if dispatch.number != browser.delivered + 1 || dispatch.epoch != 0 {
-            violation!("{name}: unexpected {dispatch:?} after delivery {}", browser.delivered);
+            violation!(
+                "{name}: unexpected {dispatch:?} after delivery {}",
+                browser.delivered
+            );
         }
         let Candidates { certain, possible } = self.candidates(browser, before);
         let is_match = |entry: &&&Entry| entry.id() == id_of(&dispatch.message);
         let Some(entry) = possible.iter().find(is_match) else {
             violation!("{name} does not exist or is outside the browse range");
         };
-        if let Some(skipped) = certain.first().filter(|skipped| skipped.position < entry.position) {
+        if let Some(skipped) = certain
+            .first()
+            .filter(|skipped| skipped.position < entry.position)
+        {
             violation!("{name} overtook {}", skipped.id());
         }
         if dispatch.delivery_count != entry.delivery_count() {
@@ -222,7 +248,10 @@ impl Model {
             None if dispatch.message != entry.message => violation!("{name} was modified"),
             None => {}
         }
-        let (position, is_available) = (entry.position, entry.is_queued() && !entry.is_delayed(self.now));
+        let (position, is_available) = (
+            entry.position,
+            entry.is_queued() && !entry.is_delayed(self.now),
+        );
         self.browse_coverage[1] += u64::from(!is_available);
         Ok(position)
     }
@@ -240,8 +269,15 @@ impl Model {
             })
         };
         let mut possible: Vec<_> = self.entries.iter().filter(wanted).collect();
-        let removed = before.iter().filter(wanted).filter(|entry| !contains(&self.entries, entry));
-        let mut certain: Vec<_> = possible.iter().copied().filter(|entry| contains(before, entry)).collect();
+        let removed = before
+            .iter()
+            .filter(wanted)
+            .filter(|entry| !contains(&self.entries, entry));
+        let mut certain: Vec<_> = possible
+            .iter()
+            .copied()
+            .filter(|entry| contains(before, entry))
+            .collect();
         possible.extend(removed);
         possible.sort_by_key(|entry| entry.position);
         certain.sort_by_key(|entry| entry.position);

@@ -26,13 +26,22 @@ impl Model {
             self.admit_blocked();
         }
         match input {
-            Input::Connect { connection, identity, client_id, .. } => self.connections.push(Connection {
+            Input::Connect {
+                connection,
+                identity,
+                client_id,
+                ..
+            } => self.connections.push(Connection {
                 key: *connection,
                 identity: identity.clone(),
                 client_id: client_id.clone(),
                 is_open: true,
             }),
-            Input::Command { connection, request_id, command } => {
+            Input::Command {
+                connection,
+                request_id,
+                command,
+            } => {
                 self.apply_command(*connection, *request_id, command);
             }
             Input::Disconnected { connection } => {
@@ -61,7 +70,10 @@ impl Model {
             | Input::ResumeSchedules
             | Input::DeleteDestination { .. } => {}
             Input::SetPrefetch { queue, prefetch } => self.set_prefetch(queue, *prefetch),
-            Input::Admin { request_id, request } => self.apply_admin_request(*request_id, request),
+            Input::Admin {
+                request_id,
+                request,
+            } => self.apply_admin_request(*request_id, request),
         }
         self.reset_slow_flags();
         self.resume_store_if_ready();
@@ -82,62 +94,110 @@ impl Model {
         self.expired_together = first..self.positions + 1;
     }
 
-    fn apply_command(&mut self, connection: ConnectionKey, request_id: RequestId, apply_command: &Command) {
+    fn apply_command(
+        &mut self,
+        connection: ConnectionKey,
+        request_id: RequestId,
+        apply_command: &Command,
+    ) {
         if !self.connection_is_open(connection) {
-            self.requests.expect_now(connection, request_id, ExpectedResponse::AnyError);
+            self.requests
+                .expect_now(connection, request_id, ExpectedResponse::AnyError);
             return;
         }
         let response = match apply_command {
             Command::OpenSession { session, .. } => {
-                self.sessions.push(Session { connection, id: *session });
+                self.sessions.push(Session {
+                    connection,
+                    id: *session,
+                });
                 ExpectedResponse::Done
             }
-            Command::OpenProducer { destination: Some(to), .. }
-                if to.is_temporary()
-                    && !self.temporaries.iter().any(|existing| existing.destination == *to) =>
+            Command::OpenProducer {
+                destination: Some(to),
+                ..
+            } if to.is_temporary()
+                && !self
+                    .temporaries
+                    .iter()
+                    .any(|existing| existing.destination == *to) =>
             {
                 ExpectedResponse::InvalidDestination
             }
-            Command::OpenProducer { producer, session, .. } => {
-                let session = Session { connection, id: *session };
+            Command::OpenProducer {
+                producer, session, ..
+            } => {
+                let session = Session {
+                    connection,
+                    id: *session,
+                };
                 self.if_known(self.sessions.contains(&session), |model| {
-                    model.producers.push(Producer { session, id: *producer });
+                    model.producers.push(Producer {
+                        session,
+                        id: *producer,
+                    });
                 })
             }
             Command::CloseProducer { producer } => {
                 let is_known = self.has_producer(connection, *producer);
                 self.if_known(is_known, |model| {
-                    model
-                        .producers
-                        .retain(|other| !(other.session.connection == connection && other.id == *producer));
+                    model.producers.retain(|other| {
+                        !(other.session.connection == connection && other.id == *producer)
+                    });
                 })
             }
-            Command::OpenSubscription(subscribe) if !self.may_consume(connection, &subscribe.destination) => {
+            Command::OpenSubscription(subscribe)
+                if !self.may_consume(connection, &subscribe.destination) =>
+            {
                 ExpectedResponse::InvalidDestination
             }
             Command::OpenSubscription(subscribe) => {
-                if self.sessions.contains(&Session { connection, id: subscribe.session }) {
+                if self.sessions.contains(&Session {
+                    connection,
+                    id: subscribe.session,
+                }) {
                     if let Some(name) = subscribe.kind.durable_name() {
                         return self.open_durable_sub(connection, request_id, subscribe, name);
                     }
                     self.open_subscription(connection, subscribe);
-                    return self.expect_after_dispatch((connection, subscribe.subscription), request_id);
+                    return self
+                        .expect_after_dispatch((connection, subscribe.subscription), request_id);
                 }
                 ExpectedResponse::NotFound
             }
-            Command::Unsubscribe { name, is_shared: false } => {
+            Command::Unsubscribe {
+                name,
+                is_shared: false,
+            } => {
                 return self.unsubscribe(connection, request_id, name);
             }
-            Command::Browse { subscription, session, destination, .. } => {
-                self.open_browser(Session { connection, id: *session }, *subscription, destination)
+            Command::Browse {
+                subscription,
+                session,
+                destination,
+                ..
+            } => self.open_browser(
+                Session {
+                    connection,
+                    id: *session,
+                },
+                *subscription,
+                destination,
+            ),
+            Command::CreateTemporary { destination } => {
+                self.create_temporary(connection, destination)
             }
-            Command::CreateTemporary { destination } => self.create_temporary(connection, destination),
-            Command::DeleteTemporary { destination } => self.delete_temporary(connection, destination),
+            Command::DeleteTemporary { destination } => {
+                self.delete_temporary(connection, destination)
+            }
             Command::WatchEvents => {
                 self.watch(connection);
                 ExpectedResponse::Done
             }
-            Command::GrantCredit { subscription, credit } => {
+            Command::GrantCredit {
+                subscription,
+                credit,
+            } => {
                 if let Some(response) = self.grant_to_browser(connection, *subscription, *credit) {
                     return self.requests.expect_now(connection, request_id, response);
                 }
@@ -147,8 +207,15 @@ impl Model {
                     ExpectedResponse::Done
                 })
             }
-            Command::SetPrefetch { subscription, prefetch, extension } => {
-                let window = Credit::Window { prefetch: (*prefetch).max(1), extension: *extension };
+            Command::SetPrefetch {
+                subscription,
+                prefetch,
+                extension,
+            } => {
+                let window = Credit::Window {
+                    prefetch: (*prefetch).max(1),
+                    extension: *extension,
+                };
                 return self.change_window(connection, request_id, *subscription, window);
             }
             Command::Drain { subscription } => {
@@ -167,7 +234,11 @@ impl Model {
             {
                 ExpectedResponse::Done
             }
-            Command::MarkDelivered { subscription, number, .. } => {
+            Command::MarkDelivered {
+                subscription,
+                number,
+                ..
+            } => {
                 let subscription = self.subscription_mut(&(connection, *subscription));
                 subscription.map_or(ExpectedResponse::NotFound, |subscription| {
                     subscription.mark_delivered(*number);
@@ -175,9 +246,15 @@ impl Model {
                 })
             }
             Command::Send(send) => {
-                let transaction = send.transaction.as_ref().map(|id| transaction_key(connection, id));
+                let transaction = send
+                    .transaction
+                    .as_ref()
+                    .map(|id| transaction_key(connection, id));
                 let is_known = self.has_producer(connection, send.producer);
-                if transaction.as_ref().is_some_and(|key| self.open_transaction(connection, key).is_none()) {
+                if transaction
+                    .as_ref()
+                    .is_some_and(|key| self.open_transaction(connection, key).is_none())
+                {
                     ExpectedResponse::AnyError
                 } else if self
                     .transactions
@@ -193,11 +270,16 @@ impl Model {
                     self.send(connection, request_id, send);
                     return;
                 } else {
-                    transaction.iter().for_each(|key| self.mark_rollback_only(key));
+                    transaction
+                        .iter()
+                        .for_each(|key| self.mark_rollback_only(key));
                     ExpectedResponse::NotFound
                 }
             }
-            Command::CloseSubscription { subscription, last_delivered } => {
+            Command::CloseSubscription {
+                subscription,
+                last_delivered,
+            } => {
                 let key = (connection, *subscription);
                 let browsers = self.browsers.len();
                 self.browsers.retain(|browser| browser.key != key);
@@ -211,7 +293,10 @@ impl Model {
                 }
             }
             Command::CloseSession { session } => {
-                let session = Session { connection, id: *session };
+                let session = Session {
+                    connection,
+                    id: *session,
+                };
                 if !self.sessions.contains(&session) {
                     ExpectedResponse::NotFound
                 } else {
@@ -240,7 +325,10 @@ impl Model {
                     (CommitPhase::Prepare, false),
                 );
             }
-            Command::Commit { transaction, one_phase } => {
+            Command::Commit {
+                transaction,
+                one_phase,
+            } => {
                 return self.request_completion(
                     connection,
                     request_id,
@@ -298,17 +386,26 @@ impl Model {
     }
 
     fn has_producer(&self, connection: ConnectionKey, producer: corriere_core::ProducerId) -> bool {
-        self.producers.iter().any(|other| other.session.connection == connection && other.id == producer)
+        self.producers
+            .iter()
+            .any(|other| other.session.connection == connection && other.id == producer)
     }
 
-    pub(super) fn open_subscription_mut(&mut self, key: &SubscriptionKey) -> Option<&mut Subscription> {
-        self.subscription_mut(key).filter(|subscription| subscription.is_open)
+    pub(super) fn open_subscription_mut(
+        &mut self,
+        key: &SubscriptionKey,
+    ) -> Option<&mut Subscription> {
+        self.subscription_mut(key)
+            .filter(|subscription| subscription.is_open)
     }
 
     fn open_subscription(&mut self, connection: ConnectionKey, subscribe: &Subscribe) {
         let key = (connection, subscribe.subscription);
         let queue_key = if subscribe.destination.is_topic() {
-            QueueKey::Private { topic: subscribe.destination.clone(), subscription: key }
+            QueueKey::Private {
+                topic: subscribe.destination.clone(),
+                subscription: key,
+            }
         } else {
             QueueKey::Queue(subscribe.destination.clone())
         };
@@ -327,7 +424,10 @@ impl Model {
             u64::from(subscribe.redelivery.is_none() && policy != self.config.redelivery);
         self.subscriptions.push(Subscription {
             key,
-            session: Session { connection, id: subscribe.session },
+            session: Session {
+                connection,
+                id: subscribe.session,
+            },
             queue_key,
             no_local: subscribe.no_local,
             is_open: true,
@@ -336,7 +436,11 @@ impl Model {
             is_reported_slow: false,
             granted: 0,
             draining: 0,
-            policy: subscribe.redelivery.clone().unwrap_or_default().apply_to(&policy),
+            policy: subscribe
+                .redelivery
+                .clone()
+                .unwrap_or_default()
+                .apply_to(&policy),
             epoch: 0,
             last_dispatched: 0,
             last_delivered: 0,
@@ -354,7 +458,9 @@ impl Model {
     /// - Messages that the application has received stay in flight, so that the session can still acknowledge
     ///   them.
     fn close_subscription(&mut self, key: &SubscriptionKey, last_delivered: u64) {
-        let Some(subscription) = self.subscription_mut(key) else { return };
+        let Some(subscription) = self.subscription_mut(key) else {
+            return;
+        };
         subscription.mark_delivered(last_delivered);
         subscription.is_open = false;
         let queue_key = subscription.queue_key.clone();
@@ -369,7 +475,8 @@ impl Model {
         if let QueueKey::Private { topic, .. } = &queue_key {
             // The private queue is deleted with its subscription.
             let before = self.entries.len();
-            self.entries.retain(|entry| !(entry.queue_key == queue_key && entry.holder.is_none()));
+            self.entries
+                .retain(|entry| !(entry.queue_key == queue_key && entry.holder.is_none()));
             let discarded = (before - self.entries.len()) as u64;
             self.stats_mut(topic).discarded += discarded;
         }
@@ -378,12 +485,23 @@ impl Model {
     /// Requeues the subscription's prefetched messages without incrementing their delivery counts. Unless the
     /// subscription is closed, a message that was reserved for redelivery to it stays reserved.
     pub(super) fn recall(&mut self, key: &SubscriptionKey) {
-        let Some(subscription) = self.subscription(key) else { return };
+        let Some(subscription) = self.subscription(key) else {
+            return;
+        };
         let (snapshot, policy) = (subscription.clone(), subscription.policy.clone());
         let is_prefetched = |number| !snapshot.reached_application(number);
-        let prefetched =
-            self.unsettled(key.0, key.1).into_iter().filter(|number| is_prefetched(*number)).count();
-        self.requeue_all(key, is_prefetched, false, &DeadLetterCause::Abandoned, &policy);
+        let prefetched = self
+            .unsettled(key.0, key.1)
+            .into_iter()
+            .filter(|number| is_prefetched(*number))
+            .count();
+        self.requeue_all(
+            key,
+            is_prefetched,
+            false,
+            &DeadLetterCause::Abandoned,
+            &policy,
+        );
         // Refund the explicit credit that the recalled messages used.
         if let Some(subscription) = self.subscription_mut(key)
             && subscription.credit == Credit::Explicit
@@ -403,7 +521,10 @@ impl Model {
             if self.open_subscription_mut(key).is_some() {
                 self.close_subscription(key, 0);
             }
-            let Some(policy) = self.subscription(key).map(|subscription| subscription.policy.clone()) else {
+            let Some(policy) = self
+                .subscription(key)
+                .map(|subscription| subscription.policy.clone())
+            else {
                 continue;
             };
             self.requeue_all(key, |_| true, true, &DeadLetterCause::Abandoned, &policy);
@@ -414,22 +535,29 @@ impl Model {
         self.subscriptions.retain(|subscription| {
             subscription.session != *session
                 || entries.iter().any(|entry| {
-                    entry.holder.as_ref().is_some_and(|holder| holder.subscription == subscription.key)
+                    entry
+                        .holder
+                        .as_ref()
+                        .is_some_and(|holder| holder.subscription == subscription.key)
                 })
         });
-        self.producers.retain(|producer| producer.session != *session);
+        self.producers
+            .retain(|producer| producer.session != *session);
         self.sessions.retain(|other| other != session);
     }
 
     /// Closes all of the connection's resources and discards its blocked sends. The broker is no longer
     /// required to answer the connection's pending requests.
     fn close_connection(&mut self, key: ConnectionKey) {
-        self.blocked_sends.retain(|pending| pending.connection != key);
+        self.blocked_sends
+            .retain(|pending| pending.connection != key);
         self.requests.forget(key);
         let open: Vec<_> = self
             .transactions
             .iter()
-            .filter(|transaction| transaction.owner == Some(key) && transaction.completion_batch.is_none())
+            .filter(|transaction| {
+                transaction.owner == Some(key) && transaction.completion_batch.is_none()
+            })
             .map(|transaction| transaction.key.clone())
             .collect();
         for key in open {
@@ -442,10 +570,17 @@ impl Model {
             .map(|session| session.id)
             .collect();
         for id in sessions {
-            self.close_session(&Session { connection: key, id });
+            self.close_session(&Session {
+                connection: key,
+                id,
+            });
         }
         self.remove_temporaries_of(key);
-        for connection in self.connections.iter_mut().filter(|connection| connection.key == key) {
+        for connection in self
+            .connections
+            .iter_mut()
+            .filter(|connection| connection.key == key)
+        {
             connection.is_open = false;
         }
     }
@@ -460,9 +595,14 @@ impl Model {
         dlq_cause: &DeadLetterCause,
         policy: &corriere_core::RedeliveryPolicy,
     ) {
-        let is_open = self.subscription(key).is_some_and(|subscription| subscription.is_open);
+        let is_open = self
+            .subscription(key)
+            .is_some_and(|subscription| subscription.is_open);
         while let Some(index) = self.first_unacked(key, &predicate) {
-            let was_reserved = self.entries[index].holder.as_ref().is_some_and(|holder| holder.was_reserved);
+            let was_reserved = self.entries[index]
+                .holder
+                .as_ref()
+                .is_some_and(|holder| holder.was_reserved);
             let requeue = Requeue {
                 is_counted,
                 dlq_cause: dlq_cause.clone(),
@@ -494,11 +634,17 @@ impl Subscription {
     pub fn has_credit(&self, unsettled: &[u64]) -> bool {
         match self.credit {
             Credit::Explicit => self.granted > 0,
-            Credit::Window { prefetch, extension } => {
-                let with_application =
-                    unsettled.iter().filter(|number| self.reached_application(**number)).count();
-                let extra =
-                    extension.map_or(with_application, |extension| with_application.min(extension as usize));
+            Credit::Window {
+                prefetch,
+                extension,
+            } => {
+                let with_application = unsettled
+                    .iter()
+                    .filter(|number| self.reached_application(**number))
+                    .count();
+                let extra = extension.map_or(with_application, |extension| {
+                    with_application.min(extension as usize)
+                });
                 unsettled.len() < prefetch as usize + extra
             }
         }
@@ -507,5 +653,7 @@ impl Subscription {
 
 /// Converts an optional failure cause into a dead-letter cause.
 pub(super) fn dead_letter_cause(cause: Option<&Cause>) -> DeadLetterCause {
-    cause.map_or(DeadLetterCause::Abandoned, |cause| DeadLetterCause::Failure(cause.clone()))
+    cause.map_or(DeadLetterCause::Abandoned, |cause| {
+        DeadLetterCause::Failure(cause.clone())
+    })
 }

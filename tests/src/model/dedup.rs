@@ -17,23 +17,29 @@ impl Model {
     /// send is unknown while its transaction is prepared or still completing. During that time, the broker
     /// rejects duplicates.
     pub(super) fn handle_duplicate(&mut self, pending: &PendingSend) -> bool {
-        let PendingSend { connection, request_id, message, .. } = pending;
+        let PendingSend {
+            connection,
+            request_id,
+            message,
+            ..
+        } = pending;
         if !self.would_be_stored(*connection, message) {
             return false;
         }
         let id = id_of(message);
         let is_known = self.stored_ids.contains(&id);
         let is_in_doubt = self.transactions.iter().any(|transaction| {
-            let is_original = |send: &TransactedSend| send.is_stored() && id_of(&send.message) == id;
+            let is_original =
+                |send: &TransactedSend| send.is_stored() && id_of(&send.message) == id;
             (transaction.completion_batch.is_some() || transaction.prepared.is_some())
                 && transaction.sends.iter().any(is_original)
         });
-        let original = self
-            .pending_enqueues
-            .iter_mut()
-            .find(|enqueue| matches!(enqueue.origin, Origin::Sent(_)) && id_of(&enqueue.message) == id);
+        let original = self.pending_enqueues.iter_mut().find(|enqueue| {
+            matches!(enqueue.origin, Origin::Sent(_)) && id_of(&enqueue.message) == id
+        });
         if !is_known && (is_in_doubt || (original.is_some() && pending.transaction.is_some())) {
-            self.requests.expect_now(*connection, *request_id, ExpectedResponse::InDoubt);
+            self.requests
+                .expect_now(*connection, *request_id, ExpectedResponse::InDoubt);
             self.in_doubt += 1;
             if let Some(transaction) = &pending.transaction {
                 self.mark_rollback_only(&transaction_key(*connection, transaction));
@@ -41,14 +47,19 @@ impl Model {
             return true;
         }
         if is_known {
-            self.requests.expect_now(*connection, *request_id, ExpectedResponse::Done);
+            self.requests
+                .expect_now(*connection, *request_id, ExpectedResponse::Done);
         } else if let Some(original) = original {
             original.resent.push(pending.clone());
             self.requests.expect_pending(*connection, *request_id);
         } else {
             return false;
         }
-        let destination = message.headers().destination.clone().expect("a sent message has a destination");
+        let destination = message
+            .headers()
+            .destination
+            .clone()
+            .expect("a sent message has a destination");
         *self.duplicates_mut(&destination) += 1;
         self.resent += 1;
         true
@@ -56,7 +67,10 @@ impl Model {
 
     /// Returns the duplicate counter of `destination`, or of its first member if it is composite.
     pub(super) fn duplicates_mut(&mut self, destination: &Destination) -> &mut u64 {
-        let first = destination.members().next().expect("a destination has a member");
+        let first = destination
+            .members()
+            .next()
+            .expect("a destination has a member");
         &mut self.stats_mut(&first).duplicates
     }
 
@@ -65,8 +79,16 @@ impl Model {
     #[must_use]
     pub fn would_detect_resend(&self, sender: ConnectionKey, message: &Message) -> bool {
         let id = id_of(message);
-        let has_stored = self.store.messages.iter().any(|(_, stored)| id_of(stored) == id);
-        let is_storing = || self.pending_enqueues.iter().any(|enqueue| id_of(&enqueue.message) == id);
+        let has_stored = self
+            .store
+            .messages
+            .iter()
+            .any(|(_, stored)| id_of(stored) == id);
+        let is_storing = || {
+            self.pending_enqueues
+                .iter()
+                .any(|enqueue| id_of(&enqueue.message) == id)
+        };
         self.would_be_stored(sender, message) && (has_stored || is_storing())
     }
 
@@ -93,7 +115,11 @@ impl Model {
 
 impl TransactedSend {
     pub(super) fn is_to_topic(&self) -> bool {
-        self.message.headers().destination.as_ref().is_some_and(Destination::is_topic)
+        self.message
+            .headers()
+            .destination
+            .as_ref()
+            .is_some_and(Destination::is_topic)
     }
 
     /// Returns whether the message in this transacted send must be persisted.
@@ -107,7 +133,10 @@ impl TransactedSend {
 pub(super) fn is_stored(message: &Message, durable_targets: &[QueueKey]) -> bool {
     let headers = message.headers();
     let is_persistent_queue = |to: &Destination| !to.is_topic() && !to.is_temporary();
-    let has_persistent_target =
-        !durable_targets.is_empty() || headers.destination.as_ref().is_some_and(is_persistent_queue);
+    let has_persistent_target = !durable_targets.is_empty()
+        || headers
+            .destination
+            .as_ref()
+            .is_some_and(is_persistent_queue);
     headers.is_persistent() && has_persistent_target
 }

@@ -22,7 +22,9 @@ impl Model {
             .deliveries
             .iter()
             .flat_map(|(connection, batch)| {
-                batch.iter().map(|dispatch| ((*connection, dispatch.subscription), dispatch))
+                batch
+                    .iter()
+                    .map(|dispatch| ((*connection, dispatch.subscription), dispatch))
             })
             .filter(|(key, _)| self.browsers.iter().all(|browser| browser.key != *key))
             .collect();
@@ -54,9 +56,16 @@ impl Model {
     }
 
     /// Checks that the model allows `dispatch`. Returns the index of the dispatched message in `entries`.
-    fn check_dispatch(&self, key: &SubscriptionKey, dispatch: &Dispatch) -> Result<usize, Violation> {
+    fn check_dispatch(
+        &self,
+        key: &SubscriptionKey,
+        dispatch: &Dispatch,
+    ) -> Result<usize, Violation> {
         let name = format!("{} for {key:?}", id_of(&dispatch.message));
-        let Some(subscription) = self.subscription(key).filter(|subscription| subscription.is_open) else {
+        let Some(subscription) = self
+            .subscription(key)
+            .filter(|subscription| subscription.is_open)
+        else {
             violation!("{name} was dispatched to a closed subscription");
         };
         if !self.has_credit(subscription) {
@@ -64,7 +73,9 @@ impl Model {
         }
         // The model leaves open when a postponed message has its turn. Until then, the others pass it.
         let has_turn = |entry: &Entry| {
-            !entry.takes_turns || entry.reserved_for.is_some() || entry.id() == id_of(&dispatch.message)
+            !entry.takes_turns
+                || entry.reserved_for.is_some()
+                || entry.id() == id_of(&dispatch.message)
         };
         let Some(mut index) = self.next_matching(subscription, has_turn) else {
             violation!("{name} was dispatched although no message is ready");
@@ -81,10 +92,16 @@ impl Model {
             violation!("{name} was dispatched while its body was being paged in");
         }
         if entry.is_recovered && subscription.policy.is_exhausted(entry.failed_deliveries) {
-            violation!("{name} was dispatched although consumer crashes exhausted its redeliveries");
+            violation!(
+                "{name} was dispatched although consumer crashes exhausted its redeliveries"
+            );
         }
         if entry.id() != id_of(&dispatch.message) {
-            violation!("{name} was dispatched out of order, expected {} at {:?}", entry.id(), entry.position);
+            violation!(
+                "{name} was dispatched out of order, expected {} at {:?}",
+                entry.id(),
+                entry.position
+            );
         }
         if dispatch.number != subscription.last_dispatched + 1 {
             violation!(
@@ -94,7 +111,11 @@ impl Model {
             );
         }
         if dispatch.epoch != subscription.epoch {
-            violation!("{name} has epoch {}, expected {}", dispatch.epoch, subscription.epoch);
+            violation!(
+                "{name} has epoch {}, expected {}",
+                dispatch.epoch,
+                subscription.epoch
+            );
         }
         if dispatch.delivery_count != entry.delivery_count() {
             violation!(
@@ -104,7 +125,10 @@ impl Model {
             );
         }
         if dispatch.message.headers().destination.as_ref() != Some(entry.queue_key.destination()) {
-            violation!("{name} is not addressed to {}", entry.queue_key.destination());
+            violation!(
+                "{name} is not addressed to {}",
+                entry.queue_key.destination()
+            );
         }
         match &entry.dead_letter {
             Some(dead_letter) => {
@@ -150,9 +174,12 @@ impl Model {
     /// entry `index`. If the broker chose an equally valid dead letter instead (see [`Self::find_sibling`]),
     /// swaps the queue positions of the two entries.
     fn swap_with_sibling(&mut self, index: usize, copy: &Message) -> usize {
-        let Some(sibling) = self.find_sibling(index, copy) else { return index };
+        let Some(sibling) = self.find_sibling(index, copy) else {
+            return index;
+        };
         let expected = self.entries[index].position;
-        self.entries[index].position = std::mem::replace(&mut self.entries[sibling].position, expected);
+        self.entries[index].position =
+            std::mem::replace(&mut self.entries[sibling].position, expected);
         sibling
     }
 
@@ -200,8 +227,12 @@ impl Model {
         let entry = &mut self.entries[index];
         let was_reserved = entry.reserved_for.take().is_some();
         entry.is_recovered = false;
-        entry.holder =
-            Some(Holder { subscription: *key, number: dispatch.number, was_reserved, locked_by: None });
+        entry.holder = Some(Holder {
+            subscription: *key,
+            number: dispatch.number,
+            was_reserved,
+            locked_by: None,
+        });
         let queue_key = entry.queue_key.clone();
         if dispatch.delivery_count > 1 {
             self.stats_mut(queue_key.destination()).redelivered += 1;

@@ -36,7 +36,11 @@ pub struct DurableSub {
 
 impl DurableSub {
     pub(super) fn queue_key(&self) -> QueueKey {
-        QueueKey::Durable { topic: self.topic.clone(), name: self.name.clone(), generation: self.generation }
+        QueueKey::Durable {
+            topic: self.topic.clone(),
+            name: self.name.clone(),
+            generation: self.generation,
+        }
     }
 }
 
@@ -58,16 +62,29 @@ impl Model {
     }
 
     fn client_id(&self, connection: ConnectionKey) -> Option<&Arc<str>> {
-        self.connections.iter().find(|other| other.key == connection)?.client_id.as_ref()
+        self.connections
+            .iter()
+            .find(|other| other.key == connection)?
+            .client_id
+            .as_ref()
     }
 
-    fn qualified_name(&self, connection: ConnectionKey, name: &Arc<str>) -> Option<SubscriptionName> {
+    fn qualified_name(
+        &self,
+        connection: ConnectionKey,
+        name: &Arc<str>,
+    ) -> Option<SubscriptionName> {
         let client_id = Arc::clone(self.client_id(connection)?);
-        Some(SubscriptionName { client_id, name: Arc::clone(name) })
+        Some(SubscriptionName {
+            client_id,
+            name: Arc::clone(name),
+        })
     }
 
     fn find_durable_sub(&self, name: &SubscriptionName) -> Option<&DurableSub> {
-        self.durable_subs.iter().find(|durable_sub| durable_sub.name == *name)
+        self.durable_subs
+            .iter()
+            .find(|durable_sub| durable_sub.name == *name)
     }
 
     pub(super) fn queue_exists(&self, queue_key: &QueueKey) -> bool {
@@ -91,14 +108,19 @@ impl Model {
     pub(super) fn queue_key_of(&self, recipient: &Recipient) -> QueueKey {
         match recipient {
             Recipient::Queue(queue) => QueueKey::Queue(queue.clone()),
-            Recipient::Subscription(name) => {
-                self.find_durable_sub(name).expect("durable subscription exists").queue_key()
-            }
+            Recipient::Subscription(name) => self
+                .find_durable_sub(name)
+                .expect("durable subscription exists")
+                .queue_key(),
         }
     }
 
     /// Returns the durable subscriptions that would receive `message` from `sender` now.
-    pub(super) fn durable_targets_for(&self, sender: ConnectionKey, message: &Message) -> Vec<QueueKey> {
+    pub(super) fn durable_targets_for(
+        &self,
+        sender: ConnectionKey,
+        message: &Message,
+    ) -> Vec<QueueKey> {
         let sender = self.client_id(sender);
         let topic = message.headers().destination.as_ref();
         let matching = self.durable_subs.iter().filter(|durable_sub| {
@@ -115,7 +137,9 @@ impl Model {
 
     fn has_unsettled(&self, durable_sub: &DurableSub) -> bool {
         let queue_key = durable_sub.queue_key();
-        self.entries.iter().any(|entry| entry.queue_key == queue_key && entry.holder.is_some())
+        self.entries
+            .iter()
+            .any(|entry| entry.queue_key == queue_key && entry.holder.is_some())
     }
 
     pub(super) fn open_durable_sub(
@@ -126,16 +150,30 @@ impl Model {
         name: &Arc<str>,
     ) {
         let Some(name) = self.qualified_name(connection, name) else {
-            return self.requests.expect_now(connection, request_id, ExpectedResponse::AnyError);
+            return self
+                .requests
+                .expect_now(connection, request_id, ExpectedResponse::AnyError);
         };
-        let Subscribe { destination, no_local, .. } = subscribe;
+        let Subscribe {
+            destination,
+            no_local,
+            ..
+        } = subscribe;
         if !destination.is_topic() || destination.is_temporary() {
-            return self.requests.expect_now(connection, request_id, ExpectedResponse::InvalidDestination);
+            return self.requests.expect_now(
+                connection,
+                request_id,
+                ExpectedResponse::InvalidDestination,
+            );
         }
         if let Some(durable_sub) = self.find_durable_sub(&name) {
             let is_same = durable_sub.topic == *destination && durable_sub.no_local == *no_local;
             if durable_sub.consumer.is_some() || (!is_same && self.has_unsettled(durable_sub)) {
-                return self.requests.expect_now(connection, request_id, ExpectedResponse::AnyError);
+                return self.requests.expect_now(
+                    connection,
+                    request_id,
+                    ExpectedResponse::AnyError,
+                );
             }
             if !is_same {
                 self.replace_durable_sub(&name);
@@ -149,7 +187,9 @@ impl Model {
         let has_messages = {
             let queue_key = self.queue_key_of(&Recipient::Subscription(name.clone()));
             self.open_subscription_at(connection, subscribe, queue_key.clone());
-            self.entries.iter().any(|entry| entry.queue_key == queue_key)
+            self.entries
+                .iter()
+                .any(|entry| entry.queue_key == queue_key)
         };
         self.durable_sub_coverage[0] += u64::from(has_messages);
         let durable_sub = self
@@ -171,16 +211,25 @@ impl Model {
             return Ok(());
         }
         if actual.len() != self.durable_subs.len() {
-            violation!("the durable subscriptions are {actual:?}, expected {:?}", self.durable_subs);
+            violation!(
+                "the durable subscriptions are {actual:?}, expected {:?}",
+                self.durable_subs
+            );
         }
         for actual in actual {
-            let name =
-                SubscriptionName { client_id: Arc::clone(&actual.client_id), name: Arc::clone(&actual.name) };
+            let name = SubscriptionName {
+                client_id: Arc::clone(&actual.client_id),
+                name: Arc::clone(&actual.name),
+            };
             let Some(durable_sub) = self.find_durable_sub(&name) else {
                 violation!("unexpected durable subscription {actual:?}");
             };
             let queue_key = durable_sub.queue_key();
-            let pending = self.entries.iter().filter(|entry| entry.queue_key == queue_key).count() as u64;
+            let pending = self
+                .entries
+                .iter()
+                .filter(|entry| entry.queue_key == queue_key)
+                .count() as u64;
             if actual.is_active != durable_sub.consumer.is_some()
                 || actual.counts.pending != pending
                 || !actual.counts.are_conserved()
@@ -212,15 +261,26 @@ impl Model {
         });
     }
 
-    pub(super) fn recover_durable_sub(&mut self, name: SubscriptionName, topic: Destination, no_local: bool) {
+    pub(super) fn recover_durable_sub(
+        &mut self,
+        name: SubscriptionName,
+        topic: Destination,
+        no_local: bool,
+    ) {
         self.create_durable_sub(name, topic, no_local, true);
     }
 
     /// Records that the store batch `batch` persists the new durable subscription `name`. Fails if no client
     /// requested that subscription.
-    pub(super) fn record_create_batch(&mut self, name: &SubscriptionName, batch: BatchId) -> CheckResult {
+    pub(super) fn record_create_batch(
+        &mut self,
+        name: &SubscriptionName,
+        batch: BatchId,
+    ) -> CheckResult {
         let is_new = |durable_sub: &&mut DurableSub| {
-            durable_sub.name == *name && !durable_sub.is_stored && durable_sub.create_batch.is_none()
+            durable_sub.name == *name
+                && !durable_sub.is_stored
+                && durable_sub.create_batch.is_none()
         };
         let Some(durable_sub) = self.durable_subs.iter_mut().find(is_new) else {
             violation!("stored durable subscription {name}, which was not requested");
@@ -232,14 +292,20 @@ impl Model {
     /// Handles completion of the batch that creates a durable subscription.
     pub(super) fn on_durable_sub_stored(&mut self, batch: BatchId) {
         let is_in_batch = |durable_sub: &&mut DurableSub| durable_sub.create_batch == Some(batch);
-        let Some(durable_sub) = self.durable_subs.iter_mut().chain(&mut self.replaced).find(is_in_batch)
+        let Some(durable_sub) = self
+            .durable_subs
+            .iter_mut()
+            .chain(&mut self.replaced)
+            .find(is_in_batch)
         else {
             return;
         };
         durable_sub.is_stored = true;
         let (name, generation) = (durable_sub.name.clone(), durable_sub.generation);
         self.remove_replaced(&name, generation);
-        let Some(durable_sub) = self.find_by_generation(generation) else { return };
+        let Some(durable_sub) = self.find_by_generation(generation) else {
+            return;
+        };
         for (key, request_id) in std::mem::take(&mut durable_sub.pending_opens) {
             self.awaiting_dispatch.push((key, request_id));
         }
@@ -247,20 +313,29 @@ impl Model {
 
     /// Detaches the consumer `key` from its durable subscription. The subscription keeps its backlog.
     pub(super) fn deactivate(&mut self, key: &SubscriptionKey) {
-        for durable_sub in
-            self.durable_subs.iter_mut().filter(|durable_sub| durable_sub.consumer == Some(*key))
+        for durable_sub in self
+            .durable_subs
+            .iter_mut()
+            .filter(|durable_sub| durable_sub.consumer == Some(*key))
         {
             durable_sub.consumer = None;
         }
     }
 
-    pub(super) fn unsubscribe(&mut self, connection: ConnectionKey, request_id: RequestId, name: &Arc<str>) {
+    pub(super) fn unsubscribe(
+        &mut self,
+        connection: ConnectionKey,
+        request_id: RequestId,
+        name: &Arc<str>,
+    ) {
         let name = self.qualified_name(connection, name);
         let durable_sub = name.as_ref().and_then(|name| self.find_durable_sub(name));
-        if durable_sub
-            .is_none_or(|durable_sub| durable_sub.consumer.is_some() || self.has_unsettled(durable_sub))
-        {
-            return self.requests.expect_now(connection, request_id, ExpectedResponse::AnyError);
+        if durable_sub.is_none_or(|durable_sub| {
+            durable_sub.consumer.is_some() || self.has_unsettled(durable_sub)
+        }) {
+            return self
+                .requests
+                .expect_now(connection, request_id, ExpectedResponse::AnyError);
         }
         let before = self.entries.len();
         name.iter().for_each(|name| self.remove_durable_sub(name));
@@ -270,7 +345,9 @@ impl Model {
     }
 
     fn find_by_generation(&mut self, generation: u64) -> Option<&mut DurableSub> {
-        self.durable_subs.iter_mut().find(|durable_sub| durable_sub.generation == generation)
+        self.durable_subs
+            .iter_mut()
+            .find(|durable_sub| durable_sub.generation == generation)
     }
 
     /// Marks the durable subscription `name` as replaced. The old subscription is removed only after its
@@ -293,8 +370,9 @@ impl Model {
     /// Discards the earlier generations of the durable subscription `name`, with their messages. Only
     /// generations older than `generation` are discarded.
     fn remove_replaced(&mut self, name: &SubscriptionName, generation: u64) {
-        let is_older =
-            |durable_sub: &DurableSub| durable_sub.name == *name && durable_sub.generation < generation;
+        let is_older = |durable_sub: &DurableSub| {
+            durable_sub.name == *name && durable_sub.generation < generation
+        };
         while let Some(index) = self.replaced.iter().position(is_older) {
             let durable_sub = self.replaced.remove(index);
             self.discard_backlog(&durable_sub);

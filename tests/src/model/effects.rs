@@ -23,7 +23,11 @@ impl Model {
     pub fn check(&mut self, effects: &Effects, machine: &Machine) -> CheckResult {
         self.check_events(effects)?;
         self.observe_expiry_order(machine)?;
-        let before = if self.browsers.is_empty() { Vec::new() } else { self.entries.clone() };
+        let before = if self.browsers.is_empty() {
+            Vec::new()
+        } else {
+            self.entries.clone()
+        };
         if effects.resume_appends != self.resumes_appends {
             violation!(
                 "resume appends flag is {}, expected {}",
@@ -32,7 +36,10 @@ impl Model {
             );
         }
         for corriere_broker::machine::Batch { id, operations, .. } in &effects.store {
-            self.batches.push(Batch { id: *id, operations: operations.clone() });
+            self.batches.push(Batch {
+                id: *id,
+                operations: operations.clone(),
+            });
         }
         self.record_loads(effects)?;
         // Match dead letters first: their stored size determines how much memory is free for blocked sends.
@@ -49,7 +56,9 @@ impl Model {
         } else {
             loop {
                 self.match_enqueues(|origin| matches!(origin, Origin::DeadLettered(_)))?;
-                if !self.admit_first() && !self.reject_oversized_transaction(effects, &mut rejected)? {
+                if !self.admit_first()
+                    && !self.reject_oversized_transaction(effects, &mut rejected)?
+                {
                     break;
                 }
             }
@@ -70,7 +79,8 @@ impl Model {
         }
         self.check_admin_responses(effects)?;
         self.forget_closed_subscriptions();
-        self.requests.check(self.batches.is_empty(), !self.loading.is_empty())?;
+        self.requests
+            .check(self.batches.is_empty(), !self.loading.is_empty())?;
         self.check_wake(effects.wake_at)?;
         self.check_quiescence()?;
         self.check_fairness()?;
@@ -83,7 +93,10 @@ impl Model {
                 let is_match = |found: &&corriere_broker::DurableSubscription| {
                     found.client_id == name.client_id && found.name == name.name
                 };
-                subscriptions.iter().find(is_match).map(|found| found.totals)
+                subscriptions
+                    .iter()
+                    .find(is_match)
+                    .map(|found| found.totals)
             }
         })?;
         self.check_durable_subs(&subscriptions)?;
@@ -99,25 +112,40 @@ impl Model {
         let mut by_dlq = BTreeMap::<Destination, Vec<usize>>::new();
         for (index, entry) in self.entries.iter().enumerate() {
             if numbers.contains(&entry.position.1) {
-                by_dlq.entry(entry.queue_key.destination().clone()).or_default().push(index);
+                by_dlq
+                    .entry(entry.queue_key.destination().clone())
+                    .or_default()
+                    .push(index);
             }
         }
         for (dlq, mut unseen) in by_dlq {
             unseen.sort_by_key(|index| self.entries[*index].position);
-            let positions: Vec<_> = unseen.iter().map(|index| self.entries[*index].position).collect();
+            let positions: Vec<_> = unseen
+                .iter()
+                .map(|index| self.entries[*index].position)
+                .collect();
             let dlq = Recipient::Queue(dlq);
-            let browsed =
-                machine.browse_cursor(&dlq).and_then(|cursor| machine.browse(&dlq, cursor, usize::MAX));
-            let (browsed, mut order) = (browsed.map(|(browsed, _)| browsed).unwrap_or_default(), Vec::new());
+            let browsed = machine
+                .browse_cursor(&dlq)
+                .and_then(|cursor| machine.browse(&dlq, cursor, usize::MAX));
+            let (browsed, mut order) = (
+                browsed.map(|(browsed, _)| browsed).unwrap_or_default(),
+                Vec::new(),
+            );
             for copy in browsed.iter().filter_map(|it| it.body.as_deref()) {
                 let expected = |index: &usize| self.entries[*index].dead_letter.as_ref();
-                let is_match =
-                    |index: &usize| expected(index).is_some_and(|it| check_dead_letter(copy, it).is_ok());
-                let Some(found) = unseen.iter().position(is_match) else { continue };
+                let is_match = |index: &usize| {
+                    expected(index).is_some_and(|it| check_dead_letter(copy, it).is_ok())
+                };
+                let Some(found) = unseen.iter().position(is_match) else {
+                    continue;
+                };
                 let source = |index: &usize| expected(index).map(|it| &it.source);
                 if let Some(queue) = source(&unseen[found])
                     && !queue.is_topic()
-                    && unseen[..found].iter().any(|older| source(older) == Some(queue))
+                    && unseen[..found]
+                        .iter()
+                        .any(|older| source(older) == Some(queue))
                 {
                     violation!(
                         "{} was dead-lettered before an older expired message of {queue}",
@@ -127,7 +155,10 @@ impl Model {
                 order.push(unseen.remove(found));
             }
             if let Some(index) = unseen.first() {
-                violation!("{} expired but is not in {dlq:?}", self.entries[*index].id());
+                violation!(
+                    "{} expired but is not in {dlq:?}",
+                    self.entries[*index].id()
+                );
             }
             for (index, position) in order.into_iter().zip(positions) {
                 self.entries[index].position = position;
@@ -154,20 +185,33 @@ impl Model {
                         _ => continue,
                     };
                     let key = self.resolve_transaction(transaction);
-                    let Some(key) = key else { violation!("{operation:?} belongs to no open transaction") };
+                    let Some(key) = key else {
+                        violation!("{operation:?} belongs to no open transaction")
+                    };
                     if self.waits_for_memory(&key) {
-                        violation!("{key:?} was committed while one of its sends was blocked on memory");
+                        violation!(
+                            "{key:?} was committed while one of its sends was blocked on memory"
+                        );
                     }
                     let requested = self.transaction_mut(&key).filter(|transaction| {
-                        transaction.completion.is_some_and(|(_, requested)| requested == end)
+                        transaction
+                            .completion
+                            .is_some_and(|(_, requested)| requested == end)
                     });
-                    let Some(transaction) = requested else { violation!("{operation:?} was not requested") };
+                    let Some(transaction) = requested else {
+                        violation!("{operation:?} was not requested")
+                    };
                     transaction.completion_batch = Some(id);
                 }
                 StoreOperation::Append { stored, .. } if rejected.contains(stored) => {}
-                StoreOperation::Append { transaction: Some(transaction), .. } => {
+                StoreOperation::Append {
+                    transaction: Some(transaction),
+                    ..
+                } => {
                     let key = self.resolve_transaction(transaction);
-                    let Some(key) = key else { violation!("{operation:?} belongs to no open transaction") };
+                    let Some(key) = key else {
+                        violation!("{operation:?} belongs to no open transaction")
+                    };
                     if let Some((stored, queue, message)) = appended(operation) {
                         self.record_transacted_append(&key, stored, &queue, &message)?;
                     }
@@ -176,7 +220,9 @@ impl Model {
                     self.record_create_batch(subscription, id)?;
                 }
                 StoreOperation::RemoveSubscription(_)
-                | StoreOperation::Remove { transaction: None, .. }
+                | StoreOperation::Remove {
+                    transaction: None, ..
+                }
                 | StoreOperation::DeliveryState { .. } => {
                     settles = true;
                 }
@@ -198,7 +244,10 @@ impl Model {
     ) -> Result<Vec<StoredId>, Violation> {
         let mut ids = Vec::new();
         for operation in effects.store.iter().flat_map(|batch| &batch.operations) {
-            if let StoreOperation::Append { transaction: Some(transaction), .. } = operation
+            if let StoreOperation::Append {
+                transaction: Some(transaction),
+                ..
+            } = operation
                 && self.resolve_transaction(transaction).as_ref() == Some(key)
                 && let Some((stored, queue, message)) = appended(operation)
             {
@@ -230,7 +279,10 @@ impl Model {
             send.stored = Some(stored);
         }
         if !is_sent {
-            violation!("{key:?} appends {} to {queue}, which it did not send", id_of(message));
+            violation!(
+                "{key:?} appends {} to {queue}, which it did not send",
+                id_of(message)
+            );
         }
         Ok(())
     }
@@ -272,15 +324,26 @@ impl Model {
                 let is_match = |operation: &StoreOperation| matches!(operation, StoreOperation::Remove { stored, .. } if Some(*stored) == source);
                 source.is_none() || batch.operations.iter().any(is_match)
             };
-            let found = self.batches.iter().filter(removes_source).find_map(|batch| {
-                let appends = batch.operations.iter();
-                let appends =
-                    appends.filter(|it| matches!(it, StoreOperation::Append { transaction: None, .. }));
-                let mut sends = appends.filter_map(appended).filter(|(_, queue, message)| {
-                    *queue == enqueue.queue && id_of(message) == id_of(&enqueue.message)
+            let found = self
+                .batches
+                .iter()
+                .filter(removes_source)
+                .find_map(|batch| {
+                    let appends = batch.operations.iter();
+                    let appends = appends.filter(|it| {
+                        matches!(
+                            it,
+                            StoreOperation::Append {
+                                transaction: None,
+                                ..
+                            }
+                        )
+                    });
+                    let mut sends = appends.filter_map(appended).filter(|(_, queue, message)| {
+                        *queue == enqueue.queue && id_of(message) == id_of(&enqueue.message)
+                    });
+                    Some((batch, sends.nth(already_matched(batch.id))?.2))
                 });
-                Some((batch, sends.nth(already_matched(batch.id))?.2))
-            });
             let Some((batch, message)) = found else {
                 let label = format!("{} for {}", id_of(&enqueue.message), enqueue.queue);
                 if self.defer_until_loaded(index) {
@@ -346,32 +409,49 @@ fn is_published_to(
     message: &std::sync::Arc<Message>,
     durable_targets: &[QueueKey],
 ) -> bool {
-    let names: Vec<_> = durable_targets.iter().filter_map(QueueKey::recipient).collect();
+    let names: Vec<_> = durable_targets
+        .iter()
+        .filter_map(QueueKey::recipient)
+        .collect();
     operations.iter().all(|operation| match operation {
-        StoreOperation::Append { message: stored, recipients, .. }
-            if std::sync::Arc::ptr_eq(stored, message) =>
-        {
-            recipients
-                .iter()
-                .filter_map(|to| to.subscription.clone())
-                .map(Recipient::Subscription)
-                .eq(names.iter().cloned())
-        }
+        StoreOperation::Append {
+            message: stored,
+            recipients,
+            ..
+        } if std::sync::Arc::ptr_eq(stored, message) => recipients
+            .iter()
+            .filter_map(|to| to.subscription.clone())
+            .map(Recipient::Subscription)
+            .eq(names.iter().cloned()),
         _ => true,
     })
 }
 
 /// Returns whether `operations` copies or moves a single message and does nothing else. A copy is one enqueue
 /// with the given `reason`. A move also removes the message `source`.
-fn is_transfer_batch(operations: &[StoreOperation], reason: EnqueueReason, source: Option<StoredId>) -> bool {
+fn is_transfer_batch(
+    operations: &[StoreOperation],
+    reason: EnqueueReason,
+    source: Option<StoredId>,
+) -> bool {
     let removes = |operation: &StoreOperation| {
         matches!(operation, StoreOperation::Remove { stored, reason: RemoveReason::MovedOut, transaction: None }
             if Some(*stored) == source)
     };
     let enqueues = |operation: &StoreOperation| operation.enqueue_reason() == Some(reason);
-    operations.iter().filter(|operation| enqueues(operation)).count() == 1
-        && operations.iter().filter(|operation| removes(operation)).count() == usize::from(source.is_some())
-        && operations.iter().all(|operation| enqueues(operation) || removes(operation))
+    operations
+        .iter()
+        .filter(|operation| enqueues(operation))
+        .count()
+        == 1
+        && operations
+            .iter()
+            .filter(|operation| removes(operation))
+            .count()
+            == usize::from(source.is_some())
+        && operations
+            .iter()
+            .all(|operation| enqueues(operation) || removes(operation))
 }
 
 /// Checks the body, headers and properties of a dead letter against the original.
@@ -392,26 +472,45 @@ pub(super) fn check_dead_letter(copy: &Message, dead_letter: &DeadLetter) -> Che
     if actual.expiration.is_some() {
         violation!("dead letter of {id} has an expiration");
     }
-    let original_expiration = expected.expiration.map(|expiration: Timestamp| expiration.0.to_string());
-    expect_property(copy, "dlqOriginalExpiration", original_expiration.as_deref())?;
+    let original_expiration = expected
+        .expiration
+        .map(|expiration: Timestamp| expiration.0.to_string());
+    expect_property(
+        copy,
+        "dlqOriginalExpiration",
+        original_expiration.as_deref(),
+    )?;
     expect_property(copy, "originalExpiration", original_expiration.as_deref())?;
-    expect_property(copy, "dlqOriginalDestination", Some(&dead_letter.source.to_string()))?;
+    expect_property(
+        copy,
+        "dlqOriginalDestination",
+        Some(&dead_letter.source.to_string()),
+    )?;
     expect_property(copy, "dlqTime", Some(&dead_letter.at.0.to_string()))?;
-    expect_property(copy, "JMSXDeliveryCount", Some(&dead_letter.deliveries.to_string()))?;
+    expect_property(
+        copy,
+        "JMSXDeliveryCount",
+        Some(&dead_letter.deliveries.to_string()),
+    )?;
     let cause = property_string(copy, "dlqDeliveryFailureCause").unwrap_or_default();
     let (cause_matches, listener) = match &dead_letter.cause {
         DeadLetterCause::Expired => (cause.starts_with("expired"), None),
-        DeadLetterCause::Failure(failure) => (cause.contains(&*failure.text), failure.listener.as_deref()),
+        DeadLetterCause::Failure(failure) => {
+            (cause.contains(&*failure.text), failure.listener.as_deref())
+        }
         DeadLetterCause::Abandoned => (!cause.is_empty(), None),
     };
     if !cause_matches {
-        violation!("dead letter of {id} has cause `{cause}`, expected {:?}", dead_letter.cause);
+        violation!(
+            "dead letter of {id} has cause `{cause}`, expected {:?}",
+            dead_letter.cause
+        );
     }
     expect_property(copy, "dlqListener", listener)?;
     let added = ["dlq", "originalExpiration", "JMSXDeliveryCount"];
     for (name, value) in original.properties().iter() {
-        let is_preserved =
-            added.iter().any(|prefix| name.starts_with(prefix)) || copy.properties().get(name) == Some(value);
+        let is_preserved = added.iter().any(|prefix| name.starts_with(prefix))
+            || copy.properties().get(name) == Some(value);
         if !is_preserved {
             violation!("the dead letter of {id} lost its property {name}");
         }
@@ -422,7 +521,10 @@ pub(super) fn check_dead_letter(copy: &Message, dead_letter: &DeadLetter) -> Che
 fn expect_property(copy: &Message, name: &str, expected: Option<&str>) -> CheckResult {
     let found = property_string(copy, name);
     if found.as_deref() != expected {
-        violation!("the dead letter of {} has {name} = {found:?}, expected {expected:?}", id_of(copy));
+        violation!(
+            "the dead letter of {} has {name} = {found:?}, expected {expected:?}",
+            id_of(copy)
+        );
     }
     Ok(())
 }

@@ -54,8 +54,12 @@ impl QueueKey {
     pub fn destination(&self) -> &Destination {
         match self {
             Self::Queue(destination)
-            | Self::Private { topic: destination, .. }
-            | Self::Durable { topic: destination, .. } => destination,
+            | Self::Private {
+                topic: destination, ..
+            }
+            | Self::Durable {
+                topic: destination, ..
+            } => destination,
         }
     }
 
@@ -135,15 +139,17 @@ impl Entry {
     /// entry was acknowledged in an open transaction.
     #[must_use]
     pub fn is_unacked_by(&self, subscription: &SubscriptionKey) -> bool {
-        self.holder
-            .as_ref()
-            .is_some_and(|holder| holder.subscription == *subscription && holder.locked_by.is_none())
+        self.holder.as_ref().is_some_and(|holder| {
+            holder.subscription == *subscription && holder.locked_by.is_none()
+        })
     }
 
     /// Returns whether the entry was acknowledged in `transaction`, which has not ended yet.
     #[must_use]
     pub fn is_locked_by(&self, transaction: &TransactionKey) -> bool {
-        self.holder.as_ref().is_some_and(|holder| holder.locked_by.as_ref() == Some(transaction))
+        self.holder
+            .as_ref()
+            .is_some_and(|holder| holder.locked_by.as_ref() == Some(transaction))
     }
 
     /// Returns whether the entry is waiting for dispatch. Returns `false` if it is in flight, awaiting
@@ -162,13 +168,21 @@ impl Entry {
 
     /// Returns the earliest redelivery time that applies once the consumer has closed or the broker has restarted.
     pub(super) fn lasting_delay(&self) -> Option<Timestamp> {
-        if self.not_before == self.backoff_until { None } else { self.not_before }
+        if self.not_before == self.backoff_until {
+            None
+        } else {
+            self.not_before
+        }
     }
 
     /// Returns the expected `JMSXDeliveryCount` of the next delivery.
     #[must_use]
     pub fn delivery_count(&self) -> u32 {
-        if self.failed_deliveries == 0 && self.possibly_delivered { 2 } else { self.failed_deliveries + 1 }
+        if self.failed_deliveries == 0 && self.possibly_delivered {
+            2
+        } else {
+            self.failed_deliveries + 1
+        }
     }
 
     /// Returns whether the redelivery delay is still running at `now`.
@@ -225,5 +239,9 @@ pub enum DeadLetterCause {
 /// Panics if the message has no id. Every message sent through the provider SPI has one.
 #[must_use]
 pub fn id_of(message: &Message) -> MessageId {
-    message.headers().message_id.clone().expect("a sent message has an id")
+    message
+        .headers()
+        .message_id
+        .clone()
+        .expect("a sent message has an id")
 }

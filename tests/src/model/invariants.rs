@@ -19,10 +19,16 @@ pub(super) struct FairnessRun {
 
 impl FairnessRun {
     pub(super) fn record(runs: &mut Vec<Self>, queue: &Destination, key: SubscriptionKey) {
-        let index = runs.iter().position(|run| run.queue == *queue).unwrap_or_else(|| {
-            runs.push(Self { queue: queue.clone(), dispatched: Vec::new() });
-            runs.len() - 1
-        });
+        let index = runs
+            .iter()
+            .position(|run| run.queue == *queue)
+            .unwrap_or_else(|| {
+                runs.push(Self {
+                    queue: queue.clone(),
+                    dispatched: Vec::new(),
+                });
+                runs.len() - 1
+            });
         let dispatched = &mut runs[index].dispatched;
         match dispatched.iter_mut().find(|(other, _)| *other == key) {
             Some((_, count)) => *count += 1,
@@ -31,7 +37,10 @@ impl FairnessRun {
     }
 
     fn dispatched_to(&self, key: SubscriptionKey) -> u32 {
-        self.dispatched.iter().find(|(other, _)| *other == key).map_or(0, |(_, count)| *count)
+        self.dispatched
+            .iter()
+            .find(|(other, _)| *other == key)
+            .map_or(0, |(_, count)| *count)
     }
 }
 
@@ -40,7 +49,9 @@ impl Model {
     /// checked only within such a series.
     pub(super) fn reset_fairness(&mut self, input: &Input) {
         let only_sends = match input {
-            Input::Command { command, .. } => matches!(command, Command::Send(_) | Command::Begin { .. }),
+            Input::Command { command, .. } => {
+                matches!(command, Command::Send(_) | Command::Begin { .. })
+            }
             Input::Stored { outcome, .. } => outcome.is_ok(),
             Input::Connect { .. } => true,
             Input::Disconnected { .. }
@@ -64,7 +75,11 @@ impl Model {
 
     /// Checks that no message is left queued while a consumer has credit for it.
     pub(super) fn check_quiescence(&self) -> CheckResult {
-        for subscription in self.subscriptions.iter().filter(|subscription| subscription.is_open) {
+        for subscription in self
+            .subscriptions
+            .iter()
+            .filter(|subscription| subscription.is_open)
+        {
             if self.has_credit(subscription)
                 && let Some(index) = self.next_for(subscription)
                 && !self.awaits_page_in(index)
@@ -89,7 +104,9 @@ impl Model {
                 .filter(|subscription| subscription.is_open && subscription.queue_key == queue_key)
                 .collect();
             let is_blocked = |key: SubscriptionKey| {
-                self.entries.iter().any(|entry| entry.holder.is_none() && entry.reserved_for == Some(key))
+                self.entries
+                    .iter()
+                    .any(|entry| entry.holder.is_none() && entry.reserved_for == Some(key))
             };
             let counts: Vec<(SubscriptionKey, u32, bool)> = consumers
                 .iter()
@@ -101,8 +118,13 @@ impl Model {
                         .filter(|holder| holder.subscription == subscription.key)
                         .map(|holder| holder.number)
                         .collect();
-                    let can_receive = subscription.has_credit(&unsettled) && !is_blocked(subscription.key);
-                    (subscription.key, run.dispatched_to(subscription.key), can_receive)
+                    let can_receive =
+                        subscription.has_credit(&unsettled) && !is_blocked(subscription.key);
+                    (
+                        subscription.key,
+                        run.dispatched_to(subscription.key),
+                        can_receive,
+                    )
                 })
                 .collect();
             for (greedy, more, _) in &counts {
@@ -127,7 +149,9 @@ impl Model {
     /// Checks that the wakeup time requested by the state machine is no later than the next send timeout,
     /// redelivery or expiry.
     pub(super) fn check_wake(&self, wake_at: Option<Timestamp>) -> CheckResult {
-        let Some(due) = self.next_due() else { return Ok(()) };
+        let Some(due) = self.next_due() else {
+            return Ok(());
+        };
         if wake_at.is_none_or(|wake_at| wake_at > due) {
             violation!("next deadline is {due}, but the machine sleeps until {wake_at:?}");
         }
@@ -164,7 +188,11 @@ impl Model {
             if !actual.are_conserved() {
                 violation!("statistics of {destination} are not conserved: {actual:?}");
             }
-            let queued = || self.entries.iter().filter(|entry| entry.queue_key.destination() == destination);
+            let queued = || {
+                self.entries
+                    .iter()
+                    .filter(|entry| entry.queue_key.destination() == destination)
+            };
             let mut expected = *expected;
             expected.pending = queued().count() as u64;
             expected.in_flight = queued().filter(|entry| entry.holder.is_some()).count() as u64;
@@ -187,7 +215,10 @@ impl Model {
         if let Some(entry) = self.entries.first() {
             violation!("leaked message {}: {entry:?}", entry.id());
         }
-        if self.memory_used() > 0 || !self.blocked_sends.is_empty() || !self.pending_enqueues.is_empty() {
+        if self.memory_used() > 0
+            || !self.blocked_sends.is_empty()
+            || !self.pending_enqueues.is_empty()
+        {
             violation!("leaked {} bytes of memory", self.memory_used());
         }
         if !self.requests.all_completed() {

@@ -68,7 +68,11 @@ impl Model {
 
     pub(super) fn next_position(&mut self, message: &Message) -> (u8, u64) {
         self.positions += 1;
-        let band = if self.config.prioritized_messages { 9 - message.headers().priority.level() } else { 0 };
+        let band = if self.config.prioritized_messages {
+            9 - message.headers().priority.level()
+        } else {
+            0
+        };
         (band, self.positions)
     }
 
@@ -82,7 +86,10 @@ impl Model {
         destination: &Destination,
         message: &Arc<Message>,
         (instance, stored): (u64, Option<StoredId>),
-        (sender, reason): (Option<corriere_broker::machine::ConnectionKey>, EnqueueReason),
+        (sender, reason): (
+            Option<corriere_broker::machine::ConnectionKey>,
+            EnqueueReason,
+        ),
         durable_targets: &[QueueKey],
     ) {
         for (index, copy) in durable_targets.iter().enumerate() {
@@ -90,21 +97,45 @@ impl Model {
                 continue;
             }
             // The model does not predict whether copies share their memory after being paged in.
-            let instance = if self.supports_paging { self.next_instance() } else { instance };
+            let instance = if self.supports_paging {
+                self.next_instance()
+            } else {
+                instance
+            };
             let stored = stored.map(|first| first.nth(index));
-            self.enqueue(copy.clone(), Arc::clone(message), (instance, stored), reason, None);
+            self.enqueue(
+                copy.clone(),
+                Arc::clone(message),
+                (instance, stored),
+                reason,
+                None,
+            );
         }
         let Some(sender) = sender else { return };
         if !destination.is_topic() {
             for (index, member) in destination.members().enumerate() {
-                let (copy, stored) =
-                    (readdress(message, Some(&member)), stored.map(|first| first.nth(index)));
-                self.enqueue(QueueKey::Queue(member), copy, (instance, stored), reason, None);
+                let (copy, stored) = (
+                    readdress(message, Some(&member)),
+                    stored.map(|first| first.nth(index)),
+                );
+                self.enqueue(
+                    QueueKey::Queue(member),
+                    copy,
+                    (instance, stored),
+                    reason,
+                    None,
+                );
             }
             return;
         }
         for queue_key in self.non_durable_targets(destination, sender) {
-            self.enqueue(queue_key, Arc::clone(message), (instance, None), reason, None);
+            self.enqueue(
+                queue_key,
+                Arc::clone(message),
+                (instance, None),
+                reason,
+                None,
+            );
         }
     }
 
@@ -163,8 +194,14 @@ impl Model {
             return;
         }
         // The private queue of a closed topic subscription no longer exists.
-        if let QueueKey::Private { topic, subscription } = self.entries[index].queue_key.clone()
-            && !self.subscriptions.iter().any(|other| other.key == subscription && other.is_open)
+        if let QueueKey::Private {
+            topic,
+            subscription,
+        } = self.entries[index].queue_key.clone()
+            && !self
+                .subscriptions
+                .iter()
+                .any(|other| other.key == subscription && other.is_open)
         {
             self.entries.remove(index);
             self.stats_mut(&topic).discarded += 1;
@@ -174,7 +211,8 @@ impl Model {
     /// Moves a message to its DLQ, or discards it if the destination's policy requires that. A failed message
     /// that is already in a DLQ stays there and is no longer dispatched.
     pub(super) fn dead_letter(&mut self, index: usize, cause: DeadLetterCause, deliveries: u32) {
-        if !matches!(cause, DeadLetterCause::Expired) && self.is_dlq(&self.entries[index].queue_key) {
+        if !matches!(cause, DeadLetterCause::Expired) && self.is_dlq(&self.entries[index].queue_key)
+        {
             let entry = &mut self.entries[index];
             entry.holder = None;
             entry.failed_deliveries = deliveries;
@@ -203,8 +241,13 @@ impl Model {
         if !goes_to_dlq {
             return;
         }
-        let dead_letter =
-            DeadLetter { original: Arc::clone(&entry.message), source, cause, deliveries, at: self.now };
+        let dead_letter = DeadLetter {
+            original: Arc::clone(&entry.message),
+            source,
+            cause,
+            deliveries,
+            at: self.now,
+        };
         let queue = self.dead_letter_queue(&dead_letter.source);
         let message = Arc::new(build_dead_letter(&dead_letter, &entry.queue_key, &queue));
         let instance = self.next_instance();
@@ -264,9 +307,18 @@ fn build_dead_letter(dead_letter: &DeadLetter, from: &QueueKey, queue: &Destinat
     };
     let mut properties = vec![
         ("dlqDeliveryFailureCause", Value::String(text)),
-        ("dlqOriginalDestination", Value::String(dead_letter.source.to_string().into())),
-        ("dlqTime", Value::Long(i64::try_from(dead_letter.at.0).unwrap_or(i64::MAX))),
-        ("JMSXDeliveryCount", Value::Int(i32::try_from(dead_letter.deliveries).unwrap_or(i32::MAX))),
+        (
+            "dlqOriginalDestination",
+            Value::String(dead_letter.source.to_string().into()),
+        ),
+        (
+            "dlqTime",
+            Value::Long(i64::try_from(dead_letter.at.0).unwrap_or(i64::MAX)),
+        ),
+        (
+            "JMSXDeliveryCount",
+            Value::Int(i32::try_from(dead_letter.deliveries).unwrap_or(i32::MAX)),
+        ),
     ];
     properties.extend(listener.map(|listener| ("dlqListener", Value::String(listener))));
     for name in ["dlqSubscription", "dlqClientId"] {

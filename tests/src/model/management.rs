@@ -56,7 +56,12 @@ impl Model {
     }
 
     pub(super) fn apply_admin_request(&mut self, request_id: RequestId, request: &AdminRequest) {
-        let AdminRequest::Apply(request @ MessageOperation { source: Recipient::Queue(queue), .. }) = request
+        let AdminRequest::Apply(
+            request @ MessageOperation {
+                source: Recipient::Queue(queue),
+                ..
+            },
+        ) = request
         else {
             unreachable!("the histories contain only operations on the messages of a queue");
         };
@@ -71,7 +76,8 @@ impl Model {
         for (location, message) in &request.messages {
             let found = self.find_browsed(queue, *location, message, &seen);
             seen.extend(found.map(|index| self.entries[index].position));
-            let Some(index) = found.filter(|index| is_applicable(&request.action, &self.entries[*index]))
+            let Some(index) =
+                found.filter(|index| is_applicable(&request.action, &self.entries[*index]))
             else {
                 self.update_admin_result(request_id, |counts| counts.skipped += 1);
                 self.admin_coverage[4] += 1;
@@ -94,14 +100,28 @@ impl Model {
         let is_match = |entry: &Entry| {
             entry.queue_key == queue_key
                 && entry.id() == id_of(message)
-                && entry.stored.is_none_or(|stored| stored == location.stored())
+                && entry
+                    .stored
+                    .is_none_or(|stored| stored == location.stored())
                 && !seen.contains(&entry.position)
         };
-        let found = self.entries.iter().enumerate().filter(|(_, entry)| is_match(entry));
-        found.min_by_key(|(_, entry)| entry.position).map(|(index, _)| index)
+        let found = self
+            .entries
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| is_match(entry));
+        found
+            .min_by_key(|(_, entry)| entry.position)
+            .map(|(index, _)| index)
     }
 
-    fn apply_action(&mut self, request_id: RequestId, action: &AdminAction, index: usize, message: &Message) {
+    fn apply_action(
+        &mut self,
+        request_id: RequestId,
+        action: &AdminAction,
+        index: usize,
+        message: &Message,
+    ) {
         let (counter, to) = match action {
             AdminAction::Purge => {
                 let entry = self.entries.remove(index);
@@ -113,8 +133,11 @@ impl Model {
                 let entry = &self.entries[index];
                 (
                     1,
-                    origin_of(message)
-                        .or_else(|| entry.is_parked().then(|| entry.queue_key.destination().clone())),
+                    origin_of(message).or_else(|| {
+                        entry
+                            .is_parked()
+                            .then(|| entry.queue_key.destination().clone())
+                    }),
                 )
             }
             AdminAction::Move(to) => (2, Some(to.clone())),
@@ -123,10 +146,18 @@ impl Model {
         // A dead letter from a topic returns only to the durable subscription that has failed on it.
         let is_for_subscription =
             matches!(action, AdminAction::Retry) && to.as_ref().is_some_and(Destination::is_topic);
-        let subscription = if is_for_subscription { self.failed_subscription(message) } else { None };
-        let Some(to) =
-            to.filter(|to| if is_for_subscription { subscription.is_some() } else { self.is_routable(to) })
-        else {
+        let subscription = if is_for_subscription {
+            self.failed_subscription(message)
+        } else {
+            None
+        };
+        let Some(to) = to.filter(|to| {
+            if is_for_subscription {
+                subscription.is_some()
+            } else {
+                self.is_routable(to)
+            }
+        }) else {
             self.admin_coverage[5] += 1;
             return self.update_admin_result(request_id, |counts| counts.without_destination += 1);
         };
@@ -140,16 +171,29 @@ impl Model {
         self.admin_coverage[counter] += 1;
         if !matches!(action, AdminAction::Copy(_)) {
             let source_entry = self.entries.remove(index);
-            self.stats_mut(source_entry.queue_key.destination()).moved_out += 1;
-            return self.transfer(request_id, transferred, Some(Box::new(source_entry)), subscription);
+            self.stats_mut(source_entry.queue_key.destination())
+                .moved_out += 1;
+            return self.transfer(
+                request_id,
+                transferred,
+                Some(Box::new(source_entry)),
+                subscription,
+            );
         }
         let is_rejected = self.store_is_full
-            && is_stored(&transferred, &self.durable_targets_for(NO_CONNECTION, &transferred));
+            && is_stored(
+                &transferred,
+                &self.durable_targets_for(NO_CONNECTION, &transferred),
+            );
         if is_rejected || (!self.supports_paging && !self.fits(message.size())) {
             return self.record_rejected_full(request_id);
         }
         if self.supports_paging {
-            self.pending_copies.push(PendingCopy { request_id, message: transferred, size: message.size() });
+            self.pending_copies.push(PendingCopy {
+                request_id,
+                message: transferred,
+                size: message.size(),
+            });
         } else {
             self.transfer(request_id, transferred, None, None);
         }
@@ -160,12 +204,21 @@ impl Model {
     /// With paging enabled, the model cannot predict which copies fit in memory. The outcome is therefore
     /// read from `effects`.
     pub(super) fn apply_observed_copies(&mut self, effects: &Effects) -> CheckResult {
-        for PendingCopy { request_id, message, size } in std::mem::take(&mut self.pending_copies) {
+        for PendingCopy {
+            request_id,
+            message,
+            size,
+        } in std::mem::take(&mut self.pending_copies)
+        {
             let is_copied = |operation: &StoreOperation| {
                 operation.enqueue_reason() == Some(EnqueueReason::Copied)
                     && operation_id(operation) == Some(id_of(&message))
             };
-            let is_stored = effects.store.iter().flat_map(|batch| &batch.operations).any(is_copied);
+            let is_stored = effects
+                .store
+                .iter()
+                .flat_map(|batch| &batch.operations)
+                .any(is_copied);
             let is_done = effects.admin_results.iter().any(|(id, outcome)| {
                 *id == request_id && outcome.as_ref().is_ok_and(|counts| counts.done > 0)
             });
@@ -174,7 +227,10 @@ impl Model {
                 continue;
             }
             if self.memory_pinned() + size as u64 <= self.config.memory_limit {
-                violation!("{} was not copied although memory is available", id_of(&message));
+                violation!(
+                    "{} was not copied although memory is available",
+                    id_of(&message)
+                );
             }
             self.record_rejected_full(request_id);
         }
@@ -193,14 +249,24 @@ impl Model {
         source_entry: Option<Box<Entry>>,
         subscription: Option<QueueKey>,
     ) {
-        let queue = message.headers().destination.clone().expect("destination was set");
+        let queue = message
+            .headers()
+            .destination
+            .clone()
+            .expect("destination was set");
         let is_published = subscription.is_none();
-        let durable_targets =
-            subscription.map_or_else(|| self.durable_targets_for(NO_CONNECTION, &message), |only| vec![only]);
+        let durable_targets = subscription.map_or_else(
+            || self.durable_targets_for(NO_CONNECTION, &message),
+            |only| vec![only],
+        );
         let instance = self.next_instance();
         let message = Arc::new(message);
         if is_stored(&message, &durable_targets) {
-            let reason = if source_entry.is_some() { EnqueueReason::MovedIn } else { EnqueueReason::Copied };
+            let reason = if source_entry.is_some() {
+                EnqueueReason::MovedIn
+            } else {
+                EnqueueReason::Copied
+            };
             self.pending_enqueues.push(PendingEnqueue {
                 queue,
                 durable_targets,
@@ -213,7 +279,13 @@ impl Model {
                 is_deferred: false,
             });
         } else {
-            self.complete_transfer(request_id, &message, (instance, None), &durable_targets, is_published);
+            self.complete_transfer(
+                request_id,
+                &message,
+                (instance, None),
+                &durable_targets,
+                is_published,
+            );
         }
     }
 
@@ -226,12 +298,19 @@ impl Model {
         durable_targets: &[QueueKey],
         is_published: bool,
     ) {
-        let to = message.headers().destination.clone().expect("destination was set");
+        let to = message
+            .headers()
+            .destination
+            .clone()
+            .expect("destination was set");
         self.publish(
             &to,
             message,
             (instance, stored),
-            (is_published.then_some(NO_CONNECTION), EnqueueReason::MovedIn),
+            (
+                is_published.then_some(NO_CONNECTION),
+                EnqueueReason::MovedIn,
+            ),
             durable_targets,
         );
         self.update_admin_result(request_id, |counts| counts.done += 1);
@@ -239,18 +318,29 @@ impl Model {
 
     /// Undoes a move or copy that failed because the store was full. A moved message returns to its source
     /// queue unchanged.
-    pub(super) fn undo_transfer(&mut self, request_id: RequestId, source_entry: Option<Box<Entry>>) {
+    pub(super) fn undo_transfer(
+        &mut self,
+        request_id: RequestId,
+        source_entry: Option<Box<Entry>>,
+    ) {
         self.record_rejected_full(request_id);
-        let Some(mut source_entry) = source_entry else { return };
+        let Some(mut source_entry) = source_entry else {
+            return;
+        };
         let source = source_entry.queue_key.destination().clone();
-        if source.is_temporary() && !self.temporaries().iter().any(|existing| existing.destination == source)
+        if source.is_temporary()
+            && !self
+                .temporaries()
+                .iter()
+                .any(|existing| existing.destination == source)
         {
             return;
         }
         self.stats_mut(&source).moved_out -= 1;
         self.restored.extend(source_entry.stored);
         let exists = |key| {
-            self.subscription(&key).is_some_and(|it| it.is_open && it.queue_key == source_entry.queue_key)
+            self.subscription(&key)
+                .is_some_and(|it| it.is_open && it.queue_key == source_entry.queue_key)
         };
         source_entry.reserved_for = source_entry.reserved_for.filter(|key| exists(*key));
         self.entries.push(*source_entry);
@@ -260,8 +350,12 @@ impl Model {
     /// Checks the responses to admin requests.
     pub(super) fn check_admin_responses(&mut self, effects: &Effects) -> CheckResult {
         for (request_id, outcome) in &effects.admin_results {
-            self.requests.check_response(*request_id, &outcome.clone().map(|_| Confirmation::Done))?;
-            let Some(index) = self.admin_requests.iter().position(|(request, _)| request == request_id)
+            self.requests
+                .check_response(*request_id, &outcome.clone().map(|_| Confirmation::Done))?;
+            let Some(index) = self
+                .admin_requests
+                .iter()
+                .position(|(request, _)| request == request_id)
             else {
                 violation!("{request_id:?} is not an admin request: {outcome:?}");
             };
@@ -277,22 +371,36 @@ impl Model {
     /// a subscription.
     fn is_routable(&self, to: &Destination) -> bool {
         let has_subscribers = || {
-            let mut open = self.subscriptions.iter().filter(|subscription| subscription.is_open);
+            let mut open = self
+                .subscriptions
+                .iter()
+                .filter(|subscription| subscription.is_open);
             open.any(|subscription| subscription.queue_key.destination() == to)
-                || self.durable_subs().iter().any(|durable_sub| durable_sub.topic == *to)
+                || self
+                    .durable_subs()
+                    .iter()
+                    .any(|durable_sub| durable_sub.topic == *to)
         };
-        let exists =
-            !to.is_temporary() || self.temporaries().iter().any(|existing| existing.destination == *to);
+        let exists = !to.is_temporary()
+            || self
+                .temporaries()
+                .iter()
+                .any(|existing| existing.destination == *to);
         exists && (!to.is_topic() || has_subscribers())
     }
 
     /// Returns the durable subscription that a dead letter names, if it still has the letter's topic.
     fn failed_subscription(&self, letter: &Message) -> Option<QueueKey> {
         let text = |name| letter.properties().get(name).and_then(Value::as_str);
-        let (name, client_id, topic) = (text("dlqSubscription")?, text("dlqClientId")?, origin_of(letter)?);
+        let (name, client_id, topic) = (
+            text("dlqSubscription")?,
+            text("dlqClientId")?,
+            origin_of(letter)?,
+        );
         let mut durable_subs = self.durable_subs().iter();
-        let found = durable_subs
-            .find(|it| (&*it.name.name, &*it.name.client_id, &it.topic) == (name, client_id, &topic))?;
+        let found = durable_subs.find(|it| {
+            (&*it.name.name, &*it.name.client_id, &it.topic) == (name, client_id, &topic)
+        })?;
         Some(found.queue_key()).filter(|key| !self.is_being_replaced(key))
     }
 
@@ -301,8 +409,15 @@ impl Model {
         self.update_admin_result(request_id, |counts| counts.rejected_full += 1);
     }
 
-    fn update_admin_result(&mut self, request_id: RequestId, change: impl FnOnce(&mut OperationCounts)) {
-        if let Some((_, counts)) = self.admin_requests.iter_mut().find(|(request, _)| *request == request_id)
+    fn update_admin_result(
+        &mut self,
+        request_id: RequestId,
+        change: impl FnOnce(&mut OperationCounts),
+    ) {
+        if let Some((_, counts)) = self
+            .admin_requests
+            .iter_mut()
+            .find(|(request, _)| *request == request_id)
         {
             change(counts);
         }
@@ -323,7 +438,9 @@ fn is_applicable(action: &AdminAction, entry: &Entry) -> bool {
 
 /// Returns the original destination of a dead letter.
 fn origin_of(message: &Message) -> Option<Destination> {
-    let Some(Value::String(text)) = message.properties().get("dlqOriginalDestination") else { return None };
+    let Some(Value::String(text)) = message.properties().get("dlqOriginalDestination") else {
+        return None;
+    };
     Destination::parse(text, DestinationKind::Queue).ok()
 }
 

@@ -30,7 +30,9 @@ impl Model {
                     return !send.is_written;
                 }
                 // Non-durable subscriptions receive a topic message from memory.
-                send.bound_targets.as_ref().is_none_or(|targets| !targets.is_empty())
+                send.bound_targets
+                    .as_ref()
+                    .is_none_or(|targets| !targets.is_empty())
                     || (!send.durable_targets.is_empty() && !send.is_written)
             },
             |_| true,
@@ -48,20 +50,32 @@ impl Model {
     ) -> u64 {
         let queued = self.entries.iter().filter(|entry| entry_filter(entry));
         let queued = queued.map(|entry| (entry.instance, &entry.message));
-        let enqueue = self.pending_enqueues.iter().filter(|enqueue| pending_filter(&enqueue.queue));
+        let enqueue = self
+            .pending_enqueues
+            .iter()
+            .filter(|enqueue| pending_filter(&enqueue.queue));
         let enqueue = enqueue.map(|enqueue| (enqueue.instance, &enqueue.message));
         // A source entry may have to be restored, so its body stays in memory unless it can be paged in.
-        let sources = self.pending_enqueues.iter().filter(|enqueue| match enqueue.origin {
-            Origin::Sent(_) => false,
-            Origin::DeadLettered(_) => {
-                !self.supports_paging
-                    && enqueue.source_entry.as_ref().is_some_and(|source_entry| source_entry.is_stored())
-            }
-            Origin::Transferred(..) => {
-                !self.supports_paging
-                    || enqueue.source_entry.as_ref().is_some_and(|source_entry| !source_entry.is_stored())
-            }
-        });
+        let sources = self
+            .pending_enqueues
+            .iter()
+            .filter(|enqueue| match enqueue.origin {
+                Origin::Sent(_) => false,
+                Origin::DeadLettered(_) => {
+                    !self.supports_paging
+                        && enqueue
+                            .source_entry
+                            .as_ref()
+                            .is_some_and(|source_entry| source_entry.is_stored())
+                }
+                Origin::Transferred(..) => {
+                    !self.supports_paging
+                        || enqueue
+                            .source_entry
+                            .as_ref()
+                            .is_some_and(|source_entry| !source_entry.is_stored())
+                }
+            });
         let sources = sources.filter_map(|enqueue| enqueue.source_entry.as_deref());
         let sources = sources.filter(|entry| pending_filter(entry.queue_key.destination()));
         let sources = sources.map(|entry| (entry.instance, &entry.message));
@@ -73,11 +87,21 @@ impl Model {
             .map(|send| (send.instance, &send.message));
         let mut live = BTreeMap::<_, (usize, BTreeSet<_>)>::new();
         for (instance, message) in queued.chain(enqueue).chain(sources).chain(uncommitted) {
-            let (_, destinations) = live.entry(instance).or_insert_with(|| (message.size(), BTreeSet::new()));
-            destinations.extend(message.headers().destination.iter().flat_map(Destination::members));
+            let (_, destinations) = live
+                .entry(instance)
+                .or_insert_with(|| (message.size(), BTreeSet::new()));
+            destinations.extend(
+                message
+                    .headers()
+                    .destination
+                    .iter()
+                    .flat_map(Destination::members),
+            );
         }
         // Each further destination has its own headers.
-        live.values().map(|(size, destinations)| (size + 256 * (destinations.len() - 1)) as u64).sum()
+        live.values()
+            .map(|(size, destinations)| (size + 256 * (destinations.len() - 1)) as u64)
+            .sum()
     }
 
     /// Returns whether a message of `size` bytes fits within the memory limit. As an exception, a message of
@@ -93,7 +117,12 @@ impl Model {
 
     /// Handles a send command. The send is accepted immediately if possible. Otherwise it waits in
     /// `blocked_sends` for memory or store space.
-    pub(super) fn send(&mut self, connection: ConnectionKey, request_id: RequestId, send: &SendMessage) {
+    pub(super) fn send(
+        &mut self,
+        connection: ConnectionKey,
+        request_id: RequestId,
+        send: &SendMessage,
+    ) {
         let wait = send.timeout.unwrap_or(self.config.send_timeout);
         self.send_count += 1;
         let pending = PendingSend {
@@ -150,9 +179,14 @@ impl Model {
     /// Returns whether a send's destination has a consumer whose queue is empty, except for quarantined messages.
     fn has_idle_consumer(&self, send: &PendingSend) -> bool {
         let to = send.message.headers().destination.as_ref();
-        self.subscriptions.iter().filter(|it| it.is_open && Some(it.queue_key.destination()) == to).any(
-            |it| self.entries.iter().all(|entry| entry.queue_key != it.queue_key || entry.is_quarantined),
-        )
+        self.subscriptions
+            .iter()
+            .filter(|it| it.is_open && Some(it.queue_key.destination()) == to)
+            .any(|it| {
+                self.entries
+                    .iter()
+                    .all(|entry| entry.queue_key != it.queue_key || entry.is_quarantined)
+            })
     }
 
     /// Returns whether a producer's session has unsettled deliveries.
@@ -162,10 +196,13 @@ impl Model {
             .iter()
             .find(|producer| producer.session.connection == connection && producer.id == id)
             .map(|producer| &producer.session);
-        self.entries.iter().filter_map(|entry| entry.holder.as_ref()).any(|holder| {
-            self.subscription(&holder.subscription)
-                .is_some_and(|subscription| Some(&subscription.session) == session)
-        })
+        self.entries
+            .iter()
+            .filter_map(|entry| entry.holder.as_ref())
+            .any(|holder| {
+                self.subscription(&holder.subscription)
+                    .is_some_and(|subscription| Some(&subscription.session) == session)
+            })
     }
 
     /// Resumes the sends that were blocked by producer flow control and now fit within the memory limit.
@@ -180,7 +217,8 @@ impl Model {
         self.store_is_full
             && self.blocked_sends[..=index].iter().any(|earlier| {
                 earlier.needs_store
-                    && (earlier.connection, earlier.producer) == (pending.connection, pending.producer)
+                    && (earlier.connection, earlier.producer)
+                        == (pending.connection, pending.producer)
             })
     }
 
@@ -189,7 +227,11 @@ impl Model {
         self.store_is_full = true;
         for index in 0..self.blocked_sends.len() {
             if !self.blocked_sends[index].is_blocked_on_store {
-                let PendingSend { connection, message, .. } = &self.blocked_sends[index];
+                let PendingSend {
+                    connection,
+                    message,
+                    ..
+                } = &self.blocked_sends[index];
                 self.blocked_sends[index].needs_store = self.would_be_stored(*connection, message);
             }
         }
@@ -205,13 +247,16 @@ impl Model {
             return;
         }
         if pending.deadline <= self.now {
-            self.requests.expect_if_connected(pending.request_id, &ExpectedResponse::StoreFull);
+            self.requests
+                .expect_if_connected(pending.request_id, &ExpectedResponse::StoreFull);
             return;
         }
         self.reblocked_sends += 1;
         pending.is_from_handler = self.holds_deliveries(pending.connection, pending.producer);
         pending.needs_store = self.would_be_stored(pending.connection, &pending.message);
-        let index = self.blocked_sends.partition_point(|other| other.number < pending.number);
+        let index = self
+            .blocked_sends
+            .partition_point(|other| other.number < pending.number);
         self.blocked_sends.insert(index, pending);
         self.on_store_full();
     }
@@ -219,9 +264,17 @@ impl Model {
     /// Clears the store-full state if the store has reported free space and no message writes are still
     /// pending. The broker is then expected to tell the store to accept appends again.
     pub(super) fn resume_store_if_ready(&mut self) {
-        let is_send = |operation: &StoreOperation| operation.enqueue_reason() == Some(EnqueueReason::Sent);
-        let has_sends = self.batches.iter().flat_map(|batch| &batch.operations).any(is_send)
-            || self.pending_enqueues.iter().any(|enqueue| matches!(enqueue.origin, Origin::Transferred(..)));
+        let is_send =
+            |operation: &StoreOperation| operation.enqueue_reason() == Some(EnqueueReason::Sent);
+        let has_sends = self
+            .batches
+            .iter()
+            .flat_map(|batch| &batch.operations)
+            .any(is_send)
+            || self
+                .pending_enqueues
+                .iter()
+                .any(|enqueue| matches!(enqueue.origin, Origin::Transferred(..)));
         if self.store_is_full && self.space_available && !has_sends {
             self.store_is_full = false;
             self.resumes_appends = true;
@@ -235,7 +288,8 @@ impl Model {
         let from_store = (0..self.blocked_sends.len()).find(|index| {
             self.blocked_sends[*index].is_blocked_on_store && !self.must_wait_for_store(*index)
         });
-        if let Some(index) = from_store.filter(|index| self.next_admitted().is_none_or(|next| *index < next))
+        if let Some(index) =
+            from_store.filter(|index| self.next_admitted().is_none_or(|next| *index < next))
         {
             self.blocked_sends[index].is_blocked_on_store = false;
             if self.is_duplicate(&self.blocked_sends[index]) {
@@ -245,7 +299,9 @@ impl Model {
             }
             return true;
         }
-        let Some(next) = self.next_admitted() else { return false };
+        let Some(next) = self.next_admitted() else {
+            return false;
+        };
         let next = self.blocked_sends.remove(next);
         self.admit(next);
         // A commit or prepare that waited only for this send takes effect before the next admission.
@@ -261,14 +317,18 @@ impl Model {
     fn next_admitted(&self) -> Option<usize> {
         let mut full = Vec::new();
         for (index, pending) in self.blocked_sends.iter().enumerate() {
-            let (to, is_regular) = (&pending.message.headers().destination, self.is_regular(pending));
+            let (to, is_regular) = (
+                &pending.message.headers().destination,
+                self.is_regular(pending),
+            );
             if pending.is_blocked_on_store
                 || self.follows_own_send(index)
                 || (is_regular && full.contains(&to))
             {
                 continue;
             }
-            if (full.is_empty() && self.fits(pending.message.size())) || self.may_overdraw(pending) {
+            if (full.is_empty() && self.fits(pending.message.size())) || self.may_overdraw(pending)
+            {
                 return Some(index);
             }
             full.extend(is_regular.then_some(to));
@@ -283,9 +343,9 @@ impl Model {
     /// Returns whether the blocked send at `index` is waiting behind an earlier send from the same producer.
     fn follows_own_send(&self, index: usize) -> bool {
         let pending = &self.blocked_sends[index];
-        self.blocked_sends[..index]
-            .iter()
-            .any(|earlier| (earlier.connection, earlier.producer) == (pending.connection, pending.producer))
+        self.blocked_sends[..index].iter().any(|earlier| {
+            (earlier.connection, earlier.producer) == (pending.connection, pending.producer)
+        })
     }
 
     /// Fails blocked sends that are past their deadline and marks their transactions rollback-only.
@@ -295,14 +355,19 @@ impl Model {
             self.blocked_sends[index].is_blocked_on_store &=
                 !self.supports_paging || self.must_wait_for_store(index);
         }
-        while let Some(index) = self.blocked_sends.iter().position(|pending| pending.deadline <= self.now) {
+        while let Some(index) = self
+            .blocked_sends
+            .iter()
+            .position(|pending| pending.deadline <= self.now)
+        {
             let pending = self.blocked_sends.remove(index);
             let response = if pending.is_blocked_on_store {
                 ExpectedResponse::StoreFull
             } else {
                 ExpectedResponse::MemoryFull
             };
-            self.requests.expect_now(pending.connection, pending.request_id, response);
+            self.requests
+                .expect_now(pending.connection, pending.request_id, response);
             if let Some(id) = pending.transaction {
                 let key = transaction_key(pending.connection, &id);
                 self.record_lack_of_space(&key);
@@ -354,7 +419,10 @@ impl Model {
         }
         let first = self.instances + 1;
         for request_id in accepted {
-            let Some(index) = self.blocked_sends.iter().position(|pending| pending.request_id == request_id)
+            let Some(index) = self
+                .blocked_sends
+                .iter()
+                .position(|pending| pending.request_id == request_id)
             else {
                 continue;
             };
@@ -373,7 +441,11 @@ impl Model {
         effects: &Effects,
         appends: &mut Vec<StoredId>,
     ) -> Result<bool, Violation> {
-        let Some(pending) = self.blocked_sends.iter().find(|it| is_rolled_back(it, effects)) else {
+        let Some(pending) = self
+            .blocked_sends
+            .iter()
+            .find(|it| is_rolled_back(it, effects))
+        else {
             return Ok(false);
         };
         let Some(id) = &pending.transaction else {
@@ -392,7 +464,11 @@ impl Model {
 
     /// Returns whether `pending` belongs to the transaction `key` and takes it beyond the memory limit.
     fn overfills_transaction(&self, pending: &PendingSend, key: &TransactionKey) -> bool {
-        let own = self.transactions.iter().filter(|it| it.key == *key).flat_map(|it| &it.sends);
+        let own = self
+            .transactions
+            .iter()
+            .filter(|it| it.key == *key)
+            .flat_map(|it| &it.sends);
         let bytes: usize = own.map(|send| send.message.size()).sum();
         pending.belongs_to(key)
             && bytes > 0
@@ -406,7 +482,10 @@ impl Model {
         for transaction in transactions.iter_mut().filter(|it| !it.is_recovered) {
             let count = machine.bound_sends(transaction.key.0, &transaction.key.1);
             if count > 0 && !self.supports_paging {
-                violation!("{:?} was bound although paging is disabled", transaction.key);
+                violation!(
+                    "{:?} was bound although paging is disabled",
+                    transaction.key
+                );
             }
             for send in transaction.sends.iter_mut().take(count) {
                 if let Some(topic) = &send.message.headers().destination
@@ -437,7 +516,9 @@ impl Model {
             .iter()
             .position(|other| other.request_id == pending.request_id)
             .unwrap_or_default();
-        !self.must_wait_for_store(index) && self.is_regular(pending) && !self.follows_own_send(index)
+        !self.must_wait_for_store(index)
+            && self.is_regular(pending)
+            && !self.follows_own_send(index)
     }
 
     /// Checks the memory usage that the broker reports.
@@ -446,14 +527,24 @@ impl Model {
     /// - Usage may exceed half the limit only if nothing more can be paged out.
     /// - No send may be blocked while memory is available.
     pub(super) fn check_memory(&self, used: u64) -> CheckResult {
-        let overrides = self.config.policies.iter().filter_map(|policy| policy.dead_letter_non_persistent);
-        if overrides.chain([self.config.dead_letter_non_persistent]).any(|enabled| enabled) {
+        let overrides = self
+            .config
+            .policies
+            .iter()
+            .filter_map(|policy| policy.dead_letter_non_persistent);
+        if overrides
+            .chain([self.config.dead_letter_non_persistent])
+            .any(|enabled| enabled)
+        {
             // The model cannot predict the exact size of a non-persistent dead letter.
             return Ok(());
         }
         if !self.supports_paging {
             if used != self.memory_used() {
-                violation!("machine reports {used} bytes in use, expected {}", self.memory_used());
+                violation!(
+                    "machine reports {used} bytes in use, expected {}",
+                    self.memory_used()
+                );
             }
             return Ok(());
         }
@@ -461,12 +552,20 @@ impl Model {
         if used > pinned.max(self.config.memory_limit / 2) {
             violation!("{used} bytes are in use, but only {pinned} are pinned");
         }
-        let first = self.blocked_sends.iter().find(|pending| self.blocks_later_sends(pending));
+        let first = self
+            .blocked_sends
+            .iter()
+            .find(|pending| self.blocks_later_sends(pending));
         if let Some(first) = first {
             let size = first.message.size() as u64;
-            let mut uncommitted =
-                self.transactions.iter().filter(|it| !it.is_recovered).flat_map(|it| &it.sends);
-            if let Some(send) = uncommitted.find(|send| send.is_to_topic() && send.bound_targets.is_none()) {
+            let mut uncommitted = self
+                .transactions
+                .iter()
+                .filter(|it| !it.is_recovered)
+                .flat_map(|it| &it.sends);
+            if let Some(send) =
+                uncommitted.find(|send| send.is_to_topic() && send.bound_targets.is_none())
+            {
                 violation!("{first:?} is blocked although {send:?} could be bound and paged out");
             }
             if used > pinned || used + size <= self.config.memory_limit {
@@ -480,10 +579,20 @@ impl Model {
         if self.handle_duplicate(&pending) {
             return;
         }
-        let PendingSend { connection, request_id, message, transaction, .. } = pending.clone();
+        let PendingSend {
+            connection,
+            request_id,
+            message,
+            transaction,
+            ..
+        } = pending.clone();
         let instance = self.next_instance();
         let durable_targets = self.durable_targets_for(connection, &message);
-        let destination = message.headers().destination.clone().expect("a sent message has a destination");
+        let destination = message
+            .headers()
+            .destination
+            .clone()
+            .expect("a sent message has a destination");
         if let Some(id) = transaction {
             // A transacted send is confirmed on admission. Only the commit must be durable.
             self.requests.expect_eventually(connection, request_id);
@@ -514,7 +623,8 @@ impl Model {
                 is_deferred: false,
             });
         } else {
-            self.requests.expect_now(connection, request_id, ExpectedResponse::Done);
+            self.requests
+                .expect_now(connection, request_id, ExpectedResponse::Done);
             self.publish(
                 &destination,
                 &message,
@@ -528,12 +638,15 @@ impl Model {
 
 impl PendingSend {
     pub(super) fn belongs_to(&self, key: &TransactionKey) -> bool {
-        self.transaction.as_ref().is_some_and(|id| transaction_key(self.connection, id) == *key)
+        self.transaction
+            .as_ref()
+            .is_some_and(|id| transaction_key(self.connection, id) == *key)
     }
 }
 
 fn is_rolled_back(pending: &PendingSend, effects: &Effects) -> bool {
     effects.confirmations.iter().any(|(request_id, outcome)| {
-        *request_id == pending.request_id && matches!(outcome, Err(ProviderError::RolledBack { .. }))
+        *request_id == pending.request_id
+            && matches!(outcome, Err(ProviderError::RolledBack { .. }))
     })
 }

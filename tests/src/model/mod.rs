@@ -269,7 +269,9 @@ impl Model {
 
     /// Returns the store batches that have not completed, oldest first.
     pub fn pending_batches(&self) -> impl Iterator<Item = (BatchId, &[StoreOperation])> {
-        self.batches.iter().map(|batch| (batch.id, &*batch.operations))
+        self.batches
+            .iter()
+            .map(|batch| (batch.id, &*batch.operations))
     }
 
     /// Returns the number of sends that the broker accepted without blocking even though they exceeded the
@@ -305,22 +307,33 @@ impl Model {
     }
 
     fn connection_is_open(&self, key: ConnectionKey) -> bool {
-        self.connections.iter().any(|connection| connection.key == key && connection.is_open)
+        self.connections
+            .iter()
+            .any(|connection| connection.key == key && connection.is_open)
     }
 
     fn subscription(&self, key: &SubscriptionKey) -> Option<&Subscription> {
-        self.subscriptions.iter().find(|subscription| subscription.key == *key)
+        self.subscriptions
+            .iter()
+            .find(|subscription| subscription.key == *key)
     }
 
     fn subscription_mut(&mut self, key: &SubscriptionKey) -> Option<&mut Subscription> {
-        self.subscriptions.iter_mut().find(|subscription| subscription.key == *key)
+        self.subscriptions
+            .iter_mut()
+            .find(|subscription| subscription.key == *key)
     }
 
     fn stats_mut(&mut self, destination: &Destination) -> &mut DestinationStats {
-        let index = self.stats.iter().position(|(other, _)| other == destination).unwrap_or_else(|| {
-            self.stats.push((destination.clone(), DestinationStats::default()));
-            self.stats.len() - 1
-        });
+        let index = self
+            .stats
+            .iter()
+            .position(|(other, _)| other == destination)
+            .unwrap_or_else(|| {
+                self.stats
+                    .push((destination.clone(), DestinationStats::default()));
+                self.stats.len() - 1
+            });
         &mut self.stats[index].1
     }
 }

@@ -51,7 +51,11 @@ impl Model {
                 continue;
             }
             self.loading.retain(|loading| loading != stored);
-            let Some(index) = self.entries.iter().position(|entry| entry.stored == Some(*stored)) else {
+            let Some(index) = self
+                .entries
+                .iter()
+                .position(|entry| entry.stored == Some(*stored))
+            else {
                 continue;
             };
             let entry = &mut self.entries[index];
@@ -78,17 +82,21 @@ impl Model {
     pub(super) fn complete_dispatch_waits(&mut self) {
         for (key, request_id) in std::mem::take(&mut self.awaiting_dispatch) {
             let waits = self.subscription(&key).is_some_and(|subscription| {
-                let is_drained = subscription.credit == Credit::Explicit && subscription.draining == 0;
+                let is_drained =
+                    subscription.credit == Credit::Explicit && subscription.draining == 0;
                 subscription.is_open
                     && !is_drained
                     && self.has_credit(subscription)
-                    && self.next_for(subscription).is_some_and(|index| self.awaits_page_in(index))
+                    && self
+                        .next_for(subscription)
+                        .is_some_and(|index| self.awaits_page_in(index))
             });
             if waits {
                 self.awaiting_dispatch.push((key, request_id));
                 continue;
             }
-            self.requests.expect_if_connected(request_id, &ExpectedResponse::Done);
+            self.requests
+                .expect_if_connected(request_id, &ExpectedResponse::Done);
             if let Some(subscription) = self.subscription_mut(&key) {
                 subscription.granted -= std::mem::take(&mut subscription.draining);
             }
@@ -97,7 +105,9 @@ impl Model {
 
     /// Returns whether the body of the queued message at `index` is being loaded from the store.
     pub(super) fn is_loading(&self, index: usize) -> bool {
-        self.entries[index].stored.is_some_and(|stored| self.loading.contains(&stored))
+        self.entries[index]
+            .stored
+            .is_some_and(|stored| self.loading.contains(&stored))
     }
 
     /// Returns whether dispatch of entry `index` may be delayed by paging. This is the case while the body of
@@ -115,7 +125,9 @@ impl Model {
         let is_stored = self.pending_enqueues[index]
             .source_entry
             .as_ref()
-            .is_some_and(|entry| self.supports_paging && entry.stored.is_some() && !entry.is_quarantined);
+            .is_some_and(|entry| {
+                self.supports_paging && entry.stored.is_some() && !entry.is_quarantined
+            });
         if !is_stored || !matches!(self.pending_enqueues[index].origin, Origin::DeadLettered(_)) {
             return false;
         }
@@ -128,7 +140,11 @@ impl Model {
     /// store, it waits in its source queue until the retry.
     pub(super) fn defer_dead_letter(&mut self, mut moved: PendingEnqueue) {
         self.deferred_dead_letters += 1;
-        if let Some(entry) = moved.source_entry.as_mut().filter(|entry| entry.is_stored()) {
+        if let Some(entry) = moved
+            .source_entry
+            .as_mut()
+            .filter(|entry| entry.is_stored())
+        {
             entry.not_before = None;
             entry.reserved_for = None;
             entry.failed_deliveries = entry
@@ -144,8 +160,19 @@ impl Model {
     /// Applies the deferred DLQ moves that the broker retried in this step.
     pub(super) fn retry_deferred_dead_letters(&mut self, effects: &Effects) {
         for operation in effects.store.iter().flat_map(|batch| &batch.operations) {
-            let StoreOperation::Remove { stored, transaction: None, .. } = operation else { continue };
-            let Some(index) = self.entries.iter().position(|entry| entry.stored == Some(*stored)) else {
+            let StoreOperation::Remove {
+                stored,
+                transaction: None,
+                ..
+            } = operation
+            else {
+                continue;
+            };
+            let Some(index) = self
+                .entries
+                .iter()
+                .position(|entry| entry.stored == Some(*stored))
+            else {
                 continue;
             };
             if let Some((dlq_cause, deliveries)) = self.entries[index].pending_dead_letter.take() {
@@ -155,13 +182,18 @@ impl Model {
     }
 
     fn undo_dead_letter(&mut self, enqueue: PendingEnqueue) -> bool {
-        let Some(entry) = enqueue.source_entry else { return false };
+        let Some(entry) = enqueue.source_entry else {
+            return false;
+        };
         if !self.queue_exists(&entry.queue_key) {
             // The subscription was removed in the meantime.
             return true;
         }
         let stats = self.stats_mut(entry.queue_key.destination());
-        if matches!(entry.pending_dead_letter, Some((DeadLetterCause::Expired, _))) {
+        if matches!(
+            entry.pending_dead_letter,
+            Some((DeadLetterCause::Expired, _))
+        ) {
             stats.expired -= 1;
         } else {
             stats.dead_lettered -= 1;
@@ -176,11 +208,23 @@ impl Model {
     pub(super) fn dead_letter_crash_suspects(&mut self, effects: &Effects) {
         for operation in effects.store.iter().flat_map(|batch| &batch.operations) {
             let stored = match operation {
-                StoreOperation::Remove { stored, transaction: None, .. } => stored,
-                StoreOperation::DeliveryState { stored, state } if state.hold == Some(Hold::Parked) => stored,
+                StoreOperation::Remove {
+                    stored,
+                    transaction: None,
+                    ..
+                } => stored,
+                StoreOperation::DeliveryState { stored, state }
+                    if state.hold == Some(Hold::Parked) =>
+                {
+                    stored
+                }
                 _ => continue,
             };
-            let Some(index) = self.entries.iter().position(|entry| entry.stored == Some(*stored)) else {
+            let Some(index) = self
+                .entries
+                .iter()
+                .position(|entry| entry.stored == Some(*stored))
+            else {
                 continue;
             };
             let entry = &self.entries[index];
@@ -214,6 +258,12 @@ impl Model {
     /// - duplicates detected
     #[must_use]
     pub fn paging_coverage(&self) -> [u64; 5] {
-        [self.loaded, self.quarantined, self.dead_letter_loads, self.crash_dead_letters, self.resent]
+        [
+            self.loaded,
+            self.quarantined,
+            self.dead_letter_loads,
+            self.crash_dead_letters,
+            self.resent,
+        ]
     }
 }

@@ -30,7 +30,9 @@ impl Model {
     ) {
         let key = (connection, subscription);
         let Some(subscription) = self.open_subscription_mut(&key) else {
-            return self.requests.expect_now(connection, request_id, ExpectedResponse::NotFound);
+            return self
+                .requests
+                .expect_now(connection, request_id, ExpectedResponse::NotFound);
         };
         if subscription.credit != Credit::Explicit {
             subscription.credit = window;
@@ -44,9 +46,14 @@ impl Model {
     /// are affected.
     pub(super) fn set_prefetch(&mut self, queue: &Destination, prefetch: u32) {
         self.prefetches.push((queue.clone(), prefetch));
-        let consumers =
-            self.subscriptions.iter().filter(|subscription| subscription.queue_key.destination() == queue);
-        for key in consumers.map(|subscription| subscription.key).collect::<Vec<_>>() {
+        let consumers = self
+            .subscriptions
+            .iter()
+            .filter(|subscription| subscription.queue_key.destination() == queue);
+        for key in consumers
+            .map(|subscription| subscription.key)
+            .collect::<Vec<_>>()
+        {
             self.window_coverage[1] += u64::from(self.adopt_prefetch(&key));
         }
     }
@@ -58,22 +65,48 @@ impl Model {
     /// If the subscription has a limited prefetch extension (extra deliveries allowed beyond the prefetch
     /// size), the extension limit is reset to half the new size, rounded up.
     pub(super) fn adopt_prefetch(&mut self, key: &SubscriptionKey) -> bool {
-        let Some(subscription) = self.subscription(key).filter(|it| it.is_open && it.has_default_credit)
+        let Some(subscription) = self
+            .subscription(key)
+            .filter(|it| it.is_open && it.has_default_credit)
         else {
             return false;
         };
-        let adopted = self.prefetch_for(subscription.queue_key.destination()).map(|prefetch| prefetch.max(1));
-        let (Some(adopted), Credit::Window { prefetch, extension }) = (adopted, subscription.credit) else {
+        let adopted = self
+            .prefetch_for(subscription.queue_key.destination())
+            .map(|prefetch| prefetch.max(1));
+        let (
+            Some(adopted),
+            Credit::Window {
+                prefetch,
+                extension,
+            },
+        ) = (adopted, subscription.credit)
+        else {
             return false;
         };
         if prefetch == adopted {
             return false;
         }
-        let extension = extension.map(|extension| if extension == 0 { 0 } else { adopted.div_ceil(2) });
+        let extension = extension.map(|extension| {
+            if extension == 0 {
+                0
+            } else {
+                adopted.div_ceil(2)
+            }
+        });
         if let Some(subscription) = self.subscription_mut(key) {
-            subscription.credit = Credit::Window { prefetch: adopted, extension };
+            subscription.credit = Credit::Window {
+                prefetch: adopted,
+                extension,
+            };
         }
-        self.expected_events.push((key.0, Event::PrefetchChanged { subscription: key.1, prefetch: adopted }));
+        self.expected_events.push((
+            key.0,
+            Event::PrefetchChanged {
+                subscription: key.1,
+                prefetch: adopted,
+            },
+        ));
         true
     }
 
@@ -92,12 +125,21 @@ impl Model {
     pub(super) fn check_slow_consumers(&mut self, effects: &Effects) -> CheckResult {
         let mut reported = Vec::new();
         for (connection, event) in &effects.slow_consumers {
-            let Event::SlowConsumer { subscription, destination, unacknowledged } = event else {
+            let Event::SlowConsumer {
+                subscription,
+                destination,
+                unacknowledged,
+            } = event
+            else {
                 violation!("expected a slow consumer event, got {event:?}");
             };
             let key = (*connection, *subscription);
-            let stalled = self.subscription(&key).filter(|it| it.is_open && !it.is_reported_slow);
-            let Some(subscription) = stalled else { violation!("{key:?} received unexpected {event:?}") };
+            let stalled = self
+                .subscription(&key)
+                .filter(|it| it.is_open && !it.is_reported_slow);
+            let Some(subscription) = stalled else {
+                violation!("{key:?} received unexpected {event:?}")
+            };
             if !self.has_backlog(subscription)
                 || self.stalled(subscription) != Some(*unacknowledged)
                 || subscription.queue_key.destination() != destination
@@ -106,7 +148,11 @@ impl Model {
             }
             reported.push(key);
         }
-        for subscription in self.subscriptions.iter().filter(|it| it.is_open && !it.is_reported_slow) {
+        for subscription in self
+            .subscriptions
+            .iter()
+            .filter(|it| it.is_open && !it.is_reported_slow)
+        {
             let is_slow = self.stalled(subscription).is_some() && self.has_backlog(subscription);
             // The event may be delayed while a body is being paged in.
             let is_certain = !(0..self.entries.len()).any(|index| {
@@ -128,13 +174,24 @@ impl Model {
     /// Returns the number of unacknowledged messages if the consumer is stalled. A consumer is stalled when
     /// the application has received a full prefetch window without acknowledging it.
     fn stalled(&self, subscription: &Subscription) -> Option<u64> {
-        let Credit::Window { extension: Some(1..), .. } = subscription.credit else { return None };
-        let unsettled = self.entries.iter().filter_map(|entry| entry.holder.as_ref());
+        let Credit::Window {
+            extension: Some(1..),
+            ..
+        } = subscription.credit
+        else {
+            return None;
+        };
+        let unsettled = self
+            .entries
+            .iter()
+            .filter_map(|entry| entry.holder.as_ref());
         let unsettled: Vec<u64> = unsettled
             .filter(|holder| holder.subscription == subscription.key)
             .map(|holder| holder.number)
             .collect();
-        let all_delivered = unsettled.iter().all(|number| subscription.reached_application(*number));
+        let all_delivered = unsettled
+            .iter()
+            .all(|number| subscription.reached_application(*number));
         (!unsettled.is_empty() && all_delivered && !subscription.has_credit(&unsettled))
             .then_some(unsettled.len() as u64)
     }
@@ -142,9 +199,13 @@ impl Model {
     /// Returns whether a queued message is held up by this subscription. That is the case if the message is
     /// reserved for this subscription, or if no consumer of the queue has credit to take it.
     fn has_backlog(&self, subscription: &Subscription) -> bool {
-        let Some(index) = self.next_for(subscription) else { return false };
+        let Some(index) = self.next_for(subscription) else {
+            return false;
+        };
         let is_reserved = |key: SubscriptionKey| {
-            self.entries.iter().any(|entry| entry.is_queued() && entry.reserved_for == Some(key))
+            self.entries
+                .iter()
+                .any(|entry| entry.is_queued() && entry.reserved_for == Some(key))
         };
         let can_receive = |other: &&Subscription| {
             other.is_open

@@ -43,13 +43,23 @@ impl ExpectedResponse {
             Self::Done => matches!(outcome, Ok(Confirmation::Done)),
             // An XA branch in the wrong phase has a more specific error.
             Self::NotFound => {
-                matches!(outcome, Err(ProviderError::NotFound { .. } | ProviderError::Xa { .. }))
+                matches!(
+                    outcome,
+                    Err(ProviderError::NotFound { .. } | ProviderError::Xa { .. })
+                )
             }
-            Self::InvalidDestination => matches!(outcome, Err(ProviderError::InvalidDestination { .. })),
-            Self::Created(destination) => *outcome == Ok(Confirmation::Created(destination.clone())),
+            Self::InvalidDestination => {
+                matches!(outcome, Err(ProviderError::InvalidDestination { .. }))
+            }
+            Self::Created(destination) => {
+                *outcome == Ok(Confirmation::Created(destination.clone()))
+            }
             Self::StoreFull => matches!(outcome, Err(ProviderError::StoreFull { .. })),
             Self::Prepared(must_commit) => {
-                *outcome == Ok(Confirmation::Prepared { must_commit: *must_commit })
+                *outcome
+                    == Ok(Confirmation::Prepared {
+                        must_commit: *must_commit,
+                    })
             }
             Self::Recovered(xids) => *outcome == Ok(Confirmation::Recovered(xids.clone())),
             Self::MemoryFull => matches!(outcome, Err(ProviderError::MemoryFull { .. })),
@@ -101,7 +111,11 @@ impl PendingRequests {
 
     /// Expects the broker to answer the request with `response` in the current step. Does nothing if the
     /// request's connection has closed.
-    pub(super) fn expect_if_connected(&mut self, request_id: RequestId, response: &ExpectedResponse) {
+    pub(super) fn expect_if_connected(
+        &mut self,
+        request_id: RequestId,
+        response: &ExpectedResponse,
+    ) {
         for request in self
             .0
             .iter_mut()
@@ -137,7 +151,11 @@ impl PendingRequests {
 
     /// Records that the broker must not respond to the request until store batch `batch` has completed.
     pub(super) fn wait_for(&mut self, request_id: RequestId, batch: BatchId) {
-        for request in self.0.iter_mut().filter(|request| request.request_id == request_id) {
+        for request in self
+            .0
+            .iter_mut()
+            .filter(|request| request.request_id == request_id)
+        {
             if let State::AfterBatches(batches) = &mut request.state {
                 batches.push(batch);
             }
@@ -161,7 +179,11 @@ impl PendingRequests {
     /// Allows the broker to leave the pending requests of `connection` unanswered, because the connection has
     /// closed.
     pub(super) fn forget(&mut self, connection: ConnectionKey) {
-        for request in self.0.iter_mut().filter(|request| request.connection == connection) {
+        for request in self
+            .0
+            .iter_mut()
+            .filter(|request| request.connection == connection)
+        {
             request.state = State::Dropped;
         }
     }
@@ -172,7 +194,11 @@ impl PendingRequests {
         request_id: RequestId,
         outcome: &Result<Confirmation, ProviderError>,
     ) -> CheckResult {
-        let Some(index) = self.0.iter().position(|request| request.request_id == request_id) else {
+        let Some(index) = self
+            .0
+            .iter()
+            .position(|request| request.request_id == request_id)
+        else {
             violation!("duplicate or unsolicited response to {request_id:?}: {outcome:?}");
         };
         let request = self.0.remove(index);
@@ -201,10 +227,16 @@ impl PendingRequests {
                     request.request_id
                 ),
                 State::AfterBatches(_) if is_idle && !(request.may_load && is_loading) => {
-                    violation!("{:?} is still pending although the store is idle", request.request_id);
+                    violation!(
+                        "{:?} is still pending although the store is idle",
+                        request.request_id
+                    );
                 }
                 State::AfterLoads if !is_loading => {
-                    violation!("{:?} is still pending although no load is in flight", request.request_id);
+                    violation!(
+                        "{:?} is still pending although no load is in flight",
+                        request.request_id
+                    );
                 }
                 State::Blocked | State::AfterBatches(_) | State::AfterLoads | State::Dropped => {}
             }
@@ -218,6 +250,11 @@ impl PendingRequests {
 
     fn set(&mut self, connection: ConnectionKey, request_id: RequestId, state: State) {
         self.0.retain(|request| request.request_id != request_id);
-        self.0.push(PendingRequest { connection, request_id, state, may_load: false });
+        self.0.push(PendingRequest {
+            connection,
+            request_id,
+            state,
+            may_load: false,
+        });
     }
 }

@@ -33,7 +33,9 @@ impl Model {
         }
         let recovered = self.store.recover(attempts, marked, now);
         self.now = now;
-        self.connections.iter_mut().for_each(|connection| connection.is_open = false);
+        self.connections
+            .iter_mut()
+            .for_each(|connection| connection.is_open = false);
         self.sessions.clear();
         self.producers.clear();
         self.subscriptions.clear();
@@ -44,7 +46,8 @@ impl Model {
         self.replaced.clear();
         self.watchers.clear();
         self.prefetches.clear();
-        self.stats.retain(|(destination, _)| !destination.is_temporary());
+        self.stats
+            .retain(|(destination, _)| !destination.is_temporary());
         self.transactions.clear();
         self.entries.clear();
         self.pending_enqueues.clear();
@@ -72,7 +75,10 @@ impl Model {
             }
         }
         for subscription in &recovered.subscriptions {
-            let (name, topic) = (subscription.subscription.clone(), subscription.topic.clone());
+            let (name, topic) = (
+                subscription.subscription.clone(),
+                subscription.topic.clone(),
+            );
             self.recover_durable_sub(name.clone(), topic.clone(), subscription.no_local);
             self.stats_mut(&topic).recovered += subscription.messages.len() as u64;
             self.durable_sub_coverage[3] += u64::from(!subscription.messages.is_empty());
@@ -88,8 +94,16 @@ impl Model {
         Ok(recovered)
     }
 
-    fn recover_entry(&mut self, queue_key: QueueKey, recovered: &corriere_broker_store::RecoveredMessage) {
-        let message = self.store.message(recovered.stored).expect("a recovered message is stored").clone();
+    fn recover_entry(
+        &mut self,
+        queue_key: QueueKey,
+        recovered: &corriere_broker_store::RecoveredMessage,
+    ) {
+        let message = self
+            .store
+            .message(recovered.stored)
+            .expect("a recovered message is stored")
+            .clone();
         let position = self.next_position(&message);
         let instance = self.next_instance();
         self.entries.push(Entry {
@@ -119,7 +133,10 @@ impl Model {
         let no_connection = ConnectionKey(0);
         let key = transaction_key(no_connection, &TransactionId::Xa(prepared.xid.clone()));
         for entry in &mut self.entries {
-            if entry.stored.is_some_and(|stored| prepared.acknowledged.contains(&stored)) {
+            if entry
+                .stored
+                .is_some_and(|stored| prepared.acknowledged.contains(&stored))
+            {
                 entry.holder = Some(Holder {
                     subscription: (no_connection, SubscriptionId(0)),
                     number: 0,
@@ -131,9 +148,16 @@ impl Model {
         let mut sends = Vec::new();
         for (recipient, send) in &prepared.sends {
             let is_durable_targets_only = matches!(recipient, Recipient::Subscription(_));
-            let durable_targets =
-                if is_durable_targets_only { vec![self.queue_key_of(recipient)] } else { Vec::new() };
-            let message = self.store.message(send.stored).expect("a recovered message is stored").clone();
+            let durable_targets = if is_durable_targets_only {
+                vec![self.queue_key_of(recipient)]
+            } else {
+                Vec::new()
+            };
+            let message = self
+                .store
+                .message(send.stored)
+                .expect("a recovered message is stored")
+                .clone();
             let instance = self.next_instance();
             sends.push(TransactedSend {
                 bound_targets: None,
@@ -169,7 +193,10 @@ impl Model {
     ///   dispatched.
     fn check_attempts(&self, attempts: &[Attempt], marked: &[StoredId]) -> CheckResult {
         for attempt in attempts {
-            let entry = self.entries.iter().find(|entry| entry.stored == Some(attempt.stored));
+            let entry = self
+                .entries
+                .iter()
+                .find(|entry| entry.stored == Some(attempt.stored));
             let Some(entry) = entry else { continue };
             let with_application = entry.holder.as_ref().is_some_and(|holder| {
                 self.subscription(&holder.subscription)
@@ -187,7 +214,9 @@ impl Model {
             }
         }
         for entry in self.entries.iter().filter(|entry| entry.is_stored()) {
-            let Some(holder) = &entry.holder else { continue };
+            let Some(holder) = &entry.holder else {
+                continue;
+            };
             if entry.failed_deliveries == 0 && !entry.possibly_delivered {
                 if !entry.stored.is_some_and(|stored| marked.contains(&stored)) {
                     violation!("no dispatch mark recorded for {entry:?}");
@@ -200,11 +229,13 @@ impl Model {
             let is_ending = holder.locked_by.as_ref().is_some_and(|key| {
                 self.transactions.iter().any(|transaction| {
                     transaction.key == *key
-                        && (transaction.prepared.is_some() || transaction.completion_batch.is_some())
+                        && (transaction.prepared.is_some()
+                            || transaction.completion_batch.is_some())
                 })
             });
             let is_recorded = attempts.iter().any(|attempt| {
-                Some(attempt.stored) == entry.stored && attempt.delivery == entry.failed_deliveries + 1
+                Some(attempt.stored) == entry.stored
+                    && attempt.delivery == entry.failed_deliveries + 1
             });
             if is_last && !is_ending && !is_recorded {
                 violation!("no attempt recorded for the delivery of {entry:?}");
@@ -215,10 +246,15 @@ impl Model {
 
     /// Returns whether a transaction is prepared or is being prepared.
     fn is_prepared(&self, key: &TransactionKey) -> bool {
-        self.transactions.iter().filter(|transaction| transaction.key == *key).any(|transaction| {
-            let is_preparing = matches!(transaction.completion, Some((_, CommitPhase::Prepare)));
-            transaction.prepared.is_some() || (is_preparing && transaction.completion_batch.is_some())
-        })
+        self.transactions
+            .iter()
+            .filter(|transaction| transaction.key == *key)
+            .any(|transaction| {
+                let is_preparing =
+                    matches!(transaction.completion, Some((_, CommitPhase::Prepare)));
+                transaction.prepared.is_some()
+                    || (is_preparing && transaction.completion_batch.is_some())
+            })
     }
 
     /// Returns the number of restarts.

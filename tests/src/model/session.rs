@@ -7,7 +7,8 @@ use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
 use corriere_broker_store::{EnqueueReason, StoredId};
 use corriere_core::provider::Credit;
 use corriere_core::{
-    ConnectionId, Destination, Message, ProducerId, RedeliveryPolicy, SessionId, Timestamp, TransactionId,
+    ConnectionId, Destination, Message, ProducerId, RedeliveryPolicy, SessionId, Timestamp,
+    TransactionId,
 };
 
 use super::entry::{QueueKey, SubscriptionKey, TransactionKey};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker_store::{
-    Addressee, Attempt, DeliveryState, EnqueueReason, Hold, LifetimeStats, PreparedTransaction, Recipient,
-    Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, StoreOperation,
-    StoreTransaction, StoredId, SubscriptionName, readdress,
+    Addressee, Attempt, DeliveryState, EnqueueReason, Hold, LifetimeStats, PreparedTransaction,
+    Recipient, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason,
+    StoreOperation, StoreTransaction, StoredId, SubscriptionName, readdress,
 };
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
@@ -18,9 +18,19 @@ pub fn appended_copies(
     operation: &StoreOperation,
 ) -> impl Iterator<Item = (StoredId, &Addressee, Arc<Message>)> {
     let mut copies = Vec::new();
-    if let StoreOperation::Append { stored, recipients, message, .. } = operation {
+    if let StoreOperation::Append {
+        stored,
+        recipients,
+        message,
+        ..
+    } = operation
+    {
         for (index, to) in recipients.iter().enumerate() {
-            copies.push((stored.nth(index), to, readdress(message, to.header.as_ref())));
+            copies.push((
+                stored.nth(index),
+                to,
+                readdress(message, to.header.as_ref()),
+            ));
         }
     }
     copies.into_iter()
@@ -28,12 +38,16 @@ pub fn appended_copies(
 
 /// Reconstructs the send that `operation` stores, as `(first id, destination, message)`. The destination is
 /// composite if there are several queues. Returns `None` unless the operation is an append.
-pub(super) fn appended(operation: &StoreOperation) -> Option<(StoredId, Destination, Arc<Message>)> {
+pub(super) fn appended(
+    operation: &StoreOperation,
+) -> Option<(StoredId, Destination, Arc<Message>)> {
     let (stored, first, message) = appended_copies(operation).next()?;
     if first.subscription.is_some() {
         return Some((stored, first.destination.clone(), message));
     }
-    let names: Vec<_> = appended_copies(operation).map(|(_, to, _)| to.destination.name()).collect();
+    let names: Vec<_> = appended_copies(operation)
+        .map(|(_, to, _)| to.destination.name())
+        .collect();
     if names.len() == 1 {
         return Some((stored, first.destination.clone(), message));
     }
@@ -82,11 +96,19 @@ impl StoreModel {
         for operation in batch {
             self.logical_time += 1;
             let now = self.logical_time;
-            self.messages.extend(appended_copies(operation).map(|(stored, _, message)| (stored, message)));
+            self.messages
+                .extend(appended_copies(operation).map(|(stored, _, message)| (stored, message)));
             match operation {
-                StoreOperation::Append { transaction: Some(transaction), .. }
-                | StoreOperation::Remove { transaction: Some(transaction), .. } => {
-                    self.staged.push((transaction.clone(), now, operation.clone()));
+                StoreOperation::Append {
+                    transaction: Some(transaction),
+                    ..
+                }
+                | StoreOperation::Remove {
+                    transaction: Some(transaction),
+                    ..
+                } => {
+                    self.staged
+                        .push((transaction.clone(), now, operation.clone()));
                 }
                 StoreOperation::Prepare(xid) => {
                     self.prepared.push(xid.clone());
@@ -99,7 +121,9 @@ impl StoreModel {
                     self.end_prepared(transaction);
                     let operations = self.unstage(transaction);
                     if operations.is_empty() {
-                        self.record_violation(format!("commit of empty transaction {transaction:?}"));
+                        self.record_violation(format!(
+                            "commit of empty transaction {transaction:?}"
+                        ));
                     }
                     for (staged, operation) in operations {
                         self.apply_operation(&operation, staged);
@@ -118,7 +142,12 @@ impl StoreModel {
     /// match `attempts`, the delivery attempts recorded before the crash. Open transactions are discarded
     /// unless they were prepared. `marked` lists the messages that were marked as dispatched, which are now
     /// flagged as redelivered.
-    pub(super) fn recover(&mut self, attempts: &[Attempt], marked: &[StoredId], now: Timestamp) -> Recovered {
+    pub(super) fn recover(
+        &mut self,
+        attempts: &[Attempt],
+        marked: &[StoredId],
+        now: Timestamp,
+    ) -> Recovered {
         let prepared = std::mem::take(&mut self.prepared);
         self.staged.retain(
             |(transaction, ..)| matches!(transaction, StoreTransaction::Xa(xid) if prepared.contains(xid)),
@@ -134,15 +163,26 @@ impl StoreModel {
                 _ => time.min(now.saturating_add(time.since(row.since))),
             });
         }
-        let producers =
-            self.producers.iter().map(|(name, stored)| (Arc::clone(name), stored.iter().copied().collect()));
-        let mut recovered = Recovered { producers: producers.collect(), ..Recovered::default() };
-        let mut names: Vec<_> = self.totals.iter().map(|(recipient, _)| recipient.clone()).collect();
+        let producers = self
+            .producers
+            .iter()
+            .map(|(name, stored)| (Arc::clone(name), stored.iter().copied().collect()));
+        let mut recovered = Recovered {
+            producers: producers.collect(),
+            ..Recovered::default()
+        };
+        let mut names: Vec<_> = self
+            .totals
+            .iter()
+            .map(|(recipient, _)| recipient.clone())
+            .collect();
         names.extend(self.rows.iter().map(|(_, row)| row.recipient.clone()));
         names.sort();
         names.dedup();
         for recipient in names {
-            let Recipient::Queue(destination) = &recipient else { continue };
+            let Recipient::Queue(destination) = &recipient else {
+                continue;
+            };
             let (destination, totals) = (destination.clone(), self.totals(&recipient));
             let messages = self.messages_at(&recipient);
             recovered.queues.push(RecoveredQueue {
@@ -171,9 +211,14 @@ impl StoreModel {
             };
             recovered.subscriptions.push(found);
         }
-        let queues = recovered.queues.iter_mut().map(|it| (&mut it.messages, &mut it.last_sequence));
-        let subscriptions =
-            recovered.subscriptions.iter_mut().map(|it| (&mut it.messages, &mut it.last_sequence));
+        let queues = recovered
+            .queues
+            .iter_mut()
+            .map(|it| (&mut it.messages, &mut it.last_sequence));
+        let subscriptions = recovered
+            .subscriptions
+            .iter_mut()
+            .map(|it| (&mut it.messages, &mut it.last_sequence));
         for (messages, last) in queues.chain(subscriptions) {
             for message in messages {
                 *last += 1;
@@ -191,7 +236,9 @@ impl StoreModel {
             for (_, staged, operation) in self.staged.iter().filter(|(other, ..)| *other == name) {
                 for (stored, recipient, message) in self.copies(operation, *staged) {
                     let row = Row::new(&recipient, &message);
-                    transaction.sends.push((recipient, self.recovered(stored, &row)));
+                    transaction
+                        .sends
+                        .push((recipient, self.recovered(stored, &row)));
                     transaction.ids.push(Some(super::id_of(&message)));
                 }
                 if let StoreOperation::Remove { stored, .. } = operation {
@@ -201,30 +248,47 @@ impl StoreModel {
             recovered.prepared.push(transaction);
             self.prepared.push(xid);
         }
-        recovered.last_id = self.messages.iter().map(|(stored, _)| *stored).max().unwrap_or_default();
+        recovered.last_id = self
+            .messages
+            .iter()
+            .map(|(stored, _)| *stored)
+            .max()
+            .unwrap_or_default();
         recovered
     }
 
     fn messages_at(&self, recipient: &Recipient) -> Vec<RecoveredMessage> {
-        let rows = self.rows.iter().filter(|(_, row)| row.recipient == *recipient);
-        rows.map(|(stored, row)| self.recovered(*stored, row)).collect()
+        let rows = self
+            .rows
+            .iter()
+            .filter(|(_, row)| row.recipient == *recipient);
+        rows.map(|(stored, row)| self.recovered(*stored, row))
+            .collect()
     }
 
     /// Lists the message copies that `operation` enqueues, as `(store id, recipient, message)`. A durable
     /// subscription gets a copy only if the subscription was created before the logical time `as_of`.
-    fn copies(&self, operation: &StoreOperation, as_of: u64) -> Vec<(StoredId, Recipient, Arc<Message>)> {
+    fn copies(
+        &self,
+        operation: &StoreOperation,
+        as_of: u64,
+    ) -> Vec<(StoredId, Recipient, Arc<Message>)> {
         let exists = |name: &SubscriptionName| {
             self.subscriptions
                 .iter()
                 .any(|(existing, _, _, created_at)| existing == name && *created_at < as_of)
         };
-        let copies =
-            appended_copies(operation).filter(|(_, to, _)| to.subscription.as_ref().is_none_or(exists));
-        copies.map(|(stored, to, message)| (stored, to.recipient(), message)).collect()
+        let copies = appended_copies(operation)
+            .filter(|(_, to, _)| to.subscription.as_ref().is_none_or(exists));
+        copies
+            .map(|(stored, to, message)| (stored, to.recipient(), message))
+            .collect()
     }
 
     fn recovered(&self, stored: StoredId, row: &Row) -> RecoveredMessage {
-        let message = self.message(stored).expect("every row has a stored message");
+        let message = self
+            .message(stored)
+            .expect("every row has a stored message");
         let is_parked = row.not_before == Some(DeliveryState::PARKED);
         RecoveredMessage {
             stored,
@@ -253,13 +317,18 @@ impl StoreModel {
     /// Returns the message that was stored under this id.
     #[must_use]
     pub fn message(&self, stored: StoredId) -> Option<&Arc<Message>> {
-        self.messages.iter().find(|(other, _)| *other == stored).map(|(_, message)| message)
+        self.messages
+            .iter()
+            .find(|(other, _)| *other == stored)
+            .map(|(_, message)| message)
     }
 
     pub(super) fn contains(&self, stored: StoredId) -> bool {
         self.find(stored).is_some()
             || self.staged.iter().any(|(_, staged, operation)| {
-                self.copies(operation, *staged).iter().any(|(other, ..)| *other == stored)
+                self.copies(operation, *staged)
+                    .iter()
+                    .any(|(other, ..)| *other == stored)
             })
     }
 
@@ -272,30 +341,50 @@ impl StoreModel {
     }
 
     fn totals_mut(&mut self, recipient: &Recipient) -> &mut LifetimeStats {
-        let index = self.totals.iter().position(|(other, _)| other == recipient).unwrap_or_else(|| {
-            self.totals.push((recipient.clone(), LifetimeStats::default()));
-            self.totals.len() - 1
-        });
+        let index = self
+            .totals
+            .iter()
+            .position(|(other, _)| other == recipient)
+            .unwrap_or_else(|| {
+                self.totals
+                    .push((recipient.clone(), LifetimeStats::default()));
+                self.totals.len() - 1
+            });
         &mut self.totals[index].1
     }
 
     fn record_sequence(&mut self, operation: &StoreOperation) {
-        let StoreOperation::Append { reason: EnqueueReason::Sent, message, .. } = operation else {
+        let StoreOperation::Append {
+            reason: EnqueueReason::Sent,
+            message,
+            ..
+        } = operation
+        else {
             return;
         };
         let id = super::id_of(message);
-        self.producers.entry(id.producer).or_default().insert(id.sequence);
+        self.producers
+            .entry(id.producer)
+            .or_default()
+            .insert(id.sequence);
     }
 
     fn end_prepared(&mut self, transaction: &StoreTransaction) {
-        self.prepared.retain(|xid| *transaction != StoreTransaction::Xa(xid.clone()));
+        self.prepared
+            .retain(|xid| *transaction != StoreTransaction::Xa(xid.clone()));
     }
 
     fn unstage(&mut self, transaction: &StoreTransaction) -> Vec<(u64, StoreOperation)> {
-        let (ended, open) = self.staged.drain(..).partition(|(other, ..)| other == transaction);
+        let (ended, open) = self
+            .staged
+            .drain(..)
+            .partition(|(other, ..)| other == transaction);
         self.staged = open;
         let ended: Vec<_> = ended;
-        ended.into_iter().map(|(_, staged, operation)| (staged, operation)).collect()
+        ended
+            .into_iter()
+            .map(|(_, staged, operation)| (staged, operation))
+            .collect()
     }
 
     fn unsubscribe(&mut self, name: &SubscriptionName) {
@@ -311,7 +400,9 @@ impl StoreModel {
         for (stored, recipient, message) in self.copies(operation, as_of) {
             let row = Row::new(&recipient, &message);
             if matches!(&recipient, Recipient::Queue(queue) if queue.is_temporary()) {
-                self.record_violation(format!("stored a message for a temporary destination: {row:?}"));
+                self.record_violation(format!(
+                    "stored a message for a temporary destination: {row:?}"
+                ));
             }
             self.totals_mut(&recipient).enqueued += u64::from(is_sent);
             if !message.headers().is_persistent() {
@@ -323,9 +414,15 @@ impl StoreModel {
             self.rows.push((stored, row));
         }
         match operation {
-            StoreOperation::CreateSubscription { subscription, topic, no_local, .. } => {
+            StoreOperation::CreateSubscription {
+                subscription,
+                topic,
+                no_local,
+                ..
+            } => {
                 self.unsubscribe(subscription);
-                self.subscriptions.push((subscription.clone(), topic.clone(), *no_local, as_of));
+                self.subscriptions
+                    .push((subscription.clone(), topic.clone(), *no_local, as_of));
             }
             StoreOperation::RemoveSubscription(subscription) => self.unsubscribe(subscription),
             StoreOperation::Remove { stored, reason, .. } => match self.find(*stored) {
@@ -348,7 +445,9 @@ impl StoreModel {
                     row.possibly_delivered = state.possibly_delivered;
                 }
                 None => {
-                    self.record_violation(format!("delivery state update for unknown message {stored:?}"));
+                    self.record_violation(format!(
+                        "delivery state update for unknown message {stored:?}"
+                    ));
                 }
             },
             _ => {}
@@ -382,7 +481,10 @@ impl Row {
 impl Model {
     /// Checks that the store holds exactly the persistent messages that are still in the model's queues, each
     /// with the correct delivery state. The comparison is skipped while store batches are pending.
-    pub(super) fn check_store(&self, totals: impl Fn(&Recipient) -> Option<LifetimeStats>) -> CheckResult {
+    pub(super) fn check_store(
+        &self,
+        totals: impl Fn(&Recipient) -> Option<LifetimeStats>,
+    ) -> CheckResult {
         if let Some(first_violation) = &self.store.first_violation {
             violation!("{first_violation}");
         }
@@ -398,13 +500,17 @@ impl Model {
             }
         }
         // An elapsed delay has no effect, so it need not be stored.
-        let pending = |not_before: Option<Timestamp>| not_before.filter(|not_before| *not_before > self.now);
+        let pending =
+            |not_before: Option<Timestamp>| not_before.filter(|not_before| *not_before > self.now);
         let mut expected: Vec<Row> = self
             .entries
             .iter()
             .filter(|entry| entry.is_stored())
             .map(|entry| Row {
-                recipient: entry.queue_key.recipient().expect("a stored entry has a recipient"),
+                recipient: entry
+                    .queue_key
+                    .recipient()
+                    .expect("a stored entry has a recipient"),
                 message: entry.id(),
                 failed: entry.failed_deliveries,
                 delayed_until: pending(entry.lasting_delay()),

@@ -1,7 +1,9 @@
 //! Updates the reference model when the store reports that a batch has succeeded or failed.
 
 use corriere_broker::machine::BatchId;
-use corriere_broker_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};
+use corriere_broker_store::{
+    EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId,
+};
 use corriere_core::{Destination, MessageId};
 
 use super::entry::{QueueKey, id_of};
@@ -10,7 +12,11 @@ use super::store::appended;
 use super::{ExpectedResponse, Model};
 
 impl Model {
-    pub(super) fn on_batch_completed(&mut self, batch: &super::Batch, outcome: &Result<(), StoreError>) {
+    pub(super) fn on_batch_completed(
+        &mut self,
+        batch: &super::Batch,
+        outcome: &Result<(), StoreError>,
+    ) {
         let is_durable = outcome.is_ok();
         let is_full = matches!(outcome, Err(StoreError::Full { .. }));
         self.requests.complete(batch.id);
@@ -20,10 +26,14 @@ impl Model {
         // Positions are assigned in journal order.
         for operation in &batch.operations {
             let (transaction, is_completion) = match operation {
-                StoreOperation::Append { transaction: Some(transaction), .. }
-                | StoreOperation::Remove { transaction: Some(transaction), .. } => {
-                    (transaction.clone(), false)
+                StoreOperation::Append {
+                    transaction: Some(transaction),
+                    ..
                 }
+                | StoreOperation::Remove {
+                    transaction: Some(transaction),
+                    ..
+                } => (transaction.clone(), false),
                 StoreOperation::Commit(transaction) => (transaction.clone(), true),
                 StoreOperation::Prepare(xid) => (StoreTransaction::Xa(xid.clone()), true),
                 StoreOperation::CreateSubscription { .. } => {
@@ -43,8 +53,12 @@ impl Model {
                 }
                 _ => continue,
             };
-            let Some(key) = self.resolve_transaction(&transaction) else { continue };
-            let is_prepared = self.transaction_mut(&key).is_some_and(|state| state.prepared.is_some());
+            let Some(key) = self.resolve_transaction(&transaction) else {
+                continue;
+            };
+            let is_prepared = self
+                .transaction_mut(&key)
+                .is_some_and(|state| state.prepared.is_some());
             if is_full && !is_prepared {
                 self.record_lack_of_space(&key);
             }
@@ -68,12 +82,21 @@ impl Model {
         (is_durable, is_full): (bool, bool),
     ) {
         let Some(index) = self.pending_enqueues.iter().position(|enqueue| {
-            enqueue.batch == Some(batch) && enqueue.queue == *queue && id_of(&enqueue.message) == *id
+            enqueue.batch == Some(batch)
+                && enqueue.queue == *queue
+                && id_of(&enqueue.message) == *id
         }) else {
             return;
         };
-        let PendingEnqueue { message, instance, origin, resent, source_entry, durable_targets, .. } =
-            self.pending_enqueues.remove(index);
+        let PendingEnqueue {
+            message,
+            instance,
+            origin,
+            resent,
+            source_entry,
+            durable_targets,
+            ..
+        } = self.pending_enqueues.remove(index);
         let queue_key = QueueKey::Queue(queue.clone());
         if let Origin::Sent(first) = &origin {
             if is_full {
@@ -87,9 +110,13 @@ impl Model {
                 if is_full {
                     self.reblock(pending.clone());
                 } else {
-                    let response =
-                        if is_durable { &ExpectedResponse::Done } else { &ExpectedResponse::AnyError };
-                    self.requests.expect_if_connected(pending.request_id, response);
+                    let response = if is_durable {
+                        &ExpectedResponse::Done
+                    } else {
+                        &ExpectedResponse::AnyError
+                    };
+                    self.requests
+                        .expect_if_connected(pending.request_id, response);
                 }
             }
         }

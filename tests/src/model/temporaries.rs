@@ -36,16 +36,25 @@ impl Model {
         owner: ConnectionKey,
         destination: &Destination,
     ) -> ExpectedResponse {
-        let connection = self.connections.iter().find(|connection| connection.key == owner);
-        let prefix = connection.map(|connection| format!("{}:", connection.identity)).unwrap_or_default();
-        let is_own = destination.name().starts_with(&prefix) && destination.name().len() > prefix.len();
+        let connection = self
+            .connections
+            .iter()
+            .find(|connection| connection.key == owner);
+        let prefix = connection
+            .map(|connection| format!("{}:", connection.identity))
+            .unwrap_or_default();
+        let is_own =
+            destination.name().starts_with(&prefix) && destination.name().len() > prefix.len();
         if !destination.is_temporary() || !is_own {
             return ExpectedResponse::InvalidDestination;
         }
         if self.temporary(destination).is_some() {
             return ExpectedResponse::AnyError;
         }
-        self.temporaries.push(Temporary { destination: destination.clone(), owner });
+        self.temporaries.push(Temporary {
+            destination: destination.clone(),
+            owner,
+        });
         self.notify_watchers(destination, true);
         ExpectedResponse::Created(destination.clone())
     }
@@ -57,11 +66,13 @@ impl Model {
         connection: ConnectionKey,
         destination: &Destination,
     ) -> ExpectedResponse {
-        let has_consumers = self
-            .subscriptions
-            .iter()
-            .any(|subscription| subscription.is_open && subscription.queue_key.destination() == destination);
-        if !self.may_consume(connection, destination) || !destination.is_temporary() || has_consumers {
+        let has_consumers = self.subscriptions.iter().any(|subscription| {
+            subscription.is_open && subscription.queue_key.destination() == destination
+        });
+        if !self.may_consume(connection, destination)
+            || !destination.is_temporary()
+            || has_consumers
+        {
             return ExpectedResponse::InvalidDestination;
         }
         self.remove_temporary(destination);
@@ -71,14 +82,18 @@ impl Model {
     /// Removes a temporary destination, discards its messages and rejects any blocked sends addressed to it.
     /// A transaction that has already sent to the destination can still commit.
     pub(super) fn remove_temporary(&mut self, destination: &Destination) {
-        self.temporaries.retain(|temporary| temporary.destination != *destination);
+        self.temporaries
+            .retain(|temporary| temporary.destination != *destination);
         let before = self.entries.len();
-        self.entries.retain(|entry| entry.queue_key.destination() != destination);
+        self.entries
+            .retain(|entry| entry.queue_key.destination() != destination);
         self.temporary_coverage[2] += (before - self.entries.len()) as u64;
         self.stats.retain(|(other, _)| other != destination);
         let (rejected, remaining): (Vec<PendingSend>, _) = std::mem::take(&mut self.blocked_sends)
             .into_iter()
-            .partition(|pending| pending.message.headers().destination.as_ref() == Some(destination));
+            .partition(|pending| {
+                pending.message.headers().destination.as_ref() == Some(destination)
+            });
         self.blocked_sends = remaining;
         for pending in rejected {
             self.temporary_coverage[0] += 1;
@@ -93,7 +108,12 @@ impl Model {
 
     pub(super) fn remove_temporaries_of(&mut self, owner: ConnectionKey) {
         self.watchers.retain(|watcher| *watcher != owner);
-        while let Some(own) = self.temporaries.iter().find(|temporary| temporary.owner == owner).cloned() {
+        while let Some(own) = self
+            .temporaries
+            .iter()
+            .find(|temporary| temporary.owner == owner)
+            .cloned()
+        {
             self.remove_temporary(&own.destination);
         }
     }
@@ -112,7 +132,9 @@ impl Model {
     /// Returns whether `connection` may consume from or browse `destination`.
     pub(super) fn may_consume(&self, connection: ConnectionKey, destination: &Destination) -> bool {
         !destination.is_temporary()
-            || self.temporary(destination).is_some_and(|temporary| temporary.owner == connection)
+            || self
+                .temporary(destination)
+                .is_some_and(|temporary| temporary.owner == connection)
     }
 
     /// Returns whether `message` is addressed to a temporary destination that does not exist.
@@ -124,12 +146,17 @@ impl Model {
     /// Checks that exactly the expected destination and prefetch events were emitted.
     pub(super) fn check_events(&self, effects: &Effects) -> CheckResult {
         let sorted = |changes: &[(ConnectionKey, Event)]| {
-            let changes = changes.iter().filter(|(_, event)| !matches!(event, Event::BranchCompleted { .. }));
+            let changes = changes
+                .iter()
+                .filter(|(_, event)| !matches!(event, Event::BranchCompleted { .. }));
             let mut changes: Vec<_> = changes.map(|change| format!("{change:?}")).collect();
             changes.sort();
             changes
         };
-        let (actual, expected) = (sorted(&effects.notifications), sorted(&self.expected_events));
+        let (actual, expected) = (
+            sorted(&effects.notifications),
+            sorted(&self.expected_events),
+        );
         if actual != expected {
             violation!("events are {actual:?}, expected {expected:?}");
         }
@@ -137,15 +164,23 @@ impl Model {
     }
 
     fn temporary(&self, destination: &Destination) -> Option<&Temporary> {
-        self.temporaries.iter().find(|temporary| temporary.destination == *destination)
+        self.temporaries
+            .iter()
+            .find(|temporary| temporary.destination == *destination)
     }
 
     fn notify_watchers(&mut self, destination: &Destination, exists: bool) {
-        self.expected_events
-            .extend(self.watchers.iter().map(|watcher| (*watcher, destination_event(destination, exists))));
+        self.expected_events.extend(
+            self.watchers
+                .iter()
+                .map(|watcher| (*watcher, destination_event(destination, exists))),
+        );
     }
 }
 
 fn destination_event(destination: &Destination, exists: bool) -> Event {
-    Event::DestinationChanged { destination: destination.clone(), exists }
+    Event::DestinationChanged {
+        destination: destination.clone(),
+        exists,
+    }
 }

@@ -17,10 +17,18 @@ fn backup_has_the_contents_at_its_start(source: &Backend) {
     let bytes = backup.collect::<Result<Vec<_>, _>>().unwrap().concat();
 
     let target = Backend::journal();
-    let (files, options): (Arc<dyn FileSystem>, _) = (Arc::new(Disk), target.journal.clone().unwrap());
+    let (files, options): (Arc<dyn FileSystem>, _) =
+        (Arc::new(Disk), target.journal.clone().unwrap());
     restore(&files, &bytes[..], &options.directory).unwrap();
     let journal = JournalStore::open(files, options).unwrap();
-    assert!(journal.contents().unwrap().facts.iter().all(|it| !it.is_replica_state()));
+    assert!(
+        journal
+            .contents()
+            .unwrap()
+            .facts
+            .iter()
+            .all(|it| !it.is_replica_state())
+    );
     drop(journal);
     assert_contents(&target.open());
 }

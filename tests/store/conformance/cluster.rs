@@ -25,7 +25,10 @@ impl Cluster {
         while members.len() < 3 {
             let address = format!("127.0.0.1:{}", free_port());
             if members.iter().all(|member| member.address != address) {
-                members.push(Member { name: members.len().to_string(), address });
+                members.push(Member {
+                    name: members.len().to_string(),
+                    address,
+                });
             }
         }
         let start = |member: &Member| {
@@ -43,8 +46,13 @@ impl Cluster {
             });
             node.unwrap()
         };
-        let operator = ClusterClient::new(members.iter().map(|it| it.address.clone()).collect(), None);
-        Self { nodes: members.iter().map(start).collect(), operator, has_led: AtomicBool::new(false) }
+        let operator =
+            ClusterClient::new(members.iter().map(|it| it.address.clone()).collect(), None);
+        Self {
+            nodes: members.iter().map(start).collect(),
+            operator,
+            has_led: AtomicBool::new(false),
+        }
     }
 
     /// Returns a store on another member than the last time, so that it has only what was replicated.
@@ -52,13 +60,21 @@ impl Cluster {
         if self.has_led.swap(true, Ordering::Relaxed) {
             let is_current = |node: &Node| {
                 let status = node.status();
-                status.is_leader && status.members.iter().all(|it| it.lag == Some(0) && it.is_up)
+                status.is_leader
+                    && status
+                        .members
+                        .iter()
+                        .all(|it| it.lag == Some(0) && it.is_up)
             };
             wait_until(|| self.nodes.iter().any(is_current));
             // A request times out if the machine stalls.
             wait_until(|| RUNTIME.block_on(self.operator.transfer(None)).is_ok());
         }
         let leading = select_all(self.nodes.iter().map(|node| Box::pin(node.lead())));
-        RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, leading).await }).unwrap().0.unwrap()
+        RUNTIME
+            .block_on(async { tokio::time::timeout(DEADLINE, leading).await })
+            .unwrap()
+            .0
+            .unwrap()
     }
 }

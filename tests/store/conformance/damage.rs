@@ -30,7 +30,10 @@ fn shared(disk: &SimFileSystem) -> Arc<dyn FileSystem> {
     Arc::new(disk.clone())
 }
 
-fn open_on(files: Arc<dyn FileSystem>, directory: impl Into<PathBuf>) -> Result<JournalStore, OpenError> {
+fn open_on(
+    files: Arc<dyn FileSystem>,
+    directory: impl Into<PathBuf>,
+) -> Result<JournalStore, OpenError> {
     let mut options = JournalOptions::new(directory);
     (options.max_file_length, options.resident_messages) = (256 << 10, 32);
     JournalStore::open_stepwise(files, options)
@@ -43,7 +46,10 @@ fn open(disk: &SimFileSystem, directory: &str) -> Result<JournalStore, OpenError
 /// Writes a batch, and makes it durable.
 fn write(store: &JournalStore, batch: Vec<StoreOperation>) {
     let (sender, result) = mpsc::channel();
-    store.write(batch.into(), Completion::new(move |outcome| _ = sender.send(outcome)));
+    store.write(
+        batch.into(),
+        Completion::new(move |outcome| _ = sender.send(outcome)),
+    );
     store.step();
     store.step();
     result.try_recv().unwrap().unwrap();
@@ -65,20 +71,37 @@ fn filled(is_closed: bool) -> SimFileSystem {
     }
     write(&store, vec![publish(70)]);
     for id in 80..85 {
-        write(&store, vec![send_message(id, Arc::new(Message::from_bytes(vec![0; 60_000]))), ack(id)]);
+        write(
+            &store,
+            vec![
+                send_message(id, Arc::new(Message::from_bytes(vec![0; 60_000]))),
+                ack(id),
+            ],
+        );
     }
     for _ in 0..3 {
         maintain();
         store.checkpoint().unwrap();
     }
-    assert!(!disk.paths().iter().any(|path| path.ends_with("0000000000000000.journal")));
+    assert!(
+        !disk
+            .paths()
+            .iter()
+            .any(|path| path.ends_with("0000000000000000.journal"))
+    );
     for batch in round(ROUNDS[1]) {
         write(&store, batch);
     }
     maintain();
     dispatch(&opened);
     if is_closed {
-        write(&store, vec![send_message(200, Arc::new(Message::from_text("the last word")))]);
+        write(
+            &store,
+            vec![send_message(
+                200,
+                Arc::new(Message::from_text("the last word")),
+            )],
+        );
         store.close().unwrap();
     } else {
         // Damage to the last write before a crash cannot be told from a torn write, so that write holds nothing.
@@ -108,11 +131,21 @@ struct Contents {
 impl Contents {
     fn of(store: &JournalStore) -> Self {
         let (recovered, mut contents) = (store.contents().unwrap(), Self::default());
-        let mut recipients =
-            Vec::from_iter(recovered.queues.iter().map(|it| Recipient::from(it.destination.clone())));
+        let mut recipients = Vec::from_iter(
+            recovered
+                .queues
+                .iter()
+                .map(|it| Recipient::from(it.destination.clone())),
+        );
         for it in &recovered.subscriptions {
             recipients.push(Recipient::Subscription(it.subscription.clone()));
-            let definition = (&it.subscription, &it.topic, it.no_local, &it.selector, it.shared);
+            let definition = (
+                &it.subscription,
+                &it.topic,
+                it.no_local,
+                &it.selector,
+                it.shared,
+            );
             contents.subscriptions.insert(format!("{definition:?}"));
             if !it.is_rescued {
                 contents.trusted.insert(format!("{definition:?}"));
@@ -121,16 +154,26 @@ impl Contents {
         let mut listed = Vec::new();
         for recipient in recipients {
             let (sender, result) = mpsc::channel();
-            let range = ScanRange { recipient: recipient.clone(), priority: None, sequences: 0..=u64::MAX };
+            let range = ScanRange {
+                recipient: recipient.clone(),
+                priority: None,
+                sequences: 0..=u64::MAX,
+            };
             store.scan(range, Box::new(move |found| _ = sender.send(found)));
             store.step();
             match result.try_recv().unwrap() {
-                Ok(found) => listed.extend(found.into_iter().map(|message| (recipient.clone(), message))),
+                Ok(found) => listed.extend(
+                    found
+                        .into_iter()
+                        .map(|message| (recipient.clone(), message)),
+                ),
                 Err(_) => contents.errors += 1,
             }
         }
         for branch in recovered.prepared {
-            contents.prepared.push((format!("{:?}", branch.xid), branch.acknowledged));
+            contents
+                .prepared
+                .push((format!("{:?}", branch.xid), branch.acknowledged));
             listed.extend(branch.sends);
         }
         let (sender, result) = mpsc::channel();
@@ -149,7 +192,11 @@ impl Contents {
             contents.order.push(id);
         }
         contents.facts = recovered.facts;
-        contents.producers = recovered.producers.iter().map(|producer| format!("{producer:?}")).collect();
+        contents.producers = recovered
+            .producers
+            .iter()
+            .map(|producer| format!("{producer:?}"))
+            .collect();
         contents
     }
 
@@ -173,14 +220,33 @@ impl Contents {
     /// Asserts that `found` is the same as `self`, apart from messages whose read reported an error.
     fn assert_matches(&self, found: &Self, damage: &Damage) {
         let missing = self.missing_from(found);
-        assert_eq!(missing.is_empty(), found.errors == 0, "missing: {missing:?}");
+        assert_eq!(
+            missing.is_empty(),
+            found.errors == 0,
+            "missing: {missing:?}"
+        );
         assert_eq!(
             found.order,
-            Vec::from_iter(self.order.iter().copied().filter(|id| !missing.contains(id)))
+            Vec::from_iter(
+                self.order
+                    .iter()
+                    .copied()
+                    .filter(|id| !missing.contains(id))
+            )
         );
-        assert_eq!((&found.subscriptions, &found.facts), (&self.subscriptions, &self.facts));
-        assert_eq!((&found.prepared, &found.producers), (&self.prepared, &self.producers));
-        let changed = found.states.iter().filter(|(id, state)| self.states[*id] != **state).count();
+        assert_eq!(
+            (&found.subscriptions, &found.facts),
+            (&self.subscriptions, &self.facts)
+        );
+        assert_eq!(
+            (&found.prepared, &found.producers),
+            (&self.prepared, &self.producers)
+        );
+        let changed = found
+            .states
+            .iter()
+            .filter(|(id, state)| self.states[*id] != **state)
+            .count();
         // These slots are written without an fsync, so a damaged one counts as torn.
         assert!(
             changed <= usize::from(damage.file.ends_with("attempts")),
@@ -211,20 +277,31 @@ impl Damage {
         let file = random.pick(&files).clone();
         let contents = disk.contents(&file);
         let (blocks, _) = contents.as_chunks::<32>();
-        let used =
-            Vec::from_iter((0..blocks.len()).filter(|block| blocks[*block] != [blocks[*block][0]; 32]));
+        let used = Vec::from_iter(
+            (0..blocks.len()).filter(|block| blocks[*block] != [blocks[*block][0]; 32]),
+        );
         let offset = if used.is_empty() || random.one_in(10) {
             random.below(contents.len() as u64)
         } else {
             32 * *random.pick(&used) as u64 + random.below(32)
         };
-        let bytes = if file == Path::new(CHECKPOINT) && random.one_in(4) { 16 } else { 1 };
-        Self { file, offset, bit: random.below(8) as u8, bytes: bytes.min(contents.len() as u64 - offset) }
+        let bytes = if file == Path::new(CHECKPOINT) && random.one_in(4) {
+            16
+        } else {
+            1
+        };
+        Self {
+            file,
+            offset,
+            bit: random.below(8) as u8,
+            bytes: bytes.min(contents.len() as u64 - offset),
+        }
     }
 
     fn apply(&self, disk: &SimFileSystem) {
         println!("{self:?}");
-        (self.offset..self.offset + self.bytes).for_each(|offset| disk.flip(&self.file, offset, self.bit));
+        (self.offset..self.offset + self.bytes)
+            .for_each(|offset| disk.flip(&self.file, offset, self.bit));
     }
 }
 
@@ -232,15 +309,29 @@ impl Damage {
 fn flips_in(disk: &SimFileSystem, text: &str) -> Vec<Damage> {
     let contents = disk.contents(CHECKPOINT);
     let mut flips = Vec::new();
-    for (page, bytes) in
-        contents.chunks(4_096).enumerate().filter(|(_, page)| page.contains(&text.as_bytes()[0]))
+    for (page, bytes) in contents
+        .chunks(4_096)
+        .enumerate()
+        .filter(|(_, page)| page.contains(&text.as_bytes()[0]))
     {
-        for (offset, _) in bytes.windows(text.len()).enumerate().filter(|(_, it)| *it == text.as_bytes()) {
+        for (offset, _) in bytes
+            .windows(text.len())
+            .enumerate()
+            .filter(|(_, it)| *it == text.as_bytes())
+        {
             let offset = (4_096 * page + offset + text.len() - 1) as u64;
-            flips.push(Damage { file: CHECKPOINT.into(), offset, bit: 0, bytes: 1 });
+            flips.push(Damage {
+                file: CHECKPOINT.into(),
+                offset,
+                bit: 0,
+                bytes: 1,
+            });
         }
     }
-    assert!(!flips.is_empty(), "the checkpoint does not contain {text:?}");
+    assert!(
+        !flips.is_empty(),
+        "the checkpoint does not contain {text:?}"
+    );
     flips
 }
 
@@ -255,50 +346,100 @@ fn check_stopped(disk: &SimFileSystem, expected: &Contents, damage: &Damage) -> 
     match Contents::after_start(&disk, STORE) {
         Ok(found) => {
             expected.assert_matches(&found, damage);
-            assert!(found.errors == 0 || !verified.findings.is_empty(), "`verify` missed the damage");
+            assert!(
+                found.errors == 0 || !verified.findings.is_empty(),
+                "`verify` missed the damage"
+            );
         }
         Err(error) => {
-            assert!(error.to_string().contains("corriere store repair"), "{error}");
-            assert!(!verified.findings.is_empty(), "`verify` missed the damage: {error}");
+            assert!(
+                error.to_string().contains("corriere store repair"),
+                "{error}"
+            );
+            assert!(
+                !verified.findings.is_empty(),
+                "`verify` missed the damage: {error}"
+            );
         }
     }
     report
 }
 
 fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, damage: &Damage) {
-    assert_eq!((found.errors, found.messages.len() as u64), (0, report.messages));
-    assert!(found.trusted.is_subset(&expected.subscriptions), "{:?}", found.trusted);
-    let is_noted = |text: &str| report.notes.iter().any(|note| note.description.contains(text));
+    assert_eq!(
+        (found.errors, found.messages.len() as u64),
+        (0, report.messages)
+    );
+    assert!(
+        found.trusted.is_subset(&expected.subscriptions),
+        "{:?}",
+        found.trusted
+    );
+    let is_noted = |text: &str| {
+        report
+            .notes
+            .iter()
+            .any(|note| note.description.contains(text))
+    };
     if report.lost.is_empty() && !is_noted("index page") {
         return expected.assert_matches(found, damage);
     }
     let missing = expected.missing_from(found);
     if damage.file == Path::new(CHECKPOINT) {
-        assert!(missing.is_empty(), "the checkpoint holds no message, but {missing:?} are lost");
+        assert!(
+            missing.is_empty(),
+            "the checkpoint holds no message, but {missing:?} are lost"
+        );
         assert!(damage.bytes > 1 || found.subscriptions.is_superset(&expected.subscriptions));
         return;
     }
     // One record has up to three recipients.
     assert!(missing.iter().all(|id| id - missing[0] < 3), "{missing:?}");
-    assert!(missing.is_empty() || !report.lost.is_empty(), "the loss of {missing:?} was not reported");
+    assert!(
+        missing.is_empty() || !report.lost.is_empty(),
+        "the loss of {missing:?} was not reported"
+    );
     let mut prepared = expected.prepared.clone();
     for (_, acknowledged) in &mut prepared {
         acknowledged.retain(|id| !missing.contains(&id.0));
     }
-    assert_eq!((&found.subscriptions, &found.prepared), (&expected.subscriptions, &prepared));
-    let facts = expected.facts.iter().filter(|it| it.message.is_none_or(|id| !missing.contains(&id.0)));
+    assert_eq!(
+        (&found.subscriptions, &found.prepared),
+        (&expected.subscriptions, &prepared)
+    );
+    let facts = expected
+        .facts
+        .iter()
+        .filter(|it| it.message.is_none_or(|id| !missing.contains(&id.0)));
     assert_eq!(found.facts, Vec::from_iter(facts.cloned()));
     if !is_noted("index page") {
-        let (kept, extra): (Vec<u64>, Vec<u64>) =
-            found.order.iter().partition(|id| expected.order.contains(id));
-        assert_eq!(kept, Vec::from_iter(expected.order.iter().copied().filter(|id| !missing.contains(id))));
-        assert!(extra.iter().all(|id| is_noted(&format!("message {id} of"))), "{extra:?}");
+        let (kept, extra): (Vec<u64>, Vec<u64>) = found
+            .order
+            .iter()
+            .partition(|id| expected.order.contains(id));
+        assert_eq!(
+            kept,
+            Vec::from_iter(
+                expected
+                    .order
+                    .iter()
+                    .copied()
+                    .filter(|id| !missing.contains(id))
+            )
+        );
+        assert!(
+            extra.iter().all(|id| is_noted(&format!("message {id} of"))),
+            "{extra:?}"
+        );
     }
 }
 
 fn back_up(store: &JournalStore) -> Result<Vec<u8>, String> {
     let backup = store.backup().map_err(|error| error.to_string())?;
-    Ok(backup.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?.concat())
+    Ok(backup
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| error.to_string())?
+        .concat())
 }
 
 /// Scrubs, reads, backs up and checkpoints a running store, and then stops it.
@@ -306,21 +447,39 @@ fn check_running(store: &JournalStore, disk: &SimFileSystem, expected: &Contents
     let scrubbed = store.scrub().damage;
     let found = Contents::of(store);
     expected.assert_matches(&found, damage);
-    assert!(found.errors == 0 || scrubbed.is_some(), "the scrubber missed the damage");
+    assert!(
+        found.errors == 0 || scrubbed.is_some(),
+        "the scrubber missed the damage"
+    );
     match back_up(store) {
         Ok(backup) => {
             let target = SimFileSystem::new();
             restore(&shared(&target), &backup[..], STORE.as_ref()).unwrap();
-            assert!(Contents::after_start(&target, STORE).unwrap() == *expected, "the backup is wrong");
+            assert!(
+                Contents::after_start(&target, STORE).unwrap() == *expected,
+                "the backup is wrong"
+            );
         }
-        Err(error) => assert!(scrubbed.is_some(), "the scrubber missed the damage: {error}"),
+        Err(error) => assert!(
+            scrubbed.is_some(),
+            "the scrubber missed the damage: {error}"
+        ),
     }
-    write(store, vec![send_message(500, Arc::new(Message::from_text("later"))), ack(500)]);
+    write(
+        store,
+        vec![
+            send_message(500, Arc::new(Message::from_text("later"))),
+            ack(500),
+        ],
+    );
     store.checkpoint().unwrap();
     let is_sound = store.scrub().damage.is_none();
     let disk = disk.crash(CrashMode::Process);
     let report = check_stopped(&disk, expected, damage);
-    assert!(!is_sound || report.lost.is_empty(), "the scrubber missed the damage after a checkpoint");
+    assert!(
+        !is_sound || report.lost.is_empty(),
+        "the scrubber missed the damage after a checkpoint"
+    );
 }
 
 /// Returns an independent copy of a disk. A crash ends the original, but can be repeated.
@@ -331,13 +490,17 @@ fn copy(disk: &SimFileSystem) -> SimFileSystem {
 fn run(seed: u64, flips: u64) {
     println!("CORRIERE_SEED={seed}");
     let mut random = Random::new(seed);
-    let disks =
-        [filled(false), filled(true)].map(|disk| (Contents::after_start(&disk, STORE).unwrap(), disk));
+    let disks = [filled(false), filled(true)]
+        .map(|disk| (Contents::after_start(&disk, STORE).unwrap(), disk));
     let backup = back_up(&open(&copy(&disks[0].1), STORE).unwrap()).unwrap();
     for flip in 0..flips {
         let (expected, original) = random.pick(&disks);
         let disk = copy(original);
-        let running = if flip % 2 == 0 { Some(open(&disk, STORE).unwrap()) } else { None };
+        let running = if flip % 2 == 0 {
+            Some(open(&disk, STORE).unwrap())
+        } else {
+            None
+        };
         let damage = Damage::random(&disk, &mut random);
         damage.apply(&disk);
         match running {
@@ -347,7 +510,10 @@ fn run(seed: u64, flips: u64) {
         let (mut backup, offset) = (backup.clone(), random.below(backup.len() as u64));
         backup[offset as usize] ^= 1 << damage.bit;
         let restored = restore(&shared(&SimFileSystem::new()), &backup[..], STORE.as_ref());
-        assert!(restored.is_err(), "a backup with a flipped bit at {offset} was restored");
+        assert!(
+            restored.is_err(),
+            "a backup with a flipped bit at {offset} was restored"
+        );
     }
 }
 
@@ -360,7 +526,10 @@ fn one_damaged_record_costs_one_record() {
 #[ignore = "repeats a smaller test at scale"]
 fn one_damaged_record_costs_one_record_in_many_places() {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    run(env_u64("CORRIERE_SEED").unwrap_or(now), env_u64("CORRIERE_FLIPS").unwrap_or(600));
+    run(
+        env_u64("CORRIERE_SEED").unwrap_or(now),
+        env_u64("CORRIERE_FLIPS").unwrap_or(600),
+    );
 }
 
 #[test]
@@ -373,7 +542,10 @@ fn flipped_bit_in_a_row_of_the_checkpoint_costs_nothing() {
         // Only one of them is current.
         flips.iter().for_each(|damage| damage.apply(&disk));
         let report = check_stopped(&disk, &expected, &flips[0]);
-        assert!(report.lost.is_empty() && report.notes.len() == 1, "{text}: {report:?}");
+        assert!(
+            report.lost.is_empty() && report.notes.len() == 1,
+            "{text}: {report:?}"
+        );
     }
 }
 
@@ -383,7 +555,12 @@ fn unreadable_row_of_the_checkpoint_costs_only_that_row() {
     let mut expected = Contents::after_start(&original, STORE).unwrap();
     let disk = copy(&original);
     for damage in flips_in(&disk, "kept 0") {
-        Damage { offset: damage.offset - 1, bytes: 2, ..damage }.apply(&disk);
+        Damage {
+            offset: damage.offset - 1,
+            bytes: 2,
+            ..damage
+        }
+        .apply(&disk);
     }
     let report = inspect::repair(&shared(&disk), STORE.as_ref(), COPY.as_ref()).unwrap();
     assert_eq!(report.lost.len(), 1, "{report:?}");
@@ -398,12 +575,30 @@ fn damage_in_the_last_write_before_a_clean_stop_is_not_taken_for_a_torn_write() 
     let original = filled(true);
     let expected = Contents::after_start(&original, STORE).unwrap();
     let files = original.paths();
-    let file = files.iter().rfind(|file| file.to_string_lossy().ends_with("000.journal")).unwrap();
-    let offset = original.contents(file).windows(13).position(|it| it == b"the last word").unwrap() as u64;
-    let (disk, damage) = (copy(&original), Damage { file: file.clone(), offset, bit: 0, bytes: 1 });
+    let file = files
+        .iter()
+        .rfind(|file| file.to_string_lossy().ends_with("000.journal"))
+        .unwrap();
+    let offset = original
+        .contents(file)
+        .windows(13)
+        .position(|it| it == b"the last word")
+        .unwrap() as u64;
+    let (disk, damage) = (
+        copy(&original),
+        Damage {
+            file: file.clone(),
+            offset,
+            bit: 0,
+            bytes: 1,
+        },
+    );
     damage.apply(&disk);
     let report = check_stopped(&disk, &expected, &damage);
-    assert!(report.lost[0].description.contains("message 200 "), "{report:?}");
+    assert!(
+        report.lost[0].description.contains("message 200 "),
+        "{report:?}"
+    );
     assert_eq!(Contents::after_start(&disk, STORE).unwrap().errors, 1);
 }
 
@@ -412,9 +607,15 @@ fn sector_that_the_disk_cannot_read_costs_only_the_messages_in_its_block() {
     let original = filled(false);
     let expected = Contents::after_start(&original, STORE).unwrap();
     let files = original.paths();
-    let file = files.iter().rfind(|file| file.to_string_lossy().ends_with("000.journal")).unwrap();
+    let file = files
+        .iter()
+        .rfind(|file| file.to_string_lossy().ends_with("000.journal"))
+        .unwrap();
     let contents = original.contents(file);
-    let body = contents.windows(11).position(|it| it == b"message 110").unwrap();
+    let body = contents
+        .windows(11)
+        .position(|it| it == b"message 110")
+        .unwrap();
     for (file, offset, costs_messages) in [
         (file.clone(), body, true),
         (file.clone(), contents.len() - 1, false),
@@ -426,7 +627,12 @@ fn sector_that_the_disk_cannot_read_costs_only_the_messages_in_its_block() {
         assert!(report.lost.iter().any(|it| it.file == file), "{report:?}");
         let missing = expected.missing_from(&Contents::after_start(&disk, COPY).unwrap());
         assert_eq!(missing.contains(&110), costs_messages, "{report:?}");
-        assert!(missing.iter().all(|id| costs_messages && (100..=141).contains(id)), "{missing:?}");
+        assert!(
+            missing
+                .iter()
+                .all(|id| costs_messages && (100..=141).contains(id)),
+            "{missing:?}"
+        );
     }
 }
 
@@ -435,12 +641,26 @@ fn damaged_length_of_a_record_does_not_hide_the_next_ones() {
     let original = filled(false);
     let expected = Contents::after_start(&original, STORE).unwrap();
     let files = original.paths();
-    let file = files.iter().rfind(|file| file.to_string_lossy().ends_with("000.journal")).unwrap();
+    let file = files
+        .iter()
+        .rfind(|file| file.to_string_lossy().ends_with("000.journal"))
+        .unwrap();
     let contents = original.contents(file);
-    let body = contents.windows(11).position(|it| it == b"message 110").unwrap();
-    let record = contents[..body].windows(4).rposition(|it| it == b"r:\x01\0").unwrap();
+    let body = contents
+        .windows(11)
+        .position(|it| it == b"message 110")
+        .unwrap();
+    let record = contents[..body]
+        .windows(4)
+        .rposition(|it| it == b"r:\x01\0")
+        .unwrap();
     for bit in 0..4 {
-        let damage = Damage { file: file.clone(), offset: record as u64 + 5, bit, bytes: 1 };
+        let damage = Damage {
+            file: file.clone(),
+            offset: record as u64 + 5,
+            bit,
+            bytes: 1,
+        };
         let disk = copy(&original);
         damage.apply(&disk);
         assert!(!check_stopped(&disk, &expected, &damage).lost.is_empty());
@@ -453,7 +673,13 @@ fn damage_is_found_after_the_next_checkpoint_has_rewritten_its_page() {
     let store = open(&disk, STORE).unwrap();
     // These push the page with the queues out of redb's cache.
     for number in 0..200 {
-        write(&store, vec![StoreOperation::PutFact(Fact::new(format!("filler {number}"), vec![0; 60_000]))]);
+        write(
+            &store,
+            vec![StoreOperation::PutFact(Fact::new(
+                format!("filler {number}"),
+                vec![0; 60_000],
+            ))],
+        );
     }
     store.close().unwrap();
     let disk = copy(&disk);
@@ -464,7 +690,10 @@ fn damage_is_found_after_the_next_checkpoint_has_rewritten_its_page() {
     store.checkpoint().unwrap();
 
     let damage = store.scrub().damage.unwrap();
-    assert!(damage.contains("table `queues`: row checksum mismatch"), "{damage}");
+    assert!(
+        damage.contains("table `queues`: row checksum mismatch"),
+        "{damage}"
+    );
     assert!(back_up(&store).unwrap_err().contains("kr-store"));
     let expected = Contents::of(&store);
     store.close().unwrap();
@@ -487,33 +716,70 @@ fn scrubber_finds_damage_that_the_page_cache_hides() {
     }
 
     let directory = tempfile::tempdir().unwrap();
-    let (image, mounted) = (directory.path().join("image"), Mounted(directory.path().join("mount")));
+    let (image, mounted) = (
+        directory.path().join("image"),
+        Mounted(directory.path().join("mount")),
+    );
     let medium = std::fs::File::create(&image).unwrap();
     medium.set_len(16 << 20).unwrap();
     std::fs::create_dir(&mounted.0).unwrap();
-    assert!(Command::new("mkfs.ext4").args(["-q", "-b", "4096"]).arg(&image).status().unwrap().success());
     assert!(
-        Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mounted.0).status().unwrap().success()
+        Command::new("mkfs.ext4")
+            .args(["-q", "-b", "4096"])
+            .arg(&image)
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert!(
+        Command::new("mount")
+            .args(["-o", "loop"])
+            .arg(&image)
+            .arg(&mounted.0)
+            .status()
+            .unwrap()
+            .success()
     );
     let store = open_on(Arc::new(Disk), mounted.0.join("store")).unwrap();
     let large = Message::from_text("in a large file".to_owned() + &" ".repeat(100_000));
-    write(&store, vec![send_message(1, Arc::new(Message::from_text("in a segment")))]);
+    write(
+        &store,
+        vec![send_message(
+            1,
+            Arc::new(Message::from_text("in a segment")),
+        )],
+    );
     write(&store, vec![send_message(2, Arc::new(large))]);
     store.checkpoint().unwrap();
 
     let contents = std::fs::read(&image).unwrap();
-    for (text, file) in
-        [("in a segment", ".journal"), ("in a large file", ".large"), ("queue://orders", "state")]
-    {
+    for (text, file) in [
+        ("in a segment", ".journal"),
+        ("in a large file", ".large"),
+        ("queue://orders", "state"),
+    ] {
         assert_eq!(store.scrub().damage, None);
-        let copies = contents.windows(text.len()).enumerate().filter(|(_, it)| *it == text.as_bytes());
+        let copies = contents
+            .windows(text.len())
+            .enumerate()
+            .filter(|(_, it)| *it == text.as_bytes());
         let offsets = Vec::from_iter(copies.map(|(offset, _)| offset as u64));
-        let overwrite =
-            |byte: u8| offsets.iter().for_each(|offset| medium.write_all_at(&[byte], *offset).unwrap());
+        let overwrite = |byte: u8| {
+            offsets
+                .iter()
+                .for_each(|offset| medium.write_all_at(&[byte], *offset).unwrap())
+        };
         overwrite(b'X');
-        let damage = store.scrub().damage.unwrap_or_else(|| panic!("the damage {text} was not found"));
+        let damage = store
+            .scrub()
+            .damage
+            .unwrap_or_else(|| panic!("the damage {text} was not found"));
         assert!(damage.contains(file), "{damage}");
-        assert_eq!(Contents::of(&store).errors, 0, "the cache should keep its good copy");
+        assert_eq!(
+            Contents::of(&store).errors,
+            0,
+            "the cache should keep its good copy"
+        );
         overwrite(text.as_bytes()[0]);
     }
 }

@@ -71,9 +71,13 @@ macro_rules! server_tests {
             fn recovers_from_outages_and_reports_startup_errors() {
                 let mut server = Database::$server();
                 outages::interrupted_commit_takes_effect_exactly_once(&server);
-                outages::standby_takes_over_from_a_master_that_is_cut_off_while_it_holds_the_lock(&server);
+                outages::standby_takes_over_from_a_master_that_is_cut_off_while_it_holds_the_lock(
+                    &server,
+                );
                 application::startup_errors_name_the_cause_but_not_the_password(&server);
-                application::sends_time_out_during_an_outage_unless_the_store_is_journaled(&mut server);
+                application::sends_time_out_during_an_outage_unless_the_store_is_journaled(
+                    &mut server,
+                );
             }
 
             #[test]

@@ -33,7 +33,11 @@ pub(crate) fn subscription(number: usize) -> SubscriptionName {
 }
 
 pub(crate) fn xid(number: u64) -> Xid {
-    Xid { format: -7, global: number.to_be_bytes().to_vec().into(), branch: vec![0xff].into() }
+    Xid {
+        format: -7,
+        global: number.to_be_bytes().to_vec().into(),
+        branch: vec![0xff].into(),
+    }
 }
 
 pub(crate) fn transaction(number: u64) -> StoreTransaction {
@@ -48,7 +52,9 @@ pub(crate) fn message(id: u64) -> Arc<Message> {
     headers.priority = Priority::new([4, 4, 9][id as usize % 3]).unwrap();
     headers.expiration = id.is_multiple_of(4).then_some(Timestamp((1 << 42) - id));
     if id.is_multiple_of(7) {
-        message.properties_mut_unchecked().set_unchecked("JMSXGroupID", id.to_string().as_str().into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked("JMSXGroupID", id.to_string().as_str().into());
     }
     Arc::new(message)
 }
@@ -73,7 +79,9 @@ pub(crate) fn send_message(id: u64, message: Arc<Message>) -> StoreOperation {
 pub(crate) fn publish(id: u64) -> StoreOperation {
     StoreOperation::Append {
         stored: StoredId(id),
-        recipients: (0..3).map(|number| Addressee::subscription(events(), subscription(number))).collect(),
+        recipients: (0..3)
+            .map(|number| Addressee::subscription(events(), subscription(number)))
+            .collect(),
         reason: EnqueueReason::Sent,
         message: message(id),
         delivery_time: None,
@@ -83,7 +91,11 @@ pub(crate) fn publish(id: u64) -> StoreOperation {
 
 /// The `JMSDestination` of each copy that [`fan_out`] stores.
 pub(crate) fn fan_out_headers() -> [Option<Destination>; 3] {
-    [None, Some(Destination::topic("events.eu").unwrap()), Some(audit())]
+    [
+        None,
+        Some(Destination::topic("events.eu").unwrap()),
+        Some(audit()),
+    ]
 }
 
 /// Builds an operation that appends `message` to a queue, a subscription and another queue.
@@ -96,7 +108,9 @@ pub(crate) fn fan_out(id: u64, message: Arc<Message>) -> StoreOperation {
     let recipients = recipients.into_iter().zip(fan_out_headers());
     StoreOperation::Append {
         stored: StoredId(id),
-        recipients: recipients.map(|(to, header)| Addressee { header, ..to }).collect(),
+        recipients: recipients
+            .map(|(to, header)| Addressee { header, ..to })
+            .collect(),
         reason: EnqueueReason::Sent,
         message,
         delivery_time: None,
@@ -115,13 +129,21 @@ pub(crate) fn subscribe(number: usize) -> StoreOperation {
 }
 
 pub(crate) fn ack(id: u64) -> StoreOperation {
-    StoreOperation::Remove { stored: StoredId(id), reason: RemoveReason::Acknowledged, transaction: None }
+    StoreOperation::Remove {
+        stored: StoredId(id),
+        reason: RemoveReason::Acknowledged,
+        transaction: None,
+    }
 }
 
 /// Makes a send or an acknowledgement part of the transaction `number`.
 pub(crate) fn within(number: u64, mut operation: StoreOperation) -> StoreOperation {
-    if let StoreOperation::Append { transaction: id, .. } | StoreOperation::Remove { transaction: id, .. } =
-        &mut operation
+    if let StoreOperation::Append {
+        transaction: id, ..
+    }
+    | StoreOperation::Remove {
+        transaction: id, ..
+    } = &mut operation
     {
         *id = Some(transaction(number));
     }
@@ -133,7 +155,10 @@ pub(crate) fn put(key: &str, value: u64, message: Option<u64>) -> StoreOperation
 }
 
 pub(crate) fn fact(key: &str, value: u64, message: Option<u64>) -> Fact {
-    Fact { message: message.map(StoredId), ..Fact::new(key, value.to_string()) }
+    Fact {
+        message: message.map(StoredId),
+        ..Fact::new(key, value.to_string())
+    }
 }
 
 pub(crate) fn delete(key: &str) -> StoreOperation {

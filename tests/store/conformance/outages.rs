@@ -27,9 +27,10 @@ fn stale_master_commits_nothing_after_a_takeover() {
 
 #[test]
 fn old_master_commits_nothing_after_the_lease_row_is_reset_or_deleted() {
-    for statement in
-        ["UPDATE corriere_store SET fencing_token = 0, lease_expires = 0", "DELETE FROM corriere_store"]
-    {
+    for statement in [
+        "UPDATE corriere_store SET fencing_token = 0, lease_expires = 0",
+        "DELETE FROM corriere_store",
+    ] {
         let backend = Backend::sqlite();
         let stale = backend.open();
         stale.write([send(1)]);
@@ -41,22 +42,33 @@ fn old_master_commits_nothing_after_the_lease_row_is_reset_or_deleted() {
         master.write([send(3)]);
         backend.query(statement);
         assert_fails(master.try_write([send(4)]), "was deleted or reset");
-        assert_eq!(backend.query("SELECT id FROM corriere_messages ORDER BY id"), [1, 3]);
+        assert_eq!(
+            backend.query("SELECT id FROM corriere_messages ORDER BY id"),
+            [1, 3]
+        );
     }
 }
 
 #[test]
 fn store_confirms_nothing_after_an_sqlite_file_is_deleted_or_replaced() {
-    for command in
-        ["rm store.db", "rm store.db-wal", "rm store.db-shm", "cp store.db copy && mv copy store.db"]
-    {
+    for command in [
+        "rm store.db",
+        "rm store.db-wal",
+        "rm store.db-shm",
+        "cp store.db copy && mv copy store.db",
+    ] {
         let backend = Backend::sqlite();
         let store = backend.open();
         store.write([send(1)]);
-        let shell =
-            std::process::Command::new("sh").args(["-c", command]).current_dir(&backend.directory).status();
+        let shell = std::process::Command::new("sh")
+            .args(["-c", command])
+            .current_dir(&backend.directory)
+            .status();
         assert!(shell.unwrap().success());
-        assert_fails(store.try_write([send(2)]), "was removed or replaced while in use");
+        assert_fails(
+            store.try_write([send(2)]),
+            "was removed or replaced while in use",
+        );
     }
 }
 
@@ -65,7 +77,11 @@ fn journaled_store_confirms_nothing_after_its_directory_is_renamed() {
     let backend = Backend::sqlite().journaled();
     let store = backend.open();
     store.write([send(1)]);
-    std::fs::rename(backend.directory.path().join("journal"), backend.directory.path().join("old")).unwrap();
+    std::fs::rename(
+        backend.directory.path().join("journal"),
+        backend.directory.path().join("old"),
+    )
+    .unwrap();
     // A checkpoint in progress may still confirm a write, which is then in the database.
     let mut next = 1;
     crate::conformance::harness::wait_until(|| {
@@ -74,7 +90,10 @@ fn journaled_store_confirms_nothing_after_its_directory_is_renamed() {
     });
     drop(store);
     let stored = backend.query("SELECT id FROM corriere_messages");
-    assert!((2..next).all(|id| stored.contains(&id.cast_signed())), "{next} {stored:?}");
+    assert!(
+        (2..next).all(|id| stored.contains(&id.cast_signed())),
+        "{next} {stored:?}"
+    );
 }
 
 #[test]
@@ -82,7 +101,8 @@ fn second_broker_fails_to_start_while_the_lease_is_being_renewed() {
     let backend = Backend::sqlite();
     let master = backend.open();
     std::thread::scope(|scope| {
-        let second = scope.spawn(|| assert_fails(Store::connect(backend.options()), "is in use by process"));
+        let second =
+            scope.spawn(|| assert_fails(Store::connect(backend.options()), "is in use by process"));
         crate::conformance::harness::wait_until(|| {
             master.write([subscribe(0)]);
             second.is_finished()
@@ -95,7 +115,10 @@ fn store_fails_if_the_database_has_lost_a_commit() {
     let backend = Backend::sqlite();
     let store = backend.open();
     backend.query("UPDATE corriere_store SET revision = revision - 1");
-    assert_fails(store.try_write([send(1)]), "has lost committed transactions");
+    assert_fails(
+        store.try_write([send(1)]),
+        "has lost committed transactions",
+    );
 }
 
 #[test]
@@ -103,14 +126,26 @@ fn startup_reads_only_the_messages_of_pages_that_have_delivery_state() {
     let backend = Backend::sqlite();
     let store = backend.open();
     store.write((1..=3_000).map(send));
-    let state = DeliveryState { failed_deliveries: 1, ..DeliveryState::default() };
-    store.write([StoreOperation::DeliveryState { stored: StoredId(2_000), state }]);
+    let state = DeliveryState {
+        failed_deliveries: 1,
+        ..DeliveryState::default()
+    };
+    store.write([StoreOperation::DeliveryState {
+        stored: StoredId(2_000),
+        state,
+    }]);
     store.close();
     // Startup would list these rows, or leave them out of the summaries, if it read them.
     backend.query("UPDATE corriere_messages SET failures = 9 WHERE seq NOT BETWEEN 1025 AND 2048");
     let queue = backend.open().opened.recovered.queues.remove(0);
-    assert_eq!(queue.pages.iter().map(|page| page.count).sum::<u32>(), 2_999);
-    assert_eq!(Vec::from_iter(queue.messages.iter().map(|message| message.stored.0)), [2_000]);
+    assert_eq!(
+        queue.pages.iter().map(|page| page.count).sum::<u32>(),
+        2_999
+    );
+    assert_eq!(
+        Vec::from_iter(queue.messages.iter().map(|message| message.stored.0)),
+        [2_000]
+    );
 }
 
 #[test]
@@ -119,7 +154,10 @@ fn oversized_operation_fails_only_its_own_transaction() {
     oversized.headers_mut().message_id = Some(MessageId::new("p".repeat(40_000).into(), 1));
     let store = backend.open();
     store.write([within(1, send(1))]);
-    for operation in [within(1, send_message(2, Arc::new(oversized))), Commit(transaction(1))] {
+    for operation in [
+        within(1, send_message(2, Arc::new(oversized))),
+        Commit(transaction(1)),
+    ] {
         assert_fails(store.try_write([operation]), "producer id has 40000 bytes");
     }
     store.write([send(3)]);
@@ -137,7 +175,9 @@ pub(crate) fn interrupted_commit_takes_effect_exactly_once(server: &Database) {
     assert_eq!(backend.recover(store).ids(orders()), [1, 2]);
 }
 
-pub(crate) fn standby_takes_over_from_a_master_that_is_cut_off_while_it_holds_the_lock(server: &Database) {
+pub(crate) fn standby_takes_over_from_a_master_that_is_cut_off_while_it_holds_the_lock(
+    server: &Database,
+) {
     let url = server.create("partitioned");
     let (backend, next_fault) = behind_proxy(server, &url);
     let mut options = backend.options();
@@ -162,9 +202,19 @@ enum Fault {
 type NextFault = Arc<Mutex<Option<Fault>>>;
 
 fn behind_proxy(server: &Database, url: &str) -> (Backend, NextFault) {
-    let (listener, port) = (RUNTIME.block_on(TcpListener::bind("127.0.0.1:0")).unwrap(), server.port());
-    let url = url.replace(&format!("127.0.0.1:{port}"), &listener.local_addr().unwrap().to_string());
-    let plain_text = if url.starts_with("postgres") { "?sslmode=disable" } else { "?ssl-mode=disabled" };
+    let (listener, port) = (
+        RUNTIME.block_on(TcpListener::bind("127.0.0.1:0")).unwrap(),
+        server.port(),
+    );
+    let url = url.replace(
+        &format!("127.0.0.1:{port}"),
+        &listener.local_addr().unwrap().to_string(),
+    );
+    let plain_text = if url.starts_with("postgres") {
+        "?sslmode=disable"
+    } else {
+        "?ssl-mode=disabled"
+    };
     let next_fault = NextFault::default();
     let shared = Arc::clone(&next_fault);
     RUNTIME.spawn(async move {

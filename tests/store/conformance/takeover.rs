@@ -22,23 +22,42 @@ const PRODUCERS: usize = 8;
 const MESSAGES_PER_PHASE: usize = 150;
 
 pub(crate) fn run(server: &mut Database) {
-    let mut cluster = Cluster { url: server.url(), nodes: Vec::new(), oracle: Arc::default() };
+    let mut cluster = Cluster {
+        url: server.url(),
+        nodes: Vec::new(),
+        oracle: Arc::default(),
+    };
     drop(cluster.take_master());
 
     let mut stale = cluster.take_master();
     let client = template(stale.url.get().unwrap());
     // This send opens the connection on which the next send waits for the paused master.
     _ = RUNTIME.block_on(client.to("before").send(&Message::from_text("order")));
-    assert_eq!(advertised_inactivity_millis(stale.url.get().unwrap()), 1_500, "half of the lease");
-    let proxies = [(); 2].map(|()| RUNTIME.block_on(FaultProxy::with_target(BrokerAddress::default())));
+    assert_eq!(
+        advertised_inactivity_millis(stale.url.get().unwrap()),
+        1_500,
+        "half of the lease"
+    );
+    let proxies =
+        [(); 2].map(|()| RUNTIME.block_on(FaultProxy::with_target(BrokerAddress::default())));
     proxies[0].set_target(stale.url.get().unwrap());
-    let failover =
-        template(&format!("failover:({},{})?maxReconnectDelay=50", proxies[0].url(), proxies[1].url()));
-    RUNTIME.block_on(failover.to("before").send(&Message::from_text("order"))).unwrap();
+    let failover = template(&format!(
+        "failover:({},{})?maxReconnectDelay=50",
+        proxies[0].url(),
+        proxies[1].url()
+    ));
+    RUNTIME
+        .block_on(failover.to("before").send(&Message::from_text("order")))
+        .unwrap();
     stale.pause();
-    let moved_send =
-        RUNTIME.spawn(async move { failover.to("moved").send(&Message::from_text("order")).await });
-    let late_send = RUNTIME.spawn(async move { client.to("after").send(&Message::from_text("order")).await });
+    let moved_send = RUNTIME.spawn(async move {
+        failover
+            .to("moved")
+            .send(&Message::from_text("order"))
+            .await
+    });
+    let late_send =
+        RUNTIME.spawn(async move { client.to("after").send(&Message::from_text("order")).await });
     cluster.wait_for_progress();
     stale.resume();
     wait_until(|| stale.process.try_wait().unwrap().is_some());
@@ -51,7 +70,10 @@ pub(crate) fn run(server: &mut Database) {
     });
     RUNTIME.block_on(moved_send).unwrap().unwrap();
     assert_eq!(
-        server.execute("corriere", "SELECT COUNT(*) FROM corriere_queues WHERE data LIKE '%after%'"),
+        server.execute(
+            "corriere",
+            "SELECT COUNT(*) FROM corriere_queues WHERE data LIKE '%after%'"
+        ),
         "0"
     );
 
@@ -66,8 +88,10 @@ pub(crate) fn run(server: &mut Database) {
 /// Reads the inactivity timeout from the `WireFormatInfo` with which the broker greets a client.
 fn advertised_inactivity_millis(url: &str) -> u64 {
     const KEY: &[u8] = b"MaxInactivityDuration\x06";
-    let (mut socket, mut size) =
-        (std::net::TcpStream::connect(url.trim_start_matches("tcp://")).unwrap(), [0; 4]);
+    let (mut socket, mut size) = (
+        std::net::TcpStream::connect(url.trim_start_matches("tcp://")).unwrap(),
+        [0; 4],
+    );
     socket.read_exact(&mut size).unwrap();
     let mut info = vec![0; u32::from_be_bytes(size) as usize];
     socket.read_exact(&mut info).unwrap();
@@ -98,8 +122,10 @@ impl Cluster {
     #[track_caller]
     fn supervise_until(&mut self, condition: impl Fn(&Oracle) -> bool) {
         wait_until(|| {
-            self.nodes.retain_mut(|node| node.process.try_wait().unwrap().is_none());
-            self.nodes.resize_with(2, || Node::start(&self.url, Arc::clone(&self.oracle)));
+            self.nodes
+                .retain_mut(|node| node.process.try_wait().unwrap().is_none());
+            self.nodes
+                .resize_with(2, || Node::start(&self.url, Arc::clone(&self.oracle)));
             self.master().is_some() && condition(&self.oracle.lock().unwrap())
         });
     }
@@ -132,13 +158,27 @@ struct Node {
 
 impl Node {
     fn start(database: &str, oracle: Arc<Mutex<Oracle>>) -> Self {
-        let (directory, url) = (tempfile::tempdir().unwrap(), Arc::<OnceLock<String>>::default());
+        let (directory, url) = (
+            tempfile::tempdir().unwrap(),
+            Arc::<OnceLock<String>>::default(),
+        );
         let mut command = Command::new(env!("CARGO_BIN_EXE_chaos_broker"));
-        command.arg(directory.path()).arg(database).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .arg(directory.path())
+            .arg(database)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
-        let (output, published) = (BufReader::new(process.stdout.take().unwrap()), Arc::clone(&url));
+        let (output, published) = (
+            BufReader::new(process.stdout.take().unwrap()),
+            Arc::clone(&url),
+        );
         std::thread::spawn(move || {
-            for url in output.lines().map_while(Result::ok).filter(|line| line.starts_with("tcp://")) {
+            for url in output
+                .lines()
+                .map_while(Result::ok)
+                .filter(|line| line.starts_with("tcp://"))
+            {
                 for _ in 0..PRODUCERS {
                     RUNTIME.spawn(produce(template(&url), Arc::clone(&oracle)));
                 }
@@ -146,7 +186,11 @@ impl Node {
                 published.set(url).unwrap();
             }
         });
-        Self { process, url, _directory: directory }
+        Self {
+            process,
+            url,
+            _directory: directory,
+        }
     }
 
     /// Returns once every thread has stopped. On a busy machine, they can serve a request after `kill` has returned.
@@ -179,7 +223,10 @@ async fn produce(template: JmsTemplate, oracle: Arc<Mutex<Oracle>>) -> anyhow::R
         (!oracle.is_draining).then_some(oracle.last_sent)
     };
     while let Some(number) = next() {
-        template.to("orders").send(&Message::from_text(number.to_string())).await?;
+        template
+            .to("orders")
+            .send(&Message::from_text(number.to_string()))
+            .await?;
         oracle.lock().unwrap().confirmed.insert(number);
     }
     Ok(())
@@ -189,9 +236,13 @@ async fn produce(template: JmsTemplate, oracle: Arc<Mutex<Oracle>>) -> anyhow::R
 /// backlog whenever a fault is injected.
 async fn consume(url: String, oracle: Arc<Mutex<Oracle>>) -> anyhow::Result<()> {
     let acknowledged = oracle.lock().unwrap().acknowledged.clone();
-    let connection = ConnectionFactory::from_url(&url)?.create_connection().await?;
+    let connection = ConnectionFactory::from_url(&url)?
+        .create_connection()
+        .await?;
     let session = connection.create_session(AcknowledgeMode::Client).await?;
-    let consumer = session.create_consumer(&Destination::queue("orders")?).await?;
+    let consumer = session
+        .create_consumer(&Destination::queue("orders")?)
+        .await?;
     connection.start()?;
     while let Some(delivery) = consumer.receive().await? {
         let number = delivery.message().as_text()?.unwrap().parse().unwrap();

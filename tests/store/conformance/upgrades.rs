@@ -11,7 +11,9 @@ use std::sync::{Arc, mpsc};
 use corriere_broker_journal::{JournalOptions, JournalStore, inspect, restore};
 use corriere_broker_replication::{ClusterClient, Member, Node, Options};
 use corriere_broker_store::fs::{Disk, FileSystem};
-use corriere_broker_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
+use corriere_broker_store::{
+    Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId,
+};
 use corriere_core::{Destination, Message};
 use corriere_tests::free_port;
 use flate2::Compression;
@@ -30,7 +32,8 @@ const GENERATION: u32 = 2;
 const OLDEST: u32 = 2;
 /// The record kind of an index page. Only a long backlog makes a running journal write one.
 const INDEX_PAGE: u8 = 12;
-const UNCOVERED: &str = "extend the history in `contents.rs`, and run this test with CONFIG_DOCS=overwrite";
+const UNCOVERED: &str =
+    "extend the history in `contents.rs`, and run this test with CONFIG_DOCS=overwrite";
 
 /// The contents of files by their relative paths.
 type Files = BTreeMap<String, Vec<u8>>;
@@ -43,7 +46,12 @@ fn read_tree(root: &Path) -> Files {
             if path.is_dir() {
                 directories.push(path);
             } else {
-                let name = path.strip_prefix(root).unwrap().to_str().unwrap().to_owned();
+                let name = path
+                    .strip_prefix(root)
+                    .unwrap()
+                    .to_str()
+                    .unwrap()
+                    .to_owned();
                 files.insert(name, fs::read(path).unwrap());
             }
         }
@@ -77,11 +85,20 @@ fn regenerate(kind: &str, write: fn(&Path)) {
 
 fn unpack(kind: &str, generation: u32, root: &Path) {
     let (source, mut bytes) = (fixture(kind, generation), Vec::new());
-    assert!(source.exists(), "{} is missing; run this test with CONFIG_DOCS=overwrite", source.display());
-    GzDecoder::new(File::open(source).unwrap()).read_to_end(&mut bytes).unwrap();
+    assert!(
+        source.exists(),
+        "{} is missing; run this test with CONFIG_DOCS=overwrite",
+        source.display()
+    );
+    GzDecoder::new(File::open(source).unwrap())
+        .read_to_end(&mut bytes)
+        .unwrap();
     let mut rest = &bytes[..];
     while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-        let (length, name) = str::from_utf8(&rest[..end]).unwrap().split_once(' ').unwrap();
+        let (length, name) = str::from_utf8(&rest[..end])
+            .unwrap()
+            .split_once(' ')
+            .unwrap();
         let (contents, following) = rest[end + 1..].split_at(length.parse().unwrap());
         let path = root.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -108,7 +125,10 @@ fn write_journal(directory: &Path) {
     let (opened, (sender, results)) = (journal.open(Box::new(drop)).unwrap(), mpsc::channel());
     let write = |batch: Vec<StoreOperation>| {
         let sender = sender.clone();
-        journal.write(batch.into(), Completion::new(move |result| _ = sender.send(result)));
+        journal.write(
+            batch.into(),
+            Completion::new(move |result| _ = sender.send(result)),
+        );
         journal.step();
     };
     let maintain = || {
@@ -147,23 +167,39 @@ fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
         unpack("journal", generation, directory.path());
         if generation == GENERATION {
             let unused = inspect::unused_record_kinds(&disk(), directory.path()).unwrap();
-            assert!(unused.is_empty(), "the fixture has no record of the kinds {unused:?}; {UNCOVERED}");
+            assert!(
+                unused.is_empty(),
+                "the fixture has no record of the kinds {unused:?}; {UNCOVERED}"
+            );
         }
-        assert_contents(&Store::new(JournalStore::open(disk(), journal_options(directory.path())).unwrap()));
+        assert_contents(&Store::new(
+            JournalStore::open(disk(), journal_options(directory.path())).unwrap(),
+        ));
         assert!(directory.path().join("format-2").exists());
 
         fs::write(directory.path().join("format-99"), "").unwrap();
         let before = read_tree(directory.path());
-        assert_fails(JournalStore::open(disk(), journal_options(directory.path())), "store format 99");
-        assert_fails(inspect::verify(&disk(), directory.path()), "store format 99");
-        assert_fails(restore(&disk(), std::io::empty(), directory.path()), "store format 99");
+        assert_fails(
+            JournalStore::open(disk(), journal_options(directory.path())),
+            "store format 99",
+        );
+        assert_fails(
+            inspect::verify(&disk(), directory.path()),
+            "store format 99",
+        );
+        assert_fails(
+            restore(&disk(), std::io::empty(), directory.path()),
+            "store format 99",
+        );
         assert!(read_tree(directory.path()) == before);
     }
 }
 
 #[test]
 fn broker_recovers_its_own_state_from_each_generation() {
-    regenerate("broker", |directory| RUNTIME.block_on(Box::pin(write_state(directory))));
+    regenerate("broker", |directory| {
+        RUNTIME.block_on(Box::pin(write_state(directory)))
+    });
     for generation in OLDEST..=GENERATION {
         let directory = tempfile::tempdir().unwrap();
         unpack("broker", generation, directory.path());
@@ -175,7 +211,11 @@ fn write_backup(directory: &Path) {
     let backend = Backend::journal();
     let store = backend.open();
     write_history(&store);
-    let chunks = store.backup().unwrap().collect::<Result<Vec<_>, _>>().unwrap();
+    let chunks = store
+        .backup()
+        .unwrap()
+        .collect::<Result<Vec<_>, _>>()
+        .unwrap();
     fs::write(directory.join("backup"), chunks.concat()).unwrap();
 }
 
@@ -186,7 +226,12 @@ fn backup_of_each_generation_can_be_restored() {
         let backend = Backend::journal();
         unpack("backup", generation, backend.directory.path());
         let backup = File::open(backend.directory.path().join("backup")).unwrap();
-        restore(&disk(), backup, &backend.journal.as_ref().unwrap().directory).unwrap();
+        restore(
+            &disk(),
+            backup,
+            &backend.journal.as_ref().unwrap().directory,
+        )
+        .unwrap();
         assert_contents(&backend.open());
     }
 }
@@ -197,15 +242,26 @@ fn start_member(directory: &Path) -> (Node, String) {
     // Another test may take the port first.
     wait_until(|| {
         let address = format!("127.0.0.1:{}", free_port());
-        let options = Options::new("a", vec![Member { name: "a".to_owned(), address: address.clone() }]);
-        started = Node::start(disk(), journal_options(directory), options).ok().map(|node| (node, address));
+        let options = Options::new(
+            "a",
+            vec![Member {
+                name: "a".to_owned(),
+                address: address.clone(),
+            }],
+        );
+        started = Node::start(disk(), journal_options(directory), options)
+            .ok()
+            .map(|node| (node, address));
         started.is_some()
     });
     started.unwrap()
 }
 
 fn lead(node: &Node) -> Result<Store, corriere_broker_replication::Error> {
-    RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, node.lead()).await }).unwrap().map(Store::new)
+    RUNTIME
+        .block_on(async { tokio::time::timeout(DEADLINE, node.lead()).await })
+        .unwrap()
+        .map(Store::new)
 }
 
 fn write_member(directory: &Path) {
@@ -213,7 +269,9 @@ fn write_member(directory: &Path) {
     let store = lead(&node).unwrap();
     // A learner that never answers adds a membership to the log.
     let operator = ClusterClient::new(vec![address], None);
-    RUNTIME.block_on(operator.add("b=127.0.0.1:1".parse().unwrap())).unwrap();
+    RUNTIME
+        .block_on(operator.add("b=127.0.0.1:1".parse().unwrap()))
+        .unwrap();
     write_history(&store);
     store.close();
     RUNTIME.block_on(node.stop()).unwrap();
@@ -228,7 +286,10 @@ fn member_of_each_generation_leads_again_and_a_newer_one_is_left_untouched() {
         if generation == GENERATION {
             let mut unused = inspect::unused_record_kinds(&disk(), directory.path()).unwrap();
             unused.retain(|kind| *kind != INDEX_PAGE);
-            assert!(unused.is_empty(), "the fixture has no record of the kinds {unused:?}; {UNCOVERED}");
+            assert!(
+                unused.is_empty(),
+                "the fixture has no record of the kinds {unused:?}; {UNCOVERED}"
+            );
         }
         let (node, _) = start_member(directory.path());
         assert_contents(&lead(&node).unwrap());
@@ -246,7 +307,9 @@ fn query(backend: &Backend, sql: String) -> Vec<AnyRow> {
     let sql: &'static str = sql.leak();
     sqlx::any::install_default_drivers();
     RUNTIME.block_on(async {
-        let mut connection = AnyConnection::connect(backend.url.as_ref().unwrap()).await.unwrap();
+        let mut connection = AnyConnection::connect(backend.url.as_ref().unwrap())
+            .await
+            .unwrap();
         let rows = connection.fetch_all(sql).await.unwrap();
         connection.close().await.unwrap();
         rows
@@ -256,7 +319,10 @@ fn query(backend: &Backend, sql: String) -> Vec<AnyRow> {
 /// Returns the names of all tables, with whether they have rows.
 fn tables(backend: &Backend) -> BTreeMap<String, bool> {
     let mut tables = BTreeMap::new();
-    for row in query(backend, "SELECT name FROM sqlite_master WHERE type = 'table'".to_owned()) {
+    for row in query(
+        backend,
+        "SELECT name FROM sqlite_master WHERE type = 'table'".to_owned(),
+    ) {
         let name: String = row.get(0);
         let has_rows = !query(backend, format!("SELECT rowid FROM {name} LIMIT 1")).is_empty();
         tables.insert(name, has_rows);
@@ -268,7 +334,10 @@ fn write_sqlite(directory: &Path) {
     let backend = Backend::sqlite();
     write_history(&backend.open());
     backend.query("UPDATE corriere_store SET lease_expires = 0, holder = NULL");
-    query(&backend, format!("VACUUM INTO '{}/store.db'", directory.display()));
+    query(
+        &backend,
+        format!("VACUUM INTO '{}/store.db'", directory.display()),
+    );
 }
 
 #[test]
@@ -286,7 +355,11 @@ fn sqlite_store_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
                 unused.entry(name).or_default();
             }
             unused.retain(|_, has_rows| !*has_rows);
-            assert!(unused.is_empty(), "the fixture has no rows in {:?}; {UNCOVERED}", unused.keys());
+            assert!(
+                unused.is_empty(),
+                "the fixture has no rows in {:?}; {UNCOVERED}",
+                unused.keys()
+            );
         }
     }
 
@@ -308,7 +381,10 @@ fn stores_of_the_first_generation_are_refused_untouched_with_advice() {
         let directory = tempfile::tempdir().unwrap();
         unpack(kind, 1, directory.path());
         let before = read_tree(directory.path());
-        assert_fails(JournalStore::open(disk(), journal_options(directory.path())), ADVICE);
+        assert_fails(
+            JournalStore::open(disk(), journal_options(directory.path())),
+            ADVICE,
+        );
         assert_fails(inspect::verify(&disk(), directory.path()), ADVICE);
         assert_fails(lead(&start_member(directory.path()).0), ADVICE);
         assert!(read_tree(directory.path()) == before);
@@ -324,5 +400,8 @@ fn stores_of_the_first_generation_are_refused_untouched_with_advice() {
 
     unpack("backup", 1, directory);
     let backup = File::open(directory.join("backup")).unwrap();
-    assert_fails(restore(&disk(), backup, &directory.join("restored")), ADVICE);
+    assert_fails(
+        restore(&disk(), backup, &directory.join("restored")),
+        ADVICE,
+    );
 }

@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use corriere_broker_simulation::{CrashMode, Fault};
 use corriere_broker_store::{
-    Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore, OpenedStore,
-    ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
+    Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore,
+    OpenedStore, ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId,
+    WriteBatch,
 };
 use corriere_core::Message;
 use corriere_tests::model::appended_copies;
@@ -101,13 +102,18 @@ struct State {
 
 impl std::fmt::Debug for State {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("State").field("operations", &self.operations).finish_non_exhaustive()
+        f.debug_struct("State")
+            .field("operations", &self.operations)
+            .finish_non_exhaustive()
     }
 }
 
 impl BuggyStore {
     pub(crate) fn new(bug: StoreBug) -> Self {
-        Self { bug, state: Arc::default() }
+        Self {
+            bug,
+            state: Arc::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -161,7 +167,13 @@ impl MessageStore for BuggyStore {
         })
     }
 
-    fn write(&self, WriteBatch { operations: batch, .. }: WriteBatch, completion: Completion) {
+    fn write(
+        &self,
+        WriteBatch {
+            operations: batch, ..
+        }: WriteBatch,
+        completion: Completion,
+    ) {
         let mut completion = Some(completion);
         if self.bug == StoreBug::ConfirmsEarly
             && let Some(completion) = completion.take()
@@ -170,26 +182,38 @@ impl MessageStore for BuggyStore {
         }
         let mut state = self.state();
         for operation in &batch {
-            state.messages.extend(appended_copies(operation).map(|(stored, _, message)| (stored, message)));
+            state
+                .messages
+                .extend(appended_copies(operation).map(|(stored, _, message)| (stored, message)));
         }
-        state.waiting.push((batch, completion.unwrap_or_else(|| Completion::new(drop))));
+        state
+            .waiting
+            .push((batch, completion.unwrap_or_else(|| Completion::new(drop))));
     }
 
     fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
         let state = self.state();
         let read = |stored| match state.messages.get(&stored) {
-            Some(message) if self.bug == StoreBug::TruncatesBodies => Ok(Arc::new(truncate(message))),
+            Some(message) if self.bug == StoreBug::TruncatesBodies => {
+                Ok(Arc::new(truncate(message)))
+            }
             Some(message) => Ok(Arc::clone(message)),
             None => Err(StoreError::NotFound { stored }),
         };
-        let found = ids.into_iter().map(|stored| (stored, read(stored))).collect();
+        let found = ids
+            .into_iter()
+            .map(|stored| (stored, read(stored)))
+            .collect();
         drop(state);
         completion(found);
     }
 
     fn scan(&self, range: ScanRange, completion: ScanCallback) {
         let mut model = self.state().base.clone();
-        self.state().written.iter().for_each(|batch| model.apply(batch));
+        self.state()
+            .written
+            .iter()
+            .for_each(|batch| model.apply(batch));
         completion(Ok(model.scan(&range)));
     }
 
@@ -234,7 +258,11 @@ impl SteppedStore for BuggyStore {
         }
         drop(state);
         for completion in awaiting_sync {
-            completion.complete(if is_synced { Ok(()) } else { Err(crash_error()) });
+            completion.complete(if is_synced {
+                Ok(())
+            } else {
+                Err(crash_error())
+            });
         }
     }
 
@@ -268,7 +296,8 @@ impl Disk for BuggyStore {
             CrashMode::PowerCut { seed } => {
                 let unsynced = (state.written.len() - state.synced) as u64;
                 state.synced
-                    + usize::try_from(Random::new(seed).below(unsynced + 1)).expect("count fits in usize")
+                    + usize::try_from(Random::new(seed).below(unsynced + 1))
+                        .expect("count fits in usize")
             }
         };
         if self.bug == StoreBug::LosesLastBatch {
@@ -276,8 +305,9 @@ impl Disk for BuggyStore {
         }
         let mut base = state.base.clone();
         for (number, batch) in state.written.iter().take(count).enumerate() {
-            let torn =
-                self.bug == StoreBug::TearsBatches && number + 1 == count && mode != CrashMode::OnlySynced;
+            let torn = self.bug == StoreBug::TearsBatches
+                && number + 1 == count
+                && mode != CrashMode::OnlySynced;
             let is_skipped = |operation: &&StoreOperation| {
                 self.bug == StoreBug::IgnoresRecreate && base.is_recreated_by(operation)
             };
@@ -286,7 +316,11 @@ impl Disk for BuggyStore {
                 .filter(|operation| !is_skipped(operation))
                 .filter_map(|operation| self.apply_bug(operation))
                 .collect();
-            base.apply(if torn { &persisted[..persisted.len() / 2] } else { &persisted });
+            base.apply(if torn {
+                &persisted[..persisted.len() / 2]
+            } else {
+                &persisted
+            });
         }
         match self.bug {
             StoreBug::Duplicates => base.duplicate_last(),
@@ -300,9 +334,20 @@ impl Disk for BuggyStore {
             let extra = u32::from(self.bug == StoreBug::OvercountsDeliveries);
             base.apply_attempt(attempt.stored, attempt.delivery + extra);
         }
-        state.marks.values().flat_map(|mark| mark.ids()).for_each(|stored| base.apply_mark(stored));
-        let next = State { base, messages: state.messages.clone(), ..State::default() };
-        Box::new(Self { bug: self.bug, state: Arc::new(Mutex::new(next)) })
+        state
+            .marks
+            .values()
+            .flat_map(|mark| mark.ids())
+            .for_each(|stored| base.apply_mark(stored));
+        let next = State {
+            base,
+            messages: state.messages.clone(),
+            ..State::default()
+        };
+        Box::new(Self {
+            bug: self.bug,
+            state: Arc::new(Mutex::new(next)),
+        })
     }
 
     fn inject_fault(&self, _fault: Fault) {}

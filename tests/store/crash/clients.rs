@@ -13,12 +13,12 @@ use corriere_core::id::Xid;
 use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::{
-    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Cursor, Dispatch, SendMessage,
-    Subscribe, SubscriptionKind, SubscriptionOptions,
+    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Cursor, Dispatch,
+    SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
-    ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
-    Selector, SessionId, SubscriptionId, TransactionId, Value,
+    ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId,
+    RedeliveryPolicy, Selector, SessionId, SubscriptionId, TransactionId, Value,
 };
 use corriere_tests::random::Random;
 
@@ -100,9 +100,14 @@ pub(crate) struct MessageSpec {
 impl Clients {
     /// Drops all client state after a restart, and starts tracking the XA branches that the broker recovered.
     pub(crate) fn reset(&mut self, recovered: &Recovered) {
-        let branches =
-            recovered.prepared.iter().map(|branch| Branch { xid: branch.xid.clone(), prepare: None });
-        *self = Self { branches: branches.collect(), ..Self::default() };
+        let branches = recovered.prepared.iter().map(|branch| Branch {
+            xid: branch.xid.clone(),
+            prepare: None,
+        });
+        *self = Self {
+            branches: branches.collect(),
+            ..Self::default()
+        };
     }
 }
 
@@ -111,7 +116,11 @@ impl Harness {
         let key = ConnectionKey(self.next_id());
         let identity = ConnectionId::from_peer(&format!("ID:crash-{}", key.0));
         let client_id = self.clients.free_client_id();
-        self.clients.connections.push(Connection { key, identity: identity.clone(), client_id });
+        self.clients.connections.push(Connection {
+            key,
+            identity: identity.clone(),
+            client_id,
+        });
         self.input(Input::Connect {
             connection: key,
             identity,
@@ -121,14 +130,24 @@ impl Harness {
         Ok(key)
     }
 
-    pub(crate) fn open_session(&mut self, connection: ConnectionKey, mode: TransactionMode) -> CheckResult {
+    pub(crate) fn open_session(
+        &mut self,
+        connection: ConnectionKey,
+        mode: TransactionMode,
+    ) -> CheckResult {
         let (id, producer) = (SessionId(self.next_id()), ProducerId(self.next_id()));
         let ack_mode = if mode == TransactionMode::NonTransacted {
             AcknowledgeMode::Client
         } else {
             AcknowledgeMode::Transacted
         };
-        self.command(connection, Command::OpenSession { session: id, mode: ack_mode })?;
+        self.command(
+            connection,
+            Command::OpenSession {
+                session: id,
+                mode: ack_mode,
+            },
+        )?;
         let identity: Arc<str> = format!("crash-{}:{id}", connection.0).into();
         let open = Command::OpenProducer {
             producer,
@@ -161,7 +180,13 @@ impl Harness {
     ) -> CheckResult {
         let from = Origin::non_durable(from.clone());
         let request_id = self.next_request_id();
-        self.consume(session, (from, false, selector.map(Into::into)), request_id, prefetch, policy)
+        self.consume(
+            session,
+            (from, false, selector.map(Into::into)),
+            request_id,
+            prefetch,
+            policy,
+        )
     }
 
     fn consume(
@@ -172,11 +197,16 @@ impl Harness {
         prefetch: u32,
         policy: &RedeliveryPolicy,
     ) -> CheckResult {
-        let (connection, session) =
-            (self.clients.sessions[session].connection, self.clients.sessions[session].id);
+        let (connection, session) = (
+            self.clients.sessions[session].connection,
+            self.clients.sessions[session].id,
+        );
         let subscription = SubscriptionId(self.next_id());
         let (destination, durable_name) = (from.destination.clone(), from.name());
-        self.oracle.record_subscribe(&destination, policy.maximum_redeliveries.unwrap_or(u32::MAX));
+        self.oracle.record_subscribe(
+            &destination,
+            policy.maximum_redeliveries.unwrap_or(u32::MAX),
+        );
         self.clients.consumers.push(Consumer {
             connection,
             session,
@@ -193,7 +223,10 @@ impl Harness {
             subscription,
             session,
             destination,
-            credit: Credit::Window { prefetch, extension: None },
+            credit: Credit::Window {
+                prefetch,
+                extension: None,
+            },
             selector: selector.map(|source| Selector::parse(&source).unwrap()),
             is_exclusive: false,
             priority: 0,
@@ -205,10 +238,18 @@ impl Harness {
             cursor: Cursor::default(),
             options: SubscriptionOptions::default(),
         };
-        self.submit(connection, request_id, Command::OpenSubscription(Box::new(subscribe)))
+        self.submit(
+            connection,
+            request_id,
+            Command::OpenSubscription(Box::new(subscribe)),
+        )
     }
 
-    pub(crate) fn deliver(&mut self, connection: ConnectionKey, dispatch: &Dispatch) -> CheckResult {
+    pub(crate) fn deliver(
+        &mut self,
+        connection: ConnectionKey,
+        dispatch: &Dispatch,
+    ) -> CheckResult {
         if self.has_crashed() {
             return Ok(());
         }
@@ -216,12 +257,17 @@ impl Harness {
             consumer.connection == connection && consumer.subscription == dispatch.subscription
         });
         let Some(consumer) = consumer else {
-            return Err(Violation(format!("dispatch to an unknown consumer: {dispatch:?}")));
+            return Err(Violation(format!(
+                "dispatch to an unknown consumer: {dispatch:?}"
+            )));
         };
         if dispatch.epoch == consumer.epoch {
             let from = consumer.from.clone();
             if !selection::matches(consumer.selector.as_ref(), &dispatch.message) {
-                return Err(Violation(format!("{dispatch:?} does not match {:?}", consumer.selector)));
+                return Err(Violation(format!(
+                    "{dispatch:?} does not match {:?}",
+                    consumer.selector
+                )));
             }
             self.coverage.selected += u64::from(consumer.selector.is_some());
             consumer.buffer.push_back(dispatch.clone());
@@ -234,13 +280,24 @@ impl Harness {
     /// Checks message group exclusivity: no other consumer of the queue may hold a message from the same
     /// group as `dispatch`.
     fn check_group(&mut self, from: &Origin, dispatch: &Dispatch) -> CheckResult {
-        let Some(group) = dispatch.message.group_id().filter(|_| !from.destination.is_topic()) else {
+        let Some(group) = dispatch
+            .message
+            .group_id()
+            .filter(|_| !from.destination.is_topic())
+        else {
             return Ok(());
         };
         let consumers = self.clients.consumers.iter();
-        for other in consumers.filter(|it| it.from == *from && it.subscription != dispatch.subscription) {
+        for other in
+            consumers.filter(|it| it.from == *from && it.subscription != dispatch.subscription)
+        {
             self.coverage.contested_groups += 1;
-            if other.buffer.iter().chain(&other.unacked).any(|it| it.message.group_id() == Some(group)) {
+            if other
+                .buffer
+                .iter()
+                .chain(&other.unacked)
+                .any(|it| it.message.group_id() == Some(group))
+            {
                 return Err(Violation(format!(
                     "{} was dispatched while consumer {} held group {group}",
                     id_of(dispatch),
@@ -254,7 +311,12 @@ impl Harness {
     /// Returns the session's open transaction, beginning one if necessary. Returns `None` if the session is
     /// not transacted.
     fn transaction(&mut self, session: usize) -> Result<Option<TransactionId>, Violation> {
-        let Session { connection, mode, transaction, .. } = self.clients.sessions[session].clone();
+        let Session {
+            connection,
+            mode,
+            transaction,
+            ..
+        } = self.clients.sessions[session].clone();
         if transaction.is_some() || mode == TransactionMode::NonTransacted {
             return Ok(transaction);
         }
@@ -267,7 +329,12 @@ impl Harness {
             }),
             TransactionMode::NonTransacted | TransactionMode::Local => TransactionId::Local(number),
         };
-        self.command(connection, Command::Begin { transaction: transaction.clone() })?;
+        self.command(
+            connection,
+            Command::Begin {
+                transaction: transaction.clone(),
+            },
+        )?;
         let session = &mut self.clients.sessions[session];
         session.transaction = Some(transaction.clone());
         if mode == TransactionMode::Xa {
@@ -278,17 +345,30 @@ impl Harness {
         Ok(Some(transaction))
     }
 
-    fn transaction_key(&self, connection: ConnectionKey, transaction: &TransactionId) -> TransactionKey {
+    fn transaction_key(
+        &self,
+        connection: ConnectionKey,
+        transaction: &TransactionId,
+    ) -> TransactionKey {
         match transaction {
             TransactionId::Xa(xid) => TransactionKey::Branch(xid.clone()),
             TransactionId::Local(number) => {
-                let known = self.clients.connections.iter().find(|known| known.key == connection);
+                let known = self
+                    .clients
+                    .connections
+                    .iter()
+                    .find(|known| known.key == connection);
                 TransactionKey::Local(known.expect("connection is open").identity.clone(), *number)
             }
         }
     }
 
-    pub(crate) fn send(&mut self, session: usize, to: &Destination, spec: &MessageSpec) -> CheckResult {
+    pub(crate) fn send(
+        &mut self,
+        session: usize,
+        to: &Destination,
+        spec: &MessageSpec,
+    ) -> CheckResult {
         let transaction = self.transaction(session)?;
         let now = self.now;
         let client = &mut self.clients.sessions[session];
@@ -296,7 +376,10 @@ impl Harness {
         let id = MessageId::new(Arc::clone(&client.identity), client.sequence);
         let (producer, connection) = (client.producer, client.connection);
         let mut message = Message::from_bytes(body(&id, spec.size));
-        selection::set_properties(&mut message, &mut Random::with_stream(spec.size.into(), id.sequence));
+        selection::set_properties(
+            &mut message,
+            &mut Random::with_stream(spec.size.into(), id.sequence),
+        );
         // Forwarding rules must give the same guarantees as the composite that they stand for.
         let is_forwarded = to.is_composite() && id.sequence % 2 == 1;
         let address = if is_forwarded {
@@ -308,16 +391,22 @@ impl Harness {
         headers.destination = Some(address);
         headers.message_id = Some(id);
         headers.timestamp = now;
-        headers.expiration =
-            spec.ttl_ms.map(|ttl_ms| now.saturating_add(Duration::from_millis(ttl_ms.into())));
+        headers.expiration = spec
+            .ttl_ms
+            .map(|ttl_ms| now.saturating_add(Duration::from_millis(ttl_ms.into())));
         headers.priority = Priority::new(spec.priority).expect("priority is between 0 and 9");
-        headers.delivery_mode =
-            if spec.persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        headers.delivery_mode = if spec.persistent {
+            DeliveryMode::Persistent
+        } else {
+            DeliveryMode::NonPersistent
+        };
         // The broker names the original destination in every forwarded copy, and in no other message.
         let mut expected = message.clone();
         if is_forwarded {
             let source = Value::String(format!("queue://{FORWARDING_QUEUE}").into());
-            expected.properties_mut_unchecked().set_unchecked(FORWARDED_FROM, source);
+            expected
+                .properties_mut_unchecked()
+                .set_unchecked(FORWARDED_FROM, source);
         }
         if !spec.persistent {
             self.clients.non_persistent_bytes +=
@@ -325,12 +414,24 @@ impl Harness {
         }
         let (message, expected) = (Arc::new(message), Arc::new(expected));
         let request_id = self.next_request_id();
-        let name = transaction.as_ref().map(|transaction| self.transaction_key(connection, transaction));
+        let name = transaction
+            .as_ref()
+            .map(|transaction| self.transaction_key(connection, transaction));
         for member in to.members() {
             let copy = readdress(&expected, Some(&member));
-            self.oracle.record_send(request_id, &copy, name.as_ref(), self.clients.client_id(connection));
+            self.oracle.record_send(
+                request_id,
+                &copy,
+                name.as_ref(),
+                self.clients.client_id(connection),
+            );
         }
-        let send = SendMessage { producer, message, transaction, timeout: None };
+        let send = SendMessage {
+            producer,
+            message,
+            transaction,
+            timeout: None,
+        };
         self.submit(connection, request_id, Command::Send(send))
     }
 
@@ -342,7 +443,9 @@ impl Harness {
                 return Ok(());
             }
             let state = &mut self.clients.consumers[consumer];
-            let Some(mut dispatch) = state.buffer.pop_front() else { return Ok(()) };
+            let Some(mut dispatch) = state.buffer.pop_front() else {
+                return Ok(());
+            };
             let number = dispatch.number;
             self.oracle.record_delivered(&state.from, &id_of(&dispatch));
             // Attempts are recorded only for flagged messages, which short histories rarely produce otherwise.
@@ -350,10 +453,22 @@ impl Harness {
                 self.oracle.record_flag(&state.from, &id_of(&dispatch));
                 dispatch.delivery_count = 2;
                 let kind = AckKind::PossiblyDelivered;
-                let ack = Ack { subscription, first: number, last: number, kind, transaction: None };
+                let ack = Ack {
+                    subscription,
+                    first: number,
+                    last: number,
+                    kind,
+                    transaction: None,
+                };
                 self.command(connection, Command::Acknowledge(ack))?;
             }
-            self.command(connection, Command::MarkDelivered { subscription, number })?;
+            self.command(
+                connection,
+                Command::MarkDelivered {
+                    subscription,
+                    number,
+                },
+            )?;
             let has_crashed = self.has_crashed();
             let state = &mut self.clients.consumers[consumer];
             state.last_delivered = number;
@@ -367,13 +482,22 @@ impl Harness {
     }
 
     fn session_of(&self, consumer: usize) -> Option<usize> {
-        let Consumer { connection, session, .. } = self.clients.consumers[consumer];
-        self.clients.sessions.iter().position(|item| item.connection == connection && item.id == session)
+        let Consumer {
+            connection,
+            session,
+            ..
+        } = self.clients.consumers[consumer];
+        self.clients
+            .sessions
+            .iter()
+            .position(|item| item.connection == connection && item.id == session)
     }
 
     /// Acknowledges the oldest `count` unacknowledged messages.
     pub(crate) fn acknowledge(&mut self, consumer: usize, count: usize) -> CheckResult {
-        let Some(session) = self.session_of(consumer) else { return Ok(()) };
+        let Some(session) = self.session_of(consumer) else {
+            return Ok(());
+        };
         if self.clients.consumers[consumer].unacked.is_empty() {
             return Ok(());
         }
@@ -396,7 +520,13 @@ impl Harness {
         let request_id = self.next_request_id();
         if from.retains_messages() {
             let ids: Vec<_> = settled.iter().map(id_of).collect();
-            self.oracle.record_ack(&from, &ids, request_id, self.current_step + 1, name.as_ref());
+            self.oracle.record_ack(
+                &from,
+                &ids,
+                request_id,
+                self.current_step + 1,
+                name.as_ref(),
+            );
         }
         self.submit(connection, request_id, Command::Acknowledge(ack))
     }
@@ -410,14 +540,17 @@ impl Harness {
         failure_kind: FailureKind,
         dispatches: &[Dispatch],
     ) -> CheckResult {
-        let (Some(first), Some(last)) = (dispatches.first(), dispatches.last()) else { return Ok(()) };
+        let (Some(first), Some(last)) = (dispatches.first(), dispatches.last()) else {
+            return Ok(());
+        };
         let kind = match failure_kind {
             FailureKind::Handler => CauseKind::Failure,
             FailureKind::Conversion => CauseKind::Conversion,
             FailureKind::Resource => CauseKind::Resource,
         };
-        let cause =
-            Cause::failure("the handler failed").with_kind(kind).with_listener(Some("on_order".into()));
+        let cause = Cause::failure("the handler failed")
+            .with_kind(kind)
+            .with_listener(Some("on_order".into()));
         let state = &mut self.clients.consumers[consumer];
         // The broker also requeues the prefetched messages.
         state.buffer.clear();
@@ -444,7 +577,8 @@ impl Harness {
                 );
             }
         }
-        self.command(connection, Command::Acknowledge(ack)).map(drop)
+        self.command(connection, Command::Acknowledge(ack))
+            .map(drop)
     }
 
     /// Requests redelivery of the consumer's newest `count` unacknowledged messages. `delay` is in
@@ -457,24 +591,31 @@ impl Harness {
         failure_kind: FailureKind,
     ) -> CheckResult {
         let state = &mut self.clients.consumers[consumer];
-        let dispatches = state.unacked.split_off(state.unacked.len().saturating_sub(count));
+        let dispatches = state
+            .unacked
+            .split_off(state.unacked.len().saturating_sub(count));
         self.redeliver(consumer, delay, failure_kind, &Vec::from(dispatches))
     }
 
     /// Rejects the oldest unacknowledged message as poison.
     pub(crate) fn poison(&mut self, consumer: usize) -> CheckResult {
         let state = &mut self.clients.consumers[consumer];
-        let Some(dispatch) = state.unacked.pop_front() else { return Ok(()) };
+        let Some(dispatch) = state.unacked.pop_front() else {
+            return Ok(());
+        };
         let ack = Ack {
             subscription: state.subscription,
             first: dispatch.number,
             last: dispatch.number,
-            kind: AckKind::Poison { cause: Cause::failure("never again") },
+            kind: AckKind::Poison {
+                cause: Cause::failure("never again"),
+            },
             transaction: None,
         };
         let (connection, from) = (state.connection, state.from.clone());
         let request_id = self.next_request_id();
-        self.oracle.record_poison(&from, &id_of(&dispatch), request_id);
+        self.oracle
+            .record_poison(&from, &id_of(&dispatch), request_id);
         self.submit(connection, request_id, Command::Acknowledge(ack))
     }
 
@@ -485,10 +626,20 @@ impl Harness {
     /// include that attempt.
     pub(crate) fn record_in_flight_attempts(&mut self) {
         for consumer in &self.clients.consumers {
-            consumer.unacked.iter().for_each(|it| self.oracle.require_flag(&consumer.from, &id_of(it)));
-            let last = consumer.unacked.back().filter(|last| last.delivery_count > 1);
+            consumer
+                .unacked
+                .iter()
+                .for_each(|it| self.oracle.require_flag(&consumer.from, &id_of(it)));
+            let last = consumer
+                .unacked
+                .back()
+                .filter(|last| last.delivery_count > 1);
             if let Some(dispatch) = last.filter(|last| last.number == consumer.last_delivered) {
-                self.oracle.record_attempt(&consumer.from, &id_of(dispatch), dispatch.delivery_count);
+                self.oracle.record_attempt(
+                    &consumer.from,
+                    &id_of(dispatch),
+                    dispatch.delivery_count,
+                );
             }
         }
     }
@@ -513,7 +664,12 @@ pub(crate) fn id_of(dispatch: &Dispatch) -> MessageId {
 
 /// Returns a pseudo-random body derived from the message id.
 fn body(id: &MessageId, size: u32) -> Vec<u8> {
-    let seed = id.producer.bytes().fold(id.sequence, |seed, byte| seed.rotate_left(5) ^ u64::from(byte));
+    let seed = id.producer.bytes().fold(id.sequence, |seed, byte| {
+        seed.rotate_left(5) ^ u64::from(byte)
+    });
     let mut random = Random::with_stream(seed, 2);
-    (0..size.div_ceil(8)).flat_map(|_| random.next().to_le_bytes()).take(size as usize).collect()
+    (0..size.div_ceil(8))
+        .flat_map(|_| random.next().to_le_bytes())
+        .take(size as usize)
+        .collect()
 }

@@ -73,10 +73,22 @@ impl Coverage {
             return true;
         }
         let Self {
-            recovered_messages, recovered_copies, recovered_branches, unconfirmed_batches, loads, ..
+            recovered_messages,
+            recovered_copies,
+            recovered_branches,
+            unconfirmed_batches,
+            loads,
+            ..
         } = *self;
-        let Self { attempts, counted_attempts, dead_letters, drained, recreated, no_local_excluded, .. } =
-            *self;
+        let Self {
+            attempts,
+            counted_attempts,
+            dead_letters,
+            drained,
+            recreated,
+            no_local_excluded,
+            ..
+        } = *self;
         let store_counters = [
             recovered_messages,
             recovered_copies,
@@ -95,6 +107,9 @@ impl Coverage {
             self.selected,
             self.contested_groups,
         ];
-        store_counters.into_iter().chain(client_counters).all(|count| count > 20)
+        store_counters
+            .into_iter()
+            .chain(client_counters)
+            .all(|count| count > 20)
     }
 }

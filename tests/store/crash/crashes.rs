@@ -42,7 +42,12 @@ impl Case {
     }
 
     fn run(&self) -> Result<(Coverage, u64), Failure> {
-        run(new_disk(self.seed), &self.actions(), &self.crashes, self.limits())
+        run(
+            new_disk(self.seed),
+            &self.actions(),
+            &self.crashes,
+            self.limits(),
+        )
     }
 
     /// Runs the test case and returns its coverage and the number of disk operations. If an invariant is
@@ -65,7 +70,12 @@ impl Case {
     fn shrink(&self, original: Failure) -> (usize, Failure) {
         let actions = self.actions();
         for length in 0..actions.len() {
-            if let Err(failure) = run(new_disk(self.seed), &actions[..length], &self.crashes, self.limits()) {
+            if let Err(failure) = run(
+                new_disk(self.seed),
+                &actions[..length],
+                &self.crashes,
+                self.limits(),
+            ) {
                 return (length, failure);
             }
         }
@@ -75,7 +85,13 @@ impl Case {
 
 /// Runs a history without injecting any crash, and returns how many disk operations it performed.
 fn count_operations(seed: u64, length: usize) -> u64 {
-    Case { seed, length, crashes: Vec::new() }.assert_no_violation().1
+    Case {
+        seed,
+        length,
+        crashes: Vec::new(),
+    }
+    .assert_no_violation()
+    .1
 }
 
 #[test]
@@ -89,11 +105,25 @@ fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages(
         let seed = Random::with_stream(seed, history).next();
         let operations = count_operations(seed, SHORT_HISTORY_LEN);
         for operation in 1..=operations {
-            for crash_mode in
-                [CrashMode::Process, CrashMode::OnlySynced, CrashMode::PowerCut { seed: operation }]
-            {
-                let crashes = vec![Crash { operation, crash_mode, seed: seed ^ operation }];
-                coverage.add(&Case { seed, length: SHORT_HISTORY_LEN, crashes }.assert_no_violation().0);
+            for crash_mode in [
+                CrashMode::Process,
+                CrashMode::OnlySynced,
+                CrashMode::PowerCut { seed: operation },
+            ] {
+                let crashes = vec![Crash {
+                    operation,
+                    crash_mode,
+                    seed: seed ^ operation,
+                }];
+                coverage.add(
+                    &Case {
+                        seed,
+                        length: SHORT_HISTORY_LEN,
+                        crashes,
+                    }
+                    .assert_no_violation()
+                    .0,
+                );
                 remaining = remaining.saturating_sub(1);
             }
             if remaining == 0 && coverage.is_complete() {
@@ -128,7 +158,15 @@ fn run_long_histories(cases: u64) {
         let operations = random.between(1, 500);
         let crash_mode = random_crash_mode(&mut random);
         let crashes = crashes(operations, 400, crash_mode, &mut random);
-        coverage.add(&Case { seed, length, crashes }.assert_no_violation().0);
+        coverage.add(
+            &Case {
+                seed,
+                length,
+                crashes,
+            }
+            .assert_no_violation()
+            .0,
+        );
     }
     coverage.assert_complete();
 }
@@ -139,8 +177,14 @@ fn large_transactions() -> Vec<Action> {
     let definition = Some((Target::Topic, false, None));
     let mut actions = vec![
         Action::Connect,
-        Action::OpenSession { connection: Pick(0), mode: TransactionMode::Local },
-        Action::OpenSession { connection: Pick(0), mode: TransactionMode::Xa },
+        Action::OpenSession {
+            connection: Pick(0),
+            mode: TransactionMode::Local,
+        },
+        Action::OpenSession {
+            connection: Pick(0),
+            mode: TransactionMode::Xa,
+        },
         Action::SubscribeDurable {
             session: local,
             name: 0,
@@ -150,17 +194,29 @@ fn large_transactions() -> Vec<Action> {
         },
         Action::Write,
     ];
-    for (session, end) in [(local, Action::Commit { session: local }), (xa, Action::Prepare { session: xa })]
-    {
+    for (session, end) in [
+        (local, Action::Commit { session: local }),
+        (xa, Action::Prepare { session: xa }),
+    ] {
         for target in [Target::Topic, Target::All].repeat(4) {
-            let send =
-                Action::Send { session, target, priority: 4, persistent: true, size: 4_000, ttl_ms: None };
+            let send = Action::Send {
+                session,
+                target,
+                priority: 4,
+                persistent: true,
+                size: 4_000,
+                ttl_ms: None,
+            };
             actions.extend([send, Action::Write]);
         }
         actions.extend([end, Action::Write]);
     }
     actions.extend([
-        Action::ResolvePrepared { prepared: Pick(0), connection: Pick(0), commit: true },
+        Action::ResolvePrepared {
+            prepared: Pick(0),
+            connection: Pick(0),
+            commit: true,
+        },
         Action::Write,
     ]);
     actions
@@ -170,15 +226,29 @@ fn large_transactions() -> Vec<Action> {
 fn transactions_larger_than_memory_are_atomic_across_a_crash_at_any_point() {
     let actions = large_transactions();
     let run_with = |crashes: &[Crash]| {
-        run(new_disk(DEFAULT_SEED), &actions, crashes, StepLimits::default()).unwrap_or_else(|failure| {
-            panic!("{crashes:?}\n\ntrace:\n{}\n\n{}", failure.log.join("\n"), failure.text)
+        run(
+            new_disk(DEFAULT_SEED),
+            &actions,
+            crashes,
+            StepLimits::default(),
+        )
+        .unwrap_or_else(|failure| {
+            panic!(
+                "{crashes:?}\n\ntrace:\n{}\n\n{}",
+                failure.log.join("\n"),
+                failure.text
+            )
         })
     };
     let (coverage, operations) = run_with(&[]);
     assert_eq!(coverage.paged_transactions, 2);
     for operation in 1..=operations {
         for crash_mode in [CrashMode::Process, CrashMode::PowerCut { seed: operation }] {
-            run_with(&[Crash { operation, crash_mode, seed: operation }]);
+            run_with(&[Crash {
+                operation,
+                crash_mode,
+                seed: operation,
+            }]);
         }
     }
 }

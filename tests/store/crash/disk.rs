@@ -74,7 +74,10 @@ impl JournalDisk {
     pub(crate) fn new(max_file_length: u64) -> Self {
         let mut options = JournalOptions::new(Path::new("/data/broker").to_owned());
         options.max_file_length = max_file_length;
-        Self { files: SimFileSystem::new(), options }
+        Self {
+            files: SimFileSystem::new(),
+            options,
+        }
     }
 
     /// If `seed` is odd, makes the journal page out its index aggressively and compact on every write.
@@ -117,9 +120,12 @@ impl SteppedStore for SteppedJournal {
 impl Disk for JournalDisk {
     fn open(&self) -> Result<Box<dyn SteppedStore>, String> {
         let files = Arc::new(self.files.clone());
-        let store =
-            JournalStore::open_stepwise(files, self.options.clone()).map_err(|error| error.to_string())?;
-        Ok(Box::new(SteppedJournal { store: Arc::new(store), compacts: self.options.resident_messages == 0 }))
+        let store = JournalStore::open_stepwise(files, self.options.clone())
+            .map_err(|error| error.to_string())?;
+        Ok(Box::new(SteppedJournal {
+            store: Arc::new(store),
+            compacts: self.options.resident_messages == 0,
+        }))
     }
 
     fn operations(&self) -> u64 {
@@ -131,7 +137,10 @@ impl Disk for JournalDisk {
     }
 
     fn crash(&self, mode: CrashMode) -> Box<dyn Disk> {
-        Box::new(Self { files: self.files.crash(mode), options: self.options.clone() })
+        Box::new(Self {
+            files: self.files.crash(mode),
+            options: self.options.clone(),
+        })
     }
 
     fn inject_fault(&self, fault: Fault) {
@@ -143,7 +152,11 @@ impl Disk for JournalDisk {
     }
 
     fn bytes(&self) -> u64 {
-        self.files.paths().iter().map(|path| self.files.contents(path).len() as u64).sum()
+        self.files
+            .paths()
+            .iter()
+            .map(|path| self.files.contents(path).len() as u64)
+            .sum()
     }
 
     fn log(&self) -> Vec<String> {

@@ -25,7 +25,9 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
     harness.open_session(connection, TransactionMode::NonTransacted)?;
     for number in 0.. {
         let branches = harness.prepared_branches();
-        let Some(branch) = branches.first() else { break };
+        let Some(branch) = branches.first() else {
+            break;
+        };
         harness.resolve_branch(*branch, connection, number % 3 != 1)?;
         harness.write()?;
     }
@@ -44,13 +46,20 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
     harness.reopen()?;
     consume_all(harness)?;
     harness.reopen()?;
-    if let Some((name, remaining)) =
-        harness.oracle.subscriptions().into_iter().find(|(_, remaining)| !remaining.is_empty())
+    if let Some((name, remaining)) = harness
+        .oracle
+        .subscriptions()
+        .into_iter()
+        .find(|(_, remaining)| !remaining.is_empty())
     {
-        return Err(Violation(format!("{name} still holds {remaining:?} after the drain")));
+        return Err(Violation(format!(
+            "{name} still holds {remaining:?} after the drain"
+        )));
     }
-    for (id, record, location) in
-        harness.oracle.known_locations().filter(|(id, ..)| !harness.parked.contains(id))
+    for (id, record, location) in harness
+        .oracle
+        .known_locations()
+        .filter(|(id, ..)| !harness.parked.contains(id))
     {
         if record.is_persistent()
             && !record.queue.is_topic()
@@ -72,9 +81,18 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
     harness.advance(1_000)?;
     let connection = harness.connect()?;
     harness.open_session(connection, TransactionMode::NonTransacted)?;
-    let spec = MessageSpec { priority: 4, persistent: true, size: 100, ttl_ms: None };
+    let spec = MessageSpec {
+        priority: 4,
+        persistent: true,
+        size: 100,
+        ttl_ms: None,
+    };
     let request_id = harness.last_id + 1;
-    harness.send(harness.clients.sessions.len() - 1, &destination(Target::A), &spec)?;
+    harness.send(
+        harness.clients.sessions.len() - 1,
+        &destination(Target::A),
+        &spec,
+    )?;
     run_until_idle(harness)?;
     // This broker has no temporary storage and is too small for a reserve. It cannot free the memory of messages
     // that are not in the store, and flow control then rightly waits for whoever holds them.
@@ -93,7 +111,9 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
     match harness.oracle.outcome(RequestId(request_id)) {
         Some(Ok(_)) => Ok(()),
         Some(Err(ProviderError::MemoryFull { .. })) if may_be_full => Ok(()),
-        outcome => Err(Violation(format!("space is available, but a send returned {outcome:?}"))),
+        outcome => Err(Violation(format!(
+            "space is available, but a send returned {outcome:?}"
+        ))),
     }
 }
 
@@ -125,7 +145,11 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
     let connection = harness.connect()?;
     harness.open_session(connection, TransactionMode::NonTransacted)?;
     let unlimited = RedeliveryPolicy::default().with_maximum_redeliveries(None);
-    let queues = harness.machine.destinations().into_iter().filter(|destination| !destination.is_topic());
+    let queues = harness
+        .machine
+        .destinations()
+        .into_iter()
+        .filter(|destination| !destination.is_topic());
     for queue in queues.collect::<Vec<_>>() {
         harness.subscribe(0, &queue, None, 7, &unlimited)?;
     }
@@ -133,7 +157,9 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
     let other = harness.connect()?;
     harness.open_session(other, TransactionMode::NonTransacted)?;
     for name in subscriptions.keys() {
-        let session = harness.session_for(name).expect("both client ids are connected");
+        let session = harness
+            .session_for(name)
+            .expect("both client ids are connected");
         harness.consume_from(session, name.clone(), None, 7, &unlimited)?;
     }
     let mut copies: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -170,7 +196,9 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
     for (name, expected) in &subscriptions {
         let received = copies.remove(name).unwrap_or_default();
         if received != *expected {
-            return Err(Violation(format!("{name} delivered {received:?}, expected {expected:?}")));
+            return Err(Violation(format!(
+                "{name} delivered {received:?}, expected {expected:?}"
+            )));
         }
     }
     harness.coverage.drained += consumed.len() as u64;
@@ -180,13 +208,21 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
             None if harness.parked.contains(id) => {}
             Some(1) if !harness.parked.contains(id) => {}
             times => {
-                return Err(Violation(format!("{id} is {location:?} and was delivered {times:?} times")));
+                return Err(Violation(format!(
+                    "{id} is {location:?} and was delivered {times:?} times"
+                )));
             }
         }
     }
-    let is_topic_message =
-        |id: &MessageId| harness.oracle.message_record(id).is_some_and(|record| record.queue.is_topic());
-    if let Some((id, _)) = consumed.keys().find(|(id, _)| !expected.contains_key(id) && !is_topic_message(id))
+    let is_topic_message = |id: &MessageId| {
+        harness
+            .oracle
+            .message_record(id)
+            .is_some_and(|record| record.queue.is_topic())
+    };
+    if let Some((id, _)) = consumed
+        .keys()
+        .find(|(id, _)| !expected.contains_key(id) && !is_topic_message(id))
     {
         return Err(Violation(format!("unexpected delivery of {id}")));
     }
@@ -201,9 +237,15 @@ fn check_order(
     dispatch: &Dispatch,
 ) -> CheckResult {
     let id = id_of(dispatch);
-    let source =
-        from.durable.as_ref().map_or_else(|| from.destination.to_string(), |(name, _)| name.to_string());
-    let key = (source.clone(), dispatch.message.headers().priority.level(), Arc::clone(&id.producer));
+    let source = from.durable.as_ref().map_or_else(
+        || from.destination.to_string(),
+        |(name, _)| name.to_string(),
+    );
+    let key = (
+        source.clone(),
+        dispatch.message.headers().priority.level(),
+        Arc::clone(&id.producer),
+    );
     let previous = order.insert(key, id.sequence);
     if previous.is_some_and(|previous| previous >= id.sequence)
         && !from.destination.name().starts_with("DLQ.")

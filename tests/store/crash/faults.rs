@@ -27,7 +27,13 @@ fn run_case(
     coverage: &mut Coverage,
 ) -> FaultReport {
     let disk = Box::new(JournalDisk::new(4 * 1024).with_maintenance(seed));
-    match run_with_fault(disk, &history(seed, HISTORY_LEN), fault_start, disk_fault, crash_mode) {
+    match run_with_fault(
+        disk,
+        &history(seed, HISTORY_LEN),
+        fault_start,
+        disk_fault,
+        crash_mode,
+    ) {
         Ok(report) => {
             coverage.add(&report.coverage);
             report
@@ -73,9 +79,19 @@ fn fail_each(operation: Operation) {
         let seed = history_seed(index);
         for fault_start in [0, HISTORY_LEN / 2] {
             for nth in 1.. {
-                let fault = Fault { operation, nth, error: ErrorKind::Other, persistent: nth % 2 == 0 };
-                let report =
-                    run_case(seed, fault_start, DiskFault::Io(fault), crash_mode(nth), &mut coverage);
+                let fault = Fault {
+                    operation,
+                    nth,
+                    error: ErrorKind::Other,
+                    persistent: nth % 2 == 0,
+                };
+                let report = run_case(
+                    seed,
+                    fault_start,
+                    DiskFault::Io(fault),
+                    crash_mode(nth),
+                    &mut coverage,
+                );
                 if report.failures.is_empty() {
                     break;
                 }
@@ -84,7 +100,10 @@ fn fail_each(operation: Operation) {
         }
     }
     println!("{injected} faults injected, {coverage:?}");
-    assert!(injected > 0, "{injected} {operation:?} faults were injected, expected at least one");
+    assert!(
+        injected > 0,
+        "{injected} {operation:?} faults were injected, expected at least one"
+    );
 }
 
 #[test]
@@ -99,7 +118,12 @@ fn fsync_failure_stops_store_without_data_loss() {
 
 #[test]
 fn no_data_is_lost_if_a_file_system_metadata_operation_fails() {
-    for operation in [Operation::Create, Operation::Rename, Operation::SyncDirectory, Operation::SetLen] {
+    for operation in [
+        Operation::Create,
+        Operation::Rename,
+        Operation::SyncDirectory,
+        Operation::SetLen,
+    ] {
         fail_each(operation);
     }
 }
@@ -111,13 +135,22 @@ fn no_data_is_lost_if_a_disk_read_fails() {
 
 #[test]
 fn full_disk_blocks_producers_but_not_consumers() {
-    let step = if env_u64("CORRIERE_CASES").is_some_and(|cases| cases >= 500) { 512 } else { 4_096 };
+    let step = if env_u64("CORRIERE_CASES").is_some_and(|cases| cases >= 500) {
+        512
+    } else {
+        4_096
+    };
     let mut coverage = Coverage::default();
     for seed in (0..history_count()).map(history_seed) {
         for fault_start in [0, HISTORY_LEN / 2] {
-            let needed =
-                run_case(seed, fault_start, DiskFault::FreeSpace(1 << 40), CrashMode::Process, &mut coverage)
-                    .bytes;
+            let needed = run_case(
+                seed,
+                fault_start,
+                DiskFault::FreeSpace(1 << 40),
+                CrashMode::Process,
+                &mut coverage,
+            )
+            .bytes;
             for free_bytes in (0..=needed).step_by(step) {
                 run_case(
                     seed,
@@ -137,14 +170,26 @@ fn full_disk_blocks_producers_but_not_consumers() {
 #[test]
 fn sends_resume_after_a_full_disk_although_consumers_hold_all_the_memory() {
     let (seed, disk_fault) = (13_984_104_490_236_757_490, DiskFault::FreeSpace(212_992));
-    run_case(seed, 0, disk_fault, CrashMode::Process, &mut Coverage::default());
+    run_case(
+        seed,
+        0,
+        disk_fault,
+        CrashMode::Process,
+        &mut Coverage::default(),
+    );
 }
 
 /// In this history, an open transaction holds a topic message that is not stored and exceeds the memory limit.
 #[test]
 fn sends_resume_once_a_transaction_that_holds_all_the_memory_ends() {
     let (seed, disk_fault) = (9_844_548_244_485_643_222, DiskFault::FreeSpace(1 << 40));
-    run_case(seed, 0, disk_fault, CrashMode::Process, &mut Coverage::default());
+    run_case(
+        seed,
+        0,
+        disk_fault,
+        CrashMode::Process,
+        &mut Coverage::default(),
+    );
 }
 
 #[test]
@@ -154,7 +199,8 @@ fn producers_are_blocked_by_a_full_store_until_the_backlog_is_consumed() {
     for case in 0..env_u64("CORRIERE_CASES").map_or(30, |cases| cases.div_ceil(20)) {
         let mut random = Random::with_stream(seed ^ 0x0003_0000, case);
         let mut disk = JournalDisk::new(4 * 1024).with_maintenance(case);
-        disk.options.store_limit = Some(disk.options.store_overhead() + 4 * 1024 * random.between(2, 6));
+        disk.options.store_limit =
+            Some(disk.options.store_overhead() + 4 * 1024 * random.between(2, 6));
         let (seed, length) = (random.next(), 40 + 4 * usize::try_from(case % 40).unwrap());
         let crash_mode = crash_mode(case);
         let crashes = crashes(random.between(1, 400), 300, crash_mode, &mut random);

@@ -16,8 +16,8 @@ use corriere_broker::machine::{
 };
 use corriere_broker_simulation::CrashMode;
 use corriere_broker_store::{
-    Attempt, AttemptSlot, Completion, MessageStore, OpenedStore, StoreError, StoreEvent, StoreOperation,
-    StoredId, WriteBatch,
+    Attempt, AttemptSlot, Completion, MessageStore, OpenedStore, StoreError, StoreEvent,
+    StoreOperation, StoredId, WriteBatch,
 };
 use corriere_core::provider::Command;
 use corriere_core::{Message, Timestamp};
@@ -130,12 +130,15 @@ impl Harness {
         config: BrokerConfig,
         limits: StepLimits,
     ) -> Result<Self, Violation> {
-        let store = disk.open().map_err(|error| Violation(format!("cannot open the store: {error}")))?;
+        let store = disk
+            .open()
+            .map_err(|error| Violation(format!("cannot open the store: {error}")))?;
         let shared = store.store();
         let (mut opened, inbox) = open_store(&*shared)?;
         let (recovered, can_load) = (std::mem::take(&mut opened.recovered), opened.can_load);
         let now = Timestamp(1_000_000);
-        let machine = Machine::recovered(config.clone(), recovered, can_load, now).with_step_limits(limits);
+        let machine =
+            Machine::recovered(config.clone(), recovered, can_load, now).with_step_limits(limits);
         Ok(Self {
             disk,
             shared,
@@ -175,7 +178,10 @@ impl Harness {
     /// Returns whether the broker is down, either because the scheduled crash has occurred or because the
     /// store reported a fatal error.
     pub(crate) fn has_crashed(&self) -> bool {
-        self.has_failed || self.armed.is_some_and(|(at, _)| self.disk.operations() >= at)
+        self.has_failed
+            || self
+                .armed
+                .is_some_and(|(at, _)| self.disk.operations() >= at)
     }
 
     /// Schedules a sequence of crashes.
@@ -223,7 +229,11 @@ impl Harness {
         request_id: RequestId,
         command: Command,
     ) -> CheckResult {
-        self.input(Input::Command { connection, request_id, command })
+        self.input(Input::Command {
+            connection,
+            request_id,
+            command,
+        })
     }
 
     pub(crate) fn input(&mut self, input: Input) -> CheckResult {
@@ -237,10 +247,16 @@ impl Harness {
     /// Processes all queued completions and events from the store.
     fn process_store_output(&mut self) -> CheckResult {
         loop {
-            let output = self.inbox.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+            let output = self
+                .inbox
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .pop_front();
             match output {
                 None => return Ok(()),
-                Some(StoreOutput::Stored(batch, outcome)) => self.on_batch_completed(batch, outcome)?,
+                Some(StoreOutput::Stored(batch, outcome)) => {
+                    self.on_batch_completed(batch, outcome)?
+                }
                 Some(StoreOutput::Loaded(results)) => {
                     self.loading -= results.len();
                     if !self.has_crashed() {
@@ -281,21 +297,33 @@ impl Harness {
         }
     }
 
-    fn on_batch_completed(&mut self, batch: BatchId, outcome: Result<(), StoreError>) -> CheckResult {
+    fn on_batch_completed(
+        &mut self,
+        batch: BatchId,
+        outcome: Result<(), StoreError>,
+    ) -> CheckResult {
         if !self.has_crashed() {
-            self.log.push(format!("    batch {} completed: {outcome:?}", batch.0));
+            self.log
+                .push(format!("    batch {} completed: {outcome:?}", batch.0));
         }
-        let submitted =
-            self.submitted.iter_mut().find(|submitted| submitted.id == batch).expect("batch was submitted");
+        let submitted = self
+            .submitted
+            .iter_mut()
+            .find(|submitted| submitted.id == batch)
+            .expect("batch was submitted");
         if let Some(before) = submitted.outcome.replace(outcome.clone()) {
-            return Err(Violation(format!("{batch:?} completed twice: {before:?}, then {outcome:?}")));
+            return Err(Violation(format!(
+                "{batch:?} completed twice: {before:?}, then {outcome:?}"
+            )));
         }
         // Clients never see errors caused by the crash itself.
         if outcome.is_err() && self.has_crashed() {
             return Ok(());
         }
         if self.has_failed {
-            return Err(Violation(format!("{batch:?} was confirmed after the store failed")));
+            return Err(Violation(format!(
+                "{batch:?} was confirmed after the store failed"
+            )));
         }
         self.step(Input::Stored { batch, outcome })
     }
@@ -322,13 +350,19 @@ impl Harness {
                 self.log.push(format!("    attempt {slot:?} {attempt:?}"));
                 self.attempt_writes.push(AttemptWrite { slot, attempt });
                 self.coverage.attempts += 1;
-                self.opened.attempts.as_ref().expect("the store has an attempt log")(slot, attempt);
+                self.opened
+                    .attempts
+                    .as_ref()
+                    .expect("the store has an attempt log")(slot, attempt);
             }
         }
         for (slot, mark) in effects.marks {
             if !self.has_crashed() {
                 self.marked.extend(mark.ids());
-                self.opened.dispatches.as_ref().expect("the store has a dispatch log")(&[(slot, mark)]);
+                self.opened
+                    .dispatches
+                    .as_ref()
+                    .expect("the store has a dispatch log")(&[(slot, mark)]);
             }
         }
         self.resumes_appends |= effects.resume_appends;
@@ -355,20 +389,29 @@ impl Harness {
         if !effects.load.is_empty() && !self.has_crashed() {
             self.loading += effects.load.len();
             let inbox = Arc::clone(&self.inbox);
-            self.shared
-                .load(effects.load, Box::new(move |results| push(&inbox, StoreOutput::Loaded(results))));
+            self.shared.load(
+                effects.load,
+                Box::new(move |results| push(&inbox, StoreOutput::Loaded(results))),
+            );
         }
         for (page, range) in effects.scan {
             if !self.has_crashed() {
                 self.loading += 1;
                 let inbox = Arc::clone(&self.inbox);
-                let completion =
-                    move |result| push(&inbox, StoreOutput::Scanned(Input::Scanned { page, result }));
+                let completion = move |result| {
+                    push(
+                        &inbox,
+                        StoreOutput::Scanned(Input::Scanned { page, result }),
+                    )
+                };
                 self.shared.scan(range, Box::new(completion));
             }
         }
-        if let Some((queue, error @ StoreError::Corrupt { .. })) = effects.quarantined_pages.first() {
-            return Err(Violation(format!("a page of {queue} does not match the store: {error}")));
+        if let Some((queue, error @ StoreError::Corrupt { .. })) = effects.quarantined_pages.first()
+        {
+            return Err(Violation(format!(
+                "a page of {queue} does not match the store: {error}"
+            )));
         }
         for (connection, batch) in effects.deliveries {
             for dispatch in batch {
@@ -442,17 +485,29 @@ impl Harness {
 
     /// Returns whether the store has a batch write or a message read that has not completed.
     pub(crate) fn has_pending_io(&self) -> bool {
-        self.loading > 0 || self.submitted.iter().any(|submitted| submitted.outcome.is_none())
+        self.loading > 0
+            || self
+                .submitted
+                .iter()
+                .any(|submitted| submitted.outcome.is_none())
     }
 }
 
 fn push(inbox: &Inbox, output: StoreOutput) {
-    inbox.lock().unwrap_or_else(PoisonError::into_inner).push_back(output);
+    inbox
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .push_back(output);
 }
 
 fn open_store(store: &dyn MessageStore) -> Result<(OpenedStore, Inbox), Violation> {
     let inbox = Inbox::default();
     let events = Arc::clone(&inbox);
-    let opened = store.open(Box::new(move |event| push(&events, StoreOutput::Event(event))));
-    Ok((opened.map_err(|error| Violation(format!("cannot open the store: {error}")))?, inbox))
+    let opened = store.open(Box::new(move |event| {
+        push(&events, StoreOutput::Event(event))
+    }));
+    Ok((
+        opened.map_err(|error| Violation(format!("cannot open the store: {error}")))?,
+        inbox,
+    ))
 }

@@ -142,29 +142,56 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
     let mut actions = vec![
         Action::Connect,
         Action::Connect,
-        Action::OpenSession { connection: Pick(0), mode: TransactionMode::Local },
-        Action::OpenSession { connection: Pick(1), mode: TransactionMode::Xa },
-        Action::OpenSession { connection: Pick(1), mode: TransactionMode::NonTransacted },
+        Action::OpenSession {
+            connection: Pick(0),
+            mode: TransactionMode::Local,
+        },
+        Action::OpenSession {
+            connection: Pick(1),
+            mode: TransactionMode::Xa,
+        },
+        Action::OpenSession {
+            connection: Pick(1),
+            mode: TransactionMode::NonTransacted,
+        },
     ];
     let (priority, persistent, size, ttl_ms) = (4, true, 100, None);
-    let send = |session, target| Action::Send { session, target, priority, persistent, size, ttl_ms };
+    let send = |session, target| Action::Send {
+        session,
+        target,
+        priority,
+        persistent,
+        size,
+        ttl_ms,
+    };
     // Start with a dead letter, a durable subscription recreated with `no_local`, and a delivered message
     // that stays unacknowledged.
     let (session, name, prefetch, maximum_redeliveries) = (Pick(0), 1, 5, 6);
-    let subscribe_durable =
-        |definition| Action::SubscribeDurable { session, name, definition, prefetch, maximum_redeliveries };
+    let subscribe_durable = |definition| Action::SubscribeDurable {
+        session,
+        name,
+        definition,
+        prefetch,
+        maximum_redeliveries,
+    };
     actions.extend([
         subscribe(&mut random, Pick(2), Target::A, false),
         send(Pick(2), Target::A),
         subscribe_durable(None),
         Action::Write,
-        Action::MarkDelivered { consumer: Pick(0), count: 1 },
+        Action::MarkDelivered {
+            consumer: Pick(0),
+            count: 1,
+        },
         Action::Poison { consumer: Pick(0) },
         Action::CloseConsumer { consumer: Pick(1) },
         subscribe_durable(Some((Target::Topic, true, None))),
         send(Pick(2), Target::A),
         Action::Write,
-        Action::MarkDelivered { consumer: Pick(0), count: 1 },
+        Action::MarkDelivered {
+            consumer: Pick(0),
+            count: 1,
+        },
         send(Pick(0), Target::Topic),
     ]);
     for (session, target) in [(0, Target::A), (1, Target::B), (2, Target::B)] {
@@ -187,7 +214,11 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
         }
     }
     // Leave one XA branch prepared.
-    actions.extend([send(Pick(1), Target::All), Action::Prepare { session: Pick(1) }, Action::Write]);
+    actions.extend([
+        send(Pick(1), Target::All),
+        Action::Prepare { session: Pick(1) },
+        Action::Write,
+    ]);
     // Vary the write frequency and the ratio of sends between histories.
     let write_interval = random.between(2, 9);
     let send_weight = random.between(14, 34);
@@ -204,7 +235,9 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
 
 fn action(random: &mut Random, send_weight: u64) -> Action {
     let pick = Pick(u16::try_from(random.below(1 << 16)).expect("value fits in u16"));
-    let small = |random: &mut Random, high| u8::try_from(random.between(1, high)).expect("value fits in u8");
+    let small = |random: &mut Random, high| {
+        u8::try_from(random.between(1, high)).expect("value fits in u8")
+    };
     match random.below(send_weight + 83) {
         0..1 => Action::Connect,
         1..4 => Action::OpenSession {
@@ -216,17 +249,34 @@ fn action(random: &mut Random, send_weight: u64) -> Action {
             ]),
         },
         4..10 => {
-            let targets =
-                [Target::A, Target::A, Target::B, Target::B, Target::Topic, Target::DlqA, Target::DlqB];
+            let targets = [
+                Target::A,
+                Target::A,
+                Target::B,
+                Target::B,
+                Target::Topic,
+                Target::DlqA,
+                Target::DlqB,
+            ];
             let target = *random.pick(&targets);
             subscribe(random, pick, target, true)
         }
-        10..24 => Action::MarkDelivered { consumer: pick, count: small(random, 4) },
-        24..37 => Action::Acknowledge { consumer: pick, count: small(random, 5) },
+        10..24 => Action::MarkDelivered {
+            consumer: pick,
+            count: small(random, 4),
+        },
+        24..37 => Action::Acknowledge {
+            consumer: pick,
+            count: small(random, 5),
+        },
         37..42 => Action::Redeliver {
             consumer: pick,
             count: small(random, 2),
-            delay: if random.one_in(3) { Some(*random.pick(&[0, 100])) } else { None },
+            delay: if random.one_in(3) {
+                Some(*random.pick(&[0, 100]))
+            } else {
+                None
+            },
             failure_kind: *random.pick(&[
                 FailureKind::Handler,
                 FailureKind::Handler,
@@ -247,7 +297,9 @@ fn action(random: &mut Random, send_weight: u64) -> Action {
         63..64 => Action::CloseSession { session: pick },
         64..65 => Action::Close { connection: pick },
         65..66 => Action::Disconnect { connection: pick },
-        66..70 => Action::Advance { millis: *random.pick(&[1, 20, 100, 600]) },
+        66..70 => Action::Advance {
+            millis: *random.pick(&[1, 20, 100, 600]),
+        },
         70..73 => Action::Housekeep,
         73..76 => Action::Checkpoint,
         76..81 => Action::SubscribeDurable {
@@ -257,7 +309,10 @@ fn action(random: &mut Random, send_weight: u64) -> Action {
             prefetch: *random.pick(&[1, 2, 5, 20]),
             maximum_redeliveries: *random.pick(&[0, 1, 6, 6]),
         },
-        81..83 => Action::Unsubscribe { connection: pick, name: small(random, 2) },
+        81..83 => Action::Unsubscribe {
+            connection: pick,
+            name: small(random, 2),
+        },
         _ => Action::Send {
             session: pick,
             target: *random.pick(&[
@@ -276,7 +331,11 @@ fn action(random: &mut Random, send_weight: u64) -> Action {
             priority: *random.pick(&[4, 4, 4, 0, 9]),
             persistent: !random.one_in(8),
             size: size(random),
-            ttl_ms: if random.one_in(10) { Some(*random.pick(&[30, 300])) } else { None },
+            ttl_ms: if random.one_in(10) {
+                Some(*random.pick(&[30, 300]))
+            } else {
+                None
+            },
         },
     }
 }
@@ -295,7 +354,13 @@ fn subscribe(random: &mut Random, session: Pick, target: Target, may_select: boo
 
 fn definition(random: &mut Random) -> Option<(Target, bool, Option<&'static str>)> {
     let topics = [Target::Topic, Target::Topic, Target::OtherTopic];
-    random.one_in(3).then(|| (*random.pick(&topics), random.one_in(2), random_selector(random)))
+    random.one_in(3).then(|| {
+        (
+            *random.pick(&topics),
+            random.one_in(2),
+            random_selector(random),
+        )
+    })
 }
 
 /// Returns a random message body size. Most sizes are small. Some fill much of a journal segment, and a few
@@ -305,7 +370,12 @@ fn size(random: &mut Random) -> u32 {
         0..13 => (0, 300),
         13..17 => (300, 1_500),
         17..19 => (1_500, 3_900),
-        _ => *random.pick(&[(4_000, 4_200), (5_000, 9_000), (16_000, 17_000), (30_000, 40_000)]),
+        _ => *random.pick(&[
+            (4_000, 4_200),
+            (5_000, 9_000),
+            (16_000, 17_000),
+            (30_000, 40_000),
+        ]),
     };
     u32::try_from(random.between(low, high)).expect("size fits in u32")
 }

@@ -19,11 +19,12 @@ use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
 use corriere_broker_simulation::CrashMode;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
-    Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, Cursor, SendMessage, Subscribe, SubscriptionKind,
-    SubscriptionOptions,
+    Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, Cursor, SendMessage, Subscribe,
+    SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
-    ConnectionId, Destination, ProducerId, RedeliveryPolicy, SessionId, SubscriptionId, TransactionId, Xid,
+    ConnectionId, Destination, ProducerId, RedeliveryPolicy, SessionId, SubscriptionId,
+    TransactionId, Xid,
 };
 use corriere_tests::random::{Random, env_u64};
 
@@ -86,7 +87,10 @@ impl Faults {
         let turns = if random.one_in(4) { TURNS } else { TURNS / 3 };
         let disconnects = operation == Operation::Abandon || random.one_in(3);
         let disconnect = disconnects.then(|| random.below(turns));
-        Self { disconnect, crash: random.one_in(2).then(|| random.below(turns)) }
+        Self {
+            disconnect,
+            crash: random.one_in(2).then(|| random.below(turns)),
+        }
     }
 }
 
@@ -109,10 +113,19 @@ struct History {
 }
 
 impl History {
-    fn run(random: Random, destination: Destination, first_count: Option<u64>, operations: &[Operation]) {
+    fn run(
+        random: Random,
+        destination: Destination,
+        first_count: Option<u64>,
+        operations: &[Operation],
+    ) {
         let mut history = Self {
             random,
-            broker: SteppedBroker::new(JournalDisk::new(1024 * 1024), config(), StepLimits::default()),
+            broker: SteppedBroker::new(
+                JournalDisk::new(1024 * 1024),
+                config(),
+                StepLimits::default(),
+            ),
             ledger: Ledger::default(),
             destination,
             last_id: 0,
@@ -146,7 +159,11 @@ impl History {
         let request_id = RequestId(self.next_id());
         self.ledger.begin(&change);
         self.requests.insert(request_id, change);
-        self.broker.step(Input::Command { connection, request_id, command });
+        self.broker.step(Input::Command {
+            connection,
+            request_id,
+            command,
+        });
         self.observe();
         request_id
     }
@@ -169,14 +186,23 @@ impl History {
         }
         for (request, outcome) in std::mem::take(&mut self.broker.confirmations) {
             assert!(outcome.is_ok(), "{request:?}: {outcome:?}");
-            self.ledger.confirm(&self.requests.remove(&request).expect("a request is answered once"));
+            self.ledger.confirm(
+                &self
+                    .requests
+                    .remove(&request)
+                    .expect("a request is answered once"),
+            );
         }
     }
 
     fn run_until_idle(&mut self) {
         self.broker.run_until_idle();
         self.observe();
-        assert!(self.requests.is_empty(), "never answered: {:?}", self.requests.keys());
+        assert!(
+            self.requests.is_empty(),
+            "never answered: {:?}",
+            self.requests.keys()
+        );
         let stats = self.broker.stats(&self.destination);
         assert!(stats.are_conserved(), "{stats:?}");
     }
@@ -184,8 +210,16 @@ impl History {
     fn connect(&mut self) -> ConnectionKey {
         let connection = ConnectionKey(self.next_id());
         let identity = ConnectionId::from_peer(&format!("ID:connection-{}", connection.0));
-        self.broker.step(Input::Connect { connection, identity, client_id: None, peer: None });
-        let session = Command::OpenSession { session: SESSION, mode: AcknowledgeMode::Client };
+        self.broker.step(Input::Connect {
+            connection,
+            identity,
+            client_id: None,
+            peer: None,
+        });
+        let session = Command::OpenSession {
+            session: SESSION,
+            mode: AcknowledgeMode::Client,
+        };
         self.submit(connection, session, Change::default());
         let producer = Command::OpenProducer {
             producer: PRODUCER,
@@ -221,7 +255,11 @@ impl History {
             cursor: Cursor::default(),
             options: SubscriptionOptions::default(),
         };
-        self.submit(connection, Command::OpenSubscription(Box::new(subscribe)), Change::default());
+        self.submit(
+            connection,
+            Command::OpenSubscription(Box::new(subscribe)),
+            Change::default(),
+        );
         self.run_until_idle();
         connection
     }
@@ -233,8 +271,15 @@ impl History {
         is_persistent: bool,
         transaction: Option<TransactionId>,
     ) -> (u64, Command) {
-        let (number, message) = self.ledger.create(&self.destination, producer, is_persistent);
-        let send = SendMessage { producer: PRODUCER, message: Arc::new(message), transaction, timeout: None };
+        let (number, message) = self
+            .ledger
+            .create(&self.destination, producer, is_persistent);
+        let send = SendMessage {
+            producer: PRODUCER,
+            message: Arc::new(message),
+            transaction,
+            timeout: None,
+        };
         (number, Command::Send(send))
     }
 
@@ -257,20 +302,44 @@ impl History {
         while number < last {
             let credit = (last - number).min(128);
             number += credit;
-            self.request(Command::GrantCredit { subscription: SUBSCRIPTION, credit: credit as u32 });
+            self.request(Command::GrantCredit {
+                subscription: SUBSCRIPTION,
+                credit: credit as u32,
+            });
             self.run_until_idle();
-            assert_eq!(self.received.len() as u64, number, "the destination counts {count} messages");
-            self.request(Command::MarkDelivered { subscription: SUBSCRIPTION, number });
+            assert_eq!(
+                self.received.len() as u64,
+                number,
+                "the destination counts {count} messages"
+            );
+            self.request(Command::MarkDelivered {
+                subscription: SUBSCRIPTION,
+                number,
+            });
         }
     }
 
     /// Begins a transaction, sends `count` messages, and starts to acknowledge the received ones. A message is
     /// persistent if `pattern`, repeated, says so.
-    fn work(&mut self, transaction: &TransactionId, count: Option<u64>, pattern: &[bool]) -> Change {
-        let max = if self.random.one_in(5) { MAX_MESSAGES } else { MIN_MESSAGES + 1_000 };
+    fn work(
+        &mut self,
+        transaction: &TransactionId,
+        count: Option<u64>,
+        pattern: &[bool],
+    ) -> Change {
+        let max = if self.random.one_in(5) {
+            MAX_MESSAGES
+        } else {
+            MIN_MESSAGES + 1_000
+        };
         let count = count.unwrap_or_else(|| self.random.between(MIN_MESSAGES, max));
-        println!("    {} acknowledgements, {count} sends, persistent: {pattern:?}", self.received.len());
-        self.request(Command::Begin { transaction: transaction.clone() });
+        println!(
+            "    {} acknowledgements, {count} sends, persistent: {pattern:?}",
+            self.received.len()
+        );
+        self.request(Command::Begin {
+            transaction: transaction.clone(),
+        });
         let mut sends = Vec::new();
         for (index, &is_persistent) in (0..count).zip(pattern.iter().cycle()) {
             let (number, send) = self.new_send(0, is_persistent, Some(transaction.clone()));
@@ -291,7 +360,13 @@ impl History {
 
     fn acknowledge_all(&self, kind: AckKind, transaction: Option<TransactionId>) -> Command {
         let last = self.received.len() as u64;
-        Command::Acknowledge(Ack { subscription: SUBSCRIPTION, first: 1, last, kind, transaction })
+        Command::Acknowledge(Ack {
+            subscription: SUBSCRIPTION,
+            first: 1,
+            last,
+            kind,
+            transaction,
+        })
     }
 
     /// Ends the round with a commit that leaves enough messages for a large operation.
@@ -299,7 +374,14 @@ impl History {
         println!("  fill");
         let transaction = TransactionId::Local(1);
         let change = self.work(&transaction, count, &[true, true, false]);
-        self.submit(self.worker, Command::Commit { transaction, one_phase: true }, change);
+        self.submit(
+            self.worker,
+            Command::Commit {
+                transaction,
+                one_phase: true,
+            },
+            change,
+        );
         self.interleave(Faults::default());
         self.end_round();
     }
@@ -316,22 +398,39 @@ impl History {
             }
             Operation::Commit => {
                 let change = self.work(&transaction, None, pattern);
-                self.submit(self.worker, Command::Commit { transaction, one_phase: true }, change);
+                self.submit(
+                    self.worker,
+                    Command::Commit {
+                        transaction,
+                        one_phase: true,
+                    },
+                    change,
+                );
             }
             Operation::Rollback => {
                 self.work(&transaction, None, pattern);
-                self.request(Command::Rollback { transaction, cause: None });
+                self.request(Command::Rollback {
+                    transaction,
+                    cause: None,
+                });
             }
             Operation::Abandon => {
                 self.work(&transaction, None, pattern);
             }
             Operation::Acknowledge => {
                 let change = self.ledger.change(Vec::new(), &self.received, false);
-                self.submit(self.worker, self.acknowledge_all(AckKind::Standard, None), change);
+                self.submit(
+                    self.worker,
+                    self.acknowledge_all(AckKind::Standard, None),
+                    change,
+                );
             }
             Operation::Recover => {
                 let cause = Cause::failure("the session was recovered");
-                let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause };
+                let kind = AckKind::Redelivered {
+                    delay: Some(Duration::ZERO),
+                    cause,
+                };
                 self.request(self.acknowledge_all(kind, None));
             }
             Operation::CloseSession => {
@@ -344,30 +443,55 @@ impl History {
             self.receive(count as u64);
             let (first, second) = self.received.split_at(count);
             let first: BTreeSet<_> = first.iter().collect();
-            assert!(second.iter().all(|it| first.contains(it)), "a newer message overtook a redelivery");
+            assert!(
+                second.iter().all(|it| first.contains(it)),
+                "a newer message overtook a redelivery"
+            );
         }
         self.end_round();
     }
 
     /// Acts as a transaction manager, which repeats its decision if a fault leaves the branch in doubt.
     fn two_phase(&mut self, commits: bool, pattern: &[bool], mut faults: Faults) {
-        let xid = Xid { format: 1, global: self.next_id().to_string().into(), branch: "b".into() };
+        let xid = Xid {
+            format: 1,
+            global: self.next_id().to_string().into(),
+            branch: "b".into(),
+        };
         let transaction = TransactionId::Xa(xid);
         let change = self.work(&transaction, None, pattern);
-        self.request(Command::End { transaction: transaction.clone() });
-        let prepare = self.request(Command::Prepare { transaction: transaction.clone() });
-        let early = if self.random.one_in(2) { std::mem::take(&mut faults) } else { Faults::default() };
+        self.request(Command::End {
+            transaction: transaction.clone(),
+        });
+        let prepare = self.request(Command::Prepare {
+            transaction: transaction.clone(),
+        });
+        let early = if self.random.one_in(2) {
+            std::mem::take(&mut faults)
+        } else {
+            Faults::default()
+        };
         self.interleave(early);
         if !self.broker.has_prepared_branch() {
-            let had_to_survive = !self.interrupted.contains(&prepare) && self.ledger.is_persistent(&change);
-            assert!(early.crash.is_some() && !had_to_survive, "the prepared branch is lost");
+            let had_to_survive =
+                !self.interrupted.contains(&prepare) && self.ledger.is_persistent(&change);
+            assert!(
+                early.crash.is_some() && !had_to_survive,
+                "the prepared branch is lost"
+            );
             return;
         }
         let decision = || {
             if commits {
-                Command::Commit { transaction: transaction.clone(), one_phase: false }
+                Command::Commit {
+                    transaction: transaction.clone(),
+                    one_phase: false,
+                }
             } else {
-                Command::Rollback { transaction: transaction.clone(), cause: None }
+                Command::Rollback {
+                    transaction: transaction.clone(),
+                    cause: None,
+                }
             }
         };
         if commits {
@@ -377,7 +501,8 @@ impl History {
         self.interleave(faults);
         if self.broker.has_prepared_branch() {
             // A rollback is not synced, so a power failure can undo it.
-            let may_be_undone = self.interrupted.contains(&request) || (!commits && faults.crash.is_some());
+            let may_be_undone =
+                self.interrupted.contains(&request) || (!commits && faults.crash.is_some());
             assert!(may_be_undone, "the completed branch is still prepared");
             self.request(decision());
             self.interleave(Faults::default());
@@ -397,7 +522,9 @@ impl History {
     fn interleave(&mut self, faults: Faults) {
         for turn in 0..TURNS {
             if faults.disconnect == Some(turn) {
-                self.broker.step(Input::Disconnected { connection: self.worker });
+                self.broker.step(Input::Disconnected {
+                    connection: self.worker,
+                });
                 self.observe();
             }
             if faults.crash == Some(turn) {
@@ -423,9 +550,13 @@ impl History {
     }
 
     fn crash(&mut self, mode: CrashMode) {
-        println!("    crash: {mode:?}, with postponed work: {}", self.broker.has_postponed_work());
+        println!(
+            "    crash: {mode:?}, with postponed work: {}",
+            self.broker.has_postponed_work()
+        );
         self.interrupted.extend(self.requests.keys().copied());
-        self.ledger.crash(std::mem::take(&mut self.requests).into_values(), mode);
+        self.ledger
+            .crash(std::mem::take(&mut self.requests).into_values(), mode);
         self.unacknowledged.clear();
         self.broker.restart(mode);
         self.bystander = self.connect_consumer();
@@ -436,21 +567,37 @@ impl History {
         match self.random.below(4) {
             0 => {
                 let (number, send) = self.new_send(1, is_persistent, None);
-                self.submit(connection, send, self.ledger.change(vec![number], &[], false));
+                self.submit(
+                    connection,
+                    send,
+                    self.ledger.change(vec![number], &[], false),
+                );
             }
             1 => {
                 // The bystander does not wait for its commits, so each has a producer of its own.
                 let id = self.next_id();
                 let transaction = TransactionId::Local(id);
                 let (number, send) = self.new_send(id, is_persistent, Some(transaction.clone()));
-                let begin = Command::Begin { transaction: transaction.clone() };
+                let begin = Command::Begin {
+                    transaction: transaction.clone(),
+                };
                 self.submit(connection, begin, Change::default());
                 self.submit(connection, send, Change::default());
-                let commit = Command::Commit { transaction, one_phase: true };
-                self.submit(connection, commit, self.ledger.change(vec![number], &[], true));
+                let commit = Command::Commit {
+                    transaction,
+                    one_phase: true,
+                };
+                self.submit(
+                    connection,
+                    commit,
+                    self.ledger.change(vec![number], &[], true),
+                );
             }
             2 => {
-                let grant = Command::GrantCredit { subscription: SUBSCRIPTION, credit: 3 };
+                let grant = Command::GrantCredit {
+                    subscription: SUBSCRIPTION,
+                    credit: 3,
+                };
                 self.submit(connection, grant, Change::default());
             }
             _ => self.bystander_acknowledge(),
@@ -460,7 +607,13 @@ impl History {
     fn bystander_acknowledge(&mut self) {
         for (number, message) in std::mem::take(&mut self.unacknowledged) {
             let (subscription, kind) = (SUBSCRIPTION, AckKind::Standard);
-            let ack = Ack { subscription, first: number, last: number, kind, transaction: None };
+            let ack = Ack {
+                subscription,
+                first: number,
+                last: number,
+                kind,
+                transaction: None,
+            };
             let change = self.ledger.change(Vec::new(), &[message], false);
             self.submit(self.bystander, Command::Acknowledge(ack), change);
         }
@@ -471,23 +624,36 @@ impl History {
         self.start_round();
         if !self.received.is_empty() {
             let change = self.ledger.change(Vec::new(), &self.received, false);
-            self.submit(self.worker, self.acknowledge_all(AckKind::Standard, None), change);
+            self.submit(
+                self.worker,
+                self.acknowledge_all(AckKind::Standard, None),
+                change,
+            );
         }
         self.run_until_idle();
         self.broker.assert_empty(&self.destination);
         self.crash(CrashMode::Process);
         self.broker.assert_empty(&self.destination);
         let (loads, spills) = (self.broker.load_count, self.broker.spill_count);
-        assert!(loads > 0 && spills > 0, "the memory limit is too high: {loads} loads, {spills} spills");
+        assert!(
+            loads > 0 && spills > 0,
+            "the memory limit is too high: {loads} loads, {spills} spills"
+        );
     }
 }
 
 #[test]
 fn large_operations_keep_their_guarantees_when_interrupted_between_steps() {
-    let (seed, cases) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_CASES").unwrap_or(1));
+    let (seed, cases) = (
+        env_u64("CORRIERE_SEED").unwrap_or(1),
+        env_u64("CORRIERE_CASES").unwrap_or(1),
+    );
     println!("to reproduce: CORRIERE_SEED={seed} CORRIERE_CASES={cases}");
     let mut random = Random::new(seed);
-    let mut destinations = [Destination::queue("q").unwrap(), Destination::topic("t").unwrap()];
+    let mut destinations = [
+        Destination::queue("q").unwrap(),
+        Destination::topic("t").unwrap(),
+    ];
     let mut operations = [
         Operation::Commit,
         Operation::Rollback,
@@ -510,6 +676,11 @@ fn large_operations_keep_their_guarantees_when_interrupted_between_steps() {
         random.shuffle(&mut destinations);
         let [destination, _] = destinations;
         println!("{destination}");
-        History::run(random, destination, Some(SOAK_MESSAGES), &[Operation::XaCommit]);
+        History::run(
+            random,
+            destination,
+            Some(SOAK_MESSAGES),
+            &[Operation::XaCommit],
+        );
     }
 }

@@ -21,13 +21,14 @@ use corriere_broker_simulation::CrashMode;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::{DUPLICATE_ID, RETAIN};
 use corriere_core::provider::{
-    AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, Cursor, MailboxCommand, MailboxFilter,
-    OpenMailbox, ProviderError, RemotePeer, SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,
+    AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, Cursor, MailboxCommand,
+    MailboxFilter, OpenMailbox, ProviderError, RemotePeer, SendMessage, Subscribe,
+    SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::quota::{Ledger, Quotas, Resource};
 use corriere_core::{
-    ConnectionId, DeliveryMode, DestinationPattern, Message, MessageId, ProducerId, RedeliveryPolicy,
-    Schedule, Selector, SessionId, SubscriptionId, TransactionId,
+    ConnectionId, DeliveryMode, DestinationPattern, Message, MessageId, ProducerId,
+    RedeliveryPolicy, Schedule, Selector, SessionId, SubscriptionId, TransactionId,
 };
 use corriere_tests::random::{Random, env_u64};
 
@@ -82,7 +83,10 @@ struct History {
 }
 
 fn ledger() -> Ledger {
-    Ledger::new(Quotas { limits: [(Resource::Schedules, 12)].into(), ..Quotas::default() })
+    Ledger::new(Quotas {
+        limits: [(Resource::Schedules, 12)].into(),
+        ..Quotas::default()
+    })
 }
 
 fn mailbox_command(command: MailboxCommand) -> Command {
@@ -90,7 +94,10 @@ fn mailbox_command(command: MailboxCommand) -> Command {
 }
 
 fn config(random: &mut Random) -> BrokerConfig {
-    let limits = DestinationLimits { max_messages: Some(2), ..DestinationLimits::default() };
+    let limits = DestinationLimits {
+        max_messages: Some(2),
+        ..DestinationLimits::default()
+    };
     let pattern = DestinationPattern::queue(LIMITED).unwrap();
     BrokerConfig {
         memory_limit: *random.pick(&[16 * 1024, 64 * 1024, 256 * 1024]),
@@ -102,7 +109,10 @@ fn config(random: &mut Random) -> BrokerConfig {
             .with_maximum_redeliveries(None)
             .with_initial_delay(Duration::ZERO)
             .with_delay(Duration::ZERO),
-        policies: vec![DestinationPolicy { limits, ..DestinationPolicy::new(pattern) }],
+        policies: vec![DestinationPolicy {
+            limits,
+            ..DestinationPolicy::new(pattern)
+        }],
         ..BrokerConfig::default()
     }
 }
@@ -159,19 +169,25 @@ impl History {
                 self.acknowledge(self.held.len().div_ceil(2));
             }
             82..86 => self.broker.now = self.broker.now.saturating_add(DELAY),
-            86..88 => self.broker.step(Input::StoreFull { reason: "simulated".into() }),
+            86..88 => self.broker.step(Input::StoreFull {
+                reason: "simulated".into(),
+            }),
             88..90 => self.shorten_store(),
             90..94 => self.free_store(),
             94..98 => {
                 let reader = *self.random.pick(&Reader::ALL);
-                self.broker.step(Input::Disconnected { connection: self.readers[&reader] });
+                self.broker.step(Input::Disconnected {
+                    connection: self.readers[&reader],
+                });
                 self.observe();
                 self.held.retain(|(holder, ..)| *holder != reader);
                 self.model.disconnect(reader);
                 self.connect_reader(reader);
             }
             98 => {
-                self.broker.step(Input::Disconnected { connection: self.senders[sender].connection });
+                self.broker.step(Input::Disconnected {
+                    connection: self.senders[sender].connection,
+                });
                 self.senders[sender] = self.connect_sender(SENDERS[sender]);
             }
             99..103 => self.retain(sender),
@@ -185,7 +201,9 @@ impl History {
 
     /// Leaves each user a share of the store that fits one message of any size.
     fn shorten_store(&mut self) {
-        self.broker.step(Input::StoreReserve { bytes: Some(16 * (self.max_body_bytes + 2_048)) });
+        self.broker.step(Input::StoreReserve {
+            bytes: Some(16 * (self.max_body_bytes + 2_048)),
+        });
     }
 
     fn free_store(&mut self) {
@@ -209,10 +227,19 @@ impl History {
         self.last_id
     }
 
-    fn submit(&mut self, connection: ConnectionKey, command: Command, request: Request) -> RequestId {
+    fn submit(
+        &mut self,
+        connection: ConnectionKey,
+        command: Command,
+        request: Request,
+    ) -> RequestId {
         let request_id = RequestId(self.next_id());
         self.requests.insert(request_id, request);
-        self.broker.step(Input::Command { connection, request_id, command });
+        self.broker.step(Input::Command {
+            connection,
+            request_id,
+            command,
+        });
         self.observe();
         request_id
     }
@@ -224,20 +251,41 @@ impl History {
             self.broker.run_until_idle();
             self.observe();
         }
-        assert!(!self.requests.contains_key(&request), "{request:?} of {connection:?} was never answered");
+        assert!(
+            !self.requests.contains_key(&request),
+            "{request:?} of {connection:?} was never answered"
+        );
     }
 
     /// Passes the broker's output to the model.
     fn observe(&mut self) {
         for (connection, dispatch) in take(&mut self.broker.deliveries) {
-            let (&reader, _) = self.readers.iter().find(|(_, it)| **it == connection).unwrap();
-            let number = dispatch.message.headers().correlation_id.as_ref().unwrap().parse().unwrap();
+            let (&reader, _) = self
+                .readers
+                .iter()
+                .find(|(_, it)| **it == connection)
+                .unwrap();
+            let number = dispatch
+                .message
+                .headers()
+                .correlation_id
+                .as_ref()
+                .unwrap()
+                .parse()
+                .unwrap();
             self.model.deliver(number, reader, self.broker.now);
             self.held.push((reader, dispatch.number, number));
         }
         for (id, result) in take(&mut self.broker.confirmations) {
-            match (self.requests.remove(&id).expect("a request is answered once"), result) {
-                (Request::Publish(messages), Ok(_)) => self.model.set_outcome(&messages, Outcome::Confirmed),
+            match (
+                self.requests
+                    .remove(&id)
+                    .expect("a request is answered once"),
+                result,
+            ) {
+                (Request::Publish(messages), Ok(_)) => {
+                    self.model.set_outcome(&messages, Outcome::Confirmed)
+                }
                 (
                     Request::Publish(messages),
                     Err(
@@ -272,8 +320,19 @@ impl History {
             account: Some(self.ledger.account(user)),
         };
         let identity = ConnectionId::from_peer(&format!("ID:connection-{}", connection.0));
-        self.broker.step(Input::Connect { connection, identity, client_id, peer: Some(Box::new(peer)) });
-        self.call(connection, Command::OpenSession { session: SESSION, mode: AcknowledgeMode::Client });
+        self.broker.step(Input::Connect {
+            connection,
+            identity,
+            client_id,
+            peer: Some(Box::new(peer)),
+        });
+        self.call(
+            connection,
+            Command::OpenSession {
+                session: SESSION,
+                mode: AcknowledgeMode::Client,
+            },
+        );
         connection
     }
 
@@ -281,9 +340,17 @@ impl History {
         let (connection, identity) = (self.connect(user, None), "ID:test".into());
         self.call(
             connection,
-            Command::OpenProducer { producer: PRODUCER, session: SESSION, identity, destination: None },
+            Command::OpenProducer {
+                producer: PRODUCER,
+                session: SESSION,
+                identity,
+                destination: None,
+            },
         );
-        Sender { connection, transaction: None }
+        Sender {
+            connection,
+            transaction: None,
+        }
     }
 
     fn connect_reader(&mut self, reader: Reader) {
@@ -300,8 +367,13 @@ impl History {
             subscription: SUBSCRIPTION,
             session: SESSION,
             destination: reader.source().parse().unwrap(),
-            credit: Credit::Window { prefetch, extension: None },
-            selector: reader.color().map(|color| Selector::parse(&format!("color = '{color}'")).unwrap()),
+            credit: Credit::Window {
+                prefetch,
+                extension: None,
+            },
+            selector: reader
+                .color()
+                .map(|color| Selector::parse(&format!("color = '{color}'")).unwrap()),
             is_exclusive: false,
             priority: 0,
             no_local: false,
@@ -318,7 +390,12 @@ impl History {
         self.call(connection, Command::OpenSubscription(Box::new(subscribe)));
     }
 
-    fn open_mailbox(&mut self, connection: ConnectionKey, prefetch: u32, will: Option<Arc<Message>>) {
+    fn open_mailbox(
+        &mut self,
+        connection: ConnectionKey,
+        prefetch: u32,
+        will: Option<Arc<Message>>,
+    ) {
         let open = OpenMailbox {
             name: "session".into(),
             subscription: SUBSCRIPTION,
@@ -333,29 +410,52 @@ impl History {
     }
 
     fn bind(&mut self, topic: &str, replays_retained: bool) {
-        let filter =
-            MailboxFilter { topic: topic.parse().unwrap(), group: None, collects_offline: true, options: 0 };
-        let bind = MailboxCommand::Bind { filter, replays_retained, consumer: None };
+        let filter = MailboxFilter {
+            topic: topic.parse().unwrap(),
+            group: None,
+            collects_offline: true,
+            options: 0,
+        };
+        let bind = MailboxCommand::Bind {
+            filter,
+            replays_retained,
+            consumer: None,
+        };
         self.call(self.readers[&Reader::Mailbox], mailbox_command(bind));
     }
 
     /// Returns a small persistent message that has no order relative to the others, and its number.
     fn single_message(&mut self, route: Route, outcome: Outcome) -> (usize, Message) {
-        let sent =
-            Sent { route, color: "red", is_persistent: true, stream: self.next_id(), due: None, outcome };
+        let sent = Sent {
+            route,
+            color: "red",
+            is_persistent: true,
+            stream: self.next_id(),
+            due: None,
+            outcome,
+        };
         let number = self.model.add(sent);
         (number, self.message(number, &sent, 200))
     }
 
     fn send_single(&mut self, sender: usize, number: usize, message: Message) {
-        let send =
-            SendMessage { producer: PRODUCER, message: Arc::new(message), transaction: None, timeout: None };
-        self.submit(self.senders[sender].connection, Command::Send(send), Request::Publish(vec![number]));
+        let send = SendMessage {
+            producer: PRODUCER,
+            message: Arc::new(message),
+            transaction: None,
+            timeout: None,
+        };
+        self.submit(
+            self.senders[sender].connection,
+            Command::Send(send),
+            Request::Publish(vec![number]),
+        );
     }
 
     /// Retains a message in a topic of its own. It reaches the mailbox either live or in a replay.
     fn retain(&mut self, sender: usize) {
-        let (number, mut message) = self.single_message(("topic://r", &[Reader::Mailbox]), Outcome::Unknown);
+        let (number, mut message) =
+            self.single_message(("topic://r", &[Reader::Mailbox]), Outcome::Unknown);
         let topic = format!("topic://r.{}.{number}", self.retained_group);
         message.headers_mut().destination = Some(topic.parse().unwrap());
         message.set_property(RETAIN, true).unwrap();
@@ -388,12 +488,17 @@ impl History {
         for (sender, original) in self.repeatable.clone() {
             if self.model.is_confirmed(original) {
                 let (number, mut message) = self.single_message(("plain", &[]), Outcome::Unknown);
-                message.set_property(DUPLICATE_ID, original.to_string()).unwrap();
+                message
+                    .set_property(DUPLICATE_ID, original.to_string())
+                    .unwrap();
                 self.send_single(sender, number, message);
             }
         }
-        let (number, mut message) = self.single_message(("plain", &[Reader::Plain]), Outcome::Unknown);
-        message.set_property(DUPLICATE_ID, number.to_string()).unwrap();
+        let (number, mut message) =
+            self.single_message(("plain", &[Reader::Plain]), Outcome::Unknown);
+        message
+            .set_property(DUPLICATE_ID, number.to_string())
+            .unwrap();
         self.repeatable.push((sender, number));
         self.send_single(sender, number, message);
     }
@@ -412,7 +517,11 @@ impl History {
             is_persistent: route.0 == EXPIRING || !self.random.one_in(3),
             stream: transaction.unwrap_or(connection.0),
             due: is_delayed.then(|| self.broker.now.saturating_add(DELAY)),
-            outcome: if transaction.is_some() { Outcome::Invisible } else { Outcome::Unknown },
+            outcome: if transaction.is_some() {
+                Outcome::Invisible
+            } else {
+                Outcome::Unknown
+            },
         };
         let number = self.model.add(sent);
         let mut decided = vec![number];
@@ -425,20 +534,34 @@ impl History {
             Arc::new(self.message(number, &sent, self.max_body_bytes)),
             transaction.map(TransactionId::Local),
         );
-        let send = SendMessage { producer: PRODUCER, message, transaction, timeout: None };
+        let send = SendMessage {
+            producer: PRODUCER,
+            message,
+            transaction,
+            timeout: None,
+        };
         self.submit(connection, Command::Send(send), Request::Publish(decided));
     }
 
     fn message(&mut self, number: usize, sent: &Sent, max_bytes: u64) -> Message {
-        let mut message = Message::from_text("x".repeat(self.random.between(1, max_bytes) as usize));
-        message.set_property("color", sent.color.to_owned()).unwrap();
+        let mut message =
+            Message::from_text("x".repeat(self.random.between(1, max_bytes) as usize));
+        message
+            .set_property("color", sent.color.to_owned())
+            .unwrap();
         let headers = message.headers_mut();
         headers.destination = Some(sent.route.0.parse().unwrap());
-        headers.message_id = Some(MessageId::new(format!("ID:{}", sent.stream).into(), number as u64 + 1));
+        headers.message_id = Some(MessageId::new(
+            format!("ID:{}", sent.stream).into(),
+            number as u64 + 1,
+        ));
         headers.correlation_id = Some(number.to_string().into());
         headers.timestamp = self.broker.now;
-        headers.delivery_mode =
-            if sent.is_persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        headers.delivery_mode = if sent.is_persistent {
+            DeliveryMode::Persistent
+        } else {
+            DeliveryMode::NonPersistent
+        };
         if sent.route.0 == EXPIRING {
             headers.expiration = sent.due;
         } else if sent.due.is_some() {
@@ -453,16 +576,31 @@ impl History {
         let Some((id, messages)) = self.senders[sender].transaction.take() else {
             let id = self.next_id();
             self.senders[sender].transaction = Some((id, Vec::new()));
-            return self.call(connection, Command::Begin { transaction: TransactionId::Local(id) });
+            return self.call(
+                connection,
+                Command::Begin {
+                    transaction: TransactionId::Local(id),
+                },
+            );
         };
         let transaction = TransactionId::Local(id);
         if self.random.one_in(4) {
-            self.submit(connection, Command::Rollback { transaction, cause: None }, Request::Other);
+            self.submit(
+                connection,
+                Command::Rollback {
+                    transaction,
+                    cause: None,
+                },
+                Request::Other,
+            );
         } else {
             self.model.set_outcome(&messages, Outcome::Unknown);
             self.submit(
                 connection,
-                Command::Commit { transaction, one_phase: true },
+                Command::Commit {
+                    transaction,
+                    one_phase: true,
+                },
                 Request::Publish(messages),
             );
         }
@@ -471,8 +609,13 @@ impl History {
     fn acknowledge(&mut self, count: usize) {
         for (reader, delivery, number) in self.held.split_off(self.held.len() - count) {
             let kind = AckKind::Individual;
-            let ack =
-                Ack { subscription: SUBSCRIPTION, first: delivery, last: delivery, kind, transaction: None };
+            let ack = Ack {
+                subscription: SUBSCRIPTION,
+                first: delivery,
+                last: delivery,
+                kind,
+                transaction: None,
+            };
             self.model.set_state(number, reader, State::Acknowledging);
             self.submit(
                 self.readers[&reader],
@@ -499,7 +642,11 @@ impl History {
             }
             self.acknowledge(self.held.len());
         }
-        assert!(self.requests.is_empty(), "never answered: {:?}", self.requests);
+        assert!(
+            self.requests.is_empty(),
+            "never answered: {:?}",
+            self.requests
+        );
     }
 
     fn finish(&mut self) {

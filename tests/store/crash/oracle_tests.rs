@@ -23,8 +23,13 @@ fn run_with_bug(bug: StoreBug, histories: u64, clients_only: bool) -> Result<Cov
             StepLimits::default(),
             clients_only,
         );
-        let (case_coverage, _) = result
-            .map_err(|failure| format!("history {number}: {}\n{}", failure.log.join("\n"), failure.text))?;
+        let (case_coverage, _) = result.map_err(|failure| {
+            format!(
+                "history {number}: {}\n{}",
+                failure.log.join("\n"),
+                failure.text
+            )
+        })?;
         coverage.add(&case_coverage);
     }
     Ok(coverage)

@@ -53,7 +53,10 @@ fn forward(from: &str, to: &str, selector: &str) -> ForwardRule {
     ForwardRule {
         name: from.to_owned(),
         from: DestinationPattern::queue(from).expect("valid pattern"),
-        to: Destination::queue(to).expect("valid destinations").members().collect(),
+        to: Destination::queue(to)
+            .expect("valid destinations")
+            .members()
+            .collect(),
         selector: Selector::parse_optional(selector).expect("valid selector"),
         is_forward_only: true,
     }
@@ -94,15 +97,20 @@ pub(crate) fn run_with_oracles(
     limits: StepLimits,
     clients_only: bool,
 ) -> Result<(Coverage, u64), Failure> {
-    let mut harness = Harness::start(disk, config(), limits).map_err(|Violation(text)| Failure {
-        text,
-        log: Vec::new(),
-        disk_log: Vec::new(),
-    })?;
+    let mut harness =
+        Harness::start(disk, config(), limits).map_err(|Violation(text)| Failure {
+            text,
+            log: Vec::new(),
+            disk_log: Vec::new(),
+        })?;
     harness.clients_only = clients_only;
     match drive_with_crashes(&mut harness, actions, crashes) {
         Ok(operations) => Ok((harness.coverage, operations)),
-        Err(Violation(text)) => Err(Failure { text, disk_log: harness.disk_log(), log: harness.log }),
+        Err(Violation(text)) => Err(Failure {
+            text,
+            disk_log: harness.disk_log(),
+            log: harness.log,
+        }),
     }
 }
 
@@ -115,11 +123,31 @@ pub(crate) fn run_with_fault(
     disk_fault: DiskFault,
     crash_mode: CrashMode,
 ) -> Result<FaultReport, Failure> {
-    let mut harness = Harness::start(disk, config(), StepLimits::default())
-        .map_err(|Violation(text)| Failure { text, log: Vec::new(), disk_log: Vec::new() })?;
-    match drive_with_fault(&mut harness, actions, fault_start.min(actions.len()), disk_fault, crash_mode) {
-        Ok((failures, bytes)) => Ok(FaultReport { coverage: harness.coverage, failures, bytes }),
-        Err(Violation(text)) => Err(Failure { text, disk_log: harness.disk_log(), log: harness.log }),
+    let mut harness =
+        Harness::start(disk, config(), StepLimits::default()).map_err(|Violation(text)| {
+            Failure {
+                text,
+                log: Vec::new(),
+                disk_log: Vec::new(),
+            }
+        })?;
+    match drive_with_fault(
+        &mut harness,
+        actions,
+        fault_start.min(actions.len()),
+        disk_fault,
+        crash_mode,
+    ) {
+        Ok((failures, bytes)) => Ok(FaultReport {
+            coverage: harness.coverage,
+            failures,
+            bytes,
+        }),
+        Err(Violation(text)) => Err(Failure {
+            text,
+            disk_log: harness.disk_log(),
+            log: harness.log,
+        }),
     }
 }
 
@@ -138,13 +166,21 @@ fn drive_with_fault(
     harness.write()?;
     let bytes = harness.disk.bytes().saturating_sub(before);
     let failures = harness.failures();
-    let must_fail = harness.disk.log().iter().any(|line| is_segment_failure(line));
+    let must_fail = harness
+        .disk
+        .log()
+        .iter()
+        .any(|line| is_segment_failure(line));
     if must_fail && !harness.has_failed {
-        return Err(Violation("the store kept running after a segment write or fsync failed".to_owned()));
+        return Err(Violation(
+            "the store kept running after a segment write or fsync failed".to_owned(),
+        ));
     }
     if matches!(disk_fault, DiskFault::FreeSpace(_)) {
         if harness.has_failed {
-            return Err(Violation("the store failed on a full disk instead of blocking".to_owned()));
+            return Err(Violation(
+                "the store failed on a full disk instead of blocking".to_owned(),
+            ));
         }
         drain::check_sends_resume(harness)?;
     }
@@ -197,13 +233,29 @@ fn drive_with_crashes(
 
 /// Generates a schedule of one to three crashes. The first crash interrupts disk operation number `first`.
 /// Each later crash interrupts a random operation after the restart, usually among the first `operations`.
-pub(crate) fn crashes(first: u64, operations: u64, crash_mode: CrashMode, random: &mut Random) -> Vec<Crash> {
-    let mut crashes = vec![Crash { operation: first, crash_mode, seed: random.next() }];
+pub(crate) fn crashes(
+    first: u64,
+    operations: u64,
+    crash_mode: CrashMode,
+    random: &mut Random,
+) -> Vec<Crash> {
+    let mut crashes = vec![Crash {
+        operation: first,
+        crash_mode,
+        seed: random.next(),
+    }];
     for _ in 0..random.below(3) {
         // A low operation number makes the crash happen during recovery.
-        let operation =
-            if random.one_in(2) { random.between(1, 12) } else { random.between(1, operations.max(1)) };
-        crashes.push(Crash { operation, crash_mode: random_crash_mode(random), seed: random.next() });
+        let operation = if random.one_in(2) {
+            random.between(1, 12)
+        } else {
+            random.between(1, operations.max(1))
+        };
+        crashes.push(Crash {
+            operation,
+            crash_mode: random_crash_mode(random),
+            seed: random.next(),
+        });
     }
     crashes
 }
@@ -223,7 +275,9 @@ pub(crate) fn random_step_limits(random: &mut Random) -> StepLimits {
 
 pub(crate) fn random_crash_mode(random: &mut Random) -> CrashMode {
     match random.below(4) {
-        0 | 1 => CrashMode::PowerCut { seed: random.next() },
+        0 | 1 => CrashMode::PowerCut {
+            seed: random.next(),
+        },
         2 => CrashMode::OnlySynced,
         _ => CrashMode::Process,
     }
@@ -247,14 +301,20 @@ fn choose(pick: Pick, count: usize) -> Option<usize> {
 }
 
 pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
-    let (connections, sessions, consumers) =
-        (harness.clients.connections.len(), harness.clients.sessions.len(), harness.clients.consumers.len());
+    let (connections, sessions, consumers) = (
+        harness.clients.connections.len(),
+        harness.clients.sessions.len(),
+        harness.clients.consumers.len(),
+    );
     let connection = |harness: &Harness, pick| {
         choose(pick, connections).map(|index| harness.clients.connections[index].key)
     };
     match action {
         Action::Connect if connections < 4 => harness.connect().map(drop),
-        Action::OpenSession { connection: pick, mode } if sessions < 6 => {
+        Action::OpenSession {
+            connection: pick,
+            mode,
+        } if sessions < 6 => {
             let key = match connection(harness, pick) {
                 Some(key) => key,
                 None => harness.connect()?,
@@ -271,17 +331,33 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
             non_blocking,
             selector,
         } => {
-            let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else { return Ok(()) };
+            let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else {
+                return Ok(());
+            };
             let delay = Duration::from_millis(delay.into());
             let policy = RedeliveryPolicy::default()
                 .with_maximum_redeliveries(Some(maximum_redeliveries.into()))
                 .with_initial_delay(delay)
                 .with_delay(delay)
                 .with_non_blocking(non_blocking);
-            harness.subscribe(session, &destination(target), selector, prefetch.into(), &policy)
+            harness.subscribe(
+                session,
+                &destination(target),
+                selector,
+                prefetch.into(),
+                &policy,
+            )
         }
-        Action::SubscribeDurable { session, name, definition, prefetch, maximum_redeliveries } => {
-            let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else { return Ok(()) };
+        Action::SubscribeDurable {
+            session,
+            name,
+            definition,
+            prefetch,
+            maximum_redeliveries,
+        } => {
+            let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else {
+                return Ok(());
+            };
             let policy = RedeliveryPolicy::default()
                 .with_maximum_redeliveries(Some(maximum_redeliveries.into()))
                 .with_initial_delay(Duration::ZERO)
@@ -293,14 +369,35 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
             });
             harness.subscribe_durable(session, name, definition, prefetch.into(), &policy)
         }
-        Action::Unsubscribe { connection: pick, name } => {
-            connection(harness, pick).map_or(Ok(()), |key| harness.unsubscribe(key, name))
+        Action::Unsubscribe {
+            connection: pick,
+            name,
+        } => connection(harness, pick).map_or(Ok(()), |key| harness.unsubscribe(key, name)),
+        Action::Send {
+            session,
+            target,
+            priority,
+            persistent,
+            size,
+            ttl_ms,
+        } => {
+            let Some(session) = choose(session, sessions) else {
+                return Ok(());
+            };
+            harness.send(
+                session,
+                &destination(target),
+                &MessageSpec {
+                    priority,
+                    persistent,
+                    size,
+                    ttl_ms,
+                },
+            )
         }
-        Action::Send { session, target, priority, persistent, size, ttl_ms } => {
-            let Some(session) = choose(session, sessions) else { return Ok(()) };
-            harness.send(session, &destination(target), &MessageSpec { priority, persistent, size, ttl_ms })
+        Action::Commit { session } => {
+            choose(session, sessions).map_or(Ok(()), |index| harness.commit(index))
         }
-        Action::Commit { session } => choose(session, sessions).map_or(Ok(()), |index| harness.commit(index)),
         Action::RollBack { session } => {
             choose(session, sessions).map_or(Ok(()), |index| harness.roll_back(index))
         }
@@ -310,7 +407,11 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
         Action::CloseSession { session } => {
             choose(session, sessions).map_or(Ok(()), |index| harness.close_session(index))
         }
-        Action::ResolvePrepared { prepared, connection: pick, commit } => {
+        Action::ResolvePrepared {
+            prepared,
+            connection: pick,
+            commit,
+        } => {
             let branches = harness.prepared_branches();
             let branch = choose(prepared, branches.len()).map(|index| branches[index]);
             match (branch, connection(harness, pick)) {
@@ -328,14 +429,18 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
         Action::Write => harness.write(),
         Action::Housekeep => harness.housekeep(),
         Action::Checkpoint => harness.checkpoint(),
-        Action::MarkDelivered { consumer, count } => {
-            choose(consumer, consumers).map_or(Ok(()), |index| harness.mark_delivered(index, count.into()))
-        }
-        Action::Acknowledge { consumer, count } => {
-            choose(consumer, consumers).map_or(Ok(()), |index| harness.acknowledge(index, count.into()))
-        }
-        Action::Redeliver { consumer, count, delay, failure_kind } => choose(consumer, consumers)
-            .map_or(Ok(()), |index| harness.redeliver_last(index, count.into(), delay, failure_kind)),
+        Action::MarkDelivered { consumer, count } => choose(consumer, consumers)
+            .map_or(Ok(()), |index| harness.mark_delivered(index, count.into())),
+        Action::Acknowledge { consumer, count } => choose(consumer, consumers)
+            .map_or(Ok(()), |index| harness.acknowledge(index, count.into())),
+        Action::Redeliver {
+            consumer,
+            count,
+            delay,
+            failure_kind,
+        } => choose(consumer, consumers).map_or(Ok(()), |index| {
+            harness.redeliver_last(index, count.into(), delay, failure_kind)
+        }),
         Action::Poison { consumer } => {
             choose(consumer, consumers).map_or(Ok(()), |index| harness.poison(index))
         }

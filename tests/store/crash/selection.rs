@@ -17,10 +17,16 @@ pub(crate) fn random_selector(random: &mut Random) -> Option<&'static str> {
 /// Sets a random `color` property. Also assigns half of the messages to a message group, and makes some of
 /// those close the group.
 pub(crate) fn set_properties(message: &mut Message, random: &mut Random) {
-    message.set_property("color", *random.pick(&COLORS)).unwrap();
+    message
+        .set_property("color", *random.pick(&COLORS))
+        .unwrap();
     if random.one_in(2) {
-        message.set_property(GROUP_ID, *random.pick(&["g", "h"])).unwrap();
-        message.set_property(GROUP_SEQUENCE, if random.one_in(5) { -1_i32 } else { 1 }).unwrap();
+        message
+            .set_property(GROUP_ID, *random.pick(&["g", "h"]))
+            .unwrap();
+        message
+            .set_property(GROUP_SEQUENCE, if random.one_in(5) { -1_i32 } else { 1 })
+            .unwrap();
     }
 }
 
@@ -28,6 +34,10 @@ pub(crate) fn set_properties(message: &mut Message, random: &mut Random) {
 pub(crate) fn matches(selector: Option<&Arc<str>>, message: &Message) -> bool {
     let color = message.property::<String>("color").unwrap().unwrap();
     selector.is_none_or(|selector| {
-        color != COLORS[SELECTORS.iter().position(|known| **known == **selector).unwrap()]
+        color
+            != COLORS[SELECTORS
+                .iter()
+                .position(|known| **known == **selector)
+                .unwrap()]
     })
 }

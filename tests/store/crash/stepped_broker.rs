@@ -66,7 +66,12 @@ impl SteppedBroker {
 
     pub(super) fn restart(&mut self, mode: CrashMode) {
         let counts = (self.load_count, self.spill_count);
-        *self = Self::open(self.disk.crash(mode), self.config.clone(), self.limits, self.now);
+        *self = Self::open(
+            self.disk.crash(mode),
+            self.config.clone(),
+            self.limits,
+            self.now,
+        );
         (self.load_count, self.spill_count) = counts;
     }
 
@@ -84,7 +89,8 @@ impl SteppedBroker {
         self.wake_at = effects.wake_at;
         for Batch { id, operations, .. } in effects.store {
             let complete = self.start_io();
-            let completion = Completion::new(move |outcome| complete(Input::Stored { batch: id, outcome }));
+            let completion =
+                Completion::new(move |outcome| complete(Input::Stored { batch: id, outcome }));
             store.write(operations.into(), completion);
         }
         if !effects.load.is_empty() {
@@ -98,25 +104,39 @@ impl SteppedBroker {
             }
             let complete = self.start_io();
             let completion = move |loaded: Vec<_>| {
-                complete(Input::Loaded { messages: loaded.into_iter().chain(spilled).collect() });
+                complete(Input::Loaded {
+                    messages: loaded.into_iter().chain(spilled).collect(),
+                });
             };
             store.load(stored, Box::new(completion));
         }
         for (page, range) in effects.scan {
             let complete = self.start_io();
-            store.scan(range, Box::new(move |result| complete(Input::Scanned { page, result })));
+            store.scan(
+                range,
+                Box::new(move |result| complete(Input::Scanned { page, result })),
+            );
         }
         if !effects.spill.is_empty() {
             let (written, complete) = (effects.spill.len(), self.start_io());
             self.spill_count += written;
-            self.spilled.extend(effects.spill.into_iter().map(|request| (request.id, request.message)));
-            complete(Input::Spilled { written, error: None });
+            self.spilled.extend(
+                effects
+                    .spill
+                    .into_iter()
+                    .map(|request| (request.id, request.message)),
+            );
+            complete(Input::Spilled {
+                written,
+                error: None,
+            });
         }
         for id in effects.remove_spilled {
             self.spilled.remove(&id);
         }
         for (connection, batch) in effects.deliveries {
-            self.deliveries.extend(batch.into_iter().map(|dispatch| (connection, dispatch)));
+            self.deliveries
+                .extend(batch.into_iter().map(|dispatch| (connection, dispatch)));
         }
         self.confirmations.extend(effects.confirmations);
     }
@@ -145,7 +165,10 @@ impl SteppedBroker {
                 return;
             }
         }
-        panic!("the broker is still busy, with {} I/O requests", self.pending_io);
+        panic!(
+            "the broker is still busy, with {} I/O requests",
+            self.pending_io
+        );
     }
 
     /// Makes all completed writes survive a power failure.

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker_store::{
-    Addressee, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient, Recovered,
-    RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, ScanRange, StoreOperation,
-    StoreTransaction, StoredId, SubscriptionName, group_key,
+    Addressee, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient,
+    Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, ScanRange,
+    StoreOperation, StoreTransaction, StoredId, SubscriptionName, group_key,
 };
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
@@ -44,7 +44,10 @@ struct ModelQueue {
 impl ModelQueue {
     fn push(&mut self, message: ModelMessage) {
         self.last_sequence += 1;
-        self.messages.push(ModelMessage { sequence: self.last_sequence, ..message });
+        self.messages.push(ModelMessage {
+            sequence: self.last_sequence,
+            ..message
+        });
     }
 }
 
@@ -111,25 +114,48 @@ impl StoreModel {
 
     fn apply_one(&mut self, operation: &StoreOperation) {
         match operation {
-            StoreOperation::Remove { transaction: Some(transaction), .. } => {
+            StoreOperation::Remove {
+                transaction: Some(transaction),
+                ..
+            } => {
                 self.transactions
                     .entry(transaction.clone())
                     .or_default()
                     .push(Staged::Operation(operation.clone()));
             }
-            StoreOperation::Append { stored, recipients, reason, message, transaction, .. } => {
-                self.last_id = self.last_id.max(stored.nth(recipients.len().saturating_sub(1)));
+            StoreOperation::Append {
+                stored,
+                recipients,
+                reason,
+                message,
+                transaction,
+                ..
+            } => {
+                self.last_id = self
+                    .last_id
+                    .max(stored.nth(recipients.len().saturating_sub(1)));
                 let is_sent = *reason == EnqueueReason::Sent;
                 let mut staged = self.stage_copies(operation, is_sent);
                 staged.extend(is_sent.then(|| Staged::Sent(Arc::clone(message))));
                 match transaction {
                     Some(transaction) => {
-                        self.transactions.entry(transaction.clone()).or_default().extend(staged);
+                        self.transactions
+                            .entry(transaction.clone())
+                            .or_default()
+                            .extend(staged);
                     }
-                    None => staged.into_iter().for_each(|staged| self.apply_staged(staged)),
+                    None => staged
+                        .into_iter()
+                        .for_each(|staged| self.apply_staged(staged)),
                 }
             }
-            StoreOperation::CreateSubscription { subscription: name, topic, no_local, selector, .. } => {
+            StoreOperation::CreateSubscription {
+                subscription: name,
+                topic,
+                no_local,
+                selector,
+                ..
+            } => {
                 self.subscriptions.retain(|existing| existing.name != *name);
                 self.last_generation += 1;
                 self.subscriptions.push(ModelSubscription {
@@ -144,24 +170,38 @@ impl StoreModel {
             StoreOperation::RemoveSubscription(name) => {
                 self.subscriptions.retain(|existing| existing.name != *name);
             }
-            StoreOperation::Remove { stored, reason, transaction: None } => {
-                let backlogs = self.subscriptions.iter_mut().map(|subscription| &mut subscription.backlog);
+            StoreOperation::Remove {
+                stored,
+                reason,
+                transaction: None,
+            } => {
+                let backlogs = self
+                    .subscriptions
+                    .iter_mut()
+                    .map(|subscription| &mut subscription.backlog);
                 for queue in self.queues.values_mut().chain(backlogs) {
                     let before = queue.messages.len();
                     queue.messages.retain(|message| message.stored != *stored);
                     if queue.messages.len() < before {
-                        queue.totals.acknowledged += u64::from(*reason == RemoveReason::Acknowledged);
-                        queue.totals.dead_lettered += u64::from(*reason == RemoveReason::DeadLettered);
+                        queue.totals.acknowledged +=
+                            u64::from(*reason == RemoveReason::Acknowledged);
+                        queue.totals.dead_lettered +=
+                            u64::from(*reason == RemoveReason::DeadLettered);
                     }
                 }
             }
             StoreOperation::DeliveryState { stored, state } => {
-                for message in self.messages_mut().filter(|message| message.stored == *stored) {
+                for message in self
+                    .messages_mut()
+                    .filter(|message| message.stored == *stored)
+                {
                     message.state = *state;
                 }
             }
             StoreOperation::Prepare(xid) => {
-                self.transactions.entry(StoreTransaction::Xa(xid.clone())).or_default();
+                self.transactions
+                    .entry(StoreTransaction::Xa(xid.clone()))
+                    .or_default();
                 self.prepared.push(xid.clone());
             }
             StoreOperation::Commit(transaction) => {
@@ -178,10 +218,21 @@ impl StoreModel {
     fn stage_copies(&self, append: &StoreOperation, is_sent: bool) -> Vec<Staged> {
         let copies = appended_copies(append).filter_map(|(stored, to, message)| {
             let generation = match &to.subscription {
-                Some(name) => Some(self.subscriptions.iter().find(|it| it.name == *name)?.generation),
+                Some(name) => Some(
+                    self.subscriptions
+                        .iter()
+                        .find(|it| it.name == *name)?
+                        .generation,
+                ),
                 None => None,
             };
-            Some(Staged::Copy { stored, to: to.clone(), generation, is_sent, message })
+            Some(Staged::Copy {
+                stored,
+                to: to.clone(),
+                generation,
+                is_sent,
+                message,
+            })
         });
         copies.collect()
     }
@@ -190,10 +241,19 @@ impl StoreModel {
         match staged {
             Staged::Operation(operation) => self.apply_one(&without_transaction(operation)),
             Staged::Sent(message) => self.record_sequence(&message),
-            Staged::Copy { stored, to, generation, is_sent, message } => {
+            Staged::Copy {
+                stored,
+                to,
+                generation,
+                is_sent,
+                message,
+            } => {
                 let backlog = match generation {
                     Some(generation) => {
-                        let found = self.subscriptions.iter_mut().find(|it| it.generation == generation);
+                        let found = self
+                            .subscriptions
+                            .iter_mut()
+                            .find(|it| it.generation == generation);
                         let Some(subscription) = found else { return };
                         &mut subscription.backlog
                     }
@@ -206,8 +266,15 @@ impl StoreModel {
     }
 
     fn record_sequence(&mut self, message: &Message) {
-        let id = message.headers().message_id.as_ref().expect("message has an id");
-        self.producers.entry(id.producer.to_string()).or_default().insert(id.sequence);
+        let id = message
+            .headers()
+            .message_id
+            .as_ref()
+            .expect("message has an id");
+        self.producers
+            .entry(id.producer.to_string())
+            .or_default()
+            .insert(id.sequence);
     }
 
     fn remove_transaction(&mut self, transaction: &StoreTransaction) -> Vec<Staged> {
@@ -218,12 +285,20 @@ impl StoreModel {
     }
 
     fn exists(&self, generation: Option<u64>) -> bool {
-        generation.is_none_or(|it| self.subscriptions.iter().any(|existing| existing.generation == it))
+        generation.is_none_or(|it| {
+            self.subscriptions
+                .iter()
+                .any(|existing| existing.generation == it)
+        })
     }
 
     /// Simulates a restart by discarding all transactions that have not been prepared.
     pub(crate) fn restart(&mut self) {
-        let Self { transactions, prepared, .. } = self;
+        let Self {
+            transactions,
+            prepared,
+            ..
+        } = self;
         transactions.retain(|transaction, _| match transaction {
             StoreTransaction::Local(..) => false,
             StoreTransaction::Xa(xid) => prepared.contains(xid),
@@ -240,7 +315,12 @@ impl StoreModel {
             .queues
             .iter()
             .flat_map(|queue| &queue.messages)
-            .chain(recovered.subscriptions.iter().flat_map(|found| &found.messages))
+            .chain(
+                recovered
+                    .subscriptions
+                    .iter()
+                    .flat_map(|found| &found.messages),
+            )
             .map(|message| (message.stored, message.state))
             .collect();
         let mut counted = 0;
@@ -256,15 +336,29 @@ impl StoreModel {
     /// Looks up the message stored as `target` in the queues and pending transactions, and returns its
     /// message id.
     pub(crate) fn id_of(&self, target: StoredId) -> Option<MessageId> {
-        let backlogs = self.subscriptions.iter().map(|subscription| &subscription.backlog);
-        let on_queues = self.queues.values().chain(backlogs).flat_map(|queue| &queue.messages);
-        let on_queue =
-            on_queues.filter(|message| message.stored == target).map(|message| message.id.clone()).next();
+        let backlogs = self
+            .subscriptions
+            .iter()
+            .map(|subscription| &subscription.backlog);
+        let on_queues = self
+            .queues
+            .values()
+            .chain(backlogs)
+            .flat_map(|queue| &queue.messages);
+        let on_queue = on_queues
+            .filter(|message| message.stored == target)
+            .map(|message| message.id.clone())
+            .next();
         on_queue.or_else(|| {
-            self.transactions.values().flatten().find_map(|operation| match operation {
-                Staged::Copy { stored, message, .. } if *stored == target => Some(copy_id(message)),
-                _ => None,
-            })
+            self.transactions
+                .values()
+                .flatten()
+                .find_map(|operation| match operation {
+                    Staged::Copy {
+                        stored, message, ..
+                    } if *stored == target => Some(copy_id(message)),
+                    _ => None,
+                })
         })
     }
 }
@@ -272,9 +366,15 @@ impl StoreModel {
 /// Returns the non-transactional equivalent of `operation`.
 fn without_transaction(operation: StoreOperation) -> StoreOperation {
     match operation {
-        StoreOperation::Remove { stored, reason, transaction: _ } => {
-            StoreOperation::Remove { stored, reason, transaction: None }
-        }
+        StoreOperation::Remove {
+            stored,
+            reason,
+            transaction: _,
+        } => StoreOperation::Remove {
+            stored,
+            reason,
+            transaction: None,
+        },
         other => other,
     }
 }
@@ -311,13 +411,16 @@ impl ModelMessage {
 impl StoreModel {
     /// Returns the model's contents as the `Recovered` state that `MessageStore::open` would return.
     pub(crate) fn recovered(&self) -> Recovered {
-        let queues = self.queues.iter().map(|(destination, queue)| RecoveredQueue {
-            destination: destination.clone(),
-            totals: queue.totals,
-            last_sequence: queue.last_sequence,
-            messages: queue.messages.iter().map(ModelMessage::recovered).collect(),
-            pages: Vec::new(),
-        });
+        let queues = self
+            .queues
+            .iter()
+            .map(|(destination, queue)| RecoveredQueue {
+                destination: destination.clone(),
+                totals: queue.totals,
+                last_sequence: queue.last_sequence,
+                messages: queue.messages.iter().map(ModelMessage::recovered).collect(),
+                pages: Vec::new(),
+            });
         let prepared = self.prepared.iter().map(|xid| {
             let mut branch = PreparedTransaction {
                 xid: xid.clone(),
@@ -328,7 +431,13 @@ impl StoreModel {
             let name = StoreTransaction::Xa(xid.clone());
             for operation in self.transactions.get(&name).into_iter().flatten() {
                 match operation {
-                    Staged::Copy { stored, to, generation, message, .. } if self.exists(*generation) => {
+                    Staged::Copy {
+                        stored,
+                        to,
+                        generation,
+                        message,
+                        ..
+                    } if self.exists(*generation) => {
                         branch.ids.push(message.headers().message_id.clone());
                         let message = ModelMessage::new(*stored, message).recovered();
                         branch.sends.push((to.recipient(), message));
@@ -351,7 +460,12 @@ impl StoreModel {
             no_local: item.no_local,
             totals: item.backlog.totals,
             last_sequence: item.backlog.last_sequence,
-            messages: item.backlog.messages.iter().map(ModelMessage::recovered).collect(),
+            messages: item
+                .backlog
+                .messages
+                .iter()
+                .map(ModelMessage::recovered)
+                .collect(),
             selector: item.selector.clone(),
             shared: false,
             is_rescued: false,
@@ -371,11 +485,16 @@ impl StoreModel {
     pub(crate) fn scan(&self, range: &ScanRange) -> Vec<RecoveredMessage> {
         let queue = match &range.recipient {
             Recipient::Queue(queue) => self.queues.get(queue),
-            Recipient::Subscription(name) => {
-                self.subscriptions.iter().find(|it| it.name == *name).map(|it| &it.backlog)
-            }
+            Recipient::Subscription(name) => self
+                .subscriptions
+                .iter()
+                .find(|it| it.name == *name)
+                .map(|it| &it.backlog),
         };
-        let messages = queue.into_iter().flat_map(|queue| &queue.messages).map(ModelMessage::recovered);
+        let messages = queue
+            .into_iter()
+            .flat_map(|queue| &queue.messages)
+            .map(ModelMessage::recovered);
         messages.filter(|message| range.contains(message)).collect()
     }
 
@@ -388,14 +507,20 @@ impl StoreModel {
     /// Counts a delivery that a crash interrupted as failed, by raising the message's `failed_deliveries` to
     /// at least `delivery`, the delivery count of that attempt.
     pub(crate) fn apply_attempt(&mut self, stored: StoredId, delivery: u32) {
-        for message in self.messages_mut().filter(|message| message.stored == stored) {
+        for message in self
+            .messages_mut()
+            .filter(|message| message.stored == stored)
+        {
             message.state.failed_deliveries = message.state.failed_deliveries.max(delivery);
         }
     }
 
     /// Sets the redelivered flag on a message that the broker marked as dispatched before a crash.
     pub(crate) fn apply_mark(&mut self, stored: StoredId) {
-        for message in self.messages_mut().filter(|message| message.stored == stored) {
+        for message in self
+            .messages_mut()
+            .filter(|message| message.stored == stored)
+        {
             message.state.possibly_delivered |= message.state.failed_deliveries == 0;
         }
     }
@@ -407,7 +532,9 @@ impl StoreModel {
     }
 
     pub(crate) fn reverse_queues(&mut self) {
-        self.queues.values_mut().for_each(|queue| queue.messages.reverse());
+        self.queues
+            .values_mut()
+            .for_each(|queue| queue.messages.reverse());
     }
 
     pub(crate) fn commit_all(&mut self) {
@@ -421,7 +548,13 @@ impl StoreModel {
     }
 
     fn messages_mut(&mut self) -> impl Iterator<Item = &mut ModelMessage> {
-        let backlogs = self.subscriptions.iter_mut().map(|subscription| &mut subscription.backlog);
-        self.queues.values_mut().chain(backlogs).flat_map(|queue| &mut queue.messages)
+        let backlogs = self
+            .subscriptions
+            .iter_mut()
+            .map(|subscription| &mut subscription.backlog);
+        self.queues
+            .values_mut()
+            .chain(backlogs)
+            .flat_map(|queue| &mut queue.messages)
     }
 }

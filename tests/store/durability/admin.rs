@@ -27,19 +27,27 @@ async fn create_dead_letters(broker: &RunningBroker, count: usize) {
     let consumer = broker.consumer(Client, &queue("q")).await;
     for _ in 0..count {
         let cause = Cause::failure("E1");
-        or_timeout(next(&consumer).await.release(Release::DeadLetter { cause })).await.unwrap();
+        or_timeout(next(&consumer).await.release(Release::DeadLetter { cause }))
+            .await
+            .unwrap();
     }
-    broker.wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == count as u64).await;
+    broker
+        .wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == count as u64)
+        .await;
 }
 
 /// Drains a queue and returns each message's text and delivery count.
 async fn drained(broker: &RunningBroker, name: &str) -> Vec<(String, u32)> {
     let seen = broker.drain(&queue(name)).await;
-    seen.into_iter().map(|seen| (seen.text, seen.count)).collect()
+    seen.into_iter()
+        .map(|seen| (seen.text, seen.count))
+        .collect()
 }
 
 fn first_deliveries(count: usize) -> Vec<(String, u32)> {
-    (1..=count).map(|number| (format!("m{number}"), 1)).collect()
+    (1..=count)
+        .map(|number| (format!("m{number}"), 1))
+        .collect()
 }
 
 #[tokio::test]
@@ -51,13 +59,28 @@ async fn crash_while_moving_messages_between_queues_causes_no_loss_or_duplicates
         broker.send(&queue("q"), 1..=3).await;
         let files = env.sim_fs().clone();
         files.crash_at(files.operations() + step, step);
-        let moved = or_timeout(broker.broker.queue("q").unwrap().move_to(&queue("away"), all)).await;
-        let shutdown = if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) };
+        let moved = or_timeout(
+            broker
+                .broker
+                .queue("q")
+                .unwrap()
+                .move_to(&queue("away"), all),
+        )
+        .await;
+        let shutdown = if step % 2 == 0 {
+            Shutdown::Kill
+        } else {
+            Shutdown::PowerCut(step)
+        };
         let broker = env.restart(broker, shutdown);
         let (source, target) = (drained(&broker, "q").await, drained(&broker, "away").await);
         let mut everything = [source.clone(), target.clone()].concat();
         everything.sort();
-        assert_eq!(everything, first_deliveries(3), "at {step}, {shutdown:?}: {source:?} and {target:?}");
+        assert_eq!(
+            everything,
+            first_deliveries(3),
+            "at {step}, {shutdown:?}: {source:?} and {target:?}"
+        );
         broker.stop();
         if let Ok(outcome) = moved {
             assert_eq!(
@@ -81,20 +104,40 @@ async fn effects_of_admin_operations_survive_a_restart() {
         let broker = env.start();
         create_dead_letters(&broker, 6).await;
         let dlq = broker.broker.queue("DLQ.q").unwrap();
-        let is_message = |number: usize| move |message: &Message| text(message) == format!("m{number}");
+        let is_message =
+            |number: usize| move |message: &Message| text(message) == format!("m{number}");
         assert_eq!(or_timeout(dlq.purge(is_message(1))).await, Ok(all_done(1)));
         assert_eq!(or_timeout(dlq.retry(is_message(2))).await, Ok(all_done(1)));
-        assert_eq!(or_timeout(dlq.move_to(&queue("away"), is_message(3))).await, Ok(all_done(1)));
-        assert_eq!(or_timeout(dlq.copy_to(&queue("away"), is_message(4))).await, Ok(all_done(1)));
+        assert_eq!(
+            or_timeout(dlq.move_to(&queue("away"), is_message(3))).await,
+            Ok(all_done(1))
+        );
+        assert_eq!(
+            or_timeout(dlq.copy_to(&queue("away"), is_message(4))).await,
+            Ok(all_done(1))
+        );
         let counts = dlq.counts();
         assert_eq!((counts.purged, counts.moved_out, counts.pending), (1, 2, 3));
         // This send syncs the earlier writes before the power failure.
         broker.send(&queue("other"), 1..=1).await;
         let broker = env.restart(broker, shutdown);
-        let texts = |seen: Vec<(String, u32)>| seen.into_iter().map(|(text, _)| text).collect::<Vec<_>>();
-        assert_eq!(drained(&broker, "q").await, [("m2".to_owned(), 1)], "{shutdown:?}");
-        assert_eq!(texts(drained(&broker, "away").await), ["m3", "m4"], "{shutdown:?}");
-        assert_eq!(texts(drained(&broker, "DLQ.q").await), ["m4", "m5", "m6"], "{shutdown:?}");
+        let texts =
+            |seen: Vec<(String, u32)>| seen.into_iter().map(|(text, _)| text).collect::<Vec<_>>();
+        assert_eq!(
+            drained(&broker, "q").await,
+            [("m2".to_owned(), 1)],
+            "{shutdown:?}"
+        );
+        assert_eq!(
+            texts(drained(&broker, "away").await),
+            ["m3", "m4"],
+            "{shutdown:?}"
+        );
+        assert_eq!(
+            texts(drained(&broker, "DLQ.q").await),
+            ["m4", "m5", "m6"],
+            "{shutdown:?}"
+        );
         broker.stop();
     }
 }
@@ -108,20 +151,36 @@ async fn paged_out_dead_letters_can_be_retried_and_dead_lettered_again() {
     let broker = env.restart(broker, Shutdown::Kill);
     let dlq = broker.broker.queue("DLQ.q").unwrap();
     assert_eq!(or_timeout(dlq.retry(all)).await, Ok(all_done(300)));
-    assert!(broker.broker.memory_used() <= 2 * 8 * 1024, "{}", broker.broker.memory_used());
+    assert!(
+        broker.broker.memory_used() <= 2 * 8 * 1024,
+        "{}",
+        broker.broker.memory_used()
+    );
     let broker = env.restart(broker, Shutdown::Kill);
     let session = broker.session(Client).await;
     let consumer = session.create_consumer(&queue("q")).await.unwrap();
     let first = next(&consumer).await;
-    let dlq_properties =
-        ["dlqDeliveryFailureCause", "dlqOriginalDestination"].map(|name| property(first.message(), name));
-    assert_eq!((text(first.message()), first.delivery_count(), dlq_properties), ("m1", 1, [None, None]));
+    let dlq_properties = ["dlqDeliveryFailureCause", "dlqOriginalDestination"]
+        .map(|name| property(first.message(), name));
+    assert_eq!(
+        (
+            text(first.message()),
+            first.delivery_count(),
+            dlq_properties
+        ),
+        ("m1", 1, [None, None])
+    );
     let cause = Cause::failure("E2");
-    or_timeout(first.release(Release::DeadLetter { cause })).await.unwrap();
+    or_timeout(first.release(Release::DeadLetter { cause }))
+        .await
+        .unwrap();
     or_timeout(consumer.close()).await.unwrap();
     assert_eq!(drained(&broker, "q").await, first_deliveries(300)[1..]);
     let dead = next(&broker.consumer(Client, &queue("DLQ.q")).await).await;
-    assert_eq!(property(dead.message(), "dlqDeliveryFailureCause").as_deref(), Some("E2"));
+    assert_eq!(
+        property(dead.message(), "dlqDeliveryFailureCause").as_deref(),
+        Some("E2")
+    );
     broker.stop();
 }
 
@@ -134,13 +193,17 @@ async fn retrying_dead_letters_terminates_even_if_the_consumer_keeps_failing() {
     let failing = tokio::spawn(async move {
         for _ in 0..300 {
             let cause = Cause::failure("again");
-            or_timeout(next(&consumer).await.release(Release::DeadLetter { cause })).await.unwrap();
+            or_timeout(next(&consumer).await.release(Release::DeadLetter { cause }))
+                .await
+                .unwrap();
         }
     });
     let dlq = broker.broker.queue("DLQ.q").unwrap();
     assert_eq!(or_timeout(dlq.retry(all)).await, Ok(all_done(300)));
     or_timeout(failing).await.unwrap();
-    broker.wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == 300).await;
+    broker
+        .wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == 300)
+        .await;
     assert_eq!(broker.counts(&queue("q")).pending, 0);
     broker.stop();
 }
@@ -151,19 +214,34 @@ async fn pause_and_creation_of_a_queue_survive_a_crash_until_they_are_undone() {
     let broker = env.start();
     broker.send(&queue("q"), 1..=2).await;
     for name in ["empty", "deleted"] {
-        broker.broker.create_destination(&queue(name)).await.unwrap();
+        broker
+            .broker
+            .create_destination(&queue(name))
+            .await
+            .unwrap();
         broker.broker.keep_queue(&queue(name)).await.unwrap();
     }
     for name in ["q", "deleted"] {
         let handle = broker.broker.queue(name).unwrap();
         or_timeout(handle.pause()).await.unwrap();
     }
-    broker.broker.delete_destination(&queue("deleted")).await.unwrap();
+    broker
+        .broker
+        .delete_destination(&queue("deleted"))
+        .await
+        .unwrap();
 
     let broker = env.restart(broker, Shutdown::PowerCut(1));
     assert!(broker.broker.queue("empty").is_ok() && broker.broker.queue("deleted").is_err());
     assert!(broker.broker.durable_subscriptions().is_empty());
-    assert_eq!(broker.broker.destination_status(&queue("q")).unwrap().wait_reasons, [WaitReason::Paused]);
+    assert_eq!(
+        broker
+            .broker
+            .destination_status(&queue("q"))
+            .unwrap()
+            .wait_reasons,
+        [WaitReason::Paused]
+    );
     assert!(drained(&broker, "q").await.is_empty());
     let handle = broker.broker.queue("q").unwrap();
     or_timeout(handle.resume()).await.unwrap();
@@ -177,14 +255,22 @@ async fn pause_and_creation_of_a_queue_survive_a_crash_until_they_are_undone() {
 #[tokio::test]
 async fn oldest_message_age_is_right_with_priorities_paging_and_a_restart() {
     const MINUTE: Duration = Duration::from_secs(60);
-    let age =
-        |broker: &RunningBroker| broker.broker.destination_status(&queue("q")).unwrap().oldest_message_age;
+    let age = |broker: &RunningBroker| {
+        broker
+            .broker
+            .destination_status(&queue("q"))
+            .unwrap()
+            .oldest_message_age
+    };
     let mut env = TestEnv::simulated();
     env.config.memory_limit = 8 * 1024;
     let broker = env.start();
     let session = broker.session(Client).await;
     let low = SendOptions::default().with_priority(Priority::new(1).unwrap());
-    session.send(&queue("q"), &Message::from_text("low"), &low).await.unwrap();
+    session
+        .send(&queue("q"), &Message::from_text("low"), &low)
+        .await
+        .unwrap();
     session.close().await.unwrap();
     env.clock.advance(MINUTE);
     broker.send(&queue("q"), 1..=100).await;
@@ -194,8 +280,14 @@ async fn oldest_message_age_is_right_with_priorities_paging_and_a_restart() {
     let broker = env.restart(broker, Shutdown::Stop);
     wait_until("the timestamp is read", || age(&broker) == Some(2 * MINUTE)).await;
     let handle = broker.broker.queue("q").unwrap();
-    assert_eq!(or_timeout(handle.purge(|message| text(message) == "low")).await, Ok(all_done(1)));
-    wait_until("the next timestamp is read", || age(&broker) == Some(MINUTE)).await;
+    assert_eq!(
+        or_timeout(handle.purge(|message| text(message) == "low")).await,
+        Ok(all_done(1))
+    );
+    wait_until("the next timestamp is read", || {
+        age(&broker) == Some(MINUTE)
+    })
+    .await;
     assert_eq!(or_timeout(handle.purge(all)).await, Ok(all_done(100)));
     assert_eq!(age(&broker), None);
     broker.stop();

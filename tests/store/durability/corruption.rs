@@ -34,14 +34,19 @@ fn padded(number: u32) -> String {
 fn assert_open_fails(env: &TestEnv, expected: impl Fn(&OpenError) -> bool, fragments: &[&str]) {
     let before = env.journal_contents();
     for _ in 0..2 {
-        let error = env.open().expect_err("opening a corrupt journal should fail");
+        let error = env
+            .open()
+            .expect_err("opening a corrupt journal should fail");
         assert!(expected(&error), "{error:?}");
         let text = error.to_string();
         for fragment in fragments {
             assert!(text.contains(fragment), "`{fragment}` should be in: {text}");
         }
     }
-    assert!(env.journal_contents() == before, "the failed open modified the journal");
+    assert!(
+        env.journal_contents() == before,
+        "the failed open modified the journal"
+    );
 }
 
 #[tokio::test]
@@ -74,8 +79,15 @@ async fn repair_salvages_every_message_except_the_corrupt_one() {
     env.options.directory = dest;
     let broker = env.start();
     let seen = broker.drain(&queue("q")).await;
-    let expected: Vec<_> = (1..=50).filter(|number| *number != 20).map(padded).collect();
-    assert!(seen.iter().map(|seen| &seen.text).eq(&expected), "{} of 49", seen.len());
+    let expected: Vec<_> = (1..=50)
+        .filter(|number| *number != 20)
+        .map(padded)
+        .collect();
+    assert!(
+        seen.iter().map(|seen| &seen.text).eq(&expected),
+        "{} of 49",
+        seen.len()
+    );
     broker.stop();
 }
 
@@ -100,12 +112,23 @@ async fn torn_write_at_the_end_of_the_journal_is_discarded() {
         let broker = start_with_fifty_messages(&mut env).await;
         env.shutdown(broker, Shutdown::Kill);
         let (path, offset) = env.find("m50.").unwrap();
-        let file = env.files().open(&path, corriere_broker_store::fs::OpenMode::Existing).unwrap();
+        let file = env
+            .files()
+            .open(&path, corriere_broker_store::fs::OpenMode::Existing)
+            .unwrap();
         file.write_all_at(&vec![0; bytes], offset).unwrap();
         let broker = env.start();
         let seen = broker.drain(&queue("q")).await;
-        assert_eq!(seen.len(), 49, "with {bytes} bytes of the last record zeroed");
-        assert!(seen.iter().zip(1..).all(|(seen, number)| seen.text == padded(number)));
+        assert_eq!(
+            seen.len(),
+            49,
+            "with {bytes} bytes of the last record zeroed"
+        );
+        assert!(
+            seen.iter()
+                .zip(1..)
+                .all(|(seen, number)| seen.text == padded(number))
+        );
         broker.stop();
     }
 }

@@ -15,7 +15,10 @@ async fn second_broker_cannot_open_locked_directory() {
         let error = env.open().unwrap_err();
         assert!(matches!(error, OpenError::Locked { .. }), "{error:?}");
         let holder = std::process::id().to_string();
-        assert!(error.to_string().contains(&holder), "`{error}` should mention process {holder}");
+        assert!(
+            error.to_string().contains(&holder),
+            "`{error}` should mention process {holder}"
+        );
         send_text(&broker.session(Auto).await, &queue("q"), "m1").await;
         broker.stop();
         let broker = env.start();
@@ -44,7 +47,10 @@ async fn data_directory_can_be_copied_or_moved() {
     broker.send(&queue("q"), 1..=20).await;
     env.shutdown(broker, Shutdown::Stop);
     let original = env.options.directory.clone();
-    let (copied, moved) = (original.with_file_name("copied"), original.with_file_name("moved"));
+    let (copied, moved) = (
+        original.with_file_name("copied"),
+        original.with_file_name("moved"),
+    );
     copy(&original, &copied);
     fs::rename(&original, &moved).unwrap();
     for directory in [copied, moved] {

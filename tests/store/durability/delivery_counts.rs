@@ -44,14 +44,22 @@ async fn prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_grace
 /// If the broker is killed with several messages unacknowledged, all of them are flagged as redelivered.
 #[tokio::test]
 async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
-    for shutdown in [Shutdown::Kill, Shutdown::PowerCut(1), Shutdown::PowerCut(2), Shutdown::PowerCut(3)] {
+    for shutdown in [
+        Shutdown::Kill,
+        Shutdown::PowerCut(1),
+        Shutdown::PowerCut(2),
+        Shutdown::PowerCut(3),
+    ] {
         let mut env = TestEnv::simulated();
         let q = queue("q");
         let broker = env.start();
         broker.send(&q, 1..=10).await;
         let session = broker.session(Client).await;
         let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
-        assert_eq!(receive_summaries(&consumer, 5).await, first_deliveries(1..=5));
+        assert_eq!(
+            receive_summaries(&consumer, 5).await,
+            first_deliveries(1..=5)
+        );
         or_timeout(session.close()).await.unwrap();
         // This send forces an fsync of the delivery counts that were written when the session closed.
         broker.send(&queue("other"), 1..=1).await;
@@ -65,7 +73,10 @@ async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
         for (seen, max) in seen.iter().zip(with_counts(3, 2)) {
             assert_eq!(seen.text, max.text);
             let min = max.count - 1;
-            assert!((min..=max.count).contains(&seen.count), "{shutdown:?}: {seen:?}, at most {max:?}");
+            assert!(
+                (min..=max.count).contains(&seen.count),
+                "{shutdown:?}: {seen:?}, at most {max:?}"
+            );
             assert_eq!(seen.redelivered, seen.count > 1, "{shutdown:?}: {seen:?}");
         }
         if matches!(shutdown, Shutdown::Kill) {
@@ -89,11 +100,19 @@ async fn message_that_repeatedly_crashes_the_process_is_dead_lettered() {
         broker = env.restart(broker, Shutdown::Kill);
     }
     assert_eq!(broker.drain(&q).await, [nth("m2", 2), nth("m3", 2)]);
-    let dead = broker.session(Client).await.create_consumer(&queue("DLQ.q")).await.unwrap();
+    let dead = broker
+        .session(Client)
+        .await
+        .create_consumer(&queue("DLQ.q"))
+        .await
+        .unwrap();
     let dead = crate::durability::support::next(&dead).await;
     assert_eq!(crate::durability::support::text(&dead), "m1");
     assert_eq!(property(&dead, "JMSXDeliveryCount").as_deref(), Some("3"));
-    assert_eq!(property(&dead, "dlqOriginalDestination").as_deref(), Some("queue://q"));
+    assert_eq!(
+        property(&dead, "dlqOriginalDestination").as_deref(),
+        Some("queue://q")
+    );
     assert!(property(&dead, "dlqDeliveryFailureCause").is_some_and(|cause| !cause.is_empty()));
     broker.stop();
 }
@@ -111,7 +130,10 @@ async fn broker_crash_marks_prefetched_messages_as_redelivered_without_using_up_
         sync_with_broker(&session).await;
         broker = env.restart(broker, Shutdown::Kill);
     }
-    assert_eq!(broker.drain(&q).await, [nth("m1", 2), nth("m2", 2), nth("m3", 1), nth("m4", 1)]);
+    assert_eq!(
+        broker.drain(&q).await,
+        [nth("m1", 2), nth("m2", 2), nth("m3", 1), nth("m4", 1)]
+    );
     broker.stop();
 }
 
@@ -133,18 +155,32 @@ async fn restart_does_not_increase_the_delivery_count_of_prefetched_messages() {
         }
         assert_eq!(
             seen,
-            [nth("m1", 1), nth("m1", 2), nth("m1", 3), nth("m2", 1), nth("m2", 2)],
+            [
+                nth("m1", 1),
+                nth("m1", 2),
+                nth("m1", 3),
+                nth("m2", 1),
+                nth("m2", 2)
+            ],
             "{shutdown:?}"
         );
         let session = broker.session(Transacted).await;
         let consumer = session.create_consumer_with_prefetch(&q, 20).await.unwrap();
         let mut expected = vec![nth("m2", 3)];
         expected.extend(first_deliveries(3..=20));
-        assert_eq!(receive_summaries(&consumer, 19).await, expected, "{shutdown:?}");
+        assert_eq!(
+            receive_summaries(&consumer, 19).await,
+            expected,
+            "{shutdown:?}"
+        );
         or_timeout(session.commit()).await.unwrap();
         let broker = env.restart(broker, shutdown);
         assert_eq!(broker.drain(&q).await, [], "{shutdown:?}");
-        assert_eq!(broker.drain(&queue("DLQ.q")).await, first_deliveries(1..=1), "{shutdown:?}");
+        assert_eq!(
+            broker.drain(&queue("DLQ.q")).await,
+            first_deliveries(1..=1),
+            "{shutdown:?}"
+        );
         broker.stop();
     }
 }
@@ -152,7 +188,14 @@ async fn restart_does_not_increase_the_delivery_count_of_prefetched_messages() {
 /// Returns the expected summaries of ten messages. `m1` to `m5` have delivery count `first`, and `m6` to
 /// `m10` have delivery count `second`.
 fn with_counts(first: u32, second: u32) -> Vec<DeliverySummary> {
-    (1..=10).map(|number| nth(&format!("m{number}"), if number <= 5 { first } else { second })).collect()
+    (1..=10)
+        .map(|number| {
+            nth(
+                &format!("m{number}"),
+                if number <= 5 { first } else { second },
+            )
+        })
+        .collect()
 }
 
 async fn close(consumer: &Consumer) {

@@ -16,7 +16,9 @@ use crate::durability::support::*;
 async fn send(session: &Session, to: &str, id: &str) -> Result<(), JmsError> {
     let mut message = Message::from_text(id);
     message.set_property(DUPLICATE_ID, id)?;
-    or_timeout(session.send(&queue(to), &message, &SendOptions::default())).await.map(drop)
+    or_timeout(session.send(&queue(to), &message, &SendOptions::default()))
+        .await
+        .map(drop)
 }
 
 #[tokio::test]
@@ -33,12 +35,25 @@ async fn resent_messages_are_deduplicated_after_a_crash_at_any_file_operation() 
         let mut env = TestEnv::simulated();
         let broker = env.start();
         let sessions = [broker.session(Auto).await, broker.session(Transacted).await];
-        env.sim_fs().crash_at(env.sim_fs().operations() + step, step);
+        env.sim_fs()
+            .crash_at(env.sim_fs().operations() + step, step);
         let result = send_all(&sessions).await;
-        let broker =
-            env.restart(broker, if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) });
-        send_all(&[broker.session(Auto).await, broker.session(Transacted).await]).await.unwrap();
-        assert_eq!(broker.drain(&queue("q")).await, first_deliveries(1..=4), "step {step}");
+        let broker = env.restart(
+            broker,
+            if step % 2 == 0 {
+                Shutdown::Kill
+            } else {
+                Shutdown::PowerCut(step)
+            },
+        );
+        send_all(&[broker.session(Auto).await, broker.session(Transacted).await])
+            .await
+            .unwrap();
+        assert_eq!(
+            broker.drain(&queue("q")).await,
+            first_deliveries(1..=4),
+            "step {step}"
+        );
         broker.stop();
         if result.is_ok() {
             return assert!(step > 3, "too few crash points were tested");
@@ -78,24 +93,49 @@ async fn duplicate_ids_are_remembered_until_they_expire_or_are_evicted_from_the_
     // The expired ids have also left the store, so a longer window does not restore them.
     env.config.duplicate_id_window *= 2;
     let broker = env.restart(broker, Shutdown::Stop);
-    send(&broker.session(Auto).await, "q", "m2499").await.unwrap();
+    send(&broker.session(Auto).await, "q", "m2499")
+        .await
+        .unwrap();
     assert_eq!(broker.drain(&queue("q")).await, [first("m2499")]);
 }
 
 #[tokio::test]
 async fn duplicate_of_a_send_in_a_prepared_transaction_fails_as_in_doubt_after_a_restart() {
-    let xid = || TransactionId::Xa(Xid { format: 1, global: vec![1].into(), branch: vec![1].into() });
+    let xid = || {
+        TransactionId::Xa(Xid {
+            format: 1,
+            global: vec![1].into(),
+            branch: vec![1].into(),
+        })
+    };
     for (outcome, survivor) in [
-        (Command::Commit { transaction: xid(), one_phase: false }, "prepared"),
-        (Command::Rollback { transaction: xid(), cause: None }, "m1"),
+        (
+            Command::Commit {
+                transaction: xid(),
+                one_phase: false,
+            },
+            "prepared",
+        ),
+        (
+            Command::Rollback {
+                transaction: xid(),
+                cause: None,
+            },
+            "m1",
+        ),
     ] {
         let mut env = TestEnv::simulated();
         let broker = env.start();
         let client = Client::connect(&broker, None).await;
         let mut message = client.message("prepared".to_owned());
-        Arc::make_mut(&mut message).set_property(DUPLICATE_ID, "m1").unwrap().headers_mut().destination =
-            Some(queue("q"));
-        client.submit_ok(Command::Begin { transaction: xid() }).await;
+        Arc::make_mut(&mut message)
+            .set_property(DUPLICATE_ID, "m1")
+            .unwrap()
+            .headers_mut()
+            .destination = Some(queue("q"));
+        client
+            .submit_ok(Command::Begin { transaction: xid() })
+            .await;
         client
             .submit_ok(Command::Send(SendMessage {
                 producer: PRODUCER,
@@ -105,7 +145,10 @@ async fn duplicate_of_a_send_in_a_prepared_transaction_fails_as_in_doubt_after_a
             }))
             .await;
         client.submit_ok(Command::End { transaction: xid() }).await;
-        client.submit(Command::Prepare { transaction: xid() }).await.unwrap();
+        client
+            .submit(Command::Prepare { transaction: xid() })
+            .await
+            .unwrap();
 
         let broker = env.restart(broker, Shutdown::Kill);
         let session = broker.session(Auto).await;
@@ -113,7 +156,10 @@ async fn duplicate_of_a_send_in_a_prepared_transaction_fails_as_in_doubt_after_a
             send(&session, "q", "m1").await,
             Err(JmsError::Provider(ProviderError::InDoubt { .. }))
         ));
-        Client::connect(&broker, None).await.submit_ok(outcome).await;
+        Client::connect(&broker, None)
+            .await
+            .submit_ok(outcome)
+            .await;
         send(&session, "q", "m1").await.unwrap();
         assert_eq!(broker.drain(&queue("q")).await, [first(survivor)]);
     }
@@ -124,25 +170,48 @@ async fn repeated_import_with_duplicate_ids_adds_each_message_once_after_a_crash
     async fn import(running: &RunningBroker) -> bool {
         let transfer = |sequence: u64| {
             let mut message = Message::from_text(format!("m{sequence}"));
-            message.headers_mut().message_id =
-                Some(corriere_core::MessageId::new("ID:source:1:1".into(), sequence));
+            message.headers_mut().message_id = Some(corriere_core::MessageId::new(
+                "ID:source:1:1".into(),
+                sequence,
+            ));
             (message, Some(Arc::<str>::from(sequence.to_string())))
         };
-        if running.broker.create_destination(&queue("q")).await.is_err() {
+        if running
+            .broker
+            .create_destination(&queue("q"))
+            .await
+            .is_err()
+        {
             return false;
         }
-        let Ok(target) = running.broker.queue("q") else { return false };
-        matches!(or_timeout(target.import_with_ids([1, 2, 2, 3].map(transfer).into())).await, Ok(4))
+        let Ok(target) = running.broker.queue("q") else {
+            return false;
+        };
+        matches!(
+            or_timeout(target.import_with_ids([1, 2, 2, 3].map(transfer).into())).await,
+            Ok(4)
+        )
     }
     for step in 1..=500 {
         let mut env = TestEnv::simulated();
         let broker = env.start();
-        env.sim_fs().crash_at(env.sim_fs().operations() + step, step);
+        env.sim_fs()
+            .crash_at(env.sim_fs().operations() + step, step);
         let is_complete = import(&broker).await;
-        let broker =
-            env.restart(broker, if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) });
+        let broker = env.restart(
+            broker,
+            if step % 2 == 0 {
+                Shutdown::Kill
+            } else {
+                Shutdown::PowerCut(step)
+            },
+        );
         assert!(import(&broker).await, "step {step}");
-        assert_eq!(broker.drain(&queue("q")).await, first_deliveries(1..=3), "step {step}");
+        assert_eq!(
+            broker.drain(&queue("q")).await,
+            first_deliveries(1..=3),
+            "step {step}"
+        );
         broker.stop();
         if is_complete {
             return assert!(step > 1, "too few crash points were tested");

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use corriere_core::Message;
 use corriere_core::id::{ConnectionId, MessageId, ProducerId, SessionId, TransactionId};
 use corriere_core::provider::{
-    AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, ProviderConnection, SendMessage,
-    provider_for,
+    AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, ProviderConnection,
+    SendMessage, provider_for,
 };
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue};
@@ -36,7 +36,12 @@ impl Sender {
         let options = ConnectOptions::new(ConnectionId::unique());
         let connection = provider.connect(options, Arc::new(NullSink)).await.unwrap();
         let sender = Self { connection };
-        sender.submit_ok(Command::OpenSession { session: SESSION, mode: AcknowledgeMode::Auto }).await;
+        sender
+            .submit_ok(Command::OpenSession {
+                session: SESSION,
+                mode: AcknowledgeMode::Auto,
+            })
+            .await;
         let identity = IDENTITY.into();
         sender
             .submit_ok(Command::OpenProducer {
@@ -54,10 +59,20 @@ impl Sender {
     }
 
     async fn send(&self, sequence: u64, transaction: Option<&TransactionId>) {
-        self.send_message(Message::from_text(format!("m{sequence}")), sequence, transaction).await;
+        self.send_message(
+            Message::from_text(format!("m{sequence}")),
+            sequence,
+            transaction,
+        )
+        .await;
     }
 
-    async fn send_message(&self, mut message: Message, sequence: u64, transaction: Option<&TransactionId>) {
+    async fn send_message(
+        &self,
+        mut message: Message,
+        sequence: u64,
+        transaction: Option<&TransactionId>,
+    ) {
         let headers = message.headers_mut();
         headers.destination = Some(queue("q"));
         headers.message_id = Some(MessageId::new(IDENTITY.into(), sequence));
@@ -78,7 +93,12 @@ fn transaction(number: u64) -> TransactionId {
 }
 
 async fn texts(broker: &RunningBroker) -> Vec<String> {
-    broker.drain(&queue("q")).await.into_iter().map(|seen| seen.text).collect()
+    broker
+        .drain(&queue("q"))
+        .await
+        .into_iter()
+        .map(|seen| seen.text)
+        .collect()
 }
 
 #[tokio::test]
@@ -95,7 +115,11 @@ async fn resent_message_is_deduplicated_after_restart() {
         for sequence in 2..=5 {
             sender.send(sequence, None).await;
         }
-        assert_eq!(texts(&broker).await, ["m1", "m2", "m3", "m4", "m5"], "{shutdown:?}");
+        assert_eq!(
+            texts(&broker).await,
+            ["m1", "m2", "m3", "m4", "m5"],
+            "{shutdown:?}"
+        );
         // Duplicates are detected even after the original has been consumed.
         let broker = env.restart(broker, Shutdown::Stop);
         let sender = Sender::connect(&broker).await;
@@ -128,7 +152,11 @@ async fn resending_an_uncommitted_message_after_a_restart_is_not_treated_as_a_du
         let sender = Sender::connect(&broker).await;
         sender.send(1, None).await;
         let transaction = transaction(1);
-        sender.submit_ok(Command::Begin { transaction: transaction.clone() }).await;
+        sender
+            .submit_ok(Command::Begin {
+                transaction: transaction.clone(),
+            })
+            .await;
         sender.send(2, Some(&transaction)).await;
         // This send forces the uncommitted message's record to disk.
         broker.send(&queue("other"), 1..=1).await;
@@ -147,17 +175,35 @@ async fn committed_messages_are_deduplicated_after_restart() {
         let broker = env.start();
         let sender = Sender::connect(&broker).await;
         let transaction = transaction(1);
-        sender.submit_ok(Command::Begin { transaction: transaction.clone() }).await;
+        sender
+            .submit_ok(Command::Begin {
+                transaction: transaction.clone(),
+            })
+            .await;
         sender.send(1, Some(&transaction)).await;
         sender.send(2, Some(&transaction)).await;
-        sender.submit_ok(Command::Commit { transaction: transaction.clone(), one_phase: true }).await;
+        sender
+            .submit_ok(Command::Commit {
+                transaction: transaction.clone(),
+                one_phase: true,
+            })
+            .await;
         let broker = env.restart(broker, shutdown);
         let sender = Sender::connect(&broker).await;
-        sender.submit_ok(Command::Begin { transaction: transaction.clone() }).await;
+        sender
+            .submit_ok(Command::Begin {
+                transaction: transaction.clone(),
+            })
+            .await;
         for sequence in 1..=3 {
             sender.send(sequence, Some(&transaction)).await;
         }
-        sender.submit_ok(Command::Commit { transaction, one_phase: true }).await;
+        sender
+            .submit_ok(Command::Commit {
+                transaction,
+                one_phase: true,
+            })
+            .await;
         assert_eq!(texts(&broker).await, ["m1", "m2", "m3"], "{shutdown:?}");
         broker.stop();
     }
@@ -169,7 +215,11 @@ async fn interrupted_send_that_a_later_send_overtook_is_stored_when_resent_after
         let mut env = TestEnv::simulated();
         let broker = env.start();
         let sender = Sender::connect(&broker).await;
-        sender.submit_ok(Command::Begin { transaction: transaction(1) }).await;
+        sender
+            .submit_ok(Command::Begin {
+                transaction: transaction(1),
+            })
+            .await;
         sender.send(1, Some(&transaction(1))).await;
         sender.send(2, None).await;
         let broker = env.restart(broker, shutdown);
@@ -189,7 +239,10 @@ async fn duplicate_ids_belong_to_their_user_after_a_restart() {
         let mut message = Message::from_text(user);
         message.set_property("JMSXUserID", user).unwrap();
         message.set_property("_AMQ_DUPL_ID", "order-17").unwrap();
-        Sender::connect(&broker).await.send_message(message, sequence, None).await;
+        Sender::connect(&broker)
+            .await
+            .send_message(message, sequence, None)
+            .await;
         broker = env.restart(broker, Shutdown::Kill);
     }
     assert_eq!(texts(&broker).await, ["eve", "alice"]);

@@ -12,7 +12,12 @@ const SENDS: usize = 40;
 const FAULTS: [Operation; 2] = [Operation::Write, Operation::SyncData];
 
 fn inject_fault(env: &TestEnv, operation: Operation, nth: u64) {
-    env.sim_fs().fail(Fault { operation, nth, error: ErrorKind::Other, persistent: false });
+    env.sim_fs().fail(Fault {
+        operation,
+        nth,
+        error: ErrorKind::Other,
+        persistent: false,
+    });
 }
 
 /// Sends up to `SENDS` messages. Returns the number of successful sends and the first error, if any.
@@ -20,7 +25,9 @@ async fn send_until_error(broker: &RunningBroker) -> (usize, Option<JmsError>) {
     let session = broker.session(Auto).await;
     for number in 1..=SENDS {
         let message = Message::from_text(format!("m{number}"));
-        if let Err(error) = or_timeout(session.send(&queue("q"), &message, &SendOptions::default())).await {
+        if let Err(error) =
+            or_timeout(session.send(&queue("q"), &message, &SendOptions::default())).await
+        {
             or_timeout(session.close()).await.unwrap();
             return (number - 1, Some(error));
         }
@@ -51,7 +58,11 @@ async fn send_fails_on_an_io_error_but_earlier_messages_survive_a_restart() {
                 assert!(!failure.to_string().is_empty());
                 or_timeout(assert_rejects_sends(&broker)).await;
             }
-            let shutdown = if nth % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(nth) };
+            let shutdown = if nth % 2 == 0 {
+                Shutdown::Kill
+            } else {
+                Shutdown::PowerCut(nth)
+            };
             let broker = env.restart(broker, shutdown);
             let seen = broker.drain(&queue("q")).await;
             // The failed send is in doubt, so it may have been recovered too.
@@ -60,8 +71,14 @@ async fn send_fails_on_an_io_error_but_earlier_messages_survive_a_restart() {
                 "{context}: {confirmed}, then {}",
                 seen.len()
             );
-            let expected: Vec<_> = (1..=seen.len()).map(|number| format!("m{number}")).collect();
-            assert_eq!(seen.into_iter().map(|seen| seen.text).collect::<Vec<_>>(), expected, "{context}");
+            let expected: Vec<_> = (1..=seen.len())
+                .map(|number| format!("m{number}"))
+                .collect();
+            assert_eq!(
+                seen.into_iter().map(|seen| seen.text).collect::<Vec<_>>(),
+                expected,
+                "{context}"
+            );
             broker.send(&queue("q"), 1..=3).await;
             broker.stop();
         }
@@ -71,12 +88,24 @@ async fn send_fails_on_an_io_error_but_earlier_messages_survive_a_restart() {
 
 async fn assert_rejects_sends(broker: &RunningBroker) {
     let url = format!("vm://{}", broker.broker.name());
-    let Ok(connection) = corriere_core::ConnectionFactory::from_url(&url).unwrap().create_connection().await
+    let Ok(connection) = corriere_core::ConnectionFactory::from_url(&url)
+        .unwrap()
+        .create_connection()
+        .await
     else {
         return;
     };
-    let Ok(session) = connection.create_session(Auto).await else { return };
-    session.send(&queue("q"), &Message::from_text("more"), &SendOptions::default()).await.unwrap_err();
+    let Ok(session) = connection.create_session(Auto).await else {
+        return;
+    };
+    session
+        .send(
+            &queue("q"),
+            &Message::from_text("more"),
+            &SendOptions::default(),
+        )
+        .await
+        .unwrap_err();
 }
 
 #[tokio::test]
@@ -111,11 +140,17 @@ async fn transaction_is_atomic_under_io_error() {
                 }
             }
             let broker = env.restart(broker, Shutdown::Kill);
-            let (left, sent) =
-                (broker.drain(&queue("in")).await.len(), broker.drain(&queue("out")).await.len());
-            let context =
-                format!("{operation:?} number {nth}: {committed} committed, {left} left, {sent} sent");
-            assert!(sent == committed * 3 || sent == (committed + 1) * 3, "{context}");
+            let (left, sent) = (
+                broker.drain(&queue("in")).await.len(),
+                broker.drain(&queue("out")).await.len(),
+            );
+            let context = format!(
+                "{operation:?} number {nth}: {committed} committed, {left} left, {sent} sent"
+            );
+            assert!(
+                sent == committed * 3 || sent == (committed + 1) * 3,
+                "{context}"
+            );
             assert_eq!(left, usize::from(sent == 0), "{context}");
             broker.stop();
         }
@@ -148,8 +183,18 @@ async fn close_does_not_hang_on_failing_disk() {
     let broker = env.start();
     let session = broker.session(Transacted).await;
     send_text(&session, &queue("q"), "m1").await;
-    for operation in [Operation::Write, Operation::SyncData, Operation::Create, Operation::Rename] {
-        env.sim_fs().fail(Fault { operation, nth: 1, error: ErrorKind::Other, persistent: true });
+    for operation in [
+        Operation::Write,
+        Operation::SyncData,
+        Operation::Create,
+        Operation::Rename,
+    ] {
+        env.sim_fs().fail(Fault {
+            operation,
+            nth: 1,
+            error: ErrorKind::Other,
+            persistent: true,
+        });
     }
     or_timeout(session.close()).await.ok();
     or_timeout(session.connection().close()).await.ok();
@@ -161,16 +206,25 @@ async fn close_does_not_hang_on_failing_disk() {
 async fn broker_stops_without_losing_stored_messages_if_the_journal_panics() {
     // Test a panic on both threads. The writer thread flushes the first send, but after some fast fsyncs the
     // sending thread does the flushing.
-    for (operation, warm_up) in
-        FAULTS.into_iter().flat_map(|operation| [(operation, false), (operation, true)])
+    for (operation, warm_up) in FAULTS
+        .into_iter()
+        .flat_map(|operation| [(operation, false), (operation, true)])
     {
         let mut env = TestEnv::simulated();
         let broker = env.start();
-        let before = if warm_up { send_until_error(&broker).await.0 } else { 0 };
+        let before = if warm_up {
+            send_until_error(&broker).await.0
+        } else {
+            0
+        };
         let session = broker.session(Auto).await;
         env.sim_fs().panic_on(operation);
-        let sent =
-            or_timeout(session.send(&queue("q"), &Message::from_text("last"), &SendOptions::default())).await;
+        let sent = or_timeout(session.send(
+            &queue("q"),
+            &Message::from_text("last"),
+            &SendOptions::default(),
+        ))
+        .await;
         let failure = or_timeout(broker.broker.failed()).await.to_string();
         assert!(failure.contains("injected panic"), "{failure}");
         broker.broker.stop();

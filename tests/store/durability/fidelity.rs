@@ -52,9 +52,14 @@ async fn headers_properties_and_bodies_survive_restart() {
             let headers = message.headers_mut();
             headers.correlation_id = Some("it's".into());
             headers.reply_to = Some(queue("replies"));
-            or_timeout(session.send(&q, &message, &options)).await.unwrap();
+            or_timeout(session.send(&q, &message, &options))
+                .await
+                .unwrap();
         }
-        let consumer = session.create_consumer_with_prefetch(&q, 100).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&q, 100)
+            .await
+            .unwrap();
         let mut sent = Vec::new();
         for _ in bodies() {
             sent.push(next(&consumer).await.into_message());

@@ -8,7 +8,9 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{AcknowledgeMode, Destination, JmsError, Message, SendOptions};
 use tokio::task::JoinSet;
 
-use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, size_from_env, text};
+use crate::durability::support::{
+    RunningBroker, Shutdown, TestEnv, or_timeout, queue, size_from_env, text,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -24,7 +26,12 @@ fn name(message: &Message) -> String {
 }
 
 /// Sends from all producers until the store is full. Returns the messages that were sent successfully.
-async fn fill(env: &TestEnv, broker: &RunningBroker, to: &Destination, round: usize) -> BTreeSet<String> {
+async fn fill(
+    env: &TestEnv,
+    broker: &RunningBroker,
+    to: &Destination,
+    round: usize,
+) -> BTreeSet<String> {
     let mut producers = JoinSet::new();
     for producer in 0..PRODUCERS {
         let (session, to) = (broker.session(Auto).await, to.clone());
@@ -59,7 +66,11 @@ async fn consume(
     while received.len() < max
         && let Some(delivery) = or_timeout(consumer.receive_no_wait()).await.unwrap()
     {
-        assert!(received.insert(name(&delivery)), "{} was delivered twice", name(&delivery));
+        assert!(
+            received.insert(name(&delivery)),
+            "{} was delivered twice",
+            name(&delivery)
+        );
         if mode == Client {
             or_timeout(delivery.acknowledge()).await.unwrap();
         } else if mode == Transacted && received.len().is_multiple_of(100) {
@@ -96,11 +107,20 @@ async fn fill_and_drain(mut env: TestEnv, shutdowns: &[Option<Shutdown>]) {
                 );
             }
         }
-        assert_eq!(confirmed, BTreeSet::new(), "confirmed messages were lost in round {round}");
+        assert_eq!(
+            confirmed,
+            BTreeSet::new(),
+            "confirmed messages were lost in round {round}"
+        );
         // This send blocks until space has been reclaimed.
         let session = broker.session(Auto).await;
-        or_timeout(session.send(&q, &small("again"), &SendOptions::default())).await.unwrap();
-        assert_eq!(consume(&broker, Client, &q, usize::MAX).await, BTreeSet::from(["again".to_owned()]));
+        or_timeout(session.send(&q, &small("again"), &SendOptions::default()))
+            .await
+            .unwrap();
+        assert_eq!(
+            consume(&broker, Client, &q, usize::MAX).await,
+            BTreeSet::from(["again".to_owned()])
+        );
         if let Some(shutdown) = shutdown {
             broker = env.restart(broker, *shutdown);
             assert_eq!(

@@ -8,7 +8,9 @@ use corriere_broker::all;
 use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{ConnectionFactory, Destination, JmsError, Message, Release, SendOptions, Session};
+use corriere_core::{
+    ConnectionFactory, Destination, JmsError, Message, Release, SendOptions, Session,
+};
 
 use crate::durability::support::{
     RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text, text,
@@ -27,7 +29,12 @@ fn eight_kilobytes(name: &str) -> Message {
 }
 
 /// Sends a message, advancing the clock while the send is blocked.
-async fn send(env: &TestEnv, session: &Session, to: &Destination, name: &str) -> Result<(), JmsError> {
+async fn send(
+    env: &TestEnv,
+    session: &Session,
+    to: &Destination,
+    name: &str,
+) -> Result<(), JmsError> {
     let options = SendOptions::default().with_timeout(Duration::from_secs(2));
     let message = eight_kilobytes(name);
     let send = session.send(to, &message, &options);
@@ -36,7 +43,10 @@ async fn send(env: &TestEnv, session: &Session, to: &Destination, name: &str) ->
 
 /// Retries a send until the store has space.
 async fn send_with_retry(session: &Session, to: &Destination, name: &str) {
-    while let Err(error) = session.send(to, &eight_kilobytes(name), &SendOptions::default()).await {
+    while let Err(error) = session
+        .send(to, &eight_kilobytes(name), &SendOptions::default())
+        .await
+    {
         assert!(is_full(&error), "{error:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -60,7 +70,9 @@ async fn fill(env: &TestEnv, broker: &RunningBroker, to: &Destination) -> usize 
 
 async fn drain(broker: &RunningBroker, from: &Destination) -> Vec<String> {
     let seen = broker.drain(from).await;
-    seen.into_iter().map(|seen| seen.text.split('.').next().unwrap().to_owned()).collect()
+    seen.into_iter()
+        .map(|seen| seen.text.split('.').next().unwrap().to_owned())
+        .collect()
 }
 
 fn names(count: usize) -> Vec<String> {
@@ -81,14 +93,23 @@ async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
         }
     };
     // If the store has already rejected an earlier send of the transaction, that failure is reported instead.
-    assert!(is_full(&error) || error.to_string().contains("the store is full"), "{error:?}");
+    assert!(
+        is_full(&error) || error.to_string().contains("the store is full"),
+        "{error:?}"
+    );
     or_timeout(session.connection().close()).await.unwrap();
-    assert_eq!(drain(&broker, &q).await, ["m1"], "draining works while the store is full");
+    assert_eq!(
+        drain(&broker, &q).await,
+        ["m1"],
+        "draining works while the store is full"
+    );
     let session = broker.session(Transacted).await;
     for name in ["m2", "m3"] {
         // This send blocks until space has been reclaimed.
         let message = eight_kilobytes(name);
-        or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
+        or_timeout(session.send(&q, &message, &SendOptions::default()))
+            .await
+            .unwrap();
         or_timeout(session.commit()).await.unwrap();
         assert_eq!(drain(&broker, &q).await, [name]);
     }
@@ -108,11 +129,17 @@ async fn blocked_send_resumes_when_space_is_freed() {
     let session = broker.session(Auto).await;
     let waiting = tokio::spawn({
         let (session, q) = (session.clone(), q.clone());
-        async move { session.send(&q, &eight_kilobytes("last"), &SendOptions::default()).await }
+        async move {
+            session
+                .send(&q, &eight_kilobytes("last"), &SendOptions::default())
+                .await
+        }
     });
     assert_eq!(drain(&broker, &q).await[..sent], names(sent));
     or_timeout(waiting).await.unwrap().unwrap();
-    broker.wait_for_stats(&q, |counts| counts.enqueued == sent as u64 + 1).await;
+    broker
+        .wait_for_stats(&q, |counts| counts.enqueued == sent as u64 + 1)
+        .await;
     broker.stop();
 }
 
@@ -135,11 +162,18 @@ async fn in_flight_sends_stay_in_order_when_the_store_fills_up() {
         let result = poll_fn(|context| Poll::Ready(send.as_mut().poll(context))).await;
         sends.push((send, result));
     }
-    assert!(sends.last().unwrap().1.is_pending(), "the last send should be blocked");
+    assert!(
+        sends.last().unwrap().1.is_pending(),
+        "the last send should be blocked"
+    );
     let consumer = broker.consumer(Client, &q).await;
     for name in names(60) {
         let delivery = next(&consumer).await;
-        assert!(text(&delivery).starts_with(&format!("{name}.")), "got {}, expected {name}", text(&delivery));
+        assert!(
+            text(&delivery).starts_with(&format!("{name}.")),
+            "got {}, expected {name}",
+            text(&delivery)
+        );
         or_timeout(delivery.acknowledge()).await.unwrap();
     }
     for (send, result) in sends {
@@ -160,7 +194,14 @@ async fn store_capacity_does_not_shrink_when_it_is_repeatedly_filled_and_drained
     let sent = fill(&env, &broker, &q).await;
     for round in 0..6 {
         if round % 2 == 1 {
-            broker = env.restart(broker, if round == 1 { Shutdown::Stop } else { Shutdown::Kill });
+            broker = env.restart(
+                broker,
+                if round == 1 {
+                    Shutdown::Stop
+                } else {
+                    Shutdown::Kill
+                },
+            );
         }
         assert_eq!(drain(&broker, &q).await, names(sent), "in round {round}");
         // The same number of messages fits again, once space has been reclaimed.
@@ -196,7 +237,9 @@ async fn only_sends_fail_when_the_disk_is_full() {
     let broker = env.restart(broker, Shutdown::Kill);
     assert_eq!(drain(&broker, &q).await, names(sent)[3..]);
     let session = broker.session(Auto).await;
-    or_timeout(session.send(&q, &eight_kilobytes("again"), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(&q, &eight_kilobytes("again"), &SendOptions::default()))
+        .await
+        .unwrap();
     assert_eq!(drain(&broker, &q).await, ["again"]);
     broker.stop();
 }
@@ -214,7 +257,9 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
     let sends: Vec<_> = (0..10)
         .map(|_| {
             let (session, to, options) = (session.clone(), to.clone(), options.clone());
-            tokio::spawn(async move { session.send(&to, &eight_kilobytes("never"), &options).await })
+            tokio::spawn(
+                async move { session.send(&to, &eight_kilobytes("never"), &options).await },
+            )
         })
         .collect();
     for send in sends {
@@ -223,12 +268,28 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
         }
     }
     let error = or_timeout(session.commit()).await.unwrap_err();
-    assert!(matches!(error, JmsError::TransactionRolledBack { .. }), "{error:?}");
+    assert!(
+        matches!(error, JmsError::TransactionRolledBack { .. }),
+        "{error:?}"
+    );
     assert_eq!(broker.counts(&to).enqueued, 0);
-    assert_eq!(text(next(&consumer).await.message()), "taken", "the input should be redelivered");
-    or_timeout(session.send(&to, &Message::from_text("m1.small"), &SendOptions::default())).await.unwrap();
+    assert_eq!(
+        text(next(&consumer).await.message()),
+        "taken",
+        "the input should be redelivered"
+    );
+    or_timeout(session.send(
+        &to,
+        &Message::from_text("m1.small"),
+        &SendOptions::default(),
+    ))
+    .await
+    .unwrap();
     or_timeout(session.commit()).await.unwrap();
-    assert_eq!((drain(&broker, &from).await, drain(&broker, &to).await), (vec![], names(1)));
+    assert_eq!(
+        (drain(&broker, &from).await, drain(&broker, &to).await),
+        (vec![], names(1))
+    );
     broker.stop();
 }
 
@@ -242,17 +303,30 @@ async fn admin_copy_is_rejected_when_the_store_is_full() {
     let mut copies = 0;
     for round in 1.. {
         let copied = or_timeout(handle.copy_to(&target, all)).await.unwrap();
-        assert_eq!((copied.matched, copied.done + copied.rejected_full), (sent, sent), "{copied:?}");
+        assert_eq!(
+            (copied.matched, copied.done + copied.rejected_full),
+            (sent, sent),
+            "{copied:?}"
+        );
         copies += copied.done;
         if copied.rejected_full > 0 {
             break;
         }
         assert!(round < 100, "the store never became full");
     }
-    assert_eq!((broker.counts(&q).pending, broker.counts(&target).pending), (sent, copies));
+    assert_eq!(
+        (broker.counts(&q).pending, broker.counts(&target).pending),
+        (sent, copies)
+    );
     assert_eq!(or_timeout(handle.purge(all)).await.unwrap().done, sent);
     if copies > 0 {
-        assert_eq!(or_timeout(broker.broker.queue("away").unwrap().purge(all)).await.unwrap().done, copies);
+        assert_eq!(
+            or_timeout(broker.broker.queue("away").unwrap().purge(all))
+                .await
+                .unwrap()
+                .done,
+            copies
+        );
     }
     send_with_retry(&broker.session(Auto).await, &q, "later").await;
     assert_eq!(drain(&broker, &q).await, ["later"]);
@@ -270,28 +344,59 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
     // These stay below the reserve, of which a sender gets only a small share.
     for name in names(30) {
         let message = Message::from_text(format!("{name}.{}", "x".repeat(1_000)));
-        or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
+        or_timeout(session.send(&q, &message, &SendOptions::default()))
+            .await
+            .unwrap();
     }
     let handle = broker.broker.queue("q").unwrap();
     let mut copies = 0;
     for _ in 0..20 {
         // `copy_to` submits all of its copies to the store before it learns of the first rejection.
         let copied = or_timeout(handle.copy_to(&target, all)).await.unwrap();
-        assert_eq!((copied.matched, copied.done + copied.rejected_full), (30, 30), "{copied:?}");
+        assert_eq!(
+            (copied.matched, copied.done + copied.rejected_full),
+            (30, 30),
+            "{copied:?}"
+        );
         copies += copied.done;
-        let bytes: usize = env.segments().iter().map(|segment| env.contents(segment).len()).sum();
-        assert!(bytes <= LIMIT, "the journal is {bytes} bytes after {copies} copies");
+        let bytes: usize = env
+            .segments()
+            .iter()
+            .map(|segment| env.contents(segment).len())
+            .sum();
+        assert!(
+            bytes <= LIMIT,
+            "the journal is {bytes} bytes after {copies} copies"
+        );
     }
     assert!(copies > 0);
-    assert_eq!((broker.counts(&q).pending, broker.counts(&target).pending), (30, copies));
+    assert_eq!(
+        (broker.counts(&q).pending, broker.counts(&target).pending),
+        (30, copies)
+    );
     let error = send(&env, &session, &q, "never").await.unwrap_err();
     assert!(is_full(&error), "{error:?}");
     let broker = env.restart(broker, Shutdown::Kill);
-    assert_eq!((broker.counts(&q).pending, broker.counts(&target).pending), (30, copies));
-    assert_eq!(or_timeout(broker.broker.queue("q").unwrap().purge(all)).await.unwrap().done, 30);
+    assert_eq!(
+        (broker.counts(&q).pending, broker.counts(&target).pending),
+        (30, copies)
+    );
+    assert_eq!(
+        or_timeout(broker.broker.queue("q").unwrap().purge(all))
+            .await
+            .unwrap()
+            .done,
+        30
+    );
     send_with_retry(&broker.session(Auto).await, &q, "later").await;
     assert_eq!(drain(&broker, &q).await, ["later"]);
-    assert_eq!(or_timeout(broker.broker.queue("away").unwrap().purge(all)).await.unwrap().done, copies);
+    assert_eq!(
+        or_timeout(broker.broker.queue("away").unwrap().purge(all))
+            .await
+            .unwrap()
+            .done,
+        copies
+    );
     broker.stop();
 }
 
@@ -302,28 +407,50 @@ async fn dead_letter_from_a_durable_subscription_can_be_retried_when_the_store_i
         let (q, prices) = (queue("q"), Destination::topic("prices").unwrap());
         let broker = env.start();
         let url = format!("vm://{}?jms.clientID=c", broker.broker.name());
-        let connection = ConnectionFactory::from_url(&url).unwrap().create_connection().await.unwrap();
+        let connection = ConnectionFactory::from_url(&url)
+            .unwrap()
+            .create_connection()
+            .await
+            .unwrap();
         connection.start().unwrap();
         let session = connection.create_session(Client).await.unwrap();
-        let consumer = or_timeout(session.create_durable_consumer(&prices, "d")).await.unwrap();
+        let consumer = or_timeout(session.create_durable_consumer(&prices, "d"))
+            .await
+            .unwrap();
         send_text(&broker.session(Auto).await, &prices, "m1").await;
         let cause = Cause::failure("E1");
-        or_timeout(next(&consumer).await.release(Release::DeadLetter { cause })).await.unwrap();
+        or_timeout(next(&consumer).await.release(Release::DeadLetter { cause }))
+            .await
+            .unwrap();
         or_timeout(connection.close()).await.unwrap();
-        broker.wait_for_stats(&queue("DLQ.topic.prices"), |counts| counts.pending == 1).await;
+        broker
+            .wait_for_stats(&queue("DLQ.topic.prices"), |counts| counts.pending == 1)
+            .await;
         assert!(fill(&env, &broker, &q).await > 0);
         let dlq = broker.broker.queue("DLQ.topic.prices").unwrap();
-        assert_eq!(or_timeout(dlq.retry(all)).await.unwrap().done, 1, "{shutdown:?}");
+        assert_eq!(
+            or_timeout(dlq.retry(all)).await.unwrap().done,
+            1,
+            "{shutdown:?}"
+        );
         let totals = |broker: &RunningBroker| broker.broker.durable_subscriptions()[0].totals;
         let before = totals(&broker);
-        assert_eq!((before.enqueued, before.dead_lettered), (1, 1), "a retry should not count as a send");
+        assert_eq!(
+            (before.enqueued, before.dead_lettered),
+            (1, 1),
+            "a retry should not count as a send"
+        );
         let broker = env.restart(broker, shutdown);
         assert_eq!(totals(&broker), before, "{shutdown:?}");
         let [durable] = &*broker.broker.durable_subscriptions() else {
             panic!("expected exactly one subscription")
         };
         assert_eq!(durable.counts.pending, 1, "{shutdown:?}");
-        assert_eq!(broker.counts(&queue("DLQ.topic.prices")).pending, 0, "{shutdown:?}");
+        assert_eq!(
+            broker.counts(&queue("DLQ.topic.prices")).pending,
+            0,
+            "{shutdown:?}"
+        );
         broker.stop();
     }
 }

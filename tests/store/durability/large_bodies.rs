@@ -6,14 +6,18 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Message, SendOptions, Session};
 
-use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue};
+use crate::durability::support::{
+    RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue,
+};
 
 const MIB: usize = 1 << 20;
 const MEMORY_LIMIT_BYTES: u64 = 32 * MIB as u64;
 
 /// Builds a message whose body is a non-repeating byte pattern. The body's checksum is stored in a property.
 fn body(size: usize) -> Message {
-    let pattern: Vec<u8> = (0..65_521_u32).map(|index| (index ^ (index >> 8)) as u8).collect();
+    let pattern: Vec<u8> = (0..65_521_u32)
+        .map(|index| (index ^ (index >> 8)) as u8)
+        .collect();
     let mut bytes = pattern.repeat(size / pattern.len() + 1);
     bytes.truncate(size);
     for (index, block) in bytes.chunks_mut(65_521).enumerate() {
@@ -44,7 +48,9 @@ fn on_disk() -> TestEnv {
 }
 
 async fn send(session: &Session, message: &Message, options: &SendOptions) {
-    or_timeout(session.send(&queue("q"), message, options)).await.unwrap();
+    or_timeout(session.send(&queue("q"), message, options))
+        .await
+        .unwrap();
 }
 
 /// Asserts that the broker stays within its memory limit. If a message of `size` bytes exceeds the limit, the
@@ -52,7 +58,10 @@ async fn send(session: &Session, message: &Message, options: &SendOptions) {
 fn assert_bounded(broker: &RunningBroker, size: usize, stage: &str) {
     let used = broker.broker.memory_used();
     let bound = MEMORY_LIMIT_BYTES.max(size as u64 + 4_096);
-    assert!(used <= bound, "{used} bytes are used {stage}; expected at most {bound}");
+    assert!(
+        used <= bound,
+        "{used} bytes are used {stage}; expected at most {bound}"
+    );
 }
 
 #[tokio::test]
@@ -62,7 +71,12 @@ async fn body_stays_intact_through_restarts_redelivery_and_dead_lettering() {
         let q = queue("q");
         let message = body(size);
         let broker = env.start();
-        send(&broker.session(Auto).await, &message, &SendOptions::default()).await;
+        send(
+            &broker.session(Auto).await,
+            &message,
+            &SendOptions::default(),
+        )
+        .await;
         assert_bounded(&broker, size, "after the send");
         let mut broker = env.restart(broker, Shutdown::Stop);
         for count in 1..=3 {
@@ -80,7 +94,9 @@ async fn body_stays_intact_through_restarts_redelivery_and_dead_lettering() {
             }
         }
         let dead = queue("DLQ.q");
-        broker.wait_for_stats(&dead, |counts| counts.pending == 1).await;
+        broker
+            .wait_for_stats(&dead, |counts| counts.pending == 1)
+            .await;
         let broker = env.restart(broker, Shutdown::Stop);
         let delivery = next(&broker.consumer(Client, &dead).await).await;
         assert_intact(&delivery, "in the dead-letter queue");
@@ -88,7 +104,11 @@ async fn body_stays_intact_through_restarts_redelivery_and_dead_lettering() {
         broker.stop();
         let broker = env.start();
         broker.stop();
-        assert_eq!(env.large_files(), Vec::<PathBuf>::new(), "large message files should be removed");
+        assert_eq!(
+            env.large_files(),
+            Vec::<PathBuf>::new(),
+            "large message files should be removed"
+        );
     }
 }
 
@@ -101,10 +121,14 @@ async fn expired_large_message_is_dead_lettered_intact() {
         send(&broker.session(Auto).await, &body(size), &options).await;
         let broker = env.restart(broker, Shutdown::Stop);
         env.clock.advance(Duration::from_secs(2));
-        broker.wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == 1).await;
+        broker
+            .wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == 1)
+            .await;
         let broker = env.restart(broker, Shutdown::Stop);
         assert_intact(
-            next(&broker.consumer(Auto, &queue("DLQ.q")).await).await.message(),
+            next(&broker.consumer(Auto, &queue("DLQ.q")).await)
+                .await
+                .message(),
             "after its expiry",
         );
         broker.stop();
@@ -124,8 +148,14 @@ async fn many_large_messages_stay_within_memory_limit() {
     let broker = env.restart(broker, Shutdown::Stop);
     // Prefetched messages stay in memory regardless of the limit, so use a prefetch of 1.
     let (first, second) = (broker.session(Auto).await, broker.session(Auto).await);
-    let first = first.create_consumer_with_prefetch(&queue("q"), 1).await.unwrap();
-    let second = second.create_consumer_with_prefetch(&queue("q"), 1).await.unwrap();
+    let first = first
+        .create_consumer_with_prefetch(&queue("q"), 1)
+        .await
+        .unwrap();
+    let second = second
+        .create_consumer_with_prefetch(&queue("q"), 1)
+        .await
+        .unwrap();
     for _ in 0..10 {
         // Receiving is cancel safe, so the other branch loses nothing.
         let delivery = tokio::select! {
@@ -151,13 +181,31 @@ async fn large_message_is_stored_atomically_if_the_broker_crashes_during_the_sen
         files.crash_at(files.operations() + step, step);
         let session = broker.session(Auto).await;
         let sent = or_timeout(session.send(&queue("q"), &message, &SendOptions::default())).await;
-        let shutdown = if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) };
+        let shutdown = if step % 2 == 0 {
+            Shutdown::Kill
+        } else {
+            Shutdown::PowerCut(step)
+        };
         let broker = env.restart(broker, shutdown);
         let pending = broker.counts(&queue("q")).pending;
-        assert!(pending == 1 || sent.is_err(), "a confirmed message was lost; {:?}", files.log());
-        assert_eq!(env.large_files().len() as u64, pending, "step {step}: {:?}", env.large_files());
+        assert!(
+            pending == 1 || sent.is_err(),
+            "a confirmed message was lost; {:?}",
+            files.log()
+        );
+        assert_eq!(
+            env.large_files().len() as u64,
+            pending,
+            "step {step}: {:?}",
+            env.large_files()
+        );
         if pending == 1 {
-            assert_intact(next(&broker.consumer(Auto, &queue("q")).await).await.message(), "after a crash");
+            assert_intact(
+                next(&broker.consumer(Auto, &queue("q")).await)
+                    .await
+                    .message(),
+                "after a crash",
+            );
         }
         broker.stop();
         if sent.is_ok() {

@@ -7,8 +7,8 @@ use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::DeliveryMode::{NonPersistent, Persistent};
 use corriere_core::xa::Vote;
 use corriere_core::{
-    Consumer, ConsumerOptions, DeliveryMode, Destination, DestinationPattern, Message, Selector, SendOptions,
-    Session, Xid,
+    Consumer, ConsumerOptions, DeliveryMode, Destination, DestinationPattern, Message, Selector,
+    SendOptions, Session, Xid,
 };
 use tempfile::TempDir;
 
@@ -38,20 +38,37 @@ fn body(number: u32) -> String {
     format!("m{number}.{}", "x".repeat(MESSAGE_BYTES))
 }
 
-async fn send_all(broker: &RunningBroker, session: &Session, to: &Destination, options: &SendOptions) {
+async fn send_all(
+    broker: &RunningBroker,
+    session: &Session,
+    to: &Destination,
+    options: &SendOptions,
+) {
     for number in 0..COUNT {
         let mut message = Message::from_text(body(number));
-        message.set_property("parity", i64::from(number % 2)).unwrap();
-        or_timeout(session.send(to, &message, options)).await.unwrap();
+        message
+            .set_property("parity", i64::from(number % 2))
+            .unwrap();
+        or_timeout(session.send(to, &message, options))
+            .await
+            .unwrap();
         assert!(broker.broker.memory_used() <= 2 * MEMORY_LIMIT_BYTES);
     }
 }
 
 async fn expect_numbers(consumer: &Consumer, numbers: impl IntoIterator<Item = u32>) {
     for number in numbers {
-        assert!(text(next(consumer).await.message()) == body(number), "expected message {number}");
+        assert!(
+            text(next(consumer).await.message()) == body(number),
+            "expected message {number}"
+        );
     }
-    assert!(or_timeout(consumer.receive_no_wait()).await.unwrap().is_none());
+    assert!(
+        or_timeout(consumer.receive_no_wait())
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test]
@@ -67,14 +84,23 @@ async fn large_transaction_reaches_every_kind_of_topic_subscriber() {
             session.create_consumer_with(&prices, &no_local).await,
             session.create_consumer(&topic("prices.>")).await,
             session.create_shared_consumer(&prices, "shared").await,
-            session.create_shared_durable_consumer(&prices, "durable").await,
-            session.create_shared_durable_consumer(&topic("*.eu"), "wildcard").await,
+            session
+                .create_shared_durable_consumer(&prices, "durable")
+                .await,
+            session
+                .create_shared_durable_consumer(&topic("*.eu"), "wildcard")
+                .await,
         ];
         let selective = [
             session.create_consumer_with(&prices, &odd).await,
-            session.create_shared_durable_consumer_with(&prices, "odd", &odd).await,
+            session
+                .create_shared_durable_consumer_with(&prices, "odd", &odd)
+                .await,
         ];
-        let local = publisher.create_consumer_with(&prices, &no_local).await.unwrap();
+        let local = publisher
+            .create_consumer_with(&prices, &no_local)
+            .await
+            .unwrap();
         send_all(&broker, &publisher, &prices, &mode(delivery_mode)).await;
         or_timeout(publisher.rollback()).await.unwrap();
         send_all(&broker, &publisher, &prices, &mode(delivery_mode)).await;
@@ -101,7 +127,8 @@ async fn large_transaction_reaches_virtual_topics_composites_and_temporary_desti
             session.create_temporary_queue().await.unwrap(),
             session.create_temporary_topic().await.unwrap(),
         ];
-        let [temporary_queue, temporary_topic] = temporaries.each_ref().map(|it| Destination::clone(it));
+        let [temporary_queue, temporary_topic] =
+            temporaries.each_ref().map(|it| Destination::clone(it));
         let mut sources = vec![queue("a"), queue("b"), topic("c"), topic("VirtualTopic.t")];
         sources.extend(VIRTUAL_QUEUES.map(queue));
         sources.extend([temporary_queue.clone(), temporary_topic.clone()]);
@@ -109,7 +136,12 @@ async fn large_transaction_reaches_virtual_topics_composites_and_temporary_desti
         for source in &sources {
             consumers.push(session.create_consumer(source).await.unwrap());
         }
-        for to in [topic("VirtualTopic.t"), queue("a,b,topic://c"), temporary_queue, temporary_topic] {
+        for to in [
+            topic("VirtualTopic.t"),
+            queue("a,b,topic://c"),
+            temporary_queue,
+            temporary_topic,
+        ] {
             send_all(&broker, &sender, &to, &mode(delivery_mode)).await;
         }
         or_timeout(sender.commit()).await.unwrap();
@@ -125,11 +157,15 @@ async fn large_transaction_reaches_virtual_topics_composites_and_temporary_desti
 async fn large_transaction_reaches_the_scheduler_and_last_value_destinations() {
     for delivery_mode in [Persistent, NonPersistent] {
         let (mut env, _directory) = env_with_temporary_storage();
-        for pattern in [DestinationPattern::queue("latest"), DestinationPattern::topic("latest")] {
+        for pattern in [
+            DestinationPattern::queue("latest"),
+            DestinationPattern::topic("latest"),
+        ] {
             let policy = DestinationPolicy::new(pattern.unwrap());
-            env.config
-                .policies
-                .push(DestinationPolicy { last_value_key: Some("parity".to_owned()), ..policy });
+            env.config.policies.push(DestinationPolicy {
+                last_value_key: Some("parity".to_owned()),
+                ..policy
+            });
         }
         let (broker, delay) = (env.start(), Duration::from_secs(1));
         let (sender, session) = (broker.session(Transacted).await, broker.session(Auto).await);
@@ -139,13 +175,20 @@ async fn large_transaction_reaches_the_scheduler_and_last_value_destinations() {
         send_all(&broker, &sender, &queue("latest"), &mode(delivery_mode)).await;
         send_all(&broker, &sender, &topic("latest"), &mode(delivery_mode)).await;
         or_timeout(sender.commit()).await.unwrap();
-        broker.wait_for_stats(&queue("latest"), |stats| stats.pending == 2).await;
-        expect_numbers(&session.create_consumer(&queue("latest")).await.unwrap(), COUNT - 2..COUNT).await;
+        broker
+            .wait_for_stats(&queue("latest"), |stats| stats.pending == 2)
+            .await;
+        expect_numbers(
+            &session.create_consumer(&queue("latest")).await.unwrap(),
+            COUNT - 2..COUNT,
+        )
+        .await;
         expect_numbers(&subscriber, COUNT - 2..COUNT).await;
         let later = session.create_consumer(&queue("later")).await.unwrap();
         expect_numbers(&later, []).await;
         env.clock.advance(delay);
-        env.with_clock_running(expect_numbers(&later, 0..COUNT)).await;
+        env.with_clock_running(expect_numbers(&later, 0..COUNT))
+            .await;
         broker.stop();
     }
 }
@@ -153,14 +196,28 @@ async fn large_transaction_reaches_the_scheduler_and_last_value_destinations() {
 /// Without temporary storage, only the store can take the messages.
 #[tokio::test]
 async fn large_prepared_branch_on_a_virtual_topic_commits_before_or_after_a_restart() {
-    for shutdown in [None, Some(Shutdown::Stop), Some(Shutdown::Kill), Some(Shutdown::PowerCut(1))] {
+    for shutdown in [
+        None,
+        Some(Shutdown::Stop),
+        Some(Shutdown::Kill),
+        Some(Shutdown::PowerCut(1)),
+    ] {
         let mut env = TestEnv::simulated();
         env.config.memory_limit = MEMORY_LIMIT_BYTES;
         let (mut broker, to) = (env.start(), topic("VirtualTopic.t"));
-        let xid = Xid { format: 1, global: "large".into(), branch: "b".into() };
+        let xid = Xid {
+            format: 1,
+            global: "large".into(),
+            branch: "b".into(),
+        };
         let mut xa = broker.connect().await.create_xa_session().await.unwrap();
         broker.drain(&queue(&VIRTUAL_QUEUES.join(","))).await;
-        xa.create_shared_durable_consumer(&to, "s").await.unwrap().close().await.unwrap();
+        xa.create_shared_durable_consumer(&to, "s")
+            .await
+            .unwrap()
+            .close()
+            .await
+            .unwrap();
         xa.start(&xid).await.unwrap();
         send_all(&broker, &xa, &to, &mode(Persistent)).await;
         xa.end(&xid).await.unwrap();
@@ -172,9 +229,20 @@ async fn large_prepared_branch_on_a_virtual_topic_commits_before_or_after_a_rest
         assert_eq!(broker.counts(&to).pending, 0);
         or_timeout(xa.commit(&xid)).await.unwrap();
         let session = broker.session(Auto).await;
-        expect_numbers(&session.create_shared_durable_consumer(&to, "s").await.unwrap(), 0..COUNT).await;
+        expect_numbers(
+            &session
+                .create_shared_durable_consumer(&to, "s")
+                .await
+                .unwrap(),
+            0..COUNT,
+        )
+        .await;
         for name in VIRTUAL_QUEUES {
-            expect_numbers(&session.create_consumer(&queue(name)).await.unwrap(), 0..COUNT).await;
+            expect_numbers(
+                &session.create_consumer(&queue(name)).await.unwrap(),
+                0..COUNT,
+            )
+            .await;
         }
         broker.stop();
     }
@@ -188,20 +256,33 @@ async fn transaction_can_receive_more_than_memory_without_blocking_producers() {
         env.config.memory_limit = 8 * MIB as u64;
         let (broker, q) = (env.start(), queue("q"));
         let (producer, session) = (broker.session(Auto).await, broker.session(Transacted).await);
-        let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
+        let consumer = session
+            .create_consumer_with_prefetch(&q, prefetch)
+            .await
+            .unwrap();
         let message = |number: u8| Message::from_bytes(vec![number; MIB / 2]);
         for number in 0..40 {
-            or_timeout(producer.send(&q, &message(number), &mode(delivery_mode))).await.unwrap();
+            or_timeout(producer.send(&q, &message(number), &mode(delivery_mode)))
+                .await
+                .unwrap();
             next(&consumer).await;
         }
-        wait_until("the received messages are paged out", || broker.broker.memory_used() <= 8 * MIB as u64)
-            .await;
+        wait_until("the received messages are paged out", || {
+            broker.broker.memory_used() <= 8 * MIB as u64
+        })
+        .await;
         or_timeout(session.rollback()).await.unwrap();
         for number in 0..40 {
-            assert!(next(&consumer).await.body() == message(number).body(), "{number}");
+            assert!(
+                next(&consumer).await.body() == message(number).body(),
+                "{number}"
+            );
         }
         or_timeout(session.commit()).await.unwrap();
-        assert_eq!((broker.counts(&q).pending, broker.broker.memory_used()), (0, 0));
+        assert_eq!(
+            (broker.counts(&q).pending, broker.broker.memory_used()),
+            (0, 0)
+        );
         broker.stop();
     }
 }

@@ -5,11 +5,17 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, Release, SendOptions};
 
-use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text};
+use crate::durability::support::{
+    RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text,
+};
 
 fn totals(broker: &RunningBroker, destination: &Destination) -> (u64, u64, u64) {
-    let LifetimeStats { enqueued, acknowledged, dead_lettered, .. } =
-        broker.broker.totals(destination).unwrap_or_default();
+    let LifetimeStats {
+        enqueued,
+        acknowledged,
+        dead_lettered,
+        ..
+    } = broker.broker.totals(destination).unwrap_or_default();
     (enqueued, acknowledged, dead_lettered)
 }
 
@@ -20,8 +26,11 @@ async fn run_workload(broker: &RunningBroker, q: &Destination) {
     for _ in 0..5 {
         send_text(&sender, q, "m").await;
     }
-    let options = SendOptions::default().with_delivery_mode(corriere_core::DeliveryMode::NonPersistent);
-    or_timeout(sender.send(&queue("other"), &Message::from_text("not kept"), &options)).await.unwrap();
+    let options =
+        SendOptions::default().with_delivery_mode(corriere_core::DeliveryMode::NonPersistent);
+    or_timeout(sender.send(&queue("other"), &Message::from_text("not kept"), &options))
+        .await
+        .unwrap();
     let session = broker.session(Transacted).await;
     for _ in 0..2 {
         send_text(&session, q, "m").await;
@@ -43,8 +52,12 @@ async fn run_workload(broker: &RunningBroker, q: &Destination) {
     let consumer = session.create_consumer(q).await.unwrap();
     let delivery = next(&consumer).await;
     let cause = Cause::failure("no");
-    or_timeout(delivery.release(Release::DeadLetter { cause })).await.unwrap();
-    or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
+    or_timeout(delivery.release(Release::DeadLetter { cause }))
+        .await
+        .unwrap();
+    or_timeout(next(&consumer).await.acknowledge())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -55,12 +68,28 @@ async fn lifetime_stats_count_each_message_once_across_restarts() {
         let mut broker = env.start();
         for round in 1..=4 {
             run_workload(&broker, &q).await;
-            assert_eq!(totals(&broker, &q), (9 * round, 3 * round, round), "before {shutdown:?}");
+            assert_eq!(
+                totals(&broker, &q),
+                (9 * round, 3 * round, round),
+                "before {shutdown:?}"
+            );
             broker = env.restart(broker, shutdown);
-            assert_eq!(totals(&broker, &q), (9 * round, 3 * round, round), "after {shutdown:?}");
+            assert_eq!(
+                totals(&broker, &q),
+                (9 * round, 3 * round, round),
+                "after {shutdown:?}"
+            );
             let counts = broker.counts(&q);
-            assert_eq!((counts.recovered, counts.pending), (5 * round, 5 * round), "{shutdown:?}");
-            assert_eq!(totals(&broker, &queue("DLQ.q")), (0, 0, 0), "dead letters should not count as sends");
+            assert_eq!(
+                (counts.recovered, counts.pending),
+                (5 * round, 5 * round),
+                "{shutdown:?}"
+            );
+            assert_eq!(
+                totals(&broker, &queue("DLQ.q")),
+                (0, 0, 0),
+                "dead letters should not count as sends"
+            );
             assert_eq!(
                 totals(&broker, &queue("other")),
                 (0, 0, 0),

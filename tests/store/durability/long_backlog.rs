@@ -20,22 +20,39 @@ async fn long_backlog_stays_within_memory_limit_and_drains_in_order() {
     let session = broker.session(Transacted).await;
     for number in 0..count {
         let message = Message::from_text(format!("m{number}"));
-        or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
+        or_timeout(session.send(&q, &message, &SendOptions::default()))
+            .await
+            .unwrap();
         if number % 500 == 499 || number + 1 == count {
             or_timeout(session.commit()).await.unwrap();
-            assert!(broker.broker.memory_used() <= limit, "{number}: {}", broker.broker.memory_used());
+            assert!(
+                broker.broker.memory_used() <= limit,
+                "{number}: {}",
+                broker.broker.memory_used()
+            );
         }
     }
     let broker = env.restart(broker, Shutdown::Stop);
     assert_eq!(broker.counts(&q).pending, count as u64);
-    let consumer = broker.session(Auto).await.create_consumer_with_prefetch(&q, 100).await.unwrap();
+    let consumer = broker
+        .session(Auto)
+        .await
+        .create_consumer_with_prefetch(&q, 100)
+        .await
+        .unwrap();
     for number in 0..count {
         assert_eq!(text(next(&consumer).await.message()), format!("m{number}"));
         if number % 1_000 == 0 {
-            assert!(broker.broker.memory_used() <= limit, "{number}: {}", broker.broker.memory_used());
+            assert!(
+                broker.broker.memory_used() <= limit,
+                "{number}: {}",
+                broker.broker.memory_used()
+            );
         }
     }
-    broker.wait_for_stats(&q, |counts| counts.pending == 0).await;
+    broker
+        .wait_for_stats(&q, |counts| counts.pending == 0)
+        .await;
     let broker = env.restart(broker, Shutdown::Stop);
     assert_eq!(broker.drain(&q).await, []);
     broker.stop();

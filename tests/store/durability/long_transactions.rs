@@ -75,14 +75,20 @@ async fn transaction_spanning_segments_survives_restart() {
         let session = broker.session(Transacted).await;
         for number in 1..=60 {
             let message = Message::from_text(format!("m{number}.{}", "x".repeat(2_000)));
-            or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
+            or_timeout(session.send(&q, &message, &SendOptions::default()))
+                .await
+                .unwrap();
         }
         or_timeout(session.commit()).await.unwrap();
         assert!(env.segments().len() > 5, "{:?}", env.segments());
         let broker = env.restart(broker, shutdown);
         let seen = broker.drain(&q).await;
         assert_eq!(seen.len(), 60, "{shutdown:?}");
-        assert!(seen.iter().zip(1..).all(|(seen, number)| seen.text.starts_with(&format!("m{number}."))));
+        assert!(
+            seen.iter()
+                .zip(1..)
+                .all(|(seen, number)| seen.text.starts_with(&format!("m{number}.")))
+        );
         broker.stop();
     }
 }
@@ -116,12 +122,20 @@ async fn transaction_larger_than_memory_can_commit_or_roll_back() {
         let session = broker.session(Transacted).await;
         let consumer = session.create_consumer(&q).await.unwrap();
         for number in 0..count {
-            assert_eq!(text(next(&consumer).await.message()), body(number), "{shutdown:?}");
+            assert_eq!(
+                text(next(&consumer).await.message()),
+                body(number),
+                "{shutdown:?}"
+            );
         }
         or_timeout(session.commit()).await.unwrap();
         eventually("obsolete segments to be reclaimed", || {
             let left = env.segments().len();
-            if left <= 2 { Ok(()) } else { Err(format!("{left} segments")) }
+            if left <= 2 {
+                Ok(())
+            } else {
+                Err(format!("{left} segments"))
+            }
         })
         .await;
         broker.stop();

@@ -27,7 +27,9 @@ async fn broker_without_a_checkpoint_fails_to_start_but_its_messages_can_be_salv
     let unacknowledged = next(&consumer).await.with_individual_ack();
     for number in 2..=40 {
         send_text(&sender, &q, &format!("m{number}.{padding}")).await;
-        or_timeout(next(&consumer).await.with_individual_ack().acknowledge()).await.unwrap();
+        or_timeout(next(&consumer).await.with_individual_ack().acknowledge())
+            .await
+            .unwrap();
     }
     drop(unacknowledged);
     env.shutdown(broker, Shutdown::Stop);
@@ -43,10 +45,20 @@ async fn broker_without_a_checkpoint_fails_to_start_but_its_messages_can_be_salv
     let error = env.open().unwrap_err();
     assert!(matches!(error, OpenError::Missing { .. }), "{error:?}");
     let message = error.to_string();
-    for fragment in [state.to_str().unwrap(), "checkpoint", "corriere store repair"] {
-        assert!(message.contains(fragment), "`{fragment}` should be in: {message}");
+    for fragment in [
+        state.to_str().unwrap(),
+        "checkpoint",
+        "corriere store repair",
+    ] {
+        assert!(
+            message.contains(fragment),
+            "`{fragment}` should be in: {message}"
+        );
     }
-    assert!(env.journal_contents() == before, "the failed open modified the journal");
+    assert!(
+        env.journal_contents() == before,
+        "the failed open modified the journal"
+    );
 
     // Repair must restore the live message, and may also restore consumed ones.
     let dest = PathBuf::from("/data/repaired");

@@ -5,7 +5,8 @@ use corriere_core::message::Priority;
 use corriere_core::{Message, SendOptions};
 
 use crate::durability::support::{
-    Shutdown, TestEnv, first_deliveries, next, nth, or_timeout, queue, receive_summaries, send_text, text,
+    Shutdown, TestEnv, first_deliveries, next, nth, or_timeout, queue, receive_summaries,
+    send_text, text,
 };
 
 const SHUTDOWNS: [Shutdown; 3] = [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(7)];
@@ -20,7 +21,11 @@ async fn send_order_is_preserved_across_restarts() {
             broker.send(&q, start * 25 + 1..=(start + 1) * 25).await;
             broker = env.restart(broker, shutdown);
         }
-        assert_eq!(broker.drain(&q).await, first_deliveries(1..=100), "{shutdown:?}");
+        assert_eq!(
+            broker.drain(&q).await,
+            first_deliveries(1..=100),
+            "{shutdown:?}"
+        );
         broker.stop();
     }
 }
@@ -37,7 +42,9 @@ async fn priority_order_is_preserved_across_restarts() {
         for number in 0..60 {
             let priority = u8::try_from(priority_of(number)).unwrap();
             let options = SendOptions::default().with_priority(Priority::new(priority).unwrap());
-            or_timeout(session.send(&q, &Message::from_text(format!("m{number}")), &options)).await.unwrap();
+            or_timeout(session.send(&q, &Message::from_text(format!("m{number}")), &options))
+                .await
+                .unwrap();
             expected.push(number);
         }
         expected.sort_by_key(|number| (9 - priority_of(*number), *number));
@@ -50,7 +57,12 @@ async fn priority_order_is_preserved_across_restarts() {
             seen.push(text(&delivery).to_owned());
             or_timeout(delivery.acknowledge()).await.unwrap();
         }
-        send_text(&broker.session(Auto).await, &queue("other"), "makes the acknowledgements durable").await;
+        send_text(
+            &broker.session(Auto).await,
+            &queue("other"),
+            "makes the acknowledgements durable",
+        )
+        .await;
         let broker = env.restart(broker, shutdown);
         seen.extend(broker.drain(&q).await.into_iter().map(|seen| seen.text));
         let expected: Vec<_> = expected.iter().map(|number| format!("m{number}")).collect();
@@ -73,7 +85,9 @@ async fn rolled_back_messages_keep_their_position_in_the_queue() {
         or_timeout(consumer.close()).await.unwrap();
         broker.send(&q, 7..=8).await;
         let broker = env.restart(broker, shutdown);
-        let mut expected: Vec<_> = (1..=3).map(|number| nth(&format!("m{number}"), 2)).collect();
+        let mut expected: Vec<_> = (1..=3)
+            .map(|number| nth(&format!("m{number}"), 2))
+            .collect();
         expected.extend(first_deliveries(4..=8));
         assert_eq!(broker.drain(&q).await, expected, "{shutdown:?}");
         broker.stop();
@@ -86,7 +100,10 @@ async fn messages_sent_in_transactions_are_enqueued_in_commit_order() {
         let mut env = TestEnv::simulated();
         let q = queue("q");
         let broker = env.start();
-        let (early, late) = (broker.session(Transacted).await, broker.session(Transacted).await);
+        let (early, late) = (
+            broker.session(Transacted).await,
+            broker.session(Transacted).await,
+        );
         send_text(&late, &q, "m4").await;
         send_text(&early, &q, "m2").await;
         send_text(&late, &q, "m5").await;
@@ -97,7 +114,11 @@ async fn messages_sent_in_transactions_are_enqueued_in_commit_order() {
         let lost = broker.session(Transacted).await;
         send_text(&lost, &q, "never committed").await;
         let broker = env.restart(broker, shutdown);
-        assert_eq!(broker.drain(&q).await, first_deliveries(1..=5), "{shutdown:?}");
+        assert_eq!(
+            broker.drain(&q).await,
+            first_deliveries(1..=5),
+            "{shutdown:?}"
+        );
         broker.stop();
     }
 }
@@ -112,7 +133,9 @@ async fn restart_drops_only_non_persistent_messages() {
         SendOptions::default().with_delivery_mode(corriere_core::DeliveryMode::NonPersistent);
     for number in 1..=4 {
         send_text(&session, &q, &format!("m{number}")).await;
-        or_timeout(session.send(&q, &Message::from_text("not kept"), &non_persistent)).await.unwrap();
+        or_timeout(session.send(&q, &Message::from_text("not kept"), &non_persistent))
+            .await
+            .unwrap();
     }
     let broker = env.restart(broker, Shutdown::Stop);
     assert_eq!(broker.drain(&q).await, first_deliveries(1..=4));

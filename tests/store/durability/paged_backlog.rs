@@ -30,7 +30,9 @@ async fn fill(env: &mut TestEnv) -> (RunningBroker, Vec<i32>) {
         let options = SendOptions::default()
             .with_priority(Priority::new(priority(n)).ok())
             .with_time_to_live((n % 3 == 0).then_some(TIME_TO_LIVE));
-        or_timeout(session.send(&queue("q"), &message, &options)).await.unwrap();
+        or_timeout(session.send(&queue("q"), &message, &options))
+            .await
+            .unwrap();
         if n % 100 == 99 {
             or_timeout(session.commit()).await.unwrap();
         }
@@ -43,7 +45,12 @@ async fn fill(env: &mut TestEnv) -> (RunningBroker, Vec<i32>) {
 }
 
 async fn browse(broker: &RunningBroker, name: &str) -> Vec<i32> {
-    let mut browser = broker.session(Auto).await.create_browser(&queue(name)).await.unwrap();
+    let mut browser = broker
+        .session(Auto)
+        .await
+        .create_browser(&queue(name))
+        .await
+        .unwrap();
     let mut numbers = Vec::new();
     while let Some(message) = or_timeout(browser.next()).await.unwrap() {
         numbers.push(number(&message));
@@ -57,10 +64,16 @@ async fn paged_backlog_stays_in_order_across_rollbacks_and_restarts() {
         let mut env = TestEnv::simulated();
         env.config.prioritized_messages = is_prioritized;
         let (mut broker, order) = fill(&mut env).await;
-        for (part, shutdown) in order.chunks(400).zip([Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(3)])
+        for (part, shutdown) in
+            order
+                .chunks(400)
+                .zip([Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(3)])
         {
             let session = broker.session(Transacted).await;
-            let consumer = session.create_consumer_with_prefetch(&queue("q"), prefetch).await.unwrap();
+            let consumer = session
+                .create_consumer_with_prefetch(&queue("q"), prefetch)
+                .await
+                .unwrap();
             for batch in part.chunks(50) {
                 next(&consumer).await;
                 or_timeout(session.rollback()).await.unwrap();
@@ -86,18 +99,24 @@ async fn paged_out_messages_can_be_moved_expired_browsed_and_matched_by_selector
         }
         let (moved, mut rest): (Vec<_>, Vec<_>) = order.iter().partition(|n| *n % 21 == 1);
         let handle = broker.broker.queue("q").unwrap();
-        or_timeout(handle.move_to(&queue("moved"), |it| moved.contains(&number(it)))).await.unwrap();
+        or_timeout(handle.move_to(&queue("moved"), |it| moved.contains(&number(it))))
+            .await
+            .unwrap();
         assert_eq!(browse(&broker, "moved").await, moved);
 
         env.clock.advance(TIME_TO_LIVE);
-        broker.wait_for_stats(&queue("DLQ.q"), |stats| stats.pending == COUNT as u64 / 3).await;
+        broker
+            .wait_for_stats(&queue("DLQ.q"), |stats| stats.pending == COUNT as u64 / 3)
+            .await;
         rest.retain(|n| n % 3 != 0);
         assert_eq!(browse(&broker, "q").await, rest);
 
         let last = rest.pop().unwrap();
         let session = broker.session(Auto).await;
-        let consumer =
-            session.create_consumer_with_selector(&queue("q"), &format!("n = {last}")).await.unwrap();
+        let consumer = session
+            .create_consumer_with_selector(&queue("q"), &format!("n = {last}"))
+            .await
+            .unwrap();
         assert_eq!(number(next(&consumer).await.message()), last);
         broker.stop();
     }

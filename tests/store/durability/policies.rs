@@ -12,13 +12,18 @@ use crate::durability::support::*;
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn last_value(pattern: DestinationPattern) -> DestinationPolicy {
-    DestinationPolicy { last_value_key: Some("key".to_owned()), ..DestinationPolicy::new(pattern) }
+    DestinationPolicy {
+        last_value_key: Some("key".to_owned()),
+        ..DestinationPolicy::new(pattern)
+    }
 }
 
 async fn send_value(session: &Session, to: &Destination, key: i32, number: i32) {
     let mut message = Message::from_text(format!("m{number}"));
     message.set_property("key", key).unwrap();
-    or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(to, &message, &SendOptions::default()))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -42,7 +47,8 @@ async fn last_value_queue_keeps_only_the_latest_values_across_paging_and_restart
 }
 
 #[tokio::test]
-async fn outdated_value_in_flight_during_a_crash_is_not_redelivered_after_its_replacement_was_consumed() {
+async fn outdated_value_in_flight_during_a_crash_is_not_redelivered_after_its_replacement_was_consumed()
+ {
     let (mut env, q) = (TestEnv::simulated(), queue("q"));
     env.config.policies = vec![last_value(DestinationPattern::queue("q").unwrap())];
     let broker = env.start();
@@ -70,19 +76,30 @@ async fn dead_letter_queue_names_and_expiration_follow_the_configuration() {
     let mut env = TestEnv::simulated();
     env.config.dead_letter_queue = Some("{name}.failed".to_owned());
     env.config.dead_letter_expiration = MINUTE;
-    env.config.policies =
-        vec![dead_letter_to("payments", "audit.review"), dead_letter_to("audit.>", "audit.archive")];
+    env.config.policies = vec![
+        dead_letter_to("payments", "audit.review"),
+        dead_letter_to("audit.>", "audit.archive"),
+    ];
     let broker = env.start();
-    let (session, options) = (broker.session(Auto).await, SendOptions::default().with_time_to_live(MINUTE));
+    let (session, options) = (
+        broker.session(Auto).await,
+        SendOptions::default().with_time_to_live(MINUTE),
+    );
     for name in ["orders", "payments", "retried"] {
-        session.send(&queue(name), &Message::from_text(name), &options).await.unwrap();
+        session
+            .send(&queue(name), &Message::from_text(name), &options)
+            .await
+            .unwrap();
     }
     let advance_until_only = async |expected: &[&str]| {
         env.clock.advance(MINUTE);
         eventually("the dead letters to move", || {
             let all = broker.broker.destinations();
-            let filled: Vec<_> =
-                all.iter().filter(|it| broker.counts(it).pending > 0).map(Destination::name).collect();
+            let filled: Vec<_> = all
+                .iter()
+                .filter(|it| broker.counts(it).pending > 0)
+                .map(Destination::name)
+                .collect();
             if filled == expected && broker.broker.pending_writes() == 0 {
                 Ok(())
             } else {
@@ -92,7 +109,13 @@ async fn dead_letter_queue_names_and_expiration_follow_the_configuration() {
         .await;
     };
     advance_until_only(&["audit.review", "orders.failed", "retried.failed"]).await;
-    broker.broker.queue("retried.failed").unwrap().retry(all).await.unwrap();
+    broker
+        .broker
+        .queue("retried.failed")
+        .unwrap()
+        .retry(all)
+        .await
+        .unwrap();
     advance_until_only(&["audit.archive", "retried"]).await;
     advance_until_only(&["retried"]).await;
 }
@@ -105,16 +128,35 @@ fn configuration_check_rejects_dead_letter_cycles_and_invalid_names() {
              policies.b = { queue = 'b.*', dead_letter_queue = 'a' }",
             "b.x -> a -> b.x",
         ),
-        ("policies.a = { queue = 'a', dead_letter_queue = 'a' }", "its own dead-letter queue"),
+        (
+            "policies.a = { queue = 'a', dead_letter_queue = 'a' }",
+            "its own dead-letter queue",
+        ),
         ("dead_letter_queue = '{name}'", "its own dead-letter queue"),
-        ("dead_letter_queue = '{queue}.failed'", "optionally with one `{name}`"),
-        ("dead_letter_queue = 'a'\ndead_letter_strategy = 'discard'", "remove one"),
-        ("scheduler_time_zone = 'Europe/Atlantis'", "scheduler_time_zone"),
+        (
+            "dead_letter_queue = '{queue}.failed'",
+            "optionally with one `{name}`",
+        ),
+        (
+            "dead_letter_queue = 'a'\ndead_letter_strategy = 'discard'",
+            "remove one",
+        ),
+        (
+            "scheduler_time_zone = 'Europe/Atlantis'",
+            "scheduler_time_zone",
+        ),
     ] {
         let document =
-            corriere::config::Document::from_text("config.toml", &format!("[broker]\n{keys}")).unwrap();
-        let error =
-            corriere::Application::from_document(document).listeners([]).check().unwrap_err().to_string();
-        assert!(error.contains(reason) && error.contains("config.toml"), "{error}");
+            corriere::config::Document::from_text("config.toml", &format!("[broker]\n{keys}"))
+                .unwrap();
+        let error = corriere::Application::from_document(document)
+            .listeners([])
+            .check()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(reason) && error.contains("config.toml"),
+            "{error}"
+        );
     }
 }

@@ -36,16 +36,25 @@ async fn message_waits_for_the_rest_of_its_redelivery_delay_after_a_restart() {
         broker.send(&q, 1..=2).await;
         let session = broker.session(Transacted).await;
         let consumer = session.create_consumer_with_prefetch(&q, 1).await.unwrap();
-        assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
+        assert_eq!(
+            receive_summaries(&consumer, 1).await,
+            first_deliveries(1..=1)
+        );
         or_timeout(session.rollback()).await.unwrap();
         env.clock.advance(Duration::from_secs(20));
         let broker = env.restart(broker, shutdown);
         assert_eq!(broker.broker.delayed(&q), 1, "{shutdown:?}");
-        assert_eq!(broker.drain(&q).await, first_deliveries(2..=2), "{shutdown:?}");
+        assert_eq!(
+            broker.drain(&q).await,
+            first_deliveries(2..=2),
+            "{shutdown:?}"
+        );
         env.clock.advance(Duration::from_millis(39_999));
         assert_eq!(broker.drain(&q).await, [], "{shutdown:?}");
         env.clock.advance(Duration::from_millis(1));
-        broker.wait_for_stats(&q, |_| broker.broker.delayed(&q) == 0).await;
+        broker
+            .wait_for_stats(&q, |_| broker.broker.delayed(&q) == 0)
+            .await;
         assert_eq!(broker.drain(&q).await, [nth("m1", 2)], "{shutdown:?}");
         broker.stop();
     }
@@ -63,7 +72,9 @@ async fn setting_the_clock_back_does_not_extend_the_redelivery_delay() {
         env.clock.advance(Duration::from_millis(59_999));
         assert_eq!(broker.drain(&q).await, [], "{shutdown:?}");
         env.clock.advance(Duration::from_millis(1));
-        broker.wait_for_stats(&q, |_| broker.broker.delayed(&q) == 0).await;
+        broker
+            .wait_for_stats(&q, |_| broker.broker.delayed(&q) == 0)
+            .await;
         assert_eq!(broker.drain(&q).await, [nth("m1", 2)], "{shutdown:?}");
         broker.stop();
     }
@@ -76,7 +87,11 @@ async fn broker_downtime_counts_towards_the_redelivery_delay() {
         let env = shut_down_during_delay(shutdown, &q, 2).await;
         env.clock.advance(Duration::from_secs(61));
         let broker = env.start();
-        assert_eq!(broker.drain(&q).await, [nth("m1", 2), nth("m2", 1)], "{shutdown:?}");
+        assert_eq!(
+            broker.drain(&q).await,
+            [nth("m1", 2), nth("m2", 1)],
+            "{shutdown:?}"
+        );
         broker.stop();
     }
 }
@@ -91,10 +106,15 @@ async fn conversion_failures_count_toward_the_redelivery_limit_across_restarts()
         // The first failure does not count, but the restart flags the message, which was dispatched again.
         for count in [1, 2, 2, 3] {
             let consumer = broker.consumer(Auto, &q).await;
-            let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+            let delivery = or_timeout(consumer.receive_unacked())
+                .await
+                .unwrap()
+                .unwrap();
             assert_eq!(delivery.delivery_count(), count, "{shutdown:?}");
             let cause = Cause::failure("no number").with_kind(CauseKind::Conversion);
-            or_timeout(delivery.release(Release::Redeliver { delay: None, cause })).await.unwrap();
+            or_timeout(delivery.release(Release::Redeliver { delay: None, cause }))
+                .await
+                .unwrap();
             broker = env.restart(broker, shutdown);
         }
         assert_eq!(broker.drain(&q).await, [], "{shutdown:?}");

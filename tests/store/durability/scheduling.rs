@@ -18,7 +18,10 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Waits until all scheduled messages that are due have been enqueued, then asserts that `destination` has
 /// `count` pending messages.
 async fn expect_pending(broker: &RunningBroker, destination: &Destination, count: u64) {
-    wait_until("the due messages have fired", || !broker.broker.fire_scheduled(destination)).await;
+    wait_until("the due messages have fired", || {
+        !broker.broker.fire_scheduled(destination)
+    })
+    .await;
     assert_eq!(broker.counts(destination).pending, count, "{destination}");
 }
 
@@ -44,8 +47,13 @@ async fn check_delayed_messages(count: u64) {
         let broker = env.start();
         let session = broker.session(Transacted).await;
         for millis in (0..count).map(|number| 1 + number * 7 % count) {
-            schedule(&session, &q, &format!("m{millis}"), &Schedule::after(Duration::from_millis(millis)))
-                .await;
+            schedule(
+                &session,
+                &q,
+                &format!("m{millis}"),
+                &Schedule::after(Duration::from_millis(millis)),
+            )
+            .await;
         }
         session.commit().await.unwrap();
         expect_pending(&broker, &q, 0).await;
@@ -54,14 +62,25 @@ async fn check_delayed_messages(count: u64) {
             expect_pending(&broker, &q, due).await;
         }
         env.shutdown(broker, shutdown);
-        env.clock.advance(Duration::from_millis(due_after_restart - due_before_restart));
+        env.clock.advance(Duration::from_millis(
+            due_after_restart - due_before_restart,
+        ));
         let broker = env.start();
         expect_pending(&broker, &q, due_after_restart).await;
-        assert_eq!(broker.broker.schedules(), [(q.clone(), count - due_after_restart)]);
+        assert_eq!(
+            broker.broker.schedules(),
+            [(q.clone(), count - due_after_restart)]
+        );
         env.clock.advance(SECOND);
         expect_pending(&broker, &q, count).await;
-        assert_eq!(broker.drain(&q).await, first_deliveries(1..=usize::try_from(count).unwrap()));
-        assert_eq!((broker.broker.schedules(), broker.broker.memory_used()), (vec![], 0));
+        assert_eq!(
+            broker.drain(&q).await,
+            first_deliveries(1..=usize::try_from(count).unwrap())
+        );
+        assert_eq!(
+            (broker.broker.schedules(), broker.broker.memory_used()),
+            (vec![], 0)
+        );
         broker.stop();
     }
 }
@@ -76,7 +95,9 @@ async fn replace_key_reaches_waiting_and_delayed_messages_across_paging_and_rest
             let mut message = Message::from_text(*text);
             message.set_property(REPLACE_KEY, *key).unwrap();
             let options = SendOptions::default().with_delivery_delay(*delay);
-            or_timeout(session.send(&queue("q"), &message, &options)).await.unwrap();
+            or_timeout(session.send(&queue("q"), &message, &options))
+                .await
+                .unwrap();
         }
     };
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
@@ -89,17 +110,39 @@ async fn replace_key_reaches_waiting_and_delayed_messages_across_paging_and_rest
             schedule(&session, &q, "tomorrow", &Schedule::after(1_440 * MINUTE)).await;
         }
         session.commit().await.unwrap();
-        send(&broker, &[("old", "a", now), ("old", "b", now), ("old", "c", MINUTE), ("old", "d", MINUTE)])
-            .await;
+        send(
+            &broker,
+            &[
+                ("old", "a", now),
+                ("old", "b", now),
+                ("old", "c", MINUTE),
+                ("old", "d", MINUTE),
+            ],
+        )
+        .await;
         let broker = env.restart(broker, shutdown);
-        send(&broker, &[("a", "a", now), ("c", "c", now), ("b", "b", MINUTE), ("d", "d", 2 * MINUTE)]).await;
+        send(
+            &broker,
+            &[
+                ("a", "a", now),
+                ("c", "c", now),
+                ("b", "b", MINUTE),
+                ("d", "d", 2 * MINUTE),
+            ],
+        )
+        .await;
         let broker = env.restart(broker, shutdown);
         env.clock.advance(2 * MINUTE);
         wait_until("only the other scheduled messages are left", || {
             broker.broker.schedules() == [(q.clone(), OTHERS)]
         })
         .await;
-        let mut texts: Vec<_> = broker.drain(&q).await.into_iter().map(|delivery| delivery.text).collect();
+        let mut texts: Vec<_> = broker
+            .drain(&q)
+            .await
+            .into_iter()
+            .map(|delivery| delivery.text)
+            .collect();
         assert_eq!(texts.split_off(OTHERS as usize), ["a", "c", "b", "d"]);
         broker.stop();
     }
@@ -111,10 +154,15 @@ async fn repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_a
         let (mut env, q) = (TestEnv::simulated(), queue("q"));
         env.options.cleanup_interval = Duration::from_millis(2);
         let mut broker = env.start();
-        let id =
-            schedule(&broker.session(Auto).await, &q, "tick", &Schedule::after(SECOND).repeat(3, SECOND))
-                .await;
-        env.sim_fs().crash_at(env.sim_fs().operations() + step, step);
+        let id = schedule(
+            &broker.session(Auto).await,
+            &q,
+            "tick",
+            &Schedule::after(SECOND).repeat(3, SECOND),
+        )
+        .await;
+        env.sim_fs()
+            .crash_at(env.sim_fs().operations() + step, step);
         let mut has_crashed = false;
         for slot in 1..=4 {
             env.clock.advance(SECOND);
@@ -123,8 +171,14 @@ async fn repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_a
                 () = broker.wait_for_stats(&q, |stats| stats.pending >= slot) => false,
             };
             if has_failed || slot == 4 {
-                broker = env
-                    .restart(broker, if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) });
+                broker = env.restart(
+                    broker,
+                    if step % 2 == 0 {
+                        Shutdown::Kill
+                    } else {
+                        Shutdown::PowerCut(step)
+                    },
+                );
                 expect_pending(&broker, &q, slot).await;
             }
             has_crashed |= has_failed;
@@ -133,7 +187,13 @@ async fn repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_a
         let consumer = broker.consumer(Auto, &q).await;
         for slot in 1..=4 {
             assert_eq!(
-                next(&consumer).await.headers().message_id.as_ref().unwrap().to_string(),
+                next(&consumer)
+                    .await
+                    .headers()
+                    .message_id
+                    .as_ref()
+                    .unwrap()
+                    .to_string(),
                 format!("{id}:{slot}")
             );
         }
@@ -152,9 +212,16 @@ async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
     env.clock = Clock::manual(start);
     let broker = env.start();
     let session = broker.session(Auto).await;
-    schedule(&session, &bursts, "b", &Schedule::cron("* * * * *").repeat(2, SECOND)).await;
+    schedule(
+        &session,
+        &bursts,
+        "b",
+        &Schedule::cron("* * * * *").repeat(2, SECOND),
+    )
+    .await;
     schedule(&session, &ticks, "t", &Schedule::every(SECOND)).await;
-    for (tick, (seconds, burst)) in (1..).zip([(59, 0), (1, 1), (1, 2), (1, 3), (57, 3), (1, 4), (7_200, 5)])
+    for (tick, (seconds, burst)) in
+        (1..).zip([(59, 0), (1, 1), (1, 2), (1, 3), (57, 3), (1, 4), (7_200, 5)])
     {
         env.clock.advance(seconds * SECOND);
         expect_pending(&broker, &bursts, burst).await;
@@ -166,8 +233,21 @@ async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
         env.clock.advance(seconds * SECOND);
         expect_pending(&broker, &bursts, burst).await;
     }
-    assert_eq!(broker.broker.scheduled(&ticks).unwrap().purge(all).await.unwrap().done, 1);
-    assert_eq!(env.restart(broker, Shutdown::Kill).broker.schedules(), [(bursts, 1)]);
+    assert_eq!(
+        broker
+            .broker
+            .scheduled(&ticks)
+            .unwrap()
+            .purge(all)
+            .await
+            .unwrap()
+            .done,
+        1
+    );
+    assert_eq!(
+        env.restart(broker, Shutdown::Kill).broker.schedules(),
+        [(bursts, 1)]
+    );
 }
 
 #[tokio::test]
@@ -190,18 +270,33 @@ async fn scheduled_message_survives_deletion_of_its_queue_unless_the_queue_is_te
     broker.broker.delete_destination(&q).await.unwrap();
     env.clock.advance(20 * MINUTE);
     expect_pending(&broker, &q, 1).await;
-    wait_until("no schedule remains", || broker.broker.schedules().is_empty()).await;
+    wait_until("no schedule remains", || {
+        broker.broker.schedules().is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivered() {
     let (mut env, q) = (TestEnv::simulated(), queue("q"));
     env.options.store_limit = Some(16 * env.options.max_file_length);
-    let config = BrokerConfig { memory_limit: 64 * 1024, ..broker_config() };
-    let in_memory = RunningBroker(TestBroker::crashable(config, Arc::new(MemoryStore), env.clock.clone()));
+    let config = BrokerConfig {
+        memory_limit: 64 * 1024,
+        ..broker_config()
+    };
+    let in_memory = RunningBroker(TestBroker::crashable(
+        config,
+        Arc::new(MemoryStore),
+        env.clock.clone(),
+    ));
     for broker in [in_memory, env.start()] {
-        let (session, message) = (broker.session(Auto).await, Message::from_text("x".repeat(10_000)));
-        let options = SendOptions::default().with_delivery_delay(SECOND).with_timeout(Duration::ZERO);
+        let (session, message) = (
+            broker.session(Auto).await,
+            Message::from_text("x".repeat(10_000)),
+        );
+        let options = SendOptions::default()
+            .with_delivery_delay(SECOND)
+            .with_timeout(Duration::ZERO);
         let mut count = 0;
         let error = loop {
             if let Err(error) = session.send(&q, &message, &options).await {
@@ -212,6 +307,7 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
         };
         assert!(error.contains("queue://q"), "{error}");
         assert!(count > 1);
-        env.with_clock_running(receive_summaries(&broker.consumer(Auto, &q).await, count)).await;
+        env.with_clock_running(receive_summaries(&broker.consumer(Auto, &q).await, count))
+            .await;
     }
 }

@@ -18,7 +18,9 @@ async fn send_grouped(broker: &RunningBroker, to: &Destination, texts: &[&str]) 
     for text in texts {
         let mut message = Message::from_text(*text);
         message.set_property("JMSXGroupID", &text[..1]).unwrap();
-        or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap();
+        or_timeout(session.send(to, &message, &SendOptions::default()))
+            .await
+            .unwrap();
     }
 }
 
@@ -26,7 +28,12 @@ async fn expect_only(consumer: &Consumer, texts: &[&str]) {
     for expected in texts {
         assert_eq!(text(next(consumer).await.message()), *expected);
     }
-    assert!(or_timeout(consumer.receive_no_wait()).await.unwrap().is_none());
+    assert!(
+        or_timeout(consumer.receive_no_wait())
+            .await
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[tokio::test]
@@ -34,13 +41,17 @@ async fn durable_subscription_keeps_its_selector_after_a_restart() {
     let topic = Destination::topic("t").unwrap();
     let subscribe = async |broker: &RunningBroker| {
         let factory =
-            ConnectionFactory::from_url(&format!("vm://{}?jms.clientID=c", broker.broker.name())).unwrap();
+            ConnectionFactory::from_url(&format!("vm://{}?jms.clientID=c", broker.broker.name()))
+                .unwrap();
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
         let options = ConsumerOptions::default()
             .with_selector(corriere_core::Selector::parse("JMSXGroupID = 'a'").unwrap());
         let session = connection.create_session(Auto).await.unwrap();
-        session.create_durable_consumer_with(&topic, "s", &options).await.unwrap()
+        session
+            .create_durable_consumer_with(&topic, "s", &options)
+            .await
+            .unwrap()
     };
     for shutdown in SHUTDOWNS {
         let mut env = TestEnv::simulated();
@@ -62,7 +73,10 @@ async fn redelivery_delay_still_blocks_its_message_group_after_a_restart() {
         let broker = env.start();
         send_grouped(&broker, &q, &["a1", "a2"]).await;
         let consumer = broker.consumer(Client, &q).await;
-        let release = Release::Redeliver { delay: Some(delay), cause: Cause::failure("failed") };
+        let release = Release::Redeliver {
+            delay: Some(delay),
+            cause: Cause::failure("failed"),
+        };
         next(&consumer).await.release(release).await.unwrap();
         send_grouped(&broker, &q, &["b1"]).await;
         let broker = env.restart(broker, shutdown);

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use corriere_core::id::{ConnectionId, ProducerId, SessionId, SubscriptionId, TransactionId};
 use corriere_core::provider::{
-    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
-    Dispatch, Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe,
-    SubscriptionKind, SubscriptionOptions,
+    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor,
+    DeliverySink, Dispatch, Event, Provider as _, ProviderConnection, ProviderError, SendMessage,
+    Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, Message, MessageId, Selector};
 use tokio::sync::Notify;
@@ -60,15 +60,33 @@ impl Client {
         let connection = ConnectionId::unique();
         let identity = format!("{connection}:1").into();
         let client_id = client_id.map(Into::into);
-        let options = ConnectOptions { client_id, ..ConnectOptions::new(connection) };
+        let options = ConnectOptions {
+            client_id,
+            ..ConnectOptions::new(connection)
+        };
         let sink = Arc::clone(&inbox) as Arc<dyn DeliverySink>;
         let connection = or_timeout(broker.broker.connect(options, sink)).await?;
         let (sent, subscriptions) = (AtomicU64::new(0), AtomicU64::new(0));
-        let client = Self { connection, inbox, identity, sent, subscriptions };
-        client.submit(Command::OpenSession { session: SESSION, mode: AcknowledgeMode::Client }).await?;
+        let client = Self {
+            connection,
+            inbox,
+            identity,
+            sent,
+            subscriptions,
+        };
+        client
+            .submit(Command::OpenSession {
+                session: SESSION,
+                mode: AcknowledgeMode::Client,
+            })
+            .await?;
         let identity = Arc::clone(&client.identity);
-        let open =
-            Command::OpenProducer { producer: PRODUCER, session: SESSION, identity, destination: None };
+        let open = Command::OpenProducer {
+            producer: PRODUCER,
+            session: SESSION,
+            identity,
+            destination: None,
+        };
         client.submit(open).await?;
         Ok(client)
     }
@@ -102,7 +120,10 @@ impl Client {
             subscription,
             session: SESSION,
             destination: prices(),
-            credit: Credit::Window { prefetch: 10, extension: None },
+            credit: Credit::Window {
+                prefetch: 10,
+                extension: None,
+            },
             is_default_credit: false,
             selector: selector.map(|text| Selector::parse(text).unwrap()),
             is_exclusive: false,
@@ -114,7 +135,8 @@ impl Client {
             cursor: Cursor::default(),
             options: SubscriptionOptions::default(),
         };
-        self.submit(Command::OpenSubscription(Box::new(subscribe))).await?;
+        self.submit(Command::OpenSubscription(Box::new(subscribe)))
+            .await?;
         Ok(subscription)
     }
 
@@ -122,7 +144,8 @@ impl Client {
         let sequence = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
         let mut message = Message::from_text(text);
         message.headers_mut().destination = Some(prices());
-        message.headers_mut().message_id = Some(MessageId::new(Arc::clone(&self.identity), sequence));
+        message.headers_mut().message_id =
+            Some(MessageId::new(Arc::clone(&self.identity), sequence));
         Arc::new(message)
     }
 
@@ -130,7 +153,11 @@ impl Client {
         self.publish_in(text, None).await;
     }
 
-    pub(crate) async fn publish_in(&self, text: impl Into<String>, transaction: Option<TransactionId>) {
+    pub(crate) async fn publish_in(
+        &self,
+        text: impl Into<String>,
+        transaction: Option<TransactionId>,
+    ) {
         self.try_publish(text, transaction).await.unwrap();
     }
 
@@ -140,8 +167,13 @@ impl Client {
         transaction: Option<TransactionId>,
     ) -> Result<Confirmation, ProviderError> {
         let message = self.message(text.into());
-        self.submit(Command::Send(SendMessage { producer: PRODUCER, message, transaction, timeout: None }))
-            .await
+        self.submit(Command::Send(SendMessage {
+            producer: PRODUCER,
+            message,
+            transaction,
+            timeout: None,
+        }))
+        .await
     }
 
     /// Waits for the next delivery and returns its sequence number, message text and delivery count.
@@ -155,7 +187,11 @@ impl Client {
             }
         });
         let next = next.await;
-        (next.number, next.message.as_text().unwrap().unwrap().to_owned(), next.delivery_count)
+        (
+            next.number,
+            next.message.as_text().unwrap().unwrap().to_owned(),
+            next.delivery_count,
+        )
     }
 
     pub(crate) async fn acknowledge(&self, subscription: SubscriptionId, number: u64) {
@@ -169,7 +205,14 @@ impl Client {
         transaction: Option<TransactionId>,
     ) {
         let (first, last, kind) = (number, number, AckKind::Standard);
-        self.submit_ok(Command::Acknowledge(Ack { subscription, first, last, kind, transaction })).await;
+        self.submit_ok(Command::Acknowledge(Ack {
+            subscription,
+            first,
+            last,
+            kind,
+            transaction,
+        }))
+        .await;
     }
 
     /// Receives and acknowledges `count` messages, asserting that none is a redelivery.
@@ -185,7 +228,11 @@ impl Client {
     }
 
     pub(crate) async fn unsubscribe(&self, name: &str) -> Result<Confirmation, ProviderError> {
-        self.submit(Command::Unsubscribe { name: name.into(), is_shared: false }).await
+        self.submit(Command::Unsubscribe {
+            name: name.into(),
+            is_shared: false,
+        })
+        .await
     }
 
     pub(crate) async fn close(self) {

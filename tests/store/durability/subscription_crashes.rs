@@ -46,16 +46,38 @@ async fn run_workload(broker: &RunningBroker, oracle: &mut Oracle) -> Result<(),
         oracle.sent.last_mut().unwrap().1 = true;
     }
     let transaction = TransactionId::Local(1);
-    sender.submit(Command::Begin { transaction: transaction.clone() }).await?;
+    sender
+        .submit(Command::Begin {
+            transaction: transaction.clone(),
+        })
+        .await?;
     oracle.sent.push(("m3".to_owned(), false));
     sender.try_publish("m3", Some(transaction.clone())).await?;
-    sender.submit(Command::Commit { transaction, one_phase: true }).await?;
+    sender
+        .submit(Command::Commit {
+            transaction,
+            one_phase: true,
+        })
+        .await?;
     oracle.sent.last_mut().unwrap().1 = true;
     oracle.settled.push("m1".to_owned());
     let (subscription, first, last, transaction) = (a, 1, 1, None);
     let kind = AckKind::Standard;
-    client.submit(Command::Acknowledge(Ack { subscription, first, last, kind, transaction })).await?;
-    client.submit(Command::CloseSubscription { subscription: b, last_delivered: 0 }).await?;
+    client
+        .submit(Command::Acknowledge(Ack {
+            subscription,
+            first,
+            last,
+            kind,
+            transaction,
+        }))
+        .await?;
+    client
+        .submit(Command::CloseSubscription {
+            subscription: b,
+            last_delivered: 0,
+        })
+        .await?;
     oracle.record("b", false, false);
     client.unsubscribe("b").await?;
     oracle.record("b", false, true);
@@ -78,12 +100,19 @@ async fn successfully_created_subscriptions_survive_a_crash_at_any_file_operatio
         files.crash_at(files.operations() + step, step);
         let mut oracle = Oracle::default();
         let result = run_workload(&broker, &mut oracle).await;
-        let shutdown = if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) };
+        let shutdown = if step % 2 == 0 {
+            Shutdown::Kill
+        } else {
+            Shutdown::PowerCut(step)
+        };
         let broker = env.restart(broker, shutdown);
         let found = broker.broker.durable_subscriptions();
         for (name, is_created, is_confirmed) in &oracle.subscriptions {
             let exists = found.iter().any(|found| &*found.name == *name);
-            assert!(!is_confirmed || exists == *is_created, "step {step}: {name} in {found:?}\n{oracle:?}");
+            assert!(
+                !is_confirmed || exists == *is_created,
+                "step {step}: {name} in {found:?}\n{oracle:?}"
+            );
         }
         if let Some(a) = found.iter().find(|found| &*found.name == "a") {
             let client = Client::connect(&broker, Some("c")).await;
@@ -94,16 +123,25 @@ async fn successfully_created_subscriptions_survive_a_crash_at_any_file_operatio
             }
             let mut possible = oracle.sent.iter().map(|(text, _)| text);
             assert!(
-                received.iter().all(|text| possible.any(|sent| sent == text)),
+                received
+                    .iter()
+                    .all(|text| possible.any(|sent| sent == text)),
                 "step {step}: messages are out of order"
             );
             for (text, is_confirmed) in &oracle.sent {
                 let exists = received.contains(text);
                 let may_be_missing = !is_confirmed || oracle.settled.contains(text);
-                assert!(exists || may_be_missing, "step {step}: a confirmed message was lost");
+                assert!(
+                    exists || may_be_missing,
+                    "step {step}: a confirmed message was lost"
+                );
             }
         }
-        assert!(env.large_files().len() <= 1, "step {step}: {:?}", env.large_files());
+        assert!(
+            env.large_files().len() <= 1,
+            "step {step}: {:?}",
+            env.large_files()
+        );
         broker.stop();
         if result.is_ok() {
             assert!(step > 10, "too few crash points were tested");

@@ -41,16 +41,27 @@ async fn subscription_preserves_message_order_and_delivery_counts_across_a_resta
         let a = client.subscribe("a").await;
         assert_eq!(client.consume(a, 1).await, texts(1..=1), "{shutdown:?}");
         let (number, ..) = client.next().await;
-        client.submit_ok(Command::MarkDelivered { subscription: a, number }).await;
+        client
+            .submit_ok(Command::MarkDelivered {
+                subscription: a,
+                number,
+            })
+            .await;
 
         drop(sender);
         let broker = env.restart(broker, shutdown);
-        let (a, b) = (subscription_info(&broker, "a"), subscription_info(&broker, "b"));
+        let (a, b) = (
+            subscription_info(&broker, "a"),
+            subscription_info(&broker, "b"),
+        );
         assert!(!a.is_active && !b.is_active, "{shutdown:?}");
         assert_eq!(b.counts.recovered, 4, "{shutdown:?}");
         // A power failure may lose an unsynced acknowledgement.
         let is_settled = a.counts.recovered == 3;
-        assert!(is_settled || matches!(shutdown, Shutdown::PowerCut(_)), "{shutdown:?}: {a:?}");
+        assert!(
+            is_settled || matches!(shutdown, Shutdown::PowerCut(_)),
+            "{shutdown:?}: {a:?}"
+        );
         let client = Client::connect(&broker, Some("c")).await;
         let b = client.subscribe("b").await;
         assert_eq!(client.consume(b, 4).await, texts(1..=4), "{shutdown:?}");
@@ -59,7 +70,11 @@ async fn subscription_preserves_message_order_and_delivery_counts_across_a_resta
             let (_, text, count) = client.next().await;
             // Delivery attempts are recorded without an fsync.
             let is_counted = !matches!(shutdown, Shutdown::PowerCut(_));
-            assert_eq!((&*text, count), ("m2", if is_counted { 2 } else { 1 }), "{shutdown:?}");
+            assert_eq!(
+                (&*text, count),
+                ("m2", if is_counted { 2 } else { 1 }),
+                "{shutdown:?}"
+            );
             assert_eq!(client.next().await.1, "m3");
         }
         broker.stop();
@@ -75,7 +90,12 @@ async fn offline_durable_subscription_keeps_non_persistent_messages_until_the_br
     let mut message = Message::clone(&sender.message("fleeting".to_owned()));
     message.headers_mut().delivery_mode = corriere_core::DeliveryMode::NonPersistent;
     let message = Arc::new(message);
-    let send = SendMessage { producer: PRODUCER, message, transaction: None, timeout: None };
+    let send = SendMessage {
+        producer: PRODUCER,
+        message,
+        transaction: None,
+        timeout: None,
+    };
     sender.submit_ok(Command::Send(send)).await;
     sender.publish("lasting").await;
     assert_eq!(subscription_info(&broker, "d").counts.pending, 2);
@@ -107,7 +127,12 @@ async fn removed_subscription_stays_removed_after_restart_and_its_segments_are_f
         assert_eq!(client.unsubscribe("goes").await, Ok(Confirmation::Done));
         drop((client, sender));
         let broker = env.restart(broker, shutdown);
-        let names: Vec<_> = broker.broker.durable_subscriptions().iter().map(|it| it.name.clone()).collect();
+        let names: Vec<_> = broker
+            .broker
+            .durable_subscriptions()
+            .iter()
+            .map(|it| it.name.clone())
+            .collect();
         assert_eq!(names, ["stays".into()], "{shutdown:?}");
         // Keep sending until checkpoints have reclaimed the segments.
         let session = broker.session(Auto).await;
@@ -165,9 +190,14 @@ async fn duplicate_client_id_is_rejected_without_affecting_first_connection() {
     let broker = env.start();
     let client = Client::connect(&broker, Some("c")).await;
     let d = client.subscribe("d").await;
-    let options =
-        ConnectOptions { client_id: Some("c".into()), ..ConnectOptions::new(ConnectionId::unique()) };
-    let result = broker.broker.connect(options, Arc::new(Inbox::default())).await;
+    let options = ConnectOptions {
+        client_id: Some("c".into()),
+        ..ConnectOptions::new(ConnectionId::unique())
+    };
+    let result = broker
+        .broker
+        .connect(options, Arc::new(Inbox::default()))
+        .await;
     assert!(
         matches!(&result, Err(ProviderError::ClientIdInUse { client_id, .. }) if client_id == "c"),
         "{result:?}"
@@ -187,25 +217,51 @@ async fn committing_a_recovered_xa_transaction_delivers_to_subscriptions_that_st
     let client = Client::connect(&broker, Some("c")).await;
     let stays = client.subscribe("stays").await;
     let (number, ..) = client.next().await;
-    let xid = Xid { format: 1, global: vec![1].into(), branch: vec![2].into() };
+    let xid = Xid {
+        format: 1,
+        global: vec![1].into(),
+        branch: vec![2].into(),
+    };
     let transaction = TransactionId::Xa(xid);
-    client.submit_ok(Command::Begin { transaction: transaction.clone() }).await;
-    client.acknowledge_in(stays, number, Some(transaction.clone())).await;
+    client
+        .submit_ok(Command::Begin {
+            transaction: transaction.clone(),
+        })
+        .await;
+    client
+        .acknowledge_in(stays, number, Some(transaction.clone()))
+        .await;
     client.publish_in("within", Some(transaction.clone())).await;
-    client.submit_ok(Command::End { transaction: transaction.clone() }).await;
-    let vote = client.submit(Command::Prepare { transaction: transaction.clone() }).await;
+    client
+        .submit_ok(Command::End {
+            transaction: transaction.clone(),
+        })
+        .await;
+    let vote = client
+        .submit(Command::Prepare {
+            transaction: transaction.clone(),
+        })
+        .await;
     assert_eq!(vote, Ok(Confirmation::Prepared { must_commit: true }));
     drop((client, sender));
 
     let broker = env.restart(broker, Shutdown::PowerCut(1));
     let client = Client::connect(&broker, Some("c")).await;
     let result = client.unsubscribe("stays").await;
-    assert!(matches!(result, Err(ProviderError::SubscriptionInUse { .. })), "{result:?}");
+    assert!(
+        matches!(result, Err(ProviderError::SubscriptionInUse { .. })),
+        "{result:?}"
+    );
     assert_eq!(client.unsubscribe("goes").await, Ok(Confirmation::Done));
     client.close().await;
     let broker = env.restart(broker, Shutdown::Kill);
     let client = Client::connect(&broker, Some("c")).await;
-    client.submit_ok(Command::Commit { transaction, one_phase: false }).await;
+    client
+        .submit_ok(Command::Commit {
+            transaction,
+            one_phase: false,
+        })
+        .await;
     let stays = client.subscribe("stays").await;
     assert_eq!(client.consume(stays, 1).await, ["within"]);
     assert_eq!(broker.broker.durable_subscriptions().len(), 1);
@@ -229,14 +285,24 @@ async fn large_message_file_is_removed_once_no_subscription_needs_it() {
     let broker = env.restart(broker, Shutdown::PowerCut(5));
     let client = Client::connect(&broker, Some("c")).await;
     let a = client.subscribe("a").await;
-    assert!(client.consume(a, 1).await == [body.as_str()], "the body should be intact");
+    assert!(
+        client.consume(a, 1).await == [body.as_str()],
+        "the body should be intact"
+    );
     assert_eq!(client.unsubscribe("gone").await, Ok(Confirmation::Done));
     drop(client);
     let broker = env.restart(broker, Shutdown::Stop);
-    assert_eq!(env.large_files().len(), 1, "subscription b still needs the file");
+    assert_eq!(
+        env.large_files().len(),
+        1,
+        "subscription b still needs the file"
+    );
     let client = Client::connect(&broker, Some("c")).await;
     let b = client.subscribe("b").await;
-    assert!(client.consume(b, 1).await == [body.as_str()], "the body should be intact");
+    assert!(
+        client.consume(b, 1).await == [body.as_str()],
+        "the body should be intact"
+    );
     drop(client);
     let broker = env.restart(broker, Shutdown::Stop);
     broker.stop();
@@ -252,7 +318,12 @@ async fn resent_topic_message_is_deduplicated_after_crash() {
     let message = sender.message("m1".to_owned());
     let send = || {
         let message = Arc::clone(&message);
-        Command::Send(SendMessage { producer: PRODUCER, message, transaction: None, timeout: None })
+        Command::Send(SendMessage {
+            producer: PRODUCER,
+            message,
+            transaction: None,
+            timeout: None,
+        })
     };
     sender.submit_ok(send()).await;
     drop(sender);
@@ -269,19 +340,39 @@ async fn message_bodies_of_inactive_subscriptions_are_paged_out() {
     env.config.memory_limit = 100_000;
     let broker = env.start();
     let names: Vec<String> = (0..100).map(|number| format!("d{number}")).collect();
-    create_subscriptions(&broker, "c", &names.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    create_subscriptions(
+        &broker,
+        "c",
+        &names.iter().map(String::as_str).collect::<Vec<_>>(),
+    )
+    .await;
     let sender = Client::connect(&broker, None).await;
     for number in 1..=50 {
-        sender.publish(format!("m{number} {}", "x".repeat(10_000))).await;
-        assert!(broker.broker.memory_used() <= 100_000, "{} bytes", broker.broker.memory_used());
+        sender
+            .publish(format!("m{number} {}", "x".repeat(10_000)))
+            .await;
+        assert!(
+            broker.broker.memory_used() <= 100_000,
+            "{} bytes",
+            broker.broker.memory_used()
+        );
     }
     drop(sender);
     let broker = env.restart(broker, Shutdown::Kill);
-    assert_eq!((broker.counts(&prices()).pending, broker.broker.memory_used()), (5_000, 0));
+    assert_eq!(
+        (
+            broker.counts(&prices()).pending,
+            broker.broker.memory_used()
+        ),
+        (5_000, 0)
+    );
     let client = Client::connect(&broker, Some("c")).await;
     let last = client.subscribe("d99").await;
     let received = client.consume(last, 50).await;
-    let numbers: Vec<_> = received.iter().map(|text| text.split(' ').next().unwrap().to_owned()).collect();
+    let numbers: Vec<_> = received
+        .iter()
+        .map(|text| text.split(' ').next().unwrap().to_owned())
+        .collect();
     assert_eq!(numbers, texts(1..=50));
     broker.stop();
 }
@@ -304,8 +395,15 @@ async fn dump_and_repair_tools_list_a_topic_message_once_per_subscription() {
     dump(&files, &directory, &mut lines).unwrap();
     let lines = String::from_utf8(lines).unwrap();
     assert_eq!(lines.lines().count(), 4);
-    let lines_for_b = lines.lines().filter(|line| line.contains(r#""subscription":"b""#)).count();
-    assert_eq!((lines_for_b, lines.contains(r#""client_id":"c""#)), (2, true), "{lines}");
+    let lines_for_b = lines
+        .lines()
+        .filter(|line| line.contains(r#""subscription":"b""#))
+        .count();
+    assert_eq!(
+        (lines_for_b, lines.contains(r#""client_id":"c""#)),
+        (2, true),
+        "{lines}"
+    );
 
     for is_checkpoint_lost in [false, true] {
         if is_checkpoint_lost {
@@ -313,14 +411,22 @@ async fn dump_and_repair_tools_list_a_topic_message_once_per_subscription() {
         }
         let dest = directory.with_file_name(format!("repaired-{is_checkpoint_lost}"));
         let report = repair(&files, &directory, &dest).unwrap();
-        assert_eq!((report.messages, report.lost.len()), (4, usize::from(is_checkpoint_lost)), "{report:?}");
+        assert_eq!(
+            (report.messages, report.lost.len()),
+            (4, usize::from(is_checkpoint_lost)),
+            "{report:?}"
+        );
         let before = std::mem::replace(&mut env.options.directory, dest);
         let broker = env.start();
         let client = Client::connect(&broker, Some("c")).await;
         for name in ["b", "a"] {
             let subscription = client.subscribe(name).await;
             let received = client.consume(subscription, 2).await;
-            assert_eq!((&*received[0], received[1].len()), ("m1", 200_000), "{name}");
+            assert_eq!(
+                (&*received[0], received[1].len()),
+                ("m1", 200_000),
+                "{name}"
+            );
         }
         drop(client);
         broker.stop();
@@ -335,7 +441,10 @@ async fn first_subscriber_after_a_repair_supplies_the_lost_selector_and_keeps_th
     let broker = env.start();
     let client = Client::connect(&broker, Some("c")).await;
     for name in ["kept", "replaced"] {
-        client.try_subscribe_with(name, Some(SELECTOR)).await.unwrap();
+        client
+            .try_subscribe_with(name, Some(SELECTOR))
+            .await
+            .unwrap();
     }
     client.close().await;
     Client::connect(&broker, None).await.publish("m1").await;
@@ -345,25 +454,47 @@ async fn first_subscriber_after_a_repair_supplies_the_lost_selector_and_keeps_th
         let (files, source) = (env.files(), env.options.directory.clone());
         files.remove(&source.join("kr-store/state")).unwrap();
         env.options.directory = source.with_file_name(name);
-        assert_eq!(repair(&files, &source, &env.options.directory).unwrap().messages, 2);
+        assert_eq!(
+            repair(&files, &source, &env.options.directory)
+                .unwrap()
+                .messages,
+            2
+        );
     }
 
     let broker = env.restart(env.start(), Shutdown::Stop);
     assert_eq!(subscription_info(&broker, "kept").selector, None);
-    for (name, selector) in [("kept", SELECTOR), ("replaced", SELECTOR), ("replaced", "region = 'eu'")] {
+    for (name, selector) in [
+        ("kept", SELECTOR),
+        ("replaced", SELECTOR),
+        ("replaced", "region = 'eu'"),
+    ] {
         let client = Client::connect(&broker, Some("c")).await;
-        client.try_subscribe_with(name, Some(selector)).await.unwrap();
+        client
+            .try_subscribe_with(name, Some(selector))
+            .await
+            .unwrap();
         client.close().await;
     }
     let assert_state = |broker: &RunningBroker| {
-        let (kept, replaced) = (subscription_info(broker, "kept"), subscription_info(broker, "replaced"));
+        let (kept, replaced) = (
+            subscription_info(broker, "kept"),
+            subscription_info(broker, "replaced"),
+        );
         assert_eq!((kept.counts.pending, replaced.counts.pending), (1, 0));
         assert_eq!(kept.selector.unwrap().as_str(), SELECTOR);
     };
     assert_state(&broker);
     let broker = env.restart(broker, Shutdown::Kill);
     assert_state(&broker);
-    Client::connect(&broker, Some("c")).await.subscribe("kept").await;
-    assert_eq!(subscription_info(&broker, "kept").counts.pending, 0, "only the first subscriber keeps it");
+    Client::connect(&broker, Some("c"))
+        .await
+        .subscribe("kept")
+        .await;
+    assert_eq!(
+        subscription_info(&broker, "kept").counts.pending,
+        0,
+        "only the first subscriber keeps it"
+    );
     broker.stop();
 }

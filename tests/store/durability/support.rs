@@ -51,7 +51,9 @@ impl TmpfsMount {
         let directory = tempfile::tempdir().unwrap();
         let size = format!("size={bytes}");
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(directory.path());
+        mount
+            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
+            .arg(directory.path());
         let mounted = mount.output().map_err(|error| error.to_string())?;
         if mounted.status.success() {
             return Ok(Self(directory));
@@ -63,7 +65,10 @@ impl TmpfsMount {
 impl Drop for TmpfsMount {
     fn drop(&mut self) {
         // Unmount lazily, because an exiting thread may still have a file open.
-        let _ = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
+        let _ = Command::new("umount")
+            .arg("--lazy")
+            .arg(self.0.path())
+            .status();
     }
 }
 
@@ -72,7 +77,12 @@ impl TestEnv {
     pub(crate) fn on_disk() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let options = JournalOptions::new(directory.path().join("broker"));
-        Self::new(Storage::Disk { _directory: directory }, options)
+        Self::new(
+            Storage::Disk {
+                _directory: directory,
+            },
+            options,
+        )
     }
 
     /// Creates an environment on a tmpfs with a capacity of `bytes`. Panics if it cannot be mounted.
@@ -92,8 +102,16 @@ impl TestEnv {
 
     fn new(storage: Storage, mut options: JournalOptions) -> Self {
         options.max_file_length = 256 * 1024;
-        let config = BrokerConfig { index_cache_size: 8, ..broker_config() };
-        Self { storage, options, config, clock: Clock::manual(Timestamp(1_700_000_000_000)) }
+        let config = BrokerConfig {
+            index_cache_size: 8,
+            ..broker_config()
+        };
+        Self {
+            storage,
+            options,
+            config,
+            clock: Clock::manual(Timestamp(1_700_000_000_000)),
+        }
     }
 
     pub(crate) fn files(&self) -> Arc<dyn FileSystem> {
@@ -122,7 +140,11 @@ impl TestEnv {
     }
 
     pub(crate) fn start_on(&self, store: JournalStore) -> RunningBroker {
-        RunningBroker(TestBroker::crashable(self.config.clone(), Arc::new(store), self.clock.clone()))
+        RunningBroker(TestBroker::crashable(
+            self.config.clone(),
+            Arc::new(store),
+            self.clock.clone(),
+        ))
     }
 
     pub(crate) fn shutdown(&mut self, running: RunningBroker, shutdown: Shutdown) {
@@ -161,7 +183,11 @@ impl TestEnv {
     fn list_files(&self, predicate: impl Fn(&str) -> bool) -> Vec<PathBuf> {
         let directory = self.journal();
         let entries = self.files().list(&directory).unwrap();
-        entries.iter().filter(|file| predicate(&file.name)).map(|file| directory.join(&file.name)).collect()
+        entries
+            .iter()
+            .filter(|file| predicate(&file.name))
+            .map(|file| directory.join(&file.name))
+            .collect()
     }
 
     pub(crate) fn contents(&self, path: &Path) -> Vec<u8> {
@@ -174,7 +200,10 @@ impl TestEnv {
     /// Returns the contents of all segments and large message files.
     pub(crate) fn journal_contents(&self) -> Vec<(PathBuf, Vec<u8>)> {
         let paths = self.list_files(|name| !name.starts_with("spare"));
-        paths.into_iter().map(|path| (path.clone(), self.contents(&path))).collect()
+        paths
+            .into_iter()
+            .map(|path| (path.clone(), self.contents(&path)))
+            .collect()
     }
 
     /// Searches the journal for `text` and returns the segment path and byte offset. The newest segment is
@@ -182,7 +211,9 @@ impl TestEnv {
     pub(crate) fn find(&self, text: &str) -> Option<(PathBuf, u64)> {
         self.segments().into_iter().rev().find_map(|path| {
             let contents = self.contents(&path);
-            let offset = contents.windows(text.len()).position(|window| window == text.as_bytes())?;
+            let offset = contents
+                .windows(text.len())
+                .position(|window| window == text.as_bytes())?;
             Some((path, offset as u64))
         })
     }
@@ -190,7 +221,9 @@ impl TestEnv {
     /// Corrupts the journal by flipping a bit in the first byte of the stored `text`. Returns the segment
     /// path and the offset of that byte.
     pub(crate) fn corrupt(&self, text: &str) -> (PathBuf, u64) {
-        let (path, offset) = self.find(text).unwrap_or_else(|| panic!("{text} not found in the journal"));
+        let (path, offset) = self
+            .find(text)
+            .unwrap_or_else(|| panic!("{text} not found in the journal"));
         let file = self.files().open(&path, OpenMode::Existing).unwrap();
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset).unwrap();
@@ -260,7 +293,9 @@ pub(crate) fn property(message: &Message, name: &str) -> Option<String> {
 /// Waits until the broker has recorded every delivery that the session has reported. The client does not wait for
 /// that, so this function closes another session, whose response follows the connection's pending records.
 pub(crate) async fn sync_with_broker(session: &Session) {
-    let other = or_timeout(session.connection().create_session(AcknowledgeMode::Auto)).await.unwrap();
+    let other = or_timeout(session.connection().create_session(AcknowledgeMode::Auto))
+        .await
+        .unwrap();
     or_timeout(other.close()).await.unwrap();
 }
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::Destination;
 
-use crate::durability::support::{Shutdown, TestEnv, first_deliveries, receive_summaries, send_text};
+use crate::durability::support::{
+    Shutdown, TestEnv, first_deliveries, receive_summaries, send_text,
+};
 
 #[tokio::test]
 async fn topic_without_durable_subscriptions_is_not_persisted() {
@@ -16,7 +18,10 @@ async fn topic_without_durable_subscriptions_is_not_persisted() {
     let broker = env.start();
     let subscriber = broker.consumer(Auto, &topic).await;
     broker.send(&topic, 1..=5).await;
-    assert_eq!(receive_summaries(&subscriber, 5).await, first_deliveries(1..=5));
+    assert_eq!(
+        receive_summaries(&subscriber, 5).await,
+        first_deliveries(1..=5)
+    );
     let session = broker.session(Auto).await;
     for _ in 0..200 {
         send_text(&session, &topic, &"x".repeat(1_000)).await;
@@ -26,6 +31,9 @@ async fn topic_without_durable_subscriptions_is_not_persisted() {
     let subscriber = broker.consumer(Auto, &topic).await;
     assert_eq!(broker.counts(&topic).pending, 0);
     broker.send(&topic, 6..=6).await;
-    assert_eq!(receive_summaries(&subscriber, 1).await, first_deliveries(6..=6));
+    assert_eq!(
+        receive_summaries(&subscriber, 1).await,
+        first_deliveries(6..=6)
+    );
     broker.stop();
 }

@@ -3,7 +3,8 @@
 use corriere_core::AcknowledgeMode::{self, Auto, Client, Transacted};
 
 use crate::durability::support::{
-    RunningBroker, Shutdown, TestEnv, first_deliveries, or_timeout, queue, receive_summaries, send_text, text,
+    RunningBroker, Shutdown, TestEnv, first_deliveries, or_timeout, queue, receive_summaries,
+    send_text, text,
 };
 
 /// Starts a broker whose queue holds the messages `m1` to `m<last>`, with an extra, corrupt message after
@@ -24,8 +25,14 @@ async fn corrupt_message_is_skipped_when_evaluating_a_selector() {
     let mut env = TestEnv::simulated();
     let broker = with_unreadable(&mut env, 3).await;
     let session = broker.session(Auto).await;
-    let consumer = session.create_consumer_with_selector(&queue("q"), "a IS NULL").await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 3).await, first_deliveries(1..=3));
+    let consumer = session
+        .create_consumer_with_selector(&queue("q"), "a IS NULL")
+        .await
+        .unwrap();
+    assert_eq!(
+        receive_summaries(&consumer, 3).await,
+        first_deliveries(1..=3)
+    );
     broker.stop();
 }
 
@@ -36,14 +43,19 @@ async fn corrupt_message_is_quarantined_and_delivery_continues() {
         let broker = with_unreadable(&mut env, 3).await;
         let session = broker.session(Auto).await;
         let consumer = session.create_consumer(&q).await.unwrap();
-        assert_eq!(receive_summaries(&consumer, 3).await, first_deliveries(1..=3));
+        assert_eq!(
+            receive_summaries(&consumer, 3).await,
+            first_deliveries(1..=3)
+        );
         send_text(&session, &q, "m4").await;
         assert_eq!(
             receive_summaries(&consumer, 1).await,
             first_deliveries(4..=4),
             "the connection should stay usable"
         );
-        broker.wait_for_stats(&q, |counts| counts.in_flight == 0).await;
+        broker
+            .wait_for_stats(&q, |counts| counts.in_flight == 0)
+            .await;
         // The quarantined message stays in the store for a later repair.
         let counts = broker.counts(&q);
         assert_eq!((counts.acknowledged, counts.pending), (4, 1));
@@ -57,8 +69,14 @@ async fn corrupt_message_is_quarantined_and_delivery_continues() {
 
 #[tokio::test]
 async fn corrupt_message_is_skipped_in_every_ack_mode() {
-    for (mode, prefetch) in [(Auto, 0), (Auto, 1), (Client, 0), (Client, 1), (Transacted, 0), (Transacted, 2)]
-    {
+    for (mode, prefetch) in [
+        (Auto, 0),
+        (Auto, 1),
+        (Client, 0),
+        (Client, 1),
+        (Transacted, 0),
+        (Transacted, 2),
+    ] {
         let mut env = TestEnv::simulated();
         let broker = with_unreadable(&mut env, 6).await;
         let context = format!("{mode:?} with a prefetch of {prefetch}");
@@ -71,9 +89,17 @@ async fn corrupt_message_is_skipped_in_every_ack_mode() {
     }
 }
 
-async fn consume(broker: &RunningBroker, mode: AcknowledgeMode, prefetch: u32, count: usize) -> Vec<String> {
+async fn consume(
+    broker: &RunningBroker,
+    mode: AcknowledgeMode,
+    prefetch: u32,
+    count: usize,
+) -> Vec<String> {
     let session = broker.session(mode).await;
-    let consumer = session.create_consumer_with_prefetch(&queue("q"), prefetch).await.unwrap();
+    let consumer = session
+        .create_consumer_with_prefetch(&queue("q"), prefetch)
+        .await
+        .unwrap();
     let mut texts = Vec::new();
     for _ in 0..count {
         let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
@@ -110,7 +136,10 @@ async fn browse_continues_past_corrupt_message() {
             Err(_) => unreadable += 1,
         }
     }
-    assert_eq!((texts, unreadable), (vec!["m1".to_owned(), "m2".to_owned(), "m3".to_owned()], 1));
+    assert_eq!(
+        (texts, unreadable),
+        (vec!["m1".to_owned(), "m2".to_owned(), "m3".to_owned()], 1)
+    );
     assert_eq!(
         broker.drain(&queue("q")).await,
         first_deliveries(1..=3),

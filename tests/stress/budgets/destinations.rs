@@ -7,7 +7,9 @@ use corriere_broker::BrokerConfig;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
 use corriere_broker_store::{MessageStore, ScanRange};
-use corriere_core::{AcknowledgeMode, Clock, Destination, DestinationKind, Message, SendOptions, Timestamp};
+use corriere_core::{
+    AcknowledgeMode, Clock, Destination, DestinationKind, Message, SendOptions, Timestamp,
+};
 use corriere_tests::broker_helpers::{start_unique_broker, vm_connection};
 use corriere_tests::client_helpers::{next, or_timeout, queue};
 use stats_alloc::Region;
@@ -33,14 +35,21 @@ async fn bytes_per_destination(kind: DestinationKind) -> usize {
     let (region, mut used) = (Region::new(ALLOCATOR), [0; 2]);
     for (round, used) in used.iter_mut().enumerate() {
         for first in (0..DESTINATIONS).step_by(PER_TRANSACTION) {
-            let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+            let session = connection
+                .create_session(AcknowledgeMode::Transacted)
+                .await
+                .unwrap();
             let mut consumers = Vec::new();
             for number in first..first + PER_TRANSACTION {
-                let destination = Destination::parse(&format!("tenant.{round}.{number}"), kind).unwrap();
+                let destination =
+                    Destination::parse(&format!("tenant.{round}.{number}"), kind).unwrap();
                 consumers.push(session.create_consumer(&destination).await.unwrap());
                 let mut message = Message::from_text("m");
                 message.set_property("JMSXGroupID", "group").unwrap();
-                session.send(&destination, &message, &SendOptions::default()).await.unwrap();
+                session
+                    .send(&destination, &message, &SendOptions::default())
+                    .await
+                    .unwrap();
             }
             session.commit().await.unwrap();
             for consumer in &consumers {
@@ -51,7 +60,11 @@ async fn bytes_per_destination(kind: DestinationKind) -> usize {
         }
         // A read makes the store apply the records that are waiting for its index.
         let (sender, receiver) = oneshot::channel();
-        let range = ScanRange { recipient: queue("none").into(), priority: None, sequences: 1..=1 };
+        let range = ScanRange {
+            recipient: queue("none").into(),
+            priority: None,
+            sequences: 1..=1,
+        };
         MessageStore::scan(&*store, range, Box::new(|result| drop(sender.send(result))));
         or_timeout(receiver).await.unwrap().unwrap();
         let heap = region.change();
@@ -65,7 +78,10 @@ async fn bytes_per_destination(kind: DestinationKind) -> usize {
 #[tokio::test]
 async fn empty_destinations_stay_within_their_memory_budget() {
     let _alone = MEASURING.lock().await;
-    for (kind, budget) in [(DestinationKind::Queue, 2_048), (DestinationKind::Topic, 512)] {
+    for (kind, budget) in [
+        (DestinationKind::Queue, 2_048),
+        (DestinationKind::Topic, 512),
+    ] {
         let bytes = bytes_per_destination(kind).await;
         println!("{kind:?}: {bytes} bytes (budget: {budget})");
         assert!(bytes <= budget, "{kind:?}: {bytes} bytes");

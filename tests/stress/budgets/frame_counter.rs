@@ -41,12 +41,14 @@ impl FrameCounter {
         let mut buffer = Vec::with_capacity(1 << 20);
         while from_client.read_buf(&mut buffer).await? > 0 {
             let mut end = 0;
-            while let Some(&[a, b, c, d, .., response_required]) = buffer[end..].first_chunk::<HEADER_BYTES>()
+            while let Some(&[a, b, c, d, .., response_required]) =
+                buffer[end..].first_chunk::<HEADER_BYTES>()
                 && let next = end + 4 + u32::from_be_bytes([a, b, c, d]) as usize
                 && next <= buffer.len()
             {
                 self.commands.fetch_add(1, Ordering::Relaxed);
-                self.round_trips.fetch_add(usize::from(response_required == 1), Ordering::Relaxed);
+                self.round_trips
+                    .fetch_add(usize::from(response_required == 1), Ordering::Relaxed);
                 end = next;
             }
             to_broker.write_all(&buffer[..end]).await?;

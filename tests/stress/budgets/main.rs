@@ -40,12 +40,21 @@ static HANDLED: Semaphore = Semaphore::const_new(0);
 
 const MESSAGES: u32 = 3_000;
 const PAYLOAD_BYTES: usize = 1_024;
-const COSTS: [&str; 4] = ["allocations", "allocated bytes", "client commands", "round trips"];
+const COSTS: [&str; 4] = [
+    "allocations",
+    "allocated bytes",
+    "client commands",
+    "round trips",
+];
 
 /// Per-message cost limits for each transport and delivery mode. Each array has one limit per metric in
 /// `COSTS`. The limits cover the client and the broker combined.
 const BUDGETS: [(Transport, DeliveryMode, [f64; 4]); 4] = [
-    (Transport::Embedded, NonPersistent, [10.5, 3_600.0, 0.0, 0.0]),
+    (
+        Transport::Embedded,
+        NonPersistent,
+        [10.5, 3_600.0, 0.0, 0.0],
+    ),
     (Transport::Embedded, Persistent, [17.0, 4_900.0, 0.0, 0.0]),
     (Transport::Tcp, NonPersistent, [31.0, 14_000.0, 1.1, 0.02]),
     (Transport::Tcp, Persistent, [42.0, 16_000.0, 1.1, 1.02]),
@@ -66,10 +75,18 @@ async fn on_message(payload: String) {
 /// Measures the average cost per message. Returns one value for each metric in `COSTS`.
 async fn measure(transport: Transport, mode: DeliveryMode) -> [f64; 4] {
     let clock = Clock::manual(Timestamp(1_000_000));
-    let broker = start_unique_broker(BrokerConfig::default(), Arc::new(MemoryStore), clock.clone());
-    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), AcceptorOptions::default())
-        .await
-        .unwrap();
+    let broker = start_unique_broker(
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        clock.clone(),
+    );
+    let acceptor = Acceptor::bind(
+        "tcp://127.0.0.1:0",
+        Arc::new(broker.clone()),
+        AcceptorOptions::default(),
+    )
+    .await
+    .unwrap();
     let frames = Arc::new(FrameCounter::default());
     let factory = match transport {
         Transport::Embedded => vm_factory(&broker, ""),
@@ -78,12 +95,19 @@ async fn measure(transport: Transport, mode: DeliveryMode) -> [f64; 4] {
             ConnectionFactory::from_url(&url).unwrap().with_clock(clock)
         }
     };
-    let (template, payload) =
-        (JmsTemplate::builder(factory.clone()).build().unwrap(), "x".repeat(PAYLOAD_BYTES));
+    let (template, payload) = (
+        JmsTemplate::builder(factory.clone()).build().unwrap(),
+        "x".repeat(PAYLOAD_BYTES),
+    );
 
     let region = Region::new(ALLOCATOR);
     for _ in 0..MESSAGES {
-        template.to("budget").delivery_mode(mode).convert_and_send(&payload).await.unwrap();
+        template
+            .to("budget")
+            .delivery_mode(mode)
+            .convert_and_send(&payload)
+            .await
+            .unwrap();
     }
     let settings = ContainerSettings::new(factory, queue("budget"), Arc::new(JsonConverter::new()));
     let container = ListenerContainer::start(on_message::DEF, settings).unwrap();
@@ -91,11 +115,19 @@ async fn measure(transport: Transport, mode: DeliveryMode) -> [f64; 4] {
     container.stop().await;
     let heap = region.change();
 
-    assert_eq!(broker.counts(&queue("budget")).unwrap().acknowledged, u64::from(MESSAGES));
+    assert_eq!(
+        broker.counts(&queue("budget")).unwrap().acknowledged,
+        u64::from(MESSAGES)
+    );
     let [commands, round_trips] =
         [&frames.commands, &frames.round_trips].map(|count| count.load(Ordering::Relaxed));
-    [heap.allocations + heap.reallocations, heap.bytes_allocated, commands, round_trips]
-        .map(|total| total as f64 / f64::from(MESSAGES))
+    [
+        heap.allocations + heap.reallocations,
+        heap.bytes_allocated,
+        commands,
+        round_trips,
+    ]
+    .map(|total| total as f64 / f64::from(MESSAGES))
 }
 
 #[tokio::test]
@@ -105,7 +137,8 @@ async fn cost_per_message_stays_within_its_budget() {
     for (transport, mode, budgets) in BUDGETS {
         let costs = or_timeout(measure(transport, mode)).await;
         for ((name, cost), budget) in COSTS.into_iter().zip(costs).zip(budgets) {
-            let line = format!("{transport:?}, {mode:?}: {cost:.3} {name} per message (budget: {budget})");
+            let line =
+                format!("{transport:?}, {mode:?}: {cost:.3} {name} per message (budget: {budget})");
             println!("{line}");
             exceeded.extend((cost > budget).then_some(line));
         }

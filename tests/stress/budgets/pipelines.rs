@@ -38,12 +38,26 @@ async fn acknowledges(delivery: Delivery) -> Result<(), ListenerError> {
 
 async fn round_trips_per_message(listener: ListenerDef, acknowledge: AckMode) -> f64 {
     let clock = Clock::manual(Timestamp(1_000_000));
-    let broker = start_unique_broker(BrokerConfig::default(), Arc::new(MemoryStore), clock.clone());
-    let template = JmsTemplate::builder(vm_factory(&broker, "")).build().unwrap();
+    let broker = start_unique_broker(
+        BrokerConfig::default(),
+        Arc::new(MemoryStore),
+        clock.clone(),
+    );
+    let template = JmsTemplate::builder(vm_factory(&broker, ""))
+        .build()
+        .unwrap();
     let payloads = vec!["x".repeat(PAYLOAD_BYTES); MESSAGES as usize];
-    template.to("in").convert_and_send_batch(&payloads).await.unwrap();
+    template
+        .to("in")
+        .convert_and_send_batch(&payloads)
+        .await
+        .unwrap();
 
-    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), AcceptorOptions::default());
+    let acceptor = Acceptor::bind(
+        "tcp://127.0.0.1:0",
+        Arc::new(broker.clone()),
+        AcceptorOptions::default(),
+    );
     let (acceptor, frames) = (acceptor.await.unwrap(), Arc::new(FrameCounter::default()));
     let url = Arc::clone(&frames).start(acceptor.local_address()).await;
     let factory = ConnectionFactory::from_url(&url).unwrap().with_clock(clock);
@@ -53,7 +67,10 @@ async fn round_trips_per_message(listener: ListenerDef, acknowledge: AckMode) ->
         ..ContainerSettings::new(factory, queue("in"), Arc::new(JsonConverter::new()))
     };
     let container = ListenerContainer::start(listener, settings).unwrap();
-    wait_until("the queue is empty", || broker.counts(&queue("in")).unwrap().pending == 0).await;
+    wait_until("the queue is empty", || {
+        broker.counts(&queue("in")).unwrap().pending == 0
+    })
+    .await;
     container.stop().await;
     frames.round_trips.load(Ordering::Relaxed) as f64 / f64::from(MESSAGES)
 }
@@ -69,7 +86,12 @@ async fn worker_does_not_wait_for_a_round_trip_per_message() {
     ] {
         let id = listener.id;
         let round_trips = or_timeout(Box::pin(round_trips_per_message(listener, mode))).await;
-        println!("{id}, {mode:?}: {round_trips:.3} round trips per message (budget: {MAX_ROUND_TRIPS})");
-        assert!(round_trips <= MAX_ROUND_TRIPS, "{id}, {mode:?}: {round_trips}");
+        println!(
+            "{id}, {mode:?}: {round_trips:.3} round trips per message (budget: {MAX_ROUND_TRIPS})"
+        );
+        assert!(
+            round_trips <= MAX_ROUND_TRIPS,
+            "{id}, {mode:?}: {round_trips}"
+        );
     }
 }

@@ -18,7 +18,12 @@ pub(crate) struct QueueStats {
 impl QueueStats {
     fn new(name: &str, pending: u64, counts: &DestinationStats) -> Self {
         let (is_conserved, counts) = (counts.are_conserved(), format!("{counts:?}"));
-        Self { name: name.to_owned(), pending, is_conserved, counts }
+        Self {
+            name: name.to_owned(),
+            pending,
+            is_conserved,
+            counts,
+        }
     }
 }
 
@@ -26,11 +31,16 @@ impl QueueStats {
 pub(crate) fn collect(broker: &Broker) -> Vec<QueueStats> {
     let destinations = broker.destinations().into_iter().filter_map(|destination| {
         let counts = broker.counts(&destination)?;
-        let pending = if destination.is_topic() { 0 } else { counts.pending };
+        let pending = if destination.is_topic() {
+            0
+        } else {
+            counts.pending
+        };
         Some(QueueStats::new(destination.name(), pending, &counts))
     });
     let subscriptions = broker.durable_subscriptions();
-    let subscriptions =
-        subscriptions.iter().map(|item| QueueStats::new(&item.name, item.counts.pending, &item.counts));
+    let subscriptions = subscriptions
+        .iter()
+        .map(|item| QueueStats::new(&item.name, item.counts.pending, &item.counts));
     destinations.chain(subscriptions).collect()
 }

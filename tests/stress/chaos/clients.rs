@@ -63,7 +63,9 @@ impl Client {
             Transport::Vm => None,
             Transport::Tcp => Some(FaultProxy::with_target(deployment.address()).await),
         };
-        let url = proxy.as_ref().map_or_else(|| deployment.vm_url(), FaultProxy::url);
+        let url = proxy
+            .as_ref()
+            .map_or_else(|| deployment.vm_url(), FaultProxy::url);
         let is_protected = is_protected && client_config.transport == Transport::Tcp;
         Self {
             label,
@@ -98,7 +100,9 @@ impl Client {
         if self.is_protected {
             return false;
         }
-        let Some(link) = self.link.lock().unwrap().clone() else { return false };
+        let Some(link) = self.link.lock().unwrap().clone() else {
+            return false;
+        };
         match &self.proxy {
             Some(proxy) if random.one_in(2) => {
                 link.mark_lost();
@@ -142,9 +146,15 @@ fn factory(url: &str, client_config: &ClientConfig) -> ConnectionFactory {
         options.push("jms.optimizedAckScheduledAckInterval=500".to_owned());
     }
     if let Some(maximum) = client_config.maximum_redeliveries {
-        options.push(format!("jms.redeliveryPolicy.maximumRedeliveries={maximum}"));
+        options.push(format!(
+            "jms.redeliveryPolicy.maximumRedeliveries={maximum}"
+        ));
     }
-    let query = if options.is_empty() { String::new() } else { format!("?{}", options.join("&")) };
+    let query = if options.is_empty() {
+        String::new()
+    } else {
+        format!("?{}", options.join("&"))
+    };
     let factory = ConnectionFactory::from_url(&format!("{url}{query}")).unwrap();
     match &client_config.client_id {
         Some(client_id) => factory.with_client_id(client_id),
@@ -186,7 +196,10 @@ pub(crate) async fn run_client(
             }
             Err(error) => {
                 if oracle.is_connected(&link) {
-                    oracle.violation(format!("{} failed without an injected fault: {error}", client.label));
+                    oracle.violation(format!(
+                        "{} failed without an injected fault: {error}",
+                        client.label
+                    ));
                 }
                 link.mark_lost();
             }

@@ -10,7 +10,8 @@ use corriere::core::{self, Connection, ConsumerOptions, Delivery, JmsError, Sess
 
 use crate::chaos::clients::Workload;
 use crate::chaos::oracle::{
-    AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber, TransactionStatus,
+    AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber,
+    TransactionStatus,
 };
 use crate::chaos::plan::ConsumerPlan;
 use crate::chaos::producers::{Sender, commit, ignore_resource_exhausted};
@@ -69,15 +70,24 @@ impl Workload for Consumer {
             }
             match (self.plan.mode, transaction) {
                 (Transacted, Some(transaction)) => {
-                    let open = OpenTransaction { session: &session, link, transaction };
-                    self.end_transaction(&open, &mut consumers, received).await?;
+                    let open = OpenTransaction {
+                        session: &session,
+                        link,
+                        transaction,
+                    };
+                    self.end_transaction(&open, &mut consumers, received)
+                        .await?;
                 }
                 (Client, _) => self.acknowledge(&session, &mut consumers, received).await?,
-                (Individual, _) => self.acknowledge_each(&session, &mut consumers, received).await?,
+                (Individual, _) => {
+                    self.acknowledge_each(&session, &mut consumers, received)
+                        .await?
+                }
                 (Auto | DupsOk | Transacted, _) => {
                     auto_acked.extend(received.into_iter().map(|item| item.handle));
                     if self.random.one_in(8) {
-                        self.flush_acks(connection, &session, &mut auto_acked).await?;
+                        self.flush_acks(connection, &session, &mut auto_acked)
+                            .await?;
                     }
                 }
             }
@@ -101,13 +111,19 @@ impl Consumer {
         for queue in self.plan.queues.iter().copied() {
             let consumer = match self.chaos.source(queue) {
                 (topic, Some(name)) => {
-                    let consumer = session.create_durable_consumer_with(topic, name, &options).await?;
+                    let consumer = session
+                        .create_durable_consumer_with(topic, name, &options)
+                        .await?;
                     self.chaos.oracle.subscribed(queue);
                     consumer
                 }
                 (destination, None) => session.create_consumer_with(destination, &options).await?,
             };
-            consumers.push(ActiveConsumer { queue, consumer, redeliveries: RedeliveryCheck::default() });
+            consumers.push(ActiveConsumer {
+                queue,
+                consumer,
+                redeliveries: RedeliveryCheck::default(),
+            });
         }
         Ok(consumers)
     }
@@ -119,7 +135,10 @@ impl Consumer {
         session: &Session,
         consumers: Vec<ActiveConsumer>,
     ) -> Result<(), JmsError> {
-        for ActiveConsumer { queue, consumer, .. } in consumers {
+        for ActiveConsumer {
+            queue, consumer, ..
+        } in consumers
+        {
             consumer.close().await?;
             self.sleep_random(500).await;
             let (oracle, source) = (&self.chaos.oracle, self.chaos.source(queue));
@@ -160,17 +179,27 @@ impl Consumer {
         transaction: Option<TransactionNumber>,
     ) -> Result<Vec<Received>, JmsError> {
         let oracle = &self.chaos.oracle;
-        let outcome =
-            if matches!(self.plan.mode, Auto | DupsOk) { AckState::AutoAcked } else { AckState::Unsettled };
+        let outcome = if matches!(self.plan.mode, Auto | DupsOk) {
+            AckState::AutoAcked
+        } else {
+            AckState::Unsettled
+        };
         let mut received = Vec::new();
         for turn in 0..self.random.between(1, 8) as usize {
             let consumer_index = turn % consumers.len();
             let item = &mut consumers[consumer_index];
-            let Some(delivery) = item.consumer.receive_timeout(RECEIVE_TIMEOUT).await? else { break };
+            let Some(delivery) = item.consumer.receive_timeout(RECEIVE_TIMEOUT).await? else {
+                break;
+            };
             // Do not await before recording the delivery: the future may be cancelled.
             let handle = oracle.record_delivery(link, item.queue, &delivery, outcome, transaction);
-            item.redeliveries.check(oracle, link, handle, delivery.delivery_count());
-            received.push(Received { consumer_index, delivery, handle });
+            item.redeliveries
+                .check(oracle, link, handle, delivery.delivery_count());
+            received.push(Received {
+                consumer_index,
+                delivery,
+                handle,
+            });
         }
         Ok(received)
     }
@@ -219,7 +248,11 @@ impl Consumer {
 
     async fn end_transaction(
         &mut self,
-        OpenTransaction { session, link, transaction }: &OpenTransaction<'_>,
+        OpenTransaction {
+            session,
+            link,
+            transaction,
+        }: &OpenTransaction<'_>,
         consumers: &mut [ActiveConsumer],
         received: Vec<Received>,
     ) -> Result<(), JmsError> {
@@ -227,9 +260,18 @@ impl Consumer {
         let oracle = Arc::clone(&self.chaos.oracle);
         if let Some(to) = self.plan.forward_to {
             for _ in 0..self.random.between(0, received.len() as u64) {
-                let spec =
-                    SendSpec { to, is_persistent: true, transaction: Some(transaction), is_ordered: true };
-                let sender = Sender { chaos: &self.chaos, session, link, producer: self.producer };
+                let spec = SendSpec {
+                    to,
+                    is_persistent: true,
+                    transaction: Some(transaction),
+                    is_ordered: true,
+                };
+                let sender = Sender {
+                    chaos: &self.chaos,
+                    session,
+                    link,
+                    producer: self.producer,
+                };
                 let sent = sender.send(spec, &mut self.random).await;
                 ignore_resource_exhausted(sent)?;
             }
@@ -271,11 +313,12 @@ async fn recover(
 fn record_release(oracle: &Oracle, consumers: &mut [ActiveConsumer], received: &[Received]) {
     oracle.update(&handles(received), AckState::Released);
     for (consumer_index, item) in consumers.iter_mut().enumerate() {
-        let released = received
-            .iter()
-            .filter(|received| received.consumer_index == consumer_index && !received.handle.is_last_attempt);
-        item.redeliveries
-            .expect(released.map(|received| (received.handle.name, received.delivery.delivery_count())));
+        let released = received.iter().filter(|received| {
+            received.consumer_index == consumer_index && !received.handle.is_last_attempt
+        });
+        item.redeliveries.expect(
+            released.map(|received| (received.handle.name, received.delivery.delivery_count())),
+        );
     }
 }
 

@@ -68,7 +68,10 @@ enum Behaviour {
 }
 
 #[jms_listener(queue = "set.by.the.plan")]
-async fn on_message(delivery: Delivery, context: Bean<Arc<ListenerContext>>) -> Result<(), ListenerError> {
+async fn on_message(
+    delivery: Delivery,
+    context: Bean<Arc<ListenerContext>>,
+) -> Result<(), ListenerError> {
     context.handle(&delivery).await
 }
 
@@ -81,7 +84,12 @@ pub(crate) fn start(
     producer: usize,
     random: Random,
 ) -> (ListenerContainer, Arc<ListenerContext>) {
-    let state = ListenerState { random, links: HashMap::new(), current: Vec::new(), invocations: Vec::new() };
+    let state = ListenerState {
+        random,
+        links: HashMap::new(),
+        current: Vec::new(),
+        invocations: Vec::new(),
+    };
     let context = Arc::new(ListenerContext {
         chaos: Arc::clone(chaos),
         label: client.label().to_owned(),
@@ -90,21 +98,33 @@ pub(crate) fn start(
         state: Mutex::new(state),
     });
     let mut beans = Beans::new();
-    beans.add("context", Bean::new(Arc::clone(&context))).unwrap();
+    beans
+        .add("context", Bean::new(Arc::clone(&context)))
+        .unwrap();
     let (destination, subscription) = chaos.source(plan.queue);
     let config = ContainerSettings {
-        subscription: subscription
-            .map_or(SubscriptionKind::Unnamed, |name| SubscriptionKind::Durable(name.into())),
+        subscription: subscription.map_or(SubscriptionKind::Unnamed, |name| {
+            SubscriptionKind::Durable(name.into())
+        }),
         acknowledge: plan.acknowledge,
-        concurrency: format!("{0}-{0}", plan.workers).parse::<Concurrency>().unwrap(),
+        concurrency: format!("{0}-{0}", plan.workers)
+            .parse::<Concurrency>()
+            .unwrap(),
         prefetch: Some(plan.prefetch),
         beans: Arc::new(beans),
         observer: Some(Arc::clone(&context) as _),
         recovery_interval: Duration::from_millis(10),
         maximum_recovery_interval: Duration::from_millis(100),
-        ..ContainerSettings::new(client.factory(), destination.clone(), Arc::new(JsonConverter::default()))
+        ..ContainerSettings::new(
+            client.factory(),
+            destination.clone(),
+            Arc::new(JsonConverter::default()),
+        )
     };
-    (ListenerContainer::start(on_message::DEF, config).unwrap(), context)
+    (
+        ListenerContainer::start(on_message::DEF, config).unwrap(),
+        context,
+    )
 }
 
 impl ListenerContext {
@@ -113,7 +133,9 @@ impl ListenerContext {
     pub(crate) fn mark_lost(&self) -> bool {
         let links = std::mem::take(&mut self.state().current);
         links.iter().for_each(|link| link.mark_lost());
-        links.iter().any(|link| self.oracle().generation() == Some(link.generation))
+        links
+            .iter()
+            .any(|link| self.oracle().generation() == Some(link.generation))
     }
 
     fn oracle(&self) -> &Oracle {
@@ -121,14 +143,25 @@ impl ListenerContext {
     }
 
     async fn handle(&self, delivery: &Delivery) -> Result<(), ListenerError> {
-        let transaction = (self.plan.acknowledge == AckMode::Transacted).then(|| self.oracle().begin());
+        let transaction =
+            (self.plan.acknowledge == AckMode::Transacted).then(|| self.oracle().begin());
         let link = self.state().link_for(delivery, &self.label, self.oracle());
-        let handle =
-            self.oracle().record_delivery(&link, self.plan.queue, delivery, AckState::Unsettled, transaction);
+        let handle = self.oracle().record_delivery(
+            &link,
+            self.plan.queue,
+            delivery,
+            AckState::Unsettled,
+            transaction,
+        );
         let message_id = delivery.headers().message_id.clone();
         let acknowledges = self.acknowledges(self.state().random.one_in(2));
-        let invocation =
-            Invocation { message_id, acknowledges, count: delivery.delivery_count(), handle, transaction };
+        let invocation = Invocation {
+            message_id,
+            acknowledges,
+            count: delivery.delivery_count(),
+            handle,
+            transaction,
+        };
         let (behaviour, sends, mut random) = {
             let mut state = self.state();
             state.invocations.push(invocation);
@@ -143,10 +176,19 @@ impl ListenerContext {
         };
         if let (Some(to), Some(_)) = (self.plan.forward_to, transaction) {
             for _ in 0..sends {
-                let spec =
-                    SendSpec { to, is_persistent: true, transaction, is_ordered: self.plan.workers == 1 };
+                let spec = SendSpec {
+                    to,
+                    is_persistent: true,
+                    transaction,
+                    is_ordered: self.plan.workers == 1,
+                };
                 let (session, producer) = (delivery.session(), self.producer);
-                let sender = Sender { chaos: &self.chaos, session, link: &link, producer };
+                let sender = Sender {
+                    chaos: &self.chaos,
+                    session,
+                    link: &link,
+                    producer,
+                };
                 let sent = sender.send(spec, &mut random).await;
                 if let Err(error) = sent {
                     self.oracle().update(&[handle], AckState::Released);
@@ -162,7 +204,9 @@ impl ListenerContext {
             Behaviour::DeadLetter => AckState::DeadLettering,
         };
         match transaction.filter(|_| outcome == AckState::Settling) {
-            Some(transaction) => self.oracle().update_transaction(transaction, TransactionStatus::InDoubt),
+            Some(transaction) => self
+                .oracle()
+                .update_transaction(transaction, TransactionStatus::InDoubt),
             None => self.oracle().update(&[handle], outcome),
         }
         match behaviour {
@@ -218,9 +262,12 @@ impl DeliveryObserver for ListenerContext {
         let invocation = {
             let mut state = self.state();
             let is_match = |invocation: &Invocation| {
-                invocation.message_id == report.message_id && invocation.count == report.delivery_count
+                invocation.message_id == report.message_id
+                    && invocation.count == report.delivery_count
             };
-            let Some(index) = state.invocations.iter().position(is_match) else { return };
+            let Some(index) = state.invocations.iter().position(is_match) else {
+                return;
+            };
             let invocation = state.invocations.remove(index);
             // If the listener received the message with the same delivery count before and after a reconnect,
             // the report could refer to either call, so ignore it.

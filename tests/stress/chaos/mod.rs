@@ -58,7 +58,10 @@ static SERIAL: Mutex<()> = Mutex::const_new(());
 #[ignore = "depends on thread timing; run `cargo xtask soak`"]
 async fn killing_the_process_neither_loses_nor_duplicates_messages() {
     let _guard = SERIAL.lock().await;
-    run_repeatedly(Deployment::ChildProcess(Box::new(ChildProcess::start().await))).await;
+    run_repeatedly(Deployment::ChildProcess(Box::new(
+        ChildProcess::start().await,
+    )))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -143,14 +143,19 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(seed: u64, transports: &[Transport]) -> Self {
         let mut random = Random::new(seed);
-        let mut planner = Planner { random: &mut random, transports };
+        let mut planner = Planner {
+            random: &mut random,
+            transports,
+        };
         let mut consumers = planner.consumers();
         consumers.append(&mut planner.single_consumers());
         consumers.append(&mut planner.subscribers());
         Self {
             seed,
             queues: queues(),
-            topics: (0..TOPICS).map(|number| format!("topic.{number}")).collect(),
+            topics: (0..TOPICS)
+                .map(|number| format!("topic.{number}"))
+                .collect(),
             producers: planner.producers(),
             containers: planner.containers(),
             consumers,
@@ -160,7 +165,12 @@ impl Plan {
 
 impl ClientConfig {
     pub(crate) fn plain(transport: Transport) -> Self {
-        Self { transport, optimize_acks: false, maximum_redeliveries: None, client_id: None }
+        Self {
+            transport,
+            optimize_acks: false,
+            maximum_redeliveries: None,
+            client_id: None,
+        }
     }
 
     /// Returns the settings of the client that owns a durable subscription.
@@ -185,14 +195,26 @@ fn queues() -> Vec<Queue> {
         is_single_consumer,
         maximum_redeliveries: is_limited.then_some(2),
     };
-    let shared = (0..SHARED_QUEUES).map(|number| queue(format!("shared.{number}"), None, false, false));
-    let forward = (0..FORWARD_QUEUES).map(|number| queue(format!("onward.{number}"), None, false, false));
-    let single = (0..SINGLE_QUEUES).map(|number| queue(format!("lone.{number}"), None, true, number == 0));
+    let shared =
+        (0..SHARED_QUEUES).map(|number| queue(format!("shared.{number}"), None, false, false));
+    let forward =
+        (0..FORWARD_QUEUES).map(|number| queue(format!("onward.{number}"), None, false, false));
+    let single =
+        (0..SINGLE_QUEUES).map(|number| queue(format!("lone.{number}"), None, true, number == 0));
     let subscriptions = (0..SUBSCRIPTIONS).map(|number| {
         let is_limited = LIMITED_SUBSCRIBERS.contains(&number);
-        queue(format!("subscriber.{number}"), Some(number % TOPICS), true, is_limited)
+        queue(
+            format!("subscriber.{number}"),
+            Some(number % TOPICS),
+            true,
+            is_limited,
+        )
     });
-    shared.chain(forward).chain(single).chain(subscriptions).collect()
+    shared
+        .chain(forward)
+        .chain(single)
+        .chain(subscriptions)
+        .collect()
 }
 
 fn single_queue(number: usize) -> usize {
@@ -273,7 +295,10 @@ impl Planner<'_> {
     /// without `optimizeAcknowledge`. Some consumers receive the messages that other consumers forward.
     fn consumers(&mut self) -> Vec<ConsumerPlan> {
         let consumer = |number: usize| {
-            let (round, transport) = (number / MODES.len(), number / (MODES.len() * PREFETCHES.len()));
+            let (round, transport) = (
+                number / MODES.len(),
+                number / (MODES.len() * PREFETCHES.len()),
+            );
             let mode = MODES[number % MODES.len()];
             let consumes_forwarded = number % 9 == 8;
             let first = if consumes_forwarded {
@@ -286,8 +311,13 @@ impl Planner<'_> {
             if is_forwarding && self.random.one_in(2) {
                 queues.push((first + 1) % SHARED_QUEUES);
             }
-            let forward_to = is_forwarding
-                .then(|| if self.random.one_in(3) { self.topic() } else { self.forward_target() });
+            let forward_to = is_forwarding.then(|| {
+                if self.random.one_in(3) {
+                    self.topic()
+                } else {
+                    self.forward_target()
+                }
+            });
             ConsumerPlan {
                 client: ClientConfig {
                     optimize_acks: (round + transport) % 2 == 1,
@@ -301,7 +331,9 @@ impl Planner<'_> {
                 unsubscribes: false,
             }
         };
-        (0..CONSUMERS - CONTAINERS - SINGLE_QUEUES - SUBSCRIBERS.len()).map(consumer).collect()
+        (0..CONSUMERS - CONTAINERS - SINGLE_QUEUES - SUBSCRIBERS.len())
+            .map(consumer)
+            .collect()
     }
 
     /// Generates the plans for the durable subscribers. Two subscribers periodically remove their
@@ -311,9 +343,16 @@ impl Planner<'_> {
         let consumer = |(number, (mode, optimize_acks)): (usize, (AcknowledgeMode, bool))| {
             let queue = subscription(number);
             let client = ClientConfig::for_subscription(self.transport(number), &queues[queue]);
-            let prefetches = if optimize_acks { &PREFETCHES[2..] } else { &PREFETCHES };
+            let prefetches = if optimize_acks {
+                &PREFETCHES[2..]
+            } else {
+                &PREFETCHES
+            };
             ConsumerPlan {
-                client: ClientConfig { optimize_acks, ..client },
+                client: ClientConfig {
+                    optimize_acks,
+                    ..client
+                },
                 mode,
                 prefetch: *self.random.pick(prefetches),
                 queues: vec![queue],
@@ -340,24 +379,36 @@ impl Planner<'_> {
             // acks.
             let subscribed = number.checked_sub(CONTAINERS - SUBSCRIBED_CONTAINERS);
             let acknowledge = match subscribed {
-                Some(number) => {
-                    [AckMode::Auto, AckMode::DupsOk, AckMode::Transacted, AckMode::Client][number]
-                }
+                Some(number) => [
+                    AckMode::Auto,
+                    AckMode::DupsOk,
+                    AckMode::Transacted,
+                    AckMode::Client,
+                ][number],
                 None => MODES[number % MODES.len()],
             };
             let transport = self.transport(number / 2);
-            let queue =
-                subscribed.map_or_else(|| self.shared(), |number| subscription(SUBSCRIBERS.len() + number));
+            let queue = subscribed.map_or_else(
+                || self.shared(),
+                |number| subscription(SUBSCRIBERS.len() + number),
+            );
             let client = match subscribed {
                 Some(_) => ClientConfig::for_subscription(transport, &queues[queue]),
                 None => ClientConfig::plain(transport),
             };
             ContainerPlan {
-                client: ClientConfig { optimize_acks: number.is_multiple_of(4), ..client },
+                client: ClientConfig {
+                    optimize_acks: number.is_multiple_of(4),
+                    ..client
+                },
                 acknowledge,
                 prefetch: *self.random.pick(&PREFETCHES),
                 queue,
-                workers: if subscribed.is_some() { 1 } else { 1 + number as u32 % 2 },
+                workers: if subscribed.is_some() {
+                    1
+                } else {
+                    1 + number as u32 % 2
+                },
                 forward_to: (acknowledge == AckMode::Transacted).then(|| self.forward_target()),
             }
         };
@@ -383,26 +434,50 @@ mod tests {
             let plan = Plan::new(seed, &TRANSPORTS);
             assert_eq!(plan.producers.len(), PRODUCERS);
             assert_eq!(plan.consumers.len() + plan.containers.len(), CONSUMERS);
-            for (mode, prefetch) in MODES.iter().flat_map(|mode| PREFETCHES.map(|prefetch| (*mode, prefetch)))
+            for (mode, prefetch) in MODES
+                .iter()
+                .flat_map(|mode| PREFETCHES.map(|prefetch| (*mode, prefetch)))
             {
                 for transport in TRANSPORTS {
                     let is_match = |item: &ConsumerPlan| {
-                        (item.mode, item.prefetch, item.client.transport) == (mode, prefetch, transport)
+                        (item.mode, item.prefetch, item.client.transport)
+                            == (mode, prefetch, transport)
                     };
-                    assert!(plan.consumers.iter().any(is_match), "{mode:?} {prefetch} {transport:?}");
+                    assert!(
+                        plan.consumers.iter().any(is_match),
+                        "{mode:?} {prefetch} {transport:?}"
+                    );
                 }
             }
             for transport in TRANSPORTS {
-                assert!(plan.containers.iter().any(|container| container.client.transport == transport));
-                assert!(plan.producers.iter().any(|producer| producer.client.transport == transport));
+                assert!(
+                    plan.containers
+                        .iter()
+                        .any(|container| container.client.transport == transport)
+                );
+                assert!(
+                    plan.producers
+                        .iter()
+                        .any(|producer| producer.client.transport == transport)
+                );
             }
             for (number, queue) in plan.queues.iter().enumerate() {
-                let plain =
-                    plan.consumers.iter().flat_map(|item| &item.queues).filter(|item| **item == number);
-                let containers = plan.containers.iter().filter(|container| container.queue == number);
+                let plain = plan
+                    .consumers
+                    .iter()
+                    .flat_map(|item| &item.queues)
+                    .filter(|item| **item == number);
+                let containers = plan
+                    .containers
+                    .iter()
+                    .filter(|container| container.queue == number);
                 let total = plain.count() + containers.count();
                 assert!(
-                    if queue.is_single_consumer { total == 1 } else { total > 0 },
+                    if queue.is_single_consumer {
+                        total == 1
+                    } else {
+                        total > 0
+                    },
                     "{} has {total} consumers",
                     queue.name
                 );
@@ -415,23 +490,40 @@ mod tests {
         for seed in 0..200 {
             let plan = Plan::new(seed, &TRANSPORTS);
             let is_subscription = |queue: &usize| plan.queues[*queue].topic.is_some();
-            for (mode, on_subscription) in [(Auto, false), (Auto, true), (DupsOk, false), (DupsOk, true)] {
+            for (mode, on_subscription) in
+                [(Auto, false), (Auto, true), (DupsOk, false), (DupsOk, true)]
+            {
                 let batches_acks = |item: &ConsumerPlan| {
                     item.mode == mode
                         && item.client.optimize_acks
                         && item.prefetch >= 10
                         && item.queues.iter().all(is_subscription) == on_subscription
                 };
-                assert!(plan.consumers.iter().any(batches_acks), "{mode:?} {on_subscription}");
+                assert!(
+                    plan.consumers.iter().any(batches_acks),
+                    "{mode:?} {on_subscription}"
+                );
             }
             let spans = |to: Target, other: Option<Target>| {
                 matches!((to, other), (Target::Topic(_), Some(Target::Queue(_))))
                     || matches!((to, other), (Target::Queue(_), Some(Target::Topic(_))))
             };
-            assert!(plan.producers.iter().any(|item| spans(item.to, item.second_target)));
+            assert!(
+                plan.producers
+                    .iter()
+                    .any(|item| spans(item.to, item.second_target))
+            );
             for topic in 0..plan.topics.len() {
-                assert!(plan.queues.iter().any(|queue| queue.topic == Some(topic)), "{topic}");
-                assert!(plan.producers.iter().any(|item| item.to == Target::Topic(topic)), "{topic}");
+                assert!(
+                    plan.queues.iter().any(|queue| queue.topic == Some(topic)),
+                    "{topic}"
+                );
+                assert!(
+                    plan.producers
+                        .iter()
+                        .any(|item| item.to == Target::Topic(topic)),
+                    "{topic}"
+                );
             }
         }
     }

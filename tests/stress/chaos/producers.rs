@@ -3,10 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere::core::{AcknowledgeMode, Connection, DeliveryMode, JmsError, Message, SendOptions, Session};
+use corriere::core::{
+    AcknowledgeMode, Connection, DeliveryMode, JmsError, Message, SendOptions, Session,
+};
 
 use crate::chaos::clients::Workload;
-use crate::chaos::oracle::{Link, SendSpec, TransactionNumber, TransactionStatus, is_resource_exhausted};
+use crate::chaos::oracle::{
+    Link, SendSpec, TransactionNumber, TransactionStatus, is_resource_exhausted,
+};
 use crate::chaos::plan::{ProducerPlan, Target};
 use crate::chaos::runner::ChaosRun;
 use corriere_tests::random::Random;
@@ -31,7 +35,11 @@ pub(crate) fn ignore_resource_exhausted(outcome: Result<(), JmsError>) -> Result
 impl Workload for Producer {
     async fn run(&mut self, connection: &Connection, link: &Arc<Link>) -> Result<(), JmsError> {
         let is_transacted = self.plan.second_target.is_some();
-        let mode = if is_transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto };
+        let mode = if is_transacted {
+            AcknowledgeMode::Transacted
+        } else {
+            AcknowledgeMode::Auto
+        };
         let session = connection.create_session(mode).await?;
         for _ in 0..self.random.between(20, 200) {
             self.pause().await;
@@ -61,7 +69,10 @@ impl Producer {
     }
 
     fn is_full(&self) -> bool {
-        let other = self.plan.second_target.is_some_and(|other| self.chaos.is_full(other));
+        let other = self
+            .plan
+            .second_target
+            .is_some_and(|other| self.chaos.is_full(other));
         other || self.chaos.is_full(self.plan.to)
     }
 
@@ -72,9 +83,20 @@ impl Producer {
         to: Target,
         transaction: Option<TransactionNumber>,
     ) -> Result<(), JmsError> {
-        let is_persistent = self.plan.is_persistent || (transaction.is_some() && self.random.one_in(2));
-        let spec = SendSpec { to, is_persistent, transaction, is_ordered: true };
-        let sender = Sender { chaos: &self.chaos, session, link, producer: self.number };
+        let is_persistent =
+            self.plan.is_persistent || (transaction.is_some() && self.random.one_in(2));
+        let spec = SendSpec {
+            to,
+            is_persistent,
+            transaction,
+            is_ordered: true,
+        };
+        let sender = Sender {
+            chaos: &self.chaos,
+            session,
+            link,
+            producer: self.number,
+        };
         ignore_resource_exhausted(sender.send(spec, &mut self.random).await)
     }
 
@@ -111,15 +133,38 @@ pub(crate) struct Sender<'a> {
 impl Sender<'_> {
     /// Sends the producer's next message.
     pub(crate) async fn send(&self, spec: SendSpec, random: &mut Random) -> Result<(), JmsError> {
-        let Self { chaos, session, link, producer } = self;
+        let Self {
+            chaos,
+            session,
+            link,
+            producer,
+        } = self;
         let name = chaos.oracle.register_send(*producer, link, spec);
-        let size = if random.one_in(40) { 16 << 10 } else { random.between(0, 300) as usize };
-        let message = Message::from_text(format!("{} {} {}", name.producer, name.number, "x".repeat(size)));
-        let mode = if spec.is_persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        let size = if random.one_in(40) {
+            16 << 10
+        } else {
+            random.between(0, 300) as usize
+        };
+        let message = Message::from_text(format!(
+            "{} {} {}",
+            name.producer,
+            name.number,
+            "x".repeat(size)
+        ));
+        let mode = if spec.is_persistent {
+            DeliveryMode::Persistent
+        } else {
+            DeliveryMode::NonPersistent
+        };
         let options = SendOptions::default().with_delivery_mode(mode);
-        let outcome = session.send(chaos.destination(spec.to), &message, &options).await.map(drop);
+        let outcome = session
+            .send(chaos.destination(spec.to), &message, &options)
+            .await
+            .map(drop);
         if spec.transaction.is_none() {
-            chaos.oracle.record_send_result(name, outcome.as_ref().copied());
+            chaos
+                .oracle
+                .record_send_result(name, outcome.as_ref().copied());
         }
         outcome
     }
@@ -132,14 +177,20 @@ pub(crate) async fn commit(
     session: &Session,
     transaction: TransactionNumber,
 ) -> Result<bool, JmsError> {
-    chaos.oracle.update_transaction(transaction, TransactionStatus::InDoubt);
+    chaos
+        .oracle
+        .update_transaction(transaction, TransactionStatus::InDoubt);
     match session.commit().await {
         Ok(()) => {
-            chaos.oracle.update_transaction(transaction, TransactionStatus::Committed);
+            chaos
+                .oracle
+                .update_transaction(transaction, TransactionStatus::Committed);
             Ok(true)
         }
         Err(JmsError::TransactionRolledBack { .. }) => {
-            chaos.oracle.update_transaction(transaction, TransactionStatus::RolledBack);
+            chaos
+                .oracle
+                .update_transaction(transaction, TransactionStatus::RolledBack);
             Ok(false)
         }
         Err(error) => Err(error),

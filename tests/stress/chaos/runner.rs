@@ -49,8 +49,14 @@ impl ChaosRun {
         Self {
             oracle: Arc::new(Oracle::new(plan.queues.clone(), producers)),
             queues: plan.queues.clone(),
-            destinations: queues.map(|queue| Destination::queue(&queue.name).unwrap()).collect(),
-            topics: plan.topics.iter().map(|name| Destination::topic(name).unwrap()).collect(),
+            destinations: queues
+                .map(|queue| Destination::queue(&queue.name).unwrap())
+                .collect(),
+            topics: plan
+                .topics
+                .iter()
+                .map(|name| Destination::topic(name).unwrap())
+                .collect(),
             is_producing: AtomicBool::new(true),
             is_consuming: AtomicBool::new(true),
             is_full: plan.queues.iter().map(|_| AtomicBool::new(false)).collect(),
@@ -68,7 +74,11 @@ impl ChaosRun {
     /// returns the subscription name.
     pub(crate) fn source(&self, queue: usize) -> (&Destination, Option<&str>) {
         match &self.queues[queue] {
-            Queue { topic: Some(topic), name, .. } => (&self.topics[*topic], Some(name)),
+            Queue {
+                topic: Some(topic),
+                name,
+                ..
+            } => (&self.topics[*topic], Some(name)),
             Queue { topic: None, .. } => (&self.destinations[queue], None),
         }
     }
@@ -92,8 +102,15 @@ impl ChaosRun {
 
     fn update_backlog(&self, stats: &[QueueStats]) {
         for (queue, is_full) in self.queues.iter().zip(&self.is_full) {
-            let limit = if queue.is_single_consumer { MAX_SINGLE_CONSUMER_BACKLOG } else { MAX_BACKLOG };
-            let pending = stats.iter().find(|item| item.name == queue.name).map_or(0, |item| item.pending);
+            let limit = if queue.is_single_consumer {
+                MAX_SINGLE_CONSUMER_BACKLOG
+            } else {
+                MAX_BACKLOG
+            };
+            let pending = stats
+                .iter()
+                .find(|item| item.name == queue.name)
+                .map_or(0, |item| item.pending);
             is_full.store(pending > limit, Ordering::Relaxed);
         }
     }
@@ -133,8 +150,16 @@ pub(crate) async fn run(deployment: &Arc<Deployment>, seed: u64, duration: Durat
     );
     let summary = chaos.oracle.summary();
     // Require only common events. A slow machine may never hit rare ones such as flushed acks.
-    let all = [summary.sent, summary.settled, summary.durable_deliveries, kills];
-    assert!(all.iter().all(|count| *count > 0), "seed {seed}: too little activity: {summary:?}");
+    let all = [
+        summary.sent,
+        summary.settled,
+        summary.durable_deliveries,
+        kills,
+    ];
+    assert!(
+        all.iter().all(|count| *count > 0),
+        "seed {seed}: too little activity: {summary:?}"
+    );
     println!("seed {seed}: {kills} clients killed, broker restarts: {restarts:?}; {summary:?}");
 }
 
@@ -144,10 +169,18 @@ async fn subscribe(chaos: &ChaosRun, deployment: &Deployment, plan: &Plan) {
     for (number, queue) in queues.filter(|(_, queue)| queue.topic.is_some()) {
         let client_config = ClientConfig::for_subscription(deployment.transports()[0], queue);
         let client = Client::new(deployment, "setup client".to_owned(), &client_config, true).await;
-        let connection = or_timeout("a connection", client.factory().create_connection()).await.unwrap();
-        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+        let connection = or_timeout("a connection", client.factory().create_connection())
+            .await
+            .unwrap();
+        let session = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
         let (topic, _) = chaos.source(number);
-        session.create_durable_consumer(topic, &queue.name).await.unwrap();
+        session
+            .create_durable_consumer(topic, &queue.name)
+            .await
+            .unwrap();
         chaos.oracle.subscribed(number);
         connection.close().await.unwrap();
     }
@@ -170,34 +203,58 @@ impl ClientSet {
     ) -> (Self, JoinSet<()>, JoinSet<()>) {
         chaos.oracle.allow_flags();
         let (mut producers, mut consumers) = (JoinSet::new(), JoinSet::new());
-        let mut client_set =
-            Self { clients: Vec::new(), containers: Vec::new(), container_clients: Vec::new() };
+        let mut client_set = Self {
+            clients: Vec::new(),
+            containers: Vec::new(),
+            container_clients: Vec::new(),
+        };
         let mut streams = (10..).map(|number| Random::with_stream(plan.seed, number));
         let mut random = || streams.next().unwrap();
         let mut number = 0;
         for plan in &plan.producers {
             let label = format!("producer {number} ({plan:?})");
             let client = Arc::new(Client::new(deployment, label, &plan.client, false).await);
-            let producer =
-                Producer { chaos: Arc::clone(chaos), number, plan: plan.clone(), random: random() };
-            producers.spawn(run_client(Arc::clone(chaos), Arc::clone(&client), random(), producer));
+            let producer = Producer {
+                chaos: Arc::clone(chaos),
+                number,
+                plan: plan.clone(),
+                random: random(),
+            };
+            producers.spawn(run_client(
+                Arc::clone(chaos),
+                Arc::clone(&client),
+                random(),
+                producer,
+            ));
             client_set.clients.push(client);
             number += 1;
         }
         for plan in &plan.consumers {
             let label = format!("consumer {number} ({plan:?})");
-            let client =
-                Arc::new(Client::new(deployment, label, &plan.client, plan.is_single_consumer).await);
-            let consumer =
-                Consumer { chaos: Arc::clone(chaos), producer: number, plan: plan.clone(), random: random() };
-            consumers.spawn(run_client(Arc::clone(chaos), Arc::clone(&client), random(), consumer));
+            let client = Arc::new(
+                Client::new(deployment, label, &plan.client, plan.is_single_consumer).await,
+            );
+            let consumer = Consumer {
+                chaos: Arc::clone(chaos),
+                producer: number,
+                plan: plan.clone(),
+                random: random(),
+            };
+            consumers.spawn(run_client(
+                Arc::clone(chaos),
+                Arc::clone(&client),
+                random(),
+                consumer,
+            ));
             client_set.clients.push(client);
             number += 1;
         }
         for plan in &plan.containers {
             let label = format!("container {number} ({plan:?})");
             let client = Client::new(deployment, label, &plan.client, false).await;
-            client_set.containers.push(containers::start(chaos, &client, plan, number, random()));
+            client_set
+                .containers
+                .push(containers::start(chaos, &client, plan, number, random()));
             client_set.container_clients.push(client);
             number += 1;
         }
@@ -206,11 +263,21 @@ impl ClientSet {
 
     /// Waits for `tasks` to finish. Panics on timeout and lists the clients that are still running.
     async fn join(&self, tasks: JoinSet<()>, description: &str) {
-        if tokio::time::timeout(HANG_TIMEOUT, tasks.join_all()).await.is_err() {
-            let busy = self.clients.iter().filter(|client| client.stage() != Stage::Finished);
-            let busy: Vec<String> =
-                busy.map(|client| format!("{}: {:?}", client.label(), client.stage())).collect();
-            panic!("{description} did not stop; still running:\n{}", busy.join("\n"));
+        if tokio::time::timeout(HANG_TIMEOUT, tasks.join_all())
+            .await
+            .is_err()
+        {
+            let busy = self
+                .clients
+                .iter()
+                .filter(|client| client.stage() != Stage::Finished);
+            let busy: Vec<String> = busy
+                .map(|client| format!("{}: {:?}", client.label(), client.stage()))
+                .collect();
+            panic!(
+                "{description} did not stop; still running:\n{}",
+                busy.join("\n")
+            );
         }
     }
 
@@ -225,7 +292,8 @@ impl ClientSet {
                 Some(client) => client.kill(&mut random),
                 None => {
                     let index = victim - self.clients.len();
-                    let (client, (_, context)) = (&self.container_clients[index], &self.containers[index]);
+                    let (client, (_, context)) =
+                        (&self.container_clients[index], &self.containers[index]);
                     client.cut_if(|| context.mark_lost())
                 }
             });
@@ -250,7 +318,9 @@ async fn restart(
             remaining = deployment.shutdowns(random.next());
             random.shuffle(&mut remaining);
         }
-        let Some(shutdown) = remaining.pop() else { continue };
+        let Some(shutdown) = remaining.pop() else {
+            continue;
+        };
         deployment.restart(shutdown, &chaos.oracle).await;
         shutdowns.push(shutdown);
     }
@@ -272,10 +342,19 @@ async fn await_drained(chaos: &ChaosRun, deployment: &Deployment, description: &
     let mut empty_polls = 0;
     while empty_polls < 5 {
         let stats = deployment.stats().await;
-        let mut busy = stats.iter().filter(|item| item.pending > 0 && !is_dlq(&item.name)).peekable();
-        empty_polls = if busy.peek().is_none() { empty_polls + 1 } else { 0 };
+        let mut busy = stats
+            .iter()
+            .filter(|item| item.pending > 0 && !is_dlq(&item.name))
+            .peekable();
+        empty_polls = if busy.peek().is_none() {
+            empty_polls + 1
+        } else {
+            0
+        };
         if start.elapsed() > HANG_TIMEOUT {
-            let busy: Vec<String> = busy.map(|item| format!("{}: {}", item.name, item.counts)).collect();
+            let busy: Vec<String> = busy
+                .map(|item| format!("{}: {}", item.name, item.counts))
+                .collect();
             panic!(
                 "the broker did not drain {description}:\n{}\nunprocessed messages:\n{}\n{}",
                 busy.join("\n"),
@@ -295,13 +374,29 @@ fn is_dlq(name: &str) -> bool {
 async fn drain_dead_letters(chaos: &ChaosRun, deployment: &Deployment) {
     let client_config = ClientConfig::plain(deployment.transports()[0]);
     let client = Client::new(deployment, "DLQ reader".to_owned(), &client_config, true).await;
-    let connection = or_timeout("a connection", client.factory().create_connection()).await.unwrap();
+    let connection = or_timeout("a connection", client.factory().create_connection())
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Client).await.unwrap();
-    for queue in deployment.stats().await.iter().filter(|queue| is_dlq(&queue.name)) {
+    let session = connection
+        .create_session(AcknowledgeMode::Client)
+        .await
+        .unwrap();
+    for queue in deployment
+        .stats()
+        .await
+        .iter()
+        .filter(|queue| is_dlq(&queue.name))
+    {
         let queue = Destination::queue(&queue.name).unwrap();
-        let consumer = session.create_consumer_with_prefetch(&queue, 0).await.unwrap();
-        while let Some(dead_letter) = or_timeout("a dead letter", consumer.receive_no_wait()).await.unwrap() {
+        let consumer = session
+            .create_consumer_with_prefetch(&queue, 0)
+            .await
+            .unwrap();
+        while let Some(dead_letter) = or_timeout("a dead letter", consumer.receive_no_wait())
+            .await
+            .unwrap()
+        {
             chaos.oracle.record_dead_letter(&dead_letter);
             dead_letter.acknowledge().await.unwrap();
         }

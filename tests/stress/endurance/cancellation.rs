@@ -12,7 +12,9 @@ use corriere_core::AcknowledgeMode::{self, Auto, Client, Transacted};
 use corriere_core::client::run_handler;
 use corriere_core::internal::ConsumerInternals;
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{Consumer, Delivery, Destination, JmsError, Message, Release, SendOptions, Session};
+use corriere_core::{
+    Consumer, Delivery, Destination, JmsError, Message, Release, SendOptions, Session,
+};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::endurance::support::{Polled, Random, broker, connect, for_seeds, maybe_cancel};
@@ -66,9 +68,16 @@ impl Oracle {
         let key = key_of(delivery);
         let is_settled = self.settled.contains(&key) || self.committed.contains(&key);
         assert!(!is_settled, "{key:?} was redelivered after being settled");
-        if let Some(last) = self.last_sequences.as_mut().filter(|_| delivery.delivery_count() == 1) {
+        if let Some(last) = self
+            .last_sequences
+            .as_mut()
+            .filter(|_| delivery.delivery_count() == 1)
+        {
             let before = last.insert(key.0, key.1);
-            assert!(before.is_none_or(|before| before < key.1), "{key:?} came after {before:?}");
+            assert!(
+                before.is_none_or(|before| before < key.1),
+                "{key:?} came after {before:?}"
+            );
         }
         key
     }
@@ -114,7 +123,10 @@ async fn run(seed: u64, consumers: u64) {
         out: Destination::queue("out").unwrap(),
         producing: Arc::new(AtomicU64::new(PRODUCERS)),
     };
-    let new = |random: &mut Random| Actor { random: random.fork(), ..actor.clone() };
+    let new = |random: &mut Random| Actor {
+        random: random.fork(),
+        ..actor.clone()
+    };
     let mut tasks = JoinSet::new();
     for producer in 0..PRODUCERS {
         tasks.spawn(new(&mut random).produce(producer));
@@ -136,24 +148,54 @@ fn check(broker: &Broker, queue: &Destination, out: &Destination, oracle: &Oracl
         oracle.settled.len() + oracle.forwarded.len(),
         "a message was both settled and forwarded"
     );
-    assert!(oracle.sent.is_subset(&all), "lost: {:?}", oracle.sent.difference(&all));
-    assert!(oracle.committed.is_subset(&oracle.forwarded), "a committed message was not forwarded");
+    assert!(
+        oracle.sent.is_subset(&all),
+        "lost: {:?}",
+        oracle.sent.difference(&all)
+    );
+    assert!(
+        oracle.committed.is_subset(&oracle.forwarded),
+        "a committed message was not forwarded"
+    );
     for key in oracle.forwarded.difference(&oracle.committed) {
-        assert!(oracle.in_doubt_acks.contains(key), "{key:?} was forwarded without a commit");
+        assert!(
+            oracle.in_doubt_acks.contains(key),
+            "{key:?} was forwarded without a commit"
+        );
     }
-    let mut possible: BTreeSet<MessageKey> = oracle.sent.union(&oracle.in_doubt_sends).copied().collect();
+    let mut possible: BTreeSet<MessageKey> =
+        oracle.sent.union(&oracle.in_doubt_sends).copied().collect();
     for batch in &oracle.in_doubt_batches {
         let present = batch.iter().filter(|key| all.contains(key)).count();
-        assert!(present == 0 || present == batch.len(), "partially applied transaction: {batch:?}");
+        assert!(
+            present == 0 || present == batch.len(),
+            "partially applied transaction: {batch:?}"
+        );
         possible.extend(batch);
     }
-    assert!(all.is_subset(&possible), "received but never sent: {:?}", all.difference(&possible));
+    assert!(
+        all.is_subset(&possible),
+        "received but never sent: {:?}",
+        all.difference(&possible)
+    );
     for destination in [queue, out] {
         let stats = broker.counts(destination).unwrap_or_default();
         assert!(stats.are_conserved(), "{destination}: {stats:?}");
-        assert_eq!((stats.pending, stats.in_flight, stats.dead_lettered), (0, 0, 0), "{destination}");
-        let expected = if destination == queue { all.len() } else { oracle.forwarded.len() };
-        assert_eq!((stats.enqueued, stats.acknowledged), (expected as u64, expected as u64), "{destination}");
+        assert_eq!(
+            (stats.pending, stats.in_flight, stats.dead_lettered),
+            (0, 0, 0),
+            "{destination}"
+        );
+        let expected = if destination == queue {
+            all.len()
+        } else {
+            oracle.forwarded.len()
+        };
+        assert_eq!(
+            (stats.enqueued, stats.acknowledged),
+            (expected as u64, expected as u64),
+            "{destination}"
+        );
     }
     assert_eq!(broker.memory_used(), 0);
 }
@@ -170,7 +212,8 @@ impl Actor {
 
     /// Returns whether all messages have been sent and settled.
     fn is_finished(&self) -> bool {
-        let is_empty = |destination| self.broker.counts(destination).unwrap_or_default().pending == 0;
+        let is_empty =
+            |destination| self.broker.counts(destination).unwrap_or_default().pending == 0;
         // A cancelled send may still be blocked on memory and not yet be in a queue.
         self.producing.load(Ordering::Acquire) == 0
             && is_empty(&self.queue)
@@ -192,11 +235,19 @@ impl Actor {
     }
 
     async fn produce(mut self, producer: u64) {
-        let session = self.session(if producer.is_multiple_of(2) { Auto } else { Transacted }).await;
+        let session = self
+            .session(if producer.is_multiple_of(2) {
+                Auto
+            } else {
+                Transacted
+            })
+            .await;
         let mut next = 1;
         while next <= MESSAGES {
             let batch = (1 + self.random.below(4)).min(MESSAGES + 1 - next);
-            let keys: Vec<MessageKey> = (next..next + batch).map(|number| (producer, number)).collect();
+            let keys: Vec<MessageKey> = (next..next + batch)
+                .map(|number| (producer, number))
+                .collect();
             next += batch;
             if session.is_transacted() {
                 while !self.send_batch(&session, &keys).await {}
@@ -213,7 +264,12 @@ impl Actor {
     async fn send_one(&mut self, session: &Session, key: MessageKey) {
         loop {
             let (message, options) = (message(key), self.options());
-            match maybe_cancel(&mut self.random, session.send(&self.queue, &message, &options)).await {
+            match maybe_cancel(
+                &mut self.random,
+                session.send(&self.queue, &message, &options),
+            )
+            .await
+            {
                 Polled::Done(Ok(_)) => {
                     self.oracle().sent.insert(key);
                     return;
@@ -230,7 +286,12 @@ impl Actor {
 
     /// Sends a message in the session's transaction. Returns `false` if the send failed or was cancelled, in
     /// which case the transaction can no longer commit.
-    async fn send_transacted(&mut self, session: &Session, to: &Destination, key: MessageKey) -> bool {
+    async fn send_transacted(
+        &mut self,
+        session: &Session,
+        to: &Destination,
+        key: MessageKey,
+    ) -> bool {
         loop {
             let (message, options) = (message(key), self.options());
             match maybe_cancel(&mut self.random, session.send(to, &message, &options)).await {
@@ -278,7 +339,11 @@ impl Actor {
         for key in keys {
             can_commit &= self.send_transacted(session, &queue, *key).await;
         }
-        if self.random.one_in(5) && maybe_cancel(&mut self.random, session.rollback()).await.was_polled() {
+        if self.random.one_in(5)
+            && maybe_cancel(&mut self.random, session.rollback())
+                .await
+                .was_polled()
+        {
             return false;
         }
         let outcome = self.commit(session, can_commit).await;
@@ -298,7 +363,9 @@ impl Actor {
             let session = self.session(mode).await;
             let prefetch = *self.random.pick(&[0, 1, 3, 20]);
             let creation = session.create_consumer_with_prefetch(&self.queue, prefetch);
-            let Polled::Done(consumer) = maybe_cancel(&mut self.random, creation).await else { continue };
+            let Polled::Done(consumer) = maybe_cancel(&mut self.random, creation).await else {
+                continue;
+            };
             let consumer = consumer.unwrap();
             let rounds = 1 + self.random.below(30);
             match kind {
@@ -325,8 +392,13 @@ impl Actor {
         self.record(received)
     }
 
-    fn record(&self, received: Polled<Result<Option<Delivery>, JmsError>>) -> Option<(Delivery, MessageKey)> {
-        let Polled::Done(delivery) = received else { return None };
+    fn record(
+        &self,
+        received: Polled<Result<Option<Delivery>, JmsError>>,
+    ) -> Option<(Delivery, MessageKey)> {
+        let Polled::Done(delivery) = received else {
+            return None;
+        };
         let delivery = delivery.unwrap()?;
         let key = self.oracle().record_delivery(&delivery);
         Some((delivery, key))
@@ -346,15 +418,29 @@ impl Actor {
             // In CLIENT mode, dispatch stops while too many messages are unacknowledged.
             unacked.extend(self.next(consumer).await);
             match self.random.below(8) {
-                0..=2 if maybe_cancel(&mut self.random, session.acknowledge()).await.was_polled() => {
+                0..=2
+                    if maybe_cancel(&mut self.random, session.acknowledge())
+                        .await
+                        .was_polled() =>
+                {
                     self.oracle().settle(unacked.drain(..).map(|(_, key)| key));
                 }
-                3 if maybe_cancel(&mut self.random, session.recover()).await.was_polled() => unacked.clear(),
+                3 if maybe_cancel(&mut self.random, session.recover())
+                    .await
+                    .was_polled() =>
+                {
+                    unacked.clear()
+                }
                 4 if !unacked.is_empty() => {
                     let index = self.random.below(unacked.len() as u64) as usize;
                     let discards = self.random.one_in(2);
-                    let release = if discards { Release::Discard } else { redeliver() };
-                    let released = maybe_cancel(&mut self.random, unacked[index].0.release(release)).await;
+                    let release = if discards {
+                        Release::Discard
+                    } else {
+                        redeliver()
+                    };
+                    let released =
+                        maybe_cancel(&mut self.random, unacked[index].0.release(release)).await;
                     if released.was_polled() {
                         let (_, key) = unacked.remove(index);
                         if discards {
@@ -377,7 +463,10 @@ impl Actor {
                 can_commit &= self.send_transacted(session, &out, key).await;
             }
             match self.random.below(6) {
-                0 if maybe_cancel(&mut self.random, session.rollback()).await.was_polled() => {
+                0 if maybe_cancel(&mut self.random, session.rollback())
+                    .await
+                    .was_polled() =>
+                {
                     unacked.clear();
                     can_commit = true;
                 }
@@ -401,8 +490,11 @@ impl Actor {
     async fn handle(&mut self, session: &Session, consumer: &Consumer, rounds: u64) {
         for _ in 0..rounds {
             let timeout = Duration::from_millis(self.random.below(4));
-            let received = maybe_cancel(&mut self.random, consumer.receive_unacked_timeout(timeout)).await;
-            let Some((delivery, key)) = self.record(received) else { continue };
+            let received =
+                maybe_cancel(&mut self.random, consumer.receive_unacked_timeout(timeout)).await;
+            let Some((delivery, key)) = self.record(received) else {
+                continue;
+            };
             let (steps, fails) = (self.random.below(3), self.random.one_in(4));
             let settles = Arc::new(AtomicBool::new(false));
             let handler = tokio::spawn({
@@ -430,7 +522,10 @@ impl Actor {
                 handler.abort();
             }
             let result = handler.await;
-            assert!(result.as_ref().err().is_none_or(JoinError::is_cancelled), "{result:?}");
+            assert!(
+                result.as_ref().err().is_none_or(JoinError::is_cancelled),
+                "{result:?}"
+            );
             match (settles.load(Ordering::SeqCst), fails) {
                 (true, false) => self.oracle().settle([key]),
                 (true, true) => {}
@@ -445,18 +540,31 @@ impl Actor {
         let session = self.session(Auto).await;
         let consumer = session.create_consumer(&self.out).await.unwrap();
         while !self.is_finished() {
-            if let Some(delivery) = consumer.receive_timeout(Duration::from_millis(2)).await.unwrap() {
+            if let Some(delivery) = consumer
+                .receive_timeout(Duration::from_millis(2))
+                .await
+                .unwrap()
+            {
                 let key = key_of(&delivery);
-                assert!(self.oracle().forwarded.insert(key), "{key:?} was forwarded twice");
+                assert!(
+                    self.oracle().forwarded.insert(key),
+                    "{key:?} was forwarded twice"
+                );
             }
         }
     }
 }
 
 fn redeliver() -> Release {
-    Release::Redeliver { delay: None, cause: Cause::failure("again") }
+    Release::Redeliver {
+        delay: None,
+        cause: Cause::failure("again"),
+    }
 }
 
 fn assert_memory_full(error: &JmsError) {
-    assert!(matches!(error, JmsError::Provider(ProviderError::MemoryFull { .. })), "{error}");
+    assert!(
+        matches!(error, JmsError::Provider(ProviderError::MemoryFull { .. })),
+        "{error}"
+    );
 }

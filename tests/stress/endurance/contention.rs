@@ -30,7 +30,10 @@ impl DeliveryLog {
         let (producer, number) = (producer.parse().unwrap(), number.parse().unwrap());
         *self.times.entry((producer, number)).or_default() += 1;
         let last = self.last.insert((consumer, producer), number);
-        assert!(last.is_none_or(|last| last < number), "{producer} {number} after {last:?}");
+        assert!(
+            last.is_none_or(|last| last < number),
+            "{producer} {number} after {last:?}"
+        );
     }
 }
 
@@ -44,8 +47,18 @@ async fn each_message_is_delivered_once_to_concurrent_consumers_with_mixed_ack_m
     let mut tasks = JoinSet::new();
     for number in 0..CLIENT_COUNT {
         // Half of the clients share one connection.
-        let connection = if number % 2 == 0 { shared.clone() } else { connect(&broker).await };
-        tasks.spawn(consume(number, connection.clone(), q.clone(), Arc::clone(&log), Arc::clone(&handled)));
+        let connection = if number % 2 == 0 {
+            shared.clone()
+        } else {
+            connect(&broker).await
+        };
+        tasks.spawn(consume(
+            number,
+            connection.clone(),
+            q.clone(),
+            Arc::clone(&log),
+            Arc::clone(&handled),
+        ));
         tasks.spawn(produce(number, connection, q.clone()));
     }
     or_timeout(async {
@@ -56,7 +69,10 @@ async fn each_message_is_delivered_once_to_concurrent_consumers_with_mixed_ack_m
     .await;
     let stats = broker.counts(&q).unwrap();
     assert!(stats.are_conserved(), "{stats:?}");
-    assert_eq!((stats.enqueued, stats.acknowledged), (CLIENT_COUNT * MESSAGES, CLIENT_COUNT * MESSAGES));
+    assert_eq!(
+        (stats.enqueued, stats.acknowledged),
+        (CLIENT_COUNT * MESSAGES, CLIENT_COUNT * MESSAGES)
+    );
     assert_eq!((stats.redelivered, broker.memory_used()), (0, 0));
     let log = log.lock().unwrap();
     assert_eq!(log.times.len() as u64, CLIENT_COUNT * MESSAGES);
@@ -64,14 +80,30 @@ async fn each_message_is_delivered_once_to_concurrent_consumers_with_mixed_ack_m
 }
 
 async fn produce(number: u64, connection: Connection, q: Destination) {
-    let session =
-        connection.create_session(if number.is_multiple_of(3) { Transacted } else { Auto }).await.unwrap();
-    let delivery_mode =
-        if number.is_multiple_of(4) { DeliveryMode::NonPersistent } else { DeliveryMode::Persistent };
+    let session = connection
+        .create_session(if number.is_multiple_of(3) {
+            Transacted
+        } else {
+            Auto
+        })
+        .await
+        .unwrap();
+    let delivery_mode = if number.is_multiple_of(4) {
+        DeliveryMode::NonPersistent
+    } else {
+        DeliveryMode::Persistent
+    };
     let options = SendOptions::default().with_delivery_mode(delivery_mode);
-    let producer = session.create_producer(Some(&q)).await.unwrap().with_options(options);
+    let producer = session
+        .create_producer(Some(&q))
+        .await
+        .unwrap()
+        .with_options(options);
     for message in 1..=MESSAGES {
-        producer.send(&Message::from_text(format!("{number} {message}"))).await.unwrap();
+        producer
+            .send(&Message::from_text(format!("{number} {message}")))
+            .await
+            .unwrap();
         if session.is_transacted() && (message % 7 == 0 || message == MESSAGES) {
             session.commit().await.unwrap();
         }
@@ -89,7 +121,10 @@ async fn consume(
     let mode = [Auto, Client, Transacted][(number % 3) as usize];
     let session = connection.create_session(mode).await.unwrap();
     let prefetch = [0, 1, 10, 100][(number / 3 % 4) as usize];
-    let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
+    let consumer = session
+        .create_consumer_with_prefetch(&q, prefetch)
+        .await
+        .unwrap();
     if number.is_multiple_of(5) && prefetch > 0 && mode == Auto {
         return listen(number, &consumer, log, handled).await;
     }
@@ -97,7 +132,10 @@ async fn consume(
         // Receive a small batch, then settle it.
         let mut batch = 0;
         while batch < 5
-            && let Some(delivery) = consumer.receive_timeout(Duration::from_millis(5)).await.unwrap()
+            && let Some(delivery) = consumer
+                .receive_timeout(Duration::from_millis(5))
+                .await
+                .unwrap()
         {
             log.lock().unwrap().record(number, &delivery);
             batch += 1;
@@ -116,7 +154,12 @@ async fn consume(
     }
 }
 
-async fn listen(number: u64, consumer: &Consumer, log: Arc<Mutex<DeliveryLog>>, handled: Arc<AtomicU64>) {
+async fn listen(
+    number: u64,
+    consumer: &Consumer,
+    log: Arc<Mutex<DeliveryLog>>,
+    handled: Arc<AtomicU64>,
+) {
     let all_handled = Arc::clone(&handled);
     consumer
         .set_message_listener(move |delivery| {
@@ -148,7 +191,10 @@ async fn empty_and_huge_messages_are_delivered_without_exceeding_the_memory_limi
         tasks.spawn(async move {
             for size in [0, LARGE_BODY_BYTES, 1, 0] {
                 let message = Message::from_bytes(vec![sender; size]);
-                session.send(&q, &message, &SendOptions::default()).await.unwrap();
+                session
+                    .send(&q, &message, &SendOptions::default())
+                    .await
+                    .unwrap();
             }
         });
     }
@@ -159,13 +205,20 @@ async fn empty_and_huge_messages_are_delivered_without_exceeding_the_memory_limi
         assert!(broker.memory_used() <= MEMORY_LIMIT_BYTES);
         let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
         let body = delivery.as_bytes().unwrap().as_bytes().clone();
-        assert!(body.windows(2).step_by(4_096).all(|pair| pair[0] == pair[1]));
+        assert!(
+            body.windows(2)
+                .step_by(4_096)
+                .all(|pair| pair[0] == pair[1])
+        );
         sizes.push(body.len());
         delivery.acknowledge().await.unwrap();
     }
     or_timeout(async { while tasks.join_next().await.transpose().unwrap().is_some() {} }).await;
     sizes.sort_unstable();
-    assert_eq!(sizes, [vec![0; 8], vec![1; 4], vec![LARGE_BODY_BYTES; 4]].concat());
+    assert_eq!(
+        sizes,
+        [vec![0; 8], vec![1; 4], vec![LARGE_BODY_BYTES; 4]].concat()
+    );
     drop((session, consumer));
     assert_eq!(broker.memory_used(), 0);
 }

@@ -18,12 +18,18 @@ async fn transaction_of_100k_messages_is_atomic() {
 
 async fn assert_transaction_is_atomic(messages: u64) {
     let broker = broker(1 << 30);
-    let (q, out) = (Destination::queue("q").unwrap(), Destination::queue("out").unwrap());
+    let (q, out) = (
+        Destination::queue("q").unwrap(),
+        Destination::queue("out").unwrap(),
+    );
     let connection = connect(&broker).await;
     let session = connection.create_session(Transacted).await.unwrap();
     let options = SendOptions::default();
     for number in 0..messages {
-        session.send(&q, &Message::from_text(number.to_string()), &options).await.unwrap();
+        session
+            .send(&q, &Message::from_text(number.to_string()), &options)
+            .await
+            .unwrap();
     }
     assert_eq!(broker.counts(&q).unwrap_or_default().enqueued, 0);
     or_timeout(session.commit()).await.unwrap();
@@ -33,10 +39,16 @@ async fn assert_transaction_is_atomic(messages: u64) {
     for commits in [false, true] {
         for number in 0..messages {
             let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
-            assert_eq!(delivery.as_text().unwrap(), Some(number.to_string().as_str()));
+            assert_eq!(
+                delivery.as_text().unwrap(),
+                Some(number.to_string().as_str())
+            );
             assert_eq!(delivery.delivery_count(), if commits { 2 } else { 1 });
         }
-        session.send(&out, &Message::from_text("all of it"), &options).await.unwrap();
+        session
+            .send(&out, &Message::from_text("all of it"), &options)
+            .await
+            .unwrap();
         if commits {
             or_timeout(session.commit()).await.unwrap();
         } else {
@@ -47,9 +59,17 @@ async fn assert_transaction_is_atomic(messages: u64) {
     assert_eq!((stats.acknowledged, stats.pending), (messages, 0));
     let reader = connection.create_session(Auto).await.unwrap();
     let consumer = reader.create_consumer(&out).await.unwrap();
-    assert!(or_timeout(consumer.receive_no_wait()).await.unwrap().is_some());
     assert!(
-        or_timeout(consumer.receive_no_wait()).await.unwrap().is_none(),
+        or_timeout(consumer.receive_no_wait())
+            .await
+            .unwrap()
+            .is_some()
+    );
+    assert!(
+        or_timeout(consumer.receive_no_wait())
+            .await
+            .unwrap()
+            .is_none(),
         "only the committed send should arrive"
     );
 }

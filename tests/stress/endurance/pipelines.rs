@@ -11,7 +11,9 @@ use corriere_container::listener::AckMode;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, Clock, DestinationPattern};
 use corriere_templates::JsonConverter;
-use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection, vm_factory};
+use corriere_tests::broker_helpers::{
+    broker_config, start_unique_broker, vm_connection, vm_factory,
+};
 use corriere_tests::client_helpers::{next, queue, text};
 
 const MESSAGES: u32 = 600;
@@ -30,14 +32,24 @@ async fn forwards(number: u32, delivery: Delivery) -> Result<u32, ListenerError>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chain_of_listeners_forwards_each_message_once_and_in_order_through_full_queues() {
     let mut config = broker_config();
-    for (name, full_policy) in [("rejecting", FullPolicy::Fail), ("blocking", FullPolicy::Block)] {
-        let mut policy = DestinationPolicy::new(DestinationPattern::queue(&format!("{name}.>")).unwrap());
+    for (name, full_policy) in [
+        ("rejecting", FullPolicy::Fail),
+        ("blocking", FullPolicy::Block),
+    ] {
+        let mut policy =
+            DestinationPolicy::new(DestinationPattern::queue(&format!("{name}.>")).unwrap());
         (policy.limits.max_messages, policy.limits.full_policy) = (Some(20), full_policy);
         config.policies.push(policy);
     }
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
-    let template = JmsTemplate::builder(vm_factory(&broker, "")).build().unwrap();
-    template.to("in").convert_and_send_batch(&(1..=MESSAGES).collect::<Vec<_>>()).await.unwrap();
+    let template = JmsTemplate::builder(vm_factory(&broker, ""))
+        .build()
+        .unwrap();
+    template
+        .to("in")
+        .convert_and_send_batch(&(1..=MESSAGES).collect::<Vec<_>>())
+        .await
+        .unwrap();
 
     let mut containers = Vec::new();
     for (from, to, acknowledge) in [
@@ -49,11 +61,19 @@ async fn chain_of_listeners_forwards_each_message_once_and_in_order_through_full
         let settings = ContainerSettings {
             acknowledge,
             send_to: Some(queue(to)),
-            ..ContainerSettings::new(vm_factory(&broker, ""), queue(from), Arc::new(JsonConverter::new()))
+            ..ContainerSettings::new(
+                vm_factory(&broker, ""),
+                queue(from),
+                Arc::new(JsonConverter::new()),
+            )
         };
         containers.push(ListenerContainer::start(forwards::DEF, settings).unwrap());
     }
-    let session = vm_connection(&broker, "").await.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let session = vm_connection(&broker, "")
+        .await
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let consumer = session.create_consumer(&queue("blocking.b")).await.unwrap();
     for number in 1..=MESSAGES {
         let output = next(&consumer).await;
@@ -62,5 +82,8 @@ async fn chain_of_listeners_forwards_each_message_once_and_in_order_through_full
     for container in containers {
         assert!(container.stop().await.is_clean());
     }
-    assert_eq!(broker.counts(&queue("blocking.b")).unwrap().enqueued, u64::from(MESSAGES));
+    assert_eq!(
+        broker.counts(&queue("blocking.b")).unwrap().enqueued,
+        u64::from(MESSAGES)
+    );
 }

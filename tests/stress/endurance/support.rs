@@ -46,14 +46,22 @@ pub(crate) async fn maybe_cancel<F: Future>(random: &mut Random, future: F) -> P
             return Poll::Ready(Polled::Done(output));
         }
         polls -= 1;
-        if polls == 0 { Poll::Ready(Polled::Dropped) } else { Poll::Pending }
+        if polls == 0 {
+            Poll::Ready(Polled::Dropped)
+        } else {
+            Poll::Pending
+        }
     })
     .await
 }
 
 /// Runs `case` with up to `cases` consecutive seeds, alternating between single- and multi-threaded runtimes.
 /// Starts no new case after `time_limit`.
-pub(crate) fn for_seeds<F: Future<Output = ()>>(cases: u64, time_limit: Duration, case: impl Fn(u64) -> F) {
+pub(crate) fn for_seeds<F: Future<Output = ()>>(
+    cases: u64,
+    time_limit: Duration,
+    case: impl Fn(u64) -> F,
+) {
     let requested_cases = env_u64("CORRIERE_CASES");
     let first = env_u64("CORRIERE_SEED").unwrap_or(1);
     let start = Instant::now();
@@ -65,9 +73,16 @@ pub(crate) fn for_seeds<F: Future<Output = ()>>(cases: u64, time_limit: Duration
         // Shown when the case fails.
         println!("to run this case again: CORRIERE_SEED={seed} CORRIERE_CASES=1");
         let runtime = if seed % 2 == 0 {
-            tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap()
+            tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .build()
+                .unwrap()
         } else {
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_time().build().unwrap()
+            tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_time()
+                .build()
+                .unwrap()
         };
         runtime.block_on(or_timeout(case(seed)));
     }
@@ -75,7 +90,10 @@ pub(crate) fn for_seeds<F: Future<Output = ()>>(cases: u64, time_limit: Duration
 
 /// Starts a broker with unlimited, immediate redelivery.
 pub(crate) fn broker(memory_limit: u64) -> Broker {
-    let mut config = BrokerConfig { memory_limit, ..broker_config() };
+    let mut config = BrokerConfig {
+        memory_limit,
+        ..broker_config()
+    };
     config.redelivery.maximum_redeliveries = None;
     start_unique_broker(config, Arc::new(MemoryStore), Clock::system())
 }

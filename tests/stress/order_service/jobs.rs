@@ -36,8 +36,13 @@ async fn overlapping_job(occurrence: Occurrence, inbox: Inbox) -> sqlx::Result<(
 }
 
 async fn record(job: &str, occurrence: Occurrence, mut inbox: Inbox) -> sqlx::Result<()> {
-    let insert = sqlx::query("INSERT INTO runs SELECT job, $1, claimed FROM corriere_jobs WHERE job = $2");
-    insert.bind(occurrence.time.0.cast_signed()).bind(job).execute(&mut *inbox).await?;
+    let insert =
+        sqlx::query("INSERT INTO runs SELECT job, $1, claimed FROM corriere_jobs WHERE job = $2");
+    insert
+        .bind(occurrence.time.0.cast_signed())
+        .bind(job)
+        .execute(&mut *inbox)
+        .await?;
     // Lets kills hit an open transaction.
     sleep(Duration::from_millis(150)).await;
     Ok(())
@@ -71,7 +76,10 @@ async fn each_occurrence_leaves_one_row_although_processes_are_killed() {
     let start = (now_millis() + 1).next_multiple_of(1_000).cast_signed();
     for _ in 0..env_u64("CORRIERE_KILLS").unwrap_or(4) {
         // The claims and the runs take place early in each second.
-        sleep(Duration::from_millis(1_000 - now_millis() % 1_000 + random.below(400))).await;
+        sleep(Duration::from_millis(
+            1_000 - now_millis() % 1_000 + random.below(400),
+        ))
+        .await;
         processes.swap_remove(random.below(3) as usize).kill();
         processes.push(Process::start(&config(true)).await);
     }
@@ -84,7 +92,13 @@ async fn each_occurrence_leaves_one_row_although_processes_are_killed() {
     for (select, expected) in [(surviving_jobs, 2), (missing_runs, 0)] {
         println!("waiting for {expected} from {select}");
         or_timeout(async {
-            while sqlx::query_scalar::<_, i64>(select).bind(end).fetch_one(&pool).await.unwrap() != expected {
+            while sqlx::query_scalar::<_, i64>(select)
+                .bind(end)
+                .fetch_one(&pool)
+                .await
+                .unwrap()
+                != expected
+            {
                 sleep(Duration::from_millis(100)).await;
             }
         })
@@ -93,14 +107,18 @@ async fn each_occurrence_leaves_one_row_although_processes_are_killed() {
     for process in processes {
         process.stop().await;
     }
-    let every_second =
-        "SELECT occurrence FROM runs WHERE job = 'overlapping' AND occurrence BETWEEN $1 AND $2 ORDER BY 1";
-    let found: Vec<i64> =
-        sqlx::query_scalar(every_second).bind(start).bind(end).fetch_all(&pool).await.unwrap();
+    let every_second = "SELECT occurrence FROM runs WHERE job = 'overlapping' AND occurrence BETWEEN $1 AND $2 ORDER BY 1";
+    let found: Vec<i64> = sqlx::query_scalar(every_second)
+        .bind(start)
+        .bind(end)
+        .fetch_all(&pool)
+        .await
+        .unwrap();
     assert_eq!(found, (start..=end).step_by(1_000).collect::<Vec<_>>());
     let totals = "SELECT job, COUNT(*), COUNT(DISTINCT occurrence / 1000), (MAX(occurrence) - MIN(occurrence)) / 1000 + 1 \
                   FROM runs GROUP BY job";
-    let totals: Vec<(String, i64, i64, i64)> = sqlx::query_as(totals).fetch_all(&pool).await.unwrap();
+    let totals: Vec<(String, i64, i64, i64)> =
+        sqlx::query_as(totals).fetch_all(&pool).await.unwrap();
     for (job, rows, occurrences, seconds) in totals {
         println!("{job}: {rows} rows in {seconds} seconds");
         assert_eq!(rows, occurrences, "{job} has repeated an occurrence");

@@ -34,7 +34,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 async fn each_order_has_one_outcome_embedded_on_sqlite() {
     let directory = tempfile::tempdir().unwrap();
     let (url, broker) = broker_config(directory.path());
-    run(&url, Some(broker), &format!("sqlite:{}/shop.db?mode=rwc", directory.path().display())).await;
+    run(
+        &url,
+        Some(broker),
+        &format!("sqlite:{}/shop.db?mode=rwc", directory.path().display()),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,7 +54,10 @@ async fn each_order_has_one_outcome_with_two_processes_on_a_server() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL and RabbitMQ; run `cargo xtask interop`"]
 async fn each_order_has_one_outcome_with_two_processes_on_rabbitmq() {
-    let (rabbitmq, database) = (RabbitMq::start(1, &std::env::temp_dir(), ""), Database::postgres());
+    let (rabbitmq, database) = (
+        RabbitMq::start(1, &std::env::temp_dir(), ""),
+        Database::postgres(),
+    );
     run(&rabbitmq.url(0), None, &with_public_tables(&database)).await;
 }
 
@@ -61,8 +69,10 @@ fn with_public_tables(database: &Database) -> String {
 /// Returns the URL and the configuration of a persistent broker.
 fn broker_config(directory: &Path) -> (String, String) {
     let url = format!("tcp://127.0.0.1:{}", free_port());
-    let config =
-        format!("broker = {{ data_directory = '{}/broker', listen = ['{url}'] }}", directory.display());
+    let config = format!(
+        "broker = {{ data_directory = '{}/broker', listen = ['{url}'] }}",
+        directory.display()
+    );
     (url, config)
 }
 
@@ -70,10 +80,17 @@ fn broker_config(directory: &Path) -> (String, String) {
 async fn run(broker_url: &str, embedded: Option<String>, database_url: &str) {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(7);
     println!("CORRIERE_SEED={seed}");
-    let (mut random, faults) =
-        (Random::new(seed), env_u64("CORRIERE_ORDERS").unwrap_or(100) / ORDERS_PER_FAULT);
-    let (is_embedded, size) = if embedded.is_some() { (true, 1) } else { (false, 2) };
-    let broker = embedded.unwrap_or_else(|| format!("connection_factories.default.url = '{broker_url}'"));
+    let (mut random, faults) = (
+        Random::new(seed),
+        env_u64("CORRIERE_ORDERS").unwrap_or(100) / ORDERS_PER_FAULT,
+    );
+    let (is_embedded, size) = if embedded.is_some() {
+        (true, 1)
+    } else {
+        (false, 2)
+    };
+    let broker =
+        embedded.unwrap_or_else(|| format!("connection_factories.default.url = '{broker_url}'"));
     let config = format!("{broker}\ndata_sources.shop.url = '{database_url}'");
     sqlx::any::install_default_drivers();
     let pool = AnyPool::connect(database_url).await.unwrap();
@@ -87,8 +104,9 @@ async fn run(broker_url: &str, embedded: Option<String>, database_url: &str) {
     };
     fill(&mut processes).await;
     for fault in 0..faults {
-        let template =
-            JmsTemplate::builder(ConnectionFactory::from_url(broker_url).unwrap()).build().unwrap();
+        let template = JmsTemplate::builder(ConnectionFactory::from_url(broker_url).unwrap())
+            .build()
+            .unwrap();
         let first = orders.len();
         for _ in 0..ORDERS_PER_FAULT {
             orders.push(or_timeout(Order::place(&template, orders.len() as i64)).await);
@@ -150,14 +168,28 @@ impl Order {
             template.convert_and_send_to(BILLED, &id).await.unwrap();
         }
         let placed_at = Instant::now();
-        template.convert_and_send_to(PURCHASES, &PurchaseEvent::Placed(id)).await.unwrap();
-        Self { id, placed_at, cancellation: None }
+        template
+            .convert_and_send_to(PURCHASES, &PurchaseEvent::Placed(id))
+            .await
+            .unwrap();
+        Self {
+            id,
+            placed_at,
+            cancellation: None,
+        }
     }
 
     async fn cancel(&mut self, template: &JmsTemplate, has_one_process: bool) {
-        template.convert_and_send_to(PURCHASES, &PurchaseEvent::Cancelled(self.id)).await.unwrap();
+        template
+            .convert_and_send_to(PURCHASES, &PurchaseEvent::Cancelled(self.id))
+            .await
+            .unwrap();
         let must_win = has_one_process && self.placed_at.elapsed() < WINDOW;
-        self.cancellation = Some(if must_win { Cancellation::MustWin } else { Cancellation::MayLose });
+        self.cancellation = Some(if must_win {
+            Cancellation::MustWin
+        } else {
+            Cancellation::MayLose
+        });
     }
 
     fn is_correct(&self, facts: &str) -> bool {
@@ -176,12 +208,16 @@ impl Order {
 
 /// Returns each order with its facts, in alphabetical order.
 async fn read_ledger<'a>(pool: &AnyPool, orders: &'a [Order]) -> Vec<(&'a Order, String)> {
-    let select = sqlx::query_as::<_, (i64, String)>("SELECT order_id, fact FROM ledger ORDER BY fact");
+    let select =
+        sqlx::query_as::<_, (i64, String)>("SELECT order_id, fact FROM ledger ORDER BY fact");
     let mut facts = vec![Vec::new(); orders.len()];
     for (order_id, fact) in select.fetch_all(pool).await.unwrap() {
         facts[order_id as usize].push(fact);
     }
-    orders.iter().zip(facts.iter().map(|facts| facts.join(", "))).collect()
+    orders
+        .iter()
+        .zip(facts.iter().map(|facts| facts.join(", ")))
+        .collect()
 }
 
 /// Waits until each order has a correct outcome, and the database holds no more work.
@@ -192,13 +228,17 @@ async fn wait_for_outcomes(pool: &AnyPool, orders: &[Order]) {
     loop {
         let mut open = read_ledger(pool, orders).await;
         open.retain(|(order, facts)| !order.is_correct(facts));
-        let (processed, pending): (i64, i64) = sqlx::query_as(select).fetch_one(pool).await.unwrap();
+        let (processed, pending): (i64, i64) =
+            sqlx::query_as(select).fetch_one(pool).await.unwrap();
         if processed > last_processed {
             (last_processed, progressed_at) = (processed, Instant::now());
         } else if open.is_empty() && pending == 0 {
             return;
         }
-        assert!(progressed_at.elapsed() < STALL_TIMEOUT, "{pending} pending rows, and {open:?}");
+        assert!(
+            progressed_at.elapsed() < STALL_TIMEOUT,
+            "{pending} pending rows, and {open:?}"
+        );
         sleep(Duration::from_millis(500)).await;
     }
 }

@@ -24,21 +24,38 @@ impl Process {
     /// Starts the service, only its jobs if `config` mentions them, or only a broker if it has no data source.
     pub(super) async fn start(config: &str) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", "order_service::process::child", "--ignored", "--nocapture"]);
-        command.env(CONFIG_VARIABLE, config).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args([
+            "--exact",
+            "order_service::process::child",
+            "--ignored",
+            "--nocapture",
+        ]);
+        command
+            .env(CONFIG_VARIABLE, config)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut child = KillOnDrop(command.spawn().unwrap());
-        let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines().map_while(Result::ok);
+        let mut lines = BufReader::new(child.0.stdout.take().unwrap())
+            .lines()
+            .map_while(Result::ok);
         let (sender, is_ready) = oneshot::channel();
         std::thread::spawn(move || {
             _ = sender.send(lines.any(|line| line.ends_with(READY)));
             lines.for_each(drop);
         });
-        assert!(or_timeout(is_ready).await.unwrap(), "the process did not start");
+        assert!(
+            or_timeout(is_ready).await.unwrap(),
+            "the process did not start"
+        );
         Self(child)
     }
 
     pub(super) fn kill(mut self) {
-        assert_eq!(self.0.0.try_wait().unwrap(), None, "the process has exited by itself");
+        assert_eq!(
+            self.0.0.try_wait().unwrap(),
+            None,
+            "the process has exited by itself"
+        );
     }
 
     pub(super) async fn stop(mut self) {
@@ -58,8 +75,13 @@ impl Process {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the child process of the other tests"]
 async fn child() {
-    let Ok(config) = env::var(CONFIG_VARIABLE) else { return };
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
+    let Ok(config) = env::var(CONFIG_VARIABLE) else {
+        return;
+    };
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_max_level(tracing::Level::WARN)
+        .init();
     let listeners = if config.contains("listeners.exclusive_job") {
         JOBS.to_vec()
     } else if config.contains("data_sources") {
@@ -67,9 +89,13 @@ async fn child() {
     } else {
         Vec::new()
     };
-    let builder = Application::from_document(Document::from_text("order service", &config).unwrap());
+    let builder =
+        Application::from_document(Document::from_text("order service", &config).unwrap());
     let app = builder.listeners(listeners).start().await.unwrap();
     println!("{READY}");
-    tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await.unwrap().unwrap();
+    tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new()))
+        .await
+        .unwrap()
+        .unwrap();
     app.stop().await;
 }

@@ -6,9 +6,16 @@ use corriere::prelude::*;
 
 /// The time in which a customer can cancel, and in which the first carrier must confirm.
 pub(super) const WINDOW: Duration = Duration::from_secs(3);
-pub(super) const LEDGER_TABLE: &str = "CREATE TABLE IF NOT EXISTS ledger (order_id BIGINT, fact TEXT)";
-pub(super) const LISTENERS: [ListenerDef; 6] =
-    [Purchase::DEFS, Shipping::DEFS, Carriage::DEFS, bill::DEF, book_carrier::DEF, write_ledger::DEF];
+pub(super) const LEDGER_TABLE: &str =
+    "CREATE TABLE IF NOT EXISTS ledger (order_id BIGINT, fact TEXT)";
+pub(super) const LISTENERS: [ListenerDef; 6] = [
+    Purchase::DEFS,
+    Shipping::DEFS,
+    Carriage::DEFS,
+    bill::DEF,
+    book_carrier::DEF,
+    write_ledger::DEF,
+];
 
 pub(super) const PURCHASES: Queue<PurchaseEvent> = Queue::new("purchases");
 pub(super) const BILLED: Topic<i64> = Topic::new("billed");
@@ -48,7 +55,11 @@ impl Purchase {
 
     #[on(PurchaseEvent::Cancelled, after_completion)]
     async fn cancelled(&mut self, order_id: i64, saga: &mut Saga<Self>) {
-        let fact = if self.is_accepted { "returned" } else { "cancelled" };
+        let fact = if self.is_accepted {
+            "returned"
+        } else {
+            "cancelled"
+        };
         saga.send(LEDGER, &(order_id, fact.to_owned()));
         saga.complete();
     }
@@ -118,9 +129,17 @@ struct Carriage {
 impl Carriage {
     #[start(CarriageEvent::Requested, key = self)]
     async fn requested(order_id: i64, saga: &mut Saga<Self>) -> Self {
-        saga.send(BOOKINGS, &Booking { order_id, carrier: Carrier::First });
+        saga.send(
+            BOOKINGS,
+            &Booking {
+                order_id,
+                carrier: Carrier::First,
+            },
+        );
         saga.timeout_with(Self::ESCALATED, WINDOW, &Carrier::Second);
-        Self { carrier: Carrier::First }
+        Self {
+            carrier: Carrier::First,
+        }
     }
 
     #[on(CarriageEvent::Confirmed, after_completion)]
@@ -137,13 +156,23 @@ impl Carriage {
     #[timeout]
     async fn escalated(&mut self, carrier: Carrier, saga: &mut Saga<Self>) {
         self.carrier = carrier;
-        saga.send(BOOKINGS, &Booking { order_id: saga.key(), carrier });
+        saga.send(
+            BOOKINGS,
+            &Booking {
+                order_id: saga.key(),
+                carrier,
+            },
+        );
     }
 }
 
 #[jms_listener(topic = ACCEPTED, shared, subscription = "billing", send_to = BILLED)]
 async fn bill(order_id: i64, _inbox: Inbox) -> Option<i64> {
-    if is_prepaid(order_id) { None } else { Some(order_id) }
+    if is_prepaid(order_id) {
+        None
+    } else {
+        Some(order_id)
+    }
 }
 
 #[jms_listener(queue = BOOKINGS, send_to = CARRIAGES)]
@@ -156,6 +185,8 @@ async fn book_carrier(booking: Booking, _inbox: Inbox) -> Option<CarriageEvent> 
 
 #[jms_listener(queue = LEDGER)]
 async fn write_ledger(entry: (i64, String), mut inbox: Inbox) -> sqlx::Result<()> {
-    let insert = sqlx::query("INSERT INTO ledger VALUES ($1, $2)").bind(entry.0).bind(entry.1);
+    let insert = sqlx::query("INSERT INTO ledger VALUES ($1, $2)")
+        .bind(entry.0)
+        .bind(entry.1);
     insert.execute(&mut *inbox).await.map(drop)
 }

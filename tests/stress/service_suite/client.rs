@@ -33,39 +33,65 @@ impl Client {
     pub(super) async fn start(scenario: &Scenario, config: &str, directory: &Path) -> Self {
         let collect = |id: &str, record: fn(u64) -> Record| {
             let directory = directory.to_owned();
-            ListenerDef::new(id, async move |job: Job| history::append(&directory, &record(job.id)))
+            ListenerDef::new(id, async move |job: Job| {
+                history::append(&directory, &record(job.id))
+            })
         };
         let mut listeners =
             vec![collect("dead_letters", Record::DeadLetter).queue(scenario.dead_letter_queue())];
         if scenario.shares_dead_letter_queue {
             let selector = format!("_AMQ_ORIG_ADDRESS = '{}'", scenario.name);
             listeners.push(
-                collect("shared_dead_letters", Record::DeadLetter).queue("DLQ").set("selector", selector),
+                collect("shared_dead_letters", Record::DeadLetter)
+                    .queue("DLQ")
+                    .set("selector", selector),
             );
         }
         if scenario.handler.has_output() {
             listeners.push(collect("outputs", Record::Output).queue(scenario.output_queue()));
         }
         let builder = Application::from_document(Document::from_text("client", config).unwrap());
-        let app = Box::pin(builder.listeners(listeners).start()).await.unwrap();
-        let ((submissions, receiver), confirmed) = (mpsc::unbounded_channel(), Arc::<AtomicU64>::default());
+        let app = Box::pin(builder.listeners(listeners).start())
+            .await
+            .unwrap();
+        let ((submissions, receiver), confirmed) =
+            (mpsc::unbounded_channel(), Arc::<AtomicU64>::default());
         let sender = Sender {
             template: app.template().unwrap(),
             destination: scenario.destination(),
             directory: directory.to_owned(),
             confirmed: Arc::clone(&confirmed),
         };
-        Self { app, submissions, sender: tokio::spawn(sender.run(receiver)), submitted: 0, confirmed }
+        Self {
+            app,
+            submissions,
+            sender: tokio::spawn(sender.run(receiver)),
+            submitted: 0,
+            confirmed,
+        }
     }
 
     /// Sends the jobs in the background, in order and `pause` apart.
     pub(super) fn submit(&mut self, work: Work, groups: u64, pause: Duration) {
         for number in 1..=work.count {
             self.submitted += 1;
-            let act = if number % work.every == 0 { work.act } else { Act::Succeed };
-            let job = Job { id: self.submitted, millis: work.millis, act };
-            let group = job.id.checked_rem(groups).map(|in_turn| work.group.unwrap_or(in_turn));
-            self.submissions.send(Submission { job, group, pause }).unwrap();
+            let act = if number % work.every == 0 {
+                work.act
+            } else {
+                Act::Succeed
+            };
+            let job = Job {
+                id: self.submitted,
+                millis: work.millis,
+                act,
+            };
+            let group = job
+                .id
+                .checked_rem(groups)
+                .map(|in_turn| work.group.unwrap_or(in_turn));
+            self.submissions
+                .send(Submission { job, group, pause })
+                .unwrap();
         }
     }
 

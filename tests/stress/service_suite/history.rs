@@ -133,7 +133,11 @@ pub(super) struct Report {
 pub(super) fn append(directory: &Path, record: &Record) {
     let millis = Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).unwrap()).as_millis();
     let line = serde_json::to_string(&(millis, record)).unwrap() + "\n";
-    let mut file = File::options().create(true).append(true).open(directory.join(FILE)).unwrap();
+    let mut file = File::options()
+        .create(true)
+        .append(true)
+        .open(directory.join(FILE))
+        .unwrap();
     file.write_all(line.as_bytes()).unwrap();
 }
 
@@ -146,15 +150,22 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn create(directory: &Path) -> Self {
         let file = File::create_new(directory.join(FILE)).unwrap();
-        Self { file: BufReader::new(file), partial_line: String::new() }
+        Self {
+            file: BufReader::new(file),
+            partial_line: String::new(),
+        }
     }
 
     pub(super) fn read_into(&mut self, history: &mut History) {
-        while self.file.read_line(&mut self.partial_line).unwrap() > 0 && self.partial_line.ends_with('\n') {
+        while self.file.read_line(&mut self.partial_line).unwrap() > 0
+            && self.partial_line.ends_with('\n')
+        {
             // A kill can tear a write, whose beginning then precedes the next record.
             let line = std::mem::take(&mut self.partial_line);
             let mut starts = line.match_indices('[').map(|(start, _)| &line[start..]);
-            let (millis, record) = starts.find_map(|text| serde_json::from_str(text).ok()).unwrap();
+            let (millis, record) = starts
+                .find_map(|text| serde_json::from_str(text).ok())
+                .unwrap();
             history.push(millis, record);
         }
     }
@@ -186,7 +197,10 @@ impl Call {
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        matches!(self.outcome(), Some(Outcome::Failed | Outcome::FailedInOutage))
+        matches!(
+            self.outcome(),
+            Some(Outcome::Failed | Outcome::FailedInOutage)
+        )
     }
 
     /// Returns whether the call has failed for one job. The failure of a larger batch is no job's own.
@@ -266,7 +280,10 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn push(&mut self, millis: u64, record: Record) {
-        let now = Moment { line: self.latest.line + 1, millis };
+        let now = Moment {
+            line: self.latest.line + 1,
+            millis,
+        };
         self.latest = now;
         self.note_sign_of_life(&record, millis);
         match record {
@@ -275,14 +292,31 @@ impl History {
                 self.sent_at.insert(job, millis);
             }
             Record::Resending(job) => self.resent.push(job),
-            Record::Began { instance, call, jobs } => {
+            Record::Began {
+                instance,
+                call,
+                jobs,
+            } => {
                 for &job in &jobs {
-                    self.calls_by_job.entry(job).or_default().push(self.calls.len());
+                    self.calls_by_job
+                        .entry(job)
+                        .or_default()
+                        .push(self.calls.len());
                 }
-                self.calls.push(Call { instance, number: call, jobs, began: now, ended: None });
+                self.calls.push(Call {
+                    instance,
+                    number: call,
+                    jobs,
+                    began: now,
+                    ended: None,
+                });
                 self.interrupt_if_killed(instance, now);
             }
-            Record::BeganRun { instance, call, occurrence } => {
+            Record::BeganRun {
+                instance,
+                call,
+                occurrence,
+            } => {
                 self.runs.push(Call {
                     instance,
                     number: call,
@@ -292,7 +326,11 @@ impl History {
                 });
                 self.interrupt_if_killed(instance, now);
             }
-            Record::Ended { instance, call, outcome } => {
+            Record::Ended {
+                instance,
+                call,
+                outcome,
+            } => {
                 let is_it = |it: &&mut Call| (it.instance, it.number) == (instance, call);
                 if let Some(run) = self.runs.iter_mut().rfind(is_it) {
                     run.ended = Some((now, outcome));
@@ -308,7 +346,11 @@ impl History {
             Record::DeadLetter(job) => self.dead_letters.entry(job).or_default().push(now),
             Record::Effects(jobs) => self.effects = Some(jobs),
             Record::Health { instance, health } => {
-                self.reports.entry(instance).or_default().push(Report { instance, at: now, health });
+                self.reports.entry(instance).or_default().push(Report {
+                    instance,
+                    at: now,
+                    health,
+                });
             }
             Record::Event { event, instance } => {
                 self.incidents.push(Incident {
@@ -323,14 +365,19 @@ impl History {
                 }
             }
             Record::EventEnded { event, instance } => {
-                let incident =
-                    self.incidents.iter_mut().rfind(|it| (it.event, it.instance) == (event, instance));
+                let incident = self
+                    .incidents
+                    .iter_mut()
+                    .rfind(|it| (it.event, it.instance) == (event, instance));
                 let incident = incident.unwrap();
                 incident.ended_millis = millis;
                 incident.ended_line = Some(now.line);
             }
             Record::Stalled { awaited, idle } => {
-                let idle = idle.into_iter().map(|instance| (instance, self.health_of(instance))).collect();
+                let idle = idle
+                    .into_iter()
+                    .map(|instance| (instance, self.health_of(instance)))
+                    .collect();
                 self.stall = Some(Stall { awaited, idle });
             }
             Record::Note(_) => {}
@@ -339,7 +386,9 @@ impl History {
 
     fn note_sign_of_life(&mut self, record: &Record, millis: u64) {
         let (instance, millis) = match *record {
-            Record::Began { instance, .. } | Record::BeganRun { instance, .. } => (instance, millis),
+            Record::Began { instance, .. } | Record::BeganRun { instance, .. } => {
+                (instance, millis)
+            }
             Record::Health { instance, .. } => (instance, millis + MAX_JOIN_MILLIS),
             _ => return,
         };
@@ -352,7 +401,12 @@ impl History {
         if !self.was_killed(instance) {
             return;
         }
-        for call in self.calls.iter_mut().chain(&mut self.runs).filter(|call| call.instance == instance) {
+        for call in self
+            .calls
+            .iter_mut()
+            .chain(&mut self.runs)
+            .filter(|call| call.instance == instance)
+        {
             call.ended.get_or_insert((now, Outcome::Interrupted));
         }
     }
@@ -363,15 +417,22 @@ impl History {
     }
 
     pub(super) fn was_killed(&self, instance: u32) -> bool {
-        self.incidents.iter().any(|it| it.event == Event::Kill && it.instance == Some(instance))
+        self.incidents
+            .iter()
+            .any(|it| it.event == Event::Kill && it.instance == Some(instance))
     }
 
     pub(super) fn is_busy(&self, instance: u32) -> bool {
-        self.calls.iter().any(|call| call.instance == instance && call.ended.is_none())
+        self.calls
+            .iter()
+            .any(|call| call.instance == instance && call.ended.is_none())
     }
 
     pub(super) fn health_of(&self, instance: u32) -> Health {
-        self.reports_of(instance).last().map(|report| report.health).unwrap_or_default()
+        self.reports_of(instance)
+            .last()
+            .map(|report| report.health)
+            .unwrap_or_default()
     }
 
     pub(super) fn reports_of(&self, instance: u32) -> &[Report] {
@@ -379,25 +440,35 @@ impl History {
     }
 
     pub(super) fn events_on(&self, instance: u32, event: Event) -> impl Iterator<Item = &Incident> {
-        self.incidents.iter().filter(move |it| it.event == event && it.hits(instance))
+        self.incidents
+            .iter()
+            .filter(move |it| it.event == event && it.hits(instance))
     }
 
     pub(super) fn is_paused(&self, instance: u32, at: Moment) -> bool {
-        self.events_on(instance, Event::Pause).any(|pause| pause.is_open_at(at))
+        self.events_on(instance, Event::Pause)
+            .any(|pause| pause.is_open_at(at))
     }
 
     /// Returns the milliseconds in which `call` holds back its listener, if it was rate limited.
     /// Resuming the listener ends that hold.
     pub(super) fn rate_limit_of(&self, call: &Call) -> Option<Range<u64>> {
-        let (ended, Outcome::RateLimited(delay)) = call.ended? else { return None };
+        let (ended, Outcome::RateLimited(delay)) = call.ended? else {
+            return None;
+        };
         let pauses = self.events_on(call.instance, Event::Pause);
-        let resumes = pauses.filter(|it| it.ended_line > Some(ended.line)).map(|it| it.ended_millis);
+        let resumes = pauses
+            .filter(|it| it.ended_line > Some(ended.line))
+            .map(|it| it.ended_millis);
         Some(ended.millis..resumes.fold(ended.millis + delay, u64::min))
     }
 
     /// Returns the latest time up to `millis` at which a call began or ended.
     pub(super) fn latest_activity(&self, millis: u64) -> u64 {
-        let times = self.calls.iter().flat_map(|call| [call.began.millis, call.ended_millis_or(0)]);
+        let times = self
+            .calls
+            .iter()
+            .flat_map(|call| [call.began.millis, call.ended_millis_or(0)]);
         times.filter(|time| *time <= millis).max().unwrap_or(0)
     }
 
@@ -406,19 +477,30 @@ impl History {
     }
 
     pub(super) fn calls_on(&self, instance: u32) -> impl Iterator<Item = &Call> {
-        self.calls.iter().filter(move |call| call.instance == instance)
+        self.calls
+            .iter()
+            .filter(move |call| call.instance == instance)
     }
 
     pub(super) fn calls_of(&self, job: u64) -> impl Iterator<Item = &Call> {
-        self.calls_by_job.get(&job).into_iter().flatten().map(|index| &self.calls[*index])
+        self.calls_by_job
+            .get(&job)
+            .into_iter()
+            .flatten()
+            .map(|index| &self.calls[*index])
     }
 
     pub(super) fn successes_of(&self, job: u64) -> usize {
-        self.calls_of(job).filter(|call| call.has_succeeded()).count()
+        self.calls_of(job)
+            .filter(|call| call.has_succeeded())
+            .count()
     }
 
     pub(super) fn outputs_of(&self, job: u64) -> impl Iterator<Item = Moment> {
-        self.outputs.iter().filter(move |(it, _)| *it == job).map(|(_, at)| *at)
+        self.outputs
+            .iter()
+            .filter(move |(it, _)| *it == job)
+            .map(|(_, at)| *at)
     }
 
     /// Returns how often the broker may have received the job.
@@ -428,15 +510,24 @@ impl History {
 
     /// Returns the moment of the job's first success or its dead letter, or else the end of the history.
     pub(super) fn done_at(&self, job: u64) -> Moment {
-        let successes = self.calls_of(job).filter(|call| call.has_succeeded()).filter_map(|call| call.ended);
-        let ends = successes.map(|(at, _)| at).chain(self.dead_lettered_at(job));
+        let successes = self
+            .calls_of(job)
+            .filter(|call| call.has_succeeded())
+            .filter_map(|call| call.ended);
+        let ends = successes
+            .map(|(at, _)| at)
+            .chain(self.dead_lettered_at(job));
         ends.min_by_key(|at| at.line).unwrap_or(self.latest)
     }
 
     /// Returns the jobs that have neither been dead-lettered nor succeeded, with their output if they need one.
     pub(super) fn unfinished(&self, needs_output: bool) -> Vec<u64> {
         let is_done = |job: &u64| {
-            if needs_output { self.outputs_of(*job).next().is_some() } else { self.succeeded.contains(job) }
+            if needs_output {
+                self.outputs_of(*job).next().is_some()
+            } else {
+                self.succeeded.contains(job)
+            }
         };
         self.jobs
             .keys()

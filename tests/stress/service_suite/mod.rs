@@ -49,5 +49,12 @@ mod long {
     }
 
     tests!(activemq, corriere, kafka, nats, postgres, rabbitmq);
-    tests!(artemis, native_quorum_queues, pgbouncer, promoted_replica, three_kafka_nodes, three_nats_nodes);
+    tests!(
+        artemis,
+        native_quorum_queues,
+        pgbouncer,
+        promoted_replica,
+        three_kafka_nodes,
+        three_nats_nodes
+    );
 }

@@ -47,14 +47,24 @@ impl Network {
         for &server in server_ports {
             let listener = std::net::TcpListener::bind((HOST, 0)).unwrap();
             listener.set_nonblocking(true).unwrap();
-            routes.push(Route { server, proxy: listener.local_addr().unwrap().port() });
+            routes.push(Route {
+                server,
+                proxy: listener.local_addr().unwrap().port(),
+            });
             listeners.push((TcpListener::from_std(listener).unwrap(), server));
         }
-        let shared =
-            Arc::new(Shared { routes, state: watch::Sender::default(), connections: Mutex::default() });
-        let acceptors =
-            listeners.into_iter().map(|(listener, server)| Arc::clone(&shared).accept(listener, server));
-        Self { _acceptors: acceptors.collect(), shared }
+        let shared = Arc::new(Shared {
+            routes,
+            state: watch::Sender::default(),
+            connections: Mutex::default(),
+        });
+        let acceptors = listeners
+            .into_iter()
+            .map(|(listener, server)| Arc::clone(&shared).accept(listener, server));
+        Self {
+            _acceptors: acceptors.collect(),
+            shared,
+        }
     }
 
     /// Replaces the servers' addresses in `text` with those that lead through this network.
@@ -65,12 +75,17 @@ impl Network {
     }
 
     pub(super) fn set_silent(&self, is_silent: bool) {
-        self.shared.state.send_modify(|state| state.is_silent = is_silent);
+        self.shared
+            .state
+            .send_modify(|state| state.is_silent = is_silent);
     }
 
     /// Leads new connections to another server. The existing ones stay open and silent for ever.
     pub(super) fn fail_over(&self, port: u16) {
-        self.shared.state.send_replace(State { is_silent: false, successor: Some(port) });
+        self.shared.state.send_replace(State {
+            is_silent: false,
+            successor: Some(port),
+        });
     }
 
     pub(super) fn reset_oldest_connection(&self) {
@@ -91,8 +106,11 @@ impl Drop for Network {
 /// Returns the ports of the loopback addresses in `text`.
 pub(super) fn ports_in(text: &str) -> Vec<u16> {
     let digits = |rest: &str| String::from_iter(rest.chars().take_while(char::is_ascii_digit));
-    let mut ports =
-        Vec::from_iter(text.split(&format!("{HOST}:")).skip(1).map(|it| digits(it).parse::<u16>().unwrap()));
+    let mut ports = Vec::from_iter(
+        text.split(&format!("{HOST}:"))
+            .skip(1)
+            .map(|it| digits(it).parse::<u16>().unwrap()),
+    );
     ports.sort_unstable();
     ports.dedup();
     ports
@@ -103,7 +121,10 @@ impl Shared {
         loop {
             let (client, _) = listener.accept().await.unwrap();
             let connection = tokio::spawn(Arc::clone(&self).relay(client, server));
-            self.connections.lock().unwrap().push_back(connection.abort_handle());
+            self.connections
+                .lock()
+                .unwrap()
+                .push_back(connection.abort_handle());
         }
     }
 
@@ -137,12 +158,20 @@ impl Shared {
 
     async fn wait_until_open(&self, successor: Option<u16>) {
         let mut state = self.state.subscribe();
-        state.wait_for(|state| !state.is_silent && state.successor == successor).await.unwrap();
+        state
+            .wait_for(|state| !state.is_silent && state.successor == successor)
+            .await
+            .unwrap();
     }
 
     /// Rewrites each server's port where it follows the host: as five digits, or as Kafka's 32-bit number.
     fn reroute(&self, bytes: &mut [u8]) {
-        let encodings = |port: u16| [format!(":{port}").into_bytes(), u32::from(port).to_be_bytes().to_vec()];
+        let encodings = |port: u16| {
+            [
+                format!(":{port}").into_bytes(),
+                u32::from(port).to_be_bytes().to_vec(),
+            ]
+        };
         for end in HOST.len()..bytes.len() {
             // The first comparison is much cheaper in an unoptimized build.
             if bytes[end - 2] != b'.' || !bytes[..end].ends_with(HOST.as_bytes()) {

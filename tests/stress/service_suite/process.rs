@@ -23,8 +23,13 @@ impl Process {
     /// Runs the ignored test `child` in `directory`.
     pub(super) fn start(child: &str, config: &str, directory: &Path) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", child, "--ignored", "--nocapture"]).env(CONFIG_VARIABLE, config);
-        command.current_dir(directory).stdin(Stdio::piped()).stdout(Stdio::null());
+        command
+            .args(["--exact", child, "--ignored", "--nocapture"])
+            .env(CONFIG_VARIABLE, config);
+        command
+            .current_dir(directory)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null());
         Self(KillOnDrop(command.spawn().unwrap()))
     }
 
@@ -49,8 +54,15 @@ impl Process {
 pub(super) fn enter_child() -> Option<(ApplicationBuilder, mpsc::UnboundedReceiver<String>)> {
     let config = env::var(CONFIG_VARIABLE).ok()?;
     let log = File::create(format!("{}.log", std::process::id())).unwrap();
-    let level = env::var("RUST_LOG").ok().and_then(|level| level.parse().ok()).unwrap_or(LevelFilter::INFO);
-    tracing_subscriber::fmt().with_writer(log).with_ansi(false).with_max_level(level).init();
+    let level = env::var("RUST_LOG")
+        .ok()
+        .and_then(|level| level.parse().ok())
+        .unwrap_or(LevelFilter::INFO);
+    tracing_subscriber::fmt()
+        .with_writer(log)
+        .with_ansi(false)
+        .with_max_level(level)
+        .init();
     let (sender, orders) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {
@@ -59,5 +71,8 @@ pub(super) fn enter_child() -> Option<(ApplicationBuilder, mpsc::UnboundedReceiv
         // The test has ended, and the child must not outlive it.
         std::process::exit(1);
     });
-    Some((Application::from_document(Document::from_text("service", &config).unwrap()), orders))
+    Some((
+        Application::from_document(Document::from_text("service", &config).unwrap()),
+        orders,
+    ))
 }

@@ -40,21 +40,31 @@ impl Exception {
     }
 
     pub(super) fn covers(&self, broker: Broker, scenario: &Scenario) -> bool {
-        self.brokers.as_ref().is_none_or(|brokers| brokers.contains(&broker))
-            && self.scenario.as_ref().is_none_or(|name| scenario.name.starts_with(name))
+        self.brokers
+            .as_ref()
+            .is_none_or(|brokers| brokers.contains(&broker))
+            && self
+                .scenario
+                .as_ref()
+                .is_none_or(|name| scenario.name.starts_with(name))
             && self.commit.is_none_or(|commit| commit == scenario.commit())
             && !(self.needs_retry_in_process && scenario.stores_retries)
     }
 
     /// Returns whether this limit allows the event to break `rule`.
     pub(super) fn excuses(&self, rule: Rule, touch: &Touch) -> bool {
-        self.rules.contains(&rule) && self.events().contains(&touch.event) && touch.exposure <= self.reaches
+        self.rules.contains(&rule)
+            && self.events().contains(&touch.event)
+            && touch.exposure <= self.reaches
     }
 
     /// Returns whether `violation` is this known failure.
     pub(super) fn describes(&self, violation: &Violation) -> bool {
         match self.after {
-            Some(_) => violation.touches.iter().any(|touch| self.excuses(violation.rule, touch)),
+            Some(_) => violation
+                .touches
+                .iter()
+                .any(|touch| self.excuses(violation.rule, touch)),
             None => self.rules.contains(&violation.rule),
         }
     }
@@ -65,7 +75,10 @@ impl Exception {
 
     fn table_row(&self) -> String {
         assert_eq!(self.scenario, None, "a limit holds for every scenario");
-        let brokers = self.brokers.as_ref().map_or_else(|| "All".to_owned(), |it| list(it, broker_name));
+        let brokers = self
+            .brokers
+            .as_ref()
+            .map_or_else(|| "All".to_owned(), |it| list(it, broker_name));
         let listener = match self.commit {
             None => "",
             Some(Commit::Plain) => ", without a transaction",
@@ -79,7 +92,10 @@ impl Exception {
             Exposure::Unsettled => "Any unfinished",
         };
         let consequences = list(&self.rules, consequence);
-        format!("| {brokers}{listener} | {events} | {messages} | {consequences} | {} |", self.reason)
+        format!(
+            "| {brokers}{listener} | {events} | {messages} | {consequences} | {} |",
+            self.reason
+        )
     }
 }
 
@@ -112,16 +128,24 @@ impl HiddenWait {
     }
 
     pub(super) fn covers(&self, broker: Broker, scenario: &Scenario) -> bool {
-        self.brokers.as_ref().is_none_or(|brokers| brokers.contains(&broker))
+        self.brokers
+            .as_ref()
+            .is_none_or(|brokers| brokers.contains(&broker))
             && (!self.needs_groups || scenario.groups > 0)
     }
 
     pub(super) fn explains(&self, keeper: Keeper, jobs_in_a_row: usize) -> bool {
-        self.behind.contains(&keeper) && self.max_jobs_in_a_row.is_none_or(|most| jobs_in_a_row <= most)
+        self.behind.contains(&keeper)
+            && self
+                .max_jobs_in_a_row
+                .is_none_or(|most| jobs_in_a_row <= most)
     }
 
     fn table_row(&self) -> String {
-        let brokers = self.brokers.as_ref().map_or_else(|| "All".to_owned(), |it| list(it, broker_name));
+        let brokers = self
+            .brokers
+            .as_ref()
+            .map_or_else(|| "All".to_owned(), |it| list(it, broker_name));
         let keepers = list(&self.behind, |keeper| match keeper {
             Keeper::BusyWorker => "a busy worker",
             Keeper::BusyInstance => "an instance without a free worker",

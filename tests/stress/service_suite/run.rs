@@ -63,7 +63,12 @@ impl Run {
         Self {
             client: Client::start(&scenario, factory, &directory).await,
             connections: format!("{factory}\n{data_source}"),
-            steps: scenario.steps.iter().copied().chain([Step::Drain]).collect(),
+            steps: scenario
+                .steps
+                .iter()
+                .copied()
+                .chain([Step::Drain])
+                .collect(),
             instances: Vec::new(),
             history: History::default(),
             scenario,
@@ -104,9 +109,11 @@ impl Run {
         self.record(&Record::Note(format!("{step:?}")));
         match step {
             Step::Send(work) => {
-                self.client.submit(work, self.scenario.groups, Duration::ZERO);
+                self.client
+                    .submit(work, self.scenario.groups, Duration::ZERO);
                 if self.instances.is_empty() {
-                    self.wait_for("the sends", |run| run.client.has_sent_all()).await?;
+                    self.wait_for("the sends", |run| run.client.has_sent_all())
+                        .await?;
                 }
             }
             Step::Sleep(millis) => sleep(Duration::from_millis(millis)).await,
@@ -115,8 +122,11 @@ impl Run {
             Step::Release => fs::write(self.directory.join(RELEASE_FILE), "").unwrap(),
             Step::Start => {
                 self.start_instance();
-                let has_started =
-                    |run: &mut Self| run.ids().last().is_some_and(|id| run.history.reports.contains_key(id));
+                let has_started = |run: &mut Self| {
+                    run.ids()
+                        .last()
+                        .is_some_and(|id| run.history.reports.contains_key(id))
+                };
                 self.wait_for("the instance to start", has_started).await?;
 
                 // A topic drops the jobs that are sent before its subscription exists.
@@ -132,11 +142,19 @@ impl Run {
             Step::SpareVictim => self.instances.rotate_left(1),
             Step::Pause => self.pause().await?,
             Step::Resume => self.resume().await?,
-            Step::Freeze => self.hit_victim(Event::Freeze).process.signal(Signal::SIGSTOP),
-            Step::Thaw => self.release_victim(Event::Freeze).process.signal(Signal::SIGCONT),
+            Step::Freeze => self
+                .hit_victim(Event::Freeze)
+                .process
+                .signal(Signal::SIGSTOP),
+            Step::Thaw => self
+                .release_victim(Event::Freeze)
+                .process
+                .signal(Signal::SIGCONT),
             Step::Reset(count) => {
                 for _ in 0..count {
-                    self.hit_victim(Event::Reset).network.reset_oldest_connection();
+                    self.hit_victim(Event::Reset)
+                        .network
+                        .reset_oldest_connection();
                     sleep(Duration::from_millis(700)).await;
                 }
             }
@@ -146,46 +164,70 @@ impl Run {
                 self.hit_victim(Event::Silence).network.set_silent(true);
                 self.wait_until_unhealthy(&self.ids()[..1]).await?;
             }
-            Step::Reconnect => self.release_victim(Event::Silence).network.set_silent(false),
+            Step::Reconnect => self
+                .release_victim(Event::Silence)
+                .network
+                .set_silent(false),
             Step::ServerFault(work) => {
                 self.wait_until_ready().await?;
-                self.client.submit(work, self.scenario.groups, Duration::from_millis(200));
+                self.client
+                    .submit(work, self.scenario.groups, Duration::from_millis(200));
                 sleep(Duration::from_secs(1)).await;
             }
             Step::AwaitCall => {
-                self.wait_for("a call", |run| run.choose_victim(History::is_busy) || run.is_drained())
-                    .await?;
+                self.wait_for("a call", |run| {
+                    run.choose_victim(History::is_busy) || run.is_drained()
+                })
+                .await?;
             }
             Step::AwaitHang => {
                 let marker = self.directory.join(HANG_FILE);
-                self.wait_for("a call to hang", |run| marker.exists() && run.choose_victim(History::is_busy))
-                    .await?;
+                self.wait_for("a call to hang", |run| {
+                    marker.exists() && run.choose_victim(History::is_busy)
+                })
+                .await?;
                 fs::remove_file(marker).unwrap();
             }
             Step::AwaitFailures(count) => {
-                self.wait_for("the failures", |run| run.failures() >= count).await?;
+                self.wait_for("the failures", |run| run.failures() >= count)
+                    .await?;
             }
             Step::AwaitSuccesses(count) => {
-                self.wait_for("the successes", |run| run.history.succeeded.len() >= count).await?;
+                self.wait_for("the successes", |run| run.history.succeeded.len() >= count)
+                    .await?;
             }
-            Step::AwaitSends => self.wait_for("the sends", |run| run.client.has_sent_all()).await?,
+            Step::AwaitSends => {
+                self.wait_for("the sends", |run| run.client.has_sent_all())
+                    .await?
+            }
             Step::AwaitRun => {
                 self.reader.read_into(&mut self.history);
                 let earlier = self.history.runs.len();
-                self.wait_for("a run of the recurring job", |run| run.history.runs.len() > earlier).await?;
-                self.choose_victim(|history, id| history.runs.last().is_some_and(|run| run.instance == id));
+                self.wait_for("a run of the recurring job", |run| {
+                    run.history.runs.len() > earlier
+                })
+                .await?;
+                self.choose_victim(|history, id| {
+                    history.runs.last().is_some_and(|run| run.instance == id)
+                });
             }
             Step::AwaitCancellation => {
-                self.wait_for("the lost call to end", |run| !run.has_ordered_call()).await?;
+                self.wait_for("the lost call to end", |run| !run.has_ordered_call())
+                    .await?;
             }
             Step::AwaitHold(reason) => {
                 let names_it = |history: &History, id| history.health_of(id).hold == Some(reason);
-                self.wait_for("the hold", |run| run.choose_victim(names_it)).await?;
+                self.wait_for("the hold", |run| run.choose_victim(names_it))
+                    .await?;
             }
             Step::AwaitReadiness(status) => {
-                self.wait_for_health("readiness", |it| it.readiness == status).await?;
+                self.wait_for_health("readiness", |it| it.readiness == status)
+                    .await?;
             }
-            Step::AwaitEmptyQueue => self.wait_for("the jobs to begin", |run| run.is_queue_empty()).await?,
+            Step::AwaitEmptyQueue => {
+                self.wait_for("the jobs to begin", |run| run.is_queue_empty())
+                    .await?
+            }
             Step::Drain => self.drain().await?,
             Step::Probe => self.probe().await?,
         }
@@ -197,29 +239,45 @@ impl Run {
     }
 
     pub(super) fn ids(&self) -> Vec<u32> {
-        self.instances.iter().map(|instance| instance.process.id()).collect()
+        self.instances
+            .iter()
+            .map(|instance| instance.process.id())
+            .collect()
     }
 
     fn start_instance(&mut self) {
         if !self.instances.is_empty() {
-            self.record(&Record::Event { event: Event::Join, instance: None });
+            self.record(&Record::Event {
+                event: Event::Join,
+                instance: None,
+            });
         }
         let network = Network::start(&ports_in(&self.connections));
-        let process = service::start(&self.scenario, &network.reroute(&self.connections), &self.directory);
+        let process = service::start(
+            &self.scenario,
+            &network.reroute(&self.connections),
+            &self.directory,
+        );
         self.instances.push(Instance { process, network });
     }
 
     /// Records that `event` is about to hit the victim, and returns the victim.
     fn hit_victim(&self, event: Event) -> &Instance {
         let victim = &self.instances[0];
-        self.record(&Record::Event { event, instance: Some(victim.process.id()) });
+        self.record(&Record::Event {
+            event,
+            instance: Some(victim.process.id()),
+        });
         victim
     }
 
     /// Records that `event` is about to end, and returns the victim.
     fn release_victim(&self, event: Event) -> &Instance {
         let victim = &self.instances[0];
-        self.record(&Record::EventEnded { event, instance: Some(victim.process.id()) });
+        self.record(&Record::EventEnded {
+            event,
+            instance: Some(victim.process.id()),
+        });
         victim
     }
 
@@ -227,27 +285,43 @@ impl Run {
         self.hit_victim(Event::Stop).process.order("stop");
         let mut victim = self.instances.remove(0);
         self.wait_for("a clean exit", |_| {
-            victim.process.exit_status().is_some_and(|status| status.success())
+            victim
+                .process
+                .exit_status()
+                .is_some_and(|status| status.success())
         })
         .await?;
-        self.record(&Record::EventEnded { event: Event::Stop, instance: Some(victim.process.id()) });
+        self.record(&Record::EventEnded {
+            event: Event::Stop,
+            instance: Some(victim.process.id()),
+        });
         Ok(())
     }
 
     async fn pause(&mut self) -> Result<(), Stalled> {
         let victim = self.ids()[0];
         self.instances[0].process.order("pause");
-        self.wait_for("the pause", |run| run.history.is_paused(victim, run.history.latest)).await
+        self.wait_for("the pause", |run| {
+            run.history.is_paused(victim, run.history.latest)
+        })
+        .await
     }
 
     async fn resume(&mut self) -> Result<(), Stalled> {
         self.instances[0].process.order("resume");
-        self.wait_for_health("the pause to end", |health| health.hold != Some(HoldReason::Paused)).await
+        self.wait_for_health("the pause to end", |health| {
+            health.hold != Some(HoldReason::Paused)
+        })
+        .await
     }
 
     /// Makes an instance that meets `condition` the victim. Returns whether there is one.
     fn choose_victim(&mut self, condition: impl Fn(&History, u32) -> bool) -> bool {
-        let Some(index) = self.ids().into_iter().position(|id| condition(&self.history, id)) else {
+        let Some(index) = self
+            .ids()
+            .into_iter()
+            .position(|id| condition(&self.history, id))
+        else {
             return false;
         };
         self.instances.swap(0, index);
@@ -256,12 +330,17 @@ impl Run {
 
     fn has_ordered_call(&self) -> bool {
         let is_ordered = |job| self.scenario.keeps_queue_order || self.history.jobs[job].is_some();
-        self.history.calls.iter().any(|call| call.ended.is_none() && is_ordered(&call.jobs[0]))
+        self.history
+            .calls
+            .iter()
+            .any(|call| call.ended.is_none() && is_ordered(&call.jobs[0]))
     }
 
     fn failures(&self) -> usize {
         let outcomes = self.history.calls.iter().filter_map(history::Call::outcome);
-        outcomes.filter(|outcome| !matches!(outcome, Outcome::Succeeded | Outcome::Interrupted)).count()
+        outcomes
+            .filter(|outcome| !matches!(outcome, Outcome::Succeeded | Outcome::Interrupted))
+            .count()
     }
 
     fn is_queue_empty(&self) -> bool {
@@ -272,11 +351,15 @@ impl Run {
 
     fn is_drained(&self) -> bool {
         self.history.jobs.len() as u64 == self.client.latest_job()
-            && self.history.unfinished(self.scenario.handler.has_output()).is_empty()
+            && self
+                .history
+                .unfinished(self.scenario.handler.has_output())
+                .is_empty()
     }
 
     pub(super) async fn drain(&mut self) -> Result<(), Stalled> {
-        self.wait_for("the jobs to finish", |run| run.is_drained()).await
+        self.wait_for("the jobs to finish", |run| run.is_drained())
+            .await
     }
 
     async fn probe(&mut self) -> Result<(), Stalled> {
@@ -298,10 +381,17 @@ impl Run {
             }
             let has_room = run.history.unfinished(false).len() < MAX_UNFINISHED_PROBES;
             if Instant::now() >= next_round && run.client.has_sent_all() && has_room {
-                (count, next_round) = (MAX_PROBES_AT_ONCE.min(count + 2), Instant::now() + PROBE_INTERVAL);
+                (count, next_round) = (
+                    MAX_PROBES_AT_ONCE.min(count + 2),
+                    Instant::now() + PROBE_INTERVAL,
+                );
                 // ActiveMQ gives ungrouped jobs to the consumer with the fewest groups, so half of them have one.
                 for groups in [0, run.scenario.groups] {
-                    let work = Work { count: count / 2, millis: 60, ..Work::default() };
+                    let work = Work {
+                        count: count / 2,
+                        millis: 60,
+                        ..Work::default()
+                    };
                     // The pause lets Kafka's producer move on to another partition.
                     run.client.submit(work, groups, Duration::from_millis(10));
                 }
@@ -316,7 +406,8 @@ impl Run {
     }
 
     async fn wait_until_ready(&mut self) -> Result<(), Stalled> {
-        self.wait_for_health("readiness", |health| health.readiness != Status::Down).await
+        self.wait_for_health("readiness", |health| health.readiness != Status::Down)
+            .await
     }
 
     /// Waits until the health of each instance meets `condition`.
@@ -325,7 +416,10 @@ impl Run {
         awaited: &str,
         condition: impl Fn(Health) -> bool,
     ) -> Result<(), Stalled> {
-        if self.poll_health(&self.ids(), |history, id| condition(history.health_of(id))).await {
+        if self
+            .poll_health(&self.ids(), |history, id| condition(history.health_of(id)))
+            .await
+        {
             return Ok(());
         }
         Err(self.give_up(awaited, Vec::new()))
@@ -334,7 +428,11 @@ impl Run {
     /// Waits until instances that cannot reach the broker say so.
     pub(super) async fn wait_until_unhealthy(&mut self, ids: &[u32]) -> Result<(), Stalled> {
         let says_so = |history: &History, id| {
-            let Health { readiness, listener, .. } = history.health_of(id);
+            let Health {
+                readiness,
+                listener,
+                ..
+            } = history.health_of(id);
             // A listener whose workers are all busy is not trying to receive.
             readiness == Status::Down && (listener != Status::Up || history.is_busy(id))
         };
@@ -345,14 +443,22 @@ impl Run {
     }
 
     /// Returns whether new health reports of these instances met `condition` in time.
-    async fn poll_health(&mut self, ids: &[u32], condition: impl Fn(&History, u32) -> bool) -> bool {
+    async fn poll_health(
+        &mut self,
+        ids: &[u32],
+        condition: impl Fn(&History, u32) -> bool,
+    ) -> bool {
         self.reader.read_into(&mut self.history);
         let line = self.history.latest.line;
         let holds = |history: &History, id: u32| {
-            history.reports_of(id).last().is_some_and(|report| report.at.line > line)
+            history
+                .reports_of(id)
+                .last()
+                .is_some_and(|report| report.at.line > line)
                 && condition(history, id)
         };
-        self.poll(|run| ids.iter().all(|id| holds(&run.history, *id))).await
+        self.poll(|run| ids.iter().all(|id| holds(&run.history, *id)))
+            .await
     }
 
     async fn wait_for(
@@ -360,15 +466,24 @@ impl Run {
         awaited: &str,
         condition: impl FnMut(&mut Self) -> bool,
     ) -> Result<(), Stalled> {
-        if self.poll(condition).await { Ok(()) } else { Err(self.give_up(awaited, Vec::new())) }
+        if self.poll(condition).await {
+            Ok(())
+        } else {
+            Err(self.give_up(awaited, Vec::new()))
+        }
     }
 
     /// Returns whether `condition` came true in time. Meanwhile, replaces the instances that a job has crashed.
     async fn poll(&mut self, mut condition: impl FnMut(&mut Self) -> bool) -> bool {
         let (start, mut progressed_at) = (Instant::now(), Instant::now());
-        while progressed_at.elapsed() < self.patience && start.elapsed() < self.patience * MAX_EXTENSION {
+        while progressed_at.elapsed() < self.patience
+            && start.elapsed() < self.patience * MAX_EXTENSION
+        {
             let progress = self.history.progress();
-            let exited = self.instances.iter_mut().position(|it| it.process.exit_status().is_some());
+            let exited = self
+                .instances
+                .iter_mut()
+                .position(|it| it.process.exit_status().is_some());
             self.reader.read_into(&mut self.history);
             if self.history.progress() > progress {
                 progressed_at = Instant::now();
@@ -390,7 +505,10 @@ impl Run {
     }
 
     fn give_up(&mut self, awaited: &str, idle: Vec<u32>) -> Stalled {
-        self.record(&Record::Stalled { awaited: awaited.to_owned(), idle });
+        self.record(&Record::Stalled {
+            awaited: awaited.to_owned(),
+            idle,
+        });
         self.steps.clear();
         self.instances.clear();
         Stalled

@@ -125,8 +125,13 @@ impl Scenario {
 
     /// Returns the value of a key in `settings`, without its quotes.
     fn setting(&self, key: &str) -> Option<&str> {
-        let mut pairs = self.settings.iter().filter_map(|line| line.split_once(" = "));
-        pairs.find(|(it, _)| *it == key).map(|(_, value)| value.trim_matches('\''))
+        let mut pairs = self
+            .settings
+            .iter()
+            .filter_map(|line| line.split_once(" = "));
+        pairs
+            .find(|(it, _)| *it == key)
+            .map(|(_, value)| value.trim_matches('\''))
     }
 
     pub(super) fn has_circuit_breaker(&self) -> bool {
@@ -135,7 +140,9 @@ impl Scenario {
 
     /// Returns the most workers that one instance can have.
     pub(super) fn workers(&self) -> usize {
-        self.setting("concurrency").map_or(1, |range| range.rsplit('-').next().unwrap().parse().unwrap())
+        self.setting("concurrency").map_or(1, |range| {
+            range.rsplit('-').next().unwrap().parse().unwrap()
+        })
     }
 
     /// Returns whether the listener waits for the retry of a job that has no group.
@@ -169,7 +176,11 @@ impl Scenario {
             Step::Send(work) => matches!(work.act, Act::Crash(_)),
             _ => false,
         };
-        if self.steps.iter().any(needs_takeover) { 8_000 } else { 30_000 }
+        if self.steps.iter().any(needs_takeover) {
+            8_000
+        } else {
+            30_000
+        }
     }
 }
 
@@ -249,7 +260,8 @@ impl Policy {
     /// Returns the delay after this many failures, without jitter, as the guide gives it.
     pub(super) fn delay_millis(self, failures: usize, blocks_listener: bool) -> u64 {
         let initial = self.initial_delay_millis();
-        let grown = |factor: u64| initial.saturating_mul(factor.saturating_pow(failures as u32 - 1));
+        let grown =
+            |factor: u64| initial.saturating_mul(factor.saturating_pow(failures as u32 - 1));
         match self {
             Self::Delay(_) => initial,
             Self::Patient => grown(2).min(2_000),
@@ -335,7 +347,13 @@ pub(super) struct Work {
 
 impl Default for Work {
     fn default() -> Self {
-        Self { count: 1, millis: 0, every: 1, act: Act::Succeed, group: None }
+        Self {
+            count: 1,
+            millis: 0,
+            every: 1,
+            act: Act::Succeed,
+            group: None,
+        }
     }
 }
 
@@ -375,7 +393,13 @@ pub(super) struct Job {
 
 /// Reads the tables `[[key]]` from a file beside this one. A change of the file therefore needs no build.
 pub(super) fn read_tables<T: DeserializeOwned>(file: &str, key: &str) -> Vec<T> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("stress/service_suite").join(file);
-    let document = config::Config::builder().add_source(config::File::from(path)).build().unwrap();
-    serde_json::from_value(document.get(key).unwrap()).unwrap_or_else(|error| panic!("{file}: {error}"))
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("stress/service_suite")
+        .join(file);
+    let document = config::Config::builder()
+        .add_source(config::File::from(path))
+        .build()
+        .unwrap();
+    serde_json::from_value(document.get(key).unwrap())
+        .unwrap_or_else(|error| panic!("{file}: {error}"))
 }

@@ -37,21 +37,36 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
         Handler::Inbox => store_job::DEF.id,
     };
     // On a busy machine, the default timeout would make readiness flap.
-    let mut lines = vec![connections.to_owned(), "management.health_timeout = '6s'".to_owned()];
+    let mut lines = vec![
+        connections.to_owned(),
+        "management.health_timeout = '6s'".to_owned(),
+    ];
     if scenario.policy == Policy::Patient {
         lines.push("listener_containers.default.redelivery = 'patient'".to_owned());
     }
     lines.push("listener_containers.default.enabled = false".to_owned());
     if scenario.has_recurring_job {
         let queue = format!("{}_occurrences", scenario.name);
-        lines.push(format!("[listeners.{}]\nenabled = true\nqueue = '{queue}'", recur::DEF.id));
+        lines.push(format!(
+            "[listeners.{}]\nenabled = true\nqueue = '{queue}'",
+            recur::DEF.id
+        ));
     }
-    lines.push(format!("[listeners.{listener}]\nenabled = true\n{}", scenario.source_settings()));
+    lines.push(format!(
+        "[listeners.{listener}]\nenabled = true\n{}",
+        scenario.source_settings()
+    ));
     if scenario.handler == Handler::Batch {
         let linger = format!("'{}ms'", scenario.linger_millis());
-        lines.push(format!("batch = {{ size = {}, linger = {linger} }}", scenario.batch_size()));
+        lines.push(format!(
+            "batch = {{ size = {}, linger = {linger} }}",
+            scenario.batch_size()
+        ));
     }
-    lines.push(format!("stall_threshold = '{}ms'", scenario.stall_threshold_millis()));
+    lines.push(format!(
+        "stall_threshold = '{}ms'",
+        scenario.stall_threshold_millis()
+    ));
     if scenario.handler.has_output() {
         lines.push(format!("send_to = '{}'", scenario.output_queue()));
     }
@@ -59,19 +74,35 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
     match scenario.policy {
         Policy::Default => {}
         Policy::Delay(_) => {
-            lines.push(format!("redelivery = {{ initial_delay = {delay}, delay = {delay} }}"));
+            lines.push(format!(
+                "redelivery = {{ initial_delay = {delay}, delay = {delay} }}"
+            ));
         }
-        Policy::InitialDelay(_) => lines.push(format!("redelivery = {{ initial_delay = {delay} }}")),
+        Policy::InitialDelay(_) => {
+            lines.push(format!("redelivery = {{ initial_delay = {delay} }}"))
+        }
         Policy::Patient => {
-            lines.push(format!("redelivery = {{ initial_delay = {delay}, maximum_delay = '2s' }}"));
+            lines.push(format!(
+                "redelivery = {{ initial_delay = {delay}, maximum_delay = '2s' }}"
+            ));
         }
     }
-    lines.extend(scenario.shared_concurrency.map(|limit| format!("shared_concurrency = {limit}")));
     lines.extend(
-        scenario.shared_rate.map(|rate| format!("rate_limit = {{ messages = {rate}, shared = true }}")),
+        scenario
+            .shared_concurrency
+            .map(|limit| format!("shared_concurrency = {limit}")),
+    );
+    lines.extend(
+        scenario
+            .shared_rate
+            .map(|rate| format!("rate_limit = {{ messages = {rate}, shared = true }}")),
     );
     lines.extend_from_slice(&scenario.settings);
-    Process::start("service_suite::service::child", &lines.join("\n"), directory)
+    Process::start(
+        "service_suite::service::child",
+        &lines.join("\n"),
+        directory,
+    )
 }
 
 #[jms_listener(queue = "jobs")]
@@ -93,7 +124,10 @@ async fn forward_job(job: Job) -> Result<Job, ListenerError> {
 #[jms_listener(queue = "jobs", send_to = "outputs")]
 async fn store_job(job: Job, mut inbox: Inbox<Postgres>) -> Result<Job, ListenerError> {
     let call = Call::begin(&[job]);
-    sqlx::query("INSERT INTO effects (job) VALUES ($1)").bind(job.id as i64).execute(&mut *inbox).await?;
+    sqlx::query("INSERT INTO effects (job) VALUES ($1)")
+        .bind(job.id as i64)
+        .execute(&mut *inbox)
+        .await?;
     call.perform().await?;
     Ok(job)
 }
@@ -102,7 +136,11 @@ async fn store_job(job: Job, mut inbox: Inbox<Postgres>) -> Result<Job, Listener
 async fn recur(occurrence: Occurrence) {
     let millis = occurrence.time.as_millis().unsigned_abs();
     let mut call = Call::new(&[]);
-    record(&Record::BeganRun { instance: process::id(), call: call.number, occurrence: millis });
+    record(&Record::BeganRun {
+        instance: process::id(),
+        call: call.number,
+        occurrence: millis,
+    });
     // Every other run outlasts the next occurrence, which another instance must not start meanwhile.
     let is_long = millis.is_multiple_of(2_000);
     sleep(Duration::from_millis(if is_long { 1_500 } else { 300 })).await;
@@ -123,7 +161,12 @@ impl Call {
         let number = CALLS.fetch_add(1, Ordering::Relaxed);
         let is_first = |job: &Job| File::create_new(format!("{}.held", job.id)).is_ok();
         let is_held = jobs.iter().any(|job| job.act == Act::Hold && is_first(job));
-        Self { number, jobs: jobs.to_vec(), is_held, outcome: Outcome::Interrupted }
+        Self {
+            number,
+            jobs: jobs.to_vec(),
+            is_held,
+            outcome: Outcome::Interrupted,
+        }
     }
 
     fn begin(jobs: &[Job]) -> Self {
@@ -145,9 +188,10 @@ impl Call {
         match self.outcome {
             Outcome::Succeeded => Ok(()),
             Outcome::Postponed => Err(ListenerError::postpone(delay, "not ready")),
-            Outcome::RateLimited(millis) => {
-                Err(ListenerError::rate_limited(Duration::from_millis(millis), "too many requests"))
-            }
+            Outcome::RateLimited(millis) => Err(ListenerError::rate_limited(
+                Duration::from_millis(millis),
+                "too many requests",
+            )),
             _ => Err(ListenerError::redeliver("the job has failed")),
         }
     }
@@ -155,7 +199,11 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        record(&Record::Ended { instance: process::id(), call: self.number, outcome: self.outcome });
+        record(&Record::Ended {
+            instance: process::id(),
+            call: self.number,
+            outcome: self.outcome,
+        });
     }
 }
 
@@ -170,8 +218,15 @@ async fn act(jobs: &[Job]) -> Outcome {
         // The file's length is the number of times that the job has acted, in any instance.
         let counter = format!("{}.acts", job.id);
         let acts = fs::metadata(&counter).map_or(0, |file| file.len());
-        let count =
-            || File::options().create(true).append(true).open(&counter).unwrap().write_all(b".").unwrap();
+        let count = || {
+            File::options()
+                .create(true)
+                .append(true)
+                .open(&counter)
+                .unwrap()
+                .write_all(b".")
+                .unwrap()
+        };
         match job.act {
             Act::Sleep(millis) => sleep(Duration::from_millis(millis)).await,
             Act::Fail(times) if acts < times => {
@@ -202,7 +257,10 @@ async fn act(jobs: &[Job]) -> Outcome {
             Act::HangThenFail(_) => return Outcome::Failed,
             Act::Crash(times) if acts < times => {
                 count();
-                record(&Record::Event { event: Event::Kill, instance: Some(process::id()) });
+                record(&Record::Event {
+                    event: Event::Kill,
+                    instance: Some(process::id()),
+                });
                 raise(Signal::SIGKILL).unwrap();
             }
             _ => {}
@@ -228,10 +286,16 @@ async fn report_health(checks: observability::Health, container: ListenerContain
         let report = checks.readiness().await;
         let health = Health {
             readiness: convert(report.status),
-            listener: report.components.get(&component).map_or(Status::Down, |it| convert(it.status)),
+            listener: report
+                .components
+                .get(&component)
+                .map_or(Status::Down, |it| convert(it.status)),
             hold: container.status().hold.map(|hold| hold.reason),
         };
-        record(&Record::Health { instance: process::id(), health });
+        record(&Record::Health {
+            instance: process::id(),
+            health,
+        });
 
         if previous.replace(health) != Some(health) {
             tracing::info!("{report:?}");
@@ -243,23 +307,45 @@ async fn report_health(checks: observability::Health, container: ListenerContain
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of the other tests"]
 async fn child() {
-    let Some((builder, mut orders)) = enter_child() else { return };
-    let listeners = [handle_job::DEF, handle_batch::DEF, forward_job::DEF, store_job::DEF, recur::DEF];
+    let Some((builder, mut orders)) = enter_child() else {
+        return;
+    };
+    let listeners = [
+        handle_job::DEF,
+        handle_batch::DEF,
+        forward_job::DEF,
+        store_job::DEF,
+        recur::DEF,
+    ];
     let app = builder.listeners(listeners).start().await.unwrap();
-    let container =
-        app.listener_registry().all().into_iter().find(|it| it.listener().id != recur::DEF.id).unwrap();
+    let container = app
+        .listener_registry()
+        .all()
+        .into_iter()
+        .find(|it| it.listener().id != recur::DEF.id)
+        .unwrap();
     let listener = app.service().listener(container.listener().id).unwrap();
     let reporter = tokio::spawn(report_health(app.health(), container));
 
-    let paused = if app.service().is_shared() { None } else { Some(process::id()) };
+    let paused = if app.service().is_shared() {
+        None
+    } else {
+        Some(process::id())
+    };
     loop {
         match orders.recv().await.as_deref() {
             Some("pause") => {
                 listener.pause().await.unwrap();
-                record(&Record::Event { event: Event::Pause, instance: paused });
+                record(&Record::Event {
+                    event: Event::Pause,
+                    instance: paused,
+                });
             }
             Some("resume") => {
-                record(&Record::EventEnded { event: Event::Pause, instance: paused });
+                record(&Record::EventEnded {
+                    event: Event::Pause,
+                    instance: paused,
+                });
                 listener.resume().await.unwrap();
             }
             _ => break,

@@ -49,24 +49,41 @@ pub(super) async fn run_long(deployment: &mut dyn Deployment) {
 }
 
 async fn run(deployment: &mut dyn Deployment, mut scenarios: Vec<Scenario>) {
-    let (broker, names) = (deployment.broker(), env::var("CORRIERE_SCENARIO").unwrap_or_default());
+    let (broker, names) = (
+        deployment.broker(),
+        env::var("CORRIERE_SCENARIO").unwrap_or_default(),
+    );
     scenarios.retain(|scenario| names.split(',').any(|name| scenario.name.starts_with(name)));
-    assert!(!scenarios.is_empty(), "CORRIERE_SCENARIO matches no scenario of this test");
+    assert!(
+        !scenarios.is_empty(),
+        "CORRIERE_SCENARIO matches no scenario of this test"
+    );
     scenarios.retain(|scenario| scenario.runs_on(broker));
 
     // Every connection of every instance passes through this process.
     let (_, most_files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     _ = setrlimit(Resource::RLIMIT_NOFILE, most_files, most_files);
 
-    let directory =
-        tempfile::Builder::new().prefix(&format!("service-{broker:?}-")).tempdir().unwrap().keep();
+    let directory = tempfile::Builder::new()
+        .prefix(&format!("service-{broker:?}-"))
+        .tempdir()
+        .unwrap()
+        .keep();
     println!("the histories and logs are in {}", directory.display());
-    let mut suite =
-        Suite { deployment, spare_database: LazyCell::new(start_database), directory, failed: Vec::new() };
+    let mut suite = Suite {
+        deployment,
+        spare_database: LazyCell::new(start_database),
+        directory,
+        failed: Vec::new(),
+    };
     for scenarios in scenarios.chunks(SIDE_BY_SIDE) {
         suite.run_side_by_side(scenarios).await;
     }
-    assert!(suite.failed.is_empty(), "these scenarios failed on {broker:?}: {:?}", suite.failed);
+    assert!(
+        suite.failed.is_empty(),
+        "these scenarios failed on {broker:?}: {:?}",
+        suite.failed
+    );
     std::fs::remove_dir_all(&suite.directory).unwrap();
 }
 
@@ -99,7 +116,9 @@ impl Suite<'_> {
     }
 
     fn database(&self) -> &Database {
-        self.deployment.database().unwrap_or_else(|| &self.spare_database)
+        self.deployment
+            .database()
+            .unwrap_or_else(|| &self.spare_database)
     }
 
     async fn prepare(&self, mut scenario: Scenario) -> Run {
@@ -117,7 +136,10 @@ impl Suite<'_> {
         }
         if scenario.stores_retries && matches!(broker, Broker::ActiveMq | Broker::Artemis) {
             // Without it, only the broker would know where a stored retry belongs after its last attempt.
-            scenario.settings.push(format!("dead_letter_queue = '{}'", scenario.dead_letter_queue()));
+            scenario.settings.push(format!(
+                "dead_letter_queue = '{}'",
+                scenario.dead_letter_queue()
+            ));
         }
         let url = self.deployment.prepare(&scenario);
         let mut factory = format!("connection_factories.default.url = '{url}'\n");
@@ -130,8 +152,9 @@ impl Suite<'_> {
             String::new()
         };
 
-        let hangs =
-            |known: &Exception| known.covers(broker, &scenario) && known.rules.contains(&Rule::Progress);
+        let hangs = |known: &Exception| {
+            known.covers(broker, &scenario) && known.rules.contains(&Rule::Progress)
+        };
         let seconds = if Exception::known_failures().iter().any(hangs) {
             SHORT_PATIENCE_SECONDS
         } else {
@@ -149,27 +172,42 @@ impl Suite<'_> {
             Some(_) => broker_url.split('?').next().unwrap().to_owned(),
             None => self.spare_database.create(name),
         };
-        self.database().execute(name, &format!("SET ROLE corriere; {EFFECTS_TABLE}"));
+        self.database()
+            .execute(name, &format!("SET ROLE corriere; {EFFECTS_TABLE}"));
         // The outbox repeats a send that is not confirmed within half of its lease, and a busy Kafka needs over 5 s.
         // A recurring job keeps the default, because its successor waits for six leases after a crash.
         let has_long_lease = scenario.handler == Handler::Inbox && !scenario.has_recurring_job;
-        let lease = if has_long_lease { ", lease = '30s'" } else { "" };
+        let lease = if has_long_lease {
+            ", lease = '30s'"
+        } else {
+            ""
+        };
         // Each instance reaches the broker under another address.
         format!("data_sources.db = {{ url = '{url}', broker_id = 'suite'{lease} }}")
     }
 
     async fn inject(&mut self, fault: Fault, runs: &mut [Run]) {
         println!("injecting {fault:?}");
-        let event = if matches!(fault, Fault::Failover) { Event::Failover } else { Event::ServerFault };
+        let event = if matches!(fault, Fault::Failover) {
+            Event::Failover
+        } else {
+            Event::ServerFault
+        };
         join_all(runs.iter_mut().map(Run::prepare_for_server_fault)).await;
         for run in &*runs {
-            run.record(&Record::Event { event, instance: None });
+            run.record(&Record::Event {
+                event,
+                instance: None,
+            });
         }
         self.deployment.begin(fault);
         join_all(runs.iter_mut().map(|run| endure(run, fault))).await;
         self.deployment.end(fault);
         for run in runs {
-            run.record(&Record::EventEnded { event, instance: None });
+            run.record(&Record::EventEnded {
+                event,
+                instance: None,
+            });
         }
     }
 
@@ -177,7 +215,9 @@ impl Suite<'_> {
         let broker = self.deployment.broker();
         let name = &scenario.name;
         if scenario.handler == Handler::Inbox {
-            let rows = self.database().execute(name, "SELECT job FROM effects ORDER BY id");
+            let rows = self
+                .database()
+                .execute(name, "SELECT job FROM effects ORDER BY id");
             let effects = rows.lines().map(|job| job.parse().unwrap()).collect();
             history.push(history.latest.millis, Record::Effects(effects));
         }
@@ -187,24 +227,42 @@ impl Suite<'_> {
         for violation in checker::check(broker, scenario, &history) {
             let verdict = if violation.is_excused {
                 Verdict::NotPromised
-            } else if known_failures.iter().any(|known| known.describes(&violation)) {
+            } else if known_failures
+                .iter()
+                .any(|known| known.describes(&violation))
+            {
                 Verdict::KnownFailure
             } else {
                 Verdict::Failure
             };
-            findings.entry((verdict, violation.rule)).or_default().push(violation);
+            findings
+                .entry((verdict, violation.rule))
+                .or_default()
+                .push(violation);
         }
-        println!("{broker:?} {name}: {} jobs, {} calls", history.jobs.len(), history.calls.len());
+        println!(
+            "{broker:?} {name}: {} jobs, {} calls",
+            history.jobs.len(),
+            history.calls.len()
+        );
         for ((verdict, rule), violations) in &findings {
             let first = &violations[0];
-            let events = Vec::from_iter(first.touches.iter().map(|touch| (touch.event, touch.exposure)));
+            let events = Vec::from_iter(
+                first
+                    .touches
+                    .iter()
+                    .map(|touch| (touch.event, touch.exposure)),
+            );
             println!(
                 "    {verdict:?}: {rule:?}, {} times; {}, after {events:?}",
                 violations.len(),
                 first.description
             );
         }
-        if findings.keys().any(|(verdict, _)| *verdict == Verdict::Failure) {
+        if findings
+            .keys()
+            .any(|(verdict, _)| *verdict == Verdict::Failure)
+        {
             self.failed.push(name.clone());
         }
     }

@@ -84,9 +84,20 @@ fn blocking(#[bean("pool")] pool: Bean<Pool>, converter: Bean<dyn MessageConvert
 }
 
 fn main() {
-    let [order, first, second] = on_order::DEF.beans else { panic!() };
-    assert_eq!((order.name, order.bean, order.requests.len()), (Some("order"), None, 0));
-    assert_eq!((first.name, first.bean, first.requests.len()), (Some("pool"), Some("pool"), 1));
-    assert_eq!((second.name, second.bean, second.requests.len()), (Some("other"), None, 1));
+    let [order, first, second] = on_order::DEF.beans else {
+        panic!()
+    };
+    assert_eq!(
+        (order.name, order.bean, order.requests.len()),
+        (Some("order"), None, 0)
+    );
+    assert_eq!(
+        (first.name, first.bean, first.requests.len()),
+        (Some("pool"), Some("pool"), 1)
+    );
+    assert_eq!(
+        (second.name, second.bean, second.requests.len()),
+        (Some("other"), None, 1)
+    );
     assert_eq!(blocking::DEF.bean_requests().count(), 2);
 }

@@ -38,13 +38,21 @@ pub struct Tenant(pub String);
 
 impl FromDelivery for Tenant {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        let tenant = invocation.message().property::<String>("tenant").or_dead_letter()?;
+        let tenant = invocation
+            .message()
+            .property::<String>("tenant")
+            .or_dead_letter()?;
         Ok(Self(tenant.unwrap_or_default()))
     }
 }
 
 /// A durable subscriber with individual acknowledgement.
-#[jms_listener(topic = "orders", subscription = "audit", client_id = "auditor", ack = "individual")]
+#[jms_listener(
+    topic = "orders",
+    subscription = "audit",
+    client_id = "auditor",
+    ack = "individual"
+)]
 pub async fn on_published(_order: Order) {}
 
 /// A subscriber that tolerates duplicates.
@@ -52,7 +60,12 @@ pub async fn on_published(_order: Order) {}
 pub async fn on_seen(_order: Order) {}
 
 /// A listener with every kind of argument.
-#[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "receipts")]
+#[jms_listener(
+    queue = "orders",
+    ack = "transacted",
+    concurrency = "2-8",
+    send_to = "receipts"
+)]
 pub async fn on_order(
     order: Order,
     #[header("tenant")] tenant: String,
@@ -68,14 +81,22 @@ pub async fn on_order(
     let text: &str = &tenant;
     delivery.acknowledge().await?;
     Err::<(), _>("no").or_retry_after(secs(5))?;
-    drop((text, attempt, own, mailer, headers, properties, session, message));
+    drop((
+        text, attempt, own, mailer, headers, properties, session, message,
+    ));
     Ok(Reply::new(Receipt { order: order.id }).property("tenant", "x"))
 }
 
 #[jms_listener(queue = "a")]
 async fn nothing() {}
 
-#[jms_listener(topic = "b", concurrency = "1", id = "b.prices", container = "slow", ack = "auto")]
+#[jms_listener(
+    topic = "b",
+    concurrency = "1",
+    id = "b.prices",
+    container = "slow",
+    ack = "auto"
+)]
 async fn optional_payload(Payload(order): Payload<Option<Order>>) -> Option<Receipt> {
     order.map(|order| Receipt { order: order.id })
 }
@@ -128,7 +149,10 @@ fn main() {
     assert!(!renamed_result::DEF.blocking && !blocking_without_result::DEF.replies);
     assert_eq!(optional_payload::DEF.id, "b.prices");
     assert!(optional_reply::DEF.replies);
-    let ids: Vec<_> = twice::DEFS.into_iter().map(|listener| listener.id).collect();
+    let ids: Vec<_> = twice::DEFS
+        .into_iter()
+        .map(|listener| listener.id)
+        .collect();
     assert_eq!(ids, ["local", "export.orders"]);
     assert_eq!(twice::EXPORT_ORDERS.setting("queue"), Some("g.export"));
     assert_eq!(twice::LOCAL.setting("queue"), Some("g"));

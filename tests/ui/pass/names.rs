@@ -1,8 +1,25 @@
 //! Listener names do not clash with generated identifiers, and generated code passes forbidden lints.
-#![forbid(unsafe_code, unused_imports, unused_qualifications, dead_code, missing_docs)]
+#![forbid(
+    unsafe_code,
+    unused_imports,
+    unused_qualifications,
+    dead_code,
+    missing_docs
+)]
 #![forbid(non_camel_case_types, non_snake_case, missing_debug_implementations)]
-#![forbid(unreachable_pub, unused_variables, unused_mut, unused_must_use, let_underscore_drop)]
-#![allow(clippy::all, clippy::pedantic, clippy::unwrap_used, reason = "the program imitates user code")]
+#![forbid(
+    unreachable_pub,
+    unused_variables,
+    unused_mut,
+    unused_must_use,
+    let_underscore_drop
+)]
+#![allow(
+    clippy::all,
+    clippy::pedantic,
+    clippy::unwrap_used,
+    reason = "the program imitates user code"
+)]
 
 use corriere::prelude::*;
 

@@ -38,7 +38,11 @@ listener!(lower_case, result<Option<u8>>, Ok(None));
 listener!(io, std::io::Result<()>, Ok(()));
 listener!(plain, String, String::new());
 listener!(decorated, Option<Reply<u8>>, None);
-listener!(decorated_result, Result<Option<Reply<u8>>, ListenerError>, Ok(None));
+listener!(
+    decorated_result,
+    Result<Option<Reply<u8>>, ListenerError>,
+    Ok(None)
+);
 
 /// Defines an unrelated type named `Result`.
 mod own {

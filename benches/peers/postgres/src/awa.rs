@@ -31,30 +31,49 @@ pub(crate) struct Awa {
 
 impl Awa {
     pub(crate) async fn new(url: &str, workers: u32) -> Result<Self> {
-        let pool = awa_sqlx::postgres::PgPoolOptions::new().max_connections(CONNECTIONS).connect(url).await?;
+        let pool = awa_sqlx::postgres::PgPoolOptions::new()
+            .max_connections(CONNECTIONS)
+            .connect(url)
+            .await?;
         awa::migrations::run(&pool).await?;
         let storage = QueueStorage::new(QueueStorageConfig::default())?;
         storage.install(&pool).await?;
-        let queue =
-            QueueConfig { max_workers: workers, poll_interval: POLL_INTERVAL, ..QueueConfig::default() };
+        let queue = QueueConfig {
+            max_workers: workers,
+            poll_interval: POLL_INTERVAL,
+            ..QueueConfig::default()
+        };
         let client = Client::builder(pool.clone())
             .queue("default", queue)
-            .queue_storage(QueueStorageConfig::default(), QUEUE_ROTATION, LEASE_ROTATION)
+            .queue_storage(
+                QueueStorageConfig::default(),
+                QUEUE_ROTATION,
+                LEASE_ROTATION,
+            )
             .transition_role(TransitionWorkerRole::QueueStorageTarget)
             .register(|order: Order, _| async move {
                 handle(&order);
                 Ok(JobResult::Completed)
             })
             .build()?;
-        Ok(Self { client, storage, pool })
+        Ok(Self {
+            client,
+            storage,
+            pool,
+        })
     }
 }
 
 impl Queue for Awa {
-    const UNFINISHED: &'static str = "SELECT count(*) FROM awa.jobs WHERE state IN ('available', 'running')";
+    const UNFINISHED: &'static str =
+        "SELECT count(*) FROM awa.jobs WHERE state IN ('available', 'running')";
 
     /// Uses awa's interface for other drivers, because the transaction is of a newer `sqlx`.
-    async fn enqueue(&self, transaction: &mut Transaction<'static, Postgres>, order: Order) -> Result<()> {
+    async fn enqueue(
+        &self,
+        transaction: &mut Transaction<'static, Postgres>,
+        order: Order,
+    ) -> Result<()> {
         let job = prepare_job_insert(&order, InsertOpts::default())?;
         sqlx::query(INSERT_JOB_SQL)
             .bind(job.kind())
@@ -75,8 +94,12 @@ impl Queue for Awa {
     }
 
     async fn fill(&self, _: &PgPool, orders: Vec<Order>) -> Result<()> {
-        let jobs = orders.iter().map(|order| params_with(order, InsertOpts::default()));
-        self.storage.enqueue_params_copy(&self.pool, &jobs.collect::<Result<Vec<_>, _>>()?).await?;
+        let jobs = orders
+            .iter()
+            .map(|order| params_with(order, InsertOpts::default()));
+        self.storage
+            .enqueue_params_copy(&self.pool, &jobs.collect::<Result<Vec<_>, _>>()?)
+            .await?;
         Ok(())
     }
 

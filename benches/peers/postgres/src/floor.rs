@@ -29,22 +29,36 @@ impl Floor {
 impl Queue for Floor {
     const UNFINISHED: &'static str = "SELECT count(*) FROM jobs";
 
-    async fn enqueue(&self, transaction: &mut Transaction<'static, Postgres>, order: Order) -> Result<()> {
+    async fn enqueue(
+        &self,
+        transaction: &mut Transaction<'static, Postgres>,
+        order: Order,
+    ) -> Result<()> {
         let body = serde_json::to_vec(&order)?;
-        sqlx::query("INSERT INTO jobs (body) VALUES ($1)").bind(body).execute(&mut **transaction).await?;
+        sqlx::query("INSERT INTO jobs (body) VALUES ($1)")
+            .bind(body)
+            .execute(&mut **transaction)
+            .await?;
         Ok(())
     }
 
     async fn fill(&self, pool: &PgPool, orders: Vec<Order>) -> Result<()> {
-        let bodies = orders.iter().map(serde_json::to_vec).collect::<serde_json::Result<Vec<_>>>()?;
-        sqlx::query("INSERT INTO jobs (body) SELECT unnest($1::bytea[])").bind(bodies).execute(pool).await?;
+        let bodies = orders
+            .iter()
+            .map(serde_json::to_vec)
+            .collect::<serde_json::Result<Vec<_>>>()?;
+        sqlx::query("INSERT INTO jobs (body) SELECT unnest($1::bytea[])")
+            .bind(bodies)
+            .execute(pool)
+            .await?;
         Ok(())
     }
 
     async fn work(&self) -> Result<()> {
         let mut connection = self.0.acquire().await?;
         loop {
-            let rows: Vec<(i64, Vec<u8>)> = sqlx::query_as(CLAIM).fetch_all(&mut *connection).await?;
+            let rows: Vec<(i64, Vec<u8>)> =
+                sqlx::query_as(CLAIM).fetch_all(&mut *connection).await?;
             let mut ids = Vec::new();
             for (id, body) in rows {
                 handle(&serde_json::from_slice(&body)?);

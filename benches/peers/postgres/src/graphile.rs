@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use graphile_worker::{
-    IntoTaskHandlerResult, JobSpec, LocalQueueConfig, RefetchDelayConfig, TaskHandler, Worker, WorkerContext,
-    WorkerOptions, WorkerUtils,
+    IntoTaskHandlerResult, JobSpec, LocalQueueConfig, RefetchDelayConfig, TaskHandler, Worker,
+    WorkerContext, WorkerOptions, WorkerUtils,
 };
 use sqlx::{PgPool, Postgres, Transaction};
 
@@ -19,7 +19,11 @@ impl TaskHandler for Order {
     const IDENTIFIER: &'static str = "order";
 
     async fn run(self, _: WorkerContext) -> impl IntoTaskHandlerResult {
-        if IS_SLOW.load(Ordering::Relaxed) { handle_slowly(&self).await } else { handle(&self) }
+        if IS_SLOW.load(Ordering::Relaxed) {
+            handle_slowly(&self).await
+        } else {
+            handle(&self)
+        }
     }
 }
 
@@ -50,21 +54,36 @@ impl Graphile {
             .complete_job_batch_delay(Duration::from_millis(1))
             .init()
             .await?;
-        Ok(Self { utils: worker.create_utils(), worker, is_keyed: scenario == Scenario::Keyed })
+        Ok(Self {
+            utils: worker.create_utils(),
+            worker,
+            is_keyed: scenario == Scenario::Keyed,
+        })
     }
 
     /// The jobs of one named queue run one at a time.
     fn spec(&self, order: &Order) -> JobSpec {
-        JobSpec { queue_name: self.is_keyed.then(|| order.key.to_string()), ..JobSpec::default() }
+        JobSpec {
+            queue_name: self.is_keyed.then(|| order.key.to_string()),
+            ..JobSpec::default()
+        }
     }
 }
 
 impl Queue for Graphile {
     const UNFINISHED: &'static str = "SELECT count(*) FROM graphile_worker._private_jobs";
 
-    async fn enqueue(&self, transaction: &mut Transaction<'static, Postgres>, order: Order) -> Result<()> {
+    async fn enqueue(
+        &self,
+        transaction: &mut Transaction<'static, Postgres>,
+        order: Order,
+    ) -> Result<()> {
         let spec = self.spec(&order);
-        self.utils.clone().with_executor(&mut **transaction).add_job(order, spec).await?;
+        self.utils
+            .clone()
+            .with_executor(&mut **transaction)
+            .add_job(order, spec)
+            .await?;
         Ok(())
     }
 
@@ -72,7 +91,11 @@ impl Queue for Graphile {
         let specs: Vec<JobSpec> = orders.iter().map(|order| self.spec(order)).collect();
         let jobs: Vec<(Order, &JobSpec)> = orders.into_iter().zip(&specs).collect();
         let mut transaction = pool.begin().await?;
-        self.utils.clone().with_executor(&mut *transaction).add_jobs(&jobs).await?;
+        self.utils
+            .clone()
+            .with_executor(&mut *transaction)
+            .add_jobs(&jobs)
+            .await?;
         Ok(transaction.commit().await?)
     }
 

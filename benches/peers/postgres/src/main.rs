@@ -35,14 +35,34 @@ struct Arguments {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let Arguments { peer, scenario, url, workers } = Arguments::parse();
-    let pool = PgPoolOptions::new().max_connections(CONNECTIONS).connect(&url).await?;
+    let Arguments {
+        peer,
+        scenario,
+        url,
+        workers,
+    } = Arguments::parse();
+    let pool = PgPoolOptions::new()
+        .max_connections(CONNECTIONS)
+        .connect(&url)
+        .await?;
     let result = match peer {
         Peer::Awa => measure(awa::Awa::new(&url, workers).await?, scenario, &url).await,
         Peer::Graphile => {
-            measure(graphile::Graphile::new(pool, scenario, workers).await?, scenario, &url).await
+            measure(
+                graphile::Graphile::new(pool, scenario, workers).await?,
+                scenario,
+                &url,
+            )
+            .await
         }
-        Peer::River => measure(river::River::new(pool, scenario, workers).await?, scenario, &url).await,
+        Peer::River => {
+            measure(
+                river::River::new(pool, scenario, workers).await?,
+                scenario,
+                &url,
+            )
+            .await
+        }
         Peer::Floor => measure(floor::Floor::new(pool).await?, scenario, &url).await,
     };
     println!("{}", result?);

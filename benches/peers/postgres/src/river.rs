@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use riverqueue::migrate::PostgresMigrator;
-use riverqueue::{Client, Job, JobArgs, QUEUE_DEFAULT, QueueConfig, WorkContext, WorkOutcome, Workers};
+use riverqueue::{
+    Client, Job, JobArgs, QUEUE_DEFAULT, QueueConfig, WorkContext, WorkOutcome, Workers,
+};
 use sqlx::{PgPool, Postgres, Transaction};
 
 use crate::scenarios::{Order, Queue, Scenario, book, handle};
@@ -41,13 +43,18 @@ impl River {
             workers.add_fn(on_order)?;
         }
         let client = Client::builder(pool).workers(workers);
-        let queue =
-            QueueConfig::new(worker_count as usize).with_fetch_poll_interval(Duration::from_millis(20));
+        let queue = QueueConfig::new(worker_count as usize)
+            .with_fetch_poll_interval(Duration::from_millis(20));
         // A fetch takes at most one job for each free worker, so a few workers need the shortest pause that River allows.
         let client = if worker_count < 100 {
-            client.fetch_cooldown(Duration::from_millis(1)).queue(QUEUE_DEFAULT, queue)
+            client
+                .fetch_cooldown(Duration::from_millis(1))
+                .queue(QUEUE_DEFAULT, queue)
         } else {
-            client.queue(QUEUE_DEFAULT, queue.with_fetch_cooldown(Duration::from_millis(2)))
+            client.queue(
+                QUEUE_DEFAULT,
+                queue.with_fetch_cooldown(Duration::from_millis(2)),
+            )
         };
         Ok(Self(client.build()?))
     }
@@ -56,14 +63,21 @@ impl River {
 impl Queue for River {
     const UNFINISHED: &'static str = "SELECT count(*) FROM river_job WHERE state <> 'completed'";
 
-    async fn enqueue(&self, transaction: &mut Transaction<'static, Postgres>, order: Order) -> Result<()> {
+    async fn enqueue(
+        &self,
+        transaction: &mut Transaction<'static, Postgres>,
+        order: Order,
+    ) -> Result<()> {
         self.0.insert(order).tx(transaction).await?;
         Ok(())
     }
 
     async fn fill(&self, pool: &PgPool, orders: Vec<Order>) -> Result<()> {
         let mut transaction = pool.begin().await?;
-        self.0.insert_many::<Order, _>(orders).tx(&mut transaction).await?;
+        self.0
+            .insert_many::<Order, _>(orders)
+            .tx(&mut transaction)
+            .await?;
         Ok(transaction.commit().await?)
     }
 

@@ -60,10 +60,15 @@ pub(super) fn measure(options: &Options, directory: &Path) -> Result<Value> {
                 result["embedded_without_json"] = total(&layers).instructions.round().into();
             }
             Scenario::Tcp => {
-                let (client, server) = (callgrind.per_message("client")?, callgrind.per_message("server")?);
+                let (client, server) = (
+                    callgrind.per_message("client")?,
+                    callgrind.per_message("server")?,
+                );
                 print_table("TCP, client", &client);
                 print_table("TCP, server", &server);
-                result["tcp"] = (total(&client).instructions + total(&server).instructions).round().into();
+                result["tcp"] = (total(&client).instructions + total(&server).instructions)
+                    .round()
+                    .into();
             }
         }
     }
@@ -79,11 +84,22 @@ struct Callgrind<'a> {
 
 impl<'a> Callgrind<'a> {
     fn new(directory: &'a Path, profiles: &'a Path) -> Result<Self> {
-        fs::create_dir_all(profiles).with_context(|| format!("cannot create {}", profiles.display()))?;
-        let (source, slow_clock) = (directory.join("slow_clock.c"), directory.join("slow_clock.so"));
+        fs::create_dir_all(profiles)
+            .with_context(|| format!("cannot create {}", profiles.display()))?;
+        let (source, slow_clock) = (
+            directory.join("slow_clock.c"),
+            directory.join("slow_clock.so"),
+        );
         fs::write(&source, include_str!("slow_clock.c"))?;
-        run(Command::new("cc").args(["-O2", "-shared", "-fPIC", "-o"]).arg(&slow_clock).arg(source))?;
-        Ok(Self { directory, profiles, slow_clock })
+        run(Command::new("cc")
+            .args(["-O2", "-shared", "-fPIC", "-o"])
+            .arg(&slow_clock)
+            .arg(source))?;
+        Ok(Self {
+            directory,
+            profiles,
+            slow_clock,
+        })
     }
 
     fn record(&self, scenario: Scenario, messages: u32) -> Result<()> {
@@ -93,7 +109,11 @@ impl<'a> Callgrind<'a> {
                 // The stand-in uses the system allocator, whose calls the profile counts.
                 let (address, data) = (free_address()?, tempfile::tempdir_in(self.directory)?);
                 let mut command = self.command("server", messages)?;
-                command.args(["broker", &format!("--listen=tcp://{address}"), "--admin=127.0.0.1:0"]);
+                command.args([
+                    "broker",
+                    &format!("--listen=tcp://{address}"),
+                    "--admin=127.0.0.1:0",
+                ]);
                 let (server, _) = launch(command.arg("--data").arg(data.path()), address)?;
                 self.load("client", messages, &format!("--url=tcp://{address}"))?;
                 server.terminate()
@@ -115,9 +135,17 @@ impl<'a> Callgrind<'a> {
     fn command(&self, process: &str, messages: u32) -> Result<Command> {
         let mut command = Command::new("valgrind");
         command
-            .args(["--quiet", "--tool=callgrind", "--fair-sched=yes", "--compress-pos=no"])
+            .args([
+                "--quiet",
+                "--tool=callgrind",
+                "--fair-sched=yes",
+                "--compress-pos=no",
+            ])
             .arg(format!("--separate-callers={CALLERS}"))
-            .arg(format!("--callgrind-out-file={}", self.path(process, messages).display()))
+            .arg(format!(
+                "--callgrind-out-file={}",
+                self.path(process, messages).display()
+            ))
             .arg(env::current_exe()?)
             .env("LD_PRELOAD", &self.slow_clock)
             // With one thread, the order of the tasks does not depend on the kernel or on the number of cores.
@@ -126,7 +154,8 @@ impl<'a> Callgrind<'a> {
     }
 
     fn path(&self, process: &str, messages: u32) -> PathBuf {
-        self.profiles.join(format!("callgrind.out.{process}-{messages}"))
+        self.profiles
+            .join(format!("callgrind.out.{process}-{messages}"))
     }
 
     fn read(&self, process: &str, messages: u32) -> Result<Profile> {
@@ -158,7 +187,10 @@ fn total(layers: &Profile) -> Cost {
 fn print_table(title: &str, layers: &Profile) {
     eprintln!("\n{title:<32} {:>12} {:>12}", "instructions", "allocations");
     // Some layers take part only in startup.
-    let mut rows: Vec<_> = layers.iter().filter(|(_, cost)| cost.instructions >= 1.0).collect();
+    let mut rows: Vec<_> = layers
+        .iter()
+        .filter(|(_, cost)| cost.instructions >= 1.0)
+        .collect();
     rows.sort_by(|(_, left), (_, right)| right.instructions.total_cmp(&left.instructions));
     for (layer, cost) in rows {
         print_row(layer, *cost);
@@ -167,5 +199,9 @@ fn print_table(title: &str, layers: &Profile) {
 }
 
 fn print_row(name: &str, cost: Cost) {
-    eprintln!("  {name:<30} {:>12.0} {:>12.1}", cost.instructions, cost.allocations.max(0.0));
+    eprintln!(
+        "  {name:<30} {:>12.0} {:>12.1}",
+        cost.instructions,
+        cost.allocations.max(0.0)
+    );
 }

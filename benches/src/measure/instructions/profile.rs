@@ -66,8 +66,13 @@ impl Function {
 
 fn layer_of(name: &str) -> Option<&'static str> {
     // The name of a trait's method is `<Type as Trait>::method`.
-    let path = name.trim_start_matches(['<', '&']).trim_start_matches("mut ");
-    LAYERS.iter().find(|(prefix, _)| path.starts_with(prefix)).map(|(_, layer)| *layer)
+    let path = name
+        .trim_start_matches(['<', '&'])
+        .trim_start_matches("mut ");
+    LAYERS
+        .iter()
+        .find(|(prefix, _)| path.starts_with(prefix))
+        .map(|(_, layer)| *layer)
 }
 
 /// Parses a profile that was recorded with `--separate-callers` and `--compress-pos=no`. Fails if the layers do not
@@ -96,7 +101,10 @@ pub(super) fn parse(text: &str) -> Result<Profile> {
     }
     let total = total.context("the profile is incomplete")?;
     let sum: f64 = profile.values().map(|cost| cost.instructions).sum();
-    ensure!(sum == total, "the layers have {sum} instructions, but the profile has {total}");
+    ensure!(
+        sum == total,
+        "the layers have {sum} instructions, but the profile has {total}"
+    );
     Ok(profile)
 }
 
@@ -104,14 +112,18 @@ pub(super) fn parse(text: &str) -> Result<Profile> {
 fn resolve<'a>(functions: &mut HashMap<&'a str, Function>, reference: &'a str) -> Result<Function> {
     match reference.split_once(' ') {
         Some((id, stack)) => Ok(*functions.entry(id).or_insert_with(|| Function::new(stack))),
-        None => functions.get(reference).copied().with_context(|| format!("unknown function {reference}")),
+        None => functions
+            .get(reference)
+            .copied()
+            .with_context(|| format!("unknown function {reference}")),
     }
 }
 
 /// Parses the word of `line` at `index`. The format allows trailing zeros to be omitted.
 fn number(line: &str, index: usize) -> Result<f64> {
     let word = line.split_ascii_whitespace().nth(index).unwrap_or("0");
-    word.parse().with_context(|| format!("invalid number in `{line}`"))
+    word.parse()
+        .with_context(|| format!("invalid number in `{line}`"))
 }
 
 #[cfg(test)]
@@ -143,8 +155,20 @@ totals: 67
     #[test]
     fn library_code_counts_once_for_the_nearest_calling_layer() {
         let expected = Profile::from([
-            (JSON, Cost { instructions: 60.0, allocations: 2.0 }),
-            (RUNTIME, Cost { instructions: 7.0, allocations: 0.0 }),
+            (
+                JSON,
+                Cost {
+                    instructions: 60.0,
+                    allocations: 2.0,
+                },
+            ),
+            (
+                RUNTIME,
+                Cost {
+                    instructions: 7.0,
+                    allocations: 0.0,
+                },
+            ),
         ]);
         assert_eq!(parse(PROFILE).unwrap(), expected);
     }
@@ -152,6 +176,9 @@ totals: 67
     #[test]
     fn profile_that_does_not_add_up_is_rejected() {
         let error = parse(&PROFILE.replace("0 7\n", "")).unwrap_err();
-        assert_eq!(error.to_string(), "the layers have 60 instructions, but the profile has 67");
+        assert_eq!(
+            error.to_string(),
+            "the layers have 60 instructions, but the profile has 67"
+        );
     }
 }

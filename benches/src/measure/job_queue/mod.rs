@@ -53,8 +53,15 @@ struct Corriere {
 impl scenarios::Queue for Corriere {
     const UNFINISHED: &'static str = "SELECT count(*) FROM corriere_queues.queue_messages";
 
-    async fn enqueue(&self, transaction: &mut Transaction<'static, Postgres>, order: Order) -> Result<()> {
-        self.template.to(ORDERS).convert_and_send_in(transaction, &order).await?;
+    async fn enqueue(
+        &self,
+        transaction: &mut Transaction<'static, Postgres>,
+        order: Order,
+    ) -> Result<()> {
+        self.template
+            .to(ORDERS)
+            .convert_and_send_in(transaction, &order)
+            .await?;
         Ok(())
     }
 
@@ -83,7 +90,9 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
     database.execute("corriere", "CREATE EXTENSION pg_stat_statements");
     let url = database.url();
     if let Some(peer) = &options.peer {
-        let scenario = scenario.to_possible_value().context("the scenario has no name")?;
+        let scenario = scenario
+            .to_possible_value()
+            .context("the scenario has no name")?;
         let mut command = rust_peer("postgres", "corriere-bench-postgres-peers")?;
         return run_for_json(command.args([
             peer.as_str(),
@@ -105,6 +114,10 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
         .set("listeners.orders.auto_start", false)
         .start()
         .await?;
-    let queue = Corriere { template: app.template()?, app, has_groups: scenario == Scenario::Keyed };
+    let queue = Corriere {
+        template: app.template()?,
+        app,
+        has_groups: scenario == Scenario::Keyed,
+    };
     scenarios::measure(queue, scenario, &url).await
 }

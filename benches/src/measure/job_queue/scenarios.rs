@@ -80,7 +80,11 @@ impl Order {
 
     fn next() -> Self {
         let id = Self::FIRST_ID + CREATED.fetch_add(1, Ordering::Relaxed);
-        Self { id, key: KEYS + id % KEYS, details: Details::sample() }
+        Self {
+            id,
+            key: KEYS + id % KEYS,
+            details: Details::sample(),
+        }
     }
 
     fn is_intact(&self) -> bool {
@@ -120,17 +124,30 @@ pub(super) async fn handle_slowly(order: &Order) {
 
 /// The handler of [`Scenario::Effect`]. The table's primary key refuses a second effect.
 pub(super) async fn book(connection: &mut PgConnection, order: &Order) -> sqlx::Result<()> {
-    sqlx::query("INSERT INTO effects VALUES ($1)").bind(order.id.cast_signed()).execute(connection).await?;
+    sqlx::query("INSERT INTO effects VALUES ($1)")
+        .bind(order.id.cast_signed())
+        .execute(connection)
+        .await?;
     handle(order);
     Ok(())
 }
 
 /// Runs a scenario on the database at `url`, which has the extension `pg_stat_statements`. Call it once in a process.
 pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -> Result<Value> {
-    let connections = if scenario == Scenario::Produce { PRODUCERS } else { 1 };
-    let pool =
-        PgPoolOptions::new().min_connections(connections).max_connections(connections).connect(url).await?;
-    let bench = Bench { queue: Arc::new(queue), pool };
+    let connections = if scenario == Scenario::Produce {
+        PRODUCERS
+    } else {
+        1
+    };
+    let pool = PgPoolOptions::new()
+        .min_connections(connections)
+        .max_connections(connections)
+        .connect(url)
+        .await?;
+    let bench = Bench {
+        queue: Arc::new(queue),
+        pool,
+    };
     let result = match scenario {
         Scenario::Drain | Scenario::Slow => bench.drain(30_000).await?,
         Scenario::Effect => bench.drain_with_effects(8_000).await?,
@@ -139,9 +156,20 @@ pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -
         Scenario::Produce => bench.produce().await?,
         Scenario::Latency => bench.latency().await?,
     };
-    let Tally { duplicates, damaged, out_of_order, .. } = *tally();
-    ensure!(duplicates + damaged == 0, "{duplicates} jobs were handled twice, and {damaged} were damaged");
-    ensure!(scenario != Scenario::Keyed || out_of_order == 0, "{out_of_order} jobs were out of order");
+    let Tally {
+        duplicates,
+        damaged,
+        out_of_order,
+        ..
+    } = *tally();
+    ensure!(
+        duplicates + damaged == 0,
+        "{duplicates} jobs were handled twice, and {damaged} were damaged"
+    );
+    ensure!(
+        scenario != Scenario::Keyed || out_of_order == 0,
+        "{out_of_order} jobs were out of order"
+    );
     Ok(result)
 }
 
@@ -174,7 +202,11 @@ impl<Q: Queue> Bench<Q> {
         let (statements, wal_bytes) = sqlx::query_as(query).fetch_one(&self.pool).await?;
         let usage = getrusage(UsageWho::RUSAGE_SELF)?;
         let cpu_us = (usage.user_time() + usage.system_time()).num_microseconds() as f64;
-        Ok(Counters { statements, wal_bytes, cpu_us })
+        Ok(Counters {
+            statements,
+            wal_bytes,
+            cpu_us,
+        })
     }
 
     /// Waits until the database shows every job as finished. Returns the start of the query that has shown it, so that a
@@ -184,7 +216,12 @@ impl<Q: Queue> Bench<Q> {
         let is_handled = || tally().handled_at.len() as u64 == created;
         loop {
             let asked_at = Instant::now();
-            if is_handled() && sqlx::query_scalar::<_, i64>(Q::UNFINISHED).fetch_one(&self.pool).await? == 0 {
+            if is_handled()
+                && sqlx::query_scalar::<_, i64>(Q::UNFINISHED)
+                    .fetch_one(&self.pool)
+                    .await?
+                    == 0
+            {
                 return Ok(asked_at);
             }
             ensure!(
@@ -211,7 +248,9 @@ impl<Q: Queue> Bench<Q> {
 
     async fn drain(&self, jobs: u64) -> Result<Value> {
         for _ in 0..jobs / KEYS {
-            self.queue.fill(&self.pool, (0..KEYS).map(|_| Order::next()).collect()).await?;
+            self.queue
+                .fill(&self.pool, (0..KEYS).map(|_| Order::next()).collect())
+                .await?;
         }
         sqlx::query("ANALYZE").execute(&self.pool).await?;
         let (before, start) = (self.counters().await?, Instant::now());
@@ -220,10 +259,17 @@ impl<Q: Queue> Bench<Q> {
     }
 
     async fn drain_with_effects(&self, jobs: u64) -> Result<Value> {
-        sqlx::query("CREATE TABLE effects (id bigint PRIMARY KEY)").execute(&self.pool).await?;
+        sqlx::query("CREATE TABLE effects (id bigint PRIMARY KEY)")
+            .execute(&self.pool)
+            .await?;
         let result = self.drain(jobs).await?;
-        let effects: i64 = sqlx::query_scalar("SELECT count(*) FROM effects").fetch_one(&self.pool).await?;
-        ensure!(effects.unsigned_abs() == jobs, "{jobs} jobs have committed {effects} effects");
+        let effects: i64 = sqlx::query_scalar("SELECT count(*) FROM effects")
+            .fetch_one(&self.pool)
+            .await?;
+        ensure!(
+            effects.unsigned_abs() == jobs,
+            "{jobs} jobs have committed {effects} effects"
+        );
         Ok(result)
     }
 
@@ -243,7 +289,8 @@ impl<Q: Queue> Bench<Q> {
     async fn produce(&self) -> Result<Value> {
         self.start_workers();
         sleep(Duration::from_millis(300)).await;
-        let (before, start, mut producers) = (self.counters().await?, Instant::now(), JoinSet::new());
+        let (before, start, mut producers) =
+            (self.counters().await?, Instant::now(), JoinSet::new());
         for _ in 0..PRODUCERS {
             let (queue, pool) = (Arc::clone(&self.queue), self.pool.clone());
             producers.spawn(async move {
@@ -255,7 +302,11 @@ impl<Q: Queue> Bench<Q> {
                 anyhow::Ok(())
             });
         }
-        producers.join_all().await.into_iter().collect::<Result<()>>()?;
+        producers
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<Result<()>>()?;
         self.throughput(start, before).await
     }
 
@@ -277,11 +328,16 @@ impl<Q: Queue> Bench<Q> {
         let mut times = Vec::new();
         for (id, committed) in &commits[WARM_UP_JOBS..] {
             times.push(
-                tally().handled_at.get(id).context("a job was not handled")?.duration_since(*committed),
+                tally()
+                    .handled_at
+                    .get(id)
+                    .context("a job was not handled")?
+                    .duration_since(*committed),
             );
         }
         times.sort_unstable();
-        let percentile = |percent: usize| times[(times.len() * percent).div_ceil(100) - 1].as_micros() as u64;
+        let percentile =
+            |percent: usize| times[(times.len() * percent).div_ceil(100) - 1].as_micros() as u64;
         Ok(json!({ "messages": LATENCY_JOBS, "p50_us": percentile(50), "p99_us": percentile(99) }))
     }
 }
@@ -291,7 +347,10 @@ struct Gaps(u64);
 
 impl Gaps {
     fn next(&mut self) -> Duration {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         let uniform = (self.0 >> 11) as f64 / (1_u64 << 53) as f64;
         Duration::from_secs_f64(-(1.0 - uniform).ln() / LATENCY_JOBS_PER_SECOND)
     }

@@ -33,11 +33,16 @@ impl Backlog {
         let send_share = async |sender: u32| {
             let mut order = Order::sample();
             for sequence in (sender..messages).step_by(SENDERS as usize) {
-                order.set_stamp(Stamp { sequence, ..Stamp::default() });
+                order.set_stamp(Stamp {
+                    sequence,
+                    ..Stamp::default()
+                });
                 let mut send = template.to(queue);
                 if has_keys {
                     let trace = format!("00-{0:032x}-{0:016x}-01", sequence + 1);
-                    send = send.group(sender.to_string()).property("traceparent", trace);
+                    send = send
+                        .group(sender.to_string())
+                        .property("traceparent", trace);
                 }
                 send.convert_and_send(&order).await?;
             }

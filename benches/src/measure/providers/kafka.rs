@@ -1,7 +1,11 @@
 //! Measures the Kafka provider on one node and one partition.
 
 #[path = "../../../../tests/src/kafka.rs"]
-#[allow(dead_code, unreachable_pub, reason = "the file is shared with the integration tests")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the file is shared with the integration tests"
+)]
 mod fixture;
 
 use std::path::Path;
@@ -38,7 +42,11 @@ fn servers(url: &str) -> &str {
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let mut own_node = None;
-    let url = load.shape.url.get_or_insert_with(|| own_node.insert(start(directory)).url()).clone();
+    let url = load
+        .shape
+        .url
+        .get_or_insert_with(|| own_node.insert(start(directory)).url())
+        .clone();
     let options = load.url_options.iter().map(String::as_str).chain([GROUP]);
     load.url_options = Some(Vec::from_iter(options).join("&"));
     load.shape.persistent = true;
@@ -61,7 +69,11 @@ async fn hand_written_loop(shape: &Shape, url: &str, topic: &'static str) -> Res
         .set("enable.idempotence", "true")
         .set("linger.ms", "0")
         .create()?;
-    let sender = Sender { producer, topic, encoder: Encoder::new(shape.json, &meter.padding) };
+    let sender = Sender {
+        producer,
+        topic,
+        encoder: Encoder::new(shape.json, &meter.padding),
+    };
     let senders = vec![sender; shape.producers as usize];
     let handle = move |payload: &[u8]| {
         meter.record_body(payload);
@@ -115,12 +127,19 @@ impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
         let text = self.encoder.encode(stamp)?;
         let record = FutureRecord::<(), _>::to(self.topic).payload(&text);
-        self.producer.send(record, Duration::ZERO).await.map_err(|(error, _)| error)?;
+        self.producer
+            .send(record, Duration::ZERO)
+            .await
+            .map_err(|(error, _)| error)?;
         Ok(())
     }
 }
 
-pub(super) async fn measure_backlog(url: Option<String>, messages: u32, directory: &Path) -> Result<Value> {
+pub(super) async fn measure_backlog(
+    url: Option<String>,
+    messages: u32,
+    directory: &Path,
+) -> Result<Value> {
     let mut own_node = None;
     let url = url.unwrap_or_else(|| own_node.insert(start(directory)).url());
     if own_node.is_some() {
@@ -135,7 +154,13 @@ pub(super) async fn measure_backlog(url: Option<String>, messages: u32, director
 
 async fn drain_by_hand(url: &str, topic: &'static str, messages: u32) -> Result<f64> {
     let backlog = Backlog::fill(url, topic, messages, true).await?;
-    consume_during(url, topic, move |payload| backlog.record_json(payload), backlog.rate()).await
+    consume_during(
+        url,
+        topic,
+        move |payload| backlog.record_json(payload),
+        backlog.rate(),
+    )
+    .await
 }
 
 pub(super) async fn measure_keys(directory: &Path) -> Result<Value> {
@@ -152,7 +177,8 @@ async fn drain_keys(url: &str, queue: &'static str, workers: u32) -> Result<f64>
         backlog.record(&order);
         tokio::time::sleep(HANDLER_TIME).await;
     };
-    let listener =
-        ListenerDef::new("keys", handler).queue(queue).set("concurrency", format!("{workers}-{workers}"));
+    let listener = ListenerDef::new("keys", handler)
+        .queue(queue)
+        .set("concurrency", format!("{workers}-{workers}"));
     backlog.drain(listener).await
 }

@@ -39,7 +39,10 @@ pub(crate) enum Scenario {
 impl Scenario {
     pub(super) async fn measure(self, directory: &Path) -> Result<Value> {
         if let Self::Kafka(load) | Self::Nats(load) = &self {
-            ensure!(load.shape.batch == 1, "the hand-written loops do not support --batch");
+            ensure!(
+                load.shape.batch == 1,
+                "the hand-written loops do not support --batch"
+            );
         }
         match self {
             Self::Kafka(load) => Box::pin(kafka::measure(load, directory)).await,
@@ -48,7 +51,9 @@ impl Scenario {
             }
             Self::KafkaKeys => Box::pin(kafka::measure_keys(directory)).await,
             Self::Nats(load) => Box::pin(nats::measure(load, directory)).await,
-            Self::NatsBacklog { messages } => Box::pin(nats::measure_backlog(messages, directory)).await,
+            Self::NatsBacklog { messages } => {
+                Box::pin(nats::measure_backlog(messages, directory)).await
+            }
         }
     }
 }

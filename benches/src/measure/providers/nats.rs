@@ -20,7 +20,10 @@ use crate::measure::programs::Server;
 const NAME: &str = "loop";
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
-    ensure!(load.shape.url.is_none(), "the `async-nats` loop does not support --url");
+    ensure!(
+        load.shape.url.is_none(),
+        "the `async-nats` loop does not support --url"
+    );
     let server = Server::start_nats(1, false, directory)?.remove(0);
     load.shape.url = Some(server.url.clone());
     load.shape.persistent = true;
@@ -37,8 +40,9 @@ pub(super) async fn measure_backlog(messages: u32, directory: &Path) -> Result<V
 
     let consumer = Box::pin(create_consumer(&server.url)).await?;
     let backlog = Backlog::fill(&server.url, NAME, messages, false).await?;
-    let receiver =
-        tokio::spawn(consume(consumer.messages().await?, move |payload| backlog.record_json(payload)));
+    let receiver = tokio::spawn(consume(consumer.messages().await?, move |payload| {
+        backlog.record_json(payload)
+    }));
     let by_hand = tokio::select! {
         rate = backlog.rate() => rate?,
         failure = receiver => return failure?,
@@ -53,9 +57,16 @@ async fn create_consumer(url: &str) -> Result<PullConsumer> {
         retention: stream::RetentionPolicy::WorkQueue,
         ..stream::Config::default()
     };
-    let consumer =
-        pull::Config { durable_name: Some(NAME.to_owned()), max_ack_pending: -1, ..pull::Config::default() };
-    Ok(receiving.create_stream(stream).await?.create_consumer(consumer).await?)
+    let consumer = pull::Config {
+        durable_name: Some(NAME.to_owned()),
+        max_ack_pending: -1,
+        ..pull::Config::default()
+    };
+    Ok(receiving
+        .create_stream(stream)
+        .await?
+        .create_consumer(consumer)
+        .await?)
 }
 
 async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
@@ -68,7 +79,12 @@ async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
     let sending = jetstream::new(async_nats::connect(url).await?);
     let encoder = Encoder::new(shape.json, &meter.padding);
     let senders = (0..shape.producers)
-        .map(|id| Sender { context: sending.clone(), encoder: encoder.clone(), id: id.to_string(), sent: 0 })
+        .map(|id| Sender {
+            context: sending.clone(),
+            encoder: encoder.clone(),
+            id: id.to_string(),
+            sent: 0,
+        })
         .collect();
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,
@@ -76,7 +92,10 @@ async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
     }
 }
 
-async fn consume(mut messages: pull::Stream, handle: impl Fn(&[u8]) -> Result<()>) -> Result<Value> {
+async fn consume(
+    mut messages: pull::Stream,
+    handle: impl Fn(&[u8]) -> Result<()>,
+) -> Result<Value> {
     while let Some(message) = messages.try_next().await? {
         handle(&message.payload)?;
         message.ack().await.map_err(|error| anyhow!(error))?;
@@ -98,7 +117,10 @@ impl Producer for Sender {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, format!("{}-{}", self.id, self.sent));
         let payload = self.encoder.encode(stamp)?.into();
-        self.context.publish_with_headers(NAME, headers, payload).await?.await?;
+        self.context
+            .publish_with_headers(NAME, headers, payload)
+            .await?
+            .await?;
         Ok(())
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use corriere::broker::Broker;
 use corriere::core::{
-    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Message, MessageId, SendOptions,
-    Session,
+    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Message, MessageId,
+    SendOptions, Session,
 };
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
@@ -42,9 +42,10 @@ impl Storage {
 
     async fn open(&self) -> Result<Arc<dyn MessageStore>> {
         Ok(match self {
-            Self::Journal(directory) => {
-                Arc::new(JournalStore::open(Arc::new(Disk), JournalOptions::new(directory))?)
-            }
+            Self::Journal(directory) => Arc::new(JournalStore::open(
+                Arc::new(Disk),
+                JournalOptions::new(directory),
+            )?),
             Self::Sqlite(file) => {
                 let source = DataSource::from_url(&format!("sqlite:{}", file.display()))?;
                 Arc::new(SqlStore::connect(SqlStoreOptions::new(source)).await?)
@@ -64,18 +65,33 @@ impl Fixture {
     pub(super) async fn start(storage: &Storage) -> Result<Self> {
         let mut last_values = DestinationPolicy::new(DestinationPattern::queue(LAST_VALUE_QUEUE)?);
         last_values.last_value_key = Some(LAST_VALUE_KEY.to_owned());
-        let config = BrokerConfig { policies: vec![last_values], ..BrokerConfig::default() };
+        let config = BrokerConfig {
+            policies: vec![last_values],
+            ..BrokerConfig::default()
+        };
         let broker = Broker::start("scaling", config, storage.open().await?, Clock::system())?;
         let factory = ConnectionFactory::from_url("vm://scaling")?;
-        let connection = factory.clone().with_client_id("scaling").create_connection().await?;
+        let connection = factory
+            .clone()
+            .with_client_id("scaling")
+            .create_connection()
+            .await?;
         connection.start()?;
-        Ok(Self { broker, factory, connection })
+        Ok(Self {
+            broker,
+            factory,
+            connection,
+        })
     }
 
     /// Starts a broker on empty storage, and sends one message to each of the other queues.
     pub(super) async fn with_destinations(storage: &Storage, size: Size) -> Result<Self> {
         let fixture = Self::start(storage).await?;
-        fixture.fill(size.destinations, |number| Ok((other_queue(number)?, payload()))).await?;
+        fixture
+            .fill(size.destinations, |number| {
+                Ok((other_queue(number)?, payload()))
+            })
+            .await?;
         Ok(fixture)
     }
 
@@ -92,7 +108,9 @@ impl Fixture {
         let (session, mut ids) = (self.session(AcknowledgeMode::Transacted).await?, Vec::new());
         for number in 0..count {
             let (destination, message) = message(number)?;
-            let id = session.send(&destination, &message, &SendOptions::default()).await?;
+            let id = session
+                .send(&destination, &message, &SendOptions::default())
+                .await?;
             if number % count.div_ceil(SAMPLES) == 0 {
                 ids.push(id);
             }
@@ -124,7 +142,11 @@ pub(super) fn payload() -> Message {
 pub(super) async fn request(url: &str, method: &str, path: &str, body: &Value) -> Result<String> {
     let address = url.trim_start_matches("http://");
     let prefix = if path == "metrics" { "" } else { "/api/v1" };
-    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
     let request = format!(
         "{method} {prefix}/{path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
          Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -133,6 +155,9 @@ pub(super) async fn request(url: &str, method: &str, path: &str, body: &Value) -
     let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
     stream.write_all(request.as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
-    ensure!(response.starts_with("HTTP/1.1 20"), "{method} {path} failed: {response}");
+    ensure!(
+        response.starts_with("HTTP/1.1 20"),
+        "{method} {path} failed: {response}"
+    );
     Ok(response)
 }

@@ -41,7 +41,9 @@ impl Costs {
         anyhow::Error: From<E>,
     {
         let start = cpu_time()?;
-        let result = operation.await.map_err(|error| anyhow::Error::from(error).context(name))?;
+        let result = operation
+            .await
+            .map_err(|error| anyhow::Error::from(error).context(name))?;
         self.record(name, cpu_time()?.saturating_sub(start));
         Ok(result)
     }
@@ -65,21 +67,43 @@ impl Costs {
 
 fn cpu_time() -> Result<Duration> {
     let usage = getrusage(UsageWho::RUSAGE_SELF)?;
-    Ok(Duration::from_micros((usage.user_time() + usage.system_time()).num_microseconds().unsigned_abs()))
+    Ok(Duration::from_micros(
+        (usage.user_time() + usage.system_time())
+            .num_microseconds()
+            .unsigned_abs(),
+    ))
 }
 
 /// Measures every operation on a small broker, with a long backlog, and with many destinations. Returns one row for
 /// each operation, with its cost on the small broker and the ratios of the other two costs to that cost.
 pub(super) async fn measure(directory: &Path, is_small: bool) -> Result<Value> {
-    let (messages, destinations) = if is_small { (20_000, 1_000) } else { (1_000_000, 10_000) };
-    let small = Size { messages: 1_000, destinations: 10, wildcard_messages: 2 * destinations };
+    let (messages, destinations) = if is_small {
+        (20_000, 1_000)
+    } else {
+        (1_000_000, 10_000)
+    };
+    let small = Size {
+        messages: 1_000,
+        destinations: 10,
+        wildcard_messages: 2 * destinations,
+    };
     let mut results = Vec::new();
-    for size in [small, Size { messages, ..small }, Size { destinations, ..small }] {
+    for size in [
+        small,
+        Size { messages, ..small },
+        Size {
+            destinations,
+            ..small
+        },
+    ] {
         let (directory, mut costs) = (tempfile::tempdir_in(directory)?, Costs::default());
         operations::measure_all(&mut costs, directory.path(), size).await?;
         results.push(costs.medians());
     }
-    eprintln!("\n{:<52} {:>10} {:>10} {:>12}", "operation", "CPU, µs", "backlog", "destinations");
+    eprintln!(
+        "\n{:<52} {:>10} {:>10} {:>12}",
+        "operation", "CPU, µs", "backlog", "destinations"
+    );
     let mut rows = Vec::new();
     for (index, (name, cost)) in results[0].iter().enumerate() {
         let [backlog, destinations] = [1, 2].map(|size| results[size][index].1 / cost.max(1.0));

@@ -38,7 +38,12 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn backup(caller: Caller) -> ApiResult<Response> {
     caller.require_admin()?;
     // Overlapping backups could keep the journal from ever freeing space.
-    let Ok(turn) = timeout(TURN_TIMEOUT, Arc::clone(&caller.context.backup_turn).lock_owned()).await else {
+    let Ok(turn) = timeout(
+        TURN_TIMEOUT,
+        Arc::clone(&caller.context.backup_turn).lock_owned(),
+    )
+    .await
+    else {
         return Err(ApiError::new(
             StatusCode::CONFLICT,
             "another backup is in progress; retry when it has ended",
@@ -46,7 +51,8 @@ pub(super) async fn backup(caller: Caller) -> ApiResult<Response> {
     };
     let broker = caller.broker().clone();
     let begun = spawn_blocking(move || (broker.backup(), turn)).await;
-    let (begun, turn) = begun.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))?;
+    let (begun, turn) =
+        begun.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))?;
     let chunks = begun.map_err(|error| match error {
         BackupError::Unsupported(reason) => ApiError::new(StatusCode::NOT_IMPLEMENTED, reason),
         BackupError::Store(error) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
@@ -65,11 +71,15 @@ pub(super) async fn backup(caller: Caller) -> ApiResult<Response> {
         let (user, peer) = (&caller.principal, caller.peer);
         match sent {
             Ok(()) => tracing::info!(target: "corriere::audit", %user, %peer, bytes, "backup sent"),
-            Err(error) => tracing::warn!(target: "corriere::audit", %user, %peer, %error, "backup abandoned"),
+            Err(error) => {
+                tracing::warn!(target: "corriere::audit", %user, %peer, %error, "backup abandoned")
+            }
         }
     });
     let body = futures_util::stream::poll_fn(move |context| {
-        receiver.poll_recv(context).map(|chunk| chunk.map(Ok::<Bytes, io::Error>))
+        receiver
+            .poll_recv(context)
+            .map(|chunk| chunk.map(Ok::<Bytes, io::Error>))
     });
     // The length lets every client notice an abandoned backup.
     let headers = [
@@ -91,11 +101,17 @@ async fn transfer<I: Iterator<Item = io::Result<Bytes>> + Send + 'static>(
         check_access()?;
         let (chunk, rest) = spawn_blocking(move || (chunks.next(), chunks)).await?;
         chunks = rest;
-        let Some(chunk) = chunk.transpose()? else { return Ok(()) };
-        let (allowed, start) =
-            (Duration::from_secs_f64(chunk.len() as f64 / MIN_BYTES_PER_SECOND), Instant::now());
+        let Some(chunk) = chunk.transpose()? else {
+            return Ok(());
+        };
+        let (allowed, start) = (
+            Duration::from_secs_f64(chunk.len() as f64 / MIN_BYTES_PER_SECOND),
+            Instant::now(),
+        );
         match timeout(patience, sender.send(chunk)).await {
-            Ok(Ok(())) => patience = max_lag.min((patience + allowed).saturating_sub(start.elapsed())),
+            Ok(Ok(())) => {
+                patience = max_lag.min((patience + allowed).saturating_sub(start.elapsed()))
+            }
             Ok(Err(_)) => return Err("the client has disconnected".into()),
             Err(_) => return Err("the client downloads too slowly".into()),
         }
@@ -110,12 +126,18 @@ mod tests {
     async fn backup_is_abandoned_if_the_client_stalls_trickles_leaves_or_loses_access() {
         let run = async |sender: mpsc::Sender<Bytes>, access: ApiResult<()>| {
             let endless = std::iter::repeat_with(|| Ok::<_, io::Error>(Bytes::from_static(b"x")));
-            let sent = transfer(endless, sender, Duration::from_millis(50), || access.clone()).await;
+            let sent = transfer(endless, sender, Duration::from_millis(50), || {
+                access.clone()
+            })
+            .await;
             sent.unwrap_err().to_string()
         };
         let (sender, _stalled) = mpsc::channel(1);
         assert!(run(sender.clone(), Ok(())).await.contains("too slowly"));
-        assert_eq!(run(sender, Err(ApiError::forbidden("revoked"))).await, "revoked");
+        assert_eq!(
+            run(sender, Err(ApiError::forbidden("revoked"))).await,
+            "revoked"
+        );
 
         let (sender, mut trickling) = mpsc::channel(1);
         tokio::spawn(async move {

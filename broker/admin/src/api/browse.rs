@@ -28,7 +28,9 @@ pub(super) async fn browse_queue(
     Path(name): Path<String>,
     Query(query): Query<BrowseQuery>,
 ) -> ApiResult<Json<BrowsePage>> {
-    browse(&caller.queue(&name, &[Permission::Read])?, query).await.map(Json)
+    browse(&caller.queue(&name, &[Permission::Read])?, query)
+        .await
+        .map(Json)
 }
 
 /// Returns a page of a durable subscription's messages without consuming them.
@@ -48,11 +50,21 @@ pub(super) async fn browse_subscription(
 }
 
 pub(super) async fn browse(queue: &QueueAdmin, query: BrowseQuery) -> ApiResult<BrowsePage> {
-    let BrowseQuery { selector, cause, limit, cursor } = query;
+    let BrowseQuery {
+        selector,
+        cause,
+        limit,
+        cursor,
+    } = query;
     let limit = in_range("limit", limit.unwrap_or(50), 1..=1000)? as usize;
-    let matches = compile_filter(MessageFilter { selector, cause, ..MessageFilter::default() })?;
-    let mut cursor =
-        cursor.map_or_else(|| Some(queue.browse()), |token| queue.browse_from(&token)).ok_or_else(|| {
+    let matches = compile_filter(MessageFilter {
+        selector,
+        cause,
+        ..MessageFilter::default()
+    })?;
+    let mut cursor = cursor
+        .map_or_else(|| Some(queue.browse()), |token| queue.browse_from(&token))
+        .ok_or_else(|| {
             ApiError::bad_request("invalid `cursor`: expected the `next` value of a previous page")
         })?;
     let (mut page, mut examined, mut bytes) = (BrowsePage::default(), 0, 0);
@@ -66,8 +78,14 @@ pub(super) async fn browse(queue: &QueueAdmin, query: BrowseQuery) -> ApiResult<
             bytes += pending.message.size();
             page.messages.push(describe(&pending));
         }
-        if page.messages.len() == limit || examined == MAX_EXAMINED_MESSAGES || bytes >= MAX_PAGE_BYTES {
-            page.next = cursor.next().await.and_then(|_| cursor.token_after(&pending));
+        if page.messages.len() == limit
+            || examined == MAX_EXAMINED_MESSAGES
+            || bytes >= MAX_PAGE_BYTES
+        {
+            page.next = cursor
+                .next()
+                .await
+                .and_then(|_| cursor.token_after(&pending));
             break;
         }
     }

@@ -27,7 +27,9 @@ pub(super) async fn list_connections(caller: Caller) -> ApiResult<Json<Vec<Conne
             id: it.number,
             connection_id: it.id.to_string(),
             client_id: it.client_id.as_deref().map(str::to_owned),
-            user: peer.and_then(|peer| peer.verified_user.as_deref()).map(str::to_owned),
+            user: peer
+                .and_then(|peer| peer.verified_user.as_deref())
+                .map(str::to_owned),
             remote_address: peer.map(|peer| peer.address.to_string()),
             protocol: peer.map_or("vm", |peer| peer.protocol).to_owned(),
             tls: peer.is_some_and(|peer| peer.is_tls),
@@ -68,16 +70,26 @@ pub(super) async fn list_producers(
 ) -> ApiResult<Json<Vec<ProducerInfo>>> {
     caller.require_monitor()?;
     let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
-    let (mut senders, now) = (caller.broker().senders(only.as_ref()), caller.context.moment().steady);
-    senders.sort_by(|(_, a), (_, b)| b.rate(now).total_cmp(&a.rate(now)).then(b.total().cmp(&a.total())));
-    let producers = senders.into_iter().take(MAX_PRODUCERS).map(|(sender, counter)| ProducerInfo {
-        destination: sender.destination.to_string(),
-        connection: sender.connection,
-        user: sender.user.as_deref().map(str::to_owned),
-        remote_address: sender.address.map(|address| address.to_string()),
-        sent: counter.total(),
-        send_rate: counter.rate(now),
+    let (mut senders, now) = (
+        caller.broker().senders(only.as_ref()),
+        caller.context.moment().steady,
+    );
+    senders.sort_by(|(_, a), (_, b)| {
+        b.rate(now)
+            .total_cmp(&a.rate(now))
+            .then(b.total().cmp(&a.total()))
     });
+    let producers = senders
+        .into_iter()
+        .take(MAX_PRODUCERS)
+        .map(|(sender, counter)| ProducerInfo {
+            destination: sender.destination.to_string(),
+            connection: sender.connection,
+            user: sender.user.as_deref().map(str::to_owned),
+            remote_address: sender.address.map(|address| address.to_string()),
+            sent: counter.total(),
+            send_rate: counter.rate(now),
+        });
     Ok(Json(producers.collect()))
 }
 
@@ -94,15 +106,28 @@ pub(super) async fn list_consumers(
     let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
     let mut consumers = caller.broker().consumers();
     consumers.retain(|it| {
-        only.as_ref().is_none_or(|only| *only == it.destination || it.destination.includes(only))
+        only.as_ref()
+            .is_none_or(|only| *only == it.destination || it.destination.includes(only))
             && caller.may_see(&it.destination)
     });
-    let connections = if caller.principal.is_monitor() { caller.broker().connections() } else { Vec::new() };
-    let peers: HashMap<_, _> = connections.into_iter().filter_map(|it| Some((it.number, it.peer?))).collect();
+    let connections = if caller.principal.is_monitor() {
+        caller.broker().connections()
+    } else {
+        Vec::new()
+    };
+    let peers: HashMap<_, _> = connections
+        .into_iter()
+        .filter_map(|it| Some((it.number, it.peer?)))
+        .collect();
     let consumers = consumers.into_iter().map(|it| ConsumerInfo {
         connection: it.connection,
-        user: peers.get(&it.connection).and_then(|peer| peer.verified_user.as_deref()).map(str::to_owned),
-        remote_address: peers.get(&it.connection).map(|peer| peer.address.to_string()),
+        user: peers
+            .get(&it.connection)
+            .and_then(|peer| peer.verified_user.as_deref())
+            .map(str::to_owned),
+        remote_address: peers
+            .get(&it.connection)
+            .map(|peer| peer.address.to_string()),
         id: it.id,
         destination: it.destination.to_string(),
         subscription: it.subscription_name.as_deref().map(str::to_owned),

@@ -25,7 +25,10 @@ const MAX_NAMES: usize = 10;
     get, path = "/queues/{name}/causes", tag = "queues",
     responses((status = 200, body = DeadLetterSummary)),
 )]
-pub(super) async fn causes(caller: Caller, Path(name): Path<String>) -> ApiResult<Json<DeadLetterSummary>> {
+pub(super) async fn causes(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<Json<DeadLetterSummary>> {
     let mut cursor = caller.queue(&name, &[Permission::Read])?.browse();
     let mut groups: BTreeMap<String, DeadLetterGroup> = BTreeMap::new();
     let (mut examined, mut bytes, mut complete) = (0, 0, true);
@@ -39,17 +42,26 @@ pub(super) async fn causes(caller: Caller, Path(name): Path<String>) -> ApiResul
         bytes += message.size();
         let group = groups.entry(cause_group(&message)).or_default();
         group.count += 1;
-        add_name(&mut group.origins, text_property(&message, "dlqOriginalDestination"));
+        add_name(
+            &mut group.origins,
+            text_property(&message, "dlqOriginalDestination"),
+        );
         add_name(&mut group.listeners, text_property(&message, "dlqListener"));
         if let Some(Value::Long(time)) = message.properties().get("dlqTime") {
             group.last_failure = group.last_failure.max(u64::try_from(*time).ok());
         }
     }
     complete &= cursor.next().await.is_none();
-    let mut groups: Vec<_> =
-        groups.into_iter().map(|(cause, group)| DeadLetterGroup { cause, ..group }).collect();
+    let mut groups: Vec<_> = groups
+        .into_iter()
+        .map(|(cause, group)| DeadLetterGroup { cause, ..group })
+        .collect();
     groups.sort_by_key(|group| Reverse(group.count));
-    Ok(Json(DeadLetterSummary { groups, examined, complete }))
+    Ok(Json(DeadLetterSummary {
+        groups,
+        examined,
+        complete,
+    }))
 }
 
 fn text_property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
@@ -57,7 +69,8 @@ fn text_property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
 }
 
 fn add_name(names: &mut Vec<String>, name: Option<&str>) {
-    if let Some(name) = name.filter(|name| names.len() < MAX_NAMES && names.iter().all(|known| known != name))
+    if let Some(name) =
+        name.filter(|name| names.len() < MAX_NAMES && names.iter().all(|known| known != name))
     {
         names.push(name.to_owned());
     }

@@ -24,8 +24,16 @@ const HELD_TOO_LONG: Duration = Duration::from_secs(30);
 /// Lists the queues.
 #[utoipa::path(get, path = "/queues", tag = "queues", responses((status = 200, body = Vec<DestinationInfo>)))]
 pub(super) async fn list_queues(caller: Caller) -> Json<Vec<DestinationInfo>> {
-    let queues = caller.status().destinations.into_iter().filter(|it| !it.destination.is_topic());
-    Json(queues.map(|status| describe(&caller.context, &status)).collect())
+    let queues = caller
+        .status()
+        .destinations
+        .into_iter()
+        .filter(|it| !it.destination.is_topic());
+    Json(
+        queues
+            .map(|status| describe(&caller.context, &status))
+            .collect(),
+    )
 }
 
 /// Returns the state of a queue.
@@ -33,19 +41,28 @@ pub(super) async fn list_queues(caller: Caller) -> Json<Vec<DestinationInfo>> {
     get, path = "/queues/{name}", tag = "queues",
     responses((status = 200, body = DestinationInfo)),
 )]
-pub(super) async fn get_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<Json<DestinationInfo>> {
+pub(super) async fn get_queue(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<Json<DestinationInfo>> {
     get(&caller, DestinationKind::Queue, &name)
 }
 
 /// Creates a queue if it does not exist.
 #[utoipa::path(put, path = "/queues/{name}", tag = "queues", responses((status = 204)))]
-pub(super) async fn create_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
+pub(super) async fn create_queue(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<StatusCode> {
     create(&caller, DestinationKind::Queue, &name).await
 }
 
 /// Deletes a queue and its messages. Responds with HTTP 409 if the queue is in use.
 #[utoipa::path(delete, path = "/queues/{name}", tag = "queues", responses((status = 204)))]
-pub(super) async fn delete_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
+pub(super) async fn delete_queue(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<StatusCode> {
     delete(&caller, DestinationKind::Queue, &name).await
 }
 
@@ -59,7 +76,10 @@ pub(super) async fn pause_queue(caller: Caller, Path(name): Path<String>) -> Api
 
 /// Resumes a paused queue.
 #[utoipa::path(post, path = "/queues/{name}/resume", tag = "queues", responses((status = 204)))]
-pub(super) async fn resume_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
+pub(super) async fn resume_queue(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<StatusCode> {
     let queue = caller.queue(&name, &[Permission::Admin])?;
     queue.resume().await?;
     Ok(StatusCode::NO_CONTENT)
@@ -68,8 +88,16 @@ pub(super) async fn resume_queue(caller: Caller, Path(name): Path<String>) -> Ap
 /// Lists the topics.
 #[utoipa::path(get, path = "/topics", tag = "topics", responses((status = 200, body = Vec<DestinationInfo>)))]
 pub(super) async fn list_topics(caller: Caller) -> Json<Vec<DestinationInfo>> {
-    let topics = caller.status().destinations.into_iter().filter(|it| it.destination.is_topic());
-    Json(topics.map(|status| describe(&caller.context, &status)).collect())
+    let topics = caller
+        .status()
+        .destinations
+        .into_iter()
+        .filter(|it| it.destination.is_topic());
+    Json(
+        topics
+            .map(|status| describe(&caller.context, &status))
+            .collect(),
+    )
 }
 
 /// Returns the state of a topic.
@@ -77,19 +105,28 @@ pub(super) async fn list_topics(caller: Caller) -> Json<Vec<DestinationInfo>> {
     get, path = "/topics/{name}", tag = "topics",
     responses((status = 200, body = DestinationInfo)),
 )]
-pub(super) async fn get_topic(caller: Caller, Path(name): Path<String>) -> ApiResult<Json<DestinationInfo>> {
+pub(super) async fn get_topic(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<Json<DestinationInfo>> {
     get(&caller, DestinationKind::Topic, &name)
 }
 
 /// Creates a topic if it does not exist.
 #[utoipa::path(put, path = "/topics/{name}", tag = "topics", responses((status = 204)))]
-pub(super) async fn create_topic(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
+pub(super) async fn create_topic(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<StatusCode> {
     create(&caller, DestinationKind::Topic, &name).await
 }
 
 /// Deletes a topic and its durable subscriptions. Responds with HTTP 409 if the topic is in use.
 #[utoipa::path(delete, path = "/topics/{name}", tag = "topics", responses((status = 204)))]
-pub(super) async fn delete_topic(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
+pub(super) async fn delete_topic(
+    caller: Caller,
+    Path(name): Path<String>,
+) -> ApiResult<StatusCode> {
     delete(&caller, DestinationKind::Topic, &name).await
 }
 
@@ -99,17 +136,24 @@ pub(super) async fn delete_topic(caller: Caller, Path(name): Path<String>) -> Ap
     responses((status = 200, body = Vec<SubscriptionInfo>)),
 )]
 pub(super) async fn list_subscriptions(caller: Caller) -> Json<Vec<SubscriptionInfo>> {
-    let subscriptions = caller.subscriptions().into_iter().map(|it| SubscriptionInfo {
-        owner: caller.context.network.subscription_owner(&it.client_id, &it.name).map(str::to_owned),
-        client_id: it.client_id.to_string(),
-        name: it.name.to_string(),
-        topic: it.topic.name().to_owned(),
-        selector: it.selector.map(|selector| selector.as_str().to_owned()),
-        no_local: it.no_local,
-        active: it.is_active,
-        consumers: it.consumers,
-        counts: counts(&it.counts),
-    });
+    let subscriptions = caller
+        .subscriptions()
+        .into_iter()
+        .map(|it| SubscriptionInfo {
+            owner: caller
+                .context
+                .network
+                .subscription_owner(&it.client_id, &it.name)
+                .map(str::to_owned),
+            client_id: it.client_id.to_string(),
+            name: it.name.to_string(),
+            topic: it.topic.name().to_owned(),
+            selector: it.selector.map(|selector| selector.as_str().to_owned()),
+            no_local: it.no_local,
+            active: it.is_active,
+            consumers: it.consumers,
+            counts: counts(&it.counts),
+        });
     Json(subscriptions.collect())
 }
 
@@ -122,8 +166,14 @@ pub(super) async fn delete_subscription(
     caller: Caller,
     Path((client_id, name)): Path<(String, String)>,
 ) -> ApiResult<StatusCode> {
-    caller.audit.add("pending", caller.subscription(&client_id, &name)?.counts().pending);
-    caller.broker().delete_subscription(&client_id, &name).await?;
+    caller.audit.add(
+        "pending",
+        caller.subscription(&client_id, &name)?.counts().pending,
+    );
+    caller
+        .broker()
+        .delete_subscription(&client_id, &name)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -143,27 +193,56 @@ pub(super) async fn assign_subscription(
     caller.require_admin()?;
     let (request, _turn) = body.read(&caller).await?;
     caller.audit.add("request", &request);
-    let from = SubscriptionName { client_id: client_id.into(), name: name.into() };
+    let from = SubscriptionName {
+        client_id: client_id.into(),
+        name: name.into(),
+    };
     let mut to = from.clone();
-    let part = if &*from.client_id == SHARED_CLIENT_ID { &mut to.name } else { &mut to.client_id };
-    let prefix = request.previous_user.map(|user| scoped_name(user, "")).unwrap_or_default();
+    let part = if &*from.client_id == SHARED_CLIENT_ID {
+        &mut to.name
+    } else {
+        &mut to.client_id
+    };
+    let prefix = request
+        .previous_user
+        .map(|user| scoped_name(user, ""))
+        .unwrap_or_default();
     let Some(unscoped) = part.strip_prefix(&*prefix) else {
-        return Err(ApiError::bad_request(format!("`{part}` does not start with `{prefix}`")));
+        return Err(ApiError::bad_request(format!(
+            "`{part}` does not start with `{prefix}`"
+        )));
     };
     *part = scoped_name(&request.user, unscoped);
-    if caller.context.network.subscription_owner(&to.client_id, &to.name) != Some(request.user.as_str()) {
-        return Err(ApiError::bad_request(format!("user `{}` does not exist", request.user)));
+    if caller
+        .context
+        .network
+        .subscription_owner(&to.client_id, &to.name)
+        != Some(request.user.as_str())
+    {
+        return Err(ApiError::bad_request(format!(
+            "user `{}` does not exist",
+            request.user
+        )));
     }
-    let response = AssignResponse { client_id: to.client_id.to_string(), name: to.name.to_string() };
+    let response = AssignResponse {
+        client_id: to.client_id.to_string(),
+        name: to.name.to_string(),
+    };
     caller.broker().rename_subscription(from, to).await?;
     Ok(Json(response))
 }
 
 fn get(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult<Json<DestinationInfo>> {
     let destination = caller.destination(kind, name, &[])?;
-    let status =
-        if caller.may_see(&destination) { caller.broker().destination_status(&destination) } else { None };
-    Ok(Json(describe(&caller.context, &status.ok_or_else(|| missing(&destination))?)))
+    let status = if caller.may_see(&destination) {
+        caller.broker().destination_status(&destination)
+    } else {
+        None
+    };
+    Ok(Json(describe(
+        &caller.context,
+        &status.ok_or_else(|| missing(&destination))?,
+    )))
 }
 
 async fn create(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult<StatusCode> {
@@ -180,9 +259,14 @@ async fn create(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult
 
 async fn delete(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult<StatusCode> {
     let destination = caller.destination(kind, name, &[Permission::Admin])?;
-    caller
-        .audit
-        .add("pending", caller.broker().counts(&destination).ok_or_else(|| missing(&destination))?.pending);
+    caller.audit.add(
+        "pending",
+        caller
+            .broker()
+            .counts(&destination)
+            .ok_or_else(|| missing(&destination))?
+            .pending,
+    );
     caller.broker().delete_destination(&destination).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -215,12 +299,17 @@ pub(super) fn describe(context: &Context, status: &DestinationStatus) -> Destina
         oldest_message_age_seconds: status.oldest_message_age.map(|age| age.as_secs()),
         counts: counts(&status.stats),
         rates: history.rates(&status.destination),
-        stalls: stalls.map(|reason| explain(reason, status.destination.is_topic(), context.now())).collect(),
+        stalls: stalls
+            .map(|reason| explain(reason, status.destination.is_topic(), context.now()))
+            .collect(),
     }
 }
 
 fn explain(reason: &WaitReason, is_topic: bool, now: Timestamp) -> Stall {
-    let stall = |reason, detail: &str| Stall { reason, detail: detail.to_owned() };
+    let stall = |reason, detail: &str| Stall {
+        reason,
+        detail: detail.to_owned(),
+    };
     match reason {
         WaitReason::NoConsumer if is_topic => stall(
             StallReason::NoConsumer,
@@ -276,9 +365,14 @@ fn explain(reason: &WaitReason, is_topic: bool, now: Timestamp) -> Stall {
         ),
         WaitReason::FlowControl { limit } => stall(
             StallReason::FlowControl,
-            &format!("Producers are blocked because {limit}. Consume or purge messages, or raise the limit."),
+            &format!(
+                "Producers are blocked because {limit}. Consume or purge messages, or raise the limit."
+            ),
         ),
-        other => stall(StallReason::Other, &format!("Messages are waiting: {other:?}.")),
+        other => stall(
+            StallReason::Other,
+            &format!("Messages are waiting: {other:?}."),
+        ),
     }
 }
 

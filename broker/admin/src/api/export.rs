@@ -30,7 +30,10 @@ const CHUNK_BYTES: usize = 64 * 1024;
     params(DestinationQuery),
     responses((status = 200, body = Record, content_type = "application/x-ndjson")),
 )]
-pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>) -> ApiResult<Response> {
+pub(super) async fn export(
+    caller: Caller,
+    Query(query): Query<DestinationQuery>,
+) -> ApiResult<Response> {
     caller.audit.add("destination", &query.destination);
     let broker = caller.broker();
     let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
@@ -51,16 +54,29 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     } else {
         caller.require_admin()?;
     }
-    let is_included = |it: &Destination| !it.is_temporary() && only.as_ref().is_none_or(|only| only == it);
+    let is_included =
+        |it: &Destination| !it.is_temporary() && only.as_ref().is_none_or(|only| only == it);
     let mut sections = VecDeque::new();
-    for DestinationStatus { destination, is_paused, .. } in broker.status().destinations {
+    for DestinationStatus {
+        destination,
+        is_paused,
+        ..
+    } in broker.status().destinations
+    {
         if !destination.is_topic() && is_included(&destination) {
-            let record = Record::Queue { name: destination.name().to_owned(), paused: is_paused };
+            let record = Record::Queue {
+                name: destination.name().to_owned(),
+                paused: is_paused,
+            };
             sections.push_back((record, destination.to_string(), broker.browse(&destination)));
         }
     }
     let mut mqtt_subscriptions = 0;
-    for subscription in broker.durable_subscriptions().iter().filter(|it| is_included(&it.topic)) {
+    for subscription in broker
+        .durable_subscriptions()
+        .iter()
+        .filter(|it| is_included(&it.topic))
+    {
         if let Some(topic) = &only {
             caller.require(Permission::Admin, topic)?;
         }
@@ -68,14 +84,28 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
             mqtt_subscriptions += 1;
             continue;
         }
-        let cursor = broker.subscription(&subscription.client_id, &subscription.name)?.browse();
-        let source = format!("subscription {} of client {}", subscription.name, subscription.client_id);
-        sections.push_back((Record::Subscription(definition(subscription)), source, cursor));
+        let cursor = broker
+            .subscription(&subscription.client_id, &subscription.name)?
+            .browse();
+        let source = format!(
+            "subscription {} of client {}",
+            subscription.name, subscription.client_id
+        );
+        sections.push_back((
+            Record::Subscription(definition(subscription)),
+            source,
+            cursor,
+        ));
     }
-    for (destination, _) in schedules.iter().filter(|(destination, _)| is_included(destination)) {
+    for (destination, _) in schedules
+        .iter()
+        .filter(|(destination, _)| is_included(destination))
+    {
         // A message that fires before its section is read is missing from the export, so these sections come first.
         sections.push_front((
-            Record::Scheduled { destination: destination.to_string() },
+            Record::Scheduled {
+                destination: destination.to_string(),
+            },
             format!("the schedule of {destination}"),
             broker.scheduled(destination)?.browse(),
         ));
@@ -86,9 +116,16 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
         time: caller.context.now().0,
     };
     let mut preamble = VecDeque::from([header]);
-    let prepared = broker.in_doubt_branches().iter().filter(|it| it.state == BranchState::Prepared).count();
+    let prepared = broker
+        .in_doubt_branches()
+        .iter()
+        .filter(|it| it.state == BranchState::Prepared)
+        .count();
     if prepared > 0 || mqtt_subscriptions > 0 {
-        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64, mqtt_subscriptions });
+        preamble.push_back(Record::Omitted {
+            prepared_branches: prepared as u64,
+            mqtt_subscriptions,
+        });
     }
     let exporter = Exporter {
         caller,
@@ -99,15 +136,18 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
         messages: 0,
         is_finished: false,
     };
-    let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));
+    let body = Body::from_stream(futures_util::stream::try_unfold(
+        exporter,
+        Exporter::next_chunk,
+    ));
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
 }
 
 /// Returns whether `subscription` is an MQTT session or `$share` group. An import cannot create a session, and a broker
 /// deletes a group that has no sessions when it restarts.
 fn belongs_to_mqtt(subscription: &DurableSubscription) -> bool {
-    let is_group =
-        &*subscription.client_id == SHARED_CLIENT_ID && subscription.name.contains("$corriere.group.");
+    let is_group = &*subscription.client_id == SHARED_CLIENT_ID
+        && subscription.name.contains("$corriere.group.");
     is_group || subscription.topic.name().starts_with(MAILBOX_TOPIC_PREFIX)
 }
 
@@ -116,7 +156,10 @@ pub(super) fn definition(subscription: &DurableSubscription) -> SubscriptionDefi
         client_id: subscription.client_id.to_string(),
         name: subscription.name.to_string(),
         topic: subscription.topic.name().to_owned(),
-        selector: subscription.selector.as_ref().map(|selector| selector.as_str().to_owned()),
+        selector: subscription
+            .selector
+            .as_ref()
+            .map(|selector| selector.as_str().to_owned()),
         no_local: subscription.no_local,
     }
 }
@@ -141,8 +184,10 @@ impl Exporter {
         self.caller.recheck()?;
         let mut chunk = Vec::new();
         while !self.is_finished && chunk.len() < CHUNK_BYTES {
-            let record =
-                self.next_record().await.inspect_err(|error| tracing::error!(%error, "export aborted"))?;
+            let record = self
+                .next_record()
+                .await
+                .inspect_err(|error| tracing::error!(%error, "export aborted"))?;
             serde_json::to_writer(&mut chunk, &record)?;
             chunk.push(b'\n');
         }
@@ -166,8 +211,13 @@ impl Exporter {
         if let Some((source, cursor)) = self.cursor.take()
             && let messages @ 1.. = cursor.unreachable()
         {
-            let reason = "their index page is damaged; `corriere store repair` can recover them".to_owned();
-            return Ok(Record::Unreadable { source, messages, reason });
+            let reason =
+                "their index page is damaged; `corriere store repair` can recover them".to_owned();
+            return Ok(Record::Unreadable {
+                source,
+                messages,
+                reason,
+            });
         }
         if let Some((record, source, cursor)) = self.sections.pop_front() {
             self.cursor = Some((source, cursor));
@@ -179,23 +229,30 @@ impl Exporter {
                 Ok(Some(message)) => {
                     self.messages += 1;
                     let message = Box::new(message.as_ref().into());
-                    return Ok(Record::Retained { topic: topic.name().to_owned(), message });
+                    return Ok(Record::Retained {
+                        topic: topic.name().to_owned(),
+                        message,
+                    });
                 }
                 Ok(None) => {}
                 Err(error) => return unreadable(topic.to_string(), error),
             }
         }
         self.is_finished = true;
-        Ok(Record::End { messages: self.messages })
+        Ok(Record::End {
+            messages: self.messages,
+        })
     }
 }
 
 /// Returns the record for a message of `source` that could not be loaded, or the error if it is not the message's fault.
 fn unreadable(source: String, error: StoreError) -> Result<Record, BoxError> {
     match error {
-        StoreError::Corrupt { .. } | StoreError::Io(_) => {
-            Ok(Record::Unreadable { source, messages: 1, reason: error.to_string() })
-        }
+        StoreError::Corrupt { .. } | StoreError::Io(_) => Ok(Record::Unreadable {
+            source,
+            messages: 1,
+            reason: error.to_string(),
+        }),
         other => Err(other.into()),
     }
 }

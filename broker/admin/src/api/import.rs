@@ -42,10 +42,22 @@ pub(super) async fn import(caller: Caller, body: Body) -> ApiResult<Json<ImportR
     responses((status = 200, body = ImportResult)),
 )]
 pub(super) async fn import_declared(caller: Caller, body: Body) -> ApiResult<Json<ImportResult>> {
-    Box::pin(receive(caller, Importer { declared_only: true, ..Importer::default() }, body)).await
+    Box::pin(receive(
+        caller,
+        Importer {
+            declared_only: true,
+            ..Importer::default()
+        },
+        body,
+    ))
+    .await
 }
 
-async fn receive(caller: Caller, mut importer: Importer, body: Body) -> ApiResult<Json<ImportResult>> {
+async fn receive(
+    caller: Caller,
+    mut importer: Importer,
+    body: Body,
+) -> ApiResult<Json<ImportResult>> {
     // An import can set any header, including `JMSXUserID`.
     caller.require_admin()?;
     let mut chunks = body.into_data_stream();
@@ -85,7 +97,10 @@ impl Importer {
             let parts: Vec<_> = chunk.split_inclusive(|byte| *byte == b'\n').collect();
             for part in parts {
                 if line.len() + part.len() > MAX_LINE_BYTES {
-                    return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the record exceeds 512 MiB"));
+                    return Err(ApiError::new(
+                        StatusCode::PAYLOAD_TOO_LARGE,
+                        "the record exceeds 512 MiB",
+                    ));
                 }
                 line.extend_from_slice(part);
                 if part.ends_with(b"\n") {
@@ -99,7 +114,9 @@ impl Importer {
         if self.has_end {
             Ok(())
         } else {
-            Err(ApiError::bad_request("the export is truncated: it has no `end` record"))
+            Err(ApiError::bad_request(
+                "the export is truncated: it has no `end` record",
+            ))
         }
     }
 
@@ -115,21 +132,36 @@ impl Importer {
             ));
         }
         if self.batch_bytes >= BATCH_BYTES
-            || !matches!(record, Record::Message(_) | Record::Retained { .. } | Record::Transfer { .. })
+            || !matches!(
+                record,
+                Record::Message(_) | Record::Retained { .. } | Record::Transfer { .. }
+            )
         {
             self.flush(caller).await?;
         }
         match record {
-            Record::Header { version: EXPORT_VERSION, .. } => self.has_header = true,
+            Record::Header {
+                version: EXPORT_VERSION,
+                ..
+            } => self.has_header = true,
             Record::Header { version, .. } => {
-                return Err(ApiError::bad_request(format!("unsupported export version {version}")));
+                return Err(ApiError::bad_request(format!(
+                    "unsupported export version {version}"
+                )));
             }
-            Record::Omitted { prepared_branches, mqtt_subscriptions } => {
+            Record::Omitted {
+                prepared_branches,
+                mqtt_subscriptions,
+            } => {
                 caller.audit.add("omitted_branches", prepared_branches);
-                caller.audit.add("omitted_mqtt_subscriptions", mqtt_subscriptions);
+                caller
+                    .audit
+                    .add("omitted_mqtt_subscriptions", mqtt_subscriptions);
             }
             Record::Unreadable { .. } => {}
-            Record::Retained { topic, message } => self.add_retained(caller, &topic, *message).await?,
+            Record::Retained { topic, message } => {
+                self.add_retained(caller, &topic, *message).await?
+            }
             Record::Queue { name, paused } => {
                 let queue = Destination::queue(&name)?;
                 if self.declared_only {
@@ -149,8 +181,11 @@ impl Importer {
             }
             Record::Subscription(subscription) => {
                 create_subscription(caller, &subscription).await?;
-                self.target =
-                    Some(caller.broker().subscription(&subscription.client_id, &subscription.name)?);
+                self.target = Some(
+                    caller
+                        .broker()
+                        .subscription(&subscription.client_id, &subscription.name)?,
+                );
                 self.result.subscriptions += 1;
             }
             Record::Scheduled { destination } => {
@@ -161,15 +196,22 @@ impl Importer {
                 self.target = Some(caller.broker().scheduled(&destination)?);
             }
             Record::Message(message) => self.add(*message, None)?,
-            Record::Transfer { duplicate_id, message } => {
+            Record::Transfer {
+                duplicate_id,
+                message,
+            } => {
                 if !(1..=MAX_DUPLICATE_ID_BYTES).contains(&duplicate_id.len()) {
-                    return Err(ApiError::bad_request("a `duplicate_id` must have 1 to 512 bytes"));
+                    return Err(ApiError::bad_request(
+                        "a `duplicate_id` must have 1 to 512 bytes",
+                    ));
                 }
                 self.add(*message, Some(duplicate_id.into()))?;
             }
             Record::End { messages } if messages == self.result.messages => self.has_end = true,
             Record::End { messages } => {
-                return Err(ApiError::bad_request(format!("the `end` record specifies {messages} messages")));
+                return Err(ApiError::bad_request(format!(
+                    "the `end` record specifies {messages} messages"
+                )));
             }
         }
         Ok(())
@@ -187,7 +229,12 @@ impl Importer {
         Ok(())
     }
 
-    async fn add_retained(&mut self, caller: &Caller, topic: &str, data: MessageData) -> ApiResult<()> {
+    async fn add_retained(
+        &mut self,
+        caller: &Caller,
+        topic: &str,
+        data: MessageData,
+    ) -> ApiResult<()> {
         if data.id.is_none() {
             return Err(ApiError::bad_request("a `retained` message needs an `id`"));
         }
@@ -209,10 +256,15 @@ impl Importer {
     async fn flush(&mut self, caller: &Caller) -> ApiResult<()> {
         let (count, mut imported) = (self.retained.len() + self.batch.len(), 0);
         if let Some(target) = &self.target {
-            imported += target.import_with_ids(std::mem::take(&mut self.batch)).await?;
+            imported += target
+                .import_with_ids(std::mem::take(&mut self.batch))
+                .await?;
         }
         if !self.retained.is_empty() {
-            imported += caller.broker().import_retained(std::mem::take(&mut self.retained)).await?;
+            imported += caller
+                .broker()
+                .import_retained(std::mem::take(&mut self.retained))
+                .await?;
         }
         self.batch_bytes = 0;
         self.result.messages += imported as u64;
@@ -240,25 +292,41 @@ async fn check_declared(caller: &Caller, destination: &Destination) -> ApiResult
 /// Creates a durable subscription unless it exists. An existing subscription is never replaced, because that
 /// would delete its messages.
 async fn create_subscription(caller: &Caller, wanted: &SubscriptionDefinition) -> ApiResult<()> {
-    let SubscriptionDefinition { client_id, name, .. } = wanted;
+    let SubscriptionDefinition {
+        client_id, name, ..
+    } = wanted;
     let topic = Destination::topic(&wanted.topic)?;
     if caller.broker().subscription(client_id, name).is_ok() {
-        if caller.broker().durable_subscriptions().iter().any(|existing| definition(existing) == *wanted) {
+        if caller
+            .broker()
+            .durable_subscriptions()
+            .iter()
+            .any(|existing| definition(existing) == *wanted)
+        {
             return Ok(());
         }
-        let reason =
-            format!("durable subscription `{name}` of client `{client_id}` exists with other settings");
+        let reason = format!(
+            "durable subscription `{name}` of client `{client_id}` exists with other settings"
+        );
         return Err(ApiError::new(StatusCode::CONFLICT, reason));
     }
     let mut options = ConsumerOptions::default().with_no_local(wanted.no_local);
     options.selector = parse_selector(wanted.selector.as_deref())?;
-    let connection =
-        caller.context.connection_factory()?.with_client_id(client_id).create_connection().await?;
+    let connection = caller
+        .context
+        .connection_factory()?
+        .with_client_id(client_id)
+        .create_connection()
+        .await?;
     let session = connection.create_session(AcknowledgeMode::Client).await?;
     if client_id == SHARED_CLIENT_ID {
-        session.create_shared_durable_consumer_with(&topic, name, &options).await?;
+        session
+            .create_shared_durable_consumer_with(&topic, name, &options)
+            .await?;
     } else {
-        session.create_durable_consumer_with(&topic, name, &options).await?;
+        session
+            .create_durable_consumer_with(&topic, name, &options)
+            .await?;
     }
     Ok(connection.close().await?)
 }

@@ -28,7 +28,9 @@ pub(super) async fn send(
     Path(name): Path<String>,
     body: JsonBody<SendRequest>,
 ) -> ApiResult<Json<SendResponse>> {
-    send_to(&caller, DestinationKind::Queue, &name, body).await.map(Json)
+    send_to(&caller, DestinationKind::Queue, &name, body)
+        .await
+        .map(Json)
 }
 
 /// Publishes messages to a topic in one transaction.
@@ -41,7 +43,9 @@ pub(super) async fn publish(
     Path(name): Path<String>,
     body: JsonBody<SendRequest>,
 ) -> ApiResult<Json<SendResponse>> {
-    send_to(&caller, DestinationKind::Topic, &name, body).await.map(Json)
+    send_to(&caller, DestinationKind::Topic, &name, body)
+        .await
+        .map(Json)
 }
 
 async fn send_to(
@@ -53,16 +57,28 @@ async fn send_to(
     let destination = caller.destination(kind, name, &[Permission::Write])?;
     let (request, _turn) = body.read(caller).await?;
     caller.audit.add("messages", request.messages.len());
-    let messages = request.messages.into_iter().map(outgoing_message).collect::<ApiResult<Vec<_>>>()?;
+    let messages = request
+        .messages
+        .into_iter()
+        .map(outgoing_message)
+        .collect::<ApiResult<Vec<_>>>()?;
     let connection = caller.connect().await?;
-    let session = connection.jms.create_session(AcknowledgeMode::Transacted).await?;
+    let session = connection
+        .jms
+        .create_session(AcknowledgeMode::Transacted)
+        .await?;
     let mut ids = Vec::new();
     for message in messages {
         let options = SendOptions::default()
             .with_delivery_mode(message.headers().delivery_mode)
             .with_priority(message.headers().priority)
             .with_time_to_live(request.time_to_live_ms.map(Duration::from_millis));
-        ids.push(session.send(&destination, &message, &options).await?.to_string());
+        ids.push(
+            session
+                .send(&destination, &message, &options)
+                .await?
+                .to_string(),
+        );
     }
     session.commit().await?;
     Ok(SendResponse { ids })
@@ -81,7 +97,9 @@ fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
         ("delivery_count", data.delivery_count.is_some()),
     ];
     if let Some((field, _)) = assigned.into_iter().find(|(_, is_set)| *is_set) {
-        return Err(ApiError::bad_request(format!("message field `{field}` is assigned by the broker")));
+        return Err(ApiError::bad_request(format!(
+            "message field `{field}` is assigned by the broker"
+        )));
     }
     let properties = std::mem::take(&mut data.properties);
     let mut message = Message::try_from(data)?;
@@ -110,17 +128,27 @@ pub(super) async fn receive(
     let timeout = in_range("timeout_ms", request.timeout_ms.unwrap_or(0), 0..=60_000)?;
     let lease_time = in_range("lease_ms", request.lease_ms.unwrap_or(30_000), 1..=600_000)?;
     let selector = parse_selector(request.selector.as_deref())?;
-    caller.context.leases.check_capacity(caller.principal.user())?;
+    caller
+        .context
+        .leases
+        .check_capacity(caller.principal.user())?;
 
     let connection = caller.connect().await?;
     connection.jms.start()?;
-    let session = connection.jms.create_session(AcknowledgeMode::Client).await?;
-    let options = ConsumerOptions::default().with_prefetch(0).with_selector(selector);
+    let session = connection
+        .jms
+        .create_session(AcknowledgeMode::Client)
+        .await?;
+    let options = ConsumerOptions::default()
+        .with_prefetch(0)
+        .with_selector(selector);
     let consumer = session.create_consumer_with(&queue, &options).await?;
     let (mut messages, mut bytes) = (Vec::new(), 0);
     while messages.len() < limit && bytes < MAX_LEASE_BYTES {
         let delivery = if messages.is_empty() && timeout > 0 {
-            consumer.receive_timeout(Duration::from_millis(timeout)).await?
+            consumer
+                .receive_timeout(Duration::from_millis(timeout))
+                .await?
         } else {
             consumer.receive_no_wait().await?
         };
@@ -131,16 +159,28 @@ pub(super) async fn receive(
     consumer.close().await?;
 
     caller.audit.add("messages", messages.len());
-    let (principal, deadline) =
-        (caller.principal.clone(), Instant::now() + Duration::from_millis(lease_time));
-    let lease = (!messages.is_empty())
-        .then(|| caller.context.leases.insert(Lease { session, connection, principal, queue, deadline }));
+    let (principal, deadline) = (
+        caller.principal.clone(),
+        Instant::now() + Duration::from_millis(lease_time),
+    );
+    let lease = (!messages.is_empty()).then(|| {
+        caller.context.leases.insert(Lease {
+            session,
+            connection,
+            principal,
+            queue,
+            deadline,
+        })
+    });
     Ok(Json(ReceiveResponse { lease, messages }))
 }
 
 /// Acknowledges the messages of a lease, which removes them from their queue.
 #[utoipa::path(post, path = "/leases/{id}/ack", tag = "queues", responses((status = 204)))]
-pub(super) async fn acknowledge_lease(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
+pub(super) async fn acknowledge_lease(
+    caller: Caller,
+    Path(id): Path<String>,
+) -> ApiResult<StatusCode> {
     let lease = caller.context.leases.take(&id, caller.principal.user())?;
     lease.session.acknowledge().await?;
     Ok(StatusCode::NO_CONTENT)

@@ -48,11 +48,19 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(monitoring::history))
         .routes(routes!(cluster::list_members))
         .routes(routes!(destinations::list_queues))
-        .routes(routes!(destinations::get_queue, destinations::create_queue, destinations::delete_queue))
+        .routes(routes!(
+            destinations::get_queue,
+            destinations::create_queue,
+            destinations::delete_queue
+        ))
         .routes(routes!(destinations::pause_queue))
         .routes(routes!(destinations::resume_queue))
         .routes(routes!(destinations::list_topics))
-        .routes(routes!(destinations::get_topic, destinations::create_topic, destinations::delete_topic))
+        .routes(routes!(
+            destinations::get_topic,
+            destinations::create_topic,
+            destinations::delete_topic
+        ))
         .routes(routes!(destinations::list_subscriptions))
         .routes(routes!(destinations::delete_subscription))
         .routes(routes!(destinations::assign_subscription))
@@ -90,7 +98,10 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .nest("/api/v1", versioned)
         .routes(routes!(metrics::metrics))
         .merge(OpenApiRouter::from(jolokia::router()))
-        .route_layer(middleware::from_fn_with_state(Arc::clone(context), guard::authenticate))
+        .route_layer(middleware::from_fn_with_state(
+            Arc::clone(context),
+            guard::authenticate,
+        ))
         // The routes below are public.
         .routes(routes!(monitoring::health))
         .routes(routes!(monitoring::ready))
@@ -108,7 +119,10 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
             )
         })
         .fallback(|uri: Uri| async move {
-            ApiError::not_found(format!("unknown path `{}`; see /api/v1/openapi.json", uri.path()))
+            ApiError::not_found(format!(
+                "unknown path `{}`; see /api/v1/openapi.json",
+                uri.path()
+            ))
         })
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .with_state(Arc::clone(context))
@@ -122,8 +136,14 @@ fn with_common_parts(mut document: Value) -> Value {
         "bearer": { "type": "http", "scheme": "bearer" },
     });
     document["security"] = json!([{ "basic": [] }, { "bearer": [] }, {}]);
-    let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
-    for operation in paths.filter_map(Value::as_object_mut).flat_map(|path| path.values_mut()) {
+    let paths = document["paths"]
+        .as_object_mut()
+        .into_iter()
+        .flat_map(|paths| paths.values_mut());
+    for operation in paths
+        .filter_map(Value::as_object_mut)
+        .flat_map(|path| path.values_mut())
+    {
         operation["responses"]["default"] = json!({
             "description": "The request failed.",
             "content": { "application/json": { "schema": { "$ref": "#/components/schemas/ErrorResponse" } } },

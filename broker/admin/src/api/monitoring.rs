@@ -20,7 +20,10 @@ use crate::model::{DestinationQuery, Health, Overview, Sample};
     responses((status = 200, body = Health), (status = 503, body = Health)),
 )]
 pub(super) async fn health(State(context): State<Arc<Context>>) -> (StatusCode, Json<Health>) {
-    let is_live = context.application.as_ref().is_none_or(|application| application.is_live());
+    let is_live = context
+        .application
+        .as_ref()
+        .is_none_or(|application| application.is_live());
     verdict(is_live && context.broker.failed().now_or_never().is_none())
 }
 
@@ -41,7 +44,14 @@ pub(super) async fn ready(State(context): State<Arc<Context>>) -> (StatusCode, J
 }
 
 fn verdict(ok: bool) -> (StatusCode, Json<Health>) {
-    (if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, Json(Health { ok }))
+    (
+        if ok {
+            StatusCode::OK
+        } else {
+            StatusCode::SERVICE_UNAVAILABLE
+        },
+        Json(Health { ok }),
+    )
 }
 
 /// Returns a summary of the broker.
@@ -67,7 +77,10 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         ..Overview::default()
     };
     if overview.is_monitor {
-        overview.discarded = DiscardReason::ALL.iter().map(|it| (it.to_string(), it.total())).collect();
+        overview.discarded = DiscardReason::ALL
+            .iter()
+            .map(|it| (it.to_string(), it.total()))
+            .collect();
     }
     let history = context.history.lock();
     for status in &status.destinations {
@@ -103,5 +116,13 @@ pub(super) async fn history(
         Some(it) if caller.may_see(it) && caller.broker().counts(it).is_some() => {}
         Some(it) => return Err(missing(it)),
     }
-    Ok(Json(caller.context.history.lock().samples(destination.as_ref()).cloned().collect()))
+    Ok(Json(
+        caller
+            .context
+            .history
+            .lock()
+            .samples(destination.as_ref())
+            .cloned()
+            .collect(),
+    ))
 }

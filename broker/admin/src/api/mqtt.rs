@@ -41,7 +41,9 @@ pub(super) async fn list_filters(
     Query(query): Query<FilterQuery>,
 ) -> ApiResult<Json<Vec<FilterInfo>>> {
     caller.require_monitor()?;
-    let filters = caller.broker().mailbox_filters(&query.client.unwrap_or_default(), MAX_ROWS);
+    let filters = caller
+        .broker()
+        .mailbox_filters(&query.client.unwrap_or_default(), MAX_ROWS);
     let filters = filters.into_iter().map(|it| FilterInfo {
         client_id: it.client_id.to_string(),
         connection: it.connection,
@@ -63,14 +65,22 @@ pub(super) async fn list_retained(
     Query(query): Query<RetainedQuery>,
 ) -> ApiResult<Json<Vec<RetainedInfo>>> {
     caller.require_monitor()?;
-    let retained = caller.broker().retained_messages(&query.prefix.unwrap_or_default(), MAX_ROWS);
+    let retained = caller
+        .broker()
+        .retained_messages(&query.prefix.unwrap_or_default(), MAX_ROWS);
     let retained = retained.into_iter().map(|it| RetainedInfo {
         topic: it.topic.name().to_owned(),
-        user: if it.user.is_empty() { None } else { Some(it.user.into_string()) },
+        user: if it.user.is_empty() {
+            None
+        } else {
+            Some(it.user.into_string())
+        },
         size: it.size,
         expiration: it.expiration.map(|time| time.0),
         preview: match &it.message {
-            Some(message) if caller.principal.may(Permission::Read, &it.topic) => preview(message.body()),
+            Some(message) if caller.principal.may(Permission::Read, &it.topic) => {
+                preview(message.body())
+            }
             _ => None,
         },
     });

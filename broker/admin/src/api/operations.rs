@@ -56,7 +56,10 @@ pub(super) async fn purge(
 ) -> ApiResult<Json<OperationResult>> {
     caller.audit.add("filter", &filter);
     authorize_filter(caller, &queue, &filter)?;
-    let counts = queue.with_limit(limit(&filter)).purge(compile_filter(filter)?).await?;
+    let counts = queue
+        .with_limit(limit(&filter))
+        .purge(compile_filter(filter)?)
+        .await?;
     Ok(report(caller, counts, 0))
 }
 
@@ -105,12 +108,15 @@ pub(super) async fn retry(
     let (matches, denied) = (compile_filter(filter)?, AtomicU64::new(0));
     // The original destination is a message property, which any sender can set.
     let is_allowed = |message: &Message| {
-        let is_allowed =
-            message.original_destination().is_none_or(|to| caller.principal.may(Permission::Write, &to));
+        let is_allowed = message
+            .original_destination()
+            .is_none_or(|to| caller.principal.may(Permission::Write, &to));
         denied.fetch_add(u64::from(!is_allowed), Ordering::Relaxed);
         is_allowed
     };
-    let counts = queue.retry(|message| matches(message) && is_allowed(message)).await?;
+    let counts = queue
+        .retry(|message| matches(message) && is_allowed(message))
+        .await?;
     Ok(report(&caller, counts, denied.into_inner()))
 }
 
@@ -131,11 +137,18 @@ pub(super) async fn retry_edited(
     // The audit log must not contain the content of messages.
     caller.audit.add("id", &request.id);
     caller.audit.add("body_replaced", request.body.is_some());
-    caller.audit.add("set_properties", Vec::from_iter(request.set_properties.keys()));
-    caller.audit.add("remove_properties", &request.remove_properties);
+    caller.audit.add(
+        "set_properties",
+        Vec::from_iter(request.set_properties.keys()),
+    );
+    caller
+        .audit
+        .add("remove_properties", &request.remove_properties);
 
-    let has_id =
-        compile_filter(MessageFilter { ids: Some(vec![request.id.clone()]), ..MessageFilter::default() })?;
+    let has_id = compile_filter(MessageFilter {
+        ids: Some(vec![request.id.clone()]),
+        ..MessageFilter::default()
+    })?;
     let mut cursor = queue.browse();
     let pending = loop {
         match cursor.next_with_state().await {
@@ -150,8 +163,16 @@ pub(super) async fn retry_edited(
         }
     };
     // A parked message without an original destination is retried where it was sent, which may not be this queue.
-    let sent_to = pending.message.headers().destination.as_ref().unwrap_or(queue.destination());
-    let target = pending.message.original_destination().unwrap_or_else(|| sent_to.clone());
+    let sent_to = pending
+        .message
+        .headers()
+        .destination
+        .as_ref()
+        .unwrap_or(queue.destination());
+    let target = pending
+        .message
+        .original_destination()
+        .unwrap_or_else(|| sent_to.clone());
     caller.require(Permission::Write, &target)?;
     let mut edited = edit(&pending.message, request)?;
     // Consumers trust this property to name the author of the content.
@@ -163,10 +184,17 @@ pub(super) async fn retry_edited(
 
 /// Returns `original` with the requested changes, and without the AMQP encoding that holds its old content.
 fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
-    let EditRequest { body, set_properties, remove_properties, .. } = request;
+    let EditRequest {
+        body,
+        set_properties,
+        remove_properties,
+        ..
+    } = request;
     for name in set_properties.keys().chain(&remove_properties) {
         if name.starts_with("dlq") || name.starts_with("AMQ_SCHEDULE") || name == "JMSXUserID" {
-            return Err(ApiError::bad_request(format!("property `{name}` cannot be edited")));
+            return Err(ApiError::bad_request(format!(
+                "property `{name}` cannot be edited"
+            )));
         }
     }
     let mut edited = Message::new(match body {
@@ -177,7 +205,9 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
     *edited.properties_mut_unchecked() = original.properties().clone();
     for name in remove_properties {
         if edited.properties_mut_unchecked().remove(&name).is_none() {
-            return Err(ApiError::bad_request(format!("the message has no property `{name}`")));
+            return Err(ApiError::bad_request(format!(
+                "the message has no property `{name}`"
+            )));
         }
     }
     for (name, value) in set_properties {
@@ -199,27 +229,59 @@ pub(super) fn compile_filter(filter: MessageFilter) -> ApiResult<impl Fn(&Messag
     let selector = parse_selector(filter.selector.as_deref())?;
     let ids: Option<HashSet<String>> = filter.ids.map(HashSet::from_iter);
     Ok(move |message: &Message| {
-        let Headers { message_id, preserved_id, .. } = message.headers();
+        let Headers {
+            message_id,
+            preserved_id,
+            ..
+        } = message.headers();
         let is_listed = |ids: &HashSet<String>| {
             preserved_id.as_deref().is_some_and(|id| ids.contains(id))
-                || message_id.as_ref().is_some_and(|id| ids.contains(&id.to_string()))
+                || message_id
+                    .as_ref()
+                    .is_some_and(|id| ids.contains(&id.to_string()))
         };
-        selector.as_ref().is_none_or(|selector| selector.matches(message))
+        selector
+            .as_ref()
+            .is_none_or(|selector| selector.matches(message))
             && ids.as_ref().is_none_or(is_listed)
-            && filter.cause.as_ref().is_none_or(|cause| *cause == cause_group(message))
+            && filter
+                .cause
+                .as_ref()
+                .is_none_or(|cause| *cause == cause_group(message))
     })
 }
 
 /// Returns the maximum number of messages that `filter` can select, given its id list and its limit. An
 /// operation stops after this many matches, to avoid scanning the rest of the queue.
 fn limit(filter: &MessageFilter) -> u64 {
-    filter.ids.iter().map(|ids| ids.len() as u64).chain(filter.limit).min().unwrap_or(u64::MAX)
+    filter
+        .ids
+        .iter()
+        .map(|ids| ids.len() as u64)
+        .chain(filter.limit)
+        .min()
+        .unwrap_or(u64::MAX)
 }
 
 fn report(caller: &Caller, counts: OperationCounts, denied: u64) -> Json<OperationResult> {
-    let OperationCounts { matched, done, skipped, without_destination, rejected_full, unreadable, .. } =
-        counts;
+    let OperationCounts {
+        matched,
+        done,
+        skipped,
+        without_destination,
+        rejected_full,
+        unreadable,
+        ..
+    } = counts;
     caller.audit.add("done", done);
     let matched = matched + denied;
-    Json(OperationResult { matched, done, skipped, without_destination, rejected_full, denied, unreadable })
+    Json(OperationResult {
+        matched,
+        done,
+        skipped,
+        without_destination,
+        rejected_full,
+        denied,
+        unreadable,
+    })
 }

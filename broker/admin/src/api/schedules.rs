@@ -31,7 +31,9 @@ pub(super) async fn browse_scheduled(
     Path(destination): Path<String>,
     Query(query): Query<BrowseQuery>,
 ) -> ApiResult<Json<BrowsePage>> {
-    browse(&scheduled(&caller, &destination, Permission::Read)?, query).await.map(Json)
+    browse(&scheduled(&caller, &destination, Permission::Read)?, query)
+        .await
+        .map(Json)
 }
 
 /// Cancels the future deliveries of messages that are scheduled for a queue, or for `topic://NAME`.

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use corriere_container::internal::ComponentHealthInternals;
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
+use corriere_container::observability::{
+    ComponentHealth, HealthIndicator, HealthProbe, HealthStatus,
+};
 
 use super::Cluster;
 
@@ -15,16 +17,24 @@ impl HealthIndicator for MemberHealth {
     fn check(&self, probe: HealthProbe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
         let state = self.0.state();
         let component = |name: &str, is_up, problem: &str| {
-            let health =
-                if is_up { ComponentHealth::UP } else { ComponentHealth::new(HealthStatus::Down, problem) };
+            let health = if is_up {
+                ComponentHealth::UP
+            } else {
+                ComponentHealth::new(HealthStatus::Down, problem)
+            };
             (name.to_owned(), health)
         };
         match probe {
-            HealthProbe::Readiness if !state.is_leader => vec![component("member", false, &state.refusal())],
+            HealthProbe::Readiness if !state.is_leader => {
+                vec![component("member", false, &state.refusal())]
+            }
             // Asks whether this member has caught up, and whether another may be stopped.
             HealthProbe::Named("cluster") => {
-                let problem =
-                    if state.has_leader { "catching up" } else { "no contact with a working leader" };
+                let problem = if state.has_leader {
+                    "catching up"
+                } else {
+                    "no contact with a working leader"
+                };
                 vec![
                     component("member", state.is_caught_up, problem),
                     component(
@@ -72,12 +82,15 @@ impl MemberState {
     #[must_use]
     pub fn refusal(&self) -> String {
         match &self.leader {
-            Some(_) if self.is_leader => "this member is taking over as the leader; try again".to_owned(),
+            Some(_) if self.is_leader => {
+                "this member is taking over as the leader; try again".to_owned()
+            }
             Some((name, host)) => {
                 format!("this member is not the leader; the leader is member `{name}` on {host}")
             }
             None => {
-                "this member is not the leader, and knows of none; see `corriere cluster status`".to_owned()
+                "this member is not the leader, and knows of none; see `corriere cluster status`"
+                    .to_owned()
             }
         }
     }
@@ -85,22 +98,46 @@ impl MemberState {
     #[cfg(feature = "metrics")]
     pub(crate) fn record(&self) {
         for (name, description, value) in [
-            ("corriere_member_leader", "Whether this member leads.", self.is_leader.into()),
+            (
+                "corriere_member_leader",
+                "Whether this member leads.",
+                self.is_leader.into(),
+            ),
             (
                 "corriere_member_has_leader",
                 "Whether this member has a working leader.",
                 self.has_leader.into(),
             ),
-            ("corriere_member_caught_up", "Whether this member has caught up.", self.is_caught_up.into()),
+            (
+                "corriere_member_caught_up",
+                "Whether this member has caught up.",
+                self.is_caught_up.into(),
+            ),
             (
                 "corriere_member_cluster_complete",
                 "Whether the cluster can spare a member.",
                 self.is_cluster_complete.into(),
             ),
-            ("corriere_member_term", "The Raft term, which grows with each election.", self.term),
-            ("corriere_member_applied_entries", "Log entries that this member has applied.", self.applied),
-            ("corriere_member_pending_entries", "Log entries that it has yet to apply.", self.pending),
-            ("corriere_member_damaged", "Whether this member's files are damaged.", self.is_damaged.into()),
+            (
+                "corriere_member_term",
+                "The Raft term, which grows with each election.",
+                self.term,
+            ),
+            (
+                "corriere_member_applied_entries",
+                "Log entries that this member has applied.",
+                self.applied,
+            ),
+            (
+                "corriere_member_pending_entries",
+                "Log entries that it has yet to apply.",
+                self.pending,
+            ),
+            (
+                "corriere_member_damaged",
+                "Whether this member's files are damaged.",
+                self.is_damaged.into(),
+            ),
         ] {
             metrics::describe_gauge!(name, description);
             metrics::gauge!(name).set(value as f64);

@@ -61,7 +61,11 @@ pub(crate) fn check(
     cluster: Option<&dyn Cluster>,
     problems: &mut ConfigErrors,
 ) {
-    let Some(Setting { value: settings, location }) = &table.replication else {
+    let Some(Setting {
+        value: settings,
+        location,
+    }) = &table.replication
+    else {
         if let (Some(setting), Some(journal)) = (&table.data_directory, local_journal(table))
             && journal.directory.join(REPLICATION_DIRECTORY).exists()
         {
@@ -85,7 +89,10 @@ pub(crate) fn check(
     for (key, is_set) in [
         ("broker.standby", table.standby),
         ("broker.store.url", table.store.url.is_some()),
-        ("broker.store.archive_data_logs", table.store.archive_data_logs),
+        (
+            "broker.store.archive_data_logs",
+            table.store.archive_data_logs,
+        ),
         ("broker.sync_on_write = false", !table.sync_on_write),
     ] {
         if is_set {
@@ -104,9 +111,16 @@ pub(crate) async fn open(
     journal: JournalOptions,
     standby: &Standby,
 ) -> Result<Arc<dyn MessageStore>, Error> {
-    standby.health.set_standby("this member of the cluster is not the leader");
-    cluster.lead(&settings.value, journal).await.map_err(|error| match error {
-        MemberError::Settings(reason) => ConfigError::invalid(settings.location.clone(), reason).into(),
-        MemberError::Failed(error) => BrokerError::MemberFailed(error).into(),
-    })
+    standby
+        .health
+        .set_standby("this member of the cluster is not the leader");
+    cluster
+        .lead(&settings.value, journal)
+        .await
+        .map_err(|error| match error {
+            MemberError::Settings(reason) => {
+                ConfigError::invalid(settings.location.clone(), reason).into()
+            }
+            MemberError::Failed(error) => BrokerError::MemberFailed(error).into(),
+        })
 }

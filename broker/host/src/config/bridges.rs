@@ -19,7 +19,10 @@ pub struct BridgeConfig {
     pub location: Location,
     /// The URL of the other broker, which can be Corriere or ActiveMQ. The options `jms.userName`,
     /// `jms.password` and `tls.*` secure the connection. With a `discovery:` URL, each announced broker gets a bridge.
-    #[key(expects = "a broker URL such as \"tcp://mq2.example.com:61616\"", equivalent = "`uri`")]
+    #[key(
+        expects = "a broker URL such as \"tcp://mq2.example.com:61616\"",
+        equivalent = "`uri`"
+    )]
     pub url: Setting<String>,
     /// Whether messages are forwarded to the other broker, from it, or in both directions.
     #[key(default = "outbound", equivalent = "`duplex`")]

@@ -49,7 +49,12 @@ pub struct EmbeddedBrokerConfig {
     pub preset: Option<Preset>,
     /// Maximum memory used for messages. With a `data_directory`, messages move to disk before the limit is
     /// reached. Otherwise sends to the destinations that use the most memory block.
-    #[key(default = "64MiB", activemq = "1GiB", positive, equivalent = "`memoryUsage`")]
+    #[key(
+        default = "64MiB",
+        activemq = "1GiB",
+        positive,
+        equivalent = "`memoryUsage`"
+    )]
     pub memory_limit: u64,
     /// Maximum disk space in `tmp-storage` for non-persistent messages that do not fit in memory. 0 disables
     /// spilling. Ignored without a `data_directory`.
@@ -60,18 +65,29 @@ pub struct EmbeddedBrokerConfig {
     pub send_timeout: Duration,
     /// How long a queue or topic may be empty and unused before it is removed with its statistics. It is
     /// recreated on its next use. 0 disables removal.
-    #[key(default = "10m", equivalent = "`gcInactiveDestinations`, `inactiveTimeoutBeforeGC`")]
+    #[key(
+        default = "10m",
+        equivalent = "`gcInactiveDestinations`, `inactiveTimeoutBeforeGC`"
+    )]
     pub idle_destination_timeout: Duration,
     /// How long a durable subscription may have no consumer before it is deleted with its messages. If unset or
     /// 0, subscriptions are kept.
     #[key(equivalent = "`offlineDurableSubscriberTimeout`")]
     pub offline_subscription_timeout: Option<Duration>,
     /// Whether queues deliver higher-priority messages first. If `false`, messages are delivered in arrival order.
-    #[key(default = true, activemq = false, equivalent = "`prioritizedMessages` of a `policyEntry`")]
+    #[key(
+        default = true,
+        activemq = false,
+        equivalent = "`prioritizedMessages` of a `policyEntry`"
+    )]
     pub prioritized_messages: bool,
     /// Where undeliverable messages go. `"individual"` uses `DLQ.<queue>` and `DLQ.topic.<topic>`, `"shared"`
     /// uses `ActiveMQ.DLQ`, and `"discard"` drops them.
-    #[key(default = "individual", activemq = "shared", equivalent = "`deadLetterStrategy`")]
+    #[key(
+        default = "individual",
+        activemq = "shared",
+        equivalent = "`deadLetterStrategy`"
+    )]
     pub dead_letter_strategy: DeadLetterConfig,
     /// Whether undeliverable non-persistent messages are dead-lettered. If `false`, they are dropped and counted.
     #[key(default = false, equivalent = "`processNonPersistent`")]
@@ -90,7 +106,10 @@ pub struct EmbeddedBrokerConfig {
     #[key(default = "24h", positive)]
     pub duplicate_id_window: Duration,
     /// The time zone in which the broker evaluates cron expressions. ActiveMQ uses the system's zone.
-    #[key(default = "UTC", expects = "\"UTC\", \"system\" or a time zone such as \"Europe/Rome\"")]
+    #[key(
+        default = "UTC",
+        expects = "\"UTC\", \"system\" or a time zone such as \"Europe/Rome\""
+    )]
     pub scheduler_time_zone: Setting<String>,
     /// The default redelivery policy for this broker's consumers. A listener's `redelivery` and the options in a
     /// connection factory's URL override it, and also work with other brokers.
@@ -106,7 +125,10 @@ pub struct EmbeddedBrokerConfig {
     pub destinations: Vec<Destination>,
     /// Whether the first use creates a queue or topic that is not in `destinations`. Temporary destinations,
     /// advisory topics and dead-letter queues are always created.
-    #[key(default = true, equivalent = "the `admin` right of an `authorizationEntry`")]
+    #[key(
+        default = true,
+        equivalent = "the `admin` right of an `authorizationEntry`"
+    )]
     pub auto_create: bool,
     /// Named rules that copy the messages of some destinations to others. Every matching rule applies.
     #[key(equivalent = "`compositeQueue`, `compositeTopic`, `mirroredQueue`")]
@@ -120,11 +142,17 @@ pub struct EmbeddedBrokerConfig {
     pub bridges: Named<BridgeConfig>,
     /// The multicast group to which the broker announces the first OpenWire address in `listen`. Requires the
     /// `broker-discovery` feature.
-    #[key(expects = "a URL such as \"multicast://default\"", equivalent = "`discoveryUri`")]
+    #[key(
+        expects = "a URL such as \"multicast://default\"",
+        equivalent = "`discoveryUri`"
+    )]
     pub discovery: Option<Setting<String>>,
     /// Whether `failover:` clients are told the addresses of this broker and of the brokers that its bridges are
     /// connected to. Requires the `broker-discovery` feature.
-    #[key(default = false, equivalent = "`updateClusterClients`, `updateClusterClientsOnRemove`")]
+    #[key(
+        default = false,
+        equivalent = "`updateClusterClients`, `updateClusterClientsOnRemove`"
+    )]
     pub update_cluster_clients: bool,
     /// Directory for persistent messages. The broker uses a subdirectory with its own name. A relative path is
     /// resolved against the current directory. If unset, messages are held only in memory.
@@ -136,7 +164,10 @@ pub struct EmbeddedBrokerConfig {
     pub persistent: Option<bool>,
     /// Whether the broker waits and takes over later if another broker has locked the store. If `false`, a locked
     /// store fails startup.
-    #[key(default = false, equivalent = "the opposite of a locker's `failIfLocked`")]
+    #[key(
+        default = false,
+        equivalent = "the opposite of a locker's `failIfLocked`"
+    )]
     pub standby: bool,
     /// How often a standby broker tries to lock the store.
     #[key(default = "1s", positive, equivalent = "`lockAcquireSleepInterval`")]
@@ -161,7 +192,11 @@ impl EmbeddedBrokerConfig {
     /// Returns the broker's subdirectory of `data_directory`. A generated broker has that of the default name, so that a
     /// `[broker]` table can take its messages over.
     pub(crate) fn subdirectory(&self) -> &str {
-        if self.is_generated { "local" } else { &self.name }
+        if self.is_generated {
+            "local"
+        } else {
+            &self.name
+        }
     }
 
     pub(crate) fn has_store(&self) -> bool {
@@ -171,7 +206,9 @@ impl EmbeddedBrokerConfig {
     fn finish(mut self, table: &TableReader<'_>) -> Option<Self> {
         self.admin.take_if(|address| address.value == "off");
         self.store.fit_segments(table, self.replication.is_some());
-        remove_duplicate_patterns(table, "policies", &mut self.policies, |policy| &policy.pattern);
+        remove_duplicate_patterns(table, "policies", &mut self.policies, |policy| {
+            &policy.pattern
+        });
         Some(self)
     }
 }
@@ -179,6 +216,7 @@ impl EmbeddedBrokerConfig {
 /// Returns whether a broker name is safe to use in a URL and as a directory name. Names that consist only of
 /// dots are invalid, because `..` would escape the data directory.
 pub(super) fn is_valid_name(name: &str) -> bool {
-    let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
+    let is_allowed =
+        |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
     name.chars().all(is_allowed) && name.chars().any(|character| character != '.')
 }

@@ -55,7 +55,11 @@ pub struct OidcConfig {
 #[non_exhaustive]
 pub struct LdapConfig {
     /// The server. It must be set. `ldap://` uses STARTTLS, except on a loopback address without `ca`.
-    #[key(non_empty, expects = "an `ldaps://` or `ldap://` URL", equivalent = "`connectionURL`")]
+    #[key(
+        non_empty,
+        expects = "an `ldaps://` or `ldap://` URL",
+        equivalent = "`connectionURL`"
+    )]
     pub url: Option<String>,
     /// The account with which the broker searches. If unset, it is anonymous.
     #[key(non_empty, expects = DN, equivalent = "`connectionUsername`")]
@@ -67,7 +71,11 @@ pub struct LdapConfig {
     #[key(non_empty, expects = DN, equivalent = "`userBase`")]
     pub user_base: Option<String>,
     /// The filter that finds a user. `{user}` stands for the name in lower case.
-    #[key(default = "(uid={user})", non_empty, expects = "an LDAP filter with `{user}`")]
+    #[key(
+        default = "(uid={user})",
+        non_empty,
+        expects = "an LDAP filter with `{user}`"
+    )]
     #[key(equivalent = "`userSearchMatching`")]
     pub user_filter: String,
     /// The subtree that contains the groups. If unset, users have no groups.
@@ -85,13 +93,19 @@ impl LoginConfig {
     /// Returns the location of `[broker.oidc]` or `[broker.ldap]`, if one is configured.
     #[must_use]
     pub fn provider_location(&self) -> Option<&Location> {
-        self.oidc.as_ref().map(|oidc| &oidc.location).or(self.ldap.as_ref().map(|ldap| &ldap.location))
+        self.oidc
+            .as_ref()
+            .map(|oidc| &oidc.location)
+            .or(self.ldap.as_ref().map(|ldap| &ldap.location))
     }
 
     /// Returns the location of `admin_groups` or `monitor_groups`, if one is configured.
     #[must_use]
     pub fn mapping_location(&self) -> Option<&Location> {
-        self.admin_groups.as_ref().or(self.monitor_groups.as_ref()).map(|groups| &groups.location)
+        self.admin_groups
+            .as_ref()
+            .or(self.monitor_groups.as_ref())
+            .map(|groups| &groups.location)
     }
 }
 
@@ -104,8 +118,8 @@ mod tests {
 
     #[test]
     fn error_about_a_table_masks_the_password_variable_that_created_it() {
-        let document =
-            Document::new().with_environment([("CORRIERE__BROKER__LDAP__BIND_PASSWORD", "hunter2")]);
+        let document = Document::new()
+            .with_environment([("CORRIERE__BROKER__LDAP__BIND_PASSWORD", "hunter2")]);
         let broker = EmbeddedBrokerConfig::of(&document.read(&[]).unwrap()).unwrap();
         let location = broker.network.login.ldap.unwrap().location;
         let error = ConfigError::invalid(location, "`url` is missing".to_owned()).to_string();

@@ -15,7 +15,9 @@ mod store;
 use corriere_config::internal::EffectiveConfigInternals;
 use corriere_config::reader::TableReader;
 use corriere_config::table::Table;
-use corriere_config::{Configuration, EffectiveConfig, ExternalTable, KeyAdvice, LocalProvider, schema};
+use corriere_config::{
+    Configuration, EffectiveConfig, ExternalTable, KeyAdvice, LocalProvider, schema,
+};
 
 pub use self::bridges::{BridgeConfig, BridgeDirection};
 pub use self::broker::EmbeddedBrokerConfig;
@@ -43,7 +45,10 @@ impl EmbeddedBrokerConfig {
         configuration.local_provider = Some(LocalProvider {
             name: self.name.clone(),
             preset: self.preset,
-            data_directory: self.data_directory.as_ref().map(|directory| directory.value.clone()),
+            data_directory: self
+                .data_directory
+                .as_ref()
+                .map(|directory| directory.value.clone()),
             is_persistent: self.has_store(),
             redelivery: self.redelivery.clone(),
         });
@@ -52,7 +57,9 @@ impl EmbeddedBrokerConfig {
 }
 
 fn read(configuration: &mut Configuration, root: &TableReader<'_>) {
-    let mut broker = root.table("broker").and_then(|table| EmbeddedBrokerConfig::read(&table));
+    let mut broker = root
+        .table("broker")
+        .and_then(|table| EmbeddedBrokerConfig::read(&table));
     peer::expand(configuration, &mut broker, root);
     if let Some(broker) = broker {
         broker.add_to(configuration);
@@ -60,15 +67,24 @@ fn read(configuration: &mut Configuration, root: &TableReader<'_>) {
 }
 
 fn list(configuration: &Configuration, listing: &mut EffectiveConfig) {
-    let Some(broker) = configuration.table::<EmbeddedBrokerConfig>() else { return };
+    let Some(broker) = configuration.table::<EmbeddedBrokerConfig>() else {
+        return;
+    };
     // This default depends on `store_limit`.
     let length = format!("\"{}\"", schema::size(broker.store.max_file_length));
-    listing.set_default(&["broker"], &["store", "max_file_length"], &length, "default");
+    listing.set_default(
+        &["broker"],
+        &["store", "max_file_length"],
+        &length,
+        "default",
+    );
 }
 
 /// Returns the advice for a setting of ActiveMQ that this broker does not need.
 fn advice(path: &[&str]) -> Option<&'static str> {
-    let ["broker", "store", key] = path else { return None };
+    let ["broker", "store", key] = path else {
+        return None;
+    };
     Some(match *key {
         "directory" => "use `broker.data_directory`",
         "sync_on_write" => "use `broker.sync_on_write`",
@@ -101,7 +117,10 @@ mod tests {
                 Document::new().with_environment([(variable, "true")]),
             ] {
                 let error = document.read(&[]).unwrap_err().to_string();
-                assert!(error.contains(&format!("is not supported; {advice}")), "{error}");
+                assert!(
+                    error.contains(&format!("is not supported; {advice}")),
+                    "{error}"
+                );
             }
         }
     }

@@ -103,7 +103,9 @@ pub struct TlsConfig {
 
 impl NetworkConfig {
     fn finish(mut self, broker: &TableReader<'_>) -> Option<Self> {
-        remove_duplicate_patterns(broker, "permissions", &mut self.permissions, |rule| &rule.pattern);
+        remove_duplicate_patterns(broker, "permissions", &mut self.permissions, |rule| {
+            &rule.pattern
+        });
         Some(self)
     }
 
@@ -119,15 +121,29 @@ impl NetworkConfig {
     /// Returns `None` if none of them is configured.
     #[must_use]
     pub fn restriction_location(&self) -> Option<&Location> {
-        let rule = self.permissions.values().next().map(|rule| &rule.pattern.location);
-        let groups = self.temporary_destination_groups.as_ref().or(self.xa_groups.as_ref());
-        let quotas = self.quotas.as_ref().filter(|quotas| !quotas.value.groups.is_empty());
-        rule.or(groups.map(|groups| &groups.location)).or(quotas.map(|quotas| &quotas.location))
+        let rule = self
+            .permissions
+            .values()
+            .next()
+            .map(|rule| &rule.pattern.location);
+        let groups = self
+            .temporary_destination_groups
+            .as_ref()
+            .or(self.xa_groups.as_ref());
+        let quotas = self
+            .quotas
+            .as_ref()
+            .filter(|quotas| !quotas.value.groups.is_empty());
+        rule.or(groups.map(|groups| &groups.location))
+            .or(quotas.map(|quotas| &quotas.location))
     }
 
     /// Returns the location of `[broker.tls]` if it enables login by certificate.
     #[must_use]
     pub fn certificate_login_location(&self) -> Option<&Location> {
-        self.tls.as_ref().filter(|tls| tls.value.certificate_login).map(|tls| &tls.location)
+        self.tls
+            .as_ref()
+            .filter(|tls| tls.value.certificate_login)
+            .map(|tls| &tls.location)
     }
 }

@@ -12,10 +12,16 @@ use corriere_config::{ConfigError, ErrorMessages, Location, Named, QueueOrTopic,
 struct PatternKeys {
     /// The queues to which this table applies. `*` matches one dot-separated segment, and a trailing `>` matches
     /// zero or more.
-    #[key(expects = "a queue name, optionally with `*` or `>` wildcard segments", equivalent = "`queue`")]
+    #[key(
+        expects = "a queue name, optionally with `*` or `>` wildcard segments",
+        equivalent = "`queue`"
+    )]
     queue: Option<Setting<String>>,
     /// The topics to which this table applies. Set exactly one of `queue` and `topic`.
-    #[key(expects = "a topic name, optionally with `*` or `>` wildcard segments", equivalent = "`topic`")]
+    #[key(
+        expects = "a topic name, optionally with `*` or `>` wildcard segments",
+        equivalent = "`topic`"
+    )]
     topic: Option<Setting<String>>,
 }
 
@@ -45,10 +51,13 @@ impl Table for PatternConfig {
         match result {
             Ok(value) => Some(Self { value, location }),
             Err(error) => {
-                let expected =
-                    || "a queue or topic name, optionally with `*` or `>` wildcard segments".to_owned();
+                let expected = || {
+                    "a queue or topic name, optionally with `*` or `>` wildcard segments".to_owned()
+                };
                 let reason = error.to_string();
-                table.report(location.error(expected, |location| ConfigError::invalid(location, reason)));
+                table.report(
+                    location.error(expected, |location| ConfigError::invalid(location, reason)),
+                );
                 None
             }
         }
@@ -64,7 +73,11 @@ pub(super) fn remove_duplicate_patterns<T>(
 ) {
     for (name, table) in std::mem::take(&mut tables.0) {
         let PatternConfig { value, location } = pattern_of(&table);
-        match tables.0.iter().find(|(_, earlier)| pattern_of(earlier).value == *value) {
+        match tables
+            .0
+            .iter()
+            .find(|(_, earlier)| pattern_of(earlier).value == *value)
+        {
             Some((earlier, _)) => broker.report(ConfigError::invalid(
                 location.clone(),
                 format!("pattern `{value}` is already used by `broker.{key}.{earlier}`"),

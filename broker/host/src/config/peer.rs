@@ -33,10 +33,19 @@ pub(super) fn expand(
 }
 
 /// Makes `broker` the peer that `url` names, and returns the `vm:` URL with the same options.
-fn join_group(broker: &mut EmbeddedBrokerConfig, url: &Setting<String>) -> Result<String, &'static str> {
-    const EXPECTED: &str = "expected `peer://GROUP/NAME`, with names of letters, digits, `.`, `_` and `-`";
-    let (address, options) = url.value.split_at(url.value.find('?').unwrap_or(url.value.len()));
-    let (group, name) = address.strip_prefix("peer://").and_then(|it| it.split_once('/')).ok_or(EXPECTED)?;
+fn join_group(
+    broker: &mut EmbeddedBrokerConfig,
+    url: &Setting<String>,
+) -> Result<String, &'static str> {
+    const EXPECTED: &str =
+        "expected `peer://GROUP/NAME`, with names of letters, digits, `.`, `_` and `-`";
+    let (address, options) = url
+        .value
+        .split_at(url.value.find('?').unwrap_or(url.value.len()));
+    let (group, name) = address
+        .strip_prefix("peer://")
+        .and_then(|it| it.split_once('/'))
+        .ok_or(EXPECTED)?;
     if !is_valid_name(group) || !is_valid_name(name) {
         return Err(EXPECTED);
     }
@@ -47,7 +56,9 @@ fn join_group(broker: &mut EmbeddedBrokerConfig, url: &Setting<String>) -> Resul
         if discovery.value == agent && broker.name == name && broker.bridges.get(BRIDGE).is_some() {
             return Ok(local_url);
         }
-        return Err("a `peer:` URL cannot be combined with `broker.discovery` or a different `peer:` URL");
+        return Err(
+            "a `peer:` URL cannot be combined with `broker.discovery` or a different `peer:` URL",
+        );
     }
     if broker.explicit.get("name").is_some() && broker.name != name {
         return Err("the name in a `peer:` URL must equal `broker.name`");
@@ -56,27 +67,41 @@ fn join_group(broker: &mut EmbeddedBrokerConfig, url: &Setting<String>) -> Resul
         return Err("a `peer:` URL cannot be combined with `broker.bridges.peers`");
     }
     if !broker.network.allow_anonymous {
-        return Err("a peer shares its messages with the whole network; set `broker.allow_anonymous = true`");
+        return Err(
+            "a peer shares its messages with the whole network; set `broker.allow_anonymous = true`",
+        );
     }
     let location = &url.location;
     broker.name = name.to_owned();
     if broker.listen.is_none() {
         let value = vec!["tcp://0.0.0.0:0".to_owned()];
-        broker.listen = Some(Setting { value, location: location.clone() });
+        broker.listen = Some(Setting {
+            value,
+            location: location.clone(),
+        });
     }
     let bridge = BridgeConfig {
         name: BRIDGE.to_owned(),
         location: location.clone(),
-        url: Setting { value: format!("discovery:({agent})"), location: location.clone() },
+        url: Setting {
+            value: format!("discovery:({agent})"),
+            location: location.clone(),
+        },
         direction: BridgeDirection::Outbound,
-        destinations: [Destination::queue(">"), Destination::topic(">")].into_iter().flatten().collect(),
+        destinations: [Destination::queue(">"), Destination::topic(">")]
+            .into_iter()
+            .flatten()
+            .collect(),
         excluded_destinations: Vec::new(),
         static_destinations: Vec::new(),
         max_hops: 1,
         prefetch: 100,
     };
     broker.bridges.0.push((BRIDGE.to_owned(), bridge));
-    broker.discovery = Some(Setting { value: agent, location: location.clone() });
+    broker.discovery = Some(Setting {
+        value: agent,
+        location: location.clone(),
+    });
     Ok(local_url)
 }
 
@@ -88,13 +113,29 @@ mod tests {
     #[test]
     fn conflicting_or_malformed_peer_url_is_rejected() {
         for (url, keys, reason) in [
-            ("peer://shop", "allow_anonymous = true", "expected `peer://GROUP/NAME`"),
-            ("peer://shop/a", "name = 'a'", "set `broker.allow_anonymous = true`"),
+            (
+                "peer://shop",
+                "allow_anonymous = true",
+                "expected `peer://GROUP/NAME`",
+            ),
+            (
+                "peer://shop/a",
+                "name = 'a'",
+                "set `broker.allow_anonymous = true`",
+            ),
             ("peer://shop/a", "name = 'b'", "must equal `broker.name`"),
-            ("peer://shop/a", "discovery = 'multicast://default'", "cannot be combined"),
+            (
+                "peer://shop/a",
+                "discovery = 'multicast://default'",
+                "cannot be combined",
+            ),
         ] {
             let text = format!("connection_factories.default.url = '{url}'\n[broker]\n{keys}");
-            let error = Document::from_text("config.toml", &text).unwrap().read(&[]).unwrap_err().to_string();
+            let error = Document::from_text("config.toml", &text)
+                .unwrap()
+                .read(&[])
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(reason), "{error}");
         }
     }

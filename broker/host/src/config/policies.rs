@@ -27,11 +27,16 @@ pub struct PolicyConfig {
     #[key(positive)]
     pub max_messages: Option<u32>,
     /// The action for a send to a full destination.
-    #[key(default = "block", equivalent = "`producerFlowControl`, `sendFailIfNoSpace`")]
+    #[key(
+        default = "block",
+        equivalent = "`producerFlowControl`, `sendFailIfNoSpace`"
+    )]
     pub full_policy: FullPolicyConfig,
     /// Number of recent messages that each matching topic keeps in memory for retroactive consumers.
     #[key(default = 0)]
-    #[key(equivalent = "`fixedCountSubscriptionRecoveryPolicy`, `lastImageSubscriptionRecoveryPolicy`")]
+    #[key(
+        equivalent = "`fixedCountSubscriptionRecoveryPolicy`, `lastImageSubscriptionRecoveryPolicy`"
+    )]
     pub retained_messages: u32,
     /// Number of messages kept for a non-durable topic subscriber in addition to its prefetch. Older messages are
     /// dropped.

@@ -61,7 +61,10 @@ impl Limits {
             Resource::Schedules => self.schedules.map(u64::from),
             Resource::BufferedBytes => self.buffered_bytes,
         };
-        Resource::ALL.into_iter().filter_map(|resource| Some((resource, limit(resource)?))).collect()
+        Resource::ALL
+            .into_iter()
+            .filter_map(|resource| Some((resource, limit(resource)?)))
+            .collect()
     }
 }
 
@@ -69,9 +72,15 @@ impl QuotasConfig {
     /// Returns the limits that the table sets.
     #[must_use]
     pub fn quotas(&self) -> Quotas {
-        let groups =
-            self.groups.iter().map(|(name, limits)| (name.to_owned(), limits.by_resource())).collect();
-        Quotas { limits: self.limits.by_resource(), groups }
+        let groups = self
+            .groups
+            .iter()
+            .map(|(name, limits)| (name.to_owned(), limits.by_resource()))
+            .collect();
+        Quotas {
+            limits: self.limits.by_resource(),
+            groups,
+        }
     }
 }
 

@@ -40,6 +40,9 @@ pub struct VirtualTopicConfig {
     #[key(default = "Consumer.*.", equivalent = "`prefix`")]
     pub prefix: Setting<String>,
     /// Whether a consumer queue gets only the messages that match the selector of one of its past or present consumers.
-    #[key(default = false, equivalent = "`selectorAware` with `virtualSelectorCacheBrokerPlugin`")]
+    #[key(
+        default = false,
+        equivalent = "`selectorAware` with `virtualSelectorCacheBrokerPlugin`"
+    )]
     pub selector_aware: bool,
 }

@@ -16,7 +16,14 @@ const MIN_SEGMENTS: u64 = 12;
 const DEFAULT_SEGMENTS: u64 = 32;
 const PAGE_BYTES: u64 = 4096;
 /// The names of the files and subdirectories that the store reserves in its directory.
-const RESERVED_NAMES: [&str; 6] = ["lock", "attempts", "journal", "kr-store", "tmp-storage", "replication"];
+const RESERVED_NAMES: [&str; 6] = [
+    "lock",
+    "attempts",
+    "journal",
+    "kr-store",
+    "tmp-storage",
+    "replication",
+];
 
 /// The message store settings.
 #[derive(Clone, Debug, PartialEq, Table)]
@@ -28,7 +35,10 @@ pub struct StoreConfig {
     pub explicit: ExplicitKeys,
     /// The database in which the broker stores messages: `postgres://…`, `mysql://…` or `sqlite:FILE`. Requires
     /// the Cargo feature for the database. If unset, the broker uses its journal.
-    #[key(expects = "a database URL", equivalent = "`jdbcPersistenceAdapter`, `dataSource`")]
+    #[key(
+        expects = "a database URL",
+        equivalent = "`jdbcPersistenceAdapter`, `dataSource`"
+    )]
     pub url: Option<Setting<String>>,
     /// Whether a journal in `data_directory` confirms writes, and only unconsumed messages are written to the
     /// database at each checkpoint. Cannot be combined with `broker.standby`.
@@ -55,7 +65,11 @@ pub struct StoreConfig {
     pub ack_sync: bool,
     /// Amount of new journal data that triggers an index checkpoint. Recovery replays the journal from the last
     /// checkpoint.
-    #[key(default = "256MiB", positive, expects = "a positive size such as \"256MiB\"")]
+    #[key(
+        default = "256MiB",
+        positive,
+        expects = "a positive size such as \"256MiB\""
+    )]
     pub checkpoint_size: u64,
     /// Maximum time between checkpoints. Journal segments that are no longer needed are then reused or archived.
     #[key(default = "30s", kind = KeyKind::DurationOrMilliseconds { min: 1 })]
@@ -80,11 +94,14 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// Determines the effective `max_file_length`, and checks that `store_limit` has room for enough segments.
     pub(super) fn fit_segments(&mut self, broker: &TableReader<'_>, is_replicated: bool) {
-        let Some(limit) = self.store_limit else { return };
+        let Some(limit) = self.store_limit else {
+            return;
+        };
         // The members of a cluster exchange segments, and can have different limits.
         if self.explicit.get("max_file_length").is_none() && !is_replicated {
-            self.max_file_length =
-                self.max_file_length.min(limit / DEFAULT_SEGMENTS / PAGE_BYTES * PAGE_BYTES);
+            self.max_file_length = self
+                .max_file_length
+                .min(limit / DEFAULT_SEGMENTS / PAGE_BYTES * PAGE_BYTES);
         }
         let minimum = min_store_limit(self.max_file_length);
         if limit < minimum {
@@ -93,7 +110,10 @@ impl StoreConfig {
                 size(self.max_file_length),
                 size(minimum)
             );
-            broker.report(ConfigError::invalid(broker.nested_location(&["store", "store_limit"]), reason));
+            broker.report(ConfigError::invalid(
+                broker.nested_location(&["store", "store_limit"]),
+                reason,
+            ));
             self.store_limit = None;
         }
     }
@@ -102,7 +122,9 @@ impl StoreConfig {
 /// Returns whether `archive` can be used as the archive directory. A relative path must not refer to the
 /// store directory itself or start with one of the [`RESERVED_NAMES`].
 fn is_valid_archive_path(archive: &str) -> bool {
-    let mut components = Path::new(archive).components().filter(|component| *component != Component::CurDir);
+    let mut components = Path::new(archive)
+        .components()
+        .filter(|component| *component != Component::CurDir);
     match components.next() {
         None => false,
         Some(Component::Normal(first)) => RESERVED_NAMES.iter().all(|reserved| first != *reserved),

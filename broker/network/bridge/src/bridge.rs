@@ -65,11 +65,16 @@ impl Bridge {
     ///
     /// # Errors
     /// Fails if `source` is unavailable or rejects a subscription, or if the bridge is already running.
-    pub async fn prepare(source: Peer, target: Peer, options: BridgeOptions) -> Result<(), JmsError> {
+    pub async fn prepare(
+        source: Peer,
+        target: Peer,
+        options: BridgeOptions,
+    ) -> Result<(), JmsError> {
         if !options.has_static_topics() {
             return Ok(());
         }
-        let (settings, (sender, _inputs)) = (Settings::new(source, target, options), unbounded_channel());
+        let (settings, (sender, _inputs)) =
+            (Settings::new(source, target, options), unbounded_channel());
         let (source, ..) = Box::pin(open_source(&settings, 1, sender)).await?;
         source.submit(Command::Close).await?;
         Ok(())
@@ -88,8 +93,16 @@ impl Bridge {
             counters: Arc::default(),
         };
         let stop = CancellationToken::new();
-        let task = run(Settings::new(source, target, options), status.clone(), stop.clone());
-        Self { status, stop, task: AbortOnDropHandle::new(tokio::spawn(task.instrument(span))) }
+        let task = run(
+            Settings::new(source, target, options),
+            status.clone(),
+            stop.clone(),
+        );
+        Self {
+            status,
+            stop,
+            task: AbortOnDropHandle::new(tokio::spawn(task.instrument(span))),
+        }
     }
 
     /// Returns a view of the bridge's state.
@@ -111,13 +124,21 @@ impl Bridge {
 async fn run(settings: Settings, status: BridgeStatus, stop: CancellationToken) {
     let mut delay = INITIAL_RECONNECT_DELAY;
     for attempt in 1.. {
-        let Some(opened) = stop.run_until_cancelled(Link::open(&settings, attempt)).await else { return };
+        let Some(opened) = stop
+            .run_until_cancelled(Link::open(&settings, attempt))
+            .await
+        else {
+            return;
+        };
         let opened_at = Instant::now();
         let result = match opened {
             Ok(link) => {
                 *status.problem.lock() = Some(CONNECTING.to_owned());
                 tracing::info!("bridge connected");
-                link.run(&stop, &status.counters, |problem| *status.problem.lock() = problem).await
+                link.run(&stop, &status.counters, |problem| {
+                    *status.problem.lock() = problem
+                })
+                .await
             }
             Err(error) => Err(error),
         };

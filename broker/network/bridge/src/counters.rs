@@ -28,8 +28,14 @@ const REASONS: [(&str, &str); 7] = [
     ("hop_limit", "it has crossed `max_hops` bridges"),
     ("already_visited", "it came from the target"),
     ("other_route", "an overlapping subscription forwards it"),
-    ("requester_gone", "the requester has deleted its temporary destination"),
-    ("dead_lettered", "the target rejected it, so it is dead-lettered"),
+    (
+        "requester_gone",
+        "the requester has deleted its temporary destination",
+    ),
+    (
+        "dead_lettered",
+        "the target rejected it, so it is dead-lettered",
+    ),
     ("retried", "the target rejected it, so it is sent again"),
 ];
 
@@ -50,7 +56,12 @@ impl Counters {
     }
 
     /// Counts one message. Logs a warning if the target returned an `error`.
-    pub(crate) fn record(&self, reason: Reason, destination: &Destination, error: Option<&ProviderError>) {
+    pub(crate) fn record(
+        &self,
+        reason: Reason,
+        destination: &Destination,
+        error: Option<&ProviderError>,
+    ) {
         let total = {
             let (count, logged_at) = &mut self.reasons.lock()[reason as usize];
             *count += 1;
@@ -65,12 +76,18 @@ impl Counters {
             Some(error) => {
                 tracing::warn!(%destination, reason, total, %error, "bridge cannot forward a message: {explanation}");
             }
-            None => tracing::info!(%destination, reason, total, "bridge skipped a message: {explanation}"),
+            None => {
+                tracing::info!(%destination, reason, total, "bridge skipped a message: {explanation}")
+            }
         }
     }
 
     pub(crate) fn snapshot(&self) -> Vec<(&'static str, u64)> {
         let counts = *self.reasons.lock();
-        REASONS.into_iter().zip(counts).map(|((label, _), (count, _))| (label, count)).collect()
+        REASONS
+            .into_iter()
+            .zip(counts)
+            .map(|((label, _), (count, _))| (label, count))
+            .collect()
     }
 }

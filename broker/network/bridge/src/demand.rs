@@ -80,9 +80,12 @@ impl Consumers {
                 self.open.insert(Arc::clone(&consumer.id), consumer);
             }
             Advisory::ConsumerClosed { id } => {
-                let closed =
-                    self.open.remove(&id).filter(|it| provenance::next_broker(&it.connection_id).is_none());
-                self.recently_closed.extend(closed.map(|it| ((it.destination, it.selector), now)));
+                let closed = self
+                    .open
+                    .remove(&id)
+                    .filter(|it| provenance::next_broker(&it.connection_id).is_none());
+                self.recently_closed
+                    .extend(closed.map(|it| ((it.destination, it.selector), now)));
             }
             _ => {}
         }
@@ -91,7 +94,10 @@ impl Consumers {
     /// Removes the `recently_closed` entries that are at least [`REPLAY_DELAY`] old. Returns whether any were
     /// removed.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
-        self.recently_closed.extract_if(|_, closed_at| now - *closed_at >= REPLAY_DELAY).count() > 0
+        self.recently_closed
+            .extract_if(|_, closed_at| now - *closed_at >= REPLAY_DELAY)
+            .count()
+            > 0
     }
 
     /// Returns the distance to each consumer, in bridge hops, grouped by destination and selector. Ignores
@@ -99,7 +105,10 @@ impl Consumers {
     fn interests(&self, excluded: &str) -> HashMap<Interest<'_>, Vec<u8>> {
         let mut interests = HashMap::<_, Vec<_>>::new();
         for consumer in self.open.values() {
-            let selector = consumer.selector.as_deref().filter(|selector| !selector.trim().is_empty());
+            let selector = consumer
+                .selector
+                .as_deref()
+                .filter(|selector| !selector.trim().is_empty());
             let (selector, distance) = match provenance::next_broker(&consumer.connection_id) {
                 Some(broker) if broker == excluded => continue,
                 Some(_) => (
@@ -109,7 +118,10 @@ impl Consumers {
                 None => (selector, consumer.is_network.into()),
             };
             for member in consumer.destination.members() {
-                interests.entry((member, selector)).or_default().push(distance);
+                interests
+                    .entry((member, selector))
+                    .or_default()
+                    .push(distance);
             }
         }
         interests
@@ -117,28 +129,47 @@ impl Consumers {
 }
 
 pub(crate) fn static_queue_routes(settings: &Settings) -> impl Iterator<Item = Route> {
-    let destinations = settings.options.static_destinations.iter().flat_map(Destination::members);
+    let destinations = settings
+        .options
+        .static_destinations
+        .iter()
+        .flat_map(Destination::members);
     destinations.filter(|it| !it.is_topic()).map(|destination| {
-        let selector = provenance::may_visit_selector(&settings.target.name, settings.options.max_hops);
-        Route { destination, selector: Some(selector), distance: 1, kind: RouteKind::Static }
+        let selector =
+            provenance::may_visit_selector(&settings.target.name, settings.options.max_hops);
+        Route {
+            destination,
+            selector: Some(selector),
+            distance: 1,
+            kind: RouteKind::Static,
+        }
     })
 }
 
 /// Returns the routes that are needed to forward messages to the consumers on the `target` broker. If the
 /// `source` broker has a nearer consumer for a queue, that queue's route forwards only locally produced
 /// messages.
-pub(crate) fn dynamic_routes(settings: &Settings, source: &Consumers, target: &Consumers) -> HashSet<Route> {
+pub(crate) fn dynamic_routes(
+    settings: &Settings,
+    source: &Consumers,
+    target: &Consumers,
+) -> HashSet<Route> {
     let mut competitors = source.interests(&settings.target.name);
     for (destination, selector) in source.recently_closed.keys() {
-        competitors.entry((destination.clone(), selector.as_deref())).or_default().push(0);
+        competitors
+            .entry((destination.clone(), selector.as_deref()))
+            .or_default()
+            .push(0);
     }
     let mut routes = HashSet::new();
     for ((destination, selector), distances) in target.interests(&settings.source.name) {
         if !settings.options.is_dynamic(&destination) {
             continue;
         }
-        let distances =
-            distances.into_iter().filter(|distance| *distance < settings.options.max_hops).map(|it| it + 1);
+        let distances = distances
+            .into_iter()
+            .filter(|distance| *distance < settings.options.max_hops)
+            .map(|it| it + 1);
         let route = |selector, distance| Route {
             destination: destination.clone(),
             selector,
@@ -149,17 +180,23 @@ pub(crate) fn dynamic_routes(settings: &Settings, source: &Consumers, target: &C
             // Replacing a subscription would drop its backlog, so each distance has its own.
             routes.extend(distances.map(|distance| route(None, distance)));
         } else if let Some(distance) = distances.min() {
-            let has_nearer_consumer = competitors.iter().any(|((other, other_selector), distances)| {
-                other.includes(&destination)
-                    && (other_selector.is_none() || *other_selector == selector)
-                    && distances.iter().any(|other| *other < distance)
-            });
+            let has_nearer_consumer =
+                competitors
+                    .iter()
+                    .any(|((other, other_selector), distances)| {
+                        other.includes(&destination)
+                            && (other_selector.is_none() || *other_selector == selector)
+                            && distances.iter().any(|other| *other < distance)
+                    });
             let own = if has_nearer_consumer {
                 provenance::local_selector()
             } else {
                 provenance::replay_selector()
             };
-            routes.insert(route(Some(provenance::with_consumer_selector(own, selector)), distance));
+            routes.insert(route(
+                Some(provenance::with_consumer_selector(own, selector)),
+                distance,
+            ));
         }
     }
     routes
@@ -175,23 +212,37 @@ mod tests {
 
     #[test]
     fn forwarded_messages_are_forwarded_again_only_after_the_replay_delay() {
-        let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
+        let peer =
+            |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
         let settings = Settings::new(peer("a"), peer("b"), BridgeOptions::default());
         let opened = Advisory::ConsumerOpened(ConsumerDetails::new(
             "ID:client:1:1".into(),
             "ID:client".into(),
             Destination::queue("work").unwrap(),
         ));
-        let (mut source, mut target, start) = (Consumers::default(), Consumers::default(), Instant::now());
+        let (mut source, mut target, start) =
+            (Consumers::default(), Consumers::default(), Instant::now());
         target.apply(opened.clone(), start);
         source.apply(opened, start);
-        source.apply(Advisory::ConsumerClosed { id: "ID:client:1:1".into() }, start);
-        for (elapsed, expected) in
-            [(REPLAY_DELAY / 2, provenance::local_selector()), (REPLAY_DELAY, provenance::replay_selector())]
-        {
+        source.apply(
+            Advisory::ConsumerClosed {
+                id: "ID:client:1:1".into(),
+            },
+            start,
+        );
+        for (elapsed, expected) in [
+            (REPLAY_DELAY / 2, provenance::local_selector()),
+            (REPLAY_DELAY, provenance::replay_selector()),
+        ] {
             source.expire(start + elapsed);
             let routes = dynamic_routes(&settings, &source, &target);
-            assert_eq!(routes.into_iter().map(|route| route.selector).collect::<Vec<_>>(), [Some(expected)]);
+            assert_eq!(
+                routes
+                    .into_iter()
+                    .map(|route| route.selector)
+                    .collect::<Vec<_>>(),
+                [Some(expected)]
+            );
         }
     }
 }

@@ -38,15 +38,29 @@ type Demand = (Destination, u8);
 
 impl Route {
     fn durable(topic: Destination) -> Self {
-        Self { destination: topic, selector: None, distance: 1, kind: RouteKind::Durable }
+        Self {
+            destination: topic,
+            selector: None,
+            distance: 1,
+            kind: RouteKind::Durable,
+        }
     }
 
     fn marker(destination: Destination, distance: u8) -> Self {
-        Self { destination, selector: Some("1 = 0".to_owned()), distance, kind: RouteKind::Marker }
+        Self {
+            destination,
+            selector: Some("1 = 0".to_owned()),
+            distance,
+            kind: RouteKind::Marker,
+        }
     }
 
     /// Returns the name of the route's durable subscription, or `None` if the route is not durable.
-    pub(crate) fn subscription_name(&self, id: SubscriptionId, options: &BridgeOptions) -> Option<String> {
+    pub(crate) fn subscription_name(
+        &self,
+        id: SubscriptionId,
+        options: &BridgeOptions,
+    ) -> Option<String> {
         match self.kind {
             RouteKind::Durable => Some(format!("messages-{id}")),
             RouteKind::Marker if self.destination.is_topic() => {
@@ -77,10 +91,15 @@ impl Route {
         }
         let (id, route) = match name.splitn(5, '-').collect::<Vec<_>>()[..] {
             ["messages", id] => (id, Self::durable(topic.clone())),
-            ["demand", id, "hops", distance] => (id, Self::marker(topic.clone(), distance.parse().ok()?)),
+            ["demand", id, "hops", distance] => {
+                (id, Self::marker(topic.clone(), distance.parse().ok()?))
+            }
             ["demand", id, "hops", distance, group] => {
-                let prefix =
-                    if group.ends_with('.') { group.to_owned() } else { format!("Consumer.{group}.") };
+                let prefix = if group.ends_with('.') {
+                    group.to_owned()
+                } else {
+                    format!("Consumer.{group}.")
+                };
                 let queue = Destination::queue(&format!("{prefix}{}", topic.name())).ok()?;
                 if !queue.is_physical() || options.virtual_topic(&queue).as_ref() != Some(topic) {
                     return None;
@@ -100,19 +119,35 @@ pub(crate) fn stored_routes(
     options: &BridgeOptions,
 ) -> BTreeMap<SubscriptionId, Route> {
     let own = listed.iter().filter(|it| it.client_id.is_none());
-    own.filter_map(|it| Route::from_subscription(&it.name, &it.destination, options)).collect()
+    own.filter_map(|it| Route::from_subscription(&it.name, &it.destination, options))
+        .collect()
 }
 
 fn consumer_queues(listed: &[ListedSubscription]) -> HashSet<Destination> {
-    listed.iter().filter(|it| !it.destination.is_topic()).map(|it| it.destination.clone()).collect()
+    listed
+        .iter()
+        .filter(|it| !it.destination.is_topic())
+        .map(|it| it.destination.clone())
+        .collect()
 }
 
 /// Returns the consumer queues that no bridge has marked, which therefore belong to applications.
-fn application_queues(listed: &[ListedSubscription], options: &BridgeOptions) -> HashSet<Destination> {
+fn application_queues(
+    listed: &[ListedSubscription],
+    options: &BridgeOptions,
+) -> HashSet<Destination> {
     let mut queues = consumer_queues(listed);
-    for ListedSubscription { client_id, name, destination } in listed {
-        let is_bridge = client_id.as_ref().is_none_or(|owner| provenance::next_broker(owner).is_some());
-        if is_bridge && let Some((_, route)) = Route::from_subscription(name, destination, options) {
+    for ListedSubscription {
+        client_id,
+        name,
+        destination,
+    } in listed
+    {
+        let is_bridge = client_id
+            .as_ref()
+            .is_none_or(|owner| provenance::next_broker(owner).is_some());
+        if is_bridge && let Some((_, route)) = Route::from_subscription(name, destination, options)
+        {
             queues.remove(&route.destination);
         }
     }
@@ -142,7 +177,9 @@ impl<'a> DurableDemand<'a> {
     /// Creates the state of a new link from the subscriptions of its `source`.
     pub(crate) fn new(settings: &'a Settings, source: &[ListedSubscription]) -> Self {
         let queues = consumer_queues(source);
-        let marked = stored_routes(source, &settings.options).into_values().map(|route| route.destination);
+        let marked = stored_routes(source, &settings.options)
+            .into_values()
+            .map(|route| route.destination);
         Self {
             settings,
             listed: None,
@@ -177,7 +214,10 @@ impl<'a> DurableDemand<'a> {
             }) => {
                 let mut has_added = false;
                 for demand in self.demand_of(connection_id, name, destination) {
-                    let is_listed = self.listed.as_ref().is_some_and(|listed| listed.contains(&demand));
+                    let is_listed = self
+                        .listed
+                        .as_ref()
+                        .is_some_and(|listed| listed.contains(&demand));
                     has_added |= self.advised.insert(demand) && !is_listed;
                 }
                 return has_added;
@@ -202,11 +242,20 @@ impl<'a> DurableDemand<'a> {
     pub(crate) fn on_listed(&mut self, target: &[ListedSubscription]) {
         self.target_queues = consumer_queues(target);
         let mut listed = HashSet::new();
-        for ListedSubscription { client_id, name, destination } in target {
+        for ListedSubscription {
+            client_id,
+            name,
+            destination,
+        } in target
+        {
             let Some(owner) = client_id else { continue };
             listed.extend(self.demand_of(owner, name, destination));
         }
-        listed.extend(application_queues(target, &self.settings.options).into_iter().map(|queue| (queue, 0)));
+        listed.extend(
+            application_queues(target, &self.settings.options)
+                .into_iter()
+                .map(|queue| (queue, 0)),
+        );
         self.listed = Some(listed);
         self.superseded.clear();
     }
@@ -215,7 +264,11 @@ impl<'a> DurableDemand<'a> {
     fn demand_of(&self, owner: &str, name: &str, topics: &Destination) -> Vec<Demand> {
         let Some(next_broker) = provenance::next_broker(owner) else {
             let distance = name.starts_with(NETWORK_CONNECTOR_PREFIX).into();
-            return topics.members().filter(Destination::is_topic).map(|topic| (topic, distance)).collect();
+            return topics
+                .members()
+                .filter(Destination::is_topic)
+                .map(|topic| (topic, distance))
+                .collect();
         };
         match Route::from_subscription(name, topics, &self.settings.options) {
             Some((_, route))
@@ -230,10 +283,21 @@ impl<'a> DurableDemand<'a> {
     /// Returns the durable routes that the static topics and the known demand need.
     pub(crate) fn routes(&mut self) -> HashSet<Route> {
         let options = &self.settings.options;
-        let static_topics = options.static_destinations.iter().flat_map(Destination::members);
-        let mut nearest: HashMap<_, u8> =
-            static_topics.filter(Destination::is_topic).map(|topic| (topic, 1)).collect();
-        for (wanted, distance) in self.listed.iter().flatten().chain(&self.advised).chain(&self.superseded) {
+        let static_topics = options
+            .static_destinations
+            .iter()
+            .flat_map(Destination::members);
+        let mut nearest: HashMap<_, u8> = static_topics
+            .filter(Destination::is_topic)
+            .map(|topic| (topic, 1))
+            .collect();
+        for (wanted, distance) in self
+            .listed
+            .iter()
+            .flatten()
+            .chain(&self.advised)
+            .chain(&self.superseded)
+        {
             if *distance < options.max_hops
                 && let Some(destination) = options.durable_source(wanted)
             {
@@ -267,7 +331,9 @@ impl<'a> DurableDemand<'a> {
 
 /// Returns whether `route` is the marker of a consumer queue that the source must have.
 pub(crate) fn needs_queue(route: &Route) -> bool {
-    route.kind == RouteKind::Marker && !route.destination.is_topic() && route.distance != UNREACHABLE
+    route.kind == RouteKind::Marker
+        && !route.destination.is_topic()
+        && route.distance != UNREACHABLE
 }
 
 #[cfg(test)]
@@ -281,12 +347,14 @@ mod tests {
 
     #[test]
     fn list_does_not_remove_demand_that_was_advised_after_its_request() {
-        let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
+        let peer =
+            |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
         let settings = Settings::new(peer("a"), peer("b"), BridgeOptions::default());
         let topic = Destination::topic("prices").unwrap();
         let mut demand = DurableDemand::new(&settings, &[]);
         demand.on_list_requested();
-        let mut details = ConsumerDetails::new("ID:client:1:1".into(), "ID:client".into(), topic.clone());
+        let mut details =
+            ConsumerDetails::new("ID:client:1:1".into(), "ID:client".into(), topic.clone());
         details.client_id = Some("billing".into());
         details.subscription_name = Some("audit".into());
         assert!(demand.apply(&Advisory::ConsumerOpened(details)));
@@ -302,14 +370,22 @@ mod tests {
 
     #[test]
     fn consumer_queue_is_marked_on_the_source_only_if_the_bridge_creates_it() {
-        let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
+        let peer =
+            |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
         let settings = Settings::new(peer("a"), peer("b"), BridgeOptions::default());
         let queue = Destination::queue("Consumer.billing.VirtualTopic.orders").unwrap();
-        let listed = [ListedSubscription { client_id: None, name: "".into(), destination: queue.clone() }];
+        let listed = [ListedSubscription {
+            client_id: None,
+            name: "".into(),
+            destination: queue.clone(),
+        }];
         for (source, is_marked) in [(&listed[..], false), (&[], true)] {
             let mut demand = DurableDemand::new(&settings, source);
             demand.on_listed(&listed);
-            assert_eq!(demand.routes().contains(&Route::marker(queue.clone(), 1)), is_marked);
+            assert_eq!(
+                demand.routes().contains(&Route::marker(queue.clone(), 1)),
+                is_marked
+            );
         }
     }
 
@@ -319,23 +395,42 @@ mod tests {
         let [queue, custom] = ["Consumer.eu-billing.", "Sub.eu-billing."]
             .map(|prefix| Destination::queue(&format!("{prefix}VirtualTopic.orders")).unwrap());
         let topics = DestinationPattern::topic(">").unwrap();
-        let names = VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: false };
-        let options = BridgeOptions { virtual_topics: vec![names], ..BridgeOptions::default() };
+        let names = VirtualTopics {
+            topics,
+            prefix: "Sub.*.".to_owned(),
+            is_selector_aware: false,
+        };
+        let options = BridgeOptions {
+            virtual_topics: vec![names],
+            ..BridgeOptions::default()
+        };
         for route in [
             Route::durable(topic.clone()),
             Route::marker(topic.clone(), 2),
             Route::marker(queue, 1),
             Route::marker(custom, 1),
         ] {
-            let name = route.subscription_name(SubscriptionId(7), &options).unwrap();
-            assert_eq!(Route::from_subscription(&name, &topic, &options), Some((SubscriptionId(7), route)));
+            let name = route
+                .subscription_name(SubscriptionId(7), &options)
+                .unwrap();
+            assert_eq!(
+                Route::from_subscription(&name, &topic, &options),
+                Some((SubscriptionId(7), route))
+            );
         }
         assert_eq!(Route::from_subscription("messages", &topic, &options), None);
         for group in ["*", "a.b", "a,b", "Sub.*.", "Other.a."] {
             let name = format!("demand-7-hops-1-{group}");
-            assert_eq!(Route::from_subscription(&name, &topic, &options), None, "{name}");
+            assert_eq!(
+                Route::from_subscription(&name, &topic, &options),
+                None,
+                "{name}"
+            );
         }
         let composite = Destination::topic("a,b").unwrap();
-        assert_eq!(Route::from_subscription("demand-7-hops-0", &composite, &options), None);
+        assert_eq!(
+            Route::from_subscription("demand-7-hops-0", &composite, &options),
+            None
+        );
     }
 }

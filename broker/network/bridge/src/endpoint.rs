@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{
-    Ack, AckKind, Capability, Command, ConnectOptions, Credit, Cursor, DeliverySink, Dispatch, Event,
-    ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
+    Ack, AckKind, Capability, Command, ConnectOptions, Credit, Cursor, DeliverySink, Dispatch,
+    Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
     SubscriptionOptions,
 };
 use corriere_core::{
-    AcknowledgeMode, ConnectionId, Destination, DestinationKind, JmsError, Message, MessageId, ProducerId,
-    RedeliveryOverrides, Selector, SessionId, SubscriptionId,
+    AcknowledgeMode, ConnectionId, Destination, DestinationKind, JmsError, Message, MessageId,
+    ProducerId, RedeliveryOverrides, Selector, SessionId, SubscriptionId,
 };
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender, unbounded_channel};
 
@@ -19,7 +19,10 @@ use crate::demand::{Route, RouteKind};
 use crate::options::{BridgeOptions, Settings, Side};
 use crate::provenance;
 
-const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
+const ADVISORY_CREDIT: Credit = Credit::Window {
+    prefetch: 1_000,
+    extension: None,
+};
 /// The time that ActiveMQ gets to fill a prefetch window. It dispatches asynchronously, so a response does not
 /// prove that it has done so.
 const ACTIVEMQ_DISPATCH_TIME: Duration = Duration::from_secs(1);
@@ -87,12 +90,19 @@ impl Endpoint {
     ) -> Result<Self, JmsError> {
         let peer = settings.peer(side);
         let connection = provenance::connection_id(&peer.name);
-        let options = ConnectOptions { connection, client_id: None, ..peer.factory.connect_options() };
+        let options = ConnectOptions {
+            connection,
+            client_id: None,
+            ..peer.factory.connect_options()
+        };
         Self::open(settings, options, SessionId(1), side, inputs).await
     }
 
     /// Opens a connection for one [`Command::ListSubscriptions`].
-    pub(crate) async fn connect_for_listing(settings: &Settings, side: Side) -> Result<Self, JmsError> {
+    pub(crate) async fn connect_for_listing(
+        settings: &Settings,
+        side: Side,
+    ) -> Result<Self, JmsError> {
         let peer = settings.peer(side);
         let options = ConnectOptions {
             connection: provenance::connection_id(&peer.name),
@@ -111,7 +121,12 @@ impl Endpoint {
         session: SessionId,
         inputs: UnboundedSender<Input>,
     ) -> Result<Self, JmsError> {
-        let Settings { source, target, source_connection, .. } = settings;
+        let Settings {
+            source,
+            target,
+            source_connection,
+            ..
+        } = settings;
         let options = ConnectOptions {
             connection: source_connection.clone(),
             client_id: Some(provenance::client_id(&source.name, &target.name)),
@@ -129,15 +144,30 @@ impl Endpoint {
     ) -> Result<Self, JmsError> {
         let (id, weak_inputs) = (options.connection.clone(), inputs.downgrade());
         let provider = settings.peer(side).factory.provider()?;
-        let connection = provider.connect(options, Arc::new(Sink(side, inputs))).await?;
-        let endpoint =
-            Self { connection, id, session, side, options: settings.options.clone(), inputs: weak_inputs };
-        endpoint.submit(Command::OpenSession { session, mode: AcknowledgeMode::Individual }).await?;
+        let connection = provider
+            .connect(options, Arc::new(Sink(side, inputs)))
+            .await?;
+        let endpoint = Self {
+            connection,
+            id,
+            session,
+            side,
+            options: settings.options.clone(),
+            inputs: weak_inputs,
+        };
+        endpoint
+            .submit(Command::OpenSession {
+                session,
+                mode: AcknowledgeMode::Individual,
+            })
+            .await?;
         Ok(endpoint)
     }
 
     pub(crate) fn is_corriere(&self) -> bool {
-        self.connection.capabilities().has(Capability::BrokerRedelivery)
+        self.connection
+            .capabilities()
+            .has(Capability::BrokerRedelivery)
     }
 
     pub(crate) fn submit(&self, command: Command) -> Receipt {
@@ -152,9 +182,10 @@ impl Endpoint {
     ) -> Result<Receipt, JmsError> {
         let (kind, destination) = match route.subscription_name(subscription, &self.options) {
             // The marker of a consumer queue subscribes to the queue's topic.
-            Some(name) => {
-                (SubscriptionKind::Durable(name.into()), self.options.virtual_topic(&route.destination))
-            }
+            Some(name) => (
+                SubscriptionKind::Durable(name.into()),
+                self.options.virtual_topic(&route.destination),
+            ),
             None => (SubscriptionKind::Unnamed, None),
         };
         Ok(self.submit(Command::OpenSubscription(Box::new(Subscribe {
@@ -177,10 +208,20 @@ impl Endpoint {
     }
 
     /// Subscribes to advisory `topics`.
-    pub(crate) async fn watch(&self, subscription: SubscriptionId, topics: &str) -> Result<(), JmsError> {
+    pub(crate) async fn watch(
+        &self,
+        subscription: SubscriptionId,
+        topics: &str,
+    ) -> Result<(), JmsError> {
         let destination = Destination::topic(topics)?;
-        let route = Route { destination, selector: None, distance: 0, kind: RouteKind::Dynamic };
-        self.subscribe(subscription, &route, ADVISORY_CREDIT)?.await?;
+        let route = Route {
+            destination,
+            selector: None,
+            distance: 0,
+            kind: RouteKind::Dynamic,
+        };
+        self.subscribe(subscription, &route, ADVISORY_CREDIT)?
+            .await?;
         Ok(())
     }
 
@@ -194,7 +235,11 @@ impl Endpoint {
         let opened = self.subscribe(subscription, route, Credit::Explicit);
         async move {
             opened?.await?;
-            self.submit(Command::CloseSubscription { subscription, last_delivered: 0 }).await?;
+            self.submit(Command::CloseSubscription {
+                subscription,
+                last_delivered: 0,
+            })
+            .await?;
             Ok(())
         }
     }
@@ -208,12 +253,21 @@ impl Endpoint {
             is_confirmed &= drain().await.is_ok();
         }
         if let Some(inputs) = self.inputs.upgrade() {
-            _ = inputs.send(Input::Drained { subscription, is_confirmed });
+            _ = inputs.send(Input::Drained {
+                subscription,
+                is_confirmed,
+            });
         }
     }
 
     pub(crate) fn settle(&self, subscription: SubscriptionId, number: u64, kind: AckKind) {
-        let ack = Ack { subscription, first: number, last: number, kind, transaction: None };
+        let ack = Ack {
+            subscription,
+            first: number,
+            last: number,
+            kind,
+            transaction: None,
+        };
         self.connection.submit_oneway(Command::Acknowledge(ack));
     }
 
@@ -232,8 +286,13 @@ impl Endpoint {
 
     pub(crate) fn send(&self, producer: &mut Producer, mut message: Message) -> Receipt {
         producer.last_message.sequence += 1;
-        let repeatable = if self.is_corriere() { None } else { provenance::repeatable_id(&message) };
-        message.headers_mut().message_id = Some(repeatable.unwrap_or_else(|| producer.last_message.clone()));
+        let repeatable = if self.is_corriere() {
+            None
+        } else {
+            provenance::repeatable_id(&message)
+        };
+        message.headers_mut().message_id =
+            Some(repeatable.unwrap_or_else(|| producer.last_message.clone()));
         let message = Arc::new(message);
         self.submit(Command::Send(SendMessage {
             producer: producer.id,
@@ -244,10 +303,18 @@ impl Endpoint {
     }
 
     /// Creates a temporary queue whose name ends with `number`.
-    pub(crate) fn create_temporary_queue(&self, number: u64) -> Result<(Destination, Receipt), JmsError> {
-        let queue =
-            Destination::temporary(DestinationKind::TemporaryQueue, &format!("{}:{number}", self.id))?;
-        Ok((queue.clone(), self.submit(Command::CreateTemporary { destination: queue })))
+    pub(crate) fn create_temporary_queue(
+        &self,
+        number: u64,
+    ) -> Result<(Destination, Receipt), JmsError> {
+        let queue = Destination::temporary(
+            DestinationKind::TemporaryQueue,
+            &format!("{}:{number}", self.id),
+        )?;
+        Ok((
+            queue.clone(),
+            self.submit(Command::CreateTemporary { destination: queue }),
+        ))
     }
 }
 

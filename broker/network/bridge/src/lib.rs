@@ -12,8 +12,14 @@
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let rome = Peer::new("rome", ConnectionFactory::from_url("vm://rome")?)?;
-//! let milan = Peer::new("milan", ConnectionFactory::from_url("tcp://milan.example:61616")?)?;
-//! let options = BridgeOptions { destinations: vec!["queue://orders.>".parse()?], ..BridgeOptions::default() };
+//! let milan = Peer::new(
+//!     "milan",
+//!     ConnectionFactory::from_url("tcp://milan.example:61616")?,
+//! )?;
+//! let options = BridgeOptions {
+//!     destinations: vec!["queue://orders.>".parse()?],
+//!     ..BridgeOptions::default()
+//! };
 //! let bridge = Bridge::start(rome, milan, options);
 //! bridge.stop().await;
 //! # Ok(()) }

@@ -54,7 +54,14 @@ impl<'a> Link<'a> {
             source.watch(ADVISORIES, CONSUMER_TOPICS).await?;
             target.watch(ADVISORIES, CONSUMER_TOPICS).await?;
         }
-        Ok(Self { settings, source, target, inputs, demand, stored })
+        Ok(Self {
+            settings,
+            source,
+            target,
+            inputs,
+            demand,
+            stored,
+        })
     }
 
     /// Forwards messages until the link fails or `stop` is triggered. Once the source collects messages for all
@@ -66,13 +73,22 @@ impl<'a> Link<'a> {
         counters: &Counters,
         report: impl Fn(Option<String>),
     ) -> Result<(), JmsError> {
-        let Self { settings, source, target, mut inputs, mut demand, stored } = self;
+        let Self {
+            settings,
+            source,
+            target,
+            mut inputs,
+            mut demand,
+            stored,
+        } = self;
         let last_route = last_route(&stored);
-        let mut forwarder = Forwarder::new(settings, counters, [&source, &target], stored, last_route);
+        let mut forwarder =
+            Forwarder::new(settings, counters, [&source, &target], stored, last_route);
         for route in static_queue_routes(settings) {
             forwarder.open(route);
         }
-        let (mut source_consumers, mut target_consumers) = (Consumers::default(), Consumers::default());
+        let (mut source_consumers, mut target_consumers) =
+            (Consumers::default(), Consumers::default());
         let mut lister = Lister::new(settings, &target);
         let mut batch = Vec::new();
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
@@ -107,7 +123,10 @@ impl<'a> Link<'a> {
                     Input::Deliveries(Side::Target, deliveries) => {
                         (&target, &mut target_consumers, deliveries)
                     }
-                    Input::Drained { subscription, is_confirmed } => {
+                    Input::Drained {
+                        subscription,
+                        is_confirmed,
+                    } => {
                         forwarder.on_drained(subscription, is_confirmed);
                         continue;
                     }
@@ -122,8 +141,11 @@ impl<'a> Link<'a> {
                         continue;
                     }
                     endpoint.settle(ADVISORIES, dispatch.number, AckKind::Standard);
-                    let Some(advisory) = Advisory::from_message(&dispatch.message) else { continue };
-                    has_durable_demand_changed |= endpoint.side == Side::Target && demand.apply(&advisory);
+                    let Some(advisory) = Advisory::from_message(&dispatch.message) else {
+                        continue;
+                    };
+                    has_durable_demand_changed |=
+                        endpoint.side == Side::Target && demand.apply(&advisory);
                     consumers.apply(advisory, Instant::now());
                     has_demand_changed = true;
                 }
@@ -132,9 +154,16 @@ impl<'a> Link<'a> {
                 forwarder.set_durable_routes(demand.routes(), demand.is_complete());
             }
             if has_demand_changed {
-                forwarder.set_dynamic_routes(dynamic_routes(settings, &source_consumers, &target_consumers));
+                forwarder.set_dynamic_routes(dynamic_routes(
+                    settings,
+                    &source_consumers,
+                    &target_consumers,
+                ));
             }
-            if is_starting && (demand.is_complete() || lister.problem.is_some()) && !forwarder.is_opening() {
+            if is_starting
+                && (demand.is_complete() || lister.problem.is_some())
+                && !forwarder.is_opening()
+            {
                 (is_starting, is_report_due) = (false, true);
             }
             if is_report_due {
@@ -147,7 +176,9 @@ impl<'a> Link<'a> {
             source.submit(Command::Close).await?;
             Ok(())
         };
-        tokio::time::timeout(STOP_TIMEOUT, finish).await.unwrap_or(Ok(()))
+        tokio::time::timeout(STOP_TIMEOUT, finish)
+            .await
+            .unwrap_or(Ok(()))
     }
 }
 
@@ -160,7 +191,8 @@ pub(crate) async fn open_source(
 ) -> Result<(Endpoint, DurableDemand<'_>, BTreeMap<SubscriptionId, Route>), JmsError> {
     let source = Endpoint::connect_source(settings, SessionId(attempt), inputs).await?;
     let options = &settings.options;
-    let forwards_only_static_queues = options.destinations.is_empty() && !options.has_static_topics();
+    let forwards_only_static_queues =
+        options.destinations.is_empty() && !options.has_static_topics();
     let listed = match Box::pin(listing::list(settings, &source)).await {
         Ok(listed) => listed,
         // Such a bridge lists only to remove the subscriptions of an earlier configuration.
@@ -170,7 +202,10 @@ pub(crate) async fn open_source(
         }
         Err(error) => return Err(error),
     };
-    let (mut demand, mut stored) = (DurableDemand::new(settings, &listed), stored_routes(&listed, options));
+    let (mut demand, mut stored) = (
+        DurableDemand::new(settings, &listed),
+        stored_routes(&listed, options),
+    );
     // The source must retain the static topics even if the target has never been reachable.
     for route in demand.routes() {
         if !stored.values().any(|it| *it == route) {
@@ -200,7 +235,13 @@ impl<'a> Lister<'a> {
     const RETRY_DELAY: Duration = Duration::from_secs(2);
 
     fn new(settings: &'a Settings, target: &'a Endpoint) -> Self {
-        Self { settings, target, request: None, due: Instant::now(), problem: None }
+        Self {
+            settings,
+            target,
+            request: None,
+            due: Instant::now(),
+            problem: None,
+        }
     }
 
     fn request_if_due(&mut self, demand: &mut DurableDemand<'_>, now: Instant) {
@@ -220,7 +261,9 @@ impl<'a> Lister<'a> {
 
     /// Waits for the pending request. Returns `None` if it fails. Cancel safe.
     async fn next(&mut self) -> Option<Vec<ListedSubscription>> {
-        let Some(request) = &mut self.request else { return pending().await };
+        let Some(request) = &mut self.request else {
+            return pending().await;
+        };
         let outcome = request.await;
         self.request = None;
         match outcome {

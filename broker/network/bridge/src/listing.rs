@@ -25,15 +25,22 @@ pub(crate) async fn list(
     }
     let timed_out = || ProviderError::Remote {
         exception: ProviderError::CLIENT_SIDE.to_owned(),
-        reason: format!("no list of subscriptions within {TIMEOUT:?}; ActiveMQ needs `advisorySupport`"),
+        reason: format!(
+            "no list of subscriptions within {TIMEOUT:?}; ActiveMQ needs `advisorySupport`"
+        ),
     };
-    tokio::time::timeout(TIMEOUT, list_activemq(settings, endpoint)).await.map_err(|_| timed_out())?
+    tokio::time::timeout(TIMEOUT, list_activemq(settings, endpoint))
+        .await
+        .map_err(|_| timed_out())?
 }
 
 async fn request(endpoint: &Endpoint) -> Result<Vec<ListedSubscription>, JmsError> {
     match endpoint.submit(Command::ListSubscriptions).await? {
         Confirmation::Subscriptions(listed) => Ok(listed),
-        _ => Err(ProviderError::NotFound { resource: "list of subscriptions".to_owned() }.into()),
+        _ => Err(ProviderError::NotFound {
+            resource: "list of subscriptions".to_owned(),
+        }
+        .into()),
     }
 }
 
@@ -55,13 +62,19 @@ async fn list_activemq(
 }
 
 /// Asks on a new connection, because ActiveMQ lists its subscriptions during the login.
-async fn durable_subscriptions(settings: &Settings, side: Side) -> Result<Vec<ListedSubscription>, JmsError> {
+async fn durable_subscriptions(
+    settings: &Settings,
+    side: Side,
+) -> Result<Vec<ListedSubscription>, JmsError> {
     let helper = Endpoint::connect_for_listing(settings, side).await?;
     let mut listed = request(&helper).await?;
     helper.submit(Command::Close).await?;
     if side == Side::Source {
         // The bridge's own subscriptions must look as if its source connection had asked.
-        let own = Some(provenance::client_id(&settings.source.name, &settings.target.name));
+        let own = Some(provenance::client_id(
+            &settings.source.name,
+            &settings.target.name,
+        ));
         for subscription in &mut listed {
             if subscription.client_id == own {
                 subscription.client_id = None;

@@ -32,13 +32,19 @@ impl Peer {
     /// # Errors
     /// Fails unless the name consists of ASCII letters, digits, `.`, `_` and `-`.
     pub fn new(name: &str, factory: ConnectionFactory) -> Result<Self, InvalidName> {
-        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        if name.is_empty()
+            || !name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         {
             return Err(InvalidName(name.to_owned()));
         }
         // A broker lists the others of its network. The bridge would take one of them, or even its own source, for
         // the broker `name`, and give it the messages that were collected for that broker.
-        Ok(Self { name: name.to_owned(), factory: factory.ignoring_broker_lists() })
+        Ok(Self {
+            name: name.to_owned(),
+            factory: factory.ignoring_broker_lists(),
+        })
     }
 }
 
@@ -65,7 +71,10 @@ pub struct BridgeOptions {
 impl Default for BridgeOptions {
     fn default() -> Self {
         Self {
-            destinations: [Destination::queue(">"), Destination::topic(">")].into_iter().flatten().collect(),
+            destinations: [Destination::queue(">"), Destination::topic(">")]
+                .into_iter()
+                .flatten()
+                .collect(),
             excluded_destinations: Vec::new(),
             static_destinations: Vec::new(),
             max_hops: 1,
@@ -84,9 +93,11 @@ impl BridgeOptions {
         // The bridge can skip a topic message. It cannot skip a queue message, so the filters must allow every
         // queue that a wildcard can match.
         let is_allowed = if destination.is_topic() {
-            patterns(&self.destinations).any(overlaps) && !patterns(&self.excluded_destinations).any(covers)
+            patterns(&self.destinations).any(overlaps)
+                && !patterns(&self.excluded_destinations).any(covers)
         } else {
-            patterns(&self.destinations).any(covers) && !patterns(&self.excluded_destinations).any(overlaps)
+            patterns(&self.destinations).any(covers)
+                && !patterns(&self.excluded_destinations).any(overlaps)
         };
         is_allowed && !is_advisory_topic(destination) && !self.is_static(destination)
     }
@@ -107,7 +118,10 @@ impl BridgeOptions {
     }
 
     pub(crate) fn has_static_topics(&self) -> bool {
-        self.static_destinations.iter().flat_map(Destination::members).any(|it| it.is_topic())
+        self.static_destinations
+            .iter()
+            .flat_map(Destination::members)
+            .any(|it| it.is_topic())
     }
 
     fn is_listed_as_static(&self, destination: &Destination) -> bool {
@@ -157,10 +171,17 @@ impl BridgeOptions {
 }
 
 fn patterns(destinations: &[Destination]) -> impl Iterator<Item = DestinationPattern> {
-    destinations.iter().flat_map(Destination::members).filter_map(|member| {
-        let parse = if member.is_topic() { DestinationPattern::topic } else { DestinationPattern::queue };
-        parse(member.name()).ok()
-    })
+    destinations
+        .iter()
+        .flat_map(Destination::members)
+        .filter_map(|member| {
+            let parse = if member.is_topic() {
+                DestinationPattern::topic
+            } else {
+                DestinationPattern::queue
+            };
+            parse(member.name()).ok()
+        })
 }
 
 /// The settings of a bridge: the two brokers that it connects, and its options.
@@ -176,10 +197,19 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(crate) fn new(source: Peer, target: Peer, options: BridgeOptions) -> Self {
-        Self { source_connection: provenance::connection_id(&target.name), source, target, options }
+        Self {
+            source_connection: provenance::connection_id(&target.name),
+            source,
+            target,
+            options,
+        }
     }
 
     pub(crate) fn peer(&self, side: Side) -> &Peer {
-        if side == Side::Source { &self.source } else { &self.target }
+        if side == Side::Source {
+            &self.source
+        } else {
+            &self.target
+        }
     }
 }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::{
-    BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_MESSAGE_ID, BRIDGE_ORIGINAL_ID, BRIDGE_SUBSCRIBERS_ONLY,
+    BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_MESSAGE_ID, BRIDGE_ORIGINAL_ID,
+    BRIDGE_SUBSCRIBERS_ONLY,
 };
 use corriere_core::{ConnectionId, Message, MessageId, Value, advisory};
 
@@ -31,7 +32,10 @@ const REPEATABLE_SEQUENCES: u64 = 1 << 20;
 /// Returns a unique connection id that embeds the name of the bridge's `target` broker. Other bridges see the
 /// id in consumer advisories, and so learn where this bridge's consumers forward their messages.
 pub(crate) fn connection_id(target: &str) -> ConnectionId {
-    ConnectionId::from_peer(&format!("{}{BRIDGE_MARKER}{target}", ConnectionId::unique()))
+    ConnectionId::from_peer(&format!(
+        "{}{BRIDGE_MARKER}{target}",
+        ConnectionId::unique()
+    ))
 }
 
 /// Returns the client id that owns a bridge's durable subscriptions.
@@ -49,7 +53,9 @@ pub(crate) fn next_broker(id: &str) -> Option<&str> {
 /// not sent by a bridge. The property is not trusted on other messages, because an application may have
 /// copied it from a forwarded message.
 fn property(message: &Message, name: &str) -> Option<Arc<str>> {
-    message.is_bridged().then(|| message.property(name).ok().flatten())?
+    message
+        .is_bridged()
+        .then(|| message.property(name).ok().flatten())?
 }
 
 fn hops(path: &str) -> usize {
@@ -61,9 +67,14 @@ fn hops(path: &str) -> usize {
 /// queue. To tell them apart, a dead letter's id includes a hash of its failure properties.
 fn transfer_id(message: &Message) -> Option<Arc<str>> {
     let id = message.headers().message_id.as_ref()?;
-    let context =
-        ["JMSXUserID", "dlqOriginalDestination", "dlqListener", "dlqTime", "dlqDeliveryFailureCause"]
-            .map(|name| message.property::<String>(name).ok().flatten());
+    let context = [
+        "JMSXUserID",
+        "dlqOriginalDestination",
+        "dlqListener",
+        "dlqTime",
+        "dlqDeliveryFailureCause",
+    ]
+    .map(|name| message.property::<String>(name).ok().flatten());
     if context.iter().all(Option::is_none) {
         return Some(id.to_string().into());
     }
@@ -77,11 +88,19 @@ fn transfer_id(message: &Message) -> Option<Arc<str>> {
 ///
 /// `preserves_id` must be `false` for ActiveMQ. It detects duplicates by the id of the send, but its management
 /// operations find a message by its `JMSMessageID`, and assume that no other message of the queue has it.
-pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserves_id: bool) -> Message {
-    let jms_id =
-        property(message, BRIDGE_MESSAGE_ID).or_else(|| message.headers().jms_message_id().map(Arc::from));
+pub(crate) fn forwarded(
+    message: &Message,
+    source: &str,
+    is_topic: bool,
+    preserves_id: bool,
+) -> Message {
+    let jms_id = property(message, BRIDGE_MESSAGE_ID)
+        .or_else(|| message.headers().jms_message_id().map(Arc::from));
     let original_id: Option<Arc<str>> = message.original_id().map(Arc::from);
-    let path = format!("{}{source},", property(message, PATH).as_deref().unwrap_or(","));
+    let path = format!(
+        "{}{source},",
+        property(message, PATH).as_deref().unwrap_or(",")
+    );
     let mut copy = message.clone();
     let headers = copy.headers_mut();
     headers.delivery_count = 0;
@@ -92,22 +111,35 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
     }
     // The filters of an earlier bridge do not apply to this transfer.
     if message.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some() {
-        headers.message_type.take_if(|name| &**name == advisory::MESSAGE_TYPE);
+        headers
+            .message_type
+            .take_if(|name| &**name == advisory::MESSAGE_TYPE);
     }
     let properties = copy.properties_mut_unchecked();
     properties.remove(BRIDGE_SUBSCRIBERS_ONLY);
     // ActiveMQ leaves these properties on a due message, and the target would schedule the message again.
-    for name in message.properties().names().filter(|name| name.starts_with("AMQ_SCHEDULED_")) {
+    for name in message
+        .properties()
+        .names()
+        .filter(|name| name.starts_with("AMQ_SCHEDULED_"))
+    {
         properties.remove(name);
     }
     // A broker needs a publication once, whichever way it arrives. A queue message may return to a broker, so
     // only a repetition of the same transfer is a duplicate. Both ids name a send, never a `JMSMessageID`.
-    let first_transfer = if is_topic { property(message, BRIDGE_DUPLICATE_ID) } else { None };
+    let first_transfer = if is_topic {
+        property(message, BRIDGE_DUPLICATE_ID)
+    } else {
+        None
+    };
     let duplicate_id = first_transfer.or_else(|| transfer_id(message));
     properties.set_unchecked(BRIDGE_DUPLICATE_ID, duplicate_id.into());
     properties.set_unchecked(BRIDGE_ORIGINAL_ID, original_id.into());
     properties.set_unchecked(BRIDGE_MESSAGE_ID, jms_id.into());
-    properties.set_unchecked(HOPS, Value::Int(i32::try_from(hops(&path)).unwrap_or(i32::MAX)));
+    properties.set_unchecked(
+        HOPS,
+        Value::Int(i32::try_from(hops(&path)).unwrap_or(i32::MAX)),
+    );
     properties.set_unchecked(PATH, Value::String(path.into()));
     copy
 }
@@ -119,11 +151,15 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
 /// because subscribers may select by it. The extra copies then have the same original id as those that the bridge
 /// forwards to the queues, and only they have the property [`BRIDGE_SUBSCRIBERS_ONLY`].
 pub(crate) fn restrict_to_subscribers(copy: &mut Message, is_for_corriere: bool) -> bool {
-    copy.properties_mut_unchecked().set_unchecked(BRIDGE_SUBSCRIBERS_ONLY, Value::Boolean(true));
+    copy.properties_mut_unchecked()
+        .set_unchecked(BRIDGE_SUBSCRIBERS_ONLY, Value::Boolean(true));
     if is_for_corriere {
         return true;
     }
-    let name = copy.headers_mut().message_type.get_or_insert_with(|| advisory::MESSAGE_TYPE.into());
+    let name = copy
+        .headers_mut()
+        .message_type
+        .get_or_insert_with(|| advisory::MESSAGE_TYPE.into());
     &**name == advisory::MESSAGE_TYPE
 }
 
@@ -143,7 +179,13 @@ pub(crate) fn repeatable_id(copy: &Message) -> Option<MessageId> {
     let sequence: u64 = sequence.parse().ok()?;
     let mut hasher = DefaultHasher::new();
     // ActiveMQ's dead-letter queue would keep only one of several queues' messages with the same id.
-    (producer, context, queue.name(), sequence / REPEATABLE_SEQUENCES).hash(&mut hasher);
+    (
+        producer,
+        context,
+        queue.name(),
+        sequence / REPEATABLE_SEQUENCES,
+    )
+        .hash(&mut hasher);
     Some(MessageId::new(
         format!("ID:{:x}{BRIDGE_MARKER}transfer:1:1", hasher.finish()).into(),
         sequence % REPEATABLE_SEQUENCES + 1,
@@ -206,7 +248,9 @@ mod tests {
             let mut message = Message::from_text("order");
             message.headers_mut().message_id = Some(MessageId::new("ID:shop:1:1".into(), sequence));
             message.headers_mut().destination = Some(destination.parse().unwrap());
-            message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+            message
+                .properties_mut_unchecked()
+                .set_unchecked("JMSXUserID", user.into());
             repeatable_id(&forwarded(&message, "a", false, false))
         };
         let first = id(1, "alice", "queue://work").unwrap();
@@ -227,8 +271,14 @@ mod tests {
         for own_type in [None, Some(Arc::from("order"))] {
             let mut message = Message::from_text("order");
             message.headers_mut().message_type.clone_from(&own_type);
-            assert_eq!(restrict_to_subscribers(&mut message, false), own_type.is_none());
-            assert_eq!(forwarded(&message, "a", true, true).headers().message_type, own_type);
+            assert_eq!(
+                restrict_to_subscribers(&mut message, false),
+                own_type.is_none()
+            );
+            assert_eq!(
+                forwarded(&message, "a", true, true).headers().message_type,
+                own_type
+            );
         }
     }
 
@@ -236,7 +286,12 @@ mod tests {
     fn every_transfer_of_a_publication_has_its_original_id() {
         let first = MessageId::new("ID:shop:1:1".into(), 1);
         // The queue's copy, the subscribers' copy, a repeated transfer, and the transfer of a client's resend.
-        let sends = [first.clone(), first.clone(), first.clone(), resend_id(&first, 1)];
+        let sends = [
+            first.clone(),
+            first.clone(),
+            first.clone(),
+            resend_id(&first, 1),
+        ];
         for (sequence, id) in (1_u64..).zip(sends) {
             let mut message = Message::from_text("order");
             message.headers_mut().message_id = Some(id);
@@ -249,18 +304,26 @@ mod tests {
             let producer = format!("{}:1:1", connection_id("b")).into();
             copy.headers_mut().message_id = Some(MessageId::new(producer, sequence));
             assert_eq!(copy.original_id(), Some(first.to_string()));
-            assert_eq!(copy.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some(), is_topic);
+            assert_eq!(
+                copy.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some(),
+                is_topic
+            );
         }
     }
 
     #[test]
     fn dead_letters_from_different_queues_get_different_deduplication_ids() {
-        let [first, repeated, other] = ["queue://billing", "queue://billing", "queue://audit"].map(|queue| {
-            let mut letter = Message::from_text("order");
-            letter.headers_mut().message_id = Some(MessageId::new("ID:shop:1:1".into(), 1));
-            letter.properties_mut_unchecked().set_unchecked("dlqOriginalDestination", queue.into());
-            forwarded(&letter, "a", false, true).property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
-        });
+        let [first, repeated, other] =
+            ["queue://billing", "queue://billing", "queue://audit"].map(|queue| {
+                let mut letter = Message::from_text("order");
+                letter.headers_mut().message_id = Some(MessageId::new("ID:shop:1:1".into(), 1));
+                letter
+                    .properties_mut_unchecked()
+                    .set_unchecked("dlqOriginalDestination", queue.into());
+                forwarded(&letter, "a", false, true)
+                    .property::<String>(BRIDGE_DUPLICATE_ID)
+                    .unwrap()
+            });
         assert_eq!(first, repeated);
         assert_ne!(first, other);
     }
@@ -270,11 +333,17 @@ mod tests {
         let [first, next_send, other_user] =
             [(1, "alice"), (2, "alice"), (1, "bob")].map(|(sequence, user)| {
                 let mut message = Message::from_text("order");
-                message.headers_mut().message_id = Some(MessageId::new("ID:shop:1:1".into(), sequence));
+                message.headers_mut().message_id =
+                    Some(MessageId::new("ID:shop:1:1".into(), sequence));
                 message.headers_mut().preserved_id = Some("ID:constant".into());
-                message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+                message
+                    .properties_mut_unchecked()
+                    .set_unchecked("JMSXUserID", user.into());
                 let copy = forwarded(&message, "a", true, true);
-                assert_eq!(copy.headers().jms_message_id().as_deref(), Some("ID:constant"));
+                assert_eq!(
+                    copy.headers().jms_message_id().as_deref(),
+                    Some("ID:constant")
+                );
                 copy.property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
             });
         assert_ne!(first, next_send);

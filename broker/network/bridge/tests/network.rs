@@ -1,6 +1,9 @@
 //! Tests the routing decisions of bridges between embedded brokers.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -13,13 +16,13 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_broker_bridge::{Bridge, BridgeOptions, Peer};
 use corriere_broker_store::MemoryStore;
 use corriere_core::provider::{
-    Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,
-    ProviderScheme, Receipt, provider_for,
+    Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
+    ProviderError, ProviderScheme, Receipt, provider_for,
 };
 use corriere_core::virtual_topics::VirtualTopics;
 use corriere_core::{
-    AcknowledgeMode, Clock, ConnectionFactory, Consumer, ConsumerOptions, Destination, DestinationKind,
-    DestinationPattern, Message, SendOptions, Session,
+    AcknowledgeMode, Clock, ConnectionFactory, Consumer, ConsumerOptions, Destination,
+    DestinationKind, DestinationPattern, Message, SendOptions, Session,
 };
 use futures_util::future::join_all;
 
@@ -39,18 +42,28 @@ impl Node {
     async fn with_config(name: &str, config: BrokerConfig) -> Self {
         static NUMBER: AtomicU64 = AtomicU64::new(1);
         let unique = format!("node-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-        let broker = Broker::start(&unique, config, Arc::new(MemoryStore), Clock::system()).unwrap();
+        let broker =
+            Broker::start(&unique, config, Arc::new(MemoryStore), Clock::system()).unwrap();
         let factory = ConnectionFactory::from_url(&format!("vm://{unique}")).unwrap();
-        let client = ConnectionFactory::from_url(&format!("vm://{unique}?jms.clientID=client")).unwrap();
+        let client =
+            ConnectionFactory::from_url(&format!("vm://{unique}?jms.clientID=client")).unwrap();
         let connection = client.create_connection().await.unwrap();
         connection.start().unwrap();
-        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-        Self { broker, peer: Peer::new(name, factory).unwrap(), session }
+        let session = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
+        Self {
+            broker,
+            peer: Peer::new(name, factory).unwrap(),
+            session,
+        }
     }
 
     /// Denies bridges access to the destinations in [`DENIED`].
     fn guarded(mut self) -> Self {
-        let factory = ConnectionFactory::from_url(&format!("guarded://{}", self.broker.name())).unwrap();
+        let factory =
+            ConnectionFactory::from_url(&format!("guarded://{}", self.broker.name())).unwrap();
         self.peer = Peer::new("guarded", factory).unwrap();
         self
     }
@@ -60,17 +73,26 @@ impl Node {
     }
 
     async fn send(&self, name: &str, message: &Message) {
-        self.session.send(&destination(name), message, &SendOptions::default()).await.unwrap();
+        self.session
+            .send(&destination(name), message, &SendOptions::default())
+            .await
+            .unwrap();
     }
 
     /// Opens a consumer that takes messages only when the test asks for them.
     async fn consumer(&self, name: &str) -> Consumer {
-        self.session.create_consumer_with_prefetch(&destination(name), 0).await.unwrap()
+        self.session
+            .create_consumer_with_prefetch(&destination(name), 0)
+            .await
+            .unwrap()
     }
 
     /// Creates a durable subscription, or resumes it.
     async fn subscriber(&self, topic: &str, name: &str) -> Consumer {
-        self.session.create_durable_consumer(&Destination::topic(topic).unwrap(), name).await.unwrap()
+        self.session
+            .create_durable_consumer(&Destination::topic(topic).unwrap(), name)
+            .await
+            .unwrap()
     }
 
     /// Creates a durable subscription without a consumer.
@@ -89,19 +111,31 @@ impl Node {
 
     async fn publish(&self, topic: &str, numbers: Range<usize>) {
         for number in numbers {
-            self.send(&format!("topic://{topic}"), &Message::from_text(number.to_string())).await;
+            self.send(
+                &format!("topic://{topic}"),
+                &Message::from_text(number.to_string()),
+            )
+            .await;
         }
     }
 
     fn pending(&self, name: &str) -> u64 {
-        self.broker.counts(&destination(name)).unwrap_or_default().pending
+        self.broker
+            .counts(&destination(name))
+            .unwrap_or_default()
+            .pending
     }
 
     /// Waits until this broker's bridges know about all current consumers on `other`. To do so, it opens one
     /// more consumer on `other` and waits for a test message to reach it. Advisories arrive in order, so the
     /// bridges have then seen all earlier consumers too.
     async fn sync_with(&self, other: &Self) {
-        let name = format!("sync.{}", corriere_core::ConnectionId::unique().as_str().replace(':', "-"));
+        let name = format!(
+            "sync.{}",
+            corriere_core::ConnectionId::unique()
+                .as_str()
+                .replace(':', "-")
+        );
         let consumer = other.consumer(&name).await;
         self.send(&name, &Message::from_text("sync")).await;
         next(&consumer).await;
@@ -124,7 +158,10 @@ fn unlistable(broker: &str) -> Destination {
 
 fn open_guarded(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
     let provider = provider_for("vm", address)?;
-    Ok(Arc::new(Guarded(provider, address.trim_start_matches('/').to_owned())))
+    Ok(Arc::new(Guarded(
+        provider,
+        address.trim_start_matches('/').to_owned(),
+    )))
 }
 
 inventory::submit! { ProviderScheme { scheme: "guarded", open: open_guarded } }
@@ -148,13 +185,20 @@ impl ProviderConnection for Guarded<Arc<dyn ProviderConnection>> {
 
     fn submit(&self, command: Command) -> Receipt {
         if let Command::Send(send) = &command
-            && send.message.as_text().is_ok_and(|text| text == Some(INDIGESTIBLE))
+            && send
+                .message
+                .as_text()
+                .is_ok_and(|text| text == Some(INDIGESTIBLE))
         {
             let (exception, reason) = ("com.example.PluginException".to_owned(), "no".to_owned());
             return Receipt::ready(Err(ProviderError::Remote { exception, reason }));
         }
-        if matches!(command, Command::ListSubscriptions) && DENIED.lock().contains(&unlistable(&self.1)) {
-            return Receipt::ready(Err(ProviderError::Security { reason: "no permission".to_owned() }));
+        if matches!(command, Command::ListSubscriptions)
+            && DENIED.lock().contains(&unlistable(&self.1))
+        {
+            return Receipt::ready(Err(ProviderError::Security {
+                reason: "no permission".to_owned(),
+            }));
         }
         let destination = match &command {
             Command::Send(send) => send.message.headers().destination.as_ref(),
@@ -162,7 +206,9 @@ impl ProviderConnection for Guarded<Arc<dyn ProviderConnection>> {
             _ => None,
         };
         if destination.is_some_and(|it| DENIED.lock().contains(it)) {
-            return Receipt::ready(Err(ProviderError::Security { reason: "no permission".to_owned() }));
+            return Receipt::ready(Err(ProviderError::Security {
+                reason: "no permission".to_owned(),
+            }));
         }
         self.0.submit(command)
     }
@@ -174,12 +220,23 @@ fn destination(name: &str) -> Destination {
 
 /// Connects each pair of brokers in both directions.
 fn connect(pairs: &[(&Node, &Node)], max_hops: u8) -> Vec<Bridge> {
-    let options = BridgeOptions { max_hops, ..BridgeOptions::default() };
-    pairs.iter().flat_map(|(a, b)| [a.bridge_to(b, &options), b.bridge_to(a, &options)]).collect()
+    let options = BridgeOptions {
+        max_hops,
+        ..BridgeOptions::default()
+    };
+    pairs
+        .iter()
+        .flat_map(|(a, b)| [a.bridge_to(b, &options), b.bridge_to(a, &options)])
+        .collect()
 }
 
 async fn next(consumer: &Consumer) -> Message {
-    consumer.receive_timeout(TIMEOUT).await.unwrap().expect("a message should arrive").into_message()
+    consumer
+        .receive_timeout(TIMEOUT)
+        .await
+        .unwrap()
+        .expect("a message should arrive")
+        .into_message()
 }
 
 fn text(message: &Message) -> &str {
@@ -199,7 +256,13 @@ async fn healthy(bridge: Bridge) -> Bridge {
 }
 
 fn not_forwarded(bridge: &Bridge, reason: &str) -> u64 {
-    bridge.status().not_forwarded().into_iter().find(|(label, _)| *label == reason).unwrap().1
+    bridge
+        .status()
+        .not_forwarded()
+        .into_iter()
+        .find(|(label, _)| *label == reason)
+        .unwrap()
+        .1
 }
 
 fn path(message: &Message) -> String {
@@ -221,7 +284,11 @@ async fn forwarded_message_returns_to_the_source_broker_when_the_remote_consumer
     let _bridges = connect(&[(&a, &b)], 1);
     let id = a
         .session
-        .send(&destination("work"), &Message::from_text("job"), &SendOptions::default())
+        .send(
+            &destination("work"),
+            &Message::from_text("job"),
+            &SendOptions::default(),
+        )
         .await
         .unwrap();
     a.sync_with(&b).await;
@@ -242,14 +309,29 @@ async fn message_keeps_its_id_and_is_delivered_each_time_it_returns_to_a_broker(
     let _bridges = connect(&[(&a, &b)], 1);
     let id = a
         .session
-        .send(&destination("work"), &Message::from_text("job"), &SendOptions::default())
+        .send(
+            &destination("work"),
+            &Message::from_text("job"),
+            &SendOptions::default(),
+        )
         .await
         .unwrap();
     for (from, to) in [(&a, &b), (&b, &a), (&a, &b)] {
         let selector = format!("JMSMessageID = '{id}'");
-        let session = to.session.connection().create_session(AcknowledgeMode::Client).await.unwrap();
-        let consumer = session.create_consumer_with_selector(&destination("work"), &selector).await.unwrap();
-        assert_eq!(next(&consumer).await.headers().jms_message_id(), Some(id.to_string()));
+        let session = to
+            .session
+            .connection()
+            .create_session(AcknowledgeMode::Client)
+            .await
+            .unwrap();
+        let consumer = session
+            .create_consumer_with_selector(&destination("work"), &selector)
+            .await
+            .unwrap();
+        assert_eq!(
+            next(&consumer).await.headers().jms_message_id(),
+            Some(id.to_string())
+        );
         wait_until(|| from.pending("work") == 0).await;
         session.close().await.unwrap();
     }
@@ -257,16 +339,31 @@ async fn message_keeps_its_id_and_is_delivered_each_time_it_returns_to_a_broker(
 
 #[tokio::test]
 async fn remote_consumer_receives_matching_messages_only_within_the_hop_limit() {
-    let (a, b, c, d) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"), Node::start("d"));
+    let (a, b, c, d) = tokio::join!(
+        Node::start("a"),
+        Node::start("b"),
+        Node::start("c"),
+        Node::start("d")
+    );
     let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &d)], 2);
     for region in ["us", "eu"] {
-        a.send("work", Message::from_text(region).set_property("region", region).unwrap()).await;
+        a.send(
+            "work",
+            Message::from_text(region)
+                .set_property("region", region)
+                .unwrap(),
+        )
+        .await;
     }
     let _too_far = d.consumer("work").await;
     b.sync_with(&d).await;
     a.sync_with(&b).await;
     let selector = "region IS NOT NULL AND (region = 'eu')";
-    let consumer = c.session.create_consumer_with_selector(&destination("work"), selector).await.unwrap();
+    let consumer = c
+        .session
+        .create_consumer_with_selector(&destination("work"), selector)
+        .await
+        .unwrap();
     let message = next(&consumer).await;
     assert_eq!((text(&message), &*path(&message)), ("eu", ",a,b,"));
     wait_until(|| a.pending("work") == 1).await;
@@ -278,14 +375,17 @@ async fn each_subscriber_in_a_ring_receives_a_topic_message_once() {
     let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &a)], 3);
     let mut subscribers = Vec::new();
     for node in [&a, &b, &c] {
-        subscribers
-            .extend([node.consumer("topic://prices.>").await, node.consumer("topic://prices.tea").await]);
+        subscribers.extend([
+            node.consumer("topic://prices.>").await,
+            node.consumer("topic://prices.tea").await,
+        ]);
     }
     for round in ["first", "second"] {
         for (from, to) in [(&a, &b), (&a, &c), (&b, &c), (&c, &b), (&b, &a), (&c, &a)] {
             from.sync_with(to).await;
         }
-        a.send("topic://prices.tea", &Message::from_text(round)).await;
+        a.send("topic://prices.tea", &Message::from_text(round))
+            .await;
         for subscriber in &subscribers {
             assert_eq!(text(&next(subscriber).await), round);
         }
@@ -296,8 +396,12 @@ async fn each_subscriber_in_a_ring_receives_a_topic_message_once() {
 async fn bridge_destination_filters_also_apply_to_wildcard_consumers() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let options = BridgeOptions {
-        destinations: ["sync.>", "shop.>", "topic://shop.>"].map(destination).into(),
-        excluded_destinations: ["shop.secret", "topic://shop.secret"].map(destination).into(),
+        destinations: ["sync.>", "shop.>", "topic://shop.>"]
+            .map(destination)
+            .into(),
+        excluded_destinations: ["shop.secret", "topic://shop.secret"]
+            .map(destination)
+            .into(),
         ..BridgeOptions::default()
     };
     let _bridge = a.bridge_to(&b, &options);
@@ -306,7 +410,8 @@ async fn bridge_destination_filters_also_apply_to_wildcard_consumers() {
         let consumer = b.consumer(&format!("{scheme}://{wildcard}")).await;
         a.sync_with(&b).await;
         for name in ["other", "shop.secret", "shop.public.news"] {
-            a.send(&format!("{scheme}://{name}"), &Message::from_text(name)).await;
+            a.send(&format!("{scheme}://{name}"), &Message::from_text(name))
+                .await;
         }
         assert_eq!(text(&next(&consumer).await), "shop.public.news");
     }
@@ -339,11 +444,21 @@ async fn cyclic_static_routes_forward_a_message_only_once() {
 async fn bridge_keeps_messages_for_a_statically_included_topic_while_its_peer_is_unreachable() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let static_destinations = ["topic://audit.>", "topic://news"].map(destination).into();
-    let options = BridgeOptions { static_destinations, ..BridgeOptions::default() };
+    let options = BridgeOptions {
+        static_destinations,
+        ..BridgeOptions::default()
+    };
     let unreachable = Peer::new("b", ConnectionFactory::from_url("vm://missing").unwrap()).unwrap();
     let bridge = Bridge::start(a.peer.clone(), unreachable, options.clone());
-    wait_until(|| bridge.status().problem().is_some_and(|problem| problem.contains("missing"))).await;
-    a.send("topic://audit.login", &Message::from_text("kept")).await;
+    wait_until(|| {
+        bridge
+            .status()
+            .problem()
+            .is_some_and(|problem| problem.contains("missing"))
+    })
+    .await;
+    a.send("topic://audit.login", &Message::from_text("kept"))
+        .await;
     bridge.stop().await;
 
     let subscriber = b.consumer("topic://audit.login").await;
@@ -353,13 +468,17 @@ async fn bridge_keeps_messages_for_a_statically_included_topic_while_its_peer_is
 
 #[tokio::test]
 async fn bridge_retries_a_message_if_the_target_broker_is_full() {
-    let config =
-        BrokerConfig { memory_limit: 1 << 20, send_timeout: Duration::ZERO, ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        memory_limit: 1 << 20,
+        send_timeout: Duration::ZERO,
+        ..BrokerConfig::default()
+    };
     let (a, b) = (Node::start("a").await, Node::with_config("b", config).await);
     let _bridge = a.bridge_to(&b, &BridgeOptions::default());
     let consumer = b.consumer("work").await;
     for _ in 0..4 {
-        a.send("work", &Message::from_bytes(vec![0; 400 << 10])).await;
+        a.send("work", &Message::from_bytes(vec![0; 400 << 10]))
+            .await;
     }
     a.sync_with(&b).await;
     assert!(b.pending("work") < 4 && a.pending("work") > 0);
@@ -372,32 +491,64 @@ async fn bridge_retries_a_message_if_the_target_broker_is_full() {
 #[tokio::test]
 async fn reply_reaches_a_temporary_queue_two_brokers_away() {
     let (a, b, c) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"));
-    let options = BridgeOptions { max_hops: 2, ..BridgeOptions::default() };
+    let options = BridgeOptions {
+        max_hops: 2,
+        ..BridgeOptions::default()
+    };
     let _bridges = [a.bridge_to(&b, &options), b.bridge_to(&c, &options)];
-    let (replies, mut request) =
-        (a.session.create_temporary_queue().await.unwrap(), Message::from_text("question"));
+    let (replies, mut request) = (
+        a.session.create_temporary_queue().await.unwrap(),
+        Message::from_text("question"),
+    );
     request.headers_mut().reply_to = Some(Destination::clone(&replies));
-    let id = a.session.send(&destination("quotes"), &request, &SendOptions::default()).await.unwrap();
+    let id = a
+        .session
+        .send(&destination("quotes"), &request, &SendOptions::default())
+        .await
+        .unwrap();
 
     let request = next(&c.consumer("quotes").await).await;
     assert_eq!(request.headers().correlation_id, None);
     assert_eq!(request.original_id(), Some(id.to_string()));
     assert_eq!(request.headers().jms_message_id(), Some(id.to_string()));
     let reply_to = request.headers().reply_to.as_ref().unwrap();
-    c.session.send(reply_to, &Message::from_text("answer"), &SendOptions::default()).await.unwrap();
-    assert_eq!(text(&next(&a.session.create_consumer(&replies).await.unwrap()).await), "answer");
+    c.session
+        .send(
+            reply_to,
+            &Message::from_text("answer"),
+            &SendOptions::default(),
+        )
+        .await
+        .unwrap();
+    assert_eq!(
+        text(&next(&a.session.create_consumer(&replies).await.unwrap()).await),
+        "answer"
+    );
 }
 
 #[tokio::test]
 async fn virtual_topic_message_reaches_each_remote_consumer_exactly_once() {
-    let names = ["topic://VirtualTopic.orders", "Consumer.billing.VirtualTopic.orders"];
-    expect_one_copy_each(names, ["Consumer.audit.>", "Consumer.*.VirtualTopic.>"], &[]).await;
+    let names = [
+        "topic://VirtualTopic.orders",
+        "Consumer.billing.VirtualTopic.orders",
+    ];
+    expect_one_copy_each(
+        names,
+        ["Consumer.audit.>", "Consumer.*.VirtualTopic.>"],
+        &[],
+    )
+    .await;
 }
 
 #[tokio::test]
-async fn message_of_a_virtual_topic_with_configured_names_reaches_each_remote_consumer_exactly_once() {
+async fn message_of_a_virtual_topic_with_configured_names_reaches_each_remote_consumer_exactly_once()
+ {
     let topics = DestinationPattern::topic("events.>").unwrap();
-    let configured = [VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: false }];
+    let configured = [VirtualTopics {
+        topics,
+        prefix: "Sub.*.".to_owned(),
+        is_selector_aware: false,
+    }];
     let names = ["topic://events.orders", "Sub.billing.events.orders"];
     expect_one_copy_each(names, ["Sub.audit.>", "Sub.*.events.>"], &configured).await;
 }
@@ -407,7 +558,10 @@ async fn expect_one_copy_each(
     [other_group, all_groups]: [&str; 2],
     virtual_topics: &[VirtualTopics],
 ) {
-    let config = || BrokerConfig { virtual_topics: virtual_topics.to_vec(), ..BrokerConfig::default() };
+    let config = || BrokerConfig {
+        virtual_topics: virtual_topics.to_vec(),
+        ..BrokerConfig::default()
+    };
     let filters: [(&[&str], &[&str]); 6] = [
         (&[], &[]),
         (&[topic], &[]),
@@ -417,7 +571,10 @@ async fn expect_one_copy_each(
         (&[], &[all_groups]),
     ];
     for (always, never) in filters {
-        let (a, b) = (Node::with_config("a", config()).await, Node::with_config("b", config()).await);
+        let (a, b) = (
+            Node::with_config("a", config()).await,
+            Node::with_config("b", config()).await,
+        );
         let [static_destinations, excluded_destinations] =
             [always, never].map(|names| names.iter().copied().map(destination).collect());
         let options = BridgeOptions {
@@ -444,7 +601,13 @@ async fn expect_one_copy_each(
 async fn rejected_messages_are_dead_lettered_instead_of_blocking_a_wildcard_route() {
     DENIED.lock().push(destination("shop.denied"));
     let (a, b) = (Node::start("a").await, Node::start("b").await.guarded());
-    let _bridge = a.bridge_to(&b, &BridgeOptions { prefetch: 1, ..BridgeOptions::default() });
+    let _bridge = a.bridge_to(
+        &b,
+        &BridgeOptions {
+            prefetch: 1,
+            ..BridgeOptions::default()
+        },
+    );
     let consumer = b.consumer("shop.>").await;
     for name in ["shop.denied", "shop.denied", "shop.allowed"] {
         a.send(name, &Message::from_text(name)).await;
@@ -461,7 +624,13 @@ async fn bridge_reports_a_permission_error_and_resumes_when_access_is_granted() 
         let bridge = source.bridge_to(target, &BridgeOptions::default());
         let consumer = target.consumer("payroll").await;
         source.send("payroll", &Message::from_text(expected)).await;
-        wait_until(|| bridge.status().problem().is_some_and(|problem| problem.contains(expected))).await;
+        wait_until(|| {
+            bridge
+                .status()
+                .problem()
+                .is_some_and(|problem| problem.contains(expected))
+        })
+        .await;
 
         DENIED.lock().retain(|it| *it != destination("payroll"));
         assert_eq!(text(&next(&consumer).await), expected);
@@ -475,8 +644,8 @@ async fn bridge_reports_a_permission_error_and_resumes_when_access_is_granted() 
 async fn offline_durable_subscribers_receive_what_is_published_while_the_link_is_down() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let (topic, wildcard) = (Destination::topic("prices.tea").unwrap(), "news.>");
-    let options =
-        ConsumerOptions::default().with_selector(corriere_core::Selector::parse("JMSPriority = 4").unwrap());
+    let options = ConsumerOptions::default()
+        .with_selector(corriere_core::Selector::parse("JMSPriority = 4").unwrap());
     b.session
         .create_shared_durable_consumer_with(&topic, "shared", &options)
         .await
@@ -492,10 +661,20 @@ async fn offline_durable_subscribers_receive_what_is_published_while_the_link_is
     a.publish("news.sport", 0..300).await;
 
     let _bridges = connect(&[(&a, &b)], 1);
-    expect(&b.session.create_shared_durable_consumer_with(&topic, "shared", &options).await.unwrap(), 0..300)
-        .await;
+    expect(
+        &b.session
+            .create_shared_durable_consumer_with(&topic, "shared", &options)
+            .await
+            .unwrap(),
+        0..300,
+    )
+    .await;
     expect(&b.subscriber(wildcard, "wildcard").await, 0..300).await;
-    assert_eq!(b.collected_topics(), [""; 0], "a bridge's subscription must not create demand in return");
+    assert_eq!(
+        b.collected_topics(),
+        [""; 0],
+        "a bridge's subscription must not create demand in return"
+    );
 }
 
 #[tokio::test]
@@ -521,11 +700,20 @@ async fn demand_and_backlog_end_with_the_last_durable_subscription_even_if_the_l
 async fn demand_remains_while_the_bridge_cannot_list_the_subscriptions_of_its_target() {
     let (a, b) = (Node::start("a").await, Node::start("b").await.guarded());
     b.subscribe_offline("news", "reader").await;
-    healthy(a.bridge_to(&b, &BridgeOptions::default())).await.stop().await;
+    healthy(a.bridge_to(&b, &BridgeOptions::default()))
+        .await
+        .stop()
+        .await;
 
     DENIED.lock().push(unlistable(b.broker.name()));
     let bridge = a.bridge_to(&b, &BridgeOptions::default());
-    wait_until(|| bridge.status().problem().is_some_and(|problem| problem.contains("cannot list"))).await;
+    wait_until(|| {
+        bridge
+            .status()
+            .problem()
+            .is_some_and(|problem| problem.contains("cannot list"))
+    })
+    .await;
     b.subscribe_offline("prices", "trader").await;
     wait_until(|| a.collected_topics() == ["news", "prices"]).await;
     a.publish("news", 0..3).await;
@@ -553,24 +741,47 @@ async fn durable_demand_does_not_keep_itself_alive_in_a_ring() {
     let (a, b, c) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"));
     let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &a)], 5);
     let subscriber = c.subscriber("news", "reader").await;
-    wait_until(|| [&a, &b, &c].iter().all(|node| !node.collected_topics().is_empty())).await;
+    wait_until(|| {
+        [&a, &b, &c]
+            .iter()
+            .all(|node| !node.collected_topics().is_empty())
+    })
+    .await;
     a.publish("news", 0..50).await;
     let mut received = HashSet::new();
     while received.len() < 50 {
-        assert!(received.insert(text(&next(&subscriber).await).to_owned()), "duplicate");
+        assert!(
+            received.insert(text(&next(&subscriber).await).to_owned()),
+            "duplicate"
+        );
     }
     subscriber.close().await.unwrap();
     c.session.unsubscribe("reader").await.unwrap();
-    wait_until(|| [&a, &b, &c].iter().all(|node| node.broker.durable_subscriptions().is_empty())).await;
+    wait_until(|| {
+        [&a, &b, &c]
+            .iter()
+            .all(|node| node.broker.durable_subscriptions().is_empty())
+    })
+    .await;
 }
 
 /// The target remembers only one duplicate id, so it cannot hide a message that the bridge forwards twice.
 #[tokio::test]
-async fn overlapping_subscriptions_receive_a_backlog_once_and_in_order_even_if_the_oldest_is_deleted() {
-    let config = BrokerConfig { duplicate_id_cache_size: 1, ..BrokerConfig::default() };
+async fn overlapping_subscriptions_receive_a_backlog_once_and_in_order_even_if_the_oldest_is_deleted()
+ {
+    let config = BrokerConfig {
+        duplicate_id_cache_size: 1,
+        ..BrokerConfig::default()
+    };
     for is_deleted in [false, true] {
-        let (a, b) = (Node::start("a").await, Node::with_config("b", config.clone()).await);
-        let options = BridgeOptions { prefetch: 10, ..BridgeOptions::default() };
+        let (a, b) = (
+            Node::start("a").await,
+            Node::with_config("b", config.clone()).await,
+        );
+        let options = BridgeOptions {
+            prefetch: 10,
+            ..BridgeOptions::default()
+        };
         b.subscribe_offline("prices.>", "all").await;
         let bridge = healthy(a.bridge_to(&b, &options)).await;
         let subscriber = b.subscriber("prices.tea", "tea").await;
@@ -608,7 +819,9 @@ async fn durable_route_keeps_its_copy_until_the_target_confirms_that_of_another_
     a.publish("ledger", 0..1).await;
     wait_until(|| not_forwarded(&bridge, "retried") > 0).await;
     bridge.stop().await;
-    DENIED.lock().retain(|it| *it != destination("topic://ledger"));
+    DENIED
+        .lock()
+        .retain(|it| *it != destination("topic://ledger"));
     let _bridge = a.bridge_to(&b, &BridgeOptions::default());
     expect(&subscriber, 0..1).await;
 }
@@ -619,12 +832,23 @@ async fn consumer_queue_without_a_consumer_receives_what_is_published_on_another
     for excluded_destinations in [Vec::new(), vec![destination("Consumer.*.VirtualTopic.>")]] {
         let (a, b, c) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"));
         c.consumer(queue).await.close().await.unwrap();
-        let options = BridgeOptions { excluded_destinations, ..BridgeOptions::default() };
+        let options = BridgeOptions {
+            excluded_destinations,
+            ..BridgeOptions::default()
+        };
         for (from, to) in [(&b, &c), (&c, &b), (&a, &b)] {
             healthy(from.bridge_to(to, &options)).await.stop().await;
         }
-        assert_eq!(a.broker.durable_subscriptions(), [], "`a` is beyond the hop limit");
-        assert_eq!(c.broker.durable_subscriptions(), [], "the queue must not create demand in return");
+        assert_eq!(
+            a.broker.durable_subscriptions(),
+            [],
+            "`a` is beyond the hop limit"
+        );
+        assert_eq!(
+            c.broker.durable_subscriptions(),
+            [],
+            "the queue must not create demand in return"
+        );
 
         b.publish("VirtualTopic.orders", 0..10).await;
         let _bridge = b.bridge_to(&c, &options);
@@ -638,15 +862,20 @@ async fn skipped_topic_messages_are_counted_by_reason() {
     for node in [&a, &b, &c] {
         node.subscribe_offline(">", "all").await;
     }
-    let options =
-        BridgeOptions { excluded_destinations: vec![destination("topic://secret")], ..Default::default() };
-    let [there, back, onward] = [(&a, &b), (&b, &a), (&b, &c)].map(|(from, to)| from.bridge_to(to, &options));
+    let options = BridgeOptions {
+        excluded_destinations: vec![destination("topic://secret")],
+        ..Default::default()
+    };
+    let [there, back, onward] =
+        [(&a, &b), (&b, &a), (&b, &c)].map(|(from, to)| from.bridge_to(to, &options));
     let (there, back, onward) = tokio::join!(healthy(there), healthy(back), healthy(onward));
     a.publish("secret", 0..1).await;
     a.publish("news", 0..2).await;
-    for (bridge, reason, count) in
-        [(&there, "excluded", 1), (&back, "already_visited", 2), (&onward, "hop_limit", 2)]
-    {
+    for (bridge, reason, count) in [
+        (&there, "excluded", 1),
+        (&back, "already_visited", 2),
+        (&onward, "hop_limit", 2),
+    ] {
         wait_until(|| not_forwarded(bridge, reason) == count).await;
     }
 }
@@ -658,14 +887,26 @@ async fn message_that_alone_fails_with_an_unknown_error_is_reported_and_then_dea
     let consumer = b.consumer("work").await;
     a.send("work", &Message::from_text(INDIGESTIBLE)).await;
     wait_until(|| not_forwarded(&bridge, "retried") > 20).await;
-    assert!(bridge.status().problem().is_some_and(|problem| problem.contains("PluginException")));
+    assert!(
+        bridge
+            .status()
+            .problem()
+            .is_some_and(|problem| problem.contains("PluginException"))
+    );
     assert_eq!(a.pending("work"), 1, "the fault may lie with the target");
 
     for _ in 0..20 {
         let retried = not_forwarded(&bridge, "retried");
         a.send("work", &Message::from_text("fine")).await;
         next(&consumer).await;
-        wait_until(|| not_forwarded(&bridge, "retried") > retried || a.pending("DLQ.work") == 1).await;
+        wait_until(|| not_forwarded(&bridge, "retried") > retried || a.pending("DLQ.work") == 1)
+            .await;
     }
-    assert_eq!((a.pending("DLQ.work"), not_forwarded(&bridge, "dead_lettered")), (1, 1));
+    assert_eq!(
+        (
+            a.pending("DLQ.work"),
+            not_forwarded(&bridge, "dead_lettered")
+        ),
+        (1, 1)
+    );
 }

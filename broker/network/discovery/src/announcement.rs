@@ -24,12 +24,18 @@ pub(crate) struct Announcement {
 impl Announcement {
     pub(crate) fn encode(&self, group: &str) -> String {
         let state = if self.is_alive { "alive" } else { "dead" };
-        format!("{group}.ActiveMQ-4.{state}.%{}%{}", self.broker.name, self.broker.url)
+        format!(
+            "{group}.ActiveMQ-4.{state}.%{}%{}",
+            self.broker.name, self.broker.url
+        )
     }
 
     /// Returns `None` unless `datagram` announces an OpenWire broker to `group`.
     pub(crate) fn decode(group: &str, datagram: &[u8]) -> Option<Self> {
-        let text = str::from_utf8(datagram).ok()?.strip_prefix(group)?.strip_prefix(".ActiveMQ-4.")?;
+        let text = str::from_utf8(datagram)
+            .ok()?
+            .strip_prefix(group)?
+            .strip_prefix(".ActiveMQ-4.")?;
         let (state, rest) = text.split_once(".%")?;
         let is_alive = match state {
             "alive" => true,
@@ -39,20 +45,28 @@ impl Announcement {
         let (name, url) = rest.split_once('%')?;
         let url = openwire_url(url)?;
         let name = if name == UNNAMED {
-            url.split_once("://")?.1.replace(['[', ']'], "").replace(':', "-")
+            url.split_once("://")?
+                .1
+                .replace(['[', ']'], "")
+                .replace(':', "-")
         } else {
             name.to_owned()
         };
         if !is_valid_name(&name) {
             return None;
         }
-        Some(Self { broker: Broker { name, url }, is_alive })
+        Some(Self {
+            broker: Broker { name, url },
+            is_alive,
+        })
     }
 }
 
 pub(crate) fn is_valid_name(name: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 #[cfg(test)]
@@ -62,8 +76,17 @@ mod tests {
     #[test]
     fn activemq_broker_is_named_after_its_address() {
         let datagram = b"default.ActiveMQ-4.alive.%localhost%tcp://mq1:61616";
-        let broker = Broker { name: "mq1-61616".to_owned(), url: "tcp://mq1:61616".to_owned() };
-        assert_eq!(Announcement::decode("default", datagram), Some(Announcement { broker, is_alive: true }));
+        let broker = Broker {
+            name: "mq1-61616".to_owned(),
+            url: "tcp://mq1:61616".to_owned(),
+        };
+        assert_eq!(
+            Announcement::decode("default", datagram),
+            Some(Announcement {
+                broker,
+                is_alive: true
+            })
+        );
     }
 
     #[test]
@@ -78,7 +101,11 @@ mod tests {
             "default.ActiveMQ-4.alive.%a%vm://local",
             "default.ActiveMQ-4.alive.%a",
         ] {
-            assert_eq!(Announcement::decode("default", text.as_bytes()), None, "{text}");
+            assert_eq!(
+                Announcement::decode("default", text.as_bytes()),
+                None,
+                "{text}"
+            );
         }
     }
 }

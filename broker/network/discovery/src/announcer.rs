@@ -24,9 +24,18 @@ impl Announcer {
     /// Fails if the first announcement cannot be sent, usually because no interface leads to the multicast address.
     pub fn start(group: Group, broker: Broker) -> io::Result<Self> {
         let socket = group.sender()?;
-        let sender = Sender { socket, group, announcement: Announcement { broker, is_alive: true } };
+        let sender = Sender {
+            socket,
+            group,
+            announcement: Announcement {
+                broker,
+                is_alive: true,
+            },
+        };
         sender.send()?;
-        Ok(Self { _task: AbortOnDropHandle::new(tokio::spawn(sender.run())) })
+        Ok(Self {
+            _task: AbortOnDropHandle::new(tokio::spawn(sender.run())),
+        })
     }
 }
 
@@ -39,7 +48,9 @@ struct Sender {
 impl Sender {
     fn send(&self) -> io::Result<()> {
         let datagram = self.announcement.encode(&self.group.name);
-        self.socket.send_to(datagram.as_bytes(), self.group.address).map(drop)
+        self.socket
+            .send_to(datagram.as_bytes(), self.group.address)
+            .map(drop)
     }
 
     async fn run(self) {

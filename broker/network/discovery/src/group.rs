@@ -35,7 +35,9 @@ const OPTIONS: &[UrlOption<Group>] = &[
     UrlOption {
         name: "interface",
         set: |group, value| {
-            group.interface = value.parse().map_err(|_| "the IPv4 address of a local interface")?;
+            group.interface = value
+                .parse()
+                .map_err(|_| "the IPv4 address of a local interface")?;
             Ok(())
         },
     },
@@ -51,7 +53,12 @@ const OPTIONS: &[UrlOption<Group>] = &[
 impl Default for Group {
     fn default() -> Self {
         let name = "default".to_owned();
-        Self { name, address: DEFAULT_ADDRESS, interface: Ipv4Addr::UNSPECIFIED, time_to_live: 1 }
+        Self {
+            name,
+            address: DEFAULT_ADDRESS,
+            interface: Ipv4Addr::UNSPECIFIED,
+            time_to_live: 1,
+        }
     }
 }
 
@@ -82,7 +89,8 @@ impl Group {
         if port == 0 || !group.address.ip().is_multicast() {
             return Err(invalid());
         }
-        read_options(address, query, OPTIONS, &[], &mut group).map_err(|error| error.to_string())?;
+        read_options(address, query, OPTIONS, &[], &mut group)
+            .map_err(|error| error.to_string())?;
         Ok(group)
     }
 
@@ -91,7 +99,9 @@ impl Group {
     /// # Errors
     /// See [`Group::parse`].
     pub fn of_discovery_url(address: &str) -> Result<Self, String> {
-        let agent = address.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
+        let agent = address
+            .split_once('(')
+            .and_then(|(_, rest)| rest.strip_suffix(')'));
         Self::parse(agent.ok_or("expected `discovery:(multicast://default)`")?)
     }
 
@@ -120,7 +130,11 @@ impl Group {
         socket.set_nonblocking(true)?;
         // Binding the multicast address excludes unicast datagrams, which can come from any network. Windows
         // does not allow it.
-        let ip = if cfg!(windows) { Ipv4Addr::UNSPECIFIED } else { *self.address.ip() };
+        let ip = if cfg!(windows) {
+            Ipv4Addr::UNSPECIFIED
+        } else {
+            *self.address.ip()
+        };
         socket.bind(&SocketAddrV4::new(ip, self.address.port()).into())?;
         socket.join_multicast_v4(self.address.ip(), &self.interface)?;
         Ok(socket.into())
@@ -133,8 +147,12 @@ mod tests {
 
     #[test]
     fn url_selects_the_address_and_the_group() {
-        let group = Group::of_discovery_url("discovery:(multicast://239.1.2.3:7?group=shop)").unwrap();
-        assert_eq!((group.address.to_string().as_str(), group.name.as_str()), ("239.1.2.3:7", "shop"));
+        let group =
+            Group::of_discovery_url("discovery:(multicast://239.1.2.3:7?group=shop)").unwrap();
+        assert_eq!(
+            (group.address.to_string().as_str(), group.name.as_str()),
+            ("239.1.2.3:7", "shop")
+        );
         for (url, reason) in [
             ("multicast://10.0.0.1", "expected `multicast://default`"),
             ("multicast://default:0", "expected `multicast://default`"),

@@ -23,6 +23,9 @@ pub use watcher::{MAX_BROKERS, Watcher};
 pub fn fuzz(data: &[u8]) {
     if let Some(decoded) = announcement::Announcement::decode("default", data) {
         let encoded = decoded.encode("default");
-        assert_eq!(announcement::Announcement::decode("default", encoded.as_bytes()), Some(decoded));
+        assert_eq!(
+            announcement::Announcement::decode("default", encoded.as_bytes()),
+            Some(decoded)
+        );
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme, provider_for,
+    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
+    provider_for,
 };
 
 use crate::group::Group;
@@ -44,10 +45,16 @@ impl Provider for DiscoveryProvider {
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let is_verified = options.tls.ca.is_some();
         if options.has_credentials() && !is_verified {
-            let reason = format!("`{}` requires `tls.ca`, because the connection has credentials", self.url);
+            let reason = format!(
+                "`{}` requires `tls.ca`, because the connection has credentials",
+                self.url
+            );
             return Err(ProviderError::Security { reason });
         }
-        let unreachable = |reason: String| ProviderError::Unreachable { url: self.url.clone(), reason };
+        let unreachable = |reason: String| ProviderError::Unreachable {
+            url: self.url.clone(),
+            reason,
+        };
         let mut watcher = Watcher::join(&self.group)
             .map_err(|error| unreachable(format!("cannot join the multicast group: {error}")))?;
         let (mut tried, mut errors) = (HashSet::new(), Vec::new());
@@ -55,7 +62,8 @@ impl Provider for DiscoveryProvider {
         for _ in 0..ROUNDS {
             for broker in watcher.listen(ROUND_TIME).await {
                 if !options.trusts_unlisted(&broker.url) {
-                    silence = "no broker has announced an `ssl://` address, which `tls.ca` requires";
+                    silence =
+                        "no broker has announced an `ssl://` address, which `tls.ca` requires";
                     continue;
                 }
                 if tried.len() >= MAX_CANDIDATES || !tried.insert(broker.url.clone()) {
@@ -64,16 +72,21 @@ impl Provider for DiscoveryProvider {
                 match connect_to(&broker.url, options.clone(), Arc::clone(&sink)).await {
                     Ok(connection) => return Ok(connection),
                     // These errors end the retries, which an unverified broker must not be able to do.
-                    Err(error @ (ProviderError::Security { .. } | ProviderError::ClientIdInUse { .. }))
-                        if is_verified =>
-                    {
+                    Err(
+                        error @ (ProviderError::Security { .. }
+                        | ProviderError::ClientIdInUse { .. }),
+                    ) if is_verified => {
                         return Err(error);
                     }
                     Err(error) => errors.push(error.to_string()),
                 }
             }
         }
-        Err(unreachable(if errors.is_empty() { silence.to_owned() } else { errors.join("; ") }))
+        Err(unreachable(if errors.is_empty() {
+            silence.to_owned()
+        } else {
+            errors.join("; ")
+        }))
     }
 }
 

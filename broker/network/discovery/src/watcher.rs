@@ -36,7 +36,11 @@ impl Watcher {
     /// Fails if the port is taken, or if no interface leads to the multicast address.
     pub fn join(group: &Group) -> io::Result<Self> {
         let socket = UdpSocket::from_std(group.receiver()?)?;
-        Ok(Self { socket, group: group.name.clone(), directory: Directory::default() })
+        Ok(Self {
+            socket,
+            group: group.name.clone(),
+            directory: Directory::default(),
+        })
     }
 
     /// Receives announcements for `duration`, and returns the live brokers in an arbitrary order. Cancel safe.
@@ -44,13 +48,17 @@ impl Watcher {
         let deadline = Instant::now() + duration;
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
         for _ in 0..MAX_DATAGRAMS {
-            let Ok(received) = timeout_at(deadline, self.socket.recv_from(&mut buffer)).await else { break };
+            let Ok(received) = timeout_at(deadline, self.socket.recv_from(&mut buffer)).await
+            else {
+                break;
+            };
             // Windows reports an oversized datagram as an error. Other systems truncate it.
             if let Ok((length, sender)) = received
                 && length < MAX_DATAGRAM_BYTES
                 && let Some(announcement) = Announcement::decode(&self.group, &buffer[..length])
             {
-                self.directory.apply(announcement, sender.ip(), Instant::now());
+                self.directory
+                    .apply(announcement, sender.ip(), Instant::now());
             }
         }
         sleep_until(deadline).await;
@@ -71,7 +79,12 @@ struct Entry {
 }
 
 impl Directory {
-    fn apply(&mut self, Announcement { broker, is_alive }: Announcement, sender: IpAddr, now: Instant) {
+    fn apply(
+        &mut self,
+        Announcement { broker, is_alive }: Announcement,
+        sender: IpAddr,
+        now: Instant,
+    ) {
         let expires = now + EXPIRY;
         if let Some(entry) = self.0.get_mut(&broker.url) {
             if entry.sender == sender && entry.broker == broker {
@@ -80,9 +93,21 @@ impl Directory {
             return;
         }
         let has_room = self.0.len() < MAX_BROKERS
-            && self.0.values().filter(|entry| entry.sender == sender).count() < MAX_BROKERS_PER_SENDER;
+            && self
+                .0
+                .values()
+                .filter(|entry| entry.sender == sender)
+                .count()
+                < MAX_BROKERS_PER_SENDER;
         if is_alive && has_room {
-            self.0.insert(broker.url.clone(), Entry { broker, sender, expires });
+            self.0.insert(
+                broker.url.clone(),
+                Entry {
+                    broker,
+                    sender,
+                    expires,
+                },
+            );
         }
     }
 
@@ -97,7 +122,13 @@ mod tests {
     use super::*;
 
     fn announcement(port: u16, is_alive: bool) -> Announcement {
-        Announcement { broker: Broker { name: format!("b{port}"), url: format!("tcp://h:{port}") }, is_alive }
+        Announcement {
+            broker: Broker {
+                name: format!("b{port}"),
+                url: format!("tcp://h:{port}"),
+            },
+            is_alive,
+        }
     }
 
     fn sender(number: u8) -> IpAddr {
@@ -114,7 +145,10 @@ mod tests {
         directory.apply(announcement(1, true), sender(1), later);
         directory.apply(announcement(2, false), sender(1), later);
         assert_eq!(directory.live_brokers(later).len(), 2);
-        assert_eq!(directory.live_brokers(start + EXPIRY), [announcement(1, true).broker]);
+        assert_eq!(
+            directory.live_brokers(start + EXPIRY),
+            [announcement(1, true).broker]
+        );
     }
 
     #[test]
@@ -124,9 +158,16 @@ mod tests {
         for port in 2..10_000 {
             directory.apply(announcement(port, true), sender(2), now);
         }
-        assert_eq!(directory.live_brokers(now).len(), 1 + MAX_BROKERS_PER_SENDER);
+        assert_eq!(
+            directory.live_brokers(now).len(),
+            1 + MAX_BROKERS_PER_SENDER
+        );
         for number in 2..=u8::MAX {
-            directory.apply(announcement(20_000 + u16::from(number), true), sender(number), now);
+            directory.apply(
+                announcement(20_000 + u16::from(number), true),
+                sender(number),
+                now,
+            );
             directory.apply(announcement(1, false), sender(number), now);
         }
         let brokers = directory.live_brokers(now);

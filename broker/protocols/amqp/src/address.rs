@@ -40,7 +40,11 @@ pub(crate) fn format(destination: &Destination) -> Cow<'_, str> {
 /// Formats the `to` field of a message, which JMS clients show as the name of the destination. Unlike `reply-to`,
 /// it is not needed to send anything, so a topic has no prefix.
 pub(crate) fn format_to(destination: &Destination) -> Cow<'_, str> {
-    if destination.is_temporary() { format(destination) } else { destination.name().into() }
+    if destination.is_temporary() {
+        format(destination)
+    } else {
+        destination.name().into()
+    }
 }
 
 #[cfg(test)]
@@ -55,7 +59,12 @@ mod tests {
             ("/topic/a", "topic://a"),
             ("/a/b", "queue:///a/b"),
         ] {
-            assert_eq!(parse(address, Some(DestinationKind::Queue)).unwrap().to_string(), expected);
+            assert_eq!(
+                parse(address, Some(DestinationKind::Queue))
+                    .unwrap()
+                    .to_string(),
+                expected
+            );
         }
     }
 }

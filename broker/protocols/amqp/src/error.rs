@@ -51,7 +51,10 @@ impl Condition {
         // The description may quote the client's input, and it is written to the log.
         let mut description = description.to_string().replace(char::is_control, " ");
         description.truncate(description.floor_char_boundary(MAX_DESCRIPTION_BYTES));
-        Error { condition: self, description }
+        Error {
+            condition: self,
+            description,
+        }
     }
 }
 
@@ -78,11 +81,14 @@ impl From<ProviderError> for Error {
                 Condition::RESOURCE_LOCKED
             }
             ProviderError::NoClientId { .. } => {
-                return Condition::RESOURCE_LOCKED
-                    .error("a durable subscription requires a container id that no other connection uses");
+                return Condition::RESOURCE_LOCKED.error(
+                    "a durable subscription requires a container id that no other connection uses",
+                );
             }
             ProviderError::RolledBack { .. } => Condition::TRANSACTION_ROLLBACK,
-            ProviderError::Store { .. } | ProviderError::LoginUnavailable { .. } => Condition::INTERNAL_ERROR,
+            ProviderError::Store { .. } | ProviderError::LoginUnavailable { .. } => {
+                Condition::INTERNAL_ERROR
+            }
             _ if error.is_resource_exhausted() => Condition::RESOURCE_LIMIT_EXCEEDED,
             _ if error.ends_connection() => Condition::CONNECTION_FORCED,
             _ => Condition::NOT_ALLOWED,
@@ -94,6 +100,10 @@ impl From<ProviderError> for Error {
 impl From<Error> for definitions::Error {
     fn from(error: Error) -> Self {
         let condition = ErrorCondition::Custom(Symbol::from(error.condition.0));
-        Self { condition, description: Some(error.description), info: None }
+        Self {
+            condition,
+            description: Some(error.description),
+            info: None,
+        }
     }
 }

@@ -16,7 +16,10 @@ pub fn fuzz(data: &[u8]) {
     while let Ok(Some(frame)) = Frame::split(&mut input, FrameKind::Amqp) {
         decode_frame(&frame);
     }
-    decode_frame(&Frame { channel: 0, body: data.into() });
+    decode_frame(&Frame {
+        channel: 0,
+        body: data.into(),
+    });
     let _ = Encoded::read(&mut &*data).and_then(deserialize::<SaslInit>);
     forward_message(data);
 }
@@ -31,9 +34,12 @@ fn decode_frame(frame: &Frame) {
 
 fn forward_message(bytes: &[u8]) {
     let (target, now) = (Destination::queue("fuzz").ok(), Timestamp(1));
-    let Ok(received) = message::decode(bytes, target.as_ref(), now) else { return };
+    let Ok(received) = message::decode(bytes, target.as_ref(), now) else {
+        return;
+    };
     let mut encoded = Vec::new();
     message::encode(&mut encoded, &received, 1, now, true);
-    let forwarded = message::decode(&encoded, target.as_ref(), now).expect("the encoding should be valid");
+    let forwarded =
+        message::decode(&encoded, target.as_ref(), now).expect("the encoding should be valid");
     assert_eq!(forwarded.body(), received.body());
 }

@@ -6,7 +6,9 @@ use corriere_broker_net::Client;
 use corriere_core::ConnectionId;
 use corriere_core::provider::{ConnectOptions, Password};
 use fe2o3_amqp_types::performatives::{Open, Performative};
-use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslInit, SaslMechanisms, SaslOutcome, SaslResponse};
+use fe2o3_amqp_types::sasl::{
+    SaslChallenge, SaslCode, SaslInit, SaslMechanisms, SaslOutcome, SaslResponse,
+};
 use serde::de::DeserializeOwned;
 use serde_amqp::primitives::Binary;
 
@@ -26,7 +28,11 @@ pub(crate) struct Handshake {
 
 impl Handshake {
     pub(crate) fn new(socket: Socket) -> Self {
-        Self { socket, output: Output::new(), is_negotiated: false }
+        Self {
+            socket,
+            output: Output::new(),
+            is_negotiated: false,
+        }
     }
 
     /// Performs the handshake and returns the client's credentials and its `open` frame. Pass `None` for
@@ -47,22 +53,26 @@ impl Handshake {
                 }
                 Err(_) => SaslCode::Auth,
             };
-            self.output.sasl(&SaslOutcome { code, additional_data: None })?;
+            self.output.sasl(&SaslOutcome {
+                code,
+                additional_data: None,
+            })?;
             result?;
             self.socket.flush(&mut self.output).await?;
             requested = self.socket.protocol_header().await?;
         }
         self.output.protocol_header(FrameKind::Amqp);
         if requested != Some(FrameKind::Amqp) {
-            let reason =
-                "unsupported protocol header: expected AMQP 1.0 (AMQP 0-9-1 is a different protocol)";
+            let reason = "unsupported protocol header: expected AMQP 1.0 (AMQP 0-9-1 is a different protocol)";
             return Err(Condition::FRAMING_ERROR.error(reason).into());
         }
         self.is_negotiated = true;
         self.socket.flush(&mut self.output).await?;
         let frame = self.socket.frame(FrameKind::Amqp).await?;
         let (Performative::Open(open), _) = frame.performative()? else {
-            return Err(Condition::ILLEGAL_STATE.error("the first frame must be `open`").into());
+            return Err(Condition::ILLEGAL_STATE
+                .error("the first frame must be `open`")
+                .into());
         };
         self.apply_limits(&open)?;
         Ok((options, open))
@@ -74,9 +84,14 @@ impl Handshake {
         options: &mut ConnectOptions,
     ) -> Result<(), Disconnect> {
         let has_certificate = client.is_some_and(Client::has_certificate);
-        let mechanisms: &[&str] =
-            if has_certificate { &["PLAIN", "EXTERNAL", "ANONYMOUS"] } else { &["PLAIN", "ANONYMOUS"] };
-        self.output.sasl(&SaslMechanisms { sasl_server_mechanisms: symbols(mechanisms) })?;
+        let mechanisms: &[&str] = if has_certificate {
+            &["PLAIN", "EXTERNAL", "ANONYMOUS"]
+        } else {
+            &["PLAIN", "ANONYMOUS"]
+        };
+        self.output.sasl(&SaslMechanisms {
+            sasl_server_mechanisms: symbols(mechanisms),
+        })?;
         let init: SaslInit = self.exchange().await?;
         match (init.mechanism.as_str(), init.initial_response) {
             ("ANONYMOUS", _) => {}
@@ -88,7 +103,9 @@ impl Handshake {
             }
             ("PLAIN", Some(response)) if !response.is_empty() => read_plain(&response, options)?,
             ("PLAIN", _) => {
-                self.output.sasl(&SaslChallenge { challenge: Binary::new() })?;
+                self.output.sasl(&SaslChallenge {
+                    challenge: Binary::new(),
+                })?;
                 read_plain(&self.exchange::<SaslResponse>().await?.response, options)?;
             }
             (other, _) => {
@@ -113,16 +130,19 @@ impl Handshake {
     fn apply_limits(&mut self, open: &Open) -> Result<(), Error> {
         let max_frame_bytes = open.max_frame_size.0 as usize;
         if max_frame_bytes < MIN_FRAME_BYTES {
-            return Err(Condition::INVALID_FIELD
-                .error(format_args!("max-frame-size must be at least {MIN_FRAME_BYTES} bytes")));
+            return Err(Condition::INVALID_FIELD.error(format_args!(
+                "max-frame-size must be at least {MIN_FRAME_BYTES} bytes"
+            )));
         }
         self.output.limit_frame_size(max_frame_bytes);
         if let Some(millis @ 1..) = open.idle_time_out {
             if millis < MIN_IDLE_TIMEOUT_MILLIS {
-                return Err(Condition::INVALID_FIELD
-                    .error(format_args!("idle-time-out must be at least {MIN_IDLE_TIMEOUT_MILLIS} ms")));
+                return Err(Condition::INVALID_FIELD.error(format_args!(
+                    "idle-time-out must be at least {MIN_IDLE_TIMEOUT_MILLIS} ms"
+                )));
             }
-            self.socket.set_heartbeat_interval(Duration::from_millis(millis.into()) / 2);
+            self.socket
+                .set_heartbeat_interval(Duration::from_millis(millis.into()) / 2);
         }
         Ok(())
     }
@@ -131,7 +151,10 @@ impl Handshake {
 /// Reads the credentials from a SASL PLAIN response (RFC 4616) into `options`. Fails if the client asks to
 /// act on behalf of another user.
 fn read_plain(response: &[u8], options: &mut ConnectOptions) -> Result<(), Error> {
-    let parts: Vec<_> = str::from_utf8(response).unwrap_or_default().splitn(3, '\0').collect();
+    let parts: Vec<_> = str::from_utf8(response)
+        .unwrap_or_default()
+        .splitn(3, '\0')
+        .collect();
     match parts[..] {
         [identity, user, password] if identity.is_empty() || identity == user => {
             options.user = (!user.is_empty()).then(|| user.into());

@@ -39,7 +39,8 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<AmqpOptions>>] = &[
     UrlOption {
         name: "wireFormat.idleTimeout",
         set: |options, value| {
-            options.protocol.idle_timeout = Some(milliseconds(value)?).filter(|timeout| !timeout.is_zero());
+            options.protocol.idle_timeout =
+                Some(milliseconds(value)?).filter(|timeout| !timeout.is_zero());
             Ok(())
         },
     },
@@ -47,7 +48,8 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<AmqpOptions>>] = &[
         name: "wireFormat.connectAttemptTimeout",
         set: |options, value| {
             let timeout = Some(milliseconds(value)?).filter(|timeout| !timeout.is_zero());
-            options.protocol.connect_timeout = timeout.ok_or("a positive number of milliseconds")?;
+            options.protocol.connect_timeout =
+                timeout.ok_or("a positive number of milliseconds")?;
             Ok(())
         },
     },

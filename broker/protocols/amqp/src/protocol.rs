@@ -23,7 +23,12 @@ use crate::socket::{Disconnect, Socket};
 
 /// The capability that a client requests to get exclusive use of its container id.
 const SOLE_CONNECTION: &str = "sole-connection-for-container";
-const CAPABILITIES: &[&str] = &["ANONYMOUS-RELAY", "DELAYED_DELIVERY", SHARED_SUBSCRIPTIONS, SOLE_CONNECTION];
+const CAPABILITIES: &[&str] = &[
+    "ANONYMOUS-RELAY",
+    "DELAYED_DELIVERY",
+    SHARED_SUBSCRIPTIONS,
+    SOLE_CONNECTION,
+];
 
 /// The server side of AMQP 1.0.
 ///
@@ -55,14 +60,25 @@ impl Amqp {
         client: &Client,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<(Upstream, String), Disconnect> {
-        let (options, open) =
-            timeout(self.options.connect_timeout, handshake.run(Some(client))).await.map_err(|_| {
-                Condition::RESOURCE_LIMIT_EXCEEDED
-                    .error("the connection was not opened in time (wireFormat.connectAttemptTimeout)")
+        let (options, open) = timeout(self.options.connect_timeout, handshake.run(Some(client)))
+            .await
+            .map_err(|_| {
+                Condition::RESOURCE_LIMIT_EXCEEDED.error(
+                    "the connection was not opened in time (wireFormat.connectAttemptTimeout)",
+                )
             })??;
         let client_id = (!open.container_id.is_empty()).then(|| open.container_id.as_str().into());
-        let identified = ConnectOptions { client_id, ..options.clone() };
-        let mut result = Upstream::open(client, &*self.broker.provider, identified, Arc::clone(&sink)).await;
+        let identified = ConnectOptions {
+            client_id,
+            ..options.clone()
+        };
+        let mut result = Upstream::open(
+            client,
+            &*self.broker.provider,
+            identified,
+            Arc::clone(&sink),
+        )
+        .await;
         // Unlike a JMS client id, a container id may have several connections. The first one owns the client id.
         if matches!(result, Err(ProviderError::ClientIdInUse { .. }))
             && !has_symbol(open.desired_capabilities.as_ref(), SOLE_CONNECTION)
@@ -70,7 +86,9 @@ impl Amqp {
             result = Upstream::open(client, &*self.broker.provider, options, sink).await;
         }
         let upstream = result.map_err(Error::from)?;
-        handshake.output.performative(0, &self.open_frame(Fields::new()))?;
+        handshake
+            .output
+            .performative(0, &self.open_frame(Fields::new()))?;
         Ok((upstream, open.container_id))
     }
 
@@ -98,14 +116,28 @@ impl Amqp {
 
     /// Ends a connection that was never opened. AMQP requires an `open` frame before the `close` frame.
     async fn abort(&self, handshake: Handshake, error: Error) {
-        let Handshake { socket, mut output, is_negotiated } = handshake;
+        let Handshake {
+            socket,
+            mut output,
+            is_negotiated,
+        } = handshake;
         if is_negotiated {
             let mut properties = Fields::new();
-            properties.insert("amqp:connection-establishment-failed".into(), Value::Bool(true));
+            properties.insert(
+                "amqp:connection-establishment-failed".into(),
+                Value::Bool(true),
+            );
             let _ = output.performative(0, &self.open_frame(properties));
-            let _ = output.performative(0, &Close { error: Some(refusal(error)) });
+            let _ = output.performative(
+                0,
+                &Close {
+                    error: Some(refusal(error)),
+                },
+            );
         }
-        socket.close(&mut output, self.broker.network.limits().close_linger).await;
+        socket
+            .close(&mut output, self.broker.network.limits().close_linger)
+            .await;
     }
 }
 
@@ -178,6 +210,7 @@ impl Protocol for Amqp {
     async fn reject(self: Arc<Self>, stream: Stream, reason: String) {
         let mut handshake = self.handshake(stream);
         let _ = timeout(CLOSE_LINGER, handshake.run(None)).await;
-        self.abort(handshake, Condition::RESOURCE_LIMIT_EXCEEDED.error(reason)).await;
+        self.abort(handshake, Condition::RESOURCE_LIMIT_EXCEEDED.error(reason))
+            .await;
     }
 }

@@ -29,7 +29,9 @@ impl From<driver::Error> for Disconnect {
         match error {
             driver::Error::Closed => Self::Io(io::ErrorKind::UnexpectedEof.into()),
             driver::Error::Read(error) | driver::Error::Write(error) => Self::Io(error),
-            driver::Error::Truncated => Condition::FRAMING_ERROR.error("the last frame is truncated").into(),
+            driver::Error::Truncated => Condition::FRAMING_ERROR
+                .error("the last frame is truncated")
+                .into(),
             driver::Error::Inactive(_) => Condition::RESOURCE_LIMIT_EXCEEDED
                 .error("no complete frame arrived within the idle timeout (wireFormat.idleTimeout)")
                 .into(),
@@ -48,14 +50,20 @@ impl Socket {
         // The connection batches its writes, so Nagle's algorithm would only add latency.
         let _ = stream.set_nodelay(true);
         let (read, write) = stream.into_split();
-        let mut socket = Self { reader: Reader::new(read), writer: Writer::new(write) };
-        socket.reader.set_idle_timeout(options.idle_timeout.map(IdleTimeout::Frames));
+        let mut socket = Self {
+            reader: Reader::new(read),
+            writer: Writer::new(write),
+        };
+        socket
+            .reader
+            .set_idle_timeout(options.idle_timeout.map(IdleTimeout::Frames));
         socket.set_heartbeat_interval(MAX_HEARTBEAT_INTERVAL);
         socket
     }
 
     pub(crate) fn set_heartbeat_interval(&mut self, interval: Duration) {
-        self.writer.set_heartbeat_interval(Some(interval.min(MAX_HEARTBEAT_INTERVAL)));
+        self.writer
+            .set_heartbeat_interval(Some(interval.min(MAX_HEARTBEAT_INTERVAL)));
     }
 
     /// Returns the next frame that has already been read, skipping heartbeats.
@@ -96,6 +104,12 @@ impl Socket {
 
     /// Writes the remaining output and closes the socket.
     pub(crate) async fn close(self, output: &mut Output, linger: Duration) {
-        driver::close(self.reader, self.writer, std::mem::take(output.buffer()), linger).await;
+        driver::close(
+            self.reader,
+            self.writer,
+            std::mem::take(output.buffer()),
+            linger,
+        )
+        .await;
     }
 }

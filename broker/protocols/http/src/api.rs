@@ -53,8 +53,13 @@ pub(crate) fn router() -> Router<Arc<Context>> {
         "bearer": { "type": "http", "scheme": "bearer" },
     });
     router
-        .route(OPENAPI_PATH, get(move || std::future::ready(Json(document))))
-        .fallback(|| async { Error::new(StatusCode::NOT_FOUND, "unknown path; see /api/openapi.json") })
+        .route(
+            OPENAPI_PATH,
+            get(move || std::future::ready(Json(document))),
+        )
+        .fallback(|| async {
+            Error::new(StatusCode::NOT_FOUND, "unknown path; see /api/openapi.json")
+        })
 }
 
 /// Sends a message.
@@ -90,11 +95,21 @@ async fn send(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
-    let Context { broker, options, registry, .. } = &*caller.context;
+    let Context {
+        broker,
+        options,
+        registry,
+        ..
+    } = &*caller.context;
     let mut parameters = Parameters::from_query(query.as_deref())?;
-    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let content_type = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
     let name = name.as_ref().map(|it| it.as_str());
-    let may_be_large = body.size_hint().upper().is_none_or(|bytes| bytes > SMALL_FRAME_BYTES as u64);
+    let may_be_large = body
+        .size_hint()
+        .upper()
+        .is_none_or(|bytes| bytes > SMALL_FRAME_BYTES as u64);
     let (mut destination, mut denial) = (None, None);
     if !message::is_form(content_type) {
         let destination = destination.insert(parameters.take_destination(name, &headers)?);
@@ -115,7 +130,9 @@ async fn send(
         max_bytes = max_bytes.min(SMALL_FRAME_BYTES);
     }
     let mut meter = caller.meter();
-    let content = body::read(body, max_bytes, &mut meter).await.map_err(|error| denial.unwrap_or(error))?;
+    let content = body::read(body, max_bytes, &mut meter)
+        .await
+        .map_err(|error| denial.unwrap_or(error))?;
     let destination = match destination {
         Some(destination) => destination,
         None => {
@@ -130,9 +147,16 @@ async fn send(
         return Ok(StatusCode::OK.into_response());
     }
     if parameters.take_flag("sync")? {
-        return Err(Error::bad_request("`sync` is not supported; set `JMSReplyTo` and receive the reply"));
+        return Err(Error::bad_request(
+            "`sync` is not supported; set `JMSReplyTo` and receive the reply",
+        ));
     }
-    let mut message = message::decode(parameters, content_type, &content, broker.provider.clock().now())?;
+    let mut message = message::decode(
+        parameters,
+        content_type,
+        &content,
+        broker.provider.clock().now(),
+    )?;
     drop(content);
     message.headers_mut().destination = Some(destination);
     let id = caller.send(message, meter).await?;
@@ -176,17 +200,26 @@ async fn receive(
 ) -> Result<Response> {
     let mut parameters = Parameters::from_query(query.as_deref())?;
     let destination = parameters.take_destination(name.as_ref().map(|it| it.as_str()), &headers)?;
-    let selector = parameters.take_or_header("selector", &headers).unwrap_or_default();
+    let selector = parameters
+        .take_or_header("selector", &headers)
+        .unwrap_or_default();
     let selector = Selector::parse_converting(&selector).map_err(Error::bad_request)?;
-    let wait = parameters.take_duration("readTimeout")?.unwrap_or(DEFAULT_READ_TIMEOUT);
-    let (lease, is_one_shot) = (parameters.take_duration("lease")?, parameters.take_flag("oneShot")?);
+    let wait = parameters
+        .take_duration("readTimeout")?
+        .unwrap_or(DEFAULT_READ_TIMEOUT);
+    let (lease, is_one_shot) = (
+        parameters.take_duration("lease")?,
+        parameters.take_flag("oneShot")?,
+    );
     let text_type = match (parameters.take_flag("json")?, parameters.take_flag("xml")?) {
         (true, _) => "application/json",
         (_, true) => "application/xml",
         _ => "text/plain; charset=utf-8",
     };
     // A queue keeps its messages between requests, so only a topic needs a lasting consumer.
-    let client_id = parameters.take("clientId").filter(|_| destination.is_topic());
+    let client_id = parameters
+        .take("clientId")
+        .filter(|_| destination.is_topic());
     let key = client_id.map(|id| (caller.user.clone(), id, destination.clone()));
     parameters.finish()?;
 
@@ -211,9 +244,13 @@ async fn receive(
     if let Some(key) = key.filter(|_| is_one_shot || received.is_err()) {
         registry.unsubscribe(&key);
     }
-    let Some(dispatch) = received? else { return Ok(StatusCode::NO_CONTENT.into_response()) };
-    let (mut taken, mut meter) =
-        (Taken(vec![(Arc::clone(&consumer), dispatch.number)]), caller.output_meter());
+    let Some(dispatch) = received? else {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
+    let (mut taken, mut meter) = (
+        Taken(vec![(Arc::clone(&consumer), dispatch.number)]),
+        caller.output_meter(),
+    );
     body::make_room(&mut meter, dispatch.message.size()).await;
     taken.0.clear();
     let (headers, content) = message::encode(&dispatch.message, dispatch.delivery_count, text_type);
@@ -222,8 +259,19 @@ async fn receive(
         consumer.acknowledge(dispatch.number).await?;
         return Ok(response);
     };
-    let lease = Lease { consumer, number: dispatch.number, _permit: permit };
-    Ok(([("lease-id", registry.add_lease(caller.user.clone(), lease, duration))], response).into_response())
+    let lease = Lease {
+        consumer,
+        number: dispatch.number,
+        _permit: permit,
+    };
+    Ok((
+        [(
+            "lease-id",
+            registry.add_lease(caller.user.clone(), lease, duration),
+        )],
+        response,
+    )
+        .into_response())
 }
 
 /// Acknowledges a leased message, which removes the message from its destination.
@@ -244,7 +292,10 @@ async fn acknowledge(caller: Caller, Path(id): Path<String>) -> Result<StatusCod
 )]
 async fn release(caller: Caller, Path(id): Path<String>) -> Result<StatusCode> {
     let lease = caller.context.registry.take_lease(caller.user, &id)?;
-    lease.consumer.release(lease.number, "the HTTP client released the message").await?;
+    lease
+        .consumer
+        .release(lease.number, "the HTTP client released the message")
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -254,11 +305,19 @@ async fn release(caller: Caller, Path(id): Path<String>) -> Result<StatusCode> {
     params(("id" = String, Path), ("lease" = u64, Query, description = "The remaining time in milliseconds.")),
     responses((status = 204), (status = 404, description = "The lease has expired.", body = String)),
 )]
-async fn extend(caller: Caller, Path(id): Path<String>, RawQuery(query): RawQuery) -> Result<StatusCode> {
+async fn extend(
+    caller: Caller,
+    Path(id): Path<String>,
+    RawQuery(query): RawQuery,
+) -> Result<StatusCode> {
     let mut parameters = Parameters::from_query(query.as_deref())?;
-    let duration =
-        parameters.take_duration("lease")?.ok_or_else(|| Error::bad_request("`lease` is required"))?;
+    let duration = parameters
+        .take_duration("lease")?
+        .ok_or_else(|| Error::bad_request("`lease` is required"))?;
     parameters.finish()?;
-    caller.context.registry.extend_lease(caller.user, &id, duration)?;
+    caller
+        .context
+        .registry
+        .extend_lease(caller.user, &id, duration)?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -11,10 +11,14 @@ use crate::error::{Error, Result};
 /// Reads the whole request body. A large body reserves memory from `meter`, which the caller must release.
 pub(crate) async fn read(body: Body, max_bytes: usize, meter: &mut Meter) -> Result<Vec<u8>> {
     let declared = body.size_hint().lower();
-    let (mut chunks, mut deadline, mut bytes) =
-        (body.into_data_stream(), TransferDeadline::default(), Vec::new());
+    let (mut chunks, mut deadline, mut bytes) = (
+        body.into_data_stream(),
+        TransferDeadline::default(),
+        Vec::new(),
+    );
     while declared <= max_bytes as u64 && bytes.len() <= max_bytes {
-        if bytes.len() >= SMALL_FRAME_BYTES && meter.reserve(bytes.len() + SMALL_FRAME_BYTES).await {
+        if bytes.len() >= SMALL_FRAME_BYTES && meter.reserve(bytes.len() + SMALL_FRAME_BYTES).await
+        {
             deadline.clear();
         }
         match timeout_at(deadline.get(), chunks.next()).await {
@@ -25,7 +29,10 @@ pub(crate) async fn read(body: Body, max_bytes: usize, meter: &mut Meter) -> Res
             }
             Ok(None) => return Ok(bytes),
             Err(_) => {
-                return Err(Error::new(StatusCode::REQUEST_TIMEOUT, "the client sent the body too slowly"));
+                return Err(Error::new(
+                    StatusCode::REQUEST_TIMEOUT,
+                    "the client sent the body too slowly",
+                ));
             }
         }
     }
@@ -45,7 +52,10 @@ pub(crate) async fn make_room(meter: &mut Meter, bytes: usize) {
 pub(crate) fn charged(content: Vec<u8>, mut meter: Meter) -> Body {
     meter.set_buffered(content.len());
     meter.release();
-    Body::from(Bytes::from_owner(Charged { content, _meter: meter }))
+    Body::from(Bytes::from_owner(Charged {
+        content,
+        _meter: meter,
+    }))
 }
 
 struct Charged {
@@ -72,7 +82,11 @@ mod tests {
     #[test]
     fn large_response_waits_until_an_unread_one_is_gone() {
         let budget = Budget::new(SMALL_FRAME_BYTES);
-        let has_room = |bytes| make_room(&mut budget.output_meter(), bytes).now_or_never().is_some();
+        let has_room = |bytes| {
+            make_room(&mut budget.output_meter(), bytes)
+                .now_or_never()
+                .is_some()
+        };
         let unread = charged(vec![0; 2 * SMALL_FRAME_BYTES], budget.output_meter());
         assert!(has_room(SMALL_FRAME_BYTES) && !has_room(SMALL_FRAME_BYTES + 1));
         drop(unread);
@@ -85,8 +99,13 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(7)).await;
             std::io::Result::Ok("x")
         });
-        let error =
-            read(Body::from_stream(chunks), 1_000, &mut Budget::new(0).input_meter()).await.unwrap_err();
+        let error = read(
+            Body::from_stream(chunks),
+            1_000,
+            &mut Budget::new(0).input_meter(),
+        )
+        .await
+        .unwrap_err();
         assert_eq!(error.into_response().status(), StatusCode::REQUEST_TIMEOUT);
     }
 }

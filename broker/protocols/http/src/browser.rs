@@ -16,12 +16,17 @@ pub(crate) const OPENAPI_PATH: &str = "/api/openapi.json";
 
 /// The security headers added to every response. Message bodies are untrusted, so a web browser must not
 /// execute them.
-const SECURITY_HEADERS: [(&str, &str); 2] =
-    [("content-security-policy", "default-src 'none'; sandbox"), ("x-content-type-options", "nosniff")];
+const SECURITY_HEADERS: [(&str, &str); 2] = [
+    ("content-security-policy", "default-src 'none'; sandbox"),
+    ("x-content-type-options", "nosniff"),
+];
 
 const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
     ("access-control-allow-methods", "GET, POST, DELETE"),
-    ("access-control-allow-headers", "authorization, content-type, selector, destination"),
+    (
+        "access-control-allow-headers",
+        "authorization, content-type, selector, destination",
+    ),
     ("access-control-max-age", "600"),
 ];
 
@@ -34,7 +39,9 @@ pub(crate) async fn guard(
 ) -> Result<Response> {
     let origin = request.headers().get(header::ORIGIN).cloned();
     if let Some(origin) = &origin {
-        allowed.check(origin.as_bytes()).map_err(|reason| Error::new(StatusCode::FORBIDDEN, reason))?;
+        allowed
+            .check(origin.as_bytes())
+            .map_err(|reason| Error::new(StatusCode::FORBIDDEN, reason))?;
     } else if request.uri().path() != OPENAPI_PATH && may_be_cross_site(request.headers()) {
         check_same_origin_script(&allowed, request.headers())?;
     }
@@ -45,10 +52,18 @@ pub(crate) async fn guard(
         _ => next.run(request).await,
     };
     if let Some(origin) = origin {
-        response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        response.headers_mut().insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+        response
+            .headers_mut()
+            .insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response.headers_mut().insert(
+            header::ACCESS_CONTROL_EXPOSE_HEADERS,
+            HeaderValue::from_static("*"),
+        );
     }
-    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    response
+        .headers_mut()
+        .entry(header::CACHE_CONTROL)
+        .or_insert(HeaderValue::from_static("no-store"));
     Ok((SECURITY_HEADERS, response).into_response())
 }
 
@@ -71,9 +86,12 @@ pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
 /// Rejects a browser's request without an `Origin` header, unless a script of the broker's own origin has sent it.
 fn check_same_origin_script(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
     // Only a script can set this header, and a script of another origin would also cause an `Origin` header.
-    let is_script = headers.get("x-requested-with").is_some_and(|value| value == "XMLHttpRequest");
+    let is_script = headers
+        .get("x-requested-with")
+        .is_some_and(|value| value == "XMLHttpRequest");
     if !is_script || headers.contains_key("sec-fetch-site") {
-        let reason = "a browser must send the `Origin` header; use CORS, or receive with the DELETE method";
+        let reason =
+            "a browser must send the `Origin` header; use CORS, or receive with the DELETE method";
         return Err(Error::new(StatusCode::FORBIDDEN, reason));
     }
     // DNS rebinding would give any site the broker's origin.
@@ -84,12 +102,16 @@ fn check_same_origin_script(allowed: &AllowedOrigins, headers: &HeaderMap) -> Re
 /// This blocks DNS rebinding, in which a malicious site makes its own host name resolve to the broker's
 /// address.
 pub(crate) fn check_host(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
-    let Some(host) = headers.get(header::HOST) else { return Ok(()) };
+    let Some(host) = headers.get(header::HOST) else {
+        return Ok(());
+    };
     let host = host.to_str().unwrap_or_default();
     if is_fixed_host(host)
-        || ["http", "https"]
-            .iter()
-            .any(|scheme| allowed.check(format!("{scheme}://{host}").as_bytes()).is_ok())
+        || ["http", "https"].iter().any(|scheme| {
+            allowed
+                .check(format!("{scheme}://{host}").as_bytes())
+                .is_ok()
+        })
     {
         return Ok(());
     }
@@ -105,11 +127,22 @@ mod tests {
     #[test]
     fn script_without_an_origin_header_needs_a_host_that_cannot_be_rebound() {
         let allowed: AllowedOrigins = "http://shop.example".parse().unwrap();
-        for (host, is_allowed) in [("shop.example", true), ("10.0.0.1:8080", true), ("evil.example", false)] {
+        for (host, is_allowed) in [
+            ("shop.example", true),
+            ("10.0.0.1:8080", true),
+            ("evil.example", false),
+        ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::HOST, HeaderValue::from_static(host));
-            headers.insert("x-requested-with", HeaderValue::from_static("XMLHttpRequest"));
-            assert_eq!(check_same_origin_script(&allowed, &headers).is_ok(), is_allowed, "{host}");
+            headers.insert(
+                "x-requested-with",
+                HeaderValue::from_static("XMLHttpRequest"),
+            );
+            assert_eq!(
+                check_same_origin_script(&allowed, &headers).is_ok(),
+                is_allowed,
+                "{host}"
+            );
         }
     }
 }

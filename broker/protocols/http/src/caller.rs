@@ -30,7 +30,11 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(broker: BrokerContext, options: HttpOptions) -> Self {
         let registry = Registry::start(broker.provider.clock(), options.max_consumers);
-        Self { broker, options, registry }
+        Self {
+            broker,
+            options,
+            registry,
+        }
     }
 }
 
@@ -45,7 +49,10 @@ pub(crate) struct Peer {
 
 impl Peer {
     pub(crate) fn new(client: Arc<Client>) -> Self {
-        Self { client, producer: Mutex::default() }
+        Self {
+            client,
+            producer: Mutex::default(),
+        }
     }
 }
 
@@ -62,17 +69,25 @@ impl FromRequestParts<Arc<Context>> for Caller {
     type Rejection = Error;
 
     async fn from_request_parts(request: &mut Parts, context: &Arc<Context>) -> Result<Self> {
-        let peer =
-            request.extensions.remove::<Arc<Peer>>().expect("the server adds the peer to every request");
+        let peer = request
+            .extensions
+            .remove::<Arc<Peer>>()
+            .expect("the server adds the peer to every request");
         let mut credentials = ConnectOptions::new(ConnectionId::unique());
         if let Some(value) = request.headers.get(header::AUTHORIZATION) {
-            let (user, password) = value.to_str().ok().and_then(web::credentials).ok_or_else(|| {
-                Error::new(
-                    StatusCode::UNAUTHORIZED,
-                    "invalid `Authorization` header: expected Basic or Bearer",
-                )
-            })?;
-            (credentials.user, credentials.password) = (Some(user.into()), Some(Password(password.into())));
+            let (user, password) =
+                value
+                    .to_str()
+                    .ok()
+                    .and_then(web::credentials)
+                    .ok_or_else(|| {
+                        Error::new(
+                            StatusCode::UNAUTHORIZED,
+                            "invalid `Authorization` header: expected Basic or Bearer",
+                        )
+                    })?;
+            (credentials.user, credentials.password) =
+                (Some(user.into()), Some(Password(password.into())));
         }
         let user = peer.client.authenticate(&credentials).await;
         let user = user.map_err(|error| match error {
@@ -83,7 +98,12 @@ impl FromRequestParts<Arc<Context>> for Caller {
         if user.user().is_none() && peer.client.address().ip().to_canonical().is_loopback() {
             browser::check_host(&context.options.allowed_origins, &request.headers)?;
         }
-        Ok(Self { context: Arc::clone(context), user, peer, credentials })
+        Ok(Self {
+            context: Arc::clone(context),
+            user,
+            peer,
+            credentials,
+        })
     }
 }
 
@@ -91,19 +111,31 @@ impl Caller {
     /// Returns the options for a new provider connection. One request can open several, and a connection evicts an
     /// earlier one with the same id.
     fn connect_options(&self) -> ConnectOptions {
-        ConnectOptions { connection: ConnectionId::unique(), ..self.credentials.clone() }
+        ConnectOptions {
+            connection: ConnectionId::unique(),
+            ..self.credentials.clone()
+        }
     }
 
     /// Returns the socket's provider connection if it belongs to this user, or opens a new one.
     async fn take_producer(&self) -> Result<Upstream> {
         let Peer { client, producer } = &*self.peer;
         let is_evicted = client.eviction().notified().now_or_never().is_some();
-        let cached = producer.lock().take().filter(|(user, _)| *user == self.user && !is_evicted);
+        let cached = producer
+            .lock()
+            .take()
+            .filter(|(user, _)| *user == self.user && !is_evicted);
         if let Some((_, upstream)) = cached {
             return Ok(upstream);
         }
         let provider = &*self.context.broker.provider;
-        Ok(Upstream::open(client, provider, self.connect_options(), inbound_channel().0).await?)
+        Ok(Upstream::open(
+            client,
+            provider,
+            self.connect_options(),
+            inbound_channel().0,
+        )
+        .await?)
     }
 
     /// Checks that the user may send to `destination`, before the broker spends memory on a large body.
@@ -158,14 +190,23 @@ impl Caller {
         if messages.len() > 1 {
             // The connection is reused, so each transaction needs a new number.
             let id = TransactionId::Local(upstream.next_message_id().sequence);
-            upstream.submit(Command::Begin { transaction: id.clone() }).await?;
+            upstream
+                .submit(Command::Begin {
+                    transaction: id.clone(),
+                })
+                .await?;
             transaction = Some(id);
         }
         for message in messages {
             send_on(&upstream, message, transaction.clone(), may_block).await?;
         }
         if let Some(transaction) = transaction {
-            upstream.submit(Command::Commit { transaction, one_phase: true }).await?;
+            upstream
+                .submit(Command::Commit {
+                    transaction,
+                    one_phase: true,
+                })
+                .await?;
         }
         *self.peer.producer.lock() = Some((self.user.clone(), upstream));
         Ok(())
@@ -178,7 +219,15 @@ impl Caller {
         selector: Option<Selector>,
     ) -> Result<Arc<Consumer>> {
         let (client, provider) = (self.peer.client.fork(), &*self.context.broker.provider);
-        Consumer::open(client, provider, self.connect_options(), destination, selector).await.map(Arc::new)
+        Consumer::open(
+            client,
+            provider,
+            self.connect_options(),
+            destination,
+            selector,
+        )
+        .await
+        .map(Arc::new)
     }
 }
 
@@ -197,10 +246,14 @@ async fn send_on(
     transaction: Option<TransactionId>,
     may_block: bool,
 ) -> Result {
-    match upstream.send(message, transaction, (!may_block).then_some(Duration::ZERO)).await {
+    match upstream
+        .send(message, transaction, (!may_block).then_some(Duration::ZERO))
+        .await
+    {
         Ok(_) => Ok(()),
         Err(error) if !may_block && error.is_resource_exhausted() => {
-            let reason = format!("{error}; too many sends are already waiting ({BUFFERED_BYTES_SETTING})");
+            let reason =
+                format!("{error}; too many sends are already waiting ({BUFFERED_BYTES_SETTING})");
             Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason))
         }
         Err(error) => Err(error.into()),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use corriere_broker_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::{
-    Ack, AckKind, Cause, Command, ConnectOptions, Credit, Cursor, Dispatch, Event, Provider, ProviderError,
-    Receipt, Subscribe, SubscriptionKind, SubscriptionOptions,
+    Ack, AckKind, Cause, Command, ConnectOptions, Credit, Cursor, Dispatch, Event, Provider,
+    ProviderError, Receipt, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SubscriptionId};
 use futures_util::FutureExt;
@@ -80,7 +80,9 @@ impl Consumer {
             cursor: Cursor::default(),
             options: SubscriptionOptions::default(),
         };
-        upstream.submit(Command::OpenSubscription(Box::new(subscribe))).await?;
+        upstream
+            .submit(Command::OpenSubscription(Box::new(subscribe)))
+            .await?;
         Ok(Self {
             upstream,
             client,
@@ -106,10 +108,15 @@ impl Consumer {
     /// cancelled call is returned by the next call.
     pub(crate) async fn receive(&self, wait: Duration) -> Result<Option<Dispatch>> {
         let deadline = Instant::now() + wait;
-        let Ok(mut inbound) = timeout_at(deadline, self.inbound.lock()).await else { return Ok(None) };
+        let Ok(mut inbound) = timeout_at(deadline, self.inbound.lock()).await else {
+            return Ok(None);
+        };
         let mut received = self.drain(&mut inbound).await?;
         if received.is_none() {
-            self.upstream.submit_oneway(Command::GrantCredit { subscription: SUBSCRIPTION, credit: 1 });
+            self.upstream.submit_oneway(Command::GrantCredit {
+                subscription: SUBSCRIPTION,
+                credit: 1,
+            });
         }
         let (mut stopping, eviction) = (self.client.stopping(), self.client.eviction());
         while received.is_none() {
@@ -131,7 +138,12 @@ impl Consumer {
     /// Revokes unused credit, and returns the message that was dispatched in the meantime, if any.
     async fn drain(&self, inbound: &mut UnboundedReceiver<Inbound>) -> Result<Option<Dispatch>> {
         self.check_access()?;
-        let drained = self.upstream.submit(Command::Drain { subscription: SUBSCRIPTION }).await;
+        let drained = self
+            .upstream
+            .submit(Command::Drain {
+                subscription: SUBSCRIPTION,
+            })
+            .await;
         // If the broker has ended the subscription, the event gives the reason.
         while let Ok(item) = inbound.try_recv() {
             self.store(item)?;
@@ -142,9 +154,10 @@ impl Consumer {
 
     fn check_access(&self) -> Result {
         if self.is_revoked() {
-            return Err(
-                ProviderError::Security { reason: "the user was modified or removed".to_owned() }.into()
-            );
+            return Err(ProviderError::Security {
+                reason: "the user was modified or removed".to_owned(),
+            }
+            .into());
         }
         Ok(())
     }
@@ -152,7 +165,9 @@ impl Consumer {
     fn store(&self, item: Inbound) -> Result {
         match item {
             Inbound::Dispatch(batch) => self.buffer.lock().deliveries.extend(batch),
-            Inbound::Event(Event::ConnectionLost { error } | Event::SubscriptionEnded { error, .. }) => {
+            Inbound::Event(
+                Event::ConnectionLost { error } | Event::SubscriptionEnded { error, .. },
+            ) => {
                 return Err(error.into());
             }
             Inbound::Event(_) => {}
@@ -166,8 +181,10 @@ impl Consumer {
         let Buffer { deliveries, epoch } = &mut *self.buffer.lock();
         deliveries.retain(|dispatch| dispatch.epoch == *epoch);
         let dispatch = deliveries.pop_front()?;
-        self.upstream
-            .submit_oneway(Command::MarkDelivered { subscription: SUBSCRIPTION, number: dispatch.number });
+        self.upstream.submit_oneway(Command::MarkDelivered {
+            subscription: SUBSCRIPTION,
+            number: dispatch.number,
+        });
         Some(dispatch)
     }
 
@@ -179,11 +196,23 @@ impl Consumer {
     pub(crate) fn release(&self, number: u64, reason: &str) -> Receipt {
         let mut buffer = self.buffer.lock();
         buffer.epoch = buffer.epoch.wrapping_add(1);
-        self.settle(number, AckKind::Redelivered { delay: None, cause: Cause::failure(reason) })
+        self.settle(
+            number,
+            AckKind::Redelivered {
+                delay: None,
+                cause: Cause::failure(reason),
+            },
+        )
     }
 
     fn settle(&self, number: u64, kind: AckKind) -> Receipt {
-        let ack = Ack { subscription: SUBSCRIPTION, first: number, last: number, kind, transaction: None };
+        let ack = Ack {
+            subscription: SUBSCRIPTION,
+            first: number,
+            last: number,
+            kind,
+            transaction: None,
+        };
         self.upstream.submit(Command::Acknowledge(ack))
     }
 }

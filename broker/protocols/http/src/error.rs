@@ -23,7 +23,11 @@ pub(crate) struct Unanswered;
 
 impl Error {
     pub(crate) fn new(status: StatusCode, message: impl Display) -> Self {
-        Self { status, message: message.to_string(), is_unanswered: false }
+        Self {
+            status,
+            message: message.to_string(),
+            is_unanswered: false,
+        }
     }
 
     pub(crate) fn bad_request(message: impl Display) -> Self {
@@ -48,7 +52,10 @@ impl From<ProviderError> for Error {
             _ if error.is_resource_exhausted() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
-        Self { is_unanswered: error.ends_connection(), ..Self::new(status, error) }
+        Self {
+            is_unanswered: error.ends_connection(),
+            ..Self::new(status, error)
+        }
     }
 }
 
@@ -57,7 +64,9 @@ impl IntoResponse for Error {
         let mut response = (self.status, self.message + "\n").into_response();
         if self.status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"Corriere\", charset=\"UTF-8\"");
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, challenge);
         }
         if self.is_unanswered {
             response.extensions_mut().insert(Unanswered);

@@ -14,11 +14,19 @@ use crate::parameters::Parameters;
 /// Panics if the `properties` header of the response is not valid JSON.
 pub fn fuzz(data: &[u8]) {
     let parts: Vec<_> = data.splitn(3, |byte| *byte == b'\n').collect();
-    let [query, content_type, content] = parts[..] else { return };
-    let Ok(mut parameters) = Parameters::from_query(str::from_utf8(query).ok()) else { return };
+    let [query, content_type, content] = parts[..] else {
+        return;
+    };
+    let Ok(mut parameters) = Parameters::from_query(str::from_utf8(query).ok()) else {
+        return;
+    };
     drop(parameters.take_destination(None, &HeaderMap::new()));
-    let Ok(message) = message::decode(parameters, str::from_utf8(content_type).ok(), content, Timestamp(1))
-    else {
+    let Ok(message) = message::decode(
+        parameters,
+        str::from_utf8(content_type).ok(),
+        content,
+        Timestamp(1),
+    ) else {
         return;
     };
     let (headers, _) = message::encode(&message, 1, "text/plain");

@@ -38,7 +38,12 @@ const HTTP_HEADERS: &[&str] = &[
 
 /// Returns the media type without its parameters, in lower case.
 fn essence(content_type: &str) -> String {
-    content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    content_type
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
 }
 
 pub(crate) fn is_form(content_type: Option<&str>) -> bool {
@@ -47,7 +52,8 @@ pub(crate) fn is_form(content_type: Option<&str>) -> bool {
 
 fn is_text(content_type: &str) -> bool {
     let essence = essence(content_type);
-    essence.starts_with("text/") || matches!(essence.rsplit(['/', '+']).next(), Some("json" | "xml"))
+    essence.starts_with("text/")
+        || matches!(essence.rsplit(['/', '+']).next(), Some("json" | "xml"))
 }
 
 /// Builds a message from an HTTP request. If the request body is a form, the caller must first add its fields
@@ -61,7 +67,11 @@ pub(crate) fn decode(
     let field = parameters.take("body");
     let (content, content_type) = match &field {
         Some(text) if content.is_empty() || is_form(content_type) => (text.as_bytes(), None),
-        Some(_) => return Err(Error::bad_request("the request has both content and a `body` parameter")),
+        Some(_) => {
+            return Err(Error::bad_request(
+                "the request has both content and a `body` parameter",
+            ));
+        }
         None if is_form(content_type) => {
             return Err(Error::bad_request(
                 "the form has no `body` field; to send raw content, set `Content-Type`",
@@ -82,7 +92,9 @@ pub(crate) fn decode(
         mapping::set_header(&mut message, "content-type", content_type)?;
     }
     if parameters.size() > MAX_HEADER_BYTES {
-        return Err(Error::bad_request(format!("parameters exceed the limit of {MAX_HEADER_BYTES} bytes")));
+        return Err(Error::bad_request(format!(
+            "parameters exceed the limit of {MAX_HEADER_BYTES} bytes"
+        )));
     }
     for (name, value) in &parameters.into_remaining() {
         set_parameter(&mut message, name, value, now)?;
@@ -101,18 +113,26 @@ fn set_parameter(message: &mut Message, name: &str, value: &str, now: Timestamp)
         "JMSDeliveryMode" => match value.to_ascii_lowercase().replace(['-', '_'], "").as_str() {
             "persistent" => ("persistent", "true"),
             "nonpersistent" => ("persistent", "false"),
-            _ => return Err(MappingError::value(name, value, "`persistent` or `non_persistent`").into()),
+            _ => {
+                return Err(
+                    MappingError::value(name, value, "`persistent` or `non_persistent`").into(),
+                );
+            }
         },
         "JMSReplyTo" | "reply-to" => {
-            let reply_to =
-                mapping::parse_destination(value, DestinationKind::Queue).map_err(Error::bad_request)?;
+            let reply_to = mapping::parse_destination(value, DestinationKind::Queue)
+                .map_err(Error::bad_request)?;
             message.headers_mut().reply_to = Some(reply_to);
             return Ok(());
         }
         "JMSTimeToLive" => {
-            let lifetime =
-                Duration::from_millis(mapping::parse_value(name, value, "a number of milliseconds")?);
-            message.headers_mut().expiration = (!lifetime.is_zero()).then(|| now.saturating_add(lifetime));
+            let lifetime = Duration::from_millis(mapping::parse_value(
+                name,
+                value,
+                "a number of milliseconds",
+            )?);
+            message.headers_mut().expiration =
+                (!lifetime.is_zero()).then(|| now.saturating_add(lifetime));
             return Ok(());
         }
         _ => (name, value),
@@ -128,10 +148,12 @@ pub(crate) fn encode(
 ) -> (HeaderMap, Vec<u8>) {
     let (jms, mut headers) = (message.headers(), HeaderMap::new());
     let (body_type, body) = mapping::encode_body(message.body());
-    let is_safe =
-        |name: &str| !name.contains('-') && !HTTP_HEADERS.iter().any(|it| it.eq_ignore_ascii_case(name));
-    for (name, value) in
-        mapping::visible_properties(message).filter(|(name, _)| is_safe(name)).take(MAX_PROPERTY_HEADERS)
+    let is_safe = |name: &str| {
+        !name.contains('-') && !HTTP_HEADERS.iter().any(|it| it.eq_ignore_ascii_case(name))
+    };
+    for (name, value) in mapping::visible_properties(message)
+        .filter(|(name, _)| is_safe(name))
+        .take(MAX_PROPERTY_HEADERS)
     {
         set(&mut headers, name, Some(mapping::property_text(value)));
     }
@@ -143,11 +165,18 @@ pub(crate) fn encode(
     set(&mut headers, "priority", Some(jms.priority.level()));
     set(&mut headers, "persistent", Some(jms.is_persistent()));
     set(&mut headers, "timestamp", Some(jms.timestamp.0));
-    set(&mut headers, "expires", Some(jms.expiration.map_or(0, |time| time.0)));
+    set(
+        &mut headers,
+        "expires",
+        Some(jms.expiration.map_or(0, |time| time.0)),
+    );
     set(&mut headers, "redelivered", Some(delivery_count > 1));
     set(&mut headers, "JMSXDeliveryCount", Some(delivery_count));
     set(&mut headers, BodyType::HEADER, Some(body_type.as_str()));
-    headers.insert("properties", ascii_json(&mapping::to_json(mapping::visible_properties(message))));
+    headers.insert(
+        "properties",
+        ascii_json(&mapping::to_json(mapping::visible_properties(message))),
+    );
     let declared = mapping::content_type(message).and_then(|it| HeaderValue::from_str(it).ok());
     let content_type = match body_type {
         BodyType::Map | BodyType::Stream => HeaderValue::from_static("application/json"),
@@ -165,7 +194,9 @@ pub(crate) fn encode(
 fn set(headers: &mut HeaderMap, name: &str, value: Option<impl Display>) {
     if let Some(value) = value
         && let Ok(name) = HeaderName::try_from(name)
-        && let Ok(value) = utf8_percent_encode(&value.to_string(), ESCAPED).to_string().try_into()
+        && let Ok(value) = utf8_percent_encode(&value.to_string(), ESCAPED)
+            .to_string()
+            .try_into()
     {
         headers.insert(name, value);
     }
@@ -180,5 +211,7 @@ fn ascii_json(json: &[u8]) -> HeaderValue {
             _ => ascii += &format!("\\u{unit:04x}"),
         }
     }
-    ascii.try_into().expect("printable ASCII is a valid header value")
+    ascii
+        .try_into()
+        .expect("printable ASCII is a valid header value")
 }

@@ -42,7 +42,11 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
     },
     UrlOption {
         name: "allowedOrigins",
-        set: |options, value| value.parse().map(|origins| options.protocol.allowed_origins = origins),
+        set: |options, value| {
+            value
+                .parse()
+                .map(|origins| options.protocol.allowed_origins = origins)
+        },
     },
     UrlOption {
         name: "wireFormat.maxFrameSize",
@@ -54,7 +58,8 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
     UrlOption {
         name: "maximumConsumers",
         set: |options, value| {
-            options.protocol.max_consumers = value.parse().map_err(|_| "a number from 0 to 65535")?;
+            options.protocol.max_consumers =
+                value.parse().map_err(|_| "a number from 0 to 65535")?;
             Ok(())
         },
     },

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use corriere_broker_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_destination, parse_value};
+use corriere_broker_net::mapping::{
+    MAX_HEADERS, MappingError, excerpt, parse_destination, parse_value,
+};
 use corriere_core::{Destination, DestinationKind};
 use percent_encoding::percent_decode;
 
@@ -33,19 +35,30 @@ impl Parameters {
     /// Does the same as [`Self::add_form`], with another limit on the number of parameters.
     pub(crate) fn add_form_up_to(&mut self, form: &[u8], max_count: usize) -> Result {
         let decode = |part: Option<&[u8]>| {
-            let spaced: Vec<_> =
-                part.unwrap_or_default().iter().map(|&it| if it == b'+' { b' ' } else { it }).collect();
+            let spaced: Vec<_> = part
+                .unwrap_or_default()
+                .iter()
+                .map(|&it| if it == b'+' { b' ' } else { it })
+                .collect();
             String::from_utf8(percent_decode(&spaced).collect())
                 .map_err(|_| Error::bad_request("a parameter is not valid UTF-8"))
         };
-        for pair in form.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
+        for pair in form
+            .split(|byte| *byte == b'&')
+            .filter(|pair| !pair.is_empty())
+        {
             let mut parts = pair.splitn(2, |byte| *byte == b'=');
             let (name, value) = (decode(parts.next())?, decode(parts.next())?);
             if self.0.contains_key(&name) {
-                return Err(Error::bad_request(format!("duplicate parameter `{}`", excerpt(&name))));
+                return Err(Error::bad_request(format!(
+                    "duplicate parameter `{}`",
+                    excerpt(&name)
+                )));
             }
             if self.0.len() >= max_count {
-                return Err(Error::bad_request(format!("request has more than {max_count} parameters")));
+                return Err(Error::bad_request(format!(
+                    "request has more than {max_count} parameters"
+                )));
             }
             self.0.insert(name, value);
         }
@@ -58,7 +71,10 @@ impl Parameters {
 
     /// Returns the total size of the names and values, in bytes.
     pub(crate) fn size(&self) -> usize {
-        self.0.iter().map(|(name, value)| name.len() + value.len()).sum()
+        self.0
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum()
     }
 
     pub(crate) fn has(&self, name: &str, value: &str) -> bool {
@@ -72,21 +88,30 @@ impl Parameters {
     /// Removes and returns the parameter `name`. Like ActiveMQ, falls back to the request header of the same
     /// name.
     pub(crate) fn take_or_header(&mut self, name: &str, headers: &HeaderMap) -> Option<String> {
-        self.take(name).or_else(|| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned()))
+        self.take(name)
+            .or_else(|| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned()))
     }
 
     pub(crate) fn take_flag(&mut self, name: &str) -> Result<bool> {
-        Ok(parse_value(name, self.take(name).as_deref().unwrap_or("false"), "`true` or `false`")?)
+        Ok(parse_value(
+            name,
+            self.take(name).as_deref().unwrap_or("false"),
+            "`true` or `false`",
+        )?)
     }
 
     pub(crate) fn take_duration(&mut self, name: &str) -> Result<Option<Duration>> {
-        let Some(value) = self.take(name) else { return Ok(None) };
+        let Some(value) = self.take(name) else {
+            return Ok(None);
+        };
         match value.parse() {
             Ok(count @ 0..=MAX_MILLISECONDS) => Ok(Some(Duration::from_millis(count))),
-            _ => {
-                Err(MappingError::value(name, &value, &format!("0 to {MAX_MILLISECONDS} milliseconds"))
-                    .into())
-            }
+            _ => Err(MappingError::value(
+                name,
+                &value,
+                &format!("0 to {MAX_MILLISECONDS} milliseconds"),
+            )
+            .into()),
         }
     }
 
@@ -97,16 +122,25 @@ impl Parameters {
         path: Option<&str>,
         headers: &HeaderMap,
     ) -> Result<Destination> {
-        let kind = match self.take("type").map(|kind| kind.to_ascii_lowercase()).as_deref() {
+        let kind = match self
+            .take("type")
+            .map(|kind| kind.to_ascii_lowercase())
+            .as_deref()
+        {
             Some("queue") => DestinationKind::Queue,
             Some("topic") | None => DestinationKind::Topic,
-            Some(other) => return Err(MappingError::value("type", other, "`queue` or `topic`").into()),
+            Some(other) => {
+                return Err(MappingError::value("type", other, "`queue` or `topic`").into());
+            }
         };
         let from_path = |path: &str| {
-            let (scheme, name) = path.split_at(path.find("://").map_or(0, |index| index + "://".len()));
+            let (scheme, name) =
+                path.split_at(path.find("://").map_or(0, |index| index + "://".len()));
             format!("{scheme}{}", name.replace('/', "."))
         };
-        let name = self.take_or_header("destination", headers).or_else(|| path.map(from_path));
+        let name = self
+            .take_or_header("destination", headers)
+            .or_else(|| path.map(from_path));
         parse_destination(&name.unwrap_or_default(), kind).map_err(Error::bad_request)
     }
 
@@ -119,9 +153,11 @@ impl Parameters {
     pub(crate) fn finish(mut self) -> Result {
         // Ajax libraries add this parameter to bypass caches.
         self.take("_");
-        self.0
-            .keys()
-            .next()
-            .map_or(Ok(()), |name| Err(Error::bad_request(format!("unknown parameter `{}`", excerpt(name)))))
+        self.0.keys().next().map_or(Ok(()), |name| {
+            Err(Error::bad_request(format!(
+                "unknown parameter `{}`",
+                excerpt(name)
+            )))
+        })
     }
 }

@@ -37,14 +37,25 @@ impl Http {
     /// Panics if it is called outside a tokio runtime.
     #[must_use]
     pub fn new(broker: BrokerContext, options: HttpOptions) -> Self {
-        let cors = middleware::from_fn_with_state(Arc::new(options.allowed_origins.clone()), browser::guard);
+        let cors = middleware::from_fn_with_state(
+            Arc::new(options.allowed_origins.clone()),
+            browser::guard,
+        );
         let mut router = api::router();
         if options.has_ajax {
             router = router.route("/amq", ajax::routes(broker.provider.clock()));
         }
         #[cfg(feature = "wsn")]
-        let router = if options.wsn == Some(true) { router.merge(crate::wsn::router()) } else { router };
-        Self(router.layer(cors).with_state(Arc::new(Context::new(broker, options))))
+        let router = if options.wsn == Some(true) {
+            router.merge(crate::wsn::router())
+        } else {
+            router
+        };
+        Self(
+            router
+                .layer(cors)
+                .with_state(Arc::new(Context::new(broker, options))),
+        )
     }
 }
 
@@ -68,7 +79,10 @@ impl Protocol for Http {
         // If the socket is broken, the first read reports it.
         let _ = stream.set_nodelay(true);
         let (address, mut stopping) = (client.address(), client.stopping());
-        let (router, peer) = (TowerToHyperService::new(self.0.clone()), Arc::new(Peer::new(client)));
+        let (router, peer) = (
+            TowerToHyperService::new(self.0.clone()),
+            Arc::new(Peer::new(client)),
+        );
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
             request.extensions_mut().insert(Arc::clone(&peer));
             let response = router.call(request);
@@ -81,9 +95,13 @@ impl Protocol for Http {
             }
         });
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
-        let mut connection =
-            Box::pin(builder.serve_connection(TokioIo::new(WriteTimeout::new(&mut stream)), service));
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .max_buf_size(MAX_HEADER_BYTES);
+        let mut connection = Box::pin(
+            builder.serve_connection(TokioIo::new(WriteTimeout::new(&mut stream)), service),
+        );
         let result = tokio::select! {
             result = &mut connection => result,
             () = shutdown_requested(&mut stopping) => {
@@ -100,6 +118,8 @@ impl Protocol for Http {
     }
 
     async fn reject(self: Arc<Self>, stream: Stream, reason: String) {
-        stream.close_with(&rejection("503 Service Unavailable", &reason)).await;
+        stream
+            .close_with(&rejection("503 Service Unavailable", &reason))
+            .await;
     }
 }

@@ -24,7 +24,14 @@ impl Origin {
             "" => default_port,
             rest => rest.strip_prefix(':')?.parse().ok()?,
         };
-        Some(Self { is_tls, host: authority.host().trim_matches(['[', ']']).to_ascii_lowercase(), port })
+        Some(Self {
+            is_tls,
+            host: authority
+                .host()
+                .trim_matches(['[', ']'])
+                .to_ascii_lowercase(),
+            port,
+        })
     }
 }
 
@@ -45,11 +52,12 @@ impl FromStr for PushOrigins {
         let mut origins = Vec::new();
         for text in list.split(',') {
             let uri = text.trim().parse::<Uri>().ok();
-            let is_plain = |uri: &Uri| uri.path() == "/" && uri.query().is_none() && !text.contains('*');
+            let is_plain =
+                |uri: &Uri| uri.path() == "/" && uri.query().is_none() && !text.contains('*');
             let origin = uri.filter(is_plain).as_ref().and_then(Origin::of);
-            origins.push(
-                origin.ok_or("comma-separated origins without a path, such as `https://erp.example.com`")?,
-            );
+            origins.push(origin.ok_or(
+                "comma-separated origins without a path, such as `https://erp.example.com`",
+            )?);
         }
         Ok(Self(origins))
     }

@@ -70,7 +70,9 @@ impl Registry {
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(EXPIRY_INTERVAL).await;
-                let Some(registry) = weak.upgrade() else { break };
+                let Some(registry) = weak.upgrade() else {
+                    break;
+                };
                 registry.remove_expired();
             }
         });
@@ -82,34 +84,46 @@ impl Registry {
     ///
     /// A verified user can take at most half of what the other users leave, and so cannot lock them out.
     pub(crate) fn reserve(&self, user: Option<&Arc<str>>) -> Result<Permit> {
-        let _share = user.map(|user| Arc::clone(self.shares.lock().entry(Arc::clone(user)).or_default()));
+        let _share =
+            user.map(|user| Arc::clone(self.shares.lock().entry(Arc::clone(user)).or_default()));
         // The map and `_share` have one reference each.
-        let held = _share.as_ref().map_or(0, |share| Arc::strong_count(share) - 2);
+        let held = _share
+            .as_ref()
+            .map_or(0, |share| Arc::strong_count(share) - 2);
         if held < self.capacity.available_permits()
             && let Ok(_capacity) = Arc::clone(&self.capacity).try_acquire_owned()
         {
             return Ok(Permit { _capacity, _share });
         }
-        let reason = "the limit on receives, leases and subscriptions is reached (maximumConsumers)";
+        let reason =
+            "the limit on receives, leases and subscriptions is reached (maximumConsumers)";
         Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason))
     }
 
     /// Stores a lease and returns its id.
     pub(crate) fn add_lease(&self, user: User, lease: Lease, duration: Duration) -> String {
         let id = random_id();
-        self.leases.lock().insert((user, id.clone()), (lease, self.clock.steady().saturating_add(duration)));
+        self.leases.lock().insert(
+            (user, id.clone()),
+            (lease, self.clock.steady().saturating_add(duration)),
+        );
         id
     }
 
     pub(crate) fn take_lease(&self, user: User, id: &str) -> Result<Lease> {
-        let (lease, _) =
-            self.leases.lock().remove(&(user, id.to_owned())).ok_or_else(|| unknown_lease(id))?;
+        let (lease, _) = self
+            .leases
+            .lock()
+            .remove(&(user, id.to_owned()))
+            .ok_or_else(|| unknown_lease(id))?;
         Ok(lease)
     }
 
     pub(crate) fn extend_lease(&self, user: User, id: &str, duration: Duration) -> Result {
         let mut leases = self.leases.lock();
-        let (_, expiry) = leases.get_mut(&(user, id.to_owned())).ok_or_else(|| unknown_lease(id))?;
+        let (_, expiry) = leases
+            .get_mut(&(user, id.to_owned()))
+            .ok_or_else(|| unknown_lease(id))?;
         *expiry = self.clock.steady().saturating_add(duration);
         Ok(())
     }
@@ -130,7 +144,14 @@ impl Registry {
             last_used: self.clock.steady(),
         };
         // A concurrent request may have created the subscription in the meantime.
-        Ok(Arc::clone(&self.subscribers.lock().entry(key.clone()).or_insert(subscriber).consumer))
+        Ok(Arc::clone(
+            &self
+                .subscribers
+                .lock()
+                .entry(key.clone())
+                .or_insert(subscriber)
+                .consumer,
+        ))
     }
 
     pub(crate) fn unsubscribe(&self, key: &SubscriberKey) {
@@ -138,7 +159,9 @@ impl Registry {
     }
 
     fn remove_expired(&self) {
-        self.shares.lock().retain(|_, share| Arc::strong_count(share) > 1);
+        self.shares
+            .lock()
+            .retain(|_, share| Arc::strong_count(share) > 1);
         let now = self.clock.steady();
         let expired: Vec<_> = self
             .leases
@@ -146,7 +169,11 @@ impl Registry {
             .extract_if(|_, (lease, expiry)| *expiry <= now || lease.consumer.is_revoked())
             .collect();
         for (_, (lease, _)) in expired {
-            drop(lease.consumer.release(lease.number, "the lease of the HTTP client expired"));
+            drop(
+                lease
+                    .consumer
+                    .release(lease.number, "the lease of the HTTP client expired"),
+            );
         }
         self.subscribers.lock().retain(|_, subscriber| {
             let is_in_use = Arc::strong_count(&subscriber.consumer) > 1;
@@ -165,7 +192,10 @@ pub(crate) fn random_id() -> String {
 }
 
 fn unknown_lease(id: &str) -> Error {
-    Error::new(StatusCode::NOT_FOUND, format!("lease `{}` has expired or does not exist", excerpt(id)))
+    Error::new(
+        StatusCode::NOT_FOUND,
+        format!("lease `{}` has expired or does not exist", excerpt(id)),
+    )
 }
 
 #[cfg(test)]

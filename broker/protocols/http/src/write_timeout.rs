@@ -20,16 +20,31 @@ pub(crate) struct WriteTimeout<S> {
 
 impl<S> WriteTimeout<S> {
     pub(crate) fn new(stream: S) -> Self {
-        Self { stream, timer: None }
+        Self {
+            stream,
+            timer: None,
+        }
     }
 
-    fn limit<T>(&mut self, context: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn limit<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        poll: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if poll.is_ready() {
             self.timer = None;
             return poll;
         }
-        ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT))).as_mut().poll(context));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read the response")))
+        ready!(
+            self.timer
+                .get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)))
+                .as_mut()
+                .poll(context)
+        );
+        Poll::Ready(Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the client does not read the response",
+        )))
     }
 }
 
@@ -95,6 +110,9 @@ mod tests {
         });
         let mut server = WriteTimeout::new(server);
         server.write_all(&[0; 5]).await.unwrap();
-        assert_eq!(server.write_all(&[0]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            server.write_all(&[0]).await.unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
     }
 }

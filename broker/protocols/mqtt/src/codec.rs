@@ -79,10 +79,15 @@ impl Codec {
             let _ = normalize(input);
             v5::Codec::default().decode(input)?.ok_or_else(truncated)?.0
         } else {
-            upgrade(v3::Codec::default().decode(input)?.ok_or_else(truncated)?.0, self.is_bridge)?
+            upgrade(
+                v3::Codec::default().decode(input)?.ok_or_else(truncated)?.0,
+                self.is_bridge,
+            )?
         };
         if let Packet::Connect(connect) = &packet {
-            self.max_outgoing_bytes = connect.max_packet_size.map_or(usize::MAX, |it| it.get() as usize);
+            self.max_outgoing_bytes = connect
+                .max_packet_size
+                .map_or(usize::MAX, |it| it.get() as usize);
             self.sends_reasons =
                 connect.request_problem_info && self.max_outgoing_bytes >= 4 * MAX_REASON_BYTES;
         }
@@ -92,11 +97,18 @@ impl Codec {
     /// Returns whether all of the first packet has arrived. Only a payload may be large, because properties
     /// and filters take many times their size once they are decoded.
     fn is_complete(&self, input: &[u8]) -> Result<bool> {
-        let Some((&first, rest)) = input.split_first() else { return Ok(false) };
+        let Some((&first, rest)) = input.split_first() else {
+            return Ok(false);
+        };
         if self.version.is_none() && first != CONNECT {
-            return Err(Error::new(Code::ProtocolError, "expected an MQTT CONNECT packet"));
+            return Err(Error::new(
+                Code::ProtocolError,
+                "expected an MQTT CONNECT packet",
+            ));
         }
-        let Some((length, rest)) = variable_length(rest)? else { return Ok(false) };
+        let Some((length, rest)) = variable_length(rest)? else {
+            return Ok(false);
+        };
         let (size, is_publish) = (input.len() - rest.len() + length, (first & 0xF0) == PUBLISH);
         if is_publish && size > self.max_frame_bytes {
             let text = format!(
@@ -106,12 +118,17 @@ impl Codec {
             return Err(Error::new(Code::PacketTooLarge, text));
         }
         let too_large = |part: &str| {
-            Error::new(Code::PacketTooLarge, format!("{part} cannot exceed {SMALL_FRAME_BYTES} bytes"))
+            Error::new(
+                Code::PacketTooLarge,
+                format!("{part} cannot exceed {SMALL_FRAME_BYTES} bytes"),
+            )
         };
         if !is_publish && size > SMALL_FRAME_BYTES {
             return Err(too_large("a packet other than PUBLISH"));
         }
-        let Some(body) = rest.get(..length) else { return Ok(false) };
+        let Some(body) = rest.get(..length) else {
+            return Ok(false);
+        };
         self.check_reserved(first, body)?;
         if is_publish
             && self.is_v5()
@@ -119,7 +136,8 @@ impl Codec {
         {
             let id_length = if (first & QOS_BITS) == 0 { 0 } else { 2 };
             let properties = rest.get(usize::from(u16::from_be_bytes(*topic_length)) + id_length..);
-            if variable_length(properties.unwrap_or_default())?.is_some_and(|(it, _)| it > SMALL_FRAME_BYTES)
+            if variable_length(properties.unwrap_or_default())?
+                .is_some_and(|(it, _)| it > SMALL_FRAME_BYTES)
             {
                 return Err(too_large("the properties of a message"));
             }
@@ -131,8 +149,12 @@ impl Codec {
     fn check_reserved(&self, first: u8, body: &[u8]) -> Result {
         let fault = match first {
             PINGREQ if !body.is_empty() => "PINGREQ has a body",
-            SUBSCRIBE if !self.is_v5() && has_reserved_options(body) => "SUBSCRIBE sets reserved bits",
-            _ if (first & (0xF0 | DUP | QOS_BITS)) == (PUBLISH | DUP) => "a PUBLISH with QoS 0 sets DUP",
+            SUBSCRIBE if !self.is_v5() && has_reserved_options(body) => {
+                "SUBSCRIBE sets reserved bits"
+            }
+            _ if (first & (0xF0 | DUP | QOS_BITS)) == (PUBLISH | DUP) => {
+                "a PUBLISH with QoS 0 sets DUP"
+            }
             _ => return Ok(()),
         };
         Err(Error::new(Code::MalformedPacket, fault))
@@ -175,7 +197,11 @@ impl Codec {
         if !self.sends_reasons {
             return None;
         }
-        Some(error.text[..error.text.floor_char_boundary(MAX_REASON_BYTES)].replace('\0', "").into())
+        Some(
+            error.text[..error.text.floor_char_boundary(MAX_REASON_BYTES)]
+                .replace('\0', "")
+                .into(),
+        )
     }
 }
 
@@ -183,13 +209,18 @@ impl Codec {
 fn variable_length(bytes: &[u8]) -> Result<Option<(usize, &[u8])>> {
     let mut value = 0;
     for index in 0..4 {
-        let Some(&byte) = bytes.get(index) else { return Ok(None) };
+        let Some(&byte) = bytes.get(index) else {
+            return Ok(None);
+        };
         value |= usize::from(byte & 0x7F) << (7 * index);
         if byte < 0x80 {
             return Ok(Some((value, &bytes[index + 1..])));
         }
     }
-    Err(Error::new(Code::MalformedPacket, "a length has more than four bytes"))
+    Err(Error::new(
+        Code::MalformedPacket,
+        "a length has more than four bytes",
+    ))
 }
 
 /// Returns the protocol level of the `CONNECT` at the start of `input`.
@@ -278,8 +309,14 @@ fn field_bytes(bytes: &[u8]) -> Option<usize> {
 
 /// Converts a packet of an MQTT 3 client.
 fn upgrade(packet: v3::Packet, is_bridge: bool) -> Result<Packet> {
-    let ack = |packet_id| v5::PublishAck { packet_id, ..v5::PublishAck::default() };
-    let release = |packet_id| v5::PublishAck2 { packet_id, ..v5::PublishAck2::default() };
+    let ack = |packet_id| v5::PublishAck {
+        packet_id,
+        ..v5::PublishAck::default()
+    };
+    let release = |packet_id| v5::PublishAck2 {
+        packet_id,
+        ..v5::PublishAck2::default()
+    };
     Ok(match packet {
         v3::Packet::Connect(connect) => Packet::Connect(Box::new(upgrade_connect(*connect))),
         v3::Packet::Publish(publish) => Packet::Publish(publish),
@@ -287,7 +324,10 @@ fn upgrade(packet: v3::Packet, is_bridge: bool) -> Result<Packet> {
         v3::Packet::PublishReceived { packet_id } => Packet::PublishReceived(ack(packet_id)),
         v3::Packet::PublishRelease { packet_id } => Packet::PublishRelease(release(packet_id)),
         v3::Packet::PublishComplete { packet_id } => Packet::PublishComplete(release(packet_id)),
-        v3::Packet::Subscribe { packet_id, topic_filters } => {
+        v3::Packet::Subscribe {
+            packet_id,
+            topic_filters,
+        } => {
             let with_options = |(filter, qos): (ByteString, QoS)| {
                 // A bridge must not get its own messages back, and passes the retain flag on.
                 let no_local = is_bridge && !filter.starts_with("$share/");
@@ -309,12 +349,22 @@ fn upgrade(packet: v3::Packet, is_bridge: bool) -> Result<Packet> {
                 topic_filters,
             })
         }
-        v3::Packet::Unsubscribe { packet_id, topic_filters } => {
-            Packet::Unsubscribe(v5::Unsubscribe { packet_id, user_properties: Vec::new(), topic_filters })
-        }
+        v3::Packet::Unsubscribe {
+            packet_id,
+            topic_filters,
+        } => Packet::Unsubscribe(v5::Unsubscribe {
+            packet_id,
+            user_properties: Vec::new(),
+            topic_filters,
+        }),
         v3::Packet::PingRequest => Packet::PingRequest,
         v3::Packet::Disconnect => Packet::Disconnect(v5::Disconnect::default()),
-        _ => return Err(Error::new(Code::ProtocolError, "only a server may send this type of packet")),
+        _ => {
+            return Err(Error::new(
+                Code::ProtocolError,
+                "only a server may send this type of packet",
+            ));
+        }
     })
 }
 
@@ -352,19 +402,32 @@ fn downgrade(packet: Packet) -> Option<v3::Packet> {
             session_present: ack.session_present,
         }),
         Packet::Publish(publish) => v3::Packet::Publish(publish),
-        Packet::PublishAck(ack) => v3::Packet::PublishAck { packet_id: ack.packet_id },
-        Packet::PublishReceived(ack) => v3::Packet::PublishReceived { packet_id: ack.packet_id },
-        Packet::PublishRelease(ack) => v3::Packet::PublishRelease { packet_id: ack.packet_id },
-        Packet::PublishComplete(ack) => v3::Packet::PublishComplete { packet_id: ack.packet_id },
+        Packet::PublishAck(ack) => v3::Packet::PublishAck {
+            packet_id: ack.packet_id,
+        },
+        Packet::PublishReceived(ack) => v3::Packet::PublishReceived {
+            packet_id: ack.packet_id,
+        },
+        Packet::PublishRelease(ack) => v3::Packet::PublishRelease {
+            packet_id: ack.packet_id,
+        },
+        Packet::PublishComplete(ack) => v3::Packet::PublishComplete {
+            packet_id: ack.packet_id,
+        },
         Packet::SubscribeAck(ack) => {
             let to_code = |reason: v5::SubscribeAckReason| match QoS::try_from(u8::from(reason)) {
                 Ok(qos) => v3::SubscribeReturnCode::Success(qos),
                 Err(_) => v3::SubscribeReturnCode::Failure,
             };
             let status = ack.status.into_iter().map(to_code).collect();
-            v3::Packet::SubscribeAck { packet_id: ack.packet_id, status }
+            v3::Packet::SubscribeAck {
+                packet_id: ack.packet_id,
+                status,
+            }
         }
-        Packet::UnsubscribeAck(ack) => v3::Packet::UnsubscribeAck { packet_id: ack.packet_id },
+        Packet::UnsubscribeAck(ack) => v3::Packet::UnsubscribeAck {
+            packet_id: ack.packet_id,
+        },
         Packet::PingResponse => v3::Packet::PingResponse,
         _ => return None,
     })
@@ -373,7 +436,9 @@ fn downgrade(packet: Packet) -> Option<v3::Packet> {
 fn downgrade_connect_reason(reason: v5::ConnectAckReason) -> Option<v3::ConnectAckReason> {
     Some(match reason {
         v5::ConnectAckReason::Success => v3::ConnectAckReason::ConnectionAccepted,
-        v5::ConnectAckReason::UnsupportedProtocolVersion => v3::ConnectAckReason::UnacceptableProtocolVersion,
+        v5::ConnectAckReason::UnsupportedProtocolVersion => {
+            v3::ConnectAckReason::UnacceptableProtocolVersion
+        }
         v5::ConnectAckReason::ClientIdentifierNotValid => v3::ConnectAckReason::IdentifierRejected,
         v5::ConnectAckReason::BadUserNameOrPassword => v3::ConnectAckReason::BadUserNameOrPassword,
         v5::ConnectAckReason::NotAuthorized => v3::ConnectAckReason::NotAuthorized,
@@ -396,17 +461,31 @@ mod tests {
         input.extend_from_slice(b"\x10\x18\0\x04MQTT\x05\x04\0\0\0\0\0\x05\x02\0\0\0\0\0\x01w\0\0");
         input.extend_from_slice(b"\x32\x13\0\x01a\0\x01\x0c\x26\0\x01k\0\x01v\x02\0\0\0\0x");
         let mut codec = Codec::default();
-        let Some(Packet::Connect(connect)) = codec.decode(&mut input).unwrap() else { panic!("no CONNECT") };
-        assert_eq!(connect.last_will.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
-        let Some(Packet::Publish(publish)) = codec.decode(&mut input).unwrap() else { panic!("no PUBLISH") };
-        assert_eq!(publish.properties.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
+        let Some(Packet::Connect(connect)) = codec.decode(&mut input).unwrap() else {
+            panic!("no CONNECT")
+        };
+        assert_eq!(
+            connect.last_will.unwrap().message_expiry_interval,
+            Some(NonZeroU32::MAX)
+        );
+        let Some(Packet::Publish(publish)) = codec.decode(&mut input).unwrap() else {
+            panic!("no PUBLISH")
+        };
+        assert_eq!(
+            publish.properties.unwrap().message_expiry_interval,
+            Some(NonZeroU32::MAX)
+        );
     }
 
     #[test]
     fn bridge_subscribes_without_echoes_and_keeps_the_retain_flag() {
-        let mut input = BytesMut::from(&b"\x10\x0d\0\x04MQTT\x84\0\0\0\0\x01b\x82\x06\0\x01\0\x01#\x01"[..]);
+        let mut input =
+            BytesMut::from(&b"\x10\x0d\0\x04MQTT\x84\0\0\0\0\x01b\x82\x06\0\x01\0\x01#\x01"[..]);
         let mut codec = Codec::default();
-        assert!(matches!(codec.decode(&mut input), Ok(Some(Packet::Connect(_)))));
+        assert!(matches!(
+            codec.decode(&mut input),
+            Ok(Some(Packet::Connect(_)))
+        ));
         let Some(Packet::Subscribe(packet)) = codec.decode(&mut input).unwrap() else {
             panic!("no SUBSCRIBE")
         };
@@ -416,15 +495,28 @@ mod tests {
 
     #[test]
     fn reserved_bits_and_bodies_are_malformed() {
-        for packet in [&b"\x82\x06\0\x01\0\x01#\x11"[..], b"\xc0\x01\0", b"\x38\x03\0\x01a"] {
-            let mut codec = Codec { version: Some(ProtocolVersion::MQTT3), ..Codec::default() };
-            assert_eq!(codec.decode(&mut BytesMut::from(packet)).unwrap_err().code, Code::MalformedPacket);
+        for packet in [
+            &b"\x82\x06\0\x01\0\x01#\x11"[..],
+            b"\xc0\x01\0",
+            b"\x38\x03\0\x01a",
+        ] {
+            let mut codec = Codec {
+                version: Some(ProtocolVersion::MQTT3),
+                ..Codec::default()
+            };
+            assert_eq!(
+                codec.decode(&mut BytesMut::from(packet)).unwrap_err().code,
+                Code::MalformedPacket
+            );
         }
     }
 
     #[test]
     fn successful_pubrel_has_only_its_packet_id() {
-        let mut codec = Codec { version: Some(ProtocolVersion::MQTT5), ..Codec::default() };
+        let mut codec = Codec {
+            version: Some(ProtocolVersion::MQTT5),
+            ..Codec::default()
+        };
         assert!(codec.encode(Packet::PublishRelease(v5::PublishAck2::default())));
         assert_eq!(codec.output, [PUBREL, 2, 0, 1]);
     }

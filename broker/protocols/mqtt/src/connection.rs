@@ -24,25 +24,45 @@ use crate::session::Session;
 /// nothing else meanwhile, and a full broker may hold those messages until it has the acknowledgements behind them.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) async fn serve(broker: &BrokerContext, options: &MqttOptions, stream: Stream, client: &Client) {
+pub(crate) async fn serve(
+    broker: &BrokerContext,
+    options: &MqttOptions,
+    stream: Stream,
+    client: &Client,
+) {
     // The writer batches packets itself. If the socket is broken, the first read reports it.
     let _ = stream.set_nodelay(true);
     let (read, write) = stream.into_split();
-    let (mut reader, mut writer, mut codec) = (Reader::new(read), Writer::new(write), Codec::default());
+    let (mut reader, mut writer, mut codec) =
+        (Reader::new(read), Writer::new(write), Codec::default());
     let (sink, inbound) = inbound_channel();
     // The rare steps are boxed, so that they take no memory while a device is idle.
-    let accepted = Box::pin(handshake::accept(broker, options, client, &mut reader, &mut codec, sink)).await;
+    let accepted = Box::pin(handshake::accept(
+        broker,
+        options,
+        client,
+        &mut reader,
+        &mut codec,
+        sink,
+    ))
+    .await;
     match accepted {
         Ok(session) => {
-            let mut connection =
-                Connection { session, writer: &mut writer, codec: &mut codec, client, is_interrupted: false };
+            let mut connection = Connection {
+                session,
+                writer: &mut writer,
+                codec: &mut codec,
+                client,
+                is_interrupted: false,
+            };
             let result = connection.run(&mut reader, inbound).await;
             connection.session.link.driver.stop_reading(&mut reader);
             Box::pin(connection.finish(broker.provider.clock())).await;
             if let Err(error) = result
                 && report(&error, client)
             {
-                let mut packet = Disconnect::new(error.reason(DisconnectReasonCode::UnspecifiedError));
+                let mut packet =
+                    Disconnect::new(error.reason(DisconnectReasonCode::UnspecifiedError));
                 packet.reason_string = codec.reason_string(&error);
                 codec.encode(Packet::Disconnect(packet));
             }
@@ -53,14 +73,23 @@ pub(crate) async fn serve(broker: &BrokerContext, options: &MqttOptions, stream:
             }
         }
     }
-    Box::pin(driver::close(reader, writer, codec.output, broker.network.limits().close_linger)).await;
+    Box::pin(driver::close(
+        reader,
+        writer,
+        codec.output,
+        broker.network.limits().close_linger,
+    ))
+    .await;
 }
 
 /// Refuses a client because of a connection limit. The answer depends on the version in its `CONNECT`.
 pub(crate) async fn reject(stream: Stream, reason: String) {
     let (read, write) = stream.into_split();
     let (mut reader, mut codec) = (Reader::new(read), Codec::default());
-    if handshake::read_connect(&mut reader, &mut codec, CLOSE_LINGER).await.is_ok() {
+    if handshake::read_connect(&mut reader, &mut codec, CLOSE_LINGER)
+        .await
+        .is_ok()
+    {
         refuse(&Error::new(Code::Busy, reason), &mut codec);
         driver::close(reader, Writer::new(write), codec.output, CLOSE_LINGER).await;
     }
@@ -68,7 +97,11 @@ pub(crate) async fn reject(stream: Stream, reason: String) {
 
 fn refuse(error: &Error, codec: &mut Codec) {
     let reason_code = error.reason(ConnectAckReason::UnspecifiedError);
-    let ack = ConnectAck { reason_code, reason_string: codec.reason_string(error), ..ConnectAck::default() };
+    let ack = ConnectAck {
+        reason_code,
+        reason_string: codec.reason_string(error),
+        ..ConnectAck::default()
+    };
     codec.encode(Packet::ConnectAck(Box::new(ack)));
 }
 
@@ -94,9 +127,16 @@ struct Connection<'a> {
 
 impl Connection<'_> {
     /// Serves the client. Returns `Ok` if it has sent `DISCONNECT`.
-    async fn run(&mut self, reader: &mut Reader, mut inbound: UnboundedReceiver<Inbound>) -> Result {
+    async fn run(
+        &mut self,
+        reader: &mut Reader,
+        mut inbound: UnboundedReceiver<Inbound>,
+    ) -> Result {
         self.session.link.driver.charge_to(&self.client.budget());
-        self.writer.charge_to(self.client.budget(), self.session.link.driver.limits().stall_timeout);
+        self.writer.charge_to(
+            self.client.budget(),
+            self.session.link.driver.limits().stall_timeout,
+        );
         let mut interruption = pin!(interruption(self.client));
         loop {
             let mut order_deadline: Option<Instant> = None;
@@ -105,7 +145,8 @@ impl Connection<'_> {
                 if let Packet::Publish(publish) = &packet
                     && self.session.inbound.would_overtake(publish)
                 {
-                    let deadline = *order_deadline.get_or_insert_with(|| Instant::now() + ORDER_TIMEOUT);
+                    let deadline =
+                        *order_deadline.get_or_insert_with(|| Instant::now() + ORDER_TIMEOUT);
                     Box::pin(self.wait_for_turn(publish, deadline)).await?;
                 }
                 match packet {
@@ -126,8 +167,10 @@ impl Connection<'_> {
                 self.session.encode_deliveries(self.codec, self.writer);
                 self.writer.start_batch(&mut self.codec.output);
             }
-            let (demand, output) =
-                (Demand::Input { assembled: 0 }, Output::Writer(self.writer, &mut self.codec.output));
+            let (demand, output) = (
+                Demand::Input { assembled: 0 },
+                Output::Writer(self.writer, &mut self.codec.output),
+            );
             let has_unacked = self.session.outbound.has_unacked();
             tokio::select! {
                 error = &mut interruption => {
@@ -154,7 +197,9 @@ impl Connection<'_> {
         while self.session.inbound.would_overtake(publish) {
             let completed = timeout_at(deadline, self.session.link.driver.next_completed()).await;
             match completed {
-                Ok(Some((operation, outcome))) => self.session.complete(operation, outcome, self.codec)?,
+                Ok(Some((operation, outcome))) => {
+                    self.session.complete(operation, outcome, self.codec)?
+                }
                 Ok(None) | Err(_) => self.session.inbound.mark_overdue(),
             }
         }
@@ -186,7 +231,13 @@ impl Connection<'_> {
     /// Requeues the unacknowledged messages, waits for the client's last packets to take effect, and closes the
     /// provider connection. The broker then publishes the will.
     async fn finish(self, clock: Clock) {
-        let Self { mut session, writer, codec, client, is_interrupted } = self;
+        let Self {
+            mut session,
+            writer,
+            codec,
+            client,
+            is_interrupted,
+        } = self;
         session.outbound.close(&mut session.link);
         let limits = *session.link.driver.limits();
         // Closing the provider connection discards blocked sends. A client regards the messages that need no
@@ -206,7 +257,11 @@ impl Connection<'_> {
                 never = writer.drain(&mut codec.output) => match never {},
             }
         }
-        let _ = timeout(limits.close_linger, session.link.upstream.submit(Command::Close)).await;
+        let _ = timeout(
+            limits.close_linger,
+            session.link.upstream.submit(Command::Close),
+        )
+        .await;
         while let Some((operation, outcome)) = session.link.driver.try_next_completed() {
             let _ = session.complete(operation, outcome, codec);
         }

@@ -41,11 +41,18 @@ pub(crate) struct Error {
 
 impl Error {
     pub(crate) fn new(code: Code, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), is_silent: false }
+        Self {
+            code,
+            text: text.into(),
+            is_silent: false,
+        }
     }
 
     pub(crate) fn silent(text: impl Into<String>) -> Self {
-        Self { is_silent: true, ..Self::new(Code::Unavailable, text) }
+        Self {
+            is_silent: true,
+            ..Self::new(Code::Unavailable, text)
+        }
     }
 
     /// Returns the code as a reason of one packet type, or `fallback` if that type does not allow it.
@@ -74,7 +81,9 @@ impl From<ProviderError> for Error {
 impl From<DecodeError> for Error {
     fn from(error: DecodeError) -> Self {
         let code = match error {
-            DecodeError::InvalidProtocol | DecodeError::UnsupportedProtocolLevel => Code::UnsupportedVersion,
+            DecodeError::InvalidProtocol | DecodeError::UnsupportedProtocolLevel => {
+                Code::UnsupportedVersion
+            }
             DecodeError::InvalidClientId => Code::InvalidClientId,
             _ => Code::MalformedPacket,
         };

@@ -105,18 +105,31 @@ impl Filters {
             };
             return previous.is_none().then_some(MAILBOX);
         };
-        let consumer = *self.groups.entry((topic.clone(), Arc::clone(group))).or_insert_with(|| {
-            self.last_consumer.0 += 1;
-            self.last_consumer
-        });
-        self.shared.insert(consumer, (topic.clone(), options)).is_none().then_some(consumer)
+        let consumer = *self
+            .groups
+            .entry((topic.clone(), Arc::clone(group)))
+            .or_insert_with(|| {
+                self.last_consumer.0 += 1;
+                self.last_consumer
+            });
+        self.shared
+            .insert(consumer, (topic.clone(), options))
+            .is_none()
+            .then_some(consumer)
     }
 
     /// Removes a subscription. If it existed, returns the consumer through which its messages arrived.
-    pub(crate) fn remove(&mut self, topic: &Destination, group: Option<&Arc<str>>) -> Option<SubscriptionId> {
+    pub(crate) fn remove(
+        &mut self,
+        topic: &Destination,
+        group: Option<&Arc<str>>,
+    ) -> Option<SubscriptionId> {
         let Some(group) = group else {
-            let removed =
-                if topic.is_physical() { self.exact.remove(topic) } else { self.wildcards.remove(topic) };
+            let removed = if topic.is_physical() {
+                self.exact.remove(topic)
+            } else {
+                self.wildcards.remove(topic)
+            };
             return removed.map(|_| MAILBOX);
         };
         let consumer = self.groups.remove(&(topic.clone(), Arc::clone(group)))?;
@@ -139,7 +152,11 @@ impl Filters {
             if is_hidden || is_local {
                 return;
             }
-            let nothing = Matched { qos: QoS::AtMostOnce, retain_as_published: false, ids: Vec::new() };
+            let nothing = Matched {
+                qos: QoS::AtMostOnce,
+                retain_as_published: false,
+                ids: Vec::new(),
+            };
             let all = matched.get_or_insert(nothing);
             all.qos = all.qos.max(options.qos);
             all.retain_as_published |= options.retain_as_published;
@@ -149,16 +166,27 @@ impl Filters {
             if let Some(options) = self.exact.get(topic) {
                 add(topic, options);
             }
-            self.wildcards.search(&mut String::new(), topic.name().split('.'), &mut |(filter, options)| {
-                if filter.includes(topic) {
-                    add(filter, options);
-                }
-            });
+            self.wildcards.search(
+                &mut String::new(),
+                topic.name().split('.'),
+                &mut |(filter, options)| {
+                    if filter.includes(topic) {
+                        add(filter, options);
+                    }
+                },
+            );
         } else if let Some((filter, options)) = self.shared.get(&consumer) {
             add(filter, options);
         }
-        if consumer == MAILBOX && !is_covered && self.leftovers.as_ref().is_some_and(|it| it.allows(topic)) {
-            return Some(Matched { qos: QoS::AtLeastOnce, retain_as_published: false, ids: Vec::new() });
+        if consumer == MAILBOX
+            && !is_covered
+            && self.leftovers.as_ref().is_some_and(|it| it.allows(topic))
+        {
+            return Some(Matched {
+                qos: QoS::AtLeastOnce,
+                retain_as_published: false,
+                ids: Vec::new(),
+            });
         }
         matched
     }
@@ -171,11 +199,15 @@ struct Wildcards(BTreeMap<String, (Destination, Options)>);
 
 impl Wildcards {
     fn insert(&mut self, filter: &Destination, options: Options) -> Option<Options> {
-        self.0.insert(format!("{}.", filter.name()), (filter.clone(), options)).map(|(_, previous)| previous)
+        self.0
+            .insert(format!("{}.", filter.name()), (filter.clone(), options))
+            .map(|(_, previous)| previous)
     }
 
     fn remove(&mut self, filter: &Destination) -> Option<Options> {
-        self.0.remove(&format!("{}.", filter.name())).map(|(_, options)| options)
+        self.0
+            .remove(&format!("{}.", filter.name()))
+            .map(|(_, options)| options)
     }
 
     /// Visits the filters that begin with `prefix` and whose further levels may match `levels`.
@@ -185,7 +217,9 @@ impl Wildcards {
         mut levels: Split<'_, char>,
         visit: &mut impl FnMut(&(Destination, Options)),
     ) {
-        let following = self.0.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+        let following = self
+            .0
+            .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
         let candidates = following.take_while(|(key, _)| key.starts_with(prefix.as_str()));
         if candidates.clone().nth(MAX_SCANNED_FILTERS).is_none() {
             for (_, filter) in candidates {

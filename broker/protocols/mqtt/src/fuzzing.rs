@@ -42,7 +42,9 @@ pub fn fuzz(input: &[u8]) {
 
 /// Checks that a subscriber would receive what was published.
 fn convert(published: &Publish, publisher: &mut Publisher, codec: &mut Codec) {
-    let Ok(message) = publisher.decode(published, Timestamp(1)) else { return };
+    let Ok(message) = publisher.decode(published, Timestamp(1)) else {
+        return;
+    };
     let mut delivered = message::encode(&message);
     let properties = message::encode_properties(&message, Timestamp(1));
     assert_eq!(delivered.payload, published.payload);

@@ -39,13 +39,22 @@ pub(crate) async fn read_connect(
         loop {
             match codec.decode(reader.buffer())? {
                 Some(Packet::Connect(connect)) => return Ok(connect),
-                Some(_) => return Err(Error::new(Code::ProtocolError, "expected an MQTT CONNECT packet")),
+                Some(_) => {
+                    return Err(Error::new(
+                        Code::ProtocolError,
+                        "expected an MQTT CONNECT packet",
+                    ));
+                }
                 None => reader.read().await?,
             }
         }
     };
-    let late =
-        |_| Error::new(Code::ProtocolError, format!("no CONNECT packet was received within {limit:?}"));
+    let late = |_| {
+        Error::new(
+            Code::ProtocolError,
+            format!("no CONNECT packet was received within {limit:?}"),
+        )
+    };
     timeout(limit, read).await.map_err(late)?
 }
 
@@ -70,17 +79,29 @@ pub(crate) async fn accept(
     client.enable_takeover();
     let upstream = Upstream::open(client, &*broker.provider, login, sink).await?;
     let open = open_command(&connect, will, &upstream);
-    let resumed = match upstream.submit(mailbox_command(MailboxCommand::Open(open))).await {
+    let resumed = match upstream
+        .submit(mailbox_command(MailboxCommand::Open(open)))
+        .await
+    {
         Ok(Confirmation::Resumed(contents)) => Some(*contents),
         Ok(_) => None,
         Err(error) => return Err(abandon(&upstream, error.into())),
     };
 
-    let (session_present, has_expiry) = (resumed.is_some(), connect.session_expiry_interval_secs > 0);
+    let (session_present, has_expiry) =
+        (resumed.is_some(), connect.session_expiry_interval_secs > 0);
     let receive_maximum = connect.receive_max.map_or(u16::MAX, NonZeroU16::get);
-    let driver = Driver::new(Pending::any_order(), broker.network.limits(), broker.provider.clock());
+    let driver = Driver::new(
+        Pending::any_order(),
+        broker.network.limits(),
+        broker.provider.clock(),
+    );
     let mut session = Session {
-        link: Link { upstream, driver, is_durable: session_present || has_expiry },
+        link: Link {
+            upstream,
+            driver,
+            is_durable: session_present || has_expiry,
+        },
         filters: Filters::new(Arc::clone(&client_id), client.account().user().cloned()),
         inbound: Inbound::new(publisher),
         outbound: Outbound::new(receive_maximum),
@@ -107,9 +128,10 @@ pub(crate) async fn accept(
     }
     let mut keep_alive = Duration::from_secs(connect.keep_alive.into());
     if keep_alive.is_zero() && !options.default_keep_alive.is_zero() {
-        let seconds =
-            u16::try_from(options.default_keep_alive.as_millis().div_ceil(1_000)).unwrap_or(u16::MAX);
-        (keep_alive, ack.server_keepalive_sec) = (Duration::from_secs(seconds.into()), Some(seconds));
+        let seconds = u16::try_from(options.default_keep_alive.as_millis().div_ceil(1_000))
+            .unwrap_or(u16::MAX);
+        (keep_alive, ack.server_keepalive_sec) =
+            (Duration::from_secs(seconds.into()), Some(seconds));
     }
     if !keep_alive.is_zero() {
         reader.set_idle_timeout(Some(IdleTimeout::Bytes(keep_alive * 3 / 2)));
@@ -123,21 +145,36 @@ pub(crate) async fn accept(
 /// Returns the client id, which the broker assigns if the client has none, and the credentials.
 fn login_of(connect: &Connect) -> Result<(Arc<str>, ConnectOptions)> {
     if connect.auth_method.is_some() {
-        let text = "enhanced authentication is not supported; send a password or a token as the password";
+        let text =
+            "enhanced authentication is not supported; send a password or a token as the password";
         return Err(Error::new(Code::BadAuthenticationMethod, text));
     }
     let requested: &str = &connect.client_id;
     if requested.len() > MAX_CLIENT_ID_BYTES || requested.contains(char::is_control) {
-        let text = format!("the client id has a control character or more than {MAX_CLIENT_ID_BYTES} bytes");
+        let text = format!(
+            "the client id has a control character or more than {MAX_CLIENT_ID_BYTES} bytes"
+        );
         return Err(Error::new(Code::InvalidClientId, text));
     }
     let Ok(password) = str::from_utf8(connect.password.as_deref().unwrap_or_default()) else {
-        return Err(Error::new(Code::BadCredentials, "the password is not UTF-8"));
+        return Err(Error::new(
+            Code::BadCredentials,
+            "the password is not UTF-8",
+        ));
     };
     let mut login = ConnectOptions::new(ConnectionId::unique());
-    let client_id: Arc<str> = if requested.is_empty() { login.connection.as_str() } else { requested }.into();
+    let client_id: Arc<str> = if requested.is_empty() {
+        login.connection.as_str()
+    } else {
+        requested
+    }
+    .into();
     login.client_id = Some(Arc::clone(&client_id));
-    login.user = connect.username.as_deref().filter(|name| !name.is_empty()).map(Arc::from);
+    login.user = connect
+        .username
+        .as_deref()
+        .filter(|name| !name.is_empty())
+        .map(Arc::from);
     if !password.is_empty() {
         login.password = Some(Password(password.into()));
     }
@@ -169,7 +206,11 @@ fn open_command(connect: &Connect, mut will: Option<Message>, upstream: &Upstrea
     if let Some(will) = &mut will {
         will.headers_mut().message_id = Some(upstream.next_message_id());
     }
-    let will_delay = connect.last_will.as_ref().and_then(|will| will.will_delay_interval_sec).unwrap_or(0);
+    let will_delay = connect
+        .last_will
+        .as_ref()
+        .and_then(|will| will.will_delay_interval_sec)
+        .unwrap_or(0);
     OpenMailbox {
         name: SUBSCRIPTION_NAME.into(),
         subscription: MAILBOX,
@@ -184,6 +225,9 @@ fn open_command(connect: &Connect, mut will: Option<Message>, upstream: &Upstrea
 
 /// Withdraws the will of a client that is refused, and returns `error`.
 fn abandon(upstream: &Upstream, error: Error) -> Error {
-    upstream.submit_oneway(mailbox_command(MailboxCommand::Leave { expiry: None, keeps_will: false }));
+    upstream.submit_oneway(mailbox_command(MailboxCommand::Leave {
+        expiry: None,
+        keeps_will: false,
+    }));
     error
 }

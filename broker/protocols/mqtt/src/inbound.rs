@@ -78,7 +78,9 @@ impl Inbound {
         {
             return false;
         }
-        let Ok(topic) = self.publisher.topic_of(publish) else { return false };
+        let Ok(topic) = self.publisher.topic_of(publish) else {
+            return false;
+        };
         let mut recent = self.responses.iter().rev().take(ORDERED_PACKETS);
         recent.any(|it| it.outcome.is_none() && it.topic.as_ref() == Some(&topic))
     }
@@ -104,24 +106,37 @@ impl Inbound {
                 }
                 if link.is_durable {
                     let key = Value::Int(StateKey::Received(id).number().cast_signed());
-                    message.properties_mut_unchecked().set_unchecked(MAILBOX_STATE_KEY, key);
+                    message
+                        .properties_mut_unchecked()
+                        .set_unchecked(MAILBOX_STATE_KEY, key);
                 }
                 operation
             }
         };
         // MQTT 3 cannot reject a message, so a full broker slows the client instead.
-        let cost = Cost { bytes: message.size(), is_async_send: true, has_no_timeout: true };
-        let receipt = link.upstream.send(message, None, Some(SendMessage::NO_TIMEOUT));
+        let cost = Cost {
+            bytes: message.size(),
+            is_async_send: true,
+            has_no_timeout: true,
+        };
+        let receipt = link
+            .upstream
+            .send(message, None, Some(SendMessage::NO_TIMEOUT));
         link.driver.track(operation, receipt, cost);
         Ok(())
     }
 
     /// Answers a well-formed packet whose message cannot be stored as if the broker had rejected it.
     fn refuse(&mut self, publish: &Publish, error: Error, link: &mut Link) -> Result {
-        let (Some(id), Code::InvalidTopic | Code::InvalidPayload) = (publish.packet_id, error.code) else {
+        let (Some(id), Code::InvalidTopic | Code::InvalidPayload) = (publish.packet_id, error.code)
+        else {
             return Err(error);
         };
-        let kind = if publish.qos == QoS::AtLeastOnce { Kind::Ack } else { Kind::Received };
+        let kind = if publish.qos == QoS::AtLeastOnce {
+            Kind::Ack
+        } else {
+            Kind::Received
+        };
         let operation = self.enqueue(kind, id, None);
         if let Some(response) = self.responses.back_mut() {
             response.refusal = Some(Box::new(error));
@@ -133,7 +148,11 @@ impl Inbound {
     /// Handles `PUBREL`.
     pub(crate) fn release(&mut self, id: NonZeroU16, link: &mut Link) {
         let is_known = self.received.remove(&id);
-        let reason = if is_known { PublishAck2Reason::Success } else { PublishAck2Reason::PacketIdNotFound };
+        let reason = if is_known {
+            PublishAck2Reason::Success
+        } else {
+            PublishAck2Reason::PacketIdNotFound
+        };
         let operation = self.enqueue(Kind::Complete(reason), id, None);
         if is_known && link.is_durable {
             link.put(operation, StateKey::Received(id), None, None);
@@ -142,7 +161,12 @@ impl Inbound {
         }
     }
 
-    fn enqueue(&mut self, kind: Kind, packet_id: NonZeroU16, topic: Option<&Destination>) -> Operation {
+    fn enqueue(
+        &mut self,
+        kind: Kind,
+        packet_id: NonZeroU16,
+        topic: Option<&Destination>,
+    ) -> Operation {
         self.responses.push_back(Response {
             kind,
             packet_id,
@@ -156,12 +180,24 @@ impl Inbound {
     /// Records the outcome for the response `number`, and encodes the responses that are due. Fails if the client can
     /// learn of a failure only from the end of its connection. No later response is then sent.
     pub(crate) fn complete(&mut self, number: u64, outcome: Result, codec: &mut Codec) -> Result {
-        if let Some(response) = self.responses.get_mut((number - self.first_response) as usize) {
+        if let Some(response) = self
+            .responses
+            .get_mut((number - self.first_response) as usize)
+        {
             response.outcome = Some(response.refusal.take().map_or(outcome, |error| Err(*error)));
         }
-        while let Some(Response { kind, packet_id, outcome: Some(outcome), .. }) = self.responses.front() {
+        while let Some(Response {
+            kind,
+            packet_id,
+            outcome: Some(outcome),
+            ..
+        }) = self.responses.front()
+        {
             let (kind, packet_id) = (*kind, *packet_id);
-            let mut ack = PublishAck { packet_id, ..PublishAck::default() };
+            let mut ack = PublishAck {
+                packet_id,
+                ..PublishAck::default()
+            };
             if let Err(error) = outcome {
                 if error.is_silent || !codec.is_v5() || matches!(kind, Kind::Complete(_)) {
                     return Err(error.clone());
@@ -175,9 +211,11 @@ impl Inbound {
             codec.encode(match kind {
                 Kind::Ack => Packet::PublishAck(ack),
                 Kind::Received => Packet::PublishReceived(ack),
-                Kind::Complete(reason_code) => {
-                    Packet::PublishComplete(PublishAck2 { packet_id, reason_code, ..PublishAck2::default() })
-                }
+                Kind::Complete(reason_code) => Packet::PublishComplete(PublishAck2 {
+                    packet_id,
+                    reason_code,
+                    ..PublishAck2::default()
+                }),
             });
             self.responses.pop_front();
             self.first_response += 1;
@@ -196,5 +234,9 @@ impl Inbound {
 
 /// Completes a request that needs nothing from the broker.
 fn respond_in_turn(operation: Operation, link: &mut Link) {
-    link.driver.track(operation, Receipt::ready(Ok(Confirmation::Done)), Cost::default());
+    link.driver.track(
+        operation,
+        Receipt::ready(Ok(Confirmation::Done)),
+        Cost::default(),
+    );
 }

@@ -84,11 +84,30 @@ impl Link {
         value: Option<Bytes>,
         acknowledges: Option<u64>,
     ) {
-        self.track(operation, MailboxCommand::Put { key: key.number(), value, acknowledges });
+        self.track(
+            operation,
+            MailboxCommand::Put {
+                key: key.number(),
+                value,
+                acknowledges,
+            },
+        );
     }
 
-    pub(crate) fn settle(&self, subscription: SubscriptionId, first: u64, last: u64, kind: AckKind) {
-        let ack = Ack { subscription, first, last, kind, transaction: None };
+    pub(crate) fn settle(
+        &self,
+        subscription: SubscriptionId,
+        first: u64,
+        last: u64,
+        kind: AckKind,
+    ) {
+        let ack = Ack {
+            subscription,
+            first,
+            last,
+            kind,
+            transaction: None,
+        };
         self.upstream.submit_oneway(Command::Acknowledge(ack));
     }
 }

@@ -46,7 +46,12 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(client_id: Arc<str>) -> Self {
-        Self { client_id, aliases: BTreeMap::new(), recent_topic: None, recent_properties: None }
+        Self {
+            client_id,
+            aliases: BTreeMap::new(),
+            recent_topic: None,
+            recent_properties: None,
+        }
     }
 
     /// Builds the message. It shares no memory with the packet, which would keep a read buffer alive.
@@ -56,7 +61,10 @@ impl Publisher {
         let properties = publish.properties.as_ref();
         let body = if properties.is_some_and(|it| it.is_utf8_payload) {
             let Ok(text) = str::from_utf8(&publish.payload) else {
-                return Err(Error::new(Code::InvalidPayload, "the payload is marked as UTF-8, but is not"));
+                return Err(Error::new(
+                    Code::InvalidPayload,
+                    "the payload is marked as UTF-8, but is not",
+                ));
             };
             Body::Text(Some(text.into()))
         } else {
@@ -65,7 +73,9 @@ impl Publisher {
         let mut message = Message::new(body);
         *message.properties_mut_unchecked() = self.basic_properties(publish.qos);
         if publish.retain {
-            message.properties_mut_unchecked().set_unchecked(RETAIN, Value::Boolean(true));
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(RETAIN, Value::Boolean(true));
         }
         let headers = message.headers_mut();
         headers.destination = Some(destination);
@@ -106,7 +116,12 @@ impl Publisher {
                 self.aliases.remove(&alias);
                 self.aliases.insert(alias, topic::parse_name(name)?);
             }
-            let unknown = || Error::new(Code::ProtocolError, format!("topic alias {alias} is not defined"));
+            let unknown = || {
+                Error::new(
+                    Code::ProtocolError,
+                    format!("topic alias {alias} is not defined"),
+                )
+            };
             return self.aliases.get(&alias).cloned().ok_or_else(unknown);
         }
         if let Some((recent, destination)) = &self.recent_topic
@@ -122,28 +137,45 @@ impl Publisher {
 
 fn decode_properties(properties: &PublishProperties, message: &mut Message) -> Result {
     if !properties.subscription_ids.is_empty() {
-        return Err(Error::new(Code::ProtocolError, "only a server may send a subscription identifier"));
+        return Err(Error::new(
+            Code::ProtocolError,
+            "only a server may send a subscription identifier",
+        ));
     }
     let headers = message.headers_mut();
     if let Some(seconds) = properties.message_expiry_interval
         && seconds != NonZeroU32::MAX
     {
-        headers.expiration =
-            Some(headers.timestamp.saturating_add(Duration::from_secs(seconds.get().into())));
+        headers.expiration = Some(
+            headers
+                .timestamp
+                .saturating_add(Duration::from_secs(seconds.get().into())),
+        );
     }
     if let Some(name) = &properties.response_topic {
         headers.reply_to = Some(topic::parse_name(name)?);
     }
     headers.correlation_id = properties.correlation_data.as_deref().map(correlation_id);
     if let Some(media_type) = &properties.content_type {
-        message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, text(media_type)?.into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(Properties::CONTENT_TYPE, text(media_type)?.into());
     }
-    decode_user_properties(&properties.user_properties, message.properties_mut_unchecked())
+    decode_user_properties(
+        &properties.user_properties,
+        message.properties_mut_unchecked(),
+    )
 }
 
-fn decode_user_properties(pairs: &[(ByteString, ByteString)], properties: &mut Properties) -> Result {
+fn decode_user_properties(
+    pairs: &[(ByteString, ByteString)],
+    properties: &mut Properties,
+) -> Result {
     if pairs.len() > MAX_HEADERS {
-        return Err(Error::new(Code::PacketTooLarge, format!("more than {MAX_HEADERS} user properties")));
+        return Err(Error::new(
+            Code::PacketTooLarge,
+            format!("more than {MAX_HEADERS} user properties"),
+        ));
     }
     let (mut is_exact, mut previous) = (true, "");
     for (name, value) in pairs {
@@ -167,7 +199,10 @@ fn decode_user_properties(pairs: &[(ByteString, ByteString)], properties: &mut P
 /// Rejects the null character, which would make subscribers close their connections.
 fn text(text: &str) -> Result<&str> {
     if text.contains('\0') {
-        return Err(Error::new(Code::MalformedPacket, "a property contains a null character"));
+        return Err(Error::new(
+            Code::MalformedPacket,
+            "a property contains a null character",
+        ));
     }
     Ok(text)
 }
@@ -176,11 +211,22 @@ fn text(text: &str) -> Result<&str> {
 fn is_reserved(name: &str) -> bool {
     let is_own = matches!(
         name,
-        "" | CLIENT_ID | USER_PROPERTIES | MAILBOX_STATE_KEY | Properties::CONTENT_TYPE | "content-type"
+        "" | CLIENT_ID
+            | USER_PROPERTIES
+            | MAILBOX_STATE_KEY
+            | Properties::CONTENT_TYPE
+            | "content-type"
     );
-    let has_prefix = ["JMS", "ActiveMQ.", "AMQ_SCHEDULE", "_AMQ_SCHED", "bridge", "$corriere."]
-        .into_iter()
-        .any(|it| name.starts_with(it));
+    let has_prefix = [
+        "JMS",
+        "ActiveMQ.",
+        "AMQ_SCHEDULE",
+        "_AMQ_SCHED",
+        "bridge",
+        "$corriere.",
+    ]
+    .into_iter()
+    .any(|it| name.starts_with(it));
     is_own || (has_prefix && name != GROUP_ID) || name.trim().eq_ignore_ascii_case(USER_ID)
 }
 
@@ -203,7 +249,11 @@ fn correlation_id(data: &[u8]) -> Arc<str> {
 fn correlation_data(id: &str) -> Bytes {
     if let Some(digits) = id.strip_prefix(BINARY_PREFIX) {
         let byte_at = |index: usize| u8::from_str_radix(digits.get(index..index + 2)?, 16).ok();
-        if let Some(data) = (0..digits.len()).step_by(2).map(byte_at).collect::<Option<Vec<u8>>>() {
+        if let Some(data) = (0..digits.len())
+            .step_by(2)
+            .map(byte_at)
+            .collect::<Option<Vec<u8>>>()
+        {
             return data.into();
         }
     }
@@ -247,7 +297,13 @@ pub(crate) fn encode(message: &Message) -> Publish {
         dup: false,
         retain: false,
         qos: QoS::AtMostOnce,
-        topic: message.headers().destination.as_ref().map(topic::name_of).unwrap_or_default().into(),
+        topic: message
+            .headers()
+            .destination
+            .as_ref()
+            .map(topic::name_of)
+            .unwrap_or_default()
+            .into(),
         packet_id: None,
         payload,
         properties: None,
@@ -257,21 +313,33 @@ pub(crate) fn encode(message: &Message) -> Publish {
 pub(crate) fn encode_properties(message: &Message, now: Timestamp) -> PublishProperties {
     let headers = message.headers();
     let mut correlation = headers.correlation_id.as_deref().map(correlation_data);
-    if correlation.is_none() && headers.reply_to.is_some() && message.properties().get(QOS).is_none() {
+    if correlation.is_none()
+        && headers.reply_to.is_some()
+        && message.properties().get(QOS).is_none()
+    {
         // A JMS requester expects its message id back, which a device cannot see otherwise.
         correlation = headers.jms_message_id().map(Bytes::from);
     }
     let message_expiry_interval = headers.expiration.map(|expiration| {
-        let seconds = u32::try_from(expiration.0.saturating_sub(now.0).div_ceil(1_000)).unwrap_or(u32::MAX);
+        let seconds =
+            u32::try_from(expiration.0.saturating_sub(now.0).div_ceil(1_000)).unwrap_or(u32::MAX);
         NonZeroU32::new(seconds).unwrap_or(NonZeroU32::MIN)
     });
     PublishProperties {
         correlation_data: correlation,
         message_expiry_interval,
-        content_type: content_type(message).and_then(|it| text(it).ok()).map(ByteString::from),
+        content_type: content_type(message)
+            .and_then(|it| text(it).ok())
+            .map(ByteString::from),
         user_properties: encode_user_properties(message),
-        is_utf8_payload: matches!(message.body(), Body::Text(_) | Body::Map(_) | Body::Stream(_)),
-        response_topic: headers.reply_to.as_ref().map(|it| topic::name_of(it).into()),
+        is_utf8_payload: matches!(
+            message.body(),
+            Body::Text(_) | Body::Map(_) | Body::Stream(_)
+        ),
+        response_topic: headers
+            .reply_to
+            .as_ref()
+            .map(|it| topic::name_of(it).into()),
         ..PublishProperties::default()
     }
 }
@@ -284,7 +352,11 @@ fn encode_user_properties(message: &Message) -> UserProperties {
         }
     };
     let mut sent = Vec::new();
-    let mut list = message.properties().get(USER_PROPERTIES).and_then(Value::as_str).unwrap_or_default();
+    let mut list = message
+        .properties()
+        .get(USER_PROPERTIES)
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     while let Some((name, rest)) = split_counted(list)
         && let Some((value, rest)) = split_counted(rest)
     {
@@ -319,12 +391,19 @@ fn split_counted(list: &str) -> Option<(&str, &str)> {
 /// Returns a hash that recognises a redelivery of `message`. Sessions store it, so it must not change.
 pub(crate) fn fingerprint(message: &Message) -> u64 {
     let headers = message.headers();
-    let (producer, sequence) = headers.message_id.as_ref().map_or(("", 0), |id| (&*id.producer, id.sequence));
+    let (producer, sequence) = headers
+        .message_id
+        .as_ref()
+        .map_or(("", 0), |id| (&*id.producer, id.sequence));
     // The members of a composite send have the same id.
     let topic = headers.destination.as_ref().map_or("", Destination::name);
     // FNV-1a.
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
-    for byte in producer.bytes().chain(sequence.to_be_bytes()).chain(topic.bytes()) {
+    for byte in producer
+        .bytes()
+        .chain(sequence.to_be_bytes())
+        .chain(topic.bytes())
+    {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     }
     hash

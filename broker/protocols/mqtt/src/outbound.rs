@@ -75,8 +75,19 @@ impl Flight {
             return None;
         }
         let (fingerprint, order, priority) = (stored.get_u64(), stored.get_u64(), stored.get_u8());
-        let stage = if stored.get_u8() == 0 { Stage::Resumed } else { Stage::Released };
-        Some(Self { stage, qos: QoS::ExactlyOnce, delivery: (MAILBOX, 0), fingerprint, priority, order })
+        let stage = if stored.get_u8() == 0 {
+            Stage::Resumed
+        } else {
+            Stage::Released
+        };
+        Some(Self {
+            stage,
+            qos: QoS::ExactlyOnce,
+            delivery: (MAILBOX, 0),
+            fingerprint,
+            priority,
+            order,
+        })
     }
 }
 
@@ -139,7 +150,14 @@ impl Outbound {
             let (id, fingerprint) = (stored.get_u16(), stored.get_u64());
             let (stage, qos, delivery) = (Stage::Resumed, QoS::AtLeastOnce, (MAILBOX, 0));
             if let Some(id) = NonZeroU16::new(id) {
-                let flight = Flight { stage, qos, delivery, fingerprint, priority: 0, order: 0 };
+                let flight = Flight {
+                    stage,
+                    qos,
+                    delivery,
+                    fingerprint,
+                    priority: 0,
+                    order: 0,
+                };
                 self.flights.entry(id).or_insert(flight);
             }
         }
@@ -165,16 +183,28 @@ impl Outbound {
     /// Closes the consumer of a shared subscription. The client can still acknowledge what it has received, and the
     /// rest goes to the other members of the group.
     pub(crate) fn close_consumer(&mut self, subscription: SubscriptionId, link: &Link) {
-        let Some(last_delivered) = self.consumers.remove(&subscription) else { return };
+        let Some(last_delivered) = self.consumers.remove(&subscription) else {
+            return;
+        };
         self.flush_settled(link);
-        self.waiting.retain(|dispatch| dispatch.subscription != subscription);
-        self.planned.retain(|(dispatch, _)| dispatch.subscription != subscription);
-        self.flights.retain(|_, flight| flight.delivery.0 != subscription || flight.stage == Stage::Sent);
-        link.upstream.submit_oneway(Command::CloseSubscription { subscription, last_delivered });
+        self.waiting
+            .retain(|dispatch| dispatch.subscription != subscription);
+        self.planned
+            .retain(|(dispatch, _)| dispatch.subscription != subscription);
+        self.flights
+            .retain(|_, flight| flight.delivery.0 != subscription || flight.stage == Stage::Sent);
+        link.upstream.submit_oneway(Command::CloseSubscription {
+            subscription,
+            last_delivered,
+        });
     }
 
     pub(crate) fn receive(&mut self, batch: Vec<Dispatch>) {
-        self.waiting.extend(batch.into_iter().filter(|it| self.consumers.contains_key(&it.subscription)));
+        self.waiting.extend(
+            batch
+                .into_iter()
+                .filter(|it| self.consumers.contains_key(&it.subscription)),
+        );
     }
 
     pub(crate) fn has_unacked(&self) -> bool {
@@ -213,7 +243,10 @@ impl Outbound {
         self.flush_settled(link);
         for (subscription, number) in written {
             link.upstream
-                .submit_oneway(Command::Acceptor(AcceptorCommand::MarkWritten { subscription, number }));
+                .submit_oneway(Command::Acceptor(AcceptorCommand::MarkWritten {
+                    subscription,
+                    number,
+                }));
         }
         if self.waiting.is_empty() && self.planned.is_empty() {
             // A client that only receives never becomes idle for the reader.
@@ -224,8 +257,11 @@ impl Outbound {
 
     /// Plans or drops the first waiting delivery. Returns `false` if there is none, or if it must go on waiting.
     fn plan_next(&mut self, filters: &Filters, link: &mut Link, now: Timestamp) -> bool {
-        let Some(dispatch) = self.waiting.pop_front() else { return false };
-        let (consumer, number, message) = (dispatch.subscription, dispatch.number, &*dispatch.message);
+        let Some(dispatch) = self.waiting.pop_front() else {
+            return false;
+        };
+        let (consumer, number, message) =
+            (dispatch.subscription, dispatch.number, &*dispatch.message);
         let matched = filters.find(consumer, message);
         let resumed = self.find_resumed(&dispatch);
         let qos = match (resumed, &matched) {
@@ -249,7 +285,14 @@ impl Outbound {
             && self.has_room()
         {
             self.resumed.retain(|(_, other)| *other != id);
-            self.flights.insert(id, Flight { stage: Stage::Planned, delivery: (consumer, number), ..flight });
+            self.flights.insert(
+                id,
+                Flight {
+                    stage: Stage::Planned,
+                    delivery: (consumer, number),
+                    ..flight
+                },
+            );
             packet_id = Some(id);
         } else if qos != QoS::AtMostOnce {
             if !self.has_room() {
@@ -262,7 +305,8 @@ impl Outbound {
         let plan = Plan {
             qos,
             packet_id,
-            is_duplicate: resumed.is_some() || (qos == QoS::AtLeastOnce && dispatch.delivery_count > 1),
+            is_duplicate: resumed.is_some()
+                || (qos == QoS::AtLeastOnce && dispatch.delivery_count > 1),
             is_retained: message::is_replayed(message)
                 || (keeps_flag && message::was_published_to_retain(message)),
             subscription_ids: matched.map(|it| it.ids).unwrap_or_default(),
@@ -276,7 +320,10 @@ impl Outbound {
             return None;
         }
         let fingerprint = message::fingerprint(&dispatch.message);
-        let (_, id) = self.resumed.iter().find(|(other, _)| *other == fingerprint)?;
+        let (_, id) = self
+            .resumed
+            .iter()
+            .find(|(other, _)| *other == fingerprint)?;
         Some((*id, *self.flights.get(id)?))
     }
 
@@ -300,15 +347,28 @@ impl Outbound {
         (self.last_packet_id, self.last_order) = (id, self.last_order + 1);
         let is_recorded = qos == QoS::ExactlyOnce && link.is_durable;
         let flight = Flight {
-            stage: if is_recorded { Stage::Recording } else { Stage::Planned },
+            stage: if is_recorded {
+                Stage::Recording
+            } else {
+                Stage::Planned
+            },
             qos,
             delivery: (dispatch.subscription, dispatch.number),
-            fingerprint: if link.is_durable { message::fingerprint(&dispatch.message) } else { 0 },
+            fingerprint: if link.is_durable {
+                message::fingerprint(&dispatch.message)
+            } else {
+                0
+            },
             priority,
             order: self.last_order,
         };
         if is_recorded {
-            link.put(Operation::Recorded(id), StateKey::Sent(id), Some(flight.to_stored()), None);
+            link.put(
+                Operation::Recorded(id),
+                StateKey::Sent(id),
+                Some(flight.to_stored()),
+                None,
+            );
         }
         self.flights.insert(id, flight);
         id
@@ -319,19 +379,33 @@ impl Outbound {
     /// is used again.
     fn end_overtaken_flights(&mut self, qos: QoS, priority: u8, link: &mut Link) {
         for (fingerprint, id) in std::mem::take(&mut self.resumed) {
-            let Some(flight) = self.flights.get_mut(&id) else { continue };
+            let Some(flight) = self.flights.get_mut(&id) else {
+                continue;
+            };
             if flight.qos == QoS::AtLeastOnce {
                 self.flights.remove(&id);
             } else if qos == QoS::ExactlyOnce && flight.priority >= priority {
                 flight.stage = Stage::Releasing;
-                link.put(Operation::Released(id), StateKey::Sent(id), Some(flight.to_stored()), None);
+                link.put(
+                    Operation::Released(id),
+                    StateKey::Sent(id),
+                    Some(flight.to_stored()),
+                    None,
+                );
             } else {
                 self.resumed.push((fingerprint, id));
             }
         }
     }
 
-    fn send(&mut self, dispatch: &Dispatch, plan: Plan, link: &mut Link, codec: &mut Codec, now: Timestamp) {
+    fn send(
+        &mut self,
+        dispatch: &Dispatch,
+        plan: Plan,
+        link: &mut Link,
+        codec: &mut Codec,
+        now: Timestamp,
+    ) {
         let (consumer, number) = (dispatch.subscription, dispatch.number);
         let mut publish = message::encode(&dispatch.message);
         (publish.qos, publish.packet_id) = (plan.qos, plan.packet_id);
@@ -363,10 +437,22 @@ impl Outbound {
     }
 
     /// Frees a packet id, and acknowledges `delivery`.
-    fn end_flight(&mut self, id: NonZeroU16, delivery: Option<(SubscriptionId, u64)>, link: &mut Link) {
-        let Some(flight) = self.flights.remove(&id) else { return };
+    fn end_flight(
+        &mut self,
+        id: NonZeroU16,
+        delivery: Option<(SubscriptionId, u64)>,
+        link: &mut Link,
+    ) {
+        let Some(flight) = self.flights.remove(&id) else {
+            return;
+        };
         if flight.qos == QoS::ExactlyOnce && link.is_durable {
-            link.put(Operation::Update, StateKey::Sent(id), None, delivery.map(|(_, number)| number));
+            link.put(
+                Operation::Update,
+                StateKey::Sent(id),
+                None,
+                delivery.map(|(_, number)| number),
+            );
         } else if let Some(delivery) = delivery {
             self.settle(delivery, link);
         }
@@ -394,12 +480,23 @@ impl Outbound {
     /// Returns the flight `id` if it has this quality of service and stage. Other acknowledgements are ignored, because
     /// a client can repeat those of its previous connection.
     fn flight(&self, id: NonZeroU16, qos: QoS, stage: Stage) -> Option<Flight> {
-        self.flights.get(&id).copied().filter(|flight| flight.qos == qos && flight.stage == stage)
+        self.flights
+            .get(&id)
+            .copied()
+            .filter(|flight| flight.qos == qos && flight.stage == stage)
     }
 
     /// Handles `PUBACK`, or a `PUBREC` that refuses the message.
-    pub(crate) fn on_final_ack(&mut self, id: NonZeroU16, qos: QoS, is_refused: bool, link: &mut Link) {
-        let Some(flight) = self.flight(id, qos, Stage::Sent) else { return };
+    pub(crate) fn on_final_ack(
+        &mut self,
+        id: NonZeroU16,
+        qos: QoS,
+        is_refused: bool,
+        link: &mut Link,
+    ) {
+        let Some(flight) = self.flight(id, qos, Stage::Sent) else {
+            return;
+        };
         if is_refused {
             DiscardReason::Application.record("an MQTT session", 1);
         }
@@ -421,13 +518,19 @@ impl Outbound {
         if self.flight(id, QoS::ExactlyOnce, Stage::Released).is_some() {
             return encode_release(id, codec);
         }
-        let Some(flight) = self.flight(id, QoS::ExactlyOnce, Stage::Sent) else { return };
+        let Some(flight) = self.flight(id, QoS::ExactlyOnce, Stage::Sent) else {
+            return;
+        };
         if !link.is_durable {
             self.settle(flight.delivery, link);
             return self.on_released(id, codec);
         }
         self.last_order += 1;
-        let flight = Flight { stage: Stage::Releasing, order: self.last_order, ..flight };
+        let flight = Flight {
+            stage: Stage::Releasing,
+            order: self.last_order,
+            ..flight
+        };
         self.flights.insert(id, flight);
         link.put(
             Operation::Released(id),
@@ -467,18 +570,30 @@ impl Outbound {
             }
         }
         if link.is_durable && !ids.is_empty() {
-            link.put(Operation::Update, StateKey::Unacknowledged, Some(ids.into()), None);
+            link.put(
+                Operation::Update,
+                StateKey::Unacknowledged,
+                Some(ids.into()),
+                None,
+            );
         } else if self.has_stored_ids {
             link.put(Operation::Update, StateKey::Unacknowledged, None, None);
         }
         (self.waiting, self.planned) = (VecDeque::new(), VecDeque::new());
         for (consumer, last) in std::mem::take(&mut self.consumers) {
             let seen = (last > 0).then_some((1, last));
-            drop(release_subscription(link.upstream.connection(), consumer, seen));
+            drop(release_subscription(
+                link.upstream.connection(),
+                consumer,
+                seen,
+            ));
         }
     }
 }
 
 fn encode_release(packet_id: NonZeroU16, codec: &mut Codec) {
-    codec.encode(Packet::PublishRelease(PublishAck2 { packet_id, ..PublishAck2::default() }));
+    codec.encode(Packet::PublishRelease(PublishAck2 {
+        packet_id,
+        ..PublishAck2::default()
+    }));
 }

@@ -47,10 +47,15 @@ impl Session {
         }
         let mut requests = Vec::new();
         for filter in contents.filters {
-            requests.push((self.bind(filter.clone(), RetainHandling::NoAtSubscribe), filter));
+            requests.push((
+                self.bind(filter.clone(), RetainHandling::NoAtSubscribe),
+                filter,
+            ));
         }
         for (receipt, filter) in requests {
-            let Err(error) = receipt.await.map_err(Error::from) else { continue };
+            let Err(error) = receipt.await.map_err(Error::from) else {
+                continue;
+            };
             if !matches!(error.code, Code::NotAuthorized | Code::InvalidTopic) {
                 return Err(error);
             }
@@ -62,12 +67,22 @@ impl Session {
 
     /// Handles any packet except `SUBSCRIBE`, `UNSUBSCRIBE` and `DISCONNECT`.
     pub(crate) fn handle(&mut self, packet: Packet, codec: &mut Codec) -> Result {
-        let Self { link, inbound, outbound, .. } = self;
+        let Self {
+            link,
+            inbound,
+            outbound,
+            ..
+        } = self;
         match packet {
             Packet::Publish(publish) => inbound.publish(&publish, link)?,
             Packet::PublishRelease(release) => inbound.release(release.packet_id, link),
             Packet::PublishAck(ack) => {
-                outbound.on_final_ack(ack.packet_id, QoS::AtLeastOnce, is_failure(ack.reason_code), link);
+                outbound.on_final_ack(
+                    ack.packet_id,
+                    QoS::AtLeastOnce,
+                    is_failure(ack.reason_code),
+                    link,
+                );
             }
             Packet::PublishReceived(ack) if is_failure(ack.reason_code) => {
                 outbound.on_final_ack(ack.packet_id, QoS::ExactlyOnce, true, link);
@@ -75,10 +90,18 @@ impl Session {
             Packet::PublishReceived(ack) => outbound.on_received(ack.packet_id, link, codec),
             Packet::PublishComplete(ack) => outbound.on_complete(ack.packet_id, link),
             Packet::PingRequest => _ = codec.encode(Packet::PingResponse),
-            _ => return Err(Error::new(Code::ProtocolError, "a connected client may not send this packet")),
+            _ => {
+                return Err(Error::new(
+                    Code::ProtocolError,
+                    "a connected client may not send this packet",
+                ));
+            }
         }
         if inbound.has_many_waiting() {
-            return Err(Error::new(Code::ProtocolError, "more packets await a response than there are ids"));
+            return Err(Error::new(
+                Code::ProtocolError,
+                "more packets await a response than there are ids",
+            ));
         }
         Ok(())
     }
@@ -94,8 +117,12 @@ impl Session {
             });
         }
         let packet_id = packet.packet_id;
-        let mut ack =
-            SubscribeAck { packet_id, properties: Vec::new(), reason_string: None, status: Vec::new() };
+        let mut ack = SubscribeAck {
+            packet_id,
+            properties: Vec::new(),
+            reason_string: None,
+            status: Vec::new(),
+        };
         for request in requests {
             let granted = match request {
                 Ok((receipt, filter)) => self.finish_binding(receipt, filter).await,
@@ -122,8 +149,11 @@ impl Session {
     }
 
     fn bind(&mut self, filter: MailboxFilter, handling: RetainHandling) -> Receipt {
-        let added =
-            self.filters.insert(&filter.topic, filter.group.as_ref(), Options::from_bits(filter.options));
+        let added = self.filters.insert(
+            &filter.topic,
+            filter.group.as_ref(),
+            Options::from_bits(filter.options),
+        );
         let mut consumer = None;
         if let Some(added) = added
             && added != MAILBOX
@@ -136,7 +166,11 @@ impl Session {
             RetainHandling::AtSubscribeNew => added == Some(MAILBOX),
             RetainHandling::NoAtSubscribe => false,
         };
-        self.link.submit(MailboxCommand::Bind { filter, replays_retained, consumer })
+        self.link.submit(MailboxCommand::Bind {
+            filter,
+            replays_retained,
+            consumer,
+        })
     }
 
     /// Returns the granted quality of service. A subscription that has failed is removed, even if it existed before.
@@ -156,7 +190,10 @@ impl Session {
         {
             self.outbound.close_consumer(consumer, &self.link);
         }
-        (removed.is_some(), self.link.submit(MailboxCommand::Unbind { topic, group }))
+        (
+            removed.is_some(),
+            self.link.submit(MailboxCommand::Unbind { topic, group }),
+        )
     }
 
     pub(crate) async fn unsubscribe(&mut self, packet: Unsubscribe, codec: &mut Codec) -> Result {
@@ -189,13 +226,20 @@ impl Session {
     }
 
     pub(crate) fn disconnect(&mut self, packet: &Disconnect) -> Result {
-        if !self.has_expiry && packet.session_expiry_interval_secs.is_some_and(|seconds| seconds > 0) {
+        if !self.has_expiry
+            && packet
+                .session_expiry_interval_secs
+                .is_some_and(|seconds| seconds > 0)
+        {
             let text = "DISCONNECT cannot set a session expiry interval if CONNECT had none";
             return Err(Error::new(Code::ProtocolError, text));
         }
         let expiry = packet.session_expiry_interval_secs.map(session_expiry);
         let keeps_will = packet.reason_code != DisconnectReasonCode::NormalDisconnection;
-        self.link.track(Operation::Update, MailboxCommand::Leave { expiry, keeps_will });
+        self.link.track(
+            Operation::Update,
+            MailboxCommand::Leave { expiry, keeps_will },
+        );
         Ok(())
     }
 
@@ -214,13 +258,21 @@ impl Session {
     }
 
     pub(crate) fn encode_deliveries(&mut self, codec: &mut Codec, writer: &mut Writer) {
-        self.outbound.encode(&self.filters, &mut self.link, codec, writer);
+        self.outbound
+            .encode(&self.filters, &mut self.link, codec, writer);
     }
 
-    pub(crate) fn complete(&mut self, operation: Operation, outcome: Outcome, codec: &mut Codec) -> Result {
+    pub(crate) fn complete(
+        &mut self,
+        operation: Operation,
+        outcome: Outcome,
+        codec: &mut Codec,
+    ) -> Result {
         let outcome = outcome.map(drop).map_err(Error::from);
         match (operation, outcome) {
-            (Operation::Respond(number), outcome) => return self.inbound.complete(number, outcome, codec),
+            (Operation::Respond(number), outcome) => {
+                return self.inbound.complete(number, outcome, codec);
+            }
             (Operation::Publish, Err(error)) => {
                 DiscardReason::SendFailed.record("an MQTT publisher", 1);
                 return Err(error);
@@ -244,7 +296,11 @@ impl Session {
 
 /// Converts a session expiry interval, in which the largest value means forever.
 pub(crate) fn session_expiry(seconds: u32) -> Duration {
-    if seconds == u32::MAX { Duration::MAX } else { Duration::from_secs(seconds.into()) }
+    if seconds == u32::MAX {
+        Duration::MAX
+    } else {
+        Duration::from_secs(seconds.into())
+    }
 }
 
 fn is_failure(reason: impl Into<u8>) -> bool {
@@ -252,16 +308,39 @@ fn is_failure(reason: impl Into<u8>) -> bool {
     code >= Code::Unspecified as u8
 }
 
-fn to_filter(text: &str, requested: SubscriptionOptions, id: Option<NonZeroU32>) -> Result<MailboxFilter> {
+fn to_filter(
+    text: &str,
+    requested: SubscriptionOptions,
+    id: Option<NonZeroU32>,
+) -> Result<MailboxFilter> {
     let (topic, group) = topic::parse_filter(text)?;
-    let SubscriptionOptions { mut qos, no_local, retain_as_published, .. } = requested;
+    let SubscriptionOptions {
+        mut qos,
+        no_local,
+        retain_as_published,
+        ..
+    } = requested;
     if group.is_some() {
         if no_local {
-            return Err(Error::new(Code::ProtocolError, "a shared subscription cannot set No Local"));
+            return Err(Error::new(
+                Code::ProtocolError,
+                "a shared subscription cannot set No Local",
+            ));
         }
         // The unacknowledged messages of a member that disconnects go to the others, which is not exactly once.
         qos = qos.min(QoS::AtLeastOnce);
     }
-    let options = Options { qos, no_local, retain_as_published, id }.to_bits();
-    Ok(MailboxFilter { topic, group, collects_offline: qos != QoS::AtMostOnce, options })
+    let options = Options {
+        qos,
+        no_local,
+        retain_as_published,
+        id,
+    }
+    .to_bits();
+    Ok(MailboxFilter {
+        topic,
+        group,
+        collects_offline: qos != QoS::AtMostOnce,
+        options,
+    })
 }

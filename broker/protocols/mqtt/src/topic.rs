@@ -14,20 +14,35 @@ use crate::error::{Code, Error, Result};
 const OTHER_KIND_PREFIX: &str = "$corriere/";
 const SHARED_PREFIX: &str = "$share/";
 
-const ESCAPES: [(&str, char); 5] = [("%2C", ','), ("%3F", '?'), ("%3A", ':'), ("%20", ' '), ("%25", '%')];
+const ESCAPES: [(&str, char); 5] = [
+    ("%2C", ','),
+    ("%3F", '?'),
+    ("%3A", ':'),
+    ("%20", ' '),
+    ("%25", '%'),
+];
 
 /// Parses the topic of a message, or its response topic.
 pub(crate) fn parse_name(topic: &str) -> Result<Destination> {
     let invalid = |reason: &str| {
-        Error::new(Code::InvalidTopic, format!("invalid topic `{}`: {reason}", excerpt(topic)))
+        Error::new(
+            Code::InvalidTopic,
+            format!("invalid topic `{}`: {reason}", excerpt(topic)),
+        )
     };
     if topic.contains(['+', '#']) {
         return Err(invalid("only a filter can have wildcards"));
     }
     let (mut kind, mut levels) = (DestinationKind::Topic, topic);
-    if let Some((scheme, rest)) = topic.strip_prefix(OTHER_KIND_PREFIX).and_then(|it| it.split_once('/')) {
-        let kinds =
-            [DestinationKind::Queue, DestinationKind::TemporaryQueue, DestinationKind::TemporaryTopic];
+    if let Some((scheme, rest)) = topic
+        .strip_prefix(OTHER_KIND_PREFIX)
+        .and_then(|it| it.split_once('/'))
+    {
+        let kinds = [
+            DestinationKind::Queue,
+            DestinationKind::TemporaryQueue,
+            DestinationKind::TemporaryTopic,
+        ];
         if let Some(other) = kinds.into_iter().find(|it| it.scheme() == scheme) {
             (kind, levels) = (other, rest);
         }
@@ -38,7 +53,10 @@ pub(crate) fn parse_name(topic: &str) -> Result<Destination> {
 /// Parses a topic filter. Also returns the group of a shared subscription.
 pub(crate) fn parse_filter(filter: &str) -> Result<(Destination, Option<Arc<str>>)> {
     let invalid = |reason: &str| {
-        Error::new(Code::InvalidFilter, format!("invalid filter `{}`: {reason}", excerpt(filter)))
+        Error::new(
+            Code::InvalidFilter,
+            format!("invalid filter `{}`: {reason}", excerpt(filter)),
+        )
     };
     let (mut group, mut levels): (Option<Arc<str>>, &str) = (None, filter);
     if let Some(rest) = filter.strip_prefix(SHARED_PREFIX) {
@@ -51,10 +69,14 @@ pub(crate) fn parse_filter(filter: &str) -> Result<(Destination, Option<Arc<str>
         }
         (group, levels) = (Some(name.into()), rest);
     }
-    if levels.split('/').any(|level| level.len() > 1 && level.contains(['+', '#'])) {
+    if levels
+        .split('/')
+        .any(|level| level.len() > 1 && level.contains(['+', '#']))
+    {
         return Err(invalid("a wildcard must be a whole level"));
     }
-    let topic = Destination::topic(&to_segments(levels)).map_err(|error| invalid(&error.to_string()))?;
+    let topic =
+        Destination::topic(&to_segments(levels)).map_err(|error| invalid(&error.to_string()))?;
     Ok((topic, group))
 }
 
@@ -116,7 +138,9 @@ pub(crate) fn name_of(destination: &Destination) -> String {
 }
 
 fn escape_at(text: &str) -> Option<(&'static str, char)> {
-    ESCAPES.into_iter().find(|(escape, _)| text.starts_with(escape))
+    ESCAPES
+        .into_iter()
+        .find(|(escape, _)| text.starts_with(escape))
 }
 
 #[cfg(test)]
@@ -142,8 +166,20 @@ mod tests {
     #[test]
     fn filters_have_wildcards_and_groups() {
         let (topic, group) = parse_filter("$share/workers/+/jobs/#").unwrap();
-        assert_eq!((topic.name(), group.as_deref()), ("*.jobs.>", Some("workers")));
-        for filter in ["", "a/#/b", "a+/b", "a/b#", "$share/workers", "$share//a", "$share/+/a", "a\0"] {
+        assert_eq!(
+            (topic.name(), group.as_deref()),
+            ("*.jobs.>", Some("workers"))
+        );
+        for filter in [
+            "",
+            "a/#/b",
+            "a+/b",
+            "a/b#",
+            "$share/workers",
+            "$share//a",
+            "$share/+/a",
+            "a\0",
+        ] {
             assert!(parse_filter(filter).is_err(), "{filter:?}");
         }
         for topic in ["", "a/+", "#", "a\0"] {

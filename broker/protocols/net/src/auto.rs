@@ -67,7 +67,10 @@ pub(crate) struct AutoOptions {
 
 impl Default for AutoOptions {
     fn default() -> Self {
-        Self { detection_timeout: Duration::from_secs(30), protocols: None }
+        Self {
+            detection_timeout: Duration::from_secs(30),
+            protocols: None,
+        }
     }
 }
 
@@ -93,7 +96,10 @@ impl Auto {
         let handler = self.handlers.iter().find(|handler| handler.name() == name);
         handler.cloned().map(Some).ok_or_else(|| {
             let enabled: Vec<_> = self.handlers.iter().map(|handler| handler.name()).collect();
-            format!("the client uses {name}, but this listener accepts only {}", enabled.join(", "))
+            format!(
+                "the client uses {name}, but this listener accepts only {}",
+                enabled.join(", ")
+            )
         })
     }
 }
@@ -110,7 +116,8 @@ impl Protocol for Auto {
             name: "protocolDetectionTimeOut",
             set: |options, value| {
                 let limit = milliseconds(value).ok().filter(|limit| !limit.is_zero());
-                options.protocol.detection_timeout = limit.ok_or("a positive number of milliseconds")?;
+                options.protocol.detection_timeout =
+                    limit.ok_or("a positive number of milliseconds")?;
                 Ok(())
             },
         },
@@ -118,7 +125,9 @@ impl Protocol for Auto {
             name: "auto.protocols",
             set: |options, value| {
                 // ActiveMQ refers to OpenWire as `default`.
-                let names = value.split(',').map(|name| if name == "default" { "openwire" } else { name });
+                let names = value
+                    .split(',')
+                    .map(|name| if name == "default" { "openwire" } else { name });
                 options.protocol.protocols = Some(names.map(str::to_owned).collect());
                 Ok(())
             },
@@ -131,7 +140,8 @@ impl Protocol for Auto {
             selected = timeout(limit, self.select(&mut stream)) => selected,
             () = shutdown_requested(&mut stopping) => return,
         };
-        match selected.unwrap_or_else(|_| Err(format!("no protocol was detected within {limit:?}"))) {
+        match selected.unwrap_or_else(|_| Err(format!("no protocol was detected within {limit:?}")))
+        {
             Ok(Some(handler)) => {
                 client.set_protocol(handler.name());
                 handler.serve_boxed(stream, client).await;
@@ -158,19 +168,30 @@ fn identify(prefix: &[u8]) -> Option<&'static str> {
     }
     let text = prefix.trim_ascii_start();
     match detect_protocol(text) {
-        Some("HTTP") if text.starts_with(b"GET ") && prefix.len() < MAX_PREFIX_BYTES => identify_get(text),
+        Some("HTTP") if text.starts_with(b"GET ") && prefix.len() < MAX_PREFIX_BYTES => {
+            identify_get(text)
+        }
         None => (prefix.len() >= OPENWIRE_PREFIX_BYTES).then_some("an unknown protocol"),
         name => name,
     }
 }
 
 fn identify_get(request: &[u8]) -> Option<&'static str> {
-    let lines = request.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
+    let lines = request
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|line| line.ends_with(b"\n"));
     lines.map(<[u8]>::trim_ascii).find_map(|line| {
-        let is_upgrade = line.split_at_checked("upgrade:".len()).is_some_and(|(name, value)| {
-            name.eq_ignore_ascii_case(b"upgrade:") && value.trim_ascii().eq_ignore_ascii_case(b"websocket")
-        });
-        if is_upgrade { Some("WebSocket") } else { line.is_empty().then_some("HTTP") }
+        let is_upgrade = line
+            .split_at_checked("upgrade:".len())
+            .is_some_and(|(name, value)| {
+                name.eq_ignore_ascii_case(b"upgrade:")
+                    && value.trim_ascii().eq_ignore_ascii_case(b"websocket")
+            });
+        if is_upgrade {
+            Some("WebSocket")
+        } else {
+            line.is_empty().then_some("HTTP")
+        }
     })
 }
 
@@ -184,13 +205,23 @@ mod tests {
             (&b"\0\0\x01\x0a\x01ActiveMQ\0"[..], "OpenWire"),
             (b"\nCONNECT\n\n\0", "STOMP"),
             (b"AMQP\x03\x01\0\0", "AMQP"),
-            (b"GET / HTTP/1.1\r\nHost: h\r\nUPGRADE: WebSocket\r\n\r\n", "WebSocket"),
-            (b"GET / HTTP/1.1\r\nUpgrade: h2c\r\n\r\nUpgrade: websocket\r\n", "HTTP"),
+            (
+                b"GET / HTTP/1.1\r\nHost: h\r\nUPGRADE: WebSocket\r\n\r\n",
+                "WebSocket",
+            ),
+            (
+                b"GET / HTTP/1.1\r\nUpgrade: h2c\r\n\r\nUpgrade: websocket\r\n",
+                "HTTP",
+            ),
             (b"POST / HTTP/1.1\r\n", "HTTP"),
             (b"SSH-2.0-OpenSSH_9.2\r\n", "an unknown protocol"),
         ] {
             assert_eq!(identify(bytes), Some(expected));
-            assert!((0..bytes.len()).filter_map(|end| identify(&bytes[..end])).all(|name| name == expected));
+            assert!(
+                (0..bytes.len())
+                    .filter_map(|end| identify(&bytes[..end]))
+                    .all(|name| name == expected)
+            );
         }
     }
 }

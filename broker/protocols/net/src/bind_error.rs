@@ -41,7 +41,10 @@ pub enum BindError {
         nearest: Option<&'static str>,
     },
     /// The URL selects a protocol that is not included in this build.
-    #[error("cannot listen on `{url}`: the protocol {}", cargo_feature::required(feature))]
+    #[error(
+        "cannot listen on `{url}`: the protocol {}",
+        cargo_feature::required(feature)
+    )]
     Feature {
         /// The URL, without options.
         url: String,
@@ -85,7 +88,10 @@ fn expected_scheme(url: &str, scheme: &str, nearest: Option<&str>) -> String {
         return replacement.to_owned();
     }
     match nearest {
-        Some(nearest) => format!("did you mean `{nearest}{}`?", url.strip_prefix(scheme).unwrap_or_default()),
+        Some(nearest) => format!(
+            "did you mean `{nearest}{}`?",
+            url.strip_prefix(scheme).unwrap_or_default()
+        ),
         None => "expected a URL such as `tcp://127.0.0.1:61616`".to_owned(),
     }
 }

@@ -103,7 +103,10 @@ impl Client {
     #[cfg(feature = "security")]
     #[must_use]
     pub fn authenticated(network: Network, peer: RemotePeer, principal: Principal) -> Self {
-        Self { verified: Some(Box::new(principal)), ..Self::new(network, peer, watch::channel(false).1) }
+        Self {
+            verified: Some(Box::new(principal)),
+            ..Self::new(network, peer, watch::channel(false).1)
+        }
     }
 
     pub(crate) fn with_stranger(self, stranger: Arc<Stranger>) -> Self {
@@ -112,7 +115,10 @@ impl Client {
 
     #[cfg(feature = "security")]
     pub(crate) fn with_certificate(self, certificate: Option<ClientCertificate>) -> Self {
-        Self { certificate, ..self }
+        Self {
+            certificate,
+            ..self
+        }
     }
 
     /// Returns whether the client has a TLS certificate with which it logs in if it gives no credentials.
@@ -186,7 +192,9 @@ impl Client {
     pub fn read_access(&self) -> ReadAccess {
         #[cfg(feature = "security")]
         if let Some(principal) = self.principal.lock().clone() {
-            return ReadAccess(Box::new(move |destination| principal.may(Permission::Read, destination)));
+            return ReadAccess(Box::new(move |destination| {
+                principal.may(Permission::Read, destination)
+            }));
         }
         ReadAccess(Box::new(|_| true))
     }
@@ -218,8 +226,15 @@ impl Client {
     }
 
     fn peer(&self) -> RemotePeer {
-        let protocol = self.detected_protocol.get().copied().unwrap_or(self.peer.protocol);
-        RemotePeer { protocol, ..self.peer.clone() }
+        let protocol = self
+            .detected_protocol
+            .get()
+            .copied()
+            .unwrap_or(self.peer.protocol);
+        RemotePeer {
+            protocol,
+            ..self.peer.clone()
+        }
     }
 
     /// Returns a copy of this client with a separate eviction signal. Use it for a provider connection whose
@@ -263,18 +278,32 @@ impl Client {
         if let Some(principal) = &self.verified {
             return Ok(principal.as_ref().clone().into());
         }
-        let (user, password) =
-            (options.user.as_deref(), options.password.as_ref().map(|password| &*password.0));
+        let (user, password) = (
+            options.user.as_deref(),
+            options.password.as_ref().map(|password| &*password.0),
+        );
         let _verifying = self.stranger.begin_verification().await;
-        let login =
-            self.network.log_in(user, password, self.certificate.as_ref(), self.address().ip()).await?;
+        let login = self
+            .network
+            .log_in(
+                user,
+                password,
+                self.certificate.as_ref(),
+                self.address().ip(),
+            )
+            .await?;
         self.stranger.log_in();
         Ok(login)
     }
 
     /// Starts a task that evicts the client when its login lapses. The task ends with `registration`.
     #[cfg(feature = "security")]
-    fn evict_on_lapse(&self, validity: Validity, principal: Principal, registration: &Registration) {
+    fn evict_on_lapse(
+        &self,
+        validity: Validity,
+        principal: Principal,
+        registration: &Registration,
+    ) {
         let (eviction, lapse, peer) = (self.eviction(), Arc::clone(&self.lapse), self.address());
         let mut closed = registration.closed();
         tokio::spawn(async move {
@@ -285,7 +314,10 @@ impl Client {
             tracing::info!(target: "corriere::audit", user = %principal, %peer, reason, "login has lapsed");
             lapse.get_or_init(|| reason);
             eviction.notify_one();
-            if tokio::time::timeout(LAPSE_GRACE, closed.changed()).await.is_err() {
+            if tokio::time::timeout(LAPSE_GRACE, closed.changed())
+                .await
+                .is_err()
+            {
                 principal.revoke();
             }
         });
@@ -310,12 +342,28 @@ impl Client {
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
         #[cfg(feature = "security")]
         if let Some(security) = self.network.security() {
-            let Login { principal, validity, .. } = self.verify(&options).await?;
-            let client_id = options.client_id.map(|id| crate::security::scoped_name(&principal, &id));
-            let options =
-                ConnectOptions { client_id, user: principal.user().cloned(), password: None, ..options };
+            let Login {
+                principal,
+                validity,
+                ..
+            } = self.verify(&options).await?;
+            let client_id = options
+                .client_id
+                .map(|id| crate::security::scoped_name(&principal, &id));
+            let options = ConnectOptions {
+                client_id,
+                user: principal.user().cloned(),
+                password: None,
+                ..options
+            };
             let (connection, registration) = self
-                .open(provider, options, principal.user().cloned(), self.log_in(&principal), sink)
+                .open(
+                    provider,
+                    options,
+                    principal.user().cloned(),
+                    self.log_in(&principal),
+                    sink,
+                )
                 .await?;
             if let Some(validity) = validity
                 && !self.is_fork
@@ -327,7 +375,8 @@ impl Client {
                 registration,
             ));
         }
-        self.open(provider, options, None, self.account(), sink).await
+        self.open(provider, options, None, self.account(), sink)
+            .await
     }
 
     async fn open(
@@ -338,10 +387,15 @@ impl Client {
         account: Account,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
-        if options.connection.as_str().len().max(options.client_id.as_deref().map_or(0, str::len))
+        if options
+            .connection
+            .as_str()
+            .len()
+            .max(options.client_id.as_deref().map_or(0, str::len))
             > MAX_ID_BYTES
         {
-            let reason = format!("the connection id or the client id is longer than {MAX_ID_BYTES} bytes");
+            let reason =
+                format!("the connection id or the client id is longer than {MAX_ID_BYTES} bytes");
             return Err(ProviderError::Security { reason });
         }
         // Logs, errors and the ids of messages and temporary destinations repeat this id.
@@ -350,7 +404,9 @@ impl Client {
             return Err(ProviderError::Security { reason });
         }
         let registry = self.network.registry();
-        let mut registration = registry.register(user.as_ref(), &options, &self.eviction).await?;
+        let mut registration = registry
+            .register(user.as_ref(), &options, &self.eviction)
+            .await?;
         if self.takes_over.load(Ordering::Relaxed)
             && let Some(client_id) = &options.client_id
         {
@@ -362,12 +418,22 @@ impl Client {
             Some(_) => Some(account.charge(Resource::Connections, 1)?),
             None => None,
         };
-        options.peer =
-            Some(RemotePeer { verified_user: user.clone(), account: Some(account), ..self.peer() });
+        options.peer = Some(RemotePeer {
+            verified_user: user.clone(),
+            account: Some(account),
+            ..self.peer()
+        });
         let inner = provider.connect(options, sink).await?;
         self.is_authenticated.store(true, Ordering::Relaxed);
         self.stranger.log_in();
-        Ok((Arc::new(UserIdConnection { inner, user, _charge }), registration))
+        Ok((
+            Arc::new(UserIdConnection {
+                inner,
+                user,
+                _charge,
+            }),
+            registration,
+        ))
     }
 }
 

@@ -13,7 +13,9 @@ pub fn raise_descriptor_limit() {
 /// reserved for the message store, the admin API and the application.
 pub(crate) fn available_for_connections() -> usize {
     #[cfg(unix)]
-    let limit = rlimit::Resource::NOFILE.get().map_or(u64::MAX, |(soft, _)| soft);
+    let limit = rlimit::Resource::NOFILE
+        .get()
+        .map_or(u64::MAX, |(soft, _)| soft);
     #[cfg(not(unix))]
     let limit = u64::MAX;
     let reserve = (limit / 4).clamp(160, 1_024);

@@ -17,7 +17,11 @@ impl Identity {
     #[cfg(feature = "security")]
     pub(crate) fn new(login: crate::security::Login) -> Self {
         let user = login.principal.user().cloned();
-        Self { user, external_groups: login.external_groups.into(), validity: login.validity }
+        Self {
+            user,
+            external_groups: login.external_groups.into(),
+            validity: login.validity,
+        }
     }
 
     /// Returns the verified user name, or `None` for an anonymous client.

@@ -62,5 +62,7 @@ pub use source::source;
 #[cfg(feature = "websocket")]
 pub use stream::fuzz_websocket;
 pub use stream::{CLOSE_LINGER, Stream, WebSocketMessage};
-pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
+pub use upstream::{
+    Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription,
+};
 pub use user_id::set_user_id;

@@ -34,21 +34,30 @@ impl<P: Protocol> ListenUrl<P> {
             return Err(BindError::UserInfo { url });
         }
         let (address, query) = url.split_once('?').unwrap_or((url, ""));
-        let invalid_url = || BindError::Address { url: address.to_owned() };
+        let invalid_url = || BindError::Address {
+            url: address.to_owned(),
+        };
         let (scheme, target) = address.split_once("://").ok_or_else(invalid_url)?;
         let schemes = || P::SCHEMES.iter().chain(P::TLS_SCHEMES).copied();
-        let scheme = schemes().find(|known| *known == scheme).ok_or_else(|| BindError::Scheme {
-            url: address.to_owned(),
-            scheme: scheme.to_owned(),
-            nearest: nearest(scheme, schemes()),
-        })?;
+        let scheme = schemes()
+            .find(|known| *known == scheme)
+            .ok_or_else(|| BindError::Scheme {
+                url: address.to_owned(),
+                scheme: scheme.to_owned(),
+                nearest: nearest(scheme, schemes()),
+            })?;
         let target = target.trim_end_matches('/');
         let (host, port) = target.rsplit_once(':').ok_or_else(invalid_url)?;
         if host.is_empty() || port.parse::<u16>().is_err() {
             return Err(invalid_url());
         }
         let options = Self::parse_options(address, query)?;
-        Ok(Self { url: address.to_owned(), scheme, target: target.to_owned(), options })
+        Ok(Self {
+            url: address.to_owned(),
+            scheme,
+            target: target.to_owned(),
+            options,
+        })
     }
 
     /// Returns all errors in `url` that can be found without resolving the host or binding.
@@ -81,13 +90,17 @@ impl<P: Protocol> ListenUrl<P> {
         errors
     }
 
-    pub(crate) fn parse_options(address: &str, query: &str) -> Result<ListenOptions<P::Options>, BindError> {
+    pub(crate) fn parse_options(
+        address: &str,
+        query: &str,
+    ) -> Result<ListenOptions<P::Options>, BindError> {
         let mut known: Vec<UrlOption<ListenOptions<P::Options>>> = vec![
             UrlOption {
                 name: "maximumConnections",
                 set: |options, value| {
                     let maximum = value.parse().ok().filter(|maximum| *maximum > 0);
-                    options.maximum_connections = Some(maximum.ok_or("a positive number of connections")?);
+                    options.maximum_connections =
+                        Some(maximum.ok_or("a positive number of connections")?);
                     Ok(())
                 },
             },
@@ -107,18 +120,27 @@ impl<P: Protocol> ListenUrl<P> {
                 },
             },
         ];
-        known.extend(P::URL_OPTIONS.iter().map(|option| UrlOption { name: option.name, set: option.set }));
+        known.extend(P::URL_OPTIONS.iter().map(|option| UrlOption {
+            name: option.name,
+            set: option.set,
+        }));
         let mut options = ListenOptions::default();
         read_options(address, query, &known, &[], &mut options)?;
         Ok(options)
     }
 
     /// Checks that a protocol with STARTTLS would not accept unencrypted passwords from other machines.
-    pub(crate) fn check_starttls(url: &str, address: SocketAddr, network: &Network) -> Result<(), BindError> {
+    pub(crate) fn check_starttls(
+        url: &str,
+        address: SocketAddr,
+        network: &Network,
+    ) -> Result<(), BindError> {
         if P::HAS_STARTTLS && !network.has_certificate() && !address.ip().is_loopback() {
-            let reason =
-                "clients on other machines must use STARTTLS, which requires a certificate in `[broker.tls]`";
-            return Err(BindError::Tls { url: url.to_owned(), reason });
+            let reason = "clients on other machines must use STARTTLS, which requires a certificate in `[broker.tls]`";
+            return Err(BindError::Tls {
+                url: url.to_owned(),
+                reason,
+            });
         }
         Ok(())
     }
@@ -126,22 +148,37 @@ impl<P: Protocol> ListenUrl<P> {
     /// Returns the encryption mode that the URL specifies. Fails if `network` lacks the TLS configuration for
     /// that mode.
     pub(crate) fn encryption(&self, network: &Network) -> Result<Encryption, BindError> {
-        let error = |reason| BindError::Tls { url: self.url.clone(), reason };
+        let error = |reason| BindError::Tls {
+            url: self.url.clone(),
+            reason,
+        };
         let is_plain = P::SCHEMES.contains(&self.scheme);
         match self.options.need_client_auth {
-            None if is_plain && !(P::HAS_STARTTLS && network.has_certificate()) => Ok(Encryption::None),
-            _ if is_plain && !P::HAS_STARTTLS => Err(error("`needClientAuth` requires a TLS scheme")),
+            None if is_plain && !(P::HAS_STARTTLS && network.has_certificate()) => {
+                Ok(Encryption::None)
+            }
+            _ if is_plain && !P::HAS_STARTTLS => {
+                Err(error("`needClientAuth` requires a TLS scheme"))
+            }
             #[cfg(not(feature = "tls"))]
-            _ => Err(BindError::Feature { url: self.url.clone(), feature: "broker-tls" }),
+            _ => Err(BindError::Feature {
+                url: self.url.clone(),
+                feature: "broker-tls",
+            }),
             #[cfg(feature = "tls")]
             need_client_auth => {
-                let tls =
-                    network.tls().ok_or_else(|| error("TLS requires a certificate in `[broker.tls]`"))?;
+                let tls = network
+                    .tls()
+                    .ok_or_else(|| error("TLS requires a certificate in `[broker.tls]`"))?;
                 let is_mutual = need_client_auth.unwrap_or(tls.has_client_ca());
                 if is_mutual && !tls.has_client_ca() {
                     return Err(error("`needClientAuth` requires `broker.tls.client_ca`"));
                 }
-                Ok(Encryption::Tls { tls: tls.clone(), is_mutual, is_negotiated: is_plain })
+                Ok(Encryption::Tls {
+                    tls: tls.clone(),
+                    is_mutual,
+                    is_negotiated: is_plain,
+                })
             }
         }
     }

@@ -55,29 +55,48 @@ impl Listener {
     ) -> Result<Self, BindError> {
         let parsed = ListenUrl::<P>::parse(url)?;
         let encryption = parsed.encryption(&network)?;
-        let ListenUrl { url, scheme, target, options } = parsed;
+        let ListenUrl {
+            url,
+            scheme,
+            target,
+            options,
+        } = parsed;
         let socket = network.bind_url(&url, &target, Socket::bind::<P>).await?;
-        let local_address = socket.local_addr().map_err(|error| BindError::Io { url, error })?;
+        let local_address = socket
+            .local_addr()
+            .map_err(|error| BindError::Io { url, error })?;
         let url = format!("{scheme}://{local_address}");
         ListenUrl::<P>::check_starttls(&url, local_address, &network)?;
         if matches!(encryption, Encryption::None) && !local_address.ip().is_loopback() {
-            tracing::warn!(url, "acceptor does not use TLS; passwords and messages are sent unencrypted");
+            tracing::warn!(
+                url,
+                "acceptor does not use TLS; passwords and messages are sent unencrypted"
+            );
         }
         let stopping = watch::Sender::new(false);
         let accept_loop = Arc::new(AcceptLoop {
             protocol: Arc::new(create_protocol(&url, options.protocol)),
             network,
             encryption,
-            own_limit: options.maximum_connections.map(|maximum| (maximum, Slots::new(maximum))),
+            own_limit: options
+                .maximum_connections
+                .map(|maximum| (maximum, Slots::new(maximum))),
             proxies: options.proxies,
             stopping: stopping.subscribe(),
         });
         let accept_task = Mutex::new(Some(match socket {
             Socket::Tcp(socket) => tokio::spawn(accept_loop.run(socket, shutdown_timeout)),
             #[cfg(feature = "udp")]
-            Socket::Udp(socket) => tokio::spawn(accept_loop.run_datagrams(socket, shutdown_timeout)),
+            Socket::Udp(socket) => {
+                tokio::spawn(accept_loop.run_datagrams(socket, shutdown_timeout))
+            }
         }));
-        Ok(Self { url, local_address, stopping, accept_task })
+        Ok(Self {
+            url,
+            local_address,
+            stopping,
+            accept_task,
+        })
     }
 
     /// Returns the listen URL, including the port that was actually bound.
@@ -188,8 +207,15 @@ impl<P: Protocol> AcceptLoop<P> {
 
     /// Applies the connection limits. The error is the reason for the client.
     async fn admit(&self, peer: SocketAddr) -> Result<Admission, String> {
-        let slots = self.reserve_slots().await.inspect_err(|_| self.network.count_refusal())?;
-        Ok(Admission::new(slots, peer.ip(), Stranger::new(self.network.strangers())))
+        let slots = self
+            .reserve_slots()
+            .await
+            .inspect_err(|_| self.network.count_refusal())?;
+        Ok(Admission::new(
+            slots,
+            peer.ip(),
+            Stranger::new(self.network.strangers()),
+        ))
     }
 
     async fn reserve_slots(&self) -> Result<Vec<Slot>, String> {
@@ -197,7 +223,9 @@ impl<P: Protocol> AcceptLoop<P> {
             return Ok(vec![self.network.reserve_connection().await?]);
         };
         let Some(own) = slots.reserve().await else {
-            return Err(format!("connection limit of {maximum} reached (maximumConnections)"));
+            return Err(format!(
+                "connection limit of {maximum} reached (maximumConnections)"
+            ));
         };
         Ok(vec![own, self.network.reserve_connection().await?])
     }
@@ -216,12 +244,21 @@ impl<P: Protocol> AcceptLoop<P> {
     }
 
     async fn serve_socket(&self, mut socket: TcpStream, peer: SocketAddr, stranger: Arc<Stranger>) {
-        let Some(address) = self.client_address(&mut socket, peer).await else { return };
-        let Some(stream) = self.encrypt(socket, address).await else { return };
+        let Some(address) = self.client_address(&mut socket, peer).await else {
+            return;
+        };
+        let Some(stream) = self.encrypt(socket, address).await else {
+            return;
+        };
         // Binding to loopback does not keep out the clients of a local proxy.
-        if address != peer && self.network.is_local_only() && !address.ip().to_canonical().is_loopback() {
+        if address != peer
+            && self.network.is_local_only()
+            && !address.ip().to_canonical().is_loopback()
+        {
             tracing::warn!(peer = %address, "connection rejected: {NOT_LOCAL}");
-            return Arc::clone(&self.protocol).reject(stream, NOT_LOCAL.to_owned()).await;
+            return Arc::clone(&self.protocol)
+                .reject(stream, NOT_LOCAL.to_owned())
+                .await;
         }
         let client = self.new_client(address, stranger);
         #[cfg(feature = "security")]
@@ -249,7 +286,13 @@ impl<P: Protocol> AcceptLoop<P> {
 
     fn new_client(&self, address: SocketAddr, stranger: Arc<Stranger>) -> Client {
         let is_tls = !matches!(self.encryption, Encryption::None);
-        let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None, account: None };
+        let peer = RemotePeer {
+            address,
+            protocol: P::NAME,
+            is_tls,
+            verified_user: None,
+            account: None,
+        };
         Client::new(self.network.clone(), peer, self.stopping.clone()).with_stranger(stranger)
     }
 
@@ -275,7 +318,9 @@ impl<P: Protocol> AcceptLoop<P> {
         reason: String,
         _permit: OwnedSemaphorePermit,
     ) {
-        let Some(peer) = self.client_address(&mut socket, peer).await else { return };
+        let Some(peer) = self.client_address(&mut socket, peer).await else {
+            return;
+        };
         tracing::warn!(%peer, "connection rejected: {reason}");
         if let Some(stream) = self.encrypt(socket, peer).await {
             Arc::clone(&self.protocol).reject(stream, reason).await;
@@ -292,11 +337,19 @@ impl<P: Protocol> AcceptLoop<P> {
         match &self.encryption {
             Encryption::None => Some(socket.into()),
             #[cfg(feature = "tls")]
-            Encryption::Tls { tls, is_mutual, is_negotiated } => {
-                let socket =
-                    if *is_negotiated { self.protocol.negotiate_tls(socket, peer).await? } else { socket };
+            Encryption::Tls {
+                tls,
+                is_mutual,
+                is_negotiated,
+            } => {
+                let socket = if *is_negotiated {
+                    self.protocol.negotiate_tls(socket, peer).await?
+                } else {
+                    socket
+                };
                 // The box frees the handshake state, which would otherwise enlarge every connection's task.
-                match Box::pin(tls.accept_among(self.network.strangers(), socket, *is_mutual)).await {
+                match Box::pin(tls.accept_among(self.network.strangers(), socket, *is_mutual)).await
+                {
                     Ok(stream) => return Some(stream),
                     // Health checks connect and close without a handshake.
                     Err(error) if matches!(error.kind(), ConnectionReset | UnexpectedEof) => {
@@ -327,7 +380,9 @@ async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, So
                 return accepted;
             }
             // The process has probably run out of file descriptors. The error will repeat, so warn only once.
-            Err(error) if was_failing => tracing::debug!(%error, "still failing to accept connections"),
+            Err(error) if was_failing => {
+                tracing::debug!(%error, "still failing to accept connections")
+            }
             Err(error) => tracing::warn!(%error, "failed to accept connection"),
         }
         sleep(Duration::from_millis(100)).await;

@@ -18,8 +18,8 @@ use crate::driver::{Budgets, Limits};
 use crate::registry::Registry;
 #[cfg(feature = "security")]
 use crate::security::{
-    ANONYMOUS, AuthenticationError, ClientCertificate, Login, Permission, Principal, Rule, Security,
-    UsersError,
+    ANONYMOUS, AuthenticationError, ClientCertificate, Login, Permission, Principal, Rule,
+    Security, UsersError,
 };
 use crate::slots::{Slot, Slots};
 use crate::strangers::Strangers;
@@ -129,11 +129,20 @@ impl Network {
     pub fn new(options: NetworkOptions) -> Self {
         #[cfg(all(feature = "security", feature = "tls"))]
         let options = {
-            let asks = options.security.as_ref().is_some_and(Security::accepts_certificates);
-            NetworkOptions { tls: options.tls.map(|tls| tls.asking_for_certificates(asks)), ..options }
+            let asks = options
+                .security
+                .as_ref()
+                .is_some_and(Security::accepts_certificates);
+            NetworkOptions {
+                tls: options.tls.map(|tls| tls.asking_for_certificates(asks)),
+                ..options
+            }
         };
-        let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
-        let max_connections = options.max_connections.min(descriptors::available_for_connections());
+        let semaphore =
+            |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
+        let max_connections = options
+            .max_connections
+            .min(descriptors::available_for_connections());
         Self(Arc::new(State {
             max_connections,
             connections: Slots::new(max_connections),
@@ -161,7 +170,10 @@ impl Network {
     /// Sets the brokers that failover clients are told about. Clients that connected before the first call are
     /// never told.
     pub fn set_cluster_urls(&self, urls: Vec<String>) {
-        let sender = self.0.cluster_urls.get_or_init(|| watch::Sender::new(Vec::new()));
+        let sender = self
+            .0
+            .cluster_urls
+            .get_or_init(|| watch::Sender::new(Vec::new()));
         let has_changed = *sender.borrow() != urls;
         if has_changed {
             sender.send_replace(urls);
@@ -184,7 +196,9 @@ impl Network {
     #[cfg(feature = "security")]
     #[must_use]
     pub fn account_of(&self, principal: &Principal) -> corriere_core::quota::Account {
-        self.ledger().log_in(&principal.to_string(), |group| principal.is_in(&[group.to_owned()]))
+        self.ledger().log_in(&principal.to_string(), |group| {
+            principal.is_in(&[group.to_owned()])
+        })
     }
 
     /// Returns whether the broker verifies credentials.
@@ -253,10 +267,16 @@ impl Network {
         target: &str,
         bind: fn(SocketAddr) -> io::Result<S>,
     ) -> Result<S, BindError> {
-        let io_error = |error| BindError::Io { url: url.to_owned(), error };
+        let io_error = |error| BindError::Io {
+            url: url.to_owned(),
+            error,
+        };
         let candidates: Vec<_> = lookup_host(target).await.map_err(io_error)?.collect();
         self.check_exposure(url, &candidates)?;
-        let unresolved = io::Error::new(io::ErrorKind::InvalidInput, "host did not resolve to any address");
+        let unresolved = io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "host did not resolve to any address",
+        );
         let mut result = Err(unresolved);
         for candidate in candidates {
             result = result.or_else(|_| bind(candidate));
@@ -272,10 +292,14 @@ impl Network {
     /// Returns [`BindError::NotLoopback`] if the check finds a non-loopback address. `url` is used only in
     /// the error message.
     pub fn check_exposure(&self, url: &str, candidates: &[SocketAddr]) -> Result<(), BindError> {
-        match candidates.iter().find(|candidate| !candidate.ip().is_loopback()) {
-            Some(&address) if self.is_local_only() => {
-                Err(BindError::NotLoopback { url: url.to_owned(), address })
-            }
+        match candidates
+            .iter()
+            .find(|candidate| !candidate.ip().is_loopback())
+        {
+            Some(&address) if self.is_local_only() => Err(BindError::NotLoopback {
+                url: url.to_owned(),
+                address,
+            }),
             _ => Ok(()),
         }
     }
@@ -291,7 +315,11 @@ impl Network {
         self.0.connections.reserve().await.ok_or_else(|| {
             let maximum = self.0.max_connections;
             let is_configured = maximum == self.0.options.max_connections;
-            let setting = if is_configured { "broker.max_connections" } else { "open file limit, ulimit -n" };
+            let setting = if is_configured {
+                "broker.max_connections"
+            } else {
+                "open file limit, ulimit -n"
+            };
             format!("connection limit of {maximum} reached ({setting})")
         })
     }
@@ -323,9 +351,14 @@ impl Network {
     /// # Errors
     /// Fails with the setting to raise if the connection limit has been reached.
     pub async fn reserve_outgoing(&self) -> Result<OutgoingPermit, String> {
-        let outgoing =
-            Arc::clone(&self.0.outgoing).acquire_owned().await.map_err(|error| error.to_string())?;
-        Ok(OutgoingPermit { outgoing, _connection: self.reserve_connection().await? })
+        let outgoing = Arc::clone(&self.0.outgoing)
+            .acquire_owned()
+            .await
+            .map_err(|error| error.to_string())?;
+        Ok(OutgoingPermit {
+            outgoing,
+            _connection: self.reserve_connection().await?,
+        })
     }
 
     pub(crate) fn strangers(&self) -> &Arc<Strangers> {
@@ -337,7 +370,8 @@ impl Network {
     }
 
     pub(crate) fn authentication_timeout(&self) -> Option<Duration> {
-        self.has_users().then_some(self.0.options.authentication_timeout)
+        self.has_users()
+            .then_some(self.0.options.authentication_timeout)
     }
 
     pub(crate) fn registry(&self) -> &Arc<Registry> {
@@ -390,7 +424,10 @@ impl Network {
 
     /// Returns the certificate that the client of `stream` has presented, if clients may log in with one.
     #[must_use]
-    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS has certificates"))]
+    #[cfg_attr(
+        not(feature = "tls"),
+        expect(unused_variables, reason = "only TLS has certificates")
+    )]
     pub fn client_certificate(&self, stream: &crate::Stream) -> Option<ClientCertificate> {
         #[cfg(feature = "tls")]
         if self.security().is_some_and(Security::accepts_certificates) {
@@ -408,7 +445,10 @@ impl Network {
         certificate: &ClientCertificate,
         address: std::net::IpAddr,
     ) -> Result<Principal, AuthenticationError> {
-        Ok(self.log_in(None, None, Some(certificate), address).await?.principal)
+        Ok(self
+            .log_in(None, None, Some(certificate), address)
+            .await?
+            .principal)
     }
 
     pub(crate) async fn log_in(
@@ -418,8 +458,12 @@ impl Network {
         certificate: Option<&ClientCertificate>,
         address: std::net::IpAddr,
     ) -> Result<Login, AuthenticationError> {
-        let Some(security) = self.security() else { return Ok(Principal::unrestricted().into()) };
-        let result = security.log_in(user, password.unwrap_or_default(), certificate, address).await;
+        let Some(security) = self.security() else {
+            return Ok(Principal::unrestricted().into());
+        };
+        let result = security
+            .log_in(user, password.unwrap_or_default(), certificate, address)
+            .await;
         if result.is_err() {
             self.0.failed_logins.fetch_add(1, Ordering::Relaxed);
         }
@@ -443,7 +487,8 @@ impl Network {
     /// that the new rules do not permit. Connections stay open. A broker without users has no rules to replace.
     #[must_use = "the broker must resume its schedules after a change"]
     pub fn set_rules(&self, rules: Vec<Rule>) -> bool {
-        self.security().is_some_and(|security| security.set_rules(rules))
+        self.security()
+            .is_some_and(|security| security.set_rules(rules))
     }
 
     /// Returns whether `user`, who need not be connected, may send to `destination`. `None` stands for an anonymous
@@ -454,7 +499,8 @@ impl Network {
             (None, _) => true,
             (Some(security), Some(user)) => security.may_send(user, destination),
             (Some(security), None) => {
-                self.0.options.allow_anonymous && security.anonymous().may(Permission::Write, destination)
+                self.0.options.allow_anonymous
+                    && security.anonymous().may(Permission::Write, destination)
             }
         }
     }
@@ -463,7 +509,9 @@ impl Network {
     /// whether a user has changed, in which case the broker must resume its schedules.
     #[cfg(feature = "ldap")]
     pub async fn recheck_schedule_owners(&self) -> bool {
-        let Some(security) = self.security() else { return false };
+        let Some(security) = self.security() else {
+            return false;
+        };
         security.recheck_schedule_owners().await
     }
 
@@ -472,14 +520,27 @@ impl Network {
     #[must_use]
     pub fn subscription_owner<'a>(&self, client_id: &'a str, name: &'a str) -> Option<&'a str> {
         let security = self.security()?;
-        let (user, _) = if client_id == SHARED_CLIENT_ID { name } else { client_id }.split_once('/')?;
-        let exists = if user == ANONYMOUS { self.0.options.allow_anonymous } else { security.knows(user) };
+        let (user, _) = if client_id == SHARED_CLIENT_ID {
+            name
+        } else {
+            client_id
+        }
+        .split_once('/')?;
+        let exists = if user == ANONYMOUS {
+            self.0.options.allow_anonymous
+        } else {
+            security.knows(user)
+        };
         exists.then_some(user)
     }
 }
 
 pub(crate) fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     // Allow rebinding during `TIME_WAIT`. On non-Unix platforms, this option would let two listeners share a
     // port.
     #[cfg(unix)]
@@ -497,10 +558,18 @@ mod tests {
 
     #[tokio::test]
     async fn outgoing_connections_wait_for_each_other_and_leave_most_of_the_limit_to_clients() {
-        let network = Network::new(NetworkOptions { max_connections: 4, ..NetworkOptions::default() });
+        let network = Network::new(NetworkOptions {
+            max_connections: 4,
+            ..NetworkOptions::default()
+        });
         let first = network.reserve_outgoing().await.unwrap();
         let mut second = pin!(network.reserve_outgoing());
-        assert!(second.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert!(
+            second
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()))
+                .is_pending()
+        );
         let mut clients = Vec::new();
         for _ in 0..4 {
             clients.extend(network.reserve_connection().await);

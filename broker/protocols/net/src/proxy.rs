@@ -24,13 +24,20 @@ impl Proxies {
     pub(crate) fn parse(list: &str) -> Result<Self, &'static str> {
         let parse = |item: &str| match item.parse::<IpAddr>() {
             Ok(address) => Ok(IpNet::from(address.to_canonical())),
-            Err(_) => item.parse().map_err(|_| "IP addresses or networks, such as `10.0.0.7,10.1.0.0/24`"),
+            Err(_) => item
+                .parse()
+                .map_err(|_| "IP addresses or networks, such as `10.0.0.7,10.1.0.0/24`"),
         };
-        list.split(',').map(parse).collect::<Result<_, _>>().map(Self)
+        list.split(',')
+            .map(parse)
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        self.0.iter().any(|network| network.contains(&address.to_canonical()))
+        self.0
+            .iter()
+            .any(|network| network.contains(&address.to_canonical()))
     }
 }
 
@@ -39,7 +46,9 @@ impl Proxies {
 pub(crate) async fn read_header(socket: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
     match timeout(HEADER_TIMEOUT, read_without_timeout(socket)).await {
         Ok(result) => result,
-        Err(_) => Err(io::Error::other(format!("no PROXY header within {HEADER_TIMEOUT:?}"))),
+        Err(_) => Err(io::Error::other(format!(
+            "no PROXY header within {HEADER_TIMEOUT:?}"
+        ))),
     }
 }
 
@@ -57,15 +66,21 @@ async fn read_without_timeout(socket: &mut TcpStream) -> io::Result<Option<Socke
         match ProxyHeader::parse(&bytes, ParseConfig::default()) {
             Ok((header, length)) => {
                 let client = header.proxied_address().map(|addresses| addresses.source);
-                let rest = bytes.get_mut(consumed..length).ok_or(io::ErrorKind::InvalidData)?;
+                let rest = bytes
+                    .get_mut(consumed..length)
+                    .ok_or(io::ErrorKind::InvalidData)?;
                 socket.read_exact(rest).await?;
                 return Ok(client);
             }
-            Err(proxy_header::Error::BufferTooShort) => _ = socket.read_exact(&mut bytes[consumed..]).await?,
+            Err(proxy_header::Error::BufferTooShort) => {
+                _ = socket.read_exact(&mut bytes[consumed..]).await?
+            }
             Err(_) => return Err(io::Error::other("the PROXY header is missing or invalid")),
         }
     }
-    Err(io::Error::other(format!("the PROXY header exceeds {MAX_HEADER_BYTES} bytes")))
+    Err(io::Error::other(format!(
+        "the PROXY header exceeds {MAX_HEADER_BYTES} bytes"
+    )))
 }
 
 #[cfg(test)]
@@ -105,11 +120,19 @@ mod tests {
     }
 
     async fn exchange(query: &str, allow_anonymous: bool, header: &[u8]) -> String {
-        let network = Network::new(NetworkOptions { allow_anonymous, ..NetworkOptions::default() });
+        let network = Network::new(NetworkOptions {
+            allow_anonymous,
+            ..NetworkOptions::default()
+        });
         let url = format!("echo://127.0.0.1:0?{query}");
-        let listener = Listener::bind(&url, network, Duration::ZERO, |_, ()| Echo).await.unwrap();
+        let listener = Listener::bind(&url, network, Duration::ZERO, |_, ()| Echo)
+            .await
+            .unwrap();
         let mut socket = TcpStream::connect(listener.local_address()).await.unwrap();
-        socket.write_all(&[header, b"hello"].concat()).await.unwrap();
+        socket
+            .write_all(&[header, b"hello"].concat())
+            .await
+            .unwrap();
         // A rejected connection may be reset.
         _ = socket.shutdown().await;
         let mut answer = String::new();
@@ -142,7 +165,12 @@ mod tests {
             (b"PROXY TCP4 nobody 10.0.0.2 1 2\r\n", ""),
             (b"", ""),
         ] {
-            assert_eq!(exchange(TRUSTED, true, header).await, answer, "{}", header.escape_ascii());
+            assert_eq!(
+                exchange(TRUSTED, true, header).await,
+                answer,
+                "{}",
+                header.escape_ascii()
+            );
         }
     }
 
@@ -158,17 +186,29 @@ mod tests {
 
     #[tokio::test]
     async fn local_proxy_does_not_expose_a_broker_without_users() {
-        assert!(exchange(TRUSTED, false, VERSION_1.as_bytes()).await.contains("allow_anonymous"));
-        assert_eq!(exchange(TRUSTED, false, b"PROXY TCP6 ::1 ::1 1 2\r\n").await, "::1 hello");
+        assert!(
+            exchange(TRUSTED, false, VERSION_1.as_bytes())
+                .await
+                .contains("allow_anonymous")
+        );
+        assert_eq!(
+            exchange(TRUSTED, false, b"PROXY TCP6 ::1 ::1 1 2\r\n").await,
+            "::1 hello"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn unfinished_header_times_out() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut proxy = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut proxy = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         proxy.write_all(b"PROXY TCP4").await.unwrap();
         let (mut socket, _) = listener.accept().await.unwrap();
-        assert_eq!(read_header(&mut socket).await.unwrap_err().to_string(), "no PROXY header within 5s");
+        assert_eq!(
+            read_header(&mut socket).await.unwrap_err().to_string(),
+            "no PROXY header within 5s"
+        );
     }
 
     #[test]
@@ -176,6 +216,10 @@ mod tests {
         for list in ["", "true", "balancer", "10.0.0.0/33", "10.0.0.1,"] {
             assert!(Proxies::parse(list).is_err(), "{list}");
         }
-        assert!(Proxies::parse("10.0.0.1").unwrap().contains("::ffff:10.0.0.1".parse().unwrap()));
+        assert!(
+            Proxies::parse("10.0.0.1")
+                .unwrap()
+                .contains("::ffff:10.0.0.1".parse().unwrap())
+        );
     }
 }

@@ -70,7 +70,11 @@ impl Registry {
                     let (sender, closed) = watch::channel(());
                     entries.insert(
                         key.clone(),
-                        Entry { options: options.clone(), eviction: Arc::clone(eviction), closed },
+                        Entry {
+                            options: options.clone(),
+                            eviction: Arc::clone(eviction),
+                            closed,
+                        },
                     );
                     return Ok(Registration {
                         registry: Arc::clone(self),
@@ -120,11 +124,22 @@ mod tests {
         let registry = Arc::new(Registry::default());
         let (first, second) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let options = |id| ConnectOptions::new(ConnectionId::from_peer(id));
-        let older = registry.register(None, &options("ID:a"), &first).await.unwrap();
-        let other = registry.register(None, &options("ID:b"), &first).await.unwrap();
+        let older = registry
+            .register(None, &options("ID:a"), &first)
+            .await
+            .unwrap();
+        let other = registry
+            .register(None, &options("ID:b"), &first)
+            .await
+            .unwrap();
         let reconnect = tokio::spawn({
             let (registry, second) = (Arc::clone(&registry), Arc::clone(&second));
-            async move { registry.register(None, &options("ID:a"), &second).await.unwrap() }
+            async move {
+                registry
+                    .register(None, &options("ID:a"), &second)
+                    .await
+                    .unwrap()
+            }
         });
         first.notified().await;
         assert!(!reconnect.is_finished());

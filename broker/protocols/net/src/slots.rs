@@ -25,14 +25,20 @@ pub(crate) struct Slots {
 impl Slots {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
         let free = Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)));
-        Arc::new(Self { free, newcomers: Mutex::default() })
+        Arc::new(Self {
+            free,
+            newcomers: Mutex::default(),
+        })
     }
 
     /// Takes a free slot, or that of a connection which has not logged in. This method is cancel safe.
     pub(crate) async fn reserve(self: &Arc<Self>) -> Option<Slot> {
         loop {
             if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
-                return Some(Slot { slots: Arc::clone(self), _permit: permit });
+                return Some(Slot {
+                    slots: Arc::clone(self),
+                    _permit: permit,
+                });
             }
             let newcomer = self.newcomers.lock().pop()?;
             newcomer.stranger.displace();
@@ -59,8 +65,15 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) fn new(slots: Vec<Slot>, address: IpAddr, stranger: Arc<Stranger>) -> Self {
-        let tickets = slots.iter().map(|slot| Ticket::new(&slot.slots, source(address), &stranger)).collect();
-        Self { _slots: slots, tickets, stranger }
+        let tickets = slots
+            .iter()
+            .map(|slot| Ticket::new(&slot.slots, source(address), &stranger))
+            .collect();
+        Self {
+            _slots: slots,
+            tickets,
+            stranger,
+        }
     }
 
     pub(crate) fn stranger(&self) -> Arc<Stranger> {
@@ -99,14 +112,28 @@ struct Ticket {
 impl Ticket {
     fn new(slots: &Arc<Slots>, source: IpAddr, stranger: &Arc<Stranger>) -> Self {
         let (leaving, left) = oneshot::channel();
-        let number = slots.newcomers.lock().push(source, Newcomer { stranger: Arc::clone(stranger), left });
-        Self { slots: Arc::clone(slots), source, number, _leaving: leaving }
+        let number = slots.newcomers.lock().push(
+            source,
+            Newcomer {
+                stranger: Arc::clone(stranger),
+                left,
+            },
+        );
+        Self {
+            slots: Arc::clone(slots),
+            source,
+            number,
+            _leaving: leaving,
+        }
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.slots.newcomers.lock().update(self.source, |newcomers| newcomers.remove(&self.number));
+        self.slots
+            .newcomers
+            .lock()
+            .update(self.source, |newcomers| newcomers.remove(&self.number));
     }
 }
 
@@ -145,14 +172,20 @@ impl Newcomers {
     }
 
     /// Changes the newcomers of `source`, and its rank with them.
-    fn update<T>(&mut self, source: IpAddr, change: impl FnOnce(&mut BTreeMap<u64, Newcomer>) -> T) -> T {
+    fn update<T>(
+        &mut self,
+        source: IpAddr,
+        change: impl FnOnce(&mut BTreeMap<u64, Newcomer>) -> T,
+    ) -> T {
         let newcomers = self.by_source.entry(source).or_default();
         if let Some(&oldest) = newcomers.keys().next() {
-            self.ranking.remove(&(newcomers.len(), Reverse(oldest), source));
+            self.ranking
+                .remove(&(newcomers.len(), Reverse(oldest), source));
         }
         let result = change(newcomers);
         if let Some(&oldest) = newcomers.keys().next() {
-            self.ranking.insert((newcomers.len(), Reverse(oldest), source));
+            self.ranking
+                .insert((newcomers.len(), Reverse(oldest), source));
         } else {
             self.by_source.remove(&source);
         }

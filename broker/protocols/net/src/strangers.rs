@@ -111,7 +111,10 @@ pub(crate) struct Counted<S> {
 
 impl<S> Counted<S> {
     pub(crate) fn new(socket: S) -> Self {
-        Self { socket, stranger: None }
+        Self {
+            socket,
+            stranger: None,
+        }
     }
 }
 
@@ -132,7 +135,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().socket).poll_write(cx, bytes)
     }
 
@@ -165,7 +172,9 @@ mod tests {
     use super::*;
 
     fn is_displaced(stranger: &Arc<Stranger>) -> bool {
-        pin!(stranger.displaced()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        pin!(stranger.displaced())
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
     }
 
     #[test]

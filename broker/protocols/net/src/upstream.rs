@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use corriere_core::provider::{
     AcceptorCommand, Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, ConnectOptions,
-    DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt, SendMessage,
+    DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
+    SendMessage,
 };
 use corriere_core::{
     Clock, ConnectionId, Destination, DestinationKind, Message, MessageId, ProducerId, SessionId,
@@ -91,9 +92,19 @@ impl Upstream {
             clock: provider.clock(),
             _registration: registration,
         };
-        upstream.submit(Command::OpenSession { session, mode: AcknowledgeMode::Individual }).await?;
         upstream
-            .submit(Command::OpenProducer { producer: PRODUCER, session, identity, destination: None })
+            .submit(Command::OpenSession {
+                session,
+                mode: AcknowledgeMode::Individual,
+            })
+            .await?;
+        upstream
+            .submit(Command::OpenProducer {
+                producer: PRODUCER,
+                session,
+                identity,
+                destination: None,
+            })
             .await?;
         Ok(upstream)
     }
@@ -142,12 +153,19 @@ impl Upstream {
         timeout: Option<Duration>,
     ) -> Receipt {
         let headers = message.headers_mut();
-        headers.message_id.get_or_insert_with(|| self.next_message_id());
+        headers
+            .message_id
+            .get_or_insert_with(|| self.next_message_id());
         if headers.timestamp == Timestamp(0) {
             headers.timestamp = self.now();
         }
         let message = Arc::new(message);
-        self.submit(Command::Send(SendMessage { producer: PRODUCER, message, transaction, timeout }))
+        self.submit(Command::Send(SendMessage {
+            producer: PRODUCER,
+            message,
+            transaction,
+            timeout,
+        }))
     }
 
     /// Checks that the client may send to `destination`, by opening and closing a producer. Drop the connection if
@@ -158,7 +176,13 @@ impl Upstream {
     pub async fn check_write(&self, destination: &Destination) -> Result<(), ProviderError> {
         let (producer, session) = (ProducerId(PRODUCER.0 + 1), Self::SESSION);
         let (identity, destination) = (Arc::clone(&self.producer), Some(destination.clone()));
-        self.submit(Command::OpenProducer { producer, session, identity, destination }).await?;
+        self.submit(Command::OpenProducer {
+            producer,
+            session,
+            identity,
+            destination,
+        })
+        .await?;
         self.submit_oneway(Command::CloseProducer { producer });
         Ok(())
     }
@@ -168,12 +192,27 @@ impl Upstream {
     ///
     /// # Errors
     /// Fails if the user may not create temporary destinations.
-    pub async fn create_temporary(&self, kind: DestinationKind) -> Result<Destination, ProviderError> {
-        let name = format!("{}:{}", self.id, self.next_temporary.fetch_add(1, Ordering::Relaxed));
+    pub async fn create_temporary(
+        &self,
+        kind: DestinationKind,
+    ) -> Result<Destination, ProviderError> {
+        let name = format!(
+            "{}:{}",
+            self.id,
+            self.next_temporary.fetch_add(1, Ordering::Relaxed)
+        );
         let proposed = Destination::temporary(kind, &name).map_err(|error| {
-            ProviderError::InvalidDestination { destination: name, reason: error.to_string() }
+            ProviderError::InvalidDestination {
+                destination: name,
+                reason: error.to_string(),
+            }
         })?;
-        match self.submit(Command::CreateTemporary { destination: proposed.clone() }).await? {
+        match self
+            .submit(Command::CreateTemporary {
+                destination: proposed.clone(),
+            })
+            .await?
+        {
             Confirmation::Created(destination) => Ok(destination),
             _ => Ok(proposed),
         }
@@ -200,7 +239,12 @@ pub fn abandon_subscription(
     subscription: SubscriptionId,
     unacked: Option<(u64, u64)>,
 ) -> Receipt {
-    abort_subscription(connection, subscription, unacked, unacked.map_or(0, |(first, _)| first))
+    abort_subscription(
+        connection,
+        subscription,
+        unacked,
+        unacked.map_or(0, |(first, _)| first),
+    )
 }
 
 fn abort_subscription(

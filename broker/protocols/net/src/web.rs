@@ -19,11 +19,17 @@ impl AllowedOrigins {
     /// # Errors
     /// Returns a message for the client if the origin is not allowed.
     pub fn check(&self, origin: &[u8]) -> Result<(), String> {
-        if self.0.iter().any(|allowed| allowed == "*" || allowed.as_bytes().eq_ignore_ascii_case(origin)) {
+        if self
+            .0
+            .iter()
+            .any(|allowed| allowed == "*" || allowed.as_bytes().eq_ignore_ascii_case(origin))
+        {
             return Ok(());
         }
         let origin = excerpt(&String::from_utf8_lossy(origin));
-        Err(format!("origin `{origin}` is not allowed; add it to `allowedOrigins` in the listen URL"))
+        Err(format!(
+            "origin `{origin}` is not allowed; add it to `allowedOrigins` in the listen URL"
+        ))
     }
 }
 
@@ -32,10 +38,15 @@ impl FromStr for AllowedOrigins {
 
     fn from_str(list: &str) -> Result<Self, Self::Err> {
         let is_origin = |text: &str| {
-            text.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains(['/', '*']))
+            text.split_once("://")
+                .is_some_and(|(_, host)| !host.is_empty() && !host.contains(['/', '*']))
         };
         if list == "*" || list.split(',').map(str::trim).all(is_origin) {
-            return Ok(Self(list.split(',').map(|origin| origin.trim().to_owned()).collect()));
+            return Ok(Self(
+                list.split(',')
+                    .map(|origin| origin.trim().to_owned())
+                    .collect(),
+            ));
         }
         Err("`*`, or comma-separated origins without a path, such as `https://shop.example.com`")
     }
@@ -49,7 +60,8 @@ pub fn is_fixed_host(host: &str) -> bool {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,
         _ => host,
     };
-    name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    name.eq_ignore_ascii_case("localhost")
+        || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
 /// Extracts the user name and the password from the value of an `Authorization` header. A `Bearer` token is
@@ -64,12 +76,18 @@ pub fn credentials(value: &str) -> Option<(String, String)> {
         return None;
     }
     let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
-    decoded.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
+    decoded
+        .split_once(':')
+        .map(|(user, password)| (user.to_owned(), password.to_owned()))
 }
 
 /// Formats an HTTP response that rejects a connection. `status` consists of the code and the reason phrase.
 #[must_use]
 pub fn rejection(status: &str, reason: &str) -> Vec<u8> {
     let headers = "content-type: text/plain; charset=utf-8\r\nconnection: close";
-    format!("HTTP/1.1 {status}\r\n{headers}\r\ncontent-length: {}\r\n\r\n{reason}", reason.len()).into_bytes()
+    format!(
+        "HTTP/1.1 {status}\r\n{headers}\r\ncontent-length: {}\r\n\r\n{reason}",
+        reason.len()
+    )
+    .into_bytes()
 }

@@ -11,7 +11,9 @@ use corriere_core::url_option::{UrlOption, milliseconds};
 use tokio::time::timeout;
 use tokio_tungstenite::accept_hdr_async_with_config;
 use tokio_tungstenite::tungstenite::error::{Error as UpgradeError, ProtocolError};
-use tokio_tungstenite::tungstenite::handshake::server::{Callback, ErrorResponse, Request, Response};
+use tokio_tungstenite::tungstenite::handshake::server::{
+    Callback, ErrorResponse, Request, Response,
+};
 use tokio_tungstenite::tungstenite::http::{HeaderValue, StatusCode, header};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
@@ -31,7 +33,10 @@ pub(crate) struct WebSocketOptions {
 
 impl Default for WebSocketOptions {
     fn default() -> Self {
-        Self { allowed_origins: AllowedOrigins::default(), handshake_timeout: Duration::from_secs(30) }
+        Self {
+            allowed_origins: AllowedOrigins::default(),
+            handshake_timeout: Duration::from_secs(30),
+        }
     }
 }
 
@@ -50,13 +55,18 @@ impl Protocol for WebSocket {
     const URL_OPTIONS: &'static [UrlOption<ListenOptions<WebSocketOptions>>] = &[
         UrlOption {
             name: "allowedOrigins",
-            set: |options, value| value.parse().map(|origins| options.protocol.allowed_origins = origins),
+            set: |options, value| {
+                value
+                    .parse()
+                    .map(|origins| options.protocol.allowed_origins = origins)
+            },
         },
         UrlOption {
             name: "transport.connectAttemptTimeout",
             set: |options, value| {
                 let limit = milliseconds(value).ok().filter(|limit| !limit.is_zero());
-                options.protocol.handshake_timeout = limit.ok_or("a positive number of milliseconds")?;
+                options.protocol.handshake_timeout =
+                    limit.ok_or("a positive number of milliseconds")?;
                 Ok(())
             },
         },
@@ -66,17 +76,25 @@ impl Protocol for WebSocket {
         let (peer, limit, mut selected) = (client.address(), self.options.handshake_timeout, None);
         // Only the handshake is used. It fails if further input follows the request, so no input is lost.
         let config = Some(WebSocketConfig::default().read_buffer_size(0));
-        let callback = Upgrade { listener: &self, client: &client, selected: &mut selected };
+        let callback = Upgrade {
+            listener: &self,
+            client: &client,
+            selected: &mut selected,
+        };
         let upgrade = Box::pin(accept_hdr_async_with_config(&mut stream, callback, config));
         let outcome = timeout(limit, upgrade).await.map(|result| result.map(drop));
         let reason = match outcome {
             Ok(Ok(())) => {
                 let handler = selected.expect("an accepted handshake has selected a protocol");
                 let framed = Framed::new(stream, peer, handler.first_message());
-                return handler.serve_boxed(Stream::from_websocket(framed), client).await;
+                return handler
+                    .serve_boxed(Stream::from_websocket(framed), client)
+                    .await;
             }
             // Health checks connect and close without a handshake.
-            Ok(Err(UpgradeError::Io(_) | UpgradeError::Protocol(ProtocolError::HandshakeIncomplete))) => {
+            Ok(Err(
+                UpgradeError::Io(_) | UpgradeError::Protocol(ProtocolError::HandshakeIncomplete),
+            )) => {
                 return;
             }
             Ok(Err(UpgradeError::Http(sent))) => {
@@ -87,19 +105,27 @@ impl Protocol for WebSocket {
             Err(_) => format!("no WebSocket handshake was received within {limit:?}"),
         };
         tracing::warn!(%peer, "connection rejected: {reason}");
-        stream.close_with(&rejection("400 Bad Request", &reason)).await;
+        stream
+            .close_with(&rejection("400 Bad Request", &reason))
+            .await;
     }
 
     async fn reject(self: Arc<Self>, stream: Stream, reason: String) {
-        stream.close_with(&rejection("503 Service Unavailable", &reason)).await;
+        stream
+            .close_with(&rejection("503 Service Unavailable", &reason))
+            .await;
     }
 }
 
 /// Returns whether `origin` names the listener itself, as Python's clients do, and DNS rebinding is harmless. The
 /// listener serves no pages, so a page has this origin only if its site has pointed its own name at the broker.
 fn is_own_origin(origin: &HeaderValue, request: &Request, client: &Client) -> bool {
-    let Some(host) = request.headers().get(header::HOST) else { return false };
-    let (Ok(origin), Ok(host)) = (origin.to_str(), host.to_str()) else { return false };
+    let Some(host) = request.headers().get(header::HOST) else {
+        return false;
+    };
+    let (Ok(origin), Ok(host)) = (origin.to_str(), host.to_str()) else {
+        return false;
+    };
     let authority = match origin.split_once("://") {
         // Paho 1 sends `https` even without TLS.
         Some(("https", authority)) => authority,
@@ -108,7 +134,8 @@ fn is_own_origin(origin: &HeaderValue, request: &Request, client: &Client) -> bo
         _ => return false,
     };
     // A rebound name does not match the broker's certificate, and its page has no credentials.
-    authority.eq_ignore_ascii_case(host) && (client.is_tls() || is_fixed_host(host) || client.must_log_in())
+    authority.eq_ignore_ascii_case(host)
+        && (client.is_tls() || is_fixed_host(host) || client.must_log_in())
 }
 
 /// Checks the origin of an upgrade request and selects the protocol.
@@ -119,7 +146,11 @@ struct Upgrade<'a> {
 }
 
 impl Callback for Upgrade<'_> {
-    fn on_request(self, request: &Request, mut response: Response) -> Result<Response, ErrorResponse> {
+    fn on_request(
+        self,
+        request: &Request,
+        mut response: Response,
+    ) -> Result<Response, ErrorResponse> {
         let WebSocket { handlers, options } = self.listener;
         let error = |status, reason| {
             let mut response = ErrorResponse::new(Some(reason));
@@ -133,20 +164,39 @@ impl Callback for Upgrade<'_> {
         {
             return Err(error(StatusCode::FORBIDDEN, reason));
         }
-        let lists = request.headers().get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
-        let offered: Vec<_> =
-            lists.flat_map(|list| list.to_str().unwrap_or_default().split(',')).map(str::trim).collect();
+        let lists = request
+            .headers()
+            .get_all(header::SEC_WEBSOCKET_PROTOCOL)
+            .iter();
+        let offered: Vec<_> = lists
+            .flat_map(|list| list.to_str().unwrap_or_default().split(','))
+            .map(str::trim)
+            .collect();
         for handler in handlers {
-            if let Some(&name) = handler.subprotocols().iter().find(|name| offered.contains(*name)) {
-                response.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(name));
+            if let Some(&name) = handler
+                .subprotocols()
+                .iter()
+                .find(|name| offered.contains(*name))
+            {
+                response.headers_mut().insert(
+                    header::SEC_WEBSOCKET_PROTOCOL,
+                    HeaderValue::from_static(name),
+                );
             } else if !offered.is_empty() || handler.name() != DEFAULT_PROTOCOL {
                 continue;
             }
             *self.selected = Some(Arc::clone(handler));
             return Ok(response);
         }
-        let known: Vec<_> = handlers.iter().flat_map(|handler| handler.subprotocols()).copied().collect();
-        let reason = format!("unsupported WebSocket subprotocol; expected {}", known.join(", "));
+        let known: Vec<_> = handlers
+            .iter()
+            .flat_map(|handler| handler.subprotocols())
+            .copied()
+            .collect();
+        let reason = format!(
+            "unsupported WebSocket subprotocol; expected {}",
+            known.join(", ")
+        );
         Err(error(StatusCode::BAD_REQUEST, reason))
     }
 }

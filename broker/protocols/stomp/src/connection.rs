@@ -3,8 +3,12 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use corriere_broker_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, Writer};
-use corriere_broker_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
+use corriere_broker_net::driver::{
+    self, Cost, Demand, Driver, Event, Outcome, Output, Pending, Writer,
+};
+use corriere_broker_net::{
+    BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested,
+};
 use corriere_core::Clock;
 use corriere_core::internal::CauseInternals;
 use corriere_core::provider::{Cause, Confirmation, ProviderError, Receipt};
@@ -19,7 +23,12 @@ use crate::options::StompOptions;
 use crate::receipts::{Kind, Receipts, Request};
 use crate::session::Session;
 
-pub(crate) async fn serve(broker: &BrokerContext, options: &StompOptions, stream: Stream, client: &Client) {
+pub(crate) async fn serve(
+    broker: &BrokerContext,
+    options: &StompOptions,
+    stream: Stream,
+    client: &Client,
+) {
     // The writer batches frames itself. If the socket is broken, the first read reports it.
     let _ = stream.set_nodelay(true);
     let mut encoder = Encoder::new();
@@ -27,9 +36,16 @@ pub(crate) async fn serve(broker: &BrokerContext, options: &StompOptions, stream
     let (read, write) = stream.into_split();
     let (mut input, mut writer) = (Input::new(read), Writer::new(write));
     let (limits, (sink, inbound)) = (broker.network.limits(), inbound_channel());
-    let accepted =
-        Box::pin(handshake::accept(broker, options, client, &mut input, &mut writer, &mut encoder, sink))
-            .await;
+    let accepted = Box::pin(handshake::accept(
+        broker,
+        options,
+        client,
+        &mut input,
+        &mut writer,
+        &mut encoder,
+        sink,
+    ))
+    .await;
     let result = match accepted {
         Ok(Some(upstream)) => {
             let mut connection = Connection {
@@ -42,7 +58,9 @@ pub(crate) async fn serve(broker: &BrokerContext, options: &StompOptions, stream
             };
             let result = connection.run(&mut input, inbound).await;
             connection.driver.stop_reading(&mut input.reader);
-            let finished = connection.finish(broker.provider.clock(), result.is_err()).await;
+            let finished = connection
+                .finish(broker.provider.clock(), result.is_err())
+                .await;
             result.and_then(|receipt| finished.map(|()| receipt))
         }
         other => other.map(|_| None),
@@ -80,7 +98,8 @@ impl Connection<'_> {
         mut inbound: UnboundedReceiver<Inbound>,
     ) -> Result<Option<String>> {
         self.driver.charge_to(&self.client.budget());
-        self.writer.charge_to(self.client.budget(), self.driver.limits().stall_timeout);
+        self.writer
+            .charge_to(self.client.budget(), self.driver.limits().stall_timeout);
         let mut interruption = pin!(interruption(self.client));
         let mut is_paused = false;
         loop {
@@ -107,7 +126,11 @@ impl Connection<'_> {
                 self.writer.start_batch(&mut self.encoder.buffer);
             }
 
-            let demand = if is_paused { Demand::Memory(0) } else { Demand::Input { assembled: 0 } };
+            let demand = if is_paused {
+                Demand::Memory(0)
+            } else {
+                Demand::Input { assembled: 0 }
+            };
             let output = Output::Writer(self.writer, &mut self.encoder.buffer);
             let has_unacked = || self.session.has_unacked();
             tokio::select! {
@@ -132,9 +155,18 @@ impl Connection<'_> {
         let (receipt, kind) = (frame.get("receipt"), self.kind_of(frame));
         let (outcome, cost) = if matches!(kind, Kind::Send) {
             let (outcome, cost) = self.session.send(frame).await?;
-            (outcome, Cost { bytes: cost.bytes + receipt.map_or(0, str::len), ..cost })
+            (
+                outcome,
+                Cost {
+                    bytes: cost.bytes + receipt.map_or(0, str::len),
+                    ..cost
+                },
+            )
         } else {
-            let cost = Cost { bytes: frame_bytes, ..Cost::default() };
+            let cost = Cost {
+                bytes: frame_bytes,
+                ..Cost::default()
+            };
             match self.session.handle(frame).await? {
                 Some(outcome) => (outcome, cost),
                 None if receipt.is_some() => (Receipt::ready(Ok(Confirmation::Done)), cost),
@@ -142,7 +174,11 @@ impl Connection<'_> {
             }
         };
         self.driver.track(
-            Request { receipt: receipt.map(str::to_owned), kind, refusal: None },
+            Request {
+                receipt: receipt.map(str::to_owned),
+                kind,
+                refusal: None,
+            },
             outcome,
             cost,
         );
@@ -152,13 +188,17 @@ impl Connection<'_> {
     /// Answers `frame` with `error`, after the frames before it.
     fn refuse(&mut self, frame: &Frame<'_>, frame_bytes: usize, error: Error) {
         self.session.fail_transaction(frame, &error);
-        let cost = Cost { bytes: frame_bytes + error.message.len(), ..Cost::default() };
+        let cost = Cost {
+            bytes: frame_bytes + error.message.len(),
+            ..Cost::default()
+        };
         let request = Request {
             receipt: frame.get("receipt").map(str::to_owned),
             kind: self.kind_of(frame),
             refusal: Some(Box::new(error)),
         };
-        self.driver.track(request, Receipt::ready(Ok(Confirmation::Done)), cost);
+        self.driver
+            .track(request, Receipt::ready(Ok(Confirmation::Done)), cost);
     }
 
     fn kind_of(&self, frame: &Frame<'_>) -> Kind {
@@ -178,10 +218,15 @@ impl Connection<'_> {
     }
 
     fn confirm(&mut self, request: Request, outcome: Outcome) -> Result {
-        if let (Kind::Commit(deliveries), Err(ProviderError::RolledBack { reason, is_full, .. })) =
-            (&request.kind, &outcome)
+        if let (
+            Kind::Commit(deliveries),
+            Err(ProviderError::RolledBack {
+                reason, is_full, ..
+            }),
+        ) = (&request.kind, &outcome)
         {
-            self.session.redeliver(deliveries, &Cause::failed_commit(reason.as_str(), *is_full));
+            self.session
+                .redeliver(deliveries, &Cause::failed_commit(reason.as_str(), *is_full));
         }
         self.receipts.confirm(request, outcome, self.encoder)
     }
@@ -192,9 +237,19 @@ impl Connection<'_> {
     /// `has_error` indicates that the connection is closing because of an error, in which case the wait has a
     /// timeout.
     async fn finish(self, clock: Clock, has_error: bool) -> Result {
-        let Self { mut session, mut driver, mut receipts, writer, encoder, client } = self;
+        let Self {
+            mut session,
+            mut driver,
+            mut receipts,
+            writer,
+            encoder,
+            client,
+        } = self;
         let limits = *driver.limits();
-        if matches!(timeout(limits.close_linger, writer.flush(&mut encoder.buffer)).await, Ok(Ok(()))) {
+        if matches!(
+            timeout(limits.close_linger, writer.flush(&mut encoder.buffer)).await,
+            Ok(Ok(()))
+        ) {
             session.report_written();
         }
         session.abort_transactions();
@@ -202,7 +257,11 @@ impl Connection<'_> {
 
         // Closing the provider connection discards blocked sends, so they first get time to complete.
         let permit = driver.reserve_orphaned_sends();
-        let patience = if permit.is_some() { limits.stall_timeout } else { Duration::ZERO };
+        let patience = if permit.is_some() {
+            limits.stall_timeout
+        } else {
+            Duration::ZERO
+        };
         // A client that has simply disconnected regards its messages as sent, so a timeout would lose them.
         let has_timeout = has_error || permit.is_none();
         let (mut closed, mut errors) = (None, Vec::new());
@@ -220,7 +279,9 @@ impl Connection<'_> {
         // The command fails only if the broker has already closed the connection.
         let _ = closed.unwrap_or_else(|| session.close()).await;
         let (peer, count) = (client.address(), errors.len());
-        let Some(error) = errors.into_iter().next() else { return Ok(()) };
+        let Some(error) = errors.into_iter().next() else {
+            return Ok(());
+        };
         tracing::warn!(%peer, count, %error, "pending requests failed while closing the STOMP connection");
         Err(error)
     }

@@ -24,11 +24,19 @@ pub(crate) struct Error {
 
 impl Error {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), receipt: None, versions: None, is_silent: false }
+        Self {
+            message: message.into(),
+            receipt: None,
+            versions: None,
+            is_silent: false,
+        }
     }
 
     pub(crate) fn silent(message: impl Into<String>) -> Self {
-        Self { is_silent: true, ..Self::new(message) }
+        Self {
+            is_silent: true,
+            ..Self::new(message)
+        }
     }
 }
 

@@ -29,10 +29,15 @@ pub(crate) async fn accept(
 ) -> Result<Option<Upstream>> {
     let limit = options.connect_timeout;
     let late = |_| Error::new(format!("no CONNECT frame was received within {limit:?}"));
-    let Some(raw) = timeout(limit, input.first_frame()).await.map_err(late)?? else { return Ok(None) };
+    let Some(raw) = timeout(limit, input.first_frame()).await.map_err(late)?? else {
+        return Ok(None);
+    };
     let frame = raw.parse(Version::V1_0)?;
     if !matches!(frame.command, "CONNECT" | "STOMP") {
-        return Err(Error::new(format!("expected CONNECT, but received {}", frame.command)));
+        return Err(Error::new(format!(
+            "expected CONNECT, but received {}",
+            frame.command
+        )));
     }
     let offered = frame.get("accept-version").unwrap_or("1.0");
     let version = Version::ALL
@@ -42,10 +47,17 @@ pub(crate) async fn accept(
             versions: Some("1.0,1.1,1.2"),
             ..MappingError::value("accept-version", offered, "1.0, 1.1 or 1.2").into()
         })?;
-    let heartbeat = frame.parsed("heart-beat", Heartbeat::FORMAT)?.unwrap_or(options.default_heartbeat);
+    let heartbeat = frame
+        .parsed("heart-beat", Heartbeat::FORMAT)?
+        .unwrap_or(options.default_heartbeat);
 
     // Several client libraries send empty headers if the application specifies no credentials.
-    let header = |name| frame.get(name).filter(|value| !value.is_empty()).map(Arc::<str>::from);
+    let header = |name| {
+        frame
+            .get(name)
+            .filter(|value| !value.is_empty())
+            .map(Arc::<str>::from)
+    };
     let identity = ConnectOptions {
         client_id: header("client-id"),
         user: header("login"),
@@ -55,21 +67,27 @@ pub(crate) async fn accept(
     let upstream = Upstream::open(client, &*broker.provider, identity, sink).await?;
 
     let milliseconds = |interval: Option<Duration>| interval.unwrap_or_default().as_millis();
-    let Heartbeat { from_client, to_client } = heartbeat;
+    let Heartbeat {
+        from_client,
+        to_client,
+    } = heartbeat;
     encoder
         .frame("CONNECTED")
         .header("version", version.as_str())
         .header("server", concat!("Corriere/", env!("CARGO_PKG_VERSION")))
         .header("session", upstream.id())
         .optional("response-id", frame.get("request-id"))
-        .header("heart-beat", format_args!("{},{}", milliseconds(to_client), milliseconds(from_client)))
+        .header(
+            "heart-beat",
+            format_args!("{},{}", milliseconds(to_client), milliseconds(from_client)),
+        )
         .finish(b"");
     encoder.version = version;
     // Half of the interval leaves a margin for clients that allow no grace period.
     writer.set_heartbeat_interval(to_client.map(|interval| interval / 2));
-    input
-        .reader
-        .set_idle_timeout(from_client.map(|it| IdleTimeout::Bytes(it.mul_f64(options.grace_multiplier))));
+    input.reader.set_idle_timeout(
+        from_client.map(|it| IdleTimeout::Bytes(it.mul_f64(options.grace_multiplier))),
+    );
     input.frames.max_frame_bytes = options.max_frame_bytes;
     Ok(Some(upstream))
 }

@@ -14,7 +14,10 @@ pub(crate) struct Input {
 impl Input {
     /// Creates an input that accepts only small frames until the client has authenticated.
     pub(crate) fn new(stream: ReadHalf) -> Self {
-        Self { reader: Reader::new(stream), frames: FrameDecoder::new(SMALL_FRAME_BYTES) }
+        Self {
+            reader: Reader::new(stream),
+            frames: FrameDecoder::new(SMALL_FRAME_BYTES),
+        }
     }
 
     /// Returns the next frame if it has been read completely.

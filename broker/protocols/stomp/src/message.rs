@@ -43,9 +43,9 @@ fn is_jms_header(name: &str, headers: &Headers) -> bool {
 pub(crate) fn check_transformation(frame: &Frame<'_>) -> Result {
     match frame.get("transformation") {
         None | Some("jms-byte") => Ok(()),
-        Some(_) => {
-            Err(Error::new("the `transformation` header is not supported; use `amq-msg-type:map` for maps"))
-        }
+        Some(_) => Err(Error::new(
+            "the `transformation` header is not supported; use `amq-msg-type:map` for maps",
+        )),
     }
 }
 
@@ -60,7 +60,11 @@ pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
     let mut message = Message::new(mapping::decode_body(body_type, frame.body)?);
     message.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
     // In reverse order, the first value of a repeated header overwrites the other values.
-    for (name, value) in frame.headers().rev().filter(|(name, _)| !is_frame_header(name)) {
+    for (name, value) in frame
+        .headers()
+        .rev()
+        .filter(|(name, _)| !is_frame_header(name))
+    {
         if !mapping::is_reserved_header(name) {
             mapping::set_header(&mut message, name, nearest_valid(name, value))?;
         }
@@ -78,7 +82,13 @@ fn nearest_valid<'a>(name: &str, value: &'a str) -> &'a str {
         },
         "expires" if value.trim().parse::<i64>().is_ok_and(i64::is_negative) => "0",
         // In doubt, the message is kept.
-        "persistent" if ["false", "no", "0", ""].iter().any(|it| it.eq_ignore_ascii_case(value)) => "false",
+        "persistent"
+            if ["false", "no", "0", ""]
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(value)) =>
+        {
+            "false"
+        }
         "persistent" => "true",
         _ => value,
     }
@@ -96,14 +106,22 @@ pub(crate) fn encode(frame: FrameBuilder<'_>, message: &Message, delivery_count:
         .header("priority", headers.priority.level())
         .optional("persistent", headers.is_persistent().then_some(true))
         .optional("redelivered", is_redelivered.then_some(true))
-        .optional("JMSXDeliveryCount", is_redelivered.then_some(delivery_count))
+        .optional(
+            "JMSXDeliveryCount",
+            is_redelivered.then_some(delivery_count),
+        )
         .optional("correlation-id", headers.correlation_id.as_ref())
         .optional("type", headers.message_type.as_ref())
         .optional("content-type", mapping::content_type(message))
         .optional("content-length", has_length.then_some(body.len()))
-        .optional(BodyType::HEADER, (has_length && body_type != BodyType::Bytes).then(|| body_type.as_str()));
+        .optional(
+            BodyType::HEADER,
+            (has_length && body_type != BodyType::Bytes).then(|| body_type.as_str()),
+        );
     mapping::visible_properties(message)
         .filter(|(name, _)| !is_frame_header(name) && !is_jms_header(name, headers))
-        .fold(frame, |frame, (name, value)| frame.header(name, mapping::property_text(value)))
+        .fold(frame, |frame, (name, value)| {
+            frame.header(name, mapping::property_text(value))
+        })
         .finish(&body);
 }

@@ -48,11 +48,16 @@ impl FromStr for Heartbeat {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let interval = |text: &str| match text.trim().parse::<u32>() {
             Ok(0) => Ok(None),
-            Ok(count) => Ok(Some(Duration::from_millis(count.max(Self::MIN_MILLISECONDS).into()))),
+            Ok(count) => Ok(Some(Duration::from_millis(
+                count.max(Self::MIN_MILLISECONDS).into(),
+            ))),
             Err(_) => Err(Self::FORMAT),
         };
         let (from_client, to_client) = text.split_once(',').ok_or(Self::FORMAT)?;
-        Ok(Self { from_client: interval(from_client)?, to_client: interval(to_client)? })
+        Ok(Self {
+            from_client: interval(from_client)?,
+            to_client: interval(to_client)?,
+        })
     }
 }
 
@@ -74,12 +79,19 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<StompOptions>>] = &[
     },
     UrlOption {
         name: "transport.defaultHeartBeat",
-        set: |options, value| value.parse().map(|heartbeat| options.protocol.default_heartbeat = heartbeat),
+        set: |options, value| {
+            value
+                .parse()
+                .map(|heartbeat| options.protocol.default_heartbeat = heartbeat)
+        },
     },
     UrlOption {
         name: "transport.hbGracePeriodMultiplier",
         set: |options, value| {
-            let multiplier = value.parse().ok().filter(|multiplier| (1.0..=100.0).contains(multiplier));
+            let multiplier = value
+                .parse()
+                .ok()
+                .filter(|multiplier| (1.0..=100.0).contains(multiplier));
             options.protocol.grace_multiplier = multiplier.ok_or("a number from 1 to 100")?;
             Ok(())
         },

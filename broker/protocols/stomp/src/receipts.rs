@@ -50,7 +50,11 @@ pub(crate) struct Receipts {
 
 impl Receipts {
     pub(crate) fn new(peer: SocketAddr) -> Self {
-        Self { peer, has_refused: false, has_failed: false }
+        Self {
+            peer,
+            has_refused: false,
+            has_failed: false,
+        }
     }
 
     /// Encodes the `RECEIPT` or the `ERROR` for a completed request. Fails instead if the connection must end, and then
@@ -58,8 +62,17 @@ impl Receipts {
     ///
     /// STOMP 1.2 ends a connection after any `ERROR`. ActiveMQ does not, and relays such as Spring's rely on that: they
     /// send the messages of a whole application over one connection.
-    pub(crate) fn confirm(&mut self, request: Request, outcome: Outcome, encoder: &mut Encoder) -> Result {
-        let Request { receipt, kind, refusal } = request;
+    pub(crate) fn confirm(
+        &mut self,
+        request: Request,
+        outcome: Outcome,
+        encoder: &mut Encoder,
+    ) -> Result {
+        let Request {
+            receipt,
+            kind,
+            refusal,
+        } = request;
         let is_send = matches!(kind, Kind::Send);
         let (error, is_fatal) = match (refusal, outcome) {
             (Some(error), _) => (*error, false),
@@ -97,8 +110,12 @@ impl Receipts {
 /// Counts a send to the temporary destination of a requester that has left, which is an ordinary race and no error.
 /// Returns whether `error` reports such a send.
 fn discard_late_reply(error: &ProviderError) -> bool {
-    let ProviderError::InvalidDestination { destination, .. } = error else { return false };
-    let is_late = destination.parse::<Destination>().is_ok_and(|it| it.is_temporary());
+    let ProviderError::InvalidDestination { destination, .. } = error else {
+        return false;
+    };
+    let is_late = destination
+        .parse::<Destination>()
+        .is_ok_and(|it| it.is_temporary());
     if is_late {
         DiscardReason::TemporaryDeleted.record(destination, 1);
     }

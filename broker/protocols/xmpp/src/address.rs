@@ -36,7 +36,12 @@ impl<'a> Address<'a> {
     pub(crate) fn parse(text: &'a str) -> Self {
         let (bare, resource) = text.split_once('/').unwrap_or((text, ""));
         let (local, domain) = bare.split_once('@').unwrap_or(("", bare));
-        Self { bare, local, domain, resource }
+        Self {
+            bare,
+            local,
+            domain,
+            resource,
+        }
     }
 
     /// Returns the name of the user or topic.
@@ -52,7 +57,10 @@ impl<'a> Address<'a> {
     /// `conference`, so any subdomain is an alias.
     pub(crate) fn topic(&self, domain: &str) -> Result<Destination, Rejection> {
         let (name, host) = (self.name(), self.domain.to_ascii_lowercase());
-        if !host.strip_suffix(domain).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.')) {
+        if !host
+            .strip_suffix(domain)
+            .is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
+        {
             let text = format!(
                 "cannot reach `{}`; expected an address such as `TOPIC@{domain}`",
                 excerpt(self.bare)
@@ -65,7 +73,8 @@ impl<'a> Address<'a> {
                 format!("`{}` is not a single topic", excerpt(&name)),
             ));
         }
-        Destination::topic(&name).map_err(|error| Rejection::new("jid-malformed", error.to_string()))
+        Destination::topic(&name)
+            .map_err(|error| Rejection::new("jid-malformed", error.to_string()))
     }
 }
 
@@ -89,11 +98,27 @@ mod tests {
 
     #[test]
     fn address_names_one_topic_of_this_server() {
-        let topic = |text: &str| Address::parse(text).topic("shop").map_err(|error| error.condition);
-        assert_eq!(topic("a.b@conference.Shop/c@d"), Ok(Destination::topic("a.b").unwrap()));
-        assert_eq!(topic(&bare_address("ldap:a\\20@b", "shop")).unwrap().name(), "ldap:a\\20@b");
+        let topic = |text: &str| {
+            Address::parse(text)
+                .topic("shop")
+                .map_err(|error| error.condition)
+        };
+        assert_eq!(
+            topic("a.b@conference.Shop/c@d"),
+            Ok(Destination::topic("a.b").unwrap())
+        );
+        assert_eq!(
+            topic(&bare_address("ldap:a\\20@b", "shop")).unwrap().name(),
+            "ldap:a\\20@b"
+        );
         assert_eq!(topic("a@workshop"), Err("remote-server-not-found"));
-        for text in ["shop", "a,b@shop", "a.*@shop", "\\3e@shop", "a?consumer.retroactive=true@shop"] {
+        for text in [
+            "shop",
+            "a,b@shop",
+            "a.*@shop",
+            "\\3e@shop",
+            "a?consumer.retroactive=true@shop",
+        ] {
             assert_eq!(topic(text), Err("jid-malformed"), "{text}");
         }
     }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use corriere_broker_net::driver::{
     self, Demand, Driver, Event, Output, Pending, Reader, SMALL_FRAME_BYTES, Writer,
 };
-use corriere_broker_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
+use corriere_broker_net::{
+    BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested,
+};
 use corriere_core::Clock;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -22,7 +24,12 @@ use crate::session::{Request, Session};
 /// The time without output after which the broker sends a space, so that TCP detects a client that has vanished.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) async fn serve(broker: &BrokerContext, options: &XmppOptions, stream: Stream, client: &Client) {
+pub(crate) async fn serve(
+    broker: &BrokerContext,
+    options: &XmppOptions,
+    stream: Stream,
+    client: &Client,
+) {
     // The writer batches stanzas itself. If the socket is broken, the first read reports it.
     let _ = stream.set_nodelay(true);
     let (read, write) = stream.into_split();
@@ -52,7 +59,13 @@ pub(crate) async fn serve(broker: &BrokerContext, options: &XmppOptions, stream:
         Ok(()) => link.encoder.close(),
         Err(error) => report(&error, client.address(), &mut link.encoder),
     }
-    driver::close(link.reader, link.writer, link.encoder.buffer, limits.close_linger).await;
+    driver::close(
+        link.reader,
+        link.writer,
+        link.encoder.buffer,
+        limits.close_linger,
+    )
+    .await;
 }
 
 /// Logs the error that ends a stream, and encodes it for the client.
@@ -75,9 +88,15 @@ struct Connection<'a> {
 impl Connection<'_> {
     /// Serves the client until it ends the stream or closes the socket.
     async fn run(&mut self, mut inbound: UnboundedReceiver<Inbound>) -> Result {
-        let Self { session, driver, link, client } = self;
+        let Self {
+            session,
+            driver,
+            link,
+            client,
+        } = self;
         driver.charge_to(&client.budget());
-        link.writer.charge_to(client.budget(), driver.limits().stall_timeout);
+        link.writer
+            .charge_to(client.budget(), driver.limits().stall_timeout);
         link.writer.set_heartbeat_interval(Some(KEEPALIVE_INTERVAL));
         let mut interruption = pin!(interruption(client));
         // A response can be much larger than its request, so the driver must also admit the buffered stanzas.
@@ -85,7 +104,9 @@ impl Connection<'_> {
         let mut is_writable = true;
         loop {
             while is_admitted && let Some(frame) = link.next_buffered()? {
-                let Frame::Stanza(markup) = frame else { return Ok(()) };
+                let Frame::Stanza(markup) = frame else {
+                    return Ok(());
+                };
                 let stanza = markup.parse()?;
                 session.handle(&stanza, driver, &mut link.encoder).await?;
                 while let Some((request, outcome)) = driver.try_next_completed() {
@@ -106,7 +127,11 @@ impl Connection<'_> {
                 link.writer.start_batch(&mut link.encoder.buffer);
             }
 
-            let demand = if is_admitted { Demand::Input { assembled: 0 } } else { Demand::Memory(0) };
+            let demand = if is_admitted {
+                Demand::Input { assembled: 0 }
+            } else {
+                Demand::Memory(0)
+            };
             let output = Output::Writer(&mut link.writer, &mut link.encoder.buffer);
             tokio::select! {
                 error = &mut interruption => return Err(error),
@@ -128,13 +153,22 @@ impl Connection<'_> {
     /// Waits for the broker to confirm the client's messages, and closes the provider connection. Returns `result`, or
     /// the error that has ended the provider connection meanwhile.
     async fn finish(self, clock: Clock, mut result: Result) -> Result {
-        let Self { mut session, mut driver, link, client } = self;
+        let Self {
+            mut session,
+            mut driver,
+            link,
+            client,
+        } = self;
         driver.stop_reading(&mut link.reader);
         session.unsubscribe_all();
 
         // Closing the provider connection discards blocked sends, so they first get time to complete.
         let permit = driver.reserve_orphaned_sends();
-        let patience = if permit.is_some() { driver.limits().stall_timeout } else { Duration::ZERO };
+        let patience = if permit.is_some() {
+            driver.limits().stall_timeout
+        } else {
+            Duration::ZERO
+        };
         // A client that has simply disconnected regards its messages as sent, so a timeout would lose them.
         let has_timeout = result.is_err() || permit.is_none();
         let mut closed = None;

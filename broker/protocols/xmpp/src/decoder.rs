@@ -34,12 +34,16 @@ pub(crate) struct Markup(String);
 impl Markup {
     fn new(bytes: &[u8]) -> Result<Self> {
         let element = str::from_utf8(bytes).map_err(malformed)?;
-        Ok(Self(format!("<s xmlns='{CLIENT}' xmlns:stream='{STREAMS}'>{element}</s>")))
+        Ok(Self(format!(
+            "<s xmlns='{CLIENT}' xmlns:stream='{STREAMS}'>{element}</s>"
+        )))
     }
 
     pub(crate) fn parse(&self) -> Result<Element<'_>> {
         let mut root = xml::parse(&self.0, LEVELS).map_err(malformed)?;
-        root.children.pop().ok_or_else(|| malformed("expected an element"))
+        root.children
+            .pop()
+            .ok_or_else(|| malformed("expected an element"))
     }
 }
 
@@ -68,7 +72,14 @@ pub(crate) struct Decoder {
 
 impl Decoder {
     pub(crate) fn new(max_stanza_bytes: usize) -> Self {
-        Self { max_stanza_bytes, is_open: false, state: State::Text, depth: 0, scanned: 0, tag_start: 0 }
+        Self {
+            max_stanza_bytes,
+            is_open: false,
+            state: State::Text,
+            depth: 0,
+            scanned: 0,
+            tag_start: 0,
+        }
     }
 
     /// Removes the next frame from `buffer`, if it is complete. Between calls, the caller may only append to `buffer`.
@@ -101,12 +112,18 @@ impl Decoder {
             self.scanned += 1;
             if self.scanned > self.max_stanza_bytes {
                 let limit = self.max_stanza_bytes;
-                return Err(violation(format!("the stanza exceeds {limit} bytes (wireFormat.maxFrameSize)")));
+                return Err(violation(format!(
+                    "the stanza exceeds {limit} bytes (wireFormat.maxFrameSize)"
+                )));
             }
             let tag = &input[self.tag_start..self.scanned];
             match (self.state, byte) {
-                (State::Text, b'<') => (self.state, self.tag_start) = (State::Tag, self.scanned - 1),
-                (State::Text, _) if self.depth == 0 => return Err(malformed("text outside a stanza")),
+                (State::Text, b'<') => {
+                    (self.state, self.tag_start) = (State::Tag, self.scanned - 1)
+                }
+                (State::Text, _) if self.depth == 0 => {
+                    return Err(malformed("text outside a stanza"));
+                }
                 (State::CData, b'>') if tag.ends_with(b"]]>") => self.state = State::Text,
                 (State::Text | State::CData, _) => {}
                 _ if tag.len() > MAX_TAG_BYTES => {
@@ -115,7 +132,10 @@ impl Decoder {
                 (State::Quoted(quote), _) if byte == quote => self.state = State::Tag,
                 (State::Tag, _) if tag.starts_with(b"<!") => {
                     if self.depth == 0 || !CDATA_START.starts_with(tag) {
-                        return Err(Error::new("restricted-xml", "DTDs and comments are not allowed"));
+                        return Err(Error::new(
+                            "restricted-xml",
+                            "DTDs and comments are not allowed",
+                        ));
                     }
                     if tag == CDATA_START {
                         self.state = State::CData;
@@ -138,7 +158,10 @@ impl Decoder {
         self.state = State::Text;
         if tag.starts_with(b"<?") {
             if self.is_open || !tag.starts_with(b"<?xml ") {
-                return Err(Error::new("restricted-xml", "processing instructions are not allowed"));
+                return Err(Error::new(
+                    "restricted-xml",
+                    "processing instructions are not allowed",
+                ));
             }
         } else if tag.starts_with(b"</") {
             self.depth = self.depth.saturating_sub(1);
@@ -168,26 +191,46 @@ mod tests {
                      </message>\n</s>";
         for read_bytes in [1, usize::MAX] {
             let frames = decode(input.as_bytes(), read_bytes);
-            let [Ok(Frame::Open(_)), Ok(Frame::Stanza(message)), Ok(Frame::Close)] = &frames[..] else {
+            let [
+                Ok(Frame::Open(_)),
+                Ok(Frame::Stanza(message)),
+                Ok(Frame::Close),
+            ] = &frames[..]
+            else {
                 panic!("{frames:?}");
             };
             let message = message.parse().unwrap();
             assert_eq!(message.attribute("", "id"), Some("'/>"));
-            assert_eq!(message.child(CLIENT, "body").unwrap().text, "<\u{e9}</body>]");
+            assert_eq!(
+                message.child(CLIENT, "body").unwrap().text,
+                "<\u{e9}</body>]"
+            );
         }
     }
 
     #[test]
     fn restricted_oversized_and_malformed_xml_is_rejected() {
         for (input, condition) in [
-            ("<!DOCTYPE s [<!ENTITY a 'b'>]><s>".to_owned(), "restricted-xml"),
+            (
+                "<!DOCTYPE s [<!ENTITY a 'b'>]><s>".to_owned(),
+                "restricted-xml",
+            ),
             ("<s><a><!DOCTYPE a>".to_owned(), "restricted-xml"),
             ("<s><a><!-- comment -->".to_owned(), "restricted-xml"),
             ("<s><?xml version='1.0'?>".to_owned(), "restricted-xml"),
             ("<s><a>&custom;</a>".to_owned(), "not-well-formed"),
-            (format!("<s>{}{}", "<a>".repeat(100), "</a>".repeat(100)), "not-well-formed"),
-            (format!("<s><a>{}</a>", "<b/>".repeat(10_000)), "not-well-formed"),
-            (format!("<s><a b='{}", "x".repeat(MAX_TAG_BYTES)), "policy-violation"),
+            (
+                format!("<s>{}{}", "<a>".repeat(100), "</a>".repeat(100)),
+                "not-well-formed",
+            ),
+            (
+                format!("<s><a>{}</a>", "<b/>".repeat(10_000)),
+                "not-well-formed",
+            ),
+            (
+                format!("<s><a b='{}", "x".repeat(MAX_TAG_BYTES)),
+                "policy-violation",
+            ),
             (format!("<s><a>{}", "x".repeat(1 << 20)), "policy-violation"),
             ("<s><a></b>".to_owned(), "not-well-formed"),
             ("<s><a>&#1;</a>".to_owned(), "not-well-formed"),

@@ -18,8 +18,10 @@ pub(crate) struct Envelope(String);
 
 impl Envelope {
     pub(crate) fn replying_to(request: &Element<'_>) -> Self {
-        let (id, from) =
-            (optional("id", request.attribute("", "id")), optional("from", request.attribute("", "to")));
+        let (id, from) = (
+            optional("id", request.attribute("", "id")),
+            optional("from", request.attribute("", "to")),
+        );
         Self(format!("{id}{from}"))
     }
 
@@ -65,7 +67,9 @@ impl Encoder {
 
     /// Ends the stream with `error`, unless the error is silent.
     pub(crate) fn fail(&mut self, error: &Error) {
-        let Some(condition) = error.condition else { return };
+        let Some(condition) = error.condition else {
+            return;
+        };
         if !self.is_open {
             self.open(None);
         }
@@ -88,7 +92,11 @@ impl Encoder {
     }
 
     pub(crate) fn offer_login(&mut self, has_certificate: bool) {
-        let external = if has_certificate { "<mechanism>EXTERNAL</mechanism>" } else { "" };
+        let external = if has_certificate {
+            "<mechanism>EXTERNAL</mechanism>"
+        } else {
+            ""
+        };
         self.push(format_args!(
             "<stream:features><mechanisms xmlns='{SASL}'>{external}<mechanism>PLAIN</mechanism></mechanisms>\
              </stream:features>"
@@ -107,7 +115,9 @@ impl Encoder {
 
     pub(crate) fn reject_login(&mut self, rejection: &Rejection) {
         let (condition, text) = (rejection.condition, escape(&rejection.text));
-        self.push(format_args!("<failure xmlns='{SASL}'><{condition}/><text>{text}</text></failure>"));
+        self.push(format_args!(
+            "<failure xmlns='{SASL}'><{condition}/><text>{text}</text></failure>"
+        ));
     }
 
     pub(crate) fn offer_bind(&mut self) {
@@ -119,7 +129,10 @@ impl Encoder {
 
     pub(crate) fn bound(&mut self, envelope: &Envelope, address: &str) {
         let address = escape(address);
-        self.result(envelope, &format!("<bind xmlns='{BIND}'><jid>{address}</jid></bind>"));
+        self.result(
+            envelope,
+            &format!("<bind xmlns='{BIND}'><jid>{address}</jid></bind>"),
+        );
     }
 
     /// Answers an `iq` stanza. `payload` is XML.
@@ -128,10 +141,23 @@ impl Encoder {
     }
 
     /// Rejects a stanza whose element is named `stanza`.
-    pub(crate) fn reject(&mut self, stanza: &str, Envelope(envelope): &Envelope, rejection: &Rejection) {
-        let (kind, condition, text) = (rejection.kind(), rejection.condition, escape(&rejection.text));
+    pub(crate) fn reject(
+        &mut self,
+        stanza: &str,
+        Envelope(envelope): &Envelope,
+        rejection: &Rejection,
+    ) {
+        let (kind, condition, text) = (
+            rejection.kind(),
+            rejection.condition,
+            escape(&rejection.text),
+        );
         // Clients recognize a failed attempt to join a room by this element.
-        let join = if stanza == "presence" { empty("x", MUC) } else { String::new() };
+        let join = if stanza == "presence" {
+            empty("x", MUC)
+        } else {
+            String::new()
+        };
         self.push(format_args!(
             "<{stanza} type='error'{envelope}>{join}<error type='{kind}'><{condition} xmlns='{STANZA_ERRORS}'/>\
              <text xmlns='{STANZA_ERRORS}'>{text}</text></error></{stanza}>"
@@ -141,7 +167,11 @@ impl Encoder {
     /// Tells the client `to` that it is in a room as `occupant`. `is_renamed` if it asked for another nickname.
     pub(crate) fn joined(&mut self, occupant: &str, to: &str, id: Option<&str>, is_renamed: bool) {
         let (from, to, id) = (escape(occupant), escape(to), optional("id", id));
-        let renamed = if is_renamed { "<status code='210'/>" } else { "" };
+        let renamed = if is_renamed {
+            "<status code='210'/>"
+        } else {
+            ""
+        };
         self.push(format_args!(
             "<presence from='{from}' to='{to}'{id}><x xmlns='{MUC}#user'>\
              <item affiliation='none' role='participant'/><status code='110'/>{renamed}</x></presence>"
@@ -151,14 +181,19 @@ impl Encoder {
     /// Sends the room's empty subject, for which clients wait when they join.
     pub(crate) fn subject(&mut self, room: &str, to: &str) {
         let (from, to) = (escape(room), escape(to));
-        self.push(format_args!("<message type='groupchat' from='{from}' to='{to}'><subject/></message>"));
+        self.push(format_args!(
+            "<message type='groupchat' from='{from}' to='{to}'><subject/></message>"
+        ));
     }
 
     /// Tells the client `to` that it has left a room. With a `reason`, the broker has removed it.
     pub(crate) fn left(&mut self, occupant: &str, to: &str, reason: Option<&str>) {
         let (from, to) = (escape(occupant), escape(to));
         let (reason, kicked) = match reason {
-            Some(reason) => (format!("<reason>{}</reason>", escape(reason)), "<status code='307'/>"),
+            Some(reason) => (
+                format!("<reason>{}</reason>", escape(reason)),
+                "<status code='307'/>",
+            ),
             None => (String::new(), ""),
         };
         self.push(format_args!(
@@ -167,7 +202,14 @@ impl Encoder {
         ));
     }
 
-    pub(crate) fn message(&mut self, kind: &str, from: &str, to: &str, id: Option<&str>, body: &str) {
+    pub(crate) fn message(
+        &mut self,
+        kind: &str,
+        from: &str,
+        to: &str,
+        id: Option<&str>,
+        body: &str,
+    ) {
         let (from, to, id, body) = (escape(from), escape(to), optional("id", id), escape(body));
         self.push(format_args!(
             "<message type='{kind}' from='{from}' to='{to}'{id}><body>{body}</body></message>"
@@ -177,7 +219,9 @@ impl Encoder {
 
 /// Returns an upper bound for the size of `text` after escaping.
 pub(crate) fn max_escaped_bytes(text: &str) -> usize {
-    let special = text.bytes().filter(|byte| matches!(*byte, ..b' ' | b'<' | b'>' | b'&' | b'"' | b'\''));
+    let special = text
+        .bytes()
+        .filter(|byte| matches!(*byte, ..b' ' | b'<' | b'>' | b'&' | b'"' | b'\''));
     text.len() + special.count() * ("&quot;".len() - 1)
 }
 

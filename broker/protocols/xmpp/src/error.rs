@@ -19,11 +19,17 @@ pub(crate) struct Error {
 
 impl Error {
     pub(crate) fn new(condition: &'static str, text: impl Into<String>) -> Self {
-        Self { condition: Some(condition), text: text.into() }
+        Self {
+            condition: Some(condition),
+            text: text.into(),
+        }
     }
 
     pub(crate) fn silent(text: impl Into<String>) -> Self {
-        Self { condition: None, text: text.into() }
+        Self {
+            condition: None,
+            text: text.into(),
+        }
     }
 }
 
@@ -59,7 +65,10 @@ pub(crate) struct Rejection {
 
 impl Rejection {
     pub(crate) fn new(condition: &'static str, text: impl Into<String>) -> Self {
-        Self { condition, text: text.into() }
+        Self {
+            condition,
+            text: text.into(),
+        }
     }
 
     /// Converts the broker's response to a stanza. Fails if the error ends the whole connection.

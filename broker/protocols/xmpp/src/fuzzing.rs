@@ -13,14 +13,18 @@ use crate::error::Result;
 /// # Panics
 /// Panics if the frames depend on how the input is divided into reads, or if escaped text exceeds its estimate.
 pub fn fuzz(data: &[u8]) {
-    let Some((&choice, input)) = data.split_first() else { return };
+    let Some((&choice, input)) = data.split_first() else {
+        return;
+    };
     let frames = decode(input, usize::MAX);
     assert_eq!(frames, decode(input, usize::from(choice) + 1));
     for frame in frames {
         if let Ok(Frame::Open(markup) | Frame::Stanza(markup)) = &frame
             && let Ok(element) = markup.parse()
         {
-            drop(Address::parse(element.attribute("", "to").unwrap_or_default()).topic("localhost"));
+            drop(
+                Address::parse(element.attribute("", "to").unwrap_or_default()).topic("localhost"),
+            );
         }
     }
     let text = String::from_utf8_lossy(input);
@@ -29,7 +33,8 @@ pub fn fuzz(data: &[u8]) {
 
 /// Returns the frames in `input`, up to and including the first error.
 pub(crate) fn decode(input: &[u8], read_bytes: usize) -> Vec<Result<Frame>> {
-    let (mut decoder, mut buffer, mut frames) = (Decoder::new(1 << 20), BytesMut::new(), Vec::new());
+    let (mut decoder, mut buffer, mut frames) =
+        (Decoder::new(1 << 20), BytesMut::new(), Vec::new());
     for chunk in input.chunks(read_bytes) {
         buffer.extend_from_slice(chunk);
         while let Some(frame) = decoder.next_frame(&mut buffer).transpose() {

@@ -42,7 +42,10 @@ pub(crate) struct Login {
 pub(crate) async fn limit_time<T>(negotiation: impl Future<Output = Result<T>>) -> Result<T> {
     match timeout(TIMEOUT, negotiation).await {
         Ok(result) => result,
-        Err(_) => Err(Error::new("connection-timeout", format!("no login within {TIMEOUT:?}"))),
+        Err(_) => Err(Error::new(
+            "connection-timeout",
+            format!("no login within {TIMEOUT:?}"),
+        )),
     }
 }
 
@@ -56,10 +59,15 @@ pub(crate) async fn negotiate_tls(socket: &mut TcpStream, encoder: &mut Encoder)
             Some(Frame::Open(header)) => {
                 open(&header.parse()?, encoder)?;
                 encoder.require_tls();
-                socket.write_all(&std::mem::take(&mut encoder.buffer)).await.map_err(disconnected)?;
+                socket
+                    .write_all(&std::mem::take(&mut encoder.buffer))
+                    .await
+                    .map_err(disconnected)?;
             }
             Some(Frame::Stanza(request)) if request.parse()?.is(TLS, "starttls") => break,
-            Some(Frame::Stanza(_)) => return Err(Error::new("policy-violation", "STARTTLS is required")),
+            Some(Frame::Stanza(_)) => {
+                return Err(Error::new("policy-violation", "STARTTLS is required"));
+            }
             Some(Frame::Close) => return Err(closed(encoder)),
             None => {
                 input.reserve(1024);
@@ -70,10 +78,16 @@ pub(crate) async fn negotiate_tls(socket: &mut TcpStream, encoder: &mut Encoder)
         }
     }
     if !input.trim_ascii().is_empty() {
-        return Err(Error::new("policy-violation", "unencrypted data follows STARTTLS"));
+        return Err(Error::new(
+            "policy-violation",
+            "unencrypted data follows STARTTLS",
+        ));
     }
     encoder.proceed();
-    socket.write_all(&std::mem::take(&mut encoder.buffer)).await.map_err(disconnected)
+    socket
+        .write_all(&std::mem::take(&mut encoder.buffer))
+        .await
+        .map_err(disconnected)
 }
 
 /// Logs the client in and binds its resource. The listener has ensured that the stream is encrypted or local.
@@ -95,7 +109,10 @@ pub(crate) async fn accept(
     let markup = next_markup(link).await?;
     let request = markup.parse()?;
     let (true, Some(bind)) = (request.is(CLIENT, "iq"), request.child(BIND, "bind")) else {
-        return Err(Error::new("not-authorized", "the client must first bind a resource"));
+        return Err(Error::new(
+            "not-authorized",
+            "the client must first bind a resource",
+        ));
     };
     // Nothing is routed to a resource, so it need not be unique.
     let resource = match bind.child(BIND, "resource") {
@@ -103,22 +120,43 @@ pub(crate) async fn accept(
         _ => upstream.id().as_str(),
     };
     let address = format!("{}/{resource}", bare_address(&name, &domain));
-    link.encoder.bound(&Envelope::replying_to(&request), &address);
+    link.encoder
+        .bound(&Envelope::replying_to(&request), &address);
     link.decoder.max_stanza_bytes = options.max_stanza_bytes;
-    Ok(Login { upstream, name, domain, address })
+    Ok(Login {
+        upstream,
+        name,
+        domain,
+        address,
+    })
 }
 
 /// Answers a stream header, and returns the domain that it names.
 fn open(header: &Element<'_>, encoder: &mut Encoder) -> Result<String> {
     if !header.is(STREAMS, "stream") {
-        return Err(Error::new("invalid-namespace", "expected an XMPP stream header"));
+        return Err(Error::new(
+            "invalid-namespace",
+            "expected an XMPP stream header",
+        ));
     }
-    if !header.attribute("", "version").is_some_and(|version| version.starts_with("1.")) {
-        return Err(Error::new("unsupported-version", "expected XMPP version 1.0"));
+    if !header
+        .attribute("", "version")
+        .is_some_and(|version| version.starts_with("1."))
+    {
+        return Err(Error::new(
+            "unsupported-version",
+            "expected XMPP version 1.0",
+        ));
     }
-    let domain = header.attribute("", "to").unwrap_or("localhost").to_ascii_lowercase();
+    let domain = header
+        .attribute("", "to")
+        .unwrap_or("localhost")
+        .to_ascii_lowercase();
     if !is_valid_name(&domain) || domain.contains(['@', '/']) {
-        return Err(Error::new("host-unknown", "the stream's `to` attribute is not a domain"));
+        return Err(Error::new(
+            "host-unknown",
+            "the stream's `to` attribute is not a domain",
+        ));
     }
     encoder.open(Some(&domain));
     Ok(domain)
@@ -144,8 +182,13 @@ async fn log_in(
                 plain_credentials(&response.parse()?.text)
             }
             Some("PLAIN") => plain_credentials(&auth.text),
-            Some("EXTERNAL") if client.has_certificate() => Ok(ConnectOptions::new(ConnectionId::unique())),
-            _ => Err(Rejection::new("invalid-mechanism", "expected the mechanism PLAIN")),
+            Some("EXTERNAL") if client.has_certificate() => {
+                Ok(ConnectOptions::new(ConnectionId::unique()))
+            }
+            _ => Err(Rejection::new(
+                "invalid-mechanism",
+                "expected the mechanism PLAIN",
+            )),
         };
         let rejection = match credentials {
             Ok(options) => {
@@ -156,7 +199,9 @@ async fn log_in(
                         return Ok((upstream, verified.or(claimed).unwrap_or_default()));
                     }
                     Err(error) if error.ends_connection() => return Err(error.into()),
-                    Err(ProviderError::Security { reason }) => Rejection::new("not-authorized", reason),
+                    Err(ProviderError::Security { reason }) => {
+                        Rejection::new("not-authorized", reason)
+                    }
                     Err(error) => Rejection::new("temporary-auth-failure", error.to_string()),
                 }
             }
@@ -165,23 +210,41 @@ async fn log_in(
         tracing::warn!(peer = %client.address(), reason = rejection.text.as_str(), "XMPP login rejected");
         link.encoder.reject_login(&rejection);
     }
-    Err(Error::new("policy-violation", format!("{MAX_LOGIN_ATTEMPTS} logins have failed")))
+    Err(Error::new(
+        "policy-violation",
+        format!("{MAX_LOGIN_ATTEMPTS} logins have failed"),
+    ))
 }
 
 /// Decodes the message of RFC 4616.
 fn plain_credentials(encoded: &str) -> Result<ConnectOptions, Rejection> {
-    let Ok(Ok(message)) = BASE64_STANDARD.decode(encoded.trim()).map(String::from_utf8) else {
-        return Err(Rejection::new("incorrect-encoding", "expected UTF-8 in base64"));
+    let Ok(Ok(message)) = BASE64_STANDARD
+        .decode(encoded.trim())
+        .map(String::from_utf8)
+    else {
+        return Err(Rejection::new(
+            "incorrect-encoding",
+            "expected UTF-8 in base64",
+        ));
     };
     let fields: Vec<_> = message.splitn(3, '\0').collect();
     let [acting_as, user, password] = fields[..] else {
-        return Err(Rejection::new("malformed-request", "expected a user name and a password"));
+        return Err(Rejection::new(
+            "malformed-request",
+            "expected a user name and a password",
+        ));
     };
     if !is_valid_name(user) {
-        return Err(Rejection::new("malformed-request", "the user name is empty, too long or not printable"));
+        return Err(Rejection::new(
+            "malformed-request",
+            "the user name is empty, too long or not printable",
+        ));
     }
     if !acting_as.is_empty() && acting_as != user && Address::parse(acting_as).name() != user {
-        return Err(Rejection::new("invalid-authzid", "a user cannot act as another user"));
+        return Err(Rejection::new(
+            "invalid-authzid",
+            "a user cannot act as another user",
+        ));
     }
     Ok(ConnectOptions {
         user: Some(user.into()),

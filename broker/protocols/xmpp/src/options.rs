@@ -8,6 +8,8 @@ pub struct XmppOptions {
 
 impl Default for XmppOptions {
     fn default() -> Self {
-        Self { max_stanza_bytes: 4 * 1024 * 1024 }
+        Self {
+            max_stanza_bytes: 4 * 1024 * 1024,
+        }
     }
 }

@@ -63,8 +63,11 @@ impl Protocol for Xmpp {
 
     async fn negotiate_tls(&self, mut socket: TcpStream, peer: SocketAddr) -> Option<TcpStream> {
         let mut encoder = Encoder::default();
-        let negotiation = handshake::limit_time(handshake::negotiate_tls(&mut socket, &mut encoder));
-        let Err(error) = negotiation.await else { return Some(socket) };
+        let negotiation =
+            handshake::limit_time(handshake::negotiate_tls(&mut socket, &mut encoder));
+        let Err(error) = negotiation.await else {
+            return Some(socket);
+        };
         connection::report(&error, peer, &mut encoder);
         Stream::from(socket).close_with(&encoder.buffer).await;
         None

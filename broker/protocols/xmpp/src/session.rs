@@ -8,11 +8,13 @@ use corriere_broker_net::mapping::{encode_body, excerpt};
 use corriere_broker_net::{BrokerContext, Inbound, Upstream};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{
-    Ack, AckKind, Command, Confirmation, Credit, Cursor, Dispatch, Event, Receipt, SendMessage, Subscribe,
-    SubscriptionKind, SubscriptionOptions,
+    Ack, AckKind, Command, Confirmation, Credit, Cursor, Dispatch, Event, Receipt, SendMessage,
+    Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::xml::Element;
-use corriere_core::{Body, DeliveryMode, Destination, DiscardReason, Message, SubscriptionId, Value};
+use corriere_core::{
+    Body, DeliveryMode, Destination, DiscardReason, Message, SubscriptionId, Value,
+};
 
 use crate::address::{Address, bare_address, is_valid_name};
 use crate::encoder::{Encoder, Entity, Envelope, describe, empty, max_escaped_bytes};
@@ -30,8 +32,14 @@ const MAX_ATTRIBUTE_BYTES: usize = 1024;
 /// as a ping, confirms that each earlier message has been stored or rejected.
 #[derive(Debug)]
 pub(crate) enum Request {
-    Message { envelope: Envelope, topic: Destination },
-    Iq { envelope: Envelope, payload: Result<String, Rejection> },
+    Message {
+        envelope: Envelope,
+        topic: Destination,
+    },
+    Iq {
+        envelope: Envelope,
+        payload: Result<String, Rejection>,
+    },
 }
 
 impl Request {
@@ -42,8 +50,20 @@ impl Request {
                 DiscardReason::SendFailed.record(&topic, 1);
                 encoder.reject("message", &envelope, &Rejection::from_provider(error)?);
             }
-            (Self::Iq { envelope, payload: Ok(payload) }, _) => encoder.result(&envelope, &payload),
-            (Self::Iq { envelope, payload: Err(rejection) }, _) => {
+            (
+                Self::Iq {
+                    envelope,
+                    payload: Ok(payload),
+                },
+                _,
+            ) => encoder.result(&envelope, &payload),
+            (
+                Self::Iq {
+                    envelope,
+                    payload: Err(rejection),
+                },
+                _,
+            ) => {
                 encoder.reject("iq", &envelope, &rejection);
             }
         }
@@ -88,14 +108,24 @@ impl Session {
     ) -> Result {
         let envelope = Envelope::replying_to(stanza);
         let to = Address::parse(stanza.attribute("", "to").unwrap_or_default());
-        let rejection = match (&*stanza.namespace, stanza.name, stanza.attribute("", "type")) {
+        let rejection = match (
+            &*stanza.namespace,
+            stanza.name,
+            stanza.attribute("", "type"),
+        ) {
             // Answering an answer could start a loop.
             (CLIENT, "message" | "presence" | "iq", Some("error" | "result")) => None,
             (CLIENT, "message", _) => self.publish(stanza, to, driver).err(),
             (CLIENT, "presence", _) => self.update_presence(stanza, to, encoder).await?,
             (CLIENT, "iq", _) => {
-                let cost = Cost { bytes: envelope.size(), ..Cost::default() };
-                let request = Request::Iq { envelope, payload: self.query(stanza, to) };
+                let cost = Cost {
+                    bytes: envelope.size(),
+                    ..Cost::default()
+                };
+                let request = Request::Iq {
+                    envelope,
+                    payload: self.query(stanza, to),
+                };
                 driver.track(request, Receipt::ready(Ok(Confirmation::Done)), cost);
                 return Ok(());
             }
@@ -120,14 +150,20 @@ impl Session {
     ) -> Result<(), Rejection> {
         let Some(body) = stanza.child(CLIENT, "body") else {
             if stanza.child(CLIENT, "subject").is_some() {
-                return Err(Rejection::new("feature-not-implemented", "a room has no subject"));
+                return Err(Rejection::new(
+                    "feature-not-implemented",
+                    "a room has no subject",
+                ));
             }
             // Typing notifications and read markers carry nothing for a listener.
             return Ok(());
         };
         if !to.resource.is_empty() {
             // The sender regards such a message as private, but the whole room would receive it.
-            let text = format!("private messages are not supported; send to `{}`", excerpt(to.bare));
+            let text = format!(
+                "private messages are not supported; send to `{}`",
+                excerpt(to.bare)
+            );
             return Err(Rejection::new("feature-not-implemented", text));
         }
         let topic = to.topic(&self.login.domain)?;
@@ -138,28 +174,48 @@ impl Session {
             ("XMPPFrom", Some(self.login.address.as_str())),
             ("XMPPTo", Some(to.bare)),
             ("XMPPID", stanza.attribute("", "id")),
-            ("XMPPLang", body.attribute(XML, "lang").or(stanza.attribute(XML, "lang"))),
+            (
+                "XMPPLang",
+                body.attribute(XML, "lang")
+                    .or(stanza.attribute(XML, "lang")),
+            ),
         ] {
             if let Some(value) = value {
-                message.properties_mut_unchecked().set_unchecked(name, Value::String(value.into()));
+                message
+                    .properties_mut_unchecked()
+                    .set_unchecked(name, Value::String(value.into()));
             }
         }
         let envelope = Envelope::replying_to(stanza);
-        let cost =
-            Cost { bytes: message.size() + envelope.size(), is_async_send: true, has_no_timeout: true };
+        let cost = Cost {
+            bytes: message.size() + envelope.size(),
+            is_async_send: true,
+            has_no_timeout: true,
+        };
         // The client does not wait for a confirmation, so a timeout would lose the message.
-        let receipt = self.login.upstream.send(message, None, Some(SendMessage::NO_TIMEOUT));
+        let receipt = self
+            .login
+            .upstream
+            .send(message, None, Some(SendMessage::NO_TIMEOUT));
         driver.track(Request::Message { envelope, topic }, receipt, cost);
         Ok(())
     }
 
     /// Returns the payload of the result of an `iq` stanza.
     fn query(&self, stanza: &Element<'_>, to: Address<'_>) -> Result<String, Rejection> {
-        let namespace = stanza.children.first().map_or("", |child| &*child.namespace);
+        let namespace = stanza
+            .children
+            .first()
+            .map_or("", |child| &*child.namespace);
         match (stanza.attribute("", "type"), namespace) {
             // A client pings its own nickname to find out whether it is still in a room.
-            (Some("get"), PING) if !to.resource.is_empty() && !self.subscriptions.contains_key(to.bare) => {
-                Err(Rejection::new("not-acceptable", "the client is not in this room"))
+            (Some("get"), PING)
+                if !to.resource.is_empty() && !self.subscriptions.contains_key(to.bare) =>
+            {
+                Err(Rejection::new(
+                    "not-acceptable",
+                    "the client is not in this room",
+                ))
             }
             (Some("get"), PING) | (Some("set"), SESSION) => Ok(String::new()),
             (Some("get"), ROSTER | DISCO_ITEMS) => Ok(empty("query", namespace)),
@@ -173,7 +229,10 @@ impl Session {
                     Ok(describe(Entity::Room))
                 }
             }
-            _ => Err(Rejection::new("service-unavailable", "the request is not supported")),
+            _ => Err(Rejection::new(
+                "service-unavailable",
+                "the request is not supported",
+            )),
         }
     }
 
@@ -189,13 +248,21 @@ impl Session {
                 return self.subscribe(INBOX, own).await;
             }
             None if stanza.child(MUC, "x").is_some() => {
-                if let Some(rejection) = self.subscribe(to.bare, to.topic(&self.login.domain)).await? {
+                if let Some(rejection) = self
+                    .subscribe(to.bare, to.topic(&self.login.domain))
+                    .await?
+                {
                     return Ok(Some(rejection));
                 }
                 // The nickname is always the user name, so that nobody can speak as somebody else.
                 let Login { name, address, .. } = &self.login;
                 let occupant = format!("{}/{name}", to.bare);
-                encoder.joined(&occupant, address, stanza.attribute("", "id"), to.resource != &**name);
+                encoder.joined(
+                    &occupant,
+                    address,
+                    stanza.attribute("", "id"),
+                    to.resource != &**name,
+                );
                 encoder.subject(to.bare, address);
             }
             // The broker does not relay statuses such as "away".
@@ -208,7 +275,10 @@ impl Session {
                 }
             }
             Some(_) => {
-                return Ok(Some(Rejection::new("feature-not-implemented", "the broker keeps no contacts")));
+                return Ok(Some(Rejection::new(
+                    "feature-not-implemented",
+                    "the broker keeps no contacts",
+                )));
             }
         }
         Ok(None)
@@ -234,7 +304,10 @@ impl Session {
             subscription,
             session: Upstream::SESSION,
             destination,
-            credit: Credit::Window { prefetch: PREFETCH, extension: Some(0) },
+            credit: Credit::Window {
+                prefetch: PREFETCH,
+                extension: Some(0),
+            },
             is_default_credit: true,
             selector: None,
             is_exclusive: false,
@@ -256,16 +329,31 @@ impl Session {
     }
 
     fn close_subscription(&self, subscription: SubscriptionId) {
-        drop(self.login.upstream.submit(Command::CloseSubscription { subscription, last_delivered: 0 }));
+        drop(self.login.upstream.submit(Command::CloseSubscription {
+            subscription,
+            last_delivered: 0,
+        }));
     }
 
     /// Removes a subscription that has been closed, and tells the client that it has left the room.
-    fn forget(&mut self, subscription: SubscriptionId, reason: Option<&str>, encoder: &mut Encoder) {
-        let Some(room) = self.rooms.remove(&subscription) else { return };
+    fn forget(
+        &mut self,
+        subscription: SubscriptionId,
+        reason: Option<&str>,
+        encoder: &mut Encoder,
+    ) {
+        let Some(room) = self.rooms.remove(&subscription) else {
+            return;
+        };
         self.subscriptions.remove(&room);
-        self.waiting.retain(|dispatch| dispatch.subscription != subscription);
+        self.waiting
+            .retain(|dispatch| dispatch.subscription != subscription);
         if &*room != INBOX {
-            encoder.left(&format!("{room}/{}", self.login.name), &self.login.address, reason);
+            encoder.left(
+                &format!("{room}/{}", self.login.name),
+                &self.login.address,
+                reason,
+            );
         }
     }
 
@@ -285,9 +373,16 @@ impl Session {
     pub(crate) fn receive(&mut self, inbound: Inbound, encoder: &mut Encoder) -> Result {
         match inbound {
             Inbound::Dispatch(batch) => {
-                self.waiting.extend(batch.into_iter().filter(|it| self.rooms.contains_key(&it.subscription)));
+                self.waiting.extend(
+                    batch
+                        .into_iter()
+                        .filter(|it| self.rooms.contains_key(&it.subscription)),
+                );
             }
-            Inbound::Event(Event::SubscriptionEnded { subscription, error }) => {
+            Inbound::Event(Event::SubscriptionEnded {
+                subscription,
+                error,
+            }) => {
                 self.forget(subscription, Some(&error.to_string()), encoder);
             }
             Inbound::Event(Event::ConnectionLost { error } | Event::CommandFailed { error }) => {
@@ -306,23 +401,40 @@ impl Session {
             && !writer.is_waiting_for_memory()
             && let Some(dispatch) = self.waiting.front()
         {
-            let Some(kind) = self.encode(dispatch, encoder, writer) else { return };
+            let Some(kind) = self.encode(dispatch, encoder, writer) else {
+                return;
+            };
             let (subscription, number) = (dispatch.subscription, dispatch.number);
-            let ack = Ack { subscription, first: number, last: number, kind, transaction: None };
+            let ack = Ack {
+                subscription,
+                first: number,
+                last: number,
+                kind,
+                transaction: None,
+            };
             self.login.upstream.submit_oneway(Command::Acknowledge(ack));
             self.waiting.pop_front();
         }
     }
 
     /// Returns how to acknowledge the delivery, or `None` if it must wait for memory.
-    fn encode(&self, dispatch: &Dispatch, encoder: &mut Encoder, writer: &mut Writer) -> Option<AckKind> {
+    fn encode(
+        &self,
+        dispatch: &Dispatch,
+        encoder: &mut Encoder,
+        writer: &mut Writer,
+    ) -> Option<AckKind> {
         let (message, room) = (&*dispatch.message, &*self.rooms[&dispatch.subscription]);
         if message.headers().is_expired(self.login.upstream.now()) {
             return Some(AckKind::Expired);
         }
         let (_, body) = encode_body(message.body());
         let Ok(text) = str::from_utf8(&body) else {
-            let topic = message.headers().destination.as_ref().map(ToString::to_string);
+            let topic = message
+                .headers()
+                .destination
+                .as_ref()
+                .map(ToString::to_string);
             DiscardReason::Undeliverable.record(topic.unwrap_or_default(), 1);
             return Some(AckKind::Individual);
         };
@@ -335,7 +447,13 @@ impl Session {
         } else {
             ("groupchat", format!("{room}/{sender}"))
         };
-        encoder.message(kind, &from, &self.login.address, attribute(message, "XMPPID"), text);
+        encoder.message(
+            kind,
+            &from,
+            &self.login.address,
+            attribute(message, "XMPPID"),
+            text,
+        );
         Some(AckKind::Individual)
     }
 

@@ -30,32 +30,53 @@ pub(crate) struct Backup {
 impl Backup {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         if self.file == Path::new("-") {
-            ensure!(!io::stdout().is_terminal(), "a backup is binary; redirect the output or name a file");
+            ensure!(
+                !io::stdout().is_terminal(),
+                "a backup is binary; redirect the output or name a file"
+            );
             return download(self.endpoint.client()?, io::stdout().lock());
         }
         let (name, path) = (self.file.display(), std::path::absolute(&self.file)?);
         if let Ok(existing) = path.symlink_metadata() {
-            ensure!(existing.is_file(), "cannot back up to {name}: it is not a regular file");
+            ensure!(
+                existing.is_file(),
+                "cannot back up to {name}: it is not a regular file"
+            );
             terminal.confirm(&format!("overwrite {name}"))?;
         }
         // This may prompt for a password, so it precedes the signal handlers.
         let api = self.endpoint.client()?;
         // A failed backup must not replace an earlier one.
-        let (directory, failure) = (path.parent().unwrap_or(&path), || format!("cannot write {name}"));
+        let (directory, failure) = (path.parent().unwrap_or(&path), || {
+            format!("cannot write {name}")
+        });
         let mut temporary = temporary_file(directory, terminal).with_context(failure)?;
         download(api, &mut temporary).with_context(|| format!("cannot back up to {name}"))?;
         temporary.as_file().sync_all().with_context(failure)?;
-        let bytes = temporary.persist(&path).with_context(failure)?.metadata()?.len();
+        let bytes = temporary
+            .persist(&path)
+            .with_context(failure)?
+            .metadata()?
+            .len();
         Disk.sync_directory(directory).with_context(failure)?;
-        terminal.print(&json!({ "bytes": bytes }), format!("Wrote a backup of {bytes} bytes to {name}."))
+        terminal.print(
+            &json!({ "bytes": bytes }),
+            format!("Wrote a backup of {bytes} bytes to {name}."),
+        )
     }
 }
 
 /// Copies a backup to `output`, and checks that it is complete.
 fn download(api: Api, output: impl Write) -> Result<()> {
-    let body = api.with_silence_limit().request(Method::POST, "backup", Vec::<u8>::new())?;
+    let body = api
+        .with_silence_limit()
+        .request(Method::POST, "backup", Vec::<u8>::new())?;
     let input = progress("Backing up", body.content_length()).wrap_read(body.into_reader());
-    let mut tee = Tee { input, output, output_error: None };
+    let mut tee = Tee {
+        input,
+        output,
+        output_error: None,
+    };
     let checked = backup::check(&mut tee);
     if let Some(error) = tee.output_error {
         return Err(error.into());
@@ -100,7 +121,9 @@ pub(crate) struct Restore {
 
 impl Restore {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
-        let (directory, failure) = (self.directory()?, || format!("cannot restore {}", self.file.display()));
+        let (directory, failure) = (self.directory()?, || {
+            format!("cannot restore {}", self.file.display())
+        });
         let (input, length): (Box<dyn Read>, _) = if self.file == Path::new("-") {
             (Box::new(io::stdin()), None)
         } else {
@@ -111,15 +134,22 @@ impl Restore {
         #[cfg(unix)]
         check_owner(&directory).with_context(failure)?;
         // A store that has lost its checkpoint can still be repaired.
-        if store_directories(&directory).iter().any(|it| Disk.list(it).is_ok_and(|files| !files.is_empty())) {
+        if store_directories(&directory)
+            .iter()
+            .any(|it| Disk.list(it).is_ok_and(|files| !files.is_empty()))
+        {
             terminal.confirm(&format!("replace all messages in {}", directory.display()))?;
         }
         let files: Arc<dyn FileSystem> = Arc::new(Disk);
         let input = BufReader::new(progress("Restoring", length).wrap_read(input));
-        let messages = corriere_broker_journal::restore(&files, input, &directory).with_context(failure)?;
+        let messages =
+            corriere_broker_journal::restore(&files, input, &directory).with_context(failure)?;
         terminal.print(
             &json!({ "messages": messages, "directory": directory }),
-            format!("Restored {messages} stored message(s) to {}.", directory.display()),
+            format!(
+                "Restored {messages} stored message(s) to {}.",
+                directory.display()
+            ),
         )
     }
 
@@ -133,7 +163,9 @@ impl Restore {
             broker.store.url.is_none(),
             "`broker.store.url` is set, so the messages are in a database; restore it with the database's own tools"
         );
-        let directory = broker.data_directory.context("`broker.data_directory` is not set")?;
+        let directory = broker
+            .data_directory
+            .context("`broker.data_directory` is not set")?;
         let directory = std::path::absolute(directory.value)?;
         // `corriere store` takes the store itself, and no broker would read a store inside it.
         ensure!(
@@ -151,9 +183,12 @@ fn check_owner(store: &Path) -> Result<()> {
     use std::os::unix::fs::MetadataExt;
 
     // The store's own directory is missing after a disk has been replaced.
-    let Some(directory) = store.ancestors().take(2).find(|it| it.is_dir()) else { return Ok(()) };
+    let Some(directory) = store.ancestors().take(2).find(|it| it.is_dir()) else {
+        return Ok(());
+    };
     let (name, owner) = (directory.display(), directory.metadata()?.uid());
-    let probe = tempfile::tempfile_in(directory).with_context(|| format!("cannot write to {name}"))?;
+    let probe =
+        tempfile::tempfile_in(directory).with_context(|| format!("cannot write to {name}"))?;
     ensure!(
         owner == 0 || probe.metadata()?.uid() != 0,
         "{name} belongs to user {owner}, who could not open root's files; run the restore as that user; \

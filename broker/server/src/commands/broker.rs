@@ -71,7 +71,9 @@ impl Options {
         #[cfg(unix)]
         let _hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup())?;
         LogWriter::capture_panics();
-        let log = tracing_subscriber::fmt::layer().with_writer(|| LogWriter).log_internal_errors(false);
+        let log = tracing_subscriber::fmt::layer()
+            .with_writer(|| LogWriter)
+            .log_internal_errors(false);
         let log = if terminal.json {
             log.json().flatten_event(true).boxed()
         } else {
@@ -85,7 +87,14 @@ impl Options {
             // Raft logs every retry. The replication crate reports the same problems at a limited rate.
             ("openraft", LevelFilter::OFF),
             // The server reports its own start and stop. Operators do not know that it is an application inside.
-            ("corriere_container", if warns { LevelFilter::WARN } else { LevelFilter::OFF }),
+            (
+                "corriere_container",
+                if warns {
+                    LevelFilter::WARN
+                } else {
+                    LevelFilter::OFF
+                },
+            ),
         ] {
             if !filter.iter().any(|(target, _)| target.starts_with(quiet)) {
                 filter = filter.with_target(quiet, level);
@@ -110,7 +119,9 @@ impl Options {
         let report = builder.check()?;
         let notices: Vec<_> = report.notices.iter().map(ToString::to_string).collect();
         let settings = report.configuration.to_string();
-        let comments = notices.iter().fold(String::new(), |text, notice| text + "# " + notice + "\n");
+        let comments = notices
+            .iter()
+            .fold(String::new(), |text, notice| text + "# " + notice + "\n");
         terminal.print(
             &json!({ "valid": true, "configuration": settings, "notices": notices }),
             format!("{settings}\n{comments}# The configuration is valid."),
@@ -125,7 +136,10 @@ impl Options {
             document.set("broker.listen", vec!["tcp://127.0.0.1:61616"]);
         }
         if self.admin.is_some() || !document.contains(&["broker", "admin"]) {
-            document.set("broker.admin", self.admin.as_deref().unwrap_or("127.0.0.1:8161"));
+            document.set(
+                "broker.admin",
+                self.admin.as_deref().unwrap_or("127.0.0.1:8161"),
+            );
         }
         if self.standby {
             document.set("broker.standby", true);
@@ -138,10 +152,16 @@ impl Options {
         }
         #[cfg(feature = "replication")]
         {
-            let Certificates { cluster_cert, cluster_key, cluster_ca } = self.certificates;
-            for (key, path) in
-                [("certificate", cluster_cert), ("private_key", cluster_key), ("ca", cluster_ca)]
-            {
+            let Certificates {
+                cluster_cert,
+                cluster_key,
+                cluster_ca,
+            } = self.certificates;
+            for (key, path) in [
+                ("certificate", cluster_cert),
+                ("private_key", cluster_key),
+                ("ca", cluster_ca),
+            ] {
                 if let Some(path) = path {
                     document.set(format!("broker.replication.{key}"), path.as_path());
                 }
@@ -154,9 +174,15 @@ impl Options {
         );
         let has_directory = document.contains(&["broker", "data_directory"]);
         if self.in_memory {
-            ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
+            ensure!(
+                !has_directory,
+                "--in-memory conflicts with the configured `broker.data_directory`"
+            );
             let has_database = document.contains(&["broker", "store", "url"]);
-            ensure!(!has_database, "--in-memory conflicts with the configured `broker.store.url`");
+            ensure!(
+                !has_database,
+                "--in-memory conflicts with the configured `broker.store.url`"
+            );
             if document.contains(&["data_sources"]) {
                 document.set("broker.persistent", false);
             }
@@ -172,16 +198,24 @@ pub(super) fn load_configuration(file: Option<&Path>) -> Result<Document> {
     // Unlike an application, the server ignores `./config.toml`, which usually belongs to one of its clients.
     Ok(match file {
         Some(path) => Document::from_file(path)?,
-        None => Document::new().with_environment(std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
-        })),
+        None => {
+            Document::new().with_environment(std::env::vars_os().filter_map(|(name, value)| {
+                Some((
+                    name.into_string().ok()?,
+                    value.to_string_lossy().into_owned(),
+                ))
+            }))
+        }
     })
 }
 
 /// Applies `--data`, or its default if no directory is configured.
 pub(super) fn set_data_directory(document: &mut Document, data: Option<&str>) -> Result<()> {
     if data.is_some() || !document.contains(&["broker", "data_directory"]) {
-        document.set("broker.data_directory", std::path::absolute(data.unwrap_or("data"))?.as_path());
+        document.set(
+            "broker.data_directory",
+            std::path::absolute(data.unwrap_or("data"))?.as_path(),
+        );
     }
     Ok(())
 }

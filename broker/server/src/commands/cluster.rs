@@ -29,7 +29,12 @@ pub(crate) struct Options {
     #[command(subcommand)]
     action: Option<Action>,
     /// Replication address of any member; may be repeated.
-    #[arg(long, global = true, value_name = "HOST:PORT", help_heading = "Cluster")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "HOST:PORT",
+        help_heading = "Cluster"
+    )]
     address: Vec<String>,
     /// A member's configuration file, which supplies the addresses and certificates that are not given as options.
     #[arg(
@@ -97,12 +102,18 @@ impl Options {
             Action::Add { member } => {
                 let name = member.name.clone();
                 self.client()?.add(member).await?;
-                terminal.print(&json!({ "added": name }), format!("Added member {name}. Start it now."))
+                terminal.print(
+                    &json!({ "added": name }),
+                    format!("Added member {name}. Start it now."),
+                )
             }
             Action::Remove { name } => {
                 terminal.confirm(&format!("remove member {name}"))?;
                 self.client()?.remove(&name).await?;
-                terminal.print(&json!({ "removed": name }), format!("Removed member {name}. Stop it now."))
+                terminal.print(
+                    &json!({ "removed": name }),
+                    format!("Removed member {name}. Stop it now."),
+                )
             }
             Action::Transfer { name } => {
                 self.client()?.transfer(name.as_deref()).await?;
@@ -114,7 +125,8 @@ impl Options {
                     dir.display()
                 ))?;
                 let others =
-                    corriere_broker_replication::promote(Arc::new(Disk), JournalOptions::new(dir)).await?;
+                    corriere_broker_replication::promote(Arc::new(Disk), JournalOptions::new(dir))
+                        .await?;
                 let text = format!(
                     "Promoted the member. Start it now. The other former members join when their directories have \
                      been moved away: {}.",
@@ -126,16 +138,27 @@ impl Options {
     }
 
     fn client(self) -> Result<ClusterClient> {
-        let (mut addresses, Certificates { mut cluster_cert, mut cluster_key, mut cluster_ca }) =
-            (self.address, self.certificates);
+        let (
+            mut addresses,
+            Certificates {
+                mut cluster_cert,
+                mut cluster_key,
+                mut cluster_ca,
+            },
+        ) = (self.address, self.certificates);
         if let Some(path) = &self.config
-            && let Some(settings) =
-                EmbeddedBrokerConfig::of(&Document::from_file(path)?.read(&[])?).and_then(|it| it.replication)
+            && let Some(settings) = EmbeddedBrokerConfig::of(&Document::from_file(path)?.read(&[])?)
+                .and_then(|it| it.replication)
         {
             let settings = settings.value;
             if addresses.is_empty() {
                 for member in &settings.members {
-                    addresses.push(member.parse::<Member>().context("`broker.replication.members`")?.address);
+                    addresses.push(
+                        member
+                            .parse::<Member>()
+                            .context("`broker.replication.members`")?
+                            .address,
+                    );
                 }
             }
             if cluster_cert.is_none() {
@@ -147,7 +170,10 @@ impl Options {
             !addresses.is_empty(),
             "pass --address, or --config with a file that has `[broker.replication]`"
         );
-        Ok(ClusterClient::new(addresses, member::tls(cluster_cert, cluster_key, cluster_ca)?))
+        Ok(ClusterClient::new(
+            addresses,
+            member::tls(cluster_cert, cluster_key, cluster_ca)?,
+        ))
     }
 }
 
@@ -162,7 +188,13 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
             (false, false) => "unknown",
         };
         let lag = it.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string());
-        vec![it.name.clone(), it.address.clone(), it.role.to_string(), state.to_owned(), lag]
+        vec![
+            it.name.clone(),
+            it.address.clone(),
+            it.role.to_string(),
+            state.to_owned(),
+            lag,
+        ]
     };
     if terminal.json {
         terminal.print(&status, "")?;
@@ -176,12 +208,17 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
                 status.node, status.applied
             )
         }
-        Condition::NoLeader => "the member that was asked has no contact with the leader".to_owned(),
+        Condition::NoLeader => {
+            "the member that was asked has no contact with the leader".to_owned()
+        }
         Condition::CatchingUp => {
             "the member that was asked has not caught up; stop no other member".to_owned()
         }
         Condition::Degraded => {
-            let behind = status.members.iter().filter(|it| !it.is_caught_up || it.is_damaged);
+            let behind = status
+                .members
+                .iter()
+                .filter(|it| !it.is_caught_up || it.is_damaged);
             let names: Vec<_> = behind.map(|it| format!("member `{}`", it.name)).collect();
             return Err(Degraded(format!("behind or damaged: {}", names.join(", "))).into());
         }

@@ -57,26 +57,50 @@ impl Queues {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let (name, is_paused) = match self.action {
             None => return run("queue", None, self.endpoint, terminal),
-            Some(QueueAction::Common(action)) => return run("queue", Some(action), self.endpoint, terminal),
+            Some(QueueAction::Common(action)) => {
+                return run("queue", Some(action), self.endpoint, terminal);
+            }
             Some(QueueAction::Pause(queue)) => (queue.name, true),
             Some(QueueAction::Resume(queue)) => (queue.name, false),
         };
-        let (operation, verb) = if is_paused { ("pause", "Paused") } else { ("resume", "Resumed") };
+        let (operation, verb) = if is_paused {
+            ("pause", "Paused")
+        } else {
+            ("resume", "Resumed")
+        };
         let api = self.endpoint.client()?.with_silence_limit();
-        api.request(Method::POST, &format!("{}/{operation}", queue_path(&name)?), "")?;
-        terminal.print(&json!({ "name": name, "paused": is_paused }), format!("{verb} queue {name}."))
+        api.request(
+            Method::POST,
+            &format!("{}/{operation}", queue_path(&name)?),
+            "",
+        )?;
+        terminal.print(
+            &json!({ "name": name, "paused": is_paused }),
+            format!("{verb} queue {name}."),
+        )
     }
 }
 
 fn run(kind: &str, action: Option<Action>, endpoint: Endpoint, terminal: Terminal) -> Result<()> {
     match action {
-        None => Manage::<DestinationName> { action: None, endpoint }.run(kind, terminal),
-        Some(Action::Manage(action)) => Manage { action: Some(action), endpoint }.run(kind, terminal),
+        None => Manage::<DestinationName> {
+            action: None,
+            endpoint,
+        }
+        .run(kind, terminal),
+        Some(Action::Manage(action)) => Manage {
+            action: Some(action),
+            endpoint,
+        }
+        .run(kind, terminal),
         Some(Action::Show(destination)) => show(kind, &destination.name, &endpoint, terminal),
         Some(Action::Create(DestinationName { name })) => {
             let api = endpoint.client()?.with_silence_limit();
             api.request(Method::PUT, &format!("{kind}s/{}", encode(&name)), "")?;
-            terminal.print(&json!({ "created": name }), format!("The {kind} {name} exists."))
+            terminal.print(
+                &json!({ "created": name }),
+                format!("The {kind} {name} exists."),
+            )
         }
     }
 }
@@ -87,10 +111,23 @@ fn show(kind: &str, name: &str, endpoint: &Endpoint, terminal: Terminal) -> Resu
     let (counts, rates) = (&info.counts, &info.rates);
     let mut facts = vec![
         ("Name", info.name.clone()),
-        ("Pending", format!("{} ({} in flight)", counts.pending, counts.in_flight)),
-        ("Oldest message", info.oldest_message_age_seconds.map_or_else(|| "none".to_owned(), duration)),
-        ("Enqueued", format!("{} ({:.0}/s)", counts.enqueued, rates.enqueued)),
-        ("Acknowledged", format!("{} ({:.0}/s)", counts.acknowledged, rates.acknowledged)),
+        (
+            "Pending",
+            format!("{} ({} in flight)", counts.pending, counts.in_flight),
+        ),
+        (
+            "Oldest message",
+            info.oldest_message_age_seconds
+                .map_or_else(|| "none".to_owned(), duration),
+        ),
+        (
+            "Enqueued",
+            format!("{} ({:.0}/s)", counts.enqueued, rates.enqueued),
+        ),
+        (
+            "Acknowledged",
+            format!("{} ({:.0}/s)", counts.acknowledged, rates.acknowledged),
+        ),
         ("Redelivered", counts.redelivered.to_string()),
         ("Dead-lettered", counts.dead_lettered.to_string()),
         ("Expired", counts.expired.to_string()),
@@ -100,7 +137,10 @@ fn show(kind: &str, name: &str, endpoint: &Endpoint, terminal: Terminal) -> Resu
         ("Consumers", info.consumers.to_string()),
     ];
     for stall in &info.stalls {
-        facts.push(("Stalled by", format!("{}: {}", stall.reason.as_str(), stall.detail)));
+        facts.push((
+            "Stalled by",
+            format!("{}: {}", stall.reason.as_str(), stall.detail),
+        ));
     }
     let mut text = fact_lines(&facts);
     if info.consumers > 0 && !terminal.json {

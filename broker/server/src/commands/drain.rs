@@ -36,14 +36,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SURVEY_FAILURE: &str = "cannot read ActiveMQ's advisories";
 const RESUME_WARNING: &str = "Corriere is not empty. If an earlier drain was interrupted, its last batch arrives twice \
     unless Corriere still has the duplicate ids; see `broker.duplicate_id_window` and `broker.duplicate_id_cache_size`";
-const SCHEDULE_WARNING: &str =
-    "a scheduled message that comes due while it is being moved, or during an interruption, can arrive twice";
+const SCHEDULE_WARNING: &str = "a scheduled message that comes due while it is being moved, or during an interruption, can arrive twice";
 /// What the drain can neither move nor count.
 pub(super) const NEVER_MOVED: &str = "the drain does not move retained messages (of MQTT or of a \
     `subscriptionRecoveryPolicy`), MQTT sessions and wills, the messages of temporary queues and non-durable \
     subscribers, delivery counts, the pauses of queues, or the remembered selectors of virtual topics";
-const SELECTION_WARNING: &str =
-    "--queue leaves all other queues, the durable subscriptions and the scheduled messages on ActiveMQ";
+const SELECTION_WARNING: &str = "--queue leaves all other queues, the durable subscriptions and the scheduled messages on ActiveMQ";
 const MAX_JOBS_PER_IMPORT: usize = 1_000;
 /// The prefix of the durable subscriptions that ActiveMQ's network connectors create.
 const NETWORK_SUBSCRIPTION_PREFIX: &str = "NC-DS_";
@@ -57,13 +55,29 @@ pub(crate) struct Options {
     #[arg(long, value_name = "URL", help_heading = "Backlog")]
     drain: Option<String>,
     /// User name on ActiveMQ. The password is read from the `ACTIVEMQ_PASSWORD` variable, or from the terminal.
-    #[arg(long, value_name = "USER", requires = "drain", help_heading = "Backlog")]
+    #[arg(
+        long,
+        value_name = "USER",
+        requires = "drain",
+        help_heading = "Backlog"
+    )]
     drain_user: Option<String>,
     /// Stop if Corriere does not confirm a batch of messages within this time.
-    #[arg(long, value_name = "SECONDS", default_value = "60", requires = "drain", help_heading = "Backlog")]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value = "60",
+        requires = "drain",
+        help_heading = "Backlog"
+    )]
     drain_timeout: NonZeroU32,
     /// Move only this queue, and no subscriptions or scheduled messages. Can be repeated.
-    #[arg(long, value_name = "NAME", requires = "drain", help_heading = "Backlog")]
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "drain",
+        help_heading = "Backlog"
+    )]
     queue: Vec<String>,
     #[command(flatten)]
     endpoint: Endpoint,
@@ -72,7 +86,10 @@ pub(crate) struct Options {
 impl Options {
     #[tokio::main]
     pub(crate) async fn run(self, terminal: Terminal) -> Result<()> {
-        let url = self.drain.as_deref().context("pass the URL of ActiveMQ with --drain")?;
+        let url = self
+            .drain
+            .as_deref()
+            .context("pass the URL of ActiveMQ with --drain")?;
         let mut factory = ConnectionFactory::from_url(url)?;
         if let Some(user) = &self.drain_user {
             factory = factory.with_credentials(user, &password(user)?);
@@ -82,8 +99,10 @@ impl Options {
         }
         let (address, _) = split_options(url);
         let source = Source::new(address, factory.connect_options())?;
-        let api =
-            self.endpoint.client()?.with_timeout(Duration::from_secs(u64::from(self.drain_timeout.get())));
+        let api = self
+            .endpoint
+            .client()?
+            .with_timeout(Duration::from_secs(u64::from(self.drain_timeout.get())));
         // An empty import checks the login and the permission before ActiveMQ is touched.
         import(&api, None, Vec::new())?;
         let overview: Overview = api.get("overview")?;
@@ -112,8 +131,9 @@ impl Options {
         }
         terminal.warn(NEVER_MOVED);
         let target = api.url();
-        terminal
-            .confirm(&format!("remove the messages from {address} and add them to Corriere at {target}"))?;
+        terminal.confirm(&format!(
+            "remove the messages from {address} and add them to Corriere at {target}"
+        ))?;
 
         let bar = progress("Draining", None);
         let mut drain = Drain {
@@ -127,10 +147,17 @@ impl Options {
         };
         let result = Box::pin(drain.run()).await;
         drain.bar.finish_and_clear();
-        let rows: Vec<Row> =
-            drain.rows.into_values().filter(|it| it.moved > 0 || it.left_behind.is_some()).collect();
+        let rows: Vec<Row> = drain
+            .rows
+            .into_values()
+            .filter(|it| it.moved > 0 || it.left_behind.is_some())
+            .collect();
         terminal.table(&rows, &["SOURCE", "MOVED", "LEFT BEHIND"], |row| {
-            vec![row.source.clone(), row.moved.to_string(), row.left_behind.clone().unwrap_or_default()]
+            vec![
+                row.source.clone(),
+                row.moved.to_string(),
+                row.left_behind.clone().unwrap_or_default(),
+            ]
         })?;
         for (part, advice) in &drain.not_copied {
             terminal.warn(&format!(
@@ -151,14 +178,22 @@ fn password(user: &str) -> Result<String> {
     if let Ok(password) = std::env::var("ACTIVEMQ_PASSWORD") {
         return Ok(password);
     }
-    ensure!(io::stderr().is_terminal(), "user `{user}` needs a password: set ACTIVEMQ_PASSWORD");
-    Ok(rpassword::prompt_password(format!("Password for {user} on ActiveMQ: "))?)
+    ensure!(
+        io::stderr().is_terminal(),
+        "user `{user}` needs a password: set ACTIVEMQ_PASSWORD"
+    );
+    Ok(rpassword::prompt_password(format!(
+        "Password for {user} on ActiveMQ: "
+    ))?)
 }
 
 /// Returns the job id and the timestamp, which a job shares with its delivery. The id alone is not enough, because
 /// ActiveMQ can reuse it, and applications can copy it to other messages.
 fn job_key(message: &Message) -> Option<(String, u64)> {
-    match (message.property::<String>(JOB_ID), message.headers().timestamp.0) {
+    match (
+        message.property::<String>(JOB_ID),
+        message.headers().timestamp.0,
+    ) {
         (Ok(Some(id)), timestamp) if timestamp > 0 => Some((id, timestamp)),
         _ => None,
     }
@@ -241,8 +276,9 @@ impl Drain {
             }
         }
         for row in self.rows.values_mut().filter(|row| row.moved_in_pass) {
-            row.left_behind
-                .get_or_insert_with(|| "messages are still arriving: stop the producers".to_owned());
+            row.left_behind.get_or_insert_with(|| {
+                "messages are still arriving: stop the producers".to_owned()
+            });
         }
         Ok(())
     }
@@ -279,18 +315,26 @@ impl Drain {
             !self.only.is_empty(),
             "ActiveMQ does not list its queues: enable `advisorySupport`, or name each queue with --queue"
         );
-        Ok(Survey { time: Clock::system().now(), ..Survey::default() })
+        Ok(Survey {
+            time: Clock::system().now(),
+            ..Survey::default()
+        })
     }
 
     fn row(&mut self, part: &Part) -> &mut Row {
-        self.rows.entry(part.clone()).or_insert_with(|| Row { source: part.to_string(), ..Row::default() })
+        self.rows.entry(part.clone()).or_insert_with(|| Row {
+            source: part.to_string(),
+            ..Row::default()
+        })
     }
 
     /// Notes why `part` is incomplete. Fails instead if a broker is unreachable, because every other part would too.
     fn record(&mut self, part: &Part, result: Result<()>) -> Result<()> {
         let Err(error) = result else { return Ok(()) };
         let is_unreachable = match error.downcast_ref::<ProviderError>() {
-            Some(error) => error.ends_connection() || matches!(error, ProviderError::Unreachable { .. }),
+            Some(error) => {
+                error.ends_connection() || matches!(error, ProviderError::Unreachable { .. })
+            }
             None => error.is::<ureq::Error>(),
         };
         if is_unreachable {
@@ -303,7 +347,10 @@ impl Drain {
     async fn check_transactions(&self) -> Result<()> {
         let prepared = self.source.prepared_transactions().await?;
         if let Some(first) = prepared.first() {
-            bail!("{} prepared, such as {first}: let the transaction manager complete them", prepared.len());
+            bail!(
+                "{} prepared, such as {first}: let the transaction manager complete them",
+                prepared.len()
+            );
         }
         Ok(())
     }
@@ -317,20 +364,31 @@ impl Drain {
             !is_ambiguous,
             "the name is not valid Unicode: move the messages to another queue, and delete this one"
         );
-        let section = Record::Queue { name: str::to_owned(name), paused: false };
+        let section = Record::Queue {
+            name: str::to_owned(name),
+            paused: false,
+        };
         let mut reader = self.source.queue(name).await?;
         let result = match Destination::queue(name) {
             // A wildcard consumer leaves an empty queue with such a name, but a producer can also send to one.
             _ if is_pattern(name) => {
-                expect_empty(&mut reader, "the name is a wildcard, and it or a matching queue has messages")
-                    .await
+                expect_empty(
+                    &mut reader,
+                    "the name is a wildcard, and it or a matching queue has messages",
+                )
+                .await
             }
             Ok(queue) if queue.name() == &**name => {
-                if survey.consumed.iter().any(|consumed| consumed.includes(&queue)) {
+                if survey
+                    .consumed
+                    .iter()
+                    .any(|consumed| consumed.includes(&queue))
+                {
                     self.create(&part, &section)?;
                     expect_empty(&mut reader, "the queue has active consumers").await
                 } else {
-                    self.move_messages(&mut reader, &part, &section, survey.time).await
+                    self.move_messages(&mut reader, &part, &section, survey.time)
+                        .await
                 }
             }
             _ => {
@@ -356,10 +414,20 @@ impl Drain {
         Ok(())
     }
 
-    async fn move_subscription(&mut self, subscription: &Subscription, survey: &Survey) -> Result<()> {
+    async fn move_subscription(
+        &mut self,
+        subscription: &Subscription,
+        survey: &Survey,
+    ) -> Result<()> {
         // A connector with link stealing would disconnect the client instead of rejecting the login.
-        ensure!(!survey.client_ids.contains(&subscription.client_id), "the subscriber is connected");
-        let selector = subscription.selector.as_deref().filter(|selector| !selector.trim().is_empty());
+        ensure!(
+            !survey.client_ids.contains(&subscription.client_id),
+            "the subscriber is connected"
+        );
+        let selector = subscription
+            .selector
+            .as_deref()
+            .filter(|selector| !selector.trim().is_empty());
         // Half of a surrogate pair is read as U+FFFD. ActiveMQ would take that for a changed subscription, and empty it.
         let settings = [
             &*subscription.client_id,
@@ -368,7 +436,9 @@ impl Drain {
             selector.unwrap_or_default(),
         ];
         ensure!(
-            !settings.iter().any(|text| text.contains(char::REPLACEMENT_CHARACTER)),
+            !settings
+                .iter()
+                .any(|text| text.contains(char::REPLACEMENT_CHARACTER)),
             "a name or the selector is not valid Unicode: let the subscriber receive its messages and unsubscribe"
         );
         let section = Record::Subscription(SubscriptionDefinition {
@@ -382,13 +452,29 @@ impl Drain {
         let part = Part::Subscription(subscription.clone());
         let result = if subscription.name.starts_with(NETWORK_SUBSCRIPTION_PREFIX) {
             let advice = "replace its network connector with a bridge";
-            self.skip(&mut reader, part, "a network connector has not forwarded its messages", advice).await
-        } else if MQTT_SUBSCRIPTION_PREFIXES.iter().any(|prefix| subscription.name.starts_with(*prefix)) {
+            self.skip(
+                &mut reader,
+                part,
+                "a network connector has not forwarded its messages",
+                advice,
+            )
+            .await
+        } else if MQTT_SUBSCRIPTION_PREFIXES
+            .iter()
+            .any(|prefix| subscription.name.starts_with(*prefix))
+        {
             // No MQTT client would read the copy, and it would collect messages forever.
             let advice = "its MQTT client gets nothing until it subscribes again";
-            self.skip(&mut reader, part, "an MQTT client has not received its messages", advice).await
+            self.skip(
+                &mut reader,
+                part,
+                "an MQTT client has not received its messages",
+                advice,
+            )
+            .await
         } else {
-            self.move_messages(&mut reader, &part, &section, survey.time).await
+            self.move_messages(&mut reader, &part, &section, survey.time)
+                .await
         };
         reader.close().await;
         result
@@ -445,8 +531,9 @@ impl Drain {
             }
             if !has_moved {
                 // The last messages may have expired.
-                let reason =
-                    omission.as_deref().unwrap_or("ActiveMQ does not dispatch the remaining messages");
+                let reason = omission
+                    .as_deref()
+                    .unwrap_or("ActiveMQ does not dispatch the remaining messages");
                 return expect_empty(reader, reason).await;
             }
         }
@@ -466,7 +553,9 @@ impl Drain {
     }
 
     async fn move_schedules(&mut self) -> Result<()> {
-        let Some(mut scheduler) = self.source.scheduler().await? else { return Ok(()) };
+        let Some(mut scheduler) = self.source.scheduler().await? else {
+            return Ok(());
+        };
         let mut omission = None;
         while let Some(batch) = scheduler.next_batch().await? {
             omission = omission.or(batch.omission);
@@ -478,9 +567,16 @@ impl Drain {
                 {
                     self.single_jobs.extend(job_key(&job.message));
                 }
-                let destination =
-                    job.message.headers().destination.as_ref().context("a job has no destination")?;
-                by_destination.entry(destination.to_string()).or_default().push(job);
+                let destination = job
+                    .message
+                    .headers()
+                    .destination
+                    .as_ref()
+                    .context("a job has no destination")?;
+                by_destination
+                    .entry(destination.to_string())
+                    .or_default()
+                    .push(job);
             }
             for (destination, mut jobs) in by_destination {
                 let section = Record::Scheduled { destination };
@@ -496,8 +592,13 @@ impl Drain {
             }
         }
         let left = scheduler.finish().await?;
-        let unlisted = "ActiveMQ does not list a job whose time to live has passed since it was sent";
-        ensure!(left == 0, "{left} job(s); {}", omission.as_deref().unwrap_or(unlisted));
+        let unlisted =
+            "ActiveMQ does not list a job whose time to live has passed since it was sent";
+        ensure!(
+            left == 0,
+            "{left} job(s); {}",
+            omission.as_deref().unwrap_or(unlisted)
+        );
         Ok(())
     }
 
@@ -508,7 +609,8 @@ impl Drain {
         (row.moved, row.moved_in_pass) = (row.moved + count, true);
         let status = format!("{} from {}", row.moved, row.source.escape_debug());
         self.bar.inc(count);
-        self.bar.set_message(format!("Moved {} messages, {status}", self.bar.position()));
+        self.bar
+            .set_message(format!("Moved {} messages, {status}", self.bar.position()));
         Ok(())
     }
 }
@@ -535,12 +637,25 @@ fn import(api: &Api, section: Option<&Record>, transfers: Vec<Transfer>) -> Resu
     if let Some(section) = section {
         add(section)?;
     }
-    for Transfer { duplicate_id, message } in transfers {
-        add(&Record::Transfer { duplicate_id, message: Box::new(MessageData::from(&message)) })?;
+    for Transfer {
+        duplicate_id,
+        message,
+    } in transfers
+    {
+        add(&Record::Transfer {
+            duplicate_id,
+            message: Box::new(MessageData::from(&message)),
+        })?;
     }
     add(&Record::End { messages })?;
-    let result: ImportResult =
-        parse(api.request(Method::POST, "import/declared", body).context("cannot import into Corriere")?)?;
-    ensure!(result.messages == messages, "Corriere has confirmed {} of {messages} messages", result.messages);
+    let result: ImportResult = parse(
+        api.request(Method::POST, "import/declared", body)
+            .context("cannot import into Corriere")?,
+    )?;
+    ensure!(
+        result.messages == messages,
+        "Corriere has confirmed {} of {messages} messages",
+        result.messages
+    );
     Ok(())
 }

@@ -35,10 +35,16 @@ impl Export {
         let name = self.file.display();
         let is_piped = self.file == Path::new("-");
         if !is_piped && let Ok(existing) = self.file.symlink_metadata() {
-            ensure!(existing.is_file(), "cannot export to {name}: it is not a regular file");
+            ensure!(
+                existing.is_file(),
+                "cannot export to {name}: it is not a regular file"
+            );
             terminal.confirm(&format!("overwrite {name}"))?;
         }
-        let path = format!("export?{}", query(&[("destination", self.destination.as_deref())]));
+        let path = format!(
+            "export?{}",
+            query(&[("destination", self.destination.as_deref())])
+        );
         let body = self.endpoint.client()?.request(Method::GET, &path, ())?;
         let contents = if is_piped {
             let mut out = io::stdout().lock();
@@ -48,7 +54,8 @@ impl Export {
         } else {
             let (contents, saved) = save(body.into_reader(), &self.file, terminal)
                 .with_context(|| format!("cannot export to {name}"))?;
-            let (messages, unreadable) = (contents.messages, contents.unreadable.values().sum::<u64>());
+            let (messages, unreadable) =
+                (contents.messages, contents.unreadable.values().sum::<u64>());
             terminal.print(
                 &json!({ "messages": messages, "unreadable": unreadable, "file": saved.display().to_string() }),
                 format!("Exported {messages} message(s) to {}.", saved.display()),
@@ -57,7 +64,9 @@ impl Export {
         };
         let mut problems = Vec::new();
         for (source, count) in &contents.unreadable {
-            problems.push(format!("the export lacks {count} unreadable message(s) of {source}"));
+            problems.push(format!(
+                "the export lacks {count} unreadable message(s) of {source}"
+            ));
         }
         if !contents.omissions.is_empty() {
             problems.push(format!(
@@ -85,10 +94,17 @@ fn save(export: impl Read, path: &Path, terminal: Terminal) -> Result<(Contents,
     let absolute = std::path::absolute(path)?;
     let directory = absolute.parent().unwrap_or(&absolute);
     let mut temporary = temporary_file(directory, terminal)?;
-    io::copy(&mut progress("Exporting", None).wrap_read(export), &mut temporary)?;
+    io::copy(
+        &mut progress("Exporting", None).wrap_read(export),
+        &mut temporary,
+    )?;
     let contents = verify(temporary.as_file())?;
     temporary.as_file().sync_all()?;
-    let path = if contents.unreadable.is_empty() { path.to_owned() } else { partial_name(path) };
+    let path = if contents.unreadable.is_empty() {
+        path.to_owned()
+    } else {
+        partial_name(path)
+    };
     temporary.persist(&path)?;
     Disk.sync_directory(directory)?;
     Ok((contents, path))
@@ -121,16 +137,27 @@ impl Import {
         let mut file = open_seekable(&self.file).with_context(failure)?;
         // An import is not atomic, so reject a corrupt file before the broker receives any part of it.
         for (source, count) in verify(&file).with_context(failure)?.unreadable {
-            terminal.warn(&format!("the export lacks {count} unreadable message(s) of {source}"));
+            terminal.warn(&format!(
+                "the export lacks {count} unreadable message(s) of {source}"
+            ));
         }
         file.rewind()?;
         let api = self.endpoint.client()?;
         // A rejected upload would appear as a broken pipe, so check the credentials with a small request.
         api.request(Method::GET, "overview", ())?;
-        let upload =
-            SendBody::from_owned_reader(progress("Importing", Some(file.metadata()?.len())).wrap_read(file));
-        let result: ImportResult = parse(api.request(Method::POST, "import", upload).with_context(failure)?)?;
-        let ImportResult { queues, subscriptions, messages, .. } = result;
+        let upload = SendBody::from_owned_reader(
+            progress("Importing", Some(file.metadata()?.len())).wrap_read(file),
+        );
+        let result: ImportResult = parse(
+            api.request(Method::POST, "import", upload)
+                .with_context(failure)?,
+        )?;
+        let ImportResult {
+            queues,
+            subscriptions,
+            messages,
+            ..
+        } = result;
         terminal.print(
             &result,
             format!(
@@ -153,13 +180,15 @@ fn open_seekable(path: &Path) -> Result<File> {
 /// Checks that `file` contains a complete export.
 fn verify(mut file: &File) -> Result<Contents> {
     file.rewind()?;
-    let reader = BufReader::new(progress("Verifying", Some(file.metadata()?.len())).wrap_read(file));
+    let reader =
+        BufReader::new(progress("Verifying", Some(file.metadata()?.len())).wrap_read(file));
     check_records(reader, &mut io::sink())
 }
 
 /// Copies an export from `reader` to `copy`, and checks that it is complete.
 fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents> {
-    let (mut count, mut omissions, mut unreadable) = (0, Vec::new(), BTreeMap::<String, u64>::new());
+    let (mut count, mut omissions, mut unreadable) =
+        (0, Vec::new(), BTreeMap::<String, u64>::new());
     for (line, number) in reader.lines().zip(1_u64..) {
         let line = line.context("cannot read the export")?;
         writeln!(copy, "{line}")?;
@@ -167,21 +196,32 @@ fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents
             .with_context(|| format!("line {number} is not a valid export record"))?
         {
             Record::Message(_) | Record::Retained { .. } | Record::Transfer { .. } => count += 1,
-            Record::Omitted { prepared_branches, mqtt_subscriptions } => {
+            Record::Omitted {
+                prepared_branches,
+                mqtt_subscriptions,
+            } => {
                 if prepared_branches > 0 {
                     omissions.push(format!("{prepared_branches} prepared XA branch(es)"));
                 }
                 if mqtt_subscriptions > 0 {
-                    omissions.push(format!("{mqtt_subscriptions} MQTT session(s) or shared subscription(s)"));
+                    omissions.push(format!(
+                        "{mqtt_subscriptions} MQTT session(s) or shared subscription(s)"
+                    ));
                 }
             }
-            Record::Unreadable { source, messages, .. } => *unreadable.entry(source).or_default() += messages,
+            Record::Unreadable {
+                source, messages, ..
+            } => *unreadable.entry(source).or_default() += messages,
             Record::End { messages } => {
                 ensure!(
                     messages == count,
                     "the export should contain {messages} messages but contains {count}"
                 );
-                return Ok(Contents { messages, omissions, unreadable });
+                return Ok(Contents {
+                    messages,
+                    omissions,
+                    unreadable,
+                });
             }
             _ => {}
         }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_broker_admin::model::{
-    BodyData, BrowsePage, BrowsedMessage, MessageData, ReceiveRequest, ReceiveResponse, SendRequest,
-    SendResponse, TypedValue,
+    BodyData, BrowsePage, BrowsedMessage, MessageData, ReceiveRequest, ReceiveResponse,
+    SendRequest, SendResponse, TypedValue,
 };
 use corriere_core::schedule::{CRON, DELAY};
 use serde_json::json;
@@ -80,16 +80,21 @@ fn parse_milliseconds(text: &str) -> Result<u64> {
         Err(_) => corriere_container::config::parse_duration(text)
             .context("expected a duration such as `500ms`, `30s`, `10m`, `1h30m` or `2d`")?,
     };
-    Ok(i64::try_from(duration.as_millis()).context("the duration is too long")?.cast_unsigned())
+    Ok(i64::try_from(duration.as_millis())
+        .context("the duration is too long")?
+        .cast_unsigned())
 }
 
 /// Opens `text`, `file` or else the standard input.
-pub(super) fn open_input<'a>(text: Option<&'a str>, file: Option<&Path>) -> Result<Box<dyn Read + 'a>> {
+pub(super) fn open_input<'a>(
+    text: Option<&'a str>,
+    file: Option<&Path>,
+) -> Result<Box<dyn Read + 'a>> {
     let input: Box<dyn Read + 'a> = match (text, file) {
         (Some(text), _) => Box::new(text.as_bytes()),
-        (None, Some(path)) if path != Path::new("-") => {
-            Box::new(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
-        }
+        (None, Some(path)) if path != Path::new("-") => Box::new(
+            std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
+        ),
         _ => Box::new(io::stdin()),
     };
     Ok(input)
@@ -98,23 +103,34 @@ pub(super) fn open_input<'a>(text: Option<&'a str>, file: Option<&Path>) -> Resu
 /// Reads the content of a body, which is Base64-encoded if `is_binary` is set.
 pub(super) fn read_body(mut input: impl Read, is_binary: bool) -> Result<String> {
     let mut content = Vec::new();
-    input.read_to_end(&mut content).context("cannot read the input")?;
+    input
+        .read_to_end(&mut content)
+        .context("cannot read the input")?;
     if is_binary {
         return Ok(BASE64_STANDARD.encode(content));
     }
-    String::from_utf8(content).ok().context("the input is not UTF-8 text; pass --bytes to send binary data")
+    String::from_utf8(content)
+        .ok()
+        .context("the input is not UTF-8 text; pass --bytes to send binary data")
 }
 
 pub(super) fn body_data(content: String, is_binary: bool) -> BodyData {
-    if is_binary { BodyData::Bytes(content) } else { BodyData::Text(Some(content)) }
+    if is_binary {
+        BodyData::Bytes(content)
+    } else {
+        BodyData::Text(Some(content))
+    }
 }
 
 pub(super) fn parse_property(text: &str) -> Result<(String, TypedValue)> {
-    let (name, value) = text.split_once('=').context("expected NAME=VALUE or NAME:=VALUE")?;
+    let (name, value) = text
+        .split_once('=')
+        .context("expected NAME=VALUE or NAME:=VALUE")?;
     Ok(match name.strip_suffix(':') {
-        Some(name) => {
-            (name.to_owned(), serde_json::from_str(value).context("expected a JSON value after `:=`")?)
-        }
+        Some(name) => (
+            name.to_owned(),
+            serde_json::from_str(value).context("expected a JSON value after `:=`")?,
+        ),
         None => (name.to_owned(), TypedValue(value.into())),
     })
 }
@@ -125,7 +141,9 @@ impl Send {
         match self.send_batches(&mut ids) {
             Err(error) if ids.is_empty() => return Err(error),
             result => {
-                result.with_context(|| format!("only the first {} messages were confirmed", ids.len()))?;
+                result.with_context(|| {
+                    format!("only the first {} messages were confirmed", ids.len())
+                })?;
             }
         }
         let text = format!("Sent {} message(s) to {}.", ids.len(), self.destination);
@@ -173,14 +191,25 @@ impl Send {
     }
 
     fn message(&self, body: String) -> MessageData {
-        let delay = self.delay.map(|delay| (DELAY.to_owned(), TypedValue(delay.cast_signed().into())));
-        let cron = self.cron.as_deref().map(|cron| (CRON.to_owned(), TypedValue(cron.into())));
+        let delay = self
+            .delay
+            .map(|delay| (DELAY.to_owned(), TypedValue(delay.cast_signed().into())));
+        let cron = self
+            .cron
+            .as_deref()
+            .map(|cron| (CRON.to_owned(), TypedValue(cron.into())));
         let mut message = MessageData::default();
         message.persistent = Some(!self.non_persistent);
         message.priority = self.priority;
         message.correlation_id = self.correlation_id.clone();
         message.reply_to = self.reply_to.clone();
-        message.properties = self.properties.iter().cloned().chain(delay).chain(cron).collect();
+        message.properties = self
+            .properties
+            .iter()
+            .cloned()
+            .chain(delay)
+            .chain(cron)
+            .collect();
         message.body = body_data(body, self.bytes);
         message
     }
@@ -211,12 +240,20 @@ impl Receive {
             api.request(Method::GET, &path, ())?;
         }
         for received in 0..self.count {
-            let ReceiveResponse { lease, messages, .. } = self.next(&api, &path)?;
+            let ReceiveResponse {
+                lease, messages, ..
+            } = self.next(&api, &path)?;
             let lease = lease.ok_or_else(|| {
-                Incomplete(format!("timed out after receiving {received} of {} message(s)", self.count))
+                Incomplete(format!(
+                    "timed out after receiving {received} of {} message(s)",
+                    self.count
+                ))
             })?;
             // Acknowledge only after printing, so that a full disk or a closed pipe does not lose the message.
-            if let Err(error) = messages.iter().try_for_each(|message| print_received(message, terminal)) {
+            if let Err(error) = messages
+                .iter()
+                .try_for_each(|message| print_received(message, terminal))
+            {
                 // If this request fails, the broker releases the message when the lease expires.
                 _ = api.request(Method::DELETE, &format!("leases/{lease}"), ());
                 return Err(error.context("cannot print the message, so it was not acknowledged"));
@@ -251,7 +288,9 @@ fn print_received(message: &MessageData, terminal: Terminal) -> Result<()> {
             out.write_all(&BASE64_STANDARD.decode(encoded)?)?;
             Ok(out.flush()?)
         }
-        BodyData::Text(Some(text)) => terminal.print(message, text.strip_suffix('\n').unwrap_or(text)),
+        BodyData::Text(Some(text)) => {
+            terminal.print(message, text.strip_suffix('\n').unwrap_or(text))
+        }
         _ => terminal.print(message, body_text(message)),
     }
 }
@@ -273,18 +312,28 @@ pub(crate) struct Browse {
 impl Browse {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let (api, path) = (self.endpoint.client()?, queue_path(&self.queue)?);
-        browse(&api, &path, self.selector.as_deref(), self.limit, |messages| {
-            terminal.table(messages, &["ID", "STATE", "PRIORITY", "FAILURES", "BYTES", "BODY"], |entry| {
-                vec![
-                    entry.message.id.clone().unwrap_or_default(),
-                    json!(entry.state).as_str().unwrap_or_default().to_owned(),
-                    entry.message.priority.unwrap_or_default().to_string(),
-                    entry.failed_deliveries.to_string(),
-                    entry.size.to_string(),
-                    preview(&entry.message),
-                ]
-            })
-        })
+        browse(
+            &api,
+            &path,
+            self.selector.as_deref(),
+            self.limit,
+            |messages| {
+                terminal.table(
+                    messages,
+                    &["ID", "STATE", "PRIORITY", "FAILURES", "BYTES", "BODY"],
+                    |entry| {
+                        vec![
+                            entry.message.id.clone().unwrap_or_default(),
+                            json!(entry.state).as_str().unwrap_or_default().to_owned(),
+                            entry.message.priority.unwrap_or_default().to_string(),
+                            entry.failed_deliveries.to_string(),
+                            entry.size.to_string(),
+                            preview(&entry.message),
+                        ]
+                    },
+                )
+            },
+        )
     }
 }
 
@@ -320,7 +369,10 @@ pub(super) fn browse(
             "Stopped after {limit} message(s), before the end. Raise --limit to see more."
         );
     }
-    ensure!(unreadable == 0, Incomplete(format!("the store could not read {unreadable} message(s)")));
+    ensure!(
+        unreadable == 0,
+        Incomplete(format!("the store could not read {unreadable} message(s)"))
+    );
     Ok(())
 }
 

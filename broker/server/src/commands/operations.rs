@@ -4,7 +4,9 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
-use corriere_broker_admin::model::{EditRequest, MessageFilter, MoveRequest, OperationResult, TypedValue};
+use corriere_broker_admin::model::{
+    EditRequest, MessageFilter, MoveRequest, OperationResult, TypedValue,
+};
 use serde::Serialize;
 
 use super::Incomplete;
@@ -37,16 +39,22 @@ impl Filter {
     /// Returns how many messages must match, which is known only if they are selected by id alone.
     fn expected_matches(&self) -> u64 {
         match self {
-            Self { ids: Some(ids), selector: None, limit: None } => {
-                HashSet::<&String>::from_iter(ids).len() as u64
-            }
+            Self {
+                ids: Some(ids),
+                selector: None,
+                limit: None,
+            } => HashSet::<&String>::from_iter(ids).len() as u64,
             _ => 0,
         }
     }
 
     /// Returns "all" or "the selected", to describe the affected messages in a confirmation prompt.
     pub(super) fn scope(&self) -> &'static str {
-        if self.to_request() == MessageFilter::default() { "all" } else { "the selected" }
+        if self.to_request() == MessageFilter::default() {
+            "all"
+        } else {
+            "the selected"
+        }
     }
 }
 
@@ -88,7 +96,12 @@ pub(crate) struct Retry {
     #[command(flatten)]
     selection: Selection,
     /// Replace the body with this text.
-    #[arg(long, value_name = "TEXT", group = "new_body", help_heading = "Editing one message")]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        group = "new_body",
+        help_heading = "Editing one message"
+    )]
     body: Option<String>,
     /// Replace the body with the content of this file, or of the standard input for `-`.
     #[arg(long, short, group = "new_body", help_heading = "Editing one message")]
@@ -101,18 +114,33 @@ pub(crate) struct Retry {
     #[arg(help_heading = "Editing one message")]
     properties: Vec<(String, TypedValue)>,
     /// Remove a property; may be repeated.
-    #[arg(long = "remove-property", value_name = "NAME", help_heading = "Editing one message")]
+    #[arg(
+        long = "remove-property",
+        value_name = "NAME",
+        help_heading = "Editing one message"
+    )]
     removed: Vec<String>,
 }
 
 impl Retry {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
-        let Self { selection, body, file, bytes, properties, removed } = self;
+        let Self {
+            selection,
+            body,
+            file,
+            bytes,
+            properties,
+            removed,
+        } = self;
         let has_body = body.is_some() || file.is_some();
         if !has_body && properties.is_empty() && removed.is_empty() {
             return selection.execute("retry", &selection.filter.to_request(), "Retried", terminal);
         }
-        let Filter { selector, ids, limit } = &selection.filter;
+        let Filter {
+            selector,
+            ids,
+            limit,
+        } = &selection.filter;
         let (None, Some([id]), None) = (selector, ids.as_deref(), limit) else {
             bail!("an edit applies to one message; select it with a single --id");
         };
@@ -141,7 +169,11 @@ pub(crate) struct Move {
 
 impl Move {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
-        let Self { selection, to, copy } = self;
+        let Self {
+            selection,
+            to,
+            copy,
+        } = self;
         if !copy {
             terminal.confirm(&format!("move {} to {to}", selection.describe()))?;
         }
@@ -149,7 +181,12 @@ impl Move {
         request.to = to;
         request.copy = copy;
         request.filter = selection.filter.to_request();
-        selection.execute("move", &request, if copy { "Copied" } else { "Moved" }, terminal)
+        selection.execute(
+            "move",
+            &request,
+            if copy { "Copied" } else { "Moved" },
+            terminal,
+        )
     }
 }
 
@@ -166,16 +203,33 @@ pub(super) fn execute(
     let spinner = progress("Waiting for the broker", None);
     let result: OperationResult = api.post(path, request)?;
     drop(spinner);
-    terminal.print(&result, format!("{verb} {} of {} matching message(s).", result.done, result.matched))?;
+    terminal.print(
+        &result,
+        format!(
+            "{verb} {} of {} matching message(s).",
+            result.done, result.matched
+        ),
+    )?;
     let reasons: Vec<_> = [
         (
-            filter.expected_matches().saturating_sub(result.matched + result.unreadable),
+            filter
+                .expected_matches()
+                .saturating_sub(result.matched + result.unreadable),
             "named with --id were not found",
         ),
         (result.skipped, "were in flight or already consumed"),
-        (result.without_destination, "had no original destination or no subscriber"),
-        (result.rejected_full, "were rejected because the store or the broker's memory is full"),
-        (result.denied, "were rejected because you lack write permission on their destination"),
+        (
+            result.without_destination,
+            "had no original destination or no subscriber",
+        ),
+        (
+            result.rejected_full,
+            "were rejected because the store or the broker's memory is full",
+        ),
+        (
+            result.denied,
+            "were rejected because you lack write permission on their destination",
+        ),
         (result.unreadable, "could not be read from the store"),
     ]
     .iter()

@@ -49,13 +49,19 @@ pub(crate) struct Options {
 impl Options {
     #[tokio::main]
     pub(crate) async fn run(self, terminal: Terminal) -> Result<()> {
-        let queue = format!("{}.{}", self.queue_prefix, SystemTime::UNIX_EPOCH.elapsed()?.as_micros());
+        let queue = format!(
+            "{}.{}",
+            self.queue_prefix,
+            SystemTime::UNIX_EPOCH.elapsed()?.as_micros()
+        );
         let (arrivals, received) = mpsc::unbounded_channel();
         let listener = ListenerDef::new("perf", move |message: Message| {
             _ = arrivals.send(message);
             async {}
         });
-        let mut builder = Application::without_config().url(&self.url).add_listener(listener.queue(&queue));
+        let mut builder = Application::without_config()
+            .url(&self.url)
+            .add_listener(listener.queue(&queue));
         if let Some((user, password)) = self.login.credentials()? {
             builder = builder
                 .set("connection_factories.default.user", user)
@@ -72,7 +78,10 @@ impl Options {
         };
         app.stop().await;
         if let Err(error) = delete_queue(template.connection_factory(), &queue).await {
-            _ = writeln!(io::stderr(), "warning: cannot delete queue {queue}: {error}");
+            _ = writeln!(
+                io::stderr(),
+                "warning: cannot delete queue {queue}: {error}"
+            );
         }
 
         let (mut latencies, elapsed) = measured?;
@@ -93,15 +102,23 @@ impl Options {
         queue: &str,
         mut received: mpsc::UnboundedReceiver<Message>,
     ) -> Result<(Vec<i64>, Duration)> {
-        let mode = if self.non_persistent { DeliveryMode::NonPersistent } else { DeliveryMode::Persistent };
+        let mode = if self.non_persistent {
+            DeliveryMode::NonPersistent
+        } else {
+            DeliveryMode::Persistent
+        };
         let message = Message::from_bytes(vec![0; self.size as usize]);
         let (window, start) = (Arc::new(Semaphore::new(WINDOW)), Instant::now());
         let now = move || start.elapsed().as_micros() as i64;
         let mut producers = JoinSet::new();
         for number in 0..self.producers {
             let share = (u32::from(number)..self.count).step_by(self.producers.into());
-            let (template, queue, message, window) =
-                (template.clone(), queue.to_owned(), message.clone(), Arc::clone(&window));
+            let (template, queue, message, window) = (
+                template.clone(),
+                queue.to_owned(),
+                message.clone(),
+                Arc::clone(&window),
+            );
             producers.spawn(async move {
                 for _ in share {
                     window.acquire().await?.forget();

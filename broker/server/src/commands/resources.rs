@@ -48,14 +48,21 @@ impl<R: Resource> Manage<R> {
     pub(crate) fn run(self, kind: &str, terminal: Terminal) -> Result<()> {
         let api = self.endpoint.client()?;
         let Some(Action::Delete(resource)) = self.action else {
-            return terminal.table(&api.get::<Vec<R::Info>>(&format!("{kind}s"))?, R::HEADER, R::row);
+            return terminal.table(
+                &api.get::<Vec<R::Info>>(&format!("{kind}s"))?,
+                R::HEADER,
+                R::row,
+            );
         };
         let segments = resource.path_segments();
         let name = segments.join(":");
         terminal.confirm(&format!("delete {kind} {name} and {}", R::CONSEQUENCE))?;
         let path: Vec<_> = segments.into_iter().map(encode).collect();
         api.request(Method::DELETE, &format!("{kind}s/{}", path.join("/")), ())?;
-        terminal.print(&json!({ "deleted": name }), format!("Deleted {kind} {name}."))
+        terminal.print(
+            &json!({ "deleted": name }),
+            format!("Deleted {kind} {name}."),
+        )
     }
 }
 
@@ -67,7 +74,15 @@ pub(crate) struct DestinationName {
 
 impl Resource for DestinationName {
     type Info = DestinationInfo;
-    const HEADER: &[&str] = &["NAME", "PENDING", "IN FLIGHT", "CONSUMERS", "IN/S", "OUT/S", "STALLED BY"];
+    const HEADER: &[&str] = &[
+        "NAME",
+        "PENDING",
+        "IN FLIGHT",
+        "CONSUMERS",
+        "IN/S",
+        "OUT/S",
+        "STALLED BY",
+    ];
 
     fn row(info: &DestinationInfo) -> Vec<String> {
         vec![
@@ -77,7 +92,11 @@ impl Resource for DestinationName {
             info.consumers.to_string(),
             format!("{:.0}", info.rates.enqueued),
             format!("{:.0}", info.rates.acknowledged),
-            info.stalls.iter().map(|stall| stall.reason.as_str()).collect::<Vec<_>>().join(", "),
+            info.stalls
+                .iter()
+                .map(|stall| stall.reason.as_str())
+                .collect::<Vec<_>>()
+                .join(", "),
         ]
     }
 
@@ -116,7 +135,11 @@ impl Subscriptions {
         let action = match self.action {
             None => None,
             Some(SubscriptionAction::Manage(action)) => Some(action),
-            Some(SubscriptionAction::Assign { subscription, to, from }) => {
+            Some(SubscriptionAction::Assign {
+                subscription,
+                to,
+                from,
+            }) => {
                 let path = format!(
                     "subscriptions/{}/{}/assign",
                     encode(&subscription.client_id),
@@ -126,11 +149,18 @@ impl Subscriptions {
                 request.user = to;
                 request.previous_user = from;
                 let assigned: AssignResponse = self.endpoint.client()?.post(&path, &request)?;
-                let text = format!("The subscription is now {}:{}.", assigned.client_id, assigned.name);
+                let text = format!(
+                    "The subscription is now {}:{}.",
+                    assigned.client_id, assigned.name
+                );
                 return terminal.print(&assigned, text);
             }
         };
-        Manage { action, endpoint: self.endpoint }.run("subscription", terminal)
+        Manage {
+            action,
+            endpoint: self.endpoint,
+        }
+        .run("subscription", terminal)
     }
 }
 
@@ -144,7 +174,15 @@ pub(crate) struct SubscriptionName {
 
 impl Resource for SubscriptionName {
     type Info = SubscriptionInfo;
-    const HEADER: &[&str] = &["CLIENT ID", "NAME", "TOPIC", "PENDING", "CONSUMERS", "OWNER", "SELECTOR"];
+    const HEADER: &[&str] = &[
+        "CLIENT ID",
+        "NAME",
+        "TOPIC",
+        "PENDING",
+        "CONSUMERS",
+        "OWNER",
+        "SELECTOR",
+    ];
 
     fn row(info: &SubscriptionInfo) -> Vec<String> {
         vec![
@@ -171,8 +209,17 @@ pub(crate) struct ConnectionNumber {
 
 impl Resource for ConnectionNumber {
     type Info = ConnectionInfo;
-    const HEADER: &[&str] =
-        &["ID", "ADDRESS", "PROTOCOL", "TLS", "USER", "CLIENT ID", "CONSUMERS", "SENT/S", "DISPATCHED/S"];
+    const HEADER: &[&str] = &[
+        "ID",
+        "ADDRESS",
+        "PROTOCOL",
+        "TLS",
+        "USER",
+        "CLIENT ID",
+        "CONSUMERS",
+        "SENT/S",
+        "DISPATCHED/S",
+    ];
     const CONSEQUENCE: &str = "disconnect its client";
 
     fn row(info: &ConnectionInfo) -> Vec<String> {

@@ -48,9 +48,17 @@ impl Options {
         match self.action.unwrap_or(Action::List) {
             Action::List => {
                 let row = |it: &ScheduleInfo| vec![it.destination.clone(), it.messages.to_string()];
-                terminal.table(&api.get::<Vec<_>>("scheduled")?, &["DESTINATION", "MESSAGES"], row)
+                terminal.table(
+                    &api.get::<Vec<_>>("scheduled")?,
+                    &["DESTINATION", "MESSAGES"],
+                    row,
+                )
             }
-            Action::Browse { destination, selector, limit } => browse(
+            Action::Browse {
+                destination,
+                selector,
+                limit,
+            } => browse(
                 &api,
                 &format!("scheduled/{}", encode(&destination)),
                 selector.as_deref(),
@@ -63,9 +71,14 @@ impl Options {
                     )
                 },
             ),
-            Action::Cancel { destination, filter } => {
-                terminal
-                    .confirm(&format!("cancel {} messages scheduled for {destination}", filter.scope()))?;
+            Action::Cancel {
+                destination,
+                filter,
+            } => {
+                terminal.confirm(&format!(
+                    "cancel {} messages scheduled for {destination}",
+                    filter.scope()
+                ))?;
                 execute(
                     &api,
                     &format!("scheduled/{}/purge", encode(&destination)),

@@ -27,7 +27,11 @@ impl Status {
         let mut stalled = Vec::new();
         for kind in ["queue", "topic"] {
             for info in api.get::<Vec<DestinationInfo>>(&format!("{kind}s"))? {
-                let reasons: Vec<_> = info.stalls.iter().map(|stall| stall.reason.as_str()).collect();
+                let reasons: Vec<_> = info
+                    .stalls
+                    .iter()
+                    .map(|stall| stall.reason.as_str())
+                    .collect();
                 if !reasons.is_empty() {
                     stalled.push((format!("{kind}://{}", info.name), reasons));
                 }
@@ -39,7 +43,13 @@ impl Status {
             facts.push(("Stalled", format!("{destination}: {}", reasons.join(", "))));
         }
         if stalled.len() > MAX_STALLED {
-            facts.push(("Stalled", format!("{} more; see `corriere queues`", stalled.len() - MAX_STALLED)));
+            facts.push((
+                "Stalled",
+                format!(
+                    "{} more; see `corriere queues`",
+                    stalled.len() - MAX_STALLED
+                ),
+            ));
         }
         let mut value = json!(overview);
         value["stalled"] = stalled
@@ -47,7 +57,10 @@ impl Status {
             .map(|(name, reasons)| json!({ "destination": name, "reasons": reasons }))
             .collect();
         terminal.print(&value, fact_lines(&facts))?;
-        ensure!(overview.problems.is_empty(), Incomplete(overview.problems.join("; ")));
+        ensure!(
+            overview.problems.is_empty(),
+            Incomplete(overview.problems.join("; "))
+        );
         Ok(())
     }
 }
@@ -66,13 +79,24 @@ fn summary(overview: &Overview) -> Vec<(&'static str, String)> {
         ..
     } = overview;
     let mut facts = vec![
-        ("Broker", format!("{}, version {}", overview.broker, overview.version)),
+        (
+            "Broker",
+            format!("{}, version {}", overview.broker, overview.version),
+        ),
         ("Uptime", duration(overview.uptime_seconds)),
         ("Listening on", overview.listen_urls.join(", ")),
-        ("Clients", format!("{} connection(s), {} consumer(s)", overview.connections, overview.consumers)),
+        (
+            "Clients",
+            format!(
+                "{} connection(s), {} consumer(s)",
+                overview.connections, overview.consumers
+            ),
+        ),
         (
             "Destinations",
-            format!("{queues} queue(s), {topics} topic(s), {subscriptions} durable subscription(s)"),
+            format!(
+                "{queues} queue(s), {topics} topic(s), {subscriptions} durable subscription(s)"
+            ),
         ),
         (
             "Messages",
@@ -80,8 +104,17 @@ fn summary(overview: &Overview) -> Vec<(&'static str, String)> {
                 "{pending} pending, {in_flight} in flight, {dead_letters} dead letter(s), {scheduled} scheduled"
             ),
         ),
-        ("Rates", format!("{:.0}/s in, {:.0}/s out", rates.enqueued, rates.acknowledged)),
-        ("Memory", usage(overview.memory_used, Some(overview.memory_limit))),
+        (
+            "Rates",
+            format!(
+                "{:.0}/s in, {:.0}/s out",
+                rates.enqueued, rates.acknowledged
+            ),
+        ),
+        (
+            "Memory",
+            usage(overview.memory_used, Some(overview.memory_limit)),
+        ),
     ];
     if let Some(used) = storage.store_used {
         facts.push(("Store", usage(used, storage.store_limit)));
@@ -93,7 +126,10 @@ fn summary(overview: &Overview) -> Vec<(&'static str, String)> {
         facts.push(("Disk", format!("{} free of {}", bytes(free), bytes(size))));
     }
     if overview.members > 0 {
-        facts.push(("Cluster", format!("{} members; see `corriere cluster`", overview.members)));
+        facts.push((
+            "Cluster",
+            format!("{} members; see `corriere cluster`", overview.members),
+        ));
     }
     facts
 }
@@ -101,7 +137,12 @@ fn summary(overview: &Overview) -> Vec<(&'static str, String)> {
 fn usage(used: u64, limit: Option<u64>) -> String {
     match limit {
         Some(limit) => {
-            format!("{} of {} ({} %)", bytes(used), bytes(limit), used.saturating_mul(100) / limit.max(1))
+            format!(
+                "{} of {} ({} %)",
+                bytes(used),
+                bytes(limit),
+                used.saturating_mul(100) / limit.max(1)
+            )
         }
         None => format!("{} (no limit)", bytes(used)),
     }
@@ -117,7 +158,11 @@ pub(super) fn duration(seconds: u64) -> String {
 
 /// Formats one labelled value per line.
 pub(super) fn fact_lines(facts: &[(&str, String)]) -> String {
-    facts.iter().map(|(label, value)| format!("{label:<16}{value}")).collect::<Vec<_>>().join("\n")
+    facts
+        .iter()
+        .map(|(label, value)| format!("{label:<16}{value}"))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[derive(Debug, clap::Args)]
@@ -136,7 +181,10 @@ impl Consumers {
 }
 
 pub(super) fn consumers_of(api: &Api, destination: Option<&str>) -> Result<Vec<ConsumerInfo>> {
-    api.get(&format!("consumers?{}", query(&[("destination", destination)])))
+    api.get(&format!(
+        "consumers?{}",
+        query(&[("destination", destination)])
+    ))
 }
 
 pub(super) fn consumer_table(consumers: &[ConsumerInfo]) -> String {
@@ -155,7 +203,8 @@ pub(super) fn consumer_table(consumers: &[ConsumerInfo]) -> String {
             it.connection.to_string(),
             it.destination.clone(),
             it.subscription.clone().unwrap_or_default(),
-            it.prefetch.map_or_else(|| "pull".to_owned(), |prefetch| prefetch.to_string()),
+            it.prefetch
+                .map_or_else(|| "pull".to_owned(), |prefetch| prefetch.to_string()),
             it.credit.to_string(),
             it.unacknowledged.to_string(),
             it.dispatched.to_string(),

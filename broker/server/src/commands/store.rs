@@ -51,8 +51,10 @@ impl Command {
                 let spinner = progress("Verifying", None);
                 let report = inspect::verify(&files, &dir)?;
                 drop(spinner);
-                let (segments, records, messages) = (report.segments, report.records, report.messages);
-                let (corrupt, torn) = (describe(&report.findings), describe(report.torn.as_slice()));
+                let (segments, records, messages) =
+                    (report.segments, report.records, report.messages);
+                let (corrupt, torn) =
+                    (describe(&report.findings), describe(report.torn.as_slice()));
                 let result = if corrupt.is_empty() {
                     "no errors".to_owned()
                 } else {
@@ -65,7 +67,10 @@ impl Command {
                         "{details}{segments} segments, {records} records, {messages} live messages: {result}"
                     ),
                 )?;
-                ensure!(corrupt.is_empty(), Incomplete("the store is corrupt".to_owned()));
+                ensure!(
+                    corrupt.is_empty(),
+                    Incomplete("the store is corrupt".to_owned())
+                );
             }
             Self::Dump { dir } => {
                 let mut out = BufWriter::new(io::stdout().lock());
@@ -74,11 +79,16 @@ impl Command {
                 let (unreadable, total) = (report.unreadable, report.messages);
                 ensure!(
                     unreadable == 0,
-                    Incomplete(format!("{unreadable} of {total} messages could not be read"))
+                    Incomplete(format!(
+                        "{unreadable} of {total} messages could not be read"
+                    ))
                 );
             }
             Self::Segments { dir } => {
-                ensure!(!terminal.json, "`corriere store segments` does not support --json");
+                ensure!(
+                    !terminal.json,
+                    "`corriere store segments` does not support --json"
+                );
                 inspect::explain(&files, &dir, &mut io::stdout().lock())?;
             }
             Self::Repair { source, dest } => {
@@ -94,9 +104,16 @@ impl Command {
                 let details = lines("lost", &lost) + &lines("note", &notes);
                 terminal.print(
                     &json!({ "messages": report.messages, "lost": lost, "notes": notes }),
-                    format!("{details}{} live messages recovered to {}", report.messages, dest.display()),
+                    format!(
+                        "{details}{} live messages recovered to {}",
+                        report.messages,
+                        dest.display()
+                    ),
                 )?;
-                ensure!(lost.is_empty(), Incomplete("some data could not be recovered".to_owned()));
+                ensure!(
+                    lost.is_empty(),
+                    Incomplete("some data could not be recovered".to_owned())
+                );
             }
         }
         Ok(())
@@ -109,11 +126,19 @@ fn repair_backup(
     backup: &Path,
     dest: &Path,
 ) -> Result<(RepairReport, Option<io::Error>)> {
-    let failure = || format!("cannot unpack {} next to {}", backup.display(), dest.display());
+    let failure = || {
+        format!(
+            "cannot unpack {} next to {}",
+            backup.display(),
+            dest.display()
+        )
+    };
     let absolute = std::path::absolute(dest)?;
-    let unpacked = tempfile::tempdir_in(absolute.parent().unwrap_or(&absolute)).with_context(failure)?;
+    let unpacked =
+        tempfile::tempdir_in(absolute.parent().unwrap_or(&absolute)).with_context(failure)?;
     let input = BufReader::new(File::open(backup).with_context(failure)?);
-    let damage = corriere_broker_journal::unpack(&**files, input, unpacked.path()).with_context(failure)?;
+    let damage =
+        corriere_broker_journal::unpack(&**files, input, unpacked.path()).with_context(failure)?;
     Ok((inspect::repair(files, unpacked.path(), dest)?, damage))
 }
 
@@ -122,5 +147,7 @@ fn describe(findings: &[Finding]) -> Vec<String> {
 }
 
 fn lines(label: &str, findings: &[String]) -> String {
-    findings.iter().fold(String::new(), |text, finding| text + label + ": " + finding + "\n")
+    findings.iter().fold(String::new(), |text, finding| {
+        text + label + ": " + finding + "\n"
+    })
 }

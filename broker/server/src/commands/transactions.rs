@@ -42,15 +42,28 @@ impl Options {
         let api = self.endpoint.client()?;
         let (Branch { xid }, operation, verb, result) = match self.action.unwrap_or(Action::List) {
             Action::List => {
-                return terminal.table(&api.get::<Vec<TransactionInfo>>("transactions")?, HEADER, row);
+                return terminal.table(
+                    &api.get::<Vec<TransactionInfo>>("transactions")?,
+                    HEADER,
+                    row,
+                );
             }
             Action::Commit(branch) => (branch, "commit", "commit", "Committed"),
             Action::Rollback(branch) => (branch, "rollback", "roll back", "Rolled back"),
             Action::Forget(branch) => (branch, "forget", "forget", "Forgot"),
         };
-        terminal.confirm(&format!("{verb} branch {xid} without its transaction manager"))?;
-        api.request(Method::POST, &format!("transactions/{}/{operation}", encode(&xid)), "")?;
-        terminal.print(&json!({ "xid": xid, "action": operation }), format!("{result} branch {xid}."))
+        terminal.confirm(&format!(
+            "{verb} branch {xid} without its transaction manager"
+        ))?;
+        api.request(
+            Method::POST,
+            &format!("transactions/{}/{operation}", encode(&xid)),
+            "",
+        )?;
+        terminal.print(
+            &json!({ "xid": xid, "action": operation }),
+            format!("{result} branch {xid}."),
+        )
     }
 }
 
@@ -58,7 +71,8 @@ fn row(info: &TransactionInfo) -> Vec<String> {
     vec![
         info.xid.clone(),
         info.state.clone(),
-        info.age_seconds.map_or_else(|| "before restart".to_owned(), |age| format!("{age}s")),
+        info.age_seconds
+            .map_or_else(|| "before restart".to_owned(), |age| format!("{age}s")),
         info.sent.to_string(),
         info.received.to_string(),
     ]

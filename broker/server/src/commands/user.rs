@@ -14,7 +14,13 @@ use crate::terminal::Terminal;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// The users file to edit. The broker uses this file only if `broker.users_file` points to it.
-    #[arg(long, short, global = true, env = "CORRIERE__BROKER__USERS_FILE", default_value = "users.toml")]
+    #[arg(
+        long,
+        short,
+        global = true,
+        env = "CORRIERE__BROKER__USERS_FILE",
+        default_value = "users.toml"
+    )]
     file: PathBuf,
     #[command(subcommand)]
     action: Action,
@@ -53,13 +59,22 @@ struct Entry<'a> {
 impl Options {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let is_new = matches!(self.action, Action::Add { .. }) && !self.file.try_exists()?;
-        let mut users = if is_new { Users::default() } else { Users::load(&self.file)? };
+        let mut users = if is_new {
+            Users::default()
+        } else {
+            Users::load(&self.file)?
+        };
         let file = self.file.display();
         let unknown = |name: &str| format!("user `{name}` does not exist in {file}");
         let (verb, name) = match self.action {
             Action::List => {
-                let entries: Vec<_> =
-                    users.iter().map(|(name, user)| Entry { name, groups: &user.groups }).collect();
+                let entries: Vec<_> = users
+                    .iter()
+                    .map(|(name, user)| Entry {
+                        name,
+                        groups: &user.groups,
+                    })
+                    .collect();
                 return terminal.table(&entries, &["NAME", "GROUPS"], |it| {
                     vec![it.name.to_owned(), it.groups.join(", ")]
                 });
@@ -73,7 +88,11 @@ impl Options {
                 ("Added", name)
             }
             Action::Passwd { name } => {
-                let groups = users.get(&name).with_context(|| unknown(&name))?.groups.clone();
+                let groups = users
+                    .get(&name)
+                    .with_context(|| unknown(&name))?
+                    .groups
+                    .clone();
                 users.insert(&name, User::new(&new_password()?, groups)?)?;
                 ("Updated", name)
             }
@@ -84,15 +103,24 @@ impl Options {
             }
         };
         users.save(&self.file)?;
-        terminal.print(&json!({ verb.to_lowercase(): name }), format!("{verb} user {name} in {file}."))
+        terminal.print(
+            &json!({ verb.to_lowercase(): name }),
+            format!("{verb} user {name} in {file}."),
+        )
     }
 }
 
 fn new_password() -> Result<String> {
     if !io::stdin().is_terminal() {
-        return Ok(io::stdin().lines().next().context("expected a password on standard input")??);
+        return Ok(io::stdin()
+            .lines()
+            .next()
+            .context("expected a password on standard input")??);
     }
     let password = rpassword::prompt_password("New password: ")?;
-    ensure!(password == rpassword::prompt_password("Repeat the password: ")?, "the passwords do not match");
+    ensure!(
+        password == rpassword::prompt_password("Repeat the password: ")?,
+        "the passwords do not match"
+    );
     Ok(password)
 }

@@ -1,7 +1,10 @@
 //! End-to-end tests of the `corriere` program.
 
 #![cfg(unix)]
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod backup;
 #[cfg(feature = "replication")]

@@ -29,12 +29,23 @@ impl Connection {
     fn open(address: &str, client_id: &str) -> io::Result<Self> {
         let socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(Duration::from_secs(30)))?;
-        let mut connection = Self { socket, is_resumed: false };
-        connection
-            .send(CONNECT, &[b"\0\x04MQTT\x04\0\0\0\0", &[client_id.len() as u8], client_id.as_bytes()])?;
+        let mut connection = Self {
+            socket,
+            is_resumed: false,
+        };
+        connection.send(
+            CONNECT,
+            &[
+                b"\0\x04MQTT\x04\0\0\0\0",
+                &[client_id.len() as u8],
+                client_id.as_bytes(),
+            ],
+        )?;
         let (kind, body) = connection.read()?;
         if kind != CONNACK || body[1] != 0 {
-            return Err(io::Error::other(format!("the connection was refused: {body:?}")));
+            return Err(io::Error::other(format!(
+                "the connection was refused: {body:?}"
+            )));
         }
         connection.is_resumed = body[0] == 1;
         Ok(connection)
@@ -42,7 +53,8 @@ impl Connection {
 
     fn send(&mut self, kind: u8, parts: &[&[u8]]) -> io::Result<()> {
         let body = parts.concat();
-        self.socket.write_all(&[vec![kind, body.len() as u8], body].concat())
+        self.socket
+            .write_all(&[vec![kind, body.len() as u8], body].concat())
     }
 
     fn read(&mut self) -> io::Result<(u8, Vec<u8>)> {
@@ -62,11 +74,20 @@ impl Connection {
 }
 
 /// Repeats `exchange` on new connections until it completes, because an election can interrupt it at any time.
-fn complete(addresses: &[String], client_id: &str, mut exchange: impl FnMut(Connection) -> io::Result<()>) {
+fn complete(
+    addresses: &[String],
+    client_id: &str,
+    mut exchange: impl FnMut(Connection) -> io::Result<()>,
+) {
     let start = Instant::now();
     for address in addresses.iter().cycle() {
-        let Err(error) = Connection::open(address, client_id).and_then(&mut exchange) else { return };
-        assert!(start.elapsed() < Duration::from_secs(120), "{client_id}: {error}");
+        let Err(error) = Connection::open(address, client_id).and_then(&mut exchange) else {
+            return;
+        };
+        assert!(
+            start.elapsed() < Duration::from_secs(120),
+            "{client_id}: {error}"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -105,7 +126,8 @@ impl Subscriber {
                 assert_eq!(kind & !DUPLICATE, PUBLISH);
                 let (id, payload) = body[TOPIC.len()..].split_at(2);
                 if self.unreleased.insert(id.to_vec()) {
-                    self.received.push(String::from_utf8_lossy(payload).into_owned());
+                    self.received
+                        .push(String::from_utf8_lossy(payload).into_owned());
                 }
                 if payload != last.as_bytes() {
                     connection.send(PUBREC, &[id])?;
@@ -147,7 +169,10 @@ fn exactly_once_delivery_survives_kill_9() {
     let mut server = None;
     let mut restart = || {
         drop(server.take());
-        let server = server.insert(Server::start(directory.path(), "--listen mqtt://127.0.0.1:0"));
+        let server = server.insert(Server::start(
+            directory.path(),
+            "--listen mqtt://127.0.0.1:0",
+        ));
         vec![server.urls[1].trim_start_matches("mqtt://").to_owned()]
     };
     let addresses = restart();
@@ -158,18 +183,30 @@ fn exactly_once_delivery_survives_kill_9() {
 fn export_reports_what_it_omits_of_mqtt_and_its_queues_are_imported_durably() {
     let directory = tempfile::tempdir().unwrap();
     let source = Server::start(directory.path(), "--listen mqtt://127.0.0.1:0");
-    complete(&[source.urls[1].trim_start_matches("mqtt://").to_owned()], "device", |mut connection| {
-        let filters: [&[u8]; 4] = [&[0, 1], TOPIC, &[1], b"\0\x0f$share/g/orders\x01"];
-        connection.request(SUBSCRIBE, &filters, (SUBACK, &[0, 1, 1, 1]))
-    });
+    complete(
+        &[source.urls[1].trim_start_matches("mqtt://").to_owned()],
+        "device",
+        |mut connection| {
+            let filters: [&[u8]; 4] = [&[0, 1], TOPIC, &[1], b"\0\x0f$share/g/orders\x01"];
+            connection.request(SUBSCRIBE, &filters, (SUBACK, &[0, 1, 1, 1]))
+        },
+    );
     source.run("queues create empty", 0);
     source.run("send topic://orders for-the-device", 0);
     source.run("send invoices held", 0);
     source.run("queues pause invoices", 0);
-    assert!(source.run("export all.jsonl", 1).contains("omits 2 MQTT session(s) or shared"));
+    assert!(
+        source
+            .run("export all.jsonl", 1)
+            .contains("omits 2 MQTT session(s) or shared")
+    );
 
     let target = Server::start(directory.path(), "--data target");
-    assert!(target.run("import all.jsonl", 0).contains("Imported 1 message(s)"));
+    assert!(
+        target
+            .run("import all.jsonl", 0)
+            .contains("Imported 1 message(s)")
+    );
     drop(target);
     let target = Server::start(directory.path(), "--data target");
     target.run("queues show empty", 0);

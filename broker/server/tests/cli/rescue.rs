@@ -12,9 +12,16 @@ use crate::support::{Server, corriere, finish};
 
 /// Flips a bit in each copy of `text`, in place.
 fn damage(file: &Path, text: &str) {
-    let (contents, file) = (fs::read(file).unwrap(), OpenOptions::new().write(true).open(file).unwrap());
-    let copies = contents.windows(text.len()).enumerate().filter(|(_, it)| *it == text.as_bytes());
-    let flipped = copies.map(|(offset, it)| file.write_all_at(&[it[0] ^ 1], offset as u64).unwrap());
+    let (contents, file) = (
+        fs::read(file).unwrap(),
+        OpenOptions::new().write(true).open(file).unwrap(),
+    );
+    let copies = contents
+        .windows(text.len())
+        .enumerate()
+        .filter(|(_, it)| *it == text.as_bytes());
+    let flipped =
+        copies.map(|(offset, it)| file.write_all_at(&[it[0] ^ 1], offset as u64).unwrap());
     assert!(flipped.count() > 0, "{text} was not found");
 }
 
@@ -22,12 +29,19 @@ fn damage(file: &Path, text: &str) {
 fn rescue_tools_keep_everything_but_the_damaged_message() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    fs::write(root.join("small.toml"), "[broker]\nstore = { max_file_length = '256KiB' }").unwrap();
+    fs::write(
+        root.join("small.toml"),
+        "[broker]\nstore = { max_file_length = '256KiB' }",
+    )
+    .unwrap();
     let start = || Server::start(root, "--config small.toml");
     let offline = |arguments: &str, code| finish(&mut corriere(root, arguments), "", code);
     let assert_others_remain = |server: &Server| {
         let messages = server.run("browse orders", 0);
-        assert!(messages.contains("first") && messages.contains("third"), "{messages}");
+        assert!(
+            messages.contains("first") && messages.contains("third"),
+            "{messages}"
+        );
         assert!(!messages.contains("econd"), "{messages}");
     };
     let server = start();
@@ -42,20 +56,39 @@ fn rescue_tools_keep_everything_but_the_damaged_message() {
     server.terminate();
     let server = start();
     let good = fs::read(root.join("good.backup")).unwrap();
-    damage(&root.join("data/local/journal/0000000000000000.journal"), "second");
+    damage(
+        &root.join("data/local/journal/0000000000000000.journal"),
+        "second",
+    );
 
-    assert!(server.run("backup good.backup --yes", 2).contains("backup abandoned"));
+    assert!(
+        server
+            .run("backup good.backup --yes", 2)
+            .contains("backup abandoned")
+    );
     assert!(fs::read(root.join("good.backup")).unwrap() == good);
     let exported = server.run("export rescue.jsonl", 1);
     assert!(exported.contains("Exported 2 message(s)"), "{exported}");
-    assert!(exported.contains("1 unreadable message(s) of queue://orders"), "{exported}");
-    assert!(server.run("export good.jsonl --yes", 1).contains("to good.jsonl.partial-1."));
+    assert!(
+        exported.contains("1 unreadable message(s) of queue://orders"),
+        "{exported}"
+    );
+    assert!(
+        server
+            .run("export good.jsonl --yes", 1)
+            .contains("to good.jsonl.partial-1.")
+    );
     assert!(fs::read(root.join("good.jsonl")).unwrap() == good_export);
     let log = server.terminate();
-    assert!(log.contains("backup abandoned") && log.contains("checksum mismatch"), "{log}");
+    assert!(
+        log.contains("backup abandoned") && log.contains("checksum mismatch"),
+        "{log}"
+    );
 
     damage(&root.join("data/local/kr-store/state"), "queue://orders");
-    assert!(offline("store repair data/local data/repaired", 1).contains("2 live messages recovered"));
+    assert!(
+        offline("store repair data/local data/repaired", 1).contains("2 live messages recovered")
+    );
     fs::rename(root.join("data/local"), root.join("data/damaged")).unwrap();
     fs::rename(root.join("data/repaired"), root.join("data/local")).unwrap();
     let server = start();
@@ -63,13 +96,18 @@ fn rescue_tools_keep_everything_but_the_damaged_message() {
     server.run("backup new.backup", 0);
     server.run("purge orders --yes", 0);
     let imported = server.run("import rescue.jsonl.partial-1", 0);
-    assert!(imported.contains("Imported 2 message(s)") && imported.contains("lacks 1"), "{imported}");
+    assert!(
+        imported.contains("Imported 2 message(s)") && imported.contains("lacks 1"),
+        "{imported}"
+    );
     server.terminate();
 
     damage(&root.join("good.backup"), "second");
     assert!(offline("restore good.backup --yes", 2).contains("checksum mismatch"));
     fs::remove_dir_all(root.join("data/local")).unwrap();
-    assert!(offline("store repair good.backup data/local", 1).contains("2 live messages recovered"));
+    assert!(
+        offline("store repair good.backup data/local", 1).contains("2 live messages recovered")
+    );
     assert_others_remain(&start());
 }
 
@@ -86,7 +124,11 @@ fn export(server: &Server) -> (Vec<Value>, u64) {
             records.push(record);
         }
     }
-    assert_eq!(output.status.code(), Some(i32::from(unreadable > 0)), "{output:?}");
+    assert_eq!(
+        output.status.code(),
+        Some(i32::from(unreadable > 0)),
+        "{output:?}"
+    );
     (records, unreadable)
 }
 
@@ -98,7 +140,11 @@ fn export_keeps_everything_but_the_record_with_a_random_flipped_bit() {
     println!("CORRIERE_SEED={random}");
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    fs::write(root.join("small.toml"), "[broker]\nstore = { max_file_length = '256KiB' }").unwrap();
+    fs::write(
+        root.join("small.toml"),
+        "[broker]\nstore = { max_file_length = '256KiB' }",
+    )
+    .unwrap();
     let start = || Server::start(root, "--config small.toml");
     let definitions = [
         json!({ "header": { "version": 1, "broker": "", "time": 0 } }),
@@ -108,7 +154,11 @@ fn export_keeps_everything_but_the_record_with_a_random_flipped_bit() {
         } }),
         json!({ "end": { "messages": 0 } }),
     ];
-    fs::write(root.join("in.jsonl"), definitions.map(|it| it.to_string()).join("\n")).unwrap();
+    fs::write(
+        root.join("in.jsonl"),
+        definitions.map(|it| it.to_string()).join("\n"),
+    )
+    .unwrap();
     let server = start();
     server.run("import in.jsonl", 0);
     for destination in ["orders", "held", "topic://news"] {
@@ -119,7 +169,11 @@ fn export_keeps_everything_but_the_record_with_a_random_flipped_bit() {
     server.terminate();
 
     let mut files = BTreeSet::from([root.join("data/local/kr-store/state")]);
-    files.extend(fs::read_dir(root.join("data/local/journal")).unwrap().map(|it| it.unwrap().path()));
+    files.extend(
+        fs::read_dir(root.join("data/local/journal"))
+            .unwrap()
+            .map(|it| it.unwrap().path()),
+    );
     files.retain(|file| !file.to_string_lossy().contains("spare-"));
     assert!(files.len() >= 3, "{files:?}");
     for path in files.iter().cycle().take(6) {
@@ -127,17 +181,32 @@ fn export_keeps_everything_but_the_record_with_a_random_flipped_bit() {
         let server = start();
         let contents = fs::read(path).unwrap();
         let used = Vec::from_iter((0..contents.len()).filter(|offset| contents[*offset] != 0));
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let (offset, bit) = (used[(random >> 32) as usize % used.len()], (random >> 29) & 7);
+        random = random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        let (offset, bit) = (
+            used[(random >> 32) as usize % used.len()],
+            (random >> 29) & 7,
+        );
         println!("{} at {offset}, bit {bit}", path.display());
         let file = OpenOptions::new().write(true).open(path).unwrap();
-        file.write_all_at(&[contents[offset] ^ (1 << bit)], offset as u64).unwrap();
+        file.write_all_at(&[contents[offset] ^ (1 << bit)], offset as u64)
+            .unwrap();
 
         let (found, unreadable) = export(&server);
-        let kept = Vec::from_iter(expected.iter().filter(|record| found.contains(record)).cloned());
+        let kept = Vec::from_iter(
+            expected
+                .iter()
+                .filter(|record| found.contains(record))
+                .cloned(),
+        );
         assert!(found == kept, "a record has changed or moved");
-        assert!(unreadable <= 1 && found.len() as u64 + unreadable == expected.len() as u64, "{unreadable}");
-        file.write_all_at(&[contents[offset]], offset as u64).unwrap();
+        assert!(
+            unreadable <= 1 && found.len() as u64 + unreadable == expected.len() as u64,
+            "{unreadable}"
+        );
+        file.write_all_at(&[contents[offset]], offset as u64)
+            .unwrap();
         server.terminate();
     }
 }

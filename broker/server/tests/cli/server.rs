@@ -17,14 +17,24 @@ fn broker_persists_messages_by_default_and_stops_cleanly_on_sigterm() {
     Server::start(directory.path(), "").run("send orders before-kill", 0);
     let server = Server::start(directory.path(), "");
     assert_eq!(server.run("receive orders", 0), "before-kill\n");
-    let log: Vec<Value> =
-        server.terminate().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let log: Vec<Value> = server
+        .terminate()
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     assert_eq!(log.last().unwrap()["message"], "broker `local` stopped");
     for line in &log {
         let message = line["message"].as_str().unwrap();
-        assert!(!message.contains("application") && !message.contains("listener"), "{message}");
+        assert!(
+            !message.contains("application") && !message.contains("listener"),
+            "{message}"
+        );
     }
-    let report = finish(&mut corriere(directory.path(), "store verify data/local"), "", 0);
+    let report = finish(
+        &mut corriere(directory.path(), "store verify data/local"),
+        "",
+        0,
+    );
     assert!(report.contains(" 0 live messages"), "{report}");
 }
 
@@ -44,7 +54,10 @@ fn broker_starts_serves_and_stops_while_its_log_is_blocked() {
     let directory = tempdir().unwrap();
     let (mut log, _unread) = UnixStream::pair().unwrap();
     log.set_nonblocking(true).unwrap();
-    assert!((0..1_000_000).any(|_| log.write(&[0; 64]).is_err()), "the socket should fill up");
+    assert!(
+        (0..1_000_000).any(|_| log.write(&[0; 64]).is_err()),
+        "the socket should fill up"
+    );
     log.set_nonblocking(false).unwrap();
     let server = Server::start_with_log(directory.path(), "--in-memory", OwnedFd::from(log).into());
     server.run("send orders unlogged", 0);
@@ -55,15 +68,31 @@ fn broker_starts_serves_and_stops_while_its_log_is_blocked() {
 #[test]
 fn config_precedence_is_command_line_then_file_then_defaults() {
     let directory = tempdir().unwrap();
-    let check = |options: &str| finish(&mut corriere(directory.path(), &format!("check {options}")), "", 0);
-    std::fs::write(directory.path().join("config.toml"), "[broker]\nlisten = ['tcp://127.0.0.1:7001']")
-        .unwrap();
-    std::fs::write(directory.path().join("data.toml"), "[broker]\ndata_directory = 'old'").unwrap();
+    let check = |options: &str| {
+        finish(
+            &mut corriere(directory.path(), &format!("check {options}")),
+            "",
+            0,
+        )
+    };
+    std::fs::write(
+        directory.path().join("config.toml"),
+        "[broker]\nlisten = ['tcp://127.0.0.1:7001']",
+    )
+    .unwrap();
+    std::fs::write(
+        directory.path().join("data.toml"),
+        "[broker]\ndata_directory = 'old'",
+    )
+    .unwrap();
     for (options, expected) in [
         ("", "tcp://127.0.0.1:61616"),
         ("", "127.0.0.1:8161"),
         ("--config config.toml", ":7001"),
-        ("--config config.toml --listen tcp://127.0.0.1:7002", ":7002"),
+        (
+            "--config config.toml --listen tcp://127.0.0.1:7002",
+            ":7002",
+        ),
         ("--config data.toml --data /srv/messages", "/srv/messages"),
     ] {
         assert!(check(options).contains(expected), "{}", check(options));
@@ -84,7 +113,11 @@ fn sighup_does_not_stop_a_broker_that_has_no_files_to_reload() {
 fn user_added_with_the_user_command_can_log_in() {
     let directory = tempdir().unwrap();
     let user = |arguments: &str, input| {
-        finish(&mut corriere(directory.path(), &format!("user {arguments}")), input, 0)
+        finish(
+            &mut corriere(directory.path(), &format!("user {arguments}")),
+            input,
+            0,
+        )
     };
     user("add ada --group admins", "old secret\n");
     user("add bob", "bob's secret\n");
@@ -92,26 +125,49 @@ fn user_added_with_the_user_command_can_log_in() {
     user("remove bob --yes", "");
     assert_eq!(user("list", ""), "NAME  GROUPS\nada   admins\n");
 
-    std::fs::write(directory.path().join("broker.toml"), "[broker]\nusers_file = 'users.toml'").unwrap();
+    std::fs::write(
+        directory.path().join("broker.toml"),
+        "[broker]\nusers_file = 'users.toml'",
+    )
+    .unwrap();
     let server = Server::start(directory.path(), "--in-memory --config broker.toml");
     assert!(server.run("queues", 2).contains("pass --user"));
-    assert!(finish(server.command("queues").env("CORRIERE_TOKEN", "x"), "", 2).contains("is invalid"));
-    for command in ["send orders hello", &format!("perf -n 100 --url {}", server.url)] {
+    assert!(
+        finish(server.command("queues").env("CORRIERE_TOKEN", "x"), "", 2).contains("is invalid")
+    );
+    for command in [
+        "send orders hello",
+        &format!("perf -n 100 --url {}", server.url),
+    ] {
         for (password, code) in [("new secret", 0), ("old secret", 2)] {
             finish(
-                server.command(command).args(["--user", "ada"]).env("CORRIERE_PASSWORD", password),
+                server
+                    .command(command)
+                    .args(["--user", "ada"])
+                    .env("CORRIERE_PASSWORD", password),
                 "",
                 code,
             );
         }
     }
-    let queues = finish(server.command("queues --user ada").env("CORRIERE_PASSWORD", "new secret"), "", 0);
-    assert!(queues.contains("orders") && !queues.contains("perf"), "{queues}");
+    let queues = finish(
+        server
+            .command("queues --user ada")
+            .env("CORRIERE_PASSWORD", "new secret"),
+        "",
+        0,
+    );
+    assert!(
+        queues.contains("orders") && !queues.contains("perf"),
+        "{queues}"
+    );
 }
 
 #[test]
 fn shell_completion_script_lists_the_subcommands() {
-    assert!(finish(&mut corriere(".".as_ref(), "completions bash"), "", 0).contains("subscriptions"));
+    assert!(
+        finish(&mut corriere(".".as_ref(), "completions bash"), "", 0).contains("subscriptions")
+    );
 }
 
 #[test]
@@ -120,13 +176,27 @@ fn command_whose_output_is_closed_fails_without_a_message() {
     let (output, _reader) = UnixStream::pair().unwrap();
     output.shutdown(Shutdown::Write).unwrap();
     let directory = tempdir().unwrap();
-    assert_eq!(finish(corriere(directory.path(), "check").stdout(OwnedFd::from(output)), "", 2), "");
+    assert_eq!(
+        finish(
+            corriere(directory.path(), "check").stdout(OwnedFd::from(output)),
+            "",
+            2
+        ),
+        ""
+    );
 }
 
 #[test]
 fn user_add_accepts_a_comma_separated_list_of_groups() {
     let directory = tempdir().unwrap();
-    finish(&mut corriere(directory.path(), "user add ada --group shop,monitors"), "secret\n", 0);
+    finish(
+        &mut corriere(directory.path(), "user add ada --group shop,monitors"),
+        "secret\n",
+        0,
+    );
     let users = finish(&mut corriere(directory.path(), "user list --json"), "", 0);
-    assert!(users.contains(r#""shop""#) && users.contains(r#""monitors""#), "{users}");
+    assert!(
+        users.contains(r#""shop""#) && users.contains(r#""monitors""#),
+        "{users}"
+    );
 }

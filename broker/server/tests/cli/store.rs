@@ -5,7 +5,9 @@ use std::sync::{Arc, mpsc};
 
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
-use corriere_broker_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
+use corriere_broker_store::{
+    Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId,
+};
 use corriere_core::{Destination, Message};
 
 use crate::support::{corriere, finish};
@@ -30,7 +32,10 @@ fn send(store: &JournalStore, stored: u64) {
         delivery_time: None,
     };
     let (sender, receiver) = mpsc::channel();
-    store.write(vec![append].into(), Completion::new(move |outcome| drop(sender.send(outcome))));
+    store.write(
+        vec![append].into(),
+        Completion::new(move |outcome| drop(sender.send(outcome))),
+    );
     store.step();
     receiver.try_recv().unwrap().unwrap();
 }
@@ -47,10 +52,16 @@ fn corrupt_store_is_detected_and_repaired() {
     drop(store);
 
     let verified = run(&["verify".as_ref(), &directory], 0);
-    assert!(verified.contains("20 live messages: no errors"), "{verified}");
+    assert!(
+        verified.contains("20 live messages: no errors"),
+        "{verified}"
+    );
     assert_eq!(run(&["dump".as_ref(), &directory], 0).lines().count(), 20);
     let segments = run(&["segments".as_ref(), &directory], 0);
-    assert!(segments.contains("live messages of queue://orders"), "{segments}");
+    assert!(
+        segments.contains("live messages of queue://orders"),
+        "{segments}"
+    );
 
     let segment = directory.join("journal/0000000000000000.journal");
     let mut bytes = std::fs::read(&segment).unwrap();
@@ -63,15 +74,27 @@ fn corrupt_store_is_detected_and_repaired() {
         "{verified}"
     );
     let dumped = run(&["dump".as_ref(), &directory], 1);
-    assert!(dumped.contains("1 of 20 messages could not be read"), "{dumped}");
+    assert!(
+        dumped.contains("1 of 20 messages could not be read"),
+        "{dumped}"
+    );
     let repaired = run(&["repair".as_ref(), &directory, &dest], 1);
-    assert!(repaired.contains("message 1 of queue://orders is lost"), "{repaired}");
-    assert!(repaired.contains("19 live messages recovered to "), "{repaired}");
+    assert!(
+        repaired.contains("message 1 of queue://orders is lost"),
+        "{repaired}"
+    );
+    assert!(
+        repaired.contains("19 live messages recovered to "),
+        "{repaired}"
+    );
     assert!(run(&["repair".as_ref(), &directory, &dest], 2).contains("is not empty"));
     assert!(run(&["verify".as_ref(), &dest], 0).contains("19 live messages: no errors"));
     let store = open(&dest);
     let recovered = store.open(Box::new(drop)).unwrap().recovered;
-    let stored = recovered.queues[0].messages.iter().map(|message| message.stored.0);
+    let stored = recovered.queues[0]
+        .messages
+        .iter()
+        .map(|message| message.stored.0);
     assert_eq!(stored.collect::<Vec<_>>(), (2..=20).collect::<Vec<_>>());
 }
 
@@ -88,10 +111,18 @@ fn store_commands_succeed_on_a_read_only_data_directory() {
     (1..=20).for_each(|stored| send(&store, stored));
     store.close().unwrap();
     drop(store);
-    let directories = [directory.join("journal"), directory.join("kr-store"), directory.clone()];
+    let directories = [
+        directory.join("journal"),
+        directory.join("kr-store"),
+        directory.clone(),
+    ];
     let chmod = |file_mode: u32, dir_mode: u32| {
         for dir in &directories {
-            for entry in read_dir(dir).unwrap().map(Result::unwrap).filter(|entry| entry.path().is_file()) {
+            for entry in read_dir(dir)
+                .unwrap()
+                .map(Result::unwrap)
+                .filter(|entry| entry.path().is_file())
+            {
                 set_permissions(entry.path(), Permissions::from_mode(file_mode)).unwrap();
             }
             set_permissions(dir, Permissions::from_mode(dir_mode)).unwrap();
@@ -101,7 +132,9 @@ fn store_commands_succeed_on_a_read_only_data_directory() {
     assert!(run(&["verify".as_ref(), &directory], 0).contains("20 live messages: no errors"));
     assert_eq!(run(&["dump".as_ref(), &directory], 0).lines().count(), 20);
     run(&["segments".as_ref(), &directory], 0);
-    assert!(run(&["repair".as_ref(), &directory, &dest], 0).contains("20 live messages recovered to "));
+    assert!(
+        run(&["repair".as_ref(), &directory, &dest], 0).contains("20 live messages recovered to ")
+    );
     chmod(0o644, 0o755);
 }
 
@@ -109,12 +142,22 @@ fn store_commands_succeed_on_a_read_only_data_directory() {
 fn store_tool_prints_a_usage_error_for_invalid_arguments() {
     let directory = tempfile::tempdir().unwrap();
     let typo = run(&["verfy".as_ref(), directory.path()], 2);
-    assert!(typo.contains("unrecognized subcommand 'verfy'") && typo.contains("'verify'"), "{typo}");
+    assert!(
+        typo.contains("unrecognized subcommand 'verfy'") && typo.contains("'verify'"),
+        "{typo}"
+    );
     assert!(run(&[], 2).contains("Usage: corriere store [OPTIONS] <COMMAND>"));
     assert!(run(&["repair".as_ref(), directory.path()], 2).contains("not provided:\n  <DEST>"));
     assert!(run(&["segments".as_ref()], 2).contains("not provided:\n  <DIR>"));
     let empty = run(&["dump".as_ref(), directory.path()], 2);
     assert!(empty.contains("is not a broker directory"), "{empty}");
-    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "the tool must not create files");
-    assert!(run(&["repair".as_ref(), "--help".as_ref()], 0).contains("repair [OPTIONS] <SOURCE> <DEST>"));
+    assert_eq!(
+        std::fs::read_dir(directory.path()).unwrap().count(),
+        0,
+        "the tool must not create files"
+    );
+    assert!(
+        run(&["repair".as_ref(), "--help".as_ref()], 0)
+            .contains("repair [OPTIONS] <SOURCE> <DEST>")
+    );
 }

@@ -11,8 +11,14 @@ use serde_json::Value;
 /// Returns a command that runs the program in `directory` with the whitespace-separated `arguments`.
 pub(crate) fn corriere(directory: &Path, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_corriere"));
-    command.args(arguments.split_whitespace()).current_dir(directory).env_clear();
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(arguments.split_whitespace())
+        .current_dir(directory)
+        .env_clear();
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
@@ -20,7 +26,12 @@ pub(crate) fn corriere(directory: &Path, arguments: &str) -> Command {
 #[track_caller]
 pub(crate) fn finish(command: &mut Command, input: &str, code: i32) -> String {
     let mut child = command.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(input.as_bytes())
+        .unwrap();
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{command:?}: {text}");
@@ -52,21 +63,39 @@ impl Server {
         Self::start_with_log(
             directory,
             options,
-            std::fs::File::create(directory.join("broker.log")).unwrap().into(),
+            std::fs::File::create(directory.join("broker.log"))
+                .unwrap()
+                .into(),
         )
     }
 
     pub(crate) fn start_with_log(directory: &Path, options: &str, stderr: Stdio) -> Self {
         let log = directory.join("broker.log");
-        let mut command = corriere(directory, &format!("broker --json --listen tcp://127.0.0.1:0 {options}"));
-        command.env("CORRIERE__BROKER__ADMIN", "127.0.0.1:0").stderr(stderr);
+        let mut command = corriere(
+            directory,
+            &format!("broker --json --listen tcp://127.0.0.1:0 {options}"),
+        );
+        command
+            .env("CORRIERE__BROKER__ADMIN", "127.0.0.1:0")
+            .stderr(stderr);
         let mut process = command.spawn().unwrap();
-        let line = BufReader::new(process.stdout.take().unwrap()).lines().next();
-        let line = line.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(log).unwrap())).unwrap();
+        let line = BufReader::new(process.stdout.take().unwrap())
+            .lines()
+            .next();
+        let line = line
+            .unwrap_or_else(|| panic!("{}", std::fs::read_to_string(log).unwrap()))
+            .unwrap();
         let urls: Value = serde_json::from_str(&line).unwrap();
-        let [url, admin] = [&urls["listen"][0], &urls["admin"]].map(|url| url.as_str().unwrap().to_owned());
+        let [url, admin] =
+            [&urls["listen"][0], &urls["admin"]].map(|url| url.as_str().unwrap().to_owned());
         let urls = serde_json::from_value(urls["listen"].clone()).unwrap();
-        Self { process, directory: directory.to_owned(), url, urls, admin }
+        Self {
+            process,
+            directory: directory.to_owned(),
+            url,
+            urls,
+            admin,
+        }
     }
 
     pub(crate) fn command(&self, arguments: &str) -> Command {

@@ -79,7 +79,14 @@ impl Demand {
         origin: Origin,
     ) -> Self {
         let (size, user) = (message.size() as u64, owner.unwrap_or_default().into());
-        Self { destination, message: Some(message), size, origin, sender: NO_CONNECTION, user }
+        Self {
+            destination,
+            message: Some(message),
+            size,
+            origin,
+            sender: NO_CONNECTION,
+            user,
+        }
     }
 }
 
@@ -92,7 +99,10 @@ pub(crate) struct BlockedSend {
 
 impl BlockedSend {
     pub(crate) fn transaction(&self) -> Option<TransactionKey> {
-        self.send.transaction.as_ref().map(|id| transaction_key(self.request.connection, id))
+        self.send
+            .transaction
+            .as_ref()
+            .map(|id| transaction_key(self.request.connection, id))
     }
 }
 
@@ -132,7 +142,10 @@ impl BlockedSends {
         let (number, producer) = (blocked.request.number, blocked.request.producer_key());
         self.leave_lane(producer);
         self.by_producer.entry(producer).or_default().insert(number);
-        self.by_destination.entry(blocked.demand.destination.clone()).or_default().insert(number);
+        self.by_destination
+            .entry(blocked.demand.destination.clone())
+            .or_default()
+            .insert(number);
         self.sends.insert(number, (blocked, lane));
         self.enter_lane(producer);
     }
@@ -141,7 +154,11 @@ impl BlockedSends {
         let producer = self.get(number)?.0.request.producer_key();
         self.leave_lane(producer);
         let (blocked, _) = self.sends.remove(&number)?;
-        unindex(&mut self.by_destination, &blocked.demand.destination, number);
+        unindex(
+            &mut self.by_destination,
+            &blocked.demand.destination,
+            number,
+        );
         if let Some(numbers) = self.by_producer.get_mut(&producer).expected() {
             numbers.remove(&number);
             if numbers.is_empty() {
@@ -163,7 +180,9 @@ impl BlockedSends {
     }
 
     fn enter_lane(&mut self, producer: ProducerKey) {
-        let Some((number, lane)) = self.oldest_of(producer) else { return };
+        let Some((number, lane)) = self.oldest_of(producer) else {
+            return;
+        };
         let numbers = self.lanes.entry(lane).or_default();
         if let Some(front) = numbers.first() {
             self.fronts.remove(front);
@@ -173,7 +192,9 @@ impl BlockedSends {
     }
 
     fn leave_lane(&mut self, producer: ProducerKey) {
-        let Some((number, lane)) = self.oldest_of(producer) else { return };
+        let Some((number, lane)) = self.oldest_of(producer) else {
+            return;
+        };
         unindex(&mut self.lanes, &lane, number);
         self.fronts.remove(&number);
         if let Some(numbers) = self.lanes.get(&lane) {
@@ -187,7 +208,9 @@ impl BlockedSends {
 
     /// Returns the oldest send of each [`Lane`] in arrival order, starting at the arrival number `first`.
     pub(crate) fn fronts(&self, first: u64) -> impl Iterator<Item = &(BlockedSend, Lane)> {
-        self.fronts.range(first..).filter_map(|number| self.get(*number).expected())
+        self.fronts
+            .range(first..)
+            .filter_map(|number| self.get(*number).expected())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -204,25 +227,37 @@ impl BlockedSends {
 
     /// Returns the oldest send whose arrival number is at least `first`.
     pub(crate) fn first_from(&self, first: u64) -> Option<&BlockedSend> {
-        self.sends.range(first..).next().map(|(_, (blocked, _))| blocked)
+        self.sends
+            .range(first..)
+            .next()
+            .map(|(_, (blocked, _))| blocked)
     }
 
     pub(crate) fn oldest_to(&self, destination: &Destination) -> Option<&BlockedSend> {
-        self.get(*self.by_destination.get(destination)?.first()?).map(|(blocked, _)| blocked)
+        self.get(*self.by_destination.get(destination)?.first()?)
+            .map(|(blocked, _)| blocked)
     }
 
     pub(super) fn counts(&self) -> impl Iterator<Item = (&Destination, usize)> {
-        self.by_destination.iter().map(|(destination, numbers)| (destination, numbers.len()))
+        self.by_destination
+            .iter()
+            .map(|(destination, numbers)| (destination, numbers.len()))
     }
 
     pub(super) fn for_connection(&self, connection: ConnectionKey) -> impl Iterator<Item = u64> {
         let producers = (connection, ProducerId(0))..=(connection, ProducerId(u64::MAX));
-        self.by_producer.range(producers).flat_map(|(_, producer)| producer.iter().copied())
+        self.by_producer
+            .range(producers)
+            .flat_map(|(_, producer)| producer.iter().copied())
     }
 }
 
 fn unindex<K: Hash + Eq>(index: &mut LookupMap<K, BTreeSet<u64>>, key: &K, number: u64) {
-    if index.get_mut(key).expected().is_some_and(|numbers| numbers.remove(&number) && numbers.is_empty()) {
+    if index
+        .get_mut(key)
+        .expected()
+        .is_some_and(|numbers| numbers.remove(&number) && numbers.is_empty())
+    {
         index.remove(key);
     }
 }

@@ -41,16 +41,25 @@ pub(crate) struct DuplicateDetector {
 impl DuplicateDetector {
     pub(crate) fn recover(&mut self, producers: Vec<(Arc<str>, Sequences)>) {
         for (producer, recovered) in producers {
-            self.producers.touch(&producer, |sequences| *sequences = recovered);
+            self.producers
+                .touch(&producer, |sequences| *sequences = recovered);
         }
     }
 
     /// Checks whether a send with message id `id` is a duplicate. If so, returns whether the original message
     /// is stored, still being written or in doubt. Otherwise returns `None`.
     pub(crate) fn find(&self, id: &MessageId) -> Option<Original> {
-        if self.producers.get(&id.producer).is_some_and(|stored| stored.contains(id.sequence)) {
+        if self
+            .producers
+            .get(&id.producer)
+            .is_some_and(|stored| stored.contains(id.sequence))
+        {
             Some(Original::Stored)
-        } else if self.in_doubt.get(&id.producer).is_some_and(|it| it.contains(&id.sequence)) {
+        } else if self
+            .in_doubt
+            .get(&id.producer)
+            .is_some_and(|it| it.contains(&id.sequence))
+        {
             Some(Original::InDoubt)
         } else {
             self.storing.contains_key(id).then_some(Original::Storing)
@@ -58,7 +67,8 @@ impl DuplicateDetector {
     }
 
     pub(crate) fn record_stored(&mut self, id: &MessageId) {
-        self.producers.touch(&id.producer, |stored| stored.insert(id.sequence));
+        self.producers
+            .touch(&id.producer, |stored| stored.insert(id.sequence));
     }
 
     pub(crate) fn begin_storing(&mut self, id: MessageId) {
@@ -78,12 +88,17 @@ impl DuplicateDetector {
 
     pub(crate) fn mark_in_doubt<'a>(&mut self, ids: impl IntoIterator<Item = &'a MessageId>) {
         for id in ids {
-            self.in_doubt.entry(Arc::clone(&id.producer)).or_default().insert(id.sequence);
+            self.in_doubt
+                .entry(Arc::clone(&id.producer))
+                .or_default()
+                .insert(id.sequence);
         }
     }
 
     pub(crate) fn clear_in_doubt(&mut self, id: &MessageId) {
-        let Some(sequences) = self.in_doubt.get_mut(&id.producer) else { return };
+        let Some(sequences) = self.in_doubt.get_mut(&id.producer) else {
+            return;
+        };
         sequences.remove(&id.sequence);
         if sequences.is_empty() {
             self.in_doubt.remove(&id.producer);

@@ -44,23 +44,46 @@ pub(crate) struct Scope {
 
 impl DuplicateKey {
     #[inline]
-    pub(crate) fn of(message: &Message, config: &BrokerConfig) -> Result<Option<Self>, MessageError> {
-        let name = if message.is_bridged() { BRIDGE_DUPLICATE_ID } else { DUPLICATE_ID };
-        let Some(id) = message.properties().read::<String>(name)? else { return Ok(None) };
+    pub(crate) fn of(
+        message: &Message,
+        config: &BrokerConfig,
+    ) -> Result<Option<Self>, MessageError> {
+        let name = if message.is_bridged() {
+            BRIDGE_DUPLICATE_ID
+        } else {
+            DUPLICATE_ID
+        };
+        let Some(id) = message.properties().read::<String>(name)? else {
+            return Ok(None);
+        };
         if !(1..=MAX_ID_BYTES).contains(&id.len()) {
-            return Err(MessageError::property_value(name, format!("expected 1 to {MAX_ID_BYTES} bytes")));
+            return Err(MessageError::property_value(
+                name,
+                format!("expected 1 to {MAX_ID_BYTES} bytes"),
+            ));
         }
-        let Some(to) = &message.headers().destination else { return Ok(None) };
+        let Some(to) = &message.headers().destination else {
+            return Ok(None);
+        };
         let destination = reserved_names::job_target(to).unwrap_or_else(|| to.clone());
         let user = if message.is_bridged() {
             // One publication can arrive over several bridges. Its id already includes the original sender.
             BRIDGE_MARKER
-        } else if config.policy_for(&destination).is_some_and(|policy| policy.share_duplicate_ids) {
+        } else if config
+            .policy_for(&destination)
+            .is_some_and(|policy| policy.share_duplicate_ids)
+        {
             ""
         } else {
             sender(message)
         };
-        Ok(Some(Self { scope: Scope { destination, user: user.into() }, id: id.into() }))
+        Ok(Some(Self {
+            scope: Scope {
+                destination,
+                user: user.into(),
+            },
+            id: id.into(),
+        }))
     }
 
     /// Returns the key of a message that is imported into `recipient`, which belongs to `destination`.
@@ -68,18 +91,36 @@ impl DuplicateKey {
         let user = match recipient {
             Recipient::Queue(_) => IMPORT_USER.to_owned(),
             // The quoted form is unambiguous, and has no line break that would end the user's name in a fact.
-            Recipient::Subscription(it) => format!("{IMPORT_USER} {:?} {:?}", it.client_id, it.name),
+            Recipient::Subscription(it) => {
+                format!("{IMPORT_USER} {:?} {:?}", it.client_id, it.name)
+            }
         };
-        Self { scope: Scope { destination, user: user.into() }, id }
+        Self {
+            scope: Scope {
+                destination,
+                user: user.into(),
+            },
+            id,
+        }
     }
 
     pub(crate) fn new(destination: Destination, user: Box<str>, id: Arc<str>) -> Self {
-        Self { scope: Scope { destination, user }, id }
+        Self {
+            scope: Scope { destination, user },
+            id,
+        }
     }
 
     pub(crate) fn fact_key(&self) -> FactKey {
-        let Self { scope: Scope { destination, user }, id } = self.clone();
-        FactKey::DuplicateId { destination, user, id }
+        let Self {
+            scope: Scope { destination, user },
+            id,
+        } = self.clone();
+        FactKey::DuplicateId {
+            destination,
+            user,
+            id,
+        }
     }
 }
 
@@ -123,7 +164,12 @@ impl RecoveredId {
                 branch: Bytes::copy_from_slice(fields.bytes()?),
             })
         })?;
-        Ok(Self { key, number, time, branch })
+        Ok(Self {
+            key,
+            number,
+            time,
+            branch,
+        })
     }
 }
 
@@ -146,7 +192,10 @@ impl DuplicateIds {
     }
 
     pub(crate) fn accepted_at(&self, key: &DuplicateKey) -> Option<Timestamp> {
-        self.accepted.get(&key.scope)?.get(&key.id).map(|(time, _)| *time)
+        self.accepted
+            .get(&key.scope)?
+            .get(&key.id)
+            .map(|(time, _)| *time)
     }
 
     pub(crate) fn claim_of(&self, key: &DuplicateKey) -> Option<&Claim> {
@@ -161,19 +210,28 @@ impl DuplicateIds {
         let reason = format!(
             "it has more than {MAX_IDS_PER_TRANSACTION} messages with `{DUPLICATE_ID}`; commit more often"
         );
-        Err(ProviderError::RolledBack { transaction: transaction.1.to_string(), reason, is_full: false })
+        Err(ProviderError::RolledBack {
+            transaction: transaction.1.to_string(),
+            reason,
+            is_full: false,
+        })
     }
 
     pub(crate) fn claim(&mut self, key: DuplicateKey, claim: Claim, persistence: Persistence) {
         if let Claim::Transaction(transaction) = &claim {
-            self.by_transaction.entry(transaction.clone()).or_default().push(key.clone());
+            self.by_transaction
+                .entry(transaction.clone())
+                .or_default()
+                .push(key.clone());
         }
         self.claims.insert(key, (claim, persistence));
     }
 
     /// Releases the duplicate id `key`, which a pending send or transaction had claimed.
     pub(crate) fn release(&mut self, key: &DuplicateKey) -> Persistence {
-        self.claims.remove(key).map_or(Persistence::Never, |(_, persistence)| persistence)
+        self.claims
+            .remove(key)
+            .map_or(Persistence::Never, |(_, persistence)| persistence)
     }
 
     pub(crate) fn take_keys_of(&mut self, transaction: &TransactionKey) -> Vec<DuplicateKey> {
@@ -192,9 +250,18 @@ impl DuplicateIds {
         branch: Option<&Xid>,
     ) -> StoreOperation {
         self.last_number += 1;
-        let add_branch =
-            |fields: Fields, xid: &Xid| fields.u64(xid.format as u64).bytes(&xid.global).bytes(&xid.branch);
-        key.fact_key().put(Fields::default().u64(self.last_number).u64(now.0).option(branch, add_branch))
+        let add_branch = |fields: Fields, xid: &Xid| {
+            fields
+                .u64(xid.format as u64)
+                .bytes(&xid.global)
+                .bytes(&xid.branch)
+        };
+        key.fact_key().put(
+            Fields::default()
+                .u64(self.last_number)
+                .u64(now.0)
+                .option(branch, add_branch),
+        )
     }
 
     /// Returns the operations that store the ids of a transaction together with its commit or prepare.
@@ -209,7 +276,12 @@ impl DuplicateIds {
             _ => None,
         };
         let mut facts = Vec::new();
-        for key in self.by_transaction.get(transaction).cloned().unwrap_or_default() {
+        for key in self
+            .by_transaction
+            .get(transaction)
+            .cloned()
+            .unwrap_or_default()
+        {
             if let Some((_, persistence)) = self.claims.get_mut(&key)
                 && *persistence != Persistence::Never
             {
@@ -223,14 +295,23 @@ impl DuplicateIds {
     }
 
     /// Remembers a duplicate id, keeping at most `capacity` ids per scope.
-    pub(crate) fn accept(&mut self, key: DuplicateKey, time: Timestamp, has_fact: bool, capacity: usize) {
+    pub(crate) fn accept(
+        &mut self,
+        key: DuplicateKey,
+        time: Timestamp,
+        has_fact: bool,
+        capacity: usize,
+    ) {
         let history = self.accepted.entry(key.scope.clone()).or_default();
         let had_fact = matches!(history.get(&key.id), Some((_, true)));
         history.insert(key.id, (time, has_fact || had_fact));
         if history.len() > capacity
             && let Some((id, (_, true))) = history.pop_front()
         {
-            self.forgotten.push(DuplicateKey { scope: key.scope, id });
+            self.forgotten.push(DuplicateKey {
+                scope: key.scope,
+                id,
+            });
         }
     }
 
@@ -238,10 +319,17 @@ impl DuplicateIds {
     pub(crate) fn expire(&mut self, is_expired: impl Fn(Timestamp) -> bool, limit: usize) -> usize {
         let mut count = 0;
         self.accepted.retain(|scope, history| {
-            while count < limit && history.front().is_some_and(|(_, (time, _))| is_expired(*time)) {
+            while count < limit
+                && history
+                    .front()
+                    .is_some_and(|(_, (time, _))| is_expired(*time))
+            {
                 count += 1;
                 if let Some((id, (_, true))) = history.pop_front() {
-                    self.forgotten.push(DuplicateKey { scope: scope.clone(), id });
+                    self.forgotten.push(DuplicateKey {
+                        scope: scope.clone(),
+                        id,
+                    });
                 }
             }
             !history.is_empty()
@@ -268,17 +356,25 @@ mod tests {
 
     #[test]
     fn transaction_claims_a_limited_number_of_ids() {
-        let (mut ids, queue) = (DuplicateIds::default(), Destination::queue("orders").unwrap());
+        let (mut ids, queue) = (
+            DuplicateIds::default(),
+            Destination::queue("orders").unwrap(),
+        );
         let transaction = (NO_CONNECTION, TransactionId::Local(1));
         for number in 0..MAX_IDS_PER_TRANSACTION {
             ids.check_room(&transaction).unwrap();
             let key = DuplicateKey::new(queue.clone(), "".into(), number.to_string().into());
-            ids.claim(key, Claim::Transaction(transaction.clone()), Persistence::OnSuccess);
+            ids.claim(
+                key,
+                Claim::Transaction(transaction.clone()),
+                Persistence::OnSuccess,
+            );
         }
         assert!(matches!(
             ids.check_room(&transaction),
             Err(ProviderError::RolledBack { is_full: false, .. })
         ));
-        ids.check_room(&(NO_CONNECTION, TransactionId::Local(2))).unwrap();
+        ids.check_room(&(NO_CONNECTION, TransactionId::Local(2)))
+            .unwrap();
     }
 }

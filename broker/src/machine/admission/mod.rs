@@ -77,7 +77,10 @@ impl Shortage {
         if !self.is_stale {
             return false;
         }
-        *self = Self { used, ..Self::default() };
+        *self = Self {
+            used,
+            ..Self::default()
+        };
         true
     }
 
@@ -117,7 +120,10 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) fn new(default_timeout: Duration) -> Self {
-        Self { default_timeout, ..Self::default() }
+        Self {
+            default_timeout,
+            ..Self::default()
+        }
     }
 
     /// Creates the request for a new send, recording its order of arrival and the time at which it times out.
@@ -131,7 +137,14 @@ impl Admission {
         self.last_number += 1;
         let deadline = now.saturating_add(send.timeout.unwrap_or(self.default_timeout));
         let (number, producer) = (self.last_number, send.producer);
-        SendRequest { number, id, connection, producer, arrived_at: now, deadline }
+        SendRequest {
+            number,
+            id,
+            connection,
+            producer,
+            arrived_at: now,
+            deadline,
+        }
     }
 
     /// Returns whether the producer of `request` already has a send that is waiting for `resource`.
@@ -150,7 +163,11 @@ impl Admission {
     /// Adds a send to the queue of sends waiting for store space. Pass `false` for `needs_store` if the send
     /// needs no store space itself, but must stay behind an earlier blocked send from the same producer.
     pub(crate) fn wait_for_store(&mut self, blocked: BlockedSend, needs_store: bool) {
-        let lane = if needs_store { Lane::Store } else { Lane::Producer(blocked.request.producer_key()) };
+        let lane = if needs_store {
+            Lane::Store
+        } else {
+            Lane::Producer(blocked.request.producer_key())
+        };
         self.for_store.insert(blocked, lane);
     }
 
@@ -162,7 +179,8 @@ impl Admission {
     /// Returns the arrival number of the send that [`Self::pop_store_waiter`] would take.
     pub(crate) fn next_store_waiter(&self) -> Option<u64> {
         let mut fronts = self.for_store.fronts(0);
-        let (blocked, _) = fronts.find(|(_, lane)| self.store_full.is_none() || *lane != Lane::Store)?;
+        let (blocked, _) =
+            fronts.find(|(_, lane)| self.store_full.is_none() || *lane != Lane::Store)?;
         Some(blocked.request.number)
     }
 
@@ -173,7 +191,10 @@ impl Admission {
     }
 
     pub(crate) fn blocked(&self, number: u64) -> Option<&BlockedSend> {
-        self.for_memory.get(number).or_else(|| self.for_store.get(number)).map(|(blocked, _)| blocked)
+        self.for_memory
+            .get(number)
+            .or_else(|| self.for_store.get(number))
+            .map(|(blocked, _)| blocked)
     }
 
     pub(crate) fn has_blocked_sends(&self) -> bool {
@@ -202,7 +223,9 @@ impl Admission {
 
     /// Returns whether an earlier send of the same producer is waiting for the store.
     pub(crate) fn follows_store_waiter(&self, request: &SendRequest) -> bool {
-        self.for_store.oldest_number(request.producer_key()).is_some_and(|oldest| oldest < request.number)
+        self.for_store
+            .oldest_number(request.producer_key())
+            .is_some_and(|oldest| oldest < request.number)
     }
 
     /// Returns whether an earlier send of the same producer is blocked.
@@ -216,20 +239,28 @@ impl Admission {
 
     pub(crate) fn remove(&mut self, number: u64) -> Option<BlockedSend> {
         self.shortage.claims.remove(&number);
-        let removed = self.for_memory.remove(number).or_else(|| self.for_store.remove(number));
+        let removed = self
+            .for_memory
+            .remove(number)
+            .or_else(|| self.for_store.remove(number));
         self.on_waiters_removed();
         removed
     }
 
     /// Returns the sequence numbers (`SendRequest::number`) of a connection's blocked sends.
     pub(crate) fn blocked_from(&self, connection: ConnectionKey) -> BTreeSet<u64> {
-        self.for_memory.for_connection(connection).chain(self.for_store.for_connection(connection)).collect()
+        self.for_memory
+            .for_connection(connection)
+            .chain(self.for_store.for_connection(connection))
+            .collect()
     }
 
     /// Returns the arrival number of the oldest blocked send to a temporary destination.
     pub(crate) fn oldest_send_to(&self, temporary: &Destination) -> Option<u64> {
         let queues = [&self.for_memory, &self.for_store].into_iter();
-        queues.filter_map(|queue| Some(queue.oldest_to(temporary)?.request.number)).min()
+        queues
+            .filter_map(|queue| Some(queue.oldest_to(temporary)?.request.number))
+            .min()
     }
 
     pub(crate) fn store_full_reason(&self) -> Option<&str> {

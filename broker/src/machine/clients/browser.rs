@@ -88,7 +88,13 @@ impl Browser {
     /// Handles the result of loading a message. If the load failed, `body` is `None` and the browser skips
     /// the message.
     pub(crate) fn on_loaded(&mut self, id: StoredId, body: Option<&Arc<Message>>) {
-        let Some(index) = self.read_ahead.iter().position(|(_, stored, _)| *stored == id) else { return };
+        let Some(index) = self
+            .read_ahead
+            .iter()
+            .position(|(_, stored, _)| *stored == id)
+        else {
+            return;
+        };
         match body {
             Some(body) => self.read_ahead[index].2 = Some(Arc::clone(body)),
             None => _ = self.read_ahead.remove(index),
@@ -103,12 +109,16 @@ impl Browser {
         budget: &mut WorkBudget,
         now: Timestamp,
     ) -> Option<BrowseStep> {
-        let Some(backlog) = backlog else { return Some(self.finish()) };
+        let Some(backlog) = backlog else {
+            return Some(self.finish());
+        };
         let has_credit = self.credit.available() > 0;
         while let Some((position, id, body)) = self.read_ahead.front() {
             // Only messages that have never been delivered are unloaded.
             let unloaded = || backlog.pages().contains(*position).then_some(1);
-            let entry = backlog.find(*position, *id).filter(|entry| !entry.awaits_expiry(now));
+            let entry = backlog
+                .find(*position, *id)
+                .filter(|entry| !entry.awaits_expiry(now));
             if let Some(delivery_count) = entry.map(Entry::delivery_count).or_else(unloaded) {
                 let body = body.clone().filter(|_| has_credit)?;
                 self.read_ahead.pop_front();
@@ -116,8 +126,12 @@ impl Browser {
             }
             self.read_ahead.pop_front();
         }
-        let Some((at, entry, next)) = self.peek(backlog) else { return Some(self.finish()) };
-        let Some(entry) = entry else { return Some(BrowseStep::Scan(at)) };
+        let Some((at, entry, next)) = self.peek(backlog) else {
+            return Some(self.finish());
+        };
+        let Some(entry) = entry else {
+            return Some(BrowseStep::Scan(at));
+        };
         if entry.awaits_expiry(now) {
             self.cursor = Some((at.queue, next));
             return Some(BrowseStep::Skip);
@@ -125,14 +139,19 @@ impl Browser {
         if !has_credit {
             return None;
         }
-        let Some(body) = entry.body() else { return Some(self.start_read_ahead(backlog)) };
+        let Some(body) = entry.body() else {
+            return Some(self.start_read_ahead(backlog));
+        };
         self.cursor = Some((at.queue, next));
         Some(self.deliver(Arc::clone(body), entry.delivery_count(), budget))
     }
 
     /// Finds the next message that is not quarantined. Returns the message's key, its index entry if the
     /// entry is in memory, and a cursor positioned after the message.
-    fn peek<'a>(&mut self, backlog: &'a Backlog) -> Option<(EntryKey, Option<&'a Entry>, BrowseCursor)> {
+    fn peek<'a>(
+        &mut self,
+        backlog: &'a Backlog,
+    ) -> Option<(EntryKey, Option<&'a Entry>, BrowseCursor)> {
         let (queue, cursor) = self.cursor.as_mut()?;
         loop {
             let mut next = *cursor;
@@ -148,21 +167,33 @@ impl Browser {
     /// by the read-ahead limits. For a browser without a selector, it is also capped by the available credit.
     fn start_read_ahead(&mut self, backlog: &Backlog) -> BrowseStep {
         let (mut loads, mut bytes) = (Vec::new(), 0_u64);
-        let wanted = if self.selector.is_some() { u64::MAX } else { self.credit.available() };
+        let wanted = if self.selector.is_some() {
+            u64::MAX
+        } else {
+            self.credit.available()
+        };
         for _ in 0..wanted.min(MAX_READ_AHEAD_MESSAGES) {
-            let Some((at, Some(entry), next)) = self.peek(backlog) else { break };
+            let Some((at, Some(entry), next)) = self.peek(backlog) else {
+                break;
+            };
             bytes = bytes.saturating_add(entry.message().size());
             if !entry.is_paged_out() || (!loads.is_empty() && bytes > MAX_READ_AHEAD_BYTES) {
                 break;
             }
             self.cursor = Some((at.queue, next));
-            self.read_ahead.push_back((at.position, entry.message().id(), None));
+            self.read_ahead
+                .push_back((at.position, entry.message().id(), None));
             loads.push((entry.message().id(), at));
         }
         BrowseStep::Load(loads)
     }
 
-    fn deliver(&mut self, message: Arc<Message>, delivery_count: u32, budget: &mut WorkBudget) -> BrowseStep {
+    fn deliver(
+        &mut self,
+        message: Arc<Message>,
+        delivery_count: u32,
+        budget: &mut WorkBudget,
+    ) -> BrowseStep {
         budget.charge(MESSAGE_COST);
         if let Some(selector) = &self.selector {
             budget.charge(selector.cost(message.header_size()));

@@ -123,7 +123,10 @@ enum Flow {
 
 impl Flow {
     fn window(prefetch: u32, extension: Option<u32>) -> Self {
-        Self::Window { prefetch: prefetch.max(1).into(), extension: extension.map_or(u64::MAX, u64::from) }
+        Self::Window {
+            prefetch: prefetch.max(1).into(),
+            extension: extension.map_or(u64::MAX, u64::from),
+        }
     }
 
     fn has_bounded_extension(&self) -> bool {
@@ -133,8 +136,13 @@ impl Flow {
 
 impl Consumer {
     /// Creates a consumer that is not attached to a queue yet.
-    pub(crate) fn new(key: ConsumerKey, subscribe: &Subscribe, charge: Option<(Charge, usize)>) -> Self {
-        let spans_queues = !subscribe.destination.is_physical() && !subscribe.destination.is_topic();
+    pub(crate) fn new(
+        key: ConsumerKey,
+        subscribe: &Subscribe,
+        charge: Option<(Charge, usize)>,
+    ) -> Self {
+        let spans_queues =
+            !subscribe.destination.is_physical() && !subscribe.destination.is_topic();
         Self {
             key,
             session: subscribe.session,
@@ -143,7 +151,10 @@ impl Consumer {
             last_queue: QueueKey(0),
             waiting: spans_queues.then(BTreeSet::new),
             flow: match subscribe.credit {
-                Credit::Window { prefetch, extension } => Flow::window(prefetch, extension),
+                Credit::Window {
+                    prefetch,
+                    extension,
+                } => Flow::window(prefetch, extension),
                 Credit::Explicit => Flow::Explicit(ExplicitCredit::default()),
             },
             uses_default_prefetch: subscribe.is_default_credit,
@@ -183,9 +194,19 @@ impl Consumer {
         if self.receives_from(queue.key()) {
             return false;
         }
-        let (overrides, policy) = (self.subscribe.redelivery.as_ref(), &queue.policy().redelivery);
-        let policy = overrides.map_or_else(|| Arc::clone(policy), |it| Arc::new(it.apply_to(policy)));
-        self.sources.insert(queue.key(), Source { policy, _usage: queue.usage().add_consumer() });
+        let (overrides, policy) = (
+            self.subscribe.redelivery.as_ref(),
+            &queue.policy().redelivery,
+        );
+        let policy =
+            overrides.map_or_else(|| Arc::clone(policy), |it| Arc::new(it.apply_to(policy)));
+        self.sources.insert(
+            queue.key(),
+            Source {
+                policy,
+                _usage: queue.usage().add_consumer(),
+            },
+        );
         queue.add_consumer(self.key, &self.subscribe);
         if self.has_demand {
             queue.dispatcher_mut().set_demand(self.key, true);
@@ -206,7 +227,9 @@ impl Consumer {
     /// Tells `queue` that the consumer has no demand, and gives the queue a turn when the demand returns.
     pub(crate) fn keep_waiting(&mut self, queue: &mut Queue) {
         queue.dispatcher_mut().set_demand(self.key, false);
-        queue.dispatcher_mut().set_stalled(self.key, self.was_stalled);
+        queue
+            .dispatcher_mut()
+            .set_stalled(self.key, self.was_stalled);
         if let Some(waiting) = &mut self.waiting {
             waiting.insert(queue.key());
         }
@@ -214,16 +237,26 @@ impl Consumer {
 
     /// Returns whether the consumer has demand that a waiting queue does not know about.
     pub(crate) fn can_serve_waiting(&self) -> bool {
-        self.has_demand && self.waiting.as_ref().is_some_and(|waiting| !waiting.is_empty())
+        self.has_demand
+            && self
+                .waiting
+                .as_ref()
+                .is_some_and(|waiting| !waiting.is_empty())
     }
 
     /// Tells the next waiting queue, in round-robin order, that the consumer has demand. Returns that queue.
-    pub(crate) fn serve_waiting<'a>(&mut self, destinations: &'a mut Destinations) -> Option<&'a mut Queue> {
+    pub(crate) fn serve_waiting<'a>(
+        &mut self,
+        destinations: &'a mut Destinations,
+    ) -> Option<&'a mut Queue> {
         if !self.has_demand {
             return None;
         }
         let waiting = self.waiting.as_mut()?;
-        let key = *waiting.range(QueueKey(self.last_queue.0 + 1)..).next().or(waiting.first())?;
+        let key = *waiting
+            .range(QueueKey(self.last_queue.0 + 1)..)
+            .next()
+            .or(waiting.first())?;
         waiting.remove(&key);
         let queue = destinations.queue_mut(key)?;
         queue.dispatcher_mut().set_demand(self.key, true);
@@ -250,7 +283,10 @@ impl Consumer {
 
     /// Returns the redelivery policy of `queue`, with the consumer's overrides applied.
     pub(crate) fn policy(&self, queue: QueueKey) -> Option<&Arc<RedeliveryPolicy>> {
-        self.sources.get(&queue).expected().map(|source| &source.policy)
+        self.sources
+            .get(&queue)
+            .expected()
+            .map(|source| &source.policy)
     }
 
     pub(crate) fn status(&self) -> ConsumerStatus {
@@ -260,7 +296,11 @@ impl Consumer {
             destination: self.destination().clone(),
             subscription_name: self.subscribe.kind.name().cloned(),
             selector: self.subscribe.selector.clone(),
-            prefetch: if let Flow::Window { prefetch, .. } = self.flow { Some(prefetch) } else { None },
+            prefetch: if let Flow::Window { prefetch, .. } = self.flow {
+                Some(prefetch)
+            } else {
+                None
+            },
             credit: self.credit(),
             unacknowledged: self.unacked.len() as u64,
             dispatched: self.last_number,
@@ -283,7 +323,8 @@ impl Consumer {
 
     /// Returns the number of additional messages that may be dispatched.
     pub(crate) fn credit(&self) -> u64 {
-        self.message_credit().min(self.byte_credit().div_ceil(self.last_size))
+        self.message_credit()
+            .min(self.byte_credit().div_ceil(self.last_size))
     }
 
     fn has_credit(&self) -> bool {
@@ -292,7 +333,10 @@ impl Consumer {
 
     fn message_credit(&self) -> u64 {
         match self.flow {
-            Flow::Window { prefetch, extension } => {
+            Flow::Window {
+                prefetch,
+                extension,
+            } => {
                 let window = prefetch.saturating_add(self.delivered_unacked.min(extension));
                 window.saturating_sub(self.unacked.len() as u64)
             }
@@ -344,7 +388,13 @@ impl Consumer {
     /// rounded up.
     pub(crate) fn apply_default_prefetch(&mut self, default: u32) -> Option<Event> {
         let (default, is_bounded) = (default.max(1), self.flow.has_bounded_extension());
-        let Flow::Window { prefetch, extension } = &mut self.flow else { return None };
+        let Flow::Window {
+            prefetch,
+            extension,
+        } = &mut self.flow
+        else {
+            return None;
+        };
         if self.is_closed || !self.uses_default_prefetch || *prefetch == u64::from(default) {
             return None;
         }
@@ -352,7 +402,10 @@ impl Consumer {
         if is_bounded {
             *extension = prefetch.div_ceil(2);
         }
-        Some(Event::PrefetchChanged { subscription: self.key.1, prefetch: default })
+        Some(Event::PrefetchChanged {
+            subscription: self.key.1,
+            prefetch: default,
+        })
     }
 
     /// Determines whether the consumer can take new messages and whether it is stalled, and tells the dispatchers
@@ -377,7 +430,9 @@ impl Consumer {
             return;
         }
         for key in self.sources.keys() {
-            let Some(queue) = destinations.queue_mut(*key) else { continue };
+            let Some(queue) = destinations.queue_mut(*key) else {
+                continue;
+            };
             if has_demand != had_demand {
                 queue.dispatcher_mut().set_demand(self.key, has_demand);
             }
@@ -392,13 +447,22 @@ impl Consumer {
 
     /// Schedules a slow-consumer check in the queues that may have a message for this consumer of several queues.
     /// One queue that has such a message is enough, because a stall is reported only once.
-    fn announce_stall(&self, destinations: &mut Destinations, mut schedule: impl FnMut(&mut Queue)) {
-        if let Some(queue) = self.first_reserved().and_then(|at| destinations.queue_mut(at.queue)) {
+    fn announce_stall(
+        &self,
+        destinations: &mut Destinations,
+        mut schedule: impl FnMut(&mut Queue),
+    ) {
+        if let Some(queue) = self
+            .first_reserved()
+            .and_then(|at| destinations.queue_mut(at.queue))
+        {
             queue.dispatcher_mut().set_stalled(self.key, true);
             return schedule(queue);
         }
         for key in self.waiting.iter().flatten() {
-            let Some(queue) = destinations.queue_mut(*key) else { continue };
+            let Some(queue) = destinations.queue_mut(*key) else {
+                continue;
+            };
             queue.dispatcher_mut().set_stalled(self.key, true);
             if queue.dispatcher().lacks_credit(self.key, queue.backlog()) {
                 return schedule(queue);
@@ -421,7 +485,9 @@ impl Consumer {
             Some(at) => entry_in(queue, at).is_some_and(|entry| entry.is_due(now)),
             None => queue.dispatcher().lacks_credit(self.key, queue.backlog()),
         };
-        queue.dispatcher_mut().set_stalled(self.key, !self.is_reported_slow);
+        queue
+            .dispatcher_mut()
+            .set_stalled(self.key, !self.is_reported_slow);
         self.is_reported_slow.then(|| Event::SlowConsumer {
             subscription: self.key.1,
             destination: queue.destination().clone(),
@@ -449,9 +515,10 @@ impl Consumer {
         match self.first_reserved() {
             Some(at) => entry_in(queue, at)
                 .is_some_and(|entry| entry.awaits_expiry(now.wall()) || entry.is_due(now.steady)),
-            None => {
-                queue.dispatcher().scan_progress(self.key, queue.backlog()).is_some_and(|it| it < max_skipped)
-            }
+            None => queue
+                .dispatcher()
+                .scan_progress(self.key, queue.backlog())
+                .is_some_and(|it| it < max_skipped),
         }
     }
 
@@ -489,8 +556,14 @@ impl Consumer {
         let at = queue.key().at(position);
         self.last_queue = at.queue;
         let was_reserved = self.reserved.remove(&at);
-        let Outgoing { message, attempt, delivery_count, size, is_persistent, .. } =
-            queue.begin_delivery(position, self.key)?;
+        let Outgoing {
+            message,
+            attempt,
+            delivery_count,
+            size,
+            is_persistent,
+            ..
+        } = queue.begin_delivery(position, self.key)?;
         self.last_size = size.max(1);
         self.buffered_bytes += self.last_size;
         if is_persistent && queue.is_persistent() {
@@ -515,8 +588,10 @@ impl Consumer {
         }
         self.is_reported_slow = false;
         self.update_credit(ExplicitCredit::consume);
-        let is_last_attempt =
-            self.sources.get(&at.queue).is_some_and(|it| it.policy.is_exhausted(attempt.delivery));
+        let is_last_attempt = self
+            .sources
+            .get(&at.queue)
+            .is_some_and(|it| it.policy.is_exhausted(attempt.delivery));
         Some(Dispatch {
             subscription: self.key.1,
             number: self.last_number,
@@ -539,10 +614,11 @@ impl Consumer {
     pub(crate) fn mark_delivered_through(&mut self, number: u64) {
         let number = number.min(self.last_number);
         if number > self.delivered_through {
-            self.unacked.update_range(self.delivered_through + 1, number, |_, unacked| {
-                self.delivered_unacked += u64::from(!unacked.is_delivered);
-                self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
-            });
+            self.unacked
+                .update_range(self.delivered_through + 1, number, |_, unacked| {
+                    self.delivered_unacked += u64::from(!unacked.is_delivered);
+                    self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
+                });
             self.delivered_through = number;
         }
     }
@@ -550,16 +626,19 @@ impl Consumer {
     /// Records that all deliveries up to `number` were written to the network.
     pub(crate) fn mark_written(&mut self, number: u64) {
         let number = number.min(self.last_number);
-        self.unacked.update_range(self.written_through + 1, number, |_, unacked| {
-            self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
-        });
+        self.unacked
+            .update_range(self.written_through + 1, number, |_, unacked| {
+                self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
+            });
         self.written_through = self.written_through.max(number);
     }
 
     /// Calls `release` for each unsettled delivery up to `last` that no earlier call has covered.
     pub(crate) fn release_bodies(&mut self, last: u64, mut release: impl FnMut(EntryKey)) {
-        for (number, unacked) in
-            self.unacked.iter_from(self.released_through + 1).take_while(|(it, _)| *it <= last)
+        for (number, unacked) in self
+            .unacked
+            .iter_from(self.released_through + 1)
+            .take_while(|(it, _)| *it <= last)
         {
             self.released_through = number;
             release(unacked.at);
@@ -571,7 +650,8 @@ impl Consumer {
     pub(crate) fn mark_delivered(&mut self, first: u64, last: u64) {
         let first = first.max(self.delivered_through + 1);
         self.unacked.update_range(first, last, |_, unacked| {
-            self.delivered_unacked += u64::from(!std::mem::replace(&mut unacked.is_delivered, true));
+            self.delivered_unacked +=
+                u64::from(!std::mem::replace(&mut unacked.is_delivered, true));
             self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
         });
     }
@@ -579,7 +659,9 @@ impl Consumer {
     /// Returns the last delivery that the application received, or `None` if that delivery is already
     /// settled.
     pub(crate) fn latest_delivered(&self) -> Option<(u64, &Unacked)> {
-        self.unacked.get(self.delivered_through).map(|unacked| (self.delivered_through, unacked))
+        self.unacked
+            .get(self.delivered_through)
+            .map(|unacked| (self.delivered_through, unacked))
     }
 
     /// Returns the oldest unsettled delivery and its sequence number. Returns `None` if there is no such
@@ -607,8 +689,15 @@ impl Consumer {
     }
 
     /// Returns the numbers and message ids of the unsettled deliveries in `first..=last`.
-    pub(crate) fn unacked_ids(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, StoredId)> {
-        let range = self.unacked.iter_from(first).take_while(move |(number, _)| *number <= last);
+    pub(crate) fn unacked_ids(
+        &self,
+        first: u64,
+        last: u64,
+    ) -> impl Iterator<Item = (u64, StoredId)> {
+        let range = self
+            .unacked
+            .iter_from(first)
+            .take_while(move |(number, _)| *number <= last);
         range.map(|(number, unacked)| (number, unacked.id))
     }
 
@@ -625,22 +714,36 @@ impl Consumer {
     /// Finds the first delivery after `after` that is still in the client's prefetch buffer.
     pub(crate) fn next_prefetched(&self, after: u64) -> Option<(u64, EntryKey)> {
         let first = self.delivered_through.max(after) + 1;
-        self.search(first, u64::MAX, |unacked| unacked.transaction.is_none() && !unacked.is_delivered)
+        self.search(first, u64::MAX, |unacked| {
+            unacked.transaction.is_none() && !unacked.is_delivered
+        })
     }
 
     /// Returns the number and queue entry of the first wanted delivery in `first..=last`.
-    fn search(&self, first: u64, last: u64, is_wanted: impl Fn(&Unacked) -> bool) -> Option<(u64, EntryKey)> {
+    fn search(
+        &self,
+        first: u64,
+        last: u64,
+        is_wanted: impl Fn(&Unacked) -> bool,
+    ) -> Option<(u64, EntryKey)> {
         if first > last {
             return None;
         }
-        let mut range = self.unacked.iter_from(first).take_while(|(number, _)| *number <= last);
-        range.find(|(_, unacked)| is_wanted(unacked)).map(|(number, unacked)| (number, unacked.at))
+        let mut range = self
+            .unacked
+            .iter_from(first)
+            .take_while(|(number, _)| *number <= last);
+        range
+            .find(|(_, unacked)| is_wanted(unacked))
+            .map(|(number, unacked)| (number, unacked.at))
     }
 
     /// Removes delivery `number` from the unacknowledged deliveries. Returns `true` if the application had
     /// received the message.
     pub(crate) fn settle(&mut self, number: u64) -> bool {
-        let Some(unacked) = self.unacked.remove(number).expected() else { return false };
+        let Some(unacked) = self.unacked.remove(number).expected() else {
+            return false;
+        };
         let was_delivered = number <= self.delivered_through || unacked.is_delivered;
         self.delivered_unacked -= u64::from(was_delivered);
         self.buffered_bytes -= unacked.buffered_bytes;
@@ -659,7 +762,8 @@ impl Consumer {
             if unacked.transaction.is_some() {
                 return true;
             }
-            self.delivered_unacked -= u64::from(number <= self.delivered_through || unacked.is_delivered);
+            self.delivered_unacked -=
+                u64::from(number <= self.delivered_through || unacked.is_delivered);
             self.buffered_bytes -= unacked.buffered_bytes;
             settled.push(unacked.at);
             false
@@ -676,7 +780,10 @@ impl Consumer {
     /// Returns `true` if the message was reserved for redelivery to this consumer and the consumer is still
     /// open. The caller must then put the message back in the consumer's `reserved` set.
     pub(crate) fn recall(&mut self, number: u64) -> bool {
-        let was_reserved = self.unacked.get(number).is_some_and(|unacked| unacked.was_reserved);
+        let was_reserved = self
+            .unacked
+            .get(number)
+            .is_some_and(|unacked| unacked.was_reserved);
         self.settle(number);
         self.update_credit(|credit| credit.grant(1));
         was_reserved && !self.is_closed
@@ -710,5 +817,8 @@ impl Consumer {
 
 /// Returns the entry `at` if it belongs to `queue`.
 fn entry_in(queue: &Queue, at: EntryKey) -> Option<&Entry> {
-    queue.backlog().get(at.position).filter(|_| at.queue == queue.key())
+    queue
+        .backlog()
+        .get(at.position)
+        .filter(|_| at.queue == queue.key())
 }

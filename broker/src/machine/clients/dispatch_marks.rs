@@ -77,9 +77,17 @@ impl DispatchMarks {
                 self.allocated += 1;
                 self.allocated - 1
             });
-            Block { slot, bits: 0, is_dirty: false }
+            Block {
+                slot,
+                bits: 0,
+                is_dirty: false,
+            }
         });
-        block.bits = if is_dispatched { block.bits | bit } else { block.bits & !bit };
+        block.bits = if is_dispatched {
+            block.bits | bit
+        } else {
+            block.bits & !bit
+        };
         if !std::mem::replace(&mut block.is_dirty, true) {
             self.dirty.push(number);
         }
@@ -100,10 +108,17 @@ impl DispatchMarks {
     pub(crate) fn take_updates(&mut self) -> Vec<(u32, DispatchMark)> {
         let mut updates = Vec::new();
         for number in &self.dirty {
-            let Some(block) = self.blocks.get_mut(number) else { continue };
+            let Some(block) = self.blocks.get_mut(number) else {
+                continue;
+            };
             block.is_dirty = false;
-            updates
-                .push((block.slot, DispatchMark { first: StoredId(number * BLOCK_IDS), bits: block.bits }));
+            updates.push((
+                block.slot,
+                DispatchMark {
+                    first: StoredId(number * BLOCK_IDS),
+                    bits: block.bits,
+                },
+            ));
         }
         self.dirty.clear();
         updates
@@ -130,7 +145,9 @@ impl DispatchMarks {
         while visits < MAX_VISITS_PER_STEP {
             visits += 1;
             if let Some((key, first, last)) = self.unvisited.pop() {
-                let Some(consumer) = clients.consumer(key) else { continue };
+                let Some(consumer) = clients.consumer(key) else {
+                    continue;
+                };
                 for (delivery, id) in consumer.unacked_ids(first, last) {
                     if visits == MAX_VISITS_PER_STEP {
                         self.unvisited.push((key, delivery, last));
@@ -153,8 +170,13 @@ impl DispatchMarks {
     /// Frees the store slots that held the bitmaps of removed blocks. A slot is freed only after the store
     /// has completed every batch that was submitted before the block was removed.
     pub(crate) fn reclaim(&mut self, is_complete_through: impl Fn(BatchId) -> bool) {
-        while self.retired.front().is_some_and(|(batch, _)| is_complete_through(*batch)) {
-            self.free.extend(self.retired.pop_front().map(|(_, slot)| slot));
+        while self
+            .retired
+            .front()
+            .is_some_and(|(batch, _)| is_complete_through(*batch))
+        {
+            self.free
+                .extend(self.retired.pop_front().map(|(_, slot)| slot));
         }
     }
 }

@@ -83,13 +83,20 @@ impl Clients {
         peer: Option<Box<RemotePeer>>,
         connected_at: Timestamp,
     ) {
-        if peer.as_deref().is_some_and(|peer| peer.verified_user.is_some()) {
-            self.ledger = peer.as_deref().and_then(|peer| peer.account.as_ref()?.ledger()).cloned();
+        if peer
+            .as_deref()
+            .is_some_and(|peer| peer.verified_user.is_some())
+        {
+            self.ledger = peer
+                .as_deref()
+                .and_then(|peer| peer.account.as_ref()?.ledger())
+                .cloned();
         }
         let store_id = match peer.as_deref() {
-            Some(RemotePeer { verified_user, .. }) => {
-                ConnectionId::from_peer(&format!("{}/{id}", verified_user.as_deref().unwrap_or_default()))
-            }
+            Some(RemotePeer { verified_user, .. }) => ConnectionId::from_peer(&format!(
+                "{}/{id}",
+                verified_user.as_deref().unwrap_or_default()
+            )),
             None => id.clone(),
         };
         self.connections.entry(key).or_insert(Connection {
@@ -107,19 +114,25 @@ impl Clients {
     /// Removes a connection and drops its unsent deliveries. Its sessions must be closed first.
     pub(crate) fn disconnect(&mut self, key: ConnectionKey) {
         if let Some(connection) = self.connections.remove(&key) {
-            self.closed_senders.add(connection.peer.as_deref(), connection.traffic);
+            self.closed_senders
+                .add(connection.peer.as_deref(), connection.traffic);
         }
     }
 
     /// Returns the id of a connection, or an error if it is closed.
     pub(crate) fn connection_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
-        self.connections.get(&key).map(|connection| &connection.id).ok_or(ProviderError::ConnectionLost)
+        self.connections
+            .get(&key)
+            .map(|connection| &connection.id)
+            .ok_or(ProviderError::ConnectionLost)
     }
 
     /// Returns the id that identifies a connection's local transactions in the store. It includes the user,
     /// because different users can choose the same connection id.
     pub(crate) fn store_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
-        let Some(connection) = self.connections.get(&key) else { return Err(ProviderError::ConnectionLost) };
+        let Some(connection) = self.connections.get(&key) else {
+            return Err(ProviderError::ConnectionLost);
+        };
         Ok(&connection.store_id)
     }
 
@@ -134,7 +147,9 @@ impl Clients {
 
     /// Returns the user whose shares a connection's sends use. The name is empty unless the client has logged in.
     pub(crate) fn user(&self, key: ConnectionKey) -> Arc<str> {
-        self.peer(key).and_then(|peer| peer.verified_user.clone()).unwrap_or_default()
+        self.peer(key)
+            .and_then(|peer| peer.verified_user.clone())
+            .unwrap_or_default()
     }
 
     /// Charges a remote connection for one object whose variable parts occupy `bytes`.
@@ -144,13 +159,20 @@ impl Clients {
         resource: Resource,
         bytes: usize,
     ) -> Result<Option<Charge>, ProviderError> {
-        self.account(key).map(|account| account.charge(resource, weight(bytes))).transpose()
+        self.account(key)
+            .map(|account| account.charge(resource, weight(bytes)))
+            .transpose()
     }
 
     /// Returns the tally for a new transaction, or `None` if the connection has no user and therefore no limit.
     pub(crate) fn transaction_tally(&self, key: ConnectionKey) -> Option<Tally> {
         let account = self.account(key).filter(|it| it.user().is_some())?;
-        Some(self.connections.get(&key)?.unsettled.for_transaction(account))
+        Some(
+            self.connections
+                .get(&key)?
+                .unsettled
+                .for_transaction(account),
+        )
     }
 
     /// Like [`Self::transaction_tally`], for a consumer.
@@ -164,12 +186,17 @@ impl Clients {
     }
 
     pub(crate) fn connection_statuses(&self) -> Vec<ConnectionStatus> {
-        self.connections.keys().filter_map(|key| self.connection_status(*key)).collect()
+        self.connections
+            .keys()
+            .filter_map(|key| self.connection_status(*key))
+            .collect()
     }
 
     pub(crate) fn connection_status(&self, key: ConnectionKey) -> Option<ConnectionStatus> {
         self.connections.get(&key).map(|connection| {
-            let sessions = self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
+            let sessions = self
+                .sessions
+                .range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
             ConnectionStatus {
                 number: key.0,
                 id: connection.id.clone(),
@@ -186,12 +213,17 @@ impl Clients {
     }
 
     pub(crate) fn all_open_consumers(&self) -> impl Iterator<Item = &Consumer> {
-        self.consumers.values().filter(|consumer| !consumer.is_closed())
+        self.consumers
+            .values()
+            .filter(|consumer| !consumer.is_closed())
     }
 
     /// Describes a connection for an error message.
     pub(crate) fn describe(&self, key: ConnectionKey) -> String {
-        format!("connection {}", self.connection_id(key).map_or("", ConnectionId::as_str))
+        format!(
+            "connection {}",
+            self.connection_id(key).map_or("", ConnectionId::as_str)
+        )
     }
 
     pub(crate) fn client_id(&self, key: ConnectionKey) -> Option<&Arc<str>> {
@@ -208,30 +240,58 @@ impl Clients {
         key: ConnectionKey,
         name: &Arc<str>,
     ) -> Result<SubscriptionName, ProviderError> {
-        let client_id =
-            self.client_id(key).ok_or_else(|| ProviderError::NoClientId { name: name.to_string() })?;
-        let name = SubscriptionName { client_id: Arc::clone(client_id), name: Arc::clone(name) };
+        let client_id = self
+            .client_id(key)
+            .ok_or_else(|| ProviderError::NoClientId {
+                name: name.to_string(),
+            })?;
+        let name = SubscriptionName {
+            client_id: Arc::clone(client_id),
+            name: Arc::clone(name),
+        };
         if name.is_shared() {
-            return Err(ProviderError::Security { reason: format!("client id `{client_id}` is reserved") });
+            return Err(ProviderError::Security {
+                reason: format!("client id `{client_id}` is reserved"),
+            });
         }
         Ok(name)
     }
 
-    pub(crate) fn open_session(&mut self, key: ConnectionKey, id: SessionId) -> Result<(), ProviderError> {
+    pub(crate) fn open_session(
+        &mut self,
+        key: ConnectionKey,
+        id: SessionId,
+    ) -> Result<(), ProviderError> {
         if self.sessions.contains_key(&(key, id)) {
             return Err(already_exists("session", id));
         }
         let _charge = self.charge(key, Resource::Sessions, 0)?;
-        self.sessions.insert((key, id), Session { _charge, ..Session::default() });
+        self.sessions.insert(
+            (key, id),
+            Session {
+                _charge,
+                ..Session::default()
+            },
+        );
         Ok(())
     }
 
-    pub(crate) fn check_session(&mut self, key: ConnectionKey, id: SessionId) -> Result<(), ProviderError> {
+    pub(crate) fn check_session(
+        &mut self,
+        key: ConnectionKey,
+        id: SessionId,
+    ) -> Result<(), ProviderError> {
         self.session(key, id).map(|_| ())
     }
 
-    fn session(&mut self, key: ConnectionKey, id: SessionId) -> Result<&mut Session, ProviderError> {
-        self.sessions.get_mut(&(key, id)).ok_or_else(|| not_found("session", id))
+    fn session(
+        &mut self,
+        key: ConnectionKey,
+        id: SessionId,
+    ) -> Result<&mut Session, ProviderError> {
+        self.sessions
+            .get_mut(&(key, id))
+            .ok_or_else(|| not_found("session", id))
     }
 
     pub(crate) fn first_session(&self, key: ConnectionKey) -> Option<SessionId> {
@@ -239,19 +299,35 @@ impl Clients {
         (connection == key).then_some(id)
     }
 
-    pub(crate) fn producers_of(&self, key: ConnectionKey, id: SessionId) -> impl Iterator<Item = ProducerId> {
-        self.sessions.get(&(key, id)).into_iter().flat_map(|session| session.producers.keys().copied())
+    pub(crate) fn producers_of(
+        &self,
+        key: ConnectionKey,
+        id: SessionId,
+    ) -> impl Iterator<Item = ProducerId> {
+        self.sessions
+            .get(&(key, id))
+            .into_iter()
+            .flat_map(|session| session.producers.keys().copied())
     }
 
     /// Removes a session and its producers and browsers. Returns the session's consumers, which the caller
     /// must close.
     pub(crate) fn close_session(&mut self, key: ConnectionKey, id: SessionId) -> Vec<ConsumerKey> {
-        let session = self.sessions.remove(&(key, id)).expected().unwrap_or_default();
+        let session = self
+            .sessions
+            .remove(&(key, id))
+            .expected()
+            .unwrap_or_default();
         for (producer, _) in session.producers {
             self.remove_producer((key, producer));
         }
-        let consumers = session.consumers.into_iter().map(|consumer| (key, consumer));
-        consumers.filter(|consumer| !self.close_browser(*consumer)).collect()
+        let consumers = session
+            .consumers
+            .into_iter()
+            .map(|consumer| (key, consumer));
+        consumers
+            .filter(|consumer| !self.close_browser(*consumer))
+            .collect()
     }
 
     pub(crate) fn has_producer(&self, key: ProducerKey) -> bool {
@@ -264,13 +340,17 @@ impl Clients {
         session: SessionId,
         charge: Option<Charge>,
     ) -> Result<(), ProviderError> {
-        self.session(key.0, session)?.producers.insert(key.1, charge);
+        self.session(key.0, session)?
+            .producers
+            .insert(key.1, charge);
         self.producers.insert(key, session);
         Ok(())
     }
 
     pub(crate) fn close_producer(&mut self, key: ProducerKey) -> Result<(), ProviderError> {
-        let session = self.remove_producer(key).ok_or_else(|| not_found("producer", key.1))?;
+        let session = self
+            .remove_producer(key)
+            .ok_or_else(|| not_found("producer", key.1))?;
         self.session(key.0, session)?.producers.remove(&key.1);
         Ok(())
     }
@@ -285,9 +365,13 @@ impl Clients {
 
     /// Returns whether any consumer in a producer's session has unsettled deliveries.
     pub(crate) fn session_has_unacked(&self, key: ProducerKey) -> bool {
-        let session = self.producers.get(&key).and_then(|session| self.sessions.get(&(key.0, *session)));
+        let session = self
+            .producers
+            .get(&key)
+            .and_then(|session| self.sessions.get(&(key.0, *session)));
         let ids = session.into_iter().flat_map(|session| &session.consumers);
-        ids.filter_map(|id| self.consumer((key.0, *id))).any(Consumer::has_unacked)
+        ids.filter_map(|id| self.consumer((key.0, *id)))
+            .any(Consumer::has_unacked)
     }
 
     /// Returns an error if a consumer or browser with this key already exists.
@@ -301,7 +385,9 @@ impl Clients {
     pub(crate) fn add_consumer(&mut self, mut consumer: Consumer) -> Result<(), ProviderError> {
         let key = consumer.key();
         consumer.tally = self.consumer_tally(key.0);
-        self.session(key.0, consumer.session)?.consumers.insert(key.1);
+        self.session(key.0, consumer.session)?
+            .consumers
+            .insert(key.1);
         self.consumers.insert(key, consumer);
         Ok(())
     }
@@ -319,18 +405,28 @@ impl Clients {
     }
 
     /// Looks up a consumer. Returns a client-facing error if the consumer does not exist.
-    pub(crate) fn try_consumer(&mut self, key: ConsumerKey) -> Result<&mut Consumer, ProviderError> {
-        self.consumer_mut(key).ok_or_else(|| not_found("subscription", key.1))
+    pub(crate) fn try_consumer(
+        &mut self,
+        key: ConsumerKey,
+    ) -> Result<&mut Consumer, ProviderError> {
+        self.consumer_mut(key)
+            .ok_or_else(|| not_found("subscription", key.1))
     }
 
     /// Returns the consumers and browsers of a connection's sessions.
     pub(crate) fn consumer_keys(&self, key: ConnectionKey) -> impl Iterator<Item = ConsumerKey> {
-        let sessions = self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
-        sessions.flat_map(|(_, session)| &session.consumers).map(move |id| (key, *id))
+        let sessions = self
+            .sessions
+            .range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
+        sessions
+            .flat_map(|(_, session)| &session.consumers)
+            .map(move |id| (key, *id))
     }
 
     pub(crate) fn open_consumers(&self, key: ConnectionKey) -> impl Iterator<Item = &Consumer> {
-        self.consumer_keys(key).filter_map(|key| self.consumer(key)).filter(|it| !it.is_closed())
+        self.consumer_keys(key)
+            .filter_map(|key| self.consumer(key))
+            .filter(|it| !it.is_closed())
     }
 
     /// Removes a consumer if it is closed and has no unsettled deliveries or reserved messages.
@@ -350,8 +446,14 @@ impl Clients {
         }
     }
 
-    pub(crate) fn add_browser(&mut self, key: ConsumerKey, browser: Browser) -> Result<(), ProviderError> {
-        self.session(key.0, browser.session)?.consumers.insert(key.1);
+    pub(crate) fn add_browser(
+        &mut self,
+        key: ConsumerKey,
+        browser: Browser,
+    ) -> Result<(), ProviderError> {
+        self.session(key.0, browser.session)?
+            .consumers
+            .insert(key.1);
         if let Some(queue) = browser.opened_on {
             self.browsed.insert((queue, key));
         }
@@ -369,8 +471,12 @@ impl Clients {
 
     /// Returns the browsers that are open on `queue`, including those that have reached its end.
     pub(crate) fn browsers_of(&self, queue: QueueKey) -> impl Iterator<Item = ConsumerKey> {
-        let range = self.browsed.range((queue, (ConnectionKey(0), SubscriptionId(0)))..);
-        range.take_while(move |(browsed, _)| *browsed == queue).map(|(_, key)| *key)
+        let range = self
+            .browsed
+            .range((queue, (ConnectionKey(0), SubscriptionId(0)))..);
+        range
+            .take_while(move |(browsed, _)| *browsed == queue)
+            .map(|(_, key)| *key)
     }
 
     /// Returns the queue of a browser that has not reached the end.
@@ -380,7 +486,9 @@ impl Clients {
 
     /// Closes a browser. Returns `false` if `key` is not a browser.
     pub(crate) fn close_browser(&mut self, key: ConsumerKey) -> bool {
-        let Some(browser) = self.browsers.remove(&key) else { return false };
+        let Some(browser) = self.browsers.remove(&key) else {
+            return false;
+        };
         if let Some(queue) = browser.opened_on {
             self.browsed.remove(&(queue, key));
         }
@@ -388,7 +496,11 @@ impl Clients {
         true
     }
 
-    pub(crate) fn grant_credit(&mut self, key: ConsumerKey, amount: u32) -> Result<(), ProviderError> {
+    pub(crate) fn grant_credit(
+        &mut self,
+        key: ConsumerKey,
+        amount: u32,
+    ) -> Result<(), ProviderError> {
         self.update_credit(key, |credit| credit.grant(amount))
     }
 
@@ -438,11 +550,18 @@ impl Clients {
                         || (consumer.is_draining() && is_filling(it))
                 };
                 consumer.can_receive()
-                    && (consumer.can_serve_waiting() || consumer.queues().filter_map(&queue).any(may_fill))
+                    && (consumer.can_serve_waiting()
+                        || consumer.queues().filter_map(&queue).any(may_fill))
             }
-            None => self.browsers.get(key).is_some_and(Browser::is_waiting_for_load),
+            None => self
+                .browsers
+                .get(key)
+                .is_some_and(Browser::is_waiting_for_load),
         };
-        let dispatched: Vec<_> = self.awaiting_dispatch.extract_if(.., |key, _| !is_waiting(key)).collect();
+        let dispatched: Vec<_> = self
+            .awaiting_dispatch
+            .extract_if(.., |key, _| !is_waiting(key))
+            .collect();
         self.awaiting_dispatch.shrink_if_sparse();
         for (key, _) in &dispatched {
             // The consumer may have been closed while the request was waiting.
@@ -473,7 +592,9 @@ impl Clients {
     /// state machine step.
     #[inline]
     pub(crate) fn push_delivery(&mut self, key: ConnectionKey, dispatch: Dispatch) {
-        let Some(connection) = self.connections.get_mut(&key).expected() else { return };
+        let Some(connection) = self.connections.get_mut(&key).expected() else {
+            return;
+        };
         if connection.deliveries.is_empty() {
             self.with_deliveries.push(key);
         }
@@ -487,8 +608,13 @@ impl Clients {
         output: &mut Vec<(ConnectionKey, Vec<Dispatch>)>,
     ) {
         for key in &self.with_deliveries {
-            let Some(connection) = self.connections.get_mut(key) else { continue };
-            connection.traffic.dispatched.add(connection.deliveries.len() as u64, now);
+            let Some(connection) = self.connections.get_mut(key) else {
+                continue;
+            };
+            connection
+                .traffic
+                .dispatched
+                .add(connection.deliveries.len() as u64, now);
             output.push((*key, std::mem::take(&mut connection.deliveries)));
         }
         self.with_deliveries.clear();

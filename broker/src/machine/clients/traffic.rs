@@ -37,21 +37,34 @@ struct Sends {
 
 impl Traffic {
     #[inline]
-    fn count_send_to(&mut self, destination: &Destination, hasher: &impl BuildHasher, now: Timestamp) {
+    fn count_send_to(
+        &mut self,
+        destination: &Destination,
+        hasher: &impl BuildHasher,
+        now: Timestamp,
+    ) {
         let hash = hasher.hash_one(destination.name());
-        if let Some(known) =
-            self.destinations.iter_mut().find(|it| it.hash == hash && it.destination == *destination)
+        if let Some(known) = self
+            .destinations
+            .iter_mut()
+            .find(|it| it.hash == hash && it.destination == *destination)
         {
             return known.counter.add(1, now);
         }
-        let mut new = Sends { hash, destination: destination.clone(), counter: MessageCounter::default() };
+        let mut new = Sends {
+            hash,
+            destination: destination.clone(),
+            counter: MessageCounter::default(),
+        };
         new.counter.add(1, now);
         if self.destinations.len() < MAX_DESTINATIONS {
             // Most connections have one destination.
             self.destinations.reserve_exact(1);
             self.destinations.push(new);
-        } else if let Some(quietest) =
-            self.destinations.iter_mut().min_by_key(|it| (it.counter.recent(now), it.counter.total()))
+        } else if let Some(quietest) = self
+            .destinations
+            .iter_mut()
+            .min_by_key(|it| (it.counter.recent(now), it.counter.total()))
         {
             *quietest = new;
         }
@@ -64,7 +77,12 @@ pub(super) struct ClosedSenders(LinkedHashMap<Sender, MessageCounter>);
 
 impl ClosedSenders {
     pub(super) fn add(&mut self, peer: Option<&RemotePeer>, traffic: Traffic) {
-        for Sends { destination, mut counter, .. } in traffic.destinations {
+        for Sends {
+            destination,
+            mut counter,
+            ..
+        } in traffic.destinations
+        {
             if destination.is_temporary() {
                 continue;
             }
@@ -80,9 +98,18 @@ impl ClosedSenders {
 
 impl Clients {
     #[inline]
-    pub(crate) fn count_send(&mut self, key: ConnectionKey, to: Option<&Destination>, now: Timestamp) {
-        let Some(connection) = self.connections.get_mut(&key).expected() else { return };
-        let Some(destination) = to.expected() else { return };
+    pub(crate) fn count_send(
+        &mut self,
+        key: ConnectionKey,
+        to: Option<&Destination>,
+        now: Timestamp,
+    ) {
+        let Some(connection) = self.connections.get_mut(&key).expected() else {
+            return;
+        };
+        let Some(destination) = to.expected() else {
+            return;
+        };
         connection.traffic.sent.add(1, now);
         let hasher = self.producers.hasher();
         if !destination.is_composite() {
@@ -98,7 +125,12 @@ impl Clients {
         let is_wanted = |destination: &Destination| only.is_none_or(|only| only == destination);
         let mut senders = Vec::new();
         for (key, connection) in &self.connections {
-            for Sends { destination, counter, .. } in &connection.traffic.destinations {
+            for Sends {
+                destination,
+                counter,
+                ..
+            } in &connection.traffic.destinations
+            {
                 if is_wanted(destination) {
                     senders.push((
                         sender(Some(key.0), connection.peer.as_deref(), destination.clone()),
@@ -118,5 +150,10 @@ impl Clients {
 
 fn sender(connection: Option<u64>, peer: Option<&RemotePeer>, destination: Destination) -> Sender {
     let user = peer.and_then(|peer| peer.verified_user.clone());
-    Sender { connection, user, address: peer.map(|peer| peer.address.ip()), destination }
+    Sender {
+        connection,
+        user,
+        address: peer.map(|peer| peer.address.ip()),
+        destination,
+    }
 }

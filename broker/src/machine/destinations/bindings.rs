@@ -61,12 +61,20 @@ impl Bindings {
     }
 
     fn root(&mut self, destination: &Destination) -> &mut Node {
-        if destination.is_topic() { &mut self.topics } else { &mut self.queues }
+        if destination.is_topic() {
+            &mut self.topics
+        } else {
+            &mut self.queues
+        }
     }
 
     /// Calls `visit` for each binding that matches a physical destination. A binding with several matching
     /// patterns is visited once per pattern. Temporary destinations never match.
-    pub(super) fn for_each_match(&self, destination: &Destination, mut visit: impl FnMut(&Binding)) {
+    pub(super) fn for_each_match(
+        &self,
+        destination: &Destination,
+        mut visit: impl FnMut(&Binding),
+    ) {
         if let Some(root) = self.root_to_search(destination) {
             root.visit(destination.name().split('.'), &mut visit);
         }
@@ -77,8 +85,16 @@ impl Bindings {
     }
 
     fn root_to_search(&self, destination: &Destination) -> Option<&Node> {
-        let root = if destination.is_topic() { &self.topics } else { &self.queues };
-        if root.is_empty() || destination.is_temporary() { None } else { Some(root) }
+        let root = if destination.is_topic() {
+            &self.topics
+        } else {
+            &self.queues
+        };
+        if root.is_empty() || destination.is_temporary() {
+            None
+        } else {
+            Some(root)
+        }
     }
 }
 
@@ -105,8 +121,13 @@ impl Node {
     }
 
     fn visit(&self, mut segments: Split<'_, char>, visit: &mut impl FnMut(&Binding)) {
-        self.child(">").into_iter().flat_map(|rest| &rest.bindings).for_each(&mut *visit);
-        let Some(segment) = segments.next() else { return self.bindings.iter().for_each(visit) };
+        self.child(">")
+            .into_iter()
+            .flat_map(|rest| &rest.bindings)
+            .for_each(&mut *visit);
+        let Some(segment) = segments.next() else {
+            return self.bindings.iter().for_each(visit);
+        };
         for child in [segment, "*"].into_iter().filter_map(|key| self.child(key)) {
             child.visit(segments.clone(), visit);
         }

@@ -76,7 +76,12 @@ impl DurableSubscriptions {
         self.renames.is_pending(public)
     }
 
-    pub(crate) fn end_rename(&mut self, swap: &Swap, is_stored: bool, destinations: &mut Destinations) {
+    pub(crate) fn end_rename(
+        &mut self,
+        swap: &Swap,
+        is_stored: bool,
+        destinations: &mut Destinations,
+    ) {
         self.renames.end();
         if !is_stored {
             return;
@@ -84,14 +89,22 @@ impl DurableSubscriptions {
         self.renames.apply(swap);
         for public in &swap.names {
             let versions = self.versions.get(self.renames.stored(public));
-            for version in versions.into_iter().flatten().filter(|version| version.no_local) {
+            for version in versions
+                .into_iter()
+                .flatten()
+                .filter(|version| version.no_local)
+            {
                 destinations.set_durable_client_id(version.queue, Arc::clone(&public.client_id));
             }
         }
     }
 
     /// Repeats the stored renames. Call this after creating the subscriptions.
-    pub(crate) fn recover_renames(&mut self, mut swaps: Vec<Swap>, destinations: &mut Destinations) {
+    pub(crate) fn recover_renames(
+        &mut self,
+        mut swaps: Vec<Swap>,
+        destinations: &mut Destinations,
+    ) {
         swaps.sort_unstable_by_key(|swap| swap.number);
         for swap in &swaps {
             self.end_rename(swap, true, destinations);
@@ -109,8 +122,15 @@ impl DurableSubscriptions {
         first: &SubscriptionName,
         is_inside: impl Fn(&SubscriptionName) -> bool,
     ) -> Vec<(&SubscriptionName, QueueKey)> {
-        let stored = self.versions.range(first..).map(|(name, _)| name).take_while(|name| is_inside(name));
-        let renamed = self.renames.public_names_from(first.clone()).take_while(|name| is_inside(name));
+        let stored = self
+            .versions
+            .range(first..)
+            .map(|(name, _)| name)
+            .take_while(|name| is_inside(name));
+        let renamed = self
+            .renames
+            .public_names_from(first.clone())
+            .take_while(|name| is_inside(name));
         stored
             .chain(renamed)
             .filter_map(|name| Some((name, self.get(self.stored_name(name))?.queue)))
@@ -127,7 +147,8 @@ impl DurableSubscriptions {
         selector: Option<Selector>,
         destinations: &mut Destinations,
     ) -> Option<QueueKey> {
-        let queue = destinations.add_subscription(topic, |key| QueueKind::Durable(key, name.clone()))?;
+        let queue =
+            destinations.add_subscription(topic, |key| QueueKind::Durable(key, name.clone()))?;
         let client_id = Arc::clone(&self.public_name(name).client_id);
         destinations.set_durable_filter(queue, Filter::new(no_local, client_id, selector));
         let versions = self.versions.entry(name.clone()).or_default();
@@ -146,18 +167,28 @@ impl DurableSubscriptions {
     }
 
     pub(crate) fn mark_rescued(&mut self, name: &SubscriptionName) {
-        if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
+        if let Some(current) = self
+            .versions
+            .get_mut(name)
+            .and_then(|it| it.last_mut())
+            .expected()
+        {
             current.rescue = Some(Rescue::AwaitsSubscriber);
         }
     }
 
     pub(crate) fn awaits_subscriber(&self, name: &SubscriptionName) -> bool {
-        self.get(name).is_some_and(|current| current.rescue == Some(Rescue::AwaitsSubscriber))
+        self.get(name)
+            .is_some_and(|current| current.rescue == Some(Rescue::AwaitsSubscriber))
     }
 
     /// Returns whether the store may still count the subscription as rescued.
     pub(crate) fn was_rescued(&self, name: &SubscriptionName) -> bool {
-        self.versions.get(name).into_iter().flatten().any(|version| version.rescue.is_some())
+        self.versions
+            .get(name)
+            .into_iter()
+            .flatten()
+            .any(|version| version.rescue.is_some())
     }
 
     /// Gives a rescued subscription the settings of its subscriber.
@@ -169,18 +200,33 @@ impl DurableSubscriptions {
         destinations: &mut Destinations,
     ) {
         let client_id = Arc::clone(&self.public_name(name).client_id);
-        if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
+        if let Some(current) = self
+            .versions
+            .get_mut(name)
+            .and_then(|it| it.last_mut())
+            .expected()
+        {
             (current.no_local, current.rescue) = (no_local, Some(Rescue::Adopted));
-            destinations.set_durable_filter(current.queue, Filter::new(no_local, client_id, selector));
+            destinations
+                .set_durable_filter(current.queue, Filter::new(no_local, client_id, selector));
         }
     }
 
     /// Marks a durable subscription as persisted. Returns the backing queues of any older subscriptions that
     /// it replaces. The caller must delete those queues.
-    pub(crate) fn mark_stored(&mut self, name: &SubscriptionName, queue: QueueKey) -> Vec<QueueKey> {
-        let Some((versions, index)) = self.locate(name, queue).expected() else { return Vec::new() };
+    pub(crate) fn mark_stored(
+        &mut self,
+        name: &SubscriptionName,
+        queue: QueueKey,
+    ) -> Vec<QueueKey> {
+        let Some((versions, index)) = self.locate(name, queue).expected() else {
+            return Vec::new();
+        };
         versions[index].is_stored = true;
-        versions.drain(..index).map(|replaced| replaced.queue).collect()
+        versions
+            .drain(..index)
+            .map(|replaced| replaced.queue)
+            .collect()
     }
 
     /// Undoes the creation of a durable subscription that could not be persisted. If it was replacing an
@@ -202,7 +248,11 @@ impl DurableSubscriptions {
         Some(queue)
     }
 
-    fn locate(&mut self, name: &SubscriptionName, queue: QueueKey) -> Option<(&mut Vec<Durable>, usize)> {
+    fn locate(
+        &mut self,
+        name: &SubscriptionName,
+        queue: QueueKey,
+    ) -> Option<(&mut Vec<Durable>, usize)> {
         let versions = self.versions.get_mut(name)?;
         let index = versions.iter().position(|version| version.queue == queue)?;
         Some((versions, index))
@@ -212,30 +262,56 @@ impl DurableSubscriptions {
     /// resubscribe is being persisted. Returns the backing queue of each version, which the caller must
     /// delete.
     pub(crate) fn remove(&mut self, name: &SubscriptionName) -> Vec<QueueKey> {
-        self.versions.remove(name).into_iter().flatten().map(|version| version.queue).collect()
+        self.versions
+            .remove(name)
+            .into_iter()
+            .flatten()
+            .map(|version| version.queue)
+            .collect()
     }
 
     pub(crate) fn activate(&mut self, name: &SubscriptionName, consumer: ConsumerKey) {
-        if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
+        if let Some(current) = self
+            .versions
+            .get_mut(name)
+            .and_then(|it| it.last_mut())
+            .expected()
+        {
             current.consumers.insert(consumer);
         }
     }
 
     /// Returns the persisted durable subscriptions that have no active consumer.
     pub(crate) fn offline(&self) -> impl Iterator<Item = (&SubscriptionName, &Durable)> {
-        let current = self.versions.iter().filter_map(|(name, versions)| Some((name, versions.last()?)));
+        let current = self
+            .versions
+            .iter()
+            .filter_map(|(name, versions)| Some((name, versions.last()?)));
         current.filter(|(_, durable)| durable.is_stored && durable.consumers.is_empty())
     }
 
     /// Sets or clears a subscription's `offline_since` timestamp. Returns `true` if the timestamp changed.
-    pub(crate) fn set_offline_since(&mut self, name: &SubscriptionName, since: Option<Timestamp>) -> bool {
-        let current = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected();
+    pub(crate) fn set_offline_since(
+        &mut self,
+        name: &SubscriptionName,
+        since: Option<Timestamp>,
+    ) -> bool {
+        let current = self
+            .versions
+            .get_mut(name)
+            .and_then(|it| it.last_mut())
+            .expected();
         current.is_some_and(|current| std::mem::replace(&mut current.offline_since, since) != since)
     }
 
     /// Detaches `consumer` if it is still attached to the subscription.
     pub(crate) fn deactivate(&mut self, name: &SubscriptionName, consumer: ConsumerKey) {
-        if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
+        if let Some(current) = self
+            .versions
+            .get_mut(name)
+            .and_then(|it| it.last_mut())
+            .expected()
+        {
             current.consumers.remove(&consumer);
         }
     }

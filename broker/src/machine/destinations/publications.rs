@@ -48,7 +48,8 @@ impl Publications {
 
     /// Returns whether `subscription` was created too late to receive the message being enqueued.
     pub(crate) fn excludes(&self, subscription: QueueKey) -> bool {
-        self.subscription_limit.is_some_and(|newest| subscription > newest)
+        self.subscription_limit
+            .is_some_and(|newest| subscription > newest)
     }
 
     pub(crate) fn is_pending(&self, topic: TopicKey) -> bool {
@@ -56,11 +57,17 @@ impl Publications {
     }
 
     pub(crate) fn push_back(&mut self, topic: TopicKey, publication: Publication) {
-        self.pending.entry(topic).or_default().push_back(publication);
+        self.pending
+            .entry(topic)
+            .or_default()
+            .push_back(publication);
     }
 
     pub(crate) fn push_front(&mut self, topic: TopicKey, publication: Publication) {
-        self.pending.entry(topic).or_default().push_front(publication);
+        self.pending
+            .entry(topic)
+            .or_default()
+            .push_front(publication);
     }
 
     pub(crate) fn pop_front(&mut self, topic: TopicKey) -> Option<Publication> {

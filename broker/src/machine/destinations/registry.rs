@@ -65,23 +65,34 @@ pub(crate) struct Destinations {
 
 impl Destinations {
     pub(crate) fn new(config: BrokerConfig) -> Self {
-        let has_send_limits = config
-            .policies
-            .iter()
-            .any(|policy| policy.limits.memory_limit.is_some() || policy.limits.max_messages.is_some());
+        let has_send_limits = config.policies.iter().any(|policy| {
+            policy.limits.memory_limit.is_some() || policy.limits.max_messages.is_some()
+        });
         let mut bindings = Bindings::default();
         for (index, rule) in config.forwards.iter().enumerate() {
             bindings.insert(rule.from.as_destination(), &Binding::Rule(index));
         }
-        let declared: LookupSet<_> =
-            config.destinations.iter().filter(|it| it.is_physical()).cloned().collect();
-        let mut destinations = Self { config, has_send_limits, bindings, ..Self::default() };
+        let declared: LookupSet<_> = config
+            .destinations
+            .iter()
+            .filter(|it| it.is_physical())
+            .cloned()
+            .collect();
+        let mut destinations = Self {
+            config,
+            has_send_limits,
+            bindings,
+            ..Self::default()
+        };
         for destination in declared.iter() {
             destinations.find_or_create(destination);
         }
         // There are no consumers yet, and every start creates these queues again.
         destinations.new_queues.clear();
-        Self { declared, ..destinations }
+        Self {
+            declared,
+            ..destinations
+        }
     }
 
     pub(crate) fn is_declared(&self, destination: &Destination) -> bool {
@@ -101,7 +112,9 @@ impl Destinations {
     }
 
     pub(crate) fn job_queues(&self) -> impl Iterator<Item = &Queue> {
-        self.job_queues.iter().filter_map(|key| self.queue(*key).expected())
+        self.job_queues
+            .iter()
+            .filter_map(|key| self.queue(*key).expected())
     }
 
     /// Returns the highest key assigned so far. Any queue that is created later gets a greater key.
@@ -143,7 +156,11 @@ impl Destinations {
         if destination.is_temporary() {
             return self.temporaries.get(destination).map(|(_, target)| target);
         }
-        let names = if destination.is_topic() { &self.topic_names } else { &self.queue_names };
+        let names = if destination.is_topic() {
+            &self.topic_names
+        } else {
+            &self.queue_names
+        };
         names.get(destination.name()).copied()
     }
 
@@ -164,14 +181,20 @@ impl Destinations {
     }
 
     pub(crate) fn find_queue(&self, destination: &Destination) -> Option<&Queue> {
-        let Target::Queue(key) = self.find(destination)? else { return None };
+        let Target::Queue(key) = self.find(destination)? else {
+            return None;
+        };
         self.queue(key)
     }
 
     /// Resolves a destination, creating it on first use unless it is temporary. Returns `None` for a wildcard
     /// or composite destination.
     pub(crate) fn find_or_create(&mut self, destination: &Destination) -> Option<Target> {
-        if destination.is_physical() { self.find_or_register(destination) } else { None }
+        if destination.is_physical() {
+            self.find_or_register(destination)
+        } else {
+            None
+        }
     }
 
     fn find_or_register(&mut self, destination: &Destination) -> Option<Target> {
@@ -180,9 +203,18 @@ impl Destinations {
             return existing;
         }
         let (name, is_topic) = (destination.name(), destination.is_topic());
-        let plain = if is_topic { Destination::topic(name) } else { Destination::queue(name) }.ok()?;
+        let plain = if is_topic {
+            Destination::topic(name)
+        } else {
+            Destination::queue(name)
+        }
+        .ok()?;
         let (name, target) = (plain.shared_name(), self.add(plain));
-        let names = if is_topic { &mut self.topic_names } else { &mut self.queue_names };
+        let names = if is_topic {
+            &mut self.topic_names
+        } else {
+            &mut self.queue_names
+        };
         names.insert(Arc::clone(&name), target);
         if !is_topic && !is_internal(destination) {
             self.sorted_queue_names.insert(name);
@@ -208,14 +240,19 @@ impl Destinations {
     /// Returns the existing queues that a wildcard or composite destination includes.
     pub(crate) fn matching_queues(&self, pattern: &Destination) -> BTreeSet<QueueKey> {
         let mut keys = BTreeSet::new();
-        for member in pattern.members().filter(|member| !member.is_topic() && !is_internal(member)) {
+        for member in pattern
+            .members()
+            .filter(|member| !member.is_topic() && !is_internal(member))
+        {
             if member.is_physical() {
                 keys.extend(self.find_queue(&member).map(Queue::key));
                 continue;
             }
             for name in self.candidates(&member) {
                 if let Some(&Target::Queue(key)) = self.queue_names.get(name).expected()
-                    && self.queue(key).is_some_and(|queue| member.includes(queue.destination()))
+                    && self
+                        .queue(key)
+                        .is_some_and(|queue| member.includes(queue.destination()))
                 {
                     keys.insert(key);
                 }
@@ -225,10 +262,20 @@ impl Destinations {
     }
 
     /// Returns the queue names that share the prefix of `wildcard`.
-    pub(crate) fn candidates<'a>(&'a self, wildcard: &'a Destination) -> impl Iterator<Item = &'a Arc<str>> {
+    pub(crate) fn candidates<'a>(
+        &'a self,
+        wildcard: &'a Destination,
+    ) -> impl Iterator<Item = &'a Arc<str>> {
         // `a.>` also matches `a`, so the prefix does not include the dot.
-        let prefix = wildcard.name().split(['*', '>']).next().unwrap_or_default().trim_end_matches('.');
-        let names = self.sorted_queue_names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let prefix = wildcard
+            .name()
+            .split(['*', '>'])
+            .next()
+            .unwrap_or_default()
+            .trim_end_matches('.');
+        let names = self
+            .sorted_queue_names
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         names.take_while(move |name| name.starts_with(prefix))
     }
 
@@ -239,7 +286,9 @@ impl Destinations {
         topic: &Destination,
         kind: impl FnOnce(TopicKey) -> QueueKind,
     ) -> Option<QueueKey> {
-        let target @ Target::Topic(key) = self.find_or_register(topic)? else { return None };
+        let target @ Target::Topic(key) = self.find_or_register(topic)? else {
+            return None;
+        };
         Some(self.add_queue(self.name(target)?.clone(), kind(key)))
     }
 
@@ -250,7 +299,8 @@ impl Destinations {
         }
         self.last_key += 1;
         let policy = self.policy(&destination);
-        self.topics.insert(TopicKey(self.last_key), Topic::new(destination, policy));
+        self.topics
+            .insert(TopicKey(self.last_key), Topic::new(destination, policy));
         Target::Topic(TopicKey(self.last_key))
     }
 
@@ -261,13 +311,20 @@ impl Destinations {
         if policy.job_target.is_some() {
             self.job_queues.insert(key);
         }
-        self.queues.insert(key, Queue::new(key, destination, kind, policy, &self.config));
+        self.queues.insert(
+            key,
+            Queue::new(key, destination, kind, policy, &self.config),
+        );
         key
     }
 
     fn policy(&mut self, destination: &Destination) -> Arc<Policy> {
         let policy = Policy::resolve(&self.config, destination);
-        if let Some(shared) = self.policies.iter().filter_map(Weak::upgrade).find(|shared| **shared == policy)
+        if let Some(shared) = self
+            .policies
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find(|shared| **shared == policy)
         {
             return shared;
         }
@@ -302,7 +359,9 @@ impl Destinations {
     }
 
     fn topic_of(&mut self, queue: QueueKey) -> Option<&mut Topic> {
-        let Target::Topic(topic) = self.queue(queue)?.target() else { return None };
+        let Target::Topic(topic) = self.queue(queue)?.target() else {
+            return None;
+        };
         self.topics.get_mut(&topic)
     }
 
@@ -325,13 +384,22 @@ impl Destinations {
         self.changes.push_back((destination.clone(), false));
         match self.temporaries.remove(destination).expected() {
             Some(Target::Queue(queue)) => vec![queue],
-            Some(Target::Topic(topic)) => self.topics.remove(&topic).iter().flat_map(Topic::queues).collect(),
+            Some(Target::Topic(topic)) => self
+                .topics
+                .remove(&topic)
+                .iter()
+                .flat_map(Topic::queues)
+                .collect(),
             None => Vec::new(),
         }
     }
 
     /// Creates a non-durable topic subscription for a consumer of `connection`, and returns its queue.
-    pub(crate) fn subscribe(&mut self, connection: ConnectionKey, subscribe: &Subscribe) -> Option<QueueKey> {
+    pub(crate) fn subscribe(
+        &mut self,
+        connection: ConnectionKey,
+        subscribe: &Subscribe,
+    ) -> Option<QueueKey> {
         let kind = |topic| QueueKind::NonDurable(topic, subscribe.kind.name().cloned());
         let queue = self.add_subscription(&subscribe.destination, kind)?;
         let filter = Filter::new(subscribe.no_local, connection, subscribe.selector.clone());
@@ -345,8 +413,18 @@ impl Destinations {
     /// Returns the queue and the selector of a shared non-durable subscription.
     pub(crate) fn find_shared(&self, name: &str) -> Option<(&Queue, Option<&Selector>)> {
         let queue = self.queue(*self.shared.get(name)?).expected()?;
-        let Target::Topic(topic) = queue.target() else { return None };
-        Some((queue, self.topics.get(&topic)?.non_durable.get(&queue.key())?.selector.as_ref()))
+        let Target::Topic(topic) = queue.target() else {
+            return None;
+        };
+        Some((
+            queue,
+            self.topics
+                .get(&topic)?
+                .non_durable
+                .get(&queue.key())?
+                .selector
+                .as_ref(),
+        ))
     }
 
     /// Suspends the topic subscription whose messages are held in `queue`, so that it receives no newly
@@ -354,7 +432,10 @@ impl Destinations {
     /// an unshared, non-durable subscription.
     pub(crate) fn suspend(&mut self, queue: QueueKey) -> Option<&mut Queue> {
         self.queue(queue).filter(|it| !it.kind().is_shared())?;
-        self.topic_of(queue)?.non_durable.get_mut(&queue)?.is_suspended = true;
+        self.topic_of(queue)?
+            .non_durable
+            .get_mut(&queue)?
+            .is_suspended = true;
         self.queue_mut(queue)
     }
 
@@ -366,28 +447,39 @@ impl Destinations {
 
     /// Changes the publisher whose messages a `no_local` subscription excludes.
     pub(super) fn set_durable_client_id(&mut self, queue: QueueKey, client_id: Arc<str>) {
-        if let Some(filter) = self.topic_of(queue).and_then(|topic| topic.durable.get_mut(&queue)).expected()
+        if let Some(filter) = self
+            .topic_of(queue)
+            .and_then(|topic| topic.durable.get_mut(&queue))
+            .expected()
         {
             filter.no_local = Some(client_id);
         }
     }
 
     pub(super) fn set_durable_suspended(&mut self, queue: QueueKey, is_suspended: bool) {
-        if let Some(filter) = self.topic_of(queue).and_then(|topic| topic.durable.get_mut(&queue)).expected()
+        if let Some(filter) = self
+            .topic_of(queue)
+            .and_then(|topic| topic.durable.get_mut(&queue))
+            .expected()
         {
             filter.is_suspended = is_suspended;
         }
     }
 
     pub(crate) fn set_durable_offline(&mut self, queue: QueueKey, is_offline: bool) {
-        if let Some(filter) = self.topic_of(queue).and_then(|topic| topic.durable.get_mut(&queue)).expected()
+        if let Some(filter) = self
+            .topic_of(queue)
+            .and_then(|topic| topic.durable.get_mut(&queue))
+            .expected()
         {
             filter.is_offline = is_offline;
         }
     }
 
     fn durable_filter(&self, queue: QueueKey) -> Option<&Filter<Arc<str>>> {
-        let Target::Topic(topic) = self.queue(queue)?.target() else { return None };
+        let Target::Topic(topic) = self.queue(queue)?.target() else {
+            return None;
+        };
         self.topics.get(&topic)?.durable.get(&queue)
     }
 
@@ -401,7 +493,8 @@ impl Destinations {
     /// The store may already have deleted the old subscription's messages, so the broker must not load,
     /// expire or dead-letter them.
     pub(crate) fn is_being_replaced(&self, queue: QueueKey) -> bool {
-        self.durable_filter(queue).is_some_and(|filter| filter.is_suspended)
+        self.durable_filter(queue)
+            .is_some_and(|filter| filter.is_suspended)
     }
 
     /// Returns the durable subscription queues that a published message is routed to. `from` is the
@@ -412,8 +505,13 @@ impl Destinations {
         from: Option<&Arc<str>>,
         message: &Message,
     ) -> impl Iterator<Item = QueueKey> {
-        let all = self.topics.get(&topic).into_iter().flat_map(|topic| &topic.durable);
-        all.filter(move |(_, filter)| filter.accepts(from, message)).map(|(queue, _)| *queue)
+        let all = self
+            .topics
+            .get(&topic)
+            .into_iter()
+            .flat_map(|topic| &topic.durable);
+        all.filter(move |(_, filter)| filter.accepts(from, message))
+            .map(|(queue, _)| *queue)
     }
 
     /// Returns the non-durable subscription queues that a published message is routed to. `from` is the
@@ -424,8 +522,14 @@ impl Destinations {
         from: Option<ConnectionKey>,
         message: &Message,
     ) -> Vec<QueueKey> {
-        let all = self.topics.get(&topic).into_iter().flat_map(|topic| &topic.non_durable);
-        all.filter(|(_, filter)| filter.accepts(from.as_ref(), message)).map(|(queue, _)| *queue).collect()
+        let all = self
+            .topics
+            .get(&topic)
+            .into_iter()
+            .flat_map(|topic| &topic.non_durable);
+        all.filter(|(_, filter)| filter.accepts(from.as_ref(), message))
+            .map(|(queue, _)| *queue)
+            .collect()
     }
 
     /// Like [`Self::non_durable_queues`], but visits only the subscriptions in `keys`. If `budget` runs out, also
@@ -439,7 +543,9 @@ impl Destinations {
         budget: &mut WorkBudget,
     ) -> (Vec<QueueKey>, Option<QueueKey>) {
         let mut queues = Vec::new();
-        let Some(topic) = self.topics.get(&topic) else { return (queues, None) };
+        let Some(topic) = self.topics.get(&topic) else {
+            return (queues, None);
+        };
         for (queue, filter) in topic.non_durable.range(keys.clone()) {
             let Some(is_accepted) = filter.try_accepts(from.as_ref(), message, budget) else {
                 return (queues, Some(*queue));
@@ -482,23 +588,37 @@ impl Destinations {
 
     /// Returns the cost of [`Self::durable_queues`] for a message with `header_bytes` of headers.
     pub(crate) fn durable_cost(&self, topic: TopicKey, header_bytes: usize) -> u64 {
-        let filters = self.topics.get(&topic).into_iter().flat_map(|topic| topic.durable.values());
+        let filters = self
+            .topics
+            .get(&topic)
+            .into_iter()
+            .flat_map(|topic| topic.durable.values());
         filters.map(|filter| filter.cost(header_bytes)).sum()
     }
 
     /// Returns the length of [`Self::queues_of`], in constant time.
     pub(crate) fn queue_count(&self, target: Target) -> u64 {
-        let Target::Topic(topic) = target else { return 1 };
-        self.topics.get(&topic).map_or(0, |topic| (topic.durable.len() + topic.non_durable.len()) as u64)
+        let Target::Topic(topic) = target else {
+            return 1;
+        };
+        self.topics.get(&topic).map_or(0, |topic| {
+            (topic.durable.len() + topic.non_durable.len()) as u64
+        })
     }
 
     pub(crate) fn non_durable_count(&self, topic: TopicKey) -> u64 {
-        self.topics.get(&topic).map_or(0, |topic| topic.non_durable.len() as u64)
+        self.topics
+            .get(&topic)
+            .map_or(0, |topic| topic.non_durable.len() as u64)
     }
 
     /// Returns the cost of [`Self::non_durable_queues`] for a message with `header_bytes` of headers.
     pub(crate) fn non_durable_cost(&self, topic: TopicKey, header_bytes: usize) -> u64 {
-        let filters = self.topics.get(&topic).into_iter().flat_map(|topic| topic.non_durable.values());
+        let filters = self
+            .topics
+            .get(&topic)
+            .into_iter()
+            .flat_map(|topic| topic.non_durable.values());
         filters.map(|filter| filter.cost(header_bytes)).sum()
     }
 
@@ -516,11 +636,22 @@ impl Destinations {
             (destination.is_composite() && other.is_composite())
                 || members.iter().any(|it| it.overlaps(other))
         };
-        let has_selector = |topic: &Topic| topic.durable.values().any(|filter| filter.selector.is_some());
-        let topics = self.topics.values().filter(|topic| has_selector(topic) && overlaps(&topic.destination));
+        let has_selector = |topic: &Topic| {
+            topic
+                .durable
+                .values()
+                .any(|filter| filter.selector.is_some())
+        };
+        let topics = self
+            .topics
+            .values()
+            .filter(|topic| has_selector(topic) && overlaps(&topic.destination));
         let mut cost = 0;
         for (key, filter) in topics.flat_map(|topic| &topic.durable) {
-            let payer = self.queue(*key).and_then(|queue| queue.usage().charge()).map(Charge::account);
+            let payer = self
+                .queue(*key)
+                .and_then(|queue| queue.usage().charge())
+                .map(Charge::account);
             if owner.is_none() || payer == owner {
                 cost += filter.cost(header_bytes);
             }
@@ -529,18 +660,29 @@ impl Destinations {
     }
 
     /// Returns whether a message with `header_bytes` of headers can be routed to `destination` in one step.
-    pub(crate) fn is_routing_affordable(&self, destination: &Destination, header_bytes: usize) -> bool {
+    pub(crate) fn is_routing_affordable(
+        &self,
+        destination: &Destination,
+        header_bytes: usize,
+    ) -> bool {
         // Only a composite can reach a subscription more than once. Otherwise the number of copies is at most the
         // number of subscriptions.
-        let copy_cost = if destination.is_composite() { COPY_COST } else { 0 };
+        let copy_cost = if destination.is_composite() {
+            COPY_COST
+        } else {
+            0
+        };
         let mut cost = 0;
         for to in self.recipients(destination) {
             cost += copy_cost;
             if let Some(Target::Topic(topic)) = self.find(&to)
                 && let Some(topic) = self.topics.get(&topic).expected()
             {
-                cost +=
-                    topic.durable.values().map(|filter| copy_cost + filter.cost(header_bytes)).sum::<u64>();
+                cost += topic
+                    .durable
+                    .values()
+                    .map(|filter| copy_cost + filter.cost(header_bytes))
+                    .sum::<u64>();
             }
             if cost > MAX_ATOMIC_COST {
                 return false;
@@ -569,15 +711,36 @@ impl Destinations {
         if copies.peek().is_some() {
             let all = std::iter::once((queue, first)).chain(copies).enumerate();
             let address = |(index, (queue, copy)): (usize, (&Queue, &MessageRef))| {
-                debug_assert_eq!(copy.id(), stored.nth(index), "stored copies must have consecutive ids");
-                let header = copy.body().expected().and_then(|it| it.headers().destination.clone());
-                let header = if header == message.headers().destination { None } else { header };
-                Addressee { header, ..queue.addressee()[0].clone() }
+                debug_assert_eq!(
+                    copy.id(),
+                    stored.nth(index),
+                    "stored copies must have consecutive ids"
+                );
+                let header = copy
+                    .body()
+                    .expected()
+                    .and_then(|it| it.headers().destination.clone());
+                let header = if header == message.headers().destination {
+                    None
+                } else {
+                    header
+                };
+                Addressee {
+                    header,
+                    ..queue.addressee()[0].clone()
+                }
             };
             recipients = all.map(address).collect();
         }
         let transaction = transaction();
-        Some(StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction })
+        Some(StoreOperation::Append {
+            stored,
+            recipients,
+            reason,
+            message,
+            delivery_time: None,
+            transaction,
+        })
     }
 
     /// Returns the queues that store `routed` and their references to it, ignoring its `forwards`.
@@ -585,8 +748,16 @@ impl Destinations {
         &'a self,
         routed: &'a RoutedMessage,
     ) -> impl Iterator<Item = (&'a Queue, &'a MessageRef)> {
-        let own = if let Target::Queue(key) = routed.target { Some((key, &routed.message)) } else { None };
-        let copies = routed.copies.iter().map(|(key, copy)| (*key, copy)).chain(own);
+        let own = if let Target::Queue(key) = routed.target {
+            Some((key, &routed.message))
+        } else {
+            None
+        };
+        let copies = routed
+            .copies
+            .iter()
+            .map(|(key, copy)| (*key, copy))
+            .chain(own);
         copies.filter_map(|(key, copy)| {
             let queue = self.queue(key).expected()?;
             queue.stores(copy).then_some((queue, copy))
@@ -607,36 +778,57 @@ impl Destinations {
     /// Returns the queues and topics that have been empty and unused for at least their idle timeout.
     /// Idleness is sampled each time this method is called.
     pub(crate) fn idle(&self, now: Timestamp) -> impl Iterator<Item = &Destination> {
-        self.config.idle_destination_timeout.into_iter().flat_map(move |timeout| {
-            let queues = self.queues.values().filter(|queue| !queue.destination().is_topic());
-            let queues =
-                queues.map(|it| (it.destination(), it.usage(), it.backlog().len() == 0 && !it.is_paused()));
-            let topics =
-                self.topics.values().map(|it| (&it.destination, &it.usage, it.queues().next().is_none()));
-            queues.chain(topics).filter_map(move |(destination, usage, is_empty)| {
-                // The consumer queue of a virtual topic must collect messages while its consumers are offline.
-                let is_exempt = destination.is_temporary()
-                    || self.config.virtual_topic(destination).is_some()
-                    || self.is_declared(destination);
-                let is_idle = !is_exempt && usage.observe(is_empty, now)? >= timeout;
-                // A destination that no client could create again must stay.
-                (is_idle && self.config.may_create(destination)).then_some(destination)
+        self.config
+            .idle_destination_timeout
+            .into_iter()
+            .flat_map(move |timeout| {
+                let queues = self
+                    .queues
+                    .values()
+                    .filter(|queue| !queue.destination().is_topic());
+                let queues = queues.map(|it| {
+                    (
+                        it.destination(),
+                        it.usage(),
+                        it.backlog().len() == 0 && !it.is_paused(),
+                    )
+                });
+                let topics = self
+                    .topics
+                    .values()
+                    .map(|it| (&it.destination, &it.usage, it.queues().next().is_none()));
+                queues
+                    .chain(topics)
+                    .filter_map(move |(destination, usage, is_empty)| {
+                        // The consumer queue of a virtual topic must collect messages while its consumers are offline.
+                        let is_exempt = destination.is_temporary()
+                            || self.config.virtual_topic(destination).is_some()
+                            || self.is_declared(destination);
+                        let is_idle = !is_exempt && usage.observe(is_empty, now)? >= timeout;
+                        // A destination that no client could create again must stay.
+                        (is_idle && self.config.may_create(destination)).then_some(destination)
+                    })
             })
-        })
     }
 
     /// Unregisters a destination that is not temporary. The caller must delete its queues.
     pub(crate) fn remove(&mut self, destination: &Destination) {
         self.last_found = None;
-        self.changes.extend(self.find(destination).map(|_| (destination.clone(), false)));
-        let names = if destination.is_topic() { &mut self.topic_names } else { &mut self.queue_names };
+        self.changes
+            .extend(self.find(destination).map(|_| (destination.clone(), false)));
+        let names = if destination.is_topic() {
+            &mut self.topic_names
+        } else {
+            &mut self.queue_names
+        };
         match names.remove(destination.name()) {
             Some(Target::Topic(topic)) => _ = self.topics.remove(&topic),
             Some(Target::Queue(_)) => _ = self.sorted_queue_names.remove(destination.name()),
             None => {}
         }
         if let Some(source) = forwarded_from(&self.config, destination) {
-            self.bindings.remove(&source, &Binding::Forward(destination.clone()));
+            self.bindings
+                .remove(&source, &Binding::Forward(destination.clone()));
             self.selections.remove(destination);
         }
     }
@@ -651,7 +843,11 @@ impl Destinations {
 
     /// Returns the limits that apply to `destination`. Pass `None` for `target` if the destination has not
     /// been created yet.
-    pub(crate) fn limits(&self, destination: &Destination, target: Option<Target>) -> DestinationLimits {
+    pub(crate) fn limits(
+        &self,
+        destination: &Destination,
+        target: Option<Target>,
+    ) -> DestinationLimits {
         let resolved = target.and_then(|target| match target {
             Target::Queue(queue) => self.queue(queue).map(|queue| queue.policy().limits),
             Target::Topic(topic) => self.topics.get(&topic).map(|topic| topic.policy.limits),
@@ -674,7 +870,10 @@ impl Destinations {
 
     #[inline]
     pub(crate) fn add_incoming(&self, target: Target) -> UsageToken {
-        self.usage(target).expected().map(Usage::add_incoming).unwrap_or_default()
+        self.usage(target)
+            .expected()
+            .map(Usage::add_incoming)
+            .unwrap_or_default()
     }
 
     /// Returns the number of messages that were sent to `target` but are not enqueued yet, because they are
@@ -686,7 +885,8 @@ impl Destinations {
     /// If `target` is a queue, returns that queue. If `target` is a topic, returns the subscription queue
     /// with the largest backlog.
     pub(crate) fn longest_queue(&self, target: Target) -> Option<&Queue> {
-        self.queues_of(target).max_by_key(|queue| queue.backlog().len())
+        self.queues_of(target)
+            .max_by_key(|queue| queue.backlog().len())
     }
 
     /// Returns all queues and topics in creation order. The internal queues that back topic subscriptions are
@@ -697,7 +897,11 @@ impl Destinations {
             .values()
             .map(Queue::destination)
             .filter(|name| !name.is_topic() && !is_internal(name));
-        let topics = self.topics.values().map(|it| &it.destination).filter(|name| !is_internal(name));
+        let topics = self
+            .topics
+            .values()
+            .map(|it| &it.destination)
+            .filter(|name| !is_internal(name));
         queues.chain(topics).cloned().collect()
     }
 
@@ -708,13 +912,22 @@ impl Destinations {
             Target::Queue(queue) => (Some(queue), None),
             Target::Topic(topic) => (None, self.topics.get(&topic)),
         };
-        topic.into_iter().flat_map(Topic::queues).chain(queue).filter_map(|key| self.queue(key).expected())
+        topic
+            .into_iter()
+            .flat_map(Topic::queues)
+            .chain(queue)
+            .filter_map(|key| self.queue(key).expected())
     }
 
     pub(crate) fn stats(&self, target: Target) -> DestinationStats {
-        let topic = if let Target::Topic(topic) = target { self.topics.get(&topic) } else { None };
+        let topic = if let Target::Topic(topic) = target {
+            self.topics.get(&topic)
+        } else {
+            None
+        };
         let mut stats = topic.map(|topic| topic.stats).unwrap_or_default();
-        self.queues_of(target).for_each(|queue| stats.add(&queue.stats()));
+        self.queues_of(target)
+            .for_each(|queue| stats.add(&queue.stats()));
         stats
     }
 
@@ -722,7 +935,10 @@ impl Destinations {
     pub(crate) fn duplicate_count(&mut self, target: Target) -> Option<&mut u64> {
         match target {
             Target::Queue(queue) => self.queue_mut(queue).map(Queue::duplicate_count),
-            Target::Topic(topic) => self.topics.get_mut(&topic).map(|topic| &mut topic.stats.duplicates),
+            Target::Topic(topic) => self
+                .topics
+                .get_mut(&topic)
+                .map(|topic| &mut topic.stats.duplicates),
         }
     }
 }
@@ -733,5 +949,9 @@ fn forwarded_from(config: &BrokerConfig, destination: &Destination) -> Option<De
     if is_internal(destination) {
         return None;
     }
-    if destination.is_physical() { config.virtual_topic(destination) } else { Some(destination.clone()) }
+    if destination.is_physical() {
+        config.virtual_topic(destination)
+    } else {
+        Some(destination.clone())
+    }
 }

@@ -29,15 +29,29 @@ impl Swap {
 
     pub(crate) fn to_fact(&self) -> StoreOperation {
         let [from, to] = &self.names;
-        FactKey::Rename(self.number)
-            .put(Fields::default().text(&from.client_id).text(&from.name).text(&to.client_id).text(&to.name))
+        FactKey::Rename(self.number).put(
+            Fields::default()
+                .text(&from.client_id)
+                .text(&from.name)
+                .text(&to.client_id)
+                .text(&to.name),
+        )
     }
 
     pub(crate) fn recovered(number: u64, value: &[u8]) -> Result<Self, DecodeError> {
         let mut fields = FieldReader::new(value);
-        let from = SubscriptionName { client_id: fields.shared_text()?, name: fields.shared_text()? };
-        let to = SubscriptionName { client_id: fields.shared_text()?, name: fields.shared_text()? };
-        Ok(Self { number, names: [from, to] })
+        let from = SubscriptionName {
+            client_id: fields.shared_text()?,
+            name: fields.shared_text()?,
+        };
+        let to = SubscriptionName {
+            client_id: fields.shared_text()?,
+            name: fields.shared_text()?,
+        };
+        Ok(Self {
+            number,
+            names: [from, to],
+        })
     }
 }
 
@@ -73,19 +87,33 @@ impl Renames {
             return None;
         }
         self.pending = Some(names.clone());
-        Some(Swap { number: self.next_number, names })
+        Some(Swap {
+            number: self.next_number,
+            names,
+        })
     }
 
     pub(super) fn is_pending(&self, public: &SubscriptionName) -> bool {
-        self.pending.as_ref().is_some_and(|names| names.contains(public))
+        self.pending
+            .as_ref()
+            .is_some_and(|names| names.contains(public))
     }
 
     pub(super) fn end(&mut self) {
         self.pending = None;
     }
 
-    pub(super) fn apply(&mut self, Swap { number, names: [first, second] }: &Swap) {
-        for (public, stored) in [(first, self.stored(second).clone()), (second, self.stored(first).clone())] {
+    pub(super) fn apply(
+        &mut self,
+        Swap {
+            number,
+            names: [first, second],
+        }: &Swap,
+    ) {
+        for (public, stored) in [
+            (first, self.stored(second).clone()),
+            (second, self.stored(first).clone()),
+        ] {
             self.stored.insert(public.clone(), stored.clone());
             self.public.insert(stored, public.clone());
         }

@@ -32,7 +32,14 @@ pub(crate) struct Replay {
 
 impl Replay {
     pub(crate) fn new(filter: Destination, last_id: StoredId) -> Self {
-        Self { filter, selector: None, after: None, last_id, fact: None, max_topics: usize::MAX }
+        Self {
+            filter,
+            selector: None,
+            after: None,
+            last_id,
+            fact: None,
+            max_topics: usize::MAX,
+        }
     }
 
     pub(crate) fn to_fields(&self) -> Fields {
@@ -85,7 +92,10 @@ impl Replays {
 
     /// Ends a replay, if it exists. Returns whether it has a fact.
     pub(crate) fn cancel(&mut self, key: ReplayKey) -> bool {
-        let has_fact = self.waiting.remove(&key).is_some_and(|replay| replay.fact.is_some());
+        let has_fact = self
+            .waiting
+            .remove(&key)
+            .is_some_and(|replay| replay.fact.is_some());
         self.writing.remove(&key).is_some() || has_fact
     }
 

@@ -13,7 +13,9 @@ use std::sync::Arc;
 
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
 use corriere_broker_store::producers::sender;
-use corriere_broker_store::{Addressee, EnqueueReason, Fact, RETAINED_QUEUE, StoreOperation, StoredId};
+use corriere_broker_store::{
+    Addressee, EnqueueReason, Fact, RETAINED_QUEUE, StoreOperation, StoredId,
+};
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::{
     DestinationInternals, MessageErrorInternals, MessageInternals, PropertiesInternals,
@@ -129,7 +131,12 @@ impl RetainedMessages {
         let budget_bytes = memory_limit / BUDGET_DIVISOR;
         // Only the description of a stored message stays in memory.
         let user_limit = if can_load { memory_limit } else { budget_bytes };
-        Self { can_load, budget_bytes, user_limit, ..Self::default() }
+        Self {
+            can_load,
+            budget_bytes,
+            user_limit,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn budget_bytes(&self) -> u64 {
@@ -147,9 +154,18 @@ impl RetainedMessages {
     }
 
     /// Fails if the sender of the flagged `message` has no room to retain it on `topic`.
-    pub(crate) fn check_room(&self, topic: &Destination, message: &Message) -> Result<(), ProviderError> {
+    pub(crate) fn check_room(
+        &self,
+        topic: &Destination,
+        message: &Message,
+    ) -> Result<(), ProviderError> {
         if self.growth(topic, message) > 0 {
-            Self::check_size("the message", flagged_size(topic, message), topic, self.budget_bytes)?;
+            Self::check_size(
+                "the message",
+                flagged_size(topic, message),
+                topic,
+                self.budget_bytes,
+            )?;
         }
         if self.fits(topic, message, self.user_limit) {
             return Ok(());
@@ -182,7 +198,11 @@ impl RetainedMessages {
 
     /// Returns whether there is room for a flagged message that can no longer be rejected, such as a will or a commit.
     pub(crate) fn fits_overdraft(&self, topic: &Destination, message: &Message) -> bool {
-        self.fits(topic, message, self.user_limit.saturating_mul(OVERDRAFT_FACTOR))
+        self.fits(
+            topic,
+            message,
+            self.user_limit.saturating_mul(OVERDRAFT_FACTOR),
+        )
     }
 
     fn fits(&self, topic: &Destination, message: &Message, user_limit: u64) -> bool {
@@ -198,7 +218,8 @@ impl RetainedMessages {
         if message.body().size() == 0 {
             return 0;
         }
-        flagged_size(topic, message).saturating_sub(self.flagged(topic.name()).map_or(0, |it| it.size))
+        flagged_size(topic, message)
+            .saturating_sub(self.flagged(topic.name()).map_or(0, |it| it.size))
     }
 
     /// Returns what the flagged message of `topic` has added to a nearly full store.
@@ -216,7 +237,9 @@ impl RetainedMessages {
         if message.body().size() == 0 {
             return vec![key.delete()];
         }
-        let Some(queue) = Destination::queue(RETAINED_QUEUE).ok().expected() else { return Vec::new() };
+        let Some(queue) = Destination::queue(RETAINED_QUEUE).ok().expected() else {
+            return Vec::new();
+        };
         let append = StoreOperation::Append {
             stored: ids.stored,
             recipients: [Addressee::queue(queue)].into(),
@@ -234,7 +257,10 @@ impl RetainedMessages {
             .text(sender(message));
         vec![
             append,
-            StoreOperation::PutFact(Fact { message: Some(ids.stored), ..Fact::new(key.to_string(), value) }),
+            StoreOperation::PutFact(Fact {
+                message: Some(ids.stored),
+                ..Fact::new(key.to_string(), value)
+            }),
         ]
     }
 
@@ -245,10 +271,16 @@ impl RetainedMessages {
         value: &[u8],
         stored: Option<StoredId>,
     ) -> Result<(), DecodeError> {
-        let (mut fields, stored) = (FieldReader::new(value), stored.ok_or("the fact has no message")?);
+        let (mut fields, stored) = (
+            FieldReader::new(value),
+            stored.ok_or("the fact has no message")?,
+        );
         let flagged = Flagged {
             number: stored.0,
-            ids: RetainedIds { routed: StoredId(fields.u64()?), stored },
+            ids: RetainedIds {
+                routed: StoredId(fields.u64()?),
+                stored,
+            },
             size: fields.u64()?,
             is_persistent: fields.bool()?,
             expiration: fields.option(FieldReader::u64)?.map(Timestamp),
@@ -310,14 +342,25 @@ impl RetainedMessages {
         }
         self.pageable_bytes -= self.pageable.remove(name).unwrap_or(0);
         self.forget_if_empty(name);
-        if is_replaced { None } else { Some(FactKey::Retained(topic).delete()) }
+        if is_replaced {
+            None
+        } else {
+            Some(FactKey::Retained(topic).delete())
+        }
     }
 
     /// Removes some of the flagged messages that have expired. Returns the operations that delete their facts.
     pub(crate) fn expire(&mut self, now: Timestamp) -> Vec<StoreOperation> {
-        let expired = self.expiring.iter().take_while(|(time, _)| *time < now).take(MAX_EXPIRED_TOPICS);
+        let expired = self
+            .expiring
+            .iter()
+            .take_while(|(time, _)| *time < now)
+            .take(MAX_EXPIRED_TOPICS);
         let topics: Vec<_> = expired.map(|(_, topic)| Arc::clone(topic)).collect();
-        topics.iter().filter_map(|topic| self.remove_flagged(topic)).collect()
+        topics
+            .iter()
+            .filter_map(|topic| self.remove_flagged(topic))
+            .collect()
     }
 
     /// Removes the messages of a physical destination. Returns the operation that deletes its fact, if it has one.
@@ -360,7 +403,9 @@ impl RetainedMessages {
 
     /// Ends the write of a flagged message. If that has failed, a published message stays in memory.
     pub(crate) fn end_write(&mut self, topic: &Destination, ids: RetainedIds, is_stored: bool) {
-        let Some(history) = self.topics.get_mut(topic.name()) else { return };
+        let Some(history) = self.topics.get_mut(topic.name()) else {
+            return;
+        };
         history.incoming.retain(|(incoming, _)| *incoming != ids);
         history.incoming.shrink_to_fit();
         if is_stored
@@ -380,24 +425,42 @@ impl RetainedMessages {
             && let Some((topic, size)) = self.pageable.pop_front()
         {
             self.pageable_bytes -= size;
-            if let Some(flagged) = self.topics.get_mut(&topic).and_then(|it| it.flagged.as_mut()).expected() {
+            if let Some(flagged) = self
+                .topics
+                .get_mut(&topic)
+                .and_then(|it| it.flagged.as_mut())
+                .expected()
+            {
                 flagged.body = None;
             }
         }
     }
 
     /// Makes `waiter` wait for the messages of `topics`. Returns the ids to load, or `None` if too much is being loaded.
-    pub(crate) fn begin_loads(&mut self, topics: Vec<Arc<str>>, waiter: QueueKey) -> Option<Vec<StoredId>> {
+    pub(crate) fn begin_loads(
+        &mut self,
+        topics: Vec<Arc<str>>,
+        waiter: QueueKey,
+    ) -> Option<Vec<StoredId>> {
         if self.loading_bytes > self.budget_bytes {
             return None;
         }
         let mut new_ids = Vec::new();
         for topic in topics {
-            let Some(&Flagged { ids, size, .. }) = self.flagged(&topic).expected() else { continue };
+            let Some(&Flagged { ids, size, .. }) = self.flagged(&topic).expected() else {
+                continue;
+            };
             if let Some(load) = self.loads.get_mut(&ids.stored) {
                 load.waiters.insert(waiter);
             } else {
-                self.loads.insert(ids.stored, Load { topic, size, waiters: BTreeSet::from([waiter]) });
+                self.loads.insert(
+                    ids.stored,
+                    Load {
+                        topic,
+                        size,
+                        waiters: BTreeSet::from([waiter]),
+                    },
+                );
                 self.loading_bytes += size;
                 new_ids.push(ids.stored);
             }
@@ -417,7 +480,10 @@ impl RetainedMessages {
         self.loading_bytes -= load.size;
         waiters.extend(load.waiters);
         let history = self.topics.get_mut(&load.topic)?;
-        let flagged = history.flagged.as_mut().filter(|it| it.ids.stored == stored)?;
+        let flagged = history
+            .flagged
+            .as_mut()
+            .filter(|it| it.ids.stored == stored)?;
         if let Some(body) = body {
             flagged.body = Some(Arc::clone(body));
             self.pageable_bytes += load.size;
@@ -436,7 +502,12 @@ impl RetainedMessages {
 
     /// Adds a message to the `count` recent messages that the policy of `topic` retains. Returns `false` if a message
     /// had to be dropped to stay within the budget.
-    pub(crate) fn add_recent(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
+    pub(crate) fn add_recent(
+        &mut self,
+        topic: &Destination,
+        message: &Arc<Message>,
+        count: u32,
+    ) -> bool {
         self.keep_recent(topic.name(), count.saturating_sub(1) as usize);
         let size = message.size() as u64;
         if size > self.budget_bytes {
@@ -446,7 +517,9 @@ impl RetainedMessages {
         let number = self.last_number;
         self.recent_bytes += size;
         self.recent.insert(number, topic.shared_name());
-        self.history_mut(topic).recent.push_back((number, Arc::clone(message)));
+        self.history_mut(topic)
+            .recent
+            .push_back((number, Arc::clone(message)));
         let fits = self.recent_bytes <= self.budget_bytes;
         while self.recent_bytes > self.budget_bytes
             && let Some((_, oldest)) = self.recent.pop_first()
@@ -459,7 +532,9 @@ impl RetainedMessages {
 
     /// Drops all but the newest `count` recent messages of `topic`.
     fn keep_recent(&mut self, topic: &str, count: usize) {
-        let Some(history) = self.topics.get_mut(topic) else { return };
+        let Some(history) = self.topics.get_mut(topic) else {
+            return;
+        };
         while history.recent.len() > count
             && let Some((number, message)) = history.recent.pop_front()
         {
@@ -481,11 +556,9 @@ impl RetainedMessages {
     }
 
     fn forget_if_empty(&mut self, topic: &str) {
-        if self
-            .topics
-            .get(topic)
-            .is_some_and(|it| it.flagged.is_none() && it.incoming.is_empty() && it.recent.is_empty())
-        {
+        if self.topics.get(topic).is_some_and(|it| {
+            it.flagged.is_none() && it.incoming.is_empty() && it.recent.is_empty()
+        }) {
             self.topics.remove(topic);
         }
     }
@@ -496,36 +569,54 @@ impl RetainedMessages {
 
     /// Describes the flagged messages of the topics whose names start with `prefix`.
     pub(crate) fn list_flagged(&self, prefix: &str) -> impl Iterator<Item = RetainedStatus> {
-        let following = self.topics.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        following.take_while(move |(name, _)| name.starts_with(prefix)).filter_map(|(_, history)| {
-            let flagged = history.flagged.as_ref()?;
-            Some(RetainedStatus {
-                topic: history.topic.clone(),
-                user: flagged.user.clone(),
-                size: flagged.size,
-                expiration: flagged.expiration,
-                message: flagged.body.clone(),
+        let following = self
+            .topics
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        following
+            .take_while(move |(name, _)| name.starts_with(prefix))
+            .filter_map(|(_, history)| {
+                let flagged = history.flagged.as_ref()?;
+                Some(RetainedStatus {
+                    topic: history.topic.clone(),
+                    user: flagged.user.clone(),
+                    size: flagged.size,
+                    expiration: flagged.expiration,
+                    message: flagged.body.clone(),
+                })
             })
-        })
     }
 
     /// Returns the topics that match `destination` and have a flagged message.
     pub(crate) fn flagged_topics(&self, destination: &Destination) -> Vec<Destination> {
-        self.histories(destination).filter(|it| it.flagged.is_some()).map(|it| it.topic.clone()).collect()
+        self.histories(destination)
+            .filter(|it| it.flagged.is_some())
+            .map(|it| it.topic.clone())
+            .collect()
     }
 
     /// Returns the stored id of the flagged message of `topic`, and the message unless it is paged out.
-    pub(crate) fn find_flagged(&self, topic: &Destination) -> Option<(StoredId, Option<Arc<Message>>)> {
-        self.flagged(topic.name()).map(|it| (it.ids.stored, it.body.clone()))
+    pub(crate) fn find_flagged(
+        &self,
+        topic: &Destination,
+    ) -> Option<(StoredId, Option<Arc<Message>>)> {
+        self.flagged(topic.name())
+            .map(|it| (it.ids.stored, it.body.clone()))
     }
 
     /// Returns the retained messages of all topics that match `destination`, in publication order, and whether those
     /// are all. If any flagged message is paged out, the flagged ones are left to a [`Replay`].
     pub(crate) fn matching(&self, destination: &Destination) -> (Vec<Arc<Message>>, bool) {
-        let flagged = self.histories(destination).filter_map(|it| it.flagged.as_ref());
-        let flagged: Option<Vec<_>> = flagged.map(|it| Some((it.number, it.body.clone()?))).collect();
+        let flagged = self
+            .histories(destination)
+            .filter_map(|it| it.flagged.as_ref());
+        let flagged: Option<Vec<_>> = flagged
+            .map(|it| Some((it.number, it.body.clone()?)))
+            .collect();
         let is_complete = flagged.is_some();
-        (self.merge_recent(destination, flagged.unwrap_or_default()), is_complete)
+        (
+            self.merge_recent(destination, flagged.unwrap_or_default()),
+            is_complete,
+        )
     }
 
     /// Like [`Self::matching`], but always leaves the flagged messages to a [`Replay`].
@@ -539,29 +630,41 @@ impl RetainedMessages {
         destination: &Destination,
         mut found: Vec<(u64, Arc<Message>)>,
     ) -> Vec<Arc<Message>> {
-        found.extend(self.histories(destination).flat_map(|it| it.recent.iter().cloned()));
+        found.extend(
+            self.histories(destination)
+                .flat_map(|it| it.recent.iter().cloned()),
+        );
         found.sort_unstable_by_key(|(number, _)| *number);
         found.into_iter().map(|(_, message)| message).collect()
     }
 
     /// Returns the next flagged messages of `replay`.
     pub(crate) fn continue_replay(&self, replay: &Replay, max_topics: usize) -> ReplayBatch {
-        let mut batch = ReplayBatch { cost: NAME_COST, ..ReplayBatch::default() };
+        let mut batch = ReplayBatch {
+            cost: NAME_COST,
+            ..ReplayBatch::default()
+        };
         let mut found = BTreeMap::new();
         let (mut rest, mut is_complete) = (replay.clone(), true);
-        for (index, history) in self.candidates(&replay.filter, replay.after.as_deref()).enumerate() {
+        for (index, history) in self
+            .candidates(&replay.filter, replay.after.as_deref())
+            .enumerate()
+        {
             if index == max_topics.min(replay.max_topics) || batch.bytes >= BATCH_BYTES {
                 is_complete = false;
                 break;
             }
             batch.cost += NAME_COST;
-            let wants =
-                |ids: RetainedIds| ids.routed <= replay.last_id && replay.filter.includes(&history.topic);
+            let wants = |ids: RetainedIds| {
+                ids.routed <= replay.last_id && replay.filter.includes(&history.topic)
+            };
             let flagged = history.flagged.as_ref().filter(|it| wants(it.ids));
             // An incoming message that was routed before the filter was bound can reach it only through the replay. A
             // later one could overtake the copy of the message that it replaces.
-            let awaits_write =
-                history.incoming.first().is_some_and(|(ids, _)| flagged.is_some() || wants(*ids));
+            let awaits_write = history
+                .incoming
+                .first()
+                .is_some_and(|(ids, _)| flagged.is_some() || wants(*ids));
             if awaits_write {
                 (batch.is_blocked, is_complete) = (true, false);
                 break;
@@ -575,7 +678,10 @@ impl RetainedMessages {
                     None => batch.paged_out.push(history.topic.shared_name()),
                     Some(body) if batch.paged_out.is_empty() => {
                         batch.cost += COPY_COST;
-                        found.insert(flagged.number, (history.topic.shared_name(), Arc::clone(body)));
+                        found.insert(
+                            flagged.number,
+                            (history.topic.shared_name(), Arc::clone(body)),
+                        );
                     }
                     // The search goes on only to load the rest of the batch at once.
                     Some(_) => {}
@@ -595,18 +701,25 @@ impl RetainedMessages {
 
     /// Returns whether `topic` still has a flagged message that was published before `replay` began.
     pub(crate) fn is_current(&self, topic: &str, replay: &Replay) -> bool {
-        self.flagged(topic).is_some_and(|it| it.ids.routed <= replay.last_id)
+        self.flagged(topic)
+            .is_some_and(|it| it.ids.routed <= replay.last_id)
     }
 
     /// Returns whether `topic` has, or is storing, a flagged message that was routed after `routed`.
     pub(crate) fn has_newer(&self, topic: &str, routed: StoredId) -> bool {
-        let Some(history) = self.topics.get(topic) else { return false };
-        history.flagged.as_ref().is_some_and(|it| it.ids.routed > routed)
+        let Some(history) = self.topics.get(topic) else {
+            return false;
+        };
+        history
+            .flagged
+            .as_ref()
+            .is_some_and(|it| it.ids.routed > routed)
             || history.incoming.iter().any(|(ids, _)| ids.routed > routed)
     }
 
     fn histories<'a>(&'a self, destination: &'a Destination) -> impl Iterator<Item = &'a History> {
-        self.candidates(destination, None).filter(move |it| destination.includes(&it.topic))
+        self.candidates(destination, None)
+            .filter(move |it| destination.includes(&it.topic))
     }
 
     /// Returns the topics that share the prefix of `destination` and whose names follow `after`.
@@ -622,7 +735,13 @@ impl RetainedMessages {
             ("", Bound::Unbounded)
         } else {
             // `a.>` also matches `a`, so the prefix does not include the dot.
-            (name.split(['*', '>']).next().unwrap_or_default().trim_end_matches('.'), Bound::Unbounded)
+            (
+                name.split(['*', '>'])
+                    .next()
+                    .unwrap_or_default()
+                    .trim_end_matches('.'),
+                Bound::Unbounded,
+            )
         };
         self.topics
             .range::<str, _>((after.map_or(Bound::Included(prefix), Bound::Excluded), end))

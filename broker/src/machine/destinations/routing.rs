@@ -50,7 +50,9 @@ impl Destinations {
     pub(crate) fn is_direct(&self, destination: &Destination) -> bool {
         let mut is_direct = true;
         if self.can_be_forwarded(destination) {
-            self.bindings.for_each_match(destination, |it| is_direct &= matches!(it, Binding::Consumer(_)));
+            self.bindings.for_each_match(destination, |it| {
+                is_direct &= matches!(it, Binding::Consumer(_))
+            });
         }
         is_direct
     }
@@ -63,15 +65,19 @@ impl Destinations {
 
     /// Returns whether a rule derives further destinations from the name of the physical `destination`.
     pub(crate) fn is_mirrored(&self, destination: &Destination) -> bool {
-        self.config().forwards.iter().any(|rule| rule.from.matches(destination) && rule.is_mirror())
+        self.config()
+            .forwards
+            .iter()
+            .any(|rule| rule.from.matches(destination) && rule.is_mirror())
     }
 
     /// Returns where `message` goes if it is sent to the physical destination `source`. Without a message, returns
     /// everywhere that some message can go.
     pub(crate) fn routes(&self, source: &Destination, message: Option<&Message>) -> Routes {
         let mut routes = Routes::default();
-        let skips_queues = message
-            .is_some_and(|it| it.is_bridged() && it.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some());
+        let skips_queues = message.is_some_and(|it| {
+            it.is_bridged() && it.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some()
+        });
         self.follow(source, message, false, skips_queues, &mut routes);
         // Only a cycle that validation has missed could forward a message to nowhere.
         if routes.recipients.is_empty() {
@@ -96,12 +102,13 @@ impl Destinations {
             return routes.recipients.push((source.clone(), source.clone()));
         }
         let (mut copies, mut rules) = (Vec::new(), BTreeSet::new());
-        self.bindings.for_each_match(source, |binding| match binding {
-            Binding::Forward(to) => copies.push(to.clone()),
-            Binding::Group(group, _) => copies.extend(self.group_queue(group, source)),
-            Binding::Rule(index) => _ = rules.insert(*index),
-            Binding::Consumer(_) => {}
-        });
+        self.bindings
+            .for_each_match(source, |binding| match binding {
+                Binding::Forward(to) => copies.push(to.clone()),
+                Binding::Group(group, _) => copies.extend(self.group_queue(group, source)),
+                Binding::Rule(index) => _ = rules.insert(*index),
+                Binding::Consumer(_) => {}
+            });
         let (mut forwards, mut bypasses_source) = (Vec::new(), false);
         for index in rules {
             let rule = &self.config().forwards[index];
@@ -118,8 +125,13 @@ impl Destinations {
                 routes.failed_rule = Some(index);
                 continue;
             };
-            bypasses_source |= rule.is_forward_only && (rule.selector.is_none() || message.is_some());
-            forwards.extend(targets.into_iter().map(|to| (to, is_mirrored || rule.is_mirror())));
+            bypasses_source |=
+                rule.is_forward_only && (rule.selector.is_none() || message.is_some());
+            forwards.extend(
+                targets
+                    .into_iter()
+                    .map(|to| (to, is_mirrored || rule.is_mirror())),
+            );
         }
         if !bypasses_source {
             routes.recipients.push((source.clone(), source.clone()));
@@ -140,8 +152,15 @@ impl Destinations {
     }
 
     /// Returns whether the consumer queue of a virtual topic gets a copy of `message`.
-    fn is_selected(&self, queue: &Destination, message: Option<&Message>, routes: &mut Routes) -> bool {
-        let (Some(selection), Some(message)) = (self.selections.get(queue), message) else { return true };
+    fn is_selected(
+        &self,
+        queue: &Destination,
+        message: Option<&Message>,
+        routes: &mut Routes,
+    ) -> bool {
+        let (Some(selection), Some(message)) = (self.selections.get(queue), message) else {
+            return true;
+        };
         let cost = routes.cost + selection.cost(message.header_size());
         if cost > MAX_SELECTION_COST {
             return true;
@@ -157,12 +176,17 @@ impl Destinations {
     /// Records the selector of a new consumer of the queue `key`, if that is selector-aware. A change makes
     /// [`Self::pop_new_queue`] return the queue, so that it is stored again.
     pub(crate) fn remember_selector(&mut self, key: QueueKey, selector: Option<&Selector>) {
-        let Some(queue) = self.name(Target::Queue(key)) else { return };
+        let Some(queue) = self.name(Target::Queue(key)) else {
+            return;
+        };
         if !self.config().is_selector_aware(queue) {
             return;
         }
         let queue = queue.clone();
-        let selection = self.selections.entry(queue).or_insert_with(|| Selection::Matching(Vec::new()));
+        let selection = self
+            .selections
+            .entry(queue)
+            .or_insert_with(|| Selection::Matching(Vec::new()));
         if selection.add(selector) && self.new_queues.last() != Some(&key) {
             self.new_queues.push(key);
         }
@@ -176,7 +200,8 @@ impl Destinations {
     /// Restores the selectors of a consumer queue. `text` is empty if it had none.
     pub(crate) fn recover_selection(&mut self, queue: &Destination, text: &str) {
         if !text.is_empty() && self.config().is_selector_aware(queue) {
-            self.selections.insert(queue.clone(), Selection::from_stored(text));
+            self.selections
+                .insert(queue.clone(), Selection::from_stored(text));
         }
     }
 
@@ -186,7 +211,10 @@ impl Destinations {
         if self.config().auto_create {
             return Ok(());
         }
-        match destination.members().find(|it| it.is_physical() && !self.is_available(it)) {
+        match destination
+            .members()
+            .find(|it| it.is_physical() && !self.is_available(it))
+        {
             Some(missing) => Err(invalid_destination(
                 &missing,
                 "it does not exist and `broker.auto_create` is false; add it to `broker.destinations`",
@@ -214,13 +242,16 @@ impl Destinations {
 
     fn group_queue(&self, group: &str, topic: &Destination) -> Option<Destination> {
         let queue = Destination::queue(&format!("{group}{}", topic.name())).ok()?;
-        let is_valid =
-            self.config().virtual_topic(&queue).as_ref() == Some(topic) && self.is_available(&queue);
+        let is_valid = self.config().virtual_topic(&queue).as_ref() == Some(topic)
+            && self.is_available(&queue);
         is_valid.then_some(queue)
     }
 
     /// Returns every destination that can receive a message sent to `destination`, even if not yet created.
-    pub(crate) fn recipients(&self, destination: &Destination) -> impl Iterator<Item = Destination> {
+    pub(crate) fn recipients(
+        &self,
+        destination: &Destination,
+    ) -> impl Iterator<Item = Destination> {
         self.recipients_of(destination, None)
     }
 
@@ -238,14 +269,19 @@ impl Destinations {
             } else {
                 (None, self.routes(&member, message).recipients)
             };
-            direct.into_iter().chain(routed.into_iter().map(|(to, _)| to))
+            direct
+                .into_iter()
+                .chain(routed.into_iter().map(|(to, _)| to))
         })
     }
 
     /// Returns the existing queues or the topic that a consumer of `destination` receives from.
     pub(crate) fn find_all(&self, destination: &Destination) -> impl Iterator<Item = Target> {
         let spans_queues = !destination.is_physical() && !destination.is_topic();
-        let queues = spans_queues.then(|| self.matching_queues(destination)).into_iter().flatten();
+        let queues = spans_queues
+            .then(|| self.matching_queues(destination))
+            .into_iter()
+            .flatten();
         queues.map(Target::Queue).chain(self.find(destination))
     }
 
@@ -276,11 +312,13 @@ impl Destinations {
 
     /// Forwards the messages of the topics that match `pattern` to `mailbox`, the private topic of a mailbox.
     pub(crate) fn bind_mailbox(&mut self, pattern: &Destination, mailbox: &Destination) {
-        self.bindings.insert(pattern, &Binding::Forward(mailbox.clone()));
+        self.bindings
+            .insert(pattern, &Binding::Forward(mailbox.clone()));
     }
 
     pub(crate) fn unbind_mailbox(&mut self, pattern: &Destination, mailbox: &Destination) {
-        self.bindings.remove(pattern, &Binding::Forward(mailbox.clone()));
+        self.bindings
+            .remove(pattern, &Binding::Forward(mailbox.clone()));
     }
 
     /// Returns the wildcard consumers that match a queue.
@@ -305,17 +343,26 @@ fn consumer_bindings(
     destination: &Destination,
 ) -> Vec<(Destination, Binding)> {
     let mut bindings = Vec::new();
-    for pattern in destination.members().filter(|it| it.is_wildcard() && !it.is_topic()) {
-        if let Some((group, rest)) =
-            pattern.name().strip_prefix("Consumer.").and_then(|it| it.split_once('.'))
+    for pattern in destination
+        .members()
+        .filter(|it| it.is_wildcard() && !it.is_topic())
+    {
+        if let Some((group, rest)) = pattern
+            .name()
+            .strip_prefix("Consumer.")
+            .and_then(|it| it.split_once('.'))
             && group != "*"
             && rest.starts_with("VirtualTopic.")
             && let Some(topic) = pattern.virtual_topic()
         {
-            bindings.push((topic, Binding::Group(format!("Consumer.{group}.").into(), key)));
+            bindings.push((
+                topic,
+                Binding::Group(format!("Consumer.{group}.").into(), key),
+            ));
         }
         for names in &config.virtual_topics {
-            if let (Some(topic), Some(group)) = (names.topic_of(&pattern), names.group_of(&pattern)) {
+            if let (Some(topic), Some(group)) = (names.topic_of(&pattern), names.group_of(&pattern))
+            {
                 bindings.push((topic, Binding::Group(group.into(), key)));
             }
         }

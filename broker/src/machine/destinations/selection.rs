@@ -23,20 +23,33 @@ pub(super) enum Selection {
 
 impl Selection {
     pub(super) fn from_stored(text: &str) -> Self {
-        match text.split(SEPARATOR).map(Selector::parse_stored).collect::<Result<Vec<_>, _>>() {
+        match text
+            .split(SEPARATOR)
+            .map(Selector::parse_stored)
+            .collect::<Result<Vec<_>, _>>()
+        {
             Ok(selectors) if text != STORED_ALL => Self::Matching(selectors),
             _ => Self::All,
         }
     }
 
     pub(super) fn to_stored(&self) -> Arc<str> {
-        let Self::Matching(selectors) = self else { return STORED_ALL.into() };
-        selectors.iter().map(Selector::as_str).collect::<Vec<_>>().join(SEPARATOR).into()
+        let Self::Matching(selectors) = self else {
+            return STORED_ALL.into();
+        };
+        selectors
+            .iter()
+            .map(Selector::as_str)
+            .collect::<Vec<_>>()
+            .join(SEPARATOR)
+            .into()
     }
 
     /// Adds a consumer's selector. Returns whether the selection has changed.
     pub(super) fn add(&mut self, selector: Option<&Selector>) -> bool {
-        let Self::Matching(selectors) = self else { return false };
+        let Self::Matching(selectors) = self else {
+            return false;
+        };
         let Some(selector) = selector else {
             *self = Self::All;
             return true;
@@ -54,12 +67,16 @@ impl Selection {
 
     /// Returns the cost of [`Self::accepts`] for a message with `header_bytes` of headers.
     pub(super) fn cost(&self, header_bytes: usize) -> u64 {
-        let Self::Matching(selectors) = self else { return 0 };
+        let Self::Matching(selectors) = self else {
+            return 0;
+        };
         selectors.iter().map(|it| it.cost(header_bytes)).sum()
     }
 
     pub(super) fn accepts(&self, message: &Message) -> bool {
-        let Self::Matching(selectors) = self else { return true };
+        let Self::Matching(selectors) = self else {
+            return true;
+        };
         selectors.iter().any(|it| it.matches_delivery(message, 1))
     }
 }

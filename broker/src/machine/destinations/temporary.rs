@@ -27,14 +27,25 @@ impl Temporaries {
 
     /// Returns an error if `destination` is temporary and does not exist. Non-temporary destinations always
     /// pass, because they are created on first use.
-    pub(crate) fn check_exists(&self, destination: Option<&Destination>) -> Result<(), ProviderError> {
+    pub(crate) fn check_exists(
+        &self,
+        destination: Option<&Destination>,
+    ) -> Result<(), ProviderError> {
         let missing = destination.filter(|it| it.is_temporary() && !self.by_name.contains_key(*it));
         missing.map_or(Ok(()), |destination| Err(missing_temporary(destination)))
     }
 
-    pub(super) fn insert(&mut self, destination: &Destination, owner: ConnectionKey, target: Target) {
+    pub(super) fn insert(
+        &mut self,
+        destination: &Destination,
+        owner: ConnectionKey,
+        target: Target,
+    ) {
         self.by_name.insert(destination.clone(), (owner, target));
-        self.by_owner.entry(owner).or_default().insert(destination.clone());
+        self.by_owner
+            .entry(owner)
+            .or_default()
+            .insert(destination.clone());
     }
 
     pub(super) fn remove(&mut self, destination: &Destination) -> Option<Target> {
@@ -53,16 +64,33 @@ impl Temporaries {
 
     /// Subscribes the connection `watcher` to notifications about temporary destinations. Returns an initial
     /// notification for each temporary destination that already exists.
-    pub(crate) fn watch(&mut self, watcher: ConnectionKey) -> impl Iterator<Item = (ConnectionKey, Event)> {
+    pub(crate) fn watch(
+        &mut self,
+        watcher: ConnectionKey,
+    ) -> impl Iterator<Item = (ConnectionKey, Event)> {
         self.watchers.insert(watcher);
         let existing = self.by_name.keys().cloned();
-        existing.map(move |destination| (watcher, Event::DestinationChanged { destination, exists: true }))
+        existing.map(move |destination| {
+            (
+                watcher,
+                Event::DestinationChanged {
+                    destination,
+                    exists: true,
+                },
+            )
+        })
     }
 
     /// Builds the events that tell each watching connection that `destination` was created or deleted.
-    pub(crate) fn notify(&self, destination: &Destination) -> impl Iterator<Item = (ConnectionKey, Event)> {
+    pub(crate) fn notify(
+        &self,
+        destination: &Destination,
+    ) -> impl Iterator<Item = (ConnectionKey, Event)> {
         let exists = self.by_name.contains_key(destination);
-        let event = move || Event::DestinationChanged { destination: destination.clone(), exists };
+        let event = move || Event::DestinationChanged {
+            destination: destination.clone(),
+            exists,
+        };
         self.watchers.iter().map(move |watcher| (*watcher, event()))
     }
 

@@ -39,12 +39,21 @@ pub(super) struct Filter<P> {
 
 impl<P: PartialEq> Filter<P> {
     pub(super) fn new(no_local: bool, subscriber: P, selector: Option<Selector>) -> Self {
-        Self { no_local: no_local.then_some(subscriber), selector, is_suspended: false, is_offline: false }
+        Self {
+            no_local: no_local.then_some(subscriber),
+            selector,
+            is_suspended: false,
+            is_offline: false,
+        }
     }
 
     /// Returns the cost of the selector for a message whose headers and properties take `header_bytes`.
     pub(super) fn cost(&self, header_bytes: usize) -> u64 {
-        VISIT_COST + self.selector.as_ref().map_or(0, |selector| selector.cost(header_bytes))
+        VISIT_COST
+            + self
+                .selector
+                .as_ref()
+                .map_or(0, |selector| selector.cost(header_bytes))
     }
 
     /// Calls [`Self::accepts`] and charges its cost. Returns `None` if the budget is already spent.
@@ -64,8 +73,14 @@ impl<P: PartialEq> Filter<P> {
     pub(super) fn accepts(&self, publisher: Option<&P>, message: &Message) -> bool {
         !self.is_suspended
             && (!self.is_offline || message.headers().is_persistent())
-            && self.no_local.as_ref().is_none_or(|subscriber| publisher != Some(subscriber))
-            && self.selector.as_ref().is_none_or(|selector| selector.matches_delivery(message, 1))
+            && self
+                .no_local
+                .as_ref()
+                .is_none_or(|subscriber| publisher != Some(subscriber))
+            && self
+                .selector
+                .as_ref()
+                .is_none_or(|selector| selector.matches_delivery(message, 1))
     }
 }
 

@@ -44,11 +44,17 @@ impl Machine {
         let mut cause = "the consumer lost its read permission";
         let checked = checked.and_then(|()| {
             cause = "the consumer lost the write permission for its dead-letter queue";
-            let queue = self.clients.consumer(key).and_then(Consumer::dead_letter_queue);
+            let queue = self
+                .clients
+                .consumer(key)
+                .and_then(Consumer::dead_letter_queue);
             queue.map_or(Ok(()), |queue| access.check_write(queue))
         });
         let Err(error) = checked else { return };
-        let event = Event::SubscriptionEnded { subscription: key.1, error };
+        let event = Event::SubscriptionEnded {
+            subscription: key.1,
+            error,
+        };
         self.context.effects().notifications.push((key.0, event));
         if !self.clients.close_browser(key) {
             self.flag_possibly_delivered(key);

@@ -48,10 +48,20 @@ impl Machine {
         self.remove_consumer_if_finished(key);
     }
 
-    fn check_transaction(&mut self, connection: ConnectionKey, ack: &Ack) -> Result<(), ProviderError> {
-        let Some(id) = &ack.transaction else { return Ok(()) };
+    fn check_transaction(
+        &mut self,
+        connection: ConnectionKey,
+        ack: &Ack,
+    ) -> Result<(), ProviderError> {
+        let Some(id) = &ack.transaction else {
+            return Ok(());
+        };
         let transaction = self.transactions.active(connection, id)?;
-        if can_be_transacted(&ack.kind) { transaction.check_room(id) } else { Ok(()) }
+        if can_be_transacted(&ack.kind) {
+            transaction.check_room(id)
+        } else {
+            Ok(())
+        }
     }
 
     fn apply_ack(&mut self, key: ConsumerKey, request: RequestId, ack: &Ack) {
@@ -81,19 +91,36 @@ impl Machine {
                 });
             }
             AckKind::Redelivered { delay, cause } => {
-                let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+                let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+                    return;
+                };
                 consumer.begin_redelivery();
                 let is_open = !consumer.is_closed();
                 let mut unreserved = Vec::new();
                 let mut first = None;
                 self.settle_each(key, range, |machine, at| {
-                    first.get_or_insert((at, machine.destinations.entry(at).is_some_and(Entry::takes_turns)));
+                    first.get_or_insert((
+                        at,
+                        machine
+                            .destinations
+                            .entry(at)
+                            .is_some_and(Entry::takes_turns),
+                    ));
                     let policy = &machine.redelivery_policy(key, at);
-                    let reserve_for = (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
+                    let reserve_for =
+                        (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
                     if reserve_for.is_none() {
                         unreserved.push(at);
                     }
-                    machine.requeue_failed(at, &Failure { cause, policy, delay: *delay }, reserve_for);
+                    machine.requeue_failed(
+                        at,
+                        &Failure {
+                            cause,
+                            policy,
+                            delay: *delay,
+                        },
+                        reserve_for,
+                    );
                 });
                 self.recall_prefetched(key);
                 self.unreserve_followers(key, &unreserved);
@@ -106,7 +133,11 @@ impl Machine {
             AckKind::Expired => self.settle_each(key, range, |machine, at| {
                 machine.clear_attempt(key, at);
                 // The consumer's clock may be ahead, so trust it unless the message cannot expire at all.
-                match machine.destinations.entry(at).and_then(|entry| entry.message().expiration()) {
+                match machine
+                    .destinations
+                    .entry(at)
+                    .and_then(|entry| entry.message().expiration())
+                {
                     Some(_) => machine.expire(at),
                     None => machine.requeue(at, None),
                 }
@@ -139,8 +170,17 @@ impl Machine {
         self.settle_each(key, number..=number, |machine, at| match failure {
             Some(cause) => {
                 let policy = &machine.redelivery_policy(key, at);
-                let reserve_for = (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
-                machine.requeue_failed(at, &Failure { cause, policy, delay: None }, reserve_for);
+                let reserve_for =
+                    (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
+                machine.requeue_failed(
+                    at,
+                    &Failure {
+                        cause,
+                        policy,
+                        delay: None,
+                    },
+                    reserve_for,
+                );
             }
             None => {
                 machine.clear_attempt(key, at);
@@ -153,7 +193,9 @@ impl Machine {
     }
 
     fn delete_acknowledged(&mut self, key: ConsumerKey, ack: &Ack) {
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
         for at in consumer.settle_range(ack.first, ack.last) {
             self.delete(at, RemoveReason::Acknowledged);
         }
@@ -163,14 +205,26 @@ impl Machine {
     /// to the store now rather than at commit, so that the commit needs only a small write.
     fn acknowledge_in_transaction(&mut self, key: ConsumerKey, ack: &Ack, id: &TransactionId) {
         let transaction_key = transaction_key(key.0, id);
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        let Some(transaction) = self.transactions.get_mut(&transaction_key).expected() else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
+        let Some(transaction) = self.transactions.get_mut(&transaction_key).expected() else {
+            return;
+        };
         // The failure of any batch must fail the transaction, so each needs the continuation.
-        let on_stored = || OnStored::TransactedAck { transaction: transaction_key.clone() };
+        let on_stored = || OnStored::TransactedAck {
+            transaction: transaction_key.clone(),
+        };
         let mut has_open_batch = false;
         consumer.join_transaction(ack.first, ack.last, id, |number, at| {
-            transaction.add_ack(TransactedAck { at, delivery: Some((key, number)) });
-            if let Some(entry) = self.destinations.queue(at.queue).and_then(|it| it.stored_entry(at.position))
+            transaction.add_ack(TransactedAck {
+                at,
+                delivery: Some((key, number)),
+            });
+            if let Some(entry) = self
+                .destinations
+                .queue(at.queue)
+                .and_then(|it| it.stored_entry(at.position))
             {
                 self.writes.push(StoreOperation::Remove {
                     stored: entry.message().id(),
@@ -204,7 +258,12 @@ impl Machine {
 
     /// Calls `update` on each of the consumer's unacknowledged messages whose delivery number is in `range`.
     /// If `update` returns `true`, the message's delivery state is persisted.
-    fn update_each(&mut self, key: ConsumerKey, range: RangeInclusive<u64>, update: fn(&mut Entry) -> bool) {
+    fn update_each(
+        &mut self,
+        key: ConsumerKey,
+        range: RangeInclusive<u64>,
+        update: fn(&mut Entry) -> bool,
+    ) {
         let handle = |machine: &mut Self, at| {
             if machine.destinations.entry_mut(at).is_some_and(update) {
                 machine.store_delivery_state(at);
@@ -234,7 +293,11 @@ impl Machine {
 
     /// Records that the consumer's deliveries up to and including delivery `number` reached the application.
     /// Has no effect on a browser.
-    pub(super) fn mark_delivered(&mut self, key: ConsumerKey, number: u64) -> Result<(), ProviderError> {
+    pub(super) fn mark_delivered(
+        &mut self,
+        key: ConsumerKey,
+        number: u64,
+    ) -> Result<(), ProviderError> {
         if self.clients.is_browser(key) {
             return Ok(());
         }
@@ -262,15 +325,19 @@ impl Machine {
     pub(super) fn refresh_attempts(&mut self) {
         while let Some(key) = self.attempts.pop_dirty() {
             if let Some(consumer) = self.clients.consumer(key) {
-                self.attempts
-                    .refresh(consumer, &self.destinations, |id| self.transactions.is_xa_in_doubt(id));
+                self.attempts.refresh(consumer, &self.destinations, |id| {
+                    self.transactions.is_xa_in_doubt(id)
+                });
             }
         }
     }
 }
 
 fn can_be_transacted(kind: &AckKind) -> bool {
-    matches!(kind, AckKind::Standard | AckKind::Individual | AckKind::Unmatched)
+    matches!(
+        kind,
+        AckKind::Standard | AckKind::Individual | AckKind::Unmatched
+    )
 }
 
 /// Returns whether an acknowledgement implies that the application has received all deliveries up to its last one.

@@ -10,7 +10,8 @@
 use std::sync::Arc;
 
 use corriere_broker_store::{
-    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, SubscriptionName, group_key,
+    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, SubscriptionName,
+    group_key,
 };
 use corriere_core::dead_letter::{CLIENT_ID, SUBSCRIPTION, remove_failure};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
@@ -25,7 +26,9 @@ use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::{Audience, OnStored};
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::facts::QueueSetting;
-use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, QueueKey, RequestId, Target};
+use crate::machine::ids::{
+    ConnectionKey, EntryKey, Location, NO_CONNECTION, QueueKey, RequestId, Target,
+};
 use crate::machine::io::{AdminAction, AdminRequest, MessageOperation};
 use crate::machine::paging::ScanWaiter;
 use crate::machine::queue::{Entry, EntryState, JobIds, Queue};
@@ -42,7 +45,12 @@ impl Machine {
         self.transfers.begin_request(id);
         let result = match request {
             AdminRequest::Apply(operation) => self.apply_operation(id, operation),
-            AdminRequest::RetryEdited { source, location, original, edited } => {
+            AdminRequest::RetryEdited {
+                source,
+                location,
+                original,
+                edited,
+            } => {
                 self.restore_browsed(location, &original);
                 self.retry_edited(id, source, location, edited)
             }
@@ -97,7 +105,9 @@ impl Machine {
         check_physical(destination, "created")?;
         let target = self.destinations.find_or_create(destination);
         self.bind_new_queues();
-        target.ok_or_else(|| invalid_destination(destination, "the temporary destination does not exist"))
+        target.ok_or_else(|| {
+            invalid_destination(destination, "the temporary destination does not exist")
+        })
     }
 
     fn close_by_operator(&mut self, request: RequestId, connection: ConnectionKey) {
@@ -114,16 +124,25 @@ impl Machine {
         messages: Vec<(Arc<Message>, Option<Arc<str>>)>,
     ) -> Result<(), ProviderError> {
         let (target, subscription, destination) = match recipient {
-            Recipient::Queue(queue) => {
-                (self.create_destination(queue)?, None, reserved_names::public_name(queue))
-            }
+            Recipient::Queue(queue) => (
+                self.create_destination(queue)?,
+                None,
+                reserved_names::public_name(queue),
+            ),
             Recipient::Subscription(name) => {
-                let queue = self.queue_of(recipient).ok_or_else(|| self.durables.not_found(name))?;
-                (queue.target(), Some(queue.key()), queue.destination().clone())
+                let queue = self
+                    .queue_of(recipient)
+                    .ok_or_else(|| self.durables.not_found(name))?;
+                (
+                    queue.target(),
+                    Some(queue.key()),
+                    queue.destination().clone(),
+                )
             }
         };
         for (mut message, duplicate_id) in messages {
-            let key = duplicate_id.map(|id| DuplicateKey::of_import(recipient, destination.clone(), id));
+            let key =
+                duplicate_id.map(|id| DuplicateKey::of_import(recipient, destination.clone(), id));
             if let Some(key) = &key {
                 if self.duplicate_ids.claim_of(key).is_some() {
                     break;
@@ -137,14 +156,24 @@ impl Machine {
             if let Recipient::Queue(queue) = recipient
                 && reserved_names::is_internal(queue)
             {
-                job::restore(Arc::make_mut(&mut message), queue.clone(), self.context.wall());
+                job::restore(
+                    Arc::make_mut(&mut message),
+                    queue.clone(),
+                    self.context.wall(),
+                );
             }
             if !self.admit_copy(&destination, &message) {
                 break;
             }
             let message = self.cache.insert(message, target);
-            let copies = subscription.map(|queue| (queue, self.cache.share(&message))).into_iter().collect();
-            let routed = RoutedMessage { copies, ..self.routed_to(target, message) };
+            let copies = subscription
+                .map(|queue| (queue, self.cache.share(&message)))
+                .into_iter()
+                .collect();
+            let routed = RoutedMessage {
+                copies,
+                ..self.routed_to(target, message)
+            };
             self.store_import(request, routed, key);
         }
         Ok(())
@@ -161,7 +190,9 @@ impl Machine {
             // What a client has published to this broker is probably newer than the export.
             if self.retained.find_flagged(&topic).is_none() {
                 message.headers_mut().destination = Some(topic.clone());
-                message.properties_mut_unchecked().set_unchecked(RETAIN, Value::Boolean(true));
+                message
+                    .properties_mut_unchecked()
+                    .set_unchecked(RETAIN, Value::Boolean(true));
                 let message = Arc::new(message);
                 self.retained.check_room(&topic, &message)?;
                 if !self.admit_copy(&topic, &message) {
@@ -176,9 +207,17 @@ impl Machine {
     }
 
     /// Stores an imported message and its duplicate id in one batch.
-    fn store_import(&mut self, request: RequestId, routed: RoutedMessage, key: Option<DuplicateKey>) {
+    fn store_import(
+        &mut self,
+        request: RequestId,
+        routed: RoutedMessage,
+        key: Option<DuplicateKey>,
+    ) {
         let now = self.context.now();
-        let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) else {
+        let Some(append) =
+            self.destinations
+                .append_operation(&routed, EnqueueReason::Copied, || None)
+        else {
             if let Some(key) = key {
                 self.remember_duplicate_id(key, now, false);
             }
@@ -187,16 +226,28 @@ impl Machine {
         let mut operations = vec![append];
         if let Some(key) = &key {
             operations.push(self.duplicate_ids.next_fact(key, self.context.wall(), None));
-            self.duplicate_ids.claim(key.clone(), Claim::Import, Persistence::OnSuccess);
+            self.duplicate_ids
+                .claim(key.clone(), Claim::Import, Persistence::OnSuccess);
         }
         let duplicate_key = key.map(Box::new);
-        self.writes.push_transfer(operations, OnStored::Import { request, routed, duplicate_key });
+        self.writes.push_transfer(
+            operations,
+            OnStored::Import {
+                request,
+                routed,
+                duplicate_key,
+            },
+        );
     }
 
     /// Enqueues an imported message. If the target is a durable subscription, the message is added only to
     /// that subscription and is not published to the topic.
     pub(super) fn complete_import(&mut self, request: RequestId, routed: RoutedMessage) {
-        let audience = if routed.copies.is_empty() { Audience::All } else { Audience::Copies };
+        let audience = if routed.copies.is_empty() {
+            Audience::All
+        } else {
+            Audience::Copies
+        };
         self.complete_admin_transfer(request, routed, None, audience);
     }
 
@@ -205,11 +256,17 @@ impl Machine {
         request: RequestId,
         operation: MessageOperation,
     ) -> Result<(), ProviderError> {
-        let MessageOperation { source, action, messages } = operation;
+        let MessageOperation {
+            source,
+            action,
+            messages,
+        } = operation;
         if let AdminAction::Move(to) | AdminAction::Copy(to) = &action {
             check_sendable(to)?;
         }
-        if let Some(target) = self.queue_of(&source).and_then(|queue| queue.policy().job_target.as_ref())
+        if let Some(target) = self
+            .queue_of(&source)
+            .and_then(|queue| queue.policy().job_target.as_ref())
             && !matches!(action, AdminAction::Purge)
         {
             return Err(invalid_destination(
@@ -217,7 +274,8 @@ impl Machine {
                 "its scheduled messages can be cancelled, but not moved",
             ));
         }
-        self.transfers.count(request, |counts| counts.matched = messages.len() as u64);
+        self.transfers
+            .count(request, |counts| counts.matched = messages.len() as u64);
         let queue = self.queue_of(&source).map(Queue::key);
         for (location @ Location { at, stored, .. }, message) in messages {
             self.restore_browsed(location, &message);
@@ -240,19 +298,38 @@ impl Machine {
         edited: Arc<Message>,
     ) -> Result<(), ProviderError> {
         self.check_send_cost(&edited)?;
-        if let Some(holder) = self.queue_of(&source).map(|queue| queue.destination().clone())
+        if let Some(holder) = self
+            .queue_of(&source)
+            .map(|queue| queue.destination().clone())
             && !self.admit_copy(&holder, &edited)
         {
-            self.transfers.count(request, |counts| (counts.matched, counts.rejected_full) = (1, 1));
+            self.transfers.count(request, |counts| {
+                (counts.matched, counts.rejected_full) = (1, 1)
+            });
             return Ok(());
         }
         let messages = vec![(location, edited)];
-        self.apply_operation(request, MessageOperation { source, action: AdminAction::Retry, messages })
+        self.apply_operation(
+            request,
+            MessageOperation {
+                source,
+                action: AdminAction::Retry,
+                messages,
+            },
+        )
     }
 
     /// Restores a message's queue entry if the entry has been evicted from memory. An admin request selects
     /// its messages by browsing the queue first, and an entry may be evicted before the request is executed.
-    fn restore_browsed(&mut self, Location { at, stored, store_sequence }: Location, message: &Message) {
+    fn restore_browsed(
+        &mut self,
+        Location {
+            at,
+            stored,
+            store_sequence,
+        }: Location,
+        message: &Message,
+    ) {
         if let Some(queue) = self.destinations.queue(at.queue)
             && queue.backlog().pages().contains(at.position)
         {
@@ -274,7 +351,13 @@ impl Machine {
         }
     }
 
-    fn apply_action(&mut self, request: RequestId, action: &AdminAction, at: EntryKey, message: &Message) {
+    fn apply_action(
+        &mut self,
+        request: RequestId,
+        action: &AdminAction,
+        at: EntryKey,
+        message: &Message,
+    ) {
         let destination = match action {
             AdminAction::Purge => {
                 self.scheduler().on_purged(at);
@@ -310,7 +393,11 @@ impl Machine {
             }
             remove_failure(&mut message);
         }
-        let destination = message.headers().destination.as_ref().filter(|to| !to.is_wildcard());
+        let destination = message
+            .headers()
+            .destination
+            .as_ref()
+            .filter(|to| !to.is_wildcard());
         // The other recipients of a queue's forwarding rules have had their copies of a retried message.
         let retry_queue = match destination {
             Some(to) if matches!(action, AdminAction::Retry) => self.destinations.find(to),
@@ -319,22 +406,36 @@ impl Machine {
         // A message stays where it is if it is too expensive to route.
         let has_recipients = |to| {
             self.check_routing_cost(&message).is_ok()
-                && self.destinations.has_recipients(to, &message, &mut WorkBudget::default()) == Some(true)
+                && self
+                    .destinations
+                    .has_recipients(to, &message, &mut WorkBudget::default())
+                    == Some(true)
         };
         if retry_queue.is_none() && !destination.is_some_and(has_recipients) {
-            return self.transfers.count(request, |counts| counts.without_destination += 1);
+            return self
+                .transfers
+                .count(request, |counts| counts.without_destination += 1);
         }
         let (message, ticket) = (Arc::new(message), self.ticket_of(at));
         let (source, reason) = match action {
             AdminAction::Copy(to) if self.admit_copy(to, &message) => (None, EnqueueReason::Copied),
-            AdminAction::Copy(_) => return self.transfers.count(request, |counts| counts.rejected_full += 1),
-            _ => (self.begin_transfer(at, RemoveReason::MovedOut, None), EnqueueReason::MovedIn),
+            AdminAction::Copy(_) => {
+                return self
+                    .transfers
+                    .count(request, |counts| counts.rejected_full += 1);
+            }
+            _ => (
+                self.begin_transfer(at, RemoveReason::MovedOut, None),
+                EnqueueReason::MovedIn,
+            ),
         };
         let routed = match retry_queue {
             Some(queue) => Some(self.route(message, queue, NO_CONNECTION)),
             None => self.route_send(message, NO_CONNECTION),
         };
-        let Some(mut routed) = routed.expected() else { return };
+        let Some(mut routed) = routed.expected() else {
+            return;
+        };
         if source.is_some() {
             self.charge(ticket, &mut routed);
         }
@@ -350,7 +451,9 @@ impl Machine {
         topic: &Destination,
     ) {
         let Some((subscription, target)) = self.failed_subscription(letter, topic) else {
-            return self.transfers.count(request, |counts| counts.without_destination += 1);
+            return self
+                .transfers
+                .count(request, |counts| counts.without_destination += 1);
         };
         let mut message = letter.clone();
         let headers = message.headers_mut();
@@ -360,19 +463,35 @@ impl Machine {
         let source = self.begin_transfer(at, RemoveReason::MovedOut, None);
         let message = self.cache.insert(Arc::new(message), target);
         let copies = vec![(subscription, self.cache.share(&message))];
-        let mut routed = RoutedMessage { copies, ..self.routed_to(target, message) };
+        let mut routed = RoutedMessage {
+            copies,
+            ..self.routed_to(target, message)
+        };
         self.charge(ticket, &mut routed);
-        self.store_admin_transfer(request, routed, source, EnqueueReason::MovedIn, Audience::Copies);
+        self.store_admin_transfer(
+            request,
+            routed,
+            source,
+            EnqueueReason::MovedIn,
+            Audience::Copies,
+        );
     }
 
     /// Returns the durable subscription that `letter` names, if it still subscribes to `topic`.
-    fn failed_subscription(&self, letter: &Message, topic: &Destination) -> Option<(QueueKey, Target)> {
+    fn failed_subscription(
+        &self,
+        letter: &Message,
+        topic: &Destination,
+    ) -> Option<(QueueKey, Target)> {
         let text = |name| letter.properties().get(name).and_then(Value::as_str);
         let client_id = text(CLIENT_ID).unwrap_or(SHARED_CLIENT_ID).into();
-        let name = SubscriptionName { client_id, name: text(SUBSCRIPTION)?.into() };
+        let name = SubscriptionName {
+            client_id,
+            name: text(SUBSCRIPTION)?.into(),
+        };
         let queue = self.queue_of(&Recipient::Subscription(name))?;
-        let is_subscribed =
-            queue.destination().includes(topic) && !self.destinations.is_being_replaced(queue.key());
+        let is_subscribed = queue.destination().includes(topic)
+            && !self.destinations.is_being_replaced(queue.key());
         is_subscribed.then(|| (queue.key(), queue.target()))
     }
 
@@ -387,8 +506,15 @@ impl Machine {
         let removal = source.as_ref().and_then(|source| source.store_operation());
         if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
             let operations = removal.into_iter().chain([append]).collect();
-            self.writes
-                .push_transfer(operations, OnStored::AdminTransfer { request, routed, source, audience });
+            self.writes.push_transfer(
+                operations,
+                OnStored::AdminTransfer {
+                    request,
+                    routed,
+                    source,
+                    audience,
+                },
+            );
         } else {
             // The target destination does not store the message, so enqueue it there before removing the
             // original from the store.
@@ -401,7 +527,12 @@ impl Machine {
 
     /// Admits an operator's message for `destination`. It uses nobody's share, so its ticket is empty.
     fn admit_copy(&mut self, destination: &Destination, message: &Arc<Message>) -> bool {
-        let demand = Demand::internal(destination.clone(), Arc::clone(message), None, Origin::Operator);
+        let demand = Demand::internal(
+            destination.clone(),
+            Arc::clone(message),
+            None,
+            Origin::Operator,
+        );
         self.admit_internal(&demand).is_ok()
     }
 
@@ -441,8 +572,18 @@ impl Machine {
         source: Option<Box<RemovedEntry>>,
     ) {
         self.cache.release_routed(routed);
-        self.transfers.count(request, |counts| counts.rejected_full += 1);
-        let Some(RemovedEntry { at, entry, reason, reserved_for, .. }) = source.map(|it| *it) else { return };
+        self.transfers
+            .count(request, |counts| counts.rejected_full += 1);
+        let Some(RemovedEntry {
+            at,
+            entry,
+            reason,
+            reserved_for,
+            ..
+        }) = source.map(|it| *it)
+        else {
+            return;
+        };
         let Some(queue) = self.destinations.queue_mut(at.queue) else {
             return entry.release(&mut self.cache);
         };
@@ -451,7 +592,9 @@ impl Machine {
         }
         queue.restore(at.position, entry, reason);
         let reserve_for = reserved_for.filter(|key| {
-            self.clients.consumer(*key).is_some_and(|it| it.receives_from(at.queue) && !it.is_closed())
+            self.clients
+                .consumer(*key)
+                .is_some_and(|it| it.receives_from(at.queue) && !it.is_closed())
         });
         self.requeue(at, reserve_for);
         if let Some(key) = reserve_for {

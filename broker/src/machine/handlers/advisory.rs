@@ -19,7 +19,8 @@ const SLOW_CONSUMER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 impl Machine {
     /// Publishes an advisory for a connection that has just opened or is about to close.
     pub(super) fn advise_connection(&mut self, key: ConnectionKey, is_open: bool) {
-        self.advisories.publish(|| connection_notice(self.clients.connection_status(key)?, is_open));
+        self.advisories
+            .publish(|| connection_notice(self.clients.connection_status(key)?, is_open));
     }
 
     pub(super) fn advise_producer(
@@ -31,18 +32,30 @@ impl Machine {
         if let Ok(id) = self.clients.connection_id(key.0)
             && let Some(destination) = destination
         {
-            self.advisories.open(EndpointKey::Producer(key), Endpoint::new(id.clone(), session, destination));
+            self.advisories.open(
+                EndpointKey::Producer(key),
+                Endpoint::new(id.clone(), session, destination),
+            );
         }
     }
 
     /// Publishes an advisory if the queue `key`, which is about to be deleted, backs a durable subscription.
     pub(super) fn advise_subscription_deleted(&mut self, key: QueueKey) {
-        let Some(queue) = self.destinations.queue(key) else { return };
-        let Some(subscription) = queue.durable_name().map(|it| self.durables.public_name(it)) else { return };
+        let Some(queue) = self.destinations.queue(key) else {
+            return;
+        };
+        let Some(subscription) = queue.durable_name().map(|it| self.durables.public_name(it))
+        else {
+            return;
+        };
         for topic in queue.destination().members() {
-            let (client_id, name) = (Arc::clone(&subscription.client_id), Arc::clone(&subscription.name));
+            let (client_id, name) = (
+                Arc::clone(&subscription.client_id),
+                Arc::clone(&subscription.name),
+            );
             let advisory = Advisory::SubscriptionDeleted { client_id, name };
-            self.advisories.publish(|| Notice::new(AdvisoryTopic::Consumer, &topic, advisory));
+            self.advisories
+                .publish(|| Notice::new(AdvisoryTopic::Consumer, &topic, advisory));
         }
     }
 
@@ -57,12 +70,22 @@ impl Machine {
             }
             let destination = subject.clone();
             if is_expired {
-                Notice::new(AdvisoryTopic::Expired, subject, Advisory::Expired { destination, message_id })
+                Notice::new(
+                    AdvisoryTopic::Expired,
+                    subject,
+                    Advisory::Expired {
+                        destination,
+                        message_id,
+                    },
+                )
             } else {
                 Notice::new(
                     AdvisoryTopic::DeadLettered,
                     subject,
-                    Advisory::DeadLettered { destination, message_id },
+                    Advisory::DeadLettered {
+                        destination,
+                        message_id,
+                    },
                 )
             }
         });
@@ -70,17 +93,27 @@ impl Machine {
 
     pub(super) fn advise_full(&mut self, destination: &Destination, limit: &str) {
         let destination = &public_name(destination);
-        let advisory = || Advisory::Full { destination: destination.clone(), limit: limit.into() };
-        self.advisories.publish(|| Notice::new(AdvisoryTopic::Full, destination, advisory()));
+        let advisory = || Advisory::Full {
+            destination: destination.clone(),
+            limit: limit.into(),
+        };
+        self.advisories
+            .publish(|| Notice::new(AdvisoryTopic::Full, destination, advisory()));
     }
 
     /// Finds consumers whose prefetch window is full while messages are waiting. The check runs on a timer,
     /// so it adds no cost to dispatch and ignores short bursts.
     pub(super) fn check_slow_consumers(&mut self) {
-        let full = self.clients.all_open_consumers().filter(|it| it.is_window_full());
+        let full = self
+            .clients
+            .all_open_consumers()
+            .filter(|it| it.is_window_full());
         self.advisories.report_lagging(full.filter_map(|consumer| {
-            let mut queues = consumer.queues().filter_map(|key| self.destinations.queue(key));
-            let queue = queues.find(|it| it.dispatcher().lacks_credit(consumer.key(), it.backlog()))?;
+            let mut queues = consumer
+                .queues()
+                .filter_map(|key| self.destinations.queue(key));
+            let queue =
+                queues.find(|it| it.dispatcher().lacks_credit(consumer.key(), it.backlog()))?;
             Some((consumer.key(), queue.destination().members().next()?))
         }));
         self.schedule_slow_consumer_check();
@@ -88,7 +121,10 @@ impl Machine {
 
     pub(super) fn schedule_slow_consumer_check(&mut self) {
         if self.advisories.schedule_check() {
-            let due = self.context.now().saturating_add(SLOW_CONSUMER_CHECK_INTERVAL);
+            let due = self
+                .context
+                .now()
+                .saturating_add(SLOW_CONSUMER_CHECK_INTERVAL);
             self.timers.insert(due, Timer::CheckSlowConsumers);
         }
     }
@@ -101,7 +137,10 @@ pub(super) fn connection_notice(status: ConnectionStatus, is_open: bool) -> Opti
     }
     let mut details = ConnectionDetails::new(id);
     details.client_id = status.client_id;
-    details.address = status.peer.as_ref().map(|peer| format!("tcp://{}", peer.address).into());
+    details.address = status
+        .peer
+        .as_ref()
+        .map(|peer| format!("tcp://{}", peer.address).into());
     details.user = status.peer.and_then(|peer| peer.verified_user);
     Notice::connection(Advisory::ConnectionOpened(details))
 }

@@ -24,7 +24,9 @@ impl Machine {
     /// the advisories for existing connections, destinations, consumers and producers.
     pub(super) fn advise_consumer(&mut self, connection: ConnectionKey, subscribe: &Subscribe) {
         let key = (connection, subscribe.subscription);
-        let Ok(id) = self.clients.connection_id(connection) else { return };
+        let Ok(id) = self.clients.connection_id(connection) else {
+            return;
+        };
         let endpoint = Endpoint {
             client_id: self.clients.client_id(connection).cloned(),
             selector: subscribe.selector.clone(),
@@ -41,15 +43,35 @@ impl Machine {
         if topics.is_empty() {
             return;
         }
-        let Some(queue) = self.clients.consumer(key).and_then(|it| it.queues().next()).expected() else {
+        let Some(queue) = self
+            .clients
+            .consumer(key)
+            .and_then(|it| it.queues().next())
+            .expected()
+        else {
             return;
         };
         // The new subscriber must not receive earlier changes in addition to their result.
         while self.announce_next() {}
-        self.advisories.subscribe(key, Subscriber { topics, selector: subscribe.selector.clone(), queue });
-        let mut existing: Vec<_> =
-            self.connections().into_iter().filter_map(|it| connection_notice(it, true)).collect();
-        existing.extend(self.destinations.list().iter().filter_map(|it| Notice::destination(it, true)));
+        self.advisories.subscribe(
+            key,
+            Subscriber {
+                topics,
+                selector: subscribe.selector.clone(),
+                queue,
+            },
+        );
+        let mut existing: Vec<_> = self
+            .connections()
+            .into_iter()
+            .filter_map(|it| connection_notice(it, true))
+            .collect();
+        existing.extend(
+            self.destinations
+                .list()
+                .iter()
+                .filter_map(|it| Notice::destination(it, true)),
+        );
         existing.extend(self.advisories.existing_endpoints());
         for notice in &existing {
             self.enqueue_notice(notice, Some(key));
@@ -91,14 +113,19 @@ impl Machine {
                 Notice::destination(&destination, exists)
             });
         }
-        let Some(notice) = self.advisories.pop_pending() else { return false };
+        let Some(notice) = self.advisories.pop_pending() else {
+            return false;
+        };
         self.enqueue_notice(&notice, None);
-        self.context.budget().charge(COPY_COST * self.advisories.subscriber_count() as u64);
+        self.context
+            .budget()
+            .charge(COPY_COST * self.advisories.subscriber_count() as u64);
         true
     }
 
     fn enqueue_notice(&mut self, notice: &Notice, only: Option<ConsumerKey>) {
-        let Some((message, queues)) = self.advisories.route(notice, only, self.context.wall()) else {
+        let Some((message, queues)) = self.advisories.route(notice, only, self.context.wall())
+        else {
             return;
         };
         for key in queues {
@@ -115,7 +142,9 @@ impl Machine {
     /// `notice` reports a state change, closes the subscriber. The subscriber must then resubscribe, which
     /// gives it the current state.
     fn admit_notice(&mut self, key: QueueKey, notice: &Notice) -> bool {
-        let Some(queue) = self.destinations.queue(key).expected() else { return false };
+        let Some(queue) = self.destinations.queue(key).expected() else {
+            return false;
+        };
         let pending = queue.backlog().deliverable();
         let reason = || format!("{pending} advisories are pending");
         if notice.is_state_change() {
@@ -130,7 +159,9 @@ impl Machine {
         } else if pending < MAX_PENDING_ADVISORIES {
             return true;
         } else {
-            self.warn_queue(key, WarningKind::Eviction, |_| format!("dropping advisories: {}", reason()));
+            self.warn_queue(key, WarningKind::Eviction, |_| {
+                format!("dropping advisories: {}", reason())
+            });
         }
         false
     }

@@ -18,7 +18,8 @@ impl Machine {
             if self.context.budget().is_spent() {
                 return self.tasks.push(Task::Serve(key));
             }
-            let Some(step) = browser.poll(self.destinations.backlog(queue), self.context.budget(), now)
+            let Some(step) =
+                browser.poll(self.destinations.backlog(queue), self.context.budget(), now)
             else {
                 return;
             };

@@ -35,7 +35,9 @@ impl Machine {
     /// Checks the cost of finding the recipients that store `message`. They share one store operation, so they
     /// must be found in one step.
     pub(super) fn check_routing_cost(&self, message: &Message) -> Result<(), ProviderError> {
-        let Some(to) = &message.headers().destination else { return Ok(()) };
+        let Some(to) = &message.headers().destination else {
+            return Ok(());
+        };
         if !to.is_topic() && !to.is_composite() && !self.destinations.has_forward_rules() {
             return Ok(());
         }
@@ -84,14 +86,20 @@ impl Machine {
         connection: ConnectionKey,
         subscribe: &Subscribe,
     ) -> Result<(), ProviderError> {
-        let (Some(selector), topic) = (&subscribe.selector, &subscribe.destination) else { return Ok(()) };
-        let Some(account) = self.clients.account(connection) else { return Ok(()) };
+        let (Some(selector), topic) = (&subscribe.selector, &subscribe.destination) else {
+            return Ok(());
+        };
+        let Some(account) = self.clients.account(connection) else {
+            return Ok(());
+        };
         let cost = selector.cost(MAX_HEADER_BYTES);
         let depends_on_size = cost > selector.cost(0);
         if account.user().is_none() || !depends_on_size {
             return Ok(());
         }
-        let existing = self.destinations.overlapping_durable_cost(topic, MAX_HEADER_BYTES, Some(account));
+        let existing =
+            self.destinations
+                .overlapping_durable_cost(topic, MAX_HEADER_BYTES, Some(account));
         if existing + cost <= MAX_USER_SELECTOR_COST {
             return Ok(());
         }
@@ -101,30 +109,42 @@ impl Machine {
     }
 
     /// Checks the selector of a topic subscription that is about to be created.
-    pub(super) fn check_subscription_cost(&self, subscribe: &Subscribe) -> Result<(), ProviderError> {
-        let (Some(selector), topic) = (&subscribe.selector, &subscribe.destination) else { return Ok(()) };
+    pub(super) fn check_subscription_cost(
+        &self,
+        subscribe: &Subscribe,
+    ) -> Result<(), ProviderError> {
+        let (Some(selector), topic) = (&subscribe.selector, &subscribe.destination) else {
+            return Ok(());
+        };
         let cost = selector.cost(ORDINARY_HEADER_BYTES);
         if cost <= SIMPLE_SELECTOR_COST {
             return Ok(());
         }
         let replay_cost = || {
             let (retained, _) = self.retained.matching(topic);
-            retained.iter().map(|message| selector.cost(message.header_size())).sum::<u64>()
+            retained
+                .iter()
+                .map(|message| selector.cost(message.header_size()))
+                .sum::<u64>()
         };
         let subject = if subscribed_topics(subscribe).next().is_some() {
             "an advisory topic"
         } else if subscribe.is_retroactive && replay_cost() > MAX_ATOMIC_COST {
             "so many retained messages"
         } else if subscribe.kind.is_durable()
-            && cost + self.destinations.overlapping_durable_cost(topic, ORDINARY_HEADER_BYTES, None)
+            && cost
+                + self
+                    .destinations
+                    .overlapping_durable_cost(topic, ORDINARY_HEADER_BYTES, None)
                 > MAX_ATOMIC_COST
         {
             "a topic whose durable subscriptions already have many expensive selectors"
         } else {
             return Ok(());
         };
-        let reason =
-            format!("the selector is too expensive for {subject}; shorten it or use fewer `LIKE` patterns");
+        let reason = format!(
+            "the selector is too expensive for {subject}; shorten it or use fewer `LIKE` patterns"
+        );
         Err(invalid_destination(topic, reason))
     }
 }

@@ -43,8 +43,13 @@ impl Machine {
         if self.clients.close_browser(key) {
             return Ok(());
         }
-        let consumer = self.clients.consumer_mut(key).filter(|consumer| !consumer.is_closed());
-        consumer.ok_or_else(|| not_found("subscription", key.1))?.mark_delivered_through(last_delivered);
+        let consumer = self
+            .clients
+            .consumer_mut(key)
+            .filter(|consumer| !consumer.is_closed());
+        consumer
+            .ok_or_else(|| not_found("subscription", key.1))?
+            .mark_delivered_through(last_delivered);
         self.attempts.mark_dirty(key);
         self.stop_consumer(key);
         self.remove_consumer_if_finished(key);
@@ -54,11 +59,16 @@ impl Machine {
     /// Stops dispatching to a consumer, and releases its prefetched messages and pending redeliveries.
     fn stop_consumer(&mut self, key: ConsumerKey) {
         self.advisories.close(EndpointKey::Consumer(key));
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
         consumer.close();
         self.release_reserved(key);
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        self.destinations.unbind_consumer(key, consumer.destination());
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
+        self.destinations
+            .unbind_consumer(key, consumer.destination());
         if let Some((_, first)) = consumer.next_prefetched(0)
             && let Some(queue) = self.destinations.queue_mut(first.queue)
         {
@@ -87,9 +97,13 @@ impl Machine {
 
     /// Discards the messages of a closed subscription that its consumer `key` has not received.
     fn discard_waiting(&mut self, key: ConsumerKey, queue_key: QueueKey) {
-        let Some(consumer) = self.clients.consumer(key).expected() else { return };
+        let Some(consumer) = self.clients.consumer(key).expected() else {
+            return;
+        };
         // The queue is gone if its temporary topic has been deleted.
-        let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
+        let Some(queue) = self.destinations.queue_mut(queue_key) else {
+            return;
+        };
         let backlog = queue.discard_waiting(consumer.unacked_positions());
         self.report_discards_from(queue_key, DiscardReason::SubscriberClosed, backlog.len());
         self.free_backlog(queue_key, backlog);
@@ -103,8 +117,12 @@ impl Machine {
         {
             consumer.unreserve(at);
             // A closed subscription has discarded its waiting messages.
-            let Some(backlog) = self.destinations.backlog_mut(at.queue) else { continue };
-            let Some(entry) = backlog.get(at.position) else { continue };
+            let Some(backlog) = self.destinations.backlog_mut(at.queue) else {
+                continue;
+            };
+            let Some(entry) = backlog.get(at.position) else {
+                continue;
+            };
             if !entry.delay_ends_on_close(consumer.ends_delays_on_close, now) {
                 let is_ready = backlog.make_available(at.position, now);
                 if !is_ready && consumer.ends_delays_on_close {
@@ -133,7 +151,9 @@ impl Machine {
 
     /// Removes a consumer if it is closed and has no unsettled deliveries.
     pub(super) fn remove_consumer_if_finished(&mut self, key: ConsumerKey) {
-        let Some(consumer) = self.clients.remove_if_finished(key) else { return };
+        let Some(consumer) = self.clients.remove_if_finished(key) else {
+            return;
+        };
         self.attempts.release(&consumer, &self.destinations);
         for queue in consumer.queues() {
             self.leave_queue(key, queue);
@@ -141,7 +161,9 @@ impl Machine {
     }
 
     fn leave_queue(&mut self, key: ConsumerKey, queue_key: QueueKey) {
-        let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
+        let Some(queue) = self.destinations.queue_mut(queue_key) else {
+            return;
+        };
         let was_exclusive = queue.dispatcher_mut().remove(key);
         if was_exclusive {
             self.context.schedule_queue(queue);
@@ -155,9 +177,15 @@ impl Machine {
         }
     }
 
-    pub(super) fn close_session(&mut self, connection: ConnectionKey, session: SessionId, cause: &Cause) {
+    pub(super) fn close_session(
+        &mut self,
+        connection: ConnectionKey,
+        session: SessionId,
+        cause: &Cause,
+    ) {
         for producer in self.clients.producers_of(connection, session) {
-            self.advisories.close(EndpointKey::Producer((connection, producer)));
+            self.advisories
+                .close(EndpointKey::Producer((connection, producer)));
         }
         for consumer in self.clients.close_session(connection, session) {
             self.abort_consumer(consumer, cause);
@@ -185,12 +213,19 @@ impl Machine {
         if self.clients.connection_id(connection).is_err() {
             return false;
         }
-        let consumers: Vec<_> = self.clients.open_consumers(connection).map(Consumer::key).collect();
+        let consumers: Vec<_> = self
+            .clients
+            .open_consumers(connection)
+            .map(Consumer::key)
+            .collect();
         for consumer in consumers {
             self.flag_possibly_delivered(consumer);
         }
         self.close_connection(connection, cause);
-        self.context.effects().notifications.push((connection, Event::ConnectionLost { error }));
+        self.context
+            .effects()
+            .notifications
+            .push((connection, Event::ConnectionLost { error }));
         true
     }
 
@@ -219,13 +254,22 @@ impl Machine {
         self.clients.disconnect(connection);
     }
 
-    pub(super) fn close_slow_subscriber(&mut self, queue: QueueKey, topic: &Destination, reason: &str) {
+    pub(super) fn close_slow_subscriber(
+        &mut self,
+        queue: QueueKey,
+        topic: &Destination,
+        reason: &str,
+    ) {
         let text = format!("slow subscriber closed: {reason}");
         self.warn(topic.clone(), Some(Target::Queue(queue)), text.clone());
-        let Some(queue) = self.destinations.queue(queue) else { return };
+        let Some(queue) = self.destinations.queue(queue) else {
+            return;
+        };
         for key in queue.dispatcher().consumers().collect::<Vec<_>>() {
-            let event =
-                Event::SubscriptionEnded { subscription: key.1, error: invalid_destination(topic, &text) };
+            let event = Event::SubscriptionEnded {
+                subscription: key.1,
+                error: invalid_destination(topic, &text),
+            };
             self.context.effects().notifications.push((key.0, event));
             self.abort_consumer(key, &Cause::failure(text.as_str()));
         }

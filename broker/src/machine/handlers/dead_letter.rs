@@ -38,16 +38,25 @@ impl Machine {
     /// Moves a failed message to its dead-letter queue. If the message is already in the last dead-letter
     /// queue of a chain, it is parked instead: it stays there but is no longer delivered.
     pub(super) fn dead_letter(&mut self, at: EntryKey, cause: &Cause) {
-        let Some(entry) = self.dlq_entry(at, cause) else { return self.move_to_dlq(at, Some(cause)) };
+        let Some(entry) = self.dlq_entry(at, cause) else {
+            return self.move_to_dlq(at, Some(cause));
+        };
         entry.park();
         self.requeue_changed(at, None);
     }
 
     /// Dead-letters an undeliverable message. If the message is already in a DLQ that has no DLQ of its own,
     /// requeues the message with a delay instead.
-    pub(super) fn handle_undeliverable(&mut self, at: EntryKey, cause: &Cause, policy: &RedeliveryPolicy) {
+    pub(super) fn handle_undeliverable(
+        &mut self,
+        at: EntryKey,
+        cause: &Cause,
+        policy: &RedeliveryPolicy,
+    ) {
         let now = self.context.now();
-        let Some(entry) = self.dlq_entry(at, cause) else { return self.move_to_dlq(at, Some(cause)) };
+        let Some(entry) = self.dlq_entry(at, cause) else {
+            return self.move_to_dlq(at, Some(cause));
+        };
         entry.delay_undeliverable(policy, now);
         self.requeue_changed(at, None);
     }
@@ -58,7 +67,9 @@ impl Machine {
         if cause.dead_letter_queue.is_some() {
             return None;
         }
-        self.destinations.queue(at.queue).filter(|queue| queue.policy().is_final_dlq())?;
+        self.destinations
+            .queue(at.queue)
+            .filter(|queue| queue.policy().is_final_dlq())?;
         self.destinations.entry_mut(at)
     }
 
@@ -66,7 +77,9 @@ impl Machine {
     /// consumer can still acknowledge it. Such a message expires only if it is later requeued.
     pub(super) fn on_expiry(&mut self, at: EntryKey) {
         self.context.budget().charge(TIMER_COST);
-        let Some(entry) = self.destinations.entry(at) else { return };
+        let Some(entry) = self.destinations.entry(at) else {
+            return;
+        };
         if entry.is_waiting() && !self.destinations.is_being_replaced(at.queue) {
             // Dead-lettering copies the headers.
             let header_size = entry.body().map_or(0, |it| it.header_size());
@@ -85,16 +98,27 @@ impl Machine {
     /// Moves a message to its dead-letter queue, or discards the message if the policy says so. `failure` is
     /// `None` for an expired message.
     fn move_to_dlq(&mut self, at: EntryKey, failure: Option<&Cause>) {
-        let Some(queue) = self.destinations.queue_mut(at.queue) else { return };
-        let Some(entry) = queue.backlog().get(at.position).expected() else { return };
+        let Some(queue) = self.destinations.queue_mut(at.queue) else {
+            return;
+        };
+        let Some(entry) = queue.backlog().get(at.position).expected() else {
+            return;
+        };
         let origin = queue.source_of(entry);
         let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
         let dlq = match failure {
-            Some(Cause { dead_letter_queue: Some(named), .. }) => {
-                let is_kept = queue.policy().keeps_dead_letter(&origin, entry.message().is_persistent());
+            Some(Cause {
+                dead_letter_queue: Some(named),
+                ..
+            }) => {
+                let is_kept = queue
+                    .policy()
+                    .keeps_dead_letter(&origin, entry.message().is_persistent());
                 is_kept.then(|| Destination::clone(named))
             }
-            Some(_) => queue.policy().dlq(&origin, entry.message().is_persistent(), is_duplicate),
+            Some(_) => queue
+                .policy()
+                .dlq(&origin, entry.message().is_persistent(), is_duplicate),
             None => queue.expiry_queue(&origin, entry.message().is_persistent()),
         };
         let Some(dlq) = dlq else {
@@ -110,7 +134,9 @@ impl Machine {
         };
         let Some(mut message) = to_dead_letter(entry, &origin, failure, self.context.wall()) else {
             let reserved_for = queue.backlog().reserved_for(at.position);
-            queue.backlog_mut().await_dead_letter(at.position, failure.cloned());
+            queue
+                .backlog_mut()
+                .await_dead_letter(at.position, failure.cloned());
             queue.backlog_mut().request_dead_letter_load(at.position);
             self.context.schedule_queue(queue);
             return self.cancel_reservation(at, reserved_for);
@@ -118,13 +144,21 @@ impl Machine {
         if !failure.is_some_and(|cause| is_returning(&message, &origin, cause)) {
             subscriber_of(queue.kind()).sign(&mut message);
         }
-        message.headers_mut().expiration =
-            queue.policy().dead_letter_expiration.map(|time| self.context.wall().saturating_add(time));
+        message.headers_mut().expiration = queue
+            .policy()
+            .dead_letter_expiration
+            .map(|time| self.context.wall().saturating_add(time));
         let is_stored = queue.stores(entry.message());
         let ticket = self.ticket_of(at);
-        let Some(target) = self.destinations.find_or_create(&dlq).expected() else { return };
+        let Some(target) = self.destinations.find_or_create(&dlq).expected() else {
+            return;
+        };
         message.headers_mut().destination = Some(dlq);
-        let reason = if failure.is_some() { RemoveReason::DeadLettered } else { RemoveReason::Expired };
+        let reason = if failure.is_some() {
+            RemoveReason::DeadLettered
+        } else {
+            RemoveReason::Expired
+        };
         self.advise_removal(at, failure.is_none());
         let source = if is_stored {
             self.begin_transfer(at, reason, failure.cloned())
@@ -134,7 +168,10 @@ impl Machine {
         };
         let message = Arc::new(message);
         if failure.is_some_and(|cause| !cause.is_logged) {
-            self.context.effects().dead_letters.push(Arc::clone(&message));
+            self.context
+                .effects()
+                .dead_letters
+                .push(Arc::clone(&message));
         }
         let mut routed = self.route(message, target, NO_CONNECTION);
         self.charge(ticket, &mut routed);
@@ -142,13 +179,23 @@ impl Machine {
     }
 
     fn store_dead_letter(&mut self, routed: RoutedMessage, source: Option<Box<RemovedEntry>>) {
-        let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::MovedIn, || None)
+        let Some(append) =
+            self.destinations
+                .append_operation(&routed, EnqueueReason::MovedIn, || None)
         else {
-            debug_assert!(source.is_none(), "the dead letter of a stored message must be stored");
+            debug_assert!(
+                source.is_none(),
+                "the dead letter of a stored message must be stored"
+            );
             return self.complete_transfer(routed, source);
         };
-        let operations = source.iter().filter_map(|it| it.store_operation()).chain([append]).collect();
-        self.writes.push_transfer(operations, OnStored::DeadLetter { routed, source });
+        let operations = source
+            .iter()
+            .filter_map(|it| it.store_operation())
+            .chain([append])
+            .collect();
+        self.writes
+            .push_transfer(operations, OnStored::DeadLetter { routed, source });
     }
 
     /// Starts moving a message by removing it from its source queue. Returns the removed entry, which is
@@ -173,7 +220,11 @@ impl Machine {
 
     /// Enqueues a moved or copied message at its new destination. For a move, also frees the original
     /// message.
-    pub(super) fn complete_transfer(&mut self, routed: RoutedMessage, source: Option<Box<RemovedEntry>>) {
+    pub(super) fn complete_transfer(
+        &mut self,
+        routed: RoutedMessage,
+        source: Option<Box<RemovedEntry>>,
+    ) {
         self.enqueue_routed(routed, EnqueueReason::MovedIn, None);
         if let Some(source) = source {
             source.entry.release(&mut self.cache);
@@ -182,14 +233,30 @@ impl Machine {
 
     /// Handles a store error while dead-lettering a message. Puts the message back in its original queue and
     /// schedules another attempt to dead-letter it.
-    pub(super) fn defer_dead_letter(&mut self, routed: RoutedMessage, source: Option<Box<RemovedEntry>>) {
+    pub(super) fn defer_dead_letter(
+        &mut self,
+        routed: RoutedMessage,
+        source: Option<Box<RemovedEntry>>,
+    ) {
         let Some(source) = source else {
-            return self.transfers.defer(Deferred::Copy(routed), &mut self.timers, self.context.now());
+            return self.transfers.defer(
+                Deferred::Copy(routed),
+                &mut self.timers,
+                self.context.now(),
+            );
         };
-        let RemovedEntry { at, mut entry, reason, cause, .. } = *source;
+        let RemovedEntry {
+            at,
+            mut entry,
+            reason,
+            cause,
+            ..
+        } = *source;
         self.cache.release_routed(routed);
-        self.transfers.defer(Deferred::Source(at), &mut self.timers, self.context.now());
-        let must_store_state = !self.destinations.is_being_replaced(at.queue) && entry.mark_deferred();
+        self.transfers
+            .defer(Deferred::Source(at), &mut self.timers, self.context.now());
+        let must_store_state =
+            !self.destinations.is_being_replaced(at.queue) && entry.mark_deferred();
         let Some(queue) = self.destinations.queue_mut(at.queue) else {
             return entry.release(&mut self.cache);
         };
@@ -217,7 +284,9 @@ impl Machine {
                 Deferred::Source(at) => {
                     // Dead-lettering copies the headers.
                     let body = self.destinations.entry(at).and_then(Entry::body);
-                    self.context.budget().charge(body.map_or(0, |it| it.header_size()) as u64);
+                    self.context
+                        .budget()
+                        .charge(body.map_or(0, |it| it.header_size()) as u64);
                     self.resume_dead_letter(at);
                 }
             }
@@ -231,13 +300,16 @@ impl Machine {
     /// no such move is pending, or if the message belongs to a durable subscription that is being replaced.
     pub(super) fn resume_dead_letter(&mut self, at: EntryKey) -> bool {
         let entry = self.destinations.entry(at).filter(|entry| {
-            entry.state() == EntryState::AwaitingDeadLetter && !self.destinations.is_being_replaced(at.queue)
+            entry.state() == EntryState::AwaitingDeadLetter
+                && !self.destinations.is_being_replaced(at.queue)
         });
         if entry.is_none() {
             return false;
         }
-        let cause =
-            self.destinations.backlog_mut(at.queue).and_then(|it| it.take_dead_letter_cause(at.position));
+        let cause = self
+            .destinations
+            .backlog_mut(at.queue)
+            .and_then(|it| it.take_dead_letter_cause(at.position));
         match self.transfers.awaiting_page_in.get(&at) {
             Some(&request) => {
                 let mark = self.writes.mark();
@@ -254,7 +326,10 @@ impl Machine {
     pub(super) fn hold_ack_for_page_in(&mut self, at: EntryKey, request: RequestId) {
         if request != RequestId::ONE_WAY
             && self.awaits_page_in(at)
-            && self.destinations.queue(at.queue).is_some_and(|it| it.stored_entry(at.position).is_some())
+            && self
+                .destinations
+                .queue(at.queue)
+                .is_some_and(|it| it.stored_entry(at.position).is_some())
         {
             self.writes.hold(request, 1);
             self.transfers.awaiting_page_in.insert(at, request);
@@ -274,8 +349,9 @@ impl Machine {
                     continue;
                 }
                 Some(EntryState::Quarantined) => Some(ProviderError::Store {
-                    reason: "the message cannot be read, so it is quarantined instead of dead-lettered"
-                        .to_owned(),
+                    reason:
+                        "the message cannot be read, so it is quarantined instead of dead-lettered"
+                            .to_owned(),
                 }),
                 _ => None,
             };
@@ -286,18 +362,24 @@ impl Machine {
     }
 
     fn awaits_page_in(&self, at: EntryKey) -> bool {
-        self.destinations.entry(at).is_some_and(|entry| entry.state() == EntryState::AwaitingDeadLetter)
+        self.destinations
+            .entry(at)
+            .is_some_and(|entry| entry.state() == EntryState::AwaitingDeadLetter)
     }
 
     /// Resumes message expiry and dead-lettering for a durable subscription's queue. Both are suspended while
     /// a client replaces the subscription, so they must resume if the replacement fails.
     pub(super) fn resume_queue(&mut self, key: QueueKey) {
-        let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
+        let Some(queue) = self.destinations.queue_mut(key).expected() else {
+            return;
+        };
         queue.forget_store_sequence();
         self.context.schedule_queue(queue);
         let mut from = Position::MIN;
-        while let Some((position, entry)) =
-            self.destinations.backlog(key).and_then(|it| it.next_resident(from))
+        while let Some((position, entry)) = self
+            .destinations
+            .backlog(key)
+            .and_then(|it| it.next_resident(from))
         {
             from = position.successor();
             let is_expired = entry.message().is_expired(self.context.wall());
@@ -315,7 +397,10 @@ fn subscriber_of(kind: &QueueKind) -> Subscriber {
         QueueKind::Durable(_, it) if it.is_shared() => {
             (SubscriptionKind::SharedDurable(Arc::clone(&it.name)), None)
         }
-        QueueKind::Durable(_, it) => (SubscriptionKind::Durable(Arc::clone(&it.name)), Some(&*it.client_id)),
+        QueueKind::Durable(_, it) => (
+            SubscriptionKind::Durable(Arc::clone(&it.name)),
+            Some(&*it.client_id),
+        ),
     };
     Subscriber::new(&kind, client_id, None)
 }
@@ -323,6 +408,8 @@ fn subscriber_of(kind: &QueueKind) -> Subscriber {
 /// Returns whether ActiveMQ's Java client rejected a message only because it had already received it. This
 /// happens if a failover loses the acknowledgement. The client can be wrong, so the message is kept.
 fn is_suppressed_duplicate(cause: &Cause) -> bool {
-    let Some(text) = cause.text.strip_prefix("java.lang.Throwable: ") else { return false };
+    let Some(text) = cause.text.strip_prefix("java.lang.Throwable: ") else {
+        return false;
+    };
     text.starts_with("Suppressing duplicate delivery") || text.starts_with("Duplicate delivery to ")
 }

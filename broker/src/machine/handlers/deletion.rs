@@ -36,7 +36,10 @@ impl Machine {
         }
     }
 
-    pub(super) fn delete_destination(&mut self, destination: &Destination) -> Result<(), ProviderError> {
+    pub(super) fn delete_destination(
+        &mut self,
+        destination: &Destination,
+    ) -> Result<(), ProviderError> {
         reserved_names::check(destination)?;
         if destination.is_temporary() {
             return Err(invalid_destination(
@@ -46,11 +49,14 @@ impl Machine {
         }
         check_physical(destination, "deleted")?;
         if self.destinations.is_declared(destination) {
-            let reason = "it is declared in `broker.destinations`; purge it, or remove the declaration";
+            let reason =
+                "it is declared in `broker.destinations`; purge it, or remove the declaration";
             return Err(invalid_destination(destination, reason));
         }
-        if let Some(reason) =
-            self.destinations.find(destination).and_then(|target| self.reason_in_use(target))
+        if let Some(reason) = self
+            .destinations
+            .find(destination)
+            .and_then(|target| self.reason_in_use(target))
         {
             return Err(invalid_destination(destination, reason));
         }
@@ -75,7 +81,9 @@ impl Machine {
                     .is_some_and(|it| !it.is_stored)
         };
         if self.destinations.incoming(target) > 0 || queues().any(is_busy) {
-            return Some("a transaction or an unconfirmed write refers to it; retry the deletion later");
+            return Some(
+                "a transaction or an unconfirmed write refers to it; retry the deletion later",
+            );
         }
         None
     }
@@ -85,11 +93,16 @@ impl Machine {
             Some(Target::Queue(key)) => {
                 self.delete_queue_settings(key);
                 self.delete_queue(key, DiscardReason::DestinationDeleted);
-                self.writes.push(StoreOperation::RemoveQueue(destination.clone()));
+                self.writes
+                    .push(StoreOperation::RemoveQueue(destination.clone()));
             }
             Some(topic) => {
-                let names: Vec<_> =
-                    self.destinations.queues_of(topic).filter_map(Queue::durable_name).cloned().collect();
+                let names: Vec<_> = self
+                    .destinations
+                    .queues_of(topic)
+                    .filter_map(Queue::durable_name)
+                    .cloned()
+                    .collect();
                 for name in names {
                     self.remove_subscription(name);
                 }
@@ -106,27 +119,41 @@ impl Machine {
         self.writes.push(StoreOperation::RemoveSubscription(name));
     }
 
-    pub(super) fn store_offline_since(&mut self, subscription: SubscriptionName, since: Option<Timestamp>) {
+    pub(super) fn store_offline_since(
+        &mut self,
+        subscription: SubscriptionName,
+        since: Option<Timestamp>,
+    ) {
         if self.durables.set_offline_since(&subscription, since) {
             let since = since.map(|time| self.context.moment().to_wall(time));
-            self.writes.push(StoreOperation::SubscriptionOffline { subscription, since });
+            self.writes.push(StoreOperation::SubscriptionOffline {
+                subscription,
+                since,
+            });
         }
     }
 
     pub(super) fn schedule_cleanup(&mut self) {
         let config = self.destinations.config();
-        if let Some(timeout) =
-            config.idle_destination_timeout.into_iter().chain(config.offline_subscription_timeout).min()
+        if let Some(timeout) = config
+            .idle_destination_timeout
+            .into_iter()
+            .chain(config.offline_subscription_timeout)
+            .min()
         {
             let interval = (timeout / CHECKS_PER_TIMEOUT).clamp(MIN_INTERVAL, MAX_INTERVAL);
-            self.timers.insert(self.context.now().saturating_add(interval), Timer::Cleanup);
+            self.timers
+                .insert(self.context.now().saturating_add(interval), Timer::Cleanup);
         }
     }
 
     pub(super) fn clean_up(&mut self) {
         let now = self.context.now();
-        let scheduled: LookupSet<_> =
-            self.schedules().iter().flat_map(|(target, _)| target.members()).collect();
+        let scheduled: LookupSet<_> = self
+            .schedules()
+            .iter()
+            .flat_map(|(target, _)| target.members())
+            .collect();
         let idle: Vec<_> = self
             .destinations
             .idle(now)
@@ -147,14 +174,18 @@ impl Machine {
     /// Starts the offline timeout of durable subscriptions that have lost their consumer, and deletes
     /// subscriptions whose timeout has expired. Returns the number of subscriptions updated or deleted.
     fn clean_up_subscriptions(&mut self) -> usize {
-        let Some(timeout) = self.destinations.config().offline_subscription_timeout else { return 0 };
+        let Some(timeout) = self.destinations.config().offline_subscription_timeout else {
+            return 0;
+        };
         let now = self.context.now();
         let offline = self
             .durables
             .offline()
             .map(|(name, it)| (name.clone(), Target::Queue(it.queue), it.offline_since));
         let due = offline.filter(|(_, queue, since)| {
-            since.is_none_or(|since| now.since(since) >= timeout && self.reason_in_use(*queue).is_none())
+            since.is_none_or(|since| {
+                now.since(since) >= timeout && self.reason_in_use(*queue).is_none()
+            })
         });
         let due: Vec<_> = due.take(MAX_CHANGES).collect();
         let count = due.len();
@@ -174,7 +205,10 @@ impl Machine {
 
     /// Deletes a queue and discards all of its messages, including those in flight.
     pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
-        let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
+        let pending = self
+            .destinations
+            .queue(key)
+            .map_or(0, |queue| queue.stats().pending);
         self.report_discards_from(key, reason, pending);
         if !self.mailboxes().on_queue_deleted(key) {
             self.advise_subscription_deleted(key);

@@ -11,10 +11,17 @@ use crate::reserved_names;
 
 impl Machine {
     /// Reports `count` messages of a queue. Call this before deleting the queue.
-    pub(super) fn report_discards_from(&mut self, key: QueueKey, reason: DiscardReason, count: u64) {
+    pub(super) fn report_discards_from(
+        &mut self,
+        key: QueueKey,
+        reason: DiscardReason,
+        count: u64,
+    ) {
         if let Some(queue) = self.destinations.queue(key) {
             let destination = queue.destination().clone();
-            let subscription = queue.durable_name().map(|it| self.durables.public_name(it).clone());
+            let subscription = queue
+                .durable_name()
+                .map(|it| self.durables.public_name(it).clone());
             self.push_discard(reason, destination, subscription, count);
         }
     }
@@ -33,16 +40,18 @@ impl Machine {
 
     /// Reports a message that no subscription of its topic has received, unless it has another recipient.
     pub(super) fn report_if_unmatched(&mut self, routed: &RoutedMessage) {
-        let Some(topic) = self.destinations.name(routed.target) else { return };
+        let Some(topic) = self.destinations.name(routed.target) else {
+            return;
+        };
         // The copy for a wildcard subscription is covered by the topic to which the message was published.
         if !topic.is_physical() || !routed.copies.is_empty() {
             return;
         }
         // A transaction enqueues the copies separately, so `routed` may not list the other recipients.
-        let has_recipients = routed
-            .message
-            .body()
-            .and_then(|body| self.destinations.has_recipients(topic, body, self.context.budget()));
+        let has_recipients = routed.message.body().and_then(|body| {
+            self.destinations
+                .has_recipients(topic, body, self.context.budget())
+        });
         if !has_recipients.unwrap_or_else(|| self.destinations.recipients(topic).nth(1).is_some()) {
             self.push_discard(DiscardReason::NoSubscriber, topic.clone(), None, 1);
         }
@@ -68,7 +77,12 @@ impl Machine {
             {
                 last.count += count;
             }
-            _ => discards.push(Discard { reason, destination, subscription, count }),
+            _ => discards.push(Discard {
+                reason,
+                destination,
+                subscription,
+                count,
+            }),
         }
     }
 }

@@ -71,7 +71,9 @@ impl Machine {
     /// Schedules the next of the queues that wait for the consumer `key`. The following queue gets its turn only if
     /// this queue leaves some of the consumer's credit unused.
     fn give_turn(&mut self, key: ConsumerKey) {
-        let Some(consumer) = self.clients.consumer_mut(key) else { return };
+        let Some(consumer) = self.clients.consumer_mut(key) else {
+            return;
+        };
         if let Some(queue) = consumer.serve_waiting(&mut self.destinations) {
             self.context.budget().charge(COPY_COST);
             self.context.schedule_queue(queue);
@@ -90,7 +92,9 @@ impl Machine {
     /// credit or when its next message must first be loaded from the store. Returns `false` if the step's budget
     /// ran out first.
     fn dispatch_ready(&mut self, queue_key: QueueKey) -> bool {
-        let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
+        let Some(queue) = self.destinations.queue_mut(queue_key) else {
+            return true;
+        };
         queue.dispatcher_mut().clear_scheduled();
         let job_target = queue.policy().job_target.clone();
         if queue.backlog().has_last_values() && !self.discard_superseded(queue_key) {
@@ -109,21 +113,28 @@ impl Machine {
                 None | Some(RunEnd::Idle) => break true,
                 Some(RunEnd::OutOfBudget) => break false,
                 Some(RunEnd::Saturated(key)) => _ = self.sync_dispatcher(key),
-                Some(RunEnd::Expired(_)) if self.destinations.is_being_replaced(queue_key) => break true,
+                Some(RunEnd::Expired(_)) if self.destinations.is_being_replaced(queue_key) => {
+                    break true;
+                }
                 Some(RunEnd::Expired(at)) => self.on_expiry(at),
                 Some(RunEnd::Exhausted(at, key)) => {
-                    let cause =
-                        Cause::failure("the consumer's process terminated while handling the message");
+                    let cause = Cause::failure(
+                        "the consumer's process terminated while handling the message",
+                    );
                     self.dead_letter(at, &self.redelivery_policy(key, at).attribute(&cause));
                 }
             }
         };
-        let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return true };
+        let Some(queue) = self.destinations.queue_mut(queue_key).expected() else {
+            return true;
+        };
         if queue.dispatcher_mut().end_pass() || !is_complete {
             self.tasks.push(Task::Dispatch(queue_key));
         }
         let unwanted = queue.dispatcher_mut().take_unwanted();
-        let needs_read_ahead = queue.backlog().needs_read_ahead(self.context.limits().loads);
+        let needs_read_ahead = queue
+            .backlog()
+            .needs_read_ahead(self.context.limits().loads);
         if unwanted.is_empty() && !needs_read_ahead && !queue.dispatcher().has_stalled() {
             return is_complete;
         }
@@ -161,7 +172,11 @@ impl Machine {
             if entry.awaits_expiry(now) {
                 return Some(RunEnd::Expired(queue_key.at(position)));
             }
-            if entry.is_recovered() && consumer.policy(queue_key)?.is_exhausted(entry.failed_deliveries()) {
+            if entry.is_recovered()
+                && consumer
+                    .policy(queue_key)?
+                    .is_exhausted(entry.failed_deliveries())
+            {
                 return Some(RunEnd::Exhausted(queue_key.at(position), key));
             }
             let dispatch = consumer.dispatch(queue, position, &mut self.marks)?;
@@ -203,7 +218,9 @@ impl Machine {
             if queue.is_paused() {
                 // The reservation would keep the consumer from its other queues for the whole pause.
                 consumer.unreserve(queue.key().at(position));
-                queue.backlog_mut().make_available(position, self.context.now());
+                queue
+                    .backlog_mut()
+                    .make_available(position, self.context.now());
                 continue;
             }
             if entry.is_paged_out() {
@@ -213,7 +230,10 @@ impl Machine {
                 }
                 break;
             }
-            let Some(dispatch) = consumer.dispatch(queue, position, &mut self.marks).expected() else {
+            let Some(dispatch) = consumer
+                .dispatch(queue, position, &mut self.marks)
+                .expected()
+            else {
                 break;
             };
             self.clients.note_new_bodies(key);
@@ -229,13 +249,17 @@ impl Machine {
     /// before the acks are stored.
     pub(super) fn sweep_marks(&mut self) {
         if !self.late_states.has_waiting() {
-            self.marks.sweep(&self.clients, self.writes.last_submitted());
+            self.marks
+                .sweep(&self.clients, self.writes.last_submitted());
         }
-        self.marks.reclaim(|batch| self.writes.is_complete_through(batch));
+        self.marks
+            .reclaim(|batch| self.writes.is_complete_through(batch));
     }
 
     fn report_slow_consumers(&mut self, queue: QueueKey) {
-        let Some(queue) = self.destinations.queue_mut(queue).expected() else { return };
+        let Some(queue) = self.destinations.queue_mut(queue).expected() else {
+            return;
+        };
         for key in queue.dispatcher_mut().take_stalled() {
             if let Some(consumer) = self.clients.consumer_mut(key).expected()
                 && let Some(event) = consumer.report_if_slow(queue, self.context.now())
@@ -245,7 +269,11 @@ impl Machine {
         }
     }
 
-    pub(super) fn grant_credit(&mut self, key: ConsumerKey, credit: u32) -> Result<(), ProviderError> {
+    pub(super) fn grant_credit(
+        &mut self,
+        key: ConsumerKey,
+        credit: u32,
+    ) -> Result<(), ProviderError> {
         self.clients.grant_credit(key, credit)?;
         if self.clients.is_browser(key) {
             self.poll_browser(key);
@@ -264,7 +292,10 @@ impl Machine {
                 && matches!(queue.target(), Target::Topic(topic) if self.publications.is_pending(topic))
         };
         let (max_skips, now) = (self.context.limits().skips, self.context.moment());
-        for (key, requests) in self.clients.take_dispatched(queue, is_filling, max_skips, now) {
+        for (key, requests) in self
+            .clients
+            .take_dispatched(queue, is_filling, max_skips, now)
+        {
             self.sync_dispatcher(key);
             for request in requests {
                 self.confirm(request, Ok(Confirmation::Done));
@@ -286,11 +317,15 @@ impl Machine {
                     format!("the policy's `pending_limit` is exceeded ({limit} messages)")
                 }
             };
-            if matches!(overflow, Overflow::Pending(_)) && queue.policy().limits.disconnect_slow_subscribers {
+            if matches!(overflow, Overflow::Pending(_))
+                && queue.policy().limits.disconnect_slow_subscribers
+            {
                 let topic = queue.destination().clone();
                 return self.close_slow_subscriber(key, &topic, &reason(self));
             }
-            let Some(position) = queue.backlog().first_ready() else { return };
+            let Some(position) = queue.backlog().first_ready() else {
+                return;
+            };
             if self.destinations.is_being_replaced(key) {
                 return;
             }

@@ -21,7 +21,9 @@ const BATCH_IDS: usize = 256;
 impl Machine {
     pub(super) fn is_recent_duplicate_id(&self, key: &DuplicateKey) -> bool {
         let window = self.destinations.config().duplicate_id_window;
-        self.duplicate_ids.accepted_at(key).is_some_and(|time| self.context.now().since(time) < window)
+        self.duplicate_ids
+            .accepted_at(key)
+            .is_some_and(|time| self.context.now().since(time) < window)
     }
 
     pub(super) fn count_duplicate_id(&mut self, key: &DuplicateKey) {
@@ -46,12 +48,24 @@ impl Machine {
     /// Restores the stored ids. The prepared transactions must have been recovered.
     pub(super) fn recover_duplicate_ids(&mut self, mut ids: Vec<RecoveredId>) {
         ids.sort_unstable_by_key(|id| id.number);
-        for RecoveredId { key, number, time, branch } in ids {
+        for RecoveredId {
+            key,
+            number,
+            time,
+            branch,
+        } in ids
+        {
             self.duplicate_ids.resume_numbers_after(number);
             match branch.map(|xid| (NO_CONNECTION, TransactionId::Xa(xid))) {
-                None => self.remember_duplicate_id(key, self.context.moment().to_steady(time), true),
+                None => {
+                    self.remember_duplicate_id(key, self.context.moment().to_steady(time), true)
+                }
                 Some(branch) if self.transactions.get(&branch).is_some() => {
-                    self.duplicate_ids.claim(key, Claim::Transaction(branch), Persistence::Prepared);
+                    self.duplicate_ids.claim(
+                        key,
+                        Claim::Transaction(branch),
+                        Persistence::Prepared,
+                    );
                 }
                 // A commit would have replaced the fact, so the branch was rolled back.
                 Some(_) => self.writes.push(key.fact_key().delete()),
@@ -59,19 +73,37 @@ impl Machine {
         }
     }
 
-    pub(super) fn remember_duplicate_id(&mut self, key: DuplicateKey, time: Timestamp, has_fact: bool) {
+    pub(super) fn remember_duplicate_id(
+        &mut self,
+        key: DuplicateKey,
+        time: Timestamp,
+        has_fact: bool,
+    ) {
         if self.duplicate_ids.is_empty() {
-            self.timers.insert(self.context.now().saturating_add(SWEEP_INTERVAL), Timer::ExpireDuplicateIds);
+            self.timers.insert(
+                self.context.now().saturating_add(SWEEP_INTERVAL),
+                Timer::ExpireDuplicateIds,
+            );
         }
-        self.duplicate_ids.accept(key, time, has_fact, self.destinations.config().duplicate_id_cache_size);
+        self.duplicate_ids.accept(
+            key,
+            time,
+            has_fact,
+            self.destinations.config().duplicate_id_cache_size,
+        );
         for deletion in self.duplicate_ids.take_deletions(BATCH_IDS) {
             self.writes.push(deletion);
         }
     }
 
     pub(super) fn expire_duplicate_ids(&mut self) {
-        let (now, window) = (self.context.now(), self.destinations.config().duplicate_id_window);
-        let count = self.duplicate_ids.expire(|time| now.since(time) >= window, BATCH_IDS);
+        let (now, window) = (
+            self.context.now(),
+            self.destinations.config().duplicate_id_window,
+        );
+        let count = self
+            .duplicate_ids
+            .expire(|time| now.since(time) >= window, BATCH_IDS);
         for deletion in self.duplicate_ids.take_deletions(1) {
             self.writes.push(deletion);
         }
@@ -81,7 +113,10 @@ impl Machine {
         if count == BATCH_IDS {
             self.tasks.push(Task::ExpireDuplicateIds);
         } else {
-            self.timers.insert(now.saturating_add(SWEEP_INTERVAL), Timer::ExpireDuplicateIds);
+            self.timers.insert(
+                now.saturating_add(SWEEP_INTERVAL),
+                Timer::ExpireDuplicateIds,
+            );
         }
     }
 }

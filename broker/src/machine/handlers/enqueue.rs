@@ -64,11 +64,17 @@ impl Machine {
         reason: EnqueueReason,
         store_charge: Option<&Arc<Debit>>,
     ) {
-        let is_expired = message.is_expired(self.context.wall()) && !self.destinations.is_being_replaced(key);
+        let is_expired =
+            message.is_expired(self.context.wall()) && !self.destinations.is_being_replaced(key);
         let Some(mut queue) = self.destinations.queue_mut(key) else {
             // A destination that awaits a message can be deleted only if it is temporary.
-            match message.body().and_then(|body| body.headers().destination.as_ref()) {
-                Some(to) if to.is_temporary() => self.report_discard(to, DiscardReason::TemporaryDeleted),
+            match message
+                .body()
+                .and_then(|body| body.headers().destination.as_ref())
+            {
+                Some(to) if to.is_temporary() => {
+                    self.report_discard(to, DiscardReason::TemporaryDeleted)
+                }
                 Some(to) => self.report_discard(to, DiscardReason::SubscriptionDeleted),
                 None => {}
             }
@@ -84,7 +90,8 @@ impl Machine {
         }
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
-        let is_shed = reason == EnqueueReason::Sent && queue.sheds(&message, self.cache.shedding_threshold());
+        let is_shed =
+            reason == EnqueueReason::Sent && queue.sheds(&message, self.cache.shedding_threshold());
         let at = key.at(queue.push(message, reason, inherited_place, self.context.now()));
         if let Some(charge) = store_charge {
             queue.keep_store_charge(at.position, charge);

@@ -27,7 +27,9 @@ impl Machine {
         let needed = demand.size + HEADER_BYTES * others.len() as u64;
         for part in others {
             let target = self.destinations.find(&part.destination);
-            if let Some(limit) = target.and_then(|target| self.reached_destination_limit(&part, target)) {
+            if let Some(limit) =
+                target.and_then(|target| self.reached_destination_limit(&part, target))
+            {
                 if !self.evict_from_recipient(&part, limit) {
                     return None;
                 }
@@ -42,7 +44,10 @@ impl Machine {
         // Freeing as much as the message needs is enough, even if the limit is still exceeded.
         match self.admit(demand, false) {
             Ok(ticket) => Some(ticket),
-            Err(_) => Some(Ticket { store_payer: self.store_payer(demand), ..Ticket::default() }),
+            Err(_) => Some(Ticket {
+                store_payer: self.store_payer(demand),
+                ..Ticket::default()
+            }),
         }
     }
 
@@ -53,7 +58,9 @@ impl Machine {
             return false;
         }
         self.page_out_for(demand.size);
-        let Some(victims) = self.choose_victims(demand) else { return false };
+        let Some(victims) = self.choose_victims(demand) else {
+            return false;
+        };
         for at in victims {
             self.evict(at, |machine| machine.describe_limit(limit));
         }
@@ -67,24 +74,34 @@ impl Machine {
     /// the limit.
     fn choose_victims(&self, demand: &Demand) -> Option<Vec<EntryKey>> {
         let target = self.destinations.find(&demand.destination)?;
-        let own_limit = self.destinations.limits(&demand.destination, Some(target)).memory_limit;
+        let own_limit = self
+            .destinations
+            .limits(&demand.destination, Some(target))
+            .memory_limit;
         let held = self.cache.used_by(target);
-        let has_room =
-            self.fits_overdraft(demand, Some(target)) || self.memory_share_for(demand, held).is_some();
+        let has_room = self.fits_overdraft(demand, Some(target))
+            || self.memory_share_for(demand, held).is_some();
         let fits_after = |freed: u64| {
             own_limit.is_none_or(|limit| held.saturating_sub(freed) < limit)
                 && (has_room
                     || self.cache.fits(demand.size - freed)
                     || (freed == held && self.memory_share_for(demand, 0).is_some()))
         };
-        let queues =
-            self.destinations.queues_of(target).filter(|it| !self.destinations.is_being_replaced(it.key()));
-        let mut queues: VecDeque<_> = queues.map(|queue| (queue, queue.backlog().evictable())).collect();
+        let queues = self
+            .destinations
+            .queues_of(target)
+            .filter(|it| !self.destinations.is_being_replaced(it.key()));
+        let mut queues: VecDeque<_> = queues
+            .map(|queue| (queue, queue.backlog().evictable()))
+            .collect();
         let mut plan = ReleasePlan::default();
         while let Some((queue, mut messages)) = queues.pop_front() {
             // A message that can be paged out is never dropped for its memory.
-            let next = messages.find(|(_, message)| !(self.pager.is_enabled() && queue.stores(message)));
-            let Some((position, message)) = next else { continue };
+            let next =
+                messages.find(|(_, message)| !(self.pager.is_enabled() && queue.stores(message)));
+            let Some((position, message)) = next else {
+                continue;
+            };
             plan.add(queue.key().at(position), message);
             if plan.bytes > 0 && (plan.bytes >= demand.size || fits_after(plan.bytes)) {
                 return Some(plan.entries);

@@ -49,13 +49,24 @@ impl Machine {
         if self.is_unconstrained(send.message.size() as u64) {
             return Ok(Ticket::default());
         }
-        let Some(demand) = self.demand(request, send) else { return Ok(Ticket::default()) };
-        if self.admission.is_producer_blocked(request, Resource::Memory)
-            || self.admission.memory_waiters().contains_lane(&self.lane(request, &demand))
+        let Some(demand) = self.demand(request, send) else {
+            return Ok(Ticket::default());
+        };
+        if self
+            .admission
+            .is_producer_blocked(request, Resource::Memory)
+            || self
+                .admission
+                .memory_waiters()
+                .contains_lane(&self.lane(request, &demand))
         {
             return Err(Resource::Memory);
         }
-        let is_memory_claimed = self.admission.shortage().claim_before(request.number).is_some();
+        let is_memory_claimed = self
+            .admission
+            .shortage()
+            .claim_before(request.number)
+            .is_some();
         match self.admit(&demand, is_memory_claimed) {
             Ok(ticket) => Ok(ticket),
             Err(limit) => self.evict_for(&demand, limit).ok_or(Resource::Memory),
@@ -68,7 +79,11 @@ impl Machine {
             destination: send.message.headers().destination.clone().expected()?,
             message: Some(Arc::clone(&send.message)),
             size: send.message.size() as u64,
-            origin: if is_from_handler { Origin::Handler } else { Origin::Producer },
+            origin: if is_from_handler {
+                Origin::Handler
+            } else {
+                Origin::Producer
+            },
             sender: request.connection,
             user: self.clients.user(request.connection),
         })
@@ -87,13 +102,25 @@ impl Machine {
     }
 
     /// Blocks a send until `resource` is available or the send times out.
-    pub(super) fn block_send(&mut self, request: SendRequest, send: SendMessage, resource: Resource) {
-        let Some(demand) = self.demand(&request, &send) else { return };
-        let blocked = BlockedSend { request, send, demand };
+    pub(super) fn block_send(
+        &mut self,
+        request: SendRequest,
+        send: SendMessage,
+        resource: Resource,
+    ) {
+        let Some(demand) = self.demand(&request, &send) else {
+            return;
+        };
+        let blocked = BlockedSend {
+            request,
+            send,
+            demand,
+        };
         if request.deadline <= self.context.now() {
             return self.reject_full(&blocked, resource);
         }
-        self.timers.insert(request.deadline, Timer::SendTimeout(request.number));
+        self.timers
+            .insert(request.deadline, Timer::SendTimeout(request.number));
         if let Some(key) = blocked.transaction()
             && let Some(transaction) = self.transactions.get_mut(&key).expected()
         {
@@ -127,9 +154,14 @@ impl Machine {
             while let Some((blocked, ticket)) = self.pop_memory_waiter() {
                 self.accept_blocked(blocked, ticket);
             }
-            let Some(blocked) = self.admission.pop_store_waiter() else { return };
+            let Some(blocked) = self.admission.pop_store_waiter() else {
+                return;
+            };
             self.charge_store_check(&blocked.send.message);
-            if self.find_original(blocked.request.connection, &blocked.send.message).is_some() {
+            if self
+                .find_original(blocked.request.connection, &blocked.send.message)
+                .is_some()
+            {
                 // A duplicate takes no space.
                 self.accept_blocked(blocked, Ticket::default());
             } else {
@@ -153,18 +185,24 @@ impl Machine {
         }
         loop {
             let next = self.admission.shortage().next;
-            let Some((blocked, lane)) = self.admission.memory_waiters().fronts(next).next() else { break };
+            let Some((blocked, lane)) = self.admission.memory_waiters().fronts(next).next() else {
+                break;
+            };
             let (number, demand) = (blocked.request.number, blocked.demand.clone());
             let claims_memory = matches!(lane, Lane::Destination(..));
             if self.context.budget().is_part_spent(REVIEW_DIVISOR) {
-                self.admission.shortage().interrupt_review(self.cache.used());
+                self.admission
+                    .shortage()
+                    .interrupt_review(self.cache.used());
                 self.tasks.push(Task::Admit);
                 return None;
             }
             self.context.budget().charge(ADMISSION_COST);
             let is_memory_claimed = self.admission.shortage().claim_before(number).is_some();
             let assumed_limit = match self.admission.assumed_limits.get(&number) {
-                Some(Limit::BrokerMemory) if !is_memory_claimed && self.cache.fits(demand.size) => None,
+                Some(Limit::BrokerMemory) if !is_memory_claimed && self.cache.fits(demand.size) => {
+                    None
+                }
                 limit => limit.copied(),
             };
             let admitted = match assumed_limit {
@@ -173,7 +211,12 @@ impl Machine {
             };
             let limit = match admitted {
                 // An older send that is leaving the store's wait queue goes first.
-                Ok(_) if self.admission.next_store_waiter().is_some_and(|older| older < number) => {
+                Ok(_)
+                    if self
+                        .admission
+                        .next_store_waiter()
+                        .is_some_and(|older| older < number) =>
+                {
                     self.admission.recheck();
                     return None;
                 }
@@ -205,7 +248,8 @@ impl Machine {
     fn accept_blocked(&mut self, blocked: BlockedSend, ticket: Ticket) {
         let transaction = self.unblock(&blocked);
         // The send was validated before it was blocked.
-        let key = DuplicateKey::of(&blocked.send.message, self.destinations.config()).unwrap_or_default();
+        let key =
+            DuplicateKey::of(&blocked.send.message, self.destinations.config()).unwrap_or_default();
         if !self.handle_duplicate(blocked.request, &blocked.send, key.as_ref()) {
             self.accept_original(blocked.request, blocked.send, key, ticket);
         }
@@ -218,8 +262,14 @@ impl Machine {
     /// reject sends when full.
     pub(super) fn fail_blocked_send(&mut self, number: u64) {
         let waits_for_memory = self.admission.memory_waiters().get(number).is_some();
-        let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
-        let Some(blocked) = self.admission.remove(number).expected() else { return };
+        let resource = if waits_for_memory {
+            Resource::Memory
+        } else {
+            Resource::Store
+        };
+        let Some(blocked) = self.admission.remove(number).expected() else {
+            return;
+        };
         self.context.budget().charge(ADMISSION_COST);
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);
@@ -234,8 +284,12 @@ impl Machine {
 
     fn reject_full(&mut self, blocked: &BlockedSend, resource: Resource) {
         let headers = blocked.send.message.headers();
-        let message_id = headers.message_id.as_ref().map_or_else(String::new, ToString::to_string);
-        let destination = public_name(&self.deciding_demand(&blocked.demand).destination).to_string();
+        let message_id = headers
+            .message_id
+            .as_ref()
+            .map_or_else(String::new, ToString::to_string);
+        let destination =
+            public_name(&self.deciding_demand(&blocked.demand).destination).to_string();
         let waited = self.context.now().since(blocked.request.arrived_at);
         let error = match (resource, self.admit(&blocked.demand, true).err()) {
             (Resource::Store, _) => {
@@ -244,7 +298,12 @@ impl Machine {
                     .store_full_reason()
                     .unwrap_or("earlier sends are still waiting")
                     .to_owned();
-                ProviderError::StoreFull { message_id, destination, waited, reason }
+                ProviderError::StoreFull {
+                    message_id,
+                    destination,
+                    waited,
+                    reason,
+                }
             }
             (Resource::Memory, Some(limit @ Limit::StoreShare(_))) => ProviderError::StoreFull {
                 message_id,
@@ -260,13 +319,25 @@ impl Machine {
                 }
             }
             (Resource::Memory, _) => {
-                self.context.budget().charge(VISIT_COST * self.cache.target_count());
-                let holders =
-                    self.cache.largest_users(REPORTED_DESTINATIONS).filter_map(|(target, bytes)| {
-                        Some(MemoryHolder::new(self.destinations.name(target)?.to_string(), bytes))
-                    });
+                self.context
+                    .budget()
+                    .charge(VISIT_COST * self.cache.target_count());
+                let holders = self.cache.largest_users(REPORTED_DESTINATIONS).filter_map(
+                    |(target, bytes)| {
+                        Some(MemoryHolder::new(
+                            self.destinations.name(target)?.to_string(),
+                            bytes,
+                        ))
+                    },
+                );
                 let (limit, holders) = (self.cache.limit(), holders.collect());
-                ProviderError::MemoryFull { message_id, destination, waited, limit, holders }
+                ProviderError::MemoryFull {
+                    message_id,
+                    destination,
+                    waited,
+                    limit,
+                    holders,
+                }
             }
         };
         self.reject_send(blocked.request, &blocked.send, &error);
@@ -283,7 +354,10 @@ impl Machine {
     /// A producer's later sends follow its first one that waits for the store, so that they keep their order.
     pub(super) fn move_memory_waiters(&mut self) {
         while self.admission.store_full_reason().is_some()
-            && let Some(blocked) = self.admission.memory_waiters().first_from(self.admission.next_to_move)
+            && let Some(blocked) = self
+                .admission
+                .memory_waiters()
+                .first_from(self.admission.next_to_move)
         {
             let (request, message) = (blocked.request, Arc::clone(&blocked.send.message));
             if self.context.budget().is_spent() {
@@ -314,9 +388,17 @@ impl Machine {
         if let Err(error) = self.clients.connection_id(request.connection) {
             return self.confirm(request.id, Err(error));
         }
-        let send = SendMessage { producer: request.producer, message, transaction: None, timeout: None };
+        let send = SendMessage {
+            producer: request.producer,
+            message,
+            transaction: None,
+            timeout: None,
+        };
         self.block_send(request, send, Resource::Store);
-        if self.admission.is_producer_blocked(&request, Resource::Memory) {
+        if self
+            .admission
+            .is_producer_blocked(&request, Resource::Memory)
+        {
             self.admission.next_to_move = self.admission.next_to_move.min(request.number);
             self.move_memory_waiters();
         }
@@ -341,7 +423,9 @@ impl Machine {
     pub(super) fn apply_full_policies(&mut self) -> bool {
         while let Some((number, limit)) = self.admission.shortage().sends.pop_front() {
             // While a review is interrupted, its findings outlive the sends that are cancelled.
-            let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
+            let Some((blocked, _)) = self.admission.memory_waiters().get(number) else {
+                continue;
+            };
             // Sends that return from the store's wait queue can be older, and must not be overtaken.
             if self.admission.follows_waiter(&blocked.request) {
                 self.admission.recheck();
@@ -383,7 +467,8 @@ impl Machine {
                         }
                         return true;
                     }
-                    if let Some(error) = self.oversized_transaction(number, &demand, limit, FullPolicy::Block)
+                    if let Some(error) =
+                        self.oversized_transaction(number, &demand, limit, FullPolicy::Block)
                     {
                         self.warn_full(&demand.destination, limit, "rejecting a transaction");
                         self.reject_blocked_send(number, &error);
@@ -395,7 +480,10 @@ impl Machine {
             if check_cost >= EXPENSIVE_CHECK_COST {
                 let delay = Duration::from_nanos(check_cost * RECHECK_DELAY_FACTOR);
                 self.admission.assumed_limits.insert(number, limit);
-                self.timers.insert(self.context.now().saturating_add(delay), Timer::RecheckSend(number));
+                self.timers.insert(
+                    self.context.now().saturating_add(delay),
+                    Timer::RecheckSend(number),
+                );
             }
         }
         false
@@ -416,7 +504,8 @@ impl Machine {
         let target = self.destinations.find(&demand.destination);
         let allowed = |limit| usable_part(limit, demand, policy);
         // Topic messages can leave memory once a later step has chosen their subscribers.
-        let is_binding = self.transactions.is_binding_deferred(&key) && self.tasks.contains(Task::Bind);
+        let is_binding =
+            self.transactions.is_binding_deferred(&key) && self.tasks.contains(Task::Bind);
         let can_free_memory = self.pager.is_enabled() && (sends.is_being_stored() || is_binding);
         let is_filled = match limit {
             Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
@@ -431,8 +520,9 @@ impl Machine {
             return None;
         }
         let (to, reached) = (public_name(&demand.destination), self.describe_limit(limit));
-        let mut reason =
-            format!("its sends to {to} do not fit: {reached}; commit more often or raise the limit");
+        let mut reason = format!(
+            "its sends to {to} do not fit: {reached}; commit more often or raise the limit"
+        );
         if self.pager.spills().is_none() && !matches!(limit, Limit::DestinationLength(_)) {
             reason.push_str(", or set `broker.data_directory`");
         }

@@ -30,7 +30,11 @@ impl Machine {
     ///
     /// If `is_memory_claimed` is set, an older blocked send has priority for the free memory, so this message can use
     /// only the overdraft and its user's share.
-    pub(super) fn admit(&mut self, whole: &Demand, is_memory_claimed: bool) -> Result<Ticket, Limit> {
+    pub(super) fn admit(
+        &mut self,
+        whole: &Demand,
+        is_memory_claimed: bool,
+    ) -> Result<Ticket, Limit> {
         if whole.origin == Origin::Operator {
             self.page_out_for(whole.size);
             return if self.cache.fits(whole.size) {
@@ -45,19 +49,30 @@ impl Machine {
             Origin::Replay { .. } => None,
             _ => self.destinations.find(&demand.destination),
         };
-        if let Some(limit) = target.and_then(|target| self.reached_destination_limit(demand, target)) {
+        if let Some(limit) =
+            target.and_then(|target| self.reached_destination_limit(demand, target))
+        {
             return Err(limit);
         }
         self.page_out_for(demand.size);
-        let ticket = Ticket { store_payer, ..Ticket::default() };
-        if (!is_memory_claimed && self.cache.fits(demand.size)) || self.fits_overdraft(demand, target) {
+        let ticket = Ticket {
+            store_payer,
+            ..Ticket::default()
+        };
+        if (!is_memory_claimed && self.cache.fits(demand.size))
+            || self.fits_overdraft(demand, target)
+        {
             return Ok(ticket);
         }
         let held = target.map_or(0, |target| self.cache.used_by(target));
         if let Some(bytes) = self.memory_share_for(whole, held) {
-            return Ok(Ticket { memory: Some(self.memory_account.debit(&whole.user, bytes)), ..ticket });
+            return Ok(Ticket {
+                memory: Some(self.memory_account.debit(&whole.user, bytes)),
+                ..ticket
+            });
         }
-        if demand.origin == Origin::Handler || self.cache.used() + demand.size > self.cache.limit() {
+        if demand.origin == Origin::Handler || self.cache.used() + demand.size > self.cache.limit()
+        {
             // Consumers never wait for memory, so what they have prefetched can take the overdraft.
             self.release_prefetched();
         }
@@ -103,7 +118,10 @@ impl Machine {
     fn is_stored(&self, demand: &Demand) -> bool {
         match demand.origin {
             Origin::Replay { store_bytes, .. } => store_bytes > 0,
-            _ => demand.message.as_ref().is_some_and(|message| self.needs_store(demand.sender, message)),
+            _ => demand
+                .message
+                .as_ref()
+                .is_some_and(|message| self.needs_store(demand.sender, message)),
         }
     }
 
@@ -113,7 +131,9 @@ impl Machine {
 
     /// Charges the cost of [`Self::needs_store`], which evaluates the selectors of durable subscriptions.
     pub(super) fn charge_store_check(&mut self, message: &Message) {
-        let Some(to) = &message.headers().destination else { return };
+        let Some(to) = &message.headers().destination else {
+            return;
+        };
         let cost_of = |recipient: Destination| match self.destinations.find(&recipient) {
             Some(Target::Topic(topic)) => {
                 ADMISSION_COST + self.destinations.durable_cost(topic, message.header_size())
@@ -132,16 +152,23 @@ impl Machine {
     /// memory decides, and the strictest policy if they hold the same messages.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
         let parts = self.split_demand(demand);
-        self.context.budget().charge(ADMISSION_COST * parts.len() as u64);
+        self.context
+            .budget()
+            .charge(ADMISSION_COST * parts.len() as u64);
         let deciding = parts.into_iter().max_by_key(|part| {
             let target = self.destinations.find(&part.destination)?;
-            let strictness = match self.destinations.limits(&part.destination, Some(target)).full_policy {
+            let strictness = match self
+                .destinations
+                .limits(&part.destination, Some(target))
+                .full_policy
+            {
                 FullPolicy::DropOldest => 0,
                 FullPolicy::Block => 1,
                 FullPolicy::Fail => 2,
             };
             Some((
-                self.reached_destination_limit(part, target).map(|_| strictness),
+                self.reached_destination_limit(part, target)
+                    .map(|_| strictness),
                 self.cache.used_by(target),
                 strictness,
             ))
@@ -161,7 +188,10 @@ impl Machine {
             let routes = self.destinations.routes(&member, demand.message.as_deref());
             self.context.budget().charge(routes.cost);
             for (destination, _) in routes.recipients {
-                parts.push(Demand { destination, ..demand.clone() });
+                parts.push(Demand {
+                    destination,
+                    ..demand.clone()
+                });
             }
         }
         parts
@@ -179,31 +209,50 @@ impl Machine {
 
     /// Returns the user whose share of the store a message needs, if the store is short.
     pub(super) fn store_payer(&self, demand: &Demand) -> Option<Arc<str>> {
-        let pays =
-            self.store_account.share().is_some() && demand.origin != Origin::Due && self.is_stored(demand);
+        let pays = self.store_account.share().is_some()
+            && demand.origin != Origin::Due
+            && self.is_stored(demand);
         pays.then(|| Arc::clone(&demand.user))
     }
 
     /// Checks a send against its user's share of the store, with the same overdraft as for memory.
     /// Returns the user who pays, if any.
     fn check_store_share(&mut self, demand: &Demand) -> Result<Option<Arc<str>>, Limit> {
-        if let Origin::Replay { store_bytes: bytes @ 1.., is_awaited } = demand.origin {
-            return self.check_store_for_copies(&demand.user, bytes, is_awaited).map(Some);
+        if let Origin::Replay {
+            store_bytes: bytes @ 1..,
+            is_awaited,
+        } = demand.origin
+        {
+            return self
+                .check_store_for_copies(&demand.user, bytes, is_awaited)
+                .map(Some);
         }
         let (Some(share), Some(message)) = (self.store_account.share(), &demand.message) else {
             return Ok(None);
         };
         self.charge_store_check(message);
-        let Some(user) = self.store_payer(demand) else { return Ok(None) };
+        let Some(user) = self.store_payer(demand) else {
+            return Ok(None);
+        };
         let bytes = demand.size + ENTRY_BYTES;
         if bytes <= self.store_account.remaining(&user) {
             return Ok(Some(user));
         }
         let (mut held, mut has_idle_consumer, mut cost) = (0_u64, false, 0);
-        for recipient in self.destinations.recipients_of(&demand.destination, demand.message.as_deref()) {
+        for recipient in self
+            .destinations
+            .recipients_of(&demand.destination, demand.message.as_deref())
+        {
             cost += ADMISSION_COST;
-            let Some(target) = self.destinations.find(&recipient) else { continue };
-            let queued = self.destinations.queues_of(target).map(Queue::charged_bytes).max().unwrap_or(0);
+            let Some(target) = self.destinations.find(&recipient) else {
+                continue;
+            };
+            let queued = self
+                .destinations
+                .queues_of(target)
+                .map(Queue::charged_bytes)
+                .max()
+                .unwrap_or(0);
             held = held.max(queued + self.destinations.incoming(target) * bytes);
             has_idle_consumer |= self.has_idle_consumer(target);
             cost += VISIT_COST * self.destinations.queue_count(target);
@@ -225,21 +274,39 @@ impl Machine {
         is_awaited: bool,
     ) -> Result<Arc<str>, Limit> {
         let limit = self.cache.limit();
-        let ceiling = if is_awaited { overdraft_ceiling(limit, 0) } else { limit };
-        if self.store_account.used(user) + bytes > ceiling || bytes > self.store_account.remaining(user) {
-            return Err(Limit::StoreShare(self.store_account.share().unwrap_or(ceiling)));
+        let ceiling = if is_awaited {
+            overdraft_ceiling(limit, 0)
+        } else {
+            limit
+        };
+        if self.store_account.used(user) + bytes > ceiling
+            || bytes > self.store_account.remaining(user)
+        {
+            return Err(Limit::StoreShare(
+                self.store_account.share().unwrap_or(ceiling),
+            ));
         }
         Ok(Arc::clone(user))
     }
 
-    pub(super) fn reached_destination_limit(&mut self, demand: &Demand, target: Target) -> Option<Limit> {
+    pub(super) fn reached_destination_limit(
+        &mut self,
+        demand: &Demand,
+        target: Target,
+    ) -> Option<Limit> {
         let limits = self.destinations.limits(&demand.destination, Some(target));
         if let Some(limit) = limits.max_messages
             && limits.full_policy != FullPolicy::DropOldest
         {
-            let length =
-                self.destinations.queues_of(target).map(|it| it.backlog().deliverable()).max().unwrap_or(0);
-            if length + self.destinations.incoming(target) >= usable_part(limit, demand, limits.full_policy) {
+            let length = self
+                .destinations
+                .queues_of(target)
+                .map(|it| it.backlog().deliverable())
+                .max()
+                .unwrap_or(0);
+            if length + self.destinations.incoming(target)
+                >= usable_part(limit, demand, limits.full_policy)
+            {
                 return Some(Limit::DestinationLength(limit));
             }
         }
@@ -263,8 +330,14 @@ impl Machine {
             return true;
         }
         let held = target.map_or(0, |target| self.cache.used_by(target));
-        let is_awaited = matches!(demand.origin, Origin::Handler | Origin::Replay { is_awaited: true, .. })
-            || (held == 0 && target.is_some_and(|it| self.has_idle_consumer(it)));
+        let is_awaited = matches!(
+            demand.origin,
+            Origin::Handler
+                | Origin::Replay {
+                    is_awaited: true,
+                    ..
+                }
+        ) || (held == 0 && target.is_some_and(|it| self.has_idle_consumer(it)));
         is_awaited && self.cache.used() + demand.size <= overdraft_ceiling(self.cache.limit(), held)
     }
 
@@ -274,21 +347,30 @@ impl Machine {
         // A replay leaves the share to its user's sends.
         let message = demand.message.as_deref()?;
         // A full destination must not take the share from its user's other destinations.
-        if held > 0 && held + demand.size > self.cache.terms().share_of(&demand.user) / DESTINATIONS_PER_SHARE
+        if held > 0
+            && held + demand.size
+                > self.cache.terms().share_of(&demand.user) / DESTINATIONS_PER_SHARE
         {
             return None;
         }
         // Every subscription counts, because the selectors may be evaluated only in a later step.
         let mut entries = 0_u64;
-        for recipient in self.destinations.recipients_of(&demand.destination, Some(message)) {
-            entries += self.destinations.find(&recipient).map_or(1, |it| self.destinations.queue_count(it));
+        for recipient in self
+            .destinations
+            .recipients_of(&demand.destination, Some(message))
+        {
+            entries += self
+                .destinations
+                .find(&recipient)
+                .map_or(1, |it| self.destinations.queue_count(it));
         }
         let bytes = demand.size + ENTRY_BYTES * entries.saturating_sub(1);
         (bytes <= self.memory_account.remaining(&demand.user)).then_some(bytes)
     }
 
     fn has_idle_consumer(&self, target: Target) -> bool {
-        let is_idle = |queue: &Queue| queue.backlog().deliverable() == 0 && queue.usage().consumers() > 0;
+        let is_idle =
+            |queue: &Queue| queue.backlog().deliverable() == 0 && queue.usage().consumers() > 0;
         self.destinations.queues_of(target).any(is_idle)
     }
 
@@ -296,14 +378,24 @@ impl Machine {
     /// needed yet, because a pending store write is about to free memory.
     pub(super) fn due_policy(&self, demand: &Demand, limit: Limit) -> Option<FullPolicy> {
         let target = self.destinations.find(&demand.destination);
-        let policy = self.destinations.limits(&demand.destination, target).full_policy;
-        let is_spilling = self.pager.spills().is_some_and(|spills| !spills.writing.is_empty());
+        let policy = self
+            .destinations
+            .limits(&demand.destination, target)
+            .full_policy;
+        let is_spilling = self
+            .pager
+            .spills()
+            .is_some_and(|spills| !spills.writing.is_empty());
         let is_store_busy = self.pager.is_enabled() && self.writes.has_appends_in_flight();
-        let is_storing = is_store_busy && target.is_some_and(|target| self.destinations.incoming(target) > 0);
-        let others_use_most = target.is_none_or(|target| self.cache.used_by(target) < self.cache.used() / 2);
+        let is_storing =
+            is_store_busy && target.is_some_and(|target| self.destinations.incoming(target) > 0);
+        let others_use_most =
+            target.is_none_or(|target| self.cache.used_by(target) < self.cache.used() / 2);
         let is_transient = match limit {
             Limit::BrokerMemory => is_storing || is_spilling || (is_store_busy && others_use_most),
-            Limit::DestinationMemory(_) => is_storing || (is_spilling && policy == FullPolicy::Block),
+            Limit::DestinationMemory(_) => {
+                is_storing || (is_spilling && policy == FullPolicy::Block)
+            }
             Limit::DestinationLength(_) => false,
             // As with a full store, the destination's policy does not apply.
             Limit::StoreShare(_) | Limit::StoreFull => return Some(FullPolicy::Block),

@@ -23,10 +23,18 @@ impl Machine {
             && let Some(message) = &open.will
             && let Some(Prerequisite::Open { subscribe, .. }) = &prerequisite
         {
-            will = Some(self.prepare_will(connection, &subscribe.destination, message, open.will_delay)?);
+            will = Some(self.prepare_will(
+                connection,
+                &subscribe.destination,
+                message,
+                open.will_delay,
+            )?);
         }
         match prerequisite {
-            Some(Prerequisite::Open { replaced, subscribe }) => {
+            Some(Prerequisite::Open {
+                replaced,
+                subscribe,
+            }) => {
                 if let Some(name) = replaced {
                     self.unsubscribe(&name)?;
                 }
@@ -35,14 +43,18 @@ impl Machine {
             Some(Prerequisite::JoinGroup(subscribe)) => {
                 self.open_consumer(connection, RequestId::ONE_WAY, &subscribe)?;
                 self.advise_consumer(connection, &subscribe);
-                self.mailboxes().on_consumer_changed((connection, subscribe.subscription));
+                self.mailboxes()
+                    .on_consumer_changed((connection, subscribe.subscription));
             }
             Some(Prerequisite::Acknowledge(ack)) => {
                 self.acknowledge(connection, RequestId::ONE_WAY, &ack)?;
             }
             None => {}
         }
-        let (queue, reply) = match self.mailboxes().apply(connection, request, command, will, mark)? {
+        let (queue, reply) = match self
+            .mailboxes()
+            .apply(connection, request, command, will, mark)?
+        {
             Applied::Done => return Ok(Reply::WhenStored),
             Applied::Bound(queue) => (queue, Reply::WhenStored),
             Applied::Resumed(queue) => (queue, Reply::Deferred),
@@ -52,7 +64,9 @@ impl Machine {
     }
 
     pub(super) fn on_mailbox_timer(&mut self, timer: MailboxTimer) {
-        let Some(request) = self.mailboxes().on_timer(timer) else { return };
+        let Some(request) = self.mailboxes().on_timer(timer) else {
+            return;
+        };
         match request {
             MailboxRequest::PublishWill(number, message) => self.publish_will(number, *message),
             MailboxRequest::Unsubscribe(name) => {
@@ -69,7 +83,10 @@ impl Machine {
             MailboxWrite::State { .. } => {}
             // This succeeds even if the store has rejected the new expiry, because consumers must be able to drain it.
             MailboxWrite::Resumed { mailbox, request } => {
-                let contents = self.mailboxes.contents(mailbox).map(|it| Confirmation::Resumed(Box::new(it)));
+                let contents = self
+                    .mailboxes
+                    .contents(mailbox)
+                    .map(|it| Confirmation::Resumed(Box::new(it)));
                 self.confirm(request, contents.ok_or(ProviderError::ConnectionLost));
             }
             MailboxWrite::Will { routed, .. } if is_stored => {

@@ -46,16 +46,34 @@ impl Machine {
     /// Marks a message whose body is in memory but not in use as a candidate for paging out. If the
     /// destination is using more than half of its own memory limit, pages the message out immediately.
     fn add_candidate(&mut self, at: EntryKey) {
-        let Some(queue) = self.destinations.queue(at.queue) else { return };
-        let Some(entry) = queue.backlog().get(at.position).filter(|it| it.has_idle_body()) else { return };
+        let Some(queue) = self.destinations.queue(at.queue) else {
+            return;
+        };
+        let Some(entry) = queue
+            .backlog()
+            .get(at.position)
+            .filter(|it| it.has_idle_body())
+        else {
+            return;
+        };
         let limits = &queue.policy().limits;
-        let is_urgent = limits.memory_limit.is_some_and(|it| self.cache.used_by(queue.target()) > it / 2);
-        let is_idle = |at: &EntryKey| self.destinations.entry(*at).is_some_and(Entry::has_idle_body);
+        let is_urgent = limits
+            .memory_limit
+            .is_some_and(|it| self.cache.used_by(queue.target()) > it / 2);
+        let is_idle = |at: &EntryKey| {
+            self.destinations
+                .entry(*at)
+                .is_some_and(Entry::has_idle_body)
+        };
         if !queue.stores(entry.message()) && entry.message().spill_state() != SpillState::Written {
             if let Some(spills) = self.pager.spills_mut() {
                 // The other policies act on the destination's own limit instead of spilling to stay below it.
                 let is_urgent = is_urgent && limits.full_policy == FullPolicy::Block;
-                let candidates = if is_urgent { &mut spills.urgent } else { &mut spills.candidates };
+                let candidates = if is_urgent {
+                    &mut spills.urgent
+                } else {
+                    &mut spills.candidates
+                };
                 candidates.push(at, is_idle);
             }
         } else if !is_urgent {
@@ -68,7 +86,9 @@ impl Machine {
     /// Records that the consumer's deliveries up to delivery number `number` have been written to the
     /// network. Their bodies can now be paged out.
     pub(super) fn mark_written(&mut self, key: ConsumerKey, number: u64) {
-        let Some(consumer) = self.clients.consumer_mut(key) else { return };
+        let Some(consumer) = self.clients.consumer_mut(key) else {
+            return;
+        };
         consumer.mark_written(number);
         self.release_delivered(key, number);
         self.schedule_consumer(key);
@@ -80,7 +100,9 @@ impl Machine {
         if !self.pager.is_enabled() {
             return;
         }
-        let Some(consumer) = self.clients.consumer_mut(key) else { return };
+        let Some(consumer) = self.clients.consumer_mut(key) else {
+            return;
+        };
         consumer.release_bodies(number, |at| {
             if let Some(entry) = self.destinations.entry_mut(at) {
                 entry.release_body();
@@ -109,7 +131,9 @@ impl Machine {
     pub(super) fn page_out_for(&mut self, size: u64) {
         while !self.cache.fits(size) && self.pager.is_enabled() {
             if !self.page_out_one() {
-                let Some(key) = self.transactions.next_bindable() else { return };
+                let Some(key) = self.transactions.next_bindable() else {
+                    return;
+                };
                 self.bind_next(&key);
             }
         }
@@ -121,14 +145,25 @@ impl Machine {
             self.transactions.defer_binding(key);
             return false;
         }
-        self.transactions.bind_next(key, &self.destinations, &self.retained, &mut self.cache)
+        self.transactions
+            .bind_next(key, &self.destinations, &self.retained, &mut self.cache)
     }
 
     /// Charges the cost of choosing the subscribers of a transaction's next send. Returns `false` if the send must
     /// stay in memory instead.
     fn charge_binding(&mut self, key: &TransactionKey) -> bool {
-        let next = self.transactions.get(key).and_then(|it| it.sends().next_unbound());
-        let Some(RoutedMessage { target: Target::Topic(topic), message, .. }) = next else { return true };
+        let next = self
+            .transactions
+            .get(key)
+            .and_then(|it| it.sends().next_unbound());
+        let Some(RoutedMessage {
+            target: Target::Topic(topic),
+            message,
+            ..
+        }) = next
+        else {
+            return true;
+        };
         // The review of blocked sends runs first and may spend the budget, so each turn of the task binds one send anyway.
         let has_had_turn = self.context.budget().is_spent() && self.tasks.contains(Task::Bind);
         // A bound message goes straight to its subscribers, so it would overtake the unfinished publications.
@@ -136,8 +171,9 @@ impl Machine {
             self.tasks.push(Task::Bind);
             return false;
         }
-        let cost =
-            self.destinations.non_durable_cost(*topic, message.body().map_or(0, |it| it.header_size()));
+        let cost = self
+            .destinations
+            .non_durable_cost(*topic, message.body().map_or(0, |it| it.header_size()));
         if cost > MAX_ATOMIC_COST {
             return false;
         }
@@ -155,10 +191,16 @@ impl Machine {
         if shortage.sends.is_empty() {
             return Vec::new();
         }
-        let sends = shortage.sends.iter().filter(|(_, limit)| matches!(limit, Limit::DestinationMemory(_)));
+        let sends = shortage
+            .sends
+            .iter()
+            .filter(|(_, limit)| matches!(limit, Limit::DestinationMemory(_)));
         let numbers: Vec<u64> = sends.map(|(number, _)| *number).collect();
         let waiters = self.admission.memory_waiters();
-        numbers.into_iter().filter_map(|number| waiters.get(number)?.0.transaction()).collect()
+        numbers
+            .into_iter()
+            .filter_map(|number| waiters.get(number)?.0.transaction())
+            .collect()
     }
 
     fn page_out_one(&mut self) -> bool {
@@ -176,7 +218,8 @@ impl Machine {
     /// Pages out a queued message. Returns `false` if it has been dispatched, removed or paged out already.
     pub(super) fn page_out(&mut self, at: EntryKey) -> bool {
         let backlog = self.destinations.backlog_mut(at.queue);
-        let is_paged_out = backlog.is_some_and(|backlog| backlog.page_out(at.position, &mut self.cache));
+        let is_paged_out =
+            backlog.is_some_and(|backlog| backlog.page_out(at.position, &mut self.cache));
         if is_paged_out {
             self.pager.mark_unloadable(at);
         }

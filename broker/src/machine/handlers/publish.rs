@@ -37,7 +37,8 @@ impl Machine {
         if self.publications.is_pending(topic) {
             // Flow control must see the entries now, because nothing can hold back an accepted message later.
             publication.reserved_entries = self.destinations.non_durable_count(topic);
-            self.cache.add_entries(publication.routed.target, publication.reserved_entries);
+            self.cache
+                .add_entries(publication.routed.target, publication.reserved_entries);
             self.publications.push_back(topic, publication);
         } else {
             self.advance_publication(topic, publication);
@@ -50,8 +51,11 @@ impl Machine {
             if self.context.budget().is_spent() {
                 return self.tasks.push(Task::Publish(topic));
             }
-            let Some(publication) = self.publications.pop_front(topic).expected() else { return };
-            self.publications.set_subscription_limit(publication.subscription_limit);
+            let Some(publication) = self.publications.pop_front(topic).expected() else {
+                return;
+            };
+            self.publications
+                .set_subscription_limit(publication.subscription_limit);
             self.advance_publication(topic, publication);
             self.publications.set_subscription_limit(None);
             self.context.budget().charge(MESSAGE_COST);
@@ -60,13 +64,25 @@ impl Machine {
 
     /// Finishes the topic's oldest publication, or postpones the rest of it.
     fn advance_publication(&mut self, topic: TopicKey, mut publication: Publication) {
-        let Publication { routed, reason, from, remaining, has_recipient, reserved_entries, .. } =
-            &mut publication;
-        self.cache.remove_entries(routed.target, std::mem::take(reserved_entries));
+        let Publication {
+            routed,
+            reason,
+            from,
+            remaining,
+            has_recipient,
+            reserved_entries,
+            ..
+        } = &mut publication;
+        self.cache
+            .remove_entries(routed.target, std::mem::take(reserved_entries));
         let (queues, next) = match routed.message.body().expected() {
-            Some(body) => {
-                self.destinations.match_non_durable(topic, remaining, *from, body, self.context.budget())
-            }
+            Some(body) => self.destinations.match_non_durable(
+                topic,
+                remaining,
+                *from,
+                body,
+                self.context.budget(),
+            ),
             None => (Vec::new(), None),
         };
         *has_recipient |= !queues.is_empty();

@@ -23,16 +23,29 @@ impl Machine {
         let key = self.find_lasting_queue(queue)?;
         match value {
             Some(value) => self.put_queue_setting(key, setting, value),
-            None => self.writes.push(FactKey::Queue(queue.clone(), setting).delete()),
+            None => self
+                .writes
+                .push(FactKey::Queue(queue.clone(), setting).delete()),
         }
-        self.writes.on_complete(OnStored::QueueSetting { queue: key, setting, value: value.map(Into::into) });
+        self.writes.on_complete(OnStored::QueueSetting {
+            queue: key,
+            setting,
+            value: value.map(Into::into),
+        });
         Ok(())
     }
 
     /// Puts a stored setting into effect, after a change and after a restart.
-    pub(super) fn apply_queue_setting(&mut self, key: QueueKey, setting: QueueSetting, value: Option<&str>) {
+    pub(super) fn apply_queue_setting(
+        &mut self,
+        key: QueueKey,
+        setting: QueueSetting,
+        value: Option<&str>,
+    ) {
         // The queue may have been deleted during the write.
-        let Some(queue) = self.destinations.queue_mut(key) else { return };
+        let Some(queue) = self.destinations.queue_mut(key) else {
+            return;
+        };
         match setting {
             QueueSetting::Paused => {
                 queue.dispatcher_mut().set_paused(value.is_some());
@@ -50,7 +63,8 @@ impl Machine {
             }
             QueueSetting::Virtual => {
                 let name = queue.destination().clone();
-                self.destinations.recover_selection(&name, value.unwrap_or_default());
+                self.destinations
+                    .recover_selection(&name, value.unwrap_or_default());
             }
         }
     }
@@ -65,9 +79,12 @@ impl Machine {
     }
 
     pub(super) fn put_queue_setting(&mut self, key: QueueKey, setting: QueueSetting, value: &str) {
-        let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
+        let Some(queue) = self.destinations.queue_mut(key).expected() else {
+            return;
+        };
         queue.note_setting();
-        self.writes.push(FactKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
+        self.writes
+            .push(FactKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
     }
 
     pub(super) fn recover_queue_setting(
@@ -77,7 +94,9 @@ impl Machine {
         value: &[u8],
     ) -> Result<(), DecodeError> {
         let value = str::from_utf8(value).map_err(|_| "the value is not UTF-8")?;
-        if setting == QueueSetting::Virtual && self.destinations.config().virtual_topic(name).is_none() {
+        if setting == QueueSetting::Virtual
+            && self.destinations.config().virtual_topic(name).is_none()
+        {
             // The fact stays, in case the topic is configured again.
             return Ok(());
         }
@@ -96,7 +115,8 @@ impl Machine {
             && queue.has_settings()
         {
             for setting in QueueSetting::ALL {
-                self.writes.push(FactKey::Queue(queue.destination().clone(), setting).delete());
+                self.writes
+                    .push(FactKey::Queue(queue.destination().clone(), setting).delete());
             }
         }
     }

@@ -43,7 +43,13 @@ impl Machine {
         }
         // The delivery of a scheduled message has no sender who could pay for its target.
         let target = reserved_names::job_target(destination);
-        self.create_charged(connection, target.iter().chain([destination]).flat_map(Destination::members))
+        self.create_charged(
+            connection,
+            target
+                .iter()
+                .chain([destination])
+                .flat_map(Destination::members),
+        )
     }
 
     /// Creates and charges the queues to which forwarding rules mirror `message`, because their names come from the
@@ -54,11 +60,16 @@ impl Machine {
         message: &Message,
     ) -> Result<(), ProviderError> {
         let (config, mut queues) = (self.destinations.config(), LookupSet::new());
-        let Some(destination) = &message.headers().destination else { return Ok(()) };
+        let Some(destination) = &message.headers().destination else {
+            return Ok(());
+        };
         if !config.forwards.iter().any(ForwardRule::is_mirror) {
             return Ok(());
         }
-        for member in destination.members().filter(|it| !self.destinations.is_direct(it)) {
+        for member in destination
+            .members()
+            .filter(|it| !self.destinations.is_direct(it))
+        {
             let routes = self.destinations.routes(&member, Some(message));
             if let Some(index) = routes.failed_rule {
                 let rule = &config.forwards[index].name;
@@ -81,11 +92,16 @@ impl Machine {
     }
 
     /// Returns the queues that other users' consumer groups need for the virtual topics among the `new` destinations.
-    fn sponsored_group_queues(&self, creator: &Account, new: &[Destination]) -> LookupSet<Destination> {
+    fn sponsored_group_queues(
+        &self,
+        creator: &Account,
+        new: &[Destination],
+    ) -> LookupSet<Destination> {
         let mut queues = LookupSet::new();
         for topic in new {
             let groups = self.destinations.group_queues(topic);
-            let mut sponsored = self.sponsored(creator, groups.iter().map(|(key, _)| *key).collect());
+            let mut sponsored =
+                self.sponsored(creator, groups.iter().map(|(key, _)| *key).collect());
             for (key, queue) in groups {
                 // The creator pays for one queue per consumer, because a composite consumer can name many groups.
                 if sponsored.remove(&key) {
@@ -120,7 +136,9 @@ impl Machine {
         connection: ConnectionKey,
         destinations: impl Iterator<Item = Destination>,
     ) -> Result<(), ProviderError> {
-        let Some(account) = self.clients.account(connection).cloned() else { return Ok(()) };
+        let Some(account) = self.clients.account(connection).cloned() else {
+            return Ok(());
+        };
         self.create_for_account(&account, destinations)
     }
 
@@ -129,23 +147,34 @@ impl Machine {
         account: &Account,
         destinations: impl Iterator<Item = Destination>,
     ) -> Result<(), ProviderError> {
-        let is_missing =
-            |it: &Destination| it.is_physical() && !it.is_temporary() && self.destinations.find(it).is_none();
+        let is_missing = |it: &Destination| {
+            it.is_physical() && !it.is_temporary() && self.destinations.find(it).is_none()
+        };
         let named: Vec<_> = destinations.filter(is_missing).collect();
         if named.is_empty() {
             return Ok(());
         }
         let group_queues = self.sponsored_group_queues(account, &named);
         let mut missing = Vec::new();
-        for destination in named.into_iter().chain(group_queues.into_iter().filter(is_missing)) {
-            let matches = self.sponsored(account, self.destinations.bound_consumers(&destination)).len();
+        for destination in named
+            .into_iter()
+            .chain(group_queues.into_iter().filter(is_missing))
+        {
+            let matches = self
+                .sponsored(account, self.destinations.bound_consumers(&destination))
+                .len();
             missing.push((destination, weight(matches * MATCH_BYTES)));
         }
-        account.check(Resource::Destinations, missing.iter().map(|(_, amount)| *amount).sum())?;
+        account.check(
+            Resource::Destinations,
+            missing.iter().map(|(_, amount)| *amount).sum(),
+        )?;
         for (destination, amount) in missing {
             if let Some(target) = self.destinations.find_or_create(&destination).expected() {
-                self.destinations
-                    .set_charge(target, account.charge_unchecked(Resource::Destinations, amount));
+                self.destinations.set_charge(
+                    target,
+                    account.charge_unchecked(Resource::Destinations, amount),
+                );
             }
         }
         Ok(())
@@ -164,9 +193,16 @@ impl Machine {
         }
     }
 
-    pub(super) fn charge_job(&self, connection: ConnectionKey, message: &Message) -> Option<Box<Charge>> {
+    pub(super) fn charge_job(
+        &self,
+        connection: ConnectionKey,
+        message: &Message,
+    ) -> Option<Box<Charge>> {
         let account = self.job_payer(connection, message)?;
-        Some(Box::new(account.charge_unchecked(Resource::Schedules, weight(message.size()))))
+        Some(Box::new(account.charge_unchecked(
+            Resource::Schedules,
+            weight(message.size()),
+        )))
     }
 
     fn job_payer(&self, connection: ConnectionKey, message: &Message) -> Option<&Account> {
@@ -177,14 +213,24 @@ impl Machine {
     }
 
     /// Charges a browsed scheduled message to the user who sent it, unless it has gone or is charged already.
-    pub(crate) fn charge_recovered_job(&mut self, ledger: &Ledger, location: Location, message: &Message) {
+    pub(crate) fn charge_recovered_job(
+        &mut self,
+        ledger: &Ledger,
+        location: Location,
+        message: &Message,
+    ) {
         let at = location.at;
         if let Some(user) = job::owner(message)
             && let Some(id) = job::id(message)
-            && let Some(ids) = self.destinations.queue_mut(at.queue).and_then(Queue::job_ids_mut)
+            && let Some(ids) = self
+                .destinations
+                .queue_mut(at.queue)
+                .and_then(Queue::job_ids_mut)
             && ids.contains(job::key(&id), at.position)
         {
-            let charge = ledger.account(user).charge_unchecked(Resource::Schedules, weight(message.size()));
+            let charge = ledger
+                .account(user)
+                .charge_unchecked(Resource::Schedules, weight(message.size()));
             ids.charges.insert(at.position.sequence(), charge);
         }
     }
@@ -197,7 +243,9 @@ impl Machine {
         subscribe: &Subscribe,
         matches: usize,
     ) -> Result<Option<(Charge, usize)>, ProviderError> {
-        let Some(account) = self.clients.account(connection) else { return Ok(None) };
+        let Some(account) = self.clients.account(connection) else {
+            return Ok(None);
+        };
         let destination = &subscribe.destination;
         if has_consumer_group(self.destinations.config(), destination) {
             account.check(Resource::Destinations, 0)?;
@@ -216,18 +264,30 @@ impl Machine {
         key: ConsumerKey,
         queue: QueueKey,
     ) -> Result<(), ProviderError> {
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return Ok(()) };
-        let Some(queue) = self.destinations.queue(queue).expected() else { return Ok(()) };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return Ok(());
+        };
+        let Some(queue) = self.destinations.queue(queue).expected() else {
+            return Ok(());
+        };
         if consumer.receives_from(queue.key()) {
             return Ok(());
         }
         // The broker creates the queues of a consumer group on behalf of the group's wildcard consumer.
         let has_caused_queue = queue.usage().charge().is_none()
-            && self.destinations.config().virtual_topic(queue.destination()).is_some()
+            && self
+                .destinations
+                .config()
+                .virtual_topic(queue.destination())
+                .is_some()
             && has_consumer_group(self.destinations.config(), consumer.destination());
-        let Some((charge, bytes)) = &mut consumer.charge else { return Ok(()) };
+        let Some((charge, bytes)) = &mut consumer.charge else {
+            return Ok(());
+        };
         if has_caused_queue {
-            queue.usage().set_charge(charge.account().charge_unchecked(Resource::Destinations, 1));
+            queue
+                .usage()
+                .set_charge(charge.account().charge_unchecked(Resource::Destinations, 1));
             charge.account().check(Resource::Destinations, 0)?;
         }
         *bytes += MATCH_BYTES;
@@ -242,8 +302,14 @@ impl Machine {
         name: &SubscriptionName,
         subscribe: &Subscribe,
     ) -> Result<Option<Charge>, ProviderError> {
-        let Some(account) = self.clients.account(connection) else { return Ok(None) };
-        let amount = weight(footprint::of_durable(name, &subscribe.destination, subscribe.selector.as_ref()));
+        let Some(account) = self.clients.account(connection) else {
+            return Ok(None);
+        };
+        let amount = weight(footprint::of_durable(
+            name,
+            &subscribe.destination,
+            subscribe.selector.as_ref(),
+        ));
         let freed = if let Some(replaced) = self.durables.get(name)
             && let Some(queue) = self.destinations.queue(replaced.queue)
             && let Some(charge) = queue.usage().charge()
@@ -255,7 +321,9 @@ impl Machine {
         if amount > freed {
             account.check(Resource::DurableSubscriptions, amount - freed)?;
         }
-        Ok(Some(account.charge_unchecked(Resource::DurableSubscriptions, amount)))
+        Ok(Some(
+            account.charge_unchecked(Resource::DurableSubscriptions, amount),
+        ))
     }
 
     /// Charges a user for the durable subscriptions that were recovered from the store. Acceptors prefix a client
@@ -266,10 +334,20 @@ impl Machine {
             return;
         }
         let prefix = format!("{user}/");
-        let first = SubscriptionName { client_id: prefix.as_str().into(), name: "".into() };
-        let own = self.durables.range(&first, |it| it.client_id.starts_with(&prefix));
-        let first = SubscriptionName { client_id: SHARED_CLIENT_ID.into(), name: prefix.as_str().into() };
-        let shared = self.durables.range(&first, |it| it.is_shared() && it.name.starts_with(&prefix));
+        let first = SubscriptionName {
+            client_id: prefix.as_str().into(),
+            name: "".into(),
+        };
+        let own = self
+            .durables
+            .range(&first, |it| it.client_id.starts_with(&prefix));
+        let first = SubscriptionName {
+            client_id: SHARED_CLIENT_ID.into(),
+            name: prefix.as_str().into(),
+        };
+        let shared = self
+            .durables
+            .range(&first, |it| it.is_shared() && it.name.starts_with(&prefix));
         for (name, key) in own.into_iter().chain(shared) {
             self.charge_existing_durable(account, name, key);
         }
@@ -278,12 +356,24 @@ impl Machine {
     /// Moves the charge of a subscription that has been renamed to `public` to the user whom that name identifies.
     pub(super) fn charge_new_owner(&mut self, public: &SubscriptionName) {
         // Without a ledger, no user has connected yet, so none has been charged.
-        let Some(ledger) = self.clients.ledger() else { return };
-        let Some(durable) = self.durables.get(self.durables.stored_name(public)) else { return };
-        let Some(queue) = self.destinations.queue_mut(durable.queue).expected() else { return };
+        let Some(ledger) = self.clients.ledger() else {
+            return;
+        };
+        let Some(durable) = self.durables.get(self.durables.stored_name(public)) else {
+            return;
+        };
+        let Some(queue) = self.destinations.queue_mut(durable.queue).expected() else {
+            return;
+        };
         queue.usage_mut().release_charge();
-        let prefixed = if public.is_shared() { &public.name } else { &public.client_id };
-        let Some((user, _)) = prefixed.split_once('/') else { return };
+        let prefixed = if public.is_shared() {
+            &public.name
+        } else {
+            &public.client_id
+        };
+        let Some((user, _)) = prefixed.split_once('/') else {
+            return;
+        };
         let account = ledger.account(user);
         // This must come first, because it skips a user who has been charged for any subscription.
         self.charge_recovered_durables(&account);
@@ -292,8 +382,14 @@ impl Machine {
 
     /// Charges `account` for a durable subscription, unless it is charged already.
     fn charge_existing_durable(&self, account: &Account, name: &SubscriptionName, key: QueueKey) {
-        let Some(topic) = self.destinations.name(Target::Queue(key)).expected() else { return };
-        let amount = weight(footprint::of_durable(name, topic, self.destinations.durable_selector(key)));
+        let Some(topic) = self.destinations.name(Target::Queue(key)).expected() else {
+            return;
+        };
+        let amount = weight(footprint::of_durable(
+            name,
+            topic,
+            self.destinations.durable_selector(key),
+        ));
         let charge = account.charge_unchecked(Resource::DurableSubscriptions, amount);
         self.destinations.set_charge(Target::Queue(key), charge);
     }
@@ -301,8 +397,16 @@ impl Machine {
     /// Returns what the queued message `at` owes, for the message that replaces it.
     pub(super) fn ticket_of(&self, at: EntryKey) -> Ticket {
         Ticket {
-            memory: self.destinations.entry(at).and_then(|it| self.cache.debit_of(it.message())).cloned(),
-            store: self.destinations.queue(at.queue).and_then(|it| it.store_charge(at.position)).cloned(),
+            memory: self
+                .destinations
+                .entry(at)
+                .and_then(|it| self.cache.debit_of(it.message()))
+                .cloned(),
+            store: self
+                .destinations
+                .queue(at.queue)
+                .and_then(|it| it.store_charge(at.position))
+                .cloned(),
             store_payer: None,
         }
     }
@@ -326,7 +430,9 @@ impl Machine {
     /// Charges the stored copies of a message to the share of `user`.
     fn charge_store_share(&self, user: &Arc<str>, routed: &mut RoutedMessage) {
         let parts = std::iter::once(&*routed).chain(&routed.forwards);
-        let copies = parts.map(|part| self.destinations.stored_copies(part).count() as u64).sum::<u64>();
+        let copies = parts
+            .map(|part| self.destinations.stored_copies(part).count() as u64)
+            .sum::<u64>();
         if copies > 0 {
             let bytes = routed.message.size() + ENTRY_BYTES * copies;
             routed.set_store_charge(Some(&self.store_account.debit(user, bytes)));
@@ -336,9 +442,16 @@ impl Machine {
 
 /// Returns whether a consumer of `destination` makes the broker create the consumer queues of virtual topics.
 fn has_consumer_group(config: &BrokerConfig, destination: &Destination) -> bool {
-    let names_group = |name: &str| name.starts_with("Consumer.") && !name.starts_with("Consumer.*.");
-    destination.members().filter(Destination::is_wildcard).any(|queue| {
-        (queue.virtual_topic().is_some() && names_group(queue.name()))
-            || config.virtual_topics.iter().any(|it| it.group_of(&queue).is_some())
-    })
+    let names_group =
+        |name: &str| name.starts_with("Consumer.") && !name.starts_with("Consumer.*.");
+    destination
+        .members()
+        .filter(Destination::is_wildcard)
+        .any(|queue| {
+            (queue.virtual_topic().is_some() && names_group(queue.name()))
+                || config
+                    .virtual_topics
+                    .iter()
+                    .any(|it| it.group_of(&queue).is_some())
+        })
 }

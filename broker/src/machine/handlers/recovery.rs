@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use corriere_broker_store::producers::split_user;
 use corriere_broker_store::{
-    Fact, Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient, Recovered,
-    RecoveredMessage, StoredId,
+    Fact, Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient,
+    Recovered, RecoveredMessage, StoredId,
 };
 use corriere_core::Selector;
 use corriere_core::collections::LookupMap;
@@ -55,11 +55,20 @@ impl Machine {
         machine.context.advance_to(now);
         machine.cache.resume_ids_after(recovered.last_id);
         machine.dedup.recover(recovered.producers);
-        let acknowledged = recovered.prepared.iter().flat_map(|prepared| &prepared.acknowledged);
+        let acknowledged = recovered
+            .prepared
+            .iter()
+            .flat_map(|prepared| &prepared.acknowledged);
         let mut acks: PreparedAcks = acknowledged.map(|id| (*id, None)).collect();
         // Retained messages are found through their facts.
-        for queue in recovered.queues.into_iter().filter(|it| it.destination.name() != RETAINED_QUEUE) {
-            if let Some(Target::Queue(key)) = machine.destinations.find_or_create(&queue.destination) {
+        for queue in recovered
+            .queues
+            .into_iter()
+            .filter(|it| it.destination.name() != RETAINED_QUEUE)
+        {
+            if let Some(Target::Queue(key)) =
+                machine.destinations.find_or_create(&queue.destination)
+            {
                 machine.recover_queue(
                     key,
                     queue.totals,
@@ -72,11 +81,18 @@ impl Machine {
         }
         for durable in recovered.subscriptions {
             // Only valid selectors are stored. If one no longer parses, keeping every message is the safe choice.
-            let selector = durable.selector.as_deref().and_then(|source| Selector::parse_stored(source).ok());
+            let selector = durable
+                .selector
+                .as_deref()
+                .and_then(|source| Selector::parse_stored(source).ok());
             let (name, destinations) = (&durable.subscription, &mut machine.destinations);
-            if let Some(key) =
-                machine.durables.create(name, &durable.topic, durable.no_local, selector, destinations)
-            {
+            if let Some(key) = machine.durables.create(
+                name,
+                &durable.topic,
+                durable.no_local,
+                selector,
+                destinations,
+            ) {
                 machine.durables.mark_stored(name, key);
                 if durable.is_rescued {
                     machine.durables.mark_rescued(name);
@@ -92,7 +108,9 @@ impl Machine {
                     durable.last_sequence,
                     &mut acks,
                 );
-                machine.mailboxes().recover_subscription(name, &durable.topic, key);
+                machine
+                    .mailboxes()
+                    .recover_subscription(name, &durable.topic, key);
             }
         }
         for prepared in recovered.prepared {
@@ -101,24 +119,39 @@ impl Machine {
         machine.recover_facts(recovered.facts);
         // The recovered queues are already stored, and no consumer exists yet.
         while machine.destinations.pop_new_queue().is_some() {}
-        machine.scheduler.end_recovery(recovered.last_id, machine.destinations.last_key());
+        machine
+            .scheduler
+            .end_recovery(recovered.last_id, machine.destinations.last_key());
         machine
     }
 
     /// Passes each fact to its owner. The queues, subscriptions and transactions must have been recovered.
     fn recover_facts(&mut self, facts: Vec<Fact>) {
         let (mut swaps, mut duplicate_ids) = (Vec::new(), Vec::new());
-        for Fact { key, value, message } in facts {
+        for Fact {
+            key,
+            value,
+            message,
+        } in facts
+        {
             let result = match FactKey::parse(&key) {
-                Some(FactKey::Queue(queue, setting)) => self.recover_queue_setting(&queue, setting, &value),
-                Some(FactKey::Rename(number)) => Swap::recovered(number, &value).map(|swap| swaps.push(swap)),
-                Some(FactKey::DuplicateId { destination, user, id }) => {
-                    RecoveredId::read(DuplicateKey::new(destination, user, id), &value)
-                        .map(|id| duplicate_ids.push(id))
+                Some(FactKey::Queue(queue, setting)) => {
+                    self.recover_queue_setting(&queue, setting, &value)
                 }
+                Some(FactKey::Rename(number)) => {
+                    Swap::recovered(number, &value).map(|swap| swaps.push(swap))
+                }
+                Some(FactKey::DuplicateId {
+                    destination,
+                    user,
+                    id,
+                }) => RecoveredId::read(DuplicateKey::new(destination, user, id), &value)
+                    .map(|id| duplicate_ids.push(id)),
                 Some(FactKey::Retained(topic)) => self.retained.recover(&topic, &value, message),
                 Some(FactKey::Will(number)) => self.mailboxes().recover_will(number, &value),
-                Some(FactKey::Mailbox(number, part)) => self.mailboxes().recover_part(number, part, value),
+                Some(FactKey::Mailbox(number, part)) => {
+                    self.mailboxes().recover_part(number, part, value)
+                }
                 None => Err("unknown key"),
             };
             if let Err(reason) = result {
@@ -140,9 +173,13 @@ impl Machine {
         acks: &mut PreparedAcks,
     ) {
         let now = self.context.moment();
-        let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
+        let Some(queue) = self.destinations.queue_mut(key).expected() else {
+            return;
+        };
         for (message, position) in
-            messages.iter().zip(queue.recover(messages, pages, last_sequence, stats, now))
+            messages
+                .iter()
+                .zip(queue.recover(messages, pages, last_sequence, stats, now))
         {
             let at = key.at(position);
             self.pager.mark_unloadable(at);
@@ -163,26 +200,37 @@ impl Machine {
                 index.recover_superseded(position);
             }
             if let Some(ack) = acks.get_mut(&message.stored) {
-                queue.backlog_mut().set_state(position, EntryState::InFlight);
+                queue
+                    .backlog_mut()
+                    .set_state(position, EntryState::InFlight);
                 *ack = Some(at);
             }
             if let Some(expiration) = message.expiration {
                 self.timers.insert(expiration, Timer::Expiry(at));
             }
         }
-        queue.backlog_mut().pages_mut().update_timer(key, &mut self.timers, now.wall());
+        queue
+            .backlog_mut()
+            .pages_mut()
+            .update_timer(key, &mut self.timers, now.wall());
         self.context.schedule_queue(queue);
     }
 
     fn recover_prepared(&mut self, prepared: PreparedTransaction, acks: &PreparedAcks) {
         // The store does not record who prepared a branch, but the ids of its sends name their sender.
-        let mut senders = prepared.ids.iter().flatten().map(|id| split_user(&id.producer).0);
+        let mut senders = prepared
+            .ids
+            .iter()
+            .flatten()
+            .map(|id| split_user(&id.producer).0);
         let owner: Option<Arc<str>> = senders.find(|user| !user.is_empty()).map(Arc::from);
         let mut work = Work::default();
         for ((recipient, message), id) in prepared.sends.iter().zip(prepared.ids) {
             let target = match recipient {
                 Recipient::Queue(queue) => self.destinations.find_or_create(queue),
-                Recipient::Subscription(name) => self.durables.get(name).map(|it| Target::Queue(it.queue)),
+                Recipient::Subscription(name) => {
+                    self.durables.get(name).map(|it| Target::Queue(it.queue))
+                }
             };
             if let Some(target) = target {
                 self.dedup.mark_in_doubt(&id);
@@ -191,7 +239,8 @@ impl Machine {
             }
         }
         let acknowledged = prepared.acknowledged.iter().filter_map(|id| *acks.get(id)?);
-        work.acks.extend(acknowledged.map(|at| TransactedAck { at, delivery: None }));
+        work.acks
+            .extend(acknowledged.map(|at| TransactedAck { at, delivery: None }));
         self.transactions.recover(prepared.xid, work, owner);
     }
 }

@@ -15,13 +15,20 @@ impl Machine {
         to: SubscriptionName,
     ) -> Result<(), ProviderError> {
         let stored = self.durables.stored_name(&from);
-        self.durables.get(stored).ok_or_else(|| self.durables.not_found(stored))?;
+        self.durables
+            .get(stored)
+            .ok_or_else(|| self.durables.not_found(stored))?;
         self.check_inactive(stored)?;
         if from.is_shared() != to.is_shared() {
-            return Err(ProviderError::Security { reason: format!("{from} cannot become {to}") });
+            return Err(ProviderError::Security {
+                reason: format!("{from} cannot become {to}"),
+            });
         }
         if self.durables.get(self.durables.stored_name(&to)).is_some() {
-            return Err(in_use(&to, "another subscription; drain and delete that one first".to_owned()));
+            return Err(in_use(
+                &to,
+                "another subscription; drain and delete that one first".to_owned(),
+            ));
         }
         let is_busy = in_use(&from, "another rename; try again".to_owned());
         let swap = self.durables.begin_rename([from, to]).ok_or(is_busy)?;
@@ -32,7 +39,10 @@ impl Machine {
 
     /// Fails while a rename from or to `public` is being stored. A client that used either name in that time would
     /// reach a subscription that is about to belong to somebody else.
-    pub(super) fn check_not_being_renamed(&self, public: &SubscriptionName) -> Result<(), ProviderError> {
+    pub(super) fn check_not_being_renamed(
+        &self,
+        public: &SubscriptionName,
+    ) -> Result<(), ProviderError> {
         if self.durables.is_being_renamed(public) {
             return Err(in_use(public, "a rename; try again".to_owned()));
         }

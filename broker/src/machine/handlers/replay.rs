@@ -40,18 +40,27 @@ impl Machine {
     ///
     /// Flagged messages that do not fit are left to a [`Replay`]. Recent messages cannot wait, because newer ones would
     /// overtake them, so this fails if they do not fit.
-    pub(super) fn admit_retained(&mut self, subscribe: &Subscribe) -> Result<InitialMessages, ProviderError> {
+    pub(super) fn admit_retained(
+        &mut self,
+        subscribe: &Subscribe,
+    ) -> Result<InitialMessages, ProviderError> {
         if !subscribe.is_retroactive {
             return Ok(InitialMessages::default());
         }
         let topic = &subscribe.destination;
         let (all, is_complete) = self.retained.matching(topic);
         if let Ok(messages) = self.admit_selected(subscribe, all) {
-            return Ok(InitialMessages { messages, needs_replay: !is_complete });
+            return Ok(InitialMessages {
+                messages,
+                needs_replay: !is_complete,
+            });
         }
         let recent = self.retained.matching_recent(topic);
         match self.admit_selected(subscribe, recent) {
-            Ok(messages) => Ok(InitialMessages { messages, needs_replay: true }),
+            Ok(messages) => Ok(InitialMessages {
+                messages,
+                needs_replay: true,
+            }),
             Err(limit) => {
                 let limit = self.describe_limit(limit);
                 let reason = format!("no room to copy the retained messages of {topic}: {limit}");
@@ -75,7 +84,10 @@ impl Machine {
                 destination: subscribe.destination.clone(),
                 message: None,
                 size: messages.iter().map(|message| message.size() as u64).sum(),
-                origin: Origin::Replay { store_bytes: 0, is_awaited: true },
+                origin: Origin::Replay {
+                    store_bytes: 0,
+                    is_awaited: true,
+                },
                 sender: NO_CONNECTION,
                 user: Arc::default(),
             })?;
@@ -95,7 +107,13 @@ impl Machine {
         }
         if initial.needs_replay {
             let replay = Replay::new(subscribe.destination.clone(), self.cache.next_id());
-            self.replays.insert((queue, 0), Replay { selector: subscribe.selector.clone(), ..replay });
+            self.replays.insert(
+                (queue, 0),
+                Replay {
+                    selector: subscribe.selector.clone(),
+                    ..replay
+                },
+            );
             self.continue_replays(queue);
         }
     }
@@ -107,8 +125,9 @@ impl Machine {
             while self.replays.pop(queue).is_some() {}
             return;
         };
-        let Some((user, max_backlog)) =
-            self.mailboxes.replay_terms(subscription.destination(), &self.clients)
+        let Some((user, max_backlog)) = self
+            .mailboxes
+            .replay_terms(subscription.destination(), &self.clients)
         else {
             return;
         };
@@ -118,22 +137,36 @@ impl Machine {
                 self.replays.insert(key, replay);
                 return self.retry_replays(queue);
             }
-            let mut batch = self.retained.continue_replay(&replay, self.context.limits().replay_topics);
+            let mut batch = self
+                .retained
+                .continue_replay(&replay, self.context.limits().replay_topics);
             self.context.budget().charge(batch.cost);
             let is_awaited = backlog + self.destinations.incoming(Target::Queue(queue)) == 0;
             let demand = Demand {
                 destination: replay.filter.clone(),
                 message: None,
                 size: batch.bytes,
-                origin: Origin::Replay { store_bytes: batch.store_bytes, is_awaited },
+                origin: Origin::Replay {
+                    store_bytes: batch.store_bytes,
+                    is_awaited,
+                },
                 sender: NO_CONNECTION,
                 user: Arc::clone(&user),
             };
-            let admitted =
-                if batch.bytes == 0 { Ok(Ticket::default()) } else { self.admit_internal(&demand) };
+            let admitted = if batch.bytes == 0 {
+                Ok(Ticket::default())
+            } else {
+                self.admit_internal(&demand)
+            };
             let Ok(ticket) = admitted else {
                 let is_smallest = replay.max_topics == 1;
-                self.replays.insert(key, Replay { max_topics: 1, ..replay });
+                self.replays.insert(
+                    key,
+                    Replay {
+                        max_topics: 1,
+                        ..replay
+                    },
+                );
                 if is_smallest {
                     return self.retry_replays(queue);
                 }
@@ -161,14 +194,23 @@ impl Machine {
     }
 
     /// Continues the replays that have waited for any of `messages`.
-    pub(super) fn on_retained_loaded(&mut self, messages: &[(StoredId, Result<Arc<Message>, StoreError>)]) {
+    pub(super) fn on_retained_loaded(
+        &mut self,
+        messages: &[(StoredId, Result<Arc<Message>, StoreError>)],
+    ) {
         let mut waiters = BTreeSet::new();
         for (stored, result) in messages {
-            if let Some(topic) = self.retained.end_load(*stored, result.as_ref().ok(), &mut waiters)
+            if let Some(topic) = self
+                .retained
+                .end_load(*stored, result.as_ref().ok(), &mut waiters)
                 && let Err(error) = result
             {
                 self.report_discard(&topic, DiscardReason::NotRetained);
-                self.warn(topic, None, format!("cannot read the retained message: {error}"));
+                self.warn(
+                    topic,
+                    None,
+                    format!("cannot read the retained message: {error}"),
+                );
             }
         }
         for (index, queue) in waiters.into_iter().enumerate() {
@@ -192,7 +234,9 @@ impl Machine {
     fn enqueue_replay(&mut self, key: (QueueKey, u64), replay: &Replay, batch: ReplayBatch) {
         for (_, message) in batch.messages {
             if let Some(selector) = &replay.selector {
-                self.context.budget().charge(selector.cost(message.header_size()));
+                self.context
+                    .budget()
+                    .charge(selector.cost(message.header_size()));
                 if !selector.matches_delivery(&message, 1) {
                     continue;
                 }
@@ -205,8 +249,15 @@ impl Machine {
     }
 
     /// Enqueues a copy of a retained message, unless the message has expired.
-    fn enqueue_retained(&mut self, key: QueueKey, mut message: Arc<Message>, reason: EnqueueReason) {
-        let Some(queue) = self.destinations.queue(key) else { return };
+    fn enqueue_retained(
+        &mut self,
+        key: QueueKey,
+        mut message: Arc<Message>,
+        reason: EnqueueReason,
+    ) {
+        let Some(queue) = self.destinations.queue(key) else {
+            return;
+        };
         if message.headers().is_expired(self.context.wall()) {
             return;
         }
@@ -219,9 +270,17 @@ impl Machine {
     }
 
     /// Stores the persistent copies of `batch`, atomically with moving the replay's fact past them.
-    fn write_replay(&mut self, key: (QueueKey, u64), start: Replay, batch: ReplayBatch, ticket: &Ticket) {
+    fn write_replay(
+        &mut self,
+        key: (QueueKey, u64),
+        start: Replay,
+        batch: ReplayBatch,
+        ticket: &Ticket,
+    ) {
         let queue = key.0;
-        let Some(topic) = self.destinations.queue(queue).map(Queue::target).expected() else { return };
+        let Some(topic) = self.destinations.queue(queue).map(Queue::target).expected() else {
+            return;
+        };
         self.replays.begin_write(key, &start);
         let (mut copies, mut appends) = (Vec::new(), Vec::new());
         for (name, message) in batch.messages {
@@ -232,22 +291,37 @@ impl Machine {
             let mut routed = self.routed_to(Target::Queue(queue), copy);
             self.charge(ticket.clone(), &mut routed);
             // A full store rejects a copy, and duplicate detection ignores its message id.
-            appends.extend(self.destinations.append_operation(&routed, EnqueueReason::Copied, || None));
+            appends.extend(self.destinations.append_operation(
+                &routed,
+                EnqueueReason::Copied,
+                || None,
+            ));
             copies.push((name, routed));
         }
         let position = start.fact.as_ref().map(|fact| match &batch.rest {
             Some(rest) => fact.put(rest.to_fields()),
             None => fact.delete(),
         });
-        let write = ReplayWrite { key, copies, start, rest: batch.rest };
-        self.writes.begin_batch(position, OnStored::Replay(Box::new(write)));
+        let write = ReplayWrite {
+            key,
+            copies,
+            start,
+            rest: batch.rest,
+        };
+        self.writes
+            .begin_batch(position, OnStored::Replay(Box::new(write)));
         for append in appends {
             self.writes.extend_last(append);
         }
     }
 
     pub(super) fn on_replay_stored(&mut self, write: ReplayWrite, is_stored: bool) {
-        let ReplayWrite { key, copies, start, rest } = write;
+        let ReplayWrite {
+            key,
+            copies,
+            start,
+            rest,
+        } = write;
         let queue = key.0;
         for (topic, routed) in copies {
             if !is_stored {
@@ -274,8 +348,15 @@ impl Machine {
     /// Drops a copy that a newer message has overtaken during its write. It passes through the queue, because the queue
     /// and the store must number their messages alike.
     fn discard_outdated_copy(&mut self, key: QueueKey, routed: RoutedMessage) {
-        let Some(queue) = self.destinations.queue_mut(key) else { return self.cache.release_routed(routed) };
-        let position = queue.push(routed.message, EnqueueReason::Copied, None, self.context.now());
+        let Some(queue) = self.destinations.queue_mut(key) else {
+            return self.cache.release_routed(routed);
+        };
+        let position = queue.push(
+            routed.message,
+            EnqueueReason::Copied,
+            None,
+            self.context.now(),
+        );
         self.discard(key.at(position), DiscardReason::Superseded);
     }
 }

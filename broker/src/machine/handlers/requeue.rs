@@ -18,14 +18,36 @@ use crate::machine::usage::UsageToken;
 
 impl Machine {
     /// Returns the redelivery policy for a message that was dispatched to the consumer `key`.
-    pub(super) fn redelivery_policy(&self, key: ConsumerKey, at: EntryKey) -> Arc<RedeliveryPolicy> {
-        self.clients.consumer(key).expected().and_then(|it| it.policy(at.queue)).cloned().unwrap_or_default()
+    pub(super) fn redelivery_policy(
+        &self,
+        key: ConsumerKey,
+        at: EntryKey,
+    ) -> Arc<RedeliveryPolicy> {
+        self.clients
+            .consumer(key)
+            .expected()
+            .and_then(|it| it.policy(at.queue))
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Returns whether the consumer of a released message must wait for its redelivery.
-    pub(super) fn blocks_consumer(&self, at: EntryKey, policy: &RedeliveryPolicy, cause: &Cause) -> bool {
-        let Some(queue) = self.destinations.queue(at.queue) else { return false };
-        policy.blocks_consumer(cause.kind, queue.backlog().get(at.position).is_some_and(Entry::is_grouped))
+    pub(super) fn blocks_consumer(
+        &self,
+        at: EntryKey,
+        policy: &RedeliveryPolicy,
+        cause: &Cause,
+    ) -> bool {
+        let Some(queue) = self.destinations.queue(at.queue) else {
+            return false;
+        };
+        policy.blocks_consumer(
+            cause.kind,
+            queue
+                .backlog()
+                .get(at.position)
+                .is_some_and(Entry::is_grouped),
+        )
     }
 
     /// Requeues a message without incrementing its delivery count. If `reserve_for` is set, the message is
@@ -53,7 +75,9 @@ impl Machine {
         failure: &Failure<'_>,
         reserve_for: Option<ConsumerKey>,
     ) {
-        let Some(entry) = self.destinations.entry_mut(at) else { return };
+        let Some(entry) = self.destinations.entry_mut(at) else {
+            return;
+        };
         let is_exhausted = entry.record_failure(failure, reserve_for.is_some(), self.context.now());
         let is_paged_out = entry.is_paged_out();
         if is_paged_out {
@@ -87,7 +111,9 @@ impl Machine {
     /// Returns to their queues the reserved messages that come after one of `leaders` in its group, such as the rest of a
     /// failed batch. The leaders wait there, and a reserved message is dispatched without regard to its queue.
     pub(super) fn unreserve_followers(&mut self, key: ConsumerKey, leaders: &[EntryKey]) {
-        let Some(consumer) = self.clients.consumer(key).expected() else { return };
+        let Some(consumer) = self.clients.consumer(key).expected() else {
+            return;
+        };
         if leaders.is_empty() || consumer.first_reserved().is_none() {
             return;
         }
@@ -108,7 +134,9 @@ impl Machine {
         for at in followers {
             self.cancel_reservation(at, Some(key));
             if let Some(queue) = self.destinations.queue_mut(at.queue).expected() {
-                queue.backlog_mut().make_available(at.position, self.context.now());
+                queue
+                    .backlog_mut()
+                    .make_available(at.position, self.context.now());
                 self.context.schedule_queue(queue);
             }
         }
@@ -117,8 +145,12 @@ impl Machine {
     /// Removes a message if it has expired, a newer value has replaced it, or its subscription is closed.
     /// Returns `true` if the message was removed.
     fn remove_if_obsolete(&mut self, at: EntryKey) -> bool {
-        let Some(queue) = self.destinations.queue(at.queue) else { return true };
-        let Some(entry) = queue.backlog().get(at.position).expected() else { return true };
+        let Some(queue) = self.destinations.queue(at.queue) else {
+            return true;
+        };
+        let Some(entry) = queue.backlog().get(at.position).expected() else {
+            return true;
+        };
         if entry.message().is_expired(self.context.wall()) {
             self.expire(at);
         } else if queue.is_closed() {
@@ -132,13 +164,21 @@ impl Machine {
     }
 
     fn await_redelivery(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
-        let Some(queue) = self.destinations.queue_mut(at.queue).expected() else { return };
-        let Some(entry) = queue.backlog().get(at.position).expected() else { return };
+        let Some(queue) = self.destinations.queue_mut(at.queue).expected() else {
+            return;
+        };
+        let Some(entry) = queue.backlog().get(at.position).expected() else {
+            return;
+        };
         entry.start_timers(at, &mut self.timers, self.context.now());
         self.pager.mark_idle(at);
-        if let Some(consumer) = reserve_for.and_then(|key| self.clients.consumer_mut(key).expected()) {
+        if let Some(consumer) =
+            reserve_for.and_then(|key| self.clients.consumer_mut(key).expected())
+        {
             consumer.reserve(at, queue.backlog_mut());
-        } else if queue.backlog_mut().make_available(at.position, self.context.now())
+        } else if queue
+            .backlog_mut()
+            .make_available(at.position, self.context.now())
             || queue.backlog().needs_rescan()
         {
             self.context.schedule_queue(queue);
@@ -148,10 +188,18 @@ impl Machine {
     /// Makes a listener that has a queue to itself wait for the retries that its predecessor has left, so that a restart,
     /// a pause or a failover keeps the order.
     pub(super) fn hand_over_retries(&mut self, queue_key: QueueKey) {
-        let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
-        let Some(key) = queue.dispatcher().sole_consumer() else { return };
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        let Some(policy) = consumer.policy(queue_key) else { return };
+        let Some(queue) = self.destinations.queue_mut(queue_key) else {
+            return;
+        };
+        let Some(key) = queue.dispatcher().sole_consumer() else {
+            return;
+        };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
+        let Some(policy) = consumer.policy(queue_key) else {
+            return;
+        };
         if consumer.is_closed() || !policy.orders_ungrouped() {
             return;
         }
@@ -174,15 +222,22 @@ impl Machine {
     /// Makes the only consumer of a queue wait for the messages that its predecessor was waiting for. A client that
     /// opens a consumer for each transaction would otherwise receive the later messages first.
     pub(super) fn inherit_delays(&mut self, key: ConsumerKey, destination: &Destination) {
-        let Some(Target::Queue(queue_key)) = self.destinations.find(destination) else { return };
-        let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return };
+        let Some(Target::Queue(queue_key)) = self.destinations.find(destination) else {
+            return;
+        };
+        let Some(queue) = self.destinations.queue_mut(queue_key).expected() else {
+            return;
+        };
         let positions = queue.backlog_mut().take_abandoned();
         if positions.is_empty() || queue.dispatcher().consumers().any(|other| other != key) {
             return;
         }
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        let waits =
-            consumer.policy(queue_key).is_some_and(|it| it.blocks_consumer(CauseKind::Failure, false));
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
+        let waits = consumer
+            .policy(queue_key)
+            .is_some_and(|it| it.blocks_consumer(CauseKind::Failure, false));
         // A selector cannot be checked against a body that is paged out.
         if consumer.selector().is_some() || !waits {
             return;
@@ -200,23 +255,39 @@ impl Machine {
             return;
         }
         // While this timer was held back, the message may have been redelivered and delayed again.
-        if self.destinations.entry(at).is_some_and(|entry| !entry.is_due(self.context.now())) {
+        if self
+            .destinations
+            .entry(at)
+            .is_some_and(|entry| !entry.is_due(self.context.now()))
+        {
             return;
         }
-        let Some(backlog) = self.destinations.backlog_mut(at.queue) else { return };
+        let Some(backlog) = self.destinations.backlog_mut(at.queue) else {
+            return;
+        };
         if let Some(consumer) = backlog.reserved_for(at.position) {
             self.schedule_consumer(consumer);
-        } else if backlog.get(at.position).is_some_and(|entry| entry.state() == EntryState::Delayed) {
+        } else if backlog
+            .get(at.position)
+            .is_some_and(|entry| entry.state() == EntryState::Delayed)
+        {
             backlog.make_available(at.position, self.context.now());
             self.schedule_queue(at.queue);
         }
     }
 
     pub(super) fn store_delivery_state(&mut self, at: EntryKey) {
-        let Some((stored, state)) = self.delivery_state_of(at) else { return };
+        let Some((stored, state)) = self.delivery_state_of(at) else {
+            return;
+        };
         // Without its hold, a restart would deliver a parked or superseded message.
-        if state.hold.is_some() || !self.late_states.defer(at, self.context.limits().delivery_states) {
-            self.writes.push(StoreOperation::DeliveryState { stored, state });
+        if state.hold.is_some()
+            || !self
+                .late_states
+                .defer(at, self.context.limits().delivery_states)
+        {
+            self.writes
+                .push(StoreOperation::DeliveryState { stored, state });
         }
     }
 
@@ -228,8 +299,11 @@ impl Machine {
             if self.destinations.entry(at).is_none() {
                 continue;
             }
-            let Some((stored, state)) = self.delivery_state_of(at) else { continue };
-            self.writes.push(StoreOperation::DeliveryState { stored, state });
+            let Some((stored, state)) = self.delivery_state_of(at) else {
+                continue;
+            };
+            self.writes
+                .push(StoreOperation::DeliveryState { stored, state });
             if self.writes.is_last_full() {
                 break;
             }
@@ -260,14 +334,18 @@ impl Machine {
     /// consumer, which receives no new messages while a redelivery is pending.
     pub(super) fn cancel_reservation(&mut self, at: EntryKey, reserved_for: Option<ConsumerKey>) {
         let Some(key) = reserved_for else { return };
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
         consumer.unreserve(at);
         self.schedule_consumer(key);
     }
 
     /// Removes a message from its queue, from the store and from memory.
     pub(super) fn delete(&mut self, at: EntryKey, reason: RemoveReason) {
-        let Some(removed) = self.remove_entry(at, reason) else { return };
+        let Some(removed) = self.remove_entry(at, reason) else {
+            return;
+        };
         if let Some(operation) = removed.store_operation() {
             self.writes.push(operation);
         }
@@ -277,7 +355,11 @@ impl Machine {
     /// Removes a message from its queue, but not from the store or the cache. The caller must either release
     /// the returned entry's memory or put the entry back in the queue.
     #[inline]
-    pub(super) fn remove_entry(&mut self, at: EntryKey, reason: RemoveReason) -> Option<RemovedEntry> {
+    pub(super) fn remove_entry(
+        &mut self,
+        at: EntryKey,
+        reason: RemoveReason,
+    ) -> Option<RemovedEntry> {
         let queue = self.destinations.queue_mut(at.queue)?;
         let reserved_for = queue.backlog().reserved_for(at.position);
         let entry = queue.remove(at.position, reason).expected()?;

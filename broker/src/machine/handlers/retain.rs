@@ -24,7 +24,10 @@ impl Machine {
         self.retained.flagged_topics(topics)
     }
 
-    pub(crate) fn find_retained(&self, topic: &Destination) -> Option<(StoredId, Option<Arc<Message>>)> {
+    pub(crate) fn find_retained(
+        &self,
+        topic: &Destination,
+    ) -> Option<(StoredId, Option<Arc<Message>>)> {
         self.retained.find_flagged(topic)
     }
 
@@ -36,7 +39,9 @@ impl Machine {
         send: &SendMessage,
     ) -> Result<(), ProviderError> {
         let message = &send.message;
-        let Some(to) = &message.headers().destination else { return Ok(()) };
+        let Some(to) = &message.headers().destination else {
+            return Ok(());
+        };
         let may_retain = to.is_topic() || to.is_composite();
         // Another broker has confirmed a bridged message, and a rejection would hold up those behind it.
         if !may_retain || !RetainedMessages::is_flagged(message) || message.is_bridged() {
@@ -45,7 +50,10 @@ impl Machine {
         for deletion in self.retained.expire(self.context.wall()) {
             self.writes.push(deletion);
         }
-        for topic in to.members().filter(|it| it.is_topic() && !it.is_temporary()) {
+        for topic in to
+            .members()
+            .filter(|it| it.is_topic() && !it.is_temporary())
+        {
             self.retained.check_room(&topic, message)?;
             if let Some(id) = &send.transaction {
                 let sends = self.transactions.active(connection, id)?.sends_mut();
@@ -58,19 +66,25 @@ impl Machine {
     /// Returns whether retaining `message` needs room in the store. Clearing a retained message never does, and a user
     /// whose retained messages fill its share can still replace them.
     pub(super) fn needs_store_to_retain(&self, message: &Message) -> bool {
-        let Some(to) = &message.headers().destination else { return false };
+        let Some(to) = &message.headers().destination else {
+            return false;
+        };
         let may_retain = to.is_topic() || to.is_composite();
         if !may_retain || !RetainedMessages::is_flagged(message) || message.body().size() == 0 {
             return false;
         }
         let is_full = self.admission.store_full_reason().is_some();
-        let mut topics = to.members().filter(|it| it.is_topic() && !it.is_temporary());
+        let mut topics = to
+            .members()
+            .filter(|it| it.is_topic() && !it.is_temporary());
         topics.any(|topic| is_full || self.retained.growth(&topic, message) > 0)
     }
 
     /// Returns the name of `target`, if it is a topic that can retain messages.
     fn retaining_topic(&self, target: Target) -> Option<&Destination> {
-        self.destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary())
+        self.destinations
+            .name(target)
+            .filter(|it| it.is_physical() && !it.is_temporary())
     }
 
     /// Adds the writes that retain `routed` to `side`. They must follow the continuation that publishes it.
@@ -80,9 +94,13 @@ impl Machine {
                 && RetainedMessages::is_flagged(message)
                 && let Some(topic) = self.retaining_topic(part.target).cloned()
             {
-                let ids = RetainedIds { routed: part.message.id(), stored: self.cache.next_id() };
+                let ids = RetainedIds {
+                    routed: part.message.id(),
+                    stored: self.cache.next_id(),
+                };
                 self.retained.add_incoming(&topic, ids);
-                side.operations.extend(RetainedMessages::store_operations(&topic, message, ids));
+                side.operations
+                    .extend(RetainedMessages::store_operations(&topic, message, ids));
                 side.continuations.push(OnStored::Retained(topic, ids));
             }
         }
@@ -91,8 +109,13 @@ impl Machine {
     /// Keeps a published message for future retroactive consumers, if the publisher or the topic's policy
     /// asks for it to be retained. `routed` is the id with which it was routed.
     pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>, routed: StoredId) {
-        let Some(topic) = self.retaining_topic(target) else { return };
-        let count = self.destinations.limits(topic, Some(target)).retained_messages;
+        let Some(topic) = self.retaining_topic(target) else {
+            return;
+        };
+        let count = self
+            .destinations
+            .limits(topic, Some(target))
+            .retained_messages;
         let is_flagged = RetainedMessages::is_flagged(message);
         if !is_flagged && count == 0 {
             return;
@@ -103,8 +126,13 @@ impl Machine {
         } else {
             self.retained.add_recent(&topic, message, count)
         };
-        if !fits && self.warnings.is_due(&topic, WarningKind::Eviction, self.context.now()) {
-            let text = "dropping retained messages: they exceed their share of `broker.memory_limit`";
+        if !fits
+            && self
+                .warnings
+                .is_due(&topic, WarningKind::Eviction, self.context.now())
+        {
+            let text =
+                "dropping retained messages: they exceed their share of `broker.memory_limit`";
             self.warn(topic, None, text.to_owned());
         }
     }
@@ -116,7 +144,10 @@ impl Machine {
         message: &Message,
         routed: StoredId,
     ) -> bool {
-        let (fits, empty) = (self.retained.fits_overdraft(topic, message), Message::new(Body::Empty));
+        let (fits, empty) = (
+            self.retained.fits_overdraft(topic, message),
+            Message::new(Body::Empty),
+        );
         if !fits {
             self.report_discard(topic, DiscardReason::NotRetained);
         }
@@ -124,9 +155,13 @@ impl Machine {
         let ids = match self.retained.written_ids(topic.name(), routed) {
             Some(ids) if fits => ids,
             _ => {
-                let ids = RetainedIds { routed, stored: self.cache.next_id() };
+                let ids = RetainedIds {
+                    routed,
+                    stored: self.cache.next_id(),
+                };
                 self.retained.note_late_write(topic.name());
-                self.writes.begin_batch(None, OnStored::Retained(topic.clone(), ids));
+                self.writes
+                    .begin_batch(None, OnStored::Retained(topic.clone(), ids));
                 for operation in RetainedMessages::store_operations(topic, message, ids) {
                     self.writes.extend_last(operation);
                 }
@@ -134,7 +169,10 @@ impl Machine {
             }
         };
         // No consumer can free this debit, so only growth is charged.
-        let (mut debit, growth) = (self.retained.debit(topic), self.retained.growth(topic, message));
+        let (mut debit, growth) = (
+            self.retained.debit(topic),
+            self.retained.growth(topic, message),
+        );
         if self.store_account.share().is_none() {
             debit = None;
         } else if growth > 0 {
@@ -153,9 +191,15 @@ impl Machine {
     ) {
         self.retained.end_write(&topic, ids, outcome.is_ok());
         if let Err(error) = outcome
-            && self.warnings.is_due(&topic, WarningKind::Full, self.context.now())
+            && self
+                .warnings
+                .is_due(&topic, WarningKind::Full, self.context.now())
         {
-            self.warn(topic, None, format!("cannot store the retained message: {error}"));
+            self.warn(
+                topic,
+                None,
+                format!("cannot store the retained message: {error}"),
+            );
         }
     }
 
@@ -165,8 +209,10 @@ impl Machine {
         if self.retained.write_count() == write_count {
             self.confirm(request, Ok(Confirmation::Done));
         } else {
-            self.writes
-                .join_unsubmitted(|it| matches!(it, OnStored::Retained(..)), OnStored::Enqueued(request));
+            self.writes.join_unsubmitted(
+                |it| matches!(it, OnStored::Retained(..)),
+                OnStored::Enqueued(request),
+            );
         }
     }
 }

@@ -19,14 +19,22 @@ impl Machine {
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
     /// it is routed to. This is the case for a persistent message to a non-temporary queue, or to a topic
     /// that has a matching durable subscription.
-    fn stores_copy(&self, sender: ConnectionKey, recipient: &Destination, message: &Message) -> bool {
+    fn stores_copy(
+        &self,
+        sender: ConnectionKey,
+        recipient: &Destination,
+        message: &Message,
+    ) -> bool {
         if !message.headers().is_persistent() || recipient.is_temporary() {
             return false;
         }
         let Some(Target::Topic(topic)) = self.destinations.find(recipient) else {
             return !recipient.is_topic();
         };
-        self.destinations.durable_queues(topic, self.clients.client_id(sender), message).next().is_some()
+        self.destinations
+            .durable_queues(topic, self.clients.client_id(sender), message)
+            .next()
+            .is_some()
     }
 
     /// Routes a message to every recipient of its destination header. Returns `None` if the destination is a
@@ -50,19 +58,23 @@ impl Machine {
         {
             return Some(self.route(message, *target, sender));
         }
-        let message = if destination.is_physical() && targets.iter().any(|(_, header)| header != destination)
+        let message = if destination.is_physical()
+            && targets.iter().any(|(_, header)| header != destination)
         {
             let (mut forwarded, source) = (Message::clone(&message), destination.to_string());
-            forwarded.properties_mut_unchecked().set_unchecked(FORWARDED_FROM, Value::String(source.into()));
+            forwarded
+                .properties_mut_unchecked()
+                .set_unchecked(FORWARDED_FROM, Value::String(source.into()));
             Arc::new(forwarded)
         } else {
             message
         };
         // The store needs consecutive ids. A topic's own reference is not stored, so those get their ids first,
         // followed by the durable subscriptions and then the stored queues.
-        let (stored_queues, others): (Vec<_>, Vec<_>) = targets
-            .into_iter()
-            .partition(|(target, header)| matches!(target, Target::Queue(_)) && !header.is_temporary());
+        let (stored_queues, others): (Vec<_>, Vec<_>) =
+            targets.into_iter().partition(|(target, header)| {
+                matches!(target, Target::Queue(_)) && !header.is_temporary()
+            });
         let insert = |machine: &mut Self, (target, header)| {
             let copy = machine.cache.insert_shared(&message, &header, target);
             machine.routed_to(target, copy)
@@ -75,7 +87,10 @@ impl Machine {
         self.context.budget().charge(COPY_COST * parts.len() as u64);
         let mut parts = parts.into_iter();
         let first = parts.next()?;
-        Some(RoutedMessage { forwards: parts.collect(), ..first })
+        Some(RoutedMessage {
+            forwards: parts.collect(),
+            ..first
+        })
     }
 
     /// Returns each queue and topic that a message sent to `destination` reaches, with the `JMSDestination` that
@@ -108,7 +123,9 @@ impl Machine {
     /// Returns whether a message from `sender` would be written to the store.
     pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
-        let Some(to) = &headers.destination else { return false };
+        let Some(to) = &headers.destination else {
+            return false;
+        };
         if self.has_fact(sender, message) {
             return true;
         }
@@ -118,7 +135,9 @@ impl Machine {
         if !to.is_topic() && !self.destinations.has_forward_rules() {
             return true;
         }
-        self.destinations.recipients_of(to, Some(message)).any(|to| self.stores_copy(sender, &to, message))
+        self.destinations
+            .recipients_of(to, Some(message))
+            .any(|to| self.stores_copy(sender, &to, message))
     }
 
     /// Determines the recipients of a message and adds the message to the cache. Each matching durable
@@ -154,10 +173,16 @@ impl Machine {
         if let Target::Topic(topic) = routed.target
             && let Some(body) = routed.message.body().expected()
         {
-            let queues = self.destinations.durable_queues(topic, self.clients.client_id(sender), body);
-            routed.copies.extend(queues.map(|queue| (queue, self.cache.share(&routed.message))));
+            let queues =
+                self.destinations
+                    .durable_queues(topic, self.clients.client_id(sender), body);
+            routed
+                .copies
+                .extend(queues.map(|queue| (queue, self.cache.share(&routed.message))));
             let cost = self.destinations.durable_cost(topic, body.header_size());
-            self.context.budget().charge(cost + MESSAGE_COST * routed.copies.len() as u64);
+            self.context
+                .budget()
+                .charge(cost + MESSAGE_COST * routed.copies.len() as u64);
         }
     }
 }
@@ -165,8 +190,7 @@ impl Machine {
 /// Fails if messages cannot be sent to `destination`.
 pub(super) fn check_sendable(destination: &Destination) -> Result<(), ProviderError> {
     if destination.is_wildcard() {
-        let reason =
-            "only consumers can use wildcards; to send to several destinations, list them as in `a,b`";
+        let reason = "only consumers can use wildcards; to send to several destinations, list them as in `a,b`";
         return Err(invalid_destination(destination, reason));
     }
     Ok(())
@@ -178,7 +202,10 @@ pub(super) fn check_physical(destination: &Destination, action: &str) -> Result<
     if destination.is_physical() {
         return Ok(());
     }
-    Err(invalid_destination(destination, format!("a wildcard or composite destination cannot be {action}")))
+    Err(invalid_destination(
+        destination,
+        format!("a wildcard or composite destination cannot be {action}"),
+    ))
 }
 
 pub(super) fn no_destination() -> ProviderError {

@@ -38,8 +38,15 @@ impl Machine {
         if let Err(error) = self.check_routing_cost(&job.message) {
             self.context.budget().charge(MAX_ATOMIC_COST);
             // The message was confirmed, so it waits until the subscriptions change or an operator cancels it.
-            if self.warnings.is_due(target, WarningKind::Full, self.context.now()) {
-                self.warn(target.clone(), None, format!("scheduled messages are waiting: {error}"));
+            if self
+                .warnings
+                .is_due(target, WarningKind::Full, self.context.now())
+            {
+                self.warn(
+                    target.clone(),
+                    None,
+                    format!("scheduled messages are waiting: {error}"),
+                );
             }
             return self.scheduler().defer(job, None);
         }
@@ -52,7 +59,10 @@ impl Machine {
         };
         if job.demand.origin == Origin::Due {
             let owed = self.ticket_of(job.at);
-            ticket = Ticket { memory: ticket.memory.or(owed.memory), ..owed };
+            ticket = Ticket {
+                memory: ticket.memory.or(owed.memory),
+                ..owed
+            };
         }
         let mut routed = self.route_send(Arc::clone(&job.message), NO_CONNECTION);
         match &mut routed {
@@ -74,7 +84,8 @@ impl Machine {
         if !is_stored {
             return self.cache.release_routed(routed);
         }
-        self.publications.set_subscription_limit(firing.newest_subscription);
+        self.publications
+            .set_subscription_limit(firing.newest_subscription);
         self.enqueue_routed(routed, EnqueueReason::MovedIn, None);
         self.publications.set_subscription_limit(None);
     }
@@ -82,9 +93,14 @@ impl Machine {
     /// Returns each destination that has scheduled messages and its message count, sorted by kind and name.
     #[must_use]
     pub fn schedules(&self) -> Vec<(Destination, u64)> {
-        let count = |queue: &Queue| Some((queue.policy().job_target.clone()?, queue.backlog().len()));
-        let mut all: Vec<_> =
-            self.destinations.job_queues().filter_map(count).filter(|(_, count)| *count > 0).collect();
+        let count =
+            |queue: &Queue| Some((queue.policy().job_target.clone()?, queue.backlog().len()));
+        let mut all: Vec<_> = self
+            .destinations
+            .job_queues()
+            .filter_map(count)
+            .filter(|(_, count)| *count > 0)
+            .collect();
         all.sort();
         all
     }
@@ -93,12 +109,14 @@ impl Machine {
     pub(crate) fn job_targets(&self, key: u32) -> Vec<Destination> {
         let may_hold = |queue: &&Queue| {
             queue.backlog().pages().quarantined() > 0
-                || queue
-                    .job_ids()
-                    .is_some_and(|ids| ids.unread_page().is_some() || ids.candidates(key).next().is_some())
+                || queue.job_ids().is_some_and(|ids| {
+                    ids.unread_page().is_some() || ids.candidates(key).next().is_some()
+                })
         };
         let queues = self.destinations.job_queues().filter(may_hold);
-        queues.filter_map(|queue| queue.policy().job_target.clone()).collect()
+        queues
+            .filter_map(|queue| queue.policy().job_target.clone())
+            .collect()
     }
 
     /// Returns the id of the newest message. Every later message has a higher id.
@@ -109,15 +127,18 @@ impl Machine {
     /// Returns the jobs in `source` whose ids have the hash `key`. Returns `None` if the ids have not been indexed
     /// since the restart. The caller must then submit `AdminRequest::IndexJobs`, and try again.
     pub(crate) fn find_jobs(&self, source: &Recipient, key: u32) -> Option<Vec<JobCandidate>> {
-        let Some(queue) = self.queue_of(source) else { return Some(Vec::new()) };
+        let Some(queue) = self.queue_of(source) else {
+            return Some(Vec::new());
+        };
         scheduler::find_jobs(queue, source, key)
     }
 
     /// Returns whether a scheduled delivery to `target` is waiting for a store read or write, or may be waiting for
     /// a later step's budget.
     pub(crate) fn is_firing(&self, target: &Destination) -> bool {
-        let queue =
-            reserved_names::job_queue(target).ok().and_then(|queue| self.destinations.find_queue(&queue));
+        let queue = reserved_names::job_queue(target)
+            .ok()
+            .and_then(|queue| self.destinations.find_queue(&queue));
         queue.is_some_and(|queue| {
             queue.usage().consumers() > 0
                 || queue.backlog().is_reading()

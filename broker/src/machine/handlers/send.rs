@@ -24,7 +24,9 @@ use crate::machine::admission::{Claim, DuplicateKey, Original, Persistence, Send
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found, store_failure};
-use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key};
+use crate::machine::ids::{
+    ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key,
+};
 use crate::machine::state::Machine;
 use crate::reserved_names;
 
@@ -42,14 +44,22 @@ impl Machine {
                 return Err(error);
             }
         };
-        self.clients.count_send(connection, send.message.headers().destination.as_ref(), self.context.now());
+        self.clients.count_send(
+            connection,
+            send.message.headers().destination.as_ref(),
+            self.context.now(),
+        );
         // A missing temporary destination rejects the send but does not fail its transaction.
-        self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
+        self.destinations
+            .temporaries()
+            .check_exists(send.message.headers().destination.as_ref())?;
         if let Err(error) = self.prepare_send(connection, &mut send.message) {
             self.fail_active_transaction(connection, send.transaction.as_ref(), &error);
             return Err(error);
         }
-        let request = self.admission.register(connection, request, &send, self.context.now());
+        let request = self
+            .admission
+            .register(connection, request, &send, self.context.now());
         // A resent message needs no quota, because its original has been charged.
         if self.handle_duplicate(request, &send, duplicate_key.as_ref()) {
             return Ok(());
@@ -87,7 +97,8 @@ impl Machine {
         if key.is_some()
             && let Some(id) = &send.transaction
         {
-            self.duplicate_ids.check_room(&transaction_key(connection, id))?;
+            self.duplicate_ids
+                .check_room(&transaction_key(connection, id))?;
         }
         Ok(key)
     }
@@ -105,7 +116,11 @@ impl Machine {
     }
 
     /// Applies the checks of a send that depend on neither its sender nor the broker's load.
-    pub(crate) fn check_later_send(&self, message: &Message, now: Timestamp) -> Result<(), ProviderError> {
+    pub(crate) fn check_later_send(
+        &self,
+        message: &Message,
+        now: Timestamp,
+    ) -> Result<(), ProviderError> {
         self.check_message(message)?;
         DuplicateKey::of(message, self.destinations.config())?;
         message.replace_key()?;
@@ -115,7 +130,11 @@ impl Machine {
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only
     /// messages that need to be stored are checked for duplicates.
     #[inline]
-    pub(super) fn find_original(&self, sender: ConnectionKey, message: &Message) -> Option<Original> {
+    pub(super) fn find_original(
+        &self,
+        sender: ConnectionKey,
+        message: &Message,
+    ) -> Option<Original> {
         if !self.needs_store(sender, message) {
             return None;
         }
@@ -136,14 +155,23 @@ impl Machine {
         let Some(original) = self.find_original(request.connection, &send.message) else {
             return key.is_some_and(|key| self.handle_duplicate_id(request, send, key));
         };
-        let Some(id) = headers.message_id.as_ref().expected() else { return false };
+        let Some(id) = headers.message_id.as_ref().expected() else {
+            return false;
+        };
         match original {
             Original::Stored => self.confirm(request.id, Ok(Confirmation::Done)),
             Original::Storing if send.transaction.is_none() => {
-                self.dedup.await_original(&qualify(sender(&send.message), id), request);
+                self.dedup
+                    .await_original(&qualify(sender(&send.message), id), request);
             }
             Original::Storing | Original::InDoubt => {
-                self.reject_send(request, send, &ProviderError::InDoubt { message_id: id.to_string() });
+                self.reject_send(
+                    request,
+                    send,
+                    &ProviderError::InDoubt {
+                        message_id: id.to_string(),
+                    },
+                );
                 return true;
             }
         }
@@ -165,7 +193,12 @@ impl Machine {
     }
 
     /// Rejects a send and marks its transaction, if any, rollback-only.
-    pub(super) fn reject_send(&mut self, request: SendRequest, send: &SendMessage, error: &ProviderError) {
+    pub(super) fn reject_send(
+        &mut self,
+        request: SendRequest,
+        send: &SendMessage,
+        error: &ProviderError,
+    ) {
         self.confirm(request.id, Err(error.clone()));
         if let Some(transaction) = &send.transaction {
             self.fail_transaction(&transaction_key(request.connection, transaction), error);
@@ -186,12 +219,22 @@ impl Machine {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
         }
-        let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None);
+        let append = self
+            .destinations
+            .append_operation(&routed, EnqueueReason::Sent, || None);
         let side = self.side_writes(request.connection, &message, &routed, append.is_some());
         if append.is_some() || !side.operations.is_empty() {
             let id = qualify(sender(&message), id);
             self.dedup.begin_storing(id.clone());
-            self.writes.begin_batch(append, OnStored::Send { routed, message, id, request });
+            self.writes.begin_batch(
+                append,
+                OnStored::Send {
+                    routed,
+                    message,
+                    id,
+                    request,
+                },
+            );
             return self.writes.join_last(side);
         }
         let write_count = self.retained.write_count();
@@ -216,7 +259,10 @@ impl Machine {
             return self.confirm(request.id, Err(not_found("transaction", &key.1)));
         };
         let enlist = || Some(transaction.enlist_store());
-        if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist) {
+        if let Some(append) =
+            self.destinations
+                .append_operation(&routed, EnqueueReason::Sent, enlist)
+        {
             self.writes.push(append);
         }
         // Each destination's copy is paged out separately.
@@ -225,32 +271,58 @@ impl Machine {
                 return (routed, None);
             }
             let stored = routed.message.id();
-            self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
+            self.writes.on_complete(OnStored::TransactedSend {
+                transaction: key.clone(),
+                stored,
+            });
             (routed, Some(qualify(sender(message), id)))
         });
-        self.transactions.add_send(key, self.cache.used() - used_before, messages, parts);
+        self.transactions
+            .add_send(key, self.cache.used() - used_before, messages, parts);
         self.confirm(request.id, Ok(Confirmation::Done));
     }
 
     /// Returns how many times a transacted send counts: the destinations that it names, or the sender's own queues
     /// and durable subscriptions that it reaches. Other users' subscriptions must not be able to make a send fail.
-    fn counted_messages(&self, sender: ConnectionKey, routed: &RoutedMessage, message: &Message) -> u64 {
+    fn counted_messages(
+        &self,
+        sender: ConnectionKey,
+        routed: &RoutedMessage,
+        message: &Message,
+    ) -> u64 {
         if routed.copies.is_empty() && routed.forwards.is_empty() {
             return 1;
         }
-        let Some(account) = self.clients.account(sender).filter(|it| it.user().is_some()) else { return 1 };
+        let Some(account) = self
+            .clients
+            .account(sender)
+            .filter(|it| it.user().is_some())
+        else {
+            return 1;
+        };
         let is_own = |key: QueueKey| {
-            let charge = self.destinations.queue(key).and_then(|it| it.usage().charge());
+            let charge = self
+                .destinations
+                .queue(key)
+                .and_then(|it| it.usage().charge());
             charge.is_some_and(|it| it.account() == account)
         };
         let mut own = 0;
         for part in std::iter::once(routed).chain(&routed.forwards) {
             own += match part.target {
                 Target::Queue(queue) => usize::from(is_own(queue)),
-                Target::Topic(_) => part.copies.iter().filter(|(queue, _)| is_own(*queue)).count(),
+                Target::Topic(_) => part
+                    .copies
+                    .iter()
+                    .filter(|(queue, _)| is_own(*queue))
+                    .count(),
             };
         }
-        let named = message.headers().destination.as_ref().map_or(1, |to| to.members().count());
+        let named = message
+            .headers()
+            .destination
+            .as_ref()
+            .map_or(1, |to| to.members().count());
         named.max(own) as u64
     }
 
@@ -299,16 +371,30 @@ impl Machine {
 
     /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not enqueued: it
     /// is confirmed, rejected as in doubt, or answered when the earlier send's store write completes.
-    fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage, key: &DuplicateKey) -> bool {
-        let own =
-            send.transaction.as_ref().map(|id| Claim::Transaction(transaction_key(request.connection, id)));
+    fn handle_duplicate_id(
+        &mut self,
+        request: SendRequest,
+        send: &SendMessage,
+        key: &DuplicateKey,
+    ) -> bool {
+        let own = send
+            .transaction
+            .as_ref()
+            .map(|id| Claim::Transaction(transaction_key(request.connection, id)));
         match self.duplicate_ids.claim_of(key) {
             None if !self.is_recent_duplicate_id(key) => return false,
-            Some(Claim::Write(original)) if own.is_none() => self.dedup.await_original(original, request),
+            Some(Claim::Write(original)) if own.is_none() => {
+                self.dedup.await_original(original, request)
+            }
             // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
             Some(claim) if Some(claim) != own.as_ref() => {
-                let message_id =
-                    send.message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+                let message_id = send
+                    .message
+                    .headers()
+                    .message_id
+                    .as_ref()
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 self.reject_send(request, send, &ProviderError::InDoubt { message_id });
                 return true;
             }
@@ -331,18 +417,36 @@ impl Machine {
         let Some(key) = key else {
             return self.accept_send(request, send, ticket);
         };
-        let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
-        let (message_id, now, mark) = (send_id(&send.message), self.context.now(), self.writes.mark());
+        let transaction = send
+            .transaction
+            .as_ref()
+            .map(|id| transaction_key(request.connection, id));
+        let (message_id, now, mark) = (
+            send_id(&send.message),
+            self.context.now(),
+            self.writes.mark(),
+        );
         self.accept_send(request, send, ticket);
         match (transaction, self.writes.append_since(mark), message_id) {
             (Some(transaction), batch, _) => {
-                let persistence = if batch.is_some() { Persistence::OnSuccess } else { Persistence::Never };
-                self.duplicate_ids.claim(key, Claim::Transaction(transaction), persistence);
+                let persistence = if batch.is_some() {
+                    Persistence::OnSuccess
+                } else {
+                    Persistence::Never
+                };
+                self.duplicate_ids
+                    .claim(key, Claim::Transaction(transaction), persistence);
             }
             (None, Some((operations, waiters)), Some(id)) => {
-                operations.push(self.duplicate_ids.next_fact(&key, self.context.wall(), None));
-                waiters.continuations.push(OnStored::DuplicateId(key.clone()));
-                self.duplicate_ids.claim(key, Claim::Write(id), Persistence::OnSuccess);
+                operations.push(
+                    self.duplicate_ids
+                        .next_fact(&key, self.context.wall(), None),
+                );
+                waiters
+                    .continuations
+                    .push(OnStored::DuplicateId(key.clone()));
+                self.duplicate_ids
+                    .claim(key, Claim::Write(id), Persistence::OnSuccess);
             }
             _ => self.remember_duplicate_id(key, now, false),
         }

@@ -33,10 +33,15 @@ impl Machine {
         if has_replace_key {
             set_send_order(Arc::make_mut(message), self.cache.last_id());
         }
-        if self.scheduler.divert(message, self.context.wall(), self.destinations.last_key())? {
+        if self
+            .scheduler
+            .divert(message, self.context.wall(), self.destinations.last_key())?
+        {
             job::set_owner(Arc::make_mut(message), self.schedule_owner(sender));
         }
-        let Some(destination) = &message.headers().destination else { return Ok(()) };
+        let Some(destination) = &message.headers().destination else {
+            return Ok(());
+        };
         if self.mailboxes.is_attached(sender) && is_transient(destination, &self.destinations) {
             return Ok(());
         }
@@ -52,7 +57,9 @@ impl Machine {
 
     /// Makes a queue keep track of replace keys from now on. The store gets that fact before the first such message.
     fn index_replace_keys(&mut self, queue: &Destination) {
-        let Some(queue) = self.destinations.find_queue(queue) else { return };
+        let Some(queue) = self.destinations.find_queue(queue) else {
+            return;
+        };
         if !queue.backlog().has_replace_keys() {
             let key = queue.key();
             self.put_queue_setting(key, QueueSetting::Keyed, "");
@@ -77,7 +84,8 @@ impl Machine {
         message: &Arc<Message>,
     ) -> Option<RoutedMessage> {
         if self.mailboxes.is_attached(sender) {
-            self.mailboxes().create_transient_topic(message.headers().destination.as_ref()?);
+            self.mailboxes()
+                .create_transient_topic(message.headers().destination.as_ref()?);
         }
         let mut routed = self.route_send(Arc::clone(message), sender)?;
         routed.charge = self.charge_job(sender, message);
@@ -103,7 +111,13 @@ impl Machine {
     /// Returns the user whose permission the messages that `connection` schedules will need.
     pub(super) fn schedule_owner(&self, connection: ConnectionKey) -> Option<&str> {
         self.destinations.config().schedule_guard.as_ref()?;
-        Some(self.clients.peer(connection)?.verified_user.as_deref().unwrap_or(ScheduleGuard::ANONYMOUS))
+        Some(
+            self.clients
+                .peer(connection)?
+                .verified_user
+                .as_deref()
+                .unwrap_or(ScheduleGuard::ANONYMOUS),
+        )
     }
 
     /// Returns whether a send writes a fact, and so needs room in the store even if no recipient stores it.

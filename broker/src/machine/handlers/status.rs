@@ -55,13 +55,18 @@ impl Machine {
                 *blocked.entry(recipient).or_default() += count;
             }
         }
-        Holds { blocked_sends: blocked, transacted: self.transactions.held_queues() }
+        Holds {
+            blocked_sends: blocked,
+            transacted: self.transactions.held_queues(),
+        }
     }
 
     /// Returns the store reads that would bring the age of a destination's oldest message up to date.
     pub(crate) fn age_probes(&self, destination: &Destination) -> Vec<AgeProbe> {
-        let queues =
-            self.monitored(destination).into_iter().flat_map(|target| self.destinations.queues_of(target));
+        let queues = self
+            .monitored(destination)
+            .into_iter()
+            .flat_map(|target| self.destinations.queues_of(target));
         queues.filter_map(Queue::age_probe).collect()
     }
 
@@ -83,19 +88,27 @@ impl Machine {
 
     /// Returns whether a send to `destination` reaches a subscription, a dead-letter queue, or a queue that has had a consumer.
     pub(crate) fn has_receiver(&self, destination: &Destination) -> bool {
-        let targets = self.destinations.recipients(destination).filter_map(|to| self.destinations.find(&to));
-        targets.flat_map(|target| self.destinations.queues_of(target)).any(|queue| {
-            queue.destination().is_topic()
-                || queue.policy().is_dlq
-                || queue.dispatcher().has_had_consumer()
-                || queue.lifetime_stats().acknowledged > 0
-        })
+        let targets = self
+            .destinations
+            .recipients(destination)
+            .filter_map(|to| self.destinations.find(&to));
+        targets
+            .flat_map(|target| self.destinations.queues_of(target))
+            .any(|queue| {
+                queue.destination().is_topic()
+                    || queue.policy().is_dlq
+                    || queue.dispatcher().has_had_consumer()
+                    || queue.lifetime_stats().acknowledged > 0
+            })
     }
 
     /// Records the result of a probe. It affects only monitoring, so it needs no step.
     pub(crate) fn end_age_probe(&self, probe: &AgeProbe, sent: Option<Timestamp>) {
         if let Some(queue) = self.destinations.queue(probe.queue) {
-            queue.end_age_probe(probe.version, sent.map(|time| self.context.moment().to_steady(time)));
+            queue.end_age_probe(
+                probe.version,
+                sent.map(|time| self.context.moment().to_steady(time)),
+            );
         }
     }
 
@@ -118,7 +131,10 @@ impl Machine {
             stats: DestinationStats::default(),
             is_dead_letter_queue: false,
             consumers: 0,
-            memory_used: targets.iter().map(|target| self.cache.used_by(*target)).sum(),
+            memory_used: targets
+                .iter()
+                .map(|target| self.cache.used_by(*target))
+                .sum(),
             blocked_sends: holds.blocked_sends.get(destination).copied().unwrap_or(0),
             is_paused: false,
             oldest_message_age: None,
@@ -127,8 +143,14 @@ impl Machine {
         for target in &targets {
             status.stats.add(&self.destinations.stats(*target));
         }
-        for queue in targets.iter().flat_map(|target| self.destinations.queues_of(*target)) {
-            let consumers = queue.dispatcher().consumers().filter_map(|key| self.clients.consumer(key));
+        for queue in targets
+            .iter()
+            .flat_map(|target| self.destinations.queues_of(*target))
+        {
+            let consumers = queue
+                .dispatcher()
+                .consumers()
+                .filter_map(|key| self.clients.consumer(key));
             let consumers: Vec<_> = consumers.filter(|consumer| !consumer.is_closed()).collect();
             status.consumers += consumers.len();
             status.is_dead_letter_queue = queue.policy().is_dlq;
@@ -137,10 +159,16 @@ impl Machine {
             if destination.name().starts_with(PROGRESS_QUEUE_PREFIX) {
                 continue;
             }
-            let age = queue.oldest_arrival().map(|arrival| now.steady.since(arrival));
+            let age = queue
+                .oldest_arrival()
+                .map(|arrival| now.steady.since(arrival));
             status.oldest_message_age = status.oldest_message_age.max(age);
             for reason in wait_reasons(queue, &consumers, holds, now) {
-                if status.wait_reasons.iter().all(|known| discriminant(known) != discriminant(&reason)) {
+                if status
+                    .wait_reasons
+                    .iter()
+                    .all(|known| discriminant(known) != discriminant(&reason))
+                {
                     status.wait_reasons.push(reason);
                 }
             }
@@ -155,11 +183,19 @@ impl Machine {
     /// Describes the limit that blocks sends to a destination.
     fn blocking_limit(&self, destination: &Destination, target: Target) -> String {
         let limits = self.destinations.limits(destination, Some(target));
-        let length = self.destinations.longest_queue(target).map_or(0, |queue| queue.backlog().deliverable());
-        let length =
-            limits.max_messages.filter(|limit| length + self.destinations.incoming(target) >= *limit);
-        let memory = limits.memory_limit.filter(|limit| self.cache.used_by(target) >= *limit);
-        let own_limit = length.map(Limit::DestinationLength).or(memory.map(Limit::DestinationMemory));
+        let length = self
+            .destinations
+            .longest_queue(target)
+            .map_or(0, |queue| queue.backlog().deliverable());
+        let length = limits
+            .max_messages
+            .filter(|limit| length + self.destinations.incoming(target) >= *limit);
+        let memory = limits
+            .memory_limit
+            .filter(|limit| self.cache.used_by(target) >= *limit);
+        let own_limit = length
+            .map(Limit::DestinationLength)
+            .or(memory.map(Limit::DestinationMemory));
         let oldest = self.admission.memory_waiters().oldest_to(destination);
         let share = oldest.and_then(|it| self.exceeded_store_share(&it.demand));
         let own_limit = own_limit.or(share.map(Limit::StoreShare));
@@ -184,7 +220,10 @@ impl Machine {
     /// Returns the open consumers, ordered by connection.
     #[must_use]
     pub fn consumers(&self) -> Vec<ConsumerStatus> {
-        self.clients.all_open_consumers().map(Consumer::status).collect()
+        self.clients
+            .all_open_consumers()
+            .map(Consumer::status)
+            .collect()
     }
 
     pub(crate) fn senders(&self, only: Option<&Destination>) -> Vec<(Sender, MessageCounter)> {
@@ -196,24 +235,33 @@ impl Machine {
     }
 
     pub(crate) fn mailbox_filters(&self, client: &str, limit: usize) -> Vec<FilterStatus> {
-        self.mailboxes.list_filters(client, limit, &self.clients, &self.durables)
+        self.mailboxes
+            .list_filters(client, limit, &self.clients, &self.durables)
     }
 }
 
 /// Returns the reasons why the messages of `queue`, whose open consumers are `consumers`, have not been consumed.
-fn wait_reasons(queue: &Queue, consumers: &[&Consumer], holds: &Holds, now: Moment) -> Vec<WaitReason> {
+fn wait_reasons(
+    queue: &Queue,
+    consumers: &[&Consumer],
+    holds: &Holds,
+    now: Moment,
+) -> Vec<WaitReason> {
     let (backlog, dispatcher) = (queue.backlog(), queue.dispatcher());
-    let mut reasons = Vec::from_iter(
-        backlog
-            .next_redelivery(now.steady)
-            .map(|until| WaitReason::RedeliveryDelay { until: now.to_wall(until) }),
-    );
+    let mut reasons = Vec::from_iter(backlog.next_redelivery(now.steady).map(|until| {
+        WaitReason::RedeliveryDelay {
+            until: now.to_wall(until),
+        }
+    }));
     if queue.is_paused() {
         reasons.push(WaitReason::Paused);
     } else if let Some(first) = backlog.first_ready() {
         if consumers.is_empty() {
             reasons.push(WaitReason::NoConsumer);
-        } else if consumers.iter().any(|it| it.credit() == 0 && dispatcher.lacks_credit(it.key(), backlog)) {
+        } else if consumers
+            .iter()
+            .any(|it| it.credit() == 0 && dispatcher.lacks_credit(it.key(), backlog))
+        {
             reasons.push(WaitReason::PrefetchFull);
         } else if dispatcher.is_unmatched(first) {
             reasons.push(WaitReason::UnmatchedSelector);

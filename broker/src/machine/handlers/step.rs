@@ -30,7 +30,11 @@ impl Machine {
     }
 
     /// Processes several inputs in order and returns their combined effects.
-    pub fn step_all(&mut self, now: impl Into<Moment>, inputs: impl IntoIterator<Item = Input>) -> Effects {
+    pub fn step_all(
+        &mut self,
+        now: impl Into<Moment>,
+        inputs: impl IntoIterator<Item = Input>,
+    ) -> Effects {
         let mut inputs = inputs.into_iter().peekable();
         self.begin_step(now.into(), matches!(inputs.peek(), Some(Input::Tick)));
         for input in inputs {
@@ -49,9 +53,16 @@ impl Machine {
         command: Command,
     ) -> Option<Confirmation> {
         self.begin_step(now, false);
-        self.apply(Input::Command { connection, request_id, command });
+        self.apply(Input::Command {
+            connection,
+            request_id,
+            command,
+        });
         let confirmations = &mut self.context.effects().confirmations;
-        confirmations.pop_if(|(id, outcome)| *id == request_id && outcome.is_ok())?.1.ok()
+        confirmations
+            .pop_if(|(id, outcome)| *id == request_id && outcome.is_ok())?
+            .1
+            .ok()
     }
 
     /// Advances the time and does the work that is due. Continue with [`Self::apply`] and [`Self::end_step`].
@@ -64,8 +75,10 @@ impl Machine {
         }
         self.context.renew_budget();
         let waiting_tasks = self.tasks.len();
-        let has_due_timer =
-            self.timers.next_due(self.context.moment()).is_some_and(|due| due <= self.context.now());
+        let has_due_timer = self
+            .timers
+            .next_due(self.context.moment())
+            .is_some_and(|due| due <= self.context.now());
         if (has_due_timer && self.fire_timers()) || self.context.has_due_work() {
             self.run_until_idle();
         }
@@ -113,7 +126,9 @@ impl Machine {
         let queues: Vec<_> = self.destinations.all_queues().map(Queue::key).collect();
         for key in queues {
             if let Some(backlog) = self.destinations.backlog_mut(key).expected() {
-                backlog.pages_mut().restart_timer(key, &mut self.timers, now);
+                backlog
+                    .pages_mut()
+                    .restart_timer(key, &mut self.timers, now);
             }
         }
     }
@@ -128,11 +143,14 @@ impl Machine {
         effects.attempts = self.attempts.take_updates();
         effects.marks = self.marks.take_updates();
         effects.await_delivery_log = self.marks.take_waiting();
-        effects.await_delivery_log.extend(self.attempts.take_waiting());
+        effects
+            .await_delivery_log
+            .extend(self.attempts.take_waiting());
         self.sweep_marks();
         effects.load.extend(self.pager.take_requests());
         effects.remove_spilled = self.cache.take_released_spills();
-        self.clients.take_deliveries(self.context.now(), &mut effects.deliveries);
+        self.clients
+            .take_deliveries(self.context.now(), &mut effects.deliveries);
         effects.wake_at = if self.tasks.is_empty() {
             self.timers.next_due(self.context.moment())
         } else {
@@ -145,7 +163,10 @@ impl Machine {
     /// if no timer has fired.
     fn fire_timers(&mut self) -> bool {
         let (now, mut has_fired) = (self.context.moment(), false);
-        while let Some(timer) = self.timers.pop_due(now, self.tasks.contains(Task::FireTimers)) {
+        while let Some(timer) = self
+            .timers
+            .pop_due(now, self.tasks.contains(Task::FireTimers))
+        {
             has_fired = true;
             self.fire_timer(timer);
             if self.context.budget().is_spent() && self.timers.has_due_message_timer(now) {
@@ -213,19 +234,36 @@ impl Machine {
 
     fn handle_input(&mut self, input: Input) {
         // A new send frees nothing. Nor does a tick, which would otherwise repeat a long review without end.
-        if !matches!(input, Input::Tick | Input::Command { command: Command::Send(_), .. }) {
+        if !matches!(
+            input,
+            Input::Tick
+                | Input::Command {
+                    command: Command::Send(_),
+                    ..
+                }
+        ) {
             self.admission.recheck();
         }
         match input {
-            Input::Connect { connection, identity, client_id, peer } => {
-                self.clients.connect(connection, identity, client_id, peer, self.context.wall());
+            Input::Connect {
+                connection,
+                identity,
+                client_id,
+                peer,
+            } => {
+                self.clients
+                    .connect(connection, identity, client_id, peer, self.context.wall());
                 if let Some(account) = self.clients.account(connection) {
                     self.charge_recovered_durables(account);
                     self.transactions.charge_recovered(account);
                 }
                 self.advise_connection(connection, true);
             }
-            Input::Command { connection, request_id: request, command } => {
+            Input::Command {
+                connection,
+                request_id: request,
+                command,
+            } => {
                 let mark = self.writes.mark();
                 match self.handle_command(connection, request, command) {
                     Ok(Reply::Now(confirmation)) => self.confirm(request, Ok(confirmation)),
@@ -235,7 +273,10 @@ impl Machine {
                 }
             }
             Input::Disconnected { connection } => {
-                self.close_connection(connection, &Cause::failure("the consumer's connection was lost"));
+                self.close_connection(
+                    connection,
+                    &Cause::failure("the consumer's connection was lost"),
+                );
             }
             Input::Stored { batch, outcome } => self.on_stored(batch, &outcome),
             Input::Loaded { messages } => {
@@ -246,10 +287,18 @@ impl Machine {
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
-            Input::StoreReserve { bytes } => self.store_account.set_terms(bytes.map(Terms::for_store)),
-            Input::Admin { request_id, request } => self.handle_admin_request(request_id, request),
+            Input::StoreReserve { bytes } => {
+                self.store_account.set_terms(bytes.map(Terms::for_store))
+            }
+            Input::Admin {
+                request_id,
+                request,
+            } => self.handle_admin_request(request_id, request),
             Input::SetPrefetch { queue, prefetch } => self.set_default_prefetch(&queue, prefetch),
-            Input::DeleteDestination { request_id, destination } => {
+            Input::DeleteDestination {
+                request_id,
+                destination,
+            } => {
                 self.handle_admin_deletion(request_id, &destination);
             }
             Input::StartCleanup => self.schedule_cleanup(),
@@ -267,43 +316,69 @@ impl Machine {
         let store_id = self.clients.store_id(connection)?;
         reserved_names::check_command(&command)?;
         match command {
-            Command::Send(send) => return self.send(connection, request, send).map(|()| Reply::Deferred),
+            Command::Send(send) => {
+                return self
+                    .send(connection, request, send)
+                    .map(|()| Reply::Deferred);
+            }
             Command::Acknowledge(ack) => {
-                let is_transacted = self.acknowledge(connection, request, &ack).inspect_err(|error| {
-                    self.fail_active_transaction(connection, ack.transaction.as_ref(), error);
-                })?;
+                let is_transacted =
+                    self.acknowledge(connection, request, &ack)
+                        .inspect_err(|error| {
+                            self.fail_active_transaction(
+                                connection,
+                                ack.transaction.as_ref(),
+                                error,
+                            );
+                        })?;
                 if is_transacted {
                     // Only the commit has to wait for the store.
                     return Ok(Reply::Now(Confirmation::Done));
                 }
             }
-            Command::MarkDelivered { subscription, number, .. } => {
+            Command::MarkDelivered {
+                subscription,
+                number,
+                ..
+            } => {
                 self.mark_delivered((connection, subscription), number)?;
             }
-            Command::GrantCredit { subscription, credit } => {
+            Command::GrantCredit {
+                subscription,
+                credit,
+            } => {
                 self.grant_credit((connection, subscription), credit)?;
             }
-            Command::SetPrefetch { subscription, prefetch, extension } => {
+            Command::SetPrefetch {
+                subscription,
+                prefetch,
+                extension,
+            } => {
                 let key = (connection, subscription);
-                self.clients.try_consumer(key)?.set_window(prefetch, extension);
+                self.clients
+                    .try_consumer(key)?
+                    .set_window(prefetch, extension);
                 self.schedule_consumer(key);
                 self.clients.confirm_after_dispatch(key, request);
                 return Ok(Reply::Deferred);
             }
             Command::Drain { subscription } => {
                 self.clients.begin_drain((connection, subscription))?;
-                self.clients.confirm_after_dispatch((connection, subscription), request);
+                self.clients
+                    .confirm_after_dispatch((connection, subscription), request);
                 return Ok(Reply::Deferred);
             }
             Command::Begin { transaction } => {
                 let charge = self.clients.charge(connection, Resource::Sessions, 0)?;
                 let store_id = store_id.clone();
                 let tally = self.clients.transaction_tally(connection);
-                self.transactions.begin(connection, store_id, transaction, charge, tally)?;
+                self.transactions
+                    .begin(connection, store_id, transaction, charge, tally)?;
             }
             Command::End { transaction } => self.transactions.end(connection, &transaction)?,
             Command::Prepare { transaction } => {
-                self.transactions.request_prepare(connection, &transaction, request)?;
+                self.transactions
+                    .request_prepare(connection, &transaction, request)?;
                 self.advance_transaction(&transaction_key(connection, &transaction));
                 return Ok(Reply::Deferred);
             }
@@ -311,8 +386,12 @@ impl Machine {
                 if self.transactions.confirm_heuristic(&transaction, true)? => {}
             Command::Rollback { transaction, .. }
                 if self.transactions.confirm_heuristic(&transaction, false)? => {}
-            Command::Commit { transaction, one_phase } => {
-                self.transactions.request_commit(connection, &transaction, one_phase, request)?;
+            Command::Commit {
+                transaction,
+                one_phase,
+            } => {
+                self.transactions
+                    .request_commit(connection, &transaction, one_phase, request)?;
                 self.advance_transaction(&transaction_key(connection, &transaction));
                 return Ok(Reply::Deferred);
             }
@@ -320,24 +399,37 @@ impl Machine {
                 self.request_rollback(connection, &transaction, cause.as_ref())?;
             }
             Command::Recover => {
-                let branches = self.transactions.in_doubt().into_iter().map(|branch| branch.xid);
+                let branches = self
+                    .transactions
+                    .in_doubt()
+                    .into_iter()
+                    .map(|branch| branch.xid);
                 return Ok(Reply::Now(Confirmation::Recovered(branches.collect())));
             }
             Command::Forget { transaction } => self.transactions.forget(&transaction)?,
             // The client implements the acknowledge mode.
-            Command::OpenSession { session, mode: _ } => self.clients.open_session(connection, session)?,
+            Command::OpenSession { session, mode: _ } => {
+                self.clients.open_session(connection, session)?
+            }
             Command::CloseSession { session } => {
                 self.clients.check_session(connection, session)?;
-                let cause = Cause::failure("the session was closed before the message was acknowledged");
+                let cause =
+                    Cause::failure("the session was closed before the message was acknowledged");
                 self.close_session(connection, session, &cause);
             }
-            Command::OpenProducer { producer, session, identity: _, destination } => {
+            Command::OpenProducer {
+                producer,
+                session,
+                identity: _,
+                destination,
+            } => {
                 self.open_producer((connection, producer), session, destination.as_ref())?;
                 self.advise_producer((connection, producer), session, destination);
             }
             Command::CloseProducer { producer } => {
                 self.clients.close_producer((connection, producer))?;
-                self.advisories.close(EndpointKey::Producer((connection, producer)));
+                self.advisories
+                    .close(EndpointKey::Producer((connection, producer)));
             }
             Command::OpenSubscription(subscribe) => {
                 advisories::check_subscription(&subscribe)?;
@@ -345,7 +437,10 @@ impl Machine {
                 self.advise_consumer(connection, &subscribe);
                 return Ok(Reply::Deferred);
             }
-            Command::CloseSubscription { subscription, last_delivered: last_delivered_number } => {
+            Command::CloseSubscription {
+                subscription,
+                last_delivered: last_delivered_number,
+            } => {
                 self.close_consumer((connection, subscription), last_delivered_number)?;
             }
             Command::Unsubscribe { name, is_shared } => {
@@ -357,16 +452,25 @@ impl Machine {
                 self.unsubscribe(&name)?;
             }
             Command::ListSubscriptions => {
-                return Ok(Reply::Now(Confirmation::Subscriptions(self.list_subscriptions(connection))));
+                return Ok(Reply::Now(Confirmation::Subscriptions(
+                    self.list_subscriptions(connection),
+                )));
             }
-            Command::Browse { subscription, session, destination, selector } => {
+            Command::Browse {
+                subscription,
+                session,
+                destination,
+                selector,
+            } => {
                 self.open_browser((connection, subscription), session, &destination, selector)?;
             }
             Command::CreateTemporary { destination } => {
                 self.create_temporary(connection, &destination)?;
                 return Ok(Reply::Now(Confirmation::Created(destination)));
             }
-            Command::DeleteTemporary { destination } => self.delete_temporary(connection, &destination)?,
+            Command::DeleteTemporary { destination } => {
+                self.delete_temporary(connection, &destination)?
+            }
             Command::DeleteDestination { destination } => self.delete_destination(&destination)?,
             Command::WatchEvents => {
                 self.context
@@ -374,9 +478,12 @@ impl Machine {
                     .notifications
                     .extend(self.destinations.temporaries().watch(connection));
             }
-            Command::Acceptor(command) => return self.handle_acceptor_command(connection, request, command),
+            Command::Acceptor(command) => {
+                return self.handle_acceptor_command(connection, request, command);
+            }
             Command::Close => {
-                let cause = Cause::failure("the connection was closed before the message was acknowledged");
+                let cause =
+                    Cause::failure("the connection was closed before the message was acknowledged");
                 self.close_connection(connection, &cause);
             }
             _ => return Err(not_found("handler for", "this command")),
@@ -391,19 +498,35 @@ impl Machine {
         command: AcceptorCommand,
     ) -> Result<Reply, ProviderError> {
         match command {
-            AcceptorCommand::AbortSubscription { subscription, last_delivered, cause } => {
+            AcceptorCommand::AbortSubscription {
+                subscription,
+                last_delivered,
+                cause,
+            } => {
                 let key = (connection, subscription);
-                self.clients.try_consumer(key)?.mark_delivered_through(last_delivered);
+                self.clients
+                    .try_consumer(key)?
+                    .mark_delivered_through(last_delivered);
                 self.attempts.mark_dirty(key);
                 self.abort_consumer(key, &cause);
             }
-            AcceptorCommand::Requeue { subscription, number, failure } => {
+            AcceptorCommand::Requeue {
+                subscription,
+                number,
+                failure,
+            } => {
                 self.requeue_delivery((connection, subscription), number, failure.as_ref())?;
             }
-            AcceptorCommand::MarkWritten { subscription, number } => {
+            AcceptorCommand::MarkWritten {
+                subscription,
+                number,
+            } => {
                 self.mark_written((connection, subscription), number);
             }
-            AcceptorCommand::SetRollbackOnly { transaction, reason } => {
+            AcceptorCommand::SetRollbackOnly {
+                transaction,
+                reason,
+            } => {
                 self.fail_active_transaction(connection, Some(&transaction), reason.as_str());
             }
             AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, &*access),
@@ -412,7 +535,8 @@ impl Machine {
             }
             // The runtime keeps track of client ids.
             AcceptorCommand::ReleaseClientId => {
-                let cause = Cause::failure("the connection was lost before the transaction was committed");
+                let cause =
+                    Cause::failure("the connection was lost before the transaction was committed");
                 self.release_departed_client(connection, &cause);
             }
         }
@@ -422,29 +546,47 @@ impl Machine {
     /// Handles a completed store batch by running the follow-up actions (`OnStored`) that were waiting for
     /// it.
     fn on_stored(&mut self, batch: BatchId, outcome: &Result<(), StoreError>) {
-        let Some(waiters) = self.writes.complete(batch) else { return };
+        let Some(waiters) = self.writes.complete(batch) else {
+            return;
+        };
         let error = outcome.as_ref().err().map(store_failure);
         // If a full store rejects a move or copy, the request does not fail. A dead letter is retried later,
         // and an admin request counts the message as rejected.
         let is_tolerated = matches!(outcome, Err(StoreError::Full { .. }))
             && matches!(
                 waiters.continuations[..],
-                [OnStored::DeadLetter { .. } | OnStored::AdminTransfer { .. } | OnStored::Import { .. }]
+                [OnStored::DeadLetter { .. }
+                    | OnStored::AdminTransfer { .. }
+                    | OnStored::Import { .. }]
             );
         for continuation in waiters.continuations {
             match continuation {
-                OnStored::Send { routed, message, id, request } => {
+                OnStored::Send {
+                    routed,
+                    message,
+                    id,
+                    request,
+                } => {
                     self.on_send_stored(routed, &message, &id, request, outcome);
                 }
                 OnStored::DeadLetter { routed, source } => match outcome {
                     Ok(()) => self.complete_transfer(routed, source),
                     Err(_) => self.defer_dead_letter(routed, source),
                 },
-                OnStored::AdminTransfer { request, routed, source, audience } => match outcome {
+                OnStored::AdminTransfer {
+                    request,
+                    routed,
+                    source,
+                    audience,
+                } => match outcome {
                     Ok(()) => self.complete_admin_transfer(request, routed, source, audience),
                     Err(_) => self.revert_admin_transfer(request, routed, source),
                 },
-                OnStored::Import { request, routed, duplicate_key } => {
+                OnStored::Import {
+                    request,
+                    routed,
+                    duplicate_key,
+                } => {
                     if let Some(key) = duplicate_key {
                         self.resolve_duplicate_id(*key, outcome.is_ok());
                     }
@@ -455,23 +597,32 @@ impl Machine {
                 }
                 OnStored::Firing(firing) => self.on_firing_stored(*firing, outcome.is_ok()),
                 OnStored::DuplicateId(key) => self.resolve_duplicate_id(key, outcome.is_ok()),
-                OnStored::TransactedSend { transaction, stored } if outcome.is_ok() => {
+                OnStored::TransactedSend {
+                    transaction,
+                    stored,
+                } if outcome.is_ok() => {
                     if self.pager.is_enabled() {
                         self.transactions.on_send_stored(transaction, stored);
                     }
                 }
-                OnStored::TransactedSend { transaction, .. } | OnStored::TransactedAck { transaction } => {
+                OnStored::TransactedSend { transaction, .. }
+                | OnStored::TransactedAck { transaction } => {
                     if let Err(error) = outcome {
                         self.fail_unstored_transaction(&transaction, error);
                     }
                 }
-                OnStored::Subscribe { consumer, queue, request } => {
+                OnStored::Subscribe {
+                    consumer,
+                    queue,
+                    request,
+                } => {
                     self.on_subscription_stored(consumer, queue, request, error.clone());
                 }
                 // Like a full journal, a failed write loses only delivery counts and delays.
                 OnStored::LateStates => self.late_states.set_writing(false),
                 OnStored::Rename(swap) => {
-                    self.durables.end_rename(&swap, outcome.is_ok(), &mut self.destinations);
+                    self.durables
+                        .end_rename(&swap, outcome.is_ok(), &mut self.destinations);
                     if outcome.is_ok() {
                         self.charge_new_owner(swap.new_name());
                     }
@@ -480,7 +631,11 @@ impl Machine {
                 OnStored::Enqueued(request) => self.confirm(request, Ok(Confirmation::Done)),
                 OnStored::Mailbox(write) => self.on_mailbox_stored(*write, outcome.is_ok()),
                 OnStored::Replay(write) => self.on_replay_stored(*write, outcome.is_ok()),
-                OnStored::QueueSetting { queue, setting, value } => {
+                OnStored::QueueSetting {
+                    queue,
+                    setting,
+                    value,
+                } => {
                     if outcome.is_ok() {
                         self.apply_queue_setting(queue, setting, value.as_deref());
                     }
@@ -489,7 +644,11 @@ impl Machine {
                 OnStored::ConsumerOpened { consumer, request } => {
                     self.clients.confirm_after_dispatch(consumer, request);
                 }
-                OnStored::Decision { transaction, decision, request } => {
+                OnStored::Decision {
+                    transaction,
+                    decision,
+                    request,
+                } => {
                     self.on_decision_stored(&transaction, decision, request, outcome);
                 }
             }

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_broker_store::{StoreError, StoreOperation, SubscriptionName};
-use corriere_core::provider::{Cause, Event, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
+use corriere_core::provider::{
+    Cause, Event, ListedSubscription, ProviderError, Subscribe, SubscriptionKind,
+};
 use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Selector, SessionId, dead_letter};
 
@@ -55,7 +57,9 @@ impl Machine {
         }
         self.check_search_cost(destination)?;
         let matched = self.destinations.matching_queues(destination);
-        let matches = matched.len().max(usize::from(self.destinations.find(destination).is_some()));
+        let matches = matched
+            .len()
+            .max(usize::from(self.destinations.find(destination).is_some()));
         let charge = self.charge_consumer(connection, subscribe, matches)?;
         let queues = match durable_name {
             Some(name) => {
@@ -63,10 +67,13 @@ impl Machine {
                 let name = self.durables.stored_name(&name).clone();
                 BTreeSet::from([self.activate_durable(key, request, subscribe, name)?])
             }
-            None if destination.is_topic() => BTreeSet::from([self.join_non_durable(connection, subscribe)?]),
+            None if destination.is_topic() => {
+                BTreeSet::from([self.join_non_durable(connection, subscribe)?])
+            }
             None => &self.destinations.bind_consumer(key, destination) | &matched,
         };
-        self.clients.add_consumer(Consumer::new(key, subscribe, charge))?;
+        self.clients
+            .add_consumer(Consumer::new(key, subscribe, charge))?;
         for queue in queues {
             self.attach(key, queue);
             self.hand_over_retries(queue);
@@ -74,7 +81,10 @@ impl Machine {
         self.inherit_delays(key, destination);
         if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
-                self.writes.on_complete(OnStored::ConsumerOpened { consumer: key, request });
+                self.writes.on_complete(OnStored::ConsumerOpened {
+                    consumer: key,
+                    request,
+                });
             } else {
                 self.clients.confirm_after_dispatch(key, request);
             }
@@ -92,7 +102,8 @@ impl Machine {
             self.context.schedule_queue(queue);
         }
         if let Some(consumer) = self.clients.consumer(key) {
-            self.destinations.remember_selector(queue, consumer.selector());
+            self.destinations
+                .remember_selector(queue, consumer.selector());
         }
     }
 
@@ -106,8 +117,13 @@ impl Machine {
         if let Some(name) = subscribe.kind.name()
             && let Some((queue, selector)) = self.destinations.find_shared(name)
         {
-            if *queue.destination() != subscribe.destination || selector != subscribe.selector.as_ref() {
-                return Err(in_use(&SubscriptionName::shared(name), CONFLICTING_CONSUMER.to_owned()));
+            if *queue.destination() != subscribe.destination
+                || selector != subscribe.selector.as_ref()
+            {
+                return Err(in_use(
+                    &SubscriptionName::shared(name),
+                    CONFLICTING_CONSUMER.to_owned(),
+                ));
             }
             return Ok(queue.key());
         }
@@ -123,8 +139,12 @@ impl Machine {
     }
 
     pub(super) fn set_default_prefetch(&mut self, destination: &Destination, prefetch: u32) {
-        let Some(Target::Queue(key)) = self.destinations.find(destination) else { return };
-        let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
+        let Some(Target::Queue(key)) = self.destinations.find(destination) else {
+            return;
+        };
+        let Some(queue) = self.destinations.queue_mut(key).expected() else {
+            return;
+        };
         queue.set_default_prefetch(prefetch);
         for consumer in queue.dispatcher().consumers().collect::<Vec<_>>() {
             self.apply_default_prefetch(consumer);
@@ -136,7 +156,9 @@ impl Machine {
         if let Some(consumer) = self.clients.consumer_mut(key).expected()
             && let Some(prefetch) = match self.destinations.find_queue(consumer.destination()) {
                 Some(queue) => queue.policy().prefetch,
-                None => Policy::resolve(self.destinations.config(), consumer.destination()).prefetch,
+                None => {
+                    Policy::resolve(self.destinations.config(), consumer.destination()).prefetch
+                }
             }
             && let Some(event) = consumer.apply_default_prefetch(prefetch)
         {
@@ -155,7 +177,10 @@ impl Machine {
     ) -> Result<QueueKey, ProviderError> {
         let (topic, no_local) = (&subscribe.destination, subscribe.no_local);
         if !topic.is_topic() || topic.is_temporary() {
-            return Err(invalid_destination(topic, "a durable subscription requires a non-temporary topic"));
+            return Err(invalid_destination(
+                topic,
+                "a durable subscription requires a non-temporary topic",
+            ));
         }
         if !name.is_shared() {
             self.check_inactive(&name)?;
@@ -182,8 +207,12 @@ impl Machine {
                 durable.queue
             }
             None => {
-                self.check_inactive(&name)
-                    .map_err(|_| in_use(self.durables.public_name(&name), CONFLICTING_CONSUMER.to_owned()))?;
+                self.check_inactive(&name).map_err(|_| {
+                    in_use(
+                        self.durables.public_name(&name),
+                        CONFLICTING_CONSUMER.to_owned(),
+                    )
+                })?;
                 self.check_settled(&name)?;
                 self.check_subscription_cost(subscribe)?;
                 self.check_user_selectors(consumer.0, subscribe)?;
@@ -200,13 +229,21 @@ impl Machine {
                 if let Some(charge) = charge {
                     self.destinations.set_charge(Target::Queue(queue), charge);
                 }
-                let stored = OnStored::Subscribe { consumer, queue, request };
+                let stored = OnStored::Subscribe {
+                    consumer,
+                    queue,
+                    request,
+                };
                 if self.durables.was_rescued(&name) {
                     // The store would otherwise keep the messages.
-                    self.writes.begin_batch(Some(StoreOperation::RemoveSubscription(name.clone())), stored);
+                    self.writes.begin_batch(
+                        Some(StoreOperation::RemoveSubscription(name.clone())),
+                        stored,
+                    );
                     self.writes.extend_last(creation_of(&name, subscribe));
                 } else {
-                    self.writes.begin_batch(Some(creation_of(&name, subscribe)), stored);
+                    self.writes
+                        .begin_batch(Some(creation_of(&name, subscribe)), stored);
                 }
                 self.replay_retained(queue, subscribe, initial);
                 queue
@@ -225,7 +262,9 @@ impl Machine {
         name: &SubscriptionName,
         subscribe: &Subscribe,
     ) -> Result<(), ProviderError> {
-        let Some(queue) = self.durables.get(name).expected().map(|it| it.queue) else { return Ok(()) };
+        let Some(queue) = self.durables.get(name).expected().map(|it| it.queue) else {
+            return Ok(());
+        };
         if self.destinations.name(Target::Queue(queue)) != Some(&subscribe.destination) {
             return Ok(());
         }
@@ -233,7 +272,12 @@ impl Machine {
             self.check_subscription_cost(subscribe)?;
             self.check_user_selectors(connection, subscribe)?;
         }
-        self.durables.adopt(name, subscribe.no_local, subscribe.selector.clone(), &mut self.destinations);
+        self.durables.adopt(
+            name,
+            subscribe.no_local,
+            subscribe.selector.clone(),
+            &mut self.destinations,
+        );
         self.writes.push(creation_of(name, subscribe));
         Ok(())
     }
@@ -248,7 +292,11 @@ impl Machine {
         error: Option<ProviderError>,
     ) {
         // The subscription may have been deleted during the write.
-        let name = self.destinations.queue(queue).and_then(Queue::durable_name).cloned();
+        let name = self
+            .destinations
+            .queue(queue)
+            .and_then(Queue::durable_name)
+            .cloned();
         let Some(error) = error else {
             if let Some(name) = name {
                 for replaced in self.durables.mark_stored(&name, queue) {
@@ -257,8 +305,15 @@ impl Machine {
             }
             return self.clients.confirm_after_dispatch(consumer, request);
         };
-        if self.clients.consumer(consumer).is_some_and(|consumer| consumer.receives_from(queue)) {
-            self.abort_consumer(consumer, &Cause::failure("the durable subscription could not be stored"));
+        if self
+            .clients
+            .consumer(consumer)
+            .is_some_and(|consumer| consumer.receives_from(queue))
+        {
+            self.abort_consumer(
+                consumer,
+                &Cause::failure("the durable subscription could not be stored"),
+            );
         }
         if let Some(name) = name {
             if let Some(restored) = self.durables.revert(&name, queue, &mut self.destinations) {
@@ -273,7 +328,9 @@ impl Machine {
     pub(super) fn unsubscribe(&mut self, public: &SubscriptionName) -> Result<(), ProviderError> {
         self.check_not_being_renamed(public)?;
         let name = self.durables.stored_name(public).clone();
-        self.durables.get(&name).ok_or_else(|| self.durables.not_found(&name))?;
+        self.durables
+            .get(&name)
+            .ok_or_else(|| self.durables.not_found(&name))?;
         self.check_inactive(&name)?;
         self.check_settled(&name)?;
         self.remove_subscription(name);
@@ -286,22 +343,37 @@ impl Machine {
         let own = self.clients.client_id(requester);
         let mut listed = Vec::new();
         for queue in self.destinations.all_queues() {
-            let (client_id, name) = match queue.durable_name().map(|it| self.durables.public_name(it)) {
-                Some(it) if Some(&it.client_id) == own => (None, Arc::clone(&it.name)),
-                Some(it) => (Some(Arc::clone(&it.client_id)), Arc::clone(&it.name)),
-                None if self.destinations.config().virtual_topic(queue.destination()).is_some() => {
-                    (None, Arc::default())
-                }
-                None => continue,
-            };
+            let (client_id, name) =
+                match queue.durable_name().map(|it| self.durables.public_name(it)) {
+                    Some(it) if Some(&it.client_id) == own => (None, Arc::clone(&it.name)),
+                    Some(it) => (Some(Arc::clone(&it.client_id)), Arc::clone(&it.name)),
+                    None if self
+                        .destinations
+                        .config()
+                        .virtual_topic(queue.destination())
+                        .is_some() =>
+                    {
+                        (None, Arc::default())
+                    }
+                    None => continue,
+                };
             let Some(filters) = self.mailboxes.filters(queue.destination()) else {
-                listed.push(ListedSubscription { client_id, name, destination: queue.destination().clone() });
+                listed.push(ListedSubscription {
+                    client_id,
+                    name,
+                    destination: queue.destination().clone(),
+                });
                 continue;
             };
             for filter in filters {
                 if let Some(name) = filter.durable_name() {
-                    let (client_id, destination) = (client_id.clone(), filter.settings.topic.clone());
-                    listed.push(ListedSubscription { client_id, name, destination });
+                    let (client_id, destination) =
+                        (client_id.clone(), filter.settings.topic.clone());
+                    listed.push(ListedSubscription {
+                        client_id,
+                        name,
+                        destination,
+                    });
                 }
             }
         }
@@ -309,7 +381,8 @@ impl Machine {
     }
 
     pub(super) fn check_inactive(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
-        let Some(&(connection, _)) = self.durables.get(name).and_then(|it| it.consumers.first()) else {
+        let Some(&(connection, _)) = self.durables.get(name).and_then(|it| it.consumers.first())
+        else {
             return Ok(());
         };
         Err(in_use(
@@ -321,8 +394,12 @@ impl Machine {
     /// Fails if the durable subscription has unacknowledged messages. The subscription must not be deleted in
     /// that state, because a session or transaction could still return those messages to it.
     fn check_settled(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
-        let Some(durable) = self.durables.get(name) else { return Ok(()) };
-        let Some(queue) = self.destinations.queue(durable.queue).expected() else { return Ok(()) };
+        let Some(durable) = self.durables.get(name) else {
+            return Ok(());
+        };
+        let Some(queue) = self.destinations.queue(durable.queue).expected() else {
+            return Ok(());
+        };
         if queue.stats().in_flight == 0 {
             return Ok(());
         }
@@ -332,14 +409,21 @@ impl Machine {
         };
         Err(in_use(
             self.durables.public_name(name),
-            format!("{holder}, which has not settled {} of its messages", queue.stats().in_flight),
+            format!(
+                "{holder}, which has not settled {} of its messages",
+                queue.stats().in_flight
+            ),
         ))
     }
 
     /// Attaches the wildcard consumers that match a new queue, and charges those for which its creator has not paid.
     fn attach_wildcard_consumers(&mut self, queue: QueueKey, name: &Destination) {
         let consumers = self.destinations.bound_consumers(name);
-        let sponsored = match self.destinations.queue(queue).and_then(|it| it.usage().charge()) {
+        let sponsored = match self
+            .destinations
+            .queue(queue)
+            .and_then(|it| it.usage().charge())
+        {
             Some(charge) => self.sponsored(charge.account(), consumers.clone()),
             None => BTreeSet::new(),
         };
@@ -349,7 +433,10 @@ impl Machine {
             {
                 // A consumer that stayed open without the new queue would miss messages unnoticed.
                 let cause = Cause::failure(error.to_string());
-                let event = Event::SubscriptionEnded { subscription: key.1, error };
+                let event = Event::SubscriptionEnded {
+                    subscription: key.1,
+                    error,
+                };
                 self.context.effects().notifications.push((key.0, event));
                 self.abort_consumer(key, &cause);
             } else {
@@ -366,10 +453,15 @@ impl Machine {
     pub(super) fn bind_new_queues(&mut self) -> bool {
         let mut is_storing = false;
         while let Some(key) = self.destinations.pop_new_queue() {
-            let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
+            let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else {
+                continue;
+            };
             self.attach_wildcard_consumers(key, &queue);
             if self.destinations.config().virtual_topic(&queue).is_some() {
-                let selection = self.destinations.stored_selection(&queue).unwrap_or_default();
+                let selection = self
+                    .destinations
+                    .stored_selection(&queue)
+                    .unwrap_or_default();
                 self.put_queue_setting(key, QueueSetting::Virtual, &selection);
                 self.writes.on_complete(OnStored::VirtualQueue(queue));
                 is_storing = true;
@@ -378,9 +470,15 @@ impl Machine {
         is_storing
     }
 
-    pub(super) fn on_virtual_queue_stored(&mut self, queue: Destination, outcome: &Result<(), StoreError>) {
+    pub(super) fn on_virtual_queue_stored(
+        &mut self,
+        queue: Destination,
+        outcome: &Result<(), StoreError>,
+    ) {
         if let Err(error) = outcome {
-            let text = format!("the queue will not survive a restart until it has stored a message: {error}");
+            let text = format!(
+                "the queue will not survive a restart until it has stored a message: {error}"
+            );
             self.warn(queue, None, text);
         }
     }
@@ -395,16 +493,23 @@ impl Machine {
         self.clients.check_unused(key)?;
         check_physical(destination, "browsed")?;
         if destination.is_topic() {
-            return Err(invalid_destination(destination, "only queues can be browsed"));
+            return Err(invalid_destination(
+                destination,
+                "only queues can be browsed",
+            ));
         }
         if destination.is_temporary() {
             self.owned_temporary(key.0, destination)?;
             self.check_temporary_browsers(destination)?;
         }
-        let charge =
-            self.clients.charge(key.0, Resource::Consumers, footprint::of_selector(selector.as_ref()))?;
+        let charge = self.clients.charge(
+            key.0,
+            Resource::Consumers,
+            footprint::of_selector(selector.as_ref()),
+        )?;
         let queue = self.destinations.find_queue(destination);
-        self.clients.add_browser(key, Browser::new(key.1, session, queue, selector, charge))?;
+        self.clients
+            .add_browser(key, Browser::new(key.1, session, queue, selector, charge))?;
         match queue {
             Some(_) => self.poll_browser(key),
             None => self.context.effects().browse_ends.push(key),
@@ -414,9 +519,17 @@ impl Machine {
 }
 
 fn check_subscribable(
-    Subscribe { destination, kind, no_local, .. }: &Subscribe,
+    Subscribe {
+        destination,
+        kind,
+        no_local,
+        ..
+    }: &Subscribe,
 ) -> Result<(), ProviderError> {
-    let reason = if destination.members().any(|member| member.kind() != destination.kind()) {
+    let reason = if destination
+        .members()
+        .any(|member| member.kind() != destination.kind())
+    {
         "one consumer cannot receive from both queues and topics"
     } else if kind.is_shared() && (!destination.is_topic() || destination.is_temporary()) {
         "a shared subscription requires a non-temporary topic"
@@ -430,7 +543,11 @@ fn check_subscribable(
 
 pub(super) fn in_use(name: &SubscriptionName, holder: String) -> ProviderError {
     let (name, client_id) = (name.name.to_string(), name.client_id.to_string());
-    ProviderError::SubscriptionInUse { name, client_id, holder }
+    ProviderError::SubscriptionInUse {
+        name,
+        client_id,
+        holder,
+    }
 }
 
 fn creation_of(name: &SubscriptionName, subscribe: &Subscribe) -> StoreOperation {
@@ -438,7 +555,10 @@ fn creation_of(name: &SubscriptionName, subscribe: &Subscribe) -> StoreOperation
         subscription: name.clone(),
         topic: subscribe.destination.clone(),
         no_local: subscribe.no_local,
-        selector: subscribe.selector.as_ref().map(|selector| selector.as_str().into()),
+        selector: subscribe
+            .selector
+            .as_ref()
+            .map(|selector| selector.as_str().into()),
         shared: name.is_shared(),
     }
 }

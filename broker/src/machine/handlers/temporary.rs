@@ -35,17 +35,30 @@ impl Machine {
             return Err(invalid_destination(destination, reason));
         }
         let prefix = format!("{}:", self.clients.connection_id(owner)?.as_str());
-        if destination.name().strip_prefix(&prefix).is_none_or(str::is_empty) {
-            let reason =
-                format!("a temporary destination's name must start with its connection id, `{prefix}`");
+        if destination
+            .name()
+            .strip_prefix(&prefix)
+            .is_none_or(str::is_empty)
+        {
+            let reason = format!(
+                "a temporary destination's name must start with its connection id, `{prefix}`"
+            );
             return Err(invalid_destination(destination, reason));
         }
         if self.destinations.find(destination).is_some() {
-            return Err(ProviderError::AlreadyExists { resource: destination.to_string() });
+            return Err(ProviderError::AlreadyExists {
+                resource: destination.to_string(),
+            });
         }
-        let charge = self.clients.charge(owner, Resource::TemporaryDestinations, 0)?;
-        self.destinations.create_temporary(destination, owner, charge);
-        self.context.effects().notifications.extend(self.destinations.temporaries().notify(destination));
+        let charge = self
+            .clients
+            .charge(owner, Resource::TemporaryDestinations, 0)?;
+        self.destinations
+            .create_temporary(destination, owner, charge);
+        self.context
+            .effects()
+            .notifications
+            .extend(self.destinations.temporaries().notify(destination));
         Ok(())
     }
 
@@ -58,12 +71,17 @@ impl Machine {
     ) -> Result<(), ProviderError> {
         self.owned_temporary(connection, destination)?;
         let target = self.destinations.find(destination);
-        let queues = target.into_iter().flat_map(|target| self.destinations.queues_of(target));
+        let queues = target
+            .into_iter()
+            .flat_map(|target| self.destinations.queues_of(target));
         let keys = queues.flat_map(|queue| queue.dispatcher().consumers());
         let attached = keys.filter_map(|key| self.clients.consumer(key));
-        let consumers = attached.filter(|it| !it.is_closed() && it.destination() == destination).count();
+        let consumers = attached
+            .filter(|it| !it.is_closed() && it.destination() == destination)
+            .count();
         if consumers > 0 {
-            let reason = format!("it still has consumers ({consumers}); close them before deleting it");
+            let reason =
+                format!("it still has consumers ({consumers}); close them before deleting it");
             return Err(invalid_destination(destination, reason));
         }
         self.remove_temporary(destination);
@@ -80,7 +98,9 @@ impl Machine {
             }
         }
         while let Some(number) = self.admission.oldest_send_to(destination) {
-            if let Some(transaction) = self.cancel_blocked_send(number, missing_temporary(destination)) {
+            if let Some(transaction) =
+                self.cancel_blocked_send(number, missing_temporary(destination))
+            {
                 self.advance_transaction(&transaction);
             }
         }
@@ -108,12 +128,16 @@ impl Machine {
     }
 
     /// Fails if a temporary queue cannot have another browser.
-    pub(super) fn check_temporary_browsers(&self, destination: &Destination) -> Result<(), ProviderError> {
+    pub(super) fn check_temporary_browsers(
+        &self,
+        destination: &Destination,
+    ) -> Result<(), ProviderError> {
         if let Some(Target::Queue(queue)) = self.destinations.find(destination)
             && self.clients.browsers_of(queue).count() >= MAX_READERS
         {
-            let reason =
-                format!("a temporary queue can have at most {MAX_READERS} open browsers; close some");
+            let reason = format!(
+                "a temporary queue can have at most {MAX_READERS} open browsers; close some"
+            );
             return Err(invalid_destination(destination, reason));
         }
         Ok(())
@@ -123,7 +147,8 @@ impl Machine {
     pub(super) fn delete_orphaned_jobs(&mut self, key: QueueKey) {
         if self.reason_in_use(Target::Queue(key)).is_some() {
             // Rounding lets repeated attempts share one timer.
-            let retry = Timestamp((self.context.now().0 + 1).next_multiple_of(DELETION_RETRY_MILLIS));
+            let retry =
+                Timestamp((self.context.now().0 + 1).next_multiple_of(DELETION_RETRY_MILLIS));
             self.timers.insert(retry, Timer::RetryDispatch(key));
         } else if let Some(jobs) = self.destinations.name(Target::Queue(key)).cloned() {
             self.delete_queue(key, DiscardReason::TemporaryDeleted);
@@ -142,8 +167,9 @@ impl Machine {
         let (owner, _) = temporary.ok_or_else(|| missing_temporary(destination))?;
         if owner != connection {
             let owner = self.clients.describe(owner);
-            let reason =
-                format!("it belongs to {owner}; only its owner can consume from, browse or delete it");
+            let reason = format!(
+                "it belongs to {owner}; only its owner can consume from, browse or delete it"
+            );
             return Err(invalid_destination(destination, reason));
         }
         Ok(())

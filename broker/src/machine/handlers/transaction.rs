@@ -28,8 +28,12 @@ impl Machine {
     /// Starts committing or preparing a transaction, if the client has asked to do so. Does nothing yet if
     /// any of the transaction's sends is still blocked by flow control.
     pub(super) fn advance_transaction(&mut self, key: &TransactionKey) {
-        let Some(transaction) = self.transactions.get_mut(key) else { return };
-        let Some((decision, request)) = transaction.pending_decision() else { return };
+        let Some(transaction) = self.transactions.get_mut(key) else {
+            return;
+        };
+        let Some((decision, request)) = transaction.pending_decision() else {
+            return;
+        };
         if let Some(reason) = transaction.failure() {
             return self.reject_decision(key, request, &reason);
         }
@@ -39,10 +43,17 @@ impl Machine {
         if let Some(operation) = transaction.begin_storing(decision) {
             self.mark_in_doubt(key, decision);
             self.writes.push(operation);
-            for fact in self.duplicate_ids.facts_of(key, decision == Decision::Prepare, self.context.wall()) {
+            for fact in
+                self.duplicate_ids
+                    .facts_of(key, decision == Decision::Prepare, self.context.wall())
+            {
                 self.writes.extend_last(fact);
             }
-            self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
+            self.writes.on_complete(OnStored::Decision {
+                transaction: key.clone(),
+                decision,
+                request,
+            });
         } else if decision == Decision::Prepare && transaction.is_empty() {
             if let Some(transaction) = self.transactions.remove(key).expected() {
                 self.notify_participants(key, transaction.participants(), true);
@@ -55,11 +66,16 @@ impl Machine {
 
     /// Marks the messages of a transaction whose commit or prepare is about to be written.
     fn mark_in_doubt(&mut self, key: &TransactionKey, decision: Decision) {
-        let Some(transaction) = self.transactions.get(key).expected() else { return };
+        let Some(transaction) = self.transactions.get(key).expected() else {
+            return;
+        };
         self.dedup.mark_in_doubt(transaction.sends().stored_ids());
         if decision == Decision::Prepare {
             for &TransactedAck { at, delivery } in &transaction.work().acks {
-                if let Some(consumer) = delivery.and_then(|(key, _)| self.clients.consumer(key)).expected() {
+                if let Some(consumer) = delivery
+                    .and_then(|(key, _)| self.clients.consumer(key))
+                    .expected()
+                {
                     self.attempts.clear(consumer, at);
                 }
             }
@@ -78,7 +94,9 @@ impl Machine {
     }
 
     fn set_rollback_only(&mut self, key: &TransactionKey, reason: &RollbackReason) {
-        let Some(transaction) = self.transactions.get_mut(key) else { return };
+        let Some(transaction) = self.transactions.get_mut(key) else {
+            return;
+        };
         transaction.set_rollback_only(reason);
         for number in transaction.take_blocked_sends() {
             self.cancel_blocked_send(number, rolled_back(key, reason));
@@ -108,7 +126,9 @@ impl Machine {
         request: RequestId,
         outcome: &Result<(), StoreError>,
     ) {
-        let Some(transaction) = self.transactions.get_mut(key).expected() else { return };
+        let Some(transaction) = self.transactions.get_mut(key).expected() else {
+            return;
+        };
         if let (Decision::CommitPrepared(order), Err(error)) = (decision, outcome) {
             // A prepared transaction must remain committable, so the coordinator can retry.
             transaction.set_prepared(order);
@@ -116,7 +136,10 @@ impl Machine {
             _ = self.transactions.forget(&key.1);
             return self.confirm(request, Err(store_failure(error)));
         }
-        match transaction.failure().or_else(|| outcome.as_ref().err().map(rollback_reason)) {
+        match transaction
+            .failure()
+            .or_else(|| outcome.as_ref().err().map(rollback_reason))
+        {
             Some(reason) => self.reject_decision(key, request, &reason),
             None => self.apply_decision(key, decision, request),
         }
@@ -124,17 +147,23 @@ impl Machine {
 
     fn apply_decision(&mut self, key: &TransactionKey, decision: Decision, request: RequestId) {
         if decision == Decision::Prepare {
-            self.transactions.mark_prepared(key, Some(self.context.wall()));
+            self.transactions
+                .mark_prepared(key, Some(self.context.wall()));
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
-        let Some(transaction) = self.transactions.remove(key).expected() else { return };
+        let Some(transaction) = self.transactions.remove(key).expected() else {
+            return;
+        };
         self.notify_participants(key, transaction.participants(), true);
         let (work, write_count) = (transaction.into_work(), self.retained.write_count());
         for id in self.duplicate_ids.take_keys_of(key) {
             self.resolve_duplicate_id(id, true);
         }
         let consumer_of = |ack: &TransactedAck| ack.delivery.map(|(consumer, _)| consumer);
-        for run in work.acks.chunk_by(|ack, next| consumer_of(ack) == consumer_of(next)) {
+        for run in work
+            .acks
+            .chunk_by(|ack, next| consumer_of(ack) == consumer_of(next))
+        {
             self.commit_acks(consumer_of(&run[0]), run);
         }
         for send in work.sends.into_vec() {
@@ -144,7 +173,13 @@ impl Machine {
     }
 
     fn commit_send(&mut self, send: UncommittedSend, origin: Option<ConnectionKey>) {
-        let UncommittedSend { routed, id, is_bound, is_unretained, .. } = send;
+        let UncommittedSend {
+            routed,
+            id,
+            is_bound,
+            is_unretained,
+            ..
+        } = send;
         if let Some(id) = id {
             self.dedup.clear_in_doubt(&id);
             self.dedup.record_stored(&id);
@@ -167,7 +202,9 @@ impl Machine {
             }
         }
         let Some(key) = consumer else { return };
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
         for (_, number) in acks.iter().filter_map(|ack| ack.delivery) {
             consumer.settle(number);
         }
@@ -179,8 +216,17 @@ impl Machine {
     fn enqueue_bound(&mut self, routed: RoutedMessage) {
         self.report_if_unmatched(&routed);
         for (queue, copy) in routed.copies {
-            if self.destinations.queue(queue).is_some_and(|queue| !queue.is_closed()) {
-                self.enqueue_charged(queue, copy, EnqueueReason::Sent, routed.store_charge.as_ref());
+            if self
+                .destinations
+                .queue(queue)
+                .is_some_and(|queue| !queue.is_closed())
+            {
+                self.enqueue_charged(
+                    queue,
+                    copy,
+                    EnqueueReason::Sent,
+                    routed.store_charge.as_ref(),
+                );
                 continue;
             }
             if let Some(topic) = self.destinations.name(routed.target).cloned() {
@@ -194,7 +240,12 @@ impl Machine {
         self.cache.release(routed.message);
     }
 
-    fn reject_decision(&mut self, key: &TransactionKey, request: RequestId, reason: &RollbackReason) {
+    fn reject_decision(
+        &mut self,
+        key: &TransactionKey,
+        request: RequestId,
+        reason: &RollbackReason,
+    ) {
         self.roll_back(key, None, reason);
         self.confirm(request, Err(rolled_back(key, reason)));
     }
@@ -211,16 +262,27 @@ impl Machine {
     }
 
     /// Applies an operator's decision about an in-doubt XA branch.
-    pub(super) fn resolve_branch(&mut self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
+    pub(super) fn resolve_branch(
+        &mut self,
+        xid: &Xid,
+        resolution: Resolution,
+    ) -> Result<(), ProviderError> {
         let key = (NO_CONNECTION, TransactionId::Xa(xid.clone()));
         match resolution {
             Resolution::Commit => {
-                self.transactions.record_heuristic(xid, BranchState::HeuristicCommit)?;
-                self.transactions.request_commit(NO_CONNECTION, &key.1, false, RequestId::ONE_WAY)?;
+                self.transactions
+                    .record_heuristic(xid, BranchState::HeuristicCommit)?;
+                self.transactions.request_commit(
+                    NO_CONNECTION,
+                    &key.1,
+                    false,
+                    RequestId::ONE_WAY,
+                )?;
                 self.advance_transaction(&key);
             }
             Resolution::Rollback => {
-                self.transactions.record_heuristic(xid, BranchState::HeuristicRollback)?;
+                self.transactions
+                    .record_heuristic(xid, BranchState::HeuristicRollback)?;
                 self.abort_transaction(
                     &key,
                     Some(&Cause::failure("an operator rolled back the transaction")),
@@ -257,15 +319,31 @@ impl Machine {
         is_committed: bool,
     ) {
         if let TransactionId::Xa(xid) = &key.1 {
-            let notify = |connection| (connection, Event::BranchCompleted { xid: xid.clone(), is_committed });
-            self.context.effects().notifications.extend(participants.into_iter().map(notify));
+            let notify = |connection| {
+                (
+                    connection,
+                    Event::BranchCompleted {
+                        xid: xid.clone(),
+                        is_committed,
+                    },
+                )
+            };
+            self.context
+                .effects()
+                .notifications
+                .extend(participants.into_iter().map(notify));
         }
     }
 
     /// Rolls back a transaction and fails any commit or prepare request that is still waiting.
     pub(super) fn abort_transaction(&mut self, key: &TransactionKey, cause: Option<&Cause>) {
-        let reason = &RollbackReason::from(cause.map_or("requested by the client", |cause| &cause.text));
-        if let Some((_, request)) = self.transactions.get_mut(key).and_then(|it| it.pending_decision()) {
+        let reason =
+            &RollbackReason::from(cause.map_or("requested by the client", |cause| &cause.text));
+        if let Some((_, request)) = self
+            .transactions
+            .get_mut(key)
+            .and_then(|it| it.pending_decision())
+        {
             self.confirm(request, Err(rolled_back(key, reason)));
         }
         self.roll_back(key, cause, reason);
@@ -274,7 +352,9 @@ impl Machine {
     /// Rolls back a transaction. Any of its sends that are still blocked fail with an error that includes `reason`. If
     /// the rollback dead-letters a message, `cause` is recorded as that message's failure cause.
     fn roll_back(&mut self, key: &TransactionKey, cause: Option<&Cause>, reason: &RollbackReason) {
-        let Some(mut transaction) = self.transactions.remove(key).expected() else { return };
+        let Some(mut transaction) = self.transactions.remove(key).expected() else {
+            return;
+        };
         for number in transaction.take_blocked_sends() {
             self.cancel_blocked_send(number, rolled_back(key, reason));
         }
@@ -296,9 +376,9 @@ impl Machine {
             self.report_rolled_back(send.routed.target);
             self.cache.release_routed(send.routed);
         }
-        let cause = cause
-            .cloned()
-            .unwrap_or_else(|| Cause::failed_commit("the transaction was rolled back", reason.is_full));
+        let cause = cause.cloned().unwrap_or_else(|| {
+            Cause::failed_commit("the transaction was rolled back", reason.is_full)
+        });
         // Sort so that messages reach the dead-letter queue in their original order.
         work.acks.sort_by_key(|ack| ack.at);
         for ack in work.acks {
@@ -310,11 +390,15 @@ impl Machine {
     /// becomes an unacknowledged delivery of that consumer again. Otherwise the message is requeued.
     fn undo_ack(&mut self, TransactedAck { at, delivery }: TransactedAck, cause: &Cause) {
         let Some((key, number)) = delivery else {
-            let Some(queue) = self.destinations.queue(at.queue) else { return };
+            let Some(queue) = self.destinations.queue(at.queue) else {
+                return;
+            };
             let policy = Arc::clone(&queue.policy().redelivery);
             return self.requeue_failed(at, &Failure::without_delay(cause, &policy), None);
         };
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else {
+            return;
+        };
         consumer.leave_transaction(number);
         if !consumer.is_closed() {
             // Record the delivery attempt again, because preparing the transaction cleared it from the store.
@@ -344,9 +428,15 @@ impl Machine {
     /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
     /// any, to stop waiting for the send. Returns that transaction, unless it has given up the send.
     pub(super) fn unblock(&mut self, blocked: &BlockedSend) -> Option<TransactionKey> {
-        self.timers.remove(blocked.request.deadline, Timer::SendTimeout(blocked.request.number));
+        self.timers.remove(
+            blocked.request.deadline,
+            Timer::SendTimeout(blocked.request.number),
+        );
         let key = blocked.transaction()?;
-        self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number).then_some(key)
+        self.transactions
+            .get_mut(&key)?
+            .remove_blocked_send(blocked.request.number)
+            .then_some(key)
     }
 }
 

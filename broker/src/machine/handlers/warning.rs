@@ -16,7 +16,10 @@ impl Machine {
     /// the limit.
     pub(super) fn describe_limit(&self, limit: Limit) -> String {
         let text = match limit {
-            Limit::BrokerMemory => format!("`broker.memory_limit` is reached ({} bytes)", self.cache.limit()),
+            Limit::BrokerMemory => format!(
+                "`broker.memory_limit` is reached ({} bytes)",
+                self.cache.limit()
+            ),
             Limit::DestinationMemory(bytes) => {
                 format!("the policy's `memory_limit` is reached ({bytes} bytes)")
             }
@@ -38,26 +41,39 @@ impl Machine {
     }
 
     pub(super) fn warn_full(&mut self, destination: &Destination, limit: Limit, action: &str) {
-        if self.warnings.is_due(destination, WarningKind::Full, self.context.now()) {
+        if self
+            .warnings
+            .is_due(destination, WarningKind::Full, self.context.now())
+        {
             let cause = match limit {
                 Limit::BrokerMemory => self.cache.largest_users(1).next().map(|(target, _)| target),
                 _ => self.destinations.find(destination),
             };
             self.advise_full(destination, &self.describe_limit(limit));
-            self.warn(public_name(destination), cause, format!("{action}: {}", self.describe_limit(limit)));
+            self.warn(
+                public_name(destination),
+                cause,
+                format!("{action}: {}", self.describe_limit(limit)),
+            );
         }
     }
 
     pub(super) fn warn_store_full(&mut self, destination: &Destination) {
         if let Some(reason) = self.admission.store_full_reason()
-            && self.warnings.is_due(destination, WarningKind::Full, self.context.now())
+            && self
+                .warnings
+                .is_due(destination, WarningKind::Full, self.context.now())
         {
             let text = format!(
                 "producer blocked: {reason}; if the store is full, free disk space or raise \
                  `broker.store.store_limit`"
             );
             self.advise_full(destination, "the store is full");
-            self.warn(public_name(destination), self.destinations.find(destination), text);
+            self.warn(
+                public_name(destination),
+                self.destinations.find(destination),
+                text,
+            );
         }
     }
 
@@ -69,10 +85,16 @@ impl Machine {
         text: impl FnOnce(&Self) -> String,
     ) {
         if let Some(queue) = self.destinations.queue(key)
-            && self.warnings.is_due(queue.destination(), kind, self.context.now())
+            && self
+                .warnings
+                .is_due(queue.destination(), kind, self.context.now())
         {
             // A spill can start with a message that a healthy subscriber has not acknowledged yet.
-            let cause = if kind == WarningKind::Spill { queue.target() } else { Target::Queue(key) };
+            let cause = if kind == WarningKind::Spill {
+                queue.target()
+            } else {
+                Target::Queue(key)
+            };
             self.warn(queue.destination().clone(), Some(cause), text(self));
         }
     }
@@ -88,16 +110,29 @@ impl Machine {
         } else {
             "none".to_owned()
         };
-        self.context.effects().flow_warnings.push(FlowWarning { destination, consumer, text });
+        self.context.effects().flow_warnings.push(FlowWarning {
+            destination,
+            consumer,
+            text,
+        });
     }
 
     fn describe_slowest_consumer(&self, queue: &Queue) -> String {
         let unacked = |key: &_| self.clients.consumer(*key).map(Consumer::unacked_count);
         let slowest = queue.dispatcher().consumers().max_by_key(unacked);
-        let consumer = match (queue.durable_name().map(|it| self.durables.public_name(it)), slowest) {
-            (Some(name), _) => format!("durable subscription `{}` of client `{}`", name.name, name.client_id),
+        let consumer = match (
+            queue.durable_name().map(|it| self.durables.public_name(it)),
+            slowest,
+        ) {
+            (Some(name), _) => format!(
+                "durable subscription `{}` of client `{}`",
+                name.name, name.client_id
+            ),
             (None, Some((connection, id))) => {
-                let client = self.clients.client_id(connection).map(|id| format!(" (client `{id}`)"));
+                let client = self
+                    .clients
+                    .client_id(connection)
+                    .map(|id| format!(" (client `{id}`)"));
                 format!(
                     "consumer {id} of {}{}",
                     self.clients.describe(connection),
@@ -106,6 +141,10 @@ impl Machine {
             }
             (None, None) => "no consumer".to_owned(),
         };
-        format!("{consumer} on {}, {} messages pending", queue.destination(), queue.backlog().len())
+        format!(
+            "{consumer} on {}, {} messages pending",
+            queue.destination(),
+            queue.backlog().len()
+        )
     }
 }

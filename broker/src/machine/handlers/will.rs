@@ -37,7 +37,11 @@ impl Machine {
         message: &Message,
         delay: Duration,
     ) -> Result<Will, ProviderError> {
-        let destination = message.headers().destination.as_ref().ok_or_else(no_destination)?;
+        let destination = message
+            .headers()
+            .destination
+            .as_ref()
+            .ok_or_else(no_destination)?;
         check_sendable(destination)?;
         reserved_names::check(destination)?;
         self.check_send_cost(message)?;
@@ -67,7 +71,12 @@ impl Machine {
         mailbox: &Destination,
         will: &mut Will,
     ) -> Result<(), ProviderError> {
-        let topic_bytes = will.message.headers().destination.as_ref().map_or(0, |it| it.name().len());
+        let topic_bytes = will
+            .message
+            .headers()
+            .destination
+            .as_ref()
+            .map_or(0, |it| it.name().len());
         let size = will.message.size() + topic_bytes;
         let (bytes, is_small) = (size as u64 * FACT_SPACE_FACTOR, size <= SMALL_WILL_BYTES);
         // Wills have a share of their own, or those of connected devices would block their user's sends.
@@ -78,8 +87,9 @@ impl Machine {
             room = DRAINING_WILL_BYTES.saturating_sub(self.store_account.used(&payer));
         }
         if bytes > room || (!is_small && self.admission.store_full_reason().is_some()) {
-            let reason =
-                format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
+            let reason = format!(
+                "the store has no room for a will of {size} bytes (`broker.store.store_limit`)"
+            );
             return Err(ProviderError::QuotaExceeded { reason });
         }
         if self.store_account.share().is_some() {
@@ -89,7 +99,9 @@ impl Machine {
     }
 
     pub(super) fn publish_will(&mut self, number: u64, mut message: Message) {
-        let Some(target) = message.headers().destination.clone().expected() else { return };
+        let Some(target) = message.headers().destination.clone().expected() else {
+            return;
+        };
         self.context.budget().charge(4 * COPY_COST);
         if let Some(guard) = &self.destinations.config().schedule_guard
             && job::owner(&message).is_some_and(|owner| !guard.permits(owner, &target))
@@ -100,8 +112,12 @@ impl Machine {
         let owner = job::owner(&message).map(str::to_owned);
         job::set_owner(&mut message, None);
         let message = Arc::new(message);
-        let demand =
-            Demand::internal(target.clone(), Arc::clone(&message), owner.as_deref(), Origin::Producer);
+        let demand = Demand::internal(
+            target.clone(),
+            Arc::clone(&message),
+            owner.as_deref(),
+            Origin::Producer,
+        );
         let ticket = match self.admit_internal(&demand) {
             Ok(ticket) => ticket,
             Err(limit) => {

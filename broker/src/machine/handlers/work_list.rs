@@ -22,7 +22,9 @@ impl Machine {
     /// Returns whether the consumer has a pending redelivery, or `None` if it no longer exists.
     pub(super) fn sync_dispatcher(&mut self, key: ConsumerKey) -> Option<bool> {
         let consumer = self.clients.consumer_mut(key)?;
-        consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
+        consumer.sync_dispatchers(&mut self.destinations, |queue| {
+            self.context.schedule_queue(queue)
+        });
         if consumer.can_serve_waiting() {
             self.context.schedule_turn(key);
         }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use corriere_broker_store::{StoreOperation, SubscriptionName};
 use corriere_core::advisory::is_advisory_topic;
 use corriere_core::provider::{
-    Ack, AckKind, Credit, Cursor, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
-    SubscriptionKind, SubscriptionOptions,
+    Ack, AckKind, Credit, Cursor, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError,
+    Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId};
 
@@ -55,30 +55,50 @@ impl MailboxStep<'_> {
     ) -> Result<Option<Prerequisite>, ProviderError> {
         match command {
             MailboxCommand::Open(open) => self.plan_open(connection, open).map(Some),
-            MailboxCommand::Bind { filter, consumer, .. } => {
+            MailboxCommand::Bind {
+                filter, consumer, ..
+            } => {
                 let (attachment, mailbox) = self.attached(connection)?;
                 check_filter_topic(&filter.topic)?;
                 self.destinations.check_declared(&filter.topic)?;
                 if mailbox.filter(&key_of(filter)).is_none() {
                     mailbox.check_room_for_filter(self.clients.account(connection), filter)?;
-                    self.mailboxes.shapes.check_room(&self.clients.user(connection), &filter.topic)?;
+                    self.mailboxes
+                        .shapes
+                        .check_room(&self.clients.user(connection), &filter.topic)?;
                 }
                 let (Some(shared), Some(consumer)) =
                     (self.shared_name(connection, mailbox, filter), *consumer)
                 else {
                     return Ok(None);
                 };
-                let (topic, kind) = (filter.topic.clone(), SubscriptionKind::SharedDurable(shared));
-                Ok(Some(Prerequisite::JoinGroup(subscription(attachment.session, consumer, topic, kind))))
+                let (topic, kind) = (
+                    filter.topic.clone(),
+                    SubscriptionKind::SharedDurable(shared),
+                );
+                Ok(Some(Prerequisite::JoinGroup(subscription(
+                    attachment.session,
+                    consumer,
+                    topic,
+                    kind,
+                ))))
             }
             MailboxCommand::Put { acknowledges, .. } => {
                 let (Attachment { subscription, .. }, mailbox) = self.attached(connection)?;
                 if !mailbox.is_durable {
                     return Err(not_found("durable mailbox", "of the client"));
                 }
-                let Some(delivery) = *acknowledges else { return Ok(None) };
+                let Some(delivery) = *acknowledges else {
+                    return Ok(None);
+                };
                 let kind = AckKind::Individual;
-                let ack = Ack { subscription, first: delivery, last: delivery, kind, transaction: None };
+                let ack = Ack {
+                    subscription,
+                    first: delivery,
+                    last: delivery,
+                    kind,
+                    transaction: None,
+                };
                 Ok(Some(Prerequisite::Acknowledge(ack)))
             }
             MailboxCommand::Unbind { .. } | MailboxCommand::Leave { .. } => Ok(None),
@@ -96,10 +116,16 @@ impl MailboxStep<'_> {
     ) -> Result<Applied, ProviderError> {
         match command {
             MailboxCommand::Open(open) => return self.open(connection, request, &open, will),
-            MailboxCommand::Bind { filter, replays_retained, .. } => {
+            MailboxCommand::Bind {
+                filter,
+                replays_retained,
+                ..
+            } => {
                 return self.bind_filter(connection, filter, replays_retained);
             }
-            MailboxCommand::Unbind { topic, group } => self.unbind_filter(connection, &(topic, group))?,
+            MailboxCommand::Unbind { topic, group } => {
+                self.unbind_filter(connection, &(topic, group))?
+            }
             MailboxCommand::Put { key, value, .. } => {
                 let number = self.attached(connection)?.0.mailbox;
                 self.put_state(number, key, value, mark);
@@ -125,7 +151,9 @@ impl MailboxStep<'_> {
             if open.resumes
                 && let Some(queue) = self.destinations.queue(durable.queue).expected()
                 && let Some(mailbox) = self.mailboxes.find(queue.destination())
-                && mailbox.expires_at().is_none_or(|due| due > self.context.now())
+                && mailbox
+                    .expires_at()
+                    .is_none_or(|due| due > self.context.now())
             {
                 resumed = number_of(&mailbox.topic);
             } else {
@@ -134,10 +162,24 @@ impl MailboxStep<'_> {
         }
         let number = resumed.unwrap_or_else(|| self.mailboxes.next_number());
         let is_durable = resumed.is_some() || !open.expiry.is_zero();
-        let topic = topic_of(number).expected().ok_or(ProviderError::ConnectionLost)?;
-        let kind = if is_durable { SubscriptionKind::Durable(name.name) } else { SubscriptionKind::Unnamed };
-        let subscribe = subscription(open.session, (open.subscription, open.prefetch), topic, kind);
-        Ok(Prerequisite::Open { replaced, subscribe })
+        let topic = topic_of(number)
+            .expected()
+            .ok_or(ProviderError::ConnectionLost)?;
+        let kind = if is_durable {
+            SubscriptionKind::Durable(name.name)
+        } else {
+            SubscriptionKind::Unnamed
+        };
+        let subscribe = subscription(
+            open.session,
+            (open.subscription, open.prefetch),
+            topic,
+            kind,
+        );
+        Ok(Prerequisite::Open {
+            replaced,
+            subscribe,
+        })
     }
 
     fn open(
@@ -150,17 +192,28 @@ impl MailboxStep<'_> {
         let queue = self.queue_of_consumer((connection, open.subscription));
         let queue = queue.expected().ok_or(ProviderError::ConnectionLost)?;
         let (queue, topic) = (queue.key(), queue.destination().clone());
-        let number = number_of(&topic).expected().ok_or(ProviderError::ConnectionLost)?;
+        let number = number_of(&topic)
+            .expected()
+            .ok_or(ProviderError::ConnectionLost)?;
         let is_new = self.mailboxes.get(number).is_none();
         let is_durable = !is_new || !open.expiry.is_zero();
         if is_new {
-            self.mailboxes.insert(number, Mailbox::new(topic, queue, is_durable));
+            self.mailboxes
+                .insert(number, Mailbox::new(topic, queue, is_durable));
         }
 
-        let mailbox = self.mailboxes.get_mut(number).expected().ok_or(ProviderError::ConnectionLost)?;
-        let charge = self.clients.account(connection).map(|it| it.charge_unchecked(mailbox.resource(), 0));
+        let mailbox = self
+            .mailboxes
+            .get_mut(number)
+            .expected()
+            .ok_or(ProviderError::ConnectionLost)?;
+        let charge = self
+            .clients
+            .account(connection)
+            .map(|it| it.charge_unchecked(mailbox.resource(), 0));
         if let Some(due) = mailbox.expires_at() {
-            self.timers.remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
+            self.timers
+                .remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
         }
         (mailbox.connection, mailbox.offline_since) = (Some(connection), None);
         mailbox.expiry_millis = milliseconds(open.expiry);
@@ -172,9 +225,15 @@ impl MailboxStep<'_> {
         }
         let (session, subscription) = (open.session, open.subscription);
         let will = will.map(|will| self.add_will(number, will));
-        self.mailboxes
-            .attachments
-            .insert(connection, Attachment { mailbox: number, session, subscription, will });
+        self.mailboxes.attachments.insert(
+            connection,
+            Attachment {
+                mailbox: number,
+                session,
+                subscription,
+                will,
+            },
+        );
         if is_durable {
             self.destinations.set_durable_offline(queue, false);
             self.store_lifetime(number);
@@ -184,14 +243,20 @@ impl MailboxStep<'_> {
         }
         // The previous connection's writes complete before the lifetime fact, so the state is then up to date.
         self.writes
-            .on_complete(OnStored::Mailbox(Box::new(MailboxWrite::Resumed { mailbox: number, request })));
+            .on_complete(OnStored::Mailbox(Box::new(MailboxWrite::Resumed {
+                mailbox: number,
+                request,
+            })));
         Ok(Applied::Resumed(queue))
     }
 
     fn attached(&self, connection: ConnectionKey) -> Result<(Attachment, &Mailbox), ProviderError> {
         let missing = || not_found("mailbox", "of the client");
         let attachment = self.mailboxes.attachment(connection).ok_or_else(missing)?;
-        Ok((attachment, self.mailboxes.get(attachment.mailbox).ok_or_else(missing)?))
+        Ok((
+            attachment,
+            self.mailboxes.get(attachment.mailbox).ok_or_else(missing)?,
+        ))
     }
 
     fn bind_filter(
@@ -202,8 +267,10 @@ impl MailboxStep<'_> {
     ) -> Result<Applied, ProviderError> {
         let (attachment, mailbox) = self.attached(connection)?;
         let existing = mailbox.filter(&key_of(&settings));
-        let (existing_id, is_unchanged) =
-            (existing.map(|it| it.id), existing.is_some_and(|it| it.settings == settings));
+        let (existing_id, is_unchanged) = (
+            existing.map(|it| it.id),
+            existing.is_some_and(|it| it.settings == settings),
+        );
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         let shared = self.shared_name(connection, mailbox, &settings);
         let user = if let Some(existing) = existing {
@@ -214,12 +281,18 @@ impl MailboxStep<'_> {
             Some(user)
         };
         let id = existing_id.unwrap_or_else(|| self.mailboxes.next_number());
-        let filter = Filter { id, settings, shared, user };
+        let filter = Filter {
+            id,
+            settings,
+            shared,
+            user,
+        };
         match &filter.shared {
             Some(shared) if existing_id.is_none() => self.mailboxes.join_group(shared),
             Some(_) => {}
             None => {
-                self.destinations.bind_mailbox(&filter.settings.topic, &topic);
+                self.destinations
+                    .bind_mailbox(&filter.settings.topic, &topic);
                 self.advise_filter(connection, attachment.session, &filter, is_durable);
             }
         }
@@ -228,8 +301,10 @@ impl MailboxStep<'_> {
             replay_fact = self.begin_replay(attachment.mailbox, &filter);
         }
         if is_durable && (!is_unchanged || replay_fact.is_some()) {
-            self.writes
-                .push(FactKey::Mailbox(attachment.mailbox, MailboxPart::Filter(id)).put(filter.to_fields()));
+            self.writes.push(
+                FactKey::Mailbox(attachment.mailbox, MailboxPart::Filter(id))
+                    .put(filter.to_fields()),
+            );
             if let Some(fact) = replay_fact {
                 self.writes.extend_last(fact);
             }
@@ -251,13 +326,18 @@ impl MailboxStep<'_> {
         if mailbox.is_durable {
             replay.fact = Some(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)));
             // A replay needs no fact if it can finish at once without any room in the store.
-            let trial = self.retained.continue_replay(&replay, self.context.limits().replay_topics);
+            let trial = self
+                .retained
+                .continue_replay(&replay, self.context.limits().replay_topics);
             self.context.budget().charge(trial.cost);
             if trial.rest.is_none() && trial.store_bytes == 0 && !had_fact {
                 replay.fact = None;
             }
         }
-        let fact = replay.fact.as_ref().map(|fact| fact.put(replay.to_fields()));
+        let fact = replay
+            .fact
+            .as_ref()
+            .map(|fact| fact.put(replay.to_fields()));
         self.replays.insert(key, replay);
         fact
     }
@@ -273,11 +353,21 @@ impl MailboxStep<'_> {
         if let Some(existing) = mailbox.filter(&key_of(filter)) {
             return existing.shared.clone();
         }
-        let name = format!("{GROUP_MARKER}{}/{}", filter.group.as_ref()?, filter.topic.name());
-        Some(match self.clients.peer(connection).and_then(|peer| peer.verified_user.as_ref()) {
-            Some(user) => format!("{user}/{name}").into(),
-            None => name.into(),
-        })
+        let name = format!(
+            "{GROUP_MARKER}{}/{}",
+            filter.group.as_ref()?,
+            filter.topic.name()
+        );
+        Some(
+            match self
+                .clients
+                .peer(connection)
+                .and_then(|peer| peer.verified_user.as_ref())
+            {
+                Some(user) => format!("{user}/{name}").into(),
+                None => name.into(),
+            },
+        )
     }
 
     /// Reports a filter as a consumer, so that bridges forward its messages.
@@ -288,10 +378,16 @@ impl MailboxStep<'_> {
         filter: &Filter,
         is_durable: bool,
     ) {
-        let Ok(id) = self.clients.connection_id(connection) else { return };
+        let Ok(id) = self.clients.connection_id(connection) else {
+            return;
+        };
         let endpoint = Endpoint {
             client_id: self.clients.client_id(connection).cloned(),
-            subscription_name: if is_durable { filter.durable_name() } else { None },
+            subscription_name: if is_durable {
+                filter.durable_name()
+            } else {
+                None
+            },
             ..Endpoint::new(id.clone(), session, filter.settings.topic.clone())
         };
         let key = EndpointKey::Consumer((connection, filter.consumer_id()));
@@ -299,19 +395,29 @@ impl MailboxStep<'_> {
         self.advisories.open(key, endpoint);
     }
 
-    fn unbind_filter(&mut self, connection: ConnectionKey, key: &FilterKey) -> Result<(), ProviderError> {
+    fn unbind_filter(
+        &mut self,
+        connection: ConnectionKey,
+        key: &FilterKey,
+    ) -> Result<(), ProviderError> {
         let number = self.attached(connection)?.0.mailbox;
-        let Some(mailbox) = self.mailboxes.get_mut(number).expected() else { return Ok(()) };
-        let Some(filter) = mailbox.remove_filter(key) else { return Ok(()) };
+        let Some(mailbox) = self.mailboxes.get_mut(number).expected() else {
+            return Ok(());
+        };
+        let Some(filter) = mailbox.remove_filter(key) else {
+            return Ok(());
+        };
         let has_replay_fact = self.replays.cancel((mailbox.queue, filter.id));
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         let shedding = mailbox.shedding();
         self.set_shedding(queue, shedding);
         self.release_filter(&filter, &topic, queue, Some(connection));
         if is_durable {
-            self.writes.push(FactKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
+            self.writes
+                .push(FactKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
             if has_replay_fact {
-                self.writes.extend_last(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
+                self.writes
+                    .extend_last(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
         }
         Ok(())
@@ -329,7 +435,12 @@ impl MailboxStep<'_> {
         } else {
             self.writes.extend_last(operation);
         }
-        self.writes.on_complete(OnStored::Mailbox(Box::new(MailboxWrite::State { mailbox, key, value })));
+        self.writes
+            .on_complete(OnStored::Mailbox(Box::new(MailboxWrite::State {
+                mailbox,
+                key,
+                value,
+            })));
     }
 
     fn prepare_to_leave(
@@ -364,7 +475,10 @@ fn check_filter_topic(topic: &Destination) -> Result<(), ProviderError> {
         ));
     }
     if is_advisory_topic(topic) {
-        return Err(invalid_destination(topic, "a filter cannot receive advisories"));
+        return Err(invalid_destination(
+            topic,
+            "a filter cannot receive advisories",
+        ));
     }
     Ok(())
 }
@@ -379,7 +493,10 @@ fn subscription(
         subscription,
         session,
         destination,
-        credit: Credit::Window { prefetch, extension: Some(0) },
+        credit: Credit::Window {
+            prefetch,
+            extension: Some(0),
+        },
         is_default_credit: false,
         selector: None,
         is_exclusive: false,

@@ -39,7 +39,10 @@ impl MailboxStep<'_> {
     pub(crate) fn on_timer(&mut self, timer: MailboxTimer) -> Option<MailboxRequest> {
         let queue = match timer {
             MailboxTimer::Will(number) => {
-                return Some(MailboxRequest::PublishWill(number, Box::new(self.due_will(number)?)));
+                return Some(MailboxRequest::PublishWill(
+                    number,
+                    Box::new(self.due_will(number)?),
+                ));
             }
             MailboxTimer::Expiry(number) => {
                 let mailbox = self.mailboxes.get(number)?;
@@ -51,7 +54,9 @@ impl MailboxStep<'_> {
             MailboxTimer::GroupExpiry(queue) => queue,
         };
         self.context.budget().charge(CLOSE_COST);
-        let name = self.durables.public_name(self.destinations.queue(queue)?.durable_name()?);
+        let name = self
+            .durables
+            .public_name(self.destinations.queue(queue)?.durable_name()?);
         if self.mailboxes.members.contains_key(&*name.name) {
             return None;
         }
@@ -60,21 +65,36 @@ impl MailboxStep<'_> {
 
     /// Sets a timer again whose request could not be carried out.
     pub(crate) fn retry(&mut self, timer: MailboxTimer) {
-        let delay = if let MailboxTimer::Will(_) = timer { WILL_RETRY_DELAY } else { DELETION_RETRY_DELAY };
-        self.timers.insert(self.context.now().saturating_add(delay), Timer::Mailbox(timer));
+        let delay = if let MailboxTimer::Will(_) = timer {
+            WILL_RETRY_DELAY
+        } else {
+            DELETION_RETRY_DELAY
+        };
+        self.timers.insert(
+            self.context.now().saturating_add(delay),
+            Timer::Mailbox(timer),
+        );
     }
 
     pub(crate) fn on_stored(&mut self, write: &MailboxWrite, is_stored: bool) {
         match *write {
-            MailboxWrite::State { mailbox, key, ref value } if is_stored => {
+            MailboxWrite::State {
+                mailbox,
+                key,
+                ref value,
+            } if is_stored => {
                 match self.mailboxes.get_mut(mailbox) {
                     Some(mailbox) => mailbox.set_state(key, value.clone()),
                     // The mailbox was deleted before it knew of this fact.
-                    None => self.writes.push(FactKey::Mailbox(mailbox, MailboxPart::State(key)).delete()),
+                    None => self
+                        .writes
+                        .push(FactKey::Mailbox(mailbox, MailboxPart::State(key)).delete()),
                 }
             }
             // Nothing can cancel a will during its write, because its delay is over.
-            MailboxWrite::Will { number, .. } if is_stored => _ = self.mailboxes.wills.remove(&number),
+            MailboxWrite::Will { number, .. } if is_stored => {
+                _ = self.mailboxes.wills.remove(&number)
+            }
             MailboxWrite::Will { number, .. } => self.retry(MailboxTimer::Will(number)),
             MailboxWrite::State { .. } | MailboxWrite::Resumed { .. } => {}
         }
@@ -89,29 +109,37 @@ impl MailboxStep<'_> {
             && let Some(durable) = self.durables.get(name)
         {
             let queue = queue.key();
-            self.destinations.set_durable_offline(queue, durable.consumers.is_empty());
+            self.destinations
+                .set_durable_offline(queue, durable.consumers.is_empty());
             self.set_shedding(queue, Shedding::NonPersistent);
         }
     }
 
     /// Starts the expiry of the mailbox and the delay of the will of a connection whose consumers have been closed.
     pub(crate) fn on_connection_closed(&mut self, connection: ConnectionKey) {
-        let Some(Attachment { mailbox: number, will, .. }) = self.mailboxes.attachments.remove(&connection)
+        let Some(Attachment {
+            mailbox: number,
+            will,
+            ..
+        }) = self.mailboxes.attachments.remove(&connection)
         else {
             return;
         };
         if let Some(mailbox) = self.mailboxes.get_mut(number) {
             (mailbox.connection, mailbox.offline_since) = (None, Some(self.context.now()));
             for filter in mailbox.filters().filter(|filter| filter.shared.is_none()) {
-                self.advisories.close(EndpointKey::Consumer((connection, filter.consumer_id())));
+                self.advisories
+                    .close(EndpointKey::Consumer((connection, filter.consumer_id())));
                 if !filter.settings.collects_offline {
-                    self.destinations.unbind_mailbox(&filter.settings.topic, &mailbox.topic);
+                    self.destinations
+                        .unbind_mailbox(&filter.settings.topic, &mailbox.topic);
                 }
             }
             if mailbox.is_durable
                 && let Some(due) = mailbox.expires_at()
             {
-                self.timers.insert(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
+                self.timers
+                    .insert(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
                 self.store_lifetime(number);
             }
         }
@@ -124,16 +152,22 @@ impl MailboxStep<'_> {
     /// Returns `false` if the queue is not that of a mailbox.
     pub(crate) fn on_queue_deleted(&mut self, key: QueueKey) -> bool {
         let topic = self.destinations.queue(key).map(Queue::destination);
-        let Some(number) = topic.and_then(number_of) else { return false };
-        let Some(mailbox) = self.mailboxes.by_number.remove(&number) else { return true };
+        let Some(number) = topic.and_then(number_of) else {
+            return false;
+        };
+        let Some(mailbox) = self.mailboxes.by_number.remove(&number) else {
+            return true;
+        };
         for filter in mailbox.filters() {
             self.release_filter(filter, &mailbox.topic, key, mailbox.connection);
             if self.replays.cancel((key, filter.id)) {
-                self.writes.push_last(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
+                self.writes
+                    .push_last(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
         }
         if let Some(due) = mailbox.expires_at() {
-            self.timers.remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
+            self.timers
+                .remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
         }
         if let Some(will) = mailbox.will
             && self.is_will_delayed(will)
@@ -143,7 +177,8 @@ impl MailboxStep<'_> {
         if mailbox.is_durable {
             // The subscription must go first, or a crash could leave a mailbox that has lost its filters.
             for part in mailbox.parts() {
-                self.writes.push_last(FactKey::Mailbox(number, part).delete());
+                self.writes
+                    .push_last(FactKey::Mailbox(number, part).delete());
             }
         }
         true
@@ -157,7 +192,10 @@ impl MailboxStep<'_> {
         topic: &Destination,
         queue: QueueKey,
     ) {
-        let has_messages = self.destinations.backlog(queue).is_some_and(|it| it.len() > 0);
+        let has_messages = self
+            .destinations
+            .backlog(queue)
+            .is_some_and(|it| it.len() > 0);
         if let Some(number) = number_of(topic) {
             let mut mailbox = Mailbox::new(topic.clone(), queue, true);
             mailbox.offline_since = Some(self.context.now());
@@ -169,7 +207,10 @@ impl MailboxStep<'_> {
         } else if name.is_shared() && name.name.contains(GROUP_MARKER) {
             // A repair may have lost the filters of the members.
             if !has_messages || !self.durables.awaits_subscriber(name) {
-                self.timers.insert(self.context.now(), Timer::Mailbox(MailboxTimer::GroupExpiry(queue)));
+                self.timers.insert(
+                    self.context.now(),
+                    Timer::Mailbox(MailboxTimer::GroupExpiry(queue)),
+                );
             }
         } else {
             return;
@@ -198,7 +239,10 @@ impl MailboxStep<'_> {
             MailboxPart::Lifetime => {
                 mailbox.recover_lifetime(&value, self.context.moment())?;
                 // A repair may have restored the time at which an earlier connection ended.
-                let name = self.destinations.queue(mailbox.queue).and_then(Queue::durable_name);
+                let name = self
+                    .destinations
+                    .queue(mailbox.queue)
+                    .and_then(Queue::durable_name);
                 if name.is_some_and(|name| self.durables.awaits_subscriber(name)) {
                     mailbox.offline_since = Some(self.context.now());
                 }
@@ -207,7 +251,8 @@ impl MailboxStep<'_> {
                 let filter = Filter::recovered(id, &value)?;
                 let shared = filter.shared.clone();
                 if shared.is_none() && filter.settings.collects_offline {
-                    self.destinations.bind_mailbox(&filter.settings.topic, &mailbox.topic);
+                    self.destinations
+                        .bind_mailbox(&filter.settings.topic, &mailbox.topic);
                 }
                 mailbox.insert_filter(filter);
                 if let Some(shared) = shared {
@@ -228,10 +273,17 @@ impl MailboxStep<'_> {
     pub(crate) fn end_recovery(&mut self) {
         for number in self.mailboxes.numbers() {
             if let Some(due) = self.mailboxes.get(number).and_then(Mailbox::expires_at) {
-                self.timers.insert(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
+                self.timers
+                    .insert(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
             }
         }
-        for will in self.mailboxes.wills.keys().copied().collect::<BTreeSet<_>>() {
+        for will in self
+            .mailboxes
+            .wills
+            .keys()
+            .copied()
+            .collect::<BTreeSet<_>>()
+        {
             self.start_will_delay(will);
         }
     }
@@ -249,17 +301,22 @@ impl MailboxStep<'_> {
         }
         if let Some(shared) = &filter.shared {
             if self.mailboxes.leave_group(shared)
-                && let Some(group) =
-                    self.durables.get(self.durables.stored_name(&SubscriptionName::shared(shared)))
+                && let Some(group) = self
+                    .durables
+                    .get(self.durables.stored_name(&SubscriptionName::shared(shared)))
             {
-                self.timers
-                    .insert(self.context.now(), Timer::Mailbox(MailboxTimer::GroupExpiry(group.queue)));
+                self.timers.insert(
+                    self.context.now(),
+                    Timer::Mailbox(MailboxTimer::GroupExpiry(group.queue)),
+                );
             }
             return;
         }
-        self.destinations.unbind_mailbox(&filter.settings.topic, topic);
+        self.destinations
+            .unbind_mailbox(&filter.settings.topic, topic);
         if let Some(connection) = connection {
-            self.advisories.close(EndpointKey::Consumer((connection, filter.consumer_id())));
+            self.advisories
+                .close(EndpointKey::Consumer((connection, filter.consumer_id())));
         }
         if let Some(stored) = self.destinations.queue(queue).and_then(Queue::durable_name)
             && let Some(name) = filter.durable_name()
@@ -274,7 +331,8 @@ impl MailboxStep<'_> {
     pub(super) fn store_lifetime(&mut self, number: u64) {
         if let Some(mailbox) = self.mailboxes.get(number).expected() {
             let lifetime = mailbox.lifetime(self.context.moment());
-            self.writes.push(FactKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
+            self.writes
+                .push(FactKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
         }
     }
 
@@ -285,6 +343,7 @@ impl MailboxStep<'_> {
     }
 
     pub(super) fn queue_of_consumer(&self, key: ConsumerKey) -> Option<&Queue> {
-        self.destinations.queue(self.clients.consumer(key)?.queues().next()?)
+        self.destinations
+            .queue(self.clients.consumer(key)?.queues().next()?)
     }
 }

@@ -54,7 +54,12 @@ impl Filter {
             collects_offline: fields.bool()?,
             options: fields.u64()?,
         };
-        Ok(Self { id, settings, shared: fields.option(FieldReader::shared_text)?, user: None })
+        Ok(Self {
+            id,
+            settings,
+            shared: fields.option(FieldReader::shared_text)?,
+            user: None,
+        })
     }
 
     /// Returns the id under which advisories report the filter as a consumer. It is above the ids of real consumers.
@@ -115,19 +120,30 @@ impl Mailbox {
     }
 
     pub(super) fn expires_at(&self) -> Option<Timestamp> {
-        self.offline_since?.0.checked_add(self.expiry_millis).map(Timestamp)
+        self.offline_since?
+            .0
+            .checked_add(self.expiry_millis)
+            .map(Timestamp)
     }
 
     pub(super) fn lifetime(&self, now: Moment) -> Fields {
         let since = self.offline_since.map(|since| now.to_wall(since).0);
-        Fields::default().u64(self.expiry_millis).option(since, Fields::u64)
+        Fields::default()
+            .u64(self.expiry_millis)
+            .option(since, Fields::u64)
     }
 
     /// Applies a [`Self::lifetime`]. A connection that was open at a crash has ended `now`.
-    pub(super) fn recover_lifetime(&mut self, value: &[u8], now: Moment) -> Result<(), DecodeError> {
+    pub(super) fn recover_lifetime(
+        &mut self,
+        value: &[u8],
+        now: Moment,
+    ) -> Result<(), DecodeError> {
         let mut fields = FieldReader::new(value);
         self.expiry_millis = fields.u64()?;
-        let since = fields.option(FieldReader::u64)?.map_or(now.wall(), Timestamp);
+        let since = fields
+            .option(FieldReader::u64)?
+            .map_or(now.wall(), Timestamp);
         self.offline_since = Some(now.to_steady(since));
         Ok(())
     }
@@ -135,7 +151,9 @@ impl Mailbox {
     /// Returns the parts that have facts if the mailbox is durable, apart from replays.
     pub(super) fn parts(&self) -> impl Iterator<Item = MailboxPart> {
         let filters = self.filters().map(|filter| MailboxPart::Filter(filter.id));
-        filters.chain(self.state.keys().copied().map(MailboxPart::State)).chain([MailboxPart::Lifetime])
+        filters
+            .chain(self.state.keys().copied().map(MailboxPart::State))
+            .chain([MailboxPart::Lifetime])
     }
 
     pub(super) fn filters(&self) -> impl Iterator<Item = &Filter> {
@@ -165,18 +183,30 @@ impl Mailbox {
 
     /// Applies a stored change of the state. `None` is a deletion.
     pub(super) fn set_state(&mut self, key: u32, value: Option<Bytes>) {
-        let added = value.as_ref().map_or(0, |value| STATE_ENTRY_BYTES + value.len());
+        let added = value
+            .as_ref()
+            .map_or(0, |value| STATE_ENTRY_BYTES + value.len());
         let previous = match value {
             Some(value) => self.state.insert(key, value),
             None => self.state.remove(&key),
         };
-        self.resize(added, previous.map_or(0, |value| STATE_ENTRY_BYTES + value.len()));
+        self.resize(
+            added,
+            previous.map_or(0, |value| STATE_ENTRY_BYTES + value.len()),
+        );
     }
 
     pub(super) fn contents(&self) -> MailboxContents {
         MailboxContents {
-            filters: self.filters().map(|filter| filter.settings.clone()).collect(),
-            state: self.state.iter().map(|(key, value)| (*key, value.clone())).collect(),
+            filters: self
+                .filters()
+                .map(|filter| filter.settings.clone())
+                .collect(),
+            state: self
+                .state
+                .iter()
+                .map(|(key, value)| (*key, value.clone()))
+                .collect(),
         }
     }
 
@@ -187,7 +217,11 @@ impl Mailbox {
 
     /// Returns the quota to which the size of the mailbox counts.
     pub(super) fn resource(&self) -> Resource {
-        if self.is_durable { Resource::DurableSubscriptions } else { Resource::Consumers }
+        if self.is_durable {
+            Resource::DurableSubscriptions
+        } else {
+            Resource::Consumers
+        }
     }
 
     /// Fails if `account` cannot pay for `bytes` more. The subscription itself pays for a small mailbox.
@@ -199,7 +233,10 @@ impl Mailbox {
         }
     }
 
-    pub(super) fn check_room_for_state(&self, account: Option<&Account>) -> Result<(), ProviderError> {
+    pub(super) fn check_room_for_state(
+        &self,
+        account: Option<&Account>,
+    ) -> Result<(), ProviderError> {
         self.check_growth(account, STATE_ENTRY_BYTES)
     }
 
@@ -211,7 +248,9 @@ impl Mailbox {
         let reason = if self.filters.len() >= MAX_FILTERS {
             format!("the session has reached the limit of {MAX_FILTERS} filters")
         } else if self.branching_levels + branching_levels(filter) > MAX_BRANCHING_LEVELS {
-            format!("the session's filters with `+` would exceed {MAX_BRANCHING_LEVELS} levels in total")
+            format!(
+                "the session's filters with `+` would exceed {MAX_BRANCHING_LEVELS} levels in total"
+            )
         } else {
             return self.check_growth(account, footprint::of_filter(filter));
         };
@@ -219,7 +258,11 @@ impl Mailbox {
     }
 
     pub(super) fn shedding(&self) -> Shedding {
-        if self.reliable_filters > 0 { Shedding::NonPersistent } else { Shedding::All }
+        if self.reliable_filters > 0 {
+            Shedding::NonPersistent
+        } else {
+            Shedding::All
+        }
     }
 
     fn resize(&mut self, added: usize, removed: usize) {
@@ -233,7 +276,11 @@ impl Mailbox {
 /// Returns the number of levels of a filter with a single-level wildcard. Any number of such filters can match one topic.
 fn branching_levels(filter: &MailboxFilter) -> usize {
     let levels = || filter.topic.name().split('.');
-    if levels().any(|level| level == "*") { levels().count() } else { 0 }
+    if levels().any(|level| level == "*") {
+        levels().count()
+    } else {
+        0
+    }
 }
 
 pub(super) fn key_of(filter: &MailboxFilter) -> FilterKey {

@@ -102,14 +102,22 @@ impl Mailboxes {
 
     /// Returns whether resuming the mailbox with the private `topic` can free space: it has messages, or is in a group.
     pub(crate) fn can_drain(&self, topic: &Destination, destinations: &Destinations) -> bool {
-        let Some(mailbox) = self.find(topic) else { return false };
-        destinations.backlog(mailbox.queue).is_some_and(|it| it.len() > 0)
+        let Some(mailbox) = self.find(topic) else {
+            return false;
+        };
+        destinations
+            .backlog(mailbox.queue)
+            .is_some_and(|it| it.len() > 0)
             || mailbox.filters().any(|filter| filter.shared.is_some())
     }
 
     /// Returns who pays for the replays to a subscription of `topic`, and the backlog at which they wait. Returns `None`
     /// for a mailbox that is offline.
-    pub(crate) fn replay_terms(&self, topic: &Destination, clients: &Clients) -> Option<(Arc<str>, u64)> {
+    pub(crate) fn replay_terms(
+        &self,
+        topic: &Destination,
+        clients: &Clients,
+    ) -> Option<(Arc<str>, u64)> {
         match self.find(topic) {
             Some(mailbox) => Some((clients.user(mailbox.connection?), MAX_REPLAY_BACKLOG)),
             None => Some((Arc::default(), u64::MAX)),
@@ -118,7 +126,10 @@ impl Mailboxes {
 
     /// Returns the queues of all mailboxes in ascending order.
     pub(crate) fn queues(&self) -> BTreeSet<QueueKey> {
-        self.by_number.values().map(|mailbox| mailbox.queue).collect()
+        self.by_number
+            .values()
+            .map(|mailbox| mailbox.queue)
+            .collect()
     }
 
     /// Describes up to `limit` filters of the clients whose ids contain `client`.
@@ -129,14 +140,25 @@ impl Mailboxes {
         clients: &Clients,
         durables: &DurableSubscriptions,
     ) -> Vec<FilterStatus> {
-        let offline: LookupMap<_, _> = durables.offline().map(|(name, it)| (it.queue, name)).collect();
+        let offline: LookupMap<_, _> = durables
+            .offline()
+            .map(|(name, it)| (it.queue, name))
+            .collect();
         let mut found = Vec::new();
-        for mailbox in self.numbers().into_iter().filter_map(|number| self.get(number)) {
+        for mailbox in self
+            .numbers()
+            .into_iter()
+            .filter_map(|number| self.get(number))
+        {
             let client_id = match mailbox.connection {
                 Some(connection) => clients.client_id(connection),
-                None => offline.get(&mailbox.queue).map(|name| &durables.public_name(name).client_id),
+                None => offline
+                    .get(&mailbox.queue)
+                    .map(|name| &durables.public_name(name).client_id),
             };
-            let Some(client_id) = client_id.filter(|id| id.contains(client)) else { continue };
+            let Some(client_id) = client_id.filter(|id| id.contains(client)) else {
+                continue;
+            };
             let room = limit - found.len();
             found.extend(mailbox.filters().take(room).map(|filter| FilterStatus {
                 client_id: Arc::clone(client_id),
@@ -213,7 +235,12 @@ fn topic_of(number: u64) -> Option<Destination> {
 
 /// The inverse of [`topic_of`]. Returns `None` for any other destination.
 fn number_of(topic: &Destination) -> Option<u64> {
-    topic.name().strip_prefix(MAILBOX_TOPIC_PREFIX)?.strip_suffix(".>")?.parse().ok()
+    topic
+        .name()
+        .strip_prefix(MAILBOX_TOPIC_PREFIX)?
+        .strip_suffix(".>")?
+        .parse()
+        .ok()
 }
 
 fn milliseconds(duration: Duration) -> u64 {

@@ -32,7 +32,10 @@ impl Mailboxes {
         message: &Message,
         clients: &Clients,
     ) -> Result<(), ProviderError> {
-        match self.state_entry_of(sender, message).and_then(|(number, _)| self.get(number)) {
+        match self
+            .state_entry_of(sender, message)
+            .and_then(|(number, _)| self.get(number))
+        {
             Some(mailbox) => mailbox.check_room_for_state(clients.account(sender)),
             None => Ok(()),
         }
@@ -40,11 +43,20 @@ impl Mailboxes {
 
     /// Returns what must be stored atomically with `message`.
     #[inline]
-    pub(crate) fn side_writes(&self, sender: ConnectionKey, message: &Message) -> SideWrites<OnStored> {
+    pub(crate) fn side_writes(
+        &self,
+        sender: ConnectionKey,
+        message: &Message,
+    ) -> SideWrites<OnStored> {
         let mut side = SideWrites::default();
         if let Some((mailbox, key)) = self.state_entry_of(sender, message) {
-            side.operations.push(FactKey::Mailbox(mailbox, MailboxPart::State(key)).put(Bytes::new()));
-            let write = MailboxWrite::State { mailbox, key, value: Some(Bytes::new()) };
+            side.operations
+                .push(FactKey::Mailbox(mailbox, MailboxPart::State(key)).put(Bytes::new()));
+            let write = MailboxWrite::State {
+                mailbox,
+                key,
+                value: Some(Bytes::new()),
+            };
             side.continuations.push(OnStored::Mailbox(Box::new(write)));
         }
         side
@@ -54,7 +66,9 @@ impl Mailboxes {
     #[inline]
     fn state_entry_of(&self, sender: ConnectionKey, message: &Message) -> Option<(u64, u32)> {
         let number = self.attachment(sender)?.mailbox;
-        let Value::Int(key) = message.properties().get(MAILBOX_STATE_KEY)? else { return None };
+        let Value::Int(key) = message.properties().get(MAILBOX_STATE_KEY)? else {
+            return None;
+        };
         if !message.headers().is_persistent() || !self.get(number)?.is_durable {
             return None;
         }

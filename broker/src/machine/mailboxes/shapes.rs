@@ -25,7 +25,9 @@ pub(super) struct FilterShapes {
 impl FilterShapes {
     /// Fails if `filter` has a new shape for which `user` has no room.
     pub(super) fn check_room(&self, user: &str, filter: &Destination) -> Result<(), ProviderError> {
-        let (Some(shape), Some(shapes)) = (shape_of(filter), self.by_user.get(user)) else { return Ok(()) };
+        let (Some(shape), Some(shapes)) = (shape_of(filter), self.by_user.get(user)) else {
+            return Ok(());
+        };
         if shapes.contains_key(&shape) {
             return Ok(());
         }
@@ -40,15 +42,23 @@ impl FilterShapes {
     }
 
     pub(super) fn add(&mut self, user: &Arc<str>, filter: &Destination) {
-        let Some(shape) = shape_of(filter) else { return };
+        let Some(shape) = shape_of(filter) else {
+            return;
+        };
         let shapes = self.by_user.entry(Arc::clone(user)).or_default();
         *shapes.entry(shape).or_default() += 1;
     }
 
     pub(super) fn remove(&mut self, user: &str, filter: &Destination) {
-        let Some(shape) = shape_of(filter) else { return };
-        let Some(shapes) = self.by_user.get_mut(user).expected() else { return };
-        let Some(count) = shapes.get_mut(&shape).expected() else { return };
+        let Some(shape) = shape_of(filter) else {
+            return;
+        };
+        let Some(shapes) = self.by_user.get_mut(user).expected() else {
+            return;
+        };
+        let Some(count) = shapes.get_mut(&shape).expected() else {
+            return;
+        };
         *count -= 1;
         if *count == 0 {
             shapes.remove(&shape);

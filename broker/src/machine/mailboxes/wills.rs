@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader};
-use corriere_broker_store::{EnqueueReason, StoreOperation, StoredId, decode_message, encode_message};
+use corriere_broker_store::{
+    EnqueueReason, StoreOperation, StoredId, decode_message, encode_message,
+};
 use corriere_core::internal::MessageInternals;
 use corriere_core::message::RETAIN;
 use corriere_core::quota::Charge;
@@ -56,8 +58,12 @@ impl Will {
         let mut message = Vec::new();
         encode_message(&mut message, &self.message)?;
         Some(
-            FactKey::Will(number)
-                .put(Fields::default().u64(self.mailbox).u64(self.delay_millis).bytes(&message)),
+            FactKey::Will(number).put(
+                Fields::default()
+                    .u64(self.mailbox)
+                    .u64(self.delay_millis)
+                    .bytes(&message),
+            ),
         )
     }
 }
@@ -78,7 +84,11 @@ impl MailboxStep<'_> {
         let (mailbox, delay_millis) = (fields.u64()?, fields.u64()?);
         let message = decode_message(&fields.shared_bytes(value)?).ok_or("invalid message")?;
         self.mailboxes.reserve_number(number.max(mailbox));
-        let will = Will { mailbox, delay_millis, ..Will::new(message, Duration::ZERO) };
+        let will = Will {
+            mailbox,
+            delay_millis,
+            ..Will::new(message, Duration::ZERO)
+        };
         self.mailboxes.wills.insert(number, Box::new(will));
         Ok(())
     }
@@ -86,7 +96,9 @@ impl MailboxStep<'_> {
     /// Starts the delay of a will whose connection has ended. The delay ends no later than the will's mailbox.
     pub(super) fn start_will_delay(&mut self, number: u64) {
         let now = self.context.now();
-        let Some(will) = self.mailboxes.will(number).expected() else { return };
+        let Some(will) = self.mailboxes.will(number).expected() else {
+            return;
+        };
         if let Some(charge) = &mut will.charge {
             charge.set(footprint::weight(will.message.size()));
         }
@@ -95,7 +107,11 @@ impl MailboxStep<'_> {
         if let Some(mailbox) = self.mailboxes.get_mut(mailbox)
             && let Some(since) = mailbox.offline_since
         {
-            due = Timestamp(since.0.saturating_add(delay_millis.min(mailbox.expiry_millis)));
+            due = Timestamp(
+                since
+                    .0
+                    .saturating_add(delay_millis.min(mailbox.expiry_millis)),
+            );
             if due > now {
                 mailbox.will = Some(number);
             }
@@ -104,24 +120,31 @@ impl MailboxStep<'_> {
     }
 
     pub(super) fn set_will_due(&mut self, number: u64, due: Timestamp) {
-        let Some(will) = self.mailboxes.will(number).expected() else { return };
+        let Some(will) = self.mailboxes.will(number).expected() else {
+            return;
+        };
         if let Some(earlier) = will.due.replace(due) {
-            self.timers.remove(earlier, Timer::Mailbox(MailboxTimer::Will(number)));
+            self.timers
+                .remove(earlier, Timer::Mailbox(MailboxTimer::Will(number)));
         }
-        self.timers.insert(due, Timer::Mailbox(MailboxTimer::Will(number)));
+        self.timers
+            .insert(due, Timer::Mailbox(MailboxTimer::Will(number)));
     }
 
     /// Returns whether the will exists and is still waiting for its delay.
     pub(super) fn is_will_delayed(&mut self, number: u64) -> bool {
         let now = self.context.now();
-        self.mailboxes.will(number).is_some_and(|will| will.due > Some(now))
+        self.mailboxes
+            .will(number)
+            .is_some_and(|will| will.due > Some(now))
     }
 
     pub(crate) fn cancel_will(&mut self, number: u64) {
         if let Some(will) = self.mailboxes.will(number).expected()
             && let Some(due) = will.due
         {
-            self.timers.remove(due, Timer::Mailbox(MailboxTimer::Will(number)));
+            self.timers
+                .remove(due, Timer::Mailbox(MailboxTimer::Will(number)));
         }
         self.mailboxes.wills.remove(&number);
         self.writes.push(FactKey::Will(number).delete());
@@ -146,11 +169,21 @@ impl MailboxStep<'_> {
     }
 
     /// Stores an admitted will atomically with `side`, and deletes its fact.
-    pub(crate) fn store_will(&mut self, number: u64, routed: RoutedMessage, mut side: SideWrites<OnStored>) {
+    pub(crate) fn store_will(
+        &mut self,
+        number: u64,
+        routed: RoutedMessage,
+        mut side: SideWrites<OnStored>,
+    ) {
         side.operations.insert(0, FactKey::Will(number).delete());
         // Like a dead letter, a will has no sender who could repeat it if the store is full.
-        let append = self.destinations.append_operation(&routed, EnqueueReason::MovedIn, || None);
-        self.writes.begin_batch(append, OnStored::Mailbox(Box::new(MailboxWrite::Will { number, routed })));
+        let append = self
+            .destinations
+            .append_operation(&routed, EnqueueReason::MovedIn, || None);
+        self.writes.begin_batch(
+            append,
+            OnStored::Mailbox(Box::new(MailboxWrite::Will { number, routed })),
+        );
         self.writes.join_last(side);
     }
 }

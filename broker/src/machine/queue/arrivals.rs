@@ -53,7 +53,11 @@ pub(crate) struct AgeProbe {
 
 impl Arrivals {
     pub(super) fn recovered(last_sequence: u64, now: Timestamp) -> Self {
-        Self { recovered_end: last_sequence + 1, recovered_at: now, ..Self::default() }
+        Self {
+            recovered_end: last_sequence + 1,
+            recovered_at: now,
+            ..Self::default()
+        }
     }
 
     pub(super) fn record(&mut self, sequence: u64, now: Timestamp) {
@@ -64,13 +68,18 @@ impl Arrivals {
             return;
         }
         self.spans.dedup_by(|later, earlier| {
-            let can_merge = later.last.since(earlier.first) <= now.since(later.last) / ERROR_DIVISOR;
+            let can_merge =
+                later.last.since(earlier.first) <= now.since(later.last) / ERROR_DIVISOR;
             if can_merge {
                 earlier.last = later.last;
             }
             can_merge
         });
-        self.spans.push(Span { sequence, first: now, last: now });
+        self.spans.push(Span {
+            sequence,
+            first: now,
+            last: now,
+        });
     }
 
     /// Forgets all times. Call this when the queue is empty.
@@ -83,10 +92,16 @@ impl Arrivals {
     /// Returns the arrival time of the message with the given sequence number.
     pub(super) fn time_of(&self, sequence: u64) -> Option<Timestamp> {
         if sequence < self.recovered_end {
-            return Some(self.probed.get().map_or(self.recovered_at, |(_, sent)| sent));
+            return Some(
+                self.probed
+                    .get()
+                    .map_or(self.recovered_at, |(_, sent)| sent),
+            );
         }
         let later = self.spans.partition_point(|span| span.sequence <= sequence);
-        self.spans.get(later.saturating_sub(1)).map(|span| span.first)
+        self.spans
+            .get(later.saturating_sub(1))
+            .map(|span| span.first)
     }
 
     pub(super) fn is_recovered(&self, position: Position) -> bool {
@@ -94,7 +109,9 @@ impl Arrivals {
     }
 
     pub(super) fn is_probed(&self, version: u64) -> bool {
-        self.probed.get().is_some_and(|(probed, _)| probed == version)
+        self.probed
+            .get()
+            .is_some_and(|(probed, _)| probed == version)
     }
 
     /// Records the result of a probe. `sent` is `None` if no message has a timestamp.
@@ -120,8 +137,10 @@ mod tests {
         assert!(arrivals.spans.len() < 400, "{}", arrivals.spans.len());
         let now = time(MESSAGES);
         for sequence in 0..MESSAGES {
-            let (actual, reported) =
-                (now.since(time(sequence)), now.since(arrivals.time_of(sequence).unwrap()));
+            let (actual, reported) = (
+                now.since(time(sequence)),
+                now.since(arrivals.time_of(sequence).unwrap()),
+            );
             assert!(
                 actual <= reported && reported <= actual + actual / ERROR_DIVISOR,
                 "{sequence}: {reported:?}"

@@ -9,7 +9,9 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker_store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
+use corriere_broker_store::{
+    DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key,
+};
 use corriere_core::collections::LookupMap;
 use corriere_core::message::Priority;
 use corriere_core::provider::Cause;
@@ -52,7 +54,12 @@ impl BrowseCursor {
     /// token into a cursor.
     pub(crate) fn token_after(self, location: Location) -> String {
         let position = location.at.position;
-        format!("{}-{}-{}", position.priority().unwrap_or_default().level(), position.sequence(), self.end)
+        format!(
+            "{}-{}-{}",
+            position.priority().unwrap_or_default().level(),
+            position.sequence(),
+            self.end
+        )
     }
 
     /// Decodes a client-supplied pagination token into a cursor. Returns `None` if the token is invalid.
@@ -61,7 +68,10 @@ impl BrowseCursor {
         let priority = Priority::new(parts.next()?.parse().ok()?).ok()?;
         let (sequence, end) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
         let after = Position::new(priority, sequence);
-        (after.sequence() == sequence).then_some(Self { after: Some(after), end })
+        (after.sequence() == sequence).then_some(Self {
+            after: Some(after),
+            end,
+        })
     }
 }
 
@@ -107,7 +117,12 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(super) fn new(is_prioritized: bool, has_groups: bool, drops_oldest: bool) -> Self {
-        Self { is_prioritized, has_groups, evictable: drops_oldest.then(BTreeSet::new), ..Self::default() }
+        Self {
+            is_prioritized,
+            has_groups,
+            evictable: drops_oldest.then(BTreeSet::new),
+            ..Self::default()
+        }
     }
 
     pub(super) fn with_unshared_groups(mut self, is_unshared: bool) -> Self {
@@ -116,7 +131,10 @@ impl Backlog {
     }
 
     pub(super) fn with_last_value_key(self, property: Option<String>) -> Self {
-        Self { last_values: property.map(|property| Box::new(LastValues::new(Some(property)))), ..self }
+        Self {
+            last_values: property.map(|property| Box::new(LastValues::new(Some(property)))),
+            ..self
+        }
     }
 
     #[inline]
@@ -125,7 +143,9 @@ impl Backlog {
     }
 
     pub(crate) fn has_replace_keys(&self) -> bool {
-        self.last_values.as_ref().is_some_and(|index| index.has_replace_keys)
+        self.last_values
+            .as_ref()
+            .is_some_and(|index| index.has_replace_keys)
     }
 
     /// Starts to index the messages by their replace keys. A last-value queue has indexed them already.
@@ -149,7 +169,9 @@ impl Backlog {
     /// Returns whether this is a last-value queue that has received a newer message with the same key as the
     /// message at `position`.
     pub(crate) fn is_superseded(&self, position: Position) -> bool {
-        self.last_values.as_ref().is_some_and(|index| index.is_superseded(position))
+        self.last_values
+            .as_ref()
+            .is_some_and(|index| index.is_superseded(position))
     }
 
     /// Returns whether the store is reading a body or an index page for this queue.
@@ -190,12 +212,21 @@ impl Backlog {
 
     /// Returns the ready messages whose bodies are in memory, in delivery order.
     pub(crate) fn evictable(&self) -> impl Iterator<Item = (Position, &MessageRef)> {
-        self.evictable.iter().flatten().filter_map(|it| Some((*it, &self.get(*it).expected()?.message)))
+        self.evictable
+            .iter()
+            .flatten()
+            .filter_map(|it| Some((*it, &self.get(*it).expected()?.message)))
     }
 
     fn update_evictable(&mut self, position: Position) {
-        let Some(evictable) = &mut self.evictable else { return };
-        if self.entries.get(position).is_some_and(|it| it.state == EntryState::Ready && !it.is_paged_out()) {
+        let Some(evictable) = &mut self.evictable else {
+            return;
+        };
+        if self
+            .entries
+            .get(position)
+            .is_some_and(|it| it.state == EntryState::Ready && !it.is_paged_out())
+        {
             evictable.insert(position);
         } else {
             evictable.remove(&position);
@@ -257,12 +288,18 @@ impl Backlog {
     /// Returns the position of the oldest message of each priority, in any state.
     pub(super) fn heads(&self) -> impl Iterator<Item = Position> {
         let first = move |from| self.pages.first_before(from, self.entries.next_key(from));
-        std::iter::successors(first(Position::MIN), move |head| first(head.end_of_band().successor()))
+        std::iter::successors(first(Position::MIN), move |head| {
+            first(head.end_of_band().successor())
+        })
     }
 
     /// Returns a range in the store that starts with the recovered, unloaded message at `position`.
     pub(super) fn recovered_range(&self, position: Position, recipient: Recipient) -> ScanRange {
-        let priority = if self.is_prioritized { position.priority() } else { None };
+        let priority = if self.is_prioritized {
+            position.priority()
+        } else {
+            None
+        };
         // A recovered message has the same number in the queue and in the store, but its page may have gaps.
         ScanRange {
             recipient,
@@ -301,7 +338,10 @@ impl Backlog {
     pub(crate) fn needs_rescan(&self) -> bool {
         !self.groups.rewinds.is_empty()
             || !self.requeued.is_empty()
-            || self.turns.as_ref().is_some_and(|turns| turns.first_new.is_some())
+            || self
+                .turns
+                .as_ref()
+                .is_some_and(|turns| turns.first_new.is_some())
     }
 
     /// Returns the first postponed message at or after `from` that waits for its turn.
@@ -311,11 +351,15 @@ impl Backlog {
 
     #[inline]
     pub(crate) fn has_turns(&self) -> bool {
-        self.turns.as_ref().is_some_and(|turns| !turns.waiting.is_empty())
+        self.turns
+            .as_ref()
+            .is_some_and(|turns| !turns.waiting.is_empty())
     }
 
     fn awaits_turn(&self, position: Position, entry: &Entry) -> bool {
-        self.turns.as_ref().is_some_and(|turns| turns.waiting.contains(&(entry.not_before, position)))
+        self.turns
+            .as_ref()
+            .is_some_and(|turns| turns.waiting.contains(&(entry.not_before, position)))
     }
 
     pub(super) fn take_first_new_turn(&mut self) -> Option<Turn> {
@@ -334,7 +378,10 @@ impl Backlog {
     }
 
     pub(crate) fn cursor(&self) -> BrowseCursor {
-        BrowseCursor { after: None, end: self.next_sequence }
+        BrowseCursor {
+            after: None,
+            end: self.next_sequence,
+        }
     }
 
     /// Returns the position and entry of the next message, and advances `cursor`. If the entry is not in
@@ -345,7 +392,9 @@ impl Backlog {
             let from = cursor.after.map_or(Position::MIN, Position::successor);
             let position = self.pages.first_before(from, self.entries.next_key(from))?;
             if position.sequence() < cursor.end {
-                let entry = self.get(position).inspect(|_| cursor.after = Some(position));
+                let entry = self
+                    .get(position)
+                    .inspect(|_| cursor.after = Some(position));
                 return Some((position, entry));
             }
             // All remaining messages of this priority also arrived after the cursor was created, so skip
@@ -366,7 +415,8 @@ impl Backlog {
         let is_alike = self.position(message.priority(), position.sequence()) == position
             && replaced.message.is_persistent() == message.is_persistent();
         // An index page and a spill in progress would take the position for that of the replaced message.
-        let is_referenced = self.pages.count() > 0 || replaced.message.spill_state() == SpillState::Writing;
+        let is_referenced =
+            self.pages.count() > 0 || replaced.message.spill_state() == SpillState::Writing;
         (is_alike && !is_referenced && self.len() > 1).then_some(position)
     }
 
@@ -378,7 +428,10 @@ impl Backlog {
 
     #[inline]
     pub(super) fn push(&mut self, mut entry: Entry) -> Position {
-        entry.group = entry.body().filter(|_| self.has_groups).and_then(|body| group_key(body));
+        entry.group = entry
+            .body()
+            .filter(|_| self.has_groups)
+            .and_then(|body| group_key(body));
         let position = self.position(entry.message.priority(), self.next_sequence);
         self.next_sequence += 1;
         self.restore(position, entry);
@@ -386,7 +439,14 @@ impl Backlog {
     }
 
     fn position(&self, priority: Priority, sequence: u64) -> Position {
-        Position::new(if self.is_prioritized { priority } else { Priority::default() }, sequence)
+        Position::new(
+            if self.is_prioritized {
+                priority
+            } else {
+                Priority::default()
+            },
+            sequence,
+        )
     }
 
     /// Populates an empty backlog with the index pages and queue entries recovered from the store. Returns
@@ -422,8 +482,18 @@ impl Backlog {
     /// the evicted entry. Does nothing and returns `None` if that page is currently being read from the
     /// store.
     pub(crate) fn unload(&mut self, position: Position, page_span: u64) -> Option<Entry> {
-        let Entry { message, store_sequence, .. } = self.entries.get(position)?;
-        if self.pages.insert(position, message.id(), *store_sequence, message.expiration(), page_span) {
+        let Entry {
+            message,
+            store_sequence,
+            ..
+        } = self.entries.get(position)?;
+        if self.pages.insert(
+            position,
+            message.id(),
+            *store_sequence,
+            message.expiration(),
+            page_span,
+        ) {
             self.remove(position)
         } else {
             None
@@ -432,7 +502,11 @@ impl Backlog {
 
     pub(super) fn begin_scan(&mut self, page: Position, recipient: Recipient) -> Option<ScanRange> {
         let priority = page.priority().filter(|_| self.is_prioritized);
-        Some(ScanRange { recipient, priority, sequences: self.pages.begin_scan(page)? })
+        Some(ScanRange {
+            recipient,
+            priority,
+            sequences: self.pages.begin_scan(page)?,
+        })
     }
 
     pub(super) fn remove(&mut self, position: Position) -> Option<Entry> {
@@ -511,7 +585,11 @@ impl Backlog {
             }
         }
         self.in_flight = self.len();
-        self.paged_out = self.entries.values().filter(|entry| entry.is_paged_out()).count() as u64;
+        self.paged_out = self
+            .entries
+            .values()
+            .filter(|entry| entry.is_paged_out())
+            .count() as u64;
         waiting
     }
 
@@ -524,7 +602,11 @@ impl Backlog {
 
     /// Marks a message as in flight to `consumer`. Returns `None` if it does not exist or is paged out.
     #[inline]
-    pub(super) fn begin_delivery(&mut self, position: Position, consumer: ConsumerKey) -> Option<Outgoing> {
+    pub(super) fn begin_delivery(
+        &mut self,
+        position: Position,
+        consumer: ConsumerKey,
+    ) -> Option<Outgoing> {
         let entry = self.entries.get_mut(position)?;
         let mut outgoing = Outgoing {
             message: Arc::clone(entry.body()?),
@@ -542,16 +624,23 @@ impl Backlog {
         self.reindex(position, previous, EntryState::InFlight, not_before);
         if let Some(group) = group {
             if outgoing.was_ready {
-                self.groups.assign(group, consumer, position, &outgoing.message);
+                self.groups
+                    .assign(group, consumer, position, &outgoing.message);
             }
-            self.groups.flag_first(group, position, &mut outgoing.message);
+            self.groups
+                .flag_first(group, position, &mut outgoing.message);
         }
         Some(outgoing)
     }
 
     pub(crate) fn set_state(&mut self, position: Position, state: EntryState) {
-        let Some(entry) = self.entries.get_mut(position).expected() else { return };
-        let (previous, not_before) = (replace_state(entry, state, &mut self.groups), entry.not_before);
+        let Some(entry) = self.entries.get_mut(position).expected() else {
+            return;
+        };
+        let (previous, not_before) = (
+            replace_state(entry, state, &mut self.groups),
+            entry.not_before,
+        );
         if let Some(group) = entry.group
             && !(entry.takes_turns() && entry.is_waiting())
         {
@@ -575,7 +664,9 @@ impl Backlog {
                 self.ready.insert(position, ());
                 self.requeued.push(position);
             }
-            EntryState::Delayed | EntryState::Reserved => _ = self.scheduled.insert((not_before, position)),
+            EntryState::Delayed | EntryState::Reserved => {
+                _ = self.scheduled.insert((not_before, position))
+            }
             EntryState::Due => _ = self.due_jobs.insert((not_before, position)),
             EntryState::InFlight => self.in_flight += 1,
             EntryState::AwaitingDeadLetter => self.awaiting_dead_letter += 1,
@@ -621,29 +712,45 @@ impl Backlog {
         positions.sort_unstable();
         positions.dedup();
         positions.retain(|position| {
-            self.get(*position).is_some_and(|it| self.can_be_inherited(*position, it) && it.group.is_none())
+            self.get(*position)
+                .is_some_and(|it| self.can_be_inherited(*position, it) && it.group.is_none())
         });
         positions
     }
 
     /// Returns the delayed messages for which no consumer waits, as far as one can inherit them.
     pub(crate) fn unreserved_delays(&self) -> impl Iterator<Item = (Position, &Entry)> {
-        let positions = self.scheduled.iter().take(MAX_ABANDONED).map(|(_, position)| *position);
+        let positions = self
+            .scheduled
+            .iter()
+            .take(MAX_ABANDONED)
+            .map(|(_, position)| *position);
         let entries = positions.filter_map(|position| Some((position, self.get(position)?)));
         entries.filter(|(position, entry)| self.can_be_inherited(*position, entry))
     }
 
     fn can_be_inherited(&self, position: Position, entry: &Entry) -> bool {
-        entry.state == EntryState::Delayed && !entry.is_parked() && !self.awaits_turn(position, entry)
+        entry.state == EntryState::Delayed
+            && !entry.is_parked()
+            && !self.awaits_turn(position, entry)
     }
 
     /// Makes a message available to any consumer. If the message has a redelivery delay, it becomes ready
     /// only when the delay ends. Returns `true` if the message is due.
     pub(crate) fn make_available(&mut self, position: Position, now: Timestamp) -> bool {
-        let Some(entry) = self.get(position).expected() else { return false };
+        let Some(entry) = self.get(position).expected() else {
+            return false;
+        };
         let is_due = entry.is_due(now);
         if !entry.takes_turns() {
-            self.set_state(position, if is_due { EntryState::Ready } else { EntryState::Delayed });
+            self.set_state(
+                position,
+                if is_due {
+                    EntryState::Ready
+                } else {
+                    EntryState::Delayed
+                },
+            );
             return is_due;
         }
         let turn = (entry.not_before, position);
@@ -664,13 +771,18 @@ impl Backlog {
     /// expired message.
     pub(crate) fn await_dead_letter(&mut self, position: Position, cause: Option<Cause>) {
         self.set_state(position, EntryState::AwaitingDeadLetter);
-        self.dead_letter_causes.extend(cause.map(|cause| (position, cause)));
+        self.dead_letter_causes
+            .extend(cause.map(|cause| (position, cause)));
     }
 
     /// Requests that a paged-out message be loaded from the store, so that it can be dead-lettered. Does
     /// nothing if the message is already loading.
     pub(crate) fn request_dead_letter_load(&mut self, position: Position) {
-        if self.get(position).expected().is_some_and(|entry| !entry.is_loading) {
+        if self
+            .get(position)
+            .expected()
+            .is_some_and(|entry| !entry.is_loading)
+        {
             self.dead_letter_loads.push_back(position);
         }
     }
@@ -681,7 +793,10 @@ impl Backlog {
 
     /// Pages out a message. Returns `false` if it has been dispatched, removed or paged out already.
     pub(crate) fn page_out(&mut self, position: Position, cache: &mut MessageCache) -> bool {
-        let entry = self.entries.get_mut(position).filter(|entry| entry.can_page_out());
+        let entry = self
+            .entries
+            .get_mut(position)
+            .filter(|entry| entry.can_page_out());
         let is_paged_out = entry.is_some_and(|entry| cache.page_out(&mut entry.message));
         self.paged_out += u64::from(is_paged_out);
         self.update_evictable(position);
@@ -697,7 +812,8 @@ impl Backlog {
     /// Returns `true` if the ready message at `position` needs a store read. This is the case if its entry is
     /// not in memory, or if its body is paged out and no load has started.
     pub(crate) fn needs_load(&self, position: Position) -> bool {
-        self.get(position).is_none_or(|entry| entry.is_paged_out() && !entry.is_loading)
+        self.get(position)
+            .is_none_or(|entry| entry.is_paged_out() && !entry.is_loading)
     }
 
     /// Starts paging in `candidates`, then any messages awaiting dead-lettering. `max_bytes` limits the total
@@ -717,7 +833,10 @@ impl Backlog {
             started.extend(self.begin_load(position).map(|id| (position, id)));
         }
         while let Some(&position) = self.dead_letter_loads.front() {
-            if self.get(position).is_some_and(|entry| entry.state == EntryState::AwaitingDeadLetter) {
+            if self
+                .get(position)
+                .is_some_and(|entry| entry.state == EntryState::AwaitingDeadLetter)
+            {
                 if !self.can_load(position, max_loads, max_bytes) {
                     break;
                 }
@@ -738,7 +857,11 @@ impl Backlog {
 
     /// Marks a message as loading and returns its store id. Returns `None` if it is already loading.
     pub(crate) fn begin_load(&mut self, position: Position) -> Option<StoredId> {
-        let entry = self.entries.get_mut(position).expected().filter(|entry| !entry.is_loading)?;
+        let entry = self
+            .entries
+            .get_mut(position)
+            .expected()
+            .filter(|entry| !entry.is_loading)?;
         entry.is_loading = true;
         self.loading += 1;
         self.loading_bytes += entry.message.size();
@@ -753,7 +876,12 @@ impl Backlog {
         body: Option<Arc<Message>>,
         cache: &mut MessageCache,
     ) {
-        let Some(entry) = self.entries.get_mut(position).filter(|it| it.is_loading).expected() else {
+        let Some(entry) = self
+            .entries
+            .get_mut(position)
+            .filter(|it| it.is_loading)
+            .expected()
+        else {
             return;
         };
         entry.is_loading = false;

@@ -25,9 +25,15 @@ impl Cursor {
     pub(super) fn remaining(&self, backlog: &Backlog) -> impl Iterator<Item = Position> {
         let mut from = Position::MIN;
         std::iter::from_fn(move || {
-            let revisit = self.revisits.range(from..).copied().find(|it| backlog.is_ready(*it));
-            let position =
-                revisit.into_iter().chain(self.first_ahead(backlog, backlog.next_ready(from))).min()?;
+            let revisit = self
+                .revisits
+                .range(from..)
+                .copied()
+                .find(|it| backlog.is_ready(*it));
+            let position = revisit
+                .into_iter()
+                .chain(self.first_ahead(backlog, backlog.next_ready(from)))
+                .min()?;
             from = position.successor();
             Some(position)
         })
@@ -47,7 +53,11 @@ impl Cursor {
     }
 
     /// Returns the position of the next message to examine for dispatch, given [`Backlog::first_ready`].
-    pub(super) fn head(&mut self, backlog: &Backlog, first_ready: Option<Position>) -> Option<Position> {
+    pub(super) fn head(
+        &mut self,
+        backlog: &Backlog,
+        first_ready: Option<Position>,
+    ) -> Option<Position> {
         let ahead = self.first_ahead(backlog, first_ready);
         while let Some(&revisit) = self.revisits.first() {
             if backlog.is_ready(revisit) {
@@ -78,7 +88,9 @@ impl Cursor {
         if self.revisits.len() > MAX_REVISITS {
             self.revisits.retain(|it| backlog.is_ready(*it));
             if self.revisits.len() > MAX_REVISITS / 2 {
-                std::mem::take(&mut self.revisits).into_iter().for_each(|it| self.rewind(it.sequence()));
+                std::mem::take(&mut self.revisits)
+                    .into_iter()
+                    .for_each(|it| self.rewind(it.sequence()));
             }
         }
     }

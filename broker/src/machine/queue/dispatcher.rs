@@ -168,21 +168,43 @@ impl Dispatcher {
         priority: i8,
         is_exclusive: bool,
     ) {
-        let shared = self.lanes.iter().find(|it| it.private_to.is_none() && it.selector.as_ref() == selector);
+        let shared = self
+            .lanes
+            .iter()
+            .find(|it| it.private_to.is_none() && it.selector.as_ref() == selector);
         let id = match shared {
             Some(lane) => lane.id,
             None => {
-                let used = self.lanes.iter().fold(0, |used: LaneMask, lane| used | lane.mask);
+                let used = self
+                    .lanes
+                    .iter()
+                    .fold(0, |used: LaneMask, lane| used | lane.mask);
                 let mask = 1 << (used.trailing_ones() % LaneMask::BITS);
-                self.add_lane(Lane { selector: selector.cloned(), mask, ..Lane::default() })
+                self.add_lane(Lane {
+                    selector: selector.cloned(),
+                    mask,
+                    ..Lane::default()
+                })
             }
         };
         if let Some(lane) = find_lane_mut(&mut self.lanes, id).expected() {
             lane.members += 1;
         }
         self.unused_lanes.retain(|unused| *unused != id);
-        let rank = Rank { priority: Reverse(priority), last_dispatch: 0, key };
-        self.members.insert(key, Box::new(Member { rank, shared_lane: id, lane: id, has_demand: false }));
+        let rank = Rank {
+            priority: Reverse(priority),
+            last_dispatch: 0,
+            key,
+        };
+        self.members.insert(
+            key,
+            Box::new(Member {
+                rank,
+                shared_lane: id,
+                lane: id,
+                has_demand: false,
+            }),
+        );
         if is_exclusive {
             self.exclusive.push(rank);
             self.exclusive[1..].sort_by_key(|rank| rank.priority);
@@ -194,7 +216,10 @@ impl Dispatcher {
 
     fn add_lane(&mut self, lane: Lane) -> LaneId {
         self.last_lane += 1;
-        self.lanes.push(Box::new(Lane { id: self.last_lane, ..lane }));
+        self.lanes.push(Box::new(Lane {
+            id: self.last_lane,
+            ..lane
+        }));
         self.last_lane
     }
 
@@ -209,13 +234,16 @@ impl Dispatcher {
     pub(crate) fn remove(&mut self, key: ConsumerKey) -> bool {
         self.set_demand(key, false);
         self.stalled.remove(&key);
-        let Some(member) = self.members.remove(&key).expected() else { return false };
+        let Some(member) = self.members.remove(&key).expected() else {
+            return false;
+        };
         if member.lane != member.shared_lane {
             self.remove_lane(member.lane);
         }
         if let Some(lane) = find_lane_mut(&mut self.lanes, member.shared_lane).expected() {
             lane.members -= 1;
-            self.unused_lanes.extend((lane.members == 0).then_some(member.shared_lane));
+            self.unused_lanes
+                .extend((lane.members == 0).then_some(member.shared_lane));
         }
         if self.unused_lanes.len() > MAX_UNUSED_LANES
             && let Some(oldest) = self.unused_lanes.pop_front()
@@ -237,7 +265,11 @@ impl Dispatcher {
     /// cursors are lost.
     pub(super) fn shrink(&mut self) {
         if self.members.is_empty() {
-            *self = Self { is_scheduled: self.is_scheduled, is_paused: self.is_paused, ..Self::default() };
+            *self = Self {
+                is_scheduled: self.is_scheduled,
+                is_paused: self.is_paused,
+                ..Self::default()
+            };
         }
     }
 
@@ -256,11 +288,18 @@ impl Dispatcher {
 
     /// Returns the consumer that gets all of the queue's messages: the exclusive one, or the only one.
     pub(crate) fn sole_consumer(&self) -> Option<ConsumerKey> {
-        if self.members.len() == 1 { self.consumers().next() } else { self.exclusive_consumer() }
+        if self.members.len() == 1 {
+            self.consumers().next()
+        } else {
+            self.exclusive_consumer()
+        }
     }
 
     fn is_locked_out(&self, key: ConsumerKey) -> bool {
-        self.is_paused || self.exclusive_consumer().is_some_and(|exclusive| exclusive != key)
+        self.is_paused
+            || self
+                .exclusive_consumer()
+                .is_some_and(|exclusive| exclusive != key)
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -273,13 +312,20 @@ impl Dispatcher {
     }
 
     fn refresh_eligibility(&mut self) {
-        self.members.keys().copied().collect::<Vec<_>>().into_iter().for_each(|key| self.update(key, |_| {}));
+        self.members
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|key| self.update(key, |_| {}));
     }
 
     /// Applies `change` to a consumer's state and keeps the lane's `eligible` set in sync.
     fn update(&mut self, key: ConsumerKey, change: impl FnOnce(&mut Member)) {
         let is_locked_out = self.is_locked_out(key);
-        let Some(member) = self.members.get_mut(&key).expected() else { return };
+        let Some(member) = self.members.get_mut(&key).expected() else {
+            return;
+        };
         if member.has_demand
             && let Some(lane) = find_lane_mut(&mut self.lanes, member.lane).expected()
         {
@@ -302,7 +348,10 @@ impl Dispatcher {
     /// Moves a consumer to the back of the round-robin order for its priority.
     pub(super) fn rotate(&mut self, key: ConsumerKey) {
         if self.dispatch_count > 0
-            && self.members.get(&key).is_some_and(|it| it.rank.last_dispatch == self.dispatch_count)
+            && self
+                .members
+                .get(&key)
+                .is_some_and(|it| it.rank.last_dispatch == self.dispatch_count)
         {
             return;
         }
@@ -334,8 +383,10 @@ impl Dispatcher {
                 self.rescan(backlog);
             }
             let (mut best, mut is_stale) = (None, false);
-            let (first, count) =
-                (self.lanes.partition_point(|lane| lane.id < self.first_lane), self.lanes.len());
+            let (first, count) = (
+                self.lanes.partition_point(|lane| lane.id < self.first_lane),
+                self.lanes.len(),
+            );
             for turn in first..first + count {
                 if work.is_spent() {
                     break;
@@ -344,7 +395,8 @@ impl Dispatcher {
                 if self.lanes[index].eligible.is_empty() {
                     continue;
                 }
-                if let Some(found) = self.seek(index, backlog, first_ready, max_skips, work, &mut is_stale)
+                if let Some(found) =
+                    self.seek(index, backlog, first_ready, max_skips, work, &mut is_stale)
                     && best.is_none_or(|best: (Position, Rank)| found < best)
                 {
                     best = Some(found);
@@ -370,15 +422,23 @@ impl Dispatcher {
                 lane.next_turn = lane.next_turn.min(turn);
             }
             let Lane { cursor, mask, .. } = &mut **lane;
-            rewinds.iter().filter(|it| it.lanes & *mask != 0).for_each(|it| cursor.rewind(it.from));
-            requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
+            rewinds
+                .iter()
+                .filter(|it| it.lanes & *mask != 0)
+                .for_each(|it| cursor.rewind(it.from));
+            requeued
+                .iter()
+                .for_each(|position| cursor.revisit(*position, backlog));
         }
     }
 
     /// Removes the private lanes whose consumers have returned to their shared lanes.
     fn remove_deserted_lanes(&mut self) {
         self.lanes.retain(|lane| match lane.private_to {
-            Some(key) => self.members.get(&key).is_some_and(|member| member.lane == lane.id),
+            Some(key) => self
+                .members
+                .get(&key)
+                .is_some_and(|member| member.lane == lane.id),
             None => true,
         });
     }
@@ -439,7 +499,8 @@ impl Dispatcher {
                     }
                 }
                 Action::Fork(owner) => {
-                    let (selector, cursor, mask) = (lane.selector.clone(), lane.cursor.clone(), lane.mask);
+                    let (selector, cursor, mask) =
+                        (lane.selector.clone(), lane.cursor.clone(), lane.mask);
                     let private = self.add_lane(Lane {
                         selector,
                         cursor,
@@ -478,9 +539,17 @@ impl Dispatcher {
             Some(entry.matches(lane.selector.as_ref(), body))
         };
         // A lane does not have to return to a message that its selector rejects when the group is released.
-        let skip_group =
-            |is_match: Option<bool>| Action::Skip(if is_match == Some(false) { None } else { entry.group });
-        let action = match entry.group.map_or(Access::Any, |group| backlog.groups.access(group, position)) {
+        let skip_group = |is_match: Option<bool>| {
+            Action::Skip(if is_match == Some(false) {
+                None
+            } else {
+                entry.group
+            })
+        };
+        let action = match entry
+            .group
+            .map_or(Access::Any, |group| backlog.groups.access(group, position))
+        {
             Access::Any => Action::Dispatch(*lane.eligible.first()?),
             Access::Blocked => return Some(skip_group(matches(lane))),
             Access::Owner(key) => {
@@ -497,7 +566,11 @@ impl Dispatcher {
                 }
             }
         };
-        Some(if matches(lane)? { action } else { Action::Skip(None) })
+        Some(if matches(lane)? {
+            action
+        } else {
+            Action::Skip(None)
+        })
     }
 
     /// Ends a dispatch pass. Returns `true` if another pass is needed, because a `Lane` reached the limit on
@@ -516,10 +589,15 @@ impl Dispatcher {
         if self.unmatched.is_empty() {
             return Vec::new();
         }
-        let in_use = || self.lanes.iter().filter(|lane| lane.members > 0 || lane.private_to.is_some());
+        let in_use = || {
+            self.lanes
+                .iter()
+                .filter(|lane| lane.members > 0 || lane.private_to.is_some())
+        };
         self.unmatched.sort_unstable();
         self.unmatched.dedup();
-        self.unmatched.retain(|position| in_use().all(|lane| lane.cursor.has_skipped(*position)));
+        self.unmatched
+            .retain(|position| in_use().all(|lane| lane.cursor.has_skipped(*position)));
         take(&mut self.unmatched)
     }
 
@@ -535,16 +613,28 @@ impl Dispatcher {
     ) -> Vec<Position> {
         let mut wanted = Vec::new();
         for lane in self.lanes.iter().filter(|lane| !lane.eligible.is_empty()) {
-            let credit = lane.eligible.iter().flat_map(|rank| 0..credit(rank.key)).take(max_loads).count();
-            let next = lane.cursor.remaining(backlog).take(lane.skipped_in_row.clamp(credit, max_loads));
+            let credit = lane
+                .eligible
+                .iter()
+                .flat_map(|rank| 0..credit(rank.key))
+                .take(max_loads)
+                .count();
+            let next = lane
+                .cursor
+                .remaining(backlog)
+                .take(lane.skipped_in_row.clamp(credit, max_loads));
             // Stop at the first unloaded entry. Loads beyond it could use up the read-ahead limits and starve it.
             let mut is_resident = true;
             let next = next.take_while(|it| replace(&mut is_resident, backlog.get(*it).is_some()));
             // No selector is evaluated, because these messages have no body.
             let work = &mut WorkBudget::default();
-            let next =
-                next.filter(|it| backlog.needs_load(*it) && self.examine(lane, *it, backlog, work).is_none());
-            wanted.extend(next.enumerate().map(|(index, position)| (index, lane.skipped_in_row, position)));
+            let next = next.filter(|it| {
+                backlog.needs_load(*it) && self.examine(lane, *it, backlog, work).is_none()
+            });
+            wanted.extend(
+                next.enumerate()
+                    .map(|(index, position)| (index, lane.skipped_in_row, position)),
+            );
         }
         wanted.sort_unstable();
         wanted.into_iter().map(|(.., position)| position).collect()
@@ -554,18 +644,23 @@ impl Dispatcher {
     /// to examine. Returns `None` otherwise, or if another consumer has exclusive access to the queue.
     fn unfinished_lane(&self, key: ConsumerKey, backlog: &Backlog) -> Option<&Lane> {
         let lane = find_lane(&self.lanes, self.members.get(&key)?.lane)?;
-        (!self.is_locked_out(key) && lane.cursor.remaining(backlog).next().is_some()).then_some(lane)
+        (!self.is_locked_out(key) && lane.cursor.remaining(backlog).next().is_some())
+            .then_some(lane)
     }
 
     /// Returns how many messages have been skipped so far in the search for a message for this consumer.
     /// Returns `None` if no search is in progress.
     pub(crate) fn scan_progress(&self, key: ConsumerKey, backlog: &Backlog) -> Option<usize> {
-        self.unfinished_lane(key, backlog).map(|lane| lane.skipped_in_scan)
+        self.unfinished_lane(key, backlog)
+            .map(|lane| lane.skipped_in_scan)
     }
 
     /// Returns whether the selector of every eligible consumer has rejected the message at `position`.
     pub(crate) fn is_unmatched(&self, position: Position) -> bool {
-        let members = self.members.iter().filter(|(key, _)| !self.is_locked_out(**key));
+        let members = self
+            .members
+            .iter()
+            .filter(|(key, _)| !self.is_locked_out(**key));
         let mut lanes = members.filter_map(|(_, member)| find_lane(&self.lanes, member.lane));
         lanes.all(|lane| lane.selector.is_some() && lane.cursor.has_skipped(position))
     }
@@ -573,12 +668,17 @@ impl Dispatcher {
     /// Returns whether messages are waiting to be examined for consumer `key`, but neither it nor any
     /// consumer that shares its cursor (its `Lane`) has credit.
     pub(crate) fn lacks_credit(&self, key: ConsumerKey, backlog: &Backlog) -> bool {
-        self.unfinished_lane(key, backlog).is_some_and(|lane| lane.eligible.is_empty())
+        self.unfinished_lane(key, backlog)
+            .is_some_and(|lane| lane.eligible.is_empty())
     }
 
     /// Adds a consumer to the `stalled` set or removes it. Returns `true` if the set changed.
     pub(crate) fn set_stalled(&mut self, key: ConsumerKey, is_stalled: bool) -> bool {
-        if is_stalled { self.stalled.insert(key) } else { self.stalled.remove(&key) }
+        if is_stalled {
+            self.stalled.insert(key)
+        } else {
+            self.stalled.remove(&key)
+        }
     }
 
     pub(crate) fn has_stalled(&self) -> bool {

@@ -52,7 +52,11 @@ pub(crate) struct Failure<'a> {
 
 impl<'a> Failure<'a> {
     pub(crate) fn without_delay(cause: &'a Cause, policy: &'a RedeliveryPolicy) -> Self {
-        Self { cause, policy, delay: Some(Duration::ZERO) }
+        Self {
+            cause,
+            policy,
+            delay: Some(Duration::ZERO),
+        }
     }
 
     fn delay_kind(&self, is_grouped: bool) -> DelayKind {
@@ -199,7 +203,10 @@ impl Entry {
 
     /// Returns whether the message is waiting to be dispatched, now or after a delay.
     pub(crate) fn is_waiting(&self) -> bool {
-        matches!(self.state, EntryState::Ready | EntryState::Delayed | EntryState::Reserved)
+        matches!(
+            self.state,
+            EntryState::Ready | EntryState::Delayed | EntryState::Reserved
+        )
     }
 
     /// Returns whether the message has expired, but is still waiting because its expiry timer is being held back.
@@ -269,7 +276,9 @@ impl Entry {
 
     /// Returns `JMSXDeliveryCount` for the next delivery. JMS requires at least 2 when `JMSRedelivered` is set.
     pub(crate) fn delivery_count(&self) -> u32 {
-        self.failed_deliveries.max(self.possibly_delivered.into()).saturating_add(1)
+        self.failed_deliveries
+            .max(self.possibly_delivered.into())
+            .saturating_add(1)
     }
 
     /// Sets `JMSRedelivered` for later deliveries. Does not increment `failed_deliveries`.
@@ -283,7 +292,10 @@ impl Entry {
 
     /// Returns the current delivery attempt, or the next one if the message is not in flight.
     pub(crate) fn attempt(&self) -> Attempt {
-        Attempt { stored: self.message.id(), delivery: self.failed_deliveries.saturating_add(1) }
+        Attempt {
+            stored: self.message.id(),
+            delivery: self.failed_deliveries.saturating_add(1),
+        }
     }
 
     /// Returns whether the message was recovered from the store and has not been dispatched since.
@@ -311,10 +323,15 @@ impl Entry {
     /// Returns whether a consumer with `policy` would be waiting for this delayed message if it had released it. After a
     /// restart, only a message that has never failed is known to be postponed.
     pub(crate) fn would_block(&self, policy: &RedeliveryPolicy) -> bool {
-        let is_postponed =
-            matches!(self.delay_kind, DelayKind::Postponement | DelayKind::BlockingPostponement)
-                || self.failed_deliveries == 0;
-        let cause = if is_postponed { CauseKind::Postponed } else { CauseKind::Failure };
+        let is_postponed = matches!(
+            self.delay_kind,
+            DelayKind::Postponement | DelayKind::BlockingPostponement
+        ) || self.failed_deliveries == 0;
+        let cause = if is_postponed {
+            CauseKind::Postponed
+        } else {
+            CauseKind::Failure
+        };
         policy.blocks_consumer(cause, self.is_grouped())
     }
 
@@ -333,11 +350,18 @@ impl Entry {
         is_reserved: bool,
         now: Timestamp,
     ) -> bool {
-        let mut attempts =
-            Attempts::resume(self.failed_deliveries, self.conversion_failed, self.possibly_delivered);
+        let mut attempts = Attempts::resume(
+            self.failed_deliveries,
+            self.conversion_failed,
+            self.possibly_delivered,
+        );
         let policy = failure.policy.for_message(self.is_grouped());
-        let outcome =
-            attempts.record_failure(failure.cause.kind, failure.delay, &policy, self.message.id().0);
+        let outcome = attempts.record_failure(
+            failure.cause.kind,
+            failure.delay,
+            &policy,
+            self.message.id().0,
+        );
         (self.failed_deliveries, self.conversion_failed) =
             (attempts.failures(), attempts.has_failed_conversion());
         if attempts.delivery_count() > 1 {
@@ -357,7 +381,9 @@ impl Entry {
     /// `failed_deliveries`.
     pub(crate) fn delay_undeliverable(&mut self, policy: &RedeliveryPolicy, now: Timestamp) {
         let earliest = now.saturating_add(MIN_UNDELIVERABLE_DELAY);
-        self.not_before = policy.next_delivery(now, 1, self.message.id().0).max(earliest);
+        self.not_before = policy
+            .next_delivery(now, 1, self.message.id().0)
+            .max(earliest);
         self.delay_kind = DelayKind::Retry;
     }
 
@@ -390,7 +416,11 @@ impl Entry {
             since: not_before.map_or(Timestamp(0), |_| now.wall()),
             conversion_failed: self.conversion_failed,
             possibly_delivered: self.possibly_delivered,
-            hold: if self.is_parked() { Some(Hold::Parked) } else { None },
+            hold: if self.is_parked() {
+                Some(Hold::Parked)
+            } else {
+                None
+            },
         }
     }
 
@@ -408,12 +438,17 @@ impl Entry {
     /// delay after the first failure does if `ends_first_delay`. Later delays remain, or a client that closes its
     /// consumer after each rollback would use up all attempts at once.
     pub(crate) fn delay_ends_on_close(&self, ends_first_delay: bool, now: Timestamp) -> bool {
-        !self.is_due(now) && (self.is_backoff() || (ends_first_delay && self.failed_deliveries <= 1))
+        !self.is_due(now)
+            && (self.is_backoff() || (ends_first_delay && self.failed_deliveries <= 1))
     }
 
     /// Ends the redelivery delay of a message that has been made ready.
     pub(crate) fn end_delay(&mut self, at: EntryKey, timers: &mut Timers, now: Timestamp) {
-        debug_assert_eq!(self.state, EntryState::Ready, "the time is an index key while the message waits");
+        debug_assert_eq!(
+            self.state,
+            EntryState::Ready,
+            "the time is an index key while the message waits"
+        );
         timers.remove(self.not_before, Timer::Redelivery(at));
         self.not_before = now;
     }

@@ -107,21 +107,30 @@ impl Groups {
         match self.groups.get(&key) {
             None => Access::Any,
             Some(_) if self.follows_postponed(key, position) => Access::Blocked,
-            Some(Group { owner: Some(owner), delayed: 0, .. }) => Access::Owner(*owner),
+            Some(Group {
+                owner: Some(owner),
+                delayed: 0,
+                ..
+            }) => Access::Owner(*owner),
             Some(group) if group.is_idle() => Access::Any,
             Some(_) => Access::Blocked,
         }
     }
 
     fn postponed_in(&self, key: GroupKey) -> impl DoubleEndedIterator<Item = Position> {
-        let all = self.postponed.range((key, Position::MIN)..=(key, Position::MAX));
+        let all = self
+            .postponed
+            .range((key, Position::MIN)..=(key, Position::MAX));
         all.map(|(_, position)| *position)
     }
 
     #[inline]
     fn follows_postponed(&self, key: GroupKey, position: Position) -> bool {
         !self.postponed.is_empty()
-            && self.postponed_in(key).next().is_some_and(|first| first < position)
+            && self
+                .postponed_in(key)
+                .next()
+                .is_some_and(|first| first < position)
             && !self.postponed.contains(&(key, position))
     }
 
@@ -151,8 +160,12 @@ impl Groups {
     pub(super) fn skip(&mut self, key: GroupKey, position: Position, lanes: LaneMask) {
         if let Some(group) = self.groups.get_mut(&key).expected() {
             let from = position.sequence();
-            let skipped =
-                group.skipped.get_or_insert(Skipped { from, first: position, last: position, lanes });
+            let skipped = group.skipped.get_or_insert(Skipped {
+                from,
+                first: position,
+                last: position,
+                lanes,
+            });
             skipped.from = skipped.from.min(from);
             skipped.first = skipped.first.min(position);
             skipped.last = skipped.last.max(position);
@@ -170,14 +183,22 @@ impl Groups {
         message: &Message,
     ) {
         let has_postponed = !self.postponed.is_empty() && self.postponed_in(key).next().is_some();
-        let Some(group) = self.groups.get_mut(&key).expected() else { return };
+        let Some(group) = self.groups.get_mut(&key).expected() else {
+            return;
+        };
         // A group that is reused before its closing message is settled restarts with the same owner. Waiting for
         // the acknowledgement would deadlock a consumer that acknowledges in batches.
-        let is_restarted = group.closed_by.take_if(|it| it.sequence() < position.sequence()).is_some();
+        let is_restarted = group
+            .closed_by
+            .take_if(|it| it.sequence() < position.sequence())
+            .is_some();
         if group.owner.replace(consumer).is_none() || is_restarted {
             group.first = Some(position);
         }
-        if matches!(message.properties().get(GROUP_SEQUENCE), Some(Value::Int(..0))) {
+        if matches!(
+            message.properties().get(GROUP_SEQUENCE),
+            Some(Value::Int(..0))
+        ) {
             group.closed_by = Some(position);
         }
         // A postponed message can pass skipped ones, which wait behind another postponed message of a higher priority.
@@ -202,7 +223,10 @@ impl Groups {
         let idle = self.groups.iter().filter(|(_, group)| group.is_idle());
         let mut idle: Vec<_> = idle.map(|(key, group)| (group.last_used, *key)).collect();
         idle.sort_unstable();
-        idle.into_iter().rev().skip(MAX_IDLE_GROUPS).for_each(|(_, key)| self.revoke(key));
+        idle.into_iter()
+            .rev()
+            .skip(MAX_IDLE_GROUPS)
+            .for_each(|(_, key)| self.revoke(key));
         self.retained = self.groups.len();
     }
 
@@ -213,12 +237,18 @@ impl Groups {
         if self.is_unshared {
             return;
         }
-        if self.groups.get(&key).is_some_and(|group| group.first == Some(position)) {
+        if self
+            .groups
+            .get(&key)
+            .is_some_and(|group| group.first == Some(position))
+        {
             Arc::make_mut(message)
                 .properties_mut_unchecked()
                 .set_unchecked(GROUP_FIRST, Value::Boolean(true));
         } else if message.properties().get(GROUP_FIRST).is_some() {
-            Arc::make_mut(message).properties_mut_unchecked().remove(GROUP_FIRST);
+            Arc::make_mut(message)
+                .properties_mut_unchecked()
+                .remove(GROUP_FIRST);
         }
     }
 
@@ -238,27 +268,40 @@ impl Groups {
 
     /// Unassigns every message group whose owning consumer matches `filter`.
     pub(super) fn revoke_from(&mut self, filter: impl Fn(ConsumerKey) -> bool) {
-        let owned = self.groups.iter().filter(|(_, group)| group.owner.is_some_and(&filter));
-        owned.map(|(key, _)| *key).collect::<Vec<_>>().into_iter().for_each(|key| self.revoke(key));
+        let owned = self
+            .groups
+            .iter()
+            .filter(|(_, group)| group.owner.is_some_and(&filter));
+        owned
+            .map(|(key, _)| *key)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|key| self.revoke(key));
     }
 
     /// Applies `change` to a message group. If the group is then no longer assigned to a consumer, or its
     /// last delayed message is no longer delayed, requests a cursor rewind so that the dispatcher revisits
     /// the group's skipped messages.
     fn update(&mut self, key: GroupKey, change: impl FnOnce(&mut Group)) {
-        let last_postponed =
-            if self.postponed.is_empty() { None } else { self.postponed_in(key).next_back() };
-        let Some(group) = self.groups.get_mut(&key).expected() else { return };
+        let last_postponed = if self.postponed.is_empty() {
+            None
+        } else {
+            self.postponed_in(key).next_back()
+        };
+        let Some(group) = self.groups.get_mut(&key).expected() else {
+            return;
+        };
         let was_delayed = group.delayed > 0;
         change(group);
         if let Some(last) = last_postponed {
             if group.delayed == 0 {
-                self.rewinds.extend(group.skipped.take_if(|skipped| skipped.first <= last));
+                self.rewinds
+                    .extend(group.skipped.take_if(|skipped| skipped.first <= last));
             }
             return;
         }
-        let is_released =
-            group.is_idle() && (self.is_unshared || group.owner.is_none() || group.closed_by.is_some());
+        let is_released = group.is_idle()
+            && (self.is_unshared || group.owner.is_none() || group.closed_by.is_some());
         if is_released || (was_delayed && group.delayed == 0) {
             self.rewinds.extend(group.skipped.take());
         }

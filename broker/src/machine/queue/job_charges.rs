@@ -35,12 +35,23 @@ impl JobCharges {
                 run.last_sequence = sequence;
                 run.charge.set(run.charge.amount() + amount_per_job);
             }
-            _ => _ = self.runs.insert(sequence, Run { last_sequence: sequence, amount_per_job, charge }),
+            _ => {
+                _ = self.runs.insert(
+                    sequence,
+                    Run {
+                        last_sequence: sequence,
+                        amount_per_job,
+                        charge,
+                    },
+                )
+            }
         }
     }
 
     pub(super) fn remove(&mut self, sequence: u64) {
-        let Some((&first, run)) = self.runs.range_mut(..=sequence).next_back() else { return };
+        let Some((&first, run)) = self.runs.range_mut(..=sequence).next_back() else {
+            return;
+        };
         if sequence > run.last_sequence {
             return;
         }
@@ -62,15 +73,31 @@ mod tests {
         let ledger = Ledger::new(Quotas::default());
         let (ada, eve) = (ledger.account("ada"), ledger.account("eve"));
         let mut charges = JobCharges::default();
-        for (sequence, account, amount) in
-            [(1, &ada, 1), (2, &ada, 1), (2, &eve, 9), (3, &ada, 4), (5, &eve, 1)]
-        {
-            charges.insert(sequence, account.charge_unchecked(Resource::Schedules, amount));
+        for (sequence, account, amount) in [
+            (1, &ada, 1),
+            (2, &ada, 1),
+            (2, &eve, 9),
+            (3, &ada, 4),
+            (5, &eve, 1),
+        ] {
+            charges.insert(
+                sequence,
+                account.charge_unchecked(Resource::Schedules, amount),
+            );
         }
         assert_eq!(charges.runs.len(), 3);
-        for (sequence, expected) in [(4, (6, 1)), (2, (5, 1)), (5, (5, 0)), (3, (1, 0)), (1, (0, 0))] {
+        for (sequence, expected) in [
+            (4, (6, 1)),
+            (2, (5, 1)),
+            (5, (5, 0)),
+            (3, (1, 0)),
+            (1, (0, 0)),
+        ] {
             charges.remove(sequence);
-            assert_eq!((ada.used(Resource::Schedules), eve.used(Resource::Schedules)), expected);
+            assert_eq!(
+                (ada.used(Resource::Schedules), eve.used(Resource::Schedules)),
+                expected
+            );
         }
         assert!(charges.runs.is_empty());
     }

@@ -54,12 +54,16 @@ impl JobIds {
     /// Returns the positions at which a job with the hash `key` may be. Some of them may be vacant.
     pub(crate) fn candidates(&self, key: u32) -> impl Iterator<Item = Position> {
         let first = u64::from(key) << POSITION_BITS;
-        self.jobs.range(first..=first | POSITION_MASK).flat_map(|packed| {
-            let level = ((packed & POSITION_MASK) >> SEQUENCE_BITS) as u8;
-            let priority = Priority::new(level).unwrap_or_default();
-            let high_bits = 0..=self.last_sequence >> SEQUENCE_BITS;
-            high_bits.map(move |high| Position::new(priority, high << SEQUENCE_BITS | packed & SEQUENCE_MASK))
-        })
+        self.jobs
+            .range(first..=first | POSITION_MASK)
+            .flat_map(|packed| {
+                let level = ((packed & POSITION_MASK) >> SEQUENCE_BITS) as u8;
+                let priority = Priority::new(level).unwrap_or_default();
+                let high_bits = 0..=self.last_sequence >> SEQUENCE_BITS;
+                high_bits.map(move |high| {
+                    Position::new(priority, high << SEQUENCE_BITS | packed & SEQUENCE_MASK)
+                })
+            })
     }
 
     pub(super) fn add_unread_pages(&mut self, pages: impl Iterator<Item = Position>) {
@@ -89,9 +93,11 @@ mod tests {
     #[test]
     fn job_is_found_at_any_priority_and_sequence_number() {
         let mut ids = JobIds::default();
-        for (key, level, sequence) in
-            [(0, 0, 0), (7, 9, SEQUENCE_MASK), (u32::MAX, 4, 3 << SEQUENCE_BITS | 5)]
-        {
+        for (key, level, sequence) in [
+            (0, 0, 0),
+            (7, 9, SEQUENCE_MASK),
+            (u32::MAX, 4, 3 << SEQUENCE_BITS | 5),
+        ] {
             let position = Position::new(Priority::new(level).unwrap(), sequence);
             ids.insert(key, position);
             assert!(ids.candidates(key).any(|candidate| candidate == position));

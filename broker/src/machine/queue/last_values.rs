@@ -22,13 +22,22 @@ const SEND_ORDER: &str = "JMS_CorriereSendOrder";
 /// Marks a message that has a replace key as being sent after the message `last`, and all before it.
 pub(crate) fn set_send_order(message: &mut Message, last: StoredId) {
     let order = Value::Long(last.0.try_into().unwrap_or(i64::MAX));
-    message.properties_mut_unchecked().set_unchecked(SEND_ORDER, order);
+    message
+        .properties_mut_unchecked()
+        .set_unchecked(SEND_ORDER, order);
 }
 
 /// Returns the index key and the send order of a message that has a replace key.
 fn replace_key(message: &Message) -> Option<(Arc<str>, i64)> {
-    let key = message.properties().get(REPLACE_KEY).and_then(Value::as_str)?;
-    let order = message.property::<i64>(SEND_ORDER).ok().flatten().unwrap_or(0);
+    let key = message
+        .properties()
+        .get(REPLACE_KEY)
+        .and_then(Value::as_str)?;
+    let order = message
+        .property::<i64>(SEND_ORDER)
+        .ok()
+        .flatten()
+        .unwrap_or(0);
     // The prefix keeps these keys apart from those of the policy.
     Some((format!("\0{key}").into(), order))
 }
@@ -53,7 +62,10 @@ pub(crate) struct LastValues {
 
 impl LastValues {
     pub(super) fn new(property: Option<String>) -> Self {
-        Self { property, ..Self::default() }
+        Self {
+            property,
+            ..Self::default()
+        }
     }
 
     pub(super) fn insert(&mut self, position: Position, body: Option<&Arc<Message>>) {
@@ -72,7 +84,8 @@ impl LastValues {
         self.keys.insert(position, Arc::clone(&key));
         let newest = self.newest.entry(key).or_insert((order, position));
         if (newest.0, newest.1.sequence()) < (order, position.sequence()) {
-            self.superseded.push(std::mem::replace(newest, (order, position)).1);
+            self.superseded
+                .push(std::mem::replace(newest, (order, position)).1);
         } else if newest.1 != position {
             self.superseded.push(position);
         }
@@ -88,10 +101,17 @@ impl LastValues {
     fn policy_key(&self, message: &Message) -> Option<Arc<str>> {
         let key = message.property::<String>(self.property.as_ref()?).ok()??;
         // A wildcard subscription holds the messages of several topics, which must not replace each other.
-        Some(match message.headers().destination.as_ref().filter(|it| it.is_topic()) {
-            Some(topic) => format!("{}\n{key}", topic.name()).into(),
-            None => key.into(),
-        })
+        Some(
+            match message
+                .headers()
+                .destination
+                .as_ref()
+                .filter(|it| it.is_topic())
+            {
+                Some(topic) => format!("{}\n{key}", topic.name()).into(),
+                None => key.into(),
+            },
+        )
     }
 
     /// Records the last-value key of a message that has been loaded from the store. `body` is `None` if the
@@ -112,7 +132,9 @@ impl LastValues {
     }
 
     fn is_newest(&self, key: &Arc<str>, position: Position) -> bool {
-        self.newest.get(key).is_some_and(|(_, newest)| *newest == position)
+        self.newest
+            .get(key)
+            .is_some_and(|(_, newest)| *newest == position)
     }
 
     /// Supersedes the message with `key` if it was sent before `order`. Otherwise returns its own order.
@@ -138,11 +160,16 @@ impl LastValues {
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self { has_replace_keys: self.has_replace_keys, ..Self::new(self.property.take()) };
+        *self = Self {
+            has_replace_keys: self.has_replace_keys,
+            ..Self::new(self.property.take())
+        };
     }
 
     pub(crate) fn is_superseded(&self, position: Position) -> bool {
-        self.keys.get(&position).is_some_and(|key| !self.is_newest(key, position))
+        self.keys
+            .get(&position)
+            .is_some_and(|key| !self.is_newest(key, position))
     }
 
     pub(crate) fn unknown(&self) -> impl Iterator<Item = Position> {

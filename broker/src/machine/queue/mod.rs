@@ -38,8 +38,8 @@ pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 
 use corriere_broker_store::{
-    Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason,
-    ScanRange, SubscriptionName,
+    Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage,
+    RemoveReason, ScanRange, SubscriptionName,
 };
 
 use super::accounts::Debit;
@@ -140,7 +140,9 @@ impl Queue {
         let drops_oldest = policy.limits.full_policy == FullPolicy::DropOldest;
         let last_value_key = policy.last_value_key.clone();
         let addressee = match &kind {
-            QueueKind::Durable(_, name) => Addressee::subscription(destination.clone(), name.clone()),
+            QueueKind::Durable(_, name) => {
+                Addressee::subscription(destination.clone(), name.clone())
+            }
             _ => Addressee::queue(destination.clone()),
         };
         Self {
@@ -198,10 +200,15 @@ impl Queue {
         if self.destination.is_physical() {
             return self.destination.clone();
         }
-        let topic =
-            entry.body().and_then(|it| it.headers().destination.clone()).filter(Destination::is_physical);
-        let substitute = || Destination::topic(&self.destination.name().replace(['*', '>', ','], "_")).ok();
-        topic.or_else(substitute).unwrap_or_else(|| self.destination.clone())
+        let topic = entry
+            .body()
+            .and_then(|it| it.headers().destination.clone())
+            .filter(Destination::is_physical);
+        let substitute =
+            || Destination::topic(&self.destination.name().replace(['*', '>', ','], "_")).ok();
+        topic
+            .or_else(substitute)
+            .unwrap_or_else(|| self.destination.clone())
     }
 
     /// Describes the entry at `position` for a browse query.
@@ -216,12 +223,20 @@ impl Queue {
             size: entry.message().size(),
             state: entry.public_state(),
             failed_deliveries: entry.failed_deliveries(),
-            job: self.policy.job_target.clone().map(|target| (target, entry.job_time())),
+            job: self
+                .policy
+                .job_target
+                .clone()
+                .map(|target| (target, entry.job_time())),
         }
     }
 
     pub(crate) fn durable_name(&self) -> Option<&SubscriptionName> {
-        if let QueueKind::Durable(_, name) = &self.kind { Some(name) } else { None }
+        if let QueueKind::Durable(_, name) = &self.kind {
+            Some(name)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn addressee(&self) -> &Arc<[Addressee; 1]> {
@@ -275,9 +290,14 @@ impl Queue {
     /// Returns the length limit that the queue exceeds, if any. The caller must then drop a message.
     pub(crate) fn overflow(&self) -> Option<Overflow> {
         let limits = &self.policy.limits;
-        let is_exceeded = |limit: &u64| self.backlog.deliverable() - self.backlog.in_flight() > *limit;
-        let pending = limits.pending_limit.filter(|_| matches!(self.kind, QueueKind::NonDurable(..)));
-        let length = limits.max_messages.filter(|_| limits.full_policy == FullPolicy::DropOldest);
+        let is_exceeded =
+            |limit: &u64| self.backlog.deliverable() - self.backlog.in_flight() > *limit;
+        let pending = limits
+            .pending_limit
+            .filter(|_| matches!(self.kind, QueueKind::NonDurable(..)));
+        let length = limits
+            .max_messages
+            .filter(|_| limits.full_policy == FullPolicy::DropOldest);
         pending
             .filter(is_exceeded)
             .map(Overflow::Pending)
@@ -316,7 +336,11 @@ impl Queue {
     }
 
     pub(crate) fn stats(&self) -> DestinationStats {
-        DestinationStats { pending: self.backlog.len(), in_flight: self.backlog.in_flight(), ..self.stats }
+        DestinationStats {
+            pending: self.backlog.len(),
+            in_flight: self.backlog.in_flight(),
+            ..self.stats
+        }
     }
 
     pub(crate) fn lifetime_stats(&self) -> LifetimeStats {
@@ -362,7 +386,11 @@ impl Queue {
     }
 
     /// Returns the queue for an expired message from `source`, or `None` to discard the message.
-    pub(crate) fn expiry_queue(&self, source: &Destination, is_persistent: bool) -> Option<Destination> {
+    pub(crate) fn expiry_queue(
+        &self,
+        source: &Destination,
+        is_persistent: bool,
+    ) -> Option<Destination> {
         if self.shedding.is_some() && !self.policy().has_expiry_queue() {
             return None;
         }
@@ -386,20 +414,34 @@ impl Queue {
     /// Returns the reads that would bring [`Queue::oldest_arrival`] up to date, if it needs any.
     pub(crate) fn age_probe(&self) -> Option<AgeProbe> {
         let arrivals = self.arrivals.as_ref()?;
-        let heads: Vec<_> = self.backlog.heads().filter(|it| arrivals.is_recovered(*it)).collect();
-        let version = heads.iter().fold(0_u64, |sum, it| sum.wrapping_add(u64::from(*it)));
+        let heads: Vec<_> = self
+            .backlog
+            .heads()
+            .filter(|it| arrivals.is_recovered(*it))
+            .collect();
+        let version = heads
+            .iter()
+            .fold(0_u64, |sum, it| sum.wrapping_add(u64::from(*it)));
         if heads.is_empty() || arrivals.is_probed(version) {
             return None;
         }
-        let mut probe =
-            AgeProbe { queue: self.key, version, known: Vec::new(), messages: Vec::new(), pages: Vec::new() };
+        let mut probe = AgeProbe {
+            queue: self.key,
+            version,
+            known: Vec::new(),
+            messages: Vec::new(),
+            pages: Vec::new(),
+        };
         for head in heads {
             match self.backlog.get(head) {
                 Some(entry) => match entry.body() {
                     Some(body) => probe.known.push(body.headers().timestamp),
                     None => probe.messages.push(entry.message().id()),
                 },
-                None => probe.pages.push(self.backlog.recovered_range(head, self.addressee[0].recipient())),
+                None => probe.pages.push(
+                    self.backlog
+                        .recovered_range(head, self.addressee[0].recipient()),
+                ),
             }
         }
         Some(probe)
@@ -422,7 +464,10 @@ impl Queue {
 
     /// Returns the entry at `position` if its message is in the store.
     pub(crate) fn stored_entry(&self, position: Position) -> Option<&Entry> {
-        self.backlog.get(position).expected().filter(|entry| self.stores(entry.message()))
+        self.backlog
+            .get(position)
+            .expected()
+            .filter(|entry| self.stores(entry.message()))
     }
 
     /// Appends a message that is ready for dispatch, and updates the statistics.
@@ -455,7 +500,9 @@ impl Queue {
             return position;
         }
         let position = self.backlog.push(entry);
-        self.arrivals.get_or_insert_default().record(position.sequence(), now);
+        self.arrivals
+            .get_or_insert_default()
+            .record(position.sequence(), now);
         self.index_job(position);
         position
     }
@@ -470,15 +517,28 @@ impl Queue {
     /// page is already being read.
     pub(crate) fn begin_scan(&mut self, page: Position) -> Option<ScanRange> {
         let subscription = self.durable_name().cloned().map(Recipient::Subscription);
-        self.backlog.begin_scan(page, subscription.unwrap_or_else(|| self.destination.clone().into()))
+        self.backlog.begin_scan(
+            page,
+            subscription.unwrap_or_else(|| self.destination.clone().into()),
+        )
     }
 
     /// Recreates a queue entry that was evicted from memory. If an index page (a summary of a range of
     /// evicted entries) still covers the message, removes the message from that page.
-    pub(crate) fn restore_unloaded(&mut self, position: Position, message: &RecoveredMessage, now: Moment) {
-        self.backlog.pages_mut().exclude(position, message.sequence, Some(message.stored));
+    pub(crate) fn restore_unloaded(
+        &mut self,
+        position: Position,
+        message: &RecoveredMessage,
+        now: Moment,
+    ) {
+        self.backlog
+            .pages_mut()
+            .exclude(position, message.sequence, Some(message.stored));
         let not_before = self.policy.recovered_delivery_time(&message.state, now);
-        self.backlog.restore(position, Entry::recovered(message, self.target(), not_before));
+        self.backlog.restore(
+            position,
+            Entry::recovered(message, self.target(), not_before),
+        );
     }
 
     /// Populates the queue with recovered messages and returns their positions. The messages start out ready
@@ -495,14 +555,20 @@ impl Queue {
         self.last_store_sequence = Some(last_sequence);
         let target = self.target();
         let entries = messages.iter().map(|message| {
-            Entry::recovered(message, target, self.policy.recovered_delivery_time(&message.state, now))
+            Entry::recovered(
+                message,
+                target,
+                self.policy.recovered_delivery_time(&message.state, now),
+            )
         });
         let positions = self.backlog.recover(pages, entries, last_sequence);
         self.stats.recovered = self.backlog.len();
         if self.backlog.len() > 0 {
             self.arrivals = Some(Box::new(Arrivals::recovered(last_sequence, now.steady)));
         }
-        positions.iter().for_each(|position| self.index_job(*position));
+        positions
+            .iter()
+            .for_each(|position| self.index_job(*position));
         if let Some(ids) = &mut self.job_ids {
             ids.add_unread_pages(self.backlog.pages().keys());
         }
@@ -511,7 +577,10 @@ impl Queue {
 
     pub(crate) fn add_consumer(&mut self, key: ConsumerKey, subscribe: &Subscribe) {
         // A topic has already applied the selector.
-        let selector = subscribe.selector.as_ref().filter(|_| !self.destination.is_topic());
+        let selector = subscribe
+            .selector
+            .as_ref()
+            .filter(|_| !self.destination.is_topic());
         self.dispatcher.add(
             key,
             selector,
@@ -538,7 +607,9 @@ impl Queue {
     ) -> Option<(Position, ConsumerKey)> {
         // The search has its own budget, so that an ordinary one compares all consumers even at the end of a step.
         let mut search = WorkBudget::default();
-        let selected = self.dispatcher.select(&mut self.backlog, max_skips, &mut search);
+        let selected = self
+            .dispatcher
+            .select(&mut self.backlog, max_skips, &mut search);
         budget.charge(search.spent());
         selected
     }
@@ -548,14 +619,19 @@ impl Queue {
     /// If the message was reserved for redelivery to this consumer, the round-robin order and the owner of
     /// the message group stay unchanged.
     #[inline]
-    pub(crate) fn begin_delivery(&mut self, position: Position, consumer: ConsumerKey) -> Option<Outgoing> {
+    pub(crate) fn begin_delivery(
+        &mut self,
+        position: Position,
+        consumer: ConsumerKey,
+    ) -> Option<Outgoing> {
         let outgoing = self.backlog.begin_delivery(position, consumer)?;
         self.stats.redelivered += u64::from(outgoing.delivery_count > 1);
         if outgoing.was_ready {
             self.dispatcher.rotate(consumer);
         }
         if self.backlog.has_turns() {
-            self.dispatcher.set_postponed_next(consumer, !outgoing.takes_turns);
+            self.dispatcher
+                .set_postponed_next(consumer, !outgoing.takes_turns);
         }
         Some(outgoing)
     }
@@ -569,17 +645,26 @@ impl Queue {
 
     /// Continues the turns from the message at `position`, which `consumer` has released. Its prefetched messages have been
     /// recalled, so their turns do not count. `had_turn` says that the message was a postponed one.
-    pub(crate) fn resume_turns(&mut self, consumer: ConsumerKey, position: Position, had_turn: bool) {
-        let is_other_due =
-            self.backlog.next_turn(Turn::default()).is_some_and(|(_, first)| first != position);
-        self.dispatcher.set_postponed_next(consumer, is_other_due && !had_turn);
+    pub(crate) fn resume_turns(
+        &mut self,
+        consumer: ConsumerKey,
+        position: Position,
+        had_turn: bool,
+    ) {
+        let is_other_due = self
+            .backlog
+            .next_turn(Turn::default())
+            .is_some_and(|(_, first)| first != position);
+        self.dispatcher
+            .set_postponed_next(consumer, is_other_due && !had_turn);
     }
 
     /// Removes a message and increments the counter for `reason`.
     #[inline]
     pub(crate) fn remove(&mut self, position: Position, reason: RemoveReason) -> Option<Entry> {
         let entry = self.backlog.remove(position)?;
-        self.counters(&entry, reason).for_each(|counter| *counter += 1);
+        self.counters(&entry, reason)
+            .for_each(|counter| *counter += 1);
         let bytes = self.backlog_bytes_for(entry.message());
         *bytes = bytes.saturating_sub(entry.message().size());
         if let Some(ids) = &mut self.job_ids {
@@ -612,7 +697,8 @@ impl Queue {
 
     /// Reverses [`Queue::remove`]. A message that was removed for dead-lettering loses its redelivery delay.
     pub(crate) fn restore(&mut self, position: Position, mut entry: Entry, reason: RemoveReason) {
-        self.counters(&entry, reason).for_each(|counter| *counter -= 1);
+        self.counters(&entry, reason)
+            .for_each(|counter| *counter -= 1);
         *self.backlog_bytes_for(entry.message()) += entry.message().size();
         if reason != RemoveReason::MovedOut {
             entry.not_before = Timestamp(0);
@@ -625,8 +711,12 @@ impl Queue {
         let is_stored = self.stores(entry.message());
         let (stats, lifetime) = (&mut self.stats, &mut self.lifetime_stats);
         let (counter, lifetime_counter) = match reason {
-            RemoveReason::Acknowledged => (&mut stats.acknowledged, Some(&mut lifetime.acknowledged)),
-            RemoveReason::DeadLettered => (&mut stats.dead_lettered, Some(&mut lifetime.dead_lettered)),
+            RemoveReason::Acknowledged => {
+                (&mut stats.acknowledged, Some(&mut lifetime.acknowledged))
+            }
+            RemoveReason::DeadLettered => {
+                (&mut stats.dead_lettered, Some(&mut lifetime.dead_lettered))
+            }
             RemoveReason::Expired => (&mut stats.expired, None),
             RemoveReason::Discarded => (&mut stats.discarded, None),
             RemoveReason::Purged => (&mut stats.purged, None),

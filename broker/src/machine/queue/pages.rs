@@ -29,7 +29,10 @@ struct SequenceSet {
 
 impl SequenceSet {
     fn new(bounds: RangeInclusive<u64>, is_full: bool) -> Self {
-        Self { bounds, bits: std::array::from_fn(|_| if is_full { u64::MAX } else { 0 }) }
+        Self {
+            bounds,
+            bits: std::array::from_fn(|_| if is_full { u64::MAX } else { 0 }),
+        }
     }
 
     fn locate(number: u64) -> (usize, u64) {
@@ -53,7 +56,8 @@ impl SequenceSet {
     }
 
     fn iter_from(&self, from: u64) -> impl Iterator<Item = u64> {
-        (from.max(*self.bounds.start())..=*self.bounds.end()).filter(|number| self.contains(*number))
+        (from.max(*self.bounds.start())..=*self.bounds.end())
+            .filter(|number| self.contains(*number))
     }
 }
 
@@ -75,21 +79,36 @@ struct Page {
 
 impl Page {
     /// Selects this page's messages from `scanned` and pairs each message with its queue sequence number.
-    fn resolve(&self, scanned: Vec<RecoveredMessage>) -> Result<Vec<(u64, RecoveredMessage)>, StoreError> {
+    fn resolve(
+        &self,
+        scanned: Vec<RecoveredMessage>,
+    ) -> Result<Vec<(u64, RecoveredMessage)>, StoreError> {
         let mut members = self.positions.iter_from(0).zip(self.stored.iter_from(0));
         let found: Vec<_> = scanned
             .into_iter()
             .filter(|message| self.stored.contains(message.sequence))
-            .filter_map(|message| Some((members.find(|(_, stored)| *stored == message.sequence)?.0, message)))
+            .filter_map(|message| {
+                Some((
+                    members.find(|(_, stored)| *stored == message.sequence)?.0,
+                    message,
+                ))
+            })
             .collect();
-        let checksum = found.iter().fold(0, |checksum, (_, message)| checksum ^ message.stored.0);
-        if found.len() as u64 != self.count || self.checksum.is_some_and(|expected| expected != checksum) {
+        let checksum = found
+            .iter()
+            .fold(0, |checksum, (_, message)| checksum ^ message.stored.0);
+        if found.len() as u64 != self.count
+            || self.checksum.is_some_and(|expected| expected != checksum)
+        {
             let reason = format!(
                 "page does not match its summary (expected {} messages, found {})",
                 self.count,
                 found.len()
             );
-            return Err(StoreError::Corrupt { location: "message index".to_owned(), reason });
+            return Err(StoreError::Corrupt {
+                location: "message index".to_owned(),
+                reason,
+            });
         }
         Ok(found)
     }
@@ -138,23 +157,34 @@ impl Pages {
     pub(crate) fn store_sequence(&self, position: Position) -> Option<u64> {
         let page = self.pages.get(&self.key_of(position)?)?;
         let mut members = page.positions.iter_from(0).zip(page.stored.iter_from(0));
-        members.find(|(sequence, _)| *sequence == position.sequence()).map(|(_, stored)| stored)
+        members
+            .find(|(sequence, _)| *sequence == position.sequence())
+            .map(|(_, stored)| stored)
     }
 
     /// Returns the key of the page that covers `position`.
     pub(crate) fn key_of(&self, position: Position) -> Option<Position> {
-        self.pages.range(..=position).next_back().filter(|(_, page)| position < page.end).map(|(key, _)| *key)
+        self.pages
+            .range(..=position)
+            .next_back()
+            .filter(|(_, page)| position < page.end)
+            .map(|(key, _)| *key)
     }
 
     pub(crate) fn contains(&self, position: Position) -> bool {
-        self.key_of(position).is_some_and(|key| self.pages[&key].positions.contains(position.sequence()))
+        self.key_of(position)
+            .is_some_and(|key| self.pages[&key].positions.contains(position.sequence()))
     }
 
     /// Returns the next queue position to examine, starting at `from`. This is either `resident` (the
     /// position of the next in-memory entry) or the first position that may hold an evicted entry, whichever
     /// comes first.
     #[inline]
-    pub(super) fn first_before(&self, from: Position, resident: Option<Position>) -> Option<Position> {
+    pub(super) fn first_before(
+        &self,
+        from: Position,
+        resident: Option<Position>,
+    ) -> Option<Position> {
         if self.pages.is_empty() {
             return resident;
         }
@@ -164,8 +194,9 @@ impl Pages {
     #[inline(never)]
     fn search(&self, from: Position, resident: Option<Position>) -> Option<Position> {
         let pages = self.pages.range(self.key_of(from).unwrap_or(from)..);
-        let unloaded =
-            pages.take_while(|(key, _)| resident.is_none_or(|it| **key < it)).find_map(|(key, page)| {
+        let unloaded = pages
+            .take_while(|(key, _)| resident.is_none_or(|it| **key < it))
+            .find_map(|(key, page)| {
                 Some(key.with_sequence(page.positions.iter_from(from.max(*key).sequence()).next()?))
             });
         unloaded.into_iter().chain(resident).min()
@@ -180,7 +211,10 @@ impl Pages {
     /// Reschedules the queue's expiry timer for the earliest expiration time of any page. No timer is needed
     /// for a time that has already passed, because the next dispatch loads pages with expired messages.
     pub(crate) fn update_timer(&mut self, queue: QueueKey, timers: &mut Timers, now: Timestamp) {
-        let due = self.next_expiry().map(|(due, _)| due).filter(|due| *due > now);
+        let due = self
+            .next_expiry()
+            .map(|(due, _)| due)
+            .filter(|due| *due > now);
         if due != self.timer {
             self.cancel_timer(queue, timers);
             self.timer = due.inspect(|due| timers.insert(*due, Timer::PageExpiry(queue)));
@@ -231,11 +265,15 @@ impl Pages {
         expiration: Option<Timestamp>,
         span: u64,
     ) -> bool {
-        let key = self.key_of(position).unwrap_or_else(|| self.create(position, store_sequence, span));
+        let key = self
+            .key_of(position)
+            .unwrap_or_else(|| self.create(position, store_sequence, span));
         if self.scanning.contains(&key) {
             return false;
         }
-        let Some(page) = self.add(key, 1, expiration) else { return false };
+        let Some(page) = self.add(key, 1, expiration) else {
+            return false;
+        };
         page.positions.insert(position.sequence());
         page.stored.insert(store_sequence);
         page.checksum = page.checksum.map(|checksum| checksum ^ id.0);
@@ -244,24 +282,46 @@ impl Pages {
 
     fn create(&mut self, position: Position, store_sequence: u64, span: u64) -> Position {
         let aligned = position.sequence() / span * span;
-        let [start, end] = [aligned, aligned + span].map(|sequence| position.with_sequence(sequence));
-        let key =
-            self.pages.range(..position).next_back().map_or(start, |(_, previous)| start.max(previous.end));
-        let end = self.pages.range(position..).next().map_or(end, |(next, _)| end.min(*next));
+        let [start, end] =
+            [aligned, aligned + span].map(|sequence| position.with_sequence(sequence));
+        let key = self
+            .pages
+            .range(..position)
+            .next_back()
+            .map_or(start, |(_, previous)| start.max(previous.end));
+        let end = self
+            .pages
+            .range(position..)
+            .next()
+            .map_or(end, |(next, _)| end.min(*next));
         let [positions, stored] =
             [position.sequence(), store_sequence].map(|it| SequenceSet::new(it..=it, false));
         self.pages.insert(
             key,
-            Box::new(Page { end, positions, stored, count: 0, checksum: Some(0), expiration: None }),
+            Box::new(Page {
+                end,
+                positions,
+                stored,
+                count: 0,
+                checksum: Some(0),
+                expiration: None,
+            }),
         );
         key
     }
 
-    fn add(&mut self, key: Position, count: u64, expiration: Option<Timestamp>) -> Option<&mut Page> {
+    fn add(
+        &mut self,
+        key: Position,
+        count: u64,
+        expiration: Option<Timestamp>,
+    ) -> Option<&mut Page> {
         let page = self.pages.get_mut(&key)?;
         page.count += count;
         self.count += count;
-        if let Some(expiration) = expiration.filter(|new| page.expiration.is_none_or(|old| *new < old)) {
+        if let Some(expiration) =
+            expiration.filter(|new| page.expiration.is_none_or(|old| *new < old))
+        {
             if let Some(old) = page.expiration.replace(expiration) {
                 self.by_expiration.remove(&(old, key));
             }
@@ -272,9 +332,18 @@ impl Pages {
 
     /// Removes `position` from the index page that covers it. If the message is still paged out, and so
     /// included in the page's count, pass its id as `unloaded`. Otherwise, pass `None`.
-    pub(super) fn exclude(&mut self, position: Position, store_sequence: u64, unloaded: Option<StoredId>) {
-        let Some(key) = self.key_of(position) else { return };
-        let Some(page) = self.pages.get_mut(&key) else { return };
+    pub(super) fn exclude(
+        &mut self,
+        position: Position,
+        store_sequence: u64,
+        unloaded: Option<StoredId>,
+    ) {
+        let Some(key) = self.key_of(position) else {
+            return;
+        };
+        let Some(page) = self.pages.get_mut(&key) else {
+            return;
+        };
         page.positions.remove(position.sequence());
         page.stored.remove(store_sequence);
         let Some(id) = unloaded else { return };
@@ -301,7 +370,10 @@ impl Pages {
     /// Marks a page as being read from the store, and returns the range of store sequence numbers to read.
     /// Returns `None` if the page is already being read.
     pub(super) fn begin_scan(&mut self, key: Position) -> Option<RangeInclusive<u64>> {
-        self.pages.get(&key).filter(|_| self.scanning.insert(key)).map(|page| page.stored.bounds.clone())
+        self.pages
+            .get(&key)
+            .filter(|_| self.scanning.insert(key))
+            .map(|page| page.stored.bounds.clone())
     }
 
     pub(crate) fn cancel_scan(&mut self, key: Position) {
@@ -319,8 +391,12 @@ impl Pages {
         result: Result<Vec<RecoveredMessage>, StoreError>,
     ) -> Result<Vec<(u64, RecoveredMessage)>, StoreError> {
         self.scanning.remove(&key);
-        let Some(page) = self.remove(key) else { return Ok(Vec::new()) };
+        let Some(page) = self.remove(key) else {
+            return Ok(Vec::new());
+        };
         let messages = result.and_then(|scanned| page.resolve(scanned));
-        messages.inspect(|_| self.count -= page.count).inspect_err(|_| self.quarantined += page.count)
+        messages
+            .inspect(|_| self.count -= page.count)
+            .inspect_err(|_| self.quarantined += page.count)
     }
 }

@@ -47,22 +47,26 @@ impl Policy {
         let policy = config.policy_for(destination);
         let job_target = reserved_names::job_target(destination);
         let policy = policy.filter(|_| job_target.is_none());
-        let is_dlq =
-            !destination.is_topic() && !destination.is_temporary() && config.is_dlq(destination.name());
+        let is_dlq = !destination.is_topic()
+            && !destination.is_temporary()
+            && config.is_dlq(destination.name());
         let dlq_template = match policy
             .map(|it| (it.dead_letter_queue.as_deref(), it.dead_letter_strategy))
             .unwrap_or_default()
         {
             // Only a fixed name continues a chain of dead-letter queues, so every chain can be checked for cycles.
-            (name, _) if is_dlq => {
-                name.filter(|name| !name.contains(SOURCE_PLACEHOLDER) && *name != destination.name())
-            }
+            (name, _) if is_dlq => name
+                .filter(|name| !name.contains(SOURCE_PLACEHOLDER) && *name != destination.name()),
             (Some(name), _) => Some(name),
             (None, Some(strategy)) => template_of(strategy),
-            (None, None) => config.dead_letter_queue.as_deref().or(template_of(config.dead_letter_strategy)),
+            (None, None) => config
+                .dead_letter_queue
+                .as_deref()
+                .or(template_of(config.dead_letter_strategy)),
         };
-        let expiration =
-            policy.and_then(|it| it.dead_letter_expiration).unwrap_or(config.dead_letter_expiration);
+        let expiration = policy
+            .and_then(|it| it.dead_letter_expiration)
+            .unwrap_or(config.dead_letter_expiration);
         let redelivery = policy.map(|policy| policy.redelivery.apply_to(&config.redelivery));
         Self {
             redelivery: Arc::new(redelivery.unwrap_or_else(|| config.redelivery.clone())),
@@ -70,10 +74,14 @@ impl Policy {
             limits: policy.map(|policy| policy.limits).unwrap_or_default(),
             is_dlq,
             job_target,
-            last_value_key: policy.filter(|_| !is_dlq).and_then(|policy| policy.last_value_key.clone()),
+            last_value_key: policy
+                .filter(|_| !is_dlq)
+                .and_then(|policy| policy.last_value_key.clone()),
             dead_letter_expiration: Some(expiration).filter(|it| !it.is_zero()),
             dlq_template: dlq_template.map(str::to_owned),
-            expiry_template: policy.filter(|_| !is_dlq).and_then(|policy| policy.expiry_queue.clone()),
+            expiry_template: policy
+                .filter(|_| !is_dlq)
+                .and_then(|policy| policy.expiry_queue.clone()),
             dead_letter_non_persistent: policy
                 .and_then(|policy| policy.dead_letter_non_persistent)
                 .unwrap_or(config.dead_letter_non_persistent),
@@ -98,11 +106,17 @@ impl Policy {
     }
 
     /// Converts a stored delivery time to the clock that the entries of this queue follow.
-    pub(crate) fn recovered_delivery_time(&self, state: &DeliveryState, now: Moment) -> Option<Timestamp> {
+    pub(crate) fn recovered_delivery_time(
+        &self,
+        state: &DeliveryState,
+        now: Moment,
+    ) -> Option<Timestamp> {
         if self.job_target.is_some() {
             return state.not_before;
         }
-        state.not_before_from(now.wall()).map(|time| now.to_steady(time))
+        state
+            .not_before_from(now.wall())
+            .map(|time| now.to_steady(time))
     }
 
     pub(crate) fn has_expiry_queue(&self) -> bool {
@@ -110,8 +124,15 @@ impl Policy {
     }
 
     /// Returns the queue for an expired message from `source`, or `None` to discard the message.
-    pub(crate) fn expiry_queue(&self, source: &Destination, is_persistent: bool) -> Option<Destination> {
-        let template = self.expiry_template.as_ref().or(self.dlq_template.as_ref())?;
+    pub(crate) fn expiry_queue(
+        &self,
+        source: &Destination,
+        is_persistent: bool,
+    ) -> Option<Destination> {
+        let template = self
+            .expiry_template
+            .as_ref()
+            .or(self.dlq_template.as_ref())?;
         self.queue_named(template, source, is_persistent, "")
     }
 
@@ -124,7 +145,9 @@ impl Policy {
     ) -> Option<Destination> {
         let name = self.dlq_name(template, source, is_persistent)?;
         // A name that is too long must not cost the message.
-        [&name, SHARED_DLQ].into_iter().find_map(|name| Destination::queue(&format!("{name}{suffix}")).ok())
+        [&name, SHARED_DLQ]
+            .into_iter()
+            .find_map(|name| Destination::queue(&format!("{name}{suffix}")).ok())
     }
 
     /// Returns whether a failed message from `source` is worth a dead letter.
@@ -132,11 +155,20 @@ impl Policy {
         !source.is_temporary() && (is_persistent || self.dead_letter_non_persistent)
     }
 
-    fn dlq_name(&self, template: &str, source: &Destination, is_persistent: bool) -> Option<String> {
+    fn dlq_name(
+        &self,
+        template: &str,
+        source: &Destination,
+        is_persistent: bool,
+    ) -> Option<String> {
         if !self.keeps_dead_letter(source, is_persistent) {
             return None;
         }
-        let source = format!("{}{}", if source.is_topic() { "topic." } else { "" }, source.name());
+        let source = format!(
+            "{}{}",
+            if source.is_topic() { "topic." } else { "" },
+            source.name()
+        );
         let name = template.replace(SOURCE_PLACEHOLDER, &source);
         // The default prefixes do not count towards the name length limit, so every destination can have a DLQ.
         Some(if name.len() > Destination::MAXIMUM_NAME_BYTES {
@@ -150,15 +182,26 @@ impl Policy {
 impl BrokerConfig {
     /// Returns the most specific policy that matches `destination`.
     pub(crate) fn policy_for(&self, destination: &Destination) -> Option<&DestinationPolicy> {
-        let matching = self.policies.iter().filter(|policy| policy.pattern.matches(destination));
-        matching.reduce(|a, b| if b.pattern.is_more_specific_than(&a.pattern) { b } else { a })
+        let matching = self
+            .policies
+            .iter()
+            .filter(|policy| policy.pattern.matches(destination));
+        matching.reduce(|a, b| {
+            if b.pattern.is_more_specific_than(&a.pattern) {
+                b
+            } else {
+                a
+            }
+        })
     }
 
     /// Returns the name of the dead-letter queue for persistent messages from `source`, or `None` if such
     /// messages are never dead-lettered.
     #[must_use]
     pub fn dead_letter_queue(&self, source: &Destination) -> Option<String> {
-        Policy::resolve(self, source).dlq(source, true, false).map(|dlq| dlq.name().to_owned())
+        Policy::resolve(self, source)
+            .dlq(source, true, false)
+            .map(|dlq| dlq.name().to_owned())
     }
 
     /// Returns whether `name` is a dead-letter queue under any configured dead-letter queue name or strategy,
@@ -166,12 +209,20 @@ impl BrokerConfig {
     pub(crate) fn is_dlq(&self, name: &str) -> bool {
         let name = name.strip_suffix(DUPLICATES_SUFFIX).unwrap_or(name);
         let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {
-            Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),
+            Some((prefix, suffix)) => name
+                .strip_prefix(prefix)
+                .is_some_and(|rest| rest.ends_with(suffix)),
             None => name == template,
         };
-        let strategies = self.policies.iter().filter_map(|policy| policy.dead_letter_strategy);
-        let names =
-            self.policies.iter().map(|policy| &policy.dead_letter_queue).chain([&self.dead_letter_queue]);
+        let strategies = self
+            .policies
+            .iter()
+            .filter_map(|policy| policy.dead_letter_strategy);
+        let names = self
+            .policies
+            .iter()
+            .map(|policy| &policy.dead_letter_queue)
+            .chain([&self.dead_letter_queue]);
         strategies
             .chain([self.dead_letter_strategy])
             .filter_map(template_of)

@@ -48,11 +48,20 @@ impl SchedulerStep<'_> {
     /// Marks the scheduled message (job) at `at` as due, provided that it is still in the state given by
     /// `waiting`. Returns `false` if the entry is not a job.
     pub(crate) fn wake(&mut self, at: EntryKey, waiting: EntryState) -> bool {
-        let queue = self.destinations.queue_mut(at.queue).filter(|it| it.policy().job_target.is_some());
+        let queue = self
+            .destinations
+            .queue_mut(at.queue)
+            .filter(|it| it.policy().job_target.is_some());
         let Some(queue) = queue else { return false };
-        if let Some(entry) = queue.backlog().get(at.position).filter(|entry| entry.state() == waiting) {
+        if let Some(entry) = queue
+            .backlog()
+            .get(at.position)
+            .filter(|entry| entry.state() == waiting)
+        {
             let (due, firings) = (entry.job_time(), entry.firings());
-            queue.backlog_mut().update_job(at.position, EntryState::Due, due, firings);
+            queue
+                .backlog_mut()
+                .update_job(at.position, EntryState::Due, due, firings);
             self.pager.mark_idle(at);
             self.context.schedule_queue(queue);
         }
@@ -77,14 +86,22 @@ impl SchedulerStep<'_> {
                 let page = queue.job_ids().and_then(JobIds::unread_page)?;
                 return Some(SchedulerRequest::ScanPage(key.at(page)));
             };
-            let Some(job) = backlog.get(position).and_then(|entry| entry.body().cloned()) else {
-                let due = backlog.due_jobs().iter().take(MAX_FIRINGS).map(|(_, position)| *position);
+            let Some(job) = backlog
+                .get(position)
+                .and_then(|entry| entry.body().cloned())
+            else {
+                let due = backlog
+                    .due_jobs()
+                    .iter()
+                    .take(MAX_FIRINGS)
+                    .map(|(_, position)| *position);
                 return Some(SchedulerRequest::LoadBodies(
                     due.filter(|it| backlog.needs_load(*it)).collect(),
                 ));
             };
             // A timer that is being held back may belong to an earlier job.
-            let is_held_back = self.tasks.contains(Task::FireTimers) && self.timers.is_holding_back(due);
+            let is_held_back =
+                self.tasks.contains(Task::FireTimers) && self.timers.is_holding_back(due);
             if self.context.budget().is_spent() || is_held_back {
                 self.tasks.push(Task::Dispatch(key));
                 break;
@@ -102,24 +119,59 @@ impl SchedulerStep<'_> {
     /// Builds the next delivery of `job`. Postpones the job instead if the clock has been set back.
     fn prepare(&mut self, at: EntryKey, job: &Message, target: &Destination) -> Option<DueJob> {
         let entry = self.destinations.entry(at).expected()?;
-        let (stored, due, firings, now) =
-            (entry.message().id(), entry.job_time(), entry.firings(), self.context.wall());
-        let (schedule, count) =
-            (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
-        let cron_cost = if schedule.cron.is_some() { CRON_COST } else { 0 };
+        let (stored, due, firings, now) = (
+            entry.message().id(),
+            entry.job_time(),
+            entry.firings(),
+            self.context.wall(),
+        );
+        let (schedule, count) = (
+            Schedule::of(job).ok().flatten().unwrap_or_default(),
+            job::deliveries(job, firings) + 1,
+        );
+        let cron_cost = if schedule.cron.is_some() {
+            CRON_COST
+        } else {
+            0
+        };
         if due > now {
             self.context.budget().charge(2 * cron_cost);
-            self.postpone(at, self.scheduler.calendar.after_set_back(&schedule, count - 1, due, now), 0);
+            self.postpone(
+                at,
+                self.scheduler
+                    .calendar
+                    .after_set_back(&schedule, count - 1, due, now),
+                0,
+            );
             return None;
         }
         let next = self.scheduler.calendar.next(&schedule, count, due, now);
         let message = Arc::new(job::delivery(job, target, &schedule, count, now));
-        self.context.budget().charge(COPY_COST + cron_cost + message.header_size() as u64);
+        self.context
+            .budget()
+            .charge(COPY_COST + cron_cost + message.header_size() as u64);
         // The last delivery replaces its job in the store, but each earlier one is a further message.
-        let origin = if next.is_some() { Origin::Producer } else { Origin::Due };
-        let demand = Demand::internal(target.clone(), Arc::clone(&message), job::owner(job), origin);
+        let origin = if next.is_some() {
+            Origin::Producer
+        } else {
+            Origin::Due
+        };
+        let demand = Demand::internal(
+            target.clone(),
+            Arc::clone(&message),
+            job::owner(job),
+            origin,
+        );
         let newest_subscription = self.scheduler.newest_subscription(stored, job);
-        Some(DueJob { at, message, demand, stored, firings, next, newest_subscription })
+        Some(DueJob {
+            at,
+            message,
+            demand,
+            stored,
+            firings,
+            next,
+            newest_subscription,
+        })
     }
 
     /// Tries a delivery again later. `limit` is the limit that it has reached, if any. Returns `false` if the later jobs
@@ -132,17 +184,28 @@ impl SchedulerStep<'_> {
         }
         // Rounding lets repeated attempts share one timer.
         let retry = Timestamp((self.context.now().0 + 1).next_multiple_of(FULL_POLL_MILLIS));
-        self.timers.insert(retry, Timer::RetryDispatch(job.at.queue));
+        self.timers
+            .insert(retry, Timer::RetryDispatch(job.at.queue));
         false
     }
 
     /// Stores a delivery together with the new state of its job. `routed` is `None` if the destination no longer exists,
     /// which ends the schedule.
     pub(crate) fn fire(&mut self, job: &DueJob, routed: Option<RoutedMessage>) {
-        let DueJob { at, stored, firings, newest_subscription, .. } = *job;
+        let DueJob {
+            at,
+            stored,
+            firings,
+            newest_subscription,
+            ..
+        } = *job;
         let next = if routed.is_some() { job.next } else { None };
         // A full store accepts a move, but not a copy.
-        let reason = if next.is_some() { EnqueueReason::Copied } else { EnqueueReason::MovedIn };
+        let reason = if next.is_some() {
+            EnqueueReason::Copied
+        } else {
+            EnqueueReason::MovedIn
+        };
         // It is too late to cancel the last firing, so its job is in flight.
         let (state, update) = if next.is_some() {
             let state = DeliveryState {
@@ -151,28 +214,49 @@ impl SchedulerStep<'_> {
                 since: self.context.wall(),
                 ..DeliveryState::default()
             };
-            (EntryState::Delayed, StoreOperation::DeliveryState { stored, state })
+            (
+                EntryState::Delayed,
+                StoreOperation::DeliveryState { stored, state },
+            )
         } else {
-            let removal =
-                StoreOperation::Remove { stored, reason: RemoveReason::MovedOut, transaction: None };
+            let removal = StoreOperation::Remove {
+                stored,
+                reason: RemoveReason::MovedOut,
+                transaction: None,
+            };
             (EntryState::InFlight, removal)
         };
         if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
             backlog.set_state(at.position, state);
         }
-        let append =
-            routed.as_ref().and_then(|routed| self.destinations.append_operation(routed, reason, || None));
+        let append = routed
+            .as_ref()
+            .and_then(|routed| self.destinations.append_operation(routed, reason, || None));
         let operations = std::iter::once(update).chain(append).collect();
-        let _usage =
-            self.destinations.queue(at.queue).map(|queue| queue.usage().add_consumer()).unwrap_or_default();
-        let firing = Firing { job: at, routed, next, newest_subscription, _usage };
-        self.writes.push_transfer(operations, OnStored::Firing(Box::new(firing)));
+        let _usage = self
+            .destinations
+            .queue(at.queue)
+            .map(|queue| queue.usage().add_consumer())
+            .unwrap_or_default();
+        let firing = Firing {
+            job: at,
+            routed,
+            next,
+            newest_subscription,
+            _usage,
+        };
+        self.writes
+            .push_transfer(operations, OnStored::Firing(Box::new(firing)));
     }
 
     /// Returns `true` if the job has made its last delivery. The caller must then remove it.
     pub(crate) fn on_stored(&mut self, firing: &Firing, is_stored: bool) -> bool {
         match (is_stored, firing.next) {
-            (false, _) => self.postpone(firing.job, self.context.wall().saturating_add(RETRY_DELAY), 0),
+            (false, _) => self.postpone(
+                firing.job,
+                self.context.wall().saturating_add(RETRY_DELAY),
+                0,
+            ),
             (true, Some(next)) => self.postpone(firing.job, next, 1),
             (true, None) => return true,
         }
@@ -183,8 +267,9 @@ impl SchedulerStep<'_> {
     /// that the job has been delivered. Does nothing if the job has been cancelled.
     fn postpone(&mut self, at: EntryKey, until: Timestamp, new_firings: u32) {
         if let Some(backlog) = self.destinations.backlog_mut(at.queue)
-            && let Some(firings) =
-                backlog.get(at.position).map(|entry| entry.firings().wrapping_add(new_firings))
+            && let Some(firings) = backlog
+                .get(at.position)
+                .map(|entry| entry.firings().wrapping_add(new_firings))
         {
             backlog.update_job(at.position, EntryState::Delayed, until, firings);
             self.timers.insert(until, Timer::Job(at));

@@ -25,7 +25,9 @@ pub(crate) fn owner(job: &Message) -> Option<&str> {
 /// Records who has scheduled `job`, replacing whatever the sender claims.
 pub(crate) fn set_owner(job: &mut Message, owner: Option<&str>) {
     match owner {
-        Some(owner) => job.properties_mut_unchecked().set_unchecked(OWNER, Value::String(owner.into())),
+        Some(owner) => job
+            .properties_mut_unchecked()
+            .set_unchecked(OWNER, Value::String(owner.into())),
         None => set(job, OWNER, None),
     }
 }
@@ -45,7 +47,11 @@ pub(super) fn wrap(
     headers.delivery_mode = DeliveryMode::Persistent;
     set(message, EXPIRATION, expiration.map(|time| time.0));
     set(message, NON_PERSISTENT, (!is_persistent).then_some(1));
-    set(message, NEWEST_SUBSCRIPTION, newest_subscription.map(|key| key.0));
+    set(
+        message,
+        NEWEST_SUBSCRIPTION,
+        newest_subscription.map(|key| key.0),
+    );
     set(message, NEXT_TIME, None);
     set(message, SUSPENDED, None);
     set(message, DELIVERIES, None);
@@ -54,7 +60,10 @@ pub(super) fn wrap(
 /// Converts a scheduled message produced by [`listing`] back into its stored form, a job. The job resumes the
 /// schedule where it left off.
 pub(crate) fn restore(message: &mut Message, queue: Destination, now: Timestamp) {
-    let (due, deliveries) = (get(message, NEXT_TIME).map_or(now, Timestamp), get(message, DELIVERIES));
+    let (due, deliveries) = (
+        get(message, NEXT_TIME).map_or(now, Timestamp),
+        get(message, DELIVERIES),
+    );
     wrap(message, queue, due, None);
     set(message, DELIVERIES, deliveries);
 }
@@ -71,7 +80,12 @@ pub(super) fn newest_subscription(job: &Message) -> Option<QueueKey> {
 
 /// Returns the message that represents `job` in a list of scheduled messages. This is the original message,
 /// with added properties for the next delivery time and the number of deliveries so far.
-pub(crate) fn listing(job: &Message, target: &Destination, due: Timestamp, firings: u32) -> Message {
+pub(crate) fn listing(
+    job: &Message,
+    target: &Destination,
+    due: Timestamp,
+    firings: u32,
+) -> Message {
     let mut message = original(job, target);
     // Operators select the messages to cancel by the listed message id.
     if let Some(id) = original_id(job) {
@@ -107,7 +121,10 @@ pub(super) fn delivery(
     }
     // Clients and bridges would discard repeated deliveries that have the same id.
     if schedule.is_recurring() {
-        headers.message_id = headers.message_id.take().map(|id| MessageId::new(id.to_string().into(), count));
+        headers.message_id = headers
+            .message_id
+            .take()
+            .map(|id| MessageId::new(id.to_string().into(), count));
         set(&mut message, DUPLICATE_ID, None);
     }
     message
@@ -125,7 +142,9 @@ fn original(job: &Message, target: &Destination) -> Message {
         set(&mut message, name, None);
     }
     if let Some(id) = id(job) {
-        message.properties_mut_unchecked().set_unchecked(JOB_ID, Value::String(id.into()));
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(JOB_ID, Value::String(id.into()));
     }
     message
 }
@@ -138,7 +157,9 @@ fn get(message: &Message, name: &str) -> Option<u64> {
 fn set(message: &mut Message, name: &str, value: Option<u64>) {
     let properties = message.properties_mut_unchecked();
     match value {
-        Some(value) => properties.set_unchecked(name, Value::Long(value.try_into().unwrap_or(i64::MAX))),
+        Some(value) => {
+            properties.set_unchecked(name, Value::Long(value.try_into().unwrap_or(i64::MAX)))
+        }
         None => drop(properties.remove(name)),
     }
 }

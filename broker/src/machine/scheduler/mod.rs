@@ -69,7 +69,11 @@ pub(crate) struct Scheduler {
 impl Scheduler {
     pub(crate) fn new(config: &BrokerConfig) -> Self {
         let calendar = Calendar::new(&config.scheduler_time_zone);
-        Self { calendar, recovered: (StoredId(0), QueueKey(0)), suspended: SuspendedJobs::default() }
+        Self {
+            calendar,
+            recovered: (StoredId(0), QueueKey(0)),
+            suspended: SuspendedJobs::default(),
+        }
     }
 
     /// Turns `message` into a job if it is scheduled for later delivery, and returns whether it is. `last_queue` is the
@@ -81,25 +85,35 @@ impl Scheduler {
         now: Timestamp,
         last_queue: QueueKey,
     ) -> Result<bool, ProviderError> {
-        let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination) else {
+        let (Some(schedule), Some(target)) =
+            (Schedule::of(message)?, &message.headers().destination)
+        else {
             return Ok(false);
         };
         if !schedule.has_elapsed(now) {
             let queue = reserved_names::job_queue(target)?;
             let due = self.calendar.first(&schedule, now)?;
-            job::wrap(Arc::make_mut(message), queue, due, schedule.is_delivery_time().then_some(last_queue));
+            job::wrap(
+                Arc::make_mut(message),
+                queue,
+                due,
+                schedule.is_delivery_time().then_some(last_queue),
+            );
             return Ok(true);
         }
         if job::original_id(message).is_some() {
             // A consumer that schedules the message again must get a job id of its own.
-            Arc::make_mut(message).properties_mut_unchecked().remove(ORIGINAL_JOB_ID);
+            Arc::make_mut(message)
+                .properties_mut_unchecked()
+                .remove(ORIGINAL_JOB_ID);
         }
         Ok(false)
     }
 
     /// Fails if [`Self::divert`] would.
     pub(crate) fn check(&self, message: &Message, now: Timestamp) -> Result<(), ProviderError> {
-        if let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination)
+        if let (Some(schedule), Some(target)) =
+            (Schedule::of(message)?, &message.headers().destination)
             && !schedule.has_elapsed(now)
         {
             reserved_names::job_queue(target)?;
@@ -117,6 +131,12 @@ impl Scheduler {
     ///
     /// Queue keys do not survive a restart, so a recovered job is delivered to every recovered subscription.
     fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {
-        job::newest_subscription(job).map(|key| if id <= self.recovered.0 { self.recovered.1 } else { key })
+        job::newest_subscription(job).map(|key| {
+            if id <= self.recovered.0 {
+                self.recovered.1
+            } else {
+                key
+            }
+        })
     }
 }

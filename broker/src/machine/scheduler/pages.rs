@@ -19,11 +19,17 @@ const MIN_JOBS_PER_SCAN: usize = 16;
 impl SchedulerStep<'_> {
     /// Indexes the ids of the `jobs` in a page, if this is the first read of the page since the restart.
     pub(crate) fn index_scanned_jobs(&mut self, page: EntryKey, jobs: &[(u64, RecoveredMessage)]) {
-        if let Some(ids) = self.destinations.queue_mut(page.queue).and_then(Queue::job_ids_mut)
+        if let Some(ids) = self
+            .destinations
+            .queue_mut(page.queue)
+            .and_then(Queue::job_ids_mut)
             && ids.mark_read(page.position)
         {
             for (sequence, job) in jobs {
-                ids.insert(job.group.unwrap_or(0), page.position.with_sequence(*sequence));
+                ids.insert(
+                    job.group.unwrap_or(0),
+                    page.position.with_sequence(*sequence),
+                );
             }
         }
     }
@@ -37,10 +43,14 @@ impl SchedulerStep<'_> {
         key: QueueKey,
         jobs: &mut Vec<(u64, RecoveredMessage)>,
     ) -> Vec<(u64, RecoveredMessage)> {
-        let (Some(horizon), Some(backlog)) = (self.job_horizon(key), self.destinations.backlog(key)) else {
+        let (Some(horizon), Some(backlog)) =
+            (self.job_horizon(key), self.destinations.backlog(key))
+        else {
             return Vec::new();
         };
-        let mut distant: Vec<_> = jobs.extract_if(.., |(_, job)| job.expiration > Some(horizon)).collect();
+        let mut distant: Vec<_> = jobs
+            .extract_if(.., |(_, job)| job.expiration > Some(horizon))
+            .collect();
         let limit = self.resident_job_limit() as usize;
         let share = (limit / backlog.pages().keys().len().max(1)).max(MIN_JOBS_PER_SCAN);
         if backlog.due_jobs().len() > limit / 8 && jobs.len() > share {
@@ -59,16 +69,22 @@ impl SchedulerStep<'_> {
 
     /// Returns whether the entry is a scheduled message that should stay in memory because it is due soon.
     pub(crate) fn is_imminent_job(&self, at: EntryKey) -> bool {
-        let Some(horizon) = self.job_horizon(at.queue) else { return false };
+        let Some(horizon) = self.job_horizon(at.queue) else {
+            return false;
+        };
         self.destinations.backlog(at.queue).is_some_and(|backlog| {
             backlog.len() - backlog.pages().count() < self.resident_job_limit()
-                && backlog.get(at.position).is_some_and(|entry| entry.job_time() <= horizon)
+                && backlog
+                    .get(at.position)
+                    .is_some_and(|entry| entry.job_time() <= horizon)
         })
     }
 
     /// Returns how many of a queue's scheduled messages may be in memory before the broker stops loading more
     /// from the store.
     fn resident_job_limit(&self) -> u64 {
-        (self.destinations.config().index_cache_size as u64).saturating_mul(3).max(MAX_PAGE_SPAN)
+        (self.destinations.config().index_cache_size as u64)
+            .saturating_mul(3)
+            .max(MAX_PAGE_SPAN)
     }
 }

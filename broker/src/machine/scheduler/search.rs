@@ -25,12 +25,19 @@ impl UnloadedJob {
     /// Describes the job, given the metadata that the store has listed.
     pub(crate) fn browsed(&self, job: &RecoveredMessage) -> BrowsedMessage {
         BrowsedMessage {
-            location: Location { at: self.at, stored: job.stored, store_sequence: job.sequence },
+            location: Location {
+                at: self.at,
+                stored: job.stored,
+                store_sequence: job.sequence,
+            },
             body: None,
             size: job.size,
             state: MessageState::Delayed,
             failed_deliveries: job.state.failed_deliveries,
-            job: Some((self.target.clone(), job.state.not_before.or(job.expiration).unwrap_or_default())),
+            job: Some((
+                self.target.clone(),
+                job.state.not_before.or(job.expiration).unwrap_or_default(),
+            )),
         }
     }
 }
@@ -48,8 +55,15 @@ pub(crate) fn find_jobs(queue: &Queue, source: &Recipient, key: u32) -> Option<V
             return Some(JobCandidate::Resident(queue.browsed(position, entry)));
         }
         let sequence = queue.backlog().pages().store_sequence(position)?;
-        let range = ScanRange { recipient: source.clone(), priority: None, sequences: sequence..=sequence };
-        let job = UnloadedJob { at: queue.key().at(position), target: target.clone() };
+        let range = ScanRange {
+            recipient: source.clone(),
+            priority: None,
+            sequences: sequence..=sequence,
+        };
+        let job = UnloadedJob {
+            at: queue.key().at(position),
+            target: target.clone(),
+        };
         Some(JobCandidate::Unloaded(range, job))
     };
     Some(ids.candidates(key).filter_map(describe).collect())

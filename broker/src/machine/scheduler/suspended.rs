@@ -34,10 +34,21 @@ impl SuspendedJobs {
 
 impl SchedulerStep<'_> {
     /// Sets a due job aside if its owner may not send to `target`. Returns whether it has done so.
-    pub(super) fn suspend_if_denied(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
-        let Some(guard) = &self.destinations.config().schedule_guard else { return false };
-        let Some(owner) = job::owner(job).filter(|owner| !guard.permits(owner, target)) else { return false };
-        let Some(backlog) = self.destinations.backlog_mut(at.queue).expected() else { return false };
+    pub(super) fn suspend_if_denied(
+        &mut self,
+        at: EntryKey,
+        job: &Message,
+        target: &Destination,
+    ) -> bool {
+        let Some(guard) = &self.destinations.config().schedule_guard else {
+            return false;
+        };
+        let Some(owner) = job::owner(job).filter(|owner| !guard.permits(owner, target)) else {
+            return false;
+        };
+        let Some(backlog) = self.destinations.backlog_mut(at.queue).expected() else {
+            return false;
+        };
         // The job has no timer, so only `review_suspended_jobs` can wake it.
         backlog.set_state(at.position, EntryState::Delayed);
         self.pager.mark_idle(at);
@@ -56,9 +67,14 @@ impl SchedulerStep<'_> {
 
     /// Resumes those of the next suspended jobs whose owner is permitted again.
     pub(crate) fn review_suspended_jobs(&mut self) {
-        let Some(guard) = self.destinations.config().schedule_guard.clone() else { return };
+        let Some(guard) = self.destinations.config().schedule_guard.clone() else {
+            return;
+        };
         while let Some((at, owner)) = self.scheduler.suspended.next_to_review() {
-            let target = self.destinations.queue(at.queue).and_then(|it| it.policy().job_target.as_ref());
+            let target = self
+                .destinations
+                .queue(at.queue)
+                .and_then(|it| it.policy().job_target.as_ref());
             if target.is_none_or(|target| guard.permits(&owner, target)) {
                 self.scheduler.suspended.owners.remove(&at);
                 self.wake(at, EntryState::Delayed);

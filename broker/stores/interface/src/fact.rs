@@ -30,7 +30,11 @@ pub struct Fact {
 impl Fact {
     /// Creates a fact without a message.
     pub fn new(key: impl Into<Arc<str>>, value: impl Into<Bytes>) -> Self {
-        Self { key: key.into(), value: value.into(), message: None }
+        Self {
+            key: key.into(),
+            value: value.into(),
+            message: None,
+        }
     }
 
     /// Returns whether the key starts with [`REPLICA_PREFIX`].

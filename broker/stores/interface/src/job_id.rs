@@ -14,7 +14,9 @@ pub fn is_job_queue(destination: &Destination) -> bool {
 /// Returns the id by which clients list and cancel a scheduled message: its `JMSMessageID` when the application
 /// sent it.
 pub fn id(message: &Message) -> Option<String> {
-    original_id(message).map(str::to_owned).or_else(|| message.headers().jms_message_id())
+    original_id(message)
+        .map(str::to_owned)
+        .or_else(|| message.headers().jms_message_id())
 }
 
 /// Returns the id that a relayed message had when the application sent it.

@@ -147,7 +147,11 @@ impl DiskUsage {
     /// Creates the usage of `directory`, in bytes.
     #[must_use]
     pub fn new(directory: PathBuf, used: u64, limit: Option<u64>) -> Self {
-        Self { directory, used, limit }
+        Self {
+            directory,
+            used,
+            limit,
+        }
     }
 }
 
@@ -176,7 +180,10 @@ impl ScrubStatus {
             parts.push(format!("unreadable messages in {destination}: {count}"));
         }
         if self.damaged_messages.len() > MAX_LISTED_DESTINATIONS {
-            parts.push(format!("{} destinations are affected", self.damaged_messages.len()));
+            parts.push(format!(
+                "{} destinations are affected",
+                self.damaged_messages.len()
+            ));
         }
         Some(parts.join("; "))
     }
@@ -201,7 +208,9 @@ pub struct OpenedStore {
 
 impl Debug for OpenedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OpenedStore").field("can_load", &self.can_load).finish_non_exhaustive()
+        f.debug_struct("OpenedStore")
+            .field("can_load", &self.can_load)
+            .finish_non_exhaustive()
     }
 }
 
@@ -241,7 +250,11 @@ pub struct WriteBatch {
 
 impl From<Vec<StoreOperation>> for WriteBatch {
     fn from(operations: Vec<StoreOperation>) -> Self {
-        Self { operations, is_awaited: true, resumes_appends: false }
+        Self {
+            operations,
+            is_awaited: true,
+            resumes_appends: false,
+        }
     }
 }
 
@@ -260,7 +273,8 @@ impl ScanRange {
     /// Returns whether the message's priority and sequence number are in this range.
     #[must_use]
     pub fn contains(&self, message: &RecoveredMessage) -> bool {
-        self.sequences.contains(&message.sequence) && self.priority.is_none_or(|it| it == message.priority)
+        self.sequences.contains(&message.sequence)
+            && self.priority.is_none_or(|it| it == message.priority)
     }
 }
 
@@ -277,7 +291,9 @@ pub fn group_key(message: &Message) -> Option<u32> {
     if let Some(key) = job_id::key_of(message) {
         return Some(key);
     }
-    let Value::String(group) = message.properties().get("JMSXGroupID")? else { return None };
+    let Value::String(group) = message.properties().get("JMSXGroupID")? else {
+        return None;
+    };
     Some(crc32c::crc32c(group.as_bytes()))
 }
 
@@ -295,12 +311,20 @@ type HintedCallback = Box<dyn FnOnce(Result<(), StoreError>, CompletionHint) + S
 impl Completion {
     /// Creates a completion that calls `callback`.
     pub fn new(callback: impl FnOnce(Result<(), StoreError>) + Send + 'static) -> Self {
-        Self { callback: Box::new(|result, _| callback(result)), uses_hint: false }
+        Self {
+            callback: Box::new(|result, _| callback(result)),
+            uses_hint: false,
+        }
     }
 
     /// Creates a completion whose `callback` also learns whether more results follow at once.
-    pub fn with_hint(callback: impl FnOnce(Result<(), StoreError>, CompletionHint) + Send + 'static) -> Self {
-        Self { callback: Box::new(callback), uses_hint: true }
+    pub fn with_hint(
+        callback: impl FnOnce(Result<(), StoreError>, CompletionHint) + Send + 'static,
+    ) -> Self {
+        Self {
+            callback: Box::new(callback),
+            uses_hint: true,
+        }
     }
 
     /// Reports the batch's result.
@@ -313,7 +337,11 @@ impl Completion {
         let mut results = results.into_iter().peekable();
         while let Some((Self { callback, .. }, result)) = results.next() {
             let has_more = results.peek().is_some_and(|(next, _)| next.uses_hint);
-            let hint = if has_more { CompletionHint::More } else { CompletionHint::Last };
+            let hint = if has_more {
+                CompletionHint::More
+            } else {
+                CompletionHint::Last
+            };
             // A panicking callback must not kill the store's thread.
             if catch_unwind(AssertUnwindSafe(|| callback(result, hint))).is_err() {
                 tracing::error!("completion callback of a store write panicked");
@@ -539,13 +567,21 @@ impl Addressee {
     /// Addresses a queue.
     #[must_use]
     pub fn queue(queue: Destination) -> Self {
-        Self { destination: queue, subscription: None, header: None }
+        Self {
+            destination: queue,
+            subscription: None,
+            header: None,
+        }
     }
 
     /// Addresses a durable subscription to `topic`.
     #[must_use]
     pub fn subscription(topic: Destination, name: SubscriptionName) -> Self {
-        Self { destination: topic, subscription: Some(name), header: None }
+        Self {
+            destination: topic,
+            subscription: Some(name),
+            header: None,
+        }
     }
 
     /// Returns the name of the queue or subscription.
@@ -582,7 +618,10 @@ impl StoredId {
 impl SubscriptionName {
     /// Creates the name of a shared subscription, which has no client id.
     pub fn shared(name: &Arc<str>) -> Self {
-        Self { client_id: SHARED_CLIENT_ID.into(), name: Arc::clone(name) }
+        Self {
+            client_id: SHARED_CLIENT_ID.into(),
+            name: Arc::clone(name),
+        }
     }
 
     /// Returns whether this names a shared subscription.
@@ -593,7 +632,11 @@ impl SubscriptionName {
 
 impl fmt::Display for SubscriptionName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "durable subscription `{}` of client `{}`", self.name, self.client_id)
+        write!(
+            f,
+            "durable subscription `{}` of client `{}`",
+            self.name, self.client_id
+        )
     }
 }
 
@@ -645,7 +688,9 @@ impl DeliveryState {
         match (self.hold, self.not_before) {
             (Some(Hold::Parked), _) => Some(Self::PARKED),
             (Some(Hold::Superseded), _) | (None, None) => None,
-            (None, Some(time)) if self.since > now => Some(now.saturating_add(time.since(self.since))),
+            (None, Some(time)) if self.since > now => {
+                Some(now.saturating_add(time.since(self.since)))
+            }
             (None, Some(time)) => Some(time),
         }
     }
@@ -768,12 +813,18 @@ impl StoreOperation {
     /// Returns the durability that a batch must reach before it completes.
     #[must_use]
     pub fn durability(batch: &[Self]) -> Durability {
-        batch.iter().map(Self::required_durability).max().unwrap_or(Durability::Staged)
+        batch
+            .iter()
+            .map(Self::required_durability)
+            .max()
+            .unwrap_or(Durability::Staged)
     }
 
     fn required_durability(&self) -> Durability {
         match self {
-            Self::Append { transaction: None, .. }
+            Self::Append {
+                transaction: None, ..
+            }
             | Self::CreateSubscription { .. }
             | Self::RemoveSubscription(_)
             | Self::RemoveQueue(_)
@@ -781,7 +832,9 @@ impl StoreOperation {
             | Self::DeleteFact(_)
             | Self::Prepare(_)
             | Self::Commit(_) => Durability::Durable,
-            Self::Remove { transaction: None, .. }
+            Self::Remove {
+                transaction: None, ..
+            }
             | Self::DeliveryState { .. }
             | Self::SubscriptionOffline { .. }
             | Self::Rollback(_) => Durability::Written,

@@ -1,8 +1,8 @@
 //! The non-persistent store.
 
 use super::{
-    Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
-    StoredId, WriteBatch,
+    Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
+    StoreWatcher, StoredId, WriteBatch,
 };
 
 /// A store that persists nothing. Batches complete immediately, and all messages are lost when the process
@@ -20,7 +20,11 @@ impl MessageStore for MemoryStore {
     }
 
     fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        completion(ids.into_iter().map(|stored| (stored, Err(StoreError::NotFound { stored }))).collect());
+        completion(
+            ids.into_iter()
+                .map(|stored| (stored, Err(StoreError::NotFound { stored })))
+                .collect(),
+        );
     }
 
     fn scan(&self, _: ScanRange, completion: ScanCallback) {

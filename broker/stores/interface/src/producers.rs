@@ -22,15 +22,23 @@ const SEPARATOR: char = '\n';
 
 /// Returns the user who sent `message`, or an empty string if the sender is anonymous.
 pub fn sender(message: &Message) -> &str {
-    let user = message.properties().get(USER_ID).and_then(|user| user.as_str()).unwrap_or_default();
-    user.split_once(SEPARATOR).map_or(user, |(first_line, _)| first_line)
+    let user = message
+        .properties()
+        .get(USER_ID)
+        .and_then(|user| user.as_str())
+        .unwrap_or_default();
+    user.split_once(SEPARATOR)
+        .map_or(user, |(first_line, _)| first_line)
 }
 
 /// Returns the id by which duplicate detection knows `message`: its message id, with the producer qualified
 /// by the sending user. Returns `None` if the message has no id.
 #[must_use]
 pub fn send_id(message: &Message) -> Option<MessageId> {
-    Some(qualify(sender(message), message.headers().message_id.as_ref()?))
+    Some(qualify(
+        sender(message),
+        message.headers().message_id.as_ref()?,
+    ))
 }
 
 pub fn qualify(user: &str, id: &MessageId) -> MessageId {
@@ -38,7 +46,10 @@ pub fn qualify(user: &str, id: &MessageId) -> MessageId {
     if user.is_empty() && !id.producer.contains(SEPARATOR) {
         return id.clone();
     }
-    MessageId::new(format!("{user}{SEPARATOR}{}", id.producer).into(), id.sequence)
+    MessageId::new(
+        format!("{user}{SEPARATOR}{}", id.producer).into(),
+        id.sequence,
+    )
 }
 
 /// Splits the producer of a [`send_id`] into the user and the client's producer id.
@@ -56,7 +67,10 @@ pub struct RecentProducers<T> {
 
 impl<T> Default for RecentProducers<T> {
     fn default() -> Self {
-        Self { users: LinkedHashMap::new(), len: 0 }
+        Self {
+            users: LinkedHashMap::new(),
+            len: 0,
+        }
     }
 }
 
@@ -78,7 +92,10 @@ impl<T: Default> RecentProducers<T> {
         let (user, _) = split_user(name);
         let producers = match self.users.to_back(user) {
             Some(producers) => producers,
-            None => self.users.entry(user.into()).or_insert_with(LinkedHashMap::new),
+            None => self
+                .users
+                .entry(user.into())
+                .or_insert_with(LinkedHashMap::new),
         };
         if let Some(state) = producers.to_back(name) {
             update(state);
@@ -118,7 +135,9 @@ impl Sequences {
     /// Returns whether a message with this sequence number is known to have been stored.
     #[must_use]
     pub fn contains(&self, sequence: u64) -> bool {
-        self.runs.get(self.position(sequence)).is_some_and(|(first, _)| *first <= sequence)
+        self.runs
+            .get(self.position(sequence))
+            .is_some_and(|(first, _)| *first <= sequence)
     }
 
     /// Adds a sequence number. If that makes more than 1,024 runs of consecutive numbers, forgets the lowest.
@@ -174,13 +193,16 @@ impl Sequences {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut numbers, mut previous) = (Vec::new(), 0_u64);
         for digits in bytes.split_inclusive(|byte| *byte < 0x80) {
-            let push_digit = |sum: u64, byte: &u8| Some(sum.checked_mul(0x80)? | u64::from(byte & 0x7f));
+            let push_digit =
+                |sum: u64, byte: &u8| Some(sum.checked_mul(0x80)? | u64::from(byte & 0x7f));
             previous = previous.checked_add(digits.iter().rev().try_fold(0, push_digit)?)?;
             numbers.push(previous);
         }
         let (runs, rest) = numbers.as_chunks::<2>();
         let is_complete = rest.is_empty() && bytes.last().is_none_or(|byte| *byte < 0x80);
-        is_complete.then(|| Self { runs: runs.iter().map(|[first, last]| (*first, *last)).collect() })
+        is_complete.then(|| Self {
+            runs: runs.iter().map(|[first, last]| (*first, *last)).collect(),
+        })
     }
 }
 
@@ -247,7 +269,9 @@ mod tests {
             table.touch(&name("eve", producer), |()| {});
             table.touch(&name("", format!("alice\n{producer}")), |()| {});
         }
-        assert!(table.get(&name("alice", "p")).is_some() && table.get(&name("", "alice\np")).is_none());
+        assert!(
+            table.get(&name("alice", "p")).is_some() && table.get(&name("", "alice\np")).is_none()
+        );
         assert_eq!(table.iter().count(), 2 * MAX_PRODUCERS_PER_USER + 1);
     }
 
@@ -257,6 +281,9 @@ mod tests {
         for user in 0..MAX_PRODUCERS + 10 {
             table.touch(&name(&user.to_string(), "p"), |()| {});
         }
-        assert_eq!((table.users.len(), table.get(&name("9", "p"))), (MAX_PRODUCERS, None));
+        assert_eq!(
+            (table.users.len(), table.get(&name("9", "p"))),
+            (MAX_PRODUCERS, None)
+        );
     }
 }

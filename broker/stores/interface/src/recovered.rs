@@ -145,6 +145,10 @@ pub struct LifetimeStats {
 pub impl LifetimeStats {
     /// Creates the statistics from their counts of messages.
     fn new(enqueued: u64, acknowledged: u64, dead_lettered: u64) -> Self {
-        Self { enqueued, acknowledged, dead_lettered }
+        Self {
+            enqueued,
+            acknowledged,
+            dead_lettered,
+        }
     }
 }

@@ -59,7 +59,14 @@ impl AttemptsFile {
     pub fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, InFlight)> {
         let file = files.open(path, OpenMode::OpenOrCreate)?;
         let found = read(&*file)?;
-        Ok((Self { file, path: path.to_owned(), warned: AtomicBool::new(false) }, found))
+        Ok((
+            Self {
+                file,
+                path: path.to_owned(),
+                warned: AtomicBool::new(false),
+            },
+            found,
+        ))
     }
 
     /// Reads the recorded attempts. A missing file is treated as empty.
@@ -133,7 +140,13 @@ fn read(file: &dyn DataFile) -> io::Result<InFlight> {
         file.read_exact_at(bytes, offset)?;
         for (stored, delivery, bits) in bytes.chunks_exact(SLOT_BYTES).filter_map(decode) {
             match delivery {
-                0 => found.dispatched.extend(DispatchMark { first: stored, bits }.ids()),
+                0 => found.dispatched.extend(
+                    DispatchMark {
+                        first: stored,
+                        bits,
+                    }
+                    .ids(),
+                ),
                 _ => found.attempts.push(Attempt { stored, delivery }),
             }
         }
@@ -157,14 +170,21 @@ fn encode(stored: StoredId, delivery: u32, bits: u128) -> [u8; SLOT_BYTES] {
 /// bitmap.
 fn checksum(slot: &[u8], delivery: u32) -> u32 {
     let crc = crc32c::crc32c(&slot[..12]);
-    if delivery == 0 { crc32c::crc32c_append(crc, &slot[16..]) } else { crc }
+    if delivery == 0 {
+        crc32c::crc32c_append(crc, &slot[16..])
+    } else {
+        crc
+    }
 }
 
 fn decode(slot: &[u8]) -> Option<(StoredId, u32, u128)> {
     let (stored, remaining) = slot.split_first_chunk()?;
     let (delivery, remaining) = remaining.split_first_chunk()?;
     let (crc, bits) = remaining.split_first_chunk()?;
-    let (delivery, bits) = (u32::from_le_bytes(*delivery), u128::from_le_bytes(*bits.first_chunk()?));
+    let (delivery, bits) = (
+        u32::from_le_bytes(*delivery),
+        u128::from_le_bytes(*bits.first_chunk()?),
+    );
     let is_valid = checksum(slot, delivery) == u32::from_le_bytes(*crc);
     is_valid.then_some((StoredId(u64::from_le_bytes(*stored)), delivery, bits))
 }
@@ -178,11 +198,17 @@ mod tests {
     const PATH: &str = "attempts";
 
     fn attempt(stored: u64, delivery: u32) -> Attempt {
-        Attempt { stored: StoredId(stored), delivery }
+        Attempt {
+            stored: StoredId(stored),
+            delivery,
+        }
     }
 
     fn read_attempts(files: &SimFileSystem) -> Vec<Attempt> {
-        AttemptsFile::open(files, Path::new(PATH)).unwrap().1.attempts
+        AttemptsFile::open(files, Path::new(PATH))
+            .unwrap()
+            .1
+            .attempts
     }
 
     #[test]
@@ -209,7 +235,11 @@ mod tests {
         }
         for bit in 0..16 * 8 {
             files.flip(PATH, 64 + bit / 8, (bit % 8) as u8);
-            assert_eq!(read_attempts(&files), [attempt(0, 1), attempt(2, 1)], "bit {bit}");
+            assert_eq!(
+                read_attempts(&files),
+                [attempt(0, 1), attempt(2, 1)],
+                "bit {bit}"
+            );
             files.flip(PATH, 64 + bit / 8, (bit % 8) as u8);
         }
         files.truncate(PATH, 159);
@@ -236,7 +266,10 @@ mod tests {
         attempts.record(AttemptSlot(9), Some(attempt(1, 1)));
         attempts.file.sync_data().unwrap();
         attempts.clear().unwrap();
-        let file = files.crash(CrashMode::OnlySynced).open(path, OpenMode::ReadOnly).unwrap();
+        let file = files
+            .crash(CrashMode::OnlySynced)
+            .open(path, OpenMode::ReadOnly)
+            .unwrap();
         assert_eq!(read(&*file).unwrap().attempts, []);
     }
 }

@@ -6,7 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, process};
 
 use corriere_broker_store::fs::{
-    DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode, is_full, is_out_of_handles,
+    DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode, is_full,
+    is_out_of_handles,
 };
 
 use super::error::OpenError;
@@ -30,7 +31,9 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn new(root: &Path) -> Self {
-        Self { root: root.to_owned() }
+        Self {
+            root: root.to_owned(),
+        }
     }
 
     pub(crate) fn root(&self) -> &Path {
@@ -59,15 +62,22 @@ impl Directory {
     pub(crate) fn check_format(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         // A directory that cannot be listed is new, or cannot be locked either, which gives a better error.
         for FileEntry { name, .. } in files.list(&self.root).unwrap_or_default() {
-            let Some(Ok(version)) = name.strip_prefix(FORMAT_PREFIX).map(str::parse::<u64>) else { continue };
+            let Some(Ok(version)) = name.strip_prefix(FORMAT_PREFIX).map(str::parse::<u64>) else {
+                continue;
+            };
             if version < u64::from(STORE_VERSION) {
-                return Err(OpenError::OlderFormat { directory: self.root.clone() });
+                return Err(OpenError::OlderFormat {
+                    directory: self.root.clone(),
+                });
             }
             if version > u64::from(STORE_VERSION) {
                 let reason = format!(
                     "written by a newer version (store format {version}, supported: {STORE_VERSION})"
                 );
-                return Err(OpenError::NewerFormat { file: self.root.clone(), reason });
+                return Err(OpenError::NewerFormat {
+                    file: self.root.clone(),
+                    reason,
+                });
             }
         }
         Ok(())
@@ -86,7 +96,10 @@ impl Directory {
     }
 
     /// Fails if this directory is the incomplete output of an interrupted repair.
-    pub(crate) fn check_no_unfinished_repair(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
+    pub(crate) fn check_no_unfinished_repair(
+        &self,
+        files: &dyn FileSystem,
+    ) -> Result<(), OpenError> {
         let path = self.repair_marker();
         let source = match read_text(files, &path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -94,23 +107,35 @@ impl Directory {
             Ok(source) if source.is_empty() => "the original directory".to_owned(),
             source => source.map_err(OpenError::io(&path))?,
         };
-        Err(OpenError::UnfinishedRepair { directory: self.root.clone(), source_directory: source })
+        Err(OpenError::UnfinishedRepair {
+            directory: self.root.clone(),
+            source_directory: source,
+        })
     }
 
     /// Creates the data directory and its subdirectories if necessary, then locks the data directory. See
     /// [`DirLock`](super::dir_lock::DirLock) for the locks.
     pub(crate) fn lock(&self, files: &dyn FileSystem) -> Result<Box<dyn Lock>, OpenError> {
-        files.create_directory(&self.root).map_err(OpenError::io(&self.root))?;
+        files
+            .create_directory(&self.root)
+            .map_err(OpenError::io(&self.root))?;
         let root = self.lock_root(files)?;
         for directory in [self.root.join("kr-store"), self.journal()] {
-            files.create_directory(&directory).map_err(OpenError::io(&directory))?;
+            files
+                .create_directory(&directory)
+                .map_err(OpenError::io(&directory))?;
         }
-        let file = files.lock(&self.lock_file(), &holder()).map_err(|error| self.lock_error(error))?;
+        let file = files
+            .lock(&self.lock_file(), &holder())
+            .map_err(|error| self.lock_error(error))?;
         Ok(Box::new(Vec::from_iter([file].into_iter().chain(root))))
     }
 
     /// Locks the directory for inspection. Creates no files other than the lock file.
-    pub(crate) fn lock_read_only(&self, files: &dyn FileSystem) -> Result<Box<dyn Lock>, OpenError> {
+    pub(crate) fn lock_read_only(
+        &self,
+        files: &dyn FileSystem,
+    ) -> Result<Box<dyn Lock>, OpenError> {
         let (root, path) = (self.lock_root(files)?, self.lock_file());
         let result = match files.lock(&path, &holder()) {
             Err(LockError::Io(error)) if is_read_only_error(&error) => files.lock_read_only(&path),
@@ -123,8 +148,13 @@ impl Directory {
         };
         // A broker on another machine may have lost its lock file. The tool does not keep this lock, because it
         // reads the checkpoint through other handles.
-        match files.open(&self.checkpoint(), OpenMode::Existing).and_then(DataFile::try_lock) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(OpenError::locked(&self.root)),
+        match files
+            .open(&self.checkpoint(), OpenMode::Existing)
+            .and_then(DataFile::try_lock)
+        {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Err(OpenError::locked(&self.root))
+            }
             _ => Ok(Box::new(Vec::from_iter(file.into_iter().chain(root)))),
         }
     }
@@ -137,7 +167,10 @@ impl Directory {
                 if holder.is_empty() {
                     return Err(OpenError::locked(&self.root));
                 }
-                Err(OpenError::Locked { directory: self.root.clone(), holder })
+                Err(OpenError::Locked {
+                    directory: self.root.clone(),
+                    holder,
+                })
             }
             result => result.map_err(OpenError::io(&self.root)),
         }
@@ -149,8 +182,14 @@ impl Directory {
 
     fn lock_error(&self, error: LockError) -> OpenError {
         match error {
-            LockError::Held { holder } => OpenError::Locked { directory: self.root.clone(), holder },
-            LockError::Io(error) => OpenError::Io { path: self.lock_file(), error },
+            LockError::Held { holder } => OpenError::Locked {
+                directory: self.root.clone(),
+                holder,
+            },
+            LockError::Io(error) => OpenError::Io {
+                path: self.lock_file(),
+                error,
+            },
         }
     }
 
@@ -158,9 +197,16 @@ impl Directory {
     /// file, or if a segment exceeds the maximum size.
     pub(crate) fn check_entries(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         let journal = self.journal();
-        let unexpected =
-            |name: &str, reason: String| Err(OpenError::UnexpectedEntry { path: journal.join(name), reason });
-        for NonFileEntry { name, kind } in files.list_non_files(&journal).map_err(OpenError::io(&journal))? {
+        let unexpected = |name: &str, reason: String| {
+            Err(OpenError::UnexpectedEntry {
+                path: journal.join(name),
+                reason,
+            })
+        };
+        for NonFileEntry { name, kind } in files
+            .list_non_files(&journal)
+            .map_err(OpenError::io(&journal))?
+        {
             if is_spare(&name) || is_data_file(&name) {
                 return unexpected(&name, format!("expected a file, found {kind}"));
             }
@@ -179,8 +225,13 @@ impl Directory {
 
     /// Returns the path of an arbitrary data file (a segment or a large-message file), or `None` if the
     /// journal directory has no data files.
-    pub(crate) fn any_data_file(&self, files: &dyn FileSystem) -> Result<Option<PathBuf>, OpenError> {
-        let data_file = self.names(files)?.find(|name| !is_spare(name) && is_data_file(name));
+    pub(crate) fn any_data_file(
+        &self,
+        files: &dyn FileSystem,
+    ) -> Result<Option<PathBuf>, OpenError> {
+        let data_file = self
+            .names(files)?
+            .find(|name| !is_spare(name) && is_data_file(name));
         Ok(data_file.map(|name| self.journal().join(name)))
     }
 
@@ -189,17 +240,27 @@ impl Directory {
     pub(crate) fn remove_spares(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         while self.drop_spare(files)? {}
         let journal = self.journal();
-        files.sync_directory(&journal).map_err(OpenError::io(&journal))
+        files
+            .sync_directory(&journal)
+            .map_err(OpenError::io(&journal))
     }
 
     /// Removes one preallocated spare segment to free disk space. Returns `false` if there is none.
     pub(crate) fn drop_spare(&self, files: &dyn FileSystem) -> Result<bool, OpenError> {
-        let Some(spare) = self.names(files)?.find(|name| is_spare(name)) else { return Ok(false) };
+        let Some(spare) = self.names(files)?.find(|name| is_spare(name)) else {
+            return Ok(false);
+        };
         let path = self.journal().join(spare);
-        files.remove(&path).map(|()| true).map_err(OpenError::io(&path))
+        files
+            .remove(&path)
+            .map(|()| true)
+            .map_err(OpenError::io(&path))
     }
 
-    fn names(&self, files: &dyn FileSystem) -> Result<impl Iterator<Item = String> + use<>, OpenError> {
+    fn names(
+        &self,
+        files: &dyn FileSystem,
+    ) -> Result<impl Iterator<Item = String> + use<>, OpenError> {
         let journal = self.journal();
         let entries = files.list(&journal).map_err(OpenError::io(&journal))?;
         Ok(entries.into_iter().map(|file| file.name))
@@ -223,20 +284,36 @@ fn is_data_file(name: &str) -> bool {
 }
 
 fn is_read_only_error(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
+    matches!(
+        error.kind(),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem
+    )
 }
 
 /// Returns the text to write to the lock file: the process ID, program name, host name and current time.
 fn holder() -> String {
     let program = env::current_exe().ok();
-    let program =
-        program.as_deref().and_then(Path::file_name).map(|name| name.to_string_lossy().into_owned());
-    let program = program.map(|program| format!(" ({program})")).unwrap_or_default();
+    let program = program
+        .as_deref()
+        .and_then(Path::file_name)
+        .map(|name| name.to_string_lossy().into_owned());
+    let program = program
+        .map(|program| format!(" ({program})"))
+        .unwrap_or_default();
     let host = fs::read_to_string("/proc/sys/kernel/hostname").ok();
-    let host = host.as_deref().map(str::trim).filter(|host| !host.is_empty());
+    let host = host
+        .as_deref()
+        .map(str::trim)
+        .filter(|host| !host.is_empty());
     let host = host.map(|host| format!(" on {host}")).unwrap_or_default();
-    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    format!("process {}{program}{host} since {}", process::id(), format_utc(seconds))
+    let seconds = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs());
+    format!(
+        "process {}{program}{host} since {}",
+        process::id(),
+        format_utc(seconds)
+    )
 }
 
 /// Formats Unix seconds as `2026-11-29 23:51:34 UTC`.
@@ -270,7 +347,10 @@ mod tests {
     #[test]
     fn lock_holder_description_includes_process_id_and_time() {
         let holder = holder();
-        assert!(holder.starts_with(&format!("process {} (", process::id())), "{holder}");
+        assert!(
+            holder.starts_with(&format!("process {} (", process::id())),
+            "{holder}"
+        );
         assert!(holder.contains(" since 20"), "{holder}");
     }
 }

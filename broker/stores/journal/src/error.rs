@@ -149,19 +149,39 @@ impl OpenError {
 
     /// Returns the error for a directory whose lock file does not name the process that has locked it.
     pub(crate) fn locked(directory: &Path) -> Self {
-        Self::Locked { directory: directory.to_owned(), holder: "another process".to_owned() }
+        Self::Locked {
+            directory: directory.to_owned(),
+            holder: "another process".to_owned(),
+        }
     }
 
     pub(crate) fn scan(error: ScanError, directory: &Path) -> Self {
         let directory = directory.to_owned();
         match error {
-            ScanError::Corrupt { file, offset, reason } => Self::Corrupt { file, offset, reason, directory },
-            ScanError::Missing { file, reason } => {
-                Self::Missing { file, reason: format!("file is missing: {reason}"), directory }
-            }
-            ScanError::NewerFormat { file, offset, version } => Self::NewerFormat {
+            ScanError::Corrupt {
                 file,
-                reason: format!("offset {offset} was written by a newer version (journal format {version})"),
+                offset,
+                reason,
+            } => Self::Corrupt {
+                file,
+                offset,
+                reason,
+                directory,
+            },
+            ScanError::Missing { file, reason } => Self::Missing {
+                file,
+                reason: format!("file is missing: {reason}"),
+                directory,
+            },
+            ScanError::NewerFormat {
+                file,
+                offset,
+                version,
+            } => Self::NewerFormat {
+                file,
+                reason: format!(
+                    "offset {offset} was written by a newer version (journal format {version})"
+                ),
             },
             ScanError::Io { path, error } => Self::Io { path, error },
         }
@@ -170,15 +190,24 @@ impl OpenError {
     pub(crate) fn checkpoint(error: CheckpointError, file: &Path, directory: &Path) -> Self {
         let file = file.to_owned();
         match error {
-            CheckpointError::NewerFormat { .. } => Self::NewerFormat { file, reason: error.to_string() },
-            CheckpointError::OlderFormat => Self::OlderFormat { directory: directory.to_owned() },
+            CheckpointError::NewerFormat { .. } => Self::NewerFormat {
+                file,
+                reason: error.to_string(),
+            },
+            CheckpointError::OlderFormat => Self::OlderFormat {
+                directory: directory.to_owned(),
+            },
             CheckpointError::Io(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Self::locked(directory)
             }
             CheckpointError::Io(error) => Self::Io { path: file, error },
             CheckpointError::Missing | CheckpointError::Unreadable(_) => {
                 let reason = format!("cannot open the journal's checkpoint: {error}");
-                Self::Missing { file, reason, directory: directory.to_owned() }
+                Self::Missing {
+                    file,
+                    reason,
+                    directory: directory.to_owned(),
+                }
             }
         }
     }
@@ -189,7 +218,11 @@ impl OpenError {
 pub(crate) enum ScanError {
     /// Data that was already synced to disk is corrupt.
     #[error("{}, offset {offset}: {reason}", file.display())]
-    Corrupt { file: PathBuf, offset: u64, reason: String },
+    Corrupt {
+        file: PathBuf,
+        offset: u64,
+        reason: String,
+    },
     /// A segment is missing.
     #[error("{} is missing: {reason}", file.display())]
     Missing { file: PathBuf, reason: String },
@@ -198,7 +231,11 @@ pub(crate) enum ScanError {
         "{}, offset {offset}: written by a newer version (journal format {version}, supported: 2)",
         file.display()
     )]
-    NewerFormat { file: PathBuf, offset: u64, version: u8 },
+    NewerFormat {
+        file: PathBuf,
+        offset: u64,
+        version: u8,
+    },
     /// A journal file could not be read.
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
@@ -217,7 +254,9 @@ pub(crate) enum CheckpointError {
     #[error("checkpoint was written by an older version of Corriere")]
     OlderFormat,
     /// The file's format version is newer than this version of Corriere supports.
-    #[error("written by a newer version (checkpoint format {found}, supported: {CHECKPOINT_VERSION})")]
+    #[error(
+        "written by a newer version (checkpoint format {found}, supported: {CHECKPOINT_VERSION})"
+    )]
     NewerFormat {
         /// The file's format version.
         found: u64,

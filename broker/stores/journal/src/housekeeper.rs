@@ -31,7 +31,8 @@ impl Housekeeper {
     /// Wakes the maintenance thread. Called when a new spare segment is needed or the store becomes full. If
     /// `is_write_heavy` is `true`, the thread also preallocates extra spare segments.
     pub(crate) fn wake(&self, is_write_heavy: bool) {
-        self.is_write_heavy.fetch_or(is_write_heavy, Ordering::Relaxed);
+        self.is_write_heavy
+            .fetch_or(is_write_heavy, Ordering::Relaxed);
         let mut state = self.state.lock();
         state.spares = true;
         state.last_heavy_write = is_write_heavy.then(Instant::now).or(state.last_heavy_write);
@@ -55,13 +56,17 @@ impl Housekeeper {
     /// Sleeps for `duration`. If the housekeeper is stopped in the meantime, wakes early and returns `false`.
     pub(crate) fn pause(&self, duration: Duration) -> bool {
         let mut state = self.state.lock();
-        self.wake.wait_while_for(&mut state, |state| !state.stopped, duration);
+        self.wake
+            .wait_while_for(&mut state, |state| !state.stopped, duration);
         !state.stopped
     }
 
     /// Returns `true` if the journal has not been under heavy write load during the last `period`.
     pub(crate) fn is_idle(&self, period: Duration) -> bool {
-        self.state.lock().last_heavy_write.is_none_or(|time| time.elapsed() >= period)
+        self.state
+            .lock()
+            .last_heavy_write
+            .is_none_or(|time| time.elapsed() >= period)
     }
 
     /// Runs the maintenance loop until stopped. Calls `housekeep` after each wakeup. Calls `checkpoint` every
@@ -85,7 +90,11 @@ impl Housekeeper {
                 if state.stopped || state.checkpoint || (state.spares && !is_full) {
                     break;
                 }
-                let deadline = if is_full { started + RETRY_INTERVAL } else { last_checkpoint + interval };
+                let deadline = if is_full {
+                    started + RETRY_INTERVAL
+                } else {
+                    last_checkpoint + interval
+                };
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 if remaining.is_zero() {
                     break;

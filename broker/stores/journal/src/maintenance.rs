@@ -75,11 +75,17 @@ impl Maintenance {
     /// for the pages to be written.
     pub(super) fn page_out(&self) {
         let mut pending = self.page_write.lock();
-        let is_writing = pending.as_ref().is_some_and(|it| it.try_recv() == Err(mpsc::TryRecvError::Empty));
+        let is_writing = pending
+            .as_ref()
+            .is_some_and(|it| it.try_recv() == Err(mpsc::TryRecvError::Empty));
         if is_writing || self.status.full().is_some() {
             return;
         }
-        let keys = self.index.lock_current().index.plan_pages(self.resident_messages, self.page_span());
+        let keys = self
+            .index
+            .lock_current()
+            .index
+            .plan_pages(self.resident_messages, self.page_span());
         let mut pages = Submission::empty();
         for key in keys {
             if let Err(error) = self.add_page(&mut pages, key) {
@@ -112,7 +118,8 @@ impl Maintenance {
         // Unless space is short, give consumers one round to empty a segment.
         sparse.retain(|segment| {
             let is_sparse = |live: &LookupMap<_, u64>| {
-                live.get(&segment.base).is_some_and(|it| *it <= segment.length / SPARSE_RATIO)
+                live.get(&segment.base)
+                    .is_some_and(|it| *it <= segment.length / SPARSE_RATIO)
             };
             is_sparse(&live) && (is_urgent || is_sparse(&previous))
         });
@@ -141,12 +148,16 @@ impl Maintenance {
         // The active segment can still grow, which would invalidate its measurement.
         segments.pop();
         let estimates = self.index.lock_purged().index.live_bytes();
-        let mut live: LookupMap<_, _> =
-            estimates.iter().map(|(base, it)| (*base, it.upper_bound())).collect();
+        let mut live: LookupMap<_, _> = estimates
+            .iter()
+            .map(|(base, it)| (*base, it.upper_bound()))
+            .collect();
         let (mut measurements, mut budget) = (self.measurements.lock(), MAX_MEASUREMENTS);
         measurements.retain(|base, _| estimates.contains_key(base));
         for segment in segments {
-            let Some(estimate) = estimates.get(&segment.base) else { continue };
+            let Some(estimate) = estimates.get(&segment.base) else {
+                continue;
+            };
             let (threshold, upper_bound) = (segment.length / SPARSE_RATIO, estimate.upper_bound());
             // A dense segment is measured again only after it has changed enough to have become sparse.
             let is_due = measurements.get(&segment.base).is_none_or(|it| {
@@ -154,19 +165,30 @@ impl Maintenance {
             });
             if is_due && budget > 0 && (estimate.lower_bound()..upper_bound).contains(&threshold) {
                 // A segment with an unreadable page cannot be compacted anyway.
-                let Ok(records) = self.index.lock_current().index.live_records(&segment) else { continue };
-                let exact = estimate.pages + records.iter().map(|(_, it)| u64::from(*it)).sum::<u64>();
+                let Ok(records) = self.index.lock_current().index.live_records(&segment) else {
+                    continue;
+                };
+                let exact =
+                    estimate.pages + records.iter().map(|(_, it)| u64::from(*it)).sum::<u64>();
                 measurements.insert(segment.base, Measurement { exact, upper_bound });
                 budget -= 1;
             }
-            live.extend(measurements.get(&segment.base).map(|it| (segment.base, it.exact.min(upper_bound))));
+            live.extend(
+                measurements
+                    .get(&segment.base)
+                    .map(|it| (segment.base, it.exact.min(upper_bound))),
+            );
         }
         live
     }
 
     /// Copies a segment's live messages and index pages to the end of the journal. Returns `false` if the
     /// `pace` callback stopped the copy early.
-    fn evacuate(&self, segment: &Segment, pace: impl Fn(PendingWrite) -> bool) -> Result<bool, StoreError> {
+    fn evacuate(
+        &self,
+        segment: &Segment,
+        pace: impl Fn(PendingWrite) -> bool,
+    ) -> Result<bool, StoreError> {
         let chunk_bytes = CHUNK_BYTES.min(self.segments.large_threshold()) as usize;
         let flush = |chunk: &mut Submission, min_bytes| {
             chunk.len() < min_bytes || pace(self.submit(replace(chunk, Submission::empty())))
@@ -190,8 +212,12 @@ impl Maintenance {
             return Ok(false);
         }
         let state = self.index.lock_current();
-        let keys: Vec<_> =
-            state.index.pages().filter(|(_, it)| segment.contains(it.lsn)).map(|(key, _)| key).collect();
+        let keys: Vec<_> = state
+            .index
+            .pages()
+            .filter(|(_, it)| segment.contains(it.lsn))
+            .map(|(key, _)| key)
+            .collect();
         drop(state);
         for key in keys {
             self.add_page(&mut chunk, key)?;
@@ -209,14 +235,22 @@ impl Maintenance {
     }
 
     fn add_page(&self, submission: &mut Submission, key: PageKey) -> Result<(), StoreError> {
-        let page = self.index.lock_current().index.build_page(key, self.page_span())?;
+        let page = self
+            .index
+            .lock_current()
+            .index
+            .build_page(key, self.page_span())?;
         submission.push(|out| put_page(out, &page))
     }
 
     fn submit(&self, submission: Submission) -> PendingWrite {
         let (sender, result) = mpsc::channel();
         let completion = Completion::new(move |outcome| drop(sender.send(outcome)));
-        let waiter = Waiter { durability: submission.durability(), completion, rejection: None };
+        let waiter = Waiter {
+            durability: submission.durability(),
+            completion,
+            rejection: None,
+        };
         // A closed queue drops the waiter, which disconnects the channel.
         drop(self.write_queue.push(waiter, Some(submission)));
         result

@@ -30,7 +30,11 @@ impl<'a> Replacement<'a> {
     /// Creates a handle for the store in `root`. `work` is the name of the work directory.
     #[must_use]
     pub fn new(files: &'a dyn FileSystem, root: &'a Path, work: &str) -> Self {
-        Self { files, root, work: root.join(work) }
+        Self {
+            files,
+            root,
+            work: root.join(work),
+        }
     }
 
     /// Returns the directory of the copy.
@@ -45,7 +49,9 @@ impl<'a> Replacement<'a> {
     /// Fails if an earlier replacement is unfinished, because its files may be the only store.
     pub fn prepare(&self) -> io::Result<()> {
         if self.is_unfinished()? {
-            return Err(io::Error::other("the installation of the previous snapshot is unfinished"));
+            return Err(io::Error::other(
+                "the installation of the previous snapshot is unfinished",
+            ));
         }
         self.remove_store(&self.incoming())
     }
@@ -58,7 +64,8 @@ impl<'a> Replacement<'a> {
         for directory in store_directories(&self.incoming()) {
             self.files.sync_directory(&directory)?;
         }
-        self.files.open(&self.work.join(REMOVING_MARKER), OpenMode::OpenOrCreate)?;
+        self.files
+            .open(&self.work.join(REMOVING_MARKER), OpenMode::OpenOrCreate)?;
         self.resume()
     }
 
@@ -76,7 +83,10 @@ impl<'a> Replacement<'a> {
         }
         if self.has_marker(MOVING_MARKER)? {
             files.sync_directory(work)?;
-            for (from, to) in store_directories(&self.incoming()).iter().zip(store_directories(self.root)) {
+            for (from, to) in store_directories(&self.incoming())
+                .iter()
+                .zip(store_directories(self.root))
+            {
                 for file in files.list(from)? {
                     files.rename(&from.join(&file.name), &to.join(&file.name))?;
                 }
@@ -97,7 +107,10 @@ impl<'a> Replacement<'a> {
     /// Checks that files can be moved into the store, whose subdirectories may be on other disks.
     pub(super) fn check_renames(&self) -> io::Result<()> {
         const PROBE: &str = "probe.new";
-        for (from, to) in store_directories(&self.incoming()).iter().zip(store_directories(self.root)) {
+        for (from, to) in store_directories(&self.incoming())
+            .iter()
+            .zip(store_directories(self.root))
+        {
             self.files.create_directory(&to)?;
             self.files.open(&from.join(PROBE), OpenMode::OpenOrCreate)?;
             self.files.rename(&from.join(PROBE), &to.join(PROBE))?;

@@ -64,7 +64,10 @@ pub fn encode_operations(
     operations: &[StoreOperation],
     max_file_length: u64,
 ) -> Result<(), StoreError> {
-    let (first, large_threshold) = (out.len(), super::format::batch::segment_bytes(max_file_length) / 4);
+    let (first, large_threshold) = (
+        out.len(),
+        super::format::batch::segment_bytes(max_file_length) / 4,
+    );
     let encoded = operations.iter().try_for_each(|operation| {
         let start = out.len();
         let record = put_record(out, operation, u64::MAX);
@@ -99,18 +102,42 @@ pub fn decode_operations(bytes: &Bytes) -> Result<Vec<StoreOperation>, &'static 
                     transaction: meta.transaction,
                 }
             }
-            Change::CreateSubscription { subscription, topic, no_local, selector, shared } => {
-                StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared }
-            }
-            Change::SubscriptionOffline { subscription, since } => {
-                StoreOperation::SubscriptionOffline { subscription, since }
-            }
+            Change::CreateSubscription {
+                subscription,
+                topic,
+                no_local,
+                selector,
+                shared,
+            } => StoreOperation::CreateSubscription {
+                subscription,
+                topic,
+                no_local,
+                selector,
+                shared,
+            },
+            Change::SubscriptionOffline {
+                subscription,
+                since,
+            } => StoreOperation::SubscriptionOffline {
+                subscription,
+                since,
+            },
             Change::RemoveQueue(queue) => StoreOperation::RemoveQueue(queue),
-            Change::RemoveSubscription(subscription) => StoreOperation::RemoveSubscription(subscription),
-            Change::Remove { stored, reason, transaction } => {
-                StoreOperation::Remove { stored, reason, transaction }
+            Change::RemoveSubscription(subscription) => {
+                StoreOperation::RemoveSubscription(subscription)
             }
-            Change::DeliveryState { stored, state } => StoreOperation::DeliveryState { stored, state },
+            Change::Remove {
+                stored,
+                reason,
+                transaction,
+            } => StoreOperation::Remove {
+                stored,
+                reason,
+                transaction,
+            },
+            Change::DeliveryState { stored, state } => {
+                StoreOperation::DeliveryState { stored, state }
+            }
             Change::PutFact(fact) => StoreOperation::PutFact(fact),
             Change::DeleteFact(key) => StoreOperation::DeleteFact(key),
             Change::Prepare(xid) => StoreOperation::Prepare(xid),

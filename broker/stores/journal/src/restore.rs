@@ -32,7 +32,9 @@ pub enum RestoreError {
     #[error("{0}; nothing was changed")]
     Rejected(io::Error),
     /// The verified copy could not be moved into place.
-    #[error("{0}; the store may be partly replaced; correct the problem and restore the backup again")]
+    #[error(
+        "{0}; the store may be partly replaced; correct the problem and restore the backup again"
+    )]
     Interrupted(io::Error),
 }
 
@@ -44,7 +46,11 @@ pub enum RestoreError {
 ///
 /// # Errors
 /// See [`RestoreError`].
-pub fn restore(files: &Arc<dyn FileSystem>, input: impl Read, root: &Path) -> Result<u64, RestoreError> {
+pub fn restore(
+    files: &Arc<dyn FileSystem>,
+    input: impl Read,
+    root: &Path,
+) -> Result<u64, RestoreError> {
     let directory = Directory::new(root);
     directory.check_format(&**files)?;
     files.create_directory(root).map_err(OpenError::io(root))?;
@@ -62,7 +68,10 @@ pub fn restore(files: &Arc<dyn FileSystem>, input: impl Read, root: &Path) -> Re
     replacement.finish().map_err(OpenError::io(root))?;
     match stage(files, input, &replacement) {
         Ok(messages) => {
-            replacement.commit().and_then(|()| replacement.finish()).map_err(RestoreError::Interrupted)?;
+            replacement
+                .commit()
+                .and_then(|()| replacement.finish())
+                .map_err(RestoreError::Interrupted)?;
             Ok(messages)
         }
         Err(error) => {
@@ -78,7 +87,11 @@ pub fn restore(files: &Arc<dyn FileSystem>, input: impl Read, root: &Path) -> Re
 ///
 /// # Errors
 /// Fails if `input` is not a backup in this version's format, or if the files cannot be written.
-pub fn unpack(files: &dyn FileSystem, input: impl Read, directory: &Path) -> io::Result<Option<io::Error>> {
+pub fn unpack(
+    files: &dyn FileSystem,
+    input: impl Read,
+    directory: &Path,
+) -> io::Result<Option<io::Error>> {
     let reader = Reader::new(input)?;
     for path in store_directories(directory) {
         files.create_directory(&path)?;
@@ -86,7 +99,12 @@ pub fn unpack(files: &dyn FileSystem, input: impl Read, directory: &Path) -> io:
     match extract(files, reader, directory) {
         Ok(_) => Ok(None),
         // A flipped bit can give a file the name of another.
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::AlreadyExists) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::AlreadyExists
+            ) =>
+        {
             Ok(Some(error))
         }
         Err(error) => Err(error),
@@ -94,7 +112,11 @@ pub fn unpack(files: &dyn FileSystem, input: impl Read, directory: &Path) -> io:
 }
 
 /// Builds the verified copy, and returns the number of its messages.
-fn stage(files: &Arc<dyn FileSystem>, input: impl Read, replacement: &Replacement<'_>) -> io::Result<u64> {
+fn stage(
+    files: &Arc<dyn FileSystem>,
+    input: impl Read,
+    replacement: &Replacement<'_>,
+) -> io::Result<u64> {
     replacement.prepare()?;
     replacement.check_renames()?;
     let options = extract(&**files, Reader::new(input)?, &replacement.incoming())?;
@@ -114,7 +136,10 @@ fn extract(
     directory: &Path,
 ) -> io::Result<JournalOptions> {
     let mut has_checkpoint = false;
-    let mut options = JournalOptions { max_file_length: 0, ..JournalOptions::new(directory) };
+    let mut options = JournalOptions {
+        max_file_length: 0,
+        ..JournalOptions::new(directory)
+    };
     while let Some(entry) = reader.next_entry()? {
         let file = files.open(&directory.join(&entry.path), OpenMode::CreateNew)?;
         reader.read_contents(&entry, |chunk, offset| file.write_all_at(chunk, offset))?;
@@ -133,8 +158,11 @@ fn extract(
 
 /// Recovers the copy as after a crash, and removes what it knows about a cluster.
 fn recover(files: &Arc<dyn FileSystem>, options: &JournalOptions) -> Result<(), String> {
-    let store = JournalStore::open_stepwise(Arc::clone(files), options.clone()).map_err(describe)?;
-    remove_replica_facts(&store).and_then(|()| store.close()).map_err(|error| error.to_string())
+    let store =
+        JournalStore::open_stepwise(Arc::clone(files), options.clone()).map_err(describe)?;
+    remove_replica_facts(&store)
+        .and_then(|()| store.close())
+        .map_err(|error| error.to_string())
 }
 
 fn remove_replica_facts(store: &JournalStore) -> Result<(), StoreError> {
@@ -148,10 +176,17 @@ fn remove_replica_facts(store: &JournalStore) -> Result<(), StoreError> {
         return Ok(());
     }
     let (sender, result) = mpsc::channel();
-    store.write(removals.into(), Completion::new(move |outcome| _ = sender.send(outcome)));
+    store.write(
+        removals.into(),
+        Completion::new(move |outcome| _ = sender.send(outcome)),
+    );
     store.step();
     // A batch is left waiting only for space.
-    result.try_recv().unwrap_or_else(|_| Err(StoreError::Full { reason: "no space on the disk".into() }))
+    result.try_recv().unwrap_or_else(|_| {
+        Err(StoreError::Full {
+            reason: "no space on the disk".into(),
+        })
+    })
 }
 
 fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<u64, String> {

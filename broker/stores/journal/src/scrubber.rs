@@ -64,7 +64,11 @@ struct State {
 pub(crate) struct Interrupted;
 
 impl Scrubber {
-    pub(crate) fn new(options: &JournalOptions, segments: Arc<Segments>, index: Arc<SharedIndex>) -> Self {
+    pub(crate) fn new(
+        options: &JournalOptions,
+        segments: Arc<Segments>,
+        index: Arc<SharedIndex>,
+    ) -> Self {
         Self {
             segments,
             index,
@@ -104,9 +108,19 @@ impl Scrubber {
 
     /// Makes one pass.
     pub(crate) fn scrub(&self, checkpointer: &Mutex<Checkpointer>) -> Result<(), Interrupted> {
-        let mut pass = Pass { scrubber: self, found: ScrubStatus::default(), burst_bytes: 0 };
+        let mut pass = Pass {
+            scrubber: self,
+            found: ScrubStatus::default(),
+            burst_bytes: 0,
+        };
         pass.verify_resident()?;
-        let keys: Vec<_> = self.index.lock_current().index.pages().map(|(key, _)| key).collect();
+        let keys: Vec<_> = self
+            .index
+            .lock_current()
+            .index
+            .pages()
+            .map(|(key, _)| key)
+            .collect();
         for key in keys {
             pass.verify_page(key)?;
         }
@@ -127,13 +141,23 @@ impl Scrubber {
         }
         let published = &mut self.state.lock().published;
         published.damage.clone_from(&found.damage);
-        published.damaged_messages.clone_from(&found.damaged_messages);
+        published
+            .damaged_messages
+            .clone_from(&found.damaged_messages);
     }
 
     fn pause(&self, duration: Duration) -> Result<(), Interrupted> {
         let mut state = self.state.lock();
-        self.wake.wait_while_for(&mut state, |state| !state.is_stopped && !state.is_urgent, duration);
-        if state.is_stopped { Err(Interrupted) } else { Ok(()) }
+        self.wake.wait_while_for(
+            &mut state,
+            |state| !state.is_stopped && !state.is_urgent,
+            duration,
+        );
+        if state.is_stopped {
+            Err(Interrupted)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -150,8 +174,13 @@ impl Pass<'_> {
         // Later messages wait for the next pass, so that this one ends.
         let (mut next, last) = (StoredId(0), shared.lock_current().index.last_id());
         while next <= last {
-            let entries = shared.lock_current().index.first_resident(next..=last, ENTRIES_PER_LOCK);
-            let Some((stored, _)) = entries.last() else { break };
+            let entries = shared
+                .lock_current()
+                .index
+                .first_resident(next..=last, ENTRIES_PER_LOCK);
+            let Some((stored, _)) = entries.last() else {
+                break;
+            };
             next = stored.nth(1);
             self.verify_messages(&entries)?;
         }
@@ -159,11 +188,18 @@ impl Pass<'_> {
     }
 
     fn verify_page(&mut self, key: PageKey) -> Result<(), Interrupted> {
-        let Scrubber { index: shared, segments, .. } = self.scrubber;
-        let Some(page) = shared.lock_current().index.page(key) else { return Ok(()) };
+        let Scrubber {
+            index: shared,
+            segments,
+            ..
+        } = self.scrubber;
+        let Some(page) = shared.lock_current().index.page(key) else {
+            return Ok(());
+        };
         self.pace(page.length.into())?;
         let read_page = |pass: &Self| {
-            pass.read_record(page.lsn, page.length).and_then(|_| page.read_entries(key, segments))
+            pass.read_record(page.lsn, page.length)
+                .and_then(|_| page.read_entries(key, segments))
         };
         let mut read = read_page(self);
         if read.is_err() {
@@ -175,7 +211,9 @@ impl Pass<'_> {
             Err(error) => {
                 let current = shared.lock_current().index.page(key);
                 match current {
-                    Some(current) if current.lsn == page.lsn => self.report(&error, key.0, current.count()),
+                    Some(current) if current.lsn == page.lsn => {
+                        self.report(&error, key.0, current.count())
+                    }
                     _ => Ok(()),
                 }
             }
@@ -184,13 +222,18 @@ impl Pass<'_> {
 
     fn verify_messages(&mut self, entries: &[(StoredId, Reference)]) -> Result<(), Interrupted> {
         // The recipients of one record have consecutive ids.
-        let records: Vec<_> = entries.chunk_by(|(_, left), (_, right)| left.lsn == right.lsn).collect();
+        let records: Vec<_> = entries
+            .chunk_by(|(_, left), (_, right)| left.lsn == right.lsn)
+            .collect();
         let runs = records.chunk_by(|left, right| are_near(&left[0].1, &right[0].1));
         for run in runs.flat_map(|run| run.chunks(RECORDS_PER_READ)) {
             let (first, last) = (&run[0][0].1, &run[run.len() - 1][0].1);
             let length = last.lsn.0 - first.lsn.0 + u64::from(last.length);
             self.pace(
-                first.large.map_or(length, |large| large.length).max(run.len() as u64 * MIN_MESSAGE_BYTES),
+                first
+                    .large
+                    .map_or(length, |large| large.length)
+                    .max(run.len() as u64 * MIN_MESSAGE_BYTES),
             )?;
             let is_intact = run.len() > 1
                 && self.read_journal(first.lsn, length).is_ok_and(|bytes| {
@@ -198,7 +241,8 @@ impl Pass<'_> {
                     lsns.all(|lsn| record_at(&bytes[(lsn.0 - first.lsn.0) as usize..], lsn).is_ok())
                 });
             if !is_intact {
-                run.iter().try_for_each(|recipients| self.verify_record(recipients))?;
+                run.iter()
+                    .try_for_each(|recipients| self.verify_record(recipients))?;
             }
         }
         Ok(())
@@ -207,12 +251,16 @@ impl Pass<'_> {
     fn verify_record(&mut self, recipients: &[(StoredId, Reference)]) -> Result<(), Interrupted> {
         let (_, reference) = &recipients[0];
         if self.read_message(reference).is_ok()
-            || !recipients.iter().any(|(stored, reference)| self.is_current(*stored, reference))
+            || !recipients
+                .iter()
+                .any(|(stored, reference)| self.is_current(*stored, reference))
         {
             return Ok(());
         }
         self.prepare_retry()?;
-        let Err(error) = self.read_message(reference) else { return Ok(()) };
+        let Err(error) = self.read_message(reference) else {
+            return Ok(());
+        };
         for (stored, reference) in recipients {
             if self.is_current(*stored, reference) {
                 self.report(&error, reference.queue, 1)?;
@@ -236,7 +284,9 @@ impl Pass<'_> {
 
     fn read_message(&self, reference: &Reference) -> Result<(), StoreError> {
         let record = self.read_record(reference.lsn, reference.length)?;
-        let Some(large) = reference.large else { return Ok(()) };
+        let Some(large) = reference.large else {
+            return Ok(());
+        };
         let path = self.scrubber.segments.large_path(large.id);
         let message = StoredMessage::read(&record.into())
             .map_err(ReadError::from)
@@ -253,7 +303,8 @@ impl Pass<'_> {
 
     fn read_journal(&self, lsn: Lsn, length: u64) -> Result<Vec<u8>, StoreError> {
         let (path, offset) = self.locate(lsn)?;
-        self.read_file(&path, offset, length).map_err(|error| error.at(&path, offset))
+        self.read_file(&path, offset, length)
+            .map_err(|error| error.at(&path, offset))
     }
 
     /// Returns the file and the offset of `lsn`.
@@ -266,7 +317,11 @@ impl Pass<'_> {
 
     /// Opens the file anew, because the journal's own handles would hide that it was deleted or replaced.
     fn read_file(&self, path: &Path, offset: u64, length: u64) -> Result<Vec<u8>, ReadError> {
-        let file = self.scrubber.segments.file_system().open(path, OpenMode::ReadOnly)?;
+        let file = self
+            .scrubber
+            .segments
+            .file_system()
+            .open(path, OpenMode::ReadOnly)?;
         let mut bytes = vec![0; length as usize];
         file.read_uncached_at(&mut bytes, offset)?;
         Ok(bytes)
@@ -294,11 +349,17 @@ impl Pass<'_> {
             if checkpointer.checkpoint.has_unwritten() {
                 return Ok(None);
             }
-            (checkpointer.checkpoint.uncached_contents(), checkpointer.position)
+            (
+                checkpointer.checkpoint.uncached_contents(),
+                checkpointer.position,
+            )
         };
         let bytes = contents.as_ref().map_or(0, Vec::len);
         let contents = contents.map_err(CheckpointError::from);
-        match contents.and_then(|contents| Scratch::verify(contents, expected)).map(drop) {
+        match contents
+            .and_then(|contents| Scratch::verify(contents, expected))
+            .map(drop)
+        {
             Ok(()) => self.pace(bytes as u64).map(|()| None),
             Err(error) => Ok(Some(error.to_string())),
         }
@@ -310,8 +371,15 @@ impl Pass<'_> {
             tracing::warn!(%error, "cannot scrub the store; retrying later");
             return Err(Interrupted);
         }
-        let destination = self.scrubber.index.lock_current().index.destination_of(owner);
-        let Some(destination) = destination else { return Ok(()) };
+        let destination = self
+            .scrubber
+            .index
+            .lock_current()
+            .index
+            .destination_of(owner);
+        let Some(destination) = destination else {
+            return Ok(());
+        };
         *self.found.damaged_messages.entry(destination).or_default() += count;
         self.found.damage.get_or_insert_with(|| error.to_string());
         // The rest of the pass can take hours.
@@ -328,12 +396,18 @@ impl Pass<'_> {
             return Ok(());
         }
         let bytes = std::mem::take(&mut self.burst_bytes);
-        self.scrubber.pause(Duration::from_secs_f64(bytes as f64 / MAX_BYTES_PER_SECOND as f64))
+        self.scrubber.pause(Duration::from_secs_f64(
+            bytes as f64 / MAX_BYTES_PER_SECOND as f64,
+        ))
     }
 }
 
 /// Returns whether `right` follows so closely on `left` that one read should fetch both.
 fn are_near(left: &Reference, right: &Reference) -> bool {
-    let is_ahead = right.lsn.0.checked_sub(left.lsn.0).is_some_and(|distance| distance <= MIN_READ_BYTES);
+    let is_ahead = right
+        .lsn
+        .0
+        .checked_sub(left.lsn.0)
+        .is_some_and(|distance| distance <= MIN_READ_BYTES);
     is_ahead && left.large.is_none() && right.large.is_none()
 }

@@ -44,7 +44,9 @@ impl Status {
     /// Returns the store's fatal error, if any.
     pub(crate) fn failed(&self) -> Option<StoreError> {
         let reason = self.failed.get()?.to_string();
-        Some(StoreError::Failed { reason: reason.into() })
+        Some(StoreError::Failed {
+            reason: reason.into(),
+        })
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -64,7 +66,10 @@ impl Status {
         if !self.is_full.load(Ordering::Acquire) {
             return None;
         }
-        self.full.lock().clone().map(|reason| StoreError::Full { reason })
+        self.full
+            .lock()
+            .clone()
+            .map(|reason| StoreError::Full { reason })
     }
 
     /// Rejects all sends with `error` until `resume_appends` is called.
@@ -85,8 +90,11 @@ impl Status {
     /// Returns the error with which a new send must fail, or `None` if sends are accepted. Sends fail while
     /// the store is full. After one send is rejected, later sends also fail until `resume_appends` is called.
     pub(crate) fn send_rejection(&self) -> Option<StoreError> {
-        let send_rejection =
-            if self.is_rejecting.load(Ordering::Acquire) { self.send_rejection.lock().clone() } else { None };
+        let send_rejection = if self.is_rejecting.load(Ordering::Acquire) {
+            self.send_rejection.lock().clone()
+        } else {
+            None
+        };
         send_rejection.or_else(|| self.full())
     }
 
@@ -185,7 +193,12 @@ mod tests {
         status.notify_watchers();
         assert_eq!(
             *received.lock(),
-            [StoreEvent::Full { reason: "disk full".into() }, StoreEvent::SpaceAvailable]
+            [
+                StoreEvent::Full {
+                    reason: "disk full".into()
+                },
+                StoreEvent::SpaceAvailable
+            ]
         );
     }
 }

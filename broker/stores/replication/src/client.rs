@@ -18,7 +18,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), corriere_broker_replication::Error> {
-/// let cluster = corriere_broker_replication::ClusterClient::new(vec!["127.0.0.1:61620".to_owned()], None);
+/// let cluster = corriere_broker_replication::ClusterClient::new(
+///     vec!["127.0.0.1:61620".to_owned()],
+///     None,
+/// );
 /// cluster.add("d=127.0.0.1:61623".parse()?).await?;
 /// # Ok(()) }
 /// ```
@@ -32,7 +35,10 @@ impl ClusterClient {
     /// Creates a client that starts with the members at `addresses`. One of them is enough.
     #[must_use]
     pub fn new(addresses: Vec<String>, tls: Option<Tls>) -> Self {
-        Self { addresses, dialer: Dialer::new(String::new(), tls, None) }
+        Self {
+            addresses,
+            dialer: Dialer::new(String::new(), tls, None),
+        }
     }
 
     /// Returns the leader's view of the cluster, or another member's view if there is no leader. The condition is
@@ -94,8 +100,12 @@ impl ClusterClient {
 
     async fn change(&self, change: Change) -> Result<(), Error> {
         let leader = self.best_report().await?.leader;
-        let leader = leader.ok_or_else(|| Error::Request("the cluster has no leader".to_owned()))?;
-        let changed = self.dialer.ask(&leader, &Request::Change(change), CHANGE_TIMEOUT).await;
+        let leader =
+            leader.ok_or_else(|| Error::Request("the cluster has no leader".to_owned()))?;
+        let changed = self
+            .dialer
+            .ask(&leader, &Request::Change(change), CHANGE_TIMEOUT)
+            .await;
         changed.map_err(|error| Error::Request(format!("leader `{}`: {error}", leader.name)))
     }
 
@@ -107,13 +117,17 @@ impl ClusterClient {
                 Err(problem) => problems.push(problem),
             }
         }
-        let best =
-            reports.into_iter().max_by_key(|it| (it.status.is_leader, it.leader.is_some(), it.status.term));
+        let best = reports
+            .into_iter()
+            .max_by_key(|it| (it.status.is_leader, it.leader.is_some(), it.status.term));
         best.ok_or_else(|| Error::Request(format!("no member answers: {}", problems.join("; "))))
     }
 
     async fn report(&self, address: &str) -> Result<Report, String> {
-        let member = Member { name: String::new(), address: address.to_owned() };
+        let member = Member {
+            name: String::new(),
+            address: address.to_owned(),
+        };
         let report = self.dialer.report(&member, REPORT_TIMEOUT).await;
         report.map_err(|error| format!("{address}: {error}"))
     }

@@ -67,7 +67,10 @@ impl Error {
     }
 
     pub(crate) fn damaged(directory: &Path, reason: impl Into<String>) -> Self {
-        Self::Damaged { directory: directory.to_owned(), reason: reason.into() }
+        Self::Damaged {
+            directory: directory.to_owned(),
+            reason: reason.into(),
+        }
     }
 
     pub(crate) fn from_open(directory: &Path, error: OpenError) -> Self {
@@ -102,7 +105,10 @@ impl Failure {
 
     pub(crate) async fn wait(&self) -> Error {
         let mut changes = self.0.subscribe();
-        let error = changes.wait_for(Option::is_some).await.map(|error| error.clone());
+        let error = changes
+            .wait_for(Option::is_some)
+            .await
+            .map(|error| error.clone());
         error.ok().flatten().unwrap_or(Error::Stopped)
     }
 }

@@ -8,20 +8,26 @@
 //! ```no_run
 //! use std::sync::Arc;
 //!
-//! use corriere_broker_store::fs::Disk;
-//! use corriere_broker_journal::JournalOptions;
 //! use corriere_broker::internal::BrokerInternals;
 //! use corriere_broker::{Broker, BrokerConfig};
-//! use corriere_core::Clock;
+//! use corriere_broker_journal::JournalOptions;
 //! use corriere_broker_replication::{Node, Options};
+//! use corriere_broker_store::fs::Disk;
+//! use corriere_core::Clock;
 //!
 //! async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//!     let members = ["a=127.0.0.1:61620", "b=127.0.0.1:61621", "c=127.0.0.1:61622"].map(str::parse);
+//!     let members = [
+//!         "a=127.0.0.1:61620",
+//!         "b=127.0.0.1:61621",
+//!         "c=127.0.0.1:61622",
+//!     ]
+//!     .map(str::parse);
 //!     let options = Options::new("a", members.into_iter().collect::<Result<_, _>>()?);
 //!     let node = Node::start(Arc::new(Disk), JournalOptions::new("data/local"), options)?;
 //!     loop {
 //!         let store = Arc::new(node.lead().await?);
-//!         let broker = Broker::start("local", BrokerConfig::default(), store, Clock::system())?;
+//!         let broker =
+//!             Broker::start("local", BrokerConfig::default(), store, Clock::system())?;
 //!         broker.failed().await;
 //!     }
 //! }

@@ -87,7 +87,10 @@ impl Options {
     pub fn validate(&self) -> Result<(), Error> {
         let listen = self.listen_address()?;
         for (index, member) in self.members.iter().enumerate() {
-            if self.members[..index].iter().any(|it| it.name == member.name || it.address == member.address) {
+            if self.members[..index]
+                .iter()
+                .any(|it| it.name == member.name || it.address == member.address)
+            {
                 return Err(Error::Options(format!(
                     "the name or address of member `{}` is used twice",
                     member.name
@@ -102,8 +105,14 @@ impl Options {
         }
         if self.server_tls()?.is_none() {
             // Host names are checked when they are resolved.
-            let addresses = self.members.iter().map(|member| &*member.address).chain([listen]);
-            addresses.filter_map(|address| address.parse().ok()).try_for_each(require_loopback)?;
+            let addresses = self
+                .members
+                .iter()
+                .map(|member| &*member.address)
+                .chain([listen]);
+            addresses
+                .filter_map(|address| address.parse().ok())
+                .try_for_each(require_loopback)?;
         }
         Ok(())
     }
@@ -111,14 +120,26 @@ impl Options {
     pub(crate) fn listen_address(&self) -> Result<&str, Error> {
         match self.members.iter().find(|member| member.name == self.name) {
             Some(member) => Ok(self.listen.as_ref().unwrap_or(&member.address)),
-            None => Err(Error::Options(format!("node `{}` is not one of the members", self.name))),
+            None => Err(Error::Options(format!(
+                "node `{}` is not one of the members",
+                self.name
+            ))),
         }
     }
 
     pub(crate) fn server_tls(&self) -> Result<Option<ServerTls>, Error> {
-        let Some(Tls { certificate, private_key, ca }) = self.tls.clone() else { return Ok(None) };
+        let Some(Tls {
+            certificate,
+            private_key,
+            ca,
+        }) = self.tls.clone()
+        else {
+            return Ok(None);
+        };
         let loaded = ServerTls::load(certificate, private_key, Some(ca));
-        loaded.map(Some).map_err(|error| Error::Options(error.to_string()))
+        loaded
+            .map(Some)
+            .map_err(|error| Error::Options(error.to_string()))
     }
 }
 
@@ -138,13 +159,20 @@ impl FromStr for Member {
     fn from_str(text: &str) -> Result<Self, Error> {
         let (name, address) = text.split_once('=').unwrap_or_default();
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
+        let is_allowed =
+            |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
         let is_name = (1..=64).contains(&name.len()) && name.chars().all(is_allowed);
-        let is_host = !host.is_empty() && host.chars().all(|it| is_allowed(it) || "[:]".contains(it));
+        let is_host =
+            !host.is_empty() && host.chars().all(|it| is_allowed(it) || "[:]".contains(it));
         if !is_name || !is_host || !matches!(port.parse::<u16>(), Ok(1..)) {
-            return Err(Error::Options(format!("invalid member `{text}`: expected `NAME=HOST:PORT`")));
+            return Err(Error::Options(format!(
+                "invalid member `{text}`: expected `NAME=HOST:PORT`"
+            )));
         }
-        Ok(Self { name: name.to_owned(), address: address.to_owned() })
+        Ok(Self {
+            name: name.to_owned(),
+            address: address.to_owned(),
+        })
     }
 }
 
@@ -153,12 +181,22 @@ mod tests {
     use super::*;
 
     fn validate(members: &[&str]) -> Result<(), Error> {
-        Options::new("a", members.iter().map(|it| it.parse()).collect::<Result<_, _>>()?).validate()
+        Options::new(
+            "a",
+            members
+                .iter()
+                .map(|it| it.parse())
+                .collect::<Result<_, _>>()?,
+        )
+        .validate()
     }
 
     #[test]
     fn invalid_members_are_rejected_with_the_reason() {
-        assert_eq!(validate(&["a=127.0.0.1:1", "b=[::1]:2", "c=localhost:3"]), Ok(()));
+        assert_eq!(
+            validate(&["a=127.0.0.1:1", "b=[::1]:2", "c=localhost:3"]),
+            Ok(())
+        );
         for (members, reason) in [
             (&["a=127.0.0.1"][..], "expected `NAME=HOST:PORT`"),
             (&["a=tcp://127.0.0.1:1"], "expected `NAME=HOST:PORT`"),

@@ -51,16 +51,26 @@ impl ClusterStatus {
         if self.condition == Condition::NoLeader {
             return None;
         }
-        self.members.iter().find(|member| member.role == Role::Leader)
+        self.members
+            .iter()
+            .find(|member| member.role == Role::Leader)
     }
 
     /// Returns the condition of the member `name`, given that this status comes from its leader.
     pub(crate) fn condition_of(&self, name: &str) -> Condition {
         if !self.is_leader {
             Condition::NoLeader
-        } else if !self.members.iter().any(|member| member.name == name && member.is_caught_up) {
+        } else if !self
+            .members
+            .iter()
+            .any(|member| member.name == name && member.is_caught_up)
+        {
             Condition::CatchingUp
-        } else if !self.members.iter().all(|member| member.is_caught_up && !member.is_damaged) {
+        } else if !self
+            .members
+            .iter()
+            .all(|member| member.is_caught_up && !member.is_damaged)
+        {
             Condition::Degraded
         } else if self.members.len() < 3 {
             Condition::TooSmall
@@ -143,7 +153,13 @@ impl View {
     /// Returns whether this node leads and a majority has answered it recently. Raft alone lets a leader keep its
     /// role without a majority.
     pub(crate) fn has_majority(&self) -> bool {
-        let Metrics { id, state, membership_config, last_quorum_acked, .. } = &self.metrics;
+        let Metrics {
+            id,
+            state,
+            membership_config,
+            last_quorum_acked,
+            ..
+        } = &self.metrics;
         // Nobody answers the only voter.
         let is_alone = membership_config.voter_ids().eq([*id]);
         let is_answered =
@@ -152,27 +168,45 @@ impl View {
     }
 
     pub(crate) fn is_up(&self, id: NodeId) -> bool {
-        let answered = self.metrics.heartbeat.as_ref().and_then(|times| *times.get(&id)?);
+        let answered = self
+            .metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|times| *times.get(&id)?);
         id == self.metrics.id
             || answered.is_some_and(|time| Instant::elapsed(&*time) < 2 * self.election_timeout)
     }
 
     /// Returns the number of entries that a member is known to have. Only the leader knows it.
     pub(crate) fn matched(&self, id: NodeId) -> u64 {
-        self.metrics.replication.as_ref().and_then(|matched| *matched.get(&id)?).next_index()
+        self.metrics
+            .replication
+            .as_ref()
+            .and_then(|matched| *matched.get(&id)?)
+            .next_index()
     }
 
     pub(crate) fn is_voter(&self, id: NodeId) -> bool {
-        self.metrics.membership_config.voter_ids().any(|voter| voter == id)
+        self.metrics
+            .membership_config
+            .voter_ids()
+            .any(|voter| voter == id)
     }
 
     /// Describes the cluster, except for its condition. A member has caught up if it has `expected_entries`.
-    pub(crate) fn status(&self, node: &str, is_leader: bool, expected_entries: u64) -> ClusterStatus {
+    pub(crate) fn status(
+        &self,
+        node: &str,
+        is_leader: bool,
+        expected_entries: u64,
+    ) -> ClusterStatus {
         let metrics = &self.metrics;
         let mut members = Vec::new();
         for (&id, member) in metrics.membership_config.nodes() {
-            let is_being_replaced =
-                metrics.membership_config.nodes().any(|(other, it)| *other != id && it.name == member.name);
+            let is_being_replaced = metrics
+                .membership_config
+                .nodes()
+                .any(|(other, it)| *other != id && it.name == member.name);
             let role = if metrics.current_leader == Some(id) && (is_leader || id != metrics.id) {
                 Role::Leader
             } else if self.is_voter(id) && !is_being_replaced {
@@ -181,7 +215,8 @@ impl View {
                 Role::Learner
             };
             let matched = self.matched(id);
-            let lag = (matched > 0).then(|| metrics.last_log_index.next_index().saturating_sub(matched));
+            let lag =
+                (matched > 0).then(|| metrics.last_log_index.next_index().saturating_sub(matched));
             let (name, address) = (member.name.clone(), member.address.clone());
             let is_up = self.is_up(id);
             let has_entries = id == metrics.id || matched >= expected_entries.max(1);
@@ -201,7 +236,10 @@ impl View {
         // While a member replaces its lost directory, Raft knows it twice. The node that responds speaks for both.
         members.sort_by_key(|member| (member.name.clone(), member.role, !member.is_up, member.lag));
         members.dedup_by(|second, first| second.name == first.name);
-        let pending = metrics.last_log_index.next_index().saturating_sub(metrics.last_applied.next_index());
+        let pending = metrics
+            .last_log_index
+            .next_index()
+            .saturating_sub(metrics.last_applied.next_index());
         let (term, applied) = (metrics.current_term, metrics.last_applied.next_index());
         ClusterStatus {
             node: node.to_owned(),

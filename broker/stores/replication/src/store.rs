@@ -8,9 +8,9 @@ use std::{fmt, slice};
 use corriere_broker_journal::replica::encode_operations;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::{
-    Backup, BackupError, Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore,
-    Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreEvent, StoreOperation,
-    StoreTransaction, StoreWatcher, StoredId, WriteBatch,
+    Backup, BackupError, Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore,
+    OpenedStore, Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreEvent,
+    StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
 };
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -81,7 +81,10 @@ impl Session {
             max_file_length: options.max_file_length,
             store_limit: options.store_limit,
             machine,
-            state: Mutex::new(State { recovered: Some(recovered), ..State::default() }),
+            state: Mutex::new(State {
+                recovered: Some(recovered),
+                ..State::default()
+            }),
             submitted: Notify::new(),
             read_failed: Notify::new(),
             ended: Condvar::new(),
@@ -134,17 +137,24 @@ impl Session {
     pub(crate) fn end(&self, cause: Option<StoreError>) {
         let mut error = StoreError::Closed;
         if let Some(cause) = cause {
-            error = StoreError::Failed { reason: cause.to_string().into() };
+            error = StoreError::Failed {
+                reason: cause.to_string().into(),
+            };
             // The broker must stop first. It would otherwise deliver the messages whose dispatch marks fail below.
             self.notify(StoreEvent::Failed(cause));
         }
         let (proposed, queue) = {
             let mut state = self.state.lock();
             state.end = Some(error.clone());
-            (std::mem::take(&mut state.proposed), std::mem::take(&mut state.queue))
+            (
+                std::mem::take(&mut state.proposed),
+                std::mem::take(&mut state.queue),
+            )
         };
-        let completions =
-            proposed.into_iter().map(|(it, _)| it).chain(queue.into_iter().map(|it| it.completion));
+        let completions = proposed
+            .into_iter()
+            .map(|(it, _)| it)
+            .chain(queue.into_iter().map(|it| it.completion));
         Completion::complete_all(completions.map(|completion| (completion, Err(error.clone()))));
         self.release_failed_reads();
         self.ended.notify_all();
@@ -165,14 +175,21 @@ impl Session {
     fn record(&self, registers: Vec<(u64, u64)>) {
         let (sender, done) = mpsc::channel();
         let completion = Completion::new(move |_| _ = sender.send(()));
-        self.submit(Submission { operations: Vec::new(), registers, outcome: Ok(()), completion });
+        self.submit(Submission {
+            operations: Vec::new(),
+            registers,
+            outcome: Ok(()),
+            completion,
+        });
         _ = done.recv();
     }
 
     /// Rejects copies while the store is full. The broker holds back sends by itself, but a repeating schedule or an
     /// import continues until it is rejected, and would fill the disks of all members.
     fn check_space(&self, operations: &[StoreOperation]) -> Result<(), StoreError> {
-        if operations.iter().any(|it| it.enqueue_reason() == Some(EnqueueReason::Copied))
+        if operations
+            .iter()
+            .any(|it| it.enqueue_reason() == Some(EnqueueReason::Copied))
             && let Some(reason) = self.state.lock().full.clone()
         {
             return Err(StoreError::Full { reason });
@@ -200,12 +217,16 @@ impl Session {
         let Err(error) = &outcome else { return Ok(()) };
         out.clear();
         for operation in operations {
-            let Some(transaction) = transaction_of(operation) else { continue };
+            let Some(transaction) = transaction_of(operation) else {
+                continue;
+            };
             // An id that is too long to encode has no records to roll back.
             let rollback = StoreOperation::Rollback(transaction.clone());
             _ = encode_operations(out, slice::from_ref(&rollback), self.max_file_length);
             match operation {
-                StoreOperation::Commit(_) | StoreOperation::Rollback(_) => failed.remove(&transaction),
+                StoreOperation::Commit(_) | StoreOperation::Rollback(_) => {
+                    failed.remove(&transaction)
+                }
                 _ => failed.insert(transaction, error.clone()),
             };
         }
@@ -272,11 +293,16 @@ impl State {
                 operations.append(&mut submission.operations);
             }
             registers.append(&mut submission.registers);
-            self.proposed.push((submission.completion, submission.outcome));
+            self.proposed
+                .push((submission.completion, submission.outcome));
         }
         // The log's cache counts the length, not the capacity.
         operations.shrink_to_fit();
-        Proposal { operations: operations.into(), registers, takeover: None }
+        Proposal {
+            operations: operations.into(),
+            registers,
+            takeover: None,
+        }
     }
 }
 
@@ -312,10 +338,16 @@ impl MessageStore for ReplicatedStore {
         }
         state.watcher = Some(Arc::new(watcher));
         let session = Arc::clone(&self.0);
-        let attempts = move |slot, attempt| session.record(registers::of_attempt(slot, attempt).into());
+        let attempts =
+            move |slot, attempt| session.record(registers::of_attempt(slot, attempt).into());
         let session = Arc::clone(&self.0);
         let dispatches = move |marks: &[_]| {
-            session.record(marks.iter().flat_map(|&(slot, mark)| registers::of_mark(slot, mark)).collect());
+            session.record(
+                marks
+                    .iter()
+                    .flat_map(|&(slot, mark)| registers::of_mark(slot, mark))
+                    .collect(),
+            );
         };
         Ok(OpenedStore {
             recovered,
@@ -331,13 +363,22 @@ impl MessageStore for ReplicatedStore {
             .0
             .check_space(&batch.operations)
             .and_then(|()| self.0.encode(&mut operations, &batch.operations));
-        self.0.submit(Submission { operations, registers: Vec::new(), outcome, completion });
+        self.0.submit(Submission {
+            operations,
+            registers: Vec::new(),
+            outcome,
+            completion,
+        });
     }
 
     fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
         let (session, end) = (Arc::clone(&self.0), self.0.state.lock().end.clone());
         if let Some(error) = end {
-            return completion(ids.into_iter().map(|stored| (stored, Err(error.clone()))).collect());
+            return completion(
+                ids.into_iter()
+                    .map(|stored| (stored, Err(error.clone())))
+                    .collect(),
+            );
         }
         let checked = move |messages: Vec<(_, _)>| {
             let damage = messages.iter().find_map(|(_, message)| damage_in(message));
@@ -359,8 +400,17 @@ impl MessageStore for ReplicatedStore {
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
-        let Session { journal, directory, store_limit, .. } = &*self.0;
-        Some(DiskUsage::new(directory.clone(), journal.used_bytes(), *store_limit))
+        let Session {
+            journal,
+            directory,
+            store_limit,
+            ..
+        } = &*self.0;
+        Some(DiskUsage::new(
+            directory.clone(),
+            journal.used_bytes(),
+            *store_limit,
+        ))
     }
 
     fn scrub_status(&self) -> Option<ScrubStatus> {
@@ -404,6 +454,8 @@ impl Drop for ReplicatedStore {
 
 impl fmt::Debug for ReplicatedStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplicatedStore").field("directory", &self.0.directory).finish_non_exhaustive()
+        f.debug_struct("ReplicatedStore")
+            .field("directory", &self.0.directory)
+            .finish_non_exhaustive()
     }
 }

@@ -83,6 +83,11 @@ impl fmt::Debug for Proposal {
 
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes, {} registers", self.operations.len(), self.registers.len())
+        write!(
+            f,
+            "{} bytes, {} registers",
+            self.operations.len(),
+            self.registers.len()
+        )
     }
 }

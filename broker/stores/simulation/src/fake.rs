@@ -6,8 +6,9 @@ use std::mem::take;
 use std::sync::Arc;
 
 use corriere_broker_store::{
-    Attempt, AttemptSlot, Completion, DispatchMark, LoadCallback, MemoryStore, MessageStore, OpenedStore,
-    ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreWatcher, StoredId, WriteBatch,
+    Attempt, AttemptSlot, Completion, DispatchMark, LoadCallback, MemoryStore, MessageStore,
+    OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreWatcher,
+    StoredId, WriteBatch,
 };
 use corriere_core::Message;
 use parking_lot::Mutex;
@@ -58,7 +59,12 @@ impl FakeStore {
     }
 
     fn new(inner: Option<Box<dyn MessageStore>>) -> Arc<Self> {
-        Arc::new(Self { inner, state: Arc::default(), watcher: Mutex::new(None), recording: Arc::default() })
+        Arc::new(Self {
+            inner,
+            state: Arc::default(),
+            watcher: Mutex::new(None),
+            recording: Arc::default(),
+        })
     }
 
     /// Leaves later writes pending until the test completes them. They never reach an inner store.
@@ -146,7 +152,9 @@ impl State {
     fn apply(&mut self, batch: &WriteBatch) {
         for operation in &batch.operations {
             match operation {
-                StoreOperation::Append { stored, message, .. } => {
+                StoreOperation::Append {
+                    stored, message, ..
+                } => {
                     self.messages.insert(*stored, Arc::clone(message));
                 }
                 StoreOperation::Remove { stored, .. } => {
@@ -162,7 +170,10 @@ impl State {
             let (location, reason) = ("a file, offset 0".to_owned(), "a bit".to_owned());
             return Err(StoreError::Corrupt { location, reason });
         }
-        self.messages.get(&stored).cloned().ok_or(StoreError::NotFound { stored })
+        self.messages
+            .get(&stored)
+            .cloned()
+            .ok_or(StoreError::NotFound { stored })
     }
 }
 
@@ -222,7 +233,9 @@ impl MessageStore for FakeStore {
 
     fn scan(&self, range: ScanRange, completion: ScanCallback) {
         self.state.lock().scanned += range.sequences.clone().count() as u64;
-        let Some(inner) = &self.inner else { panic!("unexpected scan of {range:?}") };
+        let Some(inner) = &self.inner else {
+            panic!("unexpected scan of {range:?}")
+        };
         inner.scan(range, completion);
     }
 
@@ -237,6 +250,8 @@ impl MessageStore for FakeStore {
 
 impl Debug for FakeStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FakeStore").field("inner", &self.inner).finish_non_exhaustive()
+        f.debug_struct("FakeStore")
+            .field("inner", &self.inner)
+            .finish_non_exhaustive()
     }
 }

@@ -21,8 +21,12 @@ fn simulated_and_real_file_systems_behave_identically() {
 #[test]
 fn create_directory_creates_parents_of_relative_path() {
     let files = SimFileSystem::new();
-    files.create_directory(Path::new("data/local/journal")).unwrap();
-    files.open(Path::new("data/local/lock"), OpenMode::CreateNew).unwrap();
+    files
+        .create_directory(Path::new("data/local/journal"))
+        .unwrap();
+    files
+        .open(Path::new("data/local/lock"), OpenMode::CreateNew)
+        .unwrap();
     files.sync_directory(Path::new("data")).unwrap();
     assert_eq!(files.paths(), [Path::new("data/local/lock")]);
 }
@@ -60,7 +64,11 @@ fn script(files: &dyn FileSystem, root: &Path) -> Vec<String> {
     step(outcome(file.read_exact_at(&mut [0; 2], 8999)));
     step(outcome(file.read_exact_at(&mut [0; 1], u64::MAX / 4)));
     step(outcome(file.sync_data()));
-    step(format!("{:?} {:?}", file.len().unwrap(), file.is_empty().unwrap()));
+    step(format!(
+        "{:?} {:?}",
+        file.len().unwrap(),
+        file.is_empty().unwrap()
+    ));
 
     step(outcome(files.rename(&one, &other)));
     step(outcome(files.rename(&one, &other)));
@@ -87,18 +95,30 @@ fn script(files: &dyn FileSystem, root: &Path) -> Vec<String> {
     files.create_directory(&data.join("within")).unwrap();
     step(outcome(files.list_non_files(&data)));
     step(outcome(files.list_non_files(&data.join("nowhere"))));
-    step(outcome(files.open(&data.join("nowhere"), OpenMode::ReadOnly)));
-    step(outcome(files.open(&data.join("within"), OpenMode::ReadOnly)));
+    step(outcome(
+        files.open(&data.join("nowhere"), OpenMode::ReadOnly),
+    ));
+    step(outcome(
+        files.open(&data.join("within"), OpenMode::ReadOnly),
+    ));
     let this = files.open(&one, OpenMode::CreateNew).unwrap();
     step(outcome(this.write_all_at(b"this", 0)));
     let read_only = files.open(&one, OpenMode::ReadOnly).unwrap();
     step(bytes(&*read_only, 0));
     step(read_only.write_all_at(b"no", 0).is_err().to_string());
     step(read_only.set_len(0).is_err().to_string());
-    step(format!("{:?} {:?}", this.is_at(&one).unwrap(), read_only.is_at(&one).unwrap()));
+    step(format!(
+        "{:?} {:?}",
+        this.is_at(&one).unwrap(),
+        read_only.is_at(&one).unwrap()
+    ));
     step(outcome(this.is_at(&other)));
     step(outcome(files.rename(&one, &other)));
-    step(format!("{:?} {:?}", this.is_at(&one).unwrap(), read_only.is_at(&other).unwrap()));
+    step(format!(
+        "{:?} {:?}",
+        this.is_at(&one).unwrap(),
+        read_only.is_at(&other).unwrap()
+    ));
     files.open(&one, OpenMode::CreateNew).unwrap();
     step(outcome(this.is_at(&one)));
     step(outcome(files.create_directory(&one)));
@@ -114,7 +134,9 @@ fn script(files: &dyn FileSystem, root: &Path) -> Vec<String> {
 
     let lock = data.join("lock");
     step(holder(files.lock_read_only(&lock)));
-    let guard = files.lock(&lock, "the first, which has a long name").unwrap();
+    let guard = files
+        .lock(&lock, "the first, which has a long name")
+        .unwrap();
     step(holder(files.lock(&lock, "another")));
     step(holder(files.lock_read_only(&lock)));
     drop(guard);

@@ -12,10 +12,17 @@ use corriere_core::Message;
 /// Returns `None` if a field is longer than 4 GiB.
 pub(super) fn encode(message: &Message, recipients: &[Addressee]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(message.size());
-    let count = recipients.iter().rposition(|to| to.header.is_some()).map_or(0, |last| last + 1);
+    let count = recipients
+        .iter()
+        .rposition(|to| to.header.is_some())
+        .map_or(0, |last| last + 1);
     out.put_u32(count.try_into().ok()?);
     for to in &recipients[..count] {
-        let uri = to.header.as_ref().map(ToString::to_string).unwrap_or_default();
+        let uri = to
+            .header
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         out.put_u32(uri.len().try_into().ok()?);
         out.put_slice(uri.as_bytes());
     }
@@ -38,7 +45,10 @@ impl Body {
             headers.push(bytes.get(..length)?.to_vec());
             bytes.advance(length);
         }
-        Some(Self { headers, message: Arc::new(decode_message(&bytes)?) })
+        Some(Self {
+            headers,
+            message: Arc::new(decode_message(&bytes)?),
+        })
     }
 
     /// Returns the copy of the recipient at `index`, or `None` if its destination is invalid.

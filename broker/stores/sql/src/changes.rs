@@ -49,7 +49,8 @@ impl Changes {
     }
 
     fn merge(&mut self, table: Table, id: u64, change: Change) {
-        if table == Table::Bodies && matches!(change, Change::Delete) && self.is_new_body_in_use(id) {
+        if table == Table::Bodies && matches!(change, Change::Delete) && self.is_new_body_in_use(id)
+        {
             return;
         }
         match self.0[table as usize].entry(id) {
@@ -67,7 +68,9 @@ impl Changes {
     /// Only the first pending `Messages` row at or after the body's id needs checking, because all copies of
     /// a message are inserted together with the body and have consecutive ids.
     fn is_new_body_in_use(&self, id: u64) -> bool {
-        let Some(Change::Insert(part)) = self.of(Table::Bodies).get(&id) else { return false };
+        let Some(Change::Insert(part)) = self.of(Table::Bodies).get(&id) else {
+            return false;
+        };
         let [body] = part.required();
         let first = self.of(Table::Messages).range(body..).next();
         first.and_then(|(id, change)| Some(Entry::from_row(*id, change.row()?).body)) == Some(body)
@@ -128,7 +131,9 @@ impl ChangeBuffer {
                 changes.clear();
             } else if id == self.revision + 1 {
                 self.revision = id;
-                changes.drain(..).for_each(|(table, id, change)| self.changes.merge(table, id, change));
+                changes
+                    .drain(..)
+                    .for_each(|(table, id, change)| self.changes.merge(table, id, change));
             } else {
                 return None;
             }
@@ -152,8 +157,15 @@ fn put_row(record: &mut Vec<u8>, row: &Row) {
 fn read_row(record: &mut Bytes) -> Option<Row> {
     let mut values = Vec::new();
     for _ in 0..record.try_get_u8().ok()? {
-        values.push(if record.try_get_u8().ok()? == 0 { None } else { Some(record.try_get_u64().ok()?) });
+        values.push(if record.try_get_u8().ok()? == 0 {
+            None
+        } else {
+            Some(record.try_get_u64().ok()?)
+        });
     }
     let length = record.try_get_u32().ok()? as usize;
-    (length <= record.len()).then(|| Row { values, data: record.split_to(length) })
+    (length <= record.len()).then(|| Row {
+        values,
+        data: record.split_to(length),
+    })
 }

@@ -17,7 +17,9 @@ pub enum SqlStoreError {
     #[error(transparent)]
     Database(#[from] SqlError),
     /// Another broker is using the database.
-    #[error("database `{database}` is in use by {holder}; set `broker.standby = true` to wait for its lease")]
+    #[error(
+        "database `{database}` is in use by {holder}; set `broker.standby = true` to wait for its lease"
+    )]
     LeaseHeld {
         /// The database URL without credentials and options.
         database: String,
@@ -53,7 +55,11 @@ pub enum SqlStoreError {
 
 impl SqlStoreError {
     pub(super) fn is_timeout(&self) -> bool {
-        let Self::Database(SqlError::Database { source: sqlx::Error::Io(error), .. }) = self else {
+        let Self::Database(SqlError::Database {
+            source: sqlx::Error::Io(error),
+            ..
+        }) = self
+        else {
             return false;
         };
         error.kind() == std::io::ErrorKind::TimedOut
@@ -67,16 +73,29 @@ impl SqlStoreError {
         /// The SQLSTATE classes of errors that a retry cannot fix: invalid data, constraint violations,
         /// invalid credentials, missing objects and missing privileges.
         const PERMANENT_CLASSES: [&str; 5] = ["22", "23", "28", "3D", "42"];
-        let Self::Database(SqlError::Database { source, .. }) = self else { return false };
+        let Self::Database(SqlError::Database { source, .. }) = self else {
+            return false;
+        };
         match source {
             // MySQL reports its per-user connection limit with the SQLSTATE of a missing privilege.
-            sqlx::Error::Database(error) if error.message().contains("max_user_connections") => true,
-            sqlx::Error::Database(error) => error.code().is_none_or(|code| match code.parse::<u16>() {
-                // An SQLSTATE has five characters, and SQLite's extended result codes have fewer.
-                Ok(number) if code.len() < 5 => matches!(number & 0xff, SQLITE_BUSY | SQLITE_FULL),
-                _ => !PERMANENT_CLASSES.iter().any(|class| code.starts_with(class)),
-            }),
-            other => matches!(other, sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::Protocol(_)),
+            sqlx::Error::Database(error) if error.message().contains("max_user_connections") => {
+                true
+            }
+            sqlx::Error::Database(error) => {
+                error.code().is_none_or(|code| match code.parse::<u16>() {
+                    // An SQLSTATE has five characters, and SQLite's extended result codes have fewer.
+                    Ok(number) if code.len() < 5 => {
+                        matches!(number & 0xff, SQLITE_BUSY | SQLITE_FULL)
+                    }
+                    _ => !PERMANENT_CLASSES
+                        .iter()
+                        .any(|class| code.starts_with(class)),
+                })
+            }
+            other => matches!(
+                other,
+                sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::Protocol(_)
+            ),
         }
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_broker_store::{
-    Addressee, Attempt, DeliveryState, EnqueueReason, Fact, Recipient, RecoveredMessage, StoreError,
-    StoreOperation, StoreTransaction, StoredId, group_key, send_id,
+    Addressee, Attempt, DeliveryState, EnqueueReason, Fact, Recipient, RecoveredMessage,
+    StoreError, StoreOperation, StoreTransaction, StoredId, group_key, send_id,
 };
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, Timestamp};
@@ -73,12 +73,16 @@ impl Index {
 
     /// Returns the ids of the messages that `operations` affect and that are not cached. The caller must
     /// [`cache`](Self::cache) those that exist before it applies the operations.
-    pub(super) fn missing<'a>(&self, operations: impl IntoIterator<Item = &'a StoreOperation>) -> Vec<u64> {
+    pub(super) fn missing<'a>(
+        &self,
+        operations: impl IntoIterator<Item = &'a StoreOperation>,
+    ) -> Vec<u64> {
         let mut missing = Vec::new();
         let mut require = |id| missing.extend((!self.entries.contains_key(&id)).then_some(id));
         for operation in operations {
             match operation {
-                StoreOperation::Remove { stored, .. } | StoreOperation::DeliveryState { stored, .. } => {
+                StoreOperation::Remove { stored, .. }
+                | StoreOperation::DeliveryState { stored, .. } => {
                     require(stored.0);
                 }
                 StoreOperation::PutFact(Fact { key, .. }) | StoreOperation::DeleteFact(key) => {
@@ -87,7 +91,11 @@ impl Index {
                     }
                 }
                 StoreOperation::Commit(id) | StoreOperation::Rollback(id) => {
-                    let staged = self.transactions.get(id).into_iter().flat_map(|it| &it.operations);
+                    let staged = self
+                        .transactions
+                        .get(id)
+                        .into_iter()
+                        .flat_map(|it| &it.operations);
                     staged.for_each(|operation| require(operation.id()));
                 }
                 _ => {}
@@ -108,13 +116,24 @@ impl Index {
 
     /// Applies all operations of a batch, or rejects them all.
     pub(super) fn apply(&mut self, operations: &[StoreOperation]) -> Result<(), StoreError> {
-        let Err(error) = operations.iter().try_for_each(|operation| self.check(operation)) else {
-            return operations.iter().try_for_each(|operation| self.apply_checked(operation));
+        let Err(error) = operations
+            .iter()
+            .try_for_each(|operation| self.check(operation))
+        else {
+            return operations
+                .iter()
+                .try_for_each(|operation| self.apply_checked(operation));
         };
         for operation in operations {
             match operation {
-                StoreOperation::Append { transaction: Some(id), .. }
-                | StoreOperation::Remove { transaction: Some(id), .. } => {
+                StoreOperation::Append {
+                    transaction: Some(id),
+                    ..
+                }
+                | StoreOperation::Remove {
+                    transaction: Some(id),
+                    ..
+                } => {
                     self.transaction(id).failure = Some(error.clone());
                 }
                 StoreOperation::Rollback(id) => self.roll_back(id),
@@ -127,24 +146,48 @@ impl Index {
     /// Validates an operation before it reaches the database, where an error would stop the whole store.
     fn check(&self, operation: &StoreOperation) -> Result<(), StoreError> {
         let limit = |subject, bytes, limit| {
-            let error = || format!("the {subject} has {bytes} bytes, but the SQL store's limit is {limit}");
-            if bytes > limit { Err(StoreError::Io(error())) } else { Ok(()) }
+            let error =
+                || format!("the {subject} has {bytes} bytes, but the SQL store's limit is {limit}");
+            if bytes > limit {
+                Err(StoreError::Io(error()))
+            } else {
+                Ok(())
+            }
         };
-        let failure = |id: &StoreTransaction| self.transactions.get(id).and_then(|it| it.failure.clone());
+        let failure =
+            |id: &StoreTransaction| self.transactions.get(id).and_then(|it| it.failure.clone());
         match operation {
             StoreOperation::Append { message, .. } => {
                 let id = message.headers().message_id.as_ref();
-                limit("producer id", id.map_or(0, |id| id.producer.len()), MAX_TEXT_BYTES)?;
+                limit(
+                    "producer id",
+                    id.map_or(0, |id| id.producer.len()),
+                    MAX_TEXT_BYTES,
+                )?;
                 limit("message", message.size(), MAX_MESSAGE_BYTES)
             }
-            StoreOperation::CreateSubscription { subscription, selector, .. } => {
+            StoreOperation::CreateSubscription {
+                subscription,
+                selector,
+                ..
+            } => {
                 limit("client id", subscription.client_id.len(), MAX_TEXT_BYTES)?;
                 limit("subscription name", subscription.name.len(), MAX_TEXT_BYTES)?;
-                limit("selector", selector.as_deref().map_or(0, str::len), MAX_TEXT_BYTES)
+                limit(
+                    "selector",
+                    selector.as_deref().map_or(0, str::len),
+                    MAX_TEXT_BYTES,
+                )
             }
-            StoreOperation::PutFact(fact) => limit("fact", fact.key.len() + fact.value.len(), PART_BYTES),
+            StoreOperation::PutFact(fact) => {
+                limit("fact", fact.key.len() + fact.value.len(), PART_BYTES)
+            }
             StoreOperation::Prepare(xid) => {
-                limit("transaction id", xid.global.len() + xid.branch.len(), MAX_TEXT_BYTES)?;
+                limit(
+                    "transaction id",
+                    xid.global.len() + xid.branch.len(),
+                    MAX_TEXT_BYTES,
+                )?;
                 failure(&StoreTransaction::Xa(xid.clone())).map_or(Ok(()), Err)
             }
             StoreOperation::Commit(id) => failure(id).map_or(Ok(()), Err),
@@ -154,10 +197,30 @@ impl Index {
 
     fn apply_checked(&mut self, operation: &StoreOperation) -> Result<(), StoreError> {
         match operation {
-            StoreOperation::Append { stored, recipients, reason, message, delivery_time, transaction } => {
-                self.append(*stored, recipients, *reason, message, *delivery_time, transaction.as_ref());
+            StoreOperation::Append {
+                stored,
+                recipients,
+                reason,
+                message,
+                delivery_time,
+                transaction,
+            } => {
+                self.append(
+                    *stored,
+                    recipients,
+                    *reason,
+                    message,
+                    *delivery_time,
+                    transaction.as_ref(),
+                );
             }
-            StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
+            StoreOperation::CreateSubscription {
+                subscription,
+                topic,
+                no_local,
+                selector,
+                shared,
+            } => {
                 self.remove_queue(&Recipient::Subscription(subscription.clone()));
                 let subscription = Subscription {
                     client_id: subscription.client_id.to_string(),
@@ -168,7 +231,10 @@ impl Index {
                 };
                 self.create_queue(topic, Some(subscription));
             }
-            StoreOperation::SubscriptionOffline { subscription, since } => {
+            StoreOperation::SubscriptionOffline {
+                subscription,
+                since,
+            } => {
                 let id = self.queue_id(&Recipient::Subscription(subscription.clone()));
                 if let Some(state) = id.and_then(|id| self.queue_state(id)) {
                     state.offline_since = *since;
@@ -178,20 +244,33 @@ impl Index {
             StoreOperation::RemoveSubscription(name) => {
                 self.remove_queue(&Recipient::Subscription(name.clone()));
             }
-            StoreOperation::Remove { stored, reason, transaction: None } => {
+            StoreOperation::Remove {
+                stored,
+                reason,
+                transaction: None,
+            } => {
                 self.remove(stored.0, (*reason).into());
             }
-            StoreOperation::Remove { stored, reason, transaction: Some(id) } => {
-                self.transaction(id)
-                    .operations
-                    .push(Staged::Remove { id: stored.0, outcome: (*reason).into() });
+            StoreOperation::Remove {
+                stored,
+                reason,
+                transaction: Some(id),
+            } => {
+                self.transaction(id).operations.push(Staged::Remove {
+                    id: stored.0,
+                    outcome: (*reason).into(),
+                });
             }
-            StoreOperation::DeliveryState { stored, state } => self.update(stored.0, |old| *old = *state),
+            StoreOperation::DeliveryState { stored, state } => {
+                self.update(stored.0, |old| *old = *state)
+            }
             StoreOperation::PutFact(fact) => {
                 self.delete_fact(&fact.key);
                 let row = self.next_row();
-                self.buffer.push(Table::Facts, row, Change::Insert(fact_row(fact)));
-                self.facts.insert(Arc::clone(&fact.key), (row, fact.message));
+                self.buffer
+                    .push(Table::Facts, row, Change::Insert(fact_row(fact)));
+                self.facts
+                    .insert(Arc::clone(&fact.key), (row, fact.message));
             }
             StoreOperation::DeleteFact(key) => self.delete_fact(key),
             StoreOperation::Prepare(xid) => self.prepare(xid),
@@ -202,7 +281,9 @@ impl Index {
     }
 
     fn delete_fact(&mut self, key: &str) {
-        let Some((row, message)) = self.facts.remove(key) else { return };
+        let Some((row, message)) = self.facts.remove(key) else {
+            return;
+        };
         self.buffer.push(Table::Facts, row, Change::Delete);
         if let Some(stored) = message {
             self.remove(stored.0, Outcome::Other);
@@ -229,8 +310,14 @@ impl Index {
         not_before: Option<Timestamp>,
         transaction: Option<&StoreTransaction>,
     ) {
-        let (headers, size, is_sent) = (message.headers(), message.size(), reason == EnqueueReason::Sent);
-        self.last_message = self.last_message.max(stored.nth(recipients.len().saturating_sub(1)).0);
+        let (headers, size, is_sent) = (
+            message.headers(),
+            message.size(),
+            reason == EnqueueReason::Sent,
+        );
+        self.last_message = self
+            .last_message
+            .max(stored.nth(recipients.len().saturating_sub(1)).0);
         self.are_counters_changed = true;
         let send_id = send_id(message);
         if is_sent
@@ -239,11 +326,14 @@ impl Index {
         {
             self.producers.record(&id.producer, id.sequence);
         }
-        let body = body::encode(message, recipients).expect("the size of the message has been checked");
+        let body =
+            body::encode(message, recipients).expect("the size of the message has been checked");
         let (parts, mut body) = (body.len().div_ceil(PART_BYTES) as u64, Bytes::from(body));
         let mut body_keys = 0..0;
         for (copy, to) in recipients.iter().enumerate() {
-            let Some(queue) = self.resolve(to) else { continue };
+            let Some(queue) = self.resolve(to) else {
+                continue;
+            };
             let message = RecoveredMessage {
                 stored: stored.nth(copy),
                 sequence: 0,
@@ -251,13 +341,27 @@ impl Index {
                 priority: headers.priority,
                 expiration: headers.expiration,
                 size: size as u64,
-                state: DeliveryState { not_before, ..DeliveryState::default() },
+                state: DeliveryState {
+                    not_before,
+                    ..DeliveryState::default()
+                },
             };
-            let entry = Entry { queue, body: stored.0, parts, message };
+            let entry = Entry {
+                queue,
+                body: stored.0,
+                parts,
+                message,
+            };
             body_keys = entry.body_keys();
             if let Some(id) = transaction {
-                let message_id = send_id.as_ref().map(|id| (id.producer.to_string(), id.sequence));
-                self.transaction(id).operations.push(Staged::Enqueue { id: entry.id(), is_sent, message_id });
+                let message_id = send_id
+                    .as_ref()
+                    .map(|id| (id.producer.to_string(), id.sequence));
+                self.transaction(id).operations.push(Staged::Enqueue {
+                    id: entry.id(),
+                    is_sent,
+                    message_id,
+                });
                 self.put(entry, Change::Insert);
             } else {
                 self.enqueue(entry, is_sent, Change::Insert);
@@ -265,12 +369,18 @@ impl Index {
         }
         for key in body_keys {
             let part = body.split_to(body.len().min(PART_BYTES));
-            self.buffer.push(Table::Bodies, key, Change::Insert(Row::new(&[stored.0], &[], part)));
+            self.buffer.push(
+                Table::Bodies,
+                key,
+                Change::Insert(Row::new(&[stored.0], &[], part)),
+            );
         }
     }
 
     fn enqueue(&mut self, mut entry: Entry, is_sent: bool, change: fn(Row) -> Change) {
-        let Some(queue) = self.queue_state(entry.queue) else { return self.delete(&entry) };
+        let Some(queue) = self.queue_state(entry.queue) else {
+            return self.delete(&entry);
+        };
         queue.totals.enqueued += u64::from(is_sent);
         queue.last_sequence += 1;
         entry.message.sequence = queue.last_sequence;
@@ -278,7 +388,8 @@ impl Index {
     }
 
     fn put(&mut self, entry: Entry, change: fn(Row) -> Change) {
-        self.buffer.push(Table::Messages, entry.id(), change(entry.to_row()));
+        self.buffer
+            .push(Table::Messages, entry.id(), change(entry.to_row()));
         self.pages.add(&entry);
         if let Some(replaced) = self.entries.insert(entry.id(), entry) {
             self.pages.remove(&replaced);
@@ -311,7 +422,9 @@ impl Index {
     }
 
     fn remove(&mut self, id: u64, outcome: Outcome) {
-        let Some(entry) = self.visible(id) else { return };
+        let Some(entry) = self.visible(id) else {
+            return;
+        };
         if let Some(queue) = self.queue_state(entry.queue) {
             queue.totals.acknowledged += u64::from(outcome == Outcome::Acknowledged);
             queue.totals.dead_lettered += u64::from(outcome == Outcome::DeadLettered);
@@ -326,8 +439,11 @@ impl Index {
         if entry.message.sequence == 0 || self.queues.contains_key(&entry.queue) {
             self.pages.remove(entry);
         }
-        self.buffer.push(Table::Messages, entry.id(), Change::Delete);
-        entry.body_keys().for_each(|key| self.buffer.push(Table::Bodies, key, Change::Delete));
+        self.buffer
+            .push(Table::Messages, entry.id(), Change::Delete);
+        entry
+            .body_keys()
+            .for_each(|key| self.buffer.push(Table::Bodies, key, Change::Delete));
     }
 
     pub(super) fn transaction(&mut self, id: &StoreTransaction) -> &mut Transaction {
@@ -340,7 +456,11 @@ impl Index {
         let empty = operations.is_empty().then_some(&[][..]);
         for part in operations.chunks(OPERATIONS_PER_PREPARED_ROW).chain(empty) {
             let key = self.next_row();
-            self.buffer.push(Table::Prepared, key, Change::Insert(PreparedPart::row(xid, part)));
+            self.buffer.push(
+                Table::Prepared,
+                key,
+                Change::Insert(PreparedPart::row(xid, part)),
+            );
             self.transaction(&id).rows.push(key);
         }
         self.transaction(&id).operations = operations;
@@ -349,7 +469,11 @@ impl Index {
     fn commit(&mut self, id: &StoreTransaction) {
         for operation in self.end_transaction(id) {
             match operation {
-                Staged::Enqueue { id, is_sent, message_id } => {
+                Staged::Enqueue {
+                    id,
+                    is_sent,
+                    message_id,
+                } => {
                     if let Some((producer, sequence)) = message_id.filter(|_| is_sent) {
                         self.producers.record(&Arc::from(producer), sequence);
                     }
@@ -374,15 +498,26 @@ impl Index {
 
     fn end_transaction(&mut self, id: &StoreTransaction) -> Vec<Staged> {
         let transaction = self.transactions.remove(id).unwrap_or_default();
-        transaction.rows.into_iter().for_each(|key| self.buffer.push(Table::Prepared, key, Change::Delete));
+        transaction
+            .rows
+            .into_iter()
+            .for_each(|key| self.buffer.push(Table::Prepared, key, Change::Delete));
         transaction.operations
     }
 
-    fn create_queue(&mut self, destination: &Destination, subscription: Option<Subscription>) -> u64 {
+    fn create_queue(
+        &mut self,
+        destination: &Destination,
+        subscription: Option<Subscription>,
+    ) -> u64 {
         let id = self.next_row();
         self.restore_queue(
             id,
-            Queue { destination: destination.clone(), subscription, state: QueueState::default() },
+            Queue {
+                destination: destination.clone(),
+                subscription,
+                state: QueueState::default(),
+            },
         );
         self.changed_queues.insert(id);
         id
@@ -411,7 +546,10 @@ impl Index {
     /// with almost every operation, so they are encoded only here, once per revision.
     pub(super) fn end_revision(&mut self) -> u64 {
         for id in take(&mut self.changed_queues) {
-            let change = self.queues.get(&id).map_or(Change::Delete, |queue| Change::Replace(queue.to_row()));
+            let change = self
+                .queues
+                .get(&id)
+                .map_or(Change::Delete, |queue| Change::Replace(queue.to_row()));
             self.buffer.push(Table::Queues, id, change);
         }
         self.producers.write_changes(&mut self.buffer);

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use corriere_broker_journal::{AttemptsFile, JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
 use corriere_broker_store::{
-    Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, ScrubStatus,
-    StoreError, StoreOperation, StoredId, WriteBatch,
+    Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange,
+    ScrubStatus, StoreError, StoreOperation, StoredId, WriteBatch,
 };
 use corriere_core::message::Body;
 use corriere_core::{Destination, Message};
@@ -66,7 +66,11 @@ impl Journal {
         let id = match &recovered.queues[..] {
             _ if !recovered.subscriptions.is_empty() || !recovered.facts.is_empty() => None,
             [] => Some(RandomState::new().hash_one(&options.directory) >> 1 | 1),
-            [queue] => queue.destination.name().strip_prefix(QUEUE_PREFIX).and_then(|id| id.parse().ok()),
+            [queue] => queue
+                .destination
+                .name()
+                .strip_prefix(QUEUE_PREFIX)
+                .and_then(|id| id.parse().ok()),
             _ => None,
         };
         let id = id.ok_or("the directory belongs to a broker without a database")?;
@@ -76,16 +80,31 @@ impl Journal {
             // The id must be durable before the database refers to it.
             let (sender, result) = mpsc::channel();
             let batch = vec![append(&queue, last_id, Vec::new()), remove(last_id)];
-            store.write(batch.into(), Completion::new(move |result| _ = sender.send(result)));
+            store.write(
+                batch.into(),
+                Completion::new(move |result| _ = sender.send(result)),
+            );
             result.recv()??;
             store.checkpoint()?;
         }
         let (sender, result) = mpsc::channel();
-        let all = ScanRange { recipient: queue.clone().into(), priority: None, sequences: 0..=u64::MAX };
+        let all = ScanRange {
+            recipient: queue.clone().into(),
+            priority: None,
+            sequences: 0..=u64::MAX,
+        };
         store.scan(all, Box::new(move |result| _ = sender.send(result)));
-        let stored = result.recv()??.iter().map(|record| (0, record.stored)).collect();
-        let (deliveries, in_flight) = AttemptsFile::open(&Disk, &options.directory.join("deliveries"))?;
-        let dispatched = in_flight.dispatched.into_iter().map(|stored| Attempt { stored, delivery: 0 });
+        let stored = result
+            .recv()??
+            .iter()
+            .map(|record| (0, record.stored))
+            .collect();
+        let (deliveries, in_flight) =
+            AttemptsFile::open(&Disk, &options.directory.join("deliveries"))?;
+        let dispatched = in_flight.dispatched.into_iter().map(|stored| Attempt {
+            stored,
+            delivery: 0,
+        });
         Ok(Self {
             id,
             directory: options.directory.clone(),
@@ -105,13 +124,23 @@ impl Journal {
     pub(super) async fn replay(&self, mut apply: impl FnMut(Bytes) -> Option<()>) -> Result<()> {
         const MISMATCH: &str = "its records do not continue from the state of the database, which may have been \
                                 restored from a backup; delete the directory to discard the records";
-        let ids: Vec<_> = self.records.lock().stored.iter().map(|(_, id)| *id).collect();
+        let ids: Vec<_> = self
+            .records
+            .lock()
+            .stored
+            .iter()
+            .map(|(_, id)| *id)
+            .collect();
         for ids in ids.chunks(RECORDS_PER_LOAD) {
             let (sender, records) = oneshot::channel();
-            self.store.load(ids.to_vec(), Box::new(move |records| _ = sender.send(records)));
+            self.store.load(
+                ids.to_vec(),
+                Box::new(move |records| _ = sender.send(records)),
+            );
             for (_, record) in records.await.map_err(|source| self.error(source))? {
                 match record.map_err(|source| self.error(source))?.body() {
-                    Body::Bytes(body) if apply(Bytes::copy_from_slice(body.as_bytes())).is_some() => {}
+                    Body::Bytes(body)
+                        if apply(Bytes::copy_from_slice(body.as_bytes())).is_some() => {}
                     _ => return Err(self.error(MISMATCH)),
                 }
             }
@@ -134,19 +163,35 @@ impl Journal {
             records.last_id
         };
         let completion = Completion::new(move |result| {
-            records.lock().stored.extend(result.is_ok().then_some((revision, id)));
+            records
+                .lock()
+                .stored
+                .extend(result.is_ok().then_some((revision, id)));
             completion(result);
         });
         let operations = vec![append(&self.queue, id, record)];
-        self.store.write(WriteBatch { operations, is_awaited: true, resumes_appends: true }, completion);
+        self.store.write(
+            WriteBatch {
+                operations,
+                is_awaited: true,
+                resumes_appends: true,
+            },
+            completion,
+        );
     }
 
     /// Removes the records up to and including `revision`. The removal need not be durable, because replay
     /// skips revisions that the database already has.
     pub(super) fn truncate(&self, revision: u64) {
         let mut records = self.records.lock();
-        let count = records.stored.partition_point(|(last, _)| *last <= revision);
-        let removals: Vec<_> = records.stored.drain(..count).map(|(_, id)| remove(id)).collect();
+        let count = records
+            .stored
+            .partition_point(|(last, _)| *last <= revision);
+        let removals: Vec<_> = records
+            .stored
+            .drain(..count)
+            .map(|(_, id)| remove(id))
+            .collect();
         drop(records);
         if !removals.is_empty() {
             self.store.write(removals.into(), Completion::new(drop));
@@ -164,15 +209,29 @@ impl Journal {
 }
 
 fn error(directory: &Path, source: BoxError) -> SqlStoreError {
-    SqlStoreError::Journal { directory: directory.to_owned(), source }
+    SqlStoreError::Journal {
+        directory: directory.to_owned(),
+        source,
+    }
 }
 
 fn append(queue: &Destination, stored: StoredId, record: Vec<u8>) -> StoreOperation {
     let recipients = [Addressee::queue(queue.clone())].into();
     let (message, reason) = (Arc::new(Message::from_bytes(record)), EnqueueReason::Sent);
-    StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction: None }
+    StoreOperation::Append {
+        stored,
+        recipients,
+        reason,
+        message,
+        delivery_time: None,
+        transaction: None,
+    }
 }
 
 fn remove(stored: StoredId) -> StoreOperation {
-    StoreOperation::Remove { stored, reason: RemoveReason::Acknowledged, transaction: None }
+    StoreOperation::Remove {
+        stored,
+        reason: RemoveReason::Acknowledged,
+        transaction: None,
+    }
 }

@@ -41,7 +41,10 @@ pub(super) struct Lease {
 impl Lease {
     /// Acquires the lease. If another broker holds the lease, waits for it to expire. Fails with `LeaseHeld`
     /// if that broker renews the lease in the meantime.
-    pub(super) async fn acquire(options: &SqlStoreOptions, journal: Option<&Journal>) -> Result<Self> {
+    pub(super) async fn acquire(
+        options: &SqlStoreOptions,
+        journal: Option<&Journal>,
+    ) -> Result<Self> {
         let (source, duration) = (&options.source, options.lease_duration);
         let mut session = Session::new(source, "write to", MIN_ACQUIRE_TIMEOUT.max(2 * duration));
         check_privileges(&mut session).await?;
@@ -67,25 +70,39 @@ impl Lease {
             // A renewal lowers the expiry if the database's clock has been set back.
             if expires != RELEASED && expires != first_expiry {
                 session.close().await;
-                return Err(SqlStoreError::LeaseHeld { database: source.to_string(), holder });
+                return Err(SqlStoreError::LeaseHeld {
+                    database: source.to_string(),
+                    holder,
+                });
             }
             if expires == RELEASED || Instant::now() >= deadline {
                 check_journal(&session, journal_id, journal)?;
-                let (new_token, journal_id) = (now.max(token + 1), journal.map_or(0, |journal| journal.id));
+                let (new_token, journal_id) =
+                    (now.max(token + 1), journal.map_or(0, |journal| journal.id));
                 let update = format!(
                     "UPDATE corriere_store SET holder = ?, journal_id = {journal_id}, fencing_token = {new_token}, \
                      lease_expires = {{now}} + {} \
                      WHERE id = 1 AND fencing_token = {token} AND revision = {revision} AND lease_expires = {expires}",
                     duration.as_millis(),
                 );
-                let update = sqlx::query(source.dialect().sql(&update)).bind(options.holder.as_bytes());
-                if session.run(async |connection| update.execute(connection).await).await?.rows_affected()
+                let update =
+                    sqlx::query(source.dialect().sql(&update)).bind(options.holder.as_bytes());
+                if session
+                    .run(async |connection| update.execute(connection).await)
+                    .await?
+                    .rows_affected()
                     == 1
                 {
                     session.close().await;
                     let (session, token) = (Session::new(source, "write to", duration), new_token);
                     tracing::info!(database = %source, fencing_token = token, "acquired the database lease");
-                    return Ok(Self { session, revision, token, journal_id, duration });
+                    return Ok(Self {
+                        session,
+                        revision,
+                        token,
+                        journal_id,
+                        duration,
+                    });
                 }
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -107,7 +124,10 @@ impl Lease {
         let row = read(&mut self.session, &lock).await?.unwrap_or_default();
         let [token, stored] = row.required();
         let error = if token > self.token {
-            SqlStoreError::LeaseLost(format!("{} has taken over", String::from_utf8_lossy(&row.data)))
+            SqlStoreError::LeaseLost(format!(
+                "{} has taken over",
+                String::from_utf8_lossy(&row.data)
+            ))
         } else if token < self.token {
             self.row_was_reset()
         } else if stored != self.revision && stored != revision {
@@ -146,15 +166,21 @@ impl Lease {
     /// Releases the lease, so that another broker can take over at once. `is_complete` means that the
     /// database has all changes, so the next broker does not need this broker's journal.
     pub(super) async fn release(&mut self, is_complete: bool) -> Result<()> {
-        let update =
-            self.update(if is_complete { "lease_expires = 0, journal_id = 0" } else { "lease_expires = 0" });
+        let update = self.update(if is_complete {
+            "lease_expires = 0, journal_id = 0"
+        } else {
+            "lease_expires = 0"
+        });
         self.session.query(&update).await?;
         self.session.close().await;
         Ok(())
     }
 
     fn update(&self, assignments: &str) -> String {
-        format!("UPDATE corriere_store SET {assignments} WHERE id = 1 AND fencing_token = {}", self.token)
+        format!(
+            "UPDATE corriere_store SET {assignments} WHERE id = 1 AND fencing_token = {}",
+            self.token
+        )
     }
 }
 
@@ -165,7 +191,11 @@ fn time_to_wait(expires: u64, now: u64, duration: Duration, has_standby: bool) -
         return Duration::ZERO;
     }
     // A running master renews its lease within this time.
-    let shortest = if has_standby { duration / 2 } else { Duration::ZERO };
+    let shortest = if has_standby {
+        duration / 2
+    } else {
+        Duration::ZERO
+    };
     // The holder may be configured with a longer lease than this broker.
     let longest = MIN_ACQUIRE_TIMEOUT.max(2 * duration);
     Duration::from_millis(expires.saturating_sub(now)).clamp(shortest, longest)
@@ -173,7 +203,10 @@ fn time_to_wait(expires: u64, now: u64, duration: Duration, has_standby: bool) -
 
 /// Runs the SQL statements in `prefix`, then returns the lease row from `corriere_store`.
 async fn read(session: &mut Session, prefix: &str) -> Result<Option<Row>> {
-    Ok(session.query(&format!("{prefix} {SELECT_LEASE}")).await?.pop())
+    Ok(session
+        .query(&format!("{prefix} {SELECT_LEASE}"))
+        .await?
+        .pop())
 }
 
 /// Inserts the lease row again after it has been deleted. The new lease expires after `duration`, which gives a
@@ -202,7 +235,10 @@ async fn check_privileges(session: &mut Session) -> Result<()> {
              DELETE FROM {table} WHERE 1 = 0;"
         )
     });
-    session.query(&(probes.concat() + "UPDATE corriere_store SET id = id WHERE 1 = 0")).await.map(drop)
+    session
+        .query(&(probes.concat() + "UPDATE corriere_store SET id = id WHERE 1 = 0"))
+        .await
+        .map(drop)
 }
 
 /// Checks that the local journal belongs to this database. `expected` is the journal id recorded in the
@@ -232,11 +268,16 @@ mod tests {
     #[test]
     fn step_of_the_database_clock_neither_deposes_a_master_nor_stalls_a_takeover() {
         const HOUR: u64 = 3_600_000;
-        let wait =
-            |now, has_standby| time_to_wait(2 * HOUR, now, Duration::from_secs(10), has_standby).as_secs();
+        let wait = |now, has_standby| {
+            time_to_wait(2 * HOUR, now, Duration::from_secs(10), has_standby).as_secs()
+        };
         assert_eq!(wait(2 * HOUR - 8_000, true), 8);
         assert_eq!(wait(HOUR, true), 30, "an hour back");
         assert_eq!(wait(3 * HOUR, true), 5, "an hour ahead");
-        assert_eq!(wait(3 * HOUR, false), 0, "a single broker that crashed an hour ago");
+        assert_eq!(
+            wait(3 * HOUR, false),
+            0,
+            "a single broker that crashed an hour ago"
+        );
     }
 }

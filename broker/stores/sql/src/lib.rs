@@ -26,9 +26,9 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use corriere_broker_store::{
-    AttemptLog, Backup, BackupError, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore,
-    Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreOperation, StoreWatcher, StoredId,
-    WriteBatch,
+    AttemptLog, Backup, BackupError, Completion, DispatchLog, LoadCallback, MessageStore,
+    OpenedStore, Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreOperation,
+    StoreWatcher, StoredId, WriteBatch,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -59,13 +59,18 @@ use self::worker::Worker;
 ///
 /// use corriere_broker::internal::BrokerInternals;
 /// use corriere_broker::{Broker, BrokerConfig};
-/// use corriere_core::Clock;
 /// use corriere_broker_sql_store::{DataSource, SqlStore, SqlStoreOptions};
+/// use corriere_core::Clock;
 ///
 /// async fn start() -> Result<Broker, Box<dyn std::error::Error>> {
 ///     let source = DataSource::from_url("postgres://corriere@localhost/broker")?;
 ///     let store = SqlStore::connect(SqlStoreOptions::new(source)).await?;
-///     Ok(Broker::start("local", BrokerConfig::default(), Arc::new(store), Clock::system())?)
+///     Ok(Broker::start(
+///         "local",
+///         BrokerConfig::default(),
+///         Arc::new(store),
+///         Clock::system(),
+///     )?)
 /// }
 /// ```
 pub struct SqlStore {
@@ -87,11 +92,20 @@ impl SqlStore {
     pub async fn connect(options: SqlStoreOptions) -> Result<Self, SqlStoreError> {
         options.validate()?;
         let ((sender, opened), abort) = (oneshot::channel(), CancellationToken::new());
-        let (worker, guard) = (Worker { options, opened: Some(sender) }, abort.clone().drop_guard());
-        let thread = thread::Builder::new().name("sql-store".to_owned()).spawn(move || worker.run(&abort));
+        let (worker, guard) = (
+            Worker {
+                options,
+                opened: Some(sender),
+            },
+            abort.clone().drop_guard(),
+        );
+        let thread = thread::Builder::new()
+            .name("sql-store".to_owned())
+            .spawn(move || worker.run(&abort));
         let thread = thread.map_err(|error| SqlStoreError::Stopped(error.to_string()))?;
-        let (pipeline, recovered) =
-            opened.await.map_err(|error| SqlStoreError::Stopped(error.to_string()))??;
+        let (pipeline, recovered) = opened
+            .await
+            .map_err(|error| SqlStoreError::Stopped(error.to_string()))??;
         Ok(Self {
             pipeline,
             recovered: Some(recovered).into(),
@@ -102,7 +116,11 @@ impl SqlStore {
 
     fn join(&self) {
         // A callback may drop the store on the store's own thread.
-        if let Some(thread) = self.thread.lock().take_if(|it| it.thread().id() != thread::current().id()) {
+        if let Some(thread) = self
+            .thread
+            .lock()
+            .take_if(|it| it.thread().id() != thread::current().id())
+        {
             _ = thread.join();
         }
     }
@@ -121,8 +139,11 @@ impl SqlStore {
         let pipeline = Arc::clone(&self.pipeline);
         Box::new(move |marks| match &pipeline.journal {
             _ if pipeline.stopped.is_cancelled() => {}
-            Some(journal) => marks.iter().for_each(|&(slot, mark)| journal.deliveries.mark(slot, mark)),
-            None => pipeline.record_deliveries(marks.iter().map(|&(slot, mark)| dispatch_row(slot, mark))),
+            Some(journal) => marks
+                .iter()
+                .for_each(|&(slot, mark)| journal.deliveries.mark(slot, mark)),
+            None => pipeline
+                .record_deliveries(marks.iter().map(|&(slot, mark)| dispatch_row(slot, mark))),
         })
     }
 }
@@ -131,14 +152,32 @@ impl MessageStore for SqlStore {
     fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
         let recovered = self.recovered.lock().take().ok_or(StoreError::Closed)?;
         _ = self.pipeline.watcher.set(watcher);
-        self.pipeline.state.lock().rejection.clone().map_or(Ok(()), Err)?;
+        self.pipeline
+            .state
+            .lock()
+            .rejection
+            .clone()
+            .map_or(Ok(()), Err)?;
         let (attempts, dispatches) = (Some(self.attempt_log()), Some(self.dispatch_log()));
-        Ok(OpenedStore { recovered, can_load: true, attempts, dispatches })
+        Ok(OpenedStore {
+            recovered,
+            can_load: true,
+            attempts,
+            dispatches,
+        })
     }
 
     fn write(&self, batch: WriteBatch, completion: Completion) {
         // A transacted send waits for its write, so that the broker's memory limit bounds the unwritten bodies.
-        let is_staged_ack = |it: &_| matches!(it, StoreOperation::Remove { transaction: Some(_), .. });
+        let is_staged_ack = |it: &_| {
+            matches!(
+                it,
+                StoreOperation::Remove {
+                    transaction: Some(_),
+                    ..
+                }
+            )
+        };
         let must_wait = !batch.operations.iter().all(is_staged_ack);
         self.pipeline.submit(batch, completion, must_wait);
     }
@@ -175,7 +214,11 @@ impl MessageStore for SqlStore {
     }
 
     fn close(&self) -> Result<(), StoreError> {
-        self.pipeline.state.lock().rejection.get_or_insert(StoreError::Closed);
+        self.pipeline
+            .state
+            .lock()
+            .rejection
+            .get_or_insert(StoreError::Closed);
         self.pipeline.wake_reader.notify_one();
         self.join();
         self.pipeline

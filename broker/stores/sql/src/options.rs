@@ -8,7 +8,8 @@ use corriere_database::{DataSource, Dialect};
 
 use super::error::{Result, SqlStoreError};
 
-const LEASE_DURATIONS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3_600);
+const LEASE_DURATIONS: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(3_600);
 
 /// The configuration of a [`SqlStore`](super::SqlStore). Use [`SqlStoreOptions::new`] for the defaults.
 #[derive(Clone, Debug)]
@@ -37,9 +38,16 @@ impl SqlStoreOptions {
     /// Returns the default options for a store in the database `source`.
     #[must_use]
     pub fn new(source: DataSource) -> Self {
-        let host = std::fs::read_to_string("/etc/hostname").map(|host| format!(" on {}", host.trim()));
+        let host =
+            std::fs::read_to_string("/etc/hostname").map(|host| format!(" on {}", host.trim()));
         let holder = format!("process {}{}", std::process::id(), host.unwrap_or_default());
-        Self { source, holder, lease_duration: Duration::from_secs(10), has_standby: false, journal: None }
+        Self {
+            source,
+            holder,
+            lease_duration: Duration::from_secs(10),
+            has_standby: false,
+            journal: None,
+        }
     }
 
     /// Checks the options without connecting to the database.

@@ -37,11 +37,19 @@ impl PageKey {
     fn of(entry: &Entry) -> Self {
         let sequence = entry.message.sequence;
         let first = sequence - sequence.saturating_sub(1) % PAGE_SPAN;
-        Self { queue: entry.queue, first, priority: entry.message.priority.level().into() }
+        Self {
+            queue: entry.queue,
+            first,
+            priority: entry.message.priority.level().into(),
+        }
     }
 
     pub(super) fn sequences(self) -> RangeInclusive<u64> {
-        if self.first == 0 { 0..=0 } else { self.first..=self.first + PAGE_SPAN - 1 }
+        if self.first == 0 {
+            0..=0
+        } else {
+            self.first..=self.first + PAGE_SPAN - 1
+        }
     }
 }
 
@@ -67,11 +75,28 @@ pub(super) struct Pages {
 impl Pages {
     pub(super) fn from_rows(rows: &BTreeMap<u64, Row>) -> Self {
         let pages = rows.iter().map(|(id, row)| {
-            let ([queue, first, priority, paged, listed], [expiration]) = (row.required(), row.nullable());
-            (PageKey { queue, first, priority }, Page { row: Some(*id), paged, listed, expiration })
+            let ([queue, first, priority, paged, listed], [expiration]) =
+                (row.required(), row.nullable());
+            (
+                PageKey {
+                    queue,
+                    first,
+                    priority,
+                },
+                Page {
+                    row: Some(*id),
+                    paged,
+                    listed,
+                    expiration,
+                },
+            )
         });
         let last_row = rows.keys().next_back().copied().unwrap_or(0);
-        Self { pages: pages.collect(), changed: BTreeSet::new(), last_row }
+        Self {
+            pages: pages.collect(),
+            changed: BTreeSet::new(),
+            last_row,
+        }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (PageKey, Page)> {
@@ -82,8 +107,11 @@ impl Pages {
         let page = self.change(PageKey::of(entry));
         if is_paged(entry) {
             page.paged += 1;
-            page.expiration =
-                page.expiration.into_iter().chain(entry.message.expiration.map(|it| it.0)).min();
+            page.expiration = page
+                .expiration
+                .into_iter()
+                .chain(entry.message.expiration.map(|it| it.0))
+                .min();
         } else {
             page.listed += 1;
         }
@@ -91,7 +119,11 @@ impl Pages {
 
     pub(super) fn remove(&mut self, entry: &Entry) {
         let page = self.change(PageKey::of(entry));
-        let count = if is_paged(entry) { &mut page.paged } else { &mut page.listed };
+        let count = if is_paged(entry) {
+            &mut page.paged
+        } else {
+            &mut page.listed
+        };
         *count = count.saturating_sub(1);
         if page.paged == 0 {
             page.expiration = None;
@@ -100,7 +132,11 @@ impl Pages {
 
     /// Empties the pages of a deleted queue's committed messages. Returns `false` if there are none.
     pub(super) fn clear(&mut self, queue: u64) -> bool {
-        let key = |queue, first| PageKey { queue, first, priority: 0 };
+        let key = |queue, first| PageKey {
+            queue,
+            first,
+            priority: 0,
+        };
         let mut is_changed = false;
         for (key, page) in self.pages.range_mut(key(queue, 1)..key(queue + 1, 0)) {
             (page.paged, page.listed, is_changed) = (0, 0, true);
@@ -116,7 +152,9 @@ impl Pages {
 
     pub(super) fn write_changes(&mut self, buffer: &mut ChangeBuffer) {
         for key in take(&mut self.changed) {
-            let Some(page) = self.pages.get_mut(&key) else { continue };
+            let Some(page) = self.pages.get_mut(&key) else {
+                continue;
+            };
             if page.paged + page.listed == 0 {
                 if let Some(id) = page.row {
                     buffer.push(Table::Pages, id, Change::Delete);

@@ -14,8 +14,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use corriere_broker_store::{
-    Completion, LoadCallback, ScanCallback, ScanRange, StoreError, StoreEvent, StoreWatcher, StoredId,
-    WriteBatch,
+    Completion, LoadCallback, ScanCallback, ScanRange, StoreError, StoreEvent, StoreWatcher,
+    StoredId, WriteBatch,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
@@ -99,7 +99,8 @@ impl State {
     fn apply(&mut self, batch: &WriteBatch, completion: Option<Completion>) {
         let result = self.index.apply(&batch.operations);
         if let Some(completion) = completion {
-            self.waiters.push_back((self.current_revision(), completion, result));
+            self.waiters
+                .push_back((self.current_revision(), completion, result));
             self.is_due |= batch.is_awaited;
         }
     }
@@ -107,14 +108,22 @@ impl State {
 
 impl Pipeline {
     pub(super) fn new(journal: Option<Journal>) -> Self {
-        let pipeline = Self { journal, ..Self::default() };
+        let pipeline = Self {
+            journal,
+            ..Self::default()
+        };
         pipeline.state.lock().index.buffer.record = pipeline.journal.as_ref().map(|_| Vec::new());
         pipeline
     }
 
     /// Submits a batch for writing. Calls `completion` when the batch is durable, or immediately if
     /// `must_wait` is `false`.
-    pub(super) fn submit(self: &Arc<Self>, batch: WriteBatch, completion: Completion, must_wait: bool) {
+    pub(super) fn submit(
+        self: &Arc<Self>,
+        batch: WriteBatch,
+        completion: Completion,
+        must_wait: bool,
+    ) {
         let mut state = self.state.lock();
         if let Some(error) = state.rejection.clone() {
             drop(state);
@@ -142,7 +151,9 @@ impl Pipeline {
         let mut state = self.state.lock();
         state.index.cache(entries);
         for _ in 0..count {
-            let Some((batch, completion)) = state.stalled.pop_front() else { break };
+            let Some((batch, completion)) = state.stalled.pop_front() else {
+                break;
+            };
             state.apply(&batch, completion);
         }
         state.index.trim_cache();
@@ -156,7 +167,10 @@ impl Pipeline {
             self.wake_linger.notified().await;
             tokio::time::sleep(LINGER).await;
             let mut state = self.state.lock();
-            state.is_due |= state.waiters.back().is_some_and(|waiter| waiter.0 == state.current_revision());
+            state.is_due |= state
+                .waiters
+                .back()
+                .is_some_and(|waiter| waiter.0 == state.current_revision());
             self.write_if_due(state);
         }
     }
@@ -165,7 +179,9 @@ impl Pipeline {
         if !state.is_due {
             return;
         }
-        let Some(journal) = &self.journal else { return self.wake_writer.notify_one() };
+        let Some(journal) = &self.journal else {
+            return self.wake_writer.notify_one();
+        };
         // A closing store writes its last revisions to the database, so that the journal ends up empty.
         if state.is_appending || state.is_journal_paused() || state.rejection.is_some() {
             return;
@@ -180,7 +196,9 @@ impl Pipeline {
         }
         drop(state);
         let pipeline = Arc::clone(self);
-        journal.append(revision, record, move |result| pipeline.on_appended(revision, result));
+        journal.append(revision, record, move |result| {
+            pipeline.on_appended(revision, result)
+        });
     }
 
     fn on_appended(self: &Arc<Self>, revision: u64, result: Result<(), StoreError>) {
@@ -190,7 +208,9 @@ impl Pipeline {
                 self.state.lock().unjournaled = revision;
                 self.wake_writer.notify_one();
             }
-            Err(error) => self.stop(&StoreError::Failed { reason: error.to_string().into() }),
+            Err(error) => self.stop(&StoreError::Failed {
+                reason: error.to_string().into(),
+            }),
         }
         let mut state = self.state.lock();
         state.is_appending = false;
@@ -201,8 +221,11 @@ impl Pipeline {
         let _order = self.completing.lock();
         let mut state = self.state.lock();
         let count = state.waiters.partition_point(|waiter| waiter.0 <= revision);
-        let done: Vec<_> =
-            state.waiters.drain(..count).map(|(_, completion, result)| (completion, result)).collect();
+        let done: Vec<_> = state
+            .waiters
+            .drain(..count)
+            .map(|(_, completion, result)| (completion, result))
+            .collect();
         drop(state);
         Completion::complete_all(done);
     }
@@ -212,7 +235,10 @@ impl Pipeline {
     pub(super) fn record_deliveries(&self, rows: impl IntoIterator<Item = (u64, Row)>) {
         let mut state = self.state.lock();
         for (id, row) in rows {
-            state.index.buffer.push(Table::Deliveries, id, Change::Replace(row));
+            state
+                .index
+                .buffer
+                .push(Table::Deliveries, id, Change::Replace(row));
         }
         let revision = state.current_revision();
         state.is_due = true;
@@ -231,7 +257,9 @@ impl Pipeline {
             state.checkpoints.push((revision, sender));
         }
         self.wake_writer.notify_one();
-        committed.await.map_err(|error| SqlStoreError::Stopped(error.to_string()))
+        committed
+            .await
+            .map_err(|error| SqlStoreError::Stopped(error.to_string()))
     }
 
     /// Writes the final checkpoint and closes the journal. The store must already reject new requests.
@@ -250,7 +278,9 @@ impl Pipeline {
             || (self.journal.is_none() && state.is_due)
             || state.journaled_bytes >= CHECKPOINT_BYTES
             || state.is_journal_paused()
-            || (has_interval_elapsed && state.journaled_bytes > 0 && !state.index.buffer.changes.is_empty())
+            || (has_interval_elapsed
+                && state.journaled_bytes > 0
+                && !state.index.buffer.changes.is_empty())
     }
 
     /// Takes the buffered changes for the next database transaction. Also returns the revision that the
@@ -273,7 +303,10 @@ impl Pipeline {
         }
         let mut state = self.state.lock();
         (state.committed, state.committing) = (revision, Arc::default());
-        state.checkpoints.extract_if(.., |it| it.0 <= revision).for_each(|(_, sender)| _ = sender.send(()));
+        state
+            .checkpoints
+            .extract_if(.., |it| it.0 <= revision)
+            .for_each(|(_, sender)| _ = sender.send(()));
         self.write_if_due(state);
         self.progress.notify_all();
         self.complete_through(revision);
@@ -283,7 +316,8 @@ impl Pipeline {
     /// Does nothing while the local journal can still confirm writes.
     pub(super) fn set_offline(&self, error: &dyn Display) {
         let mut state = self.state.lock();
-        let is_blocked = self.journal.is_none() || state.is_journal_paused() || !state.stalled.is_empty();
+        let is_blocked =
+            self.journal.is_none() || state.is_journal_paused() || !state.stalled.is_empty();
         if is_blocked && !replace(&mut state.is_offline, true) {
             drop(state);
             self.notify(StoreEvent::Unavailable {
@@ -321,18 +355,28 @@ impl Pipeline {
         }
         self.stopped.cancel();
         state.rejection = Some(error.clone());
-        let waiters = take(&mut state.waiters).into_iter().map(|(_, completion, _)| completion);
-        let stalled = take(&mut state.stalled).into_iter().filter_map(|(_, completion)| completion);
+        let waiters = take(&mut state.waiters)
+            .into_iter()
+            .map(|(_, completion, _)| completion);
+        let stalled = take(&mut state.stalled)
+            .into_iter()
+            .filter_map(|(_, completion)| completion);
         let (loads, scans) = (take(&mut state.loads), take(&mut state.scans));
         drop(state);
         if let StoreError::Failed { reason } = error {
             self.notify(StoreEvent::Failed(StoreError::Io(reason.to_string())));
         }
         self.progress.notify_all();
-        Completion::complete_all(waiters.chain(stalled).map(|completion| (completion, Err(error.clone()))));
+        Completion::complete_all(
+            waiters
+                .chain(stalled)
+                .map(|completion| (completion, Err(error.clone()))),
+        );
         for (ids, completion) in loads {
             completion(ids.into_iter().map(|id| (id, Err(error.clone()))).collect());
         }
-        scans.into_iter().for_each(|(_, completion)| completion(Err(error.clone())));
+        scans
+            .into_iter()
+            .for_each(|(_, completion)| completion(Err(error.clone())));
     }
 }

@@ -32,22 +32,38 @@ impl Producers {
             let [last_used, name_bytes] = row.required();
             let (name, sequences) = row.data.split_at_checked(name_bytes.try_into().ok()?)?;
             let name = Arc::from(str::from_utf8(name).ok()?);
-            Some((name, Producer { key, sequences: Sequences::decode(sequences)?, last_used }))
+            Some((
+                name,
+                Producer {
+                    key,
+                    sequences: Sequences::decode(sequences)?,
+                    last_used,
+                },
+            ))
         };
-        let rows = rows.into_iter().map(|(key, row)| parse(key, row).ok_or(key));
+        let rows = rows
+            .into_iter()
+            .map(|(key, row)| parse(key, row).ok_or(key));
         let mut rows: Vec<(Arc<str>, Producer)> = rows.collect::<Result<_, _>>()?;
         rows.sort_by_key(|(_, producer)| producer.last_used);
         let mut producers = Self::default();
         for (name, producer) in rows {
             producers.clock = producer.last_used;
-            let evicted = producers.known.touch(&name, |restored| *restored = producer);
-            producers.changed.extend(evicted.map(|(name, producer)| (producer.key, name)));
+            let evicted = producers
+                .known
+                .touch(&name, |restored| *restored = producer);
+            producers
+                .changed
+                .extend(evicted.map(|(name, producer)| (producer.key, name)));
         }
         Ok(producers)
     }
 
     pub(super) fn sequences(&self) -> Vec<(Arc<str>, Sequences)> {
-        self.known.iter().map(|(name, producer)| (Arc::clone(name), producer.sequences.clone())).collect()
+        self.known
+            .iter()
+            .map(|(name, producer)| (Arc::clone(name), producer.sequences.clone()))
+            .collect()
     }
 
     pub(super) fn record(&mut self, name: &Arc<str>, sequence: u64) {
@@ -60,7 +76,8 @@ impl Producers {
             producer.last_used = self.clock;
             self.changed.insert(producer.key, Arc::clone(name));
         });
-        self.changed.extend(evicted.map(|(name, producer)| (producer.key, name)));
+        self.changed
+            .extend(evicted.map(|(name, producer)| (producer.key, name)));
     }
 
     pub(super) fn write_changes(&mut self, buffer: &mut ChangeBuffer) {
@@ -69,7 +86,11 @@ impl Producers {
                 Some(producer) if producer.key == key => {
                     let mut data = name.as_bytes().to_vec();
                     producer.sequences.encode(&mut data);
-                    Change::Replace(Row::new(&[producer.last_used, name.len() as u64], &[], data.into()))
+                    Change::Replace(Row::new(
+                        &[producer.last_used, name.len() as u64],
+                        &[],
+                        data.into(),
+                    ))
                 }
                 _ => Change::Delete,
             };

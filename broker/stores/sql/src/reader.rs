@@ -28,7 +28,10 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(pipeline: &'a Arc<Pipeline>, source: &DataSource, timeout: Duration) -> Self {
-        Self { pipeline, session: Session::new(source, "read from", timeout) }
+        Self {
+            pipeline,
+            session: Session::new(source, "read from", timeout),
+        }
     }
 
     /// Serves requests until the store is closing and no request is left. During a database outage, reads are
@@ -75,9 +78,19 @@ impl<'a> Reader<'a> {
         let state = &self.pipeline.state;
         let (stalled, missing, load, scan) = {
             let state = state.lock();
-            let missing = state.index.missing(state.stalled.iter().flat_map(|(batch, _)| &batch.operations));
+            let missing = state.index.missing(
+                state
+                    .stalled
+                    .iter()
+                    .flat_map(|(batch, _)| &batch.operations),
+            );
             let (load, scan) = (state.loads.front(), state.scans.front());
-            (state.stalled.len(), missing, load.map(|it| it.0.clone()), scan.map(|it| it.0.clone()))
+            (
+                state.stalled.len(),
+                missing,
+                load.map(|it| it.0.clone()),
+                scan.map(|it| it.0.clone()),
+            )
         };
         if stalled > 0 {
             let entries = self.entries(missing).await?;
@@ -85,12 +98,16 @@ impl<'a> Reader<'a> {
         }
         if let Some(ids) = load {
             let messages = self.load(&ids).await?;
-            let Some((_, completion)) = state.lock().loads.pop_front() else { return Ok(()) };
+            let Some((_, completion)) = state.lock().loads.pop_front() else {
+                return Ok(());
+            };
             completion(ids.into_iter().zip(messages).collect());
         }
         if let Some(range) = scan {
             let messages = self.scan(&range).await?;
-            let Some((_, completion)) = state.lock().scans.pop_front() else { return Ok(()) };
+            let Some((_, completion)) = state.lock().scans.pop_front() else {
+                return Ok(());
+            };
             completion(Ok(messages));
         }
         Ok(())
@@ -100,11 +117,17 @@ impl<'a> Reader<'a> {
         let mut rows = BTreeMap::new();
         {
             let state = self.pipeline.state.lock();
-            let newest_first = [state.index.buffer.changes.of(table), state.committing.of(table)];
+            let newest_first = [
+                state.index.buffer.changes.of(table),
+                state.committing.of(table),
+            ];
             // Another copy of a message may still use a body that is marked for deletion.
             let is_final = |change: &&Change| table != Table::Bodies || change.row().is_some();
             ids.retain(|id| {
-                let change = newest_first.iter().filter_map(|changes| changes.get(id)).find(is_final);
+                let change = newest_first
+                    .iter()
+                    .filter_map(|changes| changes.get(id))
+                    .find(is_final);
                 rows.extend(change.and_then(Change::row).map(|row| (*id, row.clone())));
                 change.is_none()
             });
@@ -117,7 +140,10 @@ impl<'a> Reader<'a> {
 
     pub(super) async fn entries(&mut self, ids: Vec<u64>) -> Result<BTreeMap<u64, Entry>> {
         let rows = self.rows(Table::Messages, ids).await?;
-        Ok(rows.iter().map(|(id, row)| (*id, Entry::from_row(*id, row))).collect())
+        Ok(rows
+            .iter()
+            .map(|(id, row)| (*id, Entry::from_row(*id, row)))
+            .collect())
     }
 
     async fn load(&mut self, ids: &[StoredId]) -> Result<Vec<Result<Arc<Message>, StoreError>>> {
@@ -127,7 +153,9 @@ impl<'a> Reader<'a> {
         let parts = self.rows(Table::Bodies, keys.into_iter().collect()).await?;
         let mut bodies = BTreeMap::new();
         let assemble = |&stored: &StoredId| -> Result<_, StoreError> {
-            let entry = entries.get(&stored.0).ok_or(StoreError::NotFound { stored })?;
+            let entry = entries
+                .get(&stored.0)
+                .ok_or(StoreError::NotFound { stored })?;
             let corrupt = || StoreError::Corrupt {
                 location: format!("table corriere_bodies, body_id {}", entry.body),
                 reason: "invalid message encoding".to_owned(),
@@ -135,13 +163,19 @@ impl<'a> Reader<'a> {
             let body = match bodies.entry(entry.body) {
                 MapEntry::Occupied(slot) => slot.into_mut(),
                 MapEntry::Vacant(slot) => {
-                    let parts: Option<Vec<_>> =
-                        entry.body_keys().map(|key| Some(&*parts.get(&key)?.data)).collect();
+                    let parts: Option<Vec<_>> = entry
+                        .body_keys()
+                        .map(|key| Some(&*parts.get(&key)?.data))
+                        .collect();
                     let bytes = Bytes::from(parts.ok_or(StoreError::NotFound { stored })?.concat());
                     slot.insert(Body::decode(bytes).ok_or_else(corrupt)?)
                 }
             };
-            stored.0.checked_sub(entry.body).and_then(|index| body.copy(index)).ok_or_else(corrupt)
+            stored
+                .0
+                .checked_sub(entry.body)
+                .and_then(|index| body.copy(index))
+                .ok_or_else(corrupt)
         };
         Ok(ids.iter().map(assemble).collect())
     }
@@ -150,22 +184,35 @@ impl<'a> Reader<'a> {
         let mut found = BTreeMap::new();
         let queue = {
             let state = self.pipeline.state.lock();
-            let Some(queue) = state.index.queue_id(&range.recipient) else { return Ok(Vec::new()) };
+            let Some(queue) = state.index.queue_id(&range.recipient) else {
+                return Ok(Vec::new());
+            };
             let oldest_first = [&*state.committing, &state.index.buffer.changes];
-            for (id, change) in oldest_first.into_iter().flat_map(|changes| changes.of(Table::Messages)) {
+            for (id, change) in oldest_first
+                .into_iter()
+                .flat_map(|changes| changes.of(Table::Messages))
+            {
                 let entry = change.row().map(|row| Entry::from_row(*id, row));
-                if entry.as_ref().is_none_or(|it| it.queue == queue && range.contains(&it.message)) {
+                if entry
+                    .as_ref()
+                    .is_none_or(|it| it.queue == queue && range.contains(&it.message))
+                {
                     found.insert(*id, entry);
                 }
             }
             queue
         };
-        let [first, last] =
-            [range.sequences.start(), range.sequences.end()].map(|it| i64::try_from(*it).unwrap_or(i64::MAX));
-        let priority = range.priority.map(|it| format!(" AND priority = {}", it.level())).unwrap_or_default();
+        let [first, last] = [range.sequences.start(), range.sequences.end()]
+            .map(|it| i64::try_from(*it).unwrap_or(i64::MAX));
+        let priority = range
+            .priority
+            .map(|it| format!(" AND priority = {}", it.level()))
+            .unwrap_or_default();
         let condition = format!("queue_id = {queue} AND seq BETWEEN {first} AND {last}{priority}");
         for (id, row) in self.session.select(Table::Messages, &condition).await? {
-            found.entry(id).or_insert_with(|| Some(Entry::from_row(id, &row)));
+            found
+                .entry(id)
+                .or_insert_with(|| Some(Entry::from_row(id, &row)));
         }
         let messages = found.into_values().flatten().map(|entry| entry.message);
         let mut messages: Vec<_> = messages.filter(|message| message.sequence > 0).collect();

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere_broker_store::{
-    DeliveryState, Fact, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
-    RecoveredSubscription, StoreTransaction, StoredId,
+    DeliveryState, Fact, PageSummary, PreparedTransaction, Recovered, RecoveredMessage,
+    RecoveredQueue, RecoveredSubscription, StoreTransaction, StoredId,
 };
 use corriere_core::{MessageId, Timestamp};
 
@@ -16,7 +16,9 @@ use super::index::Index;
 use super::pages::{IS_PAGED, Pages};
 use super::producers::Producers;
 use super::reader::Reader;
-use super::rows::{Entry, PreparedPart, Queue, QueueState, Staged, deliveries, parse_fact, priority};
+use super::rows::{
+    Entry, PreparedPart, Queue, QueueState, Staged, deliveries, parse_fact, priority,
+};
 use super::tables::{Row, Table};
 
 const ALL_ROWS: &str = "1 = 1";
@@ -30,7 +32,9 @@ const FACTS_PER_QUERY: usize = 10_000;
 pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
     let pipeline = reader.pipeline;
     if let Some(journal) = &pipeline.journal {
-        journal.replay(|record| pipeline.state.lock().index.buffer.replay(record)).await?;
+        journal
+            .replay(|record| pipeline.state.lock().index.buffer.replay(record))
+            .await?;
         pipeline.checkpoint().await?;
     }
     restore_index(&mut reader).await?;
@@ -64,9 +68,16 @@ async fn restore_facts(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
         }
         for (id, row) in rows {
             let fact = parse_fact(&row).ok_or_else(|| {
-                session.inconsistent(format!("has an invalid row with id {id} in table `corriere_records`"))
+                session.inconsistent(format!(
+                    "has an invalid row with id {id} in table `corriere_records`"
+                ))
             })?;
-            pipeline.state.lock().index.facts.insert(Arc::clone(&fact.key), (id, fact.message));
+            pipeline
+                .state
+                .lock()
+                .index
+                .facts
+                .insert(Arc::clone(&fact.key), (id, fact.message));
             facts.push(fact);
             last = id;
         }
@@ -76,11 +87,23 @@ async fn restore_facts(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
 }
 
 /// Reads the messages that page summaries cannot describe, from only those pages that have any.
-async fn listed_messages(Reader { pipeline, session }: &mut Reader<'_>) -> Result<BTreeMap<u64, Row>> {
+async fn listed_messages(
+    Reader { pipeline, session }: &mut Reader<'_>,
+) -> Result<BTreeMap<u64, Row>> {
     let mut ranges = Vec::new();
-    for (key, _) in pipeline.state.lock().index.pages.iter().filter(|(_, page)| page.listed > 0) {
+    for (key, _) in pipeline
+        .state
+        .lock()
+        .index
+        .pages
+        .iter()
+        .filter(|(_, page)| page.listed > 0)
+    {
         let (first, last) = key.sequences().into_inner();
-        ranges.push(format!("(queue_id = {} AND seq BETWEEN {first} AND {last})", key.queue));
+        ranges.push(format!(
+            "(queue_id = {} AND seq BETWEEN {first} AND {last})",
+            key.queue
+        ));
     }
     // The pages of different priorities cover the same range.
     ranges.dedup();
@@ -99,16 +122,24 @@ async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
     let prepared = session.select(Table::Prepared, ALL_ROWS).await?;
     let pages = session.select(Table::Pages, ALL_ROWS).await?;
     let invalid = |table: Table, id, error| {
-        session.inconsistent(format!("has an invalid row with id {id} in table `{}`: {error}", table.name()))
+        session.inconsistent(format!(
+            "has an invalid row with id {id} in table `{}`: {error}",
+            table.name()
+        ))
     };
     let index = &mut pipeline.state.lock().index;
     [index.last_message, index.last_row] = counters.values().next().map_or([0; 2], Row::required);
     index.producers = Producers::from_rows(producers).map_err(|id| {
-        session.inconsistent(format!("has an invalid row with id {id} in table `corriere_producers`"))
+        session.inconsistent(format!(
+            "has an invalid row with id {id} in table `corriere_producers`"
+        ))
     })?;
     index.pages = Pages::from_rows(&pages);
     for (id, row) in queues {
-        index.restore_queue(id, Queue::from_row(&row).map_err(|error| invalid(Table::Queues, id, error))?);
+        index.restore_queue(
+            id,
+            Queue::from_row(&row).map_err(|error| invalid(Table::Queues, id, error))?,
+        );
     }
     for (id, row) in prepared {
         let (xid, operations) =
@@ -125,18 +156,32 @@ async fn count_interrupted_deliveries(reader: &mut Reader<'_>) -> Result<()> {
     let pipeline = reader.pipeline;
     let slots = reader.session.select(Table::Deliveries, ALL_ROWS).await?;
     let mut attempts: Vec<_> = slots.values().flat_map(deliveries).collect();
-    attempts.extend(pipeline.journal.iter().flat_map(|journal| &journal.interrupted));
+    attempts.extend(
+        pipeline
+            .journal
+            .iter()
+            .flat_map(|journal| &journal.interrupted),
+    );
     // A message with a counted attempt does not also need the flag for a dispatch.
     attempts.sort_by_key(|attempt| Reverse(attempt.delivery));
-    let entries = reader.entries(attempts.iter().map(|attempt| attempt.stored.0).collect()).await?;
+    let entries = reader
+        .entries(attempts.iter().map(|attempt| attempt.stored.0).collect())
+        .await?;
     {
         let index = &mut pipeline.state.lock().index;
         index.cache(entries);
-        attempts.into_iter().for_each(|attempt| index.interrupt(attempt));
-        slots.into_keys().for_each(|id| index.buffer.push(Table::Deliveries, id, Change::Delete));
+        attempts
+            .into_iter()
+            .for_each(|attempt| index.interrupt(attempt));
+        slots
+            .into_keys()
+            .for_each(|id| index.buffer.push(Table::Deliveries, id, Change::Delete));
     }
     pipeline.checkpoint().await?;
-    pipeline.journal.iter().try_for_each(|journal| journal.deliveries.clear().map_err(|it| journal.error(it)))
+    pipeline
+        .journal
+        .iter()
+        .try_for_each(|journal| journal.deliveries.clear().map_err(|it| journal.error(it)))
 }
 
 #[derive(Default)]
@@ -150,8 +195,13 @@ impl Backlog {
     /// count so that the message is not counted twice.
     fn list(&mut self, message: RecoveredMessage) {
         if message.state == DeliveryState::default() {
-            let pages = self.pages.iter_mut().filter(|page| page.priority == message.priority);
-            pages.filter(|page| page.sequences.contains(&message.sequence)).for_each(|page| page.count -= 1);
+            let pages = self
+                .pages
+                .iter_mut()
+                .filter(|page| page.priority == message.priority);
+            pages
+                .filter(|page| page.sequences.contains(&message.sequence))
+                .for_each(|page| page.count -= 1);
         }
         self.messages.push(message);
     }
@@ -159,19 +209,33 @@ impl Backlog {
 
 /// Builds the recovered state that the store returns to the broker. Also deletes the messages of deleted
 /// queues and of transactions that were neither committed nor prepared.
-fn assemble(index: &mut Index, listed: &BTreeMap<u64, Row>, in_doubt: &BTreeMap<u64, Entry>) -> Recovered {
+fn assemble(
+    index: &mut Index,
+    listed: &BTreeMap<u64, Row>,
+    in_doubt: &BTreeMap<u64, Entry>,
+) -> Recovered {
     let mut backlogs = BTreeMap::<u64, Backlog>::new();
     for (key, page) in index.pages.iter().filter(|(key, _)| key.first > 0) {
-        let last = index.queues().get(&key.queue).map_or(0, |queue| queue.state.last_sequence);
-        backlogs.entry(key.queue).or_default().pages.push(PageSummary {
-            priority: priority(key.priority),
-            sequences: key.first..=last.min(*key.sequences().end()),
-            count: page.paged as u32,
-            earliest_expiration: page.expiration.map(Timestamp),
-        });
+        let last = index
+            .queues()
+            .get(&key.queue)
+            .map_or(0, |queue| queue.state.last_sequence);
+        backlogs
+            .entry(key.queue)
+            .or_default()
+            .pages
+            .push(PageSummary {
+                priority: priority(key.priority),
+                sequences: key.first..=last.min(*key.sequences().end()),
+                count: page.paged as u32,
+                earliest_expiration: page.expiration.map(Timestamp),
+            });
     }
     let settled = listed.iter().filter(|(id, _)| !in_doubt.contains_key(id));
-    for entry in settled.map(|(id, row)| Entry::from_row(*id, row)).chain(in_doubt.values().cloned()) {
+    for entry in settled
+        .map(|(id, row)| Entry::from_row(*id, row))
+        .chain(in_doubt.values().cloned())
+    {
         if entry.message.sequence > 0 {
             backlogs.entry(entry.queue).or_default().list(entry.message);
         } else if !in_doubt.contains_key(&entry.id()) {
@@ -185,20 +249,45 @@ fn assemble(index: &mut Index, listed: &BTreeMap<u64, Row>, in_doubt: &BTreeMap<
         ..Recovered::default()
     };
     for (id, queue) in index.queues() {
-        add_queue(&mut recovered, queue, backlogs.remove(id).unwrap_or_default());
+        add_queue(
+            &mut recovered,
+            queue,
+            backlogs.remove(id).unwrap_or_default(),
+        );
     }
-    recovered.queues.sort_by(|left, right| left.destination.cmp(&right.destination));
+    recovered
+        .queues
+        .sort_by(|left, right| left.destination.cmp(&right.destination));
     index.removed_queues.extend(backlogs.into_keys());
     recovered
 }
 
-fn add_queue(recovered: &mut Recovered, queue: &Queue, Backlog { mut messages, mut pages }: Backlog) {
+fn add_queue(
+    recovered: &mut Recovered,
+    queue: &Queue,
+    Backlog {
+        mut messages,
+        mut pages,
+    }: Backlog,
+) {
     messages.sort_by_key(|message| message.sequence);
     pages.retain(|page| page.count > 0);
-    let (destination, QueueState { last_sequence, totals, offline_since }) =
-        (queue.destination.clone(), queue.state);
+    let (
+        destination,
+        QueueState {
+            last_sequence,
+            totals,
+            offline_since,
+        },
+    ) = (queue.destination.clone(), queue.state);
     match &queue.subscription {
-        None => recovered.queues.push(RecoveredQueue { destination, totals, last_sequence, messages, pages }),
+        None => recovered.queues.push(RecoveredQueue {
+            destination,
+            totals,
+            last_sequence,
+            messages,
+            pages,
+        }),
         Some(subscription) => recovered.subscriptions.push(RecoveredSubscription {
             subscription: subscription.name(),
             topic: destination,
@@ -218,21 +307,36 @@ fn add_queue(recovered: &mut Recovered, queue: &Queue, Backlog { mut messages, m
 fn prepared(index: &Index, entries: &BTreeMap<u64, Entry>) -> Vec<PreparedTransaction> {
     let mut in_order = BTreeMap::new();
     for (id, transaction) in &index.transactions {
-        let StoreTransaction::Xa(xid) = id else { continue };
+        let StoreTransaction::Xa(xid) = id else {
+            continue;
+        };
         let (mut sends, mut ids, mut acknowledged) = (Vec::new(), Vec::new(), Vec::new());
         for operation in transaction.operations.iter().cloned() {
-            let Some(entry) = entries.get(&operation.id()) else { continue };
-            let Some(queue) = index.queues().get(&entry.queue) else { continue };
+            let Some(entry) = entries.get(&operation.id()) else {
+                continue;
+            };
+            let Some(queue) = index.queues().get(&entry.queue) else {
+                continue;
+            };
             match operation {
                 Staged::Enqueue { message_id, .. } => {
                     sends.push((queue.recipient(), entry.message.clone()));
-                    ids.push(message_id.map(|(name, sequence)| MessageId::new(name.into(), sequence)));
+                    ids.push(
+                        message_id.map(|(name, sequence)| MessageId::new(name.into(), sequence)),
+                    );
                 }
                 Staged::Remove { id, .. } => acknowledged.push(StoredId(id)),
             }
         }
-        in_order
-            .insert(&transaction.rows, PreparedTransaction { xid: xid.clone(), sends, ids, acknowledged });
+        in_order.insert(
+            &transaction.rows,
+            PreparedTransaction {
+                xid: xid.clone(),
+                sends,
+                ids,
+                acknowledged,
+            },
+        );
     }
     in_order.into_values().collect()
 }

@@ -5,8 +5,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, Fact, LifetimeStats, Recipient, RecoveredMessage,
-    RemoveReason, StoredId, SubscriptionName,
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, Fact, LifetimeStats, Recipient,
+    RecoveredMessage, RemoveReason, StoredId, SubscriptionName,
 };
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
@@ -43,20 +43,52 @@ impl Entry {
     }
 
     pub(super) fn to_row(&self) -> Row {
-        let RecoveredMessage { sequence, group, priority, expiration, size, state, .. } = self.message;
+        let RecoveredMessage {
+            sequence,
+            group,
+            priority,
+            expiration,
+            size,
+            state,
+            ..
+        } = self.message;
         let (priority, failures) = (priority.level().into(), state.failed_deliveries.into());
         let flags = u64::from(state.flags());
         // The database compares expiration times, so they must not become negative.
         let expiration = expiration.map(|time| time.0.min(i64::MAX.cast_unsigned()));
         Row::new(
-            &[self.queue, sequence, self.body, self.parts, size, priority, failures, flags, state.since.0],
-            &[state.not_before.map(|time| time.0), expiration, group.map(u64::from)],
+            &[
+                self.queue,
+                sequence,
+                self.body,
+                self.parts,
+                size,
+                priority,
+                failures,
+                flags,
+                state.since.0,
+            ],
+            &[
+                state.not_before.map(|time| time.0),
+                expiration,
+                group.map(u64::from),
+            ],
             Bytes::new(),
         )
     }
 
     pub(super) fn from_row(id: u64, row: &Row) -> Self {
-        let [queue, sequence, body, parts, size, level, failures, flags, since] = row.required();
+        let [
+            queue,
+            sequence,
+            body,
+            parts,
+            size,
+            level,
+            failures,
+            flags,
+            since,
+        ] = row.required();
         let [not_before, expiration, group] = row.nullable();
         let message = RecoveredMessage {
             stored: StoredId(id),
@@ -72,7 +104,12 @@ impl Entry {
                 ..DeliveryState::from_flags(flags as u8).unwrap_or_default()
             },
         };
-        Self { queue, body, parts, message }
+        Self {
+            queue,
+            body,
+            parts,
+            message,
+        }
     }
 }
 
@@ -110,7 +147,10 @@ pub(super) struct QueueState {
 
 impl Subscription {
     pub(super) fn name(&self) -> SubscriptionName {
-        SubscriptionName { client_id: self.client_id.as_str().into(), name: self.name.as_str().into() }
+        SubscriptionName {
+            client_id: self.client_id.as_str().into(),
+            name: self.name.as_str().into(),
+        }
     }
 }
 
@@ -123,8 +163,17 @@ impl Queue {
     }
 
     pub(super) fn to_row(&self) -> Row {
-        let QueueState { last_sequence, totals, offline_since } = self.state;
-        let counters = [last_sequence, totals.enqueued, totals.acknowledged, totals.dead_lettered];
+        let QueueState {
+            last_sequence,
+            totals,
+            offline_since,
+        } = self.state;
+        let counters = [
+            last_sequence,
+            totals.enqueued,
+            totals.acknowledged,
+            totals.dead_lettered,
+        ];
         Row::new(&counters, &[offline_since.map(|time| time.0)], json(self))
     }
 
@@ -132,8 +181,15 @@ impl Queue {
         let ([last_sequence, enqueued, acknowledged, dead_lettered], [since]) =
             (row.required(), row.nullable());
         let totals = LifetimeStats::new(enqueued, acknowledged, dead_lettered);
-        let state = QueueState { last_sequence, totals, offline_since: since.map(Timestamp) };
-        Ok(Self { state, ..serde_json::from_slice(&row.data)? })
+        let state = QueueState {
+            last_sequence,
+            totals,
+            offline_since: since.map(Timestamp),
+        };
+        Ok(Self {
+            state,
+            ..serde_json::from_slice(&row.data)?
+        })
     }
 }
 
@@ -190,31 +246,58 @@ pub(super) struct PreparedPart {
 impl PreparedPart {
     pub(super) fn row(xid: &Xid, operations: &[Staged]) -> Row {
         let xid = (xid.format, xid.global.clone(), xid.branch.clone());
-        Row::new(&[], &[], json(&Self { xid, operations: operations.to_vec() }))
+        Row::new(
+            &[],
+            &[],
+            json(&Self {
+                xid,
+                operations: operations.to_vec(),
+            }),
+        )
     }
 
     pub(super) fn parse(row: &Row) -> serde_json::Result<(Xid, Vec<Staged>)> {
-        let Self { xid: (format, global, branch), operations } = serde_json::from_slice(&row.data)?;
-        Ok((Xid { format, global, branch }, operations))
+        let Self {
+            xid: (format, global, branch),
+            operations,
+        } = serde_json::from_slice(&row.data)?;
+        Ok((
+            Xid {
+                format,
+                global,
+                branch,
+            },
+            operations,
+        ))
     }
 }
 
 pub(super) fn fact_row(fact: &Fact) -> Row {
     let data = [fact.key.as_bytes(), &fact.value[..]].concat();
-    Row::new(&[fact.key.len() as u64], &[fact.message.map(|stored| stored.0)], data.into())
+    Row::new(
+        &[fact.key.len() as u64],
+        &[fact.message.map(|stored| stored.0)],
+        data.into(),
+    )
 }
 
 /// The inverse of [`fact_row`]. Returns `None` if the row is invalid.
 pub(super) fn parse_fact(row: &Row) -> Option<Fact> {
     let ([key_bytes], [message]) = (row.required(), row.nullable());
     let key = str::from_utf8(row.data.get(..key_bytes as usize)?).ok()?;
-    Some(Fact { key: key.into(), value: row.data.slice(key.len()..), message: message.map(StoredId) })
+    Some(Fact {
+        key: key.into(),
+        value: row.data.slice(key.len()..),
+        message: message.map(StoredId),
+    })
 }
 
 /// Returns the key and the row that record a consumer's delivery attempt. If `attempt` is `None`, the row is
 /// all zeros, which clears the slot.
 pub(super) fn attempt_row(slot: AttemptSlot, attempt: Option<Attempt>) -> (u64, Row) {
-    let values = attempt.map_or([0; 4], |attempt| [attempt.stored.0, attempt.delivery.into(), 1, 0]);
+    let values = attempt.map_or([0; 4], |attempt| {
+        [attempt.stored.0, attempt.delivery.into(), 1, 0]
+    });
     (2 * u64::from(slot.0), Row::new(&values, &[], Bytes::new()))
 }
 
@@ -222,30 +305,48 @@ pub(super) fn attempt_row(slot: AttemptSlot, attempt: Option<Attempt>) -> (u64, 
 /// derived from `slot`, and the row.
 pub(super) fn dispatch_row(slot: u32, mark: DispatchMark) -> (u64, Row) {
     let values = [mark.first.0, 0, mark.bits as u64, (mark.bits >> 64) as u64];
-    (2 * u64::from(slot) + 1, Row::new(&values, &[], Bytes::new()))
+    (
+        2 * u64::from(slot) + 1,
+        Row::new(&values, &[], Bytes::new()),
+    )
 }
 
 /// Decodes the delivery attempts in a row of the `Deliveries` table. The delivery count is 0 if the row
 /// records only that the messages were dispatched.
 pub(super) fn deliveries(row: &Row) -> impl Iterator<Item = Attempt> + use<> {
     let [first, delivery, low, high] = row.required();
-    let mark = DispatchMark { first: StoredId(first), bits: u128::from(high) << 64 | u128::from(low) };
-    mark.ids().map(move |stored| Attempt { stored, delivery: delivery as u32 })
+    let mark = DispatchMark {
+        first: StoredId(first),
+        bits: u128::from(high) << 64 | u128::from(low),
+    };
+    mark.ids().map(move |stored| Attempt {
+        stored,
+        delivery: delivery as u32,
+    })
 }
 
 fn json(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("rows contain no maps, so serialization cannot fail").into()
+    serde_json::to_vec(value)
+        .expect("rows contain no maps, so serialization cannot fail")
+        .into()
 }
 
 mod destination {
     use corriere_core::Destination;
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(super) fn serialize<S: Serializer>(value: &Destination, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        value: &Destination,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.collect_str(value)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Destination, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Destination, D::Error> {
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(de::Error::custom)
     }
 }

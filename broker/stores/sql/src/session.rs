@@ -48,17 +48,29 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(source: &DataSource, operation: &'static str, timeout: Duration) -> Self {
-        Self { source: source.clone(), timeout, operation, connection: None, files: Vec::new() }
+        Self {
+            source: source.clone(),
+            timeout,
+            operation,
+            connection: None,
+            files: Vec::new(),
+        }
     }
 
     pub(super) fn inconsistent(&self, problem: impl Into<String>) -> SqlStoreError {
-        SqlStoreError::Inconsistent { database: self.source.to_string(), problem: problem.into() }
+        SqlStoreError::Inconsistent {
+            database: self.source.to_string(),
+            problem: problem.into(),
+        }
     }
 
     async fn connect(&self) -> Result<AnyConnection> {
         // A master that stalls inside a transaction holds the lock on the lease. The server must end that
         // transaction, or no standby could take over.
-        let (millis, seconds) = (self.timeout.as_millis(), self.timeout.as_millis().div_ceil(1_000));
+        let (millis, seconds) = (
+            self.timeout.as_millis(),
+            self.timeout.as_millis().div_ceil(1_000),
+        );
         let setup = match self.source.dialect() {
             Dialect::Postgres => format!(
                 "SET idle_in_transaction_session_timeout = {millis}; SET lock_timeout = {millis}; \
@@ -66,7 +78,9 @@ impl Session {
                  SET tcp_keepalives_interval = 1; {POSTGRES_SETUP}"
             ),
             Dialect::MySql => {
-                format!("SET wait_timeout = {seconds}, net_read_timeout = {seconds}, autocommit = 1")
+                format!(
+                    "SET wait_timeout = {seconds}, net_read_timeout = {seconds}, autocommit = 1"
+                )
             }
             // The first read opens the write-ahead log.
             Dialect::Sqlite => "SELECT 1 FROM sqlite_schema LIMIT 1".to_owned(),
@@ -85,7 +99,10 @@ impl Session {
         for (path, opened) in &self.files {
             let is_gone = match FileId::of(path) {
                 Ok(current) => current != *opened,
-                Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+                Err(error) => matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                ),
             };
             if is_gone {
                 let reason = format!("{} was removed or replaced while in use", path.display());
@@ -108,7 +125,11 @@ impl Session {
         request: impl AsyncFnOnce(&mut AnyConnection) -> sqlx::Result<T>,
     ) -> Result<T> {
         // Reconnecting cannot speed up a local file.
-        let timeout = if self.source.dialect() == Dialect::Sqlite { Duration::MAX } else { self.timeout };
+        let timeout = if self.source.dialect() == Dialect::Sqlite {
+            Duration::MAX
+        } else {
+            self.timeout
+        };
         let connection = self.connection.take();
         let attempt = async {
             let mut connection = match connection {
@@ -116,16 +137,24 @@ impl Session {
                 None => {
                     let connection = Box::pin(self.connect()).await?;
                     let identify = |path: PathBuf| FileId::of(&path).ok().map(|id| (path, id));
-                    self.files = self.source.sqlite_files().into_iter().filter_map(identify).collect();
+                    self.files = self
+                        .source
+                        .sqlite_files()
+                        .into_iter()
+                        .filter_map(identify)
+                        .collect();
                     connection
                 }
             };
-            let result = request(&mut connection).await.map_err(self.source.error(self.operation))?;
+            let result = request(&mut connection)
+                .await
+                .map_err(self.source.error(self.operation))?;
             Ok::<_, SqlStoreError>((connection, result))
         };
         let result = tokio::time::timeout(timeout, attempt).await;
-        let (connection, result) = result
-            .map_err(|elapsed| self.source.error(self.operation)(io::Error::from(elapsed).into()))??;
+        let (connection, result) = result.map_err(|elapsed| {
+            self.source.error(self.operation)(io::Error::from(elapsed).into())
+        })??;
         self.connection = Some(connection);
         Ok(result)
     }
@@ -143,10 +172,21 @@ impl Session {
         .await
     }
 
-    pub(super) async fn select(&mut self, table: Table, condition: &str) -> Result<BTreeMap<u64, Row>> {
-        let query = format!("SELECT id, {} FROM {} WHERE {condition}", table.columns(), table.name());
+    pub(super) async fn select(
+        &mut self,
+        table: Table,
+        condition: &str,
+    ) -> Result<BTreeMap<u64, Row>> {
+        let query = format!(
+            "SELECT id, {} FROM {} WHERE {condition}",
+            table.columns(),
+            table.name()
+        );
         let rows = self.query(&query).await?;
-        Ok(rows.into_iter().map(|mut row| (row.values.remove(0).unwrap_or_default(), row)).collect())
+        Ok(rows
+            .into_iter()
+            .map(|mut row| (row.values.remove(0).unwrap_or_default(), row))
+            .collect())
     }
 
     /// Writes `changes` in the open transaction, then runs the SQL statements in `ending`.
@@ -157,11 +197,23 @@ impl Session {
         let mut script = String::new();
         for table in Table::ALL {
             let changes = changes.of(table);
-            let mut rows: Vec<_> = changes.iter().filter_map(|(id, it)| Some((*id, it.row()?))).collect();
-            let deleted: Vec<_> =
-                changes.iter().filter(|(_, it)| it.row().is_none()).map(|(id, _)| *id).collect();
-            let may_exist = changes.values().any(|change| matches!(change, Change::Replace(_)));
-            let upsert = if may_exist { upsert_clause(self.source.dialect(), table) } else { String::new() };
+            let mut rows: Vec<_> = changes
+                .iter()
+                .filter_map(|(id, it)| Some((*id, it.row()?)))
+                .collect();
+            let deleted: Vec<_> = changes
+                .iter()
+                .filter(|(_, it)| it.row().is_none())
+                .map(|(id, _)| *id)
+                .collect();
+            let may_exist = changes
+                .values()
+                .any(|change| matches!(change, Change::Replace(_)));
+            let upsert = if may_exist {
+                upsert_clause(self.source.dialect(), table)
+            } else {
+                String::new()
+            };
             let insert = |tuples: &[String]| {
                 format!(
                     "INSERT INTO {} (id, {}) VALUES {}{upsert}",
@@ -171,9 +223,12 @@ impl Session {
                 )
             };
             if table.has_data() {
-                self.insert_with_parameters(&take(&mut rows), insert).await?;
+                self.insert_with_parameters(&take(&mut rows), insert)
+                    .await?;
             }
-            let inserts = rows.chunks(MAX_ROWS).map(|rows| insert(&Vec::from_iter(rows.iter().map(tuple))));
+            let inserts = rows
+                .chunks(MAX_ROWS)
+                .map(|rows| insert(&Vec::from_iter(rows.iter().map(tuple))));
             for statement in inserts.chain(deleted.chunks(MAX_ROWS).map(|ids| delete(table, ids))) {
                 script.extend([statement.as_str(), ";"]);
                 if script.len() >= TARGET_STATEMENT_BYTES {
@@ -196,14 +251,19 @@ impl Session {
                 count += 1;
             }
             let placeholders = format!("(?,{}?)", "?,".repeat(first.values.len()));
-            let mut query = sqlx::query(self.source.dialect().sql(&insert(&vec![placeholders; count])));
+            let mut query = sqlx::query(
+                self.source
+                    .dialect()
+                    .sql(&insert(&vec![placeholders; count])),
+            );
             for (id, row) in &rows[..count] {
                 for value in [Some(*id)].iter().chain(&row.values) {
                     query = query.bind(value.map(u64::cast_signed));
                 }
                 query = query.bind(&*row.data);
             }
-            self.run(async |connection| query.execute(connection).await).await?;
+            self.run(async |connection| query.execute(connection).await)
+                .await?;
             rows = &rows[count..];
         }
         Ok(())
@@ -212,14 +272,24 @@ impl Session {
 
 /// Returns the SQL condition `id IN (...)` for `ids`.
 pub(super) fn has_id(ids: &[u64]) -> String {
-    format!("id IN ({})", Vec::from_iter(ids.iter().map(|id| id.cast_signed().to_string())).join(","))
+    format!(
+        "id IN ({})",
+        Vec::from_iter(ids.iter().map(|id| id.cast_signed().to_string())).join(",")
+    )
 }
 
 fn delete(table: Table, ids: &[u64]) -> String {
-    const IS_UNUSED: &str =
-        " AND NOT EXISTS (SELECT 1 FROM corriere_messages m WHERE m.body_id = corriere_bodies.body_id)";
-    let condition = if table == Table::Bodies { IS_UNUSED } else { "" };
-    format!("DELETE FROM {} WHERE {}{condition}", table.name(), has_id(ids))
+    const IS_UNUSED: &str = " AND NOT EXISTS (SELECT 1 FROM corriere_messages m WHERE m.body_id = corriere_bodies.body_id)";
+    let condition = if table == Table::Bodies {
+        IS_UNUSED
+    } else {
+        ""
+    };
+    format!(
+        "DELETE FROM {} WHERE {}{condition}",
+        table.name(),
+        has_id(ids)
+    )
 }
 
 fn tuple((id, row): &(u64, &Row)) -> String {
@@ -238,8 +308,10 @@ fn upsert_clause(dialect: Dialect, table: Table) -> String {
         Dialect::MySql => ("ON DUPLICATE KEY UPDATE", "VALUES(", ")"),
         Dialect::Postgres | Dialect::Sqlite => ("ON CONFLICT (id) DO UPDATE SET", "excluded.", ""),
     };
-    let assignments =
-        table.columns().split(", ").map(|column| format!("{column} = {prefix}{column}{suffix}"));
+    let assignments = table
+        .columns()
+        .split(", ")
+        .map(|column| format!("{column} = {prefix}{column}{suffix}"));
     format!(" {clause} {}", Vec::from_iter(assignments).join(", "))
 }
 
@@ -247,8 +319,17 @@ fn decode(source: &AnyRow) -> sqlx::Result<Row> {
     let mut row = Row::default();
     for (index, column) in source.columns().iter().enumerate() {
         match sqlx::Column::name(column) {
-            "data" => row.data = source.try_get::<Option<Vec<u8>>, _>(index)?.unwrap_or_default().into(),
-            _ => row.values.push(source.try_get::<Option<i64>, _>(index)?.map(i64::cast_unsigned)),
+            "data" => {
+                row.data = source
+                    .try_get::<Option<Vec<u8>>, _>(index)?
+                    .unwrap_or_default()
+                    .into()
+            }
+            _ => row.values.push(
+                source
+                    .try_get::<Option<i64>, _>(index)?
+                    .map(i64::cast_unsigned),
+            ),
         }
     }
     Ok(row)

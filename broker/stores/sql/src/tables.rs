@@ -6,8 +6,12 @@
 use bytes::Bytes;
 use corriere_database::Schema;
 
-pub(super) const SCHEMA: Schema<'_> =
-    Schema { component: "store", versions: &[&[], VERSION_2], routines: &[], oldest_compatible: 2 };
+pub(super) const SCHEMA: Schema<'_> = Schema {
+    component: "store",
+    versions: &[&[], VERSION_2],
+    routines: &[],
+    oldest_compatible: 2,
+};
 
 const VERSION_2: &[&str] = &[
     "CREATE TABLE IF NOT EXISTS corriere_store (id BIGINT PRIMARY KEY, holder {blob}, \
@@ -130,12 +134,26 @@ pub(super) struct Row {
 
 impl Row {
     pub(super) fn new(required: &[u64], nullable: &[Option<u64>], data: Bytes) -> Self {
-        Self { values: required.iter().copied().map(Some).chain(nullable.iter().copied()).collect(), data }
+        Self {
+            values: required
+                .iter()
+                .copied()
+                .map(Some)
+                .chain(nullable.iter().copied())
+                .collect(),
+            data,
+        }
     }
 
     /// Returns the values of the first `N` integer columns, which must be `NOT NULL`.
     pub(super) fn required<const N: usize>(&self) -> [u64; N] {
-        std::array::from_fn(|column| self.values.get(column).copied().flatten().unwrap_or_default())
+        std::array::from_fn(|column| {
+            self.values
+                .get(column)
+                .copied()
+                .flatten()
+                .unwrap_or_default()
+        })
     }
 
     /// Returns the values of the last `N` integer columns, which are the nullable ones.

@@ -41,9 +41,17 @@ impl Worker {
     }
 
     fn try_run(&mut self, abort: &CancellationToken) -> Result<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
         let runtime = runtime.map_err(|error| SqlStoreError::Stopped(error.to_string()))?;
-        let pipeline = Arc::new(Pipeline::new(self.options.journal.as_ref().map(Journal::open).transpose()?));
+        let pipeline = Arc::new(Pipeline::new(
+            self.options
+                .journal
+                .as_ref()
+                .map(Journal::open)
+                .transpose()?,
+        ));
         let serve = abort.run_until_cancelled(Box::pin(self.serve(&pipeline)));
         let result = catch_panic_sync(|| runtime.block_on(serve).unwrap_or(Ok(())));
         let result = result.unwrap_or_else(|panic| Err(SqlStoreError::Stopped(panic)));
@@ -90,6 +98,8 @@ impl Worker {
 fn stop(pipeline: &Pipeline, result: &Result<()>) {
     pipeline.stop(&match result {
         Ok(()) => StoreError::Closed,
-        Err(error) => StoreError::Failed { reason: error.to_string().into() },
+        Err(error) => StoreError::Failed {
+            reason: error.to_string().into(),
+        },
     });
 }

@@ -33,30 +33,44 @@ impl<'a> Writer<'a> {
         options: &'a SqlStoreOptions,
         lease: &'a mut Lease,
     ) -> Self {
-        Self { pipeline, options, lease, renewed_at: Instant::now(), removed_queues: BTreeSet::new() }
+        Self {
+            pipeline,
+            options,
+            lease,
+            renewed_at: Instant::now(),
+            removed_queues: BTreeSet::new(),
+        }
     }
 
     /// Commits changes and renews the lease in a loop. Returns only if the store fails.
     pub(super) async fn run<T>(mut self) -> Result<T> {
         let renewal_interval = self.options.lease_duration / RENEWALS_PER_LEASE;
-        let checkpoint_interval =
-            self.options.journal.as_ref().map_or(Duration::MAX, |it| it.cleanup_interval);
+        let checkpoint_interval = self
+            .options
+            .journal
+            .as_ref()
+            .map_or(Duration::MAX, |it| it.cleanup_interval);
         let mut checkpointed_at = Instant::now();
         loop {
             let until_renewal = renewal_interval.saturating_sub(self.renewed_at.elapsed());
             let has_interval_elapsed = checkpointed_at.elapsed() >= checkpoint_interval;
             if self.pipeline.needs_commit(has_interval_elapsed) || !self.removed_queues.is_empty() {
                 checkpointed_at = Instant::now();
-                self.removed_queues.append(&mut self.pipeline.state.lock().index.removed_queues);
+                self.removed_queues
+                    .append(&mut self.pipeline.state.lock().index.removed_queues);
                 let (changes, revision) = self.pipeline.begin_commit();
                 self.commit(&changes, revision).await?;
                 self.pipeline.end_commit(revision);
                 self.purge().await?;
             } else if until_renewal.is_zero() {
-                self.commit(&Changes::default(), self.lease.revision).await?;
+                self.commit(&Changes::default(), self.lease.revision)
+                    .await?;
             } else {
-                _ = timeout(until_renewal.min(checkpoint_interval), self.pipeline.wake_writer.notified())
-                    .await;
+                _ = timeout(
+                    until_renewal.min(checkpoint_interval),
+                    self.pipeline.wake_writer.notified(),
+                )
+                .await;
             }
         }
     }
@@ -79,8 +93,11 @@ impl<'a> Writer<'a> {
             if self.pipeline.state.lock().rejection.is_some() {
                 return Err(error);
             }
-            if self.options.has_standby && self.renewed_at.elapsed() >= self.options.lease_duration {
-                return Err(SqlStoreError::LeaseLost(format!("it expired during an outage: {error}")));
+            if self.options.has_standby && self.renewed_at.elapsed() >= self.options.lease_duration
+            {
+                return Err(SqlStoreError::LeaseLost(format!(
+                    "it expired during an outage: {error}"
+                )));
             }
             self.pipeline.set_offline(&error);
             // A standby may take over at any time, and must then know what this broker has delivered.
@@ -109,8 +126,9 @@ impl<'a> Writer<'a> {
             }
             // A master that was frozen is about to stop. Its clients must fail over instead of timing out.
             if !self.options.has_standby || self.renewed_at.elapsed() < lease_duration {
-                self.pipeline
-                    .set_offline(&format!("`{source}` has not completed a transaction within {patience:?}"));
+                self.pipeline.set_offline(&format!(
+                    "`{source}` has not completed a transaction within {patience:?}"
+                ));
             }
         }
     }
@@ -118,7 +136,9 @@ impl<'a> Writer<'a> {
     /// Marks up to `MAX_ROWS` messages from a deleted queue for deletion in the next database transaction.
     /// Deleting a long backlog with a single statement would stall all other writes.
     async fn purge(&mut self) -> Result<()> {
-        let Some(&queue) = self.removed_queues.first() else { return Ok(()) };
+        let Some(&queue) = self.removed_queues.first() else {
+            return Ok(());
+        };
         let condition = format!("queue_id = {queue} AND seq > 0 LIMIT {MAX_ROWS}");
         match self.lease.session.select(Table::Messages, &condition).await {
             Ok(rows) if rows.is_empty() => {
@@ -129,7 +149,8 @@ impl<'a> Writer<'a> {
             }
             Ok(rows) => {
                 let mut state = self.pipeline.state.lock();
-                rows.iter().for_each(|(id, row)| state.index.delete(&Entry::from_row(*id, row)));
+                rows.iter()
+                    .for_each(|(id, row)| state.index.delete(&Entry::from_row(*id, row)));
             }
             Err(error) if error.is_transient() => {}
             Err(error) => return Err(error),

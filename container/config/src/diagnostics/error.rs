@@ -338,7 +338,11 @@ pub enum ConfigError {
 #[doc(hidden)]
 pub impl ConfigError {
     fn value(location: Location, found: String, expected: String) -> Self {
-        Self::Value { location, found, expected }
+        Self::Value {
+            location,
+            found,
+            expected,
+        }
     }
 
     fn invalid(location: Location, reason: String) -> Self {
@@ -355,11 +359,20 @@ pub impl ConfigError {
         name: String,
         rust_types: Vec<String>,
     ) -> Self {
-        Self::DuplicateTypeName { location, kind, name, rust_types }
+        Self::DuplicateTypeName {
+            location,
+            kind,
+            name,
+            rust_types,
+        }
     }
 
     fn no_connection_factory(dependent: String, location: Location, known: Vec<String>) -> Self {
-        Self::NoConnectionFactory { dependent, location, known }
+        Self::NoConnectionFactory {
+            dependent,
+            location,
+            known,
+        }
     }
 
     fn unknown_destination(location: Location, source: UnknownDestination) -> Self {
@@ -374,8 +387,18 @@ pub impl ConfigError {
         Self::DuplicateListener { id, modules }
     }
 
-    fn missing_listener(location: Location, id: String, known: Vec<String>, nearest: Option<String>) -> Self {
-        Self::MissingListener { location, id, known, nearest }
+    fn missing_listener(
+        location: Location,
+        id: String,
+        known: Vec<String>,
+        nearest: Option<String>,
+    ) -> Self {
+        Self::MissingListener {
+            location,
+            id,
+            known,
+            nearest,
+        }
     }
 
     fn unsupported_by_provider(
@@ -383,7 +406,11 @@ pub impl ConfigError {
         factory: String,
         source: Box<corriere_core::provider::ProviderError>,
     ) -> Self {
-        Self::UnsupportedByProvider { listener, factory, source }
+        Self::UnsupportedByProvider {
+            listener,
+            factory,
+            source,
+        }
     }
 
     fn connection_factory(location: Location, source: Box<corriere_core::JmsError>) -> Self {
@@ -391,7 +418,10 @@ pub impl ConfigError {
     }
 
     fn listen(location: Location, description: String) -> Self {
-        Self::Listen { location, description }
+        Self::Listen {
+            location,
+            description,
+        }
     }
 
     fn bean(location: Location, source: Box<dyn StdError + Send + Sync>) -> Self {
@@ -404,8 +434,14 @@ pub impl ConfigError {
 }
 
 /// The top-level tables whose entries can be referenced by name elsewhere in the configuration.
-const REFERENCED_TABLES: [&str; 6] =
-    ["beans", "broker", "connection_factories", "listener_containers", "message_converters", "templates"];
+const REFERENCED_TABLES: [&str; 6] = [
+    "beans",
+    "broker",
+    "connection_factories",
+    "listener_containers",
+    "message_converters",
+    "templates",
+];
 
 impl ConfigError {
     /// Returns the configuration key that caused this error, or `None` if the error cannot be attributed to a
@@ -435,13 +471,17 @@ impl ConfigError {
             Self::UnknownDestination { .. } => &["destinations"],
             Self::ConnectionFactory { location, .. } => {
                 let table = |key: &str| key.rsplit_once('.').map(|(table, _)| table.to_owned());
-                return invalid_key.is_some_and(|invalid_key| table(invalid_key) == table(location.key()));
+                return invalid_key
+                    .is_some_and(|invalid_key| table(invalid_key) == table(location.key()));
             }
             _ => return false,
         };
 
-        invalid_key
-            .is_none_or(|invalid_key| tables.iter().any(|table| invalid_key.split('.').next() == Some(table)))
+        invalid_key.is_none_or(|invalid_key| {
+            tables
+                .iter()
+                .any(|table| invalid_key.split('.').next() == Some(table))
+        })
     }
 
     /// Returns the individual errors of [`ConfigError::Multiple`]. For any other variant, the slice
@@ -478,9 +518,16 @@ impl ConfigErrors {
     /// that has already been collected.
     pub fn add_later(&mut self, later: Self) {
         let invalid_keys: Vec<Option<&str>> = self.0.iter().map(ConfigError::key).collect();
-        let follows =
-            |error: &ConfigError| invalid_keys.iter().any(|invalid_key| error.may_follow_from(*invalid_key));
-        let later: Vec<_> = later.0.into_iter().filter(|error| !follows(error)).collect();
+        let follows = |error: &ConfigError| {
+            invalid_keys
+                .iter()
+                .any(|invalid_key| error.may_follow_from(*invalid_key))
+        };
+        let later: Vec<_> = later
+            .0
+            .into_iter()
+            .filter(|error| !follows(error))
+            .collect();
         self.0.extend(later);
     }
 
@@ -496,7 +543,11 @@ impl ConfigErrors {
     /// # Errors
     /// Returns the collected errors, combined into one.
     pub fn into_result<T>(self, value: T) -> Result<T, ConfigError> {
-        if self.0.is_empty() { Ok(value) } else { Err(self.into_error()) }
+        if self.0.is_empty() {
+            Ok(value)
+        } else {
+            Err(self.into_error())
+        }
     }
 
     /// Combines the collected errors into one.
@@ -506,14 +557,22 @@ impl ConfigErrors {
         // that container.
         let mut seen = HashSet::new();
         self.0.retain(|error| seen.insert(error.to_string()));
-        if self.0.len() == 1 { self.0.remove(0) } else { ConfigError::Multiple(self.0) }
+        if self.0.len() == 1 {
+            self.0.remove(0)
+        } else {
+            ConfigError::Multiple(self.0)
+        }
     }
 }
 
 /// Builds the error for a reference to an unknown component. The error suggests the most similar name in
 /// `known`.
 #[must_use]
-pub fn unknown_name(kind: &'static str, named: &Setting<String>, known: Vec<String>) -> ConfigError {
+pub fn unknown_name(
+    kind: &'static str,
+    named: &Setting<String>,
+    known: Vec<String>,
+) -> ConfigError {
     let expected = format!("the name of a {kind}; {}", known_names("available", &known));
     named.location.error(
         || expected,
@@ -555,9 +614,11 @@ where
         detailed: impl FnOnce(Self) -> ConfigError,
     ) -> ConfigError {
         match self.redaction() {
-            Some(found) => {
-                ConfigError::Value { location: self.clone(), found: found.to_owned(), expected: expected() }
-            }
+            Some(found) => ConfigError::Value {
+                location: self.clone(),
+                found: found.to_owned(),
+                expected: expected(),
+            },
             None => detailed(self.clone()),
         }
     }

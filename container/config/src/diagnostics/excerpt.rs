@@ -29,7 +29,12 @@ pub(crate) struct SourceText {
 impl SourceText {
     fn new(text: String, has_lines: bool, masked: Vec<Range<usize>>) -> Self {
         let newlines = text.match_indices('\n').map(|(at, _)| at).collect();
-        Self { text, has_lines, newlines, masked }
+        Self {
+            text,
+            has_lines,
+            newlines,
+            masked,
+        }
     }
 
     /// Creates a `SourceText` from the text of a valid TOML file and records which ranges to mask as secrets.
@@ -93,7 +98,11 @@ impl SourceText {
     /// Creates a `SourceText` that shows an environment variable as `NAME=value`. Also returns the byte range of
     /// the value.
     pub(crate) fn variable(name: &str, value: &str, is_secret: bool) -> (Self, Range<usize>) {
-        let rendered = if is_secret { MASK.to_owned() } else { secret::mask_passwords(value).into_owned() };
+        let rendered = if is_secret {
+            MASK.to_owned()
+        } else {
+            secret::mask_passwords(value).into_owned()
+        };
         let text = format!("{name}={}", printable(&rendered));
         let range = name.len() + 1..text.len();
         (Self::new(text, false, Vec::new()), range)
@@ -103,34 +112,45 @@ impl SourceText {
     pub(crate) fn line_and_column(&self, at: usize) -> (usize, usize) {
         let before = self.text.get(..at).unwrap_or(&self.text);
         let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
-        let line = self.newlines.partition_point(|newline| *newline < before.len()) + 1;
+        let line = self
+            .newlines
+            .partition_point(|newline| *newline < before.len())
+            + 1;
         (line, before[line_start..].chars().count() + 1)
     }
 
     /// Renders the source line on which `range` starts, and underlines the range.
     fn excerpt(&self, range: &Range<usize>) -> String {
         let start = range.start.min(self.text.len());
-        let line_start = self.text[..start].rfind('\n').map_or(0, |newline| newline + 1);
-        let line_end =
-            self.text[line_start..].find(['\n', '\r']).map_or(self.text.len(), |end| line_start + end);
+        let line_start = self.text[..start]
+            .rfind('\n')
+            .map_or(0, |newline| newline + 1);
+        let line_end = self.text[line_start..]
+            .find(['\n', '\r'])
+            .map_or(self.text.len(), |end| line_start + end);
         let end = range.end.clamp(start, line_end.max(start));
 
         // A range that starts inside a secret underlines the whole mask.
         let secret = self.masked.iter().find(|secret| secret.contains(&start));
-        let from = secret.map_or(start, |secret| secret.start).clamp(line_start, line_end);
+        let from = secret
+            .map_or(start, |secret| secret.start)
+            .clamp(line_start, line_end);
         let column = |offset: usize| self.mask(line_start..offset.min(line_end)).len();
 
         let snippet = Snippet::source(self.mask(line_start..line_end))
             .line_start(self.line_and_column(start).0)
             .line_numbering(self.has_lines)
             .annotation(AnnotationKind::Primary.span(column(from)..column(end)));
-        let rendered = Renderer::plain().render(&[Group::with_level(Level::ERROR).element(snippet)]);
+        let rendered =
+            Renderer::plain().render(&[Group::with_level(Level::ERROR).element(snippet)]);
 
         // The renderer starts with padding that belongs below a title. Skip the padding, because
         // our own error message serves as the title.
         let indent = GUTTER_COLUMN.saturating_sub(rendered.find('|').unwrap_or_default());
         let lines = rendered.lines().skip_while(|line| line.trim() == "|");
-        lines.map(|line| format!("\n{:indent$}{line}", "")).collect()
+        lines
+            .map(|line| format!("\n{:indent$}{line}", ""))
+            .collect()
     }
 
     /// Returns a part of one line, with each secret replaced by [`MASK`].
@@ -156,7 +176,9 @@ impl SourceText {
 fn opening_quotes(line: &str) -> Option<(usize, &'static str)> {
     let at = line.find(['"', '\''])?;
     let all = ["\"\"\"", "'''", "\"", "'"];
-    all.into_iter().find(|quotes| line[at..].starts_with(quotes)).map(|quotes| (at, quotes))
+    all.into_iter()
+        .find(|quotes| line[at..].starts_with(quotes))
+        .map(|quotes| (at, quotes))
 }
 
 /// Finds the first key on `line` whose name suggests a secret, and returns the offset of that key's value.
@@ -164,7 +186,8 @@ fn find_secret(line: &str) -> Option<usize> {
     let mut from = 0;
     while let Some(equals) = line[from..].find('=').map(|at| from + at) {
         let key = line[..equals].trim_end();
-        let begin = key.rfind(|character: char| !(character.is_alphanumeric() || "_-.".contains(character)));
+        let begin = key
+            .rfind(|character: char| !(character.is_alphanumeric() || "_-.".contains(character)));
         let key = begin.map_or(key, |begin| {
             key[begin..].trim_start_matches(|character: char| !character.is_alphanumeric())
         });
@@ -215,10 +238,17 @@ impl SourceSpan {
     /// unchanged if `text` does not occur.
     pub(crate) fn narrow_to(&self, text: &str) -> Self {
         let content = self.source.text.get(self.range.clone()).unwrap_or_default();
-        let is_part_of_word = |character: char| character.is_alphanumeric() || "_-.".contains(character);
+        let is_part_of_word =
+            |character: char| character.is_alphanumeric() || "_-.".contains(character);
         let found = content.match_indices(text).map(|(at, _)| at).filter(|at| {
-            let before = content[..*at].chars().next_back().filter(|_| text.starts_with(is_part_of_word));
-            let after = content[at + text.len()..].chars().next().filter(|_| text.ends_with(is_part_of_word));
+            let before = content[..*at]
+                .chars()
+                .next_back()
+                .filter(|_| text.starts_with(is_part_of_word));
+            let after = content[at + text.len()..]
+                .chars()
+                .next()
+                .filter(|_| text.ends_with(is_part_of_word));
             !before.is_some_and(is_part_of_word) && !after.is_some_and(is_part_of_word)
         });
 
@@ -226,7 +256,10 @@ impl SourceSpan {
         match found.last().filter(|_| !text.is_empty()) {
             Some(at) => {
                 let start = self.range.start + at;
-                Self { source: Arc::clone(&self.source), range: start..start + text.len() }
+                Self {
+                    source: Arc::clone(&self.source),
+                    range: start..start + text.len(),
+                }
             }
             None => self.clone(),
         }
@@ -251,7 +284,11 @@ mod tests {
     fn excerpt(text: &str, part: &str) -> String {
         let source = SourceText::file(text, &Positions::parse(text).unwrap());
         let start = text.find(part).unwrap();
-        SourceSpan { source: Arc::new(source), range: start..start + part.len() }.to_string()
+        SourceSpan {
+            source: Arc::new(source),
+            range: start..start + part.len(),
+        }
+        .to_string()
     }
 
     #[test]
@@ -260,8 +297,14 @@ mod tests {
             excerpt("[beans.a]\ntype = \"a b\"\n", "\"a b\""),
             "\n    2 | type = \"a b\"\n      |        ^^^^^"
         );
-        assert_eq!(excerpt("[broker]", "[broker]"), "\n    1 | [broker]\n      | ^^^^^^^^");
-        assert_eq!(excerpt("a = [\n1]\n", "[\n1]"), "\n    1 | a = [\n      |     ^");
+        assert_eq!(
+            excerpt("[broker]", "[broker]"),
+            "\n    1 | [broker]\n      | ^^^^^^^^"
+        );
+        assert_eq!(
+            excerpt("a = [\n1]\n", "[\n1]"),
+            "\n    1 | a = [\n      |     ^"
+        );
         assert_eq!(
             excerpt("[beans]\n\t\"ä\" = \"ö\"", "\"ö\""),
             "\n    2 |     \"ä\" = \"ö\"\n      |           ^^^"
@@ -271,11 +314,17 @@ mod tests {
     #[test]
     fn config_excerpt_underlines_the_right_text_after_masking_secrets() {
         assert_eq!(
-            excerpt("[beans]\nm = { password = \"geheim\", port = \"x\" }", "\"x\""),
+            excerpt(
+                "[beans]\nm = { password = \"geheim\", port = \"x\" }",
+                "\"x\""
+            ),
             "\n    2 | m = { password = ***, port = \"x\" }\n      |                              ^^^"
         );
         assert_eq!(
-            excerpt("[beans]\nm = { password = \"geheim\", port = \"x\" }", "\"geheim\""),
+            excerpt(
+                "[beans]\nm = { password = \"geheim\", port = \"x\" }",
+                "\"geheim\""
+            ),
             "\n    2 | m = { password = ***, port = \"x\" }\n      |                  ^^^"
         );
         assert_eq!(
@@ -288,22 +337,39 @@ mod tests {
 
     #[test]
     fn long_line_is_truncated_but_keeps_the_underlined_span_visible() {
-        let text = format!("beans.a = [\"{}\", 5, \"{}\"]", "x".repeat(500), "y".repeat(500));
+        let text = format!(
+            "beans.a = [\"{}\", 5, \"{}\"]",
+            "x".repeat(500),
+            "y".repeat(500)
+        );
         let rendered = excerpt(&text, "5");
         let lines: Vec<_> = rendered.lines().skip(1).collect();
-        assert!(lines[0].starts_with("    1 | ...xx") && lines[0].ends_with("y..."), "{rendered}");
-        let mark = lines[1].chars().position(|character| character == '^').unwrap();
+        assert!(
+            lines[0].starts_with("    1 | ...xx") && lines[0].ends_with("y..."),
+            "{rendered}"
+        );
+        let mark = lines[1]
+            .chars()
+            .position(|character| character == '^')
+            .unwrap();
         assert_eq!(lines[0].chars().nth(mark), Some('5'), "{rendered}");
     }
 
     #[test]
     fn excerpt_of_an_environment_variable_escapes_newlines_and_masks_secrets() {
         let (source, range) = SourceText::variable("A", "x\ny", false);
-        let part = SourceSpan { source: Arc::new(source), range };
+        let part = SourceSpan {
+            source: Arc::new(source),
+            range,
+        };
         assert_eq!(part.to_string(), "\n      | A=x\\ny\n      |   ^^^^");
         let (source, range) = SourceText::variable("A", "geheim", true);
         assert_eq!(
-            SourceSpan { source: Arc::new(source), range }.to_string(),
+            SourceSpan {
+                source: Arc::new(source),
+                range
+            }
+            .to_string(),
             "\n      | A=***\n      |   ^^^"
         );
     }

@@ -54,7 +54,13 @@ pub enum Origin {
 
 impl Location {
     pub(crate) fn new(key: String, origin: Origin) -> Self {
-        Self(Box::new(LocationInner { key, origin, redaction: None, span: None, notes: Vec::new() }))
+        Self(Box::new(LocationInner {
+            key,
+            origin,
+            redaction: None,
+            span: None,
+            notes: Vec::new(),
+        }))
     }
 
     pub(crate) fn with_span(mut self, span: Option<SourceSpan>) -> Self {
@@ -96,7 +102,12 @@ pub impl Location {
 
     /// Creates a `Location` for a setting that is specified in a Rust attribute such as `#[jms_listener]`.
     fn in_attribute(key: impl Into<String>, location: &str) -> Self {
-        Self::new(key.into(), Origin::Attribute { location: location.to_owned() })
+        Self::new(
+            key.into(),
+            Origin::Attribute {
+                location: location.to_owned(),
+            },
+        )
     }
 
     /// Returns where the key was set.
@@ -113,7 +124,9 @@ pub impl Location {
     fn narrow_to(&self, text: &str) -> Self {
         let mut narrowed = self.clone();
         narrowed.0.span = narrowed.0.span.map(|span| span.narrow_to(text));
-        if let (Origin::File { position, .. }, Some(span)) = (&mut narrowed.0.origin, &narrowed.0.span) {
+        if let (Origin::File { position, .. }, Some(span)) =
+            (&mut narrowed.0.origin, &narrowed.0.span)
+        {
             *position = Some(span.line_and_column());
         }
         narrowed
@@ -139,8 +152,14 @@ impl fmt::Display for Location {
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::File { name, position: Some((line, column)) } => write!(f, "{name}:{line}:{column}"),
-            Self::File { name, position: None } => f.write_str(name),
+            Self::File {
+                name,
+                position: Some((line, column)),
+            } => write!(f, "{name}:{line}:{column}"),
+            Self::File {
+                name,
+                position: None,
+            } => f.write_str(name),
             Self::Environment { variable } => write!(f, "environment variable {variable}"),
             Self::Code => f.write_str("set in code"),
             Self::Attribute { location } => f.write_str(location),
@@ -156,7 +175,9 @@ impl fmt::Display for Excerpt {
         if let Some(span) = span {
             write!(f, "{span}")?;
         }
-        notes.iter().try_for_each(|note| write!(f, "\n      = {note}"))
+        notes
+            .iter()
+            .try_for_each(|note| write!(f, "\n      = {note}"))
     }
 }
 
@@ -170,9 +191,19 @@ pub(crate) struct NamedSource {
 impl NamedSource {
     /// Returns the location of a byte range in the file.
     pub(crate) fn location(&self, key: String, range: Option<Range<usize>>) -> Location {
-        let span = range.map(|range| SourceSpan { source: Arc::clone(&self.source), range });
+        let span = range.map(|range| SourceSpan {
+            source: Arc::clone(&self.source),
+            range,
+        });
         let position = span.as_ref().map(SourceSpan::line_and_column);
-        Location::new(key, Origin::File { name: self.name.clone(), position }).with_span(span)
+        Location::new(
+            key,
+            Origin::File {
+                name: self.name.clone(),
+                position,
+            },
+        )
+        .with_span(span)
     }
 }
 
@@ -187,6 +218,8 @@ pub struct Setting<T> {
 
 impl<T> fmt::Debug for Setting<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Setting").field("location", &self.location).finish_non_exhaustive()
+        f.debug_struct("Setting")
+            .field("location", &self.location)
+            .finish_non_exhaustive()
     }
 }

@@ -68,7 +68,10 @@ pub(crate) fn file(number: usize) -> String {
 
 /// Appends the source of each expanded placeholder to `before`, the string that records where a value was
 /// set. `None` means that the value was set in code.
-pub(crate) fn with_substitutions(before: Option<&str>, substitutions: &[Substitution<'_>]) -> String {
+pub(crate) fn with_substitutions(
+    before: Option<&str>,
+    substitutions: &[Substitution<'_>],
+) -> String {
     let mut origin = before.unwrap_or(CODE).to_owned();
     for substitution in substitutions {
         origin.push(SEPARATOR);
@@ -91,7 +94,9 @@ pub(crate) fn of(value: &Value) -> ValueOrigin<'_> {
     let base = match (base.strip_prefix(VARIABLE), base.strip_prefix(FILE)) {
         (Some(name), _) => Base::Variable(name),
         (_, Some(number)) => number.parse().map_or(Base::Code, Base::File),
-        _ => base.strip_prefix(DEFINITION).map_or(Base::Code, Base::Definition),
+        _ => base
+            .strip_prefix(DEFINITION)
+            .map_or(Base::Code, Base::Definition),
     };
 
     let substitutions = parts
@@ -107,7 +112,10 @@ pub(crate) fn of(value: &Value) -> ValueOrigin<'_> {
         })
         .collect();
 
-    ValueOrigin { base, substitutions }
+    ValueOrigin {
+        base,
+        substitutions,
+    }
 }
 
 /// Returns the environment variable that set `value`, if any.

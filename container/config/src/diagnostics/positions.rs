@@ -34,10 +34,20 @@ impl Positions {
         };
         let syntax_errors = errors.into_iter().map(convert).collect();
 
-        let mut collector = Collector { positions: HashMap::new(), syntax_errors };
+        let mut collector = Collector {
+            positions: HashMap::new(),
+            syntax_errors,
+        };
         collector.table(table.get_ref(), &mut Vec::new());
-        let Collector { positions, syntax_errors } = collector;
-        if syntax_errors.is_empty() { Ok(Self(positions)) } else { Err(syntax_errors) }
+        let Collector {
+            positions,
+            syntax_errors,
+        } = collector;
+        if syntax_errors.is_empty() {
+            Ok(Self(positions))
+        } else {
+            Err(syntax_errors)
+        }
     }
 
     /// Returns the position of the key at `path`, paired with `true`. If the key is absent, returns the
@@ -45,13 +55,17 @@ impl Positions {
     pub(crate) fn nearest(&self, path: &[&str]) -> Option<(&Position, bool)> {
         (1..=path.len()).rev().find_map(|length| {
             let part: Vec<String> = path[..length].iter().map(ToString::to_string).collect();
-            self.0.get(&part).map(|position| (position, length == path.len()))
+            self.0
+                .get(&part)
+                .map(|position| (position, length == path.len()))
         })
     }
 
     /// Iterates over all keys and positions in unspecified order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[String], &Position)> {
-        self.0.iter().map(|(path, position)| (path.as_slice(), position))
+        self.0
+            .iter()
+            .map(|(path, position)| (path.as_slice(), position))
     }
 }
 
@@ -79,7 +93,14 @@ impl Collector {
     /// segment.
     fn value(&mut self, key: &Range<usize>, value: &Spanned<DeValue<'_>>, path: &mut Vec<String>) {
         let is_table = matches!(value.get_ref(), DeValue::Table(_));
-        self.positions.insert(path.clone(), Position { key: key.clone(), value: value.span(), is_table });
+        self.positions.insert(
+            path.clone(),
+            Position {
+                key: key.clone(),
+                value: value.span(),
+                is_table,
+            },
+        );
 
         match value.get_ref() {
             DeValue::Table(inner) => self.table(inner, path),
@@ -90,9 +111,14 @@ impl Collector {
                     path.pop();
                 }
             }
-            DeValue::Integer(number) if i64::from_str_radix(number.as_str(), number.radix()).is_err() => {
+            DeValue::Integer(number)
+                if i64::from_str_radix(number.as_str(), number.radix()).is_err() =>
+            {
                 let message = "integer does not fit in 64 bits".to_owned();
-                self.syntax_errors.push(SyntaxError { range: value.span(), message });
+                self.syntax_errors.push(SyntaxError {
+                    range: value.span(),
+                    message,
+                });
             }
             _ => {}
         }
@@ -109,21 +135,50 @@ mod tests {
                     receive_timeout = 5\nnote = \"\"\"\nname = 1\n\"\"\"\nlast = 1\n[destinations]\norders = { queue = \"x\" }\n";
         let positions = Positions::parse(text).unwrap();
         let found = |path: &[&str]| {
-            positions
-                .nearest(path)
-                .map(|(position, exact)| (&text[position.key.clone()], &text[position.value.clone()], exact))
+            positions.nearest(path).map(|(position, exact)| {
+                (
+                    &text[position.key.clone()],
+                    &text[position.value.clone()],
+                    exact,
+                )
+            })
         };
-        assert_eq!(found(&["broker", "name"]), Some(("name", "\"local\"", true)));
-        assert_eq!(found(&["broker", "store", "ack_sync"]), Some(("ack_sync", "true", true)));
-        assert_eq!(found(&["templates", "order.template", "receive_timeout"]).unwrap().1, "5");
-        assert_eq!(found(&["templates", "order.template", "last"]).unwrap().1, "1");
-        assert_eq!(found(&["destinations", "orders", "queue"]), Some(("queue", "\"x\"", true)));
-        assert_eq!(found(&["broker", "absent"]), Some(("broker", "[broker]", false)));
+        assert_eq!(
+            found(&["broker", "name"]),
+            Some(("name", "\"local\"", true))
+        );
+        assert_eq!(
+            found(&["broker", "store", "ack_sync"]),
+            Some(("ack_sync", "true", true))
+        );
+        assert_eq!(
+            found(&["templates", "order.template", "receive_timeout"])
+                .unwrap()
+                .1,
+            "5"
+        );
+        assert_eq!(
+            found(&["templates", "order.template", "last"]).unwrap().1,
+            "1"
+        );
+        assert_eq!(
+            found(&["destinations", "orders", "queue"]),
+            Some(("queue", "\"x\"", true))
+        );
+        assert_eq!(
+            found(&["broker", "absent"]),
+            Some(("broker", "[broker]", false))
+        );
         assert_eq!(found(&["beans"]), None);
     }
 
     #[test]
     fn all_toml_syntax_errors_are_reported() {
-        assert_eq!(Positions::parse("a = \nb = 1\nc = \"x\nd = 2\n").unwrap_err().len(), 2);
+        assert_eq!(
+            Positions::parse("a = \nb = 1\nc = \"x\nd = 2\n")
+                .unwrap_err()
+                .len(),
+            2
+        );
     }
 }

@@ -20,7 +20,14 @@ use crate::schema::{self, KeyKind, Shape};
 pub const MASK: &str = "***";
 
 /// A value is treated as a secret if its key or variable name contains one of these substrings.
-const WORDS: [&str; 6] = ["password", "passphrase", "passwd", "secret", "token", "credential"];
+const WORDS: [&str; 6] = [
+    "password",
+    "passphrase",
+    "passwd",
+    "secret",
+    "token",
+    "credential",
+];
 /// Like [`WORDS`], but matched only as whole words.
 const SHORT_WORDS: [&str; 5] = ["pass", "pw", "pwd", "pin", "key"];
 
@@ -51,7 +58,11 @@ fn is_misspelling(word: &str, known: &str) -> bool {
     // Every key is checked, and the edit distance is slow to compute, so two cheap tests come
     // first. Both tests rely on the fact that one typo adds or removes at most one letter.
     word.chars().count().abs_diff(known.len()) <= max_typos
-        && known.bytes().filter(|letter| !word.as_bytes().contains(letter)).count() <= max_typos
+        && known
+            .bytes()
+            .filter(|letter| !word.as_bytes().contains(letter))
+            .count()
+            <= max_typos
         && strsim::osa_distance(word, known) <= max_typos
 }
 
@@ -61,7 +72,9 @@ fn is_misspelling(word: &str, known: &str) -> bool {
 /// table with a secret at `path`, as when someone writes `users.ada = "…"`.
 pub(crate) fn may_be_misplaced(path: &[impl AsRef<str>]) -> bool {
     let mut names = path.iter().map(AsRef::as_ref);
-    let Some(table) = names.next().and_then(schema::table) else { return true };
+    let Some(table) = names.next().and_then(schema::table) else {
+        return true;
+    };
     let mut keys = table.keys;
     match table.shape {
         Shape::Single => {}
@@ -116,18 +129,22 @@ pub(crate) fn redaction(path: &[&str], value: &Value) -> Option<String> {
     let is_variable_secret = |name: &str| is_bean_setting(path) || is_secret_name(name);
     let is_secret = path.iter().skip(1).any(|name| is_secret_name(name))
         || (matches!(value.kind, ValueKind::String(_)) && may_be_misplaced(path))
-        || origin.substitutions.iter().any(|substitution| match substitution {
-            Substitution::Variable(name) => is_variable_secret(name),
-            Substitution::File(_) => true,
-            Substitution::Key(key) => is_secret_name(key) || key.starts_with("beans."),
-        })
+        || origin
+            .substitutions
+            .iter()
+            .any(|substitution| match substitution {
+                Substitution::Variable(name) => is_variable_secret(name),
+                Substitution::File(_) => true,
+                Substitution::Key(key) => is_secret_name(key) || key.starts_with("beans."),
+            })
         || match origin.base {
             Base::Variable(name) => is_variable_secret(name),
             Base::Code | Base::Definition(_) | Base::File(_) => false,
         }
         || has_secret_item(path, value);
 
-    is_secret.then(|| describe_sources(value, &sources).unwrap_or_else(|| format!("`{MASK}` (secret)")))
+    is_secret
+        .then(|| describe_sources(value, &sources).unwrap_or_else(|| format!("`{MASK}` (secret)")))
 }
 
 fn is_bean_setting(path: &[&str]) -> bool {
@@ -186,8 +203,9 @@ pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
 
     for (number, start) in authorities.iter().enumerate() {
         // A composite URL separates its addresses with commas.
-        let until =
-            authorities.get(number + 1).map_or(text.len(), |next| text[..*next].rfind(',').unwrap_or(*next));
+        let until = authorities
+            .get(number + 1)
+            .map_or(text.len(), |next| text[..*next].rfind(',').unwrap_or(*next));
         let address = &text[*start..until.max(*start)];
         // A password may contain `@`, `?` or a quote, so search for the last `@`.
         if let Some(end) = address.rfind('@')
@@ -198,12 +216,20 @@ pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
     }
 
     for (equals, _) in text.match_indices('=') {
-        let is_delimiter = |character: char| !(character.is_alphanumeric() || "_-.".contains(character));
-        let name = text[..equals].rsplit(is_delimiter).next().unwrap_or_default();
+        let is_delimiter =
+            |character: char| !(character.is_alphanumeric() || "_-.".contains(character));
+        let name = text[..equals]
+            .rsplit(is_delimiter)
+            .next()
+            .unwrap_or_default();
         let start = equals + 1;
         // Only `&` or a quote ends the password, because it may contain any other character.
-        let end = text[start..].find(['&', '"', '\'']).map_or(text.len(), |end| start + end);
-        let overlaps = found.iter().any(|other: &Range<usize>| start < other.end && other.start < end);
+        let end = text[start..]
+            .find(['&', '"', '\''])
+            .map_or(text.len(), |end| start + end);
+        let overlaps = found
+            .iter()
+            .any(|other: &Range<usize>| start < other.end && other.start < end);
         if is_secret_name(name) && !overlaps {
             found.push(start..end);
         }
@@ -227,7 +253,9 @@ pub(crate) fn mask_default(path: &[String], placeholder: String) -> String {
 /// Returns whether `text` consists of one placeholder with no default value, such as `${PASSWORD}`. Such text
 /// is safe to show because it names a secret without containing it.
 pub(crate) fn is_reference(text: &str) -> bool {
-    let inner = text.strip_prefix("${").and_then(|inner| inner.strip_suffix('}'));
+    let inner = text
+        .strip_prefix("${")
+        .and_then(|inner| inner.strip_suffix('}'));
     inner.is_some_and(|inner| !inner.contains(['{', '}', '$']) && !inner.contains(":-"))
 }
 
@@ -286,9 +314,10 @@ fn describe_sources(value: &Value, sources: &[External<'_>]) -> Option<String> {
         [] => None,
         [only] if is_whole => Some(format!("the value of {}", name(only))),
         [only] => Some(format!("derived from {}", name(only))),
-        several => {
-            Some(format!("derived from {}", several.iter().map(name).collect::<Vec<_>>().join(" and ")))
-        }
+        several => Some(format!(
+            "derived from {}",
+            several.iter().map(name).collect::<Vec<_>>().join(" and ")
+        )),
     }
 }
 
@@ -346,7 +375,10 @@ mod tests {
         for (url, masked) in [
             ("vm://local", "vm://local"),
             ("vm://local?jms.clientID=a", "vm://local?jms.clientID=a"),
-            ("tcp://h:1?jms.userName=u&jms.password=p?&x=1", "tcp://h:1?jms.userName=u&jms.password=***&x=1"),
+            (
+                "tcp://h:1?jms.userName=u&jms.password=p?&x=1",
+                "tcp://h:1?jms.userName=u&jms.password=***&x=1",
+            ),
             ("smtp://u:p@h:25/x", "smtp://u:***@h:25/x"),
             ("smtp://u:p@q@h?a=1", "smtp://u:***@h?a=1"),
             ("postgres://u:it's@h/db", "postgres://u:***@h/db"),

@@ -20,8 +20,10 @@ const CONCURRENCY: &str = r"^(0*[1-9][0-9]*-)?0*[1-9][0-9]*$|\$\{";
 /// schema does not check references between components or constraints that involve several keys.
 #[must_use]
 pub fn json_schema() -> Value {
-    let tables: Map<String, Value> =
-        TABLES.iter().map(|table| (table.name.to_owned(), table_schema(table))).collect();
+    let tables: Map<String, Value> = TABLES
+        .iter()
+        .map(|table| (table.name.to_owned(), table_schema(table)))
+        .collect();
     json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "Corriere application configuration",
@@ -33,7 +35,10 @@ pub fn json_schema() -> Value {
 
 fn table_schema(table: &super::TableSchema) -> Value {
     let mut keys = object_schema(table.keys);
-    keys.insert("additionalProperties".to_owned(), json!(table.shape == Shape::Open));
+    keys.insert(
+        "additionalProperties".to_owned(),
+        json!(table.shape == Shape::Open),
+    );
     match table.shape {
         Shape::Single => {
             keys.insert("description".to_owned(), json!(table.description));
@@ -46,8 +51,10 @@ fn table_schema(table: &super::TableSchema) -> Value {
 }
 
 fn object_schema(keys: &[KeySchema]) -> Map<String, Value> {
-    let properties: Map<String, Value> =
-        keys.iter().map(|key| (key.name.to_owned(), Value::Object(key_schema(key)))).collect();
+    let properties: Map<String, Value> = keys
+        .iter()
+        .map(|key| (key.name.to_owned(), Value::Object(key_schema(key))))
+        .collect();
     let mut object = Map::new();
     object.insert("type".to_owned(), json!("object"));
     object.insert("properties".to_owned(), Value::Object(properties));
@@ -68,10 +75,14 @@ fn key_schema(key: &KeySchema) -> Map<String, Value> {
 fn description(key: &KeySchema) -> String {
     let mut text = key.description.to_owned();
     if let Some(activemq) = key.activemq {
-        text.push_str(&format!("\n\nDefault with the `activemq` preset: `{activemq}`"));
+        text.push_str(&format!(
+            "\n\nDefault with the `activemq` preset: `{activemq}`"
+        ));
     }
     if let Some(equivalent) = key.equivalent {
-        text.push_str(&format!("\n\nSpring Boot or ActiveMQ equivalent: {equivalent}"));
+        text.push_str(&format!(
+            "\n\nSpring Boot or ActiveMQ equivalent: {equivalent}"
+        ));
     }
     text
 }
@@ -80,7 +91,9 @@ fn value_schema(key: &KeySchema) -> Map<String, Value> {
     let value = match key.kind {
         KeyKind::Text(_) | KeyKind::Name(_) => json!({ "type": "string" }),
         KeyKind::Boolean => json!({ "type": ["boolean", "string"], "pattern": PLACEHOLDER }),
-        KeyKind::Integer { min, max } => bounded("integer", json!(min), Some(json!(max)), PLACEHOLDER),
+        KeyKind::Integer { min, max } => {
+            bounded("integer", json!(min), Some(json!(max)), PLACEHOLDER)
+        }
         KeyKind::Factor => bounded("number", json!(1), None, PLACEHOLDER),
         KeyKind::Duration { .. } => json!({ "type": "string", "pattern": DURATION }),
         KeyKind::DurationOrMilliseconds { min } => {
@@ -101,7 +114,10 @@ fn value_schema(key: &KeySchema) -> Map<String, Value> {
         KeyKind::Table(_) if key.name == named_policy::KEY => {
             let mut object = object_schema(&key.nested_keys());
             object.insert("type".to_owned(), json!(["object", "string"]));
-            object.insert("pattern".to_owned(), json!(format!("^{}$", named_policy::PATIENT)));
+            object.insert(
+                "pattern".to_owned(),
+                json!(format!("^{}$", named_policy::PATIENT)),
+            );
             Value::Object(object)
         }
         KeyKind::Table(_) => Value::Object(object_schema(&key.nested_keys())),

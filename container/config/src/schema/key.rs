@@ -50,23 +50,40 @@ impl KeySchema {
     }
 
     pub const fn default(self, toml: &'static str) -> Self {
-        Self { default: Some(toml), ..self }
+        Self {
+            default: Some(toml),
+            ..self
+        }
     }
 
     pub const fn activemq(self, toml: &'static str) -> Self {
-        Self { activemq: Some(toml), ..self }
+        Self {
+            activemq: Some(toml),
+            ..self
+        }
     }
 
     pub const fn equivalent(self, equivalent: &'static str) -> Self {
-        Self { equivalent: Some(equivalent), ..self }
+        Self {
+            equivalent: Some(equivalent),
+            ..self
+        }
     }
 
     pub const fn expects(self, expects: &'static str) -> Self {
-        Self { expects: Some(expects), ..self }
+        Self {
+            expects: Some(expects),
+            ..self
+        }
     }
 
     pub const fn inherited(self) -> Self {
-        Self { default: None, activemq: None, is_inherited: true, ..self }
+        Self {
+            default: None,
+            activemq: None,
+            is_inherited: true,
+            ..self
+        }
     }
 
     pub const fn kind(self, kind: KeyKind) -> Self {
@@ -80,7 +97,10 @@ impl KeySchema {
     pub const fn min(self, min: i64) -> Self {
         self.kind(match self.kind {
             KeyKind::Integer { max, .. } => KeyKind::Integer { min, max },
-            KeyKind::Size { max, .. } => KeyKind::Size { min: min as u64, max },
+            KeyKind::Size { max, .. } => KeyKind::Size {
+                min: min as u64,
+                max,
+            },
             _ => panic!("only an integer or a size has a minimum"),
         })
     }
@@ -88,7 +108,10 @@ impl KeySchema {
     pub const fn max(self, max: i64) -> Self {
         self.kind(match self.kind {
             KeyKind::Integer { min, .. } => KeyKind::Integer { min, max },
-            KeyKind::Size { min, .. } => KeyKind::Size { min, max: Some(max as u64) },
+            KeyKind::Size { min, .. } => KeyKind::Size {
+                min,
+                max: Some(max as u64),
+            },
             _ => panic!("only an integer or a size has a maximum"),
         })
     }
@@ -101,11 +124,15 @@ impl KeySchema {
     }
 
     pub const fn check(self, check: fn(&str) -> bool) -> Self {
-        Self { check: Some(check), ..self }
+        Self {
+            check: Some(check),
+            ..self
+        }
     }
 
     pub const fn non_empty(self) -> Self {
-        self.kind(KeyKind::Text("a non-empty string")).check(|text| !text.is_empty())
+        self.kind(KeyKind::Text("a non-empty string"))
+            .check(|text| !text.is_empty())
     }
 }
 
@@ -129,7 +156,11 @@ impl KeySchema {
     }
 
     pub fn default_value(&self, has_preset: bool) -> Option<Value> {
-        let text = if has_preset { self.activemq.or(self.default) } else { self.default };
+        let text = if has_preset {
+            self.activemq.or(self.default)
+        } else {
+            self.default
+        };
         // A test ensures that all defaults are valid values, and valid as both TOML and JSON.
         serde_json::from_str(text?).ok()
     }
@@ -144,7 +175,8 @@ impl KeySchema {
 
     /// Describes the valid values, for the "expected …" part of an error message.
     pub(crate) fn expected(&self) -> String {
-        self.expects.map_or_else(|| self.kind.expects(), str::to_owned)
+        self.expects
+            .map_or_else(|| self.kind.expects(), str::to_owned)
     }
 }
 
@@ -197,7 +229,9 @@ impl KeyKind {
     /// every value here, and leaves validation to the parser of the field's type.
     fn admits(self, value: &Value) -> bool {
         match self {
-            Self::Integer { min, max } => value::integer(value).is_some_and(|it| (min..=max).contains(&it)),
+            Self::Integer { min, max } => {
+                value::integer(value).is_some_and(|it| (min..=max).contains(&it))
+            }
             Self::Factor => value::number(value).is_some_and(|it| it.is_finite() && it >= 1.0),
             Self::Duration { may_be_zero } => {
                 value::duration(value).is_some_and(|it| may_be_zero || !it.is_zero())
@@ -229,20 +263,30 @@ impl KeyKind {
             Self::DurationOrMilliseconds { .. } => {
                 "a positive duration such as \"30s\", or a number of milliseconds".to_owned()
             }
-            Self::Size { min, max: Some(max) } => {
+            Self::Size {
+                min,
+                max: Some(max),
+            } => {
                 format!("a size from \"{}\" to \"{}\"", size(min), size(max))
             }
-            Self::Size { min: 0, .. } => "a size such as \"64MiB\", or a number of bytes".to_owned(),
-            Self::Size { .. } => "a positive size such as \"64MiB\", or a number of bytes".to_owned(),
+            Self::Size { min: 0, .. } => {
+                "a size such as \"64MiB\", or a number of bytes".to_owned()
+            }
+            Self::Size { .. } => {
+                "a positive size such as \"64MiB\", or a number of bytes".to_owned()
+            }
             Self::OneOf(words) => {
                 let words: Vec<_> = words.iter().map(|word| format!("\"{word}\"")).collect();
                 match words.split_last() {
-                    Some((last, rest)) if !rest.is_empty() => format!("{} or {last}", rest.join(", ")),
+                    Some((last, rest)) if !rest.is_empty() => {
+                        format!("{} or {last}", rest.join(", "))
+                    }
                     _ => words.concat(),
                 }
             }
             Self::Concurrency => {
-                "a worker range such as \"2-8\" or a maximum such as \"8\", with at least 1 worker".to_owned()
+                "a worker range such as \"2-8\" or a maximum such as \"8\", with at least 1 worker"
+                    .to_owned()
             }
             Self::Name(description) => format!("the name of {description}"),
             Self::Map => "a table of strings, integers and booleans".to_owned(),
@@ -258,5 +302,8 @@ pub fn size(bytes: u64) -> String {
     [(30, "GiB"), (20, "MiB"), (10, "KiB")]
         .into_iter()
         .find(|(bits, _)| bytes >= 1 << bits && bytes.trailing_zeros() >= *bits)
-        .map_or_else(|| bytes.to_string(), |(bits, unit)| format!("{}{unit}", bytes >> bits))
+        .map_or_else(
+            || bytes.to_string(),
+            |(bits, unit)| format!("{}{unit}", bytes >> bits),
+        )
 }

@@ -16,8 +16,13 @@ use crate::schema::{self, KeyKind};
 
 /// Pairs of keys that exclude each other. If the configuration sets the first key of a pair, the
 /// second key is ignored in the listener's definition.
-const REPLACEMENTS: [(&str, &str); 5] =
-    [("queue", "topic"), ("topic", "queue"), ("cron", "every"), ("every", "cron"), ("every", "zone")];
+const REPLACEMENTS: [(&str, &str); 5] = [
+    ("queue", "topic"),
+    ("topic", "queue"),
+    ("cron", "every"),
+    ("every", "cron"),
+    ("every", "zone"),
+];
 
 /// The settings of one listener that are specified in source code. Every other configuration source overrides
 /// them.
@@ -57,8 +62,10 @@ impl ListenerDefaults {
         let mut from_policy = Vec::new();
         for (key, text) in &*self.settings {
             if *key == named_policy::KEY && text == named_policy::PATIENT {
-                from_policy
-                    .extend(named_policy::PATIENT_KEYS.map(|(inner, text)| (format!("{key}.{inner}"), text)));
+                from_policy.extend(
+                    named_policy::PATIENT_KEYS
+                        .map(|(inner, text)| (format!("{key}.{inner}"), text)),
+                );
             } else {
                 settings.push(((*key).to_owned(), text));
             }
@@ -68,12 +75,19 @@ impl ListenerDefaults {
         // they override the keys of a named policy.
         for (key, text) in settings.into_iter().chain(from_policy) {
             let key = key.as_str();
-            let path: Vec<&str> = ["listeners", self.id].into_iter().chain(key.split('.')).collect();
+            let path: Vec<&str> = ["listeners", self.id]
+                .into_iter()
+                .chain(key.split('.'))
+                .collect();
             if is_set(tree, &path) || replaced.contains(&key) {
                 continue;
             }
 
-            let kind = if is_list(key) { environment::list(&origin, text) } else { text.into() };
+            let kind = if is_list(key) {
+                environment::list(&origin, text)
+            } else {
+                text.into()
+            };
             key_path::put(tree, &path, Value::new(Some(&origin), kind));
         }
     }
@@ -81,7 +95,9 @@ impl ListenerDefaults {
 
 /// Returns whether inserting a value at `path` would overwrite an existing value in `table`.
 fn is_set(table: &Map<String, Value>, path: &[&str]) -> bool {
-    let Some((first, rest)) = path.split_first() else { return true };
+    let Some((first, rest)) = path.split_first() else {
+        return true;
+    };
     table.get(*first).is_some_and(|value| match &value.kind {
         ValueKind::Table(inner) => is_set(inner, rest),
         _ => true,
@@ -89,6 +105,8 @@ fn is_set(table: &Map<String, Value>, path: &[&str]) -> bool {
 }
 
 fn is_list(key: &str) -> bool {
-    let mut keys = schema::table("listeners").into_iter().flat_map(|table| table.keys);
+    let mut keys = schema::table("listeners")
+        .into_iter()
+        .flat_map(|table| table.keys);
     keys.any(|known| known.name == key && matches!(known.kind, KeyKind::List(_)))
 }

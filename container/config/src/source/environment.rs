@@ -10,7 +10,9 @@ use std::sync::Arc;
 use config::{Map, Value, ValueKind};
 use corriere_core::nearest::nearest;
 
-use crate::diagnostics::{ConfigError, ConfigErrors, Location, Origin, SourceSpan, SourceText, origin};
+use crate::diagnostics::{
+    ConfigError, ConfigErrors, Location, Origin, SourceSpan, SourceText, origin,
+};
 use crate::schema::{self, KeyKind, KeySchema, Shape};
 use crate::{DEFAULT_CONTAINER, DEFAULT_TEMPLATE, key_path, unsupported};
 
@@ -25,12 +27,19 @@ const CHECK: &str = "CORRIERE_CHECK";
 
 /// The environment variables that the command-line tools read. They cause no "ignoring environment variable"
 /// warning, because operators often set them in the shell that starts the broker.
-const CLI_VARIABLES: [&str; 4] = ["CORRIERE_ADMIN", "CORRIERE_CA", "CORRIERE_USER", "CORRIERE_PASSWORD"];
+const CLI_VARIABLES: [&str; 4] = [
+    "CORRIERE_ADMIN",
+    "CORRIERE_CA",
+    "CORRIERE_USER",
+    "CORRIERE_PASSWORD",
+];
 
 /// Returns the name and value of the `CORRIERE_PROFILE` variable, if it is set and not empty. The name is
 /// matched case-insensitively.
 pub(crate) fn profiles(environment: &HashMap<String, String>) -> Option<(&str, &str)> {
-    let found = environment.iter().find(|(variable, _)| variable.eq_ignore_ascii_case(PROFILE));
+    let found = environment
+        .iter()
+        .find(|(variable, _)| variable.eq_ignore_ascii_case(PROFILE));
     found
         .map(|(variable, profiles)| (variable.as_str(), profiles.as_str()))
         .filter(|(_, profiles)| !profiles.is_empty())
@@ -40,17 +49,28 @@ pub(crate) fn profiles(environment: &HashMap<String, String>) -> Option<(&str, &
 ///
 /// # Errors
 /// Returns [`ConfigError::Value`] if the variable is not a boolean.
-pub(crate) fn is_check_requested(environment: &HashMap<String, String>) -> Result<bool, ConfigError> {
-    let found = environment.iter().find(|(variable, _)| variable.eq_ignore_ascii_case(CHECK));
-    let Some((variable, value)) = found else { return Ok(false) };
+pub(crate) fn is_check_requested(
+    environment: &HashMap<String, String>,
+) -> Result<bool, ConfigError> {
+    let found = environment
+        .iter()
+        .find(|(variable, _)| variable.eq_ignore_ascii_case(CHECK));
+    let Some((variable, value)) = found else {
+        return Ok(false);
+    };
 
     match value.trim().to_lowercase().as_str() {
         "1" | "true" | "yes" | "on" => Ok(true),
         "" | "0" | "false" | "no" | "off" => Ok(false),
         _ => {
             let (source, range) = SourceText::variable(variable, value, false);
-            let part = SourceSpan { source: Arc::new(source), range };
-            let origin = Origin::Environment { variable: variable.clone() };
+            let part = SourceSpan {
+                source: Arc::new(source),
+                range,
+            };
+            let origin = Origin::Environment {
+                variable: variable.clone(),
+            };
             Err(ConfigError::Value {
                 location: Location::new(CHECK.to_owned(), origin).with_span(Some(part)),
                 found: format!("\"{value}\""),
@@ -89,14 +109,20 @@ pub(crate) fn overlay(
                     }
 
                     let origin = origin::variable(variable);
-                    let kind = if target.is_list { list(&origin, value) } else { value.clone().into() };
+                    let kind = if target.is_list {
+                        list(&origin, value)
+                    } else {
+                        value.clone().into()
+                    };
                     let path: Vec<&str> = target.path.iter().map(String::as_str).collect();
                     key_path::put(tree, &path, Value::new(Some(&origin), kind));
                 }
                 Err(mismatch) => problems.push(ConfigError::UnknownVariable {
                     location: unknown_location(variable, &parts, mismatch.at),
                     reason: mismatch.reason,
-                    nearest: mismatch.nearest.map(|parts| format!("{PREFIX}{}", parts.join("__"))),
+                    nearest: mismatch
+                        .nearest
+                        .map(|parts| format!("{PREFIX}{}", parts.join("__"))),
                 }),
             }
         }
@@ -132,7 +158,9 @@ pub(crate) fn ignored_variables(
             Some(intended) => format!("did you mean {intended}?"),
             None => "expected the form CORRIERE__TABLE__KEY".to_owned(),
         };
-        warnings.push(format!("ignoring environment variable {variable}; {advice}"));
+        warnings.push(format!(
+            "ignoring environment variable {variable}; {advice}"
+        ));
     }
 
     warnings.sort_unstable();
@@ -142,7 +170,9 @@ pub(crate) fn ignored_variables(
 /// Returns whether `variable` looks like a variable that Kubernetes generates for a service. Such
 /// variables have Corriere's prefix if the name of the service begins with `corriere`.
 fn is_service_link(variable: &str, value: &str) -> bool {
-    let has_part = ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT_"].iter().any(|part| variable.contains(part));
+    let has_part = ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT_"]
+        .iter()
+        .any(|part| variable.contains(part));
     has_part || (variable.ends_with("_PORT") && value.contains("://"))
 }
 
@@ -156,11 +186,16 @@ fn is_ignored(variable: &str) -> bool {
 }
 
 /// Suggests the correct variable name when `_` was used as the separator instead of `__`.
-fn with_two_underscores(named: &Map<String, Value>, variable: &str, listeners: &[&str]) -> Option<String> {
+fn with_two_underscores(
+    named: &Map<String, Value>,
+    variable: &str,
+    listeners: &[&str],
+) -> Option<String> {
     let mut all = Vec::new();
     known_variables(named, listeners, &mut all);
     let collapse = |text: &str| text.replace("__", "_");
-    all.into_iter().find(|known| collapse(known) == collapse(variable))
+    all.into_iter()
+        .find(|known| collapse(known) == collapse(variable))
 }
 
 /// Appends the environment variable name of every known configuration key to `all`. The user-defined table
@@ -202,12 +237,24 @@ fn collect_variables(prefix: &str, keys: &[KeySchema], all: &mut Vec<String>) {
 /// name segment `parts[at]`. The variable's value is masked because it may be secret.
 fn unknown_location(variable: &str, parts: &[&str], at: usize) -> Location {
     let (source, _) = SourceText::variable(variable, "", true);
-    let start = PREFIX.len() + parts.iter().take(at).map(|part| part.len() + 2).sum::<usize>();
+    let start = PREFIX.len()
+        + parts
+            .iter()
+            .take(at)
+            .map(|part| part.len() + 2)
+            .sum::<usize>();
     let end = start + parts.get(at).map_or(0, |part| part.len());
-    let part =
-        SourceSpan { source: Arc::new(source), range: start.min(variable.len())..end.min(variable.len()) };
-    Location::new(variable.to_owned(), Origin::Environment { variable: variable.to_owned() })
-        .with_span(Some(part))
+    let part = SourceSpan {
+        source: Arc::new(source),
+        range: start.min(variable.len())..end.min(variable.len()),
+    };
+    Location::new(
+        variable.to_owned(),
+        Origin::Environment {
+            variable: variable.to_owned(),
+        },
+    )
+    .with_span(Some(part))
 }
 
 struct Target {
@@ -223,10 +270,18 @@ struct Mismatch {
     nearest: Option<Vec<String>>,
 }
 
-fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Result<Target, Mismatch> {
+fn target(
+    tree: &Map<String, Value>,
+    parts: &[&str],
+    listeners: &[&str],
+) -> Result<Target, Mismatch> {
     let (first, rest) = parts.split_first().unwrap_or((&"", &[]));
     if let Some(reason) = unsupported::missing_feature(&[&first.to_ascii_lowercase()]) {
-        return Err(Mismatch { at: 0, reason, nearest: None });
+        return Err(Mismatch {
+            at: 0,
+            reason,
+            nearest: None,
+        });
     }
 
     let tables = schema::table_names();
@@ -245,21 +300,33 @@ fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Resu
     };
     let mut names: Vec<&str> = defined;
     if table.name == "listeners" {
-        names.extend(listeners.iter().filter(|id| !names.contains(id)).copied().collect::<Vec<_>>());
+        names.extend(
+            listeners
+                .iter()
+                .filter(|id| !names.contains(id))
+                .copied()
+                .collect::<Vec<_>>(),
+        );
     }
 
     // The auto-configured components exist without a table, so a variable can refer to them.
     match table.name {
         "connection_factories" if names.is_empty() => names.push("default"),
         "templates" if names.is_empty() => names.push(DEFAULT_TEMPLATE),
-        "listener_containers" if !names.contains(&DEFAULT_CONTAINER) => names.push(DEFAULT_CONTAINER),
+        "listener_containers" if !names.contains(&DEFAULT_CONTAINER) => {
+            names.push(DEFAULT_CONTAINER)
+        }
         _ => {}
     }
 
     let Some((name, length)) = match_name(&names, rest) else {
         return Err(if rest.len() < 2 {
             let reason = format!("`{}` must be followed by a name and a key", table.name);
-            Mismatch { at: 0, reason, nearest: None }
+            Mismatch {
+                at: 0,
+                reason,
+                nearest: None,
+            }
         } else {
             mismatch(&format!("`{}`", table.name), parts, 1, &names)
         });
@@ -298,26 +365,38 @@ fn key(
     let scope = format!("key in `{}`", path.join("."));
 
     let Some(part) = parts.get(at) else {
-        let reason = format!("`{}` is a table and must be followed by a key", path.join("."));
-        return Err(Mismatch { at: at.saturating_sub(1), reason, nearest: None });
+        let reason = format!(
+            "`{}` is a table and must be followed by a key",
+            path.join(".")
+        );
+        return Err(Mismatch {
+            at: at.saturating_sub(1),
+            reason,
+            nearest: None,
+        });
     };
     let Some(key_schema) = keys.iter().find(|key| segment_matches(key.name, part)) else {
         path.push(part.to_lowercase());
-        return Err(match unsupported::advice(&path.iter().map(String::as_str).collect::<Vec<_>>()) {
-            Some(advice) => Mismatch {
-                at,
-                reason: format!("`{}` is not supported; {advice}", path.join(".")),
-                nearest: None,
+        return Err(
+            match unsupported::advice(&path.iter().map(String::as_str).collect::<Vec<_>>()) {
+                Some(advice) => Mismatch {
+                    at,
+                    reason: format!("`{}` is not supported; {advice}", path.join(".")),
+                    nearest: None,
+                },
+                None => mismatch(&scope, parts, at, &names),
             },
-            None => mismatch(&scope, parts, at, &names),
-        });
+        );
     };
 
     path.push(key_schema.name.to_owned());
     match key_schema.kind {
         KeyKind::Table(keys) => key(tree, path, keys, parts, at + 1),
         KeyKind::Tables(keys) => {
-            let names = table_at(tree, &path).into_iter().flat_map(Map::keys).map(String::as_str);
+            let names = table_at(tree, &path)
+                .into_iter()
+                .flat_map(Map::keys)
+                .map(String::as_str);
             let names: Vec<_> = names.collect();
             let rest = parts.get(at + 1..).unwrap_or_default();
             if let Some((name, length)) = match_name(&names, rest) {
@@ -327,7 +406,11 @@ fn key(
 
             if rest.len() < 2 || rest[0].is_empty() {
                 let reason = format!("`{}` must be followed by a name and a key", path.join("."));
-                return Err(Mismatch { at, reason, nearest: None });
+                return Err(Mismatch {
+                    at,
+                    reason,
+                    nearest: None,
+                });
             }
 
             // The variable defines a new table, unless its name looks like a misspelling of an existing one.
@@ -344,7 +427,10 @@ fn key(
             reason: format!("`{}` is not a table", path.join(".")),
             nearest: None,
         }),
-        kind => Ok(Target { path, is_list: matches!(kind, KeyKind::List(_)) }),
+        kind => Ok(Target {
+            path,
+            is_list: matches!(kind, KeyKind::List(_)),
+        }),
     }
 }
 
@@ -352,11 +438,14 @@ fn key(
 /// refers to that key. Any other segment is lowercased to form a new key.
 fn user_defined_key(tree: &Map<String, Value>, mut path: Vec<String>, parts: &[&str]) -> Target {
     for part in parts {
-        let existing =
-            table_at(tree, &path).and_then(|table| table.keys().find(|key| segment_matches(key, part)));
+        let existing = table_at(tree, &path)
+            .and_then(|table| table.keys().find(|key| segment_matches(key, part)));
         path.push(existing.cloned().unwrap_or_else(|| part.to_lowercase()));
     }
-    Target { path, is_list: false }
+    Target {
+        path,
+        is_list: false,
+    }
 }
 
 fn table_at<'a>(tree: &'a Map<String, Value>, path: &[String]) -> Option<&'a Map<String, Value>> {
@@ -376,7 +465,13 @@ fn segment_matches(name: &str, part: &str) -> bool {
     let normalize = |text: &str| {
         text.chars()
             .flat_map(char::to_uppercase)
-            .map(|character| if character.is_alphanumeric() { character } else { '_' })
+            .map(|character| {
+                if character.is_alphanumeric() {
+                    character
+                } else {
+                    '_'
+                }
+            })
             .collect::<String>()
     };
     normalize(name) == normalize(part)
@@ -396,7 +491,11 @@ fn mismatch(scope: &str, parts: &[&str], at: usize, known: &[&str]) -> Mismatch 
         parts
     });
 
-    Mismatch { at, reason, nearest }
+    Mismatch {
+        at,
+        reason,
+        nearest,
+    }
 }
 
 /// Parses `["one", "two"]` or `one, two`. Returns `None` for a malformed bracketed list.
@@ -405,14 +504,28 @@ pub fn parse_list(value: &str) -> Option<Vec<String>> {
     if value.trim_start().starts_with('[') {
         return serde_json::from_str(value).ok();
     }
-    Some(value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect())
+    Some(
+        value
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .map(str::to_owned)
+            .collect(),
+    )
 }
 
 pub(super) fn list(origin: &str, value: &str) -> ValueKind {
     // Keep a malformed list as a string, so that validation reports it with its location.
-    let Some(items) = parse_list(value) else { return value.into() };
+    let Some(items) = parse_list(value) else {
+        return value.into();
+    };
     let origin = origin.to_owned();
-    ValueKind::Array(items.into_iter().map(|item| Value::new(Some(&origin), item)).collect())
+    ValueKind::Array(
+        items
+            .into_iter()
+            .map(|item| Value::new(Some(&origin), item))
+            .collect(),
+    )
 }
 
 #[cfg(test)]
@@ -421,8 +534,12 @@ mod tests {
 
     #[test]
     fn variables_of_a_kubernetes_service_cause_no_warning() {
-        let names =
-            ["CORRIERE_SERVICE_HOST", "CORRIERE_PORT_61616_TCP_ADDR", "CORRIERE_PROFILE", "CORRIERE_PROFIL"];
+        let names = [
+            "CORRIERE_SERVICE_HOST",
+            "CORRIERE_PORT_61616_TCP_ADDR",
+            "CORRIERE_PROFILE",
+            "CORRIERE_PROFIL",
+        ];
         let environment = HashMap::from(names.map(|name| (name.to_owned(), String::new())));
         assert_eq!(
             ignored_variables(&Map::new(), &environment, &[]),

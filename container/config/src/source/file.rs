@@ -9,7 +9,8 @@ use corriere_core::nearest::nearest;
 
 use super::environment;
 use crate::diagnostics::{
-    ConfigError, ConfigErrors, Location, NamedSource, Origin, Positions, SourceSpan, SourceText, origin,
+    ConfigError, ConfigErrors, Location, NamedSource, Origin, Positions, SourceSpan, SourceText,
+    origin,
 };
 use crate::internal::LocationInternals;
 
@@ -28,7 +29,10 @@ impl ConfigFile {
     pub(crate) fn from_text(number: usize, name: &str, text: &str) -> Result<Self, ConfigError> {
         // Strip the byte order mark that some editors write.
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        let named = |source| NamedSource { name: name.to_owned(), source: Arc::new(source) };
+        let named = |source| NamedSource {
+            name: name.to_owned(),
+            source: Arc::new(source),
+        };
 
         let positions = match Positions::parse(text) {
             Ok(positions) => positions,
@@ -42,7 +46,10 @@ impl ConfigFile {
                     if !lines.contains(&line) {
                         lines.push(line);
                         let location = named.location(String::new(), Some(error.range));
-                        problems.push(ConfigError::Syntax { location, message: error.message });
+                        problems.push(ConfigError::Syntax {
+                            location,
+                            message: error.message,
+                        });
                     }
                 }
 
@@ -51,10 +58,17 @@ impl ConfigFile {
         };
 
         let named = named(SourceText::file(text, &positions));
-        let tree = FileFormat::Toml.parse(Some(&origin::file(number)), text).map_err(|error| {
-            ConfigError::Syntax { location: named.location(String::new(), None), message: error.to_string() }
-        })?;
-        Ok(Self { named, positions, tree })
+        let tree = FileFormat::Toml
+            .parse(Some(&origin::file(number)), text)
+            .map_err(|error| ConfigError::Syntax {
+                location: named.location(String::new(), None),
+                message: error.to_string(),
+            })?;
+        Ok(Self {
+            named,
+            positions,
+            tree,
+        })
     }
 
     fn read(number: usize, path: &Path) -> Result<Self, ConfigError> {
@@ -70,7 +84,12 @@ impl ConfigFile {
             Err(error) => {
                 let valid = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
                 let position = SourceText::invalid_file(&valid).line_and_column(valid.len());
-                Err(ConfigError::NotUtf8 { origin: Origin::File { name, position: Some(position) } })
+                Err(ConfigError::NotUtf8 {
+                    origin: Origin::File {
+                        name,
+                        position: Some(position),
+                    },
+                })
             }
         }
     }
@@ -92,17 +111,35 @@ pub(crate) fn read_all(
 
     let mut missing = Vec::new();
     if let Some((variable, value)) = environment::profiles(environment) {
-        for (number, profile) in value.split(',').map(str::trim).filter(|name| !name.is_empty()).enumerate() {
+        for (number, profile) in value
+            .split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty())
+            .enumerate()
+        {
             let location = || {
                 let (source, range) = SourceText::variable(variable, value, false);
-                let part = SourceSpan { source: Arc::new(source), range };
-                let origin = Origin::Environment { variable: variable.to_owned() };
-                Location::new(variable.to_owned(), origin).with_span(Some(part)).narrow_to(profile)
+                let part = SourceSpan {
+                    source: Arc::new(source),
+                    range,
+                };
+                let origin = Origin::Environment {
+                    variable: variable.to_owned(),
+                };
+                Location::new(variable.to_owned(), origin)
+                    .with_span(Some(part))
+                    .narrow_to(profile)
             };
 
             let profile = profile.to_owned();
-            if !profile.chars().all(|character| character.is_alphanumeric() || "_-".contains(character)) {
-                missing.push(ConfigError::ProfileName { location: location(), profile });
+            if !profile
+                .chars()
+                .all(|character| character.is_alphanumeric() || "_-".contains(character))
+            {
+                missing.push(ConfigError::ProfileName {
+                    location: location(),
+                    profile,
+                });
                 continue;
             }
 
@@ -136,13 +173,21 @@ fn profile_path(path: &Path, profile: &str) -> PathBuf {
 /// Lists the profiles that have a file next to the main file.
 fn available_profiles(path: &Path) -> Vec<String> {
     let (stem, extension) = split_file_name(path);
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
+    let directory = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
+    let Ok(entries) = std::fs::read_dir(directory) else {
+        return Vec::new();
+    };
 
     let mut profiles: Vec<String> = entries
         .filter_map(|entry| {
             let name = entry.ok()?.file_name().into_string().ok()?;
-            let rest = name.strip_prefix(&stem)?.strip_prefix('.')?.strip_suffix(&extension)?;
+            let rest = name
+                .strip_prefix(&stem)?
+                .strip_prefix('.')?
+                .strip_suffix(&extension)?;
             (!rest.is_empty()).then(|| rest.to_owned())
         })
         .collect();
@@ -153,7 +198,13 @@ fn available_profiles(path: &Path) -> Vec<String> {
 
 /// Splits `config.toml` into `config` and `.toml`.
 fn split_file_name(path: &Path) -> (String, String) {
-    let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    let extension = path.extension().map(|extension| format!(".{}", extension.to_string_lossy()));
+    let stem = path
+        .file_stem()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
+    let extension = path
+        .extension()
+        .map(|extension| format!(".{}", extension.to_string_lossy()));
     (stem, extension.unwrap_or_default())
 }

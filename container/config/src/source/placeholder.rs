@@ -31,7 +31,10 @@ struct LookupError {
 
 impl From<String> for LookupError {
     fn from(reason: String) -> Self {
-        Self { reason, undefined: None }
+        Self {
+            reason,
+            undefined: None,
+        }
     }
 }
 
@@ -43,7 +46,11 @@ pub(crate) fn expand(
     directory: &Path,
 ) -> Vec<(Vec<String>, PlaceholderError)> {
     let original = tree.clone();
-    let expander = Expander { tree: &original, environment, directory };
+    let expander = Expander {
+        tree: &original,
+        environment,
+        directory,
+    };
 
     let mut errors = Vec::new();
     for (key, value) in tree.iter_mut() {
@@ -59,7 +66,8 @@ pub(crate) fn expand(
 
 /// Removes each key whose value is empty because it consists only of a placeholder with an empty default.
 fn unset_empty_defaults(expanded: &mut Value, original: &Value) {
-    let (ValueKind::Table(expanded), ValueKind::Table(original)) = (&mut expanded.kind, &original.kind)
+    let (ValueKind::Table(expanded), ValueKind::Table(original)) =
+        (&mut expanded.kind, &original.kind)
     else {
         return;
     };
@@ -111,7 +119,9 @@ impl Expander<'_> {
         errors: &mut Vec<(Vec<String>, PlaceholderError)>,
     ) {
         match &value.kind {
-            ValueKind::String(text) if text.contains("${") && origin::variable_of(value).is_none() => {
+            ValueKind::String(text)
+                if text.contains("${") && origin::variable_of(value).is_none() =>
+            {
                 let mut substitutions = Substitutions::default();
                 match self.expand_text(text, &mut vec![path.clone()], &mut substitutions) {
                     Ok(expanded) => {
@@ -212,7 +222,10 @@ impl Expander<'_> {
             undefined: error.undefined,
         };
 
-        match (self.lookup(name, stack, substitutions).map_err(to_error)?, default) {
+        match (
+            self.lookup(name, stack, substitutions).map_err(to_error)?,
+            default,
+        ) {
             // As in a shell, the default also applies if the variable is empty.
             (Some(found), Some(default)) if found.is_empty() && name.starts_with("env:") => {
                 self.expand_text(default, stack, substitutions)
@@ -255,17 +268,27 @@ impl Expander<'_> {
         if let Some(variable) = name.strip_prefix("env:") {
             if let Some((before, default)) = variable.split_once(':') {
                 let intended = format!("${{env:{before}:-{default}}}");
-                return format!("must use `:-` before its default; did you mean `{intended}`?").into();
+                return format!("must use `:-` before its default; did you mean `{intended}`?")
+                    .into();
             }
-            let suggestion = did_you_mean(nearest(variable, self.environment.keys().map(String::as_str)));
-            return format!("has no default, and environment variable `{variable}` is not set{suggestion}")
-                .into();
+            let suggestion = did_you_mean(nearest(
+                variable,
+                self.environment.keys().map(String::as_str),
+            ));
+            return format!(
+                "has no default, and environment variable `{variable}` is not set{suggestion}"
+            )
+            .into();
         }
 
         if let Some(path) = name.strip_prefix("file:") {
             let path = self.directory.join(path);
             let path = std::path::absolute(&path).unwrap_or(path);
-            return format!("has no default, and file `{}` does not exist", path.display()).into();
+            return format!(
+                "has no default, and file `{}` does not exist",
+                path.display()
+            )
+            .into();
         }
 
         if self.environment.contains_key(name) {
@@ -318,9 +341,14 @@ impl Expander<'_> {
         let path = key_path::parse(name).ok_or_else(|| {
             "is invalid; expected `${env:NAME}`, `${file:PATH}` or `${table.key}`".to_owned()
         })?;
-        let Some(value) = self.value(&path) else { return Ok(None) };
+        let Some(value) = self.value(&path) else {
+            return Ok(None);
+        };
         if stack.contains(&path) {
-            let through: Vec<_> = stack.iter().map(|key| format!("`{}`", key_path::format(key))).collect();
+            let through: Vec<_> = stack
+                .iter()
+                .map(|key| format!("`{}`", key_path::format(key)))
+                .collect();
             return Err(format!("refers to itself through {}", through.join(" and ")).into());
         }
 
@@ -332,18 +360,22 @@ impl Expander<'_> {
 
         match &value.kind {
             ValueKind::Table(_) | ValueKind::Array(_) | ValueKind::Nil => {
-                Err("refers to a value that is not a string or number".to_owned().into())
+                Err("refers to a value that is not a string or number"
+                    .to_owned()
+                    .into())
             }
             ValueKind::String(text) if variable.is_some() => Ok(Some(text.clone())),
             ValueKind::String(text) => {
                 stack.push(path);
-                let expanded = self.expand_text(text, stack, substitutions).map_err(|error| LookupError {
-                    reason: format!(
-                        "refers to a value whose placeholder `{}` {}",
-                        error.placeholder, error.reason
-                    ),
-                    undefined: error.undefined,
-                })?;
+                let expanded = self
+                    .expand_text(text, stack, substitutions)
+                    .map_err(|error| LookupError {
+                        reason: format!(
+                            "refers to a value whose placeholder `{}` {}",
+                            error.placeholder, error.reason
+                        ),
+                        undefined: error.undefined,
+                    })?;
                 stack.pop();
                 Ok(Some(expanded))
             }
@@ -355,7 +387,9 @@ impl Expander<'_> {
         let (first, rest) = path.split_first()?;
         let mut value = self.tree.get(first)?;
         for segment in rest {
-            let ValueKind::Table(table) = &value.kind else { return None };
+            let ValueKind::Table(table) = &value.kind else {
+                return None;
+            };
             value = table.get(segment)?;
         }
         Some(value)

@@ -43,7 +43,10 @@ pub struct MessageConverterConfig {
     /// `"schema_registry"`. You can also give the type name of a `#[corriere::bean]` that
     /// implements `MessageConverter`. All other keys of the table are passed to that bean's
     /// constructor.
-    #[key(name = "type", expects = "the type name of a message converter, such as \"json\"")]
+    #[key(
+        name = "type",
+        expects = "the type name of a message converter, such as \"json\""
+    )]
     #[key(equivalent = "`MessageConverter`")]
     pub converter_type: Setting<String>,
     /// The settings for the converter's constructor.
@@ -69,10 +72,15 @@ struct KeyLocations {
 impl UserKeys {
     fn of(table: &TableReader<'_>) -> Self {
         let others = table.entries().filter(|(key, _)| *key != "type");
-        let values = others.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let values = others
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
         let mut locations = HashMap::new();
         collect_locations(table, &values, &mut Vec::new(), &mut locations);
-        Self { values, locations: Arc::new(locations) }
+        Self {
+            values,
+            locations: Arc::new(locations),
+        }
     }
 
     /// Returns the keys and their values as a table.
@@ -88,8 +96,10 @@ impl UserKeys {
 
     /// Returns the keys of the nested table at `path`.
     pub fn keys_in(&self, path: &[String]) -> impl Iterator<Item = &str> {
-        let children =
-            self.locations.keys().filter(move |key| key.len() == path.len() + 1 && key.starts_with(path));
+        let children = self
+            .locations
+            .keys()
+            .filter(move |key| key.len() == path.len() + 1 && key.starts_with(path));
         children.filter_map(|key| key.last()).map(String::as_str)
     }
 
@@ -117,7 +127,10 @@ fn collect_locations<'a>(
         let owned = path.iter().map(ToString::to_string).collect();
         locations.insert(
             owned,
-            KeyLocations { key: table.nested_key_location(path), value: table.nested_location(path) },
+            KeyLocations {
+                key: table.nested_key_location(path),
+                value: table.nested_location(path),
+            },
         );
 
         if let ValueKind::Table(inner) = &value.kind {

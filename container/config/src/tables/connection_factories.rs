@@ -31,7 +31,10 @@ pub struct ConnectionFactoryConfig {
     /// for PostgreSQL, `kafka://HOST:PORT` for Kafka, `nats://HOST:PORT` for NATS,
     /// `failover:(URL,URL)` for one of several
     /// brokers, `discovery:(multicast://default)` for an announced broker, or `peer://GROUP/NAME`.
-    #[key(expects = "a broker URL such as \"vm://local\"", equivalent = "`spring.activemq.broker-url`")]
+    #[key(
+        expects = "a broker URL such as \"vm://local\"",
+        equivalent = "`spring.activemq.broker-url`"
+    )]
     pub url: Setting<String>,
     /// The user name for authentication.
     #[key(non_empty, equivalent = "`spring.activemq.user`, `jms.userName`")]
@@ -52,11 +55,17 @@ pub struct ConnectionFactoryConfig {
     /// Whether the application creates missing queues and topics on RabbitMQ, NATS and Kafka. Set
     /// this key to `false` if whoever owns the queues and topics creates them. Other brokers decide
     /// for themselves whether to create a destination, so `false` is an error for them.
-    #[key(default = true, equivalent = "`spring.rabbitmq.dynamic`, `jms.createDestinations`")]
+    #[key(
+        default = true,
+        equivalent = "`spring.rabbitmq.dynamic`, `jms.createDestinations`"
+    )]
     pub create_destinations: Option<bool>,
     /// How long a send waits if the broker is full. After this timeout, the send fails. Defaults to
     /// the broker's `send_timeout`.
-    #[key(positive, equivalent = "`spring.activemq.send-timeout`, `jms.sendTimeout`")]
+    #[key(
+        positive,
+        equivalent = "`spring.activemq.send-timeout`, `jms.sendTimeout`"
+    )]
     pub send_timeout: Option<Duration>,
     /// Limits on how many messages the broker dispatches to a consumer in advance.
     pub prefetch: PrefetchConfig,
@@ -115,7 +124,11 @@ pub struct PrefetchConfig {
     /// acknowledges messages some time after their delivery, the delivered but unacknowledged
     /// messages extend the window. If `true`, this extension is limited to half the prefetch size.
     /// If `false`, the extension is unlimited.
-    #[key(default = true, activemq = false, equivalent = "`usePrefetchExtension` of a `policyEntry`")]
+    #[key(
+        default = true,
+        activemq = false,
+        equivalent = "`usePrefetchExtension` of a `policyEntry`"
+    )]
     pub bounded_extension: Option<bool>,
 }
 
@@ -132,7 +145,10 @@ impl ConnectionFactoryConfig {
         for KeyOption { option, value, .. } in key_options {
             let has_query = split_options(&url).0.len() < url.len();
             url.push(if has_query { '&' } else { '?' });
-            url.push_str(&format!("{option}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
+            url.push_str(&format!(
+                "{option}={}",
+                utf8_percent_encode(&value, NON_ALPHANUMERIC)
+            ));
         }
 
         Cow::Owned(url)
@@ -140,50 +156,110 @@ impl ConnectionFactoryConfig {
 
     /// Converts each configured setting to its equivalent URL option.
     fn key_options(&self) -> Vec<KeyOption> {
-        let text = |setting: &Option<Setting<String>>| setting.as_ref().map(|setting| setting.value.clone());
+        let text = |setting: &Option<Setting<String>>| {
+            setting.as_ref().map(|setting| setting.value.clone())
+        };
         let number = |number: Option<u32>| number.map(|number| number.to_string());
-        let timeout = self.send_timeout.map(|timeout| timeout.as_millis().to_string());
+        let timeout = self
+            .send_timeout
+            .map(|timeout| timeout.as_millis().to_string());
         let file = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let flag = |flag: Option<bool>| flag.map(|flag| flag.to_string());
 
         [
             ("user", "jms.userName", text(&self.user)),
             ("password", "jms.password", text(&self.password)),
-            ("password_file", "jms.passwordFile", file(&self.password_file)),
+            (
+                "password_file",
+                "jms.passwordFile",
+                file(&self.password_file),
+            ),
             ("tls.ca", "tls.ca", file(&self.tls.ca)),
-            ("tls.certificate", "tls.certificate", file(&self.tls.certificate)),
-            ("tls.private_key", "tls.privateKey", file(&self.tls.private_key)),
+            (
+                "tls.certificate",
+                "tls.certificate",
+                file(&self.tls.certificate),
+            ),
+            (
+                "tls.private_key",
+                "tls.privateKey",
+                file(&self.tls.private_key),
+            ),
             ("client_id", "jms.clientID", text(&self.client_id)),
-            ("create_destinations", "jms.createDestinations", flag(self.create_destinations)),
+            (
+                "create_destinations",
+                "jms.createDestinations",
+                flag(self.create_destinations),
+            ),
             ("send_timeout", "jms.sendTimeout", timeout),
-            ("prefetch.queue", "jms.prefetchPolicy.queuePrefetch", number(self.prefetch.queue)),
-            ("prefetch.topic", "jms.prefetchPolicy.topicPrefetch", number(self.prefetch.topic)),
-            ("prefetch.durable", "jms.prefetchPolicy.durableTopicPrefetch", number(self.prefetch.durable)),
-            ("prefetch.browser", "jms.prefetchPolicy.queueBrowserPrefetch", number(self.prefetch.browser)),
+            (
+                "prefetch.queue",
+                "jms.prefetchPolicy.queuePrefetch",
+                number(self.prefetch.queue),
+            ),
+            (
+                "prefetch.topic",
+                "jms.prefetchPolicy.topicPrefetch",
+                number(self.prefetch.topic),
+            ),
+            (
+                "prefetch.durable",
+                "jms.prefetchPolicy.durableTopicPrefetch",
+                number(self.prefetch.durable),
+            ),
+            (
+                "prefetch.browser",
+                "jms.prefetchPolicy.queueBrowserPrefetch",
+                number(self.prefetch.browser),
+            ),
             (
                 "prefetch.bounded_extension",
                 "jms.prefetchPolicy.boundedExtension",
                 flag(self.prefetch.bounded_extension),
             ),
-            ("optimize_acknowledge", "jms.optimizeAcknowledge", flag(self.optimize_acknowledge)),
+            (
+                "optimize_acknowledge",
+                "jms.optimizeAcknowledge",
+                flag(self.optimize_acknowledge),
+            ),
             ("mandatory", "rabbitmq.mandatory", flag(self.mandatory)),
-            ("exchanges", "rabbitmq.exchanges", declarations::to_json(&self.exchanges)),
-            ("queues", "rabbitmq.queues", declarations::to_json(&self.queues)),
+            (
+                "exchanges",
+                "rabbitmq.exchanges",
+                declarations::to_json(&self.exchanges),
+            ),
+            (
+                "queues",
+                "rabbitmq.queues",
+                declarations::to_json(&self.queues),
+            ),
         ]
         .into_iter()
-        .filter_map(|(key, option, value)| Some(KeyOption { key, option, value: value? }))
+        .filter_map(|(key, option, value)| {
+            Some(KeyOption {
+                key,
+                option,
+                value: value?,
+            })
+        })
         .collect()
     }
 
     /// Reports an error for each setting that is given both as a configuration key and as a URL option.
     fn finish(self, table: &TableReader<'_>) -> Option<Self> {
         let (_, query) = split_options(&self.url.value);
-        let in_url: Vec<_> = query.split('&').filter_map(|option| option.split('=').next()).collect();
+        let in_url: Vec<_> = query
+            .split('&')
+            .filter_map(|option| option.split('=').next())
+            .collect();
 
         for KeyOption { key, option, .. } in self.key_options() {
             let all = option.ends_with("Prefetch").then_some(ALL_PREFETCH);
             let equivalents = [Some(option), all];
-            let Some(option) = equivalents.into_iter().flatten().find(|option| in_url.contains(option))
+            let Some(option) = equivalents
+                .into_iter()
+                .flatten()
+                .find(|option| in_url.contains(option))
             else {
                 continue;
             };

@@ -32,10 +32,19 @@ pub struct DataSourceConfig {
     /// opens connections to a database server outside the pool: two when it is idle, and up to
     /// seven when it is busy. If the queues are in this database too, it opens five when idle and
     /// up to eight when busy.
-    #[key(default = 10, min = 1, max = 10_000, equivalent = "`spring.datasource.hikari.maximum-pool-size`")]
+    #[key(
+        default = 10,
+        min = 1,
+        max = 10_000,
+        equivalent = "`spring.datasource.hikari.maximum-pool-size`"
+    )]
     pub max_connections: u32,
     /// How long a caller waits for a connection from the pool.
-    #[key(default = "30s", positive, equivalent = "`spring.datasource.hikari.connection-timeout`")]
+    #[key(
+        default = "30s",
+        positive,
+        equivalent = "`spring.datasource.hikari.connection-timeout`"
+    )]
     pub acquire_timeout: Duration,
     /// The connection factory through which the messages in the outbox are published. Optional if
     /// the application has only one connection factory.

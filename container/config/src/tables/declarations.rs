@@ -31,7 +31,9 @@ struct Arguments(Map<String, serde_json::Value>);
 scalar!(Arguments, KeyKind::Map, arguments);
 
 fn arguments(found: &Value) -> Option<Arguments> {
-    let ValueKind::Table(table) = &found.kind else { return None };
+    let ValueKind::Table(table) = &found.kind else {
+        return None;
+    };
 
     let mut arguments = Map::new();
     for (name, value) in table {
@@ -54,7 +56,11 @@ pub(super) fn to_json(declarations: &Named<Declaration>) -> Option<String> {
     }
 
     let list = declarations.iter().map(|(name, declaration)| {
-        let Declaration { kind, bindings, arguments } = declaration.clone();
+        let Declaration {
+            kind,
+            bindings,
+            arguments,
+        } = declaration.clone();
         let bindings = bindings.unwrap_or_default();
         let arguments = arguments.unwrap_or_default().0;
         json!({ "name": name, "type": kind, "bindings": bindings, "arguments": arguments })

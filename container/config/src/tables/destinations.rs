@@ -30,7 +30,10 @@ pub(super) fn read(root: &TableReader<'_>) -> Destinations {
     }
     let tables = root.tables("destinations");
     Destinations::from_table(
-        tables.iter().filter_map(|table| Some((table.name(), destination(table)?))).collect(),
+        tables
+            .iter()
+            .filter_map(|table| Some((table.name(), destination(table)?)))
+            .collect(),
     )
 }
 
@@ -50,7 +53,12 @@ fn destination(table: &TableReader<'_>) -> Option<Destination> {
     result
         .map_err(|source| {
             let expected = || "the physical name of a queue or a topic".to_owned();
-            table.report(location.error(expected, |location| ConfigError::Destination { location, source }));
+            table.report(
+                location.error(expected, |location| ConfigError::Destination {
+                    location,
+                    source,
+                }),
+            );
         })
         .ok()
 }

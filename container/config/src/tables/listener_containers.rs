@@ -22,21 +22,34 @@ pub struct ListenerContainerConfig {
     pub enabled: Setting<bool>,
     /// The connection factory to use. Optional if the application defines only one connection
     /// factory.
-    #[key(refers_to = "a connection factory", equivalent = "`DefaultJmsListenerContainerFactory`")]
+    #[key(
+        refers_to = "a connection factory",
+        equivalent = "`DefaultJmsListenerContainerFactory`"
+    )]
     pub connection_factory: Option<Setting<String>>,
     /// Minimum and maximum number of workers per listener, such as `"2-8"`. A single number sets the maximum. A
     /// topic listener that is not `shared` always has one worker.
-    #[key(default = "1", equivalent = "`spring.jms.listener.min-concurrency`, `max-concurrency`")]
+    #[key(
+        default = "1",
+        equivalent = "`spring.jms.listener.min-concurrency`, `max-concurrency`"
+    )]
     pub concurrency: Concurrency,
     /// Number of messages that each worker fetches in advance. With `0`, a worker requests a
     /// message only when it is ready to handle the message. By default, each worker adapts its
     /// prefetch to the speed of the handler. The destination's `consumer.prefetchSize` option
     /// overrides a `prefetch` that is set on a container. It does not override a `prefetch` that is
     /// set on the listener itself.
-    #[key(expects = "a message count, or 0 to request each message", equivalent = "`consumer.prefetchSize`")]
+    #[key(
+        expects = "a message count, or 0 to request each message",
+        equivalent = "`consumer.prefetchSize`"
+    )]
     pub prefetch: Option<u32>,
     /// The converter for payloads and replies: a key of `[message_converters]` or a converter type name.
-    #[key(default = "json", refers_to = "a message converter", equivalent = "`MessageConverter`")]
+    #[key(
+        default = "json",
+        refers_to = "a message converter",
+        equivalent = "`MessageConverter`"
+    )]
     pub message_converter: Option<Setting<String>>,
     /// The acknowledge mode, which determines when the broker is told that a message has been
     /// processed. `"auto"` acknowledges the message when the handler returns `Ok`. `"client"` and
@@ -55,7 +68,10 @@ pub struct ListenerContainerConfig {
     /// covers the service passed to `run_with` and all phases together. Corriere then allows 5 s
     /// more to report the outcome of messages to the broker and to flush. The default deadline is
     /// therefore 25 s.
-    #[key(default = "20s", equivalent = "`spring.lifecycle.timeout-per-shutdown-phase`")]
+    #[key(
+        default = "20s",
+        equivalent = "`spring.lifecycle.timeout-per-shutdown-phase`"
+    )]
     pub shutdown_timeout: Duration,
     /// How long a worker may stay idle before it stops. This timeout applies only to the workers
     /// above the minimum of `concurrency`.
@@ -63,7 +79,11 @@ pub struct ListenerContainerConfig {
     pub idle_timeout: Duration,
     /// Delay before the first attempt to reconnect to the broker. The backoff is exponential: the
     /// delay doubles after each failure, up to `maximum_recovery_interval`.
-    #[key(default = "500ms", positive, equivalent = "`recoveryInterval`, `backOff`")]
+    #[key(
+        default = "500ms",
+        positive,
+        equivalent = "`recoveryInterval`, `backOff`"
+    )]
     pub recovery_interval: Duration,
     /// Maximum delay between reconnect attempts.
     #[key(default = "2s", positive, equivalent = "`backOff`")]
@@ -95,7 +115,12 @@ impl ReplyConfig {
     /// Returns the options with which replies are sent.
     #[must_use]
     pub fn send_options(&self) -> SendOptions {
-        let Self { delivery_mode, priority, time_to_live, .. } = *self;
+        let Self {
+            delivery_mode,
+            priority,
+            time_to_live,
+            ..
+        } = *self;
         SendOptions::default()
             .with_delivery_mode(delivery_mode)
             .with_priority(priority)

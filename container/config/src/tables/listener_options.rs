@@ -43,7 +43,10 @@ pub struct ListenerOptions {
     pub stall_threshold: Duration,
     /// The bean that decides what happens to failed messages. By default, the bean named `error_handler` is used
     /// if it exists.
-    #[key(refers_to = "an error handler bean", equivalent = "`errorHandler`, `exceptionListener`")]
+    #[key(
+        refers_to = "an error handler bean",
+        equivalent = "`errorHandler`, `exceptionListener`"
+    )]
     pub error_handler: Option<Setting<String>>,
     /// The names of the middleware beans that wrap the handler, outermost first. This list replaces
     /// an inherited list instead of extending it.
@@ -58,7 +61,10 @@ pub struct ListenerOptions {
     /// The queue that receives the messages that the listener gives up on. It replaces the broker's
     /// dead-letter queue for this listener. In the name, `{destination}` stands for the name of the
     /// listener's destination, and `{listener}` stands for the listener's id.
-    #[key(expects = "a queue name", equivalent = "`DeadLetterPublishingRecoverer`")]
+    #[key(
+        expects = "a queue name",
+        equivalent = "`DeadLetterPublishingRecoverer`"
+    )]
     pub dead_letter_queue: Option<Setting<String>>,
     /// Whether the listener rejects a message that it gives up on, so that RabbitMQ passes the
     /// message to the queue's dead-letter exchange. **If the queue has no dead-letter exchange,
@@ -80,7 +86,10 @@ pub struct ListenerOptions {
     /// The offset at which a new Kafka consumer group or NATS consumer starts to read:
     /// `"earliest"`, `"latest"` or a time such as `"2026-01-31T08:00:00Z"`. On other brokers, this
     /// setting is an error.
-    #[key(expects = "\"earliest\", \"latest\" or a time", equivalent = "`auto.offset.reset`")]
+    #[key(
+        expects = "\"earliest\", \"latest\" or a time",
+        equivalent = "`auto.offset.reset`"
+    )]
     pub start_position: Option<Setting<String>>,
     /// Maximum number of concurrent calls of the listener's handler, across all instances of the
     /// service. Requires a data source. By default, there is no shared limit, and each instance is

@@ -19,10 +19,16 @@ pub struct ListenerConfig {
     #[key(computed = ExplicitKeys::of)]
     pub explicit: ExplicitKeys,
     /// The listener container whose settings apply.
-    #[key(refers_to = "a listener container", equivalent = "`@JmsListener(containerFactory)`")]
+    #[key(
+        refers_to = "a listener container",
+        equivalent = "`@JmsListener(containerFactory)`"
+    )]
     pub container: Option<Setting<String>>,
     /// The queue to consume from. Overrides the attribute's destination.
-    #[key(refers_to = "a destination", equivalent = "`@JmsListener(destination)`")]
+    #[key(
+        refers_to = "a destination",
+        equivalent = "`@JmsListener(destination)`"
+    )]
     pub queue: Option<Setting<String>>,
     /// The topic to consume from. Overrides the attribute's destination.
     #[key(refers_to = "a destination")]
@@ -30,7 +36,10 @@ pub struct ListenerConfig {
     pub topic: Option<Setting<String>>,
     /// A filter such as `region = 'eu'`. The listener receives only the messages that meet this
     /// condition. An empty string removes the selector that the attribute sets.
-    #[key(expects = "a message selector", equivalent = "`@JmsListener(selector)`")]
+    #[key(
+        expects = "a message selector",
+        equivalent = "`@JmsListener(selector)`"
+    )]
     pub selector: Option<Setting<String>>,
     /// Whether the topic subscription is durable, which means that it retains messages while the
     /// application is offline. Defaults to `true` if `subscription` is set. If `subscription` is
@@ -47,7 +56,10 @@ pub struct ListenerConfig {
     pub subscription: Option<Setting<String>>,
     /// The client id that owns the durable subscription. Overrides the connection factory's client id. Listeners
     /// with the same client id share a connection.
-    #[key(expects = "a name", equivalent = "`DefaultJmsListenerContainerFactory.setClientId`")]
+    #[key(
+        expects = "a name",
+        equivalent = "`DefaultJmsListenerContainerFactory.setClientId`"
+    )]
     pub client_id: Option<Setting<String>>,
     /// The destination for the listener's replies. It is used if the incoming message has no
     /// `JMSReplyTo` header.
@@ -102,8 +114,14 @@ pub(super) fn read(root: &TableReader<'_>) -> Named<ListenerConfig> {
     let listeners = root.tables("listeners").into_iter().filter_map(|table| {
         let name = table.get("container").and_then(value::string);
         let name = name.as_deref().unwrap_or(DEFAULT_CONTAINER);
-        let container = containers.iter().find(|container| container.name() == name).cloned();
-        Some((table.name(), ListenerConfig::read(&table.inheriting(container))?))
+        let container = containers
+            .iter()
+            .find(|container| container.name() == name)
+            .cloned();
+        Some((
+            table.name(),
+            ListenerConfig::read(&table.inheriting(container))?,
+        ))
     });
     listeners.collect()
 }
@@ -124,11 +142,21 @@ mod tests {
                     [listeners.own]\nshutdown_timeout = '8s'\nbatch.size = 9\nrate_limit.enabled = false\n\
                     circuit_breaker.open_for = '1s'\n";
 
-        let listeners = Document::from_text("config.toml", text).unwrap().read(&[]).unwrap().listeners;
+        let listeners = Document::from_text("config.toml", text)
+            .unwrap()
+            .read(&[])
+            .unwrap()
+            .listeners;
         let [plain, own] = ["plain", "own"].map(|id| &listeners.get(id).unwrap().settings);
 
-        assert_eq!((own.idle_timeout.as_secs(), own.shutdown_timeout.as_secs()), (1, 8));
-        assert_eq!((own.options.batch.size, own.options.batch.linger), (9, Duration::from_secs(4)));
+        assert_eq!(
+            (own.idle_timeout.as_secs(), own.shutdown_timeout.as_secs()),
+            (1, 8)
+        );
+        assert_eq!(
+            (own.options.batch.size, own.options.batch.linger),
+            (9, Duration::from_secs(4))
+        );
         assert!(own.reply.priority.is_some());
         assert_eq!(plain.options.rate_limit.unwrap().messages, 6);
         assert!(own.options.rate_limit.is_none());

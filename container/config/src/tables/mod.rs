@@ -25,7 +25,9 @@ use corriere_core::RedeliveryPolicy;
 
 pub use application::ApplicationConfig;
 pub use beans::{BeanConfig, MessageConverterConfig, UserKeys};
-pub use connection_factories::{ClientTlsConfig, ConnectionFactoryConfig, MAXIMUM_PREFETCH, PrefetchConfig};
+pub use connection_factories::{
+    ClientTlsConfig, ConnectionFactoryConfig, MAXIMUM_PREFETCH, PrefetchConfig,
+};
 pub use data_sources::DataSourceConfig;
 pub use listener_containers::{ListenerContainerConfig, ReplyConfig};
 pub use listener_options::{

@@ -37,7 +37,9 @@ impl QueueOrTopic {
             (None, Some(topic)) => return Some(Self::Topic(topic)),
             (Some(_), Some(_)) => (messages.both, "only one of them"),
             // A key is present but invalid, which has already been reported.
-            (None, None) if table.get("queue").is_some() || table.get("topic").is_some() => return None,
+            (None, None) if table.get("queue").is_some() || table.get("topic").is_some() => {
+                return None;
+            }
             (None, None) => (messages.none, messages.expected),
         };
 

@@ -18,7 +18,10 @@ struct RedeliveryConfig {
     #[key(equivalent = "`jms.redeliveryPolicy.maximumRedeliveries`")]
     maximum_redeliveries: Option<i64>,
     /// Delay before the first redelivery.
-    #[key(default = "1s", equivalent = "`jms.redeliveryPolicy.initialRedeliveryDelay`")]
+    #[key(
+        default = "1s",
+        equivalent = "`jms.redeliveryPolicy.initialRedeliveryDelay`"
+    )]
     initial_delay: Option<Duration>,
     /// Delay before each redelivery after the first, unless `backoff_multiplier` is set. If you set
     /// neither `delay` nor `backoff_multiplier`, a retry that does not block its listener uses
@@ -35,7 +38,9 @@ struct RedeliveryConfig {
     /// Maximum variation of each delay in either direction, in percent. Spreads out the redeliveries of messages
     /// that failed together.
     #[key(default = 0, max = 100)]
-    #[key(equivalent = "`jms.redeliveryPolicy.useCollisionAvoidance`, `collisionAvoidancePercent`")]
+    #[key(
+        equivalent = "`jms.redeliveryPolicy.useCollisionAvoidance`, `collisionAvoidancePercent`"
+    )]
     jitter_percent: Option<u8>,
     /// Whether a consumer continues with later messages while a failed message waits for
     /// redelivery. In a listener, this setting applies only to messages that belong to no message
@@ -52,8 +57,9 @@ impl Table for RedeliveryOverrides {
         let config = RedeliveryConfig::read(table)?;
 
         let mut overrides = RedeliveryOverrides::default();
-        overrides.maximum_redeliveries =
-            config.maximum_redeliveries.map(|maximum| u32::try_from(maximum).ok());
+        overrides.maximum_redeliveries = config
+            .maximum_redeliveries
+            .map(|maximum| u32::try_from(maximum).ok());
         overrides.initial_delay = config.initial_delay;
         overrides.delay = config.delay;
         overrides.backoff_multiplier = config.backoff_multiplier.map(Some);

@@ -22,7 +22,10 @@ pub struct TemplateConfig {
     #[key(refers_to = "a connection factory")]
     pub connection_factory: Option<Setting<String>>,
     /// The destination to use when a send or receive call does not name a destination.
-    #[key(refers_to = "a destination", equivalent = "`spring.jms.template.default-destination`")]
+    #[key(
+        refers_to = "a destination",
+        equivalent = "`spring.jms.template.default-destination`"
+    )]
     pub default_destination: Option<Setting<String>>,
     /// How long a receive waits for a message. `0` waits forever and `-1` does not wait.
     #[key(default = 0, equivalent = "`spring.jms.template.receive-timeout`")]
@@ -42,10 +45,17 @@ pub struct TemplateConfig {
     #[key(default = false, equivalent = "`JmsTemplate.pubSubNoLocal`")]
     pub no_local: bool,
     /// The converter between values and messages: a key of `[message_converters]` or a converter type name.
-    #[key(default = "json", refers_to = "a message converter", equivalent = "`MessageConverter`")]
+    #[key(
+        default = "json",
+        refers_to = "a message converter",
+        equivalent = "`MessageConverter`"
+    )]
     pub message_converter: Option<Setting<String>>,
     /// The delivery mode of sent messages. Persistent messages survive a broker restart.
-    #[key(default = "persistent", equivalent = "`spring.jms.template.delivery-mode`")]
+    #[key(
+        default = "persistent",
+        equivalent = "`spring.jms.template.delivery-mode`"
+    )]
     pub delivery_mode: Option<DeliveryMode>,
     /// The priority of sent messages. 9 is the highest.
     #[key(default = 4, equivalent = "`spring.jms.template.priority`")]
@@ -58,7 +68,10 @@ pub struct TemplateConfig {
     pub delivery_delay: Option<Duration>,
     /// Whether each call of the template runs in its own transaction, which commits if the call
     /// succeeds. This key applies only to calls outside a transacted listener.
-    #[key(default = false, equivalent = "`spring.jms.template.session.transacted`")]
+    #[key(
+        default = false,
+        equivalent = "`spring.jms.template.session.transacted`"
+    )]
     pub transacted: bool,
     /// Maximum number of pooled sessions, which also limits the number of concurrent sends outside handlers.
     #[key(default = 128, min = 1, max = 65_536)]

@@ -52,7 +52,15 @@ pub(super) async fn run_now(
     path: Path<StatePath>,
     filter: Json<Filter>,
 ) -> ActionResponse {
-    act(service, caller, path, filter, Operation::RunNow, Selection::run_now).await
+    act(
+        service,
+        caller,
+        path,
+        filter,
+        Operation::RunNow,
+        Selection::run_now,
+    )
+    .await
 }
 
 pub(super) async fn retry(
@@ -61,7 +69,15 @@ pub(super) async fn retry(
     path: Path<StatePath>,
     filter: Json<Filter>,
 ) -> ActionResponse {
-    act(service, caller, path, filter, Operation::Retry, Selection::retry).await
+    act(
+        service,
+        caller,
+        path,
+        filter,
+        Operation::Retry,
+        Selection::retry,
+    )
+    .await
 }
 
 pub(super) async fn delete(
@@ -70,7 +86,15 @@ pub(super) async fn delete(
     path: Path<StatePath>,
     filter: Json<Filter>,
 ) -> ActionResponse {
-    act(service, caller, path, filter, Operation::Delete, Selection::delete).await
+    act(
+        service,
+        caller,
+        path,
+        filter,
+        Operation::Delete,
+        Selection::delete,
+    )
+    .await
 }
 
 pub(super) async fn dead_letter(
@@ -79,7 +103,15 @@ pub(super) async fn dead_letter(
     path: Path<StatePath>,
     filter: Json<Filter>,
 ) -> ActionResponse {
-    act(service, caller, path, filter, Operation::DeadLetter, Selection::dead_letter).await
+    act(
+        service,
+        caller,
+        path,
+        filter,
+        Operation::DeadLetter,
+        Selection::dead_letter,
+    )
+    .await
 }
 
 async fn act(
@@ -104,7 +136,11 @@ async fn act(
         ));
     }
 
-    let limit = selected.filter.limit.map(|limit| format!("up to {limit} of ")).unwrap_or_default();
+    let limit = selected
+        .filter
+        .limit
+        .map(|limit| format!("up to {limit} of "))
+        .unwrap_or_default();
     let message_ids = if operation == Operation::Delete {
         message_ids(&selected.filter, &selection).await
     } else {
@@ -112,18 +148,33 @@ async fn act(
     };
 
     let action = action_of(selection);
-    caller.audit(format!("{operation} {limit}{selected}{message_ids} (action {})", action.id()));
+    caller.audit(format!(
+        "{operation} {limit}{selected}{message_ids} (action {})",
+        action.id()
+    ));
     begin(&service, caller, action).await
 }
 
 /// Returns the message ids of a small selection, for the audit trail. The handlers' log names messages by these ids, whereas
 /// the id of a row means nothing once the row is deleted.
 async fn message_ids(filter: &Filter, selection: &Selection) -> String {
-    if filter.ids.as_ref().is_none_or(|ids| ids.len() > MAX_AUDITED_MESSAGES) {
+    if filter
+        .ids
+        .as_ref()
+        .is_none_or(|ids| ids.len() > MAX_AUDITED_MESSAGES)
+    {
         return String::new();
     }
-    let messages = selection.list().await.map(|page| page.messages).unwrap_or_default();
-    let ids = Vec::from_iter(messages.iter().filter_map(|queued| queued.message.headers().jms_message_id()));
+    let messages = selection
+        .list()
+        .await
+        .map(|page| page.messages)
+        .unwrap_or_default();
+    let ids = Vec::from_iter(
+        messages
+            .iter()
+            .filter_map(|queued| queued.message.headers().jms_message_id()),
+    );
     format!("; message ids: {}", ids.join(", "))
 }
 
@@ -135,8 +186,11 @@ pub(super) async fn retry_edited(
 ) -> ActionResponse {
     caller.check_may_send()?;
 
-    let filter =
-        Filter { listener: Some(request.listener), ids: Some(vec![request.id.clone()]), ..Filter::default() };
+    let filter = Filter {
+        listener: Some(request.listener),
+        ids: Some(vec![request.id.clone()]),
+        ..Filter::default()
+    };
     let selected = Selected::new(&service, &path, filter).await?;
 
     let mut edit = Edit::default();
@@ -162,7 +216,10 @@ pub(super) async fn retry_edited(
     }
 
     let action = selected.selection.clone().retry_edited(edit);
-    caller.audit(format!("edit and retry {selected} (action {})", action.id()));
+    caller.audit(format!(
+        "edit and retry {selected} (action {})",
+        action.id()
+    ));
     begin(&service, caller, action).await
 }
 
@@ -196,7 +253,9 @@ async fn begin(service: &Arc<Service>, caller: Caller, action: Action) -> Action
 
     let id = action.id();
     // The action ends by itself when the application stops, and its result must still be logged.
-    let task = service.runtime.spawn(run(Arc::clone(service), caller, action));
+    let task = service
+        .runtime
+        .spawn(run(Arc::clone(service), caller, action));
     if let Ok(ended) = timeout(ACTION_WAIT, task).await {
         ended.map_err(ApiError::unavailable)??;
     }
@@ -208,10 +267,21 @@ async fn run(service: Arc<Service>, caller: Caller, action: Action) -> ApiResult
     let result = action.await;
     service.counter.invalidate();
 
-    let summary = service.api.actions(&[]).into_iter().find(|action| action.id == id);
-    let progress =
-        result.clone().unwrap_or_else(|_| summary.map(|action| action.progress).unwrap_or_default());
-    let Progress { succeeded, failed, skipped, is_complete, .. } = progress;
+    let summary = service
+        .api
+        .actions(&[])
+        .into_iter()
+        .find(|action| action.id == id);
+    let progress = result
+        .clone()
+        .unwrap_or_else(|_| summary.map(|action| action.progress).unwrap_or_default());
+    let Progress {
+        succeeded,
+        failed,
+        skipped,
+        is_complete,
+        ..
+    } = progress;
     let outcome = match &result {
         Ok(_) if is_complete => "is complete".to_owned(),
         Ok(_) => "has ended early".to_owned(),
@@ -227,11 +297,24 @@ async fn run(service: Arc<Service>, caller: Caller, action: Action) -> ApiResult
 /// Answers with status 202 if the action is still running.
 async fn respond(service: &Service, id: u64) -> ActionResponse {
     let action = find(service, id).await?;
-    Ok((if action.is_running { StatusCode::ACCEPTED } else { StatusCode::OK }, Json(action)))
+    Ok((
+        if action.is_running {
+            StatusCode::ACCEPTED
+        } else {
+            StatusCode::OK
+        },
+        Json(action),
+    ))
 }
 
 async fn find(service: &Service, id: u64) -> ApiResult<ActionSummary> {
-    let among = |instances| service.api.actions(instances).into_iter().find(|action| action.id == id);
+    let among = |instances| {
+        service
+            .api
+            .actions(instances)
+            .into_iter()
+            .find(|action| action.id == id)
+    };
     if let Some(own) = among(&[]) {
         return Ok(own);
     }

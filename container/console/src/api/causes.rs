@@ -14,13 +14,24 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
     let describe = |listener: &str| match counts.of(listener).summary.as_deref() {
         Some(Ok(causes)) => {
             let mut described = describe(listener, causes);
-            described["is_shared"] = json!(counts.dead_letters_of(listener).is_some_and(|it| it.is_shared));
+            described["is_shared"] = json!(
+                counts
+                    .dead_letters_of(listener)
+                    .is_some_and(|it| it.is_shared)
+            );
             described
         }
         Some(Err(error)) => json!({ "listener": listener, "error": error }),
         None => json!({ "listener": listener }),
     };
-    Json(service.registry.all().iter().map(|container| describe(container.listener().id)).collect())
+    Json(
+        service
+            .registry
+            .all()
+            .iter()
+            .map(|container| describe(container.listener().id))
+            .collect(),
+    )
 }
 
 /// Counts the dead letters of one listener again, and groups them by cause.
@@ -28,7 +39,12 @@ pub(super) async fn show(
     Extension(service): WithService,
     Path(ListenerPath { listener }): Path<ListenerPath>,
 ) -> ApiResult<Json<Value>> {
-    let causes = service.api.listener(&listener)?.messages(State::Dead).causes().await?;
+    let causes = service
+        .api
+        .listener(&listener)?
+        .messages(State::Dead)
+        .causes()
+        .await?;
     Ok(Json(describe(&listener, &causes)))
 }
 

@@ -54,12 +54,19 @@ impl Filter {
 
     /// Returns `search` and `conditions` as one list.
     fn content_conditions(&self) -> Vec<Condition> {
-        self.search.iter().cloned().map(Condition::Search).chain(self.conditions.clone()).collect()
+        self.search
+            .iter()
+            .cloned()
+            .map(Condition::Search)
+            .chain(self.conditions.clone())
+            .collect()
     }
 }
 
 /// Deserializes the conditions from an array, or from a string that contains the array as JSON. The string form is needed because a query string cannot hold an array.
-fn array_or_json_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Condition>, D::Error> {
+fn array_or_json_text<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Condition>, D::Error> {
     let conditions = match Value::deserialize(deserializer)? {
         Value::String(text) => serde_json::from_str(&text),
         array => serde_json::from_value(array),
@@ -96,22 +103,43 @@ pub(super) struct ViewedPage {
 }
 
 impl<'a> Selected<'a> {
-    pub(super) async fn new(service: &'a Service, path: &StatePath, filter: Filter) -> ApiResult<Self> {
-        let state = State::ALL.into_iter().find(|state| state.name() == path.state).ok_or_else(|| {
-            let known = State::ALL.map(State::name).join("`, `");
-            ApiError::not_found(format!("unknown state `{}`; expected one of `{known}`", path.state))
-        })?;
+    pub(super) async fn new(
+        service: &'a Service,
+        path: &StatePath,
+        filter: Filter,
+    ) -> ApiResult<Self> {
+        let state = State::ALL
+            .into_iter()
+            .find(|state| state.name() == path.state)
+            .ok_or_else(|| {
+                let known = State::ALL.map(State::name).join("`, `");
+                ApiError::not_found(format!(
+                    "unknown state `{}`; expected one of `{known}`",
+                    path.state
+                ))
+            })?;
 
         let (mut selection, listener) = match (&filter.listener, &filter.queue) {
-            (Some(listener), None) => {
-                (service.api.listener(listener)?.messages(state), Some(listener.clone()))
-            }
+            (Some(listener), None) => (
+                service.api.listener(listener)?.messages(state),
+                Some(listener.clone()),
+            ),
             (None, Some(name)) => {
-                let queue = service.api.queues().await?.into_iter().find(|queue| queue.name == *name);
-                let listener = queue.and_then(|queue| queue.listeners.first().map(|id| (*id).to_owned()));
+                let queue = service
+                    .api
+                    .queues()
+                    .await?
+                    .into_iter()
+                    .find(|queue| queue.name == *name);
+                let listener =
+                    queue.and_then(|queue| queue.listeners.first().map(|id| (*id).to_owned()));
                 (service.api.queue(name).messages(state), listener)
             }
-            _ => return Err(ApiError::bad_request("expected either `listener` or `queue`")),
+            _ => {
+                return Err(ApiError::bad_request(
+                    "expected either `listener` or `queue`",
+                ));
+            }
         };
 
         if filter.conditions.len() > MAX_CONDITIONS {
@@ -141,7 +169,14 @@ impl<'a> Selected<'a> {
         {
             selection = selection.limit(limit);
         }
-        Ok(Self { service, filter, state, listener, selection, view_conditions })
+        Ok(Self {
+            service,
+            filter,
+            state,
+            listener,
+            selection,
+            view_conditions,
+        })
     }
 
     pub(super) fn viewer(&self) -> Viewer<'a> {
@@ -149,7 +184,11 @@ impl<'a> Selected<'a> {
     }
 
     pub(super) async fn page(&self, cursor: Option<&str>) -> ApiResult<ViewedPage> {
-        let limit = self.filter.limit.unwrap_or(u64::MAX).clamp(1, SEARCHED_VIEWS) as usize;
+        let limit = self
+            .filter
+            .limit
+            .unwrap_or(u64::MAX)
+            .clamp(1, SEARCHED_VIEWS) as usize;
         let page = self.read(cursor, SEARCHED_VIEWS).await?;
         match page.positions.get(limit) {
             // There are more matches than fit on the page. Read again and stop just before the first extra match, so that the returned cursor continues with that match.
@@ -177,7 +216,11 @@ impl<'a> Selected<'a> {
         };
         for (position, queued) in (1..).zip(page.messages) {
             let view = viewer.examine(&queued.message).await;
-            if self.view_conditions.iter().all(|condition| view.meets(condition)) {
+            if self
+                .view_conditions
+                .iter()
+                .all(|condition| view.meets(condition))
+            {
                 viewed.messages.push(queued);
                 viewed.views.push(view.shown);
                 viewed.positions.push(position);
@@ -214,7 +257,10 @@ impl<'a> Selected<'a> {
             if cursor.is_none() || started_at.elapsed() >= MAX_VIEWING_TIME {
                 // Always set a limit, because an action with a limit counts its messages first. Browsing a queue can also list retries and reminders, and the count leaves them out.
                 let limit = self.filter.limit.unwrap_or(u64::MAX);
-                return Ok((self.selection.clone().ids(ids).limit(limit), is_complete && cursor.is_none()));
+                return Ok((
+                    self.selection.clone().ids(ids).limit(limit),
+                    is_complete && cursor.is_none(),
+                ));
             }
         }
     }
@@ -223,12 +269,25 @@ impl<'a> Selected<'a> {
 impl fmt::Display for Selected<'_> {
     /// Describes the messages for the audit trail.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Filter { listener, queue, cause, ids, .. } = &self.filter;
+        let Filter {
+            listener,
+            queue,
+            cause,
+            ids,
+            ..
+        } = &self.filter;
         write!(f, "the {} messages of ", self.state)?;
         if listener.is_some() {
             f.write_str("listener ")?;
         }
-        write!(f, "`{}`", listener.as_ref().or(queue.as_ref()).map_or("", String::as_str))?;
+        write!(
+            f,
+            "`{}`",
+            listener
+                .as_ref()
+                .or(queue.as_ref())
+                .map_or("", String::as_str)
+        )?;
         for (index, condition) in self.filter.content_conditions().iter().enumerate() {
             write!(f, "{} {condition}", if index > 0 { " and" } else { "" })?;
         }

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 
 use axum::{Extension, Json};
-use corriere_container::internal::{ListenerContainerInspectionInternals, ListenerContainerInternals};
+use corriere_container::internal::{
+    ListenerContainerInspectionInternals, ListenerContainerInternals,
+};
 use corriere_container::listener_container::ListenerContainer;
 use serde_json::{Value, json};
 
@@ -25,21 +27,35 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
         let id = member.listener.id;
         let node = member.node();
         for input in member.settings.destination.members() {
-            listeners_of.entry(Node::Destination(input)).or_default().push(id);
+            listeners_of
+                .entry(Node::Destination(input))
+                .or_default()
+                .push(id);
         }
-        if counts.dead_letters_of(id).is_some_and(|amount| amount.count > 0) {
+        if counts
+            .dead_letters_of(id)
+            .is_some_and(|amount| amount.count > 0)
+        {
             graph.add_dead_letters(&node);
-            listeners_of.entry(Node::DeadLetters(Box::new(node.clone()))).or_default().push(id);
+            listeners_of
+                .entry(Node::DeadLetters(Box::new(node.clone())))
+                .or_default()
+                .push(id);
         }
         listeners_of.entry(node).or_default().push(id);
     }
 
     let describe = |node: &Node| {
-        let listeners = listeners_of.get(node).map(Vec::as_slice).unwrap_or_default();
+        let listeners = listeners_of
+            .get(node)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         json!({ "kind": node.kind(), "name": node.name(), "listeners": listeners })
     };
-    let summaries: Vec<_> =
-        containers.iter().map(|it| listeners::summary(&service, &counts, &instances, it)).collect();
+    let summaries: Vec<_> = containers
+        .iter()
+        .map(|it| listeners::summary(&service, &counts, &instances, it))
+        .collect();
     Json(json!({
         "nodes": graph.nodes.iter().map(describe).collect::<Vec<_>>(),
         "edges": graph.edges,
@@ -50,7 +66,12 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
 pub(super) async fn mermaid(Extension(service): WithService) -> String {
     let instances = service.instances().await;
     let containers = service.registry.all();
-    observed_graph(&service, &containers, &members(&service, &instances, &containers)).to_mermaid()
+    observed_graph(
+        &service,
+        &containers,
+        &members(&service, &instances, &containers),
+    )
+    .to_mermaid()
 }
 
 fn members<'a>(
@@ -74,9 +95,15 @@ fn members<'a>(
 }
 
 /// Returns the declared flow with the sends that this process has made.
-fn observed_graph(service: &Service, containers: &[ListenerContainer], members: &[Member<'_>]) -> Graph {
+fn observed_graph(
+    service: &Service,
+    containers: &[ListenerContainer],
+    members: &[Member<'_>],
+) -> Graph {
     let mut graph = Graph::of(members);
-    let ids = containers.iter().map(|container| container.container_id().number());
+    let ids = containers
+        .iter()
+        .map(|container| container.container_id().number());
     let senders: HashMap<u64, Node> = ids.zip(members.iter().map(Member::node)).collect();
 
     let meters = service.meters.lock();
@@ -87,7 +114,10 @@ fn observed_graph(service: &Service, containers: &[ListenerContainer], members: 
         };
         // A listener that has been unregistered has no node.
         if let Some(sender) = sender {
-            let traffic = Traffic { total: route.sent(), per_s: meters.route_rate(index) };
+            let traffic = Traffic {
+                total: route.sent(),
+                per_s: meters.route_rate(index),
+            };
             graph.add_send(sender, &route.destination, traffic);
         }
     }

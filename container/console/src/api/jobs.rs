@@ -5,7 +5,9 @@ use std::time::Duration;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use corriere_container::internal::{ListenerContainerInspectionInternals, ListenerContainerInternals};
+use corriere_container::internal::{
+    ListenerContainerInspectionInternals, ListenerContainerInternals,
+};
 use corriere_container::job::Job;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_core::internal::ConnectionFactoryInternals;
@@ -35,7 +37,10 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
 
 async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -> Value {
     let refreshed = tokio::time::timeout(REFRESH_TIMEOUT, job.refresh()).await;
-    let outage = refreshed.ok().and_then(Result::err).map(|error| error.to_string());
+    let outage = refreshed
+        .ok()
+        .and_then(Result::err)
+        .map(|error| error.to_string());
     let instances = service.instances().await;
     let status = job.status();
 
@@ -55,7 +60,11 @@ async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -
 
 /// Describes the latest run in this process, which may be one that an operator has started.
 fn last_result(service: &Service, container: &ListenerContainer) -> Option<Value> {
-    let success = service.meters.lock().listener(container).and_then(|meter| meter.last_success);
+    let success = service
+        .meters
+        .lock()
+        .listener(container)
+        .and_then(|meter| meter.last_success);
     let (at, elapsed, error) = match (success, container.recent_failures().into_iter().next()) {
         (Some((at, elapsed)), Some(failure)) if failure.at <= at => (at, elapsed, None),
         (_, Some(failure)) => (failure.at, failure.elapsed, Some(failure.error)),
@@ -79,15 +88,24 @@ pub(super) async fn run(
     caller.audit(format!("run job `{id}`"));
     match send_trigger(container.settings()).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT),
-        Err(error) => Err(ApiError::unavailable(format!("cannot start job `{id}`: {error}"))),
+        Err(error) => Err(ApiError::unavailable(format!(
+            "cannot start job `{id}`: {error}"
+        ))),
     }
 }
 
 async fn send_trigger(settings: &ContainerSettings) -> Result<(), corriere_core::JmsError> {
     // Only one connection at a time can use a client id, so this connection must not take the listener's id.
-    let connection = settings.factory.clone().without_client_id().create_connection().await?;
+    let connection = settings
+        .factory
+        .clone()
+        .without_client_id()
+        .create_connection()
+        .await?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
     let options = SendOptions::default().with_synchronous(true);
-    session.send(&settings.destination, &Message::new(Body::Empty), &options).await?;
+    session
+        .send(&settings.destination, &Message::new(Body::Empty), &options)
+        .await?;
     connection.close().await
 }

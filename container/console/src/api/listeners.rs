@@ -6,7 +6,9 @@ use std::time::Duration;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use corriere_container::internal::{ListenerContainerInspectionInternals, ListenerContainerInternals};
+use corriere_container::internal::{
+    ListenerContainerInspectionInternals, ListenerContainerInternals,
+};
 use corriere_container::listener_container::inspection::{RecentFailure, ScheduledRetry};
 use corriere_container::listener_container::{
     ContainerState, DeliveryOutcome, HoldReason, ListenerContainer,
@@ -49,7 +51,11 @@ pub(super) struct Totals {
 }
 
 impl Totals {
-    pub(super) fn of(service: &Service, instances: &Instances, container: &ListenerContainer) -> Self {
+    pub(super) fn of(
+        service: &Service,
+        instances: &Instances,
+        container: &ListenerContainer,
+    ) -> Self {
         let status = container.status();
         let current = service.meters.lock().current(container);
         let mut totals = Self {
@@ -88,7 +94,12 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
     let counts = service.counts().await;
     let instances = service.instances().await;
     let containers = service.registry.all();
-    Json(containers.iter().map(|it| summary(&service, &counts, &instances, it)).collect())
+    Json(
+        containers
+            .iter()
+            .map(|it| summary(&service, &counts, &instances, it))
+            .collect(),
+    )
 }
 
 pub(super) async fn show(
@@ -102,9 +113,17 @@ pub(super) async fn show(
     let settings = container.settings();
 
     let mut details = summary(&service, &counts, &instances, &container);
-    let history = service.meters.lock().listener(&container).map(|meter| meter.history.clone());
+    let history = service
+        .meters
+        .lock()
+        .listener(&container)
+        .map(|meter| meter.history.clone());
     details["history"] = json!(history.unwrap_or_default());
-    details["retries"] = container.scheduled_retries().iter().map(describe_retry).collect();
+    details["retries"] = container
+        .scheduled_retries()
+        .iter()
+        .map(describe_retry)
+        .collect();
     details["errors"] = json!(errors(&service, &instances, &container));
     details["settings"] = json!({
         "location": listener.location,
@@ -125,7 +144,11 @@ pub(super) async fn pause(
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("pause listener `{id}`"));
-    service.api.listener(&id)?.pause_as(caller.operator().unwrap_or("an operator with the token")).await?;
+    service
+        .api
+        .listener(&id)?
+        .pause_as(caller.operator().unwrap_or("an operator with the token"))
+        .await?;
     service.forget_instances().await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -147,7 +170,9 @@ pub(super) async fn cancel(
     Path(ListenerPath { listener }): Path<ListenerPath>,
     Json(RunningId { id }): Json<RunningId>,
 ) -> ApiResult<StatusCode> {
-    caller.audit(format!("cancel the handler of message `{id}` in listener `{listener}`"));
+    caller.audit(format!(
+        "cancel the handler of message `{id}` in listener `{listener}`"
+    ));
     service.api.listener(&listener)?.cancel(&id).await?;
     service.forget_instances().await;
     Ok(StatusCode::NO_CONTENT)
@@ -164,8 +189,14 @@ pub(super) fn summary(
     let count = counts.of(listener.id);
     let trend: Vec<_> = {
         let meters = service.meters.lock();
-        let history = meters.listener(container).into_iter().flat_map(|meter| meter.history.iter().rev());
-        history.take(TREND_POINTS).map(|point| point.handled_per_s as f32).collect()
+        let history = meters
+            .listener(container)
+            .into_iter()
+            .flat_map(|meter| meter.history.iter().rev());
+        history
+            .take(TREND_POINTS)
+            .map(|point| point.handled_per_s as f32)
+            .collect()
     };
 
     json!({
@@ -200,9 +231,9 @@ pub(super) fn summary(
 
 fn limits(container: &ListenerContainer) -> Value {
     let options = &container.settings().options;
-    let rate_limit = options
-        .rate_limit
-        .map(|it| json!({ "messages": it.messages, "per_ms": millis(it.per), "shared": it.shared }));
+    let rate_limit = options.rate_limit.map(
+        |it| json!({ "messages": it.messages, "per_ms": millis(it.per), "shared": it.shared }),
+    );
     let breaker = options
         .circuit_breaker
         .map(|it| json!({ "failures": it.failures, "open_for_ms": millis(it.open_for) }));
@@ -212,18 +243,29 @@ fn limits(container: &ListenerContainer) -> Value {
 /// Returns the reasons why the listener is held back.
 ///
 /// If the listener is paused, the pause is the only entry. Otherwise there is one entry for each instance in which the listener is held back.
-pub(super) fn holds(service: &Service, instances: &Instances, container: &ListenerContainer) -> Vec<Value> {
+pub(super) fn holds(
+    service: &Service,
+    instances: &Instances,
+    container: &ListenerContainer,
+) -> Vec<Value> {
     let own = container.status().hold;
-    if let Some(pause) =
-        own.as_ref().filter(|hold| hold.reason == HoldReason::Paused).or(instances.pause_of(container))
+    if let Some(pause) = own
+        .as_ref()
+        .filter(|hold| hold.reason == HoldReason::Paused)
+        .or(instances.pause_of(container))
     {
         return vec![json!(pause)];
     }
 
-    let others =
-        instances.others(container).into_iter().map(|(instance, listener)| (instance, &listener.hold));
+    let others = instances
+        .others(container)
+        .into_iter()
+        .map(|(instance, listener)| (instance, &listener.hold));
     let mut holds = Vec::new();
-    for (instance, hold) in [(service.instance.as_str(), &own)].into_iter().chain(others) {
+    for (instance, hold) in [(service.instance.as_str(), &own)]
+        .into_iter()
+        .chain(others)
+    {
         if let Some(hold) = hold {
             let mut described = json!(hold);
             described["instance"] = json!(instance);
@@ -237,7 +279,11 @@ pub(super) fn holds(service: &Service, instances: &Instances, container: &Listen
 /// Returns the number of a listener's retries.
 ///
 /// The `stored` count is used if it is complete or above zero. Otherwise the result is the number of retries that this process knows about.
-fn retrying(stored: Option<Amount>, instances: &Instances, container: &ListenerContainer) -> Amount {
+fn retrying(
+    stored: Option<Amount>,
+    instances: &Instances,
+    container: &ListenerContainer,
+) -> Amount {
     if let Some(stored) = stored
         && (stored.is_complete || stored.count > 0)
     {
@@ -246,7 +292,11 @@ fn retrying(stored: Option<Amount>, instances: &Instances, container: &ListenerC
     let count = container.scheduled_retries().len() as u64;
     let runs_only_here =
         container.status().state != ContainerState::Stopped && !instances.runs_elsewhere(container);
-    Amount { count, is_complete: runs_only_here && count < REMEMBERED_RETRIES, is_shared: false }
+    Amount {
+        count,
+        is_complete: runs_only_here && count < REMEMBERED_RETRIES,
+        is_shared: false,
+    }
 }
 
 pub(super) fn state_name(state: ContainerState) -> &'static str {
@@ -260,22 +310,39 @@ pub(super) fn state_name(state: ContainerState) -> &'static str {
 
 fn running(service: &Service, instances: &Instances, container: &ListenerContainer) -> Vec<Value> {
     let mut running = Vec::new();
-    let mut add = |instance: &str, id: Option<&str>, group: Option<&str>, attempt: u32, elapsed: Duration| {
-        running.push(json!({
-            "instance": instance,
-            "id": id,
-            "group": group,
-            "attempt": attempt,
-            "elapsed_ms": millis(elapsed),
-        }));
-    };
+    let mut add =
+        |instance: &str, id: Option<&str>, group: Option<&str>, attempt: u32, elapsed: Duration| {
+            running.push(json!({
+                "instance": instance,
+                "id": id,
+                "group": group,
+                "attempt": attempt,
+                "elapsed_ms": millis(elapsed),
+            }));
+        };
 
-    for it in container.worker_activities().into_iter().filter_map(|worker| worker.message) {
-        add(&service.instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
+    for it in container
+        .worker_activities()
+        .into_iter()
+        .filter_map(|worker| worker.message)
+    {
+        add(
+            &service.instance,
+            it.id.as_deref(),
+            it.group.as_deref(),
+            it.attempt,
+            it.elapsed,
+        );
     }
     for (instance, listener) in instances.others(container) {
         for it in &listener.running {
-            add(instance, it.id.as_deref(), it.group.as_deref(), it.attempt, it.elapsed);
+            add(
+                instance,
+                it.id.as_deref(),
+                it.group.as_deref(),
+                it.attempt,
+                it.elapsed,
+            );
         }
     }
 
@@ -284,8 +351,12 @@ fn running(service: &Service, instances: &Instances, container: &ListenerContain
 
 /// Returns the errors of all instances, newest first.
 fn errors(service: &Service, instances: &Instances, container: &ListenerContainer) -> Vec<Value> {
-    let mut errors =
-        Vec::from_iter(container.recent_failures().iter().map(|it| describe_failure(&service.instance, it)));
+    let mut errors = Vec::from_iter(
+        container
+            .recent_failures()
+            .iter()
+            .map(|it| describe_failure(&service.instance, it)),
+    );
     for (instance, listener) in instances.others(container) {
         for error in &listener.errors {
             let mut described = json!(error);

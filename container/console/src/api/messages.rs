@@ -39,7 +39,15 @@ impl OneMessage {
 }
 
 pub(super) async fn queues(Extension(service): WithService) -> ApiResult<Json<Vec<Value>>> {
-    Ok(Json(service.api.queues().await?.iter().map(describe_queue).collect()))
+    Ok(Json(
+        service
+            .api
+            .queues()
+            .await?
+            .iter()
+            .map(describe_queue)
+            .collect(),
+    ))
 }
 
 pub(super) async fn list(
@@ -52,11 +60,19 @@ pub(super) async fn list(
     let selected = Selected::new(&service, &path, filter).await?;
     let page = selected.page(selected.filter.cursor.as_deref()).await?;
     if !page.messages.is_empty() {
-        caller.audit_as(AuditKind::Read, format!("list {} of {selected}", page.messages.len()));
+        caller.audit_as(
+            AuditKind::Read,
+            format!("list {} of {selected}", page.messages.len()),
+        );
     }
 
     let mut messages = Vec::new();
-    for ((queued, view), preview) in page.messages.iter().zip(&page.views).zip(previews(&page.views)) {
+    for ((queued, view), preview) in page
+        .messages
+        .iter()
+        .zip(&page.views)
+        .zip(previews(&page.views))
+    {
         messages.push(describe_message(queued, view, preview.as_deref()));
     }
     Ok(Json(json!({
@@ -75,8 +91,13 @@ pub(super) async fn count(
     Path(path): Path<StatePath>,
     Query(filter): Query<Filter>,
 ) -> ApiResult<Json<Value>> {
-    let counted = Selected::new(&service, &path, filter).await?.count().await?;
-    Ok(Json(json!({ "count": counted.messages, "is_complete": counted.is_complete, "ids": counted.ids })))
+    let counted = Selected::new(&service, &path, filter)
+        .await?
+        .count()
+        .await?;
+    Ok(Json(
+        json!({ "count": counted.messages, "is_complete": counted.is_complete, "ids": counted.ids }),
+    ))
 }
 
 pub(super) async fn show(
@@ -122,7 +143,10 @@ pub(super) async fn file(
     let text = serde_json::to_string_pretty(&file).map_err(ApiError::unavailable)?;
     let headers = [
         (header::CONTENT_TYPE, "application/json"),
-        (header::CONTENT_DISPOSITION, "attachment; filename=\"dead-letter.json\""),
+        (
+            header::CONTENT_DISPOSITION,
+            "attachment; filename=\"dead-letter.json\"",
+        ),
     ];
     Ok((headers, text + "\n"))
 }

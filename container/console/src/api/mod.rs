@@ -54,7 +54,10 @@ pub(crate) fn routes() -> Router {
         .route("/messages/{state}/count", get(messages::count))
         .route("/messages/{state}/run-now", post(actions::run_now))
         .route("/messages/{state}/retry", post(actions::retry))
-        .route("/messages/{state}/retry-edited", post(actions::retry_edited))
+        .route(
+            "/messages/{state}/retry-edited",
+            post(actions::retry_edited),
+        )
         .route("/messages/{state}/delete", post(actions::delete))
         .route("/messages/{state}/dead-letter", post(actions::dead_letter))
         .route("/actions/{action}", get(actions::show))
@@ -73,7 +76,13 @@ pub(crate) fn routes() -> Router {
         .route("/sagas/{saga}/abort", post(sagas::abort))
         .route("/outbox", get(outbox::list))
         .route("/outbox/{data_source}/rows/{row}", get(outbox::message))
-        .route("/outbox/{data_source}/rows/{row}/retry", post(outbox::retry))
-        .route("/outbox/{data_source}/rows/{row}/discard", post(outbox::discard));
+        .route(
+            "/outbox/{data_source}/rows/{row}/retry",
+            post(outbox::retry),
+        )
+        .route(
+            "/outbox/{data_source}/rows/{row}/discard",
+            post(outbox::discard),
+        );
     router.fallback(async || ApiError::not_found("the console's API has no such path"))
 }

@@ -52,34 +52,58 @@ pub(super) async fn list(Extension(service): WithService) -> ApiResult<Json<Vec<
 pub(super) async fn message(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(RowPath { data_source: name, row }): Path<RowPath>,
+    Path(RowPath {
+        data_source: name,
+        row,
+    }): Path<RowPath>,
 ) -> ApiResult<Json<MessageData>> {
-    caller.audit_as(AuditKind::Read, format!("view row {row} of outbox `{name}`"));
-    match outbox_of(&service, &name)?.failing_message(row).await.map_err(ApiError::unavailable)? {
-        Some(message) => Ok(Json(MessageData::from(&service.viewer(None).view(&message).await))),
-        None => {
-            Err(ApiError::not_found(format!("row {row} of outbox `{name}` is corrupt or no longer failing")))
-        }
+    caller.audit_as(
+        AuditKind::Read,
+        format!("view row {row} of outbox `{name}`"),
+    );
+    match outbox_of(&service, &name)?
+        .failing_message(row)
+        .await
+        .map_err(ApiError::unavailable)?
+    {
+        Some(message) => Ok(Json(MessageData::from(
+            &service.viewer(None).view(&message).await,
+        ))),
+        None => Err(ApiError::not_found(format!(
+            "row {row} of outbox `{name}` is corrupt or no longer failing"
+        ))),
     }
 }
 
 pub(super) async fn retry(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(RowPath { data_source: name, row }): Path<RowPath>,
+    Path(RowPath {
+        data_source: name,
+        row,
+    }): Path<RowPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("retry row {row} of outbox `{name}`"));
-    let is_found = outbox_of(&service, &name)?.retry_row(row).await.map_err(ApiError::unavailable)?;
+    let is_found = outbox_of(&service, &name)?
+        .retry_row(row)
+        .await
+        .map_err(ApiError::unavailable)?;
     confirm(is_found, &name, row)
 }
 
 pub(super) async fn discard(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(RowPath { data_source: name, row }): Path<RowPath>,
+    Path(RowPath {
+        data_source: name,
+        row,
+    }): Path<RowPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("discard row {row} of outbox `{name}`"));
-    let is_found = outbox_of(&service, &name)?.discard_row(row).await.map_err(ApiError::unavailable)?;
+    let is_found = outbox_of(&service, &name)?
+        .discard_row(row)
+        .await
+        .map_err(ApiError::unavailable)?;
     confirm(is_found, &name, row)
 }
 
@@ -87,7 +111,9 @@ fn confirm(is_found: bool, name: &str, row: i64) -> ApiResult<StatusCode> {
     if is_found {
         return Ok(StatusCode::NO_CONTENT);
     }
-    Err(ApiError::not_found(format!("outbox `{name}` has no failing row {row}")))
+    Err(ApiError::not_found(format!(
+        "outbox `{name}` has no failing row {row}"
+    )))
 }
 
 fn describe_row(row: &FailingRow) -> Value {
@@ -103,12 +129,21 @@ fn describe_row(row: &FailingRow) -> Value {
 }
 
 fn outboxes(service: &Service) -> Vec<(&str, Arc<Outbox>)> {
-    service.outboxes.iter().filter_map(|(name, outbox)| Some((name.as_str(), outbox.upgrade()?))).collect()
+    service
+        .outboxes
+        .iter()
+        .filter_map(|(name, outbox)| Some((name.as_str(), outbox.upgrade()?)))
+        .collect()
 }
 
 fn outbox_of(service: &Service, name: &str) -> ApiResult<Arc<Outbox>> {
-    match outboxes(service).into_iter().find(|(known, _)| *known == name) {
+    match outboxes(service)
+        .into_iter()
+        .find(|(known, _)| *known == name)
+    {
         Some((_, outbox)) => Ok(outbox),
-        None => Err(ApiError::not_found(format!("data source `{name}` does not exist"))),
+        None => Err(ApiError::not_found(format!(
+            "data source `{name}` does not exist"
+        ))),
     }
 }

@@ -11,16 +11,24 @@ use crate::instances::Instances;
 /// The maximum number of listener problems that the overview describes. The number is limited because every listener has a problem during an outage.
 const MAX_PROBLEMS: usize = 3;
 
-pub(super) async fn overview(Extension(service): WithService, Extension(caller): WithCaller) -> Json<Value> {
+pub(super) async fn overview(
+    Extension(service): WithService,
+    Extension(caller): WithCaller,
+) -> Json<Value> {
     let containers = service.registry.all();
     let counts = service.counts().await;
-    let jobs: Vec<_> =
-        containers.iter().filter_map(|it| Some(it.settings().job.as_ref()?.status())).collect();
+    let jobs: Vec<_> = containers
+        .iter()
+        .filter_map(|it| Some(it.settings().job.as_ref()?.status()))
+        .collect();
     let instances = service.instances().await;
 
     let mut problems = problems(&instances, &containers);
     if let Some(problem) = &instances.problem {
-        problems.insert(0, format!("The figures of other instances are missing: {problem}"));
+        problems.insert(
+            0,
+            format!("The figures of other instances are missing: {problem}"),
+        );
     }
     if service.is_stopping() {
         problems.insert(0, "The application is stopping.".to_owned());
@@ -58,8 +66,13 @@ pub(super) async fn overview(Extension(service): WithService, Extension(caller):
 }
 
 fn problems(instances: &Instances, containers: &[ListenerContainer]) -> Vec<String> {
-    let describe =
-        |it: &ListenerContainer| Some(format!("{}: {}", it.listener().id, instances.problem_of(it)?));
+    let describe = |it: &ListenerContainer| {
+        Some(format!(
+            "{}: {}",
+            it.listener().id,
+            instances.problem_of(it)?
+        ))
+    };
     let mut problems: Vec<_> = containers.iter().filter_map(describe).collect();
     if problems.len() > MAX_PROBLEMS + 1 {
         let others = problems.split_off(MAX_PROBLEMS).len();

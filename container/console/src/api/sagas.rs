@@ -45,7 +45,9 @@ pub(super) struct InstanceQuery {
 /// Returns the name of each saga and its number of failing instances, without asking the database.
 pub(super) fn summary(service: &Service) -> Vec<Value> {
     let sagas = stores(service).flat_map(|store| store.sagas());
-    sagas.map(|(name, failing)| json!({ "name": name, "failing": failing })).collect()
+    sagas
+        .map(|(name, failing)| json!({ "name": name, "failing": failing }))
+        .collect()
 }
 
 /// Counts the instances of each saga by status and state.
@@ -77,10 +79,17 @@ pub(super) async fn list(
     let store = store_of(&service, &saga)?;
     let status = query.status.unwrap_or(Status::Running);
     let min_age = Duration::from_secs(query.min_age_seconds);
-    let instances = store.list(&saga, status.name(), query.state.as_deref(), min_age).await;
-    let describe =
-        |it: &InstanceSummary| json!({ "key": it.key, "state": it.state, "age_seconds": it.age.as_secs() });
-    Ok(Json(instances.map_err(unavailable)?.iter().map(describe).collect()))
+    let instances = store
+        .list(&saga, status.name(), query.state.as_deref(), min_age)
+        .await;
+    let describe = |it: &InstanceSummary| json!({ "key": it.key, "state": it.state, "age_seconds": it.age.as_secs() });
+    Ok(Json(
+        instances
+            .map_err(unavailable)?
+            .iter()
+            .map(describe)
+            .collect(),
+    ))
 }
 
 /// Returns the data, the timeouts and the history of an instance.
@@ -89,16 +98,25 @@ pub(super) async fn show(
     Path(SagaPath { saga }): Path<SagaPath>,
     Query(InstanceKey { key }): Query<InstanceKey>,
 ) -> ApiResult<Json<Value>> {
-    let Some(instance) = store_of(&service, &saga)?.find(&saga, &key).await.map_err(unavailable)? else {
-        return Err(ApiError::not_found(format!("saga `{saga}` has no instance `{key}`")));
+    let Some(instance) = store_of(&service, &saga)?
+        .find(&saga, &key)
+        .await
+        .map_err(unavailable)?
+    else {
+        return Err(ApiError::not_found(format!(
+            "saga `{saga}` has no instance `{key}`"
+        )));
     };
 
     let describe = |it: &Event| json!({ "at": it.at, "method": it.method, "outcome": it.kind.name(), "state": it.state, "detail": it.detail });
     let data = Message::from_text(String::from_utf8_lossy(&instance.state));
     let data = service.viewer(None).view(&data).await;
     let record = &instance.record;
-    let timeouts: BTreeMap<_, _> =
-        record.timeouts.iter().map(|(method, (due_at, _))| (method, due_at)).collect();
+    let timeouts: BTreeMap<_, _> = record
+        .timeouts
+        .iter()
+        .map(|(method, (due_at, _))| (method, due_at))
+        .collect();
 
     Ok(Json(json!({
         "status": instance.status().name(),
@@ -119,10 +137,16 @@ pub(super) async fn retry(
     Json(InstanceKey { key }): Json<InstanceKey>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("retry instance `{key}` of saga `{saga}`"));
-    if store_of(&service, &saga)?.retry(&saga, &key).await.map_err(unavailable)? {
+    if store_of(&service, &saga)?
+        .retry(&saga, &key)
+        .await
+        .map_err(unavailable)?
+    {
         return Ok(StatusCode::NO_CONTENT);
     }
-    Err(ApiError::conflict(format!("saga `{saga}` has no failing instance `{key}`")))
+    Err(ApiError::conflict(format!(
+        "saga `{saga}` has no failing instance `{key}`"
+    )))
 }
 
 /// Ends an instance without compensation.
@@ -133,10 +157,16 @@ pub(super) async fn abort(
     Json(InstanceKey { key }): Json<InstanceKey>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("abort instance `{key}` of saga `{saga}`"));
-    if store_of(&service, &saga)?.abort(&saga, &key).await.map_err(unavailable)? {
+    if store_of(&service, &saga)?
+        .abort(&saga, &key)
+        .await
+        .map_err(unavailable)?
+    {
         return Ok(StatusCode::NO_CONTENT);
     }
-    Err(ApiError::conflict(format!("saga `{saga}` has no unfinished instance `{key}`")))
+    Err(ApiError::conflict(format!(
+        "saga `{saga}` has no unfinished instance `{key}`"
+    )))
 }
 
 fn stores(service: &Service) -> impl Iterator<Item = Arc<SagaStore>> {

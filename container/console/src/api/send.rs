@@ -40,11 +40,19 @@ pub(super) async fn destinations(Extension(service): WithService) -> Json<Vec<Va
     let mut destinations = BTreeMap::new();
     for container in receivers(&service) {
         let settings = container.settings();
-        for destination in settings.destination.members().filter(Destination::is_physical) {
-            destinations.insert(destination.to_string(), reaches_others(settings, &destination));
+        for destination in settings
+            .destination
+            .members()
+            .filter(Destination::is_physical)
+        {
+            destinations.insert(
+                destination.to_string(),
+                reaches_others(settings, &destination),
+            );
         }
     }
-    let describe = |(name, reaches_others)| json!({ "destination": name, "reaches_others": reaches_others });
+    let describe =
+        |(name, reaches_others)| json!({ "destination": name, "reaches_others": reaches_others });
     Json(destinations.into_iter().map(describe).collect())
 }
 
@@ -89,7 +97,8 @@ pub(super) async fn send(
         // The payload is not parsed, because parsing would round numbers that have more digits than an `f64` can hold.
         send.convert_and_send(&request.payload).await
     } else {
-        let payload: Value = serde_json::from_str(request.payload.get()).map_err(ApiError::bad_request)?;
+        let payload: Value =
+            serde_json::from_str(request.payload.get()).map_err(ApiError::bad_request)?;
         send.convert_and_send(&payload).await
     };
     let id = sent.map_err(|error| match error {
@@ -98,14 +107,20 @@ pub(super) async fn send(
         error => ApiError::bad_request(error_chain(&error)),
     })?;
 
-    caller.audit_as(AuditKind::Receipt, format!("sent message {id} to `{destination}`"));
+    caller.audit_as(
+        AuditKind::Receipt,
+        format!("sent message {id} to `{destination}`"),
+    );
     service.counter.invalidate();
     Ok(Json(json!({ "message_id": id.to_string() })))
 }
 
 /// Refuses a property that an operator must not set, in a send or in an edit.
 pub(super) fn check_property_name(name: &str) -> ApiResult<()> {
-    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+    if RESERVED_PREFIXES
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+    {
         return Err(ApiError::bad_request(format!(
             "property `{}` controls the broker or Corriere, so the console does not send it",
             name.escape_debug()
@@ -116,12 +131,21 @@ pub(super) fn check_property_name(name: &str) -> ApiResult<()> {
 
 /// Returns the listeners that take messages from senders. A job is left out, because it receives only the messages that trigger its runs.
 fn receivers(service: &Service) -> impl Iterator<Item = ListenerContainer> {
-    service.registry.all().into_iter().filter(|container| container.settings().job.is_none())
+    service
+        .registry
+        .all()
+        .into_iter()
+        .filter(|container| container.settings().job.is_none())
 }
 
 /// Returns whether other services can also receive a message that is sent to this listener. They can if they subscribe to the same topic, or use another consumer group on Kafka.
 fn reaches_others(settings: &ContainerSettings, destination: &Destination) -> bool {
-    let ContainerSettings { factory, subscription, cursor, .. } = settings;
+    let ContainerSettings {
+        factory,
+        subscription,
+        cursor,
+        ..
+    } = settings;
     let group = factory
         .provider()
         .ok()
@@ -130,15 +154,21 @@ fn reaches_others(settings: &ContainerSettings, destination: &Destination) -> bo
 }
 
 /// Returns the application's template for the broker of a listener, with the converter that the listener reads with.
-fn template_for(service: &Service, listener: &ContainerSettings) -> Result<JmsTemplate, TemplateError> {
+fn template_for(
+    service: &Service,
+    listener: &ContainerSettings,
+) -> Result<JmsTemplate, TemplateError> {
     let mut templates = service.templates.iter().filter_map(Weak::upgrade);
-    let template = match templates.find(|template| template.connection_factory().is_same(&listener.factory)) {
-        Some(template) => JmsTemplate::clone(&template),
-        None => {
-            // Only one connection at a time can use a client id, so this connection must not take the listener's id.
-            let factory = listener.factory.clone().without_client_id();
-            JmsTemplate::builder(factory).send_chain(listener.send_chain.clone()).build()?
-        }
-    };
+    let template =
+        match templates.find(|template| template.connection_factory().is_same(&listener.factory)) {
+            Some(template) => JmsTemplate::clone(&template),
+            None => {
+                // Only one connection at a time can use a client id, so this connection must not take the listener's id.
+                let factory = listener.factory.clone().without_client_id();
+                JmsTemplate::builder(factory)
+                    .send_chain(listener.send_chain.clone())
+                    .build()?
+            }
+        };
     Ok(template.with_message_converter(Arc::clone(&listener.converter)))
 }

@@ -30,19 +30,28 @@ pub(crate) struct AvroSchema {
 impl AvroSchema {
     pub(crate) fn parse(text: &str, referenced: &[String]) -> Result<Self, String> {
         names::accept_any();
-        let parsed =
-            catch_panic_sync(|| Self::try_parse(text, referenced).map_err(|error| error.to_string()));
-        parsed.flatten().map_err(|problem| format!("the Avro schema is invalid: {problem}"))
+        let parsed = catch_panic_sync(|| {
+            Self::try_parse(text, referenced).map_err(|error| error.to_string())
+        });
+        parsed
+            .flatten()
+            .map_err(|problem| format!("the Avro schema is invalid: {problem}"))
     }
 
     fn try_parse(text: &str, referenced: &[String]) -> Result<Self, apache_avro::Error> {
         let referenced = referenced.iter().map(|text| with_unchecked_defaults(text));
-        let (root, referenced) = Schema::parse_str_with_list(&with_unchecked_defaults(text), referenced)?;
-        let mut parsed = Self { root, referenced, definitions: HashMap::new() };
+        let (root, referenced) =
+            Schema::parse_str_with_list(&with_unchecked_defaults(text), referenced)?;
+        let mut parsed = Self {
+            root,
+            referenced,
+            definitions: HashMap::new(),
+        };
         let resolved = ResolvedSchema::new_with_schemata(parsed.parts())?;
         let named = resolved.get_names().values();
-        let definitions =
-            named.filter_map(|schema| Some((schema.name()?.clone(), (*schema).clone()))).collect();
+        let definitions = named
+            .filter_map(|schema| Some((schema.name()?.clone(), (*schema).clone())))
+            .collect();
         parsed.definitions = definitions;
         Ok(parsed)
     }
@@ -58,15 +67,21 @@ impl AvroSchema {
 
     /// Resolves `schema` to its definition if it is a reference by name. Returns any other schema unchanged.
     fn definition<'a>(&'a self, schema: &'a Schema) -> Result<&'a Schema, String> {
-        let Schema::Ref { name } = schema else { return Ok(schema) };
-        self.definitions.get(name).ok_or_else(|| format!("the schema does not define `{name}`"))
+        let Schema::Ref { name } = schema else {
+            return Ok(schema);
+        };
+        self.definitions
+            .get(name)
+            .ok_or_else(|| format!("the schema does not define `{name}`"))
     }
 }
 
 /// Hides the defaults of a schema from the parser, which rejects a default of the wrong type. Registries accept such schemas, and a default matters only when the application sends a value without that field.
 fn with_unchecked_defaults(text: &str) -> String {
     // Invalid JSON is passed on unchanged, so that the Avro parser explains what is wrong with it.
-    let Ok(mut schema) = serde_json::from_str(text) else { return text.to_owned() };
+    let Ok(mut schema) = serde_json::from_str(text) else {
+        return text.to_owned();
+    };
     hide_defaults(&mut schema);
     schema.to_string()
 }

@@ -5,9 +5,9 @@
 
 use apache_avro::AvroResult;
 use apache_avro::validator::{
-    EnumSymbolNameValidator, RecordFieldNameValidator, SchemaNameValidator, SchemaNamespaceValidator,
-    set_enum_symbol_name_validator, set_record_field_name_validator, set_schema_name_validator,
-    set_schema_namespace_validator,
+    EnumSymbolNameValidator, RecordFieldNameValidator, SchemaNameValidator,
+    SchemaNamespaceValidator, set_enum_symbol_name_validator, set_record_field_name_validator,
+    set_schema_name_validator, set_schema_namespace_validator,
 };
 
 struct AnyName;

@@ -9,8 +9,8 @@ use corriere_templates::converter::Visit;
 use corriere_templates::erased_serde;
 use serde::de::value::{Error, SeqDeserializer, StrDeserializer};
 use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, Error as _, IgnoredAny, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    DeserializeSeed, Deserializer, EnumAccess, Error as _, IgnoredAny, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 use serde::forward_to_deserialize_any;
 
@@ -39,12 +39,17 @@ impl AvroSchema {
             let mut track = serde_path_to_error::Track::new();
             let datum = input.datum(&self.root, 0).map_err(without_path)?;
             let tracked = serde_path_to_error::Deserializer::new(datum, &mut track);
-            drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(tracked)));
+            drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
+                tracked,
+            )));
             return Err((track.path().to_string(), error.to_string()));
         }
 
         if !input.rest.is_empty() {
-            return Err((String::new(), format!("{} bytes follow the value", input.rest.len())));
+            return Err((
+                String::new(),
+                format!("{} bytes follow the value", input.rest.len()),
+            ));
         }
         Ok(())
     }
@@ -59,25 +64,35 @@ struct Input<'a> {
 
 impl<'a> Input<'a> {
     fn new(schemas: &'a AvroSchema, payload: &'a [u8]) -> Self {
-        Self { schemas, rest: payload, values_left: FREE_VALUES + VALUES_PER_BYTE * payload.len() }
+        Self {
+            schemas,
+            rest: payload,
+            values_left: FREE_VALUES + VALUES_PER_BYTE * payload.len(),
+        }
     }
 
     /// Begins the next value, and selects the branch if it is a union.
     fn datum(&mut self, schema: &'a Schema, depth: usize) -> Result<Datum<'_, 'a>, Error> {
         if depth > MAX_DEPTH {
-            return Err(Error::custom(format!("the value is nested more than {MAX_DEPTH} levels deep")));
+            return Err(Error::custom(format!(
+                "the value is nested more than {MAX_DEPTH} levels deep"
+            )));
         }
 
         let values_left = self.values_left.checked_sub(1);
-        self.values_left =
-            values_left.ok_or_else(|| Error::custom("the payload has too many values for its size"))?;
+        self.values_left = values_left
+            .ok_or_else(|| Error::custom("the payload has too many values for its size"))?;
 
         let branch = match schema {
             Schema::Union(union) => self.choice(union.variants(), "union")?,
             _ => schema,
         };
         let schemas = self.schemas;
-        Ok(Datum { schema: schemas.definition(branch).map_err(Error::custom)?, input: self, depth })
+        Ok(Datum {
+            schema: schemas.definition(branch).map_err(Error::custom)?,
+            input: self,
+            depth,
+        })
     }
 
     fn long(&mut self) -> Result<i64, Error> {
@@ -86,12 +101,16 @@ impl<'a> Input<'a> {
 
     fn choice<T>(&mut self, choices: &'a [T], kind: &str) -> Result<&'a T, Error> {
         let index = self.long()?;
-        let choice = usize::try_from(index).ok().and_then(|index| choices.get(index));
+        let choice = usize::try_from(index)
+            .ok()
+            .and_then(|index| choices.get(index));
         choice.ok_or_else(|| Error::custom(format!("the {kind} has no index {index}")))
     }
 
     fn fixed(&mut self, size: usize) -> Result<&'a [u8], Error> {
-        self.rest.split_off(..size).ok_or_else(|| Error::custom("the payload ends within a value"))
+        self.rest
+            .split_off(..size)
+            .ok_or_else(|| Error::custom("the payload ends within a value"))
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
@@ -102,7 +121,8 @@ impl<'a> Input<'a> {
         if self.schemas.is_raw() {
             return self.fixed(self.rest.len());
         }
-        let size = usize::try_from(self.long()?).map_err(|_| Error::custom("a length is negative"))?;
+        let size =
+            usize::try_from(self.long()?).map_err(|_| Error::custom("a length is negative"))?;
         self.fixed(size)
     }
 
@@ -122,12 +142,13 @@ impl<'a> Datum<'_, 'a> {
     /// Reads a value that has a binary form, and returns `None` for any other.
     fn binary(&mut self) -> Result<Option<&'a [u8]>, Error> {
         let bytes = match self.schema {
-            Schema::Bytes | Schema::String | Schema::BigDecimal | Schema::Uuid(UuidSchema::Bytes) => {
-                self.input.bytes()?
-            }
-            Schema::Fixed(fixed) | Schema::Duration(fixed) | Schema::Uuid(UuidSchema::Fixed(fixed)) => {
-                self.input.fixed(fixed.size)?
-            }
+            Schema::Bytes
+            | Schema::String
+            | Schema::BigDecimal
+            | Schema::Uuid(UuidSchema::Bytes) => self.input.bytes()?,
+            Schema::Fixed(fixed)
+            | Schema::Duration(fixed)
+            | Schema::Uuid(UuidSchema::Fixed(fixed)) => self.input.fixed(fixed.size)?,
             Schema::Decimal(decimal) => match &decimal.inner {
                 InnerDecimalSchema::Bytes => self.input.bytes()?,
                 InnerDecimalSchema::Fixed(fixed) => self.input.fixed(fixed.size)?,
@@ -141,7 +162,9 @@ impl<'a> Datum<'_, 'a> {
     fn decimal(&mut self, scale: usize) -> Result<String, Error> {
         let bytes = self.binary()?.unwrap_or_default();
         if bytes.len().max(scale) > MAX_DECIMAL_DIGITS {
-            return Err(Error::custom(format!("a decimal has more than {MAX_DECIMAL_DIGITS} digits")));
+            return Err(Error::custom(format!(
+                "a decimal has more than {MAX_DECIMAL_DIGITS} digits"
+            )));
         }
         Ok(BigDecimal::new(Decimal::from(bytes).into(), scale as i64).to_plain_string())
     }
@@ -171,9 +194,12 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
             | Schema::LocalTimestampNanos => visitor.visit_i64(self.input.long()?),
             Schema::Float => visitor.visit_f32(f32::from_le_bytes(self.input.array()?)),
             Schema::Double => visitor.visit_f64(f64::from_le_bytes(self.input.array()?)),
-            Schema::String | Schema::Uuid(UuidSchema::String) => visitor.visit_str(self.input.string()?),
+            Schema::String | Schema::Uuid(UuidSchema::String) => {
+                visitor.visit_str(self.input.string()?)
+            }
             Schema::Uuid(_) => {
-                let uuid = Uuid::from_slice(self.binary()?.unwrap_or_default()).map_err(Error::custom)?;
+                let uuid =
+                    Uuid::from_slice(self.binary()?.unwrap_or_default()).map_err(Error::custom)?;
                 visitor.visit_string(uuid.to_string())
             }
             Schema::Decimal(decimal) => visitor.visit_string(self.decimal(decimal.scale)?),
@@ -183,9 +209,11 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
                 SeqDeserializer::<_, Error>::new(bytes.iter().copied()).deserialize_any(visitor)
             }
             Schema::Enum(schema) => visitor.visit_str(self.input.choice(&schema.symbols, "enum")?),
-            Schema::Record(record) => {
-                visitor.visit_map(Fields { input: self.input, rest: &record.fields, depth })
-            }
+            Schema::Record(record) => visitor.visit_map(Fields {
+                input: self.input,
+                rest: &record.fields,
+                depth,
+            }),
             Schema::Map(map) => visitor.visit_map(Items::new(self.input, &map.types, depth)),
             Schema::Array(array) => {
                 let mut items = Items::new(self.input, &array.items, depth);
@@ -196,12 +224,18 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
                 }
                 Ok(value)
             }
-            Schema::Union(_) | Schema::Ref { .. } => Err(Error::custom("a union contains another union")),
+            Schema::Union(_) | Schema::Ref { .. } => {
+                Err(Error::custom("a union contains another union"))
+            }
         }
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if matches!(self.schema, Schema::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
+        if matches!(self.schema, Schema::Null) {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
     }
 
     /// Reads a record as a Rust type without data, such as a unit struct. All fields of the record are skipped, just as unknown fields are skipped for any other type.
@@ -237,16 +271,27 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         match self.schema {
-            Schema::Enum(schema) => visitor.visit_enum(name(self.input.choice(&schema.symbols, "enum")?)),
+            Schema::Enum(schema) => {
+                visitor.visit_enum(name(self.input.choice(&schema.symbols, "enum")?))
+            }
             Schema::String => visitor.visit_enum(name(self.input.string()?)),
-            Schema::Record(record) => visitor.visit_enum(Variant { name: record.name.name(), record: self }),
+            Schema::Record(record) => visitor.visit_enum(Variant {
+                name: record.name.name(),
+                record: self,
+            }),
             _ => self.deserialize_any(visitor),
         }
     }
 
     fn deserialize_f64<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
-        let Schema::Decimal(decimal) = self.schema else { return self.deserialize_any(visitor) };
-        visitor.visit_f64(self.decimal(decimal.scale)?.parse().map_err(Error::custom)?)
+        let Schema::Decimal(decimal) = self.schema else {
+            return self.deserialize_any(visitor);
+        };
+        visitor.visit_f64(
+            self.decimal(decimal.scale)?
+                .parse()
+                .map_err(Error::custom)?,
+        )
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -291,13 +336,21 @@ struct Fields<'i, 'a> {
 impl<'de> MapAccess<'de> for Fields<'_, '_> {
     type Error = Error;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
-        self.rest.first().map(|field| seed.deserialize(name(&field.name))).transpose()
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
+        self.rest
+            .first()
+            .map(|field| seed.deserialize(name(&field.name)))
+            .transpose()
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        let field =
-            self.rest.split_off_first().ok_or_else(|| Error::custom("the record has no more fields"))?;
+        let field = self
+            .rest
+            .split_off_first()
+            .ok_or_else(|| Error::custom("the record has no more fields"))?;
         seed.deserialize(self.input.datum(&field.schema, self.depth)?)
     }
 }
@@ -313,7 +366,13 @@ struct Items<'i, 'a> {
 
 impl<'i, 'a> Items<'i, 'a> {
     fn new(input: &'i mut Input<'a>, schema: &'a Schema, depth: usize) -> Self {
-        Self { input, schema, depth, left_in_block: 0, has_ended: false }
+        Self {
+            input,
+            schema,
+            depth,
+            left_in_block: 0,
+            has_ended: false,
+        }
     }
 
     /// Moves to the next item, and returns whether there is one.
@@ -334,18 +393,25 @@ impl<'i, 'a> Items<'i, 'a> {
 impl<'de> SeqAccess<'de> for Items<'_, '_> {
     type Error = Error;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, Error> {
         if !self.advance()? {
             return Ok(None);
         }
-        seed.deserialize(self.input.datum(self.schema, self.depth)?).map(Some)
+        seed.deserialize(self.input.datum(self.schema, self.depth)?)
+            .map(Some)
     }
 }
 
 impl<'de> MapAccess<'de> for Items<'_, '_> {
     type Error = Error;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, Error> {
         if !self.advance()? {
             return Ok(None);
         }

@@ -19,7 +19,10 @@ struct Mismatch {
 
 impl Mismatch {
     fn new(reason: impl Into<String>) -> Self {
-        Self { path: String::new(), reason: reason.into() }
+        Self {
+            path: String::new(),
+            reason: reason.into(),
+        }
     }
 
     fn within(mut self, parent: &str) -> Self {
@@ -31,21 +34,31 @@ impl Mismatch {
 impl AvroSchema {
     /// Appends `json` to `body`.
     pub(crate) fn write(&self, json: &Json, body: &mut Vec<u8>) -> Result<(), String> {
-        let value = self.convert(json, &self.root).map_err(|Mismatch { path, reason }| {
-            let path = path.trim_start_matches('.');
-            let subject = if path.is_empty() { "it".to_owned() } else { format!("`{path}`") };
-            format!("{subject} does not fit the Avro schema: {reason}")
-        })?;
+        let value = self
+            .convert(json, &self.root)
+            .map_err(|Mismatch { path, reason }| {
+                let path = path.trim_start_matches('.');
+                let subject = if path.is_empty() {
+                    "it".to_owned()
+                } else {
+                    format!("`{path}`")
+                };
+                format!("{subject} does not fit the Avro schema: {reason}")
+            })?;
         match value {
             Value::Bytes(bytes) if self.is_raw() => body.extend(bytes),
-            value => self.encode(&value, body).map_err(|error| error.to_string())?,
+            value => self
+                .encode(&value, body)
+                .map_err(|error| error.to_string())?,
         }
         Ok(())
     }
 
     fn encode(&self, value: &Value, body: &mut Vec<u8>) -> Result<(), apache_avro::Error> {
-        let writer =
-            GenericDatumWriter::builder(&self.root).schemata(self.parts())?.validate(false).build()?;
+        let writer = GenericDatumWriter::builder(&self.root)
+            .schemata(self.parts())?
+            .validate(false)
+            .build()?;
         writer.write_value_ref(body, value).map(drop)
     }
 
@@ -57,12 +70,15 @@ impl AvroSchema {
             (Schema::Record(record), Json::String(variant)) if variant == record.name.name() => {
                 self.convert_record(&Map::new(), record)
             }
-            (Schema::Record(record), Json::Null) if record.fields.is_empty() => Ok(Value::Record(Vec::new())),
+            (Schema::Record(record), Json::Null) if record.fields.is_empty() => {
+                Ok(Value::Record(Vec::new()))
+            }
             (Schema::Array(array), Json::Array(items)) => {
                 let mut values = Vec::with_capacity(items.len());
                 for (index, item) in items.iter().enumerate() {
                     values.push(
-                        self.convert(item, &array.items).map_err(|it| it.within(&format!("[{index}]")))?,
+                        self.convert(item, &array.items)
+                            .map_err(|it| it.within(&format!("[{index}]")))?,
                     );
                 }
                 Ok(Value::Array(values))
@@ -70,13 +86,20 @@ impl AvroSchema {
             (Schema::Map(map), Json::Object(entries)) => {
                 let mut values = HashMap::with_capacity(entries.len());
                 for (key, entry) in entries {
-                    values
-                        .insert(key.clone(), self.convert(entry, &map.types).map_err(|it| it.within(".*"))?);
+                    values.insert(
+                        key.clone(),
+                        self.convert(entry, &map.types)
+                            .map_err(|it| it.within(".*"))?,
+                    );
                 }
                 Ok(Value::Map(values))
             }
             (schema, _) => convert_scalar(json, schema).ok_or_else(|| {
-                Mismatch::new(format!("{} is not a valid `{:?}`", describe(json), SchemaKind::from(schema)))
+                Mismatch::new(format!(
+                    "{} is not a valid `{:?}`",
+                    describe(json),
+                    SchemaKind::from(schema)
+                ))
             }),
         }
     }
@@ -105,19 +128,35 @@ impl AvroSchema {
         }
         match <[Mismatch; 1]>::try_from(mismatches) {
             Ok([only]) => Err(only),
-            Err(_) => Err(Mismatch::new(format!("{} fits no branch of the union", describe(json)))),
+            Err(_) => Err(Mismatch::new(format!(
+                "{} fits no branch of the union",
+                describe(json)
+            ))),
         }
     }
 
-    fn convert_record(&self, fields: &Map<String, Json>, record: &RecordSchema) -> Result<Value, Mismatch> {
+    fn convert_record(
+        &self,
+        fields: &Map<String, Json>,
+        record: &RecordSchema,
+    ) -> Result<Value, Mismatch> {
         let name = record.name.name();
         // The variant of an enum stands for the record that has its name.
         let fields = match fields.get(name) {
-            Some(Json::Object(content)) if fields.len() == 1 && !record.lookup.contains_key(name) => content,
+            Some(Json::Object(content))
+                if fields.len() == 1 && !record.lookup.contains_key(name) =>
+            {
+                content
+            }
             _ => fields,
         };
-        if let Some(unknown) = fields.keys().find(|field| !record.lookup.contains_key(*field)) {
-            return Err(Mismatch::new(format!("the record `{name}` has no field `{unknown}`")));
+        if let Some(unknown) = fields
+            .keys()
+            .find(|field| !record.lookup.contains_key(*field))
+        {
+            return Err(Mismatch::new(format!(
+                "the record `{name}` has no field `{unknown}`"
+            )));
         }
 
         let mut values = Vec::with_capacity(record.fields.len());
@@ -126,7 +165,10 @@ impl AvroSchema {
                 Some(json) => self.convert(json, &field.schema),
                 None => self.default_of(field),
             };
-            values.push((field.name.clone(), value.map_err(|it| it.within(&format!(".{}", field.name)))?));
+            values.push((
+                field.name.clone(),
+                value.map_err(|it| it.within(&format!(".{}", field.name)))?,
+            ));
         }
 
         Ok(Value::Record(values))
@@ -146,7 +188,9 @@ fn convert_scalar(json: &Json, schema: &Schema) -> Option<Value> {
     Some(match schema {
         Schema::Null if json.is_null() => Value::Null,
         Schema::Boolean => Value::Boolean(json.as_bool()?),
-        Schema::Int | Schema::Date | Schema::TimeMillis => Value::Int(json.as_i64()?.try_into().ok()?),
+        Schema::Int | Schema::Date | Schema::TimeMillis => {
+            Value::Int(json.as_i64()?.try_into().ok()?)
+        }
         Schema::Long
         | Schema::TimeMicros
         | Schema::TimestampMillis
@@ -155,18 +199,24 @@ fn convert_scalar(json: &Json, schema: &Schema) -> Option<Value> {
         | Schema::LocalTimestampMillis
         | Schema::LocalTimestampMicros
         | Schema::LocalTimestampNanos => Value::Long(json.as_i64()?),
-        Schema::Float => Value::Float(Some(json.as_f64()? as f32).filter(|number| number.is_finite())?),
+        Schema::Float => {
+            Value::Float(Some(json.as_f64()? as f32).filter(|number| number.is_finite())?)
+        }
         Schema::Double => Value::Double(json.as_f64()?),
         Schema::String => Value::String(json.as_str()?.to_owned()),
         Schema::Uuid(_) => Value::Uuid(json.as_str()?.parse().ok()?),
         Schema::Enum(schema) => {
-            let index = schema.symbols.iter().position(|symbol| json.as_str() == Some(symbol.as_str()))?;
+            let index = schema
+                .symbols
+                .iter()
+                .position(|symbol| json.as_str() == Some(symbol.as_str()))?;
             Value::Enum(index as u32, schema.symbols[index].clone())
         }
         Schema::Bytes => Value::Bytes(bytes(json)?),
-        Schema::Fixed(fixed) | Schema::Duration(fixed) => {
-            Value::Fixed(fixed.size, bytes(json).filter(|bytes| bytes.len() == fixed.size)?)
-        }
+        Schema::Fixed(fixed) | Schema::Duration(fixed) => Value::Fixed(
+            fixed.size,
+            bytes(json).filter(|bytes| bytes.len() == fixed.size)?,
+        ),
         Schema::Decimal(schema) => Value::Decimal(decimal(json, schema)?),
         _ => return None,
     })
@@ -185,7 +235,10 @@ fn is_rounded(json: &Json, value: &Value) -> bool {
 }
 
 fn bytes(json: &Json) -> Option<Vec<u8>> {
-    json.as_array()?.iter().map(|byte| u8::try_from(byte.as_u64()?).ok()).collect()
+    json.as_array()?
+        .iter()
+        .map(|byte| u8::try_from(byte.as_u64()?).ok())
+        .collect()
 }
 
 /// Converts `json` to a decimal without rounding. Returns `None` if the number has too many digits.
@@ -196,7 +249,12 @@ fn decimal(json: &Json, schema: &DecimalSchema) -> Option<Decimal> {
         _ => return None,
     };
 
-    if number.fractional_digit_count().unsigned_abs().max(schema.scale as u64) > MAX_DECIMAL_DIGITS as u64 {
+    if number
+        .fractional_digit_count()
+        .unsigned_abs()
+        .max(schema.scale as u64)
+        > MAX_DECIMAL_DIGITS as u64
+    {
         return None;
     }
 
@@ -228,7 +286,10 @@ mod tests {
 
     fn written(schema: &Json, value: &Json) -> Vec<u8> {
         let mut body = Vec::new();
-        AvroSchema::parse(&schema.to_string(), &[]).unwrap().write(value, &mut body).unwrap();
+        AvroSchema::parse(&schema.to_string(), &[])
+            .unwrap()
+            .write(value, &mut body)
+            .unwrap();
         body
     }
 
@@ -240,10 +301,18 @@ mod tests {
             (&all, json!(0.5), 2),
             (&all, json!(1_234_567.89), 3),
             (&all, json!(u64::MAX), 3),
-            (&json!(["float", "double", "long"]), json!((1_i64 << 53) + 1), 2),
+            (
+                &json!(["float", "double", "long"]),
+                json!((1_i64 << 53) + 1),
+                2,
+            ),
             (&json!(["null", "float"]), json!(0.1), 1),
         ] {
-            assert_eq!(written(schema, &number)[0], 2 * branch, "{number} in {schema}");
+            assert_eq!(
+                written(schema, &number)[0],
+                2 * branch,
+                "{number} in {schema}"
+            );
         }
     }
 
@@ -255,6 +324,12 @@ mod tests {
             { "name": "after", "type": "shop-db.public.orders.2nd-state" },
         ]);
         let schema = json!({ "type": "record", "name": "Envelope", "namespace": "shop-db.public.orders", "fields": fields });
-        assert_eq!(written(&schema, &json!({ "before-änderung": "new", "after": "on-hold" })), [0, 2]);
+        assert_eq!(
+            written(
+                &schema,
+                &json!({ "before-änderung": "new", "after": "on-hold" })
+            ),
+            [0, 2]
+        );
     }
 }

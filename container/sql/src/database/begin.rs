@@ -42,8 +42,11 @@ pub(crate) async fn begin<DB: Driver>(
     // The transaction begins on its own task, so that the caller cannot cancel it halfway. After such a cancellation, the MySQL driver would return a connection with an open transaction to the pool.
     let begin = tokio::spawn(async move {
         let dialect = DB::dialect(&connection);
-        in_time(Transaction::begin(connection, statement(dialect).map(|statement| dialect.sql(statement))))
-            .await
+        in_time(Transaction::begin(
+            connection,
+            statement(dialect).map(|statement| dialect.sql(statement)),
+        ))
+        .await
     });
     begin.await.map_err(|_| sqlx::Error::WorkerCrashed)?
 }

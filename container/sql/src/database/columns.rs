@@ -25,7 +25,8 @@ pub(crate) fn text(row: &AnyRow, index: usize) -> sqlx::Result<String> {
 
 /// Reads a binary column. In SQLite, it holds text after someone has edited it with a string literal.
 pub(crate) fn blob(row: &AnyRow, index: usize) -> sqlx::Result<Vec<u8>> {
-    row.try_get::<Vec<u8>, _>(index).or_else(|_| row.try_get::<String, _>(index).map(String::into_bytes))
+    row.try_get::<Vec<u8>, _>(index)
+        .or_else(|_| row.try_get::<String, _>(index).map(String::into_bytes))
 }
 
 /// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.

@@ -24,7 +24,10 @@ pub trait Driver: Database {
 
     /// Runs statements in one round trip, without preparing them, and returns the sum of their affected rows.
     #[doc(hidden)]
-    fn execute_script(connection: &mut Self::Connection, script: SqlStr) -> BoxFuture<'_, sqlx::Result<u64>>;
+    fn execute_script(
+        connection: &mut Self::Connection,
+        script: SqlStr,
+    ) -> BoxFuture<'_, sqlx::Result<u64>>;
 }
 
 /// A `sqlx` transaction, connection or pooled connection that can be used to send a message.
@@ -85,14 +88,18 @@ macro_rules! driver {
                     query = query.bind(blob);
                 }
 
-                Box::pin(async move { Ok(in_time(query.execute(connection)).await?.rows_affected()) })
+                Box::pin(
+                    async move { Ok(in_time(query.execute(connection)).await?.rows_affected()) },
+                )
             }
 
             fn execute_script(
                 connection: &mut Self::Connection,
                 script: SqlStr,
             ) -> BoxFuture<'_, sqlx::Result<u64>> {
-                Box::pin(async move { Ok(in_time(connection.execute(script)).await?.rows_affected()) })
+                Box::pin(
+                    async move { Ok(in_time(connection.execute(script)).await?.rows_affected()) },
+                )
             }
         }
     };
@@ -104,8 +111,12 @@ driver!(sqlx::Postgres, sqlx::PgConnection, |_| Dialect::Postgres);
 driver!(sqlx::MySql, sqlx::MySqlConnection, |_| Dialect::MySql);
 #[cfg(feature = "sqlite")]
 driver!(sqlx::Sqlite, sqlx::SqliteConnection, |_| Dialect::Sqlite);
-driver!(sqlx::Any, sqlx::AnyConnection, |connection| match connection.backend_name() {
-    "PostgreSQL" => Dialect::Postgres,
-    "MySQL" => Dialect::MySql,
-    _ => Dialect::Sqlite,
-});
+driver!(
+    sqlx::Any,
+    sqlx::AnyConnection,
+    |connection| match connection.backend_name() {
+        "PostgreSQL" => Dialect::Postgres,
+        "MySQL" => Dialect::MySql,
+        _ => Dialect::Sqlite,
+    }
+);

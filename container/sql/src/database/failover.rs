@@ -100,7 +100,9 @@ impl Failover {
                 // A pool cannot choose the runtime on which it connects, so a connection that was opened on the caller's
                 // runtime is replaced.
                 if runtime.id() != Handle::current().id()
-                    && let Ok(own) = runtime.spawn(async move { source.connect_with::<DB>().await }).await
+                    && let Ok(own) = runtime
+                        .spawn(async move { source.connect_with::<DB>().await })
+                        .await
                 {
                     _ = std::mem::replace(connection, own?).close().await;
                 }
@@ -113,18 +115,28 @@ impl Failover {
 
         // The pool's own pings have no time limit. A connection whose ping hangs at its release would keep its place in the
         // pool forever.
-        let options = options.test_before_acquire(false).before_acquire(move |connection, metadata| {
-            let is_trusted = on_acquire.trusts(metadata.age);
-            let validity = if is_for_handler() { HANDLER_PING_VALIDITY } else { PING_VALIDITY };
-            Box::pin(
-                async move { Ok(is_trusted && (metadata.idle_for < validity || answers(connection).await)) },
-            )
-        });
+        let options =
+            options
+                .test_before_acquire(false)
+                .before_acquire(move |connection, metadata| {
+                    let is_trusted = on_acquire.trusts(metadata.age);
+                    let validity = if is_for_handler() {
+                        HANDLER_PING_VALIDITY
+                    } else {
+                        PING_VALIDITY
+                    };
+                    Box::pin(async move {
+                        Ok(is_trusted
+                            && (metadata.idle_for < validity || answers(connection).await))
+                    })
+                });
 
         options.after_release(move |connection, metadata| {
             let is_watched = is_for_handler();
             let failover = Arc::clone(&on_release);
-            let opened_at = Instant::now().checked_sub(metadata.age).unwrap_or_else(Instant::now);
+            let opened_at = Instant::now()
+                .checked_sub(metadata.age)
+                .unwrap_or_else(Instant::now);
             Box::pin(async move { Ok(is_watched || failover.drain(connection, opened_at).await) })
         })
     }
@@ -140,8 +152,14 @@ impl Failover {
     /// Runs `release`, which returns a handler's connection to its pool, and gives up if the connection is dead.
     ///
     /// This replaces the extra ping that [`Self::guard`] otherwise sends before the pool's own ping.
-    pub(super) async fn release_for_handler(&self, open_at: Instant, release: impl Future<Output = ()>) {
-        self.activity.wait_for(open_at, FOR_HANDLER.scope((), release)).await;
+    pub(super) async fn release_for_handler(
+        &self,
+        open_at: Instant,
+        release: impl Future<Output = ()>,
+    ) {
+        self.activity
+            .wait_for(open_at, FOR_HANDLER.scope((), release))
+            .await;
     }
 
     /// Checks whether a new connection leads to a read-only server, and if so, records that a failover is suspected.
@@ -260,7 +278,9 @@ fn is_for_handler() -> bool {
 }
 
 /// Acquires a connection for a handler. The connection is not pinged if it was used a moment ago.
-pub(super) async fn acquire_for_handler<DB: Database>(pool: &Pool<DB>) -> sqlx::Result<PoolConnection<DB>> {
+pub(super) async fn acquire_for_handler<DB: Database>(
+    pool: &Pool<DB>,
+) -> sqlx::Result<PoolConnection<DB>> {
     FOR_HANDLER.scope((), pool.acquire()).await
 }
 
@@ -271,8 +291,11 @@ async fn answers(connection: &mut impl Connection) -> bool {
 /// Fails `request` after [`RESPONSE_TIMEOUT`].
 pub(crate) async fn in_time<T>(request: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
     let response = timeout(RESPONSE_TIMEOUT, request).await;
-    response
-        .map_err(|_| timeout_error(format!("the database did not respond within {RESPONSE_TIMEOUT:?}")))?
+    response.map_err(|_| {
+        timeout_error(format!(
+            "the database did not respond within {RESPONSE_TIMEOUT:?}"
+        ))
+    })?
 }
 
 fn timeout_error(reason: String) -> sqlx::Error {

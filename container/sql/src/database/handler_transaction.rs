@@ -30,11 +30,22 @@ pub(crate) struct HandlerShares(Mutex<HashMap<TypeId, Arc<Semaphore>>>);
 
 impl HandlerShares {
     /// Waits until handlers may hold another connection of `pool`. Fails after the pool's acquire timeout.
-    pub(crate) async fn acquire<DB: Driver>(&self, pool: &Pool<DB>) -> sqlx::Result<OwnedSemaphorePermit> {
+    pub(crate) async fn acquire<DB: Driver>(
+        &self,
+        pool: &Pool<DB>,
+    ) -> sqlx::Result<OwnedSemaphorePermit> {
         let size = pool.options().get_max_connections();
-        let new = || Arc::new(Semaphore::new((size - size.div_ceil(RESERVE_DIVISOR)).max(1) as usize));
+        let new = || {
+            Arc::new(Semaphore::new(
+                (size - size.div_ceil(RESERVE_DIVISOR)).max(1) as usize,
+            ))
+        };
         let share = Arc::clone(self.0.lock().entry(TypeId::of::<DB>()).or_insert_with(new));
-        match BlockedTime::exclude(timeout(pool.options().get_acquire_timeout(), share.acquire_owned())).await
+        match BlockedTime::exclude(timeout(
+            pool.options().get_acquire_timeout(),
+            share.acquire_owned(),
+        ))
+        .await
         {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(sqlx::Error::PoolTimedOut),
@@ -116,7 +127,9 @@ impl<DB: Driver> HandlerTransaction<DB> {
 impl<DB: Driver> Drop for HandlerTransaction<DB> {
     fn drop(&mut self) {
         let mut connection = self.connection.take().expect(IN_USE);
-        let Self { stage, acquired_at, .. } = *self;
+        let Self {
+            stage, acquired_at, ..
+        } = *self;
         if matches!(stage, Stage::Open) {
             DB::TransactionManager::start_rollback(&mut *connection);
         }
@@ -167,6 +180,8 @@ impl<DB: Driver> DerefMut for HandlerTransaction<DB> {
 
 impl<DB: Driver> fmt::Debug for HandlerTransaction<DB> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HandlerTransaction").field("stage", &self.stage).finish_non_exhaustive()
+        f.debug_struct("HandlerTransaction")
+            .field("stage", &self.stage)
+            .finish_non_exhaustive()
     }
 }

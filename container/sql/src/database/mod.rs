@@ -21,7 +21,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_database::{ConnectionPool, DataSource, Dialect, Namespace, PooledConnection, Schema, SqlError};
+use corriere_database::{
+    ConnectionPool, DataSource, Dialect, Namespace, PooledConnection, Schema, SqlError,
+};
 use futures_util::TryStreamExt;
 use sqlx::any::{AnyArguments, AnyRow};
 use sqlx::query::Query;
@@ -148,12 +150,17 @@ impl Database {
         .await
     }
 
-    pub(crate) async fn fetch_optional(&self, statement: Statement<'_>) -> sqlx::Result<Option<AnyRow>> {
+    pub(crate) async fn fetch_optional(
+        &self,
+        statement: Statement<'_>,
+    ) -> sqlx::Result<Option<AnyRow>> {
         Ok(self.fetch_all(statement).await?.pop())
     }
 
     pub(crate) async fn fetch_one(&self, statement: Statement<'_>) -> sqlx::Result<AnyRow> {
-        self.fetch_optional(statement).await?.ok_or(sqlx::Error::RowNotFound)
+        self.fetch_optional(statement)
+            .await?
+            .ok_or(sqlx::Error::RowNotFound)
     }
 
     /// Decodes the rows of a statement until they add up to `max_bytes`. `decode` returns a value with its size.
@@ -188,10 +195,15 @@ impl Database {
     }
 
     /// Begins a transaction. The caller limits the time of its statements.
-    pub(crate) async fn begin(&self, statement: BeginStatement) -> sqlx::Result<OwnTransaction<'_>> {
+    pub(crate) async fn begin(
+        &self,
+        statement: BeginStatement,
+    ) -> sqlx::Result<OwnTransaction<'_>> {
         in_time(async {
             let mut connection = self.connection().await?;
-            connection.execute(statement(self.dialect()).unwrap_or("BEGIN")).await?;
+            connection
+                .execute(statement(self.dialect()).unwrap_or("BEGIN"))
+                .await?;
             Ok(OwnTransaction(connection))
         })
         .await
@@ -199,7 +211,10 @@ impl Database {
 
     /// Creates or upgrades the tables of a component. It may wait for the migration of another process.
     pub(crate) async fn migrate(&self, schema: &Schema<'_>) -> Result<(), SqlError> {
-        let mut connection = self.connection().await.map_err(self.source().error("connect to"))?;
+        let mut connection = self
+            .connection()
+            .await
+            .map_err(self.source().error("connect to"))?;
         schema.migrate_on(&mut connection, self.source()).await?;
         connection.release();
         Ok(())
@@ -213,8 +228,9 @@ impl Database {
 
             let this = self.clone();
             let reservation = self.0.pool.reserve().await;
-            let connection =
-                reservation.connection(WAIT_BEFORE_CONNECTING, async move { this.connect().await }).await?;
+            let connection = reservation
+                .connection(WAIT_BEFORE_CONNECTING, async move { this.connect().await })
+                .await?;
 
             // The pool has replaced a connection that did not answer. If no renewer is running, no handler has a transaction that could be ended by mistake. It is then safe to declare the other connections dead too.
             if let Some(asked_at) = connection.replaces_silent()
@@ -231,7 +247,9 @@ impl Database {
 
     async fn connect(&self) -> sqlx::Result<AnyConnection> {
         let mut connection = self.source().connect_read_committed().await?;
-        self.failover().examine(self.dialect(), &mut connection).await?;
+        self.failover()
+            .examine(self.dialect(), &mut connection)
+            .await?;
         Ok(connection)
     }
 
@@ -249,7 +267,10 @@ impl Database {
 
     /// Runs `task` until the database is closed.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.0.pool.runtime().spawn(self.0.closed.clone().run_until_cancelled_owned(task));
+        self.0
+            .pool
+            .runtime()
+            .spawn(self.0.closed.clone().run_until_cancelled_owned(task));
     }
 
     /// Makes the recovery from a failover include `pool`, which the application uses.
@@ -265,7 +286,9 @@ impl Database {
     pub(crate) async fn close(&self) {
         _ = timeout(PING_TIMEOUT, self.delete_released_leases()).await;
         self.0.closed.cancel();
-        self.failover().activity().give_up_connections(Instant::now());
+        self.failover()
+            .activity()
+            .give_up_connections(Instant::now());
         self.0.pool.close_idle().await;
     }
 
@@ -278,7 +301,9 @@ impl Database {
             }
         };
         _ = timeout(PING_TIMEOUT, is_quiet).await;
-        self.execute(self.statement(&format!("DELETE {LEASE_ROWS}"))).await.map(drop)
+        self.execute(self.statement(&format!("DELETE {LEASE_ROWS}")))
+            .await
+            .map(drop)
     }
 }
 

@@ -15,13 +15,16 @@ use crate::database::columns::{bounded, duration, millis, text};
 
 /// The lifetime of an entry that does not expire.
 pub(super) const FOREVER_MILLIS: i64 = i64::MAX / 2;
-const NEW_ROW: &str =
-    "INTO corriere_service (version, content, expires_at, kind, name) VALUES (1, ?, {now} + ?, ?, ?)";
+const NEW_ROW: &str = "INTO corriere_service (version, content, expires_at, kind, name) VALUES (1, ?, {now} + ?, ?, ?)";
 
 #[async_trait]
 impl ServiceStore for Database {
     async fn list(&self, kinds: &[EntryKind]) -> Result<Vec<(EntryKind, String)>> {
-        let names = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join("', '");
+        let names = kinds
+            .iter()
+            .map(|kind| kind.name())
+            .collect::<Vec<_>>()
+            .join("', '");
         let select = format!(
             "SELECT kind, content FROM corriere_service WHERE kind IN ('{names}') AND expires_at > {{now}}"
         );
@@ -42,14 +45,27 @@ impl ServiceStore for Database {
     async fn read(&self, kind: EntryKind, name: &str) -> Result<Reading> {
         let select = "SELECT {now}, COALESCE(s.version, 0), COALESCE(s.expires_at, 0), s.content \
                       FROM (SELECT 1 AS one) always_a_row LEFT JOIN corriere_service s ON s.kind = ? AND s.name = ?";
-        let fetch =
-            || self.fetch_one(self.statement(select).bind(kind.name()).bind(bounded(name.to_owned())));
+        let fetch = || {
+            self.fetch_one(
+                self.statement(select)
+                    .bind(kind.name())
+                    .bind(bounded(name.to_owned())),
+            )
+        };
         let row: AnyRow = self.failover().repeating(fetch).await?;
 
         let now: i64 = row.try_get(0)?;
         let expires_at: i64 = row.try_get(2)?;
-        let content = if expires_at > now { Some(text(&row, 3)?) } else { None };
-        Ok(Reading { content, version: row.try_get(1)?, now: duration(now) })
+        let content = if expires_at > now {
+            Some(text(&row, 3)?)
+        } else {
+            None
+        };
+        Ok(Reading {
+            content,
+            version: row.try_get(1)?,
+            now: duration(now),
+        })
     }
 
     async fn put(
@@ -63,9 +79,19 @@ impl ServiceStore for Database {
                       WHERE kind = ? AND name = ?";
         let lifetime = lifetime.map_or(FOREVER_MILLIS, millis);
 
-        if !self.write_entry(update, content, lifetime, kind, name).await? {
+        if !self
+            .write_entry(update, content, lifetime, kind, name)
+            .await?
+        {
             // If another instance inserts the entry first, this insert does nothing. The result is the same as if that instance had overwritten this write.
-            self.write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, lifetime, kind, name).await?;
+            self.write_entry(
+                &insert_if_new(self.dialect(), NEW_ROW),
+                content,
+                lifetime,
+                kind,
+                name,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -73,7 +99,13 @@ impl ServiceStore for Database {
     async fn swap(&self, kind: EntryKind, name: &str, version: i64, content: &str) -> Result<bool> {
         if version == 0 {
             return self
-                .write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, FOREVER_MILLIS, kind, name)
+                .write_entry(
+                    &insert_if_new(self.dialect(), NEW_ROW),
+                    content,
+                    FOREVER_MILLIS,
+                    kind,
+                    name,
+                )
                 .await;
         }
 
@@ -83,15 +115,22 @@ impl ServiceStore for Database {
 
     async fn remove(&self, kind: EntryKind, name: &str) -> Result<()> {
         let delete = "DELETE FROM corriere_service WHERE kind = ? AND name = ?";
-        let execute =
-            || self.execute(self.statement(delete).bind(kind.name()).bind(bounded(name.to_owned())));
+        let execute = || {
+            self.execute(
+                self.statement(delete)
+                    .bind(kind.name())
+                    .bind(bounded(name.to_owned())),
+            )
+        };
         self.failover().repeating(execute).await?;
         Ok(())
     }
 
     async fn remove_expired(&self) -> Result<()> {
         let delete = "DELETE FROM corriere_service WHERE expires_at < {now}";
-        self.failover().repeating(|| self.execute(self.statement(delete))).await?;
+        self.failover()
+            .repeating(|| self.execute(self.statement(delete)))
+            .await?;
         Ok(())
     }
 }
@@ -107,7 +146,10 @@ impl Database {
         name: &str,
     ) -> Result<bool> {
         let execute = || {
-            let statement = self.statement(statement).bind(content.as_bytes()).bind(number);
+            let statement = self
+                .statement(statement)
+                .bind(content.as_bytes())
+                .bind(number);
             self.execute(statement.bind(kind.name()).bind(bounded(name.to_owned())))
         };
         Ok(self.failover().repeating(execute).await? > 0)

@@ -16,7 +16,9 @@ impl Database {
     /// real use of the database reports the refusal.
     pub(crate) async fn wait_until_available(&self) {
         for attempt in 0_u64.. {
-            let Some(obstacle) = self.reason_to_wait().await else { return };
+            let Some(obstacle) = self.reason_to_wait().await else {
+                return;
+            };
             if attempt.is_multiple_of(ATTEMPTS_PER_WARNING) {
                 tracing::warn!(
                     database = %self.source(),

@@ -39,7 +39,11 @@ pub(super) async fn follow(
     let queues = Queues::of(factory).filter(|queues| queues.is_in(&database));
 
     let task = if let Some(own) = own_pool {
-        tokio::spawn(follow_pool(own.pool.clone(), source.begin_rotation(), queues))
+        tokio::spawn(follow_pool(
+            own.pool.clone(),
+            source.begin_rotation(),
+            queues,
+        ))
     } else if queues.is_some() && login.password_source.is_some() {
         let rotation = source.begin_rotation();
         copy_password(&login, &rotation).await?;

@@ -46,7 +46,8 @@ struct PoolType {
     add_to: AddPool,
 }
 
-type AddPool = fn(BeanInstance, &DataSource, &DataSourceConfig, &Database) -> Result<BeanInstance, SqlError>;
+type AddPool =
+    fn(BeanInstance, &DataSource, &DataSourceConfig, &Database) -> Result<BeanInstance, SqlError>;
 
 impl PoolType {
     fn of<DB: sqlx::Database>() -> Self
@@ -79,14 +80,20 @@ impl PoolType {
             #[cfg(feature = "sqlite")]
             (Dialect::Sqlite, Self::of::<sqlx::Sqlite>()),
         ];
-        types.into_iter().filter(|(of, _)| *of == dialect).map(|(_, pool)| pool).collect()
+        types
+            .into_iter()
+            .filter(|(of, _)| *of == dialect)
+            .map(|(_, pool)| pool)
+            .collect()
     }
 }
 
 /// Returns every type that a data source can be injected as. A misconfigured data source is assumed to
 /// provide all of these types, so that the beans that depend on it do not cause further errors.
 fn possible_types() -> Vec<BeanRequest> {
-    let pools = [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite].into_iter().flat_map(PoolType::all);
+    let pools = [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite]
+        .into_iter()
+        .flat_map(PoolType::all);
     pools
         .map(|pool| pool.request)
         .chain([BeanRequest::of::<Outbox>(), BeanRequest::of::<SagaStore>()])
@@ -108,14 +115,29 @@ fn sagas_in(name: &str, listeners: &[ListenerDef]) -> Vec<&'static str> {
 }
 
 pub(super) fn define(plan: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> DataSourceBean {
-    match plan.factory.clone().map(|factory| define_valid(plan, factory)) {
-        Some(Ok((types, constructor))) => return DataSourceBean { types, constructor: Some(constructor) },
+    match plan
+        .factory
+        .clone()
+        .map(|factory| define_valid(plan, factory))
+    {
+        Some(Ok((types, constructor))) => {
+            return DataSourceBean {
+                types,
+                constructor: Some(constructor),
+            };
+        }
         Some(Err(source)) => {
-            problems.push(ConfigError::bean(plan.table.location.clone(), source.into()));
+            problems.push(ConfigError::bean(
+                plan.table.location.clone(),
+                source.into(),
+            ));
         }
         None => {}
     }
-    DataSourceBean { types: possible_types(), constructor: None }
+    DataSourceBean {
+        types: possible_types(),
+        constructor: None,
+    }
 }
 
 /// Validates the database URL. Returns the types that the bean can be injected as, and the bean's
@@ -127,11 +149,15 @@ fn define_valid(
     let table = plan.table;
     let build_error = |error: SqlError| BeanBuildError::Constructor(error.into());
     let source = DataSource::of_application(&schema::url_of(table)).map_err(build_error)?;
-    schema::check(plan, &source, &factory).map_err(|reason| BeanBuildError::Constructor(reason.into()))?;
+    schema::check(plan, &source, &factory)
+        .map_err(|reason| BeanBuildError::Constructor(reason.into()))?;
 
     let pools = PoolType::all(source.dialect());
-    let mut types: Vec<_> =
-        pools.iter().map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect();
+    let mut types: Vec<_> = pools
+        .iter()
+        .map(|pool| pool.request)
+        .chain([BeanRequest::of::<Outbox>()])
+        .collect();
     let sagas = sagas_in(plan.name, plan.listeners);
     let clock = plan.clock.clone();
     if !sagas.is_empty() {
@@ -183,15 +209,23 @@ fn define_valid(
             database.pin_renewer();
         }
 
-        let jobs = Bean::new(Jobs { database: database.clone(), route: Arc::clone(outbox.route()) });
-        let mut bean =
-            BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
+        let jobs = Bean::new(Jobs {
+            database: database.clone(),
+            route: Arc::clone(outbox.route()),
+        });
+        let mut bean = BeanInstance::new(outbox.clone())
+            .and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
         // A test gets no shared store. It runs only one instance, and its listeners' limits must follow the test's manual clock.
         if !is_test {
-            bean = bean.and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
+            bean = bean
+                .and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
         }
 
-        let pool_source = if is_test { source.suspending() } else { source.clone() };
+        let pool_source = if is_test {
+            source.suspending()
+        } else {
+            source.clone()
+        };
         for pool in &pools {
             bean = (pool.add_to)(bean, &pool_source, &table, &database).map_err(build_error)?;
         }
@@ -201,7 +235,9 @@ fn define_valid(
         }
 
         if table.collect_dead_letters {
-            let letters = DeadLetterTable::open(database.clone()).await.map_err(build_error)?;
+            let letters = DeadLetterTable::open(database.clone())
+                .await
+                .map_err(build_error)?;
             bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
         }
         if has_retries && (stores_retries(&table) || Retries::may_exist(&database).await) {
@@ -213,17 +249,29 @@ fn define_valid(
         if !sagas.is_empty()
             && let Some(pool) = bean.cloned::<sqlx::AnyPool>()
         {
-            let started = SagaStore::start(pool, outbox.clone().into_arc(), options, clock, &sagas).await;
-            bean = bean.and(store.insert(Bean::new(started.map_err(build_error)?)).clone());
+            let started =
+                SagaStore::start(pool, outbox.clone().into_arc(), options, clock, &sagas).await;
+            bean = bean.and(
+                store
+                    .insert(Bean::new(started.map_err(build_error)?))
+                    .clone(),
+            );
         }
 
-        let running = Running { outbox, store, is_send_only, _tasks: tasks };
-        Ok(bean.closed_by(Bean::new(running), CloseKind::Async, |running| {
-            Box::pin(async move {
-                running.stop().await;
-                Ok(())
-            })
-        }))
+        let running = Running {
+            outbox,
+            store,
+            is_send_only,
+            _tasks: tasks,
+        };
+        Ok(
+            bean.closed_by(Bean::new(running), CloseKind::Async, |running| {
+                Box::pin(async move {
+                    running.stop().await;
+                    Ok(())
+                })
+            }),
+        )
     };
 
     Ok((types, Box::new(|_| Box::pin(build))))
@@ -252,8 +300,11 @@ impl Running {
 
 fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> OutboxOptions {
     let is_default = table.explicit.get("outbox_poll_interval").is_none();
-    let poll_interval =
-        if is_direct && is_default { DIRECT_POLL_INTERVAL } else { table.outbox_poll_interval };
+    let poll_interval = if is_direct && is_default {
+        DIRECT_POLL_INTERVAL
+    } else {
+        table.outbox_poll_interval
+    };
     // In a test, the relay never slows its polling, because advancing the test's clock can make a row due at any moment.
     let may_rest = is_default && !is_test;
 

@@ -15,7 +15,9 @@ use corriere_database::{DEFAULT_SCHEMA, DataSource, Dialect, SqlError};
 use sha2::{Digest, Sha256};
 use sqlx::{Connection, Executor};
 
-use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, only_postgres_source, saga_database_url};
+use super::defaults::{
+    SAGA_DATABASE_KEY, needs_saga_database, only_postgres_source, saga_database_url,
+};
 use super::schema::{is_in_url, with_options};
 use crate::inbox::{UnitOfWork, transaction_arguments};
 use crate::outbox::Outbox;
@@ -38,32 +40,52 @@ impl TestSchema {
     pub async fn create_for(document: &mut Document) -> Result<Vec<Self>, SqlError> {
         let mut schemas = Vec::new();
         for (key, url) in document.text_in_each("data_sources", "url") {
-            let Ok(source) = DataSource::of_application(&url) else { continue };
+            let Ok(source) = DataSource::of_application(&url) else {
+                continue;
+            };
             if source.dialect() != Dialect::Postgres {
                 continue;
             }
             if is_in_url(&url) {
                 let own = source.namespace().schema().unwrap_or(DEFAULT_SCHEMA);
-                document.set(key, with_options(&url, &format!("options[corriere_test.schema]={own}")));
+                document.set(
+                    key,
+                    with_options(&url, &format!("options[corriere_test.schema]={own}")),
+                );
                 continue;
             }
 
             let digest = Sha256::digest(ConnectionId::unique().as_str());
-            let name = format!("corriere_test_{:02x?}", &digest[..8]).replace([',', ' ', '[', ']'], "");
-            run(&source, &format!("CREATE SCHEMA {name}; CREATE SCHEMA {name}_queues")).await?;
-            schemas.push(Self { source: source.clone(), name: name.clone() });
+            let name =
+                format!("corriere_test_{:02x?}", &digest[..8]).replace([',', ' ', '[', ']'], "");
+            run(
+                &source,
+                &format!("CREATE SCHEMA {name}; CREATE SCHEMA {name}_queues"),
+            )
+            .await?;
+            schemas.push(Self {
+                source: source.clone(),
+                name: name.clone(),
+            });
 
             let configured = document.text_in_each("data_sources", "schema");
-            let configured =
-                configured.iter().find(|(path, _)| path.strip_suffix("schema") == key.strip_suffix("url"));
-            install_send(&url, configured.map_or(DEFAULT_SCHEMA, |(_, schema)| schema)).await?;
+            let configured = configured
+                .iter()
+                .find(|(path, _)| path.strip_suffix("schema") == key.strip_suffix("url"));
+            install_send(
+                &url,
+                configured.map_or(DEFAULT_SCHEMA, |(_, schema)| schema),
+            )
+            .await?;
 
             let mut options = format!(
                 "postgres.schema={name}_queues&application_name={name}&options[corriere_test.schema]={name}_queues"
             );
             if !url.contains("search_path") {
                 // Extensions are usually installed in `public`.
-                options.push_str(&format!("&options[search_path]={name},{name}_queues,public"));
+                options.push_str(&format!(
+                    "&options[search_path]={name},{name}_queues,public"
+                ));
             }
             document.set(key, with_options(&url, &options));
         }
@@ -80,7 +102,9 @@ impl TestSchema {
              DROP SCHEMA {name}, {name}_queues CASCADE"
         );
 
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         // Try twice, because the first attempt can deadlock with a task of the test that has reconnected.
         if runtime.block_on(run(&self.source, &drop)).is_err() {
             runtime.block_on(run(&self.source, &drop))?;
@@ -101,15 +125,23 @@ impl Drop for TestSchema {
 /// Makes sure that the application's triggers find the function `send` in `schema`. That function passes a test's messages
 /// on to the test's own schema. Queues that exist are left alone, because a running service may use them.
 async fn install_send(url: &str, schema: &str) -> Result<(), SqlError> {
-    let source = DataSource::of_application(&with_options(url, &format!("postgres.schema={schema}")))?;
+    let source =
+        DataSource::of_application(&with_options(url, &format!("postgres.schema={schema}")))?;
     let mut connection = source.connect().await?;
     let select =
-        sqlx::query("SELECT 1 FROM pg_views WHERE schemaname = $1 AND viewname = 'messages'").bind(schema);
-    let is_installed = select.fetch_optional(&mut connection).await.map_err(source.error("query"))?.is_some();
+        sqlx::query("SELECT 1 FROM pg_views WHERE schemaname = $1 AND viewname = 'messages'")
+            .bind(schema);
+    let is_installed = select
+        .fetch_optional(&mut connection)
+        .await
+        .map_err(source.error("query"))?
+        .is_some();
 
     if !is_installed {
         #[cfg(feature = "postgres")]
-        corriere_postgres::SCHEMA.migrate_on(&mut connection, &source).await?;
+        corriere_postgres::SCHEMA
+            .migrate_on(&mut connection, &source)
+            .await?;
     }
 
     _ = connection.close().await;
@@ -120,7 +152,9 @@ async fn run(source: &DataSource, statements: &str) -> Result<(), SqlError> {
     let mut connection = source.connect().await?;
     let result = connection.execute(Dialect::Postgres.sql(statements)).await;
     _ = connection.close().await;
-    result.map(drop).map_err(source.error("manage the test's schema in"))
+    result
+        .map(drop)
+        .map_err(source.error("manage the test's schema in"))
 }
 
 /// If the application has sagas but no data source, puts their database into the directory that `directory` returns.
@@ -175,7 +209,10 @@ pub async fn release_leases(outbox: &Outbox) -> sqlx::Result<()> {
 /// Makes the pools of a crashed application connect again, because the test may still use them. The pools' sockets were
 /// closed together with the application's runtime.
 pub fn replace_connections(outbox: &Outbox) {
-    outbox.database().failover().replace_connections(std::time::Instant::now());
+    outbox
+        .database()
+        .failover()
+        .replace_connections(std::time::Instant::now());
 }
 
 /// Returns whether the listener has an `Inbox` argument or belongs to a saga.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use corriere_container::beans::Beans;
 use corriere_container::internal::{BeanInternals, BeansInternals, ComponentHealthInternals};
-use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthProbe, HealthStatus};
+use corriere_container::observability::{
+    ComponentHealth, HealthIndicator, HealthProbe, HealthStatus,
+};
 use futures_util::future::{BoxFuture, join_all};
 
 use crate::internal::OutboxInternals;
@@ -18,7 +20,10 @@ use crate::saga::SagaStore;
 #[derive(Debug)]
 pub(super) struct DataSources {
     outboxes: Vec<(String, Weak<Outbox>)>,
-    #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only the metrics show sagas"))]
+    #[cfg_attr(
+        not(feature = "metrics"),
+        expect(dead_code, reason = "only the metrics show sagas")
+    )]
     saga_stores: Vec<Weak<SagaStore>>,
 }
 
@@ -29,12 +34,17 @@ impl DataSources {
             outboxes: outboxes
                 .map(|(name, outbox)| (name.to_owned(), Arc::downgrade(&outbox.into_arc())))
                 .collect(),
-            saga_stores: beans.all::<SagaStore>().map(|store| Arc::downgrade(&store.into_arc())).collect(),
+            saga_stores: beans
+                .all::<SagaStore>()
+                .map(|store| Arc::downgrade(&store.into_arc()))
+                .collect(),
         }
     }
 
     fn outboxes(&self) -> impl Iterator<Item = (&str, Arc<Outbox>)> {
-        self.outboxes.iter().filter_map(|(name, outbox)| Some((name.as_str(), outbox.upgrade()?)))
+        self.outboxes
+            .iter()
+            .filter_map(|(name, outbox)| Some((name.as_str(), outbox.upgrade()?)))
     }
 }
 
@@ -44,7 +54,10 @@ impl HealthIndicator for DataSources {
         Vec::new()
     }
 
-    fn check_connections(&self, timeout: Duration) -> BoxFuture<'_, Vec<(String, ComponentHealth)>> {
+    fn check_connections(
+        &self,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Vec<(String, ComponentHealth)>> {
         let mut checks = Vec::new();
         for (name, outbox) in self.outboxes() {
             let component = format!("data_sources.{name}");
@@ -63,11 +76,17 @@ impl HealthIndicator for DataSources {
             sample_outbox(data_source, outbox.last_status());
         }
 
-        for (saga, failing) in
-            self.saga_stores.iter().filter_map(Weak::upgrade).flat_map(|store| store.sagas())
+        for (saga, failing) in self
+            .saga_stores
+            .iter()
+            .filter_map(Weak::upgrade)
+            .flat_map(|store| store.sagas())
         {
             const NAME: &str = "corriere_saga_failing_instances";
-            metrics::describe_gauge!(NAME, "Instances with a message that they failed to process.");
+            metrics::describe_gauge!(
+                NAME,
+                "Instances with a message that they failed to process."
+            );
             metrics::gauge!(NAME, "saga" => saga).set(failing as f64);
         }
     }
@@ -76,9 +95,9 @@ impl HealthIndicator for DataSources {
 async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
     let failure = match tokio::time::timeout(timeout, outbox.probe()).await {
         Ok(result) => result.err().map(|error| error.to_string()),
-        Err(_) => {
-            Some(format!("the database did not respond within {timeout:?} (`management.health_timeout`)"))
-        }
+        Err(_) => Some(format!(
+            "the database did not respond within {timeout:?} (`management.health_timeout`)"
+        )),
     };
     if let Some(detail) = failure {
         return ComponentHealth::new(HealthStatus::Down, detail);
@@ -96,7 +115,9 @@ async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
         (None, failing) => {
             format!("{failing} outbox rows cannot be published; see `corriere_outbox.last_error`")
         }
-        (Some(broker), _) => format!("another application has moved the database to the broker `{broker}`"),
+        (Some(broker), _) => {
+            format!("another application has moved the database to the broker `{broker}`")
+        }
     };
     ComponentHealth::new(HealthStatus::Degraded, detail)
 }
@@ -109,8 +130,16 @@ fn sample_outbox(data_source: &str, status: crate::outbox::OutboxStatus) {
             "Age of the oldest unpublished outbox row.",
             status.lag.as_secs_f64(),
         ),
-        ("corriere_outbox_pending_messages", "Unpublished outbox rows.", status.pending as f64),
-        ("corriere_outbox_failing_messages", "Outbox rows whose last send failed.", status.failing as f64),
+        (
+            "corriere_outbox_pending_messages",
+            "Unpublished outbox rows.",
+            status.pending as f64,
+        ),
+        (
+            "corriere_outbox_failing_messages",
+            "Outbox rows whose last send failed.",
+            status.failing as f64,
+        ),
     ] {
         metrics::describe_gauge!(name, description);
         metrics::gauge!(name, "data_source" => data_source.to_owned()).set(value);

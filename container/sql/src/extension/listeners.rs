@@ -35,7 +35,10 @@ pub(super) fn plan(plan: &mut ListenerPlans<'_>) {
 }
 
 fn add_layers(plan: &mut ListenerPlans<'_>) {
-    for PlannedListener { listener, settings, .. } in &mut *plan.listeners {
+    for PlannedListener {
+        listener, settings, ..
+    } in &mut *plan.listeners
+    {
         if listener.saga.is_some() {
             settings.options.redelivery = saga_redelivery(settings, plan.configuration);
             // The outbox keeps the sends of each saga instance in order. A reply that inherited a message group would be ordered with that group instead.
@@ -54,7 +57,10 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
 /// Returns the redelivery policy of a saga's listener.
 ///
 /// A saga performs its own retries, so it needs the complete policy, including the settings from the URL and the broker.
-fn saga_redelivery(settings: &ContainerSettings, configuration: &Configuration) -> RedeliveryOverrides {
+fn saga_redelivery(
+    settings: &ContainerSettings,
+    configuration: &Configuration,
+) -> RedeliveryOverrides {
     let mut policy = settings.options.redelivery.clone();
     if let Some(from_url) = settings.factory.redelivery() {
         policy = policy.or(from_url);
@@ -62,8 +68,11 @@ fn saga_redelivery(settings: &ContainerSettings, configuration: &Configuration) 
     if let Some(provider) = &configuration.local_provider {
         let mut from_broker = RedeliveryOverrides::from(provider.redelivery.clone());
         // The broker's default must not be mistaken for a value that the listener has chosen.
-        from_broker.non_blocking.take_if(|non_blocking| !*non_blocking);
-        let has_default_growth = matches!(provider.redelivery.with_default_backoff(), Cow::Owned(_));
+        from_broker
+            .non_blocking
+            .take_if(|non_blocking| !*non_blocking);
+        let has_default_growth =
+            matches!(provider.redelivery.with_default_backoff(), Cow::Owned(_));
         if has_default_growth {
             from_broker.delay = None;
             from_broker.backoff_multiplier = None;
@@ -78,20 +87,29 @@ fn saga_redelivery(settings: &ContainerSettings, configuration: &Configuration) 
 }
 
 /// Detects arguments and settings that are incompatible with a database transaction.
-fn argument_conflict(PlannedListener { listener, settings, .. }: &PlannedListener) -> Option<Conflict> {
+fn argument_conflict(
+    PlannedListener {
+        listener, settings, ..
+    }: &PlannedListener,
+) -> Option<Conflict> {
     Some(match transaction_arguments(listener).count() {
-        1 if settings.acknowledge == AckMode::Manual => {
-            ("an `Inbox` listener with `ack = \"manual\"`", "another `ack` mode")
-        }
+        1 if settings.acknowledge == AckMode::Manual => (
+            "an `Inbox` listener with `ack = \"manual\"`",
+            "another `ack` mode",
+        ),
         // A saga stores a message that arrives early, and later delivers a copy. `idempotent` would record the key when the message is stored, and would then skip the copy.
         1 if listener.saga.is_some() && settings.options.idempotent.is_some() => (
             "a saga's method with `idempotent`",
             "no `idempotent`, because a saga already skips messages with the same `corriereMessageKey`",
         ),
-        2.. if listener.saga.is_some() => {
-            ("a saga's method with an `Inbox` for one kind of database", "a plain `Inbox`")
-        }
-        2.. => ("a listener with several `Inbox` arguments", "only one `Inbox` argument"),
+        2.. if listener.saga.is_some() => (
+            "a saga's method with an `Inbox` for one kind of database",
+            "a plain `Inbox`",
+        ),
+        2.. => (
+            "a listener with several `Inbox` arguments",
+            "only one `Inbox` argument",
+        ),
         _ => return None,
     })
 }
@@ -101,10 +119,20 @@ fn argument_conflict(PlannedListener { listener, settings, .. }: &PlannedListene
 fn factory_conflict(planned: &PlannedListener, plan: &ListenerPlans<'_>) -> Option<Conflict> {
     let argument = transaction_arguments(&planned.listener).next()?;
     let sources = &plan.configuration.data_sources;
-    let named = argument.bean.or(argument.name).and_then(|name| sources.get(name));
-    let only = if sources.names().count() == 1 { sources.values().next() } else { None };
+    let named = argument
+        .bean
+        .or(argument.name)
+        .and_then(|name| sources.get(name));
+    let only = if sources.names().count() == 1 {
+        sources.values().next()
+    } else {
+        None
+    };
     let name = &named.or(only)?.connection_factory.as_ref()?.value;
-    let relay = plan.factories.iter().find(|factory| factory.name == *name)?;
+    let relay = plan
+        .factories
+        .iter()
+        .find(|factory| factory.name == *name)?;
     (!relay.factory.is_same(&planned.settings.factory)).then_some((
         "an `Inbox` listener whose data source has a different `connection_factory`",
         "the same connection factory for both",
@@ -129,7 +157,10 @@ fn saga_conflict(
     // All listeners of one saga have the source location of its `#[corriere::saga]` attribute, so a different location means a different saga.
     let mut others = plan.listeners.iter().map(|other| &other.listener);
     if others.any(|other| other.saga == Some(saga) && other.location != listener.location) {
-        return Some(("one of two sagas with the same name", "a unique `name` in `#[corriere::saga]`"));
+        return Some((
+            "one of two sagas with the same name",
+            "a unique `name` in `#[corriere::saga]`",
+        ));
     }
     None
 }
@@ -137,49 +168,75 @@ fn saga_conflict(
 fn check_saga_inputs(plan: &mut ListenerPlans<'_>) {
     let listeners = &*plan.listeners;
     for planned in listeners {
-        let Some(input) = SagaInput::of(&planned.listener) else { continue };
+        let Some(input) = SagaInput::of(&planned.listener) else {
+            continue;
+        };
         let destination = &planned.settings.destination;
         let (found, expected) = if let Some(expected) = required_source(input, planned) {
             (format!("`{destination}`"), expected)
         } else if let Some(rival) = listeners.iter().find(|other| compete(planned, other)) {
             (
-                format!("`{destination}`, whose messages listener `{}` would also take", rival.listener.id),
+                format!(
+                    "`{destination}`, whose messages listener `{}` would also take",
+                    rival.listener.id
+                ),
                 "a queue, `selector` or `subscription` of its own; to share a queue, give the saga an enum payload",
             )
         } else {
             continue;
         };
 
-        let location =
-            in_definition(&planned.listener, if destination.is_topic() { "topic" } else { "queue" });
-        plan.problems.push(ConfigError::value(location, found, expected.to_owned()));
+        let location = in_definition(
+            &planned.listener,
+            if destination.is_topic() {
+                "topic"
+            } else {
+                "queue"
+            },
+        );
+        plan.problems
+            .push(ConfigError::value(location, found, expected.to_owned()));
     }
 }
 
 /// Warns about each listener that keeps durable state, but misses what is published while it is down.
 fn check_inbox_subscriptions(plan: &mut ListenerPlans<'_>) {
-    let has_store = plan.configuration.local_provider.as_ref().is_some_and(|it| it.is_persistent);
-    for PlannedListener { listener, settings, .. } in &*plan.listeners {
+    let has_store = plan
+        .configuration
+        .local_provider
+        .as_ref()
+        .is_some_and(|it| it.is_persistent);
+    for PlannedListener {
+        listener, settings, ..
+    } in &*plan.listeners
+    {
         let is_persistent = has_store || vm_name(settings.factory.url()).is_none();
         let is_volatile = settings.destination.is_topic() && !settings.subscription.is_durable();
         if is_persistent && is_volatile && transaction_arguments(listener).next().is_some() {
-            plan.notices.push(ConfigNotice::inbox_without_durable_subscription(listener.id));
+            plan.notices
+                .push(ConfigNotice::inbox_without_durable_subscription(
+                    listener.id,
+                ));
         }
     }
 }
 
 /// Checks that the messages that a saga sends to itself can reach the listener. If they cannot, returns a description of what the listener must consume instead.
 fn required_source(input: SagaInput, planned: &PlannedListener) -> Option<&'static str> {
-    let ContainerSettings { destination, selector, .. } = &planned.settings;
+    let ContainerSettings {
+        destination,
+        selector,
+        ..
+    } = &planned.settings;
     let is_plain_queue = !destination.is_topic() && destination.is_physical() && selector.is_none();
     match input {
         SagaInput::Only if !is_plain_queue => Some(
             "one queue without a selector, because the saga's timeouts travel through it; or set the destination \
              on each method",
         ),
-        SagaInput::Internal { queue } if !is_plain_queue || destination.name() != queue => {
-            Some("no other destination and no selector, because the saga sends to this listener's queue")
-        }
+        SagaInput::Internal { queue } if !is_plain_queue || destination.name() != queue => Some(
+            "no other destination and no selector, because the saga sends to this listener's queue",
+        ),
         SagaInput::Queue if destination.is_topic() => {
             Some("a queue, or `topic = …` in the method's attribute")
         }

@@ -19,8 +19,8 @@ use async_trait::async_trait;
 use corriere_config::ConfigErrors;
 use corriere_container::application::Error;
 use corriere_container::extension::{
-    DataSourceBean, DataSourcePlan, Draft, Extension, ListenerPlans, Planning, RunningExtension, Startup,
-    StartupPhase,
+    DataSourceBean, DataSourcePlan, Draft, Extension, ListenerPlans, Planning, RunningExtension,
+    Startup, StartupPhase,
 };
 
 #[cfg(feature = "postgres")]
@@ -41,7 +41,10 @@ impl Extension for Sql {
         Some(self)
     }
 
-    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
+    async fn start(
+        &self,
+        startup: &Startup<'_>,
+    ) -> Result<Option<Box<dyn RunningExtension>>, Error> {
         if startup.configuration.data_sources.is_empty() {
             return Ok(None);
         }
@@ -54,7 +57,11 @@ impl Planning for Sql {
         defaults::add(draft);
     }
 
-    fn define_data_source(&self, source: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> DataSourceBean {
+    fn define_data_source(
+        &self,
+        source: &DataSourcePlan<'_>,
+        problems: &mut ConfigErrors,
+    ) -> DataSourceBean {
         data_source::define(source, problems)
     }
 

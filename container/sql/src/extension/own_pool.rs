@@ -34,8 +34,14 @@ pub trait UsePgPool {
 
 impl UsePgPool for ApplicationBuilder {
     fn data_source(self, name: &str, pool: PgPool) -> Self {
-        self.set(format!("data_sources.'{name}'.url"), url(&pool.connect_options()))
-            .extension_argument(OwnPool { name: name.to_owned(), pool })
+        self.set(
+            format!("data_sources.'{name}'.url"),
+            url(&pool.connect_options()),
+        )
+        .extension_argument(OwnPool {
+            name: name.to_owned(),
+            pool,
+        })
     }
 }
 
@@ -47,7 +53,10 @@ pub(super) struct OwnPool {
 
 impl OwnPool {
     pub(super) fn of(plan: &DataSourcePlan<'_>) -> Option<Self> {
-        plan.arguments.all::<Self>().find(|own| own.name == plan.name).cloned()
+        plan.arguments
+            .all::<Self>()
+            .find(|own| own.name == plan.name)
+            .cloned()
     }
 
     /// Adds the pool to the data source's bean. Fails if a callback has given the pool a role that cannot use Corriere's tables.
@@ -57,10 +66,18 @@ impl OwnPool {
         database: &Database,
     ) -> Result<BeanInstance, SqlError> {
         let source = database.source();
-        let select = source.namespace().sql("SELECT 1 FROM corriere_inbox WHERE false");
-        self.pool.execute(select).await.map_err(source.error("use the given pool for the inbox in"))?;
+        let select = source
+            .namespace()
+            .sql("SELECT 1 FROM corriere_inbox WHERE false");
+        self.pool
+            .execute(select)
+            .await
+            .map_err(source.error("use the given pool for the inbox in"))?;
 
-        tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(database.failover())));
+        tokio::spawn(sweep(
+            self.pool.clone(),
+            Arc::downgrade(database.failover()),
+        ));
         database.watch_pool(&self.pool);
         Ok(bean.and(Bean::new(self.pool)))
     }
@@ -68,11 +85,19 @@ impl OwnPool {
 
 /// Closes the pool's connections to a former primary. [`Failover::guard`] normally does this, but it cannot add its hooks to a pool that the application has already built.
 async fn sweep(pool: PgPool, failover: Weak<Failover>) {
-    let Some(query) = read_only_query(Dialect::Postgres) else { return };
-    while let Some(is_calm) = failover.upgrade().map(|failover| failover.trusts(SWEEP_DURATION)) {
+    let Some(query) = read_only_query(Dialect::Postgres) else {
+        return;
+    };
+    while let Some(is_calm) = failover
+        .upgrade()
+        .map(|failover| failover.trusts(SWEEP_DURATION))
+    {
         for _ in 0..if is_calm { 0 } else { pool.num_idle() } {
-            let Some(mut connection) = pool.try_acquire() else { break };
-            let answer = tokio::time::timeout(SWEEP_INTERVAL, connection.fetch_optional(query)).await;
+            let Some(mut connection) = pool.try_acquire() else {
+                break;
+            };
+            let answer =
+                tokio::time::timeout(SWEEP_INTERVAL, connection.fetch_optional(query)).await;
             if !matches!(answer, Ok(Ok(None))) {
                 drop(connection.detach());
             }
@@ -101,9 +126,10 @@ pub(super) fn url(options: &PgConnectOptions) -> String {
     for (name, value) in &pairs {
         query.append_pair(name, value.trim_start_matches("file: "));
     }
-    for (name, value) in
-        [("options", options.get_options()), ("application_name", options.get_application_name())]
-    {
+    for (name, value) in [
+        ("options", options.get_options()),
+        ("application_name", options.get_application_name()),
+    ] {
         if let Some(value) = value {
             query.append_pair(name, value);
         }
@@ -119,16 +145,28 @@ mod tests {
 
     #[test]
     fn url_keeps_the_session_options_and_the_certificate() {
-        let options = PgConnectOptions::new().host("db").options([("search_path", "shop")]);
+        let options = PgConnectOptions::new()
+            .host("db")
+            .options([("search_path", "shop")]);
         let url = url(&options.ssl_root_cert("/etc/ca.pem"));
         assert!(url.contains("sslrootcert=%2Fetc%2Fca.pem"), "{url}");
-        assert_eq!(url.parse::<PgConnectOptions>().unwrap().get_options(), Some("-c search_path=shop"));
+        assert_eq!(
+            url.parse::<PgConnectOptions>().unwrap().get_options(),
+            Some("-c search_path=shop")
+        );
     }
 
     #[test]
     fn host_can_be_a_directory_of_sockets_or_an_ipv6_address() {
-        let reparsed = |host| url(&PgConnectOptions::new().host(host)).parse::<PgConnectOptions>().unwrap();
-        assert_eq!(reparsed("/run/postgresql").get_socket(), Some(&"/run/postgresql".into()));
+        let reparsed = |host| {
+            url(&PgConnectOptions::new().host(host))
+                .parse::<PgConnectOptions>()
+                .unwrap()
+        };
+        assert_eq!(
+            reparsed("/run/postgresql").get_socket(),
+            Some(&"/run/postgresql".into())
+        );
         assert!(reparsed("::1").get_host().contains("::1"));
     }
 
@@ -136,7 +174,12 @@ mod tests {
     fn certificate_that_is_not_in_a_file_is_refused_by_name() {
         let options = PgConnectOptions::new().host("db");
         let url = url(&options.ssl_root_cert_from_pem("-----BEGIN CERTIFICATE-----".into()));
-        let error = corriere_database::DataSource::from_url(&url).unwrap_err().to_string();
-        assert!(error.contains("`sslrootcert` must be the path of a file"), "{error}");
+        let error = corriere_database::DataSource::from_url(&url)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("`sslrootcert` must be the path of a file"),
+            "{error}"
+        );
     }
 }

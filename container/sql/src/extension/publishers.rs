@@ -30,7 +30,9 @@ pub(super) struct Publishers {
 
 impl Publishers {
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.lock().push(AbortOnDropHandle::new(tokio::spawn(task)));
+        self.tasks
+            .lock()
+            .push(AbortOnDropHandle::new(tokio::spawn(task)));
     }
 }
 
@@ -48,7 +50,9 @@ impl RunningExtension for Publishers {
             self.spawn(watch_inputs(store, registry.clone()));
         }
 
-        application.health().add_indicator(Arc::new(DataSources::of(beans)));
+        application
+            .health()
+            .add_indicator(Arc::new(DataSources::of(beans)));
     }
 
     /// Stops firing saga timeouts. An outbox that is still waiting for subscriptions does not start to publish.
@@ -77,7 +81,10 @@ async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) 
             continue;
         }
 
-        if tokio::time::timeout(WARNING_DELAY, is_refused(&container)).await.is_err() {
+        if tokio::time::timeout(WARNING_DELAY, is_refused(&container))
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 listener,
                 "the outbox publishes nothing until the broker has answered this listener"
@@ -96,7 +103,12 @@ async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) 
     }
 
     outbox.open();
-    join_all(refused.iter().map(|container| release_when_subscribed(&outbox, container))).await;
+    join_all(
+        refused
+            .iter()
+            .map(|container| release_when_subscribed(&outbox, container)),
+    )
+    .await;
 }
 
 /// Waits for the broker's answer to the subscription of `container`, and returns whether it is a refusal. Returns `false` if the container is paused or stopped first.

@@ -11,7 +11,8 @@ use crate::outbox::DatabaseQueues;
 
 /// Returns whether `url` chooses a schema.
 pub(super) fn is_in_url(url: &str) -> bool {
-    url.split(['?', '&']).any(|option| option.starts_with("postgres.schema="))
+    url.split(['?', '&'])
+        .any(|option| option.starts_with("postgres.schema="))
 }
 
 /// Returns the URL of `table`. If the table has a valid `schema` and its PostgreSQL URL names none, the schema is added as
@@ -20,7 +21,9 @@ pub(super) fn url_of(table: &DataSourceConfig) -> String {
     let url = &table.url.value.0;
     match &table.schema {
         Some(schema)
-            if is_postgres(table) && !is_in_url(url) && Namespace::postgres(&schema.value).is_ok() =>
+            if is_postgres(table)
+                && !is_in_url(url)
+                && Namespace::postgres(&schema.value).is_ok() =>
         {
             with_options(url, &format!("postgres.schema={}", schema.value))
         }
@@ -30,11 +33,19 @@ pub(super) fn url_of(table: &DataSourceConfig) -> String {
 
 /// Appends `options` to the query of `url`.
 pub(super) fn with_options(url: &str, options: &str) -> String {
-    format!("{url}{}{options}", if url.contains('?') { '&' } else { '?' })
+    format!(
+        "{url}{}{options}",
+        if url.contains('?') { '&' } else { '?' }
+    )
 }
 
-pub(super) fn postgres_sources(configuration: &Configuration) -> impl Iterator<Item = &DataSourceConfig> {
-    configuration.data_sources.values().filter(|table| is_postgres(table))
+pub(super) fn postgres_sources(
+    configuration: &Configuration,
+) -> impl Iterator<Item = &DataSourceConfig> {
+    configuration
+        .data_sources
+        .values()
+        .filter(|table| is_postgres(table))
 }
 
 fn is_postgres(table: &DataSourceConfig) -> bool {
@@ -50,10 +61,13 @@ pub(super) fn check(
     let key = format!("data_sources.{}.schema", plan.name);
     let url = url_of(plan.table);
     if let Some(schema) = &plan.table.schema {
-        let chosen = Namespace::postgres(&schema.value).map_err(|error| format!("`{key}`: {error}"))?;
+        let chosen =
+            Namespace::postgres(&schema.value).map_err(|error| format!("`{key}`: {error}"))?;
         // A mismatch is expected in a test, because the test kit replaces the database or the schema.
         if chosen != *source.namespace() && !plan.is_test {
-            return Err(format!("`{key}` needs a PostgreSQL URL that has no other `postgres.schema`"));
+            return Err(format!(
+                "`{key}` needs a PostgreSQL URL that has no other `postgres.schema`"
+            ));
         }
     }
 
@@ -65,8 +79,8 @@ pub(super) fn check(
     let own = ConnectionFactory::from_url(&url).map_err(|error| error.to_string())?;
     own.provider().map_err(|error| error.to_string())?;
 
-    let mut all =
-        postgres_sources(plan.configuration).flat_map(|table| DataSource::of_application(&url_of(table)));
+    let mut all = postgres_sources(plan.configuration)
+        .flat_map(|table| DataSource::of_application(&url_of(table)));
     if all.any(|other| other.namespace() != source.namespace()) {
         return Err(format!(
             "`{key}` must be the same for all PostgreSQL data sources, because a transaction does not say which one it \

@@ -11,7 +11,8 @@ use crate::database::Driver;
 use crate::outbox::Outbox;
 
 impl<DB: Driver> FromDelivery for Inbox<DB> {
-    const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
+    const BEANS: &'static [BeanRequest] =
+        &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let pool = invocation.bean::<Pool<DB>>()?;
@@ -20,12 +21,18 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
         if let Some(work) = UnitOfWork::of(invocation) {
             // A transaction is already open. In a saga's method, the `Inbox` argument shares the transaction that the saga has begun.
             let reason = "a handler can have only one `Inbox` argument, and in a saga it must use the saga's data source";
-            return work.take_inbox(&outbox).ok_or_else(|| ListenerError::new(WAIT_FOR_DATABASE, reason));
+            return work
+                .take_inbox(&outbox)
+                .ok_or_else(|| ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
 
         UnitOfWork::check(invocation, &outbox)?;
-        let (inbox, transaction) = Self::begin(&pool, &outbox, invocation).await.map_err(begin_error)?;
-        UnitOfWork::new(invocation, outbox).with_transaction(transaction).join(invocation);
+        let (inbox, transaction) = Self::begin(&pool, &outbox, invocation)
+            .await
+            .map_err(begin_error)?;
+        UnitOfWork::new(invocation, outbox)
+            .with_transaction(transaction)
+            .join(invocation);
         Ok(inbox)
     }
 }
@@ -41,9 +48,12 @@ pub(crate) fn begin_error(error: InboxError) -> ListenerError {
 
 /// Returns the arguments that each need a database transaction, which are identified by their dependency on an
 /// `Outbox` bean. A saga's step is such an argument, and a plain `Inbox` shares its transaction.
-pub(crate) fn transaction_arguments(listener: &ListenerDef) -> impl Iterator<Item = &'static BeanArgument> {
+pub(crate) fn transaction_arguments(
+    listener: &ListenerDef,
+) -> impl Iterator<Item = &'static BeanArgument> {
     listener.beans.iter().filter(|argument| {
-        let is_shared = listener.saga.is_some() && argument.requests == <Inbox as FromDelivery>::BEANS;
+        let is_shared =
+            listener.saga.is_some() && argument.requests == <Inbox as FromDelivery>::BEANS;
         argument.requests.get(1) == Some(&BeanRequest::of::<Outbox>()) && !is_shared
     })
 }

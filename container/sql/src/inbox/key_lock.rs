@@ -92,14 +92,23 @@ impl KeyLock {
         };
 
         let namespace = route.namespace.clone();
-        Ok(Self { namespace, listener, keys, token: ConnectionId::unique(), claimed, is_keyless: false })
+        Ok(Self {
+            namespace,
+            listener,
+            keys,
+            token: ConnectionId::unique(),
+            claimed,
+            is_keyless: false,
+        })
     }
 
     /// Skips storing the keys if deleting the rows of `deliveries` already prevents every duplicate that the keys would prevent.
     pub(crate) fn omit_needless_keys(&mut self, outbox: &Outbox, deliveries: &[Delivery]) {
         self.is_keyless = self.claimed.as_ref().is_some_and(Claimed::is_complete)
             && !outbox.route().has_strict_isolation.load(Ordering::Relaxed)
-            && deliveries.iter().all(|delivery| keys::has_only_one_row(delivery));
+            && deliveries
+                .iter()
+                .all(|delivery| keys::has_only_one_row(delivery));
     }
 
     /// Makes the commit leave the messages in their queues.
@@ -119,7 +128,10 @@ impl KeyLock {
             return Err(InboxError::Duplicate);
         }
 
-        let is_redelivered = invocation.deliveries().iter().any(|delivery| delivery.headers().redelivered());
+        let is_redelivered = invocation
+            .deliveries()
+            .iter()
+            .any(|delivery| delivery.headers().redelivered());
         let mut busy_since = None;
         loop {
             let attempt = || self.try_begin(outbox, pool, statement, invocation);
@@ -129,7 +141,10 @@ impl KeyLock {
                 Attempt::Busy(transaction) => transaction,
                 Attempt::Refused(error) => return Err(error),
                 Attempt::NeedsKeys => {
-                    outbox.route().has_strict_isolation.store(true, Ordering::Relaxed);
+                    outbox
+                        .route()
+                        .has_strict_isolation
+                        .store(true, Ordering::Relaxed);
                     self.is_keyless = false;
                     continue;
                 }
@@ -155,16 +170,24 @@ impl KeyLock {
         invocation: &Invocation,
     ) -> sqlx::Result<Attempt<DB>> {
         // In request/reply, all connections for handlers may be held by the handlers that are waiting for this reply. To avoid a deadlock, the handler of a request may use the pool's reserve.
-        let is_request =
-            invocation.deliveries().iter().any(|delivery| requests::is_request(delivery.message()));
-        let permit =
-            if is_request { None } else { Some(outbox.database().handler_shares().acquire(pool).await?) };
+        let is_request = invocation
+            .deliveries()
+            .iter()
+            .any(|delivery| requests::is_request(delivery.message()));
+        let permit = if is_request {
+            None
+        } else {
+            Some(outbox.database().handler_shares().acquire(pool).await?)
+        };
 
         let failover = outbox.database().failover();
         let statement = statement(outbox.dialect());
         if outbox.dialect() == Dialect::Postgres {
             let begin = statement.unwrap_or("BEGIN");
-            return match self.begin_on_postgres(pool, failover, begin, permit, invocation.timeout()).await {
+            return match self
+                .begin_on_postgres(pool, failover, begin, permit, invocation.timeout())
+                .await
+            {
                 Ok(attempt) => Ok(attempt),
                 Err(error) => match self.refusal(&error) {
                     Some(Refusal::LeaseLost) => Ok(Attempt::Refused(InboxError::LeaseLost)),
@@ -176,11 +199,17 @@ impl KeyLock {
         }
 
         let mut transaction = HandlerTransaction::begin(pool, failover, statement, permit).await?;
-        let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
+        let insert =
+            "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
             // The insert may have to wait. An earlier attempt that has timed out keeps its lock on the key until its running statement ends.
             let arguments = [self.listener.as_str(), key];
-            let inserted = DB::execute(&mut transaction, self.namespace.sql(insert), &arguments, None);
+            let inserted = DB::execute(
+                &mut transaction,
+                self.namespace.sql(insert),
+                &arguments,
+                None,
+            );
             if let Err(error) = BlockedTime::exclude(inserted).await {
                 return Ok(Attempt::Refused(insert_error(error)));
             }
@@ -205,7 +234,8 @@ impl KeyLock {
         };
         let token = literal(self.token.as_str());
         let timeouts = timeout.map(adapt_server_timeouts).unwrap_or_default();
-        let begin = format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){timeouts}");
+        let begin =
+            format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){timeouts}");
 
         if self.is_keyless {
             return HandlerTransaction::begin(
@@ -218,8 +248,11 @@ impl KeyLock {
             .map(Attempt::Locked);
         }
 
-        let locks = Vec::from_iter(self.locks().map(|lock| format!("pg_try_advisory_xact_lock({lock})")))
-            .join(" AND ");
+        let locks = Vec::from_iter(
+            self.locks()
+                .map(|lock| format!("pg_try_advisory_xact_lock({lock})")),
+        )
+        .join(" AND ");
         let keys = Vec::from_iter(self.keys.iter().map(|key| literal(key))).join(", ");
         let listener = literal(&self.listener);
         // The `DELETE` fails on a standby, so that the handler does not run in vain. The lookup is a separate statement, because it needs a snapshot that is taken after the lock. If the lookup were a prepared statement, it could keep using a sequential scan that was planned for an empty table.
@@ -228,21 +261,30 @@ impl KeyLock {
              SELECT 1 WHERE {locks}; \
              SELECT generate_series(1, {DUPLICATE_ROWS}) FROM corriere_inbox WHERE listener = {listener} AND message_key IN ({keys})"
         ));
-        let script =
-            format!("{}; COMMIT; {begin} WHERE CASE WHEN {enlist} THEN {locks} END", lookup.as_str());
+        let script = format!(
+            "{}; COMMIT; {begin} WHERE CASE WHEN {enlist} THEN {locks} END",
+            lookup.as_str()
+        );
 
-        let mut transaction = HandlerTransaction::begin(pool, failover, Some(BEGIN_LOOKUP), permit).await?;
-        Ok(match DB::execute_script(&mut transaction, AssertSqlSafe(script).into_sql_str()).await? {
-            DUPLICATE_ROWS.. => Attempt::Refused(InboxError::Duplicate),
-            LOCKED_ROWS => Attempt::Locked(transaction),
-            _ => Attempt::Busy(transaction),
-        })
+        let mut transaction =
+            HandlerTransaction::begin(pool, failover, Some(BEGIN_LOOKUP), permit).await?;
+        Ok(
+            match DB::execute_script(&mut transaction, AssertSqlSafe(script).into_sql_str()).await?
+            {
+                DUPLICATE_ROWS.. => Attempt::Refused(InboxError::Duplicate),
+                LOCKED_ROWS => Attempt::Locked(transaction),
+                _ => Attempt::Busy(transaction),
+            },
+        )
     }
 
     /// Makes sure that the keys are stored when the transaction commits.
     ///
     /// Fails if the transaction has been rolled back. This check is needed because `COMMIT` would still report success. The method succeeds if the handler has committed the transaction itself.
-    pub(crate) async fn record<DB: Driver>(&self, connection: &mut DB::Connection) -> Result<(), InboxError> {
+    pub(crate) async fn record<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+    ) -> Result<(), InboxError> {
         if self.namespace.dialect() == Dialect::Postgres {
             let script = AssertSqlSafe(self.record_script()).into_sql_str();
             return DB::execute_script(connection, script)
@@ -251,12 +293,19 @@ impl KeyLock {
                 .map_err(|error| self.explain(error));
         }
 
-        let verify =
-            "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
-        let rows =
-            DB::execute(connection, self.namespace.sql(verify), &[&self.listener, &self.keys[0]], None)
-                .await?;
-        if rows == 0 { Err(InboxError::RolledBack) } else { Ok(()) }
+        let verify = "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
+        let rows = DB::execute(
+            connection,
+            self.namespace.sql(verify),
+            &[&self.listener, &self.keys[0]],
+            None,
+        )
+        .await?;
+        if rows == 0 {
+            Err(InboxError::RolledBack)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the statements of [`Self::record`] on PostgreSQL. They affect one row for each recorded key.
@@ -270,8 +319,11 @@ impl KeyLock {
         }
 
         let listener = literal(&self.listener);
-        let rows =
-            Vec::from_iter(self.keys.iter().map(|key| format!("({{now}}, {listener}, {})", literal(key))));
+        let rows = Vec::from_iter(
+            self.keys
+                .iter()
+                .map(|key| format!("({{now}}, {listener}, {})", literal(key))),
+        );
         let insert = format!(
             "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES {}; ",
             rows.join(", ")
@@ -301,8 +353,13 @@ impl KeyLock {
             return self.commit(transaction).await;
         }
 
-        let recorded_keys = if self.is_keyless { 0 } else { self.keys.len() as u64 };
-        self.commit_after(transaction, self.record_script(), recorded_keys).await
+        let recorded_keys = if self.is_keyless {
+            0
+        } else {
+            self.keys.len() as u64
+        };
+        self.commit_after(transaction, self.record_script(), recorded_keys)
+            .await
     }
 
     /// Runs `script`, deletes the messages' rows and commits. `script_rows` is the number of rows that `script` affects.
@@ -319,7 +376,10 @@ impl KeyLock {
             script.extend([&claimed.delete_sql(self.is_keyless), "; "]);
         }
 
-        let rows = transaction.commit_after(&script).await.map_err(|error| self.explain(error))?;
+        let rows = transaction
+            .commit_after(&script)
+            .await
+            .map_err(|error| self.explain(error))?;
         if let Some(claimed) = &self.claimed
             && rows > script_rows
         {
@@ -348,10 +408,19 @@ impl KeyLock {
     }
 
     /// Deletes the recorded keys before the commit, so that their messages are not skipped as duplicates when they are delivered again.
-    pub(crate) async fn forget<DB: Driver>(&self, connection: &mut DB::Connection) -> sqlx::Result<()> {
+    pub(crate) async fn forget<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+    ) -> sqlx::Result<()> {
         let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
         for key in &self.keys {
-            DB::execute(connection, self.namespace.sql(delete), &[&self.listener, key], None).await?;
+            DB::execute(
+                connection,
+                self.namespace.sql(delete),
+                &[&self.listener, key],
+                None,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -405,7 +474,10 @@ impl KeyLock {
 fn adapt_server_timeouts(timeout: Duration) -> String {
     const IDLE: &str = "'idle_in_transaction_session_timeout'";
     const STATEMENT: &str = "'statement_timeout'";
-    let millis = timeout.saturating_add(TIMEOUT_MARGIN).as_millis().min(i32::MAX as u128);
+    let millis = timeout
+        .saturating_add(TIMEOUT_MARGIN)
+        .as_millis()
+        .min(i32::MAX as u128);
     format!(
         ", CASE WHEN current_setting({IDLE})::interval BETWEEN '1 ms' AND '{millis} ms' \
          THEN set_config({IDLE}, '{millis}', true) ELSE '' END, \

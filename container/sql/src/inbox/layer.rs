@@ -25,15 +25,22 @@ impl Middleware for WatchTransaction {
             None => beans.for_argument::<Outbox>(self.0.name),
         };
         // If the bean is missing, resolving the handler's argument reports the error.
-        let Ok(outbox) = outbox else { return next.run(invocation).await };
+        let Ok(outbox) = outbox else {
+            return next.run(invocation).await;
+        };
 
         // The renewer detects dead connections. It is pinned here, because a listener can be registered at any time.
         outbox.database().pin_renewer();
 
-        match outbox.database().failover().unless_lost(Instant::now(), next.run(invocation)).await {
-            Ok(Outcome::Failed(error)) if has_idled_too_long(&error) => {
-                Outcome::Failed(ListenerError::new(error.disposition(), InboxError::IdleTimeout))
-            }
+        match outbox
+            .database()
+            .failover()
+            .unless_lost(Instant::now(), next.run(invocation))
+            .await
+        {
+            Ok(Outcome::Failed(error)) if has_idled_too_long(&error) => Outcome::Failed(
+                ListenerError::new(error.disposition(), InboxError::IdleTimeout),
+            ),
             Ok(outcome) => outcome,
             Err(error) => Outcome::Failed(ListenerError::redeliver(error).into_interruption()),
         }
@@ -45,6 +52,10 @@ impl Middleware for WatchTransaction {
 }
 
 fn has_idled_too_long(error: &ListenerError) -> bool {
-    let causes = std::iter::successors(Some(error.source() as &dyn StdError), |error| (*error).source());
-    causes.filter_map(|cause| cause.downcast_ref()).any(is_idle_timeout)
+    let causes = std::iter::successors(Some(error.source() as &dyn StdError), |error| {
+        (*error).source()
+    });
+    causes
+        .filter_map(|cause| cause.downcast_ref())
+        .any(is_idle_timeout)
 }

@@ -107,7 +107,10 @@ pub enum InboxError {
 /// The transaction of an [`Inbox`], as its [`UnitOfWork`] holds it. Dropping the handle rolls the transaction back.
 pub(crate) trait InboxTransaction: Debug + Send + Sync {
     /// Writes the handler's `sends` and commits.
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>>;
+    fn commit(
+        self: Box<Self>,
+        sends: Vec<Arc<Message>>,
+    ) -> BoxFuture<'static, Result<(), InboxError>>;
 }
 
 impl<DB: Driver> Inbox<DB> {
@@ -118,8 +121,12 @@ impl<DB: Driver> Inbox<DB> {
         outbox: &Outbox,
         invocation: &Invocation,
     ) -> Result<(Self, Box<dyn InboxTransaction>), InboxError> {
-        let keys: Option<Vec<_>> =
-            invocation.deliveries().iter().map(Delivery::message).map(keys::inbox_key).collect();
+        let keys: Option<Vec<_>> = invocation
+            .deliveries()
+            .iter()
+            .map(Delivery::message)
+            .map(keys::inbox_key)
+            .collect();
         let mut lock = KeyLock::new(
             outbox,
             columns::bounded(invocation.listener().to_owned()),
@@ -128,9 +135,18 @@ impl<DB: Driver> Inbox<DB> {
         )?;
         lock.omit_needless_keys(outbox, invocation.deliveries());
 
-        let transaction = Arc::new(Mutex::new(lock.begin(outbox, pool, BEGIN_WRITE, invocation).await?));
+        let transaction = Arc::new(Mutex::new(
+            lock.begin(outbox, pool, BEGIN_WRITE, invocation).await?,
+        ));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
-        Ok((inbox, Box::new(OpenTransaction { transaction, route: Arc::clone(outbox.route()), lock })))
+        Ok((
+            inbox,
+            Box::new(OpenTransaction {
+                transaction,
+                route: Arc::clone(outbox.route()),
+                lock,
+            }),
+        ))
     }
 }
 
@@ -142,10 +158,19 @@ struct OpenTransaction<DB: Driver> {
 }
 
 impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
-        let Self { transaction, route, lock } = *self;
+    fn commit(
+        self: Box<Self>,
+        sends: Vec<Arc<Message>>,
+    ) -> BoxFuture<'static, Result<(), InboxError>> {
+        let Self {
+            transaction,
+            route,
+            lock,
+        } = *self;
         Box::pin(async move {
-            let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
+            let mut transaction = Arc::into_inner(transaction)
+                .ok_or(InboxError::StillInUse)?
+                .into_inner();
             if sends.is_empty() {
                 return lock.record_and_commit(transaction).await;
             }
@@ -153,7 +178,9 @@ impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
             // Check for a rollback before sending. If the handler has run `ROLLBACK` itself, each send would commit immediately.
             lock.record::<DB>(&mut transaction).await?;
             for message in sends {
-                route.send::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
+                route
+                    .send::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None)
+                    .await?;
             }
 
             lock.commit(transaction).await

@@ -8,7 +8,9 @@ use corriere_container::beans::Bean;
 use corriere_container::internal::{InvocationParticipantInternals, ListenerErrorInternals};
 use corriere_container::listener::{Disposition, Invocation, ListenerError, Participant};
 use corriere_core::client::SendCapture;
-use corriere_core::internal::{ConnectionFactoryInternals, SessionCaptureInternals, SessionInternals};
+use corriere_core::internal::{
+    ConnectionFactoryInternals, SessionCaptureInternals, SessionInternals,
+};
 use corriere_database::{is_read_only, is_shutdown};
 use parking_lot::Mutex;
 
@@ -18,7 +20,9 @@ use crate::outbox::Outbox;
 
 /// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
 /// not count towards the redelivery limit, so an outage cannot dead-letter messages.
-pub(super) const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
+pub(super) const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone {
+    delay: Duration::from_secs(1),
+};
 
 /// A handler's open database transaction and the messages that it has sent so far. Dropping this value rolls
 /// back the transaction and discards the messages.
@@ -44,7 +48,10 @@ struct Slot(Option<UnitOfWork>);
 impl UnitOfWork {
     /// Checks that the handler can begin a transaction in the database of `outbox`.
     pub(crate) fn check(invocation: &Invocation, outbox: &Outbox) -> Result<(), ListenerError> {
-        if !outbox.connection_factory().is_same(invocation.session().connection().factory()) {
+        if !outbox
+            .connection_factory()
+            .is_same(invocation.session().connection().factory())
+        {
             let reason = "a listener with an `Inbox` argument must have the same `connection_factory` as its data source";
             return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
@@ -65,12 +72,18 @@ impl UnitOfWork {
     }
 
     pub(crate) fn with_transaction(self, transaction: Box<dyn InboxTransaction>) -> Self {
-        Self { transaction: Some(transaction), ..self }
+        Self {
+            transaction: Some(transaction),
+            ..self
+        }
     }
 
     /// Keeps `inbox` for an argument that is extracted later.
     pub(crate) fn with_inbox(self, inbox: Inbox) -> Self {
-        Self { inbox: Mutex::new(Some(inbox)), ..self }
+        Self {
+            inbox: Mutex::new(Some(inbox)),
+            ..self
+        }
     }
 
     pub(crate) fn join(self, invocation: &mut Invocation) {
@@ -94,7 +107,9 @@ impl UnitOfWork {
         if !std::ptr::eq(&*self.outbox, outbox) {
             return None;
         }
-        (self.inbox.get_mut() as &mut dyn Any).downcast_mut::<Option<Inbox<DB>>>()?.take()
+        (self.inbox.get_mut() as &mut dyn Any)
+            .downcast_mut::<Option<Inbox<DB>>>()?
+            .take()
     }
 
     /// Sets the transaction that is committed if the handler succeeds.
@@ -114,15 +129,23 @@ impl Participant for Slot {
     }
 
     async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
-        let Some(UnitOfWork { inbox, transaction, sends, outbox, redelivery_requests, begun_at }) =
-            self.0.take()
+        let Some(UnitOfWork {
+            inbox,
+            transaction,
+            sends,
+            outbox,
+            redelivery_requests,
+            begun_at,
+        }) = self.0.take()
         else {
             return Ok(());
         };
         drop(inbox);
 
         // Middleware may have cancelled a saga's method and still returned `Ok`.
-        let Some(transaction) = transaction else { return Ok(()) };
+        let Some(transaction) = transaction else {
+            return Ok(());
+        };
         // A handler can release a message back to the broker and still return `Ok`. The transaction is then rolled back, so the other messages of the batch must not be acknowledged either.
         if invocation.session().redelivery_requests() != redelivery_requests {
             return Err(ListenerError::redeliver(
@@ -133,7 +156,12 @@ impl Participant for Slot {
         let sends = sends.finish();
         let has_sends = !sends.is_empty();
         let commit = transaction.commit(sends);
-        match outbox.database().failover().unless_lost(begun_at, commit).await {
+        match outbox
+            .database()
+            .failover()
+            .unless_lost(begun_at, commit)
+            .await
+        {
             Ok(result) => result.map_err(commit_error)?,
             Err(error) => return Err(ListenerError::redeliver(error).into_interruption()),
         }
@@ -152,20 +180,34 @@ fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
         // A duplicate is treated like an outage, so it does not use up an attempt. It cannot loop, because the inbox skips it at its next delivery.
         InboxError::LeaseLost | InboxError::Duplicate => true,
-        InboxError::Database(error) if is_idle_timeout(error) => return InboxError::IdleTimeout.into(),
-        InboxError::Database(error) => is_read_only(error) || is_shutdown(error) || is_contention(error),
+        InboxError::Database(error) if is_idle_timeout(error) => {
+            return InboxError::IdleTimeout.into();
+        }
+        InboxError::Database(error) => {
+            is_read_only(error) || is_shutdown(error) || is_contention(error)
+        }
         _ => false,
     };
-    if is_outage { ListenerError::new(WAIT_FOR_DATABASE, error).into_outage() } else { error.into() }
+    if is_outage {
+        ListenerError::new(WAIT_FOR_DATABASE, error).into_outage()
+    } else {
+        error.into()
+    }
 }
 
 /// Returns whether an inbox statement has failed with a serialization failure, a deadlock, or a statement timeout or lock timeout that the user has configured.
 fn is_contention(error: &sqlx::Error) -> bool {
-    let Some(error) = error.as_database_error() else { return false };
-    matches!(error.code().as_deref(), Some("40001" | "40P01" | "55P03" | "57014" | "70100"))
-        || error.message().starts_with("Lock wait timeout exceeded")
+    let Some(error) = error.as_database_error() else {
+        return false;
+    };
+    matches!(
+        error.code().as_deref(),
+        Some("40001" | "40P01" | "55P03" | "57014" | "70100")
+    ) || error.message().starts_with("Lock wait timeout exceeded")
 }
 
 pub(super) fn is_idle_timeout(error: &sqlx::Error) -> bool {
-    error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("25P03"))
+    error
+        .as_database_error()
+        .is_some_and(|error| error.code().as_deref() == Some("25P03"))
 }

@@ -22,7 +22,8 @@ pub(super) fn due_time(message: &Message, now: Timestamp) -> Option<Timestamp> {
 ///
 /// Returns how much of the message's `age` counts against its time to live.
 pub(super) fn release(message: &mut Message, age: Duration) -> Duration {
-    let lives_from_send = matches!(Schedule::of(message), Ok(Some(schedule)) if schedule.is_delivery_time());
+    let lives_from_send =
+        matches!(Schedule::of(message), Ok(Some(schedule)) if schedule.is_delivery_time());
     Schedule::default().apply_to(message);
     let properties = message.properties_mut_unchecked();
     if let Some(id) = properties.remove(ORIGINAL_JOB_ID) {

@@ -22,23 +22,33 @@ impl DelayStore for Relay {
     }
 
     async fn hold(&self, messages: Vec<Arc<Message>>) -> Result<(), ProviderError> {
-        let Some(first) = messages.first() else { return Ok(()) };
+        let Some(first) = messages.first() else {
+            return Ok(());
+        };
         let message_id = first.original_id().unwrap_or_default();
         let destination = keys::destination(first);
         let reason = |error: sqlx::Error| {
-            format!("the outbox in `{}` cannot hold the delayed message: {error}", self.database.source())
+            format!(
+                "the outbox in `{}` cannot hold the delayed message: {error}",
+                self.database.source()
+            )
         };
 
         let begun = if self.is_closed() {
             Err(sqlx::Error::PoolClosed)
         } else {
-            self.database.failover().repeating(|| self.database.begin(BEGIN_WRITE)).await
+            self.database
+                .failover()
+                .repeating(|| self.database.begin(BEGIN_WRITE))
+                .await
         };
         let transaction = match begun {
             Ok(transaction) => transaction,
             // On SQLite, the sender's own transaction may hold the write lock. Waiting would not help, so this error is not reported as back pressure.
             Err(error @ sqlx::Error::Database(_)) if self.database.dialect() == Dialect::Sqlite => {
-                return Err(ProviderError::Store { reason: reason(error) });
+                return Err(ProviderError::Store {
+                    reason: reason(error),
+                });
             }
             // A database outage must be treated as back pressure. `ResourceExhausted` is the only kind of error that still counts as back pressure when it surfaces at a commit.
             Err(error) => {
@@ -52,13 +62,19 @@ impl DelayStore for Relay {
 
         self.route.sending.notify_one();
         let stored = in_time(self.insert_delayed(transaction, messages)).await;
-        stored.map_err(|error| ProviderError::Store { reason: reason(error) })
+        stored.map_err(|error| ProviderError::Store {
+            reason: reason(error),
+        })
     }
 
     async fn discard(&self, messages: &[Arc<Message>]) {
         for message in messages {
-            let Some(id) = &message.headers().message_id else { continue };
-            let delete = self.database.statement("DELETE FROM corriere_outbox WHERE message_key = ?");
+            let Some(id) = &message.headers().message_id else {
+                continue;
+            };
+            let delete = self
+                .database
+                .statement("DELETE FROM corriere_outbox WHERE message_key = ?");
             if let Err(error) = self.database.execute(delete.bind(id.to_string())).await {
                 tracing::warn!(database = %self.database.source(), %error, "cannot roll back delayed messages; they will be delivered");
                 return;
@@ -81,10 +97,19 @@ impl Relay {
             let due = delay::due_time(&message, now).unwrap_or(now);
             let mut message = Arc::unwrap_or_clone(message);
             row::prepare(&mut message)?;
-            let NewRow { key, destination, group, stored } = NewRow::of(&message, None);
+            let NewRow {
+                key,
+                destination,
+                group,
+                stored,
+            } = NewRow::of(&message, None);
             let query = self.database.statement(insert).bind(column(due));
             let query = query.bind(key).bind(destination).bind(group);
-            query.bind(stored.headers).bind(&*stored.body).execute(&mut *transaction).await?;
+            query
+                .bind(stored.headers)
+                .bind(&*stored.body)
+                .execute(&mut *transaction)
+                .await?;
         }
 
         transaction.commit().await

@@ -10,7 +10,9 @@ pub(super) struct Holds(Mutex<Vec<(&'static str, Destination)>>);
 
 impl Holds {
     pub(super) fn add(&self, listener: &'static str, source: &Destination) {
-        let topics = source.members().map(|member| member.virtual_topic().unwrap_or(member));
+        let topics = source
+            .members()
+            .map(|member| member.virtual_topic().unwrap_or(member));
         self.0.lock().extend(topics.map(|topic| (listener, topic)));
     }
 
@@ -20,6 +22,10 @@ impl Holds {
 
     /// Returns a listener that would miss a message to `destination`.
     pub(super) fn listener_for(&self, destination: &Destination) -> Option<&'static str> {
-        self.0.lock().iter().find(|(_, topic)| topic.overlaps(destination)).map(|(listener, _)| *listener)
+        self.0
+            .lock()
+            .iter()
+            .find(|(_, topic)| topic.overlaps(destination))
+            .map(|(listener, _)| *listener)
     }
 }

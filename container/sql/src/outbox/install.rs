@@ -14,8 +14,9 @@ pub(super) async fn tables(
     database: &Database,
     queue_schema: Option<&str>,
 ) -> Result<(), Box<dyn StdError + Send + Sync>> {
-    if let Some(reason) =
-        reason_not_to_install(database, queue_schema).await.map_err(database.source().error("connect to"))?
+    if let Some(reason) = reason_not_to_install(database, queue_schema)
+        .await
+        .map_err(database.source().error("connect to"))?
     {
         return Err(reason.into());
     }
@@ -40,7 +41,13 @@ async fn migrate(database: &Database) -> Result<(), SqlError> {
 }
 
 fn is_denied(error: &SqlError) -> bool {
-    let SqlError::Database { source: sqlx::Error::Database(error), .. } = error else { return false };
+    let SqlError::Database {
+        source: sqlx::Error::Database(error),
+        ..
+    } = error
+    else {
+        return false;
+    };
     error.code().as_deref() == Some(INSUFFICIENT_PRIVILEGE)
 }
 
@@ -56,7 +63,10 @@ async fn reason_not_to_install(
 
     for schema in [source.namespace().schema(), queue_schema] {
         if let Some(schema) = schema
-            && database.fetch_optional(sqlx::query(hides).bind(schema)).await?.is_some()
+            && database
+                .fetch_optional(sqlx::query(hides).bind(schema))
+                .await?
+                .is_some()
         {
             return Ok(Some(format!(
                 "schema `{schema}` in database `{source}` has the name of the user, so creating it would hide the tables \

@@ -20,7 +20,10 @@ pub(crate) fn inbox_key(message: &Message) -> Option<String> {
 /// - The message is a dead letter, and has a row for each listener.
 pub(crate) fn has_only_one_row(message: &Message) -> bool {
     let headers = message.headers();
-    headers.destination.as_ref().is_some_and(|destination| !destination.is_topic())
+    headers
+        .destination
+        .as_ref()
+        .is_some_and(|destination| !destination.is_topic())
         && message.original_destination().is_none()
         && identity::sender_key(message) == headers.message_id.as_ref().map(ToString::to_string)
 }
@@ -29,11 +32,20 @@ pub(crate) fn has_only_one_row(message: &Message) -> bool {
 ///
 /// The key is based on the message's group, or on `sender` if the message has no group. The key is empty if there is neither a group nor a sender.
 pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
-    property(message, GROUP_ID).as_deref().or(sender).map(|group| scoped(message, group)).unwrap_or_default()
+    property(message, GROUP_ID)
+        .as_deref()
+        .or(sender)
+        .map(|group| scoped(message, group))
+        .unwrap_or_default()
 }
 
 pub(crate) fn destination(message: &Message) -> String {
-    message.headers().destination.as_ref().map(ToString::to_string).unwrap_or_default()
+    message
+        .headers()
+        .destination
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }
 
 /// Prefixes `key` with the message's destination, so that copies of a message on different destinations get
@@ -43,5 +55,8 @@ fn scoped(message: &Message, key: &str) -> String {
 }
 
 pub(super) fn property(message: &Message, name: &str) -> Option<String> {
-    message.property::<String>(name).ok()?.filter(|value| !value.is_empty())
+    message
+        .property::<String>(name)
+        .ok()?
+        .filter(|value| !value.is_empty())
 }

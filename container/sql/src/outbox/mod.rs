@@ -77,7 +77,10 @@ pub(crate) struct Target {
 ///     // The bean has the name of its data source, here `[data_sources.shop]`.
 ///     let outbox: Bean<Outbox> = app.bean("shop")?;
 ///     let status = outbox.status().await?;
-///     println!("{} messages are waiting, the oldest for {:?}", status.pending, status.lag);
+///     println!(
+///         "{} messages are waiting, the oldest for {:?}",
+///         status.pending, status.lag
+///     );
 ///     Ok(())
 /// }
 /// ```
@@ -119,17 +122,26 @@ impl Outbox {
             holder: ConnectionId::unique().to_string(),
             average_size: AtomicUsize::new(0),
         };
-        tables.check_privileges().await.map_err(source.error("use the outbox and inbox tables in"))?;
-        tables::add_lease_row(&database).await.map_err(source.error("write to"))?;
+        tables
+            .check_privileges()
+            .await
+            .map_err(source.error("use the outbox and inbox tables in"))?;
+        tables::add_lease_row(&database)
+            .await
+            .map_err(source.error("write to"))?;
         if let Some(queues) = &target.queues {
             queues.migrate().await?;
         }
 
         let broker = match target.name {
-            Some(name) => Some(BrokerRecord::register(name, &target.factory, database.clone()).await?),
+            Some(name) => {
+                Some(BrokerRecord::register(name, &target.factory, database.clone()).await?)
+            }
             None => None,
         };
-        let name = broker.as_ref().map_or_else(|| target.factory.url().to_owned(), BrokerRecord::expected);
+        let name = broker
+            .as_ref()
+            .map_or_else(|| target.factory.url().to_owned(), BrokerRecord::expected);
         let send_target = SendTarget::record(&tables, &name, &target.factory, queue_schema).await;
         let send_target = send_target.map_err(source.error("write to"))?;
 
@@ -144,11 +156,17 @@ impl Outbox {
             is_closed: AtomicBool::new(false),
             last_status: Mutex::default(),
         });
-        relay.route.factory.add_delay_store(Arc::<Relay>::downgrade(&relay));
+        relay
+            .route
+            .factory
+            .add_delay_store(Arc::<Relay>::downgrade(&relay));
         outboxes::register(Arc::<Relay>::downgrade(&relay));
 
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
-        Ok(Self { relay, task: Mutex::new(Some(task)) })
+        Ok(Self {
+            relay,
+            task: Mutex::new(Some(task)),
+        })
     }
 
     /// Returns the database that has the outbox. The transactions of handlers run in the same database.
@@ -177,7 +195,10 @@ impl Outbox {
 
     /// Fails if the database is unreachable or read-only.
     pub(crate) async fn probe(&self) -> Result<(), SqlError> {
-        self.relay.probe().await.map_err(self.database().source().error("write to"))
+        self.relay
+            .probe()
+            .await
+            .map_err(self.database().source().error("write to"))
     }
 
     /// Returns the name of the new broker, if another application has switched this database's outbox to a different broker.
@@ -196,7 +217,11 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn status(&self) -> Result<OutboxStatus, Error> {
-        self.relay.tables.status().await.map_err(|error| self.query_error(error))
+        self.relay
+            .tables
+            .status()
+            .await
+            .map_err(|error| self.query_error(error))
     }
 
     fn query_error(&self, error: sqlx::Error) -> Error {
@@ -241,7 +266,12 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn is_idle(&self) -> Result<bool, Error> {
-        Ok(!self.relay.tables.has_due_rows().await.map_err(|error| self.query_error(error))?)
+        Ok(!self
+            .relay
+            .tables
+            .has_due_rows()
+            .await
+            .map_err(|error| self.query_error(error))?)
     }
 }
 

@@ -32,7 +32,11 @@ impl DatabaseQueues {
         match *self {}
     }
 
-    pub(crate) async fn send<DB: Driver>(&self, _: &mut DB::Connection, _: &Message) -> sqlx::Result<()> {
+    pub(crate) async fn send<DB: Driver>(
+        &self,
+        _: &mut DB::Connection,
+        _: &Message,
+    ) -> sqlx::Result<()> {
         match *self {}
     }
 

@@ -37,7 +37,9 @@ pub struct FailingRow {
 /// All methods fail if the database is unavailable.
 impl Outbox {
     async fn change_row(&self, statement: &str, id: i64) -> Result<bool, SqlError> {
-        let statement = self.database().statement(&format!("{statement} WHERE id = ? AND attempts > 0"));
+        let statement = self
+            .database()
+            .statement(&format!("{statement} WHERE id = ? AND attempts > 0"));
         let result = self.database().execute(statement.bind(id)).await;
         Ok(result.map_err(self.database().source().error("write to"))? > 0)
     }
@@ -52,8 +54,12 @@ pub impl Outbox {
             "SELECT id, destination, message_group, attempts, COALESCE(last_error, ''), {{now}} - created_at, \
              retry_at - {{now}} FROM corriere_outbox WHERE attempts > 0 ORDER BY id LIMIT {MAX_LISTED_ROWS}"
         );
-        let rows = self.database().fetch_all(self.database().statement(&select)).await;
-        let rows = rows.and_then(|rows| rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>());
+        let rows = self
+            .database()
+            .fetch_all(self.database().statement(&select))
+            .await;
+        let rows =
+            rows.and_then(|rows| rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>());
         rows.map_err(self.database().source().error("query"))
     }
 
@@ -64,12 +70,16 @@ pub impl Outbox {
             .statement("SELECT headers, body FROM corriere_outbox WHERE id = ? AND attempts > 0");
         let found = self.database().fetch_optional(select.bind(id)).await;
         let found = found.and_then(|row| row.map(|row| stored(&row, 0)).transpose());
-        Ok(found.map_err(self.database().source().error("query"))?.and_then(|stored| stored.decode()))
+        Ok(found
+            .map_err(self.database().source().error("query"))?
+            .and_then(|stored| stored.decode()))
     }
 
     /// Makes a failing row due now. Returns `false` if there is no such row.
     async fn retry_row(&self, id: i64) -> Result<bool, SqlError> {
-        let is_found = self.change_row("UPDATE corriere_outbox SET retry_at = 0", id).await?;
+        let is_found = self
+            .change_row("UPDATE corriere_outbox SET retry_at = 0", id)
+            .await?;
         self.wake();
         Ok(is_found)
     }

@@ -18,7 +18,11 @@ impl DatabaseQueues {
     /// Returns the queues of `factory`, if they are in the PostgreSQL database at `url`.
     pub(crate) fn in_database(factory: &ConnectionFactory, url: &str) -> Option<Self> {
         let queues = corriere_postgres::Queues::of(factory)?;
-        if queues.is_in(&url.parse().ok()?) { Some(Self(queues)) } else { None }
+        if queues.is_in(&url.parse().ok()?) {
+            Some(Self(queues))
+        } else {
+            None
+        }
     }
 
     /// Returns the PostgreSQL queues of `factory`, whichever database they are in.
@@ -28,9 +32,16 @@ impl DatabaseQueues {
 
     /// Adds to `entry` what the queues need to know of `message`.
     pub(super) fn describe(message: &Message, entry: &mut Entry) -> Result<(), ProviderError> {
-        let Some(to) = &message.headers().destination else { return Ok(()) };
-        let Placement { priority, group_key, replace_key, duplicate_id, delay_ms } =
-            Placement::of(to, message)?;
+        let Some(to) = &message.headers().destination else {
+            return Ok(());
+        };
+        let Placement {
+            priority,
+            group_key,
+            replace_key,
+            duplicate_id,
+            delay_ms,
+        } = Placement::of(to, message)?;
         entry.destination = to.to_string();
         entry.priority = Some(priority);
         entry.group_key = (group_key != 0).then_some(group_key);
@@ -54,7 +65,10 @@ impl DatabaseQueues {
         message: &Message,
     ) -> sqlx::Result<()> {
         let connection = postgres(connection)?;
-        self.0.send(connection, message).await.map_err(into_sql_error)
+        self.0
+            .send(connection, message)
+            .await
+            .map_err(into_sql_error)
     }
 
     pub(super) fn announce_unobserved(&self, destination: &Destination) {
@@ -73,11 +87,17 @@ fn bytea(bytes: &[u8]) -> Option<String> {
 
 fn postgres(connection: &mut dyn Any) -> sqlx::Result<Connection<'_>> {
     let connection = if connection.is::<PgConnection>() {
-        connection.downcast_mut::<PgConnection>().map(Connection::from)
+        connection
+            .downcast_mut::<PgConnection>()
+            .map(Connection::from)
     } else {
-        connection.downcast_mut::<AnyConnection>().map(Connection::from)
+        connection
+            .downcast_mut::<AnyConnection>()
+            .map(Connection::from)
     };
-    connection.ok_or_else(|| sqlx::Error::InvalidArgument("the transaction is not in PostgreSQL".to_owned()))
+    connection.ok_or_else(|| {
+        sqlx::Error::InvalidArgument("the transaction is not in PostgreSQL".to_owned())
+    })
 }
 
 fn into_sql_error(error: QueueError) -> sqlx::Error {

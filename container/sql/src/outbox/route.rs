@@ -77,7 +77,11 @@ impl Route {
 
     /// Returns whether the templates of `factory` belong to this route's application.
     pub(super) fn serves(&self, factory: &ConnectionFactory) -> bool {
-        self.factory.is_same(factory) || self.test_factory.get().is_some_and(|own| own.is_same(factory))
+        self.factory.is_same(factory)
+            || self
+                .test_factory
+                .get()
+                .is_some_and(|own| own.is_same(factory))
     }
 
     /// Returns whether the queues are in this database.
@@ -99,7 +103,11 @@ impl Route {
         // Only the outbox can keep a message until a subscription exists.
         let must_wait = destination.is_topic()
             && (!self.opened.is_cancelled() || self.holds.listener_for(destination).is_some());
-        if must_wait || destination.is_composite() { None } else { Some(queues) }
+        if must_wait || destination.is_composite() {
+            None
+        } else {
+            Some(queues)
+        }
     }
 
     /// Writes `message` so that it is sent if the transaction of `connection` commits.
@@ -111,9 +119,15 @@ impl Route {
         mut message: Message,
         sender: Option<&str>,
     ) -> sqlx::Result<()> {
-        if let Some(key) = message.properties().get(&WITHDRAWAL).and_then(Value::as_str) {
+        if let Some(key) = message
+            .properties()
+            .get(&WITHDRAWAL)
+            .and_then(Value::as_str)
+        {
             let delete = "DELETE FROM corriere_outbox WHERE message_key = ?";
-            return DB::execute(connection, self.namespace.sql(delete), &[key], None).await.map(drop);
+            return DB::execute(connection, self.namespace.sql(delete), &[key], None)
+                .await
+                .map(drop);
         }
 
         row::prepare(&mut message)?;
@@ -132,7 +146,9 @@ impl Route {
         {
             return in_time(queues.send::<DB>(connection, message)).await;
         }
-        NewRow::of(message, sender).insert::<DB>(connection, &self.namespace).await
+        NewRow::of(message, sender)
+            .insert::<DB>(connection, &self.namespace)
+            .await
     }
 }
 
@@ -143,7 +159,12 @@ async fn follows_outbox_row<DB: Driver>(
     message: &Message,
     sender: Option<&str>,
 ) -> sqlx::Result<bool> {
-    if !message.headers().destination.as_ref().is_some_and(Destination::is_topic) {
+    if !message
+        .headers()
+        .destination
+        .as_ref()
+        .is_some_and(Destination::is_topic)
+    {
         return Ok(false);
     }
     let group = keys::group_key(message, sender);

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use corriere_core::internal::{
-    CapabilitiesInternals, DestinationInternals, MessageErrorInternals, MessageInternals, PropertiesInternals,
+    CapabilitiesInternals, DestinationInternals, MessageErrorInternals, MessageInternals,
+    PropertiesInternals,
 };
 use corriere_core::message::{DUPLICATE_ID, MAX_HEADER_BYTES};
 use corriere_core::provider::{Capabilities, Capability};
@@ -24,7 +25,8 @@ const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 /// The name of a property that turns a handler's message into a request to delete an outbox row.
 ///
 /// A message with this property is not stored. Instead, the row whose key equals the property's value is deleted. The name never leaves the process, so a forwarded message cannot have the property.
-pub(super) static WITHDRAWAL: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
+pub(super) static WITHDRAWAL: LazyLock<String> =
+    LazyLock::new(|| ConnectionId::unique().to_string());
 
 /// The property that marks a row whose destination is the `JMSReplyTo` of a request. The relay must not create such a destination.
 const ANSWER: &str = "corriereAnswer";
@@ -61,22 +63,46 @@ impl NewRow {
         connection: &mut DB::Connection,
         namespace: &Namespace,
     ) -> sqlx::Result<()> {
-        let Self { key, destination, group, stored } = self;
+        let Self {
+            key,
+            destination,
+            group,
+            stored,
+        } = self;
         let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
                          VALUES ({now}, ?, ?, ?, ?, ?)";
         let texts = [key.as_str(), &destination, &group, &stored.headers];
-        DB::execute(connection, namespace.sql(statement), &texts, Some(&stored.body)).await.map(drop)
+        DB::execute(
+            connection,
+            namespace.sql(statement),
+            &texts,
+            Some(&stored.body),
+        )
+        .await
+        .map(drop)
     }
 }
 
 fn with_marks(message: &Message) -> Cow<'_, Message> {
     let mut message = Cow::Borrowed(message);
-    if message.headers().destination.as_ref().is_some_and(Destination::is_reply_address) {
-        message.to_mut().properties_mut_unchecked().set_unchecked(ANSWER, true.into());
+    if message
+        .headers()
+        .destination
+        .as_ref()
+        .is_some_and(Destination::is_reply_address)
+    {
+        message
+            .to_mut()
+            .properties_mut_unchecked()
+            .set_unchecked(ANSWER, true.into());
     }
-    let needs_detection = Capabilities::of(&[]).missing_for(&message) == Some(Capability::DuplicateIds);
+    let needs_detection =
+        Capabilities::of(&[]).missing_for(&message) == Some(Capability::DuplicateIds);
     if message.properties().get(DUPLICATE_ID).is_some() && !needs_detection {
-        message.to_mut().properties_mut_unchecked().set_unchecked(INHERITED_ID, true.into());
+        message
+            .to_mut()
+            .properties_mut_unchecked()
+            .set_unchecked(INHERITED_ID, true.into());
     }
     message
 }
@@ -84,7 +110,10 @@ fn with_marks(message: &Message) -> Cow<'_, Message> {
 /// Removes the properties that `with_marks` has added for the relay. The destination of a stored reply becomes a reply
 /// address again, and an inherited `duplicate_id` is dropped if the `broker` would refuse it.
 pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
-    if message.properties_mut_unchecked().remove(INHERITED_ID).is_some()
+    if message
+        .properties_mut_unchecked()
+        .remove(INHERITED_ID)
+        .is_some()
         && !broker.has(Capability::DuplicateIds)
     {
         message.properties_mut_unchecked().remove(DUPLICATE_ID);
@@ -111,7 +140,9 @@ pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
     let key = row_key(message);
     if schedule.is_some() && !key.is_empty() {
         // The relay sends the message under a new id, but the application cancels it with the original id, so that id is stored in a property. The unchecked setter is needed because the properties are read-only if a handler forwards the message that it received.
-        message.properties_mut_unchecked().set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
     }
 
     // If the message is being forwarded, the previous sender's key has already been removed. Any key that is present was therefore set by the current sender, and is kept.
@@ -119,12 +150,21 @@ pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
         return set_key(message, &own_key);
     }
     // A recurring message gets an empty key. Otherwise all of its deliveries would share one key, and an inbox would process only the first.
-    set_key(message, if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() })
+    set_key(
+        message,
+        if schedule.is_some_and(|schedule| schedule.is_recurring()) {
+            ""
+        } else {
+            key.as_str()
+        },
+    )
 }
 
 /// Sets the deduplication key of `message`. Fails if the headers are then too large.
 pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
-    message.properties_mut_unchecked().set_unchecked(MESSAGE_KEY, Value::String(key.into()));
+    message
+        .properties_mut_unchecked()
+        .set_unchecked(MESSAGE_KEY, Value::String(key.into()));
     let size = message.header_size();
     if size > MAX_ROW_HEADER_BYTES {
         let error = MessageError::headers_too_large(size, MAX_ROW_HEADER_BYTES);
@@ -135,9 +175,17 @@ pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
 
 /// Reads a stored message from the column `headers`, which is at `index`, and the column `body`, which follows it.
 pub(crate) fn stored(row: &AnyRow, index: usize) -> sqlx::Result<Stored> {
-    Ok(Stored { headers: columns::text(row, index)?, body: columns::blob(row, index + 1)?.into() })
+    Ok(Stored {
+        headers: columns::text(row, index)?,
+        body: columns::blob(row, index + 1)?.into(),
+    })
 }
 
 fn row_key(message: &Message) -> String {
-    message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default()
+    message
+        .headers()
+        .message_id
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }

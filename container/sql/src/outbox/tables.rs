@@ -164,8 +164,14 @@ impl Tables {
 
     /// Returns whether any row can be published now.
     pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
-        let select = self.database.statement(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
-        Ok(self.database.fetch_optional(select.bind(self.now())).await?.is_some())
+        let select = self
+            .database
+            .statement(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
+        Ok(self
+            .database
+            .fetch_optional(select.bind(self.now()))
+            .await?
+            .is_some())
     }
 
     /// Fails if the database cannot be written. Changes no rows.
@@ -176,12 +182,16 @@ impl Tables {
         }
 
         // A read-only server rejects an `UPDATE` even if it matches no row.
-        self.run("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0").await
+        self.run("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0")
+            .await
     }
 
     /// Runs a statement that has no arguments.
     async fn run(&self, statement: &str) -> sqlx::Result<()> {
-        self.database.execute(self.database.statement(statement)).await.map(drop)
+        self.database
+            .execute(self.database.statement(statement))
+            .await
+            .map(drop)
     }
 
     /// Acquires the relay lease for the duration `lease`, and returns the next batch.
@@ -199,7 +209,11 @@ impl Tables {
         let acquire = format!(
             "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {{now}} + ? \
              WHERE (holder = ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
-            if broker.is_some() { "AND broker = ?" } else { "" }
+            if broker.is_some() {
+                "AND broker = ?"
+            } else {
+                ""
+            }
         );
         let acquire = self
             .database
@@ -226,15 +240,22 @@ impl Tables {
             );
             let select = self.database.statement(&select).bind(self.now());
             let select = skipped.iter().cloned().fold(select, Query::bind);
-            for row in
-                self.database.fetch_page(select, MAX_BATCH_BYTES.saturating_sub(bytes), read_batch_row).await?
+            for row in self
+                .database
+                .fetch_page(
+                    select,
+                    MAX_BATCH_BYTES.saturating_sub(bytes),
+                    read_batch_row,
+                )
+                .await?
             {
                 bytes += row.message.size();
                 batch.push(row);
             }
         }
 
-        self.average_size.store(bytes / batch.len().max(1), Ordering::Relaxed);
+        self.average_size
+            .store(bytes / batch.len().max(1), Ordering::Relaxed);
         Ok(Some(batch))
     }
 
@@ -246,7 +267,10 @@ impl Tables {
     pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
         if !result.published.is_empty() {
             // The statement contains the ids of this batch, so it is never used again. Caching it would push a useful prepared statement out of the cache.
-            let delete = self.database.statement(&self.delete_statement(&result.published)).persistent(false);
+            let delete = self
+                .database
+                .statement(&self.delete_statement(&result.published))
+                .persistent(false);
             self.database.execute(delete).await?;
         }
 
@@ -255,7 +279,9 @@ impl Tables {
             let delay = self
                 .database
                 .statement("UPDATE corriere_outbox SET due_at = ? WHERE id = ? AND created_at = ?");
-            self.database.execute(delay.bind(column(*due)).bind(row.id).bind(row.created_at)).await?;
+            self.database
+                .execute(delay.bind(column(*due)).bind(row.id).bind(row.created_at))
+                .await?;
         }
 
         for (row, error) in &result.failed {
@@ -273,37 +299,72 @@ impl Tables {
             let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
             let error: String = error.chars().take(1_000).map(printable).collect();
             let postpone = self.database.statement(postpone).bind(error);
-            self.database.execute(postpone.bind(row.id).bind(row.created_at)).await?;
+            self.database
+                .execute(postpone.bind(row.id).bind(row.created_at))
+                .await?;
         }
 
         // The condition on `holder` leaves the lease alone if it has expired and another relay has taken it.
-        let release =
-            self.database.statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
-        self.database.execute(release.bind(&self.holder)).await.map(drop)
+        let release = self
+            .database
+            .statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
+        self.database
+            .execute(release.bind(&self.holder))
+            .await
+            .map(drop)
     }
 
     /// Returns the id and the encoded message of each row that has the given key and destination.
     ///
     /// A delayed row that has become due (its `due_at` is between 1 and now) is left out, because a relay may be delivering it.
-    pub(super) async fn find(&self, key: &str, destination: &str) -> sqlx::Result<Vec<(i64, Stored)>> {
+    pub(super) async fn find(
+        &self,
+        key: &str,
+        destination: &str,
+    ) -> sqlx::Result<Vec<(i64, Stored)>> {
         let select = "SELECT id, headers, body FROM corriere_outbox \
                       WHERE message_key = ? AND destination = ? AND due_at NOT BETWEEN 1 AND ?";
-        let select = self.database.statement(select).bind(key).bind(destination).bind(self.now());
-        self.database.fetch_all(select).await?.iter().map(read_integer_and_message).collect()
+        let select = self
+            .database
+            .statement(select)
+            .bind(key)
+            .bind(destination)
+            .bind(self.now());
+        self.database
+            .fetch_all(select)
+            .await?
+            .iter()
+            .map(read_integer_and_message)
+            .collect()
     }
 
     /// Returns the due time and the encoded message of up to `limit` rows for `destination` that are not due yet, earliest first.
-    pub(super) async fn delayed(&self, destination: &str, limit: u32) -> sqlx::Result<Vec<(i64, Stored)>> {
+    pub(super) async fn delayed(
+        &self,
+        destination: &str,
+        limit: u32,
+    ) -> sqlx::Result<Vec<(i64, Stored)>> {
         let select = "SELECT due_at, headers, body FROM corriere_outbox WHERE due_at > ? AND destination = ? \
                       ORDER BY due_at, id LIMIT ?";
-        let select =
-            self.database.statement(select).bind(self.now()).bind(destination).bind(i64::from(limit));
-        self.database.fetch_all(select).await?.iter().map(read_integer_and_message).collect()
+        let select = self
+            .database
+            .statement(select)
+            .bind(self.now())
+            .bind(destination)
+            .bind(i64::from(limit));
+        self.database
+            .fetch_all(select)
+            .await?
+            .iter()
+            .map(read_integer_and_message)
+            .collect()
     }
 
     /// Deletes a row. Returns `false` if the row no longer exists.
     pub(super) async fn delete(&self, id: i64) -> sqlx::Result<bool> {
-        let delete = self.database.statement("DELETE FROM corriere_outbox WHERE id = ?");
+        let delete = self
+            .database
+            .statement("DELETE FROM corriere_outbox WHERE id = ?");
         Ok(self.database.execute(delete.bind(id)).await? > 0)
     }
 
@@ -311,10 +372,16 @@ impl Tables {
     ///
     /// The expiry time changes with each batch. A caller that has deleted a row can therefore wait for the value to change. By then, any relay that had already read the row has released or lost its lease.
     pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
-        let select =
-            "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
-        let select = self.database.statement(select).bind(max_lease_millis(self.database.lease_length()));
-        self.database.fetch_optional(select).await?.map(|row| row.try_get(0)).transpose()
+        let select = "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
+        let select = self
+            .database
+            .statement(select)
+            .bind(max_lease_millis(self.database.lease_length()));
+        self.database
+            .fetch_optional(select)
+            .await?
+            .map(|row| row.try_get(0))
+            .transpose()
     }
 
     /// Builds the statement that deletes the published `rows`. The slice must not be empty.
@@ -348,7 +415,10 @@ impl Tables {
             COALESCE({now} - MIN(CASE WHEN due_at > created_at THEN due_at ELSE created_at END), 0) \
             FROM corriere_outbox WHERE due_at <= ?";
         let (pending, failing, lag): (i64, i64, i64) = FromRow::from_row(
-            &self.database.fetch_one(self.database.statement(select).bind(self.now())).await?,
+            &self
+                .database
+                .fetch_one(self.database.statement(select).bind(self.now()))
+                .await?,
         )?;
 
         Ok(OutboxStatus {
@@ -369,7 +439,9 @@ impl Tables {
         let newest: i64 = self.database.fetch_one(select).await?.try_get(0)?;
 
         if newest > 0 {
-            let delete = self.database.statement("DELETE FROM corriere_inbox WHERE processed_at <= ?");
+            let delete = self
+                .database
+                .statement("DELETE FROM corriere_inbox WHERE processed_at <= ?");
             self.database.execute(delete.bind(newest)).await?;
         }
 
@@ -411,18 +483,36 @@ impl Tables {
 /// The row is missing in a new database, and in a database that was copied without its data. Without the row, no relay can take the lease.
 pub(super) async fn add_lease_row(database: &Database) -> sqlx::Result<()> {
     let row = "INTO corriere_outbox_lease (id, holder, expires_at, broker, broker_renewed_at) VALUES (1, '', 0, '', 0)";
-    database.execute(database.statement(&insert_if_new(database.dialect(), row))).await.map(drop)
+    database
+        .execute(database.statement(&insert_if_new(database.dialect(), row)))
+        .await
+        .map(drop)
 }
 
 /// Decodes a row that [`Tables::claim`] has selected. Also returns the size of its message in bytes.
 fn read_batch_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
     // Key columns are binary in MySQL and text in the other databases.
-    let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
+    let group = row
+        .try_get(1)
+        .map(String::into_bytes)
+        .or_else(|_| row.try_get(1))?;
     let message = stored(row, 4)?;
     let size = message.size();
     let was_delayed = row.try_get::<i64, _>(3)? > 0;
-    let identity = RowIdentity { id: row.try_get(0)?, created_at: row.try_get(6)? };
-    Ok((OutboxRow { identity, group, age: duration(row.try_get(2)?), was_delayed, message }, size))
+    let identity = RowIdentity {
+        id: row.try_get(0)?,
+        created_at: row.try_get(6)?,
+    };
+    Ok((
+        OutboxRow {
+            identity,
+            group,
+            age: duration(row.try_get(2)?),
+            was_delayed,
+            message,
+        },
+        size,
+    ))
 }
 
 /// Decodes a row whose columns are an integer (an id or a due time), `headers` and `body`.
@@ -435,7 +525,9 @@ fn read_integer_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {
 /// With a fixed limit, the relay would repeatedly fetch large rows, only to discard the rows that do not fit in the batch.
 fn row_limit(average_size: usize) -> usize {
     // Rounding keeps the number of distinct prepared statements small.
-    (MAX_BATCH_BYTES / average_size.max(1)).next_power_of_two().min(MAX_BATCH_ROWS)
+    (MAX_BATCH_BYTES / average_size.max(1))
+        .next_power_of_two()
+        .min(MAX_BATCH_ROWS)
 }
 
 /// Returns the longest time that a valid relay lease can have left, in milliseconds.
@@ -451,6 +543,9 @@ mod tests {
 
     #[test]
     fn fewer_rows_are_fetched_at_a_time_when_messages_are_large() {
-        assert_eq!([0, 1 << 10, 1 << 20, 1 << 30].map(row_limit), [1_000, 1_000, 16, 1]);
+        assert_eq!(
+            [0, 1 << 10, 1 << 20, 1 << 30].map(row_limit),
+            [1_000, 1_000, 16, 1]
+        );
     }
 }

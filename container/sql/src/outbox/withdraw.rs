@@ -22,7 +22,11 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 impl RunningOutbox for Relay {
     fn publishes_to(&self, factory: &ConnectionFactory) -> bool {
         let brokers = self.route.factory.broker_urls();
-        !self.is_closed() && factory.broker_urls().iter().any(|url| brokers.contains(url))
+        !self.is_closed()
+            && factory
+                .broker_urls()
+                .iter()
+                .any(|url| brokers.contains(url))
     }
 
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a> {
@@ -32,8 +36,10 @@ impl RunningOutbox for Relay {
     fn list<'a>(&'a self, destination: &'a Destination, limit: u32) -> Listing<'a> {
         Box::pin(async move {
             let mut list = Vec::new();
-            for (due, encoded) in
-                self.tables.delayed(&columns::bounded(destination.to_string()), limit).await?
+            for (due, encoded) in self
+                .tables
+                .delayed(&columns::bounded(destination.to_string()), limit)
+                .await?
             {
                 let message = encoded.decode().ok_or("the `headers` column is corrupt")?;
                 list.push((Timestamp(due.unsigned_abs()), message));
@@ -53,8 +59,15 @@ impl Relay {
             && session.is_capturing()
             && session.connection().factory().is_same(&self.route.factory)
             && outboxes::publishing_to(&self.route.factory).len() == 1;
-        let has_scheduler = session.connection().capabilities().has(Capability::Scheduling);
-        if is_writer && !has_scheduler { Some(session) } else { None }
+        let has_scheduler = session
+            .connection()
+            .capabilities()
+            .has(Capability::Scheduling);
+        if is_writer && !has_scheduler {
+            Some(session)
+        } else {
+            None
+        }
     }
 
     async fn delete_scheduled(
@@ -68,13 +81,18 @@ impl Relay {
         let mut is_deleted = false;
         // Usually the row is already gone. Reading before deleting avoids taking a lock in that case, which matters because the caller's own transaction might hold the lock.
         for (row, message) in self.tables.find(&key, &name).await? {
-            if message.decode().is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
+            if message
+                .decode()
+                .is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_))))
+            {
                 if let Some(session) = self.session_with_write_lock() {
                     let mut withdrawal = Message::new(Body::Empty);
                     withdrawal
                         .properties_mut_unchecked()
                         .set_unchecked(WITHDRAWAL.as_str(), key.as_str().into());
-                    session.send(destination, &withdrawal, &SendOptions::default()).await?;
+                    session
+                        .send(destination, &withdrawal, &SendOptions::default())
+                        .await?;
                     return Ok(true);
                 }
                 is_deleted |= self.tables.delete(row).await?;

@@ -39,7 +39,10 @@ pub enum SagaRole {
 
 impl SagaRoute {
     pub(super) fn method(&self, role: SagaRole) -> Option<&'static str> {
-        self.methods.iter().find(|(of, _)| *of == role).map(|(_, name)| *name)
+        self.methods
+            .iter()
+            .find(|(of, _)| *of == role)
+            .map(|(_, name)| *name)
     }
 
     fn has(&self, role: SagaRole) -> bool {
@@ -92,7 +95,10 @@ pub(super) fn admit(instance: &SagaInstance, route: &SagaRoute, message: &Messag
 }
 
 fn admit_to_unstarted(instance: &SagaInstance, route: &SagaRoute, message: &Message) -> Admission {
-    if let Some(role) = [SagaRole::Start, SagaRole::Missing].into_iter().find(|role| route.has(*role)) {
+    if let Some(role) = [SagaRole::Start, SagaRole::Missing]
+        .into_iter()
+        .find(|role| route.has(*role))
+    {
         return Admission::Call(role);
     }
     if has_waiting_caller(message) {
@@ -121,7 +127,11 @@ fn expiration(instance: &SagaInstance, message: &Message) -> Option<Timestamp> {
 
 fn admit_to_ended(ending: Status, route: &SagaRoute) -> Admission {
     let is_completed = ending == Status::Completed;
-    let reason = if is_completed { "has completed" } else { "was aborted" };
+    let reason = if is_completed {
+        "has completed"
+    } else {
+        "was aborted"
+    };
 
     if is_completed && route.has(SagaRole::Restart) {
         Admission::Call(SagaRole::Restart)
@@ -138,5 +148,9 @@ fn admit_to_ended(ending: Status, route: &SagaRoute) -> Admission {
 
 fn has_waiting_caller(message: &Message) -> bool {
     requests::is_request(message)
-        || message.headers().reply_to.as_ref().is_some_and(corriere_core::Destination::is_temporary)
+        || message
+            .headers()
+            .reply_to
+            .as_ref()
+            .is_some_and(corriere_core::Destination::is_temporary)
 }

@@ -5,12 +5,15 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::store::{Envelope, EventKind, SagaInstance, SagaStep, SagaStore, Status, timeout_message};
+use super::store::{
+    Envelope, EventKind, SagaInstance, SagaStep, SagaStore, Status, timeout_message,
+};
 use super::{PendingSend, Saga, SagaState, TimeoutChange};
 use corriere_core::client::set_send_headers;
 use corriere_core::provider::ProviderError;
 use corriere_core::{
-    ConnectionId, Destination, DiscardReason, Message, MessageId, SendOptions, Timestamp, dead_letter,
+    ConnectionId, Destination, DiscardReason, Message, MessageId, SendOptions, Timestamp,
+    dead_letter,
 };
 use corriere_templates::JsonConverter;
 #[cfg(feature = "opentelemetry")]
@@ -25,7 +28,9 @@ use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
 use corriere_container::internal::{InvocationParticipantInternals, ListenerErrorInternals};
-use corriere_container::listener::{BoxFuture, Bypass, FromDelivery, Invocation, ListenerError, Outcome};
+use corriere_container::listener::{
+    BoxFuture, Bypass, FromDelivery, Invocation, ListenerError, Outcome,
+};
 use corriere_core::internal::{ConnectionFactoryInternals, SessionInternals};
 use corriere_templates::internal::DestinationRefInternals;
 
@@ -49,12 +54,14 @@ pub struct SagaCall {
 
 impl SagaCall {
     /// The beans that each call needs. The outbox comes second, as it does for an `Inbox` argument.
-    pub const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
+    pub const BEANS: &'static [BeanRequest] =
+        &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
 
     /// Returns the method and the instance key if the message is a timeout.
     #[must_use]
     pub fn timeout(invocation: &Invocation) -> Option<(String, String)> {
-        let envelope = Envelope::of(invocation.message()).filter(|envelope| envelope.timeout_id.is_some())?;
+        let envelope =
+            Envelope::of(invocation.message()).filter(|envelope| envelope.timeout_id.is_some())?;
         Some((envelope.method.to_owned(), envelope.key.to_owned()))
     }
 
@@ -63,9 +70,9 @@ impl SagaCall {
     pub fn unknown_timeout(invocation: &Invocation) -> Outcome {
         Outcome::Failed(match Self::timeout(invocation) {
             // During a rolling upgrade, the next attempt may reach a newer version of the application, which has the method.
-            Some((method, _)) => {
-                ListenerError::redeliver(format!("this listener has no `#[timeout]` method `{method}`"))
-            }
+            Some((method, _)) => ListenerError::redeliver(format!(
+                "this listener has no `#[timeout]` method `{method}`"
+            )),
             None => ListenerError::dead_letter("the message is not a timeout of the saga"),
         })
     }
@@ -118,7 +125,10 @@ impl SagaCall {
 
         let message = invocation.message();
         let admission = admit(instance, route, message);
-        let is_dropped = matches!(admission, Admission::DropCancelledTimeout | Admission::Ignore(_));
+        let is_dropped = matches!(
+            admission,
+            Admission::DropCancelledTimeout | Admission::Ignore(_)
+        );
         match admission {
             Admission::Call(role) => {
                 let Err(reason) = check_version::<S>(instance) else {
@@ -163,7 +173,11 @@ impl SagaCall {
             }
         }
 
-        invocation.set_bypass(if is_dropped { Bypass::Ignored } else { Bypass::Stored });
+        invocation.set_bypass(if is_dropped {
+            Bypass::Ignored
+        } else {
+            Bypass::Stored
+        });
         Ok(None)
     }
 
@@ -176,8 +190,13 @@ impl SagaCall {
         let store = invocation.bean::<SagaStore>()?;
         let outbox = invocation.bean::<Outbox>()?;
         UnitOfWork::check(invocation, &outbox)?;
-        let (step, inbox) = store.begin(saga, route.name, key, invocation).await.map_err(begin_error)?;
-        UnitOfWork::new(invocation, outbox).with_inbox(inbox).join(invocation);
+        let (step, inbox) = store
+            .begin(saga, route.name, key, invocation)
+            .await
+            .map_err(begin_error)?;
+        UnitOfWork::new(invocation, outbox)
+            .with_inbox(inbox)
+            .join(invocation);
 
         let context = context(invocation)?;
         let key = step.instance.key();
@@ -194,7 +213,14 @@ impl SagaCall {
                 "instance {key:?} of saga `{saga}` had a corrupt `record` column; check its state, and retry or abort it"
             )));
         }
-        Ok(Self { saga, route, method: route.name, is_start: false, step, span: Span::none() })
+        Ok(Self {
+            saga,
+            route,
+            method: route.name,
+            is_start: false,
+            step,
+            span: Span::none(),
+        })
     }
 
     /// Selects the method for `role`, and creates the `Saga` argument and the state for the call.
@@ -203,7 +229,10 @@ impl SagaCall {
         invocation: &mut Invocation,
         role: SagaRole,
     ) -> Result<(Self, Saga<S>, Option<S>), ListenerError> {
-        self.method = self.route.method(role).ok_or("the saga has no method for this message")?;
+        self.method = self
+            .route
+            .method(role)
+            .ok_or("the saga has no method for this message")?;
         self.is_start = matches!(role, SagaRole::Start | SagaRole::Restart);
         if let Some(target) = target(invocation) {
             self.method.clone_into(&mut target.method);
@@ -217,8 +246,11 @@ impl SagaCall {
             instance.record.ending = None;
             instance.record.traceparent = None;
         }
-        let state =
-            if self.is_start || role == SagaRole::Missing { None } else { Some(read_state(instance)?) };
+        let state = if self.is_start || role == SagaRole::Missing {
+            None
+        } else {
+            Some(read_state(instance)?)
+        };
 
         self.span = start_span(S::NAME, self.method, instance, invocation.message());
         let saga = Saga {
@@ -246,9 +278,15 @@ impl SagaCall {
             return Err(self.reject(invocation, reason));
         };
 
-        match self.step.instance.enqueue(self.route.name, message, &queue, due_at) {
+        match self
+            .step
+            .instance
+            .enqueue(self.route.name, message, &queue, due_at)
+        {
             Ok(queued) => queued.can_be_first = self.route.can_be_first(),
-            Err(error) => return Err(self.reject(invocation, &format!("cannot store this message: {error}"))),
+            Err(error) => {
+                return Err(self.reject(invocation, &format!("cannot store this message: {error}")));
+            }
         }
         Ok(())
     }
@@ -309,10 +347,21 @@ impl SagaCall {
         }
 
         let connection = invocation.session().connection();
-        for PendingSend { destination, message, settings } in saga.sends {
-            let destination = destination.resolve(&*listener.resolver).map_err(ListenerError::dead_letter)?;
-            let destination = settings.route(Cow::Owned(destination)).map_err(ListenerError::dead_letter)?;
-            let options = settings.send_options().map_err(ListenerError::dead_letter)?;
+        for PendingSend {
+            destination,
+            message,
+            settings,
+        } in saga.sends
+        {
+            let destination = destination
+                .resolve(&*listener.resolver)
+                .map_err(ListenerError::dead_letter)?;
+            let destination = settings
+                .route(Cow::Owned(destination))
+                .map_err(ListenerError::dead_letter)?;
+            let options = settings
+                .send_options()
+                .map_err(ListenerError::dead_letter)?;
             let mut message = message.map_err(ListenerError::of_conversion)?;
             settings
                 .apply_to(&mut message, connection.factory(), &*listener.resolver)
@@ -321,7 +370,10 @@ impl SagaCall {
             let span = listener.send_chain.run(&destination, &mut message)?;
             // The session collects the message for the outbox.
             let observation = SendObservation::start(span, &destination, &message);
-            let sent = invocation.session().send_owned(&destination, message, &options).await;
+            let sent = invocation
+                .session()
+                .send_owned(&destination, message, &options)
+                .await;
             observation.finish(&sent);
             sent?;
         }
@@ -330,7 +382,11 @@ impl SagaCall {
             self.change_timeout(invocation, method, change)?;
         }
 
-        let mut kind = if self.is_start { EventKind::Started } else { EventKind::Handled };
+        let mut kind = if self.is_start {
+            EventKind::Started
+        } else {
+            EventKind::Handled
+        };
         if saga.is_completed && self.step.instance.record.ending.is_none() {
             self.step.instance.end(Status::Completed);
             kind = EventKind::Completed;
@@ -353,17 +409,23 @@ impl SagaCall {
         };
 
         let refuse = |reason: &str| {
-            ListenerError::dead_letter(format!("cannot set timeout `{method}` of saga `{saga}`: {reason}"))
+            ListenerError::dead_letter(format!(
+                "cannot set timeout `{method}` of saga `{saga}`: {reason}"
+            ))
         };
         if instance.record.ending.is_some() {
             return Err(refuse("the instance has completed"));
         }
         let json = json.map_err(|error| {
-            refuse(&format!("its payload cannot be stored as JSON and read back: {error}"))
+            refuse(&format!(
+                "its payload cannot be stored as JSON and read back: {error}"
+            ))
         })?;
 
         let listener = listener(invocation)?;
-        let queue = listener.timeout_queue(method).ok_or_else(|| refuse("its queue has an invalid name"))?;
+        let queue = listener
+            .timeout_queue(method)
+            .ok_or_else(|| refuse("its queue has an invalid name"))?;
         let mut message = timeout_message(json, invocation.message());
         let _span = listener.send_chain.run(&queue, &mut message)?;
         check_timeout(invocation, &queue, message.clone(), due_at)
@@ -374,11 +436,20 @@ impl SagaCall {
 
     /// Adds an event to the history, and gives the step to the container, which commits it.
     fn commit(self, invocation: &mut Invocation, kind: EventKind, detail: &str) {
-        let Self { saga, method, mut step, .. } = self;
+        let Self {
+            saga,
+            method,
+            mut step,
+            ..
+        } = self;
         step.instance.log(method, kind, detail);
         step.can_return = step.instance.queued(invocation.message()).is_some();
         if let Some(work) = UnitOfWork::of(invocation) {
-            work.set_transaction(Box::new(CountedStep { step: Box::new(step), saga, kind }));
+            work.set_transaction(Box::new(CountedStep {
+                step: Box::new(step),
+                saga,
+                kind,
+            }));
         }
     }
 }
@@ -390,9 +461,15 @@ fn canonical_key<S: SagaState>(key: &str) -> Result<String, ListenerError> {
     let problem = match key.parse::<S::Key>() {
         _ if key.is_empty() => "an empty key".to_owned(),
         Ok(key) => return Ok(key.to_string()),
-        Err(_) => format!("a key that is not a `{}` of at most 255 bytes", std::any::type_name::<S::Key>()),
+        Err(_) => format!(
+            "a key that is not a `{}` of at most 255 bytes",
+            std::any::type_name::<S::Key>()
+        ),
     };
-    Err(ListenerError::dead_letter(format!("the message has {problem} for saga `{}`", S::NAME)))
+    Err(ListenerError::dead_letter(format!(
+        "the message has {problem} for saga `{}`",
+        S::NAME
+    )))
 }
 
 /// Fails if the broker would reject `message` once it is due.
@@ -405,7 +482,11 @@ fn check_timeout(
     dead_letter::remove_send_instructions(&mut message);
     let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);
     set_send_headers(&mut message, queue, &id, &SendOptions::default(), due_at);
-    invocation.session().connection().factory().check_send(&message)
+    invocation
+        .session()
+        .connection()
+        .factory()
+        .check_send(&message)
 }
 
 fn target(invocation: &mut Invocation) -> Option<&mut SagaTarget> {
@@ -421,7 +502,10 @@ struct CountedStep {
 }
 
 impl InboxTransaction for CountedStep {
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
+    fn commit(
+        self: Box<Self>,
+        sends: Vec<Arc<Message>>,
+    ) -> BoxFuture<'static, Result<(), InboxError>> {
         let Self { step, saga, kind } = *self;
         Box::pin(async move {
             step.commit(sends).await?;
@@ -431,7 +515,10 @@ impl InboxTransaction for CountedStep {
     }
 }
 
-#[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "this build has no metrics"))]
+#[cfg_attr(
+    not(feature = "metrics"),
+    expect(unused_variables, reason = "this build has no metrics")
+)]
 pub(super) fn count(saga: &'static str, kind: EventKind) {
     #[cfg(feature = "metrics")]
     metrics::counter!(
@@ -442,7 +529,9 @@ pub(super) fn count(saga: &'static str, kind: EventKind) {
 }
 
 fn context(invocation: &mut Invocation) -> Result<&mut SagaContext, ListenerError> {
-    invocation.participant().ok_or_else(|| "a saga's method can run only in its own listener".into())
+    invocation
+        .participant()
+        .ok_or_else(|| "a saga's method can run only in its own listener".into())
 }
 
 fn listener(invocation: &mut Invocation) -> Result<Arc<SagaListener>, ListenerError> {
@@ -452,7 +541,10 @@ fn listener(invocation: &mut Invocation) -> Result<Arc<SagaListener>, ListenerEr
 /// Creates the tracing span for a call of a saga's method.
 ///
 /// The span always belongs to the trace in which the instance started. If the message came from another trace, the span has a link to that trace.
-#[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "this build exports no traces"))]
+#[cfg_attr(
+    not(feature = "opentelemetry"),
+    expect(unused_variables, reason = "this build exports no traces")
+)]
 fn start_span(saga: &str, method: &str, instance: &mut SagaInstance, message: &Message) -> Span {
     let span = info_span!(
         target: SPAN_TARGET,
@@ -467,9 +559,14 @@ fn start_span(saga: &str, method: &str, instance: &mut SagaInstance, message: &M
         _ if span.is_disabled() => {}
         None => instance.record.traceparent = propagation::traceparent(&span),
         Some(start) => {
-            let received = message.properties().get("traceparent").and_then(corriere_core::Value::as_str);
+            let received = message
+                .properties()
+                .get("traceparent")
+                .and_then(corriere_core::Value::as_str);
             if received.and_then(trace_id) != trace_id(start) {
-                propagation::continue_trace(&span, |name| (name == "traceparent").then_some(start.as_str()));
+                propagation::continue_trace(&span, |name| {
+                    (name == "traceparent").then_some(start.as_str())
+                });
                 propagation::add_link(&span, message);
             }
         }

@@ -25,7 +25,10 @@ struct Behind {
 
 impl CatchUp {
     pub(super) fn new(now: Timestamp) -> Self {
-        Self(Mutex::new(Some(Behind { since: now, idle_samples: 0 })))
+        Self(Mutex::new(Some(Behind {
+            since: now,
+            idle_samples: 0,
+        })))
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -34,7 +37,10 @@ impl CatchUp {
 
     /// Records that the listener cannot process messages at the moment.
     pub(super) fn fall_behind(&self, now: Timestamp) {
-        *self.0.lock() = Some(Behind { since: now, idle_samples: 0 });
+        *self.0.lock() = Some(Behind {
+            since: now,
+            idle_samples: 0,
+        });
     }
 
     /// Records that the listener has processed everything that was sent until `time`.

@@ -21,7 +21,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 #[async_trait]
 impl Participant for SagaContext {
     async fn take_over(&mut self, invocation: &Invocation, failure: FailedDelivery<'_>) -> Custody {
-        let step = FailedStep { listener: &self.listener, target: self.target.take(), invocation, failure };
+        let step = FailedStep {
+            listener: &self.listener,
+            target: self.target.take(),
+            invocation,
+            failure,
+        };
         let custody = step.record().await;
         if custody != Custody::Broker || !step.is_postponed() {
             return custody;
@@ -29,7 +34,9 @@ impl Participant for SagaContext {
 
         // Messages wait in the broker while the database is down, as they do in any other outage.
         if let Some(store) = self.listener.store(invocation.beans()) {
-            store.catch_up(invocation.listener()).fall_behind(self.listener.clock.steady());
+            store
+                .catch_up(invocation.listener())
+                .fall_behind(self.listener.clock.steady());
         }
         // The instance does not know about this message, so only the broker can keep later messages from overtaking it.
         Custody::BackPressure
@@ -50,17 +57,25 @@ impl FailedStep<'_> {
     pub(super) async fn record(&self) -> Custody {
         let saga = self.listener.saga;
         let store = self.listener.store(self.invocation.beans());
-        let (Some(store), Some(target)) = (store, self.target()) else { return Custody::Broker };
-
-        let error = match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
-            Ok(Ok(custody)) => return custody,
-            // The message has been processed after all. Either a duplicate has succeeded since the rollback, or the commit succeeded and only its answer was lost.
-            Ok(Err(InboxError::Duplicate)) => return Custody::Duplicate,
-            Ok(Err(error)) => error_chain(&error),
-            Err(elapsed) => elapsed.to_string(),
+        let (Some(store), Some(target)) = (store, self.target()) else {
+            return Custody::Broker;
         };
 
-        tracing::warn!(saga, key = target.key, error, "cannot record a failure in the saga's instance");
+        let error =
+            match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
+                Ok(Ok(custody)) => return custody,
+                // The message has been processed after all. Either a duplicate has succeeded since the rollback, or the commit succeeded and only its answer was lost.
+                Ok(Err(InboxError::Duplicate)) => return Custody::Duplicate,
+                Ok(Err(error)) => error_chain(&error),
+                Err(elapsed) => elapsed.to_string(),
+            };
+
+        tracing::warn!(
+            saga,
+            key = target.key,
+            error,
+            "cannot record a failure in the saga's instance"
+        );
         Custody::Broker
     }
 
@@ -87,7 +102,13 @@ impl FailedStep<'_> {
         let key = key.to_owned();
         let route = method.to_owned();
         let method = method.to_owned();
-        Some(SagaTarget { key, route, method, can_be_first: false, is_rejected: false })
+        Some(SagaTarget {
+            key,
+            route,
+            method,
+            can_be_first: false,
+            is_rejected: false,
+        })
     }
 
     async fn commit(
@@ -97,7 +118,9 @@ impl FailedStep<'_> {
         target: &SagaTarget,
     ) -> Result<Custody, InboxError> {
         let message = self.invocation.message();
-        let (mut step, inbox) = store.begin(saga, &target.route, &target.key, self.invocation).await?;
+        let (mut step, inbox) = store
+            .begin(saga, &target.route, &target.key, self.invocation)
+            .await?;
         drop(inbox);
 
         let instance = &mut step.instance;
@@ -110,10 +133,16 @@ impl FailedStep<'_> {
             None => Custody::Broker,
         };
 
-        let kind = if target.is_rejected { EventKind::Rejected } else { EventKind::Failed };
+        let kind = if target.is_rejected {
+            EventKind::Rejected
+        } else {
+            EventKind::Failed
+        };
         instance.log(&target.method, kind, self.failure.text);
         step.can_return = !custody.has_message() || instance.queued(message).is_some();
-        Box::new(step.without_acknowledgement()).commit(Vec::new()).await?;
+        Box::new(step.without_acknowledgement())
+            .commit(Vec::new())
+            .await?;
         count(saga, kind);
         Ok(custody)
     }
@@ -127,7 +156,9 @@ impl FailedStep<'_> {
         let message = self.invocation.message();
         let (kind, delay) = match self.failure.disposition {
             // The method has released the message itself.
-            _ if self.invocation.delivery().is_settled() => return self.give_up(instance, target, queue),
+            _ if self.invocation.delivery().is_settled() => {
+                return self.give_up(instance, target, queue);
+            }
             Disposition::Postpone { delay } | Disposition::RateLimited { delay } => {
                 (CauseKind::Postponed, Some(delay))
             }
@@ -135,7 +166,8 @@ impl FailedStep<'_> {
             _ => return self.give_up(instance, target, queue),
         };
 
-        let mut attempts = Attempts::new(instance.queued(message).map_or(0, |queued| queued.failures));
+        let mut attempts =
+            Attempts::new(instance.queued(message).map_or(0, |queued| queued.failures));
         let attempt = attempts.delivery_count();
         let outcome = attempts.record_failure(kind, delay, &self.listener.policy, instance.now().0);
         let Some(delay) = outcome.delay() else {
@@ -147,7 +179,11 @@ impl FailedStep<'_> {
         let queued = instance.enqueue(&target.route, message, queue, Some(due_at))?;
         queued.failures = attempts.failures();
         queued.can_be_first |= target.can_be_first;
-        Ok(Custody::Stored { attempt, cause: kind, delay })
+        Ok(Custody::Stored {
+            attempt,
+            cause: kind,
+            delay,
+        })
     }
 
     /// Stops retrying the message, so that the instance's later messages can continue.

@@ -45,14 +45,20 @@ impl SagaLayer {
 impl Middleware for SagaLayer {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         let listener = &self.0;
-        invocation.join(SagaContext { listener: Arc::clone(listener), target: None });
+        invocation.join(SagaContext {
+            listener: Arc::clone(listener),
+            target: None,
+        });
         let outcome = next.run(invocation).await;
         if matches!(outcome, Outcome::Failed(_)) {
             return outcome;
         }
 
         if let Some(store) = listener.store(invocation.beans()) {
-            let sent_at = listener.clock.moment().to_steady(invocation.message().headers().timestamp);
+            let sent_at = listener
+                .clock
+                .moment()
+                .to_steady(invocation.message().headers().timestamp);
             store.catch_up(invocation.listener()).reach(sent_at);
         }
 
@@ -60,11 +66,24 @@ impl Middleware for SagaLayer {
         let has_step = UnitOfWork::of(invocation).is_some_and(|work| work.has_transaction());
         if !has_step && Envelope::of(invocation.message()).is_some() {
             UnitOfWork::discard(invocation);
-            let target = invocation.participant::<SagaContext>().and_then(|context| context.target.clone());
+            let target = invocation
+                .participant::<SagaContext>()
+                .and_then(|context| context.target.clone());
             let kind = CauseKind::Failure;
             let disposition = Disposition::Discard;
-            let failure = FailedDelivery { kind, disposition, text: "middleware dropped the message" };
-            FailedStep { listener, target, invocation, failure }.record().await;
+            let failure = FailedDelivery {
+                kind,
+                disposition,
+                text: "middleware dropped the message",
+            };
+            FailedStep {
+                listener,
+                target,
+                invocation,
+                failure,
+            }
+            .record()
+            .await;
         }
 
         outcome

@@ -51,8 +51,8 @@ pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_
 #[cfg(feature = "postgres")]
 pub(crate) use self::store::SCHEMA;
 pub use self::store::{
-    Event, EventKind, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, Place, Queued, SagaInstance,
-    SagaRecord, SagaStep, SagaStore, Status,
+    Event, EventKind, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, Place, Queued,
+    SagaInstance, SagaRecord, SagaStep, SagaStore, Status,
 };
 pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 
@@ -79,7 +79,10 @@ struct PendingSend {
 }
 
 enum TimeoutChange {
-    Set { due_at: Timestamp, json: serde_json::Result<String> },
+    Set {
+        due_at: Timestamp,
+        json: serde_json::Result<String>,
+    },
     Cancel,
 }
 
@@ -89,7 +92,9 @@ impl<S: SagaState> Saga<S> {
     /// The key is a `String` unless the saga sets `key_type`. A key of more than 255 bytes is replaced by its hash.
     #[must_use]
     pub fn key(&self) -> S::Key {
-        self.key.parse().unwrap_or_else(|_| unreachable!("the key was parsed before the method was called"))
+        self.key
+            .parse()
+            .unwrap_or_else(|_| unreachable!("the key was parsed before the method was called"))
     }
 }
 
@@ -111,7 +116,11 @@ impl<S> Saga<S> {
     ///
     /// The builder has the same options as a template, for example `saga.to(REMINDERS).delay(secs(60)).send(&reminder)`.
     pub fn to<D: Into<DestinationRef>>(&mut self, destination: D) -> SagaSend<'_, S, D> {
-        SagaSend { saga: self, destination, settings: SendSettings::default() }
+        SagaSend {
+            saga: self,
+            destination,
+            settings: SendSettings::default(),
+        }
     }
 
     /// Schedules one call of a `#[timeout]` method, after a `Duration` or at a `SystemTime`.
@@ -136,8 +145,13 @@ impl<S> Saga<S> {
             serde_json::from_str::<P>(&json)?;
             Ok(json)
         });
-        self.timeouts
-            .push((timeout.method, TimeoutChange::Set { due_at: when.into().resolve(self.now), json }));
+        self.timeouts.push((
+            timeout.method,
+            TimeoutChange::Set {
+                due_at: when.into().resolve(self.now),
+                json,
+            },
+        ));
     }
 
     /// Cancels a timeout. Its method is not called, even if the timeout is already due.
@@ -158,7 +172,9 @@ impl<S> Saga<S> {
 
 impl<S> fmt::Debug for Saga<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Saga").field("key", &self.key).finish_non_exhaustive()
+        f.debug_struct("Saga")
+            .field("key", &self.key)
+            .finish_non_exhaustive()
     }
 }
 
@@ -181,8 +197,16 @@ impl<S, D> SagaSend<'_, S, D> {
     where
         D: Carries<T>,
     {
-        let Self { saga, destination, settings } = self;
+        let Self {
+            saga,
+            destination,
+            settings,
+        } = self;
         let message = saga.converter.encode(value);
-        saga.sends.push(PendingSend { destination: destination.into(), message, settings });
+        saga.sends.push(PendingSend {
+            destination: destination.into(),
+            message,
+            settings,
+        });
     }
 }

@@ -16,7 +16,10 @@ use corriere_container::internal::BeansInternals;
 /// use corriere::Application;
 /// use corriere::sql::{SagaError, SagaState, Sagas};
 ///
-/// async fn is_done<S: SagaState>(app: &Application, order_id: u64) -> Result<bool, SagaError> {
+/// async fn is_done<S: SagaState>(
+///     app: &Application,
+///     order_id: u64,
+/// ) -> Result<bool, SagaError> {
 ///     let instance = Sagas::<S>::new(app.beans())?.find(order_id).await?;
 ///     Ok(instance.is_some_and(|instance| instance.is_completed))
 /// }
@@ -65,9 +68,16 @@ impl<S: SagaState> Sagas<S> {
     /// # Errors
     /// Returns [`SagaError::NotStarted`] if the application does not have the saga.
     pub fn new(beans: &Beans) -> Result<Self, SagaError> {
-        let has_saga = |store: &Bean<SagaStore>| store.sagas().iter().any(|(name, _)| *name == S::NAME);
-        let store = beans.all::<SagaStore>().find(has_saga).ok_or(SagaError::NotStarted(S::NAME))?;
-        Ok(Self { store, state: PhantomData })
+        let has_saga =
+            |store: &Bean<SagaStore>| store.sagas().iter().any(|(name, _)| *name == S::NAME);
+        let store = beans
+            .all::<SagaStore>()
+            .find(has_saga)
+            .ok_or(SagaError::NotStarted(S::NAME))?;
+        Ok(Self {
+            store,
+            state: PhantomData,
+        })
     }
 
     /// Reads the instance with the given `key`, without locking it.
@@ -94,7 +104,10 @@ impl<S: SagaState> Sagas<S> {
 // Derived implementations would require the same traits of `S`.
 impl<S> Clone for Sagas<S> {
     fn clone(&self) -> Self {
-        Self { store: self.store.clone(), state: PhantomData }
+        Self {
+            store: self.store.clone(),
+            state: PhantomData,
+        }
     }
 }
 

@@ -22,17 +22,24 @@ pub(crate) async fn watch_inputs(store: Bean<SagaStore>, registry: ListenerRegis
 }
 
 fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
-    store.retain_inputs(|id| containers.iter().any(|container| container.listener().id == id));
+    store.retain_inputs(|id| {
+        containers
+            .iter()
+            .any(|container| container.listener().id == id)
+    });
 
-    for input in containers.iter().filter(|container| can_be_overtaken(container)) {
+    for input in containers
+        .iter()
+        .filter(|container| can_be_overtaken(container))
+    {
         let status = input.status();
         let catch_up = store.catch_up(input.listener().id);
         // A worker closes its consumer during a long wait for the `rate_limit`. Such a listener still counts as connected.
-        let is_limited = status
-            .hold
-            .as_ref()
-            .is_some_and(|hold| hold.reason == HoldReason::RateLimitReached && hold.until.is_some());
-        let is_connected = (status.subscribed > 0 || is_limited) && status.connection_error.is_none();
+        let is_limited = status.hold.as_ref().is_some_and(|hold| {
+            hold.reason == HoldReason::RateLimitReached && hold.until.is_some()
+        });
+        let is_connected =
+            (status.subscribed > 0 || is_limited) && status.connection_error.is_none();
         let is_held = status.hold.is_some_and(|hold| match hold.reason {
             // After repeated rate limits, the hold stays marked as a fault even when its wait has ended. Only a retry by the saga can clear the fault. To let that retry happen, the listener counts as held only during the wait.
             HoldReason::RateLimited => hold.until.is_some(),
@@ -52,7 +59,11 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
 ///
 /// The caller must make sure that the listeners are idle. [`watch_inputs`] would wait for a while before it concludes that they are idle.
 pub(crate) fn assume_caught_up(store: &SagaStore, registry: &ListenerRegistry) {
-    for input in registry.all().iter().filter(|container| can_be_overtaken(container)) {
+    for input in registry
+        .all()
+        .iter()
+        .filter(|container| can_be_overtaken(container))
+    {
         let catch_up = store.catch_up(input.listener().id);
         if input.is_unpaused() {
             catch_up.reach(Timestamp(u64::MAX));
@@ -67,10 +78,16 @@ pub(crate) fn assume_caught_up(store: &SagaStore, registry: &ListenerRegistry) {
 fn update_ready_sagas(store: &SagaStore, registry: &ListenerRegistry) {
     store.set_ready(|| {
         let containers = registry.all();
-        let mut ready: Vec<_> = containers.iter().filter_map(|container| container.listener().saga).collect();
+        let mut ready: Vec<_> = containers
+            .iter()
+            .filter_map(|container| container.listener().saga)
+            .collect();
         ready.sort_unstable();
         ready.dedup();
-        for input in containers.iter().filter(|container| can_be_overtaken(container)) {
+        for input in containers
+            .iter()
+            .filter(|container| can_be_overtaken(container))
+        {
             if !store.catch_up(input.listener().id).is_done() {
                 ready.retain(|saga| input.listener().saga != Some(saga));
             }
@@ -81,5 +98,8 @@ fn update_ready_sagas(store: &SagaStore, registry: &ListenerRegistry) {
 
 /// Returns whether a saga's timeouts could overtake the messages of `container`, because the timeouts arrive through other queues.
 fn can_be_overtaken(container: &ListenerContainer) -> bool {
-    matches!(SagaInput::of(container.listener()), Some(SagaInput::Queue | SagaInput::Topic { .. }))
+    matches!(
+        SagaInput::of(container.listener()),
+        Some(SagaInput::Queue | SagaInput::Topic { .. })
+    )
 }

@@ -69,7 +69,9 @@ pub fn current_state<S: SagaState>(json: &[u8]) -> Result<S, ListenerError> {
 ///
 /// # Errors
 /// Fails if the JSON is not a `Stored`.
-pub fn upgrade_state<Stored: DeserializeOwned + Into<S>, S>(json: &[u8]) -> Result<S, ListenerError> {
+pub fn upgrade_state<Stored: DeserializeOwned + Into<S>, S>(
+    json: &[u8],
+) -> Result<S, ListenerError> {
     Ok(serde_json::from_slice::<Stored>(json)?.into())
 }
 
@@ -128,9 +130,15 @@ pub(super) fn read_state<S: SagaState>(instance: &SagaInstance) -> Result<S, Lis
     })
 }
 
-pub(super) fn write_state<S: SagaState>(instance: &mut SagaInstance, state: &S) -> Result<(), ListenerError> {
+pub(super) fn write_state<S: SagaState>(
+    instance: &mut SagaInstance,
+    state: &S,
+) -> Result<(), ListenerError> {
     let json = state.state_to_json().map_err(|error| {
-        ListenerError::dead_letter(format!("cannot store the state of saga `{}`: {error}", S::NAME))
+        ListenerError::dead_letter(format!(
+            "cannot store the state of saga `{}`: {error}",
+            S::NAME
+        ))
     })?;
 
     // Check that the JSON can be read back. A NaN, for example, is written as `null`. Storing an unreadable state would make every later message of the instance fail.

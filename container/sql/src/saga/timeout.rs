@@ -18,7 +18,10 @@ impl<S, P> SagaTimeout<S, P> {
     #[doc(hidden)]
     #[must_use]
     pub const fn new(method: &'static str) -> Self {
-        Self { method, types: PhantomData }
+        Self {
+            method,
+            types: PhantomData,
+        }
     }
 }
 

@@ -32,7 +32,9 @@ use crate::controls::ServiceStore;
 use crate::internal::{BeanInternals, BeansInternals, HealthInternals};
 use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver, WeakContainerSet};
-use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
+use crate::middleware::{
+    ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware,
+};
 use crate::observability::{Components, Monitor, logging};
 use crate::sends::SendTable;
 use crate::sends::unreceived::ReceiverCheck;
@@ -50,9 +52,10 @@ use crate::service::{Membership, RunningService};
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let greet = ListenerDef::new("greet", async |name: String, greeting: Bean<String>| {
-///         println!("{}, {name}!", *greeting);
-///     });
+///     let greet =
+///         ListenerDef::new("greet", async |name: String, greeting: Bean<String>| {
+///             println!("{}, {name}!", *greeting);
+///         });
 ///
 ///     let app = Application::without_config()
 ///         .set("listeners.greet.concurrency", "2")
@@ -104,7 +107,10 @@ impl Harness {
         for bean in &mut builder.beans {
             bean.is_fake = true;
         }
-        ApplicationBuilder { harness: Some(self), ..builder }
+        ApplicationBuilder {
+            harness: Some(self),
+            ..builder
+        }
     }
 }
 
@@ -138,7 +144,10 @@ impl ApplicationBuilder {
     }
 
     pub(super) fn reading_environment() -> Self {
-        Self { reads_environment: true, ..Self::new(Document::new()) }
+        Self {
+            reads_environment: true,
+            ..Self::new(Document::new())
+        }
     }
 
     /// Sets a configuration key. The value overrides the configuration file and environment variables.
@@ -172,7 +181,9 @@ impl ApplicationBuilder {
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
     ///     let app = Application::builder().send_only().start().await?;
-    ///     app.template()?.convert_and_send_to("reports", "monthly").await?;
+    ///     app.template()?
+    ///         .convert_and_send_to("reports", "monthly")
+    ///         .await?;
     ///     app.stop().await;
     ///     Ok(())
     /// }
@@ -193,14 +204,25 @@ impl ApplicationBuilder {
 
     /// Like [`ApplicationBuilder::bean`], but takes a value that is already wrapped in a [`Bean`].
     pub(crate) fn shared_bean<T: Send + Sync + 'static>(mut self, bean: Bean<T>) -> Self {
-        let bean = ProvidedBean::named(&default_bean_name(type_name::<T>()), BeanInstance::new(bean));
-        self.beans.push(ProvidedBean { is_named_after_type: true, ..bean });
+        let bean = ProvidedBean::named(
+            &default_bean_name(type_name::<T>()),
+            BeanInstance::new(bean),
+        );
+        self.beans.push(ProvidedBean {
+            is_named_after_type: true,
+            ..bean
+        });
         self
     }
 
     /// Like [`ApplicationBuilder::named_bean`], but takes a value that is already wrapped in a [`Bean`].
-    pub(crate) fn named_shared_bean<T: Send + Sync + 'static>(mut self, name: &str, bean: Bean<T>) -> Self {
-        self.beans.push(ProvidedBean::named(name, BeanInstance::new(bean)));
+    pub(crate) fn named_shared_bean<T: Send + Sync + 'static>(
+        mut self,
+        name: &str,
+        bean: Bean<T>,
+    ) -> Self {
+        self.beans
+            .push(ProvidedBean::named(name, BeanInstance::new(bean)));
         self
     }
 
@@ -222,7 +244,11 @@ impl ApplicationBuilder {
 
     /// Adds middleware to every listener. The middleware that is added first runs first.
     pub fn middleware<M: Middleware>(self, middleware: M) -> Self {
-        let name = format!("{}#{}", default_bean_name(type_name::<M>()), self.beans.len());
+        let name = format!(
+            "{}#{}",
+            default_bean_name(type_name::<M>()),
+            self.beans.len()
+        );
         self.named_bean(&name, ApplicationMiddleware(Arc::new(middleware)))
     }
 
@@ -230,7 +256,11 @@ impl ApplicationBuilder {
     ///
     /// The middleware that is added first runs first. See [`SendMiddleware`] for an example.
     pub fn send_middleware<M: SendMiddleware>(self, middleware: M) -> Self {
-        let name = format!("{}#{}", default_bean_name(type_name::<M>()), self.beans.len());
+        let name = format!(
+            "{}#{}",
+            default_bean_name(type_name::<M>()),
+            self.beans.len()
+        );
         self.named_bean(&name, SendLayer::new(middleware))
     }
 
@@ -265,7 +295,9 @@ impl ApplicationBuilder {
     /// Selects the listeners to start. By default, the application starts every listener linked into the
     /// program.
     pub fn listeners(mut self, listeners: impl IntoIterator<Item = ListenerDef>) -> Self {
-        self.listeners.get_or_insert_default().extend(listeners.into_iter().flatten());
+        self.listeners
+            .get_or_insert_default()
+            .extend(listeners.into_iter().flatten());
         self
     }
 
@@ -287,7 +319,10 @@ impl ApplicationBuilder {
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
     ///     let builder = Application::without_config().before_listeners(async |beans| {
-    ///         beans.get::<JmsTemplate>()?.convert_and_send_to("audit", "starting").await?;
+    ///         beans
+    ///             .get::<JmsTemplate>()?
+    ///             .convert_and_send_to("audit", "starting")
+    ///             .await?;
     ///         Ok(())
     ///     });
     ///
@@ -300,7 +335,10 @@ impl ApplicationBuilder {
         F: FnOnce(Arc<Beans>) -> R + Send + 'static,
         R: Future<Output = Result<(), Box<dyn StdError + Send + Sync>>> + Send + 'static,
     {
-        self.hooks.0.get_mut().push(Box::new(|beans| Box::pin(hook(beans))));
+        self.hooks
+            .0
+            .get_mut()
+            .push(Box::new(|beans| Box::pin(hook(beans))));
         self
     }
 
@@ -321,8 +359,17 @@ impl ApplicationBuilder {
     /// # Errors
     /// Returns all configuration errors, including unresolved references.
     pub fn check(&self) -> Result<ValidationReport, ConfigError> {
-        let (document, parsed, Plan { factories, beans, listeners, notices, .. }) =
-            self.plan(&self.load()?)?;
+        let (
+            document,
+            parsed,
+            Plan {
+                factories,
+                beans,
+                listeners,
+                notices,
+                ..
+            },
+        ) = self.plan(&self.load()?)?;
 
         let mut configuration = document.list(&self.listener_ids())?;
         for factory in &factories {
@@ -391,15 +438,26 @@ impl ApplicationBuilder {
         }
 
         let monitor = Monitor::start(&configuration.management);
-        let connection_factories: Vec<_> =
-            plan.factories.iter().map(|named| (named.name.clone(), named.factory.clone())).collect();
-        let extensions = self.start_extensions(&configuration, &monitor, &standby_entered).await?;
+        let connection_factories: Vec<_> = plan
+            .factories
+            .iter()
+            .map(|named| (named.name.clone(), named.factory.clone()))
+            .collect();
+        let extensions = self
+            .start_extensions(&configuration, &monitor, &standby_entered)
+            .await?;
         let local_name = match self.test_url() {
             Some(url) => factories::vm_name(url).map(str::to_owned),
             None => configuration.local_provider.map(|provider| provider.name),
         };
 
-        let Plan { factories, beans, mut listeners, omitted_beans, .. } = plan;
+        let Plan {
+            factories,
+            beans,
+            mut listeners,
+            omitted_beans,
+            ..
+        } = plan;
         let close_timeout = longest_shutdown_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
         report_asynchronous_failures(&factories, &beans);
@@ -424,20 +482,29 @@ impl ApplicationBuilder {
 
         let containers = ContainerSet::default();
         let launcher = Arc::new(Launcher {
-            membership: Membership::new(store, &containers, configuration.application.version.clone()),
+            membership: Membership::new(
+                store,
+                &containers,
+                configuration.application.version.clone(),
+            ),
             containers,
             document,
             listener_ids: self.listener_ids(),
             factories,
             beans: Arc::clone(&beans),
             clock: self.clock.clone(),
-            observer: self.harness.as_ref().map(|harness| Arc::clone(&harness.observer)),
+            observer: self
+                .harness
+                .as_ref()
+                .map(|harness| Arc::clone(&harness.observer)),
             local_name,
             started: CancellationToken::new(),
             jobs: JobTasks::default(),
             sends: Arc::clone(&sends),
         });
-        monitor.health().add_indicator(launcher.membership.health_indicator());
+        monitor
+            .health()
+            .add_indicator(launcher.membership.health_indicator());
 
         if let Err(error) = launcher.start_all(&mut listeners).await {
             // Some listeners may already have started. Stop them before closing the beans that they use.
@@ -452,8 +519,11 @@ impl ApplicationBuilder {
         // Skip the receiver check under the test kit. A test reads its listeners' output from queues that have no consumer.
         if self.harness.is_none() {
             let accepts_clients = launcher.document.contains(&["broker", "listen"]);
-            receiver_check =
-                Some(ReceiverCheck::start(sends, WeakContainerSet::new(&containers), accepts_clients));
+            receiver_check = Some(ReceiverCheck::start(
+                sends,
+                WeakContainerSet::new(&containers),
+                accepts_clients,
+            ));
             service.watch_deleted_retries();
             #[cfg(feature = "metrics")]
             service.publish_gauges(&monitor.health(), configuration.management.listen.is_some());
@@ -462,7 +532,9 @@ impl ApplicationBuilder {
         let app = Application {
             service,
             receiver_check,
-            drop_warning: DropWarning { is_due: self.harness.is_none() && !listeners.is_empty() },
+            drop_warning: DropWarning {
+                is_due: self.harness.is_none() && !listeners.is_empty(),
+            },
             containers,
             launcher,
             listeners,
@@ -506,7 +578,11 @@ impl ApplicationBuilder {
         };
 
         // The test kit brings its own broker. Tests run in parallel, so they must not bind the configured ports.
-        let first = if self.harness.is_some() { StartupPhase::Application } else { StartupPhase::Management };
+        let first = if self.harness.is_some() {
+            StartupPhase::Application
+        } else {
+            StartupPhase::Management
+        };
         Extensions::start(&startup, first).await
     }
 
@@ -541,7 +617,11 @@ impl ApplicationBuilder {
     /// Returns the listener ids that may be used in a `[listeners.ID]` table.
     fn listener_ids(&self) -> Vec<&'static str> {
         let explicit = self.listeners.iter().flatten().chain(&self.added_listeners);
-        ListenerDef::all().iter().chain(explicit).map(|listener| listener.id).collect()
+        ListenerDef::all()
+            .iter()
+            .chain(explicit)
+            .map(|listener| listener.id)
+            .collect()
     }
 
     /// Returns the configuration from all of the builder's sources.
@@ -575,7 +655,13 @@ impl ApplicationBuilder {
         for planning in plannings {
             planning.add_defaults(&mut draft);
         }
-        let Draft { mut document, factories: in_code, mut notices, problems: in_defaults, .. } = draft;
+        let Draft {
+            mut document,
+            factories: in_code,
+            mut notices,
+            problems: in_defaults,
+            ..
+        } = draft;
 
         let (mut configuration, mut all_errors) = document.read_partial(listener_ids);
         let mut omitted_beans = Vec::new();
@@ -583,7 +669,9 @@ impl ApplicationBuilder {
             omitted_beans = worker_beans(&configuration, listeners);
             let names: Vec<_> = omitted_beans.iter().map(|bean| bean.name.clone()).collect();
             document.omit_beans(names.clone());
-            notices.push(ConfigNotice::SendOnly { omitted_beans: names });
+            notices.push(ConfigNotice::SendOnly {
+                omitted_beans: names,
+            });
             (configuration, all_errors) = document.read_partial(listener_ids);
         }
         all_errors.add_later(in_defaults);
@@ -604,7 +692,8 @@ impl ApplicationBuilder {
         }
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
 
-        if self.harness.is_none() && factories::uses_local_provider(&configuration, &self.factories) {
+        if self.harness.is_none() && factories::uses_local_provider(&configuration, &self.factories)
+        {
             plan.notices.extend(defaults::embedded_broker_notices(
                 &configuration,
                 &document,
@@ -616,7 +705,11 @@ impl ApplicationBuilder {
 
         let planned = Planned {
             configuration: &configuration,
-            factories: if self.harness.is_some() { &[] } else { &plan.factories },
+            factories: if self.harness.is_some() {
+                &[]
+            } else {
+                &plan.factories
+            },
             uses_local_provider: factories::uses_local_provider(&configuration, &self.factories),
             arguments: &self.extension_arguments,
         };
@@ -674,8 +767,14 @@ pub impl ApplicationBuilder {
 /// Logs where the configuration came from and where the queues are stored. An embedded broker is left out, because it logs the location of its store itself.
 fn log_wiring(document: &Document, factories: &[NamedFactory]) {
     if let Some(path) = document.path() {
-        let profiles = document.profiles().map(|names| format!(" with the profiles `{names}`"));
-        tracing::info!("read the configuration from `{}`{}", path.display(), profiles.unwrap_or_default());
+        let profiles = document
+            .profiles()
+            .map(|names| format!(" with the profiles `{names}`"));
+        tracing::info!(
+            "read the configuration from `{}`{}",
+            path.display(),
+            profiles.unwrap_or_default()
+        );
     } else if let Some(path) = document.missing_file() {
         tracing::info!(
             "there is no configuration file `{}`; using the environment and the defaults",
@@ -683,15 +782,22 @@ fn log_wiring(document: &Document, factories: &[NamedFactory]) {
         );
     }
 
-    for named in factories.iter().filter(|named| factories::vm_name(named.factory.url()).is_none()) {
+    for named in factories
+        .iter()
+        .filter(|named| factories::vm_name(named.factory.url()).is_none())
+    {
         let PlannedFactory { name, url } = named.summary();
-        tracing::info!("the queues of connection factory `{name}` are at {url}, and outlast this process");
+        tracing::info!(
+            "the queues of connection factory `{name}` are at {url}, and outlast this process"
+        );
     }
 }
 
 /// Installs an exception listener on each connection factory, so that the application's error handler is told when the broker rejects an asynchronous send or acknowledgement. Does nothing if there is no error handler.
 fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
-    let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else { return };
+    let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else {
+        return;
+    };
 
     // A weak reference avoids a cycle: the handler may own a template, and the template owns the factory.
     let handler = Arc::downgrade(&handler.into_arc());

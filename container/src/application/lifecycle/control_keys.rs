@@ -13,18 +13,33 @@ use crate::controls::service_of;
 pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
     let key = consumed_by(listener);
     let id = listener.listener.id;
-    let is_ambiguous = others.iter().any(|other| other.listener.id != id && consumed_by(other) == key);
-    if is_ambiguous { key_with_id(listener) } else { key }
+    let is_ambiguous = others
+        .iter()
+        .any(|other| other.listener.id != id && consumed_by(other) == key);
+    if is_ambiguous {
+        key_with_id(listener)
+    } else {
+        key
+    }
 }
 
 /// Returns the key of a listener's controls, including the listener's id. A listener that is added after startup needs this
 /// form, because further listeners for the same messages may be added later.
 pub(super) fn key_with_id(listener: &PlannedListener) -> String {
-    format!("{} listener={}", consumed_by(listener), listener.listener.id)
+    format!(
+        "{} listener={}",
+        consumed_by(listener),
+        listener.listener.id
+    )
 }
 
 fn consumed_by(planned: &PlannedListener) -> String {
-    let PlannedListener { listener, connection_factory, settings, .. } = planned;
+    let PlannedListener {
+        listener,
+        connection_factory,
+        settings,
+        ..
+    } = planned;
     let mut key = format!("{connection_factory} {}", settings.destination);
     let subscriber = settings.subscriber();
     // Writing to a string cannot fail.

@@ -22,7 +22,10 @@ pub(super) struct Deadline {
 
 impl Deadline {
     pub(super) fn starting_now(shutdown_timeout: Duration) -> Self {
-        Self { began: Instant::now(), shutdown_timeout }
+        Self {
+            began: Instant::now(),
+            shutdown_timeout,
+        }
     }
 
     /// Returns the time until the service and the running handlers are cancelled.
@@ -38,6 +41,8 @@ impl Deadline {
     /// Returns the timeout for a shutdown step that runs after the listeners have stopped.
     pub(super) fn left_for_closing(self) -> Duration {
         let total = self.shutdown_timeout.saturating_add(SETTLING_TIME);
-        total.saturating_sub(self.began.elapsed()).max(MIN_STEP_TIME)
+        total
+            .saturating_sub(self.began.elapsed())
+            .max(MIN_STEP_TIME)
     }
 }

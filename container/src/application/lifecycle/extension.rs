@@ -28,7 +28,9 @@ pub use crate::application::plan::data_source::DataSourceBean;
 use crate::application::plan::defaults::has_postgres_variable;
 pub use crate::application::plan::factories::{NamedFactory, check_address, vm_name};
 pub use crate::application::plan::in_definition;
-pub use crate::application::plan::planning::{Arguments, DataSourcePlan, Draft, ListenerPlans, Planning};
+pub use crate::application::plan::planning::{
+    Arguments, DataSourcePlan, Draft, ListenerPlans, Planning,
+};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document, Location};
 use crate::observability::Health;
 
@@ -55,7 +57,10 @@ pub trait Extension: Sync {
     fn check(&self, _plan: &Planned<'_>, _problems: &mut ConfigErrors) {}
 
     /// Starts the extension, or returns `None` if the configuration does not ask for it. The future may be cancelled.
-    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error>;
+    async fn start(
+        &self,
+        startup: &Startup<'_>,
+    ) -> Result<Option<Box<dyn RunningExtension>>, Error>;
 }
 
 inventory::collect!(&'static dyn Extension);
@@ -134,7 +139,10 @@ fn linked() -> Vec<&'static dyn Extension> {
 
 /// Returns the extensions that add to the plan.
 pub(crate) fn plannings() -> Vec<&'static dyn Planning> {
-    linked().into_iter().filter_map(Extension::planning).collect()
+    linked()
+        .into_iter()
+        .filter_map(Extension::planning)
+        .collect()
 }
 
 /// Lets the extensions configure a provider.
@@ -150,12 +158,18 @@ pub(crate) fn add_default_provider(
     // An earlier error may be the reason why no connection factory was read.
     if configuration.local_provider.is_none() && problems.is_empty() {
         let reason = if has_postgres_variable(document) {
-            format!("keeping the queues at `DATABASE_URL` {}", cargo_feature::required("postgres"))
+            format!(
+                "keeping the queues at `DATABASE_URL` {}",
+                cargo_feature::required("postgres")
+            )
         } else {
             format!("the embedded one {}", cargo_feature::required("embedded"))
         };
         let location = Location::in_code("connection_factories.default.url");
-        problems.push(ConfigError::missing(location, format!("the URL of a broker, because {reason}")));
+        problems.push(ConfigError::missing(
+            location,
+            format!("the URL of a broker, because {reason}"),
+        ));
     }
 }
 
@@ -172,7 +186,9 @@ pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
         problems.push(ConfigError::invalid(console.location.clone(), reason));
     }
 
-    let is_served = extensions.iter().any(|extension| extension.phase() == StartupPhase::Management);
+    let is_served = extensions
+        .iter()
+        .any(|extension| extension.phase() == StartupPhase::Management);
     if !is_served && let Some(listen) = &plan.configuration.management.listen {
         let reason = format!("this key {}", cargo_feature::required("prometheus"));
         problems.push(ConfigError::invalid(listen.location.clone(), reason));
@@ -187,7 +203,10 @@ impl Extensions {
     /// Starts the extensions whose phase is `first` or later.
     pub(crate) async fn start(startup: &Startup<'_>, first: StartupPhase) -> Result<Self, Error> {
         let mut started = Self::default();
-        for extension in linked().into_iter().filter(|extension| extension.phase() >= first) {
+        for extension in linked()
+            .into_iter()
+            .filter(|extension| extension.phase() >= first)
+        {
             if let Some(running) = extension.start(startup).await? {
                 started.0.insert(0, running);
             }
@@ -196,7 +215,9 @@ impl Extensions {
     }
 
     pub(crate) fn get<T: RunningExtension>(&self) -> Option<&T> {
-        self.0.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
+        self.0
+            .iter()
+            .find_map(|extension| (&**extension as &dyn Any).downcast_ref())
     }
 
     /// Returns a future that completes with the error of the first extension that fails.
@@ -204,7 +225,9 @@ impl Extensions {
         if self.0.is_empty() {
             return Box::pin(pending());
         }
-        Box::pin(select_all(self.0.iter().map(|extension| extension.failure())).map(|(error, ..)| error))
+        Box::pin(
+            select_all(self.0.iter().map(|extension| extension.failure())).map(|(error, ..)| error),
+        )
     }
 
     pub(crate) async fn stop(self) {

@@ -54,10 +54,18 @@ const SERVICE_PHASE: i32 = 0;
 ///
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("numbers");
-///     let app = Application::without_config().add_listener(double).start().await?;
+///     let double =
+///         ListenerDef::new("double", async |number: u64| number * 2).queue("numbers");
+///     let app = Application::without_config()
+///         .add_listener(double)
+///         .start()
+///         .await?;
 ///
-///     let answer: u64 = app.template()?.to("numbers").convert_send_and_receive(&21).await?;
+///     let answer: u64 = app
+///         .template()?
+///         .to("numbers")
+///         .convert_send_and_receive(&21)
+///         .await?;
 ///     assert_eq!(answer, 42);
 ///
 ///     app.stop().await;
@@ -114,7 +122,9 @@ impl Application {
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
     ///     let app = Application::start().await?;
-    ///     app.template()?.convert_and_send_to("greetings", "world").await?;
+    ///     app.template()?
+    ///         .convert_and_send_to("greetings", "world")
+    ///         .await?;
     ///     app.run_until_shutdown().await
     /// }
     /// ```
@@ -189,7 +199,10 @@ impl Application {
     ///
     /// #[corriere::main]
     /// async fn main() -> Result<(), Error> {
-    ///     let app = Application::without_config().named_bean("retries", 3_u32).start().await?;
+    ///     let app = Application::without_config()
+    ///         .named_bean("retries", 3_u32)
+    ///         .start()
+    ///         .await?;
     ///     let retries: u32 = app.bean("retries")?;
     ///     assert_eq!(retries, 3);
     ///     Ok(())
@@ -199,7 +212,9 @@ impl Application {
     /// # Errors
     /// Returns [`Error::Bean`] if the bean does not exist or has a different type.
     pub fn bean<T: Clone + 'static>(&self, name: &str) -> Result<T, Error> {
-        self.beans.cloned(name).map_err(|error| self.bean_error(error))
+        self.beans
+            .cloned(name)
+            .map_err(|error| self.bean_error(error))
     }
 
     /// Returns a clone of the only bean of type `T`, or a shared handle if `T` is `Bean<_>`.
@@ -207,7 +222,9 @@ impl Application {
     /// # Errors
     /// Returns [`Error::Bean`] unless exactly one bean has that type.
     pub fn bean_by_type<T: Clone + 'static>(&self) -> Result<T, Error> {
-        self.beans.cloned_by_type().map_err(|error| self.bean_error(error))
+        self.beans
+            .cloned_by_type()
+            .map_err(|error| self.bean_error(error))
     }
 
     /// Returns the application's template. If there are several templates, returns the one named
@@ -230,21 +247,30 @@ impl Application {
     /// # Errors
     /// Returns [`Error::Bean`] if no template matches.
     pub fn template(&self) -> Result<JmsTemplate, Error> {
-        let template =
-            self.beans.for_argument(Some(DEFAULT_TEMPLATE)).map_err(|error| self.bean_error(error))?;
+        let template = self
+            .beans
+            .for_argument(Some(DEFAULT_TEMPLATE))
+            .map_err(|error| self.bean_error(error))?;
         Ok(JmsTemplate::clone(&template))
     }
 
     fn bean_error(&self, error: BeanError) -> Error {
         let omitted = self.omitted_beans.iter().find(|bean| match &error {
             BeanError::NoSuchName { name, .. } => bean.name == *name,
-            BeanError::NoSuchType { type_name, .. } => *type_name == (bean.bean_type.bean.type_name)(),
+            BeanError::NoSuchType { type_name, .. } => {
+                *type_name == (bean.bean_type.bean.type_name)()
+            }
             _ => false,
         });
         if let Some(bean) = omitted {
-            return BeanError::OnlyForListeners { name: bean.name.clone() }.into();
+            return BeanError::OnlyForListeners {
+                name: bean.name.clone(),
+            }
+            .into();
         }
-        error.with_missing_file(self.launcher.document.missing_file()).into()
+        error
+            .with_missing_file(self.launcher.document.missing_file())
+            .into()
     }
 
     /// Returns the bean registry.
@@ -313,10 +339,18 @@ impl Application {
         service_ended.cancel();
         let deadline = self.begin_stop(&service_ended);
 
-        if self.containers.all().iter().any(ListenerContainer::is_current) {
+        if self
+            .containers
+            .all()
+            .iter()
+            .any(ListenerContainer::is_current)
+        {
             // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
             tokio::spawn(self.finish_stop_boxed(deadline, service_ended));
-            return StopReport { deferred: true, abandoned: Vec::new() };
+            return StopReport {
+                deferred: true,
+                abandoned: Vec::new(),
+            };
         }
 
         self.finish_stop_boxed(deadline, service_ended).await
@@ -335,9 +369,13 @@ impl Application {
         self.containers.seal();
 
         let containers = self.containers.all();
-        let longest = containers.iter().map(|container| container.settings().shutdown_timeout).max();
-        let deadline =
-            Deadline::starting_now(longest.unwrap_or_else(|| longest_shutdown_timeout(&self.listeners)));
+        let longest = containers
+            .iter()
+            .map(|container| container.settings().shutdown_timeout)
+            .max();
+        let deadline = Deadline::starting_now(
+            longest.unwrap_or_else(|| longest_shutdown_timeout(&self.listeners)),
+        );
         if let Some(phase) = containers.iter().map(ListenerContainer::phase).max()
             && (phase >= SERVICE_PHASE || service_ended.is_cancelled())
         {
@@ -350,7 +388,12 @@ impl Application {
     /// Signals all listener containers in the given shutdown `phase` to stop. Does not wait for them, so that
     /// they drain concurrently.
     fn close_phase(&self, phase: i32, deadline: Deadline) {
-        for container in self.containers.all().iter().filter(|container| container.phase() == phase) {
+        for container in self
+            .containers
+            .all()
+            .iter()
+            .filter(|container| container.phase() == phase)
+        {
             container.close_within(deadline.left_for_phase());
         }
     }
@@ -365,7 +408,11 @@ impl Application {
     }
 
     /// Stops the listeners phase by phase.
-    async fn stop_listeners(&self, deadline: Deadline, service_ended: &CancellationToken) -> StopReport {
+    async fn stop_listeners(
+        &self,
+        deadline: Deadline,
+        service_ended: &CancellationToken,
+    ) -> StopReport {
         let mut containers = self.containers.all();
         containers.sort_by_key(|container| Reverse(container.phase()));
 
@@ -395,14 +442,31 @@ impl Application {
             check.stop().await;
         }
         self.service.stop(deadline.left_for_closing()).await;
-        self.launcher.membership.leave(deadline.left_for_closing()).await;
+        self.launcher
+            .membership
+            .leave(deadline.left_for_closing())
+            .await;
 
         self.beans.close(deadline.left_for_closing()).await;
         let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();
-        join_all(templates.iter().map(|template| close_template(template, deadline))).await;
+        join_all(
+            templates
+                .iter()
+                .map(|template| close_template(template, deadline)),
+        )
+        .await;
         drop(templates);
 
-        let Self { containers, service, launcher, listeners, beans, extensions, monitor, .. } = self;
+        let Self {
+            containers,
+            service,
+            launcher,
+            listeners,
+            beans,
+            extensions,
+            monitor,
+            ..
+        } = self;
         drop((containers, service, launcher, listeners, beans));
         extensions.stop().await;
         drop(monitor);
@@ -439,7 +503,10 @@ async fn close_template(template: &JmsTemplate, deadline: Deadline) {
 
 /// Returns the longest `shutdown_timeout` of any listener.
 fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
-    let longest = listeners.iter().map(|planned| planned.settings.shutdown_timeout).max();
+    let longest = listeners
+        .iter()
+        .map(|planned| planned.settings.shutdown_timeout)
+        .max();
     longest.unwrap_or_else(|| ListenerContainerConfig::default().shutdown_timeout)
 }
 
@@ -471,7 +538,11 @@ mod tests {
     async fn failure_of_an_extension_during_shutdown_is_reported() {
         let app = Application {
             containers: ContainerSet::default(),
-            service: RunningService::start(&crate::service::Membership::default(), &Beans::default(), &[]),
+            service: RunningService::start(
+                &crate::service::Membership::default(),
+                &Beans::default(),
+                &[],
+            ),
             receiver_check: None,
             drop_warning: DropWarning { is_due: false },
             launcher: Arc::default(),
@@ -483,7 +554,10 @@ mod tests {
             monitor: Monitor::default(),
             signals: None,
         };
-        let error = app.run_with(|_| async { Ok::<(), Infallible>(()) }).await.unwrap_err();
+        let error = app
+            .run_with(|_| async { Ok::<(), Infallible>(()) })
+            .await
+            .unwrap_err();
         assert_eq!(error.to_string(), "the last fsync failed");
     }
 }

@@ -44,7 +44,8 @@ const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 /// async fn main() -> Result<(), Error> {
 ///     let app = Application::without_config().start().await?;
 ///
-///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
+///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}"))
+///         .queue("audit");
 ///     app.listener_registry().register(audit).await?;
 ///     app.listener_registry().unregister("audit").await?;
 ///     Ok(())
@@ -105,7 +106,9 @@ impl ListenerRegistry {
 
     async fn register_one(&self, listener: ListenerDef) -> Result<(), Error> {
         let launcher = self.launcher(listener.id)?;
-        let Some(mut planned) = launcher.plan(listener)? else { return Ok(()) };
+        let Some(mut planned) = launcher.plan(listener)? else {
+            return Ok(());
+        };
 
         let key = key_with_id(&planned);
         let container = launcher.start(&mut planned, key)?;
@@ -132,7 +135,11 @@ impl ListenerRegistry {
     }
 
     fn launcher(&self, id: &str) -> Result<Arc<Launcher>, ContainerError> {
-        self.launcher.upgrade().ok_or_else(|| ContainerError::ApplicationStopped { listener: id.to_owned() })
+        self.launcher
+            .upgrade()
+            .ok_or_else(|| ContainerError::ApplicationStopped {
+                listener: id.to_owned(),
+            })
     }
 }
 
@@ -168,7 +175,12 @@ impl Launcher {
         self.membership.report_unmatched_pauses();
 
         let containers = self.containers.all();
-        try_join_all(containers.iter().map(|container| self.wait_until_subscribed(container))).await?;
+        try_join_all(
+            containers
+                .iter()
+                .map(|container| self.wait_until_subscribed(container)),
+        )
+        .await?;
         for container in &containers {
             self.jobs.start(container, &self.containers).await;
         }
@@ -181,10 +193,16 @@ impl Launcher {
     /// listener is disabled.
     fn plan(&self, listener: ListenerDef) -> Result<Option<PlannedListener>, ConfigError> {
         let listeners = &[listener];
-        let configuration = self.document.with_listeners(listeners).read(&self.listener_ids)?;
+        let configuration = self
+            .document
+            .with_listeners(listeners)
+            .read(&self.listener_ids)?;
 
-        let beans: Vec<_> =
-            self.beans.instances().map(|(name, bean)| ProvidedBean::named(name, Arc::clone(bean))).collect();
+        let beans: Vec<_> = self
+            .beans
+            .instances()
+            .map(|(name, bean)| ProvidedBean::named(name, Arc::clone(bean)))
+            .collect();
         let inputs = PlanInputs {
             factories: &[],
             beans: &beans,
@@ -199,7 +217,11 @@ impl Launcher {
     }
 
     /// Starts a listener whose shared controls are stored under `key`.
-    fn start(&self, planned: &mut PlannedListener, key: String) -> Result<ListenerContainer, Error> {
+    fn start(
+        &self,
+        planned: &mut PlannedListener,
+        key: String,
+    ) -> Result<ListenerContainer, Error> {
         let settings = &mut planned.settings;
         settings.beans = Arc::clone(&self.beans);
         settings.started = Some(self.started.clone());
@@ -214,7 +236,9 @@ impl Launcher {
             settings.job = Some(create_job(planned.listener.id, job, settings)?);
         }
 
-        Ok(self.containers.start(planned.listener.clone(), settings.clone())?)
+        Ok(self
+            .containers
+            .start(planned.listener.clone(), settings.clone())?)
     }
 
     /// Waits until the listener has subscribed to the embedded broker, or has tried to subscribe to a remote broker.
@@ -255,7 +279,11 @@ async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(
     {
         let listener = listener.id.to_owned();
         let destination = settings.destination.clone();
-        return Err(ContainerError::SagaNeedsVirtualTopic { listener, destination }.into());
+        return Err(ContainerError::SagaNeedsVirtualTopic {
+            listener,
+            destination,
+        }
+        .into());
     }
 
     Ok(())

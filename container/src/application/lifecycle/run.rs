@@ -103,7 +103,10 @@ impl Application {
     ///
     /// # Errors
     /// Returns [`Error::Service`] if the service fails. See also [`Application::run_until_shutdown`].
-    pub async fn run_with<S, E>(mut self, service: impl FnOnce(ShutdownSignal) -> S) -> Result<(), Error>
+    pub async fn run_with<S, E>(
+        mut self,
+        service: impl FnOnce(ShutdownSignal) -> S,
+    ) -> Result<(), Error>
     where
         S: IntoFuture<Output = Result<(), E>>,
         E: Into<Box<dyn StdError + Send + Sync>>,
@@ -142,7 +145,11 @@ impl Application {
         };
 
         let stop = async {
-            let (result, _) = join(service, self.finish_stop_boxed(deadline, service_ended.clone())).await;
+            let (result, _) = join(
+                service,
+                self.finish_stop_boxed(deadline, service_ended.clone()),
+            )
+            .await;
             // An extension can also fail while it stops.
             failure.as_mut().now_or_never();
             if let Some(error) = failure.take_output() {

@@ -14,12 +14,13 @@ use super::converters::{ConverterSettings, ExternalConverter};
 use super::data_source::DataSourceBean;
 use super::type_names::check_type_name;
 use crate::beans::{
-    Bean, BeanBuildError, BeanConstructor, BeanDefinition, BeanInstance, BeanName, BeanOwner, BeanRequest,
-    BeanSettings, BeanType, Beans, Dependency, Dependent, InjectionPoint, Node, Source, Wiring, instantiate,
-    prepare, wire,
+    Bean, BeanBuildError, BeanConstructor, BeanDefinition, BeanInstance, BeanName, BeanOwner,
+    BeanRequest, BeanSettings, BeanType, Beans, Dependency, Dependent, InjectionPoint, Node,
+    Source, Wiring, instantiate, prepare, wire,
 };
 use crate::config::{
-    BeanConfig, ConfigError, ConfigErrors, DataSourceConfig, Location, MessageConverterConfig, Setting,
+    BeanConfig, ConfigError, ConfigErrors, DataSourceConfig, Location, MessageConverterConfig,
+    Setting,
 };
 use crate::internal::BeanInternals;
 
@@ -36,16 +37,23 @@ pub(crate) struct ProvidedBean {
 
 impl ProvidedBean {
     pub(crate) fn named(name: &str, bean: impl Into<Arc<BeanInstance>>) -> Self {
-        Self { name: name.into(), is_named_after_type: false, is_fake: false, bean: bean.into() }
+        Self {
+            name: name.into(),
+            is_named_after_type: false,
+            is_fake: false,
+            bean: bean.into(),
+        }
     }
 
     /// Returns whether this bean is a test fake that replaces the configured bean `name`. A fake replaces the
     /// bean with the same name. A fake without an explicit name also replaces beans of the same type.
     pub(crate) fn replaces(&self, name: &str, table: &BeanConfig) -> bool {
         let has_type = |found: &BeanType| {
-            found.name == table.bean_type.value && self.bean.provided_types().any(|own| own == found.bean)
+            found.name == table.bean_type.value
+                && self.bean.provided_types().any(|own| own == found.bean)
         };
-        self.is_fake && (*self.name == *name || (self.is_named_after_type && BeanType::all().any(has_type)))
+        self.is_fake
+            && (*self.name == *name || (self.is_named_after_type && BeanType::all().any(has_type)))
     }
 }
 
@@ -70,7 +78,10 @@ impl PlannedConverter {
 /// Returns a dependency on the message converter bean whose name is the value of `named`.
 pub(crate) fn converter_dependency(named: &Setting<String>) -> Dependency {
     Dependency {
-        injection_point: InjectionPoint::Key { name: "message_converter", location: named.location.clone() },
+        injection_point: InjectionPoint::Key {
+            name: "message_converter",
+            location: named.location.clone(),
+        },
         request: BeanRequest::of::<dyn MessageConverter>(),
         name: Some(named.value.clone()),
     }
@@ -95,7 +106,10 @@ pub(crate) struct WiredBeans {
 
 impl WiredBeans {
     /// Creates the beans. See [`instantiate`].
-    pub(crate) async fn instantiate(self, close_timeout: std::time::Duration) -> Result<Beans, ConfigError> {
+    pub(crate) async fn instantiate(
+        self,
+        close_timeout: std::time::Duration,
+    ) -> Result<Beans, ConfigError> {
         instantiate(self.definitions, &self.wiring, close_timeout).await
     }
 
@@ -123,7 +137,13 @@ impl BeanPlan {
             BeanOwner::Program { name }
         };
         let source = Source::Instance(Arc::clone(&provided.bean));
-        self.add(&provided.name, owner, provided.bean.provided_types().collect(), Vec::new(), Some(source));
+        self.add(
+            &provided.name,
+            owner,
+            provided.bean.provided_types().collect(),
+            Vec::new(),
+            Some(source),
+        );
     }
 
     /// Adds a connection factory.
@@ -136,23 +156,44 @@ impl BeanPlan {
         location: Option<Location>,
         factory: Option<&ConnectionFactory>,
     ) {
-        let owner =
-            location.map_or_else(|| BeanOwner::Program { name: name.to_owned() }, BeanOwner::Configuration);
-        let source =
-            factory.map(|factory| Source::Instance(Arc::new(BeanInstance::new(Bean::new(factory.clone())))));
-        self.add(name, owner, vec![BeanRequest::of::<ConnectionFactory>()], Vec::new(), source);
+        let owner = location.map_or_else(
+            || BeanOwner::Program {
+                name: name.to_owned(),
+            },
+            BeanOwner::Configuration,
+        );
+        let source = factory.map(|factory| {
+            Source::Instance(Arc::new(BeanInstance::new(Bean::new(factory.clone()))))
+        });
+        self.add(
+            name,
+            owner,
+            vec![BeanRequest::of::<ConnectionFactory>()],
+            Vec::new(),
+            source,
+        );
     }
 
     /// Adds a template bean. `template` is `None` if the template's configuration is invalid, in which case
     /// the caller has already reported the error.
-    pub(crate) fn add_template(&mut self, name: &str, location: Location, template: Option<PlannedTemplate>) {
-        let dependencies = template.iter().filter_map(|template| template.converter.dependency()).collect();
+    pub(crate) fn add_template(
+        &mut self,
+        name: &str,
+        location: Location,
+        template: Option<PlannedTemplate>,
+    ) {
+        let dependencies = template
+            .iter()
+            .filter_map(|template| template.converter.dependency())
+            .collect();
         let source = template.map(|PlannedTemplate { builder, converter }| {
             let constructor: BeanConstructor = Box::new(move |mut beans| {
                 let build = move || {
                     let converter = match converter {
                         PlannedConverter::Instance(converter) => converter,
-                        PlannedConverter::Bean(_) => beans.take::<dyn MessageConverter>()?.into_arc(),
+                        PlannedConverter::Bean(_) => {
+                            beans.take::<dyn MessageConverter>()?.into_arc()
+                        }
                     };
                     let template = builder.message_converter(converter).build();
                     let template: JmsTemplate =
@@ -165,14 +206,33 @@ impl BeanPlan {
         });
 
         let owner = BeanOwner::Configuration(location);
-        self.add(name, owner, vec![BeanRequest::of::<JmsTemplate>()], dependencies, source);
+        self.add(
+            name,
+            owner,
+            vec![BeanRequest::of::<JmsTemplate>()],
+            dependencies,
+            source,
+        );
     }
 
     /// Adds a bean defined by `[data_sources.NAME]`.
-    pub(crate) fn add_data_source(&mut self, name: &str, location: &Location, bean: DataSourceBean) {
-        let Some(constructor) = bean.constructor else { return self.add_unknown(name, location, bean.types) };
+    pub(crate) fn add_data_source(
+        &mut self,
+        name: &str,
+        location: &Location,
+        bean: DataSourceBean,
+    ) {
+        let Some(constructor) = bean.constructor else {
+            return self.add_unknown(name, location, bean.types);
+        };
         let owner = BeanOwner::Configuration(location.clone());
-        self.add(name, owner, bean.types, Vec::new(), Some(Source::Constructor(constructor)));
+        self.add(
+            name,
+            owner,
+            bean.types,
+            Vec::new(),
+            Some(Source::Constructor(constructor)),
+        );
     }
 
     /// Reports a `[data_sources.NAME]` table in a program without a database feature.
@@ -193,12 +253,26 @@ impl BeanPlan {
     pub(crate) fn add_bean(&mut self, name: &str, table: &BeanConfig, problems: &mut ConfigErrors) {
         if let Some(own_table) = table_of_built_in_type(&table.bean_type.value) {
             let reason = format!("this type has its own table; use `[{own_table}.{name}]` instead");
-            problems.push(ConfigError::invalid(table.bean_type.location.clone(), reason));
+            problems.push(ConfigError::invalid(
+                table.bean_type.location.clone(),
+                reason,
+            ));
             return self.add_unknown(name, &table.location, Vec::new());
         }
 
-        let found = bean_type(&table.bean_type, "bean type", BeanType::all().collect(), problems);
-        self.add_of_type(name, &table.location, found, &BeanSettings::from(&table.settings), problems);
+        let found = bean_type(
+            &table.bean_type,
+            "bean type",
+            BeanType::all().collect(),
+            problems,
+        );
+        self.add_of_type(
+            name,
+            &table.location,
+            found,
+            &BeanSettings::from(&table.settings),
+            problems,
+        );
     }
 
     /// Adds a converter from a `[message_converters.NAME]` table. The converter is implemented by a
@@ -211,7 +285,13 @@ impl BeanPlan {
     ) {
         let found = BeanType::all().find(|found| found.name == table.converter_type.value);
         let found = found.ok_or_else(|| vec![BeanRequest::of::<dyn MessageConverter>()]);
-        self.add_of_type(name, &table.location, found, &BeanSettings::from(&table.settings), problems);
+        self.add_of_type(
+            name,
+            &table.location,
+            found,
+            &BeanSettings::from(&table.settings),
+            problems,
+        );
     }
 
     /// Adds a converter from a `[message_converters.NAME]` table whose type another crate supplies.
@@ -228,10 +308,19 @@ impl BeanPlan {
             Ok(constructor) => {
                 let owner = BeanOwner::Configuration(table.location.clone());
                 let provided = vec![BeanRequest::of::<dyn MessageConverter>()];
-                self.add(name, owner, provided, Vec::new(), Some(Source::Constructor(constructor)));
+                self.add(
+                    name,
+                    owner,
+                    provided,
+                    Vec::new(),
+                    Some(Source::Constructor(constructor)),
+                );
             }
             Err(source) => {
-                let location = settings.location_of(&source).unwrap_or(&table.location).clone();
+                let location = settings
+                    .location_of(&source)
+                    .unwrap_or(&table.location)
+                    .clone();
                 problems.push(ConfigError::bean(location, source.into()));
                 self.add_invalid_converter(name, &table.location);
             }
@@ -245,7 +334,13 @@ impl BeanPlan {
         location: &Location,
         problems: &mut ConfigErrors,
     ) {
-        self.add_of_type(found.name, location, Ok(found), &BeanSettings::default(), problems);
+        self.add_of_type(
+            found.name,
+            location,
+            Ok(found),
+            &BeanSettings::default(),
+            problems,
+        );
     }
 
     /// Returns whether the bean `name` is a message converter. Also returns `true` if the bean's type is
@@ -258,28 +353,47 @@ impl BeanPlan {
 
     /// Returns whether any bean has the given name or provides the requested type.
     pub(crate) fn has_name_or_type(&self, name: &str, request: BeanRequest) -> bool {
-        self.nodes.iter().any(|node| &*node.name == name || node.provided_types.contains(&request))
+        self.nodes
+            .iter()
+            .any(|node| &*node.name == name || node.provided_types.contains(&request))
     }
 
     /// Returns the names of all message converters.
     pub(crate) fn converters(&self) -> impl Iterator<Item = &str> {
         let request = BeanRequest::of::<dyn MessageConverter>();
-        let nodes = self.nodes.iter().filter(move |node| node.provided_types.contains(&request));
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(move |node| node.provided_types.contains(&request));
         nodes.map(|node| &*node.name)
     }
 
     /// Resolves the dependencies of every bean and of `dependents`, and adds any errors to `problems`.
     /// Returns `None` if a dependency cannot be resolved or a bean is invalid.
-    pub(crate) fn wire(self, dependents: &[Dependent], problems: &mut ConfigErrors) -> Option<WiredBeans> {
+    pub(crate) fn wire(
+        self,
+        dependents: &[Dependent],
+        problems: &mut ConfigErrors,
+    ) -> Option<WiredBeans> {
         match wire(&self.nodes, dependents) {
             Ok(wiring) => {
                 let definitions = self.definitions.into_iter().collect::<Option<Vec<_>>>()?;
-                let ordered = wiring.order.iter().filter_map(|index| self.nodes.get(*index));
+                let ordered = wiring
+                    .order
+                    .iter()
+                    .filter_map(|index| self.nodes.get(*index));
                 let summaries = ordered.map(|node| PlannedBean {
                     name: node.name.to_string(),
-                    type_name: node.provided_types.first().map_or("", |primary| (primary.type_name)()),
+                    type_name: node
+                        .provided_types
+                        .first()
+                        .map_or("", |primary| (primary.type_name)()),
                 });
-                Some(WiredBeans { summaries: summaries.collect(), definitions, wiring })
+                Some(WiredBeans {
+                    summaries: summaries.collect(),
+                    definitions,
+                    wiring,
+                })
             }
             Err(errors) => {
                 for error in errors {
@@ -333,14 +447,19 @@ impl BeanPlan {
         settings: ConverterSettings,
         delegates: Vec<PlannedConverter>,
     ) {
-        let dependencies = delegates.iter().filter_map(PlannedConverter::dependency).collect();
+        let dependencies = delegates
+            .iter()
+            .filter_map(PlannedConverter::dependency)
+            .collect();
         let constructor: BeanConstructor = Box::new(move |mut beans| {
             let build = move || {
                 let mut converters = Vec::new();
                 for delegate in delegates {
                     converters.push(match delegate {
                         PlannedConverter::Instance(converter) => converter,
-                        PlannedConverter::Bean(_) => beans.take::<dyn MessageConverter>()?.into_arc(),
+                        PlannedConverter::Bean(_) => {
+                            beans.take::<dyn MessageConverter>()?.into_arc()
+                        }
                     });
                 }
                 let converter = if converters.is_empty() {
@@ -355,16 +474,32 @@ impl BeanPlan {
 
         let owner = BeanOwner::Configuration(location.clone());
         let provided = vec![BeanRequest::of::<dyn MessageConverter>()];
-        self.add(name, owner, provided, dependencies, Some(Source::Constructor(constructor)));
+        self.add(
+            name,
+            owner,
+            provided,
+            dependencies,
+            Some(Source::Constructor(constructor)),
+        );
     }
 
     /// Adds a placeholder for a converter whose configuration error has already been reported.
     pub(super) fn add_invalid_converter(&mut self, name: &str, location: &Location) {
-        self.add_unknown(name, location, vec![BeanRequest::of::<dyn MessageConverter>()]);
+        self.add_unknown(
+            name,
+            location,
+            vec![BeanRequest::of::<dyn MessageConverter>()],
+        );
     }
 
     fn add_unknown(&mut self, name: &str, location: &Location, guessed: Vec<BeanRequest>) {
-        self.add(name, BeanOwner::Configuration(location.clone()), guessed, Vec::new(), None);
+        self.add(
+            name,
+            BeanOwner::Configuration(location.clone()),
+            guessed,
+            Vec::new(),
+            None,
+        );
         if let Some(added) = self.nodes.last_mut() {
             added.is_type_guessed = true;
         }
@@ -391,7 +526,11 @@ impl BeanPlan {
             dependencies,
             is_type_guessed: false,
         });
-        self.definitions.push(source.map(|source| BeanDefinition { name, location, source }));
+        self.definitions.push(source.map(|source| BeanDefinition {
+            name,
+            location,
+            source,
+        }));
     }
 }
 
@@ -404,7 +543,9 @@ fn bean_type(
     types: Vec<&'static BeanType>,
     problems: &mut ConfigErrors,
 ) -> Result<&'static BeanType, Vec<BeanRequest>> {
-    let registered = types.iter().map(|found| (found.name, (found.bean.type_name)()));
+    let registered = types
+        .iter()
+        .map(|found| (found.name, (found.bean.type_name)()));
     let checked = check_type_name(kind, named, registered);
 
     let intended = match &checked {
@@ -412,7 +553,9 @@ fn bean_type(
         Err(_) if types.iter().any(|found| found.name == named.value) => Some(named.value.clone()),
         Err(_) => nearest(&named.value, types.iter().map(|found| found.name)).map(str::to_owned),
     };
-    let mut found = types.into_iter().filter(|found| intended.as_deref() == Some(found.name));
+    let mut found = types
+        .into_iter()
+        .filter(|found| intended.as_deref() == Some(found.name));
 
     match (checked, found.next()) {
         (Ok(()), Some(only)) => Ok(only),
@@ -420,7 +563,11 @@ fn bean_type(
             if let Err(error) = checked {
                 problems.push(error);
             }
-            Err(first.into_iter().chain(found).flat_map(BeanType::provided_types).collect())
+            Err(first
+                .into_iter()
+                .chain(found)
+                .flat_map(BeanType::provided_types)
+                .collect())
         }
     }
 }
@@ -432,11 +579,17 @@ fn table_of_built_in_type(type_name: &str) -> Option<&'static str> {
         return None;
     }
 
-    let class = type_name.rsplit(['.', ':']).next()?.replace(['_', '-'], "").to_lowercase();
+    let class = type_name
+        .rsplit(['.', ':'])
+        .next()?
+        .replace(['_', '-'], "")
+        .to_lowercase();
     Some(match class.as_str() {
-        "template" | "jmstemplate" | "jmsmessagingtemplate" | "rabbittemplate" | "kafkatemplate" => {
-            "templates"
-        }
+        "template"
+        | "jmstemplate"
+        | "jmsmessagingtemplate"
+        | "rabbittemplate"
+        | "kafkatemplate" => "templates",
         "queue" | "topic" | "activemqqueue" | "activemqtopic" => "destinations",
         _ if class.ends_with("connectionfactory") => "connection_factories",
         _ if class.ends_with("messageconverter") => "message_converters",

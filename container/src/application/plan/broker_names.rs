@@ -29,24 +29,38 @@ impl Planner<'_> {
             settings.dead_letter_queue = common_dead_letter_queue(settings);
         }
 
-        if let Some(Setting { value: true, location }) = &options.use_dead_letter_exchange
-            && (settings.destination.is_topic() || !settings.factory.profile().has_dead_letter_exchanges)
+        if let Some(Setting {
+            value: true,
+            location,
+        }) = &options.use_dead_letter_exchange
+            && (settings.destination.is_topic()
+                || !settings.factory.profile().has_dead_letter_exchanges)
         {
             let reason = format!(
                 "listener `{}`: only a queue on RabbitMQ has a dead-letter exchange; remove `use_dead_letter_exchange`",
                 listener.id
             );
-            self.problems.push(ConfigError::invalid(location.clone(), reason));
+            self.problems
+                .push(ConfigError::invalid(location.clone(), reason));
         }
 
         // A topic listener without a subscription name does not inherit `consumer_group` or `start_position` from its container, where they may be meant for other listeners. Such a listener has no consumer group to remember its position. With an inherited start position, it would go back to that position on every new connection.
         let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();
         let applies = |key: &str| !is_private || table.explicit.get(key).is_some();
-        let group = if applies("consumer_group") { options.consumer_group.as_ref() } else { None };
-        let start = if applies("start_position") { options.start_position.as_ref() } else { None };
+        let group = if applies("consumer_group") {
+            options.consumer_group.as_ref()
+        } else {
+            None
+        };
+        let start = if applies("start_position") {
+            options.start_position.as_ref()
+        } else {
+            None
+        };
 
         if let Some(group) = group {
-            settings.cursor.group = Some(expand(&group.value, listener, &settings.destination).into());
+            settings.cursor.group =
+                Some(expand(&group.value, listener, &settings.destination).into());
         }
         if let Some(start) = start {
             settings.cursor.start = parse_start(&start.value);
@@ -55,7 +69,13 @@ impl Planner<'_> {
             }
         }
 
-        let ContainerSettings { factory, destination, subscription, cursor, .. } = &*settings;
+        let ContainerSettings {
+            factory,
+            destination,
+            subscription,
+            cursor,
+            ..
+        } = &*settings;
         if let Err(reason) = factory.check_cursor(destination, subscription, cursor) {
             let location = match group.or(start) {
                 Some(setting) => setting.location.clone(),
@@ -69,8 +89,13 @@ impl Planner<'_> {
     /// Checks that listeners with the same consumer group and destination are meant to share their messages.
     pub(super) fn check_consumer_groups(&mut self, listeners: &[PlannedListener]) {
         let mut first_of_group = HashMap::new();
-        for PlannedListener { listener, settings, .. } in listeners {
-            let Some(group) = &settings.cursor.group else { continue };
+        for PlannedListener {
+            listener, settings, ..
+        } in listeners
+        {
+            let Some(group) = &settings.cursor.group else {
+                continue;
+            };
             let key = (settings.factory.url(), settings.destination.name(), group);
             let (first, other) = *first_of_group.entry(key).or_insert((listener.id, settings));
 
@@ -93,26 +118,42 @@ impl Planner<'_> {
     /// Warns about queue listeners that share a consumer group on a broker whose queues are logs, such as Kafka.
     pub(super) fn note_shared_groups(&mut self, listeners: &[PlannedListener]) {
         let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
-        for PlannedListener { listener, settings, .. } in listeners {
-            let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
+        for PlannedListener {
+            listener, settings, ..
+        } in listeners
+        {
+            let ContainerSettings {
+                factory,
+                destination,
+                subscription,
+                cursor,
+                ..
+            } = settings;
             if !destination.is_topic()
                 && let Ok(provider) = factory.provider()
                 && let Some(group) =
                     provider.consumer_group(destination, subscription, factory.client_id(), cursor)
             {
                 let queues = groups.entry((factory.url(), group)).or_default();
-                queues.entry(destination.name().to_owned()).or_default().push(listener.id);
+                queues
+                    .entry(destination.name().to_owned())
+                    .or_default()
+                    .push(listener.id);
             }
         }
 
         for ((_, group), queues) in groups {
             if queues.len() > 1 {
                 let destinations = queues.keys().cloned().collect();
-                self.notices.push(ConfigNotice::SharedConsumerGroup { group, destinations });
+                self.notices.push(ConfigNotice::SharedConsumerGroup {
+                    group,
+                    destinations,
+                });
             }
             for (topic, listeners) in queues {
                 if listeners.len() > 1 {
-                    self.notices.push(ConfigNotice::DividedTopic { topic, listeners });
+                    self.notices
+                        .push(ConfigNotice::DividedTopic { topic, listeners });
                 }
             }
         }
@@ -125,7 +166,10 @@ impl Planner<'_> {
         settings: &ContainerSettings,
     ) -> Option<Destination> {
         let source = &settings.destination;
-        let found = self.configuration.destinations.queue(&expand(&name.value, listener, source));
+        let found = self
+            .configuration
+            .destinations
+            .queue(&expand(&name.value, listener, source));
         let queue = self.check_destination(&name.location, found)?;
 
         let mut checked = dead_letter::check_queue(&queue);
@@ -143,8 +187,12 @@ impl Planner<'_> {
             Ok(()) => return Some(queue),
         };
 
-        let reason = format!("listener `{}` cannot use this `dead_letter_queue`: {reason}", listener.id);
-        self.problems.push(ConfigError::invalid(name.location.clone(), reason));
+        let reason = format!(
+            "listener `{}` cannot use this `dead_letter_queue`: {reason}",
+            listener.id
+        );
+        self.problems
+            .push(ConfigError::invalid(name.location.clone(), reason));
         None
     }
 }
@@ -153,7 +201,11 @@ impl Planner<'_> {
 ///
 /// The common queue is used only if the broker cannot read the topics' separate dead-letter queues through a wildcard.
 fn common_dead_letter_queue(settings: &ContainerSettings) -> Option<Destination> {
-    let ContainerSettings { factory, destination, .. } = settings;
+    let ContainerSettings {
+        factory,
+        destination,
+        ..
+    } = settings;
     if !destination.is_topic() || !destination.is_wildcard() {
         return None;
     }
@@ -169,7 +221,9 @@ fn common_dead_letter_queue(settings: &ContainerSettings) -> Option<Destination>
 }
 
 fn expand(template: &str, listener: &ListenerDef, destination: &Destination) -> String {
-    template.replace("{listener}", listener.id).replace("{destination}", destination.name())
+    template
+        .replace("{listener}", listener.id)
+        .replace("{destination}", destination.name())
 }
 
 fn parse_start(text: &str) -> Option<StartPosition> {

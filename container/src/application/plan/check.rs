@@ -12,7 +12,10 @@ use super::{ConfigNotice, PlannedListener};
 use crate::config::EffectiveConfig;
 
 /// Results of the `CORRIERE_CHECK` validations in this process.
-static CHECKS: Mutex<CheckResults> = Mutex::new(CheckResults { any_ran: false, failed: Vec::new() });
+static CHECKS: Mutex<CheckResults> = Mutex::new(CheckResults {
+    any_ran: false,
+    failed: Vec::new(),
+});
 
 /// The effective settings of a valid application. `Display` prints the full report with secrets masked.
 ///
@@ -41,18 +44,33 @@ pub struct ValidationReport {
 
 impl fmt::Display for ValidationReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { configuration, listeners, connection_factories, beans, notices } = self;
-        writeln!(f, "# Effective configuration, with the source of each value.\n{configuration}")?;
+        let Self {
+            configuration,
+            listeners,
+            connection_factories,
+            beans,
+            notices,
+        } = self;
+        writeln!(
+            f,
+            "# Effective configuration, with the source of each value.\n{configuration}"
+        )?;
 
         writeln!(f, "# Listeners and their effective settings.\n")?;
         if listeners.is_empty() {
             writeln!(f, "# None.")?;
         }
-        listeners.iter().try_for_each(|listener| writeln!(f, "# {listener}"))?;
-        notices.iter().try_for_each(|notice| writeln!(f, "# {notice}"))?;
+        listeners
+            .iter()
+            .try_for_each(|listener| writeln!(f, "# {listener}"))?;
+        notices
+            .iter()
+            .try_for_each(|notice| writeln!(f, "# {notice}"))?;
 
         writeln!(f, "\n# Connection factories and their broker URLs.\n")?;
-        connection_factories.iter().try_for_each(|factory| writeln!(f, "# {factory}"))?;
+        connection_factories
+            .iter()
+            .try_for_each(|factory| writeln!(f, "# {factory}"))?;
 
         writeln!(f, "\n# Beans, in creation order.\n")?;
         beans.iter().try_for_each(|bean| writeln!(f, "# {bean}"))
@@ -69,13 +87,20 @@ struct CheckResults {
 impl CheckResults {
     fn record<T, E: fmt::Display>(&mut self, result: &Result<T, E>) {
         self.any_ran = true;
-        self.failed.extend(result.as_ref().err().map(ToString::to_string));
+        self.failed
+            .extend(result.as_ref().err().map(ToString::to_string));
     }
 
     /// Returns `Ok` if every validation passed, or the error messages if any failed. Returns `None` if no
     /// validation ran.
     fn outcome(&self) -> Option<Result<(), &[String]>> {
-        self.any_ran.then(|| if self.failed.is_empty() { Ok(()) } else { Err(&*self.failed) })
+        self.any_ran.then(|| {
+            if self.failed.is_empty() {
+                Ok(())
+            } else {
+                Err(&*self.failed)
+            }
+        })
     }
 }
 
@@ -89,7 +114,9 @@ pub(crate) fn record<T, E: fmt::Display>(result: &Result<T, E>) {
 /// if no validation ran.
 pub(crate) fn exit_code() -> Option<ExitCode> {
     let checks = CHECKS.lock();
-    let Err(failed) = checks.outcome()? else { return Some(ExitCode::SUCCESS) };
+    let Err(failed) = checks.outcome()? else {
+        return Some(ExitCode::SUCCESS);
+    };
     for error in failed {
         // Ignore a broken pipe: the exit code still reports the failure.
         _ = writeln!(std::io::stderr(), "Error: {error}");

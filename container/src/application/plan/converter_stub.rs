@@ -20,10 +20,17 @@ struct NotCreated {
 
 impl MessageConverter for ConverterStub {
     fn to_message(&self, _value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        Err(ConversionError::write(NotCreated { name: self.name.clone() }))
+        Err(ConversionError::write(NotCreated {
+            name: self.name.clone(),
+        }))
     }
 
     fn read(&self, message: &Message, _visit: Visit<'_>) -> Result<(), ConversionError> {
-        Err(ConversionError::read(message, NotCreated { name: self.name.clone() }))
+        Err(ConversionError::read(
+            message,
+            NotCreated {
+                name: self.name.clone(),
+            },
+        ))
     }
 }

@@ -22,7 +22,8 @@ pub struct ExternalConverter {
     /// The value of the table's `type` key that selects this converter.
     pub name: &'static str,
     /// Reads the table's keys other than `type`, and returns the constructor of a `dyn MessageConverter` bean.
-    pub prepare: fn(settings: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError>,
+    pub prepare:
+        fn(settings: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError>,
 }
 
 inventory::collect!(ExternalConverter);
@@ -56,29 +57,54 @@ impl ConverterSettings {
     pub(super) fn read(table: &MessageConverterConfig) -> Result<Self, ConfigError> {
         let settings = BeanSettings::from(&table.settings);
         let keys: Keys = settings.clone().read().map_err(|source| {
-            let location = settings.location_of(&source).unwrap_or(&table.location).clone();
+            let location = settings
+                .location_of(&source)
+                .unwrap_or(&table.location)
+                .clone();
             ConfigError::bean(location, source.into())
         })?;
 
-        let location =
-            |key: &str| table.settings.value_location(&[key.to_owned()]).unwrap_or(&table.location).clone();
+        let location = |key: &str| {
+            table
+                .settings
+                .value_location(&[key.to_owned()])
+                .unwrap_or(&table.location)
+                .clone()
+        };
         let invalid = |key: &str, found: &str, expected: &str| {
-            Err(ConfigError::value(location(key), found.to_owned(), expected.to_owned()))
+            Err(ConfigError::value(
+                location(key),
+                found.to_owned(),
+                expected.to_owned(),
+            ))
         };
         if keys.converters.is_some() && table.converter_type.value != COMPOSITE {
-            return invalid("converters", "set", "this key only with `type = \"composite\"`");
+            return invalid(
+                "converters",
+                "set",
+                "this key only with `type = \"composite\"`",
+            );
         }
         if keys.converters.as_ref().is_some_and(Vec::is_empty) {
             return invalid("converters", "empty", "at least one converter name");
         }
-        if keys.type_id_property.as_ref().is_some_and(|name| Properties::check_name(name).is_err()) {
+        if keys
+            .type_id_property
+            .as_ref()
+            .is_some_and(|name| Properties::check_name(name).is_err())
+        {
             return invalid(
                 "type_id_property",
                 "not a valid property name",
                 "a JMS identifier such as \"_type\"",
             );
         }
-        if keys.allowed_type_ids.iter().flatten().any(|id| id.strip_suffix('*').unwrap_or(id).contains('*')) {
+        if keys
+            .allowed_type_ids
+            .iter()
+            .flatten()
+            .any(|id| id.strip_suffix('*').unwrap_or(id).contains('*'))
+        {
             return invalid(
                 "allowed_type_ids",
                 "invalid",
@@ -89,7 +115,9 @@ impl ConverterSettings {
         let has_type_ids = table.settings.keys().any(|key| key != "converters");
         let type_ids = has_type_ids.then(|| {
             let mut ids = TypeIds::default();
-            ids.property = keys.type_id_property.unwrap_or_else(|| Properties::TYPE_NAME.to_owned());
+            ids.property = keys
+                .type_id_property
+                .unwrap_or_else(|| Properties::TYPE_NAME.to_owned());
             ids.mappings = keys.type_id_mappings.unwrap_or_default();
             ids.fallback = keys.fallback_type_id;
             ids.allowed = keys.allowed_type_ids;
@@ -97,12 +125,23 @@ impl ConverterSettings {
         });
 
         let names = keys.converters.into_iter().flatten();
-        let delegates = names.map(|value| Setting { value, location: location("converters") }).collect();
-        Ok(Self { delegates, type_ids })
+        let delegates = names
+            .map(|value| Setting {
+                value,
+                location: location("converters"),
+            })
+            .collect();
+        Ok(Self {
+            delegates,
+            type_ids,
+        })
     }
 
     /// Returns `converter` with the configured type id mappings, if any, applied.
-    pub(super) fn apply_to(self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
+    pub(super) fn apply_to(
+        self,
+        converter: Arc<dyn MessageConverter>,
+    ) -> Arc<dyn MessageConverter> {
         match self.type_ids {
             Some(ids) => Arc::new(TypeIdConverter::new(converter, ids)),
             None => converter,

@@ -14,6 +14,8 @@ pub struct DataSourceBean {
 
 impl fmt::Debug for DataSourceBean {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DataSourceBean").field("types", &self.types).finish_non_exhaustive()
+        f.debug_struct("DataSourceBean")
+            .field("types", &self.types)
+            .finish_non_exhaustive()
     }
 }

@@ -12,7 +12,10 @@ use crate::beans::BeanRequest;
 use crate::config::{Configuration, DEFAULT_TEMPLATE, Document, Location};
 
 /// Returns whether the application has neither a provider of its own nor a connection factory.
-pub(in crate::application) fn needs_provider(configuration: &Configuration, inputs: &PlanInputs<'_>) -> bool {
+pub(in crate::application) fn needs_provider(
+    configuration: &Configuration,
+    inputs: &PlanInputs<'_>,
+) -> bool {
     configuration.local_provider.is_none()
         && configuration.connection_factories.is_empty()
         && inputs.factories.is_empty()
@@ -28,7 +31,9 @@ pub(in crate::application) fn embedded_broker_notices(
     defines_data_source: bool,
 ) -> Vec<ConfigNotice> {
     let mut notices = Vec::new();
-    let Some(provider) = &configuration.local_provider else { return notices };
+    let Some(provider) = &configuration.local_provider else {
+        return notices;
+    };
     if document.contains(&["broker", "persistent"]) {
         return notices;
     }
@@ -67,7 +72,10 @@ fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Opti
     }
 
     // The `postgres` feature must be disabled. Otherwise `DATABASE_URL` would have defined a data source, and the queues would be in that database.
-    Some(format!("keeping them there {}", cargo_feature::required("postgres")))
+    Some(format!(
+        "keeping them there {}",
+        cargo_feature::required("postgres")
+    ))
 }
 
 /// Returns whether `DATABASE_URL` names a PostgreSQL database.
@@ -80,7 +88,10 @@ impl Planner<'_> {
     /// Adds a JSON template if the application has no template and exactly one connection factory.
     pub(super) fn default_template(&mut self) {
         let [only] = &*self.factories else { return };
-        if self.beans.has_name_or_type(DEFAULT_TEMPLATE, BeanRequest::of::<JmsTemplate>()) {
+        if self
+            .beans
+            .has_name_or_type(DEFAULT_TEMPLATE, BeanRequest::of::<JmsTemplate>())
+        {
             return;
         }
 
@@ -89,6 +100,7 @@ impl Planner<'_> {
             converter: PlannedConverter::Instance(Arc::new(JsonConverter::new())),
         };
         let location = Location::in_code(format!("templates.{DEFAULT_TEMPLATE}"));
-        self.beans.add_template(DEFAULT_TEMPLATE, location, Some(template));
+        self.beans
+            .add_template(DEFAULT_TEMPLATE, location, Some(template));
     }
 }

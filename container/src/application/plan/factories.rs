@@ -16,8 +16,8 @@ use corriere_core::{ConnectionFactory, JmsError};
 
 use super::PlanInputs;
 use crate::config::{
-    ConfigError, ConfigErrors, Configuration, ConnectionFactoryConfig, EffectiveConfig, Location, MASK,
-    Preset, Setting, mask_passwords, unknown_name,
+    ConfigError, ConfigErrors, Configuration, ConnectionFactoryConfig, EffectiveConfig, Location,
+    MASK, Preset, Setting, mask_passwords, unknown_name,
 };
 
 /// A connection factory of the application.
@@ -47,12 +47,19 @@ impl NamedFactory {
             Some(location) if location.redaction().is_some() => MASK.to_owned(),
             _ => mask_passwords(self.factory.url()).into_owned(),
         };
-        PlannedFactory { name: self.name.clone(), url }
+        PlannedFactory {
+            name: self.name.clone(),
+            url,
+        }
     }
 
     /// Updates `listing` to show the values that this factory actually uses, where a URL option or the
     /// embedded broker's `preset` overrides a default.
-    pub(crate) fn update_defaults(&self, listing: &mut EffectiveConfig, configuration: &Configuration) {
+    pub(crate) fn update_defaults(
+        &self,
+        listing: &mut EffectiveConfig,
+        configuration: &Configuration,
+    ) {
         let table = configuration.connection_factories.get(&self.name);
         let Some(table) = table else { return };
         if self.location.is_none() {
@@ -70,16 +77,41 @@ impl NamedFactory {
         let bounded = Some(has_bounded_extension(&self.factory).to_string());
         let optimizes = Some(self.factory.optimizes_acknowledge().to_string());
         let keys: [(&[&str], _, _); 6] = [
-            (&["prefetch", "queue"], "jms.prefetchPolicy.queuePrefetch", prefetch("queue")),
-            (&["prefetch", "topic"], "jms.prefetchPolicy.topicPrefetch", prefetch("topic")),
-            (&["prefetch", "durable"], "jms.prefetchPolicy.durableTopicPrefetch", durable),
-            (&["prefetch", "browser"], "jms.prefetchPolicy.queueBrowserPrefetch", browser),
-            (&["prefetch", "bounded_extension"], "jms.prefetchPolicy.boundedExtension", bounded),
-            (&["optimize_acknowledge"], "jms.optimizeAcknowledge", optimizes),
+            (
+                &["prefetch", "queue"],
+                "jms.prefetchPolicy.queuePrefetch",
+                prefetch("queue"),
+            ),
+            (
+                &["prefetch", "topic"],
+                "jms.prefetchPolicy.topicPrefetch",
+                prefetch("topic"),
+            ),
+            (
+                &["prefetch", "durable"],
+                "jms.prefetchPolicy.durableTopicPrefetch",
+                durable,
+            ),
+            (
+                &["prefetch", "browser"],
+                "jms.prefetchPolicy.queueBrowserPrefetch",
+                browser,
+            ),
+            (
+                &["prefetch", "bounded_extension"],
+                "jms.prefetchPolicy.boundedExtension",
+                bounded,
+            ),
+            (
+                &["optimize_acknowledge"],
+                "jms.optimizeAcknowledge",
+                optimizes,
+            ),
         ];
 
         for (key, option, value) in keys {
-            let preset = preset.filter(|preset| preset.prefetch().iter().any(|(name, _)| *name == option));
+            let preset =
+                preset.filter(|preset| preset.prefetch().iter().any(|(name, _)| *name == option));
             let origin = match (effective_option(options, option), preset) {
                 (Some(url_option), _) => format!("`url` option `{url_option}`"),
                 (None, Some(preset)) => format!("default of preset `{}`", preset.name()),
@@ -100,14 +132,23 @@ pub(crate) fn factories(
 ) -> Vec<NamedFactory> {
     for (name, factory) in inputs.factories {
         let location = Location::in_code(format!("connection_factories.{name}"));
-        if let Err(error) = factory.broker_urls().iter().try_for_each(|url| check_linked(url, &location)) {
+        if let Err(error) = factory
+            .broker_urls()
+            .iter()
+            .try_for_each(|url| check_linked(url, &location))
+        {
             problems.push(error);
         }
     }
 
     let provided = inputs.factories.iter().cloned();
-    let mut factories: Vec<_> =
-        provided.map(|(name, factory)| NamedFactory { name, factory, location: None }).collect();
+    let mut factories: Vec<_> = provided
+        .map(|(name, factory)| NamedFactory {
+            name,
+            factory,
+            location: None,
+        })
+        .collect();
     for (name, table) in configuration.connection_factories.iter() {
         if table.url.value.trim().is_empty() {
             problems.push(ConfigError::value(
@@ -131,14 +172,18 @@ pub(crate) fn factories(
         };
         match result {
             Ok(factory) => {
-                let brokers = if inputs.url.is_some() { &[] } else { factory.broker_urls() };
+                let brokers = if inputs.url.is_some() {
+                    &[]
+                } else {
+                    factory.broker_urls()
+                };
                 let query = match partition_options(url).1.as_str() {
                     "" => String::new(),
                     options => format!("?{options}"),
                 };
-                let checked = brokers
-                    .iter()
-                    .try_for_each(|url| check_address(&format!("{url}{query}"), &table.url.location));
+                let checked = brokers.iter().try_for_each(|url| {
+                    check_address(&format!("{url}{query}"), &table.url.location)
+                });
                 match checked {
                     Ok(()) => factories.push(NamedFactory {
                         name: name.to_owned(),
@@ -154,7 +199,10 @@ pub(crate) fn factories(
 
     if inputs.factories.is_empty() && configuration.connection_factories.names().next().is_none() {
         // If no factory is defined, add a default one that connects to the embedded broker.
-        let broker = configuration.local_provider.as_ref().map(|broker| format!("vm://{}", broker.name));
+        let broker = configuration
+            .local_provider
+            .as_ref()
+            .map(|broker| format!("vm://{}", broker.name));
         let url = inputs.url.map(str::to_owned).or(broker);
         let create = |url: String| {
             let factory = ConnectionFactory::from_url(&with_preset(&url, configuration))?;
@@ -166,7 +214,11 @@ pub(crate) fn factories(
         match url.map(create) {
             Some(Ok(factory)) => {
                 let location = Some(Location::in_code("connection_factories.default"));
-                factories.push(NamedFactory { name: "default".to_owned(), factory, location });
+                factories.push(NamedFactory {
+                    name: "default".to_owned(),
+                    factory,
+                    location,
+                });
             }
             Some(Err(source)) => {
                 let location = Location::in_code("broker.name");
@@ -193,13 +245,23 @@ pub(crate) fn uses_local_provider(
     configuration: &Configuration,
     in_code: &[(String, ConnectionFactory)],
 ) -> bool {
-    let Some(provider) = &configuration.local_provider else { return false };
-    let configured = configuration.connection_factories.values().map(|table| table.url.value.as_str());
-    let urls: Vec<_> = configured.chain(in_code.iter().map(|(_, factory)| factory.url())).collect();
+    let Some(provider) = &configuration.local_provider else {
+        return false;
+    };
+    let configured = configuration
+        .connection_factories
+        .values()
+        .map(|table| table.url.value.as_str());
+    let urls: Vec<_> = configured
+        .chain(in_code.iter().map(|(_, factory)| factory.url()))
+        .collect();
     // A `failover:` URL lists several addresses.
-    let mut addresses =
-        urls.iter().flat_map(|url| url.trim_start_matches("failover:").split(['(', ',', ')', '?']));
-    urls.is_empty() || addresses.any(|address| vm_name(address.trim()) == Some(provider.name.as_str()))
+    let mut addresses = urls.iter().flat_map(|url| {
+        url.trim_start_matches("failover:")
+            .split(['(', ',', ')', '?'])
+    });
+    urls.is_empty()
+        || addresses.any(|address| vm_name(address.trim()) == Some(provider.name.as_str()))
 }
 
 /// Reports every error in a broker URL. The parser stops at the first error, so this function removes the
@@ -213,19 +275,25 @@ fn report_url_errors(
     let mut rest = url.to_owned();
     let mut source = source;
     loop {
-        let expected = || format!("a broker URL such as \"vm://local\"{}", redacted_reason(&source));
+        let expected = || {
+            format!(
+                "a broker URL such as \"vm://local\"{}",
+                redacted_reason(&source)
+            )
+        };
         let name = invalid_option(&source).map(str::to_owned);
-        let location = name
-            .as_ref()
-            .map_or_else(|| table.url.location.clone(), |name| table.url.location.narrow_to(name));
-        problems.push(
-            location.error(expected, |location| {
-                ConfigError::connection_factory(location, Box::new(source.clone()))
-            }),
+        let location = name.as_ref().map_or_else(
+            || table.url.location.clone(),
+            |name| table.url.location.narrow_to(name),
         );
+        problems.push(location.error(expected, |location| {
+            ConfigError::connection_factory(location, Box::new(source.clone()))
+        }));
 
         // If the address itself is invalid, the options cannot be checked.
-        let Some(shorter) = name.and_then(|name| without_option(&rest, &name)) else { return };
+        let Some(shorter) = name.and_then(|name| without_option(&rest, &name)) else {
+            return;
+        };
         rest = shorter;
         match ConnectionFactory::from_url(&rest) {
             Ok(_) => return,
@@ -238,23 +306,32 @@ fn report_url_errors(
 fn without_option(url: &str, name: &str) -> Option<String> {
     let (address, options) = split_options(url);
     let all: Vec<_> = options.split('&').collect();
-    let others: Vec<_> =
-        all.iter().filter(|option| option.split('=').next() != Some(name)).copied().collect();
+    let others: Vec<_> = all
+        .iter()
+        .filter(|option| option.split('=').next() != Some(name))
+        .copied()
+        .collect();
     (others.len() < all.len()).then(|| format!("{address}?{}", others.join("&")))
 }
 
 /// Checks that a broker's URL has a known scheme and a valid address. `vm:` addresses are not checked here,
 /// because the broker may not have started yet.
 pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> {
-    let Some((scheme, target)) = url.split_once(':') else { return Ok(()) };
+    let Some((scheme, target)) = url.split_once(':') else {
+        return Ok(());
+    };
     check_linked(url, location)?;
 
     let scheme = scheme.to_lowercase();
-    let mut schemes: Vec<_> =
-        inventory::iter::<ProviderScheme>().map(|provider| provider.scheme.to_owned()).collect();
+    let mut schemes: Vec<_> = inventory::iter::<ProviderScheme>()
+        .map(|provider| provider.scheme.to_owned())
+        .collect();
     schemes.sort_unstable();
     if !schemes.contains(&scheme) {
-        let named = Setting { location: location.narrow_to(&scheme), value: scheme };
+        let named = Setting {
+            location: location.narrow_to(&scheme),
+            value: scheme,
+        };
         return Err(unknown_name("URL scheme", &named, schemes));
     }
 
@@ -263,8 +340,9 @@ pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> 
     }
     provider_for(&scheme, target).map(drop).map_err(|source| {
         let expected = || "a broker URL such as \"tcp://127.0.0.1:61616\"".to_owned();
-        location
-            .error(expected, |location| ConfigError::connection_factory(location, Box::new(source.into())))
+        location.error(expected, |location| {
+            ConfigError::connection_factory(location, Box::new(source.into()))
+        })
     })
 }
 
@@ -272,7 +350,11 @@ pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> 
 fn check_linked(url: &str, location: &Location) -> Result<(), ConfigError> {
     let scheme = url.split(':').next().unwrap_or_default().to_lowercase();
     // A `peer:` URL uses discovery to find the other peers.
-    match missing_feature(if scheme == "peer" { "discovery" } else { &scheme }) {
+    match missing_feature(if scheme == "peer" {
+        "discovery"
+    } else {
+        &scheme
+    }) {
         Some(reason) => Err(ConfigError::invalid(location.narrow_to(&scheme), reason)),
         None => Ok(()),
     }
@@ -293,27 +375,45 @@ fn invalid_option(error: &JmsError) -> Option<&str> {
 /// already in the URL take precedence.
 fn with_preset<'a>(url: &'a str, configuration: &Configuration) -> Cow<'a, str> {
     let (address, options) = url.split_once('?').unwrap_or((url, ""));
-    let Some(preset) = preset_of(address, configuration) else { return url.into() };
-    let mut all: Vec<String> =
-        options.split('&').filter(|option| !option.is_empty()).map(str::to_owned).collect();
-    let missing = preset.prefetch().into_iter().filter(|(name, _)| effective_option(options, name).is_none());
+    let Some(preset) = preset_of(address, configuration) else {
+        return url.into();
+    };
+    let mut all: Vec<String> = options
+        .split('&')
+        .filter(|option| !option.is_empty())
+        .map(str::to_owned)
+        .collect();
+    let missing = preset
+        .prefetch()
+        .into_iter()
+        .filter(|(name, _)| effective_option(options, name).is_none());
     all.extend(missing.map(|(name, value)| format!("{name}={value}")));
     format!("{address}?{}", all.join("&")).into()
 }
 
 /// Returns the embedded broker's preset if `address` points at that broker.
 fn preset_of(address: &str, configuration: &Configuration) -> Option<Preset> {
-    let embedded =
-        configuration.local_provider.as_ref().filter(|broker| vm_name(address) == Some(broker.name.as_str()));
+    let embedded = configuration
+        .local_provider
+        .as_ref()
+        .filter(|broker| vm_name(address) == Some(broker.name.as_str()));
     embedded.and_then(|broker| broker.preset)
 }
 
 /// Looks for `option` in the query string `options`, and returns the name that was found. For a prefetch
 /// option, `jms.prefetchPolicy.all` also matches, because it sets every prefetch size.
 fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
-    let has_option = |name: &str| options.split('&').any(|option| option.split('=').next() == Some(name));
-    let all = option.ends_with("Prefetch").then_some("jms.prefetchPolicy.all");
-    std::iter::once(option).chain(all).find(|name| has_option(name))
+    let has_option = |name: &str| {
+        options
+            .split('&')
+            .any(|option| option.split('=').next() == Some(name))
+    };
+    let all = option
+        .ends_with("Prefetch")
+        .then_some("jms.prefetchPolicy.all");
+    std::iter::once(option)
+        .chain(all)
+        .find(|name| has_option(name))
 }
 
 /// The URL scheme of the test kit's provider. The application treats `test://NAME` like `vm:`, and `test://NAME/PATH`
@@ -325,17 +425,25 @@ pub const TEST_SCHEME: &str = "test";
 pub fn vm_name(url: &str) -> Option<&str> {
     let (scheme, name) = url.split_once(':')?;
     let name = name.trim_matches('/');
-    (scheme.eq_ignore_ascii_case("vm") || (scheme == TEST_SCHEME && !name.contains('/'))).then_some(name)
+    (scheme.eq_ignore_ascii_case("vm") || (scheme == TEST_SCHEME && !name.contains('/')))
+        .then_some(name)
 }
 
 /// Describes a URL error without quoting the URL, which may be secret.
 fn redacted_reason(error: &JmsError) -> String {
     match error {
-        JmsError::Url(UrlError::Options(UrlOptionError::Unknown { nearest: Some(nearest), .. })) => {
+        JmsError::Url(UrlError::Options(UrlOptionError::Unknown {
+            nearest: Some(nearest),
+            ..
+        })) => {
             format!(" (unknown option; did you mean `{nearest}`?)")
         }
-        JmsError::Url(UrlError::Options(UrlOptionError::Unknown { .. })) => " (unknown option)".to_owned(),
-        JmsError::Url(UrlError::Options(UrlOptionError::Value { option, expected, .. })) => {
+        JmsError::Url(UrlError::Options(UrlOptionError::Unknown { .. })) => {
+            " (unknown option)".to_owned()
+        }
+        JmsError::Url(UrlError::Options(UrlOptionError::Value {
+            option, expected, ..
+        })) => {
             format!(" (option `{option}` must be {expected})")
         }
         _ => String::new(),
@@ -366,7 +474,10 @@ mod tests {
     use crate::config::Document;
 
     fn read(text: &str) -> Configuration {
-        Document::from_text("config.toml", text).expect("valid TOML").read(&[]).expect("valid configuration")
+        Document::from_text("config.toml", text)
+            .expect("valid TOML")
+            .read(&[])
+            .expect("valid configuration")
     }
 
     #[test]

@@ -49,16 +49,25 @@ impl Planner<'_> {
         let recurrence = self.recurrence(table);
         let data_source = self.job_data_source(listener, table, factory);
         let allow_overlap = table.allow_overlap.unwrap_or(false);
-        Some(Some(JobSettings { recurrence: recurrence?, allow_overlap, data_source: data_source? }))
+        Some(Some(JobSettings {
+            recurrence: recurrence?,
+            allow_overlap,
+            data_source: data_source?,
+        }))
     }
 
     fn recurrence(&mut self, table: &ListenerConfig) -> Option<Recurrence> {
-        let Some(cron) = &table.cron else { return table.every.map(Recurrence::Every) };
+        let Some(cron) = &table.cron else {
+            return table.every.map(Recurrence::Every);
+        };
 
         let zone = match &table.zone {
             Some(name) => time_zone(&name.value)
                 .inspect_err(|error| {
-                    self.reject(name, &format!("a time zone such as \"Europe/Rome\" ({error})"));
+                    self.reject(
+                        name,
+                        &format!("a time zone such as \"Europe/Rome\" ({error})"),
+                    );
                 })
                 .ok()?,
             None => jiff::tz::TimeZone::UTC,
@@ -66,7 +75,10 @@ impl Planner<'_> {
 
         Recurrence::cron(&cron.value, zone, self.inputs.clock.now())
             .inspect_err(|error| {
-                self.reject(cron, &format!("a cron expression such as \"0 3 * * *\" ({error})"));
+                self.reject(
+                    cron,
+                    &format!("a cron expression such as \"0 3 * * *\" ({error})"),
+                );
             })
             .ok()
     }
@@ -80,15 +92,27 @@ impl Planner<'_> {
     ) -> Option<Option<String>> {
         let mut usable = Vec::new();
         for (name, source) in self.configuration.data_sources.iter() {
-            if source.connection_factory.as_ref().is_none_or(|named| named.value == factory.name) {
+            if source
+                .connection_factory
+                .as_ref()
+                .is_none_or(|named| named.value == factory.name)
+            {
                 usable.push(name.to_owned());
             }
         }
 
         let expected = match (&table.data_source, usable.as_slice()) {
-            (Some(named), _) if usable.contains(&named.value) => return Some(Some(named.value.clone())),
+            (Some(named), _) if usable.contains(&named.value) => {
+                return Some(Some(named.value.clone()));
+            }
             (Some(named), _) => {
-                self.reject(named, &format!("a data source with the connection factory `{}`", factory.name));
+                self.reject(
+                    named,
+                    &format!(
+                        "a data source with the connection factory `{}`",
+                        factory.name
+                    ),
+                );
                 return None;
             }
             (None, [only]) => return Some(Some(only.clone())),
@@ -98,10 +122,16 @@ impl Planner<'_> {
                  needs a database in which its instances agree who runs it",
                 factory.name
             ),
-            (None, _) => format!("the data source that coordinates the job: `{}`", usable.join("` or `")),
+            (None, _) => format!(
+                "the data source that coordinates the job: `{}`",
+                usable.join("` or `")
+            ),
         };
 
-        self.problems.push(ConfigError::missing(in_definition(listener, "data_source"), expected));
+        self.problems.push(ConfigError::missing(
+            in_definition(listener, "data_source"),
+            expected,
+        ));
         None
     }
 }
@@ -117,12 +147,21 @@ fn conflict(
             "a job with `every` and also `cron` or `zone`",
             "either `every`, or `cron` with an optional `zone`",
         ))
-    } else if listener.batch || listener.saga.is_some() || !(listener.payload_types)().received.is_empty() {
-        Some(("a job with a payload argument", "only arguments such as `Occurrence`, `Bean<T>` and `Inbox`"))
+    } else if listener.batch
+        || listener.saga.is_some()
+        || !(listener.payload_types)().received.is_empty()
+    {
+        Some((
+            "a job with a payload argument",
+            "only arguments such as `Occurrence`, `Bean<T>` and `Inbox`",
+        ))
     } else if listener.blocking {
         Some(("a job that is a plain `fn`", "an `async fn`"))
     } else if queue.is_topic() || !queue.is_physical() || table.selector.is_some() {
-        Some(("a job with a topic, several queues or a selector", "one queue of its own"))
+        Some((
+            "a job with a topic, several queues or a selector",
+            "one queue of its own",
+        ))
     } else if table.settings.acknowledge == AckMode::Manual {
         Some(("a job with `ack = \"manual\"`", "another `ack` mode"))
     } else if table.explicit.get("redelivery").is_some()

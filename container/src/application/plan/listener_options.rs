@@ -44,18 +44,32 @@ impl Planner<'_> {
         }
 
         if let Some((found, expected)) = settings.conflict(listener) {
-            self.problems.push(planning::conflict(listener, found, expected));
+            self.problems
+                .push(planning::conflict(listener, found, expected));
         }
 
         let mut dependencies = Vec::new();
         dependencies.extend(
-            options.error_handler.clone().map(|name| dependency::<dyn ErrorHandler>("error_handler", name)),
+            options
+                .error_handler
+                .clone()
+                .map(|name| dependency::<dyn ErrorHandler>("error_handler", name)),
         );
-        let key_store = options.idempotent.as_ref().and_then(|idempotent| idempotent.store.clone());
-        dependencies.extend(key_store.map(|name| dependency::<dyn KeyStore>("idempotent.store", name)));
-        if let Some(Setting { value: names, location }) = options.middleware.clone() {
-            let names =
-                names.into_iter().map(|value| Setting { location: location.narrow_to(&value), value });
+        let key_store = options
+            .idempotent
+            .as_ref()
+            .and_then(|idempotent| idempotent.store.clone());
+        dependencies
+            .extend(key_store.map(|name| dependency::<dyn KeyStore>("idempotent.store", name)));
+        if let Some(Setting {
+            value: names,
+            location,
+        }) = options.middleware.clone()
+        {
+            let names = names.into_iter().map(|value| Setting {
+                location: location.narrow_to(&value),
+                value,
+            });
             dependencies.extend(names.map(|name| dependency::<dyn Middleware>("middleware", name)));
         }
 
@@ -65,13 +79,17 @@ impl Planner<'_> {
     pub(super) fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {
         let found = found.to_owned();
         let expected = expected.to_owned();
-        self.problems.push(ConfigError::value(location.clone(), found, expected));
+        self.problems
+            .push(ConfigError::value(location.clone(), found, expected));
     }
 }
 
 fn dependency<T: ?Sized + 'static>(key: &'static str, name: Setting<String>) -> Dependency {
     Dependency {
-        injection_point: InjectionPoint::Key { name: key, location: name.location },
+        injection_point: InjectionPoint::Key {
+            name: key,
+            location: name.location,
+        },
         request: BeanRequest::of::<T>(),
         name: Some(name.value),
     }

@@ -7,7 +7,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals, LocationInternals};
-use corriere_core::internal::{ConnectionFactoryInternals, DestinationInternals, SelectorInternals};
+use corriere_core::internal::{
+    ConnectionFactoryInternals, DestinationInternals, SelectorInternals,
+};
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{CauseKind, SubscriptionKind};
 use corriere_core::{Destination, Selector};
@@ -60,13 +62,29 @@ pub impl PlannedListener {
 
 impl fmt::Display for PlannedListener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { listener, container, connection_factory, settings, .. } = self;
-        let ContainerSettings { destination, acknowledge, concurrency, prefetch, .. } = settings;
-        write!(f, "listener `{}` in `{}`: {destination}, ack {acknowledge}", listener.id, listener.module)?;
+        let Self {
+            listener,
+            container,
+            connection_factory,
+            settings,
+            ..
+        } = self;
+        let ContainerSettings {
+            destination,
+            acknowledge,
+            concurrency,
+            prefetch,
+            ..
+        } = settings;
+        write!(
+            f,
+            "listener `{}` in `{}`: {destination}, ack {acknowledge}",
+            listener.id, listener.module
+        )?;
 
         let profile = settings.factory.profile();
-        let is_fixed =
-            profile.fixed_prefetch.is_some() && (!profile.limits_returns || destination.consumer_exclusive());
+        let is_fixed = profile.fixed_prefetch.is_some()
+            && (!profile.limits_returns || destination.consumer_exclusive());
         let default = if is_fixed { "fixed" } else { "adaptive" };
         let prefetch = prefetch.map_or_else(|| default.to_owned(), |size| size.to_string());
         write!(f, ", concurrency {concurrency}, prefetch {prefetch}")?;
@@ -94,7 +112,10 @@ impl fmt::Display for PlannedListener {
             write!(f, ", dead letters to {queue}")?;
         }
 
-        write!(f, ", container `{container}`, connection factory `{connection_factory}`")
+        write!(
+            f,
+            ", container `{container}`, connection factory `{connection_factory}`"
+        )
     }
 }
 
@@ -111,20 +132,30 @@ enum ListenerPlan {
 impl Planner<'_> {
     pub(super) fn check_listener_ids(&mut self) {
         let listeners = self.inputs.listeners;
-        let mut known: Vec<String> = listeners.iter().map(|listener| listener.id.to_owned()).collect();
+        let mut known: Vec<String> = listeners
+            .iter()
+            .map(|listener| listener.id.to_owned())
+            .collect();
         let mut seen = HashSet::new();
         for id in &known {
             if !seen.insert(id.clone()) {
                 let duplicates = listeners.iter().filter(|listener| listener.id == id);
-                let modules = duplicates.map(|listener| format!("`{}`", listener.module)).collect();
-                self.problems.push(ConfigError::duplicate_listener(id.clone(), modules));
+                let modules = duplicates
+                    .map(|listener| format!("`{}`", listener.module))
+                    .collect();
+                self.problems
+                    .push(ConfigError::duplicate_listener(id.clone(), modules));
             }
         }
 
         if let Some(required) = &self.configuration.application.required_listeners {
             for id in required.value.iter().filter(|id| !seen.contains(*id)) {
-                let expected =
-                    || format!("the ids of listeners in this program; {}", known_names("available", &known));
+                let expected = || {
+                    format!(
+                        "the ids of listeners in this program; {}",
+                        known_names("available", &known)
+                    )
+                };
                 let location = required.location.narrow_to(id);
                 self.problems.push(location.error(expected, |location| {
                     ConfigError::missing_listener(
@@ -139,12 +170,22 @@ impl Planner<'_> {
 
         // Allow a `[listeners.ID]` table for a listener that is linked into the program but not started by
         // this application.
-        known.extend(ListenerDef::all().into_iter().map(|listener| listener.id.to_owned()));
+        known.extend(
+            ListenerDef::all()
+                .into_iter()
+                .map(|listener| listener.id.to_owned()),
+        );
         known.sort();
         known.dedup();
         for (id, table) in self.configuration.listeners.iter() {
-            if known.binary_search_by(|known| known.as_str().cmp(id)).is_err() {
-                let named = Setting { value: id.to_owned(), location: table.location.clone() };
+            if known
+                .binary_search_by(|known| known.as_str().cmp(id))
+                .is_err()
+            {
+                let named = Setting {
+                    value: id.to_owned(),
+                    location: table.location.clone(),
+                };
                 self.report_unknown("listener", &named, known.clone());
             }
         }
@@ -178,9 +219,16 @@ impl Planner<'_> {
         planned: &PlannedListener,
         table: &ListenerConfig,
     ) -> Option<(String, bool)> {
-        let PlannedListener { listener, settings, connection_factory, .. } = planned;
+        let PlannedListener {
+            listener,
+            settings,
+            connection_factory,
+            ..
+        } = planned;
         // Storing a retry acknowledges the message. A listener that uses a dead-letter exchange cannot store retries, because only an unacknowledged message can be rejected to that exchange.
-        if listener.saga.is_some() || !settings.outlives_connection() || settings.uses_dead_letter_exchange()
+        if listener.saga.is_some()
+            || !settings.outlives_connection()
+            || settings.uses_dead_letter_exchange()
         {
             return None;
         }
@@ -192,11 +240,16 @@ impl Planner<'_> {
         let mut storing = Vec::new();
         let mut former = None;
         for (name, source) in self.configuration.data_sources.iter() {
-            if source.connection_factory.as_ref().is_some_and(|named| named.value != *connection_factory) {
+            if source
+                .connection_factory
+                .as_ref()
+                .is_some_and(|named| named.value != *connection_factory)
+            {
                 continue;
             }
             // The test kit may have replaced the database with SQLite, so assume that the real database could store retries.
-            let may_store_in_production = self.inputs.url.is_some() && source.store_retries != Some(false);
+            let may_store_in_production =
+                self.inputs.url.is_some() && source.store_retries != Some(false);
             let has_table = needs_retry_store(&settings.factory);
             if may_store_in_production || (has_table && stores_retries(source)) {
                 storing.push(name);
@@ -216,28 +269,42 @@ impl Planner<'_> {
                 listener.id,
                 storing.join("` or `")
             );
-            self.problems.push(ConfigError::invalid(table.location.clone(), reason));
+            self.problems
+                .push(ConfigError::invalid(table.location.clone(), reason));
         }
 
-        storing.first().map(|name| ((*name).to_owned(), true)).or(former)
+        storing
+            .first()
+            .map(|name| ((*name).to_owned(), true))
+            .or(former)
     }
 
     /// Reports an error if the provider does not support the listener's destination, selector or `send_to`
     /// destination, or its redelivery policy.
     fn check_provider(&mut self, planned: &PlannedListener, table: &ListenerConfig) {
-        let ContainerSettings { factory, destination, selector, send_to, .. } = &planned.settings;
+        let ContainerSettings {
+            factory,
+            destination,
+            selector,
+            send_to,
+            ..
+        } = &planned.settings;
         // There is nothing to check without a provider. Either the URL is invalid, which is reported for the factory, or the embedded broker has not started yet.
-        let Ok(provider) = factory.provider() else { return };
+        let Ok(provider) = factory.provider() else {
+            return;
+        };
 
         let policy = planned.settings.redelivery_policy();
-        let is_stored = planned.settings.stores_retries && !policy.blocks_consumer(CauseKind::Failure, false);
+        let is_stored =
+            planned.settings.stores_retries && !policy.blocks_consumer(CauseKind::Failure, false);
         // The provider's limits on redelivery do not apply if failed messages wait in a database. That is the case for stored retries and for sagas.
         if !is_stored
             && planned.listener.saga.is_none()
             && let Err(reason) = provider.check_redelivery(&policy.for_message(false))
         {
             let reason = format!("listener `{}`: {reason}", planned.listener.id);
-            self.problems.push(ConfigError::invalid(table.location.clone(), reason));
+            self.problems
+                .push(ConfigError::invalid(table.location.clone(), reason));
         }
 
         let replies = send_to.iter().map(|destination| (destination, None));
@@ -253,9 +320,15 @@ impl Planner<'_> {
     }
 
     fn listener(&mut self, listener: &ListenerDef, table: &ListenerConfig) -> ListenerPlan {
-        if let Setting { value: false, location } = &table.settings.enabled {
-            self.notices
-                .push(ConfigNotice::ListenerDisabled { listener: listener.id, location: location.clone() });
+        if let Setting {
+            value: false,
+            location,
+        } = &table.settings.enabled
+        {
+            self.notices.push(ConfigNotice::ListenerDisabled {
+                listener: listener.id,
+                location: location.clone(),
+            });
             return ListenerPlan::Disabled;
         }
 
@@ -277,8 +350,16 @@ impl Planner<'_> {
             dependencies.extend(self.check_options(&planned.listener, table, &planned.settings));
         }
 
-        let dependent = Dependent { owner: BeanOwner::Listener { id: listener.id.to_owned() }, dependencies };
-        ListenerPlan::Enabled { dependent, planned: planned.map(Box::new) }
+        let dependent = Dependent {
+            owner: BeanOwner::Listener {
+                id: listener.id.to_owned(),
+            },
+            dependencies,
+        };
+        ListenerPlan::Enabled {
+            dependent,
+            planned: planned.map(Box::new),
+        }
     }
 
     /// Resolves the settings of an enabled listener. If any settings are invalid, reports every error and
@@ -311,10 +392,20 @@ impl Planner<'_> {
         let job = self.job(listener, table, &destination, &factory);
 
         let container = container?;
-        let NamedFactory { name: connection_factory, factory, .. } = factory;
+        let NamedFactory {
+            name: connection_factory,
+            factory,
+            ..
+        } = factory;
         let (subscription, factory) = match subscription? {
-            Some(NamedSubscription { kind, client_id: Some(id) }) => (kind, factory.with_client_id(&id)),
-            Some(NamedSubscription { kind, client_id: None }) => (kind, factory),
+            Some(NamedSubscription {
+                kind,
+                client_id: Some(id),
+            }) => (kind, factory.with_client_id(&id)),
+            Some(NamedSubscription {
+                kind,
+                client_id: None,
+            }) => (kind, factory),
             None => (SubscriptionKind::Unnamed, factory),
         };
         let (message_converter, converter): (_, Arc<dyn MessageConverter>) = match converter? {
@@ -359,7 +450,9 @@ impl Planner<'_> {
     /// Parses the listener's message selector. Returns `Some(None)` if there is no selector. If the selector
     /// is invalid, reports the error and returns `None`.
     fn selector(&mut self, table: &ListenerConfig) -> Option<Option<Selector>> {
-        let Some(source) = &table.selector else { return Some(None) };
+        let Some(source) = &table.selector else {
+            return Some(None);
+        };
         Selector::parse_optional(&source.value)
             .inspect_err(|error| self.reject(source, &format!("a message selector ({error})")))
             .ok()
@@ -367,36 +460,59 @@ impl Planner<'_> {
 
     /// Resolves the listener's reply destination. Returns `Some(None)` if `send_to` is not set. If the
     /// setting is invalid, reports the error and returns `None`.
-    fn send_to(&mut self, listener: &ListenerDef, table: &ListenerConfig) -> Option<Option<Destination>> {
-        let Some(send_to) = &table.send_to else { return Some(None) };
+    fn send_to(
+        &mut self,
+        listener: &ListenerDef,
+        table: &ListenerConfig,
+    ) -> Option<Option<Destination>> {
+        let Some(send_to) = &table.send_to else {
+            return Some(None);
+        };
         if listener.replies {
             let destinations = &self.configuration.destinations;
             let name = &send_to.value;
             let is_topic = table.settings.reply.topic == Some(true);
-            let found = if is_topic { destinations.topic(name) } else { destinations.resolve(name) };
+            let found = if is_topic {
+                destinations.topic(name)
+            } else {
+                destinations.resolve(name)
+            };
             return self.check_destination(&send_to.location, found).map(Some);
         }
 
         let expected = || "no `send_to`, because the handler does not return a reply".to_owned();
-        self.problems.push(send_to.location.error(expected, |location| {
-            ConfigError::value(location, format!("\"{}\"", send_to.value), expected())
-        }));
+        self.problems
+            .push(send_to.location.error(expected, |location| {
+                ConfigError::value(location, format!("\"{}\"", send_to.value), expected())
+            }));
         None
     }
 
     pub(super) fn reject(&mut self, configured: &Setting<String>, expected: &str) {
         self.problems.push(configured.location.error(
             || expected.to_owned(),
-            |location| ConfigError::value(location, format!("\"{}\"", configured.value), expected.to_owned()),
+            |location| {
+                ConfigError::value(
+                    location,
+                    format!("\"{}\"", configured.value),
+                    expected.to_owned(),
+                )
+            },
         ));
     }
 
     /// Returns the name of the listener's container. The `default` container exists even if it is not configured.
     fn container(&mut self, table: &ListenerConfig) -> Option<String> {
-        let Some(named) = &table.container else { return Some(DEFAULT_CONTAINER.to_owned()) };
+        let Some(named) = &table.container else {
+            return Some(DEFAULT_CONTAINER.to_owned());
+        };
         let tables = &self.configuration.listener_containers;
         if named.value != DEFAULT_CONTAINER && tables.get(&named.value).is_none() {
-            self.report_unknown("listener container", named, tables.names().map(str::to_owned).collect());
+            self.report_unknown(
+                "listener container",
+                named,
+                tables.names().map(str::to_owned).collect(),
+            );
             return None;
         }
         Some(named.value.clone())
@@ -408,10 +524,15 @@ impl Planner<'_> {
         let (location, found) = match (&table.queue, &table.topic) {
             (Some(queue), _) => (&queue.location, destinations.queue(&queue.value)),
             (None, Some(topic)) => (&topic.location, destinations.topic(&topic.value)),
-            (None, None) if table.is_job() => (&table.location, destinations.queue(&default_queue(listener))),
+            (None, None) if table.is_job() => (
+                &table.location,
+                destinations.queue(&default_queue(listener)),
+            ),
             // The definition has a destination or a schedule that is invalid, and that error has been reported.
             (None, None)
-                if ["queue", "topic", "cron", "every"].iter().any(|key| listener.setting(key).is_some()) =>
+                if ["queue", "topic", "cron", "every"]
+                    .iter()
+                    .any(|key| listener.setting(key).is_some()) =>
             {
                 return None;
             }
@@ -444,7 +565,9 @@ impl Planner<'_> {
             return Some(concurrency);
         }
 
-        let Some(location) = table.explicit.get("concurrency") else { return Some(Concurrency::ONE) };
+        let Some(location) = table.explicit.get("concurrency") else {
+            return Some(Concurrency::ONE);
+        };
         self.problems.push(ConfigError::value(location.clone(), location.redaction().map_or_else(|| format!("\"{concurrency}\""), str::to_owned), format!(
                 "\"1\" or a `shared` subscription, because every worker on topic `{}` would receive every message",
                 destination.name()
@@ -457,20 +580,29 @@ impl Planner<'_> {
     pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
         let mut first_of_client = HashMap::new();
         let mut subscribers = HashMap::new();
-        for PlannedListener { listener, settings, .. } in listeners {
+        for PlannedListener {
+            listener, settings, ..
+        } in listeners
+        {
             let factory = &settings.factory;
             let subscription = &settings.subscription;
-            let Some(client_id) = factory.client_id() else { continue };
+            let Some(client_id) = factory.client_id() else {
+                continue;
+            };
             let client = (factory.url(), client_id);
-            let (first, first_factory) = *first_of_client.entry(client).or_insert((listener.id, factory));
+            let (first, first_factory) = *first_of_client
+                .entry(client)
+                .or_insert((listener.id, factory));
 
             let (other, key, expected) = if !first_factory.is_same(factory) {
-                let expected = "the same connection factory for both listeners, or another `client_id`";
+                let expected =
+                    "the same connection factory for both listeners, or another `client_id`";
                 (first, "connection_factory", expected)
             } else if let Some(name) = subscription.durable_name()
                 && let Some(other) = subscribers.insert((client, name), listener.id)
             {
-                let expected = "a unique `subscription`, because a subscription has only one consumer";
+                let expected =
+                    "a unique `subscription`, because a subscription has only one consumer";
                 (other, "subscription", expected)
             } else {
                 continue;
@@ -478,7 +610,9 @@ impl Planner<'_> {
 
             self.problems.push(ConfigError::value(
                 in_definition(listener, key),
-                format!("in conflict with listener `{other}`, which also has client id `{client_id}`"),
+                format!(
+                    "in conflict with listener `{other}`, which also has client id `{client_id}`"
+                ),
                 expected.to_owned(),
             ));
         }

@@ -27,7 +27,9 @@ use corriere_config::internal::{ConfigErrorInternals, LocationErrorInternals, Lo
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{Clock, ConnectionFactory, Destination, SendOptions};
 use corriere_templates::internal::JmsTemplateBuilderInternals;
-use corriere_templates::{ConverterType, JmsTemplate, JmsTemplateBuilder, JsonConverter, MessageConverter};
+use corriere_templates::{
+    ConverterType, JmsTemplate, JmsTemplateBuilder, JsonConverter, MessageConverter,
+};
 pub use listeners::PlannedListener;
 pub use notice::ConfigNotice;
 
@@ -39,8 +41,8 @@ use self::type_names::{check_type_name, converter_types};
 use self::worker_beans::ConfiguredBean;
 use crate::beans::{BeanOwner, BeanRequest, BeanType, Dependent};
 use crate::config::{
-    ConfigError, ConfigErrors, Configuration, Location, MessageConverterConfig, Setting, TemplateConfig,
-    UnknownDestination, known_names, unknown_name,
+    ConfigError, ConfigErrors, Configuration, Location, MessageConverterConfig, Setting,
+    TemplateConfig, UnknownDestination, known_names, unknown_name,
 };
 use crate::listener::ListenerDef;
 
@@ -84,7 +86,14 @@ impl Plan {
     ) -> Self {
         let factories = factories(configuration, inputs, problems);
         let beans = BeanPlan::default();
-        let mut planner = Planner { configuration, inputs, factories, beans, problems, notices: Vec::new() };
+        let mut planner = Planner {
+            configuration,
+            inputs,
+            factories,
+            beans,
+            problems,
+            notices: Vec::new(),
+        };
 
         planner.check_listener_ids();
         planner.check_propagated_headers();
@@ -98,9 +107,21 @@ impl Plan {
         planner.check_consumer_groups(&listeners);
         planner.note_shared_groups(&listeners);
 
-        let Planner { factories, beans, problems, notices, .. } = planner;
+        let Planner {
+            factories,
+            beans,
+            problems,
+            notices,
+            ..
+        } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
-        Self { factories, beans, listeners, notices, omitted_beans: Vec::new() }
+        Self {
+            factories,
+            beans,
+            listeners,
+            notices,
+            omitted_beans: Vec::new(),
+        }
     }
 }
 
@@ -117,8 +138,14 @@ pub(super) fn plan_additional_listeners(
         beans.add_provided(bean);
     }
 
-    let mut planner =
-        Planner { configuration, inputs, factories, beans, problems: &mut problems, notices: Vec::new() };
+    let mut planner = Planner {
+        configuration,
+        inputs,
+        factories,
+        beans,
+        problems: &mut problems,
+        notices: Vec::new(),
+    };
     let (dependents, listeners) = planner.listeners_with_extensions();
     planner.notices.iter().for_each(ConfigNotice::log);
     planner.beans.wire(&dependents, planner.problems);
@@ -141,18 +168,32 @@ impl Planner<'_> {
     fn beans(&mut self) {
         let configured = &self.configuration.beans;
         for provided in self.inputs.beans {
-            if !configured.iter().any(|(name, table)| provided.replaces(name, table)) {
+            if !configured
+                .iter()
+                .any(|(name, table)| provided.replaces(name, table))
+            {
                 self.beans.add_provided(provided);
             }
         }
 
         let tables = &self.configuration.connection_factories;
-        for NamedFactory { name, factory, location } in &self.factories {
-            self.beans.add_factory(name, location.clone(), Some(factory));
+        for NamedFactory {
+            name,
+            factory,
+            location,
+        } in &self.factories
+        {
+            self.beans
+                .add_factory(name, location.clone(), Some(factory));
         }
         for (name, table) in tables.iter() {
-            if !self.factories.iter().any(|built| built.name == name && built.location.is_some()) {
-                self.beans.add_factory(name, Some(table.url.location.clone()), None);
+            if !self
+                .factories
+                .iter()
+                .any(|built| built.name == name && built.location.is_some())
+            {
+                self.beans
+                    .add_factory(name, Some(table.url.location.clone()), None);
             }
         }
 
@@ -164,10 +205,17 @@ impl Planner<'_> {
         }
 
         for (name, table) in self.configuration.beans.iter() {
-            let fakes = self.inputs.beans.iter().filter(|provided| provided.replaces(name, table));
+            let fakes = self
+                .inputs
+                .beans
+                .iter()
+                .filter(|provided| provided.replaces(name, table));
             // A fake that matches the bean by name takes precedence over a fake that matches only by type.
             match fakes.min_by_key(|fake| fake.is_named_after_type) {
-                Some(fake) => self.beans.add_provided(&ProvidedBean { name: name.into(), ..fake.clone() }),
+                Some(fake) => self.beans.add_provided(&ProvidedBean {
+                    name: name.into(),
+                    ..fake.clone()
+                }),
                 None => self.beans.add_bean(name, table, self.problems),
             }
         }
@@ -200,9 +248,13 @@ impl Planner<'_> {
 
         match ConverterSettings::read(table) {
             Ok(settings) => {
-                let delegates =
-                    settings.delegates.iter().filter_map(|named| self.converter(Some(named))).collect();
-                self.beans.add_plain_converter(name, &table.location, found, settings, delegates);
+                let delegates = settings
+                    .delegates
+                    .iter()
+                    .filter_map(|named| self.converter(Some(named)))
+                    .collect();
+                self.beans
+                    .add_plain_converter(name, &table.location, found, settings, delegates);
             }
             Err(error) => {
                 self.problems.push(error);
@@ -224,7 +276,8 @@ impl Planner<'_> {
                  pauses, shared limits and stored retries; rename the one that the service has \
                  used so far"
             );
-            self.problems.push(ConfigError::invalid(second.location.clone(), reason));
+            self.problems
+                .push(ConfigError::invalid(second.location.clone(), reason));
         }
     }
 
@@ -236,7 +289,8 @@ impl Planner<'_> {
             let key = format!("data_sources.{name}.connection_factory");
             let factory = self.factory(table.connection_factory.as_ref(), &dependent, &key);
             let Some(planning) = self.inputs.plannings.first() else {
-                self.beans.add_unsupported_data_source(name, table, self.problems);
+                self.beans
+                    .add_unsupported_data_source(name, table, self.problems);
                 continue;
             };
 
@@ -281,7 +335,9 @@ impl Planner<'_> {
         if self.configuration.application.send_only {
             // The console still decodes the listeners' messages, so it needs their converters. The listeners' other beans are not needed.
             for dependent in &mut dependents {
-                dependent.dependencies.retain(|it| it.request == BeanRequest::of::<dyn MessageConverter>());
+                dependent
+                    .dependencies
+                    .retain(|it| it.request == BeanRequest::of::<dyn MessageConverter>());
             }
         }
 
@@ -291,7 +347,8 @@ impl Planner<'_> {
     fn templates(&mut self) {
         for (name, table) in self.configuration.templates.iter() {
             let template = self.template(name, table);
-            self.beans.add_template(name, table.location.clone(), template);
+            self.beans
+                .add_template(name, table.location.clone(), template);
         }
     }
 
@@ -303,9 +360,15 @@ impl Planner<'_> {
             &format!("templates.{name}.connection_factory"),
         );
         let converter = self.converter(table.message_converter.as_ref());
-        let destination = table.default_destination.as_ref().map(|name| self.resolve_destination(name));
+        let destination = table
+            .default_destination
+            .as_ref()
+            .map(|name| self.resolve_destination(name));
         let reply_queue = table.reply_destination.as_ref().map(|name| {
-            self.check_destination(&name.location, self.configuration.destinations.queue(&name.value))
+            self.check_destination(
+                &name.location,
+                self.configuration.destinations.queue(&name.value),
+            )
         });
 
         let mut builder = self.template_builder(factory?.factory).send_options(
@@ -328,7 +391,10 @@ impl Planner<'_> {
             .transacted(table.transacted)
             .session_pool_size(table.session_pool_size);
 
-        Some(PlannedTemplate { builder, converter: converter? })
+        Some(PlannedTemplate {
+            builder,
+            converter: converter?,
+        })
     }
 
     fn template_builder(&self, factory: ConnectionFactory) -> JmsTemplateBuilder {
@@ -348,11 +414,19 @@ impl Planner<'_> {
             return Some(only.clone());
         }
 
-        let known: Vec<_> = self.factories.iter().map(|factory| factory.name.clone()).collect();
+        let known: Vec<_> = self
+            .factories
+            .iter()
+            .map(|factory| factory.name.clone())
+            .collect();
         let tables = &self.configuration.connection_factories;
         match named {
             Some(named) => {
-                let found = self.factories.iter().find(|factory| factory.name == named.value).cloned();
+                let found = self
+                    .factories
+                    .iter()
+                    .find(|factory| factory.name == named.value)
+                    .cloned();
                 // A factory with an invalid URL has already been reported. Do not also report it as unknown.
                 if found.is_none() && tables.get(&named.value).is_none() {
                     self.report_unknown("connection factory", named, known);
@@ -387,11 +461,17 @@ impl Planner<'_> {
         let mut registered = converter_types().filter(|(registered, _)| registered == name);
         if registered.next().is_none() {
             let types = converter_types().map(|(name, _)| name);
-            let mut known: Vec<_> = self.beans.converters().chain(types).map(str::to_owned).collect();
+            let mut known: Vec<_> = self
+                .beans
+                .converters()
+                .chain(types)
+                .map(str::to_owned)
+                .collect();
             known.sort();
             known.dedup();
             self.problems.push(
-                missing_feature(named).unwrap_or_else(|| unknown_name("message converter", named, known)),
+                missing_feature(named)
+                    .unwrap_or_else(|| unknown_name("message converter", named, known)),
             );
             return None;
         }
@@ -404,12 +484,16 @@ impl Planner<'_> {
             return Some(PlannedConverter::Instance((plain.build)()));
         }
         let found = BeanType::all().find(|found| found.is_converter() && found.name == name)?;
-        self.beans.add_converter_of_type(found, &named.location, self.problems);
+        self.beans
+            .add_converter_of_type(found, &named.location, self.problems);
         Some(PlannedConverter::Bean(named.clone()))
     }
 
     fn resolve_destination(&mut self, name: &Setting<String>) -> Option<Destination> {
-        self.check_destination(&name.location, self.configuration.destinations.resolve(&name.value))
+        self.check_destination(
+            &name.location,
+            self.configuration.destinations.resolve(&name.value),
+        )
     }
 
     fn check_destination(
@@ -429,8 +513,9 @@ impl Planner<'_> {
         result
             .map_err(|source| {
                 let expected = || expected(&source);
-                let error = location
-                    .error(expected, |location| ConfigError::unknown_destination(location, source.clone()));
+                let error = location.error(expected, |location| {
+                    ConfigError::unknown_destination(location, source.clone())
+                });
                 self.problems.push(error);
             })
             .ok()
@@ -444,5 +529,8 @@ impl Planner<'_> {
 /// Returns the source location to report when the setting `key` in a listener's definition is invalid.
 #[must_use]
 pub fn in_definition(listener: &ListenerDef, key: &str) -> Location {
-    Location::in_attribute(format!("listeners.{}.{key}", listener.id), listener.location)
+    Location::in_attribute(
+        format!("listeners.{}.{key}", listener.id),
+        listener.location,
+    )
 }

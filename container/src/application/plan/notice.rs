@@ -65,7 +65,9 @@ pub enum ConfigNotice {
 impl ConfigNotice {
     pub(in super::super) fn log(&self) {
         match self {
-            Self::ListenerDisabled { .. } | Self::SendOnly { .. } | Self::DefaultSagaDatabase { .. } => {
+            Self::ListenerDisabled { .. }
+            | Self::SendOnly { .. }
+            | Self::DefaultSagaDatabase { .. } => {
                 tracing::info!("{self}");
             }
             Self::InMemoryBroker

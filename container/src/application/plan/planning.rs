@@ -10,7 +10,9 @@ use super::data_source::DataSourceBean;
 use super::factories::NamedFactory;
 use super::listeners::PlannedListener;
 use super::notice::ConfigNotice;
-use crate::config::{ConfigError, ConfigErrors, Configuration, DataSourceConfig, Document, Location};
+use crate::config::{
+    ConfigError, ConfigErrors, Configuration, DataSourceConfig, Document, Location,
+};
 use crate::listener::ListenerDef;
 
 /// Lets an [`Extension`](crate::extension::Extension) add to an application's startup plan.
@@ -21,7 +23,11 @@ pub trait Planning: Sync {
     fn add_defaults(&self, draft: &mut Draft<'_>);
 
     /// Defines the bean of a `[data_sources.NAME]` table.
-    fn define_data_source(&self, source: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> DataSourceBean;
+    fn define_data_source(
+        &self,
+        source: &DataSourcePlan<'_>,
+        problems: &mut ConfigErrors,
+    ) -> DataSourceBean;
 
     /// Checks and completes the listeners' settings. This method is also called for listeners that are registered after startup.
     fn plan_listeners(&self, plan: &mut ListenerPlans<'_>);
@@ -112,6 +118,9 @@ impl ListenerPlans<'_> {
 
 /// Returns the error for a listener that combines features that exclude each other.
 pub(super) fn conflict(listener: &ListenerDef, found: &str, expected: &str) -> ConfigError {
-    let location = Location::in_attribute(format!("#[jms_listener] {}", listener.id), listener.location);
+    let location = Location::in_attribute(
+        format!("#[jms_listener] {}", listener.id),
+        listener.location,
+    );
     ConfigError::value(location, found.to_owned(), expected.to_owned())
 }

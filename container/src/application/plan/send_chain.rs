@@ -26,7 +26,9 @@ impl Planner<'_> {
     }
 
     pub(super) fn check_propagated_headers(&mut self) {
-        let Some(names) = &self.configuration.application.propagate_headers else { return };
+        let Some(names) = &self.configuration.application.propagate_headers else {
+            return;
+        };
         for name in &names.value {
             if let Err(expected) = PropagateHeaders::check_name(name) {
                 self.problems.push(ConfigError::value(

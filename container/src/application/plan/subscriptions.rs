@@ -18,8 +18,15 @@ pub(super) struct NamedSubscription {
 
 /// Returns the name of the listener's saga, if the saga implicitly makes the listener's topic subscription durable and shared.
 pub(super) fn sharing_saga(listener: &ListenerDef, table: &ListenerConfig) -> Option<&'static str> {
-    let has_opted_out = [&table.durable, &table.shared].into_iter().flatten().any(|setting| !setting.value);
-    if has_opted_out || table.client_id.is_some() { None } else { listener.saga }
+    let has_opted_out = [&table.durable, &table.shared]
+        .into_iter()
+        .flatten()
+        .any(|setting| !setting.value);
+    if has_opted_out || table.client_id.is_some() {
+        None
+    } else {
+        listener.saga
+    }
 }
 
 impl Planner<'_> {
@@ -40,9 +47,14 @@ impl Planner<'_> {
             && let Some(saga) = sharing_saga(listener, table)
         {
             let location = in_definition(listener, "topic");
-            shared.get_or_insert(Setting { value: true, location: location.clone() });
-            subscription
-                .get_or_insert(Setting { value: format!("saga.{saga}.{}", destination.name()), location });
+            shared.get_or_insert(Setting {
+                value: true,
+                location: location.clone(),
+            });
+            subscription.get_or_insert(Setting {
+                value: format!("saga.{saga}.{}", destination.name()),
+                location,
+            });
         }
 
         let shared = shared.as_ref().filter(|shared| shared.value);
@@ -53,7 +65,8 @@ impl Planner<'_> {
             self.problems.push(ConfigError::value(
                 shared.location.clone(),
                 "set without `subscription`".to_owned(),
-                "a `subscription` name, which identifies the listeners that share messages".to_owned(),
+                "a `subscription` name, which identifies the listeners that share messages"
+                    .to_owned(),
             ));
             return None;
         }
@@ -61,16 +74,20 @@ impl Planner<'_> {
         let name = match durable {
             _ if shared.is_some() => subscription,
             Some(Setting { value: false, .. }) => return Some(None),
-            Some(Setting { location, .. }) if subscription.is_none() => {
-                Some(Setting { value: listener.id.to_owned(), location: location.clone() })
-            }
+            Some(Setting { location, .. }) if subscription.is_none() => Some(Setting {
+                value: listener.id.to_owned(),
+                location: location.clone(),
+            }),
             _ => subscription,
         };
 
         let mut is_valid = true;
         let named = [&name, &client_id].into_iter().flatten();
         for setting in named.filter(|configured| validate_name(&configured.value).is_some()) {
-            self.reject(setting, "a name of at most 1,024 bytes, without control characters");
+            self.reject(
+                setting,
+                "a name of at most 1,024 bytes, without control characters",
+            );
             is_valid = false;
         }
 
@@ -85,8 +102,10 @@ impl Planner<'_> {
             return is_valid.then_some(None);
         };
         if !destination.is_topic() {
-            let expected =
-                format!("a topic listener, because queue `{}` cannot have subscriptions", destination.name());
+            let expected = format!(
+                "a topic listener, because queue `{}` cannot have subscriptions",
+                destination.name()
+            );
             self.reject(&name, &expected);
             return None;
         }
@@ -103,11 +122,17 @@ impl Planner<'_> {
                 Some(Setting { value: false, .. }) => SubscriptionKind::Shared(name.value.into()),
                 _ => SubscriptionKind::SharedDurable(name.value.into()),
             };
-            return is_valid.then_some(Some(NamedSubscription { kind, client_id: None }));
+            return is_valid.then_some(Some(NamedSubscription {
+                kind,
+                client_id: None,
+            }));
         }
 
         let factory_client_id = || factory.factory.client_id().map(str::to_owned);
-        let Some(client_id) = client_id.map(|configured| configured.value).or_else(factory_client_id) else {
+        let Some(client_id) = client_id
+            .map(|configured| configured.value)
+            .or_else(factory_client_id)
+        else {
             let id = listener.id;
             let factory = &factory.name;
             let expected = format!(
@@ -119,6 +144,9 @@ impl Planner<'_> {
         };
 
         let kind = SubscriptionKind::Durable(name.value.into());
-        is_valid.then_some(Some(NamedSubscription { kind, client_id: Some(client_id) }))
+        is_valid.then_some(Some(NamedSubscription {
+            kind,
+            client_id: Some(client_id),
+        }))
     }
 }

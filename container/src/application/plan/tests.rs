@@ -21,7 +21,9 @@ fn on_order() -> ListenerDef {
 
 fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), String> {
     let document = Document::from_text("config.toml", text).map_err(|error| error.to_string())?;
-    let (mut configuration, mut problems) = document.with_listeners([&listener]).read_partial(&["on_order"]);
+    let (mut configuration, mut problems) = document
+        .with_listeners([&listener])
+        .read_partial(&["on_order"]);
     let clock = Clock::system();
     let listeners = [listener];
     let inputs = PlanInputs {
@@ -38,12 +40,15 @@ fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), S
     let data_sources = std::mem::take(&mut configuration.data_sources);
     let plan = Plan::new(&configuration, &inputs, &mut problems);
     configuration.data_sources = data_sources;
-    problems.into_result((configuration, plan)).map_err(|error| error.to_string())
+    problems
+        .into_result((configuration, plan))
+        .map_err(|error| error.to_string())
 }
 
 /// Renders the effective settings of a configuration as a string, for comparison.
 fn effective_settings(text: &str) -> String {
-    let (configuration, plan) = plan_of(text, on_order()).unwrap_or_else(|error| panic!("{text}{error}"));
+    let (configuration, plan) =
+        plan_of(text, on_order()).unwrap_or_else(|error| panic!("{text}{error}"));
     let mut effective_settings = Vec::new();
     let mut broker = EmbeddedBrokerConfig::of(&configuration).expect("broker is configured");
     // The archive directory is ignored unless archiving is enabled.
@@ -51,24 +56,43 @@ fn effective_settings(text: &str) -> String {
     effective_settings.push(format!(
         "{} {:?} {}",
         broker.name,
-        broker.listen.as_ref().map(|listen| &listen.value[..]).unwrap_or_default(),
+        broker
+            .listen
+            .as_ref()
+            .map(|listen| &listen.value[..])
+            .unwrap_or_default(),
         archives
     ));
     effective_settings.push(broker.network.allow_anonymous.to_string());
     let network = broker.network.clone();
-    let quotas = network.quotas.map(|it| it.value.quotas().limits).unwrap_or_default();
-    let limits =
-        corriere_core::quota::Resource::ALL.map(|it| quotas.get(&it).map_or(it.default_limit(), |it| *it));
+    let quotas = network
+        .quotas
+        .map(|it| it.value.quotas().limits)
+        .unwrap_or_default();
+    let limits = corriere_core::quota::Resource::ALL
+        .map(|it| quotas.get(&it).map_or(it.default_limit(), |it| *it));
     let oidc = network.login.oidc.map(|it| it.value);
     let ldap = network.login.ldap.map(|it| it.value);
-    effective_settings.push(format!("{limits:?} {oidc:?} {ldap:?} {:?}", network.tls.map(|it| it.value)));
+    effective_settings.push(format!(
+        "{limits:?} {oidc:?} {ldap:?} {:?}",
+        network.tls.map(|it| it.value)
+    ));
     effective_settings.push(broker.update_cluster_clients.to_string());
     effective_settings.push(broker.admin.is_some().to_string());
-    effective_settings.push(format!("{} {:?}", broker.standby, broker.lock_acquire_interval));
-    effective_settings.push(format!("{:?}", broker.replication.as_ref().map(|it| &it.value)));
+    effective_settings.push(format!(
+        "{} {:?}",
+        broker.standby, broker.lock_acquire_interval
+    ));
+    effective_settings.push(format!(
+        "{:?}",
+        broker.replication.as_ref().map(|it| &it.value)
+    ));
     let management = &configuration.management;
     effective_settings.push(format!("{:?}", management.health_timeout));
-    effective_settings.push(format!("{} {}", management.console.value, management.console_read_only));
+    effective_settings.push(format!(
+        "{} {}",
+        management.console.value, management.console_read_only
+    ));
     effective_settings.push(configuration.application.send_only.to_string());
     let mut settings = broker_settings(&broker);
     // Setting a delay turns off the listeners' default backoff, even if the value is the default.
@@ -77,34 +101,61 @@ fn effective_settings(text: &str) -> String {
     settings.redelivery.is_jitter_chosen = unset.is_jitter_chosen;
     effective_settings.push(format!("{settings:?}"));
     effective_settings.push(format!("{:?}", journal_options(&broker, Path::new("data"))));
-    effective_settings.push(format!("{} {:?}", broker.store.journaled, broker.store.lease_duration));
+    effective_settings.push(format!(
+        "{} {:?}",
+        broker.store.journaled, broker.store.lease_duration
+    ));
     for (_, table) in configuration.data_sources.iter() {
-        let times = [table.acquire_timeout, table.outbox_poll_interval, table.lease, table.inbox_retention];
-        effective_settings
-            .push(format!("{} {times:?} {}", table.max_connections, table.collect_dead_letters));
+        let times = [
+            table.acquire_timeout,
+            table.outbox_poll_interval,
+            table.lease,
+            table.inbox_retention,
+        ];
+        effective_settings.push(format!(
+            "{} {times:?} {}",
+            table.max_connections, table.collect_dead_letters
+        ));
     }
     for NamedFactory { name, factory, .. } in plan.factories {
-        let [queue, topic] = ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));
+        let [queue, topic] =
+            ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));
         let queue = factory.prefetch(&queue);
         let topic = factory.prefetch(&topic);
-        effective_settings.push(format!("{name} {queue} {topic} {}", has_bounded_extension(&factory)));
+        effective_settings.push(format!(
+            "{name} {queue} {topic} {}",
+            has_bounded_extension(&factory)
+        ));
         let durable = factory.durable_prefetch();
         let browser = factory.browser_prefetch();
-        effective_settings.push(format!("{durable} {browser} {}", factory.optimizes_acknowledge()));
+        effective_settings.push(format!(
+            "{durable} {browser} {}",
+            factory.optimizes_acknowledge()
+        ));
     }
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().build().expect("runtime should start");
-    let beans = runtime.block_on(plan.beans.instantiate(Duration::ZERO)).expect("beans should be created");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .expect("runtime should start");
+    let beans = runtime
+        .block_on(plan.beans.instantiate(Duration::ZERO))
+        .expect("beans should be created");
     for (name, table) in configuration.templates.iter() {
         let template: JmsTemplate = beans.cloned(name).expect("template is a bean");
         let mode = table.delivery_mode.unwrap_or_default();
         let priority = table.priority.unwrap_or_default();
         let time_to_live = table.time_to_live.unwrap_or_default();
         let delay = table.delivery_delay.unwrap_or_default();
-        effective_settings.push(format!("{name} {mode:?} {priority:?} {time_to_live:?} {delay:?}"));
+        effective_settings.push(format!(
+            "{name} {mode:?} {priority:?} {time_to_live:?} {delay:?}"
+        ));
         let debug = format!("{template:?}");
-        let mode = debug.find(" mode:").expect("debug output has the session mode");
-        let options = debug.find("send_options").expect("debug output has the send options");
+        let mode = debug
+            .find(" mode:")
+            .expect("debug output has the session mode");
+        let options = debug
+            .find("send_options")
+            .expect("debug output has the send options");
         effective_settings.push(debug[mode..options].to_owned());
     }
     for planned in plan.listeners {
@@ -126,7 +177,11 @@ fn keys() -> Vec<Key> {
     let mut keys = Vec::new();
     for table in TABLES {
         for schema in table.keys {
-            keys.push(Key { table, inner: None, schema: *schema });
+            keys.push(Key {
+                table,
+                inner: None,
+                schema: *schema,
+            });
             if let KeyKind::Table(_) = schema.kind {
                 keys.extend(schema.nested_keys().into_iter().map(|key| Key {
                     table,
@@ -137,9 +192,13 @@ fn keys() -> Vec<Key> {
         }
     }
     let has_defaults = |table: &TableSchema| {
-        keys.iter().any(|key| key.table.name == table.name && key.schema.default.is_some())
+        keys.iter()
+            .any(|key| key.table.name == table.name && key.schema.default.is_some())
     };
-    keys.iter().filter(|key| has_defaults(key.table)).copied().collect()
+    keys.iter()
+        .filter(|key| has_defaults(key.table))
+        .copied()
+        .collect()
 }
 
 /// Builds a TOML configuration that sets every required key, and every other key for which `value_for`
@@ -157,12 +216,19 @@ fn config_text(value_for: impl Fn(Key) -> Option<String>) -> String {
             _ if key.table.name == "templates" => "templates.mail".to_owned(),
             Shape::Named | Shape::Open => format!("{}.default", key.table.name),
         };
-        let key_header = [Some(name.as_str()), key.inner].into_iter().flatten().collect::<Vec<_>>().join(".");
+        let key_header = [Some(name.as_str()), key.inner]
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
+            .join(".");
         if key_header != header {
             header = key_header;
             text.push_str(&format!("[{header}]\n"));
         }
-        let required = key.schema.is_required().then(|| "\"vm://local\"".to_owned());
+        let required = key
+            .schema
+            .is_required()
+            .then(|| "\"vm://local\"".to_owned());
         if let Some(value) = value_for(key).or(required) {
             text.push_str(&format!("{} = {value}\n", key.schema.name));
         }
@@ -171,7 +237,8 @@ fn config_text(value_for: impl Fn(Key) -> Option<String>) -> String {
 }
 
 fn same_key(key: Key, other: Key) -> bool {
-    (key.table.name, key.inner, key.schema.name) == (other.table.name, other.inner, other.schema.name)
+    (key.table.name, key.inner, key.schema.name)
+        == (other.table.name, other.inner, other.schema.name)
 }
 
 /// Returns valid values for a key of this kind, of which at least one is not the key's default.
@@ -181,7 +248,9 @@ fn valid_values(kind: KeyKind) -> Vec<String> {
         KeyKind::Integer { min, max } => vec![min.to_string(), max.to_string()],
         KeyKind::Size { min, .. } => vec![min.to_string()],
         KeyKind::Factor | KeyKind::Concurrency => vec!["5".to_owned()],
-        KeyKind::Duration { .. } | KeyKind::DurationOrMilliseconds { .. } => vec!["\"7s\"".to_owned()],
+        KeyKind::Duration { .. } | KeyKind::DurationOrMilliseconds { .. } => {
+            vec!["\"7s\"".to_owned()]
+        }
         KeyKind::OneOf(words) => words.iter().map(|word| format!("\"{word}\"")).collect(),
         KeyKind::Text(_) | KeyKind::Name(_) => vec!["\"text\"".to_owned()],
         KeyKind::List(_) => vec!["[\"a\"]".to_owned()],
@@ -206,12 +275,25 @@ fn documented_defaults_match_actual_defaults() {
     let defaults = effective_settings(&config_text(|_| None));
     assert_eq!(effective_settings(&config_text(documented)), defaults);
     // Change each key in turn, to check that the comparison above would detect a wrong default for that key.
-    for key in keys().into_iter().filter(|key| key.schema.default.is_some()) {
-        let other =
-            valid_values(key.schema.kind).into_iter().find(|it| Some(it.as_str()) != key.schema.default);
-        let changed = config_text(|this| if same_key(this, key) { other.clone() } else { None });
+    for key in keys()
+        .into_iter()
+        .filter(|key| key.schema.default.is_some())
+    {
+        let other = valid_values(key.schema.kind)
+            .into_iter()
+            .find(|it| Some(it.as_str()) != key.schema.default);
+        let changed = config_text(|this| {
+            if same_key(this, key) {
+                other.clone()
+            } else {
+                None
+            }
+        });
         if key.schema.name == "create_destinations" {
-            assert!(plan_of(&changed, on_order()).is_err(), "the embedded broker accepts only the default");
+            assert!(
+                plan_of(&changed, on_order()).is_err(),
+                "the embedded broker accepts only the default"
+            );
             continue;
         }
         // A shared limit needs a data source, and these plans have none. Changing this key therefore shows up as an error.
@@ -231,12 +313,24 @@ fn documented_defaults_match_actual_defaults() {
 
 #[test]
 fn activemq_preset_sets_the_documented_values() {
-    let with_preset = config_text(|key| (key.schema.name == "preset").then(|| "\"activemq\"".to_owned()));
+    let with_preset =
+        config_text(|key| (key.schema.name == "preset").then(|| "\"activemq\"".to_owned()));
     let documented = |key: Key| key.schema.activemq.map(str::to_owned);
-    assert_eq!(effective_settings(&config_text(documented)), effective_settings(&with_preset));
-    let values = keys().into_iter().filter(|key| key.schema.activemq.is_some());
+    assert_eq!(
+        effective_settings(&config_text(documented)),
+        effective_settings(&with_preset)
+    );
+    let values = keys()
+        .into_iter()
+        .filter(|key| key.schema.activemq.is_some());
     for key in values {
-        let without = config_text(|this| if same_key(this, key) { None } else { documented(this) });
+        let without = config_text(|this| {
+            if same_key(this, key) {
+                None
+            } else {
+                documented(this)
+            }
+        });
         assert_ne!(
             effective_settings(&without),
             effective_settings(&with_preset),
@@ -262,14 +356,21 @@ fn notice_names_the_config_key_that_disabled_a_listener() {
     let container = "[listener_containers.default]\nenabled = false\n";
     assert_eq!(
         notices(container),
-        ["listener `on_order` is disabled by `listener_containers.default.enabled` \
-             (config.toml:4:11)"]
+        [
+            "listener `on_order` is disabled by `listener_containers.default.enabled` \
+             (config.toml:4:11)"
+        ]
     );
-    assert_eq!(notices(&format!("{container}[listeners.on_order]\nenabled = true")), [""; 0]);
+    assert_eq!(
+        notices(&format!("{container}[listeners.on_order]\nenabled = true")),
+        [""; 0]
+    );
 }
 
 fn plan_error(text: &str, listener: ListenerDef) -> String {
-    plan_of(text, listener).err().unwrap_or_else(|| panic!("configuration should be rejected: {text}"))
+    plan_of(text, listener)
+        .err()
+        .unwrap_or_else(|| panic!("configuration should be rejected: {text}"))
 }
 
 #[test]
@@ -280,7 +381,10 @@ fn all_configuration_errors_of_a_listener_are_reported_at_once() {
     );
     let message = plan_error(&text, on_order());
     for key in ["queue", "ack", "container", "message_converter", "send_to"] {
-        assert!(message.contains(&format!("`listeners.on_order.{key}` (config.toml:")), "{key}: {message}");
+        assert!(
+            message.contains(&format!("`listeners.on_order.{key}` (config.toml:")),
+            "{key}: {message}"
+        );
     }
 }
 
@@ -303,7 +407,10 @@ fn factory_registered_in_code_cannot_reuse_the_name_of_a_configured_factory() {
     };
     let mut problems = ConfigErrors::default();
     Plan::new(&configuration, &inputs, &mut problems);
-    let message = problems.into_result(()).expect_err("duplicate name should be rejected").to_string();
+    let message = problems
+        .into_result(())
+        .expect_err("duplicate name should be rejected")
+        .to_string();
     assert!(
         message.starts_with(
             "2 beans are named `main`: `main` (registered in code) and \

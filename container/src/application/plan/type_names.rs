@@ -25,16 +25,28 @@ pub(super) fn check_type_name(
     match rust_types.len() {
         1 => Ok(()),
         0 => {
-            let mut known: Vec<_> = registered.iter().map(|(name, _)| (*name).to_owned()).collect();
+            let mut known: Vec<_> = registered
+                .iter()
+                .map(|(name, _)| (*name).to_owned())
+                .collect();
             known.sort();
             known.dedup();
             Err(unknown_name(kind, named, known))
         }
         _ => {
-            let expected =
-                || format!("an unambiguous {kind}; the name is shared by {}", rust_types.join(" and "));
+            let expected = || {
+                format!(
+                    "an unambiguous {kind}; the name is shared by {}",
+                    rust_types.join(" and ")
+                )
+            };
             Err(named.location.error(expected, |location| {
-                ConfigError::duplicate_type_name(location, kind, named.value.clone(), rust_types.clone())
+                ConfigError::duplicate_type_name(
+                    location,
+                    kind,
+                    named.value.clone(),
+                    rust_types.clone(),
+                )
             }))
         }
     }

@@ -21,12 +21,18 @@ impl ConfiguredBean {
 }
 
 /// Returns the beans that only listeners depend on, either directly or through other beans.
-pub(crate) fn worker_beans(configuration: &Configuration, listeners: &[ListenerDef]) -> Vec<ConfiguredBean> {
+pub(crate) fn worker_beans(
+    configuration: &Configuration,
+    listeners: &[ListenerDef],
+) -> Vec<ConfiguredBean> {
     let type_named = |name: &str| BeanType::all().find(|found| found.name == name);
     let mut beans = Vec::new();
     for (name, table) in configuration.beans.iter() {
         if let Some(bean_type) = type_named(&table.bean_type.value) {
-            beans.push(ConfiguredBean { name: name.to_owned(), bean_type });
+            beans.push(ConfiguredBean {
+                name: name.to_owned(),
+                bean_type,
+            });
         }
     }
 
@@ -56,15 +62,22 @@ pub(crate) fn worker_beans(configuration: &Configuration, listeners: &[ListenerD
         }
     }
 
-    of_listeners.difference(&of_others).map(|index| beans[*index].clone()).collect()
+    of_listeners
+        .difference(&of_others)
+        .map(|index| beans[*index].clone())
+        .collect()
 }
 
 /// Finds the beans that `arguments` depend on, directly or through other beans, and adds their indices to `taken`.
 fn add_taken(arguments: &[BeanArgument], beans: &[ConfiguredBean], taken: &mut BTreeSet<usize>) {
     for argument in arguments {
         for request in argument.requests {
-            let candidates = beans.iter().enumerate().filter(|(_, bean)| bean.provides(*request));
-            let selected = argument.select(candidates.map(|(index, bean)| (bean.name.as_str(), index)));
+            let candidates = beans
+                .iter()
+                .enumerate()
+                .filter(|(_, bean)| bean.provides(*request));
+            let selected =
+                argument.select(candidates.map(|(index, bean)| (bean.name.as_str(), index)));
             if let Some(index) = selected
                 && taken.insert(index)
             {

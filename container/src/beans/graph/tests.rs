@@ -24,29 +24,49 @@ fn node<T: 'static>(name: &str, dependencies: Vec<Dependency>) -> Node {
 }
 
 fn listener(id: &str, dependencies: Vec<Dependency>) -> Dependent {
-    Dependent { owner: BeanOwner::Listener { id: id.to_owned() }, dependencies }
+    Dependent {
+        owner: BeanOwner::Listener { id: id.to_owned() },
+        dependencies,
+    }
 }
 
 /// Creates a dependency that is resolved by type.
 fn argument<T: ?Sized + 'static>(name: &'static str) -> Dependency {
-    let injection_point = InjectionPoint::Argument { name: Some(name), number: 1 };
-    Dependency { injection_point, request: BeanRequest::of::<T>(), name: None }
+    let injection_point = InjectionPoint::Argument {
+        name: Some(name),
+        number: 1,
+    };
+    Dependency {
+        injection_point,
+        request: BeanRequest::of::<T>(),
+        name: None,
+    }
 }
 
 /// Creates a dependency that is resolved by bean name.
 fn named<T: 'static>(argument_name: &'static str, bean: &str) -> Dependency {
-    Dependency { name: Some(bean.to_owned()), ..argument::<T>(argument_name) }
+    Dependency {
+        name: Some(bean.to_owned()),
+        ..argument::<T>(argument_name)
+    }
 }
 
 fn order(nodes: &[Node], dependents: &[Dependent]) -> Vec<String> {
     let wiring = wire(nodes, dependents).unwrap_or_else(|errors| panic!("{errors:?}"));
-    wiring.order.iter().map(|index| nodes[*index].name.to_string()).collect()
+    wiring
+        .order
+        .iter()
+        .map(|index| nodes[*index].name.to_string())
+        .collect()
 }
 
 fn wiring_errors(nodes: &[Node], dependents: &[Dependent]) -> Vec<String> {
     let errors = wire(nodes, dependents).unwrap_err();
     let module = concat!(module_path!(), "::");
-    errors.iter().map(|error| error.to_string().replace(module, "")).collect()
+    errors
+        .iter()
+        .map(|error| error.to_string().replace(module, ""))
+        .collect()
 }
 
 #[test]
@@ -58,12 +78,18 @@ fn topological_sort_of_beans_is_stable() {
         node::<u16>("apple", vec![]),
         node::<Pool>("pool", vec![]),
     ];
-    assert_eq!(order(&nodes, &[]), ["zebra", "pool", "repository", "mailer", "apple"]);
+    assert_eq!(
+        order(&nodes, &[]),
+        ["zebra", "pool", "repository", "mailer", "apple"]
+    );
 }
 
 #[test]
 fn ambiguous_dependency_is_resolved_by_argument_name_or_explicit_bean_name() {
-    for (dependency, expected) in [(argument::<Pool>("second"), 1), (named::<Pool>("second", "first"), 0)] {
+    for (dependency, expected) in [
+        (argument::<Pool>("second"), 1),
+        (named::<Pool>("second", "first"), 0),
+    ] {
         let nodes = [
             node::<Pool>("first", vec![]),
             node::<Pool>("second", vec![]),
@@ -77,10 +103,19 @@ fn ambiguous_dependency_is_resolved_by_argument_name_or_explicit_bean_name() {
 fn bean_can_be_injected_as_any_of_the_types_it_provides() {
     let mut both = node::<Pool>("both", vec![]);
     both.provided_types.push(BeanRequest::of::<Mailer>());
-    let nodes = [node::<u8>("user", vec![argument::<Mailer>("mailer"), argument::<Pool>("pool")]), both];
+    let nodes = [
+        node::<u8>(
+            "user",
+            vec![argument::<Mailer>("mailer"), argument::<Pool>("pool")],
+        ),
+        both,
+    ];
     assert_eq!(
         wire(&nodes, &[]).unwrap(),
-        Wiring { order: vec![1, 0], dependencies: vec![vec![1, 1], vec![]] }
+        Wiring {
+            order: vec![1, 0],
+            dependencies: vec![vec![1, 1], vec![]]
+        }
     );
 }
 
@@ -92,10 +127,16 @@ fn wiring_errors_include_location_and_hint() {
     let pool = || node::<Pool>("pool", vec![]);
     let user = |dependency| node::<Repository>("user", vec![dependency]);
     let unnamed = Dependency {
-        injection_point: InjectionPoint::Argument { name: None, number: 3 },
+        injection_point: InjectionPoint::Argument {
+            name: None,
+            number: 3,
+        },
         ..argument::<Pool>("")
     };
-    let duplicate = |owner| Node { owner, ..node::<u8>("pool", vec![]) };
+    let duplicate = |owner| Node {
+        owner,
+        ..node::<u8>("pool", vec![])
+    };
     let name = || "pool".to_owned();
     let cases: Vec<Case> = vec![
         (
@@ -119,7 +160,11 @@ fn wiring_errors_include_location_and_hint() {
         ),
         (
             "ambiguous type",
-            vec![node::<Pool>("one", vec![]), node::<Pool>("two", vec![]), user(argument::<Pool>("pool"))],
+            vec![
+                node::<Pool>("one", vec![]),
+                node::<Pool>("two", vec![]),
+                user(argument::<Pool>("pool")),
+            ],
             vec![listener("on_order", vec![unnamed.clone()])],
             vec![
                 "`beans.user`: argument `pool` matches 2 beans of type `Pool`: `one`, `two`; name \
@@ -180,7 +225,11 @@ fn wiring_errors_include_location_and_hint() {
         ),
         (
             "unknown name",
-            vec![pool(), node::<Pool>("other", vec![]), user(named::<Pool>("store", "poll"))],
+            vec![
+                pool(),
+                node::<Pool>("other", vec![]),
+                user(named::<Pool>("store", "poll")),
+            ],
             vec![],
             vec![
                 "`beans.user`: argument `store` refers to unknown bean `poll` (did you mean \
@@ -201,7 +250,9 @@ fn wiring_errors_include_location_and_hint() {
             vec![
                 pool(),
                 duplicate(BeanOwner::Program { name: name() }),
-                duplicate(BeanOwner::Configuration(Location::in_code("templates.pool"))),
+                duplicate(BeanOwner::Configuration(Location::in_code(
+                    "templates.pool",
+                ))),
             ],
             vec![listener("on_order", vec![argument::<u8>("other")])],
             vec![
@@ -211,7 +262,10 @@ fn wiring_errors_include_location_and_hint() {
         ),
         (
             "duplicate default name",
-            vec![pool(), duplicate(BeanOwner::NamedAfterType { name: name() })],
+            vec![
+                pool(),
+                duplicate(BeanOwner::NamedAfterType { name: name() }),
+            ],
             vec![],
             vec![
                 "2 beans are named `pool`: `beans.pool` and `pool` (registered in code, named after \
@@ -255,12 +309,21 @@ inventory::submit! {
 
 #[test]
 fn misspelled_bean_type_causes_no_cascading_errors_in_dependent_beans() {
-    let guess =
-        |name, provided_types| Node { provided_types, is_type_guessed: true, ..node::<u8>(name, vec![]) };
+    let guess = |name, provided_types| Node {
+        provided_types,
+        is_type_guessed: true,
+        ..node::<u8>(name, vec![])
+    };
     let nodes = [
         guess("pool", vec![BeanRequest::of::<Pool>()]),
         guess("anything", vec![]),
-        node::<Repository>("user", vec![argument::<Pool>("pool"), named::<Mailer>("mailer", "anything")]),
+        node::<Repository>(
+            "user",
+            vec![
+                argument::<Pool>("pool"),
+                named::<Mailer>("mailer", "anything"),
+            ],
+        ),
     ];
     assert_eq!(order(&nodes, &[]), ["pool", "anything", "user"]);
 }
@@ -274,7 +337,9 @@ fn long_dependency_chain_does_not_overflow_the_stack() {
             LENGTH => last.clone(),
             next => vec![named::<Pool>("next", &name(next))],
         };
-        (0..LENGTH).map(|index| node::<Pool>(&name(index), dependencies(index))).collect()
+        (0..LENGTH)
+            .map(|index| node::<Pool>(&name(index), dependencies(index)))
+            .collect()
     };
     assert_eq!(wire(&chain(vec![]), &[]).unwrap().order[0], LENGTH - 1);
     let errors = wire(&chain(vec![named::<Pool>("first", "bean0")]), &[]).unwrap_err();
@@ -286,9 +351,16 @@ fn long_dependency_chain_does_not_overflow_the_stack() {
 fn is_acyclic(count: usize, edges: &HashSet<(usize, usize)>) -> bool {
     let mut left: HashSet<usize> = (0..count).collect();
     loop {
-        let has_dependencies =
-            |node: &usize| edges.iter().any(|(from, to)| from == node && left.contains(to));
-        let free: Vec<usize> = left.iter().copied().filter(|node| !has_dependencies(node)).collect();
+        let has_dependencies = |node: &usize| {
+            edges
+                .iter()
+                .any(|(from, to)| from == node && left.contains(to))
+        };
+        let free: Vec<usize> = left
+            .iter()
+            .copied()
+            .filter(|node| !has_dependencies(node))
+            .collect();
         if free.is_empty() {
             return left.is_empty();
         }
@@ -299,7 +371,11 @@ fn is_acyclic(count: usize, edges: &HashSet<(usize, usize)>) -> bool {
 /// Returns the index of each bean on the path of a cycle error.
 fn numbers(path: &[WiringStep]) -> Vec<usize> {
     let number = |step: &WiringStep| match &step.owner {
-        BeanOwner::Configuration(location) => location.key().trim_start_matches("beans.n").parse().unwrap(),
+        BeanOwner::Configuration(location) => location
+            .key()
+            .trim_start_matches("beans.n")
+            .parse()
+            .unwrap(),
         other => panic!("unexpected {other} in a cycle"),
     };
     path.iter().map(number).collect()
@@ -349,7 +425,13 @@ proptest! {
 
 #[test]
 fn unresolved_dependency_does_not_make_a_cycle_error_name_the_wrong_argument() {
-    let nodes = [node::<Pool>("a", vec![argument::<Mailer>("missing"), argument::<Pool>("pool")])];
+    let nodes = [node::<Pool>(
+        "a",
+        vec![argument::<Mailer>("missing"), argument::<Pool>("pool")],
+    )];
     let errors = wiring_errors(&nodes, &[]);
-    assert_eq!(errors[1..], ["dependency cycle: `beans.a` needs `beans.a` for argument `pool`"]);
+    assert_eq!(
+        errors[1..],
+        ["dependency cycle: `beans.a` needs `beans.a` for argument `pool`"]
+    );
 }

@@ -8,7 +8,9 @@ use corriere_config::internal::LocationInternals;
 use proptest::prelude::*;
 
 use super::*;
-use crate::beans::{Bean, BeanOwner, BeanRequest, CloseKind, Dependency, InjectionPoint, Node, wire};
+use crate::beans::{
+    Bean, BeanOwner, BeanRequest, CloseKind, Dependency, InjectionPoint, Node, wire,
+};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -50,13 +52,22 @@ fn definition(name: &str, behaviour: Behaviour, log: &Log) -> BeanDefinition {
                 Behaviour::Panics => panic!("oh"),
                 Behaviour::Hangs => pending().await,
             }
-            let bean = Bean::new(TrackedBean { name: bean_name, log, _dependencies: needed });
-            Ok(BeanInstance::new(bean.clone()).closed_by(bean, CloseKind::Async, |bean| {
-                Box::pin(async move {
-                    bean.log.lock().unwrap().push(format!("close {}", bean.name));
-                    Ok(())
-                })
-            }))
+            let bean = Bean::new(TrackedBean {
+                name: bean_name,
+                log,
+                _dependencies: needed,
+            });
+            Ok(
+                BeanInstance::new(bean.clone()).closed_by(bean, CloseKind::Async, |bean| {
+                    Box::pin(async move {
+                        bean.log
+                            .lock()
+                            .unwrap()
+                            .push(format!("close {}", bean.name));
+                        Ok(())
+                    })
+                }),
+            )
         })
     });
     BeanDefinition {
@@ -70,16 +81,24 @@ fn definition(name: &str, behaviour: Behaviour, log: &Log) -> BeanDefinition {
 /// number of wiring errors.
 fn wiring(count: usize, edges: &HashSet<(usize, usize)>) -> Result<Wiring, usize> {
     let dependencies = |from: usize| {
-        let to = edges.iter().filter(move |edge| edge.0 == from).map(|edge| Dependency {
-            injection_point: InjectionPoint::Argument { name: None, number: 1 },
-            request: BeanRequest::of::<TrackedBean>(),
-            name: Some(edge.1.to_string()),
-        });
+        let to = edges
+            .iter()
+            .filter(move |edge| edge.0 == from)
+            .map(|edge| Dependency {
+                injection_point: InjectionPoint::Argument {
+                    name: None,
+                    number: 1,
+                },
+                request: BeanRequest::of::<TrackedBean>(),
+                name: Some(edge.1.to_string()),
+            });
         to.collect()
     };
     let node = |index: usize| Node {
         name: index.to_string().into(),
-        owner: BeanOwner::Program { name: index.to_string() },
+        owner: BeanOwner::Program {
+            name: index.to_string(),
+        },
         provided_types: vec![BeanRequest::of::<TrackedBean>()],
         dependencies: dependencies(index),
         is_type_guessed: false,
@@ -95,7 +114,12 @@ fn take_events(log: &Log) -> Vec<String> {
 #[tokio::test]
 async fn cancelling_startup_drops_the_created_beans_in_reverse_order() {
     let log = Log::default();
-    let behaviours = [Behaviour::Succeeds, Behaviour::Succeeds, Behaviour::Hangs, Behaviour::Succeeds];
+    let behaviours = [
+        Behaviour::Succeeds,
+        Behaviour::Succeeds,
+        Behaviour::Hangs,
+        Behaviour::Succeeds,
+    ];
     let definitions = behaviours
         .iter()
         .enumerate()
@@ -109,29 +133,45 @@ async fn cancelling_startup_drops_the_created_beans_in_reverse_order() {
         }
         assert_eq!(take_events(&log), ["make 0", "make 1", "make 2"]);
     }
-    assert_eq!(take_events(&log), ["drop 1", "drop 0"], "no bean should be closed");
+    assert_eq!(
+        take_events(&log),
+        ["drop 1", "drop 0"],
+        "no bean should be closed"
+    );
 }
 
 #[tokio::test]
 async fn failed_startup_reports_each_error_once_and_closes_beans_in_reverse_order() {
     let log = Log::default();
-    let behaviours =
-        [Behaviour::Succeeds, Behaviour::Fails, Behaviour::Succeeds, Behaviour::Panics, Behaviour::Succeeds];
+    let behaviours = [
+        Behaviour::Succeeds,
+        Behaviour::Fails,
+        Behaviour::Succeeds,
+        Behaviour::Panics,
+        Behaviour::Succeeds,
+    ];
     let definitions = behaviours
         .iter()
         .enumerate()
         .map(|(index, behaviour)| definition(&index.to_string(), *behaviour, &log));
     // Bean 2 depends on a failing bean, and bean 4 on a working one.
     let wiring = wiring(5, &HashSet::from([(2, 1), (4, 0)])).unwrap();
-    let error = instantiate(definitions.collect(), &wiring, CLOSE_TIMEOUT).await.unwrap_err();
+    let error = instantiate(definitions.collect(), &wiring, CLOSE_TIMEOUT)
+        .await
+        .unwrap_err();
     let errors: Vec<_> = error.errors().iter().map(ToString::to_string).collect();
     assert_eq!(
         errors,
-        ["`beans.1`: cannot create bean: no", "`beans.3`: cannot create bean: the constructor panicked: oh"]
+        [
+            "`beans.1`: cannot create bean: no",
+            "`beans.3`: cannot create bean: the constructor panicked: oh"
+        ]
     );
     assert_eq!(
         take_events(&log),
-        ["make 0", "make 1", "make 3", "make 4", "close 4", "close 0", "drop 4", "drop 0"]
+        [
+            "make 0", "make 1", "make 3", "make 4", "close 4", "close 0", "drop 4", "drop 0"
+        ]
     );
 }
 

@@ -57,7 +57,11 @@ impl Invocation {
         converter: Arc<dyn MessageConverter>,
         beans: Arc<Beans>,
     ) -> Self {
-        let argument = BeanArgument { name: None, bean: None, requests: &[] };
+        let argument = BeanArgument {
+            name: None,
+            bean: None,
+            requests: &[],
+        };
         Self {
             listener,
             delivery,
@@ -126,7 +130,11 @@ impl Invocation {
     /// For a batch, [`Invocation::delivery`] returns the first delivery.
     #[must_use]
     pub fn deliveries(&self) -> &[Delivery] {
-        if self.batch.is_empty() { std::slice::from_ref(&self.delivery) } else { &self.batch }
+        if self.batch.is_empty() {
+            std::slice::from_ref(&self.delivery)
+        } else {
+            &self.batch
+        }
     }
 
     /// Replaces the deliveries that the handler receives. Does nothing if `deliveries` is empty.
@@ -203,7 +211,10 @@ impl Invocation {
 
     /// Sets the converter for the arguments that are extracted from now on, and returns the previous converter.
     #[doc(hidden)]
-    pub fn replace_converter(&mut self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
+    pub fn replace_converter(
+        &mut self,
+        converter: Arc<dyn MessageConverter>,
+    ) -> Arc<dyn MessageConverter> {
         std::mem::replace(&mut self.converter, converter)
     }
 }

@@ -43,7 +43,11 @@ pub trait Participant: Any + Debug + Send + Sync {
     /// Offers a failed message to the participant, which may store it for another attempt.
     ///
     /// This method is not called for a batch, or if a shutdown has interrupted the handler. If this method panics, the broker keeps the message.
-    async fn take_over(&mut self, _invocation: &Invocation, _failure: FailedDelivery<'_>) -> Custody {
+    async fn take_over(
+        &mut self,
+        _invocation: &Invocation,
+        _failure: FailedDelivery<'_>,
+    ) -> Custody {
         Custody::Broker
     }
 }
@@ -113,7 +117,8 @@ impl Invocation {
 pub impl Invocation {
     /// Adds a participant to this call, replacing any existing participant of the same type.
     fn join<P: Participant>(&mut self, participant: P) {
-        self.participants.retain(|other| !(&**other as &dyn Any).is::<P>());
+        self.participants
+            .retain(|other| !(&**other as &dyn Any).is::<P>());
         self.participants.push(Box::new(participant));
     }
 

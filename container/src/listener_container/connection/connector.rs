@@ -43,7 +43,10 @@ impl Connector {
         Self {
             listener,
             source: ConnectionSource::new(listener, settings),
-            backoff: Backoff::new(settings.recovery_interval, settings.maximum_recovery_interval),
+            backoff: Backoff::new(
+                settings.recovery_interval,
+                settings.maximum_recovery_interval,
+            ),
             connection: AsyncMutex::new(None),
             observed: Mutex::default(),
             worker_connections: WorkerConnections::new(settings),
@@ -71,12 +74,17 @@ impl Connector {
     /// the next caller takes over reconnecting. `on_error` is called for each failed attempt.
     pub(crate) async fn connection(&self, worker: u64, on_error: impl Fn(&JmsError)) -> Connection {
         let main = self.main_connection(on_error).await;
-        self.worker_connections.choose(worker, main, &self.source).await
+        self.worker_connections
+            .choose(worker, main, &self.source)
+            .await
     }
 
     async fn main_connection(&self, on_error: impl Fn(&JmsError)) -> Connection {
         let mut connection = self.connection.lock().await;
-        if let Some(open) = connection.as_ref().filter(|connection| connection.is_open()) {
+        if let Some(open) = connection
+            .as_ref()
+            .filter(|connection| connection.is_open())
+        {
             return Connection::clone(open);
         }
 
@@ -148,8 +156,15 @@ impl Connector {
 
     /// Returns the error that currently prevents the container from receiving messages, if any.
     pub(crate) fn failure(&self) -> Option<String> {
-        if self.observed.lock().upgrade().is_some_and(|connection| connection.is_interrupted())
-            || self.worker_connections.connections().any(|connection| connection.is_interrupted())
+        if self
+            .observed
+            .lock()
+            .upgrade()
+            .is_some_and(|connection| connection.is_interrupted())
+            || self
+                .worker_connections
+                .connections()
+                .any(|connection| connection.is_interrupted())
         {
             return Some("the connection to the broker was interrupted; reconnecting".to_owned());
         }
@@ -159,19 +174,29 @@ impl Connector {
     /// Returns the connections that the workers use.
     pub(crate) fn connections(&self) -> Vec<Connection> {
         let main = self.observed.lock().upgrade();
-        main.into_iter().chain(self.worker_connections.connections()).map(Arc::unwrap_or_clone).collect()
+        main.into_iter()
+            .chain(self.worker_connections.connections())
+            .map(Arc::unwrap_or_clone)
+            .collect()
     }
 
     /// Returns the capabilities of the current connection, if there is one.
     pub(crate) fn capabilities(&self) -> Option<Capabilities> {
-        self.observed.lock().upgrade().map(|connection| connection.capabilities())
+        self.observed
+            .lock()
+            .upgrade()
+            .map(|connection| connection.capabilities())
     }
 
     /// Waits until the container fails to connect or receive, and returns the error text.
     pub(crate) async fn wait_for_failure(&self) -> String {
         let mut failure = self.failure.subscribe();
         // The watch sender is owned by `self`, so the channel cannot close during this wait.
-        let failure = failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
+        let failure = failure
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|failure| failure.clone());
         failure.unwrap_or_default()
     }
 
@@ -182,7 +207,12 @@ impl Connector {
     /// Removes and returns the connections so that the caller can close them. Omits a connection that a worker is still
     /// opening, or that another container still uses.
     pub(crate) fn take(&self) -> Vec<Connection> {
-        let main = self.connection.try_lock().ok().and_then(|mut main| main.take()).and_then(Arc::into_inner);
+        let main = self
+            .connection
+            .try_lock()
+            .ok()
+            .and_then(|mut main| main.take())
+            .and_then(Arc::into_inner);
         self.worker_connections.take().chain(main).collect()
     }
 
@@ -222,7 +252,11 @@ struct Attempts {
 
 impl Backoff {
     fn new(initial: Duration, maximum: Duration) -> Self {
-        Self { initial, maximum, attempts: Mutex::default() }
+        Self {
+            initial,
+            maximum,
+            attempts: Mutex::default(),
+        }
     }
 
     /// Records the start of a connection attempt and returns the attempt number, starting at 1.
@@ -236,7 +270,11 @@ impl Backoff {
     /// Records a failed attempt and returns the attempt number, starting at 1. Ignores the failure and
     /// returns `None` during a backoff delay, because several workers may report the same outage.
     fn count_failure(&self, now: Instant) -> Option<u32> {
-        let is_pausing = self.attempts.lock().next_attempt_at.is_some_and(|end| now < end);
+        let is_pausing = self
+            .attempts
+            .lock()
+            .next_attempt_at
+            .is_some_and(|end| now < end);
         if is_pausing {
             return None;
         }
@@ -263,7 +301,9 @@ impl Backoff {
 
     /// Returns how long to wait before reconnecting, given the number of attempts made so far.
     fn delay(&self, attempts: u32) -> Duration {
-        self.initial.saturating_mul(1 << attempts.saturating_sub(1).min(20)).min(self.maximum)
+        self.initial
+            .saturating_mul(1 << attempts.saturating_sub(1).min(20))
+            .min(self.maximum)
     }
 }
 
@@ -276,7 +316,11 @@ mod tests {
     #[test]
     fn backoff_delay_doubles_up_to_the_maximum_and_starts_over_after_a_reset() {
         let backoff = Backoff::new(INITIAL_DELAY, Duration::from_secs(3));
-        assert_eq!(backoff.attempts.lock().next_attempt_at, None, "no delay before the first attempt");
+        assert_eq!(
+            backoff.attempts.lock().next_attempt_at,
+            None,
+            "no delay before the first attempt"
+        );
 
         let mut now = Instant::now();
         let mut delays = Vec::new();
@@ -299,6 +343,9 @@ mod tests {
         let failures: Vec<_> = (0..16).map(|_| backoff.count_failure(start)).collect();
         assert_eq!(failures.iter().flatten().collect::<Vec<_>>(), [&1]);
         assert_eq!(backoff.count_failure(start + INITIAL_DELAY), Some(2));
-        assert_eq!(backoff.attempts.lock().next_attempt_at, Some(start + INITIAL_DELAY + 2 * INITIAL_DELAY));
+        assert_eq!(
+            backoff.attempts.lock().next_attempt_at,
+            Some(start + INITIAL_DELAY + 2 * INITIAL_DELAY)
+        );
     }
 }

@@ -37,7 +37,12 @@ struct Slot {
 
 impl ConnectionSource {
     pub(crate) fn new(listener: &'static str, settings: &ContainerSettings) -> Arc<Self> {
-        let ContainerSettings { factory, destination, observer, .. } = settings.clone();
+        let ContainerSettings {
+            factory,
+            destination,
+            observer,
+            ..
+        } = settings.clone();
         let mut sources = SOURCES.lock();
         let mut others = sources.iter().filter_map(Weak::upgrade);
         let peer = others.find(|other| {
@@ -45,7 +50,13 @@ impl ConnectionSource {
         });
         let slot = peer.map(|peer| Arc::clone(&peer.slot)).unwrap_or_default();
 
-        let source = Arc::new(Self { listener, destination, observer, factory, slot });
+        let source = Arc::new(Self {
+            listener,
+            destination,
+            observer,
+            factory,
+            slot,
+        });
         source.add_to(&mut source.slot.users.lock());
         if source.factory.client_id().is_some() {
             source.add_to(&mut sources);
@@ -86,10 +97,21 @@ impl Slot {
     /// destination.
     fn report(&self, slow: &SlowConsumer) {
         let users: Vec<_> = self.users.lock().iter().filter_map(Weak::upgrade).collect();
-        for user in users.iter().filter(|user| user.destination.name() == slow.destination.name()) {
+        for user in users
+            .iter()
+            .filter(|user| user.destination.name() == slow.destination.name())
+        {
             if let Some(observer) = &user.observer {
-                let SlowConsumer { destination, unacknowledged, .. } = slow.clone();
-                observer.slow(&SlowListener { listener: user.listener, destination, unacknowledged });
+                let SlowConsumer {
+                    destination,
+                    unacknowledged,
+                    ..
+                } = slow.clone();
+                observer.slow(&SlowListener {
+                    listener: user.listener,
+                    destination,
+                    unacknowledged,
+                });
             }
         }
     }

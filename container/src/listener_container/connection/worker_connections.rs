@@ -38,15 +38,28 @@ struct ConnectionSlot {
 
 impl WorkerConnections {
     pub(crate) fn new(settings: &ContainerSettings) -> Self {
-        let ContainerSettings { destination, factory, .. } = settings;
+        let ContainerSettings {
+            destination,
+            factory,
+            ..
+        } = settings;
         // Some listeners must stay on one connection. Only one connection can use a given client id. Also, with a `failover:` URL, each connection could reach a different broker.
         let can_spread = settings.acknowledge == AckMode::Transacted
             && factory.client_id().is_none()
             && !destination.is_topic()
             && !destination.consumer_exclusive();
-        let connections = if can_spread { settings.concurrency.upper().min(MAX_CONNECTIONS) } else { 1 };
-        let slots = (1..connections).map(|_| ConnectionSlot::default()).collect();
-        Self { slots, recovery_interval: settings.recovery_interval }
+        let connections = if can_spread {
+            settings.concurrency.upper().min(MAX_CONNECTIONS)
+        } else {
+            1
+        };
+        let slots = (1..connections)
+            .map(|_| ConnectionSlot::default())
+            .collect();
+        Self {
+            slots,
+            recovery_interval: settings.recovery_interval,
+        }
     }
 
     /// Returns the connection for the worker with the id `worker`. Ids begin at 1. Returns `main` if the broker refuses another
@@ -58,7 +71,11 @@ impl WorkerConnections {
         source: &ConnectionSource,
     ) -> Connection {
         let position = (worker as usize - 1) % (self.slots.len() + 1);
-        if position == 0 || !main.capabilities().has(Capability::CommitsAcrossConnections) {
+        if position == 0
+            || !main
+                .capabilities()
+                .has(Capability::CommitsAcrossConnections)
+        {
             return main;
         }
 
@@ -79,16 +96,28 @@ impl WorkerConnections {
             Ok(Err(error)) => error.to_string(),
             Err(elapsed) => elapsed.to_string(),
         };
-        tracing::warn!(worker, error, "cannot open a further connection; the worker shares its listener's");
+        tracing::warn!(
+            worker,
+            error,
+            "cannot open a further connection; the worker shares its listener's"
+        );
         main
     }
 
     pub(crate) fn connections(&self) -> impl Iterator<Item = Arc<Connection>> {
-        self.slots.iter().filter_map(|slot| slot.observed.lock().upgrade())
+        self.slots
+            .iter()
+            .filter_map(|slot| slot.observed.lock().upgrade())
     }
 
     /// Removes the connections, so that the caller can close them.
     pub(crate) fn take(&self) -> impl Iterator<Item = Connection> {
-        self.slots.iter().filter_map(|slot| slot.connection.try_lock().ok()?.take().map(Arc::unwrap_or_clone))
+        self.slots.iter().filter_map(|slot| {
+            slot.connection
+                .try_lock()
+                .ok()?
+                .take()
+                .map(Arc::unwrap_or_clone)
+        })
     }
 }

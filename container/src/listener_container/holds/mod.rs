@@ -44,20 +44,30 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
     let mut status = ContainerStatus {
         state,
         workers: summary.workers,
-        busy: windows.iter().filter(|(_, window)| window.is_busy()).count(),
+        busy: windows
+            .iter()
+            .filter(|(_, window)| window.is_busy())
+            .count(),
         subscribed: summary.subscribed,
         handled: shared.statistics.counters.handled.load(Ordering::Relaxed),
         failed: shared.statistics.counters.failed.load(Ordering::Relaxed),
         panicked: shared.statistics.counters.panicked.load(Ordering::Relaxed),
         connection_error: shared.connection_error(state),
-        stalled: windows.iter().filter(|(_, window)| is_stalled(window, shared)).count(),
+        stalled: windows
+            .iter()
+            .filter(|(_, window)| is_stalled(window, shared))
+            .count(),
         hold: None,
         stuck: shared.statistics.losses.problem(),
     };
 
     if state == ContainerState::Paused {
-        status.hold =
-            Some(shared.lifecycle.pause().unwrap_or_else(|| Hold::new(HoldReason::Paused, "paused")));
+        status.hold = Some(
+            shared
+                .lifecycle
+                .pause()
+                .unwrap_or_else(|| Hold::new(HoldReason::Paused, "paused")),
+        );
     }
     if state != ContainerState::Running {
         return status;
@@ -67,26 +77,42 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
     let windows = Vec::from_iter(windows.into_iter().map(|(_, window)| window));
     match windows.iter().find_map(|window| window.problem()) {
         Some(ConsumerProblem::Down(reason) | ConsumerProblem::Suspended(reason)) => {
-            status.connection_error.get_or_insert_with(|| reason.to_string());
+            status
+                .connection_error
+                .get_or_insert_with(|| reason.to_string());
         }
-        Some(ConsumerProblem::Degraded(reason)) => status.stuck = Some(with_failing_group(&reason, shared)),
+        Some(ConsumerProblem::Degraded(reason)) => {
+            status.stuck = Some(with_failing_group(&reason, shared))
+        }
         None => {}
     }
-    if status.subscribed == 0 && shared.workers.pool().longest_wait_for_a_consumer() >= MAX_ANSWER_TIME {
-        let silence =
-            || format!("the broker has not opened the listener's consumer within {MAX_ANSWER_TIME:?}");
+    if status.subscribed == 0
+        && shared.workers.pool().longest_wait_for_a_consumer() >= MAX_ANSWER_TIME
+    {
+        let silence = || {
+            format!("the broker has not opened the listener's consumer within {MAX_ANSWER_TIME:?}")
+        };
         status.connection_error.get_or_insert_with(silence);
     }
-    status.stuck = status.stuck.or_else(|| shared.chain().stored_retries.as_ref()?.problem());
+    status.stuck = status
+        .stuck
+        .or_else(|| shared.chain().stored_retries.as_ref()?.problem());
 
     let holds = holds(shared, &status, &windows);
-    status.hold = holds.iter().find(|hold| hold.is_fault).or(holds.first()).cloned();
+    status.hold = holds
+        .iter()
+        .find(|hold| hold.is_fault)
+        .or(holds.first())
+        .cloned();
     status
 }
 
 fn is_stalled(window: &Window, shared: &Shared) -> bool {
     let threshold = shared.settings.options.stall_threshold;
-    window.activities().iter().any(|it| it.started_at.elapsed() >= threshold)
+    window
+        .activities()
+        .iter()
+        .any(|it| it.started_at.elapsed() >= threshold)
 }
 
 /// Returns everything that holds back a running listener, with causes before their consequences.
@@ -103,7 +129,11 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
 
     holds.extend(chain.rate_limited.hold(settings.options.stall_threshold));
 
-    let unanswered = windows.iter().map(|window| window.time_unanswered()).max().unwrap_or_default();
+    let unanswered = windows
+        .iter()
+        .map(|window| window.time_unanswered())
+        .max()
+        .unwrap_or_default();
     if unanswered >= BLOCKED_SEND_THRESHOLD || windows.iter().any(|window| window.is_resending()) {
         let mut description =
             "the broker has not accepted a send or a commit of the listener; a destination may be full, \
@@ -113,37 +143,65 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
             description += &format!(" (`send_to` is `{destination}`)");
         }
         let is_fault = unanswered >= MAX_ANSWER_TIME || status.stalled > 0;
-        holds.push(Hold { is_fault, ..Hold::new(HoldReason::BackPressure, description) });
+        holds.push(Hold {
+            is_fault,
+            ..Hold::new(HoldReason::BackPressure, description)
+        });
     }
 
     if let Some(pause) = chain.pause(&settings.clock) {
         holds.push(hold_of_pause(pause, &settings.options).ending_at(pause.until, &settings.clock));
     }
 
-    let running = windows.iter().flat_map(|window| window.activities()).map(|it| it.delivery);
+    let running = windows
+        .iter()
+        .flat_map(|window| window.activities())
+        .map(|it| it.delivery);
     holds.extend(shared.partial_sends.hold(&Vec::from_iter(running)));
-    holds.extend(shared.awaited_retries.oldest().map(|retry| hold_of_retry(&retry, shared)));
+    holds.extend(
+        shared
+            .awaited_retries
+            .oldest()
+            .map(|retry| hold_of_retry(&retry, shared)),
+    );
     if windows.iter().any(|window| window.is_full_of_retries()) {
         holds.push(
-            Hold::new(HoldReason::RetryWindowFull, with_failing_group(FULL_OF_RETRIES, shared)).into_fault(),
+            Hold::new(
+                HoldReason::RetryWindowFull,
+                with_failing_group(FULL_OF_RETRIES, shared),
+            )
+            .into_fault(),
         );
     }
 
     // Unlike `status.stalled`, this count omits the workers that have been replaced and are only finishing their last handler call.
-    let stalled = windows.iter().filter(|window| is_stalled(window, shared)).count();
+    let stalled = windows
+        .iter()
+        .filter(|window| is_stalled(window, shared))
+        .count();
     if stalled >= shared.workers.pool().concurrency().upper() {
         holds.push(
-            Hold::new(HoldReason::Stalled, "every handler has exceeded `stall_threshold`").into_fault(),
+            Hold::new(
+                HoldReason::Stalled,
+                "every handler has exceeded `stall_threshold`",
+            )
+            .into_fault(),
         );
     }
 
-    let awaited_limit = settings.controls.as_deref().and_then(Controls::awaited_limit);
+    let awaited_limit = settings
+        .controls
+        .as_deref()
+        .and_then(Controls::awaited_limit);
     holds.extend(awaited_limit.map(|reason| hold_of_limit(reason, &settings.options)));
 
     if windows.iter().any(|window| window.is_isolating()) {
         let description = "a message that may have crashed a process must run alone, so other \
             messages wait for the running handlers";
-        holds.push(Hold { is_fault: status.stalled > 0, ..Hold::new(HoldReason::CrashSuspect, description) });
+        holds.push(Hold {
+            is_fault: status.stalled > 0,
+            ..Hold::new(HoldReason::CrashSuspect, description)
+        });
     }
 
     holds
@@ -162,7 +220,11 @@ fn hold_of_limit(reason: HoldReason, options: &ListenerOptions) -> Hold {
             "the listener has reached its `rate_limit` of {} in {}{}",
             limit.messages,
             display::duration(limit.per),
-            if limit.shared { ", for all instances together" } else { "" }
+            if limit.shared {
+                ", for all instances together"
+            } else {
+                ""
+            }
         ),
         (HoldReason::SharedConcurrency, _, Some(limit)) => {
             format!("the service has reached the listener's `shared_concurrency` of {limit}")
@@ -173,10 +235,15 @@ fn hold_of_limit(reason: HoldReason, options: &ListenerOptions) -> Hold {
 }
 
 fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
-    let AwaitedRetry { message_id, error, .. } = retry;
+    let AwaitedRetry {
+        message_id, error, ..
+    } = retry;
     let is_fault = retry.since.elapsed() >= shared.settings.options.stall_threshold;
     let (reason, description) = if retry.is_back_pressure {
-        (HoldReason::BackPressure, format!("message {message_id} waits, without using up attempts: {error}"))
+        (
+            HoldReason::BackPressure,
+            format!("message {message_id} waits, without using up attempts: {error}"),
+        )
     } else if is_fault {
         (
             HoldReason::BlockingRetry,
@@ -193,7 +260,10 @@ fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
         )
     };
 
-    let hold = Hold { is_fault, ..Hold::new(reason, description) };
+    let hold = Hold {
+        is_fault,
+        ..Hold::new(reason, description)
+    };
     match retry.due_at {
         Some(due_at) => hold.ending_at(due_at, &shared.settings.clock),
         None => hold,
@@ -203,9 +273,14 @@ fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
 /// Extends the text `problem` with the message group whose waiting retry has failed most often, if any.
 fn with_failing_group(problem: &str, shared: &Shared) -> String {
     let retries = shared.statistics.recorder.retries().into_iter();
-    match retries.filter_map(|retry| Some((retry.attempt, retry.group?))).max() {
+    match retries
+        .filter_map(|retry| Some((retry.attempt, retry.group?)))
+        .max()
+    {
         Some((attempt, group)) => {
-            format!("{problem}; the key or group `{group}` has failed most often (attempt {attempt})")
+            format!(
+                "{problem}; the key or group `{group}` has failed most often (attempt {attempt})"
+            )
         }
         None => problem.to_owned(),
     }

@@ -22,14 +22,23 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
     let mut previous_check = Instant::now();
     let mut logged_at = HashMap::<(HoldReason, bool), Instant>::new();
 
-    while tokio::time::timeout(interval, shared.lifecycle.wait_for_stop()).await.is_err() {
+    while tokio::time::timeout(interval, shared.lifecycle.wait_for_stop())
+        .await
+        .is_err()
+    {
         let now = Instant::now();
         log_new_stalls(&shared, previous_check, now);
         previous_check = now;
 
-        let Some(hold) = super::status(&shared).hold else { continue };
+        let Some(hold) = super::status(&shared).hold else {
+            continue;
+        };
         let kind = (hold.reason, hold.is_fault);
-        if !has_own_line(&hold) && logged_at.get(&kind).is_none_or(|time| time.elapsed() >= REPEAT_INTERVAL) {
+        if !has_own_line(&hold)
+            && logged_at
+                .get(&kind)
+                .is_none_or(|time| time.elapsed() >= REPEAT_INTERVAL)
+        {
             logged_at.insert(kind, now);
             log_hold(shared.listener.id, &hold);
         }
@@ -41,7 +50,10 @@ fn log_new_stalls(shared: &Shared, previous_check: Instant, now: Instant) {
     let threshold = shared.settings.options.stall_threshold;
     let windows = shared.workers.pool().windows();
 
-    for invocation in windows.into_iter().flat_map(|(_, window)| window.activities()) {
+    for invocation in windows
+        .into_iter()
+        .flat_map(|(_, window)| window.activities())
+    {
         let is_stalled_at = |time: Instant| time.duration_since(invocation.started_at) >= threshold;
         if is_stalled_at(now) && !is_stalled_at(previous_check) {
             tracing::warn!(
@@ -57,9 +69,10 @@ fn log_new_stalls(shared: &Shared, previous_check: Instant, now: Instant) {
 /// Returns whether other code has already logged the event that caused `hold`.
 fn has_own_line(hold: &Hold) -> bool {
     match hold.reason {
-        HoldReason::Paused | HoldReason::Disconnected | HoldReason::CircuitBreaker | HoldReason::Stalled => {
-            true
-        }
+        HoldReason::Paused
+        | HoldReason::Disconnected
+        | HoldReason::CircuitBreaker
+        | HoldReason::Stalled => true,
         // The log line about the failed message does not say that the hold has since become a fault.
         HoldReason::BlockingRetry | HoldReason::RateLimited => !hold.is_fault,
         _ => false,

@@ -37,7 +37,13 @@ pub(crate) struct NextAttempt {
 
 impl NextAttempt {
     pub(crate) fn non_blocking(cause: CauseKind, delay: Duration) -> Self {
-        Self { cause, delay, max_jitter: Duration::ZERO, is_delay_known: true, blocks_worker: false }
+        Self {
+            cause,
+            delay,
+            max_jitter: Duration::ZERO,
+            is_delay_known: true,
+            blocks_worker: false,
+        }
     }
 }
 
@@ -50,28 +56,60 @@ impl FailedAttempt {
         custody: Custody,
     ) -> Self {
         let (policy, is_known) = settings.effective_redelivery();
-        let may_server_override =
-            !is_known && delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
-        let limit = policy.maximum_redeliveries.map(|maximum| maximum.saturating_add(1));
+        let may_server_override = !is_known
+            && delivery
+                .session()
+                .connection()
+                .capabilities()
+                .has(Capability::BrokerRedelivery);
+        let limit = policy
+            .maximum_redeliveries
+            .map(|maximum| maximum.saturating_add(1));
 
-        let mut attempt = Self { number: delivery.delivery_count(), limit, next: None, may_server_override };
+        let mut attempt = Self {
+            number: delivery.delivery_count(),
+            limit,
+            next: None,
+            may_server_override,
+        };
         match (custody, ack) {
-            (Custody::Stored { attempt: number, cause, delay }, _) => {
+            (
+                Custody::Stored {
+                    attempt: number,
+                    cause,
+                    delay,
+                },
+                _,
+            ) => {
                 let next = NextAttempt::non_blocking(cause, delay);
-                attempt = Self { number, limit, next: Some(next), may_server_override: false };
+                attempt = Self {
+                    number,
+                    limit,
+                    next: Some(next),
+                    may_server_override: false,
+                };
             }
             (Custody::Exhausted, _) => attempt.number = limit.unwrap_or(attempt.number),
             (_, AckKind::Redelivered { cause, .. })
                 if cause.kind == CauseKind::Failure && delivery.is_last_attempt() => {}
             (_, AckKind::Redelivered { delay, cause }) => {
                 let is_grouped = delivery.group_id().is_some();
-                let failures = if cause.kind == CauseKind::Failure { attempt.number } else { 1 };
+                let failures = if cause.kind == CauseKind::Failure {
+                    attempt.number
+                } else {
+                    1
+                };
                 let policy_delay = policy.for_message(is_grouped).delay_after(failures);
-                let has_jitter = delay.is_none() && (policy.jitter_percent > 0 || may_server_override);
+                let has_jitter =
+                    delay.is_none() && (policy.jitter_percent > 0 || may_server_override);
                 attempt.next = Some(NextAttempt {
                     cause: cause.kind,
                     delay: delay.unwrap_or(policy_delay),
-                    max_jitter: if has_jitter { policy_delay } else { Duration::ZERO },
+                    max_jitter: if has_jitter {
+                        policy_delay
+                    } else {
+                        Duration::ZERO
+                    },
                     is_delay_known: delay.is_some()
                         || !may_server_override
                         || sets_delay(&settings.redelivery(), failures),
@@ -87,7 +125,8 @@ impl FailedAttempt {
 
 /// Returns whether a listener's own settings determine its delay after this many `failures`.
 fn sets_delay(own: &RedeliveryOverrides, failures: u32) -> bool {
-    own.initial_delay.is_some() && (failures == 1 || own.delay.is_some() || own.backoff_multiplier.is_some())
+    own.initial_delay.is_some()
+        && (failures == 1 || own.delay.is_some() || own.backoff_multiplier.is_some())
 }
 
 /// Describes a listener's retries in a few words, such as `7 attempts, 1s to 4m 3s apart`.

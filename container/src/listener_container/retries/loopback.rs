@@ -8,12 +8,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::internal::{ConnectionFactoryConnectionInternals, ConnectionFactoryInternals};
 use corriere_core::provider::{
-    Ack, AckKind, Capabilities, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch, Event,
-    Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
+    Ack, AckKind, Capabilities, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch,
+    Event, Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
 };
 use corriere_core::{
-    Clock, Connection, ConnectionFactory, ConnectionId, Consumer, Destination, JmsError, Message, Session,
-    SessionId, SubscriptionId, TransactionId,
+    Clock, Connection, ConnectionFactory, ConnectionId, Consumer, Destination, JmsError, Message,
+    Session, SessionId, SubscriptionId, TransactionId,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -65,9 +65,16 @@ struct Pending {
 impl Loopback {
     pub(crate) async fn connect(factory: &ConnectionFactory) -> Result<Self, JmsError> {
         let state = Arc::<Mutex<State>>::default();
-        let provider = LoopbackProvider { broker: factory.provider()?, state: Arc::clone(&state) };
+        let provider = LoopbackProvider {
+            broker: factory.provider()?,
+            state: Arc::clone(&state),
+        };
         // Omit the client id, because the listener's main connection is already using it.
-        let connection = factory.clone().without_client_id().create_connection_to(&provider).await?;
+        let connection = factory
+            .clone()
+            .without_client_id()
+            .create_connection_to(&provider)
+            .await?;
         connection.start()?;
         Ok(Self { connection, state })
     }
@@ -81,7 +88,9 @@ impl Loopback {
         let queue = Destination::queue(&format!("retry.{}", ConnectionId::unique()))?;
         let prefetch = u32::try_from(attempts.len()).unwrap_or(u32::MAX);
         self.state.lock().expected.insert(queue.clone(), attempts);
-        let consumer = session.create_consumer_with_prefetch(&queue, prefetch).await;
+        let consumer = session
+            .create_consumer_with_prefetch(&queue, prefetch)
+            .await;
         self.state.lock().expected.remove(&queue);
         consumer
     }
@@ -105,7 +114,11 @@ impl Provider for LoopbackProvider {
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let broker = self.broker.connect(options, Arc::clone(&sink)).await?;
-        Ok(Arc::new(LoopbackConnection { broker, sink, state: Arc::clone(&self.state) }))
+        Ok(Arc::new(LoopbackConnection {
+            broker,
+            sink,
+            state: Arc::clone(&self.state),
+        }))
     }
 }
 
@@ -141,13 +154,20 @@ impl ProviderConnection for LoopbackConnection {
                 false
             }
             Command::CloseSession { session } => {
-                self.state.lock().subscriptions.retain(|_, local| local.session != *session);
+                self.state
+                    .lock()
+                    .subscriptions
+                    .retain(|_, local| local.session != *session);
                 false
             }
             _ => false,
         };
 
-        if is_local { Receipt::ready(Ok(Confirmation::Done)) } else { self.broker.submit(command) }
+        if is_local {
+            Receipt::ready(Ok(Confirmation::Done))
+        } else {
+            self.broker.submit(command)
+        }
     }
 }
 
@@ -155,18 +175,34 @@ impl LoopbackConnection {
     /// Opens a local subscription, and delivers the messages that `subscribe` asks for. Returns `false` if `subscribe` names a
     /// queue of the broker.
     fn open(&self, subscribe: &Subscribe) -> bool {
-        let Subscribe { subscription, session, .. } = *subscribe;
+        let Subscribe {
+            subscription,
+            session,
+            ..
+        } = *subscribe;
         let mut state = self.state.lock();
-        let Some(attempts) = state.expected.remove(&subscribe.destination) else { return false };
+        let Some(attempts) = state.expected.remove(&subscribe.destination) else {
+            return false;
+        };
 
         let lease = attempts.first().and_then(|attempt| attempt.lease.clone());
-        let loss_watch = lease.map(|lease| self.revoke_when_lost(lease, subscription, attempts.len() as u64));
+        let loss_watch =
+            lease.map(|lease| self.revoke_when_lost(lease, subscription, attempts.len() as u64));
 
         let mut deliveries = Vec::new();
         let mut dispatches = Vec::new();
         for (number, attempt) in (1..).zip(attempts) {
-            let Attempt { message, delivery_count, is_last: is_last_attempt, ack_sender, .. } = attempt;
-            deliveries.push(Pending { ack_sender: Some(ack_sender), transaction: None });
+            let Attempt {
+                message,
+                delivery_count,
+                is_last: is_last_attempt,
+                ack_sender,
+                ..
+            } = attempt;
+            deliveries.push(Pending {
+                ack_sender: Some(ack_sender),
+                transaction: None,
+            });
             dispatches.push(Dispatch {
                 subscription,
                 number,
@@ -177,7 +213,14 @@ impl LoopbackConnection {
             });
         }
 
-        state.subscriptions.insert(subscription, Local { session, deliveries, _loss_watch: loss_watch });
+        state.subscriptions.insert(
+            subscription,
+            Local {
+                session,
+                deliveries,
+                _loss_watch: loss_watch,
+            },
+        );
         drop(state);
         self.sink.deliver(dispatches);
         true
@@ -192,7 +235,10 @@ impl LoopbackConnection {
         let sink = Arc::clone(&self.sink);
         AbortOnDropHandle::new(tokio::spawn(async move {
             lease.lost().await;
-            sink.notify(Event::Revoked { subscription, numbers: (1..=count).collect() });
+            sink.notify(Event::Revoked {
+                subscription,
+                numbers: (1..=count).collect(),
+            });
         }))
     }
 
@@ -224,7 +270,9 @@ impl LoopbackConnection {
 impl State {
     /// Applies `ack` to the deliveries of a local subscription. Returns `false` if `ack` is for a subscription of the broker.
     fn acknowledge(&mut self, ack: &Ack) -> bool {
-        let Some(local) = self.subscriptions.get_mut(&ack.subscription) else { return false };
+        let Some(local) = self.subscriptions.get_mut(&ack.subscription) else {
+            return false;
+        };
         for (number, delivery) in (1..).zip(&mut local.deliveries) {
             match &ack.kind {
                 _ if !(ack.first..=ack.last).contains(&number) => {}
@@ -241,7 +289,11 @@ impl State {
         let mut acknowledged = Vec::new();
         for (id, local) in &mut self.subscriptions {
             for (index, delivery) in local.deliveries.iter_mut().enumerate() {
-                if delivery.transaction.take_if(|it| *it == *transaction).is_some() {
+                if delivery
+                    .transaction
+                    .take_if(|it| *it == *transaction)
+                    .is_some()
+                {
                     acknowledged.push((*id, index));
                 }
             }

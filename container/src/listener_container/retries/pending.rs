@@ -92,7 +92,13 @@ impl PendingRetries {
             return Some(letter);
         }
         let pending_retry = self.state.lock().stored.pop_front()?;
-        Some((pending_retry, Entered { pending_retries: self, groups: Vec::new() }))
+        Some((
+            pending_retry,
+            Entered {
+                pending_retries: self,
+                groups: Vec::new(),
+            },
+        ))
     }
 
     fn take_letter(&self, workers: &[u64]) -> Option<(PendingRetry, Entered<'_>)> {
@@ -101,7 +107,10 @@ impl PendingRetries {
 
         let are_aware = workers.iter().all(|worker| state.aware.contains(worker));
         let can_start = |attempt: &Attempt| {
-            attempt.message.group_id().is_none_or(|group| are_aware && !state.entered.contains(group))
+            attempt
+                .message
+                .group_id()
+                .is_none_or(|group| are_aware && !state.entered.contains(group))
         };
         let position = state.waiting.iter().position(can_start)?;
         let attempt = state.waiting.remove(position)?;
@@ -109,14 +118,25 @@ impl PendingRetries {
         let groups = Vec::from_iter(attempt.message.group_id().map(str::to_owned));
         state.entered.extend(groups.iter().cloned());
         Some((
-            PendingRetry { loopback, attempts: vec![attempt], is_dead_letter: true },
-            Entered { pending_retries: self, groups },
+            PendingRetry {
+                loopback,
+                attempts: vec![attempt],
+                is_dead_letter: true,
+            },
+            Entered {
+                pending_retries: self,
+                groups,
+            },
         ))
     }
 
     /// Waits until no handler is running for any message group of `deliveries`, and then enters (locks) these groups. Cancel safe.
     pub(crate) async fn enter(&self, deliveries: &[Delivery]) -> Entered<'_> {
-        let groups: Vec<_> = deliveries.iter().filter_map(|it| it.group_id()).map(str::to_owned).collect();
+        let groups: Vec<_> = deliveries
+            .iter()
+            .filter_map(|it| it.group_id())
+            .map(str::to_owned)
+            .collect();
 
         loop {
             let left = self.group_left.notified();
@@ -124,7 +144,10 @@ impl PendingRetries {
                 let mut state = self.state.lock();
                 if !groups.iter().any(|group| state.entered.contains(group)) {
                     state.entered.extend(groups.iter().cloned());
-                    return Entered { pending_retries: self, groups };
+                    return Entered {
+                        pending_retries: self,
+                        groups,
+                    };
                 }
             }
             left.await;

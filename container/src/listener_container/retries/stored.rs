@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use corriere_core::attempts::Attempts;
-use corriere_core::internal::{ConnectionFactoryInternals, DeliveryInternals, DestinationInternals};
+use corriere_core::internal::{
+    ConnectionFactoryInternals, DeliveryInternals, DestinationInternals,
+};
 use corriere_core::message::must_stay_in_broker;
 use corriere_core::provider::{Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, Destination, Message, RedeliveryPolicy};
@@ -102,18 +104,28 @@ impl StoredRetryConflict {
 /// Returns the sum of the first thousand delays of a message that keeps failing.
 fn total_delay(policy: &RedeliveryPolicy) -> Duration {
     let retries = 1..=policy.maximum_redeliveries.unwrap_or(u32::MAX).min(1_000);
-    retries.map(|failures| policy.delay_after(failures)).fold(Duration::ZERO, Duration::saturating_add)
+    retries
+        .map(|failures| policy.delay_after(failures))
+        .fold(Duration::ZERO, Duration::saturating_add)
 }
 
 impl StoredRetries {
     /// Returns the listener's access to its retry store. Returns `None` if there is no store, as under the test kit, whose
     /// broker keeps the retries.
     pub(crate) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
-        let table = beans.named::<dyn RetryStore>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
+        let table = beans
+            .named::<dyn RetryStore>(settings.retry_data_source.as_ref()?)
+            .ok()?
+            .into_arc();
 
         // The owner name omits the listener's id, so that renaming the listener's function does not leave its stored retries without an owner.
         let mut owner = vec![settings.destination.to_string()];
-        owner.extend(settings.subscriber().properties().map(|(_, value)| value.to_owned()));
+        owner.extend(
+            settings
+                .subscriber()
+                .properties()
+                .map(|(_, value)| value.to_owned()),
+        );
         owner.extend(settings.selector.as_ref().map(ToString::to_string));
 
         Some(Self {
@@ -138,9 +150,14 @@ impl StoredRetries {
     pub(crate) fn conflict_with_long_delays(&self) -> Option<StoredRetryConflict> {
         let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
         let is_long = total_delay(&self.policy.for_message(false)) > default;
-        let would_store = self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
+        let would_store =
+            self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
         // Jobs are exempt. A job merely inherits its redelivery policy, and if a retry ends early, the job's next occurrence does the work.
-        if is_long && would_store && !self.is_job { self.conflict } else { None }
+        if is_long && would_store && !self.is_job {
+            self.conflict
+        } else {
+            None
+        }
     }
 
     /// Warns once if a listener's long retries stay in the process.
@@ -189,7 +206,12 @@ impl StoredRetries {
     }
 
     /// Returns the next wait of `delivery` if the message should be stored, or `None` if it stays in the process.
-    fn stored_retry_wait(&self, delivery: &Delivery, delay: Option<Duration>, cause: &Cause) -> Option<Wait> {
+    fn stored_retry_wait(
+        &self,
+        delivery: &Delivery,
+        delay: Option<Duration>,
+        cause: &Cause,
+    ) -> Option<Wait> {
         if !self.may_store(delivery, cause.kind) {
             return None;
         }
@@ -244,12 +266,19 @@ impl StoredRetries {
         };
 
         let capabilities = delivery.session().connection().capabilities();
-        let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
+        let is_grouped =
+            delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
         // The provider may have found that the queue has a single active consumer. The retries of such a queue are not stored, because an instance on standby would run them too.
-        let is_exclusive =
-            delivery.headers().destination.as_ref().is_some_and(Destination::consumer_exclusive);
+        let is_exclusive = delivery
+            .headers()
+            .destination
+            .as_ref()
+            .is_some_and(Destination::consumer_exclusive);
         let holds_back = is_grouped || is_exclusive || self.policy.blocks_consumer(cause, false);
-        if !must_wait || holds_back || delivery.is_settled() || capabilities.has(Capability::BrokerRedelivery)
+        if !must_wait
+            || holds_back
+            || delivery.is_settled()
+            || capabilities.has(Capability::BrokerRedelivery)
         {
             return false;
         }
@@ -271,14 +300,19 @@ impl StoredRetries {
     /// Records that the broker has refused the dead letter of a stored retry. The refusal degrades the listener's health for
     /// `duration`.
     pub(crate) fn report_stuck_letter(&self, error: &anyhow::Error, duration: Duration) {
-        let problem =
-            format!("a stored retry has used up its attempts, but cannot be dead-lettered: {error}");
+        let problem = format!(
+            "a stored retry has used up its attempts, but cannot be dead-lettered: {error}"
+        );
         *self.stuck_letter.lock() = Some((Instant::now() + duration, problem));
     }
 
     /// Describes what keeps stored retries from running or from ending.
     pub(crate) fn problem(&self) -> Option<String> {
-        let stuck = self.stuck_letter.lock().clone().filter(|(until, _)| Instant::now() < *until);
+        let stuck = self
+            .stuck_letter
+            .lock()
+            .clone()
+            .filter(|(until, _)| Instant::now() < *until);
         self.outage().or(stuck.map(|(_, problem)| problem))
     }
 
@@ -300,11 +334,14 @@ impl StoredRetries {
         // A message's first conversion failure normally uses up no attempt. A row does not record whether that failure has already happened, so every conversion failure counts here.
         let mut attempts = Attempts::resume(failures, true, false);
         let seed = RandomState::new().hash_one(failures);
-        let outcome = attempts.record_failure(cause.kind, delay, &self.policy.for_message(false), seed);
+        let outcome =
+            attempts.record_failure(cause.kind, delay, &self.policy.for_message(false), seed);
         let delay = outcome.delay().ok_or(attempts.failures())?;
 
-        let time_to_live =
-            message.headers().expiration.map_or(Duration::MAX, |it| it.since(self.clock.now()));
+        let time_to_live = message
+            .headers()
+            .expiration
+            .map_or(Duration::MAX, |it| it.since(self.clock.now()));
         Ok(Wait {
             delay: delay.min(time_to_live),
             failures: attempts.failures(),

@@ -44,7 +44,9 @@ fn notes_of(deliveries: &[Delivery], invocation: &Invocation) -> CallNotes {
     let mut each = Vec::new();
     let mut first = of_call;
     for (position, delivery) in deliveries.iter().enumerate() {
-        let is_removed = passed_on.next_if(|it| std::ptr::eq(it.message(), delivery.message())).is_none();
+        let is_removed = passed_on
+            .next_if(|it| std::ptr::eq(it.message(), delivery.message()))
+            .is_none();
         let handling = if delivery.is_settled() {
             Handling::SettledByHandler
         } else if LossWatch::new(delivery, delivery).is_lost() {
@@ -94,7 +96,9 @@ fn outcome(job: &Job, handling: Handling, report: &Report) -> &'static str {
     match (handling, report) {
         // The broker ignores the ack of a message that it has taken back.
         (Handling::Lost, _) => "unsettled",
-        (Handling::SettledByHandler, Report::Handled(_) | Report::Requeued(None)) => "settled_by_handler",
+        (Handling::SettledByHandler, Report::Handled(_) | Report::Requeued(None)) => {
+            "settled_by_handler"
+        }
         (Handling::SettledByHandler, _) => "failed_after_settling",
         (_, Report::Failed(failure)) => outcome_of_failure(job, failure.outcome),
         (_, Report::Requeued(_)) => "returned",
@@ -107,11 +111,16 @@ fn outcome(job: &Job, handling: Handling, report: &Report) -> &'static str {
 }
 
 fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
-    let is_duplicate = job.call.as_ref().is_some_and(|call| call.custody == Custody::Duplicate);
+    let is_duplicate = job
+        .call
+        .as_ref()
+        .is_some_and(|call| call.custody == Custody::Duplicate);
     match outcome {
         DeliveryOutcome::Stored if is_duplicate => "duplicate",
         DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => {
-            let Some(attempt) = &job.failed_attempt else { return "returned" };
+            let Some(attempt) = &job.failed_attempt else {
+                return "returned";
+            };
             match attempt.next.map(|next| next.cause) {
                 Some(CauseKind::Failure) => "retrying",
                 Some(CauseKind::Postponed) => "postponed",

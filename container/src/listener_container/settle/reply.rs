@@ -24,19 +24,31 @@ pub(crate) fn prepare(
     delivery: &Delivery,
     reply: OutgoingReply,
 ) -> Result<Option<(Output, SentReply)>, ListenerError> {
-    let OutgoingReply { message: mut reply, destination, options, unresolved } = reply;
-    let chosen = destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
+    let OutgoingReply {
+        message: mut reply,
+        destination,
+        options,
+        unresolved,
+    } = reply;
+    let chosen =
+        destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
     let chosen = chosen
         .transpose()
         .map_err(|error| ListenerError::dead_letter(format!("cannot send reply: {error}")))?;
 
     let request = delivery.headers();
-    let Some(destination) =
-        chosen.as_ref().or(request.reply_to.as_ref()).or(shared.settings.send_to.as_ref())
+    let Some(destination) = chosen
+        .as_ref()
+        .or(request.reply_to.as_ref())
+        .or(shared.settings.send_to.as_ref())
     else {
         DiscardReason::UnroutableReply.count(1);
         // Warn only once: this is a configuration problem, not specific to this request.
-        if !shared.statistics.has_warned_about_reply.swap(true, Ordering::Relaxed) {
+        if !shared
+            .statistics
+            .has_warned_about_reply
+            .swap(true, Ordering::Relaxed)
+        {
             tracing::warn!(
                 listener = shared.listener.id,
                 "dropping reply: the request has no JMSReplyTo and the listener has no `send_to`"
@@ -53,17 +65,31 @@ pub(crate) fn prepare(
             return Err(ListenerError::dead_letter(error));
         }
         let resolver = &*shared.settings.destination_resolver;
-        unresolved.settings.write_reply_to(&mut reply, resolver).map_err(ListenerError::dead_letter)?;
-        destination = unresolved.settings.route(destination).map_err(ListenerError::dead_letter)?;
+        unresolved
+            .settings
+            .write_reply_to(&mut reply, resolver)
+            .map_err(ListenerError::dead_letter)?;
+        destination = unresolved
+            .settings
+            .route(destination)
+            .map_err(ListenerError::dead_letter)?;
     }
     let destination = &*destination;
 
-    catch_panic_sync(|| shared.settings.converter.adapt_reply(delivery.message(), &mut reply))
-        .map_err(|panic| ListenerError::dead_letter(format!("message converter panicked: {panic}")))?;
+    catch_panic_sync(|| {
+        shared
+            .settings
+            .converter
+            .adapt_reply(delivery.message(), &mut reply)
+    })
+    .map_err(|panic| ListenerError::dead_letter(format!("message converter panicked: {panic}")))?;
     let request_id = || request.jms_message_id().map(Into::into);
     let headers = reply.headers_mut();
-    headers.correlation_id =
-        headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
+    headers.correlation_id = headers
+        .correlation_id
+        .take()
+        .or_else(|| request.correlation_id.clone())
+        .or_else(request_id);
 
     let is_answer = request.reply_to.as_ref() == Some(destination);
     if is_answer && !is_addressable(session.session(), destination) {
@@ -79,8 +105,19 @@ pub(crate) fn prepare(
 
     let span = shared.settings.send_chain.run(destination, &mut reply)?;
     let observation = SendObservation::start(span, destination, &reply);
-    match session.prepare_reply(destination, reply, &options.or(&shared.settings.reply_options)) {
-        Ok((id, Some(output))) => Ok(Some((output, SentReply { observation, id, rejection: None }))),
+    match session.prepare_reply(
+        destination,
+        reply,
+        &options.or(&shared.settings.reply_options),
+    ) {
+        Ok((id, Some(output))) => Ok(Some((
+            output,
+            SentReply {
+                observation,
+                id,
+                rejection: None,
+            },
+        ))),
         Ok((id, None)) => {
             observation.finish(&Ok(id));
             Ok(None)
@@ -106,10 +143,19 @@ fn is_addressable(session: &Session, reply_to: &Destination) -> bool {
 
 /// Copies the message group of `input` to `output`, so that the listener that receives the outputs also handles them in order.
 fn inherit_group(session: &Session, input: &Message, output: &mut Message) {
-    let Some(group) = input.properties().get(GROUP_ID) else { return };
+    let Some(group) = input.properties().get(GROUP_ID) else {
+        return;
+    };
     let has_own = output.properties().get(GROUP_ID).is_some();
     // Another client can set a group even if the broker does not support groups. The provider would then reject an output that inherited the group.
-    if !has_own && session.connection().capabilities().has(Capability::MessageGroups) {
-        output.properties_mut_unchecked().set_unchecked(GROUP_ID, group.clone());
+    if !has_own
+        && session
+            .connection()
+            .capabilities()
+            .has(Capability::MessageGroups)
+    {
+        output
+            .properties_mut_unchecked()
+            .set_unchecked(GROUP_ID, group.clone());
     }
 }

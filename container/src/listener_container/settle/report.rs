@@ -30,18 +30,31 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
         Report::Handled(outcome) => {
             span::record(&job.span, *outcome, None, false);
             let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
-            shared.statistics.recorder.on_handled(job.deliveries(), job.started_at.into_std(), handled);
+            shared.statistics.recorder.on_handled(
+                job.deliveries(),
+                job.started_at.into_std(),
+                handled,
+            );
             measure(shared, &job, *outcome);
 
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
             }
             // Without an observer, only update the counter. Building the reports would copy each message's ids for nothing.
-            shared.statistics.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
+            shared
+                .statistics
+                .counters
+                .handled
+                .fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
         }
         Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
         Report::Failed(failure) => {
-            span::record(&job.span, failure.outcome, Some(&failure.text), failure.panicked);
+            span::record(
+                &job.span,
+                failure.outcome,
+                Some(&failure.text),
+                failure.panicked,
+            );
             let outcome = match (failure.outcome, &job.failed_attempt) {
                 (DeliveryOutcome::Redelivered, Some(attempt)) if attempt.next.is_none() => {
                     DeliveryOutcome::DeadLettered
@@ -73,7 +86,10 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
 #[inline]
 fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
     for _ in job.deliveries() {
-        shared.statistics.metrics.record(outcome, SecondsSince(job.started_at.into_std()));
+        shared
+            .statistics
+            .metrics
+            .record(outcome, SecondsSince(job.started_at.into_std()));
     }
 }
 
@@ -82,7 +98,14 @@ fn measure(_: &Shared, _: &Job, _: DeliveryOutcome) {}
 
 /// Ends the span of the reply, and releases what the invocation holds.
 fn end_call(call: Call, report: &Report) {
-    let Some(SentReply { observation, id, rejection }) = call.reply else { return };
+    let Some(SentReply {
+        observation,
+        id,
+        rejection,
+    }) = call.reply
+    else {
+        return;
+    };
     match (report, rejection) {
         (Report::Handled(_), _) => observation.finish(&Ok(id)),
         (Report::Failed(_), Some(error)) => observation.finish(&Err(error)),
@@ -100,7 +123,12 @@ fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
             span::record(&job.span, outcome, Some(&failure.text), failure.panicked);
             let size = job.deliveries().len();
             let error = &failure.text;
-            tracing::warn!(listener, size, error, "batch failed; retrying in smaller batches");
+            tracing::warn!(
+                listener,
+                size,
+                error,
+                "batch failed; retrying in smaller batches"
+            );
         }
         Some(failure) => {
             span::record(&job.span, outcome, None, false);
@@ -114,7 +142,12 @@ fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
     }
 }
 
-fn notify_each(shared: &Shared, job: &Job, outcome: DeliveryOutcome, failure: Option<&FailureReport>) {
+fn notify_each(
+    shared: &Shared,
+    job: &Job,
+    outcome: DeliveryOutcome,
+    failure: Option<&FailureReport>,
+) {
     let elapsed = job.started_at.elapsed();
     for delivery in job.deliveries() {
         let report = DeliveryReport {
@@ -138,7 +171,9 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
     let trace_id = span::trace_id(&job.span, &job.delivery);
     let attempt = job.failed_attempt.as_deref();
     let next = match outcome {
-        DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => attempt.and_then(|attempt| attempt.next),
+        DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => {
+            attempt.and_then(|attempt| attempt.next)
+        }
         _ => None,
     };
 
@@ -156,10 +191,17 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
 
     let chain = shared.chain();
     // An open circuit breaker postpones the messages that fail.
-    let has_fault = chain.pause(clock).is_some_and(|pause| pause.fault.is_some());
+    let has_fault = chain
+        .pause(clock)
+        .is_some_and(|pause| pause.fault.is_some());
     if next.is_some_and(|next| next.cause == CauseKind::Postponed) && !has_fault {
         let reason = error;
-        match chain.rate_limited.hold(Duration::ZERO).and_then(|hold| hold.until).map(display::time) {
+        match chain
+            .rate_limited
+            .hold(Duration::ZERO)
+            .and_then(|hold| hold.until)
+            .map(display::time)
+        {
             Some(held_until) => tracing::warn!(
                 listener,
                 message_id,
@@ -209,7 +251,9 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         retry_at,
         expires_at,
         blocking,
-        server_may_override = attempt.is_some_and(|attempt| attempt.may_server_override).then_some(true),
+        server_may_override = attempt
+            .is_some_and(|attempt| attempt.may_server_override)
+            .then_some(true),
         "listener failed"
     );
 }
@@ -218,20 +262,31 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
 ///
 /// Closing such a consumer ends the delays of its failed messages. It also puts the consumer's messages behind any messages that were returned earlier. In contrast, the Corriere broker keeps delays and queue positions itself, and a provider that is built on the provider kit keeps them in one place for all workers.
 pub(crate) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
-    !session.connection().capabilities().has(Capability::BrokerRedelivery)
+    !session
+        .connection()
+        .capabilities()
+        .has(Capability::BrokerRedelivery)
         && shared.settings.factory.profile().retry_delays == RetryDelays::HeldByConsumer
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
 pub(crate) fn notify(shared: &Shared, report: &DeliveryReport) {
     let counts = &shared.statistics.counters;
-    Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
+    Counters::increment(if report.failure.is_none() {
+        &counts.handled
+    } else {
+        &counts.failed
+    });
     if report.panicked {
         Counters::increment(&counts.panicked);
     }
     if let Some(observer) = &shared.settings.observer
         && let Err(panic) = catch_panic_sync(|| observer.on_delivery(report))
     {
-        tracing::error!(listener = shared.listener.id, panic, "delivery observer panicked");
+        tracing::error!(
+            listener = shared.listener.id,
+            panic,
+            "delivery observer panicked"
+        );
     }
 }

@@ -34,8 +34,8 @@ use crate::listener_container::state::chain::Chain;
 use crate::listener_container::state::window::{Call, Job, Window, WorkerMachine};
 use crate::middleware::HandlerPanic;
 use crate::settlement::{
-    self, Action, Custody, DeliveryOutcome, Disposition, Ending, Failure, FailureReport, OutputTransaction,
-    Release, Remedy, Report, Resolution, SettlementRun, Setup, Step,
+    self, Action, Custody, DeliveryOutcome, Disposition, Ending, Failure, FailureReport,
+    OutputTransaction, Release, Remedy, Report, Resolution, SettlementRun, Setup, Step,
 };
 
 /// Where a worker's messages come from.
@@ -70,7 +70,10 @@ impl<'a> Settler<'a> {
         source: Source,
     ) -> Self {
         let window = Window::new(session, |session| setup(shared, session));
-        shared.workers.pool().set_window(worker, Some(Arc::clone(&window)));
+        shared
+            .workers
+            .pool()
+            .set_window(worker, Some(Arc::clone(&window)));
 
         Self {
             shared,
@@ -106,7 +109,12 @@ impl<'a> Settler<'a> {
 
     /// Records that the handler has returned. Returns whether the worker should yield to the runtime.
     #[inline]
-    pub(crate) fn finish(&self, ending: Ending, call: Option<Box<Call>>, reply: Option<Output>) -> bool {
+    pub(crate) fn finish(
+        &self,
+        ending: Ending,
+        call: Option<Box<Call>>,
+        reply: Option<Output>,
+    ) -> bool {
         if matches!(ending, Ending::Succeeded { .. }) {
             self.chain.rate_limited.on_progress();
         }
@@ -124,7 +132,8 @@ impl<'a> Settler<'a> {
 
         machine.on_finished(ending);
         let has_acks_to_transmit = self.act(&mut machine);
-        has_acks_to_transmit || (machine.has_earlier() && machine.should_yield(self.clock.monotonic()))
+        has_acks_to_transmit
+            || (machine.has_earlier() && machine.should_yield(self.clock.monotonic()))
     }
 
     /// Waits until the worker may receive another message, or until it has no unsettled messages left.
@@ -144,12 +153,17 @@ impl<'a> Settler<'a> {
     /// Records that the worker has received `deliveries` from its consumer.
     #[inline]
     pub(crate) fn on_received(&self, deliveries: &[Delivery]) {
-        self.shared.awaited_retries.on_started(self.worker, deliveries);
+        self.shared
+            .awaited_retries
+            .on_started(self.worker, deliveries);
         // The flag is rarely set, so a plain load avoids the more expensive atomic swap for almost every message.
         if self.awaits_redelivery.load(Ordering::Relaxed)
             && self.awaits_redelivery.swap(false, Ordering::Relaxed)
         {
-            self.shared.workers.pool().set_awaits_redelivery(self.worker, false);
+            self.shared
+                .workers
+                .pool()
+                .set_awaits_redelivery(self.worker, false);
         }
     }
 
@@ -171,16 +185,23 @@ impl<'a> Settler<'a> {
                 Action::Acknowledge(len) => {
                     let first = machine.message(0);
                     let last = machine.message(len - 1);
-                    let result = self.session().acknowledge(&first.delivery, last.last_delivery());
-                    machine.on_acknowledged(result.map(|is_flushed| has_acks_to_transmit |= is_flushed));
+                    let result = self
+                        .session()
+                        .acknowledge(&first.delivery, last.last_delivery());
+                    machine.on_acknowledged(
+                        result.map(|is_flushed| has_acks_to_transmit |= is_flushed),
+                    );
                 }
                 Action::Requeue(len) => {
-                    self.session().requeue(deliveries(machine, 0, len), &settlement::overtaken());
+                    self.session()
+                        .requeue(deliveries(machine, 0, len), &settlement::overtaken());
                 }
                 Action::ReportError(error) => {
                     MutexGuard::unlocked(machine, || self.shared.report_error(&error));
                 }
-                Action::Report(job, report) => MutexGuard::unlocked(machine, || self.report(job, &report)),
+                Action::Report(job, report) => {
+                    MutexGuard::unlocked(machine, || self.report(job, &report))
+                }
             }
         }
 
@@ -206,7 +227,12 @@ impl<'a> Settler<'a> {
         match failure {
             Some(failure) if !failure.is_interrupted => {
                 let next = NextAttempt::non_blocking(failure.kind, Duration::ZERO);
-                self.shared.awaited_retries.on_released(self.worker, job.deliveries(), next, &failure.text);
+                self.shared.awaited_retries.on_released(
+                    self.worker,
+                    job.deliveries(),
+                    next,
+                    &failure.text,
+                );
             }
             _ => self.shared.awaited_retries.on_requeued(self.worker),
         }
@@ -216,7 +242,9 @@ impl<'a> Settler<'a> {
         let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
         let mut next = match (failure.outcome, next) {
             (DeliveryOutcome::Redelivered, Some(next)) => next,
-            (DeliveryOutcome::Unsettled, _) => return self.shared.awaited_retries.on_requeued(self.worker),
+            (DeliveryOutcome::Unsettled, _) => {
+                return self.shared.awaited_retries.on_requeued(self.worker);
+            }
             _ => return self.shared.awaited_retries.on_finished(job.deliveries()),
         };
         if next.cause != CauseKind::Postponed {
@@ -224,10 +252,15 @@ impl<'a> Settler<'a> {
         }
 
         next.blocks_worker &= self.source == Source::Consumer;
-        self.shared.awaited_retries.on_released(self.worker, job.deliveries(), next, &failure.text);
+        self.shared
+            .awaited_retries
+            .on_released(self.worker, job.deliveries(), next, &failure.text);
         if next.blocks_worker {
             self.awaits_redelivery.store(true, Ordering::Relaxed);
-            self.shared.workers.pool().set_awaits_redelivery(self.worker, true);
+            self.shared
+                .workers
+                .pool()
+                .set_awaits_redelivery(self.worker, true);
         }
         // Let the pool grow. During the retry delay, this worker may be unable to notice a backlog or to hand it to other workers.
         self.shared.grow();
@@ -254,7 +287,10 @@ impl<'a> Settler<'a> {
                 }
                 Some(Step::Commit(run)) => Box::pin(self.commit(run)),
                 Some(Step::Confirm) => Box::pin(self.confirm()),
-                Some(Step::Resolve { rejection, is_alone }) => Box::pin(self.resolve(rejection, is_alone)),
+                Some(Step::Resolve {
+                    rejection,
+                    is_alone,
+                }) => Box::pin(self.resolve(rejection, is_alone)),
                 Some(Step::BackOff(delay, error)) => Box::pin(self.back_off(delay, error)),
                 Some(Step::Release(release)) => Box::pin(self.release(*release)),
                 Some(Step::Recover(cause, delay)) => Box::pin(self.recover(cause, delay)),
@@ -293,7 +329,9 @@ impl<'a> Settler<'a> {
 
     /// Carries out `Step::Prepare`: commits the participants of the oldest message.
     async fn prepare(&self) {
-        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let Some((mut call, scope)) = self.borrow_call() else {
+            return;
+        };
         let is_transacted = self.session().session().is_transacted();
 
         let commit = async {
@@ -302,7 +340,8 @@ impl<'a> Settler<'a> {
                 catch_panic(|| participants).await.map_err(HandlerPanic)??;
             }
             if !is_transacted {
-                self.run_success_actions(call.invocation.take_success_actions()).await;
+                self.run_success_actions(call.invocation.take_success_actions())
+                    .await;
             }
             Ok::<(), ListenerError>(())
         };
@@ -323,11 +362,20 @@ impl<'a> Settler<'a> {
 
         let commits: Vec<_> = {
             let mut machine = self.window.lock();
-            let open =
-                |(position, (job, _)): (usize, (&mut Job, _))| Some((position, *job.transaction.take()?));
-            let transactions: Vec<_> = machine.oldest(run.len).enumerate().filter_map(open).collect();
+            let open = |(position, (job, _)): (usize, (&mut Job, _))| {
+                Some((position, *job.transaction.take()?))
+            };
+            let transactions: Vec<_> = machine
+                .oldest(run.len)
+                .enumerate()
+                .filter_map(open)
+                .collect();
             let commit = |(position, transaction)| {
-                session.commit(position, transaction, deliveries(&machine, position, acks_each))
+                session.commit(
+                    position,
+                    transaction,
+                    deliveries(&machine, position, acks_each),
+                )
             };
             transactions.into_iter().map(commit).collect()
         };
@@ -346,8 +394,11 @@ impl<'a> Settler<'a> {
 
     /// Carries out `Step::Commit` for a message that uses the session's own transaction.
     async fn commit_session(&self) {
-        let Some((mut call, scope)) = self.borrow_call() else { return };
-        self.session().set_partial_send_delay(self.shared.partial_sends.next_delay(&scope.deliveries));
+        let Some((mut call, scope)) = self.borrow_call() else {
+            return;
+        };
+        self.session()
+            .set_partial_send_delay(self.shared.partial_sends.next_delay(&scope.deliveries));
 
         let mut rejections = Vec::new();
         match self.session().session().commit().await {
@@ -357,7 +408,12 @@ impl<'a> Settler<'a> {
             }
             Ok(()) => {}
             Err(error) => {
-                rejections.push(Rejection { position: 0, what: Rejected::Commit, error, is_held: false });
+                rejections.push(Rejection {
+                    position: 0,
+                    what: Rejected::Commit,
+                    error,
+                    is_held: false,
+                });
             }
         }
 
@@ -368,18 +424,24 @@ impl<'a> Settler<'a> {
     async fn confirm(&self) {
         let deliveries: Vec<_> = deliveries(&self.window.lock(), 0, 1).cloned().collect();
         // The handler may already have acknowledged a message.
-        let unsettled: Vec<_> = deliveries.iter().filter(|delivery| !delivery.is_settled()).collect();
+        let unsettled: Vec<_> = deliveries
+            .iter()
+            .filter(|delivery| !delivery.is_settled())
+            .collect();
         let result = try_join_all(unsettled.into_iter().map(Delivery::acknowledge_pipelined)).await;
         self.window.lock().on_acknowledged(result.map(drop));
     }
 
     /// Carries out `Step::Resolve`: turns the oldest message's error into a `Failure`.
     async fn resolve(&self, rejection: Option<Box<Rejection>>, is_alone: bool) {
-        let Some((delivery, is_batch)) = self.with_oldest(|job| (job.delivery.clone(), job.batch.is_some()))
+        let Some((delivery, is_batch)) =
+            self.with_oldest(|job| (job.delivery.clone(), job.batch.is_some()))
         else {
             return;
         };
-        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let Some((mut call, scope)) = self.borrow_call() else {
+            return;
+        };
 
         let error = match rejection.map(|rejection| (rejection.what, rejection.error)) {
             Some((Rejected::Reply, error)) => ReplyError(error).into(),
@@ -389,9 +451,18 @@ impl<'a> Settler<'a> {
 
         let (mut failure, refusal) = {
             let handler = self.chain.error_handler.as_deref();
-            let resolve = pin!(failure::resolve(error, &mut call.invocation, is_batch, handler));
+            let resolve = pin!(failure::resolve(
+                error,
+                &mut call.invocation,
+                is_batch,
+                handler
+            ));
             let resolve = self.run_user_code(scope, resolve);
-            if is_alone { resolve.await } else { self.session().handle_rejection(resolve).await }
+            if is_alone {
+                resolve.await
+            } else {
+                self.session().handle_rejection(resolve).await
+            }
         };
         call.refusal = refusal;
         call.custody = failure.custody;
@@ -399,7 +470,9 @@ impl<'a> Settler<'a> {
         match failure.disposition {
             Disposition::RateLimited { delay } => {
                 let hold = self.chain.rate_limited.begin(delay, &failure.text);
-                if failure.custody == Custody::Broker && self.must_keep_place(call.invocation.deliveries()) {
+                if failure.custody == Custody::Broker
+                    && self.must_keep_place(call.invocation.deliveries())
+                {
                     failure.wait_in_place();
                     call.awaited_hold = Some(hold);
                 }
@@ -409,7 +482,11 @@ impl<'a> Settler<'a> {
         }
 
         let is_suspended = self.shared.lifecycle.state() != ContainerState::Running;
-        let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
+        let resolution = Resolution {
+            failure,
+            is_settled: delivery.is_settled(),
+            is_suspended,
+        };
         self.return_call(call).on_resolved(resolution);
     }
 
@@ -417,12 +494,15 @@ impl<'a> Settler<'a> {
     fn must_keep_place(&self, deliveries: &[Delivery]) -> bool {
         self.source == Source::Consumer
             && self.shared.settings.keeps_queue_order()
-            && deliveries.iter().any(|delivery| delivery.group_id().is_none())
+            && deliveries
+                .iter()
+                .any(|delivery| delivery.group_id().is_none())
     }
 
     /// Returns the length of the rate limit's hold, if the oldest message keeps its place in the queue during that hold.
     fn awaited_hold(&self) -> Option<Duration> {
-        self.with_oldest(|job| job.call.as_ref()?.awaited_hold).flatten()
+        self.with_oldest(|job| job.call.as_ref()?.awaited_hold)
+            .flatten()
     }
 
     /// Adds an exponential backoff to `ack` if the oldest message has failed with a partial send.
@@ -441,8 +521,14 @@ impl<'a> Settler<'a> {
 
     /// Records what happens next to the oldest message, which is about to be released with `ack`.
     fn note_release(&self, ack: &AckKind) {
-        let custody = |job: &Job| job.call.as_ref().map_or(Custody::Broker, |call| call.custody);
-        let Some((delivery, custody)) = self.with_oldest(|job| (job.delivery.clone(), custody(job))) else {
+        let custody = |job: &Job| {
+            job.call
+                .as_ref()
+                .map_or(Custody::Broker, |call| call.custody)
+        };
+        let Some((delivery, custody)) =
+            self.with_oldest(|job| (job.delivery.clone(), custody(job)))
+        else {
             return;
         };
 
@@ -470,7 +556,9 @@ impl<'a> Settler<'a> {
     /// The caller must acknowledge the returned deliveries instead of sending `release` for them.
     async fn store<'d>(&self, deliveries: &'d [Delivery], release: &AckKind) -> Vec<&'d Delivery> {
         let stored = match (&self.chain.stored_retries, release) {
-            (Some(retries), AckKind::Redelivered { delay, cause }) if self.source == Source::Consumer => {
+            (Some(retries), AckKind::Redelivered { delay, cause })
+                if self.source == Source::Consumer =>
+            {
                 retries.store(deliveries, *delay, cause).await
             }
             _ => Vec::new(),
@@ -478,9 +566,14 @@ impl<'a> Settler<'a> {
 
         if stored.len() < deliveries.len()
             && report::redelivers_in_consumer(self.shared, self.session().session())
-            && let Some(next) = self.with_oldest(|job| job.failed_attempt.as_ref()?.next).flatten()
+            && let Some(next) = self
+                .with_oldest(|job| job.failed_attempt.as_ref()?.next)
+                .flatten()
         {
-            self.shared.workers.pool().start_local_delay(self.worker, next.delay);
+            self.shared
+                .workers
+                .pool()
+                .start_local_delay(self.worker, next.delay);
         }
 
         stored
@@ -499,12 +592,25 @@ impl<'a> Settler<'a> {
     }
 
     /// Carries out `Step::Release`: tells the broker what to do with the oldest message, which has failed.
-    async fn release(&self, Release { mut kind, rolls_back, is_final }: Release) {
+    async fn release(
+        &self,
+        Release {
+            mut kind,
+            rolls_back,
+            is_final,
+        }: Release,
+    ) {
         let parts = |job: &mut Job| {
-            let refusal = job.call.as_mut().map(|call| take(&mut call.refusal)).unwrap_or_default();
+            let refusal = job
+                .call
+                .as_mut()
+                .map(|call| take(&mut call.refusal))
+                .unwrap_or_default();
             (job.delivery.clone(), job.span.clone(), refusal)
         };
-        let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
+        let Some((delivery, span, refusal)) = self.with_oldest(parts) else {
+            return;
+        };
 
         self.delay_partial_send(&mut kind);
         self.note_release(&kind);
@@ -512,7 +618,11 @@ impl<'a> Settler<'a> {
             cause.is_logged = true;
         }
 
-        if !self.store(std::slice::from_ref(&delivery), &kind).await.is_empty() {
+        if !self
+            .store(std::slice::from_ref(&delivery), &kind)
+            .await
+            .is_empty()
+        {
             kind = AckKind::Standard;
         }
 
@@ -535,11 +645,20 @@ impl<'a> Settler<'a> {
     /// Carries out `Step::Recover`: rolls back, and releases all of the session's messages.
     async fn recover(&self, cause: Cause, delay: Duration) {
         if cause.kind == CauseKind::Postponed || self.awaited_hold().is_some() {
-            let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
+            let kind = AckKind::Redelivered {
+                delay: Some(delay),
+                cause: cause.clone(),
+            };
             self.note_release(&kind);
-            let batch = self.with_oldest(|job| job.deliveries().to_vec()).unwrap_or_default();
+            let batch = self
+                .with_oldest(|job| job.deliveries().to_vec())
+                .unwrap_or_default();
             for delivery in self.store(&batch, &kind).await {
-                if let Err(error) = self.session().release(delivery, AckKind::Standard, false).await {
+                if let Err(error) = self
+                    .session()
+                    .release(delivery, AckKind::Standard, false)
+                    .await
+                {
                     return self.window.lock().on_released(Err(error));
                 }
             }
@@ -561,7 +680,9 @@ impl<'a> Settler<'a> {
                 let mut machine = self.window.lock();
                 match (machine.on_blocked(), deliveries(&machine, 0, 1).next()) {
                     (Some(Remedy::GiveUp(_)), _) => return,
-                    (Some(Remedy::CloseConsumer), Some(delivery)) => self.session().close_consumer(delivery),
+                    (Some(Remedy::CloseConsumer), Some(delivery)) => {
+                        self.session().close_consumer(delivery)
+                    }
                     _ => {}
                 }
             }
@@ -569,9 +690,14 @@ impl<'a> Settler<'a> {
         });
 
         // Unlike `tokio::select!`, `select` polls the answer even if the task has used up its cooperative scheduling budget.
-        let Either::Left((rejections, _)) = select(answer, given_up).await else { return None };
+        let Either::Left((rejections, _)) = select(answer, given_up).await else {
+            return None;
+        };
 
-        for Rejection { position, error, .. } in &rejections {
+        for Rejection {
+            position, error, ..
+        } in &rejections
+        {
             if let Some((job, _)) = self.window.lock().oldest(run.len).nth(*position) {
                 // Dropping the transaction rolls it back.
                 job.transaction = None;
@@ -587,7 +713,11 @@ impl<'a> Settler<'a> {
     async fn run_success_actions(&self, actions: Vec<BoxFuture<'static, ()>>) {
         for action in actions {
             if let Err(panic) = catch_panic(|| action).await {
-                tracing::error!(listener = self.shared.listener.id, panic, "`on_success` action panicked");
+                tracing::error!(
+                    listener = self.shared.listener.id,
+                    panic,
+                    "`on_success` action panicked"
+                );
             }
         }
     }
@@ -595,21 +725,34 @@ impl<'a> Settler<'a> {
     /// Runs `code` with the session, the inputs and the span that the message's handler had.
     async fn run_user_code<F: Future>(&self, scope: Scope, code: Pin<&mut F>) -> F::Output {
         let inputs = self.shared.settings.send_chain.inputs(&scope.deliveries);
-        inputs.scope(run_handler(self.session().session(), code)).instrument(scope.span).await
+        inputs
+            .scope(run_handler(self.session().session(), code))
+            .instrument(scope.span)
+            .await
     }
 
     /// Calls `read` with the oldest message of the window.
     ///
     /// Returns `None` if the worker has been abandoned. The running step is then over.
     fn with_oldest<T>(&self, read: impl FnOnce(&mut Job) -> T) -> Option<T> {
-        self.window.lock().oldest(1).next().map(|(job, _)| read(job))
+        self.window
+            .lock()
+            .oldest(1)
+            .next()
+            .map(|(job, _)| read(job))
     }
 
     /// Takes the call of the oldest message, so that user code can use it without the machine's lock.
     fn borrow_call(&self) -> Option<(Box<Call>, Scope)> {
         self.with_oldest(|job| {
-            let call = job.call.take().expect("a message that needs more than an ack has its call");
-            let scope = Scope { deliveries: call.invocation.deliveries().to_vec(), span: job.span.clone() };
+            let call = job
+                .call
+                .take()
+                .expect("a message that needs more than an ack has its call");
+            let scope = Scope {
+                deliveries: call.invocation.deliveries().to_vec(),
+                span: job.span.clone(),
+            };
             (call, scope)
         })
     }
@@ -641,16 +784,31 @@ struct Scope {
 
 /// Returns the deliveries of `len` messages of the window, from `position` on.
 #[inline]
-fn deliveries(machine: &WorkerMachine, position: usize, len: usize) -> impl Iterator<Item = &Delivery> {
-    machine.unsettled().skip(position).take(len).flat_map(|unsettled| unsettled.message.deliveries())
+fn deliveries(
+    machine: &WorkerMachine,
+    position: usize,
+    len: usize,
+) -> impl Iterator<Item = &Delivery> {
+    machine
+        .unsettled()
+        .skip(position)
+        .take(len)
+        .flat_map(|unsettled| unsettled.message.deliveries())
 }
 
 fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
-    let Shared { listener, settings, .. } = shared;
+    let Shared {
+        listener, settings, ..
+    } = shared;
     let profile = settings.factory.profile();
     let remedy = if !settings.can_release_prefetch() {
         None
-    } else if session.session().connection().capabilities().has(Capability::BrokerRedelivery) {
+    } else if session
+        .session()
+        .connection()
+        .capabilities()
+        .has(Capability::BrokerRedelivery)
+    {
         Some(Remedy::CloseConsumer)
     } else {
         session.send_timeout().map(Remedy::GiveUp)

@@ -56,13 +56,18 @@ fn create(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery])
     match single {
         _ if span.is_disabled() => {}
         Some(delivery) => propagation::set_parent(&span, delivery),
-        None => deliveries.iter().for_each(|delivery| propagation::add_link(&span, delivery)),
+        None => deliveries
+            .iter()
+            .for_each(|delivery| propagation::add_link(&span, delivery)),
     }
     span
 }
 
 /// Returns the id of the trace in which `delivery` is handled under `span`, if there is one.
-#[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "this build exports no spans"))]
+#[cfg_attr(
+    not(feature = "opentelemetry"),
+    expect(unused_variables, reason = "this build exports no spans")
+)]
 pub(crate) fn trace_id(span: &Span, delivery: &Delivery) -> Option<String> {
     // A message without a trace context starts a trace of its own.
     #[cfg(feature = "opentelemetry")]
@@ -80,6 +85,10 @@ pub(crate) fn record(span: &Span, outcome: DeliveryOutcome, failure: Option<&str
     }
     span.record("messaging.outcome", debug(outcome));
     if let Some(failure) = failure {
-        record_error(span, if panicked { "panic" } else { "listener_error" }, failure);
+        record_error(
+            span,
+            if panicked { "panic" } else { "listener_error" },
+            failure,
+        );
     }
 }

@@ -54,19 +54,30 @@ pub(crate) struct AwaitedRetry {
 
 impl AwaitedRetry {
     fn is_among(&self, deliveries: &[Delivery]) -> bool {
-        deliveries.iter().any(|it| it.headers().jms_message_id().as_ref() == Some(&self.message_id))
+        deliveries
+            .iter()
+            .any(|it| it.headers().jms_message_id().as_ref() == Some(&self.message_id))
     }
 
     fn is_pending(&self, clock: &Clock) -> bool {
-        let has_expired = self.expiration.is_some_and(|expiration| expiration <= clock.now());
-        let lateness = self.due_at.map_or(Duration::ZERO, |due_at| clock.steady().since(due_at));
-        self.is_running || (!has_expired && lateness.saturating_sub(self.max_jitter) <= DUE_RETRY_LIFETIME)
+        let has_expired = self
+            .expiration
+            .is_some_and(|expiration| expiration <= clock.now());
+        let lateness = self
+            .due_at
+            .map_or(Duration::ZERO, |due_at| clock.steady().since(due_at));
+        self.is_running
+            || (!has_expired && lateness.saturating_sub(self.max_jitter) <= DUE_RETRY_LIFETIME)
     }
 }
 
 impl AwaitedRetries {
     pub(super) fn new(clock: Clock) -> Self {
-        Self { clock, is_set: AtomicBool::new(false), state: Mutex::default() }
+        Self {
+            clock,
+            is_set: AtomicBool::new(false),
+            state: Mutex::default(),
+        }
     }
 
     /// Records that `worker` has received `deliveries` from its consumer.
@@ -91,15 +102,25 @@ impl AwaitedRetries {
     }
 
     /// Records that `deliveries` get the `next` attempt, because their call has ended with `error`.
-    pub(crate) fn on_released(&self, worker: u64, deliveries: &[Delivery], next: NextAttempt, error: &str) {
+    pub(crate) fn on_released(
+        &self,
+        worker: u64,
+        deliveries: &[Delivery],
+        next: NextAttempt,
+        error: &str,
+    ) {
         let headers = deliveries[0].headers();
-        let Some(message_id) = headers.jms_message_id() else { return self.on_finished(deliveries) };
+        let Some(message_id) = headers.jms_message_id() else {
+            return self.on_finished(deliveries);
+        };
         let is_back_pressure = matches!(next.cause, CauseKind::Resource | CauseKind::Overtaken);
         let successor_of = |previous: Option<AwaitedRetry>| AwaitedRetry {
             message_id: message_id.clone(),
             worker,
             since: previous.map_or_else(Instant::now, |previous| previous.since),
-            due_at: next.is_delay_known.then(|| self.clock.steady().saturating_add(next.delay)),
+            due_at: next
+                .is_delay_known
+                .then(|| self.clock.steady().saturating_add(next.delay)),
             error: shorten(error),
             is_back_pressure,
             expiration: headers.expiration,
@@ -108,7 +129,10 @@ impl AwaitedRetries {
         };
 
         self.update(|state| {
-            let previous = state.blocking.extract_if(.., |retry| retry.is_among(deliveries)).last();
+            let previous = state
+                .blocking
+                .extract_if(.., |retry| retry.is_among(deliveries))
+                .last();
             if next.blocks_worker {
                 state.blocking.push(successor_of(previous));
             }
@@ -150,7 +174,10 @@ impl AwaitedRetries {
     pub(crate) fn oldest(&self) -> Option<AwaitedRetry> {
         let state = self.state.lock();
         let retries = state.blocking.iter().chain(&state.back_pressure);
-        retries.filter(|retry| retry.is_pending(&self.clock)).min_by_key(|retry| retry.since).cloned()
+        retries
+            .filter(|retry| retry.is_pending(&self.clock))
+            .min_by_key(|retry| retry.since)
+            .cloned()
     }
 
     #[inline]
@@ -164,6 +191,9 @@ impl AwaitedRetries {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
-        self.is_set.store(!state.blocking.is_empty() || state.back_pressure.is_some(), Ordering::Relaxed);
+        self.is_set.store(
+            !state.blocking.is_empty() || state.back_pressure.is_some(),
+            Ordering::Relaxed,
+        );
     }
 }

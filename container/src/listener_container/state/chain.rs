@@ -12,7 +12,8 @@ use crate::listener_container::ContainerSettings;
 use crate::listener_container::retries::stored::StoredRetries;
 use crate::middleware::{
     ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
-    IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, RateLimited, Timeout,
+    IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, RateLimited,
+    Timeout,
 };
 
 /// The beans, middleware and error handler that a container uses when it calls the listener's handler.
@@ -32,7 +33,12 @@ impl Chain {
         is_batch: bool,
         beans: Arc<Beans>,
     ) -> Result<Self, BeanError> {
-        let ContainerSettings { options, clock, destination, .. } = settings;
+        let ContainerSettings {
+            options,
+            clock,
+            destination,
+            ..
+        } = settings;
 
         let mut layers = settings.layers.clone();
         if settings.converter.schemas().is_some() {
@@ -44,7 +50,10 @@ impl Chain {
         if let Some(limit) = options.rate_limit
             && (!limit.shared || settings.controls.is_none())
         {
-            layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
+            layers.push(Arc::new(RateLimit::new(
+                limit.per / limit.messages.max(1),
+                clock.clone(),
+            )));
         }
 
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
@@ -53,7 +62,11 @@ impl Chain {
             layers.push(Arc::clone(&rate_limited) as _);
         }
 
-        layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));
+        layers.extend(
+            beans
+                .all::<ApplicationMiddleware>()
+                .map(|bean| Arc::clone(&bean.0)),
+        );
         for name in options.middleware.iter().flat_map(|names| &names.value) {
             layers.push(beans.named::<dyn Middleware>(name)?.into_arc());
         }
@@ -62,42 +75,69 @@ impl Chain {
                 Some(name) => beans.named::<dyn KeyStore>(&name.value)?.into_arc(),
                 None => Arc::new(MemoryKeyStore::new(idempotent.capacity as usize)),
             };
-            layers.push(Arc::new(IdempotentConsumer::new(idempotent.key.clone(), store)));
+            layers.push(Arc::new(IdempotentConsumer::new(
+                idempotent.key.clone(),
+                store,
+            )));
         }
 
         if let Some(breaker) = &options.circuit_breaker {
-            layers.push(Arc::new(CircuitBreaker::new(breaker, destination.is_topic(), clock.clone())));
+            layers.push(Arc::new(CircuitBreaker::new(
+                breaker,
+                destination.is_topic(),
+                clock.clone(),
+            )));
         }
         if let Some(timeout) = options.timeout {
             layers.push(Arc::new(Timeout::new(timeout)));
         }
 
-        let error_handler = match beans
-            .named(options.error_handler.as_ref().map_or(DEFAULT_ERROR_HANDLER, |name| &name.value))
-        {
+        let error_handler = match beans.named(
+            options
+                .error_handler
+                .as_ref()
+                .map_or(DEFAULT_ERROR_HANDLER, |name| &name.value),
+        ) {
             Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
             result => Some(result?),
         };
 
         let stored_retries = StoredRetries::of(settings, &beans).map(Arc::new);
-        Ok(Self { beans, layers, error_handler, rate_limited, stored_retries })
+        Ok(Self {
+            beans,
+            layers,
+            error_handler,
+            rate_limited,
+            stored_retries,
+        })
     }
 
     /// Returns a chain without middleware, for a listener that never runs in this process. The process may lack the
     /// middleware's beans.
     pub(crate) fn without_middleware(settings: &ContainerSettings, beans: Arc<Beans>) -> Self {
-        Self { stored_retries: StoredRetries::of(settings, &beans).map(Arc::new), beans, ..Self::default() }
+        Self {
+            stored_retries: StoredRetries::of(settings, &beans).map(Arc::new),
+            beans,
+            ..Self::default()
+        }
     }
 
     /// Returns the pause that the middleware or a rate-limited handler requests, if any. If several layers request a pause, a
     /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
     #[inline]
     pub(crate) fn pause(&self, clock: &Clock) -> Option<Pause> {
-        if self.layers.is_empty() && !self.rate_limited.is_set() { None } else { self.longest_pause(clock) }
+        if self.layers.is_empty() && !self.rate_limited.is_set() {
+            None
+        } else {
+            self.longest_pause(clock)
+        }
     }
 
     fn longest_pause(&self, clock: &Clock) -> Option<Pause> {
-        let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
+        let pauses = self
+            .layers
+            .iter()
+            .filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
         pauses
             .chain(self.rate_limited.pause())
             .filter(|pause| clock.steady() < pause.until)
@@ -107,6 +147,8 @@ impl Chain {
 
 impl fmt::Debug for Chain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Chain").field("beans", &self.beans).finish_non_exhaustive()
+        f.debug_struct("Chain")
+            .field("beans", &self.beans)
+            .finish_non_exhaustive()
     }
 }

@@ -28,7 +28,8 @@ impl HandlerAcks {
             if delivery.is_settled() {
                 self.has_acknowledged.store(true, Ordering::Relaxed);
             } else {
-                self.first_omitted.get_or_init(|| delivery.headers().jms_message_id());
+                self.first_omitted
+                    .get_or_init(|| delivery.headers().jms_message_id());
             }
         }
 

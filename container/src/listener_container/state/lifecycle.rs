@@ -66,7 +66,10 @@ impl Lifecycle {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        matches!(self.state(), ContainerState::Stopping | ContainerState::Stopped)
+        matches!(
+            self.state(),
+            ContainerState::Stopping | ContainerState::Stopped
+        )
     }
 
     pub(crate) fn pause(&self) -> Option<Hold> {
@@ -95,7 +98,11 @@ impl Lifecycle {
                 *self.report.lock() = watch::Sender::new(None);
                 *self.shutdown.lock() = Shutdown::default();
                 let is_paused = self.pause.lock().is_some();
-                *state = if is_paused { ContainerState::Paused } else { ContainerState::Running };
+                *state = if is_paused {
+                    ContainerState::Paused
+                } else {
+                    ContainerState::Running
+                };
             }
             can_start
         })
@@ -144,8 +151,9 @@ impl Lifecycle {
     pub(crate) async fn wait_for_stop(&self) {
         let mut state = self.state.subscribe();
         // The watch sender is owned by `self`, so the channel cannot close during this wait.
-        let _ =
-            state.wait_for(|state| matches!(state, ContainerState::Stopping | ContainerState::Stopped)).await;
+        let _ = state
+            .wait_for(|state| matches!(state, ContainerState::Stopping | ContainerState::Stopped))
+            .await;
     }
 
     /// Waits until the container has been paused or stopping for `duration` of real time.
@@ -153,7 +161,9 @@ impl Lifecycle {
         let mut state = self.state.subscribe();
         loop {
             // The watch sender is owned by `self`, so the channel cannot close during these waits.
-            let _ = state.wait_for(|state| *state != ContainerState::Running).await;
+            let _ = state
+                .wait_for(|state| *state != ContainerState::Running)
+                .await;
             let resumed = state.wait_for(|state| *state == ContainerState::Running);
             if tokio::time::timeout(duration, resumed).await.is_err() {
                 return;

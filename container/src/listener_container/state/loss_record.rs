@@ -36,8 +36,16 @@ impl LossRecord {
             let mut messages = self.messages.lock();
             let now = Instant::now();
             messages.retain(|_, losses| now < losses.forget_at);
-            let count = messages.get(&id).map_or(1, |losses| losses.count.saturating_add(1));
-            messages.insert(id, Losses { count, forget_at: now + 2 * running_for + RETENTION });
+            let count = messages
+                .get(&id)
+                .map_or(1, |losses| losses.count.saturating_add(1));
+            messages.insert(
+                id,
+                Losses {
+                    count,
+                    forget_at: now + 2 * running_for + RETENTION,
+                },
+            );
         }
         self.stopping.subscribe()
     }
@@ -60,7 +68,9 @@ impl LossRecord {
     pub(crate) fn problem(&self) -> Option<String> {
         let messages = self.messages.lock();
         let now = Instant::now();
-        let (id, losses) = messages.iter().find(|(_, losses)| losses.count > 1 && now < losses.forget_at)?;
+        let (id, losses) = messages
+            .iter()
+            .find(|(_, losses)| losses.count > 1 && now < losses.forget_at)?;
         Some(format!(
             "the broker has taken message {id} back {} times while its handler was running; check the connection, and \
              the broker's time limit for acknowledgements",

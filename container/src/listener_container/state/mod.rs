@@ -104,7 +104,8 @@ impl Shared {
     pub(super) fn report_error(&self, error: &JmsError) {
         let listener = self.listener.id;
         if let Some(handler) = &self.chain().error_handler
-            && let Err(panic) = catch_panic_sync(|| handler.on_container_error(Some(listener), error))
+            && let Err(panic) =
+                catch_panic_sync(|| handler.on_container_error(Some(listener), error))
         {
             tracing::error!(listener, panic, "error handler panicked");
         }
@@ -115,16 +116,25 @@ impl Shared {
     pub(super) fn connection_error(&self, state: ContainerState) -> Option<String> {
         let is_running = state == ContainerState::Running;
         let failures = self.connector.failure_count();
-        let has_given_up =
-            self.settings.options.maximum_recovery_attempts.is_some_and(|limit| failures > limit);
+        let has_given_up = self
+            .settings
+            .options
+            .maximum_recovery_attempts
+            .is_some_and(|limit| failures > limit);
         let failure = self.connector.failure();
-        if is_running || has_given_up { failure } else { None }
+        if is_running || has_given_up {
+            failure
+        } else {
+            None
+        }
     }
 
     /// Waits until the application's other listeners have subscribed, so that they miss no message that this listener publishes.
     pub(super) async fn wait_for_startup(&self) {
         if let Some(started) = &self.settings.started {
-            started.run_until_cancelled(self.lifecycle.wait_for_stop()).await;
+            started
+                .run_until_cancelled(self.lifecycle.wait_for_stop())
+                .await;
         }
     }
 }

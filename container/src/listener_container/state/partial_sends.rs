@@ -41,7 +41,12 @@ struct Backoff {
 impl PartialSends {
     pub(super) fn new(clock: Clock, initial_delay: Duration) -> Self {
         let first_delay = initial_delay.max(MIN_DELAY);
-        Self { clock, first_delay, is_set: AtomicBool::new(false), backoffs: Mutex::default() }
+        Self {
+            clock,
+            first_delay,
+            is_set: AtomicBool::new(false),
+            backoffs: Mutex::default(),
+        }
     }
 
     /// Returns how long `deliveries` wait if their call ends with a partial send.
@@ -51,19 +56,33 @@ impl PartialSends {
         }
 
         let backoffs = self.backoffs.lock();
-        let previous = ids(deliveries).filter_map(|id| Some(backoffs.get(&id)?.delay)).max();
+        let previous = ids(deliveries)
+            .filter_map(|id| Some(backoffs.get(&id)?.delay))
+            .max();
         self.delay_after(previous.unwrap_or_default())
     }
 
     fn delay_after(&self, previous: Duration) -> Duration {
-        previous.saturating_mul(2).min(MAX_DELAY).max(self.first_delay)
+        previous
+            .saturating_mul(2)
+            .min(MAX_DELAY)
+            .max(self.first_delay)
     }
 
     /// Records that `deliveries` wait for `delay` after a partial send.
     pub(crate) fn record(&self, deliveries: &[Delivery], delay: Duration, error: &str) {
         let due_at = self.clock.steady().saturating_add(delay);
         let mut backoffs = self.backoffs.lock();
-        backoffs.extend(ids(deliveries).map(|id| (id, Backoff { delay, due_at, error: shorten(error) })));
+        backoffs.extend(ids(deliveries).map(|id| {
+            (
+                id,
+                Backoff {
+                    delay,
+                    due_at,
+                    error: shorten(error),
+                },
+            )
+        }));
         self.is_set.store(true, Ordering::Relaxed);
     }
 
@@ -89,9 +108,15 @@ impl PartialSends {
         backoffs.retain(|_, backoff| now.since(backoff.due_at) <= BACKOFF_LIFETIME);
         self.is_set.store(!backoffs.is_empty(), Ordering::Relaxed);
 
-        let waiting = backoffs.iter().find(|(_, backoff)| now.since(backoff.due_at) <= DUE_RETRY_LIFETIME);
-        let (id, backoff) = waiting.or_else(|| ids(running).find_map(|id| backoffs.get_key_value(&id)))?;
-        let description = format!("each retry of message {id} can send another copy: {}", backoff.error);
+        let waiting = backoffs
+            .iter()
+            .find(|(_, backoff)| now.since(backoff.due_at) <= DUE_RETRY_LIFETIME);
+        let (id, backoff) =
+            waiting.or_else(|| ids(running).find_map(|id| backoffs.get_key_value(&id)))?;
+        let description = format!(
+            "each retry of message {id} can send another copy: {}",
+            backoff.error
+        );
         Some(
             Hold::new(HoldReason::BackPressure, description)
                 .into_fault()
@@ -101,7 +126,9 @@ impl PartialSends {
 }
 
 fn ids(deliveries: &[Delivery]) -> impl Iterator<Item = String> {
-    deliveries.iter().filter_map(|delivery| delivery.headers().jms_message_id())
+    deliveries
+        .iter()
+        .filter_map(|delivery| delivery.headers().jms_message_id())
 }
 
 #[cfg(test)]
@@ -110,9 +137,14 @@ mod tests {
 
     #[test]
     fn delay_doubles_up_to_a_minute_and_never_undercuts_the_policy() {
-        for (initial, previous, expected) in [(0, 0, 1), (1, 4, 8), (1, 32, 60), (5, 0, 5), (90, 90, 90)] {
+        for (initial, previous, expected) in
+            [(0, 0, 1), (1, 4, 8), (1, 32, 60), (5, 0, 5), (90, 90, 90)]
+        {
             let sends = PartialSends::new(Clock::system(), Duration::from_secs(initial));
-            assert_eq!(sends.delay_after(Duration::from_secs(previous)).as_secs(), expected);
+            assert_eq!(
+                sends.delay_after(Duration::from_secs(previous)).as_secs(),
+                expected
+            );
         }
     }
 }

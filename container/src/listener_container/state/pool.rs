@@ -78,14 +78,20 @@ pub(crate) struct Summary {
 impl Summary {
     /// Adds `worker` to each count or subtracts it, depending on `operation`.
     fn apply(&mut self, worker: &Entry, operation: fn(usize, usize) -> usize) {
-        let needs_no_consumer =
-            matches!(worker.occupancy, Occupancy::Occupied | Occupancy::Held) && !worker.is_replaced;
+        let needs_no_consumer = matches!(worker.occupancy, Occupancy::Occupied | Occupancy::Held)
+            && !worker.is_replaced;
         for (count, includes_worker) in [
             (&mut self.workers, true),
             (&mut self.replaced, worker.is_replaced),
             (&mut self.available, worker.is_available()),
-            (&mut self.idle, worker.is_available() && worker.occupancy == Occupancy::Idle),
-            (&mut self.held, worker.is_available() && worker.occupancy == Occupancy::Held),
+            (
+                &mut self.idle,
+                worker.is_available() && worker.occupancy == Occupancy::Idle,
+            ),
+            (
+                &mut self.held,
+                worker.is_available() && worker.occupancy == Occupancy::Held,
+            ),
             (&mut self.subscribed, worker.subscribed),
             (&mut self.ready, worker.subscribed || needs_no_consumer),
         ] {
@@ -96,7 +102,12 @@ impl Summary {
 
 impl Pool {
     pub(crate) fn new(concurrency: Concurrency) -> Self {
-        Self { concurrency, last_id: 0, workers: BTreeMap::new(), summary: Summary::default() }
+        Self {
+            concurrency,
+            last_id: 0,
+            workers: BTreeMap::new(),
+            summary: Summary::default(),
+        }
     }
 
     pub(crate) fn concurrency(&self) -> Concurrency {
@@ -118,7 +129,9 @@ impl Pool {
 
     /// Applies `change` to the worker `id`, and keeps the summary up to date.
     fn change(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.get_mut(&id) else {
+            return;
+        };
         self.summary.apply(worker, usize::sub);
         change(worker);
         self.summary.apply(worker, usize::add);
@@ -130,7 +143,10 @@ impl Pool {
 
     /// Returns the window of each worker that has a session, with the worker's id.
     pub(crate) fn windows(&self) -> Vec<(u64, Arc<Window>)> {
-        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.window.clone()?))).collect()
+        self.workers
+            .iter()
+            .filter_map(|(id, worker)| Some((*id, worker.window.clone()?)))
+            .collect()
     }
 
     /// Adds a worker if the pool is below its minimum size, and returns the new worker's id.
@@ -189,7 +205,9 @@ impl Pool {
     }
 
     pub(crate) fn is_replaced(&self, id: u64) -> bool {
-        self.workers.get(&id).is_some_and(|worker| worker.is_replaced)
+        self.workers
+            .get(&id)
+            .is_some_and(|worker| worker.is_replaced)
     }
 
     pub(crate) fn set_task(&mut self, id: u64, task: AbortHandle) {
@@ -213,7 +231,11 @@ impl Pool {
 
     /// Returns the longest time for which a worker has been waiting for the broker to open its consumer.
     pub(crate) fn longest_wait_for_a_consumer(&self) -> Duration {
-        let earliest = self.workers.values().filter_map(|worker| worker.subscribing_since).min();
+        let earliest = self
+            .workers
+            .values()
+            .filter_map(|worker| worker.subscribing_since)
+            .min();
         earliest.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
@@ -228,13 +250,17 @@ impl Pool {
     }
 
     pub(crate) fn awaits_redelivery(&self, id: u64) -> bool {
-        self.workers.get(&id).is_some_and(|worker| worker.awaits_redelivery)
+        self.workers
+            .get(&id)
+            .is_some_and(|worker| worker.awaits_redelivery)
     }
 
     /// Records a redelivery delay that would end early if the worker's consumer were closed.
     pub(crate) fn start_local_delay(&mut self, id: u64, delay: Duration) {
         if let Some(worker) = self.workers.get_mut(&id)
-            && worker.local_delay.is_none_or(|(start, length)| length.saturating_sub(start.elapsed()) < delay)
+            && worker
+                .local_delay
+                .is_none_or(|(start, length)| length.saturating_sub(start.elapsed()) < delay)
         {
             worker.local_delay = Some((Instant::now(), delay));
         }
@@ -248,7 +274,9 @@ impl Pool {
 
     /// Removes the worker `id`, and returns whether the pool had it.
     pub(crate) fn remove(&mut self, id: u64) -> bool {
-        let Some(worker) = self.workers.remove(&id) else { return false };
+        let Some(worker) = self.workers.remove(&id) else {
+            return false;
+        };
         self.summary.apply(&worker, usize::sub);
         true
     }
@@ -282,7 +310,10 @@ impl Pool {
     }
 
     pub(crate) fn tasks(&self) -> Vec<AbortHandle> {
-        self.workers.values().filter_map(|worker| worker.task.clone()).collect()
+        self.workers
+            .values()
+            .filter_map(|worker| worker.task.clone())
+            .collect()
     }
 }
 
@@ -330,6 +361,13 @@ mod tests {
         assert!(pool.retire_surplus(first));
         assert!(!pool.retire_surplus(second));
         assert!(!pool.contains(first) && pool.contains(second));
-        assert_eq!(pool.summary(), Summary { workers: 1, available: 1, ..Summary::default() });
+        assert_eq!(
+            pool.summary(),
+            Summary {
+                workers: 1,
+                available: 1,
+                ..Summary::default()
+            }
+        );
     }
 }

@@ -77,7 +77,10 @@ impl Measurement {
     /// latest 512 samples. If `since` is given, samples from before that time are left out.
     #[must_use]
     pub fn percentiles(&self, since: Option<Instant>) -> Option<[Duration; 2]> {
-        let recent = self.latencies.iter().filter(|(ended_at, _)| Some(*ended_at) >= since);
+        let recent = self
+            .latencies
+            .iter()
+            .filter(|(ended_at, _)| Some(*ended_at) >= since);
         let mut latencies = Vec::from_iter(recent.map(|(_, latency)| *latency));
         latencies.sort_unstable();
         let at = |percent: usize| latencies.get(latencies.len() * percent / 100).copied();
@@ -118,7 +121,12 @@ impl Recorder {
     pub(crate) fn new(clock: Clock) -> Self {
         let samples = Mutex::default();
         let failures = Mutex::default();
-        Self { next_sample: AtomicU64::new(u64::MAX), samples, failures, clock }
+        Self {
+            next_sample: AtomicU64::new(u64::MAX),
+            samples,
+            failures,
+            clock,
+        }
     }
 
     /// Records a successful call for `deliveries`. `handled` is the number of messages that were handled before this call.
@@ -146,7 +154,14 @@ impl Recorder {
         samples.taken += 1;
         samples.last_success = Some((self.clock.now(), elapsed));
         let is_full = samples.taken >= 2 * SAMPLES;
-        self.next_sample.store(if is_full { u64::MAX } else { handled + samples.stride }, Ordering::Relaxed);
+        self.next_sample.store(
+            if is_full {
+                u64::MAX
+            } else {
+                handled + samples.stride
+            },
+            Ordering::Relaxed,
+        );
     }
 
     #[cold]
@@ -159,7 +174,10 @@ impl Recorder {
     /// Returns the samples, and adapts the sampling interval to the recent message rate.
     pub(crate) fn collect(&self, handled: u64, failed: u64) -> Measurement {
         let mut samples = self.samples.lock();
-        if samples.spaced_at.is_none_or(|(time, _)| time.elapsed() >= SAMPLING_INTERVAL) {
+        if samples
+            .spaced_at
+            .is_none_or(|(time, _)| time.elapsed() >= SAMPLING_INTERVAL)
+        {
             samples.stride = samples.spaced_at.map_or(0, |(time, earlier)| {
                 handled.saturating_sub(earlier) / time.elapsed().as_secs().max(1) / SAMPLES as u64
             });
@@ -169,12 +187,19 @@ impl Recorder {
         }
 
         let latencies = samples.latencies.iter().copied().collect();
-        Measurement { handled, failed, latencies, last_success: samples.last_success }
+        Measurement {
+            handled,
+            failed,
+            latencies,
+            last_success: samples.last_success,
+        }
     }
 
     /// Records that `delivery` is returned for another attempt, after `delay` if that is known.
     pub(crate) fn on_retry(&self, delivery: &Delivery, error: &str, delay: Option<Duration>) {
-        let Some(id) = delivery.headers().message_id.clone() else { return };
+        let Some(id) = delivery.headers().message_id.clone() else {
+            return;
+        };
         let failed_at = self.clock.now();
         let retry = ScheduledRetry {
             failed_at,
@@ -227,7 +252,13 @@ impl Recorder {
             Some(due_at) => now.since(due_at) < DUE_RETRY_LIFETIME,
             None => now.since(retry.failed_at) < UNDATED_RETRY_LIFETIME,
         };
-        self.failures.lock().retries.values().filter(is_current).cloned().collect()
+        self.failures
+            .lock()
+            .retries
+            .values()
+            .filter(is_current)
+            .cloned()
+            .collect()
     }
 }
 

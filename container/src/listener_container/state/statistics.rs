@@ -26,7 +26,10 @@ pub(crate) struct Statistics {
 }
 
 impl Statistics {
-    #[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "this build has no metrics"))]
+    #[cfg_attr(
+        not(feature = "metrics"),
+        expect(unused_variables, reason = "this build has no metrics")
+    )]
     pub(super) fn new(listener: &'static str, clock: Clock) -> Self {
         Self {
             counters: Counters::default(),

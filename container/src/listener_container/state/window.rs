@@ -201,7 +201,8 @@ impl Window {
             self.session.set_has_earlier(has_earlier);
             self.has_earlier.store(has_earlier, Ordering::Release);
         }
-        self.has_current.store(machine.has_current(), Ordering::Release);
+        self.has_current
+            .store(machine.has_current(), Ordering::Release);
         self.is_broken.store(machine.is_broken(), Ordering::Release);
     }
 
@@ -253,19 +254,29 @@ impl Window {
     /// Returns whether the handler was running for that message. If the handler cannot be cancelled, the error gives the reason.
     pub(crate) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
         let mut machine = self.lock();
-        let is_running = machine.unsettled().any(|it| it.is_current && !it.has_succeeded);
-        let Some(job) = machine.newest() else { return Ok(false) };
-        let has_message =
-            job.deliveries().iter().any(|it| it.headers().jms_message_id().as_deref() == Some(id));
+        let is_running = machine
+            .unsettled()
+            .any(|it| it.is_current && !it.has_succeeded);
+        let Some(job) = machine.newest() else {
+            return Ok(false);
+        };
+        let has_message = job
+            .deliveries()
+            .iter()
+            .any(|it| it.headers().jms_message_id().as_deref() == Some(id));
         if !is_running || !has_message {
             return Ok(false);
         }
 
         if job.thread.is_some() {
-            return Err("its handler is a plain `fn`, which cannot be cancelled; restart the instance");
+            return Err(
+                "its handler is a plain `fn`, which cannot be cancelled; restart the instance",
+            );
         }
         if job.batch.is_some() {
-            return Err("the message is part of a batch; set `timeout`, which splits a batch that hangs");
+            return Err(
+                "the message is part of a batch; set `timeout`, which splits a batch that hangs",
+            );
         }
 
         job.is_cancelled = true;
@@ -312,7 +323,9 @@ impl Window {
 
     /// Returns whether the broker has refused an output because its destination is full, and the output is being sent again.
     pub(crate) fn is_resending(&self) -> bool {
-        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|machine| machine.is_resending())
+        self.machine
+            .try_lock_for(STATUS_TIMEOUT)
+            .is_some_and(|machine| machine.is_resending())
     }
 
     /// Returns how long an output, a commit or a send that the handler awaits has been waiting for the broker's answer.
@@ -326,21 +339,29 @@ impl Window {
 
     /// Returns whether the provider has stopped taking messages from the broker, because too many messages are waiting for a retry.
     pub(crate) fn is_full_of_retries(&self) -> bool {
-        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_full_of_retries())
+        self.machine
+            .try_lock_for(STATUS_TIMEOUT)
+            .is_some_and(|_machine| self.session.is_full_of_retries())
     }
 
     /// Returns whether the provider holds messages back, so that a message that is suspected of crashing a process can run by itself.
     pub(crate) fn is_isolating(&self) -> bool {
-        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_isolating())
+        self.machine
+            .try_lock_for(STATUS_TIMEOUT)
+            .is_some_and(|_machine| self.session.is_isolating())
     }
 
     /// Returns what the provider reports about the health of the worker's consumer.
     pub(crate) fn problem(&self) -> Option<ConsumerProblem> {
         let mut machine = self.machine.try_lock_for(STATUS_TIMEOUT)?;
         // Check the connection directly. The worker does not notice a lost connection while it waits for something else, such as the commit of an inbox.
-        let watch = machine.newest().map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
+        let watch = machine
+            .newest()
+            .map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
         if watch.is_some_and(|watch| watch.is_disconnected()) {
-            return Some(ConsumerProblem::Down("the connection to the broker was lost".into()));
+            return Some(ConsumerProblem::Down(
+                "the connection to the broker was lost".into(),
+            ));
         }
         self.session.problem()
     }
@@ -352,7 +373,10 @@ impl Window {
         let unsettled = {
             let mut machine = self.lock();
             let unsettled = machine.on_abandoned();
-            let earlier = unsettled.iter().filter(|it| !it.is_current).map(|it| &it.message.delivery);
+            let earlier = unsettled
+                .iter()
+                .filter(|it| !it.is_current)
+                .map(|it| &it.message.delivery);
             self.session.requeue(earlier, &settlement::interrupted());
             self.publish(&machine);
             unsettled
@@ -404,7 +428,9 @@ impl Window {
                 self.task.is_probed.store(true, Ordering::SeqCst);
                 self.task.waker.wake();
             }
-            let has_timed_out = tokio::time::timeout(MAX_BLOCKED_WAIT, changed).await.is_err();
+            let has_timed_out = tokio::time::timeout(MAX_BLOCKED_WAIT, changed)
+                .await
+                .is_err();
             if has_timed_out && is_probe_due && self.task.is_being_polled.load(Ordering::Relaxed) {
                 self.lock().on_thread_blocked();
                 return refuse(
@@ -424,7 +450,9 @@ impl Window {
 }
 
 fn activities<'a>(unsettled: impl Iterator<Item = Unsettled<&'a Job>>) -> Vec<Activity> {
-    let shown = unsettled.enumerate().filter(|(position, it)| *position == 0 || it.is_current);
+    let shown = unsettled
+        .enumerate()
+        .filter(|(position, it)| *position == 0 || it.is_current);
     let activity = |(_, it): (usize, Unsettled<&Job>)| Activity {
         delivery: it.message.delivery.clone(),
         started_at: it.message.started_at,
@@ -449,14 +477,20 @@ impl SessionOwner for Window {
         !machine.has_held_outputs() && matches!(machine.take_turn(access), Turn::Granted(_))
     }
 
-    fn wait_for_turn(&self, operation: &'static str, access: Access) -> BoxFuture<'_, Result<(), JmsError>> {
+    fn wait_for_turn(
+        &self,
+        operation: &'static str,
+        access: Access,
+    ) -> BoxFuture<'_, Result<(), JmsError>> {
         Box::pin(self.take_turn(operation, access))
     }
 }
 
 impl fmt::Debug for Window {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Window").field("is_busy", &self.is_busy()).finish_non_exhaustive()
+        f.debug_struct("Window")
+            .field("is_busy", &self.is_busy())
+            .finish_non_exhaustive()
     }
 }
 

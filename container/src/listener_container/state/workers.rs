@@ -51,6 +51,10 @@ impl Workers {
 
     /// Waits until a worker is idle or held, or another worker could be started. Cancel safe.
     pub(crate) async fn wait_for_spare_capacity(&self) {
-        _ = self.spare_capacity.subscribe().wait_for(|has_spare| *has_spare).await;
+        _ = self
+            .spare_capacity
+            .subscribe()
+            .wait_for(|has_spare| *has_spare)
+            .await;
     }
 }

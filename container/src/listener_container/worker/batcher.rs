@@ -36,12 +36,23 @@ pub(crate) struct Batcher {
 impl Batcher {
     pub(crate) fn new(options: &ListenerOptions) -> Self {
         let size = options.batch.size as usize;
-        Self { size, linger: options.batch.linger, limit: size, redelivery_limit: 1, expects_retries: false }
+        Self {
+            size,
+            linger: options.batch.linger,
+            limit: size,
+            redelivery_limit: 1,
+            expects_retries: false,
+        }
     }
 
     /// Receives messages into `batch` until the batch is full or the linger time has elapsed. `batch` must
     /// already contain its first message. Cancel safe.
-    pub(crate) async fn fill(&self, batch: &mut Vec<Delivery>, session: &OwnedSession, consumer: &Consumer) {
+    pub(crate) async fn fill(
+        &self,
+        batch: &mut Vec<Delivery>,
+        session: &OwnedSession,
+        consumer: &Consumer,
+    ) {
         let mut has_redelivered = batch[0].delivery_count() > 1;
         // A crash counts against every redelivered message of its batch. A message on its last attempt therefore runs alone, so
         // that another message's crash cannot dead-letter it.
@@ -57,15 +68,19 @@ impl Batcher {
                 return;
             }
 
-            let fits =
-                |next: &Dispatch| next.delivery_count == 1 || (takes_redelivered && !next.is_last_attempt);
+            let fits = |next: &Dispatch| {
+                next.delivery_count == 1 || (takes_redelivered && !next.is_last_attempt)
+            };
             let mut wait = self.linger.saturating_sub(start.elapsed());
             if has_redelivered && !self.expects_retries {
                 wait = wait.min(REDELIVERY_LINGER);
             }
 
             // Just end the batch if the consumer has closed or failed. The worker's next receive reports the problem.
-            let Ok(Some(delivery)) = timeout(wait, session.receive_if(consumer, &fits)).await else { return };
+            let Ok(Some(delivery)) = timeout(wait, session.receive_if(consumer, &fits)).await
+            else {
+                return;
+            };
             has_redelivered |= delivery.delivery_count() > 1;
             batch.push(delivery.with_pipelined_ack());
         }

@@ -23,7 +23,9 @@ use crate::listener_container::settle::settler::Settler;
 use crate::listener_container::settle::{outcome_log, reply, span};
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
-use crate::listener_container::state::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
+use crate::listener_container::state::window::{
+    Call, Gathered, Job, SentReply, Window, deliveries_of,
+};
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Custody, Ending};
 
@@ -57,7 +59,9 @@ pub(crate) fn admit(
     let arrival = Arrival {
         count: deliveries.len(),
         bytes: delivery.size(),
-        is_redelivered: deliveries.iter().any(|delivery| delivery.headers().redelivered()),
+        is_redelivered: deliveries
+            .iter()
+            .any(|delivery| delivery.headers().redelivered()),
         is_last_attempt: delivery.is_last_attempt(),
         group: group_of(delivery),
     };
@@ -115,12 +119,20 @@ pub(crate) async fn handle(
     let _running = session.enter_handler();
 
     let converter = Arc::clone(&shared.settings.converter);
-    let watch = LossWatch::new(&delivery, deliveries_of(&delivery, &batch).last().unwrap_or(&delivery));
+    let watch = LossWatch::new(
+        &delivery,
+        deliveries_of(&delivery, &batch).last().unwrap_or(&delivery),
+    );
     // A dead letter that is being retried cannot return to the broker, so no other consumer can get it.
     let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
     let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
 
-    let mut invocation = Invocation::new(shared.listener.id, delivery, converter, Arc::clone(&chain.beans));
+    let mut invocation = Invocation::new(
+        shared.listener.id,
+        delivery,
+        converter,
+        Arc::clone(&chain.beans),
+    );
     invocation.thread = admitted.thread.clone();
     invocation.shutdown = Some(shutdown);
     invocation.is_dead_letter = admitted.is_dead_letter;
@@ -150,28 +162,51 @@ pub(crate) async fn handle(
             }
         });
         let started_at = admitted.started_at;
-        RunningCall { shared, chain, settler, watch: &watch, permit: permit.as_ref(), can_return, started_at }
-            .run(called)
-            .await
+        RunningCall {
+            shared,
+            chain,
+            settler,
+            watch: &watch,
+            permit: permit.as_ref(),
+            can_return,
+            started_at,
+        }
+        .run(called)
+        .await
     };
 
     if admitted.is_redelivered && !watch.is_lost() {
         shared.statistics.losses.remove(invocation.delivery());
     }
     if shared.listener.can_acknowledge
-        && !matches!(shared.settings.acknowledge, AckMode::Manual | AckMode::Transacted)
+        && !matches!(
+            shared.settings.acknowledge,
+            AckMode::Manual | AckMode::Transacted
+        )
         && invocation.has_handler_succeeded
         && !watch.is_lost()
     {
-        shared.statistics.handler_acks.on_success(shared.listener.id, invocation.deliveries());
+        shared
+            .statistics
+            .handler_acks
+            .on_success(shared.listener.id, invocation.deliveries());
     }
     outcome_log::note_call(&settler.window, &invocation);
 
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {
         // The message only needs an ack. No more user code will run for it, so the invocation need not be kept.
-        Outcome::Handled { reply: None } if !has_participant && !session.session().is_transacted() => {
-            settler.finish(Ending::Succeeded { has_participant, needs_session: false }, None, None)
+        Outcome::Handled { reply: None }
+            if !has_participant && !session.session().is_transacted() =>
+        {
+            settler.finish(
+                Ending::Succeeded {
+                    has_participant,
+                    needs_session: false,
+                },
+                None,
+                None,
+            )
         }
         Outcome::Handled { reply: None } => finish(settler, invocation, has_participant, Ok(None)),
         Outcome::Handled { reply: Some(reply) } => {
@@ -184,7 +219,10 @@ pub(crate) async fn handle(
 
     // Some messages, such as failed messages, must be settled before the worker moves on. The settlement machine calls them *alone*.
     if settler.window.has_current() {
-        settler.window.wait_until(|machine| !machine.has_current()).await;
+        settler
+            .window
+            .wait_until(|machine| !machine.has_current())
+            .await;
     }
 
     if let (Some(permit), Some(thread)) = (permit, &admitted.thread)
@@ -198,7 +236,10 @@ pub(crate) async fn handle(
 
 /// Holds the `shared_concurrency` permit of a blocking handler that keeps running after its timeout.
 async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<ListenerThread>) {
-    tracing::warn!(listener, "the handler's thread counts towards `shared_concurrency` until it returns");
+    tracing::warn!(
+        listener,
+        "the handler's thread counts towards `shared_concurrency` until it returns"
+    );
     while thread.is_running() {
         tokio::time::sleep(THREAD_CHECK_INTERVAL).await;
     }
@@ -228,13 +269,18 @@ fn finish(
 
     let (output, reply) = match result {
         Ok(reply) => reply.unzip(),
-        Err(error) => return settler.finish(Ending::Failed, call(invocation, Some(error), None), None),
+        Err(error) => {
+            return settler.finish(Ending::Failed, call(invocation, Some(error), None), None);
+        }
     };
 
-    let needs_session =
-        output.as_ref().is_some_and(Output::needs_session) || (is_transacted && session.has_other_work());
+    let needs_session = output.as_ref().is_some_and(Output::needs_session)
+        || (is_transacted && session.has_other_work());
     settler.finish(
-        Ending::Succeeded { has_participant, needs_session },
+        Ending::Succeeded {
+            has_participant,
+            needs_session,
+        },
         call(invocation, None, reply),
         output,
     )

@@ -43,7 +43,10 @@ pub(crate) struct RunningCall<'a> {
 
 impl RunningCall<'_> {
     /// Runs `handler` until it returns or must be cancelled.
-    pub(crate) async fn run(&self, mut handler: Pin<&mut impl Future<Output = Outcome>>) -> Outcome {
+    pub(crate) async fn run(
+        &self,
+        mut handler: Pin<&mut impl Future<Output = Outcome>>,
+    ) -> Outcome {
         let mut supervision = pin!(self.supervise());
         let mut has_suspended = false;
         poll_fn(|context| {
@@ -65,7 +68,9 @@ impl RunningCall<'_> {
     /// Waits until the handler must be cancelled, and returns the reason.
     async fn supervise(&self) -> ListenerError {
         let message_lost = async {
-            self.watch.wait_until(|watch| self.is_lost() || watch.is_disconnected()).await;
+            self.watch
+                .wait_until(|watch| self.is_lost() || watch.is_disconnected())
+                .await;
             Box::pin(self.handle_loss()).await;
         };
         let permit_lost = async {
@@ -88,15 +93,28 @@ impl RunningCall<'_> {
     }
 
     async fn handle_loss(&self) {
-        let Self { shared, settler, .. } = self;
-        let deliveries =
-            settler.window.lock().newest().map(|job| job.deliveries().to_vec()).unwrap_or_default();
+        let Self {
+            shared, settler, ..
+        } = self;
+        let deliveries = settler
+            .window
+            .lock()
+            .newest()
+            .map(|job| job.deliveries().to_vec())
+            .unwrap_or_default();
         // A shutdown may have abandoned the worker.
-        let Some(first) = deliveries.first() else { return pending().await };
+        let Some(first) = deliveries.first() else {
+            return pending().await;
+        };
         let listener = shared.listener.id;
         let message_id = first.headers().jms_message_id();
 
-        let grace = self.is_lost().then(|| shared.statistics.losses.add(first, self.started_at.elapsed()));
+        let grace = self.is_lost().then(|| {
+            shared
+                .statistics
+                .losses
+                .add(first, self.started_at.elapsed())
+        });
         tokio::time::sleep(GRACE_PERIOD).await;
         if self.is_lost() && self.must_cancel(&deliveries) {
             tracing::warn!(
@@ -131,11 +149,17 @@ impl RunningCall<'_> {
             // Never cancel a blocking handler. Its thread would keep running anyway, and a shutdown would no longer wait for that thread.
             return false;
         }
-        deliveries.iter().any(|delivery| delivery.group_id().is_some())
+        deliveries
+            .iter()
+            .any(|delivery| delivery.group_id().is_some())
             || self.shared.settings.destination.consumer_exclusive()
             || self.shared.settings.keeps_queue_order()
             || self.permit.is_some()
-            || self.chain.layers.iter().any(|layer| layer.excludes_others())
+            || self
+                .chain
+                .layers
+                .iter()
+                .any(|layer| layer.excludes_others())
             || !self.shared.workers.pool().may_replace()
     }
 }

@@ -15,7 +15,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::client::pipeline_acks;
-use corriere_core::internal::{ConnectionFactoryInternals, ConsumerInternals, DestinationInternals};
+use corriere_core::internal::{
+    ConnectionFactoryInternals, ConsumerInternals, DestinationInternals,
+};
 use corriere_core::provider::{SubscriptionKind, SubscriptionOptions};
 use corriere_core::{Consumer, ConsumerOptions, JmsError, Session, with_session};
 use futures_util::future::{Either, select};
@@ -53,7 +55,11 @@ const SURPLUS_FACTOR: usize = 8;
 async fn work(shared: Arc<Shared>, id: u64, mut backlog: Backlog) {
     let worker = Worker { shared, id };
     // The batch size limit outlives a session, because a failed batch can make its session unusable.
-    let mut batcher = worker.shared.listener.batch.then(|| Batcher::new(&worker.shared.settings.options));
+    let mut batcher = worker
+        .shared
+        .listener
+        .batch
+        .then(|| Batcher::new(&worker.shared.settings.options));
 
     while !worker.shared.workers.pool().is_replaced(id) {
         let session = tokio::select! {
@@ -61,7 +67,10 @@ async fn work(shared: Arc<Shared>, id: u64, mut backlog: Backlog) {
             () = worker.shared.lifecycle.wait_for_stop() => return,
             session = worker.session() => session,
         };
-        match worker.use_session(&session, &mut batcher, std::mem::take(&mut backlog)).await {
+        match worker
+            .use_session(&session, &mut batcher, std::mem::take(&mut backlog))
+            .await
+        {
             Next::NewSession => {}
             Next::Exit => return,
         }
@@ -95,7 +104,9 @@ impl Worker {
         if std::mem::replace(reported, occupancy) == Occupancy::Idle
             || matches!(occupancy, Occupancy::Idle | Occupancy::Held)
         {
-            self.shared.workers.update(|pool| pool.set_occupancy(self.id, occupancy));
+            self.shared
+                .workers
+                .update(|pool| pool.set_occupancy(self.id, occupancy));
         } else {
             self.shared.workers.pool().set_occupancy(self.id, occupancy);
         }
@@ -105,8 +116,11 @@ impl Worker {
     async fn session(&self) -> Session {
         let mode = self.shared.settings.acknowledge.session_mode();
         loop {
-            let connection =
-                self.shared.connector.connection(self.id, |error| self.on_connection_error(error)).await;
+            let connection = self
+                .shared
+                .connector
+                .connection(self.id, |error| self.on_connection_error(error))
+                .await;
             match connection.create_session(mode).await {
                 Ok(session) => return session,
                 Err(error) => {
@@ -120,7 +134,12 @@ impl Worker {
     }
 
     /// Receives messages on `session` until an error occurs or the worker must stop.
-    async fn use_session(&self, session: &Session, batcher: &mut Option<Batcher>, backlog: Backlog) -> Next {
+    async fn use_session(
+        &self,
+        session: &Session,
+        batcher: &mut Option<Batcher>,
+        backlog: Backlog,
+    ) -> Next {
         let chain = self.shared.chain();
         let settler = Settler::new(&self.shared, &chain, self.id, session, Source::Consumer);
         let mut receive_loop = ReceiveLoop::new(self, session, &chain, &settler, batcher, backlog);
@@ -190,12 +209,18 @@ impl Worker {
     }
 
     fn has_groups(&self, window: &Window) -> bool {
-        self.shared.statistics.has_groups.load(Ordering::Relaxed) || window.session.has_prefetched_group()
+        self.shared.statistics.has_groups.load(Ordering::Relaxed)
+            || window.session.has_prefetched_group()
     }
 
     /// Waits until this busy worker should return its prefetched messages to the broker, for example because
     /// the container is stopping or another worker is free to handle them.
-    async fn wait_to_release_prefetch(&self, consumer: &Consumer, window: &Window, keeps_consumer: bool) {
+    async fn wait_to_release_prefetch(
+        &self,
+        consumer: &Consumer,
+        window: &Window,
+        keeps_consumer: bool,
+    ) {
         let can_release = self.shared.settings.can_release_prefetch();
         let mut state = self.shared.lifecycle.subscribe();
         let suspended = state.wait_for(|state| match state {
@@ -211,7 +236,8 @@ impl Worker {
             loop {
                 let due = tokio::time::Instant::now() + pause;
                 let patience = started_at.elapsed().max(SLOW_HANDLER_THRESHOLD);
-                _ = tokio::time::timeout(patience, self.shared.workers.wait_for_spare_capacity()).await;
+                _ = tokio::time::timeout(patience, self.shared.workers.wait_for_spare_capacity())
+                    .await;
                 consumer.wait_until_buffered().await;
                 tokio::time::sleep_until(due).await;
                 // A shared non-durable subscription would end if this consumer were its last one.
@@ -249,34 +275,60 @@ impl Worker {
             .with_selector(selector)
             .with_no_local(self.shared.settings.options.no_local)
             .with_cursor(self.shared.settings.cursor.clone())
-            .with_redelivery(self.shared.settings.consumer_redelivery(self.shared.listener.id));
+            .with_redelivery(
+                self.shared
+                    .settings
+                    .consumer_redelivery(self.shared.listener.id),
+            );
         options.subscription = SubscriptionOptions {
             uses_dead_letter_exchange: self.shared.settings.uses_dead_letter_exchange(),
             needs_free_returns: false,
-            max_workers: self.shared.settings.concurrency.upper().try_into().unwrap_or(u32::MAX),
-            has_default_prefetch: self.prefetch().or(destination.consumer_prefetch()).is_none(),
+            max_workers: self
+                .shared
+                .settings
+                .concurrency
+                .upper()
+                .try_into()
+                .unwrap_or(u32::MAX),
+            has_default_prefetch: self
+                .prefetch()
+                .or(destination.consumer_prefetch())
+                .is_none(),
         };
 
         let consumer = match &self.shared.settings.subscription {
             SubscriptionKind::Shared(name) => {
-                session.create_shared_consumer_with(destination, name, &options).await?
+                session
+                    .create_shared_consumer_with(destination, name, &options)
+                    .await?
             }
             SubscriptionKind::SharedDurable(name) => {
-                session.create_shared_durable_consumer_with(destination, name, &options).await?
+                session
+                    .create_shared_durable_consumer_with(destination, name, &options)
+                    .await?
             }
             SubscriptionKind::Durable(name) => {
-                session.create_durable_consumer_with(destination, name, &options).await?
+                session
+                    .create_durable_consumer_with(destination, name, &options)
+                    .await?
             }
-            SubscriptionKind::Unnamed => session.create_consumer_with(destination, &options).await?,
+            SubscriptionKind::Unnamed => {
+                session.create_consumer_with(destination, &options).await?
+            }
         };
 
         self.shared.connector.on_subscribed();
         self.shared.connector.reset_failure_count();
-        self.shared.workers.update(|pool| pool.set_subscribed(self.id, true));
+        self.shared
+            .workers
+            .update(|pool| pool.set_subscribed(self.id, true));
 
         Ok(ActiveConsumer {
             consumer,
-            _guard: SubscribedGuard { shared: Arc::clone(&self.shared), id: self.id },
+            _guard: SubscribedGuard {
+                shared: Arc::clone(&self.shared),
+                id: self.id,
+            },
         })
     }
 
@@ -310,7 +362,12 @@ impl Worker {
             Some(0)
         } else if self.shared.listener.batch {
             // The prefetch window must hold a whole batch, because its messages are acknowledged together.
-            Some(settings.prefetch.unwrap_or_else(|| self.fixed_prefetch()).max(settings.options.batch.size))
+            Some(
+                settings
+                    .prefetch
+                    .unwrap_or_else(|| self.fixed_prefetch())
+                    .max(settings.options.batch.size),
+            )
         } else if settings.acknowledge == AckMode::Manual {
             Some(settings.prefetch.unwrap_or(self.fixed_prefetch()))
         } else {
@@ -368,7 +425,9 @@ struct SubscribedGuard {
 
 impl Drop for SubscribedGuard {
     fn drop(&mut self) {
-        self.shared.workers.update(|pool| pool.set_subscribed(self.id, false));
+        self.shared
+            .workers
+            .update(|pool| pool.set_subscribed(self.id, false));
     }
 }
 
@@ -376,14 +435,17 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.shared.workers.update(|pool| pool.remove(self.id));
         // Forget this worker's retries if they are running or have no known due time. No other worker would ever clear those records.
-        self.shared
-            .awaited_retries
-            .forget(|retry| retry.worker == self.id && (retry.is_running || retry.due_at.is_none()));
+        self.shared.awaited_retries.forget(|retry| {
+            retry.worker == self.id && (retry.is_running || retry.due_at.is_none())
+        });
 
         // Handler panics are caught earlier. Other panics, for example in a tracing subscriber, must not
         // shrink the pool permanently.
         if std::thread::panicking() && !self.shared.lifecycle.is_stopping() {
-            tracing::error!(listener = self.shared.listener.id, "worker panicked; starting a replacement");
+            tracing::error!(
+                listener = self.shared.listener.id,
+                "worker panicked; starting a replacement"
+            );
             self.shared.fill();
         }
     }
@@ -406,7 +468,12 @@ mod tests {
         let factory = ConnectionFactory::from_url("vm://nowhere").unwrap();
         let destination = Destination::queue("q").unwrap();
         let settings = ContainerSettings::new(factory, destination, Arc::new(JsonConverter::new()));
-        Arc::new(Shared::new(listener, settings, Chain::default(), tokio::runtime::Handle::current()))
+        Arc::new(Shared::new(
+            listener,
+            settings,
+            Chain::default(),
+            tokio::runtime::Handle::current(),
+        ))
     }
 
     #[tokio::test]
@@ -419,7 +486,10 @@ mod tests {
             }
 
             let id = shared.workers.update(Pool::add_missing).unwrap();
-            let worker = Worker { shared: Arc::clone(&shared), id };
+            let worker = Worker {
+                shared: Arc::clone(&shared),
+                id,
+            };
             catch_panic_sync(move || {
                 let _worker = worker;
                 panic!("outside of the listener");
@@ -427,7 +497,11 @@ mod tests {
             .unwrap_err();
 
             assert!(!shared.workers.pool().contains(id));
-            assert_eq!(shared.workers.pool().summary().workers, remaining, "{state:?}");
+            assert_eq!(
+                shared.workers.pool().summary().workers,
+                remaining,
+                "{state:?}"
+            );
         }
     }
 }

@@ -9,7 +9,9 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use corriere_core::internal::{ClockInternals, ConsumerInternals, DeliveryInternals, DestinationInternals};
+use corriere_core::internal::{
+    ClockInternals, ConsumerInternals, DeliveryInternals, DestinationInternals,
+};
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{AcknowledgeMode, Delivery, JmsError, Session};
 use futures_util::future::Either;
@@ -138,7 +140,12 @@ impl<'a> ReceiveLoop<'a> {
             may_have_peers: false,
             is_retrying: false,
             next_source: Source::PendingRetry,
-            limits: worker.shared.settings.controls.as_deref().filter(|controls| controls.has_limits()),
+            limits: worker
+                .shared
+                .settings
+                .controls
+                .as_deref()
+                .filter(|controls| controls.has_limits()),
             admission: None,
         }
     }
@@ -165,7 +172,10 @@ impl<'a> ReceiveLoop<'a> {
                     // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
                     tokio::task::coop::consume_budget().await;
                     if self.window.has_earlier() {
-                        let prefetch = self.consumer.as_ref().map_or(0, |open| open.consumer.prefetch());
+                        let prefetch = self
+                            .consumer
+                            .as_ref()
+                            .map_or(0, |open| open.consumer.prefetch());
                         self.settler.wait_for_room(prefetch).await;
                     }
                     self.decide()
@@ -210,7 +220,9 @@ impl<'a> ReceiveLoop<'a> {
         self.is_container_paused = match current {
             ContainerState::Running => false,
             ContainerState::Paused => true,
-            ContainerState::Stopping | ContainerState::Stopped => return State::Leaving(Next::Exit),
+            ContainerState::Stopping | ContainerState::Stopped => {
+                return State::Leaving(Next::Exit);
+            }
         };
         let concurrency = shared.workers.pool().concurrency();
         self.is_pool_elastic = concurrency.lower() < concurrency.upper();
@@ -230,15 +242,23 @@ impl<'a> ReceiveLoop<'a> {
             return State::Reviewing;
         }
 
-        let pause = if self.is_container_paused { None } else { self.chain.pause(&shared.settings.clock) };
+        let pause = if self.is_container_paused {
+            None
+        } else {
+            self.chain.pause(&shared.settings.clock)
+        };
         let is_paused = self.is_container_paused || pause.is_some();
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
             // The listener counts as ready only after it has opened a consumer, so a limit must not delay the first consumer.
-            None if !self.is_container_paused && !shared.connector.is_established() => State::Subscribing,
+            None if !self.is_container_paused && !shared.connector.is_established() => {
+                State::Subscribing
+            }
             // If the limits admit messages only slowly (see `slow_limits`), wait for an admission first. Subscribing now would prefetch the oldest message, and so take it away from the worker that is admitted next.
-            None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
+            None if !is_paused => self
+                .slow_limits()
+                .map_or(State::Subscribing, State::AwaitingAdmission),
             // The consumer has prefetched too many messages. Reopening it returns them to the broker.
             Some(open)
                 if !is_paused
@@ -250,7 +270,8 @@ impl<'a> ReceiveLoop<'a> {
             Some(open)
                 if self.is_retrying
                     && !is_paused
-                    && (self.next_source == Source::PendingRetry || !open.consumer.has_buffered()) =>
+                    && (self.next_source == Source::PendingRetry
+                        || !open.consumer.has_buffered()) =>
             {
                 State::Retrying
             }
@@ -269,14 +290,19 @@ impl<'a> ReceiveLoop<'a> {
     async fn pause(&mut self, pause: Option<Pause>) -> State<'a> {
         let settings = &self.worker.shared.settings;
         self.window.flush().await;
-        let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
+        let is_closed = self
+            .consumer
+            .as_ref()
+            .is_some_and(|open| open.consumer.is_closed());
         if (!self.keeps_messages_during(pause) || is_closed) && settings.can_release_prefetch() {
             close_consumer(&mut self.consumer, self.window).await;
         }
 
         // Flush batched acks, so that they are not delayed for the whole pause.
-        if matches!(self.session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk)
-            && let Some(open) = &self.consumer
+        if matches!(
+            self.session.mode(),
+            AcknowledgeMode::Auto | AcknowledgeMode::DupsOk
+        ) && let Some(open) = &self.consumer
             && let Err(error) = open.consumer.acknowledge().await
         {
             return State::Failed(error);
@@ -301,7 +327,9 @@ impl<'a> ReceiveLoop<'a> {
     /// `pause` is the middleware's pause, or `None` if the container itself is paused.
     fn keeps_messages_during(&self, pause: Option<Pause>) -> bool {
         let Worker { shared, id } = self.worker;
-        let Some(pause) = pause else { return self.worker.keeps_groups_in_pause(self.window) };
+        let Some(pause) = pause else {
+            return self.worker.keeps_groups_in_pause(self.window);
+        };
         if pause.fault.is_some() {
             return self.worker.would_reorder(self.window);
         }
@@ -318,7 +346,10 @@ impl<'a> ReceiveLoop<'a> {
         close_consumer(&mut self.consumer, self.window).await;
 
         let Worker { shared, id } = self.worker;
-        shared.workers.pool().set_subscribing_since(*id, Some(Instant::now()));
+        shared
+            .workers
+            .pool()
+            .set_subscribing_since(*id, Some(Instant::now()));
         let opened = self.worker.open_consumer(self.session).await;
         shared.workers.pool().set_subscribing_since(*id, None);
 
@@ -334,18 +365,35 @@ impl<'a> ReceiveLoop<'a> {
 
     /// Waits for the next message, or for an event that makes the worker decide again.
     async fn receive(&mut self) -> State<'a> {
-        let Some(open) = &self.consumer else { return State::Subscribing };
+        let Some(open) = &self.consumer else {
+            return State::Subscribing;
+        };
 
         // Another worker can cause a pause during this wait. The check needs no waker, because it only has to run
         // before an arriving message is taken.
-        let Self { worker, chain, window, .. } = *self;
+        let Self {
+            worker,
+            chain,
+            window,
+            ..
+        } = *self;
         let clock = &worker.shared.settings.clock;
-        let paused = poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
+        let paused = poll_fn(|_| {
+            if chain.pause(clock).is_some() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        });
 
         let limits = self.limits;
         let arrival = async {
             match limits {
-                None => open.consumer.receive_unacked().await.map(|it| it.map(Either::Left)),
+                None => open
+                    .consumer
+                    .receive_unacked()
+                    .await
+                    .map(|it| it.map(Either::Left)),
                 Some(limits) => {
                     let has_message = Box::pin(open.consumer.wait_for_message()).await?;
                     Ok(has_message.then_some(Either::Right(limits)))
@@ -379,7 +427,11 @@ impl<'a> ReceiveLoop<'a> {
     /// Waits until the shared limits let a handler start, and then takes a message or a pending retry for that handler.
     async fn await_admission(&mut self, limits: &Controls) -> State<'a> {
         let shared = &self.worker.shared;
-        let messages = if shared.listener.batch { shared.settings.options.batch.size } else { 1 };
+        let messages = if shared.listener.batch {
+            shared.settings.options.batch.size
+        } else {
+            1
+        };
         let mut state = shared.lifecycle.subscribe();
         let admission = tokio::select! {
             biased;
@@ -393,7 +445,9 @@ impl<'a> ReceiveLoop<'a> {
         if must_subscribe && let State::Failed(error) = self.subscribe().await {
             return State::Failed(error);
         }
-        let Some(open) = &self.consumer else { return State::Subscribing };
+        let Some(open) = &self.consumer else {
+            return State::Subscribing;
+        };
 
         let is_paused = shared.lifecycle.state() != ContainerState::Running
             || self.chain.pause(&shared.settings.clock).is_some();
@@ -443,20 +497,27 @@ impl<'a> ReceiveLoop<'a> {
     /// Under such *slow limits*, a worker opens a consumer only to take one message or batch. The other messages stay in their queue, where they can expire, be overtaken or deleted, or go to other instances.
     #[inline]
     fn slow_limits(&self) -> Option<&'a Controls> {
-        self.limits.filter(|limits| limits.is_slow() && self.can_close_freely())
+        self.limits
+            .filter(|limits| limits.is_slow() && self.can_close_freely())
     }
 
     /// Returns whether the consumer can close without costing its prefetched messages an attempt or their place in the queue.
     fn can_close_freely(&self) -> bool {
         let settings = &self.worker.shared.settings;
-        let broker_redelivers = self.session.connection().capabilities().has(Capability::BrokerRedelivery);
+        let broker_redelivers = self
+            .session
+            .connection()
+            .capabilities()
+            .has(Capability::BrokerRedelivery);
         settings.can_release_prefetch()
             && (settings.has_free_handover()
                 || (broker_redelivers && !settings.destination.consumer_exclusive()))
     }
 
     fn has_lost_admission(&self) -> bool {
-        self.admission.as_ref().is_some_and(|admission| !admission.is_valid())
+        self.admission
+            .as_ref()
+            .is_some_and(|admission| !admission.is_valid())
     }
 
     fn give_admission_back(&mut self, next: State<'a>) -> State<'a> {
@@ -489,7 +550,13 @@ impl<'a> ReceiveLoop<'a> {
             return self.give_admission_back(State::Deciding);
         }
 
-        let workers: Vec<_> = shared.workers.pool().windows().into_iter().map(|(worker, _)| worker).collect();
+        let workers: Vec<_> = shared
+            .workers
+            .pool()
+            .windows()
+            .into_iter()
+            .map(|(worker, _)| worker)
+            .collect();
         let Some((pending_retry, _entered)) = shared.pending_retries.take(&workers) else {
             return self.give_admission_back(State::Receiving);
         };
@@ -499,11 +566,25 @@ impl<'a> ReceiveLoop<'a> {
         }
 
         let shutdown = self.shutdown.clone();
-        let handled = pin!(retry::handle(shared, self.chain, &shutdown, *id, pending_retry, admission));
-        if let Err(error) = self.worker.run_call(handled, &mut self.consumer, self.window, false).await {
+        let handled = pin!(retry::handle(
+            shared,
+            self.chain,
+            &shutdown,
+            *id,
+            pending_retry,
+            admission
+        ));
+        if let Err(error) = self
+            .worker
+            .run_call(handled, &mut self.consumer, self.window, false)
+            .await
+        {
             tracing::warn!(listener = shared.listener.id, %error, "cannot give a retried message to its listener");
         }
-        shared.workers.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
+        shared
+            .workers
+            .pool()
+            .set_window(*id, Some(Arc::clone(&self.settler.window)));
 
         let may_continue = self.limits.is_none()
             && !self.container_state.has_changed().unwrap_or(true)
@@ -512,7 +593,11 @@ impl<'a> ReceiveLoop<'a> {
             return State::Deciding;
         }
 
-        match self.consumer.as_ref().and_then(|open| open.consumer.try_receive_unacked()) {
+        match self
+            .consumer
+            .as_ref()
+            .and_then(|open| open.consumer.try_receive_unacked())
+        {
             Some(delivery) => self.take(delivery),
             None => State::Deciding,
         }
@@ -523,7 +608,9 @@ impl<'a> ReceiveLoop<'a> {
     /// If they do, no message is buffered and the worker cannot see a backlog. The pool then grows whenever all workers are busy.
     #[inline]
     fn cannot_detect_backlog(&self, running: usize) -> bool {
-        self.consumer.as_ref().is_some_and(|open| open.consumer.prefetch() as usize <= running)
+        self.consumer
+            .as_ref()
+            .is_some_and(|open| open.consumer.prefetch() as usize <= running)
     }
 
     fn retire_if_idle(&self) -> State<'a> {
@@ -560,7 +647,8 @@ impl<'a> ReceiveLoop<'a> {
         }
 
         // Do not handle the batch if the connection was lost, because the broker has already given its messages to other consumers.
-        if !self.session.connection().is_open() && self.worker.shared.settings.outlives_connection() {
+        if !self.session.connection().is_open() && self.worker.shared.settings.outlives_connection()
+        {
             return State::Failed(ProviderError::ConnectionLost.into());
         }
 
@@ -570,17 +658,33 @@ impl<'a> ReceiveLoop<'a> {
     async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State<'a> {
         let shared = &self.worker.shared;
         // Add the message to the window before the worker first suspends. An earlier message can return to the broker only while the worker is suspended. The window must know this message by then, because this message may have to be returned too.
-        let mut admitted = dispatch::admit(shared, self.window, &delivery, &batch, self.admission.take());
+        let mut admitted = dispatch::admit(
+            shared,
+            self.window,
+            &delivery,
+            &batch,
+            self.admission.take(),
+        );
         self.next_source = Source::PendingRetry;
 
         let _entered = if self.is_retrying {
-            Some(Box::pin(shared.pending_retries.enter(deliveries_of(&delivery, &batch))).await)
+            Some(
+                Box::pin(
+                    shared
+                        .pending_retries
+                        .enter(deliveries_of(&delivery, &batch)),
+                )
+                .await,
+            )
         } else {
             None
         };
         self.settler.on_received(deliveries_of(&delivery, &batch));
 
-        let has_buffered = self.consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
+        let has_buffered = self
+            .consumer
+            .as_ref()
+            .is_some_and(|open| open.consumer.has_buffered());
         if self.backlog.is_sustained(has_buffered, admitted.started_at)
             || self.cannot_detect_backlog(admitted.count)
         {
@@ -588,14 +692,17 @@ impl<'a> ReceiveLoop<'a> {
         }
 
         // Keep the consumer open during a retry if the consumer, rather than the broker, applies the retry delays. Otherwise the message would get no delay if it failed again.
-        let keeps_consumer = admitted.is_redelivered && report::redelivers_in_consumer(shared, self.session);
+        let keeps_consumer =
+            admitted.is_redelivered && report::redelivers_in_consumer(shared, self.session);
         if admitted.is_grouped {
             shared.statistics.has_groups.store(true, Ordering::Relaxed);
         }
         if admitted.is_grouped
             && !keeps_consumer
             && self.worker.may_rebalance(self.window)
-            && self.backlog.has_new_workers(shared.workers.pool().summary())
+            && self
+                .backlog
+                .has_new_workers(shared.workers.pool().summary())
         {
             // Each message group stays with its consumer, so the new workers would get no groups. Closing the consumer redistributes its groups.
             close_consumer(&mut self.consumer, self.window).await;
@@ -614,11 +721,16 @@ impl<'a> ReceiveLoop<'a> {
                 delivery,
                 batch
             ));
-            self.worker.run_call(handled, &mut self.consumer, self.window, keeps_consumer).await
+            self.worker
+                .run_call(handled, &mut self.consumer, self.window, keeps_consumer)
+                .await
         };
 
         // A blocking handler keeps running after its timeout, and must not join the next message's transaction. A transacted session is therefore replaced. Any other session is kept, because closing it would discard the messages of a non-durable subscription.
-        let is_in_use = admitted.thread.as_ref().is_some_and(|thread| thread.is_running())
+        let is_in_use = admitted
+            .thread
+            .as_ref()
+            .is_some_and(|thread| thread.is_running())
             && self.session.is_transacted();
         let is_unusable = is_in_use || self.window.is_broken();
         if let Some(batcher) = self.batcher {

@@ -99,19 +99,32 @@ pub(crate) async fn handle(
     chain: &Chain,
     shutdown: &Shutdown,
     worker: u64,
-    PendingRetry { loopback, attempts, is_dead_letter }: PendingRetry,
+    PendingRetry {
+        loopback,
+        attempts,
+        is_dead_letter,
+    }: PendingRetry,
     admission: Option<Admission>,
 ) -> Result<(), JmsError> {
     // If the lease is in doubt, another instance may have claimed the stored retries by now.
-    if attempts.iter().flat_map(|attempt| &attempt.lease).any(|lease| lease.is_in_doubt()) {
+    if attempts
+        .iter()
+        .flat_map(|attempt| &attempt.lease)
+        .any(|lease| lease.is_in_doubt())
+    {
         return Ok(());
     }
 
-    let session = loopback.connection.create_session(shared.settings.acknowledge.session_mode()).await?;
+    let session = loopback
+        .connection
+        .create_session(shared.settings.acknowledge.session_mode())
+        .await?;
     let consumer = loopback.consumer(&session, attempts).await?;
     let received = std::iter::from_fn(|| consumer.try_receive_unacked());
     let deliveries = Vec::from_iter(received.map(Delivery::with_pipelined_ack));
-    let Some(delivery) = deliveries.first().cloned() else { return Ok(()) };
+    let Some(delivery) = deliveries.first().cloned() else {
+        return Ok(());
+    };
     let batch = (deliveries.len() > 1).then(|| Arc::new(deliveries));
 
     let settler = Settler::new(shared, chain, worker, &session, Source::PendingRetry);
@@ -121,7 +134,16 @@ pub(crate) async fn handle(
         if shared.pending_retries.has_waiting() {
             shared.grow();
         }
-        dispatch::handle(shared, chain, &settler, shutdown, &mut admitted, delivery, batch).await;
+        dispatch::handle(
+            shared,
+            chain,
+            &settler,
+            shutdown,
+            &mut admitted,
+            delivery,
+            batch,
+        )
+        .await;
         settler.window.flush().await;
     };
 

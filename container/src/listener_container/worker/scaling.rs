@@ -23,7 +23,10 @@ impl Backlog {
     /// Creates the state of a worker that is added because of a backlog. If the new worker finds a backlog too, the pool grows
     /// again at once.
     fn sustained() -> Self {
-        Self { sustained_at: Some(Instant::now()), peers: 0 }
+        Self {
+            sustained_at: Some(Instant::now()),
+            peers: 0,
+        }
     }
 
     /// Returns whether the pool has grown since the last check. Growth is reported only after every worker
@@ -40,7 +43,10 @@ impl Backlog {
             self.sustained_at = None;
             return false;
         }
-        let is_sustained = now >= *self.sustained_at.get_or_insert_with(|| now + BACKLOG_THRESHOLD);
+        let is_sustained = now
+            >= *self
+                .sustained_at
+                .get_or_insert_with(|| now + BACKLOG_THRESHOLD);
         if is_sustained {
             self.sustained_at = Some(now + BACKLOG_THRESHOLD);
         }
@@ -71,7 +77,10 @@ impl Shared {
     /// Starts a worker in the place of the worker `id`. The replaced worker exits when its handler has returned.
     pub(crate) fn replace(self: &Arc<Self>, id: u64) {
         if !self.lifecycle.is_stopping() {
-            self.spawn(self.workers.update(|pool| pool.replace(id)), Backlog::default());
+            self.spawn(
+                self.workers.update(|pool| pool.replace(id)),
+                Backlog::default(),
+            );
             // The old worker learns that it is replaced when it next reads the pool's state.
             self.lifecycle.wake_workers();
         }
@@ -93,11 +102,15 @@ mod tests {
     fn backlog_timer_keeps_running_across_handler_calls_until_the_backlog_clears() {
         let mut backlog = Backlog::default();
         let start = Instant::now();
-        let mut at =
-            |has_buffered, millis| backlog.is_sustained(has_buffered, start + Duration::from_millis(millis));
+        let mut at = |has_buffered, millis| {
+            backlog.is_sustained(has_buffered, start + Duration::from_millis(millis))
+        };
         assert!(!at(true, 0) && !at(true, 20) && !at(true, 40));
         assert!(at(true, 60), "backlog should accumulate across invocations");
-        assert!(!at(true, 80) && !at(true, 100), "timer should restart after adding a worker");
+        assert!(
+            !at(true, 80) && !at(true, 100),
+            "timer should restart after adding a worker"
+        );
         assert!(at(true, 120));
         assert!(!at(false, 130));
         assert!(!at(true, 190), "new backlog should start a new timer");

@@ -26,16 +26,36 @@ type LagMetric = (&'static str, &'static str);
 /// A gauge, a destination, and the name of a subscription to it.
 type LagSeries = (LagMetric, Destination, Arc<str>);
 
-const LAG_MESSAGES: LagMetric =
-    ("corriere_consumer_lag_messages", "Messages that wait at the broker for a consumer.");
-const LAG_SECONDS: LagMetric =
-    ("corriere_consumer_lag_seconds", "Age of the oldest message that waits at the broker for a consumer.");
+const LAG_MESSAGES: LagMetric = (
+    "corriere_consumer_lag_messages",
+    "Messages that wait at the broker for a consumer.",
+);
+const LAG_SECONDS: LagMetric = (
+    "corriere_consumer_lag_seconds",
+    "Age of the oldest message that waits at the broker for a consumer.",
+);
 
 const LISTENER_GAUGES: &[ListenerGauge] = &[
-    ("corriere_listener_receiving", "Whether the listener is active.", |status| status.is_receiving().into()),
-    ("corriere_listener_workers", "Workers of the listener.", |status| status.workers),
-    ("corriere_listener_busy_workers", "Workers that are running the handler.", |status| status.busy),
-    ("corriere_listener_stalled_workers", "Workers whose handler is stalled.", |status| status.stalled),
+    (
+        "corriere_listener_receiving",
+        "Whether the listener is active.",
+        |status| status.is_receiving().into(),
+    ),
+    (
+        "corriere_listener_workers",
+        "Workers of the listener.",
+        |status| status.workers,
+    ),
+    (
+        "corriere_listener_busy_workers",
+        "Workers that are running the handler.",
+        |status| status.busy,
+    ),
+    (
+        "corriere_listener_stalled_workers",
+        "Workers whose handler is stalled.",
+        |status| status.stalled,
+    ),
 ];
 
 #[derive(Debug, Default)]
@@ -53,17 +73,25 @@ impl Sampler {
         self.sample_listeners(&components.listeners);
         self.sample_lags();
 
-        describe_counter!("corriere_clock_steps_total", "Steps of the system clock by a second or more.");
+        describe_counter!(
+            "corriere_clock_steps_total",
+            "Steps of the system clock by a second or more."
+        );
         counter!("corriere_clock_steps_total").absolute(Clock::system_steps());
-        describe_counter!("corriere_log_dropped_lines_total", "Log lines that could not be written.");
-        counter!("corriere_log_dropped_lines_total").absolute(DROPPED_LINES.load(Ordering::Relaxed));
+        describe_counter!(
+            "corriere_log_dropped_lines_total",
+            "Log lines that could not be written."
+        );
+        counter!("corriere_log_dropped_lines_total")
+            .absolute(DROPPED_LINES.load(Ordering::Relaxed));
 
         describe_counter!(
             "corriere_discarded_messages_total",
             "Messages dropped without being consumed or dead-lettered."
         );
         for reason in DiscardReason::ALL {
-            counter!("corriere_discarded_messages_total", "reason" => reason.name()).absolute(reason.total());
+            counter!("corriere_discarded_messages_total", "reason" => reason.name())
+                .absolute(reason.total());
         }
     }
 
@@ -84,8 +112,10 @@ impl Sampler {
 
         for (&((name, description), ref destination, ref subscription), lag) in &*lags {
             describe_gauge!(name, description);
-            let labels =
-                [("destination", destination.to_string()), ("subscription", String::from(&**subscription))];
+            let labels = [
+                ("destination", destination.to_string()),
+                ("subscription", String::from(&**subscription)),
+            ];
             // Report NaN for a subscription without a consumer. A recorder cannot remove the series, and a lag of zero would suggest that a stopped listener has caught up.
             gauge!(name, &labels).set(lag.unwrap_or(f64::NAN));
         }
@@ -111,8 +141,15 @@ impl Sampler {
 
         let reason_of = |id| Some(listeners.get(id)?.as_ref()?.hold.as_ref()?.reason);
         let mut holds = self.holds.lock();
-        holds.extend(listeners.keys().filter_map(|id| Some((*id, reason_of(*id)?))));
-        describe_gauge!("corriere_listener_held", "Whether the listener is held back for this reason.");
+        holds.extend(
+            listeners
+                .keys()
+                .filter_map(|id| Some((*id, reason_of(*id)?))),
+        );
+        describe_gauge!(
+            "corriere_listener_held",
+            "Whether the listener is held back for this reason."
+        );
         for &(id, reason) in &*holds {
             let is_held = reason_of(id) == Some(reason);
             gauge!("corriere_listener_held", "listener" => id, "reason" => reason.to_string())
@@ -123,7 +160,11 @@ impl Sampler {
 
 fn sample_job(job: &'static str, status: &JobStatus) {
     for (name, description, time) in [
-        ("corriere_job_last_run_timestamp_seconds", "Latest completed occurrence.", status.last_run),
+        (
+            "corriere_job_last_run_timestamp_seconds",
+            "Latest completed occurrence.",
+            status.last_run,
+        ),
         (
             "corriere_job_next_run_timestamp_seconds",
             "First occurrence that has not been sent.",

@@ -9,17 +9,21 @@ use async_trait::async_trait;
 use corriere_core::internal::{ConnectionInternals, ConsumerInternals};
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{
-    AcknowledgeMode, Connection, Consumer, Destination, JmsError, Message, QueueBrowser, Selector, Session,
-    dead_letter,
+    AcknowledgeMode, Connection, Consumer, Destination, JmsError, Message, QueueBrowser, Selector,
+    Session, dead_letter,
 };
 use tokio::time::{Instant, sleep};
 
 use super::error::{Problem, Result};
 use super::model::{Access, CauseGroup, Filter, LetterCounts};
 use super::owner::Owner;
-use super::source::{HeldLetter, LetterSource, ReadOutcome, Reader, Visitor, consumer_options, send_back};
+use super::source::{
+    HeldLetter, LetterSource, ReadOutcome, Reader, Visitor, consumer_options, send_back,
+};
 use crate::internal::CauseGroupInternals;
-use crate::service::source::{ACTIVEMQ_BROWSE_LIMIT, MAX_PAGE_BYTES, select_by_ids, selector_literal};
+use crate::service::source::{
+    ACTIVEMQ_BROWSE_LIMIT, MAX_PAGE_BYTES, select_by_ids, selector_literal,
+};
 
 const MAX_COUNTED_LETTERS: u64 = 50_000;
 /// The number of dead letters that are counted even after the time limit has passed.
@@ -61,7 +65,8 @@ impl LetterSource for BrowsedLetters {
             bytes += letter.size();
             if self.owner.owns(&letter) {
                 let entry = groups.entry(dead_letter::cause_group(&letter));
-                let group = entry.or_insert_with_key(|cause| CauseGroup::new(cause.clone(), 0, None));
+                let group =
+                    entry.or_insert_with_key(|cause| CauseGroup::new(cause.clone(), 0, None));
                 group.messages += 1;
                 group.last_failed_at = group.last_failed_at.max(dead_letter::failed_at(&letter));
             }
@@ -71,7 +76,11 @@ impl LetterSource for BrowsedLetters {
         groups.sort_by_cached_key(|group| (Reverse(group.messages), group.cause.clone()));
         let count = groups.iter().map(|group| group.messages).sum();
         groups.truncate(CauseGroup::LIMIT);
-        Ok(LetterCounts { count, is_complete: is_complete && !scan.is_truncated, groups })
+        Ok(LetterCounts {
+            count,
+            is_complete: is_complete && !scan.is_truncated,
+            groups,
+        })
     }
 
     async fn visit(&self, filter: &Filter, after: u64, visit: &mut Visitor<'_>) -> Result<bool> {
@@ -90,14 +99,19 @@ impl LetterSource for BrowsedLetters {
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>> {
         let mut factory = self.owner.factory.clone();
         // PostgreSQL cannot deliver specific messages on request, so the letters are removed by their position instead. A client id serves as a lock against other actions, because only one connection at a time can use that id.
-        let is_by_position = self.connection.capabilities().has(Capability::RemoveBrowsed);
+        let is_by_position = self
+            .connection
+            .capabilities()
+            .has(Capability::RemoveBrowsed);
         if is_by_position {
             let name = format!("dead-letters {}", self.owner.key());
             factory = factory.with_client_id(&name[..name.floor_char_boundary(1_000)]);
         }
 
         let connection = match factory.create_connection().await {
-            Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => return Err(Problem::Busy),
+            Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => {
+                return Err(Problem::Busy);
+            }
             connection => connection?,
         };
         connection.start()?;
@@ -118,8 +132,16 @@ impl LetterSource for BrowsedLetters {
 
 /// Returns an id for `letter`. If the same message is dead-lettered twice, the two letters get different ids.
 fn id_of(letter: &Message) -> String {
-    let id = letter.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
-    format!("{id}@{}", dead_letter::failed_at(letter).unwrap_or_default().0)
+    let id = letter
+        .headers()
+        .message_id
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    format!(
+        "{id}@{}",
+        dead_letter::failed_at(letter).unwrap_or_default().0
+    )
 }
 
 fn is_selected(owner: &Owner, filter: &Filter, letter: &Message) -> bool {
@@ -149,7 +171,9 @@ struct Scan {
 impl Scan {
     async fn begin(connection: &Connection, owner: &Owner) -> Result<Self> {
         Ok(Self {
-            session: connection.create_session(AcknowledgeMode::Individual).await?,
+            session: connection
+                .create_session(AcknowledgeMode::Individual)
+                .await?,
             queues: owner.queues_on(connection).into_iter().rev().collect(),
             browser: None,
             position: 0,
@@ -176,7 +200,9 @@ impl Scan {
                 self.browser = None;
             }
 
-            let Some(queue) = self.queues.pop() else { return Ok(None) };
+            let Some(queue) = self.queues.pop() else {
+                return Ok(None);
+            };
             match self.session.create_browser(&queue).await {
                 Ok(browser) => {
                     self.browser = Some((browser, 0));
@@ -226,7 +252,11 @@ impl Reader for BrowsedReader {
                 continue;
             }
 
-            let held = if self.is_by_position { self.rows(page) } else { self.receive(&page).await? };
+            let held = if self.is_by_position {
+                self.rows(page)
+            } else {
+                self.receive(&page).await?
+            };
             if !held.is_empty() {
                 self.has_taken = true;
                 return Ok(held);
@@ -239,7 +269,11 @@ impl Reader for BrowsedReader {
         if let Err(error) = connection.close().await {
             tracing::debug!(%error, "cannot close the connection of a dead-letter action");
         }
-        ReadOutcome { skipped: self.skipped, has_unseen: self.scan.is_truncated, ..ReadOutcome::default() }
+        ReadOutcome {
+            skipped: self.skipped,
+            has_unseen: self.scan.is_truncated,
+            ..ReadOutcome::default()
+        }
     }
 }
 
@@ -251,12 +285,18 @@ impl BrowsedReader {
         let mut id_bytes = 0;
 
         while page.len() < limit && bytes < MAX_PAGE_BYTES && id_bytes < MAX_SELECTOR_BYTES {
-            let Some(letter) = self.scan.next().await? else { break };
-            if !is_selected(&self.owner, &self.filter, &letter) || dead_letter::is_from(&letter, &self.action)
+            let Some(letter) = self.scan.next().await? else {
+                break;
+            };
+            if !is_selected(&self.owner, &self.filter, &letter)
+                || dead_letter::is_from(&letter, &self.action)
             {
                 continue;
             }
-            if page.first().is_some_and(|first| first.headers().destination != letter.headers().destination) {
+            if page
+                .first()
+                .is_some_and(|first| first.headers().destination != letter.headers().destination)
+            {
                 self.ahead = Some(letter);
                 break;
             }
@@ -270,15 +310,26 @@ impl BrowsedReader {
     }
 
     fn rows(&self, page: Vec<Message>) -> Vec<Box<dyn HeldLetter>> {
-        let row =
-            |letter| Box::new(Row { session: self.scan.session.clone(), letter }) as Box<dyn HeldLetter>;
+        let row = |letter| {
+            Box::new(Row {
+                session: self.scan.session.clone(),
+                letter,
+            }) as Box<dyn HeldLetter>
+        };
         page.into_iter().map(row).collect()
     }
 
     /// Consumes the browsed letters of `page`, without acknowledging them.
     async fn receive(&mut self, page: &[Message]) -> Result<Vec<Box<dyn HeldLetter>>> {
-        let Some(queue) = &page[0].headers().destination else { return Ok(Vec::new()) };
-        let session = self.scan.session.connection().create_session(AcknowledgeMode::Individual).await?;
+        let Some(queue) = &page[0].headers().destination else {
+            return Ok(Vec::new());
+        };
+        let session = self
+            .scan
+            .session
+            .connection()
+            .create_session(AcknowledgeMode::Individual)
+            .await?;
         let options = consumer_options().with_selector(self.selector(page)?);
         let consumer = session.create_consumer_with(queue, &options).await?;
 
@@ -311,14 +362,20 @@ impl BrowsedReader {
     ///
     /// Other subscribers can have dead letters with the same message ids, so the selector excludes their letters.
     fn selector(&self, page: &[Message]) -> Result<Selector> {
-        let ids = Vec::from_iter(page.iter().filter_map(|letter| letter.headers().jms_message_id()));
+        let ids = Vec::from_iter(
+            page.iter()
+                .filter_map(|letter| letter.headers().jms_message_id()),
+        );
         let mut selector = select_by_ids(&ids);
         let mut names = Vec::from_iter(self.owner.subscriber.properties());
         if !self.owner.takes_former_letters() {
             names.push((dead_letter::LISTENER, self.owner.id));
         }
         for (name, value) in names {
-            selector += &format!(" AND ({name} IS NULL OR {name} = {})", selector_literal(value));
+            selector += &format!(
+                " AND ({name} IS NULL OR {name} = {})",
+                selector_literal(value)
+            );
         }
         Ok(Selector::parse(&selector).map_err(JmsError::from)?)
     }
@@ -337,7 +394,11 @@ impl HeldLetter for Row {
     }
 
     async fn remove(&self) -> Result<()> {
-        Ok(self.session.connection().remove_browsed(&self.letter).await?)
+        Ok(self
+            .session
+            .connection()
+            .remove_browsed(&self.letter)
+            .await?)
     }
 
     async fn replace(&self, letter: Message) -> Result<()> {

@@ -18,8 +18,7 @@ use super::source::{HeldLetter, LetterSource, Reader};
 use super::table::LetterTable;
 use crate::service::error::in_time;
 
-const HIDDEN: &str =
-    "the broker shows only the head of the queue, which has the letters of others; set `dead_letter_queue`";
+const HIDDEN: &str = "the broker shows only the head of the queue, which has the letters of others; set `dead_letter_queue`";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a round is at least this many times as long as the round spent on counting. Counting can be slow if a queue is shared.
@@ -44,18 +43,28 @@ pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTab
             match in_time(adopt_former_letters(letters, table)).await {
                 Ok(()) => next_adoption = Instant::now() + ADOPTION_INTERVAL,
                 Err(problem) => {
-                    tracing::debug!(?problem, "cannot look for the dead letters of renamed listeners");
+                    tracing::debug!(
+                        ?problem,
+                        "cannot look for the dead letters of renamed listeners"
+                    );
                 }
             }
         }
 
-        let ids: Vec<_> =
-            letters.member.listeners.all().iter().map(|container| container.listener().id).collect();
+        let ids: Vec<_> = letters
+            .member
+            .listeners
+            .all()
+            .iter()
+            .map(|container| container.listener().id)
+            .collect();
         collectors.retain(|id, _| ids.contains(id));
 
         let mut counting_time = Duration::ZERO;
         for id in ids {
-            let Ok(owner) = letters.owner(id) else { continue };
+            let Ok(owner) = letters.owner(id) else {
+                continue;
+            };
             let collector = collectors.entry(id).or_default();
             let mut result = Box::pin(collector.poll(letters, table, &owner)).await;
             if result.is_ok() && collector.is_obstructed {
@@ -71,8 +80,13 @@ pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTab
 
 async fn adopt_former_letters(letters: &Letters, table: &dyn LetterTable) -> Result<()> {
     let keys = table.owners().await?;
-    let owners: Vec<_> =
-        letters.member.listeners.all().iter().filter_map(|it| letters.owner(it.listener().id).ok()).collect();
+    let owners: Vec<_> = letters
+        .member
+        .listeners
+        .all()
+        .iter()
+        .filter_map(|it| letters.owner(it.listener().id).ok())
+        .collect();
     for owner in owners {
         for key in &keys {
             if owner.had_key(key) {
@@ -91,7 +105,13 @@ fn report(letters: &Letters, listener: &'static str, result: Result<()>) {
         Ok(()) | Err(Problem::Busy) => _ = errors.remove(listener),
         Err(problem) => {
             let error = problem.of(listener);
-            if errors.insert(listener, format!("new letters are not being collected: {error}")).is_none() {
+            if errors
+                .insert(
+                    listener,
+                    format!("new letters are not being collected: {error}"),
+                )
+                .is_none()
+            {
                 tracing::warn!(listener, %error, "cannot collect dead letters (`collect_dead_letters`); retrying");
             }
         }
@@ -127,7 +147,12 @@ struct SharedQueueBackoff {
 }
 
 impl Collector {
-    async fn poll(&mut self, letters: &Letters, table: &dyn LetterTable, owner: &Arc<Owner>) -> Result<()> {
+    async fn poll(
+        &mut self,
+        letters: &Letters,
+        table: &dyn LetterTable,
+        owner: &Arc<Owner>,
+    ) -> Result<()> {
         if let Some(failure_backoff) = &self.failure_backoff
             && failure_backoff.since.elapsed() < failure_backoff.pause
         {
@@ -148,8 +173,10 @@ impl Collector {
             .shared_queue_backoff
             .as_ref()
             .is_some_and(|it| it.count == counts.count && it.since.elapsed() < it.length);
-        let must_rejoin =
-            owner.log_group.is_some() && self.passed_at.is_none_or(|time| time.elapsed() >= REJOIN_INTERVAL);
+        let must_rejoin = owner.log_group.is_some()
+            && self
+                .passed_at
+                .is_none_or(|time| time.elapsed() >= REJOIN_INTERVAL);
         if is_quiet || (counts.count == 0 && counts.is_complete && !must_rejoin) {
             return Ok(());
         }
@@ -172,8 +199,11 @@ impl Collector {
                     .failure_backoff
                     .as_ref()
                     .map_or(FIRST_FAILURE_PAUSE, |last| last.pause.saturating_mul(4));
-                self.failure_backoff =
-                    Some(FailureBackoff { problem: problem.clone(), since: Instant::now(), pause });
+                self.failure_backoff = Some(FailureBackoff {
+                    problem: problem.clone(),
+                    since: Instant::now(),
+                    pause,
+                });
             }
             Err(_) => {}
         }
@@ -189,7 +219,8 @@ impl Collector {
         }
 
         if outcome.has_returned_foreign {
-            self.begin_shared_queue_backoff(&*source, owner, moved).await
+            self.begin_shared_queue_backoff(&*source, owner, moved)
+                .await
         } else {
             self.shared_queue_backoff = None;
             Ok(())
@@ -219,7 +250,11 @@ impl Collector {
         };
 
         let count = in_time(source.count_letters()).await?.count;
-        self.shared_queue_backoff = Some(SharedQueueBackoff { count, since: Instant::now(), length });
+        self.shared_queue_backoff = Some(SharedQueueBackoff {
+            count,
+            since: Instant::now(),
+            length,
+        });
         Ok(())
     }
 }

@@ -32,9 +32,9 @@ impl Problem {
                 "`{queue}` can have the letters of others, and reading past them would use up their delivery limit; \
                  give the listener a `dead_letter_queue` of its own, and set `owns_dead_letter_queue = true`"
             ))),
-            Self::Busy => {
-                ServiceError::Refused(about("another retry or deletion is in progress; wait for its end"))
-            }
+            Self::Busy => ServiceError::Refused(about(
+                "another retry or deletion is in progress; wait for its end",
+            )),
             Self::Unavailable(reason) => ServiceError::Unavailable(format!(
                 "dead letters of listener `{listener}` are unavailable: {reason}"
             )),

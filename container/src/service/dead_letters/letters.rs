@@ -68,13 +68,23 @@ impl Letters {
     }
 
     pub(super) fn owner(&self, listener: &str) -> error::Result<Arc<Owner>> {
-        let owner = Owner::of(&self.member.listeners.get(listener)?, &self.member.listeners.all());
-        owner.map(Arc::new).map_err(|error| Problem::from(error).of(listener))
+        let owner = Owner::of(
+            &self.member.listeners.get(listener)?,
+            &self.member.listeners.all(),
+        );
+        owner
+            .map(Arc::new)
+            .map_err(|error| Problem::from(error).of(listener))
     }
 
     fn backend_of(&self, owner: &Owner) -> Backend {
-        let is_in_database = self.table.is_some() || CatalogProvider::catalog_of(&owner.factory).is_some();
-        if is_in_database { Backend::Database } else { Backend::Broker }
+        let is_in_database =
+            self.table.is_some() || CatalogProvider::catalog_of(&owner.factory).is_some();
+        if is_in_database {
+            Backend::Database
+        } else {
+            Backend::Broker
+        }
     }
 
     /// Returns a source that lists the dead letters of `listener`.
@@ -83,27 +93,47 @@ impl Letters {
     pub(in crate::service) async fn listed(
         &self,
         listener: &str,
-    ) -> error::Result<std::result::Result<Arc<dyn crate::service::source::Source>, ServiceError>> {
+    ) -> error::Result<std::result::Result<Arc<dyn crate::service::source::Source>, ServiceError>>
+    {
         let owner = self.owner(listener)?;
-        let letters = error::in_time(self.source(&owner)).await.map_err(|problem| problem.of(listener))?;
+        let letters = error::in_time(self.source(&owner))
+            .await
+            .map_err(|problem| problem.of(listener))?;
         if letters.access() == Access::Ordered {
-            return Ok(Err(Problem::Refused(ordered::ADVICE.to_owned()).of(listener)));
+            return Ok(Err(
+                Problem::Refused(ordered::ADVICE.to_owned()).of(listener)
+            ));
         }
-        Ok(Ok(Arc::new(Listed { backend: self.backend_of(&owner), owner, letters })))
+        Ok(Ok(Arc::new(Listed {
+            backend: self.backend_of(&owner),
+            owner,
+            letters,
+        })))
     }
 
     /// Counts and groups the letters of `listener`.
-    pub(in crate::service) async fn causes(self: &Arc<Self>, listener: &str) -> error::Result<Causes> {
+    pub(in crate::service) async fn causes(
+        self: &Arc<Self>,
+        listener: &str,
+    ) -> error::Result<Causes> {
         let owner = self.owner(listener)?;
         let backend = self.backend_of(&owner);
         let letters = Arc::clone(self);
-        let counted =
-            self.locks.run(backend, Box::pin(async move { letters.count_causes(&owner).await })).await;
+        let counted = self
+            .locks
+            .run(
+                backend,
+                Box::pin(async move { letters.count_causes(&owner).await }),
+            )
+            .await;
         counted.map_err(|problem| problem.of(listener))
     }
 
     /// Like [`Self::causes`], but returns the cached result until it expires.
-    pub(in crate::service) async fn recent_causes(self: &Arc<Self>, listener: &str) -> error::Result<Causes> {
+    pub(in crate::service) async fn recent_causes(
+        self: &Arc<Self>,
+        listener: &str,
+    ) -> error::Result<Causes> {
         let latest = self.recent_causes.lock().get(listener).cloned();
         match latest {
             Some((causes, recent_until)) if Instant::now() < recent_until => Ok(causes),
@@ -114,17 +144,28 @@ impl Letters {
     /// Returns the source of the dead letters of `owner`: the table if letters are collected, and otherwise the broker.
     pub(super) async fn source(&self, owner: &Arc<Owner>) -> Result<Box<dyn LetterSource>> {
         if let Some(table) = &self.table {
-            return Ok(Box::new(Collected { table: Arc::clone(table), owner: owner.key() }));
+            return Ok(Box::new(Collected {
+                table: Arc::clone(table),
+                owner: owner.key(),
+            }));
         }
-        self.broker_source(owner).await?.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))
+        self.broker_source(owner)
+            .await?
+            .ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))
     }
 
     /// Returns the source for the dead letters that `owner` has in the broker, or `None` if they cannot be read.
-    pub(super) async fn broker_source(&self, owner: &Arc<Owner>) -> Result<Option<Box<dyn LetterSource>>> {
+    pub(super) async fn broker_source(
+        &self,
+        owner: &Arc<Owner>,
+    ) -> Result<Option<Box<dyn LetterSource>>> {
         let connection = self.connection(&owner.factory).await?;
         let owner = Arc::clone(owner);
         let can_browse = connection.capabilities().has(Capability::Browse);
-        let provider = owner.factory.provider().map_err(corriere_core::JmsError::from)?;
+        let provider = owner
+            .factory
+            .provider()
+            .map_err(corriere_core::JmsError::from)?;
 
         // A work queue on NATS can be a wildcard, and so can its dead-letter queue.
         let is_readable = |queue: &Destination| {
@@ -140,7 +181,11 @@ impl Letters {
         if can_browse {
             return Ok(Some(Box::new(BrowsedLetters { owner, connection })));
         }
-        Ok(Some(Box::new(Ordered { owner, connection, shared_queues: Arc::clone(&self.shared_queues) })))
+        Ok(Some(Box::new(Ordered {
+            owner,
+            connection,
+            shared_queues: Arc::clone(&self.shared_queues),
+        })))
     }
 
     fn open_connection(&self, factory: &ConnectionFactory) -> Option<Connection> {
@@ -171,7 +216,11 @@ impl Letters {
         };
 
         let started_at = Instant::now();
-        let LetterCounts { count, is_complete, groups } = match &source {
+        let LetterCounts {
+            count,
+            is_complete,
+            groups,
+        } = match &source {
             Some(source) => source.count_letters().await?,
             None => LetterCounts::default(),
         };
@@ -181,7 +230,9 @@ impl Letters {
         let advice = match access {
             None => Some(NO_QUEUE.to_owned()),
             Some(Access::Ordered) => Some(ordered::ADVICE.to_owned()),
-            Some(Access::Full) if is_collected => self.collector_errors.lock().get(owner.id).cloned(),
+            Some(Access::Full) if is_collected => {
+                self.collector_errors.lock().get(owner.id).cloned()
+            }
             Some(Access::Full) if is_complete => None,
             Some(Access::Full) => Some(PARTIAL.to_owned()),
         };
@@ -192,14 +243,18 @@ impl Letters {
             is_complete: is_complete && (advice.is_none() || !is_collected),
             groups,
             can_list: access == Some(Access::Full),
-            queues: connection
-                .map_or_else(|| owner.queues.clone(), |connection| owner.queues_on(&connection)),
+            queues: connection.map_or_else(
+                || owner.queues.clone(),
+                |connection| owner.queues_on(&connection),
+            ),
             is_collected,
             advice,
         };
 
         let age = (started_at.elapsed() * CAUSES_AGE_FACTOR).clamp(MIN_CAUSES_AGE, MAX_CAUSES_AGE);
-        self.recent_causes.lock().insert(owner.id, (causes.clone(), Instant::now() + age));
+        self.recent_causes
+            .lock()
+            .insert(owner.id, (causes.clone(), Instant::now() + age));
         Ok(causes)
     }
 
@@ -210,5 +265,8 @@ impl Letters {
 
 fn find_open(connections: &mut Vec<Connection>, factory: &ConnectionFactory) -> Option<Connection> {
     connections.retain(Connection::is_open);
-    connections.iter().find(|connection| connection.factory().is_same(factory)).cloned()
+    connections
+        .iter()
+        .find(|connection| connection.factory().is_same(factory))
+        .cloned()
 }

@@ -34,7 +34,10 @@ impl Source for Listed {
             |position, id, letter: &_| builder.examine(position, self.owner.describe(id, letter));
         let visited = self.letters.visit(&filter, query.after, &mut examine).await;
         let is_truncated = visited.map_err(|problem| problem.of(self.owner.id))?;
-        Ok(Listing { is_truncated, ..builder.finish() })
+        Ok(Listing {
+            is_truncated,
+            ..builder.finish()
+        })
     }
 
     async fn apply(&self, operation: Operation, _ids: &[String]) -> anyhow::Result<u64> {

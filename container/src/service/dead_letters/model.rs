@@ -63,7 +63,11 @@ impl CauseGroup {
 pub impl CauseGroup {
     /// Creates a group.
     fn new(cause: String, messages: u64, last_failed_at: Option<Timestamp>) -> Self {
-        Self { cause, messages, last_failed_at }
+        Self {
+            cause,
+            messages,
+            last_failed_at,
+        }
     }
 }
 
@@ -118,7 +122,10 @@ pub struct Edit {
 impl Edit {
     /// Replaces the body.
     pub fn body(self, body: Body) -> Self {
-        Self { body: Some(body), ..self }
+        Self {
+            body: Some(body),
+            ..self
+        }
     }
 
     /// Adds or replaces a property.
@@ -148,7 +155,10 @@ impl Edit {
         for (name, value) in &self.properties {
             // These properties must not be edited. The `dlq` properties identify the listener that owns the letter. A listener may rely on `JMSXUserID` having been set by the broker.
             if name.starts_with("dlq") || name == "JMSXUserID" {
-                return Err(Problem::Invalid(format!("property `{}` cannot be edited", name.escape_debug())));
+                return Err(Problem::Invalid(format!(
+                    "property `{}` cannot be edited",
+                    name.escape_debug()
+                )));
             }
             match value {
                 Some(value) => _ = letter.set_header(name, value.clone()).map_err(invalid)?,

@@ -59,7 +59,11 @@ impl Ordered {
                 "the letters are not in one queue; set `dead_letter_queue`".to_owned(),
             ));
         };
-        if self.shared_queues.lock().contains(&(self.owner.id, queue.clone())) {
+        if self
+            .shared_queues
+            .lock()
+            .contains(&(self.owner.id, queue.clone()))
+        {
             return Err(Problem::Shared(queue.clone()));
         }
 
@@ -97,7 +101,11 @@ impl LetterSource for Ordered {
         for queue in &self.owner.queues {
             count += self.count(queue, self.group()).await?;
         }
-        Ok(LetterCounts { count, is_complete: true, groups: Vec::new() })
+        Ok(LetterCounts {
+            count,
+            is_complete: true,
+            groups: Vec::new(),
+        })
     }
 
     async fn visit(&self, _filter: &Filter, _after: u64, _visit: &mut Visitor<'_>) -> Result<bool> {
@@ -105,7 +113,9 @@ impl LetterSource for Ordered {
     }
 
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>> {
-        let Filter::All = filter else { return Err(Problem::Refused(ADVICE.to_owned())) };
+        let Filter::All = filter else {
+            return Err(Problem::Refused(ADVICE.to_owned()));
+        };
         let mut reader = self.reader(action)?;
         reader.unread = self.count(&reader.queue, self.group()).await?;
         reader.started_at = reader.has_own_group().then(|| self.owner.clock.now());
@@ -158,7 +168,9 @@ impl OrderedReader {
     async fn subscribe(&mut self) -> Result<Consumer> {
         let connection = self.owner.factory.create_connection().await?;
         connection.start()?;
-        let session = connection.create_session(AcknowledgeMode::Individual).await?;
+        let session = connection
+            .create_session(AcknowledgeMode::Individual)
+            .await?;
         let options = consumer_options().with_cursor(self.cursor.clone());
 
         if self.owner.factory.profile().limits_returns {
@@ -178,7 +190,9 @@ impl OrderedReader {
     }
 
     fn refuse_queue(&self) -> Problem {
-        self.shared_queues.lock().insert((self.owner.id, self.queue.clone()));
+        self.shared_queues
+            .lock()
+            .insert((self.owner.id, self.queue.clone()));
         Problem::Shared(self.queue.clone())
     }
 
@@ -190,7 +204,11 @@ impl OrderedReader {
         let is_from_own_queue = !self.has_own_group()
             && !self.owner.destination.is_topic()
             && letter.original_destination().is_none()
-            && self.owner.destination.default_dead_letter_queue().is_ok_and(|queue| queue == self.queue);
+            && self
+                .owner
+                .destination
+                .default_dead_letter_queue()
+                .is_ok_and(|queue| queue == self.queue);
         is_from_own_queue || self.owner.owns(letter)
     }
 }
@@ -210,10 +228,14 @@ impl Reader for OrderedReader {
             && bytes < MAX_PAGE_BYTES
             && self.can_pass_more()
         {
-            let Some(delivery) = consumer.receive_unacked_timeout(Duration::ZERO).await? else { break };
+            let Some(delivery) = consumer.receive_unacked_timeout(Duration::ZERO).await? else {
+                break;
+            };
 
             let is_new = dead_letter::is_from(&delivery, &self.action)
-                || self.started_at.is_some_and(|start| dead_letter::failed_at(&delivery) > Some(start));
+                || self
+                    .started_at
+                    .is_some_and(|start| dead_letter::failed_at(&delivery) > Some(start));
             if !is_new {
                 self.unread -= 1;
                 if self.owns(&delivery) {

@@ -3,7 +3,8 @@
 use corriere_core::dead_letter::{self, Subscriber};
 use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals};
 use corriere_core::{
-    Clock, Connection, ConnectionFactory, Destination, JmsError, Message, RedeliveryPolicy, Selector, Value,
+    Clock, Connection, ConnectionFactory, Destination, JmsError, Message, RedeliveryPolicy,
+    Selector, Value,
 };
 
 use crate::internal::{ListenerContainerInternals, QueuedMessageInternals};
@@ -38,15 +39,28 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    pub(super) fn of(container: &ListenerContainer, all: &[ListenerContainer]) -> Result<Self, JmsError> {
+    pub(super) fn of(
+        container: &ListenerContainer,
+        all: &[ListenerContainer],
+    ) -> Result<Self, JmsError> {
         let settings = container.settings();
-        let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
+        let ContainerSettings {
+            factory,
+            destination,
+            subscription,
+            cursor,
+            ..
+        } = settings;
         let provider = factory.provider()?;
-        let log_group = provider.consumer_group(destination, subscription, factory.client_id(), cursor);
+        let log_group =
+            provider.consumer_group(destination, subscription, factory.client_id(), cursor);
 
         let mut queues = Vec::from_iter(settings.dead_letter_queue.clone());
         if queues.is_empty() && !settings.uses_dead_letter_exchange() {
-            for queue in destination.members().flat_map(|source| provider.dead_letter_queues(&source)) {
+            for queue in destination
+                .members()
+                .flat_map(|source| provider.dead_letter_queues(&source))
+            {
                 if !queues.contains(&queue) {
                     queues.push(queue);
                 }
@@ -54,7 +68,9 @@ impl Owner {
         }
 
         let is_named_after_source = !destination.is_topic()
-            && queues.iter().all(|queue| is_named_after(queue.name(), destination.name()));
+            && queues
+                .iter()
+                .all(|queue| is_named_after(queue.name(), destination.name()));
         let is_rival = |other: &ListenerContainer| {
             let theirs = other.settings();
             other.listener().id != container.listener().id
@@ -75,7 +91,10 @@ impl Owner {
             log_group,
             queues,
             has_named_queue: settings.dead_letter_queue.is_some(),
-            owns_queues: settings.options.owns_dead_letter_queue.unwrap_or(is_named_after_source),
+            owns_queues: settings
+                .options
+                .owns_dead_letter_queue
+                .unwrap_or(is_named_after_source),
             claims_queues: settings.options.owns_dead_letter_queue == Some(true),
             is_successor,
             policy: settings.effective_redelivery().0,
@@ -113,15 +132,24 @@ impl Owner {
 
     /// Returns whether this listener's consumer has given up on `letter`.
     pub(super) fn owns(&self, letter: &Message) -> bool {
-        let Some(origin) = letter.original_destination() else { return false };
+        let Some(origin) = letter.original_destination() else {
+            return false;
+        };
         if !self.destination.includes(&origin) || !self.subscriber.is_named_by(letter) {
             return false;
         }
-        match letter.properties().get(dead_letter::LISTENER).and_then(Value::as_str) {
+        match letter
+            .properties()
+            .get(dead_letter::LISTENER)
+            .and_then(Value::as_str)
+        {
             Some(listener) => listener == self.id || self.takes_former_letters(),
             // A letter names no listener if its message expired, or if the broker dead-lettered the message after repeated crashes. The letter then belongs to the listener that would have received the message.
             None if origin.is_topic() => self.subscriber.has_subscription(),
-            None => self.selector.as_ref().is_none_or(|selector| selector.matches(letter)),
+            None => self
+                .selector
+                .as_ref()
+                .is_none_or(|selector| selector.matches(letter)),
         }
     }
 
@@ -140,16 +168,24 @@ impl Owner {
     }
 
     fn origin_of(&self, letter: &Message) -> Destination {
-        letter.original_destination().unwrap_or_else(|| self.destination.clone())
+        letter
+            .original_destination()
+            .unwrap_or_else(|| self.destination.clone())
     }
 }
 
 /// Returns whether `queue` is `source` with one word before or after it, such as `DLQ.orders` or `orders-failed`.
 fn is_named_after(queue: &str, source: &str) -> bool {
     const SEPARATORS: [char; 3] = ['.', '-', '_'];
-    let before = queue.strip_suffix(source).and_then(|rest| rest.strip_suffix(SEPARATORS));
-    let after = queue.strip_prefix(source).and_then(|rest| rest.strip_prefix(SEPARATORS));
-    before.or(after).is_some_and(|word| !word.contains(SEPARATORS))
+    let before = queue
+        .strip_suffix(source)
+        .and_then(|rest| rest.strip_suffix(SEPARATORS));
+    let after = queue
+        .strip_prefix(source)
+        .and_then(|rest| rest.strip_prefix(SEPARATORS));
+    before
+        .or(after)
+        .is_some_and(|word| !word.contains(SEPARATORS))
 }
 
 #[cfg(test)]

@@ -44,18 +44,39 @@ impl Request {
 
         let mut carrier = Vec::new();
         encode_message(&mut carrier, &message)?;
-        let properties = edit.properties.iter().map(|(name, _)| name.clone()).collect();
-        Some(Self { selection: selection.clone(), carrier, has_body: edit.body.is_some(), properties })
+        let properties = edit
+            .properties
+            .iter()
+            .map(|(name, _)| name.clone())
+            .collect();
+        Some(Self {
+            selection: selection.clone(),
+            carrier,
+            has_body: edit.body.is_some(),
+            properties,
+        })
     }
 
     fn decode(request: Value) -> Option<(LetterSelection, Edit)> {
-        let Self { selection, carrier, has_body, properties } = serde_json::from_value(request).ok()?;
+        let Self {
+            selection,
+            carrier,
+            has_body,
+            properties,
+        } = serde_json::from_value(request).ok()?;
         let message = decode_message(&carrier.into())?;
-        let properties =
-            properties.iter().map(|name| (name.clone(), message.properties().get(name.as_str()).cloned()));
+        let properties = properties.iter().map(|name| {
+            (
+                name.clone(),
+                message.properties().get(name.as_str()).cloned(),
+            )
+        });
         Some((
             selection,
-            Edit { body: has_body.then(|| message.body().clone()), properties: properties.collect() },
+            Edit {
+                body: has_body.then(|| message.body().clone()),
+                properties: properties.collect(),
+            },
         ))
     }
 }
@@ -74,8 +95,13 @@ pub(in crate::service) async fn run_anywhere(
     action: LetterAction,
     stop: CancellationToken,
 ) -> Result<Progress> {
-    let is_stopped =
-        letters.member.listeners.get(&action.listener)?.status().state == ContainerState::Stopped;
+    let is_stopped = letters
+        .member
+        .listeners
+        .get(&action.listener)?
+        .status()
+        .state
+        == ContainerState::Stopped;
     if is_stopped && let LetterOperation::Retry(edit) = &action.operation {
         let answer = retry_elsewhere(letters, &action, edit, &stop).await;
         letters.forget_causes(&action.listener);
@@ -104,12 +130,22 @@ async fn retry_elsewhere(
     };
 
     // An instance that has crashed stays listed for a while.
-    while let Some(other) =
-        letters.member.find_other(&action.listener, |it| it.state == ContainerState::Running).await?
+    while let Some(other) = letters
+        .member
+        .find_other(&action.listener, |it| it.state == ContainerState::Running)
+        .await?
     {
-        let command = Command::RetryDeadLetters { listener: other.listener, request: json!(request) };
-        if let Some(answer) = letters.member.send_order(&other.instance, command, &report, stop).await? {
-            let Answer { result, progress } = serde_json::from_value(answer).map_err(anyhow::Error::from)?;
+        let command = Command::RetryDeadLetters {
+            listener: other.listener,
+            request: json!(request),
+        };
+        if let Some(answer) = letters
+            .member
+            .send_order(&other.instance, command, &report, stop)
+            .await?
+        {
+            let Answer { result, progress } =
+                serde_json::from_value(answer).map_err(anyhow::Error::from)?;
             report(progress);
             return Ok(Some(result));
         }
@@ -171,7 +207,9 @@ impl Executor {
         let own_stop = self.stopping.child_token();
         let _stop_when_dropped = own_stop.clone().drop_guard();
         let task_stop = own_stop.clone();
-        let mut task = self.tasks.spawn(async move { run::run(&letters, action, task_stop).await });
+        let mut task = self
+            .tasks
+            .spawn(async move { run::run(&letters, action, task_stop).await });
 
         let ended = match stop.run_until_cancelled(&mut task).await {
             Some(ended) => ended,

@@ -80,9 +80,18 @@ async fn execute(
     stop: &CancellationToken,
 ) -> Result<()> {
     let id = ConnectionId::unique().to_string();
-    let container = letters.member.listeners.get(owner.id).map_err(|_| not_running())?;
+    let container = letters
+        .member
+        .listeners
+        .get(owner.id)
+        .map_err(|_| not_running())?;
     let settings = container.settings();
-    let permits = Semaphore::new(settings.concurrency.upper().saturating_add(MAX_UNREMOVED_LETTERS));
+    let permits = Semaphore::new(
+        settings
+            .concurrency
+            .upper()
+            .saturating_add(MAX_UNREMOVED_LETTERS),
+    );
     let shutdown_timeout = settings.shutdown_timeout;
     let is_manual = settings.acknowledge == AckMode::Manual;
 
@@ -100,8 +109,12 @@ async fn execute(
     };
 
     let source = in_time(letters.source(owner)).await?;
-    let opening = stop.run_until_cancelled(open(&*source, &action.selection.filter, &id)).await;
-    let Some(mut reader) = opening.transpose()? else { return Ok(()) };
+    let opening = stop
+        .run_until_cancelled(open(&*source, &action.selection.filter, &id))
+        .await;
+    let Some(mut reader) = opening.transpose()? else {
+        return Ok(());
+    };
 
     let run = RunningLetterAction {
         id,
@@ -159,7 +172,11 @@ struct BusyGuard<'a> {
 
 impl<'a> BusyGuard<'a> {
     fn take(letters: &'a Letters, listener: &'static str) -> Result<Self> {
-        if letters.busy.lock().insert(listener) { Ok(Self { letters, listener }) } else { Err(Problem::Busy) }
+        if letters.busy.lock().insert(listener) {
+            Ok(Self { letters, listener })
+        } else {
+            Err(Problem::Busy)
+        }
     }
 }
 
@@ -205,8 +222,13 @@ impl RunningLetterAction<'_> {
         let mut taken = 0;
         let mut size = FIRST_PAGE_LETTERS;
         while taken < self.action.selection.limit {
-            let wanted = usize::try_from(self.action.selection.limit - taken).unwrap_or(size).min(size);
-            let page = self.stop.run_until_cancelled(in_time(reader.take(wanted))).await;
+            let wanted = usize::try_from(self.action.selection.limit - taken)
+                .unwrap_or(size)
+                .min(size);
+            let page = self
+                .stop
+                .run_until_cancelled(in_time(reader.take(wanted)))
+                .await;
             let page = page.transpose()?.unwrap_or_default();
             if page.is_empty() {
                 break;
@@ -215,7 +237,11 @@ impl RunningLetterAction<'_> {
             taken += page.len() as u64;
             let started_at = Instant::now();
             self.finish_page(page).await;
-            size = if started_at.elapsed() < MAX_PAGE_TIME { size * 2 } else { size / 4 };
+            size = if started_at.elapsed() < MAX_PAGE_TIME {
+                size * 2
+            } else {
+                size / 4
+            };
             size = size.clamp(1, MAX_PAGE_LETTERS);
         }
 
@@ -259,7 +285,11 @@ impl RunningLetterAction<'_> {
         } else if let Some(error) = retry.connection_error() {
             self.fail(Problem::Unavailable(error));
         }
-        if self.stop.is_cancelled() { retry.withdraw() } else { retry.wake_workers() }
+        if self.stop.is_cancelled() {
+            retry.withdraw()
+        } else {
+            retry.wake_workers()
+        }
     }
 
     fn fail(&self, problem: Problem) {
@@ -276,7 +306,9 @@ impl RunningLetterAction<'_> {
             }
 
             let result = match (&self.retry, &self.action.operation) {
-                (Some(retry), LetterOperation::Retry(edit)) => self.retry_letter(retry, &*held, edit).await,
+                (Some(retry), LetterOperation::Retry(edit)) => {
+                    self.retry_letter(retry, &*held, edit).await
+                }
                 _ => self.delete_letter(&*held).await,
             };
             if let Err(problem) = result {
@@ -298,13 +330,22 @@ impl RunningLetterAction<'_> {
         let mut letter = Arc::unwrap_or_clone(Arc::new(held.letter().clone()).unreceived());
         edit.apply(&mut letter)?;
 
-        match self.deliver(retry, &Arc::new(self.owner.restore(&letter))).await {
+        match self
+            .deliver(retry, &Arc::new(self.owner.restore(&letter)))
+            .await
+        {
             RetryOutcome::Handled(_permit) => {
                 in_time(held.remove()).await?;
                 self.count(|progress| &mut progress.succeeded);
             }
             RetryOutcome::Failed { cause, failures } => {
-                dead_letter::record_retry(&mut letter, &self.id, &cause, failures, self.owner.clock.now());
+                dead_letter::record_retry(
+                    &mut letter,
+                    &self.id,
+                    &cause,
+                    failures,
+                    self.owner.clock.now(),
+                );
                 in_time(held.replace(letter)).await?;
                 self.count(|progress| &mut progress.failed);
             }
@@ -328,12 +369,16 @@ impl RunningLetterAction<'_> {
         let mut waited = Duration::ZERO;
 
         loop {
-            let Some(Ok(permit)) = self.stop.run_until_cancelled(self.permits.acquire()).await else {
+            let Some(Ok(permit)) = self.stop.run_until_cancelled(self.permits.acquire()).await
+            else {
                 return RetryOutcome::Stopped;
             };
 
             let is_last = policy.is_exhausted(attempts.failures().saturating_add(1));
-            let (delay, cause) = match retry.attempt(message, attempts.delivery_count(), is_last).await {
+            let (delay, cause) = match retry
+                .attempt(message, attempts.delivery_count(), is_last)
+                .await
+            {
                 Some(AckKind::Standard | AckKind::Individual | AckKind::Durable) => {
                     return RetryOutcome::Handled(permit);
                 }
@@ -354,11 +399,15 @@ impl RunningLetterAction<'_> {
                 return RetryOutcome::Stopped;
             }
 
-            let outcome = attempts.record_failure(cause.kind, delay, policy, self.owner.clock.now().0);
+            let outcome =
+                attempts.record_failure(cause.kind, delay, policy, self.owner.clock.now().0);
             let delay = outcome.delay().unwrap_or(Duration::MAX);
             waited = waited.saturating_add(delay.max(MIN_COUNTED_DELAY));
             if waited > MAX_TOTAL_DELAY {
-                return RetryOutcome::Failed { cause: cause.text, failures: attempts.failures() };
+                return RetryOutcome::Failed {
+                    cause: cause.text,
+                    failures: attempts.failures(),
+                };
             }
 
             // The delay uses real time, because a test that awaits the retry cannot advance its manual clock.

@@ -3,7 +3,8 @@
 use async_trait::async_trait;
 use corriere_core::internal::SessionInternals;
 use corriere_core::{
-    ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, dead_letter, identity,
+    ConsumerOptions, Delivery, Message, RedeliveryOverrides, SendOptions, Session, dead_letter,
+    identity,
 };
 
 use super::error::{Problem, Result};
@@ -94,7 +95,9 @@ impl HeldLetter for Delivery {
 /// Appends `letter` to the dead-letter queue that it was read from.
 pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<()> {
     let Some(queue) = letter.headers().destination.clone() else {
-        return Err(Problem::Unavailable("the broker has delivered a letter without its queue".to_owned()));
+        return Err(Problem::Unavailable(
+            "the broker has delivered a letter without its queue".to_owned(),
+        ));
     };
     identity::keep(&mut letter);
     dead_letter::prepare_return(&mut letter);
@@ -106,5 +109,7 @@ pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<
 /// Returns the options for a consumer of dead letters. The consumer has no prefetch, and never dead-letters a message that it gives back.
 pub(super) fn consumer_options() -> ConsumerOptions {
     let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
-    ConsumerOptions::default().with_prefetch(0).with_redelivery(unlimited)
+    ConsumerOptions::default()
+        .with_prefetch(0)
+        .with_redelivery(unlimited)
 }

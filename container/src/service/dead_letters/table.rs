@@ -36,7 +36,11 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     async fn last_id(&self, owner: &str) -> anyhow::Result<u64>;
 
     /// Returns the matching letters with their ids, in ascending order of id. The result ends early when it reaches `MAX_PAGE_BYTES`.
-    async fn read(&self, owner: &str, query: LetterQuery<'_>) -> anyhow::Result<Vec<(u64, Message)>>;
+    async fn read(
+        &self,
+        owner: &str,
+        query: LetterQuery<'_>,
+    ) -> anyhow::Result<Vec<(u64, Message)>>;
 
     /// Overwrites a letter, which keeps its id.
     async fn replace(&self, id: u64, letter: &Message) -> anyhow::Result<()>;
@@ -81,7 +85,13 @@ struct Rows {
 
 impl Rows {
     fn new(source: &Collected, filter: &Filter, after: u64, up_to: u64) -> Self {
-        let mut rows = Self { source: source.clone(), cause: None, ids: None, after, up_to };
+        let mut rows = Self {
+            source: source.clone(),
+            cause: None,
+            ids: None,
+            after,
+            up_to,
+        };
         match filter {
             Filter::All => {}
             Filter::Cause(cause) => rows.cause = Some(cause.clone()),
@@ -93,7 +103,10 @@ impl Rows {
     /// Returns up to `limit` further letters, or none at the end.
     async fn read(&mut self, limit: usize) -> Result<Vec<(u64, Message)>> {
         loop {
-            let ids = self.ids.as_deref().map(|ids| &ids[ids.partition_point(|id| *id <= self.after)..]);
+            let ids = self
+                .ids
+                .as_deref()
+                .map(|ids| &ids[ids.partition_point(|id| *id <= self.after)..]);
             let ids = ids.map(|ids| &ids[..ids.len().min(limit)]);
             if ids.is_some_and(<[u64]>::is_empty) {
                 return Ok(Vec::new());
@@ -135,7 +148,11 @@ impl LetterSource for Collected {
         let mut rows = Rows::new(self, filter, after, u64::MAX);
         loop {
             let letters = rows.read(BATCH_LETTERS).await?;
-            if letters.is_empty() || !letters.iter().all(|(id, letter)| visit(*id, id.to_string(), letter)) {
+            if letters.is_empty()
+                || !letters
+                    .iter()
+                    .all(|(id, letter)| visit(*id, id.to_string(), letter))
+            {
                 return Ok(false);
             }
         }
@@ -143,7 +160,11 @@ impl LetterSource for Collected {
 
     async fn open(&self, filter: Filter, _action: &str) -> Result<Box<dyn Reader>> {
         let up_to = self.table.last_id(&self.owner).await?;
-        let lease = self.table.leases().try_acquire(&format!("dead letters of {}", self.owner)).await?;
+        let lease = self
+            .table
+            .leases()
+            .try_acquire(&format!("dead letters of {}", self.owner))
+            .await?;
         let lease = lease.ok_or(Problem::Busy)?;
         let rows = Rows::new(self, &filter, 0, up_to);
         Ok(Box::new(RowReader { rows, lease }))
@@ -166,7 +187,11 @@ impl Reader for RowReader {
 
         let mut page = Vec::<Box<dyn HeldLetter>>::new();
         for (id, letter) in self.rows.read(limit).await? {
-            page.push(Box::new(TableRow { table: Arc::clone(&self.rows.source.table), id, letter }));
+            page.push(Box::new(TableRow {
+                table: Arc::clone(&self.rows.source.table),
+                id,
+                letter,
+            }));
         }
         Ok(page)
     }

@@ -76,12 +76,17 @@ impl ActionLog {
         summary: ActionSummary,
         stop: CancellationToken,
     ) -> Arc<LoggedAction> {
-        let action =
-            Arc::new(LoggedAction { summary: Mutex::new(summary), stop, ended_at: Mutex::default() });
+        let action = Arc::new(LoggedAction {
+            summary: Mutex::new(summary),
+            stop,
+            ended_at: Mutex::default(),
+        });
 
         let mut actions = self.0.lock();
         if actions.len() >= MAX_ACTIONS
-            && let Some(oldest) = actions.iter().position(|action| action.ended_at.lock().is_some())
+            && let Some(oldest) = actions
+                .iter()
+                .position(|action| action.ended_at.lock().is_some())
         {
             actions.remove(oldest);
         }
@@ -92,14 +97,24 @@ impl ActionLog {
     /// Asks an action to stop. Returns `false` if this process does not know it.
     pub(super) fn stop(&self, id: u64) -> bool {
         let actions = self.0.lock();
-        let Some(action) = actions.iter().find(|action| action.summary.lock().id == id) else { return false };
+        let Some(action) = actions.iter().find(|action| action.summary.lock().id == id) else {
+            return false;
+        };
         action.stop();
         true
     }
 
     pub(in crate::service) fn summaries(&self) -> Vec<ActionSummary> {
         let mut actions = self.0.lock();
-        actions.retain(|action| action.ended_at.lock().is_none_or(|time| time.elapsed() < RETENTION));
-        actions.iter().map(|action| action.summary.lock().clone()).collect()
+        actions.retain(|action| {
+            action
+                .ended_at
+                .lock()
+                .is_none_or(|time| time.elapsed() < RETENTION)
+        });
+        actions
+            .iter()
+            .map(|action| action.summary.lock().clone())
+            .collect()
     }
 }

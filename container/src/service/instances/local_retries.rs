@@ -45,14 +45,24 @@ impl EncodedListing {
             })
         };
         let messages = self.messages.into_iter().filter_map(decode).collect();
-        Listing { ids: self.ids, messages, examined: self.examined, next: self.next, is_truncated: false }
+        Listing {
+            ids: self.ids,
+            messages,
+            examined: self.examined,
+            next: self.next,
+            is_truncated: false,
+        }
     }
 }
 
 pub(super) async fn list(container: &ListenerContainer, query: &Query) -> EncodedListing {
     let now = container.settings().clock.now();
     let retries = container.waiting_retries(query.ids.clone(), None).await;
-    let mut messages = Vec::from_iter(retries.into_iter().filter_map(|retry| describe(&retry, now)));
+    let mut messages = Vec::from_iter(
+        retries
+            .into_iter()
+            .filter_map(|retry| describe(&retry, now)),
+    );
     messages.sort_by(|one, other| (one.enqueued_at, &one.id).cmp(&(other.enqueued_at, &other.id)));
 
     let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
@@ -62,12 +72,27 @@ pub(super) async fn list(container: &ListenerContainer, query: &Query) -> Encode
         }
     }
 
-    let Listing { ids, messages, examined, next, .. } = builder.finish();
-    EncodedListing { ids, messages: messages.into_iter().filter_map(encode).collect(), examined, next }
+    let Listing {
+        ids,
+        messages,
+        examined,
+        next,
+        ..
+    } = builder.finish();
+    EncodedListing {
+        ids,
+        messages: messages.into_iter().filter_map(encode).collect(),
+        examined,
+        next,
+    }
 }
 
 /// Applies `operation` to the retries with `ids`, and returns their number.
-pub(super) async fn apply(container: &ListenerContainer, operation: Operation, ids: Vec<String>) -> u64 {
+pub(super) async fn apply(
+    container: &ListenerContainer,
+    operation: Operation,
+    ids: Vec<String>,
+) -> u64 {
     let change = match operation {
         Operation::RunNow => RetryChange::RunNow,
         Operation::Delete => RetryChange::Delete,
@@ -75,7 +100,10 @@ pub(super) async fn apply(container: &ListenerContainer, operation: Operation, i
         Operation::List | Operation::Retry => return 0,
     };
 
-    let count = container.waiting_retries(Some(ids.into_iter().collect()), Some(change)).await.len() as u64;
+    let count = container
+        .waiting_retries(Some(ids.into_iter().collect()), Some(change))
+        .await
+        .len() as u64;
     if operation == Operation::Delete && count > 0 {
         DiscardReason::Purged.record(&container.settings().destination, count);
     }
@@ -87,13 +115,28 @@ fn describe(retry: &WaitingRetry, now: Timestamp) -> Option<QueuedMessage> {
         attempts: Some(retry.failures),
         last_error: retry.last_error.as_deref().map(str::to_owned),
         due_at: Some(now.saturating_add(retry.delay)),
-        ..QueuedMessage::new(retry.message.headers().jms_message_id()?, (*retry.message).clone())
+        ..QueuedMessage::new(
+            retry.message.headers().jms_message_id()?,
+            (*retry.message).clone(),
+        )
     })
 }
 
 fn encode(queued: QueuedMessage) -> Option<EncodedRetry> {
-    let QueuedMessage { id, attempts, last_error, due_at, .. } = queued;
+    let QueuedMessage {
+        id,
+        attempts,
+        last_error,
+        due_at,
+        ..
+    } = queued;
     let mut message = Vec::new();
     encode_message(&mut message, &queued.message)?;
-    Some(EncodedRetry { id, attempts, last_error, due_at, message })
+    Some(EncodedRetry {
+        id,
+        attempts,
+        last_error,
+        due_at,
+        message,
+    })
 }

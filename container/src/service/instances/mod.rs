@@ -120,8 +120,16 @@ pub(super) struct Member {
 pub fn instance_name() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
         .ok()
-        .or_else(|| ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()));
-    format!("{}:{}", host.as_deref().map_or("localhost", str::trim), std::process::id())
+        .or_else(|| {
+            ["HOSTNAME", "COMPUTERNAME"]
+                .into_iter()
+                .find_map(|name| std::env::var(name).ok())
+        });
+    format!(
+        "{}:{}",
+        host.as_deref().map_or("localhost", str::trim),
+        std::process::id()
+    )
 }
 
 impl Member {
@@ -161,14 +169,27 @@ impl Member {
 
     /// Returns whether a listener of `service` was paused under `key` when the pauses were last read.
     pub(super) fn has_pause(&self, key: &str, service: &str) -> bool {
-        self.pauses.lock().iter().any(|pause| pause.key == key && pause.service == service)
+        self.pauses
+            .lock()
+            .iter()
+            .any(|pause| pause.key == key && pause.service == service)
     }
 
     pub(super) fn report_unmatched_pauses(&self) {
         let containers = self.listeners.all();
-        for StoredPause { key, listener, service, .. } in &*self.pauses.lock() {
-            let is_own = containers.iter().any(|it| service_of(it.listener()) == service);
-            let mut controls = containers.iter().filter_map(|it| it.settings().controls.as_ref());
+        for StoredPause {
+            key,
+            listener,
+            service,
+            ..
+        } in &*self.pauses.lock()
+        {
+            let is_own = containers
+                .iter()
+                .any(|it| service_of(it.listener()) == service);
+            let mut controls = containers
+                .iter()
+                .filter_map(|it| it.settings().controls.as_ref());
             if is_own && !controls.any(|controls| controls.key == *key) {
                 tracing::warn!(
                     listener,
@@ -185,8 +206,10 @@ impl Member {
         let retries = join_all(containers.iter().map(count_waiting_retries)).await;
 
         let mut summarizer = self.summarizer.lock();
-        let listeners =
-            containers.iter().zip(retries).map(|(container, count)| summarizer.summarize(container, count));
+        let listeners = containers
+            .iter()
+            .zip(retries)
+            .map(|(container, count)| summarizer.summarize(container, count));
         Instance {
             id: self.id.clone(),
             name: self.name.clone(),
@@ -200,14 +223,17 @@ impl Member {
     /// Returns this instance and every instance that has a listener in common with it, ordered by name.
     pub(super) async fn instances(&self) -> Result<Vec<Instance>> {
         let mut instances = vec![self.summary().await];
-        let Some(store) = &self.store else { return Ok(instances) };
+        let Some(store) = &self.store else {
+            return Ok(instances);
+        };
 
         let entries = store.list(&[EntryKind::Instance]).await?;
         let containers = self.listeners.all();
         for (_, content) in entries {
             if let Ok(other) = serde_json::from_str::<Instance>(&content)
                 && other.id != self.id
-                && (containers.is_empty() || containers.iter().any(|it| other.listener(it).is_some()))
+                && (containers.is_empty()
+                    || containers.iter().any(|it| other.listener(it).is_some()))
             {
                 instances.push(other);
             }
@@ -267,13 +293,19 @@ impl Member {
         report: impl Fn(Value),
         stop: &CancellationToken,
     ) -> Result<Option<Value>> {
-        let Some(store) = &self.store else { return Ok(None) };
-        Order::new(instance.to_owned(), &command).send(&**store, report, stop).await
+        let Some(store) = &self.store else {
+            return Ok(None);
+        };
+        Order::new(instance.to_owned(), &command)
+            .send(&**store, report, stop)
+            .await
     }
 
     /// Reads the pauses, and applies those that have begun or ended.
     pub(super) async fn load_pauses(&self) -> Result<()> {
-        let Some(store) = &self.store else { return Ok(()) };
+        let Some(store) = &self.store else {
+            return Ok(());
+        };
         self.refresh(&**store).await.map(drop)
     }
 
@@ -295,7 +327,9 @@ impl Member {
 
         *self.pauses.lock() = pauses;
         for container in self.listeners.all() {
-            let Some(controls) = &container.settings().controls else { continue };
+            let Some(controls) = &container.settings().controls else {
+                continue;
+            };
             let pause = self.pause_of(&controls.key);
             if pause != container.service_pause() {
                 container.set_service_pause(pause);
@@ -329,7 +363,9 @@ impl Member {
 
         loop {
             polls.tick().await;
-            let Ok(orders) = self.refresh(&**store).await else { continue };
+            let Ok(orders) = self.refresh(&**store).await else {
+                continue;
+            };
 
             while tasks.try_join_next().is_some() {}
             taken.retain(|id, _| orders.iter().any(|order| order.id == *id));
@@ -345,7 +381,12 @@ impl Member {
         }
     }
 
-    async fn carry_out(self: Arc<Self>, store: Arc<dyn ServiceStore>, order: Order, stop: CancellationToken) {
+    async fn carry_out(
+        self: Arc<Self>,
+        store: Arc<dyn ServiceStore>,
+        order: Order,
+        stop: CancellationToken,
+    ) {
         let (progress, reported) = watch::channel(Value::Null);
         let answered = match serde_json::from_value(order.command) {
             Ok(command) => {
@@ -367,19 +408,35 @@ impl Member {
         stop: CancellationToken,
     ) -> Value {
         match command {
-            Command::Cancel { listener, message_id } => {
-                json!(self.listeners.get(&listener).ok().map(|container| container.cancel(&message_id)))
+            Command::Cancel {
+                listener,
+                message_id,
+            } => {
+                json!(
+                    self.listeners
+                        .get(&listener)
+                        .ok()
+                        .map(|container| container.cancel(&message_id))
+                )
             }
             Command::RetryDeadLetters { listener, request } => match self.retries.get() {
                 Some(retries) => retries.execute(&listener, request, progress, stop).await,
                 None => Value::Null,
             },
             Command::SelectRetries { listener, query } => {
-                let Ok(container) = self.listeners.get(&listener) else { return Value::Null };
+                let Ok(container) = self.listeners.get(&listener) else {
+                    return Value::Null;
+                };
                 json!(local_retries::list(&container, &query).await)
             }
-            Command::ChangeRetries { listener, operation, ids } => {
-                let Ok(container) = self.listeners.get(&listener) else { return Value::Null };
+            Command::ChangeRetries {
+                listener,
+                operation,
+                ids,
+            } => {
+                let Ok(container) = self.listeners.get(&listener) else {
+                    return Value::Null;
+                };
                 json!(local_retries::apply(&container, operation, ids).await)
             }
             Command::StopAction { id } => json!(self.actions.stop(id)),
@@ -392,7 +449,15 @@ impl Member {
         loop {
             let summary = json!(self.summary().await).to_string();
             if (summary != published || published_at.elapsed() >= RENEWAL_INTERVAL)
-                && store.put(EntryKind::Instance, &self.id, &summary, Some(SUMMARY_LIFETIME)).await.is_ok()
+                && store
+                    .put(
+                        EntryKind::Instance,
+                        &self.id,
+                        &summary,
+                        Some(SUMMARY_LIFETIME),
+                    )
+                    .await
+                    .is_ok()
             {
                 published = summary;
                 published_at = Instant::now();

@@ -36,13 +36,20 @@ pub(super) struct Order {
 #[serde(rename_all = "snake_case")]
 pub(in crate::service) enum Command {
     /// Cancels a running handler. The answer says whether the message was running, or why it cannot be cancelled.
-    Cancel { listener: String, message_id: String },
+    Cancel {
+        listener: String,
+        message_id: String,
+    },
     /// Retries dead letters. The request, the progress and the answer are those of the [`RetryExecutor`](super::RetryExecutor).
     RetryDeadLetters { listener: String, request: Value },
     /// Lists the retries in the instance's memory. The answer is an `EncodedListing`.
     SelectRetries { listener: String, query: Query },
     /// Applies `operation` to retries in the instance's memory. The answer is the number that were changed.
-    ChangeRetries { listener: String, operation: Operation, ids: Vec<String> },
+    ChangeRetries {
+        listener: String,
+        operation: Operation,
+        ids: Vec<String>,
+    },
     /// Stops an action. The answer says whether the instance knows the action.
     StopAction { id: u64 },
 }
@@ -58,7 +65,11 @@ enum Reply {
 
 impl Order {
     pub(super) fn new(recipient: String, command: &Command) -> Self {
-        Self { id: ConnectionId::unique().to_string(), recipient, command: json!(command) }
+        Self {
+            id: ConnectionId::unique().to_string(),
+            recipient,
+            command: json!(command),
+        }
     }
 
     /// Sends the order, and returns the recipient's result.
@@ -79,12 +90,19 @@ impl Order {
                 if stop.is_cancelled() && is_taken {
                     store.remove(EntryKind::Order, &self.id).await?;
                 } else {
-                    store.put(EntryKind::Order, &self.id, &content, Some(LIFETIME)).await?;
+                    store
+                        .put(EntryKind::Order, &self.id, &content, Some(LIFETIME))
+                        .await?;
                 }
 
                 sleep(POLL_INTERVAL).await;
                 let Some(reply) = store.read(EntryKind::Reply, &self.id).await?.content else {
-                    if !is_taken && store.read(EntryKind::Instance, &self.recipient).await?.content.is_none()
+                    if !is_taken
+                        && store
+                            .read(EntryKind::Instance, &self.recipient)
+                            .await?
+                            .content
+                            .is_none()
                     {
                         return Ok(None);
                     }
@@ -116,7 +134,14 @@ impl Order {
 
 /// Answers the order `id` with a refusal.
 pub(super) async fn refuse(store: &dyn ServiceStore, id: &str) -> Result<()> {
-    store.put(EntryKind::Reply, id, &serde_json::to_string(&Reply::Refused)?, Some(LIFETIME)).await
+    store
+        .put(
+            EntryKind::Reply,
+            id,
+            &serde_json::to_string(&Reply::Refused)?,
+            Some(LIFETIME),
+        )
+        .await
 }
 
 /// Runs `work` for the order `id`, and publishes its progress and its result. Does nothing if the order has already been answered.
@@ -137,7 +162,14 @@ pub(super) async fn answer(
             Err(_) => Reply::Progress(progress.borrow().clone()),
         };
 
-        let written = store.put(EntryKind::Reply, id, &serde_json::to_string(&reply)?, Some(LIFETIME)).await;
+        let written = store
+            .put(
+                EntryKind::Reply,
+                id,
+                &serde_json::to_string(&reply)?,
+                Some(LIFETIME),
+            )
+            .await;
         // A failed write of the progress is ignored, because the next write replaces it.
         if matches!(reply, Reply::Result(_)) {
             return written;

@@ -40,7 +40,9 @@ impl StrandedRetries {
         loop {
             // Wait before the first check too, because the other instances may still be starting.
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Ok(owners) = owners_without_listener(listeners, store).await else { continue };
+            let Ok(owners) = owners_without_listener(listeners, store).await else {
+                continue;
+            };
             let problem = owners.first().map(|owner| {
                 format!(
                     "no running instance has a listener for the stored retries of `{owner}`; if its destination, \
@@ -66,11 +68,21 @@ async fn record_ownership(listeners: &WeakContainerSet, store: &dyn ServiceStore
     let mut entries = Vec::new();
     for container in listeners.all() {
         if let Some((_, owner)) = container.stored_retries() {
-            entries.push(Ownership { owner, service: service_of(container.listener()).to_owned() });
+            entries.push(Ownership {
+                owner,
+                service: service_of(container.listener()).to_owned(),
+            });
         }
     }
     for entry in entries {
-        store.put(EntryKind::RetryOwner, &entry.owner, &serde_json::to_string(&entry)?, None).await?;
+        store
+            .put(
+                EntryKind::RetryOwner,
+                &entry.owner,
+                &serde_json::to_string(&entry)?,
+                None,
+            )
+            .await?;
     }
     Ok(())
 }
@@ -95,14 +107,22 @@ async fn owners_without_listener(
     }
 
     // Rows without a listener in this process may still have an owner: another release of this service, another program of this service, or a different service.
-    for (_, content) in store.list(&[EntryKind::Instance, EntryKind::RetryOwner]).await? {
+    for (_, content) in store
+        .list(&[EntryKind::Instance, EntryKind::RetryOwner])
+        .await?
+    {
         if let Ok(Ownership { owner, service }) = serde_json::from_str(&content)
             && !services.contains(&service.as_str())
         {
             known.push(owner);
         }
         if let Ok(instance) = serde_json::from_str::<Instance>(&content) {
-            known.extend(instance.listeners.into_iter().filter_map(|listener| listener.retry_owner));
+            known.extend(
+                instance
+                    .listeners
+                    .into_iter()
+                    .filter_map(|listener| listener.retry_owner),
+            );
         }
     }
 
@@ -117,7 +137,10 @@ impl HealthIndicator for StrandedRetries {
     fn check(&self, probe: HealthProbe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
         match (probe, &*self.0.lock()) {
             (HealthProbe::Readiness, Some(problem)) => {
-                vec![("stored_retries".to_owned(), ComponentHealth::new(HealthStatus::Degraded, problem))]
+                vec![(
+                    "stored_retries".to_owned(),
+                    ComponentHealth::new(HealthStatus::Degraded, problem),
+                )]
             }
             _ => Vec::new(),
         }

@@ -122,7 +122,11 @@ impl Instance {
 }
 
 fn key_of(container: &ListenerContainer) -> &str {
-    container.settings().controls.as_ref().map_or(container.listener().id, |controls| &controls.key)
+    container
+        .settings()
+        .controls
+        .as_ref()
+        .map_or(container.listener().id, |controls| &controls.key)
 }
 
 /// Creates the summaries of listeners. It remembers their recent counters in order to compute rates.
@@ -146,8 +150,15 @@ impl Summarizer {
         let status = container.status();
 
         let samples = self.0.entry(id).or_default();
-        samples.push_back(Sample { at: Instant::now(), handled: status.handled, failed: status.failed });
-        while samples.get(1).is_some_and(|sample| sample.at.elapsed() > RATE_WINDOW) {
+        samples.push_back(Sample {
+            at: Instant::now(),
+            handled: status.handled,
+            failed: status.failed,
+        });
+        while samples
+            .get(1)
+            .is_some_and(|sample| sample.at.elapsed() > RATE_WINDOW)
+        {
             samples.pop_front();
         }
         let oldest = samples[0];
@@ -186,7 +197,11 @@ impl Summarizer {
 
 fn running_messages(container: &ListenerContainer) -> Vec<RunningMessage> {
     let mut running = Vec::new();
-    for message in container.worker_activities().into_iter().filter_map(|worker| worker.message) {
+    for message in container
+        .worker_activities()
+        .into_iter()
+        .filter_map(|worker| worker.message)
+    {
         let group = message.group.as_deref().map(str::to_owned);
         running.push(RunningMessage {
             id: message.id,

@@ -22,7 +22,9 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
         tokio::time::sleep(INTERVAL).await;
         let mut blocked = Vec::new();
         for container in queues.member.listeners.all() {
-            if container.has_awaited_retry() && queues.add_catalog(&container.settings().factory).is_some() {
+            if container.has_awaited_retry()
+                && queues.add_catalog(&container.settings().factory).is_some()
+            {
                 blocked.push(container.listener().id);
             }
         }
@@ -45,10 +47,19 @@ async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> R
         return Ok(false);
     };
 
-    let first = Query { limit: 1, is_count: true, ..Query::default() };
+    let first = Query {
+        limit: 1,
+        is_count: true,
+        ..Query::default()
+    };
     // The states are checked in the order in which a retry passes through them, so that a message that gets another attempt
     // meanwhile is still found.
-    for state in [State::Retrying, State::Waiting, State::Running, State::Retrying] {
+    for state in [
+        State::Retrying,
+        State::Waiting,
+        State::Running,
+        State::Retrying,
+    ] {
         for source in queue.sources(state, Operation::List).values() {
             if queues.locks.list(source, first.clone()).await?.examined > 0 {
                 return Ok(false);

@@ -9,8 +9,8 @@ use corriere_core::provider::Capability;
 use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
 use corriere_core::text::error_chain;
 use corriere_core::{
-    AcknowledgeMode, ConnectionFactory, ConsumerOptions, Destination, DiscardReason, Message, Selector,
-    Session,
+    AcknowledgeMode, ConnectionFactory, ConsumerOptions, Destination, DiscardReason, Message,
+    Selector, Session,
 };
 use corriere_templates::JmsTemplate;
 use corriere_templates::internal::JmsTemplateScheduledInternals;
@@ -19,8 +19,8 @@ use tokio::task::coop::consume_budget;
 use crate::internal::QueuedMessageInternals;
 use crate::service::model::{Operation, QueuedMessage};
 use crate::service::source::{
-    ACTIVEMQ_BROWSE_LIMIT, Backend, Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query,
-    Source, select_by_ids,
+    ACTIVEMQ_BROWSE_LIMIT, Backend, Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES,
+    Query, Source, select_by_ids,
 };
 
 /// How long to wait for a message that is to be deleted.
@@ -46,7 +46,9 @@ impl Browsed {
     async fn open(&self) -> Result<Session> {
         let connection = self.factory.create_connection().await?;
         connection.start()?;
-        Ok(connection.create_session(AcknowledgeMode::Individual).await?)
+        Ok(connection
+            .create_session(AcknowledgeMode::Individual)
+            .await?)
     }
 
     /// Converts the listed `ids` to message ids. Leaves out the messages that have become retries since they were listed.
@@ -61,12 +63,15 @@ impl Browsed {
         }
 
         let selector = select_by_ids(ids);
-        let mut browser = session.create_browser_with_selector(&self.queue, &selector).await?;
+        let mut browser = session
+            .create_browser_with_selector(&self.queue, &selector)
+            .await?;
         while !unchecked.is_empty()
             && let Some(message) = browser.next().await?
         {
             consume_budget().await;
-            if let Some(id) = unchecked.take(&message.headers().jms_message_id().unwrap_or_default())
+            if let Some(id) =
+                unchecked.take(&message.headers().jms_message_id().unwrap_or_default())
                 && !has_been_delayed(&message)
             {
                 selected.push(id);
@@ -85,7 +90,9 @@ fn is_selected_by(selector: Option<&Selector>, message: &Message) -> bool {
 /// Returns whether a message in a broker's queue is a retry, or was sent with a delay.
 fn has_been_delayed(message: &Message) -> bool {
     message.headers().redelivered()
-        || [JOB_ID, ORIGINAL_JOB_ID].iter().any(|name| message.properties().get(name).is_some())
+        || [JOB_ID, ORIGINAL_JOB_ID]
+            .iter()
+            .any(|name| message.properties().get(name).is_some())
 }
 
 #[async_trait]
@@ -116,15 +123,24 @@ impl Source for Browsed {
             }
 
             let prefix = if is_delayed { DELAYED_PREFIX } else { "" };
-            let id = format!("{prefix}{}", message.headers().jms_message_id().unwrap_or_default());
+            let id = format!(
+                "{prefix}{}",
+                message.headers().jms_message_id().unwrap_or_default()
+            );
             if !builder.examine(position, QueuedMessage::new(id, message)) {
                 break;
             }
         }
 
-        let is_activemq = !session.connection().capabilities().has(Capability::BrokerRedelivery);
+        let is_activemq = !session
+            .connection()
+            .capabilities()
+            .has(Capability::BrokerRedelivery);
         session.connection().close().await?;
-        Ok(Listing { is_truncated: is_activemq && position >= ACTIVEMQ_BROWSE_LIMIT, ..builder.finish() })
+        Ok(Listing {
+            is_truncated: is_activemq && position >= ACTIVEMQ_BROWSE_LIMIT,
+            ..builder.finish()
+        })
     }
 
     async fn apply(&self, _operation: Operation, ids: &[String]) -> Result<u64> {
@@ -145,8 +161,9 @@ impl Source for Browsed {
         let mut deleted = 0;
         // The wait uses real time, because a test's manual clock stands still.
         while deleted < ids.len() as u64
-            && let Some(delivery) =
-                tokio::time::timeout(DELIVERY_WAIT, consumer.receive()).await.unwrap_or(Ok(None))?
+            && let Some(delivery) = tokio::time::timeout(DELIVERY_WAIT, consumer.receive())
+                .await
+                .unwrap_or(Ok(None))?
         {
             deleted += 1;
             delivery.acknowledge().await?;
@@ -181,16 +198,26 @@ impl Source for Scheduled {
 
     fn operations(&self) -> &'static [Operation] {
         // Scheduled messages of a topic cannot be deleted here. Such a message is copied to the subscriptions only when it is due, so deleting it earlier would delete it for every subscriber.
-        if self.destination.is_topic() { &[Operation::List] } else { &[Operation::List, Operation::Delete] }
+        if self.destination.is_topic() {
+            &[Operation::List]
+        } else {
+            &[Operation::List, Operation::Delete]
+        }
     }
 
     async fn list(&self, query: &Query) -> Result<Listing> {
         let is_scan = query.is_count || query.ids.is_some() || self.selector.is_some();
-        let wanted = if is_scan { u64::MAX } else { query.after.saturating_add(MAX_EXAMINED_MESSAGES + 1) };
+        let wanted = if is_scan {
+            u64::MAX
+        } else {
+            query.after.saturating_add(MAX_EXAMINED_MESSAGES + 1)
+        };
         let wanted = wanted.min(MAX_SCHEDULED_MESSAGES);
 
         let template = JmsTemplate::builder(self.factory.clone()).build()?;
-        let scheduled = template.scheduled_up_to((&self.destination).into(), wanted.try_into()?).await;
+        let scheduled = template
+            .scheduled_up_to((&self.destination).into(), wanted.try_into()?)
+            .await;
         let scheduled = scheduled.map_err(|error| anyhow::anyhow!(error_chain(&error)))?;
         template.close().await?;
 
@@ -201,13 +228,19 @@ impl Source for Scheduled {
                 continue;
             }
             let due_at = scheduled.next_delivery;
-            let message = QueuedMessage { due_at, ..QueuedMessage::new(scheduled.id, scheduled.message) };
+            let message = QueuedMessage {
+                due_at,
+                ..QueuedMessage::new(scheduled.id, scheduled.message)
+            };
             if !builder.examine(position, message) {
                 break;
             }
         }
 
-        Ok(Listing { is_truncated, ..builder.finish() })
+        Ok(Listing {
+            is_truncated,
+            ..builder.finish()
+        })
     }
 
     async fn apply(&self, _operation: Operation, ids: &[String]) -> Result<u64> {
@@ -215,7 +248,8 @@ impl Source for Scheduled {
         let mut cancelled = 0;
         for id in ids {
             let was_cancelled = template.cancel_scheduled(&self.destination, id).await;
-            cancelled += u64::from(was_cancelled.map_err(|error| anyhow::anyhow!(error_chain(&error)))?);
+            cancelled +=
+                u64::from(was_cancelled.map_err(|error| anyhow::anyhow!(error_chain(&error)))?);
         }
         template.close().await?;
         Ok(cancelled)

@@ -38,7 +38,12 @@ pub(super) fn add_to(
                 instance_name: instance.name.clone(),
                 listener: listener.id.clone(),
             };
-            queue.add(State::Retrying, instance.id.clone(), listener.waiting_retries, Arc::new(source));
+            queue.add(
+                State::Retrying,
+                instance.id.clone(),
+                listener.waiting_retries,
+                Arc::new(source),
+            );
         }
     }
 }
@@ -50,18 +55,33 @@ impl Source for InMemory {
     }
 
     fn operations(&self) -> &'static [Operation] {
-        &[Operation::List, Operation::RunNow, Operation::Delete, Operation::DeadLetter]
+        &[
+            Operation::List,
+            Operation::RunNow,
+            Operation::Delete,
+            Operation::DeadLetter,
+        ]
     }
 
     async fn list(&self, query: &Query) -> Result<Listing> {
-        let command = Command::SelectRetries { listener: self.listener.clone(), query: query.clone() };
+        let command = Command::SelectRetries {
+            listener: self.listener.clone(),
+            query: query.clone(),
+        };
         let listing: Option<EncodedListing> = self.member.ask(&self.instance_id, command).await?;
         Ok(listing.unwrap_or_default().decode(&self.instance_name))
     }
 
     async fn apply(&self, operation: Operation, ids: &[String]) -> Result<u64> {
-        let command =
-            Command::ChangeRetries { listener: self.listener.clone(), operation, ids: ids.to_vec() };
-        Ok(self.member.ask(&self.instance_id, command).await?.unwrap_or(0))
+        let command = Command::ChangeRetries {
+            listener: self.listener.clone(),
+            operation,
+            ids: ids.to_vec(),
+        };
+        Ok(self
+            .member
+            .ask(&self.instance_id, command)
+            .await?
+            .unwrap_or(0))
     }
 }

@@ -25,8 +25,7 @@ use crate::service::source::{Backend, Source};
 
 const BROWSED: &str = "this broker shows running messages, short retries and due reminders as waiting, and ActiveMQ shows \
     only the first 400";
-const NOT_BROWSED: &str =
-    "this broker does not let a client browse the waiting messages here; use the broker's own tools";
+const NOT_BROWSED: &str = "this broker does not let a client browse the waiting messages here; use the broker's own tools";
 const SHARED_BY_SUBSCRIBERS: &str = "this broker does not let a client browse a subscription, and a scheduled message still \
     belongs to all subscribers of its topic; use the broker's own tools";
 
@@ -44,7 +43,11 @@ impl QueueFinder {
         locks: Arc<QueryLocks>,
         factories: &[(String, ConnectionFactory)],
     ) -> Self {
-        let queues = Self { member, locks, catalogs: Mutex::default() };
+        let queues = Self {
+            member,
+            locks,
+            catalogs: Mutex::default(),
+        };
         // Only an application without listeners shows the queues of all its factories. In an application with listeners, a factory that is used only for sending is assumed to point to another service's queues.
         if queues.member.listeners.all().is_empty() {
             for (_, factory) in factories {
@@ -57,19 +60,37 @@ impl QueueFinder {
     /// Returns the key of the catalog of `factory`, if it has one.
     pub(super) fn add_catalog(&self, factory: &ConnectionFactory) -> Option<String> {
         let catalog = CatalogProvider::catalog_of(factory)?;
-        Some(self.catalogs.lock().entry(catalog.key()).or_insert(catalog).key())
+        Some(
+            self.catalogs
+                .lock()
+                .entry(catalog.key())
+                .or_insert(catalog)
+                .key(),
+        )
     }
 
     /// Returns all queues, with counts that can be `max_age` old. Asks only databases, never a broker.
-    pub(in crate::service) async fn all(self: &Arc<Self>, max_age: Duration) -> Result<Vec<QueueSummary>> {
+    pub(in crate::service) async fn all(
+        self: &Arc<Self>,
+        max_age: Duration,
+    ) -> Result<Vec<QueueSummary>> {
         let queues = Arc::clone(self);
-        self.locks.run(Backend::Database, Box::pin(async move { queues.read(max_age).await })).await
+        self.locks
+            .run(
+                Backend::Database,
+                Box::pin(async move { queues.read(max_age).await }),
+            )
+            .await
     }
 
     async fn read(&self, max_age: Duration) -> Result<Vec<QueueSummary>> {
         let containers = self.member.listeners.all();
         let can_keep_retries = containers.iter().any(ListenerContainer::can_keep_retries);
-        let instances = if can_keep_retries { self.member.instances().await? } else { Vec::new() };
+        let instances = if can_keep_retries {
+            self.member.instances().await?
+        } else {
+            Vec::new()
+        };
 
         let mut queues = Vec::new();
         let mut by_catalog = BTreeMap::<String, Vec<ListenerContainer>>::new();
@@ -108,15 +129,23 @@ impl QueueFinder {
 }
 
 fn queue_names(containers: &[ListenerContainer]) -> Vec<String> {
-    let destinations = containers.iter().map(|container| &container.settings().destination);
-    destinations.filter(|destination| !destination.is_topic()).map(Destination::to_string).collect()
+    let destinations = containers
+        .iter()
+        .map(|container| &container.settings().destination);
+    destinations
+        .filter(|destination| !destination.is_topic())
+        .map(Destination::to_string)
+        .collect()
 }
 
 fn add_listeners(queue: &mut QueueSummary, containers: &[ListenerContainer]) {
-    let Some(destination) = &queue.destination else { return };
+    let Some(destination) = &queue.destination else {
+        return;
+    };
     for container in containers {
         let settings = container.settings();
-        if settings.destination == *destination && subscription_of(settings) == queue.subscription.as_deref()
+        if settings.destination == *destination
+            && subscription_of(settings) == queue.subscription.as_deref()
         {
             queue.listeners.push(container.listener().id);
         }
@@ -151,18 +180,28 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         queue: destination.clone(),
         selector: settings.selector.clone(),
     });
-    queue.set(State::Waiting, known_backlog(settings), can_browse.then_some(browsed));
+    queue.set(
+        State::Waiting,
+        known_backlog(settings),
+        can_browse.then_some(browsed),
+    );
 
     if can_list_scheduled(&factory) && destination.is_physical() {
         queue.set(
             State::Scheduled,
             None,
-            Some(Arc::new(Scheduled { factory, destination, selector: settings.selector.clone() })),
+            Some(Arc::new(Scheduled {
+                factory,
+                destination,
+                selector: settings.selector.clone(),
+            })),
         );
     }
 
     if let Some((table, owner)) = container.stored_retries() {
-        StoredRetries { table, owner }.add_to(&mut queue, settings.clock.now()).await?;
+        StoredRetries { table, owner }
+            .add_to(&mut queue, settings.clock.now())
+            .await?;
     }
 
     Ok(queue)
@@ -174,7 +213,8 @@ fn can_list_scheduled(factory: &ConnectionFactory) -> bool {
         return !outboxes::publishing_to(factory).is_empty();
     }
     // NATS delays messages itself, but does not list them.
-    let (Ok(provider), Ok(topic)) = (factory.provider(), Destination::topic(MANAGEMENT_TOPIC)) else {
+    let (Ok(provider), Ok(topic)) = (factory.provider(), Destination::topic(MANAGEMENT_TOPIC))
+    else {
         return false;
     };
     provider.check_destination(&topic, None).is_ok()
@@ -183,14 +223,29 @@ fn can_list_scheduled(factory: &ConnectionFactory) -> bool {
 /// Returns the backlog if the embedded broker has it, or if the provider measures it for the metrics.
 fn known_backlog(settings: &ContainerSettings) -> Option<Count> {
     let subscription = subscription_of(settings);
-    if let Some(messages) = settings.factory.provider().ok()?.backlog(&settings.destination, subscription) {
-        return Some(Count { messages, is_complete: true, due: messages, ..Count::default() });
+    if let Some(messages) = settings
+        .factory
+        .provider()
+        .ok()?
+        .backlog(&settings.destination, subscription)
+    {
+        return Some(Count {
+            messages,
+            is_complete: true,
+            due: messages,
+            ..Count::default()
+        });
     }
     let (.., messages) = LagGauge::all().into_iter().find(|(destination, name, _)| {
         *destination == settings.destination && **name == *subscription.unwrap_or_default()
     })?;
     // On Kafka, a process knows only its own partitions.
-    Some(Count { messages, is_complete: false, due: messages, ..Count::default() })
+    Some(Count {
+        messages,
+        is_complete: false,
+        due: messages,
+        ..Count::default()
+    })
 }
 
 pub(in crate::service) fn subscription_of(settings: &ContainerSettings) -> Option<&str> {

@@ -12,7 +12,9 @@ use super::summary::QueueSummary;
 use crate::internal::{ListenerContainerInternals, QueueSummaryInternals, QueuedMessageInternals};
 use crate::listener_container::ListenerContainer;
 use crate::service::model::{Count, Operation, QueuedMessage, State};
-use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source, row_ids};
+use crate::service::source::{
+    Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source, row_ids,
+};
 use crate::stored_retries::{RetryState, RetryStore, StoredRetry};
 
 const BATCH_MESSAGES: usize = 500;
@@ -31,25 +33,41 @@ impl StoredRetries {
     /// Adds the stored retries to `queue` as its retrying messages. The caller has already set the queue's listeners.
     pub(super) async fn add_to(self, queue: &mut QueueSummary, now: Timestamp) -> Result<()> {
         let messages = self.table.recent_count(&self.owner).await?;
-        let first = if messages > 0 { self.table.list(&self.owner, 0, None, 1).await?.pop() } else { None };
+        let first = if messages > 0 {
+            self.table.list(&self.owner, 0, None, 1).await?.pop()
+        } else {
+            None
+        };
         queue.is_unconsumed = queue.listeners.is_empty()
-            && first.as_ref().is_some_and(|retry| now.since(retry.due_at) > UNCONSUMED_AFTER);
+            && first
+                .as_ref()
+                .is_some_and(|retry| now.since(retry.due_at) > UNCONSUMED_AFTER);
         let sent_at = first.and_then(|retry| describe(retry).enqueued_at);
         // Further retries can wait at the broker, where they cannot be counted.
-        let count = Count { messages, oldest: sent_at.map(|time| now.since(time)), ..Count::default() };
+        let count = Count {
+            messages,
+            oldest: sent_at.map(|time| now.since(time)),
+            ..Count::default()
+        };
         queue.set(State::Retrying, Some(count), Some(Arc::new(self)));
         Ok(())
     }
 }
 
 /// Describes the stored retries that are in the tables of `containers`, but belong to none of these listeners.
-pub(super) async fn without_listener(containers: &[ListenerContainer]) -> Result<Vec<QueueSummary>> {
+pub(super) async fn without_listener(
+    containers: &[ListenerContainer],
+) -> Result<Vec<QueueSummary>> {
     let mut tables = BTreeMap::new();
     for container in containers {
-        let Some((table, owner)) = container.stored_retries() else { continue };
+        let Some((table, owner)) = container.stored_retries() else {
+            continue;
+        };
         let name = container.settings().retry_data_source.clone();
         let now = container.settings().clock.now();
-        let (.., known) = tables.entry(name).or_insert((table, now, Vec::<String>::new()));
+        let (.., known) = tables
+            .entry(name)
+            .or_insert((table, now, Vec::<String>::new()));
         known.push(owner);
     }
 
@@ -58,7 +76,12 @@ pub(super) async fn without_listener(containers: &[ListenerContainer]) -> Result
         for owner in table.other_owners(&known).await? {
             let mut queue = QueueSummary::new(format!("{owner} (stored retries)"), None);
             queue.advice = Some(NO_LISTENER.to_owned());
-            StoredRetries { table: Arc::clone(&table), owner }.add_to(&mut queue, now).await?;
+            StoredRetries {
+                table: Arc::clone(&table),
+                owner,
+            }
+            .add_to(&mut queue, now)
+            .await?;
             queues.push(queue);
         }
     }
@@ -83,13 +106,18 @@ impl Source for StoredRetries {
 
         loop {
             // Each statement asks for the next batch of the ids that the query selects.
-            let ids = wanted.as_deref().map(|ids| &ids[ids.partition_point(|id| *id <= after)..]);
+            let ids = wanted
+                .as_deref()
+                .map(|ids| &ids[ids.partition_point(|id| *id <= after)..]);
             let ids = ids.map(|ids| &ids[..ids.len().min(BATCH_MESSAGES)]);
             if ids.is_some_and(<[u64]>::is_empty) {
                 return Ok(builder.finish());
             }
 
-            let batch = self.table.list(&self.owner, after, ids, BATCH_MESSAGES).await?;
+            let batch = self
+                .table
+                .list(&self.owner, after, ids, BATCH_MESSAGES)
+                .await?;
             let last_wanted = ids.and_then(<[u64]>::last).copied();
             let Some(last) = batch.last().map(|retry| retry.id).or(last_wanted) else {
                 return Ok(builder.finish());

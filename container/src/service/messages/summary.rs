@@ -48,7 +48,13 @@ impl QueueSummary {
     }
 
     /// Adds a further source of the messages in `state`, and adds its number of `messages` to the count.
-    pub(super) fn add(&mut self, state: State, key: String, messages: u64, source: Arc<dyn Source>) {
+    pub(super) fn add(
+        &mut self,
+        state: State,
+        key: String,
+        messages: u64,
+        source: Arc<dyn Source>,
+    ) {
         self.counts[state as usize].get_or_insert_default().messages += messages;
         self.sources[state as usize].insert(key, source);
     }
@@ -74,13 +80,18 @@ pub impl QueueSummary {
 
     /// Creates a summary in which nothing is known.
     fn new(name: String, destination: Option<Destination>) -> Self {
-        Self { name, destination, ..Self::default() }
+        Self {
+            name,
+            destination,
+            ..Self::default()
+        }
     }
 
     /// Describes the messages in `state`.
     fn set(&mut self, state: State, count: Option<Count>, source: Option<Arc<dyn Source>>) {
         self.counts[state as usize] = count;
-        self.sources[state as usize] = BTreeMap::from_iter(source.map(|source| (String::new(), source)));
+        self.sources[state as usize] =
+            BTreeMap::from_iter(source.map(|source| (String::new(), source)));
     }
 }
 

@@ -100,7 +100,11 @@ impl Call {
         Position {
             outside_call: self.outside_call.clone(),
             latest_event: self.events.last().cloned(),
-            suspensions: self.suspensions.iter().filter(|events| **events == self.events.len()).count(),
+            suspensions: self
+                .suspensions
+                .iter()
+                .filter(|events| **events == self.events.len())
+                .count(),
         }
     }
 

@@ -44,8 +44,12 @@ impl TestRun {
 
     /// Moves the clock towards the end of a delay that the fault has caused. Returns `false` if there is none.
     fn skip_delay(&self) -> bool {
-        let Some((_, clock)) = self.application.lock().clone() else { return false };
-        let Some(time) = self.state.lock().time_to_skip() else { return false };
+        let Some((_, clock)) = self.application.lock().clone() else {
+            return false;
+        };
+        let Some(time) = self.state.lock().time_to_skip() else {
+            return false;
+        };
         clock.advance(time);
         true
     }
@@ -59,7 +63,11 @@ impl TestRun {
     ///
     /// A test needs this if it waits for something other than idle listeners, such as a reply. Poll the future in the test's own task, so that it cannot end a delay between two consecutive sends.
     pub(crate) async fn skip_delays_when_quiet(&self) -> Infallible {
-        let quiet_time = if self.state.lock().is_late() { LATE_QUIET_TIME } else { QUIET_TIME };
+        let quiet_time = if self.state.lock().is_late() {
+            LATE_QUIET_TIME
+        } else {
+            QUIET_TIME
+        };
         let mut progress = self.progress();
         let mut quiet_since = Instant::now();
 

@@ -44,7 +44,8 @@ impl FailedMessages {
     pub(super) fn on_arrival(&mut self, listener: &str, message: &Message) {
         self.messages.retain(|failed| match failed.status {
             FailureStatus::Retrying => {
-                failed.listener != listener || message.headers().message_id.as_ref() != Some(&failed.id)
+                failed.listener != listener
+                    || message.headers().message_id.as_ref() != Some(&failed.id)
             }
             FailureStatus::Stored => failed.body != *message.body(),
             FailureStatus::Dead => true,
@@ -55,7 +56,11 @@ impl FailedMessages {
     /// meant to fail.
     fn count(&self, listener: &str) -> usize {
         let mut bodies = Vec::new();
-        for failed in self.messages.iter().filter(|failed| failed.listener == listener) {
+        for failed in self
+            .messages
+            .iter()
+            .filter(|failed| failed.listener == listener)
+        {
             if !bodies.contains(&&failed.body) {
                 bodies.push(&failed.body);
             }
@@ -88,14 +93,16 @@ impl Baseline {
 
     /// Returns whether a message of `run` is waiting for a retry that the test does not expect. The test will not advance the clock for such a retry.
     pub(super) fn has_unplanned_retry(&self, run: &FailedMessages) -> bool {
-        run.messages
-            .iter()
-            .any(|failed| failed.status != FailureStatus::Dead && !self.has_retries(failed.listener))
+        run.messages.iter().any(|failed| {
+            failed.status != FailureStatus::Dead && !self.has_retries(failed.listener)
+        })
     }
 
     /// Returns the latest failed message of a listener that has more failed messages in `run` than in the baseline.
     pub(crate) fn excess<'a>(&self, run: &'a FailedMessages) -> Option<&'a FailedMessage> {
         let intended = |listener: &str| self.counts.get(listener).copied().unwrap_or(0);
-        run.messages.iter().rfind(|failed| run.count(failed.listener) > intended(failed.listener))
+        run.messages
+            .iter()
+            .rfind(|failed| run.count(failed.listener) > intended(failed.listener))
     }
 }

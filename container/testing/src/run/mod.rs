@@ -83,7 +83,11 @@ impl TestRun {
         Self::new(false, State::default(), WAIT_TIMEOUT)
     }
 
-    pub(super) fn recording(case: Option<Case>, baseline: Baseline, wait_timeout: Duration) -> Arc<Self> {
+    pub(super) fn recording(
+        case: Option<Case>,
+        baseline: Baseline,
+        wait_timeout: Duration,
+    ) -> Arc<Self> {
         Self::new(true, State::new(case, baseline), wait_timeout)
     }
 
@@ -144,7 +148,12 @@ impl TestRun {
 
     /// Returns whether the fault has happened at a step of `owner`.
     pub(super) fn has_struck_at(&self, owner: &str) -> bool {
-        self.state.lock().record.fault.as_ref().is_some_and(|case| case.step.owner == owner)
+        self.state
+            .lock()
+            .record
+            .fault
+            .as_ref()
+            .is_some_and(|case| case.step.owner == owner)
     }
 
     /// Returns whether the fault has happened, and the application has yet to catch up.
@@ -157,7 +166,9 @@ impl TestRun {
 
         // A delayed message is among the awaited messages, and the others may be queued behind it. So do not wait for any of them during the delay.
         let is_awaiting = !state.awaited.is_empty() && state.delayed.is_none();
-        state.recovering_since.is_some_and(|time| time.elapsed() < MAX_RECOVERY_TIME)
+        state
+            .recovering_since
+            .is_some_and(|time| time.elapsed() < MAX_RECOVERY_TIME)
             && (is_losing || is_awaiting)
     }
 
@@ -210,7 +221,8 @@ impl TestRun {
             bodies,
             is_last_attempt: invocation.delivery().is_last_attempt(),
             is_retriable,
-            has_atomic_commits: provider.is_ok_and(|provider| provider.profile().has_atomic_transactions),
+            has_atomic_commits: provider
+                .is_ok_and(|provider| provider.profile().has_atomic_transactions),
             ..Call::new(invocation.listener())
         };
 
@@ -263,10 +275,19 @@ impl TestRun {
         // Inject no crash once all of the call's messages are acknowledged. Another run crashes at the acknowledgement itself, which already tests the loss of everything after it.
         let may_crash = !(call.is_acknowledged && call.unsettled.is_empty());
         // A listener is meant to give up if its last attempt fails, so no outside call fails in that attempt.
-        let may_fail = !state.affected_by(id).into_iter().any(|id| state.calls[id].is_last_attempt);
+        let may_fail = !state
+            .affected_by(id)
+            .into_iter()
+            .any(|id| state.calls[id].is_last_attempt);
 
         let mut faults = faults.to_vec();
-        faults.retain(|(kind, _)| if *kind == FaultKind::Crash { may_crash } else { may_fail });
+        faults.retain(|(kind, _)| {
+            if *kind == FaultKind::Crash {
+                may_crash
+            } else {
+                may_fail
+            }
+        });
         state.take_step(id, action, 1, &faults)
     }
 
@@ -322,7 +343,10 @@ impl TestRun {
         match state.current(session.as_ref()) {
             Some(call) => Some(call),
             None if state.is_starting => None,
-            None => Some(state.add(Call { is_over: true, ..Call::new(BACKGROUND) })),
+            None => Some(state.add(Call {
+                is_over: true,
+                ..Call::new(BACKGROUND)
+            })),
         }
     }
 
@@ -351,7 +375,9 @@ impl TestRun {
 
     /// Advances the clock past the pause of a rate limit or a circuit breaker. The test does not expect this pause, which comes from a call that failed because of the fault.
     pub(super) fn skip_pause(&self, listener: &str) {
-        let Some((listeners, clock)) = self.application.lock().clone() else { return };
+        let Some((listeners, clock)) = self.application.lock().clone() else {
+            return;
+        };
         if let Ok(container) = listeners.get(listener)
             && let Some(end) = harness::paused_until(&container)
         {
@@ -363,7 +389,11 @@ impl TestRun {
 /// The methods that record the commands of the application's connections.
 impl TestRun {
     /// Returns the call on whose behalf the current task submits a command. `messages` are those that the command settles.
-    pub(super) fn find_call(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<CallId> {
+    pub(super) fn find_call(
+        &self,
+        connection: &ConnectionId,
+        messages: &[MessageId],
+    ) -> Option<CallId> {
         let session = Session::current();
         let state = self.state.lock();
         match messages.last() {
@@ -374,7 +404,11 @@ impl TestRun {
 
     /// Returns the test's own call, if one is in progress.
     pub(super) fn find_caller(&self) -> Option<CallId> {
-        self.state.lock().calls.iter().rposition(|call| call.owner == CALLER && !call.is_over)
+        self.state
+            .lock()
+            .calls
+            .iter()
+            .rposition(|call| call.owner == CALLER && !call.is_over)
     }
 
     pub(super) fn on_subscribed(&self, connection: &ConnectionId, subscribe: &Subscribe) {
@@ -385,7 +419,11 @@ impl TestRun {
         if subscribe.destination.is_topic() && !subscribe.kind.is_durable() {
             state.volatile_connections.insert(connection.clone());
         }
-        if subscribe.redelivery.as_ref().is_some_and(|redelivery| redelivery.listener.is_some()) {
+        if subscribe
+            .redelivery
+            .as_ref()
+            .is_some_and(|redelivery| redelivery.listener.is_some())
+        {
             state.listener_connections.insert(connection.clone());
         }
     }
@@ -408,7 +446,11 @@ impl TestRun {
     pub(super) fn on_publish(&self, destination: &Destination) -> Option<MessageId> {
         let mut state = self.state.lock();
         let events = vec![sent_to(destination)];
-        let call = state.add(Call { events, is_over: true, ..Call::new(OUTBOX) });
+        let call = state.add(Call {
+            events,
+            is_over: true,
+            ..Call::new(OUTBOX)
+        });
 
         // A destination without a listener gets no duplicate. Only the test reads that destination, in place of another service. Skipping the outbox's duplicates is that service's job.
         if !state.is_consumed(destination) {
@@ -419,14 +461,25 @@ impl TestRun {
             return None;
         }
 
-        state.take_step(call, StepKind::Publish, 1, &[(FaultKind::Disconnect, Timing::After)])?;
-        state.calls[call].events.push("got no answer, sent it again".to_owned());
+        state.take_step(
+            call,
+            StepKind::Publish,
+            1,
+            &[(FaultKind::Disconnect, Timing::After)],
+        )?;
+        state.calls[call]
+            .events
+            .push("got no answer, sent it again".to_owned());
         let copy = MessageId::new(format!("{}:1:1", ConnectionId::unique()).into(), 1);
         Some(state.copy.insert(copy).clone())
     }
 
     /// Records that `messages` go back to the broker. Returns their call if the fault has interrupted it.
-    pub(super) fn on_release(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<CallId> {
+    pub(super) fn on_release(
+        &self,
+        connection: &ConnectionId,
+        messages: &[MessageId],
+    ) -> Option<CallId> {
         self.state.lock().on_release(connection, messages, false)
     }
 
@@ -440,16 +493,23 @@ impl TestRun {
     /// Returns whether `call` belongs to the worker whose step the fault has struck.
     pub(super) fn is_cut_off(&self, call: CallId) -> bool {
         let state = self.state.lock();
-        state.loss.is_some_and(|struck| state.calls[struck].worker == state.calls[call].worker)
+        state
+            .loss
+            .is_some_and(|struck| state.calls[struck].worker == state.calls[call].worker)
     }
 
     /// Returns whether other workers of the connection have yet to finish with a message.
     pub(super) fn has_other_busy_workers(&self) -> bool {
         let state = self.state.lock();
-        let Some(struck) = state.loss.map(|call| &state.calls[call]) else { return false };
+        let Some(struck) = state.loss.map(|call| &state.calls[call]) else {
+            return false;
+        };
         let is_other_worker =
             |call: &Call| call.connection == struck.connection && call.worker != struck.worker;
-        state.calls.iter().any(|call| is_other_worker(call) && call.is_under_way())
+        state
+            .calls
+            .iter()
+            .any(|call| is_other_worker(call) && call.is_under_way())
     }
 
     /// Interrupts each call of the connection that has unsettled messages, and returns those messages.
@@ -464,7 +524,11 @@ impl TestRun {
 
     pub(super) async fn loss_completed(&self) {
         // `self` keeps the sender alive.
-        _ = self.is_loss_complete.subscribe().wait_for(|is_complete| *is_complete).await;
+        _ = self
+            .is_loss_complete
+            .subscribe()
+            .wait_for(|is_complete| *is_complete)
+            .await;
     }
 }
 
@@ -475,5 +539,9 @@ pub(super) fn sent_to(destination: &Destination) -> String {
 
 /// Returns the name of `destination` in a report. The generated name of a temporary destination would tell the reader nothing.
 fn display_name(destination: &Destination) -> &str {
-    if destination.is_temporary() { "the reply queue" } else { groups::without_copies(destination.name()) }
+    if destination.is_temporary() {
+        "the reply queue"
+    } else {
+        groups::without_copies(destination.name())
+    }
 }

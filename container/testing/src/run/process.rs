@@ -44,11 +44,19 @@ impl TestRun {
         let run = Arc::downgrade(self);
         let enter = move || CURRENT.set(Some((Weak::clone(&run), ThreadRole::Application)));
         let start = || {
-            let runtime =
-                Builder::new_multi_thread().worker_threads(2).enable_all().on_thread_start(enter).build();
-            runtime.unwrap_or_else(|error| panic!("cannot start the application's runtime: {error}"))
+            let runtime = Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .on_thread_start(enter)
+                .build();
+            runtime
+                .unwrap_or_else(|error| panic!("cannot start the application's runtime: {error}"))
         };
-        self.process.lock().get_or_insert_with(start).handle().clone()
+        self.process
+            .lock()
+            .get_or_insert_with(start)
+            .handle()
+            .clone()
     }
 
     /// Drops the application's tasks, and blocks until they are gone.
@@ -74,7 +82,9 @@ impl TestRun {
     pub(crate) async fn reach(&self, expected: ProcessState) -> watch::Receiver<ProcessState> {
         let mut process_state = self.state.lock().process_state.subscribe();
         // `self` keeps the sender alive.
-        _ = process_state.wait_for(|process_state| *process_state == expected).await;
+        _ = process_state
+            .wait_for(|process_state| *process_state == expected)
+            .await;
         process_state
     }
 

@@ -136,27 +136,43 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(case: Option<Case>, baseline: Baseline) -> Self {
-        Self { case, baseline, ..Self::default() }
+        Self {
+            case,
+            baseline,
+            ..Self::default()
+        }
     }
 
     pub(super) fn to_record(&self) -> RunRecord {
-        let shown = self.calls.iter().enumerate().filter(|(_, call)| !call.events.is_empty());
+        let shown = self
+            .calls
+            .iter()
+            .enumerate()
+            .filter(|(_, call)| !call.events.is_empty());
         let line = |(id, call): (CallId, &Call)| Line {
             owner: call.owner,
             text: call.describe(),
             has_fault: self.struck_call == Some(id),
         };
-        let mut record =
-            RunRecord { lines: shown.map(line).collect(), attempts: self.attempts(), ..self.record.clone() };
+        let mut record = RunRecord {
+            lines: shown.map(line).collect(),
+            attempts: self.attempts(),
+            ..self.record.clone()
+        };
 
         for (id, case) in &self.candidates {
             let call = &self.calls[*id];
             // Skip these faults in a call that the test makes fail on purpose. They would replace the intended failure, and the test may count its failures.
             if !(call.has_failed
-                && matches!(case.kind, FaultKind::Crash | FaultKind::Error | FaultKind::Timeout))
+                && matches!(
+                    case.kind,
+                    FaultKind::Crash | FaultKind::Error | FaultKind::Timeout
+                ))
             {
                 record.cases.push(case.clone());
-                record.effects.insert(case.step.clone(), call.effects.clone());
+                record
+                    .effects
+                    .insert(case.step.clone(), call.effects.clone());
             }
         }
 
@@ -166,15 +182,23 @@ impl State {
     /// Returns the effects of the call that has the fault, and of each call that repeats it. The list is empty for the
     /// outbox and for background tasks, because nothing says which of their later calls is a repeat.
     fn attempts(&self) -> Vec<Vec<String>> {
-        let Some(id) = self.struck_call else { return Vec::new() };
+        let Some(id) = self.struck_call else {
+            return Vec::new();
+        };
         let struck = &self.calls[id];
-        let calls = self.calls[id..].iter().filter(|call| call.owner == struck.owner);
+        let calls = self.calls[id..]
+            .iter()
+            .filter(|call| call.owner == struck.owner);
         if struck.owner == CALLER {
             let count = if struck.has_failed { 2 } else { 1 };
             return calls.take(count).map(|call| call.effects.clone()).collect();
         }
-        let shares_message = |call: &&Call| call.messages.iter().any(|it| struck.messages.contains(it));
-        calls.filter(shares_message).map(|call| call.effects.clone()).collect()
+        let shares_message =
+            |call: &&Call| call.messages.iter().any(|it| struck.messages.contains(it));
+        calls
+            .filter(shares_message)
+            .map(|call| call.effects.clone())
+            .collect()
     }
 
     /// Returns the current stage of the test.
@@ -200,18 +224,26 @@ impl State {
     /// Adds a handler's call. Also returns whether it comes too late, because its connection or its process is ending.
     pub(super) fn begin(&mut self, mut call: Call, deliveries: &[Delivery]) -> (CallId, bool) {
         // The worker's previous call is over. A batch that goes back to the broker has no report that would say so.
-        if let Some(previous) = self.calls.iter_mut().rfind(|previous| previous.is_on_this_task()) {
+        if let Some(previous) = self
+            .calls
+            .iter_mut()
+            .rfind(|previous| previous.is_on_this_task())
+        {
             previous.is_over = true;
         }
 
         let is_too_late = self.is_dying()
-            || self.loss.is_some_and(|struck| self.calls[struck].connection == call.connection);
+            || self
+                .loss
+                .is_some_and(|struck| self.calls[struck].connection == call.connection);
         if is_too_late {
             call.is_interrupted = true;
         } else {
-            call.events.push(self.describe_arrival(call.owner, deliveries));
-            self.delayed
-                .take_if(|(listener, message)| *listener == call.owner && call.messages.contains(message));
+            call.events
+                .push(self.describe_arrival(call.owner, deliveries));
+            self.delayed.take_if(|(listener, message)| {
+                *listener == call.owner && call.messages.contains(message)
+            });
             for delivery in deliveries {
                 self.record.failed.on_arrival(call.owner, delivery);
             }
@@ -224,16 +256,23 @@ impl State {
     }
 
     fn is_volatile(&self, call: &Call) -> bool {
-        call.connection.as_ref().is_some_and(|connection| self.volatile_connections.contains(connection))
+        call.connection
+            .as_ref()
+            .is_some_and(|connection| self.volatile_connections.contains(connection))
     }
 
     fn describe_arrival(&mut self, listener: &'static str, deliveries: &[Delivery]) -> String {
         let mut text = "received".to_owned();
         for (index, delivery) in deliveries.iter().enumerate() {
             let destination = &delivery.headers().destination;
-            let Some(id) = &delivery.headers().message_id else { continue };
+            let Some(id) = &delivery.headers().message_id else {
+                continue;
+            };
             if index == 0 {
-                text = format!("received {}", destination.as_ref().map_or("a message", display_name));
+                text = format!(
+                    "received {}",
+                    destination.as_ref().map_or("a message", display_name)
+                );
             }
 
             let numbers = self.numbers.entry(destination.clone()).or_default();
@@ -254,14 +293,20 @@ impl State {
             (Some(own), Some(session)) => own.is_same(session),
             _ => false,
         };
-        self.calls.iter().rposition(|call| !call.is_over && (call.is_on_this_task() || has_session(call)))
+        self.calls
+            .iter()
+            .rposition(|call| !call.is_over && (call.is_on_this_task() || has_session(call)))
     }
 
     /// Returns the call that has `message`. Two subscriptions of one connection can have the same message.
     pub(super) fn holder(&self, connection: &ConnectionId, message: &MessageId) -> Option<CallId> {
-        let holds =
-            |call: &Call| call.connection.as_ref() == Some(connection) && call.unsettled.contains(message);
-        let own = self.calls.iter().rposition(|call| holds(call) && call.is_on_this_task());
+        let holds = |call: &Call| {
+            call.connection.as_ref() == Some(connection) && call.unsettled.contains(message)
+        };
+        let own = self
+            .calls
+            .iter()
+            .rposition(|call| holds(call) && call.is_on_this_task());
         own.or_else(|| self.calls.iter().rposition(holds))
     }
 
@@ -273,7 +318,10 @@ impl State {
                 && source.name().ends_with(&format!(".{}", destination.name()))
         };
         !destination.is_temporary()
-            && self.sources.iter().any(|source| source.overlaps(destination) || is_virtual_consumer(source))
+            && self
+                .sources
+                .iter()
+                .any(|source| source.overlaps(destination) || is_virtual_consumer(source))
     }
 
     pub(super) fn on_operation(
@@ -283,7 +331,10 @@ impl State {
     ) -> Option<InjectedFault> {
         let injected = call.and_then(|call| self.inject_fault(call, operation));
         let timing = injected.as_ref().map(|injected| injected.timing);
-        let event = match injected.as_ref().map(|injected| (injected.kind, injected.timing)) {
+        let event = match injected
+            .as_ref()
+            .map(|injected| (injected.kind, injected.timing))
+        {
             Some((FaultKind::Crash, Timing::Before)) => None,
             Some((FaultKind::Crash, Timing::After)) => describe(operation, None),
             _ => describe(operation, timing),
@@ -302,10 +353,16 @@ impl State {
 
         calls.sort_unstable();
         calls.dedup();
-        let sent = if timing == Some(Timing::Before) { None } else { operation.destination };
+        let sent = if timing == Some(Timing::Before) {
+            None
+        } else {
+            operation.destination
+        };
         for call in calls {
             self.calls[call].events.extend(event.clone());
-            self.calls[call].effects.extend(sent.map(|to| format!("the send to `{}`", display_name(to))));
+            self.calls[call]
+                .effects
+                .extend(sent.map(|to| format!("the send to `{}`", display_name(to))));
         }
 
         injected
@@ -329,11 +386,18 @@ impl State {
         }
         let has_two_parts = operation.destination.is_some() && !operation.messages.is_empty();
         if has_two_parts && !call.has_atomic_commits {
-            faults.extend([(FaultKind::Disconnect, Timing::During), (FaultKind::Crash, Timing::During)]);
+            faults.extend([
+                (FaultKind::Disconnect, Timing::During),
+                (FaultKind::Crash, Timing::During),
+            ]);
         }
-        faults.extend([(FaultKind::Disconnect, Timing::After), (FaultKind::Crash, Timing::After)]);
+        faults.extend([
+            (FaultKind::Disconnect, Timing::After),
+            (FaultKind::Crash, Timing::After),
+        ]);
 
-        let (kind, timing) = self.take_step(id, operation.action, operation.messages.len(), &faults)?;
+        let (kind, timing) =
+            self.take_step(id, operation.action, operation.messages.len(), &faults)?;
         if ends_connection && kind == FaultKind::Disconnect {
             self.loss = Some(id);
             // If the acknowledgement is lost, the message is redelivered although all of its work is done. This redelivery can also be tested as a late retry.
@@ -347,7 +411,13 @@ impl State {
                 }
             }
         }
-        Some(InjectedFault { call: id, kind, timing, ends_connection, is_late: self.delayed.is_some() })
+        Some(InjectedFault {
+            call: id,
+            kind,
+            timing,
+            ends_connection,
+            is_late: self.delayed.is_some(),
+        })
     }
 
     /// Counts a step that a number of `messages` take together, and that can have the given `faults`. Returns the fault
@@ -359,9 +429,16 @@ impl State {
         messages: usize,
         faults: &[(FaultKind, Timing)],
     ) -> Option<(FaultKind, Timing)> {
-        let Call { owner, ref connection, .. } = self.calls[id];
+        let Call {
+            owner,
+            ref connection,
+            ..
+        } = self.calls[id];
         // If the call's connection has no listeners, the call is an operator's retry of a dead letter. It gets no fault, because nothing would repeat it automatically.
-        if connection.as_ref().is_some_and(|connection| !self.listener_connections.contains(connection)) {
+        if connection
+            .as_ref()
+            .is_some_and(|connection| !self.listener_connections.contains(connection))
+        {
             return None;
         }
 
@@ -371,18 +448,38 @@ impl State {
         *count = *numbers.end();
 
         let can_crash = self.can_crash && !self.is_volatile(&self.calls[id]);
-        let step = StepId { owner: owner.to_owned(), action, number: *numbers.start() };
-        let to_case = |&(kind, timing)| Case { step: step.clone(), kind, timing, late_until: None };
+        let step = StepId {
+            owner: owner.to_owned(),
+            action,
+            number: *numbers.start(),
+        };
+        let to_case = |&(kind, timing)| Case {
+            step: step.clone(),
+            kind,
+            timing,
+            late_until: None,
+        };
         let mut possible = Vec::from_iter(faults.iter().map(to_case));
-        possible.retain(|case| !self.is_excluded(case) && (case.kind != FaultKind::Crash || can_crash));
+        possible
+            .retain(|case| !self.is_excluded(case) && (case.kind != FaultKind::Crash || can_crash));
 
         let Some(case) = &self.case else {
-            self.candidates.extend(possible.into_iter().map(|case| (id, case)));
+            self.candidates
+                .extend(possible.into_iter().map(|case| (id, case)));
             return None;
         };
-        let Case { ref step, kind, timing, .. } = *case;
+        let Case {
+            ref step,
+            kind,
+            timing,
+            ..
+        } = *case;
         let is_due = step.owner == owner && step.action == action && numbers.contains(&step.number);
-        if !is_due || !possible.iter().any(|case| case.kind == kind && case.timing == timing) {
+        if !is_due
+            || !possible
+                .iter()
+                .any(|case| case.kind == kind && case.timing == timing)
+        {
             return None;
         }
 
@@ -410,7 +507,9 @@ impl State {
         if self.calls[id].owner != BACKGROUND {
             return vec![id];
         }
-        (0..self.calls.len()).filter(|id| self.calls[*id].is_running()).collect()
+        (0..self.calls.len())
+            .filter(|id| self.calls[*id].is_running())
+            .collect()
     }
 
     fn interrupt(&mut self, id: CallId) {
@@ -422,7 +521,8 @@ impl State {
     pub(super) fn interrupt_calls(&mut self, connection: &ConnectionId) -> Vec<MessageId> {
         let mut messages = Vec::new();
         for id in 0..self.calls.len() {
-            if self.calls[id].connection.as_ref() == Some(connection) && !self.calls[id].unsettled.is_empty()
+            if self.calls[id].connection.as_ref() == Some(connection)
+                && !self.calls[id].unsettled.is_empty()
             {
                 self.interrupt(id);
                 messages.append(&mut self.calls[id].unsettled);
@@ -434,7 +534,9 @@ impl State {
     /// Removes `message` from the call that has it, and returns that call.
     fn settle(&mut self, connection: &ConnectionId, message: &MessageId) -> Option<CallId> {
         let holder = self.holder(connection, message)?;
-        self.calls[holder].unsettled.retain(|other| other != message);
+        self.calls[holder]
+            .unsettled
+            .retain(|other| other != message);
         Some(holder)
     }
 
@@ -446,11 +548,17 @@ impl State {
         messages: &[MessageId],
         is_dead: bool,
     ) -> Option<CallId> {
-        let event = if is_dead { "dead-lettered it" } else { "returned it to the broker" };
+        let event = if is_dead {
+            "dead-lettered it"
+        } else {
+            "returned it to the broker"
+        };
         let mut interrupted = None;
 
         for message in messages {
-            let Some(holder) = self.settle(connection, message) else { continue };
+            let Some(holder) = self.settle(connection, message) else {
+                continue;
+            };
             if is_dead {
                 self.add_failed(holder, message, FailureStatus::Dead);
             }
@@ -472,18 +580,29 @@ impl State {
     }
 
     pub(super) fn on_report(&mut self, report: &DeliveryReport) -> Verdict {
-        let has_message =
-            |call: &Call| report.message_id.as_ref().is_some_and(|id| call.messages.contains(id));
-        let id =
-            self.calls.iter().rposition(Call::is_on_this_task).filter(|&id| has_message(&self.calls[id]));
+        let has_message = |call: &Call| {
+            report
+                .message_id
+                .as_ref()
+                .is_some_and(|id| call.messages.contains(id))
+        };
+        let id = self
+            .calls
+            .iter()
+            .rposition(Call::is_on_this_task)
+            .filter(|&id| has_message(&self.calls[id]));
         if let (Some(id), Some(message)) = (id, &report.message_id) {
             self.calls[id].is_over = true;
             self.on_outcome(id, message, report.outcome);
         }
 
-        let Some(failure) = &report.failure else { return Verdict::AsReported };
+        let Some(failure) = &report.failure else {
+            return Verdict::AsReported;
+        };
         match id.map(|id| &mut self.calls[id]) {
-            Some(call) if call.is_interrupted && call.is_acknowledged => return Verdict::Acknowledged,
+            Some(call) if call.is_interrupted && call.is_acknowledged => {
+                return Verdict::Acknowledged;
+            }
             Some(call) if call.is_interrupted => return Verdict::CausedByFault,
             // The handler has succeeded, but its reply or its commit has not.
             Some(call) if !call.has_failed => {
@@ -493,7 +612,10 @@ impl State {
             _ => {}
         }
 
-        add_note(&mut self.record.failures, format!("`{}` failed: {failure}", report.listener));
+        add_note(
+            &mut self.record.failures,
+            format!("`{}` failed: {failure}", report.listener),
+        );
         Verdict::AsReported
     }
 }
@@ -519,9 +641,18 @@ impl State {
 
     fn add_failed(&mut self, id: CallId, message: &MessageId, status: FailureStatus) {
         let call = &self.calls[id];
-        let position = call.messages.iter().position(|own| own == message).expect("the call has the message");
+        let position = call
+            .messages
+            .iter()
+            .position(|own| own == message)
+            .expect("the call has the message");
         let body = call.bodies[position].clone();
-        self.record.failed.add(FailedMessage { listener: call.owner, status, id: message.clone(), body });
+        self.record.failed.add(FailedMessage {
+            listener: call.owner,
+            status,
+            id: message.clone(),
+            body,
+        });
         // If the retry has no delay, another worker can receive the message before the first worker has reported its failure.
         let is_retry = |later: &Call| later.owner == call.owner && later.messages.contains(message);
         if status == FailureStatus::Retrying && self.calls[id + 1..].iter().any(is_retry) {
@@ -543,13 +674,18 @@ impl State {
     pub(super) fn delays_retry(&self, id: CallId) -> bool {
         let call = &self.calls[id];
         let kind = self.record.fault.as_ref().map(|case| case.kind);
-        let fails_attempt = matches!(kind, Some(FaultKind::Retry | FaultKind::Error | FaultKind::Timeout));
+        let fails_attempt = matches!(
+            kind,
+            Some(FaultKind::Retry | FaultKind::Error | FaultKind::Timeout)
+        );
         fails_attempt && call.is_interrupted && call.messages.len() == 1 && self.may_delay(id)
     }
 
     /// Returns whether this run's retry is meant to be late.
     pub(super) fn is_late(&self) -> bool {
-        self.case.as_ref().is_some_and(|case| case.late_until.is_some())
+        self.case
+            .as_ref()
+            .is_some_and(|case| case.late_until.is_some())
     }
 
     /// Returns whether the delayed message must also wait for the next stage of the test.
@@ -602,14 +738,22 @@ impl State {
         }
 
         let events = vec!["started again with an empty memory".to_owned()];
-        self.add(Call { events, is_over: true, ..Call::new("process") });
+        self.add(Call {
+            events,
+            is_over: true,
+            ..Call::new("process")
+        });
         self.process_state.send_replace(ProcessState::Restarting);
         unreported
     }
 
     pub(super) fn on_restarted(&mut self, result: Result<(), String>) {
         self.recovering_since = Some(Instant::now());
-        self.process_state.send_replace(if result.is_ok() { ProcessState::Up } else { ProcessState::Dead });
+        self.process_state.send_replace(if result.is_ok() {
+            ProcessState::Up
+        } else {
+            ProcessState::Dead
+        });
         self.restart_failure = result.err().unwrap_or_default();
     }
 }
@@ -624,7 +768,9 @@ pub(super) fn add_note(notes: &mut Vec<String>, text: String) {
 fn describe(operation: &Operation<'_>, timing: Option<Timing>) -> Option<String> {
     Some(match (operation.action, operation.destination, timing) {
         (StepKind::Send, Some(to), None) => sent_to(to),
-        (StepKind::Send, Some(to), Some(Timing::After)) => format!("{} but got no answer", sent_to(to)),
+        (StepKind::Send, Some(to), Some(Timing::After)) => {
+            format!("{} but got no answer", sent_to(to))
+        }
         (StepKind::Send, Some(to), Some(_)) => format!("could not send to {}", display_name(to)),
         (StepKind::Commit, _, None) => "committed".to_owned(),
         (StepKind::Commit, _, Some(Timing::Before)) => "could not commit".to_owned(),

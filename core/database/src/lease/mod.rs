@@ -111,7 +111,14 @@ impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
     /// Creates the monitor for an instance that has just acquired a lease of the given `length`.
     #[must_use]
     pub fn new(length: Duration, now: Instant) -> Self {
-        Self { own: Renewal { length, sent_at: now }, on_time_since: now, others: HashMap::new() }
+        Self {
+            own: Renewal {
+                length,
+                sent_at: now,
+            },
+            on_time_since: now,
+            others: HashMap::new(),
+        }
     }
 
     /// Returns the instance's latest renewal.

@@ -54,8 +54,15 @@ impl World {
 
     fn with_length(seed: u64, length: Duration) -> Self {
         let now = Instant::now();
-        let mut world =
-            Self { seed, draws: 0, now, database_time: 0, length, rows: Vec::new(), processes: Vec::new() };
+        let mut world = Self {
+            seed,
+            draws: 0,
+            now,
+            database_time: 0,
+            length,
+            rows: Vec::new(),
+            processes: Vec::new(),
+        };
         for _ in 0..INSTANCES {
             let process = world.start_process();
             world.processes.push(process);
@@ -82,7 +89,12 @@ impl World {
             has_ended: false,
         });
         let lease_monitor = LeaseMonitor::new(LENGTH, self.now);
-        Process { row: self.rows.len() - 1, lease_monitor, next_attempt: self.now, in_flight: None }
+        Process {
+            row: self.rows.len() - 1,
+            lease_monitor,
+            next_attempt: self.now,
+            in_flight: None,
+        }
     }
 
     fn run(&mut self, network: Network, time: Duration) {
@@ -95,9 +107,16 @@ impl World {
             }
             for process in &self.processes {
                 let row = &self.rows[process.row];
-                let renewal = Renewal { length: row.length, ..process.lease_monitor.own() };
+                let renewal = Renewal {
+                    length: row.length,
+                    ..process.lease_monitor.own()
+                };
                 if row.has_ended {
-                    assert!(renewal.is_in_doubt(self.now), "seed {}: work starts without a lease", self.seed);
+                    assert!(
+                        renewal.is_in_doubt(self.now),
+                        "seed {}: work starts without a lease",
+                        self.seed
+                    );
                     assert!(
                         self.now >= renewal.expiring_from(),
                         "seed {}: two runs of a job overlap",
@@ -127,7 +146,9 @@ impl World {
 
     fn renew(&mut self, index: usize) {
         let process = &mut self.processes[index];
-        let Some(sent_at) = process.in_flight.take() else { return };
+        let Some(sent_at) = process.in_flight.take() else {
+            return;
+        };
         let own = &mut self.rows[process.row];
         if own.has_ended {
             self.processes[index] = self.start_process();
@@ -136,16 +157,25 @@ impl World {
         own.renewed_at = self.database_time;
         own.missed_at = None;
         let mut others = Vec::new();
-        for (id, row) in
-            self.rows.iter_mut().enumerate().filter(|(id, row)| *id != process.row && !row.has_ended)
+        for (id, row) in self
+            .rows
+            .iter_mut()
+            .enumerate()
+            .filter(|(id, row)| *id != process.row && !row.has_ended)
         {
             if row.renewed_at + (row.length.as_millis() as i64) < self.database_time {
                 row.missed_at.get_or_insert(self.database_time);
             }
-            let missed_for =
-                row.missed_at.map_or(0, |time| (self.database_time - time).max(0).unsigned_abs());
+            let missed_for = row
+                .missed_at
+                .map_or(0, |time| (self.database_time - time).max(0).unsigned_abs());
             let missed_for = Duration::from_millis(missed_for);
-            others.push(LeaseRow { id, version: row.renewed_at, length: row.length, missed_for });
+            others.push(LeaseRow {
+                id,
+                version: row.renewed_at,
+                length: row.length,
+                missed_for,
+            });
         }
         process.lease_monitor.on_renewed(sent_at, self.now, others);
         process.next_attempt = sent_at + renewal_interval(LENGTH);
@@ -159,7 +189,9 @@ impl World {
     }
 
     fn ended_rows(&self) -> Vec<usize> {
-        (0..self.rows.len()).filter(|row| self.rows[*row].has_ended).collect()
+        (0..self.rows.len())
+            .filter(|row| self.rows[*row].has_ended)
+            .collect()
     }
 }
 
@@ -171,7 +203,10 @@ fn outages_a_full_pooler_and_short_partitions_evict_nobody() {
             let (network, limit) = match world.below(3) {
                 0 => (Network::Queueing, 10 * LENGTH),
                 1 => (Network::Silent, 10 * LENGTH),
-                _ => (Network::Without(world.below(INSTANCES as u64) as usize), LENGTH / 2),
+                _ => (
+                    Network::Without(world.below(INSTANCES as u64) as usize),
+                    LENGTH / 2,
+                ),
             };
             let fault = world.time_below(limit);
             let calm = world.time_below(2 * LENGTH);
@@ -179,7 +214,10 @@ fn outages_a_full_pooler_and_short_partitions_evict_nobody() {
             world.run(Network::Healthy, max_gap(LENGTH) + calm);
             assert!(world.ended_rows().is_empty(), "seed {seed}");
             assert!(
-                world.processes.iter().all(|it| !it.lease_monitor.own().is_in_doubt(world.now)),
+                world
+                    .processes
+                    .iter()
+                    .all(|it| !it.lease_monitor.own().is_in_doubt(world.now)),
                 "seed {seed}"
             );
         }

@@ -37,9 +37,15 @@ pub fn pipeline_acks<F: Future>(
 ) -> impl Future<Output = F::Output> {
     poll_fn(move |context| {
         // The session lock orders these updates with the acks of other threads.
-        session.inner.is_listener_running.store(true, Ordering::Relaxed);
+        session
+            .inner
+            .is_listener_running
+            .store(true, Ordering::Relaxed);
         let poll = future.as_mut().poll(context);
-        session.inner.is_listener_running.store(false, Ordering::Relaxed);
+        session
+            .inner
+            .is_listener_running
+            .store(false, Ordering::Relaxed);
 
         for (subscription, tracker) in &mut session.inner.state.lock().subscriptions {
             tracker.acked_at = None;
@@ -57,13 +63,20 @@ impl SessionInner {
     pub(in crate::client) fn flush_acks(&self) -> Vec<Receipt> {
         let state = &mut *self.state.lock();
         let subscriptions = state.subscriptions.iter_mut();
-        subscriptions.flat_map(|(id, tracker)| self.flush_with_receipts(*id, tracker)).collect()
+        subscriptions
+            .flat_map(|(id, tracker)| self.flush_with_receipts(*id, tracker))
+            .collect()
     }
 
     /// Flushes the batched acks of one consumer.
-    pub(in crate::client) fn flush_consumer_acks(&self, subscription: SubscriptionId) -> Vec<Receipt> {
+    pub(in crate::client) fn flush_consumer_acks(
+        &self,
+        subscription: SubscriptionId,
+    ) -> Vec<Receipt> {
         let state = &mut *self.state.lock();
-        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return Vec::new() };
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
+            return Vec::new();
+        };
         self.flush_with_receipts(subscription, tracker)
     }
 
@@ -87,7 +100,9 @@ impl SessionInner {
         numbers: Range<u64>,
     ) -> bool {
         let state = &mut *self.state.lock();
-        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
+            return false;
+        };
 
         let mut has_acks = false;
         // Delivery numbers can jump after a reconnect, so the range may be far larger than the set of unsettled deliveries. Iterate over the set instead of the range.
@@ -119,7 +134,9 @@ impl SessionInner {
     /// Acknowledges all unsettled deliveries of one consumer, without asking the broker for a response.
     pub(super) fn acknowledge_consumer_oneway(&self, subscription: SubscriptionId) {
         let state = &mut *self.state.lock();
-        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
+            return;
+        };
         for number in tracker.unsettled.ranges().flatten() {
             tracker.batched.insert(number);
         }
@@ -131,14 +148,25 @@ impl SessionInner {
     /// Returns whether the consumer also batches the acks that are made outside a listener.
     pub(in crate::client) fn acknowledges_lazily(&self, subscription: SubscriptionId) -> bool {
         let state = self.state.lock();
-        state.subscriptions.get(&subscription).is_some_and(|it| it.is_lazy() && !it.has_redelivered)
+        state
+            .subscriptions
+            .get(&subscription)
+            .is_some_and(|it| it.is_lazy() && !it.has_redelivered)
     }
 
     /// Flushes a batch that has just grown, if it is due. Returns `true` if the batch was flushed.
     #[inline]
-    pub(super) fn flush_if_due(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) -> bool {
+    pub(super) fn flush_if_due(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+    ) -> bool {
         tracker.update_limits();
-        let AckBatching { batch_size, flush_point, .. } = *tracker.batching();
+        let AckBatching {
+            batch_size,
+            flush_point,
+            ..
+        } = *tracker.batching();
         let is_listener_running = self.is_listener_running.load(Ordering::Relaxed);
         // A listener flushes the batch when its task suspends. If the task is already suspended, the listener will not flush this ack.
         let is_suspended = flush_point == FlushPoint::Suspension && !is_listener_running;
@@ -164,7 +192,11 @@ impl SessionInner {
     ///
     /// Unsettled deliveries are included because they also occupy the prefetch window.
     #[inline]
-    pub(super) fn flush_if_full(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
+    pub(super) fn flush_if_full(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+    ) {
         let outstanding = tracker.batched.len() + tracker.unsettled.len();
         if outstanding >= tracker.batching().batch_size {
             self.flush_batch(subscription, tracker);
@@ -172,7 +204,11 @@ impl SessionInner {
     }
 
     /// Flushes an idle consumer's batched acks, so that processed messages are not redelivered after a crash.
-    pub(super) fn flush_on_idle(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
+    pub(super) fn flush_on_idle(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+    ) {
         if tracker.batching().flush_point != FlushPoint::Never {
             self.flush_batch(subscription, tracker);
         }
@@ -181,7 +217,9 @@ impl SessionInner {
     /// Sends the batched acks as one-way commands. Requesting a response would make ActiveMQ fsync once per
     /// acknowledged message.
     pub(super) fn flush_batch(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
-        self.drain_batch(subscription, tracker, |ack| self.connection.submit_oneway(ack));
+        self.drain_batch(subscription, tracker, |ack| {
+            self.connection.submit_oneway(ack)
+        });
     }
 
     pub(super) fn flush_with_receipts(
@@ -190,7 +228,9 @@ impl SessionInner {
         tracker: &mut DeliveryTracker,
     ) -> Vec<Receipt> {
         let mut receipts = Vec::new();
-        self.drain_batch(subscription, tracker, |ack| receipts.push(self.connection.submit(ack)));
+        self.drain_batch(subscription, tracker, |ack| {
+            receipts.push(self.connection.submit(ack))
+        });
         receipts
     }
 
@@ -212,19 +252,33 @@ impl SessionInner {
         let mut last = 0;
         {
             let mut ranges = tracker.batched.ranges().peekable();
-            while let Some(Range { start: first, mut end }) = ranges.next() {
+            while let Some(Range {
+                start: first,
+                mut end,
+            }) = ranges.next()
+            {
                 // A range can span deliveries that are already settled.
-                while let Some(next) = ranges.next_if(|next| !tracker.unsettled.has_any_in(end..next.start)) {
+                while let Some(next) =
+                    ranges.next_if(|next| !tracker.unsettled.has_any_in(end..next.start))
+                {
                     end = next.end;
                 }
                 last = end - 1;
-                let ack = Ack { subscription, first, last, kind: AckKind::Standard, transaction: None };
+                let ack = Ack {
+                    subscription,
+                    first,
+                    last,
+                    kind: AckKind::Standard,
+                    transaction: None,
+                };
                 submit(Command::Acknowledge(ack));
             }
         }
 
         tracker.batched.clear();
-        tracker.flush_by = tracker.batching().deadline(self.connection.clock().instant());
+        tracker.flush_by = tracker
+            .batching()
+            .deadline(self.connection.clock().instant());
         tracker.on_acknowledged(last);
     }
 }

@@ -53,14 +53,22 @@ pub(super) enum FlushPoint {
 impl AckPolicy {
     /// Returns the policy for a browser, which never acknowledges.
     pub(super) fn for_browser() -> Self {
-        Self { mode: AcknowledgeMode::Auto, is_topic: false, is_bounded: true, optimize: None }
+        Self {
+            mode: AcknowledgeMode::Auto,
+            is_topic: false,
+            is_bounded: true,
+            optimize: None,
+        }
     }
 
     pub(super) fn credit(self, prefetch: u32) -> Credit {
         if prefetch == 0 {
             return Credit::Explicit;
         }
-        Credit::Window { prefetch, extension: self.extension(prefetch) }
+        Credit::Window {
+            prefetch,
+            extension: self.extension(prefetch),
+        }
     }
 
     /// Returns the maximum number of messages by which the prefetch window can be extended, or `None` if
@@ -93,12 +101,18 @@ impl AckPolicy {
     pub(super) fn batching(self, prefetch: u32) -> AckBatching {
         let half = u64::from(prefetch.div_ceil(2));
         match (self.mode, self.optimize) {
-            (AcknowledgeMode::DupsOk, _) if prefetch > 0 && self.is_topic => {
-                AckBatching { batch_size: half, timeout: None, flush_point: FlushPoint::Idle }
-            }
+            (AcknowledgeMode::DupsOk, _) if prefetch > 0 && self.is_topic => AckBatching {
+                batch_size: half,
+                timeout: None,
+                flush_point: FlushPoint::Idle,
+            },
             (AcknowledgeMode::Auto | AcknowledgeMode::DupsOk, Some(optimize)) if prefetch > 0 => {
                 let batch_size = (u64::from(prefetch) * 65).div_ceil(100);
-                AckBatching { batch_size, timeout: optimize.timeout, flush_point: FlushPoint::Never }
+                AckBatching {
+                    batch_size,
+                    timeout: optimize.timeout,
+                    flush_point: FlushPoint::Never,
+                }
             }
             _ => AckBatching {
                 batch_size: half,
@@ -124,11 +138,22 @@ mod tests {
 
     use super::*;
 
-    const OPTIMIZED: Option<OptimizeAcknowledge> =
-        Some(OptimizeAcknowledge { timeout: Some(Duration::from_millis(300)), interval: None });
+    const OPTIMIZED: Option<OptimizeAcknowledge> = Some(OptimizeAcknowledge {
+        timeout: Some(Duration::from_millis(300)),
+        interval: None,
+    });
 
-    fn policy(mode: AcknowledgeMode, is_topic: bool, optimize: Option<OptimizeAcknowledge>) -> AckPolicy {
-        AckPolicy { mode, is_topic, is_bounded: true, optimize }
+    fn policy(
+        mode: AcknowledgeMode,
+        is_topic: bool,
+        optimize: Option<OptimizeAcknowledge>,
+    ) -> AckPolicy {
+        AckPolicy {
+            mode,
+            is_topic,
+            is_bounded: true,
+            optimize,
+        }
     }
 
     #[test]
@@ -137,11 +162,23 @@ mod tests {
             for mode in [Client, Individual] {
                 let policy = policy(mode, false, None);
                 let extension = Some(u32::try_from(half).unwrap());
-                assert_eq!(policy.credit(prefetch), Credit::Window { prefetch, extension });
+                assert_eq!(
+                    policy.credit(prefetch),
+                    Credit::Window {
+                        prefetch,
+                        extension
+                    }
+                );
                 assert_eq!(policy.report_threshold(prefetch), Some(half));
             }
-            assert_eq!(policy(Transacted, false, None).report_threshold(prefetch), Some(half));
-            assert_eq!(policy(DupsOk, true, None).batching(prefetch).batch_size, half);
+            assert_eq!(
+                policy(Transacted, false, None).report_threshold(prefetch),
+                Some(half)
+            );
+            assert_eq!(
+                policy(DupsOk, true, None).batching(prefetch).batch_size,
+                half
+            );
         }
     }
 
@@ -150,7 +187,10 @@ mod tests {
         for prefetch in (1..=100).chain([32_767, u32::MAX]) {
             for policy in [policy(Auto, false, OPTIMIZED), policy(DupsOk, true, None)] {
                 let batch_size = policy.batching(prefetch).batch_size;
-                assert!((1..=u64::from(prefetch)).contains(&batch_size), "{batch_size} of {prefetch}");
+                assert!(
+                    (1..=u64::from(prefetch)).contains(&batch_size),
+                    "{batch_size} of {prefetch}"
+                );
             }
         }
     }
@@ -170,8 +210,16 @@ mod tests {
             (Transacted, true, OPTIMIZED, false),
         ] {
             let policy = policy(mode, is_topic, optimize);
-            assert_eq!(policy.batching(10).flush_point != FlushPoint::Suspension, is_batched, "{policy:?}");
-            assert_eq!(policy.batching(0).batch_size, 0, "{policy:?}: pull consumers must not batch");
+            assert_eq!(
+                policy.batching(10).flush_point != FlushPoint::Suspension,
+                is_batched,
+                "{policy:?}"
+            );
+            assert_eq!(
+                policy.batching(0).batch_size,
+                0,
+                "{policy:?}: pull consumers must not batch"
+            );
         }
     }
 }

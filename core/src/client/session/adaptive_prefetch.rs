@@ -59,7 +59,10 @@ impl AdaptivePrefetch {
 
     /// Creates the state for a broker that [limits returns](crate::provider::Profile::limits_returns).
     pub(super) fn cautious(limit: u32) -> Self {
-        Self { is_cautious: true, ..Self::new(1, Some(limit)) }
+        Self {
+            is_cautious: true,
+            ..Self::new(1, Some(limit))
+        }
     }
 
     /// Records that the application has released a message.
@@ -73,14 +76,23 @@ impl AdaptivePrefetch {
 
     /// Returns the prefetch size to use until the processing time has been measured.
     pub(super) fn initial(&self) -> u32 {
-        if self.is_cautious { self.minimum } else { self.minimum.max(2).min(self.maximum) }
+        if self.is_cautious {
+            self.minimum
+        } else {
+            self.minimum.max(2).min(self.maximum)
+        }
     }
 
     /// Records that the application has called `receive`.
     ///
     /// `bytes` is the size of the message that it got, or `None` if no message was available. Returns the new prefetch size if it should change from `current`.
     #[inline]
-    pub(super) fn on_request(&mut self, now: Instant, bytes: Option<usize>, current: u32) -> Option<u32> {
+    pub(super) fn on_request(
+        &mut self,
+        now: Instant,
+        bytes: Option<usize>,
+        current: u32,
+    ) -> Option<u32> {
         self.sample_bytes += bytes.unwrap_or(0);
         let Some(Busy { since, sample_end }) = self.busy else {
             self.set_busy(now, bytes.is_some());
@@ -95,32 +107,48 @@ impl AdaptivePrefetch {
         }
 
         self.sample_time += now.saturating_duration_since(since);
-        let target = if is_complete { self.end_sample(current) } else { None };
+        let target = if is_complete {
+            self.end_sample(current)
+        } else {
+            None
+        };
         self.set_busy(now, bytes.is_some());
         target
     }
 
     fn set_busy(&mut self, now: Instant, is_busy: bool) {
         let remaining = BUFFERED_WORK.saturating_sub(self.sample_time);
-        self.busy = is_busy.then(|| Busy { since: now, sample_end: now + remaining });
+        self.busy = is_busy.then(|| Busy {
+            since: now,
+            sample_end: now + remaining,
+        });
     }
 
     fn end_sample(&mut self, current: u32) -> Option<u32> {
         let average_bytes = std::mem::take(&mut self.sample_bytes) / self.sample_messages as usize;
-        let per_message = std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
-        let ideal =
-            u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1)).unwrap_or(u32::MAX);
+        let per_message =
+            std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
+        let ideal = u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1))
+            .unwrap_or(u32::MAX);
 
         // The prefetch includes the message that is being processed. With a prefetch of 1, each message would therefore wait for a round trip to the broker.
-        let least = if per_message < 2 * BUFFERED_WORK { 2 } else { 1 };
+        let least = if per_message < 2 * BUFFERED_WORK {
+            2
+        } else {
+            1
+        };
         let target = ideal
             .max(least)
             .min(u32::try_from(MAX_BYTES / average_bytes.max(1)).unwrap_or(u32::MAX))
-            .clamp(current / MAX_STEP_FACTOR, current.saturating_mul(MAX_STEP_FACTOR))
+            .clamp(
+                current / MAX_STEP_FACTOR,
+                current.saturating_mul(MAX_STEP_FACTOR),
+            )
             .clamp(self.minimum, self.maximum);
 
         // Each change is a command to the broker, so small changes are skipped.
-        let is_significant = target <= current / 2 || target / 2 >= current || target == self.maximum;
+        let is_significant =
+            target <= current / 2 || target / 2 >= current || target == self.maximum;
         (is_significant && target != current).then_some(target)
     }
 }
@@ -132,7 +160,11 @@ mod tests {
     /// Simulates a consumer that waits one second for each message of size `bytes`, then processes it for the next of `durations_micros`.
     ///
     /// The prefetch size starts at `initial`. Returns each new prefetch size, in order.
-    fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
+    fn changes(
+        initial: u32,
+        bytes: usize,
+        durations_micros: impl IntoIterator<Item = u64>,
+    ) -> Vec<u32> {
         let mut adaptive = AdaptivePrefetch::new(1, None);
         let mut now = Instant::now();
         let mut changes = Vec::new();
@@ -159,7 +191,9 @@ mod tests {
         let mut current = 2;
         let now = Instant::now();
         for _ in 0..100 {
-            current = adaptive.on_request(now, Some(100), current).unwrap_or(current);
+            current = adaptive
+                .on_request(now, Some(100), current)
+                .unwrap_or(current);
         }
         assert_eq!(current, 9);
     }
@@ -183,6 +217,9 @@ mod tests {
 
     #[test]
     fn prefetch_size_grows_back_after_a_single_slow_message() {
-        assert_eq!(changes(1_000, 100, [9_000_000].into_iter().chain([5; 250])), [250, 1_000]);
+        assert_eq!(
+            changes(1_000, 100, [9_000_000].into_iter().chain([5; 250])),
+            [250, 1_000]
+        );
     }
 }

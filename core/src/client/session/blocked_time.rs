@@ -52,14 +52,20 @@ impl BlockedTime {
     /// Returns how long the pending sends have waited for an answer, or zero if no send is pending.
     #[must_use]
     pub fn present_wait(&self) -> Duration {
-        self.0.lock().since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.0
+            .lock()
+            .since
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Returns the total blocked time so far, including a wait that is still in progress.
     #[must_use]
     pub fn total(&self) -> Duration {
         let waits = self.0.lock();
-        waits.total() + waits.excluded_since.map_or(Duration::ZERO, |since| since.elapsed())
+        waits.total()
+            + waits
+                .excluded_since
+                .map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
@@ -113,6 +119,10 @@ impl Drop for PendingSend {
         let mut waits = self.0.0.lock();
         waits.earlier = waits.total();
         waits.pending_sends -= 1;
-        waits.since = if waits.pending_sends > 0 { Some(Instant::now()) } else { None };
+        waits.since = if waits.pending_sends > 0 {
+            Some(Instant::now())
+        } else {
+            None
+        };
     }
 }

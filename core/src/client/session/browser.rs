@@ -35,7 +35,13 @@ impl QueueBrowser {
         buffer: Arc<Buffer>,
         credit: u32,
     ) -> Self {
-        Self { session, subscription, buffer, credit, used_credit: 0 }
+        Self {
+            session,
+            subscription,
+            buffer,
+            credit,
+            used_credit: 0,
+        }
     }
 
     /// Returns the next message. Returns `None` at the end of the queue, or if the browser is closed during
@@ -96,10 +102,17 @@ impl QueueBrowser {
         self.used_credit += 1;
         if self.used_credit >= self.credit.div_ceil(2) {
             let credit = std::mem::take(&mut self.used_credit);
-            drop(connection.submit(Command::GrantCredit { subscription: self.subscription, credit }));
+            drop(connection.submit(Command::GrantCredit {
+                subscription: self.subscription,
+                credit,
+            }));
         }
 
-        let Dispatch { message, delivery_count, .. } = dispatch;
+        let Dispatch {
+            message,
+            delivery_count,
+            ..
+        } = dispatch;
         if message.headers().is_expired(connection.clock().now()) {
             return None;
         }

@@ -32,13 +32,19 @@ pub impl Session {
 }
 
 impl SessionInner {
-    pub(in crate::client) fn check_not_capturing(&self, operation: &'static str) -> Result<(), JmsError> {
+    pub(in crate::client) fn check_not_capturing(
+        &self,
+        operation: &'static str,
+    ) -> Result<(), JmsError> {
         if self.state.lock().captured.is_none() {
             return Ok(());
         }
         let reason = "the handler's database transaction is still open; return `Ok`, and the container \
                       acknowledges the message after it commits that transaction";
-        Err(JmsError::IllegalState { operation, reason: reason.to_owned() })
+        Err(JmsError::IllegalState {
+            operation,
+            reason: reason.to_owned(),
+        })
     }
 }
 
@@ -46,7 +52,13 @@ impl SendCapture {
     /// Ends the capture and returns the buffered messages in send order, with their headers set.
     #[must_use]
     pub fn finish(self) -> Vec<Arc<Message>> {
-        self.0.inner.state.lock().captured.take().unwrap_or_default()
+        self.0
+            .inner
+            .state
+            .lock()
+            .captured
+            .take()
+            .unwrap_or_default()
     }
 }
 

@@ -11,7 +11,9 @@ impl SessionInner {
     /// Begins closing the session by stopping message delivery to the application.
     pub(super) fn begin_close(&self) {
         // No effect if the session is already closing or closed.
-        let _ = self.phase.compare_exchange(OPEN, CLOSING, Ordering::AcqRel, Ordering::Acquire);
+        let _ = self
+            .phase
+            .compare_exchange(OPEN, CLOSING, Ordering::AcqRel, Ordering::Acquire);
         for tracker in self.state.lock().subscriptions.values() {
             tracker.stop_delivery();
         }
@@ -37,7 +39,10 @@ impl SessionInner {
         let subscriptions: Vec<SubscriptionId> = {
             let mut state = self.state.lock();
             if let Some(transaction) = state.transaction.take() {
-                drop(self.connection.submit(Command::Rollback { transaction, cause: None }));
+                drop(self.connection.submit(Command::Rollback {
+                    transaction,
+                    cause: None,
+                }));
             }
             state.subscriptions.keys().copied().collect()
         };
@@ -47,7 +52,8 @@ impl SessionInner {
         }
 
         self.connection.remove_session(self.id);
-        self.connection.submit(Command::CloseSession { session: self.id })
+        self.connection
+            .submit(Command::CloseSession { session: self.id })
     }
 }
 

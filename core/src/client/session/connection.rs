@@ -22,14 +22,17 @@ impl Connection {
             AcknowledgeMode::DupsOk => Some(Capability::DupsOkAcknowledge),
             AcknowledgeMode::Auto | AcknowledgeMode::Client | AcknowledgeMode::Transacted => None,
         };
-        if let Some(capability) = needed.filter(|capability| !self.capabilities().has(*capability)) {
+        if let Some(capability) = needed.filter(|capability| !self.capabilities().has(*capability))
+        {
             return Err(JmsError::Unsupported(capability));
         }
 
         let id = SessionId(self.inner().next_number());
         let session = Session::open(self.inner(), id, mode);
         self.inner().add_session(id, session.downgrade())?;
-        self.inner().submit(Command::OpenSession { session: id, mode }).await?;
+        self.inner()
+            .submit(Command::OpenSession { session: id, mode })
+            .await?;
         Ok(session)
     }
 
@@ -42,7 +45,9 @@ impl Connection {
         if !self.inner().supports(Capability::DistributedTransactions) {
             return Err(JmsError::Unsupported(Capability::DistributedTransactions));
         }
-        self.create_session(AcknowledgeMode::Transacted).await.map(XaSession::new)
+        self.create_session(AcknowledgeMode::Transacted)
+            .await
+            .map(XaSession::new)
     }
 }
 
@@ -68,7 +73,12 @@ impl ConnectionSession for SessionInner {
     }
 
     fn finish_branch(&self, xid: &Xid, rollback_cause: Option<&Cause>) {
-        let ranges = self.state.lock().xa_branches.as_mut().and_then(|it| it.remove(xid));
+        let ranges = self
+            .state
+            .lock()
+            .xa_branches
+            .as_mut()
+            .and_then(|it| it.remove(xid));
         self.finish_ranges(ranges.unwrap_or_default(), rollback_cause);
     }
 }

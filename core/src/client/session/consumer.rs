@@ -49,7 +49,11 @@ impl Consumer {
         is_pull: bool,
     ) -> Self {
         let receiver = Receiver::new(subscription, buffer, is_pull);
-        Self { session, receiver, has_listener: AtomicBool::new(false) }
+        Self {
+            session,
+            receiver,
+            has_listener: AtomicBool::new(false),
+        }
     }
 
     /// Returns the session that created this consumer.
@@ -73,7 +77,8 @@ impl Consumer {
     /// Returns [`JmsError::IllegalState`] if the consumer is already closed or has a message listener, or
     /// [`JmsError::Provider`] if the connection is lost.
     pub async fn receive(&self) -> Result<Option<Delivery>, JmsError> {
-        self.next("receive", self.is_auto_ack(), Wait::Forever).await
+        self.next("receive", self.is_auto_ack(), Wait::Forever)
+            .await
     }
 
     /// Waits up to `timeout` for a message and returns `None` if none arrives.
@@ -94,7 +99,8 @@ impl Consumer {
     /// # Errors
     /// See [`Consumer::receive`].
     pub async fn receive_no_wait(&self) -> Result<Option<Delivery>, JmsError> {
-        self.next("receive_no_wait", self.is_auto_ack(), Wait::No).await
+        self.next("receive_no_wait", self.is_auto_ack(), Wait::No)
+            .await
     }
 
     /// Returns a stream that calls [`Consumer::receive`] repeatedly.
@@ -102,7 +108,11 @@ impl Consumer {
     /// It ends when the consumer is closed or after the first error. Dropping the stream loses no messages.
     #[must_use]
     pub fn stream(&self) -> Messages<'_> {
-        Messages { consumer: self, next: None, is_terminated: false }
+        Messages {
+            consumer: self,
+            next: None,
+            is_terminated: false,
+        }
     }
 
     /// Registers a listener that is called for each message.
@@ -129,8 +139,12 @@ impl Consumer {
         self.session.inner().check_open(OPERATION)?;
         self.check_open(OPERATION)?;
 
-        let reject =
-            |reason: &str| Err(JmsError::IllegalState { operation: OPERATION, reason: reason.to_owned() });
+        let reject = |reason: &str| {
+            Err(JmsError::IllegalState {
+                operation: OPERATION,
+                reason: reason.to_owned(),
+            })
+        };
         if self.receiver.is_pull() {
             return reject("the consumer's prefetch is 0, but a listener requires at least 1");
         }
@@ -141,7 +155,11 @@ impl Consumer {
             return reject("the consumer already has a message listener");
         }
 
-        runtime.spawn(listener::run(self.session.downgrade(), self.receiver.clone(), listener));
+        runtime.spawn(listener::run(
+            self.session.downgrade(),
+            self.receiver.clone(),
+            listener,
+        ));
         Ok(())
     }
 
@@ -166,7 +184,9 @@ impl Consumer {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
                 session.acknowledge_consumer(subscription)
             }
-            AcknowledgeMode::Auto | AcknowledgeMode::DupsOk => session.flush_consumer_acks(subscription),
+            AcknowledgeMode::Auto | AcknowledgeMode::DupsOk => {
+                session.flush_consumer_acks(subscription)
+            }
             AcknowledgeMode::Transacted => Vec::new(),
         })
         .await
@@ -196,7 +216,12 @@ impl Consumer {
         session.check_open(OPERATION)?;
         self.check_open(OPERATION)?;
 
-        let reject = |reason: String| Err(JmsError::IllegalState { operation: OPERATION, reason });
+        let reject = |reason: String| {
+            Err(JmsError::IllegalState {
+                operation: OPERATION,
+                reason,
+            })
+        };
         if self.receiver.is_pull() {
             return reject(format!(
                 "the consumer was created with prefetch 0 (pull mode); create a new consumer with \
@@ -210,7 +235,9 @@ impl Consumer {
             );
         }
 
-        session.set_prefetch(self.receiver.subscription, prefetch).await?;
+        session
+            .set_prefetch(self.receiver.subscription, prefetch)
+            .await?;
         Ok(())
     }
 
@@ -224,7 +251,10 @@ impl Consumer {
     /// Returns `true` if the consumer, its session or its connection has been closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        matches!(self.receiver.buffer.close_reason(), Some(CloseReason::Closed))
+        matches!(
+            self.receiver.buffer.close_reason(),
+            Some(CloseReason::Closed)
+        )
     }
 
     /// Closes the consumer and waits for any running call to its message listener to return. Does nothing if
@@ -252,12 +282,18 @@ impl Consumer {
     }
 
     fn is_auto_ack(&self) -> bool {
-        matches!(self.session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk)
+        matches!(
+            self.session.mode(),
+            AcknowledgeMode::Auto | AcknowledgeMode::DupsOk
+        )
     }
 
     /// See [`OwnedSession::receive_if`](super::OwnedSession::receive_if).
     pub(super) async fn receive_if(&self, accepts: &DispatchFilter<'_>) -> Option<Delivery> {
-        self.receiver.next(self.session.inner(), false, Wait::Forever, Some(accepts)).await.ok()?
+        self.receiver
+            .next(self.session.inner(), false, Wait::Forever, Some(accepts))
+            .await
+            .ok()?
     }
 
     async fn next(
@@ -275,7 +311,11 @@ impl Consumer {
         }
         self.check_open(operation)?;
 
-        match self.receiver.next(self.session.inner(), auto_ack, wait, None).await {
+        match self
+            .receiver
+            .next(self.session.inner(), auto_ack, wait, None)
+            .await
+        {
             Ok(delivery) => Ok(delivery),
             Err(CloseReason::Closed) => Ok(None),
             Err(CloseReason::Failed(error)) => Err(error.into()),
@@ -301,7 +341,10 @@ pub impl Consumer {
     ///
     /// # Errors
     /// See [`Consumer::receive`].
-    async fn receive_unacked_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, JmsError> {
+    async fn receive_unacked_timeout(
+        &self,
+        timeout: Duration,
+    ) -> Result<Option<Delivery>, JmsError> {
         let wait = Wait::up_to(timeout, self.session.inner().connection().clock().steady());
         self.next("receive_unacked_timeout", false, wait).await
     }
@@ -315,7 +358,10 @@ pub impl Consumer {
         if self.has_listener.load(Ordering::Acquire) {
             return None;
         }
-        self.receiver.try_next(self.session.inner(), false, None).ok()?.delivery
+        self.receiver
+            .try_next(self.session.inner(), false, None)
+            .ok()?
+            .delivery
     }
 
     /// Waits until the prefetch buffer contains a message, without removing the message.
@@ -339,12 +385,16 @@ pub impl Consumer {
     /// # Errors
     /// See [`Consumer::receive`].
     async fn receive_buffered(&self) -> Result<Option<Vec<Delivery>>, JmsError> {
-        let Some(first) = self.receive_unacked().await? else { return Ok(None) };
+        let Some(first) = self.receive_unacked().await? else {
+            return Ok(None);
+        };
         let mut deliveries = Vec::with_capacity(1 + self.buffered());
         deliveries.push(first);
         deliveries.extend((0..self.buffered()).map_while(|_| self.try_receive_unacked()));
         if self.is_auto_ack() {
-            self.session.inner().acknowledge_consumer_oneway(self.receiver.subscription);
+            self.session
+                .inner()
+                .acknowledge_consumer_oneway(self.receiver.subscription);
         }
         Ok(Some(deliveries))
     }
@@ -377,7 +427,11 @@ pub impl Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         // `drop` cannot await the confirmation.
-        drop(self.session.inner().close_subscription(self.receiver.subscription));
+        drop(
+            self.session
+                .inner()
+                .close_subscription(self.receiver.subscription),
+        );
     }
 }
 
@@ -388,11 +442,14 @@ pub struct Messages<'a> {
     is_terminated: bool,
 }
 
-type NextMessage<'a> = Pin<Box<dyn Future<Output = Result<Option<Delivery>, JmsError>> + Send + 'a>>;
+type NextMessage<'a> =
+    Pin<Box<dyn Future<Output = Result<Option<Delivery>, JmsError>> + Send + 'a>>;
 
 impl std::fmt::Debug for Messages<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Messages").field("consumer", self.consumer).finish_non_exhaustive()
+        f.debug_struct("Messages")
+            .field("consumer", self.consumer)
+            .finish_non_exhaustive()
     }
 }
 
@@ -406,7 +463,9 @@ impl Stream for Messages<'_> {
             return Poll::Ready(None);
         }
 
-        let next = self.next.get_or_insert_with(|| Box::pin(consumer.receive()));
+        let next = self
+            .next
+            .get_or_insert_with(|| Box::pin(consumer.receive()));
         let outcome = next.as_mut().poll(cx);
         if let Poll::Ready(outcome) = &outcome {
             self.next = None;

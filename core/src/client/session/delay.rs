@@ -13,7 +13,9 @@ impl SessionInner {
     /// Stores `message` now, or keeps it for the commit if the session is transacted.
     pub(super) fn send_delayed(&self, state: &mut SessionState, message: Arc<Message>) -> Receipt {
         let unsupported = Receipt::ready(Err(ProviderError::Unsupported(Capability::Scheduling)));
-        let Some(store) = self.connection.factory().delay_store() else { return unsupported };
+        let Some(store) = self.connection.factory().delay_store() else {
+            return unsupported;
+        };
         match Schedule::of(&message) {
             Ok(Some(schedule)) if !schedule.is_recurring() && state.xa_branches.is_none() => {}
             Ok(_) => return unsupported,

@@ -25,7 +25,10 @@ use crate::provider::{AckKind, Capability, Cause, Dispatch};
 /// use corriere::prelude::*;
 ///
 /// #[jms_listener(queue = "receipts", ack = "manual")]
-/// async fn print_receipt(receipt: String, delivery: Delivery) -> Result<(), ListenerError> {
+/// async fn print_receipt(
+///     receipt: String,
+///     delivery: Delivery,
+/// ) -> Result<(), ListenerError> {
 ///     println!("attempt {}: {receipt}", delivery.delivery_count());
 ///     delivery.acknowledge().await?;
 ///     Ok(())
@@ -88,12 +91,26 @@ impl From<Release> for AckKind {
 impl Delivery {
     #[inline]
     pub(super) fn new(session: Session, dispatch: Dispatch) -> Self {
-        let Dispatch { subscription, number, mut message, delivery_count, is_last_attempt, .. } = dispatch;
+        let Dispatch {
+            subscription,
+            number,
+            mut message,
+            delivery_count,
+            is_last_attempt,
+            ..
+        } = dispatch;
         // `make_mut` copies the message if the provider still has a reference to it. Such a provider can avoid the copy by marking the message as received itself.
         if !message.is_received(delivery_count) {
             Arc::make_mut(&mut message).mark_received(delivery_count);
         }
-        Self { message, session, subscription, number, ack_style: AckStyle::Session, is_last_attempt }
+        Self {
+            message,
+            session,
+            subscription,
+            number,
+            ack_style: AckStyle::Session,
+            is_last_attempt,
+        }
     }
 
     /// Waits until the broker has recorded this delivery attempt.
@@ -200,7 +217,9 @@ impl Delivery {
     /// If the future is dropped, the message may or may not be acknowledged.
     ///
     /// ```
-    /// async fn fire_once(delivery: corriere::core::Delivery) -> Result<(), corriere::core::JmsError> {
+    /// async fn fire_once(
+    ///     delivery: corriere::core::Delivery,
+    /// ) -> Result<(), corriere::core::JmsError> {
     ///     delivery.acknowledge_durably().await?;
     ///     println!("this runs at most once for the message");
     ///     Ok(())
@@ -217,18 +236,30 @@ impl Delivery {
         session.check_usable(OPERATION)?;
         session.check_not_capturing(OPERATION)?;
 
-        let reject =
-            |reason: &str| Err(JmsError::IllegalState { operation: OPERATION, reason: reason.to_owned() });
+        let reject = |reason: &str| {
+            Err(JmsError::IllegalState {
+                operation: OPERATION,
+                reason: reason.to_owned(),
+            })
+        };
         if self.session.is_transacted() {
             return reject("the session is transacted; commit instead");
         }
-        if !self.session.connection().capabilities().has(Capability::DurableAcknowledge) {
+        if !self
+            .session
+            .connection()
+            .capabilities()
+            .has(Capability::DurableAcknowledge)
+        {
             return Err(JmsError::Unsupported(Capability::DurableAcknowledge));
         }
 
         session.take_turn(OPERATION, Access::Use).await?;
-        let Some(receipt) = session.settle_one(self.subscription, self.number, AckKind::Durable) else {
-            return reject("the message is already settled; call this method instead of `acknowledge`");
+        let Some(receipt) = session.settle_one(self.subscription, self.number, AckKind::Durable)
+        else {
+            return reject(
+                "the message is already settled; call this method instead of `acknowledge`",
+            );
         };
         receipt.await?;
         Ok(())
@@ -258,7 +289,9 @@ impl Delivery {
 
         self.record_discard(&release);
         if session.mode() == AcknowledgeMode::Transacted {
-            session.rollback_and_release(self.subscription, self.number, release.into()).await
+            session
+                .rollback_and_release(self.subscription, self.number, release.into())
+                .await
         } else {
             self.settle(release.into()).await
         }
@@ -298,7 +331,11 @@ impl Delivery {
     }
 
     async fn settle(&self, kind: AckKind) -> Result<(), JmsError> {
-        if let Some(receipt) = self.session.inner().settle_one(self.subscription, self.number, kind) {
+        if let Some(receipt) = self
+            .session
+            .inner()
+            .settle_one(self.subscription, self.number, kind)
+        {
             receipt.await?;
         }
         Ok(())
@@ -310,19 +347,28 @@ impl Delivery {
 pub impl Delivery {
     /// Makes [`Delivery::acknowledge`] acknowledge only this message, even in `Client` mode.
     fn with_individual_ack(self) -> Self {
-        Self { ack_style: AckStyle::Individual, ..self }
+        Self {
+            ack_style: AckStyle::Individual,
+            ..self
+        }
     }
 
     /// Makes [`Delivery::acknowledge`] behave like [`Delivery::acknowledge_pipelined`].
     ///
     /// Listener containers use this style. One reason is that a cumulative ack could include another message that is still being processed.
     fn with_pipelined_ack(self) -> Self {
-        Self { ack_style: AckStyle::Pipelined, ..self }
+        Self {
+            ack_style: AckStyle::Pipelined,
+            ..self
+        }
     }
 
     /// Returns `true` if the message has been acknowledged, committed or released.
     fn is_settled(&self) -> bool {
-        !self.session.inner().is_unsettled(self.subscription, self.number)
+        !self
+            .session
+            .inner()
+            .is_unsettled(self.subscription, self.number)
     }
 
     /// Acknowledges only this message, without waiting for the broker.

@@ -34,7 +34,9 @@ impl FlushTimer {
         let task = runtime.spawn(async move {
             loop {
                 clock.sleep(interval).await;
-                let Some(session) = session.upgrade() else { return };
+                let Some(session) = session.upgrade() else {
+                    return;
+                };
                 drop(session.flush_consumer_acks(subscription));
             }
         });

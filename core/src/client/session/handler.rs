@@ -23,11 +23,19 @@ struct Scope {
 
 impl Scope {
     fn new(session: Session) -> Self {
-        Self { session, enclosing: SCOPE.try_with(|scope| scope.ids().collect()).unwrap_or_default() }
+        Self {
+            session,
+            enclosing: SCOPE
+                .try_with(|scope| scope.ids().collect())
+                .unwrap_or_default(),
+        }
     }
 
     fn ids(&self) -> impl Iterator<Item = u64> {
-        self.enclosing.iter().copied().chain([self.session.inner().handlers().id])
+        self.enclosing
+            .iter()
+            .copied()
+            .chain([self.session.inner().handlers().id])
     }
 }
 
@@ -116,7 +124,9 @@ impl Handlers {
 
     /// Returns `true` if called from one of this session's handlers.
     pub(super) fn is_current(&self) -> bool {
-        SCOPE.try_with(|scope| scope.ids().any(|id| id == self.id)).unwrap_or(false)
+        SCOPE
+            .try_with(|scope| scope.ids().any(|id| id == self.id))
+            .unwrap_or(false)
     }
 
     pub(super) async fn wait_until_idle(&self) {
@@ -171,7 +181,9 @@ pub struct HandlerGuard<'a>(&'a Handlers);
 impl Drop for HandlerGuard<'_> {
     #[inline]
     fn drop(&mut self) {
-        if self.0.running.fetch_sub(1, Ordering::SeqCst) == 1 && self.0.is_awaited.load(Ordering::SeqCst) {
+        if self.0.running.fetch_sub(1, Ordering::SeqCst) == 1
+            && self.0.is_awaited.load(Ordering::SeqCst)
+        {
             self.0.idle.notify_waiters();
         }
     }

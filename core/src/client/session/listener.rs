@@ -36,14 +36,24 @@ where
             }
         }
 
-        let Some(listener_lock) = session.upgrade().map(|session| session.listener_lock()) else { return };
+        let Some(listener_lock) = session.upgrade().map(|session| session.listener_lock()) else {
+            return;
+        };
         // The listeners of a session run one at a time.
         let _guard = listener_lock.acquire().await;
-        let Some(session) = session.upgrade().map(|session| Session::from_inner(&session)) else { return };
+        let Some(session) = session
+            .upgrade()
+            .map(|session| Session::from_inner(&session))
+        else {
+            return;
+        };
 
         // Register the handler before taking a message, so that a concurrent close waits for it.
-        run_handler(&session, pipeline_acks(&session, pin!(handle_batch(&session, &receiver, &listener))))
-            .await;
+        run_handler(
+            &session,
+            pipeline_acks(&session, pin!(handle_batch(&session, &receiver, &listener))),
+        )
+        .await;
     }
 }
 
@@ -57,7 +67,10 @@ where
 {
     for _ in 0..MESSAGES_PER_YIELD {
         // `try_next` also returns no delivery if the session is closing or the connection is stopped.
-        let Ok(Next { delivery: Some(delivery), .. }) = receiver.try_next(session.inner(), false, None)
+        let Ok(Next {
+            delivery: Some(delivery),
+            ..
+        }) = receiver.try_next(session.inner(), false, None)
         else {
             return;
         };
@@ -99,7 +112,12 @@ where
                 "message listener failed"
             );
             if release_on_failure {
-                delivery.release(Release::Redeliver { delay: None, cause: Cause::failure(failure) }).await
+                delivery
+                    .release(Release::Redeliver {
+                        delay: None,
+                        cause: Cause::failure(failure),
+                    })
+                    .await
             } else {
                 Ok(())
             }

@@ -75,12 +75,27 @@ pub use xa::XaSession;
 /// transaction.
 ///
 /// ```
-/// use corriere::core::{AcknowledgeMode, Connection, Destination, JmsError, Message, SendOptions};
+/// use corriere::core::{
+///     AcknowledgeMode, Connection, Destination, JmsError, Message, SendOptions,
+/// };
 ///
-/// async fn send_both(connection: &Connection, queue: &Destination) -> Result<(), JmsError> {
-///     let session = connection.create_session(AcknowledgeMode::Transacted).await?;
-///     session.send(queue, &Message::from_text("debit"), &SendOptions::default()).await?;
-///     session.send(queue, &Message::from_text("credit"), &SendOptions::default()).await?;
+/// async fn send_both(
+///     connection: &Connection,
+///     queue: &Destination,
+/// ) -> Result<(), JmsError> {
+///     let session = connection
+///         .create_session(AcknowledgeMode::Transacted)
+///         .await?;
+///     session
+///         .send(queue, &Message::from_text("debit"), &SendOptions::default())
+///         .await?;
+///     session
+///         .send(
+///             queue,
+///             &Message::from_text("credit"),
+///             &SendOptions::default(),
+///         )
+///         .await?;
 ///     session.commit().await
 /// }
 /// ```
@@ -154,7 +169,9 @@ impl Session {
     }
 
     pub(super) fn from_inner(inner: &Arc<SessionInner>) -> Self {
-        Self { inner: Arc::clone(inner) }
+        Self {
+            inner: Arc::clone(inner),
+        }
     }
 
     pub(super) fn downgrade(&self) -> Weak<SessionInner> {
@@ -195,7 +212,10 @@ impl Session {
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the session is closed.
-    pub async fn create_producer(&self, destination: Option<&Destination>) -> Result<Producer, JmsError> {
+    pub async fn create_producer(
+        &self,
+        destination: Option<&Destination>,
+    ) -> Result<Producer, JmsError> {
         self.inner.check_open("create_producer")?;
         let (identity, receipt) = self.inner.open_producer(destination);
         let producer = Producer::new(self.clone(), identity, destination.cloned());
@@ -263,7 +283,10 @@ impl Session {
         self.inner.take_turn("recover", Access::Undo).await?;
         let mut receipts = self.inner.flush_acks();
         let cause = Cause::failure("the session was recovered");
-        receipts.extend(self.inner.settle_all(&AckKind::Redelivered { delay: None, cause }, None));
+        receipts.extend(
+            self.inner
+                .settle_all(&AckKind::Redelivered { delay: None, cause }, None),
+        );
         confirm_all(receipts).await
     }
 
@@ -278,7 +301,10 @@ impl Session {
     pub async fn requeue(&self) -> Result<(), JmsError> {
         self.inner.check_usable("requeue")?;
         self.inner.take_turn("requeue", Access::Undo).await?;
-        let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("the session requeued the message") };
+        let cause = Cause {
+            kind: CauseKind::Resource,
+            ..Cause::failure("the session requeued the message")
+        };
         self.inner.requeue(cause, Duration::ZERO).await
     }
 
@@ -358,9 +384,18 @@ pub impl Session {
         failures: u32,
     ) -> Result<(), JmsError> {
         self.inner().check_open("dead_letter")?;
-        let letter =
-            DeadLetter { session: self.inner().id, subscribed, subscriber, message, cause, failures };
-        self.inner().connection().submit(Command::DeadLetter(Box::new(letter))).await?;
+        let letter = DeadLetter {
+            session: self.inner().id,
+            subscribed,
+            subscriber,
+            message,
+            cause,
+            failures,
+        };
+        self.inner()
+            .connection()
+            .submit(Command::DeadLetter(Box::new(letter)))
+            .await?;
         Ok(())
     }
 
@@ -405,7 +440,10 @@ impl SessionInner {
 
     /// Releases all unsettled messages for immediate redelivery, and rolls back the transaction, if any.
     async fn requeue(&self, cause: Cause, delay: Duration) -> Result<(), JmsError> {
-        let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
+        let kind = AckKind::Redelivered {
+            delay: Some(delay),
+            cause: cause.clone(),
+        };
         let receipts = self.settle_all(&kind, None);
         if self.mode == AcknowledgeMode::Transacted {
             self.rollback(cause).await?;
@@ -459,7 +497,10 @@ impl SessionInner {
         } else {
             return Ok(());
         };
-        Err(JmsError::IllegalState { operation, reason: reason.to_owned() })
+        Err(JmsError::IllegalState {
+            operation,
+            reason: reason.to_owned(),
+        })
     }
 }
 

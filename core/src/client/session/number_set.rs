@@ -36,12 +36,17 @@ impl NumberSet {
     /// Returns the numbers as ascending, non-empty ranges, which may be adjacent.
     pub(super) fn ranges(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
         let earlier = self.earlier.iter().map(|&number| number..number + 1);
-        earlier.chain(std::iter::once(self.run.clone())).filter(|range| !range.is_empty())
+        earlier
+            .chain(std::iter::once(self.run.clone()))
+            .filter(|range| !range.is_empty())
     }
 
     /// Returns the lowest and the highest number.
     pub(super) fn bounds(&self) -> Option<(u64, u64)> {
-        Some((self.ranges().next()?.start, self.ranges().next_back()?.end - 1))
+        Some((
+            self.ranges().next()?.start,
+            self.ranges().next_back()?.end - 1,
+        ))
     }
 
     #[inline]
@@ -77,7 +82,11 @@ impl NumberSet {
     /// Removes and returns the lowest number in `range`. The cost does not depend on the length of the range.
     #[inline]
     pub(super) fn pop_first_in(&mut self, range: Range<u64>) -> Option<u64> {
-        let earlier = if self.earlier.is_empty() { None } else { self.earlier.range(range.clone()).next() };
+        let earlier = if self.earlier.is_empty() {
+            None
+        } else {
+            self.earlier.range(range.clone()).next()
+        };
         let number = earlier.copied().unwrap_or(range.start.max(self.run.start));
         (number < range.end && self.remove(number)).then_some(number)
     }
@@ -125,11 +134,20 @@ mod tests {
                     }
                 }
             }
-            assert_eq!((set.len(), set.is_empty()), (model.len() as u64, model.is_empty()));
-            assert_eq!(set.bounds(), model.first().copied().zip(model.last().copied()));
+            assert_eq!(
+                (set.len(), set.is_empty()),
+                (model.len() as u64, model.is_empty())
+            );
+            assert_eq!(
+                set.bounds(),
+                model.first().copied().zip(model.last().copied())
+            );
             for number in 0..3 {
                 assert_eq!(set.contains(number), model.contains(&number));
-                assert_eq!(set.has_any_in(number..2), model.range(number..2).next().is_some());
+                assert_eq!(
+                    set.has_any_in(number..2),
+                    model.range(number..2).next().is_some()
+                );
             }
             assert!(set.ranges().flatten().eq(model));
         }

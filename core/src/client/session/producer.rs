@@ -179,14 +179,20 @@ impl Producer {
             (None, None) => {
                 return Err(JmsError::Provider(ProviderError::InvalidDestination {
                     destination: "an unspecified destination".to_owned(),
-                    reason: "a destination must be set on the producer or passed to the send".to_owned(),
+                    reason: "a destination must be set on the producer or passed to the send"
+                        .to_owned(),
                 }));
             }
         };
 
         self.session
             .inner()
-            .send(Some(&self.identity), destination, Arc::new(message.clone()), &options.or(&self.options))
+            .send(
+                Some(&self.identity),
+                destination,
+                Arc::new(message.clone()),
+                &options.or(&self.options),
+            )
             .await
     }
 
@@ -198,7 +204,9 @@ impl Producer {
         if self.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
-        let close = Command::CloseProducer { producer: self.identity.id };
+        let close = Command::CloseProducer {
+            producer: self.identity.id,
+        };
         confirm_close(self.session.inner().connection().submit(close)).await
     }
 }
@@ -206,7 +214,9 @@ impl Producer {
 impl Drop for Producer {
     fn drop(&mut self) {
         if !*self.closed.get_mut() {
-            let close = Command::CloseProducer { producer: self.identity.id };
+            let close = Command::CloseProducer {
+                producer: self.identity.id,
+            };
             drop(self.session.inner().connection().submit(close));
         }
     }
@@ -223,7 +233,12 @@ pub(super) struct ProducerIdentity {
 
 impl ProducerIdentity {
     pub(super) fn new(id: ProducerId, name: Arc<str>) -> Self {
-        Self { id, name, sent: AtomicU64::new(0), window: ProducerWindow::default() }
+        Self {
+            id,
+            name,
+            sent: AtomicU64::new(0),
+            window: ProducerWindow::default(),
+        }
     }
 
     pub(super) fn id(&self) -> ProducerId {
@@ -232,7 +247,10 @@ impl ProducerIdentity {
 
     pub(super) fn next_message_id(&self) -> MessageId {
         let sequence = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
-        MessageId { producer: Arc::clone(&self.name), sequence }
+        MessageId {
+            producer: Arc::clone(&self.name),
+            sequence,
+        }
     }
 }
 
@@ -245,7 +263,10 @@ pub fn set_send_headers(
     now: Timestamp,
 ) {
     let (preserved_id, timestamp) = if message.take_returning() {
-        (message.headers().jms_message_id().map(Into::into), message.headers().timestamp)
+        (
+            message.headers().jms_message_id().map(Into::into),
+            message.headers().timestamp,
+        )
     } else {
         message.clear_original();
         (None, now)
@@ -259,7 +280,9 @@ pub fn set_send_headers(
     headers.timestamp = timestamp;
     headers.delivery_mode = options.delivery_mode.unwrap_or_default();
     headers.priority = options.priority.unwrap_or_default();
-    let time_to_live = options.time_to_live.filter(|time_to_live| !time_to_live.is_zero());
+    let time_to_live = options
+        .time_to_live
+        .filter(|time_to_live| !time_to_live.is_zero());
     headers.expiration = time_to_live.map(|time_to_live| now.saturating_add(time_to_live));
     headers.delivery_count = 0;
 
@@ -268,6 +291,8 @@ pub fn set_send_headers(
         message.properties_mut_unchecked().remove(DELIVERY_COUNT);
     }
     if let Some(delay) = options.delivery_delay.filter(|delay| !delay.is_zero()) {
-        message.properties_mut_unchecked().set_unchecked(DELIVERY_TIME, long(now.saturating_add(delay).0));
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(DELIVERY_TIME, long(now.saturating_add(delay).0));
     }
 }

@@ -32,7 +32,11 @@ pub(super) enum Wait {
 
 impl Wait {
     pub(super) fn up_to(timeout: Duration, now: Timestamp) -> Self {
-        if timeout.is_zero() { Self::No } else { Self::Until(now.saturating_add(timeout)) }
+        if timeout.is_zero() {
+            Self::No
+        } else {
+            Self::Until(now.saturating_add(timeout))
+        }
     }
 }
 
@@ -48,7 +52,11 @@ pub(super) struct Next {
 
 impl Receiver {
     pub(super) fn new(subscription: SubscriptionId, buffer: Arc<Buffer>, is_pull: bool) -> Self {
-        Self { subscription, buffer, pull: is_pull.then(Arc::default) }
+        Self {
+            subscription,
+            buffer,
+            pull: is_pull.then(Arc::default),
+        }
     }
 
     pub(super) fn is_pull(&self) -> bool {
@@ -63,7 +71,10 @@ impl Receiver {
         wait: Wait,
         accepts: Option<&DispatchFilter<'_>>,
     ) -> Result<Option<Delivery>, CloseReason> {
-        let _pull = self.pull.as_deref().map(|pull| PullGuard::begin(session, self.subscription, pull));
+        let _pull = self
+            .pull
+            .as_deref()
+            .map(|pull| PullGuard::begin(session, self.subscription, pull));
         let clock = session.connection().clock();
         let is_unstarted = !session.connection().sink().is_started();
 
@@ -123,10 +134,15 @@ impl Receiver {
     async fn fetch(&self, session: &SessionInner) -> Result<(), CloseReason> {
         self.grant(session);
         let grants = self.pull.as_deref().map(|pull| pull.lock().grants);
-        let drain = Command::Drain { subscription: self.subscription };
+        let drain = Command::Drain {
+            subscription: self.subscription,
+        };
         if let Err(error) = session.connection().submit(drain).await {
             // The drain fails if the consumer was closed concurrently. Report the close instead.
-            return Err(self.buffer.close_reason().unwrap_or(CloseReason::Failed(error)));
+            return Err(self
+                .buffer
+                .close_reason()
+                .unwrap_or(CloseReason::Failed(error)));
         }
 
         if let (Some(pull), Some(grants)) = (self.pull.as_deref(), grants) {
@@ -144,16 +160,25 @@ impl Receiver {
         accepts: Option<&DispatchFilter<'_>>,
     ) -> Result<Next, CloseReason> {
         if !session.connection().sink().is_started() {
-            return Ok(Next { delivery: None, has_skipped: false });
+            return Ok(Next {
+                delivery: None,
+                has_skipped: false,
+            });
         }
 
-        let (dispatch, skipped) = session.deliver_next(self.subscription, &self.buffer, auto_ack, accepts)?;
+        let (dispatch, skipped) =
+            session.deliver_next(self.subscription, &self.buffer, auto_ack, accepts)?;
         if let Some(pull) = &self.pull {
-            pull.lock().on_taken(skipped + usize::from(dispatch.is_some()));
+            pull.lock()
+                .on_taken(skipped + usize::from(dispatch.is_some()));
         }
 
-        let delivery = dispatch.map(|dispatch| Delivery::new(Session::from_inner(session), dispatch));
-        Ok(Next { delivery, has_skipped: skipped > 0 })
+        let delivery =
+            dispatch.map(|dispatch| Delivery::new(Session::from_inner(session), dispatch));
+        Ok(Next {
+            delivery,
+            has_skipped: skipped > 0,
+        })
     }
 
     /// Tops up the broker's credit so that the broker can dispatch one message per pending `receive` call.
@@ -167,13 +192,22 @@ impl Receiver {
     }
 
     /// Like [`Self::wait_for_message`], but a pull consumer also asks the broker for a message.
-    pub(super) async fn request_message(&self, session: &Arc<SessionInner>) -> Result<(), CloseReason> {
-        let _pull = self.pull.as_deref().map(|pull| PullGuard::begin(session, self.subscription, pull));
+    pub(super) async fn request_message(
+        &self,
+        session: &Arc<SessionInner>,
+    ) -> Result<(), CloseReason> {
+        let _pull = self
+            .pull
+            .as_deref()
+            .map(|pull| PullGuard::begin(session, self.subscription, pull));
         self.wait_for_message(&Arc::downgrade(session)).await
     }
 
     /// Waits for a message without keeping the session alive. Fails if the consumer closes or fails.
-    pub(super) async fn wait_for_message(&self, session: &Weak<SessionInner>) -> Result<(), CloseReason> {
+    pub(super) async fn wait_for_message(
+        &self,
+        session: &Weak<SessionInner>,
+    ) -> Result<(), CloseReason> {
         let warning = warn_while_unstarted(session.clone());
         tokio::pin!(warning);
 
@@ -182,13 +216,17 @@ impl Receiver {
             tokio::pin!(changed);
             changed.as_mut().enable();
 
-            let Some(is_started) = session.upgrade().map(|session| session.connection().sink().is_started())
+            let Some(is_started) = session
+                .upgrade()
+                .map(|session| session.connection().sink().is_started())
             else {
                 return Err(CloseReason::Closed);
             };
             match self.buffer.close_reason() {
                 Some(reason) => return Err(reason),
-                None if is_started && self.buffer.len() > 0 && !self.buffer.is_suspended() => return Ok(()),
+                None if is_started && self.buffer.len() > 0 && !self.buffer.is_suspended() => {
+                    return Ok(());
+                }
                 None => {
                     if let Some(session) = session.upgrade() {
                         session.before_wait(self.subscription);
@@ -210,8 +248,10 @@ impl Receiver {
 /// The future never completes, so that it can run alongside a receive in `select!`.
 async fn warn_while_unstarted(session: Weak<SessionInner>) -> Infallible {
     let unstarted = |session: &Arc<SessionInner>| !session.connection().sink().is_started();
-    let delay =
-        session.upgrade().filter(unstarted).map(|session| session.connection().factory().unstarted_warning());
+    let delay = session
+        .upgrade()
+        .filter(unstarted)
+        .map(|session| session.connection().factory().unstarted_warning());
     if let Some(delay) = delay {
         tokio::time::sleep(delay).await;
         if let Some(session) = session.upgrade().filter(unstarted) {
@@ -244,7 +284,10 @@ impl PullState {
         if let Ok(credit @ 1..) = u32::try_from(missing) {
             self.granted += missing;
             self.grants += 1;
-            drop(session.connection().submit(Command::GrantCredit { subscription, credit }));
+            drop(session.connection().submit(Command::GrantCredit {
+                subscription,
+                credit,
+            }));
         }
     }
 
@@ -271,9 +314,17 @@ struct PullGuard<'a> {
 }
 
 impl<'a> PullGuard<'a> {
-    fn begin(session: &'a SessionInner, subscription: SubscriptionId, state: &'a Mutex<PullState>) -> Self {
+    fn begin(
+        session: &'a SessionInner,
+        subscription: SubscriptionId,
+        state: &'a Mutex<PullState>,
+    ) -> Self {
         state.lock().waiting += 1;
-        Self { session, subscription, state }
+        Self {
+            session,
+            subscription,
+            state,
+        }
     }
 }
 
@@ -283,7 +334,9 @@ impl Drop for PullGuard<'_> {
         pull.waiting -= 1;
         if pull.granted > pull.waiting || (pull.waiting == 0 && pull.is_uncertain) {
             // The drain also revokes the credit of other pending receives, which is granted again below.
-            drop(self.session.connection().submit(Command::Drain { subscription: self.subscription }));
+            drop(self.session.connection().submit(Command::Drain {
+                subscription: self.subscription,
+            }));
             pull.granted = 0;
             pull.is_uncertain = true;
         }

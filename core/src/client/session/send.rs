@@ -63,7 +63,11 @@ impl SessionInner {
 
     pub(super) fn anonymous_producer(&self, state: &mut SessionState) -> Arc<ProducerIdentity> {
         // The receipt can be ignored. If the producer cannot be opened, the send fails too and reports the error.
-        Arc::clone(state.anonymous_producer.get_or_insert_with(|| self.open_producer(None).0))
+        Arc::clone(
+            state
+                .anonymous_producer
+                .get_or_insert_with(|| self.open_producer(None).0),
+        )
     }
 
     /// Returns the producer for asynchronous sends to `destination`, or `None` if the session has reached
@@ -88,7 +92,10 @@ impl SessionInner {
             _ => return None,
         };
 
-        let producer = AsyncProducer { identity: self.open_producer(None).0, window_bytes };
+        let producer = AsyncProducer {
+            identity: self.open_producer(None).0,
+            window_bytes,
+        };
         producers.insert(destination.clone(), producer.clone());
         Some(producer)
     }
@@ -140,7 +147,8 @@ impl SessionInner {
             Session::wait_for_earlier_messages().await?;
         }
 
-        let (id, receipt, completion) = self.submit_send(producer, destination, message, options)?;
+        let (id, receipt, completion) =
+            self.submit_send(producer, destination, message, options)?;
         let _pending = PendingSend::begin();
 
         match completion {
@@ -157,7 +165,8 @@ impl SessionInner {
 
                 match &outcome {
                     // A deleted temporary destination has no consumers, so the transaction may still commit.
-                    Err(ProviderError::InvalidDestination { .. }) if destination.is_temporary() => {}
+                    Err(ProviderError::InvalidDestination { .. }) if destination.is_temporary() => {
+                    }
                     Err(error) => guard.mark_rollback_only(error),
                     Ok(_) => {}
                 }
@@ -175,7 +184,9 @@ impl SessionInner {
 
     #[inline]
     pub(super) fn check_composite(&self, destination: &Destination) -> Result<(), JmsError> {
-        if destination.is_composite() && !self.connection.supports(Capability::CompositeDestinations) {
+        if destination.is_composite()
+            && !self.connection.supports(Capability::CompositeDestinations)
+        {
             return Err(JmsError::Unsupported(Capability::CompositeDestinations));
         }
         Ok(())
@@ -191,7 +202,11 @@ impl SessionInner {
         transaction: TransactionId,
         destination: Option<&'a Destination>,
     ) -> SendGuard<'a> {
-        SendGuard { session: self, destination, transaction: Some(transaction) }
+        SendGuard {
+            session: self,
+            destination,
+            transaction: Some(transaction),
+        }
     }
 
     /// Assigns the message's sequence number and submits the send command.
@@ -209,18 +224,27 @@ impl SessionInner {
         // Check while holding the lock. If the session closed first, this send could begin a transaction that would never be completed.
         self.check_usable("send")?;
         if state.xa_branches.is_some() && state.transaction.is_none() {
-            let reason = "the XA session is not associated with a branch; call `start` first".to_owned();
-            return Err(JmsError::IllegalState { operation: "send", reason });
+            let reason =
+                "the XA session is not associated with a branch; call `start` first".to_owned();
+            return Err(JmsError::IllegalState {
+                operation: "send",
+                reason,
+            });
         }
         self.check_composite(destination)?;
 
         let window_size = self.window_size(state, destination, options);
         let (identity, window_size) = match producer {
             Some(producer) => (Arc::clone(producer), window_size),
-            None => match window_size.and_then(|bytes| self.async_producer(state, destination, bytes)) {
-                Some(AsyncProducer { identity, window_bytes }) => (identity, Some(window_bytes)),
-                None => (self.anonymous_producer(state), None),
-            },
+            None => {
+                match window_size.and_then(|bytes| self.async_producer(state, destination, bytes)) {
+                    Some(AsyncProducer {
+                        identity,
+                        window_bytes,
+                    }) => (identity, Some(window_bytes)),
+                    None => (self.anonymous_producer(state), None),
+                }
+            }
         };
 
         let producer = identity.id();
@@ -236,20 +260,35 @@ impl SessionInner {
         if self.owner.get().is_some() && is_handling_rejection() {
             // This send comes from code that handles the rejection of an earlier message. That message's transaction has been rolled back, and the open transaction belongs to another handler. A transacted send is therefore discarded.
             if self.mode == AcknowledgeMode::Transacted {
-                return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
+                return Ok((
+                    id,
+                    Receipt::ready(Ok(Confirmation::Done)),
+                    Completion::Plain,
+                ));
             }
         } else if let Some(captured) = &mut state.captured {
             self.connection.factory().check_send(&message)?;
             captured.push(message);
-            return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
+            return Ok((
+                id,
+                Receipt::ready(Ok(Confirmation::Done)),
+                Completion::Plain,
+            ));
         }
 
-        if state.anonymous_producer.as_ref().is_some_and(|anonymous| anonymous.id() == producer) {
+        if state
+            .anonymous_producer
+            .as_ref()
+            .is_some_and(|anonymous| anonymous.id() == producer)
+        {
             state.last_sequence = id.sequence;
         }
 
-        let transaction =
-            if self.mode == AcknowledgeMode::Transacted { Some(self.transaction(state)) } else { None };
+        let transaction = if self.mode == AcknowledgeMode::Transacted {
+            Some(self.transaction(state))
+        } else {
+            None
+        };
         let mut timeout = self.timeout_of(options);
         let completion = match window_size {
             Some(_) if identity.window.try_reserve(message.size()) => {
@@ -267,7 +306,12 @@ impl SessionInner {
             return Ok((id, self.send_delayed(state, message), completion));
         }
 
-        let send = SendMessage { producer, message, transaction, timeout };
+        let send = SendMessage {
+            producer,
+            message,
+            transaction,
+            timeout,
+        };
         Ok((id, self.connection.submit(Command::Send(send)), completion))
     }
 }

@@ -21,7 +21,9 @@ use super::receiver::DispatchFilter;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};
 use crate::internal::ClockInternals;
-use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, ProviderError, Receipt};
+use crate::provider::{
+    Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, ProviderError, Receipt,
+};
 
 /// The delivery and acknowledgement state of one consumer.
 #[derive(Debug)]
@@ -170,7 +172,9 @@ impl DeliveryTracker {
     }
 
     fn is_report_due(&self) -> bool {
-        self.limits.report_threshold.is_some_and(|threshold| self.unreported >= threshold)
+        self.limits
+            .report_threshold
+            .is_some_and(|threshold| self.unreported >= threshold)
             && !self.has_earlier
     }
 }
@@ -188,7 +192,11 @@ impl SessionInner {
     ) -> Result<(Option<Dispatch>, usize), CloseReason> {
         // Hold the session lock so that a rollback finds the delivery in either the buffer or the tracker.
         let mut state = self.state.lock();
-        let SessionState { subscriptions, unsettled, .. } = &mut *state;
+        let SessionState {
+            subscriptions,
+            unsettled,
+            ..
+        } = &mut *state;
         let Some(tracker) = subscriptions.get_mut(&subscription) else {
             return Err(CloseReason::Closed);
         };
@@ -212,7 +220,9 @@ impl SessionInner {
             let expiration = dispatch.message.headers().expiration;
             let kind = if buffer.is_revoked(dispatch.number) {
                 AckKind::Unmatched
-            } else if expiration.is_some_and(|expiration| expiration <= self.connection.clock().now()) {
+            } else if expiration
+                .is_some_and(|expiration| expiration <= self.connection.clock().now())
+            {
                 AckKind::Expired
             } else {
                 break dispatch;
@@ -255,7 +265,10 @@ impl SessionInner {
 
         let flushed = auto_ack && self.flush_if_due(subscription, tracker);
         if is_due && !flushed {
-            let mark = Command::MarkDelivered { subscription, number };
+            let mark = Command::MarkDelivered {
+                subscription,
+                number,
+            };
             if is_redelivered {
                 tracker.attempt = Some(self.connection.submit(mark));
             } else {
@@ -270,7 +283,12 @@ impl SessionInner {
     ///
     /// The receipt completes when the provider has recorded the delivery attempt.
     pub(in crate::client) fn take_attempt(&self, subscription: SubscriptionId) -> Option<Receipt> {
-        self.state.lock().subscriptions.get_mut(&subscription)?.attempt.take()
+        self.state
+            .lock()
+            .subscriptions
+            .get_mut(&subscription)?
+            .attempt
+            .take()
     }
 
     #[inline]
@@ -280,8 +298,13 @@ impl SessionInner {
         tracker: &mut DeliveryTracker,
         bytes: Option<usize>,
     ) {
-        let Some(adaptive) = &mut tracker.adaptive_prefetch else { return };
-        let now = tracker.acked_at.take().unwrap_or_else(|| self.connection.clock().instant());
+        let Some(adaptive) = &mut tracker.adaptive_prefetch else {
+            return;
+        };
+        let now = tracker
+            .acked_at
+            .take()
+            .unwrap_or_else(|| self.connection.clock().instant());
         if let Some(prefetch) = adaptive.on_request(now, bytes, tracker.buffer.prefetch()) {
             drop(self.resize_window(subscription, tracker, prefetch));
         }
@@ -291,18 +314,28 @@ impl SessionInner {
     ///
     /// Sends `MarkDelivered` if the application has received enough messages since the previous `MarkDelivered`. Flushes the ack batch if it is full.
     #[inline]
-    pub(super) fn replenish_credit(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
+    pub(super) fn replenish_credit(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+    ) {
         tracker.update_limits();
         if tracker.is_report_due() {
             tracker.unreported = 0;
-            self.connection
-                .submit_oneway(Command::MarkDelivered { subscription, number: tracker.last_delivered });
+            self.connection.submit_oneway(Command::MarkDelivered {
+                subscription,
+                number: tracker.last_delivered,
+            });
         }
         self.flush_if_full(subscription, tracker);
     }
 
     /// Returns `true` if the application has received delivery `number` but has not settled it yet.
-    pub(in crate::client) fn is_unsettled(&self, subscription: SubscriptionId, number: u64) -> bool {
+    pub(in crate::client) fn is_unsettled(
+        &self,
+        subscription: SubscriptionId,
+        number: u64,
+    ) -> bool {
         self.state
             .lock()
             .subscriptions
@@ -313,16 +346,27 @@ impl SessionInner {
     /// Clears the prefetch buffer.
     ///
     /// Call this before releasing messages for redelivery, because a release also makes the provider requeue all prefetched messages. `last` is the highest delivery number being released.
-    pub(super) fn recall(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker, last: u64) {
+    pub(super) fn recall(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+        last: u64,
+    ) {
         tracker.buffer.recall();
         if let Some(adaptive) = &mut tracker.adaptive_prefetch {
             adaptive.on_release();
         }
         self.redelivery_requests.fetch_add(1, Ordering::Relaxed);
-        if std::mem::take(&mut tracker.unreported) > 0 && tracker.is_open && last < tracker.last_delivered {
+        if std::mem::take(&mut tracker.unreported) > 0
+            && tracker.is_open
+            && last < tracker.last_delivered
+        {
             // The application has also received deliveries after `last`. Report them, or the provider would mistake them for prefetched messages and requeue them too.
             let number = tracker.last_delivered;
-            self.connection.submit_oneway(Command::MarkDelivered { subscription, number });
+            self.connection.submit_oneway(Command::MarkDelivered {
+                subscription,
+                number,
+            });
         }
     }
 
@@ -334,7 +378,13 @@ impl SessionInner {
         kind: AckKind,
         transaction: Option<TransactionId>,
     ) -> Receipt {
-        self.connection.submit(Command::Acknowledge(Ack { subscription, first, last, kind, transaction }))
+        self.connection.submit(Command::Acknowledge(Ack {
+            subscription,
+            first,
+            last,
+            kind,
+            transaction,
+        }))
     }
 
     /// Settles one delivery by sending an ack of the given kind. Returns `None` if the delivery is already
@@ -379,7 +429,8 @@ impl SessionInner {
         kind: &AckKind,
         transaction: Option<&TransactionId>,
     ) -> Vec<Receipt> {
-        self.settle_ranges(&mut self.state.lock(), kind, transaction).0
+        self.settle_ranges(&mut self.state.lock(), kind, transaction)
+            .0
     }
 
     pub(super) fn settle_ranges(
@@ -389,7 +440,12 @@ impl SessionInner {
         transaction: Option<&TransactionId>,
     ) -> (Vec<Receipt>, Vec<(SubscriptionId, u64, u64)>) {
         let subscriptions = std::mem::take(&mut state.unsettled);
-        self.settle_ranges_of(state, subscriptions.ranges().flatten().map(SubscriptionId), kind, transaction)
+        self.settle_ranges_of(
+            state,
+            subscriptions.ranges().flatten().map(SubscriptionId),
+            kind,
+            transaction,
+        )
     }
 
     fn settle_ranges_of(
@@ -403,7 +459,9 @@ impl SessionInner {
         let mut ranges = Vec::new();
 
         for subscription in subscriptions {
-            let Some(tracker) = state.subscriptions.get_mut(&subscription) else { continue };
+            let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
+                continue;
+            };
             receipts.extend(self.flush_with_receipts(subscription, tracker));
             let numbers = std::mem::take(&mut tracker.unsettled);
             if let Some((first, last)) = numbers.bounds() {
@@ -433,15 +491,25 @@ impl SessionInner {
     }
 
     /// Acknowledges all unsettled deliveries of one consumer.
-    pub(in crate::client) fn acknowledge_consumer(&self, subscription: SubscriptionId) -> Vec<Receipt> {
+    pub(in crate::client) fn acknowledge_consumer(
+        &self,
+        subscription: SubscriptionId,
+    ) -> Vec<Receipt> {
         let state = &mut *self.state.lock();
-        self.settle_ranges_of(state, [subscription], &AckKind::Standard, None).0
+        self.settle_ranges_of(state, [subscription], &AckKind::Standard, None)
+            .0
     }
 
-    pub(in crate::client) fn set_prefetch(&self, subscription: SubscriptionId, prefetch: u32) -> Receipt {
+    pub(in crate::client) fn set_prefetch(
+        &self,
+        subscription: SubscriptionId,
+        prefetch: u32,
+    ) -> Receipt {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
-            return Receipt::ready(Err(ProviderError::NotFound { resource: format!("{subscription:?}") }));
+            return Receipt::ready(Err(ProviderError::NotFound {
+                resource: format!("{subscription:?}"),
+            }));
         };
         tracker.adaptive_prefetch = None;
         self.resize_window(subscription, tracker, prefetch)
@@ -461,13 +529,20 @@ impl SessionInner {
         self.replenish_credit(subscription, tracker);
 
         let extension = tracker.policy.extension(prefetch);
-        self.connection.submit(Command::SetPrefetch { subscription, prefetch, extension })
+        self.connection.submit(Command::SetPrefetch {
+            subscription,
+            prefetch,
+            extension,
+        })
     }
 
     /// Closes a consumer.
     ///
     /// Messages that the application has already received from the consumer can still be settled through the session. Returns `None` if the consumer is already closed.
-    pub(in crate::client) fn close_subscription(&self, subscription: SubscriptionId) -> Option<Receipt> {
+    pub(in crate::client) fn close_subscription(
+        &self,
+        subscription: SubscriptionId,
+    ) -> Option<Receipt> {
         let mut state = self.state.lock();
         let tracker = state.subscriptions.get_mut(&subscription)?;
         if !std::mem::take(&mut tracker.is_open) {
@@ -480,7 +555,10 @@ impl SessionInner {
         self.connection.sink().remove(subscription);
 
         let last_delivered = tracker.last_delivered;
-        let receipt = self.connection.submit(Command::CloseSubscription { subscription, last_delivered });
+        let receipt = self.connection.submit(Command::CloseSubscription {
+            subscription,
+            last_delivered,
+        });
         remove_if_settled(&mut state, subscription);
         Some(receipt)
     }
@@ -490,7 +568,9 @@ impl SessionInner {
 ///
 /// If its consumer is also closed, removes its tracker too.
 pub(super) fn remove_if_settled(state: &mut SessionState, subscription: SubscriptionId) {
-    let Some(tracker) = state.subscriptions.get(&subscription) else { return };
+    let Some(tracker) = state.subscriptions.get(&subscription) else {
+        return;
+    };
     if tracker.unsettled.is_empty() {
         state.unsettled.remove(subscription.0);
         if !tracker.is_open {

@@ -25,7 +25,8 @@ impl Session {
         topic: &Destination,
         name: &str,
     ) -> Result<Consumer, JmsError> {
-        self.create_shared_consumer_with(topic, name, &ConsumerOptions::default()).await
+        self.create_shared_consumer_with(topic, name, &ConsumerOptions::default())
+            .await
     }
 
     /// Creates a consumer on a shared subscription with the given options.
@@ -40,7 +41,13 @@ impl Session {
     ) -> Result<Consumer, JmsError> {
         const OPERATION: &str = "create_shared_consumer";
         self.check_shared(OPERATION, name)?;
-        self.open_consumer(OPERATION, topic, SubscriptionKind::Shared(name.into()), options).await
+        self.open_consumer(
+            OPERATION,
+            topic,
+            SubscriptionKind::Shared(name.into()),
+            options,
+        )
+        .await
     }
 
     /// Creates a consumer on the shared durable subscription `name`. No client id is needed.
@@ -58,7 +65,8 @@ impl Session {
         topic: &Destination,
         name: &str,
     ) -> Result<Consumer, JmsError> {
-        self.create_shared_durable_consumer_with(topic, name, &ConsumerOptions::default()).await
+        self.create_shared_durable_consumer_with(topic, name, &ConsumerOptions::default())
+            .await
     }
 
     /// Creates a consumer on a shared durable subscription with the given options.
@@ -73,7 +81,13 @@ impl Session {
     ) -> Result<Consumer, JmsError> {
         const OPERATION: &str = "create_shared_durable_consumer";
         self.check_shared(OPERATION, name)?;
-        self.open_consumer(OPERATION, topic, SubscriptionKind::SharedDurable(name.into()), options).await
+        self.open_consumer(
+            OPERATION,
+            topic,
+            SubscriptionKind::SharedDurable(name.into()),
+            options,
+        )
+        .await
     }
 
     /// Deletes the shared durable subscription `name` and discards its pending messages.
@@ -85,9 +99,14 @@ impl Session {
     pub async fn unsubscribe_shared(&self, name: &str) -> Result<(), JmsError> {
         const OPERATION: &str = "unsubscribe_shared";
         self.check_shared(OPERATION, name)?;
-        let unsubscribed =
-            self.inner.connection.submit(Command::Unsubscribe { name: name.into(), is_shared: true });
-        unsubscribed.await.map(drop).map_err(|error| JmsError::from_provider(OPERATION, error))
+        let unsubscribed = self.inner.connection.submit(Command::Unsubscribe {
+            name: name.into(),
+            is_shared: true,
+        });
+        unsubscribed
+            .await
+            .map(drop)
+            .map_err(|error| JmsError::from_provider(OPERATION, error))
     }
 
     fn check_shared(&self, operation: &'static str, name: &str) -> Result<(), JmsError> {

@@ -15,7 +15,8 @@ use crate::destination::{Destination, DestinationKind};
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::internal::{
-    ClockInternals, ConnectionFactoryInternals, CursorInternals, DestinationInternals, SelectorInternals,
+    ClockInternals, ConnectionFactoryInternals, CursorInternals, DestinationInternals,
+    SelectorInternals,
 };
 use crate::provider::{
     Capability, Command, Confirmation, Cursor, ProviderError, Subscribe, SubscriptionKind,
@@ -40,7 +41,9 @@ const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 ///
 /// fn main() {
 ///     let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
-///     let options = ConsumerOptions::default().with_prefetch(10).with_redelivery(unlimited);
+///     let options = ConsumerOptions::default()
+///         .with_prefetch(10)
+///         .with_redelivery(unlimited);
 ///     assert_eq!(options.prefetch, Some(10));
 /// }
 /// ```
@@ -94,7 +97,8 @@ impl Session {
     /// Returns [`JmsError::IllegalState`] if the session is closed. Also fails if `destination` is a temporary
     /// destination that was deleted or belongs to another connection.
     pub async fn create_consumer(&self, destination: &Destination) -> Result<Consumer, JmsError> {
-        self.create_consumer_with(destination, &ConsumerOptions::default()).await
+        self.create_consumer_with(destination, &ConsumerOptions::default())
+            .await
     }
 
     /// Creates a consumer with the given prefetch size. If `prefetch` is 0, the consumer pulls each message on demand.
@@ -106,7 +110,10 @@ impl Session {
         destination: &Destination,
         prefetch: u32,
     ) -> Result<Consumer, JmsError> {
-        let options = ConsumerOptions { prefetch: Some(prefetch), ..ConsumerOptions::default() };
+        let options = ConsumerOptions {
+            prefetch: Some(prefetch),
+            ..ConsumerOptions::default()
+        };
         self.create_consumer_with(destination, &options).await
     }
 
@@ -119,8 +126,10 @@ impl Session {
         destination: &Destination,
         selector: &str,
     ) -> Result<Consumer, JmsError> {
-        let options =
-            ConsumerOptions { selector: Selector::parse_optional(selector)?, ..ConsumerOptions::default() };
+        let options = ConsumerOptions {
+            selector: Selector::parse_optional(selector)?,
+            ..ConsumerOptions::default()
+        };
         self.create_consumer_with(destination, &options).await
     }
 
@@ -133,7 +142,13 @@ impl Session {
         destination: &Destination,
         options: &ConsumerOptions,
     ) -> Result<Consumer, JmsError> {
-        self.open_consumer("create_consumer", destination, SubscriptionKind::Unnamed, options).await
+        self.open_consumer(
+            "create_consumer",
+            destination,
+            SubscriptionKind::Unnamed,
+            options,
+        )
+        .await
     }
 
     /// Creates a consumer on the durable subscription `name`, with a default prefetch of 100.
@@ -155,7 +170,8 @@ impl Session {
         topic: &Destination,
         name: &str,
     ) -> Result<Consumer, JmsError> {
-        self.create_durable_consumer_with(topic, name, &ConsumerOptions::default()).await
+        self.create_durable_consumer_with(topic, name, &ConsumerOptions::default())
+            .await
     }
 
     /// Creates a consumer on a durable subscription with the given options.
@@ -175,7 +191,11 @@ impl Session {
         let reject = |reason: &str| {
             let destination = topic.to_string();
             let reason = reason.to_owned();
-            Err(ProviderError::InvalidDestination { destination, reason }.into())
+            Err(ProviderError::InvalidDestination {
+                destination,
+                reason,
+            }
+            .into())
         };
         if !topic.is_topic() {
             return reject("a durable subscription requires a topic");
@@ -185,7 +205,13 @@ impl Session {
         }
         check_name(OPERATION, name)?;
 
-        self.open_consumer(OPERATION, topic, SubscriptionKind::Durable(name.into()), options).await
+        self.open_consumer(
+            OPERATION,
+            topic,
+            SubscriptionKind::Durable(name.into()),
+            options,
+        )
+        .await
     }
 
     /// Deletes the durable subscription `name` and discards its pending messages. The name is scoped to the
@@ -201,9 +227,13 @@ impl Session {
         self.inner.check_open(OPERATION)?;
         self.check_supported(Capability::DurableSubscriptions)?;
         check_name(OPERATION, name)?;
-        let unsubscribed =
-            self.inner.connection.submit(Command::Unsubscribe { name: name.into(), is_shared: false });
-        unsubscribed.await.map_err(|error| JmsError::from_provider(OPERATION, error))?;
+        let unsubscribed = self.inner.connection.submit(Command::Unsubscribe {
+            name: name.into(),
+            is_shared: false,
+        });
+        unsubscribed
+            .await
+            .map_err(|error| JmsError::from_provider(OPERATION, error))?;
         Ok(())
     }
 
@@ -240,7 +270,11 @@ impl Session {
                 .check_cursor(destination, &kind, &options.cursor)
                 .map_err(|reason| JmsError::IllegalState { operation, reason })?;
         }
-        if let Some(queue) = options.redelivery.as_ref().and_then(|it| it.dead_letter_queue.as_deref()) {
+        if let Some(queue) = options
+            .redelivery
+            .as_ref()
+            .and_then(|it| it.dead_letter_queue.as_deref())
+        {
             dead_letter::check_queue(queue)?;
         }
 
@@ -264,18 +298,31 @@ impl Session {
         let adaptive = if cautious.is_some() {
             cautious
         } else if options.adaptive_prefetch && configured.is_none() && limit != Some(0) {
-            let holds_failed_messages =
-                options.redelivery.iter().chain(factory.redelivery()).find_map(|it| it.non_blocking)
-                    == Some(true)
-                    && self.check_supported(Capability::BrokerRedelivery).is_err();
-            let minimum = if holds_failed_messages { MIN_LOCAL_REDELIVERY_PREFETCH } else { 1 };
+            let holds_failed_messages = options
+                .redelivery
+                .iter()
+                .chain(factory.redelivery())
+                .find_map(|it| it.non_blocking)
+                == Some(true)
+                && self.check_supported(Capability::BrokerRedelivery).is_err();
+            let minimum = if holds_failed_messages {
+                MIN_LOCAL_REDELIVERY_PREFETCH
+            } else {
+                1
+            };
             Some(AdaptivePrefetch::new(minimum, limit))
         } else {
             None
         };
 
-        let configured = configured.or(adaptive.as_ref().map(AdaptivePrefetch::initial)).or(limit);
-        let default = if is_durable { factory.durable_prefetch() } else { factory.prefetch(destination) };
+        let configured = configured
+            .or(adaptive.as_ref().map(AdaptivePrefetch::initial))
+            .or(limit);
+        let default = if is_durable {
+            factory.durable_prefetch()
+        } else {
+            factory.prefetch(destination)
+        };
         let prefetch = configured.unwrap_or(default);
 
         let policy = AckPolicy {
@@ -307,8 +354,12 @@ impl Session {
             options: options.subscription,
         };
 
-        let opened = inner.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
-        opened.await.map_err(|error| JmsError::from_provider(operation, error))?;
+        let opened = inner
+            .connection
+            .submit(Command::OpenSubscription(Box::new(subscribe)));
+        opened
+            .await
+            .map_err(|error| JmsError::from_provider(operation, error))?;
         Ok(consumer)
     }
 
@@ -347,10 +398,18 @@ impl Session {
         let browser = QueueBrowser::new(self.clone(), subscription, buffer, credit);
 
         let session = self.inner.id;
-        let browse = Command::Browse { subscription, session, destination: queue.clone(), selector };
+        let browse = Command::Browse {
+            subscription,
+            session,
+            destination: queue.clone(),
+            selector,
+        };
         let opened = connection.submit(browse);
         // If `Browse` fails, `GrantCredit` fails too. It is therefore enough to check the receipt of `Browse`.
-        drop(connection.submit(Command::GrantCredit { subscription, credit }));
+        drop(connection.submit(Command::GrantCredit {
+            subscription,
+            credit,
+        }));
 
         opened.await?;
         Ok(browser)
@@ -364,7 +423,8 @@ impl Session {
     /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if the provider
     /// does not support temporary destinations.
     pub async fn create_temporary_queue(&self) -> Result<TemporaryDestination, JmsError> {
-        self.create_temporary("create_temporary_queue", DestinationKind::TemporaryQueue).await
+        self.create_temporary("create_temporary_queue", DestinationKind::TemporaryQueue)
+            .await
     }
 
     /// Creates a [temporary topic](TemporaryDestination) that only this connection can consume from.
@@ -372,7 +432,8 @@ impl Session {
     /// # Errors
     /// See [`Session::create_temporary_queue`].
     pub async fn create_temporary_topic(&self) -> Result<TemporaryDestination, JmsError> {
-        self.create_temporary("create_temporary_topic", DestinationKind::TemporaryTopic).await
+        self.create_temporary("create_temporary_topic", DestinationKind::TemporaryTopic)
+            .await
     }
 
     async fn create_temporary(
@@ -386,8 +447,11 @@ impl Session {
         let connection = &self.inner.connection;
         let name = format!("{}:{}", connection.id(), connection.next_number());
         let destination = Destination::temporary(kind, &name)?;
-        let created =
-            connection.submit(Command::CreateTemporary { destination: destination.clone() }).await?;
+        let created = connection
+            .submit(Command::CreateTemporary {
+                destination: destination.clone(),
+            })
+            .await?;
 
         let destination = match created {
             Confirmation::Created(assigned) => assigned,
@@ -415,10 +479,15 @@ impl Session {
         let id = SubscriptionId(inner.connection.next_number());
         let buffer = Arc::new(Buffer::new(prefetch));
 
-        let mut tracker =
-            DeliveryTracker::new(Arc::clone(&buffer), policy, inner.connection.clock().instant());
+        let mut tracker = DeliveryTracker::new(
+            Arc::clone(&buffer),
+            policy,
+            inner.connection.clock().instant(),
+        );
         tracker.adaptive_prefetch = adaptive;
-        tracker.timer = policy.interval(prefetch).and_then(|interval| FlushTimer::start(interval, inner, id));
+        tracker.timer = policy
+            .interval(prefetch)
+            .and_then(|interval| FlushTimer::start(interval, inner, id));
 
         inner.state.lock().subscriptions.insert(id, tracker);
         inner.connection.sink().add(id, Arc::clone(&buffer));
@@ -427,7 +496,12 @@ impl Session {
 }
 
 pub(super) fn check_name(operation: &'static str, name: &str) -> Result<(), JmsError> {
-    let Some(violation) = validate_name(name) else { return Ok(()) };
-    let reason = format!("invalid subscription name `{}`: {violation}", sanitize(name));
+    let Some(violation) = validate_name(name) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "invalid subscription name `{}`: {violation}",
+        sanitize(name)
+    );
     Err(JmsError::IllegalState { operation, reason })
 }

@@ -9,7 +9,9 @@ use super::{SessionInner, SessionState, confirm_all};
 use crate::error::JmsError;
 use crate::id::{SubscriptionId, TransactionId};
 use crate::internal::CauseInternals;
-use crate::provider::{AckKind, Cause, Command, Confirmation, ProviderError, Receipt, RollbackReason};
+use crate::provider::{
+    AckKind, Cause, Command, Confirmation, ProviderError, Receipt, RollbackReason,
+};
 
 /// A range of deliveries: the subscription id, the first delivery number and the last delivery number.
 pub(super) type Range = (SubscriptionId, u64, u64);
@@ -21,7 +23,9 @@ impl SessionInner {
             .transaction
             .get_or_insert_with(|| {
                 let transaction = self.connection.next_transaction();
-                drop(self.connection.submit(Command::Begin { transaction: transaction.clone() }));
+                drop(self.connection.submit(Command::Begin {
+                    transaction: transaction.clone(),
+                }));
                 transaction
             })
             .clone()
@@ -34,11 +38,19 @@ impl SessionInner {
         match self.submit_commit()? {
             Submission::Nothing => Ok(()),
             Submission::Commit(commit) => {
-                PendingCommit { session: self, commit: Some(commit) }.outcome().await
+                PendingCommit {
+                    session: self,
+                    commit: Some(commit),
+                }
+                .outcome()
+                .await
             }
             Submission::Rollback { reason, receipts } => {
                 confirm_all(receipts).await?;
-                Err(JmsError::TransactionRolledBack { reason: reason.text, is_full: reason.is_full })
+                Err(JmsError::TransactionRolledBack {
+                    reason: reason.text,
+                    is_full: reason.is_full,
+                })
             }
         }
     }
@@ -48,9 +60,9 @@ impl SessionInner {
         self.check_usable("commit")?;
 
         if !state.delayed.is_empty() {
-            state
-                .rollback_only
-                .get_or_insert_with(|| "another task sent a delayed message during the commit".into());
+            state.rollback_only.get_or_insert_with(|| {
+                "another task sent a delayed message during the commit".into()
+            });
         }
         if let Some(reason) = state.rollback_only.take() {
             let text = format!("the transaction was rolled back: {}", reason.text);
@@ -67,7 +79,10 @@ impl SessionInner {
         let transaction = self.transaction(&mut state);
         let (_, ranges) = self.settle_ranges(&mut state, &AckKind::Standard, Some(&transaction));
         state.transaction = None;
-        let receipt = self.connection.submit(Command::Commit { transaction, one_phase: true });
+        let receipt = self.connection.submit(Command::Commit {
+            transaction,
+            one_phase: true,
+        });
         Ok(Submission::Commit(Commit { receipt, ranges }))
     }
 
@@ -78,10 +93,9 @@ impl SessionInner {
         ranges: Vec<Range>,
         outcome: Result<Confirmation, ProviderError>,
     ) -> Result<(), JmsError> {
-        let cause = outcome
-            .as_ref()
-            .err()
-            .map(|error| Cause::failed_commit(format!("the commit failed: {error}"), error.is_full()));
+        let cause = outcome.as_ref().err().map(|error| {
+            Cause::failed_commit(format!("the commit failed: {error}"), error.is_full())
+        });
         self.finish_ranges(ranges, cause.as_ref());
         outcome.map(drop).map_err(JmsError::from)
     }
@@ -96,7 +110,11 @@ impl SessionInner {
                 if let Some(tracker) = state.subscriptions.get_mut(&subscription) {
                     self.recall(subscription, tracker, last);
                 }
-                let delay = if cause.is_partial_send() { state.partial_send_delay } else { None };
+                let delay = if cause.is_partial_send() {
+                    state.partial_send_delay
+                } else {
+                    None
+                };
                 let kind = AckKind::Redelivered { delay, cause };
                 drop(self.acknowledge(subscription, first, last, kind, None));
             }
@@ -144,10 +162,17 @@ impl SessionInner {
 
         // The session stays associated with an XA branch until `XaSession::end`, which then rolls it back.
         let is_xa = matches!(state.transaction, Some(TransactionId::Xa(_)));
-        state.rollback_only = if is_xa { Some("a received message was released".into()) } else { None };
+        state.rollback_only = if is_xa {
+            Some("a received message was released".into())
+        } else {
+            None
+        };
         let rollback = if !is_xa && let Some(transaction) = state.transaction.take() {
             let cause = Some(cause.clone());
-            Some(self.connection.submit(Command::Rollback { transaction, cause }))
+            Some(
+                self.connection
+                    .submit(Command::Rollback { transaction, cause }),
+            )
         } else {
             None
         };
@@ -193,7 +218,9 @@ struct PendingCommit<'a> {
 
 impl PendingCommit<'_> {
     async fn outcome(mut self) -> Result<(), JmsError> {
-        let Some(commit) = &mut self.commit else { return Ok(()) };
+        let Some(commit) = &mut self.commit else {
+            return Ok(());
+        };
         let outcome = (&mut commit.receipt).await;
         let ranges = std::mem::take(&mut commit.ranges);
         self.commit = None;
@@ -203,7 +230,9 @@ impl PendingCommit<'_> {
 
 impl Drop for PendingCommit<'_> {
     fn drop(&mut self) {
-        let Some(Commit { receipt, ranges }) = self.commit.take() else { return };
+        let Some(Commit { receipt, ranges }) = self.commit.take() else {
+            return;
+        };
         // Without a runtime, the deliveries of a failed commit are released when the session closes.
         if let Ok(runtime) = Handle::try_current() {
             let session = Arc::clone(self.session);

@@ -28,7 +28,13 @@ use crate::xa::Vote;
 ///     let session = connection.create_xa_session().await?;
 ///     session.start(xid).await?;
 ///
-///     session.send(&Destination::queue("ledger")?, &Message::from_text("debit"), &SendOptions::default()).await?;
+///     session
+///         .send(
+///             &Destination::queue("ledger")?,
+///             &Message::from_text("debit"),
+///             &SendOptions::default(),
+///         )
+///         .await?;
 ///     session.end(xid).await?;
 ///
 ///     if session.prepare(xid).await? == Vote::Prepared {
@@ -68,14 +74,23 @@ impl XaSession {
             self.inner.check_usable("start")?;
             if let Some(current) = &state.transaction {
                 let reason = format!("the session is associated with {current}; call `end` first");
-                return Err(JmsError::IllegalState { operation: "start", reason });
+                return Err(JmsError::IllegalState {
+                    operation: "start",
+                    reason,
+                });
             }
             state.transaction = Some(transaction.clone());
-            self.inner.connection.submit(Command::Begin { transaction: transaction.clone() })
+            self.inner.connection.submit(Command::Begin {
+                transaction: transaction.clone(),
+            })
         };
 
         if let Err(error) = receipt.await {
-            self.inner.state.lock().transaction.take_if(|current| *current == transaction);
+            self.inner
+                .state
+                .lock()
+                .transaction
+                .take_if(|current| *current == transaction);
             return Err(error.into());
         }
         Ok(())
@@ -93,21 +108,41 @@ impl XaSession {
         let (receipt, rollback_only) = {
             let mut state = self.inner.state.lock();
             self.inner.check_usable("end")?;
-            if state.transaction.take_if(|current| *current == transaction).is_none() {
+            if state
+                .transaction
+                .take_if(|current| *current == transaction)
+                .is_none()
+            {
                 let reason = format!("the session is not associated with {xid}");
-                return Err(JmsError::IllegalState { operation: "end", reason });
+                return Err(JmsError::IllegalState {
+                    operation: "end",
+                    reason,
+                });
             }
 
-            let (_, ranges) = self.inner.settle_ranges(&mut state, &AckKind::Standard, Some(&transaction));
+            let (_, ranges) =
+                self.inner
+                    .settle_ranges(&mut state, &AckKind::Standard, Some(&transaction));
             if !ranges.is_empty() {
-                state.xa_branches.get_or_insert_default().entry(xid.clone()).or_default().extend(ranges);
+                state
+                    .xa_branches
+                    .get_or_insert_default()
+                    .entry(xid.clone())
+                    .or_default()
+                    .extend(ranges);
             }
-            (self.inner.connection.submit(Command::End { transaction }), state.rollback_only.take())
+            (
+                self.inner.connection.submit(Command::End { transaction }),
+                state.rollback_only.take(),
+            )
         };
 
         if let Some(reason) = rollback_only {
             self.rollback(xid).await?;
-            return Err(JmsError::TransactionRolledBack { reason: reason.text, is_full: reason.is_full });
+            return Err(JmsError::TransactionRolledBack {
+                reason: reason.text,
+                is_full: reason.is_full,
+            });
         }
         Ok(receipt.await.map(drop)?)
     }
@@ -118,10 +153,15 @@ impl XaSession {
     /// Returns [`JmsError::TransactionRolledBack`] if the broker has rolled back the branch instead. Also fails if
     /// the branch is unknown, or if a session is still associated with it.
     pub async fn prepare(&self, xid: &Xid) -> Result<Vote, JmsError> {
-        Ok(match self.complete("prepare", BranchRequest::Prepare, xid).await? {
-            Confirmation::Prepared { must_commit: false } => Vote::ReadOnly,
-            _ => Vote::Prepared,
-        })
+        Ok(
+            match self
+                .complete("prepare", BranchRequest::Prepare, xid)
+                .await?
+            {
+                Confirmation::Prepared { must_commit: false } => Vote::ReadOnly,
+                _ => Vote::Prepared,
+            },
+        )
     }
 
     /// Commits a prepared branch.
@@ -129,7 +169,9 @@ impl XaSession {
     /// # Errors
     /// Fails if the branch is unknown or not prepared, or if an operator has heuristically rolled it back.
     pub async fn commit(&self, xid: &Xid) -> Result<(), JmsError> {
-        self.complete("commit", BranchRequest::Commit, xid).await.map(drop)
+        self.complete("commit", BranchRequest::Commit, xid)
+            .await
+            .map(drop)
     }
 
     /// Commits a branch without preparing it. Use this if the broker is the transaction's only resource.
@@ -137,7 +179,9 @@ impl XaSession {
     /// # Errors
     /// See [`XaSession::prepare`].
     pub async fn commit_one_phase(&self, xid: &Xid) -> Result<(), JmsError> {
-        self.complete("commit_one_phase", BranchRequest::CommitOnePhase, xid).await.map(drop)
+        self.complete("commit_one_phase", BranchRequest::CommitOnePhase, xid)
+            .await
+            .map(drop)
     }
 
     /// Rolls back a branch: discards its sends and releases its received messages for redelivery.
@@ -145,7 +189,9 @@ impl XaSession {
     /// # Errors
     /// Fails if the branch is unknown, is still associated with this session, or was heuristically committed.
     pub async fn rollback(&self, xid: &Xid) -> Result<(), JmsError> {
-        self.complete("rollback", BranchRequest::Rollback, xid).await.map(drop)
+        self.complete("rollback", BranchRequest::Rollback, xid)
+            .await
+            .map(drop)
     }
 
     /// Returns the ids of all prepared or heuristically completed branches on the broker, including the branches of other clients.
@@ -158,10 +204,12 @@ impl XaSession {
     /// Fails if the session is closed, or if the user may not use XA transactions.
     pub async fn recover(&self) -> Result<Vec<Xid>, JmsError> {
         self.inner.check_usable("recover")?;
-        Ok(match self.inner.connection.submit(Command::Recover).await? {
-            Confirmation::Recovered(branches) => branches,
-            _ => Vec::new(),
-        })
+        Ok(
+            match self.inner.connection.submit(Command::Recover).await? {
+                Confirmation::Recovered(branches) => branches,
+                _ => Vec::new(),
+            },
+        )
     }
 
     /// Deletes the broker's record of a heuristically completed branch.
@@ -171,7 +219,12 @@ impl XaSession {
     pub async fn forget(&self, xid: &Xid) -> Result<(), JmsError> {
         self.inner.check_usable("forget")?;
         let transaction = TransactionId::Xa(xid.clone());
-        Ok(self.inner.connection.submit(Command::Forget { transaction }).await.map(drop)?)
+        Ok(self
+            .inner
+            .connection
+            .submit(Command::Forget { transaction })
+            .await
+            .map(drop)?)
     }
 
     async fn complete(
@@ -190,7 +243,10 @@ impl XaSession {
         let is_associated = if request == BranchRequest::Rollback {
             self.inner.is_associated_with(&transaction)
         } else {
-            connection.sessions().iter().any(|session| session.is_associated_with(&transaction))
+            connection
+                .sessions()
+                .iter()
+                .any(|session| session.is_associated_with(&transaction))
         };
         if is_associated {
             let reason = format!("a session is still associated with {xid}; call `end` first");
@@ -202,7 +258,8 @@ impl XaSession {
         let task = tokio::spawn(async move {
             let result = receipt.await;
             if let Some(is_committed) = request.is_committed(&result) {
-                let cause = (!is_committed).then(|| Cause::failure("the XA transaction was rolled back"));
+                let cause =
+                    (!is_committed).then(|| Cause::failure("the XA transaction was rolled back"));
                 for session in connection.sessions() {
                     session.finish_branch(&xid, cause.as_ref());
                 }

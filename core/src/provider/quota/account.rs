@@ -27,7 +27,11 @@ impl Ledger {
     #[must_use]
     pub fn new(quotas: Quotas) -> Self {
         let default_limits = Arc::new(quotas.resolve(|_| false));
-        Self(Arc::new(LedgerState { quotas, default_limits, accounts: Mutex::default() }))
+        Self(Arc::new(LedgerState {
+            quotas,
+            default_limits,
+            accounts: Mutex::default(),
+        }))
     }
 
     /// Returns the account of `user`, and applies the limits of the user's groups to it. `is_member` tells whether the user belongs to a group.
@@ -61,13 +65,23 @@ impl Ledger {
 
     fn new_account(&self, owner: Option<(Arc<str>, Self)>) -> Account {
         let limits = Mutex::new(Arc::clone(&self.0.default_limits));
-        Account(Arc::new(AccountState { owner, limits, used: Default::default() }))
+        Account(Arc::new(AccountState {
+            owner,
+            limits,
+            used: Default::default(),
+        }))
     }
 
     /// Returns the accounts of the users who are connected or are using any resource, sorted by name.
     #[must_use]
     pub fn accounts(&self) -> Vec<Account> {
-        self.0.accounts.lock().values().filter_map(Weak::upgrade).map(Account).collect()
+        self.0
+            .accounts
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .map(Account)
+            .collect()
     }
 }
 
@@ -105,7 +119,11 @@ impl Account {
     /// lowered.
     #[must_use]
     pub fn used(&self, resource: Resource) -> u64 {
-        let objects = if resource == Resource::BufferedBytes { self.object_bytes(|_| true) } else { 0 };
+        let objects = if resource == Resource::BufferedBytes {
+            self.object_bytes(|_| true)
+        } else {
+            0
+        };
         self.counter(resource).load(Ordering::Relaxed) + objects
     }
 
@@ -132,7 +150,11 @@ impl Account {
     /// # Errors
     /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit or the user's memory budget.
     pub fn charge(&self, resource: Resource, amount: u64) -> Result<Charge, ProviderError> {
-        let mut charge = Charge { account: self.clone(), resource, amount: 0 };
+        let mut charge = Charge {
+            account: self.clone(),
+            resource,
+            amount: 0,
+        };
         charge.grow(amount)?;
         Ok(charge)
     }
@@ -140,7 +162,11 @@ impl Account {
     /// Like [`Self::charge`], but ignores the limit. Use it for something that exists already.
     pub fn charge_unchecked(&self, resource: Resource, amount: u64) -> Charge {
         self.counter(resource).fetch_add(amount, Ordering::Relaxed);
-        Charge { account: self.clone(), resource, amount }
+        Charge {
+            account: self.clone(),
+            resource,
+            amount,
+        }
     }
 
     fn counter(&self, resource: Resource) -> &AtomicU64 {
@@ -151,9 +177,14 @@ impl Account {
     ///
     /// The size is derived from the object counts, so it does not have to be released separately.
     fn object_bytes(&self, is_included: impl Fn(Resource) -> bool) -> u64 {
-        let bytes =
-            |resource: Resource| self.counter(resource).load(Ordering::Relaxed) * resource.unit_bytes();
-        Resource::ALL.into_iter().filter(|resource| is_included(*resource)).map(bytes).sum()
+        let bytes = |resource: Resource| {
+            self.counter(resource).load(Ordering::Relaxed) * resource.unit_bytes()
+        };
+        Resource::ALL
+            .into_iter()
+            .filter(|resource| is_included(*resource))
+            .map(bytes)
+            .sum()
     }
 
     /// Checks that `amount` more of `resource` fits the user's memory budget. Concurrent callers can each exceed the
@@ -168,7 +199,9 @@ impl Account {
         let reserve = limit / RESERVE_DIVISOR;
         let bytes = amount.saturating_mul(resource.unit_bytes());
         // Ordinary flow control lets buffers fill the whole budget, but there must still be room for new objects.
-        let buffers = self.counter(Resource::BufferedBytes).load(Ordering::Relaxed);
+        let buffers = self
+            .counter(Resource::BufferedBytes)
+            .load(Ordering::Relaxed);
         let buffers = buffers.min(limit).saturating_sub(reserve);
         let held = self.object_bytes(|_| true) + buffers;
 
@@ -176,11 +209,17 @@ impl Account {
             limit
         } else {
             // A user whose queues fill the budget must still be able to connect and drain the queues. The queues can even exceed the budget, for example after a restart with a lower limit.
-            limit.max(self.object_bytes(Resource::outlives_connection) + buffers).saturating_add(reserve)
+            limit
+                .max(self.object_bytes(Resource::outlives_connection) + buffers)
+                .saturating_add(reserve)
         };
 
         if held.saturating_add(bytes) > max_bytes {
-            return Err(self.exceeded(Resource::BufferedBytes, self.used(Resource::BufferedBytes), bytes));
+            return Err(self.exceeded(
+                Resource::BufferedBytes,
+                self.used(Resource::BufferedBytes),
+                bytes,
+            ));
         }
         Ok(())
     }
@@ -192,7 +231,9 @@ impl Account {
             Some(user) => format!("user `{}`", sanitize(user)),
             None => "the connection".to_owned(),
         };
-        let table = group.map(|group| format!(".groups.{group}")).unwrap_or_default();
+        let table = group
+            .map(|group| format!(".groups.{group}"))
+            .unwrap_or_default();
         let noun = resource.plural_noun();
         let key = resource.key();
 
@@ -205,10 +246,15 @@ impl Account {
 
 impl Drop for AccountState {
     fn drop(&mut self) {
-        let Some((user, ledger)) = &self.owner else { return };
+        let Some((user, ledger)) = &self.owner else {
+            return;
+        };
         let mut accounts = ledger.0.accounts.lock();
         // A new account may already have replaced this account in the ledger. The new account must not be removed.
-        if accounts.get(user).is_some_and(|account| account.strong_count() == 0) {
+        if accounts
+            .get(user)
+            .is_some_and(|account| account.strong_count() == 0)
+        {
             accounts.remove(user);
         }
     }
@@ -264,7 +310,12 @@ impl Charge {
         let limit = self.account.limit(self.resource);
         let mut used = counter.load(Ordering::Relaxed);
         while used.saturating_add(amount) <= limit {
-            match counter.compare_exchange_weak(used, used + amount, Ordering::Relaxed, Ordering::Relaxed) {
+            match counter.compare_exchange_weak(
+                used,
+                used + amount,
+                Ordering::Relaxed,
+                Ordering::Relaxed,
+            ) {
                 Ok(_) => {
                     self.amount += amount;
                     return Ok(());
@@ -279,7 +330,9 @@ impl Charge {
     /// Changes the charged amount, and ignores the limit.
     pub fn set(&mut self, amount: u64) {
         // If the new amount is lower, the difference wraps around, so adding it reduces the counter.
-        self.account.counter(self.resource).fetch_add(amount.wrapping_sub(self.amount), Ordering::Relaxed);
+        self.account
+            .counter(self.resource)
+            .fetch_add(amount.wrapping_sub(self.amount), Ordering::Relaxed);
         self.amount = amount;
     }
 }
@@ -297,12 +350,30 @@ mod tests {
     #[test]
     fn most_generous_group_sets_the_limit_and_is_named_in_the_error() {
         let limit = |amount| BTreeMap::from([(Resource::Consumers, amount)]);
-        let groups = [("guests".to_owned(), limit(1)), ("staff".to_owned(), limit(3))].into();
-        let ledger = Ledger::new(Quotas { limits: limit(2), groups });
-        assert_eq!(ledger.log_in("ada", |_| false).limit(Resource::Consumers), 2);
-        assert_eq!(ledger.log_in("bob", |group| group == "guests").limit(Resource::Consumers), 1);
+        let groups = [
+            ("guests".to_owned(), limit(1)),
+            ("staff".to_owned(), limit(3)),
+        ]
+        .into();
+        let ledger = Ledger::new(Quotas {
+            limits: limit(2),
+            groups,
+        });
+        assert_eq!(
+            ledger.log_in("ada", |_| false).limit(Resource::Consumers),
+            2
+        );
+        assert_eq!(
+            ledger
+                .log_in("bob", |group| group == "guests")
+                .limit(Resource::Consumers),
+            1
+        );
         let eve = ledger.log_in("eve", |_| true);
-        assert_eq!(eve.limit(Resource::Sessions), Resource::Sessions.default_limit());
+        assert_eq!(
+            eve.limit(Resource::Sessions),
+            Resource::Sessions.default_limit()
+        );
         let _charge = eve.charge(Resource::Consumers, 2).unwrap();
         assert_eq!(
             eve.charge(Resource::Consumers, 2).unwrap_err().to_string(),
@@ -314,7 +385,10 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     fn ledger_with_budget(bytes: u64) -> Ledger {
-        Ledger::new(Quotas { limits: [(Resource::BufferedBytes, bytes)].into(), ..Quotas::default() })
+        Ledger::new(Quotas {
+            limits: [(Resource::BufferedBytes, bytes)].into(),
+            ..Quotas::default()
+        })
     }
 
     /// Charges units of `resource` until the account refuses one.
@@ -339,18 +413,28 @@ mod tests {
             Resource::BufferedBytes => None,
             _ => Some(exhaust(&eve, resource)),
         });
-        assert_eq!(eve.used(Resource::BufferedBytes), MIB + MIB / RESERVE_DIVISOR);
+        assert_eq!(
+            eve.used(Resource::BufferedBytes),
+            MIB + MIB / RESERVE_DIVISOR
+        );
         drop((consumers, queues, others));
         assert_eq!(eve.used(Resource::BufferedBytes), 0);
     }
 
     #[test]
     fn user_can_connect_and_consume_while_queues_or_buffers_fill_the_budget() {
-        for (resource, amount) in [(Resource::Destinations, 256), (Resource::BufferedBytes, 3 * MIB)] {
+        for (resource, amount) in [
+            (Resource::Destinations, 256),
+            (Resource::BufferedBytes, 3 * MIB),
+        ] {
             let eve = ledger_with_budget(MIB).account("eve");
             let _full = eve.charge_unchecked(resource, amount);
-            let _client = [Resource::Connections, Resource::Sessions, Resource::Consumers]
-                .map(|resource| eve.charge(resource, 1).unwrap());
+            let _client = [
+                Resource::Connections,
+                Resource::Sessions,
+                Resource::Consumers,
+            ]
+            .map(|resource| eve.charge(resource, 1).unwrap());
             assert!(eve.check(Resource::Consumers, 32).is_err());
         }
     }
@@ -359,8 +443,12 @@ mod tests {
     fn user_can_connect_and_consume_while_recovered_subscriptions_exceed_the_budget() {
         let eve = ledger_with_budget(MIB).account("eve");
         let _recovered = eve.charge_unchecked(Resource::DurableSubscriptions, 1_024);
-        let _client = [Resource::Connections, Resource::Sessions, Resource::Consumers]
-            .map(|resource| eve.charge(resource, 1).unwrap());
+        let _client = [
+            Resource::Connections,
+            Resource::Sessions,
+            Resource::Consumers,
+        ]
+        .map(|resource| eve.charge(resource, 1).unwrap());
         assert!(eve.check(Resource::Consumers, 32).is_err());
         assert!(eve.check(Resource::DurableSubscriptions, 1).is_err());
     }
@@ -375,13 +463,17 @@ mod tests {
             (Resource::Destinations, 10_000),
         ];
         drop(listeners.map(|(resource, amount)| ada.charge(resource, amount).unwrap()));
-        ada.check(Resource::Schedules, Resource::Schedules.default_limit()).unwrap();
+        ada.check(Resource::Schedules, Resource::Schedules.default_limit())
+            .unwrap();
     }
 
     #[test]
     fn account_lasts_until_its_last_charge_is_dropped() {
         let ledger = Ledger::new(Quotas::default());
-        let charge = ledger.account("eve").charge(Resource::Schedules, 5).unwrap();
+        let charge = ledger
+            .account("eve")
+            .charge(Resource::Schedules, 5)
+            .unwrap();
         assert_eq!(ledger.account("eve").used(Resource::Schedules), 5);
         drop(charge);
         assert!(ledger.0.accounts.lock().is_empty());

@@ -91,7 +91,10 @@ impl Resource {
     }
 
     pub(super) const fn outlives_connection(self) -> bool {
-        matches!(self, Self::DurableSubscriptions | Self::Destinations | Self::Schedules)
+        matches!(
+            self,
+            Self::DurableSubscriptions | Self::Destinations | Self::Schedules
+        )
     }
 
     pub(super) fn plural_noun(self) -> &'static str {
@@ -123,13 +126,24 @@ pub(super) type Limits = [(u64, Option<Box<str>>); Resource::ALL.len()];
 
 impl Quotas {
     pub(super) fn resolve(&self, is_member: impl Fn(&str) -> bool) -> Limits {
-        let groups: Vec<_> = self.groups.iter().filter(|(group, _)| is_member(group)).collect();
+        let groups: Vec<_> = self
+            .groups
+            .iter()
+            .filter(|(group, _)| is_member(group))
+            .collect();
         Resource::ALL.map(|resource| {
-            let overrides =
-                groups.iter().filter_map(|(group, limits)| Some((*limits.get(&resource)?, *group)));
+            let overrides = groups
+                .iter()
+                .filter_map(|(group, limits)| Some((*limits.get(&resource)?, *group)));
             match overrides.max() {
                 Some((limit, group)) => (limit, Some(group.as_str().into())),
-                None => (self.limits.get(&resource).copied().unwrap_or(resource.default_limit()), None),
+                None => (
+                    self.limits
+                        .get(&resource)
+                        .copied()
+                        .unwrap_or(resource.default_limit()),
+                    None,
+                ),
             }
         })
     }

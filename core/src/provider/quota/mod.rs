@@ -11,7 +11,10 @@
 //! ```
 //! use corriere_core::quota::{Ledger, Quotas, Resource};
 //!
-//! let ledger = Ledger::new(Quotas { limits: [(Resource::Consumers, 1)].into(), ..Quotas::default() });
+//! let ledger = Ledger::new(Quotas {
+//!     limits: [(Resource::Consumers, 1)].into(),
+//!     ..Quotas::default()
+//! });
 //! let account = ledger.log_in("eve", |_group| false);
 //! let consumer = account.charge(Resource::Consumers, 1)?;
 //! assert!(account.charge(Resource::Consumers, 1).is_err());

@@ -34,8 +34,16 @@ pub(super) fn saga(
             requests: #private::SagaCall::BEANS,
         }
     };
-    let calls = Calls { owner, options, beans };
-    let mut listeners = Listeners { calls, items: state_impl(owner, options), constants: Vec::new() };
+    let calls = Calls {
+        owner,
+        options,
+        beans,
+    };
+    let mut listeners = Listeners {
+        calls,
+        items: state_impl(owner, options),
+        constants: Vec::new(),
+    };
     for input in &inputs.sources {
         // One listener carries the sends of the whole saga.
         listeners.add_input(input, inputs, std::mem::take(&mut sent));
@@ -45,7 +53,9 @@ pub(super) fn saga(
             listeners.add_timeout(timeout);
         }
     }
-    let Listeners { items, constants, .. } = listeners;
+    let Listeners {
+        items, constants, ..
+    } = listeners;
     quote! {
         #items
 
@@ -65,7 +75,11 @@ struct Listeners<'a> {
 
 impl Listeners<'_> {
     fn add_input(&mut self, input: &Input<'_>, inputs: &Inputs<'_>, sent: &[TokenStream]) {
-        let Calls { owner, options: Options { name, .. }, beans } = self.calls;
+        let Calls {
+            owner,
+            options: Options { name, .. },
+            beans,
+        } = self.calls;
         let first = input.routes[0].methods[0].name();
         let (constant, default_id) = if input.is_main {
             ("DEF".to_owned(), name.clone())
@@ -83,10 +97,22 @@ impl Listeners<'_> {
         };
         let invoke = self.calls.handler(&input.routes, timeouts);
         let timeouts: Vec<_> = timeouts.iter().map(|method| &method.function).collect();
-        let parts = SagaParts { name, beans, sent, input: &kind, timeouts: &timeouts };
+        let parts = SagaParts {
+            name,
+            beans,
+            sent,
+            input: &kind,
+            timeouts: &timeouts,
+        };
         let methods = input.routes.iter().flat_map(|route| &route.methods);
         let functions = methods.map(|method| &method.function).collect();
-        let handler = Handler { default_id, functions, invoke, routes: Vec::new(), saga: Some(parts) };
+        let handler = Handler {
+            default_id,
+            functions,
+            invoke,
+            routes: Vec::new(),
+            saga: Some(parts),
+        };
         self.define(&constant, &handler, input.listener.clone());
         if !is_topic {
             return;
@@ -96,20 +122,38 @@ impl Listeners<'_> {
         let invocation = local("invocation");
         let kind = quote!(Internal { queue: #return_queue });
         let handler = Handler {
-            default_id: format!("{}_held", listener.id.take().as_deref().unwrap_or(&handler.default_id)),
+            default_id: format!(
+                "{}_held",
+                listener.id.take().as_deref().unwrap_or(&handler.default_id)
+            ),
             functions: handler.functions,
             invoke: quote!(|#invocation| <#owner>::#main.invoke(#invocation)),
             routes: Vec::new(),
-            saga: Some(SagaParts { sent: &[], input: &kind, ..parts }),
+            saga: Some(SagaParts {
+                sent: &[],
+                input: &kind,
+                ..parts
+            }),
         };
         self.define(&format!("{constant}_HELD"), &handler, listener);
     }
 
     /// Adds the listener of a timeout that has its own queue. It inherits the settings of the saga's attribute.
     fn add_timeout(&mut self, method: &Method) {
-        let Calls { options: Options { name, listener: main, .. }, beans, .. } = self.calls;
-        let mut listener =
-            method.attribute.listener.clone().unwrap_or(Listener { id: None, settings: Vec::new() });
+        let Calls {
+            options:
+                Options {
+                    name,
+                    listener: main,
+                    ..
+                },
+            beans,
+            ..
+        } = self.calls;
+        let mut listener = method.attribute.listener.clone().unwrap_or(Listener {
+            id: None,
+            settings: Vec::new(),
+        });
         for setting in main.iter().flat_map(|main| &main.settings) {
             if listener.get(&setting.key).is_none() && setting.key != "send_to" {
                 listener.settings.push(setting.clone());
@@ -122,20 +166,37 @@ impl Listeners<'_> {
             functions: vec![&method.function],
             invoke: self.calls.handler(&[], &[method]),
             routes: Vec::new(),
-            saga: Some(SagaParts { name, beans, sent: &[], input: &kind, timeouts: &[] }),
+            saga: Some(SagaParts {
+                name,
+                beans,
+                sent: &[],
+                input: &kind,
+                timeouts: &[],
+            }),
         };
-        self.define(&format!("{}_DEF", constant_name(&method.name())), &handler, on_queue(listener, &queue));
+        self.define(
+            &format!("{}_DEF", constant_name(&method.name())),
+            &handler,
+            on_queue(listener, &queue),
+        );
     }
 
     fn define(&mut self, constant: &str, handler: &Handler<'_>, listener: Listener) {
         self.constants.push(format_ident!("{constant}"));
-        self.items.extend(emit::listeners(self.calls.owner, constant, handler, &[listener]));
+        self.items.extend(emit::listeners(
+            self.calls.owner,
+            constant,
+            handler,
+            &[listener],
+        ));
     }
 }
 
 /// Makes `queue` the listener's only source.
 fn on_queue(mut listener: Listener, queue: &str) -> Listener {
-    listener.settings.retain(|setting| !SOURCE_KEYS.contains(&setting.key.as_str()));
+    listener
+        .settings
+        .retain(|setting| !SOURCE_KEYS.contains(&setting.key.as_str()));
     listener.set("queue", format!("queue://{queue}"));
     listener
 }
@@ -178,7 +239,12 @@ fn timeout_payload(item: &ImplItemFn) -> TokenStream {
         _ => None,
     });
     match first {
-        Some(argument) if !argument.attrs.iter().any(|attribute| has_name(attribute, "header")) => {
+        Some(argument)
+            if !argument
+                .attrs
+                .iter()
+                .any(|attribute| has_name(attribute, "header")) =>
+        {
             let ty = &argument.ty;
             let is_payload = is_payload(&argument.ty);
             quote!(<#ty as ::corriere::__private::TimeoutArgument<{ #is_payload }>>::Payload)
@@ -195,8 +261,10 @@ fn state_impl(owner: &Type, options: &Options) -> TokenStream {
     let former = (1_u32..).zip(&options.upgrades_from).map(|(number, ty)| {
         quote_spanned!(ty.span()=> if #version == #number { return #private::upgrade_state::<#ty, Self>(#json); })
     });
-    let key =
-        options.key_type.as_ref().map_or_else(|| quote!(::std::string::String), ToTokens::to_token_stream);
+    let key = options
+        .key_type
+        .as_ref()
+        .map_or_else(|| quote!(::std::string::String), ToTokens::to_token_stream);
     let current = options.upgrades_from.len() as u32 + 1;
     quote! {
         impl #private::SagaState for #owner {

@@ -34,15 +34,22 @@ pub(super) struct Route<'a> {
 impl Inputs<'_> {
     /// Returns whether the saga has a single queue, which can carry its timeouts.
     pub(super) fn has_one_queue(&self) -> bool {
-        let [only] = self.sources.as_slice() else { return false };
-        only.is_main && only.listener.get("queue").is_some() && only.listener.get("selector").is_none()
+        let [only] = self.sources.as_slice() else {
+            return false;
+        };
+        only.is_main
+            && only.listener.get("queue").is_some()
+            && only.listener.get("selector").is_none()
     }
 }
 
 impl Route<'_> {
     /// Returns the method for a variant of `SagaRole`.
     fn method(&self, situation: &str) -> Option<&Method> {
-        self.methods.iter().copied().find(|method| method.situations().contains(&situation))
+        self.methods
+            .iter()
+            .copied()
+            .find(|method| method.situations().contains(&situation))
     }
 
     /// Returns whether the payload is decoded before the instance is locked.
@@ -52,9 +59,16 @@ impl Route<'_> {
 }
 
 pub(super) fn group<'a>(options: &'a Options, methods: &'a [Method]) -> Result<Inputs<'a>> {
-    let mut inputs = Inputs { sources: Vec::new(), timeouts: Vec::new() };
+    let mut inputs = Inputs {
+        sources: Vec::new(),
+        timeouts: Vec::new(),
+    };
     if let Some(listener) = &options.listener {
-        inputs.sources.push(Input { listener, is_main: true, routes: Vec::new() });
+        inputs.sources.push(Input {
+            listener,
+            is_main: true,
+            routes: Vec::new(),
+        });
     }
     for method in methods {
         if method.role == Role::Timeout {
@@ -72,14 +86,28 @@ pub(super) fn group<'a>(options: &'a Options, methods: &'a [Method]) -> Result<I
 fn find_input<'a>(inputs: &mut Vec<Input<'a>>, method: &'a Method) -> Result<usize> {
     let Some(listener) = &method.attribute.listener else {
         let text = "missing destination; add `queue = …` to `#[corriere::saga(…)]`, or `queue` or `topic` to this method";
-        return inputs.iter().position(|input| input.is_main).ok_or_else(|| method.error(text));
+        return inputs
+            .iter()
+            .position(|input| input.is_main)
+            .ok_or_else(|| method.error(text));
     };
-    let Some(position) = inputs.iter().position(|input| identity(input.listener) == identity(listener))
+    let Some(position) = inputs
+        .iter()
+        .position(|input| identity(input.listener) == identity(listener))
     else {
-        inputs.push(Input { listener, is_main: false, routes: Vec::new() });
+        inputs.push(Input {
+            listener,
+            is_main: false,
+            routes: Vec::new(),
+        });
         return Ok(inputs.len() - 1);
     };
-    if listener.id.is_some() || listener.settings.iter().any(|it| !IDENTITY_KEYS.contains(&it.key.as_str())) {
+    if listener.id.is_some()
+        || listener
+            .settings
+            .iter()
+            .any(|it| !IDENTITY_KEYS.contains(&it.key.as_str()))
+    {
         let text = "methods with the same destination share a listener; move its settings to the first attribute that \
                     names the destination";
         return Err(method.error(text));
@@ -94,22 +122,43 @@ fn identity(listener: &Listener) -> [Option<String>; 3] {
     })
 }
 
-fn add_to_route<'a>(routes: &mut Vec<Route<'a>>, options: &'a Options, method: &'a Method) -> Result<()> {
+fn add_to_route<'a>(
+    routes: &mut Vec<Route<'a>>,
+    options: &'a Options,
+    method: &'a Method,
+) -> Result<()> {
     let variant = method.attribute.variant.as_ref();
     let own_key = method.attribute.correlation.as_ref();
-    if routes.iter().any(|route| route.variant.is_some() != variant.is_some()) {
+    if routes
+        .iter()
+        .any(|route| route.variant.is_some() != variant.is_some())
+    {
         return Err(method.error(
             "either all methods of a destination name a variant, such as `Event::Paid`, or none does",
         ));
     }
     let name = |variant: Option<&'a Path>| Some(&variant?.segments.last()?.ident);
-    let Some(route) = routes.iter_mut().find(|route| name(route.variant) == name(variant)) else {
-        let text = "the saga has no key; add `key = FIELD` or `header = \"…\"` to `#[corriere::saga(…)]`";
-        let correlation = own_key.or(options.correlation.as_ref()).ok_or_else(|| method.error(text))?;
-        routes.push(Route { variant, correlation, methods: vec![method] });
+    let Some(route) = routes
+        .iter_mut()
+        .find(|route| name(route.variant) == name(variant))
+    else {
+        let text =
+            "the saga has no key; add `key = FIELD` or `header = \"…\"` to `#[corriere::saga(…)]`";
+        let correlation = own_key
+            .or(options.correlation.as_ref())
+            .ok_or_else(|| method.error(text))?;
+        routes.push(Route {
+            variant,
+            correlation,
+            methods: vec![method],
+        });
         return Ok(());
     };
-    if let Some(earlier) = method.situations().into_iter().find_map(|situation| route.method(situation)) {
+    if let Some(earlier) = method
+        .situations()
+        .into_iter()
+        .find_map(|situation| route.method(situation))
+    {
         return Err(method.error(&format!(
             "`{}` already receives these messages; make the payload an enum, and give each method its own variant, as in \
              `#[on(Event::Paid)]`",
@@ -118,7 +167,9 @@ fn add_to_route<'a>(routes: &mut Vec<Route<'a>>, options: &'a Options, method: &
     }
     if own_key.is_some() {
         let first = route.methods[0].name();
-        return Err(method.error(&format!("`{first}` receives the same messages; set their key only there")));
+        return Err(method.error(&format!(
+            "`{first}` receives the same messages; set their key only there"
+        )));
     }
     route.methods.push(method);
     Ok(())
@@ -126,7 +177,9 @@ fn add_to_route<'a>(routes: &mut Vec<Route<'a>>, options: &'a Options, method: &
 
 fn check(inputs: &Inputs<'_>) -> Result<()> {
     let routes = || inputs.sources.iter().flat_map(|input| &input.routes);
-    let starts = routes().filter(|route| route.method("Start").is_some()).count();
+    let starts = routes()
+        .filter(|route| route.method("Start").is_some())
+        .count();
     if starts == 0 {
         return Err(Error::custom(
             "this saga never starts; add a `#[start(queue = …)]` method that returns `Self`",
@@ -138,10 +191,14 @@ fn check(inputs: &Inputs<'_>) -> Result<()> {
         ));
     }
     if inputs.has_one_queue()
-        && let Some(timeout) = inputs.timeouts.iter().find(|method| method.attribute.listener.is_some())
+        && let Some(timeout) = inputs
+            .timeouts
+            .iter()
+            .find(|method| method.attribute.listener.is_some())
     {
-        return Err(timeout
-            .error("this timeout uses the saga's listener; move its settings to `#[corriere::saga(…)]`"));
+        return Err(timeout.error(
+            "this timeout uses the saga's listener; move its settings to `#[corriere::saga(…)]`",
+        ));
     }
     routes().try_for_each(|route| check_route(route, starts > 1))
 }
@@ -163,7 +220,9 @@ fn check_route(route: &Route<'_>, has_several_starts: bool) -> Result<()> {
     // The compiler tells the types apart, but a message on the wire does not.
     if let [first, others @ ..] = route.methods.as_slice()
         && route.needs_payload()
-        && let Some(other) = others.iter().find(|other| payload_name(other) != payload_name(first))
+        && let Some(other) = others
+            .iter()
+            .find(|other| payload_name(other) != payload_name(first))
     {
         return Err(other.error(&format!(
             "`{}` receives the same messages as another type; make the payload an enum, and give each method its own \

@@ -26,7 +26,11 @@ impl Calls<'_> {
         let names = timeouts.iter().map(|method| method.name());
         let steps = timeouts.iter().map(|method| self.step(&[method], false));
         let unknown = quote!(#private::SagaCall::unknown_timeout(#invocation));
-        let otherwise = if routes.is_empty() { unknown.clone() } else { self.dispatch(routes) };
+        let otherwise = if routes.is_empty() {
+            unknown.clone()
+        } else {
+            self.dispatch(routes)
+        };
         let body = quote! {
             if let ::core::option::Option::Some((#timeout, #key)) = #private::SagaCall::timeout(#invocation) {
                 #(if #timeout == #names { return { #steps }; })*
@@ -34,7 +38,10 @@ impl Calls<'_> {
             }
             #otherwise
         };
-        let methods = routes.iter().flat_map(|route| &route.methods).chain(timeouts);
+        let methods = routes
+            .iter()
+            .flat_map(|route| &route.methods)
+            .chain(timeouts);
         let functions: Vec<_> = methods.map(|method| &method.function).collect();
         invoke::handler_fn(&functions, &invocation, &body)
     }
@@ -69,18 +76,26 @@ impl Calls<'_> {
         let [invocation, payload, key] = ["invocation", "payload", "key"].map(local);
         let (field, ty) = match (route.correlation, &route.methods[0].payload) {
             (Correlation::Header(name), _) => {
-                let value = or_fail(&quote!(#private::FromHeader::from_header(#invocation.message(), #name)));
+                let value = or_fail(
+                    &quote!(#private::FromHeader::from_header(#invocation.message(), #name)),
+                );
                 return quote!(let #key = #value;);
             }
             (Correlation::Field(field), Some(ty)) => (field, ty),
-            (Correlation::Field(_), None) => unreachable!("a method without a payload has been rejected"),
+            (Correlation::Field(_), None) => {
+                unreachable!("a method without a payload has been rejected")
+            }
         };
         // This type is `&#ty`, unless a check fails. The compiler then does not also report a missing field.
         let checks = [check_not_batch(ty), check_payload(ty)];
         let checked = quote!(<[&#ty; { #(#checks;)* 1 }] as ::core::iter::IntoIterator>::Item);
         // An error about a missing field points at the payload that lacks it.
         let field = field.clone().into_iter().map(|token| at(token, ty.span()));
-        let key_type = self.options.key_type.as_ref().map_or_else(|| quote!(_), ToTokens::to_token_stream);
+        let key_type = self
+            .options
+            .key_type
+            .as_ref()
+            .map_or_else(|| quote!(_), ToTokens::to_token_stream);
         let value = quote_spanned!(Span::call_site().located_at(ty.span())=> &#payload #(#field)*);
         quote! {
             let #key = {
@@ -121,13 +136,21 @@ impl Calls<'_> {
         let [invocation, call, saga, state] = ["invocation", "call", "saga", "state"].map(local);
         let mut values = invoke::argument_names(function);
         let mut arguments = invoke::extract_arguments(function, &invocation, &values);
-        let mut checks: Vec<_> =
-            function.extractors().skip(has_payload.into()).map(check_not_batch).collect();
+        let mut checks: Vec<_> = function
+            .extractors()
+            .skip(has_payload.into())
+            .map(check_not_batch)
+            .collect();
         if has_payload {
             (values[0], arguments[0]) = (local("payload"), TokenStream::new());
         }
         if method.role == Role::Timeout {
-            checks.extend(function.extractors().skip(method.payload.is_some().into()).map(check_not_payload));
+            checks.extend(
+                function
+                    .extractors()
+                    .skip(method.payload.is_some().into())
+                    .map(check_not_payload),
+            );
             if let Some(ty) = &method.payload {
                 let value = &values[0];
                 let metadata = invoke::metadata(&function.arguments[0].0);
@@ -153,16 +176,30 @@ impl Calls<'_> {
         let private = quote!(::corriere::__private);
         let owner = self.owner;
         let function = &method.function;
-        let [invocation, state, reply, outcome] = ["invocation", "state", "reply", "outcome"].map(local);
-        let convert = |value| invoke::into_outcome(function, value, &quote!(&**#invocation.converter()));
-        if let Some(Constructor { returned, has_reply }) = &method.constructor {
+        let [invocation, state, reply, outcome] =
+            ["invocation", "state", "reply", "outcome"].map(local);
+        let convert =
+            |value| invoke::into_outcome(function, value, &quote!(&**#invocation.converter()));
+        if let Some(Constructor {
+            returned,
+            has_reply,
+        }) = &method.constructor
+        {
             let ty = &returned.ty;
             let reply_type = &function.returned.ty;
             let reply = quote!(#reply);
             let (pattern, expected, converted) = if *has_reply {
-                (quote!((#state, #reply)), quote!((#owner, #reply_type)), convert(&reply))
+                (
+                    quote!((#state, #reply)),
+                    quote!((#owner, #reply_type)),
+                    convert(&reply),
+                )
             } else {
-                (quote!(#state), quote!(#owner), quote!(#private::Outcome::DONE))
+                (
+                    quote!(#state),
+                    quote!(#owner),
+                    quote!(#private::Outcome::DONE),
+                )
             };
             let first = or_fail(
                 &quote_spanned!(returned.span=> <#ty as #private::StartOutput<#expected, _>>::into_state(#result)),
@@ -173,7 +210,9 @@ impl Calls<'_> {
         let current = match method.role {
             Role::Missing => return quote!((#state, #converted)),
             Role::Start => quote_spanned!(function.name.span()=> #state.unwrap_or_default()),
-            Role::On | Role::Timeout => quote!(#state.expect("an instance that has started has a state")),
+            Role::On | Role::Timeout => {
+                quote!(#state.expect("an instance that has started has a state"))
+            }
         };
         quote! {
             let mut #state = #current;
@@ -195,8 +234,13 @@ fn descriptor(methods: &[&Method]) -> TokenStream {
         }
     }
     // The name is stored, so it must not depend on the order of the methods.
-    let name = methods.iter().min_by_key(|method| method.role as u8).map(|method| method.name());
-    let ignores_late = methods.iter().any(|method| method.attribute.flags.contains(&Late::Ignore));
+    let name = methods
+        .iter()
+        .min_by_key(|method| method.role as u8)
+        .map(|method| method.name());
+    let ignores_late = methods
+        .iter()
+        .any(|method| method.attribute.flags.contains(&Late::Ignore));
     quote!(&#private::SagaRoute { name: #name, methods: &[#(#entries),*], ignores_late: #ignores_late })
 }
 
@@ -217,7 +261,8 @@ fn at(mut token: TokenTree, span: Span) -> TokenTree {
 }
 
 fn check_payload(ty: &Type) -> TokenStream {
-    let message = "the key is a field of the payload; make the payload the first argument after `self`";
+    let message =
+        "the key is a field of the payload; make the payload the first argument after `self`";
     // A type that cannot be an argument at all has its own error.
     let probe = quote!(::corriere::__private::Probe::<#ty>);
     quote_spanned!(ty.span()=> ::core::assert!(#probe::IS_PAYLOAD || #probe::IS_BODY || !#probe::IS_CONTEXT, #message))
@@ -230,7 +275,6 @@ fn check_not_payload(ty: &Type) -> TokenStream {
 }
 
 fn check_not_batch(ty: &Type) -> TokenStream {
-    let message =
-        "a saga's method cannot take a `Batch`, whose messages belong to several instances; take one payload";
+    let message = "a saga's method cannot take a `Batch`, whose messages belong to several instances; take one payload";
     quote_spanned!(ty.span()=> ::core::assert!(!::corriere::__private::Probe::<#ty>::IS_BATCH, #message))
 }

@@ -6,7 +6,8 @@ use proc_macro2::TokenStream;
 use quote::{ToTokens, quote};
 use syn::ext::IdentExt;
 use syn::{
-    Attribute, FnArg, GenericArgument, ImplItemFn, Meta, Path, PathArguments, ReceiverKind, Type, parse_quote,
+    Attribute, FnArg, GenericArgument, ImplItemFn, Meta, Path, PathArguments, ReceiverKind, Type,
+    parse_quote,
 };
 
 use super::options::{Correlation, has_key, parse_listener};
@@ -15,8 +16,16 @@ use crate::listener::arguments::Listener;
 use crate::listener::function::{Function, Output, Source};
 
 /// The keys that select the messages of a listener.
-pub(super) const SOURCE_KEYS: &[&str] =
-    &["queue", "topic", "selector", "durable", "shared", "subscription", "client_id", "no_local"];
+pub(super) const SOURCE_KEYS: &[&str] = &[
+    "queue",
+    "topic",
+    "selector",
+    "durable",
+    "shared",
+    "subscription",
+    "client_id",
+    "no_local",
+];
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Role {
@@ -37,8 +46,18 @@ pub(super) enum Late {
 /// The flags of a method's attribute, with the roles that can have each and their names.
 const FLAGS: [(&str, Late, &[Role], &str); 3] = [
     ("after_completion", Late::Handle, &[Role::On], "`#[on]`"),
-    ("restart_completed", Late::Restart, &[Role::Start], "`#[start]`"),
-    ("ignore_late", Late::Ignore, &[Role::Start, Role::On], "`#[start]` and `#[on]`"),
+    (
+        "restart_completed",
+        Late::Restart,
+        &[Role::Start],
+        "`#[start]`",
+    ),
+    (
+        "ignore_late",
+        Late::Ignore,
+        &[Role::Start, Role::On],
+        "`#[start]` and `#[on]`",
+    ),
 ];
 
 /// An argument of a method.
@@ -78,9 +97,16 @@ pub(super) struct MethodAttribute {
 }
 
 fn role(attribute: &Attribute) -> Option<Role> {
-    let roles =
-        [("start", Role::Start), ("on", Role::On), ("missing", Role::Missing), ("timeout", Role::Timeout)];
-    roles.into_iter().find(|(name, _)| attribute.path().is_ident(name)).map(|(_, role)| role)
+    let roles = [
+        ("start", Role::Start),
+        ("on", Role::On),
+        ("missing", Role::Missing),
+        ("timeout", Role::Timeout),
+    ];
+    roles
+        .into_iter()
+        .find(|(name, _)| attribute.path().is_ident(name))
+        .map(|(_, role)| role)
 }
 
 pub(super) fn has_role(item: &ImplItemFn) -> bool {
@@ -88,16 +114,20 @@ pub(super) fn has_role(item: &ImplItemFn) -> bool {
 }
 
 pub(super) fn is_timeout(item: &ImplItemFn) -> bool {
-    item.attrs.iter().any(|attribute| role(attribute) == Some(Role::Timeout))
+    item.attrs
+        .iter()
+        .any(|attribute| role(attribute) == Some(Role::Timeout))
 }
 
 /// Returns whether `ty` is `Saga<…>`, or a reference to it.
 pub(super) fn is_saga(ty: &Type) -> bool {
     match ty {
         Type::Reference(reference) => is_saga(&reference.elem),
-        Type::Path(ty) => {
-            ty.path.segments.last().is_some_and(|last| last.ident == "Saga" && !last.arguments.is_none())
-        }
+        Type::Path(ty) => ty
+            .path
+            .segments
+            .last()
+            .is_some_and(|last| last.ident == "Saga" && !last.arguments.is_none()),
         _ => false,
     }
 }
@@ -105,44 +135,65 @@ pub(super) fn is_saga(ty: &Type) -> bool {
 impl Method {
     /// Parses a method, and removes the attributes that the compiler does not know.
     pub(super) fn parse(item: &mut ImplItemFn, owner: &Type) -> Result<Self> {
-        let attributes: Vec<_> = item.attrs.extract_if(.., |attribute| role(attribute).is_some()).collect();
+        let attributes: Vec<_> = item
+            .attrs
+            .extract_if(.., |attribute| role(attribute).is_some())
+            .collect();
         // The method must be async even if it awaits nothing.
-        item.attrs.push(parse_quote!(#[allow(clippy::unused_async)]));
+        item.attrs
+            .push(parse_quote!(#[allow(clippy::unused_async)]));
         let mut signature = item.sig.clone();
         for input in &mut item.sig.inputs {
             if let FnArg::Typed(argument) = input {
-                argument
-                    .attrs
-                    .retain(|attribute| !has_name(attribute, "bean") && !has_name(attribute, "header"));
+                argument.attrs.retain(|attribute| {
+                    !has_name(attribute, "bean") && !has_name(attribute, "header")
+                });
             }
         }
-        let (Some(role), [attribute]) = (attributes.first().and_then(role), attributes.as_slice()) else {
+        let (Some(role), [attribute]) = (attributes.first().and_then(role), attributes.as_slice())
+        else {
             let text = "a method has only one of `#[start]`, `#[on]`, `#[missing]` and `#[timeout]`; add a method for each message";
             return Err(Error::custom(text).with_span(&item.sig.ident));
         };
         let slots = parse_slots(item, role)?;
-        let inputs = std::mem::take(&mut signature.inputs).into_iter().zip(&slots);
-        signature.inputs =
-            inputs.filter(|(_, slot)| matches!(slot, Slot::Extracted)).map(|(input, _)| input).collect();
+        let inputs = std::mem::take(&mut signature.inputs)
+            .into_iter()
+            .zip(&slots);
+        signature.inputs = inputs
+            .filter(|(_, slot)| matches!(slot, Slot::Extracted))
+            .map(|(input, _)| input)
+            .collect();
         let (attribute, mut function) = both(
             parse_attribute(attribute, role),
             Function::parse(&mut signature, &mut item.block, Some(owner)),
         )?;
         let mut constructor = None;
         if item.sig.receiver().is_some() {
-            check_reply(&function.returned, owner).map_err(|error| error.with_span(&item.sig.ident))?;
+            check_reply(&function.returned, owner)
+                .map_err(|error| error.with_span(&item.sig.ident))?;
         } else if role == Role::Start {
             constructor = Some(take_state(&mut function.returned)?);
         }
         let mut payload = None;
         if let Some((first, Source::Extractor)) = function.arguments.first_mut() {
             payload = Some(first.ty.clone());
-            if let Some(Path { leading_colon, segments }) = &attribute.variant {
+            if let Some(Path {
+                leading_colon,
+                segments,
+            }) = &attribute.variant
+            {
                 let enumeration = segments.iter().take(segments.len() - 1);
                 first.ty = parse_quote!(#leading_colon #(#enumeration)::*);
             }
         }
-        Ok(Self { role, function, slots, payload, constructor, attribute })
+        Ok(Self {
+            role,
+            function,
+            slots,
+            payload,
+            constructor,
+            attribute,
+        })
     }
 
     pub(super) fn name(&self) -> String {
@@ -203,7 +254,10 @@ fn take_state(returned: &mut Output) -> Result<Constructor> {
         Type::Tuple(pair) if pair.elems.len() == 2 => Some(pair.elems[1].to_token_stream()),
         _ => None,
     };
-    let constructor = Constructor { returned: returned.clone(), has_reply: reply.is_some() };
+    let constructor = Constructor {
+        returned: returned.clone(),
+        has_reply: reply.is_some(),
+    };
     returned.ty = reply.unwrap_or_else(|| quote!(()));
     Ok(constructor)
 }
@@ -211,22 +265,29 @@ fn take_state(returned: &mut Output) -> Result<Constructor> {
 fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
     let name = &item.sig.ident;
     if item.sig.asyncness.is_none() {
-        return Err(Error::custom("a saga's method must be async; write `async fn`").with_span(name));
+        return Err(
+            Error::custom("a saga's method must be async; write `async fn`").with_span(name),
+        );
     }
     match (role, item.sig.receiver()) {
         (Role::Start, None) if matches!(item.sig.output, syn::ReturnType::Default) => {
-            return Err(Error::custom("a `#[start]` method must return the first state; add `-> Self`")
-                .with_span(name));
+            return Err(Error::custom(
+                "a `#[start]` method must return the first state; add `-> Self`",
+            )
+            .with_span(name));
         }
         (Role::Start | Role::Missing, None) => {}
-        (Role::Start, Some(receiver)) if !matches!(receiver.kind, ReceiverKind::Reference(_, _, Some(_))) => {
+        (Role::Start, Some(receiver))
+            if !matches!(receiver.kind, ReceiverKind::Reference(_, _, Some(_))) =>
+        {
             let text = "a `#[start]` method creates the state; remove `self` and return `Self`, or take `&mut self` to \
                         begin from `Self::default()`";
             return Err(Error::custom(text).with_span(receiver));
         }
         (Role::Missing, Some(receiver)) => {
             return Err(
-                Error::custom("a `#[missing]` method has no state; remove `self`").with_span(receiver)
+                Error::custom("a `#[missing]` method has no state; remove `self`")
+                    .with_span(receiver),
             );
         }
         (_, Some(receiver)) if matches!(receiver.kind, ReceiverKind::Reference(..)) => {}
@@ -239,15 +300,14 @@ fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
         FnArg::Receiver(_) => Ok(Slot::State),
         FnArg::Typed(argument) if !is_saga(&argument.ty) => Ok(Slot::Extracted),
         FnArg::Typed(argument) if role == Role::Missing => {
-            let text =
-                "a `#[missing]` method has no instance; send with a `Bean<JmsTemplate>` argument instead";
+            let text = "a `#[missing]` method has no instance; send with a `Bean<JmsTemplate>` argument instead";
             Err(Error::custom(text).with_span(&argument.ty))
         }
         FnArg::Typed(argument) if matches!(*argument.ty, Type::Reference(_)) => Ok(Slot::Saga),
-        FnArg::Typed(argument) => {
-            Err(Error::custom("the method only borrows the saga; write `&mut Saga<Self>`")
-                .with_span(&argument.ty))
-        }
+        FnArg::Typed(argument) => Err(Error::custom(
+            "the method only borrows the saga; write `&mut Saga<Self>`",
+        )
+        .with_span(&argument.ty)),
     };
     item.sig.inputs.iter().map(slot).collect()
 }
@@ -275,24 +335,33 @@ fn parse_attribute(attribute: &Attribute, role: Role) -> Result<MethodAttribute>
             Correlation::set(&mut parsed.correlation, meta)?;
         } else if is_variant {
             if !is_bare || parsed.variant.is_some() {
-                return reject("a method takes one variant, without a pattern; write `#[on(Event::Paid)]`");
+                return reject(
+                    "a method takes one variant, without a pattern; write `#[on(Event::Paid)]`",
+                );
             }
             parsed.variant = Some(meta.path().clone());
         } else if let Some((name, flag, roles, names)) =
             FLAGS.iter().find(|(name, ..)| has_key(&item, &[name]))
         {
             if !is_bare || !roles.contains(&role) {
-                return reject(&format!("`{name}` is a flag of {names}, and takes no value"));
+                return reject(&format!(
+                    "`{name}` is a flag of {names}, and takes no value"
+                ));
             }
             parsed.flags.push(*flag);
         } else {
             settings.push(item);
         }
     }
-    let Some(first) = settings.first() else { return Ok(parsed) };
+    let Some(first) = settings.first() else {
+        return Ok(parsed);
+    };
     if role == Role::Timeout {
         settings.push(parse_quote!(queue = "timeout"));
-    } else if !settings.iter().any(|item| has_key(item, &["queue", "topic"])) {
+    } else if !settings
+        .iter()
+        .any(|item| has_key(item, &["queue", "topic"]))
+    {
         let text = "expected a variant such as `Event::Paid`, `key`, `header`, `after_completion`, `restart_completed` or \
                     `ignore_late`; the settings of a listener go in the attribute that has its `queue` or `topic`";
         return Err(Error::custom(text).with_span(first));

@@ -25,12 +25,20 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream, has_sql: bool) 
         return quote!(#error #item);
     };
     // The method bodies refer to these constants, so a saga with errors needs them too.
-    let timeouts = if has_sql { emit::timeout_constants(&block) } else { TokenStream::new() };
+    let timeouts = if has_sql {
+        emit::timeout_constants(&block)
+    } else {
+        TokenStream::new()
+    };
     let expanded = expand_block(arguments, &mut block, has_sql).unwrap_or_else(Error::write_errors);
     quote!(#block #expanded #timeouts)
 }
 
-fn expand_block(arguments: TokenStream, block: &mut ItemImpl, has_sql: bool) -> Result<TokenStream> {
+fn expand_block(
+    arguments: TokenStream,
+    block: &mut ItemImpl,
+    has_sql: bool,
+) -> Result<TokenStream> {
     let options = Options::parse(arguments, &block.self_ty);
     let (options, ((), methods)) = both(options, both(check_block(block), parse_methods(block)))?;
     let inputs = inputs::group(&options, &methods)?;
@@ -39,7 +47,12 @@ fn expand_block(arguments: TokenStream, block: &mut ItemImpl, has_sql: bool) -> 
             "a saga needs a database; enable the Cargo feature `sqlite`, `postgres` or `mysql` of `corriere`",
         ));
     }
-    Ok(emit::saga(&block.self_ty, &options, &inputs, &sends::destinations(block)))
+    Ok(emit::saga(
+        &block.self_ty,
+        &options,
+        &inputs,
+        &sends::destinations(block),
+    ))
 }
 
 fn parse_methods(block: &mut ItemImpl) -> Result<Vec<Method>> {
@@ -69,11 +82,17 @@ mod tests {
                 }
             }
         };
-        for (header, is_refused) in
-            [("JMSMessageID", true), ("JMSXUserID", true), ("JMSCorrelationID", false)]
-        {
+        for (header, is_refused) in [
+            ("JMSMessageID", true),
+            ("JMSXUserID", true),
+            ("JMSCorrelationID", false),
+        ] {
             let expanded = expand(quote!(header = #header), &item, true).to_string();
-            assert_eq!(expanded.contains("this header changes when the saga"), is_refused, "{expanded}");
+            assert_eq!(
+                expanded.contains("this header changes when the saga"),
+                is_refused,
+                "{expanded}"
+            );
         }
     }
 
@@ -93,7 +112,10 @@ mod tests {
         };
         let expanded = expand(quote!(header = "id"), &item, false).to_string();
         assert_eq!(expanded.matches("compile_error").count(), 1, "{expanded}");
-        assert!(expanded.contains("a saga needs a database; enable the Cargo feature"), "{expanded}");
+        assert!(
+            expanded.contains("a saga needs a database; enable the Cargo feature"),
+            "{expanded}"
+        );
         assert!(!expanded.contains("__private"), "{expanded}");
     }
 }

@@ -10,7 +10,14 @@ use syn::{Expr, Meta, Type};
 use crate::listener::arguments::{self, Listener};
 use crate::listener::type_dispatch::default_id;
 
-const KEYS: &[&str] = &["key", "key_type", "header", "name", "data_source", "upgrades_from"];
+const KEYS: &[&str] = &[
+    "key",
+    "key_type",
+    "header",
+    "name",
+    "data_source",
+    "upgrades_from",
+];
 
 pub(super) struct Options {
     pub(super) name: String,
@@ -42,8 +49,9 @@ impl Options {
         };
         let items = NestedMeta::parse_meta_list(arguments)?;
         let mut errors = Error::accumulator();
-        let (settings, own): (Vec<_>, Vec<_>) =
-            items.into_iter().partition(|item| has_key(item, arguments::KEYS) && !has_key(item, KEYS));
+        let (settings, own): (Vec<_>, Vec<_>) = items
+            .into_iter()
+            .partition(|item| has_key(item, arguments::KEYS) && !has_key(item, KEYS));
         for item in own {
             errors.handle(options.add(&item).map_err(|error| error.with_span(&item)));
         }
@@ -55,7 +63,9 @@ impl Options {
 
     fn add(&mut self, item: &NestedMeta) -> Result<()> {
         let NestedMeta::Meta(meta) = item else {
-            return Err(Error::custom("expected a key and its value, such as `key = order_id`"));
+            return Err(Error::custom(
+                "expected a key and its value, such as `key = order_id`",
+            ));
         };
         match path_to_string(meta.path()).as_str() {
             "key" | "header" => Correlation::set(&mut self.correlation, meta)?,
@@ -63,7 +73,9 @@ impl Options {
             "name" => self.name = parse_name(meta)?,
             "data_source" => self.data_source = Some(String::from_meta(meta)?),
             "upgrades_from" => match meta.require_name_value().map(|pair| &pair.value) {
-                Ok(Expr::Array(types)) => self.upgrades_from = types.elems.iter().cloned().collect(),
+                Ok(Expr::Array(types)) => {
+                    self.upgrades_from = types.elems.iter().cloned().collect()
+                }
                 _ => {
                     return Err(Error::custom(
                         "`upgrades_from` takes a list of types, such as `[CheckoutV1]`",
@@ -71,7 +83,10 @@ impl Options {
                 }
             },
             unknown => {
-                return Err(Error::unknown_field_with_alts(unknown, KEYS.iter().chain(arguments::KEYS)));
+                return Err(Error::unknown_field_with_alts(
+                    unknown,
+                    KEYS.iter().chain(arguments::KEYS),
+                ));
             }
         }
         Ok(())
@@ -83,7 +98,8 @@ impl Correlation {
     pub(super) fn set(slot: &mut Option<Self>, meta: &Meta) -> Result<()> {
         if slot.is_some() {
             return Err(
-                Error::custom("the key is given twice; keep either `key` or `header`").with_span(meta)
+                Error::custom("the key is given twice; keep either `key` or `header`")
+                    .with_span(meta),
             );
         }
         let parsed = match meta.require_name_value().map(|pair| &pair.value) {
@@ -109,8 +125,12 @@ impl Correlation {
 
 /// Returns whether `item` sets one of `keys`, or the table that it is in.
 pub(super) fn has_key(item: &NestedMeta, keys: &[&str]) -> bool {
-    let NestedMeta::Meta(meta) = item else { return false };
-    keys.iter().filter_map(|key| key.split('.').next()).any(|key| meta.path().is_ident(key))
+    let NestedMeta::Meta(meta) = item else {
+        return false;
+    };
+    keys.iter()
+        .filter_map(|key| key.split('.').next())
+        .any(|key| meta.path().is_ident(key))
 }
 
 /// Parses the settings of one of the saga's listeners.
@@ -143,5 +163,7 @@ fn parse_name(meta: &Meta) -> Result<String> {
     if (1..=100).contains(&name.len()) && name.chars().all(is_valid) {
         return Ok(name);
     }
-    Err(Error::custom("invalid `name`; use 1 to 100 letters, digits, `_` and `-`"))
+    Err(Error::custom(
+        "invalid `name`; use 1 to 100 letters, digits, `_` and `-`",
+    ))
 }

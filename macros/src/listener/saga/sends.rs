@@ -11,10 +11,15 @@ use crate::listener::function::replace_self;
 pub(super) fn destinations(block: &ItemImpl) -> Vec<TokenStream> {
     let mut constants = Vec::new();
     for item in &block.items {
-        let ImplItem::Fn(function) = item else { continue };
+        let ImplItem::Fn(function) = item else {
+            continue;
+        };
         let body = replace_self(function.block.to_token_stream(), &block.self_ty);
         // The generated code is outside the function, and could not name an item that is local or conditional.
-        if mentions(function.to_token_stream(), &["use", "const", "static", "cfg"]) {
+        if mentions(
+            function.to_token_stream(),
+            &["use", "const", "static", "cfg"],
+        ) {
             continue;
         }
         for input in &function.sig.inputs {
@@ -40,19 +45,31 @@ fn mentions(tokens: TokenStream, words: &[&str]) -> bool {
 fn collect(tokens: TokenStream, saga: &str, constants: &mut Vec<TokenStream>) {
     let tokens: Vec<_> = tokens.into_iter().collect();
     for (index, token) in tokens.iter().enumerate() {
-        let TokenTree::Group(group) = token else { continue };
+        let TokenTree::Group(group) = token else {
+            continue;
+        };
         collect(group.stream(), saga, constants);
-        if let [.., TokenTree::Ident(receiver), TokenTree::Punct(_), TokenTree::Ident(method)] =
-            &tokens[..index]
+        if let [
+            ..,
+            TokenTree::Ident(receiver),
+            TokenTree::Punct(_),
+            TokenTree::Ident(method),
+        ] = &tokens[..index]
             && receiver == saga
             && method == "send"
             && group.delimiter() == Delimiter::Parenthesis
         {
-            let is_comma =
-                |token: &TokenTree| matches!(token, TokenTree::Punct(mark) if mark.as_char() == ',');
-            let first: TokenStream =
-                group.stream().into_iter().take_while(|token| !is_comma(token)).collect();
-            if is_constant(&first) && !constants.iter().any(|known| known.to_string() == first.to_string()) {
+            let is_comma = |token: &TokenTree| matches!(token, TokenTree::Punct(mark) if mark.as_char() == ',');
+            let first: TokenStream = group
+                .stream()
+                .into_iter()
+                .take_while(|token| !is_comma(token))
+                .collect();
+            if is_constant(&first)
+                && !constants
+                    .iter()
+                    .any(|known| known.to_string() == first.to_string())
+            {
                 constants.push(first);
             }
         }
@@ -64,5 +81,7 @@ fn is_constant(tokens: &TokenStream) -> bool {
     let Ok(path) = syn::parse2::<Path>(tokens.clone()) else {
         return syn::parse2::<syn::LitStr>(tokens.clone()).is_ok();
     };
-    path.segments.last().is_some_and(|last| !last.ident.to_string().contains(char::is_lowercase))
+    path.segments
+        .last()
+        .is_some_and(|last| !last.ident.to_string().contains(char::is_lowercase))
 }

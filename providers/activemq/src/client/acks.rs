@@ -2,7 +2,8 @@
 
 use corriere_core::id::SubscriptionId;
 use corriere_core::provider::{
-    Ack, AckKind, Cause, Confirmation, ProviderError, Receipt, RetryChange, RetryRequest, WaitingRetry,
+    Ack, AckKind, Cause, Confirmation, ProviderError, Receipt, RetryChange, RetryRequest,
+    WaitingRetry,
 };
 use tokio::time::Instant;
 
@@ -11,7 +12,9 @@ use super::error::RequestContext;
 use super::poison_notes;
 use super::state::{PendingAction, State, TransactedAcks};
 use super::subscription::{AckRange, Subscription};
-use crate::codec::structures::{AckType, MessageAck, Throwable, TransactionId as WireTransactionId};
+use crate::codec::structures::{
+    AckType, MessageAck, Throwable, TransactionId as WireTransactionId,
+};
 use crate::extensions::{self, RedeliveryRequest};
 
 /// The Java exception class used for `poisonCause` in acks to third-party brokers.
@@ -27,29 +30,64 @@ pub(super) struct AckTemplate {
 
 impl AckTemplate {
     pub(super) fn new(kind: AckType) -> Self {
-        Self { kind, transaction: None, cause: None }
+        Self {
+            kind,
+            transaction: None,
+            cause: None,
+        }
     }
 }
 
 impl State {
-    pub(super) fn acknowledge(&mut self, ack: Ack, wants_response: bool) -> Result<Receipt, ProviderError> {
-        let Ack { subscription: id, first, last, kind, transaction } = ack;
+    pub(super) fn acknowledge(
+        &mut self,
+        ack: Ack,
+        wants_response: bool,
+    ) -> Result<Receipt, ProviderError> {
+        let Ack {
+            subscription: id,
+            first,
+            last,
+            kind,
+            transaction,
+        } = ack;
         let receipt = match kind {
-            AckKind::Standard | AckKind::Individual | AckKind::Unmatched if transaction.is_some() => {
-                let kind = if kind == AckKind::Unmatched { AckType::Unmatched } else { AckType::Standard };
+            AckKind::Standard | AckKind::Individual | AckKind::Unmatched
+                if transaction.is_some() =>
+            {
+                let kind = if kind == AckKind::Unmatched {
+                    AckType::Unmatched
+                } else {
+                    AckType::Standard
+                };
                 self.settle_in_transaction(id, first, last, transaction, kind)?
             }
             AckKind::Standard | AckKind::Durable | AckKind::Individual => {
                 let ranges = self.subscription(id)?.settle(first, last);
-                self.send_acks(id, &ranges, &AckTemplate::new(AckType::Standard), wants_response)
+                self.send_acks(
+                    id,
+                    &ranges,
+                    &AckTemplate::new(AckType::Standard),
+                    wants_response,
+                )
             }
             AckKind::Unmatched => {
                 let ranges = self.subscription(id)?.skip(first, last);
-                self.send_acks(id, &ranges, &AckTemplate::new(AckType::Unmatched), wants_response)
+                self.send_acks(
+                    id,
+                    &ranges,
+                    &AckTemplate::new(AckType::Unmatched),
+                    wants_response,
+                )
             }
             AckKind::Expired => {
                 let ranges = self.subscription(id)?.skip(first, last);
-                self.send_acks(id, &ranges, &AckTemplate::new(AckType::Expired), wants_response)
+                self.send_acks(
+                    id,
+                    &ranges,
+                    &AckTemplate::new(AckType::Expired),
+                    wants_response,
+                )
             }
             AckKind::Poison { cause } => {
                 let ranges = self.subscription(id)?.poison(first, last, &cause);
@@ -64,13 +102,23 @@ impl State {
                 self.send_acks(id, &ranges, &template, wants_response)
             }
             AckKind::Redelivered { delay, cause } => {
-                let released = self.subscription(id)?.release(first, last, delay, &cause, Instant::now());
+                let released =
+                    self.subscription(id)?
+                        .release(first, last, delay, &cause, Instant::now());
                 self.schedule_dispatch(id, released.due);
                 // Report local redeliveries, which ActiveMQ may record.
-                drop(self.send_acks(id, &released.retained, &AckTemplate::new(AckType::Redelivered), false));
+                drop(self.send_acks(
+                    id,
+                    &released.retained,
+                    &AckTemplate::new(AckType::Redelivered),
+                    false,
+                ));
                 if self.peer.dialect.has_broker_redelivery() {
                     let cause = Some(RedeliveryRequest { delay, cause }.to_throwable());
-                    let template = AckTemplate { cause, ..AckTemplate::new(AckType::Redelivered) };
+                    let template = AckTemplate {
+                        cause,
+                        ..AckTemplate::new(AckType::Redelivered)
+                    };
                     self.send_acks(id, released.returned.as_slice(), &template, wants_response)
                 } else {
                     self.dead_letter(id, &released.exhausted, &cause, wants_response)
@@ -108,7 +156,9 @@ impl State {
                 Some(RetryChange::Delete) => {
                     drop(self.send_acks(id, &ranges, &AckTemplate::new(AckType::Standard), false));
                 }
-                Some(RetryChange::DeadLetter(cause)) => drop(self.dead_letter(id, &ranges, cause, false)),
+                Some(RetryChange::DeadLetter(cause)) => {
+                    drop(self.dead_letter(id, &ranges, cause, false))
+                }
             }
             self.refresh_subscription(id);
         }
@@ -123,13 +173,24 @@ impl State {
         transaction: Option<corriere_core::TransactionId>,
         kind: AckType,
     ) -> Result<Receipt, ProviderError> {
-        let Some(transaction) = transaction else { return Ok(done()) };
+        let Some(transaction) = transaction else {
+            return Ok(done());
+        };
         let wire_id = self.transaction_id(&transaction)?;
         self.check_transaction(&transaction)?;
         let (ranges, arrivals) = self.subscription(id)?.settle_in_transaction(first, last);
-        let template = AckTemplate { transaction: Some(wire_id), ..AckTemplate::new(kind) };
+        let template = AckTemplate {
+            transaction: Some(wire_id),
+            ..AckTemplate::new(kind)
+        };
         let receipt = self.send_acks(id, &ranges, &template, false);
-        self.transactions.entry(transaction).or_default().push(TransactedAcks { subscription: id, arrivals });
+        self.transactions
+            .entry(transaction)
+            .or_default()
+            .push(TransactedAcks {
+                subscription: id,
+                arrivals,
+            });
         Ok(receipt)
     }
 
@@ -153,14 +214,21 @@ impl State {
         wants_response: bool,
     ) -> Receipt {
         let cause = if self.peer.dialect.has_failure_details() {
-            RedeliveryRequest { delay: None, cause: cause.clone() }.to_throwable()
+            RedeliveryRequest {
+                delay: None,
+                cause: cause.clone(),
+            }
+            .to_throwable()
         } else {
             self.java_throwable(id, &cause.text)
         };
         self.send_acks(
             id,
             ranges,
-            &AckTemplate { cause: Some(cause), ..AckTemplate::new(AckType::Poison) },
+            &AckTemplate {
+                cause: Some(cause),
+                ..AckTemplate::new(AckType::Poison)
+            },
             wants_response,
         )
     }
@@ -175,11 +243,19 @@ impl State {
     ) -> Receipt {
         let mut receipt = done();
         for (index, range) in ranges.iter().enumerate() {
-            let Some(ack) = self.message_ack(id, range, template) else { continue };
+            let Some(ack) = self.message_ack(id, range, template) else {
+                continue;
+            };
             if wants_response && index + 1 == ranges.len() {
-                let ack = MessageAck { response_required: true, ..ack };
-                receipt =
-                    self.request(ack, RequestContext::Other, PendingAction::Confirm(Confirmation::Done));
+                let ack = MessageAck {
+                    response_required: true,
+                    ..ack
+                };
+                receipt = self.request(
+                    ack,
+                    RequestContext::Other,
+                    PendingAction::Confirm(Confirmation::Done),
+                );
             } else {
                 self.send_oneway(ack);
             }
@@ -210,7 +286,11 @@ impl State {
     /// Acknowledges a message that is not passed to the application, such as an advisory, so that it no
     /// longer occupies the prefetch window.
     pub(super) fn acknowledge_untracked(&mut self, ack: MessageAck) {
-        self.send_oneway(MessageAck { ack_type: AckType::Standard, message_count: 1, ..ack });
+        self.send_oneway(MessageAck {
+            ack_type: AckType::Standard,
+            message_count: 1,
+            ..ack
+        });
     }
 
     /// Sends a POISON ack so that the broker dead-letters a message that cannot be delivered to the
@@ -219,9 +299,10 @@ impl State {
         self.send_oneway(MessageAck {
             ack_type: AckType::Poison,
             message_count: 1,
-            poison_cause: Some(
-                self.undeliverable_cause(SubscriptionId(ack.consumer_id.value.cast_unsigned()), reason),
-            ),
+            poison_cause: Some(self.undeliverable_cause(
+                SubscriptionId(ack.consumer_id.value.cast_unsigned()),
+                reason,
+            )),
             ..ack
         });
     }
@@ -241,15 +322,34 @@ impl State {
                 Ok(origin) if self.peer.dialect.is_artemis() => Some(origin.to_string()),
                 _ => None,
             };
-            Some(poison_notes::write(subscription.listener()?, &subscription.subscriber, origin.as_deref()))
+            Some(poison_notes::write(
+                subscription.listener()?,
+                &subscription.subscriber,
+                origin.as_deref(),
+            ))
         });
-        let message = Some(format!("{}{}", extensions::truncate(text), notes.unwrap_or_default()).into());
-        Throwable { class: POISON_CAUSE_CLASS.into(), message, ..Throwable::default() }
+        let message = Some(
+            format!(
+                "{}{}",
+                extensions::truncate(text),
+                notes.unwrap_or_default()
+            )
+            .into(),
+        );
+        Throwable {
+            class: POISON_CAUSE_CLASS.into(),
+            message,
+            ..Throwable::default()
+        }
     }
 
     /// Removes a closed subscription once all its deliveries are settled.
     pub(super) fn remove_if_done(&mut self, id: SubscriptionId) {
-        if self.subscriptions.get(&id).is_some_and(Subscription::is_done) {
+        if self
+            .subscriptions
+            .get(&id)
+            .is_some_and(Subscription::is_done)
+        {
             self.remove_subscription(id, false);
         }
     }

@@ -19,16 +19,31 @@ impl Address {
         let text = text.strip_prefix("//").unwrap_or(text);
         let authority = text.strip_suffix('/').unwrap_or(text);
         let parts = authority.rsplit_once(':').and_then(|(host, port)| {
-            let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            let bare = host
+                .strip_prefix('[')
+                .and_then(|rest| rest.strip_suffix(']'));
             // IPv6 addresses need brackets, or their last group would be parsed as the port.
-            let host = bare.or_else(|| Some(host).filter(|host| !host.contains([':', '/', '@'])))?;
+            let host =
+                bare.or_else(|| Some(host).filter(|host| !host.contains([':', '/', '@'])))?;
             let port = port.parse().ok().filter(|port| *port > 0)?;
-            Some(Self { scheme, host: host.to_owned(), port }).filter(|address| !address.host.is_empty())
+            Some(Self {
+                scheme,
+                host: host.to_owned(),
+                port,
+            })
+            .filter(|address| !address.host.is_empty())
         });
         parts.ok_or_else(|| {
             let url = format!("{scheme}://{text}");
-            let expected = if scheme.ends_with("ssl") { "ssl://HOST:PORT" } else { "tcp://HOST:PORT" };
-            ProviderError::Address { url: redact_user_info(&url).unwrap_or(url), expected }
+            let expected = if scheme.ends_with("ssl") {
+                "ssl://HOST:PORT"
+            } else {
+                "tcp://HOST:PORT"
+            };
+            ProviderError::Address {
+                url: redact_user_info(&url).unwrap_or(url),
+                expected,
+            }
         })
     }
 
@@ -38,7 +53,10 @@ impl Address {
 
     /// Builds a [`ProviderError::Unreachable`] for this address.
     pub(super) fn unreachable(&self, reason: impl fmt::Display) -> ProviderError {
-        ProviderError::Unreachable { url: self.to_string(), reason: reason.to_string() }
+        ProviderError::Unreachable {
+            url: self.to_string(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -68,25 +86,42 @@ mod tests {
         ] {
             let address = Address::parse("tcp", text).unwrap();
             assert_eq!((address.host.as_str(), address.port), (host, port));
-            assert_eq!(address.to_string(), format!("tcp://{}", text.trim_matches('/')));
+            assert_eq!(
+                address.to_string(),
+                format!("tcp://{}", text.trim_matches('/'))
+            );
         }
     }
 
     #[test]
     fn invalid_address_error_shows_the_expected_url_format() {
-        for text in
-            ["", "//", "//localhost", "//localhost:", "//:1", "//a:0", "//a:65536", "//::1:5", "//a/b:1"]
-        {
+        for text in [
+            "",
+            "//",
+            "//localhost",
+            "//localhost:",
+            "//:1",
+            "//a:0",
+            "//a:65536",
+            "//::1:5",
+            "//a/b:1",
+        ] {
             let error = Address::parse("tcp", text).unwrap_err().to_string();
             let url = text.trim_start_matches('/');
-            assert_eq!(error, format!("invalid broker URL `tcp://{url}`: expected `tcp://HOST:PORT`"));
+            assert_eq!(
+                error,
+                format!("invalid broker URL `tcp://{url}`: expected `tcp://HOST:PORT`")
+            );
         }
     }
 
     #[test]
     fn missing_port_is_an_address_error() {
         let error = provider_for("tcp", "//127.0.0.1").unwrap_err();
-        assert!(matches!(&error, ProviderError::Address { url, .. } if url == "tcp://127.0.0.1"), "{error}");
+        assert!(
+            matches!(&error, ProviderError::Address { url, .. } if url == "tcp://127.0.0.1"),
+            "{error}"
+        );
     }
 
     #[test]

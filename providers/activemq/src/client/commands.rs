@@ -35,91 +35,143 @@ impl State {
         if self.is_closing {
             return Receipt::ready(Err(ProviderError::ConnectionLost));
         }
-        self.execute(command, wants_response).unwrap_or_else(|error| Receipt::ready(Err(error)))
+        self.execute(command, wants_response)
+            .unwrap_or_else(|error| Receipt::ready(Err(error)))
     }
 
-    fn execute(&mut self, command: Command, wants_response: bool) -> Result<Receipt, ProviderError> {
+    fn execute(
+        &mut self,
+        command: Command,
+        wants_response: bool,
+    ) -> Result<Receipt, ProviderError> {
         match command {
             // Ack modes are implemented on the client side.
             Command::OpenSession { session, mode: _ } => self.open_session(session),
             Command::CloseSession { session } => self.close_session(session),
-            Command::OpenProducer { producer, session, identity, destination } => {
-                self.open_producer(producer, session, &identity, destination.as_ref())
-            }
+            Command::OpenProducer {
+                producer,
+                session,
+                identity,
+                destination,
+            } => self.open_producer(producer, session, &identity, destination.as_ref()),
             Command::CloseProducer { producer } => self.close_producer(producer),
             Command::OpenSubscription(subscribe) => self.open_subscription(*subscribe),
-            Command::CloseSubscription { subscription, last_delivered } => {
-                self.close_subscription(subscription, last_delivered)
-            }
+            Command::CloseSubscription {
+                subscription,
+                last_delivered,
+            } => self.close_subscription(subscription, last_delivered),
             Command::Send(send) => self.send(send),
             Command::Acknowledge(ack) => self.acknowledge(ack, wants_response),
-            Command::MarkDelivered { subscription, number } => {
-                self.mark_delivered(subscription, number, wants_response)
-            }
-            Command::GrantCredit { subscription, credit } => self.grant(subscription, credit),
+            Command::MarkDelivered {
+                subscription,
+                number,
+            } => self.mark_delivered(subscription, number, wants_response),
+            Command::GrantCredit {
+                subscription,
+                credit,
+            } => self.grant(subscription, credit),
             Command::Drain { subscription } => self.drain(subscription),
             Command::Begin { transaction } => self.begin(transaction),
             Command::End { transaction } => self.xa_request(transaction, TransactionOperation::End),
-            Command::Prepare { transaction } => self.xa_request(transaction, TransactionOperation::Prepare),
-            Command::Commit { transaction: branch @ TransactionId::Xa(_), one_phase: true } => {
-                self.xa_request(branch, TransactionOperation::CommitOnePhase)
+            Command::Prepare { transaction } => {
+                self.xa_request(transaction, TransactionOperation::Prepare)
             }
-            Command::Commit { transaction: branch @ TransactionId::Xa(_), one_phase: false } => {
-                self.xa_request(branch, TransactionOperation::CommitTwoPhase)
+            Command::Commit {
+                transaction: branch @ TransactionId::Xa(_),
+                one_phase: true,
+            } => self.xa_request(branch, TransactionOperation::CommitOnePhase),
+            Command::Commit {
+                transaction: branch @ TransactionId::Xa(_),
+                one_phase: false,
+            } => self.xa_request(branch, TransactionOperation::CommitTwoPhase),
+            Command::Rollback {
+                transaction: branch @ TransactionId::Xa(_),
+                cause: _,
+            } => self.xa_request(branch, TransactionOperation::Rollback),
+            Command::Forget { transaction } => {
+                self.xa_request(transaction, TransactionOperation::Forget)
             }
-            Command::Rollback { transaction: branch @ TransactionId::Xa(_), cause: _ } => {
-                self.xa_request(branch, TransactionOperation::Rollback)
-            }
-            Command::Forget { transaction } => self.xa_request(transaction, TransactionOperation::Forget),
             Command::Recover => Ok(self.recover()),
-            Command::Commit { transaction, one_phase: _ } => {
-                self.end_transaction(&transaction, TransactionOperation::CommitOnePhase)
-            }
-            Command::Rollback { transaction, cause: _ } => {
-                self.end_transaction(&transaction, TransactionOperation::Rollback)
-            }
-            Command::Browse { subscription, session, destination, selector } => {
-                self.browse(subscription, session, &destination, selector.map(|it| it.as_str().into()))
-            }
+            Command::Commit {
+                transaction,
+                one_phase: _,
+            } => self.end_transaction(&transaction, TransactionOperation::CommitOnePhase),
+            Command::Rollback {
+                transaction,
+                cause: _,
+            } => self.end_transaction(&transaction, TransactionOperation::Rollback),
+            Command::Browse {
+                subscription,
+                session,
+                destination,
+                selector,
+            } => self.browse(
+                subscription,
+                session,
+                &destination,
+                selector.map(|it| it.as_str().into()),
+            ),
             Command::CreateTemporary { destination } => {
                 Ok(self.change_temporary(&destination, DestinationOperation::Add))
             }
-            Command::DeleteTemporary { destination } | Command::DeleteDestination { destination } => {
-                self.delete_destination(&destination)
-            }
+            Command::DeleteTemporary { destination }
+            | Command::DeleteDestination { destination } => self.delete_destination(&destination),
             Command::DeadLetter(letter) => self.send_stored_letter(&letter),
             Command::WatchEvents => Ok(self.watch_events()),
             Command::Close => Ok(self.close()),
             Command::Unsubscribe { name, is_shared } => {
-                let client_id = if is_shared { self.shared_client_id()? } else { self.client_id_for(&name)? };
+                let client_id = if is_shared {
+                    self.shared_client_id()?
+                } else {
+                    self.client_id_for(&name)?
+                };
                 Ok(self.unsubscribe(client_id, name))
             }
             Command::ListSubscriptions => Ok(self.list_subscriptions()),
-            Command::SetPrefetch { subscription, prefetch, extension } => {
-                self.set_prefetch(subscription, prefetch, extension)
-            }
+            Command::SetPrefetch {
+                subscription,
+                prefetch,
+                extension,
+            } => self.set_prefetch(subscription, prefetch, extension),
             _ => Err(not_found("handler for this command")),
         }
     }
 
     fn open_session(&mut self, session: SessionId) -> Result<Receipt, ProviderError> {
         if !self.sessions.insert(session) {
-            return Err(ProviderError::AlreadyExists { resource: format!("session {session}") });
+            return Err(ProviderError::AlreadyExists {
+                resource: format!("session {session}"),
+            });
         }
         let session_id = self.session_id(session);
-        let info = SessionInfo { response_required: true, session_id, ..SessionInfo::default() };
-        Ok(self.request(info, RequestContext::Other, PendingAction::Confirm(Confirmation::Done)))
+        let info = SessionInfo {
+            response_required: true,
+            session_id,
+            ..SessionInfo::default()
+        };
+        Ok(self.request(
+            info,
+            RequestContext::Other,
+            PendingAction::Confirm(Confirmation::Done),
+        ))
     }
 
     fn close_session(&mut self, session: SessionId) -> Result<Receipt, ProviderError> {
         if !self.sessions.remove(&session) {
             return Err(not_found(format_args!("session {session}")));
         }
-        let in_session = self.subscriptions.values().filter(|subscription| subscription.session == session);
-        for subscription in in_session.map(|subscription| subscription.id).collect::<Vec<_>>() {
+        let in_session = self
+            .subscriptions
+            .values()
+            .filter(|subscription| subscription.session == session);
+        for subscription in in_session
+            .map(|subscription| subscription.id)
+            .collect::<Vec<_>>()
+        {
             self.remove_subscription(subscription, false);
         }
-        self.producers.retain(|_, producer| producer.session != session);
+        self.producers
+            .retain(|_, producer| producer.session != session);
         Ok(self.remove(self.session_id(session), -1))
     }
 
@@ -132,16 +184,27 @@ impl State {
     ) -> Result<Receipt, ProviderError> {
         self.check_session(session)?;
         if self.producers.contains_key(&producer) {
-            return Err(ProviderError::AlreadyExists { resource: format!("producer {producer}") });
+            return Err(ProviderError::AlreadyExists {
+                resource: format!("producer {producer}"),
+            });
         }
         // Use `identity`, the producer part of the message ids, as the producer id if it is a valid OpenWire
         // id.
-        let producer_id = identity.parse().unwrap_or_else(|_| crate::codec::structures::ProducerId {
-            connection_id: Arc::clone(&self.peer.connection.value),
-            value: producer.0.cast_signed(),
-            session_id: session.0.cast_signed(),
-        });
-        self.producers.insert(producer, Producer { id: producer_id.clone(), session });
+        let producer_id =
+            identity
+                .parse()
+                .unwrap_or_else(|_| crate::codec::structures::ProducerId {
+                    connection_id: Arc::clone(&self.peer.connection.value),
+                    value: producer.0.cast_signed(),
+                    session_id: session.0.cast_signed(),
+                });
+        self.producers.insert(
+            producer,
+            Producer {
+                id: producer_id.clone(),
+                session,
+            },
+        );
         let info = ProducerInfo {
             response_required: true,
             producer_id,
@@ -155,8 +218,10 @@ impl State {
     }
 
     fn close_producer(&mut self, producer: ProducerId) -> Result<Receipt, ProviderError> {
-        let closed =
-            self.producers.remove(&producer).ok_or_else(|| not_found(format_args!("producer {producer}")))?;
+        let closed = self
+            .producers
+            .remove(&producer)
+            .ok_or_else(|| not_found(format_args!("producer {producer}")))?;
         Ok(self.remove(closed.id, -1))
     }
 
@@ -170,13 +235,15 @@ impl State {
             None => None,
         };
         let (prefetch_size, extension) = match subscribe.credit {
-            Credit::Window { prefetch, extension } => {
-                (i32::try_from(prefetch).unwrap_or(i32::MAX), extension)
-            }
+            Credit::Window {
+                prefetch,
+                extension,
+            } => (i32::try_from(prefetch).unwrap_or(i32::MAX), extension),
             Credit::Explicit => (0, None),
         };
         let overrides = subscribe.redelivery.unwrap_or_default();
-        let (flow, redelivery, additional_predicate) = if self.peer.dialect.has_broker_redelivery() {
+        let (flow, redelivery, additional_predicate) = if self.peer.dialect.has_broker_redelivery()
+        {
             let extensions = ConsumerExtensions {
                 extension,
                 is_default_credit: subscribe.is_default_credit,
@@ -184,14 +251,27 @@ impl State {
                 is_shared: subscribe.kind.is_shared(),
                 is_non_durable: matches!(subscribe.kind, SubscriptionKind::Shared(_)),
             };
-            let flow = Flow::BrokerManaged { drains: VecDeque::new(), is_browser: false };
+            let flow = Flow::BrokerManaged {
+                drains: VecDeque::new(),
+                is_browser: false,
+            };
             (flow, Redelivery::Broker, Some(extensions.to_structure()))
         } else {
             let flow = match subscribe.credit {
-                Credit::Window { prefetch, extension } => Flow::Window { prefetch, extension },
+                Credit::Window {
+                    prefetch,
+                    extension,
+                } => Flow::Window {
+                    prefetch,
+                    extension,
+                },
                 Credit::Explicit => Flow::Pull(Pull::default()),
             };
-            (flow, Redelivery::Client(overrides.apply_to(&RedeliveryPolicy::default())), None)
+            (
+                flow,
+                Redelivery::Client(overrides.apply_to(&RedeliveryPolicy::default())),
+                None,
+            )
         };
         let info = ConsumerInfo {
             prefetch_size,
@@ -231,9 +311,22 @@ impl State {
             });
         }
         let (flow, prefetch_size) = if self.peer.dialect.has_explicit_credit() {
-            (Flow::BrokerManaged { drains: VecDeque::new(), is_browser: true }, 0)
+            (
+                Flow::BrokerManaged {
+                    drains: VecDeque::new(),
+                    is_browser: true,
+                },
+                0,
+            )
         } else {
-            (Flow::Browser { credit: 0, is_finished: false, is_reported: false }, BROWSER_PREFETCH)
+            (
+                Flow::Browser {
+                    credit: 0,
+                    is_finished: false,
+                    is_reported: false,
+                },
+                BROWSER_PREFETCH,
+            )
         };
         let info = ConsumerInfo {
             browser: true,
@@ -257,15 +350,21 @@ impl State {
     ) -> Result<Receipt, ProviderError> {
         self.check_session(session)?;
         if self.subscriptions.contains_key(&subscription) {
-            return Err(ProviderError::AlreadyExists { resource: format!("subscription {subscription}") });
+            return Err(ProviderError::AlreadyExists {
+                resource: format!("subscription {subscription}"),
+            });
         }
         let wire_destination = WireDestination::from(destination);
         // ActiveMQ relies on clients to reject consumers on another connection's temporary destination.
-        if wire_destination.owner().is_some_and(|owner| owner != &*self.peer.connection.value) {
+        if wire_destination
+            .owner()
+            .is_some_and(|owner| owner != &*self.peer.connection.value)
+        {
             return Err(ProviderError::InvalidDestination {
                 destination: destination.to_string(),
-                reason: "only the connection that created a temporary destination can consume from it"
-                    .to_owned(),
+                reason:
+                    "only the connection that created a temporary destination can consume from it"
+                        .to_owned(),
             });
         }
         let consumer_id = self.consumer_id(session, subscription);
@@ -285,11 +384,19 @@ impl State {
             ..info
         };
         let has_window = info.prefetch_size > 0 && !info.browser;
-        let mut new =
-            Subscription::new(subscription, session, consumer_id, wire_destination, flow, redelivery);
+        let mut new = Subscription::new(
+            subscription,
+            session,
+            consumer_id,
+            wire_destination,
+            flow,
+            redelivery,
+        );
         new.has_window = has_window;
-        let kind =
-            info.subscription_name.clone().map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable);
+        let kind = info
+            .subscription_name
+            .clone()
+            .map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable);
         new.subscriber = Subscriber::new(&kind, info.client_id.as_deref(), None);
         self.subscriptions.insert(subscription, new);
         let context = match (&info.subscription_name, &info.client_id) {
@@ -304,10 +411,19 @@ impl State {
         // prefetched messages have arrived.
         let needs_drain = self.peer.dialect.has_explicit_credit() && info.prefetch_size > 0;
         if needs_drain {
-            self.request_with(info, None, context, PendingAction::SubscriptionOpened(subscription));
+            self.request_with(
+                info,
+                None,
+                context,
+                PendingAction::SubscriptionOpened(subscription),
+            );
             return self.drain(subscription);
         }
-        Ok(self.request(info, context, PendingAction::SubscriptionOpened(subscription)))
+        Ok(self.request(
+            info,
+            context,
+            PendingAction::SubscriptionOpened(subscription),
+        ))
     }
 
     fn close_subscription(
@@ -321,7 +437,9 @@ impl State {
         self.fail_drains(subscription);
         let closing = self.subscription(subscription)?;
         if closing.is_done() {
-            return Ok(self.remove_subscription(subscription, true).unwrap_or_else(done));
+            return Ok(self
+                .remove_subscription(subscription, true)
+                .unwrap_or_else(done));
         }
         if closing.is_listener() {
             // The closing consumer would otherwise take what other stopping workers return, and return that behind the
@@ -341,7 +459,11 @@ impl State {
 
     /// Removes a subscription, and sends `RemoveInfo` if it has not been sent yet. Returns a receipt for the
     /// broker's response only if `is_awaited` is set and this call sent the command.
-    pub(super) fn remove_subscription(&mut self, id: SubscriptionId, is_awaited: bool) -> Option<Receipt> {
+    pub(super) fn remove_subscription(
+        &mut self,
+        id: SubscriptionId,
+        is_awaited: bool,
+    ) -> Option<Receipt> {
         self.fail_drains(id);
         let subscription = self.subscriptions.remove(&id)?;
         if subscription.is_removed {
@@ -359,15 +481,26 @@ impl State {
     }
 
     fn fail_drains(&mut self, id: SubscriptionId) {
-        let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
         let error = not_found(format_args!("subscription {id}"));
         let drains = subscription.take_drains().into_iter();
-        self.effects.confirmations.extend(drains.map(|confirmer| (confirmer, Err(error.clone()))));
+        self.effects
+            .confirmations
+            .extend(drains.map(|confirmer| (confirmer, Err(error.clone()))));
     }
 
     fn remove(&mut self, object: impl Into<Structure>, last_delivered: i64) -> Receipt {
-        let info = RemoveInfo { response_required: true, ..remove_info(object, last_delivered) };
-        self.request(info, RequestContext::Other, PendingAction::Confirm(Confirmation::Done))
+        let info = RemoveInfo {
+            response_required: true,
+            ..remove_info(object, last_delivered)
+        };
+        self.request(
+            info,
+            RequestContext::Other,
+            PendingAction::Confirm(Confirmation::Done),
+        )
     }
 
     fn close(&mut self) -> Receipt {
@@ -375,7 +508,10 @@ impl State {
             self.remove_subscription(subscription, false);
         }
         let info = remove_info(self.peer.connection.clone(), -1);
-        let info = RemoveInfo { response_required: true, ..info };
+        let info = RemoveInfo {
+            response_required: true,
+            ..info
+        };
         let receipt = self.request(info, RequestContext::Other, PendingAction::Closed);
         self.is_closing = true;
         if !self.shuts_down_after_response() {
@@ -404,8 +540,13 @@ impl State {
         Err(not_found(format_args!("session {session}")))
     }
 
-    pub(super) fn subscription(&mut self, id: SubscriptionId) -> Result<&mut Subscription, ProviderError> {
-        self.subscriptions.get_mut(&id).ok_or_else(|| not_found(format_args!("subscription {id}")))
+    pub(super) fn subscription(
+        &mut self,
+        id: SubscriptionId,
+    ) -> Result<&mut Subscription, ProviderError> {
+        self.subscriptions
+            .get_mut(&id)
+            .ok_or_else(|| not_found(format_args!("subscription {id}")))
     }
 }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::internal::CapabilitiesInternals;
-use corriere_core::provider::{Capabilities, Capability, ConnectOptions, DeliverySink, Event, ProviderError};
+use corriere_core::provider::{
+    Capabilities, Capability, ConnectOptions, DeliverySink, Event, ProviderError,
+};
 use corriere_socket::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -45,20 +47,31 @@ pub(super) async fn connect(
     // Recent versions of ActiveMQ answer only if the request precedes the login.
     let lists_at_login = options.wants_subscription_list && !dialect.has_subscription_queries();
     if lists_at_login {
-        link.writer.put(&subscription_request().into()).map_err(|error| address.unreachable(error))?;
+        link.writer
+            .put(&subscription_request().into())
+            .map_err(|error| address.unreachable(error))?;
     }
     let welcome = send_connection_info(address, &mut link, connection.clone(), options).await?;
-    let dialect = welcome.broker.map_or(dialect, |info| dialect.with_broker(&info));
+    let dialect = welcome
+        .broker
+        .map_or(dialect, |info| dialect.with_broker(&info));
     let mut capabilities = capabilities(dialect).union(declared);
     if !dialect.overlaps_commits() {
-        capabilities = capabilities.union(Capabilities::of(&[Capability::CommitsAcrossConnections]));
+        capabilities =
+            capabilities.union(Capabilities::of(&[Capability::CommitsAcrossConnections]));
     }
     if let Some(urls) = welcome.brokers {
         sink.notify(Event::BrokersListed { urls });
     }
     let listed_at_login = lists_at_login.then_some(welcome.subscriptions);
-    let peer =
-        Peer { url: address.to_string(), connection, client_id, dialect, capabilities, listed_at_login };
+    let peer = Peer {
+        url: address.to_string(),
+        connection,
+        client_id,
+        dialect,
+        capabilities,
+        listed_at_login,
+    };
     Ok(TcpConnection::start(peer, link, sink, close_timeout))
 }
 
@@ -88,13 +101,18 @@ pub(super) async fn open_link(
         let (read, write) = socket.into_split();
         std::io::Result::<(ReadHalf, WriteHalf)>::Ok((Box::new(read), Box::new(write)))
     };
-    let (read, write) =
-        step(address, "to connect", Box::pin(open)).await?.map_err(|error| address.unreachable(error))?;
+    let (read, write) = step(address, "to connect", Box::pin(open))
+        .await?
+        .map_err(|error| address.unreachable(error))?;
     let mut reader = CommandReader::new(read, WireFormatInfo::MAXIMUM_FRAME_SIZE);
     let mut writer = CommandWriter::new(write);
     let result = handshake(&mut reader, &mut writer, &wire_options).await;
     let negotiated = result.map_err(|error| handshake_error(address, &error))?;
-    Ok(Link { reader, writer, negotiated })
+    Ok(Link {
+        reader,
+        writer,
+        negotiated,
+    })
 }
 
 /// What a broker sends before it responds to `ConnectionInfo`.
@@ -113,7 +131,9 @@ async fn send_connection_info(
     options: ConnectOptions,
 ) -> Result<Welcome, ProviderError> {
     // Brokers require a client id. Default to the connection id, as ActiveMQ's client does.
-    let client_id = options.client_id.unwrap_or_else(|| Arc::clone(&connection_id.value));
+    let client_id = options
+        .client_id
+        .unwrap_or_else(|| Arc::clone(&connection_id.value));
     // `failover_reconnect` stays unset even after a reconnect. `State::prepare_resend` explains why.
     let info = ConnectionInfo {
         command_id: FIRST_COMMAND_ID,
@@ -129,29 +149,46 @@ async fn send_connection_info(
     };
     let context = RequestContext::Connection(client_id);
     let link_error = |error: LinkError| address.unreachable(error);
-    link.writer.put(&info.into()).map_err(|error| address.unreachable(error))?;
+    link.writer
+        .put(&info.into())
+        .map_err(|error| address.unreachable(error))?;
     link.writer.flush().await.map_err(link_error)?;
     let wait_for_response = async {
         let mut welcome = Welcome::default();
         loop {
             match link.reader.next().await.map_err(link_error)? {
                 Structure::ExceptionResponse(response) => {
-                    return Err(to_provider_error(response.exception, &context, &address.to_string()));
+                    return Err(to_provider_error(
+                        response.exception,
+                        &context,
+                        &address.to_string(),
+                    ));
                 }
                 Structure::ConnectionError(failed) => {
-                    return Err(to_provider_error(failed.exception, &context, &address.to_string()));
+                    return Err(to_provider_error(
+                        failed.exception,
+                        &context,
+                        &address.to_string(),
+                    ));
                 }
                 Structure::Response(response) if response.correlation_id == FIRST_COMMAND_ID => {
                     return Ok(welcome);
                 }
-                Structure::ConnectionControl(control) => welcome.brokers = control.connected_brokers,
+                Structure::ConnectionControl(control) => {
+                    welcome.brokers = control.connected_brokers
+                }
                 Structure::BrokerSubscriptionInfo(part) => welcome.subscriptions.push(*part),
                 Structure::BrokerInfo(info) => welcome.broker = Some(info),
                 _ => {}
             }
         }
     };
-    step(address, "for the broker to accept the connection", wait_for_response).await?
+    step(
+        address,
+        "for the broker to accept the connection",
+        wait_for_response,
+    )
+    .await?
 }
 
 async fn step<T>(
@@ -160,7 +197,9 @@ async fn step<T>(
     step: impl Future<Output = T>,
 ) -> Result<T, ProviderError> {
     timeout(STEP_TIMEOUT, step).await.map_err(|_| {
-        address.unreachable(format_args!("timed out after {STEP_TIMEOUT:?} waiting {description}"))
+        address.unreachable(format_args!(
+            "timed out after {STEP_TIMEOUT:?} waiting {description}"
+        ))
     })
 }
 

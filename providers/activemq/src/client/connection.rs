@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use corriere_core::Destination;
 use corriere_core::provider::{
-    Capabilities, Command, DeliverySink, ProviderConnection, Receipt, RetryRequest, SendMessage, WaitingRetry,
+    Capabilities, Command, DeliverySink, ProviderConnection, Receipt, RetryRequest, SendMessage,
+    WaitingRetry,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -42,10 +43,18 @@ impl TcpConnection {
         let capabilities = peer.capabilities;
         let outbox = Arc::new(Outbox::default());
         let state = Mutex::new(State::new(peer, Arc::clone(&outbox), FIRST_COMMAND_ID));
-        let shared =
-            Arc::new(Shared { state, changed: Notify::new(), closing: Notify::new(), close_timeout });
+        let shared = Arc::new(Shared {
+            state,
+            changed: Notify::new(),
+            closing: Notify::new(),
+            close_timeout,
+        });
         let task = tokio::spawn(run(Arc::clone(&shared), outbox, link, sink));
-        Self { shared, capabilities, task }
+        Self {
+            shared,
+            capabilities,
+            task,
+        }
     }
 
     fn enqueue(&self, command: Command, wants_response: bool) -> Receipt {

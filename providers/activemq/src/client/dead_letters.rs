@@ -22,24 +22,51 @@ use crate::codec::structures::{AckType, ProducerId as WireProducerId, ProducerIn
 impl State {
     /// Sends the letters of the messages that the subscription `id` has given up on, if there are any. The receipt
     /// completes when the last one has left its queue.
-    pub(super) fn send_dead_letters(&mut self, id: SubscriptionId, cause: &Cause) -> Option<Receipt> {
+    pub(super) fn send_dead_letters(
+        &mut self,
+        id: SubscriptionId,
+        cause: &Cause,
+    ) -> Option<Receipt> {
         let subscription = self.subscriptions.get_mut(&id)?;
         let (cause, rejected) = subscription.take_rejected(cause)?;
         let session = subscription.session;
         let queue = cause.dead_letter_queue.clone()?;
         let subscriber = subscription.subscriber.clone();
         let mut receipt = done();
-        for Rejected { arrival, message, failures } in rejected {
+        for Rejected {
+            arrival,
+            message,
+            failures,
+        } in rejected
+        {
             let letter = build(&message, &queue, &subscriber, &cause, failures);
-            let pending = PendingLetter { subscription: id, arrival, cause: cause.clone() };
-            receipt = self.send_letter(session, letter, PendingAction::LetterSent(Box::new(pending)));
+            let pending = PendingLetter {
+                subscription: id,
+                arrival,
+                cause: cause.clone(),
+            };
+            receipt = self.send_letter(
+                session,
+                letter,
+                PendingAction::LetterSent(Box::new(pending)),
+            );
         }
         Some(receipt)
     }
 
     /// Sends the dead letter of a message that has waited in a data source.
-    pub(super) fn send_stored_letter(&mut self, stored: &DeadLetter) -> Result<Receipt, ProviderError> {
-        let DeadLetter { session, subscriber, message, cause, failures, .. } = stored;
+    pub(super) fn send_stored_letter(
+        &mut self,
+        stored: &DeadLetter,
+    ) -> Result<Receipt, ProviderError> {
+        let DeadLetter {
+            session,
+            subscriber,
+            message,
+            cause,
+            failures,
+            ..
+        } = stored;
         let queue = cause
             .dead_letter_queue
             .as_deref()
@@ -48,11 +75,19 @@ impl State {
         Ok(self.send_letter(*session, letter, PendingAction::Confirm(Confirmation::Done)))
     }
 
-    fn send_letter(&mut self, session: SessionId, mut letter: Message, action: PendingAction) -> Receipt {
+    fn send_letter(
+        &mut self,
+        session: SessionId,
+        mut letter: Message,
+        action: PendingAction,
+    ) -> Receipt {
         let producer = self.letter_producer(session);
         self.letters_sent += 1;
         // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
-        renew_id(&mut letter, MessageId::new(producer.to_string().into(), self.letters_sent));
+        renew_id(
+            &mut letter,
+            MessageId::new(producer.to_string().into(), self.letters_sent),
+        );
         let context = RequestContext::Send {
             message_id: letter.headers().message_id.clone(),
             destination: letter.headers().destination.clone(),
@@ -63,7 +98,11 @@ impl State {
             original_destination: self.origin_of_letter(&letter),
             ..Envelope::default()
         };
-        self.request(Outgoing::Send(Arc::new(letter), Box::new(envelope)), context, action)
+        self.request(
+            Outgoing::Send(Arc::new(letter), Box::new(envelope)),
+            context,
+            action,
+        )
     }
 
     /// Acknowledges the original of a letter. If the broker has refused the letter, the original goes to the broker's own
@@ -86,7 +125,9 @@ impl State {
             self.refresh_subscription(id);
             self.remove_if_done(id);
         }
-        self.effects.confirmations.extend(confirmer.map(|confirmer| (confirmer, Ok(Confirmation::Done))));
+        self.effects
+            .confirmations
+            .extend(confirmer.map(|confirmer| (confirmer, Ok(Confirmation::Done))));
     }
 
     /// Returns the producer of a session's letters, and registers it on first use. It ends with the session.
@@ -101,8 +142,17 @@ impl State {
             session_id: session.0.cast_signed(),
             value: key.0.cast_signed(),
         };
-        self.producers.insert(key, Producer { id: id.clone(), session });
-        self.send_oneway(ProducerInfo { producer_id: id.clone(), ..ProducerInfo::default() });
+        self.producers.insert(
+            key,
+            Producer {
+                id: id.clone(),
+                session,
+            },
+        );
+        self.send_oneway(ProducerInfo {
+            producer_id: id.clone(),
+            ..ProducerInfo::default()
+        });
         id
     }
 }

@@ -23,21 +23,35 @@ impl State {
         let subscription = self.subscription(id)?;
         let count = subscription.mark_delivered(number);
         // A Corriere broker counts delivery attempts, so report each one.
-        let last = subscription.last_in_progress().filter(|_| count > 0 && subscription.broker_redelivers());
+        let last = subscription
+            .last_in_progress()
+            .filter(|_| count > 0 && subscription.broker_redelivers());
         if let Some(last) = last {
             return Ok(self.send_delivered_ack(id, last, count, wants_response));
         }
         self.refresh_subscription(id);
         // ActiveMQ counts a crash against every unacknowledged message, so earlier acks must reach it first.
-        Ok(if wants_response { self.round_trip() } else { done() })
+        Ok(if wants_response {
+            self.round_trip()
+        } else {
+            done()
+        })
     }
 
     /// Returns a receipt that completes when the broker has read all earlier commands.
     fn round_trip(&mut self) -> Receipt {
-        self.request(round_trip_command(), RequestContext::Other, PendingAction::Confirm(Confirmation::Done))
+        self.request(
+            round_trip_command(),
+            RequestContext::Other,
+            PendingAction::Confirm(Confirmation::Done),
+        )
     }
 
-    pub(super) fn grant(&mut self, id: SubscriptionId, granted: u32) -> Result<Receipt, ProviderError> {
+    pub(super) fn grant(
+        &mut self,
+        id: SubscriptionId,
+        granted: u32,
+    ) -> Result<Receipt, ProviderError> {
         let subscription = self.subscription(id)?;
         match &mut subscription.flow {
             Flow::Pull(pull) => pull.grant(granted),
@@ -59,7 +73,11 @@ impl State {
     }
 
     fn extend_window(&mut self, id: SubscriptionId) {
-        if let Some((last, count)) = self.subscriptions.get_mut(&id).and_then(Subscription::extend_window) {
+        if let Some((last, count)) = self
+            .subscriptions
+            .get_mut(&id)
+            .and_then(Subscription::extend_window)
+        {
             drop(self.send_delivered_ack(id, last, count, false));
         }
     }
@@ -71,8 +89,17 @@ impl State {
         count: usize,
         wants_response: bool,
     ) -> Receipt {
-        let range = AckRange { first: last.clone(), last, count };
-        self.send_acks(id, &[range], &AckTemplate::new(AckType::Delivered), wants_response)
+        let range = AckRange {
+            first: last.clone(),
+            last,
+            count,
+        };
+        self.send_acks(
+            id,
+            &[range],
+            &AckTemplate::new(AckType::Delivered),
+            wants_response,
+        )
     }
 
     /// Asks the broker to dispatch the messages that are currently available. The returned receipt completes
@@ -90,7 +117,10 @@ impl State {
                 Ok(receipt)
             }
             Flow::Window { .. } => Ok(self.round_trip()),
-            Flow::BrokerManaged { is_browser: false, drains } => {
+            Flow::BrokerManaged {
+                is_browser: false,
+                drains,
+            } => {
                 let (confirmer, receipt) = Receipt::pending();
                 drains.push_back(confirmer);
                 let pull = pull_command(subscription, DRAIN_TIMEOUT);
@@ -106,7 +136,9 @@ impl State {
     pub(super) fn deliver(&mut self, id: SubscriptionId) {
         // Only a delayed redelivery needs the time.
         let now = LazyCell::new(Instant::now);
-        let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
         let mut browsed = Vec::new();
         while let Some(dispatch) = subscription.next(|| *now) {
             // The application never acknowledges browsed messages, so stop tracking them now.
@@ -116,7 +148,10 @@ impl State {
             self.effects.deliveries.push(dispatch);
         }
         if let Some(is_full) = subscription.take_overflow_change() {
-            self.effects.events.push(Event::RetryWindowChanged { subscription: id, is_full });
+            self.effects.events.push(Event::RetryWindowChanged {
+                subscription: id,
+                is_full,
+            });
         }
         if subscription.waiting() > 0 {
             self.extend_window(id);
@@ -125,14 +160,22 @@ impl State {
         if !browsed.is_empty() && !self.peer.dialect.has_explicit_credit() {
             drop(self.send_acks(id, &browsed, &AckTemplate::new(AckType::Standard), false));
         }
-        let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
         let has_delivered_all = subscription.has_delivered_all();
         let is_blocked = subscription.is_blocked();
         match &mut subscription.flow {
             Flow::Window { .. } | Flow::BrokerManaged { .. } => {}
-            Flow::Browser { is_finished, is_reported, .. } => {
+            Flow::Browser {
+                is_finished,
+                is_reported,
+                ..
+            } => {
                 if *is_finished && has_delivered_all && !std::mem::replace(is_reported, true) {
-                    self.effects.events.push(Event::BrowseEnded { subscription: id });
+                    self.effects
+                        .events
+                        .push(Event::BrowseEnded { subscription: id });
                 }
             }
             Flow::Pull(pull) => {
@@ -142,10 +185,17 @@ impl State {
                     response_required: true,
                     ..pull_command(subscription, request.timeout())
                 });
-                let drained = drained.into_iter().map(|confirmer| (confirmer, Ok(Confirmation::Done)));
+                let drained = drained
+                    .into_iter()
+                    .map(|confirmer| (confirmer, Ok(Confirmation::Done)));
                 self.effects.confirmations.extend(drained);
                 if let Some(pull) = pull {
-                    self.request_with(pull, None, RequestContext::Other, PendingAction::PullCompleted(id));
+                    self.request_with(
+                        pull,
+                        None,
+                        RequestContext::Other,
+                        PendingAction::PullCompleted(id),
+                    );
                 }
             }
         }
@@ -166,5 +216,8 @@ pub(super) fn pull_command(subscription: &Subscription, timeout: i64) -> Message
 
 /// Returns a command that ActiveMQ and Artemis both confirm and ignore. Artemis rejects a `FlushCommand`.
 pub(super) fn round_trip_command() -> ProducerAck {
-    ProducerAck { response_required: true, ..ProducerAck::default() }
+    ProducerAck {
+        response_required: true,
+        ..ProducerAck::default()
+    }
 }

@@ -27,7 +27,12 @@ impl State {
     /// Returns the client id that owns the durable subscription `name`. Fails unless the application has set
     /// a client id. A generated id cannot be used, because it changes with every connection.
     pub(super) fn client_id_for(&self, name: &str) -> Result<Arc<str>, ProviderError> {
-        self.peer.client_id.clone().ok_or_else(|| ProviderError::NoClientId { name: name.to_owned() })
+        self.peer
+            .client_id
+            .clone()
+            .ok_or_else(|| ProviderError::NoClientId {
+                name: name.to_owned(),
+            })
     }
 
     /// Returns the reserved client id for shared subscriptions. Fails unless the broker is Corriere, because
@@ -47,7 +52,11 @@ impl State {
             client_id: Some(Arc::clone(&client_id)),
             ..RemoveSubscriptionInfo::default()
         };
-        let context = RequestContext::Durable { name, client_id, destination: None };
+        let context = RequestContext::Durable {
+            name,
+            client_id,
+            destination: None,
+        };
         self.request(info, context, PendingAction::Confirm(Confirmation::Done))
     }
 
@@ -60,8 +69,15 @@ impl State {
             }
             return Receipt::ready(self.take_listed_subscriptions());
         }
-        let info = BrokerInfo { response_required: true, ..subscription_request() };
-        self.request(info, RequestContext::Other, PendingAction::SubscriptionsListed)
+        let info = BrokerInfo {
+            response_required: true,
+            ..subscription_request()
+        };
+        self.request(
+            info,
+            RequestContext::Other,
+            PendingAction::SubscriptionsListed,
+        )
     }
 
     /// Collects a part of the list that the broker sends before it responds to `list_subscriptions`.
@@ -69,13 +85,19 @@ impl State {
         let listed = self.listed_subscriptions.get_or_insert_default();
         for info in part.subscription_infos.unwrap_or_default() {
             // A topic whose name is invalid here cannot receive messages from this client either.
-            let Some(Ok(destination)) = info.destination.map(|it| it.to_core()) else { continue };
+            let Some(Ok(destination)) = info.destination.map(|it| it.to_core()) else {
+                continue;
+            };
             // Corriere omits the client id of the requester, and ActiveMQ does not.
-            let is_own =
-                !self.peer.dialect.has_subscription_queries() && info.client_id == self.peer.client_id;
+            let is_own = !self.peer.dialect.has_subscription_queries()
+                && info.client_id == self.peer.client_id;
             let client_id = if is_own { None } else { info.client_id };
             let name = info.subscription_name.unwrap_or_default();
-            listed.push(ListedSubscription { client_id, name, destination });
+            listed.push(ListedSubscription {
+                client_id,
+                name,
+                destination,
+            });
         }
     }
 
@@ -112,7 +134,10 @@ mod tests {
             subscription: SubscriptionId(2),
             session: SessionId(1),
             destination: Destination::topic("prices").unwrap(),
-            credit: Credit::Window { prefetch: 10, extension: None },
+            credit: Credit::Window {
+                prefetch: 10,
+                extension: None,
+            },
             is_default_credit: false,
             selector: None,
             is_exclusive: false,
@@ -129,15 +154,25 @@ mod tests {
     #[tokio::test]
     async fn durable_subscribe_and_unsubscribe_commands_carry_subscription_name_and_client_id() {
         let server = MockBroker::bind().await;
-        let (client, mut peer) = server.connect_pair_as(Some("billing"), &WireFormatOptions::default()).await;
+        let (client, mut peer) = server
+            .connect_pair_as(Some("billing"), &WireFormatOptions::default())
+            .await;
         client.open_session(&mut peer).await;
         let Structure::ConsumerInfo(info) = client.round_trip(&mut peer, subscribe()).await else {
             panic!("expected ConsumerInfo")
         };
         assert_eq!(info.subscription_name.as_deref(), Some("audit"));
-        assert_eq!((info.client_id.as_deref(), info.no_local), (Some("billing"), true));
-        let unsubscribe = Command::Unsubscribe { name: "audit".into(), is_shared: false };
-        let Structure::RemoveSubscriptionInfo(info) = client.round_trip(&mut peer, unsubscribe).await else {
+        assert_eq!(
+            (info.client_id.as_deref(), info.no_local),
+            (Some("billing"), true)
+        );
+        let unsubscribe = Command::Unsubscribe {
+            name: "audit".into(),
+            is_shared: false,
+        };
+        let Structure::RemoveSubscriptionInfo(info) =
+            client.round_trip(&mut peer, unsubscribe).await
+        else {
             panic!("expected RemoveSubscriptionInfo")
         };
         assert_eq!(info.subscription_name.as_deref(), Some("audit"));
@@ -147,16 +182,29 @@ mod tests {
     #[tokio::test]
     async fn broker_exceptions_map_to_subscription_errors() {
         let server = MockBroker::bind().await;
-        let (client, mut peer) = server.connect_pair_as(Some("billing"), &WireFormatOptions::default()).await;
+        let (client, mut peer) = server
+            .connect_pair_as(Some("billing"), &WireFormatOptions::default())
+            .await;
         client.open_session(&mut peer).await;
         let in_use = "Durable consumer is in use";
-        let unknown = "No durable subscription exists for clientID: billing and subscriptionName: audit";
+        let unknown =
+            "No durable subscription exists for clientID: billing and subscriptionName: audit";
         let other = "the topic has no such thing";
         for (command, exception, message) in [
             (subscribe(), JavaException::Jms, in_use),
-            (Command::Unsubscribe { name: "audit".into(), is_shared: false }, JavaException::Jms, in_use),
             (
-                Command::Unsubscribe { name: "audit".into(), is_shared: false },
+                Command::Unsubscribe {
+                    name: "audit".into(),
+                    is_shared: false,
+                },
+                JavaException::Jms,
+                in_use,
+            ),
+            (
+                Command::Unsubscribe {
+                    name: "audit".into(),
+                    is_shared: false,
+                },
                 JavaException::InvalidDestination,
                 unknown,
             ),
@@ -168,7 +216,9 @@ mod tests {
             let error = receipt.await.unwrap_err();
             let is_expected = match message {
                 _ if message == in_use => matches!(error, ProviderError::SubscriptionInUse { .. }),
-                _ if message == unknown => matches!(error, ProviderError::UnknownSubscription { .. }),
+                _ if message == unknown => {
+                    matches!(error, ProviderError::UnknownSubscription { .. })
+                }
                 _ => matches!(error, ProviderError::InvalidDestination { .. }),
             };
             assert!(is_expected, "{message}: {error}");
@@ -186,9 +236,14 @@ mod tests {
             destination: Some((&destination).into()),
             ..ConsumerInfo::default()
         };
-        let list = BrokerSubscriptionInfo { subscription_infos: Some(vec![info]), ..Default::default() };
+        let list = BrokerSubscriptionInfo {
+            subscription_infos: Some(vec![info]),
+            ..Default::default()
+        };
         let accept = Box::pin(async {
-            let mut peer = server.accept_and_negotiate(&WireFormatOptions::default()).await;
+            let mut peer = server
+                .accept_and_negotiate(&WireFormatOptions::default())
+                .await;
             assert_eq!(peer.next().await.name(), "BrokerInfo");
             let login = peer.next().await;
             assert_eq!(login.name(), "ConnectionInfo");
@@ -203,12 +258,18 @@ mod tests {
         else {
             panic!("expected a list")
         };
-        let expected =
-            ListedSubscription { client_id: Some("billing".into()), name: "audit".into(), destination };
+        let expected = ListedSubscription {
+            client_id: Some("billing".into()),
+            name: "audit".into(),
+            destination,
+        };
         assert_eq!(listed, [expected]);
         // A list that is no longer available must not appear to be empty.
         let repeated = client.connection.submit(Command::ListSubscriptions).await;
-        assert!(matches!(repeated, Err(ProviderError::Remote { .. })), "{repeated:?}");
+        assert!(
+            matches!(repeated, Err(ProviderError::Remote { .. })),
+            "{repeated:?}"
+        );
     }
 
     #[tokio::test]
@@ -216,9 +277,20 @@ mod tests {
         let server = MockBroker::bind().await;
         let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
         client.open_session(&mut peer).await;
-        for command in [subscribe(), Command::Unsubscribe { name: "audit".into(), is_shared: false }] {
+        for command in [
+            subscribe(),
+            Command::Unsubscribe {
+                name: "audit".into(),
+                is_shared: false,
+            },
+        ] {
             let error = client.connection.submit(command).await.unwrap_err();
-            assert_eq!(error, ProviderError::NoClientId { name: "audit".to_owned() });
+            assert_eq!(
+                error,
+                ProviderError::NoClientId {
+                    name: "audit".to_owned()
+                }
+            );
         }
     }
 }

@@ -23,7 +23,9 @@ impl State {
     /// Prepares the broker for the removal of `leaving`, which must follow next.
     pub(super) fn prepare_handover(&mut self, leaving: &Subscription) {
         // Order can matter to any listener, because its first grouped message may be in transit.
-        if !leaving.is_listener() || !leaving.has_window || leaving.destination.kind != DestinationKind::Queue
+        if !leaving.is_listener()
+            || !leaving.has_window
+            || leaving.destination.kind != DestinationKind::Queue
         {
             return;
         }
@@ -40,7 +42,12 @@ impl State {
         let selector = Some("1 = 0".into());
         self.open_and_remove(
             leaving,
-            ConsumerInfo { browser: true, prefetch_size: 2, selector, ..ConsumerInfo::default() },
+            ConsumerInfo {
+                browser: true,
+                prefetch_size: 2,
+                selector,
+                ..ConsumerInfo::default()
+            },
         );
     }
 
@@ -54,12 +61,21 @@ impl State {
             ..ConsumerControl::default()
         });
         // The queue would use the larger prefetch only later, but it dispatches at once when any consumer is removed.
-        self.open_and_remove(leaving, ConsumerInfo { prefetch_size: 0, ..ConsumerInfo::default() });
+        self.open_and_remove(
+            leaving,
+            ConsumerInfo {
+                prefetch_size: 0,
+                ..ConsumerInfo::default()
+            },
+        );
     }
 
     /// Opens a consumer on the queue of `leaving`, with a number that no other has, and removes it again.
     fn open_and_remove(&mut self, leaving: &Subscription, settings: ConsumerInfo) {
-        let trigger = ConsumerId { value: i64::MAX - leaving.consumer.value, ..leaving.consumer.clone() };
+        let trigger = ConsumerId {
+            value: i64::MAX - leaving.consumer.value,
+            ..leaving.consumer.clone()
+        };
         self.attempt(ConsumerInfo {
             response_required: true,
             consumer_id: trigger.clone(),
@@ -75,6 +91,10 @@ impl State {
 
     /// Sends a request and ignores the response. The refusal of a one-way command would be an error of the connection.
     fn attempt(&mut self, request: impl Into<Outgoing>) {
-        drop(self.request(request, RequestContext::Other, PendingAction::Confirm(Confirmation::Done)));
+        drop(self.request(
+            request,
+            RequestContext::Other,
+            PendingAction::Confirm(Confirmation::Done),
+        ));
     }
 }

@@ -12,34 +12,48 @@ use super::temporary::advisory_topics;
 use crate::codec::Structure;
 use crate::codec::conversion::ConversionLimits;
 use crate::codec::structures::{
-    Destination as WireDestination, DestinationInfo, DestinationOperation, IntegerResponse, KeepAliveInfo,
-    Message, MessageAck, MessageDispatch,
+    Destination as WireDestination, DestinationInfo, DestinationOperation, IntegerResponse,
+    KeepAliveInfo, Message, MessageAck, MessageDispatch,
 };
 
 impl State {
     pub(super) fn receive(&mut self, structure: Structure) {
         match structure {
             Structure::MessageDispatch(dispatch) => self.on_dispatch(&dispatch),
-            Structure::Response(response) => self.response(response.correlation_id, ResponseStatus::Done),
-            Structure::DataResponse(response) => self.response(response.correlation_id, ResponseStatus::Done),
+            Structure::Response(response) => {
+                self.response(response.correlation_id, ResponseStatus::Done)
+            }
+            Structure::DataResponse(response) => {
+                self.response(response.correlation_id, ResponseStatus::Done)
+            }
             Structure::DataArrayResponse(response) => {
-                let branches = response.data.iter().flatten().filter_map(|structure| match structure {
-                    Structure::XaTransactionId(id) => Some(id.to_core()),
-                    _ => None,
-                });
+                let branches =
+                    response
+                        .data
+                        .iter()
+                        .flatten()
+                        .filter_map(|structure| match structure {
+                            Structure::XaTransactionId(id) => Some(id.to_core()),
+                            _ => None,
+                        });
                 let recovered = Confirmation::Recovered(branches.collect());
                 self.response(response.correlation_id, ResponseStatus::Value(recovered));
             }
             Structure::IntegerResponse(response) => {
-                let vote =
-                    Confirmation::Prepared { must_commit: response.result != IntegerResponse::XA_READ_ONLY };
+                let vote = Confirmation::Prepared {
+                    must_commit: response.result != IntegerResponse::XA_READ_ONLY,
+                };
                 self.response(response.correlation_id, ResponseStatus::Value(vote));
             }
             Structure::ExceptionResponse(response) => {
-                self.response(response.correlation_id, ResponseStatus::Failed(response.exception));
+                self.response(
+                    response.correlation_id,
+                    ResponseStatus::Failed(response.exception),
+                );
             }
             Structure::ConnectionError(failed) => {
-                let error = to_provider_error(failed.exception, &RequestContext::Other, &self.peer.url);
+                let error =
+                    to_provider_error(failed.exception, &RequestContext::Other, &self.peer.url);
                 if error.ends_connection() {
                     tracing::warn!(peer = self.peer.url, %error, "broker reported an asynchronous error");
                     // The broker is about to close the socket. Keep this error as the cause.
@@ -59,7 +73,11 @@ impl State {
                 }
             }
             // This client does not use broker information.
-            other => tracing::trace!(peer = self.peer.url, command = other.name(), "ignoring command"),
+            other => tracing::trace!(
+                peer = self.peer.url,
+                command = other.name(),
+                "ignoring command"
+            ),
         }
     }
 
@@ -77,11 +95,17 @@ impl State {
             match &mut subscription.flow {
                 Flow::Browser { is_finished, .. } => *is_finished = true,
                 Flow::Pull(pull) => pull.on_empty_dispatch(),
-                Flow::BrokerManaged { is_browser: true, .. } => {
-                    self.effects.events.push(Event::BrowseEnded { subscription: id });
+                Flow::BrokerManaged {
+                    is_browser: true, ..
+                } => {
+                    self.effects
+                        .events
+                        .push(Event::BrowseEnded { subscription: id });
                 }
                 Flow::BrokerManaged { drains, .. } => {
-                    let drained = drains.pop_front().map(|confirmer| (confirmer, Ok(Confirmation::Done)));
+                    let drained = drains
+                        .pop_front()
+                        .map(|confirmer| (confirmer, Ok(Confirmation::Done)));
                     self.effects.confirmations.extend(drained);
                 }
                 Flow::Window { .. } => {}
@@ -105,7 +129,8 @@ impl State {
         }
         match converted {
             Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
-                let reason = format!("redelivery limit exceeded after {failures} failed deliveries");
+                let reason =
+                    format!("redelivery limit exceeded after {failures} failed deliveries");
                 subscription.log_dead_letter(&converted, &reason);
                 if subscription.sends_letter_of(&converted) {
                     subscription.push_rejected(
@@ -120,7 +145,9 @@ impl State {
             }
             Ok(converted) => {
                 let message_id = message.message_id.clone().unwrap_or_default();
-                let attempts = self.returned.take_attempts(subscription, &converted, failures);
+                let attempts = self
+                    .returned
+                    .take_attempts(subscription, &converted, failures);
                 subscription.push(message_id, converted, failures, attempts, message.droppable);
             }
             Err(error) => {
@@ -143,16 +170,27 @@ impl State {
 
     /// Handles an advisory about a created or deleted temporary destination.
     fn on_advisory(&mut self, dispatch: &MessageDispatch) {
-        let Some(message) = &dispatch.message else { return };
+        let Some(message) = &dispatch.message else {
+            return;
+        };
         self.acknowledge_untracked(MessageAck {
             destination: Some(advisory_topics()),
             ..single_ack(dispatch, message)
         });
-        let Some(Structure::DestinationInfo(info)) = &message.data_structure else { return };
-        let DestinationInfo { destination, operation_type, .. } = &**info;
+        let Some(Structure::DestinationInfo(info)) = &message.data_structure else {
+            return;
+        };
+        let DestinationInfo {
+            destination,
+            operation_type,
+            ..
+        } = &**info;
         if let Some(Ok(destination)) = destination.as_ref().map(WireDestination::to_core) {
             let exists = *operation_type == DestinationOperation::Add;
-            self.effects.events.push(Event::DestinationChanged { destination, exists });
+            self.effects.events.push(Event::DestinationChanged {
+                destination,
+                exists,
+            });
         }
     }
 }

@@ -57,11 +57,18 @@ pub(super) async fn run(
     link: Link,
     sink: Arc<dyn DeliverySink>,
 ) {
-    let Link { mut reader, writer, negotiated } = link;
+    let Link {
+        mut reader,
+        writer,
+        negotiated,
+    } = link;
     // Send three keep-alives per inactivity period.
     let keep_alive = negotiated.maximum_inactivity.map(|limit| limit / 3);
     let write_loop = pin!(write_loop(&shared, &outbox, writer, keep_alive));
-    let mut guard = FinalWrite { shared: &shared, write_loop };
+    let mut guard = FinalWrite {
+        shared: &shared,
+        write_loop,
+    };
     let cause = tokio::select! {
         cause = read_loop(&shared, &mut reader, &*sink) => cause,
         cause = &mut guard.write_loop => cause,
@@ -78,7 +85,11 @@ pub(super) async fn run(
 }
 
 /// Handles incoming commands until reading fails.
-async fn read_loop(shared: &Shared, reader: &mut CommandReader, sink: &dyn DeliverySink) -> LinkError {
+async fn read_loop(
+    shared: &Shared,
+    reader: &mut CommandReader,
+    sink: &dyn DeliverySink,
+) -> LinkError {
     loop {
         let first = {
             let next = reader.next();
@@ -120,7 +131,11 @@ fn flush_effects(shared: &Shared, sink: &dyn DeliverySink) {
 /// Passes deliveries and events to the sink, then completes receipts. This order ensures that a drain
 /// completes only after its messages have been delivered.
 fn apply_effects(effects: Effects, sink: &dyn DeliverySink) {
-    let Effects { deliveries, events, confirmations: confirmed } = effects;
+    let Effects {
+        deliveries,
+        events,
+        confirmations: confirmed,
+    } = effects;
     if !deliveries.is_empty() {
         sink.deliver(deliveries);
     }
@@ -171,13 +186,22 @@ async fn write_loop(
 ///
 /// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. This prevents an
 /// already queued commit from committing the transaction without the message.
-fn encode(shared: &Shared, command: &Outgoing, writer: &mut CommandWriter) -> Result<(), LinkError> {
-    let Err(error) = command.encode(writer) else { return Ok(()) };
-    if matches!(command, Outgoing::Send(_, it) if it.transaction_id.is_some() && !it.response_required) {
+fn encode(
+    shared: &Shared,
+    command: &Outgoing,
+    writer: &mut CommandWriter,
+) -> Result<(), LinkError> {
+    let Err(error) = command.encode(writer) else {
+        return Ok(());
+    };
+    if matches!(command, Outgoing::Send(_, it) if it.transaction_id.is_some() && !it.response_required)
+    {
         return Err(error.into());
     }
-    let error =
-        ProviderError::Remote { exception: ProviderError::CLIENT_SIDE.to_owned(), reason: error.to_string() };
+    let error = ProviderError::Remote {
+        exception: ProviderError::CLIENT_SIDE.to_owned(),
+        reason: error.to_string(),
+    };
     shared.state().on_encode_error(command, error);
     shared.changed.notify_one();
     Ok(())
@@ -199,7 +223,10 @@ impl<F: Future> Drop for FinalWrite<'_, F> {
         drop(state);
         // The write loop creates timers, which requires a runtime context.
         if is_interrupted && Handle::try_current().is_ok() && !std::thread::panicking() {
-            let _ = self.write_loop.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            let _ = self
+                .write_loop
+                .as_mut()
+                .poll(&mut Context::from_waker(Waker::noop()));
         }
     }
 }

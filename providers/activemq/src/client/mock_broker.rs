@@ -6,8 +6,8 @@ use std::time::Duration;
 use corriere_core::ConnectionId;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
-    AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection,
-    ProviderError,
+    AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider,
+    ProviderConnection, ProviderError,
 };
 use tokio::net::{TcpListener, TcpStream};
 
@@ -63,7 +63,12 @@ impl MockBroker {
             host: "127.0.0.1".to_owned(),
             port: listener.local_addr().unwrap().port(),
         };
-        Self { listener, address, close_timeout: None, wants_subscription_list: false }
+        Self {
+            listener,
+            address,
+            close_timeout: None,
+            wants_subscription_list: false,
+        }
     }
 
     pub(super) fn url(&self) -> String {
@@ -84,8 +89,12 @@ impl MockBroker {
             wants_subscription_list: self.wants_subscription_list,
             ..ConnectOptions::new(connection)
         };
-        let provider = TcpProvider { address: self.address.clone() };
-        let connection = provider.connect(options, Arc::clone(&sink) as Arc<dyn DeliverySink>).await?;
+        let provider = TcpProvider {
+            address: self.address.clone(),
+        };
+        let connection = provider
+            .connect(options, Arc::clone(&sink) as Arc<dyn DeliverySink>)
+            .await?;
         Ok(Client { connection, sink })
     }
 
@@ -101,12 +110,17 @@ impl MockBroker {
             reader: CommandReader::new(Box::new(read), 1_000_000),
             writer: CommandWriter::new(Box::new(write)),
         };
-        handshake(&mut peer.reader, &mut peer.writer, wire_options).await.unwrap();
+        handshake(&mut peer.reader, &mut peer.writer, wire_options)
+            .await
+            .unwrap();
         peer
     }
 
     /// Connects a client and returns both ends of the connection.
-    pub(super) async fn connect_pair(&self, wire_options: &WireFormatOptions) -> (Client, MockPeer) {
+    pub(super) async fn connect_pair(
+        &self,
+        wire_options: &WireFormatOptions,
+    ) -> (Client, MockPeer) {
         self.connect_pair_as(None, wire_options).await
     }
 
@@ -169,13 +183,25 @@ impl MockPeer {
     ) {
         let correlation_id = command.command_id().unwrap();
         let exception = Some(Throwable::new(exception, message));
-        self.send(ExceptionResponse { correlation_id, exception, ..ExceptionResponse::default() }).await;
+        self.send(ExceptionResponse {
+            correlation_id,
+            exception,
+            ..ExceptionResponse::default()
+        })
+        .await;
     }
 
     pub(super) async fn respond_ok(&mut self, command: &Structure) {
-        assert!(command.response_required(), "{command:?} does not request a response");
+        assert!(
+            command.response_required(),
+            "{command:?} does not request a response"
+        );
         let correlation_id = command.command_id().unwrap();
-        self.send(Response { correlation_id, ..Response::default() }).await;
+        self.send(Response {
+            correlation_id,
+            ..Response::default()
+        })
+        .await;
     }
 }
 
@@ -183,7 +209,10 @@ impl Client {
     /// Opens a session with id 1 on the mock broker.
     pub(super) async fn open_session(&self, peer: &mut MockPeer) {
         let session = corriere_core::SessionId(1);
-        let opened = self.connection.submit(Command::OpenSession { session, mode: AcknowledgeMode::Client });
+        let opened = self.connection.submit(Command::OpenSession {
+            session,
+            mode: AcknowledgeMode::Client,
+        });
         let info = peer.next().await;
         peer.respond_ok(&info).await;
         opened.await.unwrap();
@@ -200,10 +229,15 @@ impl Client {
     }
 
     pub(super) fn lost_error(&self) -> Option<ProviderError> {
-        self.sink.events.lock().unwrap().iter().find_map(|event| match event {
-            Event::ConnectionLost { error } => Some(error.clone()),
-            _ => None,
-        })
+        self.sink
+            .events
+            .lock()
+            .unwrap()
+            .iter()
+            .find_map(|event| match event {
+                Event::ConnectionLost { error } => Some(error.clone()),
+                _ => None,
+            })
     }
 }
 

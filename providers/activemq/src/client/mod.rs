@@ -72,7 +72,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError, ProviderScheme,
+    ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
+    ProviderScheme,
 };
 use corriere_core::{Destination, cargo_feature};
 
@@ -92,13 +93,18 @@ inventory::submit! { ProviderScheme { scheme: "ssl", open: |address| open("ssl",
 inventory::submit! { ProviderScheme { scheme: "nio+ssl", open: |address| open("nio+ssl", address) } }
 
 fn open(scheme: &'static str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    Ok(Arc::new(TcpProvider { address: usable_address(scheme, address)? }))
+    Ok(Arc::new(TcpProvider {
+        address: usable_address(scheme, address)?,
+    }))
 }
 
 fn usable_address(scheme: &'static str, address: &str) -> Result<Address, ProviderError> {
     let address = Address::parse(scheme, address)?;
     if address.is_tls() && !cfg!(feature = "tls") {
-        return Err(address.unreachable(format_args!("TLS {}", cargo_feature::required("activemq-tls"))));
+        return Err(address.unreachable(format_args!(
+            "TLS {}",
+            cargo_feature::required("activemq-tls")
+        )));
     }
     Ok(address)
 }
@@ -113,7 +119,13 @@ struct TcpProvider {
 impl Provider for TcpProvider {
     /// The client cannot ask for the broker's configuration, so these are the defaults of Corriere and of ActiveMQ.
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
-        [source.default_dead_letter_queue(), Destination::queue(SHARED_DLQ)].into_iter().flatten().collect()
+        [
+            source.default_dead_letter_queue(),
+            Destination::queue(SHARED_DLQ),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     /// ActiveMQ leaves the policy to its clients, but Corriere's server has its own.
@@ -136,6 +148,8 @@ impl Provider for TcpProvider {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
-        Ok(Arc::new(connect::connect(&self.address, options, sink).await?))
+        Ok(Arc::new(
+            connect::connect(&self.address, options, sink).await?,
+        ))
     }
 }

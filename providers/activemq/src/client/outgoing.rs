@@ -40,7 +40,9 @@ impl Outgoing {
         match self {
             Self::Command(structure) => writer.put(structure),
             Self::Send(message, envelope) => {
-                writer.format().encode_send(message, envelope, &mut writer.output)
+                writer
+                    .format()
+                    .encode_send(message, envelope, &mut writer.output)
             }
         }
     }

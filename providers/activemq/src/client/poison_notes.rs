@@ -21,14 +21,20 @@ const CLASS_PREFIX: &str = "java.lang.Throwable: ";
 pub(super) fn write(listener: &str, subscriber: &Subscriber, origin: Option<&str>) -> String {
     let time = Clock::system().now().0.to_string();
     // The time comes first, so that a reader knows where the cause ends.
-    let notes = [(TIME, &*time), (LISTENER, listener)].into_iter().chain(subscriber.properties());
+    let notes = [(TIME, &*time), (LISTENER, listener)]
+        .into_iter()
+        .chain(subscriber.properties());
     let notes = notes.chain(origin.map(|origin| (ORIGINAL_DESTINATION, origin)));
-    notes.flat_map(|(name, value)| [SEPARATOR, name, "=", value]).collect()
+    notes
+        .flat_map(|(name, value)| [SEPARATOR, name, "=", value])
+        .collect()
 }
 
 /// Completes `message` if it is a dead letter that the broker has made. `original` is its origin according to the broker.
 pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
-    let Some(Value::String(text)) = message.properties().get(CAUSE).cloned() else { return };
+    let Some(Value::String(text)) = message.properties().get(CAUSE).cloned() else {
+        return;
+    };
     let noted = text.rsplit_once(&format!("{SEPARATOR}{ORIGINAL_DESTINATION}="));
     let original = match (noted, original) {
         (Some((_, origin)), _) => origin.parse().ok(),
@@ -41,11 +47,22 @@ pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
     }
     let properties = message.properties_mut_unchecked();
     properties.set_unchecked(ORIGINAL_DESTINATION, original.to_string().into());
-    let Some(start) = text.rfind(&format!("{SEPARATOR}{TIME}=")) else { return };
+    let Some(start) = text.rfind(&format!("{SEPARATOR}{TIME}=")) else {
+        return;
+    };
     let (cause, notes) = text.split_at(start);
-    properties.set_unchecked(CAUSE, cause.strip_prefix(CLASS_PREFIX).unwrap_or(cause).into());
-    for (name, value) in notes.split(SEPARATOR).filter_map(|note| note.split_once('=')) {
-        if let Some(name) = [LISTENER, SUBSCRIPTION, CLIENT_ID].into_iter().find(|known| *known == name) {
+    properties.set_unchecked(
+        CAUSE,
+        cause.strip_prefix(CLASS_PREFIX).unwrap_or(cause).into(),
+    );
+    for (name, value) in notes
+        .split(SEPARATOR)
+        .filter_map(|note| note.split_once('='))
+    {
+        if let Some(name) = [LISTENER, SUBSCRIPTION, CLIENT_ID]
+            .into_iter()
+            .find(|known| *known == name)
+        {
             properties.set_unchecked(name, value.into());
         } else if let (TIME, Ok(millis)) = (name, value.parse()) {
             properties.set_unchecked(TIME, Value::Long(millis));

@@ -30,7 +30,10 @@ impl State {
             return Ok(done());
         }
         if dialect.has_consumer_extensions() {
-            let extensions = ConsumerExtensions { extension, ..ConsumerExtensions::default() };
+            let extensions = ConsumerExtensions {
+                extension,
+                ..ConsumerExtensions::default()
+            };
             // Without a destination, this cannot reopen a consumer that either side has closed meanwhile.
             let info = ConsumerInfo {
                 response_required: true,
@@ -41,7 +44,10 @@ impl State {
             };
             return Ok(self.request(info, RequestContext::Other, change));
         }
-        subscription.flow = Flow::Window { prefetch, extension };
+        subscription.flow = Flow::Window {
+            prefetch,
+            extension,
+        };
         let control = ConsumerControl {
             response_required: true,
             destination,
@@ -58,9 +64,14 @@ impl State {
     /// Handles a `ConsumerControl`. The broker sends this command to close a consumer, change its prefetch or
     /// report it as slow.
     pub(super) fn control(&mut self, control: &ConsumerControl) {
-        let Some(consumer) = control.consumer_id.as_ref() else { return };
+        let Some(consumer) = control.consumer_id.as_ref() else {
+            return;
+        };
         let id = SubscriptionId(consumer.value.cast_unsigned());
-        let known = self.subscriptions.get_mut(&id).filter(|subscription| subscription.consumer == *consumer);
+        let known = self
+            .subscriptions
+            .get_mut(&id)
+            .filter(|subscription| subscription.consumer == *consumer);
         let Some(subscription) = known else { return };
         let dialect = self.peer.dialect;
         match u32::try_from(control.prefetch) {
@@ -97,14 +108,23 @@ impl State {
         unacknowledged: u32,
     ) {
         let unacknowledged = unacknowledged.into();
-        self.effects.events.push(Event::SlowConsumer { subscription, destination, unacknowledged });
+        self.effects.events.push(Event::SlowConsumer {
+            subscription,
+            destination,
+            unacknowledged,
+        });
     }
 
     fn end_subscription(&mut self, id: SubscriptionId, reason: &str) {
         self.remove_subscription(id, false);
-        let error =
-            ProviderError::Remote { exception: "ConsumerControl".to_owned(), reason: reason.to_owned() };
-        self.effects.events.push(Event::SubscriptionEnded { subscription: id, error });
+        let error = ProviderError::Remote {
+            exception: "ConsumerControl".to_owned(),
+            reason: reason.to_owned(),
+        };
+        self.effects.events.push(Event::SubscriptionEnded {
+            subscription: id,
+            error,
+        });
     }
 }
 
@@ -133,25 +153,36 @@ mod tests {
         }
         let (client, mut peer) = MockBroker::bind().await.connect_pair(&wire_options).await;
         client.open_session(&mut peer).await;
-        let opened = client.connection.submit(Command::OpenSubscription(Box::new(Subscribe {
-            subscription: SUBSCRIPTION,
-            session: SessionId(1),
-            destination: Destination::queue("q").unwrap(),
-            credit: Credit::Window { prefetch: 10, extension: Some(5) },
-            is_default_credit: true,
-            selector: None,
-            is_exclusive: false,
-            priority: 0,
-            no_local: false,
-            kind: SubscriptionKind::Unnamed,
-            is_retroactive: false,
-            redelivery: None,
-            cursor: Cursor::default(),
-            options: SubscriptionOptions::default(),
-        })));
-        let Structure::ConsumerInfo(info) = peer.next().await else { panic!("expected ConsumerInfo") };
-        let extensions = ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();
-        assert_eq!(extensions.is_default_credit, is_corriere, "only Corriere brokers receive this flag");
+        let opened = client
+            .connection
+            .submit(Command::OpenSubscription(Box::new(Subscribe {
+                subscription: SUBSCRIPTION,
+                session: SessionId(1),
+                destination: Destination::queue("q").unwrap(),
+                credit: Credit::Window {
+                    prefetch: 10,
+                    extension: Some(5),
+                },
+                is_default_credit: true,
+                selector: None,
+                is_exclusive: false,
+                priority: 0,
+                no_local: false,
+                kind: SubscriptionKind::Unnamed,
+                is_retroactive: false,
+                redelivery: None,
+                cursor: Cursor::default(),
+                options: SubscriptionOptions::default(),
+            })));
+        let Structure::ConsumerInfo(info) = peer.next().await else {
+            panic!("expected ConsumerInfo")
+        };
+        let extensions =
+            ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();
+        assert_eq!(
+            extensions.is_default_credit, is_corriere,
+            "only Corriere brokers receive this flag"
+        );
         let consumer = info.consumer_id.clone();
         peer.respond_ok(&Structure::ConsumerInfo(info)).await;
         if is_corriere {
@@ -176,20 +207,32 @@ mod tests {
 
     #[tokio::test]
     async fn prefetch_extension_is_sent_only_to_a_corriere_broker() {
-        let change = || Command::SetPrefetch { subscription: SUBSCRIPTION, prefetch: 4, extension: Some(2) };
+        let change = || Command::SetPrefetch {
+            subscription: SUBSCRIPTION,
+            prefetch: 4,
+            extension: Some(2),
+        };
         let (client, mut peer, consumer) = consumer(false).await;
-        let Structure::ConsumerControl(control) = client.round_trip(&mut peer, change()).await else {
+        let Structure::ConsumerControl(control) = client.round_trip(&mut peer, change()).await
+        else {
             panic!("expected ConsumerControl")
         };
         assert_eq!((control.consumer_id, control.prefetch), (Some(consumer), 4));
-        assert!(control.destination.is_some(), "ActiveMQ needs the destination to resume dispatch");
+        assert!(
+            control.destination.is_some(),
+            "ActiveMQ needs the destination to resume dispatch"
+        );
         let (client, mut peer, consumer) = self::consumer(true).await;
         let Structure::ConsumerInfo(info) = client.round_trip(&mut peer, change()).await else {
             panic!("expected ConsumerInfo")
         };
         assert_eq!((&info.consumer_id, info.prefetch_size), (&consumer, 4));
-        assert_eq!(info.destination, None, "a change must not look like a new consumer");
-        let extensions = ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();
+        assert_eq!(
+            info.destination, None,
+            "a change must not look like a new consumer"
+        );
+        let extensions =
+            ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();
         assert_eq!(extensions.extension, Some(2));
     }
 
@@ -197,11 +240,20 @@ mod tests {
     async fn event_is_raised_when_the_broker_changes_the_prefetch() {
         for is_corriere in [false, true] {
             let (client, mut peer, consumer) = consumer(is_corriere).await;
-            let control = ConsumerControl { consumer_id: Some(consumer), prefetch: 3, ..Default::default() };
+            let control = ConsumerControl {
+                consumer_id: Some(consumer),
+                prefetch: 3,
+                ..Default::default()
+            };
             peer.send(control).await;
             sync(&client, &mut peer).await;
             let events = client.sink.events.lock().unwrap();
-            let [Event::PrefetchChanged { subscription: SUBSCRIPTION, prefetch: 3 }] = events.as_slice()
+            let [
+                Event::PrefetchChanged {
+                    subscription: SUBSCRIPTION,
+                    prefetch: 3,
+                },
+            ] = events.as_slice()
             else {
                 panic!("{events:?}")
             };
@@ -212,13 +264,21 @@ mod tests {
     async fn slow_consumer_event_is_raised_only_when_connected_to_a_corriere_broker() {
         for is_corriere in [false, true] {
             let (client, mut peer, consumer) = consumer(is_corriere).await;
-            peer.send(extensions::slow_consumer_notice(consumer, &Destination::queue("q").unwrap(), 15))
-                .await;
+            peer.send(extensions::slow_consumer_notice(
+                consumer,
+                &Destination::queue("q").unwrap(),
+                15,
+            ))
+            .await;
             sync(&client, &mut peer).await;
             let events = client.sink.events.lock().unwrap();
             let is_reported = matches!(
                 events.as_slice(),
-                [Event::SlowConsumer { subscription: SUBSCRIPTION, unacknowledged: 15, .. }]
+                [Event::SlowConsumer {
+                    subscription: SUBSCRIPTION,
+                    unacknowledged: 15,
+                    ..
+                }]
             );
             assert_eq!(is_reported, is_corriere, "{events:?}");
             assert!(is_reported || events.is_empty());
@@ -228,13 +288,21 @@ mod tests {
     #[tokio::test]
     async fn consumer_closes_when_broker_sets_zero_prefetch() {
         let (client, mut peer, consumer) = consumer(false).await;
-        peer.send(ConsumerControl { consumer_id: Some(consumer.clone()), ..Default::default() }).await;
-        let Structure::RemoveInfo(info) = peer.next().await else { panic!("expected RemoveInfo") };
+        peer.send(ConsumerControl {
+            consumer_id: Some(consumer.clone()),
+            ..Default::default()
+        })
+        .await;
+        let Structure::RemoveInfo(info) = peer.next().await else {
+            panic!("expected RemoveInfo")
+        };
         assert_eq!(info.object_id, Some(consumer.into()));
         peer.send(FlushCommand::default()).await;
         sync(&client, &mut peer).await;
         let events = client.sink.events.lock().unwrap();
-        let [Event::SubscriptionEnded { error, .. }] = events.as_slice() else { panic!("{events:?}") };
+        let [Event::SubscriptionEnded { error, .. }] = events.as_slice() else {
+            panic!("{events:?}")
+        };
         assert!(error.to_string().contains("a prefetch of 0"), "{error}");
     }
 }

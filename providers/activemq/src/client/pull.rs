@@ -108,7 +108,11 @@ impl Pull {
     /// completion.
     ///
     /// `is_blocked` means that a message is waiting for redelivery. No new messages are pulled in that case.
-    pub(super) fn next_request(&mut self, is_blocked: bool, drained: &mut Vec<Confirmer>) -> Option<Request> {
+    pub(super) fn next_request(
+        &mut self,
+        is_blocked: bool,
+        drained: &mut Vec<Confirmer>,
+    ) -> Option<Request> {
         while !self.awaits_response && self.drain.is_some() {
             if self.credit > 0 && !self.found_nothing && !is_blocked {
                 return Some(self.request(Request::NoWait));
@@ -126,8 +130,13 @@ impl Pull {
             }
             self.found_nothing = false;
         }
-        let can_pull = self.drain.is_none() && !self.is_outstanding && !self.awaits_response && !is_blocked;
-        let request = if self.found_nothing { Request::WaitAgain } else { Request::Wait };
+        let can_pull =
+            self.drain.is_none() && !self.is_outstanding && !self.awaits_response && !is_blocked;
+        let request = if self.found_nothing {
+            Request::WaitAgain
+        } else {
+            Request::Wait
+        };
         (can_pull && self.credit > 0).then(|| self.request(request))
     }
 
@@ -204,7 +213,11 @@ mod tests {
         assert_eq!(next(&mut pull), (None, 0));
         arrive(&mut pull);
         pull.on_response();
-        assert_eq!(next(&mut pull), (None, 1), "credit is used up, so no further pull is needed");
+        assert_eq!(
+            next(&mut pull),
+            (None, 1),
+            "credit is used up, so no further pull is needed"
+        );
 
         pull.grant(1);
         assert_eq!(next(&mut pull).0, Some(Request::Wait));

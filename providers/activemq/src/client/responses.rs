@@ -22,11 +22,20 @@ impl State {
     /// Handles a broker response by completing the pending request whose command id is `command`. A response
     /// that matches no request is ignored.
     pub(super) fn response(&mut self, command: i32, response: ResponseStatus) {
-        let Some(PendingRequest { confirmer, context, action }) = self.take_pending(command) else { return };
+        let Some(PendingRequest {
+            confirmer,
+            context,
+            action,
+        }) = self.take_pending(command)
+        else {
+            return;
+        };
         let outcome = match response {
             ResponseStatus::Done => Ok(Confirmation::Done),
             ResponseStatus::Value(value) => Ok(value),
-            ResponseStatus::Failed(exception) => Err(to_provider_error(exception, &context, &self.peer.url)),
+            ResponseStatus::Failed(exception) => {
+                Err(to_provider_error(exception, &context, &self.peer.url))
+            }
         };
         self.complete(confirmer, action, outcome);
     }
@@ -34,7 +43,9 @@ impl State {
     /// Fails a command that could not be encoded.
     pub(super) fn on_encode_error(&mut self, command: &Outgoing, error: ProviderError) {
         match command.command_id().and_then(|id| self.take_pending(id)) {
-            Some(PendingRequest { confirmer, action, .. }) => self.complete(confirmer, action, Err(error)),
+            Some(PendingRequest {
+                confirmer, action, ..
+            }) => self.complete(confirmer, action, Err(error)),
             None => self.effects.events.push(Event::CommandFailed { error }),
         }
     }
@@ -47,7 +58,10 @@ impl State {
     ) {
         let mut outcome = result.as_ref().map(drop).map_err(Clone::clone);
         let confirmation = match action {
-            PendingAction::Branch { transaction, request } => {
+            PendingAction::Branch {
+                transaction,
+                request,
+            } => {
                 if let Some(is_committed) = request.is_committed(&result)
                     && let Some(acknowledged) = self.transactions.remove(&transaction)
                 {
@@ -56,18 +70,22 @@ impl State {
                 result.unwrap_or(Confirmation::Done)
             }
             PendingAction::Recovered => result.unwrap_or(Confirmation::Done),
-            PendingAction::SubscriptionsListed => self.take_listed_subscriptions().unwrap_or_else(|error| {
-                if outcome.is_ok() {
-                    outcome = Err(error);
-                }
-                Confirmation::Done
-            }),
+            PendingAction::SubscriptionsListed => {
+                self.take_listed_subscriptions().unwrap_or_else(|error| {
+                    if outcome.is_ok() {
+                        outcome = Err(error);
+                    }
+                    Confirmation::Done
+                })
+            }
             PendingAction::Confirm(confirmation) => confirmation,
             PendingAction::SendWindowEnded => {
                 self.unconfirmed_send_windows -= 1;
                 Confirmation::Done
             }
-            PendingAction::LetterSent(letter) => return self.on_letter_sent(&letter, confirmer, &outcome),
+            PendingAction::LetterSent(letter) => {
+                return self.on_letter_sent(&letter, confirmer, &outcome);
+            }
             PendingAction::SubscriptionOpened(subscription) => {
                 self.on_subscription_opened(subscription, confirmer, outcome);
                 return;
@@ -90,7 +108,10 @@ impl State {
                 }
                 Confirmation::Done
             }
-            PendingAction::TransactionEnded { acknowledged, is_commit } => {
+            PendingAction::TransactionEnded {
+                acknowledged,
+                is_commit,
+            } => {
                 self.finish_transaction(acknowledged, is_commit && outcome.is_ok());
                 Confirmation::Done
             }
@@ -107,7 +128,10 @@ impl State {
             }
         };
         match confirmer {
-            Some(confirmer) => self.effects.confirmations.push((confirmer, outcome.map(|()| confirmation))),
+            Some(confirmer) => self
+                .effects
+                .confirmations
+                .push((confirmer, outcome.map(|()| confirmation))),
             None => {
                 if let Err(error) = outcome {
                     tracing::warn!(peer = self.peer.url, %error, "broker rejected an asynchronous request");
@@ -129,15 +153,26 @@ impl State {
             self.effects.confirmations.extend(opened);
             return;
         };
-        let drains = self.subscriptions.remove(&id).map(|mut subscription| subscription.take_drains());
+        let drains = self
+            .subscriptions
+            .remove(&id)
+            .map(|mut subscription| subscription.take_drains());
         let waiters = confirmer.into_iter().chain(drains.into_iter().flatten());
-        self.effects.confirmations.extend(waiters.map(|confirmer| (confirmer, Err(error.clone()))));
+        self.effects
+            .confirmations
+            .extend(waiters.map(|confirmer| (confirmer, Err(error.clone()))));
     }
 
     /// Applies a transaction's acks after a commit, or reverts them after a rollback.
     fn finish_transaction(&mut self, acknowledged: Vec<TransactedAcks>, is_committed: bool) {
-        for TransactedAcks { subscription: id, arrivals } in acknowledged {
-            let Some(subscription) = self.subscriptions.get_mut(&id) else { continue };
+        for TransactedAcks {
+            subscription: id,
+            arrivals,
+        } in acknowledged
+        {
+            let Some(subscription) = self.subscriptions.get_mut(&id) else {
+                continue;
+            };
             if is_committed {
                 subscription.on_commit(&arrivals);
             } else {
@@ -149,6 +184,8 @@ impl State {
     }
 
     fn flow(&mut self, subscription: SubscriptionId) -> Option<&mut Flow> {
-        self.subscriptions.get_mut(&subscription).map(|subscription| &mut subscription.flow)
+        self.subscriptions
+            .get_mut(&subscription)
+            .map(|subscription| &mut subscription.flow)
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use corriere_core::id::resend_id;
 use corriere_core::internal::CapabilitiesInternals;
-use corriere_core::provider::{Capabilities, Capability, Confirmation, ProviderError, Receipt, SendMessage};
+use corriere_core::provider::{
+    Capabilities, Capability, Confirmation, ProviderError, Receipt, SendMessage,
+};
 use corriere_core::{Destination, Schedule};
 
 use super::commands::done;
@@ -25,14 +27,22 @@ const MAX_UNCONFIRMED_WINDOWS: usize = 2;
 
 impl State {
     pub(super) fn send(&mut self, send: SendMessage) -> Result<Receipt, ProviderError> {
-        let SendMessage { producer, mut message, transaction, timeout } = send;
+        let SendMessage {
+            producer,
+            mut message,
+            transaction,
+            timeout,
+        } = send;
         if !self.peer.dialect.has_delivery_time() {
             convert_delivery_time(&mut message)?;
         }
         if let Some(missing) = self.peer.capabilities.missing_for(&message) {
             return Err(ProviderError::Unsupported(missing));
         }
-        if transaction.is_some() && self.peer.dialect.is_artemis() && asks_for_duplicate_detection(&message) {
+        if transaction.is_some()
+            && self.peer.dialect.is_artemis()
+            && asks_for_duplicate_detection(&message)
+        {
             return Err(ProviderError::Remote {
                 exception: ProviderError::CLIENT_SIDE.to_owned(),
                 reason:
@@ -46,9 +56,17 @@ impl State {
             None => return Err(not_found(format_args!("producer {producer}"))),
         };
         let headers = message.headers();
-        let transaction_id = transaction.as_ref().map(|id| self.transaction_id(id)).transpose()?;
-        transaction.iter().try_for_each(|id| self.check_transaction(id))?;
-        let is_temporary = headers.destination.as_ref().is_some_and(Destination::is_temporary);
+        let transaction_id = transaction
+            .as_ref()
+            .map(|id| self.transaction_id(id))
+            .transpose()?;
+        transaction
+            .iter()
+            .try_for_each(|id| self.check_transaction(id))?;
+        let is_temporary = headers
+            .destination
+            .as_ref()
+            .is_some_and(Destination::is_temporary);
         let must_not_block = transaction.is_some() && timeout == Some(Duration::ZERO);
         let (ends_window, response_required) = if must_not_block {
             // Other brokers may commit a transaction even though they rejected one of its asynchronous sends.
@@ -59,9 +77,15 @@ impl State {
         } else if transaction.is_some() {
             self.async_send_bytes = self.async_send_bytes.saturating_add(message.size());
             let ends_window = self.async_send_bytes >= MAX_ASYNC_SEND_BYTES;
-            (ends_window, ends_window || self.unconfirmed_send_windows >= MAX_UNCONFIRMED_WINDOWS)
+            (
+                ends_window,
+                ends_window || self.unconfirmed_send_windows >= MAX_UNCONFIRMED_WINDOWS,
+            )
         } else {
-            (false, headers.is_persistent() || timeout != Some(SendMessage::NO_TIMEOUT))
+            (
+                false,
+                headers.is_persistent() || timeout != Some(SendMessage::NO_TIMEOUT),
+            )
         };
         let envelope = Box::new(Envelope {
             response_required,
@@ -94,7 +118,11 @@ impl State {
     /// Returns the origin of `message` if it is a dead letter for ActiveMQ, whose own Retry finds the queue of a letter
     /// only in the field `originalDestination`.
     pub(super) fn origin_of_letter(&self, message: &corriere_core::Message) -> Option<Destination> {
-        if self.peer.dialect.is_classic() { message.original_destination() } else { None }
+        if self.peer.dialect.is_classic() {
+            message.original_destination()
+        } else {
+            None
+        }
     }
 
     /// Gives a persistent topic message a new send id before it is resent to ActiveMQ, and keeps its
@@ -107,13 +135,19 @@ impl State {
     /// is blocked or rejected, and the ids of a bridge's transfers are not ascending.
     pub(super) fn prepare_resend(&self, message: &mut Arc<corriere_core::Message>) {
         let headers = message.headers();
-        let has_topic = headers.destination.as_ref().is_some_and(|to| to.members().any(|it| it.is_topic()));
+        let has_topic = headers
+            .destination
+            .as_ref()
+            .is_some_and(|to| to.members().any(|it| it.is_topic()));
         if self.peer.dialect.accepts_repeated_ids() || !headers.is_persistent() || !has_topic {
             return;
         }
         let headers = Arc::make_mut(message).headers_mut();
         headers.preserved_id = headers.jms_message_id().map(Into::into);
-        headers.message_id = headers.message_id.as_ref().map(|id| resend_id(id, self.resend_salt));
+        headers.message_id = headers
+            .message_id
+            .as_ref()
+            .map(|id| resend_id(id, self.resend_salt));
     }
 }
 
@@ -128,7 +162,11 @@ fn convert_delivery_time(message: &mut Arc<corriere_core::Message>) -> Result<()
     if let Some(mut schedule) = Schedule::of(message)?
         && let Some(start) = schedule.start.filter(|start| *start > sent && sent.0 > 0)
     {
-        schedule.delay = Some(start.since(sent).saturating_add(schedule.delay.unwrap_or_default()));
+        schedule.delay = Some(
+            start
+                .since(sent)
+                .saturating_add(schedule.delay.unwrap_or_default()),
+        );
         schedule.apply_to(Arc::make_mut(message));
     }
     Ok(())

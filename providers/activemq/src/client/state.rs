@@ -63,7 +63,11 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
         capabilities.push(Capability::SharedSubscriptions);
     }
     if dialect.has_send_options() {
-        capabilities.extend([Capability::DuplicateIds, Capability::ReplaceKeys, Capability::Scheduling]);
+        capabilities.extend([
+            Capability::DuplicateIds,
+            Capability::ReplaceKeys,
+            Capability::Scheduling,
+        ]);
     }
     // An application must enable Artemis's scheduler in the URL, because it cannot list or cancel messages as a data source can.
     if dialect.is_artemis() {
@@ -71,7 +75,10 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
     }
     // Artemis ignores the following consumer flags, because they are settings of its queues and addresses.
     if !dialect.is_artemis() {
-        capabilities.extend([Capability::ExclusiveConsumers, Capability::RetroactiveConsumers]);
+        capabilities.extend([
+            Capability::ExclusiveConsumers,
+            Capability::RetroactiveConsumers,
+        ]);
     }
     Capabilities::of(&capabilities)
 }
@@ -241,9 +248,19 @@ impl State {
         action: PendingAction,
     ) {
         let command = command.into();
-        debug_assert!(command.response_required(), "{command:?} must set response_required");
+        debug_assert!(
+            command.response_required(),
+            "{command:?} must set response_required"
+        );
         let id = self.enqueue(command);
-        self.pending.insert(id, PendingRequest { confirmer, context, action });
+        self.pending.insert(
+            id,
+            PendingRequest {
+                confirmer,
+                context,
+                action,
+            },
+        );
     }
 
     fn enqueue(&mut self, mut command: Outgoing) -> i32 {
@@ -264,8 +281,16 @@ impl State {
 
     /// Sets a redelivery timer for each of `deadlines`. When a timer expires, the I/O task delivers the
     /// messages of `subscription` that are due.
-    pub(super) fn schedule_dispatch(&mut self, subscription: SubscriptionId, deadlines: Vec<Instant>) {
-        self.timers.extend(deadlines.into_iter().map(|deadline| (deadline, subscription)));
+    pub(super) fn schedule_dispatch(
+        &mut self,
+        subscription: SubscriptionId,
+        deadlines: Vec<Instant>,
+    ) {
+        self.timers.extend(
+            deadlines
+                .into_iter()
+                .map(|deadline| (deadline, subscription)),
+        );
     }
 
     /// Returns the earliest redelivery deadline.
@@ -296,27 +321,47 @@ impl State {
             return;
         }
         let is_closing = self.is_closing;
-        let cause = if is_closing { ProviderError::ConnectionLost } else { error };
+        let cause = if is_closing {
+            ProviderError::ConnectionLost
+        } else {
+            error
+        };
         self.terminal_error = Some(cause.clone());
         self.outbox.abandon();
-        for (_, PendingRequest { confirmer, action, .. }) in std::mem::take(&mut self.pending) {
+        for (
+            _,
+            PendingRequest {
+                confirmer, action, ..
+            },
+        ) in std::mem::take(&mut self.pending)
+        {
             let Some(confirmer) = confirmer else { continue };
             // A close request succeeds regardless of how the connection ends.
             let is_closed = matches!(action, PendingAction::Closed);
-            let outcome = if is_closed { Ok(Confirmation::Done) } else { Err(cause.clone()) };
+            let outcome = if is_closed {
+                Ok(Confirmation::Done)
+            } else {
+                Err(cause.clone())
+            };
             self.effects.confirmations.push((confirmer, outcome));
         }
         for (_, mut subscription) in std::mem::take(&mut self.subscriptions) {
             let drains = subscription.take_drains();
-            self.effects
-                .confirmations
-                .extend(drains.into_iter().map(|confirmer| (confirmer, Err(cause.clone()))));
+            self.effects.confirmations.extend(
+                drains
+                    .into_iter()
+                    .map(|confirmer| (confirmer, Err(cause.clone()))),
+            );
         }
         if self.has_unconfirmed_send {
-            self.effects.events.push(Event::CommandFailed { error: cause.clone() });
+            self.effects.events.push(Event::CommandFailed {
+                error: cause.clone(),
+            });
         }
         if !is_closing {
-            self.effects.events.push(Event::ConnectionLost { error: cause });
+            self.effects
+                .events
+                .push(Event::ConnectionLost { error: cause });
         }
     }
 
@@ -327,7 +372,11 @@ impl State {
         }
     }
 
-    pub(super) fn consumer_id(&self, session: SessionId, subscription: SubscriptionId) -> ConsumerId {
+    pub(super) fn consumer_id(
+        &self,
+        session: SessionId,
+        subscription: SubscriptionId,
+    ) -> ConsumerId {
         ConsumerId {
             connection_id: Arc::clone(&self.peer.connection.value),
             session_id: session.0.cast_signed(),
@@ -337,5 +386,7 @@ impl State {
 }
 
 pub(super) fn not_found(object: impl std::fmt::Display) -> ProviderError {
-    ProviderError::NotFound { resource: object.to_string() }
+    ProviderError::NotFound {
+        resource: object.to_string(),
+    }
 }

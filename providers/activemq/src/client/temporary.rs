@@ -19,14 +19,15 @@ const ADVISORY_PREFETCH: i32 = 1_000;
 const ADVISORY_TOPICS: &str = "ActiveMQ.Advisory.TempQueue,ActiveMQ.Advisory.TempTopic";
 
 impl State {
-    pub(super) fn delete_destination(&mut self, destination: &Destination) -> Result<Receipt, ProviderError> {
+    pub(super) fn delete_destination(
+        &mut self,
+        destination: &Destination,
+    ) -> Result<Receipt, ProviderError> {
         // ActiveMQ relies on clients not to delete a temporary destination that still has a consumer.
         let wire_destination = WireDestination::from(destination);
-        if self
-            .subscriptions
-            .values()
-            .any(|subscription| subscription.is_open() && subscription.destination == wire_destination)
-        {
+        if self.subscriptions.values().any(|subscription| {
+            subscription.is_open() && subscription.destination == wire_destination
+        }) {
             return Err(ProviderError::InvalidDestination {
                 destination: destination.to_string(),
                 reason: "destination still has a consumer; close the consumer first".to_owned(),
@@ -74,7 +75,11 @@ impl State {
     /// Returns the id of the connection's internal advisory consumer.
     pub(super) fn advisory_consumer(&self) -> ConsumerId {
         let connection_id = Arc::clone(&self.peer.connection.value);
-        ConsumerId { connection_id, session_id: DEFAULT_SESSION, value: 1 }
+        ConsumerId {
+            connection_id,
+            session_id: DEFAULT_SESSION,
+            value: 1,
+        }
     }
 }
 

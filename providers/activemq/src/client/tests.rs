@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{
-    Ack, AckKind, Command, Credit, Cursor, Event, ProviderError, SendMessage, Subscribe, SubscriptionKind,
-    SubscriptionOptions,
+    Ack, AckKind, Command, Credit, Cursor, Event, ProviderError, SendMessage, Subscribe,
+    SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
-    AcknowledgeMode, ConnectionFactory, Destination, Message as CoreMessage, MessageId as CoreMessageId,
-    SendOptions,
+    AcknowledgeMode, ConnectionFactory, Destination, Message as CoreMessage,
+    MessageId as CoreMessageId, SendOptions,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
@@ -20,8 +20,8 @@ use super::mock_broker::{Client, MockBroker, MockPeer};
 use crate::codec::Structure;
 use crate::codec::negotiation::WireFormatOptions;
 use crate::codec::structures::{
-    AckType, ConnectionError, ExceptionResponse, JavaException, KeepAliveInfo, Message, MessageDispatch,
-    MessageKind, Throwable, WireFormatInfo,
+    AckType, ConnectionError, ExceptionResponse, JavaException, KeepAliveInfo, Message,
+    MessageDispatch, MessageKind, Throwable, WireFormatInfo,
 };
 
 const SUBSCRIPTION: SubscriptionId = SubscriptionId(2);
@@ -43,15 +43,23 @@ async fn connect_times_out_if_the_broker_stalls_during_or_after_the_handshake() 
         drop(stream);
     };
     let (reason, ()) = tokio::join!(connect_failure(&server), silent);
-    assert!(reason.contains("did not send its wire format") && reason.contains("10s"), "{reason}");
+    assert!(
+        reason.contains("did not send its wire format") && reason.contains("10s"),
+        "{reason}"
+    );
 
     let unresponsive = async {
-        let peer = server.accept_and_negotiate(&WireFormatOptions::default()).await;
+        let peer = server
+            .accept_and_negotiate(&WireFormatOptions::default())
+            .await;
         sleep(Duration::from_secs(60)).await;
         drop(peer);
     };
     let (reason, ()) = tokio::join!(connect_failure(&server), unresponsive);
-    assert_eq!(reason, "timed out after 10s waiting for the broker to accept the connection");
+    assert_eq!(
+        reason,
+        "timed out after 10s waiting for the broker to accept the connection"
+    );
 }
 
 #[tokio::test]
@@ -59,9 +67,14 @@ async fn connect_fails_if_the_broker_protocol_version_is_too_old() {
     let server = MockBroker::bind().await;
     let old = async {
         let mut stream = server.accept().await;
-        let info = WireFormatInfo { version: 5, ..WireFormatOptions::default().info().unwrap() };
+        let info = WireFormatInfo {
+            version: 5,
+            ..WireFormatOptions::default().info().unwrap()
+        };
         let mut bytes = Vec::new();
-        crate::codec::WireFormat::default().encode(&info.into(), &mut bytes).unwrap();
+        crate::codec::WireFormat::default()
+            .encode(&info.into(), &mut bytes)
+            .unwrap();
         stream.write_all(&bytes).await.unwrap();
         stream
     };
@@ -73,11 +86,18 @@ async fn connect_fails_if_the_broker_protocol_version_is_too_old() {
 async fn connect_error_includes_exception_class_and_message() {
     let server = MockBroker::bind().await;
     let reject = async {
-        let mut peer = server.accept_and_negotiate(&WireFormatOptions::default()).await;
+        let mut peer = server
+            .accept_and_negotiate(&WireFormatOptions::default())
+            .await;
         let info = peer.next().await;
         let exception = Some(Throwable::new(JavaException::Security, "wrong password"));
         let correlation_id = info.command_id().unwrap();
-        peer.send(ExceptionResponse { correlation_id, exception, ..Default::default() }).await;
+        peer.send(ExceptionResponse {
+            correlation_id,
+            exception,
+            ..Default::default()
+        })
+        .await;
         peer
     };
     let (failure, _peer) = tokio::join!(server.connect(), reject);
@@ -89,16 +109,25 @@ async fn connect_error_includes_exception_class_and_message() {
 async fn connection_is_lost_when_keep_alives_stop() {
     let server = MockBroker::bind().await;
     let limit = Some(Duration::from_secs(3));
-    let wire_options = WireFormatOptions { maximum_inactivity: limit, ..WireFormatOptions::default() };
+    let wire_options = WireFormatOptions {
+        maximum_inactivity: limit,
+        ..WireFormatOptions::default()
+    };
     let (client, mut peer) = server.connect_pair(&wire_options).await;
     for _ in 0..5 {
         sleep(Duration::from_secs(2)).await;
-        peer.send(KeepAliveInfo { response_required: true, ..KeepAliveInfo::default() }).await;
+        peer.send(KeepAliveInfo {
+            response_required: true,
+            ..KeepAliveInfo::default()
+        })
+        .await;
         assert_eq!(peer.next_keep_alive().await, KeepAliveInfo::default());
     }
     assert_eq!(client.lost_error(), None);
-    let waiting =
-        client.connection.submit(Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Auto });
+    let waiting = client.connection.submit(Command::OpenSession {
+        session: SessionId(1),
+        mode: AcknowledgeMode::Auto,
+    });
     assert_eq!(waiting.await, Err(ProviderError::ConnectionLost));
     assert_eq!(client.lost_error(), Some(ProviderError::ConnectionLost));
     let later = client.connection.submit(Command::WatchEvents).await;
@@ -112,9 +141,16 @@ async fn pending_requests_fail_when_the_broker_stops() {
     let waiting = client.connection.submit(Command::WatchEvents);
     peer.next().await;
     let class = "org.apache.activemq.broker.BrokerStoppedException".into();
-    let exception =
-        Some(Throwable { class, message: Some("it is being stopped".into()), ..Throwable::default() });
-    peer.send(ConnectionError { exception, ..ConnectionError::default() }).await;
+    let exception = Some(Throwable {
+        class,
+        message: Some("it is being stopped".into()),
+        ..Throwable::default()
+    });
+    peer.send(ConnectionError {
+        exception,
+        ..ConnectionError::default()
+    })
+    .await;
     let error = waiting.await.unwrap_err();
     assert!(
         matches!(&error, ProviderError::Stopped { reason, .. } if reason == "it is being stopped"),
@@ -158,7 +194,9 @@ async fn consume(client: &Client, peer: &mut MockPeer, credit: Credit) {
         cursor: Cursor::default(),
         options: SubscriptionOptions::default(),
     };
-    let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
+    let opened = client
+        .connection
+        .submit(Command::OpenSubscription(Box::new(subscribe)));
     let info = peer.next().await;
     peer.respond_ok(&info).await;
     opened.await.unwrap();
@@ -186,21 +224,39 @@ async fn undecodable_message_gets_a_poison_ack_and_later_messages_are_delivered(
     let server = MockBroker::bind().await;
     let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
     client.open_session(&mut peer).await;
-    consume(&client, &mut peer, Credit::Window { prefetch: 10, extension: None }).await;
+    consume(
+        &client,
+        &mut peer,
+        Credit::Window {
+            prefetch: 10,
+            extension: None,
+        },
+    )
+    .await;
     let mut unreadable = dispatch(1);
     unreadable.message.as_mut().unwrap().kind = MessageKind::Blob;
     peer.send(unreadable).await;
     peer.send(dispatch(2)).await;
-    let Structure::MessageAck(ack) = peer.next().await else { panic!("expected MessageAck") };
+    let Structure::MessageAck(ack) = peer.next().await else {
+        panic!("expected MessageAck")
+    };
     assert_eq!((ack.ack_type, ack.message_count), (AckType::Poison, 1));
     let cause = ack.poison_cause.unwrap().message.unwrap();
     assert!(cause.contains("blob messages"), "{cause}");
-    let settled = client.connection.submit(Command::Drain { subscription: SUBSCRIPTION });
+    let settled = client.connection.submit(Command::Drain {
+        subscription: SUBSCRIPTION,
+    });
     let flush = peer.next().await;
     peer.respond_ok(&flush).await;
     settled.await.unwrap();
-    let numbers: Vec<u64> =
-        client.sink.deliveries.lock().unwrap().iter().map(|delivery| delivery.number).collect();
+    let numbers: Vec<u64> = client
+        .sink
+        .deliveries
+        .lock()
+        .unwrap()
+        .iter()
+        .map(|delivery| delivery.number)
+        .collect();
     assert_eq!(numbers, [1]);
 }
 
@@ -220,15 +276,29 @@ async fn client_reports_an_undeliverable_message_by_sending_a_poison_ack() {
         Structure::MessageAck(ack) => {
             assert_eq!((ack.ack_type, ack.message_count), (AckType::Poison, 1));
             let sequence = ack.first_message_id.unwrap().producer_sequence_id;
-            (sequence, crate::extensions::decode_poison_ack(ack.poison_cause.as_ref()))
+            (
+                sequence,
+                crate::extensions::decode_poison_ack(ack.poison_cause.as_ref()),
+            )
         }
         other => panic!("expected MessageAck, got {other:?}"),
     };
     let (sequence, kind) = decode_poison(peer.next().await);
-    assert!(sequence == 2 && matches!(kind, AckKind::Undeliverable { .. }), "{sequence}: {kind:?}");
+    assert!(
+        sequence == 2 && matches!(kind, AckKind::Undeliverable { .. }),
+        "{sequence}: {kind:?}"
+    );
     // The caller can also report a message as undeliverable.
-    let kind = AckKind::Undeliverable { reason: "too large".into() };
-    let ack = Ack { subscription: SUBSCRIPTION, first: 1, last: 1, kind: kind.clone(), transaction: None };
+    let kind = AckKind::Undeliverable {
+        reason: "too large".into(),
+    };
+    let ack = Ack {
+        subscription: SUBSCRIPTION,
+        first: 1,
+        last: 1,
+        kind: kind.clone(),
+        transaction: None,
+    };
     client.connection.submit_oneway(Command::Acknowledge(ack));
     assert_eq!(decode_poison(peer.next().await), (1, kind));
 }
@@ -254,7 +324,10 @@ async fn client_does_not_keep_browsed_messages_in_memory() {
     let browsed = std::sync::Arc::downgrade(&client.sink.deliveries.lock().unwrap()[0].message);
     client.sink.deliveries.lock().unwrap().clear();
     assert_eq!(browsed.strong_count(), 0);
-    let closing = Command::CloseSubscription { subscription: SUBSCRIPTION, last_delivered: 1 };
+    let closing = Command::CloseSubscription {
+        subscription: SUBSCRIPTION,
+        last_delivered: 1,
+    };
     let closed = client.connection.submit(closing);
     let info = peer.next().await;
     assert_eq!(info.name(), "RemoveInfo", "browser should not send acks");
@@ -267,8 +340,13 @@ async fn unsolicited_commands_are_ignored() {
     let server = MockBroker::bind().await;
     let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
     peer.send(dispatch(1)).await;
-    peer.send(crate::codec::structures::Response { correlation_id: 77, ..Default::default() }).await;
-    peer.send(crate::codec::structures::ShutdownInfo::default()).await;
+    peer.send(crate::codec::structures::Response {
+        correlation_id: 77,
+        ..Default::default()
+    })
+    .await;
+    peer.send(crate::codec::structures::ShutdownInfo::default())
+        .await;
     client.open_session(&mut peer).await;
     assert!(client.sink.deliveries.lock().unwrap().is_empty());
     assert_eq!(client.lost_error(), None);
@@ -278,16 +356,33 @@ async fn unsolicited_commands_are_ignored() {
 async fn redelivery_timer_does_not_reset_inactivity_timeout() {
     let server = MockBroker::bind().await;
     let limit = Some(Duration::from_secs(5));
-    let wire_options = WireFormatOptions { maximum_inactivity: limit, ..WireFormatOptions::default() };
+    let wire_options = WireFormatOptions {
+        maximum_inactivity: limit,
+        ..WireFormatOptions::default()
+    };
     let (client, mut peer) = server.connect_pair(&wire_options).await;
     client.open_session(&mut peer).await;
-    consume(&client, &mut peer, Credit::Window { prefetch: 10, extension: None }).await;
+    consume(
+        &client,
+        &mut peer,
+        Credit::Window {
+            prefetch: 10,
+            extension: None,
+        },
+    )
+    .await;
     peer.send(dispatch(1)).await;
     let start = Instant::now();
     let mut failed = 0;
     // Keep releasing the message until the inactivity timeout fires.
     while client.lost_error().is_none() {
-        let last = client.sink.deliveries.lock().unwrap().last().map(|delivery| delivery.number);
+        let last = client
+            .sink
+            .deliveries
+            .lock()
+            .unwrap()
+            .last()
+            .map(|delivery| delivery.number);
         if let Some(number) = last.filter(|number| *number > failed) {
             failed = number;
             let cause = corriere_core::provider::Cause::failure("no");
@@ -301,9 +396,15 @@ async fn redelivery_timer_does_not_reset_inactivity_timeout() {
             }));
         }
         sleep(Duration::from_millis(100)).await;
-        assert!(start.elapsed() < Duration::from_secs(60), "inactivity timeout never fired");
+        assert!(
+            start.elapsed() < Duration::from_secs(60),
+            "inactivity timeout never fired"
+        );
     }
-    assert!(failed > 2, "message should have been redelivered several times");
+    assert!(
+        failed > 2,
+        "message should have been redelivered several times"
+    );
 }
 
 #[tokio::test]
@@ -324,7 +425,9 @@ async fn client_periodically_makes_a_transacted_send_synchronous() {
     peer.respond_ok(&info).await;
     opened.await.unwrap();
     let transaction = corriere_core::TransactionId::Local(4);
-    client.connection.submit_oneway(Command::Begin { transaction: transaction.clone() });
+    client.connection.submit_oneway(Command::Begin {
+        transaction: transaction.clone(),
+    });
     assert_eq!(peer.next().await.name(), "TransactionInfo");
     for (confirmed, sequence) in (1..=1_000).enumerate() {
         let mut message = CoreMessage::from_bytes(vec![0; 1_000]);
@@ -338,11 +441,16 @@ async fn client_periodically_makes_a_transacted_send_synchronous() {
             timeout: None,
         };
         let sent = client.connection.submit(Command::Send(send));
-        let Structure::Message(wire_message) = peer.next().await else { panic!("expected Message") };
+        let Structure::Message(wire_message) = peer.next().await else {
+            panic!("expected Message")
+        };
         if wire_message.response_required {
             peer.respond_ok(&Structure::Message(wire_message)).await;
             sent.await.unwrap();
-            assert!((160..=256).contains(&confirmed), "{confirmed} sends were asynchronous");
+            assert!(
+                (160..=256).contains(&confirmed),
+                "{confirmed} sends were asynchronous"
+            );
             return;
         }
         sent.await.unwrap();
@@ -364,12 +472,20 @@ async fn failover_resends_only_topic_messages_to_activemq_with_a_new_send_id() {
             crate::extensions::announce(&mut wire_options.extra_properties);
         }
         let send = async {
-            let factory = ConnectionFactory::from_url(&format!("failover:({})", server.url())).unwrap();
+            let factory =
+                ConnectionFactory::from_url(&format!("failover:({})", server.url())).unwrap();
             let connection = factory.create_connection().await.unwrap();
-            let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+            let session = connection
+                .create_session(AcknowledgeMode::Auto)
+                .await
+                .unwrap();
             let destination: Destination = destination.parse().unwrap();
             session
-                .send(&destination, &CoreMessage::from_text("once"), &SendOptions::default())
+                .send(
+                    &destination,
+                    &CoreMessage::from_text("once"),
+                    &SendOptions::default(),
+                )
                 .await
                 .unwrap()
         };
@@ -396,13 +512,23 @@ async fn failover_resends_only_topic_messages_to_activemq_with_a_new_send_id() {
             }
         };
         let (sent, (ids, _peer)) = tokio::join!(Box::pin(send), Box::pin(serve));
-        assert!(ids.iter().all(|id| id.to_string() == sent.to_string()), "{destination}: {ids:?}");
-        let send_ids: HashSet<_> = ids.iter().map(|id| id.to_core().unwrap().to_string()).collect();
+        assert!(
+            ids.iter().all(|id| id.to_string() == sent.to_string()),
+            "{destination}: {ids:?}"
+        );
+        let send_ids: HashSet<_> = ids
+            .iter()
+            .map(|id| id.to_core().unwrap().to_string())
+            .collect();
         assert_eq!(send_ids.len(), expected_ids, "{destination}: {ids:?}");
         for id in &ids {
             let mut copy = CoreMessage::from_text("once");
             copy.headers_mut().message_id = Some(id.to_core().unwrap());
-            assert_eq!(copy.original_id(), Some(sent.to_string()), "{destination}: {id:?}");
+            assert_eq!(
+                copy.original_id(),
+                Some(sent.to_string()),
+                "{destination}: {id:?}"
+            );
         }
     }
 }
@@ -428,7 +554,12 @@ async fn queued_send_fails_when_connection_is_lost() {
         headers.destination = Some(Destination::queue("q").unwrap());
         headers.message_id = Some(CoreMessageId::new("p".into(), sequence));
         headers.delivery_mode = corriere_core::DeliveryMode::NonPersistent;
-        let send = SendMessage { producer, message: message.into(), transaction: None, timeout: None };
+        let send = SendMessage {
+            producer,
+            message: message.into(),
+            transaction: None,
+            timeout: None,
+        };
         client.connection.submit(Command::Send(send))
     };
     // This send overflows the socket buffers, so the next one stays queued.
@@ -436,7 +567,9 @@ async fn queued_send_fails_when_connection_is_lost() {
     peer.read_large_frame_header().await;
     let waiting = send(2, 1);
     drop(peer);
-    let results = tokio::time::timeout(Duration::from_secs(120), async { (blocking.await, waiting.await) });
+    let results = tokio::time::timeout(Duration::from_secs(120), async {
+        (blocking.await, waiting.await)
+    });
     let (blocking, waiting) = results.await.expect("both sends should complete");
     assert_eq!(
         (blocking.unwrap_err(), waiting.unwrap_err()),
@@ -456,7 +589,10 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
         subscription: SUBSCRIPTION,
         session: SessionId(1),
         destination: Destination::queue("q").unwrap(),
-        credit: Credit::Window { prefetch: 1, extension: Some(0) },
+        credit: Credit::Window {
+            prefetch: 1,
+            extension: Some(0),
+        },
         selector: None,
         is_exclusive: false,
         priority: 0,
@@ -468,25 +604,49 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
         cursor: Cursor::default(),
         options: SubscriptionOptions::default(),
     };
-    let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
-    let Structure::ConsumerInfo(info) = peer.next().await else { panic!("expected ConsumerInfo") };
+    let opened = client
+        .connection
+        .submit(Command::OpenSubscription(Box::new(subscribe)));
+    let Structure::ConsumerInfo(info) = peer.next().await else {
+        panic!("expected ConsumerInfo")
+    };
     let extensions =
-        crate::extensions::ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();
+        crate::extensions::ConsumerExtensions::from_structure(info.additional_predicate.as_ref())
+            .unwrap();
     assert_eq!(extensions.extension, Some(0));
     assert_eq!(peer.next().await.name(), "MessagePull");
-    let exception = Some(Throwable::new(JavaException::InvalidDestination, "no such queue"));
+    let exception = Some(Throwable::new(
+        JavaException::InvalidDestination,
+        "no such queue",
+    ));
     let correlation_id = info.command_id;
-    peer.send(ExceptionResponse { correlation_id, exception, ..Default::default() }).await;
+    peer.send(ExceptionResponse {
+        correlation_id,
+        exception,
+        ..Default::default()
+    })
+    .await;
     let error = opened.await.unwrap_err();
-    assert!(matches!(error, ProviderError::InvalidDestination { .. }), "{error}");
-    let drained = client.connection.submit(Command::Drain { subscription: SUBSCRIPTION }).await;
+    assert!(
+        matches!(error, ProviderError::InvalidDestination { .. }),
+        "{error}"
+    );
+    let drained = client
+        .connection
+        .submit(Command::Drain {
+            subscription: SUBSCRIPTION,
+        })
+        .await;
     assert!(matches!(drained, Err(ProviderError::NotFound { .. })));
 }
 
 #[tokio::test(start_paused = true)]
 async fn pending_requests_fail_if_the_connection_times_out_while_closing() {
     let server = MockBroker::bind().await;
-    let wire_options = WireFormatOptions { maximum_inactivity: None, ..WireFormatOptions::default() };
+    let wire_options = WireFormatOptions {
+        maximum_inactivity: None,
+        ..WireFormatOptions::default()
+    };
     let (client, peer) = server.connect_pair(&wire_options).await;
     let watching = client.connection.submit(Command::WatchEvents);
     let closed = client.connection.submit(Command::Close);
@@ -500,7 +660,15 @@ async fn reader_does_not_stall_after_reading_the_maximum_number_of_frames_in_one
     let server = MockBroker::bind().await;
     let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
     client.open_session(&mut peer).await;
-    consume(&client, &mut peer, Credit::Window { prefetch: 10, extension: None }).await;
+    consume(
+        &client,
+        &mut peer,
+        Credit::Window {
+            prefetch: 10,
+            extension: None,
+        },
+    )
+    .await;
     for _ in 0..MAX_READ_BATCH {
         peer.put(KeepAliveInfo::default());
     }
@@ -508,7 +676,11 @@ async fn reader_does_not_stall_after_reading_the_maximum_number_of_frames_in_one
     while client.sink.deliveries.lock().unwrap().is_empty() {
         sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(client.lost_error(), None, "delivery stalled until the inactivity timeout");
+    assert_eq!(
+        client.lost_error(),
+        None,
+        "delivery stalled until the inactivity timeout"
+    );
 }
 
 #[tokio::test]
@@ -531,14 +703,23 @@ async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfi
         headers.message_id = Some(CoreMessageId::new("p".into(), 1));
         headers.delivery_mode = corriere_core::DeliveryMode::NonPersistent;
         let timeout = Some(SendMessage::NO_TIMEOUT);
-        let send = SendMessage { producer, message: message.into(), transaction: None, timeout };
+        let send = SendMessage {
+            producer,
+            message: message.into(),
+            transaction: None,
+            timeout,
+        };
         client.connection.submit(Command::Send(send)).await.unwrap();
         peer.next().await;
 
         let closed = client.connection.submit(Command::Close);
         let info = peer.next().await;
         // The client can answer a keep-alive only if it has not sent `ShutdownInfo` yet.
-        peer.send(KeepAliveInfo { response_required: true, ..KeepAliveInfo::default() }).await;
+        peer.send(KeepAliveInfo {
+            response_required: true,
+            ..KeepAliveInfo::default()
+        })
+        .await;
         peer.next_keep_alive().await;
         if is_confirmed {
             peer.respond_ok(&info).await;
@@ -547,7 +728,12 @@ async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfi
         drop(peer);
         closed.await.unwrap();
         let events = client.sink.events.lock().unwrap();
-        assert_eq!(events.iter().any(|event| matches!(event, Event::CommandFailed { .. })), !is_confirmed);
+        assert_eq!(
+            events
+                .iter()
+                .any(|event| matches!(event, Event::CommandFailed { .. })),
+            !is_confirmed
+        );
     }
 }
 
@@ -555,7 +741,10 @@ async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfi
 async fn close_stops_waiting_for_an_unresponsive_broker_after_the_configured_timeout() {
     let mut server = MockBroker::bind().await;
     server.close_timeout = Some(Duration::from_secs(40));
-    let wire_options = WireFormatOptions { maximum_inactivity: None, ..WireFormatOptions::default() };
+    let wire_options = WireFormatOptions {
+        maximum_inactivity: None,
+        ..WireFormatOptions::default()
+    };
     let (client, _peer) = server.connect_pair(&wire_options).await;
     let start = Instant::now();
     client.connection.submit(Command::Close).await.unwrap();

@@ -29,9 +29,11 @@ impl<R: AsyncRead + Unpin> AsyncRead for OptionalCloseNotify<R> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer).map(|result| match result {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-            result => result,
-        })
+        Pin::new(&mut self.0)
+            .poll_read(cx, buffer)
+            .map(|result| match result {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+                result => result,
+            })
     }
 }

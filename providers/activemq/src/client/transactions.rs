@@ -6,7 +6,9 @@ use corriere_core::provider::{BranchRequest, Confirmation, ProviderError, Receip
 use super::commands::done;
 use super::error::RequestContext;
 use super::state::{PendingAction, State, not_found};
-use crate::codec::structures::{TransactionId as WireTransactionId, TransactionInfo, TransactionOperation};
+use crate::codec::structures::{
+    TransactionId as WireTransactionId, TransactionInfo, TransactionOperation,
+};
 
 impl State {
     pub(super) fn begin(&mut self, transaction: TransactionId) -> Result<Receipt, ProviderError> {
@@ -29,10 +31,20 @@ impl State {
             .transactions
             .remove(transaction)
             .ok_or_else(|| not_found(format_args!("transaction {transaction}")))?;
-        let info = TransactionInfo { response_required: true, ..info };
+        let info = TransactionInfo {
+            response_required: true,
+            ..info
+        };
         let is_commit = operation == TransactionOperation::CommitOnePhase;
         let context = RequestContext::Transaction(transaction.to_string());
-        Ok(self.request(info, context, PendingAction::TransactionEnded { acknowledged, is_commit }))
+        Ok(self.request(
+            info,
+            context,
+            PendingAction::TransactionEnded {
+                acknowledged,
+                is_commit,
+            },
+        ))
     }
 
     /// Sends an XA request. The branch may have been started on another connection.
@@ -41,17 +53,28 @@ impl State {
         transaction: TransactionId,
         operation: TransactionOperation,
     ) -> Result<Receipt, ProviderError> {
-        let info =
-            TransactionInfo { response_required: true, ..self.transaction_info(&transaction, operation)? };
+        let info = TransactionInfo {
+            response_required: true,
+            ..self.transaction_info(&transaction, operation)?
+        };
         let context = RequestContext::Xa(transaction.to_string());
         let request = match operation {
             TransactionOperation::Prepare => BranchRequest::Prepare,
             TransactionOperation::CommitOnePhase => BranchRequest::CommitOnePhase,
             TransactionOperation::CommitTwoPhase => BranchRequest::Commit,
             TransactionOperation::Rollback => BranchRequest::Rollback,
-            _ => return Ok(self.request(info, context, PendingAction::Confirm(Confirmation::Done))),
+            _ => {
+                return Ok(self.request(info, context, PendingAction::Confirm(Confirmation::Done)));
+            }
         };
-        Ok(self.request(info, context, PendingAction::Branch { transaction, request }))
+        Ok(self.request(
+            info,
+            context,
+            PendingAction::Branch {
+                transaction,
+                request,
+            },
+        ))
     }
 
     pub(super) fn recover(&mut self) -> Receipt {
@@ -61,12 +84,21 @@ impl State {
             operation: TransactionOperation::Recover,
             ..TransactionInfo::default()
         };
-        self.request(info, RequestContext::Xa(String::new()), PendingAction::Recovered)
+        self.request(
+            info,
+            RequestContext::Xa(String::new()),
+            PendingAction::Recovered,
+        )
     }
 
     /// Fails if `transaction` is a local transaction that is not open. XA branches are checked by the broker.
-    pub(super) fn check_transaction(&self, transaction: &TransactionId) -> Result<(), ProviderError> {
-        if matches!(transaction, TransactionId::Xa(_)) || self.transactions.contains_key(transaction) {
+    pub(super) fn check_transaction(
+        &self,
+        transaction: &TransactionId,
+    ) -> Result<(), ProviderError> {
+        if matches!(transaction, TransactionId::Xa(_))
+            || self.transactions.contains_key(transaction)
+        {
             return Ok(());
         }
         Err(not_found(format_args!("transaction {transaction}")))

@@ -19,7 +19,11 @@ pub struct DecodeError {
 
 impl DecodeError {
     pub(crate) fn new(offset: usize, kind: DecodeErrorKind) -> Self {
-        Self { path: FieldPath::default(), offset, kind }
+        Self {
+            path: FieldPath::default(),
+            offset,
+            kind,
+        }
     }
 
     /// Prepends an enclosing field or structure to the error's path.
@@ -138,7 +142,10 @@ pub struct EncodeError {
 
 impl EncodeError {
     pub(crate) fn new(kind: EncodeErrorKind) -> Self {
-        Self { path: FieldPath::default(), kind }
+        Self {
+            path: FieldPath::default(),
+            kind,
+        }
     }
 
     /// Prepends an enclosing field or structure to the error's path.
@@ -214,6 +221,10 @@ impl FieldPath {
 
     /// Returns the path followed by `separator`, or an empty string if the path is empty.
     fn prefix(&self, separator: &str) -> String {
-        if self.0.is_empty() { String::new() } else { self.dotted() + separator }
+        if self.0.is_empty() {
+            String::new()
+        } else {
+            self.dotted() + separator
+        }
     }
 }

@@ -23,7 +23,10 @@ impl FrameDecoder {
     /// Creates a decoder for frames of up to `maximum` bytes, excluding the size prefix.
     #[must_use]
     pub fn new(maximum: usize) -> Self {
-        Self { buffer: BytesMut::new(), maximum: maximum.min(MAX_FRAME_BYTES) }
+        Self {
+            buffer: BytesMut::new(),
+            maximum: maximum.min(MAX_FRAME_BYTES),
+        }
     }
 
     /// Changes the frame size limit. Until negotiation completes, it should be at most
@@ -42,9 +45,11 @@ impl FrameDecoder {
     /// If a frame is partially received, more space may be reserved for the rest of it. That reservation is
     /// capped at the number of bytes already buffered, because the frame's declared size is untrusted.
     pub fn reserve(&mut self, minimum: usize) {
-        let missing = declared_size(&self.buffer)
-            .map_or(0, |size| (size + PREFIX_BYTES).saturating_sub(self.buffer.len()));
-        self.buffer.reserve(missing.min(self.buffer.len()).max(minimum));
+        let missing = declared_size(&self.buffer).map_or(0, |size| {
+            (size + PREFIX_BYTES).saturating_sub(self.buffer.len())
+        });
+        self.buffer
+            .reserve(missing.min(self.buffer.len()).max(minimum));
     }
 
     /// Returns the next frame without its size prefix, or `None` if it is incomplete.
@@ -66,15 +71,25 @@ impl FrameDecoder {
 }
 
 /// Removes the first frame from `buffer`. See [`FrameDecoder::next_frame`].
-pub(crate) fn split_frame(buffer: &mut BytesMut, maximum: usize) -> Result<Option<Bytes>, FrameError> {
-    let Some(size) = complete_frame_size(buffer, maximum)? else { return Ok(None) };
+pub(crate) fn split_frame(
+    buffer: &mut BytesMut,
+    maximum: usize,
+) -> Result<Option<Bytes>, FrameError> {
+    let Some(size) = complete_frame_size(buffer, maximum)? else {
+        return Ok(None);
+    };
     buffer.advance(PREFIX_BYTES);
     Ok(Some(buffer.split_to(size).freeze()))
 }
 
 /// Returns the size of the first frame in `buffer`, or `None` if the frame is incomplete.
-pub(crate) fn complete_frame_size(buffer: &[u8], maximum: usize) -> Result<Option<usize>, FrameError> {
-    let Some(size) = declared_size(buffer) else { return Ok(None) };
+pub(crate) fn complete_frame_size(
+    buffer: &[u8],
+    maximum: usize,
+) -> Result<Option<usize>, FrameError> {
+    let Some(size) = declared_size(buffer) else {
+        return Ok(None);
+    };
     let maximum = maximum.min(MAX_FRAME_BYTES);
     if size > maximum || size == 0 {
         return Err(FrameError { size, maximum });
@@ -132,14 +147,18 @@ mod tests {
         // A negative size is rejected even without a limit.
         let mut frames = FrameDecoder::new(usize::MAX);
         frames.set_maximum(usize::MAX);
-        frames.buffer_mut().extend_from_slice(&0x8000_0000_u32.to_be_bytes());
+        frames
+            .buffer_mut()
+            .extend_from_slice(&0x8000_0000_u32.to_be_bytes());
         assert_eq!(frames.next_frame().unwrap_err().maximum, 0x7fff_ffff);
     }
 
     #[test]
     fn buffer_grows_as_bytes_arrive_instead_of_preallocating_the_declared_frame_size() {
         let mut frames = FrameDecoder::new(usize::MAX);
-        frames.buffer_mut().extend_from_slice(&0x4000_0000_u32.to_be_bytes());
+        frames
+            .buffer_mut()
+            .extend_from_slice(&0x4000_0000_u32.to_be_bytes());
         frames.reserve(16);
         assert!(frames.buffer_mut().capacity() < 1_024);
         frames.buffer_mut().extend_from_slice(&[0; 10_000]);

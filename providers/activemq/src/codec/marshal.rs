@@ -31,7 +31,9 @@ impl WireFormat {
         write: impl FnOnce(&mut Writer<'_>) -> Result<(), EncodeError>,
     ) -> Result<(), EncodeError> {
         let start = target.len();
-        let result = self.append(target, write).map_err(|error| error.within(name));
+        let result = self
+            .append(target, write)
+            .map_err(|error| error.within(name));
         if result.is_err() {
             target.truncate(start);
         }
@@ -51,8 +53,15 @@ impl WireFormat {
         Self::decode_rest(data_type, &mut reader).map_err(|error| error.within(name))
     }
 
-    fn decode_rest(data_type: u8, reader: &mut Reader<'_>) -> Result<Option<Structure>, DecodeError> {
-        let structure = if data_type == NULL { None } else { Some(Structure::read_as(data_type, reader)?) };
+    fn decode_rest(
+        data_type: u8,
+        reader: &mut Reader<'_>,
+    ) -> Result<Option<Structure>, DecodeError> {
+        let structure = if data_type == NULL {
+            None
+        } else {
+            Some(Structure::read_as(data_type, reader)?)
+        };
         reader.finish()?;
         Ok(structure)
     }

@@ -38,7 +38,12 @@ impl<K, V: Clone> Memo<K, V> {
 
     // Kept out of line, so that `get` is small enough to inline.
     #[inline(never)]
-    fn on_miss<Q, E>(&self, key: &Q, key_bytes: usize, convert: impl FnOnce() -> Result<V, E>) -> Result<V, E>
+    fn on_miss<Q, E>(
+        &self,
+        key: &Q,
+        key_bytes: usize,
+        convert: impl FnOnce() -> Result<V, E>,
+    ) -> Result<V, E>
     where
         Q: ToOwned<Owned = K> + ?Sized,
         K: std::borrow::Borrow<Q>,
@@ -72,5 +77,6 @@ impl<K, V: Clone> ShardedMemo<K, V> {
 /// Returns a digest of a name for [`ShardedMemo::shard`]. Ids and destination names tend to differ at the end.
 #[inline]
 pub(super) fn digest(name: &[u8]) -> u64 {
-    name.last_chunk::<8>().map_or(name.len() as u64, |end| u64::from_be_bytes(*end))
+    name.last_chunk::<8>()
+        .map_or(name.len() as u64, |end| u64::from_be_bytes(*end))
 }

@@ -11,7 +11,10 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let local = WireFormatOptions::default();
-//! let peer = WireFormatOptions { maximum_inactivity: Some(Duration::from_secs(5)), ..Default::default() };
+//! let peer = WireFormatOptions {
+//!     maximum_inactivity: Some(Duration::from_secs(5)),
+//!     ..Default::default()
+//! };
 //!
 //! let negotiated = local.negotiate(&peer.info()?)?;
 //! assert_eq!(negotiated.format.version.number(), 12);
@@ -90,7 +93,10 @@ pub struct NegotiatedFormat {
 #[non_exhaustive]
 pub enum NegotiationError {
     /// The peer's protocol version is too old.
-    #[error("unsupported OpenWire version {version}: expected at least {}", Version::MINIMUM)]
+    #[error(
+        "unsupported OpenWire version {version}: expected at least {}",
+        Version::MINIMUM
+    )]
     Version {
         /// The peer's version.
         version: i32,
@@ -145,10 +151,16 @@ impl WireFormatOptions {
     /// # Errors
     /// Fails if the peer's version is too old or its properties are malformed.
     pub fn negotiate(&self, theirs: &WireFormatInfo) -> Result<NegotiatedFormat, NegotiationError> {
-        let version = Version::negotiate(theirs.version)
-            .ok_or(NegotiationError::Version { version: theirs.version })?;
+        let version = Version::negotiate(theirs.version).ok_or(NegotiationError::Version {
+            version: theirs.version,
+        })?;
         let properties = theirs.properties().map_err(NegotiationError::Properties)?;
-        let is_enabled = |name| matches!(properties.get(name), Some(Primitive::Plain(Value::Boolean(true))));
+        let is_enabled = |name| {
+            matches!(
+                properties.get(name),
+                Some(Primitive::Plain(Value::Boolean(true)))
+            )
+        };
         // A missing or non-positive value means no limit. For inactivity, it disables monitoring.
         let limit = |name| match properties.get(name) {
             Some(Primitive::Plain(Value::Long(number))) => {
@@ -156,8 +168,9 @@ impl WireFormatOptions {
             }
             _ => None,
         };
-        let size =
-            limit(MAXIMUM_FRAME_SIZE).map_or(usize::MAX, |size| usize::try_from(size).unwrap_or(usize::MAX));
+        let size = limit(MAXIMUM_FRAME_SIZE).map_or(usize::MAX, |size| {
+            usize::try_from(size).unwrap_or(usize::MAX)
+        });
         let inactivity = limit(MAXIMUM_INACTIVITY).map(Duration::from_millis);
         let delay = limit(INITIAL_DELAY).map_or(self.initial_delay, Duration::from_millis);
         Ok(NegotiatedFormat {
@@ -196,13 +209,19 @@ mod tests {
     use super::*;
 
     fn peer(version: i32, properties: &[(&str, Primitive)]) -> WireFormatInfo {
-        let properties = properties.iter().map(|(name, value)| ((*name).into(), value.clone())).collect();
+        let properties = properties
+            .iter()
+            .map(|(name, value)| ((*name).into(), value.clone()))
+            .collect();
         WireFormatInfo::new(version, &PrimitiveMap(properties)).unwrap()
     }
 
     #[test]
     fn negotiation_selects_the_lower_limits_and_the_common_features() {
-        let ours = WireFormatOptions { stack_traces: true, ..WireFormatOptions::default() };
+        let ours = WireFormatOptions {
+            stack_traces: true,
+            ..WireFormatOptions::default()
+        };
         let theirs = peer(
             10,
             &[
@@ -216,7 +235,13 @@ mod tests {
         );
         let negotiated = ours.negotiate(&theirs).unwrap();
         assert_eq!(negotiated.format.version.number(), 10);
-        assert_eq!((negotiated.format.stack_traces, negotiated.format.maximum_frame_size), (true, 5_000));
+        assert_eq!(
+            (
+                negotiated.format.stack_traces,
+                negotiated.format.maximum_frame_size
+            ),
+            (true, 5_000)
+        );
         assert!(!negotiated.tcp_no_delay, "peer did not enable TCP_NODELAY");
         assert_eq!(negotiated.maximum_inactivity, Some(Duration::from_secs(30)));
         assert_eq!(negotiated.initial_delay, Duration::from_secs(2));
@@ -225,14 +250,23 @@ mod tests {
 
     #[test]
     fn inactivity_monitoring_is_disabled_if_no_timeout_is_advertised() {
-        let negotiated = WireFormatOptions::default().negotiate(&peer(12, &[])).unwrap();
+        let negotiated = WireFormatOptions::default()
+            .negotiate(&peer(12, &[]))
+            .unwrap();
         assert_eq!(negotiated.maximum_inactivity, None);
         for unset in [0_i64, -1] {
-            let theirs =
-                [(MAXIMUM_INACTIVITY, Primitive::from(unset)), (MAXIMUM_FRAME_SIZE, Primitive::from(unset))];
-            let negotiated = WireFormatOptions::default().negotiate(&peer(12, &theirs)).unwrap();
+            let theirs = [
+                (MAXIMUM_INACTIVITY, Primitive::from(unset)),
+                (MAXIMUM_FRAME_SIZE, Primitive::from(unset)),
+            ];
+            let negotiated = WireFormatOptions::default()
+                .negotiate(&peer(12, &theirs))
+                .unwrap();
             assert_eq!(negotiated.maximum_inactivity, None);
-            assert_eq!(negotiated.format.maximum_frame_size, DEFAULT_MAXIMUM_FRAME_SIZE);
+            assert_eq!(
+                negotiated.format.maximum_frame_size,
+                DEFAULT_MAXIMUM_FRAME_SIZE
+            );
         }
     }
 
@@ -241,9 +275,19 @@ mod tests {
         let info = WireFormatOptions::default().info().unwrap();
         let properties = info.properties().unwrap();
         for name in [TIGHT_ENCODING, CACHE, SIZE_PREFIX_DISABLED] {
-            assert_eq!(properties.get(name), Some(&Primitive::from(false)), "{name}");
+            assert_eq!(
+                properties.get(name),
+                Some(&Primitive::from(false)),
+                "{name}"
+            );
         }
-        assert_eq!(WireFormatOptions::default().negotiate(&info).unwrap().format, WireFormat::default());
+        assert_eq!(
+            WireFormatOptions::default()
+                .negotiate(&info)
+                .unwrap()
+                .format,
+            WireFormat::default()
+        );
     }
 
     #[test]
@@ -251,21 +295,38 @@ mod tests {
         let mut extra_properties = PrimitiveMap::default();
         extra_properties.push("Corriere", Primitive::from(true));
         extra_properties.push(TIGHT_ENCODING, Primitive::from(true));
-        let info = WireFormatOptions { extra_properties, ..WireFormatOptions::default() }.info().unwrap();
+        let info = WireFormatOptions {
+            extra_properties,
+            ..WireFormatOptions::default()
+        }
+        .info()
+        .unwrap();
         let properties = info.properties().unwrap();
         assert_eq!(properties.get("Corriere"), Some(&Primitive::from(true)));
-        assert_eq!(properties.get(TIGHT_ENCODING), Some(&Primitive::from(false)));
+        assert_eq!(
+            properties.get(TIGHT_ENCODING),
+            Some(&Primitive::from(false))
+        );
     }
 
     #[test]
     fn negotiation_fails_for_an_old_version_or_oversized_properties() {
-        let error = WireFormatOptions::default().negotiate(&peer(8, &[])).unwrap_err();
-        assert_eq!(error.to_string(), "unsupported OpenWire version 8: expected at least 9");
-        let many: Vec<_> = (0..65).map(|_| ("a", Primitive::from(Value::Null))).collect();
+        let error = WireFormatOptions::default()
+            .negotiate(&peer(8, &[]))
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "unsupported OpenWire version 8: expected at least 9"
+        );
+        let many: Vec<_> = (0..65)
+            .map(|_| ("a", Primitive::from(Value::Null)))
+            .collect();
         let nested = [("a", Primitive::List(Vec::new()))];
         let long = [("a", Primitive::from("a".repeat(513)))];
         for properties in [&many[..], &nested, &long] {
-            let error = WireFormatOptions::default().negotiate(&peer(12, properties)).unwrap_err();
+            let error = WireFormatOptions::default()
+                .negotiate(&peer(12, properties))
+                .unwrap_err();
             assert!(matches!(error, NegotiationError::Properties(_)), "{error}");
         }
     }

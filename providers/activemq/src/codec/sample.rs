@@ -20,7 +20,11 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) fn new(bytes: Vec<u8>, format: WireFormat) -> Self {
-        Self { bytes: bytes.into_iter(), format, depth: 0 }
+        Self {
+            bytes: bytes.into_iter(),
+            format,
+            depth: 0,
+        }
     }
 
     pub(crate) fn version(&self) -> Version {
@@ -68,7 +72,10 @@ impl Source {
 
     pub(crate) fn text(&mut self) -> Arc<str> {
         const CHARACTERS: [char; 8] = ['a', ':', '\0', 'é', '名', '😀', '\u{ffff}', '\n'];
-        (0..self.below(6)).map(|_| CHARACTERS[self.below(8)]).collect::<String>().into()
+        (0..self.below(6))
+            .map(|_| CHARACTERS[self.below(8)])
+            .collect::<String>()
+            .into()
     }
 
     pub(crate) fn bytes(&mut self) -> Bytes {

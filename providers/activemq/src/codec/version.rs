@@ -19,7 +19,10 @@ impl Version {
     #[must_use]
     pub fn negotiate(peer_version: i32) -> Option<Self> {
         let newest = peer_version.min(i32::from(Self::MAXIMUM.0));
-        u8::try_from(newest).ok().map(Self).filter(|version| *version >= Self::MINIMUM)
+        u8::try_from(newest)
+            .ok()
+            .map(Self)
+            .filter(|version| *version >= Self::MINIMUM)
     }
 
     /// Returns the version number.
@@ -55,11 +58,22 @@ mod tests {
     fn negotiates_highest_common_version() {
         let negotiate = |peer_version| Version::negotiate(peer_version).map(Version::number);
         assert_eq!(
-            (negotiate(9), negotiate(12), negotiate(13), negotiate(i32::MAX)),
+            (
+                negotiate(9),
+                negotiate(12),
+                negotiate(13),
+                negotiate(i32::MAX)
+            ),
             (Some(9), Some(12), Some(12), Some(12))
         );
         assert_eq!(
-            (negotiate(8), negotiate(1), negotiate(0), negotiate(-1), negotiate(i32::MIN)),
+            (
+                negotiate(8),
+                negotiate(1),
+                negotiate(0),
+                negotiate(-1),
+                negotiate(i32::MIN)
+            ),
             (None, None, None, None, None)
         );
         assert_eq!(Version::all().count(), 4);

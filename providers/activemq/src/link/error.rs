@@ -43,7 +43,9 @@ impl From<corriere_socket::Error> for LinkError {
         match error {
             corriere_socket::Error::Closed => Self::Closed,
             corriere_socket::Error::Truncated => Self::Truncated,
-            corriere_socket::Error::Read(error) | corriere_socket::Error::Write(error) => Self::Io(error),
+            corriere_socket::Error::Read(error) | corriere_socket::Error::Write(error) => {
+                Self::Io(error)
+            }
             error => Self::Timeout(error),
         }
     }

@@ -19,21 +19,30 @@ pub async fn handshake(
     writer.put(&ours.info()?.into())?;
     writer.flush().await?;
     let limit = ours.initial_delay;
-    let first = timeout(limit, reader.next()).await.map_err(|_| LinkError::HandshakeTimeout { limit })?;
+    let first = timeout(limit, reader.next())
+        .await
+        .map_err(|_| LinkError::HandshakeTimeout { limit })?;
     let first = match first {
         Err(LinkError::Frame(error)) => {
             let protocol = detect_protocol(reader.socket.buffer());
-            return Err(protocol.map_or(error.into(), |protocol| LinkError::OtherProtocol { protocol }));
+            return Err(
+                protocol.map_or(error.into(), |protocol| LinkError::OtherProtocol {
+                    protocol,
+                }),
+            );
         }
         first => first?,
     };
     let Structure::WireFormatInfo(theirs) = first else {
-        return Err(LinkError::NotWireFormat { found: first.name() });
+        return Err(LinkError::NotWireFormat {
+            found: first.name(),
+        });
     };
     let negotiated = ours.negotiate(&theirs)?;
     // The peer starts its keep-alive timer only after the initial delay, so allow for that.
-    let inactivity =
-        negotiated.maximum_inactivity.map(|inactivity| inactivity.saturating_add(negotiated.initial_delay));
+    let inactivity = negotiated
+        .maximum_inactivity
+        .map(|inactivity| inactivity.saturating_add(negotiated.initial_delay));
     reader.set_format(negotiated.format, inactivity);
     writer.set_format(negotiated.format);
     Ok(negotiated)

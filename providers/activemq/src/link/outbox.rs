@@ -25,7 +25,10 @@ struct State<T> {
 impl<T> Default for Outbox<T> {
     fn default() -> Self {
         Self {
-            state: Mutex::new(State { queue: VecDeque::new(), is_closed: false }),
+            state: Mutex::new(State {
+                queue: VecDeque::new(),
+                is_closed: false,
+            }),
             not_empty: Notify::new(),
         }
     }

@@ -31,7 +31,8 @@ impl CommandReader {
     pub(crate) fn set_format(&mut self, format: WireFormat, inactivity_timeout: Option<Duration>) {
         self.format = format;
         self.max_frame_bytes = format.maximum_frame_size;
-        self.socket.set_idle_timeout(inactivity_timeout.map(IdleTimeout::Bytes));
+        self.socket
+            .set_idle_timeout(inactivity_timeout.map(IdleTimeout::Bytes));
     }
 
     /// Sets the frame size limit, capped at the negotiated maximum.

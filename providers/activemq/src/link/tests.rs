@@ -10,11 +10,17 @@ use crate::codec::{Structure, WireFormat};
 
 fn endpoint(stream: DuplexStream) -> (CommandReader, CommandWriter) {
     let (read, write) = split(stream);
-    (CommandReader::new(Box::new(read), 1_000), CommandWriter::new(Box::new(write)))
+    (
+        CommandReader::new(Box::new(read), 1_000),
+        CommandWriter::new(Box::new(write)),
+    )
 }
 
 fn shutdown(command_id: i32) -> Structure {
-    Structure::from(ShutdownInfo { command_id, ..ShutdownInfo::default() })
+    Structure::from(ShutdownInfo {
+        command_id,
+        ..ShutdownInfo::default()
+    })
 }
 
 #[tokio::test]
@@ -22,7 +28,10 @@ async fn handshake_switches_both_sides_to_negotiated_format() {
     let (ours, theirs) = duplex(4_096);
     let (mut reader, mut writer) = endpoint(ours);
     let (mut their_reader, mut their_writer) = endpoint(theirs);
-    let wire_options = WireFormatOptions { maximum_frame_size: 5_000, ..WireFormatOptions::default() };
+    let wire_options = WireFormatOptions {
+        maximum_frame_size: 5_000,
+        ..WireFormatOptions::default()
+    };
     let default = WireFormatOptions::default();
     let (negotiated, theirs) = tokio::join!(
         handshake(&mut reader, &mut writer, &wire_options),
@@ -30,7 +39,10 @@ async fn handshake_switches_both_sides_to_negotiated_format() {
     );
     let negotiated = negotiated.unwrap();
     let theirs = theirs.unwrap();
-    assert_eq!((negotiated.format, negotiated.format.maximum_frame_size), (theirs.format, 5_000));
+    assert_eq!(
+        (negotiated.format, negotiated.format.maximum_frame_size),
+        (theirs.format, 5_000)
+    );
 
     let writing = async {
         their_writer.put(&shutdown(1)).unwrap();
@@ -50,22 +62,39 @@ async fn handshake_switches_both_sides_to_negotiated_format() {
 async fn handshake_rejects_silent_or_non_openwire_peer() {
     let (ours, _theirs) = duplex(4_096);
     let (mut reader, mut writer) = endpoint(ours);
-    let error = handshake(&mut reader, &mut writer, &WireFormatOptions::default()).await.unwrap_err();
-    assert_eq!(error.to_string(), "peer did not send its wire format (WireFormatInfo) within 10s");
+    let error = handshake(&mut reader, &mut writer, &WireFormatOptions::default())
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "peer did not send its wire format (WireFormatInfo) within 10s"
+    );
 
     let (ours, mut theirs) = duplex(4_096);
     let (mut reader, mut writer) = endpoint(ours);
     let mut bytes = Vec::new();
-    WireFormat::default().encode(&SessionInfo::default().into(), &mut bytes).unwrap();
+    WireFormat::default()
+        .encode(&SessionInfo::default().into(), &mut bytes)
+        .unwrap();
     theirs.write_all(&bytes).await.unwrap();
-    let error = handshake(&mut reader, &mut writer, &WireFormatOptions::default()).await.unwrap_err();
-    assert_eq!(error.to_string(), "expected WireFormatInfo as the first command, got SessionInfo");
+    let error = handshake(&mut reader, &mut writer, &WireFormatOptions::default())
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "expected WireFormatInfo as the first command, got SessionInfo"
+    );
 
     let (ours, mut theirs) = duplex(4_096);
     let (mut reader, mut writer) = endpoint(ours);
     theirs.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
-    let error = handshake(&mut reader, &mut writer, &WireFormatOptions::default()).await.unwrap_err();
-    assert_eq!(error.to_string(), "peer is not using OpenWire; this looks like HTTP");
+    let error = handshake(&mut reader, &mut writer, &WireFormatOptions::default())
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "peer is not using OpenWire; this looks like HTTP"
+    );
 
     let (ours, mut theirs) = duplex(4_096);
     let (mut reader, mut writer) = endpoint(ours);
@@ -84,19 +113,28 @@ async fn keep_alives_prevent_inactivity_timeout() {
     let limit = Duration::from_secs(3);
     reader.set_format(WireFormat::default(), Some(limit));
     let outbox: Outbox<Structure> = Outbox::default();
-    let write_loop = drain_outbox(&outbox, &mut their_writer, Some(limit / 3), |structure, writer| {
-        Ok(writer.put(&structure)?)
-    });
+    let write_loop = drain_outbox(
+        &outbox,
+        &mut their_writer,
+        Some(limit / 3),
+        |structure, writer| Ok(writer.put(&structure)?),
+    );
     let read_loop = async {
         for _ in 0..10 {
-            assert_eq!(reader.next().await.unwrap(), KeepAliveInfo::default().into());
+            assert_eq!(
+                reader.next().await.unwrap(),
+                KeepAliveInfo::default().into()
+            );
         }
     };
     tokio::select! {
         _ = write_loop => panic!("writer exited while the outbox was open"),
         () = read_loop => {}
     }
-    assert!(matches!(reader.next().await, Err(LinkError::Timeout(Inactive(_)))));
+    assert!(matches!(
+        reader.next().await,
+        Err(LinkError::Timeout(Inactive(_)))
+    ));
 }
 
 /// The ActiveMQ client may send its first keep-alive as late as the initial delay plus one third of the
@@ -125,7 +163,10 @@ async fn inactivity_timeout_is_extended_by_the_initial_delay() {
     };
     let (read, ()) = tokio::join!(reader.next(), late);
     assert_eq!(read.unwrap(), KeepAliveInfo::default().into());
-    assert!(matches!(reader.next().await, Err(LinkError::Timeout(Inactive(_)))));
+    assert!(matches!(
+        reader.next().await,
+        Err(LinkError::Timeout(Inactive(_)))
+    ));
 }
 
 #[tokio::test]
@@ -136,11 +177,19 @@ async fn closed_outbox_flushes_queued_items_and_rejects_new_ones() {
     assert!(outbox.extend([shutdown(1), shutdown(2)]));
     outbox.close();
     assert!(!outbox.push(shutdown(3)));
-    drain_outbox(&outbox, &mut writer, None, |structure, writer| Ok(writer.put(&structure)?)).await.unwrap();
+    drain_outbox(&outbox, &mut writer, None, |structure, writer| {
+        Ok(writer.put(&structure)?)
+    })
+    .await
+    .unwrap();
     writer.shutdown().await.unwrap();
     let mut expected = Vec::new();
-    WireFormat::default().encode(&shutdown(1), &mut expected).unwrap();
-    WireFormat::default().encode(&shutdown(2), &mut expected).unwrap();
+    WireFormat::default()
+        .encode(&shutdown(1), &mut expected)
+        .unwrap();
+    WireFormat::default()
+        .encode(&shutdown(2), &mut expected)
+        .unwrap();
     drop(writer);
     drop(_reader);
     let mut written = Vec::new();

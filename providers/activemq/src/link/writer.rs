@@ -35,7 +35,11 @@ impl OutboxItem for Structure {}
 impl CommandWriter {
     /// Creates a writer that uses the initial wire format, which applies until negotiation completes.
     pub fn new(stream: WriteHalf) -> Self {
-        Self { socket: Writer::new(stream), output: Vec::new(), format: WireFormat::default() }
+        Self {
+            socket: Writer::new(stream),
+            output: Vec::new(),
+            format: WireFormat::default(),
+        }
     }
 
     pub fn format(&self) -> WireFormat {

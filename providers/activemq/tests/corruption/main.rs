@@ -1,7 +1,10 @@
 //! Truncates and corrupts recorded frames, and checks that decoding neither panics nor allocates too much
 //! memory.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 #[path = "../recordings/files.rs"]
 mod files;
@@ -79,13 +82,22 @@ fn check_frame(format: WireFormat, frame: &Bytes, origin: &str) {
         allocated <= MAX_EXPANSION * frame.len() + BASE_BYTES,
         "{origin}: {allocated} bytes for {frame:x?}"
     );
-    let Ok(Some(structure)) = structure else { return };
+    let Ok(Some(structure)) = structure else {
+        return;
+    };
     // Any frame that decodes must round-trip.
     let mut bytes = Vec::new();
     format.encode(&structure, &mut bytes).unwrap();
-    assert_eq!(format.decode(&Bytes::from(bytes).slice(4..)), Ok(Some(structure.clone())), "{origin}");
+    assert_eq!(
+        format.decode(&Bytes::from(bytes).slice(4..)),
+        Ok(Some(structure.clone())),
+        "{origin}"
+    );
     let (_, allocated) = measure_peak(|| convert(&structure));
-    assert!(allocated <= 4 * LIMITS.memory + BASE_BYTES, "{origin}: {allocated} bytes for {frame:x?}");
+    assert!(
+        allocated <= 4 * LIMITS.memory + BASE_BYTES,
+        "{origin}: {allocated} bytes for {frame:x?}"
+    );
 }
 
 fn convert(structure: &Structure) {
@@ -99,7 +111,10 @@ fn convert(structure: &Structure) {
 
 /// Checks that a huge declared length does not cause a large allocation.
 fn check_declared_lengths() {
-    let format = WireFormat { stack_traces: true, ..WireFormat::default() };
+    let format = WireFormat {
+        stack_traces: true,
+        ..WireFormat::default()
+    };
     let frames: [&[u8]; 5] = [
         // A `WireFormatInfo` that declares a huge properties length.
         b"\x01ActiveMQ\0\0\0\x0c\x01\x7f\xff\xff\xff",
@@ -114,13 +129,19 @@ fn check_declared_lengths() {
     ];
     for frame in frames {
         let (result, allocated) = measure_peak(|| format.decode(&Bytes::from_static(frame)));
-        assert!(result.is_err() && allocated < 1_024, "{allocated} bytes for {frame:x?}");
+        assert!(
+            result.is_err() && allocated < 1_024,
+            "{allocated} bytes for {frame:x?}"
+        );
     }
 }
 
 fn check_expansion_limits() {
-    let nulls =
-        Message { kind: MessageKind::Stream, content: Some(vec![0; 1 << 22].into()), ..Message::default() };
+    let nulls = Message {
+        kind: MessageKind::Stream,
+        content: Some(vec![0; 1 << 22].into()),
+        ..Message::default()
+    };
     let zeros = deflated_zeros(1 << 22);
     let length_prefixed = [&(1_u32 << 22).to_be_bytes()[..], &zeros].concat();
     let bomb = |kind, content: &[u8]| Message {
@@ -137,7 +158,10 @@ fn check_expansion_limits() {
     ];
     for message in messages {
         let (result, allocated) = measure_peak(|| message.to_core(LIMITS));
-        assert!(result.is_err() && allocated < 5 * LIMITS.memory, "{allocated} bytes");
+        assert!(
+            result.is_err() && allocated < 5 * LIMITS.memory,
+            "{allocated} bytes"
+        );
     }
 }
 

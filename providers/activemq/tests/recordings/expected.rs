@@ -25,27 +25,47 @@ pub(crate) fn all(format: WireFormat) -> Vec<(&'static str, Structure)> {
 const CONNECTION: &str = "ID:host-1-2-1:1";
 
 pub(crate) fn connection_id() -> ConnectionId {
-    ConnectionId { value: CONNECTION.into() }
+    ConnectionId {
+        value: CONNECTION.into(),
+    }
 }
 
 pub(crate) fn session_id() -> SessionId {
-    SessionId { connection_id: CONNECTION.into(), value: 3 }
+    SessionId {
+        connection_id: CONNECTION.into(),
+        value: 3,
+    }
 }
 
 pub(crate) fn consumer_id() -> ConsumerId {
-    ConsumerId { connection_id: CONNECTION.into(), session_id: 3, value: 5 }
+    ConsumerId {
+        connection_id: CONNECTION.into(),
+        session_id: 3,
+        value: 5,
+    }
 }
 
 pub(crate) fn producer_id() -> ProducerId {
-    ProducerId { connection_id: CONNECTION.into(), session_id: 3, value: 7 }
+    ProducerId {
+        connection_id: CONNECTION.into(),
+        session_id: 3,
+        value: 7,
+    }
 }
 
 pub(crate) fn broker_id() -> BrokerId {
-    BrokerId { value: "broker-1".into() }
+    BrokerId {
+        value: "broker-1".into(),
+    }
 }
 
 pub(crate) fn broker_path() -> Option<Vec<BrokerId>> {
-    Some(vec![broker_id(), BrokerId { value: "broker-2".into() }])
+    Some(vec![
+        broker_id(),
+        BrokerId {
+            value: "broker-2".into(),
+        },
+    ])
 }
 
 pub(crate) fn message_id() -> MessageId {
@@ -74,12 +94,19 @@ fn temporary_topic() -> Destination {
 }
 
 fn local_id() -> LocalTransactionId {
-    LocalTransactionId { value: 11, connection_id: connection_id() }
+    LocalTransactionId {
+        value: 11,
+        connection_id: connection_id(),
+    }
 }
 
 fn distributed_id() -> XaTransactionId {
     let bytes = |bytes: &'static [u8]| Some(Bytes::from_static(bytes));
-    XaTransactionId { format_id: 12, global_transaction_id: bytes(&[1, 2]), branch_qualifier: bytes(&[3]) }
+    XaTransactionId {
+        format_id: 12,
+        global_transaction_id: bytes(&[1, 2]),
+        branch_qualifier: bytes(&[3]),
+    }
 }
 
 pub(crate) fn local() -> TransactionId {
@@ -96,8 +123,16 @@ pub(crate) fn text(text: &str) -> Option<Arc<str>> {
 
 /// Returns the expected value of a field that exists only in the given protocol `versions`. This is `value`
 /// if `format` uses one of those versions, and `T::default()` otherwise.
-pub(crate) fn in_versions<T: Default>(format: WireFormat, versions: impl RangeBounds<u8>, value: T) -> T {
-    if versions.contains(&format.version.number()) { value } else { T::default() }
+pub(crate) fn in_versions<T: Default>(
+    format: WireFormat,
+    versions: impl RangeBounds<u8>,
+    value: T,
+) -> T {
+    if versions.contains(&format.version.number()) {
+        value
+    } else {
+        T::default()
+    }
 }
 
 fn exception(format: WireFormat) -> Option<Throwable> {
@@ -119,7 +154,11 @@ fn exception(format: WireFormat) -> Option<Throwable> {
     };
     let plain = Throwable::new(JavaException::InvalidSelector, "message");
     Some(if format.stack_traces {
-        Throwable { stack_trace, cause: Some(Box::new(cause)), ..plain }
+        Throwable {
+            stack_trace,
+            cause: Some(Box::new(cause)),
+            ..plain
+        }
     } else {
         plain
     })
@@ -171,7 +210,11 @@ fn filter(format: WireFormat) -> NetworkBridgeFilter {
 fn connections(format: WireFormat) -> Vec<(&'static str, Structure)> {
     // A map with the single entry `CacheSize`.
     let properties = Bytes::from_static(b"\0\0\0\x01\0\x09CacheSize\x05\0\0\x04\0");
-    let info = WireFormatInfo { magic: Magic, version: 12, marshalled_properties: Some(properties) };
+    let info = WireFormatInfo {
+        magic: Magic,
+        version: 12,
+        marshalled_properties: Some(properties),
+    };
     let consumer = ConsumerInfo {
         command_id: 258,
         response_required: true,
@@ -179,11 +222,21 @@ fn connections(format: WireFormat) -> Vec<(&'static str, Structure)> {
     };
     let producer = |destination: Option<Destination>, broker_path, dispatch_async, window_size| {
         let producer_id = producer_id();
-        command!(ProducerInfo { producer_id, destination, broker_path, dispatch_async, window_size })
+        command!(ProducerInfo {
+            producer_id,
+            destination,
+            broker_path,
+            dispatch_async,
+            window_size
+        })
     };
     let transaction = |transaction_id, operation| {
         let connection_id = Some(connection_id());
-        command!(TransactionInfo { connection_id, transaction_id, operation })
+        command!(TransactionInfo {
+            connection_id,
+            transaction_id,
+            operation
+        })
     };
     vec![
         ("WireFormatInfo", info.into()),
@@ -203,8 +256,16 @@ fn connections(format: WireFormat) -> Vec<(&'static str, Structure)> {
                 client_ip: text("clientIp"),
             }),
         ),
-        ("SessionInfo", command!(SessionInfo { session_id: session_id() })),
-        ("ProducerInfo", producer(Some(queue()), broker_path(), true, 4_096)),
+        (
+            "SessionInfo",
+            command!(SessionInfo {
+                session_id: session_id()
+            }),
+        ),
+        (
+            "ProducerInfo",
+            producer(Some(queue()), broker_path(), true, 4_096),
+        ),
         ("ProducerInfo-anonymous", producer(None, None, false, 0)),
         ("ConsumerInfo", consumer.into()),
         (
@@ -227,10 +288,19 @@ fn connections(format: WireFormat) -> Vec<(&'static str, Structure)> {
         ),
         (
             "RemoveInfo",
-            command!(RemoveInfo { object_id: Some(consumer_id().into()), last_delivered_sequence_id: -2 }),
+            command!(RemoveInfo {
+                object_id: Some(consumer_id().into()),
+                last_delivered_sequence_id: -2
+            }),
         ),
-        ("TransactionInfo", transaction(Some(distributed()), TransactionOperation::Prepare)),
-        ("TransactionInfo-recover", transaction(None, TransactionOperation::Recover)),
+        (
+            "TransactionInfo",
+            transaction(Some(distributed()), TransactionOperation::Prepare),
+        ),
+        (
+            "TransactionInfo-recover",
+            transaction(None, TransactionOperation::Recover),
+        ),
         (
             "SubscriptionInfo",
             Structure::from(SubscriptionInfo {
@@ -251,10 +321,18 @@ fn control(format: WireFormat) -> Vec<(&'static str, Structure)> {
         ("KeepAliveInfo", command!(KeepAliveInfo {})),
         ("ShutdownInfo", command!(ShutdownInfo {})),
         ("FlushCommand", command!(FlushCommand {})),
-        ("ControlCommand", command!(ControlCommand { command: text("command") })),
+        (
+            "ControlCommand",
+            command!(ControlCommand {
+                command: text("command")
+            }),
+        ),
         (
             "ConnectionError",
-            command!(ConnectionError { exception: exception(format), connection_id: Some(connection_id()) }),
+            command!(ConnectionError {
+                exception: exception(format),
+                connection_id: Some(connection_id())
+            }),
         ),
         (
             "ConsumerControl",
@@ -282,10 +360,36 @@ fn control(format: WireFormat) -> Vec<(&'static str, Structure)> {
                 token: data.clone(),
             }),
         ),
-        ("ProducerAck", command!(ProducerAck { producer_id: producer_id(), size: 4_096 })),
-        ("ReplayCommand", command!(ReplayCommand { first_nak_number: 13, last_nak_number: 14 })),
-        ("PartialCommand", PartialCommand { command_id: 258, data }.into()),
-        ("LastPartialCommand", LastPartialCommand { command_id: 258, data: None }.into()),
+        (
+            "ProducerAck",
+            command!(ProducerAck {
+                producer_id: producer_id(),
+                size: 4_096
+            }),
+        ),
+        (
+            "ReplayCommand",
+            command!(ReplayCommand {
+                first_nak_number: 13,
+                last_nak_number: 14
+            }),
+        ),
+        (
+            "PartialCommand",
+            PartialCommand {
+                command_id: 258,
+                data,
+            }
+            .into(),
+        ),
+        (
+            "LastPartialCommand",
+            LastPartialCommand {
+                command_id: 258,
+                data: None,
+            }
+            .into(),
+        ),
     ]
 }
 
@@ -293,7 +397,12 @@ fn deliveries(format: WireFormat) -> Vec<(&'static str, Structure)> {
     let dispatch = |message: Option<Message>, redelivery_counter| {
         let destination = Some(queue());
         let message = message.map(Box::new);
-        command!(MessageDispatch { consumer_id: consumer_id(), destination, message, redelivery_counter })
+        command!(MessageDispatch {
+            consumer_id: consumer_id(),
+            destination,
+            message,
+            redelivery_counter
+        })
     };
     let message = Message {
         kind: MessageKind::Text,
@@ -301,7 +410,11 @@ fn deliveries(format: WireFormat) -> Vec<(&'static str, Structure)> {
         content: Some(Bytes::from_static(b"\0\0\0\x04text")),
         ..Message::default()
     };
-    let last = MessageId { producer_sequence_id: 43, broker_sequence_id: 0, ..message_id() };
+    let last = MessageId {
+        producer_sequence_id: 43,
+        broker_sequence_id: 0,
+        ..message_id()
+    };
     vec![
         (
             "MessagePull",
@@ -345,15 +458,42 @@ fn responses(format: WireFormat) -> Vec<(&'static str, Structure)> {
     let data = Some(vec![distributed().into(), local().into()]);
     vec![
         ("Response", command!(Response { correlation_id })),
-        ("ExceptionResponse", command!(ExceptionResponse { correlation_id, exception: exception(format) })),
-        ("DataResponse", command!(DataResponse { correlation_id, data: Some(queue().into()) })),
-        ("DataArrayResponse", command!(DataArrayResponse { correlation_id, data })),
-        ("IntegerResponse", command!(IntegerResponse { correlation_id, result: 3 })),
+        (
+            "ExceptionResponse",
+            command!(ExceptionResponse {
+                correlation_id,
+                exception: exception(format)
+            }),
+        ),
+        (
+            "DataResponse",
+            command!(DataResponse {
+                correlation_id,
+                data: Some(queue().into())
+            }),
+        ),
+        (
+            "DataArrayResponse",
+            command!(DataArrayResponse {
+                correlation_id,
+                data
+            }),
+        ),
+        (
+            "IntegerResponse",
+            command!(IntegerResponse {
+                correlation_id,
+                result: 3
+            }),
+        ),
     ]
 }
 
 fn brokers(format: WireFormat) -> Vec<(&'static str, Structure)> {
-    let peer = BrokerInfo { broker_name: text("peer"), ..BrokerInfo::default() };
+    let peer = BrokerInfo {
+        broker_name: text("peer"),
+        ..BrokerInfo::default()
+    };
     let mut brokers = vec![
         (
             "BrokerInfo",
@@ -374,7 +514,11 @@ fn brokers(format: WireFormat) -> Vec<(&'static str, Structure)> {
         ),
         (
             "DiscoveryEvent",
-            DiscoveryEvent { service_name: text("serviceName"), broker_name: text("brokerName") }.into(),
+            DiscoveryEvent {
+                service_name: text("serviceName"),
+                broker_name: text("brokerName"),
+            }
+            .into(),
         ),
         ("NetworkBridgeFilter", filter(format).into()),
     ];
@@ -405,18 +549,37 @@ fn journal() -> Vec<(&'static str, Structure)> {
         client_id: text("clientId"),
         transaction_id: Some(local()),
     };
-    let transaction =
-        JournalTransaction { transaction_id: Some(distributed()), operation: 2, was_prepared: true };
+    let transaction = JournalTransaction {
+        transaction_id: Some(distributed()),
+        operation: 2,
+        was_prepared: true,
+    };
     vec![
         ("JournalTopicAck", topic.into()),
-        ("JournalQueueAck", JournalQueueAck { destination: Some(queue()), message_ack: Some(ack) }.into()),
-        ("JournalTrace", JournalTrace { message: text("message") }.into()),
+        (
+            "JournalQueueAck",
+            JournalQueueAck {
+                destination: Some(queue()),
+                message_ack: Some(ack),
+            }
+            .into(),
+        ),
+        (
+            "JournalTrace",
+            JournalTrace {
+                message: text("message"),
+            }
+            .into(),
+        ),
         ("JournalTransaction", transaction.into()),
     ]
 }
 
 fn identifiers(format: WireFormat) -> Vec<(&'static str, Structure)> {
-    let foreign = MessageId { text_view: in_versions(format, 10.., text("textView")), ..message_id() };
+    let foreign = MessageId {
+        text_view: in_versions(format, 10.., text("textView")),
+        ..message_id()
+    };
     vec![
         ("ConnectionId", connection_id().into()),
         ("SessionId", session_id().into()),

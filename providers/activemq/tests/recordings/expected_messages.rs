@@ -9,8 +9,8 @@ use corriere_core::message::{BytesWriter, MapBody, ObjectBody, StreamBody};
 use corriere_core::{Body, Value};
 
 use crate::expected::{
-    broker_id, broker_path, command, consumer_id, distributed, in_versions, local, message_id, producer_id,
-    queue, session_id, temporary_queue, text, topic,
+    broker_id, broker_path, command, consumer_id, distributed, in_versions, local, message_id,
+    producer_id, queue, session_id, temporary_queue, text, topic,
 };
 use crate::files;
 
@@ -19,13 +19,20 @@ use crate::files;
 /// The encoded content is copied from the recording itself, so comparing it proves nothing. Other tests
 /// verify the decoded content with [`bodies`] and [`check_values`].
 pub(crate) fn all(format: WireFormat) -> Vec<(&'static str, Structure)> {
-    let blob =
-        Blob { remote_blob_url: text("remoteBlobUrl"), mime_type: text("mimeType"), deleted_by_broker: true };
+    let blob = Blob {
+        remote_blob_url: text("remoteBlobUrl"),
+        mime_type: text("mimeType"),
+        deleted_by_broker: true,
+    };
     let mut messages = vec![
         ("Message", header(format)),
         (
             "BlobMessage",
-            command!(Message { kind: MessageKind::Blob, blob: Some(Box::new(blob)), ..Message::default() }),
+            command!(Message {
+                kind: MessageKind::Blob,
+                blob: Some(Box::new(blob)),
+                ..Message::default()
+            }),
         ),
     ];
     let recorded = files::frames("structures-v12.txt");
@@ -50,10 +57,19 @@ pub(crate) fn all(format: WireFormat) -> Vec<(&'static str, Structure)> {
         let Ok(Some(Structure::Message(newest))) = WireFormat::default().decode(frame) else {
             panic!("cannot decode {label}");
         };
-        let Message { content, marshalled_properties, .. } = *newest;
+        let Message {
+            content,
+            marshalled_properties,
+            ..
+        } = *newest;
         let compressed = label.ends_with("-compressed");
-        let message =
-            command!(Message { kind, content, marshalled_properties, compressed, ..Message::default() });
+        let message = command!(Message {
+            kind,
+            content,
+            marshalled_properties,
+            compressed,
+            ..Message::default()
+        });
         messages.push((label, message));
     }
     messages
@@ -80,7 +96,9 @@ fn header(format: WireFormat) -> Structure {
         message_type: text("type"),
         content: None,
         // A map of one entry.
-        marshalled_properties: Some(Bytes::from_static(b"\0\0\0\x01\0\x08property\x05\0\0\0\x15")),
+        marshalled_properties: Some(Bytes::from_static(
+            b"\0\0\0\x01\0\x08property\x05\0\0\0\x15"
+        )),
         data_structure: Some(session_id().into()),
         target_consumer_id: Some(consumer_id()),
         compressed: true,
@@ -133,12 +151,21 @@ pub(crate) fn check_values(message: &corriere_core::Message) {
         ("short", Value::Short(-2)),
         ("string", Value::from("a\0é名😀")),
     ];
-    let expected: Vec<_> = expected.iter().map(|(name, value)| (*name, value)).collect();
+    let expected: Vec<_> = expected
+        .iter()
+        .map(|(name, value)| (*name, value))
+        .collect();
     assert_eq!(map.iter().collect::<Vec<_>>(), expected);
     let properties = message.properties();
-    assert_eq!(properties.names().collect::<Vec<_>>(), ["list", "long", "map", "null"]);
+    assert_eq!(
+        properties.names().collect::<Vec<_>>(),
+        ["list", "long", "map", "null"]
+    );
     assert_eq!(properties.get("null"), Some(&Value::Null));
-    assert_eq!(properties.get("long"), Some(&Value::from("x".repeat(8_191))));
+    assert_eq!(
+        properties.get("long"),
+        Some(&Value::from("x".repeat(8_191)))
+    );
     let inner = Primitive::List(vec![Primitive::from(true)]);
     let list = Primitive::List(vec![Primitive::from("a"), Primitive::from(1), inner]);
     assert_eq!(properties.get("list").and_then(nested_value), Some(list));

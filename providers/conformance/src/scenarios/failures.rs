@@ -6,11 +6,16 @@ use corriere_core::AcknowledgeMode::{Individual, Transacted};
 use corriere_core::provider::Cause;
 use corriere_core::{ConsumerOptions, RedeliveryOverrides, Release};
 
-use crate::fixture::{Fixture, Outcome, check, check_eq, expect, next, redeliver, send, send_with, text};
+use crate::fixture::{
+    Fixture, Outcome, check, check_eq, expect, next, redeliver, send, send_with, text,
+};
 
 pub(super) async fn delayed_redelivery_keeps_the_order(fixture: &Fixture) -> Outcome {
     let (_, consumer) = fixture.consume(Individual, &["a", "b"]).await?;
-    next(&consumer).await?.release(redeliver(Some(Duration::from_millis(200)))).await?;
+    next(&consumer)
+        .await?
+        .release(redeliver(Some(Duration::from_millis(200))))
+        .await?;
     for expected in [("a", 2), ("b", 1)] {
         let delivery = next(&consumer).await?;
         check_eq((text(&delivery), delivery.delivery_count()), expected)?;
@@ -20,16 +25,26 @@ pub(super) async fn delayed_redelivery_keeps_the_order(fixture: &Fixture) -> Out
 
 pub(super) async fn non_blocking_redelivery_lets_later_messages_pass(fixture: &Fixture) -> Outcome {
     let queue = fixture.queue("q")?;
-    let session = fixture.session_with("jms.nonBlockingRedelivery=true", Individual).await?;
+    let session = fixture
+        .session_with("jms.nonBlockingRedelivery=true", Individual)
+        .await?;
     send(&session, &queue, &["a", "b"]).await?;
     let consumer = session.create_consumer(&queue).await?;
-    next(&consumer).await?.release(redeliver(Some(Duration::from_secs(600)))).await?;
-    next(&consumer).await?.release(redeliver(Some(Duration::from_millis(200)))).await?;
+    next(&consumer)
+        .await?
+        .release(redeliver(Some(Duration::from_secs(600))))
+        .await?;
+    next(&consumer)
+        .await?
+        .release(redeliver(Some(Duration::from_millis(200))))
+        .await?;
     let delivery = next(&consumer).await?;
     check_eq((text(&delivery), delivery.delivery_count()), ("b", 2))
 }
 
-pub(super) async fn last_failure_moves_the_message_to_the_dead_letter_queue(fixture: &Fixture) -> Outcome {
+pub(super) async fn last_failure_moves_the_message_to_the_dead_letter_queue(
+    fixture: &Fixture,
+) -> Outcome {
     let (queue, consumer) = fixture.consume(Individual, &["a", "b"]).await?;
     for attempt in 1..=3 {
         let delivery = next(&consumer).await?;
@@ -45,11 +60,21 @@ pub(super) async fn last_failure_moves_the_message_to_the_dead_letter_queue(fixt
 pub(super) async fn dead_letter_has_the_properties_and_the_cause(fixture: &Fixture) -> Outcome {
     let (queue, consumer) = fixture.consume(Individual, &[]).await?;
     send_with(consumer.session(), &queue, "a", ("region", "eu")).await?;
-    next(&consumer).await?.release(Release::DeadLetter { cause: Cause::failure("unknown product") }).await?;
+    next(&consumer)
+        .await?
+        .release(Release::DeadLetter {
+            cause: Cause::failure("unknown product"),
+        })
+        .await?;
     let letter = fixture.dead_letter(&queue).await?;
     check_eq(letter.property::<String>("region")?.as_deref(), Some("eu"))?;
-    let cause = letter.property::<String>("dlqDeliveryFailureCause")?.unwrap_or_default();
-    check(cause.contains("unknown product"), "the dead letter lacks the cause")
+    let cause = letter
+        .property::<String>("dlqDeliveryFailureCause")?
+        .unwrap_or_default();
+    check(
+        cause.contains("unknown product"),
+        "the dead letter lacks the cause",
+    )
 }
 
 pub(super) async fn consumer_can_name_its_dead_letter_queue(fixture: &Fixture) -> Outcome {
@@ -57,11 +82,13 @@ pub(super) async fn consumer_can_name_its_dead_letter_queue(fixture: &Fixture) -
     let failed = fixture.queue("failed")?;
     let session = fixture.session(Individual).await?;
     let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(0));
-    let options =
-        ConsumerOptions::default().with_redelivery(redelivery.with_dead_letter_queue(failed.clone()));
+    let options = ConsumerOptions::default()
+        .with_redelivery(redelivery.with_dead_letter_queue(failed.clone()));
     let consumer = session.create_consumer_with(&queue, &options).await?;
     let letters = session.create_consumer(&failed).await?;
-    let rejection = Release::DeadLetter { cause: Cause::failure("unknown product") };
+    let rejection = Release::DeadLetter {
+        cause: Cause::failure("unknown product"),
+    };
     for (body, release) in [("rejected", rejection), ("exhausted", redeliver(None))] {
         send(&session, &queue, &[body]).await?;
         let delivery = next(&consumer).await?;
@@ -89,11 +116,15 @@ pub(super) async fn only_the_committed_attempt_takes_effect(fixture: &Fixture) -
     send(session, &output, &["first", "second"]).await?;
     session.commit().await?;
     session.connection().close().await?;
-    fixture.expect_remaining(&output, &["first", "second"]).await?;
+    fixture
+        .expect_remaining(&output, &["first", "second"])
+        .await?;
     fixture.expect_remaining(&input, &[]).await
 }
 
-pub(super) async fn close_rolls_back_a_transaction_larger_than_the_prefetch(fixture: &Fixture) -> Outcome {
+pub(super) async fn close_rolls_back_a_transaction_larger_than_the_prefetch(
+    fixture: &Fixture,
+) -> Outcome {
     let queue = fixture.queue("q")?;
     let session = fixture.session(Transacted).await?;
     let texts = ["a", "b", "c", "d", "e", "f"];

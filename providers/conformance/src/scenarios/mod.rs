@@ -51,28 +51,79 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(failures::only_the_committed_attempt_takes_effect),
     scenario!(failures::close_rolls_back_a_transaction_larger_than_the_prefetch),
     scenario!(postponements::due_and_untried_messages_take_turns),
-    scenario!(postponements::groups_take_turns_and_keep_their_order, Some(Feature::MessageGroups)),
+    scenario!(
+        postponements::groups_take_turns_and_keep_their_order,
+        Some(Feature::MessageGroups)
+    ),
     scenario!(postponements::another_message_follows_a_postponed_one),
-    scenario!(topics::each_subscriber_receives_what_is_sent_after_it_subscribed, Some(Feature::Topics)),
+    scenario!(
+        topics::each_subscriber_receives_what_is_sent_after_it_subscribed,
+        Some(Feature::Topics)
+    ),
     scenario!(
         topics::durable_subscription_keeps_messages_until_it_is_deleted,
         Some(Feature::DurableSubscriptions)
     ),
-    scenario!(topics::shared_subscription_divides_its_messages, Some(Feature::SharedSubscriptions)),
-    scenario!(topics::wildcard_matches_several_topics, Some(Feature::TopicWildcards)),
-    scenario!(topics::selector_filters_a_subscription, Some(Feature::TopicSelectors)),
-    scenario!(topics::no_local_skips_the_messages_of_its_connection, Some(Feature::NoLocal)),
-    scenario!(topics::temporary_topic_reaches_each_subscriber, Some(Feature::TemporaryTopics)),
-    scenario!(optional::selector_leaves_other_messages_in_the_queue, Some(Feature::QueueSelectors)),
-    scenario!(optional::reply_reaches_a_temporary_queue, Some(Feature::TemporaryQueues)),
-    scenario!(optional::unsettled_group_stays_with_one_consumer, Some(Feature::MessageGroups)),
-    scenario!(optional::delayed_message_arrives_when_it_is_due, Some(Feature::Scheduling)),
-    scenario!(optional::repeated_duplicate_id_is_discarded, Some(Feature::DuplicateIds)),
-    scenario!(optional::send_replaces_only_the_waiting_message_with_its_key, Some(Feature::ReplaceKeys)),
-    scenario!(optional::expired_message_is_not_delivered, Some(Feature::Expiry)),
-    scenario!(optional::message_that_expires_during_its_delay_holds_back_nothing, Some(Feature::Expiry)),
-    scenario!(optional::standby_takes_over_from_the_exclusive_consumer, Some(Feature::ExclusiveConsumers)),
-    scenario!(optional::durable_acknowledgement_removes_only_its_message, Some(Feature::DurableAcks)),
+    scenario!(
+        topics::shared_subscription_divides_its_messages,
+        Some(Feature::SharedSubscriptions)
+    ),
+    scenario!(
+        topics::wildcard_matches_several_topics,
+        Some(Feature::TopicWildcards)
+    ),
+    scenario!(
+        topics::selector_filters_a_subscription,
+        Some(Feature::TopicSelectors)
+    ),
+    scenario!(
+        topics::no_local_skips_the_messages_of_its_connection,
+        Some(Feature::NoLocal)
+    ),
+    scenario!(
+        topics::temporary_topic_reaches_each_subscriber,
+        Some(Feature::TemporaryTopics)
+    ),
+    scenario!(
+        optional::selector_leaves_other_messages_in_the_queue,
+        Some(Feature::QueueSelectors)
+    ),
+    scenario!(
+        optional::reply_reaches_a_temporary_queue,
+        Some(Feature::TemporaryQueues)
+    ),
+    scenario!(
+        optional::unsettled_group_stays_with_one_consumer,
+        Some(Feature::MessageGroups)
+    ),
+    scenario!(
+        optional::delayed_message_arrives_when_it_is_due,
+        Some(Feature::Scheduling)
+    ),
+    scenario!(
+        optional::repeated_duplicate_id_is_discarded,
+        Some(Feature::DuplicateIds)
+    ),
+    scenario!(
+        optional::send_replaces_only_the_waiting_message_with_its_key,
+        Some(Feature::ReplaceKeys)
+    ),
+    scenario!(
+        optional::expired_message_is_not_delivered,
+        Some(Feature::Expiry)
+    ),
+    scenario!(
+        optional::message_that_expires_during_its_delay_holds_back_nothing,
+        Some(Feature::Expiry)
+    ),
+    scenario!(
+        optional::standby_takes_over_from_the_exclusive_consumer,
+        Some(Feature::ExclusiveConsumers)
+    ),
+    scenario!(
+        optional::durable_acknowledgement_removes_only_its_message,
+        Some(Feature::DurableAcks)
+    ),
     scenario!(optional::browser_does_not_consume, Some(Feature::Browsers)),
     scenario!(optional::values_keep_their_types, Some(Feature::JmsTypes)),
     scenario!(optional::prepared_branch_commits, Some(Feature::Xa)),

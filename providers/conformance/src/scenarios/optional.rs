@@ -8,13 +8,16 @@ use corriere_core::{Message, SendOptions, Value, Xid};
 use tokio::time::sleep;
 
 use crate::fixture::{
-    Fixture, Outcome, check, check_eq, expect, next, next_of, redeliver, send, send_message, send_with, text,
+    Fixture, Outcome, check, check_eq, expect, next, next_of, redeliver, send, send_message,
+    send_with, text,
 };
 
 pub(super) async fn selector_leaves_other_messages_in_the_queue(fixture: &Fixture) -> Outcome {
     let queue = fixture.queue("q")?;
     let session = fixture.session(Auto).await?;
-    let consumer = session.create_consumer_with_selector(&queue, "region = 'eu'").await?;
+    let consumer = session
+        .create_consumer_with_selector(&queue, "region = 'eu'")
+        .await?;
     for region in ["us", "eu"] {
         send_with(&session, &queue, region, ("region", region)).await?;
     }
@@ -31,8 +34,12 @@ pub(super) async fn reply_reaches_a_temporary_queue(fixture: &Fixture) -> Outcom
     request.headers_mut().reply_to = Some(temporary.destination().clone());
     send_message(&client, &queue, &request).await?;
 
-    let reply_to =
-        next(&server).await?.headers().reply_to.clone().ok_or("the request has no reply address")?;
+    let reply_to = next(&server)
+        .await?
+        .headers()
+        .reply_to
+        .clone()
+        .ok_or("the request has no reply address")?;
     send(server.session(), &reply_to, &["pong"]).await?;
     expect(&replies, &["pong"]).await?;
     replies.close().await?;
@@ -47,8 +54,14 @@ pub(super) async fn unsettled_group_stays_with_one_consumer(fixture: &Fixture) -
     for expected in ["a", "b", "c", "d"] {
         send_with(&session, &queue, expected, (GROUP_ID, "customer-7")).await?;
         let (index, delivery) = next_of(&consumers).await?;
-        check_eq((text(&delivery), delivery.group_id()), (expected, Some("customer-7")))?;
-        check(*owner.get_or_insert(index) == index, "the group went to two consumers")?;
+        check_eq(
+            (text(&delivery), delivery.group_id()),
+            (expected, Some("customer-7")),
+        )?;
+        check(
+            *owner.get_or_insert(index) == index,
+            "the group went to two consumers",
+        )?;
     }
     Ok(())
 }
@@ -58,7 +71,9 @@ pub(super) async fn delayed_message_arrives_when_it_is_due(fixture: &Fixture) ->
     let session = fixture.session(Auto).await?;
     for (text, seconds) in [("later", 3_600), ("soon", 1)] {
         let options = SendOptions::default().with_delivery_delay(Duration::from_secs(seconds));
-        session.send(&queue, &Message::from_text(text), &options).await?;
+        session
+            .send(&queue, &Message::from_text(text), &options)
+            .await?;
     }
     fixture.expect_remaining(&queue, &["soon"]).await
 }
@@ -73,7 +88,9 @@ pub(super) async fn repeated_duplicate_id_is_discarded(fixture: &Fixture) -> Out
     fixture.expect_remaining(&queue, &["original"]).await
 }
 
-pub(super) async fn send_replaces_only_the_waiting_message_with_its_key(fixture: &Fixture) -> Outcome {
+pub(super) async fn send_replaces_only_the_waiting_message_with_its_key(
+    fixture: &Fixture,
+) -> Outcome {
     let queue = fixture.queue("q")?;
     let session = fixture.session(Client).await?;
     send_with(&session, &queue, "running", (REPLACE_KEY, "a")).await?;
@@ -91,10 +108,15 @@ pub(super) async fn send_replaces_only_the_waiting_message_with_its_key(fixture:
     ] {
         let mut message = Message::from_text(text);
         message.set_property(REPLACE_KEY, key)?;
-        let options = SendOptions::default().with_delivery_delay(Duration::from_secs(delay_seconds));
+        let options =
+            SendOptions::default().with_delivery_delay(Duration::from_secs(delay_seconds));
         session.send(&queue, &message, &options).await?;
     }
-    expect(&consumer, &["other key", "instead of a delayed one", "latest"]).await?;
+    expect(
+        &consumer,
+        &["other key", "instead of a delayed one", "latest"],
+    )
+    .await?;
     session.acknowledge().await?;
     fixture.expect_remaining(&queue, &[]).await
 }
@@ -104,22 +126,31 @@ pub(super) async fn expired_message_is_not_delivered(fixture: &Fixture) -> Outco
     let queue = fixture.queue("q")?;
     let session = fixture.session(Auto).await?;
     let options = SendOptions::default().with_time_to_live(TIME_TO_LIVE);
-    session.send(&queue, &Message::from_text("expired"), &options).await?;
+    session
+        .send(&queue, &Message::from_text("expired"), &options)
+        .await?;
     sleep(2 * TIME_TO_LIVE).await;
     fixture.expect_remaining(&queue, &[]).await
 }
 
-pub(super) async fn message_that_expires_during_its_delay_holds_back_nothing(fixture: &Fixture) -> Outcome {
+pub(super) async fn message_that_expires_during_its_delay_holds_back_nothing(
+    fixture: &Fixture,
+) -> Outcome {
     let (queue, consumer) = fixture.consume(Individual, &["first"]).await?;
     // A consumer can take seconds to receive its first message.
     next(&consumer).await?.acknowledge().await?;
     let options = SendOptions::default().with_time_to_live(Duration::from_secs(2));
-    consumer.session().send(&queue, &Message::from_text("expiring"), &options).await?;
+    consumer
+        .session()
+        .send(&queue, &Message::from_text("expiring"), &options)
+        .await?;
     send(consumer.session(), &queue, &["later"]).await?;
     let mut delivery = next(&consumer).await?;
     // On a slow machine, the message may have expired already.
     if text(&delivery) == "expiring" {
-        delivery.release(redeliver(Some(Duration::from_secs(600)))).await?;
+        delivery
+            .release(redeliver(Some(Duration::from_secs(600))))
+            .await?;
         delivery = next(&consumer).await?;
     }
     check_eq(text(&delivery), "later")
@@ -129,14 +160,25 @@ pub(super) async fn standby_takes_over_from_the_exclusive_consumer(fixture: &Fix
     let queue = fixture.queue("q")?;
     let exclusive = fixture.queue("q?consumer.exclusive=true")?;
     let consumers = [
-        fixture.session(Auto).await?.create_consumer(&exclusive).await?,
-        fixture.session(Auto).await?.create_consumer(&exclusive).await?,
+        fixture
+            .session(Auto)
+            .await?
+            .create_consumer(&exclusive)
+            .await?,
+        fixture
+            .session(Auto)
+            .await?
+            .create_consumer(&exclusive)
+            .await?,
     ];
     let sender = fixture.session(Auto).await?;
     send(&sender, &queue, &["a", "b", "c", "d"]).await?;
     let (active, _) = next_of(&consumers).await?;
     for _ in 0..3 {
-        check(next_of(&consumers).await?.0 == active, "both consumers are active")?;
+        check(
+            next_of(&consumers).await?.0 == active,
+            "both consumers are active",
+        )?;
     }
     consumers[active].session().connection().close().await?;
     send(&sender, &queue, &["e"]).await?;
@@ -196,8 +238,17 @@ pub(super) async fn values_keep_their_types(fixture: &Fixture) -> Outcome {
 
 pub(super) async fn prepared_branch_commits(fixture: &Fixture) -> Outcome {
     let queue = fixture.queue("q")?;
-    let session = fixture.session(Auto).await?.connection().create_xa_session().await?;
-    let xid = Xid { format: 1, global: fixture.name().into(), branch: vec![1].into() };
+    let session = fixture
+        .session(Auto)
+        .await?
+        .connection()
+        .create_xa_session()
+        .await?;
+    let xid = Xid {
+        format: 1,
+        global: fixture.name().into(),
+        branch: vec![1].into(),
+    };
     session.start(&xid).await?;
     send(&session, &queue, &["a"]).await?;
     session.end(&xid).await?;

@@ -32,7 +32,9 @@ async fn listen(session: &Session, queue: &Destination, prefetch: u32) -> Outcom
     let mut redelivery = RedeliveryOverrides::default();
     redelivery.scope = RetryScope::GroupOrConsumer;
     redelivery.listener = Some("conformance".into());
-    let options = ConsumerOptions::default().with_prefetch(prefetch).with_redelivery(redelivery);
+    let options = ConsumerOptions::default()
+        .with_prefetch(prefetch)
+        .with_redelivery(redelivery);
     Ok(session.create_consumer_with(queue, &options).await?)
 }
 
@@ -83,7 +85,10 @@ async fn take_turns(fixture: &Fixture, has_groups: bool) -> Outcome {
             // A backlog that is postponed too must neither take all turns nor fill a window.
             delivery.release(postpone(LONG_DELAY)).await?;
         }
-        check(polled.len() == POLLS, &format!("only {polled:?} had turns with a prefetch of {prefetch}"))?;
+        check(
+            polled.len() == POLLS,
+            &format!("only {polled:?} had turns with a prefetch of {prefetch}"),
+        )?;
         // Nothing else arrives now that would wake the consumer.
         let remaining = if has_groups { 2 * POLLS } else { POLLS };
         for _ in 0..remaining {
@@ -96,7 +101,10 @@ async fn take_turns(fixture: &Fixture, has_groups: bool) -> Outcome {
 
 /// Postpones a poll, and returns its text.
 async fn poll(delivery: &Delivery) -> Outcome<String> {
-    check(text(delivery) != "follower", "a message has passed the postponed one of its group")?;
+    check(
+        text(delivery) != "follower",
+        "a message has passed the postponed one of its group",
+    )?;
     sleep(HANDLING_TIME).await;
     delivery.release(postpone(SHORT_DELAY)).await?;
     Ok(text(delivery).to_owned())

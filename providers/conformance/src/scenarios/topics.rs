@@ -7,7 +7,9 @@ use corriere_core::ConsumerOptions;
 
 use crate::fixture::{Fixture, Outcome, check, expect, next_of, send, send_with, text};
 
-pub(super) async fn each_subscriber_receives_what_is_sent_after_it_subscribed(fixture: &Fixture) -> Outcome {
+pub(super) async fn each_subscriber_receives_what_is_sent_after_it_subscribed(
+    fixture: &Fixture,
+) -> Outcome {
     let topic = fixture.topic("t")?;
     let session = fixture.session(Auto).await?;
     let early = session.create_consumer(&topic).await?;
@@ -18,18 +20,27 @@ pub(super) async fn each_subscriber_receives_what_is_sent_after_it_subscribed(fi
     expect(&late, &["b"]).await
 }
 
-pub(super) async fn durable_subscription_keeps_messages_until_it_is_deleted(fixture: &Fixture) -> Outcome {
+pub(super) async fn durable_subscription_keeps_messages_until_it_is_deleted(
+    fixture: &Fixture,
+) -> Outcome {
     let topic = fixture.topic("t")?;
     let client_id = format!("jms.clientID={}", fixture.name());
     let session = fixture.session_with(&client_id, Auto).await?;
-    session.create_durable_consumer(&topic, "audit").await?.close().await?;
+    session
+        .create_durable_consumer(&topic, "audit")
+        .await?
+        .close()
+        .await?;
     send(&session, &topic, &["offline"]).await?;
     session.connection().close().await?;
 
     let session = fixture.session_with(&client_id, Auto).await?;
     let consumer = session.create_durable_consumer(&topic, "audit").await?;
     expect(&consumer, &["offline"]).await?;
-    check(session.unsubscribe("audit").await.is_err(), "a subscription in use was deleted")?;
+    check(
+        session.unsubscribe("audit").await.is_err(),
+        "a subscription in use was deleted",
+    )?;
     consumer.close().await?;
 
     send(&session, &topic, &["deleted"]).await?;
@@ -45,7 +56,9 @@ pub(super) async fn shared_subscription_divides_its_messages(fixture: &Fixture) 
     let other = fixture.session(Auto).await?;
     let name = fixture.name();
     let consumers = [
-        session.create_shared_durable_consumer(&topic, &name).await?,
+        session
+            .create_shared_durable_consumer(&topic, &name)
+            .await?,
         other.create_shared_durable_consumer(&topic, &name).await?,
     ];
     let mut seen = HashSet::new();
@@ -77,7 +90,9 @@ pub(super) async fn wildcard_matches_several_topics(fixture: &Fixture) -> Outcom
 pub(super) async fn selector_filters_a_subscription(fixture: &Fixture) -> Outcome {
     let topic = fixture.topic("t")?;
     let session = fixture.session(Auto).await?;
-    let consumer = session.create_consumer_with_selector(&topic, "region = 'eu'").await?;
+    let consumer = session
+        .create_consumer_with_selector(&topic, "region = 'eu'")
+        .await?;
     for region in ["us", "eu"] {
         send_with(&session, &topic, region, ("region", region)).await?;
     }
@@ -87,8 +102,9 @@ pub(super) async fn selector_filters_a_subscription(fixture: &Fixture) -> Outcom
 pub(super) async fn no_local_skips_the_messages_of_its_connection(fixture: &Fixture) -> Outcome {
     let topic = fixture.topic("t")?;
     let session = fixture.session(Auto).await?;
-    let consumer =
-        session.create_consumer_with(&topic, &ConsumerOptions::default().with_no_local(true)).await?;
+    let consumer = session
+        .create_consumer_with(&topic, &ConsumerOptions::default().with_no_local(true))
+        .await?;
     send(&session, &topic, &["own"]).await?;
     send(&fixture.session(Auto).await?, &topic, &["foreign"]).await?;
     expect(&consumer, &["foreign"]).await
@@ -97,7 +113,10 @@ pub(super) async fn no_local_skips_the_messages_of_its_connection(fixture: &Fixt
 pub(super) async fn temporary_topic_reaches_each_subscriber(fixture: &Fixture) -> Outcome {
     let session = fixture.session(Auto).await?;
     let topic = session.create_temporary_topic().await?;
-    let consumers = [session.create_consumer(&topic).await?, session.create_consumer(&topic).await?];
+    let consumers = [
+        session.create_consumer(&topic).await?,
+        session.create_consumer(&topic).await?,
+    ];
     send(&fixture.session(Auto).await?, &topic, &["a"]).await?;
     expect(&consumers[0], &["a"]).await?;
     expect(&consumers[1], &["a"]).await

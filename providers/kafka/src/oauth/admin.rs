@@ -44,9 +44,9 @@ pub(crate) enum AdminRequest<'a> {
 /// Refuses a TLS property that librdkafka's connections would honour, and those of this module would not.
 pub(crate) fn check_tls_option(name: &str, value: &str) -> Result<(), &'static str> {
     match (name, value) {
-        ("ssl.ca.location", _) if value == "probe" || Path::new(value).is_dir() => {
-            Err("with `OAUTHBEARER`, it must be a PEM file; omit it to trust the system's certificates")
-        }
+        ("ssl.ca.location", _) if value == "probe" || Path::new(value).is_dir() => Err(
+            "with `OAUTHBEARER`, it must be a PEM file; omit it to trust the system's certificates",
+        ),
         ("ssl.ca.location" | "ssl.certificate.location" | "ssl.key.location", _)
         | ("ssl.endpoint.identification.algorithm", "https")
         | ("enable.ssl.certificate.verification", "true") => Ok(()),
@@ -67,12 +67,18 @@ pub(crate) async fn administer(
 ) -> KafkaResult<()> {
     let mut outcome = Code::BrokerTransportFailure;
     for (host, port) in nodes {
-        let answer = timeout(NODE_TIMEOUT, ask_node(host, *port, properties, tokens, request)).await;
+        let answer = timeout(
+            NODE_TIMEOUT,
+            ask_node(host, *port, properties, tokens, request),
+        )
+        .await;
         match answer.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(Code::NoError) => return Ok(()),
             Ok(code @ (Code::NotController | Code::NotCoordinator)) => outcome = code,
             Ok(code) => return Err(KafkaError::AdminOp(code)),
-            Err(error) => tracing::warn!(%error, host, port, "an administrative request to Kafka failed"),
+            Err(error) => {
+                tracing::warn!(%error, host, port, "an administrative request to Kafka failed")
+            }
         }
     }
     Err(KafkaError::AdminOp(outcome))
@@ -94,7 +100,12 @@ async fn ask_node(
         certificate: properties.get("ssl.certificate.location").map(Into::into),
         private_key: properties.get("ssl.key.location").map(Into::into),
     };
-    converse(Box::pin(corriere_tls::connect(socket, host, files)).await?, tokens, request).await
+    converse(
+        Box::pin(corriere_tls::connect(socket, host, files)).await?,
+        tokens,
+        request,
+    )
+    .await
 }
 
 async fn converse(
@@ -105,7 +116,11 @@ async fn converse(
     let mut handshake = Vec::new();
     put_string(&mut handshake, MECHANISM);
     let greeting = format!("n,,\x01auth=Bearer {}\x01\x01", tokens.current());
-    let login = [&(greeting.len() as i32).to_be_bytes()[..], greeting.as_bytes()].concat();
+    let login = [
+        &(greeting.len() as i32).to_be_bytes()[..],
+        greeting.as_bytes(),
+    ]
+    .concat();
     for (api, body) in [(SASL_HANDSHAKE, handshake), (SASL_AUTHENTICATE, login)] {
         let code = read_code(&mut call(&mut stream, api, &body).await?)?;
         if code != Code::NoError {
@@ -170,7 +185,9 @@ async fn call(
     header.put_i32(0);
     put_string(&mut header, "corriere");
     let length = (header.len() + body.len()) as u32;
-    stream.write_all(&[&length.to_be_bytes()[..], &header, body].concat()).await?;
+    stream
+        .write_all(&[&length.to_be_bytes()[..], &header, body].concat())
+        .await?;
     stream.flush().await?;
 
     let length = stream.read_u32().await?;

@@ -12,7 +12,11 @@ use crate::blocking;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: u64 = 1024 * 1024;
-const ESCAPED_IN_FORMS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ESCAPED_IN_FORMS: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 /// The errors of RFC 6749. No other text of a response is shown, because it could quote the secret.
 const ERROR_CODES: [&str; 6] = [
     "invalid_client",
@@ -48,7 +52,9 @@ impl Endpoint {
             "client.id" | "client.secret" => {
                 return Err("set the connection factory's `user` and `password`");
             }
-            "method" => return Err("omit it; `kafka.sasl.oauthbearer.token.endpoint.url` selects OIDC"),
+            "method" => {
+                return Err("omit it; `kafka.sasl.oauthbearer.token.endpoint.url` selects OIDC");
+            }
             "extensions" => return Err("the provider cannot send SASL extensions"),
             _ => {
                 return Err(
@@ -85,15 +91,19 @@ impl Endpoint {
         let endpoint = self.clone();
         let client = client.to_owned();
         let response = blocking::start(move || endpoint.post(&client, &secret)).await;
-        response.unwrap_or_else(|_| Err("was not asked, because no thread could start".to_owned())).map_err(
-            |problem| {
+        response
+            .unwrap_or_else(|_| Err("was not asked, because no thread could start".to_owned()))
+            .map_err(|problem| {
                 let url = self.url.split('?').next().unwrap_or_default();
                 format!("the token endpoint `{url}` {problem}")
-            },
-        )
+            })
     }
 
-    fn post(&self, client: &str, secret: &Password) -> Result<(Password, Option<Duration>), String> {
+    fn post(
+        &self,
+        client: &str,
+        secret: &Password,
+    ) -> Result<(Password, Option<Duration>), String> {
         let agent = corriere_tls::http_agent(&self.url, &self.tls, REQUEST_TIMEOUT)
             .map_err(|error| format!("has an invalid `kafka.https.ca.location`: {error}"))?;
         let credentials = format!(
@@ -106,21 +116,36 @@ impl Endpoint {
 
         let unreachable = |error: ureq::Error| format!("is unreachable: {error}");
         let request = agent.post(&self.url).header("Accept", "application/json");
-        let request = request.header("Authorization", format!("Basic {}", STANDARD.encode(credentials)));
+        let request = request.header(
+            "Authorization",
+            format!("Basic {}", STANDARD.encode(credentials)),
+        );
         let mut response = request.send_form(form).map_err(unreachable)?;
-        let body = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
+        let body = response
+            .body_mut()
+            .with_config()
+            .limit(MAX_RESPONSE_BYTES)
+            .read_to_vec();
         let body: Value = serde_json::from_slice(&body.map_err(unreachable)?).unwrap_or_default();
 
         let status = response.status();
         if !status.is_success() {
-            return Err(match ERROR_CODES.into_iter().find(|code| body["error"] == *code) {
-                Some(code) => format!("refused the client `{client}` with status {status}: {code}"),
-                None => format!("answered the client `{client}` with status {status}"),
-            });
+            return Err(
+                match ERROR_CODES.into_iter().find(|code| body["error"] == *code) {
+                    Some(code) => {
+                        format!("refused the client `{client}` with status {status}: {code}")
+                    }
+                    None => format!("answered the client `{client}` with status {status}"),
+                },
+            );
         }
-        let token = body["access_token"].as_str().ok_or("answered without an `access_token`")?;
+        let token = body["access_token"]
+            .as_str()
+            .ok_or("answered without an `access_token`")?;
         // Some identity providers put the number in quotes.
-        let seconds = body["expires_in"].as_u64().or_else(|| body["expires_in"].as_str()?.parse().ok());
+        let seconds = body["expires_in"]
+            .as_u64()
+            .or_else(|| body["expires_in"].as_str()?.parse().ok());
         Ok((Password(token.into()), seconds.map(Duration::from_secs)))
     }
 }

@@ -79,12 +79,17 @@ impl State {
 
 impl Tokens {
     /// Returns the tokens of `login`, of which there is a valid one.
-    pub(crate) async fn of(endpoint: &Endpoint, login: &ConnectOptions) -> Result<Arc<Self>, ProviderError> {
+    pub(crate) async fn of(
+        endpoint: &Endpoint,
+        login: &ConnectOptions,
+    ) -> Result<Arc<Self>, ProviderError> {
         let has_password = login.password.is_some() || login.password_source.is_some();
         if !has_password || (endpoint.is_set() && login.user.is_none()) {
             let reason = "a login to Kafka by `OAUTHBEARER` needs a token in `password_file` or from a password source, or \
                           `kafka.sasl.oauthbearer.token.endpoint.url` with the client's id and secret in `user` and `password`";
-            return Err(ProviderError::Security { reason: reason.to_owned() });
+            return Err(ProviderError::Security {
+                reason: reason.to_owned(),
+            });
         }
         let tokens = Self::shared(endpoint, login);
         let needs_new_token = tokens.state.lock().needs_new_token();
@@ -181,14 +186,18 @@ impl Tokens {
         let password = self.login.current_password().await?;
         let password = password.ok_or_else(|| unavailable("there is no password".to_owned()))?;
         let (token, lifetime) = match &self.login.user {
-            Some(client) if self.endpoint.is_set() => {
-                self.endpoint.request_token(client, password).await.map_err(unavailable)?
-            }
+            Some(client) if self.endpoint.is_set() => self
+                .endpoint
+                .request_token(client, password)
+                .await
+                .map_err(unavailable)?,
             _ => (password, None),
         };
         // librdkafka's own check would quote the token in its error.
         if token.0.is_empty() || !token.0.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(unavailable("the token for Kafka is not one word of printable ASCII".to_owned()));
+            return Err(unavailable(
+                "the token for Kafka is not one word of printable ASCII".to_owned(),
+            ));
         }
         let lifetime = lifetime.or_else(|| lifetime_of_jwt(&token.0));
         if lifetime == Some(Duration::ZERO) {
@@ -198,14 +207,23 @@ impl Tokens {
     }
 
     fn current(&self) -> String {
-        self.state.lock().token.as_ref().map(|token| String::from(&*token.0)).unwrap_or_default()
+        self.state
+            .lock()
+            .token
+            .as_ref()
+            .map(|token| String::from(&*token.0))
+            .unwrap_or_default()
     }
 }
 
 /// Implements `ClientContext::generate_oauth_token`.
 pub(crate) fn hand_over(tokens: Option<&Tokens>) -> Result<OAuthToken, Box<dyn Error>> {
     let tokens = tokens.ok_or("the connection does not log in with a token")?;
-    let until_renewal = tokens.state.lock().renew_at.saturating_duration_since(Instant::now());
+    let until_renewal = tokens
+        .state
+        .lock()
+        .renew_at
+        .saturating_duration_since(Instant::now());
     let lifetime = until_renewal.clamp(MIN_HANDOVER_INTERVAL, MAX_HANDOVER_INTERVAL);
     Ok(OAuthToken {
         token: tokens.current(),
@@ -221,7 +239,9 @@ fn lifetime_of_jwt(token: &str) -> Option<Duration> {
     struct Claims {
         exp: f64,
     }
-    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?.trim_end_matches('=')).ok()?;
+    let claims = URL_SAFE_NO_PAD
+        .decode(token.split('.').nth(1)?.trim_end_matches('='))
+        .ok()?;
     let Claims { exp } = serde_json::from_slice(&claims).ok()?;
     let now = jiff::Timestamp::now().as_millisecond() as f64 / 1000.0;
     Duration::try_from_secs_f64((exp - now).max(0.0)).ok()

@@ -30,7 +30,12 @@ impl BitWriter {
 
     /// Appends a number of either sign. Numbers near 0 have the shortest codes.
     pub(super) fn put_signed(&mut self, number: i64) {
-        self.put(number.unsigned_abs().saturating_mul(2).saturating_add(u64::from(number <= 0)));
+        self.put(
+            number
+                .unsigned_abs()
+                .saturating_mul(2)
+                .saturating_add(u64::from(number <= 0)),
+        );
     }
 
     pub(super) fn into_bytes(self) -> Vec<u8> {

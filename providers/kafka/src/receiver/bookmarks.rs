@@ -38,11 +38,19 @@ pub(super) async fn write(
     checkpoint: &mut Checkpoint,
 ) -> KafkaResult<()> {
     let mut message = Message::new(Body::Empty);
-    message.properties_mut_unchecked().set_unchecked(GROUP, group.into());
-    message.properties_mut_unchecked().set_unchecked(COMMIT, checkpoint.to_metadata().into());
+    message
+        .properties_mut_unchecked()
+        .set_unchecked(GROUP, group.into());
+    message
+        .properties_mut_unchecked()
+        .set_unchecked(COMMIT, checkpoint.to_metadata().into());
     // A compacted topic requires a key.
     let key = Some(format!("{COMMIT}.{group}").into_bytes());
-    let mut record = Record { key, partition: Some(partition), ..Record::new(queue, &message) };
+    let mut record = Record {
+        key,
+        partition: Some(partition),
+        ..Record::new(queue, &message)
+    };
     let producer = cluster.producer(Lane::Ordinary).await?;
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let report = producer.enqueue(&mut record, deadline).await?;
@@ -63,13 +71,19 @@ pub(super) async fn find(
 ) -> KafkaResult<Commit> {
     let mut properties = cluster.properties.clone();
     properties.set("group.id", group);
-    let reader =
-        Reader::create(properties, cluster.tokens.clone(), names::topic(queue).into(), Arc::default())
-            .await?;
+    let reader = Reader::create(
+        properties,
+        cluster.tokens.clone(),
+        names::topic(queue).into(),
+        Arc::default(),
+    )
+    .await?;
     let queue = queue.clone();
     let group = group.to_owned();
     blocking::run(move || {
-        logs.into_iter().map(|(id, log)| Ok((id, search(&reader, &queue, &group, id, log)?))).collect()
+        logs.into_iter()
+            .map(|(id, log)| Ok((id, search(&reader, &queue, &group, id, log)?)))
+            .collect()
     })
     .await
 }
@@ -82,7 +96,10 @@ fn search(
     partition: i32,
     log: Range<i64>,
 ) -> KafkaResult<Checkpoint> {
-    let mut latest = Checkpoint { offset: log.start, ..Checkpoint::default() };
+    let mut latest = Checkpoint {
+        offset: log.start,
+        ..Checkpoint::default()
+    };
     if log.is_empty() {
         return Ok(latest);
     }

@@ -69,7 +69,10 @@ impl Checkpoint {
     pub(super) fn parse(offset: i64, metadata: &str) -> Self {
         match Self::from_metadata(metadata) {
             Some(checkpoint) if checkpoint.offset == offset => checkpoint,
-            _ => Self { offset, ..Self::default() },
+            _ => Self {
+                offset,
+                ..Self::default()
+            },
         }
     }
 
@@ -79,7 +82,12 @@ impl Checkpoint {
         if checkpoint.offset < 0 {
             return None;
         }
-        let mut next_list = || BASE64.decode(parts.next().unwrap_or_default()).ok().map(BitReader::new);
+        let mut next_list = || {
+            BASE64
+                .decode(parts.next().unwrap_or_default())
+                .ok()
+                .map(BitReader::new)
+        };
         let mut settled = next_list()?;
         let mut retries = next_list()?;
         while let Some(range) = checkpoint.read_range(&mut settled) {
@@ -93,15 +101,27 @@ impl Checkpoint {
     }
 
     fn read_range(&self, list: &mut BitReader) -> Option<Range<i64>> {
-        let start = self.settled.last().map_or(self.offset - 1, |last| last.end).checked_add(list.take()?)?;
+        let start = self
+            .settled
+            .last()
+            .map_or(self.offset - 1, |last| last.end)
+            .checked_add(list.take()?)?;
         Some(start..start.checked_add(list.take()?)?)
     }
 
     fn read_retry(&self, list: &mut BitReader, unit: i64) -> Option<(i64, Retry)> {
-        let (offset, previous) = self.retries.last().copied().unwrap_or((self.offset - 1, Retry::default()));
+        let (offset, previous) = self
+            .retries
+            .last()
+            .copied()
+            .unwrap_or((self.offset - 1, Retry::default()));
         let offset = offset.checked_add(list.take()?)?;
-        let failures = (i64::from(previous.failures) + list.take_signed()?).try_into().ok()?;
-        let due = previous.due.checked_add(list.take_signed()?.checked_mul(unit)?)?;
+        let failures = (i64::from(previous.failures) + list.take_signed()?)
+            .try_into()
+            .ok()?;
+        let due = previous
+            .due
+            .checked_add(list.take_signed()?.checked_mul(unit)?)?;
         Some((offset, Retry { failures, due }))
     }
 
@@ -123,8 +143,11 @@ impl Checkpoint {
     /// Returns how many of the offsets in `log` are not settled.
     pub(super) fn count_open(&self, log: Range<i64>) -> u64 {
         let start = log.start.max(self.offset);
-        let length =
-            |range: Range<i64>| (range.end.min(log.end) - range.start.max(start)).max(0).cast_unsigned();
+        let length = |range: Range<i64>| {
+            (range.end.min(log.end) - range.start.max(start))
+                .max(0)
+                .cast_unsigned()
+        };
         length(start..log.end).saturating_sub(self.settled.iter().cloned().map(length).sum())
     }
 
@@ -156,11 +179,21 @@ impl Checkpoint {
         if retries.len() > room {
             retries.truncate(room);
             // The next owner must still flag the records that have a retry as redelivered.
-            delivered_end = delivered_end.max(self.retries.last().map_or(0, |(offset, _)| offset + 1));
+            delivered_end =
+                delivered_end.max(self.retries.last().map_or(0, |(offset, _)| offset + 1));
         }
-        let numbers = Self { settled: Vec::new(), retries: Vec::new(), delivered_end, ..*self };
+        let numbers = Self {
+            settled: Vec::new(),
+            retries: Vec::new(),
+            delivered_end,
+            ..*self
+        };
         let json = serde_json::to_string(&numbers).expect("a checkpoint contains only numbers");
-        format!("{METADATA_PREFIX}{json} {} {}", BASE64.encode(settled), BASE64.encode(retries))
+        format!(
+            "{METADATA_PREFIX}{json} {} {}",
+            BASE64.encode(settled),
+            BASE64.encode(retries)
+        )
     }
 
     /// Writes each range as its distance from the previous one, and its length.
@@ -204,12 +237,18 @@ mod tests {
 
     fn with_retries(count: i64) -> Checkpoint {
         const FAR: i64 = i64::MAX / 2;
-        let retry =
-            |index: i64| Retry { failures: 4 + (index % 2) as u32, due: 1_800_000_000 + index * 37 % 90 };
+        let retry = |index: i64| Retry {
+            failures: 4 + (index % 2) as u32,
+            due: 1_800_000_000 + index * 37 % 90,
+        };
         Checkpoint {
             offset: FAR,
-            settled: (0..count).map(|index| FAR + 2 * index + 1..FAR + 2 * index + 2).collect(),
-            retries: (0..count).map(|index| (FAR + 2 * index, retry(index))).collect(),
+            settled: (0..count)
+                .map(|index| FAR + 2 * index + 1..FAR + 2 * index + 2)
+                .collect(),
+            retries: (0..count)
+                .map(|index| (FAR + 2 * index, retry(index)))
+                .collect(),
             claim: Some(FAR),
             attempt: Some(FAR),
             crashes: 3,
@@ -222,8 +261,14 @@ mod tests {
     #[test]
     fn metadata_applies_only_to_its_own_offset() {
         let checkpoint = with_retries(1_000);
-        assert_eq!(Checkpoint::parse(checkpoint.offset, &checkpoint.to_metadata()), checkpoint);
-        assert_eq!(Checkpoint::parse(0, &checkpoint.to_metadata()), Checkpoint::default());
+        assert_eq!(
+            Checkpoint::parse(checkpoint.offset, &checkpoint.to_metadata()),
+            checkpoint
+        );
+        assert_eq!(
+            Checkpoint::parse(0, &checkpoint.to_metadata()),
+            Checkpoint::default()
+        );
         assert_eq!(
             [-1, 0, 1, 5_001].map(|it| checkpoint.covers(checkpoint.offset + it)),
             [true, false, true, false]
@@ -239,7 +284,9 @@ mod tests {
             let read = Checkpoint::parse(written.offset, &metadata);
             assert_eq!(read.settled, written.settled);
             assert_eq!(read.retries.len() == written.retries.len(), do_all_fit);
-            for ((offset, read), (written_offset, written)) in read.retries.iter().zip(&written.retries) {
+            for ((offset, read), (written_offset, written)) in
+                read.retries.iter().zip(&written.retries)
+            {
                 assert_eq!((offset, read.failures), (written_offset, written.failures));
                 assert!((0..60).contains(&(read.due - written.due)));
             }

@@ -34,8 +34,12 @@ impl Rebalance {
     pub(super) fn answer(&self, consumer: &BaseConsumer<Events>) -> KafkaResult<()> {
         let nothing = TopicPartitionList::new();
         match (self, consumer.rebalance_protocol()) {
-            (Self::Assign(_), RebalanceProtocol::Cooperative) => consumer.incremental_assign(&nothing),
-            (Self::Revoke(_), RebalanceProtocol::Cooperative) => consumer.incremental_unassign(&nothing),
+            (Self::Assign(_), RebalanceProtocol::Cooperative) => {
+                consumer.incremental_assign(&nothing)
+            }
+            (Self::Revoke(_), RebalanceProtocol::Cooperative) => {
+                consumer.incremental_unassign(&nothing)
+            }
             (Self::Assign(_), _) => consumer.assign(&nothing),
             (Self::Revoke(_), _) => consumer.unassign(),
         }
@@ -58,14 +62,21 @@ impl Client {
         wake: Arc<Notify>,
     ) -> KafkaResult<Self> {
         let uses_tokens = tokens.is_some();
-        let events = Events { wake: Arc::clone(&wake), tokens, ..Events::default() };
+        let events = Events {
+            wake: Arc::clone(&wake),
+            tokens,
+            ..Events::default()
+        };
         let mut consumer: BaseConsumer<Events> = properties.create_with_context(events)?;
         if uses_tokens {
             // The first event asks for the token, without which no request would be sent.
             drop(consumer.poll(Duration::ZERO));
         }
         consumer.set_nonempty_callback(move || wake.notify_one());
-        Ok(Self { consumer: Arc::new(consumer), topic })
+        Ok(Self {
+            consumer: Arc::new(consumer),
+            topic,
+        })
     }
 
     /// Serves the next event. Regular calls also tell a member's group that it is alive.
@@ -82,36 +93,57 @@ impl Client {
     ///
     /// This client must not have fetched yet. If a leader changes, a query for offsets frees metadata that librdkafka reads
     /// without a lock while it handles the answer to a fetch.
-    pub(super) async fn find_start(&self, partitions: &[i32], start: StartPosition) -> KafkaResult<Commit> {
+    pub(super) async fn find_start(
+        &self,
+        partitions: &[i32],
+        start: StartPosition,
+    ) -> KafkaResult<Commit> {
         let ends = self.find_offsets(partitions, Offset::End).await?;
         let found = match start {
             StartPosition::Latest => ends.clone(),
             StartPosition::Earliest => self.find_offsets(partitions, Offset::Beginning).await?,
             StartPosition::Time(time) => {
-                self.find_offsets(partitions, Offset::Offset(time.as_millis())).await?
+                self.find_offsets(partitions, Offset::Offset(time.as_millis()))
+                    .await?
             }
         };
         let mut commit = Commit::new();
         for (index, partition) in partitions.iter().enumerate() {
-            let offset = found[index].or(ends[index]).ok_or(KafkaError::OffsetFetch(Code::NoOffset))?;
-            commit.push((*partition, Checkpoint { offset, ..Checkpoint::default() }));
+            let offset = found[index]
+                .or(ends[index])
+                .ok_or(KafkaError::OffsetFetch(Code::NoOffset))?;
+            commit.push((
+                *partition,
+                Checkpoint {
+                    offset,
+                    ..Checkpoint::default()
+                },
+            ));
         }
         Ok(commit)
     }
 
     /// Returns the first offset of each partition at or after `time`, which can also be the beginning or the end.
-    async fn find_offsets(&self, partitions: &[i32], time: Offset) -> KafkaResult<Vec<Option<i64>>> {
+    async fn find_offsets(
+        &self,
+        partitions: &[i32],
+        time: Offset,
+    ) -> KafkaResult<Vec<Option<i64>>> {
         if partitions.is_empty() {
             return Ok(Vec::new());
         }
         let consumer = Arc::clone(&self.consumer);
         let request = self.list(partitions, time);
-        let response = blocking::run(move || consumer.offsets_for_times(request, REQUEST_TIMEOUT)).await?;
+        let response =
+            blocking::run(move || consumer.offsets_for_times(request, REQUEST_TIMEOUT)).await?;
         self.read(&response, partitions, |offset, _| offset)
     }
 
     pub(super) fn list(&self, partitions: &[i32], offset: Offset) -> TopicPartitionList {
-        partitions.iter().map(|partition| (String::from(&*self.topic), *partition, offset)).collect()
+        partitions
+            .iter()
+            .map(|partition| (String::from(&*self.topic), *partition, offset))
+            .collect()
     }
 
     /// Converts the offset and the metadata of each partition that has an offset in `list`.
@@ -160,7 +192,11 @@ impl ClientContext for Events {
     }
 
     fn stats_raw(&self, statistics: &[u8]) {
-        self.log(RDKafkaLogLevel::Debug, "STATS", &String::from_utf8_lossy(statistics));
+        self.log(
+            RDKafkaLogLevel::Debug,
+            "STATS",
+            &String::from_utf8_lossy(statistics),
+        );
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
@@ -171,8 +207,17 @@ impl ClientContext for Events {
 }
 
 impl ConsumerContext for Events {
-    fn rebalance(&self, consumer: &BaseConsumer<Self>, kind: RDKafkaRespErr, list: &mut TopicPartitionList) {
-        let partitions = list.elements().iter().map(TopicPartitionListElem::partition).collect();
+    fn rebalance(
+        &self,
+        consumer: &BaseConsumer<Self>,
+        kind: RDKafkaRespErr,
+        list: &mut TopicPartitionList,
+    ) {
+        let partitions = list
+            .elements()
+            .iter()
+            .map(TopicPartitionListElem::partition)
+            .collect();
         let rebalance = match kind {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Rebalance::Assign(partitions),
             _ => Rebalance::Revoke(partitions),

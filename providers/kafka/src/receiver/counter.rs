@@ -35,10 +35,15 @@ impl Counter {
         if let Some(group) = group
             && ranges.iter().any(|range| !range.is_empty())
         {
-            checkpoints = self.committed(cluster, queue, group, &ranges).await.map_err(failed)?;
+            checkpoints = self
+                .committed(cluster, queue, group, &ranges)
+                .await
+                .map_err(failed)?;
         }
-        let counts =
-            ranges.into_iter().zip(checkpoints).map(|(range, it)| it.unwrap_or_default().count_open(range));
+        let counts = ranges
+            .into_iter()
+            .zip(checkpoints)
+            .map(|(range, it)| it.unwrap_or_default().count_open(range));
         Ok(counts.sum())
     }
 
@@ -59,20 +64,30 @@ impl Counter {
         } else {
             let mut properties = cluster.properties.clone();
             properties.set("group.id", group);
-            Member::create(properties, cluster.tokens.clone(), topic.into(), Arc::default()).await?
+            Member::create(
+                properties,
+                cluster.tokens.clone(),
+                topic.into(),
+                Arc::default(),
+            )
+            .await?
         };
         let mut checkpoints = tokio::select! {
             checkpoints = retry(|| member.committed(partitions)) => checkpoints?,
             error = member.wait_for_refusal() => return Err(error),
         };
-        let forgotten =
-            (0..).zip(logs.iter().cloned()).filter(|(id, _): &(i32, _)| checkpoints[*id as usize].is_none());
+        let forgotten = (0..)
+            .zip(logs.iter().cloned())
+            .filter(|(id, _): &(i32, _)| checkpoints[*id as usize].is_none());
         let forgotten = Vec::from_iter(forgotten);
         if !forgotten.is_empty() {
-            let found = HashMap::from_iter(bookmarks::find(cluster, queue, group, forgotten).await?);
+            let found =
+                HashMap::from_iter(bookmarks::find(cluster, queue, group, forgotten).await?);
             match member.commit_missing(&found).await {
                 // The group has a member, whose own count has restored the commit.
-                Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => {}
+                Err(KafkaError::ConsumerCommit(
+                    Code::UnknownMemberId | Code::IllegalGeneration,
+                )) => {}
                 result => result?,
             }
             for (id, checkpoint) in found {

@@ -38,7 +38,10 @@ impl Followers {
     pub(super) fn add(&mut self, incoming: Incoming<Tag>) {
         self.len += 1;
         self.bytes += incoming.message.size();
-        self.keys.entry(incoming.key.unwrap_or_default()).or_default().insert(incoming.tag.offset, incoming);
+        self.keys
+            .entry(incoming.key.unwrap_or_default())
+            .or_default()
+            .insert(incoming.tag.offset, incoming);
     }
 
     /// Pushes the records that a consumer can take now. Returns `false` if there are none.
@@ -65,7 +68,11 @@ impl Followers {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        let limit = if self.failed_at.is_some() { MAX_RECORDS_BEHIND_FAILURE } else { MAX_RECORDS };
+        let limit = if self.failed_at.is_some() {
+            MAX_RECORDS_BEHIND_FAILURE
+        } else {
+            MAX_RECORDS
+        };
         self.len >= limit || self.bytes >= MAX_BYTES
     }
 

@@ -25,7 +25,11 @@ pub(super) fn group_of(
         Some(names::queue_group(&names::topic(destination)))
     } else {
         let topic = destination.name();
-        Some(settings.queue_group(topic).unwrap_or_else(|| names::queue_group(topic)))
+        Some(
+            settings
+                .queue_group(topic)
+                .unwrap_or_else(|| names::queue_group(topic)),
+        )
     }
 }
 
@@ -38,5 +42,7 @@ pub(crate) fn letter_group(
     cursor: &Cursor,
 ) -> String {
     let group = group_of(settings, destination, kind, client_id, cursor);
-    group.or_else(|| settings.queue_group(destination.name())).unwrap_or_else(|| PRIVATE_GROUP.to_owned())
+    group
+        .or_else(|| settings.queue_group(destination.name()))
+        .unwrap_or_else(|| PRIVATE_GROUP.to_owned())
 }

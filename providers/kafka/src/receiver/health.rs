@@ -39,7 +39,10 @@ impl KafkaReceiver {
     ) -> Result<(), ProviderError> {
         let result = match self.survey.as_mut().map(oneshot::Receiver::try_recv) {
             None if now >= self.next_survey => {
-                self.survey = Some(self.reader.start_survey(Arc::clone(&self.cluster), self.partition_ids()));
+                self.survey = Some(
+                    self.reader
+                        .start_survey(Arc::clone(&self.cluster), self.partition_ids()),
+                );
                 return Ok(());
             }
             None | Some(Err(TryRecvError::Empty)) => return Ok(()),
@@ -54,12 +57,16 @@ impl KafkaReceiver {
                     && !self.subscription.destination.is_temporary()
                 {
                     // librdkafka itself notices a deleted topic only when it refreshes its metadata.
-                    let declared = self.cluster.declare(&self.subscription.destination, Purpose::Receive);
+                    let declared = self
+                        .cluster
+                        .declare(&self.subscription.destination, Purpose::Receive);
                     Box::pin(declared).await?;
                 }
                 // Only the node that was asked may be silent. The connection's probes notice if all are.
                 self.report(
-                    Some(ReceiverProblem::Doubt(format!("Kafka does not answer its consumer: {error}"))),
+                    Some(ReceiverProblem::Doubt(format!(
+                        "Kafka does not answer its consumer: {error}"
+                    ))),
                     None,
                 );
                 return Ok(());
@@ -71,7 +78,9 @@ impl KafkaReceiver {
         if self.member.is_none() && survey.partition_count as usize > self.partitions.len() {
             // No group hands out the partitions that have been added to the topic.
             let added = Vec::from_iter(self.partitions.len() as i32..survey.partition_count);
-            Box::pin(self.assign(&added)).await.map_err(|error| self.failed(&error))?;
+            Box::pin(self.assign(&added))
+                .await
+                .map_err(|error| self.failed(&error))?;
         }
         Ok(())
     }
@@ -80,7 +89,10 @@ impl KafkaReceiver {
     fn report_lag(&self, survey: &Survey) {
         let lag = |partition: &Partition| {
             let (_, end) = survey.ends.iter().find(|(id, _)| *id == partition.id)?;
-            Some((end - partition.ledger.next_offset()).max(0) as u64 + partition.ledger.unsettled() as u64)
+            Some(
+                (end - partition.ledger.next_offset()).max(0) as u64
+                    + partition.ledger.unsettled() as u64,
+            )
         };
         if let Some(total) = self.partitions.iter().map(lag).sum::<Option<u64>>() {
             self.subscription.lag.set(total);
@@ -92,15 +104,23 @@ impl KafkaReceiver {
         self.has_fetched |= self.partitions.iter().any(Partition::has_news);
         let mut stalled = None;
         for &(id, end) in &survey.ends {
-            if self.partition(id).is_some_and(|partition| partition.on_survey(end)) {
+            if self
+                .partition(id)
+                .is_some_and(|partition| partition.on_survey(end))
+            {
                 stalled = Some(id);
             }
         }
         let patience = self.cluster.settings.rebalance_timeout();
         let object = self.operation();
-        let uncommitted_for = self.uncommitted_since.map(|since| since.elapsed()).unwrap_or_default();
+        let uncommitted_for = self
+            .uncommitted_since
+            .map(|since| since.elapsed())
+            .unwrap_or_default();
         let commit_problem = (uncommitted_for > COMMIT_TIMEOUT).then(|| {
-            format!("Kafka does not store the offsets of the {object}, so its deliveries have paused")
+            format!(
+                "Kafka does not store the offsets of the {object}, so its deliveries have paused"
+            )
         });
         let leader_problem = survey
             .leaderless
@@ -119,11 +139,17 @@ impl KafkaReceiver {
                 ReceiverProblem::Doubt(reason)
             })
         } else if self.membership == Membership::Evicted {
-            Some(ReceiverProblem::Doubt(format!("the {object} has evicted this member")))
+            Some(ReceiverProblem::Doubt(format!(
+                "the {object} has evicted this member"
+            )))
         } else if let Some(error) = &survey.coordinator_error {
-            Some(ReceiverProblem::Doubt(format!("the coordinator of the {object} does not answer: {error}")))
+            Some(ReceiverProblem::Doubt(format!(
+                "the coordinator of the {object} does not answer: {error}"
+            )))
         } else if let Some(id) = stalled {
-            Some(ReceiverProblem::Doubt(format!("partition {id} has records that do not arrive")))
+            Some(ReceiverProblem::Doubt(format!(
+                "partition {id} has records that do not arrive"
+            )))
         } else if commit_problem.is_some() && uncommitted_for > patience {
             commit_problem.clone().map(ReceiverProblem::Doubt)
         } else if leader_problem.is_some() && survey.ends.is_empty() {
@@ -133,11 +159,15 @@ impl KafkaReceiver {
             && window.has_demand()
             && !self.awaits_commit
         {
-            Some(ReceiverProblem::Doubt("Kafka has not answered a fetch yet".to_owned()))
+            Some(ReceiverProblem::Doubt(
+                "Kafka has not answered a fetch yet".to_owned(),
+            ))
         } else {
             None
         };
-        let stuck = commit_problem.or(leader_problem).or_else(|| self.describe_paused_partition());
+        let stuck = commit_problem
+            .or(leader_problem)
+            .or_else(|| self.describe_paused_partition());
         if receiver_problem.is_none() {
             self.last_redundant = (survey.node_count > 1).then(Instant::now);
         }
@@ -146,10 +176,14 @@ impl KafkaReceiver {
 
     fn report(&self, receiver_problem: Option<ReceiverProblem>, mut stuck: Option<String>) {
         let health = &self.subscription.health;
-        let may_be_failing_over = self.last_redundant.is_some_and(|time| time.elapsed() < FAILOVER_TIME);
+        let may_be_failing_over = self
+            .last_redundant
+            .is_some_and(|time| time.elapsed() < FAILOVER_TIME);
         match receiver_problem {
             None => health.confirm(),
-            Some(ReceiverProblem::Doubt(reason) | ReceiverProblem::Wait(reason)) if may_be_failing_over => {
+            Some(ReceiverProblem::Doubt(reason) | ReceiverProblem::Wait(reason))
+                if may_be_failing_over =>
+            {
                 stuck = Some(reason);
                 health.confirm();
             }
@@ -160,7 +194,10 @@ impl KafkaReceiver {
     }
 
     fn describe_paused_partition(&self) -> Option<String> {
-        let partition = self.partitions.iter().find(|partition| partition.is_stuck())?;
+        let partition = self
+            .partitions
+            .iter()
+            .find(|partition| partition.is_stuck())?;
         Some(format!(
             "partition {} of topic `{}` has paused, because {} records from offset {} on are unfinished; repair what fails, \
              or lower `redelivery.maximum_redeliveries` or its delays",

@@ -28,8 +28,8 @@ impl InstanceId {
         let group = properties.get("group.id")?;
         let configured = properties.get(PROPERTY)?;
         let mut in_use = IN_USE.lock();
-        let mut keys =
-            (0..=in_use.len()).map(|number| (group.to_owned(), format!("{configured}.{topic}.{number}")));
+        let mut keys = (0..=in_use.len())
+            .map(|number| (group.to_owned(), format!("{configured}.{topic}.{number}")));
         let key = keys.find(|key| !in_use.contains(key))?;
         in_use.insert(key.clone());
         properties.set(PROPERTY, &key.1);

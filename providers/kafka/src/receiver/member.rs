@@ -37,13 +37,25 @@ impl Member {
         properties
             .set("retry.backoff.ms", RETRY_BACKOFF_MILLIS)
             .set("retry.backoff.max.ms", RETRY_BACKOFF_MILLIS);
-        blocking::run(move || Ok(Detached::new(Self(Client::new(&properties, tokens, topic, wake)?)))).await
+        blocking::run(move || {
+            Ok(Detached::new(Self(Client::new(
+                &properties,
+                tokens,
+                topic,
+                wake,
+            )?)))
+        })
+        .await
     }
 
     /// Commits the start position of a new group. Without this commit, a subscription would miss what is sent before
     /// its first assignment. Returns the position instead if the group is already consuming another topic, because only
     /// its members can commit then.
-    pub(super) async fn fix_start(&self, partitions: &[i32], start: StartPosition) -> KafkaResult<Commit> {
+    pub(super) async fn fix_start(
+        &self,
+        partitions: &[i32],
+        start: StartPosition,
+    ) -> KafkaResult<Commit> {
         let unstarted = self.unstarted(partitions).await?;
         let mut commit = self.0.find_start(&unstarted, start).await?;
         // If another process has subscribed in the meantime, these later offsets would skip its messages.
@@ -53,7 +65,9 @@ impl Member {
             return Ok(commit);
         }
         match self.commit(commit.clone()).await {
-            Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => Ok(commit),
+            Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => {
+                Ok(commit)
+            }
             result => result.map(|()| Commit::new()),
         }
     }
@@ -70,26 +84,45 @@ impl Member {
 
     /// Commits the `starts` that are still missing, once the member has joined. The next process would otherwise take their
     /// partitions for added ones.
-    pub(super) async fn commit_missing(&self, starts: &HashMap<i32, Checkpoint>) -> KafkaResult<()> {
+    pub(super) async fn commit_missing(
+        &self,
+        starts: &HashMap<i32, Checkpoint>,
+    ) -> KafkaResult<()> {
         let ids = Vec::from_iter(starts.keys().copied());
-        let missing =
-            ids.iter().zip(self.committed(&ids).await?).filter(|(_, committed)| committed.is_none());
+        let missing = ids
+            .iter()
+            .zip(self.committed(&ids).await?)
+            .filter(|(_, committed)| committed.is_none());
         let commit: Commit = missing.map(|(id, _)| (*id, starts[id].clone())).collect();
-        if commit.is_empty() { Ok(()) } else { self.commit(commit).await }
+        if commit.is_empty() {
+            Ok(())
+        } else {
+            self.commit(commit).await
+        }
     }
 
     /// Returns the partitions that begin at the start position. Another client commits only those that have had records,
     /// but this provider commits all, so one that it has missed was added later.
     async fn unstarted(&self, partitions: &[i32]) -> KafkaResult<Vec<i32>> {
-        let are_own = self.read_commits(partitions, |_, metadata| Checkpoint::is_own(metadata)).await?;
+        let are_own = self
+            .read_commits(partitions, |_, metadata| Checkpoint::is_own(metadata))
+            .await?;
         if are_own.contains(&Some(true)) {
             return Ok(Vec::new());
         }
-        Ok(partitions.iter().zip(are_own).filter(|(_, is_own)| is_own.is_none()).map(|(id, _)| *id).collect())
+        Ok(partitions
+            .iter()
+            .zip(are_own)
+            .filter(|(_, is_own)| is_own.is_none())
+            .map(|(id, _)| *id)
+            .collect())
     }
 
     /// Returns the group's last commit for each partition.
-    pub(super) async fn committed(&self, partitions: &[i32]) -> KafkaResult<Vec<Option<Checkpoint>>> {
+    pub(super) async fn committed(
+        &self,
+        partitions: &[i32],
+    ) -> KafkaResult<Vec<Option<Checkpoint>>> {
         self.read_commits(partitions, Checkpoint::parse).await
     }
 
@@ -103,12 +136,16 @@ impl Member {
         }
         let consumer = Arc::clone(&self.0.consumer);
         let request = self.0.list(partitions, Offset::Invalid);
-        let response = blocking::run(move || consumer.committed_offsets(request, REQUEST_TIMEOUT)).await?;
+        let response =
+            blocking::run(move || consumer.committed_offsets(request, REQUEST_TIMEOUT)).await?;
         self.0.read(&response, partitions, convert)
     }
 
     pub(super) async fn commit(&self, commit: Commit) -> KafkaResult<()> {
-        self.start_commit(commit).await.unwrap_or(Err(KafkaError::Canceled)).map(drop)
+        self.start_commit(commit)
+            .await
+            .unwrap_or(Err(KafkaError::Canceled))
+            .map(drop)
     }
 
     /// Starts a commit, which the channel returns when Kafka has stored it.
@@ -154,7 +191,11 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         // librdkafka does not close a consumer while a rebalance is pending.
-        self.0.consumer.context().is_closing.store(true, Ordering::Relaxed);
+        self.0
+            .consumer
+            .context()
+            .is_closing
+            .store(true, Ordering::Relaxed);
         while self.pending_rebalance().is_some() {
             let _ = self.complete_rebalance();
         }

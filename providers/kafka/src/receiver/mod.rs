@@ -121,7 +121,13 @@ impl KafkaReceiver {
         cluster.prepare_dead_letter_topic(subscription).await;
 
         let topic: Arc<str> = names::topic(destination).into();
-        let group = group_of(settings, destination, &subscription.kind, client_id, &subscription.cursor);
+        let group = group_of(
+            settings,
+            destination,
+            &subscription.kind,
+            client_id,
+            &subscription.cursor,
+        );
         let mut properties = cluster.properties.clone();
         let wake = Arc::new(Notify::new());
         // A reader needs some name. This one is the most likely to be permitted, and nothing depends on that.
@@ -129,12 +135,18 @@ impl KafkaReceiver {
         properties.set("group.id", name.as_deref().unwrap_or(&topic));
         let invalid = |error: KafkaError| error::rejected(error.to_string());
         let tokens = || cluster.tokens.clone();
-        let reader = Reader::create(properties.clone(), tokens(), Arc::clone(&topic), Arc::clone(&wake));
+        let reader = Reader::create(
+            properties.clone(),
+            tokens(),
+            Arc::clone(&topic),
+            Arc::clone(&wake),
+        );
         let reader = reader.await.map_err(invalid)?;
         let instance = InstanceId::assign(&mut properties, subscription, &topic);
         let mut member = None;
         if group.is_some() {
-            let created = Member::create(properties, tokens(), Arc::clone(&topic), Arc::clone(&wake));
+            let created =
+                Member::create(properties, tokens(), Arc::clone(&topic), Arc::clone(&wake));
             member = Some(created.await.map_err(invalid)?);
         }
         let now = Instant::now();
@@ -164,7 +176,9 @@ impl KafkaReceiver {
             next_survey: now,
             last_redundant: None,
         };
-        Box::pin(receiver.start(&ids)).await.map_err(|error| receiver.failed(&error))?;
+        Box::pin(receiver.start(&ids))
+            .await
+            .map_err(|error| receiver.failed(&error))?;
         receiver.last_used = Instant::now();
         Ok(receiver)
     }
@@ -191,7 +205,10 @@ impl KafkaReceiver {
     }
 
     fn operation(&self) -> Operation<'_> {
-        Operation::Read { topic: &self.topic, group: self.group.as_deref() }
+        Operation::Read {
+            topic: &self.topic,
+            group: self.group.as_deref(),
+        }
     }
 
     fn is_evicted(&self) -> bool {
@@ -199,11 +216,16 @@ impl KafkaReceiver {
     }
 
     fn partition(&mut self, id: i32) -> Option<&mut Partition> {
-        self.partitions.iter_mut().find(|partition| partition.id == id)
+        self.partitions
+            .iter_mut()
+            .find(|partition| partition.id == id)
     }
 
     fn partition_ids(&self) -> Vec<i32> {
-        self.partitions.iter().map(|partition| partition.id).collect()
+        self.partitions
+            .iter()
+            .map(|partition| partition.id)
+            .collect()
     }
 
     /// Fills the window from the partitions in turn. Returns `false` if none had a record to give.
@@ -260,11 +282,15 @@ impl KafkaReceiver {
 
     /// Pauses the deliveries while their outcome cannot be recorded, and resumes them afterwards.
     fn limit_uncommitted_work(&mut self, window: &mut Window<Tag>, now: Instant) {
-        let is_overdue = self.uncommitted_since.is_some_and(|since| now >= since + MAX_UNCOMMITTED_TIME);
+        let is_overdue = self
+            .uncommitted_since
+            .is_some_and(|since| now >= since + MAX_UNCOMMITTED_TIME);
         if is_overdue && !self.awaits_commit {
             // The records that wait for a busy key could keep the workers going for minutes.
-            let failed: HashSet<_> =
-                window.failed_and_waiting().map(|(tag, _)| (tag.partition, tag.offset)).collect();
+            let failed: HashSet<_> = window
+                .failed_and_waiting()
+                .map(|(tag, _)| (tag.partition, tag.offset))
+                .collect();
             self.take_back(window.withdraw(|tag| !failed.contains(&(tag.partition, tag.offset))));
         }
         self.awaits_commit = is_overdue;
@@ -272,7 +298,10 @@ impl KafkaReceiver {
 
     /// Starts a commit if the interval has passed, or if a partition needs one to continue.
     fn commit_if_due(&mut self, now: Instant) {
-        let is_urgent = self.partitions.iter().any(|partition| partition.ledger.needs_commit());
+        let is_urgent = self
+            .partitions
+            .iter()
+            .any(|partition| partition.ledger.needs_commit());
         if now < self.next_commit && (!is_urgent || self.has_commit_failed) {
             return;
         }
@@ -310,7 +339,9 @@ impl KafkaReceiver {
 
     /// Waits for the commit in flight, or forever if there is none. This method is cancel safe.
     async fn finish_commit(&mut self) -> Result<(), ProviderError> {
-        let Some(commit) = &mut self.commit else { return pending().await };
+        let Some(commit) = &mut self.commit else {
+            return pending().await;
+        };
         let result = commit.await.unwrap_or(Err(KafkaError::Canceled));
         self.commit = None;
         self.has_commit_failed = result.is_err();
@@ -327,7 +358,9 @@ impl KafkaReceiver {
     /// has been lost. This method is cancel safe.
     async fn commit_now(&mut self, id: i32) -> Result<Option<Checkpoint>, ProviderError> {
         while !self.is_evicted() {
-            let Some(partition) = self.partition(id) else { break };
+            let Some(partition) = self.partition(id) else {
+                break;
+            };
             if partition.ledger.checkpoint().is_none() {
                 return Ok(Some(partition.ledger.final_checkpoint()));
             }
@@ -354,9 +387,15 @@ impl KafkaReceiver {
             None => vec![None; ids.len()],
         };
         // The ends only limit the suspects of a crash.
-        let has_crashed = checkpoints.iter().flatten().any(|checkpoint| checkpoint.claim.is_some());
-        let ends =
-            if has_crashed { self.cluster.log_ends(&self.topic, ids).await } else { vec![None; ids.len()] };
+        let has_crashed = checkpoints
+            .iter()
+            .flatten()
+            .any(|checkpoint| checkpoint.claim.is_some());
+        let ends = if has_crashed {
+            self.cluster.log_ends(&self.topic, ids).await
+        } else {
+            vec![None; ids.len()]
+        };
         let mut starts = Vec::new();
         for ((&id, checkpoint), end) in ids.iter().zip(checkpoints).zip(ends) {
             let checkpoint = checkpoint.or_else(|| self.uncommitted_starts.get(&id).cloned());
@@ -374,7 +413,8 @@ impl KafkaReceiver {
             let queue = self.reader.split_queue(id)?;
             let destination = &self.subscription.destination;
             let records = Records::new(queue, Decoder::new(destination), Arc::clone(&self.wake));
-            self.partitions.push(Partition::new(&self.subscription, id, ledger, records));
+            self.partitions
+                .push(Partition::new(&self.subscription, id, ledger, records));
         }
         self.membership = Membership::Joined;
         // A survey in flight could have an end from before the previous owner's last records.
@@ -385,16 +425,26 @@ impl KafkaReceiver {
     }
 
     fn complete_rebalance(&self) -> KafkaResult<()> {
-        self.member.as_deref().map_or(Ok(()), Member::complete_rebalance)
+        self.member
+            .as_deref()
+            .map_or(Ok(()), Member::complete_rebalance)
     }
 
     /// Stops delivering from the partitions `ids`, and hands them over once no handler runs.
     async fn revoke(&mut self, ids: &[i32], window: &mut Window<Tag>) -> Result<(), ProviderError> {
         let patience = self.cluster.settings.rebalance_timeout();
-        let deadline = *self.handover_deadline.get_or_insert_with(|| Instant::now() + patience);
-        self.take_back(window.withdraw_unstarted(&self.cluster.context, |tag| ids.contains(&tag.partition)));
+        let deadline = *self
+            .handover_deadline
+            .get_or_insert_with(|| Instant::now() + patience);
+        self.take_back(
+            window.withdraw_unstarted(&self.cluster.context, |tag| ids.contains(&tag.partition)),
+        );
         let mut is_busy = false;
-        for partition in self.partitions.iter_mut().filter(|partition| ids.contains(&partition.id)) {
+        for partition in self
+            .partitions
+            .iter_mut()
+            .filter(|partition| ids.contains(&partition.id))
+        {
             partition.is_revoked = true;
             is_busy |= partition.is_busy();
         }
@@ -403,33 +453,44 @@ impl KafkaReceiver {
         }
         self.handover_deadline = None;
         let mut stopped = Vec::new();
-        for partition in self.partitions.iter_mut().filter(|partition| partition.is_revoked) {
+        for partition in self
+            .partitions
+            .iter_mut()
+            .filter(|partition| partition.is_revoked)
+        {
             partition.abandon(window);
             stopped.push(partition.id);
         }
-        self.reader.stop(&stopped).map_err(|error| self.failed(&error))?;
+        self.reader
+            .stop(&stopped)
+            .map_err(|error| self.failed(&error))?;
         self.hand_over().await?;
         if self.is_evicted() {
             self.membership = Membership::Evicted;
         } else if self.partitions.is_empty() {
             self.membership = Membership::Joining(Instant::now());
         }
-        self.complete_rebalance().map_err(|error| self.failed(&error))
+        self.complete_rebalance()
+            .map_err(|error| self.failed(&error))
     }
 
     /// Removes the revoked partitions, and commits them for the last time. If that fails, the next owner continues
     /// from the previous commit, as it does after a crash.
     async fn hand_over(&mut self) -> Result<(), ProviderError> {
-        let revoked = self.partitions.extract_if(.., |partition| partition.is_revoked);
-        let revoked =
-            Vec::from_iter(revoked.map(|it| (it.id, it.ledger.final_checkpoint(), it.needs_bookmark)));
+        let revoked = self
+            .partitions
+            .extract_if(.., |partition| partition.is_revoked);
+        let revoked = Vec::from_iter(
+            revoked.map(|it| (it.id, it.ledger.final_checkpoint(), it.needs_bookmark)),
+        );
         let queue = &self.subscription.destination;
         let mut commit = Commit::new();
         let mut group = self.group.as_deref();
         for (id, mut checkpoint, needs_bookmark) in revoked {
             if needs_bookmark
                 && let Some(name) = group
-                && let Err(error) = bookmarks::write(&self.cluster, queue, name, id, &mut checkpoint).await
+                && let Err(error) =
+                    bookmarks::write(&self.cluster, queue, name, id, &mut checkpoint).await
             {
                 tracing::warn!(%queue, %error, "cannot write a bookmark; removed letters return if Kafka forgets their group");
                 // The commit matters more than the bookmarks, and must not wait for a timeout in each partition.
@@ -437,7 +498,10 @@ impl KafkaReceiver {
             }
             commit.push((id, checkpoint));
         }
-        if !timeout(COMMIT_TIMEOUT, self.commit_last(commit)).await.unwrap_or(Ok(false))? {
+        if !timeout(COMMIT_TIMEOUT, self.commit_last(commit))
+            .await
+            .unwrap_or(Ok(false))?
+        {
             tracing::warn!(object = %self.operation(), "cannot commit the last offsets; some records may be redelivered");
             // A late confirmation must not reach a later assignment of the same partition.
             self.commit = None;
@@ -451,14 +515,18 @@ impl KafkaReceiver {
         if self.commit.is_some() && !self.is_evicted() {
             self.finish_commit().await?;
         }
-        let Some(member) = self.member.as_deref() else { return Ok(true) };
+        let Some(member) = self.member.as_deref() else {
+            return Ok(true);
+        };
         if commit.is_empty() {
             return Ok(true);
         }
         while !member.is_evicted() {
             match member.commit(commit.clone()).await {
                 // A deleted topic has no records that a failed commit could repeat.
-                Ok(()) | Err(KafkaError::ConsumerCommit(Code::UnknownTopicOrPartition)) => return Ok(true),
+                Ok(()) | Err(KafkaError::ConsumerCommit(Code::UnknownTopicOrPartition)) => {
+                    return Ok(true);
+                }
                 Err(KafkaError::ConsumerCommit(Code::UnknownMemberId)) => break,
                 Err(error) => self.tolerate(&error)?,
             }
@@ -468,7 +536,10 @@ impl KafkaReceiver {
     }
 
     fn update_positions(&mut self) {
-        let positions = self.reader.positions(&self.partition_ids()).unwrap_or_default();
+        let positions = self
+            .reader
+            .positions(&self.partition_ids())
+            .unwrap_or_default();
         for (partition, position) in self.partitions.iter_mut().zip(positions) {
             if let Some(position) = position {
                 partition.on_position(position);
@@ -493,7 +564,11 @@ impl Receiver for KafkaReceiver {
 
     async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         consume_budget().await;
-        if self.commit.as_ref().is_some_and(|commit| !commit.is_empty()) {
+        if self
+            .commit
+            .as_ref()
+            .is_some_and(|commit| !commit.is_empty())
+        {
             self.finish_commit().await?;
         }
         if self.fill(window)? {
@@ -527,7 +602,9 @@ impl Receiver for KafkaReceiver {
         let ends = self.cluster.log_ends(&self.topic, &ids).await;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         for (id, end) in ids.into_iter().zip(ends) {
-            while self.partition(id).is_some_and(|partition| partition.has_records_below(end.unwrap_or(0)))
+            while self
+                .partition(id)
+                .is_some_and(|partition| partition.has_records_below(end.unwrap_or(0)))
                 && window.has_demand()
                 && Instant::now() < deadline
             {
@@ -539,7 +616,11 @@ impl Receiver for KafkaReceiver {
         Ok(())
     }
 
-    async fn acknowledge(&mut self, tags: Vec<Tag>, _window: &mut Window<Tag>) -> Result<(), ProviderError> {
+    async fn acknowledge(
+        &mut self,
+        tags: Vec<Tag>,
+        _window: &mut Window<Tag>,
+    ) -> Result<(), ProviderError> {
         for tag in tags {
             if let Some(partition) = self.partition(tag.partition) {
                 partition.ledger.settle(tag.offset);
@@ -553,9 +634,13 @@ impl Receiver for KafkaReceiver {
         tag: Tag,
         window: &mut Window<Tag>,
     ) -> Result<bool, ProviderError> {
-        let Tag { partition, offset, .. } = tag;
+        let Tag {
+            partition, offset, ..
+        } = tag;
         self.acknowledge(vec![tag], window).await?;
-        let committed = timeout(COMMIT_TIMEOUT, self.commit_now(partition)).await.unwrap_or(Ok(None))?;
+        let committed = timeout(COMMIT_TIMEOUT, self.commit_now(partition))
+            .await
+            .unwrap_or(Ok(None))?;
         Ok(committed.is_some_and(|checkpoint| checkpoint.covers(offset)))
     }
 
@@ -574,19 +659,28 @@ impl Receiver for KafkaReceiver {
         if window.has_consumers() {
             self.last_used = now;
         }
-        for result in [self.reader.poll(), self.member.as_deref().map_or(Ok(()), Member::poll)] {
+        for result in [
+            self.reader.poll(),
+            self.member.as_deref().map_or(Ok(()), Member::poll),
+        ] {
             result.or_else(|error| self.tolerate(&error))?;
         }
         match self.member.as_deref().and_then(Member::pending_rebalance) {
             Some(Rebalance::Assign(ids)) => {
-                Box::pin(self.assign(&ids)).await.map_err(|error| self.failed(&error))?;
+                Box::pin(self.assign(&ids))
+                    .await
+                    .map_err(|error| self.failed(&error))?;
             }
             Some(Rebalance::Revoke(ids)) => Box::pin(self.revoke(&ids, window)).await?,
             None => {}
         }
         if now >= self.next_held_update {
             self.next_held_update = now + COMMIT_INTERVAL;
-            for partition in self.partitions.iter_mut().filter(|partition| partition.ledger.has_suspects()) {
+            for partition in self
+                .partitions
+                .iter_mut()
+                .filter(|partition| partition.ledger.has_suspects())
+            {
                 partition.update_held(window);
             }
         }
@@ -617,7 +711,9 @@ impl Receiver for KafkaReceiver {
             }
         }
         self.hand_over().await?;
-        let Some(mut member) = self.member.take() else { return Ok(()) };
+        let Some(mut member) = self.member.take() else {
+            return Ok(());
+        };
         // If the member cannot leave, the group evicts it after the session timeout.
         let has_left = timeout(REQUEST_TIMEOUT, member.close()).await.is_ok();
         let Subscription { kind, cursor, .. } = &self.subscription;
@@ -644,8 +740,14 @@ fn start_of(subscription: &Subscription, settings: &Settings) -> StartPosition {
     } else if subscription.is_retroactive {
         StartPosition::Earliest
     } else if destination.is_topic() {
-        settings.start.filter(|_| subscription.kind.is_durable()).unwrap_or(StartPosition::Latest)
+        settings
+            .start
+            .filter(|_| subscription.kind.is_durable())
+            .unwrap_or(StartPosition::Latest)
     } else {
-        settings.start.filter(|_| !destination.is_temporary()).unwrap_or(StartPosition::Earliest)
+        settings
+            .start
+            .filter(|_| !destination.is_temporary())
+            .unwrap_or(StartPosition::Earliest)
     }
 }

@@ -67,7 +67,12 @@ struct Progress {
 }
 
 impl Partition {
-    pub(super) fn new(subscription: &Subscription, id: i32, ledger: Ledger, records: Records) -> Self {
+    pub(super) fn new(
+        subscription: &Subscription,
+        id: i32,
+        ledger: Ledger,
+        records: Records,
+    ) -> Self {
         Self {
             id,
             ledger,
@@ -137,9 +142,16 @@ impl Partition {
             self.ledger.advance(offset + 1);
             return Ok(true);
         }
-        let timestamp = incoming.message.native_record().and_then(NativeRecord::timestamp);
+        let timestamp = incoming
+            .message
+            .native_record()
+            .and_then(NativeRecord::timestamp);
         // A bookmark is settled by its writer, who never fetches it.
-        if !is_bookmark && self.ledger.detect_replacement(offset, timestamp.map_or(0, |time| time.0)) {
+        if !is_bookmark
+            && self
+                .ledger
+                .detect_replacement(offset, timestamp.map_or(0, |time| time.0))
+        {
             let destination = &self.destination;
             tracing::warn!(%destination, partition = self.id, offset, "finished records have been replaced; delivering the new ones");
             // An earlier seek may have skipped other records that have been replaced.
@@ -147,7 +159,10 @@ impl Partition {
             return Ok(true);
         }
         match self.ledger.offer(offset) {
-            Admission::Deliver { retry, is_redelivered } => {
+            Admission::Deliver {
+                retry,
+                is_redelivered,
+            } => {
                 self.needs_bookmark |= self.has_bookmarks && !is_bookmark;
                 incoming.failures = retry.failures;
                 incoming.retry_at = end_of_delay(retry);
@@ -168,7 +183,9 @@ impl Partition {
 
     /// Seeks to the last records of a long range that an earlier owner has finished.
     fn pass_settled_range(&mut self, reader: &Reader) -> KafkaResult<()> {
-        let Some(end) = self.ledger.settled_end() else { return Ok(()) };
+        let Some(end) = self.ledger.settled_end() else {
+            return Ok(());
+        };
         // Kafka would answer an offset beyond the log's end by starting again at its beginning.
         let target = end.min(self.progress.log_end) - VERIFIED_OFFSETS;
         if target - self.ledger.next_offset() < MIN_SEEK_OFFSETS {
@@ -234,13 +251,26 @@ impl Partition {
 
     /// Tells the ledger which records are not running, because they or their keys have failed.
     pub(super) fn update_held(&mut self, window: &Window<Tag>) {
-        let failed = window.failed_and_waiting().filter(|(tag, _)| tag.partition == self.id);
+        let failed = window
+            .failed_and_waiting()
+            .filter(|(tag, _)| tag.partition == self.id);
         let failed = failed.map(|(tag, failures)| (tag.offset, failures));
-        self.ledger.set_held(&self.followers.offsets().map(|offset| (offset, 0)).chain(failed).collect());
+        self.ledger.set_held(
+            &self
+                .followers
+                .offsets()
+                .map(|offset| (offset, 0))
+                .chain(failed)
+                .collect(),
+        );
     }
 
     pub(super) fn take_back(&mut self, incoming: Incoming<Tag>) {
-        self.ledger.record_attempts(incoming.tag.offset, retry_of(&incoming), incoming.is_redelivered);
+        self.ledger.record_attempts(
+            incoming.tag.offset,
+            retry_of(&incoming),
+            incoming.is_redelivered,
+        );
         if self.followers.holds_key_of(&incoming) {
             self.followers.add(incoming);
         } else {
@@ -250,7 +280,11 @@ impl Partition {
 
     /// Takes back a record that waits for its key.
     pub(super) fn set_aside(&mut self, incoming: Incoming<Tag>) {
-        self.ledger.record_attempts(incoming.tag.offset, retry_of(&incoming), incoming.is_redelivered);
+        self.ledger.record_attempts(
+            incoming.tag.offset,
+            retry_of(&incoming),
+            incoming.is_redelivered,
+        );
         self.followers.add(incoming);
     }
 
@@ -273,7 +307,8 @@ impl Partition {
 
     /// Returns `true` if a record below `end` can be delivered without waiting for the application.
     pub(super) fn has_records_below(&self, end: i64) -> bool {
-        let is_blocked = self.is_revoked || self.followers.is_full() || self.ledger.awaits_settlement();
+        let is_blocked =
+            self.is_revoked || self.followers.is_full() || self.ledger.awaits_settlement();
         !is_blocked && (self.ledger.next_offset() < end || !self.returned.is_empty())
     }
 
@@ -289,15 +324,23 @@ impl Partition {
 fn retry_of(incoming: &Incoming<Tag>) -> Retry {
     let due = incoming.retry_at.map_or(0, |end| {
         let remaining = end.saturating_duration_since(tokio::time::Instant::now());
-        Clock::system().now().saturating_add(remaining).0.div_ceil(1_000)
+        Clock::system()
+            .now()
+            .saturating_add(remaining)
+            .0
+            .div_ceil(1_000)
     });
-    Retry { failures: incoming.failures, due: due.cast_signed() }
+    Retry {
+        failures: incoming.failures,
+        due: due.cast_signed(),
+    }
 }
 
 fn end_of_delay(retry: Retry) -> Option<tokio::time::Instant> {
     if retry.due <= 0 {
         return None;
     }
-    let remaining = Timestamp(retry.due.unsigned_abs().saturating_mul(1_000)).since(Clock::system().now());
+    let remaining =
+        Timestamp(retry.due.unsigned_abs().saturating_mul(1_000)).since(Clock::system().now());
     (!remaining.is_zero()).then(|| tokio::time::Instant::now() + remaining.min(MAX_DELAY))
 }

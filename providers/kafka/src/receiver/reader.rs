@@ -42,8 +42,18 @@ impl Reader {
         wake: Arc<Notify>,
     ) -> KafkaResult<Detached<Self>> {
         // The end of a partition proves that the reader fetches, even if there are no records.
-        properties.set("enable.partition.eof", "true").remove("group.instance.id");
-        blocking::run(move || Ok(Detached::new(Self(Client::new(&properties, tokens, topic, wake)?)))).await
+        properties
+            .set("enable.partition.eof", "true")
+            .remove("group.instance.id");
+        blocking::run(move || {
+            Ok(Detached::new(Self(Client::new(
+                &properties,
+                tokens,
+                topic,
+                wake,
+            )?)))
+        })
+        .await
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -62,7 +72,10 @@ impl Reader {
     /// Gives a partition its own queue, before it is started. librdkafka stops fetching while that queue is full.
     /// Pausing the partition instead would discard what has been fetched.
     pub(super) fn split_queue(&self, partition: i32) -> KafkaResult<PartitionQueue<Events>> {
-        let queue = self.0.consumer.split_partition_queue(&self.0.topic, partition);
+        let queue = self
+            .0
+            .consumer
+            .split_partition_queue(&self.0.topic, partition);
         let mut queue = queue.ok_or(KafkaError::Rebalance(Code::UnknownPartition))?;
         let wake = Arc::clone(&self.0.consumer.context().wake);
         queue.set_nonempty_callback(move || wake.notify_one());
@@ -71,22 +84,38 @@ impl Reader {
 
     /// Starts to fetch each partition from its offset.
     pub(super) fn start(&self, starts: &[(i32, i64)]) -> KafkaResult<()> {
-        let start = |&(partition, offset)| (String::from(&*self.0.topic), partition, Offset::Offset(offset));
-        self.0.consumer.incremental_assign(&starts.iter().map(start).collect())
+        let start = |&(partition, offset)| {
+            (
+                String::from(&*self.0.topic),
+                partition,
+                Offset::Offset(offset),
+            )
+        };
+        self.0
+            .consumer
+            .incremental_assign(&starts.iter().map(start).collect())
     }
 
     /// Continues a started partition at `offset`. librdkafka discards what it has fetched so far.
     pub(super) fn seek(&self, partition: i32, offset: i64) -> KafkaResult<()> {
-        self.0.consumer.seek(&self.0.topic, partition, Offset::Offset(offset), Duration::ZERO)
+        self.0.consumer.seek(
+            &self.0.topic,
+            partition,
+            Offset::Offset(offset),
+            Duration::ZERO,
+        )
     }
 
     pub(super) fn stop(&self, partitions: &[i32]) -> KafkaResult<()> {
-        self.0.consumer.incremental_unassign(&self.0.list(partitions, Offset::Invalid))
+        self.0
+            .consumer
+            .incremental_unassign(&self.0.list(partitions, Offset::Invalid))
     }
 
     /// Returns the offset after the last record or transaction marker that was polled from each partition.
     pub(super) fn positions(&self, partitions: &[i32]) -> KafkaResult<Vec<Option<i64>>> {
-        self.0.read(&self.0.consumer.position()?, partitions, |offset, _| offset)
+        self.0
+            .read(&self.0.consumer.position()?, partitions, |offset, _| offset)
     }
 
     /// Asks for the topic's leaders, and for the ends of `partitions`.
@@ -116,12 +145,19 @@ impl Reader {
     }
 
     /// Returns a survey without end offsets, and those of `partitions` that have a leader.
-    fn ask_for_metadata(&self, partitions: Vec<i32>) -> oneshot::Receiver<KafkaResult<(Survey, Vec<i32>)>> {
+    fn ask_for_metadata(
+        &self,
+        partitions: Vec<i32>,
+    ) -> oneshot::Receiver<KafkaResult<(Survey, Vec<i32>)>> {
         let client = self.0.clone();
         blocking::start(move || {
-            let metadata = client.consumer.fetch_metadata(Some(&client.topic), REQUEST_TIMEOUT)?;
-            let topic =
-                metadata.topics().first().ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))?;
+            let metadata = client
+                .consumer
+                .fetch_metadata(Some(&client.topic), REQUEST_TIMEOUT)?;
+            let topic = metadata
+                .topics()
+                .first()
+                .ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))?;
             if let Some(code) = topic.error() {
                 return Err(KafkaError::MetadataFetch(code.into()));
             }
@@ -130,10 +166,17 @@ impl Reader {
             let mut coordinator_error = None;
             if partitions.is_empty() {
                 let request = client.list(&[0], Offset::Invalid);
-                coordinator_error = client.consumer.committed_offsets(request, REQUEST_TIMEOUT).err();
+                coordinator_error = client
+                    .consumer
+                    .committed_offsets(request, REQUEST_TIMEOUT)
+                    .err();
             }
-            let has_leader =
-                |id: &i32| topic.partitions().iter().any(|it| it.id() == *id && it.leader() >= 0);
+            let has_leader = |id: &i32| {
+                topic
+                    .partitions()
+                    .iter()
+                    .any(|it| it.id() == *id && it.leader() >= 0)
+            };
             let (led, leaderless): (Vec<_>, Vec<_>) = partitions.into_iter().partition(has_leader);
             let survey = Survey {
                 node_count: metadata.brokers().len(),

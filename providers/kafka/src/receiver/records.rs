@@ -57,7 +57,11 @@ impl Records {
             streak: 0,
             awaits_helper: false,
         };
-        Self { batch: VecDeque::new(), source: Arc::new(Mutex::new(source)), wake }
+        Self {
+            batch: VecDeque::new(),
+            source: Arc::new(Mutex::new(source)),
+            wake,
+        }
     }
 
     /// Returns the next record, or `None` if librdkafka has none. The result is pending while the helper decodes it.
@@ -65,7 +69,9 @@ impl Records {
         if let Some(fetched) = self.batch.pop_front() {
             return Poll::Ready(Some(fetched));
         }
-        let Some(mut source) = self.source.try_lock() else { return Poll::Pending };
+        let Some(mut source) = self.source.try_lock() else {
+            return Poll::Pending;
+        };
         self.batch = take(&mut source.next_batch);
         let fetched = self.batch.pop_front().or_else(|| source.decode_next());
         if source.streak >= BACKLOG_RECORDS && !source.awaits_helper {
@@ -78,11 +84,18 @@ impl Records {
 
     /// Returns `true` if librdkafka's position may be past a record that [`Self::poll`] has not returned yet.
     pub(super) fn is_ahead(&self) -> bool {
-        !self.batch.is_empty() || self.source.try_lock().is_none_or(|source| !source.next_batch.is_empty())
+        !self.batch.is_empty()
+            || self
+                .source
+                .try_lock()
+                .is_none_or(|source| !source.next_batch.is_empty())
     }
 
     /// Calls `seek`, and discards the records that were taken from librdkafka before then.
-    pub(super) fn discard_after(&mut self, seek: impl FnOnce() -> KafkaResult<()>) -> KafkaResult<()> {
+    pub(super) fn discard_after(
+        &mut self,
+        seek: impl FnOnce() -> KafkaResult<()>,
+    ) -> KafkaResult<()> {
         // The lock keeps the helper from mixing records from before and after the seek.
         let mut source = self.source.lock();
         seek()?;
@@ -111,7 +124,11 @@ impl Drop for Records {
 impl Source {
     fn decode_next(&mut self) -> Option<Fetched> {
         let polled = self.queue.as_ref()?.poll(Duration::ZERO);
-        self.streak = if matches!(polled, Some(Ok(_))) { self.streak.saturating_add(1) } else { 0 };
+        self.streak = if matches!(polled, Some(Ok(_))) {
+            self.streak.saturating_add(1)
+        } else {
+            0
+        };
         Some(polled?.map(|record| self.decoder.decode(&record)))
     }
 
@@ -123,14 +140,17 @@ impl Source {
                 && self.streak > 0
                 && let Some(fetched) = self.decode_next()
             {
-                bytes += fetched.as_ref().map_or(0, |incoming| incoming.message.size());
+                bytes += fetched
+                    .as_ref()
+                    .map_or(0, |incoming| incoming.message.size());
                 self.next_batch.push_back(fetched);
             }
         });
         if let Err(panic) = filled {
             // Continuing would lose the record.
             tracing::error!(%panic, "cannot decode a record from Kafka");
-            self.next_batch.push_back(Err(KafkaError::MessageConsumptionFatal(Code::Inconsistent)));
+            self.next_batch
+                .push_back(Err(KafkaError::MessageConsumptionFatal(Code::Inconsistent)));
         }
     }
 }

@@ -33,7 +33,10 @@ impl Turn {
             return false;
         }
         // If the turn has just been taken from another partition, that one must wait, or both would keep running.
-        if latest.as_ref().is_some_and(|(holder, _)| holder.strong_count() > 0) {
+        if latest
+            .as_ref()
+            .is_some_and(|(holder, _)| holder.strong_count() > 0)
+        {
             self.since = None;
         }
         let since = *self.since.get_or_insert(now);
@@ -63,7 +66,10 @@ mod tests {
             assert!(!waiting.try_begin(now));
 
             now += TURN_TIMEOUT / 2;
-            assert!(waiting.try_begin(now), "a further suspect has prolonged the turn");
+            assert!(
+                waiting.try_begin(now),
+                "a further suspect has prolonged the turn"
+            );
             assert!(!running.try_begin(now));
             std::mem::swap(&mut running, &mut waiting);
         }

@@ -60,8 +60,12 @@ impl Record {
             return Self::copy(destination, message, native, None);
         }
         let encoded = plain::encode_verbatim(message);
-        let mut record =
-            Self::without_headers(destination, message, message.key().as_deref(), encoded.payload);
+        let mut record = Self::without_headers(
+            destination,
+            message,
+            message.key().as_deref(),
+            encoded.payload,
+        );
         for (name, text) in encoded.headers.iter().filter(|(name, _)| name != GROUP_ID) {
             match message.properties().get(name) {
                 Some(Value::Bytes(bytes)) => record.add_header(name, Some(&bytes[..])),
@@ -75,14 +79,24 @@ impl Record {
     }
 
     /// Encodes `letter`, the dead letter of the record `original`.
-    pub(crate) fn dead_letter(destination: &Destination, letter: &Message, original: Option<&Tag>) -> Self {
+    pub(crate) fn dead_letter(
+        destination: &Destination,
+        letter: &Message,
+        original: Option<&Tag>,
+    ) -> Self {
         let record = match letter.native_record() {
-            Some(native) => {
-                Self::copy(destination, letter, native, original.and_then(|tag| tag.unusual.as_deref()))
-            }
+            Some(native) => Self::copy(
+                destination,
+                letter,
+                native,
+                original.and_then(|tag| tag.unusual.as_deref()),
+            ),
             None => Self::new(destination, letter),
         };
-        Self { is_dead_letter: true, ..record }
+        Self {
+            is_dead_letter: true,
+            ..record
+        }
     }
 
     /// Encodes `message` as the `native` record that it was received as, with only the changes that it has had since.
@@ -93,7 +107,11 @@ impl Record {
         unusual: Option<&Unusual>,
     ) -> Self {
         let payload = plain::payload(message.body());
-        let raw = Vec::from_iter(native.headers().map(|(name, value)| (name, value.unwrap_or_default())));
+        let raw = Vec::from_iter(
+            native
+                .headers()
+                .map(|(name, value)| (name, value.unwrap_or_default())),
+        );
         let source = Destination::queue(native.topic()).unwrap_or_else(|_| destination.clone());
         let mut original = plain::decode(source, raw.iter().copied(), &payload);
         complete(&mut original, native, matches!(message.body(), Body::Empty));
@@ -110,8 +128,12 @@ impl Record {
         let mut amendment = plain::amend(raw, &original, message);
         let old_spring = spring::headers(&original);
         let new_spring = spring::headers(message);
-        let stale = old_spring.iter().filter(|header| !new_spring.contains(header));
-        amendment.removed.extend(stale.map(|(name, _)| (*name).to_owned()));
+        let stale = old_spring
+            .iter()
+            .filter(|header| !new_spring.contains(header));
+        amendment
+            .removed
+            .extend(stale.map(|(name, _)| (*name).to_owned()));
 
         if let Some(headers) = unusual.and_then(|unusual| unusual.headers.as_ref()) {
             // None can be removed from these, but the last header with a name is the one that counts.
@@ -126,7 +148,10 @@ impl Record {
         for (name, text) in amendment.added.iter().filter(|(name, _)| name != GROUP_ID) {
             record.add_header(name, Some(text.as_bytes()));
         }
-        for (name, value) in new_spring.iter().filter(|header| !old_spring.contains(header)) {
+        for (name, value) in new_spring
+            .iter()
+            .filter(|header| !old_spring.contains(header))
+        {
             record.add_header(name, Some(value.as_slice()));
         }
         record
@@ -147,7 +172,11 @@ impl Record {
             key: key.map(Vec::from),
             partition: None,
             bytes: key.map_or(0, <[u8]>::len) + payload.len(),
-            payload: if matches!(message.body(), Body::Empty) { None } else { Some(payload) },
+            payload: if matches!(message.body(), Body::Empty) {
+                None
+            } else {
+                Some(payload)
+            },
             headers: None,
             is_dead_letter: false,
         }
@@ -155,7 +184,12 @@ impl Record {
 
     fn add_header(&mut self, name: &str, value: Option<&[u8]>) {
         self.bytes += name.len() + value.map_or(0, <[u8]>::len);
-        self.headers = Some(self.headers.take().unwrap_or_default().insert(Header { key: name, value }));
+        self.headers = Some(
+            self.headers
+                .take()
+                .unwrap_or_default()
+                .insert(Header { key: name, value }),
+        );
     }
 }
 
@@ -180,8 +214,11 @@ impl Decoder {
         let offset = record.offset();
         let key = record.key();
         let payload = record.payload();
-        let timestamp =
-            record.timestamp().to_millis().and_then(|millis| millis.try_into().ok()).map(Timestamp);
+        let timestamp = record
+            .timestamp()
+            .to_millis()
+            .and_then(|millis| millis.try_into().ok())
+            .map(Timestamp);
         let mut native = NativeRecord::new(
             Arc::clone(&self.topic),
             Some(partition),
@@ -192,8 +229,13 @@ impl Decoder {
         let headers = record.headers();
         let (mut raw, is_complete) = read_headers(headers, &mut native);
         // As a header, the key takes the place of the previous one, which is cheaper than adding a property.
-        raw.extend(key.filter(|key| str::from_utf8(key).is_ok()).map(|key| (GROUP_ID, key)));
-        let mut message = self.plain.decode(&self.destination, &raw, payload.unwrap_or_default());
+        raw.extend(
+            key.filter(|key| str::from_utf8(key).is_ok())
+                .map(|key| (GROUP_ID, key)),
+        );
+        let mut message = self
+            .plain
+            .decode(&self.destination, &raw, payload.unwrap_or_default());
         complete(&mut message, &native, payload.is_none());
         message.set_native_record(native);
         if !is_complete {
@@ -202,10 +244,19 @@ impl Decoder {
 
         let is_ambiguous = matches!(message.body(), Body::Empty | Body::Map(_) | Body::Stream(_));
         let payload = payload.filter(|_| is_ambiguous).map(Bytes::copy_from_slice);
-        let headers = headers.filter(|_| !is_complete).map(BorrowedHeaders::detach);
-        let unusual =
-            (headers.is_some() || payload.is_some()).then(|| Box::new(Unusual { headers, payload }));
-        let incoming = Incoming::new(Tag { partition, offset, unusual }, message);
+        let headers = headers
+            .filter(|_| !is_complete)
+            .map(BorrowedHeaders::detach);
+        let unusual = (headers.is_some() || payload.is_some())
+            .then(|| Box::new(Unusual { headers, payload }));
+        let incoming = Incoming::new(
+            Tag {
+                partition,
+                offset,
+                unusual,
+            },
+            message,
+        );
         match key {
             Some(key) => incoming.with_key(key),
             None => incoming,
@@ -218,7 +269,9 @@ fn read_headers<'a>(
     headers: Option<&'a BorrowedHeaders>,
     native: &mut NativeRecord,
 ) -> (Vec<(&'a str, &'a [u8])>, bool) {
-    let Some(headers) = headers else { return (Vec::new(), true) };
+    let Some(headers) = headers else {
+        return (Vec::new(), true);
+    };
     let count = headers.count();
     let mut entries = Vec::with_capacity(count + 1);
     for index in 0..count {
@@ -241,7 +294,9 @@ fn complete(message: &mut Message, record: &NativeRecord, is_tombstone: bool) {
     if let Some(group) = record.key().map(group_of_key)
         && message.group_id() != Some(&*group)
     {
-        message.properties_mut_unchecked().set_unchecked(GROUP_ID, (&*group).into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(GROUP_ID, (&*group).into());
     }
     let headers = message.headers_mut();
     let stored_at = record.timestamp().unwrap_or_default();

@@ -19,7 +19,10 @@ pub(super) fn headers(message: &Message) -> Vec<(&'static str, Vec<u8>)> {
     let jms = message.headers();
     let properties = message.properties();
     let mut headers = Vec::new();
-    if let Some(type_id) = properties.get(Properties::TYPE_NAME).and_then(Value::as_str) {
+    if let Some(type_id) = properties
+        .get(Properties::TYPE_NAME)
+        .and_then(Value::as_str)
+    {
         headers.push((TYPE_ID, Vec::from(type_id)));
     }
     if let Some(reply_to) = &jms.reply_to {
@@ -52,9 +55,13 @@ pub(super) fn adopt_headers(message: &mut Message) {
     if jms.correlation_id.is_none() {
         jms.correlation_id = match id {
             Some(Value::String(text)) => Some(text),
-            Some(Value::Bytes(bytes)) => {
-                Some(format!("{BINARY_PREFIX}{}", percent_encode(&bytes, NON_ALPHANUMERIC)).into())
-            }
+            Some(Value::Bytes(bytes)) => Some(
+                format!(
+                    "{BINARY_PREFIX}{}",
+                    percent_encode(&bytes, NON_ALPHANUMERIC)
+                )
+                .into(),
+            ),
             _ => None,
         };
     }

@@ -14,8 +14,12 @@ const ALLOW: i8 = 3;
 /// Grants `user` a permission such as `READ topic orders`. A name that ends with `*` is a prefix. The node applies it
 /// before any topic that is created afterwards.
 pub(crate) fn grant(user: &str, permission: &str) {
-    let [operation, kind, name] = Vec::from_iter(permission.split(' '))[..] else { panic!("{permission}") };
-    let code = |codes: &[(&str, i8)], word: &str| codes.iter().find(|(known, _)| *known == word).unwrap().1;
+    let [operation, kind, name] = Vec::from_iter(permission.split(' '))[..] else {
+        panic!("{permission}")
+    };
+    let code = |codes: &[(&str, i8)], word: &str| {
+        codes.iter().find(|(known, _)| *known == word).unwrap().1
+    };
     let mut request = Vec::new();
     request.put_i16(CREATE_ACLS.0);
     request.put_i16(CREATE_ACLS.1);
@@ -28,16 +32,30 @@ pub(crate) fn grant(user: &str, permission: &str) {
     request.put_i8(if name.ends_with('*') { 4 } else { 3 });
     put_string(&mut request, &format!("User:{user}"));
     put_string(&mut request, "*");
-    request
-        .put_i8(code(&[("READ", 3), ("WRITE", 4), ("CREATE", 5), ("DELETE", 6), ("DESCRIBE", 8)], operation));
+    request.put_i8(code(
+        &[
+            ("READ", 3),
+            ("WRITE", 4),
+            ("CREATE", 5),
+            ("DELETE", 6),
+            ("DESCRIBE", 8),
+        ],
+        operation,
+    ));
     request.put_i8(ALLOW);
 
     let mut socket = TcpStream::connect(SERVER.kafka.servers()).unwrap();
-    socket.write_all(&[&(request.len() as u32).to_be_bytes()[..], &request].concat()).unwrap();
+    socket
+        .write_all(&[&(request.len() as u32).to_be_bytes()[..], &request].concat())
+        .unwrap();
     // The length, the correlation id, the throttle time and the number of results precede the error code.
     let mut response = [0; 18];
     socket.read_exact(&mut response).unwrap();
-    assert_eq!(response[16..], [0, 0], "Kafka refused to grant {permission}");
+    assert_eq!(
+        response[16..],
+        [0, 0],
+        "Kafka refused to grant {permission}"
+    );
 }
 
 fn put_string(buffer: &mut Vec<u8>, text: &str) {

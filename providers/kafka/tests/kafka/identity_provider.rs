@@ -1,7 +1,11 @@
 //! An identity provider that signs short-lived tokens, and the node's settings for validating them.
 
 #[path = "../../../../tests/src/http_stub.rs"]
-#[allow(dead_code, unreachable_pub, reason = "the file is shared with the integration tests")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the file is shared with the integration tests"
+)]
 mod http_stub;
 
 use std::sync::{Arc, LazyLock};
@@ -29,9 +33,9 @@ pub(crate) fn listener_config() -> String {
     let (x, y) = KEY.public_key().as_ref()[1..].split_at(32);
     let x = URL_SAFE_NO_PAD.encode(x);
     let y = URL_SAFE_NO_PAD.encode(y);
-    let keys =
-        json!({ "keys": [{ "kty": "EC", "crv": "P-256", "kid": "key", "use": "sig", "x": x, "y": y }] });
-    let port = http_stub::listen(move |stream| http_stub::answer(stream, |_| Some((200, keys.clone()))));
+    let keys = json!({ "keys": [{ "kty": "EC", "crv": "P-256", "kid": "key", "use": "sig", "x": x, "y": y }] });
+    let port =
+        http_stub::listen(move |stream| http_stub::answer(stream, |_| Some((200, keys.clone()))));
     let listener = "listener.name.oauth";
     let package = "org.apache.kafka.common.security.oauthbearer";
     format!(
@@ -50,7 +54,8 @@ pub(crate) fn listener_config() -> String {
 pub(crate) fn sign_token(audience: &str) -> String {
     let now = jiff::Timestamp::now().as_second();
     let expiry = now + TOKEN_LIFETIME.as_secs() as i64;
-    let claims = json!({ "iss": "tests", "sub": "shop", "aud": audience, "iat": now - 1, "exp": expiry });
+    let claims =
+        json!({ "iss": "tests", "sub": "shop", "aud": audience, "iat": now - 1, "exp": expiry });
     let parts = [json!({ "alg": "ES256", "kid": "key" }), claims]
         .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
     let text = parts.join(".");
@@ -76,7 +81,10 @@ impl IdentityProvider {
         let port = http_stub::listen(move |stream| {
             http_stub::answer(stream, |request| served.lock().respond(request))
         });
-        Self { url: format!("http://127.0.0.1:{port}/token"), state }
+        Self {
+            url: format!("http://127.0.0.1:{port}/token"),
+            state,
+        }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -96,8 +104,13 @@ impl State {
                 json!({ "error": "invalid_client", "error_description": format!("not {SECRET}") }),
             ));
         }
-        let scope = request.body.strip_prefix("grant_type=client_credentials&scope=")?;
+        let scope = request
+            .body
+            .strip_prefix("grant_type=client_credentials&scope=")?;
         self.issued += 1;
-        Some((200, json!({ "access_token": sign_token(scope), "expires_in": TOKEN_LIFETIME.as_secs() })))
+        Some((
+            200,
+            json!({ "access_token": sign_token(scope), "expires_in": TOKEN_LIFETIME.as_secs() }),
+        ))
     }
 }

@@ -1,6 +1,9 @@
 //! Tests the provider against one Kafka node, which all tests share.
 
-#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "test helpers: a panic fails the calling test"
+)]
 
 mod acls;
 mod connections;
@@ -24,5 +27,8 @@ use corriere_kafka as _;
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn provider_passes_the_conformance_suite() {
     let features = Feature::parse_list(include_str!("../../features.txt")).unwrap();
-    Suite::new(&support::url(""), &features).run().await.assert_passed();
+    Suite::new(&support::url(""), &features)
+        .run()
+        .await
+        .assert_passed();
 }

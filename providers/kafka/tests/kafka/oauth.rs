@@ -33,14 +33,22 @@ async fn connection_outlives_the_tokens_of_a_callback() {
     let url = url_without_login();
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&calls);
-    let factory = ConnectionFactory::from_url(&url).unwrap().with_password_source(move || {
-        counted.fetch_add(1, Ordering::Relaxed);
-        async { Ok::<_, String>(sign_token("kafka")) }
-    });
+    let factory = ConnectionFactory::from_url(&url)
+        .unwrap()
+        .with_password_source(move || {
+            counted.fetch_add(1, Ordering::Relaxed);
+            async { Ok::<_, String>(sign_token("kafka")) }
+        });
     let connection = factory.create_connection().await.unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-    let consumer = session.create_consumer(&queue("oauth.callback")).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
+    let consumer = session
+        .create_consumer(&queue("oauth.callback"))
+        .await
+        .unwrap();
     // By the fifth token, the first two have expired.
     while calls.load(Ordering::Relaxed) < 5 {
         send(&session, "oauth.callback", "m").await.unwrap();
@@ -56,26 +64,43 @@ async fn listener_resumes_after_an_outage_of_the_identity_provider() {
     let provider = IdentityProvider::start();
     let listener = ListenerDef::new("oauth", async |_: String| {}).queue("oauth.outage");
     let app = start(&url(&provider, "kafka", SECRET), listener).await;
-    let handled = || app.listener_registry().get("oauth").unwrap().status().handled;
+    let handled = || {
+        app.listener_registry()
+            .get("oauth")
+            .unwrap()
+            .status()
+            .handled
+    };
     let template = app.template().unwrap();
-    template.convert_and_send_to("oauth.outage", "before").await.unwrap();
+    template
+        .convert_and_send_to("oauth.outage", "before")
+        .await
+        .unwrap();
     wait_until("the first message is handled", || handled() >= 1).await;
 
     provider.state().is_down = true;
     wait_until("health names the identity provider", || {
         let health = app.health().liveness().components["listeners.oauth"].clone();
-        health
-            .detail
-            .is_some_and(|detail| detail.contains("the token endpoint") && detail.contains("is unreachable"))
+        health.detail.is_some_and(|detail| {
+            detail.contains("the token endpoint") && detail.contains("is unreachable")
+        })
     })
     .await;
     assert_eq!(app.health().readiness().await.status, HealthStatus::Down);
 
     let before = handled();
-    send(&connect(&crate::support::url("")).await.unwrap(), "oauth.outage", "during").await.unwrap();
+    send(
+        &connect(&crate::support::url("")).await.unwrap(),
+        "oauth.outage",
+        "during",
+    )
+    .await
+    .unwrap();
     provider.state().is_down = false;
     wait_until("the listener has resumed", || handled() > before).await;
-    or_timeout(template.convert_and_send_to("oauth.outage", "after")).await.unwrap();
+    or_timeout(template.convert_and_send_to("oauth.outage", "after"))
+        .await
+        .unwrap();
     app.stop().await;
 }
 
@@ -89,14 +114,24 @@ async fn topics_and_groups_are_created_and_deleted_with_a_token() {
     or_timeout(temporary.delete()).await.unwrap();
 
     let topic = corriere_core::Destination::topic("oauth.prices").unwrap();
-    let consumer = session.create_shared_durable_consumer(&topic, "oauth").await.unwrap();
+    let consumer = session
+        .create_shared_durable_consumer(&topic, "oauth")
+        .await
+        .unwrap();
     // Kafka keeps a member that leaves while it is still joining, and with it the group.
     or_timeout(consumer.receive_no_wait()).await.unwrap();
     consumer.close().await.unwrap();
-    or_timeout(session.unsubscribe_shared("oauth")).await.unwrap();
-    let error = or_timeout(session.unsubscribe_shared("oauth")).await.unwrap_err();
+    or_timeout(session.unsubscribe_shared("oauth"))
+        .await
+        .unwrap();
+    let error = or_timeout(session.unsubscribe_shared("oauth"))
+        .await
+        .unwrap_err();
     assert!(
-        matches!(error, corriere_core::JmsError::Provider(ProviderError::UnknownSubscription { .. })),
+        matches!(
+            error,
+            corriere_core::JmsError::Provider(ProviderError::UnknownSubscription { .. })
+        ),
         "{error}"
     );
 }
@@ -111,12 +146,18 @@ async fn refused_login_is_explained_without_its_secrets() {
             "refused the client `shop` with status 401 Unauthorized: invalid_client",
         ),
         (url(&provider, "elsewhere", SECRET), "invalid_token"),
-        (format!("{}&jms.password={SECRET}%20", url_without_login()), "not one word of printable ASCII"),
+        (
+            format!("{}&jms.password={SECRET}%20", url_without_login()),
+            "not one word of printable ASCII",
+        ),
         (url_without_login(), "needs a token in `password_file`"),
     ] {
         let error = or_timeout(connect(&url)).await.unwrap_err().to_string();
         // Each JWT begins with `eyJ`.
-        assert!(error.contains(expected) && !error.contains(SECRET) && !error.contains("eyJ"), "{error}");
+        assert!(
+            error.contains(expected) && !error.contains(SECRET) && !error.contains("eyJ"),
+            "{error}"
+        );
     }
     assert_eq!(provider.state().issued, 1);
 }
@@ -124,15 +165,29 @@ async fn refused_login_is_explained_without_its_secrets() {
 #[test]
 fn option_for_tokens_that_would_have_no_effect_is_refused() {
     for (option, expected) in [
-        ("token.endpoint.url=https://login", "it needs `kafka.sasl.mechanism=OAUTHBEARER`"),
-        ("token.endpoint.url=https://shop:hunter2@login", "without a user"),
+        (
+            "token.endpoint.url=https://login",
+            "it needs `kafka.sasl.mechanism=OAUTHBEARER`",
+        ),
+        (
+            "token.endpoint.url=https://shop:hunter2@login",
+            "without a user",
+        ),
         ("scope=kafka", "it is missing"),
-        ("client.secret=hunter2", "set the connection factory's `user` and `password`"),
+        (
+            "client.secret=hunter2",
+            "set the connection factory's `user` and `password`",
+        ),
         ("extensions=logicalCluster", "cannot send SASL extensions"),
     ] {
         let address = format!("//k?kafka.sasl.oauthbearer.{option}");
-        let error = corriere_core::provider::provider_for("kafka", &address).unwrap_err().to_string();
-        assert!(error.contains(expected) && !error.contains(SECRET), "{error}");
+        let error = corriere_core::provider::provider_for("kafka", &address)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains(expected) && !error.contains(SECRET),
+            "{error}"
+        );
     }
 }
 
@@ -151,7 +206,9 @@ fn tls_option_that_only_some_requests_would_honour_is_refused() {
         };
         let error = parse("OAUTHBEARER").unwrap_err().to_string();
         assert!(
-            error.contains(option) && error.contains("with `OAUTHBEARER`") && !error.contains(SECRET),
+            error.contains(option)
+                && error.contains("with `OAUTHBEARER`")
+                && !error.contains(SECRET),
             "{error}"
         );
         assert!(parse("PLAIN").is_ok(), "{option}");

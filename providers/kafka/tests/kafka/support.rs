@@ -1,10 +1,18 @@
 //! The shared node, and clients for it.
 
 #[path = "../../../../tests/src/certificates.rs"]
-#[allow(dead_code, unreachable_pub, reason = "the file is shared with the integration tests")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the file is shared with the integration tests"
+)]
 mod certificates;
 #[path = "../../../../tests/src/kafka.rs"]
-#[allow(dead_code, unreachable_pub, reason = "the file is shared with the integration tests")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the file is shared with the integration tests"
+)]
 pub(crate) mod fixture;
 #[path = "../../../../tests/src/rabbitmq.rs"]
 #[allow(dead_code, unreachable_pub, reason = "only `free_port` is needed")]
@@ -56,7 +64,9 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
     );
     let secure = "listener.name.secure";
     let package = "org.apache.kafka.common.security";
-    let restricted = RESTRICTED_USERS.map(|user| format!("user_{user}=\"secret\"")).join(" ");
+    let restricted = RESTRICTED_USERS
+        .map(|user| format!("user_{user}=\"secret\""))
+        .join(" ");
     let config = format!(
         r#"listeners={listeners},PROXIED://127.0.0.1:{proxied_port}
         advertised.listeners={listeners},PROXIED://127.0.0.1:{proxy_port}
@@ -77,15 +87,28 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
         {secure}.scram-sha-256.sasl.jaas.config={package}.scram.ScramLoginModule required;
         {secure}.scram-sha-512.sasl.jaas.config={package}.scram.ScramLoginModule required;"#
     );
-    let users = ["SCRAM-SHA-256=[name=shop,password=secret]", "SCRAM-SHA-512=[name=shop,password=secret]"];
+    let users = [
+        "SCRAM-SHA-256=[name=shop,password=secret]",
+        "SCRAM-SHA-512=[name=shop,password=secret]",
+    ];
     let kafka = Kafka::start_with_users(1, &std::env::temp_dir(), &config, &users);
-    Server { kafka, certificates, secure_port, oauth_port, proxied_port, proxy_port }
+    Server {
+        kafka,
+        certificates,
+        secure_port,
+        oauth_port,
+        proxied_port,
+        proxy_port,
+    }
 });
 
 /// Returns the node's URL. `options` is empty or starts with `&`.
 pub(crate) fn url(options: &str) -> String {
     // A member learns of a rebalance with its next heartbeat. A busy machine must not get it evicted.
-    format!("{}?kafka.heartbeat.interval.ms=200&kafka.session.timeout.ms=60000{options}", SERVER.kafka.url())
+    format!(
+        "{}?kafka.heartbeat.interval.ms=200&kafka.session.timeout.ms=60000{options}",
+        SERVER.kafka.url()
+    )
 }
 
 /// Returns the URL with which one of the [`RESTRICTED_USERS`] logs in.
@@ -102,22 +125,42 @@ pub(crate) fn url_of(user: &str) -> String {
 /// Creates topics with the cluster's defaults, as an operator would, and waits until the node knows them.
 pub(crate) async fn create_topics(names: &[&str], partitions: i32) {
     let admin: AdminClient<_> = native_client("admin").create().unwrap();
-    let topics =
-        Vec::from_iter(names.iter().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(1))));
-    for result in admin.create_topics(&topics, &AdminOptions::new()).await.unwrap() {
+    let topics = Vec::from_iter(
+        names
+            .iter()
+            .map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(1))),
+    );
+    for result in admin
+        .create_topics(&topics, &AdminOptions::new())
+        .await
+        .unwrap()
+    {
         result.unwrap();
     }
     for name in names {
-        let has_leader =
-            |partition| admin.inner().fetch_watermarks(name, partition, Duration::from_secs(5)).is_ok();
-        wait_until("the topic has its leaders", || (0..partitions).all(has_leader)).await;
+        let has_leader = |partition| {
+            admin
+                .inner()
+                .fetch_watermarks(name, partition, Duration::from_secs(5))
+                .is_ok()
+        };
+        wait_until("the topic has its leaders", || {
+            (0..partitions).all(has_leader)
+        })
+        .await;
     }
 }
 
 /// Returns a native consumer of the only partition of `topic`.
 pub(crate) fn native_reader(topic: &str) -> StreamConsumer {
     let consumer: StreamConsumer = native_client("native").create().unwrap();
-    consumer.assign(&TopicPartitionList::from_iter([(topic.to_owned(), 0, Offset::Beginning)])).unwrap();
+    consumer
+        .assign(&TopicPartitionList::from_iter([(
+            topic.to_owned(),
+            0,
+            Offset::Beginning,
+        )]))
+        .unwrap();
     consumer
 }
 
@@ -128,7 +171,9 @@ pub(crate) fn problem(app: &Application, id: &str) -> Option<String> {
 
 pub(crate) fn native_client(group: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
-    config.set("bootstrap.servers", SERVER.kafka.servers()).set("group.id", group);
+    config
+        .set("bootstrap.servers", SERVER.kafka.servers())
+        .set("group.id", group);
     config.set("auto.offset.reset", "earliest");
     config
 }
@@ -148,7 +193,10 @@ pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) 
 /// Waits until `corriere_consumer_lag_messages` has this value for the queue `name`.
 pub(crate) async fn wait_for_lag(name: &str, lag: u64) {
     let expected = (queue(name), Arc::from(""), lag);
-    wait_until(&format!("the lag is {lag}"), || LagGauge::all().contains(&expected)).await;
+    wait_until(&format!("the lag is {lag}"), || {
+        LagGauge::all().contains(&expected)
+    })
+    .await;
 }
 
 /// Starts `listener`. Unless the test names a group, it has the one of its queue's plain consumers.
@@ -157,8 +205,9 @@ pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
     if listener.setting("queue").is_some() && !has_group {
         listener = listener.set("consumer_group", "corriere.queue.{destination}");
     }
-    let builder =
-        Application::without_config().set("connection_factories.main.url", url).listeners([listener]);
+    let builder = Application::without_config()
+        .set("connection_factories.main.url", url)
+        .listeners([listener]);
     let app = or_timeout(builder.start()).await.unwrap();
     // Startup does not wait for a queue's listener, which has to find or create its topics before the test uses them.
     for container in app.listener_registry().all() {
@@ -168,7 +217,10 @@ pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
 }
 
 pub(crate) async fn connect(url: &str) -> Result<Session, corriere_core::JmsError> {
-    let connection = ConnectionFactory::from_url(url).unwrap().create_connection().await?;
+    let connection = ConnectionFactory::from_url(url)
+        .unwrap()
+        .create_connection()
+        .await?;
     connection.start()?;
     connection.create_session(AcknowledgeMode::Auto).await
 }
@@ -177,10 +229,28 @@ pub(crate) fn queue(name: &str) -> Destination {
     Destination::queue(name).unwrap()
 }
 
-pub(crate) async fn send(session: &Session, name: &str, text: &str) -> Result<(), corriere_core::JmsError> {
-    session.send(&queue(name), &Message::from_text(text), &SendOptions::default()).await.map(drop)
+pub(crate) async fn send(
+    session: &Session,
+    name: &str,
+    text: &str,
+) -> Result<(), corriere_core::JmsError> {
+    session
+        .send(
+            &queue(name),
+            &Message::from_text(text),
+            &SendOptions::default(),
+        )
+        .await
+        .map(drop)
 }
 
 pub(crate) async fn next_text(consumer: &Consumer) -> String {
-    or_timeout(consumer.receive()).await.unwrap().unwrap().as_text().unwrap().unwrap().to_owned()
+    or_timeout(consumer.receive())
+        .await
+        .unwrap()
+        .unwrap()
+        .as_text()
+        .unwrap()
+        .unwrap()
+        .to_owned()
 }

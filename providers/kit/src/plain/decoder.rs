@@ -65,7 +65,9 @@ impl Decoder {
     }
 
     fn remember(&mut self, message: &Message, headers: &[(&str, &[u8])]) {
-        let find = |wanted: &str| str::from_utf8(headers.iter().rfind(|(name, _)| *name == wanted)?.1).ok();
+        let find = |wanted: &str| {
+            str::from_utf8(headers.iter().rfind(|(name, _)| *name == wanted)?.1).ok()
+        };
         let types = find(HEADER_TYPES).unwrap_or_default();
 
         // Reuse the buffers. If every message has different headers, this code runs for every message.
@@ -77,7 +79,11 @@ impl Decoder {
             let is_plain = !types.contains(name)
                 && !types.contains('%')
                 && headers.iter().filter(|(other, _)| *other == name).count() == 1;
-            header.role = if is_plain { role_of(name, message) } else { Role::Anything };
+            header.role = if is_plain {
+                role_of(name, message)
+            } else {
+                Role::Anything
+            };
         }
 
         let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(message.properties()));
@@ -94,7 +100,9 @@ impl Decoder {
         payload: &[u8],
     ) -> Option<Message> {
         let (model, body_type) = self.model.as_ref()?;
-        if headers.len() != self.headers.len() || model.headers().destination.as_ref() != Some(destination) {
+        if headers.len() != self.headers.len()
+            || model.headers().destination.as_ref() != Some(destination)
+        {
             return None;
         }
 
@@ -109,7 +117,9 @@ impl Decoder {
             let text = str::from_utf8(value).ok()?;
             match known.role {
                 Role::JmsHeader => set_jms_header(message.headers_mut(), name, text)?,
-                Role::Text => message.properties_mut_unchecked().set_unchecked(name, Value::from(text)),
+                Role::Text => message
+                    .properties_mut_unchecked()
+                    .set_unchecked(name, Value::from(text)),
                 Role::Anything => return None,
             }
         }
@@ -167,9 +177,11 @@ mod tests {
         let queue = Destination::queue("q").unwrap();
         let count = HEADERS.len();
         for choice in 0..count.pow(3) {
-            let chosen = [choice, choice / count, choice / count / count].map(|index| HEADERS[index % count]);
-            let with_values =
-                |bits: usize| [0, 1, 2].map(|index| (chosen[index].0, chosen[index].1[(bits >> index) & 1]));
+            let chosen = [choice, choice / count, choice / count / count]
+                .map(|index| HEADERS[index % count]);
+            let with_values = |bits: usize| {
+                [0, 1, 2].map(|index| (chosen[index].0, chosen[index].1[(bits >> index) & 1]))
+            };
             for first in 0..8 {
                 let mut decoder = Decoder::default();
                 for headers in [first, first ^ 1, first ^ 3, first ^ 7].map(with_values) {
@@ -188,6 +200,10 @@ mod tests {
         let queue = Destination::queue("q").unwrap();
         let mut decoder = Decoder::default();
         _ = decoder.decode(&queue, &[("traceparent", b"1")], b"");
-        assert!(decoder.decode_similar(&queue, &[("traceparent", b"2")], b"").is_some());
+        assert!(
+            decoder
+                .decode_similar(&queue, &[("traceparent", b"2")], b"")
+                .is_some()
+        );
     }
 }

@@ -9,15 +9,17 @@ use std::fmt::{self, Write};
 
 use bytes::Bytes;
 use corriere_core::internal::MessageInternals;
-use corriere_core::message::{amqp_properties, amqp_sections, set_amqp_properties, set_amqp_sections};
+use corriere_core::message::{
+    amqp_properties, amqp_sections, set_amqp_properties, set_amqp_sections,
+};
 use corriere_core::{Message, MessageId, Value};
 use percent_encoding::percent_encode;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::{
-    BODY_TYPE, DESTINATION, ESCAPED_IN_VALUES, HeaderWriter, MESSAGE_ID, body_type, decode_at, format_value,
-    payload,
+    BODY_TYPE, DESTINATION, ESCAPED_IN_VALUES, HeaderWriter, MESSAGE_ID, body_type, decode_at,
+    format_value, payload,
 };
 
 const AMQP_SECTIONS: &str = "jms-amqp-sections";
@@ -43,7 +45,10 @@ impl Stored {
             writer.write(AMQP_SECTIONS, format_value(&Value::Bytes(sections.clone())));
         }
         if let Some(properties) = amqp_properties(message) {
-            writer.write(AMQP_PROPERTIES, format_value(&Value::Bytes(properties.clone())));
+            writer.write(
+                AMQP_PROPERTIES,
+                format_value(&Value::Bytes(properties.clone())),
+            );
         }
 
         for (index, (name, text)) in writer.headers.iter_mut().enumerate() {
@@ -59,7 +64,10 @@ impl Stored {
             }
         }
 
-        Self { headers: json_object(&writer.finish()), body: payload(message.body()) }
+        Self {
+            headers: json_object(&writer.finish()),
+            body: payload(message.body()),
+        }
     }
 
     /// Returns the number of bytes in both columns.
@@ -71,7 +79,9 @@ impl Stored {
     /// Returns the message, or `None` if the headers are damaged.
     #[must_use]
     pub fn decode(&self) -> Option<Message> {
-        let entries = serde_json::Deserializer::from_str(&self.headers).deserialize_map(Entries).ok()?;
+        let entries = serde_json::Deserializer::from_str(&self.headers)
+            .deserialize_map(Entries)
+            .ok()?;
 
         let mut destination = None;
         let mut headers = Vec::with_capacity(entries.len());
@@ -84,10 +94,14 @@ impl Stored {
         }
 
         let mut message = decode_at(destination, &headers, &self.body);
-        if let Some(Value::Bytes(sections)) = message.properties_mut_unchecked().remove(AMQP_SECTIONS) {
+        if let Some(Value::Bytes(sections)) =
+            message.properties_mut_unchecked().remove(AMQP_SECTIONS)
+        {
             set_amqp_sections(&mut message, Some(sections));
         }
-        if let Some(Value::Bytes(properties)) = message.properties_mut_unchecked().remove(AMQP_PROPERTIES) {
+        if let Some(Value::Bytes(properties)) =
+            message.properties_mut_unchecked().remove(AMQP_PROPERTIES)
+        {
             set_amqp_properties(&mut message, properties);
         }
 
@@ -104,7 +118,11 @@ impl Stored {
 
 /// Returns a message id that does not start with `ID:`. The decoder does not recognise such an id, and leaves it among the properties.
 fn foreign_id(message: &Message) -> Option<MessageId> {
-    let (producer, sequence) = message.properties().get(MESSAGE_ID)?.as_str()?.rsplit_once(':')?;
+    let (producer, sequence) = message
+        .properties()
+        .get(MESSAGE_ID)?
+        .as_str()?
+        .rsplit_once(':')?;
     Some(MessageId::new(producer.into(), sequence.parse().ok()?))
 }
 
@@ -174,13 +192,21 @@ mod tests {
         headers.destination = Some("topic://größe,queue://b".parse().unwrap());
         headers.message_id = Some(MessageId::new("foreign".into(), 7));
         headers.correlation_id = Some("a\0%41".into());
-        for (name, value) in
-            [("a b\0", Value::from("\0")), ("text", "\"🦀\\\t.".into()), ("count", Value::Int(3))]
-        {
-            message.properties_mut_unchecked().set_unchecked(name, value);
+        for (name, value) in [
+            ("a b\0", Value::from("\0")),
+            ("text", "\"🦀\\\t.".into()),
+            ("count", Value::Int(3)),
+        ] {
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, value);
         }
         let stored = Stored::of(&message);
-        assert!(stored.headers.is_ascii() && !stored.headers.contains("u0000"), "{}", stored.headers);
+        assert!(
+            stored.headers.is_ascii() && !stored.headers.contains("u0000"),
+            "{}",
+            stored.headers
+        );
         assert_eq!(stored.body, "é\0");
         assert_eq!(stored.decode(), Some(message));
     }

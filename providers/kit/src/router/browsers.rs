@@ -28,7 +28,13 @@ impl Browsers {
     ) {
         let credit = Arc::new(Semaphore::new(0));
         self.0.insert(subscription, (session, Arc::clone(&credit)));
-        let task = Task { context: Arc::clone(context), subscription, browser, selector, credit };
+        let task = Task {
+            context: Arc::clone(context),
+            subscription,
+            browser,
+            selector,
+            credit,
+        };
         context.spawn(task.run());
     }
 
@@ -67,7 +73,10 @@ impl Task {
     async fn run(mut self) {
         if let Err(error) = self.deliver_all().await {
             self.context.observe(&error);
-            self.context.notify(Event::SubscriptionEnded { subscription: self.subscription, error });
+            self.context.notify(Event::SubscriptionEnded {
+                subscription: self.subscription,
+                error,
+            });
         }
     }
 
@@ -82,10 +91,16 @@ impl Task {
             }
 
             for message in page {
-                if self.selector.as_ref().is_some_and(|selector| !selector.matches(&message)) {
+                if self
+                    .selector
+                    .as_ref()
+                    .is_some_and(|selector| !selector.matches(&message))
+                {
                     continue;
                 }
-                let Ok(permit) = self.credit.acquire().await else { return Ok(()) };
+                let Ok(permit) = self.credit.acquire().await else {
+                    return Ok(());
+                };
                 permit.forget();
 
                 number += 1;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Ack, Capability, Command, Confirmation, Confirmer, DeadLetter, ProviderError, Receipt, RetryRequest,
-    SubscriptionKind,
+    Ack, Capability, Command, Confirmation, Confirmer, DeadLetter, ProviderError, Receipt,
+    RetryRequest, SubscriptionKind,
 };
 use corriere_core::{Destination, TransactionId};
 use futures_util::future::try_join_all;
@@ -29,8 +29,16 @@ use crate::source::{RetrySender, Source};
 const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) enum Request<R> {
-    Send { message: Outgoing<R>, timeout: Option<Duration>, confirmer: Confirmer },
-    TransactedSend { message: Outgoing<R>, timeout: Option<Duration>, transaction: TransactionId },
+    Send {
+        message: Outgoing<R>,
+        timeout: Option<Duration>,
+        confirmer: Confirmer,
+    },
+    TransactedSend {
+        message: Outgoing<R>,
+        timeout: Option<Duration>,
+        transaction: TransactionId,
+    },
     Command(Command, Confirmer),
     WaitingRetries(RetryRequest, RetrySender),
 }
@@ -54,7 +62,11 @@ struct Transaction<R> {
 
 impl<R> Default for Transaction<R> {
     fn default() -> Self {
-        Self { sends: Vec::new(), timeout: None, acks: Vec::new() }
+        Self {
+            sends: Vec::new(),
+            timeout: None,
+            acks: Vec::new(),
+        }
     }
 }
 
@@ -80,12 +92,21 @@ impl<L: Link> Router<L> {
             };
 
             match request {
-                Some(Request::Send { message, timeout, confirmer }) => {
-                    self.publisher.publish(vec![message], Vec::new(), timeout, false, |result| {
-                        confirmer.confirm(result.map(|()| Confirmation::Done));
-                    });
+                Some(Request::Send {
+                    message,
+                    timeout,
+                    confirmer,
+                }) => {
+                    self.publisher
+                        .publish(vec![message], Vec::new(), timeout, false, |result| {
+                            confirmer.confirm(result.map(|()| Confirmation::Done));
+                        });
                 }
-                Some(Request::TransactedSend { message, timeout, transaction }) => {
+                Some(Request::TransactedSend {
+                    message,
+                    timeout,
+                    transaction,
+                }) => {
                     let transaction = self.transactions.entry(transaction).or_default();
                     transaction.sends.push(message);
                     transaction.timeout = transaction.timeout.max(timeout);
@@ -93,7 +114,9 @@ impl<L: Link> Router<L> {
                 Some(Request::Command(Command::Close, confirmer)) => {
                     return confirmer.confirm(self.close().await);
                 }
-                Some(Request::Command(command, confirmer)) => self.execute(command, confirmer).await,
+                Some(Request::Command(command, confirmer)) => {
+                    self.execute(command, confirmer).await
+                }
                 Some(Request::WaitingRetries(request, answers)) => {
                     for source in self.subscriptions.sources_of_listener(&request.listener) {
                         source.waiting_retries(request.clone(), answers.clone());
@@ -110,22 +133,40 @@ impl<L: Link> Router<L> {
             Command::OpenSession { .. }
             | Command::OpenProducer { .. }
             | Command::CloseProducer { .. }
-            | Command::Begin { transaction: TransactionId::Local(_) } => Ok(()),
+            | Command::Begin {
+                transaction: TransactionId::Local(_),
+            } => Ok(()),
             Command::OpenSubscription(subscribe) => {
                 match self.subscriptions.open(&subscribe, &self.publisher).await {
-                    Ok(source) => return source.submit(Command::OpenSubscription(subscribe), confirmer),
+                    Ok(source) => {
+                        return source.submit(Command::OpenSubscription(subscribe), confirmer);
+                    }
                     Err(error) => Err(error),
                 }
             }
-            Command::Acknowledge(ref ack @ Ack { transaction: Some(ref transaction), .. }) => {
-                self.transactions.entry(transaction.clone()).or_default().acks.push(ack.clone());
+            Command::Acknowledge(
+                ref ack @ Ack {
+                    transaction: Some(ref transaction),
+                    ..
+                },
+            ) => {
+                self.transactions
+                    .entry(transaction.clone())
+                    .or_default()
+                    .acks
+                    .push(ack.clone());
                 Ok(())
             }
-            Command::GrantCredit { subscription, credit } if self.browsers.contains(subscription) => {
+            Command::GrantCredit {
+                subscription,
+                credit,
+            } if self.browsers.contains(subscription) => {
                 self.browsers.grant(subscription, credit);
                 Ok(())
             }
-            Command::CloseSubscription { subscription, .. } if self.browsers.contains(subscription) => {
+            Command::CloseSubscription { subscription, .. }
+                if self.browsers.contains(subscription) =>
+            {
                 self.browsers.close(subscription);
                 Ok(())
             }
@@ -140,21 +181,31 @@ impl<L: Link> Router<L> {
                 }
                 match self.subscriptions.source(subscription) {
                     Some(source) => return source.submit(command, confirmer),
-                    None => Err(ProviderError::NotFound { resource: format!("subscription {subscription}") }),
+                    None => Err(ProviderError::NotFound {
+                        resource: format!("subscription {subscription}"),
+                    }),
                 }
             }
             Command::CloseSession { session } => {
                 self.browsers.close_session(session);
                 let sources = self.subscriptions.sources_of(session);
                 return submit_all(
-                    sources.map(|source| (source, Command::CloseSession { session })).collect(),
+                    sources
+                        .map(|source| (source, Command::CloseSession { session }))
+                        .collect(),
                     confirmer,
                 );
             }
-            Command::Commit { transaction: id @ TransactionId::Local(_), .. } => {
+            Command::Commit {
+                transaction: id @ TransactionId::Local(_),
+                ..
+            } => {
                 return self.commit(id, confirmer);
             }
-            Command::Rollback { transaction: id @ TransactionId::Local(_), .. } => {
+            Command::Rollback {
+                transaction: id @ TransactionId::Local(_),
+                ..
+            } => {
                 self.transactions.remove(&id);
                 Ok(())
             }
@@ -175,32 +226,63 @@ impl<L: Link> Router<L> {
                 };
                 self.subscriptions.unsubscribe(&kind).await
             }
-            Command::Browse { subscription, session, destination, selector } => {
+            Command::Browse {
+                subscription,
+                session,
+                destination,
+                selector,
+            } => {
                 let browser = self.browse(&destination).await;
-                browser.map(|it| self.browsers.start(&self.context, subscription, session, it, selector))
+                browser.map(|it| {
+                    self.browsers
+                        .start(&self.context, subscription, session, it, selector)
+                })
             }
             Command::DeadLetter(letter) => {
-                let DeadLetter { subscribed, subscriber, message, cause, failures, .. } = &*letter;
-                let failed = Failed { message, subscribed, tag: None };
+                let DeadLetter {
+                    subscribed,
+                    subscriber,
+                    message,
+                    cause,
+                    failures,
+                    ..
+                } = &*letter;
+                let failed = Failed {
+                    message,
+                    subscribed,
+                    tag: None,
+                };
                 match dead_letter::encode(&*self.link, subscriber, failed, cause, *failures) {
                     Ok(letter) => {
-                        return self.publisher.publish(vec![letter], Vec::new(), None, false, |result| {
-                            confirmer.confirm(result.map(|()| Confirmation::Done));
-                        });
+                        return self.publisher.publish(
+                            vec![letter],
+                            Vec::new(),
+                            None,
+                            false,
+                            |result| {
+                                confirmer.confirm(result.map(|()| Confirmation::Done));
+                            },
+                        );
                     }
                     Err(error) => Err(error),
                 }
             }
-            Command::RemoveBrowsed { queue, position } => self.link.remove_browsed(&queue, position).await,
-            Command::Count { queue, group } => match self.link.count(&queue, group.as_deref()).await {
-                Ok(count) => return confirmer.confirm(Ok(Confirmation::Count(count))),
-                Err(error) => Err(error),
-            },
-            Command::WatchEvents => Err(ProviderError::Unsupported(Capability::Events)),
-            Command::Begin { .. } | Command::Recover => {
-                Err(ProviderError::Unsupported(Capability::DistributedTransactions))
+            Command::RemoveBrowsed { queue, position } => {
+                self.link.remove_browsed(&queue, position).await
             }
-            other => Err(self.context.rejected(format!("the provider does not support {other:?}"))),
+            Command::Count { queue, group } => {
+                match self.link.count(&queue, group.as_deref()).await {
+                    Ok(count) => return confirmer.confirm(Ok(Confirmation::Count(count))),
+                    Err(error) => Err(error),
+                }
+            }
+            Command::WatchEvents => Err(ProviderError::Unsupported(Capability::Events)),
+            Command::Begin { .. } | Command::Recover => Err(ProviderError::Unsupported(
+                Capability::DistributedTransactions,
+            )),
+            other => Err(self
+                .context
+                .rejected(format!("the provider does not support {other:?}"))),
         };
 
         if let Err(error) = &result {
@@ -212,7 +294,10 @@ impl<L: Link> Router<L> {
     async fn browse(&mut self, queue: &Destination) -> Result<Box<dyn Browser>, ProviderError> {
         let browser = self.link.browse(queue).await?;
         if queue.is_topic() || !queue.is_physical() {
-            return Err(invalid_destination(queue, "only a single queue can be browsed"));
+            return Err(invalid_destination(
+                queue,
+                "only a single queue can be browsed",
+            ));
         }
         if queue.is_temporary() {
             self.subscriptions.check_owner(queue)?;
@@ -226,12 +311,18 @@ impl<L: Link> Router<L> {
     /// atomic commits, the published batch already includes the acks. The acks are still submitted
     /// afterwards, but only to update each source's `Window`, which tracks the unsettled messages.
     fn commit(&mut self, id: TransactionId, confirmer: Confirmer) {
-        let Transaction { sends, timeout, acks } = self.transactions.remove(&id).unwrap_or_default();
+        let Transaction {
+            sends,
+            timeout,
+            acks,
+        } = self.transactions.remove(&id).unwrap_or_default();
 
         let mut commands = Vec::new();
         let mut atomic_acks = Vec::new();
         for ack in acks {
-            let Some(source) = self.subscriptions.source(ack.subscription) else { continue };
+            let Some(source) = self.subscriptions.source(ack.subscription) else {
+                continue;
+            };
             if L::HAS_ATOMIC_COMMITS {
                 atomic_acks.push(source.encode_ack(ack.clone()));
             }
@@ -239,33 +330,52 @@ impl<L: Link> Router<L> {
         }
 
         let broker = self.context.broker;
-        self.publisher.publish(sends, atomic_acks, timeout, true, move |result| match result {
-            Ok(()) => submit_all(commands, confirmer),
-            Err(error) if error.ends_connection() => confirmer.confirm(Err(error)),
-            Err(error) => confirmer.confirm(Err(ProviderError::RolledBack {
-                transaction: id.to_string(),
-                reason: if L::HAS_ATOMIC_COMMITS {
-                    error.to_string()
-                } else {
-                    format!("{error}; {broker} may have accepted other messages of the transaction")
-                },
-                is_full: error.is_full(),
-            })),
-        });
+        self.publisher.publish(
+            sends,
+            atomic_acks,
+            timeout,
+            true,
+            move |result| match result {
+                Ok(()) => submit_all(commands, confirmer),
+                Err(error) if error.ends_connection() => confirmer.confirm(Err(error)),
+                Err(error) => confirmer.confirm(Err(ProviderError::RolledBack {
+                    transaction: id.to_string(),
+                    reason: if L::HAS_ATOMIC_COMMITS {
+                        error.to_string()
+                    } else {
+                        format!(
+                            "{error}; {broker} may have accepted other messages of the transaction"
+                        )
+                    },
+                    is_full: error.is_full(),
+                })),
+            },
+        );
     }
 
     async fn close(self) -> Result<Confirmation, ProviderError> {
-        let Self { context, link, publisher, subscriptions, .. } = self;
+        let Self {
+            context,
+            link,
+            publisher,
+            subscriptions,
+            ..
+        } = self;
         // The tasks finish their work when their handles are gone.
         drop((publisher, subscriptions));
 
-        let timeout = context.options().close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
+        let timeout = context
+            .options()
+            .close_timeout
+            .unwrap_or(DEFAULT_CLOSE_TIMEOUT);
         let closing = async {
             context.finish_tasks().await;
             link.close().await;
         };
         let closed = tokio::time::timeout(timeout, closing).await;
-        closed.map(|()| Confirmation::Done).map_err(|_| ProviderError::ConnectionLost)
+        closed
+            .map(|()| Confirmation::Done)
+            .map_err(|_| ProviderError::ConnectionLost)
     }
 }
 

@@ -4,7 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use corriere_core::internal::RedeliveryOverridesInternals;
-use corriere_core::provider::{Command, LagGauge, ProviderError, Receipt, Subscribe, SubscriptionKind};
+use corriere_core::provider::{
+    Command, LagGauge, ProviderError, Receipt, Subscribe, SubscriptionKind,
+};
 use corriere_core::redelivery::RedeliveryPolicy;
 use corriere_core::{Destination, SessionId, SubscriptionId};
 use tokio::sync::mpsc;
@@ -62,7 +64,13 @@ impl<L: Link> Subscriptions<L> {
         subscribe: &Subscribe,
         publisher: &Arc<Publisher<L::Record>>,
     ) -> Result<Source<L::Record>, ProviderError> {
-        let Subscribe { subscription, session, destination, kind, .. } = subscribe;
+        let Subscribe {
+            subscription,
+            session,
+            destination,
+            kind,
+            ..
+        } = subscribe;
         self.check_client_id(kind)?;
         if destination.is_temporary() {
             self.check_owner(destination)?;
@@ -103,9 +111,14 @@ impl<L: Link> Subscriptions<L> {
     ) -> Result<(), ProviderError> {
         let differs = first.destination != new.destination || first.selector != new.selector;
         if new.kind.durable_name().is_some() {
-            let has_consumer = self.routes.values().any(|route| route.key == *key && route.is_open);
+            let has_consumer = self
+                .routes
+                .values()
+                .any(|route| route.key == *key && route.is_open);
             if has_consumer || differs || first.no_local != new.no_local {
-                return Err(self.context.subscription_in_use(&new.kind, "another consumer"));
+                return Err(self
+                    .context
+                    .subscription_in_use(&new.kind, "another consumer"));
             }
         } else if differs {
             return Err(self
@@ -141,10 +154,11 @@ impl<L: Link> Subscriptions<L> {
                 .redelivery
                 .as_ref()
                 .is_some_and(|policy| policy.non_blocking == Some(true)),
-            is_ordered: subscribe
-                .redelivery
-                .as_ref()
-                .is_some_and(|policy| policy.apply_to(&RedeliveryPolicy::default()).orders_ungrouped()),
+            is_ordered: subscribe.redelivery.as_ref().is_some_and(|policy| {
+                policy
+                    .apply_to(&RedeliveryPolicy::default())
+                    .orders_ungrouped()
+            }),
             selector: subscribe.selector.clone(),
             no_local: subscribe.no_local,
             lag: LagGauge::register(&subscribe.destination, &subscribe.kind),
@@ -152,7 +166,11 @@ impl<L: Link> Subscriptions<L> {
             options: subscribe.options,
             dead_letter_queue: subscribe.dead_letter_queue().cloned(),
             redelivery: subscribe.redelivery.clone().unwrap_or_default(),
-            health: Health::new(&self.context, &subscribe.destination, L::Receiver::CONFIRMS_HEALTH),
+            health: Health::new(
+                &self.context,
+                &subscribe.destination,
+                L::Receiver::CONFIRMS_HEALTH,
+            ),
         };
         let receiver = self.link.subscribe(&subscription).await?;
 
@@ -164,9 +182,14 @@ impl<L: Link> Subscriptions<L> {
             key: key.clone(),
             subscription,
         };
-        let window = Window::new(self.context.broker, &self.context.options().connection, subscribe);
+        let window = Window::new(
+            self.context.broker,
+            &self.context.options().connection,
+            subscribe,
+        );
         let source = Source::start(config, receiver, window);
-        self.sources.insert(key.clone(), (source.clone(), subscribe.clone()));
+        self.sources
+            .insert(key.clone(), (source.clone(), subscribe.clone()));
         Ok(source)
     }
 
@@ -194,19 +217,33 @@ impl<L: Link> Subscriptions<L> {
     }
 
     pub(super) fn sources_of(&self, session: SessionId) -> impl Iterator<Item = Source<L::Record>> {
-        self.routes.values().filter(move |route| route.session == session).map(|route| route.source.clone())
+        self.routes
+            .values()
+            .filter(move |route| route.session == session)
+            .map(|route| route.source.clone())
     }
 
     /// Returns the sources that were started for `listener`, including those that only hold delayed messages.
-    pub(super) fn sources_of_listener(&self, listener: &str) -> impl Iterator<Item = &Source<L::Record>> {
+    pub(super) fn sources_of_listener(
+        &self,
+        listener: &str,
+    ) -> impl Iterator<Item = &Source<L::Record>> {
         let is_its_own = move |first: &Subscribe| {
-            first.redelivery.as_ref().is_some_and(|policy| policy.listener.as_deref() == Some(listener))
+            first
+                .redelivery
+                .as_ref()
+                .is_some_and(|policy| policy.listener.as_deref() == Some(listener))
         };
-        self.sources.values().filter(move |(_, first)| is_its_own(first)).map(|(source, _)| source)
+        self.sources
+            .values()
+            .filter(move |(_, first)| is_its_own(first))
+            .map(|(source, _)| source)
     }
 
     pub(super) fn mark_closed(&mut self, subscription: SubscriptionId) {
-        self.routes.entry(subscription).and_modify(|route| route.is_open = false);
+        self.routes
+            .entry(subscription)
+            .and_modify(|route| route.is_open = false);
     }
 
     /// Waits until a source reports a consumer or itself as finished, and removes it. Cancel safe.
@@ -221,7 +258,10 @@ impl<L: Link> Subscriptions<L> {
         }
     }
 
-    pub(super) async fn unsubscribe(&mut self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
+    pub(super) async fn unsubscribe(
+        &mut self,
+        kind: &SubscriptionKind,
+    ) -> Result<(), ProviderError> {
         self.check_client_id(kind)?;
         let key = SourceKey::Named(kind.clone());
         if self.is_used(&key) {
@@ -240,21 +280,34 @@ impl<L: Link> Subscriptions<L> {
         Ok(destination)
     }
 
-    pub(super) async fn delete_temporary(&mut self, destination: &Destination) -> Result<(), ProviderError> {
+    pub(super) async fn delete_temporary(
+        &mut self,
+        destination: &Destination,
+    ) -> Result<(), ProviderError> {
         self.check_owner(destination)?;
-        if self.routes.values().any(|route| route.is_open && route.destination == *destination) {
+        if self
+            .routes
+            .values()
+            .any(|route| route.is_open && route.destination == *destination)
+        {
             return Err(invalid_destination(destination, "it still has consumers"));
         }
 
         // A consumer that is still closing would mistake the deletion of its queue for a failure.
-        let closing = self.routes.iter().find(|(_, route)| route.destination == *destination);
+        let closing = self
+            .routes
+            .iter()
+            .find(|(_, route)| route.destination == *destination);
         if let Some((&subscription, route)) = closing {
             let (confirmer, receipt) = Receipt::pending();
-            route.source.submit(Command::Drain { subscription }, confirmer);
+            route
+                .source
+                .submit(Command::Drain { subscription }, confirmer);
             // An error means that the source has stopped consuming.
             let _ = receipt.await;
         } else {
-            self.stop_and_wait(&SourceKey::Queue(destination.clone(), None)).await;
+            self.stop_and_wait(&SourceKey::Queue(destination.clone(), None))
+                .await;
         }
 
         self.link.delete_temporary(destination).await?;
@@ -265,7 +318,9 @@ impl<L: Link> Subscriptions<L> {
     fn check_client_id(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         match kind.durable_name() {
             Some(name) if self.context.options().client_id.is_none() => {
-                Err(ProviderError::NoClientId { name: name.to_string() })
+                Err(ProviderError::NoClientId {
+                    name: name.to_string(),
+                })
             }
             _ => Ok(()),
         }
@@ -275,7 +330,10 @@ impl<L: Link> Subscriptions<L> {
         if self.temporaries.contains(temporary) {
             Ok(())
         } else {
-            Err(invalid_destination(temporary, "it has been deleted or belongs to another connection"))
+            Err(invalid_destination(
+                temporary,
+                "it has been deleted or belongs to another connection",
+            ))
         }
     }
 }

@@ -51,7 +51,9 @@ impl<T> Entry<T> {
     }
 
     pub(super) fn delivery_count(&self) -> u32 {
-        self.attempts.delivery_count().max(1 + u32::from(self.incoming.is_redelivered))
+        self.attempts
+            .delivery_count()
+            .max(1 + u32::from(self.incoming.is_redelivered))
     }
 }
 
@@ -168,7 +170,11 @@ impl<T> Backlog<T> {
     /// Records that `entry` moves to `place`. A revoked entry leaves the window instead, and the
     /// result is then `None`.
     fn relocate(&mut self, mut entry: Entry<T>, place: Place) -> Option<Entry<T>> {
-        let place = if entry.is_revoked { Place::Outside } else { place };
+        let place = if entry.is_revoked {
+            Place::Outside
+        } else {
+            place
+        };
         let previous = replace(&mut entry.place, place);
 
         let bytes = entry.bytes.max(MIN_WAITING_MESSAGE_BYTES);
@@ -214,9 +220,19 @@ impl<T> Backlog<T> {
         }
     }
 
-    pub(super) fn hand_to(&mut self, entry: Entry<T>, consumer: SubscriptionId) -> Option<Entry<T>> {
+    pub(super) fn hand_to(
+        &mut self,
+        entry: Entry<T>,
+        consumer: SubscriptionId,
+    ) -> Option<Entry<T>> {
         let has_turn = entry.takes_turns;
-        self.relocate(entry, Place::Consumer { owner: consumer, has_turn })
+        self.relocate(
+            entry,
+            Place::Consumer {
+                owner: consumer,
+                has_turn,
+            },
+        )
     }
 
     /// Makes a message ready, or lets it wait for its turn if it was postponed.
@@ -233,19 +249,28 @@ impl<T> Backlog<T> {
 
     /// Returns the arrival number of the postponed message that has been due the longest.
     pub(super) fn next_turn(&self) -> Option<u64> {
-        self.turns.first_key_value().map(|((_, arrival), _)| *arrival)
+        self.turns
+            .first_key_value()
+            .map(|((_, arrival), _)| *arrival)
     }
 
     /// Makes the message of [`Self::next_turn`] ready. Returns `false` if there is none.
     pub(super) fn give_turn(&mut self) -> bool {
-        let Some((_, entry)) = self.turns.pop_first() else { return false };
+        let Some((_, entry)) = self.turns.pop_first() else {
+            return false;
+        };
         self.make_ready(entry);
         true
     }
 
     /// Returns the ready messages that any consumer can take.
     pub(super) fn unrestricted(&self) -> impl Iterator<Item = &Entry<T>> {
-        self.ready.values().filter(|entry| entry.incoming.key.is_none_or(|key| !self.keys.contains_key(&key)))
+        self.ready.values().filter(|entry| {
+            entry
+                .incoming
+                .key
+                .is_none_or(|key| !self.keys.contains_key(&key))
+        })
     }
 
     pub(super) fn make_ready(&mut self, entry: Entry<T>) {
@@ -276,7 +301,8 @@ impl<T> Backlog<T> {
 
     /// Returns the tag of a settled entry, unless it has been revoked.
     pub(super) fn remove(&mut self, entry: Entry<T>) -> Option<T> {
-        self.relocate(entry, Place::Outside).map(|entry| entry.incoming.tag)
+        self.relocate(entry, Place::Outside)
+            .map(|entry| entry.incoming.tag)
     }
 
     /// Makes each message available whose redelivery is due.
@@ -300,7 +326,9 @@ impl<T> Backlog<T> {
     }
 
     pub(crate) fn delayed_tag(&self, due: Instant, arrival: u64) -> Option<&T> {
-        self.delayed.get(&(due, arrival)).map(|entry| &entry.incoming.tag)
+        self.delayed
+            .get(&(due, arrival))
+            .map(|entry| &entry.incoming.tag)
     }
 
     /// Returns a delayed message with its current counts.
@@ -316,11 +344,17 @@ impl<T> Backlog<T> {
         let mut postponed = Vec::new();
         let mut keys = HashSet::new();
         for retry @ (due, _) in take(&mut self.retries) {
-            let Some(entry) = self.delayed.get(&retry) else { continue };
+            let Some(entry) = self.delayed.get(&retry) else {
+                continue;
+            };
             let key = entry.incoming.key;
             // The retry stays while a consumer has another message with the same key. That message
             // could come back, and would then overtake the retry.
-            if key.is_some_and(|key| self.keys.get(&key).is_some_and(|state| state.dispatched > 0)) {
+            if key.is_some_and(|key| {
+                self.keys
+                    .get(&key)
+                    .is_some_and(|state| state.dispatched > 0)
+            }) {
                 self.retries.push(retry);
             } else if due > now || entry.incoming.may_be_replaced() {
                 postponed.extend(self.delayed.remove(&retry));
@@ -330,8 +364,8 @@ impl<T> Backlog<T> {
 
         let mut followers = Vec::new();
         if !keys.is_empty() {
-            followers =
-                self.extract_deliverable(|message| message.key.is_some_and(|key| keys.contains(&key)));
+            followers = self
+                .extract_deliverable(|message| message.key.is_some_and(|key| keys.contains(&key)));
         }
         (self.give_back(postponed), self.give_back(followers))
     }
@@ -353,7 +387,9 @@ impl<T> Backlog<T> {
     }
 
     pub(crate) fn mark_stuck(&mut self, arrival: u64) {
-        self.rejected.entry(arrival).and_modify(|(entry, _)| entry.is_stuck = true);
+        self.rejected
+            .entry(arrival)
+            .and_modify(|(entry, _)| entry.is_stuck = true);
     }
 
     /// Removes a message that the broker is to dead-letter itself.
@@ -371,14 +407,21 @@ impl<T> Backlog<T> {
     /// Removes the waiting entries whose tags match. The caller must relocate them.
     pub(super) fn extract(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Entry<T>> {
         let mut entries = self.extract_deliverable(|message| matches(&message.tag));
-        let rejected = self.rejected.extract_if(|_, (entry, _)| matches(&entry.incoming.tag));
+        let rejected = self
+            .rejected
+            .extract_if(|_, (entry, _)| matches(&entry.incoming.tag));
         entries.extend(rejected.map(|(_, (entry, _))| entry));
         entries
     }
 
-    fn extract_deliverable(&mut self, mut matches: impl FnMut(&Incoming<T>) -> bool) -> Vec<Entry<T>> {
+    fn extract_deliverable(
+        &mut self,
+        mut matches: impl FnMut(&Incoming<T>) -> bool,
+    ) -> Vec<Entry<T>> {
         let mut entries = Vec::new();
-        let ready = self.ready.extract_if(.., |_, entry| matches(&entry.incoming));
+        let ready = self
+            .ready
+            .extract_if(.., |_, entry| matches(&entry.incoming));
         entries.extend(ready.map(|(_, entry)| entry));
         for waiting in [&mut self.turns, &mut self.delayed] {
             let extracted = waiting.extract_if(.., |_, entry| matches(&entry.incoming));
@@ -403,7 +446,9 @@ impl<T> Backlog<T> {
     /// Removes the ready, the delayed and the stuck messages whose tags match, and returns them with their current counts.
     pub(super) fn withdraw(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
         let mut entries = self.extract_deliverable(|message| matches(&message.tag));
-        let stuck = self.rejected.extract_if(|_, (entry, _)| entry.is_stuck && matches(&entry.incoming.tag));
+        let stuck = self
+            .rejected
+            .extract_if(|_, (entry, _)| entry.is_stuck && matches(&entry.incoming.tag));
         entries.extend(stuck.map(|(_, (entry, _))| entry));
         self.give_back(entries)
     }
@@ -427,7 +472,9 @@ impl<T> Backlog<T> {
             }
         };
         dispatched.for_each(&mut note);
-        self.entries().filter(|entry| entry.has_failed()).for_each(note);
+        self.entries()
+            .filter(|entry| entry.has_failed())
+            .for_each(note);
 
         let follows = |entry: &Entry<T>| {
             entry
@@ -436,14 +483,20 @@ impl<T> Backlog<T> {
                 .and_then(|key| latest.get(&key))
                 .is_some_and(|arrival| *arrival < entry.arrival)
         };
-        let entries = self.ready.extract_if(.., |_, entry| follows(entry)).map(|(_, entry)| entry).collect();
+        let entries = self
+            .ready
+            .extract_if(.., |_, entry| follows(entry))
+            .map(|(_, entry)| entry)
+            .collect();
         self.give_back(entries)
     }
 
     fn give_back(&mut self, entries: Vec<Entry<T>>) -> Vec<Incoming<T>> {
         let mut messages = Vec::new();
         for entry in entries {
-            let Some(mut entry) = self.relocate(entry, Place::Outside) else { continue };
+            let Some(mut entry) = self.relocate(entry, Place::Outside) else {
+                continue;
+            };
             entry.updated();
             messages.push(entry.incoming);
         }
@@ -452,7 +505,11 @@ impl<T> Backlog<T> {
 
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry<T>> {
         let rejected = self.rejected.values().map(|(entry, _)| entry);
-        self.ready.values().chain(self.turns.values()).chain(self.delayed.values()).chain(rejected)
+        self.ready
+            .values()
+            .chain(self.turns.values())
+            .chain(self.delayed.values())
+            .chain(rejected)
     }
 
     pub(super) fn waiting(&self) -> usize {
@@ -473,8 +530,13 @@ impl<T> Backlog<T> {
 
     /// Returns `true` if there are ready messages, and all arrived after the delayed ones.
     pub(super) fn has_spare(&self) -> bool {
-        let Some((first_ready, _)) = self.ready.first_key_value() else { return false };
-        self.delayed.keys().chain(self.turns.keys()).all(|(_, arrival)| arrival < first_ready)
+        let Some((first_ready, _)) = self.ready.first_key_value() else {
+            return false;
+        };
+        self.delayed
+            .keys()
+            .chain(self.turns.keys())
+            .all(|(_, arrival)| arrival < first_ready)
     }
 
     /// Returns `true` if there are acks to send, or dead letters that are not confirmed.

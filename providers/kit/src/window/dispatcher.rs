@@ -71,7 +71,11 @@ impl<T> Consumer<T> {
             session: subscribe.session,
             credit: subscribe.credit,
             granted: 0,
-            policy: subscribe.redelivery.clone().unwrap_or_default().apply_to(&RedeliveryPolicy::default()),
+            policy: subscribe
+                .redelivery
+                .clone()
+                .unwrap_or_default()
+                .apply_to(&RedeliveryPolicy::default()),
             is_open: true,
             is_exclusive: subscribe.is_exclusive,
             is_active: false,
@@ -97,9 +101,10 @@ impl<T> Consumer<T> {
             return 0;
         }
         match self.credit {
-            Credit::Window { prefetch, extension } => {
-                prefetch.saturating_add(extension.unwrap_or(prefetch.div_ceil(2))) as usize
-            }
+            Credit::Window {
+                prefetch,
+                extension,
+            } => prefetch.saturating_add(extension.unwrap_or(prefetch.div_ceil(2))) as usize,
             Credit::Explicit => 0,
         }
     }
@@ -111,8 +116,14 @@ impl<T> Consumer<T> {
         }
         match self.credit {
             Credit::Window { .. } if self.prefetched_bytes as u64 >= MAX_PREFETCH_BYTES => 0,
-            Credit::Window { prefetch, extension } => {
-                let extension = self.delivered.len().min(extension.unwrap_or(u32::MAX) as usize);
+            Credit::Window {
+                prefetch,
+                extension,
+            } => {
+                let extension = self
+                    .delivered
+                    .len()
+                    .min(extension.unwrap_or(u32::MAX) as usize);
                 (prefetch as usize + extension).saturating_sub(self.unsettled())
             }
             Credit::Explicit => self.granted,
@@ -120,12 +131,18 @@ impl<T> Consumer<T> {
     }
 
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry<T>> {
-        self.prefetched.iter().map(|(_, entry)| entry).chain(self.delivered.values())
+        self.prefetched
+            .iter()
+            .map(|(_, entry)| entry)
+            .chain(self.delivered.values())
     }
 
     /// Marks the matching messages as revoked, and returns the delivery numbers of all revoked messages.
     pub(super) fn revoke(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<u64> {
-        let prefetched = self.prefetched.iter_mut().map(|(number, entry)| (&*number, entry));
+        let prefetched = self
+            .prefetched
+            .iter_mut()
+            .map(|(number, entry)| (&*number, entry));
         let mut numbers = Vec::new();
         for (number, entry) in self.delivered.iter_mut().chain(prefetched) {
             entry.is_revoked |= matches(&entry.incoming.tag);
@@ -143,11 +160,14 @@ impl<T> Consumer<T> {
         // Require an earlier failure. If the policy allows no retries, every message that a dead
         // process had prefetched is on its last attempt, and would be a suspect.
         let is_last_retry = failures > 0 && self.policy.is_exhausted(failures.saturating_add(1));
-        (requeues > 0 && self.policy.is_exhausted(requeues)) || (entry.incoming.was_in_crash && is_last_retry)
+        (requeues > 0 && self.policy.is_exhausted(requeues))
+            || (entry.incoming.was_in_crash && is_last_retry)
     }
 
     fn mark_delivered(&mut self, last: u64) {
-        let count = self.prefetched.partition_point(|(number, _)| *number <= last);
+        let count = self
+            .prefetched
+            .partition_point(|(number, _)| *number <= last);
         for (number, entry) in self.prefetched.drain(..count) {
             self.prefetched_bytes -= entry.bytes;
             self.delivered.insert(number, entry);
@@ -161,7 +181,10 @@ impl<T> Consumer<T> {
         if self.delivered.range(ack.first..).next().is_some() {
             return;
         }
-        while self.prefetched.front().is_some_and(|(number, _)| (ack.first..=ack.last).contains(number))
+        while self
+            .prefetched
+            .front()
+            .is_some_and(|(number, _)| (ack.first..=ack.last).contains(number))
             && let Some((_, entry)) = self.prefetched.pop_front()
         {
             self.prefetched_bytes -= entry.bytes;
@@ -211,29 +234,52 @@ impl<T> Window<T> {
         match command {
             Command::OpenSubscription(subscribe) => {
                 if self.keeps_messages
-                    && subscribe.redelivery.as_ref().is_some_and(|it| it.listener.is_some())
+                    && subscribe
+                        .redelivery
+                        .as_ref()
+                        .is_some_and(|it| it.listener.is_some())
                 {
-                    self.keeping_consumers.insert(subscribe.session, subscribe.subscription);
+                    self.keeping_consumers
+                        .insert(subscribe.session, subscribe.subscription);
                 }
-                self.consumers.insert(subscribe.subscription, Consumer::new(&subscribe));
+                self.consumers
+                    .insert(subscribe.subscription, Consumer::new(&subscribe));
                 self.activate_consumers();
             }
             Command::Acknowledge(ack) => self.settle(&ack, now),
-            Command::MarkDelivered { subscription, number } => {
+            Command::MarkDelivered {
+                subscription,
+                number,
+            } => {
                 self.update(subscription, |consumer| consumer.mark_delivered(number));
             }
-            Command::GrantCredit { subscription, credit } => {
+            Command::GrantCredit {
+                subscription,
+                credit,
+            } => {
                 self.update(subscription, |consumer| consumer.granted += credit as usize);
             }
-            Command::Drain { subscription } => self.update(subscription, |consumer| consumer.granted = 0),
-            Command::SetPrefetch { subscription, prefetch, extension } => {
+            Command::Drain { subscription } => {
+                self.update(subscription, |consumer| consumer.granted = 0)
+            }
+            Command::SetPrefetch {
+                subscription,
+                prefetch,
+                extension,
+            } => {
                 self.update(subscription, |consumer| {
                     if consumer.credit != Credit::Explicit {
-                        consumer.credit = Credit::Window { prefetch, extension };
+                        consumer.credit = Credit::Window {
+                            prefetch,
+                            extension,
+                        };
                     }
                 });
             }
-            Command::CloseSubscription { subscription, last_delivered } => {
+            Command::CloseSubscription {
+                subscription,
+                last_delivered,
+            } => {
                 if let Some(consumer) = self.consumers.get_mut(&subscription) {
                     consumer.mark_delivered(last_delivered);
                     consumer.close(&mut self.backlog);
@@ -242,14 +288,20 @@ impl<T> Window<T> {
             }
             Command::CloseSession { session } => {
                 self.keeping_consumers.remove(&session);
-                for consumer in self.consumers.values_mut().filter(|consumer| consumer.session == session) {
+                for consumer in self
+                    .consumers
+                    .values_mut()
+                    .filter(|consumer| consumer.session == session)
+                {
                     consumer.close(&mut self.backlog);
                     for mut entry in take(&mut consumer.delivered).into_values() {
                         entry.attempts.count_failure();
                         if consumer.policy.is_exhausted(entry.attempts.failures()) {
-                            let cause =
-                                Cause::failure("the session closed without acknowledging the message");
-                            self.backlog.reject(entry, consumer.policy.attribute(&cause));
+                            let cause = Cause::failure(
+                                "the session closed without acknowledging the message",
+                            );
+                            self.backlog
+                                .reject(entry, consumer.policy.attribute(&cause));
                         } else {
                             self.backlog.make_ready(entry);
                         }
@@ -270,12 +322,16 @@ impl<T> Window<T> {
             .find(|(_, consumer)| consumer.is_open && consumer.is_exclusive)
             .map(|(id, _)| *id);
         for (id, consumer) in &mut self.consumers {
-            consumer.is_active = consumer.is_open && exclusive.is_none_or(|exclusive| exclusive == *id);
+            consumer.is_active =
+                consumer.is_open && exclusive.is_none_or(|exclusive| exclusive == *id);
         }
 
         // An ordered listener that resumes or takes over must still wait for the retry that the
         // previous consumer was waiting for.
-        let mut active = self.consumers.values_mut().filter(|consumer| consumer.is_active);
+        let mut active = self
+            .consumers
+            .values_mut()
+            .filter(|consumer| consumer.is_active);
         if let (Some(only), None) = (active.next(), active.next())
             && only.policy.orders_ungrouped()
         {
@@ -296,9 +352,15 @@ impl<T> Window<T> {
 
     /// Returns the tags of the deliveries that `ack` covers, without settling them.
     pub(crate) fn covered_tags(&mut self, ack: &Ack) -> Vec<&T> {
-        let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return Vec::new() };
+        let Some(consumer) = self.consumers.get_mut(&ack.subscription) else {
+            return Vec::new();
+        };
         consumer.mark_delivered(ack.last);
-        consumer.delivered.range(ack.first..=ack.last).map(|(_, entry)| &entry.incoming.tag).collect()
+        consumer
+            .delivered
+            .range(ack.first..=ack.last)
+            .map(|(_, entry)| &entry.incoming.tag)
+            .collect()
     }
 
     /// Returns a message that the application is about to handle, with its current counts, if it is a redelivery.
@@ -316,7 +378,9 @@ impl<T> Window<T> {
     /// Applies `ack` to the deliveries that it covers. Depending on the kind of the ack, they are
     /// acknowledged, dead-lettered or delayed for a retry.
     fn settle(&mut self, ack: &Ack, now: Instant) {
-        let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return };
+        let Some(consumer) = self.consumers.get_mut(&ack.subscription) else {
+            return;
+        };
 
         if ack.kind == AckKind::Standard {
             consumer.finish_prefetched(ack, &mut self.backlog);
@@ -327,8 +391,10 @@ impl<T> Window<T> {
             consumer.epoch = consumer.epoch.wrapping_add(1);
         }
 
-        let entries =
-            consumer.delivered.extract_if(ack.first..=ack.last, |_, _| true).map(|(_, entry)| entry);
+        let entries = consumer
+            .delivered
+            .extract_if(ack.first..=ack.last, |_, _| true)
+            .map(|(_, entry)| entry);
         match &ack.kind {
             AckKind::Standard | AckKind::Durable | AckKind::Individual | AckKind::Unmatched => {
                 for entry in entries {
@@ -337,9 +403,16 @@ impl<T> Window<T> {
             }
             AckKind::Expired => {
                 for entry in entries {
-                    let expiration = entry.incoming.message.headers().expiration.unwrap_or_default();
-                    let cause = format!("expired {:?} ago", Clock::system().now().since(expiration));
-                    self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
+                    let expiration = entry
+                        .incoming
+                        .message
+                        .headers()
+                        .expiration
+                        .unwrap_or_default();
+                    let cause =
+                        format!("expired {:?} ago", Clock::system().now().since(expiration));
+                    self.backlog
+                        .reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
                 }
             }
             AckKind::Poison { cause } => {
@@ -350,14 +423,19 @@ impl<T> Window<T> {
             }
             AckKind::Undeliverable { reason } => {
                 for entry in entries {
-                    self.backlog
-                        .reject(entry, consumer.policy.attribute(&Cause::failure(Arc::clone(reason))));
+                    self.backlog.reject(
+                        entry,
+                        consumer
+                            .policy
+                            .attribute(&Cause::failure(Arc::clone(reason))),
+                    );
                 }
             }
             AckKind::Redelivered { delay, cause } => {
                 for mut entry in entries {
                     // Decide again whether a postponed message goes next. The prefetched messages were taken back before they ran, so they do not count as having had a turn.
-                    self.is_postponed_next = !entry.takes_turns && self.backlog.next_turn().is_some();
+                    self.is_postponed_next =
+                        !entry.takes_turns && self.backlog.next_turn().is_some();
                     let outcome = record_failure(&mut entry, cause.kind, &consumer.policy);
                     let Some(default_delay) = outcome.delay() else {
                         self.backlog.reject(entry, consumer.policy.attribute(cause));
@@ -367,7 +445,8 @@ impl<T> Window<T> {
                     let has_key = entry.incoming.key.is_some();
                     // A throttling delay applies only to this process. Another process may take the
                     // message at once.
-                    let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
+                    let is_throttle =
+                        matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
                     let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
                     let due = if is_throttle && blocks && !consumer.is_open {
                         // Skip the delay, because this consumer has closed. The next consumer would not wait for the delay, so later messages would overtake this message.
@@ -413,7 +492,11 @@ impl<T> Window<T> {
         self.backlog.end_delays(now);
         self.ordered_retry_at.take_if(|due| *due <= now);
         for consumer in self.consumers.values_mut() {
-            if consumer.blocked_until.take_if(|until| *until <= now).is_some() {
+            if consumer
+                .blocked_until
+                .take_if(|until| *until <= now)
+                .is_some()
+            {
                 consumer.throttled.clear();
             }
         }
@@ -453,7 +536,10 @@ impl<T> Window<T> {
         context.deliver(take(&mut self.dispatched));
 
         for (&subscription, consumer) in &mut self.consumers {
-            let matching = consumer.prefetched.iter().filter(|(_, entry)| matches(&entry.incoming.tag));
+            let matching = consumer
+                .prefetched
+                .iter()
+                .filter(|(_, entry)| matches(&entry.incoming.tag));
             let numbers = Vec::from_iter(matching.map(|(number, _)| *number));
             // Only the client knows which of these messages the application has received by now.
             let withdrawn = context.withdraw(subscription, &numbers);
@@ -470,14 +556,18 @@ impl<T> Window<T> {
     fn report_overflow(&mut self) {
         // The window also fills up when many retries become due together. That is not a stall,
         // because those retries keep the consumers busy.
-        let is_stalled = self.backlog.is_out_of_memory() || (self.backlog.is_full() && self.has_credit());
+        let is_stalled =
+            self.backlog.is_out_of_memory() || (self.backlog.is_full() && self.has_credit());
         let has_overflowed = is_stalled && self.backlog.next_redelivery().is_some();
 
         for (subscription, consumer) in &mut self.consumers {
             // A blocked consumer would receive nothing anyway.
             let is_full = has_overflowed && consumer.blocked_until.is_none();
             if replace(&mut consumer.is_told_full, is_full) != is_full {
-                self.events.push(Event::RetryWindowChanged { subscription: *subscription, is_full });
+                self.events.push(Event::RetryWindowChanged {
+                    subscription: *subscription,
+                    is_full,
+                });
             }
         }
 
@@ -496,7 +586,10 @@ impl<T> Window<T> {
         let is_isolating = self.is_held_up || is_receiver_isolating;
         for (&subscription, consumer) in &mut self.consumers {
             if replace(&mut consumer.is_told_isolating, is_isolating) != is_isolating {
-                self.events.push(Event::IsolationChanged { subscription, is_isolating });
+                self.events.push(Event::IsolationChanged {
+                    subscription,
+                    is_isolating,
+                });
             }
         }
     }
@@ -516,7 +609,9 @@ impl<T> Window<T> {
                 .backlog
                 .ready
                 .range(start..)
-                .find_map(|(arrival, entry)| Some((*arrival, self.consumer_for(entry.incoming.key)?)));
+                .find_map(|(arrival, entry)| {
+                    Some((*arrival, self.consumer_for(entry.incoming.key)?))
+                });
             let Some((arrival, subscription)) = next else {
                 if !self.backlog.give_turn() {
                     break;
@@ -530,7 +625,11 @@ impl<T> Window<T> {
                 break;
             }
 
-            let entry = self.backlog.ready.remove(&arrival).expect("the entry was just found");
+            let entry = self
+                .backlog
+                .ready
+                .remove(&arrival)
+                .expect("the entry was just found");
             self.assign(subscription, entry);
             start = arrival;
         }
@@ -540,11 +639,19 @@ impl<T> Window<T> {
     ///
     /// A suspect may crash the process, so it waits until the broker has the outcome of every
     /// earlier message.
-    pub(super) fn must_wait_to_run_alone(&self, subscription: SubscriptionId, entry: &Entry<T>) -> bool {
+    pub(super) fn must_wait_to_run_alone(
+        &self,
+        subscription: SubscriptionId,
+        entry: &Entry<T>,
+    ) -> bool {
         if !self.consumers[&subscription].suspects(entry) {
             return false;
         }
-        self.backlog.is_settling() || self.consumers.values().any(|consumer| consumer.unsettled() > 0)
+        self.backlog.is_settling()
+            || self
+                .consumers
+                .values()
+                .any(|consumer| consumer.unsettled() > 0)
     }
 
     /// Returns the consumer that can take a message with `key` now.
@@ -556,8 +663,13 @@ impl<T> Window<T> {
             Some(state) if state.failed > 0 => None,
             Some(state) => state.owner.filter(|owner| self.consumers[owner].room() > 0),
             None => {
-                let candidates = self.consumers.iter().filter(|(_, consumer)| consumer.room() > 0);
-                candidates.min_by_key(|(_, consumer)| consumer.unsettled()).map(|(id, _)| *id)
+                let candidates = self
+                    .consumers
+                    .iter()
+                    .filter(|(_, consumer)| consumer.room() > 0);
+                candidates
+                    .min_by_key(|(_, consumer)| consumer.unsettled())
+                    .map(|(id, _)| *id)
             }
         }
     }
@@ -565,11 +677,17 @@ impl<T> Window<T> {
     /// Dispatches `entry` to a consumer, unless the message must be dead-lettered or delayed
     /// instead.
     pub(super) fn assign(&mut self, subscription: SubscriptionId, mut entry: Entry<T>) {
-        let consumer = self.consumers.get_mut(&subscription).expect("the consumer was just chosen");
+        let consumer = self
+            .consumers
+            .get_mut(&subscription)
+            .expect("the consumer was just chosen");
         let failures = entry.attempts.failures();
         if consumer.policy.is_exhausted(entry.incoming.failures) {
-            let cause = format!("the message was delivered {failures} times; it may crash its consumers");
-            return self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
+            let cause =
+                format!("the message was delivered {failures} times; it may crash its consumers");
+            return self
+                .backlog
+                .reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
         }
 
         let crashes = match entry.incoming.crashes {
@@ -579,15 +697,25 @@ impl<T> Window<T> {
         };
         if consumer.policy.is_exhausted(crashes) {
             self.has_removed_suspect = true;
-            let cause =
-                format!("{} requeued the message {failures} times; it may crash its consumers", self.broker);
-            return self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
+            let cause = format!(
+                "{} requeued the message {failures} times; it may crash its consumers",
+                self.broker
+            );
+            return self
+                .backlog
+                .reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
         }
 
         // The message has failed in another receiver, and this consumer inherits the rest of its delay.
         if let Some(due) = entry.incoming.retry_at {
-            let cause = if failures == 0 { CauseKind::Postponed } else { CauseKind::Failure };
-            entry.is_blocking = consumer.policy.blocks_consumer(cause, entry.incoming.key.is_some());
+            let cause = if failures == 0 {
+                CauseKind::Postponed
+            } else {
+                CauseKind::Failure
+            };
+            entry.is_blocking = consumer
+                .policy
+                .blocks_consumer(cause, entry.incoming.key.is_some());
             if entry.is_blocking {
                 consumer.blocked_until = consumer.blocked_until.max(Some(due));
                 if consumer.policy.orders_ungrouped() {
@@ -603,7 +731,9 @@ impl<T> Window<T> {
             return self.backlog.delay(entry, due);
         }
 
-        let Some(entry) = self.backlog.hand_to(entry, subscription) else { return };
+        let Some(entry) = self.backlog.hand_to(entry, subscription) else {
+            return;
+        };
         consumer.granted = consumer.granted.saturating_sub(1);
         consumer.last_number += 1;
         self.is_postponed_next = !entry.takes_turns && self.backlog.next_turn().is_some();
@@ -657,8 +787,14 @@ impl<T> Window<T> {
 
     /// Returns the next time at which a delay ends.
     pub(crate) fn next_wakeup(&self) -> Option<Instant> {
-        let blocked = self.consumers.values().filter_map(|consumer| consumer.blocked_until);
-        blocked.chain(self.backlog.next_redelivery()).chain(self.ordered_retry_at).min()
+        let blocked = self
+            .consumers
+            .values()
+            .filter_map(|consumer| consumer.blocked_until);
+        blocked
+            .chain(self.backlog.next_redelivery())
+            .chain(self.ordered_retry_at)
+            .min()
     }
 }
 
@@ -669,14 +805,22 @@ fn longest_delay<T>(entry: &Entry<T>) -> Duration {
     attempts::longest_delay(&entry.incoming.message).min(MAX_DELAY)
 }
 
-fn record_failure<T>(entry: &mut Entry<T>, kind: CauseKind, policy: &RedeliveryPolicy) -> FailureOutcome {
+fn record_failure<T>(
+    entry: &mut Entry<T>,
+    kind: CauseKind,
+    policy: &RedeliveryPolicy,
+) -> FailureOutcome {
     let (kind, delay) = match kind {
         // Only the first conversion failure is exempt from counting as an attempt. The broker does not record the kind of an earlier failure, so assume that the exemption has been used.
         CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
         // The kit flags the message as redelivered in these cases, and applies no jitter.
-        CauseKind::Resource | CauseKind::Overtaken => (CauseKind::Overtaken, Some(policy.initial_delay)),
+        CauseKind::Resource | CauseKind::Overtaken => {
+            (CauseKind::Overtaken, Some(policy.initial_delay))
+        }
         _ => (kind, None),
     };
     let policy = policy.for_message(entry.incoming.key.is_some());
-    entry.attempts.record_failure(kind, delay, &policy, entry.arrival)
+    entry
+        .attempts
+        .record_failure(kind, delay, &policy, entry.arrival)
 }

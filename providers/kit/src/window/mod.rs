@@ -156,7 +156,11 @@ pub struct Window<T> {
 }
 
 impl<T> Window<T> {
-    pub(crate) fn new(broker: &'static str, connection: &ConnectionId, subscribe: &Subscribe) -> Self {
+    pub(crate) fn new(
+        broker: &'static str,
+        connection: &ConnectionId,
+        subscribe: &Subscribe,
+    ) -> Self {
         let no_local = subscribe.no_local && subscribe.destination.is_topic();
         Self {
             broker,
@@ -193,7 +197,9 @@ impl<T> Window<T> {
         // The new message cannot overtake a message with the same key. Whatever keeps the earlier
         // message waiting also applies to the new message.
         match self.consumer_for(entry.incoming.key) {
-            Some(subscription) if self.is_held_up || self.must_wait_to_run_alone(subscription, &entry) => {
+            Some(subscription)
+                if self.is_held_up || self.must_wait_to_run_alone(subscription, &entry) =>
+            {
                 self.is_held_up = true;
                 self.backlog.make_ready(entry);
             }
@@ -243,7 +249,11 @@ impl<T> Window<T> {
     pub(crate) fn must_look_ahead(&self) -> bool {
         self.backlog.next_turn().is_some()
             && !self.is_postponed_next
-            && self.backlog.ready.values().all(|entry| self.consumer_for(entry.incoming.key).is_none())
+            && self
+                .backlog
+                .ready
+                .values()
+                .all(|entry| self.consumer_for(entry.incoming.key).is_none())
             && self.has_demand()
     }
 
@@ -252,7 +262,11 @@ impl<T> Window<T> {
     /// Messages with the same key go to one consumer, so this is the upper limit for one key.
     #[must_use]
     pub fn room_for_key(&self) -> usize {
-        self.consumers.values().map(Consumer::room).max().unwrap_or(0)
+        self.consumers
+            .values()
+            .map(Consumer::room)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the number of half-empty consumers, and the total number of consumers.
@@ -260,13 +274,21 @@ impl<T> Window<T> {
     /// A consumer is half empty if it has room for at least as many messages as it holds.
     #[must_use]
     pub fn half_empty_consumers(&self) -> (usize, usize) {
-        let is_half_empty = |consumer: &&Consumer<T>| consumer.room() >= consumer.unsettled().max(1);
-        (self.consumers.values().filter(is_half_empty).count(), self.consumers.len())
+        let is_half_empty =
+            |consumer: &&Consumer<T>| consumer.room() >= consumer.unsettled().max(1);
+        (
+            self.consumers.values().filter(is_half_empty).count(),
+            self.consumers.len(),
+        )
     }
 
     /// Returns the keys whose further messages would have to wait in the window, in no particular order.
     pub fn busy_keys(&self) -> impl Iterator<Item = u64> {
-        self.backlog.keys.keys().copied().filter(|key| self.consumer_for(Some(*key)).is_none())
+        self.backlog
+            .keys
+            .keys()
+            .copied()
+            .filter(|key| self.consumer_for(Some(*key)).is_none())
     }
 
     /// Returns `true` if a message with `key` would go to a consumer at once, or at the next turn.
@@ -282,7 +304,10 @@ impl<T> Window<T> {
     /// Returns `true` if a message with `key` awaits its redelivery or is being dead-lettered.
     #[must_use]
     pub fn has_failed(&self, key: u64) -> bool {
-        self.backlog.keys.get(&key).is_some_and(|state| state.failed > 0)
+        self.backlog
+            .keys
+            .get(&key)
+            .is_some_and(|state| state.failed > 0)
     }
 
     /// Takes back the messages that wait behind an earlier message with the same key.
@@ -293,10 +318,15 @@ impl<T> Window<T> {
     /// The receiver must push the messages again in the same order, and before any later message
     /// with the same key.
     pub fn take_followers(&mut self) -> Vec<Incoming<T>> {
-        if !self.backlog.is_full() || !self.backlog.has_ready() || self.is_held_up || !self.wants_more() {
+        if !self.backlog.is_full()
+            || !self.backlog.has_ready()
+            || self.is_held_up
+            || !self.wants_more()
+        {
             return Vec::new();
         }
-        self.backlog.take_followers(self.consumers.values().flat_map(Consumer::entries))
+        self.backlog
+            .take_followers(self.consumers.values().flat_map(Consumer::entries))
     }
 
     /// Returns the failed messages, and the messages that wait behind them.
@@ -304,11 +334,15 @@ impl<T> Window<T> {
     /// A failed message is waiting for its redelivery or is being dead-lettered. Each item is a
     /// message's tag and its [`failures`](Incoming::failures).
     pub fn failed_and_waiting(&self) -> impl Iterator<Item = (&T, u32)> {
-        let entries = self
-            .backlog
-            .entries()
-            .filter(|entry| entry.has_failed() || entry.incoming.key.is_some_and(|key| self.has_failed(key)));
-        entries.map(|entry| (&entry.incoming.tag, entry.attempts.failures() - entry.incoming.requeues))
+        let entries = self.backlog.entries().filter(|entry| {
+            entry.has_failed() || entry.incoming.key.is_some_and(|key| self.has_failed(key))
+        });
+        entries.map(|entry| {
+            (
+                &entry.incoming.tag,
+                entry.attempts.failures() - entry.incoming.requeues,
+            )
+        })
     }
 
     /// Returns `true` if the window has messages that can be released without breaking the order.
@@ -360,13 +394,22 @@ impl<T> Window<T> {
     /// Returns `true` if more than one consumer prefetches, in which case only keys guarantee an order.
     #[must_use]
     pub fn has_competing_consumers(&self) -> bool {
-        self.consumers.values().filter(|consumer| consumer.window() > 0).count() > 1
+        self.consumers
+            .values()
+            .filter(|consumer| consumer.window() > 0)
+            .count()
+            > 1
     }
 
     /// Returns the number of unsettled messages.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.backlog.waiting() + self.consumers.values().map(Consumer::unsettled).sum::<usize>()
+        self.backlog.waiting()
+            + self
+                .consumers
+                .values()
+                .map(Consumer::unsettled)
+                .sum::<usize>()
     }
 
     /// Returns `true` if every message has been settled.
@@ -377,8 +420,13 @@ impl<T> Window<T> {
 
     /// Returns the tags of the unsettled messages that have not been revoked, in no particular order.
     pub fn tags(&self) -> impl Iterator<Item = &T> {
-        let entries = self.backlog.entries().chain(self.consumers.values().flat_map(Consumer::entries));
-        entries.filter(|entry| !entry.is_revoked).map(|entry| &entry.incoming.tag)
+        let entries = self
+            .backlog
+            .entries()
+            .chain(self.consumers.values().flat_map(Consumer::entries));
+        entries
+            .filter(|entry| !entry.is_revoked)
+            .map(|entry| &entry.incoming.tag)
     }
 
     /// Returns the tag of the [suspect](Incoming::requeues) that the application has received and
@@ -415,7 +463,10 @@ impl<T> Window<T> {
         for (&subscription, consumer) in &mut self.consumers {
             let numbers = consumer.revoke(&mut is_revoked);
             if !numbers.is_empty() {
-                self.events.push(Event::Revoked { subscription, numbers });
+                self.events.push(Event::Revoked {
+                    subscription,
+                    numbers,
+                });
             }
         }
         self.backlog.revoke(is_revoked);
@@ -427,9 +478,11 @@ impl<T> Window<T> {
     /// An earlier message of the listener may still be returned to the broker. If the broker
     /// redelivers in the order of the returns, the released messages would overtake that message.
     pub(crate) fn must_keep_ready(&self) -> bool {
-        let may_return =
-            |consumer: &Consumer<T>| consumer.policy.orders_ungrouped() && !consumer.delivered.is_empty();
-        !self.stores_attempts && (self.ordered_retry_at.is_some() || self.consumers.values().any(may_return))
+        let may_return = |consumer: &Consumer<T>| {
+            consumer.policy.orders_ungrouped() && !consumer.delivered.is_empty()
+        };
+        !self.stores_attempts
+            && (self.ordered_retry_at.is_some() || self.consumers.values().any(may_return))
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -451,10 +504,15 @@ impl<T> Window<T> {
     fn is_selected(&self, message: &Message) -> bool {
         if let Some(connection) = &self.skipped_sender
             && let Some(id) = &message.headers().message_id
-            && id.producer.strip_prefix(connection.as_str()).is_some_and(|rest| rest.starts_with(':'))
+            && id
+                .producer
+                .strip_prefix(connection.as_str())
+                .is_some_and(|rest| rest.starts_with(':'))
         {
             return false;
         }
-        self.selector.as_ref().is_none_or(|selector| selector.matches(message))
+        self.selector
+            .as_ref()
+            .is_none_or(|selector| selector.matches(message))
     }
 }

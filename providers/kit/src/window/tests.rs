@@ -16,7 +16,10 @@ fn window(is_exclusive: bool) -> Window<&'static str> {
         subscription: SubscriptionId(id),
         session: SessionId(id),
         destination: Destination::queue("q").unwrap(),
-        credit: Credit::Window { prefetch: 2, extension: Some(0) },
+        credit: Credit::Window {
+            prefetch: 2,
+            extension: Some(0),
+        },
         is_default_credit: false,
         selector: None,
         is_exclusive,
@@ -30,7 +33,10 @@ fn window(is_exclusive: bool) -> Window<&'static str> {
     };
     let mut window = Window::new("Test", &ConnectionId::unique(), &subscribe(1));
     for id in [1, 2] {
-        window.apply(Command::OpenSubscription(Box::new(subscribe(id))), Instant::now());
+        window.apply(
+            Command::OpenSubscription(Box::new(subscribe(id))),
+            Instant::now(),
+        );
     }
     window
 }
@@ -43,19 +49,33 @@ fn push(window: &mut Window<&'static str>, texts: &[&'static str]) {
 }
 
 fn settle(window: &mut Window<&str>, consumer: u64, number: u64, kind: AckKind) {
-    let ack =
-        Ack { subscription: SubscriptionId(consumer), first: number, last: number, kind, transaction: None };
+    let ack = Ack {
+        subscription: SubscriptionId(consumer),
+        first: number,
+        last: number,
+        kind,
+        transaction: None,
+    };
     window.apply(Command::Acknowledge(ack), Instant::now());
     window.dispatch(Instant::now());
 }
 
 fn retry_in_an_hour() -> AckKind {
-    AckKind::Redelivered { delay: Some(HOUR), cause: Cause::failure("failed") }
+    AckKind::Redelivered {
+        delay: Some(HOUR),
+        cause: Cause::failure("failed"),
+    }
 }
 
 /// Returns the new deliveries as `consumer:text`.
 fn dispatched(window: &mut Window<&str>) -> Vec<String> {
-    let describe = |it: Dispatch| format!("{}:{}", it.subscription.0, it.message.as_text().unwrap().unwrap());
+    let describe = |it: Dispatch| {
+        format!(
+            "{}:{}",
+            it.subscription.0,
+            it.message.as_text().unwrap().unwrap()
+        )
+    };
     window.dispatched.drain(..).map(describe).collect()
 }
 
@@ -84,14 +104,22 @@ fn key_waits_for_its_delayed_message() {
 fn consumers_learn_when_retries_fill_the_window_and_when_they_no_longer_do() {
     let changes = |window: &mut Window<&str>| -> Vec<_> {
         let change = |event| match event {
-            Event::RetryWindowChanged { subscription, is_full } => (subscription.0, is_full),
+            Event::RetryWindowChanged {
+                subscription,
+                is_full,
+            } => (subscription.0, is_full),
             other => panic!("{other:?}"),
         };
         window.events.drain(..).map(change).collect()
     };
     let mut window = window(false);
     for consumer in [1, 2] {
-        window.consumers.get_mut(&SubscriptionId(consumer)).unwrap().policy.non_blocking = true;
+        window
+            .consumers
+            .get_mut(&SubscriptionId(consumer))
+            .unwrap()
+            .policy
+            .non_blocking = true;
     }
     push(&mut window, &["a"; 1_000]);
     settle(&mut window, 1, 1, retry_in_an_hour());
@@ -106,7 +134,10 @@ fn consumers_learn_when_retries_fill_the_window_and_when_they_no_longer_do() {
 #[test]
 fn exhausted_message_is_acknowledged_and_frees_its_key_only_after_its_dead_letter() {
     let mut window = window(false);
-    window.push(Incoming { failures: 7, ..Incoming::new("a1", Message::from_text("a1")).with_key("a") });
+    window.push(Incoming {
+        failures: 7,
+        ..Incoming::new("a1", Message::from_text("a1")).with_key("a")
+    });
     push(&mut window, &["a2"]);
     assert!(window.dispatched.is_empty() && window.backlog.acks.is_empty());
     let arrival = window.backlog.new_dead_letters[0];
@@ -141,8 +172,14 @@ fn only_waiting_messages_are_withdrawn_and_they_keep_their_attempts() {
     let mut window = window(false);
     push(&mut window, &["a1", "a2", "b1"]);
     settle(&mut window, 1, 1, retry_in_an_hour());
-    let withdrawn = window.withdraw(|_| true).into_iter().map(|incoming| (incoming.tag, incoming.failures));
-    assert_eq!(withdrawn.collect::<BTreeMap<_, _>>(), BTreeMap::from([("a1", 1), ("a2", 0)]));
+    let withdrawn = window
+        .withdraw(|_| true)
+        .into_iter()
+        .map(|incoming| (incoming.tag, incoming.failures));
+    assert_eq!(
+        withdrawn.collect::<BTreeMap<_, _>>(),
+        BTreeMap::from([("a1", 1), ("a2", 0)])
+    );
     assert_eq!(Vec::from_iter(window.tags()), [&"b1"]);
 }
 
@@ -151,8 +188,21 @@ fn delay_for_a_full_destination_ends_with_its_consumer() {
     let mut window = window(true);
     push(&mut window, &["a", "b"]);
     let cause = Cause::failure("full").with_kind(CauseKind::Resource);
-    settle(&mut window, 1, 1, AckKind::Redelivered { delay: Some(HOUR), cause });
-    window.apply(Command::CloseSession { session: SessionId(1) }, Instant::now());
+    settle(
+        &mut window,
+        1,
+        1,
+        AckKind::Redelivered {
+            delay: Some(HOUR),
+            cause,
+        },
+    );
+    window.apply(
+        Command::CloseSession {
+            session: SessionId(1),
+        },
+        Instant::now(),
+    );
     window.dispatch(Instant::now());
     assert_eq!(dispatched(&mut window), ["1:a", "1:b", "2:a", "2:b"]);
 }
@@ -161,10 +211,21 @@ fn delay_for_a_full_destination_ends_with_its_consumer() {
 fn back_pressure_after_the_consumer_has_closed_keeps_the_order() {
     let mut window = window(true);
     push(&mut window, &["a", "b"]);
-    let close = Command::CloseSubscription { subscription: SubscriptionId(1), last_delivered: 1 };
+    let close = Command::CloseSubscription {
+        subscription: SubscriptionId(1),
+        last_delivered: 1,
+    };
     window.apply(close, Instant::now());
     let cause = Cause::failure("full").with_kind(CauseKind::Resource);
-    settle(&mut window, 1, 1, AckKind::Redelivered { delay: Some(HOUR), cause });
+    settle(
+        &mut window,
+        1,
+        1,
+        AckKind::Redelivered {
+            delay: Some(HOUR),
+            cause,
+        },
+    );
     assert_eq!(dispatched(&mut window), ["1:a", "1:b", "2:a", "2:b"]);
 }
 
@@ -172,7 +233,10 @@ fn back_pressure_after_the_consumer_has_closed_keeps_the_order() {
 fn only_the_oldest_often_requeued_message_is_dead_lettered_and_the_others_run_alone() {
     let mut window = window(false);
     for (text, requeues) in [("crasher", 27), ("a", 27), ("b", 27), ("new", 0)] {
-        window.push(Incoming { requeues, ..Incoming::new(text, Message::from_text(text)) });
+        window.push(Incoming {
+            requeues,
+            ..Incoming::new(text, Message::from_text(text))
+        });
     }
     assert_eq!(window.backlog.new_dead_letters, [1]);
     window.backlog.finish_dead_letter(1);
@@ -198,7 +262,12 @@ fn search_for_other_keys_is_bounded() {
 fn second_exclusive_consumer_waits_until_the_first_closes() {
     let mut window = window(true);
     push(&mut window, &["a", "b", "c"]);
-    window.apply(Command::CloseSession { session: SessionId(1) }, Instant::now());
+    window.apply(
+        Command::CloseSession {
+            session: SessionId(1),
+        },
+        Instant::now(),
+    );
     window.dispatch(Instant::now());
     assert_eq!(dispatched(&mut window), ["1:a", "1:b", "2:a", "2:b"]);
 }
@@ -206,7 +275,12 @@ fn second_exclusive_consumer_waits_until_the_first_closes() {
 #[test]
 fn delayed_messages_are_limited_by_their_size_and_not_by_their_number() {
     let mut window = window(true);
-    window.consumers.get_mut(&SubscriptionId(1)).unwrap().policy.non_blocking = true;
+    window
+        .consumers
+        .get_mut(&SubscriptionId(1))
+        .unwrap()
+        .policy
+        .non_blocking = true;
     let message = Message::from_bytes(vec![0; 16 * 1024 - Message::from_bytes(Vec::new()).size()]);
     for number in 1..=4_096 {
         assert!(window.has_demand(), "{number}");

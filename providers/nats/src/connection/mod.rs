@@ -47,23 +47,45 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) async fn open(endpoint: Endpoint, context: Arc<Context>) -> Result<Arc<Self>, ProviderError> {
+    pub(crate) async fn open(
+        endpoint: Endpoint,
+        context: Arc<Context>,
+    ) -> Result<Arc<Self>, ProviderError> {
         let options = client_options(&endpoint, context.options()).await?;
         let (client, events) = servers::connect_to_any(&endpoint, &options).await?;
         if !client.is_server_compatible(2, 12, 0) {
             let version = client.server_info().version;
-            return Err(endpoint.unreachable(format!("NATS {version} is too old; 2.12 or later is required")));
+            return Err(endpoint.unreachable(format!(
+                "NATS {version} is too old; 2.12 or later is required"
+            )));
         }
         endpoint.remember_max_payload(client.max_payload());
         let inbox = client.new_inbox();
         let counter = AtomicU64::new(0);
         let replies = Replies::default();
-        let connection = Arc::new(Self { endpoint, context, client, inbox, counter, replies });
-        let inbox = connection.subscribe(format!("{}.*", connection.inbox)).await?;
+        let connection = Arc::new(Self {
+            endpoint,
+            context,
+            client,
+            inbox,
+            counter,
+            replies,
+        });
+        let inbox = connection
+            .subscribe(format!("{}.*", connection.inbox))
+            .await?;
         // The server reports a refused subscription only now, and the echo must exist by then to be told.
-        let echo = if connection.can_echo() { Some(connection.send_echo().await?) } else { None };
-        connection.context.spawn(connection.replies.clone().dispatch(inbox));
-        connection.context.spawn(Arc::clone(&connection).watch(events));
+        let echo = if connection.can_echo() {
+            Some(connection.send_echo().await?)
+        } else {
+            None
+        };
+        connection
+            .context
+            .spawn(connection.replies.clone().dispatch(inbox));
+        connection
+            .context
+            .spawn(Arc::clone(&connection).watch(events));
         if let Some(echo) = echo {
             let echoed = connection.wait_for_echo(echo).await;
             echoed.map_err(|failure| connection.error("cannot receive replies", failure))?;
@@ -85,7 +107,9 @@ impl Connection {
                     }
                 }
                 Event::ServerError(ServerError::Other(text)) => self.on_server_error(&text),
-                Event::SlowConsumer(_) => self.context.fail("an inbox overflowed, and messages were dropped"),
+                Event::SlowConsumer(_) => self
+                    .context
+                    .fail("an inbox overflowed, and messages were dropped"),
                 _ => {}
             }
         }
@@ -99,7 +123,8 @@ impl Connection {
             self.context.fail(text);
         } else if text.starts_with("Permissions Violation for Publish") {
             // No caller waits for the result of an ack or a pull, but nothing can be consumed without them.
-            let is_vital = subject.starts_with("$JS.ACK.") || subject.contains(".API.CONSUMER.MSG.NEXT.");
+            let is_vital =
+                subject.starts_with("$JS.ACK.") || subject.contains(".API.CONSUMER.MSG.NEXT.");
             if !self.deny(subject) && is_vital {
                 self.context.fail(text);
             }
@@ -111,9 +136,11 @@ impl Connection {
     /// Fails the requests that the server has refused for lack of the permission for `subject`, if there are any.
     fn deny(&self, subject: &str) -> bool {
         // A server removes its own domain from a subject before it checks the permissions.
-        let in_domain =
-            subject.strip_prefix("$JS.API.").map(|operation| self.endpoint.api_subject(operation));
-        self.replies.deny(in_domain.as_deref().unwrap_or(subject), subject)
+        let in_domain = subject
+            .strip_prefix("$JS.API.")
+            .map(|operation| self.endpoint.api_subject(operation));
+        self.replies
+            .deny(in_domain.as_deref().unwrap_or(subject), subject)
     }
 
     /// Returns a number that this connection has not used before.
@@ -123,7 +150,11 @@ impl Connection {
 
     /// Returns a segment of a subject that no connection has used before.
     pub(crate) fn unique_id(&self) -> String {
-        format!("{}-{}", self.inbox.rsplit('.').next().unwrap_or_default(), self.next_number())
+        format!(
+            "{}-{}",
+            self.inbox.rsplit('.').next().unwrap_or_default(),
+            self.next_number()
+        )
     }
 
     /// Returns whether `subject` is the reply subject of one of this connection's requests.
@@ -137,12 +168,22 @@ impl Connection {
     }
 
     pub(crate) async fn subscribe(&self, subject: String) -> Result<Subscriber, ProviderError> {
-        self.client.subscribe(subject).await.map_err(|_| ProviderError::ConnectionLost)
+        self.client
+            .subscribe(subject)
+            .await
+            .map_err(|_| ProviderError::ConnectionLost)
     }
 
     /// Sends a message that needs no reply.
-    pub(crate) async fn notify(&self, subject: Subject, payload: Bytes) -> Result<(), ProviderError> {
-        self.client.publish(subject, payload).await.map_err(|error| convert(&error))
+    pub(crate) async fn notify(
+        &self,
+        subject: Subject,
+        payload: Bytes,
+    ) -> Result<(), ProviderError> {
+        self.client
+            .publish(subject, payload)
+            .await
+            .map_err(|error| convert(&error))
     }
 
     /// Sends a request, which later ones cannot overtake.
@@ -155,7 +196,10 @@ impl Connection {
         let number = self.next_number();
         let reply = self.replies.register(number, subject.clone());
         let reply_to = format!("{}.{number}", self.inbox);
-        let sent = self.client.publish_with_reply_and_headers(subject, reply_to, headers, payload).await;
+        let sent = self
+            .client
+            .publish_with_reply_and_headers(subject, reply_to, headers, payload)
+            .await;
         sent.map_err(|error| convert(&error))?;
         Ok(reply)
     }
@@ -210,9 +254,13 @@ impl Connection {
         let body = Bytes::from(body.map(|body| body.to_string()).unwrap_or_default());
         let deadline = Instant::now() + API_TIMEOUT;
         loop {
-            let reply = self.request(subject.clone(), HeaderMap::new(), body.clone()).await?;
+            let reply = self
+                .request(subject.clone(), HeaderMap::new(), body.clone())
+                .await?;
             match reply.parse::<T>().await {
-                Err(Failure::NoResponders) if self.endpoint.domain.is_none() && !self.has_jetstream() => {
+                Err(Failure::NoResponders)
+                    if self.endpoint.domain.is_none() && !self.has_jetstream() =>
+                {
                     let reason = "JetStream is not enabled; start NATS with `-js`, or set `nats.domain` on a leaf node";
                     return Err(self.endpoint.unreachable(reason).into());
                 }
@@ -237,8 +285,12 @@ impl Connection {
     pub(crate) fn error(&self, object: impl Display, failure: Failure) -> ProviderError {
         match failure {
             Failure::Other(error) => error,
-            Failure::CannotSubscribe(_) => ProviderError::Security { reason: failure.to_string() },
-            _ if failure.is_transient() => self.endpoint.unreachable(format!("{object}: {failure}")),
+            Failure::CannotSubscribe(_) => ProviderError::Security {
+                reason: failure.to_string(),
+            },
+            _ if failure.is_transient() => {
+                self.endpoint.unreachable(format!("{object}: {failure}"))
+            }
             _ => rejected(format!("{object}: {failure}")),
         }
     }
@@ -249,26 +301,45 @@ async fn client_options(
     options: &ConnectOptions,
 ) -> Result<async_nats::ConnectOptions, ProviderError> {
     let mut client = async_nats::ConnectOptions::new()
-        .name(format!("Corriere {}", options.client_id.as_deref().unwrap_or(options.connection.as_str())))
+        .name(format!(
+            "Corriere {}",
+            options
+                .client_id
+                .as_deref()
+                .unwrap_or(options.connection.as_str())
+        ))
         .custom_inbox_prefix(endpoint.subjects.inbox_prefix())
         .ping_interval(PING_INTERVAL)
         .max_reconnects(MAX_RECONNECTS)
-        .reconnect_delay_callback(|attempt| if attempt > 1 { RETRY_DELAY } else { Duration::ZERO });
-    let password = options.current_password().await?.map(|password| password.0.to_string());
+        .reconnect_delay_callback(|attempt| {
+            if attempt > 1 {
+                RETRY_DELAY
+            } else {
+                Duration::ZERO
+            }
+        });
+    let password = options
+        .current_password()
+        .await?
+        .map(|password| password.0.to_string());
     if let Some(user) = &options.user {
         client = client.user_and_password(user.to_string(), password.unwrap_or_default());
     } else if let Some(token) = password {
         client = client.token(token);
     }
     if let Some(path) = &endpoint.credentials {
-        client = client.credentials_file(path.clone()).await.map_err(|error| {
-            ProviderError::LoginUnavailable { reason: format!("`nats.credentials`: {error}") }
-        })?;
+        client = client
+            .credentials_file(path.clone())
+            .await
+            .map_err(|error| ProviderError::LoginUnavailable {
+                reason: format!("`nats.credentials`: {error}"),
+            })?;
     }
     if endpoint.uses_tls {
         let tls = corriere_tls::client_config(options.tls.clone()).await;
-        client =
-            client.require_tls(true).tls_client_config(tls.map_err(|error| endpoint.unreachable(error))?);
+        client = client
+            .require_tls(true)
+            .tls_client_config(tls.map_err(|error| endpoint.unreachable(error))?);
     }
     Ok(client)
 }

@@ -34,13 +34,22 @@ impl Replies {
     pub(super) fn register(&self, number: u64, subject: Subject) -> Reply {
         let (sender, receiver) = oneshot::channel();
         self.0.lock().insert(number, Request { subject, sender });
-        Reply { replies: self.clone(), number, receiver, sent_at: Instant::now() }
+        Reply {
+            replies: self.clone(),
+            number,
+            receiver,
+            sent_at: Instant::now(),
+        }
     }
 
     pub(super) async fn dispatch(self, mut inbox: Subscriber) {
         while let Some(reply) = inbox.next().await {
-            let Some(number) = request_number(&reply) else { continue };
-            let Some(request) = self.0.lock().remove(&number) else { continue };
+            let Some(number) = request_number(&reply) else {
+                continue;
+            };
+            let Some(request) = self.0.lock().remove(&number) else {
+                continue;
+            };
             _ = request.sender.send(match reply.status {
                 Some(StatusCode::NO_RESPONDERS) => Err(Failure::NoResponders),
                 _ => Ok(reply.payload),
@@ -51,7 +60,11 @@ impl Replies {
     /// Fails the requests to `subject`, and returns whether there were any. The user lacks the `permission`.
     pub(super) fn deny(&self, subject: &str, permission: &str) -> bool {
         let mut has_found = false;
-        for (_, request) in self.0.lock().extract_if(|_, request| request.subject.as_str() == subject) {
+        for (_, request) in self
+            .0
+            .lock()
+            .extract_if(|_, request| request.subject.as_str() == subject)
+        {
             _ = request.sender.send(Err(may_not_publish(permission).into()));
             has_found = true;
         }
@@ -61,7 +74,9 @@ impl Replies {
     /// Fails all requests, because the user may not subscribe to `subject`.
     pub(super) fn deny_subscription(&self, subject: &str) {
         for (_, request) in self.0.lock().drain() {
-            _ = request.sender.send(Err(Failure::CannotSubscribe(subject.to_owned())));
+            _ = request
+                .sender
+                .send(Err(Failure::CannotSubscribe(subject.to_owned())));
         }
     }
 }
@@ -93,8 +108,9 @@ impl Reply {
             Ok(Response::Ok(value)) => Ok(value),
             Ok(Response::Err { error }) => Err(Failure::JetStream(error)),
             Err(error) => {
-                let reason =
-                    format!("the reply is not JetStream's, so a core NATS service has answered ({error})");
+                let reason = format!(
+                    "the reply is not JetStream's, so a core NATS service has answered ({error})"
+                );
                 Err(rejected(reason).into())
             }
         }

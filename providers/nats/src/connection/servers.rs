@@ -37,15 +37,22 @@ pub(super) async fn connect_to_any(
         if let Some(server) = untried.pop() {
             attempts.push(connect_to(server, endpoint, options.clone()));
         }
-        let Ok(Some(result)) = timeout(NEXT_SERVER_DELAY, attempts.next()).await else { continue };
+        let Ok(Some(result)) = timeout(NEXT_SERVER_DELAY, attempts.next()).await else {
+            continue;
+        };
         let error = match result {
             Ok(connected) => return Ok(connected),
             Err(error) => error,
         };
 
         let kind = error.kind();
-        if matches!(kind, ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation) {
-            return Err(ProviderError::Security { reason: format!("NATS rejected the login: {kind}") });
+        if matches!(
+            kind,
+            ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation
+        ) {
+            return Err(ProviderError::Security {
+                reason: format!("NATS rejected the login: {kind}"),
+            });
         }
         if untried.is_empty() && attempts.is_empty() {
             return Err(endpoint.unreachable(error));
@@ -60,7 +67,10 @@ async fn connect_to(
     options: ConnectOptions,
 ) -> Result<(Client, Events), ConnectError> {
     // Despite its name, this callback also chooses the server of the first connection.
-    let first = Mutex::new(Some(ReconnectToServer { addr: server, delay: None }));
+    let first = Mutex::new(Some(ReconnectToServer {
+        addr: server,
+        delay: None,
+    }));
     let options = options.reconnect_to_server_callback(move |_, _| ready(first.lock().take()));
 
     let (sender, events) = mpsc::unbounded_channel();

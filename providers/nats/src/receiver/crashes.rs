@@ -30,9 +30,16 @@ enum Change {
 impl CrashCounts {
     pub(super) fn new(consumer: Consumer, config: &Config) -> Self {
         let counts = config.metadata.iter().filter_map(|(key, count)| {
-            Some((key.strip_prefix(KEY_PREFIX)?.parse::<u64>().ok()?, count.parse::<u32>().ok()?))
+            Some((
+                key.strip_prefix(KEY_PREFIX)?.parse::<u64>().ok()?,
+                count.parse::<u32>().ok()?,
+            ))
         });
-        Self { consumer, counts: counts.collect(), running: None }
+        Self {
+            consumer,
+            counts: counts.collect(),
+            running: None,
+        }
     }
 
     pub(super) fn get(&self, position: u64) -> u32 {
@@ -70,9 +77,15 @@ impl CrashCounts {
     async fn try_store(&self, position: u64, change: Change) -> Result<(), Failure> {
         let mut metadata = ConsumerMetadata::read(&self.consumer).await?;
         let key = format!("{KEY_PREFIX}{position}");
-        let count: u32 = metadata.entries().remove(&key).and_then(|count| count.parse().ok()).unwrap_or(0);
+        let count: u32 = metadata
+            .entries()
+            .remove(&key)
+            .and_then(|count| count.parse().ok())
+            .unwrap_or(0);
         if matches!(change, Change::Increment) {
-            metadata.entries().insert(key, count.saturating_add(1).to_string());
+            metadata
+                .entries()
+                .insert(key, count.saturating_add(1).to_string());
         }
         metadata.write(&self.consumer).await
     }

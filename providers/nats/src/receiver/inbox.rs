@@ -34,7 +34,9 @@ impl Inbox {
         connection: &Arc<Connection>,
         destination: &Destination,
     ) -> Result<Arc<Self>, ProviderError> {
-        let subscriber = connection.subscribe(connection.endpoint.subjects.of(destination)).await?;
+        let subscriber = connection
+            .subscribe(connection.endpoint.subjects.of(destination))
+            .await?;
         let inbox = Self {
             connection: Arc::clone(connection),
             destination: destination.clone(),
@@ -100,7 +102,12 @@ impl Inbox {
         message.headers_mut().message_id.get_or_insert_with(|| {
             MessageId::new(format!("ID:NATS:{}", self.connection.unique_id()).into(), 1)
         });
-        let tag = Tag { ack_subject: Subject::from_static(""), sequence: 0, requeues: 0, original: None };
+        let tag = Tag {
+            ack_subject: Subject::from_static(""),
+            sequence: 0,
+            requeues: 0,
+            original: None,
+        };
         Ok(Incoming::new(tag, message))
     }
 

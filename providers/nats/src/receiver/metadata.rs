@@ -32,7 +32,10 @@ struct AckFloor {
 
 impl ConsumerMetadata {
     pub(super) async fn read(consumer: &Consumer) -> Result<Self, Failure> {
-        consumer.connection.call(&consumer.operation("INFO"), None).await
+        consumer
+            .connection
+            .call(&consumer.operation("INFO"), None)
+            .await
     }
 
     pub(super) fn entries(&mut self) -> &mut HashMap<String, String> {
@@ -46,8 +49,12 @@ impl ConsumerMetadata {
 
     /// NATS has no conditional update, so a process that writes at the same moment can undo this one.
     pub(super) async fn write(self, consumer: &Consumer) -> Result<(), Failure> {
-        let request = json!({ "stream_name": consumer.stream, "action": "update", "config": self.config });
-        consumer.connection.call::<IgnoredAny>(&consumer.operation("CREATE"), Some(request)).await?;
+        let request =
+            json!({ "stream_name": consumer.stream, "action": "update", "config": self.config });
+        consumer
+            .connection
+            .call::<IgnoredAny>(&consumer.operation("CREATE"), Some(request))
+            .await?;
         Ok(())
     }
 }

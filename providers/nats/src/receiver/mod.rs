@@ -44,7 +44,10 @@ impl NatsReceiver {
     pub(crate) fn of_inbox(inbox: Arc<Inbox>, subscription: &Subscription) -> Self {
         let mut monitor = JoinSet::new();
         monitor.spawn(Arc::clone(&inbox).report_health(subscription.health.clone()));
-        Self::Inbox { inbox, _monitor: monitor }
+        Self::Inbox {
+            inbox,
+            _monitor: monitor,
+        }
     }
 }
 
@@ -68,14 +71,22 @@ impl Receiver for NatsReceiver {
         }
     }
 
-    async fn acknowledge(&mut self, tags: Vec<Tag>, _: &mut Window<Tag>) -> Result<(), ProviderError> {
+    async fn acknowledge(
+        &mut self,
+        tags: Vec<Tag>,
+        _: &mut Window<Tag>,
+    ) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.acknowledge(tags).await,
             Self::Inbox { .. } => Ok(()),
         }
     }
 
-    async fn acknowledge_durably(&mut self, tag: Tag, _: &mut Window<Tag>) -> Result<bool, ProviderError> {
+    async fn acknowledge_durably(
+        &mut self,
+        tag: Tag,
+        _: &mut Window<Tag>,
+    ) -> Result<bool, ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.acknowledge_durably(tag).await,
             Self::Inbox { .. } => Ok(true),
@@ -107,7 +118,9 @@ impl Receiver for NatsReceiver {
     }
 
     async fn retry_later(&mut self, tag: &Tag, delay: Duration) -> Result<bool, ProviderError> {
-        let Self::Pull(receiver) = self else { return Ok(false) };
+        let Self::Pull(receiver) = self else {
+            return Ok(false);
+        };
         receiver.retry_later(tag, delay).await?;
         Ok(true)
     }

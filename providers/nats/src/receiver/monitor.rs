@@ -105,13 +105,22 @@ impl Monitor {
         let mut findings = self.0.lock();
         let is_repeated = findings.loss.as_ref().is_some_and(|loss| loss.lasts(info));
         let until = Instant::now() + 2 * info.config.ack_wait + CHECK_INTERVAL;
-        findings.loss = Some(Loss { reason, floor: info.ack_floor.stream_sequence, is_repeated, until });
+        findings.loss = Some(Loss {
+            reason,
+            floor: info.ack_floor.stream_sequence,
+            is_repeated,
+            until,
+        });
         is_repeated
     }
 
     /// Returns whether a suspected message may be about to return.
     pub(super) fn expects_suspect(&self) -> bool {
-        self.0.lock().loss.as_ref().is_some_and(|loss| Instant::now() < loss.until)
+        self.0
+            .lock()
+            .loss
+            .as_ref()
+            .is_some_and(|loss| Instant::now() < loss.until)
     }
 
     /// Ends the connection if the consumer cannot deliver, so that the application declares it again.
@@ -124,17 +133,29 @@ impl Monitor {
             }
             sleep(CHECK_INTERVAL).await;
         };
-        consumer.connection.context.fail(&format!("{consumer} is unavailable: {reason}"));
+        consumer
+            .connection
+            .context
+            .fail(&format!("{consumer} is unavailable: {reason}"));
     }
 
-    fn report(&self, consumer: &Consumer, info: &Info, Subscription { lag, health, .. }: &Subscription) {
+    fn report(
+        &self,
+        consumer: &Consumer,
+        info: &Info,
+        Subscription { lag, health, .. }: &Subscription,
+    ) {
         lag.set(info.num_pending);
         let mut findings = self.0.lock();
         match findings.pulls {
             Pulls::Working => health.confirm(),
-            Pulls::Lost => health.doubt(format!("{consumer} does not answer requests for messages")),
+            Pulls::Lost => {
+                health.doubt(format!("{consumer} does not answer requests for messages"))
+            }
             Pulls::Suspended => {
-                health.wait(format!("searching {consumer} for a message with malformed headers"));
+                health.wait(format!(
+                    "searching {consumer} for a message with malformed headers"
+                ));
             }
         }
 

@@ -106,7 +106,15 @@ impl Pull {
         let now = Instant::now();
         let deadline = now + PULL_TIMEOUT;
         let check_at = now + INTERRUPTED_PULL_TIMEOUT;
-        Self { number, remaining: request.batch, request, deadline, check_at, epoch, is_broken: false }
+        Self {
+            number,
+            remaining: request.batch,
+            request,
+            deadline,
+            check_at,
+            epoch,
+            is_broken: false,
+        }
     }
 
     fn count_message(&mut self) {
@@ -129,7 +137,8 @@ impl PullReceiver {
         let deliveries = connection.subscribe(format!("{inbox}.*")).await?;
         let search = Search::new(&info);
         let config = info.config;
-        let is_unfiltered = subscription.cursor.group.is_some() && consumers::filters(&config) == [">"];
+        let is_unfiltered =
+            subscription.cursor.group.is_some() && consumers::filters(&config) == [">"];
         let is_foreign = consumers::is_foreign(&config, subscription);
         let mut receiver = Self {
             pull_subject: consumer.pull_subject(),
@@ -148,7 +157,12 @@ impl PullReceiver {
             held: HashSet::new(),
             extended_at: None,
             retries: BTreeSet::new(),
-            wanted: is_unfiltered.then(|| connection.endpoint.subjects.filters(&subscription.destination)),
+            wanted: is_unfiltered.then(|| {
+                connection
+                    .endpoint
+                    .subjects
+                    .filters(&subscription.destination)
+            }),
             unconfirmed_ack: None,
             tasks: JoinSet::new(),
         };
@@ -157,19 +171,28 @@ impl PullReceiver {
         if !is_foreign && !subscription.is_private() {
             receiver.tasks.spawn(receiver.consumer.attend().await?);
         }
-        receiver.tasks.spawn(receiver.monitor.clone().run(receiver.consumer.clone(), subscription.clone()));
+        receiver.tasks.spawn(
+            receiver
+                .monitor
+                .clone()
+                .run(receiver.consumer.clone(), subscription.clone()),
+        );
         Ok(receiver)
     }
 
     /// Returns the positions of the unacknowledged messages that are known not to be lost.
     fn accounted_for(&self) -> HashSet<u64> {
-        let waiting = self.retries.range((Instant::now(), 0)..).map(|(_, position)| position);
+        let waiting = self
+            .retries
+            .range((Instant::now(), 0)..)
+            .map(|(_, position)| position);
         self.held.iter().chain(waiting).copied().collect()
     }
 
     async fn reclaim(&self, patience: Duration) {
         if self.reclaims
-            && let Err(failure) = Box::pin(self.consumer.reclaim(&self.accounted_for(), patience)).await
+            && let Err(failure) =
+                Box::pin(self.consumer.reclaim(&self.accounted_for(), patience)).await
         {
             tracing::warn!(
                 consumer = self.consumer.name,
@@ -181,8 +204,11 @@ impl PullReceiver {
 
     /// Deals with what a broken pull has lost. Returns `false` if it must be called again before the next pull.
     async fn recover(&mut self, window: &mut Window<Tag>) -> bool {
-        let cause =
-            if self.is_interrupted() { self.remove_unreadable(window).await } else { Break::Unexplained };
+        let cause = if self.is_interrupted() {
+            self.remove_unreadable(window).await
+        } else {
+            Break::Unexplained
+        };
         if self.search.is_paused() {
             return false;
         }
@@ -209,7 +235,11 @@ impl PullReceiver {
         };
         let mut found = Vec::new();
         let mut outcome = Break::Unexplained;
-        if let Err(failure) = self.search.run(&self.consumer, &info, &known, &mut found).await {
+        if let Err(failure) = self
+            .search
+            .run(&self.consumer, &info, &known, &mut found)
+            .await
+        {
             let reason = format!(
                 "the connection broke while {} was delivering the sequences {} to {}, which cannot be searched for a \
                  message with malformed headers: {failure}",
@@ -222,14 +252,31 @@ impl PullReceiver {
                 outcome = Break::CulpritRemains;
             }
         }
-        for Unreadable { subject, sequence, stored_at_nanos, headers, encoded_headers, payload } in found {
+        for Unreadable {
+            subject,
+            sequence,
+            stored_at_nanos,
+            headers,
+            encoded_headers,
+            payload,
+        } in found
+        {
             let cause = format!(
                 "sequence {sequence} of stream `{}` has a subject or headers that are not well-formed UTF-8",
                 self.consumer.stream
             );
-            let metadata = Metadata { deliveries: 1, sequence, stored_at_nanos };
-            let mut incoming =
-                self.incoming(&subject, self.consumer.ack_subject(sequence), &metadata, &headers, &payload);
+            let metadata = Metadata {
+                deliveries: 1,
+                sequence,
+                stored_at_nanos,
+            };
+            let mut incoming = self.incoming(
+                &subject,
+                self.consumer.ack_subject(sequence),
+                &metadata,
+                &headers,
+                &payload,
+            );
             if let Some(original) = &mut incoming.tag.original {
                 original.encoded_headers = Some(encoded_headers);
             }
@@ -277,7 +324,9 @@ impl PullReceiver {
         match Box::pin(Returns::read(&self.consumer)).await {
             Ok(returns) => {
                 for message in &mut messages {
-                    message.requeues = message.requeues.saturating_sub(returns.get(message.tag.sequence));
+                    message.requeues = message
+                        .requeues
+                        .saturating_sub(returns.get(message.tag.sequence));
                 }
             }
             Err(failure) => {
@@ -293,8 +342,17 @@ impl PullReceiver {
             return;
         }
         let mut returns = Returns::default();
-        for Incoming { tag, requeues, failures, .. } in messages {
-            returns.set(tag.sequence, (tag.requeues + 1).saturating_sub(requeues.saturating_add(*failures)));
+        for Incoming {
+            tag,
+            requeues,
+            failures,
+            ..
+        } in messages
+        {
+            returns.set(
+                tag.sequence,
+                (tag.requeues + 1).saturating_sub(requeues.saturating_add(*failures)),
+            );
         }
         if let Err(failure) = Box::pin(returns.store(&self.consumer)).await {
             tracing::warn!(consumer = self.consumer.name, %failure, "cannot record the returns of messages; they count as attempts");
@@ -316,23 +374,44 @@ impl PullReceiver {
             self.extended_at = Some(Instant::now());
         }
         if let Some(crashes) = &mut self.crashes {
-            crashes.set_running(window.running_suspect().map(|tag| tag.sequence)).await;
+            crashes
+                .set_running(window.running_suspect().map(|tag| tag.sequence))
+                .await;
         }
         if self.pull.remaining > 0 {
             return Ok(());
         }
-        self.monitor.set_pulls(match (window.has_demand() && self.pull.is_broken, self.search.is_paused()) {
-            (false, _) => Pulls::Working,
-            (true, false) => Pulls::Lost,
-            (true, true) => Pulls::Suspended,
-        });
+        self.monitor.set_pulls(
+            match (
+                window.has_demand() && self.pull.is_broken,
+                self.search.is_paused(),
+            ) {
+                (false, _) => Pulls::Working,
+                (true, false) => Pulls::Lost,
+                (true, true) => Pulls::Suspended,
+            },
+        );
         if window.has_demand() {
-            let expiry = if window.prefetch() == 0 { RECEIVE_EXPIRY } else { PREFETCH_EXPIRY };
+            let expiry = if window.prefetch() == 0 {
+                RECEIVE_EXPIRY
+            } else {
+                PREFETCH_EXPIRY
+            };
             let request = self.batch(window.room(), Some(expiry));
             self.start_pull(request, window).await?;
-        } else if self.keep_alive_time().is_some_and(|time| time <= Instant::now()) {
+        } else if self
+            .keep_alive_time()
+            .is_some_and(|time| time <= Instant::now())
+        {
             // No message fits into one byte, so this only keeps NATS from deleting an idle subscription.
-            self.start_pull(BatchConfig { max_bytes: 1, ..self.batch(1, None) }, window).await?;
+            self.start_pull(
+                BatchConfig {
+                    max_bytes: 1,
+                    ..self.batch(1, None)
+                },
+                window,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -381,7 +460,11 @@ impl PullReceiver {
         self.pull.remaining > 0 && !self.subscription.is_private()
     }
 
-    pub(super) async fn retry_later(&mut self, tag: &Tag, delay: Duration) -> Result<(), ProviderError> {
+    pub(super) async fn retry_later(
+        &mut self,
+        tag: &Tag,
+        delay: Duration,
+    ) -> Result<(), ProviderError> {
         let now = Instant::now();
         while self.retries.first().is_some_and(|(due, _)| *due < now) {
             self.retries.pop_first();
@@ -397,13 +480,19 @@ impl PullReceiver {
 
     /// Returns whether this process has been paused for so long that NATS considers its messages abandoned.
     fn has_lapsed(&self) -> bool {
-        self.extended_at.is_some_and(|time| time.elapsed() > self.config.ack_wait)
+        self.extended_at
+            .is_some_and(|time| time.elapsed() > self.config.ack_wait)
     }
 
     /// Gives up the held messages if another process may have received them. NATS does not tell whether that has happened.
     async fn resolve_lapse(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         self.extended_at = None;
-        if !self.consumer.is_in_use_within(INTERRUPTED_PULL_TIMEOUT).await.unwrap_or(false) {
+        if !self
+            .consumer
+            .is_in_use_within(INTERRUPTED_PULL_TIMEOUT)
+            .await
+            .unwrap_or(false)
+        {
             let tags = window.tags().collect();
             return self.extend(tags).await;
         }
@@ -423,26 +512,38 @@ impl PullReceiver {
         }
         self.extended_at = Some(Instant::now());
         for tag in tags {
-            self.consumer.connection.notify(tag.ack_subject.clone(), AckKind::Progress.into()).await?;
+            self.consumer
+                .connection
+                .notify(tag.ack_subject.clone(), AckKind::Progress.into())
+                .await?;
         }
         Ok(())
     }
 
-    pub(super) async fn release(&mut self, mut messages: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
+    pub(super) async fn release(
+        &mut self,
+        mut messages: Vec<Incoming<Tag>>,
+    ) -> Result<(), ProviderError> {
         // An open pull would fetch the released messages again.
         self.finish_pull().await?;
         messages.extend(self.take_arrived().await);
         self.record_returns(&messages).await;
-        let Some(last) = messages.pop() else { return Ok(()) };
+        let Some(last) = messages.pop() else {
+            return Ok(());
+        };
         for message in messages {
             self.settle(&message.tag, AckKind::Nak(None)).await?;
         }
         self.held.remove(&last.tag.sequence);
-        self.settle_and_wait(last.tag.ack_subject, AckKind::Nak(None)).await?;
+        self.settle_and_wait(last.tag.ack_subject, AckKind::Nak(None))
+            .await?;
         Ok(())
     }
 
-    pub(super) async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
+    pub(super) async fn close(
+        &mut self,
+        unsettled: Vec<Incoming<Tag>>,
+    ) -> Result<(), ProviderError> {
         let result = if self.subscription.is_private() {
             self.tasks.shutdown().await;
             self.consumer.delete().await
@@ -466,13 +567,24 @@ impl PullReceiver {
 
     async fn settle(&mut self, tag: &Tag, kind: AckKind) -> Result<(), ProviderError> {
         self.held.remove(&tag.sequence);
-        self.consumer.connection.notify(tag.ack_subject.clone(), kind.into()).await
+        self.consumer
+            .connection
+            .notify(tag.ack_subject.clone(), kind.into())
+            .await
     }
 
     /// Settles a message, and waits until the consumer has processed that and all earlier settlements. Returns
     /// `false` if that is not confirmed.
-    async fn settle_and_wait(&self, subject: Subject, kind: AckKind) -> Result<bool, ProviderError> {
-        let reply = self.consumer.connection.request(subject, HeaderMap::new(), kind.into()).await?;
+    async fn settle_and_wait(
+        &self,
+        subject: Subject,
+        kind: AckKind,
+    ) -> Result<bool, ProviderError> {
+        let reply = self
+            .consumer
+            .connection
+            .request(subject, HeaderMap::new(), kind.into())
+            .await?;
         if let Err(failure) = reply.wait().await {
             tracing::warn!(
                 consumer = self.consumer.name,
@@ -517,7 +629,9 @@ impl PullReceiver {
         let body = json!(request).to_string();
         self.pull = Pull::new(number, request, self.consumer.connection.epoch());
         let client = &self.consumer.connection.client;
-        let sent = client.publish_with_reply(self.pull_subject.clone(), reply_to, body.into()).await;
+        let sent = client
+            .publish_with_reply(self.pull_subject.clone(), reply_to, body.into())
+            .await;
         sent.map_err(|_| ProviderError::ConnectionLost)
     }
 
@@ -550,7 +664,8 @@ impl PullReceiver {
         } else if self.search.is_paused() {
             Instant::now() + RETRY_DELAY
         } else {
-            self.keep_alive_time().unwrap_or_else(|| Instant::now() + INACTIVE_THRESHOLD)
+            self.keep_alive_time()
+                .unwrap_or_else(|| Instant::now() + INACTIVE_THRESHOLD)
         };
         let Ok(reply) = timeout_at(deadline, self.deliveries.next()).await else {
             self.on_silence();
@@ -572,7 +687,10 @@ impl PullReceiver {
         }
     }
 
-    fn on_reply(&mut self, reply: async_nats::Message) -> Result<Option<Incoming<Tag>>, ProviderError> {
+    fn on_reply(
+        &mut self,
+        reply: async_nats::Message,
+    ) -> Result<Option<Incoming<Tag>>, ProviderError> {
         let Some(ack_subject) = reply.reply.clone() else {
             self.on_status(&reply)?;
             return Ok(None);
@@ -586,7 +704,9 @@ impl PullReceiver {
         }
         self.search.note_arrival(metadata.sequence);
         if let Some(wanted) = &self.wanted
-            && !wanted.iter().any(|filter| names::covers(filter, &reply.subject))
+            && !wanted
+                .iter()
+                .any(|filter| names::covers(filter, &reply.subject))
         {
             // It could be the listener's own dead letter, or meant for somebody else.
             return Err(rejected(format!(
@@ -600,7 +720,13 @@ impl PullReceiver {
             return Ok(None);
         }
         let headers = reply.headers.unwrap_or_default();
-        Ok(Some(self.incoming(&reply.subject, ack_subject, &metadata, &headers, &reply.payload)))
+        Ok(Some(self.incoming(
+            &reply.subject,
+            ack_subject,
+            &metadata,
+            &headers,
+            &reply.payload,
+        )))
     }
 
     fn incoming(
@@ -612,18 +738,34 @@ impl PullReceiver {
         payload: &[u8],
     ) -> Incoming<Tag> {
         let subscribed = &self.subscription.destination;
-        let destination = self.consumer.connection.endpoint.subjects.destination(subscribed, subject);
+        let destination = self
+            .consumer
+            .connection
+            .endpoint
+            .subjects
+            .destination(subscribed, subject);
         let mut message = message::decode(destination, headers, payload);
         metadata.complete(&mut message, &self.consumer.stream, subject, headers);
         let requeues = metadata.deliveries.saturating_sub(1);
         let wildcard = subscribed.is_wildcard().then(|| subscribed.clone());
-        let tag = Tag { ack_subject, sequence: metadata.sequence, requeues, original: None };
+        let tag = Tag {
+            ack_subject,
+            sequence: metadata.sequence,
+            requeues,
+            original: None,
+        };
         let mut incoming = Incoming::new(tag, message);
-        incoming.tag.original =
-            Some(Original { message: Arc::clone(&incoming.message), wildcard, encoded_headers: None });
+        incoming.tag.original = Some(Original {
+            message: Arc::clone(&incoming.message),
+            wildcard,
+            encoded_headers: None,
+        });
         incoming.requeues = requeues;
         incoming.is_redelivered = requeues > 0;
-        incoming.crashes = self.crashes.as_ref().map(|crashes| crashes.get(metadata.sequence));
+        incoming.crashes = self
+            .crashes
+            .as_ref()
+            .map(|crashes| crashes.get(metadata.sequence));
         incoming
     }
 
@@ -633,13 +775,24 @@ impl PullReceiver {
         }
         self.pull.is_broken |= self.is_interrupted();
         let description = reply.description.as_deref().unwrap_or_default();
-        if description.starts_with("Bad Request") || description.starts_with("Exceeded MaxRequest") {
-            return Err(rejected(format!("{} rejected a pull: {description}", self.consumer)));
+        if description.starts_with("Bad Request") || description.starts_with("Exceeded MaxRequest")
+        {
+            return Err(rejected(format!(
+                "{} rejected a pull: {description}",
+                self.consumer
+            )));
         }
-        let BatchConfig { batch, max_bytes, .. } = self.pull.request;
-        let unsent = reply.headers.as_ref().and_then(|headers| headers.get("Nats-Pending-Messages"));
+        let BatchConfig {
+            batch, max_bytes, ..
+        } = self.pull.request;
+        let unsent = reply
+            .headers
+            .as_ref()
+            .and_then(|headers| headers.get("Nats-Pending-Messages"));
         match unsent.and_then(|count| count.as_str().parse::<usize>().ok()) {
-            Some(unsent) if unsent == batch && max_bytes > 1 && description.contains("Exceeds MaxBytes") => {
+            Some(unsent)
+                if unsent == batch && max_bytes > 1 && description.contains("Exceeds MaxBytes") =>
+            {
                 return Err(rejected(format!(
                     "the next message of {} exceeds its `max_bytes` of {max_bytes}",
                     self.consumer
@@ -647,7 +800,11 @@ impl PullReceiver {
             }
             // In a cluster, the status can overtake messages whose delivery is still being replicated.
             Some(unsent) => self.pull.remaining = self.pull.remaining.saturating_sub(unsent),
-            None if matches!(reply.status, Some(StatusCode::NOT_FOUND | StatusCode::TIMEOUT)) => {
+            None if matches!(
+                reply.status,
+                Some(StatusCode::NOT_FOUND | StatusCode::TIMEOUT)
+            ) =>
+            {
                 self.pull.remaining = 0;
             }
             // The consumer has no leader or is gone. Its monitor decides when to give up.

@@ -24,12 +24,16 @@ pub(super) struct Returns(BTreeMap<u64, u32>);
 
 impl Returns {
     pub(super) async fn read(consumer: &Consumer) -> Result<Self, Failure> {
-        Ok(Self::take_from(&mut ConsumerMetadata::read(consumer).await?))
+        Ok(Self::take_from(
+            &mut ConsumerMetadata::read(consumer).await?,
+        ))
     }
 
     fn take_from(metadata: &mut ConsumerMetadata) -> Self {
         let mut returns = Self::parse(&metadata.entries().remove(KEY).unwrap_or_default());
-        returns.0.retain(|position, _| *position > metadata.ack_floor());
+        returns
+            .0
+            .retain(|position, _| *position > metadata.ack_floor());
         returns
     }
 
@@ -62,7 +66,11 @@ impl Returns {
         let parse_range = |range: &str| {
             let (positions, count) = range.split_once(':')?;
             let (first, last) = positions.split_once('-')?;
-            Some((first.parse::<u64>().ok()?, last.parse::<u64>().ok()?, count.parse::<u32>().ok()?))
+            Some((
+                first.parse::<u64>().ok()?,
+                last.parse::<u64>().ok()?,
+                count.parse::<u32>().ok()?,
+            ))
         };
         let mut returns = Self::default();
         for (first, last, count) in text.split(',').filter_map(parse_range) {
@@ -78,7 +86,9 @@ impl Returns {
         for (&position, &count) in self.0.iter().filter(|(_, count)| **count > 0) {
             match ranges.last_mut() {
                 Some((first, last, same))
-                    if *last + 1 == position && *same == count && position - *first < MAX_RANGE_POSITIONS =>
+                    if *last + 1 == position
+                        && *same == count
+                        && position - *first < MAX_RANGE_POSITIONS =>
                 {
                     *last = position;
                 }
@@ -86,6 +96,10 @@ impl Returns {
             }
         }
         let kept = &ranges[ranges.len().saturating_sub(MAX_RANGES)..];
-        Vec::from_iter(kept.iter().map(|(first, last, count)| format!("{first}-{last}:{count}"))).join(",")
+        Vec::from_iter(
+            kept.iter()
+                .map(|(first, last, count)| format!("{first}-{last}:{count}")),
+        )
+        .join(",")
     }
 }

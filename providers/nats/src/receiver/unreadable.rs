@@ -67,7 +67,12 @@ struct Stored {
 impl Search {
     pub(super) fn new(info: &Info) -> Self {
         let arrived_position = info.delivered.stream_sequence;
-        Self { arrived_position, next_position: None, unexplained_floor: None, found: BTreeSet::new() }
+        Self {
+            arrived_position,
+            next_position: None,
+            unexplained_floor: None,
+            found: BTreeSet::new(),
+        }
     }
 
     pub(super) fn note_arrival(&mut self, position: u64) {
@@ -88,7 +93,11 @@ impl Search {
             return position;
         }
         let is_repeated = self.unexplained_floor.replace(floor) == Some(floor);
-        if is_repeated { floor + 1 } else { self.arrived_position.max(floor) + 1 }
+        if is_repeated {
+            floor + 1
+        } else {
+            self.arrived_position.max(floor) + 1
+        }
     }
 
     /// Adds the unreadable messages that may await an acknowledgement to `messages`, except those that are `held`.
@@ -114,20 +123,29 @@ impl Search {
                 next += 1;
                 continue;
             }
-            let Some(stored) = next_stored(consumer, &filters, next).await? else { break };
+            let Some(stored) = next_stored(consumer, &filters, next).await? else {
+                break;
+            };
             let position = stored.seq;
             next = position + 1;
-            let is_selected = filters.iter().any(|filter| names::covers(filter, &stored.subject));
+            let is_selected = filters
+                .iter()
+                .any(|filter| names::covers(filter, &stored.subject));
             if !is_selected || position > last || held.contains(&position) {
                 continue;
             }
-            let Some(message) = unreadable(stored)? else { continue };
+            let Some(message) = unreadable(stored)? else {
+                continue;
+            };
             if self.found.insert(position) {
                 messages.push(message);
                 self.unexplained_floor = None;
             } else {
                 // It has its dead letter, so only the acknowledgement can have been lost.
-                consumer.connection.notify(consumer.ack_subject(position), AckKind::Ack.into()).await?;
+                consumer
+                    .connection
+                    .notify(consumer.ack_subject(position), AckKind::Ack.into())
+                    .await?;
             }
         }
         self.note_arrival(last);
@@ -145,7 +163,10 @@ async fn next_stored(
     let request = json!({ "seq": position, "next_by_subj": filter });
     match consumer
         .connection
-        .call::<Response>(&format!("STREAM.MSG.GET.{}", consumer.stream), Some(request))
+        .call::<Response>(
+            &format!("STREAM.MSG.GET.{}", consumer.stream),
+            Some(request),
+        )
         .await
     {
         Ok(response) => Ok(Some(response.message)),
@@ -156,8 +177,11 @@ async fn next_stored(
 
 /// Returns `None` if `async-nats` can parse the message.
 fn unreadable(stored: Stored) -> Result<Option<Unreadable>, Failure> {
-    let decode =
-        |text: &str| STANDARD.decode(text).map_err(|error| rejected(format!("invalid Base64: {error}")));
+    let decode = |text: &str| {
+        STANDARD
+            .decode(text)
+            .map_err(|error| rejected(format!("invalid Base64: {error}")))
+    };
     let block = decode(&stored.hdrs)?;
     // The server's JSON has this character in place of bytes that are not UTF-8.
     let is_utf8_subject = !stored.subject.contains(char::REPLACEMENT_CHARACTER);
@@ -177,9 +201,13 @@ fn unreadable(stored: Stored) -> Result<Option<Unreadable>, Failure> {
 }
 
 fn is_well_formed(block: &[u8]) -> bool {
-    let Ok(text) = str::from_utf8(block) else { return false };
+    let Ok(text) = str::from_utf8(block) else {
+        return false;
+    };
     let mut lines = text.lines();
-    let Some(status) = lines.next().and_then(|line| line.strip_prefix(VERSION)) else { return false };
+    let Some(status) = lines.next().and_then(|line| line.strip_prefix(VERSION)) else {
+        return false;
+    };
     let code = status.trim().split(' ').next().unwrap_or_default().trim();
     if !code.is_empty() && code.parse::<StatusCode>().is_err() {
         return false;
@@ -188,7 +216,9 @@ fn is_well_formed(block: &[u8]) -> bool {
     for line in lines {
         let continues_header = is_in_header && line.starts_with(char::is_whitespace);
         is_in_header = continues_header
-            || line.split_once(':').is_some_and(|(name, _)| name.parse::<HeaderName>().is_ok());
+            || line
+                .split_once(':')
+                .is_some_and(|(name, _)| name.parse::<HeaderName>().is_ok());
         if !is_in_header && !line.is_empty() {
             return false;
         }
@@ -201,8 +231,13 @@ fn salvage(block: &[u8]) -> HeaderMap {
     let text = String::from_utf8_lossy(block).replace(char::REPLACEMENT_CHARACTER, "?");
     let mut headers = HeaderMap::new();
     for line in text.lines().filter(|line| !line.starts_with(VERSION)) {
-        let Some((name, value)) = line.split_once(':') else { continue };
-        headers.append(name.replace(|character: char| !character.is_ascii_graphic(), "?"), value.trim());
+        let Some((name, value)) = line.split_once(':') else {
+            continue;
+        };
+        headers.append(
+            name.replace(|character: char| !character.is_ascii_graphic(), "?"),
+            value.trim(),
+        );
     }
     headers
 }

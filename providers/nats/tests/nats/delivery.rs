@@ -25,17 +25,28 @@ use crate::support::{
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn held_message_is_extended_until_it_is_acknowledged() {
     let nats = Nats::start(1, "");
-    let session = connect(&format!("{}?nats.ackWait=1000", nats.url())).await.unwrap();
+    let session = connect(&format!("{}?nats.ackWait=1000", nats.url()))
+        .await
+        .unwrap();
     let client = native(&nats).await.client();
     let mut settlements = client.subscribe("$JS.ACK.>").await.unwrap();
-    send(&session, "q", &Message::from_text("slow")).await.unwrap();
+    send(&session, "q", &Message::from_text("slow"))
+        .await
+        .unwrap();
     let consumer = consume(&session, "q").await.unwrap();
     let delivery = next(&consumer).await;
     for _ in 0..5 {
-        assert_eq!(or_timeout(settlements.next()).await.unwrap().payload, "+WPI");
+        assert_eq!(
+            or_timeout(settlements.next()).await.unwrap().payload,
+            "+WPI"
+        );
     }
     delivery.acknowledge().await.unwrap();
-    let stream = native(&nats).await.get_stream("corriere-queue-q").await.unwrap();
+    let stream = native(&nats)
+        .await
+        .get_stream("corriere-queue-q")
+        .await
+        .unwrap();
     wait_until(async || stream.get_info().await.unwrap().state.messages == 0).await;
 }
 
@@ -44,8 +55,13 @@ async fn held_message_is_extended_until_it_is_acknowledged() {
 async fn consumer_and_delayed_topic_message_survive_a_server_restart() {
     let mut nats = Nats::start(1, "");
     // On a slow machine, the restart takes longer than the provider reconnects by itself.
-    let session = connect(&format!("failover:({})", nats.url())).await.unwrap();
-    let consumer = session.create_shared_durable_consumer(&destination("topic://t"), "s").await.unwrap();
+    let session = connect(&format!("failover:({})", nats.url()))
+        .await
+        .unwrap();
+    let consumer = session
+        .create_shared_durable_consumer(&destination("topic://t"), "s")
+        .await
+        .unwrap();
     let mut message = Message::from_text("delayed");
     Schedule::after(Duration::from_secs(1)).apply_to(&mut message);
     send(&session, "topic://t", &message).await.unwrap();
@@ -61,7 +77,9 @@ async fn consumer_and_delayed_topic_message_survive_a_server_restart() {
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn lasting_outage_ends_the_connection() {
     let mut nats = Nats::start(1, "");
-    let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
+    let consumer = consume(&connect(&nats.url()).await.unwrap(), "q")
+        .await
+        .unwrap();
     nats.kill(0);
     wait_until(async || consumer.receive().await.is_err()).await;
 }
@@ -71,14 +89,24 @@ async fn lasting_outage_ends_the_connection() {
 async fn sends_keep_their_order_if_the_first_has_to_be_repeated() {
     // The sender cannot look up the stream, so it takes a missing one for one without a leader.
     let users = "{ user: admin, password: p }, { user: sender, password: p, permissions: { publish: [q] } }";
-    let nats = Nats::start(1, &format!("authorization {{ users: [{users}] }}\nno_auth_user: admin"));
-    let sender = connect(&format!("{}?jms.userName=sender&jms.password=p", nats.url())).await.unwrap();
+    let nats = Nats::start(
+        1,
+        &format!("authorization {{ users: [{users}] }}\nno_auth_user: admin"),
+    );
+    let sender = connect(&format!(
+        "{}?jms.userName=sender&jms.password=p",
+        nats.url()
+    ))
+    .await
+    .unwrap();
     let texts = ["a", "b", "c", "d", "e"];
     let messages = texts.map(Message::from_text);
     let sends = try_join_all(messages.iter().map(|message| send(&sender, "q", message)));
     let create_late = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap()
+        consume(&connect(&nats.url()).await.unwrap(), "q")
+            .await
+            .unwrap()
     };
     let (sent, consumer) = tokio::join!(sends, create_late);
     sent.unwrap();
@@ -91,16 +119,32 @@ async fn sends_keep_their_order_if_the_first_has_to_be_repeated() {
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn oversized_message_is_rejected_but_one_at_the_limit_can_be_dead_lettered() {
     let nats = Nats::start(1, "max_payload: 4096");
-    let session =
-        connect(&format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url())).await.unwrap();
-    assert_fails(send(&session, "q", &Message::from_bytes(vec![0; 4096])).await, "`max_payload` is 4096");
+    let session = connect(&format!(
+        "{}?jms.redeliveryPolicy.maximumRedeliveries=0",
+        nats.url()
+    ))
+    .await
+    .unwrap();
+    assert_fails(
+        send(&session, "q", &Message::from_bytes(vec![0; 4096])).await,
+        "`max_payload` is 4096",
+    );
 
     let consumer = consume(&session, "q").await.unwrap();
-    native(&nats).await.publish("q", vec![0; 4096].into()).await.unwrap().await.unwrap();
+    native(&nats)
+        .await
+        .publish("q", vec![0; 4096].into())
+        .await
+        .unwrap()
+        .await
+        .unwrap();
     let _failed = next(&consumer).await;
     session.recover().await.unwrap();
     let letters = consume(&session, "DLQ.q").await.unwrap();
-    assert_eq!(next(&letters).await.message().as_bytes().unwrap().len(), 4096);
+    assert_eq!(
+        next(&letters).await.message().as_bytes().unwrap().len(),
+        4096
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,11 +155,23 @@ async fn subscription_in_use_by_another_connection_is_neither_replaced_nor_delet
     let other = connect(&nats.url()).await.unwrap();
     let old = destination("topic://a.>");
     let new = destination("topic://a");
-    let consumer = owner.create_shared_durable_consumer(&old, "s").await.unwrap();
-    assert_fails(other.create_shared_durable_consumer(&new, "s").await, "is in use");
+    let consumer = owner
+        .create_shared_durable_consumer(&old, "s")
+        .await
+        .unwrap();
+    assert_fails(
+        other.create_shared_durable_consumer(&new, "s").await,
+        "is in use",
+    );
     assert_fails(other.unsubscribe_shared("s").await, "is in use");
     consumer.close().await.unwrap();
-    wait_until(async || other.create_shared_durable_consumer(&new, "s").await.is_ok()).await;
+    wait_until(async || {
+        other
+            .create_shared_durable_consumer(&new, "s")
+            .await
+            .is_ok()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,9 +181,14 @@ async fn lag_is_the_number_of_undelivered_messages() {
     let session = connect(&nats.url()).await.unwrap();
     let queue = destination("lagging");
     for _ in 0..3 {
-        send(&session, queue.name(), &Message::from_text("m")).await.unwrap();
+        send(&session, queue.name(), &Message::from_text("m"))
+            .await
+            .unwrap();
     }
-    let _consumer = session.create_consumer_with_prefetch(&queue, 0).await.unwrap();
+    let _consumer = session
+        .create_consumer_with_prefetch(&queue, 0)
+        .await
+        .unwrap();
     wait_until(async || LagGauge::all().contains(&(queue.clone(), "".into(), 3))).await;
 }
 
@@ -137,7 +198,9 @@ async fn messages_of_a_crashed_process_come_first() {
     let nats = Nats::start(1, "");
     let session = connect(&nats.url()).await.unwrap();
     for text in ["a", "b", "c"] {
-        send(&session, "q", &Message::from_text(text)).await.unwrap();
+        send(&session, "q", &Message::from_text(text))
+            .await
+            .unwrap();
     }
     let name = "corriere-queue-q";
     let stream = native(&nats).await.get_stream(name).await.unwrap();
@@ -163,17 +226,25 @@ async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while
     let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url());
     let session = connect(&url).await.unwrap();
     for text in ["healthy", "crasher", "prefetched"] {
-        send(&session, "q", &Message::from_text(text)).await.unwrap();
+        send(&session, "q", &Message::from_text(text))
+            .await
+            .unwrap();
     }
     let name = "corriere-queue-q";
     let stream = native(&nats).await.get_stream(name).await.unwrap();
-    let config = pull::Config { durable_name: Some(name.to_owned()), ..pull::Config::default() };
+    let config = pull::Config {
+        durable_name: Some(name.to_owned()),
+        ..pull::Config::default()
+    };
     let restarting = or_timeout(stream.create_consumer(config)).await.unwrap();
     let client = native(&nats).await.client();
     for _ in 0..30 {
         let batch = restarting.fetch().max_messages(3).messages().await.unwrap();
         for message in or_timeout(batch.collect::<Vec<_>>()).await {
-            client.request(message.unwrap().reply.clone().unwrap(), "-NAK".into()).await.unwrap();
+            client
+                .request(message.unwrap().reply.clone().unwrap(), "-NAK".into())
+                .await
+                .unwrap();
         }
     }
 
@@ -196,7 +267,12 @@ async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while
     assert_eq!(next_text(&consumer).await, "prefetched");
     session.connection().close().await.unwrap();
     let metadata = stream.consumer_info(name).await.unwrap().config.metadata;
-    assert!(!metadata.keys().any(|key| key.starts_with("corriere.crashes")), "{metadata:?}");
+    assert!(
+        !metadata
+            .keys()
+            .any(|key| key.starts_with("corriere.crashes")),
+        "{metadata:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -207,13 +283,23 @@ async fn expired_message_is_dead_lettered() {
     let clock = Clock::system();
     let time_to_live = Duration::from_millis(1);
     let options = SendOptions::default().with_time_to_live(time_to_live);
-    session.send(&destination("q"), &Message::from_text("stale"), &options).await.unwrap();
-    clock.sleep_until(clock.now().saturating_add(time_to_live)).await;
-    send(&session, "q", &Message::from_text("fresh")).await.unwrap();
+    session
+        .send(&destination("q"), &Message::from_text("stale"), &options)
+        .await
+        .unwrap();
+    clock
+        .sleep_until(clock.now().saturating_add(time_to_live))
+        .await;
+    send(&session, "q", &Message::from_text("fresh"))
+        .await
+        .unwrap();
 
     let consumer = consume(&session, "q").await.unwrap();
     assert_eq!(next_text(&consumer).await, "fresh");
-    assert_eq!(next_text(&consume(&session, "DLQ.q").await.unwrap()).await, "stale");
+    assert_eq!(
+        next_text(&consume(&session, "DLQ.q").await.unwrap()).await,
+        "stale"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,13 +315,23 @@ async fn more_retries_than_a_process_can_hold_do_not_stop_the_healthy_messages()
     }
 
     let nats = Nats::start(1, "");
-    let listener = ListenerDef::new("hooks", call).queue("hooks.*").set("concurrency", "4-4");
-    let app = start(&nats.url(), [listener.set("redelivery.initial_delay", "1h")]).await;
+    let listener = ListenerDef::new("hooks", call)
+        .queue("hooks.*")
+        .set("concurrency", "4-4");
+    let app = start(
+        &nats.url(),
+        [listener.set("redelivery.initial_delay", "1h")],
+    )
+    .await;
     let jetstream = native(&nats).await;
     wait_until(async || jetstream.stream_by_subject("hooks.up").await.is_ok()).await;
     for (subject, payload, count) in [("hooks.down", "false", 1_200), ("hooks.up", "true", 100)] {
         for _ in 0..count {
-            jetstream.client().publish(subject, payload.into()).await.unwrap();
+            jetstream
+                .client()
+                .publish(subject, payload.into())
+                .await
+                .unwrap();
         }
     }
     wait_until(async || HEALTHY.load(Ordering::SeqCst) == 100).await;
@@ -246,7 +342,12 @@ async fn more_retries_than_a_process_can_hold_do_not_stop_the_healthy_messages()
     let mut config = stream.consumer_info(name).await.unwrap().config;
     config.max_ack_pending = 1_000;
     or_timeout(stream.create_consumer(config)).await.unwrap();
-    jetstream.publish("hooks.up", "true".into()).await.unwrap().await.unwrap();
+    jetstream
+        .publish("hooks.up", "true".into())
+        .await
+        .unwrap()
+        .await
+        .unwrap();
     let health = wait_for_health(&app, "hooks", HealthStatus::Degraded).await;
     assert!(health.contains("`max_ack_pending` of 1000"), "{health}");
     or_timeout(app.stop()).await;
@@ -259,14 +360,25 @@ async fn single_worker_keeps_its_order_if_it_restarts_during_a_retry() {
     async fn post(number: u32) -> Result<(), ListenerError> {
         let mut calls = CALLS.lock().unwrap();
         calls.push(number);
-        if calls.len() == 1 { Err(ListenerError::redeliver("down")) } else { Ok(()) }
+        if calls.len() == 1 {
+            Err(ListenerError::redeliver("down"))
+        } else {
+            Ok(())
+        }
     }
 
     let nats = Nats::start(1, "");
-    let listener = ListenerDef::new("postings", post).queue("postings").set("redelivery.initial_delay", "3s");
+    let listener = ListenerDef::new("postings", post)
+        .queue("postings")
+        .set("redelivery.initial_delay", "3s");
     let app = start(&nats.url(), [listener.clone()]).await;
     for number in 1..=3 {
-        app.template().unwrap().to("postings").convert_and_send(&number).await.unwrap();
+        app.template()
+            .unwrap()
+            .to("postings")
+            .convert_and_send(&number)
+            .await
+            .unwrap();
     }
     wait_until(async || !CALLS.lock().unwrap().is_empty()).await;
     app.stop().await;
@@ -294,9 +406,13 @@ async fn graceful_stops_cost_neither_a_running_nor_a_prefetched_message_an_attem
     let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=2", nats.url());
     let session = connect(&url).await.unwrap();
     for number in ["1", "2"] {
-        send(&session, "exports", &Message::from_text(number)).await.unwrap();
+        send(&session, "exports", &Message::from_text(number))
+            .await
+            .unwrap();
     }
-    let listener = ListenerDef::new("exports", export).queue("exports").set("redelivery.delay", "10ms");
+    let listener = ListenerDef::new("exports", export)
+        .queue("exports")
+        .set("redelivery.delay", "10ms");
     for stop in 1..=STOPS {
         let app = start(&url, [listener.clone()]).await;
         wait_until(async || STARTS.load(Ordering::Relaxed) == stop).await;
@@ -304,7 +420,10 @@ async fn graceful_stops_cost_neither_a_running_nor_a_prefetched_message_an_attem
     }
     let _app = start(&url, [listener]).await;
     let letters = consume(&session, "DLQ.exports").await.unwrap();
-    assert_eq!([next_text(&letters).await, next_text(&letters).await], ["1", "2"]);
+    assert_eq!(
+        [next_text(&letters).await, next_text(&letters).await],
+        ["1", "2"]
+    );
     assert_eq!(*FAILURES.lock().unwrap(), [1, 1, 1, 2, 2, 2]);
 }
 
@@ -329,11 +448,23 @@ async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_s
         thawed.recv().unwrap();
         // The process may have begun to count later than the server.
         std::thread::sleep(Duration::from_secs(1));
-        wait_until(async || app.listener_registry().get("slow").unwrap().status().handled > 0).await;
+        wait_until(async || {
+            app.listener_registry()
+                .get("slow")
+                .unwrap()
+                .status()
+                .handled
+                > 0
+        })
+        .await;
         app.stop().await;
     };
     let process = spawn_blocking(|| {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(process());
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(process());
     });
     has_frozen.await.unwrap();
     let consumer = consume(&session, "q").await.unwrap();
@@ -346,8 +477,11 @@ async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_s
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn stream_that_does_not_confirm_does_not_delay_the_sends_to_another() {
     let nats = Nats::start(1, "");
-    let mute =
-        async_nats::jetstream::stream::Config { name: "mute".to_owned(), no_ack: true, ..Default::default() };
+    let mute = async_nats::jetstream::stream::Config {
+        name: "mute".to_owned(),
+        no_ack: true,
+        ..Default::default()
+    };
     native(&nats).await.create_stream(mute).await.unwrap();
     let app = start(&nats.url(), []).await;
     let template = app.template().unwrap();

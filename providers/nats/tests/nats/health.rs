@@ -20,13 +20,25 @@ async fn start_with_limit(
     messages: u32,
 ) -> Application {
     let jetstream = native(nats).await;
-    let stream = Config { name: "TEAM".to_owned(), subjects: vec!["jobs".to_owned()], ..Config::default() };
+    let stream = Config {
+        name: "TEAM".to_owned(),
+        subjects: vec!["jobs".to_owned()],
+        ..Config::default()
+    };
     let stream = jetstream.create_stream(stream).await.unwrap();
-    let consumer =
-        pull::Config { durable_name: Some("workers".to_owned()), max_ack_pending, ..pull::Config::default() };
+    let consumer = pull::Config {
+        durable_name: Some("workers".to_owned()),
+        max_ack_pending,
+        ..pull::Config::default()
+    };
     stream.create_consumer(consumer).await.unwrap();
     for number in 0..messages {
-        jetstream.publish("jobs", number.to_string().into()).await.unwrap().await.unwrap();
+        jetstream
+            .publish("jobs", number.to_string().into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
     }
 
     let listener = listener.queue("jobs").set("consumer_group", "TEAM.workers");
@@ -37,7 +49,10 @@ async fn start_with_limit(
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn postponed_messages_that_fill_a_consumer_degrade_health() {
     async fn postpone(_: u32) -> Result<(), ListenerError> {
-        Err(ListenerError::postpone(Duration::from_secs(3_600), "not yet"))
+        Err(ListenerError::postpone(
+            Duration::from_secs(3_600),
+            "not yet",
+        ))
     }
 
     let nats = Nats::start(1, "");
@@ -57,7 +72,10 @@ async fn postponed_messages_that_keep_returning_degrade_health_until_they_succee
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
-        Err(ListenerError::postpone(Duration::from_millis(100), "not yet"))
+        Err(ListenerError::postpone(
+            Duration::from_millis(100),
+            "not yet",
+        ))
     }
 
     let nats = Nats::start(1, "");
@@ -76,8 +94,18 @@ async fn full_consumer_that_still_acknowledges_is_healthy() {
     static FINISHED: AtomicUsize = AtomicUsize::new(0);
     async fn work(number: u32) -> Result<(), ListenerError> {
         match number {
-            0 => return Err(ListenerError::retry_after(Duration::from_secs(3_600), "down")),
-            1 => return Err(ListenerError::postpone(Duration::from_secs(3_600), "not yet")),
+            0 => {
+                return Err(ListenerError::retry_after(
+                    Duration::from_secs(3_600),
+                    "down",
+                ));
+            }
+            1 => {
+                return Err(ListenerError::postpone(
+                    Duration::from_secs(3_600),
+                    "not yet",
+                ));
+            }
             // This job outlasts two checks of the consumer.
             2 => tokio::time::sleep(Duration::from_secs(7)).await,
             _ => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -105,9 +133,19 @@ async fn process_that_has_not_sent_is_ready_while_any_address_answers() {
     // So many silent addresses would use up even a generous timeout, if they were tried in turn.
     let silent = [(); 12].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let mut addresses = vec![nats.url()];
-    addresses.extend(silent.iter().map(|socket| socket.local_addr().unwrap().to_string()));
-    let builder = Application::without_config().url(addresses.join(",")).listeners([]);
-    let app = builder.set("management.health_timeout", "20s").start().await.unwrap();
+    addresses.extend(
+        silent
+            .iter()
+            .map(|socket| socket.local_addr().unwrap().to_string()),
+    );
+    let builder = Application::without_config()
+        .url(addresses.join(","))
+        .listeners([]);
+    let app = builder
+        .set("management.health_timeout", "20s")
+        .start()
+        .await
+        .unwrap();
 
     for _ in 0..4 {
         let report = app.health().readiness().await;

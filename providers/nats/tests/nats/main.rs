@@ -1,6 +1,9 @@
 //! Tests the provider against a real NATS server.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 mod creation;
 mod dead_letters;
@@ -9,7 +12,11 @@ mod health;
 mod neighbours;
 mod permissions;
 mod security;
-#[allow(dead_code, unreachable_pub, reason = "shared with the workspace's tests")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "shared with the workspace's tests"
+)]
 #[path = "../../../../tests/src/nats.rs"]
 mod server;
 mod support;
@@ -25,5 +32,8 @@ use crate::server::Nats;
 async fn conformance_suite_passes() {
     let nats = Nats::start(1, "");
     let features = Feature::parse_list(include_str!("../../features.txt")).unwrap();
-    Suite::new(&nats.url(), &features).run().await.assert_passed();
+    Suite::new(&nats.url(), &features)
+        .run()
+        .await
+        .assert_passed();
 }

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use crate::server::Nats;
 use crate::support::{
-    assert_fails, connect, consume, native, next_text, or_timeout, publish_raw, send, start, wait_for_health,
-    wait_until,
+    assert_fails, connect, consume, native, next_text, or_timeout, publish_raw, send, start,
+    wait_for_health, wait_until,
 };
 use crate::work_queues::{consume_as, group};
 
@@ -28,7 +28,10 @@ const REVOKED: [(&str, &str); 4] = [
 
 /// Returns the guide's text from `start` up to `end`.
 fn excerpt(start: &str, end: &str) -> &'static str {
-    GUIDE[GUIDE.find(start).unwrap()..].split_once(end).unwrap().0
+    GUIDE[GUIDE.find(start).unwrap()..]
+        .split_once(end)
+        .unwrap()
+        .0
 }
 
 /// Starts a server with the guide's users, and creates the stream and the consumer that they rely on.
@@ -40,14 +43,22 @@ async fn start_team_server() -> (Nats, Stream) {
     }
     let worker = excerpt("WORKER = {", "\n\n").trim_start_matches("WORKER = ");
     for (name, subject) in REVOKED {
-        users +=
-            &format!("{{ user: {name}, password: p, permissions: {} }}\n", worker.replace(subject, "other"));
+        users += &format!(
+            "{{ user: {name}, password: p, permissions: {} }}\n",
+            worker.replace(subject, "other")
+        );
     }
-    let config = format!("{lists}\nno_auth_user: admin\nauthorization {{ timeout: 60, users: [\n{users}] }}");
+    let config = format!(
+        "{lists}\nno_auth_user: admin\nauthorization {{ timeout: 60, users: [\n{users}] }}"
+    );
     let nats = Nats::start_with("domain: hub", 1, &config);
     let subjects = vec!["team.>".to_owned()];
-    let config =
-        Config { name: "TEAM".to_owned(), subjects, allow_message_schedules: true, ..Config::default() };
+    let config = Config {
+        name: "TEAM".to_owned(),
+        subjects,
+        allow_message_schedules: true,
+        ..Config::default()
+    };
     let stream = native(&nats).await.create_stream(config).await.unwrap();
     let config = pull::Config {
         durable_name: Some("workers".to_owned()),
@@ -64,8 +75,12 @@ fn url(nats: &Nats, user: &str) -> String {
 }
 
 fn worker(listener: ListenerDef, dead_letter_queue: &str) -> ListenerDef {
-    let listener = listener.queue("team.jobs.*").set("consumer_group", "TEAM.workers");
-    listener.set("dead_letter_queue", dead_letter_queue).set("redelivery.maximum_redeliveries", "0")
+    let listener = listener
+        .queue("team.jobs.*")
+        .set("consumer_group", "TEAM.workers");
+    listener
+        .set("dead_letter_queue", dead_letter_queue)
+        .set("redelivery.maximum_redeliveries", "0")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,7 +93,9 @@ async fn worker_and_sender_need_only_their_lists_and_each_missing_permission_is_
 
     let (nats, stream) = start_team_server().await;
     let sender = connect(&url(&nats, "SENDER")).await.unwrap();
-    send(&sender, "team.jobs.ours", &Message::from_text("1")).await.unwrap();
+    send(&sender, "team.jobs.ours", &Message::from_text("1"))
+        .await
+        .unwrap();
     assert_fails(
         send(&sender, "team.other", &Message::from_text("1")).await,
         "may not publish to `team.other`",
@@ -86,8 +103,9 @@ async fn worker_and_sender_need_only_their_lists_and_each_missing_permission_is_
     for (user, subject) in REVOKED {
         for options in ["", "&nats.domain=hub"] {
             let url = url(&nats, user) + options;
-            let consumer =
-                async { consume_as(&connect(&url).await?, "team.jobs.*", group("TEAM.workers")).await };
+            let consumer = async {
+                consume_as(&connect(&url).await?, "team.jobs.*", group("TEAM.workers")).await
+            };
             let error = Box::pin(consumer).await.unwrap_err().to_string();
             assert!(
                 error.contains("may not") && error.contains(subject.trim_end_matches('>')),
@@ -96,24 +114,69 @@ async fn worker_and_sender_need_only_their_lists_and_each_missing_permission_is_
         }
     }
 
-    let app = start(&url(&nats, "WORKER"), [worker(ListenerDef::new("jobs", run), "team.failed")]).await;
+    let app = start(
+        &url(&nats, "WORKER"),
+        [worker(ListenerDef::new("jobs", run), "team.failed")],
+    )
+    .await;
     let jetstream = native(&nats).await;
     for payload in ["no number", "2"] {
-        jetstream.publish("team.jobs.native", payload.into()).await.unwrap().await.unwrap();
+        jetstream
+            .publish("team.jobs.native", payload.into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
     }
-    wait_until(async || stream.consumer_info("workers").await.unwrap().ack_floor.stream_sequence >= 3).await;
-    assert_eq!(*JOBS.lock(), [(1, "team.jobs.ours".to_owned()), (2, "team.jobs.native".to_owned())]);
-    assert_eq!(stream.get_last_raw_message_by_subject("team.failed").await.unwrap().payload, "no number");
+    wait_until(async || {
+        stream
+            .consumer_info("workers")
+            .await
+            .unwrap()
+            .ack_floor
+            .stream_sequence
+            >= 3
+    })
+    .await;
+    assert_eq!(
+        *JOBS.lock(),
+        [
+            (1, "team.jobs.ours".to_owned()),
+            (2, "team.jobs.native".to_owned())
+        ]
+    );
+    assert_eq!(
+        stream
+            .get_last_raw_message_by_subject("team.failed")
+            .await
+            .unwrap()
+            .payload,
+        "no number"
+    );
     wait_for_health(&app, "jobs", HealthStatus::Up).await;
 
     // The worker may not look at the stream, so it can only say where the culprit is.
-    publish_raw(&nats, b"team.jobs.bad", b"NATS/1.0\r\nCity: Li\xe8ge\r\n\r\n", b"3").await;
+    publish_raw(
+        &nats,
+        b"team.jobs.bad",
+        b"NATS/1.0\r\nCity: Li\xe8ge\r\n\r\n",
+        b"3",
+    )
+    .await;
     for _ in 0..20 {
-        jetstream.publish("team.jobs.native", "4".into()).await.unwrap().await.unwrap();
+        jetstream
+            .publish("team.jobs.native", "4".into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
     }
     wait_until(async || JOBS.lock().len() >= 22).await;
     let health = wait_for_health(&app, "jobs", HealthStatus::Degraded).await;
-    assert!(health.contains("stream `TEAM`") && health.contains("sequences "), "{health}");
+    assert!(
+        health.contains("stream `TEAM`") && health.contains("sequences "),
+        "{health}"
+    );
     assert!(health.contains("$JS.API.STREAM.MSG.GET.TEAM"), "{health}");
     or_timeout(app.stop()).await;
 }
@@ -127,11 +190,19 @@ async fn forbidden_dead_letter_queue_degrades_health_while_the_other_messages_fl
     let app = start(&url(&nats, "WORKER"), [worker(listener, "team.forbidden")]).await;
     let jetstream = native(&nats).await;
     for payload in ["no number", "1"] {
-        jetstream.publish("team.jobs.native", payload.into()).await.unwrap().await.unwrap();
+        jetstream
+            .publish("team.jobs.native", payload.into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
     }
     wait_until(async || *JOBS.lock() == [1]).await;
     let health = wait_for_health(&app, "jobs", HealthStatus::Degraded).await;
-    assert!(health.contains("may not publish to `team.forbidden`"), "{health}");
+    assert!(
+        health.contains("may not publish to `team.forbidden`"),
+        "{health}"
+    );
     or_timeout(app.stop()).await;
 }
 
@@ -140,19 +211,32 @@ async fn forbidden_dead_letter_queue_degrades_health_while_the_other_messages_fl
 async fn service_requests_subscribes_and_delays_within_its_teams_subjects() {
     let (nats, stream) = start_team_server().await;
     let options = excerpt("nats.topicPrefix=&", "\"");
-    let url = format!("{}&jms.createDestinations=false&{options}", url(&nats, "SERVICE"));
+    let url = format!(
+        "{}&jms.createDestinations=false&{options}",
+        url(&nats, "SERVICE")
+    );
     let double = ListenerDef::new("double", async |number: u32| 2 * number).queue("team.questions");
     let app = start(&url, [double.set("dead_letter_queue", "team.failed")]).await;
     let factory = corriere_core::ConnectionFactory::from_url(&url).unwrap();
     let builder = || JmsTemplate::builder(factory.clone());
-    for template in [builder().build().unwrap(), builder().reply_destination("team.replies").build().unwrap()]
-    {
-        let answer: u32 =
-            or_timeout(template.to("team.questions").convert_send_and_receive(&21)).await.unwrap();
+    for template in [
+        builder().build().unwrap(),
+        builder().reply_destination("team.replies").build().unwrap(),
+    ] {
+        let answer: u32 = or_timeout(template.to("team.questions").convert_send_and_receive(&21))
+            .await
+            .unwrap();
         assert_eq!(answer, 42);
         or_timeout(template.close()).await.unwrap();
     }
-    assert_eq!(stream.get_last_raw_message_by_subject("team.replies").await.unwrap().payload, "42");
+    assert_eq!(
+        stream
+            .get_last_raw_message_by_subject("team.replies")
+            .await
+            .unwrap()
+            .payload,
+        "42"
+    );
 
     let session = connect(&url).await.unwrap();
     let subscriber = consume(&session, "topic://team.news").await.unwrap();
@@ -162,8 +246,20 @@ async fn service_requests_subscribes_and_delays_within_its_teams_subjects() {
     assert_eq!(next_text(&subscriber).await, "later");
     session.connection().close().await.unwrap();
 
-    publish_raw(&nats, b"team.questions", b"NATS/1.0\r\nCity: Li\xe8ge\r\n\r\n", b"3").await;
-    wait_until(async || stream.get_last_raw_message_by_subject("team.failed").await.is_ok()).await;
+    publish_raw(
+        &nats,
+        b"team.questions",
+        b"NATS/1.0\r\nCity: Li\xe8ge\r\n\r\n",
+        b"3",
+    )
+    .await;
+    wait_until(async || {
+        stream
+            .get_last_raw_message_by_subject("team.failed")
+            .await
+            .is_ok()
+    })
+    .await;
     or_timeout(app.stop()).await;
     // Only the workers' and the listener's consumers remain.
     wait_until(async || stream.get_info().await.unwrap().state.consumer_count == 2).await;

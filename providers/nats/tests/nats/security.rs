@@ -21,14 +21,23 @@ async fn user_logs_in_with_a_password_and_is_told_the_missing_permission() {
             { user: sender, password: s, permissions: { publish: [orders], subscribe: ['_INBOX.>'] } }
         ] }",
     );
-    let url =
-        |user: &str, password: &str| format!("{}?jms.userName={user}&jms.password={password}", nats.url());
+    let url = |user: &str, password: &str| {
+        format!("{}?jms.userName={user}&jms.password={password}", nats.url())
+    };
     assert_fails(connect(&url("admin", "wrong")).await, "access denied");
-    let consumer = consume(&connect(&url("admin", "a")).await.unwrap(), "orders").await.unwrap();
+    let consumer = consume(&connect(&url("admin", "a")).await.unwrap(), "orders")
+        .await
+        .unwrap();
     let sender = connect(&url("sender", "s")).await.unwrap();
     let message = Message::from_text("m");
-    assert_fails(send(&sender, "secrets", &message).await, "may not publish to `secrets`");
-    assert_fails(consume(&sender, "orders").await, "may not publish to `$JS.API.STREAM.NAMES`");
+    assert_fails(
+        send(&sender, "secrets", &message).await,
+        "may not publish to `secrets`",
+    );
+    assert_fails(
+        consume(&sender, "orders").await,
+        "may not publish to `$JS.API.STREAM.NAMES`",
+    );
     send(&sender, "orders", &message).await.unwrap();
     assert_eq!(next_text(&consumer).await, "m");
 }
@@ -38,14 +47,33 @@ async fn user_logs_in_with_a_password_and_is_told_the_missing_permission() {
 async fn token_logs_in_over_tls_if_the_certificate_is_trusted() {
     let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, format!("{}{}", certified.cert.pem(), certified.signing_key.serialize_pem())).unwrap();
+    fs::write(
+        &file,
+        format!(
+            "{}{}",
+            certified.cert.pem(),
+            certified.signing_key.serialize_pem()
+        ),
+    )
+    .unwrap();
     let pem = file.path().display();
     let tls = format!("tls {{ cert_file: '{pem}', key_file: '{pem}', timeout: 60 }}");
-    let nats = Nats::start(1, &format!("{tls}\nauthorization {{ token: secret, timeout: 60 }}"));
+    let nats = Nats::start(
+        1,
+        &format!("{tls}\nauthorization {{ token: secret, timeout: 60 }}"),
+    );
     let url = nats.url().replace("nats:", "nats+ssl:");
-    assert_fails(connect(&format!("{url}?jms.password=secret")).await, "UnknownIssuer");
-    assert_fails(connect(&format!("{url}?tls.ca={pem}&jms.password=wrong")).await, "access denied");
-    let session = connect(&format!("{url}?tls.ca={pem}&jms.password=secret")).await.unwrap();
+    assert_fails(
+        connect(&format!("{url}?jms.password=secret")).await,
+        "UnknownIssuer",
+    );
+    assert_fails(
+        connect(&format!("{url}?tls.ca={pem}&jms.password=wrong")).await,
+        "access denied",
+    );
+    let session = connect(&format!("{url}?tls.ca={pem}&jms.password=secret"))
+        .await
+        .unwrap();
     send(&session, "q", &Message::from_text("m")).await.unwrap();
 }
 
@@ -53,8 +81,13 @@ fn jwt(issuer: &KeyPair, subject: &KeyPair, mut claims: Value) -> String {
     claims["version"] = json!(2);
     let header = json!({ "typ": "JWT", "alg": "ed25519-nkey" });
     let body = json!({ "iat": 1, "iss": issuer.public_key(), "sub": subject.public_key(), "nats": claims });
-    let signed = [header, body].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
-    format!("{signed}.{}", URL_SAFE_NO_PAD.encode(issuer.sign(signed.as_bytes()).unwrap()))
+    let signed = [header, body]
+        .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()))
+        .join(".");
+    format!(
+        "{signed}.{}",
+        URL_SAFE_NO_PAD.encode(issuer.sign(signed.as_bytes()).unwrap())
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,8 +98,13 @@ async fn user_logs_in_with_a_credentials_file() {
     let system = KeyPair::new_account();
     let account = KeyPair::new_account();
     let preload = |account: &KeyPair, storage: i64| {
-        let limits = json!({ "subs": -1, "data": -1, "payload": -1, "conn": -1, "disk_storage": storage });
-        let token = jwt(&operator, account, json!({ "type": "account", "limits": limits }));
+        let limits =
+            json!({ "subs": -1, "data": -1, "payload": -1, "conn": -1, "disk_storage": storage });
+        let token = jwt(
+            &operator,
+            account,
+            json!({ "type": "account", "limits": limits }),
+        );
         format!("{}: '{token}'", account.public_key())
     };
     let config = format!(
@@ -85,9 +123,15 @@ async fn user_logs_in_with_a_credentials_file() {
     let credentials = format!(
         "-----BEGIN NATS USER JWT-----\n{}\n------END NATS USER JWT------\n\
          -----BEGIN USER NKEY SEED-----\n{}\n------END USER NKEY SEED------\n",
-        jwt(&account, &user, json!({ "type": "user", "subs": -1, "data": -1, "payload": -1 })),
+        jwt(
+            &account,
+            &user,
+            json!({ "type": "user", "subs": -1, "data": -1, "payload": -1 })
+        ),
         user.seed().unwrap(),
     );
     fs::write(&file, credentials).unwrap();
-    send(&connect(&url).await.unwrap(), "q", &Message::from_text("m")).await.unwrap();
+    send(&connect(&url).await.unwrap(), "q", &Message::from_text("m"))
+        .await
+        .unwrap();
 }

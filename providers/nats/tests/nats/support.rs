@@ -7,8 +7,8 @@ use async_nats::jetstream;
 use corriere::observability::HealthStatus;
 use corriere::prelude::{Application, ListenerDef};
 use corriere_core::{
-    AcknowledgeMode, ConnectionFactory, Consumer, Delivery, Destination, JmsError, Message, SendOptions,
-    Session,
+    AcknowledgeMode, ConnectionFactory, Consumer, Delivery, Destination, JmsError, Message,
+    SendOptions, Session,
 };
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -46,29 +46,62 @@ pub(crate) async fn native(nats: &Nats) -> jetstream::Context {
 
 /// Publishes bytes that no client library would, and waits until the stream has stored them.
 pub(crate) async fn publish_raw(nats: &Nats, subject: &[u8], headers: &[u8], payload: &[u8]) {
-    let mut socket = TcpStream::connect(nats.url().trim_start_matches("nats://")).await.unwrap();
+    let mut socket = TcpStream::connect(nats.url().trim_start_matches("nats://"))
+        .await
+        .unwrap();
     let login = b"CONNECT {\"headers\":true,\"verbose\":false}\r\nSUB _INBOX.raw 1\r\nHPUB ";
-    let lengths = format!(" _INBOX.raw {} {}\r\n", headers.len(), headers.len() + payload.len());
+    let lengths = format!(
+        " _INBOX.raw {} {}\r\n",
+        headers.len(),
+        headers.len() + payload.len()
+    );
     socket
-        .write_all(&[&login[..], subject, lengths.as_bytes(), headers, payload, b"\r\n"].concat())
+        .write_all(
+            &[
+                &login[..],
+                subject,
+                lengths.as_bytes(),
+                headers,
+                payload,
+                b"\r\n",
+            ]
+            .concat(),
+        )
         .await
         .unwrap();
     let mut lines = BufReader::new(socket).lines();
     loop {
         let line = or_timeout(lines.next_line()).await.unwrap().unwrap();
-        assert!(!line.contains("\"error\"") && !line.starts_with("-ERR"), "{line}");
+        assert!(
+            !line.contains("\"error\"") && !line.starts_with("-ERR"),
+            "{line}"
+        );
         if line.contains("\"seq\"") {
             return;
         }
     }
 }
 
-pub(crate) async fn start(url: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
-    or_timeout(Application::without_config().url(url).listeners(listeners).start()).await.unwrap()
+pub(crate) async fn start(
+    url: &str,
+    listeners: impl IntoIterator<Item = ListenerDef>,
+) -> Application {
+    or_timeout(
+        Application::without_config()
+            .url(url)
+            .listeners(listeners)
+            .start(),
+    )
+    .await
+    .unwrap()
 }
 
 /// Waits until the listener's readiness is `status`, and returns the report.
-pub(crate) async fn wait_for_health(app: &Application, listener: &str, status: HealthStatus) -> String {
+pub(crate) async fn wait_for_health(
+    app: &Application,
+    listener: &str,
+    status: HealthStatus,
+) -> String {
     let name = format!("listeners.{listener}");
     or_timeout(async {
         loop {
@@ -87,7 +120,9 @@ pub(crate) fn destination(name: &str) -> Destination {
 }
 
 pub(crate) async fn send(session: &Session, name: &str, message: &Message) -> Result<(), JmsError> {
-    or_timeout(session.send(&destination(name), message, &SendOptions::default())).await.map(drop)
+    or_timeout(session.send(&destination(name), message, &SendOptions::default()))
+        .await
+        .map(drop)
 }
 
 pub(crate) async fn consume(session: &Session, name: &str) -> Result<Consumer, JmsError> {
@@ -99,7 +134,13 @@ pub(crate) async fn next(consumer: &Consumer) -> Delivery {
 }
 
 pub(crate) async fn next_text(consumer: &Consumer) -> String {
-    next(consumer).await.message().as_text().unwrap().unwrap().to_owned()
+    next(consumer)
+        .await
+        .message()
+        .as_text()
+        .unwrap()
+        .unwrap()
+        .to_owned()
 }
 
 #[track_caller]

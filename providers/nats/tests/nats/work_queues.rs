@@ -15,10 +15,19 @@ use crate::support::{
 };
 
 fn jobs(retention: RetentionPolicy) -> Config {
-    Config { name: "JOBS".to_owned(), subjects: vec!["jobs.>".to_owned()], retention, ..Config::default() }
+    Config {
+        name: "JOBS".to_owned(),
+        subjects: vec!["jobs.>".to_owned()],
+        retention,
+        ..Config::default()
+    }
 }
 
-pub(crate) async fn consume_as(session: &Session, queue: &str, cursor: Cursor) -> Result<Consumer, JmsError> {
+pub(crate) async fn consume_as(
+    session: &Session,
+    queue: &str,
+    cursor: Cursor,
+) -> Result<Consumer, JmsError> {
     let options = ConsumerOptions::default().with_cursor(cursor);
     or_timeout(session.create_consumer_with(&destination(queue), &options)).await
 }
@@ -35,25 +44,46 @@ async fn wildcard_queue_has_one_stream_for_its_subjects_and_one_for_their_dead_l
     let jetstream = native(&nats).await;
     let session = connect(&url).await.unwrap();
     let consumer = consume(&session, "jobs.>").await.unwrap();
-    send(&session, "jobs.mail", &Message::from_text("ours")).await.unwrap();
-    jetstream.publish("jobs.pdf.7", "native".into()).await.unwrap().await.unwrap();
+    send(&session, "jobs.mail", &Message::from_text("ours"))
+        .await
+        .unwrap();
+    jetstream
+        .publish("jobs.pdf.7", "native".into())
+        .await
+        .unwrap()
+        .await
+        .unwrap();
     let expected = [("jobs.mail", 1), ("jobs.pdf.7", 2)];
     for (subject, sequence) in expected {
         let delivery = next(&consumer).await;
         let record = NativeRecord::from(delivery.message());
-        assert_eq!((record.subject(), record.sequence()), (subject, Some(sequence)));
+        assert_eq!(
+            (record.subject(), record.sequence()),
+            (subject, Some(sequence))
+        );
         assert_eq!(delivery.headers().destination, Some(destination(subject)));
     }
     session.recover().await.unwrap();
     let letters = consume(&session, "DLQ.jobs.>").await.unwrap();
     for (subject, _) in expected {
-        assert_eq!(next(&letters).await.original_destination(), Some(destination(subject)));
+        assert_eq!(
+            next(&letters).await.original_destination(),
+            Some(destination(subject))
+        );
     }
     assert_eq!(jetstream.stream_names().count().await, 2);
 
-    send(&session, "tasks.a", &Message::from_text("m")).await.unwrap();
-    assert_fails(consume(&session, "tasks.*").await, "stores only a part of `tasks.*`");
-    assert_fails(consume(&session, "*.a").await, "cannot start with a wildcard");
+    send(&session, "tasks.a", &Message::from_text("m"))
+        .await
+        .unwrap();
+    assert_fails(
+        consume(&session, "tasks.*").await,
+        "stores only a part of `tasks.*`",
+    );
+    assert_fails(
+        consume(&session, "*.a").await,
+        "cannot start with a wildcard",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,7 +92,10 @@ async fn consumer_is_taken_over_without_changing_it_or_taking_a_native_workers_m
     let nats = Nats::start(1, "");
     let jetstream = native(&nats).await;
     let session = connect(&nats.url()).await.unwrap();
-    let stream = jetstream.create_stream(jobs(RetentionPolicy::WorkQueue)).await.unwrap();
+    let stream = jetstream
+        .create_stream(jobs(RetentionPolicy::WorkQueue))
+        .await
+        .unwrap();
     let config = pull::Config {
         durable_name: Some("workers".to_owned()),
         filter_subject: "jobs.*".to_owned(),
@@ -71,24 +104,51 @@ async fn consumer_is_taken_over_without_changing_it_or_taking_a_native_workers_m
     };
     let native_worker = or_timeout(stream.create_consumer(config)).await.unwrap();
     for text in ["in progress", "next"] {
-        send(&session, "jobs.mail", &Message::from_text(text)).await.unwrap();
+        send(&session, "jobs.mail", &Message::from_text(text))
+            .await
+            .unwrap();
     }
-    let taken = native_worker.fetch().max_messages(1).messages().await.unwrap();
+    let taken = native_worker
+        .fetch()
+        .max_messages(1)
+        .messages()
+        .await
+        .unwrap();
     assert_eq!(or_timeout(taken.count()).await, 1);
 
-    assert_fails(consume(&session, "jobs.*").await, "take that over with `consumer_group`");
-    assert_fails(consume_as(&session, "jobs.mail", group("workers")).await, "must not select `jobs.*`");
-    assert_fails(consume_as(&session, "jobs.*", group("OTHER.workers")).await, "create the stream");
+    assert_fails(
+        consume(&session, "jobs.*").await,
+        "take that over with `consumer_group`",
+    );
+    assert_fails(
+        consume_as(&session, "jobs.mail", group("workers")).await,
+        "must not select `jobs.*`",
+    );
+    assert_fails(
+        consume_as(&session, "jobs.*", group("OTHER.workers")).await,
+        "create the stream",
+    );
     for queue in ["tasks.*", "jobs"] {
         let expected = format!("stream `JOBS` does not store the subject `{queue}`");
-        assert_fails(consume_as(&session, queue, group("JOBS.idle")).await, &expected);
+        assert_fails(
+            consume_as(&session, queue, group("JOBS.idle")).await,
+            &expected,
+        );
     }
     assert!(stream.consumer_info("idle").await.is_err());
-    assert_fails(consume_as(&session, "jobs.*", group("a b")).await, "`NAME` or `STREAM.NAME`");
-    let consumer = consume_as(&session, "jobs.*", group("workers")).await.unwrap();
+    assert_fails(
+        consume_as(&session, "jobs.*", group("a b")).await,
+        "`NAME` or `STREAM.NAME`",
+    );
+    let consumer = consume_as(&session, "jobs.*", group("workers"))
+        .await
+        .unwrap();
     assert_eq!(next_text(&consumer).await, "next");
     session.connection().close().await.unwrap();
-    assert_eq!(stream.consumer_info("workers").await.unwrap().config, native_worker.cached_info().config);
+    assert_eq!(
+        stream.consumer_info("workers").await.unwrap().config,
+        native_worker.cached_info().config
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,44 +157,113 @@ async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refu
     let nats = Nats::start(1, "");
     let jetstream = native(&nats).await;
     let session = connect(&nats.url()).await.unwrap();
-    let stream = jetstream.create_stream(jobs(RetentionPolicy::Limits)).await.unwrap();
-    send(&session, "jobs.mail", &Message::from_text("old")).await.unwrap();
+    let stream = jetstream
+        .create_stream(jobs(RetentionPolicy::Limits))
+        .await
+        .unwrap();
+    send(&session, "jobs.mail", &Message::from_text("old"))
+        .await
+        .unwrap();
     for (name, start, expected) in [
         ("earliest", StartPosition::Earliest, "old"),
         ("past", StartPosition::Time(Timestamp(1_000)), "old"),
         ("latest", StartPosition::Latest, "latest"),
-        ("future", StartPosition::Time(Timestamp(9_000_000_000_000)), "future"),
+        (
+            "future",
+            StartPosition::Time(Timestamp(9_000_000_000_000)),
+            "future",
+        ),
     ] {
-        let consumer = consume_as(&session, "jobs.mail", group(name).with_start(start)).await.unwrap();
-        send(&session, "jobs.mail", &Message::from_text(name)).await.unwrap();
+        let consumer = consume_as(&session, "jobs.mail", group(name).with_start(start))
+            .await
+            .unwrap();
+        send(&session, "jobs.mail", &Message::from_text(name))
+            .await
+            .unwrap();
         assert_eq!(next_text(&consumer).await, expected);
     }
 
-    assert_fails(consume_as(&session, "jobs.*", group("earliest")).await, "was created for another");
+    assert_fails(
+        consume_as(&session, "jobs.*", group("earliest")).await,
+        "was created for another",
+    );
 
     // A mirror has no subjects of its own.
-    let mirror = Some(Source { name: "JOBS".to_owned(), ..Source::default() });
-    jetstream.create_stream(Config { name: "COPY".to_owned(), mirror, ..Config::default() }).await.unwrap();
+    let mirror = Some(Source {
+        name: "JOBS".to_owned(),
+        ..Source::default()
+    });
+    jetstream
+        .create_stream(Config {
+            name: "COPY".to_owned(),
+            mirror,
+            ..Config::default()
+        })
+        .await
+        .unwrap();
     assert_eq!(
-        next_text(&consume_as(&session, "jobs.mail", group("COPY.reader")).await.unwrap()).await,
+        next_text(
+            &consume_as(&session, "jobs.mail", group("COPY.reader"))
+                .await
+                .unwrap()
+        )
+        .await,
         "old"
     );
 
-    let named = |name: &str| pull::Config { durable_name: Some(name.to_owned()), ..pull::Config::default() };
+    let named = |name: &str| pull::Config {
+        durable_name: Some(name.to_owned()),
+        ..pull::Config::default()
+    };
     for config in [
-        pull::Config { headers_only: true, ..named("headers_only") },
-        pull::Config { ack_policy: AckPolicy::All, ..named("ack_policy") },
-        pull::Config { max_deliver: 5, ..named("max_deliver") },
+        pull::Config {
+            headers_only: true,
+            ..named("headers_only")
+        },
+        pull::Config {
+            ack_policy: AckPolicy::All,
+            ..named("ack_policy")
+        },
+        pull::Config {
+            max_deliver: 5,
+            ..named("max_deliver")
+        },
     ] {
         let name = config.durable_name.clone().unwrap();
         or_timeout(stream.create_consumer(config)).await.unwrap();
-        let error = consume_as(&session, "jobs.>", group(&name)).await.unwrap_err().to_string();
-        assert!(error.split_once(" must ").unwrap().1.contains(&name), "{error}");
+        let error = consume_as(&session, "jobs.>", group(&name))
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.split_once(" must ").unwrap().1.contains(&name),
+            "{error}"
+        );
     }
-    or_timeout(stream.create_consumer(named("all"))).await.unwrap();
-    let received = async { consume_as(&session, "jobs.pdf", group("all")).await?.receive().await };
-    assert_fails(or_timeout(received).await, "has no filter, and has delivered `jobs.mail`");
-    or_timeout(stream.create_consumer(pull::Config { max_bytes: 10, ..named("small") })).await.unwrap();
-    let received = async { consume_as(&session, "jobs.>", group("small")).await?.receive().await };
+    or_timeout(stream.create_consumer(named("all")))
+        .await
+        .unwrap();
+    let received = async {
+        consume_as(&session, "jobs.pdf", group("all"))
+            .await?
+            .receive()
+            .await
+    };
+    assert_fails(
+        or_timeout(received).await,
+        "has no filter, and has delivered `jobs.mail`",
+    );
+    or_timeout(stream.create_consumer(pull::Config {
+        max_bytes: 10,
+        ..named("small")
+    }))
+    .await
+    .unwrap();
+    let received = async {
+        consume_as(&session, "jobs.>", group("small"))
+            .await?
+            .receive()
+            .await
+    };
     assert_fails(or_timeout(received).await, "exceeds its `max_bytes` of 10");
 }

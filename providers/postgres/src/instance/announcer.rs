@@ -30,8 +30,11 @@ const NONE: i64 = 0;
 /// The id that stands for a transaction of another driver, whose end cannot be observed. Such a transaction is announced
 /// after each of the `UNKNOWN_COMMIT_TIMES`.
 const UNKNOWN: i64 = -1;
-const UNKNOWN_COMMIT_TIMES: [Duration; 3] =
-    [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
+const UNKNOWN_COMMIT_TIMES: [Duration; 3] = [
+    Duration::from_millis(10),
+    Duration::from_millis(50),
+    Duration::from_millis(250),
+];
 /// How long this process's transactions stop trying to notify, after one of them found that another transaction was already notifying. They rely on announcements during that time.
 const CONTENTION_TIME: Duration = Duration::from_millis(20);
 
@@ -75,7 +78,11 @@ impl Instance {
     /// Returns whether the application's transaction should try to carry a notification.
     pub(crate) fn should_notify(&self) -> bool {
         self.settings().listens
-            && self.announcements.lock().contended_until.is_none_or(|end| end <= Instant::now())
+            && self
+                .announcements
+                .lock()
+                .contended_until
+                .is_none_or(|end| end <= Instant::now())
     }
 
     /// Records that a transaction could not notify, because another open transaction is already
@@ -86,7 +93,9 @@ impl Instance {
 
     pub(super) fn on_notification(&self, payload: &str) {
         // Ignore a payload in another format, because the application may use the same channel for its own notifications.
-        let Some((process, destination)) = payload.split_once(' ') else { return };
+        let Some((process, destination)) = payload.split_once(' ') else {
+            return;
+        };
         if process.parse() == Ok(self.process) {
             return;
         }
@@ -99,16 +108,28 @@ impl Instance {
 
     fn add_announcement(self: &Arc<Self>, destination: Option<Destination>, transaction: i64) {
         let now = Instant::now();
-        let next_check = if transaction == UNKNOWN { now + UNKNOWN_COMMIT_TIMES[0] } else { now };
+        let next_check = if transaction == UNKNOWN {
+            now + UNKNOWN_COMMIT_TIMES[0]
+        } else {
+            now
+        };
         let mut announcements = self.announcements.lock();
         let timing = announcements
             .pending
             .entry((destination, transaction))
-            .or_insert(Timing { since: now, next_check });
+            .or_insert(Timing {
+                since: now,
+                next_check,
+            });
         // A steady stream of sends must not put the next check off for ever.
-        *timing = Timing { since: now, next_check: timing.next_check.min(next_check) };
+        *timing = Timing {
+            since: now,
+            next_check: timing.next_check.min(next_check),
+        };
         if !replace(&mut announcements.is_running, true) {
-            self.database.runtime().spawn(Arc::clone(self).keep_announcing());
+            self.database
+                .runtime()
+                .spawn(Arc::clone(self).keep_announcing());
         }
     }
 
@@ -133,8 +154,12 @@ impl Instance {
 
     async fn try_flush_announcements(&self) -> Result<(), Failure> {
         let now = Instant::now();
-        let due: Vec<_> =
-            self.announcements.lock().pending.extract_if(|_, it| it.next_check <= now).collect();
+        let due: Vec<_> = self
+            .announcements
+            .lock()
+            .pending
+            .extract_if(|_, it| it.next_check <= now)
+            .collect();
         if due.is_empty() {
             return Ok(());
         }
@@ -142,13 +167,21 @@ impl Instance {
         let mut notifications = Vec::new();
         let mut transactions = Vec::new();
         for ((destination, transaction), _) in &due {
-            let destination = destination.as_ref().map(ToString::to_string).unwrap_or_default();
+            let destination = destination
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             notifications.push(format!("{} {destination}", self.process));
             transactions.push(*transaction);
         }
 
-        let statement = self.database.statement("SELECT corriere.queue_announce($1, $2)");
-        let row = self.database.fetch_one(statement.bind(notifications).bind(transactions)).await?;
+        let statement = self
+            .database
+            .statement("SELECT corriere.queue_announce($1, $2)");
+        let row = self
+            .database
+            .fetch_one(statement.bind(notifications).bind(transactions))
+            .await?;
         let open: Vec<i64> = row.try_get(0)?;
 
         for ((destination, transaction), Timing { since, .. }) in due {
@@ -167,8 +200,15 @@ impl Instance {
                 (is_open && age < MAX_TRANSACTION_AGE).then(|| age + age / 4)
             };
             if let Some(next_age) = next_age {
-                let timing = Timing { since, next_check: since + next_age };
-                self.announcements.lock().pending.entry((destination, transaction)).or_insert(timing);
+                let timing = Timing {
+                    since,
+                    next_check: since + next_age,
+                };
+                self.announcements
+                    .lock()
+                    .pending
+                    .entry((destination, transaction))
+                    .or_insert(timing);
             }
         }
         Ok(())

@@ -58,7 +58,10 @@ impl Instance {
     }
 
     async fn open_listener(&self) -> Result<PgListener, Failure> {
-        let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
+        let pool = PgPoolOptions::new()
+            .max_connections(1)
+            .max_lifetime(None)
+            .idle_timeout(None);
         let pool = pool.connect_lazy_with(self.database.options().await?);
         let mut listener = PgListener::connect_with(&pool).await?;
         listener.eager_reconnect(false);
@@ -69,7 +72,9 @@ impl Instance {
     async fn probe_until_silent(&self, mut arrivals: watch::Receiver<()>) -> Result<(), Failure> {
         loop {
             arrivals.mark_unchanged();
-            let probe = self.database.statement("SELECT pg_notify('corriere', 'probe')");
+            let probe = self
+                .database
+                .statement("SELECT pg_notify('corriere', 'probe')");
             self.database.fetch_all(probe.in_background()).await?;
             if timeout(PROBE_TIMEOUT, arrivals.changed()).await.is_err()
                 && !self.misses_notifications.swap(true, Ordering::Relaxed)

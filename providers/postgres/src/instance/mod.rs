@@ -69,19 +69,26 @@ struct Clients {
 impl Instance {
     /// Returns the instance for a database and a login. Sockets and tasks end with their runtime, so each runtime has
     /// its own instance.
-    pub(crate) fn shared(settings: &Arc<Settings>, login: &ConnectOptions, runtime: Handle) -> Arc<Self> {
+    pub(crate) fn shared(
+        settings: &Arc<Settings>,
+        login: &ConnectOptions,
+        runtime: Handle,
+    ) -> Arc<Self> {
         let mut instances = INSTANCES.lock();
         instances.retain(|instance| instance.strong_count() > 0);
         let mut known = instances.iter().filter_map(Weak::upgrade);
-        if let Some(instance) =
-            known.find(|it| it.database.runtime().id() == runtime.id() && it.database.is_for(settings, login))
-        {
+        if let Some(instance) = known.find(|it| {
+            it.database.runtime().id() == runtime.id() && it.database.is_for(settings, login)
+        }) {
             return instance;
         }
 
         let instance = Arc::new(Self {
             database: Database::new(Arc::clone(settings), login.clone(), runtime),
-            process: RandomState::new().hash_one(ConnectionId::unique()).cast_signed() | 1,
+            process: RandomState::new()
+                .hash_one(ConnectionId::unique())
+                .cast_signed()
+                | 1,
             is_migrated: AtomicBool::new(false),
             migrating: AsyncMutex::new(()),
             clients: Mutex::default(),
@@ -121,7 +128,11 @@ impl Instance {
         if !self.is_migrated.load(Ordering::Relaxed) {
             let mut connection = within(self.settings().lease, self.database.connect()).await?;
             // This may wait for the migration of another process.
-            within(10 * self.settings().lease, migrate(&mut connection, self.settings())).await?;
+            within(
+                10 * self.settings().lease,
+                migrate(&mut connection, self.settings()),
+            )
+            .await?;
             // Close this connection instead of reusing it. If a connection pooler does not track prepared statements, the errors appear only once a second connection is used.
             _ = timeout(self.settings().poll_interval(), connection.close()).await;
             self.is_migrated.store(true, Ordering::Relaxed);
@@ -136,24 +147,32 @@ impl Instance {
     ) -> Result<Arc<Client>, ProviderError> {
         let url = &self.settings().url;
         let client_id = context.options().client_id.clone();
-        self.migrate().await.map_err(|failure| failure.into_connect_error(url))?;
+        self.migrate()
+            .await
+            .map_err(|failure| failure.into_connect_error(url))?;
 
         let insert = async {
             match self.insert_client(client_id.as_deref()).await {
                 // An idle connection may have been reset.
-                Err(failure) if failure.ends_session() => self.insert_client(client_id.as_deref()).await,
+                Err(failure) if failure.ends_session() => {
+                    self.insert_client(client_id.as_deref()).await
+                }
                 result => result,
             }
         };
-        let inserted = within(self.settings().lease, Box::pin(insert)).await.map_err(|failure| {
-            self.database.close_idle();
-            self.is_migrated.store(false, Ordering::Relaxed);
-            failure.into_connect_error(url)
-        });
+        let inserted = within(self.settings().lease, Box::pin(insert))
+            .await
+            .map_err(|failure| {
+                self.database.close_idle();
+                self.is_migrated.store(false, Ordering::Relaxed);
+                failure.into_connect_error(url)
+            });
 
         let Some(id) = inserted? else {
-            let holder =
-                format!("another connection, or one that died less than {:?} ago", self.settings().lease);
+            let holder = format!(
+                "another connection, or one that died less than {:?} ago",
+                self.settings().lease
+            );
             return Err(ProviderError::ClientIdInUse {
                 client_id: client_id.unwrap_or_default().to_string(),
                 holder,
@@ -172,14 +191,22 @@ impl Instance {
     }
 
     /// Returns `None` if the client id is in use.
-    async fn insert_client(self: &Arc<Self>, client_id: Option<&str>) -> Result<Option<i64>, Failure> {
+    async fn insert_client(
+        self: &Arc<Self>,
+        client_id: Option<&str>,
+    ) -> Result<Option<i64>, Failure> {
         // Return the messages of lost connections first. Otherwise the new connection would receive
         // later messages before those of the connection that it replaces.
         self.end_abandoned_clients().await?;
 
         let insert = || {
-            let statement = self.database.statement("SELECT corriere.queue_open_client($1, $2, $3)");
-            statement.bind(self.process).bind(client_id).bind(millis(self.settings().lease))
+            let statement = self
+                .database
+                .statement("SELECT corriere.queue_open_client($1, $2, $3)");
+            statement
+                .bind(self.process)
+                .bind(client_id)
+                .bind(millis(self.settings().lease))
         };
         let id: Option<i64> = self.database.fetch_one(insert()).await?.try_get(0)?;
         if id.is_some() {
@@ -215,7 +242,11 @@ impl Instance {
     }
 
     fn watches(&self) -> Vec<Arc<Watch>> {
-        self.watches.lock().iter().filter_map(Weak::upgrade).collect()
+        self.watches
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 
     /// Wakes this process's receivers of the messages that were sent to `destination`.

@@ -101,9 +101,14 @@ impl Renewer {
     }
 
     fn suspend_receivers(&self, is_in_doubt: bool) {
-        let renewal_problem = self.renewal_problem.as_deref().unwrap_or("the last renewal is too old");
+        let renewal_problem = self
+            .renewal_problem
+            .as_deref()
+            .unwrap_or("the last renewal is too old");
         for watch in self.instance.watches() {
-            watch.set_suspended(is_in_doubt.then(|| format!("cannot renew the lease: {renewal_problem}")));
+            watch.set_suspended(
+                is_in_doubt.then(|| format!("cannot renew the lease: {renewal_problem}")),
+            );
         }
     }
 
@@ -113,8 +118,12 @@ impl Renewer {
     /// anyway. The instance's background work then ends.
     fn clients_to_renew(&mut self) -> Option<Vec<i64>> {
         let mut clients = self.instance.clients.lock();
-        let open: Vec<i64> =
-            clients.all.iter().filter(|it| !it.context.has_ended()).map(|it| it.id).collect();
+        let open: Vec<i64> = clients
+            .all
+            .iter()
+            .filter(|it| !it.context.has_ended())
+            .map(|it| it.id)
+            .collect();
         if !open.is_empty() {
             self.last_needed = Instant::now();
         } else if clients.all.is_empty() || self.last_needed.elapsed() > self.length {
@@ -126,23 +135,44 @@ impl Renewer {
 
     fn start_attempt(&mut self, clients: Vec<i64>) {
         let is_repeat = self.renewal_problem.is_some();
-        self.renewal_problem.get_or_insert_with(|| "the database does not answer".to_owned());
+        self.renewal_problem
+            .get_or_insert_with(|| "the database does not answer".to_owned());
         self.next_attempt = Instant::now() + patience(self.length);
-        let attempt = Box::pin(renew(Arc::clone(&self.instance), self.connection.take(), clients, is_repeat));
-        self.attempts.spawn(within(MAX_ATTEMPTS * patience(self.length), attempt));
+        let attempt = Box::pin(renew(
+            Arc::clone(&self.instance),
+            self.connection.take(),
+            clients,
+            is_repeat,
+        ));
+        self.attempts
+            .spawn(within(MAX_ATTEMPTS * patience(self.length), attempt));
     }
 
     fn on_renewed(
         &mut self,
-        Renewal { connection, sent_at, is_repeat, lost, others, id_watermark }: Renewal,
+        Renewal {
+            connection,
+            sent_at,
+            is_repeat,
+            lost,
+            others,
+            id_watermark,
+        }: Renewal,
     ) {
         self.attempts = JoinSet::new();
         self.connection = Some(connection);
         self.renewal_problem = None;
         self.next_attempt = sent_at + renewal_interval(self.length);
 
-        for client in self.instance.clients().iter().filter(|client| lost.contains(&client.id)) {
-            client.context.fail("its lease has ended, and other consumers may have its messages");
+        for client in self
+            .instance
+            .clients()
+            .iter()
+            .filter(|client| lost.contains(&client.id))
+        {
+            client
+                .context
+                .fail("its lease has ended, and other consumers may have its messages");
         }
 
         let mut lease_monitor = self.instance.lease_monitor.lock();
@@ -153,7 +183,10 @@ impl Renewer {
         drop(lease_monitor);
 
         if is_repeat {
-            tracing::info!(database = self.instance.settings().url, "reconnected to the database");
+            tracing::info!(
+                database = self.instance.settings().url,
+                "reconnected to the database"
+            );
             self.id_watermark = None;
             self.instance.on_reconnected();
         }
@@ -172,7 +205,9 @@ impl Renewer {
         if failure.ends_lease() {
             self.instance.is_migrated.store(false, Ordering::Relaxed);
             for client in self.instance.clients() {
-                client.context.fail(&format!("cannot renew its lease: {failure}"));
+                client
+                    .context
+                    .fail(&format!("cannot renew its lease: {failure}"));
             }
         }
     }
@@ -180,14 +215,20 @@ impl Renewer {
     fn advance_final_id(&mut self, latest: IdWatermark) {
         if latest.senders.is_empty() {
             self.id_watermark = None;
-            return self.instance.final_id.store(latest.last_id, Ordering::Release);
+            return self
+                .instance
+                .final_id
+                .store(latest.last_id, Ordering::Release);
         }
 
         let has_ended = |sender: &String| !latest.senders.contains(sender);
-        if let Some(passed) =
-            self.id_watermark.take_if(|id_watermark| id_watermark.senders.iter().all(has_ended))
+        if let Some(passed) = self
+            .id_watermark
+            .take_if(|id_watermark| id_watermark.senders.iter().all(has_ended))
         {
-            self.instance.final_id.store(passed.last_id, Ordering::Release);
+            self.instance
+                .final_id
+                .store(passed.last_id, Ordering::Release);
         }
         self.id_watermark.get_or_insert(latest);
     }
@@ -204,15 +245,38 @@ async fn renew(
         None => instance.database.connect().await?,
     };
 
-    let statement = instance.database.statement("SELECT * FROM corriere.queue_renew($1, $2)");
+    let statement = instance
+        .database
+        .statement("SELECT * FROM corriere.queue_renew($1, $2)");
     let sent_at = Instant::now();
-    let row = only_row(statement.bind(instance.process).bind(clients).run_on(&mut connection).await?)?;
+    let row = only_row(
+        statement
+            .bind(instance.process)
+            .bind(clients)
+            .run_on(&mut connection)
+            .await?,
+    )?;
 
-    let id_watermark = IdWatermark { last_id: row.try_get("last_id")?, senders: row.try_get("senders")? };
+    let id_watermark = IdWatermark {
+        last_id: row.try_get("last_id")?,
+        senders: row.try_get("senders")?,
+    };
     let mut others = Vec::new();
     for other in row.try_get::<Vec<i64>, _>("others")?.as_chunks().0 {
         let [id, version, length, missed_for] = *other;
-        others.push(LeaseRow { id, version, length: duration(length), missed_for: duration(missed_for) });
+        others.push(LeaseRow {
+            id,
+            version,
+            length: duration(length),
+            missed_for: duration(missed_for),
+        });
     }
-    Ok(Renewal { connection, sent_at, is_repeat, lost: row.try_get("lost")?, others, id_watermark })
+    Ok(Renewal {
+        connection,
+        sent_at,
+        is_repeat,
+        lost: row.try_get("lost")?,
+        others,
+        id_watermark,
+    })
 }

@@ -33,7 +33,12 @@ pub(crate) struct Retries {
 
 impl Retries {
     pub(crate) fn new() -> Self {
-        Self { timeout: FIRST_TIMEOUT, has_outcomes: false, pause: FIRST_PAUSE, first_failure: None }
+        Self {
+            timeout: FIRST_TIMEOUT,
+            has_outcomes: false,
+            pause: FIRST_PAUSE,
+            first_failure: None,
+        }
     }
 
     /// Waits for the backoff before the next attempt. Returns `failure` if the operation should not
@@ -77,7 +82,11 @@ impl Retries {
         statement: &Statement,
     ) -> Result<Vec<PgRow>, Failure> {
         loop {
-            match instance.database.fetch_within(self.timeout, statement).await {
+            match instance
+                .database
+                .fetch_within(self.timeout, statement)
+                .await
+            {
                 // A lock timeout in a repeated attempt does not prove that the statement has
                 // failed. The first attempt may hold the lock, and may still commit.
                 Err(failure) if failure.ends_session() || self.has_failed() => {
@@ -100,7 +109,11 @@ impl Instance {
         Retries::new().fetch_all(self, client, &statement).await
     }
 
-    pub(crate) async fn fetch_one(&self, client: &Client, statement: Statement) -> Result<PgRow, Failure> {
+    pub(crate) async fn fetch_one(
+        &self,
+        client: &Client,
+        statement: Statement,
+    ) -> Result<PgRow, Failure> {
         only_row(self.fetch_all(client, statement).await?)
     }
 }

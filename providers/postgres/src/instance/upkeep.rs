@@ -53,7 +53,8 @@ impl Instance {
                 Ok(mut pause) => {
                     has_warned = false;
                     if self.misses_notifications.load(Ordering::Relaxed) {
-                        pause = pause.min(FAST_POLL_INTERVAL.max(FAST_POLL_PAUSE_FACTOR * start.elapsed()));
+                        pause = pause
+                            .min(FAST_POLL_INTERVAL.max(FAST_POLL_PAUSE_FACTOR * start.elapsed()));
                     }
                     pause
                 }
@@ -67,7 +68,11 @@ impl Instance {
             };
 
             sleep(MIN_POLL_INTERVAL).await;
-            _ = timeout(pause.saturating_sub(MIN_POLL_INTERVAL), self.poll_requested.notified()).await;
+            _ = timeout(
+                pause.saturating_sub(MIN_POLL_INTERVAL),
+                self.poll_requested.notified(),
+            )
+            .await;
         }
     }
 
@@ -86,12 +91,18 @@ impl Instance {
             "SELECT *, ARRAY (SELECT id FROM corriere.queue_consumers WHERE must_reload) AS must_reload \
              FROM corriere.queue_poll($1)",
         );
-        let row = self.database.fetch_one(statement.bind(&queues).in_background()).await?;
+        let row = self
+            .database
+            .fetch_one(statement.bind(&queues).in_background())
+            .await?;
 
         let must_reload: Vec<i64> = row.try_get("must_reload")?;
         let first_ids: Vec<Option<i64>> = row.try_get("first_ids")?;
         let delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
-        let found: HashMap<_, _> = queues.into_iter().zip(first_ids.into_iter().zip(delays)).collect();
+        let found: HashMap<_, _> = queues
+            .into_iter()
+            .zip(first_ids.into_iter().zip(delays))
+            .collect();
         let (_, topic_delay) = found[SCHEDULED_TOPICS];
         let mut pause = topic_delay.map_or(interval, duration).min(interval);
 
@@ -123,7 +134,10 @@ impl Instance {
         }
 
         if Instant::now() >= *sweep_at {
-            let sweep = self.database.statement("SELECT corriere.queue_sweep()").in_background();
+            let sweep = self
+                .database
+                .statement("SELECT corriere.queue_sweep()")
+                .in_background();
             let has_more: bool = self.database.fetch_one(sweep).await?.try_get(0)?;
             if !has_more {
                 *sweep_at = Instant::now() + SWEEP_INTERVAL;
@@ -134,7 +148,9 @@ impl Instance {
     }
 
     async fn publish_due(self: &Arc<Self>) -> Result<(), Failure> {
-        let statement = self.database.statement("SELECT DISTINCT * FROM corriere.queue_publish_due()");
+        let statement = self
+            .database
+            .statement("SELECT DISTINCT * FROM corriere.queue_publish_due()");
         for row in self.database.fetch_all(statement).await? {
             if let Ok(topic) = row.try_get::<&str, _>(0)?.parse() {
                 self.announce(&topic);
@@ -146,10 +162,19 @@ impl Instance {
     /// Passes the counts of the queues on to the lag gauges of the consumers. The queues are never counted just to update these gauges.
     pub(crate) fn update_lags(&self, queues: &[QueueCounts]) {
         for watch in self.watches() {
-            let Some(counts) = queues.iter().find(|counts| counts.queue == watch.queue) else { continue };
-            watch.lag.set(counts.states.values().map(|count| count.due).sum());
+            let Some(counts) = queues.iter().find(|counts| counts.queue == watch.queue) else {
+                continue;
+            };
+            watch
+                .lag
+                .set(counts.states.values().map(|count| count.due).sum());
             watch.lag.set_oldest(
-                counts.states.values().filter_map(|count| count.due_for).max().unwrap_or_default(),
+                counts
+                    .states
+                    .values()
+                    .filter_map(|count| count.due_for)
+                    .max()
+                    .unwrap_or_default(),
             );
         }
     }

@@ -60,7 +60,10 @@ impl AckBacklog {
 
     /// Records that the queue has answered a request. The held acks are now on their way, one command per consumer.
     fn record_answer(&mut self) {
-        self.commands = self.commands.saturating_sub(MAX_PENDING_COMMANDS).min(self.consumers);
+        self.commands = self
+            .commands
+            .saturating_sub(MAX_PENDING_COMMANDS)
+            .min(self.consumers);
         self.may_be_held = false;
     }
 }
@@ -118,15 +121,22 @@ impl QueueChannel {
     /// Records a delivery that the caller has read from a consumer.
     pub(super) fn record(&mut self, delivery: &Delivery) {
         // A skipped tag belongs to another consumer's unread delivery, which a cumulative ack must not cover.
-        self.unacked.extend(self.last_tag + 1..=delivery.delivery_tag);
+        self.unacked
+            .extend(self.last_tag + 1..=delivery.delivery_tag);
         self.last_tag = self.last_tag.max(delivery.delivery_tag);
     }
 
     pub(super) async fn get(&mut self) -> Result<Option<Delivery>> {
         let queue = self.queue.clone();
-        let message = self.open().await?.basic_get(queue, BasicGetOptions::default()).await?;
+        let message = self
+            .open()
+            .await?
+            .basic_get(queue, BasicGetOptions::default())
+            .await?;
         self.backlog.record_answer();
-        let Some(message) = message else { return Ok(None) };
+        let Some(message) = message else {
+            return Ok(None);
+        };
         self.backlog.consumers += 1;
         self.record(&message.delivery);
         Ok(Some(message.delivery))
@@ -143,8 +153,12 @@ impl QueueChannel {
         let queue = self.queue.clone();
         let options = BasicConsumeOptions::default();
         let channel = self.open().await?;
-        channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
-        let consumer = channel.basic_consume(queue, tag.into(), options, arguments).await?;
+        channel
+            .basic_qos(prefetch, BasicQosOptions::default())
+            .await?;
+        let consumer = channel
+            .basic_consume(queue, tag.into(), options, arguments)
+            .await?;
         self.backlog.record_answer();
         self.backlog.consumers += 1;
         self.active_consumers += 1;
@@ -153,7 +167,10 @@ impl QueueChannel {
 
     /// Cancels `consumer` and returns its unread deliveries. Its deliveries can still be settled afterwards.
     pub(super) async fn cancel(&mut self, consumer: Consumer) -> Result<Vec<Delivery>> {
-        self.open().await?.basic_cancel(consumer.tag(), BasicCancelOptions::default()).await?;
+        self.open()
+            .await?
+            .basic_cancel(consumer.tag(), BasicCancelOptions::default())
+            .await?;
         self.backlog.record_answer();
         self.active_consumers = self.active_consumers.saturating_sub(1);
         let unread: Vec<_> = consumer.try_collect().await?;
@@ -175,7 +192,10 @@ impl QueueChannel {
     }
 
     async fn round_trip(&mut self) -> Result<()> {
-        self.open().await?.basic_qos(0, BasicQosOptions::default()).await
+        self.open()
+            .await?
+            .basic_qos(0, BasicQosOptions::default())
+            .await
     }
 
     pub(super) async fn settle(&mut self, tags: Vec<u64>, disposition: Disposition) -> Result<()> {
@@ -185,7 +205,10 @@ impl QueueChannel {
         self.backlog.record_acks(tags.len(), tags.len());
         for tag in tags {
             self.unacked.remove(&tag);
-            self.open().await?.basic_reject(tag, BasicRejectOptions { requeue: false }).await?;
+            self.open()
+                .await?
+                .basic_reject(tag, BasicRejectOptions { requeue: false })
+                .await?;
         }
         Ok(())
     }
@@ -194,15 +217,24 @@ impl QueueChannel {
     async fn ack(&mut self, mut tags: Vec<u64>) -> Result<()> {
         tags.sort_unstable();
         tags.retain(|tag| self.unacked.remove(tag));
-        let Some(channel) = &self.channel else { return Ok(()) };
+        let Some(channel) = &self.channel else {
+            return Ok(());
+        };
         let oldest = self.unacked.first().copied().unwrap_or(u64::MAX);
         let covered = tags.partition_point(|tag| *tag < oldest);
         let messages = tags.len();
         let frames = tags.into_iter().skip(covered.saturating_sub(1));
         self.backlog.record_acks(messages, frames.len());
-        try_join_all(frames.map(|tag| channel.basic_ack(tag, BasicAckOptions { multiple: tag < oldest })))
-            .await
-            .map(drop)
+        try_join_all(frames.map(|tag| {
+            channel.basic_ack(
+                tag,
+                BasicAckOptions {
+                    multiple: tag < oldest,
+                },
+            )
+        }))
+        .await
+        .map(drop)
     }
 
     /// Returns `true` if RabbitMQ may be holding acks back, which closing the channel would discard.
@@ -212,7 +244,10 @@ impl QueueChannel {
 
     /// Records that the queue is known to have processed every ack.
     pub(super) fn confirm_acks(&mut self) {
-        self.backlog = AckBacklog { consumers: self.backlog.consumers, ..AckBacklog::default() };
+        self.backlog = AckBacklog {
+            consumers: self.backlog.consumers,
+            ..AckBacklog::default()
+        };
     }
 
     /// Makes RabbitMQ send the acks that it may be holding back. This can take one message from the queue, so the
@@ -238,7 +273,16 @@ impl QueueChannel {
         }
         for tag in tags {
             self.unacked.remove(&tag);
-            self.open().await?.basic_nack(tag, BasicNackOptions { multiple: false, requeue: true }).await?;
+            self.open()
+                .await?
+                .basic_nack(
+                    tag,
+                    BasicNackOptions {
+                        multiple: false,
+                        requeue: true,
+                    },
+                )
+                .await?;
         }
         // A nack has no response. This round trip keeps a consumer on another channel from overtaking it.
         self.round_trip().await
@@ -250,9 +294,17 @@ impl QueueChannel {
         let channel = self.open().await?;
         // RabbitMQ rejects a message that it routes to a queue that is being deleted, which would fail the send.
         channel
-            .queue_unbind(queue.clone(), exchange(topic).into(), binding_key(topic), FieldTable::default())
+            .queue_unbind(
+                queue.clone(),
+                exchange(topic).into(),
+                binding_key(topic),
+                FieldTable::default(),
+            )
             .await?;
-        channel.queue_delete(queue, QueueDeleteOptions::default()).await.map(drop)
+        channel
+            .queue_delete(queue, QueueDeleteOptions::default())
+            .await
+            .map(drop)
     }
 
     /// Closes the channel, which ends its consumers and requeues its unacknowledged messages. The next use
@@ -265,7 +317,9 @@ impl QueueChannel {
         self.backlog = AckBacklog::default();
         self.unacked.clear();
         self.last_tag = 0;
-        let Some(channel) = self.channel.take() else { return Ok(()) };
+        let Some(channel) = self.channel.take() else {
+            return Ok(());
+        };
         if !channel.status().connected() {
             return Ok(());
         }
@@ -275,12 +329,16 @@ impl QueueChannel {
         // A quorum queue requeues the messages only after RabbitMQ has confirmed the close, at the moment when it
         // removes the channel's consumers. A consumer that started earlier would get newer messages first.
         let observer = self.connection.create_channel().await?;
-        let before = inspect(&observer, &self.queue).await.map_or(0, |queue| queue.consumer_count());
+        let before = inspect(&observer, &self.queue)
+            .await
+            .map_or(0, |queue| queue.consumer_count());
         channel.close(REPLY_SUCCESS, "OK".into()).await?;
         let deadline = Instant::now() + REQUEUE_TIMEOUT;
         while before > 0
             && Instant::now() < deadline
-            && inspect(&observer, &self.queue).await.is_ok_and(|queue| queue.consumer_count() >= before)
+            && inspect(&observer, &self.queue)
+                .await
+                .is_ok_and(|queue| queue.consumer_count() >= before)
         {
             sleep(REQUEUE_POLL_INTERVAL).await;
         }
@@ -297,7 +355,10 @@ mod tests {
     #[test]
     fn cumulative_ack_counts_once_per_consumer() {
         for (consumers, may_be_held) in [(1, false), (100, true)] {
-            let mut backlog = AckBacklog { consumers, ..AckBacklog::default() };
+            let mut backlog = AckBacklog {
+                consumers,
+                ..AckBacklog::default()
+            };
             backlog.record_acks(100, 1);
             assert_eq!(backlog.may_be_held, may_be_held);
         }
@@ -306,7 +367,10 @@ mod tests {
     #[test]
     fn acks_that_an_answer_has_released_can_hold_up_later_acks() {
         for (consumers, may_be_held) in [(1, false), (100, true)] {
-            let mut backlog = AckBacklog { consumers, ..AckBacklog::default() };
+            let mut backlog = AckBacklog {
+                consumers,
+                ..AckBacklog::default()
+            };
             backlog.record_acks(100, 100);
             backlog.record_answer();
             assert!(!backlog.may_be_held);

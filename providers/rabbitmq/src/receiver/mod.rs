@@ -97,7 +97,12 @@ impl Receiver for RabbitReceiver {
 
     async fn receive(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
         if let Some(replies) = &self.replies {
-            let reply = replies.lock().await.recv().await.ok_or(ProviderError::ConnectionLost)?;
+            let reply = replies
+                .lock()
+                .await
+                .recv()
+                .await
+                .ok_or(ProviderError::ConnectionLost)?;
             window.push(self.incoming(None, reply));
             return Ok(());
         }
@@ -112,11 +117,14 @@ impl Receiver for RabbitReceiver {
             };
             self.accept(delivery, window);
         }
-        self.receive_buffered(window).map_err(|error| self.connector.report(&error))
+        self.receive_buffered(window)
+            .map_err(|error| self.connector.report(&error))
     }
 
     async fn drain(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
-        self.fill(window).await.map_err(|error| self.connector.report(&error))
+        self.fill(window)
+            .await
+            .map_err(|error| self.connector.report(&error))
     }
 
     async fn acknowledge(
@@ -129,7 +137,11 @@ impl Receiver for RabbitReceiver {
             .map_err(|error| self.connector.report(&error))
     }
 
-    async fn reject(&mut self, tag: Unacked, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
+    async fn reject(
+        &mut self,
+        tag: Unacked,
+        window: &mut Window<Unacked>,
+    ) -> Result<(), ProviderError> {
         self.settle(vec![tag], Disposition::Reject, window)
             .await
             .map_err(|error| self.connector.report(&error))
@@ -144,18 +156,33 @@ impl Receiver for RabbitReceiver {
             DiscardReason::UnroutableReply.count(messages.len() as u64);
         }
         if !window.has_demand() {
-            self.reader.stop_waiting().await.map_err(|error| self.connector.report(&error))?;
+            self.reader
+                .stop_waiting()
+                .await
+                .map_err(|error| self.connector.report(&error))?;
         }
-        let mut tags: Vec<_> = messages.into_iter().filter_map(|incoming| incoming.tag.tag).collect();
+        let mut tags: Vec<_> = messages
+            .into_iter()
+            .filter_map(|incoming| incoming.tag.tag)
+            .collect();
         if self.is_resizable(window) && window.prefetch() > 0 {
             // The listener goes on, so the messages in transit need not return.
-            self.end_window(window).await.map_err(|error| self.connector.report(&error))?;
-            return self.reader.requeue(&tags).await.map_err(|error| self.connector.report(&error));
+            self.end_window(window)
+                .await
+                .map_err(|error| self.connector.report(&error))?;
+            return self
+                .reader
+                .requeue(&tags)
+                .await
+                .map_err(|error| self.connector.report(&error));
         }
         if !window.has_consumers() {
             tags.extend(self.collect_for_close().await?);
         }
-        self.reader.release(tags).await.map_err(|error| self.connector.report(&error))
+        self.reader
+            .release(tags)
+            .await
+            .map_err(|error| self.connector.report(&error))
     }
 
     async fn adjust(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
@@ -163,7 +190,9 @@ impl Receiver for RabbitReceiver {
             let reason = "an exclusive consumer on RabbitMQ needs a prefetch of at least 1";
             return Err(invalid_destination(&self.subscription.destination, reason));
         }
-        self.match_demand(window).await.map_err(|error| self.connector.report(&error))?;
+        self.match_demand(window)
+            .await
+            .map_err(|error| self.connector.report(&error))?;
         self.warn_if_stalled(window);
         Ok(())
     }
@@ -189,13 +218,25 @@ impl Receiver for RabbitReceiver {
     async fn close(&mut self, unsettled: Vec<Incoming<Unacked>>) -> Result<(), ProviderError> {
         let collected = self.collect_for_close().await?;
         if self.subscription.is_ordered && self.reader.uses_both_channels() {
-            let tags =
-                unsettled.into_iter().filter_map(|incoming| incoming.tag.tag).chain(collected).collect();
-            self.reader.release(tags).await.map_err(|error| self.connector.report(&error))?;
+            let tags = unsettled
+                .into_iter()
+                .filter_map(|incoming| incoming.tag.tag)
+                .chain(collected)
+                .collect();
+            self.reader
+                .release(tags)
+                .await
+                .map_err(|error| self.connector.report(&error))?;
         }
-        self.reader.close().await.map_err(|error| self.connector.report(&error))?;
+        self.reader
+            .close()
+            .await
+            .map_err(|error| self.connector.report(&error))?;
         if self.subscription.is_private() {
-            let deleted = self.reader.delete_queue(&self.subscription.destination).await;
+            let deleted = self
+                .reader
+                .delete_queue(&self.subscription.destination)
+                .await;
             deleted.map_err(|error| self.connector.report(&error))?;
         }
         Ok(())
@@ -212,7 +253,8 @@ impl RabbitReceiver {
         is_only_worker: bool,
         replies: Option<Replies>,
     ) -> lapin::Result<Self> {
-        let is_exclusive_queue = subscription.is_private() || subscription.destination.is_temporary();
+        let is_exclusive_queue =
+            subscription.is_private() || subscription.destination.is_temporary();
         let is_listener = subscription.redelivery.listener.is_some();
         let mut reader = QueueReader::new(connection, queue, is_exclusive_queue);
         let mut probed = None;
@@ -225,7 +267,8 @@ impl RabbitReceiver {
         }
         let is_single_active = settings.is_single_active == Some(true);
         reader.refuses_get = is_single_active && settings.kind == Kind::Quorum;
-        let is_ordinary = settings.is_single_active == Some(false) && !settings.kind.may_auto_delete();
+        let is_ordinary =
+            settings.is_single_active == Some(false) && !settings.kind.may_auto_delete();
         let is_fixed = subscription.is_exclusive || (is_listener && !is_ordinary);
         let mut subscription = subscription.clone();
         if is_listener && is_single_active && !subscription.destination.is_topic() {
@@ -247,7 +290,12 @@ impl RabbitReceiver {
         }
         Ok(Self {
             connector: Arc::clone(connector),
-            returns: Returns::new(&subscription, settings, connector.endpoint.delivery_limit, is_fixed),
+            returns: Returns::new(
+                &subscription,
+                settings,
+                connector.endpoint.delivery_limit,
+                is_fixed,
+            ),
             subscription,
             kind: settings.kind,
             is_fixed,
@@ -282,19 +330,35 @@ impl RabbitReceiver {
 
     /// Returns the size of a listener's fixed window, whose first worker asks for `wanted` messages.
     fn fixed_size(&self, wanted: u16) -> u16 {
-        let Subscription { options, is_exclusive, is_ordered, .. } = &self.subscription;
+        let Subscription {
+            options,
+            is_exclusive,
+            is_ordered,
+            ..
+        } = &self.subscription;
         // Each deployment returns every prefetched message, which counts towards its delivery limit.
-        let may_prefetch = !options.has_default_prefetch || (*is_exclusive && self.returns.are_free());
+        let may_prefetch =
+            !options.has_default_prefetch || (*is_exclusive && self.returns.are_free());
         let share = if may_prefetch { wanted.max(1) } else { 1 };
-        let workers = if *is_exclusive { 1 } else { options.max_workers.try_into().unwrap_or(u16::MAX) };
+        let workers = if *is_exclusive {
+            1
+        } else {
+            options.max_workers.try_into().unwrap_or(u16::MAX)
+        };
         let needs_room = self.reader.refuses_get && !is_ordered && !self.returns.has_low_limit();
-        share.saturating_mul(workers.max(1)).saturating_add(if needs_room { RETRY_ROOM } else { 0 })
+        share
+            .saturating_mul(workers.max(1))
+            .saturating_add(if needs_room { RETRY_ROOM } else { 0 })
     }
 
     /// Returns the size of a new window. Workers that are busy with earlier messages enlarge it when they are free.
     fn window_size(&self, window: &Window<Unacked>) -> u16 {
         let prefetch = self.prefetch(window).max(1);
-        if window.has_competing_consumers() && !self.is_fixed { room(window).min(prefetch) } else { prefetch }
+        if window.has_competing_consumers() && !self.is_fixed {
+            room(window).min(prefetch)
+        } else {
+            prefetch
+        }
     }
 
     /// Returns whether a return would put an ordered listener's messages behind others that returned with them before.
@@ -310,7 +374,10 @@ impl RabbitReceiver {
         if !self.must_collect() {
             return Ok(Vec::new());
         }
-        let collected = self.reader.collect_returned(self.returns.affordable()).await;
+        let collected = self
+            .reader
+            .collect_returned(self.returns.affordable())
+            .await;
         let collected = collected.map_err(|error| self.connector.report(&error))?;
         Ok(collected.into_iter().map(|(tag, _)| tag).collect())
     }
@@ -329,8 +396,15 @@ impl RabbitReceiver {
         }
         if self.is_resizable(window) {
             // A message that has failed did not crash the process, but the process can be killed during its delay.
-            if self.is_only_worker && self.must_collect() && window.failed_and_waiting().next().is_some() {
-                for delivery in self.reader.collect_returned(self.returns.affordable()).await? {
+            if self.is_only_worker
+                && self.must_collect()
+                && window.failed_and_waiting().next().is_some()
+            {
+                for delivery in self
+                    .reader
+                    .collect_returned(self.returns.affordable())
+                    .await?
+                {
                     self.accept(delivery, window);
                 }
             }
@@ -400,7 +474,11 @@ impl RabbitReceiver {
     }
 
     /// Receives until the AMQP consumers are full or the queue is empty.
-    async fn await_transit(&mut self, window: &mut Window<Unacked>, limit: Duration) -> lapin::Result<()> {
+    async fn await_transit(
+        &mut self,
+        window: &mut Window<Unacked>,
+        limit: Duration,
+    ) -> lapin::Result<()> {
         let deadline = Instant::now() + limit;
         while let Some(delivery) = self.reader.next_in_transit(deadline).await? {
             self.accept(delivery, window);
@@ -438,8 +516,8 @@ impl RabbitReceiver {
             // The measurement may include consumers that end now, which would then pass for another process's.
             self.queue_consumers.store(0, Ordering::Relaxed);
         }
-        let is_oversized =
-            usize::from(self.reader.prefetch()) > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
+        let is_oversized = usize::from(self.reader.prefetch())
+            > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
         let may_refill = !is_oversized && self.returns.fetch_mode == FetchMode::Prefetching;
         // Settling a pulled message makes no room in the window.
         let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
@@ -447,7 +525,11 @@ impl RabbitReceiver {
         if makes_room && !may_refill && self.reader.is_full() && self.is_resizable(window) {
             self.reader.retire_window();
         }
-        let prefetch = if self.is_fixed { self.reader.prefetch() } else { self.prefetch(window) };
+        let prefetch = if self.is_fixed {
+            self.reader.prefetch()
+        } else {
+            self.prefetch(window)
+        };
         self.reader.settle(&tags, disposition, prefetch).await
     }
 
@@ -502,7 +584,9 @@ impl RabbitReceiver {
             self.reader.retire_window();
             return self.reader.add_consumer(1).await.map(|()| Supply::More);
         }
-        if prefetch > self.reader.prefetch() && !window.has_competing_consumers() && self.is_resizable(window)
+        if prefetch > self.reader.prefetch()
+            && !window.has_competing_consumers()
+            && self.is_resizable(window)
         {
             self.reader.retire_window();
         }
@@ -515,7 +599,11 @@ impl RabbitReceiver {
                      consumer; set `prefetch` to change it"
                 );
             }
-            return self.reader.add_consumer(self.window_size(window)).await.map(|()| Supply::More);
+            return self
+                .reader
+                .add_consumer(self.window_size(window))
+                .await
+                .map(|()| Supply::More);
         }
         let mut supply = Supply::More;
         match self.reader.get().await? {
@@ -536,10 +624,15 @@ impl RabbitReceiver {
         }
         // Workers have been added. A single local consumer gets no second AMQP consumer, because the deliveries to
         // the two would be out of order.
-        if prefetch > self.reader.prefetch() && window.has_competing_consumers() && window.has_demand() {
+        if prefetch > self.reader.prefetch()
+            && window.has_competing_consumers()
+            && window.has_demand()
+        {
             // A new consumer covers at least half of the missing prefetch, so that the consumers stay few.
             let missing = prefetch - self.reader.prefetch();
-            self.reader.add_consumer(room(window).clamp(missing / 2, missing)).await?;
+            self.reader
+                .add_consumer(room(window).clamp(missing / 2, missing))
+                .await?;
             supply = Supply::More;
         }
         self.receive_buffered(window).map(|()| supply)
@@ -551,7 +644,9 @@ impl RabbitReceiver {
         self.receive_buffered(window)?;
         while window.has_demand() && Instant::now() < deadline {
             if !self.reader.is_full() {
-                let Some(delivery) = self.reader.next_in_transit(deadline).await? else { break };
+                let Some(delivery) = self.reader.next_in_transit(deadline).await? else {
+                    break;
+                };
                 self.accept(delivery, window);
             } else if !self.needs_request(window) || self.request(window).await? == Supply::Empty {
                 break;
@@ -571,7 +666,8 @@ impl RabbitReceiver {
 
     fn accept(&mut self, (tag, delivery): (Tag, Delivery), window: &mut Window<Unacked>) {
         let count = reader::returns(&delivery);
-        self.returns.on_arrival(&self.subscription.destination, count);
+        self.returns
+            .on_arrival(&self.subscription.destination, count);
         let mut incoming = self.incoming(Some(tag), delivery);
         if self.subscription.redelivery.listener.is_none() {
             // A consumer may be opened for each receive, so nothing else remembers that its message has failed.
@@ -587,7 +683,10 @@ impl RabbitReceiver {
 
     fn incoming(&self, tag: Option<Tag>, mut delivery: Delivery) -> Incoming<Unacked> {
         let message = decode(&self.subscription, &mut delivery);
-        let unacked = Unacked { tag, was_returned: delivery.redelivered };
+        let unacked = Unacked {
+            tag,
+            was_returned: delivery.redelivered,
+        };
         let mut incoming = Incoming::new(unacked, message);
         incoming.is_redelivered = delivery.redelivered;
         incoming
@@ -596,17 +695,39 @@ impl RabbitReceiver {
 
 /// Converts a delivery, and takes its body.
 fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
-    let Delivery { exchange, routing_key, properties, data, .. } = delivery;
+    let Delivery {
+        exchange,
+        routing_key,
+        properties,
+        data,
+        ..
+    } = delivery;
     let source = &subscription.destination;
     let key = routing_key.as_str();
-    let topic = if source.is_wildcard() { names::matched_topic(source, key) } else { None };
-    let mut message = message::decode(topic.unwrap_or_else(|| source.clone()), properties, take(data));
+    let topic = if source.is_wildcard() {
+        names::matched_topic(source, key)
+    } else {
+        None
+    };
+    let mut message = message::decode(
+        topic.unwrap_or_else(|| source.clone()),
+        properties,
+        take(data),
+    );
     // For a listener, `x-death` is only history, such as a wait in a delay queue.
     let may_read_letters = subscription.redelivery.listener.is_none();
     // A letter that the provider has written keeps the route of its original.
     if !letter::is_in_its_queue(&message) {
         let is_plain_topic = source.is_topic() && source.exchange_and_key().is_none();
-        message::set_route(&mut message, if is_plain_topic { "" } else { exchange.as_str() }, key);
+        message::set_route(
+            &mut message,
+            if is_plain_topic {
+                ""
+            } else {
+                exchange.as_str()
+            },
+            key,
+        );
         if may_read_letters {
             letter::describe_death(&mut message, properties, source);
         }
@@ -629,8 +750,14 @@ async fn measure_lag(
     consumers: Arc<AtomicU32>,
     stopped: CancellationToken,
 ) {
-    while stopped.run_until_cancelled(sleep(LAG_INTERVAL)).await.is_some() {
-        let Ok(channel) = connection.create_channel().await else { continue };
+    while stopped
+        .run_until_cancelled(sleep(LAG_INTERVAL))
+        .await
+        .is_some()
+    {
+        let Ok(channel) = connection.create_channel().await else {
+            continue;
+        };
         if let Ok(state) = inspect(&channel, &queue).await {
             consumers.store(state.consumer_count(), Ordering::Relaxed);
             lag.set(state.message_count().into());

@@ -87,7 +87,11 @@ struct Window {
 }
 
 impl QueueReader {
-    pub(super) fn new(connection: &Arc<Connection>, queue: &ShortString, is_exclusive: bool) -> Self {
+    pub(super) fn new(
+        connection: &Arc<Connection>,
+        queue: &ShortString,
+        is_exclusive: bool,
+    ) -> Self {
         Self {
             window_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             window: Window::default(),
@@ -139,12 +143,18 @@ impl QueueReader {
         .await;
         let Some(delivery) = delivery.transpose()? else {
             let queue = &self.window_channel.queue;
-            return Err(io::Error::other(format!("queue `{queue}` was deleted or is unavailable")).into());
+            return Err(
+                io::Error::other(format!("queue `{queue}` was deleted or is unavailable")).into(),
+            );
         };
         self.latest_returns = returns(&delivery);
         if is_pulled {
             self.pull_channel.record(&delivery);
-            self.served.extend(self.waiting.take().map(|consumer| (delivery.delivery_tag, consumer)));
+            self.served.extend(
+                self.waiting
+                    .take()
+                    .map(|consumer| (delivery.delivery_tag, consumer)),
+            );
         } else {
             self.window_channel.record(&delivery);
             self.window.unacked += 1;
@@ -158,7 +168,9 @@ impl QueueReader {
         if self.window.consumers.is_empty() {
             self.window.start = self.window_channel.last_tag();
         }
-        self.window.consumers.push(self.window_channel.consume(prefetch).await?);
+        self.window
+            .consumers
+            .push(self.window_channel.consume(prefetch).await?);
         self.window.prefetch += prefetch;
         Ok(())
     }
@@ -177,7 +189,10 @@ impl QueueReader {
     /// Takes the rest of the returned messages. A quorum queue would put those that the reader holds behind them.
     ///
     /// Only a first delivery shows where they end, so this fills one small window after the other.
-    pub(super) async fn collect_returned(&mut self, affordable: u32) -> Result<Vec<(Tag, Delivery)>> {
+    pub(super) async fn collect_returned(
+        &mut self,
+        affordable: u32,
+    ) -> Result<Vec<(Tag, Delivery)>> {
         let deadline = Instant::now() + TRANSIT_TIMEOUT;
         let mut collected = Vec::new();
         let mut prefetch = 1;
@@ -225,7 +240,9 @@ impl QueueReader {
                     return Ok(Fetched::Message(Box::new(tagged(true, delivery))));
                 }
                 Ok(None) => return Ok(Fetched::Empty),
-                Err(error) if !matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => return Err(error),
+                Err(error) if !matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => {
+                    return Err(error);
+                }
                 // RabbitMQ has closed the channel. It had no messages, because this was its first request.
                 Err(_) => self.pull_channel.close().await?,
             }
@@ -237,7 +254,8 @@ impl QueueReader {
     /// Asks RabbitMQ to send one message, regardless of the prefetch window, as soon as it has one.
     pub(super) async fn wait_for_message(&mut self) -> Result<()> {
         if self.served.len() >= MAX_SERVED_CONSUMERS {
-            self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>()).await?;
+            self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>())
+                .await?;
         }
         self.waiting = Some(self.pull_channel.consume(1).await?);
         Ok(())
@@ -253,7 +271,10 @@ impl QueueReader {
 
     /// Waits for the next delivery that is in transit to a consumer. Returns `None` if the consumers are full, if
     /// the queue is empty, or at `deadline`. A non-empty queue may be reserved for another process's consumer.
-    pub(super) async fn next_in_transit(&mut self, deadline: Instant) -> Result<Option<(Tag, Delivery)>> {
+    pub(super) async fn next_in_transit(
+        &mut self,
+        deadline: Instant,
+    ) -> Result<Option<(Tag, Delivery)>> {
         let mut is_queue_empty = false;
         loop {
             if let Some(delivery) = self.next().now_or_never() {
@@ -262,10 +283,15 @@ impl QueueReader {
             if is_queue_empty || self.is_full() || Instant::now() >= deadline {
                 return Ok(None);
             }
-            let channel =
-                if self.waiting.is_some() { &mut self.pull_channel } else { &mut self.window_channel };
+            let channel = if self.waiting.is_some() {
+                &mut self.pull_channel
+            } else {
+                &mut self.window_channel
+            };
             is_queue_empty = channel.is_queue_empty().await?;
-            if !is_queue_empty && let Ok(delivery) = timeout(TRANSIT_POLL_INTERVAL, self.next()).await {
+            if !is_queue_empty
+                && let Ok(delivery) = timeout(TRANSIT_POLL_INTERVAL, self.next()).await
+            {
                 return delivery.map(Some);
             }
         }
@@ -292,7 +318,10 @@ impl QueueReader {
         if is_obsolete && prefetched.len() == self.window_channel.unacked() {
             self.retire_window();
         } else {
-            let freed = prefetched.iter().filter(|tag| **tag > self.window.start).count();
+            let freed = prefetched
+                .iter()
+                .filter(|tag| **tag > self.window.start)
+                .count();
             // The count is 0 if the window has been cancelled and not replaced.
             self.window.unacked = self.window.unacked.saturating_sub(freed);
         }
@@ -356,7 +385,8 @@ impl QueueReader {
 
     /// Cancels the window's consumers and the served consumers, and returns the window's unread deliveries.
     pub(super) async fn cancel_consumers(&mut self) -> Result<Vec<(Tag, Delivery)>> {
-        self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>()).await?;
+        self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>())
+            .await?;
         self.cancel_window().await
     }
 
@@ -367,7 +397,10 @@ impl QueueReader {
         for consumer in take(&mut self.window).consumers {
             unread.extend(self.window_channel.cancel(consumer).await?);
         }
-        Ok(unread.into_iter().map(|delivery| tagged(false, delivery)).collect())
+        Ok(unread
+            .into_iter()
+            .map(|delivery| tagged(false, delivery))
+            .collect())
     }
 
     /// Cancels the consumers that received `tags`, so that settling these messages does not fetch more.
@@ -397,11 +430,21 @@ impl QueueReader {
 
 /// Returns how often RabbitMQ has taken `delivery` back.
 pub(super) fn returns(delivery: &Delivery) -> u32 {
-    if delivery.redelivered { requeue_count(&delivery.properties) } else { 0 }
+    if delivery.redelivered {
+        requeue_count(&delivery.properties)
+    } else {
+        0
+    }
 }
 
 fn tagged(is_pulled: bool, delivery: Delivery) -> (Tag, Delivery) {
-    (Tag { is_pulled, delivery_tag: delivery.delivery_tag }, delivery)
+    (
+        Tag {
+            is_pulled,
+            delivery_tag: delivery.delivery_tag,
+        },
+        delivery,
+    )
 }
 
 /// Returns the delivery tags of the pull channel and those of the window channel.
@@ -422,5 +465,12 @@ fn split(tags: &[Tag]) -> (Vec<u64>, Vec<u64>) {
 /// requeue them.
 async fn cancel_and_requeue_unread(channel: &mut QueueChannel, consumer: Consumer) -> Result<()> {
     let unread = channel.cancel(consumer).await?;
-    channel.nack(unread.iter().map(|delivery| delivery.delivery_tag).collect()).await
+    channel
+        .nack(
+            unread
+                .iter()
+                .map(|delivery| delivery.delivery_tag)
+                .collect(),
+        )
+        .await
 }

@@ -69,18 +69,32 @@ impl Returns {
     ) -> Self {
         let is_listener = subscription.redelivery.listener.is_some();
         // Another consumer may be looking at dead letters, which must stay where they are.
-        queue.delivery_limit =
-            if is_listener { [queue.delivery_limit, policy_limit].into_iter().flatten().min() } else { None };
+        queue.delivery_limit = if is_listener {
+            [queue.delivery_limit, policy_limit]
+                .into_iter()
+                .flatten()
+                .min()
+        } else {
+            None
+        };
         // A fixed window could not grow after the isolation.
         let isolates = is_listener && queue.kind == Kind::Quorum && !is_fixed;
         let dead_letter_threshold = match queue.delivery_limit {
             // The whole window returns with a crash, and needs one more delivery.
-            Some(limit) if !isolates => limit.saturating_sub(1).clamp(SUSPECT_RETURNS, MAX_FOREIGN_RETURNS),
+            Some(limit) if !isolates => limit
+                .saturating_sub(1)
+                .clamp(SUSPECT_RETURNS, MAX_FOREIGN_RETURNS),
             _ => MAX_FOREIGN_RETURNS,
         };
         Self {
-            fetch_mode: if isolates { FetchMode::Single } else { FetchMode::Prefetching },
-            policy: subscription.redelivery.apply_to(&RedeliveryPolicy::default()),
+            fetch_mode: if isolates {
+                FetchMode::Single
+            } else {
+                FetchMode::Prefetching
+            },
+            policy: subscription
+                .redelivery
+                .apply_to(&RedeliveryPolicy::default()),
             queue,
             dead_letter_threshold,
             has_given_up: false,
@@ -92,7 +106,9 @@ impl Returns {
 
     /// Returns whether a few deployments are known to use up the queue's delivery limit.
     pub(super) fn has_low_limit(&self) -> bool {
-        self.queue.delivery_limit.is_some_and(|limit| limit <= MAX_FOREIGN_RETURNS)
+        self.queue
+            .delivery_limit
+            .is_some_and(|limit| limit <= MAX_FOREIGN_RETURNS)
     }
 
     /// Returns whether the queue has been declared without a delivery limit, and no policy is known to set one.
@@ -102,8 +118,16 @@ impl Returns {
 
     /// Returns how many returns a healthy message can have without being dropped or dead-lettered.
     pub(super) fn affordable(&self) -> u32 {
-        let assumed = if self.queue.origin == Origin::Foreign { ASSUMED_LIMIT } else { u32::MAX };
-        self.queue.delivery_limit.unwrap_or(assumed).min(self.dead_letter_threshold).saturating_sub(1)
+        let assumed = if self.queue.origin == Origin::Foreign {
+            ASSUMED_LIMIT
+        } else {
+            u32::MAX
+        };
+        self.queue
+            .delivery_limit
+            .unwrap_or(assumed)
+            .min(self.dead_letter_threshold)
+            .saturating_sub(1)
     }
 
     /// Records the arrival of a message from `source` that has been returned `count` times.
@@ -120,8 +144,9 @@ impl Returns {
                  set `rabbitmq.deliveryLimit` in the URL, or give the queue a dead-letter exchange"
             );
         }
-        let isolation_phase_end =
-            *self.isolation_phase_end.get_or_insert_with(|| Instant::now() + ISOLATION_PHASE);
+        let isolation_phase_end = *self
+            .isolation_phase_end
+            .get_or_insert_with(|| Instant::now() + ISOLATION_PHASE);
         if self.fetch_mode == FetchMode::Prefetching
             || (self.suspects_to_isolate == 0 && isolation_phase_end <= Instant::now())
         {
@@ -135,9 +160,15 @@ impl Returns {
 
     /// Returns the cause if a message that has been returned `count` times is to be dead-lettered without another run.
     pub(super) fn give_up(&mut self, count: u32) -> Option<String> {
-        let blamed = if self.has_given_up { count.saturating_sub(FOLLOWER_MARGIN) } else { count };
-        let is_last_delivery =
-            self.queue.delivery_limit.is_some_and(|limit| count >= limit.max(SUSPECT_RETURNS));
+        let blamed = if self.has_given_up {
+            count.saturating_sub(FOLLOWER_MARGIN)
+        } else {
+            count
+        };
+        let is_last_delivery = self
+            .queue
+            .delivery_limit
+            .is_some_and(|limit| count >= limit.max(SUSPECT_RETURNS));
         let risk = match self.queue.origin {
             _ if is_last_delivery && !self.queue.has_dead_letter_exchange => {
                 "one more would exceed the queue's delivery limit"
@@ -151,6 +182,8 @@ impl Returns {
             _ => return None,
         };
         self.has_given_up = true;
-        Some(format!("RabbitMQ requeued the message {count} times; {risk}"))
+        Some(format!(
+            "RabbitMQ requeued the message {count} times; {risk}"
+        ))
     }
 }

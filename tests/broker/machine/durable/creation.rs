@@ -26,7 +26,14 @@ fn subscription_is_recreated_if_its_topic_or_no_local_flag_changes() {
         assert_eq!(outcome, Ok(Confirmation::Done));
         assert!(harness.received(consumer).is_empty());
         let counts = harness.stats(&prices());
-        assert_eq!((counts.discarded, counts.pending, harness.machine.memory_used()), (2, 0, 0));
+        assert_eq!(
+            (
+                counts.discarded,
+                counts.pending,
+                harness.machine.memory_used()
+            ),
+            (2, 0, 0)
+        );
         assert_eq!(harness.machine.durable_subscriptions().len(), 1);
     }
 }
@@ -41,15 +48,26 @@ fn old_subscription_is_kept_if_recreating_it_fails() {
         let client = harness.connect_as(Some("c"));
         harness.store_paused = true;
         let request_id = harness.submit_durable(client, 7, change);
-        harness.complete_batch(Err(StoreError::Full { reason: "disk full".into() }));
-        assert!(matches!(harness.outcome(request_id), Some(Err(ProviderError::Store { .. }))));
+        harness.complete_batch(Err(StoreError::Full {
+            reason: "disk full".into(),
+        }));
+        assert!(matches!(
+            harness.outcome(request_id),
+            Some(Err(ProviderError::Store { .. }))
+        ));
         assert!(
             harness.pending_batches.is_empty(),
             "nothing should be removed: {:?}",
             harness.operations.last()
         );
         harness.store_paused = false;
-        assert_eq!((harness.durable_info("d").is_active, harness.durable_info("d").topic), (false, prices()));
+        assert_eq!(
+            (
+                harness.durable_info("d").is_active,
+                harness.durable_info("d").topic
+            ),
+            (false, prices())
+        );
         harness.publish(sender, [3]);
         let consumer = harness.durable(client, "d");
         assert_eq!(sequences(&harness.received(consumer)), [1, 2, 3]);
@@ -60,9 +78,11 @@ fn old_subscription_is_kept_if_recreating_it_fails() {
 
 #[test]
 fn recreating_a_subscription_twice_keeps_the_last_settings_that_were_persisted() {
-    for (first, second, expected_topic) in
-        [(true, true, "prices"), (true, false, "news"), (false, false, "prices")]
-    {
+    for (first, second, expected_topic) in [
+        (true, true, "prices"),
+        (true, false, "news"),
+        (false, false, "prices"),
+    ] {
         let mut harness = Harness::new();
         harness.create_offline_durable("c", "d");
         let sender = harness.connect();
@@ -73,17 +93,28 @@ fn recreating_a_subscription_twice_keeps_the_last_settings_that_were_persisted()
             subscribe.destination = Destination::topic("news").unwrap();
         });
         let subscription = SubscriptionId(7);
-        harness.call_ok(client, Command::CloseSubscription { subscription, last_delivered: 0 });
+        harness.call_ok(
+            client,
+            Command::CloseSubscription {
+                subscription,
+                last_delivered: 0,
+            },
+        );
         let request_id = harness.submit_durable(client, 8, |subscribe| subscribe.no_local = true);
         for succeeds in [first, second] {
-            let rejected = Err(StoreError::Full { reason: "disk full".into() });
+            let rejected = Err(StoreError::Full {
+                reason: "disk full".into(),
+            });
             harness.complete_batch(if succeeds { Ok(()) } else { rejected });
         }
         assert_eq!(harness.outcome(request_id).unwrap().is_ok(), second);
         let info = harness.durable_info("d");
         assert_eq!((info.topic.name(), info.no_local), (expected_topic, second));
         let remaining = if first { 0 } else { 2 };
-        assert_eq!((info.counts.pending, harness.stats(&prices()).pending), (remaining, remaining));
+        assert_eq!(
+            (info.counts.pending, harness.stats(&prices()).pending),
+            (remaining, remaining)
+        );
         assert_eq!(harness.machine.memory_used() > 0, !first);
     }
 }
@@ -93,8 +124,12 @@ fn durable_subscription_can_be_created_only_on_a_topic() {
     let mut harness = Harness::new();
     let client = harness.connect_as(Some("c"));
     for destination in [queue("orders"), harness.temporary_queue(client)] {
-        let (_, rejected) = harness.try_durable(client, "d", |subscribe| subscribe.destination = destination);
-        assert!(matches!(rejected, Err(ProviderError::InvalidDestination { .. })), "{rejected:?}");
+        let (_, rejected) =
+            harness.try_durable(client, "d", |subscribe| subscribe.destination = destination);
+        assert!(
+            matches!(rejected, Err(ProviderError::InvalidDestination { .. })),
+            "{rejected:?}"
+        );
     }
     assert!(harness.machine.durable_subscriptions().is_empty());
 }
@@ -108,16 +143,28 @@ fn subscription_is_not_created_if_it_cannot_be_stored() {
     request.kind = SubscriptionKind::Durable("d".into());
     harness.store_paused = true;
     let request_id = harness.submit(client, Command::OpenSubscription(Box::new(request.clone())));
-    assert_eq!(harness.outcome(request_id), None, "the response should wait for the write");
+    assert_eq!(
+        harness.outcome(request_id),
+        None,
+        "the response should wait for the write"
+    );
     harness.step(Input::Command {
         connection: client,
         request_id: RequestId::ONE_WAY,
         command: send(transient(1), None),
     });
-    harness.complete_batch(Err(StoreError::Full { reason: "disk full".into() }));
-    assert!(matches!(harness.outcome(request_id), Some(Err(ProviderError::Store { .. }))));
+    harness.complete_batch(Err(StoreError::Full {
+        reason: "disk full".into(),
+    }));
+    assert!(matches!(
+        harness.outcome(request_id),
+        Some(Err(ProviderError::Store { .. }))
+    ));
     assert!(harness.machine.durable_subscriptions().is_empty());
-    assert_eq!((harness.machine.memory_used(), harness.pending_batches.len()), (0, 0));
+    assert_eq!(
+        (harness.machine.memory_used(), harness.pending_batches.len()),
+        (0, 0)
+    );
     harness.store_paused = false;
     harness.call_ok(client, Command::OpenSubscription(Box::new(request)));
 }
@@ -134,8 +181,13 @@ fn reopening_a_durable_subscription_waits_until_its_creation_is_persisted() {
     };
     harness.store_paused = true;
     harness.submit(client, open(7));
-    harness
-        .call_ok(client, Command::CloseSubscription { subscription: SubscriptionId(7), last_delivered: 0 });
+    harness.call_ok(
+        client,
+        Command::CloseSubscription {
+            subscription: SubscriptionId(7),
+            last_delivered: 0,
+        },
+    );
     let again = harness.submit(client, open(8));
     assert_eq!(harness.outcome(again), None);
     harness.complete_batch(Ok(()));
@@ -148,14 +200,23 @@ fn neither_name_can_be_used_while_a_rename_is_being_stored() {
     harness.create_offline_durable("old", "d");
     let [sender, old, new] = [None, Some("old"), Some("new")].map(|id| harness.connect_as(id));
     harness.publish(sender, 1..=2);
-    let [from, to] = ["old", "new"].map(|id| SubscriptionName { client_id: id.into(), name: "d".into() });
+    let [from, to] = ["old", "new"].map(|id| SubscriptionName {
+        client_id: id.into(),
+        name: "d".into(),
+    });
     harness.store_paused = true;
     let request = AdminRequest::RenameSubscription(from, to);
-    harness.step(Input::Admin { request_id: RequestId(1_000), request });
+    harness.step(Input::Admin {
+        request_id: RequestId(1_000),
+        request,
+    });
     for client in [old, new] {
         let subscribed = harness.try_durable(client, "d", |_| {}).1;
         for outcome in [subscribed, harness.call(client, super::unsubscribe("d"))] {
-            assert!(matches!(outcome, Err(ProviderError::SubscriptionInUse { .. })), "{outcome:?}");
+            assert!(
+                matches!(outcome, Err(ProviderError::SubscriptionInUse { .. })),
+                "{outcome:?}"
+            );
         }
     }
     harness.store_paused = false;

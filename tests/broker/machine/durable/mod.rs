@@ -17,7 +17,10 @@ pub(crate) fn prices() -> Destination {
 }
 
 pub(crate) fn unsubscribe(name: &str) -> Command {
-    Command::Unsubscribe { name: name.into(), is_shared: false }
+    Command::Unsubscribe {
+        name: name.into(),
+        is_shared: false,
+    }
 }
 
 impl Harness {
@@ -35,7 +38,14 @@ impl Harness {
         request.kind = SubscriptionKind::Durable(name.into());
         configure(&mut request);
         let outcome = self.call(connection, Command::OpenSubscription(Box::new(request)));
-        (Consumer { connection, session, subscription }, outcome)
+        (
+            Consumer {
+                connection,
+                session,
+                subscription,
+            },
+            outcome,
+        )
     }
 
     /// Submits a subscribe request in session 1 for the durable subscription named `d`. `number` is the
@@ -68,7 +78,11 @@ impl Harness {
         let request_id = self.submit(connection, Command::OpenSubscription(Box::new(request)));
         self.complete_loads();
         assert_eq!(self.outcome(request_id), Some(&Ok(Confirmation::Done)));
-        Consumer { connection, session, subscription }
+        Consumer {
+            connection,
+            session,
+            subscription,
+        }
     }
 
     /// Creates a durable subscription and leaves it without an active consumer.
@@ -82,10 +96,16 @@ impl Harness {
 
     pub(crate) fn durable_info(&self, name: &str) -> DurableSubscription {
         let all = self.machine.durable_subscriptions();
-        all.into_iter().find(|info| &*info.name == name).expect("durable subscription exists")
+        all.into_iter()
+            .find(|info| &*info.name == name)
+            .expect("durable subscription exists")
     }
 
-    pub(crate) fn publish(&mut self, connection: ConnectionKey, sequences: impl IntoIterator<Item = u64>) {
+    pub(crate) fn publish(
+        &mut self,
+        connection: ConnectionKey,
+        sequences: impl IntoIterator<Item = u64>,
+    ) {
         for sequence in sequences {
             let sent = self.send(connection, message(&prices(), sequence));
             assert_eq!(self.outcome(sent), Some(&Ok(Confirmation::Done)));

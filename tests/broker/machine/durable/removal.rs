@@ -19,13 +19,19 @@ fn unsubscribe_rejects_unknown_or_active_subscription() {
         nearest: nearest.map(str::to_owned),
     };
     assert_eq!(rejected, Err(unknown("ordres", Some("orders"))));
-    assert_eq!(harness.call(client, unsubscribe("orders-archive")), Err(unknown("orders-archive", None)));
+    assert_eq!(
+        harness.call(client, unsubscribe("orders-archive")),
+        Err(unknown("orders-archive", None))
+    );
     let Err(ProviderError::SubscriptionInUse { name, holder, .. }) =
         harness.call(client, unsubscribe("orders"))
     else {
         panic!("expected a subscription-in-use error")
     };
-    assert_eq!((&*name, &*holder), ("orders", "a consumer of connection ID:connection-2"));
+    assert_eq!(
+        (&*name, &*holder),
+        ("orders", "a consumer of connection ID:connection-2")
+    );
 
     harness.publish(sender, 1..=2);
     harness.begin(client, 1);
@@ -54,7 +60,10 @@ fn unsubscribe_is_rejected_while_a_delivered_message_is_unacknowledged() {
     let consumer = harness.durable(client, "d");
     harness.publish(sender, [1]);
     harness.close(consumer, 1);
-    assert!(matches!(harness.call(client, unsubscribe("d")), Err(ProviderError::SubscriptionInUse { .. })));
+    assert!(matches!(
+        harness.call(client, unsubscribe("d")),
+        Err(ProviderError::SubscriptionInUse { .. })
+    ));
     let (_, rejected) = harness.try_durable(client, "d", |subscribe| subscribe.no_local = true);
     assert!(
         matches!(rejected, Err(ProviderError::SubscriptionInUse { .. })),
@@ -73,19 +82,36 @@ fn unsubscribe_discards_the_backlog_of_a_durable_subscription() {
     let client2 = harness.connect_as(Some("c2"));
     harness.store_paused = true;
     let request_id = harness.submit(client2, unsubscribe("d"));
-    assert_eq!(harness.outcome(request_id), None, "the response should wait for the write");
-    let removed = |operation: &StoreOperation| matches!(operation, StoreOperation::RemoveSubscription(_));
+    assert_eq!(
+        harness.outcome(request_id),
+        None,
+        "the response should wait for the write"
+    );
+    let removed =
+        |operation: &StoreOperation| matches!(operation, StoreOperation::RemoveSubscription(_));
     assert!(removed(harness.operations.last().unwrap()));
     harness.complete_batch(Ok(()));
     harness.store_paused = false;
     assert_eq!(harness.outcome(request_id), Some(&Ok(Confirmation::Done)));
     assert_eq!((harness.machine.memory_used(), harness.wake_at), (0, None));
-    assert_eq!((harness.stats(&prices()).discarded, harness.stats(&prices()).pending), (3, 0));
+    assert_eq!(
+        (
+            harness.stats(&prices()).discarded,
+            harness.stats(&prices()).pending
+        ),
+        (3, 0)
+    );
     assert!(harness.machine.durable_subscriptions().is_empty());
     harness.operations.clear();
     harness.publish(sender, [4]);
-    assert!(harness.operations.is_empty(), "topic messages should no longer be stored");
+    assert!(
+        harness.operations.is_empty(),
+        "topic messages should no longer be stored"
+    );
     let rejected = harness.call(sender, unsubscribe("d"));
-    assert_eq!(rejected, Err(ProviderError::NoClientId { name: "d".into() }));
+    assert_eq!(
+        rejected,
+        Err(ProviderError::NoClientId { name: "d".into() })
+    );
     harness.call_ok(client, Command::Close);
 }

@@ -20,30 +20,53 @@ fn offline_subscription_retains_all_messages_in_order() {
     harness.send(sender, transient(3));
     harness.publish(sender, [4]);
     let info = harness.durable_info("d");
-    assert_eq!((info.is_active, info.counts.pending, info.topic), (false, 3, prices()));
+    assert_eq!(
+        (info.is_active, info.counts.pending, info.topic),
+        (false, 3, prices())
+    );
     let client = harness.connect_as(Some("c"));
     let consumer = harness.durable(client, "d");
     assert!(harness.durable_info("d").is_active);
     assert_eq!(sequences(&harness.received(consumer)), [2, 3, 4]);
     harness.ack(consumer, 1, 3, AckKind::Standard);
-    assert_eq!((harness.stats(&prices()).acknowledged, harness.machine.memory_used()), (3, 0));
+    assert_eq!(
+        (
+            harness.stats(&prices()).acknowledged,
+            harness.machine.memory_used()
+        ),
+        (3, 0)
+    );
 }
 
 #[test]
 fn message_is_stored_once_but_acknowledged_separately_by_each_subscription() {
     let mut harness = Harness::new();
-    ["a", "b", "c"].into_iter().for_each(|name| harness.create_offline_durable("c", name));
+    ["a", "b", "c"]
+        .into_iter()
+        .for_each(|name| harness.create_offline_durable("c", name));
     let sender = harness.connect();
     harness.operations.clear();
     harness.publish(sender, [1]);
-    let [StoreOperation::Append { stored, recipients, .. }] = &*harness.operations else {
+    let [
+        StoreOperation::Append {
+            stored, recipients, ..
+        },
+    ] = &*harness.operations
+    else {
         panic!("{:?}", harness.operations)
     };
-    let names: Vec<&str> = recipients.iter().map(|to| &*to.subscription.as_ref().unwrap().name).collect();
+    let names: Vec<&str> = recipients
+        .iter()
+        .map(|to| &*to.subscription.as_ref().unwrap().name)
+        .collect();
     assert_eq!(names, ["a", "b", "c"]);
     let second = stored.nth(1);
     let size = message(&prices(), 1).size() as u64;
-    assert_eq!(harness.machine.memory_used(), size, "a shared body should be charged once");
+    assert_eq!(
+        harness.machine.memory_used(),
+        size,
+        "a shared body should be charged once"
+    );
     let client = harness.connect_as(Some("c"));
     let consumer = harness.durable(client, "b");
     harness.operations.clear();
@@ -53,7 +76,13 @@ fn message_is_stored_once_but_acknowledged_separately_by_each_subscription() {
         "{:?}",
         harness.operations
     );
-    assert_eq!((harness.durable_info("a").counts.pending, harness.durable_info("b").counts.pending), (1, 0));
+    assert_eq!(
+        (
+            harness.durable_info("a").counts.pending,
+            harness.durable_info("b").counts.pending
+        ),
+        (1, 0)
+    );
     assert_eq!(harness.machine.memory_used(), size);
 }
 
@@ -75,7 +104,10 @@ fn disconnect_increments_the_delivery_count_only_for_delivered_messages() {
         harness.publish(sender, [5]);
         let client = harness.connect_as(Some("c"));
         let consumer = harness.durable(client, "d");
-        assert_eq!(delivery_counts(&harness.received(consumer)), [(2, 2), (3, 1), (4, 1), (5, 1)]);
+        assert_eq!(
+            delivery_counts(&harness.received(consumer)),
+            [(2, 2), (3, 1), (4, 1), (5, 1)]
+        );
     }
 }
 
@@ -91,7 +123,10 @@ fn failing_message_blocks_its_subscription_until_the_message_is_dead_lettered() 
     for delivery in 1..=3 {
         let received = harness.received(consumer);
         let first = received.first().unwrap();
-        assert_eq!((first.number > last, first.delivery_count), (true, delivery));
+        assert_eq!(
+            (first.number > last, first.delivery_count),
+            (true, delivery)
+        );
         last = first.number;
         harness.ack(consumer, last, last, failed());
         assert!(
@@ -103,7 +138,11 @@ fn failing_message_blocks_its_subscription_until_the_message_is_dead_lettered() 
     assert_eq!(harness.pending(&queue("DLQ.topic.prices")), [1]);
     assert_eq!(sequences(&harness.received(consumer)), [2]);
     let counts = harness.stats(&prices());
-    assert_eq!((counts.dead_lettered, counts.pending), (1, 3), "the other subscription should keep its copy");
+    assert_eq!(
+        (counts.dead_lettered, counts.pending),
+        (1, 3),
+        "the other subscription should keep its copy"
+    );
 }
 
 #[test]
@@ -114,7 +153,13 @@ fn expired_message_is_dead_lettered_once_for_each_offline_subscription() {
     let sender = harness.connect();
     harness.send(sender, with_expiration(&prices(), 1, NOW.0 + 1_000));
     harness.advance(Duration::from_secs(1));
-    assert_eq!((harness.stats(&prices()).expired, harness.stats(&prices()).pending), (2, 0));
+    assert_eq!(
+        (
+            harness.stats(&prices()).expired,
+            harness.stats(&prices()).pending
+        ),
+        (2, 0)
+    );
     assert_eq!(harness.pending(&queue("DLQ.topic.prices")), [1, 1]);
 }
 
@@ -126,7 +171,14 @@ fn durable_subscription_rejects_a_second_consumer_and_names_the_active_consumer(
     let (_, rejected) = harness.try_durable(client, "d", |_| {});
     let holder = "a consumer of connection ID:connection-1".to_owned();
     let (name, client_id) = ("d".to_owned(), "c".to_owned());
-    assert_eq!(rejected, Err(ProviderError::SubscriptionInUse { name, client_id, holder }));
+    assert_eq!(
+        rejected,
+        Err(ProviderError::SubscriptionInUse {
+            name,
+            client_id,
+            holder
+        })
+    );
     let other = harness.connect_as(Some("other"));
     let same_name = harness.durable(other, "d");
     harness.publish(other, [1]);
@@ -151,9 +203,13 @@ fn no_local_subscription_skips_messages_from_any_connection_with_the_same_client
     let again = harness.connect_as(Some("c"));
     harness.operations.clear();
     harness.publish(again, [3]);
-    assert!(harness.operations.is_empty(), "a message without recipients should not be stored");
+    assert!(
+        harness.operations.is_empty(),
+        "a message without recipients should not be stored"
+    );
     harness.publish(other, [4]);
-    let (consumer, outcome) = harness.try_durable(again, "d", |subscribe| subscribe.no_local = true);
+    let (consumer, outcome) =
+        harness.try_durable(again, "d", |subscribe| subscribe.no_local = true);
     assert_eq!(outcome, Ok(Confirmation::Done));
     assert_eq!(sequences(&harness.received(consumer)), [2, 4]);
 }
@@ -186,8 +242,16 @@ fn publish_blocks_while_store_is_full() {
     let sender = harness.connect();
     harness.store_paused = true;
     let sent = harness.send(sender, message(&prices(), 1));
-    harness.complete_batch(Err(StoreError::Full { reason: "disk full".into() }));
-    assert_eq!((harness.outcome(sent), harness.durable_info("d").counts.pending), (None, 0));
+    harness.complete_batch(Err(StoreError::Full {
+        reason: "disk full".into(),
+    }));
+    assert_eq!(
+        (
+            harness.outcome(sent),
+            harness.durable_info("d").counts.pending
+        ),
+        (None, 0)
+    );
     harness.step(Input::StoreSpaceAvailable);
     harness.complete_batch(Ok(()));
     assert_eq!(harness.outcome(sent), Some(&Ok(Confirmation::Done)));
@@ -199,7 +263,10 @@ fn backlog_of_many_offline_subscriptions_is_paged_out() {
     const SUBSCRIPTIONS: usize = 2_000;
     let size = message(&prices(), 1).size() as u64;
     let memory_limit = size * 20;
-    let mut harness = Harness::with_paging(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let mut harness = Harness::with_paging(BrokerConfig {
+        memory_limit,
+        ..BrokerConfig::default()
+    });
     let client = harness.connect_as(Some("c"));
     harness.checks_counters = false;
     for number in 0..SUBSCRIPTIONS {
@@ -210,7 +277,14 @@ fn backlog_of_many_offline_subscriptions_is_paged_out() {
     let sender = harness.connect();
     harness.publish(sender, 1..=50);
     assert_eq!(harness.stats(&prices()).pending, 50 * SUBSCRIPTIONS as u64);
-    assert!(harness.machine.memory_used() <= memory_limit / 2, "{} bytes", harness.machine.memory_used());
+    assert!(
+        harness.machine.memory_used() <= memory_limit / 2,
+        "{} bytes",
+        harness.machine.memory_used()
+    );
     let consumer = harness.durable_with_page_in(client, "d1999");
-    assert_eq!(sequences(&harness.received(consumer)), (1..=50).collect::<Vec<_>>());
+    assert_eq!(
+        sequences(&harness.received(consumer)),
+        (1..=50).collect::<Vec<_>>()
+    );
 }

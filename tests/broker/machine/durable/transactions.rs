@@ -32,7 +32,10 @@ fn transacted_message_is_not_delivered_to_a_subscription_created_after_the_send(
     let committed = harness.commit(sender, 1);
     assert_eq!(harness.outcome(committed), Some(&Ok(Confirmation::Done)));
     let pending = |name| harness.durable_info(name).counts.pending;
-    assert_eq!((pending("stays"), pending("goes"), pending("late")), (2, 0, 0));
+    assert_eq!(
+        (pending("stays"), pending("goes"), pending("late")),
+        (2, 0, 0)
+    );
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("stays"));
     assert_eq!(harness.machine.memory_used(), 0);
@@ -46,7 +49,13 @@ fn rollback_discards_published_messages() {
     harness.begin(sender, 1);
     harness.send_in(sender, 1, message(&prices(), 1));
     harness.roll_back(sender, 1);
-    assert_eq!((harness.durable_info("d").counts.pending, harness.machine.memory_used()), (0, 0));
+    assert_eq!(
+        (
+            harness.durable_info("d").counts.pending,
+            harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
 }
 
 fn row(stored: u64) -> RecoveredMessage {
@@ -64,8 +73,15 @@ fn row(stored: u64) -> RecoveredMessage {
 /// Returns recovered state with one subscription, two messages, and a prepared transaction that acknowledges
 /// the first message and sends a third.
 fn recovered() -> Recovered {
-    let subscription = SubscriptionName { client_id: "c".into(), name: "d".into() };
-    let xid = Xid { format: 1, global: vec![1].into(), branch: vec![2].into() };
+    let subscription = SubscriptionName {
+        client_id: "c".into(),
+        name: "d".into(),
+    };
+    let xid = Xid {
+        format: 1,
+        global: vec![1].into(),
+        branch: vec![2].into(),
+    };
     let prepared = PreparedTransaction {
         xid,
         sends: vec![(Recipient::Subscription(subscription.clone()), row(3))],
@@ -97,21 +113,47 @@ fn recovered() -> Recovered {
 
 #[test]
 fn recovery_restores_backlog_and_prepared_transaction() {
-    let mut harness =
-        Harness::from_machine(Machine::recovered(BrokerConfig::default(), recovered(), true, NOW));
+    let mut harness = Harness::from_machine(Machine::recovered(
+        BrokerConfig::default(),
+        recovered(),
+        true,
+        NOW,
+    ));
     let found = harness.durable_info("d");
-    assert_eq!((found.is_active, found.no_local, found.counts.recovered), (false, true, 2));
-    assert_eq!((found.totals.enqueued, harness.stats(&prices()).recovered), (5, 2));
+    assert_eq!(
+        (found.is_active, found.no_local, found.counts.recovered),
+        (false, true, 2)
+    );
+    assert_eq!(
+        (found.totals.enqueued, harness.stats(&prices()).recovered),
+        (5, 2)
+    );
     let client = harness.connect_as(Some("c"));
     let rejected = harness.call(client, unsubscribe("d"));
     assert!(
         matches!(&rejected, Err(ProviderError::SubscriptionInUse { holder, .. }) if holder.contains("prepared")),
         "{rejected:?}"
     );
-    let xid = Xid { format: 1, global: vec![1].into(), branch: vec![2].into() };
+    let xid = Xid {
+        format: 1,
+        global: vec![1].into(),
+        branch: vec![2].into(),
+    };
     let transaction = TransactionId::Xa(xid);
-    harness.call_ok(client, Command::Commit { transaction, one_phase: false });
-    assert_eq!((harness.durable_info("d").counts.pending, harness.stats(&prices()).acknowledged), (2, 1));
+    harness.call_ok(
+        client,
+        Command::Commit {
+            transaction,
+            one_phase: false,
+        },
+    );
+    assert_eq!(
+        (
+            harness.durable_info("d").counts.pending,
+            harness.stats(&prices()).acknowledged
+        ),
+        (2, 1)
+    );
     harness.call_ok(client, unsubscribe("d"));
     assert!(harness.stats(&prices()).are_conserved());
 }
@@ -121,15 +163,49 @@ fn message_in_a_prepared_transaction_is_dropped_if_its_subscription_is_removed()
     let mut harness = Harness::new();
     harness.create_offline_durable("c", "d");
     let sender = harness.connect();
-    let xid = Xid { format: 1, global: vec![1].into(), branch: vec![2].into() };
+    let xid = Xid {
+        format: 1,
+        global: vec![1].into(),
+        branch: vec![2].into(),
+    };
     let transaction = TransactionId::Xa(xid);
-    harness.call_ok(sender, Command::Begin { transaction: transaction.clone() });
-    harness.submit(sender, send(message(&prices(), 1), Some(transaction.clone())));
-    harness.call_ok(sender, Command::End { transaction: transaction.clone() });
-    let vote = harness.call(sender, Command::Prepare { transaction: transaction.clone() });
+    harness.call_ok(
+        sender,
+        Command::Begin {
+            transaction: transaction.clone(),
+        },
+    );
+    harness.submit(
+        sender,
+        send(message(&prices(), 1), Some(transaction.clone())),
+    );
+    harness.call_ok(
+        sender,
+        Command::End {
+            transaction: transaction.clone(),
+        },
+    );
+    let vote = harness.call(
+        sender,
+        Command::Prepare {
+            transaction: transaction.clone(),
+        },
+    );
     assert_eq!(vote, Ok(Confirmation::Prepared { must_commit: true }));
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("d"));
-    harness.call_ok(sender, Command::Commit { transaction, one_phase: false });
-    assert_eq!((harness.stats(&prices()).pending, harness.machine.memory_used()), (0, 0));
+    harness.call_ok(
+        sender,
+        Command::Commit {
+            transaction,
+            one_phase: false,
+        },
+    );
+    assert_eq!(
+        (
+            harness.stats(&prices()).pending,
+            harness.machine.memory_used()
+        ),
+        (0, 0)
+    );
 }

@@ -8,8 +8,8 @@ use corriere_broker::machine::{
 };
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::provider::{
-    Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Cursor, Dispatch, SendMessage,
-    Subscribe, SubscriptionKind, SubscriptionOptions,
+    Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Cursor, Dispatch,
+    SendMessage, Subscribe, SubscriptionKind, SubscriptionOptions,
 };
 use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, ProducerId, RedeliveryPolicy, SessionId,
@@ -20,15 +20,23 @@ use super::{Consumer, Harness, Outcome};
 use crate::messages::temporary;
 
 pub(crate) fn window(prefetch: u32) -> Credit {
-    Credit::Window { prefetch, extension: None }
+    Credit::Window {
+        prefetch,
+        extension: None,
+    }
 }
 
 pub(crate) fn failed() -> AckKind {
-    AckKind::Redelivered { delay: None, cause: Cause::failure("E1") }
+    AckKind::Redelivered {
+        delay: None,
+        cause: Cause::failure("E1"),
+    }
 }
 
 pub(crate) fn poison() -> AckKind {
-    AckKind::Poison { cause: Cause::failure("E1").with_listener(Some("on_order".into())) }
+    AckKind::Poison {
+        cause: Cause::failure("E1").with_listener(Some("on_order".into())),
+    }
 }
 
 impl Harness {
@@ -40,14 +48,19 @@ impl Harness {
         action: AdminAction,
         filter: impl Fn(u64) -> bool,
     ) -> RequestId {
-        let cursor = self.machine.browse_cursor(&queue.clone().into()).expect("queue exists");
+        let cursor = self
+            .machine
+            .browse_cursor(&queue.clone().into())
+            .expect("queue exists");
         let browsed = self
             .machine
             .browse(&queue.clone().into(), cursor, usize::MAX)
             .map(|(browsed, _)| browsed)
             .unwrap_or_default();
         let messages = browsed.into_iter().filter_map(|browsed| {
-            let message = browsed.body.or_else(|| self.stored_message(browsed.location.stored()))?;
+            let message = browsed
+                .body
+                .or_else(|| self.stored_message(browsed.location.stored()))?;
             let sequence = message.headers().message_id.as_ref()?.sequence;
             filter(sequence).then_some((browsed.location, message))
         });
@@ -58,7 +71,10 @@ impl Harness {
         });
         self.last_request_id += 1;
         let request_id = RequestId(self.last_request_id);
-        self.step(Input::Admin { request_id, request });
+        self.step(Input::Admin {
+            request_id,
+            request,
+        });
         request_id
     }
 
@@ -72,18 +88,34 @@ impl Harness {
         filter: impl Fn(u64) -> bool,
     ) -> Managed {
         let request_id = self.submit_admin(queue, action, filter);
-        let (response_id, outcome) = self.admin_results.pop().expect("admin request completes immediately");
+        let (response_id, outcome) = self
+            .admin_results
+            .pop()
+            .expect("admin request completes immediately");
         assert_eq!(response_id, request_id);
         let outcome = outcome.unwrap();
-        let Managed { matched, done, skipped, without_destination, rejected_full, .. } = outcome;
-        assert_eq!(matched, done + skipped + without_destination + rejected_full, "{outcome:?}");
+        let Managed {
+            matched,
+            done,
+            skipped,
+            without_destination,
+            rejected_full,
+            ..
+        } = outcome;
+        assert_eq!(
+            matched,
+            done + skipped + without_destination + rejected_full,
+            "{outcome:?}"
+        );
         outcome
     }
 
     /// Submits a command and returns its response. Panics unless the broker responds immediately.
     pub(crate) fn call(&mut self, connection: ConnectionKey, command: Command) -> Outcome {
         let request_id = self.submit(connection, command);
-        self.outcomes.remove(&request_id).expect("command completes immediately")
+        self.outcomes
+            .remove(&request_id)
+            .expect("command completes immediately")
     }
 
     #[track_caller]
@@ -101,10 +133,18 @@ impl Harness {
         self.last_connection += 1;
         let connection = ConnectionKey(self.last_connection);
         let identity = ConnectionId::from_peer(&format!("ID:connection-{}", self.last_connection));
-        self.step(Input::Connect { connection, identity, client_id: client_id.map(Into::into), peer: None });
+        self.step(Input::Connect {
+            connection,
+            identity,
+            client_id: client_id.map(Into::into),
+            peer: None,
+        });
         self.call_ok(
             connection,
-            Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Client },
+            Command::OpenSession {
+                session: SessionId(1),
+                mode: AcknowledgeMode::Client,
+            },
         );
         let producer = Command::OpenProducer {
             producer: ProducerId(1),
@@ -120,7 +160,13 @@ impl Harness {
     pub(crate) fn session(&mut self, connection: ConnectionKey) -> SessionId {
         self.last_number += 1;
         let session = SessionId(100 + self.last_number);
-        self.call_ok(connection, Command::OpenSession { session, mode: AcknowledgeMode::Client });
+        self.call_ok(
+            connection,
+            Command::OpenSession {
+                session,
+                mode: AcknowledgeMode::Client,
+            },
+        );
         session
     }
 
@@ -141,7 +187,9 @@ impl Harness {
         credit: Credit,
         redelivery: Option<RedeliveryPolicy>,
     ) -> Consumer {
-        self.custom_consumer(connection, destination, credit, |it| it.redelivery = redelivery.map(Into::into))
+        self.custom_consumer(connection, destination, credit, |it| {
+            it.redelivery = redelivery.map(Into::into)
+        })
     }
 
     pub(crate) fn custom_consumer(
@@ -158,26 +206,55 @@ impl Harness {
         customize(&mut subscribe);
         // The request stays pending if bodies must be paged in first.
         let request_id = self.submit(connection, Command::OpenSubscription(Box::new(subscribe)));
-        assert!(self.outcome(request_id).is_none_or(|outcome| *outcome == Ok(Confirmation::Done)));
-        Consumer { connection, session, subscription }
+        assert!(
+            self.outcome(request_id)
+                .is_none_or(|outcome| *outcome == Ok(Confirmation::Done))
+        );
+        Consumer {
+            connection,
+            session,
+            subscription,
+        }
     }
 
     /// Opens a queue browser in session 1. The browser starts with no credit.
     #[track_caller]
-    pub(crate) fn browser(&mut self, connection: ConnectionKey, destination: &Destination) -> Consumer {
+    pub(crate) fn browser(
+        &mut self,
+        connection: ConnectionKey,
+        destination: &Destination,
+    ) -> Consumer {
         self.last_number += 1;
         let (session, subscription) = (SessionId(1), SubscriptionId(self.last_number));
-        let browser = Consumer { connection, session, subscription };
+        let browser = Consumer {
+            connection,
+            session,
+            subscription,
+        };
         self.browsers.push(browser);
         let destination = destination.clone();
-        self.call_ok(connection, Command::Browse { subscription, session, destination, selector: None });
+        self.call_ok(
+            connection,
+            Command::Browse {
+                subscription,
+                session,
+                destination,
+                selector: None,
+            },
+        );
         browser
     }
 
     #[track_caller]
     pub(crate) fn grant(&mut self, consumer: Consumer, credit: u32) {
         let subscription = consumer.subscription;
-        self.call_ok(consumer.connection, Command::GrantCredit { subscription, credit });
+        self.call_ok(
+            consumer.connection,
+            Command::GrantCredit {
+                subscription,
+                credit,
+            },
+        );
     }
 
     pub(crate) fn browse_finished(&self, browser: Consumer) -> bool {
@@ -189,7 +266,12 @@ impl Harness {
     pub(crate) fn temporary_queue(&mut self, connection: ConnectionKey) -> Destination {
         self.last_number += 1;
         let destination = temporary(DestinationKind::Queue, connection, self.last_number);
-        let created = self.call(connection, Command::CreateTemporary { destination: destination.clone() });
+        let created = self.call(
+            connection,
+            Command::CreateTemporary {
+                destination: destination.clone(),
+            },
+        );
         assert_eq!(created, Ok(Confirmation::Created(destination.clone())));
         destination
     }
@@ -204,56 +286,101 @@ impl Harness {
         transaction: u64,
         message: Message,
     ) -> RequestId {
-        self.submit(connection, send(message, Some(TransactionId::Local(transaction))))
+        self.submit(
+            connection,
+            send(message, Some(TransactionId::Local(transaction))),
+        )
     }
 
     /// Returns the messages dispatched to `consumer` since the last call.
     pub(crate) fn received(&mut self, consumer: Consumer) -> Vec<Dispatch> {
-        self.inboxes.remove(&(consumer.connection, consumer.subscription)).unwrap_or_default()
+        self.inboxes
+            .remove(&(consumer.connection, consumer.subscription))
+            .unwrap_or_default()
     }
 
     #[track_caller]
     pub(crate) fn ack(&mut self, consumer: Consumer, first: u64, last: u64, kind: AckKind) {
-        self.call_ok(consumer.connection, acknowledge(consumer, first, last, kind, None));
+        self.call_ok(
+            consumer.connection,
+            acknowledge(consumer, first, last, kind, None),
+        );
     }
 
     #[track_caller]
     pub(crate) fn ack_in(&mut self, consumer: Consumer, transaction: u64, first: u64, last: u64) {
         let transaction = Some(TransactionId::Local(transaction));
-        self.call_ok(consumer.connection, acknowledge(consumer, first, last, AckKind::Standard, transaction));
+        self.call_ok(
+            consumer.connection,
+            acknowledge(consumer, first, last, AckKind::Standard, transaction),
+        );
     }
 
     #[track_caller]
     pub(crate) fn begin(&mut self, connection: ConnectionKey, transaction: u64) {
-        self.call_ok(connection, Command::Begin { transaction: TransactionId::Local(transaction) });
+        self.call_ok(
+            connection,
+            Command::Begin {
+                transaction: TransactionId::Local(transaction),
+            },
+        );
     }
 
     pub(crate) fn commit(&mut self, connection: ConnectionKey, transaction: u64) -> RequestId {
         let transaction = TransactionId::Local(transaction);
-        self.submit(connection, Command::Commit { transaction, one_phase: true })
+        self.submit(
+            connection,
+            Command::Commit {
+                transaction,
+                one_phase: true,
+            },
+        )
     }
 
     #[track_caller]
     pub(crate) fn roll_back(&mut self, connection: ConnectionKey, transaction: u64) {
         let transaction = TransactionId::Local(transaction);
-        self.call_ok(connection, Command::Rollback { transaction, cause: None });
+        self.call_ok(
+            connection,
+            Command::Rollback {
+                transaction,
+                cause: None,
+            },
+        );
     }
 
     #[track_caller]
     pub(crate) fn close(&mut self, consumer: Consumer, last_delivered: u64) {
         let subscription = consumer.subscription;
-        self.call_ok(consumer.connection, Command::CloseSubscription { subscription, last_delivered });
+        self.call_ok(
+            consumer.connection,
+            Command::CloseSubscription {
+                subscription,
+                last_delivered,
+            },
+        );
     }
 
     #[track_caller]
     pub(crate) fn close_session(&mut self, consumer: Consumer) {
-        self.call_ok(consumer.connection, Command::CloseSession { session: consumer.session });
+        self.call_ok(
+            consumer.connection,
+            Command::CloseSession {
+                session: consumer.session,
+            },
+        );
     }
 
     #[track_caller]
     pub(crate) fn mark_delivered(&mut self, consumer: Consumer, number: u64) {
         let subscription = consumer.subscription;
-        self.call_ok(consumer.connection, Command::MarkDelivered { subscription, number });
+        self.call_ok(
+            consumer.connection,
+            Command::MarkDelivered {
+                subscription,
+                number,
+            },
+        );
     }
 }
 
@@ -297,5 +424,11 @@ pub(crate) fn acknowledge(
     kind: AckKind,
     transaction: Option<TransactionId>,
 ) -> Command {
-    Command::Acknowledge(Ack { subscription: consumer.subscription, first, last, kind, transaction })
+    Command::Acknowledge(Ack {
+        subscription: consumer.subscription,
+        first,
+        last,
+        kind,
+        transaction,
+    })
 }

@@ -14,8 +14,8 @@ use corriere_broker::machine::{
 };
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts as Managed};
 use corriere_broker_store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage, ScanRange,
-    StoreError, StoreOperation, StoredId, group_key, readdress,
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage,
+    ScanRange, StoreError, StoreOperation, StoredId, group_key, readdress,
 };
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
 use corriere_core::time::Moment;
@@ -100,7 +100,10 @@ pub(crate) fn policy() -> RedeliveryPolicy {
 
 impl Harness {
     pub(crate) fn new() -> Self {
-        Self::with_config(BrokerConfig { redelivery: policy(), ..BrokerConfig::default() })
+        Self::with_config(BrokerConfig {
+            redelivery: policy(),
+            ..BrokerConfig::default()
+        })
     }
 
     pub(crate) fn with_config(config: BrokerConfig) -> Self {
@@ -149,7 +152,10 @@ impl Harness {
     }
 
     fn moment(&self) -> Moment {
-        Moment { steady: self.now, skew_millis: self.skew_millis }
+        Moment {
+            steady: self.now,
+            skew_millis: self.skew_millis,
+        }
     }
 
     pub(crate) fn step(&mut self, input: Input) {
@@ -163,7 +169,12 @@ impl Harness {
     fn apply_effects(&mut self, effects: Effects) {
         self.wake_at = effects.wake_at;
         self.resume_count += u32::from(effects.resume_appends);
-        for Batch { id: batch, operations, .. } in effects.store {
+        for Batch {
+            id: batch,
+            operations,
+            ..
+        } in effects.store
+        {
             assert!(!operations.is_empty(), "empty store batch");
             self.pending_batches.push_back(batch);
             self.moves.push_back(operations.iter().any(is_moved_in));
@@ -173,34 +184,56 @@ impl Harness {
         self.loads.extend(effects.load);
         self.scans.extend(effects.scan);
         self.quarantined_pages += effects.quarantined_pages.len();
-        let spilled = effects.spill.into_iter().map(|request| (request.id, request.message));
+        let spilled = effects
+            .spill
+            .into_iter()
+            .map(|request| (request.id, request.message));
         self.spilled.extend(spilled.clone());
         self.spilling.extend(spilled);
-        effects.remove_spilled.iter().for_each(|id| drop(self.spilled.remove(id)));
+        effects
+            .remove_spilled
+            .iter()
+            .for_each(|id| drop(self.spilled.remove(id)));
         self.warnings.extend(effects.flow_warnings);
         self.discards.extend(effects.discards);
         self.quarantined.extend(effects.quarantined);
         self.marks.extend(effects.marks);
-        self.attempts.extend(effects.attempts.iter().map(|update| (update.slot, update.attempt)));
+        self.attempts.extend(
+            effects
+                .attempts
+                .iter()
+                .map(|update| (update.slot, update.attempt)),
+        );
         self.events.extend(effects.notifications);
         self.admin_results.extend(effects.admin_results);
         self.slow_consumers.extend(effects.slow_consumers);
         for (connection, batch) in effects.deliveries {
             assert!(!batch.is_empty(), "empty delivery batch");
             for dispatch in batch {
-                self.inboxes.entry((connection, dispatch.subscription)).or_default().push(dispatch);
+                self.inboxes
+                    .entry((connection, dispatch.subscription))
+                    .or_default()
+                    .push(dispatch);
             }
         }
         for key in effects.browse_ends {
-            let browser =
-                self.browsers.iter().find(|browser| (browser.connection, browser.subscription) == key);
+            let browser = self
+                .browsers
+                .iter()
+                .find(|browser| (browser.connection, browser.subscription) == key);
             let browser = *browser.expect("end of browse belongs to a known browser");
             let browsed = self.inboxes.get(&key).map_or(0, Vec::len);
-            assert!(self.browse_ends.iter().all(|(other, _)| *other != browser), "{browser:?} ended twice");
+            assert!(
+                self.browse_ends.iter().all(|(other, _)| *other != browser),
+                "{browser:?} ended twice"
+            );
             self.browse_ends.push((browser, browsed));
         }
         for (request_id, outcome) in effects.confirmations {
-            assert!(self.outcomes.insert(request_id, outcome).is_none(), "{request_id:?} confirmed twice");
+            assert!(
+                self.outcomes.insert(request_id, outcome).is_none(),
+                "{request_id:?} confirmed twice"
+            );
         }
         if self.checks_counters {
             self.check_counters();
@@ -230,27 +263,47 @@ impl Harness {
     }
 
     pub(crate) fn stored_message(&self, requested: StoredId) -> Option<Arc<Message>> {
-        self.operations.iter().find_map(|operation| match operation {
-            StoreOperation::Append { stored, recipients, message, .. } => {
-                let to = recipients.get(requested.0.checked_sub(stored.0)? as usize)?;
-                Some(readdress(message, to.header.as_ref()))
-            }
-            _ => None,
-        })
+        self.operations
+            .iter()
+            .find_map(|operation| match operation {
+                StoreOperation::Append {
+                    stored,
+                    recipients,
+                    message,
+                    ..
+                } => {
+                    let to = recipients.get(requested.0.checked_sub(stored.0)? as usize)?;
+                    Some(readdress(message, to.header.as_ref()))
+                }
+                _ => None,
+            })
     }
 
     /// Simulates a store scan of `range`. Supports only non-transacted sends. Unlike a real store, it also
     /// returns messages that have been removed.
     pub(crate) fn scan(&self, range: &ScanRange) -> Vec<RecoveredMessage> {
-        let appended = self.operations.iter().filter_map(|operation| match operation {
-            StoreOperation::Append { stored, recipients, message, .. } => Some((
-                stored.nth(recipients.iter().position(|to| to.recipient() == range.recipient)?),
-                message,
-            )),
-            _ => None,
-        });
-        let in_range =
-            (1..=*range.sequences.end()).zip(appended).filter(|(it, _)| range.sequences.contains(it));
+        let appended = self
+            .operations
+            .iter()
+            .filter_map(|operation| match operation {
+                StoreOperation::Append {
+                    stored,
+                    recipients,
+                    message,
+                    ..
+                } => Some((
+                    stored.nth(
+                        recipients
+                            .iter()
+                            .position(|to| to.recipient() == range.recipient)?,
+                    ),
+                    message,
+                )),
+                _ => None,
+            });
+        let in_range = (1..=*range.sequences.end())
+            .zip(appended)
+            .filter(|(it, _)| range.sequences.contains(it));
         let messages = in_range.map(|(sequence, (stored, message))| RecoveredMessage {
             stored,
             sequence,
@@ -265,7 +318,10 @@ impl Harness {
 
     pub(crate) fn complete_scans(&mut self) {
         for (page, range) in std::mem::take(&mut self.scans) {
-            self.step(Input::Scanned { page, result: Ok(self.scan(&range)) });
+            self.step(Input::Scanned {
+                page,
+                result: Ok(self.scan(&range)),
+            });
         }
     }
 
@@ -299,9 +355,14 @@ impl Harness {
 
     /// Completes the oldest pending batch with `outcome`.
     pub(crate) fn complete_batch(&mut self, outcome: Result<(), StoreError>) {
-        let batch = self.pending_batches.pop_front().expect("a batch is pending");
+        let batch = self
+            .pending_batches
+            .pop_front()
+            .expect("a batch is pending");
         self.moves.pop_front();
-        let effects = self.machine.step(self.moment(), Input::Stored { batch, outcome });
+        let effects = self
+            .machine
+            .step(self.moment(), Input::Stored { batch, outcome });
         self.apply_effects(effects);
     }
 
@@ -318,7 +379,10 @@ impl Harness {
             self.now = self.now.max(wake_at);
             self.step(Input::Tick);
             self.finish_postponed();
-            assert!(self.wake_at.is_none_or(|next| next > wake_at), "wakeup at {wake_at} made no progress");
+            assert!(
+                self.wake_at.is_none_or(|next| next > wake_at),
+                "wakeup at {wake_at} made no progress"
+            );
         }
         self.now = end;
     }
@@ -338,7 +402,11 @@ impl Harness {
     pub(crate) fn submit(&mut self, connection: ConnectionKey, command: Command) -> RequestId {
         self.last_request_id += 1;
         let request_id = RequestId(self.last_request_id);
-        self.step(Input::Command { connection, request_id, command });
+        self.step(Input::Command {
+            connection,
+            request_id,
+            command,
+        });
         request_id
     }
 
@@ -357,7 +425,11 @@ impl Harness {
 
     /// Returns the sequence numbers of a queue's messages, in order.
     pub(crate) fn pending(&self, destination: &Destination) -> Vec<u64> {
-        self.machine.pending(destination).iter().map(|id| id.sequence).collect()
+        self.machine
+            .pending(destination)
+            .iter()
+            .map(|id| id.sequence)
+            .collect()
     }
 }
 

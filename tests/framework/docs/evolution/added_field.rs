@@ -19,6 +19,13 @@ async fn each_version_reads_the_orders_of_the_other(app: TestApp) {
     app.send("orders", &OldOrder { id: 1 }).await;
     assert!(!app.take_one::<Order>("orders").await.is_gift);
 
-    app.send("orders", &Order { id: 2, is_gift: true }).await;
+    app.send(
+        "orders",
+        &Order {
+            id: 2,
+            is_gift: true,
+        },
+    )
+    .await;
     assert_eq!(app.take_one::<OldOrder>("orders").await.id, 2);
 }

@@ -1,6 +1,9 @@
 //! Runs the examples of the chapter on evolving a payload. They are tests, which rustdoc does not run.
 
-#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+#![allow(
+    clippy::unused_async,
+    reason = "a listener without `async` would run on the blocking thread pool"
+)]
 
 mod added_field;
 mod renamed_type_id;
@@ -10,6 +13,10 @@ mod two_versions;
 fn code_blocks_of_the_chapter_are_identical_to_the_example_files() {
     assert_eq!(
         super::snippets("docs/guide/evolving-payloads.md", "rust"),
-        [include_str!("added_field.rs"), include_str!("renamed_type_id.rs"), include_str!("two_versions.rs")]
+        [
+            include_str!("added_field.rs"),
+            include_str!("renamed_type_id.rs"),
+            include_str!("two_versions.rs")
+        ]
     );
 }

@@ -32,6 +32,10 @@ async fn new_messages_wait_for_the_new_version(app: TestApp) {
     assert_eq!(app.take_one::<u64>("booked").await, 100);
 
     // The new version of the receiver has both listeners.
-    app.application().listener_registry().register(on_payment_v2::DEF).await.unwrap();
+    app.application()
+        .listener_registry()
+        .register(on_payment_v2::DEF)
+        .await
+        .unwrap();
     assert_eq!(app.take_one::<u64>("booked").await, 250);
 }

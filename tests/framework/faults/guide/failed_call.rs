@@ -28,13 +28,20 @@ async fn ship(order: u64, carrier: Bean<Carrier>) {
 #[corriere::test(faults)]
 #[should_panic(expected = "no parcel was booked")]
 async fn ships_each_order(app: TestApp) {
-    let app = app.listeners([ship::DEF]).bean(Carrier::default()).start().await;
+    let app = app
+        .listeners([ship::DEF])
+        .bean(Carrier::default())
+        .start()
+        .await;
 
     app.send("shipments", &7).await;
     app.idle().await;
 
     let carrier = app.bean_by_type::<Bean<Carrier>>();
-    assert!(carrier.parcels.lock().unwrap().contains(&7), "no parcel was booked");
+    assert!(
+        carrier.parcels.lock().unwrap().contains(&7),
+        "no parcel was booked"
+    );
 }
 
 #[test]

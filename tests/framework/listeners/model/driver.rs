@@ -19,12 +19,17 @@ use super::scenario::{Interruption, Scenario, Script};
 const SUSPENSION_TICKS: u64 = 5;
 
 pub(super) async fn run(app: TestApp, scenario: &Scenario) -> History {
-    let app = app.config(&scenario.configuration()).bean(Mutex::new(History::default()));
+    let app = app
+        .config(&scenario.configuration())
+        .bean(Mutex::new(History::default()));
     let app = app.listeners([follow_script::DEF]).start().await;
     let driver = Driver::new(&app).await;
     let finished = tokio::time::timeout(HANG_TIMEOUT, Box::pin(driver.run(app, scenario))).await;
     let history = std::mem::take(&mut *driver.history.lock().unwrap());
-    assert!(finished.is_ok(), "the listener is stuck\n{scenario}\n{history}");
+    assert!(
+        finished.is_ok(),
+        "the listener is stuck\n{scenario}\n{history}"
+    );
     history
 }
 
@@ -39,7 +44,10 @@ struct Driver {
 impl Driver {
     async fn new(app: &RunningTestApp) -> Self {
         let connection = vm_connection(app.broker(), "").await;
-        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+        let session = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
         Self {
             broker: app.broker().clone(),
             clock: app.clock().clone(),
@@ -62,19 +70,27 @@ impl Driver {
         app = app.start().await;
 
         for &(calls, fault) in &scenario.faults {
-            self.consume_until(|| self.history.lock().unwrap().calls.len() >= calls || self.is_empty("in"))
-                .await;
+            self.consume_until(|| {
+                self.history.lock().unwrap().calls.len() >= calls || self.is_empty("in")
+            })
+            .await;
             self.stall(fault.ticks).await;
             match fault.interruption {
                 None => {}
                 Some(Interruption::LostConnection) => app.drop_connections(),
                 Some(Interruption::Pause) => {
-                    let container = app.application().listener_registry().get("follow_script").unwrap();
+                    let container = app
+                        .application()
+                        .listener_registry()
+                        .get("follow_script")
+                        .unwrap();
                     container.pause().unwrap();
                     self.tick(SUSPENSION_TICKS).await;
                     container.resume().unwrap();
                 }
-                Some(Interruption::Stop) => app = self.stop(app, SUSPENSION_TICKS).await.start().await,
+                Some(Interruption::Stop) => {
+                    app = self.stop(app, SUSPENSION_TICKS).await.start().await
+                }
             }
         }
 
@@ -109,12 +125,21 @@ impl Driver {
 
     /// Leaves the outputs unconsumed until none has arrived for `ticks`, or the listener has finished.
     async fn stall(&self, ticks: u64) {
-        let enqueued = || self.broker.counts(&queue("out")).unwrap_or_default().enqueued;
+        let enqueued = || {
+            self.broker
+                .counts(&queue("out"))
+                .unwrap_or_default()
+                .enqueued
+        };
         let mut quiet_ticks = 0;
         while quiet_ticks < ticks && !self.is_empty("in") {
             let before = enqueued();
             self.tick(1).await;
-            quiet_ticks = if enqueued() == before { quiet_ticks + 1 } else { 0 };
+            quiet_ticks = if enqueued() == before {
+                quiet_ticks + 1
+            } else {
+                0
+            };
         }
     }
 
@@ -130,9 +155,17 @@ impl Driver {
     async fn record(&self, message: &Message) {
         let output = self.template.message_converter().decode(message).unwrap();
         self.history.lock().unwrap().outputs.push(output);
-        if let (Some(reply_to), Some(id)) = (&message.headers().reply_to, &message.headers().correlation_id) {
+        if let (Some(reply_to), Some(id)) = (
+            &message.headers().reply_to,
+            &message.headers().correlation_id,
+        ) {
             // The reply queue is gone if the requester has lost its connection.
-            _ = self.template.to(reply_to.clone()).correlation_id(&**id).convert_and_send(&true).await;
+            _ = self
+                .template
+                .to(reply_to.clone())
+                .correlation_id(&**id)
+                .convert_and_send(&true)
+                .await;
         }
     }
 }

@@ -16,7 +16,9 @@ pub(super) async fn follow_script(
 ) -> Result<Option<Reply<Output>>, ListenerError> {
     let call = Recorder::begin(&history, script.id, &delivery);
     for &action in &script.actions {
-        perform(action, &template, &call).await.inspect_err(|error| call.refuse(error))?;
+        perform(action, &template, &call)
+            .await
+            .inspect_err(|error| call.refuse(error))?;
     }
     if call.earlier_failures() < script.failures {
         call.end(CallResult::Failed);
@@ -35,25 +37,50 @@ pub(super) async fn follow_script(
             delivery.acknowledge().await?;
             (CallResult::Succeeded, None)
         }
-        Ending::Reply => (CallResult::Succeeded, Some(Reply::new(call.output(true)).to("out"))),
-        Ending::InvalidReply => (CallResult::Failed, Some(Reply::new(call.output(true)).to("out.>"))),
+        Ending::Reply => (
+            CallResult::Succeeded,
+            Some(Reply::new(call.output(true)).to("out")),
+        ),
+        Ending::InvalidReply => (
+            CallResult::Failed,
+            Some(Reply::new(call.output(true)).to("out.>")),
+        ),
     };
     call.end(result);
     Ok(reply)
 }
 
-async fn perform(action: Action, template: &JmsTemplate, call: &Recorder<'_>) -> Result<(), TemplateError> {
+async fn perform(
+    action: Action,
+    template: &JmsTemplate,
+    call: &Recorder<'_>,
+) -> Result<(), TemplateError> {
     match action {
         Action::Yield => tokio::task::yield_now().await,
-        Action::Forward => _ = template.convert_and_send_to("out", &call.output(true)).await?,
-        Action::SendBatch => _ = template.to("out").convert_and_send_batch(&[call.output(true)]).await?,
+        Action::Forward => {
+            _ = template
+                .convert_and_send_to("out", &call.output(true))
+                .await?
+        }
+        Action::SendBatch => {
+            _ = template
+                .to("out")
+                .convert_and_send_batch(&[call.output(true)])
+                .await?
+        }
         Action::SendDetached => {
-            _ = template.detached().convert_and_send_to("out", &call.output(false)).await?;
+            _ = template
+                .detached()
+                .convert_and_send_to("out", &call.output(false))
+                .await?;
         }
         Action::Request => {
             // The scenario's clock runs fast.
             let template = template.with_reply_timeout(secs(1_000_000));
-            let _: bool = template.to("out").convert_send_and_receive(&call.output(false)).await?;
+            let _: bool = template
+                .to("out")
+                .convert_send_and_receive(&call.output(false))
+                .await?;
         }
     }
     Ok(())
@@ -70,8 +97,17 @@ impl<'a> Recorder<'a> {
         let calls = &mut history.lock().unwrap().calls;
         let delivery_count = delivery.delivery_count() as usize;
         // A cancelled call keeps this result.
-        calls.push(Call { message, delivery_count, outputs: Vec::new(), result: CallResult::TimedOut });
-        Self { history, message, call: calls.len() - 1 }
+        calls.push(Call {
+            message,
+            delivery_count,
+            outputs: Vec::new(),
+            result: CallResult::TimedOut,
+        });
+        Self {
+            history,
+            message,
+            call: calls.len() - 1,
+        }
     }
 
     fn earlier_failures(&self) -> usize {
@@ -85,8 +121,12 @@ impl<'a> Recorder<'a> {
 
     fn output(&self, joins_transaction: bool) -> Output {
         let outputs = &mut self.history.lock().unwrap().calls[self.call].outputs;
-        let output =
-            Output { message: self.message, call: self.call, index: outputs.len(), joins_transaction };
+        let output = Output {
+            message: self.message,
+            call: self.call,
+            index: outputs.len(),
+            joins_transaction,
+        };
         outputs.push(output);
         output
     }

@@ -46,13 +46,18 @@ pub(super) struct Output {
 
 impl History {
     pub(super) fn calls_of(&self, message: usize) -> impl Iterator<Item = &Call> {
-        self.calls.iter().filter(move |call| call.message == message)
+        self.calls
+            .iter()
+            .filter(move |call| call.message == message)
     }
 }
 
 impl Call {
     pub(super) fn has_succeeded(&self) -> bool {
-        matches!(self.result, CallResult::Succeeded | CallResult::Acknowledging)
+        matches!(
+            self.result,
+            CallResult::Succeeded | CallResult::Acknowledging
+        )
     }
 
     pub(super) fn may_cost_an_attempt(&self) -> bool {
@@ -62,10 +67,30 @@ impl Call {
 
 impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, Call { message, delivery_count, result, .. }) in self.calls.iter().enumerate() {
-            writeln!(f, "call {index}: message {message}, delivery {delivery_count}, {result:?}")?;
+        for (
+            index,
+            Call {
+                message,
+                delivery_count,
+                result,
+                ..
+            },
+        ) in self.calls.iter().enumerate()
+        {
+            writeln!(
+                f,
+                "call {index}: message {message}, delivery {delivery_count}, {result:?}"
+            )?;
         }
-        let outputs: Vec<_> = self.outputs.iter().map(|it| (it.message, it.call, it.index)).collect();
-        write!(f, "outputs (message, call, index): {outputs:?}\ndead letters: {:?}", self.dead_letters)
+        let outputs: Vec<_> = self
+            .outputs
+            .iter()
+            .map(|it| (it.message, it.call, it.index))
+            .collect();
+        write!(
+            f,
+            "outputs (message, call, index): {outputs:?}\ndead letters: {:?}",
+            self.dead_letters
+        )
     }
 }

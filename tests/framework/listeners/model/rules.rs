@@ -36,14 +36,21 @@ fn check_attempts(scenario: &Scenario, history: &History, message: usize) -> Ver
         failures += usize::from(call.may_cost_an_attempt());
     }
     if history.dead_letters.contains(&message) && failures < MAX_ATTEMPTS {
-        return Err(format!("message {message} was dead-lettered after {failures} failures"));
+        return Err(format!(
+            "message {message} was dead-lettered after {failures} failures"
+        ));
     }
     Ok(())
 }
 
 /// A message is dead-lettered once, or else processed with all its outputs.
 fn check_outcome(history: &History, message: usize) -> Verdict {
-    match history.dead_letters.iter().filter(|dead| **dead == message).count() {
+    match history
+        .dead_letters
+        .iter()
+        .filter(|dead| **dead == message)
+        .count()
+    {
         0 if !is_processed(history, message, &history.outputs) => {
             Err(format!("message {message} or one of its outputs was lost"))
         }
@@ -54,13 +61,22 @@ fn check_outcome(history: &History, message: usize) -> Verdict {
 
 /// One successful call commits its sends, or none if the message is dead-lettered.
 fn check_atomicity(history: &History, message: usize) -> Verdict {
-    let committed = history.outputs.iter().filter(|it| it.message == message && it.joins_transaction);
+    let committed = history
+        .outputs
+        .iter()
+        .filter(|it| it.message == message && it.joins_transaction);
     let mut calls: Vec<_> = committed.map(|output| output.call).collect();
     calls.dedup();
     match calls[..] {
         [] => Ok(()),
-        [call] if history.calls[call].has_succeeded() && !history.dead_letters.contains(&message) => Ok(()),
-        _ => Err(format!("message {message} has committed the sends of the calls {calls:?}")),
+        [call]
+            if history.calls[call].has_succeeded() && !history.dead_letters.contains(&message) =>
+        {
+            Ok(())
+        }
+        _ => Err(format!(
+            "message {message} has committed the sends of the calls {calls:?}"
+        )),
     }
 }
 
@@ -73,7 +89,9 @@ fn check_output_order(scenario: &Scenario, history: &History) -> Verdict {
         }
         for earlier in predecessors(scenario, history, output.message) {
             if !is_processed(history, earlier, before) {
-                return Err(format!("{output:?} overtook an output of message {earlier}"));
+                return Err(format!(
+                    "{output:?} overtook an output of message {earlier}"
+                ));
             }
         }
     }
@@ -82,7 +100,12 @@ fn check_output_order(scenario: &Scenario, history: &History) -> Verdict {
 
 /// If a handler runs again, so do those of the later messages. State that they overwrite thus ends up current.
 fn check_call_order(scenario: &Scenario, history: &History) -> Verdict {
-    let last_call = |message| history.calls.iter().rposition(|call| call.message == message);
+    let last_call = |message| {
+        history
+            .calls
+            .iter()
+            .rposition(|call| call.message == message)
+    };
     for message in (0..scenario.scripts.len()).filter(|it| !history.dead_letters.contains(it)) {
         for earlier in predecessors(scenario, history, message) {
             if last_call(earlier) > last_call(message) {
@@ -96,9 +119,15 @@ fn check_call_order(scenario: &Scenario, history: &History) -> Verdict {
 }
 
 /// Returns the earlier messages of the same group that were not dead-lettered.
-fn predecessors(scenario: &Scenario, history: &History, message: usize) -> impl Iterator<Item = usize> {
+fn predecessors(
+    scenario: &Scenario,
+    history: &History,
+    message: usize,
+) -> impl Iterator<Item = usize> {
     let group = scenario.scripts[message].group;
-    (0..message).filter(move |it| scenario.scripts[*it].group == group && !history.dead_letters.contains(it))
+    (0..message).filter(move |it| {
+        scenario.scripts[*it].group == group && !history.dead_letters.contains(it)
+    })
 }
 
 /// Returns whether a call for `message` has succeeded, and all its outputs are among `arrived`.

@@ -82,39 +82,78 @@ impl Scenario {
         let mut scenario = Self {
             ack: pick(
                 random,
-                &["auto", "client", "individual", "dups_ok", "transacted", "transacted", "transacted"],
+                &[
+                    "auto",
+                    "client",
+                    "individual",
+                    "dups_ok",
+                    "transacted",
+                    "transacted",
+                    "transacted",
+                ],
             ),
             concurrency: pick(random, &["1", "1", "1", "1-3", "3-3"]),
-            prefetch: pick(random, &[None, None, Some(1), Some(8), Some(100), Some(100)]),
+            prefetch: pick(
+                random,
+                &[None, None, Some(1), Some(8), Some(100), Some(100)],
+            ),
             non_blocking: None,
             full_policy: pick(random, &["block", "block", "fail"]),
             capacity: pick(random, &[3, 3, 3, 1_000]),
             scripts: Vec::new(),
             faults: Vec::new(),
         };
-        let interruptions =
-            subset(random, &[Interruption::Pause, Interruption::Stop, Interruption::LostConnection]);
+        let interruptions = subset(
+            random,
+            &[
+                Interruption::Pause,
+                Interruption::Stop,
+                Interruption::LostConnection,
+            ],
+        );
         for _ in 0..random.between(1, 3) {
-            let interruption =
-                if interruptions.is_empty() { None } else { Some(pick(random, &interruptions)) };
-            let fault = Fault { ticks: pick(random, &[0, 5, 50, 50]), interruption };
-            scenario.faults.push((random.below(messages / 3) as usize, fault));
+            let interruption = if interruptions.is_empty() {
+                None
+            } else {
+                Some(pick(random, &interruptions))
+            };
+            let fault = Fault {
+                ticks: pick(random, &[0, 5, 50, 50]),
+                interruption,
+            };
+            scenario
+                .faults
+                .push((random.below(messages / 3) as usize, fault));
         }
         scenario.faults.sort_by_key(|(calls, _)| *calls);
 
         // Only groups have an order among consumers, and a lost consumer can briefly coexist with its successor.
-        let has_groups = !scenario.has_one_worker() || scenario.loses_connections() || random.one_in(2);
+        let has_groups =
+            !scenario.has_one_worker() || scenario.loses_connections() || random.one_in(2);
         let groups = random.between(1, 3);
         // Each scenario omits most behaviours, because one that drains the pipeline would hide the others.
-        let actions =
-            [Action::Yield, Action::Forward, Action::SendBatch, Action::SendDetached, Action::Request];
-        let actions = if random.one_in(4) { Vec::new() } else { subset(random, &actions) };
+        let actions = [
+            Action::Yield,
+            Action::Forward,
+            Action::SendBatch,
+            Action::SendDetached,
+            Action::Request,
+        ];
+        let actions = if random.one_in(4) {
+            Vec::new()
+        } else {
+            subset(random, &actions)
+        };
         let failures = subset(random, &[Failure::Error, Failure::Panic, Failure::Hang]);
         let rare_endings = subset(random, &[Ending::Acknowledge, Ending::InvalidReply]);
         for id in 0..messages as usize {
             let mut script = Script {
                 id,
-                group: if has_groups { Some(random.below(groups)) } else { None },
+                group: if has_groups {
+                    Some(random.below(groups))
+                } else {
+                    None
+                },
                 actions: subset(random, &actions),
                 failures: 0,
                 failure: Failure::Error,
@@ -141,7 +180,12 @@ impl Scenario {
     /// protects their order. [`Self::generate`] rarely combines all of this.
     pub(super) fn generate_back_pressure(seed: u64) -> Self {
         let random = &mut Random::new(seed);
-        let mut scenario = Self { concurrency: "1", capacity: 3, non_blocking: None, ..Self::generate(seed) };
+        let mut scenario = Self {
+            concurrency: "1",
+            capacity: 3,
+            non_blocking: None,
+            ..Self::generate(seed)
+        };
         scenario.scripts.truncate(15);
         for script in &mut scenario.scripts {
             (script.group, script.failures, script.failure) = (None, 0, Failure::Error);
@@ -151,7 +195,10 @@ impl Scenario {
         }
         for (_, fault) in &mut scenario.faults {
             let interruption = pick(random, &[Interruption::Pause, Interruption::Stop]);
-            *fault = Fault { ticks: random.between(5, 20), interruption: Some(interruption) };
+            *fault = Fault {
+                ticks: random.between(5, 20),
+                interruption: Some(interruption),
+            };
         }
         scenario
     }
@@ -176,7 +223,8 @@ impl Scenario {
     }
 
     fn redelivery_delay(&self) -> &'static str {
-        let is_healthy = |script: &Script| script.failures == 0 && script.ending != Ending::InvalidReply;
+        let is_healthy =
+            |script: &Script| script.failures == 0 && script.ending != Ending::InvalidReply;
         if self.scripts.iter().all(is_healthy) {
             // This outlasts a pause or a stop.
             return "15s";
@@ -185,13 +233,22 @@ impl Scenario {
             return "1s";
         }
         // An ungrouped message's own failure holds back later messages only while the consumer stays open.
-        let keeps_consumer =
-            self.has_one_worker() && self.faults.iter().all(|(_, fault)| fault.interruption.is_none());
+        let keeps_consumer = self.has_one_worker()
+            && self
+                .faults
+                .iter()
+                .all(|(_, fault)| fault.interruption.is_none());
         if keeps_consumer { "1s" } else { "0s" }
     }
 
     pub(super) fn configuration(&self) -> String {
-        let Self { ack, concurrency, full_policy, capacity, .. } = self;
+        let Self {
+            ack,
+            concurrency,
+            full_policy,
+            capacity,
+            ..
+        } = self;
         let delay = self.redelivery_delay();
         let redeliveries = MAX_ATTEMPTS - 1;
         let mut text = format!(
@@ -213,7 +270,11 @@ impl Scenario {
         if let Some(prefetch) = self.prefetch {
             text += &format!("prefetch = {prefetch}\n");
         }
-        if self.scripts.iter().any(|script| script.failure == Failure::Hang) {
+        if self
+            .scripts
+            .iter()
+            .any(|script| script.failure == Failure::Hang)
+        {
             text += "timeout = '20ms'\n";
         }
         text
@@ -223,7 +284,9 @@ impl Scenario {
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}{:?}", self.configuration(), self.faults)?;
-        self.scripts.iter().try_for_each(|script| writeln!(f, "{script:?}"))
+        self.scripts
+            .iter()
+            .try_for_each(|script| writeln!(f, "{script:?}"))
     }
 }
 

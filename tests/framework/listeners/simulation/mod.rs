@@ -34,7 +34,11 @@ fn settlement_follows_its_rules_in_every_simulated_run() {
         if let Err((position, violation)) = rules::check(&scenario, &trace) {
             let shown = &trace[position.saturating_sub(80)..trace.len().min(position + 1)];
             let shown: Vec<_> = shown.iter().map(|event| format!("{event:?}")).collect();
-            panic!("{}\n{:?}\nCORRIERE_SEED={seed}: {violation}", shown.join("\n"), scenario.setup);
+            panic!(
+                "{}\n{:?}\nCORRIERE_SEED={seed}: {violation}",
+                shown.join("\n"),
+                scenario.setup
+            );
         }
     }
 }

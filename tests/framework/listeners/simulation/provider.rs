@@ -58,7 +58,9 @@ pub(super) struct Delivery {
 impl<'a> Provider<'a> {
     pub(super) fn new(scenario: &'a Scenario) -> Self {
         let delay = Duration::from_millis(50);
-        let policy = RedeliveryPolicy::default().with_initial_delay(delay).with_delay(delay);
+        let policy = RedeliveryPolicy::default()
+            .with_initial_delay(delay)
+            .with_delay(delay);
         let message = |_| Message {
             place: Place::Queued(Duration::ZERO),
             attempts: Attempts::new(0),
@@ -79,7 +81,9 @@ impl<'a> Provider<'a> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.messages.iter().all(|message| message.place == Place::Removed)
+        self.messages
+            .iter()
+            .all(|message| message.place == Place::Removed)
     }
 
     /// Delivers the next message, unless it is a redelivery and `takes_redelivery` is not set.
@@ -91,15 +95,23 @@ impl<'a> Provider<'a> {
         if is_redelivered && !takes_redelivery {
             return None;
         }
-        self.messages[number].place = Place::Delivered { is_recorded: is_redelivered };
-        Some(Delivery { message: number, is_redelivered, is_last_attempt })
+        self.messages[number].place = Place::Delivered {
+            is_recorded: is_redelivered,
+        };
+        Some(Delivery {
+            message: number,
+            is_redelivered,
+            is_last_attempt,
+        })
     }
 
     /// Returns the first message that is due, and need not follow one that waits for its retry.
     fn next_message(&self) -> Option<usize> {
         let mut waiting_groups = Vec::new();
         for (number, message) in self.messages.iter().enumerate() {
-            let Place::Queued(due) = message.place else { continue };
+            let Place::Queued(due) = message.place else {
+                continue;
+            };
             let group = self.scenario.scripts[number].group;
             if waiting_groups.contains(&group) {
                 continue;
@@ -116,30 +128,50 @@ impl<'a> Provider<'a> {
 
     pub(super) fn begin(&mut self) -> u64 {
         self.last_transaction += 1;
-        self.transactions.insert(self.last_transaction, Transaction::default());
+        self.transactions
+            .insert(self.last_transaction, Transaction::default());
         self.last_transaction
     }
 
-    pub(super) fn send(&mut self, output: Output, transaction: Option<u64>) -> Result<(), JmsError> {
+    pub(super) fn send(
+        &mut self,
+        output: Output,
+        transaction: Option<u64>,
+    ) -> Result<(), JmsError> {
         self.check_connection()?;
         let result = self.admit(output);
         let Some(transaction) = transaction else {
             return result.map(|()| self.trace.push(Event::Accepted(output)));
         };
-        let transaction = self.transactions.get_mut(&transaction).expect("the transaction is open");
+        let transaction = self
+            .transactions
+            .get_mut(&transaction)
+            .expect("the transaction is open");
         match &result {
             Ok(()) => transaction.outputs.push(output),
             Err(error) => _ = transaction.failure.get_or_insert_with(|| error.clone()),
         }
-        if self.scenario.defers_rejections { Ok(()) } else { result }
+        if self.scenario.defers_rejections {
+            Ok(())
+        } else {
+            result
+        }
     }
 
     fn admit(&mut self, output: Output) -> Result<(), JmsError> {
         if output.is_invalid {
-            return Err(ProviderError::Security { reason: "invalid".to_owned() }.into());
+            return Err(ProviderError::Security {
+                reason: "invalid".to_owned(),
+            }
+            .into());
         }
         match &mut self.room {
-            Some(0) => return Err(ProviderError::QuotaExceeded { reason: "full".to_owned() }.into()),
+            Some(0) => {
+                return Err(ProviderError::QuotaExceeded {
+                    reason: "full".to_owned(),
+                }
+                .into());
+            }
             Some(room) => *room -= 1,
             None => {}
         }
@@ -148,8 +180,10 @@ impl<'a> Provider<'a> {
 
     pub(super) fn commit(&mut self, transaction: u64, acks: &[usize]) -> Result<(), JmsError> {
         self.check_connection()?;
-        let Transaction { outputs, failure } =
-            self.transactions.remove(&transaction).expect("the transaction is open");
+        let Transaction { outputs, failure } = self
+            .transactions
+            .remove(&transaction)
+            .expect("the transaction is open");
         if failure.is_none() || !self.scenario.setup.has_atomic_commits {
             self.trace.extend(outputs.into_iter().map(Event::Accepted));
         }
@@ -164,7 +198,10 @@ impl<'a> Provider<'a> {
                 self.fail(*message, CauseKind::Overtaken, Some(Duration::ZERO));
             }
         }
-        Err(JmsError::transaction_rolled_back(error.to_string(), error.is_full()))
+        Err(JmsError::transaction_rolled_back(
+            error.to_string(),
+            error.is_full(),
+        ))
     }
 
     /// Applies an ack, which has no effect on a message that the consumer does not have.
@@ -183,18 +220,23 @@ impl<'a> Provider<'a> {
     }
 
     pub(super) fn delivered(&self) -> Vec<usize> {
-        let is_delivered = |number: &usize| matches!(self.messages[*number].place, Place::Delivered { .. });
+        let is_delivered =
+            |number: &usize| matches!(self.messages[*number].place, Place::Delivered { .. });
         (0..self.messages.len()).filter(is_delivered).collect()
     }
 
     /// Returns the unsettled messages with a flag. If the process `has_crashed`, the recorded attempts count.
     pub(super) fn disconnect(&mut self, has_crashed: bool) {
         for message in self.delivered() {
-            let counts =
-                has_crashed && self.messages[message].place == Place::Delivered { is_recorded: true };
+            let counts = has_crashed
+                && self.messages[message].place == Place::Delivered { is_recorded: true };
             self.fail(
                 message,
-                if counts { CauseKind::Failure } else { CauseKind::Overtaken },
+                if counts {
+                    CauseKind::Failure
+                } else {
+                    CauseKind::Overtaken
+                },
                 Some(Duration::ZERO),
             );
         }
@@ -212,13 +254,23 @@ impl<'a> Provider<'a> {
     }
 
     pub(super) fn check_connection(&self) -> Result<(), JmsError> {
-        if self.is_connected { Ok(()) } else { Err(ProviderError::ConnectionLost.into()) }
+        if self.is_connected {
+            Ok(())
+        } else {
+            Err(ProviderError::ConnectionLost.into())
+        }
     }
 
     fn fail(&mut self, message: usize, kind: CauseKind, delay: Option<Duration>) {
-        let outcome = self.messages[message].attempts.record_failure(kind, delay, &self.policy, 0);
+        let outcome = self.messages[message]
+            .attempts
+            .record_failure(kind, delay, &self.policy, 0);
         let is_counted = !matches!(outcome, FailureOutcome::NotCounted(_));
-        self.trace.push(Event::Returned { message, is_counted, kind });
+        self.trace.push(Event::Returned {
+            message,
+            is_counted,
+            kind,
+        });
         self.messages[message].is_postponed = kind == CauseKind::Postponed;
         match outcome.delay() {
             Some(delay) => self.messages[message].place = Place::Queued(self.now + delay),

@@ -69,15 +69,28 @@ pub(super) enum Failure {
 impl Scenario {
     pub(super) fn generate(seed: u64) -> Self {
         let random = &mut Random::with_stream(seed, 0);
-        let modes = [AckMode::Auto, AckMode::Auto, AckMode::Transacted, AckMode::Transacted];
+        let modes = [
+            AckMode::Auto,
+            AckMode::Auto,
+            AckMode::Transacted,
+            AckMode::Transacted,
+        ];
         let is_batch = random.one_in(10);
         let prefetch = *random.pick(&[1, 4, 100, 100, 100, 100]);
-        let remedies = [None, Some(Remedy::CloseConsumer), Some(Remedy::GiveUp(Duration::from_secs(1)))];
+        let remedies = [
+            None,
+            Some(Remedy::CloseConsumer),
+            Some(Remedy::GiveUp(Duration::from_secs(1))),
+        ];
         let has_atomic_commits = !random.one_in(4);
         let is_non_blocking = random.one_in(4);
         let setup = Setup {
             listener: "simulated",
-            mode: if !is_batch && random.one_in(15) { AckMode::Manual } else { *random.pick(&modes) },
+            mode: if !is_batch && random.one_in(15) {
+                AckMode::Manual
+            } else {
+                *random.pick(&modes)
+            },
             is_batch,
             prefetch: Some(prefetch),
             waits_for_acks: random.one_in(15),
@@ -165,7 +178,9 @@ fn generate_scripts(random: &mut Random, is_batch: bool) -> Vec<Script> {
         }
         script
     };
-    (0..random.between(10, 60)).map(|_| script(random)).collect()
+    (0..random.between(10, 60))
+        .map(|_| script(random))
+        .collect()
 }
 
 /// Returns about a third of `items`.

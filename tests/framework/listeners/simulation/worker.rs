@@ -141,7 +141,11 @@ impl Worker<'_> {
         for (_, rounds) in &mut self.active {
             *rounds -= 1;
         }
-        for (fault, _) in self.active.extract_if(.., |(_, rounds)| *rounds == 0).collect::<Vec<_>>() {
+        for (fault, _) in self
+            .active
+            .extract_if(.., |(_, rounds)| *rounds == 0)
+            .collect::<Vec<_>>()
+        {
             match fault {
                 Fault::FullTarget(_) => self.provider.room = None,
                 Fault::Stop => self.abort(),
@@ -153,7 +157,12 @@ impl Worker<'_> {
     /// Ends a stop as the container does when its timeout expires.
     fn abort(&mut self) {
         // A submitted commit takes effect whether or not anybody waits for it.
-        if let Some(PendingStep { step: step @ Step::Commit(_), answer: None, .. }) = self.step.take() {
+        if let Some(PendingStep {
+            step: step @ Step::Commit(_),
+            answer: None,
+            ..
+        }) = self.step.take()
+        {
             self.execute(&step);
         }
         self.record(Event::Fault(Fault::Stop));
@@ -174,7 +183,10 @@ impl Worker<'_> {
     }
 
     fn requeue_after(&mut self, messages: &[usize], cause: &Cause, delay: Duration) {
-        let kind = AckKind::Redelivered { delay: Some(delay), cause: cause.clone() };
+        let kind = AckKind::Redelivered {
+            delay: Some(delay),
+            cause: cause.clone(),
+        };
         for message in messages {
             // A lost connection has returned the message.
             _ = self.provider.settle(*message, &kind);
@@ -182,7 +194,10 @@ impl Worker<'_> {
     }
 
     fn messages_of_oldest(&mut self, len: usize) -> Vec<usize> {
-        self.machine.oldest(len).flat_map(|(job, _)| job.messages.clone()).collect()
+        self.machine
+            .oldest(len)
+            .flat_map(|(job, _)| job.messages.clone())
+            .collect()
     }
 
     fn act(&mut self) {
@@ -219,8 +234,15 @@ impl Worker<'_> {
         if outcome == Some(DeliveryOutcome::LeftToListener) {
             _ = self.provider.settle(job.messages[0], &AckKind::Standard);
         }
-        self.batch_limit = if outcome.is_none() { (job.messages.len() / 2).max(1) } else { MAX_BATCH };
-        self.record(Event::Reported { call: job.call, outcome });
+        self.batch_limit = if outcome.is_none() {
+            (job.messages.len() / 2).max(1)
+        } else {
+            MAX_BATCH
+        };
+        self.record(Event::Reported {
+            call: job.call,
+            outcome,
+        });
     }
 }
 
@@ -230,18 +252,24 @@ impl Worker<'_> {
         if self.is_suspended() {
             return;
         }
-        let is_usable =
-            self.provider.is_connected && self.provider.is_consumer_open && !self.machine.is_broken();
+        let is_usable = self.provider.is_connected
+            && self.provider.is_consumer_open
+            && !self.machine.is_broken();
         if !is_usable {
             if self.machine.is_empty() {
                 self.replace_session();
             }
             return;
         }
-        if !self.machine.has_room(self.scenario.prefetch, self.provider.now) {
+        if !self
+            .machine
+            .has_room(self.scenario.prefetch, self.provider.now)
+        {
             return;
         }
-        let Some(first) = self.provider.receive(!self.machine.has_earlier()) else { return };
+        let Some(first) = self.provider.receive(!self.machine.has_earlier()) else {
+            return;
+        };
         let mut messages = vec![first.message];
         while self.scenario.setup.is_batch
             && !first.is_redelivered
@@ -251,9 +279,11 @@ impl Worker<'_> {
             messages.push(next.message);
         }
         let waited = match &self.step {
-            Some(PendingStep { step: Step::Send(run) | Step::Commit(run), since, .. }) if run.len == 1 => {
-                self.provider.now - *since
-            }
+            Some(PendingStep {
+                step: Step::Send(run) | Step::Commit(run),
+                since,
+                ..
+            }) if run.len == 1 => self.provider.now - *since,
             _ => Duration::ZERO,
         };
         self.record(Event::Called {
@@ -279,16 +309,30 @@ impl Worker<'_> {
         };
         self.machine.on_received(job, arrival);
         let operations = script.operations.iter().copied().collect();
-        self.handler = Some(Handler { call, messages, script, operations, outputs: 0, is_waiting: false });
+        self.handler = Some(Handler {
+            call,
+            messages,
+            script,
+            operations,
+            outputs: 0,
+            is_waiting: false,
+        });
     }
 
     fn advance_handler(&mut self) {
-        let Some(mut handler) = self.handler.take() else { return };
+        let Some(mut handler) = self.handler.take() else {
+            return;
+        };
         if self.is_active(Fault::Stop) && self.random.one_in(10) {
-            let failure = settlement::Failure { is_interrupted: true, ..failure(CauseKind::Failure) };
+            let failure = settlement::Failure {
+                is_interrupted: true,
+                ..failure(CauseKind::Failure)
+            };
             return self.fail(&mut handler, failure, CallResult::Hindered);
         }
-        let Some(&operation) = handler.operations.front() else { return self.finish(handler) };
+        let Some(&operation) = handler.operations.front() else {
+            return self.finish(handler);
+        };
         match self.perform(&mut handler, operation) {
             Ok(is_done) => {
                 if is_done {
@@ -297,19 +341,30 @@ impl Worker<'_> {
                 self.handler = Some(handler);
             }
             Err(error) => {
-                let is_own = !error.is_back_pressure() && !matches!(error, JmsError::IllegalState { .. });
-                let result = if is_own { CallResult::Failed } else { CallResult::Hindered };
+                let is_own =
+                    !error.is_back_pressure() && !matches!(error, JmsError::IllegalState { .. });
+                let result = if is_own {
+                    CallResult::Failed
+                } else {
+                    CallResult::Hindered
+                };
                 self.fail(&mut handler, failure_of(&error), result);
             }
         }
     }
 
     /// Returns whether the operation is complete.
-    fn perform(&mut self, handler: &mut Handler<'_>, operation: Operation) -> Result<bool, JmsError> {
+    fn perform(
+        &mut self,
+        handler: &mut Handler<'_>,
+        operation: Operation,
+    ) -> Result<bool, JmsError> {
         let access = match operation {
             Operation::Wait => return Ok(self.random.one_in(5)),
             Operation::Outlast => return Ok(!self.machine.has_earlier()),
-            Operation::Send if !handler.is_waiting && self.machine.can_hold(handler.script.output_bytes) => {
+            Operation::Send
+                if !handler.is_waiting && self.machine.can_hold(handler.script.output_bytes) =>
+            {
                 let output = self.produce(handler, operation, true);
                 self.machine.on_output(output, output.bytes);
                 return Ok(true);
@@ -344,7 +399,10 @@ impl Worker<'_> {
     }
 
     fn set_waiting(&mut self, handler: &mut Handler<'_>, is_waiting: bool) {
-        match (std::mem::replace(&mut handler.is_waiting, is_waiting), is_waiting) {
+        match (
+            std::mem::replace(&mut handler.is_waiting, is_waiting),
+            is_waiting,
+        ) {
             (false, true) => self.machine.on_wait_began(),
             (true, false) => self.machine.on_wait_ended(),
             _ => {}
@@ -352,10 +410,17 @@ impl Worker<'_> {
     }
 
     /// Makes the output of `operation`. A reply counts as [`Operation::Send`].
-    fn produce(&mut self, handler: &mut Handler<'_>, operation: Operation, is_retained: bool) -> Output {
+    fn produce(
+        &mut self,
+        handler: &mut Handler<'_>,
+        operation: Operation,
+        is_retained: bool,
+    ) -> Output {
         let script = handler.script;
-        let sends =
-            script.operations.iter().filter(|it| matches!(it, Operation::Send | Operation::SendDetached));
+        let sends = script
+            .operations
+            .iter()
+            .filter(|it| matches!(it, Operation::Send | Operation::SendDetached));
         let is_last = handler.outputs + 1 == sends.count() + usize::from(script.has_reply);
         let output = Output {
             call: handler.call,
@@ -365,25 +430,36 @@ impl Worker<'_> {
             is_invalid: script.has_invalid_output && is_last,
         };
         handler.outputs += 1;
-        self.record(Event::Produced { output, is_retained });
+        self.record(Event::Produced {
+            output,
+            is_retained,
+        });
         output
     }
 
     fn send_in_session(&mut self, output: Output) -> Result<(), JmsError> {
-        let transaction = self.scenario.is_transacted().then(|| self.session_transaction());
+        let transaction = self
+            .scenario
+            .is_transacted()
+            .then(|| self.session_transaction());
         self.provider.send(output, transaction)
     }
 
     fn session_transaction(&mut self) -> u64 {
-        *self.transaction.get_or_insert_with(|| self.provider.begin())
+        *self
+            .transaction
+            .get_or_insert_with(|| self.provider.begin())
     }
 
     fn finish(&mut self, mut handler: Handler<'_>) {
         let scripts = &self.scenario.scripts;
-        let failing = handler.messages.iter().copied().find(|it| self.failures[*it] < scripts[*it].failures);
+        let failing = handler
+            .messages
+            .iter()
+            .copied()
+            .find(|it| self.failures[*it] < scripts[*it].failures);
         let scripted = failing.map(|message| scripts[message].failure);
-        let is_postponed =
-            matches!(scripted, Some(Failure::Error(disposition)) if disposition.postponement().is_some());
+        let is_postponed = matches!(scripted, Some(Failure::Error(disposition)) if disposition.postponement().is_some());
         if let Some(message) = failing
             && (is_postponed || handler.messages.len() == 1)
         {
@@ -391,30 +467,57 @@ impl Worker<'_> {
         }
         match scripted {
             Some(Failure::Crash) => {
-                self.record(Event::Ended { call: handler.call, result: CallResult::Failed });
+                self.record(Event::Ended {
+                    call: handler.call,
+                    result: CallResult::Failed,
+                });
                 self.provider.disconnect(true);
                 return self.replace_session();
             }
             Some(Failure::Error(disposition)) => {
-                let result = if is_postponed { CallResult::Postponed } else { CallResult::Failed };
-                let failure = settlement::Failure { disposition, ..failure(CauseKind::Failure) };
+                let result = if is_postponed {
+                    CallResult::Postponed
+                } else {
+                    CallResult::Failed
+                };
+                let failure = settlement::Failure {
+                    disposition,
+                    ..failure(CauseKind::Failure)
+                };
                 return self.fail(&mut handler, failure, result);
             }
             Some(Failure::Participant) | None => {}
         }
-        self.record(Event::Ended { call: handler.call, result: CallResult::Succeeded });
+        self.record(Event::Ended {
+            call: handler.call,
+            result: CallResult::Succeeded,
+        });
         if handler.script.has_reply {
             let reply = self.produce(&mut handler, Operation::Send, true);
             self.machine.on_output(reply, reply.bytes);
         }
-        self.machine.newest().expect("the handler has a job").has_failing_participant = scripted.is_some();
+        self.machine
+            .newest()
+            .expect("the handler has a job")
+            .has_failing_participant = scripted.is_some();
         let has_participant = handler.script.has_participant || scripted.is_some();
-        self.machine.on_finished(Ending::Succeeded { has_participant, needs_session: false });
+        self.machine.on_finished(Ending::Succeeded {
+            has_participant,
+            needs_session: false,
+        });
     }
 
-    fn fail(&mut self, handler: &mut Handler<'_>, failure: settlement::Failure, result: CallResult) {
+    fn fail(
+        &mut self,
+        handler: &mut Handler<'_>,
+        failure: settlement::Failure,
+        result: CallResult,
+    ) {
         self.set_waiting(handler, false);
-        self.record(Event::Ended { call: handler.call, result });
+        self.record(Event::Ended {
+            call: handler.call,
+            result,
+        });
         self.machine.newest().expect("the handler has a job").error = Some(failure);
         self.machine.on_finished(Ending::Failed);
     }
@@ -426,8 +529,15 @@ impl Worker<'_> {
         let now = self.provider.now;
         match self.machine.next_step(now) {
             Some(step) => {
-                self.record(Event::Step { at: now, step: format!("{step:?}") });
-                self.step = Some(PendingStep { step, since: now, answer: None });
+                self.record(Event::Step {
+                    at: now,
+                    step: format!("{step:?}"),
+                });
+                self.step = Some(PendingStep {
+                    step,
+                    since: now,
+                    answer: None,
+                });
             }
             None if self.machine.has_earlier() => self.record(Event::Idled),
             None => {}
@@ -435,7 +545,9 @@ impl Worker<'_> {
     }
 
     fn advance_step(&mut self) {
-        let Some(mut pending) = self.step.take() else { return };
+        let Some(mut pending) = self.step.take() else {
+            return;
+        };
         if let Step::Send(run) | Step::Commit(run) = &mut pending.step
             && self.is_suspended()
             && self.random.one_in(5)
@@ -448,8 +560,8 @@ impl Worker<'_> {
             }
             self.provider.is_consumer_open = false;
         }
-        let may_block =
-            matches!(pending.step, Step::Send(run) if run.len == 1) && self.scenario.blocks_when_full;
+        let may_block = matches!(pending.step, Step::Send(run) if run.len == 1)
+            && self.scenario.blocks_when_full;
         let is_blocked = may_block && self.provider.room == Some(0) && !self.random.one_in(50);
         match pending.answer.take() {
             answer if is_blocked || self.is_active(Fault::Stall) => pending.answer = answer,
@@ -484,7 +596,8 @@ impl Worker<'_> {
 
     fn send(&mut self, run: SettlementRun) -> Vec<Rejection> {
         let mut rejections: Vec<Rejection> = Vec::new();
-        let session = (run.transaction == OutputTransaction::Session).then(|| self.session_transaction());
+        let session =
+            (run.transaction == OutputTransaction::Session).then(|| self.session_transaction());
         let mut transaction = session;
         for (position, (job, outputs)) in self.machine.oldest(run.len).enumerate() {
             let is_shared = run.transaction == OutputTransaction::Shared;
@@ -495,9 +608,16 @@ impl Worker<'_> {
             let position = if is_shared { 0 } else { position };
             for output in outputs {
                 if let Err(error) = self.provider.send(*output, transaction)
-                    && rejections.last().is_none_or(|last| last.position != position)
+                    && rejections
+                        .last()
+                        .is_none_or(|last| last.position != position)
                 {
-                    rejections.push(Rejection { position, what: Rejected::Send, error, is_held: true });
+                    rejections.push(Rejection {
+                        position,
+                        what: Rejected::Send,
+                        error,
+                        is_held: true,
+                    });
                 }
             }
         }
@@ -505,34 +625,78 @@ impl Worker<'_> {
     }
 
     fn commit(&mut self, run: SettlementRun) -> Vec<Rejection> {
-        let jobs: Vec<_> =
-            self.machine.oldest(run.len).map(|(job, _)| (job.transaction, job.messages.clone())).collect();
-        let size = if run.transaction == OutputTransaction::Each { 1 } else { run.len };
+        let jobs: Vec<_> = self
+            .machine
+            .oldest(run.len)
+            .map(|(job, _)| (job.transaction, job.messages.clone()))
+            .collect();
+        let size = if run.transaction == OutputTransaction::Each {
+            1
+        } else {
+            run.len
+        };
         let mut rejections = Vec::new();
         for (position, jobs) in jobs.chunks(size).enumerate() {
             let transaction = match run.transaction {
-                OutputTransaction::Session => {
-                    self.transaction.take().unwrap_or_else(|| self.provider.begin())
-                }
+                OutputTransaction::Session => self
+                    .transaction
+                    .take()
+                    .unwrap_or_else(|| self.provider.begin()),
                 _ => jobs[0].0.expect("the run was sent in a transaction"),
             };
-            let acked = if self.scenario.is_transacted() { jobs } else { &[] };
-            let acks: Vec<_> = acked.iter().flat_map(|(_, messages)| messages).copied().collect();
+            let acked = if self.scenario.is_transacted() {
+                jobs
+            } else {
+                &[]
+            };
+            let acks: Vec<_> = acked
+                .iter()
+                .flat_map(|(_, messages)| messages)
+                .copied()
+                .collect();
             if let Err(error) = self.provider.commit(transaction, &acks) {
                 let is_held = self.provider.is_consumer_open;
-                rejections.push(Rejection { position, what: Rejected::Commit, error, is_held });
+                rejections.push(Rejection {
+                    position,
+                    what: Rejected::Commit,
+                    error,
+                    is_held,
+                });
             }
         }
         rejections
     }
 
-    fn end_step(&mut self, step: Step, Answer { mut rejections, error }: Answer) {
+    fn end_step(
+        &mut self,
+        step: Step,
+        Answer {
+            mut rejections,
+            error,
+        }: Answer,
+    ) {
         // The answer is lost with the connection, even if the broker has carried out the step.
-        let result = self.provider.check_connection().and(error.map_or(Ok(()), Err));
+        let result = self
+            .provider
+            .check_connection()
+            .and(error.map_or(Ok(()), Err));
         if let (Err(error), Step::Send(run) | Step::Commit(run)) = (&result, &step) {
-            let what = if matches!(step, Step::Send(_)) { Rejected::Send } else { Rejected::Commit };
-            let count = if run.transaction == OutputTransaction::Shared { 1 } else { run.len };
-            let lost = |position| Rejection { position, what, error: error.clone(), is_held: true };
+            let what = if matches!(step, Step::Send(_)) {
+                Rejected::Send
+            } else {
+                Rejected::Commit
+            };
+            let count = if run.transaction == OutputTransaction::Shared {
+                1
+            } else {
+                run.len
+            };
+            let lost = |position| Rejection {
+                position,
+                what,
+                error: error.clone(),
+                is_held: true,
+            };
             rejections = (0..count).map(lost).collect();
         }
         match step {
@@ -553,7 +717,10 @@ impl Worker<'_> {
             self.record(Event::ParticipantCommitted { call });
         } else {
             job.error = Some(failure(CauseKind::Failure));
-            self.record(Event::Ended { call, result: CallResult::Failed });
+            self.record(Event::Ended {
+                call,
+                result: CallResult::Failed,
+            });
         }
         self.machine.on_prepared(has_committed);
     }
@@ -563,15 +730,24 @@ impl Worker<'_> {
             Some(Rejection { error, .. })
                 if !error.is_back_pressure() && self.scenario.dead_letters_rejections =>
             {
-                settlement::Failure { disposition: Disposition::DeadLetter, ..failure_of(error) }
+                settlement::Failure {
+                    disposition: Disposition::DeadLetter,
+                    ..failure_of(error)
+                }
             }
             Some(Rejection { error, .. }) => failure_of(error),
-            None => {
-                self.machine.oldest(1).find_map(|(job, _)| job.error.take()).expect("the call has failed")
-            }
+            None => self
+                .machine
+                .oldest(1)
+                .find_map(|(job, _)| job.error.take())
+                .expect("the call has failed"),
         };
         let is_suspended = self.is_suspended();
-        self.machine.on_resolved(Resolution { failure, is_settled: false, is_suspended });
+        self.machine.on_resolved(Resolution {
+            failure,
+            is_settled: false,
+            is_suspended,
+        });
     }
 }
 
@@ -587,5 +763,9 @@ fn failure(kind: CauseKind) -> settlement::Failure {
 }
 
 fn failure_of(error: &JmsError) -> settlement::Failure {
-    failure(if error.is_back_pressure() { CauseKind::Resource } else { CauseKind::Failure })
+    failure(if error.is_back_pressure() {
+        CauseKind::Resource
+    } else {
+        CauseKind::Failure
+    })
 }

@@ -21,23 +21,36 @@ async fn consumer_can_distinguish_text_from_bytes() {
         ("", "a", [None, None]),
         ("\ncontent-length:1", "a", [Some("1"), None]),
         ("\ncontent-length:1\namq-msg-type:text", "a", [None, None]),
-        ("\ncontent-length:1\namq-msg-type:text", "\0", [Some("1"), Some("text")]),
+        (
+            "\ncontent-length:1\namq-msg-type:text",
+            "\0",
+            [Some("1"), Some("text")],
+        ),
     ] {
         peer.send(&format!("/queue/q{headers}"), &[body]).await;
         let message = peer.message(body).await;
-        assert_eq!(["content-length", "amq-msg-type"].map(|name| message.get(name)), expected);
+        assert_eq!(
+            ["content-length", "amq-msg-type"].map(|name| message.get(name)),
+            expected
+        );
     }
 }
 
 #[tokio::test]
 async fn message_that_crashes_its_consumer_is_dead_lettered_but_the_next_message_is_not() {
     let server = Server::start("stomp", "").await;
-    Peer::stomp(server.url()).await.send("/queue/q\npersistent:true", &["poison", "next"]).await;
+    Peer::stomp(server.url())
+        .await
+        .send("/queue/q\npersistent:true", &["poison", "next"])
+        .await;
     for attempt in 0..7 {
         let mut peer = Peer::stomp(server.url()).await;
         peer.subscribe("/queue/q\nack:client").await;
         peer.message("poison").await;
-        assert_eq!(peer.message("next").await.get("redelivered").is_some(), attempt > 0);
+        assert_eq!(
+            peer.message("next").await.get("redelivered").is_some(),
+            attempt > 0
+        );
         drop(peer);
         server.wait_for_consumers(0).await;
     }
@@ -48,11 +61,21 @@ async fn message_that_crashes_its_consumer_is_dead_lettered_but_the_next_message
 #[tokio::test]
 async fn unsubscribing_or_disconnecting_does_not_count_as_a_failed_attempt() {
     let server = Server::start("stomp", "").await;
-    Peer::stomp(server.url()).await.send("/queue/q", &["unread"]).await;
-    for (attempt, end) in ["UNSUBSCRIBE\nid:s", "DISCONNECT"].repeat(8).into_iter().enumerate() {
+    Peer::stomp(server.url())
+        .await
+        .send("/queue/q", &["unread"])
+        .await;
+    for (attempt, end) in ["UNSUBSCRIBE\nid:s", "DISCONNECT"]
+        .repeat(8)
+        .into_iter()
+        .enumerate()
+    {
         let mut peer = Peer::stomp(server.url()).await;
         peer.subscribe("/queue/q\nack:client").await;
-        assert_eq!(peer.message("unread").await.get("JMSXDeliveryCount"), (attempt > 0).then_some("2"));
+        assert_eq!(
+            peer.message("unread").await.get("JMSXDeliveryCount"),
+            (attempt > 0).then_some("2")
+        );
         peer.request(end).await;
     }
 }
@@ -69,13 +92,24 @@ async fn ack_by_message_id_selects_one_of_two_messages_with_the_same_preserved_i
         headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
         message
     });
-    server.broker.queue("q").unwrap().import(messages.into()).await.unwrap();
+    server
+        .broker
+        .queue("q")
+        .unwrap()
+        .import(messages.into())
+        .await
+        .unwrap();
 
     let mut old = Peer::stomp_with(server.url(), "accept-version:1.0").await;
     old.subscribe("/queue/q\nack:client-individual").await;
-    let [_, first, second] = [old.message("0").await, old.message("1").await, old.message("2").await];
+    let [_, first, second] = [
+        old.message("0").await,
+        old.message("1").await,
+        old.message("2").await,
+    ];
     assert_eq!(first.header("message-id"), "ID:AMQP_ULONG:1");
-    old.request(&format!("ACK\nmessage-id:{}", second.header("message-id"))).await;
+    old.request(&format!("ACK\nmessage-id:{}", second.header("message-id")))
+        .await;
     old.request("DISCONNECT").await;
     peer.subscribe("/queue/q\nack:client").await;
     peer.message("0").await;
@@ -89,16 +123,26 @@ async fn ack_without_a_subscription_selects_one_of_two_queues_with_the_same_pres
     let mut peer = Peer::stomp_with(server.url(), "accept-version:1.0").await;
     let mut last_id = String::new();
     for (sequence, name) in [(1, "a"), (2, "b")] {
-        peer.request(&format!("SUBSCRIBE\ndestination:/queue/{name}\nack:client")).await;
+        peer.request(&format!("SUBSCRIBE\ndestination:/queue/{name}\nack:client"))
+            .await;
         let mut message = Message::from_text(name);
         let headers = message.headers_mut();
         headers.message_id = Some(MessageId::new("ID:shop".into(), sequence));
         headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
-        server.broker.queue(name).unwrap().import(vec![message]).await.unwrap();
+        server
+            .broker
+            .queue(name)
+            .unwrap()
+            .import(vec![message])
+            .await
+            .unwrap();
         last_id = peer.message(name).await.header("message-id").to_owned();
     }
     peer.request(&format!("ACK\nmessage-id:{last_id}")).await;
-    assert_eq!([server.stats("a").pending, server.stats("b").pending], [1, 0]);
+    assert_eq!(
+        [server.stats("a").pending, server.stats("b").pending],
+        [1, 0]
+    );
 }
 
 #[tokio::test]
@@ -129,19 +173,26 @@ async fn transacted_nack_is_not_overridden_by_a_later_cumulative_ack() {
         assert_eq!(server.stats("q").pending, 2);
         peer.request(&format!("{end}\ntransaction:t")).await;
     }
-    wait_until("the dead letter", || (server.stats("q").pending, server.stats("DLQ.q").pending) == (0, 1))
-        .await;
+    wait_until("the dead letter", || {
+        (server.stats("q").pending, server.stats("DLQ.q").pending) == (0, 1)
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn unsubscribe_frame_deletes_a_durable_subscription_even_if_it_is_active() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp_with(server.url(), "accept-version:1.2\nclient-id:a\\tb").await;
-    peer.subscribe("/topic/t\nack:client\nactivemq.subscriptionName:d").await;
+    peer.subscribe("/topic/t\nack:client\nactivemq.subscriptionName:d")
+        .await;
     peer.send("/topic/t", &["unacknowledged"]).await;
     // The headers of CONNECT are not unescaped.
-    assert_eq!(&*server.broker.durable_subscriptions()[0].client_id, "a\\tb");
-    peer.request("UNSUBSCRIBE\nid:s\nactivemq.subscriptionName:d").await;
+    assert_eq!(
+        &*server.broker.durable_subscriptions()[0].client_id,
+        "a\\tb"
+    );
+    peer.request("UNSUBSCRIBE\nid:s\nactivemq.subscriptionName:d")
+        .await;
     assert!(server.broker.durable_subscriptions().is_empty());
 }
 
@@ -161,7 +212,8 @@ async fn scheduling_header_delays_a_message() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp(server.url()).await;
     peer.subscribe("/queue/q").await;
-    peer.send("/queue/q\nAMQ_SCHEDULED_DELAY:5000", &["later"]).await;
+    peer.send("/queue/q\nAMQ_SCHEDULED_DELAY:5000", &["later"])
+        .await;
     peer.send("/queue/q", &["now"]).await;
     peer.message("now").await;
     server.clock.advance(Duration::from_secs(5));
@@ -169,7 +221,10 @@ async fn scheduling_header_delays_a_message() {
 }
 
 async fn small_server() -> Server {
-    let config = BrokerConfig { memory_limit: 100_000, ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        memory_limit: 100_000,
+        ..BrokerConfig::default()
+    };
     Server::start_with("stomp", "", config, Network::default()).await
 }
 
@@ -178,11 +233,19 @@ fn body(number: usize) -> String {
 }
 
 fn sends(count: usize) -> String {
-    (0..count).map(|number| ["SEND\ndestination:/queue/q\n\n", &body(number), "\0"].concat()).collect()
+    (0..count)
+        .map(|number| ["SEND\ndestination:/queue/q\n\n", &body(number), "\0"].concat())
+        .collect()
 }
 
 fn blocked_sends(server: &Server) -> usize {
-    server.broker.status().destinations.iter().map(|it| it.blocked_sends).sum()
+    server
+        .broker
+        .status()
+        .destinations
+        .iter()
+        .map(|it| it.blocked_sends)
+        .sum()
 }
 
 #[tokio::test]
@@ -195,7 +258,10 @@ async fn blocked_producer_loses_no_messages_even_if_it_disconnects() {
         let mut consumer = Peer::stomp(server.url()).await;
         consumer.subscribe("/queue/q").await;
         for number in 0..count {
-            assert!(blocked_sends(&server) < 250, "the broker should have stopped reading");
+            assert!(
+                blocked_sends(&server) < 250,
+                "the broker should have stopped reading"
+            );
             consumer.message(&body(number)).await;
         }
     }
@@ -205,7 +271,8 @@ async fn blocked_producer_loses_no_messages_even_if_it_disconnects() {
 async fn broker_closes_a_connection_that_is_deadlocked_by_its_own_blocked_sends() {
     let server = small_server().await;
     let mut peer = Peer::stomp(server.url()).await;
-    peer.subscribe("/queue/q\nack:client\nactivemq.prefetchSize:1").await;
+    peer.subscribe("/queue/q\nack:client\nactivemq.prefetchSize:1")
+        .await;
     let (mut input, mut output) = tokio::io::split(peer.stream);
     tokio::spawn(async move { output.write_all(sends(400).as_bytes()).await });
     wait_until("the connection to close", || {
@@ -240,5 +307,8 @@ async fn disconnect_rolls_back_the_open_transaction_but_does_not_discard_blocked
 #[tokio::test]
 async fn subscription_may_state_that_it_has_no_pending_limit() {
     let server = Server::start("stomp", "").await;
-    Peer::stomp(server.url()).await.subscribe("/topic/t\nactivemq.maximumPendingMessageLimit:0").await;
+    Peer::stomp(server.url())
+        .await
+        .subscribe("/topic/t\nactivemq.maximumPendingMessageLimit:0")
+        .await;
 }

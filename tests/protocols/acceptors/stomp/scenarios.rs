@@ -68,19 +68,37 @@ async fn highest_common_version_is_negotiated(url: &str) {
         ("CONNECT\naccept-version:1.0,1.1", "1.1"),
         ("STOMP\naccept-version:1.1,1.2,2.0", "1.2"),
     ] {
-        assert_eq!(Peer::open(url).await.exchange(head, "").await.header("version"), version);
+        assert_eq!(
+            Peer::open(url)
+                .await
+                .exchange(head, "")
+                .await
+                .header("version"),
+            version
+        );
     }
-    Peer::open(url).await.exchange("CONNECT\naccept-version:2.0", "").await.expect("ERROR", "1.2");
+    Peer::open(url)
+        .await
+        .exchange("CONNECT\naccept-version:2.0", "")
+        .await
+        .expect("ERROR", "1.2");
 }
 
 async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
     let headers = "correlation-id:c\ntype:t\npriority:7\npersistent:true\nexpires:99999999999999\nreply-to:/topic/r\n\
                    content-type:text/xml\nnote:ü\\c\\n\\\\\\r.";
     let mut peer = Peer::stomp(url).await;
-    peer.send(&format!("/queue/headers\n{headers}\nnote:repeated"), &["grüße"]).await;
+    peer.send(
+        &format!("/queue/headers\n{headers}\nnote:repeated"),
+        &["grüße"],
+    )
+    .await;
     peer.subscribe("/queue/headers").await;
     let message = peer.message("grüße").await;
-    for line in headers.lines().chain(["destination:/queue/headers", "subscription:s"]) {
+    for line in headers
+        .lines()
+        .chain(["destination:/queue/headers", "subscription:s"])
+    {
         let (name, value) = line.split_once(':').unwrap();
         assert_eq!(message.header(name), value);
     }
@@ -89,9 +107,13 @@ async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
 async fn body_may_contain_nul_if_content_length_is_set(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.subscribe("/queue/bodies").await;
-    peer.send("/queue/bodies\ncontent-length:3", &["a\0b"]).await;
+    peer.send("/queue/bodies\ncontent-length:3", &["a\0b"])
+        .await;
     let message = peer.message("a\0b").await;
-    assert_eq!((message.get("content-length"), message.get("persistent")), (Some("3"), None));
+    assert_eq!(
+        (message.get("content-length"), message.get("persistent")),
+        (Some("3"), None)
+    );
 }
 
 async fn ack_identifies_the_message_by_the_header_that_each_stomp_version_defines(url: &str) {
@@ -105,9 +127,18 @@ async fn ack_identifies_the_message_by_the_header_that_each_stomp_version_define
             let mut peer = Peer::stomp_with(url, &format!("accept-version:{version}")).await;
             peer.send(&queue, &["1", "2", "3"]).await;
             peer.subscribe(&format!("{queue}\nack:{mode}")).await;
-            let [_, second, _] = [peer.message("1").await, peer.message("2").await, peer.message("3").await];
-            assert!(second.header("message-id").starts_with(if version == "1.0" { "ID:" } else { "ID\\c" }));
-            peer.request(&format!("ACK\n{sent}:{}", second.header(received))).await;
+            let [_, second, _] = [
+                peer.message("1").await,
+                peer.message("2").await,
+                peer.message("3").await,
+            ];
+            assert!(
+                second
+                    .header("message-id")
+                    .starts_with(if version == "1.0" { "ID:" } else { "ID\\c" })
+            );
+            peer.request(&format!("ACK\n{sent}:{}", second.header(received)))
+                .await;
             peer.request("UNSUBSCRIBE\nid:s").await;
             assert_remaining(url, &queue, remaining).await;
         }
@@ -117,19 +148,29 @@ async fn ack_identifies_the_message_by_the_header_that_each_stomp_version_define
 async fn ack_of_an_unknown_id_returns_an_error_frame_with_the_receipt_id(url: &str) {
     let mut peer = Peer::stomp_with(url, "accept-version:1.1").await;
     peer.subscribe("/queue/unknown\nack:client").await;
-    let error = peer.exchange("ACK\nsubscription:s\nmessage-id:ID\\ch\\c1\\c1\\c7", "").await;
-    assert_eq!(error.expect("ERROR", "ID:h:1:1:7").header("receipt-id"), "r");
+    let error = peer
+        .exchange("ACK\nsubscription:s\nmessage-id:ID\\ch\\c1\\c1\\c7", "")
+        .await;
+    assert_eq!(
+        error.expect("ERROR", "ID:h:1:1:7").header("receipt-id"),
+        "r"
+    );
 }
 
 async fn nack_removes_the_message_from_its_queue(url: &str) {
     let mut peer = Peer::stomp(url).await;
-    peer.send("/queue/remote.nack\npersistent:true", &["1"]).await;
-    peer.subscribe("/queue/remote.nack\nack:client-individual").await;
+    peer.send("/queue/remote.nack\npersistent:true", &["1"])
+        .await;
+    peer.subscribe("/queue/remote.nack\nack:client-individual")
+        .await;
     let message = peer.message("1").await;
     peer.settle("NACK", &message).await;
     peer.request("UNSUBSCRIBE\nid:s").await;
     peer.subscribe("/queue/DLQ.remote.nack").await;
-    assert_eq!(peer.message("1").await.header("original-destination"), "/queue/remote.nack");
+    assert_eq!(
+        peer.message("1").await.header("original-destination"),
+        "/queue/remote.nack"
+    );
     assert_remaining(url, "/queue/remote.nack", &[]).await;
 }
 
@@ -137,9 +178,14 @@ async fn only_committed_sends_are_delivered(url: &str) {
     let mut peer = Peer::stomp(url).await;
     for name in ["aborted", "committed", "open"] {
         peer.request(&format!("BEGIN\ntransaction:{name}")).await;
-        peer.send(&format!("/queue/sends\ntransaction:{name}"), &[name]).await;
+        peer.send(&format!("/queue/sends\ntransaction:{name}"), &[name])
+            .await;
     }
-    for head in ["ABORT\ntransaction:aborted", "COMMIT\ntransaction:committed", "DISCONNECT"] {
+    for head in [
+        "ABORT\ntransaction:aborted",
+        "COMMIT\ntransaction:committed",
+        "DISCONNECT",
+    ] {
         peer.request(head).await;
     }
     assert_remaining(url, "/queue/sends", &["committed"]).await;
@@ -162,7 +208,8 @@ async fn aborted_ack_can_be_repeated(url: &str) {
 async fn transaction_can_acknowledge_more_than_the_prefetch(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.send("/queue/window", &["1", "2", "3"]).await;
-    peer.subscribe("/queue/window\nack:client\nactivemq.prefetchSize:1").await;
+    peer.subscribe("/queue/window\nack:client\nactivemq.prefetchSize:1")
+        .await;
     peer.request("BEGIN\ntransaction:t").await;
     for body in ["1", "2", "3"] {
         let message = peer.message(body).await;
@@ -176,16 +223,23 @@ async fn transaction_can_acknowledge_more_than_the_prefetch(url: &str) {
 async fn prefetch_leaves_messages_for_other_consumers(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.send("/queue/prefetch", &["1", "2"]).await;
-    peer.subscribe("/queue/prefetch\nack:client\nactivemq.prefetchSize:1").await;
+    peer.subscribe("/queue/prefetch\nack:client\nactivemq.prefetchSize:1")
+        .await;
     peer.message("1").await;
     assert_remaining(url, "/queue/prefetch", &["2"]).await;
 }
 
 async fn selector_compares_string_headers_with_numbers(url: &str) {
     let mut peer = Peer::stomp(url).await;
-    peer.subscribe("/topic/selected\nselector:region = 'eu' AND total > 100").await;
-    for headers in ["region:us\ntotal:200", "region:eu\ntotal:99", "region:eu\ntotal:101"] {
-        peer.send(&format!("/topic/selected\n{headers}"), &[headers]).await;
+    peer.subscribe("/topic/selected\nselector:region = 'eu' AND total > 100")
+        .await;
+    for headers in [
+        "region:us\ntotal:200",
+        "region:eu\ntotal:99",
+        "region:eu\ntotal:101",
+    ] {
+        peer.send(&format!("/topic/selected\n{headers}"), &[headers])
+            .await;
     }
     peer.message("region:eu\ntotal:101").await;
 }
@@ -195,11 +249,13 @@ async fn durable_subscription_retains_messages_until_it_is_deleted(url: &str) {
     let mut peer = Peer::stomp_with(url, "accept-version:1.2\nclient-id:durable").await;
     peer.subscribe(SUBSCRIPTION).await;
     peer.request("UNSUBSCRIBE\nid:s").await;
-    peer.send("/topic/durable\npersistent:true", &["retained"]).await;
+    peer.send("/topic/durable\npersistent:true", &["retained"])
+        .await;
     peer.subscribe(SUBSCRIPTION).await;
     peer.message("retained").await;
     peer.request("UNSUBSCRIBE\nid:s").await;
-    peer.request("UNSUBSCRIBE\nid:s\nactivemq.subscriptionName:d").await;
+    peer.request("UNSUBSCRIBE\nid:s\nactivemq.subscriptionName:d")
+        .await;
     peer.subscribe(SUBSCRIPTION).await;
     peer.send("/topic/durable", &["new"]).await;
     peer.message("new").await;
@@ -208,21 +264,37 @@ async fn durable_subscription_retains_messages_until_it_is_deleted(url: &str) {
 async fn composite_send_reaches_wildcard_and_virtual_topic_consumers(url: &str) {
     let (mut wildcard, mut group) = (Peer::stomp(url).await, Peer::stomp(url).await);
     wildcard.subscribe("/queue/wild.>").await;
-    group.subscribe("/queue/Consumer.A.VirtualTopic.events").await;
-    group.send("/queue/wild.a,/topic/VirtualTopic.events", &["1"]).await;
-    assert_eq!(wildcard.message("1").await.header("destination"), "/queue/wild.a");
+    group
+        .subscribe("/queue/Consumer.A.VirtualTopic.events")
+        .await;
+    group
+        .send("/queue/wild.a,/topic/VirtualTopic.events", &["1"])
+        .await;
+    assert_eq!(
+        wildcard.message("1").await.header("destination"),
+        "/queue/wild.a"
+    );
     group.message("1").await;
 }
 
 async fn reply_reaches_a_temporary_queue(url: &str) {
     let (mut caller, mut service) = (Peer::stomp(url).await, Peer::stomp(url).await);
     caller.subscribe("/temp-queue/replies").await;
-    caller.send("/queue/service\nreply-to:/temp-queue/replies", &["request"]).await;
+    caller
+        .send("/queue/service\nreply-to:/temp-queue/replies", &["request"])
+        .await;
     service.subscribe("/queue/service").await;
     let request = service.message("request").await;
-    assert!(request.header("reply-to").starts_with("/remote-temp-queue/"));
+    assert!(
+        request
+            .header("reply-to")
+            .starts_with("/remote-temp-queue/")
+    );
     service.send(request.header("reply-to"), &["reply"]).await;
-    assert_eq!(caller.message("reply").await.header("destination"), "/temp-queue/replies");
+    assert_eq!(
+        caller.message("reply").await.header("destination"),
+        "/temp-queue/replies"
+    );
 }
 
 async fn browser_leaves_messages_in_the_queue(url: &str) {
@@ -239,7 +311,9 @@ async fn browser_leaves_messages_in_the_queue(url: &str) {
 
 async fn exclusive_consumer_receives_every_message(url: &str) {
     let (mut exclusive, mut other) = (Peer::stomp(url).await, Peer::stomp(url).await);
-    exclusive.subscribe("/queue/exclusive\nactivemq.exclusive:true").await;
+    exclusive
+        .subscribe("/queue/exclusive\nactivemq.exclusive:true")
+        .await;
     other.subscribe("/queue/exclusive").await;
     for body in ["1", "2", "3"] {
         other.send("/queue/exclusive", &[body]).await;
@@ -251,7 +325,10 @@ async fn no_local_subscriber_skips_its_own_messages(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.subscribe("/topic/local\nactivemq.noLocal:true").await;
     peer.send("/topic/local", &["own"]).await;
-    Peer::stomp(url).await.send("/topic/local", &["other"]).await;
+    Peer::stomp(url)
+        .await
+        .send("/topic/local", &["other"])
+        .await;
     peer.message("other").await;
 }
 
@@ -261,7 +338,9 @@ async fn broker_sends_heartbeats_and_disconnects_a_silent_client(url: &str) {
         assert_eq!(or_timeout(peer.stream.read_u8()).await.unwrap(), b'\n');
     }
     let mut peer = Peer::open(url).await;
-    let connected = peer.exchange("CONNECT\naccept-version:1.2\nheart-beat:1000,0", "").await;
+    let connected = peer
+        .exchange("CONNECT\naccept-version:1.2\nheart-beat:1000,0", "")
+        .await;
     assert_eq!(connected.header("heart-beat"), "0,1000");
     peer.rest().await;
 }

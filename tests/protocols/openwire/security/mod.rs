@@ -20,15 +20,23 @@ const PASSWORD: &str = "hunter2";
 
 /// Starts a broker. `keys` is TOML text to append to the `[broker]` configuration table.
 async fn start(name: &str, keys: &str) -> Application {
-    let document = Document::from_text("config.toml", &format!("[broker]\nname = '{name}'\n{keys}")).unwrap();
-    Application::from_document(document).listeners([]).start().await.unwrap()
+    let document =
+        Document::from_text("config.toml", &format!("[broker]\nname = '{name}'\n{keys}")).unwrap();
+    Application::from_document(document)
+        .listeners([])
+        .start()
+        .await
+        .unwrap()
 }
 
 /// Starts the `secure_broker` example on a free port, with `name` as the broker name.
 async fn start_example(name: &str) -> Application {
-    let variables = ["SYSTEM_PASSWORD", "USER_PASSWORD", "GUEST_PASSWORD"].map(|name| (name, PASSWORD));
+    let variables =
+        ["SYSTEM_PASSWORD", "USER_PASSWORD", "GUEST_PASSWORD"].map(|name| (name, PASSWORD));
     let builder = Application::from_document(
-        Document::from_text("config.toml", EXAMPLE).unwrap().with_environment(variables),
+        Document::from_text("config.toml", EXAMPLE)
+            .unwrap()
+            .with_environment(variables),
     )
     .set("broker.name", name)
     .set("broker.listen", vec!["tcp://127.0.0.1:0"])
@@ -48,11 +56,21 @@ async fn connect(app: &Application, options: &str) -> Result<Connection, JmsErro
 }
 
 async fn connect_as(app: &Application, user: &str) -> Result<Connection, JmsError> {
-    connect(app, &format!("jms.userName={user}&jms.password={PASSWORD}&jms.clientID=shop")).await
+    connect(
+        app,
+        &format!("jms.userName={user}&jms.password={PASSWORD}&jms.clientID=shop"),
+    )
+    .await
 }
 
 async fn peer(app: &Application) -> Peer {
-    Peer::handshake(app.listen_urls()[0].trim_start_matches("tcp://").parse().unwrap()).await
+    Peer::handshake(
+        app.listen_urls()[0]
+            .trim_start_matches("tcp://")
+            .parse()
+            .unwrap(),
+    )
+    .await
 }
 
 fn login(peer: &Peer, user: &str) -> ConnectionInfo {

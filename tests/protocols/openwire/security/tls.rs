@@ -26,7 +26,10 @@ async fn client_rejects_an_invalid_broker_certificate() {
         ("other-host", "not valid for name"),
     ] {
         let app = start_tls(name, &files.path(name), "").await;
-        assert_fails(connect(&app, &format!("tls.ca={}", files.path("ca"))).await, error);
+        assert_fails(
+            connect(&app, &format!("tls.ca={}", files.path("ca"))).await,
+            error,
+        );
     }
 }
 
@@ -35,12 +38,21 @@ async fn broker_with_a_client_ca_requires_a_valid_client_certificate() {
     let files = Certificates::generate();
     let (ca, valid) = (files.path("ca"), files.path("valid"));
     let app = start_tls("mutual", &valid, &format!("tls.client_ca = '{ca}'")).await;
-    assert_fails(connect(&app, &format!("tls.ca={ca}")).await, "CertificateRequired");
-    for (name, error) in
-        [("expired", "CertificateExpired"), ("untrusted", "UnknownCA"), ("ca", "private key")]
-    {
+    assert_fails(
+        connect(&app, &format!("tls.ca={ca}")).await,
+        "CertificateRequired",
+    );
+    for (name, error) in [
+        ("expired", "CertificateExpired"),
+        ("untrusted", "UnknownCA"),
+        ("ca", "private key"),
+    ] {
         assert_fails(
-            connect(&app, &format!("tls.ca={ca}&tls.certificate={}", files.path(name))).await,
+            connect(
+                &app,
+                &format!("tls.ca={ca}&tls.certificate={}", files.path(name)),
+            )
+            .await,
             error,
         );
     }
@@ -49,12 +61,26 @@ async fn broker_with_a_client_ca_requires_a_valid_client_certificate() {
         "[connection_factories.remote]\nurl = '{url}'\ntls = {{ ca = '{ca}', certificate = '{valid}', private_key = '{valid}' }}"
     );
     let client = start("mutual-client", &keys).await;
-    let connection = client.bean::<ConnectionFactory>("remote").unwrap().create_connection().await.unwrap();
+    let connection = client
+        .bean::<ConnectionFactory>("remote")
+        .unwrap()
+        .create_connection()
+        .await
+        .unwrap();
     connection.start().unwrap();
-    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
     let body = "x".repeat(5_000_000);
     send_text(&session, &queue("orders"), &body).await;
-    assert!(text(next(&session.create_consumer(&queue("orders")).await.unwrap()).await.message()) == body);
+    assert!(
+        text(
+            next(&session.create_consumer(&queue("orders")).await.unwrap())
+                .await
+                .message()
+        ) == body
+    );
 }
 
 #[tokio::test]
@@ -62,12 +88,22 @@ async fn connection_error_explains_the_mismatch_if_only_one_side_uses_tls() {
     let files = Certificates::generate();
     let app = start_tls("mismatch", &files.path("valid"), "").await;
     let [tls, plain] = app.listen_urls().try_into().unwrap();
-    for (url, error) in
-        [(tls.replace("ssl", "tcp"), "looks like TLS"), (plain.replace("tcp", "ssl"), "does not use TLS")]
-    {
-        assert_fails(ConnectionFactory::from_url(&url).unwrap().create_connection().await, error);
+    for (url, error) in [
+        (tls.replace("ssl", "tcp"), "looks like TLS"),
+        (plain.replace("tcp", "ssl"), "does not use TLS"),
+    ] {
+        assert_fails(
+            ConnectionFactory::from_url(&url)
+                .unwrap()
+                .create_connection()
+                .await,
+            error,
+        );
     }
-    assert_fails(ConnectionFactory::from_url(&format!("{plain}?tls.ca=ca.pem")), "require an `ssl://` URL");
+    assert_fails(
+        ConnectionFactory::from_url(&format!("{plain}?tls.ca=ca.pem")),
+        "require an `ssl://` URL",
+    );
 }
 
 #[tokio::test]
@@ -76,7 +112,10 @@ async fn renewed_certificate_applies_without_a_restart() {
     let app = start_tls("renewal", &files.path("expired"), "").await;
     std::fs::rename(files.path("valid"), files.path("expired")).unwrap();
     or_timeout(async {
-        while connect(&app, &format!("tls.ca={}", files.path("ca"))).await.is_err() {
+        while connect(&app, &format!("tls.ca={}", files.path("ca")))
+            .await
+            .is_err()
+        {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     })

@@ -11,18 +11,31 @@ use crate::crash::oracle::{CheckResult, TransactionKey, Violation};
 
 impl Harness {
     pub(crate) fn commit(&mut self, session: usize) -> CheckResult {
-        let Some((connection, transaction, name)) = self.end_transaction(session) else { return Ok(()) };
+        let Some((connection, transaction, name)) = self.end_transaction(session) else {
+            return Ok(());
+        };
         let request_id = self.next_request_id();
         self.oracle.record_commit(&name, request_id);
         self.forget_acknowledged(session);
-        self.submit(connection, request_id, Command::Commit { transaction, one_phase: true })
+        self.submit(
+            connection,
+            request_id,
+            Command::Commit {
+                transaction,
+                one_phase: true,
+            },
+        )
     }
 
-    fn end_transaction(&mut self, session: usize) -> Option<(ConnectionKey, TransactionId, TransactionKey)> {
+    fn end_transaction(
+        &mut self,
+        session: usize,
+    ) -> Option<(ConnectionKey, TransactionId, TransactionKey)> {
         let session = &mut self.clients.sessions[session];
         let (connection, transaction) = (session.connection, session.transaction.take()?);
         let name = self.transaction_key(connection, &transaction);
-        self.coverage.paged_transactions += u64::from(self.machine.bound_sends(connection, &transaction) > 0);
+        self.coverage.paged_transactions +=
+            u64::from(self.machine.bound_sends(connection, &transaction) > 0);
         Some((connection, transaction, name))
     }
 
@@ -44,11 +57,17 @@ impl Harness {
     /// Rolls back the session's transaction and then, like the real client, requests redelivery of the
     /// messages that the session received.
     pub(crate) fn roll_back(&mut self, session: usize) -> CheckResult {
-        let Some((connection, transaction, name)) = self.end_transaction(session) else { return Ok(()) };
+        let Some((connection, transaction, name)) = self.end_transaction(session) else {
+            return Ok(());
+        };
         let request_id = self.next_request_id();
         self.oracle.record_rollback(&name, request_id);
         let cause = Some(Cause::failure("rolled back by hand"));
-        self.submit(connection, request_id, Command::Rollback { transaction, cause })?;
+        self.submit(
+            connection,
+            request_id,
+            Command::Rollback { transaction, cause },
+        )?;
         for consumer in self.consumers_of(session) {
             let state = &mut self.clients.consumers[consumer];
             let mut dispatches = std::mem::take(&mut state.acknowledged);
@@ -62,13 +81,23 @@ impl Harness {
         if self.clients.sessions[session].mode != TransactionMode::Xa {
             return Ok(());
         }
-        let Some((connection, transaction, name)) = self.end_transaction(session) else { return Ok(()) };
-        self.command(connection, Command::End { transaction: transaction.clone() })?;
+        let Some((connection, transaction, name)) = self.end_transaction(session) else {
+            return Ok(());
+        };
+        self.command(
+            connection,
+            Command::End {
+                transaction: transaction.clone(),
+            },
+        )?;
         let request_id = self.next_request_id();
         self.oracle.record_prepare(&name, request_id);
         self.forget_acknowledged(session);
         if let TransactionKey::Branch(xid) = name {
-            self.clients.branches.push(Branch { xid, prepare: Some(request_id) });
+            self.clients.branches.push(Branch {
+                xid,
+                prepare: Some(request_id),
+            });
         }
         self.submit(connection, request_id, Command::Prepare { transaction })
     }
@@ -84,7 +113,10 @@ impl Harness {
                 )
             })
         };
-        branches.filter(|(_, branch)| is_prepared(branch)).map(|(index, _)| index).collect()
+        branches
+            .filter(|(_, branch)| is_prepared(branch))
+            .map(|(index, _)| index)
+            .collect()
     }
 
     pub(crate) fn resolve_branch(
@@ -98,16 +130,32 @@ impl Harness {
         let request_id = self.next_request_id();
         if commit {
             self.oracle.record_commit(&name, request_id);
-            self.submit(connection, request_id, Command::Commit { transaction, one_phase: false })
+            self.submit(
+                connection,
+                request_id,
+                Command::Commit {
+                    transaction,
+                    one_phase: false,
+                },
+            )
         } else {
             self.oracle.record_rollback(&name, request_id);
-            self.submit(connection, request_id, Command::Rollback { transaction, cause: None })
+            self.submit(
+                connection,
+                request_id,
+                Command::Rollback {
+                    transaction,
+                    cause: None,
+                },
+            )
         }
     }
 
     pub(crate) fn close_consumer(&mut self, consumer: usize) -> CheckResult {
         // Roll back first, as the real client does. Delivered messages stay with the session.
-        let Some(session) = self.session_of(consumer) else { return Ok(()) };
+        let Some(session) = self.session_of(consumer) else {
+            return Ok(());
+        };
         self.roll_back(session)?;
         let state = self.clients.consumers.remove(consumer);
         self.clients.sessions[session].keeps_topic_messages |=
@@ -115,17 +163,28 @@ impl Harness {
         let last = state.unacked.back().map_or(0, |dispatch| dispatch.number);
         for dispatch in &state.unacked {
             // The attempt is counted only when the session closes, which may never happen.
-            self.oracle.record_failure(&state.from, &id_of(dispatch), u64::MAX, dispatch.delivery_count);
+            self.oracle.record_failure(
+                &state.from,
+                &id_of(dispatch),
+                u64::MAX,
+                dispatch.delivery_count,
+            );
         }
-        let close = Command::CloseSubscription { subscription: state.subscription, last_delivered: last };
+        let close = Command::CloseSubscription {
+            subscription: state.subscription,
+            last_delivered: last,
+        };
         self.command(state.connection, close).map(drop)
     }
 
     pub(crate) fn close_session(&mut self, session: usize) -> CheckResult {
         self.roll_back(session)?;
         let Session { connection, id, .. } = self.clients.sessions.remove(session);
-        self.remove_consumers(|consumer| consumer.connection == connection && consumer.session == id);
-        self.command(connection, Command::CloseSession { session: id }).map(drop)
+        self.remove_consumers(|consumer| {
+            consumer.connection == connection && consumer.session == id
+        });
+        self.command(connection, Command::CloseSession { session: id })
+            .map(drop)
     }
 
     /// Ends one subscriber, transaction or session that can hold messages which are not in the store. Returns
@@ -134,13 +193,28 @@ impl Harness {
         &mut self,
         connection: ConnectionKey,
     ) -> Result<bool, Violation> {
-        if let Some(subscriber) = self.clients.consumers.iter().position(|it| !it.from.retains_messages()) {
+        if let Some(subscriber) = self
+            .clients
+            .consumers
+            .iter()
+            .position(|it| !it.from.retains_messages())
+        {
             self.close_consumer(subscriber)?;
-        } else if let Some(session) = self.clients.sessions.iter().position(|it| it.transaction.is_some()) {
+        } else if let Some(session) = self
+            .clients
+            .sessions
+            .iter()
+            .position(|it| it.transaction.is_some())
+        {
             self.roll_back(session)?;
         } else if let Some(branch) = self.prepared_branches().pop() {
             self.resolve_branch(branch, connection, false)?;
-        } else if let Some(session) = self.clients.sessions.iter().position(|it| it.keeps_topic_messages) {
+        } else if let Some(session) = self
+            .clients
+            .sessions
+            .iter()
+            .position(|it| it.keeps_topic_messages)
+        {
             self.close_session(session)?;
         } else {
             return Ok(false);
@@ -149,7 +223,12 @@ impl Harness {
     }
 
     pub(crate) fn close(&mut self, connection: ConnectionKey, disconnect: bool) -> CheckResult {
-        for session in self.clients.sessions.clone().iter().filter(|session| session.connection == connection)
+        for session in self
+            .clients
+            .sessions
+            .clone()
+            .iter()
+            .filter(|session| session.connection == connection)
         {
             if let Some(transaction) = &session.transaction {
                 let name = self.transaction_key(connection, transaction);
@@ -157,8 +236,12 @@ impl Harness {
                 self.oracle.record_rollback(&name, request_id);
             }
         }
-        self.clients.connections.retain(|other| other.key != connection);
-        self.clients.sessions.retain(|session| session.connection != connection);
+        self.clients
+            .connections
+            .retain(|other| other.key != connection);
+        self.clients
+            .sessions
+            .retain(|session| session.connection != connection);
         self.remove_consumers(|consumer| consumer.connection == connection);
         if disconnect {
             self.input(Input::Disconnected { connection })
@@ -170,8 +253,9 @@ impl Harness {
     /// Removes the consumers that match `predicate`. Each message that they received but did not settle is
     /// reported to the oracle as a failed delivery attempt.
     fn remove_consumers(&mut self, predicate: impl Fn(&Consumer) -> bool) {
-        let (removed, remaining) =
-            std::mem::take(&mut self.clients.consumers).into_iter().partition(|item| predicate(item));
+        let (removed, remaining) = std::mem::take(&mut self.clients.consumers)
+            .into_iter()
+            .partition(|item| predicate(item));
         self.clients.consumers = remaining;
         let removed: Vec<Consumer> = removed;
         for consumer in removed {

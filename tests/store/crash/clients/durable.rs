@@ -17,17 +17,27 @@ const CLIENT_IDS: [&str; 2] = ["x", "y"];
 impl Clients {
     /// Returns a client id that no open connection uses.
     pub(super) fn free_client_id(&self) -> Option<&'static str> {
-        let is_free = |id: &&str| self.connections.iter().all(|item| item.client_id != Some(*id));
+        let is_free = |id: &&str| {
+            self.connections
+                .iter()
+                .all(|item| item.client_id != Some(*id))
+        };
         CLIENT_IDS.into_iter().find(is_free)
     }
 
     pub(super) fn client_id(&self, connection: ConnectionKey) -> Option<&'static str> {
-        self.connections.iter().find(|item| item.key == connection)?.client_id
+        self.connections
+            .iter()
+            .find(|item| item.key == connection)?
+            .client_id
     }
 
     fn name(&self, connection: ConnectionKey, number: u8) -> Option<SubscriptionName> {
         let client_id = self.client_id(connection)?.into();
-        Some(SubscriptionName { client_id, name: format!("d{number}").into() })
+        Some(SubscriptionName {
+            client_id,
+            name: format!("d{number}").into(),
+        })
     }
 }
 
@@ -67,17 +77,34 @@ impl Harness {
             no_local: false,
             selector: None,
         });
-        let Some(generation) = self.oracle.record_durable_subscribe(&name, &definition, request_id) else {
+        let Some(generation) = self
+            .oracle
+            .record_durable_subscribe(&name, &definition, request_id)
+        else {
             return Ok(());
         };
-        let from = Origin { destination: definition.topic, durable: Some((name, generation)) };
-        self.consume(session, (from, definition.no_local, definition.selector), request_id, prefetch, policy)
+        let from = Origin {
+            destination: definition.topic,
+            durable: Some((name, generation)),
+        };
+        self.consume(
+            session,
+            (from, definition.no_local, definition.selector),
+            request_id,
+            prefetch,
+            policy,
+        )
     }
 
     pub(crate) fn unsubscribe(&mut self, connection: ConnectionKey, number: u8) -> CheckResult {
-        let Some(name) = self.clients.name(connection, number) else { return Ok(()) };
+        let Some(name) = self.clients.name(connection, number) else {
+            return Ok(());
+        };
         let request_id = self.next_request_id();
-        let command = Command::Unsubscribe { name: name.name.clone(), is_shared: false };
+        let command = Command::Unsubscribe {
+            name: name.name.clone(),
+            is_shared: false,
+        };
         if self.oracle.record_unsubscribe(&name, request_id) {
             self.submit(connection, request_id, command)?;
         }
@@ -87,7 +114,12 @@ impl Harness {
     /// Returns a session of the client that owns this durable subscription.
     pub(crate) fn session_for(&self, name: &SubscriptionName) -> Option<usize> {
         let mut connections = self.clients.connections.iter();
-        let owner = connections.find(|item| item.client_id == Some(&*name.client_id))?.key;
-        self.clients.sessions.iter().position(|session| session.connection == owner)
+        let owner = connections
+            .find(|item| item.client_id == Some(&*name.client_id))?
+            .key;
+        self.clients
+            .sessions
+            .iter()
+            .position(|session| session.connection == owner)
     }
 }

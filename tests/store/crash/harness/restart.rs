@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::machine::{Input, Machine};
 use corriere_broker_simulation::CrashMode;
-use corriere_broker_store::{Durability, Hold, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
+use corriere_broker_store::{
+    Durability, Hold, Recipient, Recovered, ScanRange, StoreOperation, StoredId,
+};
 use corriere_core::Message;
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};
@@ -25,7 +27,9 @@ impl Harness {
         let mut is_process_crash = true;
         loop {
             self.disk.set_capacity(None);
-            let crash_mode = self.armed.map_or(self.crash_mode, |(_, crash)| crash.crash_mode);
+            let crash_mode = self
+                .armed
+                .map_or(self.crash_mode, |(_, crash)| crash.crash_mode);
             self.log.push(format!("crash: {crash_mode:?}"));
             self.coverage.crashes += 1;
             is_process_crash &= crash_mode == CrashMode::Process;
@@ -39,7 +43,9 @@ impl Harness {
             }
             match self.disk.open() {
                 Ok(store) => {
-                    if is_process_crash && !self.failures.iter().any(|line| line.contains("/attempts")) {
+                    if is_process_crash
+                        && !self.failures.iter().any(|line| line.contains("/attempts"))
+                    {
                         self.record_in_flight_attempts();
                     }
                     let base = self.base.clone();
@@ -83,12 +89,21 @@ impl Harness {
     /// Returns the logged disk operations from before and after the most recent restart.
     pub(crate) fn disk_log(&self) -> Vec<String> {
         let separator = ["after restart:".to_owned()];
-        self.previous_disk_log.iter().cloned().chain(separator).chain(self.disk.log()).collect()
+        self.previous_disk_log
+            .iter()
+            .cloned()
+            .chain(separator)
+            .chain(self.disk.log())
+            .collect()
     }
 
     /// Returns all failed disk operations so far.
     pub(crate) fn failures(&self) -> Vec<String> {
-        let failed = self.disk.log().into_iter().filter(|line| line.contains(" fails: "));
+        let failed = self
+            .disk
+            .log()
+            .into_iter()
+            .filter(|line| line.contains(" fails: "));
         self.failures.iter().cloned().chain(failed).collect()
     }
 
@@ -96,15 +111,24 @@ impl Harness {
     /// verify that closing syncs everything.
     pub(crate) fn reopen(&mut self) -> CheckResult {
         self.log.push("the store is closed".to_owned());
-        self.shared.close().map_err(|error| Violation(format!("cannot close the store: {error}")))?;
+        self.shared
+            .close()
+            .map_err(|error| Violation(format!("cannot close the store: {error}")))?;
         self.process_store_output()?;
         self.save_disk_log();
         self.disk = self.disk.crash(CrashMode::OnlySynced);
-        let store = self.disk.open().map_err(|error| Violation(format!("cannot open the store: {error}")))?;
+        let store = self
+            .disk
+            .open()
+            .map_err(|error| Violation(format!("cannot open the store: {error}")))?;
         self.recover_from(store, true)
     }
 
-    fn recover_from(&mut self, store: Box<dyn SteppedStore>, is_process_crash: bool) -> CheckResult {
+    fn recover_from(
+        &mut self,
+        store: Box<dyn SteppedStore>,
+        is_process_crash: bool,
+    ) -> CheckResult {
         self.store = store;
         self.shared = self.store.store();
         let (mut opened, inbox) = open_store(&*self.shared)?;
@@ -113,7 +137,8 @@ impl Harness {
         self.check_store(&expanded, is_process_crash)?;
         let snapshot = self.read_snapshot(&expanded)?;
         let guarantees = self.guarantees(is_process_crash);
-        self.oracle.check_recovery(&snapshot, self.now, &guarantees)?;
+        self.oracle
+            .check_recovery(&snapshot, self.now, &guarantees)?;
         (self.coverage.recreated, self.coverage.no_local_excluded) = self.oracle.durable_coverage();
         self.coverage.recovered_branches += recovered.prepared.len() as u64;
         self.clients.reset(&recovered);
@@ -150,7 +175,10 @@ impl Harness {
         let is_confirmed = |batch: &SubmittedBatch| {
             batch.outcome == Some(Ok(())) && StoreOperation::durability(&batch.operations) >= min
         };
-        self.submitted.iter().rposition(is_confirmed).map_or(0, |last| last + 1)
+        self.submitted
+            .iter()
+            .rposition(is_confirmed)
+            .map_or(0, |last| last + 1)
     }
 
     /// Checks that the recovered state equals the result of applying some prefix of the submitted batches.
@@ -158,11 +186,16 @@ impl Harness {
     /// (`is_process_crash`), it must also include every batch reported as written.
     fn check_store(&mut self, recovered: &Recovered, is_process_crash: bool) -> CheckResult {
         let batches: Vec<&SubmittedBatch> = self.submitted.iter().collect();
-        let confirmed_len =
-            self.confirmed_len(if is_process_crash { Durability::Written } else { Durability::Durable });
+        let confirmed_len = self.confirmed_len(if is_process_crash {
+            Durability::Written
+        } else {
+            Durability::Durable
+        });
         self.coverage.unconfirmed_batches += (batches.len() - confirmed_len) as u64;
         let mut state = self.base.clone();
-        batches[..confirmed_len].iter().for_each(|batch| batch.apply_to(&mut state));
+        batches[..confirmed_len]
+            .iter()
+            .for_each(|batch| batch.apply_to(&mut state));
         let mut differences = Vec::new();
         for next in confirmed_len..=batches.len() {
             let mut after = state.clone();
@@ -198,19 +231,39 @@ impl Harness {
     /// Returns whether `found` is a valid failed-delivery count for message `stored` after recovery. The
     /// count must be at least `failed`, the count that the broker wrote to the store before the restart. It
     /// may be higher only if a recorded delivery attempt accounts for the difference.
-    fn is_valid_count(&self, stored: StoredId, failed: u32, found: u32, is_process_crash: bool) -> bool {
+    fn is_valid_count(
+        &self,
+        stored: StoredId,
+        failed: u32,
+        found: u32,
+        is_process_crash: bool,
+    ) -> bool {
         let recorded = |writes: &[AttemptWrite]| {
             let mut slots = BTreeMap::new();
             for write in writes {
                 slots.insert(write.slot, write.attempt);
             }
-            let attempts = slots.into_values().flatten().filter(|attempt| attempt.stored == stored);
-            attempts.map(|attempt| attempt.delivery).max().unwrap_or_default()
+            let attempts = slots
+                .into_values()
+                .flatten()
+                .filter(|attempt| attempt.stored == stored);
+            attempts
+                .map(|attempt| attempt.delivery)
+                .max()
+                .unwrap_or_default()
         };
-        if !is_process_crash || self.failures().iter().any(|line| line.contains("/attempts")) {
+        if !is_process_crash
+            || self
+                .failures()
+                .iter()
+                .any(|line| line.contains("/attempts"))
+        {
             // Any of the attempt records may have reached the disk.
             let all = self.attempt_writes.iter().filter_map(|write| write.attempt);
-            let max = all.filter(|attempt| attempt.stored == stored).map(|attempt| attempt.delivery).max();
+            let max = all
+                .filter(|attempt| attempt.stored == stored)
+                .map(|attempt| attempt.delivery)
+                .max();
             return (failed..=failed.max(max.unwrap_or_default())).contains(&found);
         }
         // The crash may have interrupted the last write.
@@ -224,12 +277,20 @@ impl Harness {
         let mut snapshot = Snapshot::default();
         self.parked.clear();
         for queue in &recovered.queues {
-            let ids = queue.messages.iter().map(|message| message.stored).collect();
+            let ids = queue
+                .messages
+                .iter()
+                .map(|message| message.stored)
+                .collect();
             let messages = self.read(ids)?;
             self.coverage.recovered_messages += messages.len() as u64;
-            for (message, state) in messages.iter().zip(queue.messages.iter().map(|it| it.state)) {
+            for (message, state) in messages
+                .iter()
+                .zip(queue.messages.iter().map(|it| it.state))
+            {
                 if state.hold == Some(Hold::Parked) {
-                    if state.failed_deliveries == 0 || !queue.destination.name().starts_with("DLQ.") {
+                    if state.failed_deliveries == 0 || !queue.destination.name().starts_with("DLQ.")
+                    {
                         return Err(Violation(format!(
                             "{message:?} is parked without having failed in a DLQ"
                         )));
@@ -239,8 +300,12 @@ impl Harness {
             }
             let states = queue.messages.iter().map(|message| message.state);
             let found = messages.into_iter().zip(states).map(SnapshotMessage::new);
-            snapshot.queues.insert(queue.destination.clone(), found.collect());
-            snapshot.totals.insert(queue.destination.clone(), queue.totals);
+            snapshot
+                .queues
+                .insert(queue.destination.clone(), found.collect());
+            snapshot
+                .totals
+                .insert(queue.destination.clone(), queue.totals);
         }
         for found in &recovered.subscriptions {
             let definition = Definition {
@@ -248,17 +313,33 @@ impl Harness {
                 no_local: found.no_local,
                 selector: found.selector.clone(),
             };
-            snapshot.definitions.insert(found.subscription.clone(), definition);
-            let messages = self.read(found.messages.iter().map(|message| message.stored).collect())?;
+            snapshot
+                .definitions
+                .insert(found.subscription.clone(), definition);
+            let messages = self.read(
+                found
+                    .messages
+                    .iter()
+                    .map(|message| message.stored)
+                    .collect(),
+            )?;
             self.coverage.recovered_copies += messages.len() as u64;
             let states = found.messages.iter().map(|message| message.state);
             let backlog = messages.into_iter().zip(states);
             let backlog = backlog.map(SnapshotMessage::new);
-            snapshot.subscriptions.insert(found.subscription.clone(), backlog.collect());
+            snapshot
+                .subscriptions
+                .insert(found.subscription.clone(), backlog.collect());
         }
         for branch in &recovered.prepared {
             let (mut sends, mut copies) = (Vec::new(), Vec::new());
-            let read = self.read(branch.sends.iter().map(|(_, message)| message.stored).collect())?;
+            let read = self.read(
+                branch
+                    .sends
+                    .iter()
+                    .map(|(_, message)| message.stored)
+                    .collect(),
+            )?;
             for ((to, _), message) in branch.sends.iter().zip(read) {
                 match to {
                     Recipient::Queue(_) => sends.push(message),
@@ -267,11 +348,19 @@ impl Harness {
             }
             let settled = branch.acknowledged.iter().map(|stored| {
                 self.base.id_of(*stored).ok_or_else(|| {
-                    Violation(format!("{:?} acknowledges unknown message {stored:?}", branch.xid))
+                    Violation(format!(
+                        "{:?} acknowledges unknown message {stored:?}",
+                        branch.xid
+                    ))
                 })
             });
             let settled = settled.collect::<Result<_, _>>()?;
-            snapshot.prepared.push(Branch { xid: branch.xid.clone(), sends, copies, settled });
+            snapshot.prepared.push(Branch {
+                xid: branch.xid.clone(),
+                sends,
+                copies,
+                settled,
+            });
         }
         Ok(snapshot)
     }
@@ -279,14 +368,20 @@ impl Harness {
     /// Replaces each `PageSummary` in `recovered` with the messages that it covers. Scans the store for those
     /// messages and checks them against the summary.
     fn expand_pages(&self, mut recovered: Recovered) -> Result<Recovered, Violation> {
-        let queues = recovered
-            .queues
-            .iter_mut()
-            .map(|it| (Recipient::Queue(it.destination.clone()), &mut it.messages, &mut it.pages));
-        let subscriptions = recovered
-            .subscriptions
-            .iter_mut()
-            .map(|it| (Recipient::Subscription(it.subscription.clone()), &mut it.messages, &mut it.pages));
+        let queues = recovered.queues.iter_mut().map(|it| {
+            (
+                Recipient::Queue(it.destination.clone()),
+                &mut it.messages,
+                &mut it.pages,
+            )
+        });
+        let subscriptions = recovered.subscriptions.iter_mut().map(|it| {
+            (
+                Recipient::Subscription(it.subscription.clone()),
+                &mut it.messages,
+                &mut it.pages,
+            )
+        });
         for (recipient, messages, pages) in queues.chain(subscriptions) {
             for page in pages.drain(..) {
                 let (sender, result) = std::sync::mpsc::channel();
@@ -295,10 +390,12 @@ impl Harness {
                     priority: Some(page.priority),
                     sequences: page.sequences.clone(),
                 };
-                self.shared.scan(range, Box::new(move |it| drop(sender.send(it))));
+                self.shared
+                    .scan(range, Box::new(move |it| drop(sender.send(it))));
                 self.store.write();
                 let found = result.try_recv().expect("a scan completes in one step");
-                let mut found = found.map_err(|error| Violation(format!("cannot scan {page:?}: {error}")))?;
+                let mut found =
+                    found.map_err(|error| Violation(format!("cannot scan {page:?}: {error}")))?;
                 found.retain(|it| !messages.contains(it));
                 let expires_early = found
                     .iter()
@@ -320,14 +417,19 @@ impl Harness {
         let sender = Arc::clone(&inbox);
         self.shared.load(
             ids,
-            Box::new(move |read| *sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(read)),
+            Box::new(move |read| {
+                *sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(read)
+            }),
         );
         self.store.write();
-        let read: Option<Vec<LoadResult>> = inbox.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let read: Option<Vec<LoadResult>> =
+            inbox.lock().unwrap_or_else(PoisonError::into_inner).take();
         let read = read.ok_or_else(|| Violation("a load never completed".to_owned()))?;
         read.into_iter()
             .map(|(stored, read)| {
-                read.map_err(|error| Violation(format!("message {} cannot be read: {error}", stored.0)))
+                read.map_err(|error| {
+                    Violation(format!("message {} cannot be read: {error}", stored.0))
+                })
             })
             .collect()
     }

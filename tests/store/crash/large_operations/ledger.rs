@@ -60,25 +60,51 @@ impl Ledger {
         }
     }
 
-    pub(super) fn create(&mut self, to: &Destination, producer: u64, is_persistent: bool) -> (u64, Message) {
-        self.records.push(Record { producer, is_persistent, state: State::Uncommitted, deliveries: 0 });
+    pub(super) fn create(
+        &mut self,
+        to: &Destination,
+        producer: u64,
+        is_persistent: bool,
+    ) -> (u64, Message) {
+        self.records.push(Record {
+            producer,
+            is_persistent,
+            state: State::Uncommitted,
+            deliveries: 0,
+        });
         let (sequence, mut message) = (self.records.len() as u64, Message::from_text("m"));
         let headers = message.headers_mut();
         headers.destination = Some(to.clone());
-        headers.message_id = Some(MessageId::new(format!("ID:producer-{producer}").into(), sequence));
-        headers.delivery_mode =
-            if is_persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        headers.message_id = Some(MessageId::new(
+            format!("ID:producer-{producer}").into(),
+            sequence,
+        ));
+        headers.delivery_mode = if is_persistent {
+            DeliveryMode::Persistent
+        } else {
+            DeliveryMode::NonPersistent
+        };
         (sequence, message)
     }
 
     pub(super) fn change(&self, sends: Vec<u64>, acks: &[u64], is_transaction: bool) -> Change {
-        let acks = acks.iter().map(|&number| (number, self.get(number).deliveries)).collect();
-        Change { sends, acks, is_transaction }
+        let acks = acks
+            .iter()
+            .map(|&number| (number, self.get(number).deliveries))
+            .collect();
+        Change {
+            sends,
+            acks,
+            is_transaction,
+        }
     }
 
     /// Returns whether `change` includes a persistent message.
     pub(super) fn is_persistent(&self, change: &Change) -> bool {
-        let mut numbers = change.sends.iter().chain(change.acks.iter().map(|(number, _)| number));
+        let mut numbers = change
+            .sends
+            .iter()
+            .chain(change.acks.iter().map(|(number, _)| number));
         numbers.any(|&number| self.get(number).is_persistent)
     }
 
@@ -101,7 +127,10 @@ impl Ledger {
         }
         for &(number, deliveries) in &change.acks {
             let record = self.get_mut(number);
-            assert_eq!(record.deliveries, deliveries, "acknowledged message {number} was delivered again");
+            assert_eq!(
+                record.deliveries, deliveries,
+                "acknowledged message {number} was delivered again"
+            );
             record.state = State::Gone;
             if !change.is_transaction {
                 self.unsynced.push(number);
@@ -123,7 +152,10 @@ impl Ledger {
         // The bystander may have received newer messages while the worker held this one.
         if is_worker || record.deliveries == 1 {
             let previous = self.latest.insert(stream, number);
-            assert!(previous < Some(number), "{number} was delivered after {previous:?}");
+            assert!(
+                previous < Some(number),
+                "{number} was delivered after {previous:?}"
+            );
         }
         number
     }
@@ -138,13 +170,18 @@ impl Ledger {
     }
 
     pub(super) fn crash(&mut self, unconfirmed: impl Iterator<Item = Change>, mode: CrashMode) {
-        self.interrupted.extend(unconfirmed.filter(|change| change.is_transaction));
+        self.interrupted
+            .extend(unconfirmed.filter(|change| change.is_transaction));
         if mode != CrashMode::Process {
             for number in std::mem::take(&mut self.unsynced) {
                 self.advance(number, State::Gone, State::Unknown);
             }
         }
-        for record in self.records.iter_mut().filter(|record| !record.is_persistent) {
+        for record in self
+            .records
+            .iter_mut()
+            .filter(|record| !record.is_persistent)
+        {
             record.state = State::Gone;
         }
     }
@@ -158,16 +195,27 @@ impl Ledger {
         }
         for (index, record) in self.records.iter_mut().enumerate() {
             if !is_received[index] {
-                assert!(record.state != State::Present, "{} is lost: {record:?}", index + 1);
+                assert!(
+                    record.state != State::Present,
+                    "{} is lost: {record:?}",
+                    index + 1
+                );
                 record.state = State::Gone;
             }
         }
         for change in std::mem::take(&mut self.interrupted) {
-            let sends = change.sends.iter().map(|&number| (number, self.get(number).deliveries > 0));
-            let acks =
-                change.acks.iter().map(|&(number, count)| (number, self.get(number).deliveries == count));
-            let (done, undone): (Vec<_>, Vec<_>) =
-                sends.chain(acks).filter(|(number, _)| self.get(*number).is_persistent).partition(|it| it.1);
+            let sends = change
+                .sends
+                .iter()
+                .map(|&number| (number, self.get(number).deliveries > 0));
+            let acks = change
+                .acks
+                .iter()
+                .map(|&(number, count)| (number, self.get(number).deliveries == count));
+            let (done, undone): (Vec<_>, Vec<_>) = sends
+                .chain(acks)
+                .filter(|(number, _)| self.get(*number).is_persistent)
+                .partition(|it| it.1);
             assert!(
                 done.is_empty() || undone.is_empty(),
                 "a commit took effect for {} messages, but not for {}",

@@ -76,7 +76,15 @@ pub(super) const ROUTES: [Route; 10] = [
     (LIMITED, &[Reader::Limited]),
     (EXPIRING, &[Reader::DeadLetters]),
     ("topic://VirtualTopic.v", &[Reader::Group]),
-    ("topic://t.a", &[Reader::DurableRed, Reader::Mailbox, Reader::Subscriber, Reader::BlueSubscriber]),
+    (
+        "topic://t.a",
+        &[
+            Reader::DurableRed,
+            Reader::Mailbox,
+            Reader::Subscriber,
+            Reader::BlueSubscriber,
+        ],
+    ),
     ("topic://t.b", &[Reader::DurableRed, Reader::Mailbox]),
 ];
 
@@ -128,7 +136,14 @@ impl Model {
             if reader.color().is_none_or(|color| color == sent.color) {
                 // A mailbox that lags drops non-persistent messages.
                 let may_drop = reader == Reader::Mailbox && !sent.is_persistent;
-                self.copies.insert((number, reader), if may_drop { State::Optional } else { State::Owed });
+                self.copies.insert(
+                    (number, reader),
+                    if may_drop {
+                        State::Optional
+                    } else {
+                        State::Owed
+                    },
+                );
             }
         }
         self.sent.push(sent);
@@ -150,15 +165,23 @@ impl Model {
     }
 
     pub(super) fn deliver(&mut self, number: usize, reader: Reader, now: Timestamp) {
-        let (sent, state) = (self.sent[number], self.copies.insert((number, reader), State::Held));
+        let (sent, state) = (
+            self.sent[number],
+            self.copies.insert((number, reader), State::Held),
+        );
         let event = format!("{reader:?} received {number} in state {state:?}: {sent:?}");
-        assert!(matches!(state, Some(State::Owed | State::Optional)), "{event}");
+        assert!(
+            matches!(state, Some(State::Owed | State::Optional)),
+            "{event}"
+        );
         assert_ne!(sent.outcome, Outcome::Invisible, "{event}");
         if let Some(due) = sent.due {
             assert!(due <= now, "too early: {event}");
         } else {
-            let previous =
-                self.newest.insert((reader, sent.stream, sent.route.0, sent.is_persistent), number);
+            let previous = self.newest.insert(
+                (reader, sent.stream, sent.route.0, sent.is_persistent),
+                number,
+            );
             assert!(previous < Some(number), "after {previous:?}, {event}");
         }
     }
@@ -172,7 +195,11 @@ impl Model {
                     Reader::DurableRed | Reader::Mailbox => self.sent[number].is_persistent,
                     _ => true,
                 };
-                *state = if is_kept { State::Owed } else { State::Optional };
+                *state = if is_kept {
+                    State::Owed
+                } else {
+                    State::Optional
+                };
             }
         }
     }
@@ -198,9 +225,15 @@ impl Model {
         for (&(number, reader), &state) in &self.copies {
             let sent = self.sent[number];
             match sent.outcome {
-                Outcome::Confirmed => assert_ne!(state, State::Owed, "{reader:?} misses {number}: {sent:?}"),
+                Outcome::Confirmed => {
+                    assert_ne!(state, State::Owed, "{reader:?} misses {number}: {sent:?}")
+                }
                 Outcome::Invisible => {
-                    assert_ne!(state, State::Acknowledged, "{reader:?} got {number}: {sent:?}");
+                    assert_ne!(
+                        state,
+                        State::Acknowledged,
+                        "{reader:?} got {number}: {sent:?}"
+                    );
                 }
                 Outcome::Unknown => {}
             }

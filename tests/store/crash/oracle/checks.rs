@@ -10,7 +10,8 @@ use corriere_core::{Destination, Message, MessageId, Timestamp};
 use super::durable::{CopyKey, Definition};
 use super::message::Event;
 use super::{
-    CheckResult, Guarantees, Location, Oracle, Outcome, Responses, TransactionKey, Violation, copy_id,
+    CheckResult, Guarantees, Location, Oracle, Outcome, Responses, TransactionKey, Violation,
+    copy_id,
 };
 
 /// The recovered contents of a store, including message bodies.
@@ -45,9 +46,15 @@ pub(crate) struct Branch {
 }
 
 impl SnapshotMessage {
-    pub(crate) fn new((message, state): (Arc<Message>, corriere_broker_store::DeliveryState)) -> Self {
+    pub(crate) fn new(
+        (message, state): (Arc<Message>, corriere_broker_store::DeliveryState),
+    ) -> Self {
         let failed = state.failed_deliveries;
-        Self { message, failed, is_flagged: state.possibly_delivered && failed == 0 }
+        Self {
+            message,
+            failed,
+            is_flagged: state.possibly_delivered && failed == 0,
+        }
     }
 
     pub(super) fn id(&self) -> MessageId {
@@ -77,7 +84,8 @@ impl Oracle {
             if !is_allowed(location, locations) {
                 return Err(Violation(format!(
                     "{id} is {}, expected one of {:?}; events: {:?} from {:?}{}",
-                    location.map_or_else(|| "missing".to_owned(), |location| format!("{location:?}")),
+                    location
+                        .map_or_else(|| "missing".to_owned(), |location| format!("{location:?}")),
                     locations.to_vec(),
                     record.events,
                     record.base,
@@ -106,40 +114,73 @@ impl Oracle {
             .map(|request_id| format!("{request_id:?} {:?}", self.responses.0.get(&request_id)))
             .collect();
         let transactions = events.iter().filter_map(|event| match event {
-            Event::SentIn(name) | Event::SettledIn(name) => Some((name, self.transactions.get(name))),
+            Event::SentIn(name) | Event::SettledIn(name) => {
+                Some((name, self.transactions.get(name)))
+            }
             _ => None,
         });
-        format!("\n    responses: {responses:?}\n    transactions: {:?}", transactions.collect::<Vec<_>>())
+        format!(
+            "\n    responses: {responses:?}\n    transactions: {:?}",
+            transactions.collect::<Vec<_>>()
+        )
     }
 
     /// Maps each recovered message to its location. Fails if a message was recovered twice or was never sent.
-    fn locate_messages(&mut self, snapshot: &Snapshot) -> Result<BTreeMap<MessageId, Location>, Violation> {
+    fn locate_messages(
+        &mut self,
+        snapshot: &Snapshot,
+    ) -> Result<BTreeMap<MessageId, Location>, Violation> {
         let mut located = BTreeMap::new();
         let on_queues = snapshot.queues.iter().flat_map(|(destination, found)| {
-            found.iter().map(move |found| (destination.clone(), &found.message, false))
+            found
+                .iter()
+                .map(move |found| (destination.clone(), &found.message, false))
         });
-        let prepared = snapshot.prepared.iter().flat_map(|branch| &branch.sends).map(|message| {
-            (message.headers().destination.clone().expect("message has a destination"), message, true)
-        });
+        let prepared = snapshot
+            .prepared
+            .iter()
+            .flat_map(|branch| &branch.sends)
+            .map(|message| {
+                (
+                    message
+                        .headers()
+                        .destination
+                        .clone()
+                        .expect("message has a destination"),
+                    message,
+                    true,
+                )
+            });
         for (destination, message, is_prepared) in on_queues.chain(prepared) {
             let id = copy_id(message);
-            let record = self
-                .records
-                .get_mut(&id)
-                .ok_or_else(|| Violation(format!("{id} was recovered on {destination} but never sent")))?;
+            let record = self.records.get_mut(&id).ok_or_else(|| {
+                Violation(format!(
+                    "{id} was recovered on {destination} but never sent"
+                ))
+            })?;
             let location = record.location(&destination).ok_or_else(|| {
-                Violation(format!("{id} was recovered on unexpected destination {destination}"))
+                Violation(format!(
+                    "{id} was recovered on unexpected destination {destination}"
+                ))
             })?;
             record.check(location, message)?;
             if !record.is_persistent() {
-                return Err(Violation(format!("non-persistent message {id} was recovered on {destination}")));
+                return Err(Violation(format!(
+                    "non-persistent message {id} was recovered on {destination}"
+                )));
             }
             if record.queue.is_topic() {
                 continue;
             }
-            let location = if is_prepared { Location::Prepared } else { location };
+            let location = if is_prepared {
+                Location::Prepared
+            } else {
+                location
+            };
             if let Some(other) = located.insert(id.clone(), location) {
-                return Err(Violation(format!("{id} was recovered twice: {other:?} and {location:?}")));
+                return Err(Violation(format!(
+                    "{id} was recovered twice: {other:?} and {location:?}"
+                )));
             }
         }
         Ok(located)
@@ -160,7 +201,11 @@ impl Oracle {
                 .prepared
                 .iter()
                 .find(|branch| matches!(name, TransactionKey::Branch(xid) if *xid == branch.xid));
-            let members: Vec<_> = transaction.sends.iter().chain(&transaction.settled).collect();
+            let members: Vec<_> = transaction
+                .sends
+                .iter()
+                .chain(&transaction.settled)
+                .collect();
             let possible = transaction.outcomes(&self.responses, guarantees);
             let is_consistent = |outcome: &Outcome| {
                 (*outcome == Outcome::Prepared) == branch.is_some()
@@ -175,14 +220,26 @@ impl Oracle {
                                 self.possible_locations(record, now, guarantees, &assumed),
                             )
                     })
-                    && transaction.copies.iter().chain(&transaction.settled_copies).all(|copy| {
-                        let assumed = BTreeMap::from([(name.clone(), *outcome)]);
-                        self.is_valid_location(copy, copies.get(copy).copied(), now, guarantees, &assumed)
-                    })
+                    && transaction
+                        .copies
+                        .iter()
+                        .chain(&transaction.settled_copies)
+                        .all(|copy| {
+                            let assumed = BTreeMap::from([(name.clone(), *outcome)]);
+                            self.is_valid_location(
+                                copy,
+                                copies.get(copy).copied(),
+                                now,
+                                guarantees,
+                                &assumed,
+                            )
+                        })
             };
             let Some(outcome) = possible.iter().find(|outcome| is_consistent(outcome)) else {
-                let located: Vec<_> =
-                    members.iter().map(|id| format!("{id}: {:?}", found.get(*id))).collect();
+                let located: Vec<_> = members
+                    .iter()
+                    .map(|id| format!("{id}: {:?}", found.get(*id)))
+                    .collect();
                 return Err(Violation(format!(
                     "{name:?} must be one of {possible:?}, but recovered {located:?} and {branch:?}; \
                      {transaction:?}"
@@ -203,8 +260,13 @@ impl Oracle {
             outcomes.insert(name.clone(), *outcome);
         }
         for branch in &snapshot.prepared {
-            if !self.transactions.contains_key(&TransactionKey::Branch(branch.xid.clone())) {
-                return Err(Violation(format!("recovered unknown prepared transaction {branch:?}")));
+            if !self
+                .transactions
+                .contains_key(&TransactionKey::Branch(branch.xid.clone()))
+            {
+                return Err(Violation(format!(
+                    "recovered unknown prepared transaction {branch:?}"
+                )));
             }
         }
         Ok(outcomes)
@@ -212,18 +274,26 @@ impl Oracle {
 
     /// Checks the failed-delivery count of each recovered message. The count must include every failure that
     /// was durably recorded, and must not exceed the number of times the message was actually delivered.
-    fn check_delivery_counts(&mut self, snapshot: &Snapshot, guarantees: &Guarantees) -> CheckResult {
+    fn check_delivery_counts(
+        &mut self,
+        snapshot: &Snapshot,
+        guarantees: &Guarantees,
+    ) -> CheckResult {
         for (destination, found) in snapshot
             .queues
             .iter()
             .flat_map(|(destination, found)| found.iter().map(move |item| (destination, item)))
         {
             let id = found.id();
-            let Some(record) = self.records.get_mut(&id) else { continue };
+            let Some(record) = self.records.get_mut(&id) else {
+                continue;
+            };
             if record.queue.is_topic() {
                 continue;
             }
-            let Some(location) = record.location(destination) else { continue };
+            let Some(location) = record.location(destination) else {
+                continue;
+            };
             let deliveries = record.deliveries(location);
             deliveries.check_flag(found)?;
             let min = deliveries.min_failures(|step| guarantees.survives(step));
@@ -248,9 +318,10 @@ impl Oracle {
             *copies.entry(found.id()).or_default() += 1;
         }
         for (id, (known, request_ids)) in &mut self.topic_dead_letters {
-            let confirmed =
-                request_ids.iter().filter(|request_id| self.responses.is_confirmed(**request_id)).count()
-                    as u64;
+            let confirmed = request_ids
+                .iter()
+                .filter(|request_id| self.responses.is_confirmed(**request_id))
+                .count() as u64;
             let actual = copies.get(id).copied().unwrap_or_default();
             if actual < *known + confirmed || actual > self.topic_subscriptions {
                 return Err(Violation(format!(
@@ -278,14 +349,18 @@ impl Oracle {
                 continue;
             }
             let arrived_before = !matches!(record.base, Location::NotEnqueued | Location::Prepared);
-            let was_seen = record.events.iter().any(|event| matches!(event, Event::Dispatched(_)));
+            let was_seen = record
+                .events
+                .iter()
+                .any(|event| matches!(event, Event::Dispatched(_)));
             let sent_and_applied = matches!(record.events.first(), Some(Event::SentIn(name)) if outcomes.get(name) == Some(&Outcome::Committed));
-            let location =
-                found.get(id).copied().unwrap_or(if arrived_before || was_seen || sent_and_applied {
+            let location = found.get(id).copied().unwrap_or(
+                if arrived_before || was_seen || sent_and_applied {
                     Location::Consumed
                 } else {
                     Location::NotEnqueued
-                });
+                },
+            );
             let was_dead_lettered = record.base != Location::Dlq
                 && (location == Location::Dlq
                     || (location == Location::Consumed
@@ -293,11 +368,17 @@ impl Oracle {
                             .events
                             .iter()
                             .any(|event| matches!(event, Event::Dispatched(Location::Dlq)))));
-            let arrives = !arrived_before && !matches!(location, Location::NotEnqueued | Location::Prepared);
-            let (arrived, acknowledged, dead_lettered) = self.totals.entry(record.queue.clone()).or_default();
+            let arrives =
+                !arrived_before && !matches!(location, Location::NotEnqueued | Location::Prepared);
+            let (arrived, acknowledged, dead_lettered) =
+                self.totals.entry(record.queue.clone()).or_default();
             *arrived += u64::from(arrives);
             *dead_lettered += u64::from(
-                was_dead_lettered && !record.cause.as_ref().is_some_and(|cause| cause.starts_with("expired")),
+                was_dead_lettered
+                    && !record
+                        .cause
+                        .as_ref()
+                        .is_some_and(|cause| cause.starts_with("expired")),
             );
             let consumed = location == Location::Consumed && record.base != Location::Consumed;
             let from_dlq = was_dead_lettered || record.base == Location::Dlq;
@@ -317,7 +398,9 @@ impl Oracle {
             }
             let known = self.totals.get(destination).unwrap_or(&zero);
             if (totals.enqueued, totals.acknowledged, totals.dead_lettered) != *known {
-                return Err(Violation(format!("{destination} has {totals:?}, expected {known:?}")));
+                return Err(Violation(format!(
+                    "{destination} has {totals:?}, expected {known:?}"
+                )));
             }
         }
         Ok(())
@@ -333,7 +416,9 @@ impl Oracle {
         }
         for (destination, found) in &snapshot.queues {
             for found in found {
-                let Some(record) = self.records.get_mut(&found.id()) else { continue };
+                let Some(record) = self.records.get_mut(&found.id()) else {
+                    continue;
+                };
                 if let Some(location) = record.location(destination) {
                     record.deliveries(location).adopt(found);
                 }
@@ -381,9 +466,15 @@ fn is_allowed(location: Option<Location>, locations: super::location_set::Locati
 /// Checks the order of the recovered messages. Within a queue, messages with the same producer and priority
 /// must be in the order in which they were sent.
 fn check_order(snapshot: &Snapshot) -> CheckResult {
-    let queues = snapshot.queues.iter().filter(|(destination, _)| !destination.name().starts_with("DLQ."));
+    let queues = snapshot
+        .queues
+        .iter()
+        .filter(|(destination, _)| !destination.name().starts_with("DLQ."));
     let queues = queues.map(|(destination, found)| (destination.to_string(), found));
-    let subscriptions = snapshot.subscriptions.iter().map(|(name, found)| (name.to_string(), found));
+    let subscriptions = snapshot
+        .subscriptions
+        .iter()
+        .map(|(name, found)| (name.to_string(), found));
     for (destination, found) in queues.chain(subscriptions) {
         let mut last: BTreeMap<(u8, Arc<str>), u64> = BTreeMap::new();
         for found in found {

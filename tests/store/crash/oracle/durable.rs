@@ -10,8 +10,8 @@ use corriere_core::{Destination, MessageId, Timestamp};
 
 use super::message::Event;
 use super::{
-    CheckResult, Guarantees, Location, MessageRecord, Oracle, Outcome, Responses, Snapshot, TransactionKey,
-    Violation,
+    CheckResult, Guarantees, Location, MessageRecord, Oracle, Outcome, Responses, Snapshot,
+    TransactionKey, Violation,
 };
 use crate::crash::selection;
 
@@ -63,7 +63,12 @@ pub(super) struct DurableState {
     copies: BTreeMap<CopyKey, TrackedCopy>,
     /// Topic sends that the broker may not have accepted yet, each with its sender's client id. They are
     /// tracked because a subscription that is created while a send is blocked may still receive the message.
-    pending: Vec<(RequestId, MessageId, Option<TransactionKey>, Option<&'static str>)>,
+    pending: Vec<(
+        RequestId,
+        MessageId,
+        Option<TransactionKey>,
+        Option<&'static str>,
+    )>,
     last_generation: u64,
     /// The number of recreated subscriptions, for the coverage check.
     recreated: u64,
@@ -81,11 +86,16 @@ struct TrackedCopy {
 
 impl Origin {
     pub(crate) fn non_durable(destination: Destination) -> Self {
-        Self { destination, durable: None }
+        Self {
+            destination,
+            durable: None,
+        }
     }
 
     pub(crate) fn name(&self) -> Option<Arc<str>> {
-        self.durable.as_ref().map(|(name, _)| Arc::clone(&name.name))
+        self.durable
+            .as_ref()
+            .map(|(name, _)| Arc::clone(&name.name))
     }
 
     /// Returns `true` for a queue or durable subscription, both of which keep messages while no consumer is
@@ -95,7 +105,9 @@ impl Origin {
     }
 
     fn copy(&self, id: &MessageId) -> Option<CopyKey> {
-        self.durable.clone().map(|(name, generation)| (id.clone(), name, generation))
+        self.durable
+            .clone()
+            .map(|(name, generation)| (id.clone(), name, generation))
     }
 }
 
@@ -122,18 +134,34 @@ impl SubscriptionState {
         let LastRequest::Recreate(request_id, generation, definition) = &self.request else {
             let exists = self.exists(responses);
             let existing = (self.generation, &self.definition, exists == Some(true));
-            return if exists == Some(false) { Vec::new() } else { vec![existing] };
+            return if exists == Some(false) {
+                Vec::new()
+            } else {
+                vec![existing]
+            };
         };
         let is_recreated = responses.took_effect(*request_id);
-        let before = (self.generation, &self.definition, is_recreated == Some(false));
+        let before = (
+            self.generation,
+            &self.definition,
+            is_recreated == Some(false),
+        );
         let after = (*generation, definition, is_recreated == Some(true));
-        [before, after].into_iter().filter(|(.., is_certain)| *is_certain || is_recreated.is_none()).collect()
+        [before, after]
+            .into_iter()
+            .filter(|(.., is_certain)| *is_certain || is_recreated.is_none())
+            .collect()
     }
 }
 
 impl Definition {
     /// Returns whether the subscription receives a message that `sender` publishes.
-    fn receives(&self, record: &MessageRecord, name: &SubscriptionName, sender: Option<&str>) -> bool {
+    fn receives(
+        &self,
+        record: &MessageRecord,
+        name: &SubscriptionName,
+        sender: Option<&str>,
+    ) -> bool {
         self.topic == record.queue
             && selection::matches(self.selector.as_ref(), &record.message)
             && !(self.no_local && Some(&*name.client_id) == sender)
@@ -143,12 +171,15 @@ impl Definition {
 impl Oracle {
     /// Returns the most recently requested definition of a subscription.
     pub(crate) fn definition(&self, name: &SubscriptionName) -> Option<Definition> {
-        self.durable.states.get(name).map(|state| match &state.request {
-            LastRequest::Recreate(_, _, definition) => definition.clone(),
-            LastRequest::Idle | LastRequest::Subscribe(_) | LastRequest::Unsubscribe(_) => {
-                state.definition.clone()
-            }
-        })
+        self.durable
+            .states
+            .get(name)
+            .map(|state| match &state.request {
+                LastRequest::Recreate(_, _, definition) => definition.clone(),
+                LastRequest::Idle | LastRequest::Subscribe(_) | LastRequest::Unsubscribe(_) => {
+                    state.definition.clone()
+                }
+            })
     }
 
     /// Returns two coverage counters: the number of subscriptions that were recreated, and the number of
@@ -166,8 +197,11 @@ impl Oracle {
         request_id: RequestId,
     ) -> Option<u64> {
         let exists = self.resolve_request(name)?;
-        if let Some(state) =
-            self.durable.states.get_mut(name).filter(|state| exists && state.definition == *definition)
+        if let Some(state) = self
+            .durable
+            .states
+            .get_mut(name)
+            .filter(|state| exists && state.definition == *definition)
         {
             state.request = LastRequest::Subscribe(request_id);
             return Some(state.generation);
@@ -175,12 +209,20 @@ impl Oracle {
         self.durable.last_generation += 1;
         let generation = self.durable.last_generation;
         match self.durable.states.get_mut(name).filter(|_| exists) {
-            Some(state) => state.request = LastRequest::Recreate(request_id, generation, definition.clone()),
+            Some(state) => {
+                state.request = LastRequest::Recreate(request_id, generation, definition.clone())
+            }
             None => {
-                let (definition, request) = (definition.clone(), LastRequest::Subscribe(request_id));
+                let (definition, request) =
+                    (definition.clone(), LastRequest::Subscribe(request_id));
                 self.durable.states.insert(
                     name.clone(),
-                    SubscriptionState { generation, definition, exists: false, request },
+                    SubscriptionState {
+                        generation,
+                        definition,
+                        exists: false,
+                        request,
+                    },
                 );
             }
         }
@@ -190,8 +232,15 @@ impl Oracle {
 
     /// Records that the new subscription `name` may or may not get a copy of each topic message whose send is
     /// still awaiting a response.
-    fn add_pending_publishes(&mut self, name: &SubscriptionName, definition: &Definition, generation: u64) {
-        self.durable.pending.retain(|(request_id, ..)| !self.responses.0.contains_key(request_id));
+    fn add_pending_publishes(
+        &mut self,
+        name: &SubscriptionName,
+        definition: &Definition,
+        generation: u64,
+    ) {
+        self.durable
+            .pending
+            .retain(|(request_id, ..)| !self.responses.0.contains_key(request_id));
         for (_, id, transaction_key, sender) in &self.durable.pending {
             let copy = (id.clone(), name.clone(), generation);
             let mut record = self.records[id].clone();
@@ -200,15 +249,29 @@ impl Oracle {
             }
             record.events.truncate(1);
             if let Some(transaction_key) = transaction_key {
-                self.transactions.entry(transaction_key.clone()).or_default().copies.push(copy.clone());
+                self.transactions
+                    .entry(transaction_key.clone())
+                    .or_default()
+                    .copies
+                    .push(copy.clone());
             }
-            self.durable.copies.insert(copy, TrackedCopy { record, is_required: false });
+            self.durable.copies.insert(
+                copy,
+                TrackedCopy {
+                    record,
+                    is_required: false,
+                },
+            );
         }
     }
 
     /// Records an unsubscribe request. Records nothing and returns `false` if an earlier request for the same
     /// subscription is still pending.
-    pub(crate) fn record_unsubscribe(&mut self, name: &SubscriptionName, request_id: RequestId) -> bool {
+    pub(crate) fn record_unsubscribe(
+        &mut self,
+        name: &SubscriptionName,
+        request_id: RequestId,
+    ) -> bool {
         let is_known = self.resolve_request(name).is_some();
         if let Some(state) = self.durable.states.get_mut(name).filter(|_| is_known) {
             state.request = LastRequest::Unsubscribe(request_id);
@@ -219,7 +282,9 @@ impl Oracle {
     /// Updates the subscription's state from the response to its latest request. Returns whether the
     /// subscription exists, or `None` if the outcome is unknown.
     fn resolve_request(&mut self, name: &SubscriptionName) -> Option<bool> {
-        let Some(state) = self.durable.states.get_mut(name) else { return Some(false) };
+        let Some(state) = self.durable.states.get_mut(name) else {
+            return Some(false);
+        };
         match state.request.clone() {
             LastRequest::Idle => {}
             LastRequest::Subscribe(request_id) | LastRequest::Unsubscribe(request_id) => {
@@ -246,19 +311,33 @@ impl Oracle {
         transaction_key: Option<&TransactionKey>,
         sender: Option<&'static str>,
     ) {
-        self.durable.pending.push((request_id, id.clone(), transaction_key.cloned(), sender));
+        self.durable
+            .pending
+            .push((request_id, id.clone(), transaction_key.cloned(), sender));
         for (name, state) in &self.durable.states {
-            for (generation, definition, is_required) in state.possible_generations(&self.responses) {
+            for (generation, definition, is_required) in state.possible_generations(&self.responses)
+            {
                 if !definition.receives(record, name, sender) {
-                    self.durable.no_local_excluded +=
-                        u64::from(definition.topic == record.queue && definition.selector.is_none());
+                    self.durable.no_local_excluded += u64::from(
+                        definition.topic == record.queue && definition.selector.is_none(),
+                    );
                     continue;
                 }
                 let copy = (id.clone(), name.clone(), generation);
                 if let Some(transaction_key) = transaction_key {
-                    self.transactions.entry(transaction_key.clone()).or_default().copies.push(copy.clone());
+                    self.transactions
+                        .entry(transaction_key.clone())
+                        .or_default()
+                        .copies
+                        .push(copy.clone());
                 }
-                self.durable.copies.insert(copy, TrackedCopy { record: record.clone(), is_required });
+                self.durable.copies.insert(
+                    copy,
+                    TrackedCopy {
+                        record: record.clone(),
+                        is_required,
+                    },
+                );
             }
         }
     }
@@ -271,7 +350,10 @@ impl Oracle {
         id: &MessageId,
     ) -> Option<(&mut MessageRecord, Location)> {
         if let Some(copy) = from.copy(id) {
-            return Some((&mut self.durable.copies.get_mut(&copy)?.record, Location::Queue));
+            return Some((
+                &mut self.durable.copies.get_mut(&copy)?.record,
+                Location::Queue,
+            ));
         }
         let record = self.records.get_mut(id)?;
         let location = record.location(&from.destination)?;
@@ -284,7 +366,10 @@ impl Oracle {
         id: &MessageId,
         dispatch: &Dispatch,
     ) -> CheckResult {
-        let Some(copy) = from.copy(id).filter(|_| dispatch.message.headers().is_persistent()) else {
+        let Some(copy) = from
+            .copy(id)
+            .filter(|_| dispatch.message.headers().is_persistent())
+        else {
             return Ok(());
         };
         let Some(tracked) = self.durable.copies.get_mut(&copy) else {
@@ -302,7 +387,10 @@ impl Oracle {
             )));
         }
         tracked.is_required = true;
-        tracked.record.events.push(Event::Dispatched(Location::Queue));
+        tracked
+            .record
+            .events
+            .push(Event::Dispatched(Location::Queue));
         if let Some(Event::SentIn(name)) = tracked.record.events.first()
             && let Some(transaction) = self.transactions.get_mut(name)
         {
@@ -321,7 +409,9 @@ impl Oracle {
         transaction_key: Option<&TransactionKey>,
     ) {
         let Some(copy) = from.copy(id) else { return };
-        let Some(tracked) = self.durable.copies.get_mut(&copy) else { return };
+        let Some(tracked) = self.durable.copies.get_mut(&copy) else {
+            return;
+        };
         match transaction_key {
             Some(name) => {
                 tracked.record.events.push(Event::SettledIn(name.clone()));
@@ -329,12 +419,23 @@ impl Oracle {
                 transaction.settled_copies.push(copy);
                 transaction.is_persistent = true;
             }
-            None => tracked.record.events.push(Event::Settled { request_id, step }),
+            None => tracked
+                .record
+                .events
+                .push(Event::Settled { request_id, step }),
         }
     }
 
-    pub(super) fn record_durable_poison(&mut self, from: &Origin, id: &MessageId, request_id: RequestId) {
-        if let Some(tracked) = from.copy(id).and_then(|copy| self.durable.copies.get_mut(&copy)) {
+    pub(super) fn record_durable_poison(
+        &mut self,
+        from: &Origin,
+        id: &MessageId,
+        request_id: RequestId,
+    ) {
+        if let Some(tracked) = from
+            .copy(id)
+            .and_then(|copy| self.durable.copies.get_mut(&copy))
+        {
             tracked.record.events.push(Event::Poisoned { request_id });
         }
     }
@@ -347,7 +448,10 @@ impl Oracle {
         for (name, state) in &mut self.durable.states {
             let found = snapshot.definitions.get(name);
             let is_found = found.is_some();
-            if state.exists(&self.responses).is_some_and(|exists| exists != is_found) {
+            if state
+                .exists(&self.responses)
+                .is_some_and(|exists| exists != is_found)
+            {
                 return Err(Violation(format!(
                     "unexpectedly recovered{} subscription {name}: {state:?}",
                     if is_found { "" } else { " no" }
@@ -355,10 +459,13 @@ impl Oracle {
             }
             if let Some(found) = found {
                 let candidates = state.possible_generations(&self.responses);
-                let Some((generation, ..)) =
-                    candidates.iter().find(|(_, definition, _)| *definition == found)
+                let Some((generation, ..)) = candidates
+                    .iter()
+                    .find(|(_, definition, _)| *definition == found)
                 else {
-                    return Err(Violation(format!("{name} has unexpected definition {found:?}: {state:?}")));
+                    return Err(Violation(format!(
+                        "{name} has unexpected definition {found:?}: {state:?}"
+                    )));
                 };
                 self.durable.recreated += u64::from(*generation != state.generation);
                 (state.generation, state.definition) = (*generation, found.clone());
@@ -366,18 +473,24 @@ impl Oracle {
             (state.exists, state.request) = (is_found, LastRequest::Idle);
         }
         self.durable.pending.clear();
-        if let Some(name) =
-            snapshot.subscriptions.keys().find(|name| !self.durable.states.contains_key(*name))
+        if let Some(name) = snapshot
+            .subscriptions
+            .keys()
+            .find(|name| !self.durable.states.contains_key(*name))
         {
             return Err(Violation(format!("{name} was recovered but never created")));
         }
         let DurableState { states, copies, .. } = &mut self.durable;
-        let is_live = |copy: &CopyKey| states[&copy.1].exists && states[&copy.1].generation == copy.2;
+        let is_live =
+            |copy: &CopyKey| states[&copy.1].exists && states[&copy.1].generation == copy.2;
         copies.retain(|copy, _| is_live(copy));
         for transaction in self.transactions.values_mut() {
             transaction.copies.retain(is_live);
             transaction.settled_copies.retain(is_live);
-            transaction.is_persistent |= transaction.copies.iter().any(|copy| copies[copy].is_required);
+            transaction.is_persistent |= transaction
+                .copies
+                .iter()
+                .any(|copy| copies[copy].is_required);
         }
         Ok(())
     }
@@ -389,10 +502,11 @@ impl Oracle {
         snapshot: &Snapshot,
     ) -> Result<BTreeMap<CopyKey, Location>, Violation> {
         let mut located = BTreeMap::new();
-        let queued = snapshot
-            .subscriptions
-            .iter()
-            .flat_map(|(name, found)| found.iter().map(move |found| (name, &found.message, Location::Queue)));
+        let queued = snapshot.subscriptions.iter().flat_map(|(name, found)| {
+            found
+                .iter()
+                .map(move |found| (name, &found.message, Location::Queue))
+        });
         let pending = snapshot
             .prepared
             .iter()
@@ -402,11 +516,16 @@ impl Oracle {
             let id = super::copy_id(message);
             let copy = (id, name.clone(), self.durable.states[name].generation);
             let Some(tracked) = self.durable.copies.get_mut(&copy) else {
-                return Err(Violation(format!("unexpected message {} in {name}", copy.0)));
+                return Err(Violation(format!(
+                    "unexpected message {} in {name}",
+                    copy.0
+                )));
             };
             tracked.record.check(Location::Queue, message)?;
             if let Some(other) = located.insert(copy, location) {
-                return Err(Violation(format!("duplicate message in {name}: {other:?} and {location:?}")));
+                return Err(Violation(format!(
+                    "duplicate message in {name}: {other:?} and {location:?}"
+                )));
             }
         }
         Ok(located)
@@ -451,7 +570,11 @@ impl Oracle {
             .iter()
             .filter(|(copy, tracked)| {
                 found.contains_key(*copy)
-                    || tracked.record.events.iter().any(|event| matches!(event, Event::Dispatched(_)))
+                    || tracked
+                        .record
+                        .events
+                        .iter()
+                        .any(|event| matches!(event, Event::Dispatched(_)))
             })
             .map(|((id, ..), _)| id.clone())
             .collect();
@@ -461,7 +584,9 @@ impl Oracle {
             let is_atomic = location.is_some()
                 || !tracked.is_required
                 || !published.contains(&copy.0)
-                || [Location::Dlq, Location::Consumed].iter().any(|location| locations.contains(*location));
+                || [Location::Dlq, Location::Consumed]
+                    .iter()
+                    .any(|location| locations.contains(*location));
             if !is_atomic || !self.is_valid_location(copy, location, now, guarantees, outcomes) {
                 return Err(Violation(format!(
                     "{} is {location:?} in {} generation {}, expected one of {:?}; published: {}; \
@@ -479,7 +604,11 @@ impl Oracle {
         }
         for (name, found) in &snapshot.subscriptions {
             for item in found {
-                let copy = (item.id(), name.clone(), self.durable.states[name].generation);
+                let copy = (
+                    item.id(),
+                    name.clone(),
+                    self.durable.states[name].generation,
+                );
                 let counts = &self.durable.copies[&copy].record.counts;
                 counts.check_flag(item)?;
                 let min = counts.min_failures(|step| guarantees.survives(step));
@@ -496,7 +625,11 @@ impl Oracle {
 
     /// Makes the recovered messages of each durable subscription the starting point for checking the next
     /// crash.
-    pub(super) fn rebase_copies(&mut self, snapshot: &Snapshot, found: &BTreeMap<CopyKey, Location>) {
+    pub(super) fn rebase_copies(
+        &mut self,
+        snapshot: &Snapshot,
+        found: &BTreeMap<CopyKey, Location>,
+    ) {
         self.durable.copies.retain(|copy, tracked| {
             let location = found.get(copy).copied();
             tracked.is_required = true;
@@ -507,14 +640,20 @@ impl Oracle {
         });
         for (name, found) in &snapshot.subscriptions {
             for item in found {
-                let copy = (item.id(), name.clone(), self.durable.states[name].generation);
+                let copy = (
+                    item.id(),
+                    name.clone(),
+                    self.durable.states[name].generation,
+                );
                 if let Some(tracked) = self.durable.copies.get_mut(&copy) {
                     tracked.record.counts.adopt(item);
                 }
             }
         }
         for (name, transaction) in &mut self.transactions {
-            transaction.copies.retain(|copy| self.durable.copies.contains_key(copy));
+            transaction
+                .copies
+                .retain(|copy| self.durable.copies.contains_key(copy));
             for copy in &transaction.copies {
                 if let Some(tracked) = self.durable.copies.get_mut(copy) {
                     tracked.record.events.push(Event::SentIn(name.clone()));
@@ -535,6 +674,8 @@ impl Oracle {
             let keys = self.durable.copies.keys().filter(|copy| copy.1 == *name);
             keys.map(|(id, ..)| id.clone()).collect()
         };
-        existing.map(|(name, _)| (name.clone(), messages_of(name))).collect()
+        existing
+            .map(|(name, _)| (name.clone(), messages_of(name)))
+            .collect()
     }
 }

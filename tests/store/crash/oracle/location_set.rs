@@ -30,13 +30,23 @@ impl LocationSet {
             return self;
         }
         let bits = self.0 | (1 << to as u8);
-        Self(if happened == Some(true) { bits & !(1 << from as u8) } else { bits })
+        Self(if happened == Some(true) {
+            bits & !(1 << from as u8)
+        } else {
+            bits
+        })
     }
 
     pub(super) fn to_vec(self) -> Vec<Location> {
-        [Location::NotEnqueued, Location::Queue, Location::Prepared, Location::Dlq, Location::Consumed]
-            .into_iter()
-            .filter(|location| self.contains(*location))
-            .collect()
+        [
+            Location::NotEnqueued,
+            Location::Queue,
+            Location::Prepared,
+            Location::Dlq,
+            Location::Consumed,
+        ]
+        .into_iter()
+        .filter(|location| self.contains(*location))
+        .collect()
     }
 }

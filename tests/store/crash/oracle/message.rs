@@ -6,7 +6,9 @@ use corriere_broker::machine::RequestId;
 use corriere_core::{Destination, Message, Timestamp};
 
 use super::location_set::LocationSet;
-use super::{CheckResult, Guarantees, Outcome, Responses, SnapshotMessage, TransactionKey, Violation};
+use super::{
+    CheckResult, Guarantees, Outcome, Responses, SnapshotMessage, TransactionKey, Violation,
+};
 
 /// Where a message is in its life cycle, such as queued, dead-lettered or consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,7 +93,9 @@ impl Deliveries {
     /// crash.
     pub(super) fn check_flag(&self, found: &SnapshotMessage) -> CheckResult {
         if self.must_be_flagged && found.failed == 0 && !found.is_flagged {
-            return Err(Violation(format!("{found:?} was seen before the crash but is not flagged")));
+            return Err(Violation(format!(
+                "{found:?} was seen before the crash but is not flagged"
+            )));
         }
         Ok(())
     }
@@ -99,13 +103,18 @@ impl Deliveries {
     /// Updates the expected state to match the recovered message `found`, so that later checks start from the
     /// recovered state.
     pub(super) fn adopt(&mut self, found: &SnapshotMessage) {
-        (self.floor, self.is_flagged, self.must_be_flagged) = (found.failed, found.is_flagged, false);
+        (self.floor, self.is_flagged, self.must_be_flagged) =
+            (found.failed, found.is_flagged, false);
     }
 
     /// Returns the lowest failure count that the broker may recover for the message. `survives` tells whether
     /// the writes of a given state machine step are guaranteed to survive the crash.
     pub(super) fn min_failures(&self, survives: impl Fn(u64) -> bool) -> u32 {
-        let recorded = self.recorded.iter().filter(|(step, _)| survives(*step)).map(|(_, failed)| *failed);
+        let recorded = self
+            .recorded
+            .iter()
+            .filter(|(step, _)| survives(*step))
+            .map(|(_, failed)| *failed);
         recorded.max().unwrap_or_default().max(self.floor)
     }
 }
@@ -129,7 +138,11 @@ impl MessageRecord {
     }
 
     pub(super) fn deliveries(&mut self, location: Location) -> &mut Deliveries {
-        if location == Location::Dlq { &mut self.dlq_counts } else { &mut self.counts }
+        if location == Location::Dlq {
+            &mut self.dlq_counts
+        } else {
+            &mut self.counts
+        }
     }
 
     /// Returns the locations where the message may be after a crash, given each transaction's `outcome`.
@@ -159,18 +172,20 @@ impl MessageRecord {
                     let is_certain = guarantees.survives(*step)
                         || (guarantees.writes_survive() && responses.is_confirmed(*request_id));
                     let certain = if is_certain { Some(true) } else { None };
-                    locations.after_move(Location::Queue, Location::Consumed, certain).after_move(
-                        Location::Dlq,
-                        Location::Consumed,
-                        certain,
-                    )
+                    locations
+                        .after_move(Location::Queue, Location::Consumed, certain)
+                        .after_move(Location::Dlq, Location::Consumed, certain)
                 }
                 Event::SettledIn(name) if outcome(name) == Outcome::Committed => locations
                     .after_move(Location::Queue, Location::Consumed, Some(true))
                     .after_move(Location::Dlq, Location::Consumed, Some(true)),
                 Event::SettledIn(_) => locations,
                 Event::Poisoned { request_id } => {
-                    let certain = if responses.is_confirmed(*request_id) { Some(true) } else { None };
+                    let certain = if responses.is_confirmed(*request_id) {
+                        Some(true)
+                    } else {
+                        None
+                    };
                     locations.after_move(Location::Queue, Location::Dlq, certain)
                 }
             };
@@ -185,7 +200,8 @@ impl MessageRecord {
     /// Returns whether the message may have expired or exhausted its redeliveries.
     fn may_be_dead_lettered(&self, now: Timestamp, max_redeliveries: Option<u32>) -> bool {
         self.message.headers().is_expired(now)
-            || max_redeliveries.is_some_and(|max_redeliveries| self.counts.delivered > max_redeliveries)
+            || max_redeliveries
+                .is_some_and(|max_redeliveries| self.counts.delivered > max_redeliveries)
     }
 
     /// Returns the transactions that sent or acknowledged the message.

@@ -29,10 +29,17 @@ use transaction::Transaction;
 /// Returns the id under which the oracle tracks a message. The members of a composite destination get the same
 /// message id, so the last digit of the sequence number tells their copies apart.
 pub(crate) fn copy_id(message: &Message) -> MessageId {
-    let id = message.headers().message_id.clone().expect("message has an id");
-    let origin = message.original_destination().or_else(|| message.headers().destination.clone());
-    let member =
-        ["a", "b", "t", "u"].iter().position(|name| origin.as_ref().is_some_and(|it| it.name() == *name));
+    let id = message
+        .headers()
+        .message_id
+        .clone()
+        .expect("message has an id");
+    let origin = message
+        .original_destination()
+        .or_else(|| message.headers().destination.clone());
+    let member = ["a", "b", "t", "u"]
+        .iter()
+        .position(|name| origin.as_ref().is_some_and(|it| it.name() == *name));
     MessageId::new(id.producer, id.sequence * 10 + member.unwrap_or(9) as u64)
 }
 
@@ -84,7 +91,9 @@ impl Responses {
             Ok(_) => Some(true),
             // A failed write may still have reached the disk.
             Err(
-                ProviderError::Store { .. } | ProviderError::ConnectionLost | ProviderError::Stopped { .. },
+                ProviderError::Store { .. }
+                | ProviderError::ConnectionLost
+                | ProviderError::Stopped { .. },
             ) => None,
             Err(ProviderError::RolledBack { reason, .. }) if reason.contains("store") => None,
             Err(_) => Some(false),
@@ -127,10 +136,21 @@ impl Oracle {
         transaction_key: Option<&TransactionKey>,
         sender: Option<&'static str>,
     ) {
-        let (id, queue) =
-            (copy_id(message), message.headers().destination.clone().expect("message has a destination"));
-        let prefix = if queue.is_topic() { "DLQ.topic." } else { "DLQ." };
-        let dlq = Destination::queue(&format!("{prefix}{}", queue.name())).expect("valid destination name");
+        let (id, queue) = (
+            copy_id(message),
+            message
+                .headers()
+                .destination
+                .clone()
+                .expect("message has a destination"),
+        );
+        let prefix = if queue.is_topic() {
+            "DLQ.topic."
+        } else {
+            "DLQ."
+        };
+        let dlq = Destination::queue(&format!("{prefix}{}", queue.name()))
+            .expect("valid destination name");
         let mut record = MessageRecord::new(Arc::clone(message), queue, dlq);
         match transaction_key {
             Some(name) => {
@@ -150,7 +170,10 @@ impl Oracle {
 
     pub(crate) fn record_subscribe(&mut self, to: &Destination, max_redeliveries: u32) {
         self.topic_subscriptions += u64::from(to.is_topic());
-        let min = self.max_redeliveries.entry(to.clone()).or_insert(max_redeliveries);
+        let min = self
+            .max_redeliveries
+            .entry(to.clone())
+            .or_insert(max_redeliveries);
         *min = max_redeliveries.min(*min);
     }
 
@@ -167,9 +190,11 @@ impl Oracle {
         if record.queue.is_topic() {
             return Ok(());
         }
-        let location = record
-            .location(from)
-            .ok_or_else(|| Violation(format!("{id} was delivered from unexpected destination {from}")))?;
+        let location = record.location(from).ok_or_else(|| {
+            Violation(format!(
+                "{id} was delivered from unexpected destination {from}"
+            ))
+        })?;
         record.check(location, &dispatch.message)?;
         if record.is_persistent() {
             let delivered = record.deliveries(location).delivered;
@@ -200,7 +225,9 @@ impl Oracle {
             if let Some(Event::Sent { request_id }) = record.events.first()
                 && !self.responses.is_confirmed(*request_id)
             {
-                return Err(Violation(format!("{id} was delivered before its send was confirmed")));
+                return Err(Violation(format!(
+                    "{id} was delivered before its send was confirmed"
+                )));
             }
         }
         Ok(())
@@ -208,22 +235,30 @@ impl Oracle {
 
     /// Records that a message reached the application.
     pub(crate) fn record_delivered(&mut self, from: &Origin, id: &MessageId) {
-        let Some((record, location)) = self.find_record(from, id) else { return };
+        let Some((record, location)) = self.find_record(from, id) else {
+            return;
+        };
         record.deliveries(location).delivered += 1;
     }
 
     /// Records that a client reported a failed delivery of message `id` in state machine step `step`. `count`
     /// is the message's delivery count when it failed.
     pub(crate) fn record_failure(&mut self, from: &Origin, id: &MessageId, step: u64, count: u32) {
-        let Some((record, location)) = self.find_record(from, id) else { return };
+        let Some((record, location)) = self.find_record(from, id) else {
+            return;
+        };
         let deliveries = record.deliveries(location);
-        deliveries.recorded.push((step, deliveries.failures_after(count)));
+        deliveries
+            .recorded
+            .push((step, deliveries.failures_after(count)));
     }
 
     /// Records an in-flight delivery of message `id`, with delivery count `count`, that recovery must treat
     /// as a failed attempt.
     pub(crate) fn record_attempt(&mut self, from: &Origin, id: &MessageId, count: u32) {
-        let Some((record, location)) = self.find_record(from, id) else { return };
+        let Some((record, location)) = self.find_record(from, id) else {
+            return;
+        };
         let deliveries = record.deliveries(location);
         deliveries.floor = deliveries.floor.max(deliveries.failures_after(count));
     }
@@ -231,13 +266,17 @@ impl Oracle {
     /// Records that a client reported the message as possibly delivered, which makes the broker flag it as
     /// redelivered.
     pub(crate) fn record_flag(&mut self, from: &Origin, id: &MessageId) {
-        let Some((record, location)) = self.find_record(from, id) else { return };
+        let Some((record, location)) = self.find_record(from, id) else {
+            return;
+        };
         record.deliveries(location).is_flagged = true;
     }
 
     /// Records that the message must be flagged as redelivered after recovery.
     pub(crate) fn require_flag(&mut self, from: &Origin, id: &MessageId) {
-        let Some((record, location)) = self.find_record(from, id) else { return };
+        let Some((record, location)) = self.find_record(from, id) else {
+            return;
+        };
         record.deliveries(location).must_be_flagged = true;
     }
 
@@ -254,7 +293,11 @@ impl Oracle {
                 self.record_durable_ack(from, id, request_id, step, transaction_key);
                 continue;
             }
-            let Some(record) = self.records.get_mut(id).filter(|record| record.is_persistent()) else {
+            let Some(record) = self
+                .records
+                .get_mut(id)
+                .filter(|record| record.is_persistent())
+            else {
                 continue;
             };
             if record.queue.is_topic() {
@@ -278,9 +321,19 @@ impl Oracle {
     pub(crate) fn record_poison(&mut self, origin: &Origin, id: &MessageId, request_id: RequestId) {
         self.record_durable_poison(origin, id, request_id);
         let from = &origin.destination;
-        let Some(record) = self.records.get_mut(id).filter(|record| record.is_persistent()) else { return };
+        let Some(record) = self
+            .records
+            .get_mut(id)
+            .filter(|record| record.is_persistent())
+        else {
+            return;
+        };
         if record.queue.is_topic() && from.is_topic() {
-            self.topic_dead_letters.entry(id.clone()).or_default().1.push(request_id);
+            self.topic_dead_letters
+                .entry(id.clone())
+                .or_default()
+                .1
+                .push(request_id);
         } else if record.queue == *from {
             record.events.push(Event::Poisoned { request_id });
         }
@@ -305,19 +358,26 @@ impl Oracle {
     ) -> CheckResult {
         match self.responses.0.insert(request_id, outcome) {
             None => Ok(()),
-            Some(before) => {
-                Err(Violation(format!("duplicate response to {request_id:?}, the first was {before:?}")))
-            }
+            Some(before) => Err(Violation(format!(
+                "duplicate response to {request_id:?}, the first was {before:?}"
+            ))),
         }
     }
 
-    pub(crate) fn outcome(&self, request_id: RequestId) -> Option<&Result<Confirmation, ProviderError>> {
+    pub(crate) fn outcome(
+        &self,
+        request_id: RequestId,
+    ) -> Option<&Result<Confirmation, ProviderError>> {
         self.responses.0.get(&request_id)
     }
 
     /// Returns the id and record of each message, together with its location at the last restart.
-    pub(crate) fn known_locations(&self) -> impl Iterator<Item = (&MessageId, &MessageRecord, Location)> {
-        self.records.iter().map(|(id, record)| (id, record, record.base))
+    pub(crate) fn known_locations(
+        &self,
+    ) -> impl Iterator<Item = (&MessageId, &MessageRecord, Location)> {
+        self.records
+            .iter()
+            .map(|(id, record)| (id, record, record.base))
     }
 
     fn possible_outcomes(&self, name: &TransactionKey, guarantees: &Guarantees) -> Vec<Outcome> {
@@ -336,16 +396,27 @@ impl Oracle {
         guarantees: &Guarantees,
         outcomes: &BTreeMap<TransactionKey, Outcome>,
     ) -> location_set::LocationSet {
-        if let Some(name) = record.transactions().find(|name| !outcomes.contains_key(*name)) {
-            let any = self.possible_outcomes(name, guarantees).into_iter().map(|outcome| {
-                let mut outcomes = outcomes.clone();
-                outcomes.insert(name.clone(), outcome);
-                self.possible_locations(record, now, guarantees, &outcomes)
-            });
-            return any.fold(location_set::LocationSet::empty(), location_set::LocationSet::union);
+        if let Some(name) = record
+            .transactions()
+            .find(|name| !outcomes.contains_key(*name))
+        {
+            let any = self
+                .possible_outcomes(name, guarantees)
+                .into_iter()
+                .map(|outcome| {
+                    let mut outcomes = outcomes.clone();
+                    outcomes.insert(name.clone(), outcome);
+                    self.possible_locations(record, now, guarantees, &outcomes)
+                });
+            return any.fold(
+                location_set::LocationSet::empty(),
+                location_set::LocationSet::union,
+            );
         }
         let max_redeliveries = self.max_redeliveries.get(&record.queue).copied();
-        record.possible_locations(now, max_redeliveries, &self.responses, guarantees, |name| outcomes[name])
+        record.possible_locations(now, max_redeliveries, &self.responses, guarantees, |name| {
+            outcomes[name]
+        })
     }
 }
 
@@ -365,26 +436,44 @@ impl MessageRecord {
     /// Checks that a delivered or recovered message matches the one that was sent.
     fn check(&mut self, location: Location, actual: &Message) -> CheckResult {
         let sent = &*self.message;
-        let id = sent.headers().message_id.as_ref().expect("message has an id");
+        let id = sent
+            .headers()
+            .message_id
+            .as_ref()
+            .expect("message has an id");
         if location == Location::Queue {
             let mut actual = actual.clone();
             actual.properties_mut_unchecked().remove(GROUP_FIRST);
             return if actual == *sent {
                 Ok(())
             } else {
-                Err(Violation(format!("{id} was modified: got {actual:?}, expected {sent:?}")))
+                Err(Violation(format!(
+                    "{id} was modified: got {actual:?}, expected {sent:?}"
+                )))
             };
         }
         let same = actual.body() == sent.body()
             && actual.headers().destination.as_ref() == Some(&self.dlq)
-            && sent.properties().iter().all(|(name, value)| actual.properties().get(name) == Some(value));
+            && sent
+                .properties()
+                .iter()
+                .all(|(name, value)| actual.properties().get(name) == Some(value));
         if !same {
             return Err(Violation(format!(
                 "dead letter of {id} differs from the original: got {actual:?}, sent {sent:?}"
             )));
         }
-        let text = |name: &str| actual.property::<String>(name).ok().flatten().unwrap_or_default();
-        let (cause, source) = (text("dlqDeliveryFailureCause"), text("dlqOriginalDestination"));
+        let text = |name: &str| {
+            actual
+                .property::<String>(name)
+                .ok()
+                .flatten()
+                .unwrap_or_default()
+        };
+        let (cause, source) = (
+            text("dlqDeliveryFailureCause"),
+            text("dlqOriginalDestination"),
+        );
         if cause.is_empty() || source != self.queue.to_string() {
             return Err(Violation(format!(
                 "dead letter of {id} has an invalid cause `{cause}` or origin `{source}`: {actual:?}"

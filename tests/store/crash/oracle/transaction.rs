@@ -50,12 +50,19 @@ impl Transaction {
     /// Returns the states that the transaction is allowed to be in after a crash, given the responses that
     /// its client received.
     pub(super) fn outcomes(&self, responses: &Responses, guarantees: &Guarantees) -> Vec<Outcome> {
-        let took_effect =
-            |request_id: Option<RequestId>| request_id.map(|request_id| responses.took_effect(request_id));
-        let is_prepared = if self.was_prepared { Some(Some(true)) } else { took_effect(self.prepare) };
+        let took_effect = |request_id: Option<RequestId>| {
+            request_id.map(|request_id| responses.took_effect(request_id))
+        };
+        let is_prepared = if self.was_prepared {
+            Some(Some(true))
+        } else {
+            took_effect(self.prepare)
+        };
         let before = match is_prepared {
             Some(Some(true)) if self.is_persistent => vec![Outcome::Prepared],
-            Some(Some(true)) if self.may_be_persistent => vec![Outcome::RolledBack, Outcome::Prepared],
+            Some(Some(true)) if self.may_be_persistent => {
+                vec![Outcome::RolledBack, Outcome::Prepared]
+            }
             Some(Some(true)) => vec![Outcome::RolledBack],
             Some(None) => vec![Outcome::RolledBack, Outcome::Prepared],
             Some(Some(false)) | None => vec![Outcome::RolledBack],

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use corriere_broker_store::{
-    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, StoreOperation, StoreTransaction, StoredId,
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, StoreOperation, StoreTransaction,
+    StoredId,
 };
 
 use super::{ModelMessage, ModelQueue, Staged, StoreModel};
@@ -21,10 +22,16 @@ impl StoreModel {
     ) -> Option<String> {
         let empty = ModelQueue::default();
         let mut report = String::new();
-        let names = self.queues.keys().chain(recovered.queues.iter().map(|queue| &queue.destination));
+        let names = self
+            .queues
+            .keys()
+            .chain(recovered.queues.iter().map(|queue| &queue.destination));
         for name in names.collect::<BTreeSet<_>>() {
             let expected = self.queues.get(name).unwrap_or(&empty);
-            let actual = recovered.queues.iter().find(|queue| queue.destination == *name);
+            let actual = recovered
+                .queues
+                .iter()
+                .find(|queue| queue.destination == *name);
             let totals = actual.map_or_else(LifetimeStats::default, |queue| queue.totals);
             if totals != expected.totals {
                 let _ = writeln!(
@@ -34,17 +41,34 @@ impl StoreModel {
                 );
             }
             let messages = actual.map_or(&[][..], |queue| &queue.messages[..]);
-            compare_messages(&name.to_string(), messages, &expected.messages, &allowed, &mut report);
+            compare_messages(
+                &name.to_string(),
+                messages,
+                &expected.messages,
+                &allowed,
+                &mut report,
+            );
         }
         self.compare_subscriptions(recovered, &allowed, &mut report);
         self.compare_prepared(recovered, &mut report);
         if recovered.last_id < self.last_id {
-            let _ = writeln!(report, "last id is {:?}, expected {:?}", recovered.last_id, self.last_id);
+            let _ = writeln!(
+                report,
+                "last id is {:?}, expected {:?}",
+                recovered.last_id, self.last_id
+            );
         }
         for (producer, stored) in &self.producers {
-            let actual = recovered.producers.iter().find(|(name, _)| **name == **producer);
-            if actual.is_none_or(|(_, actual)| !actual.runs().flatten().eq(stored.iter().copied())) {
-                let _ = writeln!(report, "sequences of {producer} are {actual:?}, expected {stored:?}");
+            let actual = recovered
+                .producers
+                .iter()
+                .find(|(name, _)| **name == **producer);
+            if actual.is_none_or(|(_, actual)| !actual.runs().flatten().eq(stored.iter().copied()))
+            {
+                let _ = writeln!(
+                    report,
+                    "sequences of {producer} are {actual:?}, expected {stored:?}"
+                );
             }
         }
         (!report.is_empty()).then_some(report)
@@ -58,14 +82,33 @@ impl StoreModel {
     ) {
         let actual = recovered.subscriptions.iter();
         let actual: Vec<_> = actual
-            .map(|item| (&item.subscription, &item.topic, item.no_local, &item.selector, item.totals))
+            .map(|item| {
+                (
+                    &item.subscription,
+                    &item.topic,
+                    item.no_local,
+                    &item.selector,
+                    item.totals,
+                )
+            })
             .collect();
         let expected = self.subscriptions.iter();
         let expected: Vec<_> = expected
-            .map(|item| (&item.name, &item.topic, item.no_local, &item.selector, item.backlog.totals))
+            .map(|item| {
+                (
+                    &item.name,
+                    &item.topic,
+                    item.no_local,
+                    &item.selector,
+                    item.backlog.totals,
+                )
+            })
             .collect();
         if actual != expected {
-            let _ = writeln!(report, "durable subscriptions are {actual:?}, expected {expected:?}");
+            let _ = writeln!(
+                report,
+                "durable subscriptions are {actual:?}, expected {expected:?}"
+            );
             return;
         }
         for (actual, expected) in recovered.subscriptions.iter().zip(&self.subscriptions) {
@@ -80,9 +123,17 @@ impl StoreModel {
     }
 
     fn compare_prepared(&self, recovered: &Recovered, report: &mut String) {
-        let actual: Vec<_> = recovered.prepared.iter().map(|prepared| prepared.xid.clone()).collect();
+        let actual: Vec<_> = recovered
+            .prepared
+            .iter()
+            .map(|prepared| prepared.xid.clone())
+            .collect();
         if actual != self.prepared {
-            let _ = writeln!(report, "prepared transactions are {actual:?}, expected {:?}", self.prepared);
+            let _ = writeln!(
+                report,
+                "prepared transactions are {actual:?}, expected {:?}",
+                self.prepared
+            );
             return;
         }
         for prepared in &recovered.prepared {
@@ -90,15 +141,25 @@ impl StoreModel {
             let (mut sends, mut acknowledged) = (Vec::new(), Vec::new());
             for operation in self.transactions.get(&name).into_iter().flatten() {
                 match operation {
-                    Staged::Operation(StoreOperation::Remove { stored, .. }) => acknowledged.push(*stored),
-                    Staged::Copy { stored, to, generation, .. } if self.exists(*generation) => {
+                    Staged::Operation(StoreOperation::Remove { stored, .. }) => {
+                        acknowledged.push(*stored)
+                    }
+                    Staged::Copy {
+                        stored,
+                        to,
+                        generation,
+                        ..
+                    } if self.exists(*generation) => {
                         sends.push((to.recipient(), *stored));
                     }
                     _ => {}
                 }
             }
-            let actual: Vec<_> =
-                prepared.sends.iter().map(|(queue, message)| (queue.clone(), message.stored)).collect();
+            let actual: Vec<_> = prepared
+                .sends
+                .iter()
+                .map(|(queue, message)| (queue.clone(), message.stored))
+                .collect();
             if actual != sends || prepared.acknowledged != acknowledged {
                 let _ = writeln!(
                     report,

@@ -50,7 +50,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             error = &mut failed => return Err(error.into()),
         };
         match command.as_deref() {
-            Some("stats") => println!("{}", serde_json::to_string(&broker_stats::collect(&broker))?),
+            Some("stats") => println!(
+                "{}",
+                serde_json::to_string(&broker_stats::collect(&broker))?
+            ),
             Some("stop") => {
                 app.stop().await;
                 return Ok(());

@@ -35,7 +35,11 @@ impl ChildProcess {
     pub(crate) async fn start() -> Self {
         let (address, directory) = (BrokerAddress::default(), tempfile::tempdir().unwrap());
         let process = start(directory.path(), &address).await;
-        Self { address, directory, process: Arc::new(Mutex::new(process)) }
+        Self {
+            address,
+            directory,
+            process: Arc::new(Mutex::new(process)),
+        }
     }
 
     pub(super) async fn stats(&self) -> Vec<QueueStats> {
@@ -63,17 +67,27 @@ impl ChildProcess {
 
 async fn start(directory: &Path, address: &BrokerAddress) -> BrokerProcess {
     let directory = directory.to_owned();
-    let (process, url) = spawn_blocking(move || BrokerProcess::start(&directory)).await.unwrap();
-    let bound = url.trim().strip_prefix("tcp://").and_then(|bound| bound.parse().ok());
-    address
-        .set(Some(bound.unwrap_or_else(|| panic!("the broker failed to start: {url:?}\n{}", process.log()))));
+    let (process, url) = spawn_blocking(move || BrokerProcess::start(&directory))
+        .await
+        .unwrap();
+    let bound = url
+        .trim()
+        .strip_prefix("tcp://")
+        .and_then(|bound| bound.parse().ok());
+    address.set(Some(bound.unwrap_or_else(|| {
+        panic!("the broker failed to start: {url:?}\n{}", process.log())
+    })));
     process
 }
 
 impl BrokerProcess {
     fn start(directory: &Path) -> (Self, String) {
         let log = directory.join("log");
-        let log_file = File::options().create(true).append(true).open(&log).unwrap();
+        let log_file = File::options()
+            .create(true)
+            .append(true)
+            .open(&log)
+            .unwrap();
         let mut child = Command::new(env!("CARGO_BIN_EXE_chaos_broker"))
             .arg(directory)
             .env("RUST_LOG", "warn")
@@ -83,7 +97,12 @@ impl BrokerProcess {
             .spawn()
             .unwrap();
         let (stdin, stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        let mut process = Self { child, stdin, stdout: BufReader::new(stdout), log };
+        let mut process = Self {
+            child,
+            stdin,
+            stdout: BufReader::new(stdout),
+            log,
+        };
         let url = process.read_line();
         (process, url)
     }

@@ -39,7 +39,10 @@ impl InProcess {
     pub(crate) async fn start() -> Self {
         let address = BrokerAddress::default();
         let instance = Instance::start(SimFileSystem::new(), &address).await;
-        Self { address, instance: Mutex::new(instance) }
+        Self {
+            address,
+            instance: Mutex::new(instance),
+        }
     }
 
     pub(super) async fn stats(&self) -> Vec<QueueStats> {
@@ -52,7 +55,9 @@ impl InProcess {
         let files = match shutdown {
             Shutdown::Graceful => instance.stop(oracle).await,
             Shutdown::Kill => instance.crash(CrashMode::Process, oracle).await,
-            Shutdown::PowerCut { seed } => instance.crash(CrashMode::PowerCut { seed }, oracle).await,
+            Shutdown::PowerCut { seed } => {
+                instance.crash(CrashMode::PowerCut { seed }, oracle).await
+            }
         };
         *instance = Instance::start(files, &self.address).await;
         oracle.toggle_broker();
@@ -65,7 +70,11 @@ impl Instance {
             .with_maximum_redeliveries(None)
             .with_initial_delay(Duration::from_millis(5))
             .with_delay(Duration::from_millis(5));
-        let config = BrokerConfig { memory_limit: 1 << 20, redelivery, ..BrokerConfig::default() };
+        let config = BrokerConfig {
+            memory_limit: 1 << 20,
+            redelivery,
+            ..BrokerConfig::default()
+        };
         let mut options = JournalOptions::new("/chaos");
         options.max_file_length = 1 << 20;
         options.checkpoint_size = 4 << 20;
@@ -73,13 +82,24 @@ impl Instance {
         // Fsync acks before confirming them, so that a power failure cannot lose a confirmed ack.
         options.ack_sync = true;
         let store = Arc::new(files.clone());
-        let store = spawn_blocking(move || JournalStore::open(store, options)).await.unwrap();
+        let store = spawn_blocking(move || JournalStore::open(store, options))
+            .await
+            .unwrap();
         let store = store.unwrap_or_else(|error| panic!("cannot open the store: {error}"));
         let broker = Broker::start(NAME, config, Arc::new(store), Clock::system()).unwrap();
-        let options = AcceptorOptions { broker_name: NAME.into(), ..AcceptorOptions::default() };
-        let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), options).await.unwrap();
+        let options = AcceptorOptions {
+            broker_name: NAME.into(),
+            ..AcceptorOptions::default()
+        };
+        let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), options)
+            .await
+            .unwrap();
         address.set(Some(acceptor.local_address()));
-        Self { files, broker, acceptor }
+        Self {
+            files,
+            broker,
+            acceptor,
+        }
     }
 
     /// Stops the broker gracefully. Returns the file system to use for the restart, which contains only the

@@ -47,7 +47,11 @@ impl Deployment {
     pub(crate) fn shutdowns(&self, seed: u64) -> Vec<Shutdown> {
         match self {
             Self::ChildProcess(_) => vec![Shutdown::Graceful, Shutdown::Kill],
-            Self::InProcess(_) => vec![Shutdown::Graceful, Shutdown::Kill, Shutdown::PowerCut { seed }],
+            Self::InProcess(_) => vec![
+                Shutdown::Graceful,
+                Shutdown::Kill,
+                Shutdown::PowerCut { seed },
+            ],
         }
     }
 

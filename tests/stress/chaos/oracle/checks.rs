@@ -54,9 +54,14 @@ impl Oracle {
         let open = state.names().filter(|name| {
             let entry = state.entry(*name);
             state.send_outcome(entry) == SendOutcome::Sent
-                && entry.copies.iter().any(|enqueued| !enqueued.may_be_handled())
+                && entry
+                    .copies
+                    .iter()
+                    .any(|enqueued| !enqueued.may_be_handled())
         });
-        open.take(max).map(|name| format!("{name}:\n{}", self.history(&state, name))).collect()
+        open.take(max)
+            .map(|name| format!("{name}:\n{}", self.history(&state, name)))
+            .collect()
     }
 
     pub(crate) fn summary(&self) -> Summary {
@@ -70,22 +75,35 @@ impl Oracle {
             } += 1;
             summary.dead_letters += entry.dead_letters as u64;
             for copy @ QueueCopy { queue, deliveries } in &entry.copies {
-                summary.overtaken +=
-                    (0..deliveries.len()).map(|index| copy.overtaken_by(index) as u64).sum::<u64>();
+                summary.overtaken += (0..deliveries.len())
+                    .map(|index| copy.overtaken_by(index) as u64)
+                    .sum::<u64>();
                 let delivered = deliveries.len() as u64;
                 summary.delivered += delivered;
-                summary.durable_deliveries += if self.queues[*queue].topic.is_some() { delivered } else { 0 };
-                let count_with =
-                    |outcome| deliveries.iter().filter(|delivery| delivery.outcome == outcome).count() as u64;
+                summary.durable_deliveries += if self.queues[*queue].topic.is_some() {
+                    delivered
+                } else {
+                    0
+                };
+                let count_with = |outcome| {
+                    deliveries
+                        .iter()
+                        .filter(|delivery| delivery.outcome == outcome)
+                        .count() as u64
+                };
                 summary.settled += count_with(AckState::Settled);
                 summary.acks_flushed += count_with(AckState::AckFlushed);
-                let redelivered = deliveries.windows(2).filter(|pair| pair[0].outcome == AckState::AutoAcked);
+                let redelivered = deliveries
+                    .windows(2)
+                    .filter(|pair| pair[0].outcome == AckState::AutoAcked);
                 summary.acks_lost += redelivered.count() as u64;
             }
         }
         summary.subscriptions_removed = state.subscribed.iter().map(|item| item.removals).sum();
-        let in_doubt =
-            state.transactions.iter().filter(|transaction| transaction.status == TransactionStatus::InDoubt);
+        let in_doubt = state
+            .transactions
+            .iter()
+            .filter(|transaction| transaction.status == TransactionStatus::InDoubt);
         for transaction in in_doubt {
             summary.commits_in_doubt += 1;
             summary.in_doubt_applied += u64::from(!state.evidence(transaction).applied.is_empty());
@@ -95,10 +113,17 @@ impl Oracle {
 
     fn final_violation(&self, state: &State, entry: &Entry) -> Option<&'static str> {
         let may_flag = self.may_flag.load(Ordering::SeqCst);
-        if entry.copies.iter().any(|enqueued| enqueued.has_inflated_count(may_flag)) {
+        if entry
+            .copies
+            .iter()
+            .any(|enqueued| enqueued.has_inflated_count(may_flag))
+        {
             return Some("has a delivery count that is too high");
         }
-        let was_delivered = entry.copies.iter().any(|enqueued| !enqueued.deliveries.is_empty());
+        let was_delivered = entry
+            .copies
+            .iter()
+            .any(|enqueued| !enqueued.deliveries.is_empty());
         match state.send_outcome(entry) {
             SendOutcome::NotSent if was_delivered || entry.dead_letters > 0 => {
                 return Some("exists although its send was rejected or never committed");
@@ -111,24 +136,41 @@ impl Oracle {
         let may_be_dead_lettered = |enqueued: &QueueCopy| {
             enqueued.may_be_dead_lettered(self.queues[enqueued.queue].maximum_redeliveries)
         };
-        if entry.dead_letters > entry.copies.iter().filter(|enqueued| may_be_dead_lettered(enqueued)).count()
+        if entry.dead_letters
+            > entry
+                .copies
+                .iter()
+                .filter(|enqueued| may_be_dead_lettered(enqueued))
+                .count()
         {
             return Some("has more dead letters than expected");
         }
         // A non-persistent message may be lost in a restart or with its sender's connection.
-        let may_be_lost = self.generation() != Some(entry.sender.generation) || entry.sender.is_lost();
+        let may_be_lost =
+            self.generation() != Some(entry.sender.generation) || entry.sender.is_lost();
         if may_be_lost && !entry.is_persistent {
             return None;
         }
-        let dead = entry.copies.iter().filter(|enqueued| enqueued.is_dead_lettered()).count();
+        let dead = entry
+            .copies
+            .iter()
+            .filter(|enqueued| enqueued.is_dead_lettered())
+            .count();
         if entry.dead_letters < dead && entry.is_persistent {
             return Some("is missing from the DLQ");
         }
-        let required = entry.copies.iter().filter(|enqueued| state.is_required(entry, enqueued.queue));
-        let unhandled: Vec<&QueueCopy> = required.filter(|enqueued| !enqueued.may_be_handled()).collect();
+        let required = entry
+            .copies
+            .iter()
+            .filter(|enqueued| state.is_required(entry, enqueued.queue));
+        let unhandled: Vec<&QueueCopy> = required
+            .filter(|enqueued| !enqueued.may_be_handled())
+            .collect();
         // Non-persistent messages are discarded instead of dead-lettered.
         let is_lost = entry.is_persistent && unhandled.len() > entry.dead_letters
-            || unhandled.iter().any(|enqueued| !may_be_dead_lettered(enqueued));
+            || unhandled
+                .iter()
+                .any(|enqueued| !may_be_dead_lettered(enqueued));
         is_lost.then_some("is lost: it was neither processed nor dead-lettered")
     }
 
@@ -144,7 +186,9 @@ impl Oracle {
             return;
         }
         let histories = |names: &[MessageKey]| {
-            let all = names.iter().map(|name| format!("  {name}\n{}", self.history(state, *name)));
+            let all = names
+                .iter()
+                .map(|name| format!("  {name}\n{}", self.history(state, *name)));
             all.collect::<Vec<_>>().join("\n")
         };
         let text = format!(
@@ -178,9 +222,12 @@ impl State {
         for delivery in &transaction.deliveries {
             let name = delivery.name;
             let entry = self.entry(name);
-            let Some(enqueued) = entry.copies.get(delivery.enqueued) else { continue };
+            let Some(enqueued) = entry.copies.get(delivery.enqueued) else {
+                continue;
+            };
             // Non-persistent messages and those of removed subscriptions can disappear without a commit.
-            if delivery.is_stale || !entry.is_persistent || !self.is_required(entry, enqueued.queue) {
+            if delivery.is_stale || !entry.is_persistent || !self.is_required(entry, enqueued.queue)
+            {
                 continue;
             }
             let later = &enqueued.deliveries[delivery.index + 1..];
@@ -199,7 +246,10 @@ impl State {
     fn is_provably_absent(&self, entry: &Entry) -> bool {
         let is_required = |enqueued: &QueueCopy| self.is_required(entry, enqueued.queue);
         entry.is_persistent
-            && entry.copies.iter().all(|enqueued| enqueued.deliveries.is_empty())
+            && entry
+                .copies
+                .iter()
+                .all(|enqueued| enqueued.deliveries.is_empty())
             && entry.copies.iter().any(is_required)
     }
 }

@@ -17,9 +17,16 @@ impl Oracle {
     pub(super) fn history(&self, state: &State, name: MessageKey) -> String {
         let entry = state.entry(name);
         let transaction = |TransactionNumber(number): TransactionNumber| {
-            format!("transaction {number} ({:?})", state.transactions[number].status)
+            format!(
+                "transaction {number} ({:?})",
+                state.transactions[number].status
+            )
         };
-        let kind = if entry.is_persistent { "persistent" } else { "non-persistent" };
+        let kind = if entry.is_persistent {
+            "persistent"
+        } else {
+            "non-persistent"
+        };
         let sent = match entry.sent {
             SendStatus::Transacted(number) => transaction(number),
             sent => format!("{sent:?}"),
@@ -28,14 +35,22 @@ impl Oracle {
             Target::Queue(queue) => self.queues[queue].name.clone(),
             Target::Topic(topic) => format!("topic {topic}"),
         };
-        let mut lines = vec![format!("    {:>8} {kind}, to {to} by {}: {sent}", entry.at, entry.sender)];
+        let mut lines = vec![format!(
+            "    {:>8} {kind}, to {to} by {}: {sent}",
+            entry.at, entry.sender
+        )];
         for enqueued in &entry.copies {
             if let (Target::Topic(_), queue) = (entry.to, enqueued.queue) {
                 let active_since = state.subscribed[queue].active_since;
-                lines.push(format!("   in {}, active since {active_since:?}", self.queues[queue].name));
+                lines.push(format!(
+                    "   in {}, active since {active_since:?}",
+                    self.queues[queue].name
+                ));
             }
             for delivery in &enqueued.deliveries {
-                let suffix = delivery.transaction.map(|number| format!(" in {}", transaction(number)));
+                let suffix = delivery
+                    .transaction
+                    .map(|number| format!(" in {}", transaction(number)));
                 lines.push(format!(
                     "    {:>8} to {}, count {}{}{}; {:?} at {}",
                     delivery.at,
@@ -49,7 +64,10 @@ impl Oracle {
             }
         }
         if entry.dead_letters > 0 {
-            lines.push(format!("             found in the DLQ {} times", entry.dead_letters));
+            lines.push(format!(
+                "             found in the DLQ {} times",
+                entry.dead_letters
+            ));
         }
         lines.join("\n")
     }

@@ -22,13 +22,19 @@ const LOST: u8 = 2;
 
 impl Link {
     pub(crate) fn new(label: String, generation: u64) -> Self {
-        Self { label, generation, status: AtomicU8::new(OPEN) }
+        Self {
+            label,
+            generation,
+            status: AtomicU8::new(OPEN),
+        }
     }
 
     /// Records that the connection is about to close gracefully.
     pub(crate) fn mark_closed(&self) {
         // A lost link stays lost.
-        _ = self.status.compare_exchange(OPEN, CLOSED, Ordering::SeqCst, Ordering::SeqCst);
+        _ = self
+            .status
+            .compare_exchange(OPEN, CLOSED, Ordering::SeqCst, Ordering::SeqCst);
     }
 
     /// Records that the connection is about to be killed.
@@ -48,6 +54,10 @@ impl Link {
 impl fmt::Display for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let status = if self.is_lost() { ", lost" } else { "" };
-        write!(f, "{} in generation {}{status}", self.label, self.generation)
+        write!(
+            f,
+            "{} in generation {}{status}",
+            self.label, self.generation
+        )
     }
 }

@@ -33,7 +33,10 @@ impl MessageKey {
     pub(crate) fn of(message: &Message) -> Self {
         let text = message.as_text().unwrap().unwrap();
         let mut words = text.split(' ').map(|word| word.parse().unwrap());
-        Self { producer: words.next().unwrap(), number: words.next().unwrap() }
+        Self {
+            producer: words.next().unwrap(),
+            number: words.next().unwrap(),
+        }
     }
 }
 
@@ -168,8 +171,14 @@ impl Oracle {
     /// of the related messages in `others`.
     pub(crate) fn violation_for(&self, name: MessageKey, problem: &str, others: &[MessageKey]) {
         let mut state = self.state();
-        let others = others.iter().map(|other| format!("\n  {other}\n{}", self.history(&state, *other)));
-        let text = format!("{name} {problem}:\n{}{}", self.history(&state, name), others.collect::<String>());
+        let others = others
+            .iter()
+            .map(|other| format!("\n  {other}\n{}", self.history(&state, *other)));
+        let text = format!(
+            "{name} {problem}:\n{}{}",
+            self.history(&state, name),
+            others.collect::<String>()
+        );
         state.violations.push(text);
     }
 
@@ -185,8 +194,11 @@ impl Oracle {
     pub(crate) fn unsubscribing(&self, queue: usize) {
         let mut state = self.state();
         let now = state.next_event();
-        state.subscribed[queue] =
-            SubscriptionState { active_since: None, removing_at: now, ..state.subscribed[queue] };
+        state.subscribed[queue] = SubscriptionState {
+            active_since: None,
+            removing_at: now,
+            ..state.subscribed[queue]
+        };
     }
 
     /// Records that a durable subscription was removed successfully.
@@ -197,16 +209,34 @@ impl Oracle {
     }
 
     /// Records that a send is about to start, and returns the new message's key.
-    pub(crate) fn register_send(&self, producer: usize, sender: &Arc<Link>, spec: SendSpec) -> MessageKey {
-        let SendSpec { to, is_persistent, transaction, is_ordered } = spec;
+    pub(crate) fn register_send(
+        &self,
+        producer: usize,
+        sender: &Arc<Link>,
+        spec: SendSpec,
+    ) -> MessageKey {
+        let SendSpec {
+            to,
+            is_persistent,
+            transaction,
+            is_ordered,
+        } = spec;
         let queues = self.queues.iter().enumerate();
         let targets = queues.filter(|(number, queue)| queue.receives(*number, to));
-        let enqueued = targets.map(|(queue, _)| QueueCopy { queue, deliveries: Vec::new() }).collect();
+        let enqueued = targets
+            .map(|(queue, _)| QueueCopy {
+                queue,
+                deliveries: Vec::new(),
+            })
+            .collect();
         let mut state = self.state();
         let at = state.next_event();
         let sent = transaction.map_or(SendStatus::InDoubt, SendStatus::Transacted);
         let messages = &mut state.messages[producer];
-        let name = MessageKey { producer, number: messages.len() };
+        let name = MessageKey {
+            producer,
+            number: messages.len(),
+        };
         let sender = Arc::clone(sender);
         messages.push(Entry {
             to,
@@ -254,9 +284,18 @@ impl Oracle {
         let is_stale = !self.is_connected(link);
         let copies = &state.entry(name).copies;
         let Some(number) = copies.iter().position(|enqueued| enqueued.queue == queue) else {
-            let text = format!("{name} was delivered from the wrong queue {}", self.queues[queue].name);
+            let text = format!(
+                "{name} was delivered from the wrong queue {}",
+                self.queues[queue].name
+            );
             state.violations.push(text);
-            return DeliveryHandle { name, enqueued: 0, index: 0, is_stale: true, is_last_attempt: false };
+            return DeliveryHandle {
+                name,
+                enqueued: 0,
+                index: 0,
+                is_stale: true,
+                is_last_attempt: false,
+            };
         };
         let problem = match limit {
             _ if is_stale => None,
@@ -277,7 +316,13 @@ impl Oracle {
             ended_at: at,
         });
         let is_last_attempt = limit.is_some_and(|limit| count > limit);
-        let handle = DeliveryHandle { name, enqueued: number, index, is_stale, is_last_attempt };
+        let handle = DeliveryHandle {
+            name,
+            enqueued: number,
+            index,
+            is_stale,
+            is_last_attempt,
+        };
         if let Some(TransactionNumber(number)) = transaction {
             state.transactions[number].deliveries.push(handle);
         }
@@ -307,16 +352,33 @@ impl Oracle {
     fn update_one(
         &self,
         state: &mut State,
-        DeliveryHandle { name, enqueued, index, .. }: DeliveryHandle,
+        DeliveryHandle {
+            name,
+            enqueued,
+            index,
+            ..
+        }: DeliveryHandle,
         outcome: AckState,
     ) {
         let now = state.next_event();
-        let Some(enqueued) = state.entry_mut(name).copies.get_mut(enqueued) else { return };
-        let Some(handle) = enqueued.deliveries.get_mut(index) else { return };
+        let Some(enqueued) = state.entry_mut(name).copies.get_mut(enqueued) else {
+            return;
+        };
+        let Some(handle) = enqueued.deliveries.get_mut(index) else {
+            return;
+        };
         (handle.outcome, handle.ended_at) = (outcome, now);
         // Future deliveries are checked in `record_delivery`.
-        if outcome.is_final() && enqueued.deliveries[index + 1..].iter().any(|later| !later.is_stale) {
-            self.push_violation(state, name, "was redelivered while its settlement was being confirmed");
+        if outcome.is_final()
+            && enqueued.deliveries[index + 1..]
+                .iter()
+                .any(|later| !later.is_stale)
+        {
+            self.push_violation(
+                state,
+                name,
+                "was redelivered while its settlement was being confirmed",
+            );
         }
     }
 

@@ -19,7 +19,8 @@ impl Oracle {
             for enqueued in &state.entry(name).copies {
                 // Unconfirmed sends, and deliveries to clients that were already disconnected, have no
                 // reliable order.
-                let Some(first) = enqueued.deliveries.first().filter(|first| !first.is_stale) else {
+                let Some(first) = enqueued.deliveries.first().filter(|first| !first.is_stale)
+                else {
                     continue;
                 };
                 if !self.queues[enqueued.queue].is_single_consumer {

@@ -138,11 +138,13 @@ impl State {
             SendStatus::Confirmed => SendOutcome::Sent,
             SendStatus::InDoubt => SendOutcome::InDoubt,
             SendStatus::Rejected => SendOutcome::NotSent,
-            SendStatus::Transacted(TransactionNumber(number)) => match self.transactions[number].status {
-                TransactionStatus::Committed => SendOutcome::Sent,
-                TransactionStatus::InDoubt => SendOutcome::InDoubt,
-                TransactionStatus::Open | TransactionStatus::RolledBack => SendOutcome::NotSent,
-            },
+            SendStatus::Transacted(TransactionNumber(number)) => {
+                match self.transactions[number].status {
+                    TransactionStatus::Committed => SendOutcome::Sent,
+                    TransactionStatus::InDoubt => SendOutcome::InDoubt,
+                    TransactionStatus::Open | TransactionStatus::RolledBack => SendOutcome::NotSent,
+                }
+            }
         }
     }
 
@@ -153,7 +155,9 @@ impl State {
         let entry = self.entry(name);
         let is_certain = match entry.sent {
             SendStatus::Transacted(_) => self.send_outcome(entry) == SendOutcome::Sent,
-            sent => sent == SendStatus::Confirmed && (entry.is_persistent || !entry.sender.is_lost()),
+            sent => {
+                sent == SendStatus::Confirmed && (entry.is_persistent || !entry.sender.is_lost())
+            }
         };
         entry.is_ordered && is_certain
     }
@@ -161,7 +165,9 @@ impl State {
     /// Returns whether `queue` must receive the message. This is the case if the queue has existed since
     /// before the send.
     pub(super) fn is_required(&self, entry: &Entry, queue: usize) -> bool {
-        self.subscribed[queue].active_since.is_some_and(|from| entry.at > from)
+        self.subscribed[queue]
+            .active_since
+            .is_some_and(|from| entry.at > from)
     }
 
     /// Returns whether the message is known to have reached the broker before the durable subscription with
@@ -209,7 +215,9 @@ impl QueueCopy {
     pub(super) fn overtaken_by(&self, index: usize) -> usize {
         let earlier_counts = 2..self.deliveries[index].count;
         let later = self.deliveries[index + 1..].iter();
-        later.filter(|later| later.is_stale && earlier_counts.contains(&later.count)).count()
+        later
+            .filter(|later| later.is_stale && earlier_counts.contains(&later.count))
+            .count()
     }
 
     /// Checks whether the broker was allowed to deliver this copy of the message over `link`.
@@ -221,10 +229,17 @@ impl QueueCopy {
         link: &Arc<Link>,
         graceful_generations: &BTreeSet<u64>,
     ) -> Option<&'static str> {
-        if self.deliveries.iter().any(|delivery| delivery.outcome.is_final()) {
+        if self
+            .deliveries
+            .iter()
+            .any(|delivery| delivery.outcome.is_final())
+        {
             return Some("was redelivered after a confirmed settlement");
         }
-        let last = self.deliveries.iter().rfind(|delivery| !delivery.is_stale)?;
+        let last = self
+            .deliveries
+            .iter()
+            .rfind(|delivery| !delivery.is_stale)?;
         let same_generation = last.link.generation == link.generation;
         match last.outcome {
             AckState::AutoAcked if same_generation && !last.link.is_lost() => {
@@ -248,27 +263,38 @@ impl QueueCopy {
 
     /// Returns whether a client might already have acknowledged this copy of the message.
     pub(super) fn may_be_handled(&self) -> bool {
-        let last = self.deliveries.iter().rposition(|delivery| !delivery.is_stale).unwrap_or_default();
+        let last = self
+            .deliveries
+            .iter()
+            .rposition(|delivery| !delivery.is_stale)
+            .unwrap_or_default();
         let is_acked = |outcome| {
             matches!(
                 outcome,
                 AckState::Settled | AckState::Settling | AckState::AutoAcked | AckState::AckFlushed
             )
         };
-        self.deliveries.iter().skip(last).any(|delivery| is_acked(delivery.outcome))
+        self.deliveries
+            .iter()
+            .skip(last)
+            .any(|delivery| is_acked(delivery.outcome))
     }
 
     /// Returns whether this copy may have been dead-lettered, given the redelivery `limit`.
     pub(super) fn may_be_dead_lettered(&self, limit: Option<u32>) -> bool {
-        self.deliveries.iter().any(|delivery| match delivery.outcome {
-            AckState::DeadLettering | AckState::DeadLettered => true,
-            AckState::Settled => false,
-            _ => limit.is_some_and(|limit| delivery.count > limit),
-        })
+        self.deliveries
+            .iter()
+            .any(|delivery| match delivery.outcome {
+                AckState::DeadLettering | AckState::DeadLettered => true,
+                AckState::Settled => false,
+                _ => limit.is_some_and(|limit| delivery.count > limit),
+            })
     }
 
     /// Returns whether the broker confirmed that this copy was dead-lettered.
     pub(super) fn is_dead_lettered(&self) -> bool {
-        self.deliveries.iter().any(|delivery| delivery.outcome == AckState::DeadLettered)
+        self.deliveries
+            .iter()
+            .any(|delivery| delivery.outcome == AckState::DeadLettered)
     }
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use corriere::core::{JmsError, Message, ProviderError};
 
 use super::{
-    AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber, TransactionStatus,
+    AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber,
+    TransactionStatus,
 };
 use crate::chaos::plan::{Queue, Target};
 
@@ -43,7 +44,10 @@ fn fixture() -> Fixture {
     let oracle = Oracle::new(queues, 1);
     oracle.subscribed(FIRST);
     oracle.subscribed(SECOND);
-    Fixture { oracle, producer: client("producer") }
+    Fixture {
+        oracle,
+        producer: client("producer"),
+    }
 }
 
 fn client(label: &str) -> Arc<Link> {
@@ -63,7 +67,12 @@ impl Fixture {
         is_persistent: bool,
         transaction: Option<TransactionNumber>,
     ) -> MessageKey {
-        let spec = SendSpec { to, is_persistent, transaction, is_ordered: true };
+        let spec = SendSpec {
+            to,
+            is_persistent,
+            transaction,
+            is_ordered: true,
+        };
         self.oracle.register_send(0, &self.producer, spec)
     }
 
@@ -81,7 +90,8 @@ impl Fixture {
         count: u32,
         outcome: AckState,
     ) -> DeliveryHandle {
-        self.oracle.record_delivery(link, from, &message(name, count), outcome, None)
+        self.oracle
+            .record_delivery(link, from, &message(name, count), outcome, None)
     }
 
     fn process(&self, link: &Arc<Link>, from: usize, name: MessageKey) -> DeliveryHandle {
@@ -99,7 +109,10 @@ impl Fixture {
     fn restart(&self) -> Arc<Link> {
         self.oracle.toggle_broker();
         self.oracle.toggle_broker();
-        Arc::new(Link::new("client after restart".to_owned(), self.oracle.generation().unwrap()))
+        Arc::new(Link::new(
+            "client after restart".to_owned(),
+            self.oracle.generation().unwrap(),
+        ))
     }
 
     #[track_caller]
@@ -111,7 +124,12 @@ impl Fixture {
     #[track_caller]
     fn assert_violation(&self, expected: &str) {
         let violations = self.oracle.check();
-        assert!(violations.iter().any(|violation| violation.contains(expected)), "{violations:?}");
+        assert!(
+            violations
+                .iter()
+                .any(|violation| violation.contains(expected)),
+            "{violations:?}"
+        );
     }
 }
 
@@ -205,9 +223,14 @@ fn detects_delivery_of_a_message_that_the_broker_rejected() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let order = fixture.start_send(TO_ORDERS, true, None);
     let (message_id, destination) = ("ID:1".to_owned(), "queue://orders".to_owned());
-    let error =
-        ProviderError::ResourceExhausted { message_id, destination, reason: "the memory is full".to_owned() };
-    fixture.oracle.record_send_result(order, Err(&JmsError::from(error)));
+    let error = ProviderError::ResourceExhausted {
+        message_id,
+        destination,
+        reason: "the memory is full".to_owned(),
+    };
+    fixture
+        .oracle
+        .record_send_result(order, Err(&JmsError::from(error)));
     fixture.assert_valid();
     fixture.process(&consumer, ORDERS, order);
     fixture.assert_violation("its send was rejected or never committed");
@@ -218,7 +241,9 @@ fn detects_delivery_of_a_message_whose_send_was_rolled_back() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let transaction = fixture.oracle.begin();
     let order = fixture.start_send(TO_ORDERS, true, Some(transaction));
-    fixture.oracle.update_transaction(transaction, TransactionStatus::RolledBack);
+    fixture
+        .oracle
+        .update_transaction(transaction, TransactionStatus::RolledBack);
     fixture.assert_valid();
     fixture.process(&consumer, ORDERS, order);
     fixture.assert_violation("its send was rejected or never committed");
@@ -257,7 +282,9 @@ fn detects_redelivery_after_the_broker_confirmed_the_commit() {
         AckState::Unsettled,
         Some(transaction),
     );
-    fixture.oracle.update_transaction(transaction, TransactionStatus::Committed);
+    fixture
+        .oracle
+        .update_transaction(transaction, TransactionStatus::Committed);
     let later = fixture.restart();
     fixture.receive(&later, ORDERS, order, 2, AckState::AutoAcked);
     fixture.assert_violation("was redelivered after a confirmed settlement");
@@ -299,10 +326,17 @@ fn auto_acked_message_may_be_redelivered_only_if_the_connection_was_lost() {
 fn redelivery_after_an_ack_is_allowed_only_if_the_broker_crashed() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let orders = [(); 2].map(|()| fixture.send(TO_ORDERS));
-    let flushed = orders.map(|order| fixture.receive(&consumer, ORDERS, order, 1, AckState::AutoAcked));
+    let flushed =
+        orders.map(|order| fixture.receive(&consumer, ORDERS, order, 1, AckState::AutoAcked));
     fixture.oracle.update(&flushed, AckState::AckFlushed);
     consumer.mark_lost();
-    fixture.receive(&client("another"), ORDERS, orders[0], 2, AckState::AutoAcked);
+    fixture.receive(
+        &client("another"),
+        ORDERS,
+        orders[0],
+        2,
+        AckState::AutoAcked,
+    );
     fixture.assert_violation("the broker received its ack");
     let later = fixture.restart();
     fixture.receive(&later, ORDERS, orders[1], 2, AckState::AutoAcked);
@@ -328,7 +362,9 @@ fn detects_partial_commit_across_destinations() {
     let transaction = fixture.oracle.begin();
     let order = fixture.start_send(TO_ORDERS, true, Some(transaction));
     let news = fixture.start_send(TO_TOPIC, true, Some(transaction));
-    fixture.oracle.update_transaction(transaction, TransactionStatus::InDoubt);
+    fixture
+        .oracle
+        .update_transaction(transaction, TransactionStatus::InDoubt);
     fixture.assert_valid();
     fixture.process(&consumer, ORDERS, order);
     fixture.assert_violation("was partially applied");
@@ -352,7 +388,9 @@ fn detects_partial_commit_that_sends_a_message_but_loses_an_ack() {
         Some(transaction),
     );
     let order = fixture.start_send(TO_ORDERS, true, Some(transaction));
-    fixture.oracle.update_transaction(transaction, TransactionStatus::InDoubt);
+    fixture
+        .oracle
+        .update_transaction(transaction, TransactionStatus::InDoubt);
     let later = fixture.restart();
     fixture.process(&later, ORDERS, order);
     fixture.assert_valid();
@@ -364,9 +402,11 @@ fn detects_partial_commit_that_sends_a_message_but_loses_an_ack() {
 fn non_persistent_message_may_be_lost_if_the_outcome_of_its_commit_is_unknown() {
     let fixture = fixture();
     let transaction = fixture.oracle.begin();
-    let [order, _transient] =
-        [true, false].map(|is_persistent| fixture.start_send(TO_ORDERS, is_persistent, Some(transaction)));
-    fixture.oracle.update_transaction(transaction, TransactionStatus::InDoubt);
+    let [order, _transient] = [true, false]
+        .map(|is_persistent| fixture.start_send(TO_ORDERS, is_persistent, Some(transaction)));
+    fixture
+        .oracle
+        .update_transaction(transaction, TransactionStatus::InDoubt);
     let later = fixture.restart();
     fixture.process(&later, ORDERS, order);
     fixture.assert_valid();
@@ -376,9 +416,11 @@ fn non_persistent_message_may_be_lost_if_the_outcome_of_its_commit_is_unknown() 
 fn detects_an_in_doubt_transaction_that_was_only_partially_committed() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let transaction = fixture.oracle.begin();
-    let [_order, transient] =
-        [true, false].map(|is_persistent| fixture.start_send(TO_ORDERS, is_persistent, Some(transaction)));
-    fixture.oracle.update_transaction(transaction, TransactionStatus::InDoubt);
+    let [_order, transient] = [true, false]
+        .map(|is_persistent| fixture.start_send(TO_ORDERS, is_persistent, Some(transaction)));
+    fixture
+        .oracle
+        .update_transaction(transaction, TransactionStatus::InDoubt);
     fixture.process(&consumer, ORDERS, transient);
     fixture.assert_violation("was partially applied");
 }

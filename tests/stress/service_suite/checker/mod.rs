@@ -144,11 +144,19 @@ impl Checker<'_> {
         };
         // Nobody records the send of an occurrence of the recurring job.
         let sent_millis = self.history.sent_at.get(&job).copied().unwrap_or(0);
-        Observation { at, calls, sent_millis, done_millis }.touches(self.history)
+        Observation {
+            at,
+            calls,
+            sent_millis,
+            done_millis,
+        }
+        .touches(self.history)
     }
 
     fn allows(&self, rule: Rule, touches: &[Touch]) -> bool {
-        self.limits.iter().any(|limit| touches.iter().any(|touch| limit.excuses(rule, touch)))
+        self.limits
+            .iter()
+            .any(|limit| touches.iter().any(|touch| limit.excuses(rule, touch)))
     }
 
     /// Returns whether one of the events still has an excuse for `subject`, and uses it up.
@@ -157,7 +165,8 @@ impl Checker<'_> {
             let Some(limit) = self.limits.iter().find(|limit| limit.excuses(rule, touch)) else {
                 return false;
             };
-            self.used_excuses.insert((rule, subject, (!limit.only_once).then_some(touch.line)))
+            self.used_excuses
+                .insert((rule, subject, (!limit.only_once).then_some(touch.line)))
         })
     }
 
@@ -171,7 +180,12 @@ impl Checker<'_> {
     ) {
         let is_excused = self.use_excuse(rule, subject, &touches);
         let description = format!("line {}: {description}", at.line);
-        self.violations.push(Violation { rule, touches, is_excused, description });
+        self.violations.push(Violation {
+            rule,
+            touches,
+            is_excused,
+            description,
+        });
     }
 
     fn report(&mut self, rule: Rule, at: Moment, description: &str) {
@@ -183,7 +197,11 @@ impl Checker<'_> {
     }
 
     fn group_of(&self, job: u64) -> Option<u64> {
-        if self.scenario.keeps_queue_order { Some(0) } else { self.history.jobs[&job] }
+        if self.scenario.keeps_queue_order {
+            Some(0)
+        } else {
+            self.history.jobs[&job]
+        }
     }
 
     /// Returns whether the whole listener waits for a retry of `job`.
@@ -196,13 +214,24 @@ impl Checker<'_> {
         if !unfinished.is_empty() {
             let count = unfinished.len();
             let first = &unfinished[..count.min(10)];
-            self.report_at_end(Rule::NoLoss, &format!("{count} jobs are lost or stuck, first {first:?}"));
+            self.report_at_end(
+                Rule::NoLoss,
+                &format!("{count} jobs are lost or stuck, first {first:?}"),
+            );
         }
-        let Some(stall) = &self.history.stall else { return };
-        self.report_at_end(Rule::Progress, &format!("gave up waiting for {}", stall.awaited));
+        let Some(stall) = &self.history.stall else {
+            return;
+        };
+        self.report_at_end(
+            Rule::Progress,
+            &format!("gave up waiting for {}", stall.awaited),
+        );
         for (instance, health) in &stall.idle {
             if health.listener == Status::Up {
-                self.report_at_end(Rule::Health, &format!("instance {instance} does nothing, and is UP"));
+                self.report_at_end(
+                    Rule::Health,
+                    &format!("instance {instance} does nothing, and is UP"),
+                );
             }
         }
     }
@@ -218,7 +247,9 @@ impl Checker<'_> {
         let mut attempts = calls
             .iter()
             .filter(|call| call.has_failed_alone() || call.outcome() == Some(Outcome::Interrupted));
-        let last = attempts.nth(self.scenario.policy.attempts() - 1).or(calls.last());
+        let last = attempts
+            .nth(self.scenario.policy.attempts() - 1)
+            .or(calls.last());
         last.map_or(0, |call| call.began.line).min(done)
     }
 
@@ -226,15 +257,24 @@ impl Checker<'_> {
         let history = self.history;
         let mut latest = BTreeMap::new();
         for &job in history.jobs.keys() {
-            let Some(group) = self.group_of(job) else { continue };
-            let Some(previous) = latest.insert(group, job) else { continue };
+            let Some(group) = self.group_of(job) else {
+                continue;
+            };
+            let Some(previous) = latest.insert(group, job) else {
+                continue;
+            };
             let free_from = self.line_that_frees_group(previous);
             let overtakes = |call: &&Call| {
-                let follows_in_batch =
-                    call.jobs.iter().take_while(|it| **it != job).any(|it| *it == previous);
+                let follows_in_batch = call
+                    .jobs
+                    .iter()
+                    .take_while(|it| **it != job)
+                    .any(|it| *it == previous);
                 call.began.line < free_from && !follows_in_batch
             };
-            let Some(call) = history.calls_of(job).find(overtakes) else { continue };
+            let Some(call) = history.calls_of(job).find(overtakes) else {
+                continue;
+            };
             let touches = self.touches(previous, call.began, &[]);
             let description = format!("job {job} overtook job {previous}");
             let subject = Subject::Group("call", group);
@@ -245,17 +285,33 @@ impl Checker<'_> {
     /// A group may go back, as in 1, 2, 1, 2. After 1, 2, 1, an old state has replaced a newer one.
     fn check_stale_repeats(&mut self) {
         let history = self.history;
-        for &job in history.jobs.keys().filter(|job| history.copies_of(**job) == 1) {
-            let Some(group) = self.group_of(job) else { continue };
-            for repeat in history.calls_of(job).skip_while(|call| !call.has_succeeded()).skip(1) {
-                let place = |call: &Call, job| (call.began.line, call.jobs.iter().position(|it| *it == job));
+        for &job in history
+            .jobs
+            .keys()
+            .filter(|job| history.copies_of(**job) == 1)
+        {
+            let Some(group) = self.group_of(job) else {
+                continue;
+            };
+            for repeat in history
+                .calls_of(job)
+                .skip_while(|call| !call.has_succeeded())
+                .skip(1)
+            {
+                let place = |call: &Call, job| {
+                    (call.began.line, call.jobs.iter().position(|it| *it == job))
+                };
                 let is_overwritten = |later: &u64| {
                     self.group_of(*later) == Some(group)
                         && history.succeeded.contains(later)
-                        && history.calls_of(*later).all(|call| place(call, *later) < place(repeat, job))
+                        && history
+                            .calls_of(*later)
+                            .all(|call| place(call, *later) < place(repeat, job))
                 };
                 let mut later_jobs = history.jobs.range(job + 1..).map(|(later, _)| *later);
-                let Some(later) = later_jobs.find(is_overwritten) else { continue };
+                let Some(later) = later_jobs.find(is_overwritten) else {
+                    continue;
+                };
 
                 let touches = self.touches(job, repeat.began, &[repeat]);
                 let description = format!("job {job} ran again after the last call of job {later}");
@@ -275,11 +331,14 @@ impl Checker<'_> {
         let mut seen = BTreeSet::new();
         let mut latest = BTreeMap::new();
         for &(job, at) in jobs.iter().filter(|(job, _)| seen.insert(*job)) {
-            let Some(group) = self.group_of(job) else { continue };
+            let Some(group) = self.group_of(job) else {
+                continue;
+            };
             let previous = latest.insert(group, job).unwrap_or(job);
             if previous > job {
                 let touches = self.touches(job, at, &[]);
-                let description = format!("the {noun} of job {previous} overtook that of job {job}");
+                let description =
+                    format!("the {noun} of job {previous} overtook that of job {job}");
                 self.report_unless_excused(
                     Rule::Order,
                     Subject::Group(noun, group),
@@ -303,14 +362,26 @@ impl Checker<'_> {
         for call in &self.history.calls {
             running.retain(|other| !other.has_ended_before(call.began.line));
             for other in &running {
-                if call.jobs.iter().any(|job| other.jobs.iter().any(|it| self.exclude_each_other(*job, *it)))
-                {
+                if call.jobs.iter().any(|job| {
+                    other
+                        .jobs
+                        .iter()
+                        .any(|it| self.exclude_each_other(*job, *it))
+                }) {
                     self.report_overlap(Rule::NoOverlap, other, call);
                 }
             }
             running.push(call);
-            if self.scenario.shared_concurrency.is_some_and(|limit| running.len() > limit) {
-                self.report(Rule::SharedLimit, call.began, &format!("{} calls ran at once", running.len()));
+            if self
+                .scenario
+                .shared_concurrency
+                .is_some_and(|limit| running.len() > limit)
+            {
+                self.report(
+                    Rule::SharedLimit,
+                    call.began,
+                    &format!("{} calls ran at once", running.len()),
+                );
             }
         }
     }
@@ -318,22 +389,33 @@ impl Checker<'_> {
     fn report_overlap(&mut self, rule: Rule, running: &Call, call: &Call) {
         let touches = self.touches(running.jobs[0], call.began, &[running, call]);
         let description = format!("jobs {:?} began beside jobs {:?}", call.jobs, running.jobs);
-        self.report_unless_excused(rule, Subject::Call(call.began.line), call.began, touches, &description);
+        self.report_unless_excused(
+            rule,
+            Subject::Call(call.began.line),
+            call.began,
+            touches,
+            &description,
+        );
     }
 
     /// Measures from the sends, because a busy machine can delay the record of one call and not that of the next.
     fn check_rate(&mut self) {
         /// A slot may be used somewhat late.
         const TOLERANCE_MILLIS: u64 = 250;
-        let Some(rate) = self.scenario.shared_rate else { return };
+        let Some(rate) = self.scenario.shared_rate else {
+            return;
+        };
         let history = self.history;
         for (first, sent_at) in &history.sent_at {
             let calls = history.calls.iter().filter(|call| call.jobs[0] >= *first);
-            let mut starts: Vec<_> = calls.map(|call| call.began.millis.saturating_sub(*sent_at)).collect();
+            let mut starts: Vec<_> = calls
+                .map(|call| call.began.millis.saturating_sub(*sent_at))
+                .collect();
             starts.sort_unstable();
             for (earlier, millis) in (0_u64..).zip(starts) {
                 if earlier * 1_000 / rate > millis + TOLERANCE_MILLIS {
-                    let description = format!("over {earlier} calls began within {millis} ms of job {first}");
+                    let description =
+                        format!("over {earlier} calls began within {millis} ms of job {first}");
                     return self.report_at_end(Rule::SharedLimit, &description);
                 }
             }
@@ -342,15 +424,28 @@ impl Checker<'_> {
 
     fn check_effects(&mut self) {
         let history = self.history;
-        let Some(effects) = &history.effects else { return };
+        let Some(effects) = &history.effects else {
+            return;
+        };
         // An effect has no time of its own, and belongs to the job's last call.
-        let time_of = |job| history.calls_of(job).last().map_or(history.latest, |call| call.began);
-        self.check_order_of("effect", &Vec::from_iter(effects.iter().map(|&job| (job, time_of(job)))));
+        let time_of = |job| {
+            history
+                .calls_of(job)
+                .last()
+                .map_or(history.latest, |call| call.began)
+        };
+        self.check_order_of(
+            "effect",
+            &Vec::from_iter(effects.iter().map(|&job| (job, time_of(job)))),
+        );
         for &job in history.jobs.keys() {
             let count = effects.iter().filter(|it| **it == job).count();
             let is_missing = count == 0 && history.outputs_of(job).next().is_some();
             if is_missing || count > history.successes_of(job).min(history.copies_of(job)) {
-                self.report_at_end(Rule::OneEffect, &format!("job {job} took effect {count} times"));
+                self.report_at_end(
+                    Rule::OneEffect,
+                    &format!("job {job} took effect {count} times"),
+                );
             }
         }
     }
@@ -361,14 +456,33 @@ impl Checker<'_> {
         let mut done_millis = 0;
         for (number, at) in (1..).zip(history.outputs_of(job)) {
             let is_of_a_call = number <= successes;
-            let may_repeat = self.scenario.commit() == Commit::Plain || number <= history.copies_of(job);
+            let may_repeat =
+                self.scenario.commit() == Commit::Plain || number <= history.copies_of(job);
             if successes == 0 {
-                self.report(Rule::OneOutput, at, &format!("job {job} has an output, but no success"));
+                self.report(
+                    Rule::OneOutput,
+                    at,
+                    &format!("job {job} has an output, but no success"),
+                );
             } else if !(is_of_a_call && may_repeat) {
-                let calls = Vec::from_iter(history.calls_of(job).filter(|call| call.began.line < at.line));
+                let calls = Vec::from_iter(
+                    history
+                        .calls_of(job)
+                        .filter(|call| call.began.line < at.line),
+                );
                 let sent_millis = history.sent_at[&job];
-                let touches = Observation { at, calls: &calls, sent_millis, done_millis }.touches(history);
-                let subject = if is_of_a_call { Subject::Job(job) } else { Subject::Output(job) };
+                let touches = Observation {
+                    at,
+                    calls: &calls,
+                    sent_millis,
+                    done_millis,
+                }
+                .touches(history);
+                let subject = if is_of_a_call {
+                    Subject::Job(job)
+                } else {
+                    Subject::Output(job)
+                };
                 let description = format!("the output of job {job} arrived {number} times");
                 self.report_unless_excused(Rule::OneOutput, subject, at, touches, &description);
             }
@@ -381,12 +495,22 @@ impl Checker<'_> {
         let history = self.history;
         for (&job, letters) in &history.dead_letters {
             let Some(&sent_millis) = history.sent_at.get(&job) else {
-                self.report(Rule::OneDeadLetter, letters[0], &format!("job {job} was never sent"));
+                self.report(
+                    Rule::OneDeadLetter,
+                    letters[0],
+                    &format!("job {job} was never sent"),
+                );
                 continue;
             };
             let calls = Vec::from_iter(history.calls_of(job));
             let touches_at = |at, done_millis| {
-                Observation { at, calls: &calls, sent_millis, done_millis }.touches(history)
+                Observation {
+                    at,
+                    calls: &calls,
+                    sent_millis,
+                    done_millis,
+                }
+                .touches(history)
             };
             let copies = history.copies_of(job);
 
@@ -402,16 +526,28 @@ impl Checker<'_> {
                 );
             }
 
-            let Some(&letter) = letters.get(copies - 1) else { continue };
+            let Some(&letter) = letters.get(copies - 1) else {
+                continue;
+            };
             let (at, description) = match calls.iter().find(|call| call.began.line > letter.line) {
-                Some(call) => (call.began, format!("job {job} ran again after its dead letter")),
-                None if calls.last().is_some_and(|call| call.has_succeeded()) => {
-                    (letter, format!("job {job} was dead-lettered after its success"))
-                }
+                Some(call) => (
+                    call.began,
+                    format!("job {job} ran again after its dead letter"),
+                ),
+                None if calls.last().is_some_and(|call| call.has_succeeded()) => (
+                    letter,
+                    format!("job {job} was dead-lettered after its success"),
+                ),
                 None => continue,
             };
             let touches = touches_at(at, history.done_at(job).millis);
-            self.report_unless_excused(Rule::NoRepeat, Subject::Job(job), at, touches, &description);
+            self.report_unless_excused(
+                Rule::NoRepeat,
+                Subject::Job(job),
+                at,
+                touches,
+                &description,
+            );
         }
     }
 
@@ -420,7 +556,10 @@ impl Checker<'_> {
         let mut occurrences = BTreeMap::<u64, Vec<&Call>>::new();
         for (index, run) in runs.iter().enumerate() {
             occurrences.entry(run.jobs[0]).or_default().push(run);
-            for running in runs[..index].iter().filter(|it| !it.has_ended_before(run.began.line)) {
+            for running in runs[..index]
+                .iter()
+                .filter(|it| !it.has_ended_before(run.began.line))
+            {
                 self.report_overlap(Rule::OneRun, running, run);
             }
         }

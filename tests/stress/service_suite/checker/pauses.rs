@@ -21,8 +21,10 @@ impl Checker<'_> {
 
             let mut incidents = history.incidents.iter().filter(|it| it.hits(call.instance));
             if let Some(Incident { event, began, .. }) = incidents.find(forbids) {
-                let description =
-                    format!("jobs {:?} began despite the {event:?} in line {}", call.jobs, began.line);
+                let description = format!(
+                    "jobs {:?} began despite the {event:?} in line {}",
+                    call.jobs, began.line
+                );
                 self.report(Rule::Pause, call.began, &description);
             }
         }
@@ -30,9 +32,14 @@ impl Checker<'_> {
 
     /// Each worker may have taken one job just before its instance learned of the pause.
     fn may_race(&self, call: &Call, pause: &Incident) -> bool {
-        let Some(known) = self.learned_of(pause, call.instance) else { return true };
+        let Some(known) = self.learned_of(pause, call.instance) else {
+            return true;
+        };
         let lines = known.line..=call.began.line;
-        let calls = self.history.calls_on(call.instance).filter(|it| lines.contains(&it.began.line));
+        let calls = self
+            .history
+            .calls_on(call.instance)
+            .filter(|it| lines.contains(&it.began.line));
         lines.is_empty()
             || (calls.count() <= self.scenario.workers()
                 && self.history.sent_at[&call.jobs[0]] <= known.millis)
@@ -43,7 +50,13 @@ impl Checker<'_> {
         if pause.instance.is_some() {
             return Some(pause.began);
         }
-        let mut reports = self.history.reports_of(instance).iter().filter(|it| pause.is_open_at(it.at));
-        reports.find(|it| it.health.hold == Some(HoldReason::Paused)).map(|it| it.at)
+        let mut reports = self
+            .history
+            .reports_of(instance)
+            .iter()
+            .filter(|it| pause.is_open_at(it.at));
+        reports
+            .find(|it| it.health.hold == Some(HoldReason::Paused))
+            .map(|it| it.at)
     }
 }

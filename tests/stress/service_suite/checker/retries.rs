@@ -32,9 +32,13 @@ impl<'a> Checker<'a> {
             let neighbours = Vec::from_iter(previous.into_iter().chain(next));
             let touches = self.touches(job, until, &neighbours);
 
-            let since = previous.map_or(history.sent_at[&job], |call| call.ended_millis_or(until.millis));
-            let least_delay = self.delay_after(job, previous, attempts.least) * MIN_DELAY_PERCENT / 100;
-            let most_delay = self.delay_after(job, previous, attempts.most) * MAX_DELAY_PERCENT / 100;
+            let since = previous.map_or(history.sent_at[&job], |call| {
+                call.ended_millis_or(until.millis)
+            });
+            let least_delay =
+                self.delay_after(job, previous, attempts.least) * MIN_DELAY_PERCENT / 100;
+            let most_delay =
+                self.delay_after(job, previous, attempts.most) * MAX_DELAY_PERCENT / 100;
             if !previous.is_some_and(Call::has_succeeded) {
                 waits.push(Wait {
                     job,
@@ -62,9 +66,10 @@ impl<'a> Checker<'a> {
         match call.and_then(Call::outcome) {
             Some(Outcome::Postponed) => POSTPONEMENT_MILLIS,
             Some(Outcome::RateLimited(millis)) => millis,
-            _ if call.is_some_and(Call::has_failed_alone) => {
-                self.scenario.policy.delay_millis(attempts + 1, self.blocks_listener(job))
-            }
+            _ if call.is_some_and(Call::has_failed_alone) => self
+                .scenario
+                .policy
+                .delay_millis(attempts + 1, self.blocks_listener(job)),
             // A batch is split at once, and an interrupted job returns at once.
             _ => 0,
         }
@@ -87,11 +92,24 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn check_delay(&mut self, job: u64, [previous, next]: [&Call; 2], least: u64, touches: Vec<Touch>) {
+    fn check_delay(
+        &mut self,
+        job: u64,
+        [previous, next]: [&Call; 2],
+        least: u64,
+        touches: Vec<Touch>,
+    ) {
         // A circuit breaker times its own trials, and each copy of a job has its own schedule.
         let may_be_trial = self.scenario.has_circuit_breaker() && previous.has_failed();
-        let waited = next.began.millis.saturating_sub(previous.ended_millis_or(next.began.millis));
-        if waited >= least || may_be_trial || self.keeps_place(previous) || self.history.copies_of(job) > 1 {
+        let waited = next
+            .began
+            .millis
+            .saturating_sub(previous.ended_millis_or(next.began.millis));
+        if waited >= least
+            || may_be_trial
+            || self.keeps_place(previous)
+            || self.history.copies_of(job) > 1
+        {
             return;
         }
         // An instance that has lost the job can go on retrying it, in turns with its successor.
@@ -113,19 +131,27 @@ impl<'a> Checker<'a> {
 
     fn check_attempt_is_left(&mut self, job: u64, used: usize, at: Moment) {
         if used >= self.scenario.policy.attempts() * self.history.copies_of(job) {
-            self.report(Rule::MaxAttempts, at, &format!("job {job} ran again after {used} failures"));
+            self.report(
+                Rule::MaxAttempts,
+                at,
+                &format!("job {job} ran again after {used} failures"),
+            );
         }
     }
 
     fn check_dead_letter(&mut self, job: u64, mut used: usize) {
-        let Some(at) = self.history.dead_lettered_at(job) else { return };
+        let Some(at) = self.history.dead_lettered_at(job) else {
+            return;
+        };
         if self.scenario.survives_outage {
-            let is_in_outage =
-                |call: &&Call| call.has_failed_alone() && call.outcome() == Some(Outcome::FailedInOutage);
+            let is_in_outage = |call: &&Call| {
+                call.has_failed_alone() && call.outcome() == Some(Outcome::FailedInOutage)
+            };
             used -= self.history.calls_of(job).filter(is_in_outage).count();
         }
         if used < self.scenario.policy.attempts() {
-            let description = format!("job {job} was dead-lettered after at most {used} attempts of its own");
+            let description =
+                format!("job {job} was dead-lettered after at most {used} attempts of its own");
             self.report(Rule::Attempts, at, &description);
         }
     }
@@ -137,7 +163,11 @@ impl<'a> Checker<'a> {
         };
         let limit = 4 * self.scenario.policy.attempts();
         if let Some(call) = calls.iter().filter(has_crashed).nth(limit) {
-            self.report(Rule::MaxAttempts, call.began, &format!("job {job} ran again after {limit} crashes"));
+            self.report(
+                Rule::MaxAttempts,
+                call.began,
+                &format!("job {job} ran again after {limit} crashes"),
+            );
         }
     }
 
@@ -146,17 +176,25 @@ impl<'a> Checker<'a> {
         let calls = &self.history.calls;
         let racing_calls = 3 * (self.scenario.workers() - 1);
         for limited in calls {
-            let Some(hold) = self.history.rate_limit_of(limited) else { continue };
+            let Some(hold) = self.history.rate_limit_of(limited) else {
+                continue;
+            };
             let (ended, _) = limited.ended.unwrap();
             let until = hold.start + hold.end.saturating_sub(hold.start) * MIN_DELAY_PERCENT / 100;
             let is_early = |call: &&Call| {
-                call.instance == limited.instance && ended.line < call.began.line && call.began.millis < until
+                call.instance == limited.instance
+                    && ended.line < call.began.line
+                    && call.began.millis < until
             };
             let mut early = calls.iter().filter(is_early);
-            let late = early.clone().find(|call| call.began.millis > hold.start + SETTLING_MILLIS);
+            let late = early
+                .clone()
+                .find(|call| call.began.millis > hold.start + SETTLING_MILLIS);
             if let Some(call) = early.nth(racing_calls).or(late) {
-                let description =
-                    format!("jobs {:?} began despite the rate limit in line {}", call.jobs, ended.line);
+                let description = format!(
+                    "jobs {:?} began despite the rate limit in line {}",
+                    call.jobs, ended.line
+                );
                 self.report(Rule::Schedule, call.began, &description);
             }
         }
@@ -168,9 +206,17 @@ impl<'a> Checker<'a> {
         for pair in repeats.skip(self.history.copies_of(job) - 1) {
             let at = pair[1].began;
             let touches = self.touches(job, at, pair);
-            let description =
-                format!("job {job} ran again after its success from line {}", pair[0].began.line);
-            self.report_unless_excused(Rule::NoRepeat, Subject::Job(job), at, touches, &description);
+            let description = format!(
+                "job {job} ran again after its success from line {}",
+                pair[0].began.line
+            );
+            self.report_unless_excused(
+                Rule::NoRepeat,
+                Subject::Job(job),
+                at,
+                touches,
+                &description,
+            );
         }
     }
 }

@@ -54,17 +54,26 @@ impl Observation<'_> {
 
     fn exposure(&self, incident: &Incident) -> Option<Exposure> {
         let is_near = |from: u64, to: u64| {
-            from <= incident.ended_millis + SETTLING_MILLIS && incident.began.millis <= to + SETTLING_MILLIS
+            from <= incident.ended_millis + SETTLING_MILLIS
+                && incident.began.millis <= to + SETTLING_MILLIS
         };
-        let is_recent =
-            incident.began.line <= self.at.line && self.at.millis <= incident.ended_millis + RECOVERY_MILLIS;
+        let is_recent = incident.began.line <= self.at.line
+            && self.at.millis <= incident.ended_millis + RECOVERY_MILLIS;
         if !is_recent || !is_near(self.sent_millis, self.done_millis) {
             return None;
         }
-        let mut calls = self.calls.iter().filter(|call| incident.hits(call.instance));
-        if calls.clone().any(|call| is_near(call.began.millis, call.ended_millis_or(self.at.millis))) {
+        let mut calls = self
+            .calls
+            .iter()
+            .filter(|call| incident.hits(call.instance));
+        if calls
+            .clone()
+            .any(|call| is_near(call.began.millis, call.ended_millis_or(self.at.millis)))
+        {
             Some(Exposure::Running)
-        } else if calls.any(|call| !call.has_succeeded() && call.has_ended_before(incident.began.line)) {
+        } else if calls
+            .any(|call| !call.has_succeeded() && call.has_ended_before(incident.began.line))
+        {
             Some(Exposure::Waiting)
         } else {
             Some(Exposure::Unsettled)

@@ -56,8 +56,9 @@ impl Checker<'_> {
                 continue;
             }
             let mut occupations = self.turns_of_others(wait.job, &millis);
-            let limit =
-                MAX_WAIT_MILLIS + self.scenario.linger_millis() + self.time_for_turns(occupations.len());
+            let limit = MAX_WAIT_MILLIS
+                + self.scenario.linger_millis()
+                + self.time_for_turns(occupations.len());
             occupations.extend(self.holds_of_others(wait.job, &millis, waits));
             let is_needless = |time| {
                 self.has_room_at(time, &occupations)
@@ -65,8 +66,11 @@ impl Checker<'_> {
                     && !self.long_calls_have_all_permits(time)
             };
             if is_true_for_longer_than(limit, &millis, is_needless) {
-                let description =
-                    format!("job {} was due for {} ms while workers were free", wait.job, millis.end - due);
+                let description = format!(
+                    "job {} was due for {} ms while workers were free",
+                    wait.job,
+                    millis.end - due
+                );
                 self.report(Rule::Progress, wait.until, &description);
             }
         }
@@ -78,15 +82,31 @@ impl Checker<'_> {
             return;
         }
         let history = self.history;
-        let ends = history.runs.iter().map(|run| run.ended_millis_or(history.latest.millis));
-        let beginnings = history.runs.iter().map(|run| run.began).chain([history.latest]);
-        for (since, until) in
-            history.started_at.values().min().copied().into_iter().chain(ends).zip(beginnings)
+        let ends = history
+            .runs
+            .iter()
+            .map(|run| run.ended_millis_or(history.latest.millis));
+        let beginnings = history
+            .runs
+            .iter()
+            .map(|run| run.began)
+            .chain([history.latest]);
+        for (since, until) in history
+            .started_at
+            .values()
+            .min()
+            .copied()
+            .into_iter()
+            .chain(ends)
+            .zip(beginnings)
         {
             if is_true_for_longer_than(MAX_WAIT_MILLIS, &(since..until.millis), |time| {
                 self.has_room_at(time, &[])
             }) {
-                let description = format!("the recurring job did not run for {} ms", until.millis - since);
+                let description = format!(
+                    "the recurring job did not run for {} ms",
+                    until.millis - since
+                );
                 self.report(Rule::Progress, until, &description);
             }
         }
@@ -118,10 +138,15 @@ impl Checker<'_> {
         let mut turns = Vec::new();
         for call in &self.history.calls {
             let millis = call.began.millis..call.ended_millis_or(wait.end);
-            let is_ahead = |other: &u64| self.history.sent_at[other] <= wait.start && !served.contains(other);
+            let is_ahead =
+                |other: &u64| self.history.sent_at[other] <= wait.start && !served.contains(other);
             if overlap(&millis, wait) && call.jobs.iter().any(is_ahead) {
                 served.extend(&call.jobs);
-                turns.push(Occupation { instance: call.instance, workers: 1, millis });
+                turns.push(Occupation {
+                    instance: call.instance,
+                    workers: 1,
+                    millis,
+                });
             }
         }
         turns
@@ -145,7 +170,11 @@ impl Checker<'_> {
             };
             let millis = call.began.millis..until;
             if overlap(&millis, wait) {
-                holds.push(Occupation { instance: call.instance, workers: self.scenario.workers(), millis });
+                holds.push(Occupation {
+                    instance: call.instance,
+                    workers: self.scenario.workers(),
+                    millis,
+                });
             }
         }
         holds
@@ -153,8 +182,11 @@ impl Checker<'_> {
 
     /// The instances take turns under a shared limit, so these calls may be those of later jobs.
     fn long_calls_have_all_permits(&self, millis: u64) -> bool {
-        let Some(limit) = self.scenario.shared_concurrency else { return false };
-        let is_running = |call: &&Call| (call.began.millis..call.ended_millis_or(u64::MAX)).contains(&millis);
+        let Some(limit) = self.scenario.shared_concurrency else {
+            return false;
+        };
+        let is_running =
+            |call: &&Call| (call.began.millis..call.ended_millis_or(u64::MAX)).contains(&millis);
         self.history.calls.iter().filter(is_running).count() >= limit && self.is_at_rest(millis)
     }
 
@@ -162,7 +194,9 @@ impl Checker<'_> {
     fn may_wait_for_a_rate_limit(&self, millis: u64) -> bool {
         let history = self.history;
         let is_held = |call: &Call| {
-            let Some(hold) = history.rate_limit_of(call) else { return false };
+            let Some(hold) = history.rate_limit_of(call) else {
+                return false;
+            };
             hold.contains(&millis)
                 && hold.end - hold.start > SHORT_HOLD_MILLIS
                 && !self.has_left(call.instance, millis)
@@ -174,32 +208,54 @@ impl Checker<'_> {
     pub(super) fn may_keep(&self, keeper: Keeper, millis: u64) -> bool {
         let history = self.history;
         let rest = history.latest_activity(millis)..=millis;
-        let jobs_in_a_row = history.sent_at.values().filter(|sent| rest.contains(sent)).count();
-        self.hidden_waits.iter().any(|wait| wait.explains(keeper, jobs_in_a_row))
+        let jobs_in_a_row = history
+            .sent_at
+            .values()
+            .filter(|sent| rest.contains(sent))
+            .count();
+        self.hidden_waits
+            .iter()
+            .any(|wait| wait.explains(keeper, jobs_in_a_row))
     }
 
     pub(super) fn has_left(&self, instance: u32, millis: u64) -> bool {
-        let mut ends =
-            [Event::Stop, Event::Kill].into_iter().flat_map(|it| self.history.events_on(instance, it));
+        let mut ends = [Event::Stop, Event::Kill]
+            .into_iter()
+            .flat_map(|it| self.history.events_on(instance, it));
         ends.any(|end| end.began.millis <= millis)
     }
 
     /// Returns whether an instance can work, and has half of its workers free. The others may be busy settling.
     fn has_room_at(&self, millis: u64, occupations: &[Occupation]) -> bool {
         let incidents = &self.history.incidents;
-        if incidents.iter().any(|incident| is_recovering(incident, millis)) {
+        if incidents
+            .iter()
+            .any(|incident| is_recovering(incident, millis))
+        {
             return false;
         }
         let current = || occupations.iter().filter(|it| it.millis.contains(&millis));
-        if self.scenario.shared_concurrency.is_some_and(|limit| current().count() >= limit) {
+        if self
+            .scenario
+            .shared_concurrency
+            .is_some_and(|limit| current().count() >= limit)
+        {
             return false;
         }
-        self.history.started_at.iter().any(|(&instance, &started_at)| {
-            let busy: usize = current().filter(|it| it.instance == instance).map(|it| it.workers).sum();
-            started_at <= millis
-                && !incidents.iter().any(|incident| incident.hits(instance) && disables(incident, millis))
-                && 2 * busy <= self.scenario.workers()
-        })
+        self.history
+            .started_at
+            .iter()
+            .any(|(&instance, &started_at)| {
+                let busy: usize = current()
+                    .filter(|it| it.instance == instance)
+                    .map(|it| it.workers)
+                    .sum();
+                started_at <= millis
+                    && !incidents
+                        .iter()
+                        .any(|incident| incident.hits(instance) && disables(incident, millis))
+                    && 2 * busy <= self.scenario.workers()
+            })
     }
 
     /// After a failure or a start, each worker may begin with one job and double that. Then batches must fill again.
@@ -244,7 +300,11 @@ impl Checker<'_> {
     fn may_miss_jobs_of_a_limited_instance(&self, call: &Call) -> bool {
         use HoldReason::{RateLimitReached, RateLimited, SharedConcurrency};
 
-        let others = self.history.reports.keys().filter(|instance| **instance != call.instance);
+        let others = self
+            .history
+            .reports
+            .keys()
+            .filter(|instance| **instance != call.instance);
         let mut holds = others.filter_map(|instance| self.hold_at(*instance, call.began));
         holds.any(|hold| matches!(hold, RateLimited | RateLimitReached | SharedConcurrency))
             && self.may_keep(Keeper::HeldInstance, call.began.millis)
@@ -252,8 +312,18 @@ impl Checker<'_> {
 
     /// Counts the jobs that were due when the call began, or would have been if it had lingered.
     fn jobs_available_to(&self, call: &Call, waits: &[Wait<'_>]) -> usize {
-        let is_in_call = |wait: &&Wait<'_>| wait.next.is_some_and(|next| next.began.line == call.began.line);
-        let Some(first) = waits.iter().filter(is_in_call).map(|wait| wait.earliest).min() else { return 0 };
+        let is_in_call = |wait: &&Wait<'_>| {
+            wait.next
+                .is_some_and(|next| next.began.line == call.began.line)
+        };
+        let Some(first) = waits
+            .iter()
+            .filter(is_in_call)
+            .map(|wait| wait.earliest)
+            .min()
+        else {
+            return 0;
+        };
         let deadline = call.began.millis.max(first + self.scenario.linger_millis());
         let mut held_groups = BTreeSet::new();
         for other in &self.history.calls {
@@ -262,8 +332,9 @@ impl Checker<'_> {
             }
         }
         let mut available = 0;
-        for wait in
-            waits.iter().filter(|it| it.since <= call.began.millis && call.began.line <= it.until.line)
+        for wait in waits
+            .iter()
+            .filter(|it| it.since <= call.began.millis && call.began.line <= it.until.line)
         {
             let group = self.group_of(wait.job);
             if wait.due > deadline || self.may_run_alone(wait) {
@@ -277,15 +348,25 @@ impl Checker<'_> {
 
     /// Returns whether the job is suspected of a crash, or has its last attempt.
     fn may_run_alone(&self, wait: &Wait<'_>) -> bool {
-        let earlier = self.history.calls_of(wait.job).filter(|call| call.began.line < wait.until.line);
-        earlier.filter(|call| call.has_failed_alone()).count() + 1 >= self.scenario.policy.attempts()
-            || self.touches(wait.job, wait.until, &[]).iter().any(|touch| touch.event.is_fault())
+        let earlier = self
+            .history
+            .calls_of(wait.job)
+            .filter(|call| call.began.line < wait.until.line);
+        earlier.filter(|call| call.has_failed_alone()).count() + 1
+            >= self.scenario.policy.attempts()
+            || self
+                .touches(wait.job, wait.until, &[])
+                .iter()
+                .any(|touch| touch.event.is_fault())
     }
 }
 
 fn is_true_for_longer_than(limit: u64, wait: &Range<u64>, condition: impl Fn(u64) -> bool) -> bool {
     let samples = wait.clone().step_by(SAMPLE_MILLIS as usize);
-    samples.filter(|millis| condition(*millis)).nth((limit / SAMPLE_MILLIS) as usize).is_some()
+    samples
+        .filter(|millis| condition(*millis))
+        .nth((limit / SAMPLE_MILLIS) as usize)
+        .is_some()
 }
 
 fn overlap(first: &Range<u64>, second: &Range<u64>) -> bool {

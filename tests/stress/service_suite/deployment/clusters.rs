@@ -49,7 +49,11 @@ impl Cluster {
     }
 
     fn nats(size: usize) -> Self {
-        Self { servers: Servers::Nats(Nats::start(size, "")), size, victim: 0 }
+        Self {
+            servers: Servers::Nats(Nats::start(size, "")),
+            size,
+            victim: 0,
+        }
     }
 
     fn nodes(&self, fault: Fault) -> Range<usize> {
@@ -72,14 +76,21 @@ impl Deployment for Cluster {
         let lease = scenario.lease_millis();
         match &self.servers {
             Servers::Kafka(kafka) => {
-                format!("{}?kafka.session.timeout.ms={lease}&kafka.heartbeat.interval.ms=1000", kafka.url())
+                format!(
+                    "{}?kafka.session.timeout.ms={lease}&kafka.heartbeat.interval.ms=1000",
+                    kafka.url()
+                )
             }
             Servers::Nats(nats) => format!("{}?nats.ackWait={lease}", nats.url()),
         }
     }
 
     fn faults(&self) -> &'static [Fault] {
-        if self.size == 1 { &[Fault::Restart] } else { &[Fault::Silence, Fault::KillNode, Fault::FreezeNode] }
+        if self.size == 1 {
+            &[Fault::Restart]
+        } else {
+            &[Fault::Silence, Fault::KillNode, Fault::FreezeNode]
+        }
     }
 
     fn begin(&mut self, fault: Fault) {

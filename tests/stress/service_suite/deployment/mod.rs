@@ -55,7 +55,10 @@ pub(crate) trait Deployment {
 fn wait_for_port(port: u16) {
     let start = Instant::now();
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
-        assert!(start.elapsed() < HANG_TIMEOUT, "no server listens on port {port}");
+        assert!(
+            start.elapsed() < HANG_TIMEOUT,
+            "no server listens on port {port}"
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }

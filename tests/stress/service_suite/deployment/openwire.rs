@@ -13,9 +13,15 @@ use crate::service_suite::scenario::{Broker, Scenario};
 
 pub(crate) fn corriere() -> impl Deployment {
     Server::start(Broker::Corriere, |url, directory| {
-        let config =
-            format!("broker = {{ data_directory = '{}/data', listen = ['{url}'] }}", directory.display());
-        Process::start("service_suite::deployment::openwire::child", &config, directory)
+        let config = format!(
+            "broker = {{ data_directory = '{}/data', listen = ['{url}'] }}",
+            directory.display()
+        );
+        Process::start(
+            "service_suite::deployment::openwire::child",
+            &config,
+            directory,
+        )
     })
 }
 
@@ -23,8 +29,13 @@ pub(crate) fn activemq() -> impl Deployment {
     Server::start(Broker::ActiveMq, |url, directory| {
         let mut command = java::command("PersistentBroker", &[directory.to_str().unwrap(), url]);
         // The optimizing compiler would use more CPU than it saves.
-        command.env("JDK_JAVA_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC");
-        KillOnDrop(java::start(command.stdin(Stdio::piped()).stdout(Stdio::null())))
+        command.env(
+            "JDK_JAVA_OPTIONS",
+            "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
+        );
+        KillOnDrop(java::start(
+            command.stdin(Stdio::piped()).stdout(Stdio::null()),
+        ))
     })
 }
 
@@ -43,14 +54,22 @@ struct Server<P> {
 
 impl<P> Server<P> {
     fn start(broker: Broker, spawn: fn(&str, &Path) -> P) -> Self {
-        let mut server =
-            Self { broker, spawn, process: None, port: free_port(), directory: tempfile::tempdir().unwrap() };
+        let mut server = Self {
+            broker,
+            spawn,
+            process: None,
+            port: free_port(),
+            directory: tempfile::tempdir().unwrap(),
+        };
         server.launch();
         server
     }
 
     fn launch(&mut self) {
-        let url = format!("tcp://127.0.0.1:{}?wireFormat.maxInactivityDuration=10000", self.port);
+        let url = format!(
+            "tcp://127.0.0.1:{}?wireFormat.maxInactivityDuration=10000",
+            self.port
+        );
         self.process = Some((self.spawn)(&url, self.directory.path()));
         wait_for_port(self.port);
     }
@@ -77,7 +96,9 @@ impl<P> Deployment for Server<P> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the child process of the other tests"]
 async fn child() {
-    let Some((builder, mut orders)) = enter_child() else { return };
+    let Some((builder, mut orders)) = enter_child() else {
+        return;
+    };
     let _broker = builder.listeners([]).start().await.unwrap();
     orders.recv().await;
 }

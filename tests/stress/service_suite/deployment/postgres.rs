@@ -8,19 +8,29 @@ use crate::service_suite::network::{Network, ports_in};
 use crate::service_suite::scenario::{Broker, Scenario};
 
 pub(crate) fn postgres() -> impl Deployment {
-    Server { database: start_database(), pooler: None }
+    Server {
+        database: start_database(),
+        pooler: None,
+    }
 }
 
 pub(crate) fn pgbouncer() -> impl Deployment {
     let database = start_database();
     let pooler = PgBouncer::start(&database, "ignore_startup_parameters = extra_float_digits");
-    Server { pooler: Some(pooler), database }
+    Server {
+        pooler: Some(pooler),
+        database,
+    }
 }
 
 pub(crate) fn promoted_replica() -> impl Deployment {
     let primary = start_database();
     let address = Network::start(&[primary.port()]);
-    Replicated { port: ports_in(&address.reroute(&primary.url()))[0], address, primary }
+    Replicated {
+        port: ports_in(&address.reroute(&primary.url()))[0],
+        address,
+        primary,
+    }
 }
 
 /// Starts a server with room for the instances of all scenarios.
@@ -36,8 +46,9 @@ pub(crate) fn start_database() -> Database {
 
 /// Creates the scenario's database, and returns its connection URL with `port`.
 fn create(database: &Database, scenario: &Scenario, port: u16) -> String {
-    let url =
-        database.create(&scenario.name).replace(&format!(":{}/", database.port()), &format!(":{port}/"));
+    let url = database
+        .create(&scenario.name)
+        .replace(&format!(":{}/", database.port()), &format!(":{port}/"));
     format!("{url}?postgres.lease={}", scenario.lease_millis())
 }
 
@@ -52,7 +63,13 @@ impl Deployment for Server {
     }
 
     fn prepare(&self, scenario: &Scenario) -> String {
-        create(&self.database, scenario, self.pooler.as_ref().map_or(self.database.port(), PgBouncer::port))
+        create(
+            &self.database,
+            scenario,
+            self.pooler
+                .as_ref()
+                .map_or(self.database.port(), PgBouncer::port),
+        )
     }
 
     fn database(&self) -> Option<&Database> {

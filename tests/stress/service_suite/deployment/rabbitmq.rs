@@ -10,13 +10,22 @@ use super::{Deployment, Fault};
 use crate::service_suite::scenario::{Broker, Scenario};
 
 pub(crate) fn rabbitmq() -> impl Deployment {
-    Server { node: start_node(), has_native_queues: false }
+    Server {
+        node: start_node(),
+        has_native_queues: false,
+    }
 }
 
 /// On RabbitMQ 4, such a queue discards a message after 20 returns.
 pub(crate) fn native_quorum_queues() -> impl Deployment {
-    assert!(std::env::var_os("CORRIERE_RABBITMQ4").is_some(), "CORRIERE_RABBITMQ4 must name an installation");
-    Server { node: start_node(), has_native_queues: true }
+    assert!(
+        std::env::var_os("CORRIERE_RABBITMQ4").is_some(),
+        "CORRIERE_RABBITMQ4 must name an installation"
+    );
+    Server {
+        node: start_node(),
+        has_native_queues: true,
+    }
 }
 
 fn start_node() -> RabbitMq {
@@ -31,15 +40,23 @@ struct Server {
 impl Server {
     async fn declare(&self, scenario: &Scenario) -> lapin::Result<()> {
         let mut arguments = FieldTable::default();
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        arguments.insert(
+            "x-queue-type".into(),
+            AMQPValue::LongString("quorum".into()),
+        );
         if let Some(limit) = scenario.delivery_limit {
             arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(limit));
         }
         let url = self.node.url(0).replace("rabbitmq", "amqp");
-        let connection = lapin::Connection::connect(&url, lapin::ConnectionProperties::default()).await?;
+        let connection =
+            lapin::Connection::connect(&url, lapin::ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
         channel
-            .queue_declare(scenario.name.as_str().into(), QueueDeclareOptions::durable(), arguments)
+            .queue_declare(
+                scenario.name.as_str().into(),
+                QueueDeclareOptions::durable(),
+                arguments,
+            )
             .await?;
         Ok(())
     }

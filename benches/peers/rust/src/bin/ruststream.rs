@@ -31,7 +31,11 @@ struct OrderProducer {
 impl Producer for OrderProducer {
     async fn send(&mut self, stamp: Stamp) -> anyhow::Result<()> {
         self.order.0.set_stamp(stamp);
-        self.publisher.message(&self.order).to("orders").publish().await?;
+        self.publisher
+            .message(&self.order)
+            .to("orders")
+            .publish()
+            .await?;
         Ok(())
     }
 }
@@ -43,14 +47,23 @@ async fn main() -> anyhow::Result<()> {
         !shape.persistent && shape.batch == 1 && shape.url.is_none(),
         "this driver supports only non-persistent messages on the in-memory broker"
     );
-    let (broker, meter) = (MemoryBroker::new(), Meter::leak(shape.payload, shape.window, 1));
+    let (broker, meter) = (
+        MemoryBroker::new(),
+        Meter::leak(shape.payload, shape.window, 1),
+    );
     let app = RustStream::new(AppInfo::new("bench", "0.0.0"))
         .on_startup(async move |()| Ok::<_, Infallible>(meter))
         .with_broker(broker.clone(), |scope| {
             scope.include(on_order);
         });
     let _running = app.start().await?;
-    let producer = |_| OrderProducer { publisher: broker.publisher(), order: Order(driver::Order::sample()) };
-    println!("{}", driver::run(&shape, meter, (0..shape.producers).map(producer).collect()).await?);
+    let producer = |_| OrderProducer {
+        publisher: broker.publisher(),
+        order: Order(driver::Order::sample()),
+    };
+    println!(
+        "{}",
+        driver::run(&shape, meter, (0..shape.producers).map(producer).collect()).await?
+    );
     Ok(())
 }

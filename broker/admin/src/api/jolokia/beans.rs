@@ -44,14 +44,22 @@ pub(super) struct Beans<'a> {
 impl<'a> Beans<'a> {
     pub(super) fn visible_to(caller: &'a Caller) -> Self {
         let status = caller.status();
-        let broker = Name::default().with("type", "Broker").with("brokerName", caller.broker().name());
-        let (broker_attributes, problems) = (broker_attributes(caller, &status), caller.problems(&status));
+        let broker = Name::default()
+            .with("type", "Broker")
+            .with("brokerName", caller.broker().name());
+        let (broker_attributes, problems) =
+            (broker_attributes(caller, &status), caller.problems(&status));
         let destinations = status.destinations.into_iter();
-        let destinations = destinations.map(|it| (name_of(&broker, &it.destination), it)).collect();
+        let destinations = destinations
+            .map(|it| (name_of(&broker, &it.destination), it))
+            .collect();
         let mut subscriptions: HashMap<_, Vec<_>> = HashMap::new();
         for it in Subscription::visible_to(caller) {
             let name = it.name(name_of(&broker, it.destination()));
-            subscriptions.entry(it.destination().clone()).or_default().push((name, it));
+            subscriptions
+                .entry(it.destination().clone())
+                .or_default()
+                .push((name, it));
         }
         let mut producers = HashMap::new();
         for (sender, _) in caller.broker().senders(None) {
@@ -73,9 +81,15 @@ impl<'a> Beans<'a> {
     }
 
     pub(super) fn find(&self, pattern: &Pattern<'_>) -> Vec<(&Name, Bean<'_>)> {
-        let destinations = self.destinations.iter().map(|(name, it)| (name, Bean::Destination(it)));
-        let subscriptions =
-            self.subscriptions.values().flatten().map(|(name, it)| (name, Bean::Subscription(it)));
+        let destinations = self
+            .destinations
+            .iter()
+            .map(|(name, it)| (name, Bean::Destination(it)));
+        let subscriptions = self
+            .subscriptions
+            .values()
+            .flatten()
+            .map(|(name, it)| (name, Bean::Subscription(it)));
         [(&self.broker, Bean::Broker), (&self.health, Bean::Health)]
             .into_iter()
             .chain(destinations)
@@ -92,7 +106,8 @@ impl<'a> Beans<'a> {
             "Topic" => Destination::topic(name).ok()?,
             _ => return None,
         };
-        let is_named = !pattern.has_wildcard && pattern.matches(&name_of(&self.broker, &destination));
+        let is_named =
+            !pattern.has_wildcard && pattern.matches(&name_of(&self.broker, &destination));
         (is_named && self.caller.may_see(&destination)).then_some(Bean::Unused(destination))
     }
 
@@ -130,7 +145,10 @@ impl<'a> Beans<'a> {
         if self.problems.is_empty() {
             return "Good".to_owned();
         }
-        format!("Getting Worried {{{HEALTH_ID}: WARNING {} }}", self.problems.join(" , "))
+        format!(
+            "Getting Worried {{{HEALTH_ID}: WARNING {} }}",
+            self.problems.join(" , ")
+        )
     }
 
     /// Returns the broker's lists of other beans. Only the wanted ones are built, because they can be long.
@@ -143,12 +161,22 @@ impl<'a> Beans<'a> {
             ("TemporaryTopics", "TempTopic"),
         ] {
             if is_wanted(list) {
-                let members = self.destinations.iter().filter(|(_, it)| type_of(&it.destination) == kind);
+                let members = self
+                    .destinations
+                    .iter()
+                    .filter(|(_, it)| type_of(&it.destination) == kind);
                 lists.push((list, members.map(|(name, _)| reference(name)).collect()));
             }
         }
-        for list in Subscription::LISTS.into_iter().filter(|list| is_wanted(list)) {
-            let members = self.subscriptions.values().flatten().filter(|(_, it)| it.list() == list);
+        for list in Subscription::LISTS
+            .into_iter()
+            .filter(|list| is_wanted(list))
+        {
+            let members = self
+                .subscriptions
+                .values()
+                .flatten()
+                .filter(|(_, it)| it.list() == list);
             lists.push((list, members.map(|(name, _)| reference(name)).collect()));
         }
         lists
@@ -169,28 +197,45 @@ impl<'a> Beans<'a> {
             ("DequeueCount", json!(stats.total_out())),
             (
                 "DispatchCount",
-                json!(stats.acknowledged + stats.dead_lettered + stats.in_flight + stats.redelivered),
+                json!(
+                    stats.acknowledged + stats.dead_lettered + stats.in_flight + stats.redelivered
+                ),
             ),
             ("InFlightCount", json!(stats.in_flight)),
             ("ExpiredCount", json!(stats.expired)),
             ("ConsumerCount", json!(status.map_or(0, |it| it.consumers))),
-            ("ProducerCount", json!(self.producers.get(destination).copied().unwrap_or(0))),
+            (
+                "ProducerCount",
+                json!(self.producers.get(destination).copied().unwrap_or(0)),
+            ),
             ("MemoryUsageByteCount", json!(memory_used)),
             ("MemoryLimit", json!(self.memory_limit)),
-            ("MemoryPercentUsage", percent(memory_used, self.memory_limit)),
+            (
+                "MemoryPercentUsage",
+                percent(memory_used, self.memory_limit),
+            ),
             ("Paused", json!(status.is_some_and(|it| it.is_paused))),
-            ("DLQ", json!(status.is_some_and(|it| it.is_dead_letter_queue))),
+            (
+                "DLQ",
+                json!(status.is_some_and(|it| it.is_dead_letter_queue)),
+            ),
         ];
         if is_wanted("Subscriptions") {
             let subscriptions = self.subscriptions.get(destination).into_iter().flatten();
-            attributes.push(("Subscriptions", subscriptions.map(|(name, _)| reference(name)).collect()));
+            attributes.push((
+                "Subscriptions",
+                subscriptions.map(|(name, _)| reference(name)).collect(),
+            ));
         }
         attributes
     }
 }
 
 fn name_of(broker: &Name, destination: &Destination) -> Name {
-    broker.clone().with("destinationType", type_of(destination)).with("destinationName", destination.name())
+    broker
+        .clone()
+        .with("destinationType", type_of(destination))
+        .with("destinationName", destination.name())
 }
 
 fn reference(name: &Name) -> Value {
@@ -210,13 +255,21 @@ fn broker_attributes(caller: &Caller, status: &BrokerStatus) -> Attributes {
     let total = |count: fn(&DestinationStatus) -> u64| {
         Value::from(status.destinations.iter().map(count).sum::<u64>())
     };
-    let producers: usize = caller.broker().connections().iter().map(|it| it.producers).sum();
+    let producers: usize = caller
+        .broker()
+        .connections()
+        .iter()
+        .map(|it| it.producers)
+        .sum();
     let (store_used, store_limit) = used_and_limit(status.store.as_ref());
     let (temp_used, temp_limit) = used_and_limit(status.temp_storage.as_ref());
     vec![
         ("BrokerName", json!(caller.broker().name())),
         ("BrokerVersion", json!(env!("CARGO_PKG_VERSION"))),
-        ("UptimeMillis", json!(caller.context.started.elapsed().as_millis() as u64)),
+        (
+            "UptimeMillis",
+            json!(caller.context.started.elapsed().as_millis() as u64),
+        ),
         ("Persistent", json!(status.has_store)),
         // A standby or a follower does not serve this API.
         ("Slave", json!(false)),
@@ -227,7 +280,10 @@ fn broker_attributes(caller: &Caller, status: &BrokerStatus) -> Attributes {
         ("TotalEnqueueCount", total(|it| enqueued(&it.stats))),
         ("TotalDequeueCount", total(|it| it.stats.total_out())),
         ("MemoryLimit", json!(status.memory_limit)),
-        ("MemoryPercentUsage", percent(status.memory_used, status.memory_limit)),
+        (
+            "MemoryPercentUsage",
+            percent(status.memory_used, status.memory_limit),
+        ),
         ("StoreLimit", json!(store_limit)),
         ("StorePercentUsage", percent(store_used, store_limit)),
         ("TempLimit", json!(temp_limit)),
@@ -245,5 +301,8 @@ fn used_and_limit(usage: Option<&DiskUsage>) -> (u64, u64) {
 }
 
 fn percent(used: u64, limit: u64) -> Value {
-    used.saturating_mul(100).checked_div(limit).unwrap_or(0).into()
+    used.saturating_mul(100)
+        .checked_div(limit)
+        .unwrap_or(0)
+        .into()
 }

@@ -37,7 +37,10 @@ pub(super) fn router() -> Router<Arc<Context>> {
     Router::new()
         .route(JOLOKIA_PATH, get(get_root).post(post))
         .route(&format!("{JOLOKIA_PATH}/"), get(get_root).post(post))
-        .route(&format!("{JOLOKIA_PATH}/{{*path}}"), get(get_path).post(post))
+        .route(
+            &format!("{JOLOKIA_PATH}/{{*path}}"),
+            get(get_path).post(post),
+        )
 }
 
 /// The query parameters. Clients also send others as a matter of course, which only shorten or format an answer.
@@ -63,31 +66,53 @@ async fn get_path(
 }
 
 /// Accepts any content type, because scripts rarely set one.
-async fn post(caller: Caller, Query(query): Query<Parameters>, body: Body) -> ApiResult<Json<Value>> {
-    let Ok(Ok(bytes)) = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await else {
-        let reason = format!("expected a body of at most {MAX_BODY_BYTES} bytes within {BODY_TIMEOUT:?}");
+async fn post(
+    caller: Caller,
+    Query(query): Query<Parameters>,
+    body: Body,
+) -> ApiResult<Json<Value>> {
+    let Ok(Ok(bytes)) = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await
+    else {
+        let reason =
+            format!("expected a body of at most {MAX_BODY_BYTES} bytes within {BODY_TIMEOUT:?}");
         return Ok(Json(Failure::Invalid(reason).to_json()));
     };
     match serde_json::from_slice::<Value>(&bytes) {
         Ok(requests) => respond(caller, requests, query.ignores_errors).await,
-        Err(error) => Ok(Json(Failure::Invalid(format!("invalid JSON: {error}")).to_json())),
+        Err(error) => Ok(Json(
+            Failure::Invalid(format!("invalid JSON: {error}")).to_json(),
+        )),
     }
 }
 
 /// Answers one request, or an array of them.
 async fn respond(caller: Caller, requests: Value, ignores_errors: bool) -> ApiResult<Json<Value>> {
     // A small request can need much time and memory on a broker with many destinations.
-    let turn = caller.context.jolokia_turns.wait(caller.principal.user()).await;
+    let turn = caller
+        .context
+        .jolokia_turns
+        .wait(caller.principal.user())
+        .await;
     let task = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         let (beans, unix_seconds) = (Beans::visible_to(&caller), caller.context.now().0 / 1000);
-        let mut agent = Agent { beans: &beans, unix_seconds, ignores_errors, values: 0, patterns: 0 };
+        let mut agent = Agent {
+            beans: &beans,
+            unix_seconds,
+            ignores_errors,
+            values: 0,
+            patterns: 0,
+        };
         match requests {
-            Value::Array(list) => Value::Array(list.into_iter().map(|it| agent.answer(it)).collect()),
+            Value::Array(list) => {
+                Value::Array(list.into_iter().map(|it| agent.answer(it)).collect())
+            }
             single => agent.answer(single),
         }
     });
-    task.await.map(Json).map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))
+    task.await
+        .map(Json)
+        .map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error))
 }
 
 /// Answers the requests of one HTTP request.
@@ -113,9 +138,12 @@ impl Agent<'_> {
 
     fn execute(&mut self, request: &Value) -> Result<Value, Failure> {
         self.count(1)?;
-        let request = Request::deserialize(request).map_err(|error| Failure::Invalid(error.to_string()))?;
+        let request =
+            Request::deserialize(request).map_err(|error| Failure::Invalid(error.to_string()))?;
         if request.target.is_some() {
-            return Err(Failure::Unsupported("proxy requests are not available".to_owned()));
+            return Err(Failure::Unsupported(
+                "proxy requests are not available".to_owned(),
+            ));
         }
         self.patterns += usize::from(request.mbean.contains(['*', '?']));
         if self.patterns > MAX_PATTERNS || request.attributes().len() > MAX_ATTRIBUTES {
@@ -133,10 +161,18 @@ impl Agent<'_> {
                 self.count(found.len())?;
                 Ok(found.iter().map(|(name, _)| name.to_string()).collect())
             }
-            "read" => descend(self.read(&request)?, request.path.as_deref().unwrap_or_default()),
-            "exec" => self.beans.execute(&pattern_of(&request)?, &request.operation).ok_or_else(|| {
-                Failure::Unsupported("the only operations are `healthStatus` and `healthList`".to_owned())
-            }),
+            "read" => descend(
+                self.read(&request)?,
+                request.path.as_deref().unwrap_or_default(),
+            ),
+            "exec" => self
+                .beans
+                .execute(&pattern_of(&request)?, &request.operation)
+                .ok_or_else(|| {
+                    Failure::Unsupported(
+                        "the only operations are `healthStatus` and `healthList`".to_owned(),
+                    )
+                }),
             other => Err(Failure::Unsupported(format!(
                 "the request type `{other}` is not available; expected `read`, `search`, `exec` or `version`"
             ))),
@@ -147,7 +183,9 @@ impl Agent<'_> {
         let (beans, pattern, wanted) = (self.beans, pattern_of(request)?, request.attributes());
         let found = beans.find(&pattern);
         if found.is_empty() {
-            let unused = beans.find_unused(&pattern).ok_or_else(|| Failure::NoBean(request.mbean.clone()))?;
+            let unused = beans
+                .find_unused(&pattern)
+                .ok_or_else(|| Failure::NoBean(request.mbean.clone()))?;
             let values = self.values_of(&unused, wanted)?;
             return self.select(request, values);
         }
@@ -168,7 +206,11 @@ impl Agent<'_> {
         Ok(Value::Object(by_name))
     }
 
-    fn values_of(&mut self, bean: &Bean<'_>, wanted: &[String]) -> Result<Map<String, Value>, Failure> {
+    fn values_of(
+        &mut self,
+        bean: &Bean<'_>,
+        wanted: &[String],
+    ) -> Result<Map<String, Value>, Failure> {
         let mut values = Map::new();
         for (attribute, value) in self.beans.read(bean, wanted) {
             self.count(value.as_array().map_or(1, Vec::len))?;
@@ -180,12 +222,19 @@ impl Agent<'_> {
     /// Returns the answer about a single bean, which must have all the requested attributes.
     fn select(&self, request: &Request, mut values: Map<String, Value>) -> Result<Value, Failure> {
         if let Some(Attribute::One(name)) = &request.attribute {
-            return values.remove(name).ok_or_else(|| Failure::NoAttribute(name.clone()));
+            return values
+                .remove(name)
+                .ok_or_else(|| Failure::NoAttribute(name.clone()));
         }
         let option = &request.config["ignoreErrors"];
-        let ignores_errors =
-            self.ignores_errors || option.as_bool() == Some(true) || option.as_str() == Some("true");
-        match request.attributes().iter().find(|name| !values.contains_key(name.as_str())) {
+        let ignores_errors = self.ignores_errors
+            || option.as_bool() == Some(true)
+            || option.as_str() == Some("true");
+        match request
+            .attributes()
+            .iter()
+            .find(|name| !values.contains_key(name.as_str()))
+        {
             Some(missing) if !ignores_errors => Err(Failure::NoAttribute(missing.clone())),
             _ => Ok(Value::Object(values)),
         }
@@ -194,8 +243,9 @@ impl Agent<'_> {
     fn count(&mut self, values: usize) -> Result<(), Failure> {
         self.values += values;
         if self.values > MAX_VALUES {
-            let reason =
-                format!("the response exceeds {MAX_VALUES} values; ask for fewer MBeans or attributes");
+            let reason = format!(
+                "the response exceeds {MAX_VALUES} values; ask for fewer MBeans or attributes"
+            );
             return Err(Failure::Invalid(reason));
         }
         Ok(())
@@ -217,7 +267,9 @@ fn descend(mut value: Value, path: &str) -> Result<Value, Failure> {
             Ok(index) => value.get_mut(index),
             Err(_) => value.get_mut(step.as_str()),
         };
-        let Some(part) = part.map(Value::take) else { return Err(Failure::NoAttribute(step)) };
+        let Some(part) = part.map(Value::take) else {
+            return Err(Failure::NoAttribute(step));
+        };
         value = part;
     }
     Ok(value)

@@ -15,14 +15,24 @@ impl Name {
     /// Adds a key. Replaces the characters that JMX reserves in the same way as ActiveMQ.
     pub(super) fn with(mut self, key: &'static str, value: &str) -> Self {
         let value = value.replace([':', ',', '\'', '"'], "_");
-        self.0.insert(key, value.replace('?', "&qe;").replace('=', "&amp;").replace('*', "&ast;"));
+        self.0.insert(
+            key,
+            value
+                .replace('?', "&qe;")
+                .replace('=', "&amp;")
+                .replace('*', "&ast;"),
+        );
         self
     }
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs: Vec<_> = self.0.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let pairs: Vec<_> = self
+            .0
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
         write!(f, "{DOMAIN}:{}", pairs.join(","))
     }
 }
@@ -51,7 +61,12 @@ impl<'a> Pattern<'a> {
                 keys.insert(key, value);
             }
         }
-        Some(Self { domain, keys, allows_other_keys, has_wildcard: text.contains(['*', '?']) })
+        Some(Self {
+            domain,
+            keys,
+            allows_other_keys,
+            has_wildcard: text.contains(['*', '?']),
+        })
     }
 
     pub(super) fn value(&self, key: &str) -> Option<&'a str> {
@@ -60,7 +75,10 @@ impl<'a> Pattern<'a> {
 
     pub(super) fn matches(&self, name: &Name) -> bool {
         (self.allows_other_keys || self.keys.len() == name.0.len())
-            && self.keys.iter().all(|(key, pattern)| name.0.get(*key).is_some_and(|it| glob(pattern, it)))
+            && self
+                .keys
+                .iter()
+                .all(|(key, pattern)| name.0.get(*key).is_some_and(|it| glob(pattern, it)))
             && glob(self.domain, DOMAIN)
     }
 }
@@ -75,9 +93,13 @@ fn glob(pattern: &str, text: &str) -> bool {
             retry = Some((pattern.clone(), text.clone()));
             continue;
         }
-        let Some(actual) = text.next() else { return expected.is_none() };
+        let Some(actual) = text.next() else {
+            return expected.is_none();
+        };
         if expected != Some(actual) && expected != Some('?') {
-            let Some((after_star, rest)) = &mut retry else { return false };
+            let Some((after_star, rest)) = &mut retry else {
+                return false;
+            };
             rest.next();
             (pattern, text) = (after_star.clone(), rest.clone());
         }

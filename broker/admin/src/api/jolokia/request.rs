@@ -54,9 +54,15 @@ pub(super) fn from_url(path: &str) -> Value {
     }
     if let Some(list) = parts.next() {
         let names: Vec<_> = list.split(',').collect();
-        request["attribute"] = if names.len() == 1 { json!(list) } else { json!(names) };
+        request["attribute"] = if names.len() == 1 {
+            json!(list)
+        } else {
+            json!(names)
+        };
     }
-    let rest: Vec<_> = parts.map(|part| part.replace('!', "!!").replace('/', "!/")).collect();
+    let rest: Vec<_> = parts
+        .map(|part| part.replace('!', "!!").replace('/', "!/"))
+        .collect();
     if !rest.is_empty() {
         request["path"] = json!(rest.join("/"));
     }

@@ -121,10 +121,13 @@ impl OpenRoute<'_> {
             _ => false,
         };
         if would_block_others {
-            let cause = Cause::failure(format!("the bridge's target rejected the message: {error}"));
+            let cause =
+                Cause::failure(format!("the bridge's target rejected the message: {error}"));
             return (Reason::DeadLettered, Some(AckKind::Poison { cause }));
         }
-        self.problem = Some(format!("cannot forward messages from {destination}: {error}"));
+        self.problem = Some(format!(
+            "cannot forward messages from {destination}: {error}"
+        ));
         (Reason::Retried, None)
     }
 
@@ -136,8 +139,9 @@ impl OpenRoute<'_> {
         } else if now - since >= STALL_TIMEOUT && self.problem.is_none() {
             let destination = &self.route.destination;
             tracing::warn!(%destination, "bridge has received no confirmation for {STALL_TIMEOUT:?}");
-            self.problem =
-                Some(format!("messages from {destination} are not confirmed; the target may be full"));
+            self.problem = Some(format!(
+                "messages from {destination} are not confirmed; the target may be full"
+            ));
         }
     }
 }
@@ -209,7 +213,11 @@ impl<'a> Forwarder<'a> {
     fn open_as(&mut self, id: SubscriptionId, route: Route) {
         tracing::debug!(?route, "opening bridge route");
         let is_reply = matches!(route.kind, RouteKind::Reply(_));
-        let (from, to) = if is_reply { (self.target, self.source) } else { (self.source, self.target) };
+        let (from, to) = if is_reply {
+            (self.target, self.source)
+        } else {
+            (self.source, self.target)
+        };
         let open = OpenRoute {
             route,
             from,
@@ -229,12 +237,19 @@ impl<'a> Forwarder<'a> {
     }
 
     fn subscribe(&mut self, id: SubscriptionId) {
-        let Some(open) = self.routes.get(&id) else { return };
-        let credit = Credit::Window { prefetch: self.prefetch(), extension: Some(0) };
+        let Some(open) = self.routes.get(&id) else {
+            return;
+        };
+        let credit = Credit::Window {
+            prefetch: self.prefetch(),
+            extension: Some(0),
+        };
         let receipt = open.from.subscribe(id, &open.route, credit);
         let subscribed = async { receipt?.await.map(drop).map_err(JmsError::from) };
         self.opening.insert(id);
-        self.operations.push(Box::pin(async move { Completion::Subscribed(id, subscribed.await) }));
+        self.operations.push(Box::pin(async move {
+            Completion::Subscribed(id, subscribed.await)
+        }));
     }
 
     fn prefetch(&self) -> u32 {
@@ -242,7 +257,9 @@ impl<'a> Forwarder<'a> {
     }
 
     fn mark_existing(&mut self, id: SubscriptionId) {
-        let Some(open) = self.routes.get_mut(&id).filter(|open| !open.exists) else { return };
+        let Some(open) = self.routes.get_mut(&id).filter(|open| !open.exists) else {
+            return;
+        };
         open.exists = true;
         if open.route.kind == RouteKind::Durable {
             self.overlaps.add_owner(id, &open.route.destination);
@@ -252,13 +269,24 @@ impl<'a> Forwarder<'a> {
     /// Closes a route and returns it. A message that the route is still forwarding is settled later, when its
     /// send succeeds or fails.
     fn close(&mut self, subscription: SubscriptionId) -> Option<Route> {
-        let OpenRoute { route, from, to, producer, last_delivered, .. } =
-            self.routes.remove(&subscription)?;
+        let OpenRoute {
+            route,
+            from,
+            to,
+            producer,
+            last_delivered,
+            ..
+        } = self.routes.remove(&subscription)?;
         tracing::debug!(?route, "closing bridge route");
         self.retiring.remove(&subscription);
         self.overlaps.remove_owner(subscription, &route.destination);
-        drop(from.submit(Command::CloseSubscription { subscription, last_delivered }));
-        drop(to.submit(Command::CloseProducer { producer: producer.id }));
+        drop(from.submit(Command::CloseSubscription {
+            subscription,
+            last_delivered,
+        }));
+        drop(to.submit(Command::CloseProducer {
+            producer: producer.id,
+        }));
         Some(route)
     }
 
@@ -269,20 +297,32 @@ impl<'a> Forwarder<'a> {
 
     /// Returns the error text of one of the failing routes, or `None` if no route is failing.
     pub(crate) fn problem(&self) -> Option<String> {
-        self.routes.values().filter_map(|open| open.problem.as_ref()).chain(&self.conflict).min().cloned()
+        self.routes
+            .values()
+            .filter_map(|open| open.problem.as_ref())
+            .chain(&self.conflict)
+            .min()
+            .cloned()
     }
 
     /// Does the periodic work: finds stalled routes and retires obsolete ones.
     pub(crate) fn check(&mut self, now: Instant) {
-        self.routes.values_mut().for_each(|open| open.check_progress(now));
+        self.routes
+            .values_mut()
+            .for_each(|open| open.check_progress(now));
         self.advance_retirements();
     }
 
     /// Opens and closes dynamic routes to match `wanted`.
     pub(crate) fn set_dynamic_routes(&mut self, mut wanted: HashSet<Route>) {
-        let dynamic = self.routes.iter().filter(|(_, open)| open.route.kind == RouteKind::Dynamic);
-        let obsolete: Vec<_> =
-            dynamic.filter(|(_, open)| !wanted.remove(&open.route)).map(|(id, _)| *id).collect();
+        let dynamic = self
+            .routes
+            .iter()
+            .filter(|(_, open)| open.route.kind == RouteKind::Dynamic);
+        let obsolete: Vec<_> = dynamic
+            .filter(|(_, open)| !wanted.remove(&open.route))
+            .map(|(id, _)| *id)
+            .collect();
         for id in obsolete {
             self.close(id);
         }
@@ -293,10 +333,13 @@ impl<'a> Forwarder<'a> {
 
     pub(crate) fn on_delivery(&mut self, dispatch: Dispatch) -> Result<(), JmsError> {
         let id = dispatch.subscription;
-        let weight =
-            MAX_PREFETCH_BYTES.div_ceil(self.prefetch().into()).max(2 * dispatch.message.size() as u64);
+        let weight = MAX_PREFETCH_BYTES
+            .div_ceil(self.prefetch().into())
+            .max(2 * dispatch.message.size() as u64);
         // The broker has requeued the remaining deliveries of a closed route.
-        let Some(open) = self.routes.get_mut(&id) else { return Ok(()) };
+        let Some(open) = self.routes.get_mut(&id) else {
+            return Ok(());
+        };
         if self.retiring.get(&id) == Some(&Retirement::Settling) {
             return Ok(());
         }
@@ -314,40 +357,61 @@ impl<'a> Forwarder<'a> {
 
     /// Sends a delivered message to the other broker, unless it is a topic message that must be skipped.
     fn forward(&mut self, mut transfer: Transfer<'a>) -> Result<(), JmsError> {
-        let (id, original) = (transfer.dispatch.subscription, transfer.dispatch.message.clone());
+        let (id, original) = (
+            transfer.dispatch.subscription,
+            transfer.dispatch.message.clone(),
+        );
         let Some(OpenRoute { route, to, .. }) = self.routes.get(&id) else {
-            let cause =
-                Cause::failure("the bridge's target rejected the message").with_kind(CauseKind::Postponed);
+            let cause = Cause::failure("the bridge's target rejected the message")
+                .with_kind(CauseKind::Postponed);
             self.settle(&transfer, AckKind::Redelivered { delay: None, cause });
             return Ok(());
         };
-        let (Settings { source, target, options, .. }, headers, to) =
-            (self.settings, original.headers(), *to);
+        let (
+            Settings {
+                source,
+                target,
+                options,
+                ..
+            },
+            headers,
+            to,
+        ) = (self.settings, original.headers(), *to);
         let (destination, origin) = match (&route.kind, &headers.destination) {
             (RouteKind::Reply(requester), _) => (requester.clone(), target),
             (_, Some(physical)) if route.destination.is_wildcard() => (physical.clone(), source),
             _ => (route.destination.clone(), source),
         };
-        let publication =
-            route.destination.is_topic().then(|| (destination.clone(), headers.message_id.clone()));
+        let publication = route
+            .destination
+            .is_topic()
+            .then(|| (destination.clone(), headers.message_id.clone()));
         if let Some(publication) = &publication {
             if let Some(reason) = self.reason_to_skip(id, route, publication, &original) {
                 self.counters.record(reason, &destination, None);
                 self.settle(&transfer, AckKind::Individual);
                 return Ok(());
             }
-            let Some(first) = self.overlaps.begin(id, publication.clone(), transfer) else { return Ok(()) };
+            let Some(first) = self.overlaps.begin(id, publication.clone(), transfer) else {
+                return Ok(());
+            };
             transfer = first;
         }
-        let mut message =
-            provenance::forwarded(&original, &origin.name, destination.is_topic(), to.is_corriere());
+        let mut message = provenance::forwarded(
+            &original,
+            &origin.name,
+            destination.is_topic(),
+            to.is_corriere(),
+        );
         if options.forwards_consumer_queues(&destination)
             && !provenance::restrict_to_subscribers(&mut message, to.is_corriere())
         {
             self.check_virtual_topic(&destination);
         }
-        if let Some(reply_to) =
-            headers.reply_to.as_ref().filter(|to| to.is_temporary() && !destination.is_temporary())
+        if let Some(reply_to) = headers
+            .reply_to
+            .as_ref()
+            .filter(|to| to.is_temporary() && !destination.is_temporary())
         {
             message.headers_mut().reply_to = Some(self.reply_queue(reply_to)?);
         }
@@ -370,7 +434,10 @@ impl<'a> Forwarder<'a> {
             return;
         }
         // The bridge does not create a queue that an application on the source already has, or a static one.
-        let routed = self.routes.values().filter(|open| open.route.kind != RouteKind::Marker);
+        let routed = self
+            .routes
+            .values()
+            .filter(|open| open.route.kind != RouteKind::Marker);
         let has_queue = routed
             .map(|open| &open.route.destination)
             .chain(&self.created_queues)
@@ -396,7 +463,9 @@ impl<'a> Forwarder<'a> {
         publication: &Publication,
         message: &Message,
     ) -> Option<Reason> {
-        let Settings { target, options, .. } = self.settings;
+        let Settings {
+            target, options, ..
+        } = self.settings;
         if route.destination.is_wildcard() && !options.forwards(&publication.0) {
             Some(Reason::Excluded)
         } else if self.overlaps.is_redundant(id, publication) {
@@ -407,7 +476,11 @@ impl<'a> Forwarder<'a> {
     }
 
     fn settle(&mut self, transfer: &Transfer<'_>, kind: AckKind) {
-        let Dispatch { subscription, number, .. } = transfer.dispatch;
+        let Dispatch {
+            subscription,
+            number,
+            ..
+        } = transfer.dispatch;
         transfer.from.settle(subscription, number, kind);
         if let Some(open) = self.routes.get_mut(&subscription) {
             open.settled += transfer.weight;
@@ -430,21 +503,32 @@ impl<'a> Forwarder<'a> {
         // If the creation fails, subscribing to the queue fails too.
         let (queue, _) = self.target.create_temporary_queue(self.last_route)?;
         let kind = RouteKind::Reply(requester.clone());
-        let route = self.open(Route { destination: queue.clone(), selector: None, distance: 1, kind });
-        self.reply_queues.insert(requester.clone(), (queue.clone(), route));
+        let route = self.open(Route {
+            destination: queue.clone(),
+            selector: None,
+            distance: 1,
+            kind,
+        });
+        self.reply_queues
+            .insert(requester.clone(), (queue.clone(), route));
         Ok(queue)
     }
 
     /// Waits until an operation completes and handles its outcome. Cancel safe.
     pub(crate) async fn complete_next(&mut self) -> Result<(), JmsError> {
-        let Some(completion) = self.operations.next().await else { return pending().await };
+        let Some(completion) = self.operations.next().await else {
+            return pending().await;
+        };
         match completion {
             Completion::Subscribed(id, outcome) => self.on_subscribed(id, outcome)?,
             Completion::ResubscribeDue(id) => self.resubscribe(id),
-            Completion::Sent(_, _, Err(error)) if error.ends_connection() => return Err(error.into()),
+            Completion::Sent(_, _, Err(error)) if error.ends_connection() => {
+                return Err(error.into());
+            }
             Completion::Sent(transfer, publication, outcome) => {
-                let waiting =
-                    publication.map(|it| self.overlaps.end(it, outcome.is_ok())).unwrap_or_default();
+                let waiting = publication
+                    .map(|it| self.overlaps.end(it, outcome.is_ok()))
+                    .unwrap_or_default();
                 self.on_sent(transfer, &outcome);
                 for copy in waiting {
                     if outcome.is_ok() {
@@ -455,7 +539,9 @@ impl<'a> Forwarder<'a> {
                 }
             }
             Completion::RetryDue(transfer) => self.forward(transfer)?,
-            Completion::QueueCreated(id, queue, outcome) => self.on_queue_created(id, &queue, outcome),
+            Completion::QueueCreated(id, queue, outcome) => {
+                self.on_queue_created(id, &queue, outcome)
+            }
             Completion::Done => {}
         }
         Ok(())
@@ -469,9 +555,15 @@ impl<'a> Forwarder<'a> {
         self.settle(copy, AckKind::Individual);
     }
 
-    fn on_subscribed(&mut self, id: SubscriptionId, outcome: Result<(), JmsError>) -> Result<(), JmsError> {
+    fn on_subscribed(
+        &mut self,
+        id: SubscriptionId,
+        outcome: Result<(), JmsError>,
+    ) -> Result<(), JmsError> {
         self.opening.remove(&id);
-        let Some(open) = self.routes.get_mut(&id) else { return Ok(()) };
+        let Some(open) = self.routes.get_mut(&id) else {
+            return Ok(());
+        };
         let Err(error) = outcome else {
             open.problem = None;
             self.mark_existing(id);
@@ -482,12 +574,18 @@ impl<'a> Forwarder<'a> {
             RouteKind::Static => return Err(error),
             // A consumer that the bridge cannot serve must not interrupt the other routes.
             RouteKind::Dynamic | RouteKind::Durable | RouteKind::Marker => {
-                if open.problem.replace(format!("cannot subscribe to {destination}: {error}")).is_none() {
+                if open
+                    .problem
+                    .replace(format!("cannot subscribe to {destination}: {error}"))
+                    .is_none()
+                {
                     tracing::warn!(%destination, %error, "bridge cannot subscribe; retrying");
                 }
                 self.retry_later(Completion::ResubscribeDue(id));
             }
-            RouteKind::Reply(_) => tracing::warn!(%destination, %error, "bridge cannot subscribe to replies"),
+            RouteKind::Reply(_) => {
+                tracing::warn!(%destination, %error, "bridge cannot subscribe to replies")
+            }
         }
         Ok(())
     }
@@ -499,8 +597,12 @@ impl<'a> Forwarder<'a> {
             return self.subscribe(id);
         }
         // The subscription will be younger than those created meanwhile, and its id must say so.
-        let Some(failed) = self.routes.remove(&id) else { return };
-        drop(failed.to.submit(Command::CloseProducer { producer: failed.producer.id }));
+        let Some(failed) = self.routes.remove(&id) else {
+            return;
+        };
+        drop(failed.to.submit(Command::CloseProducer {
+            producer: failed.producer.id,
+        }));
         if self.retiring.remove(&id).is_some() {
             return;
         }
@@ -514,14 +616,18 @@ impl<'a> Forwarder<'a> {
         if outcome.is_ok() {
             self.counters.record_forwarded();
         }
-        let ack = match (self.routes.get_mut(&transfer.dispatch.subscription), outcome) {
+        let ack = match (
+            self.routes.get_mut(&transfer.dispatch.subscription),
+            outcome,
+        ) {
             (Some(open), Ok(())) => {
                 open.confirmed += 1;
                 Some(AckKind::Individual)
             }
             (Some(open), Err(error)) => {
                 let (reason, ack) = open.on_rejected(&mut transfer, error);
-                self.counters.record(reason, &open.route.destination, Some(error));
+                self.counters
+                    .record(reason, &open.route.destination, Some(error));
                 ack
             }
             (None, Ok(())) => Some(AckKind::Individual),

@@ -57,14 +57,30 @@ impl<T> Overlaps<T> {
     /// Returns whether another route owns the message or has forwarded it.
     pub(super) fn is_redundant(&self, route: SubscriptionId, publication: &Publication) -> bool {
         let (topic, _) = publication;
-        self.topic_owners.get(topic).is_some_and(|owner| *owner < route)
-            || self.wildcard_owners.range(..route).any(|(_, wildcard)| wildcard.includes(topic))
-            || self.confirmed.peek(publication).is_some_and(|first| *first != route)
+        self.topic_owners
+            .get(topic)
+            .is_some_and(|owner| *owner < route)
+            || self
+                .wildcard_owners
+                .range(..route)
+                .any(|(_, wildcard)| wildcard.includes(topic))
+            || self
+                .confirmed
+                .peek(publication)
+                .is_some_and(|first| *first != route)
     }
 
     /// Returns `copy` if `route` must forward it. Keeps it if another route is forwarding the same message.
-    pub(super) fn begin(&mut self, route: SubscriptionId, publication: Publication, copy: T) -> Option<T> {
-        let (first, waiting) = self.in_transit.entry(publication).or_insert((route, Vec::new()));
+    pub(super) fn begin(
+        &mut self,
+        route: SubscriptionId,
+        publication: Publication,
+        copy: T,
+    ) -> Option<T> {
+        let (first, waiting) = self
+            .in_transit
+            .entry(publication)
+            .or_insert((route, Vec::new()));
         if *first == route {
             return Some(copy);
         }
@@ -74,7 +90,9 @@ impl<T> Overlaps<T> {
 
     /// Records the outcome of a send. Returns the copies that waited for it.
     pub(super) fn end(&mut self, publication: Publication, is_confirmed: bool) -> Vec<T> {
-        let Some((route, waiting)) = self.in_transit.remove(&publication) else { return Vec::new() };
+        let Some((route, waiting)) = self.in_transit.remove(&publication) else {
+            return Vec::new();
+        };
         if is_confirmed {
             self.confirmed.insert(publication, route);
         }

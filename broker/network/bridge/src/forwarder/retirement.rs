@@ -28,8 +28,16 @@ pub(super) enum Retirement {
 impl Forwarder<'_> {
     /// Opens the routes in `wanted`. If that set `is_complete`, retires all other durable routes.
     pub(crate) fn set_durable_routes(&mut self, mut wanted: HashSet<Route>, is_complete: bool) {
-        let queues: Vec<_> = wanted.iter().filter(|it| needs_queue(it)).cloned().collect();
-        for (&id, open) in self.routes.iter().filter(|(_, open)| open.route.is_durable()) {
+        let queues: Vec<_> = wanted
+            .iter()
+            .filter(|it| needs_queue(it))
+            .cloned()
+            .collect();
+        for (&id, open) in self
+            .routes
+            .iter()
+            .filter(|(_, open)| open.route.is_durable())
+        {
             if self.retiring.get(&id) == Some(&Retirement::Settling) {
                 continue;
             }
@@ -42,10 +50,14 @@ impl Forwarder<'_> {
             }
         }
         // Messages must be collected before a marker attracts them.
-        let (collectors, markers): (Vec<_>, Vec<_>) =
-            wanted.into_iter().partition(|route| route.kind == RouteKind::Durable);
+        let (collectors, markers): (Vec<_>, Vec<_>) = wanted
+            .into_iter()
+            .partition(|route| route.kind == RouteKind::Durable);
         for route in collectors.into_iter().chain(markers) {
-            if route.kind == RouteKind::Marker && !route.destination.is_topic() && !needs_queue(&route) {
+            if route.kind == RouteKind::Marker
+                && !route.destination.is_topic()
+                && !needs_queue(&route)
+            {
                 tracing::warn!(
                     queue = %route.destination,
                     "the target no longer needs this consumer queue; delete it on the source unless it is used there"
@@ -62,12 +74,18 @@ impl Forwarder<'_> {
 
     /// Creates a consumer queue on the source, where it collects messages until the target has a consumer.
     fn create_queue(&mut self, queue: Destination, distance: u8) {
-        let route = Route { destination: queue, selector: None, distance, kind: RouteKind::Dynamic };
+        let route = Route {
+            destination: queue,
+            selector: None,
+            distance,
+            kind: RouteKind::Dynamic,
+        };
         let id = self.next_id();
         let created = self.source.create(id, &route);
         self.opening.insert(id);
-        self.operations
-            .push(Box::pin(async move { Completion::QueueCreated(id, route.destination, created.await) }));
+        self.operations.push(Box::pin(async move {
+            Completion::QueueCreated(id, route.destination, created.await)
+        }));
     }
 
     pub(super) fn on_queue_created(
@@ -87,12 +105,18 @@ impl Forwarder<'_> {
     /// Takes the next step for each obsolete route.
     pub(super) fn advance_retirements(&mut self) {
         for (id, stage) in self.retiring.clone() {
-            let Some(open) = self.routes.get(&id) else { continue };
+            let Some(open) = self.routes.get(&id) else {
+                continue;
+            };
             let successors: Vec<_> = self.successors(id, &open.route).collect();
-            if successors.iter().any(|it| it.route.is_durable() && !it.exists) {
+            if successors
+                .iter()
+                .any(|it| it.route.is_durable() && !it.exists)
+            {
                 continue;
             }
-            let has_skipped_messages = open.route.kind == RouteKind::Durable && !successors.is_empty();
+            let has_skipped_messages =
+                open.route.kind == RouteKind::Durable && !successors.is_empty();
             let is_settled = stage == Retirement::Settling && open.settled == open.received;
             if !open.exists || !has_skipped_messages || is_settled {
                 self.delete(id);
@@ -103,19 +127,29 @@ impl Forwarder<'_> {
     }
 
     /// Returns the wanted routes that take over some of the work of the obsolete route `id`.
-    fn successors(&self, id: SubscriptionId, route: &Route) -> impl Iterator<Item = &OpenRoute<'_>> {
+    fn successors(
+        &self,
+        id: SubscriptionId,
+        route: &Route,
+    ) -> impl Iterator<Item = &OpenRoute<'_>> {
         let is_marker = route.kind == RouteKind::Marker;
-        self.routes.range(id..).filter_map(move |(other_id, other)| {
-            let is_successor = !self.retiring.contains_key(other_id)
-                && (other.route.kind == RouteKind::Marker) == is_marker
-                && other.route.destination.overlaps(&route.destination);
-            is_successor.then_some(other)
-        })
+        self.routes
+            .range(id..)
+            .filter_map(move |(other_id, other)| {
+                let is_successor = !self.retiring.contains_key(other_id)
+                    && (other.route.kind == RouteKind::Marker) == is_marker
+                    && other.route.destination.overlaps(&route.destination);
+                is_successor.then_some(other)
+            })
     }
 
     /// Starts to find out whether a route has a backlog. [`Self::on_drained`] gets the answer.
     fn probe(&mut self, id: SubscriptionId) {
-        let Some(open) = self.routes.get_mut(&id).filter(|open| open.settled_at_probe.is_none()) else {
+        let Some(open) = self
+            .routes
+            .get_mut(&id)
+            .filter(|open| open.settled_at_probe.is_none())
+        else {
             return;
         };
         open.settled_at_probe = Some(open.settled);
@@ -129,19 +163,31 @@ impl Forwarder<'_> {
     /// Handles the end of a probe. If the route's prefetch window cannot have been full during the probe, the
     /// source has dispatched every message that it had.
     pub(crate) fn on_drained(&mut self, id: SubscriptionId, is_confirmed: bool) {
-        let Some(open) = self.routes.get_mut(&id) else { return };
-        let Some(settled) = open.settled_at_probe.take() else { return };
+        let Some(open) = self.routes.get_mut(&id) else {
+            return;
+        };
+        let Some(settled) = open.settled_at_probe.take() else {
+            return;
+        };
         if !is_confirmed || open.received - settled >= MAX_PREFETCH_BYTES {
             return;
         }
-        let Some(stage) = self.retiring.get_mut(&id) else { return };
+        let Some(stage) = self.retiring.get_mut(&id) else {
+            return;
+        };
         self.overlaps.remove_owner(id, &open.route.destination);
-        *stage = if *stage == Retirement::Owning { Retirement::Sharing } else { Retirement::Settling };
+        *stage = if *stage == Retirement::Owning {
+            Retirement::Sharing
+        } else {
+            Retirement::Settling
+        };
     }
 
     fn delete(&mut self, id: SubscriptionId) {
         let Some(route) = self.close(id) else { return };
-        let Some(name) = route.subscription_name(id, &self.settings.options) else { return };
+        let Some(name) = route.subscription_name(id, &self.settings.options) else {
+            return;
+        };
         if route.kind == RouteKind::Durable {
             tracing::info!(
                 topic = %route.destination, subscription = name,

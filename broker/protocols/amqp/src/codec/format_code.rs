@@ -66,7 +66,11 @@ pub(super) static LAYOUTS: [Layout; 256] = {
             UINT..=DECIMAL32 => Layout::Fixed(4),
             ULONG..=DECIMAL64 => Layout::Fixed(8),
             DECIMAL128 | UUID => Layout::Fixed(16),
-            code if matches!(code & !WIDE, BINARY8 | STRING8 | SYMBOL8 | LIST8 | MAP8 | ARRAY8) => {
+            code if matches!(
+                code & !WIDE,
+                BINARY8 | STRING8 | SYMBOL8 | LIST8 | MAP8 | ARRAY8
+            ) =>
+            {
                 Layout::Variable
             }
             _ => Layout::Unknown,

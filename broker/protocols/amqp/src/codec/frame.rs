@@ -48,7 +48,9 @@ pub(crate) struct Frame {
 impl Frame {
     /// Removes the first frame from `input`. Returns `None` if the frame is incomplete.
     pub(crate) fn split(input: &mut BytesMut, expected: FrameKind) -> Result<Option<Self>> {
-        let Some(mut header) = input.get(..HEADER_BYTES) else { return Ok(None) };
+        let Some(mut header) = input.get(..HEADER_BYTES) else {
+            return Ok(None);
+        };
         let (size, offset) = (header.get_u32() as usize, usize::from(header.get_u8()) * 4);
         let (kind, channel) = (header.get_u8(), header.get_u16());
         if size > MAX_FRAME_BYTES {
@@ -65,7 +67,10 @@ impl Frame {
             return Ok(None);
         }
         input.advance(offset);
-        Ok(Some(Self { channel, body: input.split_to(size - offset) }))
+        Ok(Some(Self {
+            channel,
+            body: input.split_to(size - offset),
+        }))
     }
 
     /// Decodes the performative, and returns it with the payload that follows it.
@@ -87,7 +92,11 @@ impl Frame {
 /// Decodes the fields of a transfer that the acceptor uses.
 fn transfer(mut fields: Items<'_>) -> Result<Transfer> {
     Ok(Transfer {
-        handle: Handle(fields.field("handle", Value::integer)?.ok_or_else(|| missing("handle"))?),
+        handle: Handle(
+            fields
+                .field("handle", Value::integer)?
+                .ok_or_else(|| missing("handle"))?,
+        ),
         delivery_id: fields.field("delivery-id", Value::integer)?,
         delivery_tag: fields.next().and(None),
         message_format: fields.field("message-format", Value::integer)?,
@@ -102,10 +111,18 @@ fn transfer(mut fields: Items<'_>) -> Result<Transfer> {
 }
 
 fn disposition(mut fields: Items<'_>) -> Result<Disposition> {
-    let is_receiver = fields.field("role", Value::boolean)?.ok_or_else(|| missing("role"))?;
+    let is_receiver = fields
+        .field("role", Value::boolean)?
+        .ok_or_else(|| missing("role"))?;
     Ok(Disposition {
-        role: if is_receiver { Role::Receiver } else { Role::Sender },
-        first: fields.field("first", Value::integer)?.ok_or_else(|| missing("first"))?,
+        role: if is_receiver {
+            Role::Receiver
+        } else {
+            Role::Sender
+        },
+        first: fields
+            .field("first", Value::integer)?
+            .ok_or_else(|| missing("first"))?,
         last: fields.field("last", Value::integer)?,
         settled: fields.field("settled", Value::boolean)? == Some(true),
         state: fields.next().map_or(Ok(None), delivery_state)?,
@@ -117,7 +134,11 @@ fn delivery_state(state: Encoded<'_>) -> Result<Option<DeliveryState>> {
     if state.described_as(ACCEPTED).is_some() {
         return Ok(Some(DeliveryState::Accepted(Accepted {})));
     }
-    if matches!(state.value(), Value::Null) { Ok(None) } else { deserialize(state).map(Some) }
+    if matches!(state.value(), Value::Null) {
+        Ok(None)
+    } else {
+        deserialize(state).map(Some)
+    }
 }
 
 fn missing(field: &str) -> Error {
@@ -139,9 +160,15 @@ pub(crate) fn deserialize<T: DeserializeOwned>(value: Encoded<'_>) -> Result<T> 
 fn remove_unused_arrays(value: Encoded<'_>, writer: &mut Writer<'_>) {
     match value.value() {
         Value::Array { has_symbols: false } => writer.null(),
-        Value::List(items) => writer.list(|list| items.for_each(|item| remove_unused_arrays(item, list))),
-        Value::Map(items) => writer.map(|map| items.for_each(|item| remove_unused_arrays(item, map))),
-        Value::Described(descriptor, value) => remove_unused_arrays(value, writer.described_by(descriptor)),
+        Value::List(items) => {
+            writer.list(|list| items.for_each(|item| remove_unused_arrays(item, list)))
+        }
+        Value::Map(items) => {
+            writer.map(|map| items.for_each(|item| remove_unused_arrays(item, map)))
+        }
+        Value::Described(descriptor, value) => {
+            remove_unused_arrays(value, writer.described_by(descriptor))
+        }
         _ => writer.encoded(value),
     }
 }

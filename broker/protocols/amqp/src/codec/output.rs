@@ -27,7 +27,11 @@ struct AcceptedRange {
 
 impl Output {
     pub(crate) fn new() -> Self {
-        Self { buffer: Vec::new(), max_frame_bytes: MAX_FRAME_BYTES, accepted: None }
+        Self {
+            buffer: Vec::new(),
+            max_frame_bytes: MAX_FRAME_BYTES,
+            accepted: None,
+        }
     }
 
     /// Applies the client's frame size limit, which must be at least `MIN_FRAME_BYTES`.
@@ -54,7 +58,11 @@ impl Output {
         self.frame(FrameKind::Amqp, 0, |_| ());
     }
 
-    pub(crate) fn performative(&mut self, channel: u16, performative: &impl Serialize) -> Result<()> {
+    pub(crate) fn performative(
+        &mut self,
+        channel: u16,
+        performative: &impl Serialize,
+    ) -> Result<()> {
         self.serialize(FrameKind::Amqp, channel, performative)
     }
 
@@ -70,7 +78,11 @@ impl Output {
             }
             _ => {
                 self.encode_accepted();
-                self.accepted = Some(AcceptedRange { channel, first: id, last: id });
+                self.accepted = Some(AcceptedRange {
+                    channel,
+                    first: id,
+                    last: id,
+                });
             }
         }
     }
@@ -84,7 +96,9 @@ impl Output {
         is_settled: bool,
         payload: &[u8],
     ) -> usize {
-        let count = payload.len().min(self.max_frame_bytes - TRANSFER_OVERHEAD_BYTES);
+        let count = payload
+            .len()
+            .min(self.max_frame_bytes - TRANSFER_OVERHEAD_BYTES);
         self.frame(FrameKind::Amqp, channel, |buffer| {
             Writer::new(buffer).described(TRANSFER).list(|fields| {
                 fields.uint(handle);
@@ -100,7 +114,14 @@ impl Output {
     }
 
     fn encode_accepted(&mut self) {
-        let Some(AcceptedRange { channel, first, last }) = self.accepted.take() else { return };
+        let Some(AcceptedRange {
+            channel,
+            first,
+            last,
+        }) = self.accepted.take()
+        else {
+            return;
+        };
         self.frame(FrameKind::Amqp, channel, |buffer| {
             Writer::new(buffer).described(DISPOSITION).list(|fields| {
                 fields.boolean(true); // role: receiver
@@ -113,11 +134,13 @@ impl Output {
     }
 
     fn serialize(&mut self, kind: FrameKind, channel: u16, body: &impl Serialize) -> Result<()> {
-        let body = serde_amqp::to_vec(body).map_err(|error| Condition::INTERNAL_ERROR.error(error))?;
+        let body =
+            serde_amqp::to_vec(body).map_err(|error| Condition::INTERNAL_ERROR.error(error))?;
         let (size, limit) = (HEADER_BYTES + body.len(), self.max_frame_bytes);
         if size > limit {
-            return Err(Condition::FRAME_SIZE_TOO_SMALL
-                .error(format_args!("response of {size} bytes exceeds the max-frame-size of {limit}")));
+            return Err(Condition::FRAME_SIZE_TOO_SMALL.error(format_args!(
+                "response of {size} bytes exceeds the max-frame-size of {limit}"
+            )));
         }
         self.encode_accepted();
         self.frame(kind, channel, |buffer| buffer.extend_from_slice(&body));
@@ -126,7 +149,8 @@ impl Output {
 
     fn frame(&mut self, kind: FrameKind, channel: u16, write_body: impl FnOnce(&mut Vec<u8>)) {
         let (start, [high, low]) = (self.buffer.len(), channel.to_be_bytes());
-        self.buffer.extend_from_slice(&[0, 0, 0, 0, HEADER_BYTES as u8 / 4, kind as u8, high, low]);
+        self.buffer
+            .extend_from_slice(&[0, 0, 0, 0, HEADER_BYTES as u8 / 4, kind as u8, high, low]);
         write_body(&mut self.buffer);
         let size = (self.buffer.len() - start) as u32;
         self.buffer[start..start + 4].copy_from_slice(&size.to_be_bytes());

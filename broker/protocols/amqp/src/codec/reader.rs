@@ -70,7 +70,8 @@ impl<'a> Encoded<'a> {
     /// UTF-8 validation of a string.
     pub(crate) fn content(self) -> Option<&'a [u8]> {
         let (&code, mut rest) = self.0.split_first()?;
-        take_content(code, &mut rest).filter(|_| matches!(code, BINARY8 | BINARY32 | STRING8 | STRING32))
+        take_content(code, &mut rest)
+            .filter(|_| matches!(code, BINARY8 | BINARY32 | STRING8 | STRING32))
     }
 
     /// If this value is an AMQP described type with the descriptor `expected`, returns the value that it
@@ -78,7 +79,9 @@ impl<'a> Encoded<'a> {
     #[inline]
     pub(crate) fn described_as(self, expected: Descriptor) -> Option<Self> {
         match self.0 {
-            [DESCRIBED, SMALL_ULONG, code, value @ ..] => (*code == expected.0).then_some(Self(value)),
+            [DESCRIBED, SMALL_ULONG, code, value @ ..] => {
+                (*code == expected.0).then_some(Self(value))
+            }
             [DESCRIBED, ..] => self.described_in_long_form_as(expected),
             _ => None,
         }
@@ -87,7 +90,9 @@ impl<'a> Encoded<'a> {
     /// Handles the descriptor encodings that clients rarely use: a symbol, or a code of more than one byte.
     #[cold]
     fn described_in_long_form_as(self, expected: Descriptor) -> Option<Self> {
-        let Value::Described(descriptor, value) = self.value() else { return None };
+        let Value::Described(descriptor, value) = self.value() else {
+            return None;
+        };
         match descriptor.value() {
             Value::Unsigned(code) => (code == u64::from(expected.0)).then_some(value),
             Value::Symbol(name) => (name == expected.1).then_some(value),
@@ -132,11 +137,19 @@ impl<'a> Encoded<'a> {
             STRING8 | STRING32 => Value::String(str::from_utf8(bytes).ok()?),
             SYMBOL8 | SYMBOL32 => Value::Symbol(str::from_utf8(bytes).ok()?),
             LIST0 => Value::List(Items::default()),
-            LIST8 | LIST32 => Value::List(Items { count: take_size(code, &mut bytes)?, bytes }),
-            MAP8 | MAP32 => Value::Map(Items { count: take_size(code, &mut bytes)?, bytes }),
+            LIST8 | LIST32 => Value::List(Items {
+                count: take_size(code, &mut bytes)?,
+                bytes,
+            }),
+            MAP8 | MAP32 => Value::Map(Items {
+                count: take_size(code, &mut bytes)?,
+                bytes,
+            }),
             ARRAY8 | ARRAY32 => {
                 let count = take_size(code, &mut bytes)?;
-                Value::Array { has_symbols: count > 0 && matches!(bytes, [SYMBOL8 | SYMBOL32, ..]) }
+                Value::Array {
+                    has_symbols: count > 0 && matches!(bytes, [SYMBOL8 | SYMBOL32, ..]),
+                }
             }
             _ => Value::Decimal,
         })
@@ -145,11 +158,19 @@ impl<'a> Encoded<'a> {
 
 impl<'a> Value<'a> {
     pub(crate) fn text(self) -> Option<&'a str> {
-        if let Self::String(text) | Self::Symbol(text) = self { Some(text) } else { None }
+        if let Self::String(text) | Self::Symbol(text) = self {
+            Some(text)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn boolean(self) -> Option<bool> {
-        if let Self::Boolean(value) = self { Some(value) } else { None }
+        if let Self::Boolean(value) = self {
+            Some(value)
+        } else {
+            None
+        }
     }
 
     /// Converts an integer of any type or a timestamp. Returns `None` if the value does not fit in `T`.
@@ -177,7 +198,11 @@ impl<'a> Items<'a> {
     ) -> Result<Option<T>> {
         match self.next() {
             None | Some(Encoded([NULL])) => Ok(None),
-            Some(field) => field.decode().and_then(convert).map(Some).ok_or_else(|| invalid_field(name)),
+            Some(field) => field
+                .decode()
+                .and_then(convert)
+                .map(Some)
+                .ok_or_else(|| invalid_field(name)),
         }
     }
 
@@ -240,7 +265,9 @@ fn validate_constructor(input: &mut &[u8], depth: &mut usize) -> Result<u8> {
             _ => validate_descriptor(input, *depth)?,
         }
     }
-    Err(invalid(format_args!("values are nested more than {MAX_DEPTH} levels deep")))
+    Err(invalid(format_args!(
+        "values are nested more than {MAX_DEPTH} levels deep"
+    )))
 }
 
 /// Validates a descriptor that is not a one-byte code. This function breaks the recursion, so that the others
@@ -253,16 +280,24 @@ fn validate_descriptor(input: &mut &[u8], depth: usize) -> Result<()> {
 #[inline(always)]
 fn validate_content(code: u8, input: &mut &[u8], depth: usize) -> Result<()> {
     let bytes = take_content(code, input).ok_or_else(|| {
-        invalid(format_args!("value with format code {code:#04x} is truncated or has an unknown type"))
+        invalid(format_args!(
+            "value with format code {code:#04x} is truncated or has an unknown type"
+        ))
     })?;
     // Any bytes are a valid fixed-width or binary value.
-    if code <= BINARY8 || code == BINARY32 { Ok(()) } else { validate_elements(code, bytes, depth) }
+    if code <= BINARY8 || code == BINARY32 {
+        Ok(())
+    } else {
+        validate_elements(code, bytes, depth)
+    }
 }
 
 /// Validates the characters of a string or symbol, or the elements of a list, map or array.
 fn validate_elements(code: u8, mut bytes: &[u8], depth: usize) -> Result<()> {
     match code {
-        STRING8 | STRING32 | SYMBOL8 | SYMBOL32 => return str::from_utf8(bytes).map(drop).map_err(invalid),
+        STRING8 | STRING32 | SYMBOL8 | SYMBOL32 => {
+            return str::from_utf8(bytes).map(drop).map_err(invalid);
+        }
         LIST8 | LIST32 | MAP8 | MAP32 => {
             let count = take_size(code, &mut bytes).ok_or_else(truncated)?;
             if matches!(code, MAP8 | MAP32) && count % 2 == 1 {
@@ -273,7 +308,10 @@ fn validate_elements(code: u8, mut bytes: &[u8], depth: usize) -> Result<()> {
             }
         }
         ARRAY8 | ARRAY32 => {
-            let (count, mut depth) = (take_size(code, &mut bytes).ok_or_else(truncated)?, depth + 1);
+            let (count, mut depth) = (
+                take_size(code, &mut bytes).ok_or_else(truncated)?,
+                depth + 1,
+            );
             // Some encoders omit the element type of an empty array.
             if count > 0 || !bytes.is_empty() {
                 let element = validate_constructor(&mut bytes, &mut depth)?;
@@ -288,7 +326,9 @@ fn validate_elements(code: u8, mut bytes: &[u8], depth: usize) -> Result<()> {
     if bytes.is_empty() {
         Ok(())
     } else {
-        Err(invalid("size of a list, map or array does not match its elements"))
+        Err(invalid(
+            "size of a list, map or array does not match its elements",
+        ))
     }
 }
 
@@ -316,7 +356,9 @@ fn take_size(code: u8, input: &mut &[u8]) -> Option<usize> {
 }
 
 fn number(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
+    bytes
+        .iter()
+        .fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }
 
 fn invalid(description: impl std::fmt::Display) -> Error {

@@ -16,7 +16,8 @@ impl<'a> Writer<'a> {
 
     /// Writes a descriptor, which applies to the next value.
     pub(crate) fn described(&mut self, descriptor: Descriptor) -> &mut Self {
-        self.buffer.extend_from_slice(&[DESCRIBED, SMALL_ULONG, descriptor.0]);
+        self.buffer
+            .extend_from_slice(&[DESCRIBED, SMALL_ULONG, descriptor.0]);
         self
     }
 

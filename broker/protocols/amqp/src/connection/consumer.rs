@@ -66,8 +66,14 @@ impl Consumer {
             link,
             is_browser,
             is_presettled: attach.snd_settle_mode == SenderSettleMode::Settled,
-            default_outcome: attach.source.as_ref().and_then(|source| source.default_outcome.clone()),
-            max_message_bytes: attach.max_message_size.filter(|size| *size > 0).unwrap_or(u64::MAX),
+            default_outcome: attach
+                .source
+                .as_ref()
+                .and_then(|source| source.default_outcome.clone()),
+            max_message_bytes: attach
+                .max_message_size
+                .filter(|size| *size > 0)
+                .unwrap_or(u64::MAX),
             is_scheduled: false,
             delivery_count: 0,
             credit: 0,
@@ -81,10 +87,16 @@ impl Consumer {
 
     pub(super) fn update_credit(&mut self, flow: &Flow) {
         if let Some(credit) = flow.link_credit {
-            let in_transit = self.delivery_count.wrapping_sub(flow.delivery_count.unwrap_or(0));
+            let in_transit = self
+                .delivery_count
+                .wrapping_sub(flow.delivery_count.unwrap_or(0));
             self.credit = credit.saturating_sub(in_transit);
         }
-        self.drain = if flow.drain { Drain::Requested } else { Drain::Off };
+        self.drain = if flow.drain {
+            Drain::Requested
+        } else {
+            Drain::Off
+        };
     }
 
     pub(super) fn flow(&self, session: &Session) -> Flow {
@@ -96,7 +108,8 @@ impl Consumer {
 
     pub(super) fn push(&mut self, dispatch: Dispatch) {
         self.granted = self.granted.saturating_sub(1);
-        self.batch = (MAX_PREFETCH_BYTES / dispatch.message.size() as u64).clamp(1, MAX_BATCH) as u32;
+        self.batch =
+            (MAX_PREFETCH_BYTES / dispatch.message.size() as u64).clamp(1, MAX_BATCH) as u32;
         self.queue.push_back(dispatch);
     }
 
@@ -134,15 +147,24 @@ impl Consumer {
     /// client has granted. The returned request adds credit, drains it, does both or does nothing.
     pub(super) fn request_credit(&mut self) -> CreditRequest {
         let queued = self.queue.len() as u32;
-        let grant = self.credit.min(self.batch).saturating_sub(queued + self.granted);
+        let grant = self
+            .credit
+            .min(self.batch)
+            .saturating_sub(queued + self.granted);
         let request = match self.drain {
             _ if self.is_revoking => return CreditRequest::default(),
-            _ if self.granted > self.credit.saturating_sub(queued) => CreditRequest { grant: 0, drain: true },
+            _ if self.granted > self.credit.saturating_sub(queued) => CreditRequest {
+                grant: 0,
+                drain: true,
+            },
             Drain::Requested if queued == 0 && self.credit > 0 => {
                 self.drain = Drain::Running;
                 CreditRequest { grant, drain: true }
             }
-            Drain::Off if self.granted <= self.batch / 2 => CreditRequest { grant, drain: false },
+            Drain::Off if self.granted <= self.batch / 2 => CreditRequest {
+                grant,
+                drain: false,
+            },
             _ => CreditRequest::default(),
         };
         self.granted += request.grant;
@@ -154,7 +176,11 @@ impl Consumer {
     /// first for every message that the command dispatched.
     pub(super) fn on_revoked(&mut self) {
         if self.drain == Drain::Running {
-            self.drain = if self.granted > 0 { Drain::Exhausted } else { Drain::Requested };
+            self.drain = if self.granted > 0 {
+                Drain::Exhausted
+            } else {
+                Drain::Requested
+            };
         }
         (self.granted, self.is_revoking) = (0, false);
     }
@@ -162,11 +188,14 @@ impl Consumer {
     /// Completes the client's drain request by discarding the unused link credit. Returns the `flow` frame to
     /// send in response, or `None` if no drain request is ready to complete.
     pub(super) fn finish_drain(&mut self, session: &Session) -> Option<Flow> {
-        let is_complete = self.credit == 0 || (self.drain == Drain::Exhausted && self.queue.is_empty());
+        let is_complete =
+            self.credit == 0 || (self.drain == Drain::Exhausted && self.queue.is_empty());
         if self.drain == Drain::Off || !is_complete || session.is_writing() {
             return None;
         }
-        self.delivery_count = self.delivery_count.wrapping_add(std::mem::take(&mut self.credit));
+        self.delivery_count = self
+            .delivery_count
+            .wrapping_add(std::mem::take(&mut self.credit));
         let flow = self.flow(session);
         self.drain = Drain::Off;
         Some(flow)

@@ -94,7 +94,9 @@ impl Producer {
     ) -> Result<Option<(IncomingDelivery, Cow<'a, [u8]>)>> {
         let mut delivery = match self.incomplete {
             Some(delivery) if transfer.delivery_id.is_none_or(|id| id == delivery.id) => delivery,
-            Some(_) => return Err(Condition::INVALID_FIELD.error("the previous delivery is incomplete")),
+            Some(_) => {
+                return Err(Condition::INVALID_FIELD.error("the previous delivery is incomplete"));
+            }
             None => self.start_delivery(transfer)?,
         };
         delivery.is_settled |= transfer.settled == Some(true);
@@ -114,8 +116,11 @@ impl Producer {
             self.incomplete = Some(delivery);
             return Ok(None);
         }
-        let message: Cow<'_, _> =
-            if self.payload.is_empty() { payload.into() } else { std::mem::take(&mut self.payload).into() };
+        let message: Cow<'_, _> = if self.payload.is_empty() {
+            payload.into()
+        } else {
+            std::mem::take(&mut self.payload).into()
+        };
         self.window = (WINDOW_BYTES / message.len().max(1)).clamp(2, MAX_WINDOW) as u32;
         Ok(Some((delivery, message)))
     }
@@ -134,7 +139,12 @@ impl Producer {
             .ok_or_else(|| Condition::TRANSFER_LIMIT_EXCEEDED.error("the link has no credit"))?;
         self.delivery_count = self.delivery_count.wrapping_add(1);
         self.unconfirmed += 1;
-        Ok(IncomingDelivery { producer: self.id, id, is_settled: false, transaction: None })
+        Ok(IncomingDelivery {
+            producer: self.id,
+            id,
+            is_settled: false,
+            transaction: None,
+        })
     }
 
     /// Records that one of the client's deliveries has finished, which frees space in the credit window.

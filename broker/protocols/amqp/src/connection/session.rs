@@ -42,7 +42,11 @@ impl Link {
     /// Returns the link as it was. The handle stays charged until the client detaches too.
     pub(super) fn detach(&mut self) -> Self {
         let role = std::mem::replace(&mut self.role, LinkRole::Detached);
-        Self { role, on_close: self.on_close.take(), _charge: None }
+        Self {
+            role,
+            on_close: self.on_close.take(),
+            _charge: None,
+        }
     }
 }
 
@@ -66,7 +70,10 @@ pub(super) struct Sessions {
 
 impl Sessions {
     fn charge(&self) -> Result<Option<Charge>> {
-        let charge = self.account.as_ref().map(|account| account.charge(Resource::Sessions, 1));
+        let charge = self
+            .account
+            .as_ref()
+            .map(|account| account.charge(Resource::Sessions, 1));
         charge.transpose().map_err(Error::from)
     }
 
@@ -97,49 +104,77 @@ impl Sessions {
     }
 
     pub(super) fn end(&mut self, channel: u16) -> Result<()> {
-        self.by_channel.remove(&channel).map(drop).ok_or_else(|| no_session(channel))
+        self.by_channel
+            .remove(&channel)
+            .map(drop)
+            .ok_or_else(|| no_session(channel))
     }
 
     pub(super) fn get(&mut self, channel: u16) -> Result<&mut Session> {
-        self.by_channel.get_mut(&channel).ok_or_else(|| no_session(channel))
+        self.by_channel
+            .get_mut(&channel)
+            .ok_or_else(|| no_session(channel))
     }
 
     /// Returns the total size of the messages that the sessions have begun to write.
     pub(super) fn partly_written_bytes(&self) -> usize {
-        self.by_channel.values().map(|session| session.payload.len()).sum()
+        self.by_channel
+            .values()
+            .map(|session| session.payload.len())
+            .sum()
     }
 
     pub(super) fn has_unsettled_deliveries(&self) -> bool {
-        self.by_channel.values().any(|session| !session.unsettled.is_empty())
+        self.by_channel
+            .values()
+            .any(|session| !session.unsettled.is_empty())
     }
 
     /// Reserves a handle for a new link, which starts in the `Detached` role.
     pub(super) fn add_link(&mut self, LinkKey { channel, handle }: LinkKey) -> Result<()> {
         self.get(channel)?;
         if self.links.len() >= MAX_LINKS {
-            return Err(Condition::RESOURCE_LIMIT_EXCEEDED
-                .error(format_args!("a connection can have at most {MAX_LINKS} links")));
+            return Err(Condition::RESOURCE_LIMIT_EXCEEDED.error(format_args!(
+                "a connection can have at most {MAX_LINKS} links"
+            )));
         }
-        let charge = if self.links.len() < FREE_LINKS { None } else { self.charge()? };
-        match self
-            .links
-            .insert((channel, handle), Link { role: LinkRole::Detached, on_close: None, _charge: charge })
-        {
-            Some(_) => Err(Condition::HANDLE_IN_USE.error(format_args!("handle {handle} is in use"))),
+        let charge = if self.links.len() < FREE_LINKS {
+            None
+        } else {
+            self.charge()?
+        };
+        match self.links.insert(
+            (channel, handle),
+            Link {
+                role: LinkRole::Detached,
+                on_close: None,
+                _charge: charge,
+            },
+        ) {
+            Some(_) => {
+                Err(Condition::HANDLE_IN_USE.error(format_args!("handle {handle} is in use")))
+            }
             None => Ok(()),
         }
     }
 
     pub(super) fn link(&mut self, key: LinkKey) -> Result<&mut Link> {
-        self.links.get_mut(&(key.channel, key.handle)).ok_or_else(|| no_link(key))
+        self.links
+            .get_mut(&(key.channel, key.handle))
+            .ok_or_else(|| no_link(key))
     }
 
     pub(super) fn remove_link(&mut self, key: LinkKey) -> Result<Link> {
-        self.links.remove(&(key.channel, key.handle)).ok_or_else(|| no_link(key))
+        self.links
+            .remove(&(key.channel, key.handle))
+            .ok_or_else(|| no_link(key))
     }
 
     pub(super) fn remove_links(&mut self, channel: u16) -> Vec<Link> {
-        self.links.extract_if((channel, 0)..=(channel, u32::MAX), |_, _| true).map(|(_, link)| link).collect()
+        self.links
+            .extract_if((channel, 0)..=(channel, u32::MAX), |_, _| true)
+            .map(|(_, link)| link)
+            .collect()
     }
 }
 
@@ -148,8 +183,10 @@ fn no_session(channel: u16) -> Error {
 }
 
 fn no_link(key: LinkKey) -> Error {
-    Condition::UNATTACHED_HANDLE
-        .error(format_args!("handle {} on channel {} has no link", key.handle, key.channel))
+    Condition::UNATTACHED_HANDLE.error(format_args!(
+        "handle {} on channel {} has no link",
+        key.handle, key.channel
+    ))
 }
 
 /// A message that the broker sends to the client.
@@ -190,7 +227,9 @@ impl Session {
     }
 
     pub(super) fn update_window(&mut self, flow: &Flow) {
-        let in_transit = self.next_outgoing_id.wrapping_sub(flow.next_incoming_id.unwrap_or(0));
+        let in_transit = self
+            .next_outgoing_id
+            .wrapping_sub(flow.next_incoming_id.unwrap_or(0));
         self.client_window = flow.incoming_window.saturating_sub(in_transit);
     }
 
@@ -244,7 +283,14 @@ impl Session {
     ) {
         let id = self.next_delivery_id;
         self.next_delivery_id = id.wrapping_add(1);
-        let delivery = Delivery { link, id, subscription, number, is_settled, is_transacted: false };
+        let delivery = Delivery {
+            link,
+            id,
+            subscription,
+            number,
+            is_settled,
+            is_transacted: false,
+        };
         if !is_settled {
             self.unsettled.insert(id, delivery);
         }
@@ -253,8 +299,22 @@ impl Session {
 
     /// Writes the next frame of the current delivery. Returns the delivery if that frame was its last.
     pub(super) fn write_frame(&mut self, output: &mut Output) -> Option<Delivery> {
-        let (Delivery { link, id, is_settled, .. }, written) = self.current.as_mut()?;
-        *written += output.transfer(link.channel, link.handle, *id, *is_settled, &self.payload[*written..]);
+        let (
+            Delivery {
+                link,
+                id,
+                is_settled,
+                ..
+            },
+            written,
+        ) = self.current.as_mut()?;
+        *written += output.transfer(
+            link.channel,
+            link.handle,
+            *id,
+            *is_settled,
+            &self.payload[*written..],
+        );
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
         self.client_window -= 1;
         if *written < self.payload.len() {
@@ -272,7 +332,10 @@ impl Session {
         } else if first < last {
             self.unsettled.range(first..=last).next()
         } else {
-            self.unsettled.range(first..).chain(self.unsettled.range(..=last)).next()
+            self.unsettled
+                .range(first..)
+                .chain(self.unsettled.range(..=last))
+                .next()
         };
         entry.map(|(_, delivery)| *delivery)
     }
@@ -280,12 +343,15 @@ impl Session {
     /// Removes a consumer from the session. Returns the lowest and highest delivery numbers among its
     /// unsettled deliveries, or `None` if it has none.
     pub(super) fn remove_consumer(&mut self, id: SubscriptionId) -> Option<(u64, u64)> {
-        self.current.take_if(|(delivery, _)| delivery.subscription == id);
+        self.current
+            .take_if(|(delivery, _)| delivery.subscription == id);
         if self.current.is_none() {
             self.payload = Vec::new();
         }
         self.blocked.remove(&id);
-        let removed = self.unsettled.extract_if(.., |_, delivery| delivery.subscription == id);
+        let removed = self
+            .unsettled
+            .extract_if(.., |_, delivery| delivery.subscription == id);
         removed
             .map(|(_, delivery)| (delivery.number, delivery.number))
             .reduce(|(first, last), (number, _)| (first.min(number), last.max(number)))
@@ -298,13 +364,29 @@ mod tests {
 
     #[test]
     fn delivery_id_range_can_wrap_around_u32_max() {
-        let mut session = Session { next_delivery_id: u32::MAX, ..Session::default() };
+        let mut session = Session {
+            next_delivery_id: u32::MAX,
+            ..Session::default()
+        };
         for number in 1..=3 {
-            session.start_delivery(LinkKey { channel: 0, handle: 0 }, SubscriptionId(2), number, false);
+            session.start_delivery(
+                LinkKey {
+                    channel: 0,
+                    handle: 0,
+                },
+                SubscriptionId(2),
+                number,
+                false,
+            );
         }
         let settled = std::iter::from_fn(|| {
-            session.first_unsettled(u32::MAX, 0).and_then(|it| session.unsettled.remove(&it.id))
+            session
+                .first_unsettled(u32::MAX, 0)
+                .and_then(|it| session.unsettled.remove(&it.id))
         });
-        assert_eq!(settled.map(|delivery| delivery.number).collect::<Vec<_>>(), [1, 2]);
+        assert_eq!(
+            settled.map(|delivery| delivery.number).collect::<Vec<_>>(),
+            [1, 2]
+        );
     }
 }

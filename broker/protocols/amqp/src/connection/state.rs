@@ -62,7 +62,11 @@ impl Connection {
             scheduled: VecDeque::new(),
             waiting_for_memory: VecDeque::new(),
             transactions: Transactions::default(),
-            driver: Driver::new(Pending::any_order(), broker.network.limits(), broker.provider.clock()),
+            driver: Driver::new(
+                Pending::any_order(),
+                broker.network.limits(),
+                broker.provider.clock(),
+            ),
             acks: AckBatch::default(),
             incomplete_bytes: 0,
             // `Upstream` has opened the producer with the number 1.

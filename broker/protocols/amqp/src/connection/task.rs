@@ -90,7 +90,11 @@ impl Connection {
             writer.set_held_bytes(|| self.sessions.partly_written_bytes());
 
             // A client may stream a message at its own pace for as long as it needs no reserved memory.
-            let assembled = if self.incomplete_bytes < SMALL_FRAME_BYTES { 0 } else { self.incomplete_bytes };
+            let assembled = if self.incomplete_bytes < SMALL_FRAME_BYTES {
+                0
+            } else {
+                self.incomplete_bytes
+            };
             let output = driver::Output::Writer(writer, self.output.buffer());
             let has_unacked = || self.sessions.has_unsettled_deliveries();
             tokio::select! {
@@ -112,13 +116,18 @@ impl Connection {
             let channel = frame.channel;
             let (performative, payload) = frame.performative()?;
             match performative {
-                Performative::Transfer(transfer) => self.on_transfer(channel, &transfer, payload)?,
-                Performative::Disposition(disposition) => self.on_disposition(channel, disposition)?,
+                Performative::Transfer(transfer) => {
+                    self.on_transfer(channel, &transfer, payload)?
+                }
+                Performative::Disposition(disposition) => {
+                    self.on_disposition(channel, disposition)?
+                }
                 Performative::Flow(flow) => self.on_flow(channel, &flow)?,
                 Performative::Attach(attach) => Box::pin(self.on_attach(channel, attach)).await?,
                 Performative::Detach(detach) => self.on_detach(channel, detach).await?,
                 Performative::Begin(begin) => {
-                    self.output.performative(channel, &self.sessions.begin(channel, &begin)?)?;
+                    self.output
+                        .performative(channel, &self.sessions.begin(channel, &begin)?)?;
                 }
                 Performative::End(end) => self.on_end(channel, &end)?,
                 Performative::Close(close) => {
@@ -173,7 +182,12 @@ fn count_if_lost(operation: &Operation, outcome: &Outcome) {
 }
 
 async fn close(socket: Socket, mut output: Output, error: Option<Error>, linger: Duration) {
-    let _ = output.performative(0, &Close { error: error.map(Into::into) });
+    let _ = output.performative(
+        0,
+        &Close {
+            error: error.map(Into::into),
+        },
+    );
     socket.close(&mut output, linger).await;
 }
 

@@ -19,19 +19,21 @@ const SELECTOR_FILTER: (u64, &str) = (0x0000_468c_0000_0004, "apache.org:selecto
 
 /// Returns the destination kind that is named in the capabilities of a link's source or target, if any.
 pub(super) fn requested_kind(capabilities: Option<&Array<Symbol>>) -> Option<DestinationKind> {
-    KINDS.iter().find(|(_, name)| has_symbol(capabilities, name)).map(|(kind, _)| *kind)
+    KINDS
+        .iter()
+        .find(|(_, name)| has_symbol(capabilities, name))
+        .map(|(kind, _)| *kind)
 }
 
 /// Rejects a `modified` outcome that carries message annotations, because the broker cannot change a stored
 /// message.
 pub(super) fn check_outcome(outcome: Option<&Outcome>) -> Result<()> {
     match outcome {
-        Some(Outcome::Modified(Modified { message_annotations: Some(annotations), .. }))
-            if !annotations.is_empty() =>
-        {
-            Err(Condition::NOT_IMPLEMENTED
-                .error("the `message-annotations` of a `modified` outcome are not supported"))
-        }
+        Some(Outcome::Modified(Modified {
+            message_annotations: Some(annotations),
+            ..
+        })) if !annotations.is_empty() => Err(Condition::NOT_IMPLEMENTED
+            .error("the `message-annotations` of a `modified` outcome are not supported")),
         _ => Ok(()),
     }
 }
@@ -51,8 +53,8 @@ impl Filters {
             if let Some(Value::String(text)) = filter_value(filter, SELECTOR_FILTER)
                 && filters.selector.is_none()
             {
-                filters.selector =
-                    Selector::parse_optional(text).map_err(|error| Condition::INVALID_FIELD.error(error))?;
+                filters.selector = Selector::parse_optional(text)
+                    .map_err(|error| Condition::INVALID_FIELD.error(error))?;
             } else if filter_value(filter, NO_LOCAL_FILTER).is_some() {
                 filters.no_local = true;
             } else if *filter != Value::Null {
@@ -67,7 +69,9 @@ impl Filters {
 }
 
 fn filter_value<'a>(filter: &'a Value, (code, name): (u64, &str)) -> Option<&'a Value> {
-    let Value::Described(filter) = filter else { return None };
+    let Value::Described(filter) = filter else {
+        return None;
+    };
     let is_match = match &filter.descriptor {
         Descriptor::Code(actual) => *actual == code,
         Descriptor::Name(actual) => actual.0 == name,
@@ -85,7 +89,10 @@ pub(super) fn subscription_kind(
 ) -> SubscriptionKind {
     let capabilities = source.capabilities.as_ref();
     let shared_name = || shared_name(link_name, container_id, capabilities).into();
-    match (has_symbol(capabilities, "shared"), !matches!(source.durable, TerminusDurability::None)) {
+    match (
+        has_symbol(capabilities, "shared"),
+        !matches!(source.durable, TerminusDurability::None),
+    ) {
         // A queue is always shared and durable.
         _ if !destination.is_topic() => SubscriptionKind::Unnamed,
         (false, false) => SubscriptionKind::Unnamed,
@@ -104,14 +111,24 @@ pub(super) fn shared_name(
     capabilities: Option<&Array<Symbol>>,
 ) -> String {
     let name = link_name.split('|').next().unwrap_or_default();
-    if has_symbol(capabilities, "global") { name.to_owned() } else { format!("{container_id}|{name}") }
+    if has_symbol(capabilities, "global") {
+        name.to_owned()
+    } else {
+        format!("{container_id}|{name}")
+    }
 }
 
 /// Returns the command that deletes a subscription, if the subscription is durable.
 pub(super) fn unsubscribe(kind: SubscriptionKind) -> Option<Command> {
     match kind {
-        SubscriptionKind::Durable(name) => Some(Command::Unsubscribe { name, is_shared: false }),
-        SubscriptionKind::SharedDurable(name) => Some(Command::Unsubscribe { name, is_shared: true }),
+        SubscriptionKind::Durable(name) => Some(Command::Unsubscribe {
+            name,
+            is_shared: false,
+        }),
+        SubscriptionKind::SharedDurable(name) => Some(Command::Unsubscribe {
+            name,
+            is_shared: true,
+        }),
         SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
     }
 }

@@ -54,7 +54,14 @@ impl Transactions {
         }
         self.last_number += 1;
         let number = TransactionNumber(self.last_number);
-        self.open.insert(number, Transaction { coordinator, outcomes: Vec::new(), failure: None });
+        self.open.insert(
+            number,
+            Transaction {
+                coordinator,
+                outcomes: Vec::new(),
+                failure: None,
+            },
+        );
         Ok(number)
     }
 
@@ -76,7 +83,9 @@ impl Transactions {
         &mut self,
         coordinator: ProducerId,
     ) -> Vec<(TransactionNumber, Transaction)> {
-        self.open.extract_if(.., |_, transaction| transaction.coordinator == coordinator).collect()
+        self.open
+            .extract_if(.., |_, transaction| transaction.coordinator == coordinator)
+            .collect()
     }
 }
 

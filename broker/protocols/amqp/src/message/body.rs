@@ -4,7 +4,9 @@ use bytes::Bytes;
 use corriere_core::Body;
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
 
-use super::sections::{BodySections, DATA, MAX_ELEMENTS, SEQUENCE, Sections, TYPE_ANNOTATION, VALUE};
+use super::sections::{
+    BodySections, DATA, MAX_ELEMENTS, SEQUENCE, Sections, TYPE_ANNOTATION, VALUE,
+};
 use super::value;
 use crate::codec::{Encoded, Value, Writer};
 
@@ -21,12 +23,19 @@ const TEXT: i8 = 5;
 /// Converts the body sections of an AMQP message to a JMS body. Returns `None` if no JMS body type can
 /// represent them.
 pub(super) fn decode(sections: &Sections<'_>, content_type: Option<&str>) -> Option<Body> {
-    let declared = sections.annotation(TYPE_ANNOTATION).and_then(Value::integer);
-    let from_bytes = |bytes: &[u8]| decode_bytes(bytes, declared.or_else(|| content_type.map(implied_type)));
+    let declared = sections
+        .annotation(TYPE_ANNOTATION)
+        .and_then(Value::integer);
+    let from_bytes =
+        |bytes: &[u8]| decode_bytes(bytes, declared.or_else(|| content_type.map(implied_type)));
     let body = match sections.body {
         BodySections::None => Value::Null,
-        BodySections::Data(body) | BodySections::Sequence(body) | BodySections::Value(body) => body.value(),
-        BodySections::Multiple(DATA) => return Some(from_bytes(&concatenate(sections.encoded_body)?)),
+        BodySections::Data(body) | BodySections::Sequence(body) | BodySections::Value(body) => {
+            body.value()
+        }
+        BodySections::Multiple(DATA) => {
+            return Some(from_bytes(&concatenate(sections.encoded_body)?));
+        }
         BodySections::Multiple(_) => return None,
     };
     Some(match body {
@@ -65,7 +74,11 @@ fn decode_bytes(bytes: &[u8], body_type: Option<i8>) -> Body {
     }
     // A slice would keep the connection's whole read buffer in memory.
     let bytes = Bytes::copy_from_slice(bytes);
-    if body_type == Some(OBJECT) { Body::Object(ObjectBody::new(bytes)) } else { Body::bytes(bytes) }
+    if body_type == Some(OBJECT) {
+        Body::Object(ObjectBody::new(bytes))
+    } else {
+        Body::bytes(bytes)
+    }
 }
 
 /// Infers the JMS body type (`OBJECT`, `TEXT` or `BYTES`) of a binary body from its content type.
@@ -86,7 +99,9 @@ fn concatenate(mut data_sections: &[u8]) -> Option<Vec<u8>> {
     let mut content = Vec::new();
     while !data_sections.is_empty() {
         let section = Encoded::read(&mut data_sections).ok()?;
-        let Value::Binary(bytes) = section.described_as(DATA)?.value() else { return None };
+        let Value::Binary(bytes) = section.described_as(DATA)?.value() else {
+            return None;
+        };
         content.extend_from_slice(bytes);
     }
     Some(content)
@@ -112,7 +127,9 @@ pub(super) fn encode(writer: &mut Writer<'_>, body: &Body) {
         Body::Object(body) => writer.described(DATA).binary(body.as_bytes()),
         Body::Map(map) => value::encode_map(writer.described(VALUE), map.iter()),
         Body::Stream(stream) => {
-            writer.described(SEQUENCE).list(|list| stream.iter().for_each(|item| value::encode(list, item)));
+            writer
+                .described(SEQUENCE)
+                .list(|list| stream.iter().for_each(|item| value::encode(list, item)));
         }
     }
 }

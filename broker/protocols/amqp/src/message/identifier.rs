@@ -14,14 +14,20 @@ const TYPES: [&str; 5] = ["ULONG", "UUID", "BINARY", "STRING", "NO_PREFIX"];
 /// Converts a `message-id`. Unlike a correlation id, a `JMSMessageID` must start with `ID:`.
 pub(super) fn decode_message_id(id: Value<'_>) -> Option<Arc<str>> {
     let id = decode(id)?;
-    Some(if id.starts_with("ID:") { id } else { format!("{AMQP_NO_PREFIX}{id}").into() })
+    Some(if id.starts_with("ID:") {
+        id
+    } else {
+        format!("{AMQP_NO_PREFIX}{id}").into()
+    })
 }
 
 pub(super) fn decode(id: Value<'_>) -> Option<Arc<str>> {
     Some(match id {
         Value::Unsigned(number) => format!("{PREFIX}ULONG:{number}").into(),
         Value::Uuid(bytes) => format!("{PREFIX}UUID:{}", format_uuid(bytes)).into(),
-        Value::Binary(bytes) => format!("{PREFIX}BINARY:{}", format_hex(bytes).to_uppercase()).into(),
+        Value::Binary(bytes) => {
+            format!("{PREFIX}BINARY:{}", format_hex(bytes).to_uppercase()).into()
+        }
         Value::String(text) if has_type_prefix(text) => format!("{PREFIX}STRING:{text}").into(),
         other => other.text()?.into(),
     })
@@ -43,7 +49,9 @@ fn encode_typed(writer: &mut Writer<'_>, id: &str) -> Option<()> {
     match id.strip_prefix(PREFIX)?.split_once(':')? {
         ("ULONG", text) => writer.ulong(text.parse().ok()?),
         ("UUID", text) => {
-            writer.uuid(u128::from_be_bytes(parse_hex(&text.replace('-', ""))?.try_into().ok()?));
+            writer.uuid(u128::from_be_bytes(
+                parse_hex(&text.replace('-', ""))?.try_into().ok()?,
+            ));
         }
         ("BINARY", text) => writer.binary(&parse_hex(text)?),
         ("STRING" | "NO_PREFIX", text) => writer.string(text),
@@ -54,7 +62,9 @@ fn encode_typed(writer: &mut Writer<'_>, id: &str) -> Option<()> {
 
 /// Formats the 16 bytes of a UUID.
 pub(super) fn format_uuid(bytes: &[u8]) -> String {
-    [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| format_hex(&bytes[group])).join("-")
+    [0..4, 4..6, 6..8, 8..10, 10..16]
+        .map(|group| format_hex(&bytes[group]))
+        .join("-")
 }
 
 pub(super) fn format_hex(bytes: &[u8]) -> String {
@@ -65,5 +75,8 @@ pub(super) fn format_hex(bytes: &[u8]) -> String {
 }
 
 fn parse_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len()).step_by(2).map(|start| u8::from_str_radix(text.get(start..start + 2)?, 16).ok()).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|start| u8::from_str_radix(text.get(start..start + 2)?, 16).ok())
+        .collect()
 }

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
-use corriere_core::message::{BRIDGE_MESSAGE_ID, DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE, set_amqp_sections};
-use corriere_core::{Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, schedule};
+use corriere_core::message::{
+    BRIDGE_MESSAGE_ID, DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE, set_amqp_sections,
+};
+use corriere_core::{
+    Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, schedule,
+};
 
 use super::sections::{DESTINATION_ANNOTATION, REPLY_TO_ANNOTATION, Sections};
 use super::{body, identifier, value};
@@ -30,7 +34,11 @@ pub(super) const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
 ];
 
 /// Decodes a message that arrived on a link to `target`, or on an anonymous link if `target` is `None`.
-pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp) -> Result<Message> {
+pub(crate) fn decode(
+    bytes: &[u8],
+    target: Option<&Destination>,
+    now: Timestamp,
+) -> Result<Message> {
     let sections = Sections::parse(bytes)?;
     let (mut message, to) = convert(&sections)?;
     let headers = message.headers_mut();
@@ -38,7 +46,8 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
         (Some(target), _) => target.clone(),
         (None, Some(to)) => address::parse(to, sections.destination_kind(DESTINATION_ANNOTATION))?,
         (None, None) => {
-            return Err(Condition::INVALID_FIELD.error("a message on an anonymous link needs a `to` address"));
+            return Err(Condition::INVALID_FIELD
+                .error("a message on an anonymous link needs a `to` address"));
         }
     });
     if headers.timestamp == Timestamp::default() {
@@ -50,9 +59,13 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
         headers.delivery_mode = DeliveryMode::NonPersistent;
     }
     let priority = fields.field("priority", Value::integer::<u8>)?;
-    headers.priority = priority.and_then(|level| Priority::new(level.min(9)).ok()).unwrap_or_default();
+    headers.priority = priority
+        .and_then(|level| Priority::new(level.min(9)).ok())
+        .unwrap_or_default();
     if let Some(ttl @ 1..) = fields.field("ttl", Value::integer::<u64>)? {
-        headers.expiration.get_or_insert(now.saturating_add(Duration::from_millis(ttl)));
+        headers
+            .expiration
+            .get_or_insert(now.saturating_add(Duration::from_millis(ttl)));
     }
 
     set_amqp_sections(&mut message, Some(sections.copy_without_content().into()));
@@ -63,9 +76,15 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
 /// the `to` address.
 pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'a str>)> {
     let mut fields = sections.properties.clone();
-    let message_id = fields.field("message-id", Some)?.and_then(identifier::decode_message_id);
-    if message_id.as_ref().is_some_and(|id| id.len() > MAX_ID_BYTES) {
-        return Err(Condition::INVALID_FIELD.error(format_args!("`message-id` exceeds {MAX_ID_BYTES} bytes")));
+    let message_id = fields
+        .field("message-id", Some)?
+        .and_then(identifier::decode_message_id);
+    if message_id
+        .as_ref()
+        .is_some_and(|id| id.len() > MAX_ID_BYTES)
+    {
+        return Err(Condition::INVALID_FIELD
+            .error(format_args!("`message-id` exceeds {MAX_ID_BYTES} bytes")));
     }
     fields.field("user-id", Some)?;
     let to = fields.field("to", Value::text)?;
@@ -86,8 +105,9 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
     let headers = message.headers_mut();
     headers.message_type = subject.map(Arc::from);
     // An address that is not a valid destination, such as a URL, is meaningful only to other AMQP clients.
-    headers.reply_to = reply_to
-        .and_then(|reply_to| address::parse(reply_to, sections.destination_kind(REPLY_TO_ANNOTATION)).ok());
+    headers.reply_to = reply_to.and_then(|reply_to| {
+        address::parse(reply_to, sections.destination_kind(REPLY_TO_ANNOTATION)).ok()
+    });
     headers.preserved_id = message_id;
     headers.correlation_id = correlation_id;
     headers.expiration = expiration.filter(|time| *time > 0).map(Timestamp);
@@ -96,7 +116,8 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
     let properties = message.properties_mut_unchecked();
     for (name, item) in sections.application_properties.clone().entries() {
         let Some(name) = name.value().text() else {
-            return Err(Condition::DECODE_ERROR.error("the name of an application property is not a string"));
+            return Err(Condition::DECODE_ERROR
+                .error("the name of an application property is not a string"));
         };
         // A resent message keeps its id, so bridges would take it for one that they have already forwarded.
         if name != BRIDGE_MESSAGE_ID
@@ -117,7 +138,9 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
     for (annotation, property) in SCHEDULING_ANNOTATIONS {
         if let Some(item) = sections.annotation(annotation) {
             let invalid = || {
-                Condition::INVALID_FIELD.error(format_args!("annotation `{annotation}` has an invalid type"))
+                Condition::INVALID_FIELD.error(format_args!(
+                    "annotation `{annotation}` has an invalid type"
+                ))
             };
             properties.set_unchecked(property, value::decode_property(item).ok_or_else(invalid)?);
         }

@@ -7,8 +7,8 @@ use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, amqp_sections};
 use corriere_core::{Body, Message, Properties, Timestamp, Value as JmsValue};
 
 use super::sections::{
-    ANNOTATIONS, APPLICATION_PROPERTIES, DESTINATION_ANNOTATION, HEADER, PROPERTIES, REPLY_TO_ANNOTATION,
-    Sections, TYPE_ANNOTATION,
+    ANNOTATIONS, APPLICATION_PROPERTIES, DESTINATION_ANNOTATION, HEADER, PROPERTIES,
+    REPLY_TO_ANNOTATION, Sections, TYPE_ANNOTATION,
 };
 use super::{body, identifier, incoming, value};
 use crate::address::{self, KINDS};
@@ -18,8 +18,17 @@ const USER_ID: &str = "JMSXUserID";
 /// The name prefix for the message annotations that carry properties added by the broker.
 const ANNOTATION_PREFIX: &str = "x-opt-";
 /// The prefixes of the properties that brokers and bridges add, change or remove while they route a message.
-const BROKER_PROPERTY_PREFIXES: &[&str] =
-    &["JMS", "ActiveMQ.", "AMQ_", "_AMQ_", "bridge", "dlq", "originalExpiration", "scheduled", "$corriere."];
+const BROKER_PROPERTY_PREFIXES: &[&str] = &[
+    "JMS",
+    "ActiveMQ.",
+    "AMQ_",
+    "_AMQ_",
+    "bridge",
+    "dlq",
+    "originalExpiration",
+    "scheduled",
+    "$corriere.",
+];
 
 /// Appends the encoding of `message`. `delivery_count` is 1 for the first delivery. `has_users` is `true` if the
 /// broker authenticates clients, in which case the `user-id` field is either unset or names the verified sender.
@@ -31,7 +40,9 @@ pub(crate) fn encode(
     has_users: bool,
 ) {
     let headers = message.headers();
-    let ttl = headers.expiration.and_then(|time| u32::try_from(time.since(now).as_millis().max(1)).ok());
+    let ttl = headers
+        .expiration
+        .and_then(|time| u32::try_from(time.since(now).as_millis().max(1)).ok());
     Writer::new(buffer).described(HEADER).list(|fields| {
         fields.boolean(headers.is_persistent());
         fields.ubyte(headers.priority.level());
@@ -53,7 +64,11 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
     let (before, after) = (original.headers(), message.headers());
     // Qpid JMS exposes `user-id` as `JMSXUserID`, but a forwarded or forged message names another user there. An
     // anonymous sender has the empty name.
-    let sender = message.properties().get(USER_ID).and_then(JmsValue::as_str).or(has_users.then_some(""));
+    let sender = message
+        .properties()
+        .get(USER_ID)
+        .and_then(JmsValue::as_str)
+        .or(has_users.then_some(""));
     let is_unchanged = sender.is_none_or(|user| sections.user_id_matches(user))
         && (before.preserved_id.is_none() || before.preserved_id == after.preserved_id)
         && before.correlation_id == after.correlation_id
@@ -75,7 +90,13 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
         .filter(|&(name, item)| name == USER_ID || original.properties().get(name) != Some(item))
         .collect();
     let is_dead_letter = added.contains_key(ORIGINAL_DESTINATION) || added.contains_key(TIME);
-    annotate(&mut Writer::new(buffer), &sections, &added, message.properties(), is_dead_letter);
+    annotate(
+        &mut Writer::new(buffer),
+        &sections,
+        &added,
+        message.properties(),
+        is_dead_letter,
+    );
     if is_dead_letter {
         describe_dead_letter(&mut Writer::new(buffer), &sections, &added, message);
         sections.write_from_body(buffer, content);
@@ -97,7 +118,11 @@ fn describe_dead_letter(
         let mut sent = sections.properties.clone();
         fields.optional(sent.next(), Writer::encoded); // message-id
         fields.optional(sent.next(), Writer::encoded); // user-id
-        let queue = letter.headers().destination.as_ref().map(address::format_to);
+        let queue = letter
+            .headers()
+            .destination
+            .as_ref()
+            .map(address::format_to);
         fields.optional(queue.as_deref(), Writer::string);
         for field in sent.skip(1) {
             fields.encoded(field);
@@ -107,7 +132,10 @@ fn describe_dead_letter(
         for item in sections.application_properties.clone() {
             map.encoded(item);
         }
-        for (name, item) in added.iter().filter(|(name, item)| is_application_property(name, item)) {
+        for (name, item) in added
+            .iter()
+            .filter(|(name, item)| is_application_property(name, item))
+        {
             map.string(name);
             value::encode(map, item);
         }
@@ -117,8 +145,10 @@ fn describe_dead_letter(
 /// Returns whether AMQP has no field of its own for a property, and JMS clients can read its value.
 fn is_application_property(name: &str, item: &JmsValue) -> bool {
     // ActiveMQ's client can set nested maps and characters as properties, which JMS does not allow.
-    !matches!(name, USER_ID | Properties::CONTENT_TYPE | GROUP_ID | GROUP_SEQUENCE)
-        && !matches!(item, JmsValue::Bytes(_) | JmsValue::Char(_))
+    !matches!(
+        name,
+        USER_ID | Properties::CONTENT_TYPE | GROUP_ID | GROUP_SEQUENCE
+    ) && !matches!(item, JmsValue::Bytes(_) | JmsValue::Char(_))
 }
 
 /// Returns whether the sender's application properties are still true, and the broker has added only its own.
@@ -128,20 +158,31 @@ fn has_same_application_properties(
     current: &Properties,
 ) -> bool {
     let is_managed_by_broker = |name: &str| {
-        name != GROUP_ID && BROKER_PROPERTY_PREFIXES.iter().any(|prefix| name.starts_with(*prefix))
+        name != GROUP_ID
+            && BROKER_PROPERTY_PREFIXES
+                .iter()
+                .any(|prefix| name.starts_with(*prefix))
     };
     let is_same = |name: &str| match (original.get(name), current.get(name)) {
         // Comparing the bits makes NaN equal to itself.
-        (Some(JmsValue::Float(before)), Some(JmsValue::Float(after))) => before.to_bits() == after.to_bits(),
+        (Some(JmsValue::Float(before)), Some(JmsValue::Float(after))) => {
+            before.to_bits() == after.to_bits()
+        }
         (Some(JmsValue::Double(before)), Some(JmsValue::Double(after))) => {
             before.to_bits() == after.to_bits()
         }
         (before, after) => before == after,
     };
-    let mut sent =
-        sections.application_properties.clone().entries().filter_map(|(name, _)| name.value().text());
+    let mut sent = sections
+        .application_properties
+        .clone()
+        .entries()
+        .filter_map(|(name, _)| name.value().text());
     sent.all(|name| name != USER_ID && is_same(name))
-        && original.iter().chain(current.iter()).all(|(name, _)| is_managed_by_broker(name) || is_same(name))
+        && original
+            .iter()
+            .chain(current.iter())
+            .all(|(name, _)| is_managed_by_broker(name) || is_same(name))
 }
 
 /// Writes the sender's message annotations, plus an annotation for each property that the broker added or
@@ -164,10 +205,16 @@ fn annotate(
                 continue;
             }
             // A consumer that forwards the message must not schedule it again.
-            let is_spent = incoming::SCHEDULING_ANNOTATIONS.iter().any(|&(annotation, property)| {
-                key.value().text() == Some(annotation) && current.get(property).is_none()
-            });
-            let name = key.value().text().and_then(|key| key.strip_prefix(ANNOTATION_PREFIX));
+            let is_spent =
+                incoming::SCHEDULING_ANNOTATIONS
+                    .iter()
+                    .any(|&(annotation, property)| {
+                        key.value().text() == Some(annotation) && current.get(property).is_none()
+                    });
+            let name = key
+                .value()
+                .text()
+                .and_then(|key| key.strip_prefix(ANNOTATION_PREFIX));
             // Only the broker may state who sent the message.
             if !is_spent && !name.is_some_and(|name| name == USER_ID || added.contains_key(name)) {
                 map.encoded(key);
@@ -187,7 +234,9 @@ fn convert(buffer: &mut Vec<u8>, message: &Message) {
     let text = |name| properties.get(name).and_then(JmsValue::as_str);
     // A body that JMS cannot represent regains its type after an application has forwarded it.
     let (amqp_body, content_type) = match (message.body(), text(Properties::CONTENT_TYPE)) {
-        (Body::Bytes(body), Some(incoming::AMQP_CONTENT_TYPE)) if Sections::is_body(body.as_bytes()) => {
+        (Body::Bytes(body), Some(incoming::AMQP_CONTENT_TYPE))
+            if Sections::is_body(body.as_bytes()) =>
+        {
             (Some(body.as_bytes()), None)
         }
         (_, content_type) => (None, content_type),
@@ -197,11 +246,14 @@ fn convert(buffer: &mut Vec<u8>, message: &Message) {
             map.symbol(TYPE_ANNOTATION);
             map.byte(body::type_code(message.body()));
         }
-        for (name, destination) in
-            [(DESTINATION_ANNOTATION, &headers.destination), (REPLY_TO_ANNOTATION, &headers.reply_to)]
-        {
+        for (name, destination) in [
+            (DESTINATION_ANNOTATION, &headers.destination),
+            (REPLY_TO_ANNOTATION, &headers.reply_to),
+        ] {
             if let Some(destination) = destination
-                && let Some(code) = KINDS.iter().position(|(kind, _)| *kind == destination.kind())
+                && let Some(code) = KINDS
+                    .iter()
+                    .position(|(kind, _)| *kind == destination.kind())
             {
                 map.symbol(name);
                 map.byte(code as i8);
@@ -213,26 +265,43 @@ fn convert(buffer: &mut Vec<u8>, message: &Message) {
         }
     });
 
-    let default_type = matches!(message.body(), Body::Object(_)).then_some(body::JAVA_OBJECT_CONTENT_TYPE);
+    let default_type =
+        matches!(message.body(), Body::Object(_)).then_some(body::JAVA_OBJECT_CONTENT_TYPE);
     let group_sequence = properties.read::<i32>(GROUP_SEQUENCE).ok().flatten();
     writer.described(PROPERTIES).list(|fields| {
         fields.optional(headers.jms_message_id().as_deref(), identifier::encode);
         fields.optional(text(USER_ID).map(str::as_bytes), Writer::binary);
-        fields.optional(headers.destination.as_ref().map(address::format_to).as_deref(), Writer::string);
+        fields.optional(
+            headers
+                .destination
+                .as_ref()
+                .map(address::format_to)
+                .as_deref(),
+            Writer::string,
+        );
         fields.optional(headers.message_type.as_deref(), Writer::string);
-        fields.optional(headers.reply_to.as_ref().map(address::format).as_deref(), Writer::string);
+        fields.optional(
+            headers.reply_to.as_ref().map(address::format).as_deref(),
+            Writer::string,
+        );
         fields.optional(headers.correlation_id.as_deref(), identifier::encode);
         fields.optional(content_type.or(default_type), Writer::symbol);
         fields.null(); // content-encoding
-        fields
-            .optional(headers.expiration.map(|time| time.0.min(i64::MAX.cast_unsigned())), Writer::timestamp);
+        fields.optional(
+            headers
+                .expiration
+                .map(|time| time.0.min(i64::MAX.cast_unsigned())),
+            Writer::timestamp,
+        );
         fields.timestamp(headers.timestamp.0);
         fields.optional(text(GROUP_ID), Writer::string);
         fields.optional(group_sequence.map(i32::cast_unsigned), Writer::uint);
     });
 
-    let mut remaining =
-        properties.iter().filter(|(name, item)| is_application_property(name, item)).peekable();
+    let mut remaining = properties
+        .iter()
+        .filter(|(name, item)| is_application_property(name, item))
+        .peekable();
     if remaining.peek().is_some() {
         value::encode_map(writer.described(APPLICATION_PROPERTIES), remaining);
     }

@@ -18,7 +18,8 @@ pub(super) const HEADER: Descriptor = Descriptor(0x70, "amqp:header:list");
 const DELIVERY_ANNOTATIONS: Descriptor = Descriptor(0x71, "amqp:delivery-annotations:map");
 pub(super) const ANNOTATIONS: Descriptor = Descriptor(0x72, "amqp:message-annotations:map");
 pub(super) const PROPERTIES: Descriptor = Descriptor(0x73, "amqp:properties:list");
-pub(super) const APPLICATION_PROPERTIES: Descriptor = Descriptor(0x74, "amqp:application-properties:map");
+pub(super) const APPLICATION_PROPERTIES: Descriptor =
+    Descriptor(0x74, "amqp:application-properties:map");
 pub(super) const DATA: Descriptor = Descriptor(0x75, "amqp:data:binary");
 pub(super) const SEQUENCE: Descriptor = Descriptor(0x76, "amqp:amqp-sequence:list");
 pub(super) const VALUE: Descriptor = Descriptor(0x77, "amqp:amqp-value:*");
@@ -69,9 +70,8 @@ impl<'a> Sections<'a> {
         let (encoded_body, footer_bytes) = (cursor.consumed_of(from_body), cursor.rest.len());
         cursor.map(FOOTER)?;
         if !cursor.rest.is_empty() {
-            return Err(
-                Condition::DECODE_ERROR.error("message has an unknown, repeated or misplaced section")
-            );
+            return Err(Condition::DECODE_ERROR
+                .error("message has an unknown, repeated or misplaced section"));
         }
         Ok(Self {
             header,
@@ -88,12 +88,17 @@ impl<'a> Sections<'a> {
 
     /// Returns the body if it is an `amqp-value` section.
     pub(crate) fn body_value(&self) -> Option<Encoded<'a>> {
-        if let BodySections::Value(value) = self.body { Some(value) } else { None }
+        if let BodySections::Value(value) = self.body {
+            Some(value)
+        } else {
+            None
+        }
     }
 
     /// Returns `true` if `bytes` holds the body sections of a message and nothing else.
     pub(super) fn is_body(bytes: &[u8]) -> bool {
-        Sections::parse(bytes).is_ok_and(|sections| !bytes.is_empty() && sections.encoded_body == bytes)
+        Sections::parse(bytes)
+            .is_ok_and(|sections| !bytes.is_empty() && sections.encoded_body == bytes)
     }
 
     /// Returns whether the `user-id` field is unset or equal to `user`. Some clients send an empty value
@@ -108,27 +113,38 @@ impl<'a> Sections<'a> {
 
     pub(super) fn annotation(&self, name: &str) -> Option<Value<'a>> {
         let mut entries = self.annotations.clone().entries();
-        entries.find(|(key, _)| key.value().text() == Some(name)).map(|(_, value)| value.value())
+        entries
+            .find(|(key, _)| key.value().text() == Some(name))
+            .map(|(_, value)| value.value())
     }
 
     /// Reads the message annotation `name` as a destination kind. Returns `None` if the annotation is missing
     /// or invalid.
     pub(super) fn destination_kind(&self, name: &str) -> Option<DestinationKind> {
-        KINDS.get(self.annotation(name)?.integer::<usize>()?).map(|(kind, _)| *kind)
+        KINDS
+            .get(self.annotation(name)?.integer::<usize>()?)
+            .map(|(kind, _)| *kind)
     }
 
     /// Returns the body if it is a single string or binary value. The content of such a value becomes the JMS
     /// message body without conversion.
     pub(super) fn verbatim_body(&self) -> Option<Encoded<'a>> {
-        let (BodySections::Data(body) | BodySections::Value(body)) = self.body else { return None };
+        let (BodySections::Data(body) | BodySections::Value(body)) = self.body else {
+            return None;
+        };
         body.content().is_some().then_some(body)
     }
 
     /// Copies the annotations, the bare message and the footer. If the body is a single string or binary
     /// value, the copy omits its content, which the JMS body already holds.
     pub(super) fn copy_without_content(&self) -> Box<[u8]> {
-        let omitted = self.verbatim_body().and_then(Encoded::content).unwrap_or_default().len();
-        let mut copy = Vec::with_capacity(self.encoded_annotations.len() + self.immutable.len() - omitted);
+        let omitted = self
+            .verbatim_body()
+            .and_then(Encoded::content)
+            .unwrap_or_default()
+            .len();
+        let mut copy =
+            Vec::with_capacity(self.encoded_annotations.len() + self.immutable.len() - omitted);
         copy.extend_from_slice(self.encoded_annotations);
         self.write_immutable(&mut copy, &[]);
         copy.into_boxed_slice()
@@ -148,7 +164,9 @@ impl<'a> Sections<'a> {
 
     fn write_from(&self, offset: usize, buffer: &mut Vec<u8>, content: &[u8]) {
         let bytes = &self.immutable[offset..];
-        let Some(body) = self.verbatim_body() else { return buffer.extend_from_slice(bytes) };
+        let Some(body) = self.verbatim_body() else {
+            return buffer.extend_from_slice(bytes);
+        };
         let (bare, footer) = bytes.split_at(bytes.len() - self.footer_bytes);
         buffer.extend_from_slice(&bare[..bare.len() - body.as_bytes().len()]);
         write_with_content(buffer, body, content);
@@ -165,7 +183,14 @@ struct Cursor<'a> {
 
 impl<'a> Cursor<'a> {
     fn new(rest: &'a [u8]) -> Result<Self> {
-        Ok(Self { rest, next: if rest.is_empty() { None } else { Some(Encoded::read(&mut &*rest)?) } })
+        Ok(Self {
+            rest,
+            next: if rest.is_empty() {
+                None
+            } else {
+                Some(Encoded::read(&mut &*rest)?)
+            },
+        })
     }
 
     /// Given an earlier value of `rest`, returns the bytes that have been consumed in the meantime.
@@ -175,8 +200,12 @@ impl<'a> Cursor<'a> {
 
     /// Consumes the next section if it has the given descriptor.
     fn section(&mut self, descriptor: Descriptor) -> Result<Option<Encoded<'a>>> {
-        let Some(section) = self.next else { return Ok(None) };
-        let Some(value) = section.described_as(descriptor) else { return Ok(None) };
+        let Some(section) = self.next else {
+            return Ok(None);
+        };
+        let Some(value) = section.described_as(descriptor) else {
+            return Ok(None);
+        };
         *self = Self::new(&self.rest[section.as_bytes().len()..])?;
         Ok(Some(value))
     }
@@ -185,9 +214,8 @@ impl<'a> Cursor<'a> {
         match self.section(descriptor)?.map(Encoded::value) {
             None => Ok(Items::default()),
             Some(Value::List(items)) => Ok(items),
-            Some(_) => {
-                Err(Condition::DECODE_ERROR.error(format_args!("section `{}` is not a list", descriptor.1)))
-            }
+            Some(_) => Err(Condition::DECODE_ERROR
+                .error(format_args!("section `{}` is not a list", descriptor.1))),
         }
     }
 
@@ -197,8 +225,9 @@ impl<'a> Cursor<'a> {
             Some(Value::Map(items)) if items.len() <= MAX_ELEMENTS => Ok(items),
             Some(_) => {
                 let (name, limit) = (descriptor.1, MAX_ELEMENTS / 2);
-                Err(Condition::DECODE_ERROR
-                    .error(format_args!("section `{name}` must be a map of at most {limit} entries")))
+                Err(Condition::DECODE_ERROR.error(format_args!(
+                    "section `{name}` must be a map of at most {limit} entries"
+                )))
             }
         }
     }
@@ -209,7 +238,9 @@ impl<'a> Cursor<'a> {
         } else if let Some(sequence) = self.section(SEQUENCE)? {
             (SEQUENCE, BodySections::Sequence(sequence))
         } else {
-            return Ok(self.section(VALUE)?.map_or(BodySections::None, BodySections::Value));
+            return Ok(self
+                .section(VALUE)?
+                .map_or(BodySections::None, BodySections::Value));
         };
         while self.section(descriptor)?.is_some() {
             body = BodySections::Multiple(descriptor);

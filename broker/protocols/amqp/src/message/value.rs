@@ -14,14 +14,20 @@ pub(super) fn decode(value: Value<'_>) -> Option<JmsValue> {
         Value::Byte(value) => JmsValue::Byte(value),
         Value::Short(value) => JmsValue::Short(value),
         Value::Int(value) => JmsValue::Int(value),
-        Value::Long(_) | Value::Unsigned(_) | Value::Timestamp(_) => JmsValue::Long(value.integer()?),
+        Value::Long(_) | Value::Unsigned(_) | Value::Timestamp(_) => {
+            JmsValue::Long(value.integer()?)
+        }
         Value::Float(value) => JmsValue::Float(value),
         Value::Double(value) => JmsValue::Double(value),
         Value::Char(value) => JmsValue::Char(value.try_into().ok()?),
         Value::String(text) | Value::Symbol(text) => JmsValue::String(text.into()),
         Value::Uuid(bytes) => JmsValue::String(format_uuid(bytes).into()),
         Value::Binary(bytes) => JmsValue::Bytes(Bytes::copy_from_slice(bytes)),
-        Value::List(_) | Value::Map(_) | Value::Array { .. } | Value::Described(..) | Value::Decimal => {
+        Value::List(_)
+        | Value::Map(_)
+        | Value::Array { .. }
+        | Value::Described(..)
+        | Value::Decimal => {
             return None;
         }
     })

@@ -21,9 +21,15 @@ async fn connections_may_share_a_container_id_unless_sole_connection_is_requeste
         peer.attach(sender(0, "orders")).await;
     }
     let desired_capabilities = Some(Array(vec!["sole-connection-for-container".into()]));
-    let sole = Open { desired_capabilities, ..open() };
+    let sole = Open {
+        desired_capabilities,
+        ..open()
+    };
     for expected in ["is in use", "InvalidField", "container-id"] {
-        Peer::open_with(&server, sole.clone()).await.expect_close(expected).await;
+        Peer::open_with(&server, sole.clone())
+            .await
+            .expect_close(expected)
+            .await;
     }
 }
 
@@ -32,8 +38,14 @@ async fn broker_sends_a_close_frame_on_shutdown_or_when_the_connection_limit_is_
     let server = Server::start("?maximumConnections=1").await;
     let mut peer = Peer::open(&server).await;
     peer.attach(sender(0, "orders")).await;
-    Peer::open(&server).await.expect_close("maximumConnections").await;
-    tokio::join!(server.listener.stop(), peer.expect_close("ConnectionForced"));
+    Peer::open(&server)
+        .await
+        .expect_close("maximumConnections")
+        .await;
+    tokio::join!(
+        server.listener.stop(),
+        peer.expect_close("ConnectionForced")
+    );
 }
 
 #[tokio::test]
@@ -50,14 +62,25 @@ async fn stopped_broker_closes_the_connection_instead_of_rejecting_a_pending_sen
         other => Some(format!("{other:?}")),
     });
     let close = close.await;
-    assert!(close.starts_with("Close") && close.contains("ConnectionForced"), "{close}");
+    assert!(
+        close.starts_with("Close") && close.contains("ConnectionForced"),
+        "{close}"
+    );
 }
 
 #[tokio::test]
 async fn idle_timeout_closes_a_connection_that_sends_a_frame_too_slowly() {
     let server = Server::start("?wireFormat.idleTimeout=3000").await;
-    let mut peer = Peer::open_with(&server, Open { idle_time_out: Some(100), ..open() }).await;
-    peer.find(|it, _| matches!(it, Performative::Begin(_)).then_some(())).await;
+    let mut peer = Peer::open_with(
+        &server,
+        Open {
+            idle_time_out: Some(100),
+            ..open()
+        },
+    )
+    .await;
+    peer.find(|it, _| matches!(it, Performative::Begin(_)).then_some(()))
+        .await;
     // Each heartbeat is answered with one more byte of a frame.
     for (heartbeats, byte) in frame(&[0; 1_000]).into_iter().enumerate() {
         let body = peer.read_body().await;
@@ -73,5 +96,9 @@ async fn idle_timeout_closes_a_connection_that_sends_a_frame_too_slowly() {
 #[tokio::test]
 async fn client_that_never_sends_an_open_frame_is_disconnected() {
     let server = Server::start("?wireFormat.connectAttemptTimeout=2000").await;
-    Peer::connect(&server, PROTOCOL_HEADER).await.0.expect_close("connectAttemptTimeout").await;
+    Peer::connect(&server, PROTOCOL_HEADER)
+        .await
+        .0
+        .expect_close("connectAttemptTimeout")
+        .await;
 }

@@ -9,15 +9,34 @@ use crate::support::*;
 
 #[test]
 fn corrupt_input_does_not_panic() {
-    let nested = Value::List(vec![Value::Array(Array(vec![Value::Int(1_000)])), "text".into()]);
+    let nested = Value::List(vec![
+        Value::Array(Array(vec![Value::Int(1_000)])),
+        "text".into(),
+    ]);
     let mut attach = receiver(0, "orders");
     attach.desired_capabilities = Some(Array(vec!["shared".into()]));
-    attach.properties.get_or_insert_default().insert("x".into(), nested.clone());
+    attach
+        .properties
+        .get_or_insert_default()
+        .insert("x".into(), nested.clone());
     let message = [
         encode(&transfer(0, 0)),
-        encode(&Header { durable: true, ttl: Some(5), ..Header::default() }),
-        encode(&Properties::builder().message_id(7).reply_to("replies").build()),
-        encode(&ApplicationProperties::builder().insert("region", "eu").build()),
+        encode(&Header {
+            durable: true,
+            ttl: Some(5),
+            ..Header::default()
+        }),
+        encode(
+            &Properties::builder()
+                .message_id(7)
+                .reply_to("replies")
+                .build(),
+        ),
+        encode(
+            &ApplicationProperties::builder()
+                .insert("region", "eu")
+                .build(),
+        ),
         encode(&AmqpValue(nested)),
     ];
     for valid in [encode(&open()), encode(&attach), frame(&message.concat())] {

@@ -28,13 +28,31 @@ async fn consume(server: &Server, count: u32) -> Peer {
 /// Declares a transaction. Returns the delivery state that accepts a delivery within the transaction, and the
 /// encoded `Discharge` message that commits the transaction.
 async fn declare(peer: &mut Peer) -> (DeliveryState, Vec<u8>) {
-    let target = Some(Box::new(TargetArchetype::Coordinator(Coordinator { capabilities: None })));
-    peer.attach(Attach { target, ..sender(COORDINATOR, "") }).await;
-    let response =
-        peer.request(transfer(COORDINATOR, 0), &encode(&AmqpValue(Declare { global_id: None }))).await;
-    let DeliveryState::Declared(declared) = response else { panic!("{response:?}") };
-    let commit = encode(&AmqpValue(Discharge { txn_id: declared.txn_id.clone(), fail: None }));
-    let state = TransactionalState { txn_id: declared.txn_id, outcome: Some(Outcome::Accepted(Accepted {})) };
+    let target = Some(Box::new(TargetArchetype::Coordinator(Coordinator {
+        capabilities: None,
+    })));
+    peer.attach(Attach {
+        target,
+        ..sender(COORDINATOR, "")
+    })
+    .await;
+    let response = peer
+        .request(
+            transfer(COORDINATOR, 0),
+            &encode(&AmqpValue(Declare { global_id: None })),
+        )
+        .await;
+    let DeliveryState::Declared(declared) = response else {
+        panic!("{response:?}")
+    };
+    let commit = encode(&AmqpValue(Discharge {
+        txn_id: declared.txn_id.clone(),
+        fail: None,
+    }));
+    let state = TransactionalState {
+        txn_id: declared.txn_id,
+        outcome: Some(Outcome::Accepted(Accepted {})),
+    };
     (DeliveryState::TransactionalState(state), commit)
 }
 
@@ -46,7 +64,14 @@ async fn broker_settles_every_delivery_in_the_range_of_a_disposition_frame() {
     peer.settle(2, u32::MAX, ACCEPTED).await;
     let state = Some(ACCEPTED);
     peer.send(
-        Disposition { role: Role::Receiver, first: 0, last: None, settled: false, state, batchable: false },
+        Disposition {
+            role: Role::Receiver,
+            first: 0,
+            last: None,
+            settled: false,
+            state,
+            batchable: false,
+        },
         &[],
     )
     .await;
@@ -67,7 +92,9 @@ async fn consumer_crash_counts_as_a_failed_delivery_only_for_the_oldest_unacked_
         drop(consume(&server, 3).await);
     }
     server
-        .wait_for("orders", |stats| (stats.dead_lettered, stats.pending, stats.in_flight) == (1, 2, 0))
+        .wait_for("orders", |stats| {
+            (stats.dead_lettered, stats.pending, stats.in_flight) == (1, 2, 0)
+        })
         .await;
 }
 
@@ -80,7 +107,8 @@ async fn unsettled_messages_are_flagged_as_redelivered_unless_the_client_closes_
         peer.send(credit(0, 2), &[]).await;
         peer.receive().await;
         let (_, message) = peer.receive().await;
-        let header = Header::deserialize(&mut Deserializer::new(IoReader::new(&message[..]))).unwrap();
+        let header =
+            Header::deserialize(&mut Deserializer::new(IoReader::new(&message[..]))).unwrap();
         (peer, header.delivery_count)
     }
 
@@ -88,16 +116,36 @@ async fn unsettled_messages_are_flagged_as_redelivered_unless_the_client_closes_
         let server = Server::start("").await;
         server.fill("orders", 2, &data(1)).await;
         let (mut peer, _) = failures(&server).await;
-        let error = Some(definitions::Error::new(AmqpError::InternalError, None, None));
+        let error = Some(definitions::Error::new(
+            AmqpError::InternalError,
+            None,
+            None,
+        ));
         match ending {
-            "detach" => peer.send(Detach { handle: Handle(0), closed: true, error: None }, &[]).await,
+            "detach" => {
+                peer.send(
+                    Detach {
+                        handle: Handle(0),
+                        closed: true,
+                        error: None,
+                    },
+                    &[],
+                )
+                .await
+            }
             "end" => peer.send(End { error: None }, &[]).await,
             "close" => peer.send(Close { error: None }, &[]).await,
             "error" => peer.send(Close { error }, &[]).await,
             _ => peer.0.shutdown().await.unwrap(),
         }
-        server.wait_for("orders", |stats| stats.in_flight == 0).await;
-        assert_eq!(failures(&server).await.1, u32::from(matches!(ending, "error" | "lost")), "{ending}");
+        server
+            .wait_for("orders", |stats| stats.in_flight == 0)
+            .await;
+        assert_eq!(
+            failures(&server).await.1,
+            u32::from(matches!(ending, "error" | "lost")),
+            "{ending}"
+        );
     }
 }
 
@@ -108,14 +156,29 @@ async fn malformed_message_rolls_back_its_transaction() {
     let mut peer = consume(&server, 1).await;
     peer.attach(sender(1, "emails")).await;
     let (state, commit) = declare(&mut peer).await;
-    let enlisted = |id| Transfer { state: Some(state.clone()), ..transfer(1, id) };
+    let enlisted = |id| Transfer {
+        state: Some(state.clone()),
+        ..transfer(1, id)
+    };
     peer.settle(0, 0, state.clone()).await;
-    assert!(matches!(peer.request(enlisted(1), &data(1)).await, DeliveryState::TransactionalState(_)));
-    assert_rejected(peer.request(enlisted(2), &data(9)[..10]).await, "DecodeError");
-    assert_rejected(peer.request(transfer(COORDINATOR, 3), &commit).await, "Rollback");
+    assert!(matches!(
+        peer.request(enlisted(1), &data(1)).await,
+        DeliveryState::TransactionalState(_)
+    ));
+    assert_rejected(
+        peer.request(enlisted(2), &data(9)[..10]).await,
+        "DecodeError",
+    );
+    assert_rejected(
+        peer.request(transfer(COORDINATOR, 3), &commit).await,
+        "Rollback",
+    );
     assert_rejected(peer.request(enlisted(4), &data(1)).await, "UnknownId");
     let (orders, emails) = (server.stats("orders"), server.stats("emails"));
-    assert_eq!((orders.pending, orders.in_flight, emails.enqueued), (1, 0, 0));
+    assert_eq!(
+        (orders.pending, orders.in_flight, emails.enqueued),
+        (1, 0, 0)
+    );
 }
 
 #[tokio::test]
@@ -125,8 +188,18 @@ async fn detaching_the_coordinator_link_rolls_back_the_open_transaction() {
     let mut peer = consume(&server, 1).await;
     let (state, _) = declare(&mut peer).await;
     peer.settle(0, 0, state).await;
-    peer.send(Detach { handle: Handle(COORDINATOR), closed: true, error: None }, &[]).await;
-    server.wait_for("orders", |stats| (stats.pending, stats.in_flight) == (1, 0)).await;
+    peer.send(
+        Detach {
+            handle: Handle(COORDINATOR),
+            closed: true,
+            error: None,
+        },
+        &[],
+    )
+    .await;
+    server
+        .wait_for("orders", |stats| (stats.pending, stats.in_flight) == (1, 0))
+        .await;
 }
 
 #[tokio::test]
@@ -144,6 +217,8 @@ async fn acceptor_settles_the_delivery_but_detaches_if_a_modified_outcome_has_an
     peer.settle(0, 1, DeliveryState::Modified(modified)).await;
     peer.expect_detach("message-annotations").await;
     server
-        .wait_for("orders", |stats| (stats.dead_lettered, stats.pending, stats.in_flight) == (2, 1, 0))
+        .wait_for("orders", |stats| {
+            (stats.dead_lettered, stats.pending, stats.in_flight) == (2, 1, 0)
+        })
         .await;
 }

@@ -33,7 +33,9 @@ pub(super) struct Command {
 /// Removes the commands from `parameters`. The rest are the headers and properties of the messages to send.
 pub(super) fn take_commands(parameters: &mut Parameters) -> Result<Vec<Command>> {
     if parameters.take_flag("poll")? {
-        return Err(Error::bad_request("`poll` is not supported; poll with a GET request"));
+        return Err(Error::bad_request(
+            "`poll` is not supported; poll with a GET request",
+        ));
     }
     let mut commands = Vec::new();
     loop {
@@ -44,26 +46,42 @@ pub(super) fn take_commands(parameters: &mut Parameters) -> Result<Vec<Command>>
         let (name, text, verb) = match names.each_ref().map(|name| parameters.take(name)) {
             [Some(name), Some(text), Some(verb)] => (name, text, verb),
             [None, None, None] if !commands.is_empty() => break,
-            _ => return Err(Error::bad_request(format!("expected the parameters `{}`", names.join("`, `")))),
+            _ => {
+                return Err(Error::bad_request(format!(
+                    "expected the parameters `{}`",
+                    names.join("`, `")
+                )));
+            }
         };
         let verb = match verb.as_str() {
             "send" => Verb::Send,
             "listen" => Verb::Listen,
             "unlisten" => Verb::Unlisten,
             other => {
-                return Err(MappingError::value(&names[2], other, "`send`, `listen` or `unlisten`").into());
+                return Err(MappingError::value(
+                    &names[2],
+                    other,
+                    "`send`, `listen` or `unlisten`",
+                )
+                .into());
             }
         };
         if verb != Verb::Send {
             check_id(&names[1], &text)?;
         }
-        commands.push(Command { verb, destination: destination(&name)?, text });
+        commands.push(Command {
+            verb,
+            destination: destination(&name)?,
+            text,
+        });
     }
     if !commands.iter().any(|command| command.verb == Verb::Send) {
         std::mem::take(parameters).finish()?;
     }
     if parameters.count() > MAX_HEADERS {
-        return Err(Error::bad_request(format!("the form has more than {MAX_HEADERS} properties")));
+        return Err(Error::bad_request(format!(
+            "the form has more than {MAX_HEADERS} properties"
+        )));
     }
     Ok(commands)
 }
@@ -79,7 +97,9 @@ pub(super) fn destination(name: &str) -> Result<Destination> {
 
 pub(super) fn check_id(parameter: &str, id: &str) -> Result {
     if id.len() > MAX_ID_BYTES {
-        return Err(Error::bad_request(format!("`{parameter}` exceeds the limit of {MAX_ID_BYTES} bytes")));
+        return Err(Error::bad_request(format!(
+            "`{parameter}` exceeds the limit of {MAX_ID_BYTES} bytes"
+        )));
     }
     Ok(())
 }
@@ -89,10 +109,12 @@ pub(super) fn check_id(parameter: &str, id: &str) -> Result {
 pub(super) fn element(id: &str, destination: &Destination, body: &Body) -> String {
     let (body_type, bytes) = mapping::encode_body(body);
     let (encoding, content) = match str::from_utf8(&bytes) {
-        Ok(text) if body_type == BodyType::Text && may_be_inserted(text) => match xml::parse(text, 1) {
-            Ok(root) => ("", root.to_document()),
-            Err(_) => encode_text(text),
-        },
+        Ok(text) if body_type == BodyType::Text && may_be_inserted(text) => {
+            match xml::parse(text, 1) {
+                Ok(root) => ("", root.to_document()),
+                Err(_) => encode_text(text),
+            }
+        }
         Ok(text) => encode_text(text),
         Err(_) => encode_bytes(&bytes),
     };
@@ -122,8 +144,13 @@ fn encode_bytes(bytes: &[u8]) -> (&'static str, String) {
 /// Panics if a text makes its `response` element malformed, or gives it a sibling.
 pub fn fuzz_ajax(data: &[u8]) {
     let mut parameters = Parameters::default();
-    let Ok(()) = parameters.add_form(data) else { return };
-    for Command { destination, text, .. } in take_commands(&mut parameters).unwrap_or_default() {
+    let Ok(()) = parameters.add_form(data) else {
+        return;
+    };
+    for Command {
+        destination, text, ..
+    } in take_commands(&mut parameters).unwrap_or_default()
+    {
         let response = element(&text, &destination, &Body::text(text.as_str()));
         if let Err(error) = xml::parse(&response, 1) {
             // The element adds one level to a body, which may already be at the reader's limit.

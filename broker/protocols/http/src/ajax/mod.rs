@@ -54,7 +54,9 @@ const SINGLE_PACKET_BYTES: usize = 1024;
 const SHORT_RECEIPT_LIFETIME: Duration = Duration::from_secs(4);
 
 pub(crate) fn routes(clock: Clock) -> MethodRouter<Arc<Context>> {
-    get(poll).post(execute).layer(Extension(Sessions::start(clock)))
+    get(poll)
+        .post(execute)
+        .layer(Extension(Sessions::start(clock)))
 }
 
 async fn poll(
@@ -65,7 +67,10 @@ async fn poll(
 ) -> Result<Response> {
     let mut parameters = Parameters::from_query(query.as_deref())?;
     let (id, client_id) = take_session(&mut parameters, &headers)?;
-    let wait = parameters.take_duration("timeout")?.unwrap_or(MAX_WAIT).min(MAX_WAIT);
+    let wait = parameters
+        .take_duration("timeout")?
+        .unwrap_or(MAX_WAIT)
+        .min(MAX_WAIT);
     let receipt = parameters.take("receipt");
     let is_redirected = parameters.take_flag("redirected")?;
     // The script adds the date and a random number to bypass caches.
@@ -82,12 +87,21 @@ async fn poll(
     let session = sessions.open((caller.user.clone(), id, client_id), registry)?;
     if has_unique_url && receipt.is_none() && browser::is_browser(&headers) {
         *session.redirected_wait.lock() = wait;
-        return Ok(redirect_to_constant_url(query.as_deref().unwrap_or_default()));
+        return Ok(redirect_to_constant_url(
+            query.as_deref().unwrap_or_default(),
+        ));
     }
-    let wait = if is_redirected { *session.redirected_wait.lock() } else { wait };
+    let wait = if is_redirected {
+        *session.redirected_wait.lock()
+    } else {
+        wait
+    };
     let returned = match receipt.as_deref() {
         Some(receipt) => vec![receipt],
-        None => cookie(&headers, &session.receipt_cookie).into_iter().chain(cached_tag(&headers)).collect(),
+        None => cookie(&headers, &session.receipt_cookie)
+            .into_iter()
+            .chain(cached_tag(&headers))
+            .collect(),
     };
     let (elements, receipt) = tokio::select! {
         polled = Box::pin(session.poll(&returned, wait, &mut meter)) => polled?,
@@ -96,17 +110,31 @@ async fn poll(
     let is_large = elements.len() > SINGLE_PACKET_BYTES;
     let mut new_cookie = None;
     if !elements.is_empty() {
-        let lifetime = if is_large { SHORT_RECEIPT_LIFETIME } else { IDLE_TIMEOUT };
-        new_cookie = Some(format!("{}={receipt}; Max-Age={}", session.receipt_cookie, lifetime.as_secs()));
+        let lifetime = if is_large {
+            SHORT_RECEIPT_LIFETIME
+        } else {
+            IDLE_TIMEOUT
+        };
+        new_cookie = Some(format!(
+            "{}={receipt}; Max-Age={}",
+            session.receipt_cookie,
+            lifetime.as_secs()
+        ));
     }
-    let attributes = format!(" receipt='{receipt}' listeners='{}'", session.listener_count());
+    let attributes = format!(
+        " receipt='{receipt}' listeners='{}'",
+        session.listener_count()
+    );
     let response = respond(new_cookie, &attributes, &elements, meter);
     if is_large && is_redirected {
         // With a strong tag, a browser would also keep an incomplete response, in order to resume it.
         let tag = [(header::ETAG, format!("W/\"{receipt}\""))];
-        return Ok(
-            (tag, [(header::CACHE_CONTROL, "private, no-cache, must-revalidate")], response).into_response()
-        );
+        return Ok((
+            tag,
+            [(header::CACHE_CONTROL, "private, no-cache, must-revalidate")],
+            response,
+        )
+            .into_response());
     }
     Ok(response)
 }
@@ -116,12 +144,21 @@ fn redirect_to_constant_url(query: &str) -> Response {
     let varies = |pair: &str| matches!(pair.split('=').next(), Some("d" | "r" | "timeout"));
     let mut pairs: Vec<&str> = query.split('&').filter(|pair| !varies(pair)).collect();
     pairs.push("redirected=true");
-    (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, format!("?{}", pairs.join("&")))]).into_response()
+    (
+        StatusCode::TEMPORARY_REDIRECT,
+        [(header::LOCATION, format!("?{}", pairs.join("&")))],
+    )
+        .into_response()
 }
 
 /// Returns the `ETag` of the response in the browser's cache, without its quotes.
 fn cached_tag(headers: &HeaderMap) -> Option<&str> {
-    headers.get(header::IF_NONE_MATCH)?.to_str().ok()?.split('"').nth(1)
+    headers
+        .get(header::IF_NONE_MATCH)?
+        .to_str()
+        .ok()?
+        .split('"')
+        .nth(1)
 }
 
 /// Executes the commands of a form in order, and stops at the first that fails.
@@ -132,12 +169,26 @@ async fn execute(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
-    let Context { broker, options, registry, .. } = &*caller.context;
-    if !message::is_form(headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok())) {
-        return Err(Error::bad_request("expected the content type `application/x-www-form-urlencoded`"));
+    let Context {
+        broker,
+        options,
+        registry,
+        ..
+    } = &*caller.context;
+    if !message::is_form(
+        headers
+            .get(header::CONTENT_TYPE)
+            .and_then(|value| value.to_str().ok()),
+    ) {
+        return Err(Error::bad_request(
+            "expected the content type `application/x-www-form-urlencoded`",
+        ));
     }
     let mut parameters = Parameters::from_query(query.as_deref())?;
-    let (mut max_bytes, declared) = (options.max_body_bytes.min(MAX_FORM_BYTES), body.size_hint().lower());
+    let (mut max_bytes, declared) = (
+        options.max_body_bytes.min(MAX_FORM_BYTES),
+        body.size_hint().lower(),
+    );
     // Only a user who may send can make the broker read a larger form.
     match parameters.clone().take("destination") {
         Some(name) if declared > SMALL_FRAME_BYTES as u64 => {
@@ -145,7 +196,9 @@ async fn execute(
             max_bytes = options.max_body_bytes;
         }
         None if declared > MAX_FORM_BYTES as u64 => {
-            let reason = format!("a form of more than {MAX_FORM_BYTES} bytes needs `destination` in the URL");
+            let reason = format!(
+                "a form of more than {MAX_FORM_BYTES} bytes needs `destination` in the URL"
+            );
             return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
         }
         _ => {}
@@ -158,18 +211,25 @@ async fn execute(
     let (is_new, id) = (id.is_none(), id.unwrap_or_else(random_id));
     let new_cookie = is_new.then(|| format!("{SESSION_COOKIE}={id}"));
     let key: SessionKey = (caller.user.clone(), id, client_id);
-    let selector = parameters.take_or_header("selector", &headers).unwrap_or_default();
+    let selector = parameters
+        .take_or_header("selector", &headers)
+        .unwrap_or_default();
     let selector = Selector::parse_converting(&selector).map_err(Error::bad_request)?;
     let commands = format::take_commands(&mut parameters)?;
 
     // A send can block, and the later messages stay charged to the user meanwhile.
-    let size = |command: &Command| COMMAND_BYTES + command.destination.name().len() + command.text.len();
+    let size =
+        |command: &Command| COMMAND_BYTES + command.destination.name().len() + command.text.len();
     let mut waiting_bytes = commands.iter().map(size).sum::<usize>();
     meter.set_buffered(waiting_bytes + parameters.size());
     meter.release();
     for command in commands {
         waiting_bytes -= size(&command);
-        let Command { verb, destination, text } = command;
+        let Command {
+            verb,
+            destination,
+            text,
+        } = command;
         match verb {
             Verb::Send => {
                 // Decoding a large map or stream is expensive.
@@ -185,7 +245,9 @@ async fn execute(
             }
             Verb::Listen => {
                 let session = sessions.open(key.clone(), registry)?;
-                session.listen(&caller, &text, destination, selector.clone()).await?;
+                session
+                    .listen(&caller, &text, destination, selector.clone())
+                    .await?;
             }
             Verb::Unlisten => sessions.unlisten(&key, &destination),
         }
@@ -194,8 +256,13 @@ async fn execute(
 }
 
 /// Returns the session id of a request, if it has one, and its `clientId`.
-fn take_session(parameters: &mut Parameters, headers: &HeaderMap) -> Result<(Option<String>, String)> {
-    let id = parameters.take("session").or_else(|| cookie(headers, SESSION_COOKIE).map(str::to_owned));
+fn take_session(
+    parameters: &mut Parameters,
+    headers: &HeaderMap,
+) -> Result<(Option<String>, String)> {
+    let id = parameters
+        .take("session")
+        .or_else(|| cookie(headers, SESSION_COOKIE).map(str::to_owned));
     let client_id = parameters.take("clientId").unwrap_or_default();
     format::check_id("session", id.as_deref().unwrap_or_default())?;
     format::check_id("clientId", &client_id)?;
@@ -204,16 +271,24 @@ fn take_session(parameters: &mut Parameters, headers: &HeaderMap) -> Result<(Opt
 
 fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     // The site's other cookies may contain any bytes.
-    let pairs =
-        headers.get_all(header::COOKIE).into_iter().flat_map(|list| list.as_bytes().split(|it| *it == b';'));
+    let pairs = headers
+        .get_all(header::COOKIE)
+        .into_iter()
+        .flat_map(|list| list.as_bytes().split(|it| *it == b';'));
     pairs
         .filter_map(|pair| str::from_utf8(pair).ok())
         .find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
 fn respond(new_cookie: Option<String>, attributes: &str, elements: &str, meter: Meter) -> Response {
-    let set_cookie = new_cookie.map(|cookie| (header::SET_COOKIE, format!("{cookie}; {COOKIE_ATTRIBUTES}")));
+    let set_cookie =
+        new_cookie.map(|cookie| (header::SET_COOKIE, format!("{cookie}; {COOKIE_ATTRIBUTES}")));
     let document = format!("<ajax-response{attributes}>{elements}</ajax-response>");
     let document = body::charged(document.into_bytes(), meter);
-    ([(header::CONTENT_TYPE, "text/xml; charset=utf-8")], AppendHeaders(set_cookie), document).into_response()
+    (
+        [(header::CONTENT_TYPE, "text/xml; charset=utf-8")],
+        AppendHeaders(set_cookie),
+        document,
+    )
+        .into_response()
 }

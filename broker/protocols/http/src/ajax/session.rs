@@ -43,7 +43,9 @@ impl Sessions {
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(EXPIRY_INTERVAL).await;
-                let Some(sessions) = weak.upgrade() else { break };
+                let Some(sessions) = weak.upgrade() else {
+                    break;
+                };
                 sessions.remove_expired(clock.steady());
             }
         });
@@ -82,10 +84,15 @@ impl Sessions {
                 return true;
             }
             let listeners = session.listeners.lock();
-            let has_messages = session.batch.try_lock().is_ok_and(|batch| !batch.deliveries.is_empty());
+            let has_messages = session
+                .batch
+                .try_lock()
+                .is_ok_and(|batch| !batch.deliveries.is_empty());
             now.since(*last_used) < IDLE_TIMEOUT
                 && (has_messages || !listeners.is_empty())
-                && !listeners.iter().any(|listener| listener.consumer.is_revoked())
+                && !listeners
+                    .iter()
+                    .any(|listener| listener.consumer.is_revoked())
         });
     }
 }
@@ -132,7 +139,12 @@ impl Session {
         destination: Destination,
         selector: Option<Selector>,
     ) -> Result {
-        let exists = rename(&mut self.listeners.lock(), id, &destination, selector.as_ref());
+        let exists = rename(
+            &mut self.listeners.lock(),
+            id,
+            &destination,
+            selector.as_ref(),
+        );
         if exists {
             return Ok(());
         }
@@ -148,13 +160,20 @@ impl Session {
             let reason = format!("the session has reached the limit of {MAX_MESSAGES} listeners");
             return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, reason));
         }
-        listeners.push_back(Listener { id: id.into(), destination, consumer, _permit });
+        listeners.push_back(Listener {
+            id: id.into(),
+            destination,
+            consumer,
+            _permit,
+        });
         self.latest_poll.send_modify(|_| {});
         Ok(())
     }
 
     fn remove_listener(&self, destination: &Destination) {
-        self.listeners.lock().retain(|it| it.destination != *destination);
+        self.listeners
+            .lock()
+            .retain(|it| it.destination != *destination);
         self.latest_poll.send_modify(|_| {});
     }
 
@@ -173,8 +192,16 @@ impl Session {
         });
         let mut batch = self.batch.lock().await;
         // A proxy that compresses a response may append to its tag.
-        let has_arrived = receipts.iter().any(|receipt| receipt.starts_with(&batch.receipt));
-        let previous = std::mem::replace(&mut *batch, Batch { receipt: random_id(), deliveries: Vec::new() });
+        let has_arrived = receipts
+            .iter()
+            .any(|receipt| receipt.starts_with(&batch.receipt));
+        let previous = std::mem::replace(
+            &mut *batch,
+            Batch {
+                receipt: random_id(),
+                deliveries: Vec::new(),
+            },
+        );
         settle(previous, has_arrived).await?;
 
         let mut next = self.wait_for_message(number, deadline).await?;
@@ -185,8 +212,11 @@ impl Session {
             if let Some((listener, dispatch)) = next.take() {
                 batch.deliveries.push((listener.clone(), dispatch.number));
                 body::make_room(meter, elements.len() + dispatch.message.size()).await;
-                elements +=
-                    &format::element(&self.id_of(&listener), &listener.destination, dispatch.message.body());
+                elements += &format::element(
+                    &self.id_of(&listener),
+                    &listener.destination,
+                    dispatch.message.body(),
+                );
                 // A message that the client cannot handle must not use up the attempts of the others.
                 let is_redelivery = dispatch.delivery_count > 1;
                 if is_redelivery
@@ -196,7 +226,9 @@ impl Session {
                     break;
                 }
             }
-            let Some(listener) = turns.pop_front() else { break };
+            let Some(listener) = turns.pop_front() else {
+                break;
+            };
             next = self.receive(&listener, Duration::ZERO).await?;
             if next.is_some() {
                 turns.push_back(listener);
@@ -213,23 +245,32 @@ impl Session {
     /// Returns the current id of a listener, which may have been renamed while the poll was waiting.
     fn id_of(&self, listener: &Listener) -> Arc<str> {
         let listeners = self.listeners.lock();
-        let current = listeners.iter().find(|it| it.destination == listener.destination);
+        let current = listeners
+            .iter()
+            .find(|it| it.destination == listener.destination);
         Arc::clone(&current.unwrap_or(listener).id)
     }
 
     /// Waits for the first message of any listener, including those that are added meanwhile.
-    async fn wait_for_message(&self, poll: u64, deadline: Instant) -> Result<Option<(Listener, Dispatch)>> {
+    async fn wait_for_message(
+        &self,
+        poll: u64,
+        deadline: Instant,
+    ) -> Result<Option<(Listener, Dispatch)>> {
         let mut latest_poll = self.latest_poll.subscribe();
         loop {
             let latest = *latest_poll.borrow_and_update();
             if latest != poll {
-                let reason = "a later poll has replaced this one; give each page its own `clientId`";
+                let reason =
+                    "a later poll has replaced this one; give each page its own `clientId`";
                 return Err(Error::new(StatusCode::CONFLICT, reason));
             }
             let listeners = self.listeners.lock().clone();
             let mut receives = FuturesUnordered::new();
             for listener in &listeners {
-                receives.push(self.receive(listener, deadline.saturating_duration_since(Instant::now())));
+                receives.push(
+                    self.receive(listener, deadline.saturating_duration_since(Instant::now())),
+                );
             }
             tokio::select! {
                 Some(received) = receives.next() => return received,
@@ -240,10 +281,16 @@ impl Session {
     }
 
     /// Receives a message for `listener`, and removes the listener if its consumer has ended. This method is cancel safe.
-    async fn receive(&self, listener: &Listener, wait: Duration) -> Result<Option<(Listener, Dispatch)>> {
+    async fn receive(
+        &self,
+        listener: &Listener,
+        wait: Duration,
+    ) -> Result<Option<(Listener, Dispatch)>> {
         let received = listener.consumer.receive(wait).await;
         if received.is_err() {
-            self.listeners.lock().retain(|it| !Arc::ptr_eq(&it.consumer, &listener.consumer));
+            self.listeners
+                .lock()
+                .retain(|it| !Arc::ptr_eq(&it.consumer, &listener.consumer));
         }
         Ok(received?.map(|dispatch| (listener.clone(), dispatch)))
     }

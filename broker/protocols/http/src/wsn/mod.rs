@@ -80,9 +80,14 @@ async fn serve(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Error> {
-    let host = headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let host = headers
+        .get(header::HOST)
+        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let host = host.ok_or_else(|| Error::bad_request("the request has no valid `Host` header"))?;
-    let origin = format!("{}://{host}", if caller.is_tls() { "https" } else { "http" });
+    let origin = format!(
+        "{}://{host}",
+        if caller.is_tls() { "https" } else { "http" }
+    );
     let mut meter = caller.meter();
     let max_bytes = caller.context.options.max_body_bytes.min(MAX_REQUEST_BYTES);
     let content = body::read(body, max_bytes, &mut meter).await?;
@@ -93,7 +98,14 @@ async fn serve(
     drop(content);
 
     let id = id.map(|Path(id)| id).unwrap_or_default();
-    let call = Call { caller, resources, id, origin, version, now };
+    let call = Call {
+        caller,
+        resources,
+        id,
+        origin,
+        version,
+        now,
+    };
     let mut output = call.caller.output_meter();
     let result = match operation {
         Ok(operation) => Box::pin(call.run(operation, meter, &mut output)).await,
@@ -101,12 +113,20 @@ async fn serve(
     };
     let (status, envelope) = match result {
         Ok(None) => return Ok(StatusCode::ACCEPTED.into_response()),
-        Ok(Some(reply)) => (StatusCode::OK, reply.envelope(version, message_id.as_deref())),
+        Ok(Some(reply)) => (
+            StatusCode::OK,
+            reply.envelope(version, message_id.as_deref()),
+        ),
         Err(Failure::Soap(fault)) => (response::status(&fault, version), version.fault(&fault)),
         Err(Failure::Http(error)) => return Err(error),
     };
     let envelope = body::charged(envelope.into_bytes(), output);
-    Ok((status, [(header::CONTENT_TYPE, version.content_type())], envelope).into_response())
+    Ok((
+        status,
+        [(header::CONTENT_TYPE, version.content_type())],
+        envelope,
+    )
+        .into_response())
 }
 
 /// Returns the SOAP version of a request, its WS-Addressing message id and its operation.
@@ -115,8 +135,15 @@ fn decode(content: &[u8], now: Timestamp) -> (Version, Option<String>, Result<Op
         Ok(envelope) => envelope,
         Err(fault) => return (Version::default(), None, Err(fault)),
     };
-    let message_id = envelope.headers().iter().find(|header| header.is(ADDRESSING, "MessageID"));
-    (envelope.version, message_id.map(|id| id.text.trim().to_owned()), request::read(&envelope, now))
+    let message_id = envelope
+        .headers()
+        .iter()
+        .find(|header| header.is(ADDRESSING, "MessageID"));
+    (
+        envelope.version,
+        message_id.map(|id| id.text.trim().to_owned()),
+        request::read(&envelope, now),
+    )
 }
 
 /// Decodes a request, and writes the notifications or the fault that would result from it.
@@ -129,7 +156,8 @@ pub fn fuzz(data: &[u8]) {
         Ok(Operation::Notify(notifications)) => {
             for (topic, payload) in notifications {
                 let notification = response::notification("", &topic, &Message::from_text(payload));
-                if let Err(error) = xml::parse(&response::Reply::notify(notification).element(), 1) {
+                if let Err(error) = xml::parse(&response::Reply::notify(notification).element(), 1)
+                {
                     // The elements around the payload add declarations.
                     assert!(error.to_string().contains("namespaces exceed"), "{error}");
                 }
@@ -144,7 +172,9 @@ pub fn fuzz(data: &[u8]) {
 
 fn to_message((topic, payload): (Destination, String)) -> Message {
     let mut message = Message::from_text(payload);
-    message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, "application/xml".into());
+    message
+        .properties_mut_unchecked()
+        .set_unchecked(Properties::CONTENT_TYPE, "application/xml".into());
     message.headers_mut().destination = Some(topic);
     message
 }
@@ -168,7 +198,14 @@ impl Call {
         input: Meter,
         output: &mut Meter,
     ) -> Result<Option<response::Reply>, Failure> {
-        let Self { caller, resources, id, origin, now, .. } = self;
+        let Self {
+            caller,
+            resources,
+            id,
+            origin,
+            now,
+            ..
+        } = self;
         let is_for_broker = matches!(
             operation,
             Operation::Notify(_) | Operation::Subscribe { .. } | Operation::CreatePullPoint
@@ -182,19 +219,29 @@ impl Call {
         };
         Ok(Some(match operation {
             Operation::Notify(notifications) => {
-                self.caller.send_all(notifications.into_iter().map(to_message).collect(), input).await?;
+                self.caller
+                    .send_all(notifications.into_iter().map(to_message).collect(), input)
+                    .await?;
                 return Ok(None);
             }
-            Operation::Subscribe { consumer, topic, ends } => {
+            Operation::Subscribe {
+                consumer,
+                topic,
+                ends,
+            } => {
                 let address = self.subscribe(&consumer, topic, ends).await?;
                 response::Reply::subscribed(&address, *now, ends)
             }
             Operation::Renew { ends } => {
-                resources.renew(&caller.user, id, ends).ok_or_else(unknown)?;
+                resources
+                    .renew(&caller.user, id, ends)
+                    .ok_or_else(unknown)?;
                 response::Reply::renewed(*now, ends)
             }
             Operation::Unsubscribe => {
-                resources.unsubscribe(&caller.user, id).ok_or_else(unknown)?;
+                resources
+                    .unsubscribe(&caller.user, id)
+                    .ok_or_else(unknown)?;
                 response::Reply::UNSUBSCRIBED
             }
             Operation::CreatePullPoint => {
@@ -202,29 +249,51 @@ impl Call {
                 response::Reply::pull_point_created(&format!("{origin}{PULL_POINTS_PATH}{id}"))
             }
             Operation::GetMessages { maximum } => {
-                let sources = resources.sources(&caller.user, id, *now).ok_or_else(unknown)?;
+                let sources = resources
+                    .sources(&caller.user, id, *now)
+                    .ok_or_else(unknown)?;
                 response::Reply::messages(self.pull(sources, maximum, output).await?)
             }
             Operation::DestroyPullPoint => {
-                resources.destroy_pull_point(&caller.user, id).ok_or_else(unknown)?;
+                resources
+                    .destroy_pull_point(&caller.user, id)
+                    .ok_or_else(unknown)?;
                 response::Reply::PULL_POINT_DESTROYED
             }
         }))
     }
 
     /// Creates a subscription for the consumer at `address`, and returns the subscription's own address.
-    async fn subscribe(&self, address: &str, topic: Destination, ends: Timestamp) -> Result<String, Failure> {
-        let Self { caller, resources, origin, version, now, .. } = self;
+    async fn subscribe(
+        &self,
+        address: &str,
+        topic: Destination,
+        ends: Timestamp,
+    ) -> Result<String, Failure> {
+        let Self {
+            caller,
+            resources,
+            origin,
+            version,
+            now,
+            ..
+        } = self;
         let failed = |reason: &str| fault("wsnt:SubscribeCreationFailedFault", *now, reason);
         let sink = match address.strip_prefix(&format!("{origin}{PULL_POINTS_PATH}")) {
             Some(id) => Sink::PullPoint(id.to_owned()),
             None => {
-                let target = caller.context.options.push_origins.target(address, *version);
+                let target = caller
+                    .context
+                    .options
+                    .push_origins
+                    .target(address, *version);
                 Sink::Push(Box::new(target.map_err(|reason| failed(&reason))?))
             }
         };
         let prefix = format!("{origin}{SUBSCRIPTIONS_PATH}");
-        let created = resources.subscribe(caller, &prefix, topic, sink, ends).await?;
+        let created = resources
+            .subscribe(caller, &prefix, topic, sink, ends)
+            .await?;
         Ok(created.ok_or_else(|| failed("the pull point has ended or does not exist"))?)
     }
 
@@ -235,7 +304,11 @@ impl Call {
         maximum: usize,
         meter: &mut Meter,
     ) -> Result<String, Failure> {
-        let _permit = self.caller.context.registry.reserve(self.caller.user.user())?;
+        let _permit = self
+            .caller
+            .context
+            .registry
+            .reserve(self.caller.user.user())?;
         let (mut taken, mut notifications) = (Taken(Vec::new()), String::new());
         while taken.0.len() < maximum
             && notifications.len() < FULL_RESPONSE_BYTES
@@ -243,7 +316,9 @@ impl Call {
         {
             match source.consumer.receive(Duration::ZERO).await {
                 Ok(Some(dispatch)) => {
-                    taken.0.push((Arc::clone(&source.consumer), dispatch.number));
+                    taken
+                        .0
+                        .push((Arc::clone(&source.consumer), dispatch.number));
                     body::make_room(meter, notifications.len() + dispatch.message.size()).await;
                     notifications +=
                         &response::notification(&source.address, &source.topic, &dispatch.message);
@@ -257,8 +332,11 @@ impl Call {
                 }
             }
         }
-        let receipts: Vec<_> =
-            taken.0.drain(..).map(|(consumer, number)| consumer.acknowledge(number)).collect();
+        let receipts: Vec<_> = taken
+            .0
+            .drain(..)
+            .map(|(consumer, number)| consumer.acknowledge(number))
+            .collect();
         for receipt in receipts {
             // The other messages are already removed, so the response must deliver them.
             if let Err(error) = receipt.await {

@@ -45,7 +45,11 @@ impl PushOrigins {
             && let Some(origin) = Origin::of(&uri)
             && self.contains(&origin)
         {
-            return Ok(Target { origin, uri, version });
+            return Ok(Target {
+                origin,
+                uri,
+                version,
+            });
         }
         Err(format!(
             "consumer `{}` is not allowed; use a pull point, or add its origin to `wsn.pushOrigins` in the listen URL",
@@ -73,7 +77,11 @@ struct Connection {
 pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut meter: Meter) {
     let (mut idle, mut is_failing) = (None, false);
     loop {
-        let wait = if idle.is_some() { IDLE_TIMEOUT } else { POLL_INTERVAL };
+        let wait = if idle.is_some() {
+            IDLE_TIMEOUT
+        } else {
+            POLL_INTERVAL
+        };
         let dispatch = match source.consumer.receive(wait).await {
             Ok(Some(dispatch)) => dispatch,
             Ok(None) => {
@@ -81,7 +89,11 @@ pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut
                 continue;
             }
             Err(error) => {
-                tracing::info!(topic = source.topic.name(), ?error, "WS-Notification subscription has ended");
+                tracing::info!(
+                    topic = source.topic.name(),
+                    ?error,
+                    "WS-Notification subscription has ended"
+                );
                 return;
             }
         };
@@ -89,7 +101,9 @@ pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut
         let connection = loop {
             match Box::pin(target.reuse_or_connect(idle.take(), network)).await {
                 Ok(connection) => break connection,
-                Err(error) => target.report(source, &format!("cannot connect: {error}"), &mut is_failing),
+                Err(error) => {
+                    target.report(source, &format!("cannot connect: {error}"), &mut is_failing)
+                }
             }
             sleep(FAILURE_PAUSE).await;
             if source.consumer.is_revoked() {
@@ -118,7 +132,9 @@ pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut
 }
 
 async fn in_time<T>(step: impl Future<Output = Result<T, BoxError>>) -> Result<T, BoxError> {
-    timeout(PUSH_TIMEOUT, step).await.unwrap_or_else(|_| Err("the consumer did not respond in time".into()))
+    timeout(PUSH_TIMEOUT, step)
+        .await
+        .unwrap_or_else(|_| Err("the consumer did not respond in time".into()))
 }
 
 /// Sends a request, and leaves the connection in `idle` if another request can use it.
@@ -161,7 +177,11 @@ impl Target {
         message: &Message,
         meter: &mut Meter,
     ) -> Result<Request<Body>, BoxError> {
-        let notify = Reply::notify(response::notification(&source.address, &source.topic, message));
+        let notify = Reply::notify(response::notification(
+            &source.address,
+            &source.topic,
+            message,
+        ));
         let envelope = notify.envelope(self.version, None);
         meter.set_buffered(envelope.len());
         meter.release();
@@ -170,7 +190,10 @@ impl Target {
             None => self.uri.path().to_owned(),
         };
         let request = Request::post(path)
-            .header(header::HOST, self.uri.authority().map_or("", Authority::as_str))
+            .header(
+                header::HOST,
+                self.uri.authority().map_or("", Authority::as_str),
+            )
             .header(header::CONTENT_TYPE, self.version.content_type())
             .header("soapaction", format!("\"{}\"", notify.action()));
         Ok(request.body(Body::from(envelope))?)
@@ -182,7 +205,10 @@ impl Target {
         network: &Network,
     ) -> Result<Connection, BoxError> {
         if let Some(mut connection) = idle
-            && matches!(timeout(PUSH_TIMEOUT, connection.sender.ready()).await, Ok(Ok(())))
+            && matches!(
+                timeout(PUSH_TIMEOUT, connection.sender.ready()).await,
+                Ok(Ok(()))
+            )
         {
             return Ok(connection);
         }
@@ -204,7 +230,11 @@ impl Target {
         let (sender, connection) = builder.handshake::<_, Body>(TokioIo::new(stream)).await?;
         let mut driver = JoinSet::new();
         driver.spawn(connection);
-        Ok(Connection { sender, _driver: driver, permit })
+        Ok(Connection {
+            sender,
+            _driver: driver,
+            permit,
+        })
     }
 }
 
@@ -215,7 +245,11 @@ mod tests {
     #[test]
     fn consumer_must_have_the_scheme_host_and_port_of_a_listed_origin() {
         let origins: PushOrigins = "https://erp.example, http://[::1]:81".parse().unwrap();
-        for allowed in ["https://ERP.example:443/a?b", "https://erp.example", "http://[::1]:81/"] {
+        for allowed in [
+            "https://ERP.example:443/a?b",
+            "https://erp.example",
+            "http://[::1]:81/",
+        ] {
             origins.target(allowed, Version::V11).unwrap();
         }
         for denied in [
@@ -231,7 +265,13 @@ mod tests {
         ] {
             assert!(origins.target(denied, Version::V11).is_err(), "{denied}");
         }
-        for invalid in ["", "*", "http://*.example", "erp.example", "http://erp.example/path"] {
+        for invalid in [
+            "",
+            "*",
+            "http://*.example",
+            "erp.example",
+            "http://erp.example/path",
+        ] {
             assert!(invalid.parse::<PushOrigins>().is_err(), "{invalid}");
         }
     }

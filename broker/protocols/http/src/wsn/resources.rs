@@ -89,21 +89,39 @@ impl Resources {
         let consumer = Box::pin(caller.subscribe(topic.clone(), None)).await?;
         let (user, id) = (caller.user.clone(), random_id());
         let address = format!("{prefix}{id}");
-        let source = Arc::new(Source { id: id.clone(), address: address.clone(), topic, consumer });
+        let source = Arc::new(Source {
+            id: id.clone(),
+            address: address.clone(),
+            topic,
+            consumer,
+        });
 
         let mut state = self.0.lock();
         let (pull_point, target, login) = match sink {
             Sink::Push(target) => (None, Some(target), Some(user.clone())),
             Sink::PullPoint(id) => {
                 let key = (user.clone(), id);
-                let Some(pull_point) = state.pull_points.get_mut(&key) else { return Ok(None) };
+                let Some(pull_point) = state.pull_points.get_mut(&key) else {
+                    return Ok(None);
+                };
                 pull_point.sources.push_back(Arc::clone(&source));
                 pull_point.keep_beyond(ends);
                 (Some(key), None, None)
             }
         };
-        let (lease, renewals) = watch::channel(Lease { ends, kept_until: Timestamp(0), login });
-        state.subscriptions.insert((user.clone(), id.clone()), Subscription { lease, pull_point, _permit });
+        let (lease, renewals) = watch::channel(Lease {
+            ends,
+            kept_until: Timestamp(0),
+            login,
+        });
+        state.subscriptions.insert(
+            (user.clone(), id.clone()),
+            Subscription {
+                lease,
+                pull_point,
+                _permit,
+            },
+        );
         drop(state);
 
         let (resources, clock) = (Arc::downgrade(self), caller.context.broker.provider.clock());
@@ -143,7 +161,11 @@ impl Resources {
             }
             None => Some(user.clone()),
         };
-        subscription.lease.send_replace(Lease { ends, kept_until: Timestamp(0), login });
+        subscription.lease.send_replace(Lease {
+            ends,
+            kept_until: Timestamp(0),
+            login,
+        });
         Some(())
     }
 
@@ -169,10 +191,19 @@ impl Resources {
         let (resources, clock) = (Arc::downgrade(self), caller.context.broker.provider.clock());
         let ends = clock.now().saturating_add(PULL_POINT_IDLE_TIMEOUT);
         let kept_until = clock.steady().saturating_add(PULL_POINT_IDLE_TIMEOUT);
-        let (lease, renewals) = watch::channel(Lease { ends, kept_until, login: None });
+        let (lease, renewals) = watch::channel(Lease {
+            ends,
+            kept_until,
+            login: None,
+        });
         let id = random_id();
         let key = (caller.user.clone(), id.clone());
-        let pull_point = PullPoint { lease, sources: VecDeque::new(), clock: clock.clone(), _permit };
+        let pull_point = PullPoint {
+            lease,
+            sources: VecDeque::new(),
+            clock: clock.clone(),
+            _permit,
+        };
         self.0.lock().pull_points.insert(key.clone(), pull_point);
         tokio::spawn(async move {
             ended(renewals, clock).await;
@@ -184,7 +215,12 @@ impl Resources {
     }
 
     /// Returns the subscriptions of a pull point. Each call starts with another, so that none of them starves.
-    pub(super) fn sources(&self, user: &User, id: &str, now: Timestamp) -> Option<VecDeque<Arc<Source>>> {
+    pub(super) fn sources(
+        &self,
+        user: &User,
+        id: &str,
+        now: Timestamp,
+    ) -> Option<VecDeque<Arc<Source>>> {
         let mut state = self.0.lock();
         let pull_point = state.pull_points.get_mut(&(user.clone(), id.to_owned()))?;
         pull_point.keep_beyond(now);
@@ -195,7 +231,11 @@ impl Resources {
 
     /// Removes a pull point and its subscriptions.
     pub(super) fn destroy_pull_point(&self, user: &User, id: &str) -> Option<()> {
-        let pull_point = self.0.lock().pull_points.remove(&(user.clone(), id.to_owned()))?;
+        let pull_point = self
+            .0
+            .lock()
+            .pull_points
+            .remove(&(user.clone(), id.to_owned()))?;
         for source in &pull_point.sources {
             self.unsubscribe(user, &source.id);
         }
@@ -206,7 +246,11 @@ impl Resources {
 /// Waits until the latest lease has expired, its login has lapsed, or its resource has been removed.
 async fn ended(mut renewals: watch::Receiver<Lease>, clock: Clock) {
     loop {
-        let Lease { ends, kept_until, login } = renewals.borrow_and_update().clone();
+        let Lease {
+            ends,
+            kept_until,
+            login,
+        } = renewals.borrow_and_update().clone();
         // The anonymous identity never lapses.
         let login = login.unwrap_or_default();
         let expired = async {

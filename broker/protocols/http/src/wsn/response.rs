@@ -32,7 +32,11 @@ impl Reply {
         Self::new("PullPoint", "DestroyPullPointResponse", String::new());
 
     const fn new(port_type: &'static str, name: &'static str, content: String) -> Self {
-        Self { port_type, name, content }
+        Self {
+            port_type,
+            name,
+            content,
+        }
     }
 
     pub(super) fn subscribed(address: &str, now: Timestamp, ends: Timestamp) -> Self {
@@ -51,7 +55,11 @@ impl Reply {
     }
 
     pub(super) fn pull_point_created(address: &str) -> Self {
-        Self::new("CreatePullPoint", "CreatePullPointResponse", reference("PullPoint", address))
+        Self::new(
+            "CreatePullPoint",
+            "CreatePullPointResponse",
+            reference("PullPoint", address),
+        )
     }
 
     pub(super) fn messages(notifications: String) -> Self {
@@ -77,14 +85,20 @@ impl Reply {
     pub(super) fn envelope(&self, version: Version, relates_to: Option<&str>) -> String {
         let mut headers = format!("<Action xmlns=\"{ADDRESSING}\">{}</Action>", self.action());
         if let Some(id) = relates_to {
-            headers += &format!("<RelatesTo xmlns=\"{ADDRESSING}\">{}</RelatesTo>", escape(id));
+            headers += &format!(
+                "<RelatesTo xmlns=\"{ADDRESSING}\">{}</RelatesTo>",
+                escape(id)
+            );
         }
         version.envelope(&headers, &self.element())
     }
 }
 
 fn reference(name: &str, address: &str) -> String {
-    format!("<wsnt:{name}><wsa:Address>{}</wsa:Address></wsnt:{name}>", escape(address))
+    format!(
+        "<wsnt:{name}><wsa:Address>{}</wsa:Address></wsnt:{name}>",
+        escape(address)
+    )
 }
 
 fn date_time(time: Timestamp) -> jiff::Timestamp {
@@ -110,10 +124,12 @@ pub(super) fn notification(address: &str, topic: &Destination, message: &Message
 /// the XML around it.
 fn payload(body: &[u8]) -> String {
     let (wrapper, content) = match str::from_utf8(body) {
-        Ok(text) if text.len() <= MAX_XML_BYTES && xml::is_text(text) => match xml::parse(text, 1) {
-            Ok(root) => return root.to_document(),
-            Err(_) => ("Text", escape(text)),
-        },
+        Ok(text) if text.len() <= MAX_XML_BYTES && xml::is_text(text) => {
+            match xml::parse(text, 1) {
+                Ok(root) => return root.to_document(),
+                Err(_) => ("Text", escape(text)),
+            }
+        }
         _ => ("Base64", BASE64_STANDARD.encode(body)),
     };
     format!("<{wrapper} xmlns=\"{WRAPPERS}\">{content}</{wrapper}>")
@@ -123,7 +139,9 @@ fn payload(body: &[u8]) -> String {
 pub(super) fn fault(name: &str, now: Timestamp, reason: &str) -> Fault {
     // The schema requires these elements.
     let extra = match name {
-        "wsnt:InvalidFilterFault" => "<wsnt:UnknownFilter>wsnt:Filter</wsnt:UnknownFilter>".to_owned(),
+        "wsnt:InvalidFilterFault" => {
+            "<wsnt:UnknownFilter>wsnt:Filter</wsnt:UnknownFilter>".to_owned()
+        }
         _ if name.ends_with("TerminationTimeFault") => time("MinimumTime", now),
         _ => String::new(),
     };
@@ -132,7 +150,10 @@ pub(super) fn fault(name: &str, now: Timestamp, reason: &str) -> Fault {
          xmlns:bf=\"http://docs.oasis-open.org/wsrf/bf-2\"><bf:Timestamp>{}</bf:Timestamp>{extra}</{name}>",
         date_time(now)
     );
-    Fault { detail, ..Fault::new(FaultCode::Sender, reason) }
+    Fault {
+        detail,
+        ..Fault::new(FaultCode::Sender, reason)
+    }
 }
 
 pub(super) fn status(fault: &Fault, version: Version) -> StatusCode {
@@ -149,7 +170,13 @@ mod tests {
     #[test]
     fn only_a_well_formed_body_is_inserted_unescaped() {
         assert_eq!(payload(b"<?xml version='1.0'?><a>1</a>"), "<a>1</a>");
-        assert_eq!(payload(b"</a><a>"), "<Text xmlns=\"urn:corriere:wsn\">&lt;/a&gt;&lt;a&gt;</Text>");
-        assert_eq!(payload(b"\0"), "<Base64 xmlns=\"urn:corriere:wsn\">AA==</Base64>");
+        assert_eq!(
+            payload(b"</a><a>"),
+            "<Text xmlns=\"urn:corriere:wsn\">&lt;/a&gt;&lt;a&gt;</Text>"
+        );
+        assert_eq!(
+            payload(b"\0"),
+            "<Base64 xmlns=\"urn:corriere:wsn\">AA==</Base64>"
+        );
     }
 }

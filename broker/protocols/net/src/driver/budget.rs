@@ -51,7 +51,9 @@ impl Budget {
     /// that would unblock them.
     pub(super) fn reserve_orphaned_sends(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let permits = u32::try_from(bytes.max(self.0.max_orphaned_send_bytes / 128)).ok()?;
-        Arc::clone(&self.0.orphaned_send_bytes).try_acquire_many_owned(permits).ok()
+        Arc::clone(&self.0.orphaned_send_bytes)
+            .try_acquire_many_owned(permits)
+            .ok()
     }
 }
 
@@ -90,9 +92,12 @@ impl Budgets {
             by_user.retain(|_, pools| pools.strong_count() > 0);
         }
         let pool = |direction, share| match user {
-            Some(_) => {
-                Pool::for_user(limit, account.charge_unchecked(Resource::BufferedBytes, 0), share, direction)
-            }
+            Some(_) => Pool::for_user(
+                limit,
+                account.charge_unchecked(Resource::BufferedBytes, 0),
+                share,
+                direction,
+            ),
             None => Pool::with_shares(limit),
         };
         let pools = Arc::new(Pools {
@@ -110,7 +115,10 @@ impl Budgets {
         let mut usage = Vec::new();
         for (user, pools) in &*self.by_user.lock() {
             if let Some(pools) = pools.upgrade() {
-                usage.push((user.clone(), pools.input.used_bytes() + pools.output.used_bytes()));
+                usage.push((
+                    user.clone(),
+                    pools.input.used_bytes() + pools.output.used_bytes(),
+                ));
             }
         }
         usage
@@ -119,5 +127,8 @@ impl Budgets {
 
 pub(super) fn ledger_with_limit(buffered_bytes: usize) -> Ledger {
     let limits = [(Resource::BufferedBytes, buffered_bytes as u64)].into();
-    Ledger::new(Quotas { limits, ..Quotas::default() })
+    Ledger::new(Quotas {
+        limits,
+        ..Quotas::default()
+    })
 }

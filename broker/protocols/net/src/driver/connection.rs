@@ -62,8 +62,10 @@ const MAX_TURN: Duration = Duration::from_millis(20);
 /// The event loop of a protocol in which each line is a command:
 ///
 /// ```
+/// use corriere_broker_net::driver::{
+///     Cost, Demand, Driver, Error, Event, Output, Reader, Writer,
+/// };
 /// use corriere_core::provider::Receipt;
-/// use corriere_broker_net::driver::{Cost, Demand, Driver, Error, Event, Output, Reader, Writer};
 ///
 /// async fn serve(
 ///     driver: &mut Driver<()>,
@@ -76,11 +78,26 @@ const MAX_TURN: Duration = Duration::from_millis(20);
 ///         while let Some(end) = reader.buffer().iter().position(|byte| *byte == b'\n') {
 ///             let line = reader.buffer().split_to(end + 1);
 ///             reader.end_frame();
-///             driver.track((), submit(&line), Cost { bytes: line.len(), ..Cost::default() });
+///             driver.track(
+///                 (),
+///                 submit(&line),
+///                 Cost {
+///                     bytes: line.len(),
+///                     ..Cost::default()
+///                 },
+///             );
 ///             driver.pace().await;
 ///         }
 ///         let (demand, has_unacked) = (Demand::Input { assembled: 0 }, || false);
-///         match driver.next(reader, demand, Output::Writer(writer, &mut output), has_unacked).await? {
+///         match driver
+///             .next(
+///                 reader,
+///                 demand,
+///                 Output::Writer(writer, &mut output),
+///                 has_unacked,
+///             )
+///             .await?
+///         {
 ///             Event::Completed((), Ok(_)) => output.extend_from_slice(b"OK\n"),
 ///             Event::Completed((), Err(_)) => output.extend_from_slice(b"ERROR\n"),
 ///             Event::HeartbeatDue => output.push(b'\n'),
@@ -274,7 +291,10 @@ impl<T> Driver<T> {
     /// the user would exceed [`max_orphaned_send_bytes`](crate::NetworkOptions::max_orphaned_send_bytes).
     #[must_use]
     pub fn reserve_orphaned_sends(&self) -> Option<OwnedSemaphorePermit> {
-        self.meter.as_ref()?.budget().reserve_orphaned_sends(self.pending.bytes())
+        self.meter
+            .as_ref()?
+            .budget()
+            .reserve_orphaned_sends(self.pending.bytes())
     }
 
     fn poll_next(
@@ -305,7 +325,9 @@ impl<T> Driver<T> {
         self.release_frames(reader, needed_bytes);
         let input = match self.admit(cx, needed_bytes, queued_bytes, has_unacked) {
             Ok(()) => self.poll_input(cx, reader, demand),
-            Err(pause) => self.poll_stall(cx, pause, write_count, has_unacked).map(Err),
+            Err(pause) => self
+                .poll_stall(cx, pause, write_count, has_unacked)
+                .map(Err),
         };
         // Input comes first, so that a socket which is always writable cannot starve the acks.
         if input.is_pending() && written.is_ready() {
@@ -338,13 +360,20 @@ impl<T> Driver<T> {
     }
 
     fn holds_frame(&self) -> bool {
-        self.meter.as_ref().is_some_and(|meter| meter.reserved() > 0)
+        self.meter
+            .as_ref()
+            .is_some_and(|meter| meter.reserved() > 0)
     }
 
     fn exceeded_limit(&self, queued_bytes: usize) -> Option<Pause> {
         // Other connections may be waiting for the memory of a large frame, so it should be completed.
         let factor = if self.holds_frame() { 2 } else { 1 };
-        let Limits { max_async_send_bytes, max_request_bytes, max_output_bytes, .. } = self.limits;
+        let Limits {
+            max_async_send_bytes,
+            max_request_bytes,
+            max_output_bytes,
+            ..
+        } = self.limits;
         if self.ignores_backlog {
             None
         } else if self.pending.async_send_bytes() / factor > max_async_send_bytes
@@ -393,7 +422,9 @@ impl<T> Driver<T> {
             self.frame_deadline.clear();
             reader.restart_idle_timeout();
         }
-        let Demand::Input { assembled } = demand else { return Poll::Ready(Ok(Event::Input)) };
+        let Demand::Input { assembled } = demand else {
+            return Poll::Ready(Ok(Event::Input));
+        };
         let received = reader.buffer().len() + assembled;
         let deadline = if received > 0 {
             Some(self.frame_deadline.get())
@@ -401,19 +432,24 @@ impl<T> Driver<T> {
             self.frame_deadline.clear();
             None
         };
-        let rate = self.meter.as_ref().map_or(MIN_BYTES_PER_SEC, Meter::min_rate);
-        Poll::Ready(match ready!(reader.poll_read(cx, SMALL_FRAME_BYTES, deadline))? {
-            ReadEvent::Bytes(count) => {
-                self.frame_deadline.extend(count, rate);
-                shorten_turn(cx, count);
-                Ok(Event::Input)
-            }
-            ReadEvent::BufferFreed => {
-                self.pending.shrink_to_fit();
-                Ok(Event::Idle)
-            }
-            ReadEvent::DeadlineMissed => Err(Error::SlowFrame { received, rate }),
-        })
+        let rate = self
+            .meter
+            .as_ref()
+            .map_or(MIN_BYTES_PER_SEC, Meter::min_rate);
+        Poll::Ready(
+            match ready!(reader.poll_read(cx, SMALL_FRAME_BYTES, deadline))? {
+                ReadEvent::Bytes(count) => {
+                    self.frame_deadline.extend(count, rate);
+                    shorten_turn(cx, count);
+                    Ok(Event::Input)
+                }
+                ReadEvent::BufferFreed => {
+                    self.pending.shrink_to_fit();
+                    Ok(Event::Idle)
+                }
+                ReadEvent::DeadlineMissed => Err(Error::SlowFrame { received, rate }),
+            },
+        )
     }
 
     /// Completes if the connection has been paused for the stall timeout and waiting longer would not help.
@@ -428,8 +464,14 @@ impl<T> Driver<T> {
         let (limit, holds_frame) = (self.limits.stall_timeout, self.holds_frame());
         loop {
             let stall = self.stall.get_or_insert_with(|| {
-                let (clock, until) = (self.clock.clone(), self.clock.steady().saturating_add(limit));
-                Stall { timer: Box::pin(async move { clock.sleep_until_steady(until).await }), write_count }
+                let (clock, until) = (
+                    self.clock.clone(),
+                    self.clock.steady().saturating_add(limit),
+                );
+                Stall {
+                    timer: Box::pin(async move { clock.sleep_until_steady(until).await }),
+                    write_count,
+                }
             });
             ready!(stall.timer.as_mut().poll(cx));
             let has_written = stall.write_count != write_count;
@@ -444,7 +486,9 @@ impl<T> Driver<T> {
                 (Pause::Responses, _) if !has_written && (holds_frame || write_count.is_some()) => {
                     return Poll::Ready(Error::ResponsesNotRead(limit));
                 }
-                (Pause::Budget, Some(meter)) if has_unacked() && meter.is_full(SMALL_FRAME_BYTES, true) => {
+                (Pause::Budget, Some(meter))
+                    if has_unacked() && meter.is_full(SMALL_FRAME_BYTES, true) =>
+                {
                     return Poll::Ready(Error::BudgetFull(meter.limit()));
                 }
                 _ => {}
@@ -490,5 +534,8 @@ pub async fn close(mut reader: Reader, mut writer: Writer, mut output: Vec<u8>, 
         reader.discard().await;
         Ok(())
     };
-    let _ = timeout(linger, async { tokio::try_join!(writer.shutdown(&mut output), discard) }).await;
+    let _ = timeout(linger, async {
+        tokio::try_join!(writer.shutdown(&mut output), discard)
+    })
+    .await;
 }

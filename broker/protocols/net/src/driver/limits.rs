@@ -40,5 +40,9 @@ impl Default for Limits {
 /// # Errors
 /// Returns a description of the valid values unless `value` is a number of at least [`SMALL_FRAME_BYTES`].
 pub fn parse_max_frame_size(value: &str) -> Result<usize, &'static str> {
-    value.parse().ok().filter(|size| *size >= SMALL_FRAME_BYTES).ok_or("at least 65536 bytes")
+    value
+        .parse()
+        .ok()
+        .filter(|size| *size >= SMALL_FRAME_BYTES)
+        .ok_or("at least 65536 bytes")
 }

@@ -60,7 +60,14 @@ impl Budget {
 
 impl Meter {
     pub(super) fn new(budget: Budget, direction: Direction) -> Self {
-        Self { budget, direction, buffered: 0, reserved: 0, has_overflow_slot: false, ticket: None }
+        Self {
+            budget,
+            direction,
+            buffered: 0,
+            reserved: 0,
+            has_overflow_slot: false,
+            ticket: None,
+        }
     }
 
     /// Waits until `bytes` are reserved in total and the budget is not full. Returns whether it had to wait.
@@ -94,7 +101,11 @@ impl Meter {
     /// Returns whether the budget's buffered bytes leave no room for a message of `bytes` bytes.
     #[must_use]
     pub fn is_full(&self, bytes: usize, is_consumer: bool) -> bool {
-        let request = Request { total: self.buffered + self.reserved.max(bytes), growth: 0, is_consumer };
+        let request = Request {
+            total: self.buffered + self.reserved.max(bytes),
+            growth: 0,
+            is_consumer,
+        };
         let mut state = self.pool().0.lock();
         state.read_account();
         state.decide(request, 0) == Decision::Wait || state.share.is_turn_withheld()
@@ -109,7 +120,8 @@ impl Meter {
         let contended_turn = self.pool().0.lock().share.contended_turn();
         match contended_turn {
             Some(held) => {
-                MIN_OVERFLOW_BYTES_PER_SEC << (held.as_secs() / RATE_DOUBLING_SECS).min(MAX_RATE_DOUBLINGS)
+                MIN_OVERFLOW_BYTES_PER_SEC
+                    << (held.as_secs() / RATE_DOUBLING_SECS).min(MAX_RATE_DOUBLINGS)
             }
             None if self.is_contended() => MIN_OVERFLOW_BYTES_PER_SEC,
             None => MIN_BYTES_PER_SEC,
@@ -137,13 +149,26 @@ impl Meter {
         self.pool().0.lock().waiters.len() > usize::from(self.ticket.is_some())
     }
 
-    pub(super) fn poll_reserve(&mut self, cx: &Context<'_>, bytes: usize, is_consumer: bool) -> Poll<()> {
+    pub(super) fn poll_reserve(
+        &mut self,
+        cx: &Context<'_>,
+        bytes: usize,
+        is_consumer: bool,
+    ) -> Poll<()> {
         let growth = bytes.saturating_sub(self.reserved);
         let held = self.buffered + self.reserved;
-        let request = Request { total: held + growth, growth, is_consumer };
+        let request = Request {
+            total: held + growth,
+            growth,
+            is_consumer,
+        };
         let mut state = self.budget.pool(self.direction).0.lock();
         state.read_account();
-        let mut decision = if self.has_overflow_slot { Decision::Grant } else { state.decide(request, 0) };
+        let mut decision = if self.has_overflow_slot {
+            Decision::Grant
+        } else {
+            state.decide(request, 0)
+        };
         if decision != Decision::Grant {
             let ticket = *self.ticket.get_or_insert_with(|| state.next_ticket());
             state.waiters.insert(ticket, (request, cx.waker().clone()));
@@ -158,11 +183,16 @@ impl Meter {
         }
         match decision {
             Decision::Wait => return Poll::Pending,
-            Decision::Overflow => (state.is_overflow_slot_taken, self.has_overflow_slot) = (true, true),
+            Decision::Overflow => {
+                (state.is_overflow_slot_taken, self.has_overflow_slot) = (true, true)
+            }
             Decision::Grant => {}
         }
-        let poll =
-            if self.has_overflow_slot { state.poll_turn(cx, self.reserved, growth) } else { Poll::Ready(()) };
+        let poll = if self.has_overflow_slot {
+            state.poll_turn(cx, self.reserved, growth)
+        } else {
+            Poll::Ready(())
+        };
         if poll.is_ready() {
             state.holders += usize::from(held == 0 && growth > 0);
             state.reserved += growth;

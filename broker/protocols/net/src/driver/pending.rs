@@ -57,11 +57,19 @@ impl<T> Pending<T> {
     /// Creates a set that reports each command as soon as it completes.
     #[must_use]
     pub fn any_order() -> Self {
-        Self::new(Commands::AnyOrder { completed: VecDeque::new(), waiting: FuturesUnordered::new() })
+        Self::new(Commands::AnyOrder {
+            completed: VecDeque::new(),
+            waiting: FuturesUnordered::new(),
+        })
     }
 
     fn new(commands: Commands<T>) -> Self {
-        Self { commands, async_send_bytes: 0, request_bytes: 0, without_timeout: 0 }
+        Self {
+            commands,
+            async_send_bytes: 0,
+            request_bytes: 0,
+            without_timeout: 0,
+        }
     }
 
     pub(super) fn push(&mut self, operation: T, mut receipt: Receipt, cost: Cost) {
@@ -76,7 +84,10 @@ impl<T> Pending<T> {
                 {
                     completed.push_back(((operation, cost), outcome));
                 } else {
-                    waiting.push(join(futures_util::future::ready((operation, cost)), receipt));
+                    waiting.push(join(
+                        futures_util::future::ready((operation, cost)),
+                        receipt,
+                    ));
                 }
             }
         }
@@ -97,7 +108,9 @@ impl<T> Pending<T> {
                 oldest => oldest,
             },
         };
-        let Some(((operation, cost), outcome)) = completed else { return Poll::Ready(None) };
+        let Some(((operation, cost), outcome)) = completed else {
+            return Poll::Ready(None);
+        };
         *self.total_for(cost) -= cost.bytes + COMMAND_OVERHEAD_BYTES;
         self.without_timeout -= usize::from(cost.has_no_timeout);
         Poll::Ready(Some((operation, outcome)))
@@ -138,7 +151,11 @@ impl<T> Pending<T> {
     }
 
     fn total_for(&mut self, cost: Cost) -> &mut usize {
-        if cost.is_async_send { &mut self.async_send_bytes } else { &mut self.request_bytes }
+        if cost.is_async_send {
+            &mut self.async_send_bytes
+        } else {
+            &mut self.request_bytes
+        }
     }
 }
 

@@ -25,13 +25,28 @@ pub(super) enum Direction {
 pub(super) struct Pool(pub(super) Mutex<State>);
 
 impl Pool {
-    pub(super) fn for_user(limit: usize, charge: Charge, share: Share, direction: Direction) -> Self {
+    pub(super) fn for_user(
+        limit: usize,
+        charge: Charge,
+        share: Share,
+        direction: Direction,
+    ) -> Self {
         let needs_headroom = matches!(direction, Direction::Input);
-        Self(Mutex::new(State { limit, needs_headroom, charge: Some(charge), share, ..State::default() }))
+        Self(Mutex::new(State {
+            limit,
+            needs_headroom,
+            charge: Some(charge),
+            share,
+            ..State::default()
+        }))
     }
 
     pub(super) fn with_shares(limit: usize) -> Self {
-        Self(Mutex::new(State { limit, has_shares: true, ..State::default() }))
+        Self(Mutex::new(State {
+            limit,
+            has_shares: true,
+            ..State::default()
+        }))
     }
 
     pub(super) fn set_limit(&self, limit: usize) {
@@ -98,17 +113,27 @@ impl State {
         if self.has_shares && request.total < self.limit / (self.holders + 1) {
             return Decision::Grant;
         }
-        let mut limit =
-            self.limit.saturating_sub(self.held_elsewhere).max(self.limit / RESERVE_DIVISOR as usize);
+        let mut limit = self
+            .limit
+            .saturating_sub(self.held_elsewhere)
+            .max(self.limit / RESERVE_DIVISOR as usize);
         if self.needs_headroom {
             limit = limit.min(MIN_INPUT_BYTES.max(self.limit / INPUT_DIVISOR));
         }
-        limit = limit.saturating_sub(self.held_by_others).max(limit.min(GUARANTEED_BYTES));
+        limit = limit
+            .saturating_sub(self.held_by_others)
+            .max(limit.min(GUARANTEED_BYTES));
         let reserved = self.reserved.saturating_sub(self.parked.unwrap_or(0));
-        let max_buffered = if request.is_consumer { limit.saturating_mul(2) } else { limit };
+        let max_buffered = if request.is_consumer {
+            limit.saturating_mul(2)
+        } else {
+            limit
+        };
         if self.buffered > max_buffered {
             Decision::Wait
-        } else if request.growth == 0 || self.buffered + reserved + promised + request.growth <= limit {
+        } else if request.growth == 0
+            || self.buffered + reserved + promised + request.growth <= limit
+        {
             Decision::Grant
         } else if self.is_overflow_slot_taken {
             Decision::Wait
@@ -118,7 +143,12 @@ impl State {
     }
 
     /// Completes when the message in the overflow slot, which has `reserved` bytes, may grow by `growth`.
-    pub(super) fn poll_turn(&mut self, cx: &Context<'_>, reserved: usize, growth: usize) -> Poll<()> {
+    pub(super) fn poll_turn(
+        &mut self,
+        cx: &Context<'_>,
+        reserved: usize,
+        growth: usize,
+    ) -> Poll<()> {
         let needs_turn = self.needs_headroom && growth > 0 && reserved + growth > GUARANTEED_BYTES;
         // At the default limits, the blocked sends of one user are not enough to withhold the turn.
         let max_buffered = self.limit.max(MIN_INPUT_BYTES * INPUT_DIVISOR);
@@ -139,7 +169,10 @@ impl State {
 
     pub(super) fn read_account(&mut self) {
         if let Some(charge) = &self.charge {
-            let bytes = charge.account().used(Resource::BufferedBytes).saturating_sub(charge.amount());
+            let bytes = charge
+                .account()
+                .used(Resource::BufferedBytes)
+                .saturating_sub(charge.amount());
             self.held_elsewhere = usize::try_from(bytes).unwrap_or(usize::MAX);
             self.held_by_others = self.share.held_by_others();
         }

@@ -38,7 +38,8 @@ impl Totals {
             return None;
         }
         let mut waiters = self.waiters.iter();
-        let (ticket, (_, waker)) = waiters.find(|(_, (max_buffered, _))| self.buffered <= *max_buffered)?;
+        let (ticket, (_, waker)) =
+            waiters.find(|(_, (max_buffered, _))| self.buffered <= *max_buffered)?;
         Some((*ticket, waker))
     }
 
@@ -63,7 +64,10 @@ pub(super) struct Share {
 
 impl Share {
     pub(super) fn new(totals: &Arc<Mutex<Totals>>) -> Self {
-        Self { totals: Arc::clone(totals), ..Self::default() }
+        Self {
+            totals: Arc::clone(totals),
+            ..Self::default()
+        }
     }
 
     /// Records everything that the user holds.
@@ -96,7 +100,9 @@ impl Share {
             totals.last_ticket += 1;
             totals.last_ticket
         });
-        totals.waiters.insert(ticket, (max_buffered, cx.waker().clone()));
+        totals
+            .waiters
+            .insert(ticket, (max_buffered, cx.waker().clone()));
         if totals.next_waiter().is_none_or(|(next, _)| next != ticket) {
             totals.wake_next();
             return Poll::Pending;
@@ -127,9 +133,14 @@ impl Share {
 
     /// Returns whether the user waits for a turn that is withheld because of complete messages.
     pub(super) fn is_turn_withheld(&self) -> bool {
-        let Some(ticket) = self.ticket else { return false };
+        let Some(ticket) = self.ticket else {
+            return false;
+        };
         let totals = self.totals.lock();
-        totals.waiters.get(&ticket).is_some_and(|(max_buffered, _)| totals.buffered > *max_buffered)
+        totals
+            .waiters
+            .get(&ticket)
+            .is_some_and(|(max_buffered, _)| totals.buffered > *max_buffered)
     }
 
     /// Returns how long the user has had the turn, if another user waits for it.

@@ -35,7 +35,15 @@ impl Connection {
         let (reader, mut writer) = (Reader::new(Box::new(read)), Writer::new(Box::new(write)));
         driver.charge_to(budget);
         writer.charge_to(budget.clone(), limits.stall_timeout);
-        Self { driver, reader, writer, output: Vec::new(), has_unacked: false, clock, peer }
+        Self {
+            driver,
+            reader,
+            writer,
+            output: Vec::new(),
+            has_unacked: false,
+            clock,
+            peer,
+        }
     }
 
     /// Creates a connection that has sent `bytes` of a frame which it never completes.
@@ -51,8 +59,18 @@ impl Connection {
     }
 
     async fn next(&mut self) -> Result<Event<u32>, Error> {
-        let (output, has_unacked) = (Output::Writer(&mut self.writer, &mut self.output), self.has_unacked);
-        self.driver.next(&mut self.reader, Demand::Input { assembled: 0 }, output, || has_unacked).await
+        let (output, has_unacked) = (
+            Output::Writer(&mut self.writer, &mut self.output),
+            self.has_unacked,
+        );
+        self.driver
+            .next(
+                &mut self.reader,
+                Demand::Input { assembled: 0 },
+                output,
+                || has_unacked,
+            )
+            .await
     }
 
     async fn frame(&mut self, bytes: usize) -> Result<(), Error> {
@@ -66,7 +84,9 @@ impl Connection {
 
     /// Returns whether a frame of `bytes` can be read without waiting, and lets the driver free its memory.
     async fn receives(&mut self, bytes: usize) -> bool {
-        let Ok(result) = timeout(Duration::from_millis(1), self.frame(bytes)).await else { return false };
+        let Ok(result) = timeout(Duration::from_millis(1), self.frame(bytes)).await else {
+            return false;
+        };
         result.unwrap();
         self.next().now_or_never();
         true
@@ -74,7 +94,15 @@ impl Connection {
 
     fn block_send(&mut self, bytes: usize) -> Confirmer {
         let (confirmer, receipt) = Receipt::pending();
-        self.driver.track(0, receipt, Cost { bytes, is_async_send: true, has_no_timeout: true });
+        self.driver.track(
+            0,
+            receipt,
+            Cost {
+                bytes,
+                is_async_send: true,
+                has_no_timeout: true,
+            },
+        );
         self.next().now_or_never();
         confirmer
     }
@@ -112,7 +140,10 @@ async fn memory_is_reserved_as_a_frame_arrives_and_freed_when_it_ends() {
     assert_eq!(account.used(Resource::BufferedBytes), 0);
     connection.send(MIB - 60 * KIB).await;
     assert!(!connection.receives(2 * MIB).await);
-    assert_eq!(account.used(Resource::BufferedBytes), (MIB + SMALL_FRAME_BYTES) as u64);
+    assert_eq!(
+        account.used(Resource::BufferedBytes),
+        (MIB + SMALL_FRAME_BYTES) as u64
+    );
     connection.send(MIB).await;
     assert!(connection.receives(2 * MIB).await);
     assert_eq!(account.used(Resource::BufferedBytes), 0);
@@ -122,9 +153,14 @@ async fn memory_is_reserved_as_a_frame_arrives_and_freed_when_it_ends() {
 async fn large_frames_are_read_in_order_of_arrival_while_the_budget_is_exhausted() {
     let budget = Budget::new(0);
     let mut first = Connection::parked(&budget, 100 * KIB).await;
-    let (mut second, mut third) =
-        (Connection::parked(&budget, MIB).await, Connection::parked(&budget, MIB).await);
-    assert!(second.reader.buffer().len() <= 2 * SMALL_FRAME_BYTES, "reading should have paused");
+    let (mut second, mut third) = (
+        Connection::parked(&budget, MIB).await,
+        Connection::parked(&budget, MIB).await,
+    );
+    assert!(
+        second.reader.buffer().len() <= 2 * SMALL_FRAME_BYTES,
+        "reading should have paused"
+    );
     let mut small = Connection::new(&budget);
     small.send(60 * KIB).await;
     assert!(small.receives(60 * KIB).await);
@@ -140,7 +176,10 @@ async fn large_frames_are_read_in_order_of_arrival_while_the_budget_is_exhausted
 #[tokio::test(start_paused = true)]
 async fn closing_a_connection_wakes_the_next_one_that_waits_for_its_memory() {
     let budget = Budget::new(0);
-    let (holder, waiter) = (Connection::parked(&budget, MIB).await, Connection::parked(&budget, MIB).await);
+    let (holder, waiter) = (
+        Connection::parked(&budget, MIB).await,
+        Connection::parked(&budget, MIB).await,
+    );
     let mut last = Connection::parked(&budget, MIB).await;
     let last = tokio::spawn(async move { last.frame(MIB).await });
     // Waiting for memory does not count against the peer.
@@ -156,7 +195,11 @@ async fn parked_frames_of_one_user_are_bounded_and_do_not_delay_another_user() {
     for _ in 0..20 {
         parked.push(Connection::parked(&user(&budgets, "eve", MIB), 500 * KIB).await);
     }
-    assert!((MIB..2 * MIB).contains(&used(&budgets)), "{}", used(&budgets));
+    assert!(
+        (MIB..2 * MIB).contains(&used(&budgets)),
+        "{}",
+        used(&budgets)
+    );
     let mut bystander = Connection::new(&user(&budgets, "ann", MIB));
     bystander.send(3 * MIB).await;
     assert!(bystander.receives(3 * MIB).await);
@@ -201,7 +244,10 @@ async fn users_take_turns_with_very_large_messages_and_never_wait_with_ordinary_
     // This frees bob's place in the queue, and the overflow slot that he holds without any bytes.
     bob.release();
     assert!(timeout(SECOND, ann).await.unwrap().unwrap());
-    assert!(reserves(&mut user(&budgets, "bob", 256 * MIB).input_meter(), 100 * MIB));
+    assert!(reserves(
+        &mut user(&budgets, "bob", 256 * MIB).input_meter(),
+        100 * MIB
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,7 +262,10 @@ async fn blocked_sends_of_all_users_together_are_bounded() {
     }
     let (mut large, mut ordinary) = (meter("ann"), meter("ann"));
     assert!(!reserves(&mut large, 100 * MIB));
-    assert!(large.is_full(SMALL_FRAME_BYTES, true), "a consumer must not wait with its acks forever");
+    assert!(
+        large.is_full(SMALL_FRAME_BYTES, true),
+        "a consumer must not wait with its acks forever"
+    );
     assert!(reserves(&mut ordinary, 8 * MIB));
 
     let large = tokio::spawn(async move { large.reserve(100 * MIB).await });
@@ -254,7 +303,10 @@ async fn objects_that_fill_the_budget_leave_room_for_one_large_frame_at_a_time()
     let account = ledger_with_limit(4 * MIB).account("eve");
     let _queues = account.charge(Resource::Destinations, 1_024).unwrap();
     let budget = Budgets::new(0).get(&account);
-    let (mut first, mut second) = (Connection::parked(&budget, MIB).await, Connection::new(&budget));
+    let (mut first, mut second) = (
+        Connection::parked(&budget, MIB).await,
+        Connection::new(&budget),
+    );
     second.send(MIB).await;
     assert!(!second.receives(MIB).await);
     first.send(2 * MIB).await;
@@ -265,12 +317,18 @@ async fn objects_that_fill_the_budget_leave_room_for_one_large_frame_at_a_time()
 #[tokio::test(start_paused = true)]
 async fn each_connection_gets_a_share_of_the_budget_if_there_are_no_users() {
     let budget = Budgets::new(0).get(&ledger_with_limit(4 * MIB).connection_account());
-    let _parked = (Connection::parked(&budget, 3 * MIB).await, Connection::parked(&budget, 3 * MIB).await);
+    let _parked = (
+        Connection::parked(&budget, 3 * MIB).await,
+        Connection::parked(&budget, 3 * MIB).await,
+    );
     let mut bystander = Connection::new(&budget);
     bystander.send(900 * KIB).await;
     assert!(bystander.receives(900 * KIB).await);
     bystander.send(2 * MIB).await;
-    assert!(!bystander.receives(2 * MIB).await, "the frame exceeds the share");
+    assert!(
+        !bystander.receives(2 * MIB).await,
+        "the frame exceeds the share"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,7 +340,10 @@ async fn trickled_frame_times_out_however_quickly_it_began() {
         (0, MIB, MIB, 512 * KIB),
     ] {
         let budget = Budget::new(limit);
-        let (mut connection, start) = (Connection::parked(&budget, initial_bytes).await, Instant::now());
+        let (mut connection, start) = (
+            Connection::parked(&budget, initial_bytes).await,
+            Instant::now(),
+        );
         let _other = Connection::parked(&budget, other_bytes).await;
         let error = loop {
             match timeout(7 * SECOND, connection.frame(usize::MAX)).await {
@@ -291,7 +352,10 @@ async fn trickled_frame_times_out_however_quickly_it_began() {
             }
             assert!(start.elapsed() < 31 * SECOND);
         };
-        assert!(matches!(error, Error::SlowFrame { rate, .. } if rate == expected_rate), "{error}");
+        assert!(
+            matches!(error, Error::SlowFrame { rate, .. } if rate == expected_rate),
+            "{error}"
+        );
     }
 }
 
@@ -300,7 +364,11 @@ async fn frames_that_keep_the_minimum_rate_or_complete_in_time_do_not_time_out()
     let mut connection = Connection::parked(&Budget::new(8 * MIB), 1).await;
     for _ in 0..10 {
         connection.send(200 * KIB).await;
-        assert!(timeout(20 * SECOND, connection.frame(usize::MAX)).await.is_err());
+        assert!(
+            timeout(20 * SECOND, connection.frame(usize::MAX))
+                .await
+                .is_err()
+        );
     }
     assert!(connection.receives(2_000 * KIB).await);
     // One byte of the next frame is always buffered.
@@ -314,7 +382,10 @@ async fn frames_that_keep_the_minimum_rate_or_complete_in_time_do_not_time_out()
 #[tokio::test(start_paused = true)]
 async fn reading_pauses_while_pending_commands_exceed_a_limit() {
     let limits = Limits::default();
-    for (bytes, is_async_send) in [(limits.max_async_send_bytes, true), (limits.max_request_bytes, false)] {
+    for (bytes, is_async_send) in [
+        (limits.max_async_send_bytes, true),
+        (limits.max_request_bytes, false),
+    ] {
         let mut connection = Connection::new(&Budget::new(usize::MAX));
         let mut confirmers = Vec::new();
         for is_paused in [false, true] {
@@ -323,13 +394,20 @@ async fn reading_pauses_while_pending_commands_exceed_a_limit() {
             connection.driver.track(
                 0,
                 receipt,
-                Cost { bytes: bytes / 2, is_async_send, has_no_timeout: false },
+                Cost {
+                    bytes: bytes / 2,
+                    is_async_send,
+                    has_no_timeout: false,
+                },
             );
             connection.send(10).await;
             assert_eq!(connection.receives(10).await, !is_paused);
         }
         connection.has_unacked = true;
-        assert!(connection.stall().is_none(), "the commands will time out by themselves");
+        assert!(
+            connection.stall().is_none(),
+            "the commands will time out by themselves"
+        );
         confirmers.pop();
         assert!(connection.receives(10).await);
     }
@@ -347,8 +425,11 @@ async fn connection_is_closed_only_if_its_acks_are_behind_its_blocked_sends() {
 #[tokio::test(start_paused = true)]
 async fn full_budget_pauses_producers_but_not_acks_or_the_replies_of_consumers() {
     let budget = Budget::new(MIB);
-    let (mut producer, mut other, mut consumer) =
-        (Connection::new(&budget), Connection::new(&budget), Connection::new(&budget));
+    let (mut producer, mut other, mut consumer) = (
+        Connection::new(&budget),
+        Connection::new(&budget),
+        Connection::new(&budget),
+    );
     // The frame has its memory, but must not be decoded while the budget is full.
     let mut almost_complete = Connection::parked(&budget, 100 * KIB).await;
     let blocked = producer.block_send(3 * MIB / 2);
@@ -366,7 +447,10 @@ async fn full_budget_pauses_producers_but_not_acks_or_the_replies_of_consumers()
     consumer.send(MIB).await;
     assert!(!consumer.receives(MIB).await);
     let error = consumer.stall().unwrap().to_string();
-    assert!(error.contains("1048576 bytes (broker.quotas.buffered_bytes)"), "{error}");
+    assert!(
+        error.contains("1048576 bytes (broker.quotas.buffered_bytes)"),
+        "{error}"
+    );
 
     drop((blocked, also_blocked, other));
     assert!(producer.receives(10).await);
@@ -378,11 +462,17 @@ async fn client_that_never_reads_its_responses_is_paused_and_then_closed() {
     let mut connection = Connection::new(&Budget::new(usize::MAX));
     connection.output = vec![0; 5 * MIB];
     connection.send(10).await;
-    assert!(connection.receives(10).await, "a large write in progress must not delay acks");
+    assert!(
+        connection.receives(10).await,
+        "a large write in progress must not delay acks"
+    );
     connection.output = vec![0; 2 * MIB];
     connection.send(10).await;
     assert!(!connection.receives(10).await);
-    assert!(matches!(connection.stall(), Some(Error::ResponsesNotRead(_))));
+    assert!(matches!(
+        connection.stall(),
+        Some(Error::ResponsesNotRead(_))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -398,7 +488,10 @@ async fn unread_large_message_holds_its_memory_until_another_consumer_needs_it()
         assert!(matches!(other.next().await, Ok(Event::Writable)));
         other.writer.try_reserve(MIB)
     });
-    assert!(matches!(stalled.next().await, Err(Error::MessageNotRead(_))));
+    assert!(matches!(
+        stalled.next().await,
+        Err(Error::MessageNotRead(_))
+    ));
     drop(stalled);
     assert!(other.await.unwrap());
 }
@@ -412,8 +505,16 @@ async fn closing_connections_do_not_keep_output_memory_from_other_consumers() {
     assert!(timeout(SECOND, stalled.next()).await.is_err());
     assert!(!waiting.writer.try_reserve(2 * MIB) && !other.writer.try_reserve(2 * MIB));
 
-    assert!(timeout(SECOND, waiting.writer.drain(&mut waiting.output)).await.is_err());
-    assert!(timeout(60 * SECOND, stalled.writer.drain(&mut stalled.output)).await.is_err());
+    assert!(
+        timeout(SECOND, waiting.writer.drain(&mut waiting.output))
+            .await
+            .is_err()
+    );
+    assert!(
+        timeout(60 * SECOND, stalled.writer.drain(&mut stalled.output))
+            .await
+            .is_err()
+    );
     assert!(other.writer.try_reserve(2 * MIB));
 }
 
@@ -422,19 +523,30 @@ async fn each_user_has_a_separate_allowance_for_orphaned_sends() {
     let budgets = Budgets::new(MIB);
     let mut connections =
         ["eve", "eve", "ann"].map(|name| Connection::new(&user(&budgets, name, usize::MAX)));
-    let _blocked = connections.each_mut().map(|connection| connection.block_send(600 * KIB));
-    let permits = connections.each_ref().map(|connection| connection.driver.reserve_orphaned_sends());
+    let _blocked = connections
+        .each_mut()
+        .map(|connection| connection.block_send(600 * KIB));
+    let permits = connections
+        .each_ref()
+        .map(|connection| connection.driver.reserve_orphaned_sends());
     assert_eq!(permits.each_ref().map(Option::is_some), [true, false, true]);
 }
 
 #[test]
 fn commands_complete_in_submission_order_only_if_the_protocol_asks_for_it() {
-    for (pending, expected) in [(Pending::in_order(), [1, 2]), (Pending::any_order(), [2, 1])] {
+    for (pending, expected) in [
+        (Pending::in_order(), [1, 2]),
+        (Pending::any_order(), [2, 1]),
+    ] {
         let mut driver = Driver::new(pending, Limits::default(), Clock::system());
         let (confirmer, receipt) = Receipt::pending();
         driver.track(1, receipt, Cost::default());
         driver.track(2, Receipt::ready(Ok(Confirmation::Done)), Cost::default());
-        let mut order: Vec<_> = driver.try_next_completed().into_iter().map(|(number, _)| number).collect();
+        let mut order: Vec<_> = driver
+            .try_next_completed()
+            .into_iter()
+            .map(|(number, _)| number)
+            .collect();
         confirmer.confirm(Ok(Confirmation::Done));
         order.extend(std::iter::from_fn(|| driver.try_next_completed()).map(|(number, _)| number));
         assert_eq!(order, expected);
@@ -451,12 +563,22 @@ async fn idle_connection_holds_no_buffers_and_sends_heartbeats() {
     assert!(connection.reader.buffer().capacity() > 0 && connection.output.capacity() > 0);
     assert!(matches!(connection.next().await, Ok(Event::Idle)));
     assert!(matches!(connection.next().await, Ok(Event::HeartbeatDue)));
-    assert_eq!((connection.reader.buffer().capacity(), connection.output.capacity()), (0, 0));
+    assert_eq!(
+        (
+            connection.reader.buffer().capacity(),
+            connection.output.capacity()
+        ),
+        (0, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_read_does_not_reset_the_idle_timeout() {
-    let Connection { mut reader, mut peer, .. } = Connection::new(&Budget::new(0));
+    let Connection {
+        mut reader,
+        mut peer,
+        ..
+    } = Connection::new(&Budget::new(0));
     reader.set_idle_timeout(Some(IdleTimeout::Bytes(3 * SECOND)));
     for _ in 0..2 {
         assert!(timeout(2 * SECOND, reader.read()).await.is_err());
@@ -466,12 +588,19 @@ async fn cancelled_read_does_not_reset_the_idle_timeout() {
     for _ in 0..2 {
         assert!(timeout(SECOND, reader.read()).await.is_err());
     }
-    assert!(matches!(timeout(2 * SECOND, reader.read()).await, Ok(Err(Error::Inactive(_)))));
+    assert!(matches!(
+        timeout(2 * SECOND, reader.read()).await,
+        Ok(Err(Error::Inactive(_)))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn idle_timeout_does_not_fire_if_input_is_waiting_to_be_read() {
-    let Connection { mut reader, mut peer, .. } = Connection::new(&Budget::new(0));
+    let Connection {
+        mut reader,
+        mut peer,
+        ..
+    } = Connection::new(&Budget::new(0));
     reader.set_idle_timeout(Some(IdleTimeout::Bytes(3 * SECOND)));
     peer.write_all(b"x").await.unwrap();
     sleep(60 * SECOND).await;
@@ -480,25 +609,51 @@ async fn idle_timeout_does_not_fire_if_input_is_waiting_to_be_read() {
 
 #[tokio::test(start_paused = true)]
 async fn input_is_read_to_its_end_after_a_write_has_failed() {
-    let Connection { mut driver, mut reader, mut writer, mut peer, .. } = Connection::new(&Budget::new(0));
+    let Connection {
+        mut driver,
+        mut reader,
+        mut writer,
+        mut peer,
+        ..
+    } = Connection::new(&Budget::new(0));
     peer.write_all(b"x").await.unwrap();
     drop(peer);
     let mut events = Vec::new();
     for _ in 0..3 {
         let mut output = b"response".to_vec();
         let output = Output::Writer(&mut writer, &mut output);
-        events.push(driver.next(&mut reader, Demand::Input { assembled: 0 }, output, || false).await);
+        events.push(
+            driver
+                .next(&mut reader, Demand::Input { assembled: 0 }, output, || {
+                    false
+                })
+                .await,
+        );
     }
     assert!(
-        matches!(events[..], [Err(Error::Write(_)), Ok(Event::Input), Err(Error::Truncated)]),
+        matches!(
+            events[..],
+            [
+                Err(Error::Write(_)),
+                Ok(Event::Input),
+                Err(Error::Truncated)
+            ]
+        ),
         "{events:?}"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn close_writes_the_last_frame_and_lingers_for_a_limited_time() {
-    let (Connection { reader, writer, mut peer, .. }, start) =
-        (Connection::new(&Budget::new(0)), Instant::now());
+    let (
+        Connection {
+            reader,
+            writer,
+            mut peer,
+            ..
+        },
+        start,
+    ) = (Connection::new(&Budget::new(0)), Instant::now());
     close(reader, writer, b"error".to_vec(), 2 * SECOND).await;
     assert_eq!(start.elapsed(), 2 * SECOND);
     let mut received = Vec::new();

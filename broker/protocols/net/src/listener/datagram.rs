@@ -60,11 +60,16 @@ impl<P: Protocol> AcceptLoop<P> {
     /// Receives datagrams and dispatches them to their connections, until the listener shuts down.
     ///
     /// After a shutdown has been requested, open connections have `shutdown_timeout` to close. Any remaining connections are then aborted.
-    pub(super) async fn run_datagrams(self: Arc<Self>, socket: UdpSocket, shutdown_timeout: Duration) {
+    pub(super) async fn run_datagrams(
+        self: Arc<Self>,
+        socket: UdpSocket,
+        shutdown_timeout: Duration,
+    ) {
         let (socket, mut stopping) = (Arc::new(socket), self.stopping.clone());
         let (mut connections, mut rejections) = (JoinSet::<()>::new(), JoinSet::<()>::new());
         // For each address, the link and the `Stranger`, which counts a connection's input until it has logged in. The entry of an ended connection stays until it is pruned or replaced.
-        let mut links: HashMap<SocketAddr, (Weak<dyn DatagramLink>, Weak<Stranger>)> = HashMap::new();
+        let mut links: HashMap<SocketAddr, (Weak<dyn DatagramLink>, Weak<Stranger>)> =
+            HashMap::new();
         let mut buffer = vec![0_u8; usize::from(u16::MAX)];
         // The deadline is set when a shutdown is requested. Connections still need their datagrams while they close, so the loop continues until they have all ended or the deadline has passed.
         let mut shutdown_deadline: Option<Instant> = None;
@@ -124,11 +129,17 @@ impl<P: Protocol> AcceptLoop<P> {
 
                     // Apply the connection limits. The link is registered even if the peer is rejected, because the link needs the peer's datagrams in order to deliver the rejection.
                     let admitted = self.admit(address).await;
-                    let stranger =
-                        admitted.as_ref().map(|it| Arc::downgrade(&it.stranger())).unwrap_or_default();
+                    let stranger = admitted
+                        .as_ref()
+                        .map(|it| Arc::downgrade(&it.stranger()))
+                        .unwrap_or_default();
                     links.insert(address, (Arc::downgrade(&link), stranger));
 
-                    let peer = Peer { socket: Arc::clone(&socket), address, link };
+                    let peer = Peer {
+                        socket: Arc::clone(&socket),
+                        address,
+                        link,
+                    };
                     match admitted {
                         Ok(admission) => {
                             connections.spawn(Arc::clone(&self).serve_peer(peer, admission));
@@ -137,7 +148,8 @@ impl<P: Protocol> AcceptLoop<P> {
                             tracing::warn!(peer = %address, "connection rejected: {reason}");
                             // The number of concurrent rejections is limited. Without a permit, the peer is dropped without being told why.
                             if let Some(permit) = self.network.reserve_rejection() {
-                                rejections.spawn(Arc::clone(&self).reject_peer(peer, reason, permit));
+                                rejections
+                                    .spawn(Arc::clone(&self).reject_peer(peer, reason, permit));
                             }
                         }
                     }
@@ -160,7 +172,10 @@ impl<P: Protocol> AcceptLoop<P> {
         let client = Arc::new(self.new_client(peer.address, admission.stranger()));
         let serving = async {
             let relay = peer.link.relay(&peer.socket, link_end, Some(&*client));
-            tokio::join!(self.serve_client(Stream::from_pipe(protocol_end), Arc::clone(&client)), relay);
+            tokio::join!(
+                self.serve_client(Stream::from_pipe(protocol_end), Arc::clone(&client)),
+                relay
+            );
         };
 
         tokio::select! {
@@ -170,9 +185,17 @@ impl<P: Protocol> AcceptLoop<P> {
     }
 
     /// Tells a peer why its connection was rejected. The permit is held until the exchange has ended.
-    async fn reject_peer(self: Arc<Self>, peer: Peer, reason: String, _permit: OwnedSemaphorePermit) {
+    async fn reject_peer(
+        self: Arc<Self>,
+        peer: Peer,
+        reason: String,
+        _permit: OwnedSemaphorePermit,
+    ) {
         let (protocol_end, link_end) = tokio::io::duplex(PIPE_BYTES);
         let relay = peer.link.relay(&peer.socket, link_end, None);
-        tokio::join!(Arc::clone(&self.protocol).reject(Stream::from_pipe(protocol_end), reason), relay);
+        tokio::join!(
+            Arc::clone(&self.protocol).reject(Stream::from_pipe(protocol_end), reason),
+            relay
+        );
     }
 }

@@ -55,16 +55,23 @@ impl FromStr for BodyType {
     type Err = MappingError;
 
     fn from_str(name: &str) -> Result<Self, MappingError> {
-        [Self::Empty, Self::Text, Self::Bytes, Self::Map, Self::Stream, Self::Object]
-            .into_iter()
-            .find(|body_type| body_type.as_str().eq_ignore_ascii_case(name))
-            .ok_or_else(|| {
-                MappingError::value(
-                    Self::HEADER,
-                    name,
-                    "`text`, `bytes`, `map`, `stream`, `object` or `empty`",
-                )
-            })
+        [
+            Self::Empty,
+            Self::Text,
+            Self::Bytes,
+            Self::Map,
+            Self::Stream,
+            Self::Object,
+        ]
+        .into_iter()
+        .find(|body_type| body_type.as_str().eq_ignore_ascii_case(name))
+        .ok_or_else(|| {
+            MappingError::value(
+                Self::HEADER,
+                name,
+                "`text`, `bytes`, `map`, `stream`, `object` or `empty`",
+            )
+        })
     }
 }
 
@@ -90,18 +97,24 @@ pub fn decode_body(body_type: BodyType, bytes: &[u8]) -> Result<Body, MappingErr
 
 fn decode_json(body_type: BodyType, bytes: &[u8]) -> Result<Body, String> {
     if bytes.len() > MAX_JSON_BYTES {
-        return Err(format!("the JSON exceeds {MAX_JSON_BYTES} bytes; send it as text instead"));
+        return Err(format!(
+            "the JSON exceeds {MAX_JSON_BYTES} bytes; send it as text instead"
+        ));
     }
     let value = |json| {
         from_json(json).ok_or(
             "each value must be null, a boolean, a signed 64-bit number, a string or an array of bytes",
         )
     };
-    match (body_type, serde_json::from_slice(bytes).map_err(|error| error.to_string())?) {
+    match (
+        body_type,
+        serde_json::from_slice(bytes).map_err(|error| error.to_string())?,
+    ) {
         (BodyType::Map, Json::Object(entries)) => {
             let mut map = MapBody::new();
             for (name, json) in entries {
-                map.set(&name, value(json)?).map_err(|error| error.to_string())?;
+                map.set(&name, value(json)?)
+                    .map_err(|error| error.to_string())?;
             }
             Ok(Body::Map(map))
         }
@@ -123,7 +136,9 @@ fn from_json(json: Json) -> Option<Value> {
         Json::Number(number) if number.is_f64() => number.as_f64().map(Value::Double),
         Json::Number(number) => number.as_i64().map(Value::Long),
         Json::String(text) => Some(text.into()),
-        Json::Array(_) => serde_json::from_value::<Vec<u8>>(json).ok().map(Value::from),
+        Json::Array(_) => serde_json::from_value::<Vec<u8>>(json)
+            .ok()
+            .map(Value::from),
         Json::Object(_) => None,
     }
 }
@@ -133,13 +148,17 @@ fn from_json(json: Json) -> Option<Value> {
 pub fn encode_body(body: &Body) -> (BodyType, Cow<'_, [u8]>) {
     match body {
         Body::Empty => (BodyType::Empty, Cow::default()),
-        Body::Text(text) => (BodyType::Text, text.as_deref().unwrap_or_default().as_bytes().into()),
+        Body::Text(text) => (
+            BodyType::Text,
+            text.as_deref().unwrap_or_default().as_bytes().into(),
+        ),
         Body::Bytes(body) => (BodyType::Bytes, Cow::Borrowed(body.as_bytes())),
         Body::Object(body) => (BodyType::Object, Cow::Borrowed(body.as_bytes())),
         Body::Map(map) => (BodyType::Map, to_json(map.iter()).into()),
         Body::Stream(stream) => {
             let mut json = serde_json::Serializer::new(Vec::new());
-            json.collect_seq(stream.iter().map(JsonValue)).expect("every value has a JSON form");
+            json.collect_seq(stream.iter().map(JsonValue))
+                .expect("every value has a JSON form");
             (BodyType::Stream, json.into_inner().into())
         }
     }
@@ -183,11 +202,17 @@ mod tests {
             ("text", "grüße".as_bytes()),
             ("bytes", b"\0\xff"),
             ("object", b"\xac\xed"),
-            ("map", br#"{"a":9007199254740993,"b":1.5,"c":[0,255],"d":null}"#),
+            (
+                "map",
+                br#"{"a":9007199254740993,"b":1.5,"c":[0,255],"d":null}"#,
+            ),
             ("stream", br#"[true,"x",-1]"#),
         ] {
             let body_type = name.parse().unwrap();
-            assert_eq!(encode_body(&decode_body(body_type, bytes).unwrap()), (body_type, bytes.into()));
+            assert_eq!(
+                encode_body(&decode_body(body_type, bytes).unwrap()),
+                (body_type, bytes.into())
+            );
         }
     }
 

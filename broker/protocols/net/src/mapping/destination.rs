@@ -21,20 +21,35 @@ pub fn destination_prefix(kind: DestinationKind) -> &'static str {
 ///
 /// # Errors
 /// Fails if a name or a `consumer.*` option is invalid.
-pub fn parse_destination(text: &str, default: DestinationKind) -> Result<Destination, DestinationError> {
+pub fn parse_destination(
+    text: &str,
+    default: DestinationKind,
+) -> Result<Destination, DestinationError> {
     let with_scheme = |name: &str| {
         [Queue, Topic, TemporaryQueue, TemporaryTopic]
             .into_iter()
             .find_map(|kind| {
-                Some(format!("{}://{}", kind.scheme(), name.strip_prefix(destination_prefix(kind))?.trim()))
+                Some(format!(
+                    "{}://{}",
+                    kind.scheme(),
+                    name.strip_prefix(destination_prefix(kind))?.trim()
+                ))
             })
             .unwrap_or_else(|| name.to_owned())
     };
     let (names, options) = text.split_once('?').unwrap_or((text, ""));
-    let members: Vec<_> =
-        names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(with_scheme).collect();
+    let members: Vec<_> = names
+        .split(',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+        .map(with_scheme)
+        .collect();
     let mut normalised = members.join(",");
-    for (index, option) in options.split('&').filter(|option| option.starts_with("consumer.")).enumerate() {
+    for (index, option) in options
+        .split('&')
+        .filter(|option| option.starts_with("consumer."))
+        .enumerate()
+    {
         normalised.extend([if index == 0 { "?" } else { "&" }, option]);
     }
     Destination::parse(&normalised, default)

@@ -33,8 +33,13 @@ pub fn set_header(message: &mut Message, name: &str, value: &str) -> Result<(), 
         "correlation-id" => headers.correlation_id = Some(value.into()),
         "type" => headers.message_type = Some(value.into()),
         "priority" => {
-            let priority = value.trim().parse().ok().and_then(|level| Priority::new(level).ok());
-            headers.priority = priority.ok_or_else(|| MappingError::value(name, value, "0 to 9"))?;
+            let priority = value
+                .trim()
+                .parse()
+                .ok()
+                .and_then(|level| Priority::new(level).ok());
+            headers.priority =
+                priority.ok_or_else(|| MappingError::value(name, value, "0 to 9"))?;
         }
         "expires" => {
             let time = parse_value(name, value, "milliseconds since the Unix epoch, or 0")?;
@@ -48,16 +53,25 @@ pub fn set_header(message: &mut Message, name: &str, value: &str) -> Result<(), 
         }
         "persistent" => return Err(MappingError::value(name, value, "`true` or `false`")),
         "content-type" => {
-            message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, value.into());
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(Properties::CONTENT_TYPE, value.into());
         }
         GROUP_SEQUENCE => {
             let sequence = Value::Int(parse_value(name, value, "an integer")?);
-            message.properties_mut_unchecked().set_unchecked(name, sequence);
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, sequence);
         }
         _ if is_reserved_header(name) => {
-            return Err(MappingError(format!("`{}` is not allowed as a property name", excerpt(name))));
+            return Err(MappingError(format!(
+                "`{}` is not allowed as a property name",
+                excerpt(name)
+            )));
         }
-        _ => message.properties_mut_unchecked().set_unchecked(name, value.into()),
+        _ => message
+            .properties_mut_unchecked()
+            .set_unchecked(name, value.into()),
     }
     Ok(())
 }
@@ -76,8 +90,10 @@ pub fn content_type(message: &Message) -> Option<&str> {
 /// HTTP and many STOMP clients ignore the case of a header name and the spaces around it.
 pub fn visible_properties(message: &Message) -> impl Iterator<Item = (&str, &Value)> {
     message.properties().iter().filter(|(name, value)| {
-        !matches!(*name, "" | Properties::CONTENT_TYPE | "content-type" | FORWARDED_FROM)
-            && !name.starts_with(AMQP_PREFIX)
+        !matches!(
+            *name,
+            "" | Properties::CONTENT_TYPE | "content-type" | FORWARDED_FROM
+        ) && !name.starts_with(AMQP_PREFIX)
             && (*name == USER_ID || !name.trim().eq_ignore_ascii_case(USER_ID))
             && !matches!(value, Value::Null | Value::Bytes(_))
     })
@@ -86,5 +102,8 @@ pub fn visible_properties(message: &Message) -> impl Iterator<Item = (&str, &Val
 /// Formats a property value in the same way as JMS's `getStringProperty`.
 #[must_use]
 pub fn property_text(value: &Value) -> Cow<'_, str> {
-    value.as_str().map_or_else(|| String::from_value(value).unwrap_or_default().into(), Cow::Borrowed)
+    value.as_str().map_or_else(
+        || String::from_value(value).unwrap_or_default().into(),
+        Cow::Borrowed,
+    )
 }

@@ -34,12 +34,20 @@ impl Protocols {
     /// use corriere_broker_net::{Network, Protocols};
     ///
     /// let errors = Protocols::linked().validate("mqtt://127.0.0.1:1883", &Network::default());
-    /// assert!(errors[0].to_string().contains("requires the `broker-mqtt` feature"));
+    /// assert!(
+    ///     errors[0]
+    ///         .to_string()
+    ///         .contains("requires the `broker-mqtt` feature")
+    /// );
     /// ```
     #[must_use]
     pub fn linked() -> Self {
         let mut linked: Vec<_> = inventory::iter::<LinkedProtocol>.into_iter().collect();
-        linked.sort_by_key(|protocol| FEATURES.iter().position(|(feature, _)| *feature == protocol.feature));
+        linked.sort_by_key(|protocol| {
+            FEATURES
+                .iter()
+                .position(|(feature, _)| *feature == protocol.feature)
+        });
         let mut protocols = Self::default();
         for protocol in linked {
             (protocol.add)(&mut protocols);
@@ -51,6 +59,12 @@ impl Protocols {
 /// Returns the Cargo feature that would add `scheme`, unless its protocol is among the `offered` schemes.
 pub(super) fn missing_feature(scheme: &str, offered: &[&str]) -> Option<&'static str> {
     let base = scheme.split('+').next()?;
-    let (feature, schemes) = FEATURES.iter().find(|(_, schemes)| schemes.contains(&base))?;
-    if offered.contains(&schemes[0]) { None } else { Some(feature) }
+    let (feature, schemes) = FEATURES
+        .iter()
+        .find(|(_, schemes)| schemes.contains(&base))?;
+    if offered.contains(&schemes[0]) {
+        None
+    } else {
+        Some(feature)
+    }
 }

@@ -76,11 +76,20 @@ impl Protocols {
         match self.select(url)? {
             Selection::Single(factory) => factory.bind(url, broker).await,
             Selection::Auto { url, constructors } => {
-                let listener =
-                    Listener::bind(&url, broker.network.clone(), SHUTDOWN_TIMEOUT, |url, options| {
-                        let handlers = constructors.into_iter().map(|create| create(broker.clone(), url));
-                        Auto { handlers: handlers.collect(), options }
-                    });
+                let listener = Listener::bind(
+                    &url,
+                    broker.network.clone(),
+                    SHUTDOWN_TIMEOUT,
+                    |url, options| {
+                        let handlers = constructors
+                            .into_iter()
+                            .map(|create| create(broker.clone(), url));
+                        Auto {
+                            handlers: handlers.collect(),
+                            options,
+                        }
+                    },
+                );
                 listener.await
             }
         }
@@ -105,21 +114,33 @@ impl Protocols {
         }
         let (address, query) = url.split_once('?').unwrap_or((url, ""));
         let url = address.to_owned();
-        let Some((scheme, _)) = address.split_once("://") else { return Err(BindError::Address { url }) };
+        let Some((scheme, _)) = address.split_once("://") else {
+            return Err(BindError::Address { url });
+        };
         let mut factories = self.enabled(|_| true);
         factories.extend(self.datagram_factories.iter().cloned());
-        if let Some(factory) = factories.iter().find(|factory| factory.schemes().contains(&scheme)) {
+        if let Some(factory) = factories
+            .iter()
+            .find(|factory| factory.schemes().contains(&scheme))
+        {
             return Ok(Selection::Single(Arc::clone(factory)));
         }
         if schemes::<Auto>().contains(&scheme) {
             return self.select_auto(address, query);
         }
-        let known: Vec<_> =
-            factories.iter().flat_map(|factory| factory.schemes()).chain(schemes::<Auto>()).collect();
+        let known: Vec<_> = factories
+            .iter()
+            .flat_map(|factory| factory.schemes())
+            .chain(schemes::<Auto>())
+            .collect();
         if let Some(feature) = linked::missing_feature(scheme, &known) {
             return Err(BindError::Feature { url, feature });
         }
-        Err(BindError::Scheme { url, scheme: scheme.to_owned(), nearest: nearest(scheme, known) })
+        Err(BindError::Scheme {
+            url,
+            scheme: scheme.to_owned(),
+            nearest: nearest(scheme, known),
+        })
     }
 
     /// Configures the protocols of an `auto://` listener. Each URL option goes to every protocol that
@@ -128,9 +149,15 @@ impl Protocols {
         let mut enabled = self.enabled(|_| true);
         // Detection follows the TLS handshake, so a detected protocol could not upgrade its connection.
         enabled.retain(|factory| !factory.has_starttls());
-        let own = filter_query(query, |name| !enabled.iter().any(|factory| factory.has_option(name)));
-        if let Some(names) = ListenUrl::<Auto>::parse_options(address, &own)?.protocol.protocols {
-            enabled = self.enabled(|protocol| names.iter().any(|name| name.eq_ignore_ascii_case(protocol)));
+        let own = filter_query(query, |name| {
+            !enabled.iter().any(|factory| factory.has_option(name))
+        });
+        if let Some(names) = ListenUrl::<Auto>::parse_options(address, &own)?
+            .protocol
+            .protocols
+        {
+            enabled = self
+                .enabled(|protocol| names.iter().any(|name| name.eq_ignore_ascii_case(protocol)));
             enabled.retain(|factory| !factory.has_starttls());
             if enabled.len() != names.len() {
                 return Err(BindError::Options(UrlOptionError::value(
@@ -142,9 +169,12 @@ impl Protocols {
                 )));
             }
         }
-        let constructors = enabled
-            .into_iter()
-            .map(|factory| factory.configure(address, &filter_query(query, |name| factory.has_option(name))));
+        let constructors = enabled.into_iter().map(|factory| {
+            factory.configure(
+                address,
+                &filter_query(query, |name| factory.has_option(name)),
+            )
+        });
         Ok(Selection::Auto {
             url: format!("{address}?{own}"),
             constructors: constructors.collect::<Result<_, _>>()?,
@@ -154,13 +184,18 @@ impl Protocols {
 
 impl fmt::Debug for Protocols {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.factories.iter().map(|factory| factory.name())).finish()
+        f.debug_list()
+            .entries(self.factories.iter().map(|factory| factory.name()))
+            .finish()
     }
 }
 
 enum Selection {
     Single(Arc<dyn Factory>),
-    Auto { url: String, constructors: Vec<Constructor> },
+    Auto {
+        url: String,
+        constructors: Vec<Constructor>,
+    },
 }
 
 /// Creates a protocol handler, given the broker and the URL to which the listening socket is bound.
@@ -212,8 +247,13 @@ impl<P: Protocol> Factory for TypedFactory<P> {
     }
 
     fn configure(&self, address: &str, query: &str) -> Result<Constructor, BindError> {
-        let (create, options) = (self.0, ListenUrl::<P>::parse_options(address, query)?.protocol);
-        Ok(Box::new(move |broker, url| Arc::new(create(broker, url, options))))
+        let (create, options) = (
+            self.0,
+            ListenUrl::<P>::parse_options(address, query)?.protocol,
+        );
+        Ok(Box::new(move |broker, url| {
+            Arc::new(create(broker, url, options))
+        }))
     }
 
     async fn bind(&self, url: &str, broker: &BrokerContext) -> Result<Listener, BindError> {
@@ -227,6 +267,8 @@ pub(crate) fn schemes<P: Protocol>() -> Vec<&'static str> {
 }
 
 pub(crate) fn filter_query(query: &str, keep: impl Fn(&str) -> bool) -> String {
-    let pairs = query.split('&').filter(|pair| keep(pair.split_once('=').map_or(pair, |(name, _)| name)));
+    let pairs = query
+        .split('&')
+        .filter(|pair| keep(pair.split_once('=').map_or(pair, |(name, _)| name)));
     pairs.collect::<Vec<_>>().join("&")
 }

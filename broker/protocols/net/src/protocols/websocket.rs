@@ -14,7 +14,11 @@ use crate::websocket::WebSocket;
 
 /// Returns the factory of a listener that carries those of `protocols` that have a subprotocol, if there are any.
 pub(crate) fn factory(protocols: &[Arc<dyn Factory>]) -> Option<Arc<dyn Factory>> {
-    let carried: Vec<_> = protocols.iter().filter(|protocol| protocol.has_subprotocols()).cloned().collect();
+    let carried: Vec<_> = protocols
+        .iter()
+        .filter(|protocol| protocol.has_subprotocols())
+        .cloned()
+        .collect();
     if carried.is_empty() {
         return None;
     }
@@ -35,13 +39,20 @@ impl WebSocketFactory {
     fn constructors(&self, address: &str, query: &str) -> Result<Vec<Constructor>, BindError> {
         self.carried
             .iter()
-            .map(|factory| factory.configure(address, &filter_query(query, |name| factory.has_option(name))))
+            .map(|factory| {
+                factory.configure(
+                    address,
+                    &filter_query(query, |name| factory.has_option(name)),
+                )
+            })
             .collect()
     }
 }
 
 fn is_own_option(name: &str) -> bool {
-    WebSocket::URL_OPTIONS.iter().any(|option| option.name == name)
+    WebSocket::URL_OPTIONS
+        .iter()
+        .any(|option| option.name == name)
 }
 
 #[async_trait]
@@ -66,16 +77,25 @@ impl Factory for WebSocketFactory {
         let (address, query) = url.split_once('?').unwrap_or((url, ""));
         let own_url = format!("{address}?{}", self.own_query(query));
         let mut errors = ListenUrl::<WebSocket>::validate(&own_url, network);
-        errors.extend(self.constructors(address, &filter_query(query, |name| !is_own_option(name))).err());
+        errors.extend(
+            self.constructors(address, &filter_query(query, |name| !is_own_option(name)))
+                .err(),
+        );
         errors
     }
 
     fn configure(&self, address: &str, query: &str) -> Result<Constructor, BindError> {
-        let options = ListenUrl::<WebSocket>::parse_options(address, &self.own_query(query))?.protocol;
+        let options =
+            ListenUrl::<WebSocket>::parse_options(address, &self.own_query(query))?.protocol;
         let constructors = self.constructors(address, query)?;
         Ok(Box::new(move |broker: BrokerContext, url: &str| {
-            let handlers = constructors.into_iter().map(|create| create(broker.clone(), url));
-            Arc::new(WebSocket { handlers: handlers.collect(), options })
+            let handlers = constructors
+                .into_iter()
+                .map(|create| create(broker.clone(), url));
+            Arc::new(WebSocket {
+                handlers: handlers.collect(),
+                options,
+            })
         }))
     }
 
@@ -83,10 +103,20 @@ impl Factory for WebSocketFactory {
         let (address, query) = url.split_once('?').unwrap_or((url, ""));
         let own_url = format!("{address}?{}", self.own_query(query));
         let constructors = self.constructors(address, query)?;
-        let listener = Listener::bind(&own_url, broker.network.clone(), SHUTDOWN_TIMEOUT, |url, options| {
-            let handlers = constructors.into_iter().map(|create| create(broker.clone(), url));
-            WebSocket { handlers: handlers.collect(), options }
-        });
+        let listener = Listener::bind(
+            &own_url,
+            broker.network.clone(),
+            SHUTDOWN_TIMEOUT,
+            |url, options| {
+                let handlers = constructors
+                    .into_iter()
+                    .map(|create| create(broker.clone(), url));
+                WebSocket {
+                    handlers: handlers.collect(),
+                    options,
+                }
+            },
+        );
         listener.await
     }
 }

@@ -108,7 +108,9 @@ impl Security {
             hashing: HashQueue::for_this_machine(),
         };
         let users = security.with_fixed_users(file_users.unwrap_or_default())?;
-        let accounts = users.iter().map(|(name, user)| (name.to_owned(), security.account(name, user, None)));
+        let accounts = users
+            .iter()
+            .map(|(name, user)| (name.to_owned(), security.account(name, user, None)));
         security.accounts.lock().extend(accounts);
         Ok(security)
     }
@@ -127,14 +129,21 @@ impl Security {
     }
 
     fn account(&self, name: &str, user: &User, principal: Option<Principal>) -> Arc<Account> {
-        let principal = principal.unwrap_or_else(|| Principal::new(Some(name), &user.groups, &self.rules));
-        Arc::new(Account { user: user.clone(), principal, cached_hash: OnceLock::new() })
+        let principal =
+            principal.unwrap_or_else(|| Principal::new(Some(name), &user.groups, &self.rules));
+        Arc::new(Account {
+            user: user.clone(),
+            principal,
+            cached_hash: OnceLock::new(),
+        })
     }
 
     /// Reloads the users file. Revokes the logins of the users who were removed or have changed groups.
     /// Returns whether any user has changed.
     pub(crate) fn reload(&self) -> Result<bool, UsersError> {
-        let Some(path) = &self.users_file else { return Ok(false) };
+        let Some(path) = &self.users_file else {
+            return Ok(false);
+        };
         let text = fs::read_to_string(path).map_err(|error| file_error(path, error))?;
         // Editors truncate a file before they write it. That must not disconnect every client.
         if text.is_empty() {
@@ -143,9 +152,11 @@ impl Security {
         let users = self.with_fixed_users(Users::parse(path, &text)?)?;
         let mut accounts = self.accounts.lock();
         let mut revoked = Vec::new();
-        for (name, account) in accounts
-            .extract_if(|name, account| users.get(name).is_none_or(|user| user.groups != account.user.groups))
-        {
+        for (name, account) in accounts.extract_if(|name, account| {
+            users
+                .get(name)
+                .is_none_or(|user| user.groups != account.user.groups)
+        }) {
             tracing::info!(target: "corriere::audit", user = name, "user was removed, or their groups changed");
             revoked.push(account);
         }
@@ -154,7 +165,11 @@ impl Security {
             let previous = accounts.get(name);
             if previous.is_none_or(|account| account.user != *user) {
                 tracing::info!(target: "corriere::audit", user = name, "user was loaded from the users file");
-                let account = self.account(name, user, previous.map(|account| account.principal.clone()));
+                let account = self.account(
+                    name,
+                    user,
+                    previous.map(|account| account.principal.clone()),
+                );
                 accounts.insert(name.to_owned(), account);
                 has_changed = true;
             }
@@ -194,7 +209,9 @@ impl Security {
 
     #[cfg(feature = "ldap")]
     pub(crate) async fn recheck_schedule_owners(&self) -> bool {
-        let Some(ldap) = &self.external.ldap else { return false };
+        let Some(ldap) = &self.external.ldap else {
+            return false;
+        };
         ldap.recheck_schedule_owners().await
     }
 
@@ -221,16 +238,22 @@ impl Security {
         if let Some(oidc) = &self.external.oidc
             && super::login::is_token(user, password)
         {
-            return self.admit(Box::pin(oidc.verify(password)).await, None, peer).map(Some);
+            return self
+                .admit(Box::pin(oidc.verify(password)).await, None, peer)
+                .map(Some);
         }
         let Some(user) = user else {
-            return certificate.map(|certificate| self.admit(certificate.user(), None, peer)).transpose();
+            return certificate
+                .map(|certificate| self.admit(certificate.user(), None, peer))
+                .transpose();
         };
         #[cfg(feature = "ldap")]
         if let Some(ldap) = &self.external.ldap
             && !self.accounts.lock().contains_key(user)
         {
-            return Box::pin(self.authenticate_in(ldap, user, password, peer)).await.map(Some);
+            return Box::pin(self.authenticate_in(ldap, user, password, peer))
+                .await
+                .map(Some);
         }
         Ok(Some(self.authenticate(user, password, peer).await?.into()))
     }
@@ -249,9 +272,13 @@ impl Security {
         if !is_valid_name(&user) || password.len() > MAX_PASSWORD_BYTES {
             return Err(AuthenticationError::Invalid);
         }
-        let mut failures = self.attempts.lock((source(peer), format!("ldap:{user}"))).await;
+        let mut failures = self
+            .attempts
+            .lock((source(peer), format!("ldap:{user}")))
+            .await;
         // The broker is not told when a password changes in the directory.
-        let period = corriere_core::Clock::system().monotonic().as_secs() / DIRECTORY_VERDICT_SECONDS;
+        let period =
+            corriere_core::Clock::system().monotonic().as_secs() / DIRECTORY_VERDICT_SECONDS;
         let fingerprint = self.fingerprints.hash_one((password, period));
         failures.begin_attempt(fingerprint, Instant::now())?;
         let verified = ldap.verify(&user, password, peer).await;
@@ -277,7 +304,11 @@ impl Security {
         })?;
         let groups = self.external.groups_of(&verified);
         let principal = Principal::new(Some(&verified.name), &groups, &self.rules);
-        Ok(Login { principal, external_groups: groups, validity: Some(verified.validity) })
+        Ok(Login {
+            principal,
+            external_groups: groups,
+            validity: Some(verified.validity),
+        })
     }
 
     async fn authenticate(
@@ -292,19 +323,25 @@ impl Security {
         let mut failures = self.attempts.lock((source(peer), user.to_owned())).await;
         let account = self.accounts.lock().get(user).cloned();
         // A password is known to be wrong only until the user gets a new one.
-        let fingerprint =
-            self.fingerprints.hash_one((password, account.as_ref().map(|it| &it.user.password_hash)));
+        let fingerprint = self
+            .fingerprints
+            .hash_one((password, account.as_ref().map(|it| &it.user.password_hash)));
         // The charge precedes the cache lookup. Otherwise a client could guess at the speed of the cache by
         // abandoning every attempt that does not succeed immediately.
         failures
             .begin_attempt(fingerprint, Instant::now())
             .map_err(|reason| self.refuse(user, peer, reason))?;
-        let cached_hash = account.as_ref().and_then(|account| account.cached_hash.get());
+        let cached_hash = account
+            .as_ref()
+            .and_then(|account| account.cached_hash.get());
         let is_right = if cached_hash.is_some_and(|hash| hash.matches(password)) {
             true
         } else if let Some(place) = self.hashing.join(source(peer)) {
             let (account, password) = (account.clone(), password.to_owned());
-            place.run(move || verify(account.as_deref(), &password)).await.ok_or(BUSY)?
+            place
+                .run(move || verify(account.as_deref(), &password))
+                .await
+                .ok_or(BUSY)?
         } else {
             // This must not depend on the cache, or the next error would reveal that the user exists.
             failures.turn_away(fingerprint);
@@ -344,7 +381,10 @@ impl Security {
         eviction: Arc<Notify>,
     ) -> Arc<dyn ProviderConnection> {
         let may_create_temporary = principal.is_admin()
-            || self.temporary_destination_groups.as_ref().is_none_or(|groups| principal.is_in(groups));
+            || self
+                .temporary_destination_groups
+                .as_ref()
+                .is_none_or(|groups| principal.is_in(groups));
         let may_use_xa = principal.is_admin() || principal.is_in(&self.xa_groups);
         AuthorizedConnection::new(
             inner,
@@ -379,16 +419,28 @@ mod tests {
     const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     fn security() -> Security {
-        Security { hashing: HashQueue::new(1, 1), ..Security::new(SecurityOptions::default()).unwrap() }
+        Security {
+            hashing: HashQueue::new(1, 1),
+            ..Security::new(SecurityOptions::default()).unwrap()
+        }
     }
 
     fn set_password(security: &Security, password: &str) {
-        let user = User { password_hash: Hash::for_cache(password).unwrap(), groups: Vec::new() };
-        security.accounts.lock().insert("device".to_owned(), security.account("device", &user, None));
+        let user = User {
+            password_hash: Hash::for_cache(password).unwrap(),
+            groups: Vec::new(),
+        };
+        security
+            .accounts
+            .lock()
+            .insert("device".to_owned(), security.account("device", &user, None));
     }
 
     async fn log_in(security: &Security, password: &str) -> Result<(), AuthenticationError> {
-        security.authenticate("device", password, PEER).await.map(drop)
+        security
+            .authenticate("device", password, PEER)
+            .await
+            .map(drop)
     }
 
     #[tokio::test]
@@ -396,7 +448,10 @@ mod tests {
         let security = security();
         set_password(&security, "current");
         for _ in 0..30 {
-            assert_eq!(log_in(&security, "other").await, Err(AuthenticationError::Invalid));
+            assert_eq!(
+                log_in(&security, "other").await,
+                Err(AuthenticationError::Invalid)
+            );
             assert_eq!(log_in(&security, "current").await, Ok(()));
         }
         set_password(&security, "other");
@@ -411,7 +466,11 @@ mod tests {
         let _place = security.hashing.join(PEER);
         for user in ["device", "nobody"] {
             for guess in ["a", "a", "b", "a"] {
-                assert_eq!(security.authenticate(user, guess, PEER).await.map(drop), Err(BUSY), "{user}");
+                assert_eq!(
+                    security.authenticate(user, guess, PEER).await.map(drop),
+                    Err(BUSY),
+                    "{user}"
+                );
             }
         }
     }
@@ -429,7 +488,11 @@ mod tests {
         assert_eq!(log_in(&security, "right").await, Ok(()));
 
         let _place = security.hashing.join(PEER);
-        assert_eq!(log_in(&security, "right").await, Ok(()), "a cached password needs no place");
+        assert_eq!(
+            log_in(&security, "right").await,
+            Ok(()),
+            "a cached password needs no place"
+        );
         let mut results = Vec::new();
         for guess in 0..100 {
             results.push(log_in(&security, &guess.to_string()).await);

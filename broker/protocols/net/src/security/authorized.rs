@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use corriere_core::advisory::CONSUMER_TOPICS;
 use corriere_core::internal::MessageInternals;
 use corriere_core::provider::{
-    AcceptorCommand, AccessCheck, Capabilities, Command, MailboxCommand, ProviderConnection, ProviderError,
-    Receipt, SubscriptionKind,
+    AcceptorCommand, AccessCheck, Capabilities, Command, MailboxCommand, ProviderConnection,
+    ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{Destination, Message, TransactionId};
@@ -61,7 +61,10 @@ impl AuthorizedConnection {
             last_written: Mutex::default(),
         });
         let weak = Arc::<Self>::downgrade(&connection);
-        connection.principal.rules().add_connection(connection.key(), weak);
+        connection
+            .principal
+            .rules()
+            .add_connection(connection.key(), weak);
         // A revocation during the login could not find this connection.
         if connection.principal.is_revoked() {
             connection.reauthorize();
@@ -74,7 +77,11 @@ impl AuthorizedConnection {
     }
 
     /// Passes `command` to `submit` if it is permitted.
-    fn forward<T>(&self, command: Command, submit: impl FnOnce(Command) -> T) -> Result<T, ProviderError> {
+    fn forward<T>(
+        &self,
+        command: Command,
+        submit: impl FnOnce(Command) -> T,
+    ) -> Result<T, ProviderError> {
         let version = self.principal.version();
         self.admit(&command)?;
         let result = submit(self.scope_to_user(command));
@@ -88,14 +95,17 @@ impl AuthorizedConnection {
     fn check(&self, command: &Command) -> Result<(), AccessDenied> {
         match command {
             Command::Send(send) => self.check_send(&send.message),
-            Command::OpenProducer { destination: Some(destination), .. } => {
-                self.principal.check(Permission::Write, destination)
-            }
+            Command::OpenProducer {
+                destination: Some(destination),
+                ..
+            } => self.principal.check(Permission::Write, destination),
             Command::OpenSubscription(subscribe) => {
                 check_read(&self.principal, &subscribe.destination)?;
                 // Otherwise a consumer could put messages into any queue by failing them.
                 let queue = subscribe.dead_letter_queue();
-                queue.map_or(Ok(()), |queue| self.principal.check(Permission::Write, queue))
+                queue.map_or(Ok(()), |queue| {
+                    self.principal.check(Permission::Write, queue)
+                })
             }
             Command::Browse { destination, .. } => check_read(&self.principal, destination),
             // The list names the subscriptions of other users, as these advisories do.
@@ -110,30 +120,32 @@ impl AuthorizedConnection {
                 self.check_temporary_use()?;
                 self.claim_temporary(destination)
             }
-            Command::CreateTemporary { .. } => Err(self
-                .principal
-                .denial("may not create temporary destinations (`broker.temporary_destination_groups`)")),
+            Command::CreateTemporary { .. } => Err(self.principal.denial(
+                "may not create temporary destinations (`broker.temporary_destination_groups`)",
+            )),
             Command::Acceptor(AcceptorCommand::Mailbox(command)) => match &**command {
                 MailboxCommand::Open(open)
                     if !open.expiry.is_zero() && !self.principal.has_any_permission() =>
                 {
-                    Err(self
-                        .principal
-                        .denial("has no permission on any destination, which a persistent session needs"))
+                    Err(self.principal.denial(
+                        "has no permission on any destination, which a persistent session needs",
+                    ))
                 }
                 MailboxCommand::Open(open) => match &open.will {
                     Some(will) => self.check_will(will),
                     None => Ok(()),
                 },
                 MailboxCommand::Bind { filter, .. } => check_read(&self.principal, &filter.topic),
-                MailboxCommand::Unbind { .. } | MailboxCommand::Put { .. } | MailboxCommand::Leave { .. } => {
-                    Ok(())
-                }
+                MailboxCommand::Unbind { .. }
+                | MailboxCommand::Put { .. }
+                | MailboxCommand::Leave { .. } => Ok(()),
             },
             // These commands affect only resources of this connection or of its user.
             Command::OpenSession { .. }
             | Command::CloseSession { .. }
-            | Command::OpenProducer { destination: None, .. }
+            | Command::OpenProducer {
+                destination: None, ..
+            }
             | Command::CloseProducer { .. }
             | Command::CloseSubscription { .. }
             | Command::Acknowledge(_)
@@ -141,9 +153,17 @@ impl AuthorizedConnection {
             | Command::GrantCredit { .. }
             | Command::Drain { .. }
             | Command::SetPrefetch { .. }
-            | Command::Begin { transaction: TransactionId::Local(_) }
-            | Command::Commit { transaction: TransactionId::Local(_), .. }
-            | Command::Rollback { transaction: TransactionId::Local(_), .. }
+            | Command::Begin {
+                transaction: TransactionId::Local(_),
+            }
+            | Command::Commit {
+                transaction: TransactionId::Local(_),
+                ..
+            }
+            | Command::Rollback {
+                transaction: TransactionId::Local(_),
+                ..
+            }
             | Command::DeleteTemporary { .. }
             | Command::Unsubscribe { .. }
             | Command::WatchEvents
@@ -164,19 +184,24 @@ impl AuthorizedConnection {
             | Command::Forget { .. }
             | Command::Recover => {
                 let is_allowed = self.may_use_xa && !self.principal.is_revoked();
-                is_allowed
-                    .then_some(())
-                    .ok_or_else(|| self.principal.denial("may not use XA transactions (`broker.xa_groups`)"))
+                is_allowed.then_some(()).ok_or_else(|| {
+                    self.principal
+                        .denial("may not use XA transactions (`broker.xa_groups`)")
+                })
             }
             // Commands that are added to the SPI later are restricted until they are listed above.
             _ if self.principal.is_admin() => Ok(()),
-            _ => Err(self.principal.denial("must be in the group `admins` for this operation")),
+            _ => Err(self
+                .principal
+                .denial("must be in the group `admins` for this operation")),
         }
     }
 
     fn check_send(&self, message: &Message) -> Result<(), AccessDenied> {
         let Some(destination) = &message.headers().destination else {
-            return Err(self.principal.denial("sent a message without a destination"));
+            return Err(self
+                .principal
+                .denial("sent a message without a destination"));
         };
         if let Some(Ok(request)) = SchedulerRequest::of(message) {
             return self.check_scheduler_request(&request, destination);
@@ -185,10 +210,14 @@ impl AuthorizedConnection {
         // A bridge speaks for other senders, so an imitation could make their messages look like duplicates.
         if message.is_bridged()
             && !destination.is_temporary()
-            && self.principal.check(Permission::Admin, destination).is_err()
+            && self
+                .principal
+                .check(Permission::Admin, destination)
+                .is_err()
         {
-            let reason =
-                format!("needs the admin permission on {destination} to forward messages as a bridge");
+            let reason = format!(
+                "needs the admin permission on {destination} to forward messages as a bridge"
+            );
             return Err(self.principal.denial(reason));
         }
         Ok(())
@@ -227,7 +256,9 @@ impl AuthorizedConnection {
         if self.principal.has_any_permission() {
             return Ok(());
         }
-        Err(self.principal.denial("has no permissions, and so may not use temporary destinations"))
+        Err(self
+            .principal
+            .denial("has no permissions, and so may not use temporary destinations"))
     }
 
     fn check_write(&self, destination: &Destination) -> Result<(), AccessDenied> {
@@ -235,7 +266,8 @@ impl AuthorizedConnection {
             return Ok(());
         }
         let (version, mut last_written) = (self.principal.version(), self.last_written.lock());
-        if !matches!(&*last_written, Some((checked, last)) if *checked == version && last == destination) {
+        if !matches!(&*last_written, Some((checked, last)) if *checked == version && last == destination)
+        {
             self.principal.check(Permission::Write, destination)?;
             if destination.is_temporary() {
                 self.check_temporary_use()?;
@@ -249,7 +281,10 @@ impl AuthorizedConnection {
     /// replace or delete the subscription.
     fn scope_to_user(&self, mut command: Command) -> Command {
         let name = match &mut command {
-            Command::Unsubscribe { name, is_shared: true } => name,
+            Command::Unsubscribe {
+                name,
+                is_shared: true,
+            } => name,
             Command::OpenSubscription(subscribe) => match &mut subscribe.kind {
                 SubscriptionKind::Shared(name) | SubscriptionKind::SharedDurable(name) => name,
                 SubscriptionKind::Unnamed | SubscriptionKind::Durable(_) => return command,
@@ -261,10 +296,16 @@ impl AuthorizedConnection {
     }
 
     fn claim_temporary(&self, destination: &Destination) -> Result<(), AccessDenied> {
-        if self.ownership.lock().claim(destination.name(), self.principal.user()) {
+        if self
+            .ownership
+            .lock()
+            .claim(destination.name(), self.principal.user())
+        {
             return Ok(());
         }
-        Err(self.principal.denial("may not use another user's temporary destination"))
+        Err(self
+            .principal
+            .denial("may not use another user's temporary destination"))
     }
 
     /// Checks that the client may submit `command`. Records access denials and requests to delete a
@@ -281,7 +322,10 @@ impl AuthorizedConnection {
             {
                 // The provider never sees the denied send, and would commit the rest of the transaction.
                 let (transaction, reason) = (transaction.clone(), denial.to_string());
-                let rollback_only = AcceptorCommand::SetRollbackOnly { transaction, reason };
+                let rollback_only = AcceptorCommand::SetRollbackOnly {
+                    transaction,
+                    reason,
+                };
                 self.inner.submit_oneway(Command::Acceptor(rollback_only));
             }
             return Err(denial.into());
@@ -299,7 +343,8 @@ impl ProviderConnection for AuthorizedConnection {
     }
 
     fn submit(&self, command: Command) -> Receipt {
-        self.forward(command, |it| self.inner.submit(it)).unwrap_or_else(|error| Receipt::ready(Err(error)))
+        self.forward(command, |it| self.inner.submit(it))
+            .unwrap_or_else(|error| Receipt::ready(Err(error)))
     }
 
     fn submit_oneway(&self, command: Command) {
@@ -313,9 +358,10 @@ impl Reauthorize for AuthorizedConnection {
         if self.principal.is_revoked() {
             self.eviction.notify_one();
         }
-        self.inner.submit_oneway(Command::Acceptor(AcceptorCommand::Reauthorize(Arc::new(CurrentAccess(
-            self.principal.clone(),
-        )))));
+        self.inner
+            .submit_oneway(Command::Acceptor(AcceptorCommand::Reauthorize(Arc::new(
+                CurrentAccess(self.principal.clone()),
+            ))));
     }
 }
 
@@ -327,7 +373,11 @@ impl Drop for AuthorizedConnection {
 
 fn check_read(principal: &Principal, destination: &Destination) -> Result<(), AccessDenied> {
     // The provider lets only the creating connection read from a temporary destination.
-    if destination.is_temporary() { Ok(()) } else { principal.check(Permission::Read, destination) }
+    if destination.is_temporary() {
+        Ok(())
+    } else {
+        principal.check(Permission::Read, destination)
+    }
 }
 
 #[derive(Debug)]

@@ -11,7 +11,9 @@ pub enum AuthenticationError {
     Invalid,
     /// The login was rejected without checking the password, because this user has had too many failed logins
     /// from the same IP address.
-    #[error("too many failed authentication attempts; check the user name and password, and retry later")]
+    #[error(
+        "too many failed authentication attempts; check the user name and password, and retry later"
+    )]
     Throttled,
     /// A token or a certificate was rejected for the given reason.
     #[error("{0}")]
@@ -26,8 +28,12 @@ impl From<AuthenticationError> for ProviderError {
     fn from(error: AuthenticationError) -> Self {
         match error {
             // Clients give up after a security error, but an outage is temporary.
-            AuthenticationError::Unavailable(reason) => Self::LoginUnavailable { reason: reason.to_owned() },
-            _ => Self::Security { reason: error.to_string() },
+            AuthenticationError::Unavailable(reason) => Self::LoginUnavailable {
+                reason: reason.to_owned(),
+            },
+            _ => Self::Security {
+                reason: error.to_string(),
+            },
         }
     }
 }

@@ -59,12 +59,18 @@ impl HashQueue {
         if sources.len() >= 2 * self.capacity {
             sources.retain(|_, turns| Arc::strong_count(turns) > 1);
         }
-        let turns = sources.entry(source).or_insert_with(|| Arc::new(Semaphore::new(self.threads)));
+        let turns = sources
+            .entry(source)
+            .or_insert_with(|| Arc::new(Semaphore::new(self.threads)));
         let has_place = Arc::strong_count(turns) > 1;
         if (!has_place || self.waiting() < self.capacity / 2)
             && let Ok(_permit) = Arc::clone(&self.places).try_acquire_owned()
         {
-            return Some(Place { turns: Arc::clone(turns), running: Arc::clone(&self.running), _permit });
+            return Some(Place {
+                turns: Arc::clone(turns),
+                running: Arc::clone(&self.running),
+                _permit,
+            });
         }
         self.refusals.fetch_add(1, Ordering::Relaxed);
         None

@@ -7,8 +7,14 @@
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut users = Users::default();
 //! users.insert("ada", User::new("correct horse", vec!["admins".into()])?)?;
-//! let security = Security::new(SecurityOptions { users, ..SecurityOptions::default() })?;
-//! let network = Network::new(NetworkOptions { security: Some(security), ..NetworkOptions::default() });
+//! let security = Security::new(SecurityOptions {
+//!     users,
+//!     ..SecurityOptions::default()
+//! })?;
+//! let network = Network::new(NetworkOptions {
+//!     security: Some(security),
+//!     ..NetworkOptions::default()
+//! });
 //! # Ok(()) }
 //! ```
 

@@ -29,11 +29,17 @@ impl Hash {
     }
 
     fn with_params(password: &str, params: Params) -> Result<Self, Error> {
-        Ok(Self(Argon2::from(params).hash_password(password.as_bytes())?.to_string()))
+        Ok(Self(
+            Argon2::from(params)
+                .hash_password(password.as_bytes())?
+                .to_string(),
+        ))
     }
 
     pub(super) fn matches(&self, password: &str) -> bool {
-        Argon2::default().verify_password(password.as_bytes(), self.0.as_str()).is_ok()
+        Argon2::default()
+            .verify_password(password.as_bytes(), self.0.as_str())
+            .is_ok()
     }
 }
 
@@ -44,7 +50,8 @@ impl TryFrom<String> for Hash {
         let is_valid = PasswordHash::new(&text).is_ok_and(|hash| {
             hash.algorithm == ARGON2ID_IDENT
                 && hash.hash.is_some()
-                && Params::try_from(&hash).is_ok_and(|params| params.m_cost() <= MAX_MEMORY_COST_KIB)
+                && Params::try_from(&hash)
+                    .is_ok_and(|params| params.m_cost() <= MAX_MEMORY_COST_KIB)
         });
         is_valid
             .then_some(Self(text))

@@ -55,7 +55,9 @@ pub struct AccessDenied {
 
 impl From<AccessDenied> for ProviderError {
     fn from(error: AccessDenied) -> Self {
-        Self::Security { reason: error.to_string() }
+        Self::Security {
+            reason: error.to_string(),
+        }
     }
 }
 
@@ -83,7 +85,10 @@ impl Principal {
 
     /// Adds the principal to every group whose name starts with `prefix`.
     pub(super) fn in_all_groups(self, prefix: &'static str) -> Self {
-        Self { group_prefix: Some(prefix), ..self }
+        Self {
+            group_prefix: Some(prefix),
+            ..self
+        }
     }
 
     /// Returns an anonymous principal with all permissions. It is used for every client when no users are
@@ -125,18 +130,28 @@ impl Principal {
     ///
     /// # Errors
     /// Fails if the principal lacks the permission. The error identifies the rule that denied access.
-    pub fn check(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
+    pub fn check(
+        &self,
+        permission: Permission,
+        destination: &Destination,
+    ) -> Result<(), AccessDenied> {
         if self.is_admin() {
             return Ok(());
         }
         // A mailbox holds the messages of other topics, to which other rules apply.
         if destination.name().starts_with(MAILBOX_TOPIC_PREFIX) {
-            return Err(self.denial(format_args!("must be in the group `{ADMINS}` to use {destination}")));
+            return Err(self.denial(format_args!(
+                "must be in the group `{ADMINS}` to use {destination}"
+            )));
         }
         destination.members().try_for_each(|member| {
             self.check_rules(permission, &member)?;
             // Any use of a consumer queue creates the queue, which subscribes it to the topic.
-            let configured = self.rules.virtual_topics.iter().filter_map(|it| it.topic_of(&member));
+            let configured = self
+                .rules
+                .virtual_topics
+                .iter()
+                .filter_map(|it| it.topic_of(&member));
             for topic in member.virtual_topic().into_iter().chain(configured) {
                 self.check_rules(Permission::Read, &topic)?;
             }
@@ -146,7 +161,11 @@ impl Principal {
 
     /// Checks `permission` against the most specific rule that covers `destination`. For a wildcard
     /// destination, every more specific rule that overlaps it must grant the permission too.
-    fn check_rules(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
+    fn check_rules(
+        &self,
+        permission: Permission,
+        destination: &Destination,
+    ) -> Result<(), AccessDenied> {
         let grants = |rule: &Rule| {
             self.is_in(match permission {
                 Permission::Read => &rule.read,
@@ -161,11 +180,17 @@ impl Principal {
             sorted.is_empty() && permission != Permission::Admin
         };
         let decides = |rule: &&Rule| {
-            let Some(pattern) = rule.pattern_for(self.user.as_deref()) else { return false };
+            let Some(pattern) = rule.pattern_for(self.user.as_deref()) else {
+                return false;
+            };
             if !pattern.overlaps(destination) {
                 return false;
             }
-            if grants(rule) { pattern.matches(destination) } else { !rule.names_user() }
+            if grants(rule) {
+                pattern.matches(destination)
+            } else {
+                !rule.names_user()
+            }
         };
         let cause = match sorted.iter().find(decides) {
             _ if self.is_revoked() => REVOKED.to_owned(),
@@ -174,17 +199,23 @@ impl Principal {
             None if is_granted_by_default => return Ok(()),
             None => "no rule matches".to_owned(),
         };
-        Err(self.denial(format_args!("has no {permission} permission on {destination} ({cause})")))
+        Err(self.denial(format_args!(
+            "has no {permission} permission on {destination} ({cause})"
+        )))
     }
 
     pub(super) fn denial(&self, reason: impl fmt::Display) -> AccessDenied {
-        AccessDenied { user: self.to_string(), reason: reason.to_string() }
+        AccessDenied {
+            user: self.to_string(),
+            reason: reason.to_string(),
+        }
     }
 
     /// Returns whether the principal has any permission on any destination.
     pub(super) fn has_any_permission(&self) -> bool {
-        let grants =
-            |rule: &Rule| self.is_in(&rule.read) || self.is_in(&rule.write) || self.is_in(&rule.admin);
+        let grants = |rule: &Rule| {
+            self.is_in(&rule.read) || self.is_in(&rule.write) || self.is_in(&rule.admin)
+        };
         let rules = self.rules.sorted();
         self.is_admin() || rules.is_empty() || rules.iter().any(grants)
     }
@@ -193,7 +224,9 @@ impl Principal {
         groups.iter().any(|group| {
             self.groups.contains(group)
                 || (group == ALL_USERS && self.user.is_some())
-                || self.group_prefix.is_some_and(|prefix| group.starts_with(prefix))
+                || self
+                    .group_prefix
+                    .is_some_and(|prefix| group.starts_with(prefix))
         })
     }
 
@@ -217,7 +250,11 @@ impl Principal {
 
     /// Returns a number that changes whenever the principal's permissions change.
     pub(super) fn version(&self) -> u64 {
-        if self.is_revoked() { u64::MAX } else { self.rules.version() }
+        if self.is_revoked() {
+            u64::MAX
+        } else {
+            self.rules.version()
+        }
     }
 
     /// Returns a number that only the clones of this principal share.
@@ -270,8 +307,11 @@ mod tests {
             write: Vec::new(),
             admin: Vec::new(),
         };
-        let rules =
-            vec![rule("site.{user}.>", "devices"), rule("site.hq.>", "staff"), rule("site.>", "staff")];
+        let rules = vec![
+            rule("site.{user}.>", "devices"),
+            rule("site.hq.>", "staff"),
+            rule("site.>", "staff"),
+        ];
         let rules = Rules::new(rules, Vec::new());
         for (user, group, topic, expected) in [
             (Some("a"), "devices", "site.a.>", true),

@@ -45,12 +45,18 @@ impl Rule {
             return Some(Cow::Borrowed(&self.pattern));
         }
         let user = user?;
-        if user.is_empty() || !user.chars().all(|it| it.is_alphanumeric() || "-_.@:=|".contains(it)) {
+        if user.is_empty()
+            || !user
+                .chars()
+                .all(|it| it.is_alphanumeric() || "-_.@:=|".contains(it))
+        {
             return None;
         }
         // A dot within a level of an MQTT topic is a slash too.
         let template = self.pattern.as_destination();
-        let name = template.name().replace(USER_SEGMENT, &user.replace('.', "/"));
+        let name = template
+            .name()
+            .replace(USER_SEGMENT, &user.replace('.', "/"));
         let pattern = if template.is_topic() {
             DestinationPattern::topic(&name)
         } else {
@@ -85,7 +91,11 @@ pub(super) struct Rules {
 
 impl Rules {
     pub(super) fn new(rules: Vec<Rule>, virtual_topics: Vec<VirtualTopics>) -> Arc<Self> {
-        Arc::new(Self { sorted: RwLock::new(sort_by_specificity(rules)), virtual_topics, ..Self::default() })
+        Arc::new(Self {
+            sorted: RwLock::new(sort_by_specificity(rules)),
+            virtual_topics,
+            ..Self::default()
+        })
     }
 
     pub(super) fn sorted(&self) -> RwLockReadGuard<'_, Vec<Rule>> {
@@ -112,7 +122,12 @@ impl Rules {
     pub(super) fn reauthorize(&self, principals: RangeInclusive<usize>) {
         let keys = (*principals.start(), 0)..=(*principals.end(), usize::MAX);
         // The lock must be free when a connection is dropped.
-        let affected: Vec<_> = self.connections.lock().range(keys).map(|(_, it)| Weak::clone(it)).collect();
+        let affected: Vec<_> = self
+            .connections
+            .lock()
+            .range(keys)
+            .map(|(_, it)| Weak::clone(it))
+            .collect();
         for connection in affected.iter().filter_map(Weak::upgrade) {
             connection.reauthorize();
         }
@@ -135,6 +150,10 @@ impl Rules {
 fn sort_by_specificity(mut rules: Vec<Rule>) -> Vec<Rule> {
     let precedes = |a: &Rule, b: &Rule| a.pattern.is_more_specific_than(&b.pattern);
     // A user must not get around the rule for a destination by having its name.
-    rules.sort_by(|a, b| precedes(b, a).cmp(&precedes(a, b)).then(a.names_user().cmp(&b.names_user())));
+    rules.sort_by(|a, b| {
+        precedes(b, a)
+            .cmp(&precedes(a, b))
+            .then(a.names_user().cmp(&b.names_user()))
+    });
     rules
 }

@@ -30,7 +30,11 @@ pub(super) struct Failures {
 
 impl Failures {
     fn new(now: Instant) -> Self {
-        Self { until: now, wrong: VecDeque::new(), turned_away: VecDeque::new() }
+        Self {
+            until: now,
+            wrong: VecDeque::new(),
+            turned_away: VecDeque::new(),
+        }
     }
 
     /// Charges a login whose password has the given `fingerprint`, and returns an error if the password must not be
@@ -105,20 +109,31 @@ impl<K: Eq + Hash> Throttle<K> {
     /// use this method and [`Self::lock`] on the same throttle.
     pub(super) fn charge(&self, key: K, now: Instant) -> bool {
         let mut keys = self.0.lock();
-        Self::failures(&mut keys, key, now).try_lock_owned().is_ok_and(|mut failures| failures.charge(now))
+        Self::failures(&mut keys, key, now)
+            .try_lock_owned()
+            .is_ok_and(|mut failures| failures.charge(now))
     }
 
-    fn failures(keys: &mut HashMap<K, Arc<Mutex<Failures>>>, key: K, now: Instant) -> Arc<Mutex<Failures>> {
+    fn failures(
+        keys: &mut HashMap<K, Arc<Mutex<Failures>>>,
+        key: K,
+        now: Instant,
+    ) -> Arc<Mutex<Failures>> {
         if keys.len() == keys.capacity() {
             keys.retain(|_, failures| {
                 Arc::strong_count(failures) > 1
-                    || failures.try_lock().is_ok_and(|failures| failures.until > now)
+                    || failures
+                        .try_lock()
+                        .is_ok_and(|failures| failures.until > now)
             });
             // Leave enough free capacity to amortize the scan.
             let retained = keys.len();
             keys.reserve(retained);
         }
-        Arc::clone(keys.entry(key).or_insert_with(|| Arc::new(Mutex::new(Failures::new(now)))))
+        Arc::clone(
+            keys.entry(key)
+                .or_insert_with(|| Arc::new(Mutex::new(Failures::new(now)))),
+        )
     }
 }
 
@@ -129,7 +144,10 @@ mod tests {
     #[test]
     fn flood_of_failures_is_limited_for_its_own_key_only() {
         let (throttle, start) = (Throttle::new(), Instant::now());
-        assert_eq!((0..100).filter(|_| throttle.charge("flood", start)).count(), 10);
+        assert_eq!(
+            (0..100).filter(|_| throttle.charge("flood", start)).count(),
+            10
+        );
         assert!(throttle.charge("other", start));
         assert!(throttle.charge("flood", start + FAILURE_DECAY));
     }

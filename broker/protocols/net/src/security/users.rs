@@ -41,7 +41,10 @@ pub enum UsersError {
 }
 
 pub(super) fn file_error(path: &Path, reason: impl Display) -> UsersError {
-    UsersError::File { path: path.to_owned(), reason: reason.to_string() }
+    UsersError::File {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
 }
 
 /// A user's password hash and groups.
@@ -63,8 +66,12 @@ impl User {
         if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) {
             return Err(UsersError::Password);
         }
-        let password_hash = Hash::new(password).map_err(|error| UsersError::Hash(error.to_string()))?;
-        Ok(Self { password_hash, groups })
+        let password_hash =
+            Hash::new(password).map_err(|error| UsersError::Hash(error.to_string()))?;
+        Ok(Self {
+            password_hash,
+            groups,
+        })
     }
 }
 
@@ -82,16 +89,28 @@ impl Users {
     /// # Errors
     /// Fails if the file is missing, unreadable or invalid.
     pub fn load(path: &Path) -> Result<Self, UsersError> {
-        Self::parse(path, &fs::read_to_string(path).map_err(|error| file_error(path, error))?)
+        Self::parse(
+            path,
+            &fs::read_to_string(path).map_err(|error| file_error(path, error))?,
+        )
     }
 
     pub(super) fn parse(path: &Path, text: &str) -> Result<Self, UsersError> {
         let users: Self = toml::from_str(text).map_err(|error| {
             let offset = error.span().map_or(0, |span| span.start);
-            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+            let line = text
+                .bytes()
+                .take(offset)
+                .filter(|byte| *byte == b'\n')
+                .count()
+                + 1;
             // The full error quotes the line, and a type error quotes the value. Either may be a password.
             let is_type_error = error.message().starts_with("invalid type");
-            let reason = if is_type_error { "the value has the wrong type" } else { error.message() };
+            let reason = if is_type_error {
+                "the value has the wrong type"
+            } else {
+                error.message()
+            };
             file_error(path, format_args!("line {line}: {reason}"))
         })?;
         match users.users.keys().find(|name| !is_valid_name(name)) {
@@ -147,7 +166,9 @@ impl Users {
 pub(super) fn is_valid_name(name: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&name.len())
         && name != ANONYMOUS
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte))
 }
 
 fn replace(path: &Path, temporary: &Path, text: &str) -> io::Result<()> {
@@ -174,12 +195,26 @@ mod tests {
     #[test]
     fn users_file_error_reports_the_line_number_without_revealing_file_contents() {
         for (text, reason) in [
-            ("[users.ada]\npassword_hash = 'hunter2'", "line 2: expected a hash such as"),
-            ("[users.ada]\npassword = 'hunter2'", "line 2: unknown field `password`"),
-            ("[users]\nada = 'hunter2'", "line 2: the value has the wrong type"),
+            (
+                "[users.ada]\npassword_hash = 'hunter2'",
+                "line 2: expected a hash such as",
+            ),
+            (
+                "[users.ada]\npassword = 'hunter2'",
+                "line 2: unknown field `password`",
+            ),
+            (
+                "[users]\nada = 'hunter2'",
+                "line 2: the value has the wrong type",
+            ),
         ] {
-            let error = Users::parse(Path::new("users.toml"), text).unwrap_err().to_string();
-            assert!(error.contains(reason) && !error.contains("hunter2"), "{error}");
+            let error = Users::parse(Path::new("users.toml"), text)
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains(reason) && !error.contains("hunter2"),
+                "{error}"
+            );
         }
     }
 }

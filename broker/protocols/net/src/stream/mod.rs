@@ -45,7 +45,10 @@ enum Transport {
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Self {
-        Self { transport: Transport::Tcp(Counted::new(socket)), unread: Vec::new() }
+        Self {
+            transport: Transport::Tcp(Counted::new(socket)),
+            unread: Vec::new(),
+        }
     }
 }
 
@@ -66,17 +69,26 @@ impl Stream {
 
     #[cfg(feature = "tls")]
     pub(crate) fn from_tls(stream: impl Into<tokio_rustls::TlsStream<Counted<TcpStream>>>) -> Self {
-        Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new() }
+        Self {
+            transport: Transport::Tls(Box::new(stream.into())),
+            unread: Vec::new(),
+        }
     }
 
     #[cfg(feature = "websocket")]
     pub(crate) fn from_websocket(framed: Framed) -> Self {
-        Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new() }
+        Self {
+            transport: Transport::WebSocket(Box::new(framed)),
+            unread: Vec::new(),
+        }
     }
 
     #[cfg(feature = "udp")]
     pub(crate) fn from_pipe(pipe: tokio::io::DuplexStream) -> Self {
-        Self { transport: Transport::Pipe(Counted::new(pipe)), unread: Vec::new() }
+        Self {
+            transport: Transport::Pipe(Counted::new(pipe)),
+            unread: Vec::new(),
+        }
     }
 
     /// Returns whether the bytes travel in WebSocket messages.
@@ -90,7 +102,9 @@ impl Stream {
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn peer_certificate(&self) -> Option<&[u8]> {
-        let Transport::Tls(stream) = &self.transport else { return None };
+        let Transport::Tls(stream) = &self.transport else {
+            return None;
+        };
         Some(stream.get_ref().1.peer_certificates()?.first()?.as_ref())
     }
 
@@ -132,8 +146,14 @@ impl Stream {
         match self.transport {
             Transport::Tcp(Counted { socket, stranger }) => {
                 let (read, write) = socket.into_split();
-                let read = Counted { socket: read, stranger };
-                (Box::new(Cursor::new(self.unread).chain(read)), Box::new(write))
+                let read = Counted {
+                    socket: read,
+                    stranger,
+                };
+                (
+                    Box::new(Cursor::new(self.unread).chain(read)),
+                    Box::new(write),
+                )
             }
             #[cfg(feature = "tls")]
             Transport::Tls(_) => self.split_with_lock(),
@@ -178,11 +198,15 @@ impl AsyncRead for Stream {
         match transport {
             Transport::Tcp(socket) => Pin::new(socket).poll_read(cx, buffer),
             #[cfg(feature = "tls")]
-            Transport::Tls(stream) => Pin::new(stream).poll_read(cx, buffer).map(|result| match result {
-                // Many peers omit TLS's `close_notify`. The protocols detect truncated frames themselves.
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-                result => result,
-            }),
+            Transport::Tls(stream) => {
+                Pin::new(stream)
+                    .poll_read(cx, buffer)
+                    .map(|result| match result {
+                        // Many peers omit TLS's `close_notify`. The protocols detect truncated frames themselves.
+                        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+                        result => result,
+                    })
+            }
             #[cfg(feature = "websocket")]
             Transport::WebSocket(framed) => Pin::new(framed).poll_read(cx, buffer),
             #[cfg(feature = "udp")]
@@ -192,7 +216,11 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.writer().poll_write(cx, bytes)
     }
 

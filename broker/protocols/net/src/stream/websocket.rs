@@ -61,7 +61,11 @@ impl Framed {
 
     fn stage_header(&mut self, opcode: OpCode, length: usize) {
         // Writing to a vector cannot fail.
-        let _ = FrameHeader { opcode, ..FrameHeader::default() }.format(length as u64, &mut self.staged);
+        let _ = FrameHeader {
+            opcode,
+            ..FrameHeader::default()
+        }
+        .format(length as u64, &mut self.staged);
     }
 
     fn stage_control(&mut self, control: Control, payload: &[u8]) {
@@ -110,7 +114,10 @@ impl Framed {
                 Some(End::Invalid(reason)) => (PROTOCOL_ERROR, reason),
                 Some(End::Closed) | None => (NORMAL_CLOSURE, ""),
             };
-            self.stage_control(Control::Close, &[&code.to_be_bytes()[..], reason.as_bytes()].concat());
+            self.stage_control(
+                Control::Close,
+                &[&code.to_be_bytes()[..], reason.as_bytes()].concat(),
+            );
             self.has_staged_close = true;
         }
         ready!(self.poll_staged(cx))?;
@@ -139,7 +146,11 @@ impl AsyncRead for Framed {
         let input = &mut buffer.filled_mut()[start..];
         let is_at_end = read.is_ready() && input.is_empty();
         // A closing connection reads only to discard its input.
-        let length = if this.has_staged_close { 0 } else { this.decoder.decode(input) };
+        let length = if this.has_staged_close {
+            0
+        } else {
+            this.decoder.decode(input)
+        };
         buffer.set_filled(start + length);
         if !this.is_writing {
             // A write error also fails the protocol's next write.
@@ -157,7 +168,11 @@ impl AsyncRead for Framed {
 }
 
 impl AsyncWrite for Framed {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.is_writing = true;
         ready!(this.poll_staged(cx))?;

@@ -45,7 +45,8 @@ impl Decoder {
                 read += 1;
                 self.end = self.parse_header().err().map(End::Invalid);
             } else {
-                let count = (bytes.len() - read).min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+                let count =
+                    (bytes.len() - read).min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
                 self.unmask(&mut bytes[read..read + count]);
                 if let Some((_, payload)) = &mut self.control {
                     payload.extend_from_slice(&bytes[read..read + count]);
@@ -76,8 +77,11 @@ impl Decoder {
 
     /// Starts the next frame if its header is complete.
     fn parse_header(&mut self) -> Result<(), &'static str> {
-        let parsed = FrameHeader::parse(&mut Cursor::new(&self.header)).map_err(|_| "unknown opcode")?;
-        let Some((header, length)) = parsed else { return Ok(()) };
+        let parsed =
+            FrameHeader::parse(&mut Cursor::new(&self.header)).map_err(|_| "unknown opcode")?;
+        let Some((header, length)) = parsed else {
+            return Ok(());
+        };
         self.header.clear();
         self.mask = header.mask.ok_or("the frame is not masked")?;
         if header.rsv1 || header.rsv2 || header.rsv3 {
@@ -103,7 +107,9 @@ impl Decoder {
 /// # Panics
 /// Panics if the result depends on how the input is split into reads.
 pub fn fuzz_websocket(data: &[u8]) {
-    let Some((&choice, input)) = data.split_first() else { return };
+    let Some((&choice, input)) = data.split_first() else {
+        return;
+    };
     let decode = |read_bytes: usize| {
         let (mut decoder, mut payload) = (Decoder::default(), Vec::new());
         for chunk in input.to_vec().chunks_mut(read_bytes) {

@@ -18,5 +18,7 @@ use crate::stream::Stream;
 /// # Errors
 /// See [`corriere_tls::connect`].
 pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Result<Stream> {
-    corriere_tls::connect(Counted::new(socket), host, files).await.map(Stream::from_tls)
+    corriere_tls::connect(Counted::new(socket), host, files)
+        .await
+        .map(Stream::from_tls)
 }

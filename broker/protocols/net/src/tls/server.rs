@@ -60,13 +60,24 @@ impl ServerTls {
         private_key: PathBuf,
         client_ca: Option<PathBuf>,
     ) -> Result<Self, TlsError> {
-        let files = Arc::new(Files { certificate, private_key, client_ca });
-        Ok(Self { acceptors: Arc::new(Mutex::new(files.load()?)), files, asks_for_certificates: false })
+        let files = Arc::new(Files {
+            certificate,
+            private_key,
+            client_ca,
+        });
+        Ok(Self {
+            acceptors: Arc::new(Mutex::new(files.load()?)),
+            files,
+            asks_for_certificates: false,
+        })
     }
 
     #[cfg(feature = "security")]
     pub(crate) fn asking_for_certificates(self, asks_for_certificates: bool) -> Self {
-        Self { asks_for_certificates, ..self }
+        Self {
+            asks_for_certificates,
+            ..self
+        }
     }
 
     /// Reloads the certificates and the private key if a certificate file has changed. Established
@@ -100,8 +111,13 @@ impl ServerTls {
     /// # Errors
     /// Fails if the handshake fails or takes longer than 10 s, or if a client certificate is required but no
     /// client CA is configured.
-    pub async fn accept(&self, socket: TcpStream, require_client_certificate: bool) -> io::Result<Stream> {
-        self.shake_hands(Counted::new(socket), require_client_certificate).await
+    pub async fn accept(
+        &self,
+        socket: TcpStream,
+        require_client_certificate: bool,
+    ) -> io::Result<Stream> {
+        self.shake_hands(Counted::new(socket), require_client_certificate)
+            .await
     }
 
     /// Like [`Self::accept`], but a large handshake fails if it must make way for newer `strangers`.
@@ -112,7 +128,10 @@ impl ServerTls {
         require_client_certificate: bool,
     ) -> io::Result<Stream> {
         let stranger = Stranger::new(strangers);
-        let socket = Counted { socket, stranger: Some(Arc::clone(&stranger)) };
+        let socket = Counted {
+            socket,
+            stranger: Some(Arc::clone(&stranger)),
+        };
         tokio::select! {
             result = self.shake_hands(socket, require_client_certificate) => result,
             () = stranger.displaced() => Err(io::Error::other("too many unfinished large logins")),
@@ -142,7 +161,11 @@ impl ServerTls {
             Err((error, mut socket)) => {
                 // Closing a socket with unread input resets it, and the client would then miss the alert.
                 let _ = socket.shutdown().await;
-                let _ = timeout(ALERT_LINGER, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await;
+                let _ = timeout(
+                    ALERT_LINGER,
+                    tokio::io::copy(&mut socket, &mut tokio::io::sink()),
+                )
+                .await;
                 Err(error)
             }
         }
@@ -154,7 +177,10 @@ impl ServerTls {
 #[must_use]
 pub fn is_valid_for_host(certificate: &[u8], host: &str) -> bool {
     let der = CertificateDer::from(certificate);
-    let (Ok(parsed), Ok(name)) = (ParsedCertificate::try_from(&der), ServerName::try_from(host)) else {
+    let (Ok(parsed), Ok(name)) = (
+        ParsedCertificate::try_from(&der),
+        ServerName::try_from(host),
+    ) else {
         return false;
     };
     verify_server_name(&parsed, &name).is_ok()
@@ -171,18 +197,28 @@ impl Files {
     }
 
     fn load(&self) -> Result<Acceptors, TlsError> {
-        let verifying =
-            |is_required| self.client_ca.as_deref().map(|ca| self.acceptor(Some(ca), is_required));
+        let verifying = |is_required| {
+            self.client_ca
+                .as_deref()
+                .map(|ca| self.acceptor(Some(ca), is_required))
+        };
         Ok(Acceptors {
             contents: self.contents(),
             server_only: self.acceptor(None, false)?,
             mutual: verifying(true).transpose()?,
             optionally_mutual: verifying(false).transpose()?,
-            expiry: pem::certificates(&self.certificate)?.iter().filter_map(expiry_of).min(),
+            expiry: pem::certificates(&self.certificate)?
+                .iter()
+                .filter_map(expiry_of)
+                .min(),
         })
     }
 
-    fn acceptor(&self, client_ca: Option<&Path>, is_required: bool) -> Result<TlsAcceptor, TlsError> {
+    fn acceptor(
+        &self,
+        client_ca: Option<&Path>,
+        is_required: bool,
+    ) -> Result<TlsAcceptor, TlsError> {
         let provider = crypto::provider();
         let verifier = match client_ca {
             Some(path) => {
@@ -190,15 +226,24 @@ impl Files {
                     pem::roots(path)?.into(),
                     Arc::clone(&provider),
                 );
-                let builder = if is_required { builder } else { builder.allow_unauthenticated() };
-                builder.build().map_err(|error| pem::file_error(path, error))?
+                let builder = if is_required {
+                    builder
+                } else {
+                    builder.allow_unauthenticated()
+                };
+                builder
+                    .build()
+                    .map_err(|error| pem::file_error(path, error))?
             }
             None => WebPkiClientVerifier::no_client_auth(),
         };
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(pem::certificates(&self.certificate)?, pem::private_key(&self.private_key)?)?;
+            .with_single_cert(
+                pem::certificates(&self.certificate)?,
+                pem::private_key(&self.private_key)?,
+            )?;
         // A resumed session would skip the check that the client's certificate has not expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         Ok(Arc::new(config).into())
@@ -207,6 +252,8 @@ impl Files {
 
 impl fmt::Debug for ServerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ServerTls").field("files", &self.files).finish_non_exhaustive()
+        f.debug_struct("ServerTls")
+            .field("files", &self.files)
+            .finish_non_exhaustive()
     }
 }

@@ -37,7 +37,10 @@ impl AdvisoryInterest {
     /// Determines which advisories a consumer of `destination` wants. Returns `None` unless `destination` is
     /// the advisory topic for temporary queues, the one for temporary topics, or a composite of them.
     pub(super) fn from_destination(destination: &wire::Destination) -> Option<Self> {
-        let mut interest = Self { queues: false, topics: false };
+        let mut interest = Self {
+            queues: false,
+            topics: false,
+        };
         let mut count = 0;
         for element in destination.elements() {
             // Strip destination options.
@@ -55,7 +58,11 @@ impl AdvisoryInterest {
     }
 
     fn matches(self, destination: &Destination) -> bool {
-        if destination.is_topic() { self.topics } else { self.queues }
+        if destination.is_topic() {
+            self.topics
+        } else {
+            self.queues
+        }
     }
 }
 
@@ -107,13 +114,20 @@ struct AdvisoryConsumer {
 
 impl AdvisoryConsumer {
     fn advisory(&self, destination: &Destination, exists: bool) -> Advisory {
-        Advisory { consumer: self.id.clone(), destination: destination.clone(), exists }
+        Advisory {
+            consumer: self.id.clone(),
+            destination: destination.clone(),
+            exists,
+        }
     }
 }
 
 impl AdvisoryConsumers {
     pub(super) fn new(shared: SharedTemporaries) -> Self {
-        Self { shared, ..Self::default() }
+        Self {
+            shared,
+            ..Self::default()
+        }
     }
 
     /// Returns whether the provider is known to report changes to this connection already.
@@ -138,24 +152,45 @@ impl AdvisoryConsumers {
     }
 
     /// Adds a consumer. Returns the first advisories for the existing temporary destinations.
-    pub(super) fn add(&mut self, consumer: &wire::ConsumerId, interest: AdvisoryInterest) -> Vec<Advisory> {
-        let next_existing = self.known.as_ref().and_then(|known| known.lock().first().cloned());
-        self.consumers.push(AdvisoryConsumer { id: consumer.clone(), interest, next_existing });
+    pub(super) fn add(
+        &mut self,
+        consumer: &wire::ConsumerId,
+        interest: AdvisoryInterest,
+    ) -> Vec<Advisory> {
+        let next_existing = self
+            .known
+            .as_ref()
+            .and_then(|known| known.lock().first().cloned());
+        self.consumers.push(AdvisoryConsumer {
+            id: consumer.clone(),
+            interest,
+            next_existing,
+        });
         self.announce_existing(consumer, ANNOUNCEMENT_WINDOW)
     }
 
     /// Returns up to `count` further advisories for the destinations that existed before `consumer`.
-    pub(super) fn announce_existing(&mut self, consumer: &wire::ConsumerId, count: usize) -> Vec<Advisory> {
+    pub(super) fn announce_existing(
+        &mut self,
+        consumer: &wire::ConsumerId,
+        count: usize,
+    ) -> Vec<Advisory> {
         let Some(consumer) = self.consumers.iter_mut().find(|it| it.id == *consumer) else {
             return Vec::new();
         };
-        let Some(first) = consumer.next_existing.take() else { return Vec::new() };
+        let Some(first) = consumer.next_existing.take() else {
+            return Vec::new();
+        };
         let interest = consumer.interest;
-        let Some(known) = &self.known else { return Vec::new() };
+        let Some(known) = &self.known else {
+            return Vec::new();
+        };
         let known = known.lock();
         let mut remaining = known.range(first..).filter(|it| interest.matches(it));
         let batch = remaining.by_ref().take(count.min(ANNOUNCEMENT_WINDOW));
-        let advisories = batch.map(|destination| consumer.advisory(destination, true)).collect();
+        let advisories = batch
+            .map(|destination| consumer.advisory(destination, true))
+            .collect();
         consumer.next_existing = remaining.next().cloned();
         advisories
     }
@@ -164,11 +199,21 @@ impl AdvisoryConsumers {
     /// with the reply destination `reply_to`.
     pub(super) fn announce_early(&self, reply_to: &Destination) -> Vec<Advisory> {
         let is_unaware = |consumer: &&AdvisoryConsumer| {
-            consumer.next_existing.as_ref().is_some_and(|next| next <= reply_to)
+            consumer
+                .next_existing
+                .as_ref()
+                .is_some_and(|next| next <= reply_to)
                 && consumer.interest.matches(reply_to)
-                && self.known.as_ref().is_some_and(|known| known.lock().contains(reply_to))
+                && self
+                    .known
+                    .as_ref()
+                    .is_some_and(|known| known.lock().contains(reply_to))
         };
-        self.consumers.iter().filter(is_unaware).map(|consumer| consumer.advisory(reply_to, true)).collect()
+        self.consumers
+            .iter()
+            .filter(is_unaware)
+            .map(|consumer| consumer.advisory(reply_to, true))
+            .collect()
     }
 
     pub(super) fn contains(&self, consumer: &wire::ConsumerId) -> bool {
@@ -191,8 +236,13 @@ impl AdvisoryConsumers {
         } else {
             known.lock().remove(destination);
         }
-        let recipients = self.consumers.iter().filter(|it| it.interest.matches(destination));
-        recipients.map(|consumer| consumer.advisory(destination, exists)).collect()
+        let recipients = self
+            .consumers
+            .iter()
+            .filter(|it| it.interest.matches(destination));
+        recipients
+            .map(|consumer| consumer.advisory(destination, exists))
+            .collect()
     }
 }
 
@@ -208,7 +258,9 @@ pub(super) struct AdvisoryPublisher {
 impl AdvisoryPublisher {
     pub(super) fn new(broker_id: &str, broker_name: Arc<str>, broker_url: &str) -> Self {
         Self {
-            broker_id: wire::BrokerId { value: broker_id.into() },
+            broker_id: wire::BrokerId {
+                value: broker_id.into(),
+            },
             broker_name,
             broker_url: broker_url.into(),
             last_sequence: std::sync::atomic::AtomicI64::new(0),
@@ -217,13 +269,30 @@ impl AdvisoryPublisher {
 
     /// Converts an advisory into a `MessageDispatch`.
     pub(super) fn dispatch(&self, advisory: &Advisory) -> Structure {
-        let Advisory { consumer, destination, exists } = advisory;
-        let topic = if destination.is_topic() { TEMP_TOPIC_ADVISORY } else { TEMP_QUEUE_ADVISORY };
+        let Advisory {
+            consumer,
+            destination,
+            exists,
+        } = advisory;
+        let topic = if destination.is_topic() {
+            TEMP_TOPIC_ADVISORY
+        } else {
+            TEMP_QUEUE_ADVISORY
+        };
         let topic = wire::Destination::new(DestinationKind::Topic, topic);
-        let operation_type = if *exists { DestinationOperation::Add } else { DestinationOperation::Remove };
-        let producer =
-            wire::ProducerId { connection_id: self.broker_id.value.clone(), ..wire::ProducerId::default() };
-        let number = self.last_sequence.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
+        let operation_type = if *exists {
+            DestinationOperation::Add
+        } else {
+            DestinationOperation::Remove
+        };
+        let producer = wire::ProducerId {
+            connection_id: self.broker_id.value.clone(),
+            ..wire::ProducerId::default()
+        };
+        let number = self
+            .last_sequence
+            .fetch_add(1, std::sync::atomic::Ordering::Relaxed)
+            + 1;
         let message = wire::Message {
             producer_id: Some(producer.clone()),
             message_id: Some(wire::MessageId {
@@ -248,9 +317,16 @@ impl AdvisoryPublisher {
 
     /// Adds the broker's id, name and URL to `message` if it is an advisory from the provider.
     pub(super) fn stamp(&self, message: &mut Arc<Message>) {
-        if message.headers().destination.as_ref().is_some_and(is_advisory_topic) {
+        if message
+            .headers()
+            .destination
+            .as_ref()
+            .is_some_and(is_advisory_topic)
+        {
             let properties = Arc::make_mut(message).properties_mut_unchecked();
-            self.origin().into_iter().for_each(|(name, value)| properties.set_unchecked(name, value.into()));
+            self.origin()
+                .into_iter()
+                .for_each(|(name, value)| properties.set_unchecked(name, value.into()));
         }
     }
 
@@ -284,7 +360,13 @@ mod tests {
         let both = AdvisoryInterest::from_destination(&topics(
             "ActiveMQ.Advisory.TempQueue,ActiveMQ.Advisory.TempTopic",
         ));
-        assert_eq!(both, Some(AdvisoryInterest { queues: true, topics: true }));
+        assert_eq!(
+            both,
+            Some(AdvisoryInterest {
+                queues: true,
+                topics: true
+            })
+        );
         for name in [
             "ActiveMQ.Advisory.TempQueue,orders",
             "ActiveMQ.Advisory.Queue",
@@ -292,7 +374,11 @@ mod tests {
             "",
             "queue://ActiveMQ.Advisory.TempQueue",
         ] {
-            assert_eq!(AdvisoryInterest::from_destination(&topics(name)), None, "{name}");
+            assert_eq!(
+                AdvisoryInterest::from_destination(&topics(name)),
+                None,
+                "{name}"
+            );
         }
     }
 
@@ -301,13 +387,27 @@ mod tests {
         let mut watchers = AdvisoryConsumers::default();
         let queue = Destination::temporary(DestinationKind::Queue, "ID:a:1").unwrap();
         let topic = Destination::temporary(DestinationKind::Topic, "ID:a:2").unwrap();
-        assert!(watchers.change(&queue, true).is_empty() && watchers.change(&topic, true).is_empty());
+        assert!(
+            watchers.change(&queue, true).is_empty() && watchers.change(&topic, true).is_empty()
+        );
         let consumer = wire::ConsumerId::default();
-        let replayed = watchers.add(&consumer, AdvisoryInterest { queues: true, topics: false });
+        let replayed = watchers.add(
+            &consumer,
+            AdvisoryInterest {
+                queues: true,
+                topics: false,
+            },
+        );
         assert_eq!(replayed.len(), 1);
-        assert!(watchers.is_watching(), "a further consumer must not make the provider repeat its events");
+        assert!(
+            watchers.is_watching(),
+            "a further consumer must not make the provider repeat its events"
+        );
         assert_eq!(watchers.change(&queue, false).len(), 1);
-        assert!(watchers.change(&topic, false).is_empty(), "consumer does not watch topics");
+        assert!(
+            watchers.change(&topic, false).is_empty(),
+            "consumer does not watch topics"
+        );
         watchers.retain(|_| false);
         assert!(watchers.change(&queue, true).is_empty());
     }
@@ -331,16 +431,26 @@ mod tests {
 
     #[test]
     fn advisory_identifies_the_temporary_destination_and_its_owning_connection() {
-        let advisory_publisher = AdvisoryPublisher::new("ID:broker-1", "local".into(), "tcp://127.0.0.1:1");
+        let advisory_publisher =
+            AdvisoryPublisher::new("ID:broker-1", "local".into(), "tcp://127.0.0.1:1");
         let destination = Destination::temporary(DestinationKind::Queue, "ID:host-1:1:7").unwrap();
         let consumer = wire::ConsumerId::default();
-        let dispatch = advisory_publisher.dispatch(&Advisory { consumer, destination, exists: true });
-        let Structure::MessageDispatch(dispatch) = dispatch else { panic!("expected MessageDispatch") };
+        let dispatch = advisory_publisher.dispatch(&Advisory {
+            consumer,
+            destination,
+            exists: true,
+        });
+        let Structure::MessageDispatch(dispatch) = dispatch else {
+            panic!("expected MessageDispatch")
+        };
         let message = dispatch.message.unwrap();
         let Some(Structure::DestinationInfo(info)) = message.data_structure else {
             panic!("expected DestinationInfo")
         };
-        assert_eq!(info.connection_id.map(|id| id.value.to_string()).as_deref(), Some("ID:host-1:1"));
+        assert_eq!(
+            info.connection_id.map(|id| id.value.to_string()).as_deref(),
+            Some("ID:host-1:1")
+        );
         assert_eq!(info.operation_type, DestinationOperation::Add);
         assert_eq!(message.message_type.as_deref(), Some("Advisory"));
     }

@@ -75,6 +75,9 @@ mod tests {
         assert!(error.to_string().contains("injected panic 7"), "{error}");
         writer.spawn(async { Err(LinkError::Closed) });
         let close_reason = CloseReason::from_writer_result(writer.join_next().await.unwrap());
-        assert!(matches!(close_reason, CloseReason::WriteFailed(LinkError::Closed)));
+        assert!(matches!(
+            close_reason,
+            CloseReason::WriteFailed(LinkError::Closed)
+        ));
     }
 }

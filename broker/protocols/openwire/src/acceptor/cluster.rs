@@ -33,11 +33,18 @@ impl ClusterUpdates {
         while let Some(urls) = &mut self.urls
             && urls.changed().await.is_ok()
         {
-            let usable: Vec<String> =
-                urls.borrow_and_update().iter().filter(|url| url.starts_with(scheme)).cloned().collect();
+            let usable: Vec<String> = urls
+                .borrow_and_update()
+                .iter()
+                .filter(|url| url.starts_with(scheme))
+                .cloned()
+                .collect();
             if !usable.is_empty() {
                 let connected_brokers = Some(usable.join(",").into());
-                return ConnectionControl { connected_brokers, ..ConnectionControl::default() };
+                return ConnectionControl {
+                    connected_brokers,
+                    ..ConnectionControl::default()
+                };
             }
         }
         pending().await

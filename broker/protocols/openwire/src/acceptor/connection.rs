@@ -65,7 +65,11 @@ impl Upstream {
         id: Arc<str>,
         registration: Registration,
     ) -> Self {
-        Self { provider, id, _registration: registration }
+        Self {
+            provider,
+            id,
+            _registration: registration,
+        }
     }
 }
 
@@ -130,24 +134,35 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     };
     let negotiated = match handshake_result {
         Ok(negotiated) => negotiated,
-        Err(error) => return Box::pin(reject_handshake(&shared, reader, writer, peer, &error)).await,
+        Err(error) => {
+            return Box::pin(reject_handshake(&shared, reader, writer, peer, &error)).await;
+        }
     };
     tracing::debug!(%peer, version = %negotiated.format.version, "OpenWire format negotiated");
     let (sender, events) = unbounded_channel();
     reader.set_max_frame_size(SMALL_FRAME_BYTES);
-    let deliveries =
-        Arc::new(Deliveries::new(sender, shared.options.max_pulled_messages, shared.temporaries.clone()));
+    let deliveries = Arc::new(Deliveries::new(
+        sender,
+        shared.options.max_pulled_messages,
+        shared.temporaries.clone(),
+    ));
     let dialect = Dialect::of(&negotiated.properties);
     deliveries.send_notification(shared.broker_info());
     let write_loop = WriteLoop {
         shared: Arc::clone(&shared),
         deliveries: Arc::clone(&deliveries),
         dialect,
-        keep_alive: negotiated.maximum_inactivity.map(|inactivity| inactivity / 3),
+        keep_alive: negotiated
+            .maximum_inactivity
+            .map(|inactivity| inactivity / 3),
     };
     let mut writer_task = JoinSet::new();
     writer_task.spawn(write_loop.run(writer));
-    let driver = Driver::new(Pending::any_order(), shared.options.network.limits(), shared.provider.clock());
+    let driver = Driver::new(
+        Pending::any_order(),
+        shared.options.network.limits(),
+        shared.provider.clock(),
+    );
     let mut connection = Connection {
         shared,
         peer,
@@ -177,7 +192,9 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         resume_timer: ResumeTimer::default(),
         last_number: 0,
     };
-    let close_reason = connection.run(&mut reader, events, &mut writer_task, &mut stopping).await;
+    let close_reason = connection
+        .run(&mut reader, events, &mut writer_task, &mut stopping)
+        .await;
     // The box keeps the large shutdown state out of the task of an idle connection.
     Box::pin(connection.shut_down(close_reason, reader, writer_task, stopping)).await;
 }
@@ -240,7 +257,13 @@ impl Connection {
     }
 
     fn check_resumed(&self) -> Result<(), CloseReason> {
-        if self.deliveries.lock().consumers.values().any(|consumer| consumer.may_be_suspended) {
+        if self
+            .deliveries
+            .lock()
+            .consumers
+            .values()
+            .any(|consumer| consumer.may_be_suspended)
+        {
             return Err(CloseReason::ConsumersSuspended);
         }
         Ok(())
@@ -293,7 +316,9 @@ impl Connection {
         filter: fn(&Structure) -> bool,
     ) -> Result<(), CloseReason> {
         for _ in 0..MAX_COMMAND_BATCH {
-            let Some(structure) = reader.next_buffered().map_err(CloseReason::ReadFailed)? else { break };
+            let Some(structure) = reader.next_buffered().map_err(CloseReason::ReadFailed)? else {
+                break;
+            };
             self.frame_bytes = reader.last_frame_bytes();
             if filter(&structure) {
                 self.handle_command(structure).await?;
@@ -306,7 +331,11 @@ impl Connection {
             if self.merged_ack.is_none() {
                 self.driver.pace().await;
             }
-            if self.inflating.is_some() || !self.driver.may_continue(self.deliveries.write_backlog.bytes()) {
+            if self.inflating.is_some()
+                || !self
+                    .driver
+                    .may_continue(self.deliveries.write_backlog.bytes())
+            {
                 break;
             }
         }
@@ -315,31 +344,49 @@ impl Connection {
 
     fn handle_event(&mut self, handle_event: ConnectionEvent) -> Result<(), CloseReason> {
         match handle_event {
-            ConnectionEvent::ProviderLost(error) if error.ends_connection() => Err(CloseReason::ProviderLost),
+            ConnectionEvent::ProviderLost(error) if error.ends_connection() => {
+                Err(CloseReason::ProviderLost)
+            }
             ConnectionEvent::ProviderLost(error) => Err(CloseReason::Rejected(error.into())),
             ConnectionEvent::CreditReady { subscription } => {
                 self.forward_credit(subscription);
                 Ok(())
             }
-            ConnectionEvent::Written { subscription, number } => {
+            ConnectionEvent::Written {
+                subscription,
+                number,
+            } => {
                 if let Ok(provider) = self.provider() {
-                    let written = AcceptorCommand::MarkWritten { subscription, number };
+                    let written = AcceptorCommand::MarkWritten {
+                        subscription,
+                        number,
+                    };
                     provider.submit_oneway(Command::Acceptor(written));
                 }
                 Ok(())
             }
-            ConnectionEvent::BranchCompleted { transaction, is_committed } => {
+            ConnectionEvent::BranchCompleted {
+                transaction,
+                is_committed,
+            } => {
                 self.finish_transaction(&transaction, is_committed);
                 Ok(())
             }
-            ConnectionEvent::AdvisoryOverflow => Err(CloseReason::Rejected(Rejection::illegal_state(
-                "client is not reading its temporary destination advisories",
-            ))),
+            ConnectionEvent::AdvisoryOverflow => {
+                Err(CloseReason::Rejected(Rejection::illegal_state(
+                    "client is not reading its temporary destination advisories",
+                )))
+            }
             ConnectionEvent::SlowConsumer(slow) => {
                 self.on_slow_consumer(&slow);
                 Ok(())
             }
-            ConnectionEvent::Undeliverable { subscription, number, message_id, reason } => {
+            ConnectionEvent::Undeliverable {
+                subscription,
+                number,
+                message_id,
+                reason,
+            } => {
                 self.on_undeliverable(subscription, number, message_id.as_ref(), &reason);
                 Ok(())
             }
@@ -351,7 +398,9 @@ impl Connection {
         match &self.upstream {
             _ if self.is_closed => Err(Rejection::illegal_state("the connection is closed")),
             Some(upstream) => Ok(Arc::clone(&upstream.provider)),
-            None => Err(Rejection::illegal_state("not connected: ConnectionInfo must be the first command")),
+            None => Err(Rejection::illegal_state(
+                "not connected: ConnectionInfo must be the first command",
+            )),
         }
     }
 
@@ -367,7 +416,11 @@ impl Connection {
     }
 
     /// Submits a command to the provider. `action` runs when the command completes.
-    pub(super) fn submit(&mut self, command: Command, action: PendingAction) -> Result<(), Rejection> {
+    pub(super) fn submit(
+        &mut self,
+        command: Command,
+        action: PendingAction,
+    ) -> Result<(), Rejection> {
         let receipt = self.provider()?.submit(command);
         self.track_receipt(receipt, action);
         Ok(())
@@ -375,7 +428,14 @@ impl Connection {
 
     /// Schedules `action` to run when a previously submitted command completes.
     pub(super) fn track_receipt(&mut self, receipt: Receipt, action: PendingAction) {
-        self.track_receipt_with_cost(receipt, action, Cost { bytes: self.frame_bytes, ..Cost::default() });
+        self.track_receipt_with_cost(
+            receipt,
+            action,
+            Cost {
+                bytes: self.frame_bytes,
+                ..Cost::default()
+            },
+        );
     }
 
     pub(super) fn track_receipt_with_cost(
@@ -385,8 +445,10 @@ impl Connection {
         cost: Cost,
     ) {
         // Most non-persistent sends complete at once. Earlier commands must get their responses first.
-        if matches!(action, PendingAction::Sent { .. } | PendingAction::SentWithoutBlocking(_))
-            && !self.driver.has_pending()
+        if matches!(
+            action,
+            PendingAction::Sent { .. } | PendingAction::SentWithoutBlocking(_)
+        ) && !self.driver.has_pending()
             && let Some(outcome) = (&mut receipt).now_or_never()
         {
             return self.run_action(action, outcome);
@@ -416,13 +478,20 @@ impl Connection {
         }
         match action {
             PendingAction::Respond(responder) => self.respond(responder, outcome),
-            PendingAction::SessionOpened { number, session, responder } => {
+            PendingAction::SessionOpened {
+                number,
+                session,
+                responder,
+            } => {
                 if outcome.is_err() && self.sessions.get(&number) == Some(&session) {
                     self.sessions.remove(&number);
                 }
                 self.respond(responder, outcome);
             }
-            PendingAction::TransactionBegun { transaction, responder } => {
+            PendingAction::TransactionBegun {
+                transaction,
+                responder,
+            } => {
                 if outcome.is_err() {
                     self.finish_transaction(&transaction, false);
                 }
@@ -444,10 +513,18 @@ impl Connection {
                 }
                 self.on_consumer_opened(subscription, &consumer, responder, outcome);
             }
-            PendingAction::WatchStarted { consumer, interest, responder } => {
+            PendingAction::WatchStarted {
+                consumer,
+                interest,
+                responder,
+            } => {
                 self.on_watch_started(&consumer, interest, responder, outcome);
             }
-            PendingAction::Sent { responder, producer_ack, send_info } => {
+            PendingAction::Sent {
+                responder,
+                producer_ack,
+                send_info,
+            } => {
                 if let Err(error) = &outcome
                     && self.is_output_closed
                 {
@@ -484,13 +561,20 @@ impl Connection {
                     DiscardReason::TemporaryDeleted.record(destination, 1);
                 }
             }
-            PendingAction::TransactionEnded { transaction, is_commit, responder } => {
+            PendingAction::TransactionEnded {
+                transaction,
+                is_commit,
+                responder,
+            } => {
                 self.on_transaction_ended(&transaction, is_commit, responder, outcome);
             }
             PendingAction::Xa { joined, responder } => {
                 self.on_xa_response(joined.as_ref(), responder, outcome.map(|()| confirmation));
             }
-            PendingAction::SecondPhaseTried { transaction, responder } => {
+            PendingAction::SecondPhaseTried {
+                transaction,
+                responder,
+            } => {
                 self.on_second_phase_tried(transaction, responder, outcome.map(|()| confirmation));
             }
             PendingAction::SubscriptionsListed(responder) => {
@@ -524,7 +608,10 @@ impl Connection {
     pub(super) fn respond_ok(&self, responder: Responder) {
         if responder.is_required {
             let correlation_id = responder.command_id;
-            self.deliveries.send_response(wire::Response { correlation_id, ..wire::Response::default() });
+            self.deliveries.send_response(wire::Response {
+                correlation_id,
+                ..wire::Response::default()
+            });
         }
     }
 
@@ -550,6 +637,8 @@ impl Connection {
     }
 
     pub(super) fn connection_id(&self) -> Option<wire::ConnectionId> {
-        self.upstream.as_ref().map(|upstream| wire::ConnectionId { value: Arc::clone(&upstream.id) })
+        self.upstream.as_ref().map(|upstream| wire::ConnectionId {
+            value: Arc::clone(&upstream.id),
+        })
     }
 }

@@ -15,7 +15,10 @@ const DEFAULT_DURABLE_PREFETCH: [i32; 2] = [100, 1_000];
 /// Returns the requested prefetch size, capped at `MAXIMUM_PREFETCH`. Returns `None` if `size` is zero or
 /// negative, which means that the consumer pulls each message.
 pub(super) fn prefetch(size: i32) -> Option<u32> {
-    u32::try_from(size).ok().map(|prefetch| prefetch.min(MAXIMUM_PREFETCH)).filter(|prefetch| *prefetch > 0)
+    u32::try_from(size)
+        .ok()
+        .map(|prefetch| prefetch.min(MAXIMUM_PREFETCH))
+        .filter(|prefetch| *prefetch > 0)
 }
 
 /// Returns whether the consumer's prefetch size equals the ActiveMQ client's default, in which case the
@@ -31,13 +34,18 @@ pub(super) fn is_default(info: &wire::ConsumerInfo) -> bool {
 }
 
 pub(super) fn is_topic(destination: &wire::Destination) -> bool {
-    matches!(destination.kind, DestinationKind::Topic | DestinationKind::TemporaryTopic)
+    matches!(
+        destination.kind,
+        DestinationKind::Topic | DestinationKind::TemporaryTopic
+    )
 }
 
 /// Returns the consumer's durable subscription name, if any. Some clients send an empty name for a
 /// non-durable consumer.
 pub(super) fn durable_name(info: &wire::ConsumerInfo) -> Option<&std::sync::Arc<str>> {
-    info.subscription_name.as_ref().filter(|name| !name.is_empty())
+    info.subscription_name
+        .as_ref()
+        .filter(|name| !name.is_empty())
 }
 
 #[cfg(test)]
@@ -65,7 +73,11 @@ mod tests {
             (topic, Some("audit"), 32_767, false),
             (topic, Some(""), 32_767, true),
         ] {
-            assert_eq!(is_default(&info(kind, name, prefetch)), expected, "{kind:?} {name:?} {prefetch}");
+            assert_eq!(
+                is_default(&info(kind, name, prefetch)),
+                expected,
+                "{kind:?} {name:?} {prefetch}"
+            );
         }
     }
 }

@@ -31,7 +31,11 @@ pub(super) enum Direction {
 /// Translates an uncompressed message. A body or a set of properties stays unchanged if it is malformed, which its
 /// decoder will report, or if it has nested values, which the CMS API cannot reach.
 pub(super) fn translate(message: &mut Message, direction: Direction) {
-    rewrite(&mut message.marshalled_properties, direction, Translator::map);
+    rewrite(
+        &mut message.marshalled_properties,
+        direction,
+        Translator::map,
+    );
     match message.kind {
         MessageKind::Text => rewrite(&mut message.content, direction, Translator::text),
         MessageKind::Map => rewrite(&mut message.content, direction, Translator::map),
@@ -40,9 +44,17 @@ pub(super) fn translate(message: &mut Message, direction: Direction) {
     }
 }
 
-fn rewrite(field: &mut Option<Bytes>, direction: Direction, format: fn(&mut Translator) -> Option<()>) {
+fn rewrite(
+    field: &mut Option<Bytes>,
+    direction: Direction,
+    format: fn(&mut Translator) -> Option<()>,
+) {
     let Some(input) = field.clone() else { return };
-    let mut translator = Translator { output: Vec::with_capacity(input.len()), input, direction };
+    let mut translator = Translator {
+        output: Vec::with_capacity(input.len()),
+        input,
+        direction,
+    };
     if format(&mut translator).is_some() && translator.input.is_empty() {
         // The broker charges a value's length, so its buffer must not keep spare capacity.
         *field = Some(translator.output.into_boxed_slice().into());
@@ -79,10 +91,13 @@ impl Translator {
     fn stream(&mut self) -> Option<()> {
         while let Ok(tag) = self.input.try_get_u8() {
             match (tag, self.direction) {
-                (CHAR, Direction::FromCpp) => self.output.extend([CHAR, 0, self.input.try_get_u8().ok()?]),
+                (CHAR, Direction::FromCpp) => {
+                    self.output.extend([CHAR, 0, self.input.try_get_u8().ok()?])
+                }
                 (CHAR, Direction::ToCpp) => {
                     let unit = self.input.try_get_u16().ok()?;
-                    self.output.extend([CHAR, u8::try_from(unit).unwrap_or(b'?')]);
+                    self.output
+                        .extend([CHAR, u8::try_from(unit).unwrap_or(b'?')]);
                 }
                 _ => self.value(tag)?,
             }
@@ -147,7 +162,9 @@ fn convert_text(bytes: &[u8], direction: Direction) -> Cow<'_, [u8]> {
     match direction {
         Direction::FromCpp => {
             // The application may have converted the text itself.
-            let Ok(text) = str::from_utf8(bytes) else { return Cow::Borrowed(bytes) };
+            let Ok(text) = str::from_utf8(bytes) else {
+                return Cow::Borrowed(bytes);
+            };
             if text.is_ascii() {
                 return Cow::Borrowed(bytes);
             }

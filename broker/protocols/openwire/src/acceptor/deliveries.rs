@@ -13,7 +13,9 @@ use corriere_activemq::link::{CommandWriter, Outbox, OutboxItem};
 use corriere_activemq::structures as wire;
 use corriere_broker_net::driver::Budget;
 use corriere_core::internal::MessageInternals;
-use corriere_core::provider::{DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError};
+use corriere_core::provider::{
+    DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError,
+};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::UnboundedSender;
@@ -47,11 +49,18 @@ impl Outgoing {
     /// Returns the size with which the item counts towards the limit on unwritten output.
     pub(super) fn backlog_bytes(&self) -> usize {
         let text_bytes = |exception: &Option<wire::Throwable>| {
-            exception.as_ref().and_then(|exception| exception.message.as_deref()).map_or(0, str::len)
+            exception
+                .as_ref()
+                .and_then(|exception| exception.message.as_deref())
+                .map_or(0, str::len)
         };
         match self {
-            Self::Response(Structure::ExceptionResponse(it)) => ITEM_BYTES + text_bytes(&it.exception),
-            Self::Response(Structure::ConnectionError(it)) => ITEM_BYTES + text_bytes(&it.exception),
+            Self::Response(Structure::ExceptionResponse(it)) => {
+                ITEM_BYTES + text_bytes(&it.exception)
+            }
+            Self::Response(Structure::ConnectionError(it)) => {
+                ITEM_BYTES + text_bytes(&it.exception)
+            }
             Self::Response(_) | Self::Advisory(_) => ITEM_BYTES,
             Self::Delivery(delivery) if delivery.is_pulled => ITEM_BYTES,
             Self::Delivery(_) | Self::Notification(_) | Self::LoggedIn(_) | Self::Reconnecting => 0,
@@ -88,15 +97,26 @@ pub(super) enum ConnectionEvent {
     /// The provider closed the connection.
     ProviderLost(ProviderError),
     /// A message cannot be encoded for this client.
-    Undeliverable { subscription: SubscriptionId, number: u64, message_id: Option<MessageId>, reason: String },
+    Undeliverable {
+        subscription: SubscriptionId,
+        number: u64,
+        message_id: Option<MessageId>,
+        reason: String,
+    },
     /// The writer task has caught up with a pull consumer's deliveries. The connection can now grant the
     /// provider more credit for that consumer, or complete a pending drain request.
     CreditReady { subscription: SubscriptionId },
     /// The writer task has dequeued the deliveries up to `number` for a consumer of a non-Corriere client.
     /// The connection reports this to the provider with `MarkWritten`.
-    Written { subscription: SubscriptionId, number: u64 },
+    Written {
+        subscription: SubscriptionId,
+        number: u64,
+    },
     /// An XA branch that this connection joined was committed or rolled back.
-    BranchCompleted { transaction: TransactionId, is_committed: bool },
+    BranchCompleted {
+        transaction: TransactionId,
+        is_committed: bool,
+    },
     /// The client subscribed to advisories but is not reading them.
     AdvisoryOverflow,
     /// A consumer has stopped acknowledging messages.
@@ -151,19 +171,29 @@ impl Consumer {
             may_be_suspended: info.prefetch_size == 0 && !info.browser,
             has_window,
             pull_info: pulls.then(|| Box::new(info.clone())),
-            unacked: if acknowledges { UnackedDeliveries::default() } else { UnackedDeliveries::disabled() },
+            unacked: if acknowledges {
+                UnackedDeliveries::default()
+            } else {
+                UnackedDeliveries::disabled()
+            },
             pulls: Pulls::default(),
             grants: Grants::default(),
             undeliverable_log: UndeliverableLog::default(),
             buffered: Some(Vec::new()),
-            unreported_bytes: if dialect.reports_deliveries() { None } else { Some(0) },
+            unreported_bytes: if dialect.reports_deliveries() {
+                None
+            } else {
+                Some(0)
+            },
         }
     }
 
     /// Adds the message's size to `unreported_bytes`. When that total reaches `PREFETCH_REPORT_BYTES`, resets
     /// it and returns `true`. A `MarkWritten` command must then be submitted for this delivery.
     fn is_report_due(&mut self, dispatch: &Dispatch) -> bool {
-        let Some(bytes) = &mut self.unreported_bytes else { return false };
+        let Some(bytes) = &mut self.unreported_bytes else {
+            return false;
+        };
         *bytes += dispatch.message.size() as u64;
         let is_due = *bytes >= PREFETCH_REPORT_BYTES;
         if is_due {
@@ -197,7 +227,9 @@ pub(super) struct State {
 impl State {
     /// Returns the per-consumer share of `max_pulled_messages`. The result is at least 1.
     pub(super) fn credit_slice(&self, max_pulled_messages: usize) -> u32 {
-        u32::try_from(max_pulled_messages / self.consumers.len().max(1)).unwrap_or(u32::MAX).max(1)
+        u32::try_from(max_pulled_messages / self.consumers.len().max(1))
+            .unwrap_or(u32::MAX)
+            .max(1)
     }
 }
 
@@ -207,9 +239,18 @@ impl Deliveries {
         max_pulled_messages: usize,
         temporaries: SharedTemporaries,
     ) -> Self {
-        let state = State { advisory_consumers: AdvisoryConsumers::new(temporaries), ..State::default() };
+        let state = State {
+            advisory_consumers: AdvisoryConsumers::new(temporaries),
+            ..State::default()
+        };
         let (outbox, write_backlog) = (Outbox::default(), WriteBacklog::default());
-        Self { outbox, write_backlog, state: Mutex::new(state), events, max_pulled_messages }
+        Self {
+            outbox,
+            write_backlog,
+            state: Mutex::new(state),
+            events,
+            max_pulled_messages,
+        }
     }
 
     /// Stops sending `MessageDispatch` commands to the client. The sink drops any further deliveries. The
@@ -230,15 +271,26 @@ impl Deliveries {
     pub(super) fn next_credit_action(&self, subscription: SubscriptionId) -> Option<CreditAction> {
         let mut state = self.lock();
         let credit_slice = state.credit_slice(self.max_pulled_messages);
-        state.consumers.get_mut(&subscription)?.grants.next(credit_slice)
+        state
+            .consumers
+            .get_mut(&subscription)?
+            .grants
+            .next(credit_slice)
     }
 
     /// Records that a delivery was taken from the connection's outgoing queue, whether or not it could be
     /// encoded.
     pub(super) fn on_dequeued(&self, delivery: &Delivery) {
         if delivery.is_reported {
-            let Dispatch { subscription, number, .. } = delivery.dispatch;
-            self.emit(ConnectionEvent::Written { subscription, number });
+            let Dispatch {
+                subscription,
+                number,
+                ..
+            } = delivery.dispatch;
+            self.emit(ConnectionEvent::Written {
+                subscription,
+                number,
+            });
         }
     }
 
@@ -263,7 +315,10 @@ impl Deliveries {
 
     /// Returns whether a consumer has messages that the client must acknowledge.
     pub(super) fn has_unacked(&self) -> bool {
-        self.lock().consumers.values().any(|it| !it.is_browser && it.unacked.oldest().is_some())
+        self.lock()
+            .consumers
+            .values()
+            .any(|it| !it.is_browser && it.unacked.oldest().is_some())
     }
 
     /// Queues a broker-initiated command to be written to the client.
@@ -287,7 +342,10 @@ impl Deliveries {
         if let Some(consumer) = state.consumers.get_mut(&subscription) {
             let buffered = consumer.buffered.take();
             // Hold the lock so that newer deliveries cannot overtake the buffered ones.
-            buffered.into_iter().flatten().for_each(|outgoing| self.enqueue(outgoing));
+            buffered
+                .into_iter()
+                .flatten()
+                .for_each(|outgoing| self.enqueue(outgoing));
         }
     }
 
@@ -299,13 +357,18 @@ impl Deliveries {
         }
         if let Some(consumer) = state.consumers.get_mut(&subscription) {
             let consumer_id = consumer.id.clone();
-            let empty = wire::MessageDispatch { consumer_id, ..wire::MessageDispatch::default() };
+            let empty = wire::MessageDispatch {
+                consumer_id,
+                ..wire::MessageDispatch::default()
+            };
             self.enqueue_for(consumer, Outgoing::Response(empty.into()));
         }
     }
 
     pub(super) fn send_advisories(&self, advisories: Vec<Advisory>) {
-        advisories.into_iter().for_each(|advisory| self.enqueue(Outgoing::Advisory(advisory)));
+        advisories
+            .into_iter()
+            .for_each(|advisory| self.enqueue(Outgoing::Advisory(advisory)));
     }
 
     fn enqueue_for(&self, consumer: &mut Consumer, outgoing: Outgoing) {
@@ -324,7 +387,12 @@ impl Deliveries {
     pub(super) fn report_undeliverable(&self, dispatch: &Dispatch, reason: String) {
         let (subscription, number) = (dispatch.subscription, dispatch.number);
         let message_id = dispatch.message.headers().message_id.clone();
-        self.emit(ConnectionEvent::Undeliverable { subscription, number, message_id, reason });
+        self.emit(ConnectionEvent::Undeliverable {
+            subscription,
+            number,
+            message_id,
+            reason,
+        });
     }
 }
 
@@ -337,7 +405,9 @@ impl DeliverySink for Deliveries {
         }
         for dispatch in batch {
             // The consumer was removed. The provider requeues its deliveries.
-            let Some(consumer) = state.consumers.get_mut(&dispatch.subscription) else { continue };
+            let Some(consumer) = state.consumers.get_mut(&dispatch.subscription) else {
+                continue;
+            };
             if let Some(reply_to) = &dispatch.message.headers().reply_to {
                 self.send_advisories(state.advisory_consumers.announce_early(reply_to));
             }
@@ -364,8 +434,13 @@ impl DeliverySink for Deliveries {
                 self.lock().advisory_consumers.stop();
                 self.emit(ConnectionEvent::ProviderLost(error));
             }
-            Event::SubscriptionEnded { subscription, error } => {
-                let Some(consumer) = self.lock().consumers.remove(&subscription) else { return };
+            Event::SubscriptionEnded {
+                subscription,
+                error,
+            } => {
+                let Some(consumer) = self.lock().consumers.remove(&subscription) else {
+                    return;
+                };
                 tracing::warn!(consumer = %consumer.id, %error, "consumer closed by broker");
                 let consumer_id = Some(consumer.id);
                 self.send_notification(wire::ConsumerControl {
@@ -374,9 +449,14 @@ impl DeliverySink for Deliveries {
                     ..Default::default()
                 });
             }
-            Event::PrefetchChanged { subscription, prefetch } => {
+            Event::PrefetchChanged {
+                subscription,
+                prefetch,
+            } => {
                 let state = self.lock();
-                let Some(consumer) = state.consumers.get(&subscription) else { return };
+                let Some(consumer) = state.consumers.get(&subscription) else {
+                    return;
+                };
                 self.send_notification(wire::ConsumerControl {
                     destination: consumer.destination.clone(),
                     consumer_id: Some(consumer.id.clone()),
@@ -384,8 +464,16 @@ impl DeliverySink for Deliveries {
                     ..Default::default()
                 });
             }
-            Event::SlowConsumer { subscription, destination, unacknowledged } => {
-                let consumer = self.lock().consumers.get(&subscription).map(|consumer| consumer.id.clone());
+            Event::SlowConsumer {
+                subscription,
+                destination,
+                unacknowledged,
+            } => {
+                let consumer = self
+                    .lock()
+                    .consumers
+                    .get(&subscription)
+                    .map(|consumer| consumer.id.clone());
                 if let Some(consumer) = consumer {
                     self.emit(ConnectionEvent::SlowConsumer(SlowConsumer {
                         consumer,
@@ -401,7 +489,10 @@ impl DeliverySink for Deliveries {
                 });
             }
             Event::BrowseEnded { subscription } => self.send_empty_dispatch(subscription),
-            Event::DestinationChanged { destination, exists } => {
+            Event::DestinationChanged {
+                destination,
+                exists,
+            } => {
                 let mut state = self.lock();
                 self.send_advisories(state.advisory_consumers.change(&destination, exists));
                 drop(state);
@@ -417,9 +508,23 @@ impl DeliverySink for Deliveries {
 impl Delivery {
     /// Encodes the delivery as a `MessageDispatch`. For a Corriere client, the command also carries the
     /// subscription epoch, and says whether this is the last attempt.
-    pub(super) fn encode(&self, dialect: Dialect, writer: &mut CommandWriter) -> Result<(), Box<dyn Error>> {
-        let Dispatch { message, delivery_count, epoch, is_last_attempt, .. } = &self.dispatch;
-        let command_id = if dialect.has_broker_redelivery() { epoch.cast_signed() } else { 0 };
+    pub(super) fn encode(
+        &self,
+        dialect: Dialect,
+        writer: &mut CommandWriter,
+    ) -> Result<(), Box<dyn Error>> {
+        let Dispatch {
+            message,
+            delivery_count,
+            epoch,
+            is_last_attempt,
+            ..
+        } = &self.dispatch;
+        let command_id = if dialect.has_broker_redelivery() {
+            epoch.cast_signed()
+        } else {
+            0
+        };
         let envelope = Envelope {
             original_destination: message.previous_destination(),
             broker_sequence_id: self.sequence,

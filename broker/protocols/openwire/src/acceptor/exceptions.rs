@@ -23,7 +23,10 @@ impl Rejection {
     /// Creates a `JMSException` with the message "`feature` are not supported". `feature` must therefore be a
     /// plural noun.
     pub(super) fn unsupported(feature: &str) -> Self {
-        Self::new(JavaException::Jms, format_args!("{feature} are not supported"))
+        Self::new(
+            JavaException::Jms,
+            format_args!("{feature} are not supported"),
+        )
     }
 
     /// Creates a rejection that the client receives as an `IllegalStateException`.
@@ -37,7 +40,10 @@ impl Rejection {
             ProviderError::Xa { reason, .. } => reason.clone(),
             other => other.to_string(),
         };
-        Self(Throwable::xa_error(error.xa_code() as i32, truncate(&reason)))
+        Self(Throwable::xa_error(
+            error.xa_code() as i32,
+            truncate(&reason),
+        ))
     }
 
     pub(super) fn into_throwable(self) -> Throwable {
@@ -58,7 +64,9 @@ impl From<ProviderError> for Rejection {
             return Self::new(class, message);
         }
         let class = match &error {
-            ProviderError::Security { reason } => return Self::new(JavaException::Security, reason),
+            ProviderError::Security { reason } => {
+                return Self::new(JavaException::Security, reason);
+            }
             ProviderError::Unsupported(Capability::Authentication) => JavaException::Security,
             ProviderError::Unsupported(Capability::Selectors) => JavaException::InvalidSelector,
             ProviderError::ConnectionLost
@@ -72,7 +80,10 @@ impl From<ProviderError> for Rejection {
             ProviderError::ClientIdInUse { .. } => JavaException::InvalidClientId,
             _ if error.is_resource_exhausted() => JavaException::ResourceAllocation,
             ProviderError::RolledBack { is_full: true, .. } => {
-                return Self::new(JavaException::TransactionRolledBack, format_args!("{FULL_PREFIX}{error}"));
+                return Self::new(
+                    JavaException::TransactionRolledBack,
+                    format_args!("{FULL_PREFIX}{error}"),
+                );
             }
             ProviderError::RolledBack { .. } => JavaException::TransactionRolledBack,
             _ => JavaException::Jms,
@@ -118,7 +129,10 @@ mod tests {
             waited: Duration::ZERO,
             reason: "40 of 40 segments are in use".to_owned(),
         };
-        let in_use = ProviderError::ClientIdInUse { client_id: "a".to_owned(), holder: "b".to_owned() };
+        let in_use = ProviderError::ClientIdInUse {
+            client_id: "a".to_owned(),
+            holder: "b".to_owned(),
+        };
         assert_eq!(class(full), Some(JavaException::ResourceAllocation));
         assert_eq!(class(in_use), Some(JavaException::InvalidClientId));
         assert_eq!(
@@ -129,8 +143,14 @@ mod tests {
             class(ProviderError::Unsupported(Capability::Authentication)),
             Some(JavaException::Security)
         );
-        assert_eq!(class(ProviderError::Unsupported(Capability::Browse)), Some(JavaException::Jms));
-        assert_eq!(class(ProviderError::ConnectionLost), Some(JavaException::ConnectionFailed));
+        assert_eq!(
+            class(ProviderError::Unsupported(Capability::Browse)),
+            Some(JavaException::Jms)
+        );
+        assert_eq!(
+            class(ProviderError::ConnectionLost),
+            Some(JavaException::ConnectionFailed)
+        );
     }
 
     #[test]

@@ -32,7 +32,9 @@ impl Acceptor {
         let shutdown_timeout = options.flush_timeout.saturating_mul(2);
         let network = options.network.clone();
         let create = |url: &str, wire_options| OpenWire::new(provider, options, url, wire_options);
-        Listener::bind(url, network, shutdown_timeout, create).await.map(Self)
+        Listener::bind(url, network, shutdown_timeout, create)
+            .await
+            .map(Self)
     }
 
     /// Returns the listen URL, including the port that was actually bound.

@@ -36,17 +36,31 @@ impl LostSends {
         self.count += 1;
         self.reason.get_or_insert_with(|| reason.to_string());
         if self.samples.len() < MAX_LOGGED_IDS {
-            let id = send_info.id.as_ref().map_or_else(|| "<no id>".to_owned(), ToString::to_string);
-            let to = send_info.destination.as_ref().map(|destination| format!(" to {destination}"));
+            let id = send_info
+                .id
+                .as_ref()
+                .map_or_else(|| "<no id>".to_owned(), ToString::to_string);
+            let to = send_info
+                .destination
+                .as_ref()
+                .map(|destination| format!(" to {destination}"));
             self.samples.push(id + &to.unwrap_or_default());
         }
     }
 
     /// Logs a warning if any asynchronous sends failed without the client being notified.
     pub(super) fn log(&self, peer: SocketAddr) {
-        let Self { count, samples, reason } = self;
+        let Self {
+            count,
+            samples,
+            reason,
+        } = self;
         let Some(reason) = reason else { return };
-        let more = if *count > samples.len() { ", and others" } else { "" };
+        let more = if *count > samples.len() {
+            ", and others"
+        } else {
+            ""
+        };
         tracing::warn!(
             %peer, count, reason,
             "asynchronous sends were lost: {}{more}", Escaped(samples.join(", "))

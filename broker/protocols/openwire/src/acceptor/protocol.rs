@@ -42,7 +42,11 @@ impl OpenWire {
         }))
     }
 
-    pub(super) fn for_broker(broker: BrokerContext, url: &str, wire_options: WireFormatOptions) -> Self {
+    pub(super) fn for_broker(
+        broker: BrokerContext,
+        url: &str,
+        wire_options: WireFormatOptions,
+    ) -> Self {
         let options = AcceptorOptions {
             broker_name: broker.name,
             network: broker.network,
@@ -111,15 +115,28 @@ const OPTIONS: &[UrlOption<ListenOptions<WireFormatOptions>>] = &[
         name: "wireFormat.tcpNoDelayEnabled",
         set: |options, value| flag(value).map(|flag| options.protocol.tcp_no_delay = flag),
     },
-    UrlOption { name: "wireFormat.cacheEnabled", set: |_, value| require_false(value) },
-    UrlOption { name: "wireFormat.tightEncodingEnabled", set: |_, value| require_false(value) },
-    UrlOption { name: "wireFormat.sizePrefixDisabled", set: |_, value| require_false(value) },
+    UrlOption {
+        name: "wireFormat.cacheEnabled",
+        set: |_, value| require_false(value),
+    },
+    UrlOption {
+        name: "wireFormat.tightEncodingEnabled",
+        set: |_, value| require_false(value),
+    },
+    UrlOption {
+        name: "wireFormat.sizePrefixDisabled",
+        set: |_, value| require_false(value),
+    },
 ];
 
 /// Returns an error unless `value` is `false`. Used to validate URL options that would enable an unsupported
 /// encoding feature.
 fn require_false(value: &str) -> Result<(), &'static str> {
-    if value == "false" { Ok(()) } else { Err("`false` (this feature is not supported)") }
+    if value == "false" {
+        Ok(())
+    } else {
+        Err("`false` (this feature is not supported)")
+    }
 }
 
 #[cfg(test)]
@@ -145,19 +162,37 @@ mod tests {
         );
         assert_eq!(address.options.maximum_connections, Some(1_000));
         let wire_options = address.options.protocol;
-        assert_eq!((wire_options.maximum_frame_size, wire_options.maximum_inactivity), (104_857_600, None));
+        assert_eq!(
+            (
+                wire_options.maximum_frame_size,
+                wire_options.maximum_inactivity
+            ),
+            (104_857_600, None)
+        );
         assert_eq!(wire_options.initial_delay, Duration::from_millis(500));
-        assert_eq!(ListenAddress::parse("tcp://[::1]:0/").unwrap().target, "[::1]:0");
+        assert_eq!(
+            ListenAddress::parse("tcp://[::1]:0/").unwrap().target,
+            "[::1]:0"
+        );
     }
 
     #[test]
     fn documented_options_match_supported_options() {
         let text = include_str!("../../../../../docs/configuration.md");
-        let section = text.split("### Listening").nth(1).and_then(|rest| rest.split("\n#").next());
-        let rows = section.expect("docs should have a Listening section").lines();
+        let section = text
+            .split("### Listening")
+            .nth(1)
+            .and_then(|rest| rest.split("\n#").next());
+        let rows = section
+            .expect("docs should have a Listening section")
+            .lines();
         let documented = rows.filter_map(|line| line.strip_prefix("| `")?.split('`').next());
         let common = ["maximumConnections", "needClientAuth", "proxyProtocolFrom"];
-        assert!(documented.eq(common.into_iter().chain(OPTIONS.iter().map(|option| option.name))));
+        assert!(
+            documented.eq(common
+                .into_iter()
+                .chain(OPTIONS.iter().map(|option| option.name)))
+        );
     }
 
     #[test]
@@ -167,7 +202,10 @@ mod tests {
                 "tcp://h:1?maximumConections=1",
                 "`tcp://h:1`: unknown option `maximumConections`; did you mean `maximumConnections`?",
             ),
-            ("tcp://h:1?trace=true", "`tcp://h:1`: unknown option `trace`"),
+            (
+                "tcp://h:1?trace=true",
+                "`tcp://h:1`: unknown option `trace`",
+            ),
             (
                 "tcp://h:1?wireFormat.tightEncodingEnabled=true",
                 "`tcp://h:1`: option `wireFormat.tightEncodingEnabled` is `true`; expected `false` \
@@ -203,23 +241,40 @@ mod tests {
         ] {
             assert_eq!(ListenAddress::parse(url).unwrap_err().to_string(), message);
         }
-        for url in ["", "tcp://", "tcp://h", "tcp://:1", "tcp://h:x", "h:1", "tcp://h:65536"] {
-            assert!(matches!(ListenAddress::parse(url), Err(BindError::Address { .. })), "{url}");
+        for url in [
+            "",
+            "tcp://",
+            "tcp://h",
+            "tcp://:1",
+            "tcp://h:x",
+            "h:1",
+            "tcp://h:65536",
+        ] {
+            assert!(
+                matches!(ListenAddress::parse(url), Err(BindError::Address { .. })),
+                "{url}"
+            );
         }
     }
 
     #[test]
     fn url_with_credentials_fails_to_parse_and_the_error_does_not_reveal_them() {
-        for url in
-            ["tcp://u:geheim@127.0.0.1:1?trace=true", "t_cp://u:geheim@h:1", "tcp://geheim@h", "u:geheim@h:1"]
-        {
+        for url in [
+            "tcp://u:geheim@127.0.0.1:1?trace=true",
+            "t_cp://u:geheim@h:1",
+            "tcp://geheim@h",
+            "u:geheim@h:1",
+        ] {
             let mut found = ListenAddress::validate(url, &Network::default());
             found.extend(ListenAddress::parse(url).err());
             assert_eq!(found.len(), 2, "{found:?}");
             for error in found {
                 assert!(matches!(error, BindError::UserInfo { .. }), "{error}");
                 let rendered = format!("{error} {error:?}");
-                assert!(rendered.contains("***@") && !rendered.contains("geheim"), "{rendered}");
+                assert!(
+                    rendered.contains("***@") && !rendered.contains("geheim"),
+                    "{rendered}"
+                );
             }
         }
     }
@@ -227,7 +282,10 @@ mod tests {
     #[test]
     fn address_validation_reports_all_errors_at_once() {
         let errors = |url| -> Vec<String> {
-            ListenAddress::validate(url, &Network::default()).iter().map(ToString::to_string).collect()
+            ListenAddress::validate(url, &Network::default())
+                .iter()
+                .map(ToString::to_string)
+                .collect()
         };
         assert!(errors("tcp://127.0.0.1:0?maximumConnections=5").is_empty());
         assert!(errors("tcp://[::1]:0?wireFormat.maxFrameSize=65536").is_empty());
@@ -236,7 +294,13 @@ mod tests {
         let found = errors("tpc://h:1?maximumConnections=0&trace=true&wireFormat.maxFrameSize=1");
         assert_eq!(found.len(), 4, "{found:?}");
         let found = errors("tcp://0.0.0.0:1?maximumConnections=1&maximumConnections=2");
-        assert!(found[0].contains("can be reached from other machines"), "{found:?}");
-        assert!(found[1].contains("duplicate option") && found.len() == 2, "{found:?}");
+        assert!(
+            found[0].contains("can be reached from other machines"),
+            "{found:?}"
+        );
+        assert!(
+            found[1].contains("duplicate option") && found.len() == 2,
+            "{found:?}"
+        );
     }
 }

@@ -129,7 +129,9 @@ impl Grants {
             self.apply(request);
             return true;
         }
-        if let (Some(Request::Grant(granted)), Request::Grant(more)) = (self.queued.back_mut(), request) {
+        if let (Some(Request::Grant(granted)), Request::Grant(more)) =
+            (self.queued.back_mut(), request)
+        {
             *granted = granted.saturating_add(more);
             return true;
         }
@@ -142,7 +144,9 @@ impl Grants {
 
     fn apply(&mut self, request: Request) {
         match request {
-            Request::Grant(credit) => self.unforwarded = self.unforwarded.saturating_add(u64::from(credit)),
+            Request::Grant(credit) => {
+                self.unforwarded = self.unforwarded.saturating_add(u64::from(credit))
+            }
             Request::Drain => self.drain = Drain::Requested,
         }
     }
@@ -169,7 +173,9 @@ impl Grants {
     pub(super) fn on_written(&mut self, slice: u32) -> bool {
         self.unwritten = self.unwritten.saturating_sub(1);
         match self.drain {
-            Drain::None | Drain::Requested => self.unforwarded > 0 && self.available_credit(slice) > 0,
+            Drain::None | Drain::Requested => {
+                self.unforwarded > 0 && self.available_credit(slice) > 0
+            }
             Drain::InProgress => false,
             Drain::Writing => self.unwritten == 0,
         }
@@ -189,13 +195,16 @@ impl Grants {
     }
 
     fn next_request(&mut self, slice: u32) -> Option<Request> {
-        let credit = u32::try_from(self.unforwarded).unwrap_or(u32::MAX).min(self.available_credit(slice));
+        let credit = u32::try_from(self.unforwarded)
+            .unwrap_or(u32::MAX)
+            .min(self.available_credit(slice));
         if credit > 0 {
             self.unforwarded -= u64::from(credit);
             self.outstanding += credit;
             return Some(Request::Grant(credit));
         }
-        let may_drain = self.drain == Drain::Requested && (self.unforwarded == 0 || self.outstanding > 0);
+        let may_drain =
+            self.drain == Drain::Requested && (self.unforwarded == 0 || self.outstanding > 0);
         may_drain.then(|| {
             self.drain = Drain::InProgress;
             Request::Drain
@@ -213,7 +222,11 @@ impl Grants {
         if is_exhausted {
             self.unforwarded = 0;
         }
-        self.drain = if self.unforwarded > 0 { Drain::Requested } else { Drain::Writing };
+        self.drain = if self.unforwarded > 0 {
+            Drain::Requested
+        } else {
+            Drain::Writing
+        };
     }
 
     fn end_drain(&mut self) {
@@ -317,7 +330,10 @@ mod tests {
         assert!(pulls.expire());
         pulls.on_delivery();
         assert!(!pulls.on_drained());
-        assert!(pulls.on_undeliverable() && pulls.expire() && pulls.on_drained(), "pull should end empty");
+        assert!(
+            pulls.on_undeliverable() && pulls.expire() && pulls.on_drained(),
+            "pull should end empty"
+        );
     }
 
     const DRAIN: CreditAction = CreditAction::Submit(Request::Drain);
@@ -333,7 +349,9 @@ mod tests {
     #[test]
     fn large_credit_grant_is_forwarded_to_the_provider_in_batches() {
         let mut grants = Grants::default();
-        assert!(grants.request(Request::Grant(u32::MAX)) && grants.request(Request::Grant(u32::MAX)));
+        assert!(
+            grants.request(Request::Grant(u32::MAX)) && grants.request(Request::Grant(u32::MAX))
+        );
         assert_eq!(actions(&mut grants, 4), [grant(4)]);
         (0..4).for_each(|_| grants.on_delivery());
         assert_eq!(actions(&mut grants, 4), []);
@@ -364,7 +382,11 @@ mod tests {
         assert_eq!(actions(&mut grants, 4), [grant(2), DRAIN]);
         grants.on_delivery();
         grants.on_drained();
-        assert_eq!(actions(&mut grants, 4), [], "fifth delivery is not written yet");
+        assert_eq!(
+            actions(&mut grants, 4),
+            [],
+            "fifth delivery is not written yet"
+        );
         assert!(grants.on_written(4));
         assert_eq!(
             actions(&mut grants, 4),
@@ -428,7 +450,10 @@ mod tests {
         assert_eq!(actions(&mut grants, 4), [DRAIN]);
         grants.on_drained();
         assert_eq!(actions(&mut grants, 4), [CreditAction::Drained]);
-        assert_eq!((grants.outstanding, grants.unforwarded, grants.unwritten), (0, 0, 0));
+        assert_eq!(
+            (grants.outstanding, grants.unforwarded, grants.unwritten),
+            (0, 0, 0)
+        );
     }
 
     #[test]

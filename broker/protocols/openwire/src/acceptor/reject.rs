@@ -35,7 +35,9 @@ pub(super) async fn reject_connection(shared: Arc<Shared>, stream: Stream, reaso
     let (read, write) = stream.into_split();
     let reader = CommandReader::new(read, 0);
     let mut writer = CommandWriter::new(write);
-    let Ok(info) = shared.wire_options.info() else { return };
+    let Ok(info) = shared.wire_options.info() else {
+        return;
+    };
     if writer.put(&info.into()).is_ok() {
         let rejection = Rejection::new(JavaException::ResourceAllocation, reason);
         send_error_and_close(&shared, reader, writer, rejection).await;
@@ -49,7 +51,10 @@ async fn send_error_and_close(
     rejection: Rejection,
 ) {
     let exception = Some(rejection.into_throwable());
-    let error = ConnectionError { exception, ..ConnectionError::default() };
+    let error = ConnectionError {
+        exception,
+        ..ConnectionError::default()
+    };
     if writer.put(&error.into()).is_ok() {
         let linger = shared.options.network.limits().close_linger;
         driver::close(reader.socket, writer.socket, writer.output, linger).await;

@@ -44,10 +44,14 @@ impl Connection {
                 discard_input = false;
                 is_graceful = Some(true);
             }
-            CloseReason::ReadFailed(LinkError::Closed) if self.upstream.is_none() || self.is_closed => {
+            CloseReason::ReadFailed(LinkError::Closed)
+                if self.upstream.is_none() || self.is_closed =>
+            {
                 is_graceful = Some(true);
             }
-            CloseReason::ReadFailed(LinkError::Closed | LinkError::Truncated | LinkError::Io(_)) => {
+            CloseReason::ReadFailed(
+                LinkError::Closed | LinkError::Truncated | LinkError::Io(_),
+            ) => {
                 is_graceful = Some(false);
             }
             CloseReason::ReadFailed(error) => {
@@ -55,7 +59,9 @@ impl Connection {
                 let reason = match error {
                     // The usual cause is a client that uses tight encoding despite the negotiation.
                     LinkError::Decode(error) => {
-                        format!("{error}; expected the negotiated format (loose encoding, no cache)")
+                        format!(
+                            "{error}; expected the negotiated format (loose encoding, no cache)"
+                        )
                     }
                     error => error.to_string(),
                 };
@@ -63,11 +69,13 @@ impl Connection {
             }
             CloseReason::WriteFailed(error) => {
                 tracing::warn!(%peer, %error, "closing connection: write failed");
-                self.process_remaining_input(&mut reader, Instant::now() + close_linger).await;
+                self.process_remaining_input(&mut reader, Instant::now() + close_linger)
+                    .await;
             }
             CloseReason::WriterPanicked(error) => {
                 tracing::error!(%peer, %error, "closing connection: writer task panicked");
-                self.process_remaining_input(&mut reader, Instant::now() + close_linger).await;
+                self.process_remaining_input(&mut reader, Instant::now() + close_linger)
+                    .await;
             }
             CloseReason::Rejected(reason) => {
                 tracing::warn!(%peer, %reason, "closing connection");
@@ -77,45 +85,57 @@ impl Connection {
             CloseReason::ProviderLost => {
                 tracing::info!(%peer, "closing connection: the broker has stopped or has closed it");
                 // The rejected asynchronous sends among this input are logged as lost.
-                self.process_remaining_input(&mut reader, Instant::now()).await;
+                self.process_remaining_input(&mut reader, Instant::now())
+                    .await;
             }
             CloseReason::Evicted => {
                 match self.client.lapse() {
                     Some(reason) => {
-                        self.send_connection_error(&Rejection::new(JavaException::Security, reason));
+                        self.send_connection_error(&Rejection::new(
+                            JavaException::Security,
+                            reason,
+                        ));
                     }
                     None => {
                         tracing::info!(%peer, "closing connection: the client has reconnected, or its user account was modified or removed");
                     }
                 }
-                self.process_remaining_input(&mut reader, Instant::now()).await;
+                self.process_remaining_input(&mut reader, Instant::now())
+                    .await;
             }
             CloseReason::ConsumersSuspended => {
                 tracing::warn!(
                     %peer, client_id = self.client_id(),
                     "closing connection so that the client reconnects: it has not resumed its consumers after a failover"
                 );
-                self.finish(&mut reader, Instant::now() + close_linger).await;
+                self.finish(&mut reader, Instant::now() + close_linger)
+                    .await;
             }
             CloseReason::Stopping => {
                 // `finish` reads the remaining input.
                 discard_input = false;
                 close_linger = self.shared.options.flush_timeout;
                 tracing::debug!(%peer, "closing connection: broker is stopping");
-                self.finish(&mut reader, Instant::now() + close_linger).await;
+                self.finish(&mut reader, Instant::now() + close_linger)
+                    .await;
             }
         }
         if let Some(rejection) = rejection {
             self.send_connection_error(&rejection);
             self.abandon_inflating(&rejection);
-            self.process_acks_only(&mut reader, &rejection, Instant::now() + close_linger).await;
+            self.process_acks_only(&mut reader, &rejection, Instant::now() + close_linger)
+                .await;
         }
         self.abandon_inflating(&Rejection::illegal_state(
             "the connection closed while the send waited for memory",
         ));
         self.driver.stop_reading(&mut reader.socket);
         let has_orphaned_sends = allows_orphaned_sends && self.close_blockers > 0;
-        let orphan_permit = if has_orphaned_sends { self.driver.reserve_orphaned_sends() } else { None };
+        let orphan_permit = if has_orphaned_sends {
+            self.driver.reserve_orphaned_sends()
+        } else {
+            None
+        };
         self.release_resources(orphan_permit.is_some());
         self.log_disconnect(is_graceful);
         self.close_output();
@@ -156,7 +176,13 @@ impl Connection {
     }
 
     fn send_connection_error(&self, rejection: &Rejection) {
-        self.respond_error(Responder { command_id: 0, is_required: false }, rejection.clone());
+        self.respond_error(
+            Responder {
+                command_id: 0,
+                is_required: false,
+            },
+            rejection.clone(),
+        );
     }
 
     /// Executes the commands that the client has already sent, without sending responses. Stops at the end of
@@ -164,7 +190,8 @@ impl Connection {
     async fn process_remaining_input(&mut self, reader: &mut CommandReader, deadline: Instant) {
         self.close_output();
         if self.upstream.is_some() {
-            self.process_until(reader, deadline, has_lasting_effect, |_| false).await;
+            self.process_until(reader, deadline, has_lasting_effect, |_| false)
+                .await;
         }
     }
 
@@ -177,13 +204,16 @@ impl Connection {
     async fn finish(&mut self, reader: &mut CommandReader, deadline: Instant) {
         self.deliveries.stop_dispatch();
         if self.upstream.is_some() {
-            let is_idle =
-                |connection: &Self| !connection.driver.has_pending() && connection.inflating.is_none();
-            self.process_until(reader, deadline, has_lasting_effect, is_idle).await;
+            let is_idle = |connection: &Self| {
+                !connection.driver.has_pending() && connection.inflating.is_none()
+            };
+            self.process_until(reader, deadline, has_lasting_effect, is_idle)
+                .await;
         }
         self.close_output();
         if self.upstream.is_some() {
-            self.process_until(reader, deadline, is_oneway, |_| false).await;
+            self.process_until(reader, deadline, is_oneway, |_| false)
+                .await;
         }
     }
 
@@ -202,7 +232,11 @@ impl Connection {
         // Let the runtime poll the socket for new data.
         tokio::task::yield_now().await;
         loop {
-            let backlog = if self.is_output_closed { 0 } else { self.deliveries.write_backlog.bytes() };
+            let backlog = if self.is_output_closed {
+                0
+            } else {
+                self.deliveries.write_backlog.bytes()
+            };
             let (demand, is_done) = (self.demand(reader), is_done(self));
             let result = tokio::select! {
                 biased;
@@ -228,7 +262,9 @@ impl Connection {
         self.driver.ignore_backlog();
         loop {
             let demand = self.demand(reader);
-            let next = self.driver.next(&mut reader.socket, demand, Output::Queued(0), || true);
+            let next = self
+                .driver
+                .next(&mut reader.socket, demand, Output::Queued(0), || true);
             let structure = match timeout_at(deadline, next).await {
                 Ok(Ok(Event::Completed(action, outcome))) => {
                     self.on_completed(action, outcome);
@@ -244,7 +280,8 @@ impl Connection {
             };
             self.frame_bytes = reader.last_frame_bytes();
             let responder = Responder::for_command(&structure);
-            let can_respond = self.deliveries.write_backlog.bytes() <= self.driver.limits().max_output_bytes;
+            let can_respond =
+                self.deliveries.write_backlog.bytes() <= self.driver.limits().max_output_bytes;
             match structure {
                 Structure::MessageAck(ack) => {
                     let result = self.acknowledge(&ack, responder);
@@ -259,7 +296,9 @@ impl Connection {
                 Structure::Message(message) if !responder.is_required => {
                     self.record_lost_send(&message, rejection);
                 }
-                _ if responder.is_required && can_respond => self.respond_error(responder, rejection.clone()),
+                _ if responder.is_required && can_respond => {
+                    self.respond_error(responder, rejection.clone())
+                }
                 _ => {}
             }
         }
@@ -268,7 +307,9 @@ impl Connection {
     /// Rejects the send whose body is being inflated, if there is one.
     fn abandon_inflating(&mut self, rejection: &Rejection) {
         match self.inflating.take() {
-            Some(send) if send.responder.is_required => self.respond_error(send.responder, rejection.clone()),
+            Some(send) if send.responder.is_required => {
+                self.respond_error(send.responder, rejection.clone())
+            }
             Some(send) => self.record_lost_send(&send.message, rejection),
             None => {}
         }
@@ -286,23 +327,39 @@ impl Connection {
     fn release_resources(&mut self, has_orphaned_sends: bool) {
         self.deliveries.stop_dispatch();
         let mut commands = Vec::new();
-        for (&subscription, consumer) in
-            self.deliveries.lock().consumers.iter().filter(|(_, it)| !it.is_browser)
+        for (&subscription, consumer) in self
+            .deliveries
+            .lock()
+            .consumers
+            .iter()
+            .filter(|(_, it)| !it.is_browser)
         {
-            commands.extend(consumer.unacked.flag_up_to(subscription, LAST_DELIVERED_UNKNOWN));
+            commands.extend(
+                consumer
+                    .unacked
+                    .flag_up_to(subscription, LAST_DELIVERED_UNKNOWN),
+            );
             if !self.dialect.reports_deliveries()
                 && let Some(number) = consumer.unacked.oldest()
             {
-                commands.push(Command::MarkDelivered { subscription, number });
+                commands.push(Command::MarkDelivered {
+                    subscription,
+                    number,
+                });
             }
         }
         if let Some(upstream) = &self.upstream {
-            commands.into_iter().for_each(|command| upstream.provider.submit_oneway(command));
+            commands
+                .into_iter()
+                .for_each(|command| upstream.provider.submit_oneway(command));
         }
-        if has_orphaned_sends && (self.is_closed || self.close_all(LAST_DELIVERED_UNKNOWN).is_ok()) {
+        if has_orphaned_sends && (self.is_closed || self.close_all(LAST_DELIVERED_UNKNOWN).is_ok())
+        {
             // The sends can stay blocked indefinitely, which must not keep a restarted client out.
             if let Some(upstream) = &self.upstream {
-                upstream.provider.submit_oneway(Command::Acceptor(AcceptorCommand::ReleaseClientId));
+                upstream
+                    .provider
+                    .submit_oneway(Command::Acceptor(AcceptorCommand::ReleaseClientId));
             }
             return;
         }
@@ -327,7 +384,11 @@ impl Connection {
             }
             self.upstream = None;
         }
-        let _ = timeout(self.shared.options.flush_timeout, self.await_send_outcomes()).await;
+        let _ = timeout(
+            self.shared.options.flush_timeout,
+            self.await_send_outcomes(),
+        )
+        .await;
     }
 
     async fn await_send_outcomes(&mut self) {
@@ -342,11 +403,15 @@ impl Connection {
 /// Returns whether a command is worth executing on a closing connection. Connecting, opening a consumer and
 /// pulling a message are not, because their effect ends with the connection.
 fn has_lasting_effect(command: &Structure) -> bool {
-    !matches!(command, Structure::ConnectionInfo(_) | Structure::ConsumerInfo(_) | Structure::MessagePull(_))
+    !matches!(
+        command,
+        Structure::ConnectionInfo(_) | Structure::ConsumerInfo(_) | Structure::MessagePull(_)
+    )
 }
 
 /// Returns whether a command is a send or an ack for which the client expects no response. Clients do not
 /// resend such commands after a failover.
 fn is_oneway(command: &Structure) -> bool {
-    matches!(command, Structure::Message(_) | Structure::MessageAck(_)) && !command.response_required()
+    matches!(command, Structure::Message(_) | Structure::MessageAck(_))
+        && !command.response_required()
 }

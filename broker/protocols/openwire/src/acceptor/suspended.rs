@@ -31,7 +31,9 @@ impl ResumeTimer {
 
     /// Completes once for each start. Cancel safe.
     pub(super) async fn expired(&mut self) {
-        let Some(sleep) = &mut self.0 else { return pending().await };
+        let Some(sleep) = &mut self.0 else {
+            return pending().await;
+        };
         sleep.await;
         self.0 = None;
     }
@@ -39,6 +41,9 @@ impl ResumeTimer {
 
 impl fmt::Debug for ResumeTimer {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("ResumeTimer").field("is_running", &self.0.is_some()).finish()
+        formatter
+            .debug_struct("ResumeTimer")
+            .field("is_running", &self.0.is_some())
+            .finish()
     }
 }

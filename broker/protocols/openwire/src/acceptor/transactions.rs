@@ -49,14 +49,20 @@ impl Transactions {
     /// Opens a transaction. Returns `false` if it is already open.
     pub(super) fn begin(&mut self, transaction: &TransactionId) -> bool {
         let is_new = !self.open.contains_key(transaction);
-        let open = OpenTransaction { may_be_replayed: self.is_replaying, ..OpenTransaction::default() };
+        let open = OpenTransaction {
+            may_be_replayed: self.is_replaying,
+            ..OpenTransaction::default()
+        };
         self.open.entry(transaction.clone()).or_insert(open);
         is_new
     }
 
     /// Removes a transaction. Returns the deliveries that were acknowledged in it, as `(subscription, first,
     /// last)` ranges of delivery numbers.
-    pub(super) fn remove(&mut self, transaction: &TransactionId) -> Vec<(SubscriptionId, u64, u64)> {
+    pub(super) fn remove(
+        &mut self,
+        transaction: &TransactionId,
+    ) -> Vec<(SubscriptionId, u64, u64)> {
         self.open.remove(transaction).unwrap_or_default().ranges
     }
 
@@ -65,14 +71,18 @@ impl Transactions {
         &self,
         id: Option<&wire::TransactionId>,
     ) -> Result<Option<TransactionId>, Rejection> {
-        id.map(wire::TransactionId::to_core).transpose().map_err(Rejection::illegal_state)
+        id.map(wire::TransactionId::to_core)
+            .transpose()
+            .map_err(Rejection::illegal_state)
     }
 
     pub(super) fn check_open(&self, transaction: &TransactionId) -> Result<(), Rejection> {
         if self.open.contains_key(transaction) {
             return Ok(());
         }
-        Err(Rejection::illegal_state(format_args!("transaction {transaction} is not active")))
+        Err(Rejection::illegal_state(format_args!(
+            "transaction {transaction} is not active"
+        )))
     }
 
     /// Records that a transaction contains a send or an ack from `session`.
@@ -84,15 +94,27 @@ impl Transactions {
 
     /// Returns `None` if the transaction is not open, or has certainly begun on this connection.
     pub(super) fn replayed_work(&self, transaction: &TransactionId) -> Option<ReplayedWork> {
-        let open = self.open.get(transaction).filter(|open| open.may_be_replayed)?;
-        let acknowledged = open.ranges.iter().map(|(subscription, ..)| *subscription).collect();
-        Some(ReplayedWork { session: open.session, acknowledged })
+        let open = self
+            .open
+            .get(transaction)
+            .filter(|open| open.may_be_replayed)?;
+        let acknowledged = open
+            .ranges
+            .iter()
+            .map(|(subscription, ..)| *subscription)
+            .collect();
+        Some(ReplayedWork {
+            session: open.session,
+            acknowledged,
+        })
     }
 
     /// Returns the local transactions that have no commit or rollback in flight.
     pub(super) fn active(&self) -> Vec<TransactionId> {
-        let open =
-            self.open.iter().filter(|(id, open)| matches!(id, TransactionId::Local(_)) && !open.is_ending);
+        let open = self
+            .open
+            .iter()
+            .filter(|(id, open)| matches!(id, TransactionId::Local(_)) && !open.is_ending);
         open.map(|(transaction, _)| transaction.clone()).collect()
     }
 
@@ -104,7 +126,11 @@ impl Transactions {
         }
         let mut unacked = consumer.unacked;
         for (transaction, open) in self.open.iter().filter(|(_, open)| !open.is_ending) {
-            for (_, first, last) in open.ranges.iter().filter(|(owner, ..)| *owner == subscription) {
+            for (_, first, last) in open
+                .ranges
+                .iter()
+                .filter(|(owner, ..)| *owner == subscription)
+            {
                 unacked.end_transaction(*first, *last, transaction, false);
             }
         }
@@ -124,7 +150,9 @@ impl Transactions {
         first: u64,
         last: u64,
     ) {
-        let Some(open) = self.open.get_mut(transaction) else { return };
+        let Some(open) = self.open.get_mut(transaction) else {
+            return;
+        };
         match open.ranges.last_mut() {
             // Merge adjacent ranges.
             Some((owner, _, end)) if *owner == subscription && *end + 1 == first => *end = last,

@@ -94,7 +94,10 @@ impl Duplicates {
 impl UnackedDeliveries {
     /// Creates a tracker that records nothing, for a consumer that never acknowledges.
     pub(super) fn disabled() -> Self {
-        Self { is_disabled: true, ..Self::default() }
+        Self {
+            is_disabled: true,
+            ..Self::default()
+        }
     }
 
     /// Records a delivery. `sequence` must increase with every call.
@@ -109,11 +112,18 @@ impl UnackedDeliveries {
         }
         let id = dispatch.message.headers().message_id.clone();
         let is_redelivery = dispatch.delivery_count > 1;
-        let entry = Entry { id, sequence, transaction: None, is_redelivery, is_rolled_back: false };
+        let entry = Entry {
+            id,
+            sequence,
+            transaction: None,
+            is_redelivery,
+            is_rolled_back: false,
+        };
         if let Some(by_id) = self.by_id.get_mut() {
             index(by_id, dispatch.number, &entry);
         }
-        self.by_sequence.insert(sequence.cast_unsigned(), dispatch.number);
+        self.by_sequence
+            .insert(sequence.cast_unsigned(), dispatch.number);
         self.deliveries.insert(dispatch.number, entry);
     }
 
@@ -132,12 +142,16 @@ impl UnackedDeliveries {
             .deliveries
             .get(last)
             .is_some_and(|it| it.is_rolled_back || (omits_first && !it.is_redelivery));
-        self.deliveries.range_mut(first..=last).for_each(|(_, it)| it.is_rolled_back = true);
+        self.deliveries
+            .range_mut(first..=last)
+            .for_each(|(_, it)| it.is_rolled_back = true);
         counts
     }
 
     pub(super) fn is_rolled_back(&self, number: u64) -> bool {
-        self.deliveries.get(number).is_some_and(|it| it.is_rolled_back)
+        self.deliveries
+            .get(number)
+            .is_some_and(|it| it.is_rolled_back)
     }
 
     /// Converts the message id range of an ack into at most two ranges of delivery numbers. If `first` is
@@ -153,7 +167,9 @@ impl UnackedDeliveries {
         last: Option<&wire::MessageId>,
         count: Option<usize>,
     ) -> [Option<(u64, u64)>; 2] {
-        let Some(last) = last else { return [None, None] };
+        let Some(last) = last else {
+            return [None, None];
+        };
         let start = match first {
             Some(first) => self.number_of(first),
             None => self.deliveries.iter().next().map(|(number, _)| number),
@@ -171,13 +187,19 @@ impl UnackedDeliveries {
             None => start <= end,
             Some(count) => lowest == highest || self.count_unlocked(lowest, highest) <= count,
         };
-        if is_whole { [Some((lowest, highest)), None] } else { [Some((start, start)), Some((end, end))] }
+        if is_whole {
+            [Some((lowest, highest)), None]
+        } else {
+            [Some((start, start)), Some((end, end))]
+        }
     }
 
     /// Counts the deliveries in a range, excluding those acknowledged in an open transaction.
     fn count_unlocked(&self, first: u64, last: u64) -> usize {
         let range = self.deliveries.range(first..=last);
-        range.filter(|(_, entry)| entry.transaction.is_none()).count()
+        range
+            .filter(|(_, entry)| entry.transaction.is_none())
+            .count()
     }
 
     /// Returns the delivery number for a message id.
@@ -195,7 +217,9 @@ impl UnackedDeliveries {
             return Some(number);
         }
         let DeliveryNumbers { oldest, duplicates } = self.lookup(id)?;
-        let Some(duplicates) = duplicates else { return Some(*oldest) };
+        let Some(duplicates) = duplicates else {
+            return Some(*oldest);
+        };
         let first = self.deliveries.get(*oldest);
         if first.is_some_and(|first| first.sequence == id.broker_sequence_id) {
             return Some(*oldest);
@@ -205,12 +229,18 @@ impl UnackedDeliveries {
         }
         let is_free = *oldest >= from && first.is_some_and(|first| first.transaction.is_none());
         let next_free = || duplicates.unlocked.range(from..).next().copied();
-        Some(if is_free { *oldest } else { next_free().unwrap_or(*oldest) })
+        Some(if is_free {
+            *oldest
+        } else {
+            next_free().unwrap_or(*oldest)
+        })
     }
 
     /// Returns the number of the delivery that has both the message id and the broker sequence id of `id`.
     fn find_exact(&self, id: &wire::MessageId) -> Option<u64> {
-        let number = *self.by_sequence.get(id.broker_sequence_id.cast_unsigned())?;
+        let number = *self
+            .by_sequence
+            .get(id.broker_sequence_id.cast_unsigned())?;
         let delivered = self.deliveries.get(number)?.id.as_ref()?;
         (id.to_core().ok()? == *delivered).then_some(number)
     }
@@ -293,7 +323,10 @@ impl UnackedDeliveries {
 
     /// Returns the number of the oldest delivery, skipping any that were acknowledged in an open transaction.
     pub(super) fn oldest(&self) -> Option<u64> {
-        self.deliveries.iter().find(|(_, entry)| entry.transaction.is_none()).map(|(number, _)| number)
+        self.deliveries
+            .iter()
+            .find(|(_, entry)| entry.transaction.is_none())
+            .map(|(number, _)| number)
     }
 
     /// Marks the consumer as closed, so that no new deliveries are recorded. Discards the deliveries after
@@ -310,16 +343,29 @@ impl UnackedDeliveries {
 
     /// Returns the delivery number of the last delivery whose broker sequence id is at most `sequence`.
     pub(super) fn up_to(&self, sequence: i64) -> Option<u64> {
-        self.deliveries.iter().rfind(|(_, entry)| entry.sequence <= sequence).map(|(number, _)| number)
+        self.deliveries
+            .iter()
+            .rfind(|(_, entry)| entry.sequence <= sequence)
+            .map(|(number, _)| number)
     }
 
     /// Builds a command that tells the provider to set the redelivered flag on every delivery whose broker
     /// sequence id is at most `last`. If `last` is [`LAST_DELIVERED_UNKNOWN`], the command covers all
     /// deliveries. Returns `None` if no delivery qualifies.
     pub(super) fn flag_up_to(&self, subscription: SubscriptionId, last: i64) -> Option<Command> {
-        let last = self.up_to(if last == LAST_DELIVERED_UNKNOWN { i64::MAX } else { last })?;
+        let last = self.up_to(if last == LAST_DELIVERED_UNKNOWN {
+            i64::MAX
+        } else {
+            last
+        })?;
         let kind = AckKind::PossiblyDelivered;
-        Some(Command::Acknowledge(Ack { subscription, first: 1, last, kind, transaction: None }))
+        Some(Command::Acknowledge(Ack {
+            subscription,
+            first: 1,
+            last,
+            kind,
+            transaction: None,
+        }))
     }
 
     /// Returns the delivery number of the message whose broker sequence id equals `sequence`.
@@ -361,7 +407,10 @@ impl UnackedDeliveries {
 }
 
 /// Returns the numbers of the deliveries that have the message id of `entry`, if the index has been built.
-fn indexed_numbers<'a>(by_id: &'a mut OnceCell<IdIndex>, entry: &Entry) -> Option<&'a mut DeliveryNumbers> {
+fn indexed_numbers<'a>(
+    by_id: &'a mut OnceCell<IdIndex>,
+    entry: &Entry,
+) -> Option<&'a mut DeliveryNumbers> {
     by_id.get_mut()?.get_mut(entry.id.as_ref()?)
 }
 
@@ -370,14 +419,24 @@ fn index(by_id: &mut IdIndex, number: u64, entry: &Entry) {
     let Some(id) = &entry.id else { return };
     by_id
         .entry(id.clone())
-        .and_modify(|numbers| numbers.duplicates.get_or_insert_default().add(number, entry))
-        .or_insert_with(|| DeliveryNumbers { oldest: number, duplicates: None });
+        .and_modify(|numbers| {
+            numbers
+                .duplicates
+                .get_or_insert_default()
+                .add(number, entry)
+        })
+        .or_insert_with(|| DeliveryNumbers {
+            oldest: number,
+            duplicates: None,
+        });
 }
 
 /// Removes the delivery `number` from the index of message ids.
 fn unindex(by_id: &mut IdIndex, number: u64, entry: &mut Entry) {
     let Some(id) = entry.id.take() else { return };
-    let hash_map::Entry::Occupied(mut slot) = by_id.entry(id) else { return };
+    let hash_map::Entry::Occupied(mut slot) = by_id.entry(id) else {
+        return;
+    };
     let DeliveryNumbers { oldest, duplicates } = slot.get_mut();
     if *oldest != number {
         if let Some(duplicates) = duplicates {

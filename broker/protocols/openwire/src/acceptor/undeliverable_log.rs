@@ -42,11 +42,18 @@ mod tests {
         let mut log = UndeliverableLog::default();
         for round in 0..3 {
             for sequence in 0..MAX_TRACKED_IDS {
-                assert_eq!(log.should_warn(Some(&id(sequence))), round == 0, "{sequence}");
+                assert_eq!(
+                    log.should_warn(Some(&id(sequence))),
+                    round == 0,
+                    "{sequence}"
+                );
             }
         }
         assert!(log.should_warn(None) && log.should_warn(None));
-        assert!(log.should_warn(Some(&id(MAX_TRACKED_IDS))) && !log.should_warn(Some(&id(MAX_TRACKED_IDS))));
+        assert!(
+            log.should_warn(Some(&id(MAX_TRACKED_IDS)))
+                && !log.should_warn(Some(&id(MAX_TRACKED_IDS)))
+        );
         assert_eq!(log.0.len(), 1);
     }
 }

@@ -29,7 +29,12 @@ impl WriteLoop {
     /// # Errors
     /// Fails on a socket error, or if a response exceeds the client's maximum frame size.
     pub(super) async fn run(self, mut writer: CommandWriter) -> Result<(), LinkError> {
-        let Self { shared, deliveries, dialect, keep_alive } = self;
+        let Self {
+            shared,
+            deliveries,
+            dialect,
+            keep_alive,
+        } = self;
         let mut earliest_close = None;
         let encode = |outgoing: Outgoing, writer: &mut CommandWriter| {
             deliveries.write_backlog.remove(outgoing.backlog_bytes());
@@ -38,18 +43,26 @@ impl WriteLoop {
                     writer.put(&structure)?;
                 }
                 Outgoing::LoggedIn(budget) => {
-                    writer.socket.charge_to(budget, shared.options.network.limits().stall_timeout);
+                    writer
+                        .socket
+                        .charge_to(budget, shared.options.network.limits().stall_timeout);
                 }
                 Outgoing::Reconnecting => earliest_close = Some(Instant::now() + RESTORE_TIME),
-                Outgoing::Advisory(advisory) => writer.put(&shared.advisory_publisher.dispatch(&advisory))?,
+                Outgoing::Advisory(advisory) => {
+                    writer.put(&shared.advisory_publisher.dispatch(&advisory))?
+                }
                 Outgoing::Delivery(mut delivery) => {
-                    shared.advisory_publisher.stamp(&mut delivery.dispatch.message);
+                    shared
+                        .advisory_publisher
+                        .stamp(&mut delivery.dispatch.message);
                     let written = delivery.encode(dialect, writer);
                     deliveries.on_dequeued(&delivery);
                     match written {
                         Ok(()) => deliveries.on_written(&delivery),
                         // The failure is specific to this message, so the connection stays usable.
-                        Err(error) => deliveries.report_undeliverable(&delivery.dispatch, error.to_string()),
+                        Err(error) => {
+                            deliveries.report_undeliverable(&delivery.dispatch, error.to_string())
+                        }
                     }
                 }
             }

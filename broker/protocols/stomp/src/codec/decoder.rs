@@ -33,14 +33,23 @@ struct Progress {
 
 impl FrameDecoder {
     pub(crate) fn new(max_frame_bytes: usize) -> Self {
-        Self { max_frame_bytes, progress: Progress::default() }
+        Self {
+            max_frame_bytes,
+            progress: Progress::default(),
+        }
     }
 
     /// Removes the next frame from `buffer`, skipping heartbeats. Returns `None` if more input is needed. The
     /// caller may only append to `buffer` between two calls.
     pub(crate) fn next_frame(&mut self, buffer: &mut BytesMut) -> Result<Option<RawFrame>> {
-        let Some(body_offset) = self.scan_headers(buffer)? else { return Ok(None) };
-        let Progress { scanned, content_length, .. } = &mut self.progress;
+        let Some(body_offset) = self.scan_headers(buffer)? else {
+            return Ok(None);
+        };
+        let Progress {
+            scanned,
+            content_length,
+            ..
+        } = &mut self.progress;
         let end = if let Some(length) = content_length {
             body_offset.saturating_add(*length)
         } else {
@@ -56,7 +65,11 @@ impl FrameDecoder {
         match buffer.get(end) {
             None => return Ok(None),
             Some(0) => {}
-            Some(_) => return Err(Error::new("frame does not end with NUL after `content-length` bytes")),
+            Some(_) => {
+                return Err(Error::new(
+                    "frame does not end with NUL after `content-length` bytes",
+                ));
+            }
         }
         let bytes = buffer.split_to(end).freeze();
         buffer.advance(1);
@@ -65,12 +78,21 @@ impl FrameDecoder {
             *buffer = BytesMut::from(&buffer[..]);
         }
         self.progress = Progress::default();
-        Ok(Some(RawFrame { bytes, body_offset, repaired_head: OnceLock::new() }))
+        Ok(Some(RawFrame {
+            bytes,
+            body_offset,
+            repaired_head: OnceLock::new(),
+        }))
     }
 
     /// Returns the offset of the body as soon as all headers have arrived.
     fn scan_headers(&mut self, buffer: &mut BytesMut) -> Result<Option<usize>> {
-        let Progress { scanned, line_offset, body_offset, content_length } = &mut self.progress;
+        let Progress {
+            scanned,
+            line_offset,
+            body_offset,
+            content_length,
+        } = &mut self.progress;
         if *line_offset == 0 {
             skip_separators(buffer);
             if buffer[..] == [0] {
@@ -89,7 +111,9 @@ impl FrameDecoder {
             }
             let Some(end) = found else { break };
             if buffer[end] == 0 {
-                return Err(Error::new("frame ends before the blank line that follows the headers"));
+                return Err(Error::new(
+                    "frame ends before the blank line that follows the headers",
+                ));
             }
             let line = &buffer[std::mem::replace(line_offset, *scanned)..end];
             if matches!(line, b"" | b"\r") {
@@ -114,13 +138,22 @@ fn skip_separators(buffer: &mut BytesMut) {
 
 /// Rejects input that cannot start a frame, without waiting for a NUL that a non-STOMP client may never send.
 fn check_command(input: &[u8]) -> Result {
-    let length = input.iter().take(MAX_COMMAND_BYTES).take_while(|byte| byte.is_ascii_uppercase()).count();
-    if matches!(input[length..], [] | [b'\r'] | [b'\n', ..] | [b'\r', b'\n', ..]) {
+    let length = input
+        .iter()
+        .take(MAX_COMMAND_BYTES)
+        .take_while(|byte| byte.is_ascii_uppercase())
+        .count();
+    if matches!(
+        input[length..],
+        [] | [b'\r'] | [b'\n', ..] | [b'\r', b'\n', ..]
+    ) {
         return Ok(());
     }
     let found = match detect_protocol(input) {
         Some(protocol) if protocol != "STOMP" => protocol.to_owned(),
         _ => format!("`{}`", excerpt(&String::from_utf8_lossy(&input[..=length]))),
     };
-    Err(Error::new(format!("expected a STOMP command, but received {found}")))
+    Err(Error::new(format!(
+        "expected a STOMP command, but received {found}"
+    )))
 }

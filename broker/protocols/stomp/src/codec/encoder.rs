@@ -33,7 +33,11 @@ pub(crate) struct Encoder {
 
 impl Encoder {
     pub(crate) fn new() -> Self {
-        Self { buffer: Vec::new(), version: Version::V1_0, adds_line_feed: true }
+        Self {
+            buffer: Vec::new(),
+            version: Version::V1_0,
+            adds_line_feed: true,
+        }
     }
 
     /// Starts a frame, which the caller must complete with [`FrameBuilder::finish`].
@@ -69,11 +73,25 @@ pub(crate) struct FrameBuilder<'a> {
 
 impl FrameBuilder<'_> {
     pub(crate) fn header(self, name: &str, value: impl Display) -> Self {
-        let Encoder { buffer, version, .. } = self.encoder;
+        let Encoder {
+            buffer, version, ..
+        } = self.encoder;
         // Writing to a vector cannot fail.
-        let _ = Escaper { buffer, version: *version, is_name: true }.write_str(name);
+        let _ = Escaper {
+            buffer,
+            version: *version,
+            is_name: true,
+        }
+        .write_str(name);
         buffer.push(b':');
-        let _ = write!(Escaper { buffer, version: *version, is_name: false }, "{value}");
+        let _ = write!(
+            Escaper {
+                buffer,
+                version: *version,
+                is_name: false
+            },
+            "{value}"
+        );
         buffer.push(b'\n');
         self
     }

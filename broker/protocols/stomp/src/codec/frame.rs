@@ -50,17 +50,27 @@ impl RawFrame {
         let (head, body) = self.bytes.split_at(self.body_offset);
         let head = match str::from_utf8(head) {
             Ok(text) => text,
-            Err(_) => self.repaired_head.get_or_init(|| String::from_utf8_lossy(head).into_owned()).as_str(),
+            Err(_) => self
+                .repaired_head
+                .get_or_init(|| String::from_utf8_lossy(head).into_owned())
+                .as_str(),
         };
         let mut lines = head.lines().take_while(|line| !line.is_empty());
-        let mut frame =
-            Frame { command: lines.next().unwrap_or_default(), headers: Vec::with_capacity(8), body };
+        let mut frame = Frame {
+            command: lines.next().unwrap_or_default(),
+            headers: Vec::with_capacity(8),
+            body,
+        };
         for line in lines {
             if frame.headers.len() == MAX_HEADERS {
-                return Err(Error::new(format!("frame has more than {MAX_HEADERS} headers")));
+                return Err(Error::new(format!(
+                    "frame has more than {MAX_HEADERS} headers"
+                )));
             }
             let (name, value) = line.split_once(':').unwrap_or((line, ""));
-            frame.headers.push((unescape(name, version), unescape(value, version)));
+            frame
+                .headers
+                .push((unescape(name, version), unescape(value, version)));
         }
         // STOMP 1.0 clients pad values with spaces. In later versions, the spaces belong to the value.
         if version == Version::V1_0 && frame.get("accept-version").is_none() {
@@ -90,15 +100,20 @@ impl Frame<'_> {
 
     /// Returns the value of a header. If the header is repeated, STOMP specifies that the first value applies.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.headers().find_map(|(candidate, value)| (candidate == name).then_some(value))
+        self.headers()
+            .find_map(|(candidate, value)| (candidate == name).then_some(value))
     }
 
     pub(crate) fn require(&self, name: &str) -> Result<&str> {
-        self.get(name).ok_or_else(|| Error::new(format!("{} requires the `{name}` header", self.command)))
+        self.get(name)
+            .ok_or_else(|| Error::new(format!("{} requires the `{name}` header", self.command)))
     }
 
     pub(crate) fn parsed<T: FromStr>(&self, name: &str, expected: &str) -> Result<Option<T>> {
-        Ok(self.get(name).map(|value| parse_value(name, value, expected)).transpose()?)
+        Ok(self
+            .get(name)
+            .map(|value| parse_value(name, value, expected))
+            .transpose()?)
     }
 
     /// Returns the value of a boolean header, or `false` if the header is absent.

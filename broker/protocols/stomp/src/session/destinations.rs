@@ -12,8 +12,10 @@ use super::limit;
 use crate::error::Result;
 
 /// The prefixes that mark a destination name as a client-chosen alias for a temporary destination.
-const ALIAS_PREFIXES: [(&str, DestinationKind); 2] =
-    [("/temp-queue/", TemporaryQueue), ("/temp-topic/", TemporaryTopic)];
+const ALIAS_PREFIXES: [(&str, DestinationKind); 2] = [
+    ("/temp-queue/", TemporaryQueue),
+    ("/temp-topic/", TemporaryTopic),
+];
 
 #[derive(Debug, Default)]
 pub(super) struct Destinations {
@@ -32,7 +34,8 @@ impl Destinations {
         if let Some(kind) = alias_kind(name) {
             return self.temporary(name, kind, upstream).await;
         }
-        let destination = parse_destination(name.split_once('?').map_or(name, |(name, _)| name), Queue)?;
+        let destination =
+            parse_destination(name.split_once('?').map_or(name, |(name, _)| name), Queue)?;
         self.recent = Some((name.to_owned(), destination.clone()));
         Ok(destination)
     }
@@ -57,7 +60,8 @@ impl Destinations {
         }
         limit::check("temporary destination", self.temporaries.len(), name)?;
         let destination = Box::pin(upstream.create_temporary(kind)).await?;
-        self.temporaries.insert(name.to_owned(), destination.clone());
+        self.temporaries
+            .insert(name.to_owned(), destination.clone());
         self.aliases.insert(destination.clone(), name.to_owned());
         Ok(destination)
     }
@@ -84,5 +88,7 @@ impl Destinations {
 }
 
 fn alias_kind(name: &str) -> Option<DestinationKind> {
-    ALIAS_PREFIXES.into_iter().find_map(|(prefix, kind)| name.starts_with(prefix).then_some(kind))
+    ALIAS_PREFIXES
+        .into_iter()
+        .find_map(|(prefix, kind)| name.starts_with(prefix).then_some(kind))
 }

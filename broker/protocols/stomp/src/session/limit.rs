@@ -12,10 +12,14 @@ const MAX_NAME_BYTES: usize = 2_048;
 /// too long. `count` is the number of resources of this `kind` that the connection already has.
 pub(super) fn check(kind: &str, count: usize, name: &str) -> Result {
     if count >= MAX_RESOURCES {
-        return Err(Error::new(format!("the connection has reached the limit of {MAX_RESOURCES} {kind}s")));
+        return Err(Error::new(format!(
+            "the connection has reached the limit of {MAX_RESOURCES} {kind}s"
+        )));
     }
     if name.len() > MAX_NAME_BYTES {
-        return Err(Error::new(format!("the name of a {kind} exceeds {MAX_NAME_BYTES} bytes")));
+        return Err(Error::new(format!(
+            "the name of a {kind} exceeds {MAX_NAME_BYTES} bytes"
+        )));
     }
     Ok(())
 }

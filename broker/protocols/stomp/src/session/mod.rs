@@ -50,7 +50,8 @@ impl Transaction {
         let (delivery, is_match) = (parse_ack_header(id), has_message_id(id));
         self.settlements.iter().any(|settlement| {
             settlement.deliveries.iter().any(|(number, header)| {
-                delivery == Some((settlement.subscription, *number)) || header.as_ref().is_some_and(&is_match)
+                delivery == Some((settlement.subscription, *number))
+                    || header.as_ref().is_some_and(&is_match)
             })
         })
     }
@@ -99,15 +100,23 @@ impl Session {
                 if self.version != Version::V1_0 {
                     frame.require("id")?;
                 }
-                let destination =
-                    self.destinations.source(frame.require("destination")?, &self.upstream).await?;
-                self.subscriptions.subscribe(frame, destination, &self.upstream).await.map(|()| None)
+                let destination = self
+                    .destinations
+                    .source(frame.require("destination")?, &self.upstream)
+                    .await?;
+                self.subscriptions
+                    .subscribe(frame, destination, &self.upstream)
+                    .await
+                    .map(|()| None)
             }
-            "UNSUBSCRIBE" => self.subscriptions.unsubscribe(frame, &self.upstream).map(Some),
+            "UNSUBSCRIBE" => self
+                .subscriptions
+                .unsubscribe(frame, &self.upstream)
+                .map(Some),
             "BEGIN" => self.begin(frame.require("transaction")?).map(Some),
-            "COMMIT" | "ABORT" => {
-                self.end(frame.require("transaction")?, frame.command == "COMMIT").map(Some)
-            }
+            "COMMIT" | "ABORT" => self
+                .end(frame.require("transaction")?, frame.command == "COMMIT")
+                .map(Some),
             "CONNECT" | "STOMP" => Err(Error::new("the client is already connected")),
             other => Err(Error::new(format!("unknown command `{other}`"))),
         }
@@ -118,44 +127,67 @@ impl Session {
         let transaction = find_transaction(&mut self.transactions, frame)?.map(|it| it.id.clone());
         let mut message = message::decode(frame)?;
         let headers = message.headers_mut();
-        headers.destination =
-            Some(self.destinations.target(frame.require("destination")?, &self.upstream).await?);
+        headers.destination = Some(
+            self.destinations
+                .target(frame.require("destination")?, &self.upstream)
+                .await?,
+        );
         if let Some(name) = frame.get("reply-to").filter(|name| !name.is_empty()) {
             headers.reply_to = Some(self.destinations.target(name, &self.upstream).await?);
         }
         // A timeout would lose the message, unless the client waits for a receipt or a commit.
-        let timeout =
-            (frame.get("receipt").is_none() && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+        let timeout = (frame.get("receipt").is_none() && transaction.is_none())
+            .then_some(SendMessage::NO_TIMEOUT);
         let is_async_send = frame.get("receipt").is_none();
-        let cost = Cost { bytes: message.size(), is_async_send, has_no_timeout: timeout.is_some() };
+        let cost = Cost {
+            bytes: message.size(),
+            is_async_send,
+            has_no_timeout: timeout.is_some(),
+        };
         Ok((self.upstream.send(message, transaction, timeout), cost))
     }
 
     /// Keeps the transaction of a refused frame from committing, if it would otherwise be incomplete.
     pub(crate) fn fail_transaction(&mut self, frame: &Frame<'_>, error: &Error) {
-        let Ok(Some(transaction)) = find_transaction(&mut self.transactions, frame) else { return };
+        let Ok(Some(transaction)) = find_transaction(&mut self.transactions, frame) else {
+            return;
+        };
         let is_missed = match frame.command {
             "SEND" => true,
             // A repetition is harmless, and so is a cumulative acknowledgement that comes out of order.
-            "ACK" | "NACK" => {
-                !frame.get("id").or(frame.get("message-id")).is_some_and(|id| transaction.settles(id))
-            }
+            "ACK" | "NACK" => !frame
+                .get("id")
+                .or(frame.get("message-id"))
+                .is_some_and(|id| transaction.settles(id)),
             _ => false,
         };
         if is_missed {
-            transaction.failure.get_or_insert_with(|| excerpt(&error.message));
+            transaction
+                .failure
+                .get_or_insert_with(|| excerpt(&error.message));
         }
     }
 
     /// Returns the deliveries that stay unsettled if the transaction of `frame` fails to commit.
     pub(crate) fn deliveries_at_stake(&self, frame: &Frame<'_>) -> Vec<(SubscriptionId, u64)> {
-        let Some(transaction) = frame.get("transaction").and_then(|name| self.transactions.get(name)) else {
+        let Some(transaction) = frame
+            .get("transaction")
+            .and_then(|name| self.transactions.get(name))
+        else {
             return Vec::new();
         };
         // A `NACK` precedes the commit, unless that is known to fail.
-        let undone =
-            transaction.settlements.iter().filter(|it| it.nack.is_none() || transaction.failure.is_some());
-        undone.flat_map(|it| it.deliveries.iter().map(|(number, _)| (it.subscription, *number))).collect()
+        let undone = transaction
+            .settlements
+            .iter()
+            .filter(|it| it.nack.is_none() || transaction.failure.is_some());
+        undone
+            .flat_map(|it| {
+                it.deliveries
+                    .iter()
+                    .map(|(number, _)| (it.subscription, *number))
+            })
+            .collect()
     }
 
     /// Redelivers the messages of a failed commit. The client regards them as settled, so they would stall.
@@ -163,7 +195,11 @@ impl Session {
         for &(subscription, number) in deliveries {
             // The broker has already requeued the messages of a closed subscription.
             if self.subscriptions.get_mut(subscription).is_some() {
-                let requeue = AcceptorCommand::Requeue { subscription, number, failure: Some(cause.clone()) };
+                let requeue = AcceptorCommand::Requeue {
+                    subscription,
+                    number,
+                    failure: Some(cause.clone()),
+                };
                 self.upstream.submit_oneway(Command::Acceptor(requeue));
             }
         }
@@ -173,7 +209,10 @@ impl Session {
         let transaction = find_transaction(&mut self.transactions, frame)?;
         // A `MESSAGE` can cross the client's `UNSUBSCRIBE`, which has requeued it. A receipt or a commit would claim
         // that the message is settled, so those frames still fail.
-        if transaction.is_none() && frame.get("receipt").is_none() && self.subscriptions.has_closed(frame) {
+        if transaction.is_none()
+            && frame.get("receipt").is_none()
+            && self.subscriptions.has_closed(frame)
+        {
             self.network.count_late_acknowledgement();
             return Ok(None);
         }
@@ -185,7 +224,9 @@ impl Session {
         };
         let commands = match (&transaction, &nack) {
             (None, _) => subscription.settle(&deliveries, nack.as_ref().unwrap_or(&ack), None),
-            (Some(transaction), None) => subscription.settle(&deliveries, &ack, Some(&transaction.id)),
+            (Some(transaction), None) => {
+                subscription.settle(&deliveries, &ack, Some(&transaction.id))
+            }
             (Some(_), Some(_)) => Vec::new(),
         };
         let mut outcome = None;
@@ -197,7 +238,11 @@ impl Session {
         }
         if let Some(transaction) = transaction {
             subscription.update_transacted(&self.upstream, |count| count + deliveries.len());
-            transaction.settlements.push(Settlement { subscription: subscription.id, deliveries, nack });
+            transaction.settlements.push(Settlement {
+                subscription: subscription.id,
+                deliveries,
+                nack,
+            });
         } else {
             subscription.forget(&deliveries);
         }
@@ -207,11 +252,18 @@ impl Session {
     fn begin(&mut self, name: &str) -> Result<Receipt> {
         limit::check("transaction", self.transactions.len(), name)?;
         if self.transactions.contains_key(name) {
-            return Err(Error::new(format!("transaction `{}` has already begun", excerpt(name))));
+            return Err(Error::new(format!(
+                "transaction `{}` has already begun",
+                excerpt(name)
+            )));
         }
         self.last_transaction += 1;
         let id = TransactionId::Local(self.last_transaction);
-        let transaction = Transaction { id: id.clone(), settlements: Vec::new(), failure: None };
+        let transaction = Transaction {
+            id: id.clone(),
+            settlements: Vec::new(),
+            failure: None,
+        };
         self.transactions.insert(name.to_owned(), transaction);
         Ok(self.upstream.submit(Command::Begin { transaction: id }))
     }
@@ -219,11 +271,24 @@ impl Session {
     /// Commits or aborts a transaction. As in ActiveMQ, an abort does not redeliver messages: the client
     /// keeps them and can acknowledge them again.
     fn end(&mut self, name: &str, is_commit: bool) -> Result<Receipt> {
-        let Transaction { id, settlements, failure } =
-            self.transactions.remove(name).ok_or_else(|| unknown_transaction(name))?;
+        let Transaction {
+            id,
+            settlements,
+            failure,
+        } = self
+            .transactions
+            .remove(name)
+            .ok_or_else(|| unknown_transaction(name))?;
         let mut nacks = Vec::new();
-        for Settlement { subscription, deliveries, nack } in settlements {
-            let Some(subscription) = self.subscriptions.get_mut(subscription) else { continue };
+        for Settlement {
+            subscription,
+            deliveries,
+            nack,
+        } in settlements
+        {
+            let Some(subscription) = self.subscriptions.get_mut(subscription) else {
+                continue;
+            };
             // The window must shrink before the commit frees it.
             subscription.update_transacted(&self.upstream, |count| count - deliveries.len());
             if !is_commit {
@@ -237,16 +302,31 @@ impl Session {
                 nacks.extend(subscription.settle(&deliveries, &kind, None));
             }
         }
-        nacks.into_iter().for_each(|command| self.upstream.submit_oneway(command));
+        nacks
+            .into_iter()
+            .for_each(|command| self.upstream.submit_oneway(command));
         if is_commit && let Some(reason) = failure {
-            self.upstream.submit_oneway(Command::Rollback { transaction: id, cause: None });
-            let error = ProviderError::RolledBack { transaction: excerpt(name), reason, is_full: false };
+            self.upstream.submit_oneway(Command::Rollback {
+                transaction: id,
+                cause: None,
+            });
+            let error = ProviderError::RolledBack {
+                transaction: excerpt(name),
+                reason,
+                is_full: false,
+            };
             return Ok(Receipt::ready(Err(error)));
         }
         Ok(self.upstream.submit(if is_commit {
-            Command::Commit { transaction: id, one_phase: true }
+            Command::Commit {
+                transaction: id,
+                one_phase: true,
+            }
         } else {
-            Command::Rollback { transaction: id, cause: None }
+            Command::Rollback {
+                transaction: id,
+                cause: None,
+            }
         }))
     }
 
@@ -257,7 +337,8 @@ impl Session {
 
     /// Encodes a batch of deliveries. The caller must call `report_written` after writing the batch.
     pub(crate) fn encode_deliveries(&mut self, encoder: &mut Encoder, writer: &mut Writer) {
-        self.subscriptions.encode(encoder, writer, &self.destinations, &self.upstream);
+        self.subscriptions
+            .encode(encoder, writer, &self.destinations, &self.upstream);
     }
 
     pub(crate) fn report_written(&mut self) {
@@ -281,7 +362,8 @@ impl Session {
     }
 
     pub(crate) fn close_subscriptions(&mut self) {
-        self.subscriptions.close_all(&self.upstream, self.has_disconnected);
+        self.subscriptions
+            .close_all(&self.upstream, self.has_disconnected);
     }
 
     /// Closes the provider connection, which rolls back the open transactions.
@@ -304,10 +386,17 @@ fn find_transaction<'a>(
 ) -> Result<Option<&'a mut Transaction>> {
     frame
         .get("transaction")
-        .map(|name| transactions.get_mut(name).ok_or_else(|| unknown_transaction(name)))
+        .map(|name| {
+            transactions
+                .get_mut(name)
+                .ok_or_else(|| unknown_transaction(name))
+        })
         .transpose()
 }
 
 fn unknown_transaction(name: &str) -> Error {
-    Error::new(format!("transaction `{}` not found; send BEGIN first", excerpt(name)))
+    Error::new(format!(
+        "transaction `{}` not found; send BEGIN first",
+        excerpt(name)
+    ))
 }

@@ -5,7 +5,9 @@ use corriere_broker_net::mapping::{MappingError, excerpt};
 use corriere_core::destination::MAXIMUM_PREFETCH;
 use corriere_core::internal::{DestinationInternals, SelectorInternals};
 use corriere_core::nearest::{did_you_mean, nearest};
-use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions};
+use corriere_core::provider::{
+    Command, Credit, Cursor, Subscribe, SubscriptionKind, SubscriptionOptions,
+};
 use corriere_core::{Destination, Selector, SubscriptionId};
 
 use super::subscription::{Mode, Subscription};
@@ -50,7 +52,9 @@ pub(super) fn name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
 }
 
 pub(super) fn durable_name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
-    frame.get(DURABLE_NAME).or_else(|| frame.get(LEGACY_DURABLE_NAME))
+    frame
+        .get(DURABLE_NAME)
+        .or_else(|| frame.get(LEGACY_DURABLE_NAME))
 }
 
 /// Translates a `SUBSCRIBE` frame. Returns the state of the new subscription, which the client calls `name`,
@@ -62,33 +66,64 @@ pub(super) fn translate(
     destination: Destination,
 ) -> Result<(Subscription, Command)> {
     check_transformation(frame)?;
-    if let Some((name, _)) =
-        frame.headers().find(|(it, _)| it.starts_with("activemq.") && !EXTENSIONS.contains(it))
+    if let Some((name, _)) = frame
+        .headers()
+        .find(|(it, _)| it.starts_with("activemq.") && !EXTENSIONS.contains(it))
     {
         let hint = did_you_mean(nearest(&excerpt(name), EXTENSIONS.iter().copied()));
-        return Err(Error::new(format!("the `{}` header is not supported{hint}", excerpt(name))));
+        return Err(Error::new(format!(
+            "the `{}` header is not supported{hint}",
+            excerpt(name)
+        )));
     }
     if let Some(limit) = frame.get(PENDING_LIMIT)
         && limit != "0"
     {
-        return Err(MappingError::value(PENDING_LIMIT, limit, "0; set `pending_limit` in a policy").into());
+        return Err(MappingError::value(
+            PENDING_LIMIT,
+            limit,
+            "0; set `pending_limit` in a policy",
+        )
+        .into());
     }
     let mode = match frame.get("ack").unwrap_or("auto") {
         "auto" | "" => Mode::Auto,
         "client" => Mode::Client,
         "client-individual" => Mode::ClientIndividual,
         other => {
-            return Err(MappingError::value("ack", other, "`auto`, `client` or `client-individual`").into());
+            return Err(MappingError::value(
+                "ack",
+                other,
+                "`auto`, `client` or `client-individual`",
+            )
+            .into());
         }
     };
-    let (session, selector) =
-        (Upstream::SESSION, Selector::parse_converting(frame.get("selector").unwrap_or_default())?);
+    let (session, selector) = (
+        Upstream::SESSION,
+        Selector::parse_converting(frame.get("selector").unwrap_or_default())?,
+    );
     if frame.flag("browser")? {
-        let state =
-            Subscription::new(subscription, name, destination.clone(), Mode::Browse, BROWSER_PREFETCH);
-        return Ok((state, Command::Browse { subscription, session, destination, selector }));
+        let state = Subscription::new(
+            subscription,
+            name,
+            destination.clone(),
+            Mode::Browse,
+            BROWSER_PREFETCH,
+        );
+        return Ok((
+            state,
+            Command::Browse {
+                subscription,
+                session,
+                destination,
+                selector,
+            },
+        ));
     }
-    let requested = frame.parsed(PREFETCH, PREFETCH_RANGE)?.or(destination.consumer_prefetch());
+    let requested = frame
+        .parsed(PREFETCH, PREFETCH_RANGE)?
+        .or(destination.consumer_prefetch());
     let prefetch = requested.unwrap_or(DEFAULT_PREFETCH).min(MAXIMUM_PREFETCH);
     if prefetch == 0 {
         return Err(MappingError::value(PREFETCH, "0", PREFETCH_RANGE).into());
@@ -97,7 +132,10 @@ pub(super) fn translate(
     let subscribe = Subscribe {
         subscription,
         session,
-        credit: Credit::Window { prefetch, extension: Some(0) },
+        credit: Credit::Window {
+            prefetch,
+            extension: Some(0),
+        },
         is_default_credit: requested.is_none(),
         selector,
         is_exclusive: frame.flag(EXCLUSIVE)? || destination.consumer_exclusive(),
@@ -105,8 +143,9 @@ pub(super) fn translate(
             .parsed(PRIORITY, "a number from -128 to 127")?
             .unwrap_or(destination.consumer_priority()),
         no_local: frame.flag(NO_LOCAL)?,
-        kind: durable_name(frame)
-            .map_or(SubscriptionKind::Unnamed, |name| SubscriptionKind::Durable(name.into())),
+        kind: durable_name(frame).map_or(SubscriptionKind::Unnamed, |name| {
+            SubscriptionKind::Durable(name.into())
+        }),
         is_retroactive: frame.flag(RETROACTIVE)? || destination.consumer_retroactive(),
         redelivery: None,
         destination,

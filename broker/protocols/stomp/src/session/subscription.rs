@@ -32,8 +32,9 @@ pub(super) enum HeaderId {
 
 /// Returns a test of whether a `message-id` header is `text`.
 pub(super) fn has_message_id(text: &str) -> impl Fn(&HeaderId) -> bool {
-    let parts =
-        text.rsplit_once(':').and_then(|(producer, number)| Some((producer, number.parse::<u64>().ok()?)));
+    let parts = text
+        .rsplit_once(':')
+        .and_then(|(producer, number)| Some((producer, number.parse::<u64>().ok()?)));
     move |id: &HeaderId| match id {
         HeaderId::Send(id) => parts == Some((&*id.producer, id.sequence)),
         HeaderId::Preserved(id) => **id == *text,
@@ -43,7 +44,10 @@ pub(super) fn has_message_id(text: &str) -> impl Fn(&HeaderId) -> bool {
 /// Returns the subscription and the delivery number in the value of an `ack` header.
 pub(super) fn parse_ack_header(text: &str) -> Option<(SubscriptionId, u64)> {
     let (subscription, number) = text.split_once('-')?;
-    Some((SubscriptionId(subscription.parse().ok()?), number.parse().ok()?))
+    Some((
+        SubscriptionId(subscription.parse().ok()?),
+        number.parse().ok()?,
+    ))
 }
 
 #[derive(Debug)]
@@ -107,10 +111,14 @@ impl Subscription {
             && !is_ambiguous
         {
             self.preserved_ids.insert(Arc::clone(id));
-            self.unacked.insert(dispatch.number, Some(HeaderId::Preserved(Arc::clone(id))));
+            self.unacked
+                .insert(dispatch.number, Some(HeaderId::Preserved(Arc::clone(id))));
             return Some(id);
         }
-        self.unacked.insert(dispatch.number, headers.message_id.clone().map(HeaderId::Send));
+        self.unacked.insert(
+            dispatch.number,
+            headers.message_id.clone().map(HeaderId::Send),
+        );
         Some(headers.message_id.as_ref()?)
     }
 
@@ -126,7 +134,9 @@ impl Subscription {
     /// Tells the broker that all encoded deliveries have been written to the socket, so that it can dispatch
     /// more. In `auto` mode, this acknowledges the deliveries.
     pub(super) fn report_written(&mut self, upstream: &Upstream) {
-        let Some((first, last)) = self.unreported() else { return };
+        let Some((first, last)) = self.unreported() else {
+            return;
+        };
         self.last_reported = last;
         upstream.submit_oneway(match self.mode {
             Mode::Auto => self.ack((first, last), AckKind::Standard, None),
@@ -135,13 +145,17 @@ impl Subscription {
                 credit: u32::try_from(last - first + 1).unwrap_or(1),
             },
             Mode::Client | Mode::ClientIndividual => {
-                Command::Acceptor(AcceptorCommand::MarkWritten { subscription: self.id, number: last })
+                Command::Acceptor(AcceptorCommand::MarkWritten {
+                    subscription: self.id,
+                    number: last,
+                })
             }
         });
     }
 
     fn unreported(&self) -> Option<(u64, u64)> {
-        (self.last_encoded > self.last_reported).then_some((self.last_reported + 1, self.last_encoded))
+        (self.last_encoded > self.last_reported)
+            .then_some((self.last_reported + 1, self.last_encoded))
     }
 
     pub(super) fn has_unacked(&self) -> bool {
@@ -151,7 +165,10 @@ impl Subscription {
     /// Returns the number of the oldest unacknowledged delivery whose `message-id` header is `text`.
     pub(super) fn find(&self, text: &str) -> Option<u64> {
         let is_match = has_message_id(text);
-        self.unacked.iter().find(|(_, id)| id.as_ref().is_some_and(&is_match)).map(|(number, _)| *number)
+        self.unacked
+            .iter()
+            .find(|(_, id)| id.as_ref().is_some_and(&is_match))
+            .map(|(number, _)| *number)
     }
 
     /// Removes the deliveries that an `ACK` or `NACK` for delivery `number` covers. Returns `None` if that
@@ -162,7 +179,10 @@ impl Subscription {
             Mode::Client if self.unacked.contains_key(&number) => {
                 Some(self.unacked.extract_if(..=number, |_, _| true).collect())
             }
-            _ => self.unacked.remove_entry(&number).map(|delivery| vec![delivery]),
+            _ => self
+                .unacked
+                .remove_entry(&number)
+                .map(|delivery| vec![delivery]),
         }
     }
 
@@ -173,10 +193,20 @@ impl Subscription {
 
     /// Updates the number of deliveries acknowledged in open transactions, and extends the prefetch window by
     /// that number. Otherwise a transaction could never receive more messages than the prefetch size.
-    pub(super) fn update_transacted(&mut self, upstream: &Upstream, update: impl FnOnce(usize) -> usize) {
+    pub(super) fn update_transacted(
+        &mut self,
+        upstream: &Upstream,
+        update: impl FnOnce(usize) -> usize,
+    ) {
         self.transacted = update(self.transacted);
-        let prefetch = self.prefetch.saturating_add(u32::try_from(self.transacted).unwrap_or(u32::MAX));
-        upstream.submit_oneway(Command::SetPrefetch { subscription: self.id, prefetch, extension: Some(0) });
+        let prefetch = self
+            .prefetch
+            .saturating_add(u32::try_from(self.transacted).unwrap_or(u32::MAX));
+        upstream.submit_oneway(Command::SetPrefetch {
+            subscription: self.id,
+            prefetch,
+            extension: Some(0),
+        });
     }
 
     /// Returns the commands that settle `deliveries`. The caller must submit all of them.
@@ -190,10 +220,17 @@ impl Subscription {
         for run in deliveries.chunk_by(|earlier, later| earlier.0 + 1 == later.0) {
             if matches!(kind, AckKind::Redelivered { .. }) {
                 // The broker recalls all undelivered messages, but STOMP cannot recall messages from a client.
-                commands.push(Command::MarkDelivered { subscription: self.id, number: self.last_encoded });
+                commands.push(Command::MarkDelivered {
+                    subscription: self.id,
+                    number: self.last_encoded,
+                });
                 self.epoch = self.epoch.wrapping_add(1);
             }
-            commands.push(self.ack((run[0].0, run[run.len() - 1].0), kind.clone(), transaction.cloned()));
+            commands.push(self.ack(
+                (run[0].0, run[run.len() - 1].0),
+                kind.clone(),
+                transaction.cloned(),
+            ));
         }
         commands
     }
@@ -204,7 +241,13 @@ impl Subscription {
         kind: AckKind,
         transaction: Option<TransactionId>,
     ) -> Command {
-        Command::Acknowledge(Ack { subscription: self.id, first, last, kind, transaction })
+        Command::Acknowledge(Ack {
+            subscription: self.id,
+            first,
+            last,
+            kind,
+            transaction,
+        })
     }
 
     /// Closes the subscription and requeues its unacknowledged messages. They are flagged as redelivered, because
@@ -213,13 +256,17 @@ impl Subscription {
     pub(super) fn close(self, upstream: &Upstream, is_requested: bool) -> Receipt {
         let unacked = match self.mode {
             Mode::Browse => {
-                return upstream
-                    .submit(Command::CloseSubscription { subscription: self.id, last_delivered: 0 });
+                return upstream.submit(Command::CloseSubscription {
+                    subscription: self.id,
+                    last_delivered: 0,
+                });
             }
             Mode::Auto => self.unreported(),
-            Mode::Client | Mode::ClientIndividual => {
-                self.unacked.keys().next().map(|first| (*first, self.last_encoded))
-            }
+            Mode::Client | Mode::ClientIndividual => self
+                .unacked
+                .keys()
+                .next()
+                .map(|first| (*first, self.last_encoded)),
         };
         if is_requested {
             release_subscription(upstream.connection(), self.id, unacked)

@@ -43,14 +43,20 @@ impl Subscriptions {
         let name = subscribe::name(frame).unwrap_or_default();
         limit::check("subscription", self.open.len(), name)?;
         if self.by_name.contains_key(name) {
-            return Err(Error::new(format!("subscription `{}` already exists", excerpt(name))));
+            return Err(Error::new(format!(
+                "subscription `{}` already exists",
+                excerpt(name)
+            )));
         }
         self.last_id += 1;
         let id = SubscriptionId(self.last_id);
         let (subscription, command) = subscribe::translate(frame, name, id, destination)?;
         upstream.submit(command).await?;
         if subscription.mode == Mode::Browse {
-            upstream.submit_oneway(Command::GrantCredit { subscription: id, credit: subscription.prefetch });
+            upstream.submit_oneway(Command::GrantCredit {
+                subscription: id,
+                credit: subscription.prefetch,
+            });
         }
         self.by_name.insert(name.to_owned(), id);
         self.open.insert(id, subscription);
@@ -58,7 +64,11 @@ impl Subscriptions {
     }
 
     /// Closes a subscription. If the frame names a durable subscription, also deletes that subscription.
-    pub(super) fn unsubscribe(&mut self, frame: &Frame<'_>, upstream: &Upstream) -> Result<Receipt> {
+    pub(super) fn unsubscribe(
+        &mut self,
+        frame: &Frame<'_>,
+        upstream: &Upstream,
+    ) -> Result<Receipt> {
         let closed = subscribe::name(frame).and_then(|name| {
             let id = self.by_name.remove(name)?;
             let mut subscription = self.open.remove(&id)?;
@@ -69,13 +79,15 @@ impl Subscriptions {
             Some(subscription.close(upstream, true))
         });
         match (subscribe::durable_name(frame), closed) {
-            (Some(name), _) => {
-                Ok(upstream.submit(Command::Unsubscribe { name: name.into(), is_shared: false }))
-            }
+            (Some(name), _) => Ok(upstream.submit(Command::Unsubscribe {
+                name: name.into(),
+                is_shared: false,
+            })),
             (None, Some(closed)) => Ok(closed),
-            (None, None) => {
-                Err(Error::new(format!("subscription `{}` not found", excerpt(frame.require("id")?))))
-            }
+            (None, None) => Err(Error::new(format!(
+                "subscription `{}` not found",
+                excerpt(frame.require("id")?)
+            ))),
         }
     }
 
@@ -100,25 +112,36 @@ impl Subscriptions {
             return self.has_closed_any
                 && match frame.get("subscription") {
                     Some(name) => !self.by_name.contains_key(name),
-                    None => frame.get("message-id").is_some_and(|id| self.locate(id, None).is_none()),
+                    None => frame
+                        .get("message-id")
+                        .is_some_and(|id| self.locate(id, None).is_none()),
                 };
         };
-        let Some((prefix, _)) = id.split_once('-') else { return false };
-        prefix
-            .parse::<u64>()
-            .is_ok_and(|id| (1..=self.last_id).contains(&id) && !self.open.contains_key(&SubscriptionId(id)))
+        let Some((prefix, _)) = id.split_once('-') else {
+            return false;
+        };
+        prefix.parse::<u64>().is_ok_and(|id| {
+            (1..=self.last_id).contains(&id) && !self.open.contains_key(&SubscriptionId(id))
+        })
     }
 
     /// Removes the deliveries that an `ACK` or `NACK` frame covers, and returns them with their subscription.
     pub(super) fn take(&mut self, frame: &Frame<'_>) -> Result<(&mut Subscription, Vec<Delivery>)> {
-        let id = frame.require("id").or_else(|error| frame.get("message-id").ok_or(error))?;
-        let taken = self.locate(id, frame.get("subscription")).and_then(|(subscription, number)| {
-            let subscription = self.open.get_mut(&subscription)?;
-            let deliveries = subscription.take(number)?;
-            Some((subscription, deliveries))
-        });
+        let id = frame
+            .require("id")
+            .or_else(|error| frame.get("message-id").ok_or(error))?;
+        let taken =
+            self.locate(id, frame.get("subscription"))
+                .and_then(|(subscription, number)| {
+                    let subscription = self.open.get_mut(&subscription)?;
+                    let deliveries = subscription.take(number)?;
+                    Some((subscription, deliveries))
+                });
         taken.ok_or_else(|| {
-            Error::new(format!("message `{}` is not awaiting an acknowledgement", excerpt(id)))
+            Error::new(format!(
+                "message `{}` is not awaiting an acknowledgement",
+                excerpt(id)
+            ))
         })
     }
 
@@ -133,27 +156,45 @@ impl Subscriptions {
             Some(name) => self.by_name.get(name).map(|id| self.open.range(id..=id))?,
             None => self.open.range(..),
         };
-        let found = candidates.clone().find_map(|(subscription, it)| Some((*subscription, it.find(id)?)));
-        found.or_else(|| candidates.find_map(|(id, it)| (it.mode == Mode::Browse).then_some((*id, 0))))
+        let found = candidates
+            .clone()
+            .find_map(|(subscription, it)| Some((*subscription, it.find(id)?)));
+        found.or_else(|| {
+            candidates.find_map(|(id, it)| (it.mode == Mode::Browse).then_some((*id, 0)))
+        })
     }
 
     /// Returns whether an unacknowledged message on this connection has the same preserved id as `dispatch`.
     fn is_id_in_use(&self, dispatch: &Dispatch) -> bool {
-        let Some(id) = &dispatch.message.headers().preserved_id else { return false };
-        self.open.values().any(|subscription| subscription.preserved_ids.contains(id))
+        let Some(id) = &dispatch.message.headers().preserved_id else {
+            return false;
+        };
+        self.open
+            .values()
+            .any(|subscription| subscription.preserved_ids.contains(id))
     }
 
     pub(super) fn receive(&mut self, inbound: Inbound) -> Result {
         match inbound {
             Inbound::Dispatch(batch) => {
-                let wanted = batch.into_iter().filter(|it| self.open.contains_key(&it.subscription));
-                self.waiting.extend(wanted.map(|dispatch| (dispatch.subscription, Some(dispatch))));
+                let wanted = batch
+                    .into_iter()
+                    .filter(|it| self.open.contains_key(&it.subscription));
+                self.waiting
+                    .extend(wanted.map(|dispatch| (dispatch.subscription, Some(dispatch))));
             }
-            Inbound::Event(Event::BrowseEnded { subscription }) if self.open.contains_key(&subscription) => {
+            Inbound::Event(Event::BrowseEnded { subscription })
+                if self.open.contains_key(&subscription) =>
+            {
                 self.waiting.push_back((subscription, None));
             }
-            Inbound::Event(Event::PrefetchChanged { subscription, prefetch }) => {
-                self.open.entry(subscription).and_modify(|it| it.prefetch = prefetch);
+            Inbound::Event(Event::PrefetchChanged {
+                subscription,
+                prefetch,
+            }) => {
+                self.open
+                    .entry(subscription)
+                    .and_modify(|it| it.prefetch = prefetch);
             }
             Inbound::Event(
                 Event::ConnectionLost { error }
@@ -173,15 +214,21 @@ impl Subscriptions {
         names: &Destinations,
         upstream: &Upstream,
     ) {
-        let (limit, has_ack_header) = (encoder.buffer.len() + BATCH_BYTES, encoder.version == Version::V1_2);
+        let (limit, has_ack_header) = (
+            encoder.buffer.len() + BATCH_BYTES,
+            encoder.version == Version::V1_2,
+        );
         while encoder.buffer.len() < limit
             && let Some((id, dispatch)) = self.waiting.pop_front_if(|(_, next)| {
                 writer.try_reserve(next.as_ref().map_or(0, |next| next.message.size()))
             })
         {
             // Without an `ack` header, the client acknowledges by message id, and may omit the subscription.
-            let is_ambiguous = !has_ack_header && dispatch.as_ref().is_some_and(|it| self.is_id_in_use(it));
-            let Some(subscription) = self.open.get_mut(&id) else { continue };
+            let is_ambiguous =
+                !has_ack_header && dispatch.as_ref().is_some_and(|it| self.is_id_in_use(it));
+            let Some(subscription) = self.open.get_mut(&id) else {
+                continue;
+            };
             let Some(dispatch) = dispatch else {
                 encoder
                     .frame("MESSAGE")
@@ -192,11 +239,19 @@ impl Subscriptions {
                     .finish(b"");
                 continue;
             };
-            let (headers, number, mode) = (dispatch.message.headers(), dispatch.number, subscription.mode);
+            let (headers, number, mode) = (
+                dispatch.message.headers(),
+                dispatch.number,
+                subscription.mode,
+            );
             if dispatch.epoch != subscription.epoch {
                 continue;
             }
-            if mode != Mode::Browse && headers.expiration.is_some_and(|time| time <= upstream.now()) {
+            if mode != Mode::Browse
+                && headers
+                    .expiration
+                    .is_some_and(|time| time <= upstream.now())
+            {
                 upstream.submit_oneway(subscription.ack((number, number), AckKind::Expired, None));
                 continue;
             }
@@ -211,11 +266,22 @@ impl Subscriptions {
                 .header("subscription", &subscription.name)
                 .header(
                     "destination",
-                    names.name(headers.destination.as_ref().unwrap_or(&subscription.destination)),
+                    names.name(
+                        headers
+                            .destination
+                            .as_ref()
+                            .unwrap_or(&subscription.destination),
+                    ),
                 )
                 .optional("ack", (has_ack_header && mode != Mode::Auto).then_some(ack))
-                .optional("reply-to", headers.reply_to.as_ref().map(|it| names.name(it)))
-                .optional("original-destination", original.as_ref().map(|it| names.name(it)))
+                .optional(
+                    "reply-to",
+                    headers.reply_to.as_ref().map(|it| names.name(it)),
+                )
+                .optional(
+                    "original-destination",
+                    original.as_ref().map(|it| names.name(it)),
+                )
                 .optional("message-id", message_id);
             message::encode(frame, &dispatch.message, dispatch.delivery_count);
         }
@@ -223,7 +289,9 @@ impl Subscriptions {
 
     pub(super) fn report_written(&mut self, upstream: &Upstream) {
         for id in self.in_batch.drain(..) {
-            self.open.entry(id).and_modify(|subscription| subscription.report_written(upstream));
+            self.open
+                .entry(id)
+                .and_modify(|subscription| subscription.report_written(upstream));
         }
     }
 }

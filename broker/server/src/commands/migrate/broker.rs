@@ -16,7 +16,9 @@ const STORES: &str = "persistenceAdapter|persistenceFactory/kahaDB|mKahaDB|level
 impl Translator {
     pub(super) fn broker(&mut self, broker: &Element, beans: &Element) {
         self.set(broker, "broker", "preset = \"activemq\"");
-        let name = self.text(broker, "brokerName").unwrap_or_else(|| "localhost".to_owned());
+        let name = self
+            .text(broker, "brokerName")
+            .unwrap_or_else(|| "localhost".to_owned());
         self.set(broker, "broker", format!("name = {}", quote(&name)));
         if self.is_set(broker, "schedulerSupport") {
             self.set(broker, "broker", "scheduler_time_zone = \"system\"");
@@ -28,7 +30,11 @@ impl Translator {
             );
         }
         if let Some(timeout) = self.positive(broker, "offlineDurableSubscriberTimeout") {
-            self.set(broker, "broker", format!("offline_subscription_timeout = \"{timeout}ms\""));
+            self.set(
+                broker,
+                "broker",
+                format!("offline_subscription_timeout = \"{timeout}ms\""),
+            );
         }
         let has_journal = self.store(broker, beans);
         self.limits(broker, has_journal);
@@ -39,7 +45,9 @@ impl Translator {
         let stores = broker.all(STORES);
         let store = stores.first().copied().unwrap_or(broker);
         let directory = self.data_directory(broker, store);
-        if self.flag(broker, "persistent") == Some(false) || store.name == "memoryPersistenceAdapter" {
+        if self.flag(broker, "persistent") == Some(false)
+            || store.name == "memoryPersistenceAdapter"
+        {
             self.change(
                 broker,
                 "persistent",
@@ -55,15 +63,31 @@ impl Translator {
             }
             return false;
         }
-        self.set(store, "broker", format!("data_directory = {}", quote(&directory.to_string_lossy())));
-        self.note(store, "", "the new store starts empty; check `data_directory`, and move the messages");
+        self.set(
+            store,
+            "broker",
+            format!("data_directory = {}", quote(&directory.to_string_lossy())),
+        );
+        self.note(
+            store,
+            "",
+            "the new store starts empty; check `data_directory`, and move the messages",
+        );
         self.note(store, "", NEVER_MOVED);
 
         let database = self.database_url(store, beans);
         let is_journaled = database.is_some() && store.name.starts_with("journal");
         if let Some(url) = &database {
-            let journaled = if is_journaled { "\njournaled = true" } else { "" };
-            self.set(store, "broker.store", format!("url = {}{journaled}", quote(url)));
+            let journaled = if is_journaled {
+                "\njournaled = true"
+            } else {
+                ""
+            };
+            self.set(
+                store,
+                "broker.store",
+                format!("url = {}{journaled}", quote(url)),
+            );
         }
         let strategy = self.text(store, "journalDiskSyncStrategy");
         if self.flag(store, "enableJournalDiskSyncs") == Some(false)
@@ -82,7 +106,11 @@ impl Translator {
             self.set(locker, "broker", "standby = true");
         }
         if let Some(interval) = self.positive(locker, "lockAcquireSleepInterval") {
-            self.set(locker, "broker", format!("lock_acquire_interval = \"{interval}ms\""));
+            self.set(
+                locker,
+                "broker",
+                format!("lock_acquire_interval = \"{interval}ms\""),
+            );
         }
         database.is_none() || is_journaled
     }
@@ -116,9 +144,14 @@ impl Translator {
             return None;
         };
         bean.is_read.set(true);
-        let mut jdbc = self.text(bean, "url").or_else(|| self.text(bean, "jdbcUrl")).unwrap_or_default();
+        let mut jdbc = self
+            .text(bean, "url")
+            .or_else(|| self.text(bean, "jdbcUrl"))
+            .unwrap_or_default();
         if jdbc.is_empty() && bean.kind().starts_with("PG") {
-            let host = self.text(bean, "serverName").unwrap_or_else(|| "localhost".to_owned());
+            let host = self
+                .text(bean, "serverName")
+                .unwrap_or_else(|| "localhost".to_owned());
             let port = self.positive(bean, "portNumber").unwrap_or(5432);
             jdbc = format!(
                 "jdbc:postgresql://{host}:{port}/{}",
@@ -128,13 +161,16 @@ impl Translator {
         let (address, options) = split_query(&jdbc);
         let (scheme, address) = match address.split_once("://") {
             // Other forms can have a password in the address.
-            Some(("jdbc:postgresql", address)) if !address.contains(['@', '=', ',']) => ("postgres", address),
-            Some(("jdbc:mysql" | "jdbc:mariadb", address)) if !address.contains(['@', '=', ',']) => {
+            Some(("jdbc:postgresql", address)) if !address.contains(['@', '=', ',']) => {
+                ("postgres", address)
+            }
+            Some(("jdbc:mysql" | "jdbc:mariadb", address))
+                if !address.contains(['@', '=', ',']) =>
+            {
                 ("mysql", address)
             }
             _ => {
-                let advice =
-                    "is not one PostgreSQL or MySQL server, so the journal is used; see `broker.store.url`";
+                let advice = "is not one PostgreSQL or MySQL server, so the journal is used; see `broker.store.url`";
                 self.change(store, "dataSource", advice);
                 bean.skip();
                 return None;
@@ -152,12 +188,20 @@ impl Translator {
                 );
             }
         }
-        let Some(user) = self.text(bean, "username").or_else(|| self.text(bean, "user")) else {
+        let Some(user) = self
+            .text(bean, "username")
+            .or_else(|| self.text(bean, "user"))
+        else {
             return Some(format!("{scheme}://{address}{query}"));
         };
-        let password =
-            self.password_placeholder(bean, "database").map(|it| format!(":{it}")).unwrap_or_default();
-        Some(format!("{scheme}://{}{password}@{address}{query}", encode(&user)))
+        let password = self
+            .password_placeholder(bean, "database")
+            .map(|it| format!(":{it}"))
+            .unwrap_or_default();
+        Some(format!(
+            "{scheme}://{}{password}@{address}{query}",
+            encode(&user)
+        ))
     }
 
     fn limits(&mut self, broker: &Element, has_journal: bool) {
@@ -165,7 +209,8 @@ impl Translator {
         if let Some(memory) = usage.first("memoryUsage/memoryUsage") {
             let mut limit = self.size(memory, "limit");
             if let Some(percent) = self.positive(memory, "percentOfJvmHeap") {
-                let advice = "there is no JVM, so a heap of 1 GiB is assumed; adjust `broker.memory_limit`";
+                let advice =
+                    "there is no JVM, so a heap of 1 GiB is assumed; adjust `broker.memory_limit`";
                 self.note(memory, "percentOfJvmHeap", advice);
                 limit = Some(percent.min(100) * 1024 / 100 * MIB);
             }
@@ -175,17 +220,29 @@ impl Translator {
         }
         let (source, limit) = self.disk_limit(usage, "tempUsage/tempUsage", 50 * GIB);
         // 0 would turn spilling off.
-        self.set(source, "broker", format!("temp_limit = {}", size(limit.unwrap_or(1024 * GIB))));
+        self.set(
+            source,
+            "broker",
+            format!("temp_limit = {}", size(limit.unwrap_or(1024 * GIB))),
+        );
         if let (source, Some(limit)) = self.disk_limit(usage, "storeUsage/storeUsage", 100 * GIB)
             && has_journal
         {
-            self.set(source, "broker.store", format!("store_limit = {}", size(limit)));
+            self.set(
+                source,
+                "broker.store",
+                format!("store_limit = {}", size(limit)),
+            );
         }
 
         let fails_at_once = self.is_set(usage, "sendFailIfNoSpace");
         let timeout = match self.positive(usage, "sendFailIfNoSpaceAfterTimeout") {
             _ if fails_at_once => {
-                self.note(usage, "sendFailIfNoSpace", "a send waits a second for paging before it fails");
+                self.note(
+                    usage,
+                    "sendFailIfNoSpace",
+                    "a send waits a second for paging before it fails",
+                );
                 "1s".to_owned()
             }
             Some(timeout) => format!("{timeout}ms"),
@@ -196,7 +253,12 @@ impl Translator {
     }
 
     /// Returns the element that decides a limit, and the limit in bytes if there is one.
-    fn disk_limit<'a>(&mut self, usage: &'a Element, path: &str, default: u64) -> (&'a Element, Option<u64>) {
+    fn disk_limit<'a>(
+        &mut self,
+        usage: &'a Element,
+        path: &str,
+        default: u64,
+    ) -> (&'a Element, Option<u64>) {
         match usage.first(path) {
             Some(element) => (element, self.size(element, "limit")),
             None => (usage, Some(default)),

@@ -24,24 +24,34 @@ impl Translator {
                 None => self.change(connector, "", "is left out; expected a `uri`"),
             }
         }
-        let verifies_clients = connectors.iter().any(|(_, uri)| needs_client_certificate(uri));
+        let verifies_clients = connectors
+            .iter()
+            .any(|(_, uri)| needs_client_certificate(uri));
         let tls = if connectors.iter().any(|(_, uri)| is_tls(uri)) {
             self.tls(broker, verifies_clients)
         } else {
             String::new()
         };
-        let accepts = |url: &str| check(&format!("[broker]\nlisten = [{}]\n{tls}", quote(url))).is_ok();
+        let accepts =
+            |url: &str| check(&format!("[broker]\nlisten = [{}]\n{tls}", quote(url))).is_ok();
 
         let mut openwire = Vec::new();
         for (connector, uri) in &connectors {
-            let Some(url) = self.listen_url(connector, uri, verifies_clients, &accepts) else { continue };
+            let Some(url) = self.listen_url(connector, uri, verifies_clients, &accepts) else {
+                continue;
+            };
             self.append(connector, "listen", quote(&url));
-            if ["tcp:", "ssl:", "nio", "auto"].iter().any(|scheme| url.starts_with(scheme)) {
+            if ["tcp:", "ssl:", "nio", "auto"]
+                .iter()
+                .any(|scheme| url.starts_with(scheme))
+            {
                 openwire.push(*connector);
             }
         }
         // A broker announces only its first OpenWire address. The attributes of other connectors get reported.
-        let Some(first) = openwire.first() else { return };
+        let Some(first) = openwire.first() else {
+            return;
+        };
         if let Some(uri) = self.text(first, "discoveryUri")
             && let Some(agent) = self.multicast_url(first, "discoveryUri", &uri)
         {
@@ -55,11 +65,17 @@ impl Translator {
     /// Adds `[broker.tls]` and returns it. Validation rejects it and the TLS addresses until the files exist.
     fn tls(&mut self, broker: &Element, verifies_clients: bool) -> String {
         let source = broker.first("sslContext/sslContext").unwrap_or(broker);
-        let (certificate, ca) = (self.directory.join("broker.pem"), self.directory.join("client-ca.pem"));
+        let (certificate, ca) = (
+            self.directory.join("broker.pem"),
+            self.directory.join("client-ca.pem"),
+        );
         let mut lines = format!("certificate = {}", quote(&certificate.to_string_lossy()));
         if !certificate.exists() {
             // `keytool` reads both JKS and PKCS#12, including the old ciphers that OpenSSL 3 refuses.
-            let (store, pem) = (self.store_path(source, "keyStore"), shell_word(&certificate));
+            let (store, pem) = (
+                self.store_path(source, "keyStore"),
+                shell_word(&certificate),
+            );
             let command = format!(
                 "keytool -importkeystore -srckeystore {store} -destkeystore {pem}.p12 -deststoretype PKCS12 && \
                  openssl pkcs12 -nodes -in {pem}.p12 -out {pem}.new && mv {pem}.new {pem} && rm {pem}.p12"
@@ -70,8 +86,9 @@ impl Translator {
             lines = format!("{lines}\nclient_ca = {}", quote(&ca.to_string_lossy()));
             if !ca.exists() {
                 let (store, pem) = (self.store_path(source, "trustStore"), shell_word(&ca));
-                let command =
-                    format!("keytool -list -rfc -keystore {store} > {pem}.new && mv {pem}.new {pem}");
+                let command = format!(
+                    "keytool -list -rfc -keystore {store} > {pem}.new && mv {pem}.new {pem}"
+                );
                 self.ask_for_export(source, "trustStore", &command);
             }
         }
@@ -82,7 +99,10 @@ impl Translator {
 
     /// Returns the path of a key store or trust store for use in a shell, or a placeholder if the file does not give it.
     fn store_path(&self, context: &Element, attribute: &str) -> String {
-        match context.peek(attribute).map(|location| self.locate(location)) {
+        match context
+            .peek(attribute)
+            .map(|location| self.locate(location))
+        {
             Some(Ok(path)) => shell_word(&path),
             Some(Err(_)) | None => attribute.to_uppercase(),
         }
@@ -90,8 +110,9 @@ impl Translator {
 
     fn ask_for_export(&mut self, context: &Element, attribute: &str, command: &str) {
         let directory = shell_word(&self.directory);
-        let advice =
-            format!("export it with `(umask 077 && mkdir -p {directory} && {command})`, and migrate again");
+        let advice = format!(
+            "export it with `(umask 077 && mkdir -p {directory} && {command})`, and migrate again"
+        );
         self.change(context, attribute, advice);
     }
 
@@ -103,7 +124,11 @@ impl Translator {
         accepts: &dyn Fn(&str) -> bool,
     ) -> Option<String> {
         let Some((scheme, host, port)) = split_address(uri) else {
-            self.change(connector, "uri", "is left out; expected `SCHEME://HOST:PORT`");
+            self.change(
+                connector,
+                "uri",
+                "is left out; expected `SCHEME://HOST:PORT`",
+            );
             return None;
         };
         if scheme.starts_with("http") {
@@ -144,8 +169,16 @@ impl Translator {
             } else if let Some(option) = spellings.into_iter().find(|it| is_valid(it)) {
                 options.push(option);
             } else {
-                let reason = if is_available { "has no equivalent" } else { "cannot be checked yet" };
-                self.change(connector, "uri", format!("the option `{name}` {reason} and is left out"));
+                let reason = if is_available {
+                    "has no equivalent"
+                } else {
+                    "cannot be checked yet"
+                };
+                self.change(
+                    connector,
+                    "uri",
+                    format!("the option `{name}` {reason} and is left out"),
+                );
             }
         }
         if scheme.starts_with("auto") {
@@ -181,7 +214,11 @@ impl Translator {
                 "the broker has no users; choose `--access users`, `--access loopback` or `--access anonymous`"
             }
         };
-        self.change(connector, "uri", format!("listens on 127.0.0.1 instead of {host}, because {reason}"));
+        self.change(
+            connector,
+            "uri",
+            format!("listens on 127.0.0.1 instead of {host}, because {reason}"),
+        );
         "127.0.0.1"
     }
 
@@ -198,7 +235,10 @@ impl Translator {
         let mut url = address.to_owned();
         for (name, value) in options {
             if ["group", "interface", "timeToLive"].contains(&name) {
-                url = format!("{url}{}{name}={value}", if url.contains('?') { '&' } else { '?' });
+                url = format!(
+                    "{url}{}{name}={value}",
+                    if url.contains('?') { '&' } else { '?' }
+                );
             } else if !is_tuning(name) {
                 self.change(
                     element,
@@ -216,7 +256,11 @@ impl Translator {
             let uri = self.text(connector, "uri").unwrap_or_default();
             let peers = self.peers(connector, &uri);
             if peers.is_empty() {
-                self.change(connector, "", "is left out; write `[broker.bridges.NAME]` by hand");
+                self.change(
+                    connector,
+                    "",
+                    "is left out; write `[broker.bridges.NAME]` by hand",
+                );
                 connector.skip();
                 continue;
             }
@@ -231,7 +275,11 @@ impl Translator {
             for (name, url) in peers {
                 // ActiveMQ ignores its own address, so that all brokers can have the same list.
                 if self.is_own_address(broker, &url) {
-                    self.note(connector, "uri", format!("{url} is left out, because it is this broker"));
+                    self.note(
+                        connector,
+                        "uri",
+                        format!("{url} is left out, because it is this broker"),
+                    );
                     continue;
                 }
                 if is_list {
@@ -261,29 +309,45 @@ impl Translator {
                           broker with `direction = \"both\"` here";
             self.change(connector, "", advice);
         }
-        for Bridge { connector, name, url, credentials, keys } in bridges {
+        for Bridge {
+            connector,
+            name,
+            url,
+            credentials,
+            keys,
+        } in bridges
+        {
             let table = self.new_table("bridges", &name);
             // Names only keep messages and demand from returning, which they cannot do after a single hop.
             if keys.max_hops > 1 && !url.starts_with("discovery:") {
-                let advice =
-                    format!("if {url} has bridges of its own, rename `[{table}]` to its `brokerName`");
+                let advice = format!(
+                    "if {url} has bridges of its own, rename `[{table}]` to its `brokerName`"
+                );
                 self.change(connector, "uri", advice);
             }
             // One setting, because a bridge without its filters would forward too much.
             self.set(
                 connector,
                 &table,
-                format!("url = {}\n{}", quote(&format!("{url}{credentials}")), keys.render()),
+                format!(
+                    "url = {}\n{}",
+                    quote(&format!("{url}{credentials}")),
+                    keys.render()
+                ),
             );
         }
     }
 
     /// Returns whether the file shows that `url` leads to `broker` itself.
     fn is_own_address(&mut self, broker: &Element, url: &str) -> bool {
-        let Some((_, host, port)) = split_address(url) else { return false };
+        let Some((_, host, port)) = split_address(url) else {
+            return false;
+        };
         for connector in broker.all("transportConnectors/transportConnector") {
             let uri = self.text(connector, "uri").unwrap_or_default();
-            let Some((_, own_host, own_port)) = split_address(&uri) else { continue };
+            let Some((_, own_host, own_port)) = split_address(&uri) else {
+                continue;
+            };
             let is_local = |host: &str| ["localhost", "127.0.0.1", "0.0.0.0"].contains(&host);
             if port == own_port && (host == own_host || (is_local(host) && is_local(own_host))) {
                 return true;
@@ -307,7 +371,8 @@ impl Translator {
         } else {
             let mut groups = Vec::new();
             for member in members {
-                let (alternatives, options) = split_composite(member.trim_start_matches("failover:"));
+                let (alternatives, options) =
+                    split_composite(member.trim_start_matches("failover:"));
                 self.report_options(connector, options);
                 groups.push(alternatives);
             }
@@ -318,7 +383,9 @@ impl Translator {
             let (mut hosts, mut urls) = (Vec::new(), Vec::new());
             for member in group {
                 self.report_options(connector, member);
-                let Some((scheme, host, port)) = split_address(member) else { return Vec::new() };
+                let Some((scheme, host, port)) = split_address(member) else {
+                    return Vec::new();
+                };
                 if is_tls(member) {
                     self.change(
                         connector,
@@ -341,14 +408,21 @@ impl Translator {
     fn report_options(&mut self, connector: &Element, uri: &str) {
         for (name, _) in split_query(uri).1 {
             if !is_tuning(name) {
-                self.change(connector, "uri", format!("the option `{name}` is left out of the bridge's URL"));
+                self.change(
+                    connector,
+                    "uri",
+                    format!("the option `{name}` is left out of the bridge's URL"),
+                );
             }
         }
     }
 
     fn bridge_keys(&mut self, connector: &Element) -> BridgeKeys {
         let mut dynamic = self.destinations(connector, "dynamicallyIncludedDestinations");
-        if connector.first("dynamicallyIncludedDestinations").is_none_or(|it| it.children.is_empty()) {
+        if connector
+            .first("dynamicallyIncludedDestinations")
+            .is_none_or(|it| it.children.is_empty())
+        {
             dynamic = everything();
         }
         if self.is_set(connector, "staticBridge") {
@@ -356,19 +430,30 @@ impl Translator {
         }
         let mut excluded = self.destinations(connector, "excludedDestinations");
         // Without the patterns that cancel each other, a connector for queues can be merged with one for topics.
-        dynamic.retain(|it| !excluded.iter().any(|other| other.matches(it.as_destination())));
+        dynamic.retain(|it| {
+            !excluded
+                .iter()
+                .any(|other| other.matches(it.as_destination()))
+        });
         excluded.retain(|it| overlaps_any(&dynamic, it));
         // A message travels only as far as both it and the demand for it may. -1 means no limit.
         let both = self.number(connector, "networkTTL").unwrap_or(1);
         let [messages, consumers] =
             ["messageTTL", "consumerTTL"].map(|name| self.number(connector, name).unwrap_or(both));
-        let hops = [messages, consumers].into_iter().filter(|it| *it >= 0).min().unwrap_or(i64::MAX);
+        let hops = [messages, consumers]
+            .into_iter()
+            .filter(|it| *it >= 0)
+            .min()
+            .unwrap_or(i64::MAX);
         if !(1..=16).contains(&hops) {
-            self.change(connector, "networkTTL", "`max_hops` is limited to the range from 1 to 16");
+            self.change(
+                connector,
+                "networkTTL",
+                "`max_hops` is limited to the range from 1 to 16",
+            );
         }
         if !self.is_set(connector, "decreaseNetworkConsumerPriority") {
-            let advice =
-                "local consumers always come first, and the bridge takes what exceeds their prefetch";
+            let advice = "local consumers always come first, and the bridge takes what exceeds their prefetch";
             self.change(connector, "decreaseNetworkConsumerPriority", advice);
         }
         BridgeKeys {
@@ -377,7 +462,10 @@ impl Translator {
             excluded,
             always: self.destinations(connector, "staticallyIncludedDestinations"),
             max_hops: hops.clamp(1, 16),
-            prefetch: self.positive(connector, "prefetchSize").unwrap_or(1000).min(10_000),
+            prefetch: self
+                .positive(connector, "prefetchSize")
+                .unwrap_or(1000)
+                .min(10_000),
         }
     }
 }
@@ -405,7 +493,9 @@ impl BridgeKeys {
     /// Adds the destinations of another connector to the same broker. Returns whether one bridge does what both did.
     fn merge(&mut self, other: &Self) -> bool {
         let restricts = |a: &Self, b: &Self| {
-            a.excluded.iter().any(|it| !b.excluded.contains(it) && overlaps_any(&b.dynamic, it))
+            a.excluded
+                .iter()
+                .any(|it| !b.excluded.contains(it) && overlaps_any(&b.dynamic, it))
         };
         let is_exact = (self.is_duplex, self.max_hops) == (other.is_duplex, other.max_hops)
             && !restricts(self, other)
@@ -427,19 +517,27 @@ impl BridgeKeys {
     }
 
     fn render(&self) -> String {
-        let names = |patterns: &[DestinationPattern]| array(patterns.iter().map(ToString::to_string));
-        let mut lines = vec![format!("direction = \"{}\"", if self.is_duplex { "both" } else { "outbound" })];
+        let names =
+            |patterns: &[DestinationPattern]| array(patterns.iter().map(ToString::to_string));
+        let mut lines = vec![format!(
+            "direction = \"{}\"",
+            if self.is_duplex { "both" } else { "outbound" }
+        )];
         if !everything().iter().all(|it| self.dynamic.contains(it)) {
             lines.push(format!("destinations = {}", names(&self.dynamic)));
         }
-        for (key, patterns) in
-            [("excluded_destinations", &self.excluded), ("static_destinations", &self.always)]
-        {
+        for (key, patterns) in [
+            ("excluded_destinations", &self.excluded),
+            ("static_destinations", &self.always),
+        ] {
             if !patterns.is_empty() {
                 lines.push(format!("{key} = {}", names(patterns)));
             }
         }
-        lines.push(format!("max_hops = {}\nprefetch = {}", self.max_hops, self.prefetch));
+        lines.push(format!(
+            "max_hops = {}\nprefetch = {}",
+            self.max_hops, self.prefetch
+        ));
         lines.join("\n")
     }
 }
@@ -449,13 +547,21 @@ fn shell_word(path: &Path) -> String {
 }
 
 fn overlaps_any(patterns: &[DestinationPattern], other: &DestinationPattern) -> bool {
-    patterns.iter().any(|it| it.overlaps(other.as_destination()))
+    patterns
+        .iter()
+        .any(|it| it.overlaps(other.as_destination()))
 }
 
 /// Splits a URL into its address and its options.
 pub(super) fn split_query(uri: &str) -> (&str, Vec<(&str, &str)>) {
     let (address, query) = uri.split_once('?').unwrap_or((uri, ""));
-    (address.trim(), query.split('&').filter_map(|option| option.trim().split_once('=')).collect())
+    (
+        address.trim(),
+        query
+            .split('&')
+            .filter_map(|option| option.trim().split_once('='))
+            .collect(),
+    )
 }
 
 /// Returns the scheme, the host and the port.
@@ -471,7 +577,10 @@ fn split_address(uri: &str) -> Option<(&str, &str, u16)> {
 /// Splits `(A,B)?OPTIONS` into its members and the rest. The parentheses are optional.
 fn split_composite(text: &str) -> (Vec<&str>, &str) {
     let text = text.trim().trim_start_matches("//");
-    let (list, rest) = text.strip_prefix('(').and_then(|it| it.rsplit_once(')')).unwrap_or((text, ""));
+    let (list, rest) = text
+        .strip_prefix('(')
+        .and_then(|it| it.rsplit_once(')'))
+        .unwrap_or((text, ""));
     let mut depth = 0;
     let members = list.split(|character: char| {
         match character {
@@ -491,12 +600,14 @@ fn is_tls(uri: &str) -> bool {
 
 fn needs_client_certificate(uri: &str) -> bool {
     let options = split_query(uri).1;
-    options
-        .iter()
-        .any(|(name, value)| name.ends_with("needClientAuth") && !value.eq_ignore_ascii_case("false"))
+    options.iter().any(|(name, value)| {
+        name.ends_with("needClientAuth") && !value.eq_ignore_ascii_case("false")
+    })
 }
 
 fn is_tuning(option: &str) -> bool {
-    let name = option.trim_start_matches("transport.").trim_start_matches("wireFormat.");
+    let name = option
+        .trim_start_matches("transport.")
+        .trim_start_matches("wireFormat.");
     TUNING_OPTIONS.split_whitespace().any(|it| it == name)
 }

@@ -33,13 +33,22 @@ const USERS_FILE: &str = "users.toml";
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// ActiveMQ's configuration file. The translation goes to standard output, and the report to standard error.
-    #[arg(value_name = "activemq.xml", required_unless_present = "drain", conflicts_with = "drain")]
+    #[arg(
+        value_name = "activemq.xml",
+        required_unless_present = "drain",
+        conflicts_with = "drain"
+    )]
     file: Option<PathBuf>,
     /// Value of a `${NAME}` placeholder; may be repeated. Overrides the properties files and the environment.
     #[arg(short = 'D', value_name = "NAME=VALUE", conflicts_with = "drain")]
     define: Vec<String>,
     /// Directory for the users file, passwords and certificates that the configuration refers to.
-    #[arg(long, value_name = "DIR", default_value = ".", conflicts_with = "drain")]
+    #[arg(
+        long,
+        value_name = "DIR",
+        default_value = ".",
+        conflicts_with = "drain"
+    )]
     directory: PathBuf,
     /// Who may use the broker, if the file has no users.
     #[arg(long, value_enum, conflicts_with = "drain")]
@@ -59,24 +68,37 @@ impl Options {
 
 fn translate(file: &Path, options: &Options, terminal: Terminal) -> Result<()> {
     let mut translator = Translator {
-        source_directory: std::path::absolute(file)?.parent().context("expected a file")?.to_owned(),
+        source_directory: std::path::absolute(file)?
+            .parent()
+            .context("expected a file")?
+            .to_owned(),
         directory: std::path::absolute(&options.directory)?,
         access: options.access,
         ..Translator::default()
     };
     for definition in &options.define {
-        let (name, value) = definition.split_once('=').context("expected `-D NAME=VALUE`")?;
-        translator.overrides.insert(name.to_owned(), value.to_owned());
+        let (name, value) = definition
+            .split_once('=')
+            .context("expected `-D NAME=VALUE`")?;
+        translator
+            .overrides
+            .insert(name.to_owned(), value.to_owned());
     }
-    let text =
-        String::from_utf8(properties::read(file)?).unwrap_or_else(|it| properties::latin1(it.as_bytes()));
+    let text = String::from_utf8(properties::read(file)?)
+        .unwrap_or_else(|it| properties::latin1(it.as_bytes()));
     let name = printable(&file.to_string_lossy());
     let failed = || format!("cannot translate {name}");
-    translator.translate(&xml::parse(&text).with_context(failed)?).with_context(failed)?;
+    translator
+        .translate(&xml::parse(&text).with_context(failed)?)
+        .with_context(failed)?;
     // Validation reads these files.
     let files = write_private_files(&translator, terminal)?;
 
-    let Translator { mut settings, mut findings, .. } = translator;
+    let Translator {
+        mut settings,
+        mut findings,
+        ..
+    } = translator;
     for (index, reason) in output::reject_invalid(&mut settings)? {
         let setting = &settings[index];
         findings.push(Finding {
@@ -87,17 +109,32 @@ fn translate(file: &Path, options: &Options, terminal: Terminal) -> Result<()> {
         });
     }
     findings.sort_by_key(|finding| (finding.severity == Severity::Note, finding.line));
-    let changes = findings.iter().filter(|finding| finding.severity == Severity::Change).count();
+    let changes = findings
+        .iter()
+        .filter(|finding| finding.severity == Severity::Change)
+        .count();
     let mut comments = format!("# Translated from {name} by `corriere migrate`.\n");
     let mut report = Vec::new();
-    for Finding { line, severity, subject, advice } in &findings {
-        let severity = if *severity == Severity::Change { "change" } else { "note" };
+    for Finding {
+        line,
+        severity,
+        subject,
+        advice,
+    } in &findings
+    {
+        let severity = if *severity == Severity::Change {
+            "change"
+        } else {
+            "note"
+        };
         comments += &format!("# Line {line}, {severity}: {subject}: {advice}\n");
         report.push(format!("{name}:{line}: {severity}: {subject}: {advice}"));
     }
     report.extend(files.iter().map(|path| format!("Wrote {path}.")));
     if changes == 0 {
-        report.push("Nothing is left to decide. Read the notes, and run the configuration.".to_owned());
+        report.push(
+            "Nothing is left to decide. Read the notes, and run the configuration.".to_owned(),
+        );
     }
     let configuration = comments + &output::render(&settings);
     terminal.print(
@@ -111,7 +148,9 @@ fn translate(file: &Path, options: &Options, terminal: Terminal) -> Result<()> {
     }
     ensure!(
         changes == 0,
-        Incomplete(format!("decide on {changes} change(s) before you run the configuration"))
+        Incomplete(format!(
+            "decide on {changes} change(s) before you run the configuration"
+        ))
     );
     Ok(())
 }
@@ -125,9 +164,13 @@ fn write_private_files(translator: &Translator, terminal: Terminal) -> Result<Ve
     }
     if !paths.is_empty() {
         let directory = &translator.directory;
-        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        fs::create_dir_all(directory)
+            .with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    let existing: Vec<_> = paths.iter().filter(|path| fs::symlink_metadata(path).is_ok()).collect();
+    let existing: Vec<_> = paths
+        .iter()
+        .filter(|path| fs::symlink_metadata(path).is_ok())
+        .collect();
     for path in &existing {
         terminal.confirm(&format!("replace {}", path.display()))?;
     }
@@ -144,5 +187,8 @@ fn write_private_files(translator: &Translator, terminal: Terminal) -> Result<Ve
     if let Some(users) = &translator.users {
         users.save(&users_file)?;
     }
-    Ok(paths.iter().map(|path| path.display().to_string()).collect())
+    Ok(paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect())
 }

@@ -41,7 +41,11 @@ pub(super) fn reject_invalid(settings: &mut [Setting]) -> Result<Vec<(usize, Str
         // Leaving out users or rules would open the broker.
         let is_essential =
             table.starts_with("broker.permissions.") || later[0].text.starts_with("users_file");
-        ensure!(!is_essential && !later[0].is_rejected, "cannot translate line {}: {reason}", later[0].line);
+        ensure!(
+            !is_essential && !later[0].is_rejected,
+            "cannot translate line {}: {reason}",
+            later[0].line
+        );
         later[0].is_rejected = true;
         // The other keys of a named table mean nothing without its first.
         if table.matches('.').count() > 1 && earlier.iter().all(|it| it.table != table) {
@@ -64,17 +68,28 @@ pub(super) fn check(configuration: &str) -> Result<(), String> {
     });
     let Err(error) = result else { return Ok(()) };
     let error = error.to_string();
-    let first = error.lines().find(|line| !line.ends_with("errors:")).unwrap_or_default();
+    let first = error
+        .lines()
+        .find(|line| !line.ends_with("errors:"))
+        .unwrap_or_default();
     let first = first.trim_start_matches("- ");
     // The position refers to a text that the user never sees.
-    let Some((key, rest)) = first.split_once(" (output:") else { return Err(first.to_owned()) };
-    Err(format!("{key}{}", rest.split_once(')').map_or(rest, |(_, reason)| reason)))
+    let Some((key, rest)) = first.split_once(" (output:") else {
+        return Err(first.to_owned());
+    };
+    Err(format!(
+        "{key}{}",
+        rest.split_once(')').map_or(rest, |(_, reason)| reason)
+    ))
 }
 
 pub(super) fn render(settings: &[Setting]) -> String {
     let mut tables: Vec<(&str, Vec<&Setting>)> = vec![(BROKER, Vec::new())];
     for setting in settings {
-        match tables.iter_mut().rfind(|(table, _)| *table == setting.table) {
+        match tables
+            .iter_mut()
+            .rfind(|(table, _)| *table == setting.table)
+        {
             Some((_, members)) => members.push(setting),
             None => tables.push((setting.table.as_str(), vec![setting])),
         }
@@ -93,7 +108,12 @@ pub(super) fn render(settings: &[Setting]) -> String {
         }
         for list in lists {
             lines.push(format!("{list} = ["));
-            lines.extend(members.iter().filter(|it| it.list == Some(list)).map(|it| it.render("    ", ",")));
+            lines.extend(
+                members
+                    .iter()
+                    .filter(|it| it.list == Some(list))
+                    .map(|it| it.render("    ", ",")),
+            );
             lines.push("]".to_owned());
         }
     }
@@ -103,16 +123,26 @@ pub(super) fn render(settings: &[Setting]) -> String {
 impl Setting {
     fn render(&self, indent: &str, separator: &str) -> String {
         let marker = if self.is_rejected { "# " } else { "" };
-        let mut lines: Vec<_> =
-            self.text.lines().map(|line| format!("{indent}{marker}{line}{separator}")).collect();
-        lines[0] = format!("{:<48}  # <{}>, line {}", lines[0], printable(&self.element), self.line);
+        let mut lines: Vec<_> = self
+            .text
+            .lines()
+            .map(|line| format!("{indent}{marker}{line}{separator}"))
+            .collect();
+        lines[0] = format!(
+            "{:<48}  # <{}>, line {}",
+            lines[0],
+            printable(&self.element),
+            self.line
+        );
         lines.join("\n")
     }
 }
 
 /// Returns a TOML string.
 pub(super) fn quote(text: &str) -> String {
-    serde_json::Value::from(text).to_string().replace('\x7f', "\\u007f")
+    serde_json::Value::from(text)
+        .to_string()
+        .replace('\x7f', "\\u007f")
 }
 
 /// Returns a TOML array of strings.

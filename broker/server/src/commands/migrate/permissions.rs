@@ -33,8 +33,15 @@ struct Entry<'a> {
 }
 
 impl Translator {
-    pub(super) fn security(&mut self, broker: &Element, virtual_topics: &[VirtualTopics]) -> Result<()> {
-        let (accounts, plugin) = (self.accounts(broker), broker.first("plugins/authorizationPlugin"));
+    pub(super) fn security(
+        &mut self,
+        broker: &Element,
+        virtual_topics: &[VirtualTopics],
+    ) -> Result<()> {
+        let (accounts, plugin) = (
+            self.accounts(broker),
+            broker.first("plugins/authorizationPlugin"),
+        );
         let unknown = unknown_plugin(broker);
         self.has_unknown_plugin = unknown.is_some();
         if accounts.is_none() && plugin.is_none() {
@@ -49,17 +56,25 @@ impl Translator {
         // Such a plugin may be the only thing that limits the users.
         let plugin = plugin.or(unknown);
         let map = plugin.and_then(|plugin| plugin.first("map/authorizationMap"));
-        let entries = map.map(|map| self.authorization_entries(map)).unwrap_or_default();
+        let entries = map
+            .map(|map| self.authorization_entries(map))
+            .unwrap_or_default();
 
         // These names have built-in rights in Corriere, which their members must not gain by accident.
         let admins_have_everything = everything().iter().all(|pattern| {
             let Grants { read, write, admin } = combined(&entries, pattern);
-            [read, write, admin].iter().all(|groups| allows(groups, "admins"))
+            [read, write, admin]
+                .iter()
+                .all(|groups| allows(groups, "admins"))
         });
         let keeps_admins = plugin.is_none() || admins_have_everything;
         let rename = |group: &String| {
             let is_reserved = group == "monitors" || (group == "admins" && !keeps_admins);
-            if is_reserved { format!("activemq-{group}") } else { group.clone() }
+            if is_reserved {
+                format!("activemq-{group}")
+            } else {
+                group.clone()
+            }
         };
         let source = broker.first("plugins").unwrap_or(broker);
         let mut accounts = accounts.unwrap_or_default();
@@ -89,11 +104,22 @@ impl Translator {
         }
         for (pattern, element) in rule_patterns(&entries)? {
             let Grants { read, write, admin } = combined(&entries, &pattern);
-            let (kind, name) = (pattern.as_destination().kind().scheme(), pattern.as_destination().name());
+            let (kind, name) = (
+                pattern.as_destination().kind().scheme(),
+                pattern.as_destination().name(),
+            );
             let table = self.new_table("permissions", &format!("{kind}_{name}"));
-            let lines =
-                format!("read = {}\nwrite = {}\nadmin = {}", groups(&read), groups(&write), groups(&admin));
-            self.set(element, &table, format!("{kind} = {}\n{lines}", quote(name)));
+            let lines = format!(
+                "read = {}\nwrite = {}\nadmin = {}",
+                groups(&read),
+                groups(&write),
+                groups(&admin)
+            );
+            self.set(
+                element,
+                &table,
+                format!("{kind} = {}\n{lines}", quote(name)),
+            );
         }
         for entry in &entries {
             self.report_differences(entry, &entries, virtual_topics);
@@ -101,7 +127,11 @@ impl Translator {
         let temporary = "tempDestinationAuthorizationEntry/tempDestinationAuthorizationEntry";
         if let Some(element) = map.and_then(|map| map.first(temporary)) {
             let Grants { read, write, admin } = self.grants(element);
-            self.set(element, "broker", format!("temporary_destination_groups = {}", groups(&admin)));
+            self.set(
+                element,
+                "broker",
+                format!("temporary_destination_groups = {}", groups(&admin)),
+            );
             if !write.contains("*") || !admin.iter().all(|group| allows(&read, group)) {
                 self.change(
                     element,
@@ -122,13 +152,19 @@ impl Translator {
                     self.users = Some(Users::default());
                 }
                 self.require_login(broker);
-                let advice =
-                    format!("clients must log in; run `corriere user add NAME --file {}`", path.display());
+                let advice = format!(
+                    "clients must log in; run `corriere user add NAME --file {}`",
+                    path.display()
+                );
                 self.note(broker, "", advice);
             }
             Some(Access::Anonymous) if !self.has_unknown_plugin => {
                 self.set(broker, "broker", "allow_anonymous = true");
-                self.note(broker, "", "everybody who reaches the broker may do everything, as on ActiveMQ");
+                self.note(
+                    broker,
+                    "",
+                    "everybody who reaches the broker may do everything, as on ActiveMQ",
+                );
             }
             Some(Access::Anonymous | Access::Loopback) | None => {}
         }
@@ -136,7 +172,11 @@ impl Translator {
 
     fn require_login(&mut self, source: &Element) {
         let path = self.directory.join(USERS_FILE);
-        self.set(source, "broker", format!("users_file = {}", quote(&path.to_string_lossy())));
+        self.set(
+            source,
+            "broker",
+            format!("users_file = {}", quote(&path.to_string_lossy())),
+        );
         // ActiveMQ lets every user take part in XA transactions.
         self.set(source, "broker", "xa_groups = [\"*\"]");
         self.note(
@@ -171,7 +211,9 @@ impl Translator {
     fn grants(&mut self, element: &Element) -> Grants {
         let [read, write, admin] = ["read", "write", "admin"].map(|right| {
             let groups = self.text(element, right).unwrap_or_default();
-            split_list(&groups).map(str::to_owned).collect::<BTreeSet<_>>()
+            split_list(&groups)
+                .map(str::to_owned)
+                .collect::<BTreeSet<_>>()
         });
         Grants { read, write, admin }
     }
@@ -182,7 +224,11 @@ impl Translator {
         entries: &[Entry<'_>],
         virtual_topics: &[VirtualTopics],
     ) {
-        let Entry { element, pattern, grants } = entry;
+        let Entry {
+            element,
+            pattern,
+            grants,
+        } = entry;
         let creators = combined(entries, pattern).admin;
         for group in grants.read.union(&grants.write) {
             if !allows(&creators, group) {
@@ -195,8 +241,11 @@ impl Translator {
             for VirtualTopics { prefix, topics } in virtual_topics {
                 if let Ok(queues) = DestinationPattern::queue(&format!("{prefix}{topics}"))
                     && let Some(queues) = intersection(pattern, &queues)
-                    && let Some(name) =
-                        queues.as_destination().name().splitn(prefix.split('.').count(), '.').last()
+                    && let Some(name) = queues
+                        .as_destination()
+                        .name()
+                        .splitn(prefix.split('.').count(), '.')
+                        .last()
                     && let Ok(topic) = DestinationPattern::topic(name)
                     && !allows(&combined(entries, &topic).read, group)
                 {
@@ -218,7 +267,10 @@ fn allows(groups: &BTreeSet<String>, group: &str) -> bool {
 /// Returns what ActiveMQ grants on every destination that matches `pattern`.
 fn combined(entries: &[Entry<'_>], pattern: &DestinationPattern) -> Grants {
     let mut all = Grants::default();
-    for Entry { grants, .. } in entries.iter().filter(|it| it.pattern.matches(pattern.as_destination())) {
+    for Entry { grants, .. } in entries
+        .iter()
+        .filter(|it| it.pattern.matches(pattern.as_destination()))
+    {
         all.read.extend(grants.read.iter().cloned());
         all.write.extend(grants.write.iter().cloned());
         all.admin.extend(grants.admin.iter().cloned());
@@ -231,7 +283,11 @@ fn rule_patterns<'a>(entries: &[Entry<'a>]) -> Result<Vec<(DestinationPattern, &
     let mut rules: Vec<(DestinationPattern, &Element)> = Vec::new();
     for entry in entries {
         let mut patterns = vec![entry.pattern.clone()];
-        patterns.extend(rules.iter().filter_map(|(other, _)| intersection(&entry.pattern, other)));
+        patterns.extend(
+            rules
+                .iter()
+                .filter_map(|(other, _)| intersection(&entry.pattern, other)),
+        );
         for pattern in patterns {
             if rules.iter().all(|(other, _)| *other != pattern) {
                 rules.push((pattern, entry.element));

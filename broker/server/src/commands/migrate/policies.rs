@@ -12,10 +12,16 @@ const TOPIC_PREFETCH: i64 = 32_767;
 
 impl Translator {
     pub(super) fn policies(&mut self, broker: &Element) {
-        let Some(map) = broker.first("destinationPolicy/policyMap") else { return };
+        let Some(map) = broker.first("destinationPolicy/policyMap") else {
+            return;
+        };
         let mut entries: Vec<(DestinationPattern, &Element)> = Vec::new();
         for entry in map.all("policyEntries/policyEntry") {
-            entries.extend(self.patterns(entry).into_iter().map(|pattern| (pattern, entry)));
+            entries.extend(
+                self.patterns(entry)
+                    .into_iter()
+                    .map(|pattern| (pattern, entry)),
+            );
         }
         if let Some(entry) = map.first("defaultEntry/policyEntry") {
             // The default entry applies wherever no other does, whatever these attributes say.
@@ -33,7 +39,11 @@ impl Translator {
                 if let Some(common) = intersection(pattern, other)
                     && entries.iter().all(|(it, _)| *it != common)
                 {
-                    let chosen = if pattern.is_more_specific_than(other) { pattern } else { other };
+                    let chosen = if pattern.is_more_specific_than(other) {
+                        pattern
+                    } else {
+                        other
+                    };
                     let advice = format!(
                         "overlaps `{other}`; `{common}` gets the policy of `{chosen}`, which may not be ActiveMQ's \
                          choice, so give it a policy of its own"
@@ -52,9 +62,13 @@ impl Translator {
                 prioritized.push(*entry);
             }
         }
-        let Some(first) = prioritized.first() else { return };
+        let Some(first) = prioritized.first() else {
+            return;
+        };
         self.set(first, "broker", "prioritized_messages = true");
-        let covers_everything = everything().iter().all(|all| entries.iter().any(|(it, _)| it == all));
+        let covers_everything = everything()
+            .iter()
+            .all(|all| entries.iter().any(|(it, _)| it == all));
         if prioritized.len() < entries.len() || !covers_everything {
             self.change(
                 first,
@@ -68,7 +82,11 @@ impl Translator {
         let destination = pattern.as_destination();
         let (kind, is_topic) = (destination.kind().scheme(), destination.is_topic());
         let table = self.new_table("policies", &format!("{kind}_{}", destination.name()));
-        self.set(entry, &table, format!("{kind} = {}", quote(destination.name())));
+        self.set(
+            entry,
+            &table,
+            format!("{kind} = {}", quote(destination.name())),
+        );
 
         // Without flow control, the limit only decides when ActiveMQ moves messages to disk.
         let has_flow_control = self.flag(entry, "producerFlowControl") != Some(false);
@@ -77,13 +95,16 @@ impl Translator {
         {
             self.set(entry, &table, format!("memory_limit = {}", size(limit)));
         }
-        let (for_queues, for_topics) =
-            (self.number(entry, "queuePrefetch"), self.number(entry, "topicPrefetch"));
+        let (for_queues, for_topics) = (
+            self.number(entry, "queuePrefetch"),
+            self.number(entry, "topicPrefetch"),
+        );
         let prefetch = if is_topic { for_topics } else { for_queues };
         if let Some(prefetch) = prefetch {
             self.set(entry, &table, format!("prefetch = {prefetch}"));
         }
-        if let Some(strategy) = entry.first("pendingMessageLimitStrategy/constantPendingMessageLimitStrategy")
+        if let Some(strategy) =
+            entry.first("pendingMessageLimitStrategy/constantPendingMessageLimitStrategy")
             && let Some(limit) = self.number(strategy, "limit")
             && limit >= 0
             && is_topic
@@ -91,11 +112,19 @@ impl Translator {
             // Both brokers count beyond the prefetch, which is much smaller here for STOMP and MQTT.
             let total = limit.saturating_add(prefetch.unwrap_or(TOPIC_PREFETCH));
             self.set(strategy, &table, format!("pending_limit = {total}"));
-            self.note(strategy, "limit", format!("becomes {total}, to include ActiveMQ's topic prefetch"));
+            self.note(
+                strategy,
+                "limit",
+                format!("becomes {total}, to include ActiveMQ's topic prefetch"),
+            );
         }
         let recovery = "subscriptionRecoveryPolicy/lastImageSubscriptionRecoveryPolicy|fixedCountSubscriptionRecoveryPolicy";
         for policy in entry.all(recovery) {
-            let default = if policy.name.starts_with("lastImage") { 1 } else { 100 };
+            let default = if policy.name.starts_with("lastImage") {
+                1
+            } else {
+                100
+            };
             let count = self.positive(policy, "maximumSize").unwrap_or(default);
             if is_topic {
                 self.set(policy, &table, format!("retained_messages = {count}"));
@@ -117,33 +146,55 @@ impl Translator {
             let for_queues = self.individual_name(strategy, "queue", "ActiveMQ.DLQ.Queue.");
             let for_topics = self.individual_name(strategy, "topic", "ActiveMQ.DLQ.Topic.");
             let name = if is_topic { for_topics } else { for_queues };
-            self.set(strategy, table, format!("dead_letter_queue = {}", quote(&name)));
+            self.set(
+                strategy,
+                table,
+                format!("dead_letter_queue = {}", quote(&name)),
+            );
             if is_topic {
                 let name = name.replace("{name}", "topic.NAME");
-                self.change(strategy, "", format!("the dead letters of the topic NAME go to `{name}`"));
+                self.change(
+                    strategy,
+                    "",
+                    format!("the dead letters of the topic NAME go to `{name}`"),
+                );
             }
         } else if let Some(queue) = self.destinations(strategy, "deadLetterQueue").first() {
             self.set(
                 strategy,
                 table,
-                format!("dead_letter_queue = {}", quote(queue.as_destination().name())),
+                format!(
+                    "dead_letter_queue = {}",
+                    quote(queue.as_destination().name())
+                ),
             );
             if queue.as_destination().is_topic() {
-                self.change(strategy, "", "dead letters go to a queue of that name instead of the topic");
+                self.change(
+                    strategy,
+                    "",
+                    "dead letters go to a queue of that name instead of the topic",
+                );
             }
         }
         if self.is_set(strategy, "processNonPersistent") {
             self.set(strategy, table, "dead_letter_non_persistent = true");
         }
         if let Some(expiration) = self.positive(strategy, "expiration") {
-            self.set(strategy, table, format!("dead_letter_expiration = \"{expiration}ms\""));
+            self.set(
+                strategy,
+                table,
+                format!("dead_letter_expiration = \"{expiration}ms\""),
+            );
         }
     }
 
     fn individual_name(&mut self, strategy: &Element, kind: &str, default_prefix: &str) -> String {
-        let prefix =
-            self.text(strategy, &format!("{kind}Prefix")).unwrap_or_else(|| default_prefix.to_owned());
-        let suffix = self.text(strategy, &format!("{kind}Suffix")).unwrap_or_default();
+        let prefix = self
+            .text(strategy, &format!("{kind}Prefix"))
+            .unwrap_or_else(|| default_prefix.to_owned());
+        let suffix = self
+            .text(strategy, &format!("{kind}Suffix"))
+            .unwrap_or_default();
         format!("{prefix}{{name}}{suffix}")
     }
 }

@@ -17,13 +17,21 @@ impl Translator {
     /// Reads the files of the placeholder configurers.
     pub(super) fn load_properties(&mut self, beans: &Element) {
         for bean in &beans.children {
-            if !bean.kind().ends_with("PlaceholderConfigurer") && bean.name != "property-placeholder" {
+            if !bean.kind().ends_with("PlaceholderConfigurer")
+                && bean.name != "property-placeholder"
+            {
                 continue;
             }
             bean.is_read.set(true);
-            for attribute in ["location", "locations"].into_iter().filter_map(|name| bean.attribute(name)) {
+            for attribute in ["location", "locations"]
+                .into_iter()
+                .filter_map(|name| bean.attribute(name))
+            {
                 for location in attribute.value.split(',') {
-                    match self.locate(location.trim()).and_then(|path| read_properties(&path)) {
+                    match self
+                        .locate(location.trim())
+                        .and_then(|path| read_properties(&path))
+                    {
                         Ok(properties) => self.properties.extend(properties),
                         Err(error) => self.change(bean, &attribute.name, format!("{error:#}")),
                     }
@@ -34,7 +42,10 @@ impl Translator {
 
     /// Returns the path of a Spring resource. ActiveMQ has its configuration directory on the class path.
     pub(super) fn locate(&self, location: &str) -> Result<PathBuf> {
-        let base = self.source_directory.parent().unwrap_or(&self.source_directory);
+        let base = self
+            .source_directory
+            .parent()
+            .unwrap_or(&self.source_directory);
         let guesses = [
             ("activemq.conf", self.source_directory.as_path()),
             ("activemq.base", base),
@@ -55,13 +66,18 @@ impl Translator {
     pub(super) fn resolve(&self, text: &str, guesses: &[(&str, &Path)]) -> Result<String> {
         let mut text = text.to_owned();
         for _ in 0..MAX_SUBSTITUTIONS {
-            let Some((before, rest)) = text.rsplit_once("${") else { return Ok(text) };
-            let (placeholder, after) = rest.split_once('}').context("a placeholder is not closed")?;
+            let Some((before, rest)) = text.rsplit_once("${") else {
+                return Ok(text);
+            };
+            let (placeholder, after) = rest
+                .split_once('}')
+                .context("a placeholder is not closed")?;
             let (name, default) = match placeholder.split_once(':') {
                 Some((name, default)) => (name, Some(default)),
                 None => (placeholder, None),
             };
-            let value = if let Some(value) = self.overrides.get(name).or(self.properties.get(name)) {
+            let value = if let Some(value) = self.overrides.get(name).or(self.properties.get(name))
+            {
                 value.clone()
             } else if let Ok(value) = std::env::var(name) {
                 value
@@ -109,7 +125,12 @@ pub(super) fn read_properties(path: &Path) -> Result<BTreeMap<String, String>> {
         }
         let (key, rest) = unescape(&line, &['=', ':', ' ', '\t']);
         let rest = rest.trim_ascii_start();
-        let (value, _) = unescape(rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_ascii_start(), &[]);
+        let (value, _) = unescape(
+            rest.strip_prefix(['=', ':'])
+                .unwrap_or(rest)
+                .trim_ascii_start(),
+            &[],
+        );
         properties.insert(key, value);
     }
     Ok(properties)
@@ -120,7 +141,9 @@ fn unescape<'a>(text: &'a str, separators: &[char]) -> (String, &'a str) {
     let mut units: Vec<u16> = Vec::new();
     let mut characters = text.chars();
     while !characters.as_str().starts_with(separators) {
-        let Some(mut character) = characters.next() else { break };
+        let Some(mut character) = characters.next() else {
+            break;
+        };
         if character == '\\' {
             character = match characters.next() {
                 Some('u') => {

@@ -31,12 +31,15 @@ impl Translator {
                 quote(&destination.to_string()),
             );
         }
-        let mut virtual_topics =
-            vec![VirtualTopics { prefix: DEFAULT_PREFIX.to_owned(), topics: DEFAULT_TOPICS.to_owned() }];
-        let always_on =
-            "`VirtualTopic.>` is always a virtual topic; check that no client uses such names otherwise";
-        let (uses_defaults, is_mirrored) =
-            (self.flag(broker, "useVirtualTopics"), self.is_set(broker, "useMirroredQueues"));
+        let mut virtual_topics = vec![VirtualTopics {
+            prefix: DEFAULT_PREFIX.to_owned(),
+            topics: DEFAULT_TOPICS.to_owned(),
+        }];
+        let always_on = "`VirtualTopic.>` is always a virtual topic; check that no client uses such names otherwise";
+        let (uses_defaults, is_mirrored) = (
+            self.flag(broker, "useVirtualTopics"),
+            self.is_set(broker, "useMirroredQueues"),
+        );
         // Explicit interceptors replace the ones that those two attributes control.
         let Some(interceptors) = broker.first("destinationInterceptors") else {
             if uses_defaults == Some(false) {
@@ -48,12 +51,16 @@ impl Translator {
             return virtual_topics;
         };
 
-        let has_cache = broker.first("plugins/virtualSelectorCacheBrokerPlugin").is_some();
+        let has_cache = broker
+            .first("plugins/virtualSelectorCacheBrokerPlugin")
+            .is_some();
         let mut has_defaults = false;
-        for element in interceptors.all("virtualDestinationInterceptor/virtualDestinations/virtualTopic") {
+        for element in
+            interceptors.all("virtualDestinationInterceptor/virtualDestinations/virtualTopic")
+        {
             if let Some(added) = self.virtual_topic(element, has_cache) {
-                has_defaults |=
-                    added.prefix == DEFAULT_PREFIX && [DEFAULT_TOPICS, ">"].contains(&added.topics.as_str());
+                has_defaults |= added.prefix == DEFAULT_PREFIX
+                    && [DEFAULT_TOPICS, ">"].contains(&added.topics.as_str());
                 virtual_topics.push(added);
             }
         }
@@ -74,11 +81,23 @@ impl Translator {
     }
 
     fn virtual_topic(&mut self, element: &Element, has_cache: bool) -> Option<VirtualTopics> {
-        let topics =
-            if element.peek("name").is_some() { self.text(element, "name")? } else { ">".to_owned() };
-        let prefix = self.text(element, "prefix").unwrap_or_else(|| DEFAULT_PREFIX.to_owned());
-        if self.text(element, "postfix").is_some_and(|postfix| !postfix.is_empty()) {
-            self.change(element, "postfix", "is not available, so consumers must use queue names without it");
+        let topics = if element.peek("name").is_some() {
+            self.text(element, "name")?
+        } else {
+            ">".to_owned()
+        };
+        let prefix = self
+            .text(element, "prefix")
+            .unwrap_or_else(|| DEFAULT_PREFIX.to_owned());
+        if self
+            .text(element, "postfix")
+            .is_some_and(|postfix| !postfix.is_empty())
+        {
+            self.change(
+                element,
+                "postfix",
+                "is not available, so consumers must use queue names without it",
+            );
         }
         let mut lines = format!("topic = {}\nprefix = {}", quote(&topics), quote(&prefix));
         if self.is_set(element, "selectorAware") {
@@ -106,7 +125,11 @@ impl Translator {
         for filter in composite.all("forwardTo/filteredDestination") {
             let targets = self.patterns(filter);
             match self.text(filter, "selector") {
-                Some(selector) => rules.push((filter, targets, format!("\nselector = {}", quote(&selector)))),
+                Some(selector) => rules.push((
+                    filter,
+                    targets,
+                    format!("\nselector = {}", quote(&selector)),
+                )),
                 None => self.change(filter, "", "is left out; expected a `selector`"),
             }
         }
@@ -119,15 +142,24 @@ impl Translator {
             self.change(composite, "", advice);
         }
         for source in self.patterns_in(composite, "name", composite.name == "compositeTopic") {
-            let (kind, name) = (source.as_destination().kind().scheme(), source.as_destination().name());
+            let (kind, name) = (
+                source.as_destination().kind().scheme(),
+                source.as_destination().name(),
+            );
             for (element, targets, selector) in &rules {
                 let table = self.new_table("forwards", name);
                 let to = array(targets.iter().map(ToString::to_string));
-                let lines =
-                    format!("{kind} = {}\nto = {to}{selector}\nforward_only = {forward_only}", quote(name));
+                let lines = format!(
+                    "{kind} = {}\nto = {to}{selector}\nforward_only = {forward_only}",
+                    quote(name)
+                );
                 self.set(element, &table, lines);
                 for target in targets {
-                    routes.push(Route { composite, source: source.clone(), target: target.clone() });
+                    routes.push(Route {
+                        composite,
+                        source: source.clone(),
+                        target: target.clone(),
+                    });
                 }
             }
         }
@@ -140,11 +172,15 @@ impl Translator {
             let mut next = 0;
             while let Some(current) = reached.get(next).copied() {
                 next += 1;
-                for route in routes.iter().filter(|it| it.source.overlaps(current.as_destination())) {
+                for route in routes
+                    .iter()
+                    .filter(|it| it.source.overlaps(current.as_destination()))
+                {
                     if reached.contains(&&route.target) {
                         let target = &route.target;
-                        let advice =
-                            format!("`{target}` gets one copy, even if several routes select a message");
+                        let advice = format!(
+                            "`{target}` gets one copy, even if several routes select a message"
+                        );
                         self.change(start.composite, "", advice);
                     } else {
                         reached.push(&route.target);
@@ -155,10 +191,16 @@ impl Translator {
     }
 
     fn mirror(&mut self, element: &Element) {
-        let prefix = self.text(element, "prefix").unwrap_or_else(|| "VirtualTopic.Mirror.".to_owned());
+        let prefix = self
+            .text(element, "prefix")
+            .unwrap_or_else(|| "VirtualTopic.Mirror.".to_owned());
         let postfix = self.text(element, "postfix").unwrap_or_default();
         let table = self.new_table("forwards", "mirror");
         let to = array([format!("topic://{prefix}{{name}}{postfix}")]);
-        self.set(element, &table, format!("queue = \">\"\nto = {to}\nforward_only = false"));
+        self.set(
+            element,
+            &table,
+            format!("queue = \">\"\nto = {to}\nforward_only = false"),
+        );
     }
 }

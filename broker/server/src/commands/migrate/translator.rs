@@ -67,7 +67,9 @@ impl Translator {
     pub(super) fn translate(&mut self, document: &Element) -> Result<()> {
         let beans = document.first("beans").unwrap_or(document);
         let Some(broker) = beans.first("broker") else {
-            bail!("expected a <broker> element; if another file is imported for it, pass that file");
+            bail!(
+                "expected a <broker> element; if another file is imported for it, pass that file"
+            );
         };
         self.load_properties(beans);
         self.broker(broker, beans);
@@ -88,10 +90,18 @@ impl Translator {
         attribute: &str,
         advice: impl Display,
     ) {
-        let line =
-            element.attributes.iter().find(|it| it.name == attribute).map_or(element.line, |it| it.line);
+        let line = element
+            .attributes
+            .iter()
+            .find(|it| it.name == attribute)
+            .map_or(element.line, |it| it.line);
         let subject = printable(format!("<{}> {attribute}", element.kind()).trim_end());
-        let finding = Finding { line, severity, subject, advice: printable(&advice.to_string()) };
+        let finding = Finding {
+            line,
+            severity,
+            subject,
+            advice: printable(&advice.to_string()),
+        };
         if !self.findings.contains(&finding) {
             self.findings.push(finding);
         }
@@ -117,7 +127,14 @@ impl Translator {
 
     fn add(&mut self, source: &Element, table: &str, list: Option<&'static str>, text: String) {
         let (table, element, line) = (table.to_owned(), source.name.clone(), source.line);
-        self.settings.push(Setting { table, list, text, element, line, is_rejected: false });
+        self.settings.push(Setting {
+            table,
+            list,
+            text,
+            element,
+            line,
+            is_rejected: false,
+        });
     }
 
     /// Returns the path of a new table in `broker.GROUP` whose name resembles `label`.
@@ -135,14 +152,23 @@ impl Translator {
     }
 
     /// Moves the `password` attribute to a private file, and returns a placeholder for use in a URL.
-    pub(super) fn password_placeholder(&mut self, element: &Element, purpose: &str) -> Option<String> {
+    pub(super) fn password_placeholder(
+        &mut self,
+        element: &Element,
+        purpose: &str,
+    ) -> Option<String> {
         let mut password = self.text(element, "password")?;
         if password.is_empty() {
             return None;
         }
-        let path = self.directory.join(format!("{purpose}-{}.secret", self.secrets.len() + 1));
+        let path = self
+            .directory
+            .join(format!("{purpose}-{}.secret", self.secrets.len() + 1));
         if password.starts_with("ENC(") {
-            let advice = format!("is encrypted; write the percent-encoded password to {}", path.display());
+            let advice = format!(
+                "is encrypted; write the percent-encoded password to {}",
+                path.display()
+            );
             self.change(element, "password", advice);
             password = "unknown".to_owned();
         }
@@ -176,7 +202,9 @@ impl Translator {
 
     /// Returns a number, unless it is 0 or -1, with which ActiveMQ turns a feature off.
     pub(super) fn positive(&mut self, element: &Element, name: &str) -> Option<u64> {
-        u64::try_from(self.number(element, name)?).ok().filter(|number| *number > 0)
+        u64::try_from(self.number(element, name)?)
+            .ok()
+            .filter(|number| *number > 0)
     }
 
     /// Returns a size in bytes, unless it is 0, which means no limit.
@@ -212,7 +240,11 @@ impl Translator {
     /// Returns the patterns in the `queue` and `topic` attributes.
     pub(super) fn patterns(&mut self, element: &Element) -> Vec<DestinationPattern> {
         if element.peek("queue").is_none() && element.peek("topic").is_none() {
-            self.change(element, "", "is left out; expected a `queue` or `topic` attribute");
+            self.change(
+                element,
+                "",
+                "is left out; expected a `queue` or `topic` attribute",
+            );
         }
         let mut patterns = self.patterns_in(element, "queue", false);
         patterns.extend(self.patterns_in(element, "topic", true));
@@ -248,7 +280,11 @@ impl Translator {
         for element in parent.all(&format!("{list}/queue|topic")) {
             // Next to `physicalName`, `name` only names the Spring bean.
             element.attribute("name");
-            let name = if element.peek("physicalName").is_some() { "physicalName" } else { "name" };
+            let name = if element.peek("physicalName").is_some() {
+                "physicalName"
+            } else {
+                "name"
+            };
             destinations.extend(self.patterns_in(element, name, element.name == "topic"));
         }
         destinations
@@ -256,7 +292,9 @@ impl Translator {
 }
 
 pub(super) fn split_list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+    text.split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
 }
 
 /// Percent-encodes a part of a URL.
@@ -266,15 +304,28 @@ pub(super) fn encode(text: &str) -> String {
 
 /// Returns the patterns for all queues and for all topics.
 pub(super) fn everything() -> Vec<DestinationPattern> {
-    [DestinationPattern::queue(">"), DestinationPattern::topic(">")].into_iter().flatten().collect()
+    [
+        DestinationPattern::queue(">"),
+        DestinationPattern::topic(">"),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 /// Returns the pattern for the destinations that match both `a` and `b`, if there are any.
-pub(super) fn intersection(a: &DestinationPattern, b: &DestinationPattern) -> Option<DestinationPattern> {
+pub(super) fn intersection(
+    a: &DestinationPattern,
+    b: &DestinationPattern,
+) -> Option<DestinationPattern> {
     let (a, b) = (a.as_destination(), b.as_destination());
     if a.kind() != b.kind() {
         return None;
     }
     let name = corriere_core::virtual_topics::intersection(a.name(), b.name())?;
-    if a.is_topic() { DestinationPattern::topic(&name).ok() } else { DestinationPattern::queue(&name).ok() }
+    if a.is_topic() {
+        DestinationPattern::topic(&name).ok()
+    } else {
+        DestinationPattern::queue(&name).ok()
+    }
 }

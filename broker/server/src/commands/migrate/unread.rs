@@ -43,8 +43,14 @@ const ELEMENTS: &[(&str, Verdict)] = &[
         Harmless,
     ),
     ("managementContext", MANAGEMENT),
-    ("filteredPersistenceAdapters", Note("all destinations share one journal")),
-    ("jobSchedulerUsage", Note("scheduled messages count towards `broker.store.store_limit`")),
+    (
+        "filteredPersistenceAdapters",
+        Note("all destinations share one journal"),
+    ),
+    (
+        "jobSchedulerUsage",
+        Note("scheduled messages count towards `broker.store.store_limit`"),
+    ),
     (
         "defaultIOExceptionHandler leaseLockerIOExceptionHandler",
         Note("a failing store stops the broker; let a supervisor restart it"),
@@ -57,7 +63,10 @@ const ELEMENTS: &[(&str, Verdict)] = &[
         "runtimeConfigurationPlugin",
         Note("only users, permissions and certificates are reloaded without a restart"),
     ),
-    ("statisticsBrokerPlugin", Change("`ActiveMQ.Statistics.*` gets no replies; use the admin API")),
+    (
+        "statisticsBrokerPlugin",
+        Change("`ActiveMQ.Statistics.*` gets no replies; use the admin API"),
+    ),
     (
         "timeStampingBrokerPlugin",
         Change("the producer's timestamp and expiration apply; set a time to live there"),
@@ -86,7 +95,10 @@ const ELEMENTS: &[(&str, Verdict)] = &[
             "for topics, set `pending_limit` and `disconnect_slow_subscribers`; queue consumers are never aborted",
         ),
     ),
-    ("prefetchRatePendingMessageLimitStrategy", Change("set a fixed `pending_limit` in the policy")),
+    (
+        "prefetchRatePendingMessageLimitStrategy",
+        Change("set a fixed `pending_limit` in the policy"),
+    ),
     (
         "timedSubscriptionRecoveryPolicy fixedSizedSubscriptionRecoveryPolicy queryBasedSubscriptionRecoveryPolicy",
         Change("set a number of `retained_messages` in the policy"),
@@ -99,13 +111,23 @@ const ELEMENTS: &[(&str, Verdict)] = &[
         "jmsBridgeConnectors proxyConnectors",
         Change("use `[broker.bridges.NAME]` for ActiveMQ, and a listener for other brokers"),
     ),
-    ("camelContext", Change("run the routes in a process of their own, connected over `tcp://`")),
-    ("broker", Change("only the first broker is translated; move this one to a file of its own")),
+    (
+        "camelContext",
+        Change("run the routes in a process of their own, connected over `tcp://`"),
+    ),
+    (
+        "broker",
+        Change("only the first broker is translated; move this one to a file of its own"),
+    ),
 ];
 
 /// Element names or `*`, attributes, and their verdict. `name=value` matches only that value. The first match applies.
 const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
-    ("*", "id class destroy-method init-method depends-on lazy-init", Harmless),
+    (
+        "*",
+        "id class destroy-method init-method depends-on lazy-init",
+        Harmless,
+    ),
     (
         "*",
         "ignoreResourceNotFound ignoreUnresolvablePlaceholders systemPropertiesModeName searchSystemEnvironment localOverride",
@@ -185,9 +207,15 @@ const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
     (
         "virtualTopic",
         "setOriginalDestination",
-        Change("a copy has its queue as `JMSDestination`, and the topic as its original destination"),
+        Change(
+            "a copy has its queue as `JMSDestination`, and the topic as its original destination",
+        ),
     ),
-    ("virtualSelectorCacheBrokerPlugin", "persistFile persistInterval", Harmless),
+    (
+        "virtualSelectorCacheBrokerPlugin",
+        "persistFile persistInterval",
+        Harmless,
+    ),
     (
         "memoryUsage storeUsage tempUsage systemUsage",
         "name percentUsageMinDelta checkLimitsLogLevel",
@@ -218,7 +246,11 @@ const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
         "directoryArchive",
         Note("set `broker.store.directory_archive` to a directory that ActiveMQ does not use"),
     ),
-    ("lease-database-locker", "leaseHolderId maxAllowableDiffFromDBTime", Harmless),
+    (
+        "lease-database-locker",
+        "leaseHolderId maxAllowableDiffFromDBTime",
+        Harmless,
+    ),
     (
         "*",
         "driverClassName driverClass dataSourceName maxTotal maxActive maxIdle minIdle initialSize initialConnections \
@@ -230,7 +262,11 @@ const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
         "keyStore keyStoreType keyStorePassword keyStoreKeyPassword trustStore trustStoreType trustStorePassword",
         Harmless,
     ),
-    ("simpleAuthenticationPlugin", "anonymousAccessAllowed=false anonymousUser anonymousGroup", Harmless),
+    (
+        "simpleAuthenticationPlugin",
+        "anonymousAccessAllowed=false anonymousUser anonymousGroup",
+        Harmless,
+    ),
     (
         "simpleAuthenticationPlugin",
         "anonymousAccessAllowed",
@@ -277,13 +313,20 @@ impl Translator {
     /// Reports the unread attributes and children of `element`. Values can be secrets, so only names are reported.
     pub(super) fn report_unread(&mut self, element: &Element) {
         for attribute in element.attributes.iter().filter(|it| !it.is_read.get()) {
-            let value = self.resolve(&attribute.value, &[]).unwrap_or_default().to_lowercase();
+            let value = self
+                .resolve(&attribute.value, &[])
+                .unwrap_or_default()
+                .to_lowercase();
             let with_value = format!("{}={value}", attribute.name);
             let known = ATTRIBUTES.iter().find(|(elements, names, _)| {
                 (*elements == "*" || lists(elements, &element.name))
                     && (lists(names, &attribute.name) || lists(names, &with_value))
             });
-            self.announce(known.map_or(UNKNOWN, |(_, _, verdict)| *verdict), element, &attribute.name);
+            self.announce(
+                known.map_or(UNKNOWN, |(_, _, verdict)| *verdict),
+                element,
+                &attribute.name,
+            );
         }
         if !element.text.trim().is_empty() {
             self.change(element, "", "its text is ignored; use attributes");
@@ -309,14 +352,26 @@ impl Translator {
 pub(super) fn unknown_plugin(broker: &Element) -> Option<&Element> {
     // Spring can also set these by reference, or as a property.
     for name in ["plugins", "messageAuthorizationPolicy"] {
-        if broker.peek(name).is_some() || broker.children.iter().any(|it| it.peek("name") == Some(name)) {
+        if broker.peek(name).is_some()
+            || broker
+                .children
+                .iter()
+                .any(|it| it.peek("name") == Some(name))
+        {
             return Some(broker);
         }
     }
-    if let Some(policy) = broker.children.iter().find(|it| it.name == "messageAuthorizationPolicy") {
+    if let Some(policy) = broker
+        .children
+        .iter()
+        .find(|it| it.name == "messageAuthorizationPolicy")
+    {
         return Some(policy);
     }
-    let mut plugins = broker.all("plugins").into_iter().flat_map(|it| &it.children);
+    let mut plugins = broker
+        .all("plugins")
+        .into_iter()
+        .flat_map(|it| &it.children);
     plugins.find(|plugin| !plugin.is_read.get() && !lists(PERMISSIVE_PLUGINS, &plugin.name))
 }
 
@@ -324,14 +379,23 @@ fn verdict_on(element: &Element) -> Verdict {
     if element.is_read.get() {
         return Wrapper;
     }
-    if let Some((_, verdict)) = ELEMENTS.iter().find(|(names, _)| lists(names, element.kind())) {
+    if let Some((_, verdict)) = ELEMENTS
+        .iter()
+        .find(|(names, _)| lists(names, element.kind()))
+    {
         return *verdict;
     }
     match element.name.as_str() {
-        "import" if element.peek("resource").is_some_and(|it| it.contains("jetty")) => Note(
-            "the console and read-only Jolokia are at `broker.admin`, by default 127.0.0.1:8161, so pass `--admin \
+        "import"
+            if element
+                .peek("resource")
+                .is_some_and(|it| it.contains("jetty")) =>
+        {
+            Note(
+                "the console and read-only Jolokia are at `broker.admin`, by default 127.0.0.1:8161, so pass `--admin \
              127.0.0.1:8162` while ActiveMQ runs on this machine; REST needs an `http://` address in `broker.listen`",
-        ),
+            )
+        }
         "import" => Change("imported files are not read; copy any broker settings into this file"),
         "bean" => Change("Java classes are never loaded; move what it does into an application"),
         _ => UNKNOWN,

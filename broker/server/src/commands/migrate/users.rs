@@ -30,7 +30,10 @@ struct LoginModule {
 impl Translator {
     /// Returns the accounts, or `None` if the broker has no plugin that checks passwords.
     pub(super) fn accounts<'a>(&mut self, broker: &'a Element) -> Option<Vec<Account<'a>>> {
-        let (simple, jaas) = (broker.all("plugins/simpleAuthenticationPlugin"), broker.all(JAAS_PLUGINS));
+        let (simple, jaas) = (
+            broker.all("plugins/simpleAuthenticationPlugin"),
+            broker.all(JAAS_PLUGINS),
+        );
         if simple.is_empty() && jaas.is_empty() {
             return None;
         }
@@ -40,11 +43,20 @@ impl Translator {
             self.change(second, "", advice);
         }
         let mut accounts = Vec::new();
-        for source in simple.into_iter().flat_map(|plugin| plugin.all("users/authenticationUser")) {
+        for source in simple
+            .into_iter()
+            .flat_map(|plugin| plugin.all("users/authenticationUser"))
+        {
             let name = self.text(source, "username").unwrap_or_default();
-            let groups =
-                split_list(&self.text(source, "groups").unwrap_or_default()).map(str::to_owned).collect();
-            accounts.push(Account { source, name, password: self.text(source, "password"), groups });
+            let groups = split_list(&self.text(source, "groups").unwrap_or_default())
+                .map(str::to_owned)
+                .collect();
+            accounts.push(Account {
+                source,
+                name,
+                password: self.text(source, "password"),
+                groups,
+            });
         }
         for plugin in jaas {
             if plugin.name == "jaasDualAuthenticationPlugin" {
@@ -55,16 +67,28 @@ impl Translator {
                 );
             }
             if let Err(error) = self.jaas_accounts(plugin, &mut accounts) {
-                self.change(plugin, "", format!("{error:#}; add its users with `corriere user add`"));
+                self.change(
+                    plugin,
+                    "",
+                    format!("{error:#}; add its users with `corriere user add`"),
+                );
             }
         }
         Some(accounts)
     }
 
-    fn jaas_accounts<'a>(&mut self, plugin: &'a Element, accounts: &mut Vec<Account<'a>>) -> Result<()> {
-        let domain = self.text(plugin, "configuration").unwrap_or_else(|| "activemq-domain".to_owned());
-        let file =
-            self.overrides.get("java.security.auth.login.config").map_or("login.config", String::as_str);
+    fn jaas_accounts<'a>(
+        &mut self,
+        plugin: &'a Element,
+        accounts: &mut Vec<Account<'a>>,
+    ) -> Result<()> {
+        let domain = self
+            .text(plugin, "configuration")
+            .unwrap_or_else(|| "activemq-domain".to_owned());
+        let file = self
+            .overrides
+            .get("java.security.auth.login.config")
+            .map_or("login.config", String::as_str);
         let path = self.source_directory.join(file);
         let modules = login_modules(&latin1(&read(&path)?), &domain)
             .with_context(|| format!("{} has no valid domain `{domain}`", path.display()))?;
@@ -74,27 +98,57 @@ impl Translator {
                     Some("LDAPLoginModule") => {
                         "configure `[broker.ldap]`, whose groups have the prefix `ldap:`"
                     }
-                    Some("GuestLoginModule") => "anonymous access stays off; give those clients a user",
+                    Some("GuestLoginModule") => {
+                        "anonymous access stays off; give those clients a user"
+                    }
                     _ => "use local users, certificates, OIDC or LDAP",
                 };
-                self.change(plugin, "", format!("the login module `{class}` is left out; {advice}"));
+                self.change(
+                    plugin,
+                    "",
+                    format!("the login module `{class}` is left out; {advice}"),
+                );
                 continue;
             }
-            let known = [USERS_OPTION, GROUPS_OPTION, "baseDir", "debug", "reload", "decrypt", "algorithm"];
-            for name in options.keys().filter(|name| !known.contains(&name.as_str())) {
-                self.change(plugin, "", format!("the option `{name}` of `{class}` is ignored"));
+            let known = [
+                USERS_OPTION,
+                GROUPS_OPTION,
+                "baseDir",
+                "debug",
+                "reload",
+                "decrypt",
+                "algorithm",
+            ];
+            for name in options
+                .keys()
+                .filter(|name| !known.contains(&name.as_str()))
+            {
+                self.change(
+                    plugin,
+                    "",
+                    format!("the option `{name}` of `{class}` is ignored"),
+                );
             }
             let option = |name: &str, default: &str| {
                 self.resolve(options.get(name).map_or(default, String::as_str), &[])
             };
             let directory = path.parent().unwrap_or(&path).join(option("baseDir", "")?);
-            let users = read_properties(&directory.join(option(USERS_OPTION, "users.properties")?))?;
+            let users =
+                read_properties(&directory.join(option(USERS_OPTION, "users.properties")?))?;
             // The file has a line for each group, not for each user.
-            let members = read_properties(&directory.join(option(GROUPS_OPTION, "groups.properties")?))?;
+            let members =
+                read_properties(&directory.join(option(GROUPS_OPTION, "groups.properties")?))?;
             for (name, password) in users {
-                let groups = members.iter().filter(|(_, list)| split_list(list).any(|it| it == name));
+                let groups = members
+                    .iter()
+                    .filter(|(_, list)| split_list(list).any(|it| it == name));
                 let groups = groups.map(|(group, _)| group.clone()).collect();
-                accounts.push(Account { source: plugin, name, password: Some(password), groups });
+                accounts.push(Account {
+                    source: plugin,
+                    name,
+                    password: Some(password),
+                    groups,
+                });
             }
         }
         Ok(())
@@ -102,7 +156,13 @@ impl Translator {
 
     pub(super) fn hash_passwords(&mut self, accounts: Vec<Account<'_>>) -> Result<Users> {
         let mut users = Users::default();
-        for Account { source, name, password, groups } in accounts {
+        for Account {
+            source,
+            name,
+            password,
+            groups,
+        } in accounts
+        {
             let password = match password {
                 Some(password) if !password.is_empty() && !password.starts_with("ENC(") => password,
                 _ => {
@@ -121,7 +181,9 @@ impl Translator {
                     format!("`{name}` is defined twice, and the last definition applies"),
                 );
             }
-            if let Err(error) = User::new(&password, groups).and_then(|user| users.insert(&name, user)) {
+            if let Err(error) =
+                User::new(&password, groups).and_then(|user| users.insert(&name, user))
+            {
                 self.change(source, "", format!("a user is left out: {error}"));
             }
         }
@@ -131,25 +193,41 @@ impl Translator {
 
 fn random_password() -> Result<String> {
     let mut bytes = [0; 32];
-    #[expect(deprecated, reason = "the broker also uses ring, which builds much faster than aws-lc")]
+    #[expect(
+        deprecated,
+        reason = "the broker also uses ring, which builds much faster than aws-lc"
+    )]
     let provider = rustls::crypto::ring::default_provider();
-    provider.secure_random.fill(&mut bytes).map_err(|_| anyhow!("cannot generate a random password"))?;
+    provider
+        .secure_random
+        .fill(&mut bytes)
+        .map_err(|_| anyhow!("cannot generate a random password"))?;
     Ok(BASE64_STANDARD.encode(bytes))
 }
 
 /// Returns the modules of `domain { CLASS FLAG NAME=VALUE ...; ... };`.
 fn login_modules(text: &str, domain: &str) -> Option<Vec<LoginModule>> {
     let tokens = tokens(text)?;
-    let start = tokens.windows(2).position(|pair| pair[0] == domain && pair[1] == "{")?;
+    let start = tokens
+        .windows(2)
+        .position(|pair| pair[0] == domain && pair[1] == "{")?;
     let body = tokens[start + 2..].split(|token| *token == "}").next()?;
     let mut modules = Vec::new();
-    for entry in body.split(|token| *token == ";").filter(|entry| !entry.is_empty()) {
+    for entry in body
+        .split(|token| *token == ";")
+        .filter(|entry| !entry.is_empty())
+    {
         let mut options = BTreeMap::new();
         for option in entry.get(2..)?.chunks(3) {
-            let &[name, "=", value] = option else { return None };
+            let &[name, "=", value] = option else {
+                return None;
+            };
             options.insert(name.to_owned(), value.trim_matches('"').to_owned());
         }
-        modules.push(LoginModule { class: entry[0].to_owned(), options });
+        modules.push(LoginModule {
+            class: entry[0].to_owned(),
+            options,
+        });
     }
     Some(modules)
 }
@@ -170,7 +248,8 @@ fn tokens(text: &str) -> Option<Vec<&str>> {
             } else if rest.starts_with(is_punctuation) {
                 1
             } else {
-                rest.find(|it: char| it.is_whitespace() || is_punctuation(it)).unwrap_or(rest.len())
+                rest.find(|it: char| it.is_whitespace() || is_punctuation(it))
+                    .unwrap_or(rest.len())
             };
             tokens.push(&rest[..length]);
             rest = &rest[length..];

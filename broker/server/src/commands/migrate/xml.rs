@@ -40,7 +40,10 @@ impl Element {
 
     /// Returns the value of an attribute without marking it as read.
     pub(super) fn peek(&self, name: &str) -> Option<&str> {
-        self.attributes.iter().find(|it| it.name == name).map(|it| it.value.as_str())
+        self.attributes
+            .iter()
+            .find(|it| it.name == name)
+            .map(|it| it.value.as_str())
     }
 
     /// Returns an attribute and marks it as read.
@@ -65,7 +68,9 @@ impl Element {
         let mut elements = vec![self];
         for names in path.split('/') {
             let children = elements.into_iter().flat_map(|it| &it.children);
-            elements = children.filter(|it| names.split('|').any(|name| name == it.name)).collect();
+            elements = children
+                .filter(|it| names.split('|').any(|name| name == it.name))
+                .collect();
             for element in &elements {
                 element.is_read.set(true);
             }
@@ -91,7 +96,12 @@ impl Element {
             && let Some(value) = child.property_value()
         {
             let (name, line) = (name.to_owned(), child.line);
-            self.attributes.push(Attribute { name, line, value, is_read: Cell::new(false) });
+            self.attributes.push(Attribute {
+                name,
+                line,
+                value,
+                is_read: Cell::new(false),
+            });
         } else {
             self.children.push(child);
         }
@@ -111,7 +121,13 @@ impl Element {
         if values.iter().any(|it| it.name != "value") {
             return None;
         }
-        Some(values.iter().map(|it| it.text.trim()).collect::<Vec<_>>().join(","))
+        Some(
+            values
+                .iter()
+                .map(|it| it.text.trim())
+                .collect::<Vec<_>>()
+                .join(","),
+        )
     }
 }
 
@@ -131,7 +147,10 @@ pub(super) fn parse(text: &str) -> Result<Element> {
         // The parser's errors can quote a part of a password.
         match reader.read_event().ok().with_context(malformed)? {
             Event::Start(tag) => {
-                ensure!(parents.len() < MAX_DEPTH, "line {line}: more than {MAX_DEPTH} levels of elements");
+                ensure!(
+                    parents.len() < MAX_DEPTH,
+                    "line {line}: more than {MAX_DEPTH} levels of elements"
+                );
                 let element = open(&tag, line).with_context(malformed)?;
                 parents.push(std::mem::replace(&mut current, element));
             }
@@ -144,11 +163,20 @@ pub(super) fn parse(text: &str) -> Result<Element> {
             Event::CData(content) => current.text.push_str(&content.xml10_content()),
             Event::GeneralRef(reference) => match reference.resolve_char_ref() {
                 Ok(Some(character)) => current.text.push(character),
-                _ => current.text.push_str(resolve_xml_entity(&reference).with_context(malformed)?),
+                _ => current
+                    .text
+                    .push_str(resolve_xml_entity(&reference).with_context(malformed)?),
             },
-            Event::DocType(_) => bail!("line {line}: remove the DOCTYPE, because entities are never loaded"),
+            Event::DocType(_) => {
+                bail!("line {line}: remove the DOCTYPE, because entities are never loaded")
+            }
             Event::Eof => {
-                ensure!(parents.is_empty(), "line {}: <{}> is not closed", current.line, current.name);
+                ensure!(
+                    parents.is_empty(),
+                    "line {}: <{}> is not closed",
+                    current.line,
+                    current.name
+                );
                 return Ok(current);
             }
             _ => {}
@@ -158,7 +186,11 @@ pub(super) fn parse(text: &str) -> Result<Element> {
 
 /// Returns the element that `tag` starts, or `None` if an attribute is malformed.
 fn open(tag: &BytesStart<'_>, mut line: usize) -> Option<Element> {
-    let mut element = Element { name: tag.local_name().into_inner().to_owned(), line, ..Element::default() };
+    let mut element = Element {
+        name: tag.local_name().into_inner().to_owned(),
+        line,
+        ..Element::default()
+    };
     let mut rest = tag.attributes_raw();
     for attribute in tag.attributes() {
         let attribute = attribute.ok()?;
@@ -166,9 +198,17 @@ fn open(tag: &BytesStart<'_>, mut line: usize) -> Option<Element> {
         let (before, after) = rest.split_once(name)?;
         line += before.matches('\n').count();
         if !name.starts_with("xmlns") && !name.starts_with("xsi:") {
-            let value = attribute.normalized_value(XmlVersion::Explicit1_0).ok()?.into_owned();
+            let value = attribute
+                .normalized_value(XmlVersion::Explicit1_0)
+                .ok()?
+                .into_owned();
             let name = attribute.key.local_name().into_inner().to_owned();
-            element.attributes.push(Attribute { name, line, value, is_read: Cell::new(false) });
+            element.attributes.push(Attribute {
+                name,
+                line,
+                value,
+                is_read: Cell::new(false),
+            });
         }
         let (before, after) = after.split_at(after.find(['"', '\''])?);
         let (value, after) = after[1..].split_once(&after[..1])?;

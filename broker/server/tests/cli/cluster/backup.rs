@@ -20,14 +20,24 @@ fn destroyed_cluster_is_restored_from_a_backup_that_was_taken_under_load() {
     let admin_ports = Vec::from_iter(members.ports.iter().map(|ports| ports.admin));
     let on_leader = |arguments: &str| {
         admin_ports.iter().find_map(|port| {
-            let mut command = corriere(&directory, &format!("{arguments} --admin 127.0.0.1:{port}"));
+            let mut command =
+                corriere(&directory, &format!("{arguments} --admin 127.0.0.1:{port}"));
             let output = command.output().unwrap();
-            if output.status.success() { Some(String::from_utf8(output.stdout).unwrap()) } else { None }
+            if output.status.success() {
+                Some(String::from_utf8(output.stdout).unwrap())
+            } else {
+                None
+            }
         })
     };
     let check_paused = |event: &str| {
-        let queue = wait_for("the leader shows the queue", || on_leader("queues show held"));
-        assert!(queue.contains("paused: An operator"), "after the {event}: {queue}");
+        let queue = wait_for("the leader shows the queue", || {
+            on_leader("queues show held")
+        });
+        assert!(
+            queue.contains("paused: An operator"),
+            "after the {event}: {queue}"
+        );
     };
     for arguments in ["queues create held", "queues pause held"] {
         wait_until(arguments, || on_leader(arguments).is_some());
@@ -52,24 +62,44 @@ fn destroyed_cluster_is_restored_from_a_backup_that_was_taken_under_load() {
     (0..3).for_each(|index| members.wipe(index));
 
     for data in ["b", "single"] {
-        finish(&mut corriere(&directory, &format!("restore cluster.backup --data {data}")), "", 0);
+        finish(
+            &mut corriere(&directory, &format!("restore cluster.backup --data {data}")),
+            "",
+            0,
+        );
     }
     members.start_all();
     members.settle();
-    wait_until("the new cluster serves its queues", || on_leader("browse archive").is_some());
+    wait_until("the new cluster serves its queues", || {
+        on_leader("browse archive").is_some()
+    });
     check_paused("restore");
     members.settle();
     (0..3).for_each(|index| members.kill(index));
 
     let restored = stored_messages(Arc::new(Disk), &directory.join("single/local"));
     for index in 0..3 {
-        assert_eq!(stored_messages(Arc::new(Disk), &members.store(index)), restored, "member {index}");
+        assert_eq!(
+            stored_messages(Arc::new(Disk), &members.store(index)),
+            restored,
+            "member {index}"
+        );
     }
-    let archived = BTreeSet::from_iter(restored.iter().filter(|it| it.0 == "archive").map(|it| it.2));
+    let archived = BTreeSet::from_iter(
+        restored
+            .iter()
+            .filter(|it| it.0 == "archive")
+            .map(|it| it.2),
+    );
     assert!(archived.contains(&confirmed_before) && !archived.contains(&confirmed_after));
     // Nobody consumes from `archive`, so it has exactly the transactions up to one point in time.
     for (messages, outcome) in &history.sends {
-        let ids = Vec::from_iter(messages.iter().filter(|it| it.0 == "archive").map(|it| it.1));
+        let ids = Vec::from_iter(
+            messages
+                .iter()
+                .filter(|it| it.0 == "archive")
+                .map(|it| it.1),
+        );
         let present = ids.iter().filter(|id| archived.contains(*id)).count();
         let expected = match outcome {
             Outcome::Confirmed if ids.first() <= archived.last() => ids.len(),

@@ -16,14 +16,23 @@ const QUEUE: &str = "bridged";
 #[track_caller]
 fn run<T>(future: impl Future<Output = T>) -> T {
     let future = Box::pin(future);
-    RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, future).await }).unwrap()
+    RUNTIME
+        .block_on(async { tokio::time::timeout(DEADLINE, future).await })
+        .unwrap()
 }
 
 async fn send(brokers: &[String], numbers: Range<usize>) {
     let session = open_session(&failover(brokers), AcknowledgeMode::Auto).await;
     let queue = Destination::queue(QUEUE).unwrap();
     for number in numbers {
-        session.send(&queue, &Message::from_text(number.to_string()), &SendOptions::default()).await.unwrap();
+        session
+            .send(
+                &queue,
+                &Message::from_text(number.to_string()),
+                &SendOptions::default(),
+            )
+            .await
+            .unwrap();
     }
     _ = session.connection().close().await;
 }
@@ -31,11 +40,22 @@ async fn send(brokers: &[String], numbers: Range<usize>) {
 /// Returns the numbers in the next `count` messages. They are sorted, because a bridge may reorder after a failure.
 async fn receive(brokers: &[String], count: usize) -> Vec<usize> {
     let session = open_session(&failover(brokers), AcknowledgeMode::Client).await;
-    let consumer = session.create_consumer(&Destination::queue(QUEUE).unwrap()).await.unwrap();
+    let consumer = session
+        .create_consumer(&Destination::queue(QUEUE).unwrap())
+        .await
+        .unwrap();
     let mut numbers: Vec<usize> = Vec::new();
     while numbers.len() < count {
         let delivery = consumer.receive().await.unwrap().unwrap();
-        numbers.push(delivery.message().as_text().unwrap().unwrap().parse().unwrap());
+        numbers.push(
+            delivery
+                .message()
+                .as_text()
+                .unwrap()
+                .unwrap()
+                .parse()
+                .unwrap(),
+        );
         delivery.acknowledge().await.unwrap();
     }
     _ = session.connection().close().await;
@@ -46,7 +66,11 @@ async fn receive(brokers: &[String], count: usize) -> Vec<usize> {
 #[test]
 fn bridge_continues_on_the_next_leader_and_delivers_each_message_once() {
     let directory = tempdir().unwrap();
-    fs::write(directory.path().join("remote.toml"), "[broker]\nname = 'remote'").unwrap();
+    fs::write(
+        directory.path().join("remote.toml"),
+        "[broker]\nname = 'remote'",
+    )
+    .unwrap();
     let remote = Server::start(directory.path(), "--config=remote.toml --in-memory");
     let mut members = Members::new(3, None);
     let path = members.directory.path().join("broker.toml");

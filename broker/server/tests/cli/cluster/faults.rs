@@ -51,9 +51,18 @@ const FAULTS: [Fault; 19] = [
     Fault::Transfer,
     Fault::RemoveAndAdd,
     Fault::FullDisk,
-    Fault::Partition { outgoing: true, incoming: true },
-    Fault::Partition { outgoing: true, incoming: false },
-    Fault::Partition { outgoing: false, incoming: true },
+    Fault::Partition {
+        outgoing: true,
+        incoming: true,
+    },
+    Fault::Partition {
+        outgoing: true,
+        incoming: false,
+    },
+    Fault::Partition {
+        outgoing: false,
+        incoming: true,
+    },
 ];
 
 /// The clients in all languages. Each group gets every permit.
@@ -80,7 +89,10 @@ impl AllClients {
     }
 
     fn outstanding(&mut self) -> usize {
-        self.rust.outstanding().max(self.java.outstanding()).max(self.pipeline.outstanding())
+        self.rust
+            .outstanding()
+            .max(self.java.outstanding())
+            .max(self.pipeline.outstanding())
     }
 
     fn finish(self) -> History {
@@ -104,7 +116,10 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
         Isolation::Finished => return,
         Isolation::Inside(namespaces) => namespaces,
     };
-    let (seed, count) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_FAULTS"));
+    let (seed, count) = (
+        env_u64("CORRIERE_SEED").unwrap_or(1),
+        env_u64("CORRIERE_FAULTS"),
+    );
     let (mut members, mut random) = (Members::new(3, Some(namespaces)), Random::new(seed));
     members.start_all();
     members.settle();
@@ -118,12 +133,27 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
             random.shuffle(&mut faults);
         }
         let (fault, leader) = (faults.pop().unwrap(), members.settle());
-        let victim = if random.one_in(4) { (leader + 1) % 3 } else { leader };
-        eprintln!("seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}");
+        let victim = if random.one_in(4) {
+            (leader + 1) % 3
+        } else {
+            leader
+        };
+        eprintln!(
+            "seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}"
+        );
         clients.allow(SENDS_PER_STEP);
-        wait_until("the clients are sending", || clients.outstanding() < SENDS_PER_STEP);
+        wait_until("the clients are sending", || {
+            clients.outstanding() < SENDS_PER_STEP
+        });
         clients.allow(SENDS_PER_STEP);
-        inject(&mut members, &mut clients, archived, fault, victim, &mut random);
+        inject(
+            &mut members,
+            &mut clients,
+            archived,
+            fault,
+            victim,
+            &mut random,
+        );
         serve(&mut clients);
         clients.allow(SENDS_PER_STEP);
         members.namespaces.as_ref().unwrap().heal();
@@ -137,7 +167,9 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
 #[track_caller]
 fn serve(clients: &mut AllClients) {
     clients.allow(SENDS_PER_STEP);
-    wait_until("the cluster serves the clients", || clients.outstanding() == 0);
+    wait_until("the cluster serves the clients", || {
+        clients.outstanding() == 0
+    });
 }
 
 /// `archived` is a message that every member holds.
@@ -151,7 +183,9 @@ fn inject(
 ) {
     let others = [(victim + 1) % 3, (victim + 2) % 3];
     let wait_for_another_leader = |members: &Members| {
-        wait_until("another member leads", || others.iter().any(|other| members.status(*other).is_leader));
+        wait_until("another member leads", || {
+            others.iter().any(|other| members.status(*other).is_leader)
+        });
     };
     match fault {
         Fault::Kill => members.kill(victim),
@@ -170,10 +204,18 @@ fn inject(
         Fault::Terminate => members.terminate(victim),
         Fault::DeletedDirectory => members.wipe(victim),
         Fault::Files(fault) => {
-            file_faults::inject(&mut files::Processes { members, clients }, fault, victim, archived, random);
+            file_faults::inject(
+                &mut files::Processes { members, clients },
+                fault,
+                victim,
+                archived,
+                random,
+            );
         }
         Fault::Transfer => {
-            wait_until("leadership is transferred", || members.operate("transfer").0 == Some(0));
+            wait_until("leadership is transferred", || {
+                members.operate("transfer").0 == Some(0)
+            });
         }
         Fault::RemoveAndAdd => {
             let name = NAMES[victim];
@@ -182,11 +224,17 @@ fn inject(
             // The leader cannot be removed, and an election can interrupt either request.
             wait_until("the victim is removed", || {
                 members.operate(&format!("transfer {}", NAMES[others[0]]));
-                members.operate(&format!("remove {name} --yes")).1.contains("is not a member")
+                members
+                    .operate(&format!("remove {name} --yes"))
+                    .1
+                    .contains("is not a member")
             });
             serve(clients);
             members.wipe(victim);
-            members.operate_until(&format!("add {name}={}", members.address(victim)), "already exists");
+            members.operate_until(
+                &format!("add {name}={}", members.address(victim)),
+                "already exists",
+            );
         }
         Fault::FullDisk => {
             let disk = members.disk(victim);
@@ -197,7 +245,10 @@ fn inject(
                 members.has_exited(victim)
             });
             let log = members.failure(victim);
-            assert!(log.contains("this member of the cluster has stopped"), "{log}");
+            assert!(
+                log.contains("this member of the cluster has stopped"),
+                "{log}"
+            );
             enlarge_disk(&disk);
         }
         Fault::Partition { outgoing, incoming } => {

@@ -29,9 +29,18 @@ impl HealthChecker {
     /// Checks the time so far, and that the cluster, which must be whole again, reports its health.
     #[track_caller]
     pub(super) fn check(&self, members: &Members) {
-        assert!(!self.0.iter().any(|(_, thread)| thread.is_finished()), "a stuck member was ready");
-        let passing = |path| (0..3).filter(|index| passes(&members.management(*index), path)).count();
-        wait_until("the probes pass", || passing("/health/ready") == 1 && passing("/health/cluster") == 3);
+        assert!(
+            !self.0.iter().any(|(_, thread)| thread.is_finished()),
+            "a stuck member was ready"
+        );
+        let passing = |path| {
+            (0..3)
+                .filter(|index| passes(&members.management(*index), path))
+                .count()
+        };
+        wait_until("the probes pass", || {
+            passing("/health/ready") == 1 && passing("/health/cluster") == 3
+        });
     }
 }
 
@@ -43,7 +52,10 @@ fn watch(address: &str, stopped: &mpsc::Receiver<()>) {
         if applied != last_applied || pending == Some(0) || !passes(address, "/health/ready") {
             (last_applied, since) = (applied, Instant::now());
         } else {
-            assert!(waited < STALL_LIMIT, "{address} is ready, but has applied nothing for {waited:?}");
+            assert!(
+                waited < STALL_LIMIT,
+                "{address} is ready, but has applied nothing for {waited:?}"
+            );
         }
     }
 }
@@ -56,7 +68,9 @@ fn gauges<const N: usize>(address: &str, names: [&str; N]) -> [Option<u64>; N] {
     let (_, metrics) = get_from(address, "/metrics").unwrap_or_default();
     names.map(|name| {
         let prefix = format!("corriere_member_{name} ");
-        metrics.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
     })
 }
 
@@ -76,7 +90,10 @@ pub(super) fn limit_bandwidth(members: &Members) {
         was_ready
     };
     // A busy machine can cause a takeover too.
-    assert!((0..3).any(|_| stays_ready()), "the leader was not ready during an advancing transfer");
+    assert!(
+        (0..3).any(|_| stays_ready()),
+        "the leader was not ready during an advancing transfer"
+    );
     (0..3).for_each(|index| namespaces.restore_uplink(index));
     purge_bulk(members);
 }
@@ -101,8 +118,11 @@ fn ready_member(members: &Members) -> usize {
 fn purge_bulk(members: &Members) {
     wait_until("the queue is purged", || {
         let leader = ready_member(members);
-        let mut command =
-            members.namespaces.as_ref().unwrap().command(leader, env!("CARGO_BIN_EXE_corriere"));
+        let mut command = members
+            .namespaces
+            .as_ref()
+            .unwrap()
+            .command(leader, env!("CARGO_BIN_EXE_corriere"));
         command.args([
             "purge",
             "bulk",
@@ -120,8 +140,11 @@ fn follower_names_the_leader_and_says_whether_another_member_may_be_stopped() {
     wait_until("a follower names the leader", || {
         let leader = members.settle();
         let admin = members.ports[(leader + 1) % 3].admin;
-        let output =
-            corriere(members.directory.path(), &format!("queues --admin 127.0.0.1:{admin}")).output();
+        let output = corriere(
+            members.directory.path(),
+            &format!("queues --admin 127.0.0.1:{admin}"),
+        )
+        .output();
         let expected = format!("the leader is member `{}` on 127.0.0.1", NAMES[leader]);
         let probes = ["/health", "/ready"].map(|path| get(admin, path).map(|(code, _)| code));
         String::from_utf8_lossy(&output.unwrap().stderr).contains(&expected)
@@ -136,7 +159,12 @@ fn follower_names_the_leader_and_says_whether_another_member_may_be_stopped() {
                 format!("cluster status --address {}", members.address(follower)),
                 members.management(follower),
             );
-            corriere(members.directory.path(), &arguments).output().unwrap().status.code() == Some(exit_code)
+            corriere(members.directory.path(), &arguments)
+                .output()
+                .unwrap()
+                .status
+                .code()
+                == Some(exit_code)
                 && get_from(&address, "/health/cluster").is_some_and(|(code, _)| code == probe)
                 && gauges(&address, ["caught_up"]) == [Some(caught_up)]
         });

@@ -6,7 +6,10 @@ use super::history::{Event, History, Id, Outcome};
 use super::program::Program;
 use super::workload::wait_until;
 
-const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/cluster/Workload.java");
+const SOURCE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/cli/cluster/Workload.java"
+);
 /// ActiveMQ's client and its dependencies, as named in Debian's `/usr/share/java`.
 const JARS: [&str; 6] = [
     "activemq-client",
@@ -16,7 +19,13 @@ const JARS: [&str; 6] = [
     "slf4j-api",
     "slf4j-nop",
 ];
-const QUEUES: [&str; 5] = ["java.auto", "java.client", "java.transacted", "orders", "archive"];
+const QUEUES: [&str; 5] = [
+    "java.auto",
+    "java.client",
+    "java.transacted",
+    "orders",
+    "archive",
+];
 
 /// The Java counterpart of [`Clients`](super::workload::Clients).
 pub(super) struct JavaClients {
@@ -28,13 +37,19 @@ pub(super) struct JavaClients {
 impl JavaClients {
     /// Starts clients that fail over between `brokers`.
     pub(super) fn start(brokers: &[String]) -> Self {
-        let class_path = JARS.map(|jar| format!("/usr/share/java/{jar}.jar")).join(":");
+        let class_path = JARS
+            .map(|jar| format!("/usr/share/java/{jar}.jar"))
+            .join(":");
         let url = format!("failover:({})?maxReconnectDelay=100", brokers.join(","));
         let mut command = Command::new("java");
         // With performance data, a JVM in another namespace can cause a warning on standard output.
         command.args(["-Xmx256m", "-XX:-UsePerfData", "-XX:TieredStopAtLevel=1"]);
         command.args(["-cp", &class_path, SOURCE, &url]);
-        Self { program: Program::start(&mut command), allowed: 0, history: History::default() }
+        Self {
+            program: Program::start(&mut command),
+            allowed: 0,
+            history: History::default(),
+        }
     }
 
     /// Permits `count` more sends or transactions.
@@ -67,10 +82,17 @@ impl JavaClients {
             ["sent", "confirmed", messages @ ..] => {
                 sends.push((parse_messages(messages), Outcome::Confirmed));
             }
-            ["sent", "failed", messages @ ..] => sends.push((parse_messages(messages), Outcome::Failed)),
-            ["sent", "unknown", messages @ ..] => sends.push((parse_messages(messages), Outcome::Unknown)),
+            ["sent", "failed", messages @ ..] => {
+                sends.push((parse_messages(messages), Outcome::Failed))
+            }
+            ["sent", "unknown", messages @ ..] => {
+                sends.push((parse_messages(messages), Outcome::Unknown))
+            }
             ["delivered", id, flag] => {
-                events.push(Event::Delivered { id: parse_id(id), is_flagged: *flag == "redelivered" });
+                events.push(Event::Delivered {
+                    id: parse_id(id),
+                    is_flagged: *flag == "redelivered",
+                });
             }
             ["acknowledged", id] => events.push(Event::Acknowledged(parse_id(id))),
             _ => panic!("unexpected output of the Java clients: {line}"),
@@ -82,12 +104,18 @@ fn parse_messages(words: &[&str]) -> Vec<(&'static str, Id)> {
     let mut messages = Vec::new();
     for word in words {
         let (queue, id) = word.split_once('=').unwrap();
-        messages.push((QUEUES.into_iter().find(|it| *it == queue).unwrap(), parse_id(id)));
+        messages.push((
+            QUEUES.into_iter().find(|it| *it == queue).unwrap(),
+            parse_id(id),
+        ));
     }
     messages
 }
 
 fn parse_id(text: &str) -> Id {
     let (producer, number) = text.split_once(':').unwrap();
-    Id { producer: producer.parse().unwrap(), number: number.parse().unwrap() }
+    Id {
+        producer: producer.parse().unwrap(),
+        number: number.parse().unwrap(),
+    }
 }

@@ -15,7 +15,9 @@ use tempfile::TempDir;
 use super::file_faults::Directory;
 use super::history::{History, Violation};
 use super::namespaces::{Namespaces, mount_disk, unmount_disk};
-use super::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until};
+use super::workload::{
+    Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until,
+};
 use crate::support::corriere;
 
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -60,7 +62,10 @@ impl Members {
             admin: free_port(),
             management: free_port(),
         };
-        let (processes, ports) = ((0..count).map(|_| None).collect(), (0..count).map(ports).collect());
+        let (processes, ports) = (
+            (0..count).map(|_| None).collect(),
+            (0..count).map(ports).collect(),
+        );
         let members = Self {
             processes,
             ports,
@@ -69,7 +74,8 @@ impl Members {
             operator: 0,
             observers: Default::default(),
         };
-        let write = |name: &str, text: &str| fs::write(members.directory.path().join(name), text).unwrap();
+        let write =
+            |name: &str, text: &str| fs::write(members.directory.path().join(name), text).unwrap();
         write("broker.toml", CONFIG);
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -77,9 +83,14 @@ impl Members {
         write("ca.pem", &ca.pem());
         for (index, name) in NAMES.iter().enumerate() {
             let key = KeyPair::generate().unwrap();
-            let certificate =
-                CertificateParams::new([members.host(index)]).unwrap().signed_by(&key, &ca).unwrap();
-            write(&format!("{name}.pem"), &(certificate.pem() + &key.serialize_pem()));
+            let certificate = CertificateParams::new([members.host(index)])
+                .unwrap()
+                .signed_by(&key, &ca)
+                .unwrap();
+            write(
+                &format!("{name}.pem"),
+                &(certificate.pem() + &key.serialize_pem()),
+            );
             if members.namespaces.is_some() {
                 mount_disk(&members.disk(index));
             }
@@ -88,7 +99,11 @@ impl Members {
     }
 
     fn host(&self, index: usize) -> String {
-        if self.namespaces.is_some() { Namespaces::host(index) } else { "127.0.0.1".to_owned() }
+        if self.namespaces.is_some() {
+            Namespaces::host(index)
+        } else {
+            "127.0.0.1".to_owned()
+        }
     }
 
     pub(super) fn address(&self, index: usize) -> String {
@@ -120,7 +135,10 @@ impl Members {
     }
 
     pub(super) fn files(&self, index: usize) -> Directory {
-        Directory { files: Arc::new(Disk), root: self.store(index) }
+        Directory {
+            files: Arc::new(Disk),
+            root: self.store(index),
+        }
     }
 
     /// Gives the members other client ports from their next start on, and returns the previous ports.
@@ -137,10 +155,23 @@ impl Members {
     }
 
     pub(super) fn start(&mut self, index: usize) {
-        let (program, name, ports) = (env!("CARGO_BIN_EXE_corriere"), NAMES[index], &self.ports[index]);
-        let mut command =
-            self.namespaces.as_ref().map_or_else(|| Command::new(program), |it| it.command(index, program));
-        command.args(["broker", "--config=broker.toml", "--node", name, "--data", name]);
+        let (program, name, ports) = (
+            env!("CARGO_BIN_EXE_corriere"),
+            NAMES[index],
+            &self.ports[index],
+        );
+        let mut command = self
+            .namespaces
+            .as_ref()
+            .map_or_else(|| Command::new(program), |it| it.command(index, program));
+        command.args([
+            "broker",
+            "--config=broker.toml",
+            "--node",
+            name,
+            "--data",
+            name,
+        ]);
         command.args([
             "--listen",
             &self.broker_urls()[index],
@@ -149,14 +180,27 @@ impl Members {
         ]);
         command.arg(format!("--listen=mqtt://127.0.0.1:{}", ports.mqtt));
         // Proton's blocking producer sends no heartbeats while it waits for the end of a long fault.
-        command.arg(format!("--listen={}?wireFormat.idleTimeout=0", self.amqp_url(index)));
-        command.args((0..self.ports.len()).map(|it| format!("--member={}={}", NAMES[it], self.address(it))));
+        command.arg(format!(
+            "--listen={}?wireFormat.idleTimeout=0",
+            self.amqp_url(index)
+        ));
+        command.args(
+            (0..self.ports.len()).map(|it| format!("--member={}={}", NAMES[it], self.address(it))),
+        );
         if self.namespaces.is_some() {
             command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={name}.pem")]);
         }
         command.env("CORRIERE__MANAGEMENT__LISTEN", self.management(index));
-        command.current_dir(self.directory.path()).stdin(Stdio::null()).stdout(Stdio::null());
-        self.processes[index] = Some(command.stderr(File::create(self.log(index)).unwrap()).spawn().unwrap());
+        command
+            .current_dir(self.directory.path())
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
+        self.processes[index] = Some(
+            command
+                .stderr(File::create(self.log(index)).unwrap())
+                .spawn()
+                .unwrap(),
+        );
     }
 
     /// Starts the members that are not running.
@@ -169,7 +213,11 @@ impl Members {
     }
 
     pub(super) fn signal(&self, index: usize, signal: Signal) {
-        kill(Pid::from_raw(self.processes[index].as_ref().unwrap().id().cast_signed()), signal).unwrap();
+        kill(
+            Pid::from_raw(self.processes[index].as_ref().unwrap().id().cast_signed()),
+            signal,
+        )
+        .unwrap();
     }
 
     pub(super) fn kill(&mut self, index: usize) {
@@ -192,7 +240,12 @@ impl Members {
     }
 
     pub(super) fn has_exited(&mut self, index: usize) -> bool {
-        self.processes[index].as_mut().unwrap().try_wait().unwrap().is_some()
+        self.processes[index]
+            .as_mut()
+            .unwrap()
+            .try_wait()
+            .unwrap()
+            .is_some()
     }
 
     /// Waits until the member exits with an error, and returns its log.
@@ -204,8 +257,9 @@ impl Members {
 
     #[track_caller]
     fn exit_code(&mut self, index: usize) -> Option<i32> {
-        let status =
-            wait_for("the member exits", || self.processes[index].as_mut().unwrap().try_wait().unwrap());
+        let status = wait_for("the member exits", || {
+            self.processes[index].as_mut().unwrap().try_wait().unwrap()
+        });
         self.processes[index] = None;
         status.code()
     }
@@ -213,12 +267,19 @@ impl Members {
     /// Runs `corriere cluster`, and returns its exit code and output.
     pub(super) fn operate(&self, arguments: &str) -> (Option<i32>, String) {
         let mut command = corriere(self.directory.path(), &format!("cluster {arguments}"));
-        command.args((0..self.ports.len()).map(|index| format!("--address={}", self.address(index))));
+        command
+            .args((0..self.ports.len()).map(|index| format!("--address={}", self.address(index))));
         if self.namespaces.is_some() {
-            command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={}.pem", NAMES[self.operator])]);
+            command.args([
+                "--cluster-ca=ca.pem",
+                &format!("--cluster-cert={}.pem", NAMES[self.operator]),
+            ]);
         }
         let output = command.output().unwrap();
-        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+        (
+            output.status.code(),
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+        )
     }
 
     /// Repeats a command until its output contains `expected`, because an election can interrupt it.
@@ -229,14 +290,21 @@ impl Members {
 
     pub(super) fn status(&self, index: usize) -> ClusterStatus {
         let [certificate, ca] = ["a.pem", "ca.pem"].map(|name| self.directory.path().join(name));
-        let tls = self.namespaces.as_ref().map(|_| Tls { private_key: certificate.clone(), certificate, ca });
-        let client = self.observers[index].get_or_init(|| ClusterClient::new(vec![self.address(index)], tls));
+        let tls = self.namespaces.as_ref().map(|_| Tls {
+            private_key: certificate.clone(),
+            certificate,
+            ca,
+        });
+        let client = self.observers[index]
+            .get_or_init(|| ClusterClient::new(vec![self.address(index)], tls));
         RUNTIME.block_on(client.member_status()).unwrap_or_default()
     }
 
     /// Returns the leader if all members are voters with the same entries.
     pub(super) fn leader(&self) -> Option<usize> {
-        settled_leader(&Vec::from_iter((0..self.ports.len()).map(|index| self.status(index))))
+        settled_leader(&Vec::from_iter(
+            (0..self.ports.len()).map(|index| self.status(index)),
+        ))
     }
 
     #[track_caller]

@@ -22,7 +22,11 @@ pub(super) enum Isolation {
 
 fn succeeds(script: &str) -> bool {
     let mut shell = Command::new("sh");
-    shell.args(["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")]).status().unwrap().success()
+    shell
+        .args(["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")])
+        .status()
+        .unwrap()
+        .success()
 }
 
 impl Namespaces {
@@ -34,10 +38,12 @@ impl Namespaces {
         let probe = "ip link add probe type veth peer name peer && ip rule add iif probe blackhole && \
                      echo 1 > /proc/sys/net/ipv4/ip_forward && unshare -n true && nsenter --version && \
                      mount -t tmpfs probe /tmp && mount -o remount,size=1m /tmp";
-        let is_usable = |flags: &&str| succeeds(&format!("unshare {flags} sh -c '{probe}' > /dev/null 2>&1"));
+        let is_usable =
+            |flags: &&str| succeeds(&format!("unshare {flags} sh -c '{probe}' > /dev/null 2>&1"));
         let flags = ["-nm", "-rnm"].into_iter().find(is_usable);
-        let flags =
-            flags.expect("this test needs `unshare`, `ip`, and either root or unprivileged user namespaces");
+        let flags = flags.expect(
+            "this test needs `unshare`, `ip`, and either root or unprivileged user namespaces",
+        );
         let mut test = Command::new("unshare");
         test.arg(flags).arg(std::env::current_exe().unwrap()).args([
             "--ignored",
@@ -45,7 +51,11 @@ impl Namespaces {
             "--exact",
             name,
         ]);
-        let output = test.env(INSIDE_VARIABLE, "1").stderr(Stdio::inherit()).output().unwrap();
+        let output = test
+            .env(INSIDE_VARIABLE, "1")
+            .stderr(Stdio::inherit())
+            .output()
+            .unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         println!("{text}");
         assert!(output.status.success() && text.contains("1 passed"));
@@ -53,13 +63,20 @@ impl Namespaces {
     }
 
     fn create(count: usize) -> Self {
-        assert!(succeeds("ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward"));
+        assert!(succeeds(
+            "ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward"
+        ));
         let mut holders = Vec::new();
         for index in 0..count {
             let mut command = Command::new("unshare");
-            command.args(["-n", "sh", "-c", "echo; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            command
+                .args(["-n", "sh", "-c", "echo; exec cat"])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
             let mut holder = command.spawn().unwrap();
-            BufReader::new(holder.stdout.as_mut().unwrap()).lines().next();
+            BufReader::new(holder.stdout.as_mut().unwrap())
+                .lines()
+                .next();
             let (pid, host) = (holder.id(), Self::host(index));
             holders.push(holder);
             assert!(succeeds(&format!(
@@ -100,17 +117,25 @@ impl Namespaces {
     }
 
     pub(super) fn restore_uplink(&self, index: usize) {
-        assert!(succeeds(&format!("nsenter -t {} -n tc qdisc delete dev eth0 root", self.0[index].id())));
+        assert!(succeeds(&format!(
+            "nsenter -t {} -n tc qdisc delete dev eth0 root",
+            self.0[index].id()
+        )));
     }
 
     pub(super) fn heal(&self) {
-        assert!(succeeds("while ip rule delete priority 100 2> /dev/null; do :; done"));
+        assert!(succeeds(
+            "while ip rule delete priority 100 2> /dev/null; do :; done"
+        ));
     }
 }
 
 /// Mounts an empty file system on the new directory `path`.
 pub(super) fn mount_disk(path: &Path) {
-    assert!(succeeds(&format!("mkdir '{0}'; mount -t tmpfs -o size={DISK_SIZE} disk '{0}'", path.display())));
+    assert!(succeeds(&format!(
+        "mkdir '{0}'; mount -t tmpfs -o size={DISK_SIZE} disk '{0}'",
+        path.display()
+    )));
 }
 
 /// Shrinks a disk to the size of its files. Returns `false` if they have grown meanwhile.
@@ -122,7 +147,10 @@ pub(super) fn fill_disk(path: &Path) -> bool {
 }
 
 pub(super) fn enlarge_disk(path: &Path) {
-    assert!(succeeds(&format!("mount -o remount,size={DISK_SIZE} '{}'", path.display())));
+    assert!(succeeds(&format!(
+        "mount -o remount,size={DISK_SIZE} '{}'",
+        path.display()
+    )));
 }
 
 pub(super) fn unmount_disk(path: &Path) {

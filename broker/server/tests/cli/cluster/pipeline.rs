@@ -56,7 +56,8 @@ impl Pipeline {
         for line in self.amqp.new_lines() {
             self.record(&line);
         }
-        let travelling = usize::try_from(self.last_confirmed.saturating_sub(self.last_arrived)).unwrap();
+        let travelling =
+            usize::try_from(self.last_confirmed.saturating_sub(self.last_arrived)).unwrap();
         self.allowed - self.history.sends.len() + travelling
     }
 
@@ -71,7 +72,13 @@ impl Pipeline {
     fn record(&mut self, line: &str) {
         let (event, number) = line.split_once(' ').unwrap();
         let number = number.parse().unwrap();
-        let messages = vec![("pipeline.java", Id { producer: PRODUCER, number })];
+        let messages = vec![(
+            "pipeline.java",
+            Id {
+                producer: PRODUCER,
+                number,
+            },
+        )];
         match event {
             "confirmed" => {
                 self.last_confirmed = number;
@@ -92,11 +99,17 @@ impl Drop for Pipeline {
 
 async fn forward(factory: ConnectionFactory) {
     let session = open_session(&factory, AcknowledgeMode::Transacted).await;
-    let consumer = session.create_consumer(&Destination::queue("pipeline.rust").unwrap()).await.unwrap();
+    let consumer = session
+        .create_consumer(&Destination::queue("pipeline.rust").unwrap())
+        .await
+        .unwrap();
     let next = Destination::queue("pipeline.amqp").unwrap();
     while let Some(delivery) = consumer.receive().await.unwrap() {
         let message = Message::from_text(delivery.message().as_text().unwrap().unwrap().to_owned());
-        session.send(&next, &message, &SendOptions::default()).await.unwrap();
+        session
+            .send(&next, &message, &SendOptions::default())
+            .await
+            .unwrap();
         // After a failure, the message has either moved or will be redelivered.
         _ = session.commit().await;
     }

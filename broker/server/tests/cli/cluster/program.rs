@@ -7,7 +7,8 @@ use std::thread;
 
 use super::workload::wait_for;
 
-const FAILED: &str = "a client program has failed, see above; `cargo xtask interop` installs what it needs";
+const FAILED: &str =
+    "a client program has failed, see above; `cargo xtask interop` installs what it needs";
 
 pub(super) struct Program {
     process: Child,
@@ -16,8 +17,15 @@ pub(super) struct Program {
 
 impl Program {
     pub(super) fn start(command: &mut Command) -> Self {
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect(FAILED);
-        let (output, (sender, lines)) = (BufReader::new(process.stdout.take().unwrap()), mpsc::channel());
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect(FAILED);
+        let (output, (sender, lines)) = (
+            BufReader::new(process.stdout.take().unwrap()),
+            mpsc::channel(),
+        );
         thread::spawn(move || {
             for line in output.lines() {
                 _ = sender.send(line.unwrap());
@@ -40,7 +48,9 @@ impl Program {
     #[track_caller]
     pub(super) fn finish(&mut self) -> Vec<String> {
         drop(self.process.stdin.take());
-        let status = wait_for("the program has drained its queues", || self.process.try_wait().unwrap());
+        let status = wait_for("the program has drained its queues", || {
+            self.process.try_wait().unwrap()
+        });
         assert!(status.success(), "{FAILED}");
         self.lines.iter().collect()
     }

@@ -11,7 +11,10 @@ use super::workload::{Clients, wait_until};
 fn wait_for_series(members: &Members, prefix: &str, value: u64) {
     let is_wanted = |line: &str| line.starts_with(prefix) && line.ends_with(&format!(" {value}"));
     wait_until(prefix, || {
-        let mut pages = members.ports.iter().filter_map(|ports| get(ports.admin, "/metrics"));
+        let mut pages = members
+            .ports
+            .iter()
+            .filter_map(|ports| get(ports.admin, "/metrics"));
         pages.any(|(_, text)| text.lines().any(is_wanted))
     });
 }
@@ -24,11 +27,17 @@ fn leader_reports_the_files_that_a_follower_has_set_aside_until_they_are_deleted
     let archived = clients.archive();
     let victim = (members.settle() + 1) % 3;
     members.files(victim).corrupt_message(archived);
-    let series = format!("corriere_cluster_member_set_aside_directories{{member=\"{}\"", NAMES[victim]);
+    let series = format!(
+        "corriere_cluster_member_set_aside_directories{{member=\"{}\"",
+        NAMES[victim]
+    );
     wait_for_series(&members, &series, 1);
     members.settle();
     let log = fs::read_to_string(members.log(victim)).unwrap();
-    assert!(log.contains("queue://archive") && log.contains("may hold confirmed messages"), "{log}");
+    assert!(
+        log.contains("queue://archive") && log.contains("may hold confirmed messages"),
+        "{log}"
+    );
     fs::remove_dir_all(members.store(victim).join("damaged-1")).unwrap();
     wait_for_series(&members, &series, 0);
     assert_eq!(members.check(clients), []);
@@ -49,11 +58,17 @@ fn damage_without_a_good_copy_is_reported_by_queue_and_is_no_configuration_error
     );
     let health = "/api/jolokia/read/org.apache.activemq:service=Health,*/CurrentStatus";
     let (_, answer) = get(members.ports[0].admin, health).unwrap();
-    assert!(answer.contains("Getting Worried") && answer.contains("the store is damaged"), "{answer}");
+    assert!(
+        answer.contains("Getting Worried") && answer.contains("the store is damaged"),
+        "{answer}"
+    );
     let (code, output) = members.operate("status");
     assert!(code == Some(3) && output.contains("damaged"), "{output}");
     members.terminate(0);
     members.start(0);
     let log = members.failure(0);
-    assert!(log.contains("this member of the cluster has stopped: the data in"), "{log}");
+    assert!(
+        log.contains("this member of the cluster has stopped: the data in"),
+        "{log}"
+    );
 }

@@ -34,19 +34,38 @@ struct ActiveMq {
 
 impl ActiveMq {
     fn start(directory: &Path) -> Self {
-        let class_path = JARS.map(|jar| format!("/usr/share/java/{jar}.jar")).join(":");
+        let class_path = JARS
+            .map(|jar| format!("/usr/share/java/{jar}.jar"))
+            .join(":");
         let mut command = Command::new("java");
-        command.args(["-Xmx256m", "-XX:-UsePerfData", "-XX:TieredStopAtLevel=1", "-cp", &class_path, SOURCE]);
-        command.arg(directory).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args([
+            "-Xmx256m",
+            "-XX:-UsePerfData",
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            &class_path,
+            SOURCE,
+        ]);
+        command
+            .arg(directory)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = command.spawn().expect(INSTALL_HINT);
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let mut started = Self { process, lines, drain_arguments: String::new() };
+        let mut started = Self {
+            process,
+            lines,
+            drain_arguments: String::new(),
+        };
         started.drain_arguments = format!("migrate --drain {} --yes", started.read_line());
         started
     }
 
     fn read_line(&mut self) -> String {
-        self.lines.next().expect("the Java program has failed, see above").unwrap()
+        self.lines
+            .next()
+            .expect("the Java program has failed, see above")
+            .unwrap()
     }
 
     fn execute(&mut self, command: &str) {
@@ -66,12 +85,19 @@ impl Drop for ActiveMq {
 #[ignore = "needs Java and ActiveMQ"]
 fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_killed() {
     let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (mut activemq, server) = (ActiveMq::start(source.path()), Server::start(target.path(), ""));
+    let (mut activemq, server) = (
+        ActiveMq::start(source.path()),
+        Server::start(target.path(), ""),
+    );
     activemq.execute("fill");
     // ActiveMQ keeps a job and a subscription's batch that Corriere has stored, and then stalls in a queue's batch.
     activemq.execute("sabotage");
     let mut drain = server.command(&activemq.drain_arguments);
-    let mut drain = drain.stdout(Stdio::inherit()).stderr(Stdio::inherit()).spawn().unwrap();
+    let mut drain = drain
+        .stdout(Stdio::inherit())
+        .stderr(Stdio::inherit())
+        .spawn()
+        .unwrap();
     let (sender, outcome) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let line = activemq.read_line();
@@ -83,27 +109,41 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
     assert_eq!(stalled.unwrap().0, "stalled");
     drop(server);
 
-    let (mut activemq, server) = (ActiveMq::start(source.path()), Server::start(target.path(), ""));
+    let (mut activemq, server) = (
+        ActiveMq::start(source.path()),
+        Server::start(target.path(), ""),
+    );
     activemq.execute("obstruct");
     let report = server.run(&activemq.drain_arguments, 1);
     for (source, reason) in [
         ("queue://busy", "active consumers"),
         ("queue://secret", "not authorized"),
         ("queue://odd.*", "the name is a wildcard"),
-        ("subscription AT_LEAST_ONCE:sensors of device", "an MQTT client"),
-        ("subscription europe of billing", "the subscriber is connected"),
+        (
+            "subscription AT_LEAST_ONCE:sensors of device",
+            "an MQTT client",
+        ),
+        (
+            "subscription europe of billing",
+            "the subscriber is connected",
+        ),
         ("subscription cut of device", "not valid Unicode"),
         ("XA transactions", "1 prepared"),
         ("scheduled messages", "1 job(s)"),
     ] {
         assert!(
-            report.lines().any(|line| line.contains(source) && line.contains(reason)),
+            report
+                .lines()
+                .any(|line| line.contains(source) && line.contains(reason)),
             "{source}: {report}"
         );
     }
     activemq.execute("release");
     let report = server.run(&activemq.drain_arguments, 0);
-    assert!(report.contains("AT_LEAST_ONCE:sensors of device is empty, and was not created"), "{report}");
+    assert!(
+        report.contains("AT_LEAST_ONCE:sensors of device is empty, and was not created"),
+        "{report}"
+    );
     let report = server.run(&format!("{} --json", activemq.drain_arguments), 0);
     assert_eq!(report.lines().next(), Some("[]"));
     let report = server.run(&format!("{} --queue misspelt", activemq.drain_arguments), 2);
@@ -116,18 +156,35 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
     let report = server.run(&activemq.drain_arguments, 0);
     assert!(report.contains("queue://raced"), "{report}");
     assert_eq!(server.json("browse raced"), serde_json::json!([]));
-    assert_eq!(server.json("scheduled browse raced").as_array().unwrap().len(), 1);
+    assert_eq!(
+        server
+            .json("scheduled browse raced")
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
     activemq.execute(&format!("verify {}", server.url));
 
     assert!(server.run("browse prepared", 0).contains("in doubt"));
     server.run("retry ActiveMQ.DLQ --yes", 0);
     wait_until(|| server.run("browse failing", 0).contains("poison"));
-    for (queue, deliveries, delay) in [("reminders", "0", HOUR_MILLIS), ("repeats", "1", 2 * HOUR_MILLIS)] {
+    for (queue, deliveries, delay) in [
+        ("reminders", "0", HOUR_MILLIS),
+        ("repeats", "1", 2 * HOUR_MILLIS),
+    ] {
         let jobs = server.json(&format!("scheduled browse {queue}"));
         assert_eq!(jobs.as_array().unwrap().len(), 1, "{jobs}");
         let job = &jobs[0]["message"];
-        assert_eq!(job["properties"]["scheduledDeliveries"]["long"], deliveries, "{job}");
-        let due: u64 = job["properties"]["scheduledNextTime"]["long"].as_str().unwrap().parse().unwrap();
+        assert_eq!(
+            job["properties"]["scheduledDeliveries"]["long"], deliveries,
+            "{job}"
+        );
+        let due: u64 = job["properties"]["scheduledNextTime"]["long"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap();
         let planned = job["timestamp"].as_u64().unwrap() + delay;
         assert!((planned..planned + 120_000).contains(&due), "{job}");
     }
@@ -138,7 +195,10 @@ fn drain_refuses_corriere_as_its_source() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start(directory.path(), "");
     let report = server.run(&format!("migrate --drain {} --yes", server.url), 2);
-    assert!(report.contains("the broker is Corriere, not ActiveMQ"), "{report}");
+    assert!(
+        report.contains("the broker is Corriere, not ActiveMQ"),
+        "{report}"
+    );
 }
 
 #[test]
@@ -160,7 +220,11 @@ fn drain_says_what_it_never_moves_before_it_asks_to_continue() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start(directory.path(), "");
     let report = server.run(&format!("migrate --drain {}", server.url), 2);
-    for expected in ["does not move retained messages", "MQTT sessions", "pass --yes"] {
+    for expected in [
+        "does not move retained messages",
+        "MQTT sessions",
+        "pass --yes",
+    ] {
         assert!(report.contains(expected), "{report}");
     }
 }
@@ -170,18 +234,28 @@ fn drain_refuses_a_target_without_a_store() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start(directory.path(), "--in-memory");
     let report = server.run(&format!("migrate --drain {} --yes", server.url), 2);
-    assert!(report.contains("the drain needs a Corriere broker with `broker.data_directory`"), "{report}");
+    assert!(
+        report.contains("the drain needs a Corriere broker with `broker.data_directory`"),
+        "{report}"
+    );
 }
 
 #[cfg(feature = "sqlite")]
 #[test]
 fn drain_accepts_a_target_with_a_database() {
     let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("broker.toml"), "[broker.store]\nurl = 'sqlite:broker.db'").unwrap();
+    std::fs::write(
+        directory.path().join("broker.toml"),
+        "[broker.store]\nurl = 'sqlite:broker.db'",
+    )
+    .unwrap();
     let server = Server::start(directory.path(), "--config broker.toml");
     // The source is checked after the target.
     let report = server.run(&format!("migrate --drain {} --yes", server.url), 2);
-    assert!(report.contains("the broker is Corriere, not ActiveMQ"), "{report}");
+    assert!(
+        report.contains("the broker is Corriere, not ActiveMQ"),
+        "{report}"
+    );
 }
 
 #[test]
@@ -189,9 +263,13 @@ fn drain_stops_if_the_target_does_not_answer() {
     let directory = tempfile::tempdir().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
-    let arguments = format!("migrate --drain tcp://{address} --admin {address} --drain-timeout 1 --yes");
+    let arguments =
+        format!("migrate --drain tcp://{address} --admin {address} --drain-timeout 1 --yes");
     let report = finish(&mut corriere(directory.path(), &arguments), "", 2);
-    assert!(report.contains("no response from the admin API") && report.contains("timeout"), "{report}");
+    assert!(
+        report.contains("no response from the admin API") && report.contains("timeout"),
+        "{report}"
+    );
 }
 
 #[test]
@@ -204,14 +282,27 @@ fn import_of_a_drain_respects_auto_create() {
         let header = r#"{"header": {"version": 1, "broker": "", "time": 0}}"#;
         let body = [header, section, r#"{"end": {"messages": 0}}"#].join("\n");
         let request = ureq::post(format!("{}/api/v1/{path}", server.admin));
-        let request = request.config().proxy(None).http_status_as_error(false).build();
-        let mut response = request.header("Content-Type", "application/json").send(body).unwrap();
+        let request = request
+            .config()
+            .proxy(None)
+            .http_status_as_error(false)
+            .build();
+        let mut response = request
+            .header("Content-Type", "application/json")
+            .send(body)
+            .unwrap();
         response.body_mut().read_to_string().unwrap()
     };
     let undeclared = r#"{"queue": {"name": "stray"}}"#;
-    for section in [undeclared, r#"{"scheduled": {"destination": "queue://stray"}}"#] {
+    for section in [
+        undeclared,
+        r#"{"scheduled": {"destination": "queue://stray"}}"#,
+    ] {
         let answer = import("import/declared", section);
-        assert!(answer.contains("add it to `broker.destinations`"), "{answer}");
+        assert!(
+            answer.contains("add it to `broker.destinations`"),
+            "{answer}"
+        );
     }
     let answer = import("import/declared", r#"{"queue": {"name": "orders.eu"}}"#);
     assert!(answer.contains(r#""queues":1"#), "{answer}");

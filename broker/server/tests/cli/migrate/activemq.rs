@@ -16,7 +16,10 @@ const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/migrate")
 const INSTALL_HINT: &str = "`cargo xtask interop` installs Debian's `activemq` package";
 
 fn files_in(directory: &Path) -> Vec<PathBuf> {
-    fs::read_dir(directory).expect(INSTALL_HINT).map(|entry| entry.unwrap().path()).collect()
+    fs::read_dir(directory)
+        .expect(INSTALL_HINT)
+        .map(|entry| entry.unwrap().path())
+        .collect()
 }
 
 #[test]
@@ -29,8 +32,13 @@ fn every_packaged_configuration_is_translated() {
         let directory = tempdir().unwrap();
         let migration = Migration::run(directory.path(), file.to_str().unwrap());
         // Each part of these files is known, so the report has specific advice.
-        assert!(!migration.output.contains("is not translated;"), "{file:?}: {:#?}", migration.changes);
-        let is_open = migration.settings.contains("0.0.0.0") && !migration.settings.contains("users_file");
+        assert!(
+            !migration.output.contains("is not translated;"),
+            "{file:?}: {:#?}",
+            migration.changes
+        );
+        let is_open =
+            migration.settings.contains("0.0.0.0") && !migration.settings.contains("users_file");
         assert!(!is_open, "{file:?}: {}", migration.settings);
     }
     Migration::run(tempdir().unwrap().path(), MAIN).assert_changes(&[]);
@@ -39,7 +47,10 @@ fn every_packaged_configuration_is_translated() {
 /// Copies a configuration with its properties, so that it opens one free port on the loopback interface.
 fn copy_rebound(file: &Path, directory: &Path) {
     for neighbour in files_in(file.parent().unwrap()) {
-        if neighbour.extension().is_some_and(|it| it == "properties" || it == "config") {
+        if neighbour
+            .extension()
+            .is_some_and(|it| it == "properties" || it == "config")
+        {
             fs::copy(&neighbour, directory.join(neighbour.file_name().unwrap())).unwrap();
         }
     }
@@ -50,7 +61,10 @@ fn copy_rebound(file: &Path, directory: &Path) {
         ("createConnector=\"true\"", "createConnector=\"false\""),
         // The security example needs Jetty and Jasypt's Spring support, which Debian's broker lacks.
         ("<import resource=\"jetty-demo.xml\"/>", ""),
-        ("org.jasypt.spring4.properties.Encryptable", "org.springframework.beans.factory.config."),
+        (
+            "org.jasypt.spring4.properties.Encryptable",
+            "org.springframework.beans.factory.config.",
+        ),
         ("<constructor-arg ref=\"configurationEncryptor\" />", ""),
         ("credentials-enc", "credentials"),
     ] {
@@ -65,11 +79,26 @@ fn translated_configuration_routes_and_authorizes_as_the_original_does() {
     let example = |name: &str| Path::new(EXAMPLES).join(name);
     // Each observation shows that the file has an effect on the scenarios.
     let cases = [
-        (PathBuf::from(MAIN), "dead letter of work.normal: ActiveMQ.DLQ\n"),
-        (example("activemq-throughput.xml"), "null logs in with null: allowed"),
-        (example("activemq-static-network-broker1.xml"), "dead letter of work.normal: DLQ.work.normal"),
-        (example("activemq-security.xml"), "user reads queue://GUEST.Q: denied"),
-        (Path::new(FIXTURES).join("shop/activemq.xml"), "queue review: [order 500, return 500]"),
+        (
+            PathBuf::from(MAIN),
+            "dead letter of work.normal: ActiveMQ.DLQ\n",
+        ),
+        (
+            example("activemq-throughput.xml"),
+            "null logs in with null: allowed",
+        ),
+        (
+            example("activemq-static-network-broker1.xml"),
+            "dead letter of work.normal: DLQ.work.normal",
+        ),
+        (
+            example("activemq-security.xml"),
+            "user reads queue://GUEST.Q: denied",
+        ),
+        (
+            Path::new(FIXTURES).join("shop/activemq.xml"),
+            "queue review: [order 500, return 500]",
+        ),
     ];
     let mut java = Command::new("java");
     java.args(["-Xmx512m", "-XX:TieredStopAtLevel=1", "-cp", CLASS_PATH])
@@ -84,8 +113,15 @@ fn translated_configuration_routes_and_authorizes_as_the_original_does() {
         brokers.push((server, directory));
     }
     let working_directory = tempdir().unwrap();
-    let output = java.current_dir(working_directory.path()).output().expect(INSTALL_HINT);
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = java
+        .current_dir(working_directory.path())
+        .output()
+        .expect(INSTALL_HINT);
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 
     for ((file, observation), (_, directory)) in cases.iter().zip(&brokers) {
         let [expected, actual] = ["activemq.txt", "corriere.txt"]

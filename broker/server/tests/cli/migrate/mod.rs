@@ -24,27 +24,55 @@ impl Migration {
     /// Writes `broker.toml` in `directory`, and checks the file and the exit code.
     #[track_caller]
     fn run(directory: &Path, arguments: &str) -> Self {
-        let result = corriere(directory, &format!("migrate --json {arguments}")).output().unwrap();
+        let result = corriere(directory, &format!("migrate --json {arguments}"))
+            .output()
+            .unwrap();
         let output = String::from_utf8([result.stdout, result.stderr].concat()).unwrap();
         let json: Value = serde_json::from_str(output.lines().next().unwrap()).expect(&output);
         let configuration = json["configuration"].as_str().expect(&output);
         fs::write(directory.join("broker.toml"), configuration).unwrap();
-        finish(&mut corriere(directory, "check --config broker.toml"), "", 0);
+        finish(
+            &mut corriere(directory, "check --config broker.toml"),
+            "",
+            0,
+        );
 
         let mut changes = Vec::new();
-        for finding in json["findings"].as_array().unwrap().iter().filter(|it| it["severity"] == "change") {
+        for finding in json["findings"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|it| it["severity"] == "change")
+        {
             let [subject, advice] = ["subject", "advice"].map(|key| finding[key].as_str().unwrap());
             changes.push(format!("{} {subject}: {advice}", finding["line"]));
         }
-        assert_eq!(result.status.code(), Some(i32::from(!changes.is_empty())), "{output}");
-        let lines = configuration.lines().map(|line| line.split('#').next().unwrap().trim_end());
-        let settings = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
-        Self { settings, changes, output }
+        assert_eq!(
+            result.status.code(),
+            Some(i32::from(!changes.is_empty())),
+            "{output}"
+        );
+        let lines = configuration
+            .lines()
+            .map(|line| line.split('#').next().unwrap().trim_end());
+        let settings = lines
+            .filter(|line| !line.is_empty())
+            .collect::<Vec<_>>()
+            .join("\n");
+        Self {
+            settings,
+            changes,
+            output,
+        }
     }
 
     #[track_caller]
     fn assert_has(&self, settings: &str) {
-        assert!(self.settings.contains(settings), "expected\n{settings}\nin\n{}", self.settings);
+        assert!(
+            self.settings.contains(settings),
+            "expected\n{settings}\nin\n{}",
+            self.settings
+        );
     }
 
     /// Checks that there is exactly one change for each prefix, in this order.
@@ -52,7 +80,11 @@ impl Migration {
     fn assert_changes(&self, prefixes: &[&str]) {
         assert_eq!(self.changes.len(), prefixes.len(), "{:#?}", self.changes);
         for (change, prefix) in self.changes.iter().zip(prefixes) {
-            assert!(change.starts_with(prefix), "expected `{prefix}` in {:#?}", self.changes);
+            assert!(
+                change.starts_with(prefix),
+                "expected `{prefix}` in {:#?}",
+                self.changes
+            );
         }
     }
 }
@@ -68,12 +100,23 @@ fn migrate(xml: &str) -> (TempDir, Migration) {
 #[test]
 fn example_in_the_guide_is_what_the_command_prints() {
     let guide = include_str!("../../../../../docs/guide/activemq-migration.md");
-    let [xml, toml] = ["xml\n", "toml\n"]
-        .map(|language| guide.split("```").find_map(|it| it.strip_prefix(language)).unwrap());
+    let [xml, toml] = ["xml\n", "toml\n"].map(|language| {
+        guide
+            .split("```")
+            .find_map(|it| it.strip_prefix(language))
+            .unwrap()
+    });
     let (_directory, migration) = migrate(xml);
     assert_eq!(migration.settings, toml.trim().replace("\n\n", "\n"));
-    migration.assert_changes(&["7 <transportConnector> uri: listens on 127.0.0.1 instead of 0.0.0.0"]);
-    assert!(migration.output.contains("the drain does not move retained messages"), "{}", migration.output);
+    migration
+        .assert_changes(&["7 <transportConnector> uri: listens on 127.0.0.1 instead of 0.0.0.0"]);
+    assert!(
+        migration
+            .output
+            .contains("the drain does not move retained messages"),
+        "{}",
+        migration.output
+    );
 }
 
 #[test]
@@ -87,8 +130,11 @@ fn placeholders_come_from_the_command_line_files_and_defaults() {
           <systemUsage><systemUsage><memoryUsage><memoryUsage limit="${shop.memory:2 g}"/></memoryUsage></systemUsage></systemUsage>
         </broker></beans>"#;
     fs::write(directory.path().join("activemq.xml"), xml).unwrap();
-    fs::write(directory.path().join("a.properties"), "shop.name = shop-${shop.city}\nshop.city = rome")
-        .unwrap();
+    fs::write(
+        directory.path().join("a.properties"),
+        "shop.name = shop-${shop.city}\nshop.city = rome",
+    )
+    .unwrap();
     let migration = Migration::run(directory.path(), "activemq.xml -D shop.city=milan");
     migration.assert_has("name = \"shop-milan\"");
     migration.assert_has("memory_limit = \"2GiB\"");
@@ -135,12 +181,19 @@ fn entities_and_deep_nesting_are_refused() {
             r#"<!DOCTYPE broker [<!ENTITY a SYSTEM "file:///etc/passwd">]><broker/>"#,
             "line 1: remove the DOCTYPE",
         ),
-        ("\n<broker brokerName='&a;'/>", "line 2: the XML is malformed"),
+        (
+            "\n<broker brokerName='&a;'/>",
+            "line 2: the XML is malformed",
+        ),
         ("<a>".repeat(10_000).as_str(), "levels of elements"),
         ("<beans/>", "expected a <broker> element"),
     ] {
         fs::write(directory.path().join("activemq.xml"), xml).unwrap();
-        let output = finish(&mut corriere(directory.path(), "migrate activemq.xml"), "", 2);
+        let output = finish(
+            &mut corriere(directory.path(), "migrate activemq.xml"),
+            "",
+            2,
+        );
         assert!(output.contains(reason), "{output}");
     }
 }
@@ -169,23 +222,41 @@ fn passwords_go_to_private_files_that_are_not_replaced_silently() {
         "url = \"failover:(tcp://127.0.0.1:1,tcp://127.0.0.1:2)?jms.userName=ada&jms.password=${file:",
     );
     migration.assert_has("direction = \"both\"\nmax_hops = 2\nprefetch = 1000");
-    assert!(!migration.output.contains("hunter2") && !migration.settings.contains("allow_anonymous"));
+    assert!(
+        !migration.output.contains("hunter2") && !migration.settings.contains("allow_anonymous")
+    );
     let [users, secret] = ["users.toml", "bridge-1.secret"].map(|name| directory.path().join(name));
     assert_eq!(fs::read_to_string(&secret).unwrap(), "hunter2%26");
     let hashes = fs::read_to_string(&users).unwrap();
     assert!(!hashes.contains("hunter2"));
 
     fs::set_permissions(&users, fs::Permissions::from_mode(0o644)).unwrap();
-    assert!(finish(&mut corriere(directory.path(), "migrate activemq.xml"), "", 2).contains("pass --yes"));
+    assert!(
+        finish(
+            &mut corriere(directory.path(), "migrate activemq.xml"),
+            "",
+            2
+        )
+        .contains("pass --yes")
+    );
     assert_eq!(fs::read_to_string(&users).unwrap(), hashes);
     Migration::run(directory.path(), "activemq.xml --yes");
     for path in [users, secret] {
-        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
     }
 
     let server = Server::start(directory.path(), "--config broker.toml");
     for (user, password, code) in [("ada", "hunter2", 0), ("bob", "ENC(hunter2)", 2)] {
-        finish(server.command(&format!("queues --user {user}")).env("CORRIERE_PASSWORD", password), "", code);
+        finish(
+            server
+                .command(&format!("queues --user {user}"))
+                .env("CORRIERE_PASSWORD", password),
+            "",
+            code,
+        );
     }
 }
 
@@ -224,7 +295,11 @@ fn tls_addresses_keep_their_client_authentication() {
     fs::write(directory.path().join("client-ca.pem"), identity.cert.pem()).unwrap();
     let migration = Migration::run(directory.path(), "activemq.xml");
     migration.assert_has("ssl://localhost:1?needClientAuth=true");
-    for address in ["stomp+nio+ssl://localhost:2", "mqtt+ssl://localhost:3", "mqtt+nio+ssl://localhost:4"] {
+    for address in [
+        "stomp+nio+ssl://localhost:2",
+        "mqtt+ssl://localhost:3",
+        "mqtt+nio+ssl://localhost:4",
+    ] {
         migration.assert_has(&format!("{address}?needClientAuth=false"));
     }
     migration.assert_changes(&[]);
@@ -275,10 +350,17 @@ fn differences_in_routing_and_rights_are_reported() {
 #[test]
 fn stock_connectors_are_all_translated() {
     let options = "?maximumConnections=1000&wireFormat.maxFrameSize=104857600";
-    let stock = [("tcp", 61616), ("amqp", 5672), ("stomp", 61613), ("mqtt", 1883), ("ws", 61614)];
+    let stock = [
+        ("tcp", 61616),
+        ("amqp", 5672),
+        ("stomp", 61613),
+        ("mqtt", 1883),
+        ("ws", 61614),
+    ];
     let urls = stock.map(|(scheme, port)| format!("{scheme}://0.0.0.0:{port}{options}"));
-    let connectors =
-        urls.each_ref().map(|url| format!("<transportConnector uri='{}'/>", url.replace('&', "&amp;")));
+    let connectors = urls
+        .each_ref()
+        .map(|url| format!("<transportConnector uri='{}'/>", url.replace('&', "&amp;")));
     let (_directory, migration) = migrate(&format!(
         "<broker><transportConnectors>{}</transportConnectors></broker>",
         connectors.join("\n")
@@ -324,7 +406,12 @@ fn static_connectors_to_one_broker_become_one_bridge_that_needs_no_editing() {
         "[broker.bridges.127_0_0_1-2]\nurl = \"tcp://127.0.0.1:2\"\ndirection = \"outbound\"\n\
          excluded_destinations = [\"queue://local.>\"]\nmax_hops = 1\n",
     );
-    assert_eq!(migration.settings.matches("[broker.bridges.").count(), 1, "{}", migration.settings);
+    assert_eq!(
+        migration.settings.matches("[broker.bridges.").count(),
+        1,
+        "{}",
+        migration.settings
+    );
     migration.assert_changes(&[
         "2 <networkConnector>: ActiveMQ cannot open a bridge",
         "5 <networkConnector> uri: if one of these addresses",
@@ -345,9 +432,15 @@ fn discovery_is_translated_without_trusting_announced_brokers() {
         </broker>"#,
     );
     migration.assert_has("discovery = \"multicast://default?group=shop\"");
-    migration.assert_has("\"udp://localhost:1\",\n    \"xmpp://localhost:2\",\n    \"tcp://localhost:3\",");
+    migration.assert_has(
+        "\"udp://localhost:1\",\n    \"xmpp://localhost:2\",\n    \"tcp://localhost:3\",",
+    );
     // The bridge needs `tls.ca`.
-    assert!(migration.output.contains(r#"# url = \"discovery:(multicast://default?group=shop)\""#));
+    assert!(
+        migration
+            .output
+            .contains(r#"# url = \"discovery:(multicast://default?group=shop)\""#)
+    );
 }
 
 /// The parts of ActiveMQ's stock file that have no exact equivalent.
@@ -366,22 +459,36 @@ fn stock_file_needs_only_a_choice_of_access() {
     // The second run with users keeps their file, so it needs no confirmation.
     for access in ["loopback", "anonymous", "users", "users"] {
         assert!(undecided.changes[0].contains(&format!("`--access {access}`")));
-        let migration = Migration::run(directory.path(), &format!("activemq.xml --access {access}"));
+        let migration =
+            Migration::run(directory.path(), &format!("activemq.xml --access {access}"));
         migration.assert_changes(&[]);
         assert!(migration.output.contains("browsers are refused"));
-        for (setting, choice) in
-            [("ws://127.0.0.1", "loopback"), ("allow_anonymous", "anonymous"), ("users_file", "users")]
-        {
-            assert_eq!(migration.settings.contains(setting), access == choice, "{}", migration.settings);
+        for (setting, choice) in [
+            ("ws://127.0.0.1", "loopback"),
+            ("allow_anonymous", "anonymous"),
+            ("users_file", "users"),
+        ] {
+            assert_eq!(
+                migration.settings.contains(setting),
+                access == choice,
+                "{}",
+                migration.settings
+            );
         }
     }
 }
 
 #[test]
 fn unknown_plugin_keeps_the_broker_closed() {
-    let xml = |plugins: &str| STOCK.replace("</broker>", &format!("<plugins>{plugins}</plugins></broker>"));
-    let (_directory, migration) =
-        migrate(&xml("<simpleAuthenticationPlugin/><bean class='com.example.Rights'/>"));
+    let xml = |plugins: &str| {
+        STOCK.replace(
+            "</broker>",
+            &format!("<plugins>{plugins}</plugins></broker>"),
+        )
+    };
+    let (_directory, migration) = migrate(&xml(
+        "<simpleAuthenticationPlugin/><bean class='com.example.Rights'/>",
+    ));
     migration.assert_has("ws://127.0.0.1");
     migration.assert_has("[broker.permissions.nobody]");
 
@@ -394,7 +501,9 @@ fn unknown_plugin_keeps_the_broker_closed() {
 #[test]
 fn pending_limit_includes_the_prefetch_that_activemq_grants() {
     migrate(STOCK).1.assert_has("pending_limit = 33767");
-    migrate(&STOCK.replace("topic=", "topicPrefetch='5' topic=")).1.assert_has("pending_limit = 1005");
+    migrate(&STOCK.replace("topic=", "topicPrefetch='5' topic="))
+        .1
+        .assert_has("pending_limit = 1005");
 }
 
 #[test]
@@ -403,6 +512,10 @@ fn report_has_the_command_that_exports_the_key_store() {
         r#"<broker><sslContext><sslContext keyStore="file:/keys/ada's.p12" keyStorePassword="hunter2"/></sslContext>
         <transportConnectors><transportConnector uri="ssl://localhost:1"/></transportConnectors></broker>"#,
     );
-    assert!(migration.changes[0].contains(r"-srckeystore '/keys/ada'\''s.p12' "), "{:?}", migration.changes);
+    assert!(
+        migration.changes[0].contains(r"-srckeystore '/keys/ada'\''s.p12' "),
+        "{:?}",
+        migration.changes
+    );
     assert!(!migration.output.contains("hunter2"));
 }

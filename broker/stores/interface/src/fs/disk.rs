@@ -23,7 +23,10 @@ struct DiskFile {
 
 impl DiskFile {
     fn new(file: File) -> Arc<Self> {
-        Arc::new(Self { file, path_check: PathCheck::default() })
+        Arc::new(Self {
+            file,
+            path_check: PathCheck::default(),
+        })
     }
 }
 
@@ -32,12 +35,16 @@ struct DiskLock(Arc<DiskFile>);
 
 impl FileSystem for Disk {
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let missing =
-            path.ancestors().take_while(|ancestor| !ancestor.as_os_str().is_empty() && !ancestor.is_dir());
+        let missing = path
+            .ancestors()
+            .take_while(|ancestor| !ancestor.as_os_str().is_empty() && !ancestor.is_dir());
         let created: Vec<&Path> = missing.collect();
-        platform::create_directories(path).map_err(|error| non_directory_error(path).unwrap_or(error))?;
+        platform::create_directories(path)
+            .map_err(|error| non_directory_error(path).unwrap_or(error))?;
         for directory in created {
-            let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
+            let parent = directory
+                .parent()
+                .filter(|parent| !parent.as_os_str().is_empty());
             self.sync_directory(parent.unwrap_or(Path::new(".")))?;
         }
         Ok(())
@@ -47,16 +54,24 @@ impl FileSystem for Disk {
         let mut files = Vec::new();
         for (name, metadata) in entries(directory)? {
             if metadata.is_file() {
-                files.push(FileEntry { name, length: metadata.len() });
+                files.push(FileEntry {
+                    name,
+                    length: metadata.len(),
+                });
             }
         }
         Ok(files)
     }
 
     fn list_non_files(&self, directory: &Path) -> io::Result<Vec<NonFileEntry>> {
-        let others = entries(directory)?.into_iter().filter(|(_, metadata)| !metadata.is_file());
+        let others = entries(directory)?
+            .into_iter()
+            .filter(|(_, metadata)| !metadata.is_file());
         Ok(others
-            .map(|(name, metadata)| NonFileEntry { name, kind: describe_file_type(metadata.file_type()) })
+            .map(|(name, metadata)| NonFileEntry {
+                name,
+                kind: describe_file_type(metadata.file_type()),
+            })
             .collect())
     }
 
@@ -91,8 +106,14 @@ impl FileSystem for Disk {
     fn lock(&self, path: &Path, holder: &str) -> Result<Box<dyn Lock>, LockError> {
         check_is_file(path)?;
         // Do not truncate before locking: the contents identify the current holder.
-        let mut file =
-            open_locked(path, platform::open_options().read(true).write(true).create(true).truncate(false))?;
+        let mut file = open_locked(
+            path,
+            platform::open_options()
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(false),
+        )?;
         file.set_len(0)?;
         match file.write_all(holder.as_bytes()) {
             // The text only improves an error message, so a full disk must not prevent a restart.
@@ -104,11 +125,16 @@ impl FileSystem for Disk {
 
     fn lock_read_only(&self, path: &Path) -> Result<Box<dyn Lock>, LockError> {
         check_is_file(path)?;
-        Ok(Box::new(DiskLock(DiskFile::new(open_locked(path, OpenOptions::new().read(true))?))))
+        Ok(Box::new(DiskLock(DiskFile::new(open_locked(
+            path,
+            OpenOptions::new().read(true),
+        )?))))
     }
 
     fn lock_directory(&self, directory: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        let Some(directory) = platform::open_lockable_directory(directory)? else { return Ok(None) };
+        let Some(directory) = platform::open_lockable_directory(directory)? else {
+            return Ok(None);
+        };
         match DiskFile::new(directory).try_lock() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
             // File systems report the missing support with many different errors.
@@ -152,23 +178,33 @@ fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
 
 /// Returns an error if a component of `path` is not a directory. The error names the component.
 fn non_directory_error(path: &Path) -> Option<io::Error> {
-    let existing =
-        path.ancestors().find_map(|ancestor| Some((ancestor, fs::symlink_metadata(ancestor).ok()?)))?;
+    let existing = path
+        .ancestors()
+        .find_map(|ancestor| Some((ancestor, fs::symlink_metadata(ancestor).ok()?)))?;
     let (ancestor, metadata) = existing;
-    let message = format!("{} is {}", ancestor.display(), describe_file_type(metadata.file_type()));
+    let message = format!(
+        "{} is {}",
+        ancestor.display(),
+        describe_file_type(metadata.file_type())
+    );
     (!ancestor.is_dir()).then(|| io::Error::new(io::ErrorKind::NotADirectory, message))
 }
 
 /// Returns an error if `path` exists but is not a regular file, because opening a special file such as a pipe
 /// could block forever.
 fn check_is_file(path: &Path) -> io::Result<()> {
-    let Ok(metadata) = fs::metadata(path) else { return Ok(()) };
+    let Ok(metadata) = fs::metadata(path) else {
+        return Ok(());
+    };
     let kind = match metadata.file_type() {
         file if file.is_file() => return Ok(()),
         directory if directory.is_dir() => io::ErrorKind::IsADirectory,
         _ => io::ErrorKind::Other,
     };
-    Err(io::Error::new(kind, format!("path is {}", describe_file_type(metadata.file_type()))))
+    Err(io::Error::new(
+        kind,
+        format!("path is {}", describe_file_type(metadata.file_type())),
+    ))
 }
 
 fn describe_file_type(kind: FileType) -> &'static str {
@@ -214,7 +250,12 @@ impl DataFile for DiskFile {
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
         match self.path_check.is_at(&self.file, path) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                ) =>
+            {
                 Ok(false)
             }
             result => result,

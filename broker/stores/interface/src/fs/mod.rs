@@ -222,7 +222,10 @@ impl FileId {
 /// Returns `true` if `error` indicates a full disk or an exceeded quota. The caller can recover from such an
 /// error if the failed operation wrote no data.
 pub fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// Returns `true` if `error` indicates too many open files in the process or system. In that case, the failed

@@ -66,11 +66,22 @@ impl JournalBackup {
     ) -> Self {
         let header = [&MAGIC[..], &STORE_VERSION.to_le_bytes()[..]].concat();
         let mut parts = VecDeque::from([Part::Bytes(header.into())]);
-        for (path, contents) in [(CHECKPOINT_PATH, export.checkpoint), (ATTEMPTS_PATH, in_flight.encode())] {
-            parts.push_back(entry_header(path, contents.len() as u64, contents.len() as u64));
+        for (path, contents) in [
+            (CHECKPOINT_PATH, export.checkpoint),
+            (ATTEMPTS_PATH, in_flight.encode()),
+        ] {
+            parts.push_back(entry_header(
+                path,
+                contents.len() as u64,
+                contents.len() as u64,
+            ));
             parts.push_back(Part::Bytes(contents.into()));
         }
-        let bases: HashMap<_, _> = segments.live().into_iter().map(|it| (it.path, it.base)).collect();
+        let bases: HashMap<_, _> = segments
+            .live()
+            .into_iter()
+            .map(|it| (it.path, it.base))
+            .collect();
         let mut padded = 0;
         for file in export.files {
             if file.used < file.length {
@@ -81,27 +92,45 @@ impl JournalBackup {
                 }
             }
             let name = file.path.file_name().unwrap_or_default().to_string_lossy();
-            parts.push_back(entry_header(&format!("{JOURNAL_DIRECTORY}/{name}"), file.used, file.length));
+            parts.push_back(entry_header(
+                &format!("{JOURNAL_DIRECTORY}/{name}"),
+                file.used,
+                file.length,
+            ));
             let base = bases.get(&file.path).copied();
             parts.push_back(Part::File(file.path, 0..file.used, base));
         }
         parts.extend([Part::Bytes(Bytes::from_static(&[0])), Part::Checksum]);
         parts.retain(|part| part.bytes() > 0);
         let (files, verifier) = (segments.file_system(), Verifier::new(segments, snapshot));
-        Self { files, dir_lock, parts, verifier, checksum: 0, _pin: export._pin }
+        Self {
+            files,
+            dir_lock,
+            parts,
+            verifier,
+            checksum: 0,
+            _pin: export._pin,
+        }
     }
 
     /// Returns the first chunk of `part`, and puts the rest back.
     fn read(&mut self, part: Part) -> io::Result<Bytes> {
         let (chunk, rest) = match part {
-            Part::Bytes(mut bytes) => (bytes.split_to(bytes.len().min(CHUNK_BYTES)), Part::Bytes(bytes)),
+            Part::Bytes(mut bytes) => (
+                bytes.split_to(bytes.len().min(CHUNK_BYTES)),
+                Part::Bytes(bytes),
+            ),
             Part::File(path, range, base) => {
                 let mut chunk = vec![0; (range.end - range.start).min(CHUNK_BYTES as u64) as usize];
                 let file = self.files.open(&path, OpenMode::ReadOnly);
                 file.and_then(|file| file.read_exact_at(&mut chunk, range.start))
-                    .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+                    .map_err(|error| {
+                        io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+                    })?;
                 if let Some(base) = base {
-                    self.verifier.verify(Lsn(base.0 + range.start), &chunk).map_err(io::Error::other)?;
+                    self.verifier
+                        .verify(Lsn(base.0 + range.start), &chunk)
+                        .map_err(io::Error::other)?;
                 }
                 let rest = range.start + chunk.len() as u64..range.end;
                 (Bytes::from(chunk), Part::File(path, rest, base))

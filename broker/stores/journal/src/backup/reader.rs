@@ -38,7 +38,11 @@ pub(crate) struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     pub(crate) fn new(input: R) -> io::Result<Self> {
-        let mut reader = Self { input, checksum: 0, padded_segments: 0 };
+        let mut reader = Self {
+            input,
+            checksum: 0,
+            padded_segments: 0,
+        };
         let magic: [u8; 16] = reader.array()?;
         if magic != *MAGIC {
             return Err(invalid(
@@ -74,19 +78,33 @@ impl<R: Read> Reader<R> {
             || path == CHECKPOINT_PATH
             || path == ATTEMPTS_PATH)
         {
-            return Err(invalid(format!("the backup contains the unexpected file {path:?}")));
+            return Err(invalid(format!(
+                "the backup contains the unexpected file {path:?}"
+            )));
         }
-        let (stored, length) = (u64::from_le_bytes(self.array()?), u64::from_le_bytes(self.array()?));
+        let (stored, length) = (
+            u64::from_le_bytes(self.array()?),
+            u64::from_le_bytes(self.array()?),
+        );
         self.padded_segments += usize::from(stored < length);
         let is_valid = if is_segment {
-            stored <= length && length <= MAX_SEGMENT_BYTES && self.padded_segments <= MAX_PADDED_SEGMENTS
+            stored <= length
+                && length <= MAX_SEGMENT_BYTES
+                && self.padded_segments <= MAX_PADDED_SEGMENTS
         } else {
             stored == length
         };
         if !is_valid {
-            return Err(invalid(format!("the backup has an invalid length for {path}")));
+            return Err(invalid(format!(
+                "the backup has an invalid length for {path}"
+            )));
         }
-        Ok(Some(Entry { path, stored, length, is_segment }))
+        Ok(Some(Entry {
+            path,
+            stored,
+            length,
+            is_segment,
+        }))
     }
 
     /// Passes each chunk of the file to `write`, with its offset.
@@ -137,9 +155,16 @@ impl<R: Read> Reader<R> {
 
 /// Returns whether `path` is a file of the journal directory that is named after a 64-bit number.
 fn is_journal_file(path: &str, suffix: &str) -> bool {
-    let Some((JOURNAL_DIRECTORY, name)) = path.split_once('/') else { return false };
-    let Some(number) = name.strip_suffix(suffix) else { return false };
-    number.len() == 16 && number.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+    let Some((JOURNAL_DIRECTORY, name)) = path.split_once('/') else {
+        return false;
+    };
+    let Some(number) = name.strip_suffix(suffix) else {
+        return false;
+    };
+    number.len() == 16
+        && number
+            .bytes()
+            .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 fn invalid(reason: impl Into<String>) -> io::Error {

@@ -24,29 +24,49 @@ pub(super) struct Verifier {
 
 impl Verifier {
     pub(super) fn new(segments: Arc<Segments>, snapshot: Snapshot) -> Self {
-        let Snapshot { mut references, mut pages, transactions, .. } = snapshot;
-        for operation in transactions.into_iter().flat_map(|transaction| transaction.operations) {
-            if let Operation::Send { stored, reference, .. } = operation {
+        let Snapshot {
+            mut references,
+            mut pages,
+            transactions,
+            ..
+        } = snapshot;
+        for operation in transactions
+            .into_iter()
+            .flat_map(|transaction| transaction.operations)
+        {
+            if let Operation::Send {
+                stored, reference, ..
+            } = operation
+            {
                 references.push((stored, reference));
             }
         }
         pages.sort_by_key(|(_, page)| Reverse(page.pins().min()));
-        Self { segments, messages: references.into_iter().map(|it| (it.1.lsn, it)).collect(), pages }
+        Self {
+            segments,
+            messages: references.into_iter().map(|it| (it.1.lsn, it)).collect(),
+            pages,
+        }
     }
 
     /// Verifies the records that begin before the end of `chunk`, which is the journal from `start` on.
     pub(super) fn verify(&mut self, start: Lsn, chunk: &[u8]) -> Result<(), StoreError> {
         let end = Lsn(start.0 + chunk.len() as u64);
-        while let Some((key, page)) = self.pages.pop_if(|(_, page)| page.pins().any(|lsn| lsn < end)) {
+        while let Some((key, page)) = self
+            .pages
+            .pop_if(|(_, page)| page.pins().any(|lsn| lsn < end))
+        {
             let entries = page.read_entries(key, &self.segments)?;
-            self.messages.extend(entries.into_iter().map(|it| (it.1.lsn, it)));
+            self.messages
+                .extend(entries.into_iter().map(|it| (it.1.lsn, it)));
         }
         while let Some(entry) = self.messages.first_entry()
             && *entry.key() < end
         {
             let (stored, reference) = entry.remove();
             let offset = reference.lsn.0.checked_sub(start.0);
-            let record = offset.and_then(|offset| chunk[offset as usize..].get(..reference.length as usize));
+            let record =
+                offset.and_then(|offset| chunk[offset as usize..].get(..reference.length as usize));
             let copied = record.map(|record| record_at(record, reference.lsn));
             if matches!(copied, Some(Ok(_))) && reference.large.is_none() {
                 continue;
@@ -55,7 +75,10 @@ impl Verifier {
             read_message(&self.segments, stored, &reference)?;
             if let Some(Err(reason)) = copied {
                 let location = format!("message {} at {}", stored.0, reference.lsn);
-                return Err(StoreError::Corrupt { location, reason: reason.to_owned() });
+                return Err(StoreError::Corrupt {
+                    location,
+                    reason: reason.to_owned(),
+                });
             }
         }
         Ok(())

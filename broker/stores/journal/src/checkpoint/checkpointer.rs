@@ -63,10 +63,19 @@ impl Checkpointer {
         // The checkpoint must not refer to records that a power failure could lose.
         sync_journal(tail)?;
         if tail != self.position.tail || !changes.is_empty() || self.checkpoint.has_unwritten() {
-            self.position = CheckpointPosition { tail, durable: tail, ..self.position };
+            self.position = CheckpointPosition {
+                tail,
+                durable: tail,
+                ..self.position
+            };
             let min_spares = Segments::RESERVED_SPARES;
-            let written =
-                write_checkpoint(&mut self.checkpoint, &self.segments, min_spares, changes, self.position);
+            let written = write_checkpoint(
+                &mut self.checkpoint,
+                &self.segments,
+                min_spares,
+                changes,
+                self.position,
+            );
             written.map_err(|error| on_error(&error))?;
             self.status.checkpointed.store(tail.0, Ordering::Relaxed);
             self.reserve.finish_checkpoint(size, None);
@@ -85,7 +94,8 @@ impl Checkpointer {
     fn adjust_reserve(&mut self, size: SizeEstimate) -> io::Result<()> {
         let reserve_is_short = self.status.full().is_some() && !self.reserve.has_space();
         if reserve_is_short && self.segments.has_space() && !self.reserve.is_measured() {
-            self.reserve.finish_checkpoint(size, Some(self.checkpoint.measure()?));
+            self.reserve
+                .finish_checkpoint(size, Some(self.checkpoint.measure()?));
         }
         if let Some(length) = self.reserve.shrink_target(self.status.full().is_some()) {
             self.checkpoint.compact()?;
@@ -103,7 +113,8 @@ impl Checkpointer {
         let live = self.segments.live();
         // Skip the active segment.
         let dead = live.iter().rev().skip(1).filter(|segment| {
-            segment.end() <= self.position.tail && dead_segments.binary_search(&segment.base).is_ok()
+            segment.end() <= self.position.tail
+                && dead_segments.binary_search(&segment.base).is_ok()
         });
         for segment in dead {
             match self.segments.recycle(segment.base, self.archive.as_deref()) {
@@ -141,7 +152,9 @@ pub(crate) fn write_checkpoint(
         written = checkpoint.retry_write();
     }
     if written.as_ref().is_err_and(is_full) {
-        written = checkpoint.release_freed_pages().and_then(|()| checkpoint.retry_write());
+        written = checkpoint
+            .release_freed_pages()
+            .and_then(|()| checkpoint.retry_write());
     }
     while written.as_ref().is_err_and(is_full) && segments.delete_spare(min_spares)? {
         written = checkpoint.retry_write();

@@ -22,7 +22,9 @@ pub(super) fn is_corruption(error: &io::Error) -> bool {
 pub(super) fn io_error(error: redb::Error) -> io::Error {
     match error {
         redb::Error::Io(error) => error,
-        corrupted @ redb::Error::Corrupted(_) => io::Error::new(io::ErrorKind::InvalidData, corrupted),
+        corrupted @ redb::Error::Corrupted(_) => {
+            io::Error::new(io::ErrorKind::InvalidData, corrupted)
+        }
         other => io::Error::other(other),
     }
 }

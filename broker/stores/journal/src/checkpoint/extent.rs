@@ -36,7 +36,13 @@ impl Extent {
         // A crash while the file was growing may have left an empty partial page.
         let physical_len = file.len()? / PAGE_BYTES * PAGE_BYTES;
         let (in_doubt, logical_len) = (AtomicBool::new(false), Mutex::new(physical_len));
-        Ok(Self { file, crashed, in_doubt, physical_len: AtomicU64::new(physical_len), logical_len })
+        Ok(Self {
+            file,
+            crashed,
+            in_doubt,
+            physical_len: AtomicU64::new(physical_len),
+            logical_len,
+        })
     }
 
     pub(crate) fn file(&self) -> &Arc<dyn DataFile> {
@@ -116,9 +122,14 @@ impl Extent {
         self.track_failure(|file| file.sync_data())
     }
 
-    fn track_failure(&self, operation: impl FnOnce(&dyn DataFile) -> io::Result<()>) -> io::Result<()> {
+    fn track_failure(
+        &self,
+        operation: impl FnOnce(&dyn DataFile) -> io::Result<()>,
+    ) -> io::Result<()> {
         if self.is_in_doubt() {
-            return Err(io::Error::other("an earlier write or sync of the checkpoint failed"));
+            return Err(io::Error::other(
+                "an earlier write or sync of the checkpoint failed",
+            ));
         }
         let result = self.writable_file().and_then(operation);
         if result.is_err() {
@@ -129,7 +140,9 @@ impl Extent {
 
     fn writable_file(&self) -> io::Result<&dyn DataFile> {
         if self.crashed.load(Ordering::Acquire) {
-            return Err(io::Error::other("the store was dropped without being closed"));
+            return Err(io::Error::other(
+                "the store was dropped without being closed",
+            ));
         }
         Ok(&*self.file)
     }

@@ -86,7 +86,11 @@ impl Checkpoint {
         make_durable(&**files, path)?;
         let (extent, lock) = open_extent(&**files, path, crashed, OpenMode::Existing)?;
         let (database, snapshot, position) = open_and_read(Backend(Arc::clone(&extent)))?;
-        Ok((Self::new(files, path, extent, database, lock), snapshot, position))
+        Ok((
+            Self::new(files, path, extent, database, lock),
+            snapshot,
+            position,
+        ))
     }
 
     /// Durably creates an empty checkpoint, replacing any existing file.
@@ -133,7 +137,11 @@ impl Checkpoint {
     /// # Errors
     /// Returns the underlying I/O error. The changes are retained for [`Checkpoint::retry_write`] or the next
     /// call.
-    pub(crate) fn write(&mut self, changes: Changes, position: CheckpointPosition) -> io::Result<()> {
+    pub(crate) fn write(
+        &mut self,
+        changes: Changes,
+        position: CheckpointPosition,
+    ) -> io::Result<()> {
         self.unwritten.push((changes, position));
         self.retry_write()
     }
@@ -155,7 +163,9 @@ impl Checkpoint {
     pub(crate) fn release_freed_pages(&mut self) -> io::Result<()> {
         let released = take_or_reopen(&mut self.database, &self.extent).and_then(|database| {
             let transaction = tables::begin_write(&database).map_err(io_error)?;
-            transaction.commit().map_err(|error| io_error(error.into()))?;
+            transaction
+                .commit()
+                .map_err(|error| io_error(error.into()))?;
             // The commit may have shrunk the database. The next write reopens it at its full length.
             database.close().map_err(|error| io_error(error.into()))
         });
@@ -188,7 +198,9 @@ impl Checkpoint {
     }
 
     fn write_unwritten(&mut self) -> io::Result<()> {
-        let Some((last, position)) = self.unwritten.last() else { return Ok(()) };
+        let Some((last, position)) = self.unwritten.last() else {
+            return Ok(());
+        };
         let database = take_or_reopen(&mut self.database, &self.extent)?;
         // redb panics on some damage to its own structure.
         let written = catch_panic_sync(|| {
@@ -204,7 +216,9 @@ impl Checkpoint {
     /// checkpoint file, because some of its data may exist only in the page cache.
     fn mark_doubtful(&self) {
         let directory = self.path.parent().unwrap_or_else(|| Path::new("."));
-        let created = self.files.open(&doubtful_marker_path(&self.path), OpenMode::OpenOrCreate);
+        let created = self
+            .files
+            .open(&doubtful_marker_path(&self.path), OpenMode::OpenOrCreate);
         if let Err(error) = created.and_then(|_| self.files.sync_directory(directory)) {
             tracing::warn!(path = %self.path.display(), %error, "cannot create the marker file that records a failed checkpoint write");
         }
@@ -221,8 +235,12 @@ impl Checkpoint {
     /// # Errors
     /// Returns the underlying I/O error.
     pub(crate) fn measure(&self) -> io::Result<u64> {
-        let Some(database) = &self.database else { return Err(io::Error::other("checkpoint is not open")) };
-        tables::reference_pages(database).map(|pages| pages * extent::PAGE_BYTES).map_err(io_error)
+        let Some(database) = &self.database else {
+            return Err(io::Error::other("checkpoint is not open"));
+        };
+        tables::reference_pages(database)
+            .map(|pages| pages * extent::PAGE_BYTES)
+            .map_err(io_error)
     }
 
     /// Returns a copy of the file.
@@ -238,7 +256,10 @@ impl Checkpoint {
         self.copy(|file, bytes| file.read_uncached_at(bytes, 0))
     }
 
-    fn copy(&self, read: impl FnOnce(&dyn DataFile, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
+    fn copy(
+        &self,
+        read: impl FnOnce(&dyn DataFile, &mut [u8]) -> io::Result<()>,
+    ) -> io::Result<Vec<u8>> {
         if self.has_unwritten() {
             return Err(io::Error::other("the last write failed"));
         }
@@ -252,7 +273,10 @@ impl Checkpoint {
 
     /// Closes the database cleanly.
     pub(crate) fn close(&mut self) -> io::Result<()> {
-        self.database.take().map_or(Ok(()), Database::close).map_err(|error| io_error(error.into()))
+        self.database
+            .take()
+            .map_or(Ok(()), Database::close)
+            .map_err(|error| io_error(error.into()))
     }
 }
 
@@ -280,7 +304,12 @@ fn make_durable(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
     match files.open(&marker, OpenMode::Existing) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         // Include the marker's path, so that the error is not attributed to the checkpoint file.
-        Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", marker.display()))),
+        Err(error) => {
+            return Err(io::Error::new(
+                error.kind(),
+                format!("{}: {error}", marker.display()),
+            ));
+        }
         Ok(_) => {}
     }
     if let Ok(file) = files.open(path, OpenMode::Existing) {
@@ -317,7 +346,10 @@ fn open_and_read(
     read.map_err(CheckpointError::Unreadable)?
 }
 
-fn open_database(backend: impl StorageBackend, mode: OpenMode) -> Result<Database, CheckpointError> {
+fn open_database(
+    backend: impl StorageBackend,
+    mode: OpenMode,
+) -> Result<Database, CheckpointError> {
     if mode == OpenMode::Existing && backend.len()? == 0 {
         return Err(CheckpointError::Unreadable("file is empty".into()));
     }

@@ -35,7 +35,9 @@ pub(super) struct RawFile<'a>(pub(super) &'a [u8]);
 impl RawFile<'_> {
     /// Returns the rows of the last commit in the order of the tree. `None` stands for any number of unreadable rows.
     pub(super) fn rows(&self, table: Table) -> Vec<Option<Row>> {
-        let Some(definition) = self.definition(table) else { return vec![None] };
+        let Some(definition) = self.definition(table) else {
+            return vec![None];
+        };
         if definition.get(TABLE_ROOT_OFFSET - 1) == Some(&0) {
             return Vec::new();
         }
@@ -51,7 +53,9 @@ impl RawFile<'_> {
                     // A header of 8 bytes and a checksum of 16 bytes for each child precede the page numbers.
                     let children = count(page) + 1;
                     pending.extend(
-                        (0..children).rev().map(|child| page_at(page, 8 + 16 * children + 8 * child)),
+                        (0..children)
+                            .rev()
+                            .map(|child| page_at(page, 8 + 16 * children + 8 * child)),
                     );
                 }
                 Some(page) => rows.extend(read_leaf(table, page)),
@@ -74,7 +78,9 @@ impl RawFile<'_> {
         // The few tables fit in one leaf.
         let tables = self.0.get(page_at(self.0, ROOT_OFFSETS[commit])?)?;
         let mut entries = (0..count(tables)).filter_map(|index| entry(tables, index));
-        entries.find(|(name, _)| *name == table.name().as_bytes()).map(|(_, definition)| definition)
+        entries
+            .find(|(name, _)| *name == table.name().as_bytes())
+            .map(|(_, definition)| definition)
     }
 }
 
@@ -91,15 +97,23 @@ fn page_at(bytes: &[u8], offset: usize) -> Option<Range<usize>> {
 
 /// Returns the number of keys in a page.
 fn count(page: &[u8]) -> usize {
-    page.get(2..).and_then(<[u8]>::first_chunk).map_or(0, |count| u16::from_le_bytes(*count).into())
+    page.get(2..)
+        .and_then(<[u8]>::first_chunk)
+        .map_or(0, |count| u16::from_le_bytes(*count).into())
 }
 
 /// Returns a key and its value. A leaf has the end of each key, the end of each value, the keys and the values.
 fn entry(leaf: &[u8], index: usize) -> Option<(&[u8], &[u8])> {
     let count = count(leaf);
-    let end = |field: usize| Some(u32::from_le_bytes(*leaf.get(4 + 4 * field..)?.first_chunk()?) as usize);
+    let end = |field: usize| {
+        Some(u32::from_le_bytes(*leaf.get(4 + 4 * field..)?.first_chunk()?) as usize)
+    };
     let field = |field: usize| {
-        let start = if field == 0 { 4 + 8 * count } else { end(field - 1)? };
+        let start = if field == 0 {
+            4 + 8 * count
+        } else {
+            end(field - 1)?
+        };
         leaf.get(start..end(field)?)
     };
     Some((field(index)?, field(count + index)?))
@@ -112,24 +126,37 @@ fn is_valid(table: Table, leaf: &[u8], index: usize) -> bool {
 fn read_row(table: Table, leaf: &[u8], index: usize) -> Option<Row> {
     let (key, sealed) = entry(leaf, index)?;
     table.unseal(key, sealed)?;
-    Some(Row { key: key.to_vec(), sealed: sealed.to_vec(), is_corrected: false })
+    Some(Row {
+        key: key.to_vec(),
+        sealed: sealed.to_vec(),
+        is_corrected: false,
+    })
 }
 
 fn read_leaf(table: Table, leaf: &[u8]) -> Vec<Option<Row>> {
     // No leaf is empty.
     let indexes = |leaf: &[u8]| 0..count(leaf).max(1);
-    let rows: Vec<_> = indexes(leaf).map(|index| read_row(table, leaf, index)).collect();
-    let Some(damaged) = rows.iter().position(Option::is_none) else { return rows };
+    let rows: Vec<_> = indexes(leaf)
+        .map(|index| read_row(table, leaf, index))
+        .collect();
+    let Some(damaged) = rows.iter().position(Option::is_none) else {
+        return rows;
+    };
     if leaf.len() > MAX_CORRECTED_BYTES {
         return rows;
     }
     let mut copy = leaf.to_vec();
     for bit in 0..8 * copy.len() {
         copy[bit / 8] ^= 1 << (bit % 8);
-        if is_valid(table, &copy, damaged) && indexes(&copy).all(|index| is_valid(table, &copy, index)) {
+        if is_valid(table, &copy, damaged)
+            && indexes(&copy).all(|index| is_valid(table, &copy, index))
+        {
             let corrected = |index| {
                 let is_corrected = !is_valid(table, leaf, index);
-                read_row(table, &copy, index).map(|row| Row { is_corrected, ..row })
+                read_row(table, &copy, index).map(|row| Row {
+                    is_corrected,
+                    ..row
+                })
             };
             return indexes(&copy).map(corrected).collect();
         }

@@ -43,7 +43,8 @@ impl Remains {
         }
         let (file, mut remains) = (RawFile(&contents), Self::default());
         let row = file.rows(Table::Position).into_iter().flatten().next();
-        let found = row.and_then(|row| values::position(Table::Position.unseal(&row.key, &row.sealed)?).ok());
+        let found = row
+            .and_then(|row| values::position(Table::Position.unseal(&row.key, &row.sealed)?).ok());
         match found {
             Some((digests, position, counters)) => {
                 (remains.position, remains.snapshot.counters) = (Some(position), counters);
@@ -52,7 +53,12 @@ impl Remains {
                 }
             }
             None => {
-                for table in [Table::Queues, Table::Subscriptions, Table::Producers, Table::Facts] {
+                for table in [
+                    Table::Queues,
+                    Table::Subscriptions,
+                    Table::Producers,
+                    Table::Facts,
+                ] {
                     remains.read_table(&file, table, None);
                 }
             }
@@ -65,8 +71,11 @@ impl Remains {
         let found = file.rows(table);
         let mut gaps = find_gaps(&found);
         let mut found: Vec<_> = found.into_iter().flatten().collect();
-        let mismatch =
-            digest.map(|digest| found.iter().fold(digest, |all, it| all ^ stored_checksum(&it.sealed)));
+        let mismatch = digest.map(|digest| {
+            found
+                .iter()
+                .fold(digest, |all, it| all ^ stored_checksum(&it.sealed))
+        });
         // One bit differs if a row was replaced while a bit of its checksum was flipped.
         if mismatch.is_some_and(|bits| bits.count_ones() <= 1) {
             gaps.clear();
@@ -84,8 +93,12 @@ impl Remains {
             self.report_gap(table, gap);
         }
         // The journal may no longer have these, and a backlog is of no use without its subscription or session.
-        if !gaps.is_empty() && matches!(table, Table::Queues | Table::Subscriptions | Table::Facts) {
-            for row in file.strays(table).filter(|row| gaps.iter().any(|gap| gap.contains(&row.key))) {
+        if !gaps.is_empty() && matches!(table, Table::Queues | Table::Subscriptions | Table::Facts)
+        {
+            for row in file
+                .strays(table)
+                .filter(|row| gaps.iter().any(|gap| gap.contains(&row.key)))
+            {
                 rows.entry(row.key).or_insert(row.sealed);
             }
         }
@@ -98,19 +111,28 @@ impl Remains {
             }
         }
         if orphans > 0 {
-            self.lost.push(format!("{orphans} rows of table `{}` depend on a lost row", table.name()));
+            self.lost.push(format!(
+                "{orphans} rows of table `{}` depend on a lost row",
+                table.name()
+            ));
         }
-        self.snapshot.queues.sort_unstable_by_key(|(number, ..)| *number);
+        self.snapshot
+            .queues
+            .sort_unstable_by_key(|(number, ..)| *number);
     }
 
     fn report_gap(&mut self, table: Table, gap: &Gap) {
         self.doubt(table, gap.after.as_deref(), gap.before.as_deref());
         let consequence = match table {
-            Table::Queues | Table::Subscriptions => "older copies are used, so a deleted one may reappear",
+            Table::Queues | Table::Subscriptions => {
+                "older copies are used, so a deleted one may reappear"
+            }
             Table::Facts => {
                 "facts, such as duplicate ids, pauses and MQTT filters, may be missing or outdated"
             }
-            Table::Producers => "a message that its producer sends again may not be detected as a duplicate",
+            Table::Producers => {
+                "a message that its producer sends again may not be detected as a duplicate"
+            }
             _ => "their messages are searched in the journal",
         };
         let mut place = String::new();
@@ -121,26 +143,41 @@ impl Remains {
                 }
             }
         }
-        self.lost.push(format!("rows of table `{}`{place} are unreadable; {consequence}", table.name()));
+        self.lost.push(format!(
+            "rows of table `{}`{place} are unreadable; {consequence}",
+            table.name()
+        ));
     }
 
     /// Notes the messages that the rows between two keys may have listed.
     fn doubt(&mut self, table: Table, from: Option<&[u8]>, to: Option<&[u8]>) {
         let id = |key: Option<&[u8]>, default| {
-            StoredId(key.and_then(<[u8]>::first_chunk).map_or(default, |id| u64::from_be_bytes(*id)))
+            StoredId(
+                key.and_then(<[u8]>::first_chunk)
+                    .map_or(default, |id| u64::from_be_bytes(*id)),
+            )
         };
         match table {
             Table::References => self.doubtful.push(id(from, 0)..=id(to, u64::MAX)),
             Table::Pages | Table::Transactions | Table::Operations => {
                 self.doubtful.push(StoredId(0)..=StoredId(u64::MAX));
             }
-            Table::Queues | Table::Subscriptions | Table::Producers | Table::Facts | Table::Position => {}
+            Table::Queues
+            | Table::Subscriptions
+            | Table::Producers
+            | Table::Facts
+            | Table::Position => {}
         }
     }
 
     /// Makes the queues agree with the messages, although some rows are older copies or are missing.
     fn reconcile_queues(&mut self) {
-        let Snapshot { queues, references, pages, .. } = &mut self.snapshot;
+        let Snapshot {
+            queues,
+            references,
+            pages,
+            ..
+        } = &mut self.snapshot;
         // A name that was deleted and created again has a higher number.
         let mut names = HashSet::new();
         queues.reverse();
@@ -177,12 +214,18 @@ fn find_gaps(rows: &[Option<Row>]) -> Vec<Gap> {
             continue;
         };
         if std::mem::take(&mut is_open) {
-            gaps.push(Gap { after: previous.cloned(), before: Some(row.key.clone()) });
+            gaps.push(Gap {
+                after: previous.cloned(),
+                before: Some(row.key.clone()),
+            });
         }
         previous = Some(&row.key);
     }
     if is_open {
-        gaps.push(Gap { after: previous.cloned(), before: None });
+        gaps.push(Gap {
+            after: previous.cloned(),
+            before: None,
+        });
     }
     // A damaged branch can lead anywhere, and then the neighbours mean nothing.
     if !gaps.is_empty() && !rows.iter().flatten().is_sorted_by_key(|row| &row.key) {

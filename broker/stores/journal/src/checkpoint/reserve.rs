@@ -61,8 +61,19 @@ impl CheckpointReserve {
     ) -> Self {
         let size = index.max_size();
         segments.set_checkpoint_bytes(extent.physical_len());
-        let state = State { page_bytes, is_measured: true, other_bytes: size.others, unwritten_bytes: 0 };
-        Self { extent, segments, index, state: Mutex::new(state), budget: Mutex::new(0) }
+        let state = State {
+            page_bytes,
+            is_measured: true,
+            other_bytes: size.others,
+            unwritten_bytes: 0,
+        };
+        Self {
+            extent,
+            segments,
+            index,
+            state: Mutex::new(state),
+            budget: Mutex::new(0),
+        }
     }
 
     /// Reserves enough space in the checkpoint file for the index to grow by `added`.
@@ -114,7 +125,10 @@ impl CheckpointReserve {
     /// Preallocates space in the checkpoint file for the index entries of future messages.
     pub(crate) fn prepare(&self) -> io::Result<()> {
         let needed = self.required_bytes(self.index_size());
-        self.grow(needed + headroom(needed) + growth_step(&self.segments, needed) / 2, true)
+        self.grow(
+            needed + headroom(needed) + growth_step(&self.segments, needed) / 2,
+            true,
+        )
     }
 
     /// Returns `true` if enough disk space is reserved for the checkpoint that the store can accept new
@@ -141,8 +155,9 @@ impl CheckpointReserve {
     pub(crate) fn finish_checkpoint(&self, size: SizeEstimate, page_bytes: Option<u64>) {
         let mut state = self.state.lock();
         state.is_measured = page_bytes.is_some();
-        state.page_bytes = page_bytes
-            .unwrap_or_else(|| max_page_bytes(state.page_bytes, state.unwritten_bytes, size.references));
+        state.page_bytes = page_bytes.unwrap_or_else(|| {
+            max_page_bytes(state.page_bytes, state.unwritten_bytes, size.references)
+        });
         state.other_bytes = size.others;
         state.unwritten_bytes = 0;
         self.report_length();
@@ -155,8 +170,16 @@ impl CheckpointReserve {
         let needed = self.required_bytes(self.index_size());
         let target = needed
             + headroom(needed)
-            + if is_full { MIN_GROWTH_BYTES } else { growth_step(&self.segments, needed) };
-        let max = if is_full { target + target / 2 } else { 4 * target };
+            + if is_full {
+                MIN_GROWTH_BYTES
+            } else {
+                growth_step(&self.segments, needed)
+            };
+        let max = if is_full {
+            target + target / 2
+        } else {
+            4 * target
+        };
         (self.extent.physical_len() > max).then_some(target)
     }
 
@@ -169,12 +192,17 @@ impl CheckpointReserve {
     }
 
     fn report_length(&self) {
-        self.segments.set_checkpoint_bytes(self.extent.physical_len());
+        self.segments
+            .set_checkpoint_bytes(self.extent.physical_len());
     }
 
     fn index_size(&self) -> SizeEstimate {
         let state = self.index.lock_current();
-        if state.index.check().is_ok() { state.index.size() } else { self.index.max_size() }
+        if state.index.check().is_ok() {
+            state.index.size()
+        } else {
+            self.index.max_size()
+        }
     }
 
     /// Returns the file length needed for the next two checkpoints.
@@ -199,7 +227,9 @@ impl CheckpointReserve {
             if is_send {
                 self.segments.admit_checkpoint(bytes)?;
             }
-            self.extent.reserve(bytes).inspect(|()| self.report_length())
+            self.extent
+                .reserve(bytes)
+                .inspect(|()| self.report_length())
         };
         loop {
             let mut result = reserve(target + growth_step(&self.segments, target));
@@ -207,7 +237,9 @@ impl CheckpointReserve {
                 result = reserve(target);
             }
             match result {
-                Err(error) if is_full(&error) && self.segments.delete_spare(Segments::RESERVED_SPARES)? => {}
+                Err(error)
+                    if is_full(&error)
+                        && self.segments.delete_spare(Segments::RESERVED_SPARES)? => {}
                 result => return result,
             }
         }
@@ -216,10 +248,16 @@ impl CheckpointReserve {
 
 impl State {
     fn required_bytes(&self, size: SizeEstimate) -> u64 {
-        let next = max_page_bytes(self.page_bytes, self.unwritten_bytes + size.unwritten, size.references);
+        let next = max_page_bytes(
+            self.page_bytes,
+            self.unwritten_bytes + size.unwritten,
+            size.references,
+        );
         let references = next + next.max(self.page_bytes);
-        let other_bytes =
-            max_growth(SizeEstimate { others: size.others.max(self.other_bytes), ..SizeEstimate::default() });
+        let other_bytes = max_growth(SizeEstimate {
+            others: size.others.max(self.other_bytes),
+            ..SizeEstimate::default()
+        });
         BASE_BYTES + references + references / 32 + other_bytes
     }
 }
@@ -232,7 +270,12 @@ pub(crate) fn reserve_at_startup(
     size: SizeEstimate,
 ) -> io::Result<bool> {
     let page_bytes = checkpoint.measure()?;
-    let state = State { page_bytes, is_measured: true, other_bytes: size.others, unwritten_bytes: 0 };
+    let state = State {
+        page_bytes,
+        is_measured: true,
+        other_bytes: size.others,
+        unwritten_bytes: 0,
+    };
     let needed = state.required_bytes(size);
     while let Err(error) = checkpoint.extent().reserve(needed + headroom(needed) / 2) {
         if !is_full(&error) {

@@ -71,12 +71,19 @@ impl Table {
     }
 
     fn checksum(self, key: &[u8], value: &[u8]) -> u32 {
-        let prefix = [(self as u32).to_le_bytes(), (key.len() as u32).to_le_bytes()];
-        [prefix.as_flattened(), key, value].into_iter().fold(0, crc32c::crc32c_append)
+        let prefix = [
+            (self as u32).to_le_bytes(),
+            (key.len() as u32).to_le_bytes(),
+        ];
+        [prefix.as_flattened(), key, value]
+            .into_iter()
+            .fold(0, crc32c::crc32c_append)
     }
 }
 
 /// Returns the checksum at the end of a value, without verifying it.
 pub(super) fn stored_checksum(sealed: &[u8]) -> u32 {
-    sealed.last_chunk().map_or(0, |checksum| u32::from_le_bytes(*checksum))
+    sealed
+        .last_chunk()
+        .map_or(0, |checksum| u32::from_le_bytes(*checksum))
 }

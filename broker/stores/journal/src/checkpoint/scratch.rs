@@ -39,12 +39,16 @@ impl Scratch {
         drop(contents);
         let (_, snapshot, position) = Self::open(copy)?;
         if position != expected {
-            return Err(CheckpointError::Unreadable("the file has an earlier checkpoint".to_owned()));
+            return Err(CheckpointError::Unreadable(
+                "the file has an earlier checkpoint".to_owned(),
+            ));
         }
         Ok(snapshot)
     }
 
-    fn open(copy: InMemoryBackend) -> Result<(Self, Snapshot, CheckpointPosition), CheckpointError> {
+    fn open(
+        copy: InMemoryBackend,
+    ) -> Result<(Self, Snapshot, CheckpointPosition), CheckpointError> {
         let (database, snapshot, position) = open_and_read(copy)?;
         Ok((Self(database), snapshot, position))
     }

@@ -24,16 +24,25 @@ fn shared(files: &SimFileSystem) -> Arc<dyn FileSystem> {
 }
 
 fn create(files: &SimFileSystem) -> Checkpoint {
-    files.create_directory(Path::new("broker/kr-store")).unwrap();
+    files
+        .create_directory(Path::new("broker/kr-store"))
+        .unwrap();
     Checkpoint::create(&shared(files), Path::new(PATH), &Arc::default()).unwrap()
 }
 
-fn open(files: &SimFileSystem) -> Result<(Checkpoint, Snapshot, CheckpointPosition), CheckpointError> {
+fn open(
+    files: &SimFileSystem,
+) -> Result<(Checkpoint, Snapshot, CheckpointPosition), CheckpointError> {
     Checkpoint::open(&shared(files), Path::new(PATH), &Arc::default())
 }
 
 fn position(epoch: u64, tail: u64) -> CheckpointPosition {
-    CheckpointPosition { epoch, tail: Lsn(tail), durable: Lsn(tail), segment_bytes: 4_096 }
+    CheckpointPosition {
+        epoch,
+        tail: Lsn(tail),
+        durable: Lsn(tail),
+        segment_bytes: 4_096,
+    }
 }
 
 fn local() -> StoreTransaction {
@@ -41,52 +50,98 @@ fn local() -> StoreTransaction {
 }
 
 fn xid() -> Xid {
-    Xid { format: -1, global: Bytes::from_static(b"global"), branch: Bytes::from_static(b"branch") }
+    Xid {
+        format: -1,
+        global: Bytes::from_static(b"global"),
+        branch: Bytes::from_static(b"branch"),
+    }
 }
 
 fn append(stored: u64, transaction: Option<StoreTransaction>) -> Change {
     Change::Append(AppendMeta {
         stored: StoredId(stored),
         recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
-        enqueue_reason: if stored == 3 { EnqueueReason::MovedIn } else { EnqueueReason::Sent },
+        enqueue_reason: if stored == 3 {
+            EnqueueReason::MovedIn
+        } else {
+            EnqueueReason::Sent
+        },
         priority: Priority::new(9).unwrap(),
         expiration: (stored == 2).then_some(Timestamp(77)),
         size: 1_000 + stored,
         producer: (stored != 2).then(|| ("ID:p".into(), stored)),
         transaction,
-        large: (stored == 1).then_some(LargeFile { id: StoredId(stored), length: 5_000 }),
+        large: (stored == 1).then_some(LargeFile {
+            id: StoredId(stored),
+            length: 5_000,
+        }),
         delivery_time: None,
         group: None,
     })
 }
 
 fn subscription(name: &str) -> SubscriptionName {
-    SubscriptionName { client_id: "client".into(), name: name.into() }
+    SubscriptionName {
+        client_id: "client".into(),
+        name: name.into(),
+    }
 }
 
 fn create_subscription(name: &str) -> Change {
     let (subscription, topic) = (subscription(name), Destination::topic("prices").unwrap());
-    Change::CreateSubscription { subscription, topic, no_local: name == "b", selector: None, shared: false }
+    Change::CreateSubscription {
+        subscription,
+        topic,
+        no_local: name == "b",
+        selector: None,
+        shared: false,
+    }
 }
 
 fn publish(stored: u64, to: &[&str], transaction: Option<StoreTransaction>) -> Change {
-    let Change::Append(appended) = append(1, transaction) else { unreachable!() };
+    let Change::Append(appended) = append(1, transaction) else {
+        unreachable!()
+    };
     let topic = Destination::topic("prices").unwrap();
-    let to = to.iter().map(|name| Addressee::subscription(topic.clone(), subscription(name))).collect();
-    let (stored, large) = (StoredId(stored), Some(LargeFile { id: StoredId(stored), length: 7 }));
-    Change::Append(AppendMeta { stored, recipients: to, large, ..appended })
+    let to = to
+        .iter()
+        .map(|name| Addressee::subscription(topic.clone(), subscription(name)))
+        .collect();
+    let (stored, large) = (
+        StoredId(stored),
+        Some(LargeFile {
+            id: StoredId(stored),
+            length: 7,
+        }),
+    );
+    Change::Append(AppendMeta {
+        stored,
+        recipients: to,
+        large,
+        ..appended
+    })
 }
 
 fn remove(stored: u64, reason: RemoveReason, transaction: Option<StoreTransaction>) -> Change {
-    Change::Remove { stored: StoredId(stored), reason, transaction }
+    Change::Remove {
+        stored: StoredId(stored),
+        reason,
+        transaction,
+    }
 }
 
 /// Creates a checkpoint that contains one message and covers the journal up to LSN 100.
 fn checkpoint_with_one_message(files: &SimFileSystem) -> (Checkpoint, Index) {
     let mut checkpoint = create(files);
     let mut index = Index::default();
-    index.apply(Entry { lsn: Lsn(0), length: 100, change: append(1, None) });
-    checkpoint.write(index.take_changes(), position(1, 100)).unwrap();
+    index.apply(Entry {
+        lsn: Lsn(0),
+        length: 100,
+        change: append(1, None),
+    });
+    checkpoint
+        .write(index.take_changes(), position(1, 100))
+        .unwrap();
     (checkpoint, index)
 }
 
@@ -112,7 +167,10 @@ fn history() -> Vec<Change> {
         append(3, Some(local())),
         remove(1, RemoveReason::DeadLettered, Some(local())),
         append(4, distributed()),
-        Change::DeliveryState { stored: StoredId(2), state },
+        Change::DeliveryState {
+            stored: StoredId(2),
+            state,
+        },
         remove(2, RemoveReason::Acknowledged, distributed()),
         Change::Prepare(xid()),
         Change::Commit(local()),
@@ -133,9 +191,15 @@ fn full_index_can_be_restored_after_each_incremental_checkpoint() {
     let mut index = Index::default();
     let mut files = files.crash(CrashMode::OnlySynced);
     for (number, change) in (1..).zip(history()) {
-        index.apply(Entry { lsn: Lsn(number * 100), length: 100, change });
+        index.apply(Entry {
+            lsn: Lsn(number * 100),
+            length: 100,
+            change,
+        });
         let (mut checkpoint, _, _) = open(&files).unwrap();
-        checkpoint.write(index.take_changes(), position(number, number * 100 + 100)).unwrap();
+        checkpoint
+            .write(index.take_changes(), position(number, number * 100 + 100))
+            .unwrap();
 
         files = files.crash(CrashMode::OnlySynced);
         let (_, snapshot, found) = open(&files).unwrap();
@@ -160,7 +224,11 @@ fn checkpoint_is_atomic_under_power_cut() {
     for operation in 1.. {
         let files = SimFileSystem::new();
         let (mut checkpoint, mut index) = checkpoint_with_one_message(&files);
-        index.apply(Entry { lsn: Lsn(100), length: 100, change: append(2, None) });
+        index.apply(Entry {
+            lsn: Lsn(100),
+            length: 100,
+            change: append(2, None),
+        });
 
         let seed = operation * 7_919;
         files.crash_at(files.operations() + operation, seed);
@@ -168,7 +236,11 @@ fn checkpoint_is_atomic_under_power_cut() {
         let survivors = files.crash(CrashMode::PowerCut { seed });
         let (_, snapshot, found) =
             open(&survivors).unwrap_or_else(|error| panic!("operation {operation}: {error}"));
-        assert_eq!(snapshot.references.len() as u64, found.tail.0 / 100, "operation {operation}");
+        assert_eq!(
+            snapshot.references.len() as u64,
+            found.tail.0 / 100,
+            "operation {operation}"
+        );
         if written.is_ok() {
             assert_eq!(found.tail, Lsn(200));
             break;
@@ -182,13 +254,30 @@ fn changes_from_a_failed_checkpoint_are_included_in_the_next_checkpoint() {
         let files = SimFileSystem::new();
         let mut checkpoint = create(&files);
         let mut index = Index::default();
-        index.apply(Entry { lsn: Lsn(0), length: 100, change: append(1, None) });
-        files.fail(Fault { operation: kind, nth: 1, error: io::ErrorKind::StorageFull, persistent: false });
-        let failed = checkpoint.write(index.take_changes(), position(1, 100)).unwrap_err();
+        index.apply(Entry {
+            lsn: Lsn(0),
+            length: 100,
+            change: append(1, None),
+        });
+        files.fail(Fault {
+            operation: kind,
+            nth: 1,
+            error: io::ErrorKind::StorageFull,
+            persistent: false,
+        });
+        let failed = checkpoint
+            .write(index.take_changes(), position(1, 100))
+            .unwrap_err();
         assert_eq!(failed.kind(), io::ErrorKind::StorageFull, "{kind:?}");
 
-        index.apply(Entry { lsn: Lsn(100), length: 100, change: append(2, None) });
-        checkpoint.write(index.take_changes(), position(1, 200)).unwrap();
+        index.apply(Entry {
+            lsn: Lsn(100),
+            length: 100,
+            change: append(2, None),
+        });
+        checkpoint
+            .write(index.take_changes(), position(1, 200))
+            .unwrap();
         let (_, snapshot, _) = open(&files.crash(CrashMode::OnlySynced)).unwrap();
         assert_eq!(snapshot.references.len(), 2, "{kind:?}");
     }
@@ -199,20 +288,32 @@ fn retrying_a_failed_checkpoint_write_persists_the_journal_position_and_id_count
     let files = SimFileSystem::new();
     let mut checkpoint = create(&files);
     let mut index = Index::default();
-    index.apply(Entry { lsn: Lsn(0), length: 100, change: append(7, None) });
+    index.apply(Entry {
+        lsn: Lsn(0),
+        length: 100,
+        change: append(7, None),
+    });
     files.fail(Fault {
         operation: FileOperation::Write,
         nth: 1,
         error: io::ErrorKind::StorageFull,
         persistent: false,
     });
-    checkpoint.write(index.take_changes(), position(3, 100)).unwrap_err();
+    checkpoint
+        .write(index.take_changes(), position(3, 100))
+        .unwrap_err();
     checkpoint.retry_write().unwrap();
     // Nothing is left to write.
     checkpoint.retry_write().unwrap();
     let (_, snapshot, found) = open(&files.crash(CrashMode::OnlySynced)).unwrap();
     assert_eq!((found, snapshot.references.len()), (position(3, 100), 1));
-    assert_eq!((snapshot.counters.last_id, snapshot.queues[0].2.last_sequence), (StoredId(7), 1));
+    assert_eq!(
+        (
+            snapshot.counters.last_id,
+            snapshot.queues[0].2.last_sequence
+        ),
+        (StoredId(7), 1)
+    );
 }
 
 #[test]
@@ -220,19 +321,33 @@ fn opening_a_store_with_an_older_format_fails_without_modifying_files() {
     let files = SimFileSystem::new();
     let checkpoint = create(&files);
     let transaction = checkpoint.database.as_ref().unwrap().begin_write().unwrap();
-    transaction.open_table(META).unwrap().insert("version", 2).unwrap();
+    transaction
+        .open_table(META)
+        .unwrap()
+        .insert("version", 2)
+        .unwrap();
     transaction.commit().unwrap();
     drop(checkpoint);
     let check = || {
         let operations = files.operations();
-        let error = JournalStore::open(Arc::new(files.clone()), JournalOptions::new("broker")).unwrap_err();
-        assert!(error.to_string().starts_with("broker has an older store format"), "{error}");
+        let error =
+            JournalStore::open(Arc::new(files.clone()), JournalOptions::new("broker")).unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .starts_with("broker has an older store format"),
+            "{error}"
+        );
         assert_eq!(files.operations(), operations);
     };
     check();
     files.create_directory(Path::new("broker/journal")).unwrap();
-    let segment =
-        files.open(Path::new("broker/journal/0000000000000000.journal"), OpenMode::CreateNew).unwrap();
+    let segment = files
+        .open(
+            Path::new("broker/journal/0000000000000000.journal"),
+            OpenMode::CreateNew,
+        )
+        .unwrap();
     segment.write_all_at(b"CRJB\x01\0\0\0", 0).unwrap();
     check();
 }
@@ -242,7 +357,11 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
     let files = SimFileSystem::new();
     let checkpoint = create(&files);
     let transaction = checkpoint.database.as_ref().unwrap().begin_write().unwrap();
-    transaction.open_table(META).unwrap().insert("version", crate::format::CHECKPOINT_VERSION + 1).unwrap();
+    transaction
+        .open_table(META)
+        .unwrap()
+        .insert("version", crate::format::CHECKPOINT_VERSION + 1)
+        .unwrap();
     transaction.commit().unwrap();
     drop(checkpoint);
     let error = open(&files).unwrap_err();
@@ -250,14 +369,22 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
         matches!(error, CheckpointError::NewerFormat { found } if found == crate::format::CHECKPOINT_VERSION + 1),
         "{error}"
     );
-    assert_eq!(error.to_string(), "written by a newer version (checkpoint format 7, supported: 6)");
+    assert_eq!(
+        error.to_string(),
+        "written by a newer version (checkpoint format 7, supported: 6)"
+    );
 }
 
 #[test]
 fn open_returns_distinct_errors_for_missing_file_corrupt_file_and_io_failure() {
     let files = SimFileSystem::new();
-    files.create_directory(Path::new("broker/kr-store")).unwrap();
-    assert!(matches!(open(&files).unwrap_err(), CheckpointError::Missing));
+    files
+        .create_directory(Path::new("broker/kr-store"))
+        .unwrap();
+    assert!(matches!(
+        open(&files).unwrap_err(),
+        CheckpointError::Missing
+    ));
     drop(create(&files));
     let length = files.contents(PATH).len() as u64;
 
@@ -265,7 +392,10 @@ fn open_returns_distinct_errors_for_missing_file_corrupt_file_and_io_failure() {
         let truncated = files.crash(CrashMode::Process);
         truncated.truncate(PATH, truncated_len);
         let error = open(&truncated).unwrap_err();
-        assert!(matches!(error, CheckpointError::Unreadable(_)), "truncated to {truncated_len}: {error}");
+        assert!(
+            matches!(error, CheckpointError::Unreadable(_)),
+            "truncated to {truncated_len}: {error}"
+        );
     }
 
     let files = files.crash(CrashMode::Process);
@@ -281,7 +411,9 @@ fn open_returns_distinct_errors_for_missing_file_corrupt_file_and_io_failure() {
 #[test]
 fn checkpoint_does_not_write_on_drop_after_a_crash() {
     let files = SimFileSystem::new();
-    files.create_directory(Path::new("broker/kr-store")).unwrap();
+    files
+        .create_directory(Path::new("broker/kr-store"))
+        .unwrap();
     let crashed = Arc::new(AtomicBool::new(false));
     let checkpoint = Checkpoint::create(&shared(&files), Path::new(PATH), &crashed).unwrap();
     crashed.store(true, Ordering::Release);
@@ -306,8 +438,13 @@ fn checkpoint_uses_reserved_space_when_the_disk_is_full() {
         possibly_delivered: false,
         hold: None,
     };
-    (1..=3_000)
-        .for_each(|stored| index.apply(Entry { lsn: Lsn(stored), length: 1, change: append(stored, None) }));
+    (1..=3_000).for_each(|stored| {
+        index.apply(Entry {
+            lsn: Lsn(stored),
+            length: 1,
+            change: append(stored, None),
+        })
+    });
     let mut write = |index: &mut Index, tail| {
         let written = checkpoint.write(index.take_changes(), position(1, tail));
         // redb tries to double the file, which fails. After reopening, it sees the reserved space.
@@ -315,20 +452,43 @@ fn checkpoint_uses_reserved_space_when_the_disk_is_full() {
         checkpoint.measure().unwrap()
     };
     let pages = write(&mut index, 100);
-    assert!(pages <= index.size().references * 9 / 8, "{pages}, {:?}", index.size());
+    assert!(
+        pages <= index.size().references * 9 / 8,
+        "{pages}, {:?}",
+        index.size()
+    );
     for stored in 1..=3_000 {
-        let change = Change::DeliveryState { stored: StoredId(stored), state };
-        index.apply(Entry { lsn: Lsn(stored), length: 1, change });
+        let change = Change::DeliveryState {
+            stored: StoredId(stored),
+            state,
+        };
+        index.apply(Entry {
+            lsn: Lsn(stored),
+            length: 1,
+            change,
+        });
     }
-    assert_eq!(write(&mut index, 200), pages, "updating delivery state should not grow any row");
+    assert_eq!(
+        write(&mut index, 200),
+        pages,
+        "updating delivery state should not grow any row"
+    );
     (1..=3_000).for_each(|stored| {
         let change = remove(stored, RemoveReason::Acknowledged, None);
-        index.apply(Entry { lsn: Lsn(stored), length: 1, change });
+        index.apply(Entry {
+            lsn: Lsn(stored),
+            length: 1,
+            change,
+        });
     });
     write(&mut index, 300);
     checkpoint.compact().unwrap();
     checkpoint.extent().trim(0).unwrap();
-    assert!(checkpoint.extent().physical_len() < 256 << 10, "{}", checkpoint.extent().physical_len());
+    assert!(
+        checkpoint.extent().physical_len() < 256 << 10,
+        "{}",
+        checkpoint.extent().physical_len()
+    );
     let (_, snapshot, found) = open(&files.crash(CrashMode::OnlySynced)).unwrap();
     assert_eq!((snapshot.references.len(), found), (0, position(1, 300)));
 }
@@ -344,10 +504,16 @@ fn checkpoint_survives_a_power_cut_during_a_file_resize() {
             checkpoint.extent().trim(0)
         });
         for seed in 0..4 {
-            let survivors = files.crash(CrashMode::PowerCut { seed: operation * 4 + seed });
+            let survivors = files.crash(CrashMode::PowerCut {
+                seed: operation * 4 + seed,
+            });
             let (_, snapshot, found) =
                 open(&survivors).unwrap_or_else(|error| panic!("operation {operation}: {error}"));
-            assert_eq!((snapshot.references.len(), found), (1, position(1, 100)), "operation {operation}");
+            assert_eq!(
+                (snapshot.references.len(), found),
+                (1, position(1, 100)),
+                "operation {operation}"
+            );
         }
         if changed.is_ok() {
             assert!(operation > 3, "{operation}");

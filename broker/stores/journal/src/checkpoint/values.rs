@@ -3,7 +3,8 @@
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
 use corriere_broker_store::internal::LifetimeStatsInternals;
 use corriere_broker_store::{
-    DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+    DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId,
+    SubscriptionName,
 };
 use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
@@ -22,11 +23,32 @@ pub(super) fn encode_position(
     position: CheckpointPosition,
     counters: Counters,
 ) -> Vec<u8> {
-    let CheckpointPosition { epoch, tail, durable, segment_bytes } = position;
-    let Counters { last_id, transaction, prepared, queues } = counters;
-    let numbers = [epoch, tail.0, durable.0, segment_bytes, last_id.0, transaction, prepared, queues];
+    let CheckpointPosition {
+        epoch,
+        tail,
+        durable,
+        segment_bytes,
+    } = position;
+    let Counters {
+        last_id,
+        transaction,
+        prepared,
+        queues,
+    } = counters;
+    let numbers = [
+        epoch,
+        tail.0,
+        durable.0,
+        segment_bytes,
+        last_id.0,
+        transaction,
+        prepared,
+        queues,
+    ];
     let digests = digests.iter().copied().flat_map(u32::to_le_bytes);
-    digests.chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
+    digests
+        .chain(numbers.into_iter().flat_map(u64::to_le_bytes))
+        .collect()
 }
 
 /// Returns the digests at the start of a position row, which need not be valid.
@@ -35,7 +57,9 @@ pub(super) fn digests(bytes: &[u8]) -> Digests {
     std::array::from_fn(|_| fields.u32().unwrap_or_default())
 }
 
-pub(super) fn position(bytes: &[u8]) -> Result<(Digests, CheckpointPosition, Counters), DecodeError> {
+pub(super) fn position(
+    bytes: &[u8],
+) -> Result<(Digests, CheckpointPosition, Counters), DecodeError> {
     decode_exact(bytes, |fields| {
         let mut digests = Digests::default();
         for digest in &mut digests {
@@ -108,7 +132,10 @@ fn padding_words(state: &DeliveryState) -> usize {
     }
 }
 
-fn read_reference(stored: StoredId, fields: &mut FieldReader<'_>) -> Result<Reference, DecodeError> {
+fn read_reference(
+    stored: StoredId,
+    fields: &mut FieldReader<'_>,
+) -> Result<Reference, DecodeError> {
     Ok(Reference {
         lsn: Lsn(fields.u64()?),
         length: fields.u32()?,
@@ -121,8 +148,14 @@ fn read_reference(stored: StoredId, fields: &mut FieldReader<'_>) -> Result<Refe
         state: read_state(fields)?,
         large: match fields.u8()? {
             0 => None,
-            1 => Some(LargeFile { id: stored, length: fields.u64()? }),
-            2 => Some(LargeFile { length: fields.u64()?, id: StoredId(fields.u64()?) }),
+            1 => Some(LargeFile {
+                id: stored,
+                length: fields.u64()?,
+            }),
+            2 => Some(LargeFile {
+                length: fields.u64()?,
+                id: StoredId(fields.u64()?),
+            }),
             _ => return Err("unknown large file tag"),
         },
     })
@@ -132,11 +165,20 @@ pub(super) fn encode_page(page: &Page) -> Vec<u8> {
     let mut out = Vec::new();
     put_u64(&mut out, page.lsn.0);
     put_u32(&mut out, page.length);
-    out.extend([page.span, page.min_id.0, page.max_id.0].into_iter().flat_map(u64::to_le_bytes));
+    out.extend(
+        [page.span, page.min_id.0, page.max_id.0]
+            .into_iter()
+            .flat_map(u64::to_le_bytes),
+    );
     put_optional_u64(&mut out, page.earliest_expiration.map(|time| time.0));
     out.extend(page.slots.into_iter().flat_map(u64::to_le_bytes));
     out.extend(page.counts.into_iter().flat_map(u32::to_le_bytes));
-    out.extend(page.segments.iter().flat_map(|(base, bytes)| [base.0, *bytes]).flat_map(u64::to_le_bytes));
+    out.extend(
+        page.segments
+            .iter()
+            .flat_map(|(base, bytes)| [base.0, *bytes])
+            .flat_map(u64::to_le_bytes),
+    );
     out
 }
 
@@ -151,8 +193,12 @@ pub(super) fn page(bytes: &[u8]) -> Result<Page, DecodeError> {
         earliest_expiration: fields.option(FieldReader::u64)?.map(Timestamp),
         ..Page::default()
     };
-    page.slots.iter_mut().try_for_each(|word| fields.u64().map(|it| *word = it))?;
-    page.counts.iter_mut().try_for_each(|count| fields.u32().map(|it| *count = it))?;
+    page.slots
+        .iter_mut()
+        .try_for_each(|word| fields.u64().map(|it| *word = it))?;
+    page.counts
+        .iter_mut()
+        .try_for_each(|count| fields.u32().map(|it| *count = it))?;
     while !fields.rest().is_empty() {
         page.segments.push((Lsn(fields.u64()?), fields.u64()?));
     }
@@ -167,7 +213,13 @@ pub(super) fn put_owner(out: &mut Vec<u8>, owner: &Owner, state: &QueueState) {
     put_u64(out, state.last_sequence);
     match owner {
         Owner::Queue(destination) => put_bytes(out, destination.to_string().as_bytes()),
-        Owner::Subscription { name, topic, no_local, selector, shared } => {
+        Owner::Subscription {
+            name,
+            topic,
+            no_local,
+            selector,
+            shared,
+        } => {
             put_bytes(out, topic.to_string().as_bytes());
             out.push((*no_local).into());
             put_bytes(out, name.client_id.as_bytes());
@@ -186,7 +238,10 @@ pub(super) fn queue(bytes: &[u8]) -> Result<(Owner, QueueState), DecodeError> {
     decode_exact(bytes, |fields| {
         let stats = read_stats(fields)?;
         let destination = Destination::parse(fields.text()?, DestinationKind::Queue);
-        Ok((Owner::Queue(destination.map_err(|_| "invalid queue name")?), stats))
+        Ok((
+            Owner::Queue(destination.map_err(|_| "invalid queue name")?),
+            stats,
+        ))
     })
 }
 
@@ -196,19 +251,36 @@ pub(super) fn subscription(bytes: &[u8]) -> Result<(Owner, QueueState), DecodeEr
         let topic = Destination::parse(fields.text()?, DestinationKind::Topic);
         let topic = topic.map_err(|_| "invalid topic name")?;
         let no_local = fields.bool()?;
-        let name = SubscriptionName { client_id: fields.shared_text()?, name: fields.shared_text()? };
+        let name = SubscriptionName {
+            client_id: fields.shared_text()?,
+            name: fields.shared_text()?,
+        };
         let (shared, selector) = (fields.bool()?, fields.option(FieldReader::shared_text)?);
         let offline_since = fields.option(FieldReader::u64)?.map(Timestamp);
         Ok((
-            Owner::Subscription { name, topic, no_local, selector, shared },
-            QueueState { offline_since, is_rescued: fields.bool()?, ..stats },
+            Owner::Subscription {
+                name,
+                topic,
+                no_local,
+                selector,
+                shared,
+            },
+            QueueState {
+                offline_since,
+                is_rescued: fields.bool()?,
+                ..stats
+            },
         ))
     })
 }
 
 fn read_stats(fields: &mut FieldReader<'_>) -> Result<QueueState, DecodeError> {
     let totals = LifetimeStats::new(fields.u64()?, fields.u64()?, fields.u64()?);
-    Ok(QueueState { totals, last_sequence: fields.u64()?, ..QueueState::default() })
+    Ok(QueueState {
+        totals,
+        last_sequence: fields.u64()?,
+        ..QueueState::default()
+    })
 }
 
 pub(super) fn put_transaction(out: &mut Vec<u8>, id: &StoreTransaction, prepared: Option<u64>) {
@@ -246,7 +318,12 @@ pub(super) fn transaction(bytes: &[u8]) -> Result<(StoreTransaction, Option<u64>
 
 pub(super) fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
     match operation {
-        Operation::Send { stored, reference, enqueue_reason, producer } => {
+        Operation::Send {
+            stored,
+            reference,
+            enqueue_reason,
+            producer,
+        } => {
             out.push(1);
             put_u64(out, stored.0);
             put_reference(out, *stored, reference);

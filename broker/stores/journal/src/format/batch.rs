@@ -83,7 +83,9 @@ impl BatchHeader {
 
 /// Rounds the `requested` segment size to a size that the journal supports.
 pub(crate) fn segment_bytes(requested: u64) -> u64 {
-    requested.clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES).next_multiple_of(SECTOR_BYTES)
+    requested
+        .clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES)
+        .next_multiple_of(SECTOR_BYTES)
 }
 
 /// Returns the batch length if `header` belongs to a batch written at `lsn`.
@@ -104,8 +106,12 @@ pub(crate) fn has_magic(bytes: &[u8]) -> bool {
 /// Checks whether `bytes` holds a valid batch written at `lsn`. `bytes` must have the length that
 /// [`length_at`] reported, unless the file ends before the batch does.
 pub(crate) fn probe(bytes: &[u8], lsn: Lsn) -> BatchProbe {
-    let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return BatchProbe::Absent };
-    let Some(length) = length_at(header, lsn) else { return BatchProbe::Absent };
+    let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
+        return BatchProbe::Absent;
+    };
+    let Some(length) = length_at(header, lsn) else {
+        return BatchProbe::Absent;
+    };
     let epoch = read_u64(header, 8);
     let complete = bytes
         .get(..length as usize)
@@ -129,13 +135,20 @@ pub(crate) fn probe(bytes: &[u8], lsn: Lsn) -> BatchProbe {
 
 /// Computes the CRC of a batch, skipping the checksum field. `bytes` must include the header.
 fn checksum(bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&bytes[..CHECKSUM_OFFSET]), &bytes[CHECKSUM_END..])
+    crc32c::crc32c_append(
+        crc32c::crc32c(&bytes[..CHECKSUM_OFFSET]),
+        &bytes[CHECKSUM_END..],
+    )
 }
 
 fn read_u64(header: &[u8; HEADER_BYTES], offset: usize) -> u64 {
-    header[offset..].first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    header[offset..]
+        .first_chunk()
+        .map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
 fn read_u32(header: &[u8; HEADER_BYTES], offset: usize) -> u32 {
-    header[offset..].first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
+    header[offset..]
+        .first_chunk()
+        .map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }

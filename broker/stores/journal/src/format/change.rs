@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use corriere_broker_store::{
-    Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreTransaction, StoredId,
+    SubscriptionName,
 };
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;

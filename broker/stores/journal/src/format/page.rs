@@ -59,7 +59,8 @@ impl IndexPage {
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, DecodeError> {
-        let (queue, first, span, mut rows) = (fields.u32()?, fields.u64()?, fields.u64()?, Vec::new());
+        let (queue, first, span, mut rows) =
+            (fields.u32()?, fields.u64()?, fields.u64()?, Vec::new());
         while !fields.rest().is_empty() {
             rows.push(PageRow {
                 stored: StoredId(fields.u64()?),
@@ -75,6 +76,11 @@ impl IndexPage {
         if !(1..=MAX_SPAN).contains(&span) || rows.iter().any(|row| u64::from(row.slot) >= span) {
             return Err("invalid index page range");
         }
-        Ok(Self { queue, first, span, rows: rows.into() })
+        Ok(Self {
+            queue,
+            first,
+            span,
+            rows: rows.into(),
+        })
     }
 }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use corriere_broker_store::codec::fields::{DecodeError, FieldReader, TooLong, put_count, put_option};
+use corriere_broker_store::codec::fields::{
+    DecodeError, FieldReader, TooLong, put_count, put_option,
+};
 use corriere_broker_store::codec::message::{put_destination, put_text, read_destination};
 use corriere_broker_store::{Addressee, SubscriptionName};
 use corriere_core::Destination;
@@ -14,7 +16,12 @@ const HEADER_FOLLOWS: u8 = 2;
 
 pub(super) fn put_recipients(out: &mut Vec<u8>, recipients: &[Addressee]) -> Result<(), TooLong> {
     put_count(out, recipients.len())?;
-    for Addressee { destination, subscription, header } in recipients {
+    for Addressee {
+        destination,
+        subscription,
+        header,
+    } in recipients
+    {
         put_destination(out, destination)?;
         put_option(out, subscription.as_ref(), put_subscription)?;
         match header {
@@ -49,7 +56,9 @@ impl<'a> RecipientList<'a> {
 
     pub(super) fn decode(self) -> Result<Arc<[Addressee]>, DecodeError> {
         let fields = &mut FieldReader::new(self.0);
-        (0..fields.u32()?).map(|_| EncodedAddressee::read(fields)?.decode()).collect()
+        (0..fields.u32()?)
+            .map(|_| EncodedAddressee::read(fields)?.decode())
+            .collect()
     }
 
     /// Returns the [`Addressee::header`] of the recipient at `index`.
@@ -61,7 +70,10 @@ impl<'a> RecipientList<'a> {
         for _ in 0..index {
             EncodedAddressee::read(fields)?;
         }
-        EncodedAddressee::read(fields)?.header.map(decode_destination).transpose()
+        EncodedAddressee::read(fields)?
+            .header
+            .map(decode_destination)
+            .transpose()
     }
 }
 
@@ -83,7 +95,11 @@ impl<'a> EncodedAddressee<'a> {
             HEADER_FOLLOWS => Some(skip_destination(fields)?),
             _ => return Err("unknown destination header tag"),
         };
-        Ok(Self { destination, subscription, header })
+        Ok(Self {
+            destination,
+            subscription,
+            header,
+        })
     }
 
     fn decode(self) -> Result<Addressee, DecodeError> {
@@ -118,11 +134,19 @@ fn decode_destination(bytes: &[u8]) -> Result<Destination, DecodeError> {
     read_destination(&mut FieldReader::new(bytes))
 }
 
-pub(super) fn put_subscription(out: &mut Vec<u8>, subscription: &SubscriptionName) -> Result<(), TooLong> {
+pub(super) fn put_subscription(
+    out: &mut Vec<u8>,
+    subscription: &SubscriptionName,
+) -> Result<(), TooLong> {
     put_text(out, &subscription.client_id)?;
     put_text(out, &subscription.name)
 }
 
-pub(super) fn read_subscription(fields: &mut FieldReader<'_>) -> Result<SubscriptionName, DecodeError> {
-    Ok(SubscriptionName { client_id: fields.shared_text()?, name: fields.shared_text()? })
+pub(super) fn read_subscription(
+    fields: &mut FieldReader<'_>,
+) -> Result<SubscriptionName, DecodeError> {
+    Ok(SubscriptionName {
+        client_id: fields.shared_text()?,
+        name: fields.shared_text()?,
+    })
 }

@@ -12,8 +12,8 @@ use corriere_broker_store::codec::message::{
 };
 use corriere_broker_store::producers::{qualify, send_id, sender};
 use corriere_broker_store::{
-    Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction, StoredId,
-    group_key, readdress,
+    Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction,
+    StoredId, group_key, readdress,
 };
 use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
@@ -22,7 +22,9 @@ use corriere_core::{ConnectionId, Message, Timestamp};
 use super::change::{AppendMeta, Change, LargeFile};
 use super::lsn::Lsn;
 use super::page::IndexPage;
-use super::recipients::{RecipientList, WRONG_MESSAGE, put_recipients, put_subscription, read_subscription};
+use super::recipients::{
+    RecipientList, WRONG_MESSAGE, put_recipients, put_subscription, read_subscription,
+};
 
 pub(crate) const HEADER_BYTES: usize = 12;
 
@@ -77,7 +79,14 @@ pub(crate) fn put_record(
     out.extend([0; HEADER_BYTES]);
     let mut large = None;
     let (kind, change) = match operation {
-        StoreOperation::Append { stored, recipients, reason, message, delivery_time, transaction } => {
+        StoreOperation::Append {
+            stored,
+            recipients,
+            reason,
+            message,
+            delivery_time,
+            transaction,
+        } => {
             let (appended, payload) = put_message(
                 out,
                 start,
@@ -90,11 +99,23 @@ pub(crate) fn put_record(
             large = payload;
             (APPEND, Change::Append(appended))
         }
-        StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
+        StoreOperation::CreateSubscription {
+            subscription,
+            topic,
+            no_local,
+            selector,
+            shared,
+        } => {
             put_subscription(out, subscription)?;
             put_destination(out, topic)?;
             out.push((*no_local).into());
-            put_attributes(out, &[selector.as_deref().map(str::as_bytes), shared.then_some(&[])])?;
+            put_attributes(
+                out,
+                &[
+                    selector.as_deref().map(str::as_bytes),
+                    shared.then_some(&[]),
+                ],
+            )?;
             let (subscription, topic) = (subscription.clone(), topic.clone());
             (
                 CREATE_SUBSCRIPTION,
@@ -107,12 +128,18 @@ pub(crate) fn put_record(
                 },
             )
         }
-        StoreOperation::SubscriptionOffline { subscription, since } => {
+        StoreOperation::SubscriptionOffline {
+            subscription,
+            since,
+        } => {
             put_subscription(out, subscription)?;
             put_option(out, *since, put_timestamp)?;
             (
                 SUBSCRIPTION_OFFLINE,
-                Change::SubscriptionOffline { subscription: subscription.clone(), since: *since },
+                Change::SubscriptionOffline {
+                    subscription: subscription.clone(),
+                    since: *since,
+                },
             )
         }
         StoreOperation::RemoveQueue(queue) => {
@@ -121,9 +148,16 @@ pub(crate) fn put_record(
         }
         StoreOperation::RemoveSubscription(subscription) => {
             put_subscription(out, subscription)?;
-            (REMOVE_SUBSCRIPTION, Change::RemoveSubscription(subscription.clone()))
+            (
+                REMOVE_SUBSCRIPTION,
+                Change::RemoveSubscription(subscription.clone()),
+            )
         }
-        StoreOperation::Remove { stored, reason, transaction } => {
+        StoreOperation::Remove {
+            stored,
+            reason,
+            transaction,
+        } => {
             put_u64(out, stored.0);
             out.push(match reason {
                 RemoveReason::Acknowledged => 0,
@@ -134,12 +168,25 @@ pub(crate) fn put_record(
                 RemoveReason::MovedOut => 5,
             });
             put_transaction(out, transaction.as_ref())?;
-            (REMOVE, Change::Remove { stored: *stored, reason: *reason, transaction: transaction.clone() })
+            (
+                REMOVE,
+                Change::Remove {
+                    stored: *stored,
+                    reason: *reason,
+                    transaction: transaction.clone(),
+                },
+            )
         }
         StoreOperation::DeliveryState { stored, state } => {
             put_u64(out, stored.0);
             put_state(out, state);
-            (DELIVERY_STATE, Change::DeliveryState { stored: *stored, state: *state })
+            (
+                DELIVERY_STATE,
+                Change::DeliveryState {
+                    stored: *stored,
+                    state: *state,
+                },
+            )
         }
         StoreOperation::PutFact(fact) => {
             put_text(out, &fact.key)?;
@@ -198,18 +245,26 @@ fn seal(record: &mut [u8], kind: u8) -> Result<(), TooLong> {
 /// Mixes `lsn` into a record's checksum, so that the checksum matches only if the record is read at that LSN.
 pub(crate) fn bind_to_lsn(record: &mut [u8], lsn: Lsn) {
     let lsn_checksum = lsn_checksum(lsn).to_le_bytes();
-    record.iter_mut().skip(CHECKSUM_OFFSET).zip(lsn_checksum).for_each(|(byte, mask)| *byte ^= mask);
+    record
+        .iter_mut()
+        .skip(CHECKSUM_OFFSET)
+        .zip(lsn_checksum)
+        .for_each(|(byte, mask)| *byte ^= mask);
 }
 
 /// Validates and returns the record at the start of `bytes`. `lsn` must be the record's journal position,
 /// because the checksum depends on the position.
 pub(crate) fn record_at(bytes: &[u8], lsn: Lsn) -> Result<&[u8], DecodeError> {
-    let header = bytes.first_chunk::<HEADER_BYTES>().ok_or("truncated record header")?;
+    let header = bytes
+        .first_chunk::<HEADER_BYTES>()
+        .ok_or("truncated record header")?;
     if !is_header(header) {
         return Err("invalid record header");
     }
     let length = usize::try_from(read_u32(header, 4)).unwrap_or(usize::MAX);
-    let record = bytes.get(..length).ok_or("record length exceeds the remaining data")?;
+    let record = bytes
+        .get(..length)
+        .ok_or("record length exceeds the remaining data")?;
     if length < HEADER_BYTES {
         return Err("record length is smaller than its header");
     }
@@ -249,10 +304,15 @@ pub(crate) fn correct(bytes: &[u8], lsn: Lsn) -> Option<Vec<u8>> {
 pub(crate) fn peek_unchecked(bytes: &[u8]) -> Option<(u32, Option<StoredId>)> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     let length = read_u32(header, 4);
-    let fields = bytes.get(HEADER_BYTES..length as usize).filter(|_| is_header(header))?;
+    let fields = bytes
+        .get(HEADER_BYTES..length as usize)
+        .filter(|_| is_header(header))?;
     let has_stored_id = matches!(header[2], APPEND | REMOVE | DELIVERY_STATE);
     let stored = fields.first_chunk().filter(|_| has_stored_id);
-    Some((length, stored.map(|stored| StoredId(u64::from_le_bytes(*stored)))))
+    Some((
+        length,
+        stored.map(|stored| StoredId(u64::from_le_bytes(*stored))),
+    ))
 }
 
 /// Decodes a record into the change that it makes to the index. `record` must have been validated by
@@ -264,7 +324,10 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
         // The remaining bytes are the message payload.
         APPEND => {
             let (appended, recipients, ..) = read_append(fields)?;
-            let appended = AppendMeta { recipients: recipients.decode()?, ..appended };
+            let appended = AppendMeta {
+                recipients: recipients.decode()?,
+                ..appended
+            };
             return Ok(if record[FLAGS_OFFSET] == FLAG_RELOCATED {
                 Change::Relocate(appended)
             } else {
@@ -285,9 +348,10 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
             },
             transaction: read_transaction(fields)?,
         },
-        DELIVERY_STATE => {
-            Change::DeliveryState { stored: StoredId(fields.u64()?), state: read_state(fields)? }
-        }
+        DELIVERY_STATE => Change::DeliveryState {
+            stored: StoredId(fields.u64()?),
+            state: read_state(fields)?,
+        },
         PUT_FACT => {
             let key = fields.shared_text()?;
             return read_fact_value(key, fields.rest()).map(Change::PutFact);
@@ -297,12 +361,23 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
         COMMIT => Change::Commit(read_transaction(fields)?.ok_or(NO_TRANSACTION)?),
         ROLLBACK => Change::Rollback(read_transaction(fields)?.ok_or(NO_TRANSACTION)?),
         CREATE_SUBSCRIPTION => {
-            let (subscription, topic, no_local) =
-                (read_subscription(fields)?, read_destination(fields)?, fields.bool()?);
+            let (subscription, topic, no_local) = (
+                read_subscription(fields)?,
+                read_destination(fields)?,
+                fields.bool()?,
+            );
             let [selector, shared] = fields.attributes()?;
-            let selector = selector.map(|it| str::from_utf8(it.rest()).map(Arc::from)).transpose();
+            let selector = selector
+                .map(|it| str::from_utf8(it.rest()).map(Arc::from))
+                .transpose();
             let selector = selector.map_err(|_| "selector is not valid UTF-8")?;
-            Change::CreateSubscription { subscription, topic, no_local, selector, shared: shared.is_some() }
+            Change::CreateSubscription {
+                subscription,
+                topic,
+                no_local,
+                selector,
+                shared: shared.is_some(),
+            }
         }
         SUBSCRIPTION_OFFLINE => Change::SubscriptionOffline {
             subscription: read_subscription(fields)?,
@@ -319,8 +394,12 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
 
 /// Returns the record kinds that [`read_change`] decodes. It asks the decoder, so that a new kind cannot be forgotten.
 pub(crate) fn known_kinds() -> Vec<u8> {
-    let is_known =
-        |kind: &u8| !matches!(read_change(&[0, 0, *kind]), Err(UNKNOWN_KIND) | Ok(Change::Unknown));
+    let is_known = |kind: &u8| {
+        !matches!(
+            read_change(&[0, 0, *kind]),
+            Err(UNKNOWN_KIND) | Ok(Change::Unknown)
+        )
+    };
     (0..=u8::MAX).filter(is_known).collect()
 }
 
@@ -336,7 +415,11 @@ pub(crate) fn put_fact_value(out: &mut Vec<u8>, fact: &Fact) {
 pub(crate) fn read_fact_value(key: Arc<str>, bytes: &[u8]) -> Result<Fact, DecodeError> {
     let mut fields = FieldReader::new(bytes);
     let message = fields.option(FieldReader::u64)?.map(StoredId);
-    Ok(Fact { key, value: Bytes::copy_from_slice(fields.rest()), message })
+    Ok(Fact {
+        key,
+        value: Bytes::copy_from_slice(fields.rest()),
+        message,
+    })
 }
 
 /// Encodes a delivery state into `out`. Used for both journal records and checkpoint rows.
@@ -366,7 +449,12 @@ pub(crate) fn read_state(fields: &mut FieldReader<'_>) -> Result<DeliveryState, 
         _ => return Err("unknown delay tag in delivery state"),
     };
     let flags = DeliveryState::from_flags(fields.u8()?).ok_or("unknown delivery state flags")?;
-    Ok(DeliveryState { failed_deliveries, not_before, since, ..flags })
+    Ok(DeliveryState {
+        failed_deliveries,
+        not_before,
+        since,
+        ..flags
+    })
 }
 
 /// A message record whose payload has not been decoded.
@@ -397,7 +485,12 @@ impl StoredMessage {
             || Payload::Inline(record.slice_ref(fields.rest())),
             |(length, checksum)| Payload::Large { length, checksum },
         );
-        Ok(Self { appended, recipients: record.slice_ref(recipients.0), summary, payload })
+        Ok(Self {
+            appended,
+            recipients: record.slice_ref(recipients.0),
+            summary,
+            payload,
+        })
     }
 
     pub(crate) fn large(&self) -> Option<LargeFile> {
@@ -410,13 +503,26 @@ impl StoredMessage {
     }
 
     pub(crate) fn meta(&self) -> Result<AppendMeta, DecodeError> {
-        Ok(AppendMeta { recipients: RecipientList(&self.recipients).decode()?, ..self.appended.clone() })
+        Ok(AppendMeta {
+            recipients: RecipientList(&self.recipients).decode()?,
+            ..self.appended.clone()
+        })
     }
 
     /// Returns the copy of the record's `message` that has the id `stored`.
-    pub(crate) fn copy(&self, message: &Arc<Message>, stored: StoredId) -> Result<Arc<Message>, DecodeError> {
-        let index = stored.0.checked_sub(self.appended.stored.0).ok_or(WRONG_MESSAGE)?;
-        Ok(readdress(message, RecipientList(&self.recipients).header(index)?.as_ref()))
+    pub(crate) fn copy(
+        &self,
+        message: &Arc<Message>,
+        stored: StoredId,
+    ) -> Result<Arc<Message>, DecodeError> {
+        let index = stored
+            .0
+            .checked_sub(self.appended.stored.0)
+            .ok_or(WRONG_MESSAGE)?;
+        Ok(readdress(
+            message,
+            RecipientList(&self.recipients).header(index)?.as_ref(),
+        ))
     }
 
     /// Decodes the message. If the payload is stored in a separate file, calls `read_large` to read that
@@ -444,7 +550,10 @@ const NO_TRANSACTION: DecodeError = "commit or rollback record has no transactio
 /// Computes the CRC of a record, skipping the checksum field.
 fn checksum(record: &[u8]) -> u32 {
     let (head, fields) = record.split_at(HEADER_BYTES.min(record.len()));
-    crc32c::crc32c_append(crc32c::crc32c(&head[..CHECKSUM_OFFSET.min(head.len())]), fields)
+    crc32c::crc32c_append(
+        crc32c::crc32c(&head[..CHECKSUM_OFFSET.min(head.len())]),
+        fields,
+    )
 }
 
 fn is_header(header: &[u8; HEADER_BYTES]) -> bool {
@@ -458,7 +567,9 @@ fn lsn_checksum(lsn: Lsn) -> u32 {
 }
 
 fn read_u32(header: &[u8; HEADER_BYTES], offset: usize) -> u32 {
-    header[offset..].first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
+    header[offset..]
+        .first_chunk()
+        .map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
 /// Encodes the fields of the message record that begins at offset `start` in `out`.
@@ -483,12 +594,18 @@ fn put_message(
     put_transaction(out, transaction)?;
     put_u64(out, message.size() as u64);
     let group = group_key(message);
-    let (group_bytes, time_bytes) =
-        (group.map(u32::to_le_bytes), delivery_time.map(|time| time.0.to_le_bytes()));
+    let (group_bytes, time_bytes) = (
+        group.map(u32::to_le_bytes),
+        delivery_time.map(|time| time.0.to_le_bytes()),
+    );
     let user = Some(sender(message).as_bytes()).filter(|user| !user.is_empty());
     put_attributes(
         out,
-        &[group_bytes.as_ref().map(|it| &it[..]), time_bytes.as_ref().map(|it| &it[..]), user],
+        &[
+            group_bytes.as_ref().map(|it| &it[..]),
+            time_bytes.as_ref().map(|it| &it[..]),
+            user,
+        ],
     )?;
     let large_flag_offset = out.len();
     out.push(0);
@@ -506,7 +623,10 @@ fn put_message(
         put_u64(out, payload.len() as u64);
         put_u32(out, crc32c::crc32c(&payload));
         out.extend(summary);
-        large = Some(LargePayload { stored, bytes: payload });
+        large = Some(LargePayload {
+            stored,
+            bytes: payload,
+        });
     }
     let headers = message.headers();
     let appended = AppendMeta {
@@ -520,7 +640,10 @@ fn put_message(
         size: message.size() as u64,
         producer: send_id(message).map(|id| (id.producer, id.sequence)),
         transaction: transaction.cloned(),
-        large: large.as_ref().map(|payload| LargeFile { id: stored, length: payload.bytes.len() as u64 }),
+        large: large.as_ref().map(|payload| LargeFile {
+            id: stored,
+            length: payload.bytes.len() as u64,
+        }),
     };
     Ok((appended, large))
 }
@@ -542,7 +665,8 @@ fn read_append<'a>(
     let transaction = read_transaction(fields)?;
     let size = fields.u64()?;
     let [group, delivery_time, user] = fields.attributes()?;
-    let user = str::from_utf8(user.map_or(&[], |it| it.rest())).map_err(|_| "user is not valid UTF-8")?;
+    let user =
+        str::from_utf8(user.map_or(&[], |it| it.rest())).map_err(|_| "user is not valid UTF-8")?;
     let large = fields.option(|fields| Ok((fields.u64()?, fields.u32()?)))?;
     let summary = Summary::read(fields)?;
     let appended = AppendMeta {
@@ -551,17 +675,25 @@ fn read_append<'a>(
         enqueue_reason,
         priority: summary.priority,
         expiration: summary.expiration,
-        delivery_time: delivery_time.map(|mut it| read_timestamp(&mut it)).transpose()?,
+        delivery_time: delivery_time
+            .map(|mut it| read_timestamp(&mut it))
+            .transpose()?,
         group: group.map(|mut it| it.u32()).transpose()?,
         size,
-        producer: summary.message_id.as_ref().map(|id| (qualify(user, id).producer, id.sequence)),
+        producer: summary
+            .message_id
+            .as_ref()
+            .map(|id| (qualify(user, id).producer, id.sequence)),
         transaction,
         large: large.map(|(length, _)| LargeFile { id: stored, length }),
     };
     Ok((appended, recipients, summary, large))
 }
 
-fn put_transaction(out: &mut Vec<u8>, transaction: Option<&StoreTransaction>) -> Result<(), TooLong> {
+fn put_transaction(
+    out: &mut Vec<u8>,
+    transaction: Option<&StoreTransaction>,
+) -> Result<(), TooLong> {
     match transaction {
         None => out.push(0),
         Some(StoreTransaction::Local(connection, number)) => {
@@ -580,7 +712,10 @@ fn put_transaction(out: &mut Vec<u8>, transaction: Option<&StoreTransaction>) ->
 fn read_transaction(fields: &mut FieldReader<'_>) -> Result<Option<StoreTransaction>, DecodeError> {
     Ok(match fields.u8()? {
         0 => None,
-        1 => Some(StoreTransaction::Local(ConnectionId::from_peer(fields.text()?), fields.u64()?)),
+        1 => Some(StoreTransaction::Local(
+            ConnectionId::from_peer(fields.text()?),
+            fields.u64()?,
+        )),
         2 => Some(StoreTransaction::Xa(read_xid(fields)?)),
         _ => return Err("unknown transaction kind"),
     })

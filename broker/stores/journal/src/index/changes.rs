@@ -5,8 +5,8 @@ use std::sync::Arc;
 use corriere_broker_store::{Fact, StoreTransaction, StoredId};
 
 use super::{
-    Counters, Facts, Index, Operation, Owner, Page, PageKey, Producer, QueueState, Reference, SizeEstimate,
-    Transaction, size_estimate,
+    Counters, Facts, Index, Operation, Owner, Page, PageKey, Producer, QueueState, Reference,
+    SizeEstimate, Transaction, size_estimate,
 };
 use crate::format::lsn::Lsn;
 
@@ -40,7 +40,13 @@ pub(crate) enum TransactionChange {
     /// The transaction is open or prepared. `operations` holds the operations added since the last
     /// checkpoint, and `from` is the number of operations that the checkpoint already contains. For a
     /// prepared transaction, `prepared` is its position in the order of prepares.
-    Open { number: u64, id: StoreTransaction, prepared: Option<u64>, from: usize, operations: Vec<Operation> },
+    Open {
+        number: u64,
+        id: StoreTransaction,
+        prepared: Option<u64>,
+        from: usize,
+        operations: Vec<Operation>,
+    },
     /// The transaction identified by `number` was committed or rolled back. `operations` is how many of its
     /// operations must be deleted from the checkpoint.
     Ended { number: u64, operations: usize },
@@ -78,8 +84,11 @@ pub(crate) struct TransactionSnapshot {
 impl Index {
     /// Rebuilds the index from a checkpoint and the base LSNs of the existing segments.
     pub(crate) fn restore(mut snapshot: Snapshot, segments: impl IntoIterator<Item = Lsn>) -> Self {
-        let mut index =
-            Self { counters: snapshot.counters, facts: Facts::restore(snapshot.facts), ..Self::default() };
+        let mut index = Self {
+            counters: snapshot.counters,
+            facts: Facts::restore(snapshot.facts),
+            ..Self::default()
+        };
         for base in segments {
             index.add_segment(base);
         }
@@ -93,17 +102,31 @@ impl Index {
             }
             index.size.references += size_estimate::of_reference(reference);
         }
-        snapshot.pages.into_iter().for_each(|(key, page)| index.insert_page(key, page));
+        snapshot
+            .pages
+            .into_iter()
+            .for_each(|(key, page)| index.insert_page(key, page));
         index.references = snapshot.references.into_iter().collect();
-        snapshot.producers.sort_unstable_by_key(|(_, producer)| producer.last_used);
+        snapshot
+            .producers
+            .sort_unstable_by_key(|(_, producer)| producer.last_used);
         for (name, producer) in snapshot.producers {
             index.producers.restore(&name, producer);
         }
-        for TransactionSnapshot { number, id, prepared, operations } in snapshot.transactions {
+        for TransactionSnapshot {
+            number,
+            id,
+            prepared,
+            operations,
+        } in snapshot.transactions
+        {
             index.size.others += size_estimate::of_transaction(&id);
             for operation in &operations {
                 index.size.others += size_estimate::of_operation(operation);
-                if let Operation::Send { stored, reference, .. } = operation {
+                if let Operation::Send {
+                    stored, reference, ..
+                } = operation
+                {
                     index.retain_record(reference);
                     index.uncommitted.insert(*stored, *reference);
                 }
@@ -124,7 +147,11 @@ impl Index {
 
     /// Returns the base LSNs of the segments that have no live records, in ascending order.
     pub(crate) fn dead_segments(&self) -> Vec<Lsn> {
-        self.segments.iter().filter(|(_, live)| **live == 0).map(|(base, _)| Lsn(*base)).collect()
+        self.segments
+            .iter()
+            .filter(|(_, live)| **live == 0)
+            .map(|(base, _)| Lsn(*base))
+            .collect()
     }
 
     /// Returns the index changes made since the previous call. Each change is returned only once, so the
@@ -146,20 +173,30 @@ impl Index {
         };
         self.size.unwritten = 0;
         for key in std::mem::take(&mut self.pages.changed) {
-            changes.pages.push((key, self.pages.summaries.get(&key).cloned()));
+            changes
+                .pages
+                .push((key, self.pages.summaries.get(&key).cloned()));
         }
         for stored in std::mem::take(&mut self.changed).into_keys() {
-            changes.references.push((stored, self.references.get(&stored).copied()));
+            changes
+                .references
+                .push((stored, self.references.get(&stored).copied()));
         }
         for (number, queue) in &mut self.queues {
             if std::mem::take(&mut queue.changed) {
-                changes.queues.push((*number, queue.owner.clone(), queue.state));
+                changes
+                    .queues
+                    .push((*number, queue.owner.clone(), queue.state));
             }
         }
         for (id, transaction) in &mut self.transactions {
             if std::mem::take(&mut transaction.changed) {
                 let has_moved = transaction.update_locations(&self.uncommitted);
-                let from = if has_moved { 0 } else { transaction.checkpointed_ops.unwrap_or(0) };
+                let from = if has_moved {
+                    0
+                } else {
+                    transaction.checkpointed_ops.unwrap_or(0)
+                };
                 changes.transactions.push(TransactionChange::Open {
                     number: transaction.number,
                     id: id.clone(),
@@ -171,7 +208,9 @@ impl Index {
             }
         }
         // Hash order is random. Sort to keep test runs reproducible.
-        changes.producers.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
+        changes
+            .producers
+            .sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
         changes.transactions.sort_by_key(TransactionChange::number);
         changes
     }

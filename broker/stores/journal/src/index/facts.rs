@@ -19,8 +19,15 @@ pub(super) struct Facts {
 impl Facts {
     pub(super) fn restore(facts: Vec<Fact>) -> Self {
         let size = facts.iter().map(size_estimate::of_fact).sum();
-        let by_key = facts.into_iter().map(|fact| (Arc::clone(&fact.key), fact)).collect();
-        Self { by_key, changed: BTreeMap::new(), size }
+        let by_key = facts
+            .into_iter()
+            .map(|fact| (Arc::clone(&fact.key), fact))
+            .collect();
+        Self {
+            by_key,
+            changed: BTreeMap::new(),
+            size,
+        }
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -55,6 +62,7 @@ impl Facts {
 
     pub(super) fn take_changes(&mut self) -> Vec<(Arc<str>, Option<Fact>)> {
         let keys = std::mem::take(&mut self.changed).into_keys();
-        keys.map(|key| (Arc::clone(&key), self.by_key.get(&key).cloned())).collect()
+        keys.map(|key| (Arc::clone(&key), self.by_key.get(&key).cloned()))
+            .collect()
     }
 }

@@ -33,8 +33,9 @@ pub(crate) use salvage::CorruptPage;
 pub(crate) use size_estimate::{SizeEstimate, max_change_size, max_transaction_size};
 
 use corriere_broker_store::{
-    Attempt, DeliveryState, EnqueueReason, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
-    RemoveReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+    Attempt, DeliveryState, EnqueueReason, PreparedTransaction, Recipient, Recovered,
+    RecoveredMessage, RemoveReason, StoreError, StoreOperation, StoreTransaction, StoredId,
+    SubscriptionName,
 };
 
 use self::facts::Facts;
@@ -159,7 +160,8 @@ impl Index {
 
     /// Retains only the segments whose base LSN is in `bases`. The slice must be sorted.
     pub(crate) fn retain_segments(&mut self, bases: &[Lsn]) {
-        self.segments.retain(|base, _| bases.binary_search(&Lsn(*base)).is_ok());
+        self.segments
+            .retain(|base, _| bases.binary_search(&Lsn(*base)).is_ok());
     }
 
     /// Returns the number of live records in each segment, keyed by base LSN. The records of uncommitted
@@ -192,17 +194,40 @@ impl Index {
     fn apply_resident(&mut self, entry: Entry) {
         match entry.change {
             Change::Append(appended) => self.append(entry.lsn, entry.length, &appended),
-            Change::CreateSubscription { subscription: name, topic, no_local, selector, shared } => {
-                self.create_subscription(Owner::Subscription { name, topic, no_local, selector, shared });
+            Change::CreateSubscription {
+                subscription: name,
+                topic,
+                no_local,
+                selector,
+                shared,
+            } => {
+                self.create_subscription(Owner::Subscription {
+                    name,
+                    topic,
+                    no_local,
+                    selector,
+                    shared,
+                });
             }
-            Change::SubscriptionOffline { subscription, since } => self.set_offline(&subscription, since),
+            Change::SubscriptionOffline {
+                subscription,
+                since,
+            } => self.set_offline(&subscription, since),
             Change::RemoveSubscription(name) => self.remove_owner(&Recipient::Subscription(name)),
             Change::RemoveQueue(queue) => self.remove_owner(&queue.into()),
             Change::Relocate(copy) => self.relocate(entry.lsn, &copy),
             Change::Page(page) => self.apply_page(entry.lsn, entry.length, &page),
             Change::Unknown => {}
-            Change::Remove { stored, reason, transaction: None } => self.remove(stored, reason),
-            Change::Remove { stored, reason, transaction: Some(transaction) } => {
+            Change::Remove {
+                stored,
+                reason,
+                transaction: None,
+            } => self.remove(stored, reason),
+            Change::Remove {
+                stored,
+                reason,
+                transaction: Some(transaction),
+            } => {
                 self.add_operation(transaction, Operation::Remove { stored, reason });
             }
             Change::DeliveryState { stored, state } => self.set_state(stored, state),
@@ -225,14 +250,21 @@ impl Index {
     /// Looks up a message's index entry in memory. Finds uncommitted messages, but does not search index
     /// pages on disk.
     pub(crate) fn find(&self, stored: StoredId) -> Option<Reference> {
-        self.visible(stored).or_else(|| self.uncommitted.get(&stored)).copied()
+        self.visible(stored)
+            .or_else(|| self.uncommitted.get(&stored))
+            .copied()
     }
 
     /// Returns the index entries held in memory, including entries for uncommitted messages, in no particular
     /// order.
     pub(crate) fn live(&self) -> impl Iterator<Item = (StoredId, Reference)> {
-        let visible = self.references.iter().filter(|(_, reference)| self.has_owner(reference));
-        visible.chain(&self.uncommitted).map(|(stored, reference)| (*stored, *reference))
+        let visible = self
+            .references
+            .iter()
+            .filter(|(_, reference)| self.has_owner(reference));
+        visible
+            .chain(&self.uncommitted)
+            .map(|(stored, reference)| (*stored, *reference))
     }
 
     /// Returns the number of messages in queues and durable subscriptions.
@@ -251,13 +283,19 @@ impl Index {
     }
 
     fn open_transactions(&self) -> Vec<StoreTransaction> {
-        let open = self.transactions.iter().filter(|(_, transaction)| transaction.prepared.is_none());
+        let open = self
+            .transactions
+            .iter()
+            .filter(|(_, transaction)| transaction.prepared.is_none());
         open.map(|(id, _)| id.clone()).collect()
     }
 
     /// Pages in the messages that prepared transactions acknowledge, because the broker needs them at startup.
     pub(crate) fn page_in_prepared_acks(&mut self) {
-        let prepared = self.transactions.values().filter(|it| it.prepared.is_some());
+        let prepared = self
+            .transactions
+            .values()
+            .filter(|it| it.prepared.is_some());
         let operations = prepared.flat_map(|it| &it.operations);
         for operation in operations.cloned().collect::<Vec<_>>() {
             if let Operation::Remove { stored, .. } = operation {
@@ -269,22 +307,44 @@ impl Index {
     /// Updates the messages that were in flight when the broker crashed. Each recorded delivery attempt is
     /// treated as a failed delivery. Dispatched messages with no failed delivery are only flagged as
     /// redelivered.
-    pub(crate) fn apply_in_flight(&mut self, InFlight { attempts, dispatched }: InFlight) {
-        attempts.into_iter().for_each(|attempt| self.apply_attempt(attempt));
+    pub(crate) fn apply_in_flight(
+        &mut self,
+        InFlight {
+            attempts,
+            dispatched,
+        }: InFlight,
+    ) {
+        attempts
+            .into_iter()
+            .for_each(|attempt| self.apply_attempt(attempt));
         self.page_in_all(&dispatched);
         for stored in dispatched {
-            if let Some(state) =
-                self.visible(stored).map(|it| it.state).filter(|it| it.failed_deliveries == 0)
+            if let Some(state) = self
+                .visible(stored)
+                .map(|it| it.state)
+                .filter(|it| it.failed_deliveries == 0)
             {
-                self.set_state(stored, DeliveryState { possibly_delivered: true, ..state });
+                self.set_state(
+                    stored,
+                    DeliveryState {
+                        possibly_delivered: true,
+                        ..state
+                    },
+                );
             }
         }
     }
 
     /// Returns the size that the index will have once the `dispatched` messages are paged in, or `None` if none of
     /// them is paged. The size omits the allowance for such messages, which they are about to use.
-    pub(crate) fn size_with_in_flight(&self, dispatched: &BTreeSet<StoredId>) -> Option<SizeEstimate> {
-        let absent = dispatched.iter().filter(|stored| self.find(**stored).is_none()).count();
+    pub(crate) fn size_with_in_flight(
+        &self,
+        dispatched: &BTreeSet<StoredId>,
+    ) -> Option<SizeEstimate> {
+        let absent = dispatched
+            .iter()
+            .filter(|stored| self.find(**stored).is_none())
+            .count();
         let bytes = self.pages.messages.min(absent as u64) * size_estimate::PAGE_IN_BYTES;
         if bytes == 0 {
             return None;
@@ -300,8 +360,10 @@ impl Index {
 
     /// Takes the paged messages out of `dispatched`, and flags them as redelivered without changing the checkpoint.
     pub(crate) fn flag_in_memory(&mut self, dispatched: &mut BTreeSet<StoredId>) {
-        let (resident, paged): (BTreeSet<_>, BTreeSet<_>) =
-            dispatched.iter().copied().partition(|stored| self.find(*stored).is_some());
+        let (resident, paged): (BTreeSet<_>, BTreeSet<_>) = dispatched
+            .iter()
+            .copied()
+            .partition(|stored| self.find(*stored).is_some());
         *dispatched = resident;
         self.flagged_in_memory = paged;
     }
@@ -310,7 +372,9 @@ impl Index {
     /// no longer exists.
     fn apply_attempt(&mut self, attempt: Attempt) {
         self.page_in(attempt.stored);
-        let Some(reference) = self.visible(attempt.stored) else { return };
+        let Some(reference) = self.visible(attempt.stored) else {
+            return;
+        };
         let mut state = reference.state;
         if state.failed_deliveries < attempt.delivery {
             state.failed_deliveries = attempt.delivery;
@@ -321,18 +385,35 @@ impl Index {
     /// Returns the operations that have the effect of [`Index::drop_open`] and [`Index::apply_in_flight`].
     pub(crate) fn recovery_operations(
         &mut self,
-        InFlight { attempts, dispatched }: InFlight,
+        InFlight {
+            attempts,
+            dispatched,
+        }: InFlight,
     ) -> Result<Vec<StoreOperation>, StoreError> {
-        let mut deliveries: BTreeMap<_, _> = dispatched.into_iter().map(|stored| (stored, 0)).collect();
+        let mut deliveries: BTreeMap<_, _> =
+            dispatched.into_iter().map(|stored| (stored, 0)).collect();
         for Attempt { stored, delivery } in attempts {
             let highest = deliveries.entry(stored).or_default();
             *highest = delivery.max(*highest);
         }
-        let mut operations: Vec<_> =
-            self.open_transactions().into_iter().map(StoreOperation::Rollback).collect();
+        let mut operations: Vec<_> = self
+            .open_transactions()
+            .into_iter()
+            .map(StoreOperation::Rollback)
+            .collect();
         for (stored, delivery) in deliveries {
-            let Some(Reference { state: old, sequence: 1.., .. }) = self.locate(stored)? else { continue };
-            let mut state = DeliveryState { failed_deliveries: old.failed_deliveries.max(delivery), ..old };
+            let Some(Reference {
+                state: old,
+                sequence: 1..,
+                ..
+            }) = self.locate(stored)?
+            else {
+                continue;
+            };
+            let mut state = DeliveryState {
+                failed_deliveries: old.failed_deliveries.max(delivery),
+                ..old
+            };
             state.possibly_delivered |= state.failed_deliveries == 0;
             if state != old {
                 operations.push(StoreOperation::DeliveryState { stored, state });
@@ -351,10 +432,19 @@ impl Index {
             ..Recovered::default()
         };
         for (number, queue) in &self.queues {
-            let messages = self.resident(*number, ..).map(|(stored, it)| it.recovered(stored)).collect();
-            queue.add_to(&mut recovered, messages, self.pages.recovered(*number, queue.state.last_sequence));
+            let messages = self
+                .resident(*number, ..)
+                .map(|(stored, it)| it.recovered(stored))
+                .collect();
+            queue.add_to(
+                &mut recovered,
+                messages,
+                self.pages.recovered(*number, queue.state.last_sequence),
+            );
         }
-        recovered.queues.sort_unstable_by(|left, right| left.destination.cmp(&right.destination));
+        recovered
+            .queues
+            .sort_unstable_by(|left, right| left.destination.cmp(&right.destination));
         recovered
     }
 
@@ -372,14 +462,27 @@ impl Index {
             };
             for operation in &transaction.operations {
                 match operation {
-                    Operation::Send { stored, reference, producer, .. } => {
-                        let Some(queue) = self.queues.get(&reference.queue) else { continue };
-                        found.sends.push((queue.owner.recipient(), reference.recovered(*stored)));
+                    Operation::Send {
+                        stored,
+                        reference,
+                        producer,
+                        ..
+                    } => {
+                        let Some(queue) = self.queues.get(&reference.queue) else {
+                            continue;
+                        };
+                        found
+                            .sends
+                            .push((queue.owner.recipient(), reference.recovered(*stored)));
                         let id = producer.clone();
-                        found.ids.push(id.map(|(producer, sequence)| MessageId::new(producer, sequence)));
+                        found.ids.push(
+                            id.map(|(producer, sequence)| MessageId::new(producer, sequence)),
+                        );
                     }
                     Operation::Remove { stored, .. } => {
-                        found.acknowledged.extend(self.visible(*stored).map(|_| *stored));
+                        found
+                            .acknowledged
+                            .extend(self.visible(*stored).map(|_| *stored));
                     }
                 }
             }
@@ -418,15 +521,25 @@ impl Index {
             None => self.make_visible(stored, reference, appended.enqueue_reason),
             Some(transaction) => {
                 self.uncommitted.insert(stored, reference);
-                let (enqueue_reason, producer) = (appended.enqueue_reason, appended.producer.clone());
-                let operation = Operation::Send { stored, reference, enqueue_reason, producer };
+                let (enqueue_reason, producer) =
+                    (appended.enqueue_reason, appended.producer.clone());
+                let operation = Operation::Send {
+                    stored,
+                    reference,
+                    enqueue_reason,
+                    producer,
+                };
                 self.add_operation(transaction.clone(), operation);
             }
         }
     }
 
     /// Records the producer's sequence number for duplicate detection.
-    fn record_producer(&mut self, enqueue_reason: EnqueueReason, producer: Option<&(Arc<str>, u64)>) {
+    fn record_producer(
+        &mut self,
+        enqueue_reason: EnqueueReason,
+        producer: Option<&(Arc<str>, u64)>,
+    ) {
         // A moved message keeps its original message id, which does not represent a new send.
         if let (EnqueueReason::Sent, Some((name, sequence))) = (enqueue_reason, producer) {
             self.producers.record(Arc::clone(name), *sequence);
@@ -435,7 +548,12 @@ impl Index {
 
     /// Adds a committed message to its queue or subscription. If the subscription has been removed, releases
     /// the message's journal record instead.
-    fn make_visible(&mut self, stored: StoredId, mut reference: Reference, enqueue_reason: EnqueueReason) {
+    fn make_visible(
+        &mut self,
+        stored: StoredId,
+        mut reference: Reference,
+        enqueue_reason: EnqueueReason,
+    ) {
         let Some(queue) = self.queues.get_mut(&reference.queue) else {
             self.release_record(reference);
             return;
@@ -461,7 +579,9 @@ impl Index {
     }
 
     fn remove(&mut self, stored: StoredId, reason: RemoveReason) {
-        let Some(reference) = self.visible(stored).copied() else { return };
+        let Some(reference) = self.visible(stored).copied() else {
+            return;
+        };
         self.remove_reference(stored);
         if let Some(queue) = self.queues.get_mut(&reference.queue) {
             match reason {
@@ -489,7 +609,9 @@ impl Index {
     }
 
     fn remove_reference(&mut self, stored: StoredId) {
-        let Some(reference) = self.references.remove(&stored) else { return };
+        let Some(reference) = self.references.remove(&stored) else {
+            return;
+        };
         self.size.references -= size_estimate::of_reference(&reference);
         if !*self.changed.entry(stored).or_insert(true) {
             self.changed.remove(&stored);
@@ -510,7 +632,12 @@ impl Index {
     fn commit(&mut self, transaction: &StoreTransaction) {
         for operation in self.end_transaction(transaction) {
             match operation {
-                Operation::Send { stored, reference, enqueue_reason, producer } => {
+                Operation::Send {
+                    stored,
+                    reference,
+                    enqueue_reason,
+                    producer,
+                } => {
                     self.record_producer(enqueue_reason, producer.as_ref());
                     self.make_visible(stored, reference, enqueue_reason);
                 }
@@ -533,12 +660,21 @@ impl Index {
     }
 
     fn end_transaction(&mut self, id: &StoreTransaction) -> Vec<Operation> {
-        let Some(mut transaction) = self.transactions.remove(id) else { return Vec::new() };
+        let Some(mut transaction) = self.transactions.remove(id) else {
+            return Vec::new();
+        };
         transaction.update_locations(&self.uncommitted);
         self.size.others -= size_estimate::of_transaction(id);
-        self.size.others -= transaction.operations.iter().map(size_estimate::of_operation).sum::<u64>();
+        self.size.others -= transaction
+            .operations
+            .iter()
+            .map(size_estimate::of_operation)
+            .sum::<u64>();
         if let Some(operations) = transaction.checkpointed_ops {
-            self.ended_transactions.push(TransactionChange::Ended { number: transaction.number, operations });
+            self.ended_transactions.push(TransactionChange::Ended {
+                number: transaction.number,
+                operations,
+            });
         }
         for operation in &transaction.operations {
             if let Operation::Send { stored, .. } = operation {
@@ -613,7 +749,10 @@ impl AppendMeta {
             size: self.size,
             priority: self.priority,
             expiration: self.expiration,
-            state: DeliveryState { not_before: self.delivery_time, ..DeliveryState::default() },
+            state: DeliveryState {
+                not_before: self.delivery_time,
+                ..DeliveryState::default()
+            },
             large: self.large,
         }
     }

@@ -58,9 +58,12 @@ impl Owner {
     pub(super) fn estimated_size(&self) -> u64 {
         match self {
             Self::Queue(destination) => size_estimate::of_queue(destination),
-            Self::Subscription { name, topic, selector, .. } => {
-                size_estimate::of_subscription(name, topic, selector.as_deref())
-            }
+            Self::Subscription {
+                name,
+                topic,
+                selector,
+                ..
+            } => size_estimate::of_subscription(name, topic, selector.as_deref()),
         }
     }
 }
@@ -82,12 +85,29 @@ impl Queue {
         messages: Vec<RecoveredMessage>,
         pages: Vec<PageSummary>,
     ) {
-        let QueueState { totals, last_sequence, offline_since, is_rescued } = self.state;
+        let QueueState {
+            totals,
+            last_sequence,
+            offline_since,
+            is_rescued,
+        } = self.state;
         match self.owner.clone() {
             Owner::Queue(destination) => {
-                recovered.queues.push(RecoveredQueue { destination, totals, last_sequence, messages, pages });
+                recovered.queues.push(RecoveredQueue {
+                    destination,
+                    totals,
+                    last_sequence,
+                    messages,
+                    pages,
+                });
             }
-            Owner::Subscription { name: subscription, topic, no_local, selector, shared } => {
+            Owner::Subscription {
+                name: subscription,
+                topic,
+                no_local,
+                selector,
+                shared,
+            } => {
                 let recovered = &mut recovered.subscriptions;
                 recovered.push(RecoveredSubscription {
                     subscription,
@@ -112,20 +132,32 @@ impl Index {
     pub(super) fn restore_queue(&mut self, number: u32, owner: Owner, state: QueueState) {
         self.size.others += owner.estimated_size();
         match &owner {
-            Owner::Queue(destination) => drop(self.queue_numbers.insert(destination.clone(), number)),
+            Owner::Queue(destination) => {
+                drop(self.queue_numbers.insert(destination.clone(), number))
+            }
             Owner::Subscription { name, .. } => {
                 self.subscription_numbers.insert(name.clone(), number);
             }
         }
         self.counters.queues = self.counters.queues.max(u64::from(number) + 1);
-        self.queues.insert(number, Queue { owner, state, changed: false, messages: BTreeMap::new() });
+        self.queues.insert(
+            number,
+            Queue {
+                owner,
+                state,
+                changed: false,
+                messages: BTreeMap::new(),
+            },
+        );
     }
 
     fn add_queue(&mut self, owner: Owner) -> u32 {
         // Never reuse a number: open transactions may still refer to a removed subscription.
         let number = u32::try_from(self.counters.queues).unwrap_or(u32::MAX);
         self.restore_queue(number, owner, QueueState::default());
-        self.queues.entry(number).and_modify(|queue| queue.changed = true);
+        self.queues
+            .entry(number)
+            .and_modify(|queue| queue.changed = true);
         number
     }
 
@@ -151,9 +183,16 @@ impl Index {
         {
             inferred.push(name.clone());
             let (name, topic, shared) = (name.clone(), topic.clone(), name.is_shared());
-            let number =
-                self.add_queue(Owner::Subscription { name, topic, no_local: false, selector: None, shared });
-            self.queues.entry(number).and_modify(|queue| queue.state.is_rescued = true);
+            let number = self.add_queue(Owner::Subscription {
+                name,
+                topic,
+                no_local: false,
+                selector: None,
+                shared,
+            });
+            self.queues
+                .entry(number)
+                .and_modify(|queue| queue.state.is_rescued = true);
             return Some(number);
         }
         known.filter(|number| {
@@ -180,11 +219,15 @@ impl Index {
 
     pub(super) fn create_subscription(&mut self, owner: Owner) {
         if let Owner::Subscription { name, topic, .. } = &owner
-            && let Some(queue) = self.subscription_numbers.get(name).and_then(|it| self.queues.get_mut(it))
+            && let Some(queue) = self
+                .subscription_numbers
+                .get(name)
+                .and_then(|it| self.queues.get_mut(it))
             && queue.state.is_rescued
             && matches!(&queue.owner, Owner::Subscription { topic: subscribed, .. } if subscribed == topic)
         {
-            self.size.others = self.size.others + owner.estimated_size() - queue.owner.estimated_size();
+            self.size.others =
+                self.size.others + owner.estimated_size() - queue.owner.estimated_size();
             (queue.owner, queue.state.is_rescued, queue.changed) = (owner, false, true);
             return;
         }
@@ -193,7 +236,11 @@ impl Index {
     }
 
     pub(super) fn set_offline(&mut self, name: &SubscriptionName, since: Option<Timestamp>) {
-        if let Some(queue) = self.subscription_numbers.get(name).and_then(|it| self.queues.get_mut(it)) {
+        if let Some(queue) = self
+            .subscription_numbers
+            .get(name)
+            .and_then(|it| self.queues.get_mut(it))
+        {
             queue.state.offline_since = since;
             queue.changed = true;
         }
@@ -206,20 +253,28 @@ impl Index {
             Recipient::Queue(queue) => self.queue_numbers.get(queue),
             Recipient::Subscription(name) => self.subscription_numbers.get(name),
         };
-        let Some(&number) = number.filter(|_| !range.sequences.is_empty()) else { return Ok(Vec::new()) };
+        let Some(&number) = number.filter(|_| !range.sequences.is_empty()) else {
+            return Ok(Vec::new());
+        };
         let mut pages = self.pages.overlapping(number, range.sequences.clone());
         if let Some(priority) = range.priority {
             pages.retain(|key| self.pages.summaries[key].counts[usize::from(priority.level())] > 0);
         }
         let mut found = Vec::new();
-        let select =
-            |(stored, it): (_, Reference)| Some(it.recovered(stored)).filter(|it| range.contains(it));
+        let select = |(stored, it): (_, Reference)| {
+            Some(it.recovered(stored)).filter(|it| range.contains(it))
+        };
         for key in pages {
             found.extend(self.paged(&[key])?.into_iter().filter_map(select));
         }
-        found.extend(self.resident(number, range.sequences.clone()).filter_map(select));
+        found.extend(
+            self.resident(number, range.sequences.clone())
+                .filter_map(select),
+        );
         for message in &mut found {
-            if message.state.failed_deliveries == 0 && self.flagged_in_memory.contains(&message.stored) {
+            if message.state.failed_deliveries == 0
+                && self.flagged_in_memory.contains(&message.stored)
+            {
                 message.state.possibly_delivered = true;
             }
         }
@@ -234,7 +289,11 @@ impl Index {
         queue: u32,
         sequences: impl RangeBounds<u64>,
     ) -> impl Iterator<Item = (StoredId, Reference)> {
-        let ids = self.queues.get(&queue).map(|queue| queue.messages.range(sequences)).unwrap_or_default();
+        let ids = self
+            .queues
+            .get(&queue)
+            .map(|queue| queue.messages.range(sequences))
+            .unwrap_or_default();
         ids.filter_map(|(_, stored)| Some((*stored, *self.references.get(stored)?)))
     }
 
@@ -250,7 +309,10 @@ impl Index {
             self.size.others -= queue.owner.estimated_size();
             self.orphans.push(queue.messages);
         }
-        self.pages.overlapping(number, 0..=u64::MAX).into_iter().for_each(|key| self.remove_page(key));
+        self.pages
+            .overlapping(number, 0..=u64::MAX)
+            .into_iter()
+            .for_each(|key| self.remove_page(key));
         self.removed_queues.push(number);
     }
 
@@ -271,7 +333,9 @@ impl Index {
 
     /// Looks up a committed message whose queue or subscription still exists.
     pub(super) fn visible(&self, stored: StoredId) -> Option<&Reference> {
-        self.references.get(&stored).filter(|reference| self.has_owner(reference))
+        self.references
+            .get(&stored)
+            .filter(|reference| self.has_owner(reference))
     }
 
     /// Returns `true` if the message's queue or subscription still exists.

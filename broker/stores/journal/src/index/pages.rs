@@ -95,7 +95,9 @@ impl Page {
     /// Returns the highest slot that is still in effect.
     pub(crate) fn last_slot(&self) -> u64 {
         let word = self.slots.iter().rposition(|word| *word != 0);
-        word.map_or(0, |word| 64 * word as u64 + u64::from(self.slots[word].ilog2()))
+        word.map_or(0, |word| {
+            64 * word as u64 + u64::from(self.slots[word].ilog2())
+        })
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -105,7 +107,10 @@ impl Page {
     /// Returns LSNs that identify the segments pinned by this page: the segments that hold its messages, and
     /// the segment that holds the page record itself.
     pub(crate) fn pins(&self) -> impl Iterator<Item = Lsn> {
-        self.segments.iter().map(|(base, _)| *base).chain([self.lsn])
+        self.segments
+            .iter()
+            .map(|(base, _)| *base)
+            .chain([self.lsn])
     }
 
     /// Returns the estimated size in a checkpoint, in bytes.
@@ -123,15 +128,38 @@ impl IndexPage {
         if stored.0 < self.rows.first()?.stored.0 || stored.0 > self.rows.last()?.stored.0 {
             return None;
         }
-        self.rows.binary_search_by_key(&stored, |row| row.stored).ok().map(|index| self.rows[index])
+        self.rows
+            .binary_search_by_key(&stored, |row| row.stored)
+            .ok()
+            .map(|index| self.rows[index])
     }
 }
 
 impl PageRow {
     pub(super) fn reference(self, (queue, first): PageKey) -> Reference {
-        let Self { lsn, length, size, priority, expiration, group, slot, .. } = self;
+        let Self {
+            lsn,
+            length,
+            size,
+            priority,
+            expiration,
+            group,
+            slot,
+            ..
+        } = self;
         let (sequence, state) = (first + u64::from(slot), DeliveryState::default());
-        Reference { lsn, length, queue, sequence, group, size, priority, expiration, state, large: None }
+        Reference {
+            lsn,
+            length,
+            queue,
+            sequence,
+            group,
+            size,
+            priority,
+            expiration,
+            state,
+            large: None,
+        }
     }
 }
 
@@ -143,7 +171,11 @@ impl Reference {
 
 impl Pages {
     fn read(&self, page: &Page) -> Result<IndexPage, StoreError> {
-        read_page(self.source.as_ref().ok_or(StoreError::Closed)?, page.lsn, page.length)
+        read_page(
+            self.source.as_ref().ok_or(StoreError::Closed)?,
+            page.lsn,
+            page.length,
+        )
     }
 
     fn take_cached(&mut self, predicate: impl Fn(&IndexPage) -> bool) -> Option<IndexPage> {
@@ -153,31 +185,49 @@ impl Pages {
     /// Saves the earliest-expiring rows of `page` in `excerpts`, so that they can be looked up without a disk
     /// read. The [`EXCERPT_ROWS`] limit is split evenly among all pages.
     fn keep_excerpt(&mut self, page: &IndexPage) {
-        let Some(summary) = self.summaries.get(&page.key()).filter(|it| it.earliest_expiration.is_some())
+        let Some(summary) = self
+            .summaries
+            .get(&page.key())
+            .filter(|it| it.earliest_expiration.is_some())
         else {
             return;
         };
-        let mut rows: Vec<_> =
-            page.rows.iter().filter(|row| row.expiration.is_some() && summary.has(row)).collect();
+        let mut rows: Vec<_> = page
+            .rows
+            .iter()
+            .filter(|row| row.expiration.is_some() && summary.has(row))
+            .collect();
         let share = EXCERPT_ROWS / self.summaries.len();
         if rows.len() > share {
             rows.select_nth_unstable_by_key(share, |row| (row.expiration, row.slot));
             rows.truncate(share);
             rows.sort_unstable_by_key(|row| row.stored);
         }
-        self.excerpts.insert(page.key(), IndexPage { rows: rows.into_iter().copied().collect(), ..*page });
+        self.excerpts.insert(
+            page.key(),
+            IndexPage {
+                rows: rows.into_iter().copied().collect(),
+                ..*page
+            },
+        );
     }
 
     fn find_in_excerpts(&self, stored: StoredId) -> Option<(PageKey, PageRow)> {
-        self.excerpts.iter().find_map(|(key, excerpt)| Some((*key, excerpt.row(stored)?)))
+        self.excerpts
+            .iter()
+            .find_map(|(key, excerpt)| Some((*key, excerpt.row(stored)?)))
     }
 
     /// Returns the keys of the index pages of `queue` that cover any sequence number in `sequences`. The
     /// range must not be empty.
     pub(super) fn overlapping(&self, queue: u32, sequences: RangeInclusive<u64>) -> Vec<PageKey> {
         let (from, to) = sequences.into_inner();
-        let near = self.summaries.range((queue, from.saturating_sub(MAX_SPAN))..=(queue, to));
-        near.filter(|((_, first), page)| first + page.span > from).map(|(key, _)| *key).collect()
+        let near = self
+            .summaries
+            .range((queue, from.saturating_sub(MAX_SPAN))..=(queue, to));
+        near.filter(|((_, first), page)| first + page.span > from)
+            .map(|(key, _)| *key)
+            .collect()
     }
 
     pub(super) fn recovered(&self, queue: u32, last_sequence: u64) -> Vec<PageSummary> {
@@ -212,7 +262,12 @@ impl Index {
     /// is then out of date, so it must not be checkpointed. [`StoreError::Full`] indicates a temporary
     /// failure: the record will be retried.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
-        self.pages.failure.as_ref().or(self.pages.stall.as_ref()).cloned().map_or(Ok(()), Err)
+        self.pages
+            .failure
+            .as_ref()
+            .or(self.pages.stall.as_ref())
+            .cloned()
+            .map_or(Ok(()), Err)
     }
 
     /// Looks up a message's index entry, whether the entry is in memory or paged out to disk.
@@ -241,7 +296,9 @@ impl Index {
         let Some(page) = page else { return Ok(None) };
         let (key, row) = (page.key(), page.row(stored));
         self.cache_page(page);
-        Ok(row.filter(|row| self.pages.summaries[&key].has(row)).map(|row| (key, row)))
+        Ok(row
+            .filter(|row| self.pages.summaries[&key].has(row))
+            .map(|row| (key, row)))
     }
 
     /// Searches the uncached index pages for the page that contains message `stored`. The search continues
@@ -275,14 +332,20 @@ impl Index {
 
     /// Reads the given index pages and returns the id and index entry of each message that is still paged
     /// out.
-    pub(super) fn paged(&mut self, keys: &[PageKey]) -> Result<Vec<(StoredId, Reference)>, StoreError> {
+    pub(super) fn paged(
+        &mut self,
+        keys: &[PageKey],
+    ) -> Result<Vec<(StoredId, Reference)>, StoreError> {
         let mut found = Vec::new();
         for key in keys {
             let cached = self.pages.take_cached(|page| page.key() == *key);
             let summary = &self.pages.summaries[key];
             let page = cached.map_or_else(|| self.pages.read(summary), Ok)?;
             found.extend(
-                page.rows.iter().filter(|row| summary.has(row)).map(|row| (row.stored, row.reference(*key))),
+                page.rows
+                    .iter()
+                    .filter(|row| summary.has(row))
+                    .map(|row| (row.stored, row.reference(*key))),
             );
             self.cache_page(page);
         }
@@ -297,23 +360,35 @@ impl Index {
         self.pages.stall = None;
         let result = match change {
             _ if self.pages.messages == 0 => Ok(()),
-            Change::Remove { stored, transaction: None, .. } => self.try_page_in(*stored),
+            Change::Remove {
+                stored,
+                transaction: None,
+                ..
+            } => self.try_page_in(*stored),
             Change::DeliveryState { stored, .. } if !self.references.contains_key(stored) => {
                 // Inserting the entry accounts for the other half.
                 self.size.unwritten += size_estimate::PAGE_IN_BYTES / 2;
                 self.try_page_in(*stored)
             }
-            Change::PutFact(Fact { key, .. }) | Change::DeleteFact(key) => {
-                self.facts.message_of(key).map_or(Ok(()), |stored| self.try_page_in(stored))
-            }
+            Change::PutFact(Fact { key, .. }) | Change::DeleteFact(key) => self
+                .facts
+                .message_of(key)
+                .map_or(Ok(()), |stored| self.try_page_in(stored)),
             Change::Relocate(copy) => copy.ids().try_for_each(|stored| self.try_page_in(stored)),
             Change::Commit(id) => {
-                let operations = self.transactions.get(id).into_iter().flat_map(|it| &it.operations);
+                let operations = self
+                    .transactions
+                    .get(id)
+                    .into_iter()
+                    .flat_map(|it| &it.operations);
                 let removed = operations.filter_map(|operation| match operation {
                     Operation::Remove { stored, .. } => Some(*stored),
                     Operation::Send { .. } => None,
                 });
-                removed.collect::<Vec<_>>().into_iter().try_for_each(|stored| self.try_page_in(stored))
+                removed
+                    .collect::<Vec<_>>()
+                    .into_iter()
+                    .try_for_each(|stored| self.try_page_in(stored))
             }
             _ => Ok(()),
         };
@@ -338,13 +413,22 @@ impl Index {
     /// Corrupt pages are skipped here, because the broker quarantines them when it later tries to load them.
     /// Any other read error is saved and reported by [`Index::check`].
     pub(super) fn page_in_all(&mut self, ids: &BTreeSet<StoredId>) {
-        let has_candidate =
-            |page: &Page| ids.range(page.min_id..).next().is_some_and(|id| *id <= page.max_id);
-        let keys: Vec<_> = self.pages().filter(|(_, page)| has_candidate(page)).map(|(key, _)| key).collect();
+        let has_candidate = |page: &Page| {
+            ids.range(page.min_id..)
+                .next()
+                .is_some_and(|id| *id <= page.max_id)
+        };
+        let keys: Vec<_> = self
+            .pages()
+            .filter(|(_, page)| has_candidate(page))
+            .map(|(key, _)| key)
+            .collect();
         for key in keys {
             match self.paged(&[key]) {
                 Ok(rows) => {
-                    rows.iter().filter(|(id, _)| ids.contains(id)).for_each(|(id, _)| self.page_in(*id));
+                    rows.iter()
+                        .filter(|(id, _)| ids.contains(id))
+                        .for_each(|(id, _)| self.page_in(*id));
                 }
                 Err(StoreError::Corrupt { .. }) => {}
                 Err(error) => self.pages.failure = Some(error),
@@ -356,8 +440,12 @@ impl Index {
         if self.pages.messages == 0 || self.references.contains_key(&stored) {
             return Ok(());
         }
-        let Some((key, row)) = self.find_row(stored)? else { return Ok(()) };
-        let Some(page) = self.pages.summaries.get_mut(&key) else { return Ok(()) };
+        let Some((key, row)) = self.find_row(stored)? else {
+            return Ok(());
+        };
+        let Some(page) = self.pages.summaries.get_mut(&key) else {
+            return Ok(());
+        };
         page.toggle(&row);
         page.counts[usize::from(row.priority.level())] -= 1;
         let segment = page.segments.partition_point(|(base, _)| *base <= row.lsn) - 1;
@@ -397,7 +485,9 @@ impl Index {
     }
 
     pub(super) fn remove_page(&mut self, key: PageKey) {
-        let Some(page) = self.pages.summaries.remove(&key) else { return };
+        let Some(page) = self.pages.summaries.remove(&key) else {
+            return;
+        };
         page.pins().for_each(|lsn| self.adjust_live_count(lsn, -1));
         self.size.others -= page.estimated_size();
         self.pages.messages -= page.count();
@@ -409,14 +499,24 @@ impl Index {
     /// Applies an index page record. The entries listed in the page are evicted from memory. The new page
     /// replaces any existing pages whose sequence ranges overlap its own.
     pub(super) fn apply_page(&mut self, lsn: Lsn, length: u32, record: &IndexPage) {
-        let &IndexPage { queue, first, span, .. } = record;
+        let &IndexPage {
+            queue, first, span, ..
+        } = record;
         // If an old page is unreadable, it stays in effect and the new one is ignored.
         if self.pages.source.is_none()
-            || self.dissolve(&self.pages.overlapping(queue, first..=first + span - 1)).is_err()
+            || self
+                .dissolve(&self.pages.overlapping(queue, first..=first + span - 1))
+                .is_err()
         {
             return;
         }
-        let mut page = Page { lsn, length, span, min_id: StoredId(u64::MAX), ..Page::default() };
+        let mut page = Page {
+            lsn,
+            length,
+            span,
+            min_id: StoredId(u64::MAX),
+            ..Page::default()
+        };
         let mut segments = BTreeMap::new();
         for row in &*record.rows {
             let reference = row.reference(record.key());
@@ -428,13 +528,24 @@ impl Index {
                 self.remove_reference(row.stored);
                 page.toggle(row);
                 page.counts[usize::from(row.priority.level())] += 1;
-                (page.min_id, page.max_id) = (page.min_id.min(row.stored), page.max_id.max(row.stored));
-                page.earliest_expiration = page.earliest_expiration.into_iter().chain(row.expiration).min();
+                (page.min_id, page.max_id) =
+                    (page.min_id.min(row.stored), page.max_id.max(row.stored));
+                page.earliest_expiration = page
+                    .earliest_expiration
+                    .into_iter()
+                    .chain(row.expiration)
+                    .min();
                 *segments.entry(base).or_default() += u64::from(row.length);
             }
         }
         if page.count() > 0 {
-            self.insert_page(record.key(), Page { segments: segments.into_iter().collect(), ..page });
+            self.insert_page(
+                record.key(),
+                Page {
+                    segments: segments.into_iter().collect(),
+                    ..page
+                },
+            );
             self.pages.changed.insert(record.key());
         }
     }
@@ -450,20 +561,39 @@ impl Index {
         let sequences = first..=first + span - 1;
         let mut found = self.paged(&self.pages.overlapping(queue, sequences.clone()))?;
         found.retain(|(_, it)| sequences.contains(&it.sequence));
-        found.extend(self.resident(queue, sequences).filter(|(_, it)| it.is_pageable()));
+        found.extend(
+            self.resident(queue, sequences)
+                .filter(|(_, it)| it.is_pageable()),
+        );
         found.sort_unstable_by_key(|(stored, _)| *stored);
-        let row =
-            |(stored, Reference { lsn, length, sequence, group, size, priority, expiration, .. })| PageRow {
-                stored,
-                slot: (sequence - first) as u16,
+        let row = |(
+            stored,
+            Reference {
                 lsn,
                 length,
+                sequence,
+                group,
                 size,
                 priority,
                 expiration,
-                group,
-            };
-        Ok(IndexPage { queue, first, span, rows: found.into_iter().map(row).collect() })
+                ..
+            },
+        )| PageRow {
+            stored,
+            slot: (sequence - first) as u16,
+            lsn,
+            length,
+            size,
+            priority,
+            expiration,
+            group,
+        };
+        Ok(IndexPage {
+            queue,
+            first,
+            span,
+            rows: found.into_iter().map(row).collect(),
+        })
     }
 
     /// Chooses which index pages to write in order to reduce the number of in-memory entries to `limit`. Each
@@ -483,8 +613,10 @@ impl Index {
                 && let Some((&sequence, _)) = queue.messages.range(..first).next_back()
             {
                 first = page_start(sequence, span);
-                let count =
-                    self.resident(number, first..first + span).filter(|(_, it)| it.is_pageable()).count();
+                let count = self
+                    .resident(number, first..first + span)
+                    .filter(|(_, it)| it.is_pageable())
+                    .count();
                 // A summary is as large as a few references.
                 if count as u64 > span / 128 {
                     planned.push((number, first));

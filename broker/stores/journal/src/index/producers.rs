@@ -69,13 +69,17 @@ impl Producers {
 
     /// Returns all producers in the order of `RecentProducers::iter`.
     pub(super) fn in_order(&self) -> impl Iterator<Item = (Arc<str>, Sequences)> {
-        self.known.iter().map(|(name, producer)| (Arc::clone(name), producer.sequences.clone()))
+        self.known
+            .iter()
+            .map(|(name, producer)| (Arc::clone(name), producer.sequences.clone()))
     }
 
     /// Returns the name and new state of each producer that changed since the previous call. The state is
     /// `None` if the producer was evicted.
     pub(super) fn take_changes(&mut self) -> Vec<(Arc<str>, Option<Producer>)> {
         let changed = self.changed.drain();
-        changed.map(|name| (Arc::clone(&name), self.known.get(&name).cloned())).collect()
+        changed
+            .map(|name| (Arc::clone(&name), self.known.get(&name).cloned()))
+            .collect()
     }
 }

@@ -40,7 +40,11 @@ pub(crate) struct Decoded {
 impl Decoded {
     fn new(record: StoredMessage, message: Message, stored: StoredId) -> Result<Self, DecodeError> {
         let original = Arc::new(message);
-        Ok(Self { copy: record.copy(&original, stored)?, record, original })
+        Ok(Self {
+            copy: record.copy(&original, stored)?,
+            record,
+            original,
+        })
     }
 }
 
@@ -70,9 +74,12 @@ impl Span {
             *self = Self::read(segments, reference, following)?;
         }
         // Copy the record, so that one message does not keep the whole span in memory.
-        let record = Bytes::copy_from_slice(record_at(self.record(reference)?, reference.lsn).ok()?);
+        let record =
+            Bytes::copy_from_slice(record_at(self.record(reference)?, reference.lsn).ok()?);
         let record = StoredMessage::read(&record).ok()?;
-        let mut message = record.message(|_, _| Err("the payload is in a separate file")).ok()?;
+        let mut message = record
+            .message(|_, _| Err("the payload is in a separate file"))
+            .ok()?;
         if let Some(previous) = &self.previous {
             share_names(message.headers_mut(), previous.headers());
         }
@@ -99,8 +106,16 @@ impl Span {
             (gap <= MAX_GAP_BYTES && *end <= limit).then_some(*end)
         });
         let mut bytes = vec![0; usize::try_from(ends.last()? - start).ok()?];
-        segments.file(segment.base).ok()?.read_exact_at(&mut bytes, start - segment.base.0).ok()?;
-        Some(Self { start, bytes, previous: None })
+        segments
+            .file(segment.base)
+            .ok()?
+            .read_exact_at(&mut bytes, start - segment.base.0)
+            .ok()?;
+        Some(Self {
+            start,
+            bytes,
+            previous: None,
+        })
     }
 }
 
@@ -135,9 +150,12 @@ pub(crate) fn read_message(
 pub(crate) fn decode(
     segments: &Segments,
     stored: StoredId,
-    &Reference { lsn, length, large, .. }: &Reference,
+    &Reference {
+        lsn, length, large, ..
+    }: &Reference,
 ) -> Result<Decoded, StoreError> {
-    let (bytes, path, offset) = read_record(segments, lsn, length, format_args!("message {}", stored.0))?;
+    let (bytes, path, offset) =
+        read_record(segments, lsn, length, format_args!("message {}", stored.0))?;
     let read_error = |error: ReadError| error.at(&path, offset);
     let record = StoredMessage::read(&bytes).map_err(|error| read_error(error.into()))?;
     if record.large() != large {
@@ -159,26 +177,37 @@ pub(crate) fn read_record(
     length: u32,
     contents: impl Display,
 ) -> Result<(Bytes, PathBuf, u64), StoreError> {
-    let segment = segments.locate(lsn).map_err(|missing| StoreError::Corrupt {
-        location: missing.display().to_string(),
-        reason: format!("file is missing: it holds {contents} at {lsn}"),
-    })?;
+    let segment = segments
+        .locate(lsn)
+        .map_err(|missing| StoreError::Corrupt {
+            location: missing.display().to_string(),
+            reason: format!("file is missing: it holds {contents} at {lsn}"),
+        })?;
     let offset = lsn.0 - segment.base.0;
     let read_error = |error: ReadError| error.at(&segment.path, offset);
     if segment.length < offset.saturating_add(length.into()) {
         return Err(read_error("record extends past the end of the file".into()));
     }
-    let file = segments.file(segment.base).map_err(|error| read_error(error.into()))?;
+    let file = segments
+        .file(segment.base)
+        .map_err(|error| read_error(error.into()))?;
     let mut bytes = vec![0; length as usize];
-    file.read_exact_at(&mut bytes, offset).map_err(|error| read_error(error.into()))?;
-    let record = record_at(&bytes, lsn).map_err(|error| read_error(error.into()))?.len();
+    file.read_exact_at(&mut bytes, offset)
+        .map_err(|error| read_error(error.into()))?;
+    let record = record_at(&bytes, lsn)
+        .map_err(|error| read_error(error.into()))?
+        .len();
     let mut bytes = Bytes::from(bytes);
     bytes.truncate(record);
     Ok((bytes, segment.path, offset))
 }
 
 /// Reads an index page from the journal record of `length` bytes at `lsn`.
-pub(super) fn read_page(segments: &Segments, lsn: Lsn, length: u32) -> Result<IndexPage, StoreError> {
+pub(super) fn read_page(
+    segments: &Segments,
+    lsn: Lsn,
+    length: u32,
+) -> Result<IndexPage, StoreError> {
     let (record, path, offset) = read_record(segments, lsn, length, "an index page")?;
     match read_change(&record) {
         Ok(Change::Page(page)) => Ok(page),
@@ -187,12 +216,17 @@ pub(super) fn read_page(segments: &Segments, lsn: Lsn, length: u32) -> Result<In
 }
 
 /// Reads the payload file of a large message. Fails if the file is not `length` bytes long.
-pub(crate) fn read_large(segments: &Segments, stored: StoredId, length: u64) -> Result<Vec<u8>, ReadError> {
+pub(crate) fn read_large(
+    segments: &Segments,
+    stored: StoredId,
+    length: u64,
+) -> Result<Vec<u8>, ReadError> {
     let file = segments.large_file(stored)?;
     if file.len()? != length {
         return Err("large message file has the wrong length".into());
     }
-    let mut bytes = vec![0; usize::try_from(length).map_err(|_| "message is too large for this platform")?];
+    let mut bytes =
+        vec![0; usize::try_from(length).map_err(|_| "message is too large for this platform")?];
     file.read_exact_at(&mut bytes, 0)?;
     Ok(bytes)
 }
@@ -207,14 +241,18 @@ impl ReadError {
     pub(crate) fn at(self, path: &Path, offset: u64) -> StoreError {
         let location = format!("{}, offset {offset}", path.display());
         match self {
-            Self::Decode(error) => StoreError::Corrupt { location, reason: error.to_owned() },
-            Self::Io(error) if error.kind() == io::ErrorKind::NotFound => {
-                StoreError::Corrupt { location, reason: "file is missing".to_owned() }
-            }
+            Self::Decode(error) => StoreError::Corrupt {
+                location,
+                reason: error.to_owned(),
+            },
+            Self::Io(error) if error.kind() == io::ErrorKind::NotFound => StoreError::Corrupt {
+                location,
+                reason: "file is missing".to_owned(),
+            },
             // Running out of file descriptors is retryable.
-            Self::Io(error) if is_out_of_handles(&error) => {
-                StoreError::Full { reason: format!("{location}: {error}{}", io_hint(&error)).into() }
-            }
+            Self::Io(error) if is_out_of_handles(&error) => StoreError::Full {
+                reason: format!("{location}: {error}{}", io_hint(&error)).into(),
+            },
             Self::Io(error) => StoreError::Io(format!("{location}: {error}")),
         }
     }

@@ -36,7 +36,10 @@ impl LiveBytes {
 impl Index {
     /// Returns the base LSN of the segment that contains `lsn`.
     pub(super) fn segment_of(&self, lsn: Lsn) -> Option<Lsn> {
-        self.segments.range(..=lsn.0).next_back().map(|(base, _)| Lsn(*base))
+        self.segments
+            .range(..=lsn.0)
+            .next_back()
+            .map(|(base, _)| Lsn(*base))
     }
 
     /// Estimates the size of the live records in each segment, keyed by base LSN, without reading any pages.
@@ -69,9 +72,15 @@ impl Index {
     }
 
     /// Returns the LSN and length of each live message record in a segment.
-    pub(crate) fn live_records(&mut self, segment: &Segment) -> Result<BTreeSet<(Lsn, u32)>, StoreError> {
-        let pages = self.pages().filter(|(_, page)| page.pins().any(|lsn| segment.contains(lsn)));
-        let record = |(_, it): (_, Reference)| segment.contains(it.lsn).then_some((it.lsn, it.length));
+    pub(crate) fn live_records(
+        &mut self,
+        segment: &Segment,
+    ) -> Result<BTreeSet<(Lsn, u32)>, StoreError> {
+        let pages = self
+            .pages()
+            .filter(|(_, page)| page.pins().any(|lsn| segment.contains(lsn)));
+        let record =
+            |(_, it): (_, Reference)| segment.contains(it.lsn).then_some((it.lsn, it.length));
         let mut records: BTreeSet<_> = self.live().filter_map(record).collect();
         for key in pages.map(|(key, _)| key).collect::<Vec<_>>() {
             records.extend(self.paged(&[key])?.into_iter().filter_map(record));
@@ -88,8 +97,10 @@ impl Index {
                 self.changed.entry(stored).or_insert(true);
                 reference
             } else if let Some(reference) = self.uncommitted.get_mut(&stored)
-                && let Some(transaction) =
-                    copy.transaction.as_ref().and_then(|id| self.transactions.get_mut(id))
+                && let Some(transaction) = copy
+                    .transaction
+                    .as_ref()
+                    .and_then(|id| self.transactions.get_mut(id))
             {
                 (transaction.changed, transaction.is_relocated) = (true, true);
                 reference
@@ -111,7 +122,9 @@ impl Transaction {
             return false;
         }
         for operation in &mut self.operations {
-            if let Operation::Send { stored, reference, .. } = operation
+            if let Operation::Send {
+                stored, reference, ..
+            } = operation
                 && let Some(current) = uncommitted.get(stored)
             {
                 reference.lsn = current.lsn;

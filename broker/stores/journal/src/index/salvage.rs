@@ -19,7 +19,11 @@ pub(crate) struct CorruptPage {
 
 impl CorruptPage {
     pub(crate) fn new(key: PageKey, summary: Page) -> Self {
-        Self { key, summary, candidates: BTreeMap::new() }
+        Self {
+            key,
+            summary,
+            candidates: BTreeMap::new(),
+        }
     }
 
     /// Updates the set of messages that may have belonged to the corrupt page. Call this for each journal
@@ -27,20 +31,29 @@ impl CorruptPage {
     pub(crate) fn observe(&mut self, index: &Index, entry: &Entry) {
         let (queue, page) = (self.key.0, &self.summary);
         match &entry.change {
-            Change::Remove { stored, transaction: None, .. } => {
+            Change::Remove {
+                stored,
+                transaction: None,
+                ..
+            } => {
                 self.candidates.remove(stored);
             }
             // Large messages are never paged.
             Change::Append(meta) | Change::Relocate(meta) if meta.large.is_none() => {
                 let copies = meta.ids().zip(&*meta.recipients);
-                for (stored, to) in copies.filter(|(id, _)| (page.min_id..=page.max_id).contains(id)) {
+                for (stored, to) in
+                    copies.filter(|(id, _)| (page.min_id..=page.max_id).contains(id))
+                {
                     let owner = match &to.subscription {
                         Some(name) => index.subscription_numbers.get(name),
                         None => index.queue_numbers.get(&to.destination),
                     };
                     let segment = index.segment_of(entry.lsn);
-                    if owner == Some(&queue) && page.segments.iter().any(|(base, _)| Some(*base) == segment) {
-                        self.candidates.insert(stored, meta.reference(entry.lsn, entry.length, queue));
+                    if owner == Some(&queue)
+                        && page.segments.iter().any(|(base, _)| Some(*base) == segment)
+                    {
+                        self.candidates
+                            .insert(stored, meta.reference(entry.lsn, entry.length, queue));
                     }
                 }
             }
@@ -56,12 +69,17 @@ impl CorruptPage {
     pub(crate) fn restore(mut self, index: &mut Index) -> u64 {
         let ((number, first), page) = (self.key, &self.summary);
         index.remove_page(self.key);
-        self.candidates.retain(|stored, _| index.find(*stored).is_none());
-        let Some(queue) = index.queues.get_mut(&number) else { return 0 };
+        self.candidates
+            .retain(|stored, _| index.find(*stored).is_none());
+        let Some(queue) = index.queues.get_mut(&number) else {
+            return 0;
+        };
         let count = self.candidates.len() as u64;
         // Surplus candidates also use the page's vacant slots, and then the end of the queue.
         let mut sequences = (0..page.span)
-            .filter(|slot| count > page.count() || page.slots[*slot as usize / 64] & (1 << (slot % 64)) != 0)
+            .filter(|slot| {
+                count > page.count() || page.slots[*slot as usize / 64] & (1 << (slot % 64)) != 0
+            })
             .map(|slot| first + slot)
             .filter(|it| *it <= queue.state.last_sequence && !queue.messages.contains_key(it))
             .collect::<Vec<_>>();
@@ -74,7 +92,11 @@ impl CorruptPage {
             index.retain_record(&reference);
             index.insert_reference(
                 stored,
-                Reference { sequence, state: DeliveryState::default(), ..reference },
+                Reference {
+                    sequence,
+                    state: DeliveryState::default(),
+                    ..reference
+                },
             );
         }
         count

@@ -22,7 +22,10 @@ impl Index {
     ) -> Vec<(StoredId, Reference)> {
         let committed = self.references.range(ids.clone()).take(count);
         let uncommitted = self.uncommitted.range(ids).take(count);
-        let mut found: Vec<_> = committed.chain(uncommitted).map(|(stored, it)| (*stored, *it)).collect();
+        let mut found: Vec<_> = committed
+            .chain(uncommitted)
+            .map(|(stored, it)| (*stored, *it))
+            .collect();
         found.sort_unstable_by_key(|(stored, _)| *stored);
         found.truncate(count);
         found
@@ -35,9 +38,10 @@ impl Index {
     /// Returns the queue with this number, or the topic of the subscription with this number.
     pub(crate) fn destination_of(&self, number: u32) -> Option<Destination> {
         match &self.queues.get(&number)?.owner {
-            Owner::Queue(destination) | Owner::Subscription { topic: destination, .. } => {
-                Some(destination.clone())
-            }
+            Owner::Queue(destination)
+            | Owner::Subscription {
+                topic: destination, ..
+            } => Some(destination.clone()),
         }
     }
 }
@@ -50,6 +54,11 @@ impl Page {
         segments: &Segments,
     ) -> Result<Vec<(StoredId, Reference)>, StoreError> {
         let page = read_page(segments, self.lsn, self.length)?;
-        Ok(page.rows.iter().filter(|row| self.has(row)).map(|row| (row.stored, row.reference(key))).collect())
+        Ok(page
+            .rows
+            .iter()
+            .filter(|row| self.has(row))
+            .map(|row| (row.stored, row.reference(key)))
+            .collect())
     }
 }

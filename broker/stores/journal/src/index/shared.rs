@@ -80,8 +80,16 @@ impl SharedIndex {
     pub(crate) fn new(index: Index, end: Lsn, segments: Arc<Segments>) -> Self {
         let size = index.size();
         Self {
-            index: Mutex::new(IndexState { index, end, segments_end: Lsn(0) }),
-            inbox: Mutex::new(Inbox { end, size, ..Inbox::default() }),
+            index: Mutex::new(IndexState {
+                index,
+                end,
+                segments_end: Lsn(0),
+            }),
+            inbox: Mutex::new(Inbox {
+                end,
+                size,
+                ..Inbox::default()
+            }),
             wake: Condvar::new(),
             segments,
         }
@@ -97,7 +105,8 @@ impl SharedIndex {
         inbox.added += added;
         inbox.end = end;
         let unapplied = inbox.unapplied;
-        let wake = inbox.unseen >= WAKE_THRESHOLD_RECORDS && std::mem::take(&mut inbox.thread_is_idle);
+        let wake =
+            inbox.unseen >= WAKE_THRESHOLD_RECORDS && std::mem::take(&mut inbox.thread_is_idle);
         drop(inbox);
         if wake {
             self.wake.notify_one();
@@ -204,24 +213,36 @@ impl SharedIndex {
         }
     }
 
-    fn load(&self, ids: Vec<StoredId>, may_wait: bool) -> Vec<(StoredId, Result<Arc<Message>, StoreError>)> {
+    fn load(
+        &self,
+        ids: Vec<StoredId>,
+        may_wait: bool,
+    ) -> Vec<(StoredId, Result<Arc<Message>, StoreError>)> {
         let found: Vec<_> = {
             let mut state = self.lock_current();
-            ids.into_iter().map(|stored| (stored, state.index.locate(stored))).collect()
+            ids.into_iter()
+                .map(|stored| (stored, state.index.locate(stored)))
+                .collect()
         };
         let mut span = Span::default();
         // The recipients of one record must share its body, or one request could need many times the memory limit.
         let mut shared = LookupMap::<Lsn, Decoded>::new();
         let messages = found.iter().enumerate().map(|(index, (stored, location))| {
-            let mut references = found[index..].iter().map_while(|(_, it)| it.as_ref().ok()?.as_ref());
+            let mut references = found[index..]
+                .iter()
+                .map_while(|(_, it)| it.as_ref().ok()?.as_ref());
             let reference = references.next();
-            if let Some(Decoded { record, original, .. }) = reference.and_then(|it| shared.get(&it.lsn))
+            if let Some(Decoded {
+                record, original, ..
+            }) = reference.and_then(|it| shared.get(&it.lsn))
                 && let Ok(copy) = record.copy(original, *stored)
             {
                 return (*stored, Ok(copy));
             }
-            let decoded = reference.and_then(|it| span.message(&self.segments, *stored, it, references));
-            let decoded = decoded.map_or_else(|| self.read(*stored, location.clone(), may_wait), Ok);
+            let decoded =
+                reference.and_then(|it| span.message(&self.segments, *stored, it, references));
+            let decoded =
+                decoded.map_or_else(|| self.read(*stored, location.clone(), may_wait), Ok);
             let copy = decoded.map(|decoded| match reference {
                 Some(reference) if decoded.record.is_shared() => {
                     let copy = Arc::clone(&decoded.copy);
@@ -301,7 +322,10 @@ impl SharedIndex {
             if stopped {
                 return;
             }
-            has_orphans = self.lock_current().index.purge_orphans(PURGE_BATCH_MESSAGES);
+            has_orphans = self
+                .lock_current()
+                .index
+                .purge_orphans(PURGE_BATCH_MESSAGES);
             page_out();
         }
     }
@@ -327,7 +351,12 @@ impl SharedIndex {
 fn reject(request: ReadRequest) {
     match request {
         ReadRequest::Load(ids, completion) => {
-            complete_load(completion, ids.into_iter().map(|id| (id, Err(StoreError::Closed))).collect());
+            complete_load(
+                completion,
+                ids.into_iter()
+                    .map(|id| (id, Err(StoreError::Closed)))
+                    .collect(),
+            );
         }
         ReadRequest::Scan(_, completion) => complete_load(completion, Err(StoreError::Closed)),
     }

@@ -28,7 +28,8 @@ const REFERENCE_BYTES: u64 = 58;
 pub(super) fn of_reference(reference: &Reference) -> u64 {
     // Allow two words for a large message: the file length, and the file id in case recipients share the
     // file.
-    let optional = u64::from(reference.expiration.is_some()) + 2 * u64::from(reference.large.is_some());
+    let optional =
+        u64::from(reference.expiration.is_some()) + 2 * u64::from(reference.large.is_some());
     ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 8 * optional + 4 * u64::from(reference.group.is_some())
 }
 
@@ -48,8 +49,14 @@ pub(super) fn of_page_ins(paged_messages: u64) -> u64 {
     paged_messages.min(8_192) * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES) / 2
 }
 
-pub(super) fn of_subscription(name: &SubscriptionName, topic: &Destination, selector: Option<&str>) -> u64 {
-    of_queue(topic) + 25 + (selector.map_or(0, str::len) + name.client_id.len() + name.name.len()) as u64
+pub(super) fn of_subscription(
+    name: &SubscriptionName,
+    topic: &Destination,
+    selector: Option<&str>,
+) -> u64 {
+    of_queue(topic)
+        + 25
+        + (selector.map_or(0, str::len) + name.client_id.len() + name.name.len()) as u64
 }
 
 pub(super) fn of_queue(destination: &Destination) -> u64 {
@@ -77,8 +84,14 @@ pub(super) fn of_operation(operation: &Operation) -> u64 {
     ROW_OVERHEAD_BYTES
         + 16
         + match operation {
-            Operation::Send { reference, producer, .. } => {
-                let producer = producer.as_ref().map_or(0, |(name, _)| 12 + name.len() as u64);
+            Operation::Send {
+                reference,
+                producer,
+                ..
+            } => {
+                let producer = producer
+                    .as_ref()
+                    .map_or(0, |(name, _)| 12 + name.len() as u64);
                 11 + of_reference(reference) + producer
             }
             Operation::Remove { .. } => 10,
@@ -90,21 +103,43 @@ pub(super) fn of_operation(operation: &Operation) -> u64 {
 pub(crate) fn max_change_size(change: &Change) -> SizeEstimate {
     match change {
         Change::Append(appended) => of_appended(appended),
-        Change::Relocate(copy) => SizeEstimate { others: 0, ..of_appended(copy) },
+        Change::Relocate(copy) => SizeEstimate {
+            others: 0,
+            ..of_appended(copy)
+        },
         // The rows of the messages that the page replaces make up for its segment list.
-        Change::Page(_) => SizeEstimate { others: PAGE_BYTES, ..SizeEstimate::default() },
-        Change::CreateSubscription { subscription, topic, selector, .. } => SizeEstimate {
+        Change::Page(_) => SizeEstimate {
+            others: PAGE_BYTES,
+            ..SizeEstimate::default()
+        },
+        Change::CreateSubscription {
+            subscription,
+            topic,
+            selector,
+            ..
+        } => SizeEstimate {
             others: of_subscription(subscription, topic, selector.as_deref()),
             ..SizeEstimate::default()
         },
-        Change::Remove { transaction: Some(_), .. } => {
-            SizeEstimate { others: ROW_OVERHEAD_BYTES + 16 + 10, ..SizeEstimate::default() }
+        Change::Remove {
+            transaction: Some(_),
+            ..
+        } => SizeEstimate {
+            others: ROW_OVERHEAD_BYTES + 16 + 10,
+            ..SizeEstimate::default()
+        },
+        Change::PutFact(fact) => SizeEstimate {
+            others: of_fact(fact),
+            ..SizeEstimate::default()
+        },
+        Change::DeliveryState { .. } => SizeEstimate {
+            references: PAGE_IN_BYTES,
+            unwritten: PAGE_IN_BYTES,
+            others: 0,
+        },
+        Change::Remove {
+            transaction: None, ..
         }
-        Change::PutFact(fact) => SizeEstimate { others: of_fact(fact), ..SizeEstimate::default() },
-        Change::DeliveryState { .. } => {
-            SizeEstimate { references: PAGE_IN_BYTES, unwritten: PAGE_IN_BYTES, others: 0 }
-        }
-        Change::Remove { transaction: None, .. }
         | Change::Prepare(_)
         | Change::DeleteFact(_)
         | Change::Unknown
@@ -118,20 +153,33 @@ pub(crate) fn max_change_size(change: &Change) -> SizeEstimate {
 
 /// Returns an upper bound on the size of a transaction's checkpoint row, excluding its operations.
 pub(crate) fn max_transaction_size(id: &StoreTransaction) -> SizeEstimate {
-    SizeEstimate { others: of_transaction(id), ..SizeEstimate::default() }
+    SizeEstimate {
+        others: of_transaction(id),
+        ..SizeEstimate::default()
+    }
 }
 
 fn of_appended(appended: &AppendMeta) -> SizeEstimate {
     let per_message = ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 28;
     let messages = appended.recipients.len() as u64;
-    let queues = appended.recipients.iter().filter(|to| to.subscription.is_none());
-    let producer = appended.producer.as_ref().map_or(0, |(name, _)| of_producer(name, 1));
+    let queues = appended
+        .recipients
+        .iter()
+        .filter(|to| to.subscription.is_none());
+    let producer = appended
+        .producer
+        .as_ref()
+        .map_or(0, |(name, _)| of_producer(name, 1));
     let mut others = queues.map(|to| of_queue(&to.destination)).sum::<u64>() + producer;
     if appended.transaction.is_some() {
         others += messages * (ROW_OVERHEAD_BYTES + 16 + 23 + per_message + producer);
     }
     let references = messages * per_message;
-    SizeEstimate { references, unwritten: references, others }
+    SizeEstimate {
+        references,
+        unwritten: references,
+        others,
+    }
 }
 
 impl std::ops::AddAssign for SizeEstimate {

@@ -14,13 +14,17 @@ impl Snapshot {
 
     /// Returns the display name of a queue or durable subscription.
     pub(super) fn queue_name(&self, queue: u32) -> String {
-        self.owner(queue).map_or_else(|| format!("removed queue {queue}"), ToString::to_string)
+        self.owner(queue)
+            .map_or_else(|| format!("removed queue {queue}"), ToString::to_string)
     }
 
     /// Looks up a queue or subscription by its numeric id. Returns `None` if it has been removed, which can
     /// happen while a transaction still refers to it.
     pub(super) fn owner(&self, queue: u32) -> Option<&Owner> {
-        self.queues.iter().find(|(number, _, _)| *number == queue).map(|(_, owner, _)| owner)
+        self.queues
+            .iter()
+            .find(|(number, _, _)| *number == queue)
+            .map(|(_, owner, _)| owner)
     }
 }
 
@@ -28,7 +32,12 @@ pub(super) fn transaction_name(transaction: &StoreTransaction) -> String {
     match transaction {
         StoreTransaction::Local(connection, number) => format!("TX:{connection}:{number}"),
         StoreTransaction::Xa(xid) => {
-            format!("XID:{}:{}:{}", xid.format, hexadecimal(&xid.global), hexadecimal(&xid.branch))
+            format!(
+                "XID:{}:{}:{}",
+                xid.format,
+                hexadecimal(&xid.global),
+                hexadecimal(&xid.branch)
+            )
         }
     }
 }
@@ -43,7 +52,9 @@ pub(super) fn reference_json(
     let mut line = Map::new();
     line.insert("stored".to_owned(), json!(stored.0));
     match owner {
-        Some(Owner::Queue(queue)) => drop(line.insert("queue".to_owned(), json!(queue.to_string()))),
+        Some(Owner::Queue(queue)) => {
+            drop(line.insert("queue".to_owned(), json!(queue.to_string())))
+        }
         Some(Owner::Subscription { name, topic, .. }) => {
             line.insert("topic".to_owned(), json!(topic.to_string()));
             line.insert("client_id".to_owned(), json!(&*name.client_id));
@@ -52,9 +63,18 @@ pub(super) fn reference_json(
         None => {}
     }
     line.insert("lsn".to_owned(), json!(reference.lsn.0));
-    line.insert("failed_deliveries".to_owned(), json!(state.failed_deliveries));
-    line.insert("conversion_failed".to_owned(), json!(state.conversion_failed));
-    line.insert("possibly_delivered".to_owned(), json!(state.possibly_delivered));
+    line.insert(
+        "failed_deliveries".to_owned(),
+        json!(state.failed_deliveries),
+    );
+    line.insert(
+        "conversion_failed".to_owned(),
+        json!(state.conversion_failed),
+    );
+    line.insert(
+        "possibly_delivered".to_owned(),
+        json!(state.possibly_delivered),
+    );
     if let Some(hold) = state.hold {
         let hold = match hold {
             Hold::Parked => "parked",
@@ -79,7 +99,13 @@ pub(super) fn add_message_json(line: &mut Map<String, Json>, message: &Message) 
     let mut put = |name: &str, value: Option<Json>| {
         value.map(|value| rendered.insert(name.to_owned(), value));
     };
-    put("destination", headers.destination.as_ref().map(|destination| json!(destination.to_string())));
+    put(
+        "destination",
+        headers
+            .destination
+            .as_ref()
+            .map(|destination| json!(destination.to_string())),
+    );
     put(
         "delivery_mode",
         Some(json!(match headers.delivery_mode {
@@ -88,13 +114,34 @@ pub(super) fn add_message_json(line: &mut Map<String, Json>, message: &Message) 
         })),
     );
     put("priority", Some(json!(headers.priority.level())));
-    put("message_id", headers.message_id.as_ref().map(|id| json!(id.to_string())));
-    put("preserved_id", headers.preserved_id.as_deref().map(|text| json!(text)));
+    put(
+        "message_id",
+        headers.message_id.as_ref().map(|id| json!(id.to_string())),
+    );
+    put(
+        "preserved_id",
+        headers.preserved_id.as_deref().map(|text| json!(text)),
+    );
     put("timestamp", Some(json!(headers.timestamp.0)));
-    put("expiration", headers.expiration.map(|expiration| json!(expiration.0)));
-    put("correlation_id", headers.correlation_id.as_deref().map(|text| json!(text)));
-    put("reply_to", headers.reply_to.as_ref().map(|destination| json!(destination.to_string())));
-    put("message_type", headers.message_type.as_deref().map(|text| json!(text)));
+    put(
+        "expiration",
+        headers.expiration.map(|expiration| json!(expiration.0)),
+    );
+    put(
+        "correlation_id",
+        headers.correlation_id.as_deref().map(|text| json!(text)),
+    );
+    put(
+        "reply_to",
+        headers
+            .reply_to
+            .as_ref()
+            .map(|destination| json!(destination.to_string())),
+    );
+    put(
+        "message_type",
+        headers.message_type.as_deref().map(|text| json!(text)),
+    );
     line.insert("headers".to_owned(), rendered.into());
     let properties = message.properties().iter();
     line.insert("properties".to_owned(), map_json(properties));
@@ -102,7 +149,10 @@ pub(super) fn add_message_json(line: &mut Map<String, Json>, message: &Message) 
 }
 
 fn map_json<'a>(values: impl Iterator<Item = (&'a str, &'a Value)>) -> Json {
-    values.map(|(name, entry)| (name.to_owned(), value(entry))).collect::<Map<_, _>>().into()
+    values
+        .map(|(name, entry)| (name.to_owned(), value(entry)))
+        .collect::<Map<_, _>>()
+        .into()
 }
 
 /// Tags a value with its type, as in `{"int": 7}`, because JSON cannot distinguish the JMS types.
@@ -139,7 +189,10 @@ fn body(body: &Body) -> Json {
 fn hexadecimal(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let digit = |nibble: u8| char::from(DIGITS[usize::from(nibble & 15)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(*byte)]).collect()
+    bytes
+        .iter()
+        .flat_map(|byte| [digit(byte >> 4), digit(*byte)])
+        .collect()
 }
 
 /// Formats a byte count with a binary unit.

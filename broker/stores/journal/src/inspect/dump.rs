@@ -37,28 +37,35 @@ pub fn dump(
     let view = DirectoryView::open(files, directory)?;
     let (mut snapshot, ..) = view.state()?;
     let mut report = DumpReport::default();
-    let mut write =
-        |stored: StoredId, reference: &Reference, owner: Option<&Owner>, transaction: Option<&str>| {
-            let mut line = describe::reference_json(stored, owner, reference);
-            transaction.map(|transaction| line.insert("transaction".to_owned(), json!(transaction)));
-            match read_message(&view.segments, stored, reference) {
-                Ok(message) => describe::add_message_json(&mut line, &message),
-                Err(error) => {
-                    report.unreadable += 1;
-                    line.insert("error".to_owned(), json!(error.to_string()));
-                }
+    let mut write = |stored: StoredId,
+                     reference: &Reference,
+                     owner: Option<&Owner>,
+                     transaction: Option<&str>| {
+        let mut line = describe::reference_json(stored, owner, reference);
+        transaction.map(|transaction| line.insert("transaction".to_owned(), json!(transaction)));
+        match read_message(&view.segments, stored, reference) {
+            Ok(message) => describe::add_message_json(&mut line, &message),
+            Err(error) => {
+                report.unreadable += 1;
+                line.insert("error".to_owned(), json!(error.to_string()));
             }
-            report.messages += 1;
-            let line = serde_json::Value::from(line);
-            writeln!(out, "{line}").map_err(InspectError::Output)
-        };
+        }
+        report.messages += 1;
+        let line = serde_json::Value::from(line);
+        writeln!(out, "{line}").map_err(InspectError::Output)
+    };
     let mut queues = snapshot.queues.clone();
     queues.sort_by(|(_, left, _), (_, right, _)| left.cmp(right));
-    snapshot.references.sort_by_key(|(_, reference)| (reference.queue, reference.sequence));
+    snapshot
+        .references
+        .sort_by_key(|(_, reference)| (reference.queue, reference.sequence));
     for (number, owner, _) in queues {
-        let begin = snapshot.references.partition_point(|(_, reference)| reference.queue < number);
-        let messages =
-            snapshot.references[begin..].iter().take_while(|(_, reference)| reference.queue == number);
+        let begin = snapshot
+            .references
+            .partition_point(|(_, reference)| reference.queue < number);
+        let messages = snapshot.references[begin..]
+            .iter()
+            .take_while(|(_, reference)| reference.queue == number);
         for (stored, reference) in messages {
             write(*stored, reference, Some(&owner), None)?;
         }
@@ -66,8 +73,16 @@ pub fn dump(
     for transaction in &snapshot.transactions {
         let name = describe::transaction_name(&transaction.id);
         for operation in &transaction.operations {
-            if let Operation::Send { stored, reference, .. } = operation {
-                write(*stored, reference, snapshot.owner(reference.queue), Some(&name))?;
+            if let Operation::Send {
+                stored, reference, ..
+            } = operation
+            {
+                write(
+                    *stored,
+                    reference,
+                    snapshot.owner(reference.queue),
+                    Some(&name),
+                )?;
             }
         }
     }

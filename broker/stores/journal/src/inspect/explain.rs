@@ -65,7 +65,9 @@ fn segment_usages(snapshot: &Snapshot, segments: &[Segment]) -> LookupMap<Lsn, S
     let mut usages = LookupMap::<Lsn, SegmentUsage>::new();
     let mut record = |stored: StoredId, reference: &Reference, is_prepared: bool| {
         let next = segments.partition_point(|segment| segment.base <= reference.lsn);
-        let Some(segment) = next.checked_sub(1).map(|index| &segments[index]) else { return };
+        let Some(segment) = next.checked_sub(1).map(|index| &segments[index]) else {
+            return;
+        };
         let usage = usages.entry(segment.base).or_default();
         if is_prepared {
             usage.prepared += 1;
@@ -75,9 +77,19 @@ fn segment_usages(snapshot: &Snapshot, segments: &[Segment]) -> LookupMap<Lsn, S
         let candidate = (reference.lsn, stored);
         usage.first = Some(usage.first.map_or(candidate, |first| first.min(candidate)));
     };
-    snapshot.references.iter().for_each(|(stored, reference)| record(*stored, reference, false));
-    for operation in snapshot.transactions.iter().flat_map(|transaction| &transaction.operations) {
-        if let Operation::Send { stored, reference, .. } = operation {
+    snapshot
+        .references
+        .iter()
+        .for_each(|(stored, reference)| record(*stored, reference, false));
+    for operation in snapshot
+        .transactions
+        .iter()
+        .flat_map(|transaction| &transaction.operations)
+    {
+        if let Operation::Send {
+            stored, reference, ..
+        } = operation
+        {
             record(*stored, reference, true);
         }
     }
@@ -98,10 +110,18 @@ impl SegmentReport<'_> {
             format_count(live.len() as u64, "segment", bytes),
             self.scanned.end
         )?;
-        writeln!(out, "         {} live messages on queues", self.snapshot.references.len())?;
+        writeln!(
+            out,
+            "         {} live messages on queues",
+            self.snapshot.references.len()
+        )?;
         let is_subscription = |owner: &Owner| matches!(owner, Owner::Subscription { .. });
-        let subscriptions =
-            self.snapshot.queues.iter().filter(|(_, owner, _)| is_subscription(owner)).count();
+        let subscriptions = self
+            .snapshot
+            .queues
+            .iter()
+            .filter(|(_, owner, _)| is_subscription(owner))
+            .count();
         if subscriptions > 0 {
             writeln!(out, "         {subscriptions} durable subscriptions")?;
         }
@@ -109,10 +129,18 @@ impl SegmentReport<'_> {
             writeln!(out, "         {} facts", self.snapshot.facts.len())?;
         }
         let spares = segments.spares() as u64;
-        writeln!(out, "         {}", format_count(spares, "spare", spares * segments.max_file_length()))?;
+        writeln!(
+            out,
+            "         {}",
+            format_count(spares, "spare", spares * segments.max_file_length())
+        )?;
         let large = segments.large_files();
         let bytes = large.iter().map(|(_, length)| length).sum();
-        writeln!(out, "         {}", format_count(large.len() as u64, "large message", bytes))?;
+        writeln!(
+            out,
+            "         {}",
+            format_count(large.len() as u64, "large message", bytes)
+        )?;
         if let Some(tail_write) = self.scanned.torn_tail.clone() {
             writeln!(
                 out,
@@ -121,7 +149,11 @@ impl SegmentReport<'_> {
             )?;
         }
         for (number, segment) in live.iter().enumerate() {
-            let name = segment.path.file_name().unwrap_or_default().to_string_lossy();
+            let name = segment
+                .path
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy();
             writeln!(
                 out,
                 "\n{name}  {} to {}, {}",
@@ -134,14 +166,27 @@ impl SegmentReport<'_> {
         Ok(())
     }
 
-    fn write_reasons(&self, out: &mut dyn Write, segment: &Segment, is_last: bool) -> io::Result<()> {
+    fn write_reasons(
+        &self,
+        out: &mut dyn Write,
+        segment: &Segment,
+        is_last: bool,
+    ) -> io::Result<()> {
         let usage = self.usages.get(&segment.base);
         if let Some(usage) = usage {
             for (queue, messages) in &usage.queues {
-                writeln!(out, "  kept: {messages} live messages of {}", self.snapshot.queue_name(*queue))?;
+                writeln!(
+                    out,
+                    "  kept: {messages} live messages of {}",
+                    self.snapshot.queue_name(*queue)
+                )?;
             }
             if usage.prepared > 0 {
-                writeln!(out, "  kept: {} messages of prepared transactions", usage.prepared)?;
+                writeln!(
+                    out,
+                    "  kept: {} messages of prepared transactions",
+                    usage.prepared
+                )?;
             }
             if let Some((lsn, stored)) = usage.first {
                 writeln!(out, "        the first is message {} at {lsn}", stored.0)?;

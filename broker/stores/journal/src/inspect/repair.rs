@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use corriere_broker_store::fs::{FileSystem, Lock, OpenMode};
 use corriere_broker_store::{
-    EnqueueReason, RETAINED_QUEUE, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+    EnqueueReason, RETAINED_QUEUE, StoreError, StoreOperation, StoreTransaction, StoredId,
+    SubscriptionName,
 };
 
 use super::verify::{corruption_finding, missing_finding, torn_tail_finding, verify_messages};
@@ -22,8 +23,8 @@ use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
 use crate::format::lsn::Lsn;
 use crate::index::reader::decode;
 use crate::index::{
-    Changes, CorruptPage, Index, Operation, Owner, QueueState, Reference, Snapshot, TransactionChange,
-    TransactionSnapshot,
+    Changes, CorruptPage, Index, Operation, Owner, QueueState, Reference, Snapshot,
+    TransactionChange, TransactionSnapshot,
 };
 use crate::recovery::scan::length_error;
 use crate::segments::Segments;
@@ -86,22 +87,38 @@ pub fn repair(
 
 fn verify_copy(files: &Arc<dyn FileSystem>, dest: &Path) -> Result<(), InspectError> {
     let verified = verify_messages(files, dest)?;
-    let Some(finding) = verified.findings.first() else { return Ok(()) };
+    let Some(finding) = verified.findings.first() else {
+        return Ok(());
+    };
     let error = io::Error::other(format!("the copy is damaged too: {finding}"));
     Err(OpenError::io(dest)(error).into())
 }
 
 /// Reads as much of the checkpoint as possible.
-fn read_checkpoint(view: &DirectoryView, report: &mut RepairReport) -> Result<Remains, InspectError> {
+fn read_checkpoint(
+    view: &DirectoryView,
+    report: &mut RepairReport,
+) -> Result<Remains, InspectError> {
     let path = view.directory.checkpoint();
-    let finding = |description| Finding { file: path.clone(), offset: None, description };
+    let finding = |description| Finding {
+        file: path.clone(),
+        offset: None,
+        description,
+    };
     let (error, mut remains) = match view.copy_checkpoint() {
         Ok((_, snapshot, position)) => {
-            return Ok(Remains { snapshot, position: Some(position), ..Remains::default() });
+            return Ok(Remains {
+                snapshot,
+                position: Some(position),
+                ..Remains::default()
+            });
         }
         Err(error @ CheckpointError::Missing) => (error, Remains::default()),
         Err(error @ (CheckpointError::Unreadable(_) | CheckpointError::Io(_))) => {
-            let remains = view.files.open(&path, OpenMode::ReadOnly).and_then(|file| Remains::read(&*file));
+            let remains = view
+                .files
+                .open(&path, OpenMode::ReadOnly)
+                .and_then(|file| Remains::read(&*file));
             (error, remains.map_err(OpenError::io(&path))?)
         }
         Err(error) => return Err(OpenError::checkpoint(error, &path, view.directory.root()).into()),
@@ -113,7 +130,9 @@ fn read_checkpoint(view: &DirectoryView, report: &mut RepairReport) -> Result<Re
              sessions, may be outdated or missing"
         )));
     } else if remains.lost.is_empty() {
-        report.notes.push(finding(format!("{error}; all of its rows were recovered")));
+        report
+            .notes
+            .push(finding(format!("{error}; all of its rows were recovered")));
     } else {
         report.lost.extend(remains.lost.drain(..).map(finding));
     }
@@ -144,18 +163,34 @@ impl Salvage {
         salvage.finish(view, report)
     }
 
-    fn new(view: &DirectoryView, remains: Remains, report: &mut RepairReport) -> Result<Self, InspectError> {
+    fn new(
+        view: &DirectoryView,
+        remains: Remains,
+        report: &mut RepairReport,
+    ) -> Result<Self, InspectError> {
         let path = view.directory.checkpoint();
         let open_error = |error| OpenError::checkpoint(error, &path, view.directory.root());
-        let (has_checkpoint, position) = (remains.position.is_some(), remains.position.unwrap_or_default());
+        let (has_checkpoint, position) = (
+            remains.position.is_some(),
+            remains.position.unwrap_or_default(),
+        );
         let scratch = Scratch::empty().map_err(open_error)?;
-        let snapshot = scratch.merge(snapshot_to_changes(remains.snapshot), position).map_err(open_error)?;
+        let snapshot = scratch
+            .merge(snapshot_to_changes(remains.snapshot), position)
+            .map_err(open_error)?;
         let changes = expand_pages(view, snapshot, position, report)?;
         let snapshot = scratch.merge(changes, position).map_err(open_error)?;
         let mut index = view.restore(snapshot);
         index.infer_subscriptions();
         let has_gaps = !has_checkpoint;
-        Ok(Self { scratch, position, index, epoch: position.epoch, has_checkpoint, has_gaps })
+        Ok(Self {
+            scratch,
+            position,
+            index,
+            epoch: position.epoch,
+            has_checkpoint,
+            has_gaps,
+        })
     }
 
     /// Replays the intact journal records into the index. Replay starts at the checkpoint, or at the
@@ -165,14 +200,25 @@ impl Salvage {
         view: &DirectoryView,
         report: &mut RepairReport,
     ) -> Result<(), InspectError> {
-        let lsn = if self.has_checkpoint { self.position.tail } else { view.first_lsn() };
-        let from = WalkStart { lsn, epoch: self.position.epoch, durable: self.position.durable };
+        let lsn = if self.has_checkpoint {
+            self.position.tail
+        } else {
+            view.first_lsn()
+        };
+        let from = WalkStart {
+            lsn,
+            epoch: self.position.epoch,
+            durable: self.position.durable,
+        };
         let walked = walk(&view.segments, from, |piece| match piece {
             Piece::Intact(entries) => entries.into_iter().for_each(|entry| self.apply(entry)),
             Piece::Corrupt(range) => {
                 report.lost.push(corruption_finding(&range));
                 self.has_gaps = true;
-                range.entries.into_iter().for_each(|entry| self.apply(entry));
+                range
+                    .entries
+                    .into_iter()
+                    .for_each(|entry| self.apply(entry));
             }
             Piece::Missing { file, from, to } => {
                 let mut finding = missing_finding(file, from, to);
@@ -188,7 +234,11 @@ impl Salvage {
         for segment in view.segments.live() {
             if let Some(description) = length_error(&view.segments, &segment, self.position) {
                 let description = format!("{description}; the truncated data is lost");
-                report.lost.push(Finding { file: segment.path, offset: Some(segment.length), description });
+                report.lost.push(Finding {
+                    file: segment.path,
+                    offset: Some(segment.length),
+                    description,
+                });
             }
         }
         let journal_error = |error| InspectError::scan(error, view.directory.root());
@@ -196,7 +246,9 @@ impl Salvage {
         if self.has_checkpoint
             && let Ok(scanned) = view.scan(self.position, &mut Index::default())
         {
-            report.notes.extend(scanned.torn_tail.map(torn_tail_finding));
+            report
+                .notes
+                .extend(scanned.torn_tail.map(torn_tail_finding));
         }
         Ok(())
     }
@@ -207,19 +259,30 @@ impl Salvage {
             && !self.has_checkpoint
             && copy.ids().all(|stored| self.index.find(stored).is_none())
         {
-            entry.change = Change::Append(AppendMeta { transaction: None, ..copy.clone() });
+            entry.change = Change::Append(AppendMeta {
+                transaction: None,
+                ..copy.clone()
+            });
         }
         self.index.apply(entry);
     }
 
     /// Returns the snapshot to write to the new directory. Its LSNs still refer to the source journal.
-    fn finish(mut self, view: &DirectoryView, report: &mut RepairReport) -> Result<Snapshot, InspectError> {
+    fn finish(
+        mut self,
+        view: &DirectoryView,
+        report: &mut RepairReport,
+    ) -> Result<Snapshot, InspectError> {
         if !self.has_gaps {
             self.index.drop_open();
         }
         if let Err(error) = view.apply_attempts(&mut self.index) {
             let description = format!("the last delivery attempts are not counted: {error}");
-            report.lost.push(Finding { file: view.directory.attempts(), offset: None, description });
+            report.lost.push(Finding {
+                file: view.directory.attempts(),
+                offset: None,
+                description,
+            });
         }
         let file = view.directory.journal();
         let note = |name: &SubscriptionName| {
@@ -227,9 +290,15 @@ impl Salvage {
                 "{name} was recreated from its messages because its creation record is missing; \
                  it collects all messages of its topic until its subscriber returns with the selector"
             );
-            Finding { file: file.clone(), offset: None, description }
+            Finding {
+                file: file.clone(),
+                offset: None,
+                description,
+            }
         };
-        report.notes.extend(self.index.inferred_subscriptions().map(note));
+        report
+            .notes
+            .extend(self.index.inferred_subscriptions().map(note));
         let merged = self.scratch.merge(self.index.take_changes(), self.position);
         let path = view.directory.checkpoint();
         let mut snapshot =
@@ -256,7 +325,10 @@ fn expand_pages(
     report: &mut RepairReport,
 ) -> Result<Changes, InspectError> {
     let pages = snapshot.pages.clone();
-    let names = Snapshot { queues: snapshot.queues.clone(), ..Snapshot::default() };
+    let names = Snapshot {
+        queues: snapshot.queues.clone(),
+        ..Snapshot::default()
+    };
     let mut index = view.restore(snapshot);
     index.enable_paging(Arc::clone(&view.segments));
     let mut corrupt = Vec::new();
@@ -267,12 +339,18 @@ fn expand_pages(
                 corrupt.push(CorruptPage::new(key, summary));
             }
             Err(error) => {
-                return Err(OpenError::io(&view.directory.journal())(io::Error::other(error)).into());
+                return Err(
+                    OpenError::io(&view.directory.journal())(io::Error::other(error)).into(),
+                );
             }
         }
     }
     if !corrupt.is_empty() {
-        let from = WalkStart { lsn: view.first_lsn(), epoch: 0, durable: position.durable };
+        let from = WalkStart {
+            lsn: view.first_lsn(),
+            epoch: 0,
+            durable: position.durable,
+        };
         let walked = walk(&view.segments, from, |piece| {
             let entries = match piece {
                 Piece::Intact(entries) => entries,
@@ -280,7 +358,9 @@ fn expand_pages(
                 Piece::Missing { .. } => return,
             };
             for entry in entries.iter().filter(|entry| entry.lsn < position.tail) {
-                corrupt.iter_mut().for_each(|page| page.observe(&index, entry));
+                corrupt
+                    .iter_mut()
+                    .for_each(|page| page.observe(&index, entry));
             }
         });
         walked.map_err(|error| InspectError::scan(error, view.directory.root()))?;
@@ -293,8 +373,16 @@ fn expand_pages(
             "an index page with {expected} messages of {queue} is unreadable; {found} messages were restored \
              from the journal, which may be out of order or include consumed or rolled-back messages"
         );
-        let findings = if found < expected { &mut report.lost } else { &mut report.notes };
-        findings.push(Finding { file, offset, description });
+        let findings = if found < expected {
+            &mut report.lost
+        } else {
+            &mut report.notes
+        };
+        findings.push(Finding {
+            file,
+            offset,
+            description,
+        });
     }
     Ok(index.take_changes())
 }
@@ -310,70 +398,132 @@ fn add_doubtful(
 ) {
     let mut found: BTreeMap<_, _> = journal.references.drain(..).collect();
     found.extend(uncommitted_sends(&journal));
-    for (stored, _) in snapshot.references.iter().copied().chain(uncommitted_sends(snapshot)) {
+    for (stored, _) in snapshot
+        .references
+        .iter()
+        .copied()
+        .chain(uncommitted_sends(snapshot))
+    {
         found.remove(&stored);
     }
     let mut added = BTreeMap::<u32, Vec<_>>::new();
     for (stored, reference) in found {
         if doubtful.iter().any(|ids| ids.contains(&stored)) {
-            added.entry(reference.queue).or_default().push((stored, reference));
+            added
+                .entry(reference.queue)
+                .or_default()
+                .push((stored, reference));
         }
     }
     for (number, messages) in added {
-        let Some(owner) = journal.owner(number) else { continue };
+        let Some(owner) = journal.owner(number) else {
+            continue;
+        };
         let description = format!(
             "{} messages of {owner} were restored from the journal; they may be out of order, or have been \
              consumed or rolled back",
             messages.len()
         );
-        report.notes.push(Finding { file: view.directory.checkpoint(), offset: None, description });
-        let known = snapshot.queues.iter().position(|(_, it, _)| it.recipient() == owner.recipient());
+        report.notes.push(Finding {
+            file: view.directory.checkpoint(),
+            offset: None,
+            description,
+        });
+        let known = snapshot
+            .queues
+            .iter()
+            .position(|(_, it, _)| it.recipient() == owner.recipient());
         let index = known.unwrap_or_else(|| {
-            snapshot.queues.push((snapshot.counters.queues as u32, owner.clone(), QueueState::default()));
+            snapshot.queues.push((
+                snapshot.counters.queues as u32,
+                owner.clone(),
+                QueueState::default(),
+            ));
             snapshot.counters.queues += 1;
             snapshot.queues.len() - 1
         });
         let (queue, _, state) = &mut snapshot.queues[index];
-        let mut present: Vec<_> = snapshot.references.extract_if(.., |(_, it)| it.queue == *queue).collect();
+        let mut present: Vec<_> = snapshot
+            .references
+            .extract_if(.., |(_, it)| it.queue == *queue)
+            .collect();
         present.sort_by_key(|(_, reference)| reference.sequence);
         let (mut merged, mut messages) = (Vec::new(), messages.into_iter().peekable());
         for next in present {
-            merged.extend(std::iter::from_fn(|| messages.next_if(|(stored, _)| *stored < next.0)));
+            merged.extend(std::iter::from_fn(|| {
+                messages.next_if(|(stored, _)| *stored < next.0)
+            }));
             merged.push(next);
         }
         merged.extend(messages);
         for (sequence, (stored, reference)) in (1..).zip(merged) {
-            snapshot.references.push((stored, Reference { queue: *queue, sequence, ..reference }));
+            snapshot.references.push((
+                stored,
+                Reference {
+                    queue: *queue,
+                    sequence,
+                    ..reference
+                },
+            ));
             state.last_sequence = state.last_sequence.max(sequence);
         }
     }
 }
 
 fn uncommitted_sends(snapshot: &Snapshot) -> impl Iterator<Item = (StoredId, Reference)> {
-    let operations = snapshot.transactions.iter().flat_map(|transaction| &transaction.operations);
+    let operations = snapshot
+        .transactions
+        .iter()
+        .flat_map(|transaction| &transaction.operations);
     operations.filter_map(|operation| match operation {
-        Operation::Send { stored, reference, .. } => Some((*stored, *reference)),
+        Operation::Send {
+            stored, reference, ..
+        } => Some((*stored, *reference)),
         Operation::Remove { .. } => None,
     })
 }
 
 /// Drops the retained messages whose facts are lost. A broker could neither find nor remove them.
 fn drop_unowned_retained(snapshot: &mut Snapshot, view: &DirectoryView, report: &mut RepairReport) {
-    let is_retained = |owner: &Owner| matches!(owner, Owner::Queue(queue) if queue.name() == RETAINED_QUEUE);
-    let Some(&(queue, ..)) = snapshot.queues.iter().find(|(_, owner, _)| is_retained(owner)) else { return };
-    let owned: HashSet<_> = snapshot.facts.iter().filter_map(|fact| fact.message).collect();
-    let unowned = snapshot.references.extract_if(.., |(id, it)| it.queue == queue && !owned.contains(&*id));
+    let is_retained =
+        |owner: &Owner| matches!(owner, Owner::Queue(queue) if queue.name() == RETAINED_QUEUE);
+    let Some(&(queue, ..)) = snapshot
+        .queues
+        .iter()
+        .find(|(_, owner, _)| is_retained(owner))
+    else {
+        return;
+    };
+    let owned: HashSet<_> = snapshot
+        .facts
+        .iter()
+        .filter_map(|fact| fact.message)
+        .collect();
+    let unowned = snapshot
+        .references
+        .extract_if(.., |(id, it)| it.queue == queue && !owned.contains(&*id));
     for (stored, reference) in unowned {
         let (file, offset) = view.location(reference.lsn);
-        let description = format!("retained message {} is lost: no fact refers to it", stored.0);
-        report.lost.push(Finding { file, offset, description });
+        let description = format!(
+            "retained message {} is lost: no fact refers to it",
+            stored.0
+        );
+        report.lost.push(Finding {
+            file,
+            offset,
+            description,
+        });
     }
 }
 
 /// Returns the highest message id that has a large-message file, or 0 if there is none. The repaired store
 /// must not reuse that id.
 fn last_large_id(segments: &Segments) -> StoredId {
-    segments.large_files().last().map(|(stored, _)| *stored).unwrap_or_default()
+    segments
+        .large_files()
+        .last()
+        .map(|(stored, _)| *stored)
+        .unwrap_or_default()
 }
 
 /// Treats the sends of `transaction` as committed, because its commit record may have been lost to
@@ -386,9 +536,20 @@ fn commit_sends(
 ) {
     let name = describe::transaction_name(&transaction.id);
     for operation in transaction.operations {
-        let Operation::Send { stored, mut reference, enqueue_reason, .. } = operation else { continue };
+        let Operation::Send {
+            stored,
+            mut reference,
+            enqueue_reason,
+            ..
+        } = operation
+        else {
+            continue;
+        };
         // A send to a removed queue or subscription is dropped, as it would be by a commit.
-        let Some((.., state)) = snapshot.queues.iter_mut().find(|(queue, ..)| *queue == reference.queue)
+        let Some((.., state)) = snapshot
+            .queues
+            .iter_mut()
+            .find(|(queue, ..)| *queue == reference.queue)
         else {
             continue;
         };
@@ -438,7 +599,11 @@ impl Target {
         for path in [dest, &directory.journal(), state.parent().unwrap_or(&state)] {
             match files.list(path) {
                 Ok(entries) if entries.is_empty() => {}
-                Ok(_) => return Err(InspectError::NotEmpty { directory: dest.to_owned() }),
+                Ok(_) => {
+                    return Err(InspectError::NotEmpty {
+                        directory: dest.to_owned(),
+                    });
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(OpenError::io(path)(error).into()),
             }
@@ -448,7 +613,12 @@ impl Target {
         let journal = directory.journal();
         let segments =
             Segments::open(Arc::clone(files), &journal, length).map_err(OpenError::io(&journal))?;
-        Ok(Self { files: Arc::clone(files), directory, segments: Arc::new(segments), _lock: lock })
+        Ok(Self {
+            files: Arc::clone(files),
+            directory,
+            segments: Arc::new(segments),
+            _lock: lock,
+        })
     }
 
     /// Copies the messages in `snapshot` to the new journal, then writes the new store's checkpoint.
@@ -478,8 +648,17 @@ impl Target {
         }
         for transaction in &snapshot.transactions {
             for operation in &transaction.operations {
-                if let Operation::Send { stored, reference, .. } = operation {
-                    copier.copy_message(*stored, reference, Some(&transaction.id), &snapshot, report)?;
+                if let Operation::Send {
+                    stored, reference, ..
+                } = operation
+                {
+                    copier.copy_message(
+                        *stored,
+                        reference,
+                        Some(&transaction.id),
+                        &snapshot,
+                        report,
+                    )?;
                 }
             }
         }
@@ -488,33 +667,57 @@ impl Target {
         let locations = copier.locations;
         let moved = |reference: Reference| {
             let NewLocation { lsn, length, large } = *locations.get(&reference.lsn)?;
-            Some(Reference { lsn, length, large, ..reference })
+            Some(Reference {
+                lsn,
+                length,
+                large,
+                ..reference
+            })
         };
-        let references =
-            references.into_iter().filter_map(|(stored, reference)| Some((stored, moved(reference)?)));
+        let references = references
+            .into_iter()
+            .filter_map(|(stored, reference)| Some((stored, moved(reference)?)));
         snapshot.references = references.collect();
-        let copied: HashSet<_> = snapshot.references.iter().map(|(stored, _)| *stored).collect();
-        snapshot.facts.retain(|fact| fact.message.is_none_or(|stored| copied.contains(&stored)));
+        let copied: HashSet<_> = snapshot
+            .references
+            .iter()
+            .map(|(stored, _)| *stored)
+            .collect();
+        snapshot
+            .facts
+            .retain(|fact| fact.message.is_none_or(|stored| copied.contains(&stored)));
         for transaction in &mut snapshot.transactions {
-            transaction.operations.retain_mut(|operation| match operation {
-                Operation::Send { reference, .. } => {
-                    moved(*reference).map(|moved| *reference = moved).is_some()
-                }
-                Operation::Remove { .. } => true,
-            });
+            transaction
+                .operations
+                .retain_mut(|operation| match operation {
+                    Operation::Send { reference, .. } => {
+                        moved(*reference).map(|moved| *reference = moved).is_some()
+                    }
+                    Operation::Remove { .. } => true,
+                });
         }
         report.messages = (snapshot.references.len() + uncommitted_sends(&snapshot).count()) as u64;
         let path = self.directory.checkpoint();
         let failed = |error| OpenError::checkpoint(error, &path, self.directory.root());
-        let mut checkpoint = Checkpoint::create(&self.files, &path, &Arc::default()).map_err(failed)?;
+        let mut checkpoint =
+            Checkpoint::create(&self.files, &path, &Arc::default()).map_err(failed)?;
         let written = checkpoint.write(
             snapshot_to_changes(snapshot),
-            CheckpointPosition { epoch, tail: end, durable: end, segment_bytes: 0 },
+            CheckpointPosition {
+                epoch,
+                tail: end,
+                durable: end,
+                segment_bytes: 0,
+            },
         );
-        written.and_then(|()| checkpoint.close()).map_err(OpenError::io(&path))?;
+        written
+            .and_then(|()| checkpoint.close())
+            .map_err(OpenError::io(&path))?;
         let root = self.directory.root();
         let removed = self.files.remove(&self.directory.repair_marker());
-        removed.and_then(|()| self.files.sync_directory(root)).map_err(OpenError::io(root))?;
+        removed
+            .and_then(|()| self.files.sync_directory(root))
+            .map_err(OpenError::io(root))?;
         Ok(())
     }
 }
@@ -571,11 +774,21 @@ impl Copier<'_> {
         };
         if let Err(error) = outcome {
             let (file, offset) = self.view.location(reference.lsn);
-            let description =
-                format!("{} is lost: {error}", snapshot.describe_message(stored, reference.queue));
-            report.lost.push(Finding { file, offset, description });
+            let description = format!(
+                "{} is lost: {error}",
+                snapshot.describe_message(stored, reference.queue)
+            );
+            report.lost.push(Finding {
+                file,
+                offset,
+                description,
+            });
         }
-        if self.bytes >= Target::CHUNK_BYTES { self.write() } else { Ok(()) }
+        if self.bytes >= Target::CHUNK_BYTES {
+            self.write()
+        } else {
+            Ok(())
+        }
     }
 
     /// Reads a message record from the old journal and encodes it for the new journal. The message keeps its
@@ -586,8 +799,15 @@ impl Copier<'_> {
         reference: &Reference,
         transaction: Option<&StoreTransaction>,
     ) -> Result<(), String> {
-        let decoded = decode(&self.view.segments, stored, reference).map_err(|error| error.to_string())?;
-        let AppendMeta { stored, recipients, enqueue_reason, delivery_time, .. } = decoded.record.meta()?;
+        let decoded =
+            decode(&self.view.segments, stored, reference).map_err(|error| error.to_string())?;
+        let AppendMeta {
+            stored,
+            recipients,
+            enqueue_reason,
+            delivery_time,
+            ..
+        } = decoded.record.meta()?;
         let operation = StoreOperation::Append {
             stored,
             recipients,
@@ -596,8 +816,8 @@ impl Copier<'_> {
             delivery_time,
             transaction: transaction.cloned(),
         };
-        let encoded =
-            Submission::new(&[operation], self.large_threshold).map_err(|error| error.to_string())?;
+        let encoded = Submission::new(&[operation], self.large_threshold)
+            .map_err(|error| error.to_string())?;
         if encoded.records() > 1 {
             return Err("its recipients do not fit in one record of the new journal".to_owned());
         }
@@ -608,11 +828,20 @@ impl Copier<'_> {
     }
 
     fn write(&mut self) -> Result<(), InspectError> {
-        let written = self.writer.write(&self.buffered, WriteClass::Removal).map_err(write_error)?;
+        let written = self
+            .writer
+            .write(&self.buffered, WriteClass::Removal)
+            .map_err(write_error)?;
         // Each submission holds exactly one record.
         for (from, entry) in self.source_lsns.drain(..).zip(written.entries) {
-            if let Entry { lsn, length, change: Change::Append(AppendMeta { large, .. }) } = entry {
-                self.locations.insert(from, NewLocation { lsn, length, large });
+            if let Entry {
+                lsn,
+                length,
+                change: Change::Append(AppendMeta { large, .. }),
+            } = entry
+            {
+                self.locations
+                    .insert(from, NewLocation { lsn, length, large });
             }
         }
         self.buffered.clear();
@@ -628,7 +857,12 @@ fn write_error(error: WriteError) -> InspectError {
 
 /// Converts a snapshot to the changes that recreate it in an empty checkpoint.
 fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
-    let opened = |TransactionSnapshot { number, id, prepared, operations }| TransactionChange::Open {
+    let opened = |TransactionSnapshot {
+                      number,
+                      id,
+                      prepared,
+                      operations,
+                  }| TransactionChange::Open {
         number,
         id,
         prepared,
@@ -642,10 +876,22 @@ fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
             .into_iter()
             .map(|(stored, reference)| (stored, Some(reference)))
             .collect(),
-        pages: snapshot.pages.into_iter().map(|(key, page)| (key, Some(page))).collect(),
+        pages: snapshot
+            .pages
+            .into_iter()
+            .map(|(key, page)| (key, Some(page)))
+            .collect(),
         queues: snapshot.queues,
-        facts: snapshot.facts.into_iter().map(|it| (Arc::clone(&it.key), Some(it))).collect(),
-        producers: snapshot.producers.into_iter().map(|(name, producer)| (name, Some(producer))).collect(),
+        facts: snapshot
+            .facts
+            .into_iter()
+            .map(|it| (Arc::clone(&it.key), Some(it)))
+            .collect(),
+        producers: snapshot
+            .producers
+            .into_iter()
+            .map(|(name, producer)| (name, Some(producer)))
+            .collect(),
         transactions: snapshot.transactions.into_iter().map(opened).collect(),
         ..Changes::default()
     }

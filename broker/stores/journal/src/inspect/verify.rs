@@ -38,7 +38,10 @@ pub struct VerifyReport {
 /// Fails if the directory is in use, was written by a newer version, or cannot be read.
 pub fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyReport, InspectError> {
     let view = DirectoryView::open(files, directory)?;
-    let mut report = VerifyReport { segments: view.segments.live().len() as u64, ..VerifyReport::default() };
+    let mut report = VerifyReport {
+        segments: view.segments.live().len() as u64,
+        ..VerifyReport::default()
+    };
     let checkpoint = match view.checkpoint() {
         Err(error @ (CheckpointError::Missing | CheckpointError::Unreadable(_))) => {
             let file = view.directory.checkpoint();
@@ -75,7 +78,10 @@ pub fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyRep
 ///
 /// # Errors
 /// Fails if a broker could not start on the directory.
-pub fn verify_messages(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyReport, InspectError> {
+pub fn verify_messages(
+    files: &Arc<dyn FileSystem>,
+    directory: &Path,
+) -> Result<VerifyReport, InspectError> {
     let view = DirectoryView::open(files, directory)?;
     let (snapshot, ..) = view.state()?;
     let mut report = VerifyReport::default();
@@ -87,16 +93,27 @@ pub fn verify_messages(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<
 ///
 /// # Errors
 /// See [`verify`].
-pub fn unused_record_kinds(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<Vec<u8>, InspectError> {
+pub fn unused_record_kinds(
+    files: &Arc<dyn FileSystem>,
+    directory: &Path,
+) -> Result<Vec<u8>, InspectError> {
     use crate::format::record::known_kinds;
     use crate::index::reader::read_record;
 
     let (view, mut unused) = (DirectoryView::open(files, directory)?, known_kinds());
-    let from = WalkStart { lsn: view.first_lsn(), epoch: 0, durable: Lsn(0) };
+    let from = WalkStart {
+        lsn: view.first_lsn(),
+        epoch: 0,
+        durable: Lsn(0),
+    };
     let walked = walk(&view.segments, from, |piece| {
-        let Piece::Intact(entries) = piece else { return };
+        let Piece::Intact(entries) = piece else {
+            return;
+        };
         for entry in entries {
-            if let Ok((record, ..)) = read_record(&view.segments, entry.lsn, entry.length, "a record") {
+            if let Ok((record, ..)) =
+                read_record(&view.segments, entry.lsn, entry.length, "a record")
+            {
                 unused.retain(|kind| *kind != record[2]);
             }
         }
@@ -112,7 +129,11 @@ impl VerifyReport {
         position: Option<CheckpointPosition>,
     ) -> Result<(), InspectError> {
         let position = position.unwrap_or_default();
-        let from = WalkStart { lsn: view.first_lsn(), epoch: 0, durable: position.durable };
+        let from = WalkStart {
+            lsn: view.first_lsn(),
+            epoch: 0,
+            durable: position.durable,
+        };
         let walked = walk(&view.segments, from, |piece| match piece {
             Piece::Intact(entries) => self.records += entries.len() as u64,
             Piece::Corrupt(range) => {
@@ -130,25 +151,44 @@ impl VerifyReport {
         for segment in view.segments.live() {
             if let Some(description) = segment.length_error() {
                 let (file, offset) = (segment.path, Some(segment.length));
-                self.findings.push(Finding { file, offset, description });
+                self.findings.push(Finding {
+                    file,
+                    offset,
+                    description,
+                });
             }
         }
-        walked.map(drop).map_err(|error| InspectError::scan(error, view.directory.root()))
+        walked
+            .map(drop)
+            .map_err(|error| InspectError::scan(error, view.directory.root()))
     }
 
     /// Adds a journal replay error to the report's findings, unless the report already lists the same
     /// problem.
-    fn record_scan_error(&mut self, error: ScanError, directory: &Path) -> Result<(), InspectError> {
+    fn record_scan_error(
+        &mut self,
+        error: ScanError,
+        directory: &Path,
+    ) -> Result<(), InspectError> {
         let finding = match error {
-            ScanError::Corrupt { file, offset, reason } => {
-                Finding { file, offset: Some(offset), description: reason }
-            }
-            ScanError::Missing { file, reason } => {
-                Finding { file, offset: None, description: format!("file is missing: {reason}") }
-            }
+            ScanError::Corrupt {
+                file,
+                offset,
+                reason,
+            } => Finding {
+                file,
+                offset: Some(offset),
+                description: reason,
+            },
+            ScanError::Missing { file, reason } => Finding {
+                file,
+                offset: None,
+                description: format!("file is missing: {reason}"),
+            },
             other => return Err(InspectError::scan(other, directory)),
         };
-        let is_known = |known: &Finding| known.file == finding.file && known.offset == finding.offset;
+        let is_known =
+            |known: &Finding| known.file == finding.file && known.offset == finding.offset;
         if !self.findings.iter().any(is_known) {
             self.findings.push(finding);
         }
@@ -156,9 +196,14 @@ impl VerifyReport {
     }
 
     fn read_messages(&mut self, view: &DirectoryView, snapshot: &Snapshot) {
-        let sends = snapshot.transactions.iter().flat_map(|transaction| &transaction.operations);
+        let sends = snapshot
+            .transactions
+            .iter()
+            .flat_map(|transaction| &transaction.operations);
         let sends = sends.filter_map(|operation| match operation {
-            Operation::Send { stored, reference, .. } => Some((*stored, *reference)),
+            Operation::Send {
+                stored, reference, ..
+            } => Some((*stored, *reference)),
             Operation::Remove { .. } => None,
         });
         for (stored, reference) in snapshot.references.iter().copied().chain(sends) {
@@ -171,7 +216,11 @@ impl VerifyReport {
                         "{} cannot be read: {error}",
                         snapshot.describe_message(stored, reference.queue)
                     );
-                    self.findings.push(Finding { file, offset, description });
+                    self.findings.push(Finding {
+                        file,
+                        offset,
+                        description,
+                    });
                 }
             }
         }
@@ -179,24 +228,51 @@ impl VerifyReport {
 }
 
 pub(super) fn corruption_finding(range: &CorruptRange) -> Finding {
-    let CorruptRange { file, offset, bytes, reason, entries, lost } = range;
-    let mut description =
-        format!("corrupt range of {bytes} bytes: {reason}; it contains {} intact records", entries.len());
+    let CorruptRange {
+        file,
+        offset,
+        bytes,
+        reason,
+        entries,
+        lost,
+    } = range;
+    let mut description = format!(
+        "corrupt range of {bytes} bytes: {reason}; it contains {} intact records",
+        entries.len()
+    );
     for record in lost {
-        let suffix = record.stored.map(|stored| format!(", probably for message {}", stored.0));
+        let suffix = record
+            .stored
+            .map(|stored| format!(", probably for message {}", stored.0));
         let suffix = suffix.unwrap_or_default();
-        description +=
-            &format!("; lost a record of {} bytes at offset {}{suffix}", record.length, record.offset);
+        description += &format!(
+            "; lost a record of {} bytes at offset {}{suffix}",
+            record.length, record.offset
+        );
     }
-    Finding { file: file.clone(), offset: Some(*offset), description }
+    Finding {
+        file: file.clone(),
+        offset: Some(*offset),
+        description,
+    }
 }
 
 pub(super) fn missing_finding(file: std::path::PathBuf, from: Lsn, to: Lsn) -> Finding {
-    Finding { file, offset: None, description: format!("file is missing: LSNs {from} to {to} are lost") }
+    Finding {
+        file,
+        offset: None,
+        description: format!("file is missing: LSNs {from} to {to} are lost"),
+    }
 }
 
 pub(super) fn torn_tail_finding(tail: TornTail) -> Finding {
-    let description =
-        format!("torn write of {} bytes at the end of the journal: {}", tail.bytes, tail.reason);
-    Finding { file: tail.file, offset: Some(tail.offset), description }
+    let description = format!(
+        "torn write of {} bytes at the end of the journal: {}",
+        tail.bytes, tail.reason
+    );
+    Finding {
+        file: tail.file,
+        offset: Some(tail.offset),
+        description,
+    }
 }

@@ -38,28 +38,47 @@ impl DirectoryView {
         let journal = directory.journal();
         // Check that the journal exists before locking, because locking creates a file.
         let entries = files.list(&journal).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => InspectError::NoJournal { directory: root.to_owned() },
+            io::ErrorKind::NotFound => InspectError::NoJournal {
+                directory: root.to_owned(),
+            },
             _ => OpenError::io(&journal)(error).into(),
         })?;
         let is_segment = |name: &str| name.ends_with(".journal") && !name.starts_with("spare-");
-        let lengths = entries.iter().filter(|file| is_segment(&file.name)).map(|file| file.length);
+        let lengths = entries
+            .iter()
+            .filter(|file| is_segment(&file.name))
+            .map(|file| file.length);
         let length = lengths.max().unwrap_or(DEFAULT_SEGMENT_BYTES);
         reject_old_format(&**files, &directory)?;
         let lock = directory.lock_read_only(&**files)?;
         directory.check_no_unfinished_repair(&**files)?;
-        if directory.restoration(&**files).is_unfinished().map_err(OpenError::io(root))? {
-            let error = io::Error::other("a restore was interrupted; start the broker to finish it");
+        if directory
+            .restoration(&**files)
+            .is_unfinished()
+            .map_err(OpenError::io(root))?
+        {
+            let error =
+                io::Error::other("a restore was interrupted; start the broker to finish it");
             return Err(OpenError::io(root)(error).into());
         }
         directory.check_entries(&**files)?;
-        let segments =
-            Segments::open_read_only(Arc::clone(files), &journal, length).map_err(OpenError::io(&journal))?;
-        Ok(Self { files: Arc::clone(files), directory, segments: Arc::new(segments), _lock: lock })
+        let segments = Segments::open_read_only(Arc::clone(files), &journal, length)
+            .map_err(OpenError::io(&journal))?;
+        Ok(Self {
+            files: Arc::clone(files),
+            directory,
+            segments: Arc::new(segments),
+            _lock: lock,
+        })
     }
 
     /// Returns the base LSN of the oldest segment.
     pub(super) fn first_lsn(&self) -> Lsn {
-        self.segments.live().first().map(|segment| segment.base).unwrap_or_default()
+        self.segments
+            .live()
+            .first()
+            .map(|segment| segment.base)
+            .unwrap_or_default()
     }
 
     /// Returns the path of the segment file that contains `lsn`, and the offset within that file. The offset
@@ -74,7 +93,9 @@ impl DirectoryView {
     /// Opens an in-memory copy of the checkpoint, because redb may modify any file that it opens. Returns the
     /// copy, a snapshot of its contents and its journal position. The snapshot also includes the entries from
     /// index pages, so it lists every message.
-    pub(super) fn checkpoint(&self) -> Result<(Scratch, Snapshot, CheckpointPosition), CheckpointError> {
+    pub(super) fn checkpoint(
+        &self,
+    ) -> Result<(Scratch, Snapshot, CheckpointPosition), CheckpointError> {
         let (scratch, mut snapshot, position) = self.copy_checkpoint()?;
         let pages: Vec<_> = snapshot.pages.iter().map(|(key, _)| *key).collect();
         if !pages.is_empty() {
@@ -93,12 +114,17 @@ impl DirectoryView {
 
     /// Makes a scratch copy of the checkpoint and reads it. Unlike [`DirectoryView::checkpoint`], this does
     /// not read the index pages, so the snapshot omits the messages in those pages.
-    pub(super) fn copy_checkpoint(&self) -> Result<(Scratch, Snapshot, CheckpointPosition), CheckpointError> {
+    pub(super) fn copy_checkpoint(
+        &self,
+    ) -> Result<(Scratch, Snapshot, CheckpointPosition), CheckpointError> {
         let path = self.directory.checkpoint();
-        let original = self.files.open(&path, OpenMode::ReadOnly).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => CheckpointError::Missing,
-            _ => error.into(),
-        })?;
+        let original = self
+            .files
+            .open(&path, OpenMode::ReadOnly)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => CheckpointError::Missing,
+                _ => error.into(),
+            })?;
         Scratch::copy_of(&*original)
     }
 
@@ -122,13 +148,18 @@ impl DirectoryView {
             .map_err(|error| InspectError::scan(error, self.directory.root()))?;
         index.drop_open();
         self.apply_attempts(&mut index)?;
-        let snapshot = scratch.merge(index.take_changes(), position).map_err(open_error)?;
+        let snapshot = scratch
+            .merge(index.take_changes(), position)
+            .map_err(open_error)?;
         Ok((snapshot, position, scanned))
     }
 
     /// Builds an index from a snapshot and the existing segments.
     pub(super) fn restore(&self, snapshot: Snapshot) -> Index {
-        Index::restore(snapshot, self.segments.live().into_iter().map(|segment| segment.base))
+        Index::restore(
+            snapshot,
+            self.segments.live().into_iter().map(|segment| segment.base),
+        )
     }
 
     /// Applies the journal records that follow the checkpoint to `index`.
@@ -137,7 +168,11 @@ impl DirectoryView {
         position: CheckpointPosition,
         index: &mut Index,
     ) -> Result<ScanResult, ScanError> {
-        let tail = Tail { from: position.tail, durable: position.durable, epoch: position.epoch };
+        let tail = Tail {
+            from: position.tail,
+            durable: position.durable,
+            epoch: position.epoch,
+        };
         check_lengths(&self.segments, position)?;
         scan(&self.segments, tail, |entry| index.apply(entry))
     }

@@ -70,7 +70,11 @@ pub(super) fn walk(
     let mut reached = from.lsn;
     // Buffers a multi-batch submission until it is complete.
     let mut submission = Vec::new();
-    'segments: for segment in segments.live().into_iter().filter(|segment| segment.end() > from.lsn) {
+    'segments: for segment in segments
+        .live()
+        .into_iter()
+        .filter(|segment| segment.end() > from.lsn)
+    {
         let mut lsn = segment.base.max(from.lsn);
         let end = segment.end();
         let mut buffer = ReadBuffer::open_tolerant(segments, segment)?;
@@ -79,7 +83,11 @@ pub(super) fn walk(
                 BatchProbe::Valid(batch) if !walk.is_stale(&batch) => batch,
                 BatchProbe::NewerFormat(version) => {
                     let (file, offset) = buffer.location(lsn);
-                    return Err(ScanError::NewerFormat { file, offset, version });
+                    return Err(ScanError::NewerFormat {
+                        file,
+                        offset,
+                        version,
+                    });
                 }
                 BatchProbe::Valid(_) | BatchProbe::Torn { .. } | BatchProbe::Absent => {
                     lsn.0 += SECTOR_BYTES;
@@ -127,8 +135,17 @@ impl<'a> Walk<'a> {
         from: WalkStart,
         visit: &mut impl FnMut(Piece),
     ) -> Result<Self, ScanError> {
-        let mut walk = Self { segments, durable: from.durable, gaps: Vec::new(), epoch: from.epoch };
-        for segment in segments.live().into_iter().filter(|segment| segment.end() > from.lsn) {
+        let mut walk = Self {
+            segments,
+            durable: from.durable,
+            gaps: Vec::new(),
+            epoch: from.epoch,
+        };
+        for segment in segments
+            .live()
+            .into_iter()
+            .filter(|segment| segment.end() > from.lsn)
+        {
             let mut lsn = segment.base.max(from.lsn);
             let end = segment.end();
             let mut buffer = ReadBuffer::open_tolerant(segments, segment)?;
@@ -164,7 +181,10 @@ impl<'a> Walk<'a> {
     /// - A preceding batch has a higher epoch.
     /// - The batch lies in an LSN range that the journal writer skipped in a later epoch.
     fn is_stale(&self, batch: &BatchHeader) -> bool {
-        let mut gaps = self.gaps.iter().filter(|(from, to, _)| (*from..*to).contains(&batch.lsn));
+        let mut gaps = self
+            .gaps
+            .iter()
+            .filter(|(from, to, _)| (*from..*to).contains(&batch.lsn));
         batch.epoch < self.epoch || gaps.any(|(_, _, epoch)| batch.epoch < *epoch)
     }
 
@@ -189,10 +209,18 @@ impl<'a> Walk<'a> {
 
     /// Examines the unreadable part of the journal between `from` and `to`, and calls `visit` for each
     /// corrupt or missing range in it.
-    fn salvage_gap(&self, from: Lsn, to: Lsn, visit: &mut impl FnMut(Piece)) -> Result<(), ScanError> {
+    fn salvage_gap(
+        &self,
+        from: Lsn,
+        to: Lsn,
+        visit: &mut impl FnMut(Piece),
+    ) -> Result<(), ScanError> {
         let segments = self.segments;
         let mut expected = from;
-        for segment in segments.live().into_iter().filter(|segment| segment.end() > from && segment.base < to)
+        for segment in segments
+            .live()
+            .into_iter()
+            .filter(|segment| segment.end() > from && segment.base < to)
         {
             if segment.base > expected {
                 visit(Piece::Missing {
@@ -211,7 +239,11 @@ impl<'a> Walk<'a> {
             }
         }
         if expected < to {
-            visit(Piece::Missing { file: missing_path(segments, expected, from), from: expected, to });
+            visit(Piece::Missing {
+                file: missing_path(segments, expected, from),
+                from: expected,
+                to,
+            });
         }
         Ok(())
     }
@@ -240,7 +272,11 @@ impl<'a> Walk<'a> {
             lost: Vec::new(),
         };
         // Beyond the damaged batch, stale records of a reused segment could be corrected by chance.
-        let correctable = if let BatchProbe::Torn { length, .. } = probe { length as usize } else { 0 };
+        let correctable = if let BatchProbe::Torn { length, .. } = probe {
+            length as usize
+        } else {
+            0
+        };
         let mut cursor = 0;
         while cursor < bytes.len() {
             let lsn = Lsn(begin.0 + cursor as u64);
@@ -253,22 +289,35 @@ impl<'a> Walk<'a> {
             } else if let Ok(record) = record::record_at(rest, lsn)
                 && let Ok(change) = record::read_change(record)
             {
-                range.entries.push(Entry { lsn, length: record.len() as u32, change });
+                range.entries.push(Entry {
+                    lsn,
+                    length: record.len() as u32,
+                    change,
+                });
                 cursor += record.len();
             } else if cursor < correctable
                 && let Some(record) = record::correct(rest, lsn)
                 && let Ok(change) = record::read_change(&record)
             {
-                range.entries.push(Entry { lsn, length: record.len() as u32, change });
+                range.entries.push(Entry {
+                    lsn,
+                    length: record.len() as u32,
+                    change,
+                });
                 cursor += record.len();
             } else if let Some((length, stored)) =
                 record::peek_unchecked(rest).filter(|(length, _)| ends_at_boundary(rest, *length))
             {
                 // The length may be what is damaged, and must not hide the records that follow.
-                let is_intact =
-                    |at: &u32| record::record_at(&rest[*at as usize..], Lsn(lsn.0 + u64::from(*at))).is_ok();
+                let is_intact = |at: &u32| {
+                    record::record_at(&rest[*at as usize..], Lsn(lsn.0 + u64::from(*at))).is_ok()
+                };
                 let length = (1..length).find(is_intact).unwrap_or(length);
-                range.lost.push(LostRecord { offset: offset + cursor as u64, length, stored });
+                range.lost.push(LostRecord {
+                    offset: offset + cursor as u64,
+                    length,
+                    stored,
+                });
                 cursor += length as usize;
             } else {
                 cursor += 1;
@@ -281,7 +330,11 @@ impl<'a> Walk<'a> {
 }
 
 fn missing_path(segments: &Segments, expected: Lsn, from: Lsn) -> PathBuf {
-    if expected == from { segments.expected_path(expected) } else { segments.path(expected.0) }
+    if expected == from {
+        segments.expected_path(expected)
+    } else {
+        segments.path(expected.0)
+    }
 }
 
 /// Checks whether the `length` read from a corrupt record is plausible. Returns `true` if another record

@@ -65,24 +65,36 @@ pub(super) fn open(
     reject_old_format(&**files, &directory)?;
     let lock = directory.lock(&**files)?;
     directory.check_no_unfinished_repair(&**files)?;
-    directory.restoration(&**files).finish().map_err(OpenError::io(directory.root()))?;
+    directory
+        .restoration(&**files)
+        .finish()
+        .map_err(OpenError::io(directory.root()))?;
     directory.check_entries(&**files)?;
     if let Some(archive) = &options.archive {
-        files.create_directory(archive).map_err(OpenError::io(archive))?;
+        files
+            .create_directory(archive)
+            .map_err(OpenError::io(archive))?;
     }
     let (mut checkpoint, snapshot, position) = open_checkpoint(files, &directory, crashed)?;
     let journal = directory.journal();
     let journal_error = || OpenError::io(&journal);
-    let mut segments =
-        Segments::open(Arc::clone(files), &journal, options.max_file_length).map_err(journal_error())?;
+    let mut segments = Segments::open(Arc::clone(files), &journal, options.max_file_length)
+        .map_err(journal_error())?;
     segments.set_limit(options);
     let segments = Arc::new(segments);
 
     let live = segments.live();
     let mut index = Index::restore(snapshot, live.iter().map(|segment| segment.base));
     index.enable_paging(Arc::clone(&segments));
-    let tail = Tail { from: position.tail, durable: position.durable, epoch: position.epoch };
-    let mut progress = Progress::new(live.iter().map(|segment| segment.end().0).max(), position.tail);
+    let tail = Tail {
+        from: position.tail,
+        durable: position.durable,
+        epoch: position.epoch,
+    };
+    let mut progress = Progress::new(
+        live.iter().map(|segment| segment.end().0).max(),
+        position.tail,
+    );
     check_lengths(&segments, position).map_err(|error| OpenError::scan(error, directory.root()))?;
     let scanned = scan(&segments, tail, |entry| {
         progress.record(entry.lsn);
@@ -139,7 +151,13 @@ pub(super) fn open(
     let writer = writer.map_err(journal_error())?;
     // The writer has retired any segments after a torn write. Remove them from the index, because new
     // segments may start at different LSNs.
-    index.retain_segments(&segments.live().iter().map(|segment| segment.base).collect::<Vec<_>>());
+    index.retain_segments(
+        &segments
+            .live()
+            .iter()
+            .map(|segment| segment.base)
+            .collect::<Vec<_>>(),
+    );
     let position = CheckpointPosition {
         epoch,
         tail: scanned.end,
@@ -152,17 +170,32 @@ pub(super) fn open(
     let written = write_checkpoint(&mut checkpoint, &segments, 0, changes, position);
     written.map_err(|error| {
         let path = checkpoint_path.clone();
-        if is_full(&error) { OpenError::DiskFull { path, error } } else { OpenError::Io { path, error } }
+        if is_full(&error) {
+            OpenError::DiskFull { path, error }
+        } else {
+            OpenError::Io { path, error }
+        }
     })?;
-    let pages = checkpoint.measure().map_err(OpenError::io(&checkpoint_path))?;
+    let pages = checkpoint
+        .measure()
+        .map_err(OpenError::io(&checkpoint_path))?;
     // The next startup needs the marks whose flags are not in the checkpoint. Applying a slot twice is harmless.
-    let settled = if flags_fit { attempts.clear() } else { attempts.sync() };
+    let settled = if flags_fit {
+        attempts.clear()
+    } else {
+        attempts.sync()
+    };
     settled.map_err(OpenError::io(&attempts_path))?;
     directory.record_format(&**files)?;
     remove_orphans(&index, &segments).map_err(journal_error())?;
     let index = Arc::new(SharedIndex::new(index, scanned.end, Arc::clone(&segments)));
     let extent = Arc::clone(checkpoint.extent());
-    let reserve = Arc::new(CheckpointReserve::new(extent, pages, Arc::clone(&segments), Arc::clone(&index)));
+    let reserve = Arc::new(CheckpointReserve::new(
+        extent,
+        pages,
+        Arc::clone(&segments),
+        Arc::clone(&index),
+    ));
     let locks = checkpoint.lock.take().into_iter().chain([lock]).collect();
     let checkpoint_file = Arc::clone(checkpoint.extent().file());
     let dir_lock = Arc::new(DirLock::new(&directory, locks, checkpoint_file, crashed));
@@ -183,10 +216,16 @@ pub(super) fn open(
 
 /// Fails if the data directory uses the previous store format. Call this before writing to the directory.
 /// Read errors are ignored here, because later recovery steps report them.
-pub(super) fn reject_old_format(files: &dyn FileSystem, directory: &Directory) -> Result<(), OpenError> {
+pub(super) fn reject_old_format(
+    files: &dyn FileSystem,
+    directory: &Directory,
+) -> Result<(), OpenError> {
     let entries = files.list(&directory.journal()).unwrap_or_default();
     let mut header = [0; 8];
-    if let Some(segment) = entries.iter().find(|entry| entry.name.ends_with(".journal")) {
+    if let Some(segment) = entries
+        .iter()
+        .find(|entry| entry.name.ends_with(".journal"))
+    {
         let file = files.open(&directory.journal().join(&segment.name), OpenMode::ReadOnly);
         let _ = file.and_then(|file| file.read_exact_at(&mut header, 0));
     }
@@ -196,7 +235,13 @@ pub(super) fn reject_old_format(files: &dyn FileSystem, directory: &Directory) -
         let file = files.open(&directory.checkpoint(), OpenMode::ReadOnly);
         file.is_ok_and(|file| matches!(Scratch::copy_of(&*file), Err(CheckpointError::OlderFormat)))
     };
-    if is_old { Err(OpenError::OlderFormat { directory: directory.root().to_owned() }) } else { Ok(()) }
+    if is_old {
+        Err(OpenError::OlderFormat {
+            directory: directory.root().to_owned(),
+        })
+    } else {
+        Ok(())
+    }
 }
 
 /// Opens the checkpoint, or creates one if the directory is new.
@@ -212,14 +257,21 @@ fn open_checkpoint(
             Ok(opened) => return Ok(opened),
             // After a crash, opening the checkpoint needs disk space. If the disk is full, delete a spare
             // segment and retry.
-            Err(CheckpointError::Io(error)) if is_full(&error) && directory.drop_spare(&**files)? => {}
+            Err(CheckpointError::Io(error))
+                if is_full(&error) && directory.drop_spare(&**files)? => {}
             Err(CheckpointError::Io(error)) if is_full(&error) => {
-                return Err(OpenError::DiskFull { path: path.clone(), error });
+                return Err(OpenError::DiskFull {
+                    path: path.clone(),
+                    error,
+                });
             }
             Err(error) => break error,
         }
     };
-    let is_unusable = matches!(error, CheckpointError::Missing | CheckpointError::Unreadable(_));
+    let is_unusable = matches!(
+        error,
+        CheckpointError::Missing | CheckpointError::Unreadable(_)
+    );
     if !is_unusable || directory.any_data_file(&**files)?.is_some() {
         return Err(open_error(error));
     }
@@ -234,12 +286,19 @@ fn verify(index: &Index, segments: &Segments, directory: &Directory) -> Result<(
     let live = segments.live();
     let large = segments.large_files();
     for lsn in index.pages().flat_map(|(_, page)| page.pins()) {
-        if !live[..live.partition_point(|it| it.base <= lsn)].last().is_some_and(|it| it.contains(lsn)) {
+        if !live[..live.partition_point(|it| it.base <= lsn)]
+            .last()
+            .is_some_and(|it| it.contains(lsn))
+        {
             let (file, reason) = (
                 segments.expected_path(lsn),
                 "file is missing: it holds live messages or their index".to_owned(),
             );
-            return Err(OpenError::Missing { file, reason, directory: directory.root().to_owned() });
+            return Err(OpenError::Missing {
+                file,
+                reason,
+                directory: directory.root().to_owned(),
+            });
         }
     }
     for (stored, reference) in index.live() {
@@ -248,14 +307,25 @@ fn verify(index: &Index, segments: &Segments, directory: &Directory) -> Result<(
         let segment = before.checked_sub(1).map(|i| &live[i]);
         if segment.is_none_or(|segment| segment.end().0 < end) {
             let file = segments.expected_path(reference.lsn);
-            let reason = format!("file is missing: it holds message {} at {}", stored.0, reference.lsn);
-            return Err(OpenError::Missing { file, reason, directory: directory.root().to_owned() });
+            let reason = format!(
+                "file is missing: it holds message {} at {}",
+                stored.0, reference.lsn
+            );
+            return Err(OpenError::Missing {
+                file,
+                reason,
+                directory: directory.root().to_owned(),
+            });
         }
         let id = reference.large.map(|large| large.id);
         if let Some(id) = id.filter(|id| large.binary_search_by_key(id, |(id, _)| *id).is_err()) {
             let file = segments.large_path(id);
             let reason = format!("file is missing: it holds the body of message {}", stored.0);
-            return Err(OpenError::Missing { file, reason, directory: directory.root().to_owned() });
+            return Err(OpenError::Missing {
+                file,
+                reason,
+                directory: directory.root().to_owned(),
+            });
         }
     }
     Ok(())
@@ -270,7 +340,9 @@ fn remove_orphans(index: &Index, segments: &Segments) -> std::io::Result<()> {
     let live = index.live().filter_map(|(_, reference)| reference.large);
     let live: std::collections::HashSet<_> = live.map(|large| large.id).collect();
     let orphans = files.into_iter().filter(|(id, _)| !live.contains(id));
-    orphans.map(|(id, _)| id).try_for_each(|id| segments.remove_large(id))
+    orphans
+        .map(|(id, _)| id)
+        .try_for_each(|id| segments.remove_large(id))
 }
 
 /// Logs progress during a long replay.
@@ -284,13 +356,19 @@ struct Progress {
 impl Progress {
     fn new(end: Option<u64>, tail: Lsn) -> Self {
         let bytes = end.unwrap_or(0).saturating_sub(tail.0);
-        Self { from: tail.0, bytes, records: 0, last_logged: Instant::now() }
+        Self {
+            from: tail.0,
+            bytes,
+            records: 0,
+            last_logged: Instant::now(),
+        }
     }
 
     fn record(&mut self, lsn: Lsn) {
         self.records += 1;
         // Reading the clock costs as much as replaying a record.
-        if self.records.is_multiple_of(4_096) && self.last_logged.elapsed() >= PROGRESS_LOG_INTERVAL {
+        if self.records.is_multiple_of(4_096) && self.last_logged.elapsed() >= PROGRESS_LOG_INTERVAL
+        {
             self.last_logged = Instant::now();
             tracing::info!(
                 bytes = lsn.0.saturating_sub(self.from),

@@ -31,13 +31,25 @@ impl ReadBuffer {
 
     pub(crate) fn open(segments: &Segments, segment: Segment) -> Result<Self, ScanError> {
         let opened = segments.file(segment.base);
-        let file = opened.map_err(|error| ScanError::Io { path: segment.path.clone(), error })?;
-        Ok(Self { segment, file, bytes: Vec::new(), start: 0, bad_blocks: None })
+        let file = opened.map_err(|error| ScanError::Io {
+            path: segment.path.clone(),
+            error,
+        })?;
+        Ok(Self {
+            segment,
+            file,
+            bytes: Vec::new(),
+            start: 0,
+            bad_blocks: None,
+        })
     }
 
     /// Like [`Self::open`], but reads zeros in place of the blocks that the disk cannot read.
     pub(crate) fn open_tolerant(segments: &Segments, segment: Segment) -> Result<Self, ScanError> {
-        Ok(Self { bad_blocks: Some(BTreeSet::new()), ..Self::open(segments, segment)? })
+        Ok(Self {
+            bad_blocks: Some(BTreeSet::new()),
+            ..Self::open(segments, segment)?
+        })
     }
 
     /// Returns the offsets of the blocks that were replaced with zeros.
@@ -64,10 +76,15 @@ impl ReadBuffer {
         let mut position = batch::HEADER_BYTES;
         let mut next = || {
             let lsn = Lsn(batch.lsn.0 + position as u64);
-            let record = record::record_at(&bytes[position..], lsn).map_err(|error| (lsn, error))?;
+            let record =
+                record::record_at(&bytes[position..], lsn).map_err(|error| (lsn, error))?;
             let change = record::read_change(record).map_err(|error| (lsn, error))?;
             position += record.len();
-            visit(Entry { lsn, length: record.len() as u32, change });
+            visit(Entry {
+                lsn,
+                length: record.len() as u32,
+                change,
+            });
             Ok(())
         };
         let read = (0..batch.count).try_for_each(|_| next());
@@ -77,7 +94,11 @@ impl ReadBuffer {
         });
         read.map_err(|(lsn, error): (Lsn, DecodeError)| {
             let (file, offset) = self.location(lsn);
-            ScanError::Corrupt { file, offset, reason: error.to_owned() }
+            ScanError::Corrupt {
+                file,
+                offset,
+                reason: error.to_owned(),
+            }
         })
     }
 
@@ -92,8 +113,9 @@ impl ReadBuffer {
         let length = length.min(self.segment.length.saturating_sub(offset));
         let buffered = self.start..self.start + self.bytes.len() as u64;
         if offset < buffered.start || offset + length > buffered.end {
-            let read_length =
-                length.max(Self::READ_AHEAD_BYTES).min(self.segment.length.saturating_sub(offset));
+            let read_length = length
+                .max(Self::READ_AHEAD_BYTES)
+                .min(self.segment.length.saturating_sub(offset));
             self.bytes.resize(read_length as usize, 0);
             self.start = offset;
             self.fill()?;
@@ -103,15 +125,21 @@ impl ReadBuffer {
     }
 
     fn fill(&mut self) -> Result<(), ScanError> {
-        let Err(error) = self.file.read_exact_at(&mut self.bytes, self.start) else { return Ok(()) };
+        let Err(error) = self.file.read_exact_at(&mut self.bytes, self.start) else {
+            return Ok(());
+        };
         let Some(bad_blocks) = &mut self.bad_blocks else {
-            return Err(ScanError::Io { path: self.segment.path.clone(), error });
+            return Err(ScanError::Io {
+                path: self.segment.path.clone(),
+                error,
+            });
         };
         let (mut offset, end) = (self.start, self.start + self.bytes.len() as u64);
         while offset < end {
             let block = offset - offset % Self::BLOCK_BYTES;
             let next = end.min(block + Self::BLOCK_BYTES);
-            let part = &mut self.bytes[(offset - self.start) as usize..(next - self.start) as usize];
+            let part =
+                &mut self.bytes[(offset - self.start) as usize..(next - self.start) as usize];
             // A failing disk takes seconds for each attempt.
             if bad_blocks.contains(&block) || self.file.read_exact_at(part, offset).is_err() {
                 part.fill(0);

@@ -57,8 +57,13 @@ pub(crate) fn scan(
     mut visit: impl FnMut(Entry),
 ) -> Result<ScanResult, ScanError> {
     let mut chain = BatchChain::new(segments, tail);
-    let mut scanned =
-        ScanResult { end: tail.from, durable: tail.durable, epoch: tail.epoch, records: 0, torn_tail: None };
+    let mut scanned = ScanResult {
+        end: tail.from,
+        durable: tail.durable,
+        epoch: tail.epoch,
+        records: 0,
+        torn_tail: None,
+    };
     let mut submission = Vec::new();
     while let Some(batch) = chain.next(|entry| submission.push(entry))? {
         scanned.durable = scanned.durable.max(batch.known_durable());
@@ -72,7 +77,12 @@ pub(crate) fn scan(
     let trailing = TrailingData::inspect(segments, scanned.end, chain.position, scanned.epoch)?;
     scanned.durable = scanned.durable.max(trailing.durable);
     if scanned.durable > scanned.end {
-        return Err(corruption_error(segments, chain.position, scanned.durable, &trailing));
+        return Err(corruption_error(
+            segments,
+            chain.position,
+            scanned.durable,
+            &trailing,
+        ));
     }
     scanned.epoch = scanned.epoch.max(trailing.epoch);
     scanned.torn_tail = trailing.first.map(|(file, offset)| {
@@ -80,7 +90,12 @@ pub(crate) fn scan(
             _ if chain.position > scanned.end => "multi-batch submission is incomplete",
             probe => invalid_reason(probe),
         };
-        TornTail { file, offset, bytes: trailing.written_bytes, reason: reason.to_owned() }
+        TornTail {
+            file,
+            offset,
+            bytes: trailing.written_bytes,
+            reason: reason.to_owned(),
+        }
     });
     Ok(scanned)
 }
@@ -90,13 +105,23 @@ pub(crate) fn scan(
 ///
 /// # Errors
 /// Returns [`ScanError::Corrupt`] if a segment has an invalid length.
-pub(crate) fn check_lengths(segments: &Segments, position: CheckpointPosition) -> Result<(), ScanError> {
+pub(crate) fn check_lengths(
+    segments: &Segments,
+    position: CheckpointPosition,
+) -> Result<(), ScanError> {
     for segment in segments.live() {
-        let end = segments.nominal_end(&segment).0.max(segment.base.0.saturating_add(position.segment_bytes));
+        let end = segments
+            .nominal_end(&segment)
+            .0
+            .max(segment.base.0.saturating_add(position.segment_bytes));
         if end > position.tail.0
             && let Some(reason) = length_error(segments, &segment, position)
         {
-            return Err(ScanError::Corrupt { file: segment.path, offset: segment.length, reason });
+            return Err(ScanError::Corrupt {
+                file: segment.path,
+                offset: segment.length,
+                reason,
+            });
         }
     }
     Ok(())
@@ -112,7 +137,9 @@ pub(crate) fn length_error(
         return Some(reason);
     }
     // The segments before the checkpoint may date from a smaller `max_file_length`.
-    let is_older = segments.containing(position.tail).is_some_and(|current| segment.base < current.base);
+    let is_older = segments
+        .containing(position.tail)
+        .is_some_and(|current| segment.base < current.base);
     if is_older || segment.length >= position.segment_bytes {
         return None;
     }
@@ -132,18 +159,27 @@ struct BatchChain<'a> {
 
 impl<'a> BatchChain<'a> {
     fn new(segments: &'a Segments, tail: Tail) -> Self {
-        Self { segments, position: tail.from, epoch: tail.epoch, buffer: None }
+        Self {
+            segments,
+            position: tail.from,
+            epoch: tail.epoch,
+            buffer: None,
+        }
     }
 
     /// Visits the records of the next batch and returns its header, or `None` if no valid batch follows.
     fn next(&mut self, visit: impl FnMut(Entry)) -> Result<Option<BatchHeader>, ScanError> {
-        let current =
-            self.segments.containing(self.position).filter(|current| current.contains(self.position));
-        let next = self
+        let current = self
             .segments
-            .first_from(Lsn(current.as_ref().map_or(self.position.0, |current| current.base.0 + 1)));
-        let candidates =
-            [current.map(|current| (current, self.position)), next.map(|next| (next.clone(), next.base))];
+            .containing(self.position)
+            .filter(|current| current.contains(self.position));
+        let next = self.segments.first_from(Lsn(current
+            .as_ref()
+            .map_or(self.position.0, |current| current.base.0 + 1)));
+        let candidates = [
+            current.map(|current| (current, self.position)),
+            next.map(|next| (next.clone(), next.base)),
+        ];
         for (segment, lsn) in candidates.into_iter().flatten() {
             let position = self.position;
             let buffer = match &mut self.buffer {
@@ -151,7 +187,9 @@ impl<'a> BatchChain<'a> {
                 buffer => buffer.insert(ReadBuffer::open(self.segments, segment)?),
             };
             match buffer.probe(lsn)? {
-                BatchProbe::Valid(batch) if batch.previous == position && batch.epoch >= self.epoch => {
+                BatchProbe::Valid(batch)
+                    if batch.previous == position && batch.epoch >= self.epoch =>
+                {
                     buffer.read(&batch, visit)?;
                     self.position = batch.end();
                     self.epoch = batch.epoch;
@@ -159,7 +197,11 @@ impl<'a> BatchChain<'a> {
                 }
                 BatchProbe::NewerFormat(version) => {
                     let (file, offset) = buffer.location(lsn);
-                    return Err(ScanError::NewerFormat { file, offset, version });
+                    return Err(ScanError::NewerFormat {
+                        file,
+                        offset,
+                        version,
+                    });
                 }
                 BatchProbe::Valid(_) | BatchProbe::Torn { .. } | BatchProbe::Absent => {}
             }
@@ -191,7 +233,12 @@ impl TrailingData {
     /// Scans the rest of the journal for batches that were not replayed. The scan starts at `end`, the end of
     /// the replayed data. `position` is the LSN at which replay expected the next batch. Batches with an
     /// epoch lower than `epoch` are treated as stale.
-    fn inspect(segments: &Segments, end: Lsn, position: Lsn, epoch: u64) -> Result<Self, ScanError> {
+    fn inspect(
+        segments: &Segments,
+        end: Lsn,
+        position: Lsn,
+        epoch: u64,
+    ) -> Result<Self, ScanError> {
         let mut trailing = Self {
             at_position: BatchProbe::Absent,
             durable: Lsn(0),
@@ -201,7 +248,11 @@ impl TrailingData {
             first_valid: None,
             first_torn: None,
         };
-        for segment in segments.live().into_iter().filter(|segment| segment.end() > end) {
+        for segment in segments
+            .live()
+            .into_iter()
+            .filter(|segment| segment.end() > end)
+        {
             let (base, segment_end) = (segment.base, segment.end());
             let mut buffer = ReadBuffer::open(segments, segment)?;
             let mut lsn = base.max(end);
@@ -220,7 +271,10 @@ impl TrailingData {
                     BatchProbe::NewerFormat(_) | BatchProbe::Absent => (0, 0),
                 };
                 if length > 0 && batch_epoch >= epoch {
-                    if lsn >= position && trailing.first_valid.is_none() && trailing.first_torn.is_none() {
+                    if lsn >= position
+                        && trailing.first_valid.is_none()
+                        && trailing.first_torn.is_none()
+                    {
                         match probe {
                             BatchProbe::Valid(batch) => trailing.first_valid = Some(batch),
                             _ => trailing.first_torn = Some((lsn, probe)),
@@ -241,7 +295,12 @@ impl TrailingData {
 
 /// Builds the corruption error for a replay that stopped at `position` even though the journal was known to
 /// be fsynced up to `durable`.
-fn corruption_error(segments: &Segments, position: Lsn, durable: Lsn, trailing: &TrailingData) -> ScanError {
+fn corruption_error(
+    segments: &Segments,
+    position: Lsn,
+    durable: Lsn,
+    trailing: &TrailingData,
+) -> ScanError {
     let context = format!("the journal was durable up to {durable}");
     let corrupt = |segment: Segment, lsn: Lsn, probe: BatchProbe| ScanError::Corrupt {
         file: segment.path,
@@ -254,8 +313,9 @@ fn corruption_error(segments: &Segments, position: Lsn, durable: Lsn, trailing: 
         return corrupt(segment, lsn, probe);
     }
     // The unreadable batch ends at the next valid batch's `previous` LSN.
-    let lost =
-        trailing.first_valid.map_or(position, |next| Lsn(next.previous.0.saturating_sub(1)).max(position));
+    let lost = trailing.first_valid.map_or(position, |next| {
+        Lsn(next.previous.0.saturating_sub(1)).max(position)
+    });
     if let Ok(segment) = segments.locate(lost) {
         let lsn = segment.base.max(position);
         return corrupt(segment, lsn, trailing.at_position);
@@ -264,7 +324,10 @@ fn corruption_error(segments: &Segments, position: Lsn, durable: Lsn, trailing: 
         Ok(current) => segments.path(segments.nominal_end(&current).0),
         Err(expected) => expected,
     };
-    ScanError::Missing { file, reason: format!("{context}, but the data after {position} was not found") }
+    ScanError::Missing {
+        file,
+        reason: format!("{context}, but the data after {position} was not found"),
+    }
 }
 
 /// Returns an error message that explains why a batch cannot be replayed. `probe` describes the data found

@@ -10,7 +10,12 @@ use corriere_broker_store::fs::{FileSystem, OpenMode};
 ///
 /// # Errors
 /// Returns the underlying I/O error. The call can be retried.
-pub(super) fn archive(files: &dyn FileSystem, from: &Path, archive: &Path, name: &str) -> io::Result<()> {
+pub(super) fn archive(
+    files: &dyn FileSystem,
+    from: &Path,
+    archive: &Path,
+    name: &str,
+) -> io::Result<()> {
     files.create_directory(archive)?;
     let to = archive.join(name);
     match files.rename(from, &to) {
@@ -35,7 +40,10 @@ pub(super) fn archive(files: &dyn FileSystem, from: &Path, archive: &Path, name:
 /// Copies a file and syncs the copy.
 fn copy(files: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     const CHUNK_BYTES: u64 = 1024 * 1024;
-    let (from, to) = (files.open(from, OpenMode::Existing)?, files.open(to, OpenMode::OpenOrCreate)?);
+    let (from, to) = (
+        files.open(from, OpenMode::Existing)?,
+        files.open(to, OpenMode::OpenOrCreate)?,
+    );
     to.set_len(0)?;
     let length = from.len()?;
     let mut chunk = vec![0; usize::try_from(length.min(CHUNK_BYTES)).unwrap_or(usize::MAX)];

@@ -12,7 +12,12 @@ use super::Segments;
 impl Segments {
     /// Returns the message id and file length of each file that holds a large message's payload.
     pub(crate) fn large_files(&self) -> Vec<(StoredId, u64)> {
-        self.state.lock().large.iter().map(|(stored, length)| (*stored, *length)).collect()
+        self.state
+            .lock()
+            .large
+            .iter()
+            .map(|(stored, length)| (*stored, *length))
+            .collect()
     }
 
     pub(crate) fn large_path(&self, stored: StoredId) -> PathBuf {
@@ -55,7 +60,10 @@ impl Segments {
     pub(crate) fn remove_large(&self, stored: StoredId) -> io::Result<()> {
         self.check_dir_lock()?;
         let removed = self.files.remove(&self.large_path(stored));
-        let not_found = removed.as_ref().err().is_some_and(|error| error.kind() == io::ErrorKind::NotFound);
+        let not_found = removed
+            .as_ref()
+            .err()
+            .is_some_and(|error| error.kind() == io::ErrorKind::NotFound);
         if removed.is_ok() || not_found {
             self.state.lock().large.remove(&stored);
             return Ok(());

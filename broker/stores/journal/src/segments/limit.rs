@@ -27,8 +27,13 @@ impl State {
 
 impl Segments {
     pub(crate) fn set_limit(&mut self, options: &JournalOptions) {
-        let (overhead, checkpoint_allowance) = (options.store_overhead(), options.checkpoint_allowance());
-        self.limit = options.store_limit.map(|bytes| Limit { bytes, overhead, checkpoint_allowance });
+        let (overhead, checkpoint_allowance) =
+            (options.store_overhead(), options.checkpoint_allowance());
+        self.limit = options.store_limit.map(|bytes| Limit {
+            bytes,
+            overhead,
+            checkpoint_allowance,
+        });
     }
 
     pub(crate) fn set_checkpoint_bytes(&self, bytes: u64) {
@@ -38,7 +43,10 @@ impl Segments {
     /// Returns an error if growing the checkpoint file to `bytes` for a send would exceed the store limit.
     /// Deletes preallocated, unused segments if necessary to make room.
     pub(crate) fn admit_checkpoint(&self, bytes: u64) -> io::Result<()> {
-        if self.limit.is_some_and(|limit| bytes > limit.checkpoint_allowance) {
+        if self
+            .limit
+            .is_some_and(|limit| bytes > limit.checkpoint_allowance)
+        {
             self.check_growth(0, bytes)?;
         }
         let growth = bytes.saturating_sub(self.state.lock().checkpoint_bytes);
@@ -50,7 +58,10 @@ impl Segments {
         self.limit.is_none_or(|limit| {
             let state = self.state.lock();
             let spares = state.spares.len() as u64 * self.max_file_length;
-            state.data_bytes() + spares + state.checkpoint_bytes.max(limit.checkpoint_allowance) + added
+            state.data_bytes()
+                + spares
+                + state.checkpoint_bytes.max(limit.checkpoint_allowance)
+                + added
                 <= limit.bytes
         })
     }
@@ -78,7 +89,12 @@ impl Segments {
     pub(crate) fn used_bytes(&self) -> u64 {
         let state = self.state.lock();
         let other = match self.limit {
-            Some(limit) => limit.overhead + state.checkpoint_bytes.saturating_sub(limit.checkpoint_allowance),
+            Some(limit) => {
+                limit.overhead
+                    + state
+                        .checkpoint_bytes
+                        .saturating_sub(limit.checkpoint_allowance)
+            }
             None => state.checkpoint_bytes,
         };
         state.data_bytes() + other
@@ -93,10 +109,19 @@ impl Segments {
     }
 
     fn check_growth(&self, added: u64, checkpoint_bytes: u64) -> io::Result<()> {
-        let Some(Limit { bytes: limit, overhead, checkpoint_allowance }) = self.limit else { return Ok(()) };
+        let Some(Limit {
+            bytes: limit,
+            overhead,
+            checkpoint_allowance,
+        }) = self.limit
+        else {
+            return Ok(());
+        };
         let state = self.state.lock();
-        let reserved =
-            overhead + checkpoint_bytes.max(state.checkpoint_bytes).saturating_sub(checkpoint_allowance);
+        let reserved = overhead
+            + checkpoint_bytes
+                .max(state.checkpoint_bytes)
+                .saturating_sub(checkpoint_allowance);
         let bytes = state.data_bytes();
         if bytes + reserved + added <= limit {
             return Ok(());
@@ -114,7 +139,11 @@ impl Segments {
     pub(crate) fn admit(&self, segments: usize, large: u64) -> io::Result<()> {
         self.check_limit(segments, large)
             .inspect_err(|_| self.state.lock().last_rejected = Some((segments, large)))?;
-        if large > 0 { self.trim_spares(large) } else { Ok(()) }
+        if large > 0 {
+            self.trim_spares(large)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns `true` if a store that was full can accept sends again. All of the following must hold:

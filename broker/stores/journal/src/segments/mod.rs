@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use corriere_broker_store::StoredId;
-use corriere_broker_store::fs::{DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles};
+use corriere_broker_store::fs::{
+    DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles,
+};
 use parking_lot::Mutex;
 
 use super::dir_lock::DirLock;
@@ -63,7 +65,8 @@ impl Segment {
     /// Returns an error message if the segment file has an invalid length. An invalid length indicates
     /// corruption rather than a power failure, because a segment is fsynced at full size before it is used.
     pub(crate) fn length_error(&self) -> Option<String> {
-        let is_invalid = self.length < MIN_SEGMENT_BYTES || !self.length.is_multiple_of(SECTOR_BYTES);
+        let is_invalid =
+            self.length < MIN_SEGMENT_BYTES || !self.length.is_multiple_of(SECTOR_BYTES);
         is_invalid.then(|| {
             format!(
                 "invalid segment length of {} bytes: expected a multiple of {SECTOR_BYTES}, at least \
@@ -116,7 +119,10 @@ impl Segments {
     ) -> io::Result<Self> {
         files.create_directory(directory)?;
         let read_only = Self::open_read_only(files, directory, max_file_length)?;
-        let segments = Self { mode: OpenMode::Existing, ..read_only };
+        let segments = Self {
+            mode: OpenMode::Existing,
+            ..read_only
+        };
         for entry in segments.files.list(directory)? {
             if entry.name.ends_with(".new") {
                 segments.files.remove(&directory.join(entry.name))?;
@@ -144,12 +150,19 @@ impl Segments {
     ) -> io::Result<Self> {
         let mut state = State::default();
         for entry in files.list(directory)? {
-            let Some((name, kind)) = entry.name.rsplit_once('.') else { continue };
-            let number = || u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16);
+            let Some((name, kind)) = entry.name.rsplit_once('.') else {
+                continue;
+            };
+            let number = || {
+                u64::from_str_radix(name, 16)
+                    .ok()
+                    .filter(|_| name.len() == 16)
+            };
             match kind {
                 "journal" => {
-                    if let Some(spare) =
-                        name.strip_prefix("spare-").and_then(|number| number.parse::<u64>().ok())
+                    if let Some(spare) = name
+                        .strip_prefix("spare-")
+                        .and_then(|number| number.parse::<u64>().ok())
                     {
                         state.next_spare = state.next_spare.max(spare + 1);
                         state.spares.push(directory.join(&entry.name));
@@ -212,7 +225,11 @@ impl Segments {
         let created = (0..self.max_file_length)
             .step_by(SPARE_SYNC_BYTES as usize)
             .try_for_each(|start| {
-                fill_with_zeros(&*file, start, self.max_file_length.min(start + SPARE_SYNC_BYTES))?;
+                fill_with_zeros(
+                    &*file,
+                    start,
+                    self.max_file_length.min(start + SPARE_SYNC_BYTES),
+                )?;
                 file.sync_data()
             })
             .and_then(|()| self.files.rename(&temporary, &spare));
@@ -232,7 +249,9 @@ impl Segments {
     }
 
     fn check_dir_lock(&self) -> io::Result<()> {
-        self.dir_lock.get().map_or(Ok(()), |dir_lock| dir_lock.check())
+        self.dir_lock
+            .get()
+            .map_or(Ok(()), |dir_lock| dir_lock.check())
     }
 
     /// Returns the number of preallocated spare segments.
@@ -242,17 +261,32 @@ impl Segments {
 
     /// Returns the segments in LSN order. The last one is the active segment.
     pub(crate) fn live(&self) -> Vec<Segment> {
-        self.state.lock().live.iter().map(|(base, length)| self.segment(*base, *length)).collect()
+        self.state
+            .lock()
+            .live
+            .iter()
+            .map(|(base, length)| self.segment(*base, *length))
+            .collect()
     }
 
     /// Returns the last segment that starts at or before `lsn`.
     pub(crate) fn containing(&self, lsn: Lsn) -> Option<Segment> {
-        self.state.lock().live.range(..=lsn.0).next_back().map(|(base, length)| self.segment(*base, *length))
+        self.state
+            .lock()
+            .live
+            .range(..=lsn.0)
+            .next_back()
+            .map(|(base, length)| self.segment(*base, *length))
     }
 
     /// Returns the first segment that starts at or after `lsn`.
     pub(crate) fn first_from(&self, lsn: Lsn) -> Option<Segment> {
-        self.state.lock().live.range(lsn.0..).next().map(|(base, length)| self.segment(*base, *length))
+        self.state
+            .lock()
+            .live
+            .range(lsn.0..)
+            .next()
+            .map(|(base, length)| self.segment(*base, *length))
     }
 
     /// Reclaims the obsolete segment that starts at `base`. If `archive` is set, the file is moved to that
@@ -267,9 +301,18 @@ impl Segments {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         self.check_dir_lock()?;
-        let Some(archive) = archive else { return self.retire(base) };
-        let Some(length) = self.forget(base) else { return Ok(()) };
-        let archived = archive::archive(&*self.files, &self.path(base.0), archive, &segment_name(base.0));
+        let Some(archive) = archive else {
+            return self.retire(base);
+        };
+        let Some(length) = self.forget(base) else {
+            return Ok(());
+        };
+        let archived = archive::archive(
+            &*self.files,
+            &self.path(base.0),
+            archive,
+            &segment_name(base.0),
+        );
         if archived.is_err() {
             self.state.lock().live.insert(base.0, length);
         }
@@ -279,12 +322,17 @@ impl Segments {
     /// Removes a segment from the journal, and either keeps its file as a spare or deletes the file. Unlike
     /// `recycle`, this method also accepts the active segment.
     pub(super) fn retire(&self, base: Lsn) -> io::Result<()> {
-        let Some(length) = self.forget(base) else { return Ok(()) };
+        let Some(length) = self.forget(base) else {
+            return Ok(());
+        };
         let spare = {
             let mut state = self.state.lock();
             state.next_spare += 1;
             let reuse = length == self.max_file_length && state.spares.len() < Self::MAX_SPARES;
-            reuse.then(|| self.directory.join(format!("spare-{}.journal", state.next_spare)))
+            reuse.then(|| {
+                self.directory
+                    .join(format!("spare-{}.journal", state.next_spare))
+            })
         };
         let path = self.path(base.0);
         let retired = match &spare {
@@ -314,7 +362,10 @@ impl Segments {
         };
         let opened = taken.iter().map(|path| {
             let file = self.open_file(path, OpenMode::Existing)?;
-            Ok(Spare { path: path.clone(), file })
+            Ok(Spare {
+                path: path.clone(),
+                file,
+            })
         });
         let opened: io::Result<Vec<_>> = opened.collect();
         if opened.is_err() {
@@ -325,17 +376,26 @@ impl Segments {
 
     /// Returns unused preallocated segments to the pool of spares.
     pub(super) fn return_spares(&self, spares: Vec<Spare>) {
-        self.state.lock().spares.extend(spares.into_iter().map(|spare| spare.path));
+        self.state
+            .lock()
+            .spares
+            .extend(spares.into_iter().map(|spare| spare.path));
     }
 
     /// Turns `spare` into the journal segment that starts at `base` by renaming its file and fsyncing the
     /// directory. If the process runs out of file descriptors, the rename is undone and the spare is put back
     /// in the pool.
-    pub(super) fn activate(&self, spare: Spare, base: Lsn) -> io::Result<(Segment, Arc<dyn DataFile>)> {
+    pub(super) fn activate(
+        &self,
+        spare: Spare,
+        base: Lsn,
+    ) -> io::Result<(Segment, Arc<dyn DataFile>)> {
         self.check_dir_lock()?;
         let path = self.path(base.0);
         self.files.rename(&spare.path, &path)?;
-        if let Err(error) = self.retry_on_fd_exhaustion(|| self.files.sync_directory(&self.directory)) {
+        if let Err(error) =
+            self.retry_on_fd_exhaustion(|| self.files.sync_directory(&self.directory))
+        {
             if is_out_of_handles(&error) {
                 self.files.rename(&path, &spare.path)?;
                 self.return_spares(vec![spare]);
@@ -355,15 +415,24 @@ impl Segments {
         let file = self.file(segment.base)?;
         fill_with_zeros(&*file, segment.length, self.max_file_length)?;
         file.sync_data()?;
-        self.state.lock().live.insert(segment.base.0, self.max_file_length);
-        Ok(Segment { length: self.max_file_length, ..segment })
+        self.state
+            .lock()
+            .live
+            .insert(segment.base.0, self.max_file_length);
+        Ok(Segment {
+            length: self.max_file_length,
+            ..segment
+        })
     }
 
     /// Opens a segment's file, using the cache if possible.
     pub(crate) fn file(&self, base: Lsn) -> io::Result<Arc<dyn DataFile>> {
         let open = {
             let mut state = self.state.lock();
-            let index = state.open.iter().position(|(cached_base, _)| *cached_base == base.0);
+            let index = state
+                .open
+                .iter()
+                .position(|(cached_base, _)| *cached_base == base.0);
             index.map(|index| state.open.remove(index).1)
         };
         let file = match open {
@@ -443,7 +512,11 @@ impl Segments {
     }
 
     fn segment(&self, base: u64, length: u64) -> Segment {
-        Segment { base: Lsn(base), length, path: self.path(base) }
+        Segment {
+            base: Lsn(base),
+            length,
+            path: self.path(base),
+        }
     }
 
     fn forget(&self, base: Lsn) -> Option<u64> {

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use corriere_broker_store::fs::{FileSystem, is_full, is_out_of_handles};
 use corriere_broker_store::{
-    Attempt, AttemptSlot, Backup, BackupError, Completion, DiskUsage, Durability, LoadCallback, MessageStore,
-    OpenedStore, Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreOperation,
-    StoreTransaction, StoreWatcher, StoredId, WriteBatch,
+    Attempt, AttemptSlot, Backup, BackupError, Completion, DiskUsage, Durability, LoadCallback,
+    MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError,
+    StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
 };
 use parking_lot::Mutex;
 
@@ -92,12 +92,19 @@ impl JournalStore {
     ///
     /// # Errors
     /// See [`OpenError`]. The directory is unchanged unless an I/O error interrupted recovery.
-    #[expect(clippy::needless_pass_by_value, reason = "the store takes ownership of the file system")]
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "the store takes ownership of the file system"
+    )]
     pub fn open(files: Arc<dyn FileSystem>, options: JournalOptions) -> Result<Self, OpenError> {
         let core = Arc::new(Core::open(&files, options, false)?);
         let directory = core.options.directory.clone();
         let threads = Threads::start(&core).map_err(OpenError::io(&directory))?;
-        Ok(Self { core, threads: Some(threads), is_closed: Mutex::new(false) })
+        Ok(Self {
+            core,
+            threads: Some(threads),
+            is_closed: Mutex::new(false),
+        })
     }
 
     /// Opens the journal without background threads, for deterministic tests. Work happens only in
@@ -106,10 +113,20 @@ impl JournalStore {
     ///
     /// # Errors
     /// See [`JournalStore::open`].
-    #[expect(clippy::needless_pass_by_value, reason = "the store takes ownership of the file system")]
-    pub fn open_stepwise(files: Arc<dyn FileSystem>, options: JournalOptions) -> Result<Self, OpenError> {
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "the store takes ownership of the file system"
+    )]
+    pub fn open_stepwise(
+        files: Arc<dyn FileSystem>,
+        options: JournalOptions,
+    ) -> Result<Self, OpenError> {
         let core = Arc::new(Core::open(&files, options, true)?);
-        Ok(Self { core, threads: None, is_closed: Mutex::new(false) })
+        Ok(Self {
+            core,
+            threads: None,
+            is_closed: Mutex::new(false),
+        })
     }
 
     /// Manually drives a store opened with [`JournalStore::open_stepwise`].
@@ -152,14 +169,21 @@ impl JournalStore {
 
 impl MessageStore for JournalStore {
     fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        let recovered = self.core.recovered.lock().take().ok_or(StoreError::Closed)?;
+        let recovered = self
+            .core
+            .recovered
+            .lock()
+            .take()
+            .ok_or(StoreError::Closed)?;
         self.core.status.watch(watcher);
         let core = Arc::clone(&self.core);
         let attempts = move |slot, attempt| core.record_attempt(slot, attempt);
         let core = Arc::clone(&self.core);
         let dispatches = move |marks: &[_]| {
             if !core.status.has_failed() {
-                marks.iter().for_each(|&(slot, mark)| core.attempts.mark(slot, mark));
+                marks
+                    .iter()
+                    .for_each(|&(slot, mark)| core.attempts.mark(slot, mark));
             }
         };
         Ok(OpenedStore {
@@ -174,21 +198,30 @@ impl MessageStore for JournalStore {
         if batch.resumes_appends {
             self.core.status.resume_appends();
         }
-        self.core.submit(&batch.operations, completion, batch.is_awaited);
+        self.core
+            .submit(&batch.operations, completion, batch.is_awaited);
     }
 
     fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        self.core.shared_index.request(ReadRequest::Load(ids, completion));
+        self.core
+            .shared_index
+            .request(ReadRequest::Load(ids, completion));
     }
 
     fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        self.core.shared_index.request(ReadRequest::Scan(range, completion));
+        self.core
+            .shared_index
+            .request(ReadRequest::Scan(range, completion));
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
         let options = &self.core.options;
         let used = self.core.segments.used_bytes();
-        Some(DiskUsage::new(options.directory.clone(), used, options.store_limit))
+        Some(DiskUsage::new(
+            options.directory.clone(),
+            used,
+            options.store_limit,
+        ))
     }
 
     fn scrub_status(&self) -> Option<ScrubStatus> {
@@ -235,7 +268,11 @@ impl Drop for JournalStore {
 }
 
 impl Core {
-    fn open(files: &Arc<dyn FileSystem>, options: JournalOptions, stepwise: bool) -> Result<Self, OpenError> {
+    fn open(
+        files: &Arc<dyn FileSystem>,
+        options: JournalOptions,
+        stepwise: bool,
+    ) -> Result<Self, OpenError> {
         let crashed = Arc::new(AtomicBool::new(false));
         let opened = recovery::open(files, &options, &crashed)?;
         let context = CommitContext {
@@ -247,11 +284,21 @@ impl Core {
             housekeeper: Arc::default(),
             status: Arc::default(),
         };
-        context.status.durable.store(opened.writer.end().0, Ordering::Release);
-        context.status.checkpointed.store(opened.writer.end().0, Ordering::Release);
+        context
+            .status
+            .durable
+            .store(opened.writer.end().0, Ordering::Release);
+        context
+            .status
+            .checkpointed
+            .store(opened.writer.end().0, Ordering::Release);
         let core = Self {
             maintenance: Maintenance::new(&context),
-            scrubber: Scrubber::new(&options, Arc::clone(&opened.segments), Arc::clone(&opened.index)),
+            scrubber: Scrubber::new(
+                &options,
+                Arc::clone(&opened.segments),
+                Arc::clone(&opened.index),
+            ),
             checkpointer: Mutex::new(Checkpointer {
                 checkpoint: opened.checkpoint,
                 position: opened.position,
@@ -285,8 +332,11 @@ impl Core {
     /// Runs `work`. If `work` panics, marks the store as failed, so that callers get an error instead of
     /// waiting forever for a dead thread.
     fn fail_on_panic(&self, work: impl FnOnce(&Self)) {
-        let Err(panic) = corriere_core::panic::catch_panic_sync(|| work(self)) else { return };
-        self.status.fail(&StoreError::Io(format!("journal panicked: {panic}")));
+        let Err(panic) = corriere_core::panic::catch_panic_sync(|| work(self)) else {
+            return;
+        };
+        self.status
+            .fail(&StoreError::Io(format!("journal panicked: {panic}")));
         self.write_queue.shut_down(ShutdownMode::Crash);
         self.status.notify_watchers();
         self.shared_index.abort();
@@ -300,30 +350,48 @@ impl Core {
     }
 
     fn submit(&self, operations: &[StoreOperation], completion: Completion, is_awaited: bool) {
-        let (requested, part, rejection) = match Submission::new(operations, self.segments.large_threshold())
-        {
-            Ok(part) => (part.durability(), Some(part), None),
-            Err(error) => {
-                let transactions = operations.iter().filter_map(invalidated_transaction);
-                // A transaction whose id is too long to encode has no records, so it needs no tracking.
-                let has_records = |transaction: &StoreTransaction| {
-                    Submission::rollback(transaction.clone(), self.segments.large_threshold()).is_some()
-                };
-                let transactions = transactions.filter(has_records).collect();
-                let rejection = Box::new(Rejection { error, transactions });
-                (StoreOperation::durability(operations), None, Some(rejection))
-            }
-        };
+        let (requested, part, rejection) =
+            match Submission::new(operations, self.segments.large_threshold()) {
+                Ok(part) => (part.durability(), Some(part), None),
+                Err(error) => {
+                    let transactions = operations.iter().filter_map(invalidated_transaction);
+                    // A transaction whose id is too long to encode has no records, so it needs no tracking.
+                    let has_records = |transaction: &StoreTransaction| {
+                        Submission::rollback(transaction.clone(), self.segments.large_threshold())
+                            .is_some()
+                    };
+                    let transactions = transactions.filter(has_records).collect();
+                    let rejection = Box::new(Rejection {
+                        error,
+                        transactions,
+                    });
+                    (
+                        StoreOperation::durability(operations),
+                        None,
+                        Some(rejection),
+                    )
+                }
+            };
         let durability = self.effective_durability(requested);
-        let waiter = Waiter { durability, completion, rejection };
+        let waiter = Waiter {
+            durability,
+            completion,
+            rejection,
+        };
         let pushed = match part {
-            Some(part) if !self.stepwise && durability == Durability::Written && may_overtake(operations) => {
+            Some(part)
+                if !self.stepwise
+                    && durability == Durability::Written
+                    && may_overtake(operations) =>
+            {
                 self.write_queue.push_fast_path(waiter, part, is_awaited)
             }
             part => self.write_queue.push(waiter, part),
         };
         if let Err(waiter) = pushed {
-            waiter.completion.complete(Err(self.status.failed().unwrap_or(StoreError::Closed)));
+            waiter
+                .completion
+                .complete(Err(self.status.failed().unwrap_or(StoreError::Closed)));
         }
     }
 
@@ -333,7 +401,9 @@ impl Core {
     /// If `is_ack_thread` is set, the acks are written only if the writer thread is currently in an fsync.
     fn write_acks(&self, is_ack_thread: bool) {
         let mut committer = self.committer.lock();
-        let acks = self.write_queue.take_fast_path(is_ack_thread, |acks| committer.can_write_fast_path(acks));
+        let acks = self
+            .write_queue
+            .take_fast_path(is_ack_thread, |acks| committer.can_write_fast_path(acks));
         let Some(mut acks) = acks else { return };
         let done = committer.commit(&mut acks, false);
         if !acks.waiters.is_empty() {
@@ -353,15 +423,26 @@ impl Core {
         self.report_reserve();
         self.status.notify_watchers();
         batch.clear();
-        let CommitResult { mut finished, unsynced } = done;
+        let CommitResult {
+            mut finished,
+            unsynced,
+        } = done;
         let confirmable = match unsynced {
             Some(unsynced) => self.write_queue.while_syncing(|| self.sync(&unsynced)),
-            None if finished.iter().all(|(durability, _)| *durability == Durability::Staged) => Ok(()),
+            None if finished
+                .iter()
+                .all(|(durability, _)| *durability == Durability::Staged) =>
+            {
+                Ok(())
+            }
             None => self.check_ownership(),
         };
         if let Err(error) = confirmable {
             // A failed store confirms nothing, not even submissions that did not need the sync.
-            for (_, finished) in finished.iter_mut().filter(|(_, finished)| finished.outcome.is_ok()) {
+            for (_, finished) in finished
+                .iter_mut()
+                .filter(|(_, finished)| finished.outcome.is_ok())
+            {
                 finished.outcome = Err(error.clone());
             }
         }
@@ -372,7 +453,11 @@ impl Core {
     ///
     /// If the journal runs out of space and `may_checkpoint` is true, this method writes a checkpoint to free
     /// obsolete segments and then retries. Writes that still do not fit are put back in the write queue.
-    fn commit_reclaiming_space(&self, batch: &mut WriteGroup, may_checkpoint: bool) -> CommitResult {
+    fn commit_reclaiming_space(
+        &self,
+        batch: &mut WriteGroup,
+        may_checkpoint: bool,
+    ) -> CommitResult {
         let mut done = self.committer.lock().commit(batch, false);
         while !batch.waiters.is_empty() && may_checkpoint {
             if let Err(error) = self.checkpoint() {
@@ -386,12 +471,13 @@ impl Core {
             }
         }
         if !batch.waiters.is_empty()
-            && let Some(mut rejected) = self.write_queue.defer(std::mem::take(batch), !may_checkpoint)
+            && let Some(mut rejected) = self
+                .write_queue
+                .defer(std::mem::take(batch), !may_checkpoint)
         {
-            let error = self
-                .status
-                .full()
-                .unwrap_or_else(|| StoreError::Full { reason: "no space was freed before shutdown".into() });
+            let error = self.status.full().unwrap_or_else(|| StoreError::Full {
+                reason: "no space was freed before shutdown".into(),
+            });
             done.append(CommitResult::failed(&mut rejected, &error));
         }
         done
@@ -434,7 +520,10 @@ impl Core {
         if !self.reports_reserve.load(Ordering::Acquire) {
             return;
         }
-        if self.status.update_reserve(|| self.segments.reserve_in_use()) {
+        if self
+            .status
+            .update_reserve(|| self.segments.reserve_in_use())
+        {
             // Much of the space may hold messages that have been consumed.
             self.housekeeper.request_checkpoint();
         }
@@ -463,12 +552,18 @@ impl Core {
         obsolete.pop();
         obsolete.retain(|segment| dead.binary_search(&segment.base).is_ok());
         let bytes: u64 = obsolete.iter().map(|segment| segment.length).sum();
-        bytes >= self.options.checkpoint_size.div_ceil(EARLY_CHECKPOINT_DIVISOR)
+        bytes
+            >= self
+                .options
+                .checkpoint_size
+                .div_ceil(EARLY_CHECKPOINT_DIVISOR)
     }
 
     fn preallocate_spares(&self, target: usize) {
         while !self.status.has_failed() && self.segments.spares() < target {
-            if target > Segments::RESERVED_SPARES && !self.segments.fits(self.segments.max_file_length()) {
+            if target > Segments::RESERVED_SPARES
+                && !self.segments.fits(self.segments.max_file_length())
+            {
                 break;
             }
             if let Err(error) = self.segments.prepare_spare() {
@@ -482,12 +577,20 @@ impl Core {
     /// Runs completion callbacks in order. If the store has failed, replaces I/O errors with
     /// `StoreError::Failed`, which tells the caller that the batch may or may not have reached the disk.
     fn complete(&self, finished: Vec<(Durability, ReadyCompletion)>) {
-        Completion::complete_all(finished.into_iter().map(|(_, ReadyCompletion { completion, outcome })| {
-            match (&outcome, self.status.failed()) {
-                (Err(StoreError::Io(_)), Some(failed)) => (completion, Err(failed)),
-                _ => (completion, outcome),
-            }
-        }));
+        Completion::complete_all(finished.into_iter().map(
+            |(
+                _,
+                ReadyCompletion {
+                    completion,
+                    outcome,
+                },
+            )| {
+                match (&outcome, self.status.failed()) {
+                    (Err(StoreError::Io(_)), Some(failed)) => (completion, Err(failed)),
+                    _ => (completion, outcome),
+                }
+            },
+        ));
     }
 
     /// Syncs all unsynced writes.
@@ -515,7 +618,9 @@ impl Core {
     fn effective_durability(&self, requested: Durability) -> Durability {
         match requested {
             Durability::Durable if !self.options.sync_on_write => Durability::Written,
-            Durability::Written if self.options.sync_on_write && self.options.ack_sync => Durability::Durable,
+            Durability::Written if self.options.sync_on_write && self.options.ack_sync => {
+                Durability::Durable
+            }
             unchanged => unchanged,
         }
     }
@@ -556,8 +661,10 @@ impl Core {
         }
         self.check_ownership()?;
         let mut checkpointer = self.checkpointer.lock();
-        let written = checkpointer
-            .checkpoint(|lsn| self.wait_until_durable(lsn), |error| self.checkpoint_failed(error));
+        let written = checkpointer.checkpoint(
+            |lsn| self.wait_until_durable(lsn),
+            |error| self.checkpoint_failed(error),
+        );
         drop(checkpointer);
         self.status.notify_watchers();
         written
@@ -590,10 +697,15 @@ impl Core {
             return StoreError::Closed;
         }
         if is_full(error) || is_out_of_handles(error) {
-            return StoreError::Full { reason: message.into() };
+            return StoreError::Full {
+                reason: message.into(),
+            };
         }
         let error = if error.kind() == io::ErrorKind::InvalidData {
-            StoreError::Corrupt { location: path.display().to_string(), reason: error.to_string() }
+            StoreError::Corrupt {
+                location: path.display().to_string(),
+                reason: error.to_string(),
+            }
         } else {
             StoreError::Io(message)
         };
@@ -634,7 +746,11 @@ impl Core {
     /// Fails all outstanding requests and releases the directory lock.
     fn abort(&self) {
         let waiters = self.write_queue.take(WriteGroup::default()).waiters;
-        Completion::complete_all(waiters.into_iter().map(|it| (it.completion, Err(StoreError::Closed))));
+        Completion::complete_all(
+            waiters
+                .into_iter()
+                .map(|it| (it.completion, Err(StoreError::Closed))),
+        );
         self.shared_index.abort();
         self.dir_lock.release();
     }
@@ -664,5 +780,13 @@ fn invalidated_transaction(operation: &StoreOperation) -> Option<StoreTransactio
 /// Only non-transacted removals can be reordered. Delivery state updates must stay in order, because each
 /// update overwrites the previous state.
 fn may_overtake(operations: &[StoreOperation]) -> bool {
-    operations.iter().all(|operation| matches!(operation, StoreOperation::Remove { transaction: None, .. }))
+    operations.iter().all(|operation| {
+        matches!(
+            operation,
+            StoreOperation::Remove {
+                transaction: None,
+                ..
+            }
+        )
+    })
 }

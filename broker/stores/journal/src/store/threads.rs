@@ -79,14 +79,22 @@ impl Threads {
 }
 
 impl Handle {
-    fn spawn(name: &str, core: &Arc<Core>, work: impl FnOnce(&Core) + Send + 'static) -> io::Result<Self> {
+    fn spawn(
+        name: &str,
+        core: &Arc<Core>,
+        work: impl FnOnce(&Core) + Send + 'static,
+    ) -> io::Result<Self> {
         let core = Arc::clone(core);
-        let spawned = thread::Builder::new().name(name.to_owned()).spawn(move || core.fail_on_panic(work))?;
+        let spawned = thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || core.fail_on_panic(work))?;
         Ok(Self(Mutex::new(Some(spawned))))
     }
 
     fn join(&self) {
-        let Some(handle) = self.0.lock().take() else { return };
+        let Some(handle) = self.0.lock().take() else {
+            return;
+        };
         // A callback may drop the store on one of these threads, which cannot join itself.
         if handle.thread().id() != thread::current().id() {
             // A panic has already been reported by the panic hook.
@@ -130,16 +138,25 @@ fn run_housekeeper(core: &Core) {
     let pace = |write: PendingWrite| {
         core.housekeep();
         core.maintenance.page_out();
-        let mut pauses = (0..MAX_COMPACTION_PAUSES).take_while(|_| core.housekeeper.pause(COMPACTION_PAUSE));
+        let mut pauses =
+            (0..MAX_COMPACTION_PAUSES).take_while(|_| core.housekeeper.pause(COMPACTION_PAUSE));
         pauses.find_map(|_| write.try_recv().ok()) == Some(Ok(()))
     };
     let clean_up = || {
         core.maintenance.page_out();
         while checkpoint() && core.maintenance.compact(pace) {}
-        let idle_period = core.options.cleanup_interval.saturating_mul(2).max(MIN_IDLE_PERIOD);
-        if core.status.full().is_none() && !core.status.has_failed() && core.housekeeper.is_idle(idle_period)
+        let idle_period = core
+            .options
+            .cleanup_interval
+            .saturating_mul(2)
+            .max(MIN_IDLE_PERIOD);
+        if core.status.full().is_none()
+            && !core.status.has_failed()
+            && core.housekeeper.is_idle(idle_period)
         {
-            core.housekeeper.is_write_heavy.store(false, Ordering::Relaxed);
+            core.housekeeper
+                .is_write_heavy
+                .store(false, Ordering::Relaxed);
             while let Ok(true) = core.segments.delete_spare(Segments::RESERVED_SPARES + 1) {}
         }
     };
@@ -151,11 +168,13 @@ fn run_housekeeper(core: &Core) {
     };
     // Users who have filled their share of the reserve write nothing that would request a checkpoint.
     let interval = || {
-        if core.reports_reserve.load(Ordering::Acquire) && core.segments.reserve_in_use().is_some() {
+        if core.reports_reserve.load(Ordering::Acquire) && core.segments.reserve_in_use().is_some()
+        {
             core.options.cleanup_interval.min(RETRY_INTERVAL)
         } else {
             core.options.cleanup_interval
         }
     };
-    core.housekeeper.run(&core.status, interval, housekeep, clean_up);
+    core.housekeeper
+        .run(&core.status, interval, housekeep, clean_up);
 }

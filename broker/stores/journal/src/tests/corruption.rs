@@ -41,7 +41,11 @@ fn write_fixture() -> Fixture {
         let first = result.entries[0].lsn.0 - batch::HEADER_BYTES as u64;
         assert!(first == previous_end || first.is_multiple_of(LENGTH));
         // Exclude the padding, where corruption is harmless.
-        let end = result.entries.last().map(|entry| entry.lsn.0 + u64::from(entry.length)).unwrap();
+        let end = result
+            .entries
+            .last()
+            .map(|entry| entry.lsn.0 + u64::from(entry.length))
+            .unwrap();
         batches.push((first..end, appended_ids(&result.entries)));
         if batch % 2 == 0 || batch < 6 {
             journal.writer.sync().unwrap();
@@ -49,7 +53,12 @@ fn write_fixture() -> Fixture {
     }
     let confirmed = journal.writer.durable().0;
     assert!(known_durable < confirmed || confirmed < journal.writer.end().0);
-    Fixture { journal, batches, known_durable, confirmed }
+    Fixture {
+        journal,
+        batches,
+        known_durable,
+        confirmed,
+    }
 }
 
 impl Fixture {
@@ -70,7 +79,12 @@ impl Fixture {
         match read {
             Ok((entries, scanned)) => {
                 let found = appended_ids(&entries);
-                let all = self.batches.iter().flat_map(|(_, stored)| stored).copied().collect::<Vec<_>>();
+                let all = self
+                    .batches
+                    .iter()
+                    .flat_map(|(_, stored)| stored)
+                    .copied()
+                    .collect::<Vec<_>>();
                 assert!(all.starts_with(&found), "{context}: {found:?}");
                 assert!(found.len() >= intact.len(), "{context}: {found:?}");
                 assert!(scanned.durable <= scanned.end, "{context}");
@@ -78,8 +92,15 @@ impl Fixture {
             }
             Err(ScanError::Corrupt { file, offset, .. }) => {
                 let limit = self.known_durable.max(tail.durable.0);
-                assert!(start < limit, "{context}: error at offset {offset}, but no durable data was lost");
-                assert_eq!((file, offset), (segment(segment_of(start)), start % LENGTH), "{context}");
+                assert!(
+                    start < limit,
+                    "{context}: error at offset {offset}, but no durable data was lost"
+                );
+                assert_eq!(
+                    (file, offset),
+                    (segment(segment_of(start)), start % LENGTH),
+                    "{context}"
+                );
                 true
             }
             Err(other) => panic!("{context}: {other}"),
@@ -92,7 +113,10 @@ impl Fixture {
         let intact = self.batches.iter().filter(|(range, _)| range.end <= lsn);
         let containing = self.batches.iter().find(|(range, _)| range.end > lsn);
         let start = containing.map_or(lsn, |(range, _)| range.start);
-        (start, intact.flat_map(|(_, stored)| stored).copied().collect())
+        (
+            start,
+            intact.flat_map(|(_, stored)| stored).copied().collect(),
+        )
     }
 }
 
@@ -118,18 +142,31 @@ fn check_bit_flips(bits_per_byte: u32) {
     let tail = Tail::default();
     let mut rejections = 0;
     for lsn in end - 4_096..end {
-        for bit in (0..8).cycle().skip((lsn % 8) as usize).take(bits_per_byte as usize) {
-            let flip = || fixture.journal.files.flip(segment(segment_of(lsn)), lsn % LENGTH, bit);
+        for bit in (0..8)
+            .cycle()
+            .skip((lsn % 8) as usize)
+            .take(bits_per_byte as usize)
+        {
+            let flip = || {
+                fixture
+                    .journal
+                    .files
+                    .flip(segment(segment_of(lsn)), lsn % LENGTH, bit)
+            };
             flip();
             // Reuse the open segments, because the set of files does not change.
             let mut entries = Vec::new();
             let read = scan(&fixture.journal.segments, tail, |entry| entries.push(entry));
             let read = read.map(|scanned| (entries, scanned));
-            rejections += u32::from(fixture.check_read(read, lsn, tail, &format!("bit {bit} of {lsn:#x}")));
+            rejections +=
+                u32::from(fixture.check_read(read, lsn, tail, &format!("bit {bit} of {lsn:#x}")));
             flip();
         }
     }
-    assert!(rejections > 125 * bits_per_byte, "only {rejections} flips were reported");
+    assert!(
+        rejections > 125 * bits_per_byte,
+        "only {rejections} flips were reported"
+    );
     assert!(!fixture.check(end, tail, "restored"));
 }
 
@@ -153,7 +190,10 @@ fn check_truncations(step: u32) {
         let fixture = write_fixture();
         let tail = Tail::default();
         // Check with the later segments present, and then without them.
-        fixture.journal.files.truncate(segment(segment_of(lsn)), lsn % LENGTH);
+        fixture
+            .journal
+            .files
+            .truncate(segment(segment_of(lsn)), lsn % LENGTH);
         rejections += u32::from(fixture.check(lsn, tail, &format!("truncated at {lsn:#x}")));
         for later in (segment_of(lsn)..end).step_by(LENGTH as usize).skip(1) {
             fixture.journal.files.remove_now(segment(later));
@@ -163,13 +203,18 @@ fn check_truncations(step: u32) {
             assert_writing_resumes(&fixture, lsn);
         }
     }
-    assert!(rejections > 100 / step, "only {rejections} truncations were reported");
+    assert!(
+        rejections > 100 / step,
+        "only {rejections} truncations were reported"
+    );
 }
 
 /// Recovers the truncated journal and writes more records. Asserts that a second replay returns the new
 /// records and none of the records that recovery discarded.
 fn assert_writing_resumes(fixture: &Fixture, truncated_at: u64) {
-    let Ok((entries, _)) = fixture.journal.read(Tail::default()) else { return };
+    let Ok((entries, _)) = fixture.journal.read(Tail::default()) else {
+        return;
+    };
     let files = fixture.journal.files.clone();
     let (mut next, ..) = Journal::resume(files, LENGTH, Tail::default());
     next.write(&[vec![append(100, 10)]]).unwrap();
@@ -187,18 +232,30 @@ fn corrupt_last_batch_is_an_error_if_it_is_known_to_be_durable() {
     let fixture = write_fixture();
     let (last, _) = fixture.batches.last().unwrap();
     let end = fixture.journal.writer.end();
-    let tail = Tail { durable: end, ..Tail::default() };
+    let tail = Tail {
+        durable: end,
+        ..Tail::default()
+    };
     assert!(!fixture.check(end.0, tail, "intact"));
-    fixture.journal.files.flip(segment(segment_of(last.start)), last.start % LENGTH + 70, 0);
+    fixture
+        .journal
+        .files
+        .flip(segment(segment_of(last.start)), last.start % LENGTH + 70, 0);
     let error = fixture.journal.read(tail).unwrap_err().to_string();
     let file = segment(segment_of(last.start)).display().to_string();
-    let expected = format!("{file}, offset {}: batch checksum mismatch", last.start % LENGTH);
+    let expected = format!(
+        "{file}, offset {}: batch checksum mismatch",
+        last.start % LENGTH
+    );
     assert!(error.starts_with(&expected), "{error}");
     assert!(error.contains(&format!("durable up to {end}")), "{error}");
 
     let (_, scanned) = fixture.journal.read(Tail::default()).unwrap();
     let torn = scanned.torn_tail.unwrap();
-    assert_eq!((scanned.end.0, torn.offset), (last.start, last.start % LENGTH));
+    assert_eq!(
+        (scanned.end.0, torn.offset),
+        (last.start, last.start % LENGTH)
+    );
     assert!(fixture.confirmed >= last.start);
 }
 
@@ -210,14 +267,23 @@ fn replay_fails_if_a_segment_is_missing() {
         let path = fixture.journal.segments.live()[missing].path.clone();
         fixture.journal.files.remove_now(&path);
         let error = fixture.journal.read(Tail::default()).unwrap_err();
-        assert!(matches!(&error, ScanError::Missing { file, .. } if *file == path), "{error}");
+        assert!(
+            matches!(&error, ScanError::Missing { file, .. } if *file == path),
+            "{error}"
+        );
     }
     let fixture = write_fixture();
     let last = fixture.journal.segments.live()[count - 1].clone();
     fixture.journal.files.remove_now(&last.path);
-    let tail = Tail { durable: fixture.journal.writer.end(), ..Tail::default() };
+    let tail = Tail {
+        durable: fixture.journal.writer.end(),
+        ..Tail::default()
+    };
     let error = fixture.journal.read(tail).unwrap_err().to_string();
-    assert!(error.contains("missing") || error.contains("no batch header found"), "{error}");
+    assert!(
+        error.contains("missing") || error.contains("no batch header found"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -238,7 +304,10 @@ fn batch_with_a_newer_format_version_is_not_reported_as_corrupt() {
     bytes[56..60].copy_from_slice(&checksum.to_le_bytes());
     file.write_all_at(&bytes, 0).unwrap();
     let error = journal.read(Tail::default()).unwrap_err().to_string();
-    assert!(error.contains("newer version (journal format 3, supported: 2)"), "{error}");
+    assert!(
+        error.contains("newer version (journal format 3, supported: 2)"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -251,16 +320,24 @@ fn corrupt_length_fields_are_rejected_without_a_huge_allocation() {
     let is_corrupt = |error| matches!(error, StoreError::Corrupt { .. });
     // Trusting any of these lengths would allocate 4 GiB.
     let reference = reference(entry);
-    let long = Reference { length: u32::MAX, ..reference };
+    let long = Reference {
+        length: u32::MAX,
+        ..reference
+    };
     let read = read_message(&journal.segments, StoredId(1), &long);
     assert!(is_corrupt(read.unwrap_err()));
-    file.write_all_at(&u32::MAX.to_le_bytes(), entry.lsn.0 + 4).unwrap();
+    file.write_all_at(&u32::MAX.to_le_bytes(), entry.lsn.0 + 4)
+        .unwrap();
     let read = read_message(&journal.segments, StoredId(1), &reference);
     assert!(is_corrupt(read.unwrap_err()));
     file.write_all_at(&u32::MAX.to_le_bytes(), 48).unwrap();
     let (entries, scanned) = journal.read(Tail::default()).unwrap();
     assert!(entries.is_empty());
-    assert_eq!(scanned.torn_tail.unwrap().bytes, LENGTH, "the size should be capped at the file length");
+    assert_eq!(
+        scanned.torn_tail.unwrap().bytes,
+        LENGTH,
+        "the size should be capped at the file length"
+    );
 }
 
 proptest! {

@@ -18,12 +18,18 @@ struct Oracle {
 
 impl Oracle {
     /// Randomly writes, syncs, checkpoints and recycles segments until the process crashes.
-    fn run_until_crash(&mut self, journal: &mut Journal, rng: &mut TestRng) -> Result<(), WriteError> {
+    fn run_until_crash(
+        &mut self,
+        journal: &mut Journal,
+        rng: &mut TestRng,
+    ) -> Result<(), WriteError> {
         loop {
             match rng.below(12) {
                 0 => {
                     journal.writer.sync()?;
-                    self.after_checkpoint.drain(..).for_each(|(stored, _)| self.checkpointed.push(stored));
+                    self.after_checkpoint
+                        .drain(..)
+                        .for_each(|(stored, _)| self.checkpointed.push(stored));
                     self.tail = tail_at(journal.writer.end(), self.tail.epoch);
                     for segment in journal.segments.live() {
                         if segment.end() <= self.tail.from
@@ -35,7 +41,9 @@ impl Oracle {
                 }
                 1..=4 => {
                     journal.writer.sync()?;
-                    self.after_checkpoint.iter_mut().for_each(|(_, confirmed)| *confirmed = true);
+                    self.after_checkpoint
+                        .iter_mut()
+                        .for_each(|(_, confirmed)| *confirmed = true);
                 }
                 _ => {
                     let parts = (0..1 + rng.below(3)).map(|_| {
@@ -58,9 +66,20 @@ impl Oracle {
     /// record.
     fn recover(&mut self, entries: &[Entry], scanned: &ScanResult, context: &str) {
         let found = appended_ids(entries);
-        let written = self.after_checkpoint.iter().map(|(stored, _)| *stored).collect::<Vec<_>>();
-        let confirmed = self.after_checkpoint.iter().filter(|(_, confirmed)| *confirmed).count();
-        assert!(written.starts_with(&found), "{context}: {found:?} of {written:?}");
+        let written = self
+            .after_checkpoint
+            .iter()
+            .map(|(stored, _)| *stored)
+            .collect::<Vec<_>>();
+        let confirmed = self
+            .after_checkpoint
+            .iter()
+            .filter(|(_, confirmed)| *confirmed)
+            .count();
+        assert!(
+            written.starts_with(&found),
+            "{context}: {found:?} of {written:?}"
+        );
         assert!(
             found.len() >= confirmed,
             "{context}: {found:?}, but {confirmed} of {written:?} were confirmed"
@@ -83,12 +102,16 @@ fn recovery_never_replays_stale_records_after_repeated_crashes() {
             let (mut journal, entries, scanned) = Journal::resume(files, 4_096, oracle.tail);
             oracle.recover(&entries, &scanned, &context);
             let operations = journal.files.operations();
-            journal.files.crash_at(operations + 1 + rng.below(60), rng.below(u64::MAX));
+            journal
+                .files
+                .crash_at(operations + 1 + rng.below(60), rng.below(u64::MAX));
             oracle.run_until_crash(&mut journal, &mut rng).unwrap_err();
             files = journal.files.crash(match rng.below(3) {
                 0 => CrashMode::Process,
                 1 => CrashMode::OnlySynced,
-                _ => CrashMode::PowerCut { seed: rng.below(u64::MAX) },
+                _ => CrashMode::PowerCut {
+                    seed: rng.below(u64::MAX),
+                },
             });
         }
     }

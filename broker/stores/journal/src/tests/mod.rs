@@ -58,15 +58,33 @@ impl Journal {
     /// Opens an existing journal. Returns the journal, the replayed records and the scan result.
     fn resume(files: SimFileSystem, length: u64, tail: Tail) -> (Self, Vec<Entry>, ScanResult) {
         let (segments, entries, scanned) = open(&files, length, tail).unwrap();
-        let writer =
-            Writer::resume(Arc::clone(&segments), scanned.end, scanned.epoch + 1, scanned.durable).unwrap();
-        (Self { files, length, segments, writer }, entries, scanned)
+        let writer = Writer::resume(
+            Arc::clone(&segments),
+            scanned.end,
+            scanned.epoch + 1,
+            scanned.durable,
+        )
+        .unwrap();
+        (
+            Self {
+                files,
+                length,
+                segments,
+                writer,
+            },
+            entries,
+            scanned,
+        )
     }
 
     fn write(&mut self, parts: &[Vec<StoreOperation>]) -> Result<WriteResult, WriteError> {
-        let encoded =
-            |part: &Vec<StoreOperation>| Submission::new(part, self.segments.large_threshold()).unwrap();
-        self.writer.write(&parts.iter().map(encoded).collect::<Vec<_>>(), WriteClass::Removal)
+        let encoded = |part: &Vec<StoreOperation>| {
+            Submission::new(part, self.segments.large_threshold()).unwrap()
+        };
+        self.writer.write(
+            &parts.iter().map(encoded).collect::<Vec<_>>(),
+            WriteClass::Removal,
+        )
     }
 
     fn read(&self, tail: Tail) -> Result<(Vec<Entry>, ScanResult), ScanError> {
@@ -106,8 +124,13 @@ fn append(stored: u64, bytes: usize) -> StoreOperation {
 }
 
 fn append_in(transaction: &StoreTransaction, stored: u64, bytes: usize) -> StoreOperation {
-    let StoreOperation::Append { stored, recipients, reason: enqueue_reason, message, .. } =
-        append(stored, bytes)
+    let StoreOperation::Append {
+        stored,
+        recipients,
+        reason: enqueue_reason,
+        message,
+        ..
+    } = append(stored, bytes)
     else {
         unreachable!("`append` always returns an `Append`")
     };
@@ -135,14 +158,36 @@ fn appended_ids(entries: &[Entry]) -> Vec<u64> {
 
 /// Builds the index entry for a message record.
 fn reference(entry: &Entry) -> Reference {
-    let Change::Append(AppendMeta { priority, expiration, size, large, .. }) = entry.change else {
+    let Change::Append(AppendMeta {
+        priority,
+        expiration,
+        size,
+        large,
+        ..
+    }) = entry.change
+    else {
         panic!("not a message record: {entry:?}")
     };
     let (lsn, length, state) = (entry.lsn, entry.length, DeliveryState::default());
-    Reference { lsn, length, queue: 0, sequence: 0, group: None, size, priority, expiration, state, large }
+    Reference {
+        lsn,
+        length,
+        queue: 0,
+        sequence: 0,
+        group: None,
+        size,
+        priority,
+        expiration,
+        state,
+        large,
+    }
 }
 
 /// Returns the replay starting point for a checkpoint at `end`.
 fn tail_at(end: Lsn, epoch: u64) -> Tail {
-    Tail { from: end, durable: end, epoch }
+    Tail {
+        from: end,
+        durable: end,
+        epoch,
+    }
 }

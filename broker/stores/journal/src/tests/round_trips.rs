@@ -8,7 +8,8 @@ use corriere_broker_store::{DeliveryState, Fact, Hold, RemoveReason, Subscriptio
 use corriere_core::id::Xid;
 use corriere_core::internal::{ConnectionIdInternals, MessageInternals, PropertiesInternals};
 use corriere_core::message::{
-    Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value, set_amqp_sections,
+    Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value,
+    set_amqp_sections,
 };
 use corriere_core::{ConnectionId, Destination, DestinationKind, Message, MessageId, Timestamp};
 use proptest::option;
@@ -47,12 +48,15 @@ fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
         Just(Body::Empty),
         Just(Body::Text(None)),
-        prop::collection::vec(any::<char>(), 0..600).prop_map(|text| Body::text(String::from_iter(text))),
+        prop::collection::vec(any::<char>(), 0..600)
+            .prop_map(|text| Body::text(String::from_iter(text))),
         bytes().prop_map(|bytes| Body::Bytes(BytesBody::new(bytes))),
         bytes().prop_map(|bytes| Body::Object(ObjectBody::new(bytes))),
         values().prop_map(|values| {
             let mut body = MapBody::new();
-            values.into_iter().for_each(|(name, value)| body.set_unchecked(name, value));
+            values
+                .into_iter()
+                .for_each(|(name, value)| body.set_unchecked(name, value));
             Body::Map(body)
         }),
         values().prop_map(|values| {
@@ -67,34 +71,52 @@ fn body() -> impl Strategy<Value = Body> {
 
 fn destination() -> impl Strategy<Value = Destination> {
     use DestinationKind::{Queue, TemporaryQueue, TemporaryTopic, Topic};
-    (prop::sample::select(vec![Queue, Topic, TemporaryQueue, TemporaryTopic]), text()).prop_map(
-        |(kind, name)| {
+    (
+        prop::sample::select(vec![Queue, Topic, TemporaryQueue, TemporaryTopic]),
+        text(),
+    )
+        .prop_map(|(kind, name)| {
             Destination::parse(&name, kind)
                 .unwrap_or_else(|_| Destination::parse("orders/eu \u{540d}", kind).unwrap())
-        },
-    )
+        })
 }
 
 fn message_id() -> impl Strategy<Value = MessageId> {
-    (text(), any::<u64>())
-        .prop_map(|(producer, sequence)| MessageId::new(Arc::from(format!("ID:{producer}")), sequence))
+    (text(), any::<u64>()).prop_map(|(producer, sequence)| {
+        MessageId::new(Arc::from(format!("ID:{producer}")), sequence)
+    })
 }
 
 fn message() -> impl Strategy<Value = Message> {
-    let basic = (0_u8..=9, any::<bool>(), any::<u64>(), option::of(any::<u64>()), option::of(message_id()));
-    let optional =
-        (option::of(destination()), option::of(text()), option::of(destination()), option::of(text()));
+    let basic = (
+        0_u8..=9,
+        any::<bool>(),
+        any::<u64>(),
+        option::of(any::<u64>()),
+        option::of(message_id()),
+    );
+    let optional = (
+        option::of(destination()),
+        option::of(text()),
+        option::of(destination()),
+        option::of(text()),
+    );
     (body(), values(), basic, optional).prop_map(|(body, properties, basic, optional)| {
         let mut message = Message::new(body);
         for (name, value) in properties {
-            message.properties_mut_unchecked().set_unchecked(name, value);
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, value);
         }
         let (priority, persistent, timestamp, expiration, message_id) = basic;
         let (destination, correlation_id, reply_to, message_type) = optional;
         let headers = message.headers_mut();
         headers.priority = Priority::new(priority).unwrap();
-        headers.delivery_mode =
-            if persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        headers.delivery_mode = if persistent {
+            DeliveryMode::Persistent
+        } else {
+            DeliveryMode::NonPersistent
+        };
         headers.timestamp = Timestamp(timestamp);
         headers.expiration = expiration.map(Timestamp);
         headers.message_id = message_id;
@@ -110,7 +132,11 @@ fn message() -> impl Strategy<Value = Message> {
 
 fn xid() -> impl Strategy<Value = Xid> {
     let bytes = || prop::collection::vec(any::<u8>(), 0..64).prop_map(Bytes::from);
-    (any::<i32>(), bytes(), bytes()).prop_map(|(format, global, branch)| Xid { format, global, branch })
+    (any::<i32>(), bytes(), bytes()).prop_map(|(format, global, branch)| Xid {
+        format,
+        global,
+        branch,
+    })
 }
 
 fn transaction() -> impl Strategy<Value = StoreTransaction> {
@@ -124,17 +150,31 @@ fn transaction() -> impl Strategy<Value = StoreTransaction> {
 }
 
 fn subscription() -> impl Strategy<Value = SubscriptionName> {
-    (text(), text())
-        .prop_map(|(client_id, name)| SubscriptionName { client_id: client_id.into(), name: name.into() })
+    (text(), text()).prop_map(|(client_id, name)| SubscriptionName {
+        client_id: client_id.into(),
+        name: name.into(),
+    })
 }
 
 fn addressee() -> impl Strategy<Value = Addressee> {
-    (destination(), option::of(subscription()), option::of(destination()), any::<bool>()).prop_map(
-        |(destination, subscription, header, is_own)| {
-            let header = if is_own { Some(destination.clone()) } else { header };
-            Addressee { destination, subscription, header }
-        },
+    (
+        destination(),
+        option::of(subscription()),
+        option::of(destination()),
+        any::<bool>(),
     )
+        .prop_map(|(destination, subscription, header, is_own)| {
+            let header = if is_own {
+                Some(destination.clone())
+            } else {
+                header
+            };
+            Addressee {
+                destination,
+                subscription,
+                header,
+            }
+        })
 }
 
 fn operation() -> impl Strategy<Value = StoreOperation> {
@@ -148,16 +188,21 @@ fn operation() -> impl Strategy<Value = StoreOperation> {
         RemoveReason::Purged,
         RemoveReason::MovedOut,
     ];
-    let state = (any::<u32>(), option::of((any::<u64>(), any::<u64>())), any::<(bool, bool)>()).prop_map(
-        |(failed, delay, (conversion, possibly_delivered))| DeliveryState {
-            failed_deliveries: failed,
-            not_before: delay.map(|(not_before, _)| Timestamp(not_before)),
-            since: Timestamp(delay.map_or(0, |(_, since)| since)),
-            conversion_failed: conversion,
-            possibly_delivered,
-            hold: [None, Some(Hold::Parked), Some(Hold::Superseded)][failed as usize % 3],
-        },
-    );
+    let state = (
+        any::<u32>(),
+        option::of((any::<u64>(), any::<u64>())),
+        any::<(bool, bool)>(),
+    )
+        .prop_map(
+            |(failed, delay, (conversion, possibly_delivered))| DeliveryState {
+                failed_deliveries: failed,
+                not_before: delay.map(|(not_before, _)| Timestamp(not_before)),
+                since: Timestamp(delay.map_or(0, |(_, since)| since)),
+                conversion_failed: conversion,
+                possibly_delivered,
+                hold: [None, Some(Hold::Parked), Some(Hold::Superseded)][failed as usize % 3],
+            },
+        );
     prop_oneof![
         1 => (stored(), prop::sample::select(reasons), option::of(transaction()))
             .prop_map(|(stored, reason, transaction)| StoreOperation::Remove { stored, reason, transaction }),
@@ -190,21 +235,53 @@ fn operation() -> impl Strategy<Value = StoreOperation> {
 /// encoded size, so it is copied from the actual result, `found`.
 fn expected(operation: &StoreOperation, found: &Change) -> Change {
     match operation.clone() {
-        StoreOperation::Append { stored, recipients, reason, message, transaction, .. } => {
-            Change::Append(appended(found, (stored, recipients, reason), &message, transaction))
+        StoreOperation::Append {
+            stored,
+            recipients,
+            reason,
+            message,
+            transaction,
+            ..
+        } => Change::Append(appended(
+            found,
+            (stored, recipients, reason),
+            &message,
+            transaction,
+        )),
+        StoreOperation::CreateSubscription {
+            subscription,
+            topic,
+            no_local,
+            selector,
+            shared,
+        } => Change::CreateSubscription {
+            subscription,
+            topic,
+            no_local,
+            selector,
+            shared,
+        },
+        StoreOperation::RemoveSubscription(subscription) => {
+            Change::RemoveSubscription(subscription)
         }
-        StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
-            Change::CreateSubscription { subscription, topic, no_local, selector, shared }
-        }
-        StoreOperation::RemoveSubscription(subscription) => Change::RemoveSubscription(subscription),
-        StoreOperation::Remove { stored, reason, transaction } => {
-            Change::Remove { stored, reason, transaction }
-        }
+        StoreOperation::Remove {
+            stored,
+            reason,
+            transaction,
+        } => Change::Remove {
+            stored,
+            reason,
+            transaction,
+        },
         StoreOperation::DeliveryState { stored, state } => Change::DeliveryState { stored, state },
         StoreOperation::RemoveQueue(queue) => Change::RemoveQueue(queue),
-        StoreOperation::SubscriptionOffline { subscription, since } => {
-            Change::SubscriptionOffline { subscription, since }
-        }
+        StoreOperation::SubscriptionOffline {
+            subscription,
+            since,
+        } => Change::SubscriptionOffline {
+            subscription,
+            since,
+        },
         StoreOperation::PutFact(fact) => Change::PutFact(fact),
         StoreOperation::DeleteFact(key) => Change::DeleteFact(key),
         StoreOperation::Prepare(xid) => Change::Prepare(xid),
@@ -241,7 +318,12 @@ fn appended(
 /// Returns `(first stored id, recipients, message)` for an append, and `None` for other operations.
 fn message_of(operation: &StoreOperation) -> Option<(StoredId, &[Addressee], &Arc<Message>)> {
     match operation {
-        StoreOperation::Append { stored, recipients, message, .. } => Some((*stored, recipients, message)),
+        StoreOperation::Append {
+            stored,
+            recipients,
+            message,
+            ..
+        } => Some((*stored, recipients, message)),
         _ => None,
     }
 }
@@ -284,7 +366,13 @@ proptest! {
 fn delivery_count_header_is_not_written_to_the_journal() {
     let mut journal = Journal::new(8_192);
     let received = Message::from_text("x").received(7);
-    let StoreOperation::Append { stored, recipients, reason: enqueue_reason, .. } = append(1, 0) else {
+    let StoreOperation::Append {
+        stored,
+        recipients,
+        reason: enqueue_reason,
+        ..
+    } = append(1, 0)
+    else {
         unreachable!()
     };
     let message = Arc::new(received.clone());
@@ -312,8 +400,20 @@ fn decoder_skips_unknown_optional_records_and_unknown_attributes() {
     let mut bytes = Vec::new();
     fields::put_attributes(&mut bytes, &[Some(b"known"), None, Some(b"later")]).unwrap();
     let mut reader = fields::FieldReader::new(&bytes);
-    assert_eq!(reader.attributes().unwrap().map(|it| it.map(|it| it.rest())), [Some(&b"known"[..]), None]);
+    assert_eq!(
+        reader
+            .attributes()
+            .unwrap()
+            .map(|it| it.map(|it| it.rest())),
+        [Some(&b"known"[..]), None]
+    );
     reader.finish().unwrap();
-    assert_eq!(record::read_change(b"r:\x80\0........later"), Ok(Change::Unknown));
-    assert_eq!(record::read_change(b"r:\x7f\0........later"), Err("unknown record kind"));
+    assert_eq!(
+        record::read_change(b"r:\x80\0........later"),
+        Ok(Change::Unknown)
+    );
+    assert_eq!(
+        record::read_change(b"r:\x7f\0........later"),
+        Err("unknown record kind")
+    );
 }

@@ -15,26 +15,56 @@ fn transaction_spanning_segments_is_replayed() {
     let mut journal = Journal::new(4_096);
     let transaction = local(1);
     for stored in 1..=30 {
-        journal.write(&[vec![append_in(&transaction, stored, 500)]]).unwrap();
+        journal
+            .write(&[vec![append_in(&transaction, stored, 500)]])
+            .unwrap();
     }
-    journal.write(&[vec![StoreOperation::Commit(transaction.clone())]]).unwrap();
+    journal
+        .write(&[vec![StoreOperation::Commit(transaction.clone())]])
+        .unwrap();
     journal.writer.sync().unwrap();
-    assert!(journal.segments.live().len() >= 5, "{:?}", journal.segments.live());
+    assert!(
+        journal.segments.live().len() >= 5,
+        "{:?}",
+        journal.segments.live()
+    );
     let (entries, scanned) = journal.read(Tail::default()).unwrap();
     assert_eq!(appended_ids(&entries), (1..=30).collect::<Vec<_>>());
-    assert_eq!(entries.last().map(|entry| &entry.change), Some(&Change::Commit(transaction)));
+    assert_eq!(
+        entries.last().map(|entry| &entry.change),
+        Some(&Change::Commit(transaction))
+    );
     assert_eq!((scanned.records, scanned.end), (31, journal.writer.end()));
 }
 
 #[test]
 fn write_that_fits_in_one_segment_is_not_split_across_segments() {
     let mut journal = Journal::new(4_096);
-    journal.write(&[vec![append(1, 600)], vec![append(2, 600)], vec![append(3, 600)]]).unwrap();
-    assert_eq!(journal.segments.live().len(), 1, "the three submissions should share one batch");
+    journal
+        .write(&[
+            vec![append(1, 600)],
+            vec![append(2, 600)],
+            vec![append(3, 600)],
+        ])
+        .unwrap();
+    assert_eq!(
+        journal.segments.live().len(),
+        1,
+        "the three submissions should share one batch"
+    );
     let submission = (4..8).map(|stored| append(stored, 700)).collect::<Vec<_>>();
     let written = journal.write(&[submission]).unwrap();
-    assert!(written.entries.iter().all(|entry| (0x1000..0x2000).contains(&entry.lsn.0)), "{written:?}");
-    assert_eq!(appended_ids(&journal.read(Tail::default()).unwrap().0), (1..8).collect::<Vec<_>>());
+    assert!(
+        written
+            .entries
+            .iter()
+            .all(|entry| (0x1000..0x2000).contains(&entry.lsn.0)),
+        "{written:?}"
+    );
+    assert_eq!(
+        appended_ids(&journal.read(Tail::default()).unwrap().0),
+        (1..8).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -44,8 +74,12 @@ fn write_that_spans_several_segments_is_atomic_across_a_crash() {
         journal.write(&[vec![append(1, 100)]]).unwrap();
         journal.writer.sync().unwrap();
         let before = journal.files.operations();
-        let submission = (2..40).map(|stored| append(stored, 700)).collect::<Vec<_>>();
-        journal.write(&[vec![append(100, 1)], submission, vec![append(101, 1)]]).unwrap();
+        let submission = (2..40)
+            .map(|stored| append(stored, 700))
+            .collect::<Vec<_>>();
+        journal
+            .write(&[vec![append(100, 1)], submission, vec![append(101, 1)]])
+            .unwrap();
         journal.writer.sync().unwrap();
         assert!(journal.segments.live().len() > 5);
         before..journal.files.operations()
@@ -56,7 +90,9 @@ fn write_that_spans_several_segments_is_atomic_across_a_crash() {
         journal.write(&[vec![append(1, 100)]]).unwrap();
         journal.writer.sync().unwrap();
         journal.files.crash_at(crash, 7);
-        let submission = (2..40).map(|stored| append(stored, 700)).collect::<Vec<_>>();
+        let submission = (2..40)
+            .map(|stored| append(stored, 700))
+            .collect::<Vec<_>>();
         let written = journal.write(&[vec![append(100, 1)], submission, vec![append(101, 1)]]);
         assert!(written.is_err() || journal.writer.sync().is_err());
         for mode in [CrashMode::Process, CrashMode::PowerCut { seed: crash }] {
@@ -64,8 +100,14 @@ fn write_that_spans_several_segments_is_atomic_across_a_crash() {
             let (mut next, entries, _) = Journal::resume(files, 4_096, Tail::default());
             let found = appended_ids(&entries);
             assert_eq!(found[0], 1, "crash at {crash}");
-            let recovered = found.iter().filter(|stored| (2..40).contains(*stored)).count();
-            assert!(recovered == 0 || recovered == 38, "crash at {crash}: {found:?}");
+            let recovered = found
+                .iter()
+                .filter(|stored| (2..40).contains(*stored))
+                .count();
+            assert!(
+                recovered == 0 || recovered == 38,
+                "crash at {crash}: {found:?}"
+            );
             seen.push(found.len());
             next.write(&[vec![append(200, 10)]]).unwrap();
             next.writer.sync().unwrap();
@@ -75,19 +117,35 @@ fn write_that_spans_several_segments_is_atomic_across_a_crash() {
     }
     seen.sort_unstable();
     seen.dedup();
-    assert!(seen.len() >= 3, "expected at least 3 distinct outcomes: {seen:?}");
+    assert!(
+        seen.len() >= 3,
+        "expected at least 3 distinct outcomes: {seen:?}"
+    );
 }
 
 #[test]
 fn large_body_is_stored_in_its_own_file_and_verified_when_read() {
     let mut journal = Journal::new(4_096);
-    let written = journal.write(&[vec![append(1, 100_000), append(2, 10)]]).unwrap();
+    let written = journal
+        .write(&[vec![append(1, 100_000), append(2, 10)]])
+        .unwrap();
     let entry = &written.entries[0];
-    let Change::Append(AppendMeta { large: Some(large), .. }) = entry.change else { panic!("{entry:?}") };
+    let Change::Append(AppendMeta {
+        large: Some(large), ..
+    }) = entry.change
+    else {
+        panic!("{entry:?}")
+    };
     assert!(entry.length < 200);
-    assert_eq!(journal.segments.large_files(), [(StoredId(1), large.length)]);
+    assert_eq!(
+        journal.segments.large_files(),
+        [(StoredId(1), large.length)]
+    );
     let read = || read_message(&journal.segments, StoredId(1), &reference(entry));
-    assert_eq!(read().unwrap().as_text().unwrap().map(str::len), Some(100_000));
+    assert_eq!(
+        read().unwrap().as_text().unwrap().map(str::len),
+        Some(100_000)
+    );
     let file = journal.segments.large_path(StoredId(1));
     journal.files.flip(&file, 70_000, 3);
     assert_eq!(
@@ -110,7 +168,8 @@ fn large_body_is_stored_in_its_own_file_and_verified_when_read() {
 fn encoder_copies_a_large_message_body_only_once() {
     const BODY_BYTES: usize = 20 << 20;
     let mut bytes = Vec::new();
-    let (_, large) = crate::format::record::put_record(&mut bytes, &append(1, BODY_BYTES), 1_024).unwrap();
+    let (_, large) =
+        crate::format::record::put_record(&mut bytes, &append(1, BODY_BYTES), 1_024).unwrap();
     let payload = large.unwrap().bytes;
     assert!(payload.len() > BODY_BYTES);
     assert!(
@@ -118,7 +177,11 @@ fn encoder_copies_a_large_message_body_only_once() {
         "{} bytes are reserved for {BODY_BYTES}",
         payload.capacity()
     );
-    assert!(bytes.capacity() < 4_096, "{} bytes are reserved for the record", bytes.capacity());
+    assert!(
+        bytes.capacity() < 4_096,
+        "{} bytes are reserved for the record",
+        bytes.capacity()
+    );
 }
 
 #[test]
@@ -144,13 +207,25 @@ fn full_disk_rejects_sends_but_keeps_reserved_segments_for_acks() {
         }
     };
     assert!(matches!(full, WriteError::Full { .. }), "{full}");
-    assert_eq!((sent, journal.segments.spares()), (2, Segments::RESERVED_SPARES));
+    assert_eq!(
+        (sent, journal.segments.spares()),
+        (2, Segments::RESERVED_SPARES)
+    );
     let before = journal.writer.end();
     let large = [Submission::new(&[append(98, 10), append(99, 5_000)], 1_024).unwrap()];
-    assert!(matches!(journal.writer.write(&large, WriteClass::Removal), Err(WriteError::Full { .. })));
-    assert_eq!((journal.writer.end(), journal.segments.large_files()), (before, vec![]));
+    assert!(matches!(
+        journal.writer.write(&large, WriteClass::Removal),
+        Err(WriteError::Full { .. })
+    ));
+    assert_eq!(
+        (journal.writer.end(), journal.segments.large_files()),
+        (before, vec![])
+    );
 
-    let acknowledge = StoreOperation::DeliveryState { stored: StoredId(0), state: Default::default() };
+    let acknowledge = StoreOperation::DeliveryState {
+        stored: StoredId(0),
+        state: Default::default(),
+    };
     let mut settled = 0;
     while let Ok(_written) = journal.write(&[vec![acknowledge.clone(); 20]]) {
         settled += 20;
@@ -158,11 +233,18 @@ fn full_disk_rejects_sends_but_keeps_reserved_segments_for_acks() {
     assert_eq!(journal.segments.spares(), 0);
     journal.writer.sync().unwrap();
     let (entries, _) = journal.read(Tail::default()).unwrap();
-    assert_eq!(entries.len(), sent as usize + settled, "only accepted records should be written");
+    assert_eq!(
+        entries.len(),
+        sent as usize + settled,
+        "only accepted records should be written"
+    );
     journal.files.limit(None);
     journal.writer.write(&send(7), WriteClass::Send).unwrap();
     assert_eq!(journal.segments.spares(), Segments::RESERVED_SPARES);
-    assert_eq!(appended_ids(&journal.read(Tail::default()).unwrap().0), [0, 1, 7]);
+    assert_eq!(
+        appended_ids(&journal.read(Tail::default()).unwrap().0),
+        [0, 1, 7]
+    );
 }
 
 #[test]
@@ -174,7 +256,10 @@ fn incomplete_spare_segment_is_deleted_after_preallocation_fails() {
         error: io::ErrorKind::StorageFull,
         persistent: false,
     });
-    assert_eq!(journal.segments.prepare_spare().unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(
+        journal.segments.prepare_spare().unwrap_err().kind(),
+        io::ErrorKind::StorageFull
+    );
     assert_eq!(journal.files.paths(), Vec::<PathBuf>::new());
     assert!(journal.segments.live().is_empty() && journal.segments.spares() == 0);
 
@@ -193,12 +278,19 @@ fn write_and_sync_errors_include_the_file_and_offset() {
         let mut journal = Journal::new(4_096);
         journal.write(&[vec![append(1, 10)]]).unwrap();
         journal.writer.sync().unwrap();
-        journal.files.fail(Fault { operation, nth: 1, error: io::ErrorKind::Other, persistent: false });
+        journal.files.fail(Fault {
+            operation,
+            nth: 1,
+            error: io::ErrorKind::Other,
+            persistent: false,
+        });
         let failed = match journal.write(&[vec![append(2, 10)]]) {
             Ok(_) => journal.writer.sync().unwrap_err(),
             Err(error) => error,
         };
-        let WriteError::Io { path, offset, .. } = failed else { panic!("{failed}") };
+        let WriteError::Io { path, offset, .. } = failed else {
+            panic!("{failed}")
+        };
         assert_eq!((path, offset), (segment(0), 512));
     }
 }
@@ -222,7 +314,10 @@ fn journal_can_be_reopened_and_written_with_a_different_segment_size() {
         shorter.write(&[vec![append(stored, 900)]]).unwrap();
     }
     shorter.writer.sync().unwrap();
-    assert_eq!(appended_ids(&shorter.read(Tail::default()).unwrap().0), (1..=60).collect::<Vec<_>>());
+    assert_eq!(
+        appended_ids(&shorter.read(Tail::default()).unwrap().0),
+        (1..=60).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -233,14 +328,25 @@ fn only_inactive_segments_can_be_recycled_or_archived() {
     }
     let live = journal.segments.live();
     let last = live.last().unwrap().base;
-    assert_eq!(journal.segments.recycle(last, None).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+    assert_eq!(
+        journal.segments.recycle(last, None).unwrap_err().kind(),
+        io::ErrorKind::InvalidInput
+    );
     let spares = journal.segments.spares();
     journal.segments.recycle(live[0].base, None).unwrap();
     assert_eq!(journal.segments.spares(), spares + 1);
     let archive = Path::new("/data/archive");
     let before = journal.files.contents(&live[1].path);
-    journal.segments.recycle(live[1].base, Some(archive)).unwrap();
-    assert_eq!(journal.files.contents(archive.join(live[1].path.file_name().unwrap())), before);
+    journal
+        .segments
+        .recycle(live[1].base, Some(archive))
+        .unwrap();
+    assert_eq!(
+        journal
+            .files
+            .contents(archive.join(live[1].path.file_name().unwrap())),
+        before
+    );
     assert_eq!(journal.segments.live(), live[2..]);
 }
 
@@ -258,25 +364,45 @@ fn crash_while_archiving_to_another_device_does_not_lose_the_segment() {
         journal.files.mount_device(archive);
         journal
     };
-    let exists = |files: &SimFileSystem, path: &Path| files.paths().iter().any(|existing| existing == path);
+    let exists =
+        |files: &SimFileSystem, path: &Path| files.paths().iter().any(|existing| existing == path);
     let to = archive.join(segment(0).file_name().unwrap());
     for crash in 1.. {
         let journal = setup();
         let expected = journal.files.contents(segment(0));
-        journal.files.crash_at(journal.files.operations() + crash, crash);
+        journal
+            .files
+            .crash_at(journal.files.operations() + crash, crash);
         let archived = journal.segments.recycle(Lsn(0), Some(archive));
-        for mode in [CrashMode::Process, CrashMode::PowerCut { seed: crash }, CrashMode::OnlySynced] {
+        for mode in [
+            CrashMode::Process,
+            CrashMode::PowerCut { seed: crash },
+            CrashMode::OnlySynced,
+        ] {
             let files = journal.files.crash(mode);
-            let copies = [segment(0), to.clone()].into_iter().filter(|path| exists(&files, path));
+            let copies = [segment(0), to.clone()]
+                .into_iter()
+                .filter(|path| exists(&files, path));
             let copies: Vec<_> = copies.map(|path| files.contents(path)).collect();
-            assert!(!copies.is_empty(), "crash at {crash}, {mode:?}: segment lost");
-            assert!(copies.iter().all(|copy| *copy == expected), "crash at {crash}, {mode:?}");
+            assert!(
+                !copies.is_empty(),
+                "crash at {crash}, {mode:?}: segment lost"
+            );
+            assert!(
+                copies.iter().all(|copy| *copy == expected),
+                "crash at {crash}, {mode:?}"
+            );
             if exists(&files, &segment(0)) {
                 let (next, ..) = Journal::resume(files, 4_096, Tail::default());
                 next.segments.recycle(Lsn(0), Some(archive)).unwrap();
                 assert!(!exists(&next.files, &segment(0)));
                 assert_eq!(next.files.contents(&to), expected);
-                assert!(next.files.paths().iter().all(|path| path.extension().unwrap() == "journal"));
+                assert!(
+                    next.files
+                        .paths()
+                        .iter()
+                        .all(|path| path.extension().unwrap() == "journal")
+                );
             }
         }
         if archived.is_ok() {
@@ -290,8 +416,12 @@ fn crash_while_archiving_to_another_device_does_not_lose_the_segment() {
 fn segment_is_kept_for_a_retry_if_it_cannot_be_archived() {
     let archive = Path::new("/archive");
     for is_other_device in [true, false] {
-        for operation in [Operation::Write, Operation::SyncData, Operation::SyncDirectory, Operation::Remove]
-        {
+        for operation in [
+            Operation::Write,
+            Operation::SyncData,
+            Operation::SyncDirectory,
+            Operation::Remove,
+        ] {
             let mut journal = Journal::new(4_096);
             for stored in 1..=6 {
                 journal.write(&[vec![append(stored, 900)]]).unwrap();
@@ -301,14 +431,29 @@ fn segment_is_kept_for_a_retry_if_it_cannot_be_archived() {
             }
             let expected = journal.files.contents(segment(0));
             let error = io::ErrorKind::StorageFull;
-            journal.files.fail(Fault { operation, nth: 1, error, persistent: false });
+            journal.files.fail(Fault {
+                operation,
+                nth: 1,
+                error,
+                persistent: false,
+            });
             if journal.segments.recycle(Lsn(0), Some(archive)).is_err() {
                 assert_eq!(journal.segments.live()[0].base, Lsn(0), "{operation:?}");
                 journal.segments.recycle(Lsn(0), Some(archive)).unwrap();
             }
             assert_eq!(journal.segments.live()[0].base, Lsn(4_096), "{operation:?}");
-            assert_eq!(journal.files.contents(archive.join(segment(0).file_name().unwrap())), expected);
-            let archived = journal.files.paths().into_iter().filter(|path| path.starts_with(archive)).count();
+            assert_eq!(
+                journal
+                    .files
+                    .contents(archive.join(segment(0).file_name().unwrap())),
+                expected
+            );
+            let archived = journal
+                .files
+                .paths()
+                .into_iter()
+                .filter(|path| path.starts_with(archive))
+                .count();
             assert_eq!(archived, 1, "{operation:?}");
         }
     }

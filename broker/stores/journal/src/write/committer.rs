@@ -106,7 +106,8 @@ impl Committer {
     /// non-transacted message removals, such as acks: they remain in `batch`, because the broker cannot
     /// resubmit them.
     pub(crate) fn commit(&mut self, batch: &mut WriteGroup, is_last_try: bool) -> CommitResult {
-        self.writer.advance_durable(Lsn(self.context.status.durable.load(Ordering::Acquire)));
+        self.writer
+            .advance_durable(Lsn(self.context.status.durable.load(Ordering::Acquire)));
         if let Some(error) = self.context.status.failed() {
             return CommitResult::failed(batch, &error);
         }
@@ -117,7 +118,9 @@ impl Committer {
             match self.write(&batch.parts, WriteClass::Send) {
                 WriteOutcome::Written => {
                     let done = batch.waiters.drain(..);
-                    return self.build_result(done.map(|waiter| (waiter.durability, waiter.finish(Ok(())))));
+                    return self.build_result(
+                        done.map(|waiter| (waiter.durability, waiter.finish(Ok(())))),
+                    );
                 }
                 // A rejection would roll back transactions that the other replicas commit.
                 WriteOutcome::Full(reason) if self.context.options.is_replica => {
@@ -146,12 +149,15 @@ impl Committer {
     /// not, the acks must wait for the next group commit.
     pub(crate) fn can_write_fast_path(&self, batch: &WriteGroup) -> bool {
         let is_healthy = !self.context.status.has_failed() && self.context.status.full().is_none();
-        is_healthy && self.pending_rollbacks.is_empty() && self.writer.fits_active_segment(&batch.parts)
+        is_healthy
+            && self.pending_rollbacks.is_empty()
+            && self.writer.fits_active_segment(&batch.parts)
     }
 
     /// Returns the range of the journal that has been written but not yet synced, if any.
     pub(crate) fn unsynced(&mut self) -> Option<SyncRange> {
-        self.writer.advance_durable(Lsn(self.context.status.durable.load(Ordering::Acquire)));
+        self.writer
+            .advance_durable(Lsn(self.context.status.durable.load(Ordering::Acquire)));
         self.begin_sync()
     }
 
@@ -188,7 +194,10 @@ impl Committer {
         for (owner, waiter) in batch.waiters.iter_mut().enumerate() {
             outcomes.push(Some(Ok(())));
             if let Some(rejection) = waiter.rejection.take() {
-                let Rejection { error, transactions } = *rejection;
+                let Rejection {
+                    error,
+                    transactions,
+                } = *rejection;
                 self.mark_failed(transactions, &error);
                 outcomes[owner] = Some(Err(error));
             } else {
@@ -247,34 +256,56 @@ impl Committer {
         let mut parts = parts.peekable();
         let (mut full_reason, mut deferred_move_reason) = (None, None);
         while let Some((owner, part)) = parts.next() {
-            let class = if part.has_message() { WriteClass::Move } else { WriteClass::Removal };
+            let class = if part.has_message() {
+                WriteClass::Move
+            } else {
+                WriteClass::Removal
+            };
             let mut bytes = part.len() as u64;
             let (mut owners, mut run) = (vec![owner], vec![part]);
             while class == WriteClass::Removal
-                && let Some((owner, part)) = parts
-                    .next_if(|(_, part)| !part.has_message() && bytes + part.len() as u64 <= max_run_bytes)
+                && let Some((owner, part)) = parts.next_if(|(_, part)| {
+                    !part.has_message() && bytes + part.len() as u64 <= max_run_bytes
+                })
             {
                 bytes += part.len() as u64;
                 owners.push(owner);
                 run.push(part);
             }
             // Only non-transacted removals, which may free the space it needs, can overtake a deferred move.
-            let may_overtake = |change: &Change| matches!(change, Change::Remove { transaction: None, .. });
+            let may_overtake = |change: &Change| {
+                matches!(
+                    change,
+                    Change::Remove {
+                        transaction: None,
+                        ..
+                    }
+                )
+            };
             if !run.iter().flat_map(Submission::changes).all(may_overtake) {
                 full_reason = full_reason.or(deferred_move_reason.take());
             }
             if full_reason.is_none() && self.discard_excess_page_ins(&mut run) {
-                (owners, run) = owners.into_iter().zip(run).filter(|(_, part)| part.records() > 0).unzip();
+                (owners, run) = owners
+                    .into_iter()
+                    .zip(run)
+                    .filter(|(_, part)| part.records() > 0)
+                    .unzip();
                 if run.is_empty() {
                     continue;
                 }
             }
-            let result = full_reason.clone().map_or_else(|| self.write(&run, class), WriteOutcome::Full);
+            let result = full_reason
+                .clone()
+                .map_or_else(|| self.write(&run, class), WriteOutcome::Full);
             let (error, reason) = match result {
                 WriteOutcome::Written => continue,
-                WriteOutcome::Full(reason) => {
-                    (StoreError::Full { reason: reason.as_str().into() }, Some(reason))
-                }
+                WriteOutcome::Full(reason) => (
+                    StoreError::Full {
+                        reason: reason.as_str().into(),
+                    },
+                    Some(reason),
+                ),
                 WriteOutcome::Failed(error) => (error, None),
             };
             let can_defer = reason.is_some();
@@ -306,8 +337,14 @@ impl Committer {
         parts.iter().for_each(|part| added += part.size_estimate());
         let is_update = |change: &Change| matches!(change, Change::DeliveryState { .. });
         // A submission that contains a message can be rejected instead.
-        if !parts.iter().any(|part| !part.has_message() && part.changes().any(is_update))
-            || !self.context.reserve.prepare_page_ins(added).is_err_and(|error| is_full(&error))
+        if !parts
+            .iter()
+            .any(|part| !part.has_message() && part.changes().any(is_update))
+            || !self
+                .context
+                .reserve
+                .prepare_page_ins(added)
+                .is_err_and(|error| is_full(&error))
         {
             return false;
         }
@@ -317,7 +354,11 @@ impl Committer {
             has_discarded |= part.discard_page_ins(|stored| state.index.find(stored).is_some());
         }
         drop(state);
-        if has_discarded && self.last_discard_warning.is_none_or(|it| it.elapsed() >= WARNING_INTERVAL) {
+        if has_discarded
+            && self
+                .last_discard_warning
+                .is_none_or(|it| it.elapsed() >= WARNING_INTERVAL)
+        {
             self.last_discard_warning = Some(Instant::now());
             tracing::warn!(
                 directory = %self.context.options.directory.display(),
@@ -338,8 +379,10 @@ impl Committer {
         candidates: Vec<(Option<usize>, Submission)>,
         outcomes: &mut [Option<Result<(), StoreError>>],
     ) -> (Vec<Option<usize>>, Vec<Submission>) {
-        let (mut owners, mut accepted) =
-            (Vec::with_capacity(candidates.len()), Vec::with_capacity(candidates.len()));
+        let (mut owners, mut accepted) = (
+            Vec::with_capacity(candidates.len()),
+            Vec::with_capacity(candidates.len()),
+        );
         for (owner, part) in candidates {
             let Some(error) = self.rejection_reason(&part) else {
                 for change in part.changes() {
@@ -360,9 +403,9 @@ impl Committer {
                     Change::Prepare(xid) => Some(StoreTransaction::Xa(xid.clone())),
                     _ => None,
                 };
-                if let Some(rollback) =
-                    ended.and_then(|id| Submission::rollback(id, self.context.segments.large_threshold()))
-                {
+                if let Some(rollback) = ended.and_then(|id| {
+                    Submission::rollback(id, self.context.segments.large_threshold())
+                }) {
                     owners.push(None);
                     accepted.push(rollback);
                 }
@@ -374,9 +417,16 @@ impl Committer {
     fn rejection_reason(&self, part: &Submission) -> Option<StoreError> {
         let transaction_error = |change: &Change| match change {
             Change::Rollback(_) => None,
-            _ => self.failed_transactions.get(&transaction_of(change)?).cloned(),
+            _ => self
+                .failed_transactions
+                .get(&transaction_of(change)?)
+                .cloned(),
         };
-        let full = if part.is_send() { self.context.status.send_rejection() } else { None };
+        let full = if part.is_send() {
+            self.context.status.send_rejection()
+        } else {
+            None
+        };
         if let Some(full) = &full {
             self.context.status.reject_sends(full);
         }
@@ -411,8 +461,9 @@ impl Committer {
         if self.pending_rollbacks.is_empty() || self.context.status.has_failed() {
             return;
         }
-        let rollback =
-            |id: &StoreTransaction| Submission::rollback(id.clone(), self.context.segments.large_threshold());
+        let rollback = |id: &StoreTransaction| {
+            Submission::rollback(id.clone(), self.context.segments.large_threshold())
+        };
         let rollbacks: Vec<_> = self.pending_rollbacks.iter().filter_map(rollback).collect();
         if let WriteOutcome::Written = self.write(&rollbacks, WriteClass::Removal) {
             for transaction in std::mem::take(&mut self.pending_rollbacks) {
@@ -424,19 +475,32 @@ impl Committer {
     /// Stops tracking a failed transaction whose rollback is about to be written. Returns the transaction's
     /// id, or `None` if it was not marked as failed.
     fn clear_failed(&mut self, transaction: &StoreTransaction) -> Option<StoreTransaction> {
-        self.pending_rollbacks.retain(|pending_rollbacks| pending_rollbacks != transaction);
-        self.failed_transactions.remove_entry(transaction).map(|(id, _)| id)
+        self.pending_rollbacks
+            .retain(|pending_rollbacks| pending_rollbacks != transaction);
+        self.failed_transactions
+            .remove_entry(transaction)
+            .map(|(id, _)| id)
     }
 
-    fn mark_failed(&mut self, transactions: impl IntoIterator<Item = StoreTransaction>, error: &StoreError) {
+    fn mark_failed(
+        &mut self,
+        transactions: impl IntoIterator<Item = StoreTransaction>,
+        error: &StoreError,
+    ) {
         for transaction in transactions {
-            self.failed_transactions.entry(transaction).or_insert_with(|| error.clone());
+            self.failed_transactions
+                .entry(transaction)
+                .or_insert_with(|| error.clone());
         }
     }
 
     /// Writes as many submissions from the front of `parts` as fit on disk. Returns the number written and
     /// any I/O error. If a write runs out of space, `reason` is set to the error message.
-    fn write_prefix(&mut self, parts: &[Submission], reason: &mut String) -> (usize, Result<(), StoreError>) {
+    fn write_prefix(
+        &mut self,
+        parts: &[Submission],
+        reason: &mut String,
+    ) -> (usize, Result<(), StoreError>) {
         let mut written = 0;
         let mut count = parts.len() / 2;
         while count > 0 {
@@ -468,20 +532,28 @@ impl Committer {
             self.context.status.fail(&error);
             return WriteOutcome::Failed(error);
         }
-        let spares = if class == WriteClass::Removal { self.context.segments.spares() } else { 0 };
+        let spares = if class == WriteClass::Removal {
+            self.context.segments.spares()
+        } else {
+            0
+        };
         match self.writer.write(parts, class) {
             Ok(WriteResult { entries, end }) => {
                 self.context.write_queue.mark_unsynced();
                 if end > self.next_spare_check {
                     self.request_spares(end);
                 }
-                if end.0.saturating_sub(self.context.status.checkpointed.load(Ordering::Relaxed))
+                if end
+                    .0
+                    .saturating_sub(self.context.status.checkpointed.load(Ordering::Relaxed))
                     > self.context.options.checkpoint_size
                 {
                     self.context.housekeeper.request_checkpoint();
                 }
                 self.context.index.push(entries, end, added);
-                if spares > 0 && self.context.segments.spares() < spares.min(Segments::RESERVED_SPARES) {
+                if spares > 0
+                    && self.context.segments.spares() < spares.min(Segments::RESERVED_SPARES)
+                {
                     // A reserved segment was used. Request a checkpoint to reclaim another before it is
                     // needed.
                     self.context.housekeeper.request_checkpoint();
@@ -506,7 +578,9 @@ impl Committer {
     fn roll_segment(&mut self, parts: &[Submission]) -> Result<(), WriteError> {
         if let Some(WriteResult { entries, end }) = self.writer.roll_segment(parts)? {
             self.context.write_queue.mark_unsynced();
-            self.context.index.push(entries, end, SizeEstimate::default());
+            self.context
+                .index
+                .push(entries, end, SizeEstimate::default());
         }
         Ok(())
     }
@@ -515,7 +589,9 @@ impl Committer {
     /// and again when that segment is one-eighth full. `end` is the current end of the journal.
     fn request_spares(&mut self, end: Lsn) {
         // Subtract 1: the end of a full segment is the base of a segment that does not exist yet.
-        let Some(segment) = self.context.segments.containing(Lsn(end.0 - 1)) else { return };
+        let Some(segment) = self.context.segments.containing(Lsn(end.0 - 1)) else {
+            return;
+        };
         let eighth = Lsn(segment.base.0 + segment.length / 8);
         self.next_spare_check = if end > eighth { segment.end() } else { eighth };
         self.context.housekeeper.wake(end > eighth);
@@ -525,12 +601,19 @@ impl Committer {
         }
     }
 
-    fn build_result(&self, finished: impl Iterator<Item = (Durability, ReadyCompletion)>) -> CommitResult {
+    fn build_result(
+        &self,
+        finished: impl Iterator<Item = (Durability, ReadyCompletion)>,
+    ) -> CommitResult {
         let finished: Vec<_> = finished.collect();
         let needs_sync = |(durability, finished): &(Durability, ReadyCompletion)| {
             *durability == Durability::Durable && finished.outcome.is_ok()
         };
-        let unsynced = if finished.iter().any(needs_sync) { self.begin_sync() } else { None };
+        let unsynced = if finished.iter().any(needs_sync) {
+            self.begin_sync()
+        } else {
+            None
+        };
         CommitResult { finished, unsynced }
     }
 }
@@ -545,13 +628,19 @@ impl CommitResult {
 
     pub(crate) fn failed(batch: &mut WriteGroup, error: &StoreError) -> Self {
         let fail = |waiter: Waiter| (waiter.durability, waiter.finish(Err(error.clone())));
-        Self { finished: batch.waiters.drain(..).map(fail).collect(), unsynced: None }
+        Self {
+            finished: batch.waiters.drain(..).map(fail).collect(),
+            unsynced: None,
+        }
     }
 }
 
 impl Waiter {
     pub(crate) fn finish(self, outcome: Result<(), StoreError>) -> ReadyCompletion {
-        ReadyCompletion { completion: self.completion, outcome }
+        ReadyCompletion {
+            completion: self.completion,
+            outcome,
+        }
     }
 }
 

@@ -156,7 +156,11 @@ impl WriteQueue {
             return Ok(());
         }
         state.fast_path_since.get_or_insert_with(Instant::now);
-        let thread = if state.needs_ack_thread() { &self.wake_ack_thread } else { &self.wake_writer };
+        let thread = if state.needs_ack_thread() {
+            &self.wake_ack_thread
+        } else {
+            &self.wake_writer
+        };
         drop(state);
         thread.notify_one();
         Ok(())
@@ -278,16 +282,21 @@ impl WriteQueue {
             let sync_at = state.unsynced_since.map(|since| since + LINGER);
             let write_at = state.staged_since.map(|since| since + LINGER);
             let acks_at = state.fast_path_since.map(|since| since + ACK_LINGER);
-            let has_passed = |deadline: Option<Instant>| deadline.is_some_and(|it| it <= Instant::now());
+            let has_passed =
+                |deadline: Option<Instant>| deadline.is_some_and(|it| it <= Instant::now());
             match state.shutdown {
                 Some(ShutdownMode::Graceful) => return WriterTask::DrainAndExit,
                 Some(ShutdownMode::Crash) => return WriterTask::Exit,
                 None if has_passed(sync_at) => return WriterTask::Sync,
                 None if state.is_due() || has_passed(write_at) => {
                     state.should_poll = idle_since.elapsed() < MAX_POLL;
-                    return WriterTask::Write { acks_first: state.fast_path_is_awaited };
+                    return WriterTask::Write {
+                        acks_first: state.fast_path_is_awaited,
+                    };
                 }
-                None if state.fast_path_is_awaited || has_passed(acks_at) => return WriterTask::WriteAcks,
+                None if state.fast_path_is_awaited || has_passed(acks_at) => {
+                    return WriterTask::WriteAcks;
+                }
                 None => {}
             }
             match [sync_at, write_at, acks_at].into_iter().flatten().min() {

@@ -42,7 +42,10 @@ impl Submission {
     /// # Errors
     /// Fails if a record exceeds `large_threshold` even without its payload, or if a string or body exceeds 4
     /// GiB.
-    pub(crate) fn new(operations: &[StoreOperation], large_threshold: u64) -> Result<Self, StoreError> {
+    pub(crate) fn new(
+        operations: &[StoreOperation],
+        large_threshold: u64,
+    ) -> Result<Self, StoreError> {
         let mut encoded = Self {
             records: Vec::with_capacity(operations.len()),
             durability: StoreOperation::durability(operations),
@@ -74,16 +77,26 @@ impl Submission {
             };
             drop(large);
             self.bytes.truncate(start);
-            return halves.iter().try_for_each(|half| self.encode(half, large_threshold, last_transaction));
+            return halves
+                .iter()
+                .try_for_each(|half| self.encode(half, large_threshold, last_transaction));
         }
         let length = u32::try_from(length).map_err(|_| too_large("record exceeds 4 GiB"))?;
         self.size_estimate += max_change_size(&change);
         let transaction = change.opened_transaction();
         if transaction.is_some() && transaction != *last_transaction {
-            self.size_estimate += transaction.as_ref().map(max_transaction_size).unwrap_or_default();
+            self.size_estimate += transaction
+                .as_ref()
+                .map(max_transaction_size)
+                .unwrap_or_default();
             *last_transaction = transaction;
         }
-        self.records.push(RecordSpan { start, length, reuses_row: false, change });
+        self.records.push(RecordSpan {
+            start,
+            length,
+            reuses_row: false,
+            change,
+        });
         self.large.extend(large);
         Ok(())
     }
@@ -107,9 +120,15 @@ impl Submission {
         let start = self.bytes.len();
         put(&mut self.bytes).map_err(|_| too_large("record exceeds 4 GiB"))?;
         let record = &self.bytes[start..];
-        let change = record::read_change(record).map_err(|error| StoreError::Io(error.to_owned()))?;
+        let change =
+            record::read_change(record).map_err(|error| StoreError::Io(error.to_owned()))?;
         self.size_estimate += max_change_size(&change);
-        self.records.push(RecordSpan { start, length: record.len() as u32, reuses_row: false, change });
+        self.records.push(RecordSpan {
+            start,
+            length: record.len() as u32,
+            reuses_row: false,
+            change,
+        });
         Ok(())
     }
 
@@ -125,7 +144,12 @@ impl Submission {
 
     /// Returns the total size in bytes, including large payloads.
     pub(crate) fn len(&self) -> usize {
-        self.bytes.len() + self.large.iter().map(|payload| payload.bytes.len()).sum::<usize>()
+        self.bytes.len()
+            + self
+                .large
+                .iter()
+                .map(|payload| payload.bytes.len())
+                .sum::<usize>()
     }
 
     /// Returns `true` if the submission sends or copies a message. Such a submission must not use the
@@ -137,8 +161,12 @@ impl Submission {
     /// Returns `true` if the submission contains a message or an index page. While such a record is live, its
     /// segment cannot be reclaimed.
     pub(crate) fn has_message(&self) -> bool {
-        self.changes()
-            .any(|change| matches!(change, Change::Append(_) | Change::Relocate(_) | Change::Page(_)))
+        self.changes().any(|change| {
+            matches!(
+                change,
+                Change::Append(_) | Change::Relocate(_) | Change::Page(_)
+            )
+        })
     }
 
     /// Returns `true` if the store must keep this submission queued when the disk is full, because the broker
@@ -147,8 +175,10 @@ impl Submission {
         self.changes().all(|change| {
             matches!(
                 change,
-                Change::Remove { transaction: None, .. }
-                    | Change::RemoveSubscription(_)
+                Change::Remove {
+                    transaction: None,
+                    ..
+                } | Change::RemoveSubscription(_)
                     | Change::RemoveQueue(_)
                     | Change::DeleteFact(_)
                     | Change::SubscriptionOffline { .. }
@@ -190,7 +220,10 @@ impl Submission {
 
     /// Returns the size of the given records in bytes, excluding large payloads.
     pub(crate) fn bytes(&self, records: Range<usize>) -> usize {
-        self.records[records].iter().map(|record| record.length as usize).sum()
+        self.records[records]
+            .iter()
+            .map(|record| record.length as usize)
+            .sum()
     }
 
     /// Returns the payloads of large messages.
@@ -212,7 +245,11 @@ impl Submission {
             let start = out.len();
             out.extend_from_slice(&self.bytes[record.start..][..record.length as usize]);
             record::bind_to_lsn(&mut out[start..], record_lsn);
-            entries.push(Entry { lsn: record_lsn, length: record.length, change: record.change.clone() });
+            entries.push(Entry {
+                lsn: record_lsn,
+                length: record.length,
+                change: record.change.clone(),
+            });
         }
     }
 }
@@ -220,11 +257,19 @@ impl Submission {
 /// Divides an append whose recipient list does not fit in one record. Returns `None` unless there are several
 /// recipients.
 fn split_recipients(operation: &StoreOperation) -> Option<[StoreOperation; 2]> {
-    let StoreOperation::Append { recipients: all, .. } = operation else { return None };
+    let StoreOperation::Append {
+        recipients: all, ..
+    } = operation
+    else {
+        return None;
+    };
     let middle = all.len() / 2;
     let part = |range: Range<usize>| {
         let mut part = operation.clone();
-        if let StoreOperation::Append { stored, recipients, .. } = &mut part {
+        if let StoreOperation::Append {
+            stored, recipients, ..
+        } = &mut part
+        {
             (*stored, *recipients) = (stored.nth(range.start), all[range].into());
         }
         part
@@ -233,7 +278,10 @@ fn split_recipients(operation: &StoreOperation) -> Option<[StoreOperation; 2]> {
 }
 
 fn is_send(operation: &StoreOperation) -> bool {
-    matches!(operation.enqueue_reason(), Some(EnqueueReason::Sent | EnqueueReason::Copied))
+    matches!(
+        operation.enqueue_reason(),
+        Some(EnqueueReason::Sent | EnqueueReason::Copied)
+    )
 }
 
 fn too_large(reason: &str) -> StoreError {

@@ -76,7 +76,11 @@ pub(crate) enum WriteError {
     /// A write or fsync failed. The writer must not be used again, because it is unknown which data reached
     /// the disk.
     #[error("{}, offset {offset}: {error}{}", path.display(), io_hint(error))]
-    Io { path: PathBuf, offset: u64, error: io::Error },
+    Io {
+        path: PathBuf,
+        offset: u64,
+        error: io::Error,
+    },
 }
 
 /// The records assigned to one batch.
@@ -99,7 +103,12 @@ impl Writer {
     /// Creates a writer that appends at `end`, the end of the recovered journal. Removes any segments after
     /// `end` and pads the last segment to its full size. Data after `durable` may not have reached the disk,
     /// so it is rewritten and fsynced.
-    pub(crate) fn resume(segments: Arc<Segments>, end: Lsn, epoch: u64, durable: Lsn) -> io::Result<Self> {
+    pub(crate) fn resume(
+        segments: Arc<Segments>,
+        end: Lsn,
+        epoch: u64,
+        durable: Lsn,
+    ) -> io::Result<Self> {
         for segment in segments.live() {
             if segment.base >= end {
                 segments.retire(segment.base)?;
@@ -147,19 +156,25 @@ impl Writer {
         let large = large_bytes(parts);
         if class == WriteClass::Send {
             let allowed = self.segments.admit(segments, large);
-            allowed.map_err(|error| self.classify_error(self.segments.directory().into(), error))?;
+            allowed
+                .map_err(|error| self.classify_error(self.segments.directory().into(), error))?;
         }
         // The journal's first segment can be used before the reserved segments are allocated.
-        let reserved =
-            if class == WriteClass::Removal || self.active.is_none() { 0 } else { Segments::RESERVED_SPARES };
+        let reserved = if class == WriteClass::Removal || self.active.is_none() {
+            0
+        } else {
+            Segments::RESERVED_SPARES
+        };
         let mut spares = Vec::new();
-        let must_check_reserve = self.end >= self.messages_until && parts.iter().any(Submission::has_message);
+        let must_check_reserve =
+            self.end >= self.messages_until && parts.iter().any(Submission::has_message);
         // Large message files must not use the disk space that the reserved segments need.
         if segments > 0
             || (class != WriteClass::Removal && (must_check_reserve || (large > 0 && reserved > 0)))
         {
             let taken = self.segments.take_spares(segments, reserved);
-            spares = taken.map_err(|error| self.classify_error(self.segments.directory().into(), error))?;
+            spares = taken
+                .map_err(|error| self.classify_error(self.segments.directory().into(), error))?;
         }
         if let Err(error) = self.write_large(parts) {
             self.segments.return_spares(spares);
@@ -167,7 +182,11 @@ impl Writer {
         }
         let mut entries = Vec::with_capacity(parts.iter().map(Submission::records).sum());
         for batch in &plan {
-            let spare = if batch.in_new_segment { spares.pop() } else { None };
+            let spare = if batch.in_new_segment {
+                spares.pop()
+            } else {
+                None
+            };
             if let Err(error) = self.write_batch(batch, spare, parts, &mut entries) {
                 self.segments.return_spares(spares);
                 if let WriteError::Full { .. } = error {
@@ -179,14 +198,20 @@ impl Writer {
         if segments > 0 || must_check_reserve {
             self.messages_until = self.messages_until();
         }
-        Ok(WriteResult { entries, end: self.end })
+        Ok(WriteResult {
+            entries,
+            end: self.end,
+        })
     }
 
     /// Rolls over to a new segment by writing an empty batch, so that the old segment can be reclaimed.
     ///
     /// Returns `None` if a rollover is not possible, or would not help the submissions in `parts` fit within
     /// the store limit.
-    pub(crate) fn roll_segment(&mut self, parts: &[Submission]) -> Result<Option<WriteResult>, WriteError> {
+    pub(crate) fn roll_segment(
+        &mut self,
+        parts: &[Submission],
+    ) -> Result<Option<WriteResult>, WriteError> {
         let plan = plan(parts, self.remaining(), self.segments.max_file_length());
         let large = large_bytes(parts);
         let needs_new_segment = matches!(&*plan, [batch] if batch.in_new_segment);
@@ -195,9 +220,14 @@ impl Writer {
         if self.active.is_none() || !needs_new_segment || !rolling_helps {
             return Ok(None);
         }
-        let Ok(mut spares) = self.segments.take_spares(1, Segments::RESERVED_SPARES) else { return Ok(None) };
+        let Ok(mut spares) = self.segments.take_spares(1, Segments::RESERVED_SPARES) else {
+            return Ok(None);
+        };
         let mut entries = Vec::new();
-        let empty = PlannedBatch { in_new_segment: true, ..PlannedBatch::default() };
+        let empty = PlannedBatch {
+            in_new_segment: true,
+            ..PlannedBatch::default()
+        };
         match self.write_batch(&empty, spares.pop(), &[], &mut entries) {
             // Too many files are open. The spare segment has been returned to the pool.
             Err(WriteError::Full { .. }) => return Ok(None),
@@ -206,7 +236,10 @@ impl Writer {
         self.messages_until = self.messages_until();
         // Record that the rejected write no longer needs a new segment.
         let _ = self.segments.admit(0, large);
-        Ok(Some(WriteResult { entries, end: self.end }))
+        Ok(Some(WriteResult {
+            entries,
+            end: self.end,
+        }))
     }
 
     fn messages_until(&self) -> Lsn {
@@ -226,7 +259,11 @@ impl Writer {
             && let Some((segment, file)) = &self.active
         {
             let offset = self.durable.0.saturating_sub(segment.base.0);
-            file.sync_data().map_err(|error| WriteError::Io { path: segment.path.clone(), offset, error })?;
+            file.sync_data().map_err(|error| WriteError::Io {
+                path: segment.path.clone(),
+                offset,
+                error,
+            })?;
         }
         // Recovery drops an incomplete submission, so it must not be recorded as durable.
         if !self.mid_submission {
@@ -267,7 +304,9 @@ impl Writer {
 
     /// Returns the path and file handle of the segment currently being written.
     pub(crate) fn active(&self) -> Option<(PathBuf, Arc<dyn DataFile>)> {
-        self.active.as_ref().map(|(segment, file)| (segment.path.clone(), Arc::clone(file)))
+        self.active
+            .as_ref()
+            .map(|(segment, file)| (segment.path.clone(), Arc::clone(file)))
     }
 
     #[cfg(test)]
@@ -277,7 +316,9 @@ impl Writer {
 
     /// Returns the number of free bytes in the active segment.
     fn remaining(&self) -> u64 {
-        self.active.as_ref().map_or(0, |(segment, _)| segment.base.0 + segment.length - self.end.0)
+        self.active.as_ref().map_or(0, |(segment, _)| {
+            segment.base.0 + segment.length - self.end.0
+        })
     }
 
     /// Writes each large payload in `parts` to its own file and fsyncs the file. Call this before writing the
@@ -317,16 +358,24 @@ impl Writer {
         let mut lsn = previous;
         if let Some(spare) = spare {
             self.sync()?;
-            let base =
-                self.active.as_ref().map_or(previous.0.next_multiple_of(SECTOR_BYTES), |(segment, _)| {
+            let base = self
+                .active
+                .as_ref()
+                .map_or(previous.0.next_multiple_of(SECTOR_BYTES), |(segment, _)| {
                     segment.base.0 + segment.length
                 });
             let path = self.segments.path(base);
             let activated = self.segments.activate(spare, Lsn(base));
             self.active = Some(activated.map_err(|error| match error {
                 // The write can be retried, because `activate` returned the spare segment to the pool.
-                error if is_out_of_handles(&error) && entries.is_empty() => self.classify_error(path, error),
-                error => WriteError::Io { path, offset: 0, error },
+                error if is_out_of_handles(&error) && entries.is_empty() => {
+                    self.classify_error(path, error)
+                }
+                error => WriteError::Io {
+                    path,
+                    offset: 0,
+                    error,
+                },
             })?);
             lsn = Lsn(base);
         }
@@ -347,13 +396,16 @@ impl Writer {
             continues: planned.continues,
         };
         batch.seal(&mut self.buffer);
-        let Some((segment, file)) = &self.active else { return Ok(()) };
+        let Some((segment, file)) = &self.active else {
+            return Ok(());
+        };
         let offset = lsn.0 - segment.base.0;
-        file.write_all_at(&self.buffer, offset).map_err(|error| WriteError::Io {
-            path: segment.path.clone(),
-            offset,
-            error,
-        })?;
+        file.write_all_at(&self.buffer, offset)
+            .map_err(|error| WriteError::Io {
+                path: segment.path.clone(),
+                offset,
+                error,
+            })?;
         self.end = batch.end();
         self.mid_submission = planned.continues;
         self.buffer.shrink_to(Self::MAX_BATCH_BYTES as usize);
@@ -367,7 +419,11 @@ impl Writer {
         } else if is_full(&error) {
             WriteError::Full { path, error }
         } else {
-            WriteError::Io { path, offset: 0, error }
+            WriteError::Io {
+                path,
+                offset: 0,
+                error,
+            }
         }
     }
 }
@@ -376,7 +432,11 @@ impl SyncRange {
     /// Syncs the range and returns the new durable LSN.
     pub(crate) fn sync(&self) -> Result<Lsn, WriteError> {
         let offset = self.from.0.saturating_sub(self.segment.base.0);
-        let io = |error| WriteError::Io { path: self.segment.path.clone(), offset, error };
+        let io = |error| WriteError::Io {
+            path: self.segment.path.clone(),
+            offset,
+            error,
+        };
         self.file.sync_data().map_err(io)?;
         Ok(self.end)
     }
@@ -386,8 +446,16 @@ impl SyncRange {
 /// larger than a segment. `remaining` is the free space in the active segment, and `capacity` is the size of
 /// a new segment.
 fn plan(parts: &[Submission], remaining: u64, capacity: u64) -> Vec<PlannedBatch> {
-    let mut plan = Plan { batches: Vec::new(), remaining, capacity };
-    for (index, part) in parts.iter().enumerate().filter(|(_, part)| part.records() > 0) {
+    let mut plan = Plan {
+        batches: Vec::new(),
+        remaining,
+        capacity,
+    };
+    for (index, part) in parts
+        .iter()
+        .enumerate()
+        .filter(|(_, part)| part.records() > 0)
+    {
         let bytes = part.bytes(0..part.records());
         if padded_size(bytes) > capacity {
             plan.split(index, part);
@@ -417,10 +485,21 @@ impl Plan {
     }
 
     fn begin(&mut self, bytes: usize) {
-        let after_last = self.remaining - self.batches.last().map_or(0, |last| padded_size(last.bytes));
+        let after_last = self.remaining
+            - self
+                .batches
+                .last()
+                .map_or(0, |last| padded_size(last.bytes));
         let in_new_segment = padded_size(bytes) > after_last;
-        self.remaining = if in_new_segment { self.capacity } else { after_last };
-        self.batches.push(PlannedBatch { in_new_segment, ..PlannedBatch::default() });
+        self.remaining = if in_new_segment {
+            self.capacity
+        } else {
+            after_last
+        };
+        self.batches.push(PlannedBatch {
+            in_new_segment,
+            ..PlannedBatch::default()
+        });
     }
 
     fn add(&mut self, part: usize, records: Range<usize>, bytes: usize) {
@@ -434,7 +513,10 @@ impl Plan {
         for record in 0..part.records() {
             let bytes = part.bytes(record..record + 1);
             let fits = record > 0
-                && self.batches.last().is_some_and(|last| padded_size(last.bytes + bytes) <= self.remaining);
+                && self
+                    .batches
+                    .last()
+                    .is_some_and(|last| padded_size(last.bytes + bytes) <= self.remaining);
             if !fits {
                 if let Some(last) = self.batches.last_mut().filter(|_| record > 0) {
                     last.continues = true;
@@ -451,7 +533,11 @@ impl Plan {
 
 /// Returns the total size of the large payloads in `parts`.
 fn large_bytes(parts: &[Submission]) -> u64 {
-    parts.iter().flat_map(Submission::large).map(|payload| payload.bytes.len() as u64).sum()
+    parts
+        .iter()
+        .flat_map(Submission::large)
+        .map(|payload| payload.bytes.len() as u64)
+        .sum()
 }
 
 /// Returns the on-disk size of a batch with `bytes` bytes of records.

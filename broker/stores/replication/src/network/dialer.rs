@@ -39,7 +39,12 @@ impl fmt::Debug for ReportConnections {
 
 impl Dialer {
     pub(crate) fn new(name: String, tls: Option<Tls>, faults: Option<Arc<dyn LinkFaults>>) -> Self {
-        Self { name, tls, faults, reporting: Arc::default() }
+        Self {
+            name,
+            tls,
+            faults,
+            reporting: Arc::default(),
+        }
     }
 
     pub(crate) async fn connect(
@@ -49,9 +54,16 @@ impl Dialer {
     ) -> io::Result<Connection> {
         let resolved: Vec<_> = lookup_host(address).await?.collect();
         let stream = match self.tls.clone() {
-            Some(Tls { certificate, private_key, ca }) => {
-                let files =
-                    TlsFiles { ca: Some(ca), certificate: Some(certificate), private_key: Some(private_key) };
+            Some(Tls {
+                certificate,
+                private_key,
+                ca,
+            }) => {
+                let files = TlsFiles {
+                    ca: Some(ca),
+                    certificate: Some(certificate),
+                    private_key: Some(private_key),
+                };
                 corriere_broker_net::tls::connect(
                     TcpStream::connect(&resolved[..]).await?,
                     host(address),
@@ -60,13 +72,22 @@ impl Dialer {
                 .await?
             }
             None => {
-                resolved.iter().copied().try_for_each(require_loopback).map_err(io::Error::other)?;
+                resolved
+                    .iter()
+                    .copied()
+                    .try_for_each(require_loopback)
+                    .map_err(io::Error::other)?;
                 TcpStream::connect(&resolved[..]).await?.into()
             }
         };
         let mut connection = Connection::new(stream)?;
         connection.write(&PROTOCOL_VERSION).await?;
-        connection.call::<()>(&Hello { name: self.name.clone(), target }).await?;
+        connection
+            .call::<()>(&Hello {
+                name: self.name.clone(),
+                target,
+            })
+            .await?;
         Ok(connection)
     }
 
@@ -77,7 +98,9 @@ impl Dialer {
         let exchange = Box::pin(async {
             // The member may have closed the connection meanwhile.
             if let Some(mut connection) = idle
-                && let Ok(report) = self.call::<Report>(&mut connection, member, &Request::Report).await
+                && let Ok(report) = self
+                    .call::<Report>(&mut connection, member, &Request::Report)
+                    .await
             {
                 return io::Result::Ok((connection, report));
             }
@@ -86,7 +109,10 @@ impl Dialer {
             Ok((connection, report))
         });
         let (connection, report) = tokio::time::timeout(timeout, exchange).await??;
-        self.reporting.0.lock().insert(member.address.clone(), connection);
+        self.reporting
+            .0
+            .lock()
+            .insert(member.address.clone(), connection);
         Ok(report)
     }
 
@@ -116,8 +142,12 @@ impl Dialer {
     }
 
     pub(super) async fn simulate(&self, member: &Member) -> io::Result<()> {
-        let Some(faults) = &self.faults else { return Ok(()) };
-        let delay = faults.delay(&self.name, &member.name).ok_or(io::ErrorKind::NetworkUnreachable)?;
+        let Some(faults) = &self.faults else {
+            return Ok(());
+        };
+        let delay = faults
+            .delay(&self.name, &member.name)
+            .ok_or(io::ErrorKind::NetworkUnreachable)?;
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;
         }
@@ -127,7 +157,10 @@ impl Dialer {
 
 /// Returns the host of `HOST:PORT`, as a certificate names it.
 pub(crate) fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+    address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']'])
 }
 
 /// Logs problems that recur with every retry, at a limited rate for each subject.
@@ -138,7 +171,12 @@ impl Warnings {
     pub(crate) fn log(&self, subject: &str, problem: &dyn fmt::Display) {
         let (mut logged, problem) = (self.0.lock(), problem.to_string());
         if let Some((time, last)) = logged.get(subject)
-            && time.elapsed() < if *last == problem { SAME_WARNING_INTERVAL } else { NEW_WARNING_INTERVAL }
+            && time.elapsed()
+                < if *last == problem {
+                    SAME_WARNING_INTERVAL
+                } else {
+                    NEW_WARNING_INTERVAL
+                }
         {
             return;
         }

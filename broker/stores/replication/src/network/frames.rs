@@ -62,7 +62,11 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn new(stream: Stream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
-        Ok(Self { stream: BufReader::new(stream), pace: Pace::new(), patience: IDLE_TIMEOUT })
+        Ok(Self {
+            stream: BufReader::new(stream),
+            pace: Pace::new(),
+            patience: IDLE_TIMEOUT,
+        })
     }
 
     pub(crate) async fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
@@ -84,7 +88,9 @@ impl Connection {
             }
             // The header overwrites data that has been sent, so that a piece needs one write and no copy.
             let piece = &mut frame[start - HEADER_BYTES..end];
-            timeout(self.patience, self.write_piece(piece, is_last)).await.map_err(|_| self.stalled())??;
+            timeout(self.patience, self.write_piece(piece, is_last))
+                .await
+                .map_err(|_| self.stalled())??;
             if is_last {
                 return Ok(());
             }
@@ -102,7 +108,8 @@ impl Connection {
         self.stream.flush().await?;
         if !is_last {
             let millis = self.stream.read_u8().await?;
-            self.pace.adapt(Duration::from_millis(millis.into()), began.elapsed());
+            self.pace
+                .adapt(Duration::from_millis(millis.into()), began.elapsed());
         }
         Ok(())
     }
@@ -129,17 +136,31 @@ impl Connection {
     /// Returns the data of a piece, and whether it is the last of its frame.
     async fn read_piece(&mut self, max_bytes: u32) -> io::Result<(Vec<u8>, bool)> {
         let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
-        let (length, checksum) = (self.stream.read_u32_le().await?, self.stream.read_u32_le().await?);
+        let (length, checksum) = (
+            self.stream.read_u32_le().await?,
+            self.stream.read_u32_le().await?,
+        );
         let (length, is_last) = ((length & !CONTINUES) as usize, length & CONTINUES == 0);
-        if length > MAX_PIECE_BYTES.min(max_bytes as usize) || (!is_last && length < MIN_PIECE_BYTES) {
-            return Err(invalid("the peer does not use the replication protocol, or only one side uses TLS"));
+        if length > MAX_PIECE_BYTES.min(max_bytes as usize)
+            || (!is_last && length < MIN_PIECE_BYTES)
+        {
+            return Err(invalid(
+                "the peer does not use the replication protocol, or only one side uses TLS",
+            ));
         }
         let (mut data, began) = (Vec::with_capacity(length), Instant::now());
-        if (&mut self.stream).take(length as u64).read_to_end(&mut data).await? < length {
+        if (&mut self.stream)
+            .take(length as u64)
+            .read_to_end(&mut data)
+            .await?
+            < length
+        {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if !is_last {
-            self.stream.write_u8(u8::try_from(began.elapsed().as_millis()).unwrap_or(u8::MAX)).await?;
+            self.stream
+                .write_u8(u8::try_from(began.elapsed().as_millis()).unwrap_or(u8::MAX))
+                .await?;
             self.stream.flush().await?;
         }
         if crc32c::crc32c(&data) != checksum {
@@ -158,12 +179,19 @@ impl Connection {
     }
 
     /// Reads the reply to the request that has just been written. A rejection is an error.
-    pub(crate) async fn read_reply<T: DeserializeOwned + Send + 'static>(&mut self) -> io::Result<T> {
-        self.read::<Reply<T>>(HELLO_BYTES).await?.map_err(io::Error::other)
+    pub(crate) async fn read_reply<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+    ) -> io::Result<T> {
+        self.read::<Reply<T>>(HELLO_BYTES)
+            .await?
+            .map_err(io::Error::other)
     }
 
     fn stalled(&self) -> io::Error {
-        io::Error::new(io::ErrorKind::TimedOut, format!("no progress for {:?}", self.patience))
+        io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("no progress for {:?}", self.patience),
+        )
     }
 }
 
@@ -185,7 +213,11 @@ struct Pace {
 
 impl Pace {
     fn new() -> Self {
-        Self { bytes: MIN_PIECE_BYTES, shortest_round_trip: Duration::MAX, measured: Instant::now() }
+        Self {
+            bytes: MIN_PIECE_BYTES,
+            shortest_round_trip: Duration::MAX,
+            measured: Instant::now(),
+        }
     }
 
     fn piece_bytes(&mut self) -> usize {
@@ -200,7 +232,9 @@ impl Pace {
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
         if occupied > PIECE_TIME {
             self.bytes = MIN_PIECE_BYTES.max(self.bytes / 2);
-        } else if occupied < PIECE_TIME / 2 && round_trip - self.shortest_round_trip < MAX_QUEUE_TIME {
+        } else if occupied < PIECE_TIME / 2
+            && round_trip - self.shortest_round_trip < MAX_QUEUE_TIME
+        {
             self.bytes = MAX_PIECE_BYTES.min(self.bytes * 2);
         }
         self.measured = Instant::now();

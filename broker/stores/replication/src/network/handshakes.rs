@@ -26,7 +26,11 @@ impl Handshakes {
                 *counts.entry(*source).or_default() += 1;
             }
             let most = counts.values().max();
-            if let Some(oldest) = self.0.iter().position(|(source, _)| counts.get(source) == most) {
+            if let Some(oldest) = self
+                .0
+                .iter()
+                .position(|(source, _)| counts.get(source) == most)
+            {
                 self.0.remove(oldest);
             }
         }
@@ -51,10 +55,15 @@ mod tests {
             drop(handshakes.begin(member));
         }
         for suffix in 1..=100 {
-            pending.push(handshakes.begin(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, suffix).into()));
+            pending
+                .push(handshakes.begin(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, suffix).into()));
         }
         pending.push(handshakes.begin(member));
-        let evicted = (0..pending.len()).filter(|it| pending[*it].try_recv() == Err(TryRecvError::Closed));
-        assert_eq!(Vec::from_iter(evicted), Vec::from_iter(1..=102 - MAX_HANDSHAKES));
+        let evicted =
+            (0..pending.len()).filter(|it| pending[*it].try_recv() == Err(TryRecvError::Closed));
+        assert_eq!(
+            Vec::from_iter(evicted),
+            Vec::from_iter(1..=102 - MAX_HANDSHAKES)
+        );
     }
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
@@ -21,8 +21,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Connection, Dialer, Frame, IDLE_TIMEOUT, Installation, Progress, RaftRequest, Reply, Request, Warnings,
-    time_for,
+    Connection, Dialer, Frame, IDLE_TIMEOUT, Installation, Progress, RaftRequest, Reply, Request,
+    Warnings, time_for,
 };
 use crate::Member;
 use crate::storage::{Machine, SnapshotData, Storage, offload, registers};
@@ -91,7 +91,14 @@ impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, id: NodeId, member: &Member) -> Peer {
-        Peer { peers: self.clone(), id, member: member.clone(), idle: None, heartbeat: None, copied_bytes: 0 }
+        Peer {
+            peers: self.clone(),
+            id,
+            member: member.clone(),
+            idle: None,
+            heartbeat: None,
+            copied_bytes: 0,
+        }
     }
 }
 
@@ -104,19 +111,32 @@ impl Peer {
         bytes: u64,
         patience: Duration,
     ) -> io::Result<T> {
-        let Peers { dialer, cluster, progress, .. } = &self.peers;
+        let Peers {
+            dialer,
+            cluster,
+            progress,
+            ..
+        } = &self.peers;
         let mut connection = match self.idle.take() {
             Some((connection, used)) if used.elapsed() < IDLE_TIMEOUT / 2 => connection,
             _ => {
                 let target = Some((cluster.lock().clone(), self.id));
-                timeout(patience, Box::pin(dialer.connect(&self.member.address, target))).await??
+                timeout(
+                    patience,
+                    Box::pin(dialer.connect(&self.member.address, target)),
+                )
+                .await??
             }
         };
         dialer.simulate(&self.member).await?;
         let request = Request::Raft(request, self.peers.storage.fingerprint());
         let frame = offload(bytes, move || Frame::new(&request)).await?;
         connection.patience = patience;
-        connection.write_frame(frame, |offset| progress.advance(self.id, self.copied_bytes + offset)).await?;
+        connection
+            .write_frame(frame, |offset| {
+                progress.advance(self.id, self.copied_bytes + offset)
+            })
+            .await?;
         connection.patience += time_for(bytes);
         let reply = connection.read_reply().await?;
         dialer.simulate(&self.member).await?;
@@ -139,7 +159,10 @@ impl Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
     ) -> io::Result<StreamAppendResult<Types>> {
-        let (question, election_timeout) = ((request.vote, request.prev_log_id), self.peers.election_timeout);
+        let (question, election_timeout) = (
+            (request.vote, request.prev_log_id),
+            self.peers.election_timeout,
+        );
         if let Some(earlier) = &mut self.heartbeat
             && let Ok(Ok((peer, response))) = (&mut earlier.task).await
         {
@@ -153,10 +176,16 @@ impl Peer {
         let mut peer = self.peers.new_client(self.id, &self.member).await;
         peer.idle = self.idle.take();
         let task = tokio::spawn(async move {
-            let response = peer.call(RaftRequest::Append(request), 0, 2 * election_timeout).await?;
+            let response = peer
+                .call(RaftRequest::Append(request), 0, 2 * election_timeout)
+                .await?;
             Ok((peer, response))
         });
-        let heartbeat = self.heartbeat.insert(Heartbeat { question, sent: Instant::now(), task });
+        let heartbeat = self.heartbeat.insert(Heartbeat {
+            question,
+            sent: Instant::now(),
+            task,
+        });
         let result = (&mut heartbeat.task).await;
         self.heartbeat = None;
         let (peer, response) = result??;
@@ -171,11 +200,16 @@ impl Peer {
         kind: fn(VoteRequest<Types>) -> RaftRequest,
         request: VoteRequest<Types>,
     ) -> io::Result<VoteResponse<Types>> {
-        let (mut peer, patience) = (self.peers.new_client(self.id, &self.member).await, self.peers.timeout);
+        let (mut peer, patience) = (
+            self.peers.new_client(self.id, &self.member).await,
+            self.peers.timeout,
+        );
         peer.idle = self.peers.voting.lock().remove(&self.id);
         let task = tokio::spawn(async move {
             let is_reused = peer.idle.is_some();
-            let mut result = peer.call::<VoteResponse<Types>>(kind(request.clone()), 0, patience).await;
+            let mut result = peer
+                .call::<VoteResponse<Types>>(kind(request.clone()), 0, patience)
+                .await;
             // The member may have restarted since the last election.
             if is_reused && result.is_err() {
                 result = peer.call(kind(request), 0, patience).await;
@@ -195,11 +229,17 @@ impl Peer {
         request: VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let acknowledged = self.peers.storage.machine.summary().acknowledged;
-        let expected = acknowledged.get(&registers::of_member(self.id)).copied().unwrap_or(0);
-        let response =
-            self.send_vote_request(kind, request).await.map_err(|error| self.unreachable(&error))?;
+        let expected = acknowledged
+            .get(&registers::of_member(self.id))
+            .copied()
+            .unwrap_or(0);
+        let response = self
+            .send_vote_request(kind, request)
+            .await
+            .map_err(|error| self.unreachable(&error))?;
         if response.last_log_id.next_index() < expected {
-            let error = io::Error::other("it has lost entries that it had acknowledged, and cannot vote");
+            let error =
+                io::Error::other("it has lost entries that it had acknowledged, and cannot vote");
             return Err(self.unreachable(&error).into());
         }
         Ok(response)
@@ -215,11 +255,17 @@ impl Peer {
 
     fn unreachable(&self, error: &io::Error) -> Unreachable<Types> {
         let Member { name, address } = &self.member;
-        self.peers.warnings.log(&format!("cannot reach member `{name}` at {address}"), error);
+        self.peers
+            .warnings
+            .log(&format!("cannot reach member `{name}` at {address}"), error);
         Unreachable::new(error)
     }
 
-    async fn send_snapshot(&mut self, vote: Vote, machine: &Machine) -> io::Result<SnapshotResponse<Types>> {
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        machine: &Machine,
+    ) -> io::Result<SnapshotResponse<Types>> {
         let refusal = self.peers.refusals.lock().get(&self.id).copied();
         if let Some((time, pause)) = refusal {
             sleep(pause.saturating_sub(time.elapsed())).await;
@@ -230,11 +276,17 @@ impl Peer {
         let exports = Arc::clone(&self.peers.exports);
         let exporting = exports.read().await;
         let (meta, mut outgoing) = machine.export().await?;
-        if meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {
+        if meta
+            .last_log_id
+            .is_some_and(|last| last.leader_id > vote.leader_id)
+        {
             return Err(io::Error::other("another member has become the leader"));
         }
         let bytes = outgoing.bytes();
-        tracing::info!("sending a snapshot of {bytes} bytes to member `{}`", self.member.name);
+        tracing::info!(
+            "sending a snapshot of {bytes} bytes to member `{}`",
+            self.member.name
+        );
         let (start, used_at_start) = (Instant::now(), machine.journal().used_bytes());
         while let Some(chunk) = outgoing.next_chunk().await? {
             let growth = machine.journal().used_bytes().saturating_sub(used_at_start);
@@ -248,15 +300,23 @@ impl Peer {
             }
             let patience = chunk_timeout(machine, self.peers.timeout);
             let chunk_bytes = chunk.bytes();
-            let stored: Reply<()> =
-                self.call(RaftRequest::SnapshotChunk(chunk), chunk_bytes, patience).await?;
+            let stored: Reply<()> = self
+                .call(RaftRequest::SnapshotChunk(chunk), chunk_bytes, patience)
+                .await?;
             stored.map_err(|reason| self.record_refusal(reason))?;
             self.copied_bytes += chunk_bytes;
             self.peers.progress.advance(self.id, self.copied_bytes);
         }
         drop((outgoing, exporting));
         self.peers.progress.begin_installation(self.id);
-        match self.call(RaftRequest::InstallSnapshot(vote, meta), bytes, SNAPSHOT_STEP_TIMEOUT).await? {
+        match self
+            .call(
+                RaftRequest::InstallSnapshot(vote, meta),
+                bytes,
+                SNAPSHOT_STEP_TIMEOUT,
+            )
+            .await?
+        {
             Installation::Done(response) => {
                 self.peers.refusals.lock().remove(&self.id);
                 Ok(response)
@@ -273,7 +333,9 @@ impl Peer {
     /// Delays the member's next snapshot, which would probably fail in the same way, and returns the error.
     fn record_refusal(&self, reason: String) -> io::Error {
         let mut refusals = self.peers.refusals.lock();
-        let pause = refusals.get(&self.id).map_or(FIRST_SNAPSHOT_PAUSE, |(_, last)| 2 * *last);
+        let pause = refusals
+            .get(&self.id)
+            .map_or(FIRST_SNAPSHOT_PAUSE, |(_, last)| 2 * *last);
         refusals.insert(self.id, (Instant::now(), pause.min(MAX_SNAPSHOT_PAUSE)));
         io::Error::other(reason)
     }
@@ -282,7 +344,11 @@ impl Peer {
 /// Returns the time that a member gets for one step of a chunk. The journal frees no space during a snapshot, so while a full
 /// store blocks sends, the member gets only `request_timeout`.
 fn chunk_timeout(machine: &Machine, request_timeout: Duration) -> Duration {
-    if is_full(machine) { request_timeout.min(SNAPSHOT_STEP_TIMEOUT) } else { SNAPSHOT_STEP_TIMEOUT }
+    if is_full(machine) {
+        request_timeout.min(SNAPSHOT_STEP_TIMEOUT)
+    } else {
+        SNAPSHOT_STEP_TIMEOUT
+    }
 }
 
 /// Returns whether a snapshot of `bytes` must end so that the journal, which has grown by `growth` bytes meanwhile,
@@ -293,11 +359,17 @@ fn must_abandon(bytes: u64, elapsed: Duration, growth: u64, is_full: bool) -> bo
 }
 
 fn is_full(machine: &Machine) -> bool {
-    machine.options().store_limit.is_some_and(|limit| machine.journal().used_bytes() >= limit)
+    machine
+        .options()
+        .store_limit
+        .is_some_and(|limit| machine.journal().used_bytes() >= limit)
 }
 
 fn giving_way() -> RPCError<Types> {
-    Unreachable::<Types>::new(&io::Error::other("this member is giving way to another leader")).into()
+    Unreachable::<Types>::new(&io::Error::other(
+        "this member is giving way to another leader",
+    ))
+    .into()
 }
 
 impl RaftNetworkV2<Types> for Peer {
@@ -384,7 +456,11 @@ mod tests {
 
     #[test]
     fn snapshot_is_abandoned_only_if_it_is_overdue_and_the_leader_needs_the_space() {
-        let (bytes, on_time, late) = (200 << 20, Duration::from_secs(130), Duration::from_secs(131));
+        let (bytes, on_time, late) = (
+            200 << 20,
+            Duration::from_secs(130),
+            Duration::from_secs(131),
+        );
         assert!(!must_abandon(bytes, on_time, 8 << 30, true));
         assert!(!must_abandon(bytes, 100 * late, 1 << 20, false));
         assert!(must_abandon(bytes, late, 0, true));
@@ -394,14 +470,22 @@ mod tests {
     #[tokio::test]
     async fn stalled_snapshot_is_abandoned_sooner_while_the_store_is_full() {
         let short = Duration::from_secs(4);
-        for (limit, expected) in
-            [(None, SNAPSHOT_STEP_TIMEOUT), (Some(1 << 30), SNAPSHOT_STEP_TIMEOUT), (Some(0), short)]
-        {
+        for (limit, expected) in [
+            (None, SNAPSHOT_STEP_TIMEOUT),
+            (Some(1 << 30), SNAPSHOT_STEP_TIMEOUT),
+            (Some(0), short),
+        ] {
             let mut options = JournalOptions::new("/data");
             (options.max_file_length, options.store_limit) = (64 << 10, limit);
             let storage =
-                Storage::open(Arc::new(SimFileSystem::new()), options, &Failure::default()).await.unwrap();
-            assert_eq!(chunk_timeout(&storage.machine, short), expected, "{limit:?}");
+                Storage::open(Arc::new(SimFileSystem::new()), options, &Failure::default())
+                    .await
+                    .unwrap();
+            assert_eq!(
+                chunk_timeout(&storage.machine, short),
+                expected,
+                "{limit:?}"
+            );
         }
     }
 }

@@ -63,12 +63,25 @@ impl Progress {
     }
 
     pub(super) fn finish(&self, id: NodeId) {
-        self.0.lock().insert(id, Transfer { advanced: Some(Instant::now()), ..Transfer::default() });
+        self.0.lock().insert(
+            id,
+            Transfer {
+                advanced: Some(Instant::now()),
+                ..Transfer::default()
+            },
+        );
     }
 
     pub(crate) fn is_advancing(&self, id: NodeId, election_timeout: Duration) -> bool {
         let transfers = self.0.lock();
-        let Some(Transfer { furthest, advanced: Some(time), .. }) = transfers.get(&id) else { return false };
+        let Some(Transfer {
+            furthest,
+            advanced: Some(time),
+            ..
+        }) = transfers.get(&id)
+        else {
+            return false;
+        };
         time.elapsed() < patience(election_timeout, *furthest)
     }
 

@@ -33,16 +33,25 @@ impl Credentials {
     fn is_valid_for(&self, address: &str) -> bool {
         match self {
             Self::Loopback => true,
-            Self::Certificate(der) => corriere_broker_net::tls::is_valid_for_host(der, host(address)),
+            Self::Certificate(der) => {
+                corriere_broker_net::tls::is_valid_for_host(der, host(address))
+            }
         }
     }
 
     /// Checks that the caller may send Raft's requests as the member `name`.
-    pub(super) async fn check_member(&self, context: &Context, running: &Running, name: &str) -> Reply<()> {
+    pub(super) async fn check_member(
+        &self,
+        context: &Context,
+        running: &Running,
+        name: &str,
+    ) -> Reply<()> {
         let mut known = stored_members(running);
         known.extend_from_slice(&context.options.members);
         if matches!(self, Self::Loopback)
-            || known.iter().any(|it| it.name == name && self.is_valid_for(&it.address))
+            || known
+                .iter()
+                .any(|it| it.name == name && self.is_valid_for(&it.address))
         {
             return Ok(());
         }
@@ -58,7 +67,11 @@ impl Credentials {
         while let Some(report) = reports.next().await {
             if let Ok(report) = report
                 && report.cluster.as_ref() == Some(&running.cluster())
-                && report.status.members.iter().any(|it| it.name == name && self.is_valid_for(&it.address))
+                && report
+                    .status
+                    .members
+                    .iter()
+                    .any(|it| it.name == name && self.is_valid_for(&it.address))
             {
                 return Ok(());
             }
@@ -88,7 +101,11 @@ impl Credentials {
 
 fn stored_members(running: &Running) -> Vec<Member> {
     let view = running.view();
-    view.metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
+    view.metrics
+        .membership_config
+        .nodes()
+        .map(|(_, member)| member.clone())
+        .collect()
 }
 
 fn not_a_member(name: &str) -> String {
@@ -119,14 +136,26 @@ mod tests {
         let _store = node.lead().await.unwrap();
         let context = node.context();
         let running = context.running.get().unwrap();
-        for (host, name, is_allowed) in
-            [("mq1.example", "a", true), ("mq2.example", "a", false), ("mq1.example", "b", false)]
-        {
+        for (host, name, is_allowed) in [
+            ("mq1.example", "a", true),
+            ("mq2.example", "a", false),
+            ("mq1.example", "b", false),
+        ] {
             let generated = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
             let credentials = Credentials::Certificate(generated.cert.der().to_vec());
             let greeted = credentials.check_member(&context, running, name).await;
-            let joined = credentials.check_change(running, &Change::Join { name: name.to_owned(), id: 1 });
-            assert_eq!((greeted.is_ok(), joined.is_ok()), (is_allowed, is_allowed), "{host} as {name}");
+            let joined = credentials.check_change(
+                running,
+                &Change::Join {
+                    name: name.to_owned(),
+                    id: 1,
+                },
+            );
+            assert_eq!(
+                (greeted.is_ok(), joined.is_ok()),
+                (is_allowed, is_allowed),
+                "{host} as {name}"
+            );
         }
     }
 }

@@ -28,28 +28,58 @@ pub(super) async fn find_cluster(
     let (state, members) = (storage.log.state(), &context.options.members);
     if let Some(cluster) = state.cluster {
         let reports = poll(context, members).await;
-        let cluster = follow_new_founder(storage, &reports).await?.unwrap_or(cluster);
-        check_cluster(&context.journal.directory, &cluster, id_if_empty(storage), &reports)?;
+        let cluster = follow_new_founder(storage, &reports)
+            .await?
+            .unwrap_or(cluster);
+        check_cluster(
+            &context.journal.directory,
+            &cluster,
+            id_if_empty(storage),
+            &reports,
+        )?;
         check_entries(context, storage, &reports).await?;
         return Ok((cluster, false));
     }
-    tracing::info!("member `{}` has no cluster yet; looking for the other members", state.name);
+    tracing::info!(
+        "member `{}` has no cluster yet; looking for the other members",
+        state.name
+    );
     loop {
         let reports = poll(context, members).await;
         if let Some((member, _)) = reports.iter().find(|(_, report)| report.has_cluster_data) {
             if has_data {
                 let directory = context.journal.directory.clone();
-                return Err(Error::ForeignData { directory, member: member.name.clone() });
+                return Err(Error::ForeignData {
+                    directory,
+                    member: member.name.clone(),
+                });
             }
             if let Some(cluster) = join(context, state.id, &reports).await {
-                storage.log.update(|state| state.cluster = Some(cluster.clone())).await.map_err(Error::io)?;
+                storage
+                    .log
+                    .update(|state| state.cluster = Some(cluster.clone()))
+                    .await
+                    .map_err(Error::io)?;
                 return Ok((cluster, false));
             }
         // All members must answer. Otherwise members that lost their data could found a second, empty cluster.
-        } else if reports.len() + 1 == members.len() && founder(context, has_data, &reports)? == state.name {
-            let mut nodes: BTreeMap<_, _> = reports.into_iter().map(|(member, it)| (it.id, member)).collect();
-            nodes.extend(members.iter().find(|it| it.name == state.name).map(|it| (state.id, it.clone())));
-            storage.found(nodes.keys().copied().collect(), nodes).await.map_err(Error::io)?;
+        } else if reports.len() + 1 == members.len()
+            && founder(context, has_data, &reports)? == state.name
+        {
+            let mut nodes: BTreeMap<_, _> = reports
+                .into_iter()
+                .map(|(member, it)| (it.id, member))
+                .collect();
+            nodes.extend(
+                members
+                    .iter()
+                    .find(|it| it.name == state.name)
+                    .map(|it| (state.id, it.clone())),
+            );
+            storage
+                .found(nodes.keys().copied().collect(), nodes)
+                .await
+                .map_err(Error::io)?;
             return Ok((storage.log.state().cluster.ok_or(Error::Stopped)?, true));
         }
         sleep(POLL_INTERVAL).await;
@@ -80,8 +110,14 @@ async fn follow_new_founder(
 
 /// Returns the name of the member that founds the cluster: the one with data, or else the first by name. A member
 /// that still waits for the data of an earlier founder cannot found one.
-fn founder(context: &Context, has_data: bool, reports: &[(Member, Report)]) -> Result<String, Error> {
-    let others = reports.iter().filter(|(_, report)| report.cluster.is_none());
+fn founder(
+    context: &Context,
+    has_data: bool,
+    reports: &[(Member, Report)],
+) -> Result<String, Error> {
+    let others = reports
+        .iter()
+        .filter(|(_, report)| report.cluster.is_none());
     let others = others.map(|(member, report)| (!report.has_data, &member.name));
     let mut candidates: Vec<_> = others.chain([(!has_data, &context.options.name)]).collect();
     candidates.sort();
@@ -99,16 +135,29 @@ async fn join(context: &Context, id: NodeId, reports: &[(Member, Report)]) -> Op
     if let Some((_, report)) = reports.iter().find(|(_, report)| report.ids.contains(&id)) {
         return report.cluster.clone();
     }
-    let led = reports.iter().filter_map(|(_, report)| Some((report, report.leader.as_ref()?)));
+    let led = reports
+        .iter()
+        .filter_map(|(_, report)| Some((report, report.leader.as_ref()?)));
     let result = match led.max_by_key(|(report, _)| report.status.term) {
         Some((report, leader)) => {
-            let request = Request::Change(Change::Join { name: context.options.name.clone(), id });
-            let joined = context.dialer.ask::<()>(leader, &request, JOIN_TIMEOUT).await;
-            joined.map(|()| report.cluster.clone()).map_err(|error| error.to_string())
+            let request = Request::Change(Change::Join {
+                name: context.options.name.clone(),
+                id,
+            });
+            let joined = context
+                .dialer
+                .ask::<()>(leader, &request, JOIN_TIMEOUT)
+                .await;
+            joined
+                .map(|()| report.cluster.clone())
+                .map_err(|error| error.to_string())
         }
         None => Err("it has no leader".to_owned()),
     };
-    result.inspect_err(|reason| context.warnings.log("cannot join the cluster", reason)).ok().flatten()
+    result
+        .inspect_err(|reason| context.warnings.log("cannot join the cluster", reason))
+        .ok()
+        .flatten()
 }
 
 /// While no leader reaches this node, finds out whether its cluster has been replaced or has forgotten it.
@@ -124,7 +173,12 @@ pub(super) async fn watch_peers(
             is_founder = false;
             continue;
         }
-        let mut members: Vec<_> = view.metrics.membership_config.nodes().map(|(_, it)| it.clone()).collect();
+        let mut members: Vec<_> = view
+            .metrics
+            .membership_config
+            .nodes()
+            .map(|(_, it)| it.clone())
+            .collect();
         members.extend_from_slice(&context.options.members);
         members.sort_by(|left, right| left.address.cmp(&right.address));
         members.dedup();
@@ -133,24 +187,43 @@ pub(super) async fn watch_peers(
             *running.cluster.lock() = cluster;
         }
         let cluster = running.cluster();
-        check_cluster(&context.journal.directory, &cluster, id_if_empty(&running.storage), &reports)?;
+        check_cluster(
+            &context.journal.directory,
+            &cluster,
+            id_if_empty(&running.storage),
+            &reports,
+        )?;
         check_entries(context, &running.storage, &reports).await?;
         reports.retain(|(_, report)| report.cluster.as_ref() == Some(&cluster));
         if reports.iter().any(|(_, report)| report.leader.is_some()) {
             reports.retain(|(_, report)| report.leader.is_some());
             // A replaced machine that comes back would keep evicting the learner that has taken its name.
             let (id, options) = (view.metrics.id, &context.options);
-            let mut forgetful = reports.iter().filter(|(_, report)| !report.ids.contains(&id));
-            if let Some(address) = forgetful.find_map(|(_, report)| other_address(options, &report.status)) {
-                let reason = format!("member `{}` is now at {address}; stop this process", options.name);
+            let mut forgetful = reports
+                .iter()
+                .filter(|(_, report)| !report.ids.contains(&id));
+            if let Some(address) =
+                forgetful.find_map(|(_, report)| other_address(options, &report.status))
+            {
+                let reason = format!(
+                    "member `{}` is now at {address}; stop this process",
+                    options.name
+                );
                 context.warnings.log("cannot join the cluster", &reason);
                 continue;
             }
             join(context, id, &reports).await;
-        } else if is_founder && reports.iter().filter(|(_, it)| it.is_running).count() + 1 == members.len() {
+        } else if is_founder
+            && reports.iter().filter(|(_, it)| it.is_running).count() + 1 == members.len()
+        {
             // No other member can campaign yet, so there is no need to wait for the timeout.
             is_founder = false;
-            running.raft.trigger().elect(true).await.map_err(Error::io)?;
+            running
+                .raft
+                .trigger()
+                .elect(true)
+                .await
+                .map_err(Error::io)?;
         }
     }
 }
@@ -158,14 +231,20 @@ pub(super) async fn watch_peers(
 /// Returns the address of this member's name in `status`, if it is not the one in `options`.
 fn other_address(options: &Options, status: &ClusterStatus) -> Option<String> {
     let configured = options.members.iter().find(|it| it.name == options.name)?;
-    let other =
-        status.members.iter().find(|it| it.name == configured.name && it.address != configured.address);
+    let other = status
+        .members
+        .iter()
+        .find(|it| it.name == configured.name && it.address != configured.address);
     other.map(|it| it.address.clone())
 }
 
 /// Returns this node's id, unless the node has the data of a cluster.
 fn id_if_empty(storage: &Storage) -> Option<NodeId> {
-    if storage.has_cluster_data() { None } else { Some(storage.log.state().id) }
+    if storage.has_cluster_data() {
+        None
+    } else {
+        Some(storage.log.state().id)
+    }
 }
 
 /// Fails if the other members show that `cluster` is not theirs. `empty_id` is the result of [`id_if_empty`].
@@ -179,17 +258,25 @@ fn check_cluster(
     for (member, report) in reports {
         match &report.cluster {
             Some(other) if other.supersedes(cluster) => {
-                return Err(Error::Superseded { directory, member: member.name.clone() });
+                return Err(Error::Superseded {
+                    directory,
+                    member: member.name.clone(),
+                });
             }
             Some(other) if other.id == cluster.id => has_ally = true,
             // The node follows this new founder as soon as the snapshot of the lost one has timed out.
             Some(_) if empty_id.is_some_and(|id| report.ids.contains(&id)) => {}
-            Some(other) if report.leader.is_some() && !cluster.supersedes(other) => foreign = Some(member),
+            Some(other) if report.leader.is_some() && !cluster.supersedes(other) => {
+                foreign = Some(member)
+            }
             _ => {}
         }
     }
     match foreign {
-        Some(member) if !has_ally => Err(Error::ForeignData { directory, member: member.name.clone() }),
+        Some(member) if !has_ally => Err(Error::ForeignData {
+            directory,
+            member: member.name.clone(),
+        }),
         _ => Ok(()),
     }
 }
@@ -201,9 +288,15 @@ async fn check_entries(
     storage: &Storage,
     reports: &[(Member, Report)],
 ) -> Result<(), Error> {
-    let (state, count) = (storage.log.state(), storage.entry_count().await.map_err(Error::io)?);
+    let (state, count) = (
+        storage.log.state(),
+        storage.entry_count().await.map_err(Error::io)?,
+    );
     let history = storage.machine.summary().history;
-    for (member, report) in reports.iter().filter(|(_, report)| report.cluster == state.cluster) {
+    for (member, report) in reports
+        .iter()
+        .filter(|(_, report)| report.cluster == state.cluster)
+    {
         if history.contradicts(&report.history) {
             // Only a majority can say which of the two is right.
             if report.status.is_leader {
@@ -216,7 +309,11 @@ async fn check_entries(
             );
             continue;
         }
-        let acknowledged = report.acknowledged.get(&registers::of_member(state.id)).copied().unwrap_or(0);
+        let acknowledged = report
+            .acknowledged
+            .get(&registers::of_member(state.id))
+            .copied()
+            .unwrap_or(0);
         if count < acknowledged {
             let reason = format!(
                 "it has {count} log entries, but had {acknowledged} according to member `{}`, so it may have been \
@@ -231,16 +328,24 @@ async fn check_entries(
 
 /// Returns the reports of the other `members` that answer under their name.
 pub(super) async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
-    let others = members.iter().filter(|member| member.name != context.options.name);
+    let others = members
+        .iter()
+        .filter(|member| member.name != context.options.name);
     let reports = others.map(|member| async move {
         let problem = match context.dialer.report(member, REPORT_TIMEOUT).await {
-            Ok(report) if report.status.node == member.name => return Some((member.clone(), report)),
+            Ok(report) if report.status.node == member.name => {
+                return Some((member.clone(), report));
+            }
             Ok(report) => format!("the member at that address is `{}`", report.status.node),
             Err(error) => error.to_string(),
         };
-        context
-            .warnings
-            .log(&format!("cannot reach member `{}` at {}", member.name, member.address), &problem);
+        context.warnings.log(
+            &format!(
+                "cannot reach member `{}` at {}",
+                member.name, member.address
+            ),
+            &problem,
+        );
         None
     });
     join_all(reports).await.into_iter().flatten().collect()
@@ -254,7 +359,10 @@ mod tests {
 
     #[test]
     fn member_without_data_is_no_stranger_to_a_new_founder_that_has_counted_it_in() {
-        let [old, new] = [1, 2].map(|id| Lineage { id, predecessors: Vec::new() });
+        let [old, new] = [1, 2].map(|id| Lineage {
+            id,
+            predecessors: Vec::new(),
+        });
         let founder: Member = "a=127.0.0.1:1".parse().unwrap();
         let report = Report {
             id: 10,
@@ -269,10 +377,16 @@ mod tests {
             status: ClusterStatus::default(),
         };
         let reports = [(founder, report)];
-        assert_eq!(check_cluster(Path::new("/data"), &old, Some(11), &reports), Ok(()));
+        assert_eq!(
+            check_cluster(Path::new("/data"), &old, Some(11), &reports),
+            Ok(())
+        );
         for empty_id in [None, Some(12)] {
             let result = check_cluster(Path::new("/data"), &old, empty_id, &reports);
-            assert!(matches!(result, Err(Error::ForeignData { .. })), "{empty_id:?}: {result:?}");
+            assert!(
+                matches!(result, Err(Error::ForeignData { .. })),
+                "{empty_id:?}: {result:?}"
+            );
         }
     }
 
@@ -292,9 +406,15 @@ mod tests {
                 set_aside: 0,
                 certificate_expiry: None,
             };
-            ClusterStatus { members: vec![member], ..ClusterStatus::default() }
+            ClusterStatus {
+                members: vec![member],
+                ..ClusterStatus::default()
+            }
         };
-        assert_eq!(other_address(&options, &status("c", "new:1")).as_deref(), Some("new:1"));
+        assert_eq!(
+            other_address(&options, &status("c", "new:1")).as_deref(),
+            Some("new:1")
+        );
         assert_eq!(other_address(&options, &status("c", "old:1")), None);
         assert_eq!(other_address(&options, &status("d", "new:1")), None);
     }

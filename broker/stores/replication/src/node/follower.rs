@@ -29,7 +29,11 @@ pub(super) async fn append(
     request: AppendEntriesRequest<Types>,
 ) -> Result<StreamAppendResult<Types>, RaftError<Types>> {
     let (vote, is_heartbeat) = (request.vote, request.entries.is_empty());
-    let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+    let last = request
+        .entries
+        .last()
+        .map(|entry| entry.log_id)
+        .or(request.prev_log_id);
     if !is_heartbeat {
         running.acknowledged.lock().writing_bytes = request.entries.iter().map(entry_bytes).sum();
     }
@@ -54,7 +58,13 @@ pub(super) async fn append(
 
 /// Returns whether this node still follows `vote`, has told it that it has `entry`, and has a disk that may be working.
 async fn may_repeat(running: &Running, vote: Vote, entry: Option<LogId>) -> bool {
-    let follows = running.storage.log.clone().read_vote().await.is_ok_and(|current| current == Some(vote));
+    let follows = running
+        .storage
+        .log
+        .clone()
+        .read_vote()
+        .await
+        .is_ok_and(|current| current == Some(vote));
     let acknowledged = running.acknowledged.lock();
     let limit = patience(running.election_timeout, acknowledged.writing_bytes);
     follows
@@ -64,6 +74,7 @@ async fn may_repeat(running: &Running, vote: Vote, entry: Option<LogId>) -> bool
 
 impl Acknowledged {
     fn covers(&self, vote: Vote, entry: Option<LogId>) -> bool {
-        self.position.is_some_and(|(leader, last)| leader == vote && entry <= last)
+        self.position
+            .is_some_and(|(leader, last)| leader == vote && entry <= last)
     }
 }

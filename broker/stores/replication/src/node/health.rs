@@ -42,7 +42,11 @@ pub(super) fn status(context: &Context, running: &Running) -> ClusterStatus {
     // A leader's condition depends on the findings of damage, which the caller adds.
     if !is_leader && context.knows_leader(&view) {
         // Until its first snapshot, a node does not know the address of the leader that reaches it.
-        status.condition = if status.members.is_empty() { Condition::CatchingUp } else { health.reported };
+        status.condition = if status.members.is_empty() {
+            Condition::CatchingUp
+        } else {
+            health.reported
+        };
     }
     status
 }
@@ -61,7 +65,11 @@ pub(super) async fn watch(
 }
 
 /// Silences a stalled leader, so that the others elect a new one. If they cannot, it tries again.
-async fn give_way_when_stalled(running: &Running, progress: &Progress, restraint: &Restraint) -> Infallible {
+async fn give_way_when_stalled(
+    running: &Running,
+    progress: &Progress,
+    restraint: &Restraint,
+) -> Infallible {
     let (mut position, mut waited, mut silent_until) = ((0, 0), Duration::ZERO, Instant::now());
     // When this node last gave way, and what it had applied then.
     let mut gave_way = None;
@@ -74,7 +82,9 @@ async fn give_way_when_stalled(running: &Running, progress: &Progress, restraint
             progress.clear();
         }
         let committed = view.metrics.local_committed.next_index();
-        let written = view.matched(view.metrics.id).min(view.metrics.last_applied.next_index());
+        let written = view
+            .matched(view.metrics.id)
+            .min(view.metrics.last_applied.next_index());
         let is_idle = written >= view.metrics.last_log_index.next_index();
         if !is_leader || is_idle || position != (written, committed) {
             (position, waited, silent_until) = ((written, committed), Duration::ZERO, tick);
@@ -84,8 +94,10 @@ async fn give_way_when_stalled(running: &Running, progress: &Progress, restraint
             waited += tick.elapsed();
             if let Some(reason) = find_stall(running, &view, progress, written, waited) {
                 tracing::warn!("{reason} for {waited:.1?}; letting another member lead");
-                (waited, silent_until) =
-                    (Duration::ZERO, Instant::now() + SILENT_TIMEOUTS * running.election_timeout);
+                (waited, silent_until) = (
+                    Duration::ZERO,
+                    Instant::now() + SILENT_TIMEOUTS * running.election_timeout,
+                );
                 running.health.lock().is_stalled = true;
                 gave_way = Some((Instant::now(), view.metrics.last_applied));
             }
@@ -94,8 +106,12 @@ async fn give_way_when_stalled(running: &Running, progress: &Progress, restraint
             applied == view.metrics.last_applied
                 && time.elapsed() < STAND_ASIDE_TIMEOUTS * running.election_timeout
         });
-        restraint.stands_aside.store(stands_aside, Ordering::Relaxed);
-        restraint.is_silent.store(Instant::now() < silent_until, Ordering::Relaxed);
+        restraint
+            .stands_aside
+            .store(stands_aside, Ordering::Relaxed);
+        restraint
+            .is_silent
+            .store(Instant::now() < silent_until, Ordering::Relaxed);
     }
 }
 
@@ -119,9 +135,9 @@ fn find_stall(
         return Some("the disk has not finished a write");
     }
     for voters in view.metrics.membership_config.get_joint_config() {
-        let advancing = voters
-            .iter()
-            .filter(|id| view.matched(**id) > committed || progress.is_advancing(**id, election_timeout));
+        let advancing = voters.iter().filter(|id| {
+            view.matched(**id) > committed || progress.is_advancing(**id, election_timeout)
+        });
         if 2 * advancing.count() <= voters.len() {
             return Some("a majority answers heartbeats, but has not stored an entry");
         }
@@ -151,12 +167,19 @@ async fn follow_reports(context: &Context, running: &Running) -> Infallible {
     }
 }
 
-async fn follow_reports_of(context: &Context, running: &Running, leader: &Member) -> io::Result<()> {
+async fn follow_reports_of(
+    context: &Context,
+    running: &Running,
+    leader: &Member,
+) -> io::Result<()> {
     let patience = 2 * running.election_timeout;
     let mut connection = timeout(patience, context.dialer.connect(&leader.address, None)).await??;
     connection.patience = patience;
     while other_leader(running).as_ref() == Some(leader) {
-        let report: Report = context.dialer.call(&mut connection, leader, &Request::Report).await?;
+        let report: Report = context
+            .dialer
+            .call(&mut connection, leader, &Request::Report)
+            .await?;
         running.health.lock().reported = report.status.condition_of(&context.options.name);
         sleep(REPORT_INTERVAL).await;
     }
@@ -165,6 +188,8 @@ async fn follow_reports_of(context: &Context, running: &Running, leader: &Member
 
 fn other_leader(running: &Running) -> Option<Member> {
     let metrics = running.view().metrics;
-    let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
+    let leader = metrics
+        .current_leader
+        .filter(|leader| *leader != metrics.id)?;
     metrics.membership_config.get_node(&leader).cloned()
 }

@@ -35,9 +35,16 @@ pub(super) async fn serve(
             taken = take_over(context, running) => taken?,
             () = request.closed() => continue,
         };
-        tracing::info!("member `{}` leads the cluster in term {}", context.options.name, leader.term);
+        tracing::info!(
+            "member `{}` leads the cluster in term {}",
+            context.options.name,
+            leader.term
+        );
         let stopped = StoreError::Io("this member has stopped".to_owned());
-        let mut ending = Ending { session: Arc::new(session), cause: Some(stopped) };
+        let mut ending = Ending {
+            session: Arc::new(session),
+            cause: Some(stopped),
+        };
         drop(request.send(ReplicatedStore(Arc::clone(&ending.session))));
         let is_closed = tokio::select! {
             is_closed = propose_all(running, leader, &ending.session) => is_closed,
@@ -46,7 +53,11 @@ pub(super) async fn serve(
             never = release_failed_reads(running, &ending.session) => match never {},
             never = enforce_limit(running, &ending.session) => match never {},
         };
-        ending.cause = if is_closed { None } else { Some(StoreError::Deposed) };
+        ending.cause = if is_closed {
+            None
+        } else {
+            Some(StoreError::Deposed)
+        };
         let view = running.view();
         if view.metrics.vote.leader_id == leader && !view.has_majority() {
             tracing::warn!(
@@ -73,7 +84,12 @@ impl Drop for Ending {
 async fn take_over(context: &Context, running: &Running) -> Result<(LeaderId, Session), Error> {
     loop {
         let waiting = running.raft.wait(None);
-        let leader = waiting.state(ServerState::Leader, "election").await.map_err(Error::io)?.vote.leader_id;
+        let leader = waiting
+            .state(ServerState::Leader, "election")
+            .await
+            .map_err(Error::io)?
+            .vote
+            .leader_id;
         tokio::select! {
             session = recover_or_give_way(context, running, leader) => if let Some(session) = session? {
                 return Ok((leader, session));
@@ -100,7 +116,11 @@ async fn recover_or_give_way(
 }
 
 /// Does through the log what a single broker does after a crash. Returns `None` if the node does not lead.
-async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Result<Option<Session>, Error> {
+async fn recover(
+    context: &Context,
+    running: &Running,
+    leader: LeaderId,
+) -> Result<Option<Session>, Error> {
     if let Some(error) = running.storage.machine.breakage() {
         return Err(error);
     }
@@ -109,20 +129,43 @@ async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Resu
         return Ok(None);
     }
     // Once this entry is applied, so is every entry of an earlier broker that will ever be.
-    if !propose(running, leader, Proposal { takeover: Some(random_id()), ..Proposal::default() }).await {
+    if !propose(
+        running,
+        leader,
+        Proposal {
+            takeover: Some(random_id()),
+            ..Proposal::default()
+        },
+    )
+    .await
+    {
         return Ok(None);
     }
     let (machine, mut encoded) = (&running.storage.machine, Vec::new());
     let (operations, registers) = machine.recovery().await?;
-    encode_operations(&mut encoded, &operations, context.journal.max_file_length).map_err(Error::io)?;
+    encode_operations(&mut encoded, &operations, context.journal.max_file_length)
+        .map_err(Error::io)?;
     let is_needed = !encoded.is_empty() || !registers.is_empty();
     if is_needed
-        && !propose(running, leader, Proposal { operations: encoded.into(), registers, takeover: None }).await
+        && !propose(
+            running,
+            leader,
+            Proposal {
+                operations: encoded.into(),
+                registers,
+                takeover: None,
+            },
+        )
+        .await
     {
         return Ok(None);
     }
     let recovered = machine.recovered().await?;
-    Ok(Some(Session::new(machine.clone(), &context.journal, recovered)))
+    Ok(Some(Session::new(
+        machine.clone(),
+        &context.journal,
+        recovered,
+    )))
 }
 
 /// Proposes the session's batches. Returns `true` once the store is closed, and `false` if a proposal fails.
@@ -148,14 +191,23 @@ fn acknowledgements(running: &Running) -> Vec<(u64, u64)> {
     let view = running.view();
     let committed = view.metrics.local_committed.next_index();
     let nodes = view.metrics.membership_config.nodes();
-    nodes.map(|(id, _)| (registers::of_member(*id), view.matched(*id).min(committed))).collect()
+    nodes
+        .map(|(id, _)| (registers::of_member(*id), view.matched(*id).min(committed)))
+        .collect()
 }
 
 /// Returns `true` once the entry is committed and applied. After `false`, it may or may not be committed.
 async fn propose(running: &Running, leader: LeaderId, proposal: Proposal) -> bool {
     let (responder, result) = ProgressResponder::complete_only();
-    let submitted = running.raft.write(proposal).with_leader(leader).responder(responder).await;
-    submitted.is_ok() && matches!(result.await, Ok(Ok(_))) && running.storage.machine.breakage().is_none()
+    let submitted = running
+        .raft
+        .write(proposal)
+        .with_leader(leader)
+        .responder(responder)
+        .await;
+    submitted.is_ok()
+        && matches!(result.await, Ok(Ok(_)))
+        && running.storage.machine.breakage().is_none()
 }
 
 /// Waits until `leader` has lost its role or its majority, or has stalled.
@@ -163,7 +215,10 @@ async fn deposed(running: &Running, leader: LeaderId) {
     loop {
         sleep(TICK).await;
         let view = running.view();
-        if view.metrics.vote.leader_id != leader || !view.has_majority() || running.health.lock().is_stalled {
+        if view.metrics.vote.leader_id != leader
+            || !view.has_majority()
+            || running.health.lock().is_stalled
+        {
             return;
         }
     }
@@ -193,18 +248,33 @@ async fn enforce_limit(running: &Running, session: &Session) -> Infallible {
     }
 }
 
-async fn report_usage(journal: &JournalStore, session: &Session, limit: u64, reserve: u64) -> Infallible {
+async fn report_usage(
+    journal: &JournalStore,
+    session: &Session,
+    limit: u64,
+    reserve: u64,
+) -> Infallible {
     let (mut used_reserve, mut was_full) = (false, false);
     loop {
         let used = journal.used_bytes();
-        let (uses_reserve, is_full) = (session.reports_reserve() && used > limit - reserve, used >= limit);
+        let (uses_reserve, is_full) = (
+            session.reports_reserve() && used > limit - reserve,
+            used >= limit,
+        );
         if uses_reserve != used_reserve {
-            session.notify(StoreEvent::Reserve { bytes: uses_reserve.then_some(reserve) });
+            session.notify(StoreEvent::Reserve {
+                bytes: uses_reserve.then_some(reserve),
+            });
         }
         if is_full && !was_full {
             let reason = format!("the messages have reached `store_limit` ({limit} bytes)");
-            tracing::warn!(reason, "store is full; sends are blocked until space is available");
-            session.notify(StoreEvent::Full { reason: reason.into() });
+            tracing::warn!(
+                reason,
+                "store is full; sends are blocked until space is available"
+            );
+            session.notify(StoreEvent::Full {
+                reason: reason.into(),
+            });
         } else if was_full && !is_full {
             tracing::info!("store has free space again");
             session.notify(StoreEvent::SpaceAvailable);

@@ -120,17 +120,30 @@ impl Node {
         if let Some(limit) = journal.store_limit
             && limit < minimum
         {
-            return Err(Error::Options(OpenError::LimitTooSmall { limit, minimum }.to_string()));
+            return Err(Error::Options(
+                OpenError::LimitTooSmall { limit, minimum }.to_string(),
+            ));
         }
         let service = service::Service::bind(&options)?;
-        let context = Arc::new(Mutex::new(Context::new(options, journal, Signals::default())));
+        let context = Arc::new(Mutex::new(Context::new(
+            options,
+            journal,
+            Signals::default(),
+        )));
         let ((requests, mut receiver), finished) = (mpsc::unbounded_channel(), Failure::default());
         let shared = (Arc::clone(&context), finished.clone());
-        let thread = thread::Builder::new().name("replication".to_owned()).spawn(move || {
-            let (current, finished) = shared;
-            finished.set(run_and_repair(&current, &files, service, &mut receiver));
-        });
-        Ok(Self { context, requests, finished, thread: Some(thread.map_err(Error::io)?) })
+        let thread = thread::Builder::new()
+            .name("replication".to_owned())
+            .spawn(move || {
+                let (current, finished) = shared;
+                finished.set(run_and_repair(&current, &files, service, &mut receiver));
+            });
+        Ok(Self {
+            context,
+            requests,
+            finished,
+            thread: Some(thread.map_err(Error::io)?),
+        })
     }
 
     fn context(&self) -> Arc<Context> {
@@ -190,7 +203,9 @@ impl Drop for Node {
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("name", &self.context().options.name).finish_non_exhaustive()
+        f.debug_struct("Node")
+            .field("name", &self.context().options.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -211,14 +226,21 @@ fn run_and_repair(
             Error::Damaged { reason, .. } if !has_repair_failed => start = Start::Repair { reason },
             error => return error,
         }
-        *current.lock() =
-            Context::new(context.options.clone(), context.journal.clone(), context.signals.clone());
+        *current.lock() = Context::new(
+            context.options.clone(),
+            context.journal.clone(),
+            context.signals.clone(),
+        );
     }
 }
 
 impl Context {
     fn new(options: Options, journal: JournalOptions, signals: Signals) -> Arc<Self> {
-        let dialer = Dialer::new(options.name.clone(), options.tls.clone(), options.link_faults.clone());
+        let dialer = Dialer::new(
+            options.name.clone(),
+            options.tls.clone(),
+            options.link_faults.clone(),
+        );
         Arc::new(Self {
             options,
             journal,
@@ -241,21 +263,31 @@ impl Context {
         start: Start,
         requests: &mut mpsc::UnboundedReceiver<StoreRequest>,
     ) -> Error {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        let runtime = match tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+        {
             Ok(runtime) => runtime,
             Err(error) => return Error::io(error),
         };
         let run = || runtime.block_on(Box::pin(self.run_until_stopped(files, start, requests)));
-        let error = corriere_core::panic::catch_panic_sync(run)
-            .unwrap_or_else(|panic| Error::Io(format!("replication panicked (this is a bug): {panic}")));
+        let error = corriere_core::panic::catch_panic_sync(run).unwrap_or_else(|panic| {
+            Error::Io(format!("replication panicked (this is a bug): {panic}"))
+        });
         drop(runtime);
         let closed = match self.storage.get() {
             // A broker with data can only found a cluster, so no other member relies on its id yet.
-            Some((storage, true)) if storage.log.state().cluster.is_none() => storage.close_and_remove_log(),
+            Some((storage, true)) if storage.log.state().cluster.is_none() => {
+                storage.close_and_remove_log()
+            }
             Some((storage, _)) => storage.close(),
             None => Ok(()),
         };
-        if error == Error::Stopped { closed.err().unwrap_or(error) } else { error }
+        if error == Error::Stopped {
+            closed.err().unwrap_or(error)
+        } else {
+            error
+        }
     }
 
     async fn run_until_stopped(
@@ -265,7 +297,12 @@ impl Context {
         requests: &mut mpsc::UnboundedReceiver<StoreRequest>,
     ) -> Error {
         let stopped = async {
-            _ = self.signals.stop.subscribe().wait_for(|is_set| *is_set).await;
+            _ = self
+                .signals
+                .stop
+                .subscribe()
+                .wait_for(|is_set| *is_set)
+                .await;
             if let Some(running) = self.running.get() {
                 running.raft.runtime_config().elect(false);
                 if running.view().has_majority()
@@ -303,7 +340,11 @@ impl Context {
         if !storage.has_cluster_data() || self.options.members.len() == 1 {
             storage.require_intact()?;
         } else if let Some(reason) = storage.damage() {
-            tracing::error!(reason, "the data in {} is damaged", self.journal.directory.display());
+            tracing::error!(
+                reason,
+                "the data in {} is damaged",
+                self.journal.directory.display()
+            );
         }
         let contents = storage.machine.recovered().await?;
         let has_data = !contents.queues.is_empty()
@@ -317,7 +358,8 @@ impl Context {
 
         let (cluster, is_founder) = discovery::find_cluster(self, &storage, has_data).await?;
         let cluster = Arc::new(Mutex::new(cluster));
-        let (election_timeout, Storage { log, machine }) = (self.options.election_timeout, storage.clone());
+        let (election_timeout, Storage { log, machine }) =
+            (self.options.election_timeout, storage.clone());
         let (dialer, warnings) = (self.dialer.clone(), Arc::clone(&self.warnings));
         let restraint = Arc::default();
         let progress = Arc::default();
@@ -335,7 +377,9 @@ impl Context {
             voting: Arc::default(),
         };
         let config = Arc::new(raft_config(election_timeout)?);
-        let raft = Raft::new(log.state().id, config, peers, log, machine).await.map_err(Error::io)?;
+        let raft = Raft::new(log.state().id, config, peers, log, machine)
+            .await
+            .map_err(Error::io)?;
         let changing = tokio::sync::Mutex::default();
         let running = self.running.get_or_init(|| Running {
             raft,
@@ -347,7 +391,11 @@ impl Context {
             acknowledged: Mutex::default(),
             health: Mutex::default(),
         });
-        tracing::info!("member `{}` of cluster {:016x} is running", self.options.name, running.cluster().id);
+        tracing::info!(
+            "member `{}` of cluster {:016x} is running",
+            self.options.name,
+            running.cluster().id
+        );
         tokio::select! {
             result = leader::serve(self, running, requests) => result,
             never = health::watch(self, running, &progress, &restraint) => match never {},
@@ -363,7 +411,10 @@ impl Context {
     fn status(&self) -> ClusterStatus {
         let mut status = match self.running.get() {
             Some(running) => health::status(self, running),
-            None => ClusterStatus { node: self.options.name.clone(), ..ClusterStatus::default() },
+            None => ClusterStatus {
+                node: self.options.name.clone(),
+                ..ClusterStatus::default()
+            },
         };
         repair::add_findings(self, &mut status);
         status
@@ -372,7 +423,10 @@ impl Context {
     /// Returns whether this node leads with a majority, or has heard from a leader recently.
     fn knows_leader(&self, view: &View) -> bool {
         view.has_majority()
-            || self.last_contact.lock().is_some_and(|time| time.elapsed() < view.election_timeout)
+            || self
+                .last_contact
+                .lock()
+                .is_some_and(|time| time.elapsed() < view.election_timeout)
     }
 
     fn report(&self) -> Option<Report> {
@@ -394,7 +448,10 @@ impl Context {
             let membership = &view.metrics.membership_config;
             report.ids = membership.nodes().map(|(id, _)| *id).collect();
             if self.knows_leader(&view) {
-                report.leader = view.metrics.current_leader.and_then(|id| membership.get_node(&id).cloned());
+                report.leader = view
+                    .metrics
+                    .current_leader
+                    .and_then(|id| membership.get_node(&id).cloned());
             }
         }
         Some(report)
@@ -434,5 +491,7 @@ fn raft_config(election_timeout: Duration) -> Result<Config, Error> {
         backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         ..Config::default()
     };
-    config.validate().map_err(|error| Error::Options(error.to_string()))
+    config
+        .validate()
+        .map_err(|error| Error::Options(error.to_string()))
 }

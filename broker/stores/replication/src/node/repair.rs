@@ -51,7 +51,8 @@ pub(super) fn add_findings(context: &Context, status: &mut ClusterStatus) {
             findings.others.get(&member.name)
         };
         if let Some(integrity) = known {
-            (member.is_damaged, member.set_aside) = (integrity.damage.is_some(), integrity.set_aside);
+            (member.is_damaged, member.set_aside) =
+                (integrity.damage.is_some(), integrity.set_aside);
             member.certificate_expiry = integrity.certificate_expiry;
         }
     }
@@ -69,10 +70,18 @@ pub(super) async fn collect_findings(context: &Context, running: &Running) -> In
             context.findings.lock().others.clear();
             continue;
         }
-        let responding = view.metrics.membership_config.nodes().filter(|(id, _)| view.is_up(**id));
+        let responding = view
+            .metrics
+            .membership_config
+            .nodes()
+            .filter(|(id, _)| view.is_up(**id));
         let members: Vec<_> = responding.map(|(_, member)| member.clone()).collect();
         for (member, report) in discovery::poll(context, &members).await {
-            context.findings.lock().others.insert(member.name, report.status.integrity);
+            context
+                .findings
+                .lock()
+                .others
+                .insert(member.name, report.status.integrity);
         }
     }
 }
@@ -84,7 +93,11 @@ pub(super) async fn set_files_aside(
     reason: String,
 ) -> Result<(), Error> {
     let (options, directory) = (&context.options, context.journal.directory.clone());
-    tracing::error!(reason, "the data in {} is damaged; this member no longer votes", directory.display());
+    tracing::error!(
+        reason,
+        "the data in {} is damaged; this member no longer votes",
+        directory.display()
+    );
     context.findings.lock().own.damage = Some(reason.clone());
     let mut last_led = Instant::now();
     loop {
@@ -112,10 +125,15 @@ pub(super) async fn set_files_aside(
 }
 
 /// Fails once there is known damage and the leader permits the repair. A leader hands over first.
-pub(super) async fn watch_damage(context: &Context, running: &Running) -> Result<Infallible, Error> {
+pub(super) async fn watch_damage(
+    context: &Context,
+    running: &Running,
+) -> Result<Infallible, Error> {
     loop {
         sleep(POLL_INTERVAL).await;
-        let Some(reason) = running.storage.damage() else { continue };
+        let Some(reason) = running.storage.damage() else {
+            continue;
+        };
         if running.view().has_majority() {
             if let Err(problem) = hand_over(context, running).await {
                 context.warnings.log(POSTPONED, &problem);
@@ -138,7 +156,10 @@ async fn check_space(context: &Context, running: &Running) -> Reply<()> {
     let machine = running.storage.machine.clone();
     let available = blocking(move || {
         let directory = &machine.options().directory;
-        Some(free_bytes(directory)? + damaged::replaceable_bytes(machine.files(), directory).unwrap_or(0))
+        Some(
+            free_bytes(directory)?
+                + damaged::replaceable_bytes(machine.files(), directory).unwrap_or(0),
+        )
     });
     match available.await {
         Some(free) if free < needed => Err(format!(
@@ -164,8 +185,16 @@ pub(super) async fn count_set_aside(context: &Context, files: Arc<dyn FileSystem
 /// Hands leadership to an intact follower that has caught up. Any other would hand it back, or lose the election.
 async fn hand_over(context: &Context, running: &Running) -> Reply<()> {
     let status = context.status();
-    let followers = status.members.into_iter().filter(|it| it.role == Role::Follower && it.is_up);
-    let followers: Vec<_> = followers.map(|it| Member { name: it.name, address: it.address }).collect();
+    let followers = status
+        .members
+        .into_iter()
+        .filter(|it| it.role == Role::Follower && it.is_up);
+    let followers: Vec<_> = followers
+        .map(|it| Member {
+            name: it.name,
+            address: it.address,
+        })
+        .collect();
     // Under load, no follower ever has the newest entry.
     sleep(POLL_INTERVAL).await;
     for (member, report) in discovery::poll(context, &followers).await {
@@ -182,12 +211,22 @@ async fn hand_over(context: &Context, running: &Running) -> Reply<()> {
 
 async fn find_leader(context: &Context) -> Option<Member> {
     let mut reports = discovery::poll(context, &context.options.members).await;
-    reports.retain(|(_, report)| report.leader.as_ref().is_some_and(|it| it.name != context.options.name));
-    let (_, newest) = reports.into_iter().max_by_key(|(_, report)| report.status.term)?;
+    reports.retain(|(_, report)| {
+        report
+            .leader
+            .as_ref()
+            .is_some_and(|it| it.name != context.options.name)
+    });
+    let (_, newest) = reports
+        .into_iter()
+        .max_by_key(|(_, report)| report.status.term)?;
     newest.leader
 }
 
 async fn ask_permission(context: &Context, leader: &Member) -> std::io::Result<()> {
     let request = Request::Change(Change::Repair(context.options.name.clone()));
-    context.dialer.ask(leader, &request, PERMISSION_TIMEOUT).await
+    context
+        .dialer
+        .ask(leader, &request, PERMISSION_TIMEOUT)
+        .await
 }

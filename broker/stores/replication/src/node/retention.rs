@@ -20,7 +20,9 @@ pub(super) async fn purge_log(running: &Running, retained_bytes: u64) -> Result<
     let (raft, log) = (&running.raft, &running.storage.log);
     loop {
         sleep(4 * TICK).await;
-        raft.is_initialized().await.map_err(|error| Error::Io(format!("replication has failed: {error}")))?;
+        raft.is_initialized()
+            .await
+            .map_err(|error| Error::Io(format!("replication has failed: {error}")))?;
         if log.bytes() < 2 * retained_bytes {
             continue;
         }
@@ -28,10 +30,18 @@ pub(super) async fn purge_log(running: &Running, retained_bytes: u64) -> Result<
         let mut keep_from = log.first_index_within(retained_bytes).unwrap_or(0);
         keep_from = keep_from.min(view.metrics.last_applied.next_index());
         keep_from = keep_from.min(view.metrics.purged.next_index() + MAX_PURGED_ENTRIES);
-        if view.metrics.replication.is_some() && may_grow(log.bytes(), log.entry_count(), retained_bytes) {
+        if view.metrics.replication.is_some()
+            && may_grow(log.bytes(), log.entry_count(), retained_bytes)
+        {
             // A member that is copying a snapshot would otherwise need another one when it has finished.
-            let responding = view.metrics.membership_config.nodes().filter(|(id, _)| view.is_up(**id));
-            keep_from = responding.map(|(id, _)| view.matched(*id)).fold(keep_from, u64::min);
+            let responding = view
+                .metrics
+                .membership_config
+                .nodes()
+                .filter(|(id, _)| view.is_up(**id));
+            keep_from = responding
+                .map(|(id, _)| view.matched(*id))
+                .fold(keep_from, u64::min);
         }
         if keep_from <= view.metrics.purged.next_index() {
             continue;
@@ -40,7 +50,12 @@ pub(super) async fn purge_log(running: &Running, retained_bytes: u64) -> Result<
         if view.metrics.snapshot.next_index() < keep_from {
             raft.trigger().snapshot().await.map_err(Error::io)?;
             let waiting = raft.wait(Some(running.election_timeout));
-            _ = waiting.metrics(|metrics| metrics.snapshot.next_index() >= keep_from, "snapshot").await;
+            _ = waiting
+                .metrics(
+                    |metrics| metrics.snapshot.next_index() >= keep_from,
+                    "snapshot",
+                )
+                .await;
         }
         let keep_from = keep_from.min(running.view().metrics.snapshot.next_index());
         if let Some(last) = keep_from.checked_sub(1) {

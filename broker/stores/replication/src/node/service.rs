@@ -41,7 +41,8 @@ pub(super) struct Service {
 impl Service {
     pub(super) fn bind(options: &Options) -> Result<Self, Error> {
         let (address, tls) = (options.listen_address()?, options.server_tls()?);
-        let failed = |error| Error::Options(format!("cannot listen for members on {address}: {error}"));
+        let failed =
+            |error| Error::Options(format!("cannot listen for members on {address}: {error}"));
         let listener = std::net::TcpListener::bind(address).map_err(failed)?;
         if tls.is_none() {
             require_loopback(listener.local_addr().map_err(failed)?)?;
@@ -66,7 +67,9 @@ async fn reload_certificates(tls: ServerTls, context: Arc<Context>) {
         sleep(CERTIFICATE_RELOAD_INTERVAL).await;
         let tls = tls.clone();
         if let Err(error) = blocking(move || tls.reload()).await {
-            context.warnings.log("cannot reload the replication certificate", &error);
+            context
+                .warnings
+                .log("cannot reload the replication certificate", &error);
         }
     }
 }
@@ -82,7 +85,9 @@ async fn accept(listener: TcpListener, tls: Option<ServerTls>, context: Arc<Cont
                 tokio::task::yield_now().await;
             }
             Err(error) => {
-                context.warnings.log("cannot accept a replication connection", &error);
+                context
+                    .warnings
+                    .log("cannot accept a replication connection", &error);
                 sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
@@ -109,14 +114,20 @@ async fn serve(
         }
         Ok(None) => {}
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            context.warnings.log("rejected a replication connection", &error);
+            context
+                .warnings
+                .log("rejected a replication connection", &error);
         }
         Err(error) => tracing::debug!(%error, "replication connection ended during its handshake"),
     }
 }
 
 /// Authenticates the caller. Returns `None` after telling it why it is rejected.
-async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> io::Result<Option<Caller>> {
+async fn greet(
+    context: &Context,
+    socket: TcpStream,
+    tls: Option<ServerTls>,
+) -> io::Result<Option<Caller>> {
     let (credentials, mut connection) = match tls {
         Some(tls) => {
             let stream = tls.accept(socket, true).await?;
@@ -149,19 +160,27 @@ async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> 
 }
 
 async fn check_target(context: &Context, hello: &Hello, credentials: &Credentials) -> Reply<()> {
-    let Some((cluster, id)) = &hello.target else { return Ok(()) };
+    let Some((cluster, id)) = &hello.target else {
+        return Ok(());
+    };
     let running = context.running.get().ok_or(NOT_RUNNING)?;
-    credentials.check_member(context, running, &hello.name).await?;
+    credentials
+        .check_member(context, running, &hello.name)
+        .await?;
     if cluster.supersedes(&running.cluster()) {
         let directory = context.journal.directory.clone();
-        context.failure.set(Error::Superseded { directory, member: hello.name.clone() });
+        context.failure.set(Error::Superseded {
+            directory,
+            member: hello.name.clone(),
+        });
     }
     if cluster.id != running.cluster().id {
         return Err("the member belongs to another cluster".to_owned());
     }
     if id != running.raft.node_id() {
         return Err(
-            "the member has a new data directory, and replaces its old self when it has caught up".to_owned()
+            "the member has a new data directory, and replaces its old self when it has caught up"
+                .to_owned(),
         );
     }
     Ok(())
@@ -179,7 +198,11 @@ struct Caller {
 
 impl Caller {
     async fn answer(&mut self, context: &Context) -> io::Result<()> {
-        self.connection.patience = if self.snapshot.is_some() { CHUNK_TIMEOUT } else { IDLE_TIMEOUT };
+        self.connection.patience = if self.snapshot.is_some() {
+            CHUNK_TIMEOUT
+        } else {
+            IDLE_TIMEOUT
+        };
         let request = self.connection.read(MAX_FRAME_BYTES).await?;
         match (request, context.running.get()) {
             (Request::Report, _) => self.reply(context.report().ok_or(NOT_RUNNING)).await,
@@ -224,11 +247,15 @@ impl Caller {
                 self.reply(raft.handle_transfer_leader(request).await).await
             }
             RaftRequest::OfferSnapshot(_) if machine.breakage().is_some() => {
-                self.reply(Err::<(), _>("the member must set its damaged files aside first")).await
+                self.reply(Err::<(), _>(
+                    "the member must set its damaged files aside first",
+                ))
+                .await
             }
             RaftRequest::OfferSnapshot(bytes) => {
                 let checked = async { machine.receive().await?.check_space(bytes).await }.await;
-                self.reply(checked.map_err(|error| log_failed_snapshot(context, &error))).await
+                self.reply(checked.map_err(|error| log_failed_snapshot(context, &error)))
+                    .await
             }
             RaftRequest::SnapshotChunk(chunk) => {
                 let written = self.write_chunk(running, chunk).await;
@@ -242,8 +269,8 @@ impl Caller {
             RaftRequest::InstallSnapshot(vote, meta) => {
                 let snapshot = self.snapshot.take();
                 let installed = install(running, vote, meta, snapshot).await;
-                if let Err(problem) | Ok(Installation::Corrupt(problem) | Installation::Failed(problem)) =
-                    &installed
+                if let Err(problem)
+                | Ok(Installation::Corrupt(problem) | Installation::Failed(problem)) = &installed
                 {
                     context.warnings.log(SNAPSHOT_FAILED, problem);
                 }
@@ -261,13 +288,18 @@ impl Caller {
     }
 
     async fn reply(&mut self, result: Result<impl Serialize, impl ToString>) -> io::Result<()> {
-        self.connection.write(&result.map_err(|error| error.to_string())).await
+        self.connection
+            .write(&result.map_err(|error| error.to_string()))
+            .await
     }
 }
 
 /// Returns the reason for the leader.
 fn log_failed_snapshot(context: &Context, error: &io::Error) -> String {
-    context.warnings.log(SNAPSHOT_FAILED, &format!("{}: {error}", context.journal.directory.display()));
+    context.warnings.log(
+        SNAPSHOT_FAILED,
+        &format!("{}: {error}", context.journal.directory.display()),
+    );
     error.to_string()
 }
 
@@ -286,7 +318,12 @@ async fn install(
             error => Installation::Failed(error.to_string()),
         });
     }
-    let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(snapshot) };
+    let snapshot = Snapshot {
+        meta,
+        snapshot: SnapshotData::Received(snapshot),
+    };
     let installed = running.raft.install_full_snapshot(vote, snapshot).await;
-    installed.map(Installation::Done).map_err(|error| error.to_string())
+    installed
+        .map(Installation::Done)
+        .map_err(|error| error.to_string())
 }

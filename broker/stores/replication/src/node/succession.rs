@@ -19,7 +19,10 @@ const FIRST_TURN: Duration = Duration::from_millis(20);
 const TURN: Duration = Duration::from_millis(60);
 
 /// Checks on the leader whenever a connection that has carried entries or heartbeats ends.
-pub(super) async fn watch_leader(context: &Context, running: &Running) -> Result<Infallible, Error> {
+pub(super) async fn watch_leader(
+    context: &Context,
+    running: &Running,
+) -> Result<Infallible, Error> {
     loop {
         context.leader_disconnected.notified().await;
         Box::pin(replace_if_gone(context, running)).await?;
@@ -29,18 +32,35 @@ pub(super) async fn watch_leader(context: &Context, running: &Running) -> Result
 async fn replace_if_gone(context: &Context, running: &Running) -> Result<(), Error> {
     let metrics = running.view().metrics;
     let (this, term) = (metrics.id, metrics.current_term);
-    let Some(leader) = metrics.current_leader else { return Ok(()) };
-    let Some(member) = metrics.membership_config.get_node(&leader) else { return Ok(()) };
+    let Some(leader) = metrics.current_leader else {
+        return Ok(());
+    };
+    let Some(member) = metrics.membership_config.get_node(&leader) else {
+        return Ok(());
+    };
     // The ids are sorted, so all followers agree on the ranks. A learner and the leader itself have none.
-    let candidates: Vec<_> = metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
-    let Some(rank) = candidates.iter().position(|id| *id == this) else { return Ok(()) };
+    let candidates: Vec<_> = metrics
+        .membership_config
+        .voter_ids()
+        .filter(|id| *id != leader)
+        .collect();
+    let Some(rank) = candidates.iter().position(|id| *id == this) else {
+        return Ok(());
+    };
     if !refuses_connections(context, &member.address).await {
         return Ok(());
     }
-    tracing::info!("member `{}`, which led in term {term}, refuses connections", member.name);
+    tracing::info!(
+        "member `{}`, which led in term {term}, refuses connections",
+        member.name
+    );
     // A transfer to the lost leader itself only ends its lease here, and Raft ignores it if the vote has changed.
     let request = TransferLeaderRequest::new(metrics.vote, leader, None);
-    _ = running.raft.handle_transfer_leader(request).await.map_err(Error::io)?;
+    _ = running
+        .raft
+        .handle_transfer_leader(request)
+        .await
+        .map_err(Error::io)?;
 
     // The turns repeat, because the candidate with the longest log may ask before the others have noticed the loss.
     let (start, mut pause) = (Instant::now(), FIRST_TURN + TURN * rank as u32);
@@ -51,7 +71,12 @@ async fn replace_if_gone(context: &Context, running: &Running) -> Result<(), Err
             break;
         }
         // The pre-vote fails while a majority still honours the lease, so one mistaken follower deposes nobody.
-        running.raft.trigger().elect(true).await.map_err(Error::io)?;
+        running
+            .raft
+            .trigger()
+            .elect(true)
+            .await
+            .map_err(Error::io)?;
         pause = TURN * candidates.len() as u32;
     }
     Ok(())

@@ -25,7 +25,10 @@ pub(crate) const CONTRADICTED: &str = "it has applied entries that the leader";
 /// Returns the numbers of the directories in `root` that hold files which were set aside.
 pub(crate) fn list(files: &dyn FileSystem, root: &Path) -> io::Result<Vec<u32>> {
     let entries = files.list_non_files(root)?;
-    Ok(entries.iter().filter_map(|it| it.name.strip_prefix(DIRECTORY_PREFIX)?.parse().ok()).collect())
+    Ok(entries
+        .iter()
+        .filter_map(|it| it.name.strip_prefix(DIRECTORY_PREFIX)?.parse().ok())
+        .collect())
 }
 
 /// Returns the size of the files that the next [`set_aside`] deletes, in bytes.
@@ -33,7 +36,11 @@ pub(crate) fn replaceable_bytes(files: &dyn FileSystem, root: &Path) -> io::Resu
     let mut bytes = 0;
     for earlier in replaceable(files, root)? {
         for directory in journal_directories(files, &earlier)? {
-            bytes += files.list(&directory)?.iter().map(|file| file.length).sum::<u64>();
+            bytes += files
+                .list(&directory)?
+                .iter()
+                .map(|file| file.length)
+                .sum::<u64>();
         }
     }
     Ok(bytes)
@@ -41,17 +48,27 @@ pub(crate) fn replaceable_bytes(files: &dyn FileSystem, root: &Path) -> io::Resu
 
 /// Moves the closed journals in `root` to a new directory, and returns that directory. Deletes the files of earlier
 /// repairs, so another member must have verified its copy.
-pub(crate) fn set_aside(files: &dyn FileSystem, root: &Path, reason: &str) -> Result<PathBuf, Error> {
+pub(crate) fn set_aside(
+    files: &dyn FileSystem,
+    root: &Path,
+    reason: &str,
+) -> Result<PathBuf, Error> {
     while_locked(files, root, || {
         let last = list(files, root)?.into_iter().max().unwrap_or(0);
         let name = format!("{DIRECTORY_PREFIX}{}", u64::from(last) + 1);
         for earlier in replaceable(files, root)? {
             match delete(files, &earlier) {
-                Ok(()) => tracing::warn!("deleted {}, which an earlier repair had left", earlier.display()),
+                Ok(()) => tracing::warn!(
+                    "deleted {}, which an earlier repair had left",
+                    earlier.display()
+                ),
                 Err(error) => tracing::warn!(%error, "cannot delete {}", earlier.display()),
             }
         }
-        let marker = files.open(&root.join(format!("{MARKER_PREFIX}{name}")), OpenMode::OpenOrCreate)?;
+        let marker = files.open(
+            &root.join(format!("{MARKER_PREFIX}{name}")),
+            OpenMode::OpenOrCreate,
+        )?;
         marker.write_all_at(format!("{reason}\n").as_bytes(), 0)?;
         marker.sync_data()?;
         drop(marker);
@@ -75,8 +92,11 @@ fn replaceable(files: &dyn FileSystem, root: &Path) -> io::Result<Vec<PathBuf>> 
     let mut found = Vec::new();
     for name in subdirectories(files, root)? {
         let directory = root.join(&name);
-        if name.strip_prefix(DIRECTORY_PREFIX).is_some_and(|number| number.parse::<u32>().is_ok())
-            && read_reason(files, &directory).is_ok_and(|it| !it.starts_with(CONTRADICTED.as_bytes()))
+        if name
+            .strip_prefix(DIRECTORY_PREFIX)
+            .is_some_and(|number| number.parse::<u32>().is_ok())
+            && read_reason(files, &directory)
+                .is_ok_and(|it| !it.starts_with(CONTRADICTED.as_bytes()))
         {
             found.push(directory);
         }
@@ -93,16 +113,27 @@ fn read_reason(files: &dyn FileSystem, directory: &Path) -> io::Result<Vec<u8>> 
 /// Returns the names of the directories in `parent`. Links are left out, because they may lead anywhere.
 fn subdirectories(files: &dyn FileSystem, parent: &Path) -> io::Result<Vec<String>> {
     let entries = files.list_non_files(parent)?.into_iter();
-    Ok(entries.filter(|it| it.kind == "a directory").map(|it| it.name).collect())
+    Ok(entries
+        .filter(|it| it.kind == "a directory")
+        .map(|it| it.name)
+        .collect())
 }
 
 /// Returns the directories that [`set_aside`] has created in `target`, each before those in it.
 fn journal_directories(files: &dyn FileSystem, target: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found: Vec<_> = subdirectories(files, target)?.iter().map(|name| target.join(name)).collect();
-    found.retain(|it| store_directories(target).contains(it) || it.ends_with(REPLICATION_DIRECTORY));
+    let mut found: Vec<_> = subdirectories(files, target)?
+        .iter()
+        .map(|name| target.join(name))
+        .collect();
+    found
+        .retain(|it| store_directories(target).contains(it) || it.ends_with(REPLICATION_DIRECTORY));
     let mut visited = 0;
     while let Some(parent) = found.get(visited).cloned() {
-        found.extend(subdirectories(files, &parent)?.iter().map(|name| parent.join(name)));
+        found.extend(
+            subdirectories(files, &parent)?
+                .iter()
+                .map(|name| parent.join(name)),
+        );
         visited += 1;
     }
     Ok(found)
@@ -141,7 +172,10 @@ fn while_locked<T>(
             root.display()
         ))
     };
-    let lock = files.lock(&root.join("lock"), "a member that is setting its files aside");
+    let lock = files.lock(
+        &root.join("lock"),
+        "a member that is setting its files aside",
+    );
     let _lock = lock.map_err(|error| failed(io::Error::other(error)))?;
     work().map_err(failed)
 }
@@ -150,11 +184,21 @@ fn finish(files: &dyn FileSystem, root: &Path, name: &str) -> io::Result<()> {
     let target = root.join(name);
     files.sync_directory(root)?;
     files.create_directory(&target)?;
-    for (from, to) in store_directories(root).iter().zip(store_directories(&target)) {
+    for (from, to) in store_directories(root)
+        .iter()
+        .zip(store_directories(&target))
+    {
         move_files(files, from, &to)?;
     }
-    move_files(files, &root.join(REPLICATION_DIRECTORY), &target.join(REPLICATION_DIRECTORY))?;
-    files.rename(&root.join(format!("{MARKER_PREFIX}{name}")), &target.join(REASON_FILE))?;
+    move_files(
+        files,
+        &root.join(REPLICATION_DIRECTORY),
+        &target.join(REPLICATION_DIRECTORY),
+    )?;
+    files.rename(
+        &root.join(format!("{MARKER_PREFIX}{name}")),
+        &target.join(REASON_FILE),
+    )?;
     files.sync_directory(&target)?;
     files.sync_directory(root)
 }
@@ -162,7 +206,12 @@ fn finish(files: &dyn FileSystem, root: &Path, name: &str) -> io::Result<()> {
 /// Moves the files in and below `from`, and leaves its directories empty.
 fn move_files(files: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     let listed = match files.list(from) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
             return Ok(());
         }
         listed => listed?,
@@ -177,7 +226,11 @@ fn move_files(files: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> 
         }
     }
     for directory in files.list_non_files(from)? {
-        move_files(files, &from.join(&directory.name), &to.join(&directory.name))?;
+        move_files(
+            files,
+            &from.join(&directory.name),
+            &to.join(&directory.name),
+        )?;
     }
     files.sync_directory(to)?;
     files.sync_directory(from)

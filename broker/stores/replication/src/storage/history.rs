@@ -49,8 +49,14 @@ impl History {
 
     /// Adds the entry `log_id`, whose contents have the given [`digest`].
     pub(super) fn push(&mut self, log_id: LogId, digest: u64) {
-        let words = [log_id.leader_id.term, log_id.leader_id.node_id, log_id.index, digest];
-        self.recent.insert(log_id.index, words.into_iter().fold(self.hash(), mix));
+        let words = [
+            log_id.leader_id.term,
+            log_id.leader_id.node_id,
+            log_id.index,
+            digest,
+        ];
+        self.recent
+            .insert(log_id.index, words.into_iter().fold(self.hash(), mix));
         if self.recent.len() > MAX_RECENT_HASHES {
             self.recent.pop_first();
         }
@@ -59,16 +65,25 @@ impl History {
     /// Marks the last entry. Returns the index of the mark that was dropped to make room, if any.
     pub(super) fn mark(&mut self) -> Option<u64> {
         self.marks.insert(self.last_index()?, self.hash());
-        if self.marks.len() > MAX_MARKS { self.marks.pop_first().map(|(index, _)| index) } else { None }
+        if self.marks.len() > MAX_MARKS {
+            self.marks.pop_first().map(|(index, _)| index)
+        } else {
+            None
+        }
     }
 
     /// Returns whether the two histories provably have different entries at some index.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
-        let Some(common) = self.last_index().min(other.last_index()) else { return false };
+        let Some(common) = self.last_index().min(other.last_index()) else {
+            return false;
+        };
         if let (Some(ours), Some(theirs)) = (self.recent.get(&common), other.recent.get(&common)) {
             return ours != theirs;
         }
-        match (self.marks.range(..=common).next_back(), other.marks.range(..=common).next_back()) {
+        match (
+            self.marks.range(..=common).next_back(),
+            other.marks.range(..=common).next_back(),
+        ) {
             (Some(ours), Some(theirs)) => ours != theirs,
             _ => false,
         }
@@ -92,12 +107,22 @@ impl Fingerprint {
 pub(super) fn digest(entry: &Entry) -> u64 {
     match &entry.payload {
         EntryPayload::Blank => 0,
-        EntryPayload::Membership(membership) => {
-            membership.nodes().map(|(id, _)| *id).chain(membership.voter_ids()).fold(0, mix)
-        }
+        EntryPayload::Membership(membership) => membership
+            .nodes()
+            .map(|(id, _)| *id)
+            .chain(membership.voter_ids())
+            .fold(0, mix),
         EntryPayload::Normal(proposal) => {
-            let contents = mix(proposal.takeover.unwrap_or(0), crc32c::crc32c(&proposal.operations).into());
-            proposal.registers.iter().fold(contents, |hash, (number, value)| mix(mix(hash, *number), *value))
+            let contents = mix(
+                proposal.takeover.unwrap_or(0),
+                crc32c::crc32c(&proposal.operations).into(),
+            );
+            proposal
+                .registers
+                .iter()
+                .fold(contents, |hash, (number, value)| {
+                    mix(mix(hash, *number), *value)
+                })
         }
     }
 }
@@ -105,7 +130,9 @@ pub(super) fn digest(entry: &Entry) -> u64 {
 /// Adds a word to a hash. The result is stored, so it must be the same in every release. Each step is reversible, so
 /// two hashes that differ keep differing.
 fn mix(hash: u64, word: u64) -> u64 {
-    (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+    (hash ^ word)
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        .rotate_left(29)
 }
 
 #[cfg(test)]
@@ -163,7 +190,10 @@ mod tests {
             (vec![id(2, 19), id(3, 30)], true),
             (vec![id(3, 11)], true),
         ] {
-            let fingerprint = Fingerprint { history: history(&[(1, 10)]), unapplied };
+            let fingerprint = Fingerprint {
+                history: history(&[(1, 10)]),
+                unapplied,
+            };
             assert_eq!(
                 fingerprint.would_overwrite(id(2, 20), id(2, 22)),
                 expected,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::FileSystem;
 use corriere_broker_store::{
-    Completion, MessageStore, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError, StoreEvent,
-    StoreOperation, StoredId,
+    Completion, MessageStore, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError,
+    StoreEvent, StoreOperation, StoredId,
 };
 use corriere_core::Message;
 use tokio::sync::oneshot;
@@ -30,8 +30,8 @@ pub(super) fn open(
 ) -> Result<JournalStore, Error> {
     // The leader enforces the limit before it proposes, because a replica cannot reject a committed entry.
     (options.is_replica, options.store_limit) = (true, None);
-    let journal =
-        JournalStore::open(Arc::clone(files), options).map_err(|error| Error::from_open(directory, error))?;
+    let journal = JournalStore::open(Arc::clone(files), options)
+        .map_err(|error| Error::from_open(directory, error))?;
     let directory = directory.to_owned();
     let watcher = move |event| {
         if let StoreEvent::Failed(error) = event {
@@ -53,8 +53,15 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 /// Runs `work`, which processes about `bytes` of data. Only large work is worth a switch to another thread.
-pub(crate) async fn offload<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if bytes > LARGE_BYTES { blocking(work).await } else { work() }
+pub(crate) async fn offload<T: Send + 'static>(
+    bytes: u64,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if bytes > LARGE_BYTES {
+        blocking(work).await
+    } else {
+        work()
+    }
 }
 
 /// Submits a batch now, and returns a future for its completion.
@@ -70,8 +77,16 @@ pub(super) fn write(
 /// Returns the completion of a batch, and a future for its result.
 pub(super) fn completion() -> (Completion, impl Future<Output = io::Result<()>>) {
     let (sender, result) = oneshot::channel();
-    let written = async { result.await.unwrap_or(Err(StoreError::Closed)).map_err(io::Error::other) };
-    (Completion::new(move |outcome| _ = sender.send(outcome)), written)
+    let written = async {
+        result
+            .await
+            .unwrap_or(Err(StoreError::Closed))
+            .map_err(io::Error::other)
+    };
+    (
+        Completion::new(move |outcome| _ = sender.send(outcome)),
+        written,
+    )
 }
 
 pub(super) async fn load(
@@ -91,24 +106,43 @@ pub(super) async fn read_all(
     mut visit: impl FnMut(StoredId, &Message),
 ) -> Result<(), StoreError> {
     let queues = contents.queues.iter();
-    let queues = queues.map(|it| (Recipient::Queue(it.destination.clone()), &it.messages, &it.pages));
+    let queues = queues.map(|it| {
+        (
+            Recipient::Queue(it.destination.clone()),
+            &it.messages,
+            &it.pages,
+        )
+    });
     let subscriptions = contents.subscriptions.iter();
-    let subscriptions =
-        subscriptions.map(|it| (Recipient::Subscription(it.subscription.clone()), &it.messages, &it.pages));
+    let subscriptions = subscriptions.map(|it| {
+        (
+            Recipient::Subscription(it.subscription.clone()),
+            &it.messages,
+            &it.pages,
+        )
+    });
     let recipients: Vec<_> = queues.chain(subscriptions).collect();
     for (recipient, messages, pages) in recipients {
         read(journal, messages, &mut visit).await?;
         for page in pages {
             let (priority, sequences) = (Some(page.priority), page.sequences.clone());
             let (sender, result) = oneshot::channel();
-            let range = ScanRange { recipient: recipient.clone(), priority, sequences };
+            let range = ScanRange {
+                recipient: recipient.clone(),
+                priority,
+                sequences,
+            };
             journal.scan(range, Box::new(move |messages| _ = sender.send(messages)));
             let messages = result.await.map_err(|_| StoreError::Closed)??;
             read(journal, &messages, &mut visit).await?;
         }
     }
     for transaction in &contents.prepared {
-        let sends: Vec<_> = transaction.sends.iter().map(|(_, message)| message.clone()).collect();
+        let sends: Vec<_> = transaction
+            .sends
+            .iter()
+            .map(|(_, message)| message.clone())
+            .collect();
         read(journal, &sends, &mut visit).await?;
     }
     Ok(())

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_broker_journal::JournalStore;
 use corriere_broker_store::{
-    Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreError, StoreOperation, StoredId,
+    Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreError, StoreOperation,
+    StoredId,
 };
 use corriere_core::{Destination, Message};
 use futures_util::{Stream, StreamExt, stream};
@@ -22,7 +23,9 @@ use tokio::task::JoinHandle;
 
 use super::journal::{self, LARGE_BYTES, offload};
 use crate::error::{Error, Failure};
-use crate::types::{Entry, Lineage, LogId, Membership, NodeId, Types, Vote, decode, encode, entry_bytes};
+use crate::types::{
+    Entry, Lineage, LogId, Membership, NodeId, Types, Vote, decode, encode, entry_bytes,
+};
 
 /// The size of the newest entries that stay in memory, in bytes.
 const CACHE_BYTES: u64 = 16 << 20;
@@ -92,8 +95,13 @@ impl Log {
         directory: &Path,
         failure: Failure,
     ) -> Result<Self, Error> {
-        let recovered = journal.contents().map_err(|error| Error::from_store(directory, &error))?;
-        let mut contents = Contents { last_id: recovered.last_id, ..Contents::default() };
+        let recovered = journal
+            .contents()
+            .map_err(|error| Error::from_store(directory, &error))?;
+        let mut contents = Contents {
+            last_id: recovered.last_id,
+            ..Contents::default()
+        };
         let (mut slots, mut unreadable) = (Vec::new(), None);
         let visit = |stored, message: &Message| match decode_record(message) {
             Ok(Record::State(state)) => (contents.state, contents.state_id) = (state, Some(stored)),
@@ -103,13 +111,19 @@ impl Log {
         let read = journal::read_all(&journal, &recovered, visit).await;
         read.map_err(|error| Error::from_store(directory, &error))?;
         if let Some(error) = unreadable {
-            return Err(Error::damaged(directory, format!("cannot decode the replication log: {error}")));
+            return Err(Error::damaged(
+                directory,
+                format!("cannot decode the replication log: {error}"),
+            ));
         }
         slots.sort_by_key(|slot| slot.stored);
         slots.dedup_by_key(|slot| slot.stored);
         contents.bytes = slots.iter().map(|slot| slot.bytes).sum();
         contents.slots = slots.into();
-        let queue = [Addressee::queue(Destination::queue("log").map_err(Error::io)?)].into();
+        let queue = [Addressee::queue(
+            Destination::queue("log").map_err(Error::io)?,
+        )]
+        .into();
         let durable = Arc::new(AtomicU64::new(contents.last_id.0));
         Ok(Self(Arc::new(Shared {
             journal,
@@ -142,7 +156,11 @@ impl Log {
     /// Returns the size of the entries from `index` on, in bytes.
     pub(crate) fn bytes_from(&self, index: u64) -> u64 {
         let contents = self.0.contents.lock();
-        contents.slots.range(contents.position(index)..).map(|slot| slot.bytes).sum()
+        contents
+            .slots
+            .range(contents.position(index)..)
+            .map(|slot| slot.bytes)
+            .sum()
     }
 
     pub(crate) fn entry_count(&self) -> u64 {
@@ -162,7 +180,11 @@ impl Log {
     /// Returns the id of the last entry, even if it has been purged.
     pub(super) fn last(&self) -> Option<LogId> {
         let contents = self.0.contents.lock();
-        contents.slots.back().map(|slot| slot.log_id).or(contents.state.purged)
+        contents
+            .slots
+            .back()
+            .map(|slot| slot.log_id)
+            .or(contents.state.purged)
     }
 
     /// Returns the last entry of each leader among the entries from `index` on.
@@ -170,7 +192,9 @@ impl Log {
         let (contents, mut ids) = (self.0.contents.lock(), Vec::new());
         let mut position = contents.position(index);
         while let Some(first) = contents.slots.get(position) {
-            position = contents.slots.partition_point(|slot| slot.log_id.leader_id <= first.log_id.leader_id);
+            position = contents
+                .slots
+                .partition_point(|slot| slot.log_id.leader_id <= first.log_id.leader_id);
             ids.push(contents.slots[position - 1].log_id);
         }
         ids
@@ -194,7 +218,10 @@ impl Log {
     ) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
         let record = Record::State(contents.state.clone());
         let mut operations = vec![self.append_operation(contents.next_id(), &record)?];
-        for stored in obsolete.into_iter().chain(contents.state_id.replace(contents.last_id)) {
+        for stored in obsolete
+            .into_iter()
+            .chain(contents.state_id.replace(contents.last_id))
+        {
             operations.push(StoreOperation::Remove {
                 stored,
                 reason: RemoveReason::Purged,
@@ -202,13 +229,20 @@ impl Log {
             });
         }
         let (completion, written) = journal::completion();
-        self.submit(contents, 0, move |log| log.0.journal.write(operations.into(), completion));
+        self.submit(contents, 0, move |log| {
+            log.0.journal.write(operations.into(), completion)
+        });
         Ok(written)
     }
 
     /// Runs `write`, which submits a batch of about `bytes`, after all earlier ones. A large batch is encoded in the
     /// background, because Raft handles no heartbeat until its call to the log has returned.
-    fn submit(&self, contents: &mut Contents, bytes: u64, write: impl FnOnce(&Self) + Send + 'static) {
+    fn submit(
+        &self,
+        contents: &mut Contents,
+        bytes: u64,
+        write: impl FnOnce(&Self) + Send + 'static,
+    ) {
         let previous = contents.submitting.take();
         if bytes <= LARGE_BYTES && previous.as_ref().is_none_or(JoinHandle::is_finished) {
             return write(self);
@@ -246,7 +280,9 @@ impl Log {
             if ids.is_empty() {
                 return Ok(cached);
             }
-            let loaded = journal::load(&self.0.journal, ids.clone()).await.map_err(io::Error::other)?;
+            let loaded = journal::load(&self.0.journal, ids.clone())
+                .await
+                .map_err(io::Error::other)?;
             let messages: Vec<_> = match loaded.into_iter().map(|(_, message)| message).collect() {
                 // The entries may have been truncated or purged meanwhile.
                 Err(StoreError::NotFound { .. }) if failed_ids.as_ref() != Some(&ids) => {
@@ -254,18 +290,26 @@ impl Log {
                     continue;
                 }
                 Err(error @ StoreError::Corrupt { .. }) => {
-                    self.0.failure.set(Error::from_store(&self.0.directory, &error));
+                    self.0
+                        .failure
+                        .set(Error::from_store(&self.0.directory, &error));
                     return Err(io::Error::other(error));
                 }
                 messages => messages.map_err(io::Error::other)?,
             };
             let mut entries = Vec::new();
             for message in messages {
-                let bytes = message.as_bytes().map_err(io::Error::other)?.as_bytes().len() as u64;
+                let bytes = message
+                    .as_bytes()
+                    .map_err(io::Error::other)?
+                    .as_bytes()
+                    .len() as u64;
                 match offload(bytes, move || decode_record(&message)).await? {
                     Record::Entry(entry) => entries.push(entry),
                     Record::State(_) => {
-                        return Err(io::Error::other("expected a log entry, found the node's state"));
+                        return Err(io::Error::other(
+                            "expected a log entry, found the node's state",
+                        ));
                     }
                 }
             }
@@ -277,7 +321,11 @@ impl Log {
 
 impl Slot {
     fn new(entry: &Entry, stored: StoredId) -> Self {
-        Self { log_id: entry.log_id, stored, bytes: entry_bytes(entry) }
+        Self {
+            log_id: entry.log_id,
+            stored,
+            bytes: entry_bytes(entry),
+        }
     }
 }
 
@@ -311,10 +359,22 @@ impl Contents {
     /// Removes the slots at `positions`, which must be at one end of the log, and returns their ids.
     fn remove(&mut self, positions: Range<usize>) -> Vec<StoredId> {
         let first_cached = self.slots.len() - self.cache.len();
-        let cached = positions.start.saturating_sub(first_cached)..positions.end.saturating_sub(first_cached);
-        self.cached_bytes -= self.cache.drain(cached).map(|entry| entry_bytes(&entry)).sum::<u64>();
-        self.bytes -= self.slots.range(positions.clone()).map(|slot| slot.bytes).sum::<u64>();
-        self.slots.drain(positions).map(|slot| slot.stored).collect()
+        let cached = positions.start.saturating_sub(first_cached)
+            ..positions.end.saturating_sub(first_cached);
+        self.cached_bytes -= self
+            .cache
+            .drain(cached)
+            .map(|entry| entry_bytes(&entry))
+            .sum::<u64>();
+        self.bytes -= self
+            .slots
+            .range(positions.clone())
+            .map(|slot| slot.bytes)
+            .sum::<u64>();
+        self.slots
+            .drain(positions)
+            .map(|slot| slot.stored)
+            .collect()
     }
 
     fn trim_cache(&mut self, durable: StoredId) {
@@ -363,16 +423,19 @@ impl RaftLogReader<Types> for Log {
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        let chunks = stream::unfold((self.clone(), half_open(&range)), |(log, rest)| async move {
-            let (chunk, next): (Vec<_>, _) = match log.read(rest.clone(), CHUNK_BYTES).await {
-                Ok(entries) => {
-                    let next = entries.last()?.log_id.index + 1;
-                    (entries.into_iter().map(Ok).collect(), next)
-                }
-                Err(error) => (vec![Err(error)], rest.end),
-            };
-            Some((stream::iter(chunk), (log, next..rest.end)))
-        });
+        let chunks = stream::unfold(
+            (self.clone(), half_open(&range)),
+            |(log, rest)| async move {
+                let (chunk, next): (Vec<_>, _) = match log.read(rest.clone(), CHUNK_BYTES).await {
+                    Ok(entries) => {
+                        let next = entries.last()?.log_id.index + 1;
+                        (entries.into_iter().map(Ok).collect(), next)
+                    }
+                    Err(error) => (vec![Err(error)], rest.end),
+                };
+                Some((stream::iter(chunk), (log, next..rest.end)))
+            },
+        );
         Box::pin(chunks.flatten())
     }
 
@@ -387,8 +450,15 @@ impl RaftLogStorage<Types> for Log {
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let contents = self.0.contents.lock();
         let last_purged_log_id = contents.state.purged;
-        let last_log_id = contents.slots.back().map(|slot| slot.log_id).or(last_purged_log_id);
-        Ok(LogState { last_purged_log_id, last_log_id })
+        let last_log_id = contents
+            .slots
+            .back()
+            .map(|slot| slot.log_id)
+            .or(last_purged_log_id);
+        Ok(LogState {
+            last_purged_log_id,
+            last_log_id,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -423,7 +493,9 @@ impl RaftLogStorage<Types> for Log {
             callback.io_completed(outcome.map_err(io::Error::other));
         });
         self.submit(&mut contents, bytes, move |log| {
-            let operations = records.iter().map(|(stored, record)| log.append_operation(*stored, record));
+            let operations = records
+                .iter()
+                .map(|(stored, record)| log.append_operation(*stored, record));
             match operations.collect::<io::Result<Vec<_>>>() {
                 Ok(operations) => log.0.journal.write(operations.into(), completion),
                 Err(error) => completion.complete(Err(StoreError::Io(error.to_string()))),
@@ -435,7 +507,8 @@ impl RaftLogStorage<Types> for Log {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let written = {
             let mut contents = self.0.contents.lock();
-            let positions = contents.position(last_log_id.map_or(0, |it| it.index + 1))..contents.slots.len();
+            let positions =
+                contents.position(last_log_id.map_or(0, |it| it.index + 1))..contents.slots.len();
             let obsolete = contents.remove(positions);
             self.write_state(&mut contents, obsolete)?
         };
@@ -448,7 +521,10 @@ impl RaftLogStorage<Types> for Log {
             let positions = 0..contents.position(log_id.index + 1);
             let obsolete = contents.remove(positions);
             contents.state.purged = Some(log_id);
-            (self.write_state(&mut contents, obsolete)?, contents.slots.is_empty())
+            (
+                self.write_state(&mut contents, obsolete)?,
+                contents.slots.is_empty(),
+            )
         };
         // After a snapshot, only this batch says where the log ends. Without it, the log would look truncated.
         if is_empty {

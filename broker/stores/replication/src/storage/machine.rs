@@ -85,19 +85,29 @@ impl Machine {
         options: JournalOptions,
         failure: Failure,
     ) -> Result<Self, Error> {
-        let failures = Failures { fatal: failure, breakage: Failure::default() };
+        let failures = Failures {
+            fatal: failure,
+            breakage: Failure::default(),
+        };
         let arguments = (Arc::clone(&files), options.clone(), failures.clone());
         let journal = blocking(move || {
             let (files, options, failures) = arguments;
-            snapshot::replacement(&*files, &options.directory).resume().map_err(Error::io)?;
-            journal::open(&files, options.clone(), &options.directory, move |error| failures.set(error))
+            snapshot::replacement(&*files, &options.directory)
+                .resume()
+                .map_err(Error::io)?;
+            journal::open(&files, options.clone(), &options.directory, move |error| {
+                failures.set(error)
+            })
         });
         let journal = journal.await?;
         let (state, unreadable) = State::verify(&journal, &options.directory).await?;
         if unreadable.is_some() {
             journal.scrub_now();
         }
-        let (summary, state) = (Mutex::new(state.summary()), Arc::new(tokio::sync::Mutex::new(state)));
+        let (summary, state) = (
+            Mutex::new(state.summary()),
+            Arc::new(tokio::sync::Mutex::new(state)),
+        );
         let journal = Mutex::new(Arc::new(journal));
         Ok(Self(Arc::new(Shared {
             files,
@@ -127,7 +137,9 @@ impl Machine {
 
     /// Returns the journal's `error`, unless its cause is that the journal is broken.
     async fn tolerate_breakage(&self, error: io::Error) -> io::Result<()> {
-        timeout(CAUSE_TIMEOUT, self.broken()).await.map_err(|_| error)
+        timeout(CAUSE_TIMEOUT, self.broken())
+            .await
+            .map_err(|_| error)
     }
 
     /// Describes the damage that scrubbing, a read or a write has found.
@@ -135,7 +147,10 @@ impl Machine {
         if let Some(Error::Damaged { reason, .. }) = self.breakage() {
             return Some(reason);
         }
-        let scrubbed = self.journal().scrub_status().and_then(|it| it.describe_damage());
+        let scrubbed = self
+            .journal()
+            .scrub_status()
+            .and_then(|it| it.describe_damage());
         scrubbed.or_else(|| self.0.unreadable.lock().clone())
     }
 
@@ -143,7 +158,11 @@ impl Machine {
     pub(crate) fn report_damage(&self, reason: String) {
         let mut unreadable = self.0.unreadable.lock();
         if unreadable.is_none() {
-            tracing::error!(reason, "cannot read from {}", self.0.options.directory.display());
+            tracing::error!(
+                reason,
+                "cannot read from {}",
+                self.0.options.directory.display()
+            );
             *unreadable = Some(reason);
             drop(unreadable);
             self.journal().scrub_now();
@@ -176,8 +195,12 @@ impl Machine {
         let (state, journal) = (self.0.state.lock().await, self.journal());
         let in_flight = registers::in_flight(&state.registers);
         let operations = blocking(move || journal.recovery_operations(in_flight)).await;
-        let operations = operations.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
-        let used = state.registers.range(..registers::FIRST_MEMBER).filter(|(_, value)| **value != 0);
+        let operations =
+            operations.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
+        let used = state
+            .registers
+            .range(..registers::FIRST_MEMBER)
+            .filter(|(_, value)| **value != 0);
         Ok((operations, used.map(|(number, _)| (*number, 0)).collect()))
     }
 
@@ -185,16 +208,26 @@ impl Machine {
     pub(crate) async fn recovered(&self) -> Result<Recovered, Error> {
         let (_state, journal) = (self.0.state.lock().await, self.journal());
         let contents = blocking(move || journal.contents()).await;
-        let mut contents = contents.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
+        let mut contents =
+            contents.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
         contents.facts.retain(|it| !it.is_replica_state());
         Ok(contents)
     }
 
     /// Durably makes the journal's contents the state of a new cluster, as of the entry `log_id`.
-    pub(super) async fn found(&self, cluster: u64, log_id: LogId, membership: Membership) -> io::Result<()> {
+    pub(super) async fn found(
+        &self,
+        cluster: u64,
+        log_id: LogId,
+        membership: Membership,
+    ) -> io::Result<()> {
         let mut state = self.0.state.lock().await;
         let membership = StoredMembership::new(Some(log_id), membership);
-        state.header = Header { cluster: Some(cluster), leader: Some(log_id.leader_id), membership };
+        state.header = Header {
+            cluster: Some(cluster),
+            leader: Some(log_id.leader_id),
+            membership,
+        };
         state.index = log_id.index;
         state.history.push(log_id, cluster);
         let mut operations = vec![state.header_operation()?];
@@ -210,8 +243,13 @@ impl Machine {
         // This checkpoint leaves little to do for the one that delays new entries.
         self.checkpoint().await?;
         let (state, journal) = (self.0.state.lock().await, self.journal());
-        let export = blocking(move || journal.export()).await.map_err(io::Error::other)?;
-        Ok((state.meta(), Outgoing::new(Arc::clone(&self.0.files), export)))
+        let export = blocking(move || journal.export())
+            .await
+            .map_err(io::Error::other)?;
+        Ok((
+            state.meta(),
+            Outgoing::new(Arc::clone(&self.0.files), export),
+        ))
     }
 
     /// Starts to receive a snapshot.
@@ -231,7 +269,9 @@ impl Machine {
 
     async fn checkpoint(&self) -> io::Result<()> {
         let journal = self.journal();
-        blocking(move || journal.checkpoint()).await.map_err(io::Error::other)
+        blocking(move || journal.checkpoint())
+            .await
+            .map_err(io::Error::other)
     }
 }
 
@@ -286,7 +326,11 @@ impl RaftStateMachine<Types> for Machine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
         let incoming = match snapshot {
             SnapshotData::Received(incoming) => incoming,
             SnapshotData::Live(source) => {
@@ -300,13 +344,19 @@ impl RaftStateMachine<Types> for Machine {
         };
         let (mut state, shared) = (self.0.state.lock().await, Arc::clone(&self.0));
         let installed = blocking(move || {
-            let Shared { files, options, failures, .. } = &*shared;
+            let Shared {
+                files,
+                options,
+                failures,
+                ..
+            } = &*shared;
             let old = Arc::clone(&shared.journal.lock());
             old.close().map_err(io::Error::other)?;
             incoming.install()?;
             let failures = failures.clone();
-            let opened =
-                journal::open(files, options.clone(), &options.directory, move |error| failures.set(error));
+            let opened = journal::open(files, options.clone(), &options.directory, move |error| {
+                failures.set(error)
+            });
             let journal = Arc::new(opened.map_err(io::Error::other)?);
             *shared.journal.lock() = Arc::clone(&journal);
             *shared.unreadable.lock() = None;
@@ -320,7 +370,10 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let meta = self.meta().await;
-        Ok(meta.last_log_id.is_some().then(|| Snapshot { meta, snapshot: SnapshotData::Live(self.clone()) }))
+        Ok(meta.last_log_id.is_some().then(|| Snapshot {
+            meta,
+            snapshot: SnapshotData::Live(self.clone()),
+        }))
     }
 }
 
@@ -335,6 +388,9 @@ impl RaftSnapshotBuilder<Types> for Machine {
             // An error would stop Raft, and a snapshot would let it purge entries that the journal lacks.
             return pending().await;
         }
-        Ok(Snapshot { meta, snapshot: SnapshotData::Live(self.clone()) })
+        Ok(Snapshot {
+            meta,
+            snapshot: SnapshotData::Live(self.clone()),
+        })
     }
 }

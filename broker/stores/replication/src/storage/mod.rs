@@ -78,15 +78,25 @@ impl Storage {
             let (files, directory, failure) = arguments;
             check_format(&*files, &directory).map_err(Error::io)?;
             // The log must not appear in the directory of a running broker, which could then not restart.
-            if files.lock_directory(&directory).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+            if files
+                .lock_directory(&directory)
+                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
             {
-                return Err(Error::Io(format!("{} is in use by another process", directory.display())));
+                return Err(Error::Io(format!(
+                    "{} is in use by another process",
+                    directory.display()
+                )));
             }
             damaged::resume(&*files, &directory)?;
-            journal::open(&files, log_options, &directory, move |error| failure.set(error))
+            journal::open(&files, log_options, &directory, move |error| {
+                failure.set(error)
+            })
         });
         let log = Log::recover(log.await?, &directory, failure.clone()).await?;
-        let storage = Self { log, machine: Machine::open(files, options, failure.clone()).await? };
+        let storage = Self {
+            log,
+            machine: Machine::open(files, options, failure.clone()).await?,
+        };
         storage.finish_founding().await.map_err(Error::io)?;
         Ok(storage)
     }
@@ -108,7 +118,10 @@ impl Storage {
         let directory = &self.machine.options().directory;
         let (state, cluster) = (self.log.state(), self.machine.cluster().await);
         if cluster.is_some() && cluster != state.cluster.map(|it| it.id) {
-            return Err(Error::damaged(directory, "the replication log is missing or from another cluster"));
+            return Err(Error::damaged(
+                directory,
+                "the replication log is missing or from another cluster",
+            ));
         }
         if self.machine.meta().await.last_log_id < state.purged {
             return Err(Error::damaged(
@@ -124,8 +137,17 @@ impl Storage {
     /// An applied entry is no proof, because it may be applied before this node has fsynced it. But the entries also
     /// record what this node has acknowledged, which it does only after an fsync.
     fn check_log_length(&self) -> Result<(), Error> {
-        let (register, count) = (registers::of_member(self.log.state().id), self.log.last().next_index());
-        let acknowledged = self.machine.summary().acknowledged.get(&register).copied().unwrap_or(0);
+        let (register, count) = (
+            registers::of_member(self.log.state().id),
+            self.log.last().next_index(),
+        );
+        let acknowledged = self
+            .machine
+            .summary()
+            .acknowledged
+            .get(&register)
+            .copied()
+            .unwrap_or(0);
         if count < acknowledged {
             let reason = format!(
                 "the replication log ends after {count} entries, but this member had fsynced {acknowledged}"
@@ -146,7 +168,9 @@ impl Storage {
     /// Returns whether another member contradicts an entry that this node has applied.
     pub(crate) fn is_contradicted_by(&self, other: &Fingerprint) -> bool {
         let summary = self.machine.summary();
-        let Some(applied) = summary.applied else { return false };
+        let Some(applied) = summary.applied else {
+            return false;
+        };
         let last = self.log.last().map_or(applied, |last| last.max(applied));
         summary.history.contradicts(&other.history) || other.would_overwrite(applied, last)
     }
@@ -167,7 +191,9 @@ impl Storage {
     /// Returns the number of entries that this node has, in its log or applied.
     pub(crate) async fn entry_count(&self) -> io::Result<u64> {
         let logged = self.log.clone().get_log_state().await?.last_log_id;
-        Ok(logged.next_index().max(self.machine.meta().await.last_log_id.next_index()))
+        Ok(logged
+            .next_index()
+            .max(self.machine.meta().await.last_log_id.next_index()))
     }
 
     /// Returns whether this node has founded a cluster or has received a snapshot. Until then, it has no entries.
@@ -178,29 +204,45 @@ impl Storage {
     /// Moves this node to `cluster`, unless it has or is receiving the data of its present one. Returns whether it
     /// has moved.
     pub(crate) async fn move_to(&self, cluster: &Lineage) -> io::Result<bool> {
-        let Ok(_no_snapshot) = self.machine.receive().await else { return Ok(false) };
+        let Ok(_no_snapshot) = self.machine.receive().await else {
+            return Ok(false);
+        };
         if self.machine.cluster().await.is_some() {
             return Ok(false);
         }
-        self.log.update(|state| state.cluster = Some(cluster.clone())).await?;
+        self.log
+            .update(|state| state.cluster = Some(cluster.clone()))
+            .await?;
         Ok(true)
     }
 
     /// Gives a new directory to the member `name`, or checks that the directory is that member's.
     pub(crate) async fn claim(&self, name: &str) -> Result<(), Error> {
-        let NodeState { name: owner, cluster, .. } = self.log.state();
+        let NodeState {
+            name: owner,
+            cluster,
+            ..
+        } = self.log.state();
         if owner.is_empty() && cluster.is_some() {
             // The promotion of a repaired store has been waiting for the name. A crash only makes it repeat.
             self.promote(name).await?;
-            return self.log.update(|state| name.clone_into(&mut state.name)).await.map_err(Error::io);
+            return self
+                .log
+                .update(|state| name.clone_into(&mut state.name))
+                .await
+                .map_err(Error::io);
         }
         if owner.is_empty() {
-            let claimed = self.log.update(|state| (state.name, state.id) = (name.to_owned(), random_id()));
+            let claimed = self
+                .log
+                .update(|state| (state.name, state.id) = (name.to_owned(), random_id()));
             return claimed.await.map_err(Error::io);
         }
         if owner != name {
             let directory = self.machine.options().directory.display();
-            return Err(Error::Options(format!("{directory} belongs to member `{owner}`, not to `{name}`")));
+            return Err(Error::Options(format!(
+                "{directory} belongs to member `{owner}`, not to `{name}`"
+            )));
         }
         Ok(())
     }
@@ -215,8 +257,13 @@ impl Storage {
         let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
         let begun = self.log.update(|state| {
             let previous = state.cluster.take();
-            let predecessors = previous.map(|it| [it.predecessors, vec![it.id]].concat()).unwrap_or_default();
-            state.cluster = Some(Lineage { id: random_id(), predecessors });
+            let predecessors = previous
+                .map(|it| [it.predecessors, vec![it.id]].concat())
+                .unwrap_or_default();
+            state.cluster = Some(Lineage {
+                id: random_id(),
+                predecessors,
+            });
             state.founding = Some(membership);
         });
         begun.await?;
@@ -225,9 +272,19 @@ impl Storage {
 
     /// Returns the members of the newest membership by name.
     async fn members(&self) -> Result<BTreeMap<String, Member>, Error> {
-        let Self { mut log, mut machine } = self.clone();
-        let stored = StorageHelper::new(&mut log, &mut machine).get_membership().await.map_err(Error::io)?;
-        Ok(stored.effective().nodes().map(|(_, it)| (it.name.clone(), it.clone())).collect())
+        let Self {
+            mut log,
+            mut machine,
+        } = self.clone();
+        let stored = StorageHelper::new(&mut log, &mut machine)
+            .get_membership()
+            .await
+            .map_err(Error::io)?;
+        Ok(stored
+            .effective()
+            .nodes()
+            .map(|(_, it)| (it.name.clone(), it.clone()))
+            .collect())
     }
 
     /// Founds a cluster whose only voter is this node, as the member `name`. Returns the names of the others.
@@ -240,35 +297,73 @@ impl Storage {
             )));
         };
         let names = others.keys().cloned().collect();
-        let nodes = others.into_values().map(|member| (random_id(), member)).chain([(id, this)]).collect();
+        let nodes = others
+            .into_values()
+            .map(|member| (random_id(), member))
+            .chain([(id, this)])
+            .collect();
         self.found([id].into(), nodes).await.map_err(Error::io)?;
         Ok(names)
     }
 
     /// Completes [`Storage::found`]. It can be repeated after a crash at any point.
     async fn finish_founding(&self) -> io::Result<()> {
-        let (Self { mut log, mut machine }, state) = (self.clone(), self.log.state());
-        let (Some(membership), Some(cluster)) = (state.founding, state.cluster) else { return Ok(()) };
+        let (
+            Self {
+                mut log,
+                mut machine,
+            },
+            state,
+        ) = (self.clone(), self.log.state());
+        let (Some(membership), Some(cluster)) = (state.founding, state.cluster) else {
+            return Ok(());
+        };
         if machine.cluster().await != Some(cluster.id) {
             // The old leader may have confirmed entries without telling this node that they are committed.
             let unapplied = machine.meta().await.last_log_id.next_index()..;
-            let entries = log.entries_stream(unapplied).await.map_ok(|entry| (entry, None));
+            let entries = log
+                .entries_stream(unapplied)
+                .await
+                .map_ok(|entry| (entry, None));
             machine.apply(Box::pin(entries)).await?;
-            let last = log.get_log_state().await?.last_log_id.max(machine.meta().await.last_log_id);
-            let term = last.map(|it| it.leader_id.term).max(state.vote.map(|it| it.leader_id.term));
-            let leader = LeaderId { term: term.unwrap_or(0) + 1, node_id: state.id };
-            machine.found(cluster.id, LogId::new(leader, last.next_index()), membership).await?;
+            let last = log
+                .get_log_state()
+                .await?
+                .last_log_id
+                .max(machine.meta().await.last_log_id);
+            let term = last
+                .map(|it| it.leader_id.term)
+                .max(state.vote.map(|it| it.leader_id.term));
+            let leader = LeaderId {
+                term: term.unwrap_or(0) + 1,
+                node_id: state.id,
+            };
+            machine
+                .found(
+                    cluster.id,
+                    LogId::new(leader, last.next_index()),
+                    membership,
+                )
+                .await?;
         }
-        let first =
-            machine.meta().await.last_log_id.ok_or_else(|| io::Error::other("no entry is applied"))?;
+        let first = machine
+            .meta()
+            .await
+            .last_log_id
+            .ok_or_else(|| io::Error::other("no entry is applied"))?;
         log.purge(first).await?;
         let vote = Vote::new(first.leader_id.term, state.id);
-        log.update(|state| (state.vote, state.founding) = (Some(vote), None)).await
+        log.update(|state| (state.vote, state.founding) = (Some(vote), None))
+            .await
     }
 
     /// Closes both journals. This method blocks.
     pub(crate) fn close(&self) -> Result<(), Error> {
-        self.machine.journal().close().and(self.log.close()).map_err(Error::io)
+        self.machine
+            .journal()
+            .close()
+            .and(self.log.close())
+            .map_err(Error::io)
     }
 
     /// Closes both journals of a node that has no cluster, and leaves the directory of a single broker. This method
@@ -278,7 +373,12 @@ impl Storage {
         let (files, root) = (self.machine.files(), &self.machine.options().directory);
         let [journal, checkpoint] = store_directories(&log_directory(root));
         let remove = || -> io::Result<()> {
-            for directory in [journal, checkpoint, log_directory(root), root.join(REPLICATION_DIRECTORY)] {
+            for directory in [
+                journal,
+                checkpoint,
+                log_directory(root),
+                root.join(REPLICATION_DIRECTORY),
+            ] {
                 for file in files.list(&directory)? {
                     files.remove(&directory.join(file.name))?;
                 }
@@ -305,9 +405,17 @@ impl Storage {
 ///
 /// # Errors
 /// Fails if the directory is in use, is damaged, or has never received the data of a cluster.
-pub async fn promote(files: Arc<dyn FileSystem>, mut options: JournalOptions) -> Result<Vec<String>, Error> {
+pub async fn promote(
+    files: Arc<dyn FileSystem>,
+    mut options: JournalOptions,
+) -> Result<Vec<String>, Error> {
     let directory = options.directory.clone();
-    let no_member = || Error::Options(format!("{} does not hold the data of a cluster", directory.display()));
+    let no_member = || {
+        Error::Options(format!(
+            "{} does not hold the data of a cluster",
+            directory.display()
+        ))
+    };
     if files.list(&directory.join(JOURNAL_DIRECTORY)).is_err() {
         return Err(no_member());
     }
@@ -321,7 +429,10 @@ pub async fn promote(files: Arc<dyn FileSystem>, mut options: JournalOptions) ->
         storage.check().await?;
         storage.promote(&name).await?
     } else if let Some(id) = cluster {
-        let cluster = Some(Lineage { id, predecessors: Vec::new() });
+        let cluster = Some(Lineage {
+            id,
+            predecessors: Vec::new(),
+        });
         storage
             .log
             .update(|state| (state.id, state.cluster) = (random_id(), cluster))
@@ -341,7 +452,15 @@ fn log_directory(root: &Path) -> PathBuf {
 
 /// Returns the length of the longest segment in a node's directory.
 fn segment_length(files: &dyn FileSystem, root: &Path) -> Option<u64> {
-    let journals = [root.join(JOURNAL_DIRECTORY), log_directory(root).join(JOURNAL_DIRECTORY)];
-    let entries = journals.iter().flat_map(|journal| files.list(journal).unwrap_or_default());
-    entries.filter(|file| file.name.ends_with(".journal")).map(|file| file.length).max()
+    let journals = [
+        root.join(JOURNAL_DIRECTORY),
+        log_directory(root).join(JOURNAL_DIRECTORY),
+    ];
+    let entries = journals
+        .iter()
+        .flat_map(|journal| files.list(journal).unwrap_or_default());
+    entries
+        .filter(|file| file.name.ends_with(".journal"))
+        .map(|file| file.length)
+        .max()
 }

@@ -25,7 +25,10 @@ const MARK_HIGH_BITS: u64 = 4;
 pub(crate) fn of_attempt(slot: AttemptSlot, attempt: Option<Attempt>) -> [(u64, u64); 2] {
     let base = u64::from(slot.0) * FIELDS_PER_SLOT;
     let (stored, delivery) = attempt.map_or((0, 0), |it| (it.stored.0, it.delivery));
-    [(base + ATTEMPT_ID, stored), (base + ATTEMPT_DELIVERY, delivery.into())]
+    [
+        (base + ATTEMPT_ID, stored),
+        (base + ATTEMPT_DELIVERY, delivery.into()),
+    ]
 }
 
 pub(crate) fn of_mark(slot: u32, DispatchMark { first, bits }: DispatchMark) -> [(u64, u64); 3] {
@@ -42,17 +45,28 @@ pub(crate) fn of_member(id: NodeId) -> u64 {
 }
 
 pub(super) fn in_flight(registers: &BTreeMap<u64, u64>) -> InFlight {
-    let mut bases: Vec<_> =
-        registers.range(..FIRST_MEMBER).map(|(number, _)| number - number % FIELDS_PER_SLOT).collect();
+    let mut bases: Vec<_> = registers
+        .range(..FIRST_MEMBER)
+        .map(|(number, _)| number - number % FIELDS_PER_SLOT)
+        .collect();
     bases.dedup();
     let mut in_flight = InFlight::default();
     for base in bases {
         let field = |field| registers.get(&(base + field)).copied().unwrap_or_default();
         if let delivery @ 1.. = field(ATTEMPT_DELIVERY) as u32 {
-            in_flight.attempts.push(Attempt { stored: StoredId(field(ATTEMPT_ID)), delivery });
+            in_flight.attempts.push(Attempt {
+                stored: StoredId(field(ATTEMPT_ID)),
+                delivery,
+            });
         }
         let bits = u128::from(field(MARK_HIGH_BITS)) << 64 | u128::from(field(MARK_LOW_BITS));
-        in_flight.dispatched.extend(DispatchMark { first: StoredId(field(MARK_FIRST)), bits }.ids());
+        in_flight.dispatched.extend(
+            DispatchMark {
+                first: StoredId(field(MARK_FIRST)),
+                bits,
+            }
+            .ids(),
+        );
     }
     in_flight
 }

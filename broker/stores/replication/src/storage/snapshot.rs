@@ -51,31 +51,55 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub(super) fn new(files: Arc<dyn FileSystem>, export: Export) -> Self {
-        Self { files, export, position: 0, offset: 0 }
+        Self {
+            files,
+            export,
+            position: 0,
+            offset: 0,
+        }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.export.checkpoint.len() as u64 + self.export.files.iter().map(|file| file.used).sum::<u64>()
+        self.export.checkpoint.len() as u64
+            + self.export.files.iter().map(|file| file.used).sum::<u64>()
     }
 
     pub(crate) async fn next_chunk(&mut self) -> io::Result<Option<Chunk>> {
         let offset = self.offset;
         let (chunk, used) = match self.export.files.get(self.position) {
             Some(ExportedFile { path, used, length }) => {
-                let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
+                let name = path
+                    .file_name()
+                    .map(|name| name.to_string_lossy().into_owned());
                 let (files, path) = (Arc::clone(&self.files), path.clone());
                 let mut data = vec![0; CHUNK_BYTES.min(used - offset) as usize];
                 let read = blocking(move || {
-                    files.open(&path, OpenMode::ReadOnly)?.read_exact_at(&mut data, offset).map(|()| data)
+                    files
+                        .open(&path, OpenMode::ReadOnly)?
+                        .read_exact_at(&mut data, offset)
+                        .map(|()| data)
                 });
-                (Chunk { name, file_length: *length, offset, data: read.await?.into() }, *used)
+                (
+                    Chunk {
+                        name,
+                        file_length: *length,
+                        offset,
+                        data: read.await?.into(),
+                    },
+                    *used,
+                )
             }
             None if self.position == self.export.files.len() => {
                 let length = self.export.checkpoint.len() as u64;
-                let data =
-                    &self.export.checkpoint[offset as usize..length.min(offset + CHUNK_BYTES) as usize];
+                let data = &self.export.checkpoint
+                    [offset as usize..length.min(offset + CHUNK_BYTES) as usize];
                 (
-                    Chunk { name: None, file_length: length, offset, data: Bytes::copy_from_slice(data) },
+                    Chunk {
+                        name: None,
+                        file_length: length,
+                        offset,
+                        data: Bytes::copy_from_slice(data),
+                    },
                     length,
                 )
             }
@@ -105,7 +129,11 @@ impl Incoming {
         turn: OwnedMutexGuard<()>,
     ) -> io::Result<Self> {
         replacement(&*files, &options.directory).prepare()?;
-        Ok(Self { files, options, _turn: turn })
+        Ok(Self {
+            files,
+            options,
+            _turn: turn,
+        })
     }
 
     /// Fails if the disk has no room for a copy of `bytes`.
@@ -120,14 +148,26 @@ impl Incoming {
         }
     }
 
-    pub(crate) async fn write(&self, Chunk { name, file_length, offset, data }: Chunk) -> io::Result<()> {
+    pub(crate) async fn write(
+        &self,
+        Chunk {
+            name,
+            file_length,
+            offset,
+            data,
+        }: Chunk,
+    ) -> io::Result<()> {
         let directory = replacement(&*self.files, &self.options.directory).incoming();
         let path = match name {
             None => directory.join(CHECKPOINT_PATH),
             Some(name) if Path::new(&name).file_name() == Some(name.as_ref()) => {
                 directory.join(JOURNAL_DIRECTORY).join(name)
             }
-            Some(name) => return Err(io::Error::other(format!("invalid file name {name:?} in a snapshot"))),
+            Some(name) => {
+                return Err(io::Error::other(format!(
+                    "invalid file name {name:?} in a snapshot"
+                )));
+            }
         };
         let files = Arc::clone(&self.files);
         let written = blocking(move || {
@@ -147,7 +187,8 @@ impl Incoming {
         let (files, mut options) = (Arc::clone(&self.files), self.options.clone());
         let directory = replacement(&*files, &options.directory).incoming();
         options.directory.clone_from(&directory);
-        let journal = blocking(move || journal::open(&files, options.clone(), &options.directory, drop));
+        let journal =
+            blocking(move || journal::open(&files, options.clone(), &options.directory, drop));
         let journal = journal.await?;
         let verified = State::verify(&journal, &directory).await;
         blocking(move || journal.close()).await.map_err(Error::io)?;
@@ -156,7 +197,10 @@ impl Incoming {
             return Err(Error::damaged(&directory, reason));
         }
         if state.meta() != *meta {
-            return Err(Error::damaged(&directory, "the copy is not the announced snapshot"));
+            return Err(Error::damaged(
+                &directory,
+                "the copy is not the announced snapshot",
+            ));
         }
         Ok(())
     }

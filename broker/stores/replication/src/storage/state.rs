@@ -59,33 +59,46 @@ impl State {
         journal: &JournalStore,
         directory: &Path,
     ) -> Result<(Self, Option<String>), Error> {
-        let contents = journal.contents().map_err(|error| Error::from_store(directory, &error))?;
+        let contents = journal
+            .contents()
+            .map_err(|error| Error::from_store(directory, &error))?;
         let damage = match journal::read_all(journal, &contents, |_, _| {}).await {
             Ok(()) => None,
-            Err(error @ (StoreError::Corrupt { .. } | StoreError::Io(_))) => Some(error.to_string()),
+            Err(error @ (StoreError::Corrupt { .. } | StoreError::Io(_))) => {
+                Some(error.to_string())
+            }
             Err(error) => return Err(Error::io(error)),
         };
-        let state = Self::read(&contents).map_err(|error| Error::damaged(directory, error.to_string()))?;
+        let state =
+            Self::read(&contents).map_err(|error| Error::damaged(directory, error.to_string()))?;
         Ok((state, damage))
     }
 
     pub(super) fn read(contents: &Recovered) -> io::Result<Self> {
         let (mut state, mut hash) = (Self::default(), None);
         for fact in &contents.facts {
-            let Some(name) = fact.key.strip_prefix(REPLICA_PREFIX) else { continue };
+            let Some(name) = fact.key.strip_prefix(REPLICA_PREFIX) else {
+                continue;
+            };
             if name == HEADER {
                 state.header = serde_json::from_slice(&fact.value)?;
                 continue;
             }
-            let integer = u64::from_le_bytes(<[u8; 8]>::try_from(&fact.value[..]).map_err(io::Error::other)?);
+            let integer =
+                u64::from_le_bytes(<[u8; 8]>::try_from(&fact.value[..]).map_err(io::Error::other)?);
             if name == APPLIED {
                 state.index = integer;
             } else if name == HASH {
                 hash = Some(integer);
             } else if let Some(index) = name.strip_prefix(MARK_PREFIX) {
-                state.history.marks.insert(index.parse().map_err(io::Error::other)?, integer);
+                state
+                    .history
+                    .marks
+                    .insert(index.parse().map_err(io::Error::other)?, integer);
             } else {
-                state.registers.insert(name.parse().map_err(io::Error::other)?, integer);
+                state
+                    .registers
+                    .insert(name.parse().map_err(io::Error::other)?, integer);
             }
         }
         if let Some(hash) = hash {
@@ -95,11 +108,16 @@ impl State {
     }
 
     fn applied(&self) -> Option<LogId> {
-        self.header.leader.map(|leader| LogId::new(leader, self.index))
+        self.header
+            .leader
+            .map(|leader| LogId::new(leader, self.index))
     }
 
     pub(super) fn meta(&self) -> SnapshotMeta {
-        SnapshotMeta { last_log_id: self.applied(), last_membership: self.header.membership.clone() }
+        SnapshotMeta {
+            last_log_id: self.applied(),
+            last_membership: self.header.membership.clone(),
+        }
     }
 
     pub(super) fn summary(&self) -> Summary {
@@ -113,20 +131,31 @@ impl State {
     }
 
     pub(super) fn header_operation(&self) -> io::Result<StoreOperation> {
-        Ok(StoreOperation::PutFact(Fact::new(key(HEADER), serde_json::to_vec(&self.header)?)))
+        Ok(StoreOperation::PutFact(Fact::new(
+            key(HEADER),
+            serde_json::to_vec(&self.header)?,
+        )))
     }
 
     /// Returns the operations that end each batch. They store the index and the hash of the last applied entry.
     pub(super) fn position_operations(&self) -> [StoreOperation; 2] {
-        [set_integer(HASH, self.history.hash()), set_integer(APPLIED, self.index)]
+        [
+            set_integer(HASH, self.history.hash()),
+            set_integer(APPLIED, self.index),
+        ]
     }
 
     /// Marks the last applied entry in the history, and adds the operations that store the mark.
     pub(super) fn mark(&mut self, operations: &mut Vec<StoreOperation>) {
         if let Some(dropped) = self.history.mark() {
-            operations.push(StoreOperation::DeleteFact(key(&format!("{MARK_PREFIX}{dropped}"))));
+            operations.push(StoreOperation::DeleteFact(key(&format!(
+                "{MARK_PREFIX}{dropped}"
+            ))));
         }
-        operations.push(set_integer(&format!("{MARK_PREFIX}{}", self.index), self.history.hash()));
+        operations.push(set_integer(
+            &format!("{MARK_PREFIX}{}", self.index),
+            self.history.hash(),
+        ));
     }
 
     /// Updates the state, and adds the operations that apply `entry` to the journal, except for its position.
@@ -139,7 +168,9 @@ impl State {
             self.header.leader.replace(entry.log_id.leader_id) != Some(entry.log_id.leader_id);
         self.index = entry.log_id.index;
         self.history.push(entry.log_id, history::digest(&entry));
-        if header_changed || matches!(&entry.payload, EntryPayload::Normal(it) if it.takeover.is_some()) {
+        if header_changed
+            || matches!(&entry.payload, EntryPayload::Normal(it) if it.takeover.is_some())
+        {
             self.mark(operations);
         }
         match entry.payload {
@@ -149,7 +180,9 @@ impl State {
                 header_changed = true;
             }
             EntryPayload::Normal(proposal) => {
-                operations.append(&mut decode_operations(&proposal.operations).map_err(io::Error::other)?);
+                operations.append(
+                    &mut decode_operations(&proposal.operations).map_err(io::Error::other)?,
+                );
                 for (number, value) in proposal.registers {
                     let previous = self.registers.get(&number).copied();
                     // A new leader does not know what a member has acknowledged to earlier ones.
@@ -172,7 +205,8 @@ impl State {
 
 /// Returns the deliveries in progress, as a member's journal has recorded them. This function blocks.
 pub(crate) fn in_flight(journal: &JournalStore) -> Result<InFlight, StoreError> {
-    let state = State::read(&journal.contents()?).map_err(|error| StoreError::Io(error.to_string()))?;
+    let state =
+        State::read(&journal.contents()?).map_err(|error| StoreError::Io(error.to_string()))?;
     Ok(registers::in_flight(&state.registers))
 }
 

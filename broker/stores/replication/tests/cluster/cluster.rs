@@ -8,11 +8,13 @@ use std::time::Duration;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_broker_journal::JournalOptions;
-use corriere_broker_replication::{ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options};
+use corriere_broker_replication::{
+    ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options,
+};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::{
-    Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
-    StoredId, WriteBatch,
+    Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
+    StoreWatcher, StoredId, WriteBatch,
 };
 use corriere_core::{Clock, RedeliveryPolicy};
 use tokio::sync::oneshot;
@@ -21,7 +23,9 @@ use tokio::task::JoinHandle;
 use crate::file_faults::Directory;
 use crate::history::{Id, Violation};
 use crate::random::Random;
-use crate::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until};
+use crate::workload::{
+    Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until,
+};
 
 pub(crate) const DIRECTORY: &str = "/data";
 
@@ -68,13 +72,22 @@ struct Links {
 impl LinkFaults for Network {
     fn delay(&self, caller: &str, callee: &str) -> Option<Duration> {
         let mut links = self.0.lock().unwrap();
-        if links.blocked.contains(&(caller.to_owned(), callee.to_owned())) {
+        if links
+            .blocked
+            .contains(&(caller.to_owned(), callee.to_owned()))
+        {
             return None;
         }
-        if links.stalled.as_ref().is_some_and(|(name, files)| name == callee && has_partial_snapshot(files)) {
+        if links
+            .stalled
+            .as_ref()
+            .is_some_and(|(name, files)| name == callee && has_partial_snapshot(files))
+        {
             return None;
         }
-        let Some(random) = &mut links.noise else { return Some(Duration::ZERO) };
+        let Some(random) = &mut links.noise else {
+            return Some(Duration::ZERO);
+        };
         (!random.one_in(20)).then(|| Duration::from_millis(random.below(10)))
     }
 }
@@ -100,10 +113,15 @@ impl Cluster {
         if let Ok(filter) = std::env::var("RUST_LOG") {
             use tracing_subscriber::prelude::*;
             let filter: tracing_subscriber::filter::Targets = filter.parse().unwrap();
-            _ = tracing_subscriber::registry().with(tracing_subscriber::fmt::layer()).with(filter).try_init();
+            _ = tracing_subscriber::registry()
+                .with(tracing_subscriber::fmt::layer())
+                .with(filter)
+                .try_init();
         }
         let network = Arc::new(Network(Mutex::default()));
-        let machines: Vec<_> = (0..size).map(|index| Machine::new(&format!("{name}-{index}"))).collect();
+        let machines: Vec<_> = (0..size)
+            .map(|index| Machine::new(&format!("{name}-{index}")))
+            .collect();
         let mut options = Options::new("", machines.iter().map(|it| it.member.clone()).collect());
         // A member that misses a few dozen entries needs a snapshot.
         (options.election_timeout, options.retained_log_bytes) = (Duration::from_secs(1), 16 << 10);
@@ -134,8 +152,14 @@ impl Cluster {
     pub(crate) fn start(&mut self, index: usize) {
         let (machine, mut options) = (&mut self.machines[index], self.options.clone());
         options.name.clone_from(&machine.member.name);
-        let node =
-            Arc::new(Node::start(Arc::new(machine.files.clone()), self.journal.clone(), options).unwrap());
+        let node = Arc::new(
+            Node::start(
+                Arc::new(machine.files.clone()),
+                self.journal.clone(),
+                options,
+            )
+            .unwrap(),
+        );
         let (stop, stopped) = oneshot::channel();
         let task = RUNTIME.spawn(serve(
             Arc::clone(&node),
@@ -150,7 +174,10 @@ impl Cluster {
     /// Starts a member without data, and waits until it has the first chunk of a snapshot. It receives no more
     /// until the network is healed.
     pub(crate) fn start_with_stalled_snapshot(&mut self, index: usize) {
-        let (name, files) = (self.machines[index].member.name.clone(), self.machines[index].files.clone());
+        let (name, files) = (
+            self.machines[index].member.name.clone(),
+            self.machines[index].files.clone(),
+        );
         self.network.0.lock().unwrap().stalled = Some((name, files.clone()));
         self.start(index);
         wait_until("a snapshot arrives", || has_partial_snapshot(&files));
@@ -185,7 +212,10 @@ impl Cluster {
     }
 
     pub(crate) fn directory(&self, index: usize) -> Directory {
-        Directory { files: Arc::new(self.machines[index].files.clone()), root: DIRECTORY.into() }
+        Directory {
+            files: Arc::new(self.machines[index].files.clone()),
+            root: DIRECTORY.into(),
+        }
     }
 
     /// Starts two members where `clients` do not find them, sends some messages, and kills both. Returns the first
@@ -207,19 +237,27 @@ impl Cluster {
     }
 
     pub(crate) fn has_failed(&self, index: usize) -> bool {
-        self.machines[index].process.as_ref().is_some_and(|process| process.task.is_finished())
+        self.machines[index]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.task.is_finished())
     }
 
     /// Waits until a member stops by itself, and returns its error.
     pub(crate) fn failure(&mut self, index: usize) -> Error {
         wait_until("the member fails", || self.has_failed(index));
-        RUNTIME.block_on(self.machines[index].process.take().unwrap().task).unwrap().unwrap_err()
+        RUNTIME
+            .block_on(self.machines[index].process.take().unwrap().task)
+            .unwrap()
+            .unwrap_err()
     }
 
     /// Drops the requests of the member `index`, those to it, or both.
     pub(crate) fn cut(&self, index: usize, outgoing: bool, incoming: bool) {
-        let (name, blocked) =
-            (&self.machines[index].member.name, &mut self.network.0.lock().unwrap().blocked);
+        let (name, blocked) = (
+            &self.machines[index].member.name,
+            &mut self.network.0.lock().unwrap().blocked,
+        );
         for other in self.machines.iter().map(|machine| &machine.member.name) {
             blocked.extend(outgoing.then(|| (name.clone(), other.clone())));
             blocked.extend(incoming.then(|| (other.clone(), name.clone())));
@@ -229,11 +267,20 @@ impl Cluster {
     /// Drops the requests between two members.
     pub(crate) fn separate(&self, first: usize, second: usize) {
         let [first, second] = [first, second].map(|index| self.machines[index].member.name.clone());
-        self.network.0.lock().unwrap().blocked.extend([(first.clone(), second.clone()), (second, first)]);
+        self.network
+            .0
+            .lock()
+            .unwrap()
+            .blocked
+            .extend([(first.clone(), second.clone()), (second, first)]);
     }
 
     pub(crate) fn status(&self, index: usize) -> ClusterStatus {
-        self.machines[index].process.as_ref().map(|process| process.node.status()).unwrap_or_default()
+        self.machines[index]
+            .process
+            .as_ref()
+            .map(|process| process.node.status())
+            .unwrap_or_default()
     }
 
     pub(crate) fn broker_urls(&self) -> Vec<String> {
@@ -245,7 +292,10 @@ impl Cluster {
 
     pub(crate) fn operator(&self) -> ClusterClient {
         ClusterClient::new(
-            self.machines.iter().map(|it| it.member.address.clone()).collect(),
+            self.machines
+                .iter()
+                .map(|it| it.member.address.clone())
+                .collect(),
             self.options.tls.clone(),
         )
     }
@@ -257,7 +307,9 @@ impl Cluster {
             if let Some(index) = (0..self.machines.len()).find(|index| self.has_failed(*index)) {
                 panic!("member {index} has failed: {}", self.failure(index));
             }
-            settled_leader(&Vec::from_iter((0..self.machines.len()).map(|index| self.status(index))))
+            settled_leader(&Vec::from_iter(
+                (0..self.machines.len()).map(|index| self.status(index)),
+            ))
         })
     }
 
@@ -266,7 +318,9 @@ impl Cluster {
         let history = clients.finish();
         self.settle();
         (0..self.machines.len()).for_each(|index| self.crash(index, CrashMode::Process));
-        let read = |machine: &Machine| stored_messages(Arc::new(machine.files.clone()), Path::new(DIRECTORY));
+        let read = |machine: &Machine| {
+            stored_messages(Arc::new(machine.files.clone()), Path::new(DIRECTORY))
+        };
         history.check(&Vec::from_iter(self.machines.iter().map(read)))
     }
 }
@@ -282,15 +336,29 @@ impl Drop for Cluster {
 impl Machine {
     pub(crate) fn new(name: &str) -> Self {
         let member = format!("{name}=127.0.0.1:{}", free_port()).parse().unwrap();
-        Self { member, files: SimFileSystem::new(), process: None }
+        Self {
+            member,
+            files: SimFileSystem::new(),
+            process: None,
+        }
     }
 
     /// Returns how often the member has set files aside on this disk.
     pub(crate) fn repairs(&self) -> usize {
         let number = |path: &Path| -> Option<usize> {
-            path.to_str()?.strip_suffix("/reason.txt")?.rsplit_once("damaged-")?.1.parse().ok()
+            path.to_str()?
+                .strip_suffix("/reason.txt")?
+                .rsplit_once("damaged-")?
+                .1
+                .parse()
+                .ok()
         };
-        self.files.paths().iter().filter_map(|path| number(path)).max().unwrap_or(0)
+        self.files
+            .paths()
+            .iter()
+            .filter_map(|path| number(path))
+            .max()
+            .unwrap_or(0)
     }
 }
 
@@ -307,8 +375,11 @@ async fn serve(
         .with_maximum_redeliveries(None)
         .with_initial_delay(Duration::ZERO)
         .with_delay(Duration::ZERO);
-    let config =
-        BrokerConfig { redelivery, send_timeout: crate::workload::DEADLINE, ..BrokerConfig::default() };
+    let config = BrokerConfig {
+        redelivery,
+        send_timeout: crate::workload::DEADLINE,
+        ..BrokerConfig::default()
+    };
     loop {
         let replicated = tokio::select! {
             store = node.lead() => Arc::new(store?),
@@ -327,7 +398,9 @@ async fn serve(
             _ = broker.failed() => false,
             _ = &mut stopped => true,
         };
-        tokio::task::spawn_blocking(move || broker.stop()).await.unwrap();
+        tokio::task::spawn_blocking(move || broker.stop())
+            .await
+            .unwrap();
         if is_stopped {
             return Ok(());
         }

@@ -17,8 +17,12 @@ use super::workload::{body, wait_until};
 
 /// The time that a damaged member gets to elect the wrong leader. Too short a time could only hide a fault.
 const ELECTION_TIME: Duration = Duration::from_millis(2_500);
-const SUBDIRECTORIES: [&str; 4] =
-    ["journal", "kr-store", "replication/log/journal", "replication/log/kr-store"];
+const SUBDIRECTORIES: [&str; 4] = [
+    "journal",
+    "kr-store",
+    "replication/log/journal",
+    "replication/log/kr-store",
+];
 const PAGE_BYTES: u64 = 4_096;
 
 #[derive(Clone, Copy, Debug)]
@@ -146,8 +150,15 @@ impl Directory {
     pub(crate) fn corrupt(&self, directory: &str, bytes: &[u8]) -> bool {
         let mut is_found = false;
         for path in self.list(directory) {
-            let Ok(file) = self.files.open(&path, OpenMode::Existing) else { continue };
-            for (offset, window) in self.read(&path).unwrap_or_default().windows(bytes.len()).enumerate() {
+            let Ok(file) = self.files.open(&path, OpenMode::Existing) else {
+                continue;
+            };
+            for (offset, window) in self
+                .read(&path)
+                .unwrap_or_default()
+                .windows(bytes.len())
+                .enumerate()
+            {
                 if window[0] == bytes[0] && window == bytes {
                     file.write_all_at(&[bytes[0] ^ 1], offset as u64).unwrap();
                     file.sync_data().unwrap();
@@ -162,10 +173,20 @@ impl Directory {
         let directory = *random.pick(&SUBDIRECTORIES);
         let mut paths = self.list(directory);
         // Recovery has the hardest decisions to make in the last segment.
-        let path = if random.one_in(2) { paths.pop().unwrap() } else { random.pick(&paths).clone() };
-        let (mut contents, offset, kind) =
-            (self.read(&path).unwrap(), self.used_offset(&path, random), random.below(4));
-        eprintln!("damage of kind {kind} at offset {offset} of {}", path.display());
+        let path = if random.one_in(2) {
+            paths.pop().unwrap()
+        } else {
+            random.pick(&paths).clone()
+        };
+        let (mut contents, offset, kind) = (
+            self.read(&path).unwrap(),
+            self.used_offset(&path, random),
+            random.below(4),
+        );
+        eprintln!(
+            "damage of kind {kind} at offset {offset} of {}",
+            path.display()
+        );
         match kind {
             0 => contents[offset] ^= 1 << random.below(8),
             1 => contents[offset..].fill(0),
@@ -184,8 +205,12 @@ impl Directory {
     }
 
     pub(crate) fn copy(&self) -> Vec<(PathBuf, Vec<u8>)> {
-        let paths = SUBDIRECTORIES.iter().flat_map(|directory| self.list(directory));
-        paths.map(|path| (path.clone(), self.read(&path).unwrap())).collect()
+        let paths = SUBDIRECTORIES
+            .iter()
+            .flat_map(|directory| self.list(directory));
+        paths
+            .map(|path| (path.clone(), self.read(&path).unwrap()))
+            .collect()
     }
 
     pub(crate) fn restore(&self, copy: &[(PathBuf, Vec<u8>)]) {
@@ -211,7 +236,12 @@ impl Directory {
 
     /// Returns an offset before the zeros at the end of a file.
     fn used_offset(&self, path: &Path, random: &mut Random) -> usize {
-        let last = self.read(path).unwrap().iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        let last = self
+            .read(path)
+            .unwrap()
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .unwrap_or(0);
         random.below(last as u64 + 1) as usize
     }
 

@@ -74,7 +74,9 @@ fn each_member_reports_whether_it_and_the_others_have_caught_up() {
 
     let mut cluster = Cluster::new("conditions", 3);
     let expect = |cluster: &Cluster, expected: [Condition; 3]| {
-        wait_until(&format!("{expected:?}"), || [0, 1, 2].map(|it| cluster.status(it).condition) == expected);
+        wait_until(&format!("{expected:?}"), || {
+            [0, 1, 2].map(|it| cluster.status(it).condition) == expected
+        });
     };
     cluster.start_all();
     expect(&cluster, [Complete; 3]);
@@ -83,13 +85,21 @@ fn each_member_reports_whether_it_and_the_others_have_caught_up() {
 
     cluster.wipe(2);
     cluster.network.heal();
-    cluster.machines[2].files.make_read_only(format!("{DIRECTORY}/replication/incoming"));
+    cluster.machines[2]
+        .files
+        .make_read_only(format!("{DIRECTORY}/replication/incoming"));
     cluster.start(2);
     expect(&cluster, [Degraded, Degraded, CatchingUp]);
     let status = wait_for("the leader answers", || {
-        RUNTIME.block_on(cluster.operator().status()).ok().filter(|it| it.is_leader)
+        RUNTIME
+            .block_on(cluster.operator().status())
+            .ok()
+            .filter(|it| it.is_leader)
     });
-    assert_eq!((status.members.len(), status.members[2].role), (3, Role::Learner));
+    assert_eq!(
+        (status.members.len(), status.members[2].role),
+        (3, Role::Learner)
+    );
 
     // The restart makes the disk writable.
     cluster.crash(2, CrashMode::Process);

@@ -59,7 +59,8 @@ impl History {
     /// Returns the violations, given the messages that each replica holds at the end, in queue order.
     pub(crate) fn check(&self, replicas: &[Vec<Stored>]) -> Vec<Violation> {
         let mut violations = Vec::new();
-        let (mut seen, mut acknowledged, mut order) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let (mut seen, mut acknowledged, mut order) =
+            (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for event in &self.events {
             match *event {
                 Event::Acknowledged(id) => _ = acknowledged.insert(id),
@@ -67,7 +68,10 @@ impl History {
                     violations.push(Violation::Resurrected(id));
                 }
                 Event::Delivered { id, .. } if seen.insert(id) => order.push(id),
-                Event::Delivered { id, is_flagged: false } => {
+                Event::Delivered {
+                    id,
+                    is_flagged: false,
+                } => {
                     violations.push(Violation::UnflaggedDuplicate(id));
                 }
                 Event::Delivered { .. } => {}
@@ -89,8 +93,11 @@ impl History {
         let mut sent = BTreeMap::new();
         for (messages, outcome) in &self.sends {
             sent.extend(messages.iter().map(|&(queue, id)| (id, (queue, *outcome))));
-            let missing: Vec<_> =
-                messages.iter().map(|(_, id)| *id).filter(|id| !seen.contains(id)).collect();
+            let missing: Vec<_> = messages
+                .iter()
+                .map(|(_, id)| *id)
+                .filter(|id| !seen.contains(id))
+                .collect();
             if *outcome == Outcome::Confirmed {
                 violations.extend(missing.into_iter().map(Violation::Lost));
             } else if missing.len() < messages.len() {
@@ -110,17 +117,31 @@ impl History {
                 Some((_, Outcome::Unknown)) => {}
             }
         }
-        violations
-            .extend((1..replicas.len()).filter(|it| replicas[*it] != replicas[0]).map(Violation::Diverged));
+        violations.extend(
+            (1..replicas.len())
+                .filter(|it| replicas[*it] != replicas[0])
+                .map(Violation::Diverged),
+        );
         violations
     }
 }
 
 #[test]
 fn checker_reports_each_kind_of_violation() {
-    let id = |number| Id { producer: 0, number };
-    let send = |numbers: &[u64], outcome| (numbers.iter().map(|it| ("orders", id(*it))).collect(), outcome);
-    let delivered = |number, is_flagged| Event::Delivered { id: id(number), is_flagged };
+    let id = |number| Id {
+        producer: 0,
+        number,
+    };
+    let send = |numbers: &[u64], outcome| {
+        (
+            numbers.iter().map(|it| ("orders", id(*it))).collect(),
+            outcome,
+        )
+    };
+    let delivered = |number, is_flagged| Event::Delivered {
+        id: id(number),
+        is_flagged,
+    };
     let history = History {
         sends: vec![
             send(&[1, 2, 3], Outcome::Confirmed),
@@ -147,7 +168,17 @@ fn checker_reports_each_kind_of_violation() {
         Violation::Phantom(id(4)),
         Violation::Diverged(1),
     ];
-    let dead_letter = |number| ("DLQ.orders.suppressed-duplicates".to_owned(), number, id(number));
-    let stored = vec![("orders".to_owned(), 1, id(5)), dead_letter(1), dead_letter(3)];
+    let dead_letter = |number| {
+        (
+            "DLQ.orders.suppressed-duplicates".to_owned(),
+            number,
+            id(number),
+        )
+    };
+    let stored = vec![
+        ("orders".to_owned(), 1, id(5)),
+        dead_letter(1),
+        dead_letter(3),
+    ];
     assert_eq!(history.check(&[stored, Vec::new()]), expected);
 }

@@ -1,9 +1,15 @@
 //! Tests of clusters whose members run in this process, on simulated disks.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic in a test helper fails the test"
+)]
 
 #[path = "../../../../../tests/src/certificates.rs"]
-#[allow(unreachable_pub, reason = "the file is shared with the other integration tests")]
+#[allow(
+    unreachable_pub,
+    reason = "the file is shared with the other integration tests"
+)]
 mod certificates;
 mod cluster;
 mod file_faults;

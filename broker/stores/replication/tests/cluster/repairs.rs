@@ -11,7 +11,8 @@ use corriere_core::{AcknowledgeMode, Destination, Message, SendOptions};
 use crate::cluster::{Cluster, DIRECTORY, has_partial_snapshot};
 use crate::history::Id;
 use crate::workload::{
-    Clients, DEADLINE, RUNTIME, body, confirm, failover, open_session, send_bulk, stored_messages, wait_until,
+    Clients, DEADLINE, RUNTIME, body, confirm, failover, open_session, send_bulk, stored_messages,
+    wait_until,
 };
 
 const OFTEN: Duration = Duration::from_millis(100);
@@ -36,13 +37,18 @@ fn started(mut cluster: Cluster, scrub_interval: Duration) -> (Cluster, Clients,
 #[track_caller]
 fn serve(clients: &mut Clients) {
     clients.allow(30);
-    wait_until("the cluster serves the clients", || clients.outstanding() == 0);
+    wait_until("the cluster serves the clients", || {
+        clients.outstanding() == 0
+    });
 }
 
 /// Waits until the member has set its files aside, and returns the reason.
 #[track_caller]
 fn repair_reason(cluster: &Cluster, index: usize) -> String {
-    let (files, path) = (&cluster.machines[index].files, Path::new(DIRECTORY).join("damaged-1/reason.txt"));
+    let (files, path) = (
+        &cluster.machines[index].files,
+        Path::new(DIRECTORY).join("damaged-1/reason.txt"),
+    );
     wait_until("the files are set aside", || {
         cluster.status(index).integrity.set_aside == 1 && files.paths().contains(&path)
     });
@@ -52,23 +58,37 @@ fn repair_reason(cluster: &Cluster, index: usize) -> String {
 #[track_caller]
 fn transfer(cluster: &Cluster, index: usize) {
     let name = &cluster.machines[index].member.name;
-    wait_until("the member leads", || RUNTIME.block_on(cluster.operator().transfer(Some(name))).is_ok());
+    wait_until("the member leads", || {
+        RUNTIME
+            .block_on(cluster.operator().transfer(Some(name)))
+            .is_ok()
+    });
 }
 
 fn numbered(number: u64) -> Id {
-    Id { producer: 7, number }
+    Id {
+        producer: 7,
+        number,
+    }
 }
 
 /// Sends `messages` to each of the `queues`, in one transaction.
 fn send_all(cluster: &Cluster, queues: &[String], messages: &[Message]) {
     RUNTIME.block_on(Box::pin(async {
-        let session = open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Transacted).await;
+        let session = open_session(
+            &failover(&cluster.broker_urls()),
+            AcknowledgeMode::Transacted,
+        )
+        .await;
         // A takeover rolls the transaction back.
         loop {
             for name in queues {
                 let queue = Destination::queue(name).unwrap();
                 for message in messages {
-                    session.send(&queue, message, &SendOptions::default()).await.unwrap();
+                    session
+                        .send(&queue, message, &SendOptions::default())
+                        .await
+                        .unwrap();
                 }
             }
             if session.commit().await.is_ok() {
@@ -83,10 +103,15 @@ fn send_all(cluster: &Cluster, queues: &[String], messages: &[Message]) {
 /// queue `backlog` from its disk.
 fn with_backlog(name: &str, count: u64) -> (Cluster, usize) {
     let mut cluster = Cluster::new(name, 3);
-    (cluster.journal.scrub_interval, cluster.journal.cleanup_interval) = (NEVER, NEVER);
+    (
+        cluster.journal.scrub_interval,
+        cluster.journal.cleanup_interval,
+    ) = (NEVER, NEVER);
     cluster.start_all();
     cluster.settle();
-    let messages: Vec<_> = (1..=count).map(|number| Message::from_text(body(numbered(number)))).collect();
+    let messages: Vec<_> = (1..=count)
+        .map(|number| Message::from_text(body(numbered(number))))
+        .collect();
     send_all(&cluster, &["backlog".to_owned()], &messages);
     let leader = (cluster.settle() + 1) % 3;
     transfer(&cluster, leader);
@@ -99,12 +124,17 @@ fn with_backlog(name: &str, count: u64) -> (Cluster, usize) {
 fn expect_backlog(cluster: &Cluster, expected: &[u64]) {
     let receiving = Box::pin(async {
         let session = open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Auto).await;
-        let consumer = session.create_consumer(&Destination::queue("backlog").unwrap()).await.unwrap();
+        let consumer = session
+            .create_consumer(&Destination::queue("backlog").unwrap())
+            .await
+            .unwrap();
         let mut received = Vec::new();
         while received.len() < expected.len() {
             let delivery = consumer.receive().await.unwrap().unwrap();
             let text = delivery.message().as_text().unwrap().unwrap();
-            let number = (1..=PAGED_BACKLOG).find(|number| text == body(numbered(*number))).unwrap();
+            let number = (1..=PAGED_BACKLOG)
+                .find(|number| text == body(numbered(*number)))
+                .unwrap();
             if !received.contains(&number) {
                 received.push(number);
             }
@@ -113,7 +143,9 @@ fn expect_backlog(cluster: &Cluster, expected: &[u64]) {
         received
     });
     assert_eq!(
-        RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, receiving).await }).unwrap(),
+        RUNTIME
+            .block_on(async { tokio::time::timeout(DEADLINE, receiving).await })
+            .unwrap(),
         expected
     );
 }
@@ -125,7 +157,10 @@ fn leader_that_cannot_read_a_message_hands_over_and_keeps_voting() {
     cluster.directory(leader).corrupt_message(numbered(3));
     expect_backlog(&cluster, &[1, 2, 3, 4, 5]);
     confirm(send_bulk(&cluster.broker_urls(), 1));
-    assert!(cluster.status(leader).integrity.damage.is_some() && cluster.status((leader + 2) % 3).is_leader);
+    assert!(
+        cluster.status(leader).integrity.damage.is_some()
+            && cluster.status((leader + 2) % 3).is_leader
+    );
     cluster.start_all();
     repair_reason(&cluster, leader);
 }
@@ -141,13 +176,17 @@ fn member_with_a_damaged_index_page_keeps_voting_while_its_messages_are_consumed
         send_all(&cluster, &fillers, &vec![Message::from_text("x"); 60]);
         cluster.settle();
         cluster.stop((leader + 2) % 3);
-        wait_until("a page is written", || cluster.directory(victim).corrupt("journal", INDEX_PAGE));
+        wait_until("a page is written", || {
+            cluster.directory(victim).corrupt("journal", INDEX_PAGE)
+        });
         expect_backlog(&cluster, &[1, 2, 3, 4, 5]);
         // Each of these makes the members write a checkpoint, which a damaged index prevents.
         for _ in 0..5 {
             confirm(send_bulk(&cluster.broker_urls(), 40_000));
         }
-        wait_until("the damage is found", || cluster.status(victim).integrity.damage.is_some());
+        wait_until("the damage is found", || {
+            cluster.status(victim).integrity.damage.is_some()
+        });
         confirm(send_bulk(&cluster.broker_urls(), 1));
         cluster.start_all();
         repair_reason(&cluster, victim);
@@ -173,25 +212,38 @@ fn members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read(
     let follower = (leader + 1) % 3;
     cluster.stop(follower);
     for index in 0..3 {
-        cluster.directory(index).corrupt_message(numbered(if index == follower { 2 } else { 3 }));
+        cluster
+            .directory(index)
+            .corrupt_message(numbered(if index == follower { 2 } else { 3 }));
     }
     // Only the follower knows its damage, until the others verify their copies.
     cluster.start(follower);
-    wait_until("all know their damage", || (0..3).all(|it| cluster.status(it).integrity.damage.is_some()));
+    wait_until("all know their damage", || {
+        (0..3).all(|it| cluster.status(it).integrity.damage.is_some())
+    });
     transfer(&cluster, leader);
     expect_backlog(&cluster, &[1, 2, 4, 5]);
-    assert!(cluster.machines.iter().all(|machine| machine.repairs() == 0));
+    assert!(
+        cluster
+            .machines
+            .iter()
+            .all(|machine| machine.repairs() == 0)
+    );
 
     // The runbook's steps.
     transfer(&cluster, follower);
     expect_backlog(&cluster, &[3]);
     confirm(send_bulk(&cluster.broker_urls(), 1));
     let applied = cluster.status(follower).applied;
-    wait_until("all have removed the message", || (0..3).all(|it| cluster.status(it).applied >= applied));
+    wait_until("all have removed the message", || {
+        (0..3).all(|it| cluster.status(it).applied >= applied)
+    });
     cluster.stop(leader);
     cluster.start(leader);
     repair_reason(&cluster, follower);
-    wait_until("no damage is left", || (0..3).all(|it| cluster.status(it).integrity.damage.is_none()));
+    wait_until("no damage is left", || {
+        (0..3).all(|it| cluster.status(it).integrity.damage.is_none())
+    });
     cluster.settle();
 }
 
@@ -217,13 +269,21 @@ fn each_repair_replaces_the_files_of_the_previous_one() {
     let victim = (cluster.settle() + 1) % 3;
     for count in 1..=3 {
         cluster.directory(victim).corrupt_message(archived);
-        wait_until("the files are set aside", || cluster.machines[victim].repairs() == count);
+        wait_until("the files are set aside", || {
+            cluster.machines[victim].repairs() == count
+        });
         cluster.settle();
     }
     let mut kept = cluster.machines[victim].files.paths();
     kept.retain(|path| path.to_string_lossy().contains("damaged-"));
-    assert!(kept.iter().all(|path| path.starts_with(Path::new(DIRECTORY).join("damaged-3"))), "{kept:?}");
-    wait_until("one directory is reported", || cluster.status(victim).integrity.set_aside == 1);
+    assert!(
+        kept.iter()
+            .all(|path| path.starts_with(Path::new(DIRECTORY).join("damaged-3"))),
+        "{kept:?}"
+    );
+    wait_until("one directory is reported", || {
+        cluster.status(victim).integrity.set_aside == 1
+    });
     assert_eq!(cluster.check(clients), []);
 }
 
@@ -234,7 +294,11 @@ fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
     let victim = (leader + 1) % 3;
     cluster.crash(victim, CrashMode::Process);
     let files = &cluster.machines[victim].files;
-    let capacity = 2 * files.paths().iter().map(|path| files.contents(path).len()).sum::<usize>();
+    let capacity = 2 * files
+        .paths()
+        .iter()
+        .map(|path| files.contents(path).len())
+        .sum::<usize>();
     for _ in 0..=capacity >> 20 {
         confirm(send_bulk(&cluster.broker_urls(), 1 << 20));
     }
@@ -249,7 +313,9 @@ fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
         files.operations() == operations
     });
     assert!(!cluster.has_failed(victim) && cluster.status(victim).applied == 0);
-    wait_until("the partial copy is removed", || !has_partial_snapshot(&files));
+    wait_until("the partial copy is removed", || {
+        !has_partial_snapshot(&files)
+    });
     files.limit(None);
     cluster.settle();
 }
@@ -281,13 +347,17 @@ fn contradicted_member_is_not_elected_and_keeps_its_messages_aside() {
     cluster.stop(0);
     cluster.directory(0).corrupt_message(archived);
     cluster.start(0);
-    wait_until("the member is repaired again", || cluster.machines[0].repairs() == 2);
+    wait_until("the member is repaired again", || {
+        cluster.machines[0].repairs() == 2
+    });
     cluster.settle();
     transfer(&cluster, 0);
     serve(&mut clients);
     assert_eq!(cluster.check(clients), []);
-    let kept =
-        stored_messages(Arc::new(cluster.machines[0].files.clone()), &Path::new(DIRECTORY).join("damaged-1"));
+    let kept = stored_messages(
+        Arc::new(cluster.machines[0].files.clone()),
+        &Path::new(DIRECTORY).join("damaged-1"),
+    );
     assert!(kept.iter().any(|(_, _, id)| *id == at_risk));
 }
 
@@ -314,7 +384,9 @@ fn repair_waits_while_another_member_answers_heartbeats_but_stores_nothing() {
     let (victim, stuck) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.machines[stuck].files.stall(|| {
         cluster.directory(victim).corrupt_message(archived);
-        wait_until("the damage is found", || cluster.status(victim).integrity.damage.is_some());
+        wait_until("the damage is found", || {
+            cluster.status(victim).integrity.damage.is_some()
+        });
         // Too short a time could only hide a fault.
         std::thread::sleep(2 * cluster.options.election_timeout);
         assert_eq!(cluster.status(victim).integrity.set_aside, 0);
@@ -340,10 +412,13 @@ fn leader_whose_snapshot_is_corrupt_hands_over_and_votes_until_the_copy_is_made(
 }
 
 #[test]
-fn damaged_member_serves_while_it_is_needed_but_does_not_restart_without_its_checkpoint_and_a_leader() {
+fn damaged_member_serves_while_it_is_needed_but_does_not_restart_without_its_checkpoint_and_a_leader()
+ {
     let (mut cluster, mut clients, archived) = started(Cluster::new("needed", 2), OFTEN);
     cluster.directory(0).corrupt_message(archived);
-    wait_until("the damage is found", || cluster.status(0).integrity.damage.is_some());
+    wait_until("the damage is found", || {
+        cluster.status(0).integrity.damage.is_some()
+    });
     serve(&mut clients);
 
     cluster.stop(0);
@@ -355,5 +430,11 @@ fn damaged_member_serves_while_it_is_needed_but_does_not_restart_without_its_che
         matches!(error, Error::Damaged { .. }) && error.to_string().contains("cluster promote"),
         "{error}"
     );
-    assert!(!cluster.machines[0].files.paths().iter().any(|path| path.ends_with("reason.txt")));
+    assert!(
+        !cluster.machines[0]
+            .files
+            .paths()
+            .iter()
+            .any(|path| path.ends_with("reason.txt"))
+    );
 }

@@ -6,7 +6,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use corriere_broker_journal::JournalStore;
-use corriere_broker_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
+use corriere_broker_replication::{
+    ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote,
+};
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::fs::FileSystem;
 use corriere_broker_store::{
@@ -14,7 +16,9 @@ use corriere_broker_store::{
     StoreTransaction, StoredId,
 };
 use corriere_core::message::DUPLICATE_ID;
-use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
+use corriere_core::{
+    AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions,
+};
 
 use crate::certificates::Certificates;
 use crate::cluster::{Cluster, DIRECTORY, Machine};
@@ -32,13 +36,17 @@ fn started(name: &str, size: usize) -> (Cluster, Clients) {
 #[track_caller]
 fn serve(clients: &mut Clients) {
     clients.allow(40);
-    wait_until("the cluster serves the clients", || clients.outstanding() == 0);
+    wait_until("the cluster serves the clients", || {
+        clients.outstanding() == 0
+    });
 }
 
 #[track_caller]
 fn run<T>(future: impl Future<Output = T>) -> T {
     let future = Box::pin(future);
-    RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, future).await }).unwrap()
+    RUNTIME
+        .block_on(async { tokio::time::timeout(DEADLINE, future).await })
+        .unwrap()
 }
 
 fn append(stored: u64, message: Message, transaction: Option<StoreTransaction>) -> StoreOperation {
@@ -54,29 +62,51 @@ fn append(stored: u64, message: Message, transaction: Option<StoreTransaction>) 
 
 fn write(store: &dyn MessageStore, operation: StoreOperation) -> bool {
     let (sender, result) = mpsc::channel();
-    store.write(vec![operation].into(), Completion::new(move |it| _ = sender.send(it)));
+    store.write(
+        vec![operation].into(),
+        Completion::new(move |it| _ = sender.send(it)),
+    );
     result.recv_timeout(DEADLINE).unwrap().is_ok()
 }
 
 /// Gives a machine the journal of a single broker with one message, which no client of the test has sent.
 fn add_old_message(cluster: &Cluster, index: usize) -> Id {
-    let (id, files) = (Id { producer: 99, number: 1 }, Arc::new(cluster.machines[index].files.clone()));
+    let (id, files) = (
+        Id {
+            producer: 99,
+            number: 1,
+        },
+        Arc::new(cluster.machines[index].files.clone()),
+    );
     let journal = JournalStore::open(files, cluster.journal.clone()).unwrap();
-    assert!(write(&journal, append(1, Message::from_text(body(id)), None)));
+    assert!(write(
+        &journal,
+        append(1, Message::from_text(body(id)), None)
+    ));
     journal.close().unwrap();
     id
 }
 
 fn tls(certificates: &Certificates, name: &str) -> Option<Tls> {
     let [certificate, ca] = [name, "ca"].map(|it| PathBuf::from(certificates.path(it)));
-    Some(Tls { private_key: certificate.clone(), certificate, ca })
+    Some(Tls {
+        private_key: certificate.clone(),
+        certificate,
+        ca,
+    })
 }
 
 /// Starts the only member of `cluster` without a broker.
 fn lead(cluster: &Cluster) -> (Node, ReplicatedStore) {
     let (machine, mut options) = (&cluster.machines[0], cluster.options.clone());
-    (options.name, options.election_timeout) = (machine.member.name.clone(), Duration::from_secs(60));
-    let node = Node::start(Arc::new(machine.files.clone()), cluster.journal.clone(), options).unwrap();
+    (options.name, options.election_timeout) =
+        (machine.member.name.clone(), Duration::from_secs(60));
+    let node = Node::start(
+        Arc::new(machine.files.clone()),
+        cluster.journal.clone(),
+        options,
+    )
+    .unwrap();
     let store = RUNTIME.block_on(node.lead()).unwrap();
     (node, store)
 }
@@ -90,7 +120,13 @@ fn member_that_lost_its_directory_returns_and_can_lead() {
     cluster.start(leader);
     cluster.settle();
     wait_until("the member leads again", || {
-        RUNTIME.block_on(cluster.operator().transfer(Some(&cluster.machines[leader].member.name))).is_ok()
+        RUNTIME
+            .block_on(
+                cluster
+                    .operator()
+                    .transfer(Some(&cluster.machines[leader].member.name)),
+            )
+            .is_ok()
     });
     serve(&mut clients);
     assert_eq!(cluster.check(clients), []);
@@ -102,8 +138,14 @@ fn schedules_and_duplicate_ids_survive_the_loss_of_the_leader() {
     let (mut cluster, delay) = (Cluster::new("scheduled", 3), Duration::from_secs(3_600));
     cluster.clock = Clock::manual(Clock::system().now());
     cluster.start_all();
-    let session = run(open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Client));
-    let (queue, options) = (Destination::queue("orders").unwrap(), SendOptions::default());
+    let session = run(open_session(
+        &failover(&cluster.broker_urls()),
+        AcknowledgeMode::Client,
+    ));
+    let (queue, options) = (
+        Destination::queue("orders").unwrap(),
+        SendOptions::default(),
+    );
     let send = |message: &Message| _ = run(session.send(&queue, message, &options)).unwrap();
     let (mut once, mut scheduled) = (Message::from_text("once"), Message::from_text("scheduled"));
     once.set_property(DUPLICATE_ID, "order-1").unwrap();
@@ -135,7 +177,9 @@ fn leader_without_a_majority_stops_its_broker_and_returns_as_a_follower() {
     let leader = cluster.settle();
     cluster.cut(leader, true, true);
     let name = cluster.machines[leader].member.name.clone();
-    wait_until("the broker has stopped", || !corriere_broker::Broker::running().contains(&name));
+    wait_until("the broker has stopped", || {
+        !corriere_broker::Broker::running().contains(&name)
+    });
     serve(&mut clients);
     cluster.network.heal();
     assert_eq!(cluster.check(clients), []);
@@ -156,9 +200,14 @@ fn follower_replaces_a_dead_leader_without_waiting_for_the_election_timeout() {
     serve(&mut clients);
 
     // The other two may have changed roles before they were separated.
-    let leader = [leader, voter].into_iter().max_by_key(|index| cluster.status(*index).applied).unwrap();
+    let leader = [leader, voter]
+        .into_iter()
+        .max_by_key(|index| cluster.status(*index).applied)
+        .unwrap();
     cluster.kill(leader);
-    wait_until("the successor leads", || cluster.status(successor).is_leader);
+    wait_until("the successor leads", || {
+        cluster.status(successor).is_leader
+    });
     serve(&mut clients);
 }
 
@@ -195,12 +244,16 @@ fn member_restored_from_a_backup_is_refused_and_elects_nobody() {
     cluster.cut(0, true, false);
     cluster.start(0);
     cluster.start(1);
-    wait_until("both members run", || (0..2).all(|index| cluster.status(index).term > 0));
+    wait_until("both members run", || {
+        (0..2).all(|index| cluster.status(index).term > 0)
+    });
     // Too short a time could only hide a fault.
     std::thread::sleep(3 * cluster.options.election_timeout);
     assert!(!cluster.status(1).is_leader);
     cluster.network.heal();
-    wait_until("the member is refused", || cluster.status(0).integrity.damage.is_some());
+    wait_until("the member is refused", || {
+        cluster.status(0).integrity.damage.is_some()
+    });
 
     cluster.start_all();
     assert_eq!(cluster.check(clients), []);
@@ -210,10 +263,14 @@ fn member_restored_from_a_backup_is_refused_and_elects_nobody() {
 fn cluster_forms_again_if_its_founder_is_wiped_before_it_has_sent_a_snapshot() {
     let mut cluster = Cluster::new("refounded", 3);
     for machine in &cluster.machines[1..] {
-        machine.files.make_read_only(format!("{DIRECTORY}/replication/incoming"));
+        machine
+            .files
+            .make_read_only(format!("{DIRECTORY}/replication/incoming"));
     }
     cluster.start_all();
-    wait_until("the others have joined", || (1..3).all(|index| cluster.status(index).term > 0));
+    wait_until("the others have joined", || {
+        (1..3).all(|index| cluster.status(index).term > 0)
+    });
     cluster.wipe(0);
     // The restart makes their disks writable.
     for index in 1..3 {
@@ -248,7 +305,9 @@ fn data_of_another_cluster_broker_or_member_is_refused() {
     let is_refused = |cluster: &mut Cluster, files: SimFileSystem| {
         wait_until("the member is refused", || {
             cluster.crash(2, CrashMode::Process);
-            wait_until("another member leads", || (0..2).any(|index| cluster.status(index).is_leader));
+            wait_until("another member leads", || {
+                (0..2).any(|index| cluster.status(index).is_leader)
+            });
             cluster.machines[2].files = files.crash(CrashMode::Process);
             cluster.start(2);
             wait_until("the member has checked its data", || {
@@ -268,12 +327,20 @@ fn data_of_another_cluster_broker_or_member_is_refused() {
     let error = is_refused(&mut cluster, files);
     assert!(matches!(error, Error::ForeignData { .. }), "{error}");
     let log = PathBuf::from(DIRECTORY).join("replication");
-    assert!(cluster.machines[2].files.list(&log).is_err(), "a single broker would refuse the directory");
+    assert!(
+        cluster.machines[2].files.list(&log).is_err(),
+        "a single broker would refuse the directory"
+    );
 
     cluster.crash(1, CrashMode::Process);
     cluster.machines[2].files = cluster.machines[1].files.clone();
     cluster.start(2);
-    assert!(cluster.failure(2).to_string().contains("belongs to member `home-1`, not to `home-2`"));
+    assert!(
+        cluster
+            .failure(2)
+            .to_string()
+            .contains("belongs to member `home-1`, not to `home-2`")
+    );
 }
 
 #[test]
@@ -284,7 +351,9 @@ fn survivor_of_a_pair_is_promoted_and_the_former_member_joins_only_after_a_wipe(
     cluster.crash(leader, CrashMode::Process);
     cluster.stop(survivor);
     let files = Arc::new(cluster.machines[survivor].files.clone());
-    let former = RUNTIME.block_on(promote(files, cluster.journal.clone())).unwrap();
+    let former = RUNTIME
+        .block_on(promote(files, cluster.journal.clone()))
+        .unwrap();
     assert_eq!(former, [cluster.machines[leader].member.name.clone()]);
     cluster.start(survivor);
     serve(&mut clients);
@@ -326,12 +395,20 @@ fn members_with_tls_answer_only_certificates_of_their_ca() {
     cluster.start_all();
     cluster.settle();
     let status = |tls| {
-        RUNTIME.block_on(ClusterClient::new(vec![cluster.machines[0].member.address.clone()], tls).status())
+        RUNTIME.block_on(
+            ClusterClient::new(vec![cluster.machines[0].member.address.clone()], tls).status(),
+        )
     };
     wait_until("an operator gets an answer", || status(tls("shop")).is_ok());
     wait_until("the leader knows when each certificate expires", || {
         (0..2).any(|index| {
-            cluster.status(index).members.iter().filter_map(|it| it.certificate_expiry).count() == 2
+            cluster
+                .status(index)
+                .members
+                .iter()
+                .filter_map(|it| it.certificate_expiry)
+                .count()
+                == 2
         })
     });
     for tls in [None, tls("untrusted"), tls("expired")] {
@@ -347,14 +424,26 @@ fn only_the_certificate_of_a_member_may_change_the_cluster() {
     let Member { name, address } = cluster.machines[0].member.clone();
     let stranger = ClusterClient::new(vec![address], tls(&certificates, "other-host"));
     let is_refused = |result: Result<(), Error>| {
-        result.is_err_and(|error| error.to_string().contains("not valid for the host of any member"))
+        result.is_err_and(|error| {
+            error
+                .to_string()
+                .contains("not valid for the host of any member")
+        })
     };
     let added: Member = "evil=other.example:1".parse().unwrap();
-    wait_until("`add` is refused", || is_refused(RUNTIME.block_on(stranger.add(added.clone()))));
-    wait_until("`remove` is refused", || is_refused(RUNTIME.block_on(stranger.remove(&name))));
-    wait_until("`transfer` is refused", || is_refused(RUNTIME.block_on(stranger.transfer(None))));
+    wait_until("`add` is refused", || {
+        is_refused(RUNTIME.block_on(stranger.add(added.clone())))
+    });
+    wait_until("`remove` is refused", || {
+        is_refused(RUNTIME.block_on(stranger.remove(&name)))
+    });
+    wait_until("`transfer` is refused", || {
+        is_refused(RUNTIME.block_on(stranger.transfer(None)))
+    });
     wait_until("a member may transfer", || {
-        RUNTIME.block_on(cluster.operator().transfer(Some(&name))).is_ok()
+        RUNTIME
+            .block_on(cluster.operator().transfer(Some(&name)))
+            .is_ok()
     });
 }
 
@@ -374,7 +463,11 @@ fn member_with_tls_accepts_a_leader_that_was_added_while_it_was_down() {
     });
     cluster.options.members.push(added.clone());
     cluster.start(3);
-    wait_until("the new member leads", || RUNTIME.block_on(operator.transfer(Some(&added.name))).is_ok());
+    wait_until("the new member leads", || {
+        RUNTIME
+            .block_on(operator.transfer(Some(&added.name)))
+            .is_ok()
+    });
     cluster.options.members.pop();
     cluster.start(0);
     cluster.settle();
@@ -386,14 +479,30 @@ fn operation_that_no_replica_could_store_fails_only_its_transaction() {
     let (node, store) = lead(&cluster);
     let transaction = StoreTransaction::Local(ConnectionId::unique(), 1);
     let mut oversized = Message::from_text("order");
-    oversized.set_property("JMSXUserID", "x".repeat(20_000)).unwrap();
-    assert!(write(&store, append(1, Message::from_text("order"), Some(transaction.clone()))));
-    assert!(!write(&store, append(2, oversized, Some(transaction.clone()))));
+    oversized
+        .set_property("JMSXUserID", "x".repeat(20_000))
+        .unwrap();
+    assert!(write(
+        &store,
+        append(1, Message::from_text("order"), Some(transaction.clone()))
+    ));
+    assert!(!write(
+        &store,
+        append(2, oversized, Some(transaction.clone()))
+    ));
     assert!(!write(&store, StoreOperation::Commit(transaction)));
     assert!(write(&store, append(3, Message::from_text("order"), None)));
     drop(store);
-    let recovered = RUNTIME.block_on(node.lead()).unwrap().open(Box::new(drop)).unwrap().recovered;
-    assert_eq!(Vec::from_iter(recovered.queues[0].messages.iter().map(|it| it.stored)), [StoredId(3)]);
+    let recovered = RUNTIME
+        .block_on(node.lead())
+        .unwrap()
+        .open(Box::new(drop))
+        .unwrap()
+        .recovered;
+    assert_eq!(
+        Vec::from_iter(recovered.queues[0].messages.iter().map(|it| it.stored)),
+        [StoredId(3)]
+    );
 }
 
 #[test]
@@ -405,9 +514,14 @@ fn leader_answers_while_its_broker_is_busy_with_a_confirmation() {
         enter.send(()).unwrap();
         _ = released.recv();
     });
-    store.write(vec![append(1, Message::from_text("order"), None)].into(), completion);
+    store.write(
+        vec![append(1, Message::from_text("order"), None)].into(),
+        completion,
+    );
     entered.recv_timeout(DEADLINE).unwrap();
-    wait_until("the leader answers", || RUNTIME.block_on(cluster.operator().status()).is_ok());
+    wait_until("the leader answers", || {
+        RUNTIME.block_on(cluster.operator().status()).is_ok()
+    });
     drop(release);
 }
 
@@ -416,13 +530,27 @@ fn leader_reports_a_full_store_until_the_messages_are_removed() {
     let mut cluster = Cluster::new("limited", 1);
     cluster.journal.store_limit = Some(512 << 10);
     let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
-    store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
+    store
+        .open(Box::new(move |event| _ = sender.send(event)))
+        .unwrap();
     for stored in 1..=60 {
-        assert!(write(&store, append(stored, Message::from_bytes(vec![1; 10_000]), None)));
+        assert!(write(
+            &store,
+            append(stored, Message::from_bytes(vec![1; 10_000]), None)
+        ));
     }
-    assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
-    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
-    assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+    assert!(matches!(
+        events.recv_timeout(DEADLINE),
+        Ok(StoreEvent::Full { .. })
+    ));
+    assert!(write(
+        &store,
+        StoreOperation::RemoveQueue(Destination::queue("old").unwrap())
+    ));
+    assert_eq!(
+        events.recv_timeout(DEADLINE),
+        Ok(StoreEvent::SpaceAvailable)
+    );
 }
 
 #[test]
@@ -431,17 +559,38 @@ fn leader_compacts_a_full_store_without_waiting_for_the_cleanup_interval() {
     cluster.journal.store_limit = Some(512 << 10);
     cluster.journal.cleanup_interval = Duration::from_secs(3_600);
     let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
-    store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
+    store
+        .open(Box::new(move |event| _ = sender.send(event)))
+        .unwrap();
     for stored in 1..=60 {
-        assert!(write(&store, append(2 * stored, Message::from_bytes(vec![1; 10_000]), None)));
-        assert!(write(&store, append(2 * stored + 1, Message::from_text("stays"), None)));
+        assert!(write(
+            &store,
+            append(2 * stored, Message::from_bytes(vec![1; 10_000]), None)
+        ));
+        assert!(write(
+            &store,
+            append(2 * stored + 1, Message::from_text("stays"), None)
+        ));
     }
-    assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
+    assert!(matches!(
+        events.recv_timeout(DEADLINE),
+        Ok(StoreEvent::Full { .. })
+    ));
     for stored in 1..=60 {
         let (stored, reason) = (StoredId(2 * stored), RemoveReason::Acknowledged);
-        assert!(write(&store, StoreOperation::Remove { stored, reason, transaction: None }));
+        assert!(write(
+            &store,
+            StoreOperation::Remove {
+                stored,
+                reason,
+                transaction: None
+            }
+        ));
     }
-    assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+    assert_eq!(
+        events.recv_timeout(DEADLINE),
+        Ok(StoreEvent::SpaceAvailable)
+    );
 }
 
 #[test]
@@ -449,7 +598,9 @@ fn full_store_rejects_the_copies_of_a_repeating_schedule() {
     let mut cluster = Cluster::new("copies", 1);
     cluster.journal.store_limit = Some(512 << 10);
     let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
-    store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
+    store
+        .open(Box::new(move |event| _ = sender.send(event)))
+        .unwrap();
     let copy = |stored| {
         let mut operation = append(stored, Message::from_text("tick"), None);
         if let StoreOperation::Append { reason, .. } = &mut operation {
@@ -458,12 +609,24 @@ fn full_store_rejects_the_copies_of_a_repeating_schedule() {
         write(&store, operation)
     };
     for stored in 1..=60 {
-        assert!(write(&store, append(stored, Message::from_bytes(vec![1; 10_000]), None)));
+        assert!(write(
+            &store,
+            append(stored, Message::from_bytes(vec![1; 10_000]), None)
+        ));
     }
-    assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
+    assert!(matches!(
+        events.recv_timeout(DEADLINE),
+        Ok(StoreEvent::Full { .. })
+    ));
     assert!(!copy(61));
-    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
-    assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+    assert!(write(
+        &store,
+        StoreOperation::RemoveQueue(Destination::queue("old").unwrap())
+    ));
+    assert_eq!(
+        events.recv_timeout(DEADLINE),
+        Ok(StoreEvent::SpaceAvailable)
+    );
     assert!(copy(62));
 }
 
@@ -480,10 +643,16 @@ fn leader_reports_when_it_starts_and_stops_using_its_reserve() {
     store.open(Box::new(watcher)).unwrap();
     store.report_reserve();
     for stored in 1..=45 {
-        assert!(write(&store, append(stored, Message::from_bytes(vec![1; 10_000]), None)));
+        assert!(write(
+            &store,
+            append(stored, Message::from_bytes(vec![1; 10_000]), None)
+        ));
     }
     assert_eq!(events.recv_timeout(DEADLINE), Ok(Some(128 << 10)));
-    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
+    assert!(write(
+        &store,
+        StoreOperation::RemoveQueue(Destination::queue("old").unwrap())
+    ));
     assert_eq!(events.recv_timeout(DEADLINE), Ok(None));
 }
 
@@ -494,5 +663,8 @@ fn store_limit_that_the_active_segment_would_fill_is_refused() {
     journal.store_limit = Some(journal.max_file_length);
     options.name.clone_from(&cluster.machines[0].member.name);
     let error = Node::start(Arc::new(SimFileSystem::new()), journal, options).unwrap_err();
-    assert!(error.to_string().contains("must be at least 262144"), "{error}");
+    assert!(
+        error.to_string().contains("must be at least 262144"),
+        "{error}"
+    );
 }

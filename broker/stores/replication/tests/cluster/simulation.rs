@@ -69,14 +69,18 @@ impl Simulation {
     #[track_caller]
     fn serve(&mut self) {
         self.clients.allow(SENDS_PER_STEP);
-        wait_until("the cluster serves the clients", || self.clients.outstanding() == 0);
+        wait_until("the cluster serves the clients", || {
+            self.clients.outstanding() == 0
+        });
     }
 
     /// Returns while the clients are sending.
     fn begin_traffic(&mut self) {
         self.clients.allow(SENDS_PER_STEP);
         let remaining = self.random.between(5, SENDS_PER_STEP as u64 - 1) as usize;
-        wait_until("the clients are sending", || self.clients.outstanding() <= remaining);
+        wait_until("the clients are sending", || {
+            self.clients.outstanding() <= remaining
+        });
         self.clients.allow(SENDS_PER_STEP);
     }
 
@@ -89,7 +93,9 @@ impl Simulation {
         let mode = if self.random.one_in(2) {
             CrashMode::OnlySynced
         } else {
-            CrashMode::PowerCut { seed: self.random.next() }
+            CrashMode::PowerCut {
+                seed: self.random.next(),
+            }
         };
         self.cluster.crash(index, mode);
     }
@@ -102,7 +108,9 @@ impl Simulation {
             Fault::PowerFailureEverywhere => {
                 // All disks stop before any member can notice.
                 for machine in &self.cluster.machines {
-                    machine.files.crash_at(machine.files.operations(), self.random.next());
+                    machine
+                        .files
+                        .crash_at(machine.files.operations(), self.random.next());
                 }
                 (0..3).for_each(|index| self.power_failure(index));
                 self.cluster.start_all();
@@ -118,8 +126,11 @@ impl Simulation {
                 self.cluster.start(victim);
             }
             Fault::Partition | Fault::CannotCall => {
-                self.cluster.cut(victim, true, matches!(fault, Fault::Partition));
-                wait_until("the victim does not lead", || !self.cluster.status(victim).is_leader);
+                self.cluster
+                    .cut(victim, true, matches!(fault, Fault::Partition));
+                wait_until("the victim does not lead", || {
+                    !self.cluster.status(victim).is_leader
+                });
             }
             Fault::CannotBeCalled => self.cluster.cut(victim, false, true),
             Fault::LossyNetwork => self.cluster.network.add_noise(self.random.fork()),
@@ -129,7 +140,10 @@ impl Simulation {
                 self.cluster.start_with_stalled_snapshot(victim);
                 // The disk then fails during the next attempt.
                 let files = &self.cluster.machines[victim].files;
-                files.crash_at(files.operations() + self.random.below(100), self.random.next());
+                files.crash_at(
+                    files.operations() + self.random.below(100),
+                    self.random.next(),
+                );
                 self.cluster.network.heal();
                 self.serve();
                 self.power_failure(victim);
@@ -150,8 +164,10 @@ impl Simulation {
             }
             Fault::Restart => self.cluster.stop(victim),
             Fault::RemoveAndAdd => {
-                let (operator, member) =
-                    (self.cluster.operator(), self.cluster.machines[victim].member.clone());
+                let (operator, member) = (
+                    self.cluster.operator(),
+                    self.cluster.machines[victim].member.clone(),
+                );
                 let successor = self.cluster.machines[other].member.name.clone();
                 let has_victim = || {
                     RUNTIME
@@ -161,13 +177,18 @@ impl Simulation {
                 // An election can interrupt any of these requests.
                 wait_until("the victim is removed", || {
                     _ = RUNTIME.block_on(operator.transfer(Some(&successor)));
-                    RUNTIME.block_on(operator.remove(&member.name)).is_ok() || has_victim() == Ok(false)
+                    RUNTIME.block_on(operator.remove(&member.name)).is_ok()
+                        || has_victim() == Ok(false)
                 });
                 self.serve();
                 wait_until("the victim is added", || {
                     _ = RUNTIME.block_on(operator.add(member.clone()));
                     let status = RUNTIME.block_on(operator.status()).unwrap_or_default();
-                    status.is_leader && status.members.iter().any(|it| it.name == member.name && it.is_up)
+                    status.is_leader
+                        && status
+                            .members
+                            .iter()
+                            .any(|it| it.name == member.name && it.is_up)
                 });
             }
         }
@@ -219,7 +240,10 @@ impl Testbed for Simulation {
 #[test]
 #[ignore = "injects faults at random times; run `cargo xtask interop`"]
 fn simulated_cluster_keeps_its_guarantees_despite_faults() {
-    let (seed, count) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_FAULTS"));
+    let (seed, count) = (
+        env_u64("CORRIERE_SEED").unwrap_or(1),
+        env_u64("CORRIERE_FAULTS"),
+    );
     let mut cluster = Cluster::new("simulation", 3);
     // Most of the test's time passes in elections, and it tolerates those that no fault has caused.
     cluster.options.election_timeout = Duration::from_millis(600);
@@ -228,7 +252,12 @@ fn simulated_cluster_keeps_its_guarantees_despite_faults() {
     cluster.settle();
     let mut clients = Clients::start(&cluster.broker_urls());
     let archived = clients.archive();
-    let mut simulation = Simulation { cluster, clients, random: Random::new(seed), archived };
+    let mut simulation = Simulation {
+        cluster,
+        clients,
+        random: Random::new(seed),
+        archived,
+    };
     let mut faults = Vec::new();
     for number in 1..=count.unwrap_or(FAULTS.len() as u64) {
         if faults.is_empty() {
@@ -236,8 +265,14 @@ fn simulated_cluster_keeps_its_guarantees_despite_faults() {
             simulation.random.shuffle(&mut faults);
         }
         let (fault, leader) = (faults.pop().unwrap(), simulation.cluster.settle());
-        let victim = if simulation.random.one_in(3) { (leader + 1) % 3 } else { leader };
-        println!("seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}");
+        let victim = if simulation.random.one_in(3) {
+            (leader + 1) % 3
+        } else {
+            leader
+        };
+        println!(
+            "seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}"
+        );
         simulation.begin_traffic();
         let repairs = simulation.repairs();
         simulation.inject(fault, victim);
@@ -248,17 +283,27 @@ fn simulated_cluster_keeps_its_guarantees_despite_faults() {
         simulation.serve();
         if !matches!(fault, Fault::Files(_)) {
             simulation.cluster.settle();
-            assert!(simulation.repairs() <= repairs, "seed {seed}: intact files were set aside");
+            assert!(
+                simulation.repairs() <= repairs,
+                "seed {seed}: intact files were set aside"
+            );
         }
     }
-    let Simulation { mut cluster, clients, .. } = simulation;
+    let Simulation {
+        mut cluster,
+        clients,
+        ..
+    } = simulation;
     assert_eq!(cluster.check(clients), [], "seed {seed}");
 }
 
 #[test]
 fn checker_finds_the_loss_if_sends_are_confirmed_before_a_majority_has_them() {
     let mut cluster = Cluster::new("early", 3);
-    let election_timeout = std::mem::replace(&mut cluster.options.election_timeout, Duration::from_secs(60));
+    let election_timeout = std::mem::replace(
+        &mut cluster.options.election_timeout,
+        Duration::from_secs(60),
+    );
     cluster.confirms_early = true;
     cluster.start_all();
     let leader = cluster.settle();
@@ -274,5 +319,8 @@ fn checker_finds_the_loss_if_sends_are_confirmed_before_a_majority_has_them() {
     cluster.network.heal();
     cluster.start_all();
     let violations = cluster.check(clients);
-    assert!(violations.iter().any(|it| matches!(it, Violation::Lost(_))), "{violations:?}");
+    assert!(
+        violations.iter().any(|it| matches!(it, Violation::Lost(_))),
+        "{violations:?}"
+    );
 }

@@ -39,7 +39,11 @@ impl Uplinks {
     pub(crate) fn start(cluster: &mut Cluster) -> Self {
         let (links, mut relays) = (Arc::new(Mutex::new(Vec::new())), JoinSet::new());
         for (index, member) in cluster.options.members.clone().into_iter().enumerate() {
-            let uplink = Uplink { member: member.name, limit: Limit::None, busy_until: Instant::now() };
+            let uplink = Uplink {
+                member: member.name,
+                limit: Limit::None,
+                busy_until: Instant::now(),
+            };
             links.lock().unwrap().push(uplink);
             let listener = RUNTIME.block_on(TcpListener::bind(member.address)).unwrap();
             let (target, links) = (format!("127.0.0.1:{}", free_port()), Arc::clone(&links));
@@ -52,7 +56,10 @@ impl Uplinks {
             };
             relays.spawn_on(accept, RUNTIME.handle());
         }
-        Self { links, _relays: relays }
+        Self {
+            links,
+            _relays: relays,
+        }
     }
 
     pub(crate) fn limit(&self, index: usize, limit: Limit) {
@@ -60,11 +67,19 @@ impl Uplinks {
     }
 
     pub(crate) fn limit_all(&self, limit: Limit) {
-        self.links.lock().unwrap().iter_mut().for_each(|link| link.limit = limit);
+        self.links
+            .lock()
+            .unwrap()
+            .iter_mut()
+            .for_each(|link| link.limit = limit);
     }
 }
 
-async fn relay(mut caller: TcpStream, target: String, links: Arc<Mutex<Vec<Uplink>>>) -> io::Result<()> {
+async fn relay(
+    mut caller: TcpStream,
+    target: String,
+    links: Arc<Mutex<Vec<Uplink>>>,
+) -> io::Result<()> {
     let mut callee = TcpStream::connect(target).await?;
     caller.set_nodelay(true)?;
     callee.set_nodelay(true)?;
@@ -81,13 +96,16 @@ async fn relay(mut caller: TcpStream, target: String, links: Arc<Mutex<Vec<Uplin
             total += data.len();
             let (mut links, mut arrival) = (links.lock().unwrap(), Instant::now());
             // The greeting names the caller.
-            sender = sender
-                .or_else(|| links.iter().position(|it| String::from_utf8_lossy(&data).contains(&it.member)));
+            sender = sender.or_else(|| {
+                links
+                    .iter()
+                    .position(|it| String::from_utf8_lossy(&data).contains(&it.member))
+            });
             if let Some(link) = sender.map(|index| &mut links[index]) {
                 match link.limit {
                     Limit::BytesPerSecond(rate) => {
-                        arrival =
-                            arrival.max(link.busy_until) + Duration::from_secs(data.len() as u64) / rate;
+                        arrival = arrival.max(link.busy_until)
+                            + Duration::from_secs(data.len() as u64) / rate;
                         link.busy_until = arrival;
                     }
                     Limit::PacketBytes(bytes) if data.len() > bytes => is_dropping = true,

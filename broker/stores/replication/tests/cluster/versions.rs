@@ -17,7 +17,10 @@ fn caller_with_another_protocol_version_is_told_why_it_is_refused() {
     let (_node, address) = wait_for("a port is free", || {
         let address = format!("127.0.0.1:{}", free_port());
         let options = Options::new("a", vec![format!("a={address}").parse().unwrap()]);
-        Some((Node::start(Arc::new(SimFileSystem::new()), journal.clone(), options).ok()?, address))
+        Some((
+            Node::start(Arc::new(SimFileSystem::new()), journal.clone(), options).ok()?,
+            address,
+        ))
     });
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -32,6 +35,9 @@ fn caller_with_another_protocol_version_is_told_why_it_is_refused() {
     let mut reply = Vec::new();
     socket.read_to_end(&mut reply).unwrap();
     let reply = String::from_utf8_lossy(&reply);
-    assert!(reply.contains("member `a` uses version 5 of the replication protocol"), "{reply}");
+    assert!(
+        reply.contains("member `a` uses version 5 of the replication protocol"),
+        "{reply}"
+    );
     assert!(reply.contains("uses version 99"), "{reply}");
 }

@@ -28,7 +28,10 @@ pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().u
 const PRODUCERS: u32 = 3;
 const TRANSACTED_PRODUCER: u32 = 0;
 /// The message that follows all others.
-const LAST: Id = Id { producer: PRODUCERS, number: 1 };
+const LAST: Id = Id {
+    producer: PRODUCERS,
+    number: 1,
+};
 const AT_RISK_PRODUCER: u32 = 98;
 const DELIVERIES_PER_ACK: usize = 7;
 
@@ -50,11 +53,20 @@ impl Clients {
     /// Starts clients that fail over between `brokers`.
     pub(crate) fn start(brokers: &[String]) -> Self {
         let factory = failover(brokers);
-        let shared = Arc::new(Shared { factory, permits: Semaphore::new(0), history: Mutex::default() });
-        let mut tasks: Vec<_> =
-            (0..PRODUCERS).map(|it| RUNTIME.spawn(produce(Arc::clone(&shared), it))).collect();
+        let shared = Arc::new(Shared {
+            factory,
+            permits: Semaphore::new(0),
+            history: Mutex::default(),
+        });
+        let mut tasks: Vec<_> = (0..PRODUCERS)
+            .map(|it| RUNTIME.spawn(produce(Arc::clone(&shared), it)))
+            .collect();
         tasks.push(RUNTIME.spawn(consume(Arc::clone(&shared))));
-        Self { shared, allowed: 0, tasks }
+        Self {
+            shared,
+            allowed: 0,
+            tasks,
+        }
     }
 
     /// Permits `count` more sends or transactions.
@@ -65,15 +77,24 @@ impl Clients {
 
     /// Returns the number of permitted sends and transactions that have no outcome yet.
     pub(crate) fn outstanding(&self) -> usize {
-        assert!(!self.tasks.iter().any(JoinHandle::is_finished), "a client has failed");
+        assert!(
+            !self.tasks.iter().any(JoinHandle::is_finished),
+            "a client has failed"
+        );
         self.allowed - self.shared.history.lock().unwrap().sends.len()
     }
 
     /// Returns the confirmed messages in `archive`.
     fn archived(&self) -> Vec<Id> {
         let sends = &self.shared.history.lock().unwrap().sends;
-        let confirmed = sends.iter().filter(|(_, outcome)| *outcome == Outcome::Confirmed);
-        confirmed.flat_map(|(messages, _)| messages).filter(|it| it.0 == "archive").map(|it| it.1).collect()
+        let confirmed = sends
+            .iter()
+            .filter(|(_, outcome)| *outcome == Outcome::Confirmed);
+        confirmed
+            .flat_map(|(messages, _)| messages)
+            .filter(|it| it.0 == "archive")
+            .map(|it| it.1)
+            .collect()
     }
 
     /// Sends until one more transaction has been confirmed, and returns one of its messages in `archive`.
@@ -93,9 +114,10 @@ impl Clients {
 
     /// Sends some messages to `brokers` that the cluster is allowed to lose, and returns the first.
     pub(crate) fn send_at_risk(&mut self, brokers: &[String]) -> Id {
-        let ids = Vec::from_iter(
-            (self.allowed as u64..).take(10).map(|number| Id { producer: AT_RISK_PRODUCER, number }),
-        );
+        let ids = Vec::from_iter((self.allowed as u64..).take(10).map(|number| Id {
+            producer: AT_RISK_PRODUCER,
+            number,
+        }));
         let sending = Box::pin(async {
             let session = open_session(&failover(brokers), AcknowledgeMode::Auto).await;
             for id in &ids {
@@ -103,9 +125,13 @@ impl Clients {
             }
             _ = session.connection().close().await;
         });
-        RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, sending).await }).unwrap();
+        RUNTIME
+            .block_on(async { tokio::time::timeout(DEADLINE, sending).await })
+            .unwrap();
         self.allowed += ids.len();
-        let sends = ids.iter().map(|id| (vec![("at-risk", *id)], Outcome::Unknown));
+        let sends = ids
+            .iter()
+            .map(|id| (vec![("at-risk", *id)], Outcome::Unknown));
         self.shared.history.lock().unwrap().sends.extend(sends);
         ids[0]
     }
@@ -118,9 +144,16 @@ impl Clients {
         self.tasks.push(RUNTIME.spawn(async move {
             let session = open_session(&shared.factory, AcknowledgeMode::Auto).await;
             send(&session, "orders", LAST).await.unwrap();
-            shared.history.lock().unwrap().sends.push((vec![("orders", LAST)], Outcome::Confirmed));
+            shared
+                .history
+                .lock()
+                .unwrap()
+                .sends
+                .push((vec![("orders", LAST)], Outcome::Confirmed));
         }));
-        wait_until("the queue is drained", || self.tasks.iter().all(JoinHandle::is_finished));
+        wait_until("the queue is drained", || {
+            self.tasks.iter().all(JoinHandle::is_finished)
+        });
         for task in self.tasks.drain(..) {
             RUNTIME.block_on(task).unwrap();
         }
@@ -135,7 +168,11 @@ impl Drop for Clients {
 }
 
 pub(crate) fn failover(brokers: &[String]) -> ConnectionFactory {
-    ConnectionFactory::from_url(&format!("failover:({})?maxReconnectDelay=100", brokers.join(","))).unwrap()
+    ConnectionFactory::from_url(&format!(
+        "failover:({})?maxReconnectDelay=100",
+        brokers.join(",")
+    ))
+    .unwrap()
 }
 
 pub(crate) async fn open_session(factory: &ConnectionFactory, mode: AcknowledgeMode) -> Session {
@@ -145,8 +182,14 @@ pub(crate) async fn open_session(factory: &ConnectionFactory, mode: AcknowledgeM
 }
 
 async fn send(session: &Session, queue: &str, id: Id) -> Result<(), JmsError> {
-    let (queue, message) = (Destination::queue(queue).unwrap(), Message::from_text(body(id)));
-    session.send(&queue, &message, &SendOptions::default()).await.map(drop)
+    let (queue, message) = (
+        Destination::queue(queue).unwrap(),
+        Message::from_text(body(id)),
+    );
+    session
+        .send(&queue, &message, &SendOptions::default())
+        .await
+        .map(drop)
 }
 
 /// Starts to send a message of `bytes` to the queue `bulk`, which is no part of a history.
@@ -154,8 +197,14 @@ pub(crate) fn send_bulk(brokers: &[String], bytes: usize) -> JoinHandle<()> {
     let factory = failover(brokers);
     RUNTIME.spawn(async move {
         let session = open_session(&factory, AcknowledgeMode::Auto).await;
-        let (queue, message) = (Destination::queue("bulk").unwrap(), Message::from_bytes(vec![7; bytes]));
-        session.send(&queue, &message, &SendOptions::default()).await.unwrap();
+        let (queue, message) = (
+            Destination::queue("bulk").unwrap(),
+            Message::from_bytes(vec![7; bytes]),
+        );
+        session
+            .send(&queue, &message, &SendOptions::default())
+            .await
+            .unwrap();
         _ = session.connection().close().await;
     })
 }
@@ -169,14 +218,25 @@ pub(crate) fn confirm(send: JoinHandle<()>) {
 
 async fn produce(shared: Arc<Shared>, producer: u32) {
     let is_transacted = producer == TRANSACTED_PRODUCER;
-    let mode = if is_transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto };
+    let mode = if is_transacted {
+        AcknowledgeMode::Transacted
+    } else {
+        AcknowledgeMode::Auto
+    };
     let session = open_session(&shared.factory, mode).await;
-    let queues: &[_] = if is_transacted { &["orders", "archive", "archive"] } else { &["orders"] };
+    let queues: &[_] = if is_transacted {
+        &["orders", "archive", "archive"]
+    } else {
+        &["orders"]
+    };
     let mut number = 0;
     while let Ok(permit) = shared.permits.acquire().await {
         permit.forget();
-        let messages: Vec<_> =
-            queues.iter().zip(number + 1..).map(|(it, number)| (*it, Id { producer, number })).collect();
+        let messages: Vec<_> = queues
+            .iter()
+            .zip(number + 1..)
+            .map(|(it, number)| (*it, Id { producer, number }))
+            .collect();
         number += messages.len() as u64;
         let outcome = if is_transacted {
             transact(&session, &messages, number.is_multiple_of(5)).await
@@ -185,7 +245,12 @@ async fn produce(shared: Arc<Shared>, producer: u32) {
             send(&session, "orders", messages[0].1).await.unwrap();
             Outcome::Confirmed
         };
-        shared.history.lock().unwrap().sends.push((messages, outcome));
+        shared
+            .history
+            .lock()
+            .unwrap()
+            .sends
+            .push((messages, outcome));
     }
 }
 
@@ -206,13 +271,21 @@ async fn transact(session: &Session, messages: &[(&str, Id)], mut must_roll_back
 
 async fn consume(shared: Arc<Shared>) {
     let session = open_session(&shared.factory, AcknowledgeMode::Client).await;
-    let consumer = session.create_consumer(&Destination::queue("orders").unwrap()).await.unwrap();
+    let consumer = session
+        .create_consumer(&Destination::queue("orders").unwrap())
+        .await
+        .unwrap();
     let record = |event| shared.history.lock().unwrap().events.push(event);
     for count in 1_usize.. {
         let delivery = consumer.receive().await.unwrap().unwrap();
         let id = id_of(delivery.message());
-        record(Event::Delivered { id, is_flagged: delivery.message().headers().redelivered() });
-        if (count.is_multiple_of(DELIVERIES_PER_ACK) || id == LAST) && delivery.acknowledge().await.is_ok() {
+        record(Event::Delivered {
+            id,
+            is_flagged: delivery.message().headers().redelivered(),
+        });
+        if (count.is_multiple_of(DELIVERIES_PER_ACK) || id == LAST)
+            && delivery.acknowledge().await.is_ok()
+        {
             record(Event::Acknowledged(id));
         }
         if id == LAST {
@@ -245,11 +318,17 @@ pub(crate) fn stored_messages(files: Arc<dyn FileSystem>, directory: &Path) -> V
     let mut stored = Vec::new();
     for queue in journal.open(Box::new(drop)).unwrap().recovered.queues {
         let (name, (sender, listed)) = (queue.destination.name().to_owned(), mpsc::channel());
-        let range =
-            ScanRange { recipient: queue.destination.into(), priority: None, sequences: 0..=u64::MAX };
+        let range = ScanRange {
+            recipient: queue.destination.into(),
+            priority: None,
+            sequences: 0..=u64::MAX,
+        };
         journal.scan(range, Box::new(move |messages| _ = sender.send(messages)));
         let (listed, (sender, loaded)) = (listed.recv().unwrap().unwrap(), mpsc::channel());
-        journal.load(listed.iter().map(|it| it.stored).collect(), Box::new(move |it| _ = sender.send(it)));
+        journal.load(
+            listed.iter().map(|it| it.stored).collect(),
+            Box::new(move |it| _ = sender.send(it)),
+        );
         for (listed, (_, message)) in listed.iter().zip(loaded.recv().unwrap()) {
             stored.push((name.clone(), listed.sequence, id_of(&message.unwrap())));
         }
@@ -261,12 +340,20 @@ pub(crate) fn stored_messages(files: Arc<dyn FileSystem>, directory: &Path) -> V
 /// applied the same entries to intact files.
 pub(crate) fn settled_leader(statuses: &[ClusterStatus]) -> Option<usize> {
     let leader = statuses.iter().position(|status| status.is_leader)?;
-    let ClusterStatus { members, applied, .. } = &statuses[leader];
+    let ClusterStatus {
+        members, applied, ..
+    } = &statuses[leader];
     let is_settled = members.len() == statuses.len()
-        && members.iter().all(|it| it.is_up && it.role != Role::Learner && it.lag == Some(0))
-        && statuses.iter().all(|status| status.applied == *applied && status.members.len() == members.len());
+        && members
+            .iter()
+            .all(|it| it.is_up && it.role != Role::Learner && it.lag == Some(0))
+        && statuses
+            .iter()
+            .all(|status| status.applied == *applied && status.members.len() == members.len());
     let hash = statuses[leader].integrity.hash;
-    let are_intact = statuses.iter().all(|it| it.integrity.hash == hash && it.integrity.damage.is_none());
+    let are_intact = statuses
+        .iter()
+        .all(|it| it.integrity.hash == hash && it.integrity.damage.is_none());
     (is_settled && are_intact).then_some(leader)
 }
 
@@ -274,9 +361,11 @@ pub(crate) fn settled_leader(statuses: &[ClusterStatus]) -> Option<usize> {
 pub(crate) fn free_port() -> u16 {
     static USED: Mutex<Vec<u16>> = Mutex::new(Vec::new());
     let mut used = USED.lock().unwrap();
-    let mut ports = (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
-    let port =
-        ports.find(|port| !used.contains(port) && TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap();
+    let mut ports =
+        (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
+    let port = ports
+        .find(|port| !used.contains(port) && TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .unwrap();
     used.push(port);
     port
 }

@@ -59,10 +59,18 @@ impl Contents {
 
     /// Simulates a torn write by writing only the sectors for which `keep` returns `true`. The argument of
     /// `keep` is the sector's index relative to the start of the write.
-    pub(super) fn write_sectors(&mut self, bytes: &[u8], offset: u64, mut keep: impl FnMut(usize) -> bool) {
+    pub(super) fn write_sectors(
+        &mut self,
+        bytes: &[u8],
+        offset: u64,
+        mut keep: impl FnMut(usize) -> bool,
+    ) {
         for (number, piece) in pieces(bytes.len(), offset).enumerate() {
             if keep(number) {
-                let mut sector = self.sectors.get(&piece.sector).map_or(ZEROS, |sector| **sector);
+                let mut sector = self
+                    .sectors
+                    .get(&piece.sector)
+                    .map_or(ZEROS, |sector| **sector);
                 sector[piece.sector_range()].copy_from_slice(&bytes[piece.buffer_range()]);
                 self.put(piece.sector, &sector);
                 let end = offset + piece.buffer_range().end as u64;
@@ -73,9 +81,15 @@ impl Contents {
 
     pub(super) fn set_length(&mut self, length: u64) {
         if length < self.length {
-            let (last, sector_offset) =
-                (length / SECTOR_BYTES as u64, (length % SECTOR_BYTES as u64) as usize);
-            let truncated: Vec<u64> = self.sectors.range(last..).map(|(sector, _)| *sector).collect();
+            let (last, sector_offset) = (
+                length / SECTOR_BYTES as u64,
+                (length % SECTOR_BYTES as u64) as usize,
+            );
+            let truncated: Vec<u64> = self
+                .sectors
+                .range(last..)
+                .map(|(sector, _)| *sector)
+                .collect();
             for sector in truncated {
                 let keep_bytes = if sector == last { sector_offset } else { 0 };
                 let mut bytes = self.sectors.get(&sector).map_or(ZEROS, |sector| **sector);
@@ -108,7 +122,11 @@ impl Contents {
     /// Returns the contents that survive a simulated power failure. Each unsynced sector takes a random
     /// version from its history. If `rng` is `None`, all unsynced changes are lost.
     pub(super) fn after_power_cut(&self, rng: Option<&mut SeededRng>) -> Self {
-        let mut survivor = Self { length: self.length, sectors: self.sectors.clone(), ..Self::default() };
+        let mut survivor = Self {
+            length: self.length,
+            sectors: self.sectors.clone(),
+            ..Self::default()
+        };
         // Sometimes keep all of the unsynced sectors, or none of them. If each sector were always chosen
         // independently, a large batch would never survive intact.
         match rng.map(|rng| (rng.below(4), rng)) {
@@ -121,7 +139,10 @@ impl Contents {
 
     /// Flips one bit of the byte at `offset`. The change survives a simulated crash.
     pub(super) fn flip(&mut self, offset: u64, bit: u8) {
-        let (sector, sector_offset) = (offset / SECTOR_BYTES as u64, (offset % SECTOR_BYTES as u64) as usize);
+        let (sector, sector_offset) = (
+            offset / SECTOR_BYTES as u64,
+            (offset % SECTOR_BYTES as u64) as usize,
+        );
         let mut bytes = self.sectors.get(&sector).map_or(ZEROS, |sector| **sector);
         bytes[sector_offset] ^= 1 << (bit % 8);
         self.put(sector, &bytes);
@@ -158,7 +179,11 @@ impl Contents {
                 None => {}
             }
         }
-        let length = source.lengths.get(choose(source.lengths.len() + 1)).copied().unwrap_or(source.length);
+        let length = source
+            .lengths
+            .get(choose(source.lengths.len() + 1))
+            .copied()
+            .unwrap_or(source.length);
         // Force a truncation, because an older sector version may extend past the chosen length.
         self.length = u64::MAX;
         self.set_length(length);

@@ -29,7 +29,9 @@ impl DataFile for SimFile {
     fn set_len(&self, length: u64) -> io::Result<()> {
         self.check_writable()?;
         let mut state = self.files.state();
-        state.faults.admit(Operation::SetLen, || format!("set_len {} to {length}", self.path.display()))?;
+        state.faults.admit(Operation::SetLen, || {
+            format!("set_len {} to {length}", self.path.display())
+        })?;
         state.check_space(&self.node, length)?;
         self.node.lock().set_length(length);
         Ok(())
@@ -38,16 +40,28 @@ impl DataFile for SimFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut state = self.files.state();
         state.faults.admit(Operation::Read, || {
-            format!("read {} bytes of {} at {offset}", buffer.len(), self.path.display())
+            format!(
+                "read {} bytes of {} at {offset}",
+                buffer.len(),
+                self.path.display()
+            )
         })?;
         let range = offset..offset.saturating_add(buffer.len() as u64);
-        if state.bad_sectors.iter().any(|(path, bad)| *path == self.path && range.contains(bad)) {
+        if state
+            .bad_sectors
+            .iter()
+            .any(|(path, bad)| *path == self.path && range.contains(bad))
+        {
             return Err(io::Error::other("bad sector"));
         }
         if self.node.lock().read(buffer, offset) {
             return Ok(());
         }
-        let message = format!("{} ends before {offset} + {}", self.path.display(), buffer.len());
+        let message = format!(
+            "{} ends before {offset} + {}",
+            self.path.display(),
+            buffer.len()
+        );
         Err(io::Error::new(io::ErrorKind::UnexpectedEof, message))
     }
 
@@ -58,7 +72,11 @@ impl DataFile for SimFile {
         self.check_writable()?;
         let mut state = self.files.state();
         let admitted = state.faults.admit(Operation::Write, || {
-            format!("write {} bytes to {} at {offset}", bytes.len(), self.path.display())
+            format!(
+                "write {} bytes to {} at {offset}",
+                bytes.len(),
+                self.path.display()
+            )
         });
         if !matches!(admitted, Err(InjectedFailure::AlreadyCrashed)) {
             state.check_space(&self.node, end)?;
@@ -66,7 +84,9 @@ impl DataFile for SimFile {
         let mut contents = self.node.lock();
         match admitted {
             Ok(()) => contents.write(bytes, offset),
-            Err(InjectedFailure::AlreadyCrashed) => return Err(InjectedFailure::AlreadyCrashed.into()),
+            Err(InjectedFailure::AlreadyCrashed) => {
+                return Err(InjectedFailure::AlreadyCrashed.into());
+            }
             Err(InjectedFailure::Crash(mut rng)) => {
                 contents.write_sectors(bytes, offset, |_| rng.below(2) == 1);
                 return Err(InjectedFailure::AlreadyCrashed.into());
@@ -82,7 +102,9 @@ impl DataFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.files.state();
-        let admitted = state.faults.admit(Operation::SyncData, || format!("sync {}", self.path.display()));
+        let admitted = state.faults.admit(Operation::SyncData, || {
+            format!("sync {}", self.path.display())
+        });
         let mut contents = self.node.lock();
         match admitted {
             Ok(()) => contents.sync(),
@@ -105,8 +127,13 @@ impl DataFile for SimFile {
     fn try_lock(self: Arc<Self>) -> io::Result<Box<dyn Lock>> {
         let mut state = self.files.state();
         state.faults.check_alive()?;
-        state.try_lock(&self.node, "").map_err(|_| io::ErrorKind::WouldBlock)?;
-        Ok(Box::new(SimLock { files: self.files.clone(), node: Arc::clone(&self.node) }))
+        state
+            .try_lock(&self.node, "")
+            .map_err(|_| io::ErrorKind::WouldBlock)?;
+        Ok(Box::new(SimLock {
+            files: self.files.clone(),
+            node: Arc::clone(&self.node),
+        }))
     }
 }
 
@@ -123,9 +150,15 @@ impl SimFile {
 impl State {
     /// Fails if growing the file to `length` would exceed the capacity of the simulated disk.
     fn check_space(&self, node: &Node, length: u64) -> io::Result<()> {
-        let Some(limit) = self.limit else { return Ok(()) };
+        let Some(limit) = self.limit else {
+            return Ok(());
+        };
         let current = node.lock().length();
-        let used: u64 = self.names.iter().map(|(_, node)| node.lock().length()).sum();
+        let used: u64 = self
+            .names
+            .iter()
+            .map(|(_, node)| node.lock().length())
+            .sum();
         if length > current && used.saturating_add(length - current) > limit {
             let message = format!("simulated disk is full ({used} of {limit} bytes used)");
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
@@ -150,6 +183,9 @@ impl Lock for SimLock {}
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        self.files.state().locks.retain(|(node, _)| !Arc::ptr_eq(node, &self.node));
+        self.files
+            .state()
+            .locks
+            .retain(|(node, _)| !Arc::ptr_eq(node, &self.node));
     }
 }

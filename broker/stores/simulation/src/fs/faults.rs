@@ -86,7 +86,11 @@ impl Faults {
 
     /// Fails if the simulated process has crashed. Used by operations that are exempt from fault injection.
     pub(super) fn check_alive(&self) -> Result<(), InjectedFailure> {
-        if self.crashed { Err(InjectedFailure::AlreadyCrashed) } else { Ok(()) }
+        if self.crashed {
+            Err(InjectedFailure::AlreadyCrashed)
+        } else {
+            Ok(())
+        }
     }
 
     /// Records a file system operation, and fails if a fault or crash was injected for it. `describe`
@@ -97,7 +101,10 @@ impl Faults {
         describe: impl FnOnce() -> String,
     ) -> Result<(), InjectedFailure> {
         self.check_alive()?;
-        assert!(self.panic_on.take_if(|next| *next == operation).is_none(), "injected panic");
+        assert!(
+            self.panic_on.take_if(|next| *next == operation).is_none(),
+            "injected panic"
+        );
         if operation != Operation::Read {
             self.operations += 1;
         }
@@ -109,9 +116,12 @@ impl Faults {
             let outcome = match &result {
                 Ok(()) => String::new(),
                 Err(InjectedFailure::Fault(kind)) => format!(" fails: {kind}"),
-                Err(InjectedFailure::Crash(_) | InjectedFailure::AlreadyCrashed) => " crashes".to_owned(),
+                Err(InjectedFailure::Crash(_) | InjectedFailure::AlreadyCrashed) => {
+                    " crashes".to_owned()
+                }
             };
-            self.log.push_back(format!("{} {}{outcome}", self.operations, describe()));
+            self.log
+                .push_back(format!("{} {}{outcome}", self.operations, describe()));
         }
         result
     }
@@ -122,13 +132,18 @@ impl Faults {
             return Err(InjectedFailure::Crash(SeededRng::new(seed)));
         }
         let mut error = None;
-        for fault in self.faults.iter_mut().filter(|fault| fault.operation == operation) {
+        for fault in self
+            .faults
+            .iter_mut()
+            .filter(|fault| fault.operation == operation)
+        {
             fault.nth = fault.nth.saturating_sub(1);
             if fault.nth == 0 {
                 error = error.or(Some(fault.error));
             }
         }
-        self.faults.retain(|fault| fault.nth > 0 || fault.persistent);
+        self.faults
+            .retain(|fault| fault.nth > 0 || fault.persistent);
         error.map_or(Ok(()), |kind| Err(InjectedFailure::Fault(kind)))
     }
 }

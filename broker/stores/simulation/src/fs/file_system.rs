@@ -4,7 +4,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_broker_store::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
+use corriere_broker_store::fs::{
+    DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode,
+};
 
 use super::data_file::{SimFile, SimLock};
 use super::faults::Operation;
@@ -14,14 +16,19 @@ impl FileSystem for SimFileSystem {
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.faults.check_alive()?;
-        if let Some(file) = path.ancestors().find(|ancestor| state.names.get(ancestor).is_some()) {
+        if let Some(file) = path
+            .ancestors()
+            .find(|ancestor| state.names.get(ancestor).is_some())
+        {
             let message = format!("{} is a file", file.display());
             return Err(io::Error::new(io::ErrorKind::NotADirectory, message));
         }
         if !state.directories.contains(path) {
             state.check_writable(path)?;
         }
-        state.directories.extend(path.ancestors().map(Path::to_owned));
+        state
+            .directories
+            .extend(path.ancestors().map(Path::to_owned));
         Ok(())
     }
 
@@ -29,10 +36,16 @@ impl FileSystem for SimFileSystem {
         let state = self.state();
         state.faults.check_alive()?;
         state.check_directory(directory)?;
-        let children = state.names.iter().filter(|(path, _)| directory_of(path) == directory);
+        let children = state
+            .names
+            .iter()
+            .filter(|(path, _)| directory_of(path) == directory);
         let entries = children.filter_map(|(path, node)| {
             let name = path.file_name()?.to_string_lossy().into_owned();
-            Some(FileEntry { name, length: node.lock().length() })
+            Some(FileEntry {
+                name,
+                length: node.lock().length(),
+            })
         });
         Ok(entries.collect())
     }
@@ -41,9 +54,18 @@ impl FileSystem for SimFileSystem {
         let state = self.state();
         state.faults.check_alive()?;
         state.check_directory(directory)?;
-        let children = state.directories.iter().filter(|path| path.parent() == Some(directory));
-        let names = children.filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned()));
-        Ok(names.map(|name| NonFileEntry { name, kind: "a directory" }).collect())
+        let children = state
+            .directories
+            .iter()
+            .filter(|path| path.parent() == Some(directory));
+        let names =
+            children.filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned()));
+        Ok(names
+            .map(|name| NonFileEntry {
+                name,
+                kind: "a directory",
+            })
+            .collect())
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DataFile>> {
@@ -54,7 +76,9 @@ impl FileSystem for SimFileSystem {
             let directory = format!("{} is a directory", path.display());
             return Err(io::Error::new(io::ErrorKind::IsADirectory, directory));
         }
-        if mode != OpenMode::ReadOnly && (mode != OpenMode::Existing || state.names.get(path).is_some()) {
+        if mode != OpenMode::ReadOnly
+            && (mode != OpenMode::Existing || state.names.get(path).is_some())
+        {
             state.check_writable(path)?;
         }
         let node = match (state.names.get(path), mode) {
@@ -65,14 +89,21 @@ impl FileSystem for SimFileSystem {
             (Some(node), _) => Arc::clone(node),
             (None, OpenMode::Existing | OpenMode::ReadOnly) => return Err(not_found(path)),
             (None, OpenMode::CreateNew | OpenMode::OpenOrCreate) => {
-                state.faults.admit(Operation::Create, || format!("create {}", path.display()))?;
+                state
+                    .faults
+                    .admit(Operation::Create, || format!("create {}", path.display()))?;
                 let node = Node::default();
                 state.names.create(path, Arc::clone(&node));
                 node
             }
         };
         let is_read_only = mode == OpenMode::ReadOnly;
-        Ok(Arc::new(SimFile { files: self.clone(), node, path: path.to_owned(), is_read_only }))
+        Ok(Arc::new(SimFile {
+            files: self.clone(),
+            node,
+            path: path.to_owned(),
+            is_read_only,
+        }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -85,7 +116,11 @@ impl FileSystem for SimFileSystem {
         state.check_writable(from)?;
         state.check_writable(to)?;
         if state.device_of(from) != state.device_of(to) {
-            let message = format!("{} and {} are on different devices", to.display(), from.display());
+            let message = format!(
+                "{} and {} are on different devices",
+                to.display(),
+                from.display()
+            );
             return Err(io::Error::new(io::ErrorKind::CrossesDevices, message));
         }
         let describe = || format!("rename {} to {}", from.display(), to.display());
@@ -101,7 +136,9 @@ impl FileSystem for SimFileSystem {
             return Err(not_found(path));
         }
         state.check_writable(path)?;
-        state.faults.admit(Operation::Remove, || format!("remove {}", path.display()))?;
+        state
+            .faults
+            .admit(Operation::Remove, || format!("remove {}", path.display()))?;
         state.names.remove(path);
         Ok(())
     }
@@ -120,7 +157,9 @@ impl FileSystem for SimFileSystem {
         let mut state = self.state();
         state.faults.check_alive()?;
         state.check_directory(directory)?;
-        state.faults.admit(Operation::SyncDirectory, || format!("sync directory {}", directory.display()))?;
+        state.faults.admit(Operation::SyncDirectory, || {
+            format!("sync directory {}", directory.display())
+        })?;
         state.names.sync(directory);
         Ok(())
     }
@@ -140,20 +179,30 @@ impl FileSystem for SimFileSystem {
         contents.set_length(0);
         contents.write(holder.as_bytes(), 0);
         drop(contents);
-        Ok(Box::new(SimLock { files: self.clone(), node }))
+        Ok(Box::new(SimLock {
+            files: self.clone(),
+            node,
+        }))
     }
 
     fn lock_read_only(&self, path: &Path) -> Result<Box<dyn Lock>, LockError> {
         let mut state = self.state();
         state.faults.check_alive().map_err(io::Error::from)?;
         state.check_directory(directory_of(path))?;
-        let node = state.names.get(path).cloned().ok_or_else(|| not_found(path))?;
+        let node = state
+            .names
+            .get(path)
+            .cloned()
+            .ok_or_else(|| not_found(path))?;
         let contents = node.lock();
         let mut holder = vec![0; usize::try_from(contents.length()).unwrap_or_default()];
         contents.read(&mut holder, 0);
         drop(contents);
         state.try_lock(&node, &String::from_utf8_lossy(&holder))?;
-        Ok(Box::new(SimLock { files: self.clone(), node }))
+        Ok(Box::new(SimLock {
+            files: self.clone(),
+            node,
+        }))
     }
 
     /// Takes no lock, which is the weakest case: two machines that share the directory over NFS.
@@ -166,11 +215,15 @@ impl FileSystem for SimFileSystem {
 
 impl State {
     fn device_of<'a>(&self, path: &'a Path) -> Option<&'a Path> {
-        path.ancestors().find(|ancestor| self.devices.contains(*ancestor))
+        path.ancestors()
+            .find(|ancestor| self.devices.contains(*ancestor))
     }
 
     fn check_writable(&self, path: &Path) -> io::Result<()> {
-        match path.ancestors().find(|ancestor| self.read_only.contains(*ancestor)) {
+        match path
+            .ancestors()
+            .find(|ancestor| self.read_only.contains(*ancestor))
+        {
             None => Ok(()),
             Some(directory) => {
                 let read_only = format!("{} is read-only", directory.display());
@@ -181,19 +234,27 @@ impl State {
 
     pub(super) fn try_lock(&mut self, lock: &Node, holder: &str) -> Result<(), LockError> {
         if let Some((_, holder)) = self.locks.iter().find(|(node, _)| Arc::ptr_eq(node, lock)) {
-            return Err(LockError::Held { holder: holder.clone() });
+            return Err(LockError::Held {
+                holder: holder.clone(),
+            });
         }
         self.locks.push((Arc::clone(lock), holder.to_owned()));
         Ok(())
     }
 
     pub(super) fn is_at(&self, node: &Node, path: &Path) -> bool {
-        self.names.get(path).is_some_and(|current| Arc::ptr_eq(current, node))
+        self.names
+            .get(path)
+            .is_some_and(|current| Arc::ptr_eq(current, node))
     }
 
     fn check_directory(&self, directory: &Path) -> io::Result<()> {
         let root = directory.parent().is_none();
-        if root || self.directories.contains(directory) { Ok(()) } else { Err(not_found(directory)) }
+        if root || self.directories.contains(directory) {
+            Ok(())
+        } else {
+            Err(not_found(directory))
+        }
     }
 }
 
@@ -202,5 +263,8 @@ fn directory_of(path: &Path) -> &Path {
 }
 
 fn not_found(path: &Path) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("no such file or directory: {}", path.display()))
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        format!("no such file or directory: {}", path.display()),
+    )
 }

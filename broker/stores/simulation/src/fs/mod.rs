@@ -115,8 +115,16 @@ impl SimFileSystem {
         };
         let directories = state.directories.clone();
         let (limit, devices) = (state.limit, state.devices.clone());
-        let next = State { names, directories, limit, devices, ..State::default() };
-        Self { state: Arc::new(Mutex::new(next)) }
+        let next = State {
+            names,
+            directories,
+            limit,
+            devices,
+            ..State::default()
+        };
+        Self {
+            state: Arc::new(Mutex::new(next)),
+        }
     }
 
     /// Injects a fault into a future operation.
@@ -144,7 +152,11 @@ impl SimFileSystem {
     /// Simulates a full disk by limiting its capacity to the current total size of all files.
     pub fn fill(&self) {
         let mut state = self.state();
-        let used = state.names.iter().map(|(_, node)| node.lock().length()).sum();
+        let used = state
+            .names
+            .iter()
+            .map(|(_, node)| node.lock().length())
+            .sum();
         state.limit = Some(used);
     }
 
@@ -165,13 +177,19 @@ impl SimFileSystem {
     pub fn flip(&self, path: impl AsRef<Path>, offset: u64, bit: u8) {
         let node = self.node(path.as_ref());
         let mut contents = node.lock();
-        assert!(offset < contents.length(), "{}: offset {offset} is out of range", path.as_ref().display());
+        assert!(
+            offset < contents.length(),
+            "{}: offset {offset} is out of range",
+            path.as_ref().display()
+        );
         contents.flip(offset, bit);
     }
 
     /// Makes every read that includes the byte at `offset` fail, until the next crash.
     pub fn make_unreadable(&self, path: impl AsRef<Path>, offset: u64) {
-        self.state().bad_sectors.push((path.as_ref().to_owned(), offset));
+        self.state()
+            .bad_sectors
+            .push((path.as_ref().to_owned(), offset));
     }
 
     /// Durably truncates or extends a file.
@@ -188,7 +206,11 @@ impl SimFileSystem {
     /// Panics if the file does not exist.
     pub fn remove_now(&self, path: impl AsRef<Path>) {
         let path = path.as_ref();
-        assert!(self.state().names.forget(path), "no such file: {}", path.display());
+        assert!(
+            self.state().names.forget(path),
+            "no such file: {}",
+            path.display()
+        );
     }
 
     /// Returns a file's contents, including unsynced writes.
@@ -207,7 +229,11 @@ impl SimFileSystem {
     /// Returns the sorted paths of all files.
     #[must_use]
     pub fn paths(&self) -> Vec<PathBuf> {
-        self.state().names.iter().map(|(path, _)| path.clone()).collect()
+        self.state()
+            .names
+            .iter()
+            .map(|(path, _)| path.clone())
+            .collect()
     }
 
     fn node(&self, path: &Path) -> Node {
@@ -222,7 +248,9 @@ impl SimFileSystem {
 
 impl State {
     fn after_power_cut(&self, mut rng: Option<SeededRng>) -> Namespace<Node> {
-        let changes = rng.as_mut().map_or(0, |rng| rng.below(self.names.unsynced() + 1));
+        let changes = rng
+            .as_mut()
+            .map_or(0, |rng| rng.below(self.names.unsynced() + 1));
         let mut survivors = self.names.survivors(changes);
         for node in survivors.values_mut() {
             let survivor = node.lock().after_power_cut(rng.as_mut());
@@ -235,7 +263,10 @@ impl State {
 impl fmt::Debug for SimFileSystem {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state();
-        let files = state.names.iter().map(|(path, node)| (path, node.lock().length()));
+        let files = state
+            .names
+            .iter()
+            .map(|(path, node)| (path, node.lock().length()));
         formatter.debug_map().entries(files).finish()
     }
 }

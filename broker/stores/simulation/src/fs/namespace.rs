@@ -21,7 +21,11 @@ enum Change<F> {
 
 impl<F> Default for Namespace<F> {
     fn default() -> Self {
-        Self { current: BTreeMap::new(), durable: BTreeMap::new(), unsynced: Vec::new() }
+        Self {
+            current: BTreeMap::new(),
+            durable: BTreeMap::new(),
+            unsynced: Vec::new(),
+        }
     }
 }
 
@@ -40,7 +44,9 @@ impl<F: Clone> Namespace<F> {
 
     /// Renames a file. Returns `false` if it does not exist.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> bool {
-        let Some(file) = self.current.get(from).cloned() else { return false };
+        let Some(file) = self.current.get(from).cloned() else {
+            return false;
+        };
         // Renaming a file to itself is a no-op.
         if from != to {
             self.change(Change::Renamed(from.to_owned(), to.to_owned(), file));
@@ -63,9 +69,9 @@ impl<F: Clone> Namespace<F> {
         let mut dependencies: BTreeSet<PathBuf> = BTreeSet::new();
         let mut durable: Vec<bool> = Vec::with_capacity(self.unsynced.len());
         for change in self.unsynced.iter().rev() {
-            let is_synced = change
-                .paths()
-                .any(|path| path.parent().unwrap_or(path) == directory || dependencies.contains(path));
+            let is_synced = change.paths().any(|path| {
+                path.parent().unwrap_or(path) == directory || dependencies.contains(path)
+            });
             if is_synced {
                 dependencies.extend(change.paths().map(Path::to_owned));
             }
@@ -97,13 +103,20 @@ impl<F: Clone> Namespace<F> {
 
     /// Creates a namespace from `names`, treating every directory entry as already synced.
     pub(super) fn durable(names: BTreeMap<PathBuf, F>) -> Self {
-        Self { current: names.clone(), durable: names, unsynced: Vec::new() }
+        Self {
+            current: names.clone(),
+            durable: names,
+            unsynced: Vec::new(),
+        }
     }
 
     /// Returns a copy of the namespace with `convert` applied to each file.
     pub(super) fn map<G: Clone>(&self, mut convert: impl FnMut(&F) -> G) -> Namespace<G> {
         let map_entries = |names: &BTreeMap<PathBuf, F>, convert: &mut dyn FnMut(&F) -> G| {
-            names.iter().map(|(path, file)| (path.clone(), convert(file))).collect()
+            names
+                .iter()
+                .map(|(path, file)| (path.clone(), convert(file)))
+                .collect()
         };
         Namespace {
             current: map_entries(&self.current, &mut convert),
@@ -125,7 +138,8 @@ impl<F: Clone> Namespace<F> {
     /// Durably removes `path` and discards all unsynced changes that involve it. Returns `false` if `path`
     /// does not exist.
     pub(super) fn forget(&mut self, path: &Path) -> bool {
-        self.unsynced.retain(|change| change.paths().all(|changed| changed != path));
+        self.unsynced
+            .retain(|change| change.paths().all(|changed| changed != path));
         self.durable.remove(path);
         self.current.remove(path).is_some()
     }

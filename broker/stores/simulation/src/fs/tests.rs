@@ -36,20 +36,28 @@ fn unsynced_write_survives_process_crash_but_may_not_survive_power_cut() {
     file.write_all_at(&[2; 512], 0).unwrap();
     assert_eq!(files.crash(CrashMode::Process).contents(FILE), [2; 512]);
     assert_eq!(files.crash(CrashMode::OnlySynced).contents(FILE), [1; 512]);
-    assert_eq!(survivors(&files), BTreeSet::from([vec![1; 512], vec![2; 512]]));
+    assert_eq!(
+        survivors(&files),
+        BTreeSet::from([vec![1; 512], vec![2; 512]])
+    );
 }
 
 #[test]
 fn process_crash_preserves_unsynced_data_but_does_not_make_it_durable() {
     let (files, file) = synced_file(1);
     file.write_all_at(&[2; 512], 0).unwrap();
-    files.rename(Path::new(FILE), Path::new("/data/renamed")).unwrap();
+    files
+        .rename(Path::new(FILE), Path::new("/data/renamed"))
+        .unwrap();
     let next = files.crash(CrashMode::Process);
     assert_eq!(next.contents("/data/renamed"), [2; 512]);
     assert_eq!(next.crash(CrashMode::OnlySynced).contents(FILE), [1; 512]);
 
     let next = files.crash(CrashMode::Process);
-    next.open(Path::new("/data/renamed"), OpenMode::Existing).unwrap().sync_data().unwrap();
+    next.open(Path::new("/data/renamed"), OpenMode::Existing)
+        .unwrap()
+        .sync_data()
+        .unwrap();
     assert_eq!(next.crash(CrashMode::OnlySynced).contents(FILE), [2; 512]);
 }
 
@@ -68,7 +76,10 @@ fn sector_writes_are_atomic_under_a_power_cut() {
     let (files, file) = synced_file(2);
     file.write_all_at(&[2; 1024], 0).unwrap();
     let mixed = |one: u8, other: u8| [[one; 512], [other; 512]].concat();
-    assert_eq!(survivors(&files), BTreeSet::from([mixed(1, 1), mixed(1, 2), mixed(2, 1), mixed(2, 2)]));
+    assert_eq!(
+        survivors(&files),
+        BTreeSet::from([mixed(1, 1), mixed(1, 2), mixed(2, 1), mixed(2, 2)])
+    );
 }
 
 #[test]
@@ -87,9 +98,18 @@ fn power_cut_can_persist_the_new_file_length_without_the_new_data() {
     file.write_all_at(&[2; 600], 0).unwrap();
     let survivors = survivors(&files);
     assert!(survivors.contains(&vec![]), "missing outcome: empty file");
-    assert!(survivors.contains(&vec![0; 600]), "missing outcome: length without data");
-    assert!(survivors.contains(&vec![2; 600]), "missing outcome: complete write");
-    assert!(survivors.contains(&[vec![0; 512], vec![2; 88]].concat()), "missing outcome: partial write");
+    assert!(
+        survivors.contains(&vec![0; 600]),
+        "missing outcome: length without data"
+    );
+    assert!(
+        survivors.contains(&vec![2; 600]),
+        "missing outcome: complete write"
+    );
+    assert!(
+        survivors.contains(&[vec![0; 512], vec![2; 88]].concat()),
+        "missing outcome: partial write"
+    );
 }
 
 #[test]
@@ -119,7 +139,10 @@ fn data_must_be_rewritten_to_become_durable_after_a_failed_sync() {
             file.write_all_at(&[2; 512], 0).unwrap();
         }
         file.sync_data().unwrap();
-        assert_eq!(files.crash(CrashMode::OnlySynced).contents(FILE), [expected; 512]);
+        assert_eq!(
+            files.crash(CrashMode::OnlySynced).contents(FILE),
+            [expected; 512]
+        );
     }
 }
 
@@ -133,7 +156,10 @@ fn power_cut_can_lose_a_synced_file_if_its_directory_was_not_synced() {
     assert!(files.crash(CrashMode::OnlySynced).paths().is_empty());
     assert_eq!(files.crash(CrashMode::Process).contents(FILE), b"content");
     let cut = |seed| files.crash(CrashMode::PowerCut { seed }).paths().len();
-    assert_eq!((0..50).map(cut).collect::<BTreeSet<_>>(), BTreeSet::from([0, 1]));
+    assert_eq!(
+        (0..50).map(cut).collect::<BTreeSet<_>>(),
+        BTreeSet::from([0, 1])
+    );
 }
 
 #[test]
@@ -155,11 +181,19 @@ fn power_cut_persists_a_prefix_of_the_unsynced_directory_changes() {
     files.remove(&path("a")).unwrap();
     let names = |files: SimFileSystem| {
         let paths = files.paths();
-        paths.iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect::<Vec<_>>()
+        paths
+            .iter()
+            .map(|path| path.file_name().unwrap().to_str().unwrap().to_owned())
+            .collect::<Vec<_>>()
     };
-    let found: BTreeSet<_> =
-        (0..100).map(|seed| names(files.crash(CrashMode::PowerCut { seed }))).map(|n| n.join(" ")).collect();
-    assert_eq!(found.iter().map(String::as_str).collect::<Vec<_>>(), ["a", "a b", "b", "file"]);
+    let found: BTreeSet<_> = (0..100)
+        .map(|seed| names(files.crash(CrashMode::PowerCut { seed })))
+        .map(|n| n.join(" "))
+        .collect();
+    assert_eq!(
+        found.iter().map(String::as_str).collect::<Vec<_>>(),
+        ["a", "a b", "b", "file"]
+    );
 }
 
 #[test]
@@ -168,9 +202,18 @@ fn directory_sync_does_not_affect_other_directories() {
     for name in ["/data/journal", "/data/archive"] {
         files.create_directory(Path::new(name)).unwrap();
     }
-    files.open(Path::new("/data/journal/other"), OpenMode::CreateNew).unwrap();
-    files.open(Path::new("/data/journal/moved"), OpenMode::CreateNew).unwrap();
-    files.rename(Path::new("/data/journal/moved"), Path::new("/data/archive/moved")).unwrap();
+    files
+        .open(Path::new("/data/journal/other"), OpenMode::CreateNew)
+        .unwrap();
+    files
+        .open(Path::new("/data/journal/moved"), OpenMode::CreateNew)
+        .unwrap();
+    files
+        .rename(
+            Path::new("/data/journal/moved"),
+            Path::new("/data/archive/moved"),
+        )
+        .unwrap();
     files.sync_directory(Path::new("/data/archive")).unwrap();
     let paths = files.crash(CrashMode::OnlySynced).paths();
     assert_eq!(paths, [Path::new("/data/archive/moved"), Path::new(FILE)]);
@@ -189,11 +232,19 @@ fn all_operations_fail_after_crash() {
     files.list(Path::new(DIRECTORY)).unwrap_err();
     files.open(Path::new(FILE), OpenMode::Existing).unwrap_err();
     files.create_directory(Path::new("/other")).unwrap_err();
-    files.rename(Path::new(FILE), Path::new("/data/other")).unwrap_err();
+    files
+        .rename(Path::new(FILE), Path::new("/data/other"))
+        .unwrap_err();
     files.remove(Path::new(FILE)).unwrap_err();
     files.sync_directory(Path::new(DIRECTORY)).unwrap_err();
-    assert!(matches!(files.lock(Path::new("/data/lock"), "again"), Err(LockError::Io(_))));
-    drop(next.lock(Path::new("/data/lock"), "the next process").unwrap());
+    assert!(matches!(
+        files.lock(Path::new("/data/lock"), "again"),
+        Err(LockError::Io(_))
+    ));
+    drop(
+        next.lock(Path::new("/data/lock"), "the next process")
+            .unwrap(),
+    );
     drop(guard);
     assert_eq!(next.contents(FILE), [1; 512]);
 }
@@ -226,7 +277,9 @@ fn sync_or_rename_interrupted_by_crash_has_no_effect() {
 
     let (files, _) = synced_file(1);
     files.crash_at(files.operations() + 1, 0);
-    files.rename(Path::new(FILE), Path::new("/data/other")).unwrap_err();
+    files
+        .rename(Path::new(FILE), Path::new("/data/other"))
+        .unwrap_err();
     assert_eq!(files.crash(CrashMode::Process).paths(), [Path::new(FILE)]);
 }
 
@@ -234,17 +287,38 @@ fn sync_or_rename_interrupted_by_crash_has_no_effect() {
 fn injected_fault_fails_the_specified_operation() {
     let (files, file) = synced_file(4);
     let error = io::ErrorKind::TimedOut;
-    files.fail(Fault { operation: Operation::Write, nth: 2, error, persistent: false });
+    files.fail(Fault {
+        operation: Operation::Write,
+        nth: 2,
+        error,
+        persistent: false,
+    });
     file.write_all_at(&[2; 2048], 0).unwrap();
     assert_eq!(file.write_all_at(&[3; 2048], 0).unwrap_err().kind(), error);
-    assert_eq!(files.contents(FILE), [[3; 1024], [2; 1024]].concat(), "half of the write should be applied");
+    assert_eq!(
+        files.contents(FILE),
+        [[3; 1024], [2; 1024]].concat(),
+        "half of the write should be applied"
+    );
     file.write_all_at(&[4; 2048], 0).unwrap();
 
-    files.fail(Fault { operation: Operation::Read, nth: 1, error, persistent: true });
+    files.fail(Fault {
+        operation: Operation::Read,
+        nth: 1,
+        error,
+        persistent: true,
+    });
     for _ in 0..3 {
         assert_eq!(file.read_exact_at(&mut [0], 0).unwrap_err().kind(), error);
     }
-    assert!(files.log().iter().any(|line| line.contains("fails: timed out")), "{:?}", files.log());
+    assert!(
+        files
+            .log()
+            .iter()
+            .any(|line| line.contains("fails: timed out")),
+        "{:?}",
+        files.log()
+    );
 }
 
 #[test]
@@ -261,17 +335,28 @@ fn retrying_failed_sync_does_not_make_data_durable() {
     file.write_all_at(&[3; 512], 0).unwrap();
     file.sync_data().unwrap();
     // The second sector was not rewritten.
-    assert_eq!(files.crash(CrashMode::OnlySynced).contents(FILE), [[3; 512], [1; 512]].concat());
+    assert_eq!(
+        files.crash(CrashMode::OnlySynced).contents(FILE),
+        [[3; 512], [1; 512]].concat()
+    );
 }
 
 #[test]
 fn growing_a_file_beyond_the_disk_capacity_fails_with_storage_full() {
     let (files, file) = synced_file(2);
     files.limit(Some(2048));
-    let other = files.open(Path::new("/data/other"), OpenMode::CreateNew).unwrap();
+    let other = files
+        .open(Path::new("/data/other"), OpenMode::CreateNew)
+        .unwrap();
     other.write_all_at(&[1; 1000], 0).unwrap();
-    assert_eq!(other.write_all_at(&[1; 25], 1000).unwrap_err().kind(), io::ErrorKind::StorageFull);
-    assert_eq!(file.set_len(1049).unwrap_err().kind(), io::ErrorKind::StorageFull);
+    assert_eq!(
+        other.write_all_at(&[1; 25], 1000).unwrap_err().kind(),
+        io::ErrorKind::StorageFull
+    );
+    assert_eq!(
+        file.set_len(1049).unwrap_err().kind(),
+        io::ErrorKind::StorageFull
+    );
     file.write_all_at(&[2; 1024], 0).unwrap();
     files.remove(Path::new("/data/other")).unwrap();
     file.set_len(2048).unwrap();
@@ -305,5 +390,8 @@ fn zero_filled_sectors_use_no_memory() {
     file.write_all_at(&[5; 512], 16 << 20).unwrap();
     let node = files.node(Path::new(FILE));
     assert_eq!(node.lock().sectors_in_memory(), 2);
-    assert_eq!(files.crash(CrashMode::OnlySynced).contents(FILE).len(), (32 << 20) + 512);
+    assert_eq!(
+        files.crash(CrashMode::OnlySynced).contents(FILE).len(),
+        (32 << 20) + 512
+    );
 }

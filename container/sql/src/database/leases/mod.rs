@@ -131,10 +131,21 @@ impl Database {
             name: bounded(resource.unwrap_or(&id).to_owned()),
             content: format!("{} {id}", millis(length)),
         };
-        let renewal = Mutex::new(Renewal { length, sent_at: Instant::now() });
-        let held = Arc::new(HeldLease { key, renewal, lost: CancellationToken::new() });
+        let renewal = Mutex::new(Renewal {
+            length,
+            sent_at: Instant::now(),
+        });
+        let held = Arc::new(HeldLease {
+            key,
+            renewal,
+            lost: CancellationToken::new(),
+        });
         // Create the guard before the insert. If the insert succeeds but its answer is lost, dropping the guard still deletes the row.
-        let guard = Guard { database: self.clone(), id, held };
+        let guard = Guard {
+            database: self.clone(),
+            id,
+            held,
+        };
         self.watch_leases();
 
         let rows = "INTO corriere_service (kind, name, content, version, expires_at) VALUES ('lease', ?, ?, {now}, ?)";
@@ -142,7 +153,12 @@ impl Database {
             let RowKey { name, content } = &guard.held.key;
             guard.held.renewal.lock().sent_at = Instant::now();
             let insert = self.statement(&insert_if_new(self.dialect(), rows));
-            self.execute(insert.bind(name).bind(content.as_bytes()).bind(FOREVER_MILLIS))
+            self.execute(
+                insert
+                    .bind(name)
+                    .bind(content.as_bytes())
+                    .bind(FOREVER_MILLIS),
+            )
         };
         if self.failover().repeating(insert).await? == 0 {
             return Ok(None);
@@ -154,9 +170,14 @@ impl Database {
 
     /// Restricts `statement`, which must end in a condition on leases, to the rows with the given `keys`.
     pub(super) fn for_leases(&self, statement: &str, keys: &[RowKey]) -> Statement<'static> {
-        let marks = if keys.is_empty() { "NULL".to_owned() } else { vec!["?"; keys.len()].join(", ") };
-        let mut statement =
-            self.statement(&format!("{statement} AND name IN ({marks}) AND content IN ({marks})"));
+        let marks = if keys.is_empty() {
+            "NULL".to_owned()
+        } else {
+            vec!["?"; keys.len()].join(", ")
+        };
+        let mut statement = self.statement(&format!(
+            "{statement} AND name IN ({marks}) AND content IN ({marks})"
+        ));
         for key in keys {
             statement = statement.bind(key.name.clone());
         }
@@ -169,8 +190,14 @@ impl Database {
     pub(super) async fn delete_released_leases(&self) -> sqlx::Result<()> {
         let released = self.0.leases.0.lock().released.clone();
         if !released.is_empty() {
-            self.execute(self.for_leases(&format!("DELETE {LEASE_ROWS}"), &released)).await?;
-            self.0.leases.0.lock().released.retain(|key| !released.contains(key));
+            self.execute(self.for_leases(&format!("DELETE {LEASE_ROWS}"), &released))
+                .await?;
+            self.0
+                .leases
+                .0
+                .lock()
+                .released
+                .retain(|key| !released.contains(key));
         }
         Ok(())
     }
@@ -179,7 +206,9 @@ impl Database {
 #[async_trait]
 impl Leases for Database {
     async fn acquire(&self) -> Result<Arc<dyn Lease>> {
-        self.begin_lease(None, self.0.lease).await?.context("the connection was lost while a lease began")
+        self.begin_lease(None, self.0.lease)
+            .await?
+            .context("the connection was lost while a lease began")
     }
 
     async fn try_acquire(&self, resource: &str) -> Result<Option<Arc<dyn Lease>>> {
@@ -189,7 +218,10 @@ impl Leases for Database {
     async fn ids(&self) -> Result<Vec<String>> {
         let select = || self.fetch_all(self.statement(&format!("SELECT name {LEASE_ROWS}")));
         let rows = self.failover().repeating(select).await?;
-        Ok(rows.iter().map(|row| text(row, 0)).collect::<sqlx::Result<_>>()?)
+        Ok(rows
+            .iter()
+            .map(|row| text(row, 0))
+            .collect::<sqlx::Result<_>>()?)
     }
 }
 
@@ -235,7 +267,10 @@ impl Lease for Guard {
 
     async fn expiring(&self) {
         while !self.is_lost() && Instant::now() < self.renewal().expiring_from() {
-            self.held.lost.run_until_cancelled(sleep_until(self.renewal().expiring_from().into())).await;
+            self.held
+                .lost
+                .run_until_cancelled(sleep_until(self.renewal().expiring_from().into()))
+                .await;
         }
     }
 

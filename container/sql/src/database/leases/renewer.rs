@@ -76,13 +76,19 @@ impl Renewer {
 
         let former_server = std::mem::take(&mut session.server);
         let (new, was_silent) = match replacement {
-            Ok(None) => return RenewerSession { server: former_server, ..session },
+            Ok(None) => {
+                return RenewerSession {
+                    server: former_server,
+                    ..session
+                };
+            }
             Ok(Some(new)) => (new, true),
             Err(error) => {
                 tracing::debug!(%error, "cannot renew the leases; retrying");
                 // An I/O error this late means that the operating system has given up on the connection. It does not give
                 // up on a live connection that only waits for an answer.
-                let was_silent = matches!(error, sqlx::Error::Io(_)) && asked_at.elapsed() > PING_TIMEOUT;
+                let was_silent =
+                    matches!(error, sqlx::Error::Io(_)) && asked_at.elapsed() > PING_TIMEOUT;
                 drop(session);
                 (self.connect().await, was_silent)
             }
@@ -90,7 +96,11 @@ impl Renewer {
 
         let has_moved = new.server != former_server;
         if has_moved || was_silent {
-            self.database.spawn(replace_connections(self.database.clone(), asked_at, has_moved));
+            self.database.spawn(replace_connections(
+                self.database.clone(),
+                asked_at,
+                has_moved,
+            ));
         }
         new
     }
@@ -147,7 +157,9 @@ impl Renewer {
             let server = text(&connection.fetch_one(identify).await?, 0)?;
             Ok::<_, sqlx::Error>(RenewerSession { connection, server })
         };
-        let mut session = timeout(CONNECT_TIMEOUT, connect).await.map_err(io::Error::from)??;
+        let mut session = timeout(CONNECT_TIMEOUT, connect)
+            .await
+            .map_err(io::Error::from)??;
 
         self.first_round(&mut session.connection).await?;
         Ok(session)
@@ -162,7 +174,12 @@ impl Renewer {
         match timeout(CONNECT_TIMEOUT, &mut round).await {
             Ok(result) => result,
             Err(elapsed) => {
-                let result = self.database.failover().activity().wait_for(open_at, round).await;
+                let result = self
+                    .database
+                    .failover()
+                    .activity()
+                    .wait_for(open_at, round)
+                    .await;
                 result.ok_or_else(|| io::Error::from(elapsed))?
             }
         }
@@ -175,7 +192,9 @@ impl Renewer {
         let has_work = database.0.leases.0.lock().needs_rows() || self.monitor.lock().has_others();
         if !has_work && sent_at < *self.next_read.lock() {
             connection.ping().await?;
-            self.monitor.lock().on_renewed(sent_at, Instant::now(), Vec::new());
+            self.monitor
+                .lock()
+                .on_renewed(sent_at, Instant::now(), Vec::new());
             return Ok(());
         }
 
@@ -186,30 +205,51 @@ impl Renewer {
             let renew = format!(
                 "UPDATE corriere_service SET version = {{now}}, expires_at = {FOREVER_MILLIS} WHERE kind = 'lease'"
             );
-            database.for_leases(&renew, &own).execute(&mut *connection).await?;
+            database
+                .for_leases(&renew, &own)
+                .execute(&mut *connection)
+                .await?;
         }
 
         let select = format!("SELECT name, content, version, expires_at, {{now}} {LEASE_ROWS}");
-        let rows = database.statement(&select).fetch_all(&mut *connection).await?;
+        let rows = database
+            .statement(&select)
+            .fetch_all(&mut *connection)
+            .await?;
         // Postpone the next read only now that this read has finished. If a table lock blocks the read, a replacement connection must block on the same read. If it only pinged, it would succeed, and the blocked connection would be mistaken for a dead one.
         *self.next_read.lock() = sent_at + IDLE_READ_INTERVAL;
 
-        let mut others = rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>()?;
+        let mut others = rows
+            .iter()
+            .map(read_row)
+            .collect::<sqlx::Result<Vec<_>>>()?;
         for lease in &held {
             if others.iter().any(|(row, _)| row.id == lease.key) {
                 let mut renewal = lease.renewal.lock();
                 renewal.sent_at = renewal.sent_at.max(sent_at);
             } else {
                 lease.lost.cancel();
-                database.0.leases.0.lock().held.retain(|held| held.key != lease.key);
+                database
+                    .0
+                    .leases
+                    .0
+                    .lock()
+                    .held
+                    .retain(|held| held.key != lease.key);
             }
         }
 
         others.retain(|(row, _)| !own.contains(&row.id));
         let (rows, newly_missed): (Vec<_>, Vec<_>) = others.into_iter().unzip();
-        self.monitor.lock().on_renewed(sent_at, Instant::now(), rows.clone());
+        self.monitor
+            .lock()
+            .on_renewed(sent_at, Instant::now(), rows.clone());
 
-        for (row, _) in rows.iter().zip(newly_missed).filter(|(_, is_newly_missed)| *is_newly_missed) {
+        for (row, _) in rows
+            .iter()
+            .zip(newly_missed)
+            .filter(|(_, is_newly_missed)| *is_newly_missed)
+        {
             let mark = format!(
                 "UPDATE corriere_service SET expires_at = {{now}} + {} WHERE kind = 'lease'",
                 millis(max_missed(row.length))
@@ -226,14 +266,20 @@ impl Renewer {
         let state = &self.database.0.leases.0;
         let released = state.lock().released.clone();
         if !released.is_empty() {
-            self.database.for_leases(&delete, &released).execute(&mut *connection).await?;
+            self.database
+                .for_leases(&delete, &released)
+                .execute(&mut *connection)
+                .await?;
             state.lock().released.retain(|key| !released.contains(key));
         }
 
         let lapsed = self.monitor.lock().lapsed(Instant::now());
         for row in lapsed {
             if self.change_unrenewed(connection, &delete, &row).await? {
-                tracing::info!(lease = row.id.name, "taking over from an instance whose lease has lapsed");
+                tracing::info!(
+                    lease = row.id.name,
+                    "taking over from an instance whose lease has lapsed"
+                );
             }
         }
         Ok(())
@@ -247,9 +293,13 @@ impl Renewer {
         statement: &str,
         row: &LeaseRow<RowKey>,
     ) -> sqlx::Result<bool> {
-        let statement =
-            self.database.statement(&format!("{statement} AND name = ? AND content = ? AND version = ?"));
-        let statement = statement.bind(&row.id.name).bind(row.id.content.as_bytes()).bind(row.version);
+        let statement = self.database.statement(&format!(
+            "{statement} AND name = ? AND content = ? AND version = ?"
+        ));
+        let statement = statement
+            .bind(&row.id.name)
+            .bind(row.id.content.as_bytes())
+            .bind(row.version);
         Ok(statement.execute(connection).await?.rows_affected() > 0)
     }
 }
@@ -258,14 +308,31 @@ impl Renewer {
 ///
 /// A lease is newly missed if it has not been renewed for its whole length, and no instance has marked it as missed yet.
 fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
-    let id = RowKey { name: text(row, 0)?, content: text(row, 1)? };
-    let length = duration(id.content.split(' ').next().and_then(|text| text.parse().ok()).unwrap_or(0));
+    let id = RowKey {
+        name: text(row, 0)?,
+        content: text(row, 1)?,
+    };
+    let length = duration(
+        id.content
+            .split(' ')
+            .next()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0),
+    );
     let version: i64 = row.try_get(2)?;
     let expires_at: i64 = row.try_get(3)?;
     let now: i64 = row.try_get(4)?;
     let missed_for = max_missed(length).saturating_sub(duration(expires_at - now));
     let is_newly_missed = expires_at == FOREVER_MILLIS && duration(now - version) > length;
-    Ok((LeaseRow { id, version, length, missed_for }, is_newly_missed))
+    Ok((
+        LeaseRow {
+            id,
+            version,
+            length,
+            missed_for,
+        },
+        is_newly_missed,
+    ))
 }
 
 /// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them. Does nothing if the data source still leads to the same server and one of those connections still works.

@@ -71,13 +71,23 @@ impl BrokerRecord {
         factory: &ConnectionFactory,
         database: Database,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
-        let own = BrokerName { name: columns::bounded(own.name), ..own };
-        let record = Self { recorded: Mutex::new(own.name.clone()), own, database };
+        let own = BrokerName {
+            name: columns::bounded(own.name),
+            ..own
+        };
+        let record = Self {
+            recorded: Mutex::new(own.name.clone()),
+            own,
+            database,
+        };
 
         let start = Instant::now();
         let mut first_renewal = None;
         loop {
-            let entry = record.read().await.map_err(record.database.source().error("query"))?;
+            let entry = record
+                .read()
+                .await
+                .map_err(record.database.source().error("query"))?;
             let has_renewed = *first_renewal.get_or_insert(entry.renewed_at) != entry.renewed_at;
             // If the database's clock has been set back, the last renewal appears to be in the future. A broker therefore also counts as gone if it has not renewed its name during this wait.
             let is_gone = entry.is_vacant() || (!has_renewed && start.elapsed() > MAX_SILENCE);
@@ -87,7 +97,11 @@ impl BrokerRecord {
                 if !is_free {
                     record.check_connection(factory, &entry.name).await?;
                 }
-                if record.replace(&entry.name).await.map_err(record.database.source().error("write to"))? {
+                if record
+                    .replace(&entry.name)
+                    .await
+                    .map_err(record.database.source().error("write to"))?
+                {
                     return Ok(record);
                 }
             } else if has_renewed || !entry.is_embedded() {
@@ -101,7 +115,11 @@ impl BrokerRecord {
     /// Checks that the new broker accepts a connection before the data source moves to it.
     ///
     /// The check is needed because the move stops the relays that publish to the `recorded` broker.
-    async fn check_connection(&self, factory: &ConnectionFactory, recorded: &str) -> Result<(), String> {
+    async fn check_connection(
+        &self,
+        factory: &ConnectionFactory,
+        recorded: &str,
+    ) -> Result<(), String> {
         let factory = factory.clone().without_client_id();
         let reason = match timeout(CONNECT_TIMEOUT, factory.create_connection()).await {
             Ok(Ok(connection)) => {
@@ -126,7 +144,11 @@ impl BrokerRecord {
     /// Returns the name that the database must have for this relay to publish.
     pub(crate) fn expected(&self) -> String {
         let recorded = self.recorded.lock();
-        if self.is_own(&recorded) { recorded.clone() } else { self.own.name.clone() }
+        if self.is_own(&recorded) {
+            recorded.clone()
+        } else {
+            self.own.name.clone()
+        }
     }
 
     /// Returns the name of the broker that has replaced this application's broker since startup, if any.
@@ -162,32 +184,50 @@ impl BrokerRecord {
     }
 
     fn is_own(&self, name: &str) -> bool {
-        name.split(',').any(|address| self.own.name.split(',').any(|own| own == address))
+        name.split(',')
+            .any(|address| self.own.name.split(',').any(|own| own == address))
     }
 
     async fn read(&self) -> sqlx::Result<Entry> {
         let select = "SELECT broker, broker_renewed_at, {now} - broker_renewed_at FROM corriere_outbox_lease";
-        let Some(row) = self.database.fetch_optional(self.database.statement(select)).await? else {
+        let Some(row) = self
+            .database
+            .fetch_optional(self.database.statement(select))
+            .await?
+        else {
             // The table's only row is missing, so somebody has emptied the tables.
             add_lease_row(&self.database).await?;
-            return Ok(Entry { name: String::new(), renewed_at: 0, silence: Duration::ZERO });
+            return Ok(Entry {
+                name: String::new(),
+                renewed_at: 0,
+                silence: Duration::ZERO,
+            });
         };
         let silence = Duration::from_millis(row.try_get::<i64, _>(2)?.max(0).unsigned_abs());
-        Ok(Entry { name: columns::text(&row, 0)?, renewed_at: row.try_get(1)?, silence })
+        Ok(Entry {
+            name: columns::text(&row, 0)?,
+            renewed_at: row.try_get(1)?,
+            silence,
+        })
     }
 
     /// Records the name of this application's broker, provided that the database still contains the name `recorded`. Returns whether the name was written.
     async fn replace(&self, recorded: &str) -> sqlx::Result<bool> {
-        let update =
-            "UPDATE corriere_outbox_lease SET broker = ?, broker_renewed_at = {now} WHERE broker = ?";
-        let update = self.database.statement(update).bind(&self.own.name).bind(recorded);
+        let update = "UPDATE corriere_outbox_lease SET broker = ?, broker_renewed_at = {now} WHERE broker = ?";
+        let update = self
+            .database
+            .statement(update)
+            .bind(&self.own.name)
+            .bind(recorded);
         Ok(self.database.execute(update).await? > 0)
     }
 
     fn conflict(&self, entry: &Entry) -> String {
         let database = self.database.source();
         let recorded = &entry.name;
-        let BrokerName { name, data_source, .. } = &self.own;
+        let BrokerName {
+            name, data_source, ..
+        } = &self.own;
         let table = format!("data_sources.{data_source}");
         let replace = if entry.is_embedded() {
             "to replace that broker, stop its application first".to_owned()

@@ -76,7 +76,10 @@ struct PublisherState {
 impl Relay {
     pub(super) async fn run(self: Arc<Self>) {
         let background = async { tokio::join!(self.measure(), self.expire_keys(), self.watch()) };
-        tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(background));
+        tokio::join!(
+            self.publish_until_stopped(),
+            self.stop.run_until_cancelled(background)
+        );
     }
 
     /// Returns whether the outbox has stopped, in which case it must not accept another delayed message.
@@ -86,7 +89,11 @@ impl Relay {
 
     /// Fails if the database cannot be written.
     pub(super) async fn probe(&self) -> sqlx::Result<()> {
-        let result = self.database.failover().repeating(|| self.tables.probe()).await;
+        let result = self
+            .database
+            .failover()
+            .repeating(|| self.tables.probe())
+            .await;
         self.database.failover().observe(&result);
         result
     }
@@ -95,23 +102,39 @@ impl Relay {
         let mut state = PublisherState::default();
         let mut is_failing = false;
 
-        self.stop.run_until_cancelled(self.route.opened.cancelled()).await;
-        if !self.route.is_direct() && self.broker.as_ref().is_some_and(|broker| !broker.is_embedded()) {
+        self.stop
+            .run_until_cancelled(self.route.opened.cancelled())
+            .await;
+        if !self.route.is_direct()
+            && self
+                .broker
+                .as_ref()
+                .is_some_and(|broker| !broker.is_embedded())
+        {
             state.must_learn_capabilities = self.send_target.is_some();
             // A provider may learn its broker's size limit by connecting, and sends are checked against that limit.
-            _ = self.stop.run_until_cancelled(timeout(RESPONSE_TIMEOUT, self.session(&mut state))).await;
+            _ = self
+                .stop
+                .run_until_cancelled(timeout(RESPONSE_TIMEOUT, self.session(&mut state)))
+                .await;
         }
 
         let mut worked_at = Instant::now();
         while !self.stop.is_cancelled() {
-            let limit = self.database.lease_length().saturating_add(RESPONSE_TIMEOUT);
+            let limit = self
+                .database
+                .lease_length()
+                .saturating_add(RESPONSE_TIMEOUT);
             let result = timeout(limit, self.publish_batch(&mut state)).await;
-            let result = result.unwrap_or_else(|_| Err(format!("no response within {limit:?}").into()));
+            let result =
+                result.unwrap_or_else(|_| Err(format!("no response within {limit:?}").into()));
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
                     tracing::warn!(database = %self.database.source(), %error, "outbox relay failed; retrying");
                 }
-                (Ok(_), true) => tracing::info!(database = %self.database.source(), "outbox relay recovered"),
+                (Ok(_), true) => {
+                    tracing::info!(database = %self.database.source(), "outbox relay recovered")
+                }
                 _ => {}
             }
 
@@ -132,8 +155,13 @@ impl Relay {
 
     /// Waits until the next check for rows is due. A send by this process counts as work, because its commit is likely to follow.
     async fn wait_for_rows(&self, worked_at: &mut Instant) {
-        let OutboxOptions { poll_interval, resting_poll_interval, .. } = self.options;
-        let is_resting = resting_poll_interval > poll_interval && worked_at.elapsed() > TIME_UNTIL_REST;
+        let OutboxOptions {
+            poll_interval,
+            resting_poll_interval,
+            ..
+        } = self.options;
+        let is_resting =
+            resting_poll_interval > poll_interval && worked_at.elapsed() > TIME_UNTIL_REST;
         tokio::select! {
             () = sleep(if is_resting { resting_poll_interval } else { poll_interval }) => {}
             () = self.route.wakeup.notified() => *worked_at = Instant::now(),
@@ -147,23 +175,46 @@ impl Relay {
         state: &mut PublisherState,
     ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
         // Connect before taking the lease, so that an instance without a broker does not block the others.
-        let Some(session) = self.stop.run_until_cancelled(self.session_if_rows_are_due(state)).await else {
+        let Some(session) = self
+            .stop
+            .run_until_cancelled(self.session_if_rows_are_due(state))
+            .await
+        else {
             return Ok(false);
         };
-        let Some(session) = session? else { return Ok(false) };
+        let Some(session) = session? else {
+            return Ok(false);
+        };
 
-        state.suspended.retain(|(_, since)| since.elapsed() < self.database.lease_length());
-        let skipped: Vec<_> = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
+        state
+            .suspended
+            .retain(|(_, since)| since.elapsed() < self.database.lease_length());
+        let skipped: Vec<_> = state
+            .suspended
+            .iter()
+            .map(|(destination, _)| destination.clone())
+            .collect();
         let broker = self.broker.as_ref().map(BrokerRecord::expected);
-        let claim = || self.tables.claim(self.database.lease_length(), broker.clone(), skipped.clone());
+        let claim = || {
+            self.tables.claim(
+                self.database.lease_length(),
+                broker.clone(),
+                skipped.clone(),
+            )
+        };
         let Some(rows) = self.database.failover().repeating(claim).await? else {
             return Ok(false);
         };
 
         let has_rows = !rows.is_empty();
-        let result =
-            publish(&session, rows, &self.route.holds, self.database.lease_length(), self.tables.clock.now())
-                .await;
+        let result = publish(
+            &session,
+            rows,
+            &self.route.holds,
+            self.database.lease_length(),
+            self.tables.clock.now(),
+        )
+        .await;
         if let Some((first, error)) = result.failed.first() {
             let rows = result.failed.len();
             tracing::warn!(database = %self.database.source(), rows, first_id = first.id, error, "cannot publish outbox rows; they will be retried");
@@ -171,9 +222,17 @@ impl Relay {
             state.broker = None;
         }
 
-        self.database.failover().repeating(|| self.tables.complete(&result)).await?;
-        let rejecting = result.rejections.into_iter().filter(|(_, count)| *count >= REJECTIONS_TO_SUSPEND);
-        state.suspended.extend(rejecting.map(|(destination, _)| (destination, Instant::now())));
+        self.database
+            .failover()
+            .repeating(|| self.tables.complete(&result))
+            .await?;
+        let rejecting = result
+            .rejections
+            .into_iter()
+            .filter(|(_, count)| *count >= REJECTIONS_TO_SUSPEND);
+        state
+            .suspended
+            .extend(rejecting.map(|(destination, _)| (destination, Instant::now())));
         Ok(has_rows)
     }
 
@@ -182,14 +241,21 @@ impl Relay {
         state: &mut PublisherState,
     ) -> Result<Option<Session>, Box<dyn StdError + Send + Sync>> {
         if !state.must_learn_capabilities
-            && !self.database.failover().repeating(|| self.tables.has_due_rows()).await?
+            && !self
+                .database
+                .failover()
+                .repeating(|| self.tables.has_due_rows())
+                .await?
         {
             return Ok(None);
         }
         Ok(Some(self.session(state).await?))
     }
 
-    async fn session(&self, state: &mut PublisherState) -> Result<Session, Box<dyn StdError + Send + Sync>> {
+    async fn session(
+        &self,
+        state: &mut PublisherState,
+    ) -> Result<Session, Box<dyn StdError + Send + Sync>> {
         if let Some((_, session)) = &state.broker
             && session.is_open()
         {
@@ -197,10 +263,18 @@ impl Relay {
         }
 
         // Only one connection at a time can use a client id, so the relay must not take the application's id.
-        let connection = self.route.factory.clone().without_client_id().create_connection().await?;
+        let connection = self
+            .route
+            .factory
+            .clone()
+            .without_client_id()
+            .create_connection()
+            .await?;
         let session = connection.create_session(AcknowledgeMode::Auto).await?;
         if let Some(target) = &self.send_target {
-            target.update(&self.tables, connection.capabilities()).await?;
+            target
+                .update(&self.tables, connection.capabilities())
+                .await?;
             state.must_learn_capabilities = false;
         }
 
@@ -213,7 +287,12 @@ impl Relay {
         let Some(broker) = &self.broker else { return };
         let mut is_failing = false;
         loop {
-            sleep(if broker.is_embedded() { RENEWAL_INTERVAL } else { MAINTENANCE_INTERVAL }).await;
+            sleep(if broker.is_embedded() {
+                RENEWAL_INTERVAL
+            } else {
+                MAINTENANCE_INTERVAL
+            })
+            .await;
             let round = || async {
                 self.probe().await?;
                 broker.refresh().await
@@ -236,7 +315,12 @@ impl Relay {
     /// unavailable.
     async fn measure(&self) {
         loop {
-            match self.database.failover().repeating(|| self.tables.status()).await {
+            match self
+                .database
+                .failover()
+                .repeating(|| self.tables.status())
+                .await
+            {
                 Ok(status) => *self.last_status.lock() = status,
                 Err(error) => {
                     tracing::warn!(database = %self.database.source(), %error, "cannot measure the outbox lag");

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Capability, ProviderError};
-use corriere_core::{Destination, DiscardReason, JmsError, Producer, SendOptions, Session, Timestamp};
+use corriere_core::{
+    Destination, DiscardReason, JmsError, Producer, SendOptions, Session, Timestamp,
+};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -85,20 +87,30 @@ impl Batch<'_> {
     }
 
     async fn publish_row(&self, row: OutboxRow) -> Result<Handled, String> {
-        let mut message = row.message.decode().ok_or("the `headers` column is corrupt")?;
+        let mut message = row
+            .message
+            .decode()
+            .ok_or("the `headers` column is corrupt")?;
         take_marks(&mut message, self.session.connection().capabilities());
 
         let mut age = row.age;
         if row.was_delayed {
             age = delay::release(&mut message, age);
-        } else if !self.session.connection().capabilities().has(Capability::Scheduling)
+        } else if !self
+            .session
+            .connection()
+            .capabilities()
+            .has(Capability::Scheduling)
             && let Some(due) = delay::due_time(&message, self.now)
         {
             return Ok(Handled::DelayedUntil(due));
         }
 
         let headers = message.headers();
-        let destination = headers.destination.as_ref().ok_or("the row has no destination")?;
+        let destination = headers
+            .destination
+            .as_ref()
+            .ok_or("the row has no destination")?;
         if let Some(listener) = self.holds.listener_for(destination) {
             self.count_rejection(destination);
             return Err(format!(
@@ -107,23 +119,34 @@ impl Batch<'_> {
         }
 
         // An expired message is still sent, so that the broker applies its expiry policy.
-        let remaining = |lifetime: Duration| lifetime.saturating_sub(age).max(Duration::from_millis(1));
+        let remaining =
+            |lifetime: Duration| lifetime.saturating_sub(age).max(Duration::from_millis(1));
         // The message already carries its delivery time, so it needs no delay.
         let options = SendOptions::default()
             .with_delivery_mode(headers.delivery_mode)
             .with_priority(headers.priority)
             .with_time_to_live(
-                headers.expiration.map(|expiration| remaining(expiration.since(headers.timestamp))),
+                headers
+                    .expiration
+                    .map(|expiration| remaining(expiration.since(headers.timestamp))),
             )
             .with_timeout(self.lease / 10)
             .with_synchronous(true);
 
-        let producer = Arc::clone(self.producers.lock().entry(destination.clone()).or_default());
+        let producer = Arc::clone(
+            self.producers
+                .lock()
+                .entry(destination.clone())
+                .or_default(),
+        );
         let send = async {
-            let producer =
-                producer.get_or_try_init(|| self.session.create_producer(Some(destination))).await?;
+            let producer = producer
+                .get_or_try_init(|| self.session.create_producer(Some(destination)))
+                .await?;
             // Pass the destination with each send, although the producer already has one. The value also says whether it is a reply address, which can differ between rows for the same destination.
-            producer.send_with(Some(destination), &message, &options).await
+            producer
+                .send_with(Some(destination), &message, &options)
+                .await
         };
 
         let limit = self.lease / 2;
@@ -147,6 +170,11 @@ impl Batch<'_> {
     }
 
     fn count_rejection(&self, destination: &Destination) {
-        *self.result.lock().rejections.entry(columns::bounded(destination.to_string())).or_default() += 1;
+        *self
+            .result
+            .lock()
+            .rejections
+            .entry(columns::bounded(destination.to_string()))
+            .or_default() += 1;
     }
 }

@@ -45,23 +45,48 @@ impl SendTarget {
             .statement(&upsert)
             .bind(broker)
             .bind(queue_schema.unwrap_or_default())
-            .bind(factory.profile().capabilities.map(refused_arguments).unwrap_or_default())
-            .bind(provider.as_deref().map(refused_characters).unwrap_or_default());
+            .bind(
+                factory
+                    .profile()
+                    .capabilities
+                    .map(refused_arguments)
+                    .unwrap_or_default(),
+            )
+            .bind(
+                provider
+                    .as_deref()
+                    .map(refused_characters)
+                    .unwrap_or_default(),
+            );
         tables.database.execute(upsert).await?;
 
         if queue_schema.is_none() {
             warn_about_queued_messages(tables, broker).await?;
         }
-        Ok(Some(Self { broker: broker.to_owned() }))
+        Ok(Some(Self {
+            broker: broker.to_owned(),
+        }))
     }
 
     /// Records the capabilities of a connection. Only a connection can distinguish Corriere's server from ActiveMQ.
-    pub(crate) async fn update(&self, tables: &Tables, capabilities: Capabilities) -> sqlx::Result<()> {
+    pub(crate) async fn update(
+        &self,
+        tables: &Tables,
+        capabilities: Capabilities,
+    ) -> sqlx::Result<()> {
         let table = tables.database.namespace().qualified("send_target");
-        let update =
-            format!("UPDATE {table} SET refused_arguments = string_to_array(?, ',') WHERE broker = ?");
-        let update = tables.database.statement(&update).bind(refused_arguments(capabilities));
-        tables.database.execute(update.bind(&self.broker)).await.map(drop)
+        let update = format!(
+            "UPDATE {table} SET refused_arguments = string_to_array(?, ',') WHERE broker = ?"
+        );
+        let update = tables
+            .database
+            .statement(&update)
+            .bind(refused_arguments(capabilities));
+        tables
+            .database
+            .execute(update.bind(&self.broker))
+            .await
+            .map(drop)
     }
 }
 
@@ -69,15 +94,23 @@ impl SendTarget {
 /// before a move to that broker, or from a `send` before the application's first start.
 async fn warn_about_queued_messages(tables: &Tables, broker: &str) -> sqlx::Result<()> {
     let view = tables.database.namespace().qualified("messages");
-    let select = tables.database.statement(&format!("SELECT 1 FROM {view} LIMIT 1"));
+    let select = tables
+        .database
+        .statement(&format!("SELECT 1 FROM {view} LIMIT 1"));
     if tables.database.fetch_optional(select).await?.is_some() {
-        tracing::warn!(view, broker, "the database's queues have messages, which do not move to this broker");
+        tracing::warn!(
+            view,
+            broker,
+            "the database's queues have messages, which do not move to this broker"
+        );
     }
     Ok(())
 }
 
 fn refused_arguments(capabilities: Capabilities) -> String {
-    let refused = ARGUMENTS.into_iter().filter(|(_, capability)| !capabilities.has(*capability));
+    let refused = ARGUMENTS
+        .into_iter()
+        .filter(|(_, capability)| !capabilities.has(*capability));
     Vec::from_iter(refused.map(|(argument, _)| argument)).join(",")
 }
 

@@ -29,10 +29,18 @@ use crate::database::{Driver, SqlConnection};
 /// use corriere::prelude::*;
 /// use corriere::sql::sqlx::{self, AnyPool};
 ///
-/// async fn place_order(template: &JmsTemplate, pool: &AnyPool) -> Result<(), Box<dyn std::error::Error>> {
+/// async fn place_order(
+///     template: &JmsTemplate,
+///     pool: &AnyPool,
+/// ) -> Result<(), Box<dyn std::error::Error>> {
 ///     let mut transaction = pool.begin_write().await?;
-///     sqlx::query("INSERT INTO orders (id) VALUES (7)").execute(&mut *transaction).await?;
-///     template.to("orders").convert_and_send_in(&mut transaction, &7).await?;
+///     sqlx::query("INSERT INTO orders (id) VALUES (7)")
+///         .execute(&mut *transaction)
+///         .await?;
+///     template
+///         .to("orders")
+///         .convert_and_send_in(&mut transaction, &7)
+///         .await?;
 ///     transaction.commit().await?;
 ///     Ok(())
 /// }
@@ -68,7 +76,11 @@ impl<D> SendInTransaction<D> for SendBuilder<'_, D> {
         transaction: &mut C,
         message: &Message,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send {
-        store::<C::Driver>(transaction.as_connection(), self.template(), self.stage(|_| Ok(message.clone())))
+        store::<C::Driver>(
+            transaction.as_connection(),
+            self.template(),
+            self.stage(|_| Ok(message.clone())),
+        )
     }
 
     fn convert_and_send_in<C: SqlConnection, T: Serialize + ?Sized>(
@@ -116,7 +128,10 @@ async fn store<DB: Driver>(
 
     if let Some(route) = &recipient.route {
         recipient.admit(&mut message)?;
-        route.insert::<DB>(connection, &message, None).await.map_err(outbox_error)?;
+        route
+            .insert::<DB>(connection, &message, None)
+            .await
+            .map_err(outbox_error)?;
     } else {
         let mut statement = SendStatement::for_recipient(recipient);
         statement.push(message)?;

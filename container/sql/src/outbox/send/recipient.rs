@@ -27,15 +27,23 @@ pub(crate) struct Recipient {
 impl Recipient {
     pub(crate) fn of(template: &JmsTemplate, dialect: Dialect) -> Self {
         let factory = template.connection_factory();
-        let (own, others): (Vec<_>, Vec<_>) =
-            Route::running(dialect).into_iter().partition(|route| route.serves(factory));
+        let (own, others): (Vec<_>, Vec<_>) = Route::running(dialect)
+            .into_iter()
+            .partition(|route| route.serves(factory));
         let candidates = if own.is_empty() { &others } else { &own };
-        let Some(first) = candidates.first() else { return Self::without_data_source(factory, dialect) };
+        let Some(first) = candidates.first() else {
+            return Self::without_data_source(factory, dialect);
+        };
 
         // Each data source has its own broker. If several data sources are possible, the broker is known only if they all use the same broker.
-        let has_one_broker = candidates.iter().all(|route| route.factory.is_same(&first.factory));
+        let has_one_broker = candidates
+            .iter()
+            .all(|route| route.factory.is_same(&first.factory));
         let factory = has_one_broker.then(|| first.factory.clone());
-        if candidates.iter().any(|route| route.namespace != first.namespace) {
+        if candidates
+            .iter()
+            .any(|route| route.namespace != first.namespace)
+        {
             // Data sources can have different schemas only in tests. A test's connection has its own schema in the `search_path`, so let the connection choose the schema.
             return Self {
                 namespace: Namespace::of_connection(dialect),
@@ -54,7 +62,11 @@ impl Recipient {
     }
 
     fn without_data_source(factory: &ConnectionFactory, dialect: Dialect) -> Self {
-        let queues = if dialect == Dialect::Postgres { DatabaseQueues::of(factory) } else { None };
+        let queues = if dialect == Dialect::Postgres {
+            DatabaseQueues::of(factory)
+        } else {
+            None
+        };
         let namespace = queues.and_then(|queues| Namespace::postgres(queues.schema()).ok());
         Self {
             has_only_queues: namespace.is_some(),
@@ -68,7 +80,9 @@ impl Recipient {
     pub(crate) fn admit(&self, message: &mut Message) -> Result<(), TemplateError> {
         row::prepare(message).map_err(outbox_error)?;
         if let Some(factory) = &self.factory {
-            factory.check_send(message).map_err(corriere_core::JmsError::from)?;
+            factory
+                .check_send(message)
+                .map_err(corriere_core::JmsError::from)?;
         }
         if let Some(route) = &self.route {
             route.sending.notify_one();
@@ -78,10 +92,16 @@ impl Recipient {
 
     /// Returns whether `message` can be inserted into queues instead of the outbox.
     pub(crate) fn has_queues_for(&self, message: &Message) -> bool {
-        self.has_only_queues || self.route.as_ref().is_some_and(|route| route.queues_for(message).is_some())
+        self.has_only_queues
+            || self
+                .route
+                .as_ref()
+                .is_some_and(|route| route.queues_for(message).is_some())
     }
 }
 
-pub(crate) fn outbox_error(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> TemplateError {
+pub(crate) fn outbox_error(
+    error: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> TemplateError {
     TemplateError::Outbox(error.into())
 }

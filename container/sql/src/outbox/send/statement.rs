@@ -19,8 +19,7 @@ use crate::outbox::row::NewRow;
 /// The size limit of a `SendStatement`, which is half of what PostgreSQL and SQLite allow for a statement.
 const MAX_STATEMENT_BYTES: usize = 512 * 1024 * 1024;
 
-const INSERT: &str =
-    "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body)";
+const INSERT: &str = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body)";
 const SQLITE_ROWS: &str = "SELECT {now}, value ->> 'id', value ->> 'destination', COALESCE(value ->> 'outbox_group', ''), \
     CAST(SUBSTR(?2, value ->> 'start', value ->> 'headers_size') AS TEXT), \
     SUBSTR(?2, (value ->> 'start') + (value ->> 'headers_size'), value ->> 'body_size') \
@@ -46,7 +45,10 @@ const MYSQL_ROWS: &str = "SELECT {now}, id, destination, COALESCE(outbox_group, 
 /// use corriere::sql::sqlx::AnyConnection;
 /// use corriere::sql::{Dialect, SendStatement};
 ///
-/// async fn invite(template: &JmsTemplate, connection: &mut AnyConnection) -> Result<(), TemplateError> {
+/// async fn invite(
+///     template: &JmsTemplate,
+///     connection: &mut AnyConnection,
+/// ) -> Result<(), TemplateError> {
 ///     let mut send = SendStatement::new(template, Dialect::Postgres);
 ///     for guest in 1..=10_000 {
 ///         send.add(template.to("invitations"), &guest)?;
@@ -141,7 +143,10 @@ impl SendStatement {
         self.run::<C::Driver>(connection.as_connection()).await
     }
 
-    pub(crate) async fn run<DB: Driver>(&self, connection: &mut DB::Connection) -> Result<(), TemplateError> {
+    pub(crate) async fn run<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+    ) -> Result<(), TemplateError> {
         let expected = self.recipient.namespace.dialect();
         let found = DB::dialect(connection);
         if expected != found {
@@ -150,17 +155,30 @@ impl SendStatement {
             )));
         }
 
-        DB::execute(connection, self.sql.clone(), &[&self.text], Some(&self.bytes))
-            .await
-            .map(drop)
-            .map_err(outbox_error)
+        DB::execute(
+            connection,
+            self.sql.clone(),
+            &[&self.text],
+            Some(&self.bytes),
+        )
+        .await
+        .map(drop)
+        .map_err(outbox_error)
     }
 
     pub(crate) fn push(&mut self, mut message: Message) -> Result<(), TemplateError> {
         self.recipient.admit(&mut message)?;
         let is_held = !self.recipient.has_queues_for(&message);
-        let NewRow { key, destination, group, stored } =
-            if is_held { NewRow::of(&message, None) } else { NewRow::unmarked(&message, None) };
+        let NewRow {
+            key,
+            destination,
+            group,
+            stored,
+        } = if is_held {
+            NewRow::of(&message, None)
+        } else {
+            NewRow::unmarked(&message, None)
+        };
         if self.text.len() + self.bytes.len() + stored.size() > MAX_STATEMENT_BYTES {
             return Err(outbox_error(format!(
                 "the statement would exceed {MAX_STATEMENT_BYTES} bytes; use several"
@@ -178,8 +196,10 @@ impl SendStatement {
             ..Entry::default()
         };
         if !is_held {
-            DatabaseQueues::describe(&message, &mut entry).map_err(corriere_core::JmsError::from)?;
-            self.destinations.extend(message.headers().destination.clone());
+            DatabaseQueues::describe(&message, &mut entry)
+                .map_err(corriere_core::JmsError::from)?;
+            self.destinations
+                .extend(message.headers().destination.clone());
         }
 
         let entry = serde_json::to_string(&entry).map_err(outbox_error)?;
@@ -196,7 +216,12 @@ impl SendStatement {
 /// The announcement is harmless if the statement never ran.
 impl Drop for SendStatement {
     fn drop(&mut self) {
-        let Some(queues) = self.recipient.route.as_ref().and_then(|route| route.queues.as_ref()) else {
+        let Some(queues) = self
+            .recipient
+            .route
+            .as_ref()
+            .and_then(|route| route.queues.as_ref())
+        else {
             return;
         };
         for destination in &self.destinations {
@@ -218,7 +243,10 @@ fn sql_for(namespace: &Namespace) -> SqlStr {
     namespace.sql(&match namespace.dialect() {
         // Not every driver can read a column of the type `void`.
         Dialect::Postgres => {
-            format!("SELECT 1 FROM {}(?, ?, true)", namespace.qualified("send_batch"))
+            format!(
+                "SELECT 1 FROM {}(?, ?, true)",
+                namespace.qualified("send_batch")
+            )
         }
         Dialect::MySql => format!("{INSERT} {MYSQL_ROWS}"),
         Dialect::Sqlite => format!("{INSERT} {SQLITE_ROWS}"),

@@ -30,7 +30,11 @@ impl<'a> Envelope<'a> {
     #[must_use]
     pub(crate) fn of(message: &'a Message) -> Option<Self> {
         let text = |name| message.properties().get(name).and_then(Value::as_str);
-        Some(Self { key: text(INSTANCE_KEY)?, method: text(METHOD)?, timeout_id: text(TIMEOUT_ID) })
+        Some(Self {
+            key: text(INSTANCE_KEY)?,
+            method: text(METHOD)?,
+            timeout_id: text(TIMEOUT_ID),
+        })
     }
 }
 
@@ -66,15 +70,21 @@ pub(crate) fn timeout_message(json: String, cause: &Message) -> Message {
     let mut message = Message::from_text(json);
     for (name, value) in cause.properties().iter() {
         let is_from_provider = name.starts_with("JMS") && name != GROUP_ID;
-        if !is_from_provider && ![Properties::CONTENT_TYPE, Properties::TYPE_NAME, SOURCE].contains(&name) {
-            message.properties_mut_unchecked().set_unchecked(name, value.clone());
+        if !is_from_provider
+            && ![Properties::CONTENT_TYPE, Properties::TYPE_NAME, SOURCE].contains(&name)
+        {
+            message
+                .properties_mut_unchecked()
+                .set_unchecked(name, value.clone());
         }
     }
 
     let headers = message.headers_mut();
     headers.correlation_id = reply_correlation_id(cause).map(Into::into);
     headers.reply_to.clone_from(&cause.headers().reply_to);
-    headers.message_type.clone_from(&cause.headers().message_type);
+    headers
+        .message_type
+        .clone_from(&cause.headers().message_type);
     message
 }
 

@@ -56,7 +56,13 @@ pub struct SagaInstance {
 /// A change to the held messages of an instance. The strings are row names.
 #[derive(Debug)]
 enum Change {
-    Hold { name: String, due_at: Timestamp, destination: String, group: String, message: Stored },
+    Hold {
+        name: String,
+        due_at: Timestamp,
+        destination: String,
+        group: String,
+        message: Stored,
+    },
     Send(String),
     Reschedule(String, Timestamp),
     Delete(String),
@@ -92,13 +98,19 @@ impl SagaInstance {
         let dialect = namespace.dialect();
         let key = columns::bounded(key.to_owned());
         // A SQLite transaction has locked the whole database.
-        let lock = if is_locked && dialect != Dialect::Sqlite { "FOR UPDATE" } else { "" };
+        let lock = if is_locked && dialect != Dialect::Sqlite {
+            "FOR UPDATE"
+        } else {
+            ""
+        };
         let select = format!(
             "SELECT status, version, state, state_name, record FROM corriere_saga \
              WHERE saga = ? AND instance_key = ? {lock}"
         );
         let select = sqlx::query(namespace.sql(&select)).bind(saga).bind(&key);
-        let Some(row) = select.fetch_optional(&mut *connection).await? else { return Ok(None) };
+        let Some(row) = select.fetch_optional(&mut *connection).await? else {
+            return Ok(None);
+        };
 
         let mut instance = Self {
             saga: saga.to_owned(),
@@ -116,7 +128,11 @@ impl SagaInstance {
         match record {
             Ok(record) => instance.record = record,
             Err(error) => {
-                instance.log("", EventKind::Failed, &format!("the `record` column is corrupt: {error}"));
+                instance.log(
+                    "",
+                    EventKind::Failed,
+                    &format!("the `record` column is corrupt: {error}"),
+                );
                 Box::pin(instance.rebuild_record(connection, namespace)).await?;
             }
         }
@@ -134,7 +150,9 @@ impl SagaInstance {
     ) -> sqlx::Result<()> {
         let select = "SELECT name, due_at, headers, body FROM corriere_saga_held \
                       WHERE saga = ? AND instance_key = ? ORDER BY name";
-        let select = sqlx::query(namespace.sql(select)).bind(&self.saga).bind(&self.key);
+        let select = sqlx::query(namespace.sql(select))
+            .bind(&self.saga)
+            .bind(&self.key);
         let rows = select.fetch_all(connection).await?;
 
         for row in rows {
@@ -143,9 +161,15 @@ impl SagaInstance {
             if let Some(method) = name.strip_prefix(TIMEOUT_PREFIX) {
                 let message = row::stored(&row, 2)?.decode();
                 let id = message.as_ref().and_then(timeout_id).unwrap_or_default();
-                self.record.timeouts.insert(method.to_owned(), (due_at, id.to_owned()));
+                self.record
+                    .timeouts
+                    .insert(method.to_owned(), (due_at, id.to_owned()));
             } else if name.starts_with(QUEUED_PREFIX) {
-                self.record.queued.push(Queued { name, since: self.now.0, ..Queued::default() });
+                self.record.queued.push(Queued {
+                    name,
+                    since: self.now.0,
+                    ..Queued::default()
+                });
             } else {
                 self.record.failed.push(name);
             }
@@ -186,18 +210,35 @@ impl SagaInstance {
         );
         let insert = sqlx::query(namespace.sql(&insert));
         let insert = insert.bind(saga).bind(columns::bounded(key.to_owned()));
-        insert.bind(b"null".to_vec()).bind(b"{}".to_vec()).execute(&mut *connection).await?;
+        insert
+            .bind(b"null".to_vec())
+            .bind(b"{}".to_vec())
+            .execute(&mut *connection)
+            .await?;
 
-        Self::read(connection, namespace, saga, key, now, true).await?.ok_or(sqlx::Error::RowNotFound)
+        Self::read(connection, namespace, saga, key, now, true)
+            .await?
+            .ok_or(sqlx::Error::RowNotFound)
     }
 
     /// Writes the changes. The transaction must have locked the instance.
-    pub(super) async fn save(mut self, connection: &mut AnyConnection, route: &Route) -> sqlx::Result<Saved> {
+    pub(super) async fn save(
+        mut self,
+        connection: &mut AnyConnection,
+        route: &Route,
+    ) -> sqlx::Result<Saved> {
         self.send_next();
-        let has_sent = self.changes.iter().any(|change| matches!(change, Change::Send(_)));
-        let saved = Saved { has_sent, first_due: self.changes.iter().filter_map(Change::due_at).min() };
+        let has_sent = self
+            .changes
+            .iter()
+            .any(|change| matches!(change, Change::Send(_)));
+        let saved = Saved {
+            has_sent,
+            first_due: self.changes.iter().filter_map(Change::due_at).min(),
+        };
         // The instance's row is not needed if it was inserted only to be locked, or if no message waits for the start any longer.
-        let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
+        let is_vacant =
+            self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
 
         let namespace = &route.namespace;
         let status = self.status().name();
@@ -205,13 +246,26 @@ impl SagaInstance {
         let key = self.key.as_str();
         for change in self.changes {
             match change {
-                Change::Hold { name, due_at, destination, group, message } => {
+                Change::Hold {
+                    name,
+                    due_at,
+                    destination,
+                    group,
+                    message,
+                } => {
                     let insert = "INSERT INTO corriere_saga_held \
                         (saga, instance_key, name, due_at, destination, message_group, headers, body) \
                         VALUES (?, ?, ?, ?, ?, ?, ?, ?)";
-                    let insert = sqlx::query(namespace.sql(insert)).bind(saga).bind(key).bind(name);
+                    let insert = sqlx::query(namespace.sql(insert))
+                        .bind(saga)
+                        .bind(key)
+                        .bind(name);
                     let insert = insert.bind(column(due_at)).bind(destination).bind(group);
-                    insert.bind(message.headers).bind(&*message.body).execute(&mut *connection).await?;
+                    insert
+                        .bind(message.headers)
+                        .bind(&*message.body)
+                        .execute(&mut *connection)
+                        .await?;
                 }
                 Change::Send(name) => send_copy(connection, route, [saga, key, &name]).await?,
                 Change::Reschedule(name, due_at) => {
@@ -240,9 +294,16 @@ impl SagaInstance {
             "UPDATE corriere_saga SET version = ?, state = ?, state_name = ?, record = ?{new_status} \
              WHERE saga = ? AND instance_key = ?"
         );
-        let record = serde_json::to_vec(&self.record).map_err(|error| sqlx::Error::Encode(error.into()))?;
-        let update = sqlx::query(namespace.sql(&update)).bind(i64::from(self.version)).bind(self.state);
-        let update = update.bind(columns::bounded(self.state_name)).bind(record).bind(saga).bind(key);
+        let record =
+            serde_json::to_vec(&self.record).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let update = sqlx::query(namespace.sql(&update))
+            .bind(i64::from(self.version))
+            .bind(self.state);
+        let update = update
+            .bind(columns::bounded(self.state_name))
+            .bind(record)
+            .bind(saga)
+            .bind(key);
         update.execute(connection).await?;
 
         Ok(saved)
@@ -308,9 +369,14 @@ impl SagaInstance {
         self.record.ending = Some(ending);
         self.record.is_damaged = false;
         self.stop_waiting();
-        let timeouts =
-            std::mem::take(&mut self.record.timeouts).into_keys().map(|method| timeout_row(&method));
-        self.changes.extend(timeouts.chain(self.record.failed.drain(..)).map(Change::Delete));
+        let timeouts = std::mem::take(&mut self.record.timeouts)
+            .into_keys()
+            .map(|method| timeout_row(&method));
+        self.changes.extend(
+            timeouts
+                .chain(self.record.failed.drain(..))
+                .map(Change::Delete),
+        );
     }
 
     /// Sets the timeout of `method`, so that `message` is sent to `queue` at `due_at`. Replaces any earlier timeout of that method.
@@ -326,9 +392,13 @@ impl SagaInstance {
     ) -> sqlx::Result<()> {
         self.cancel_timeout(method);
         let id = ConnectionId::unique().to_string();
-        message.properties_mut_unchecked().set_unchecked(envelope::TIMEOUT_ID, id.as_str().into());
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(envelope::TIMEOUT_ID, id.as_str().into());
         self.hold(timeout_row(method), due_at, method, queue, message, &id)?;
-        self.record.timeouts.insert(method.to_owned(), (due_at.0, id));
+        self.record
+            .timeouts
+            .insert(method.to_owned(), (due_at.0, id));
         Ok(())
     }
 
@@ -342,24 +412,34 @@ impl SagaInstance {
     /// Returns whether `message` is a timeout of `method` that has not fired, and is neither cancelled nor replaced.
     #[must_use]
     pub fn awaits_timeout(&self, method: &str, message: &Message) -> bool {
-        self.record.timeouts.get(method).is_some_and(|(_, id)| timeout_id(message) == Some(id))
+        self.record
+            .timeouts
+            .get(method)
+            .is_some_and(|(_, id)| timeout_id(message) == Some(id))
     }
 
     /// Returns the queued message that is processed next. Until the instance has started, messages that must wait for the start are skipped.
     fn next_queued(&self) -> Option<&Queued> {
         let is_unstarted = self.version == 0 && self.record.ending.is_none();
-        self.record.queued.iter().find(|queued| !is_unstarted || queued.can_be_first)
+        self.record
+            .queued
+            .iter()
+            .find(|queued| !is_unstarted || queued.can_be_first)
     }
 
     /// Returns the entry of the queued message that `message` is a copy of.
     #[must_use]
     pub fn queued(&self, message: &Message) -> Option<&Queued> {
-        self.position(message).map(|position| &self.record.queued[position])
+        self.position(message)
+            .map(|position| &self.record.queued[position])
     }
 
     fn position(&self, message: &Message) -> Option<usize> {
         let name = message.properties().get(keys::MESSAGE_KEY)?.as_str()?;
-        self.record.queued.iter().position(|queued| queued.name == name)
+        self.record
+            .queued
+            .iter()
+            .position(|queued| queued.name == name)
     }
 
     /// Returns whether it is the turn of `message`.
@@ -392,21 +472,31 @@ impl SagaInstance {
 
         let queued = &mut self.record.queued[position];
         if let Some(due_at) = due_at {
-            self.changes.push(Change::Reschedule(queued.name.clone(), due_at));
+            self.changes
+                .push(Change::Reschedule(queued.name.clone(), due_at));
             self.record.scheduled = Some(queued.name.clone());
         }
         Ok(queued)
     }
 
     /// Adds a message to the queue, and returns its position.
-    fn append(&mut self, method: &str, message: &Message, queue: &Destination) -> sqlx::Result<usize> {
+    fn append(
+        &mut self,
+        method: &str,
+        message: &Message,
+        queue: &Destination,
+    ) -> sqlx::Result<usize> {
         let position = self.record.queued.len();
         if position >= MAX_QUEUED_MESSAGES {
             let reason = format!("{MAX_QUEUED_MESSAGES} messages are already waiting");
             return Err(sqlx::Error::InvalidArgument(reason));
         }
 
-        let last = self.record.queued.last().and_then(|last| last.name.split(' ').nth(1)?.parse().ok());
+        let last = self
+            .record
+            .queued
+            .last()
+            .and_then(|last| last.name.split(' ').nth(1)?.parse().ok());
         let number = last.map_or(0, |last: u64| last.saturating_add(1));
         // This transaction records the original's deduplication key in the inbox. The copies need a new key, or the inbox would skip them as duplicates.
         let name = format!("{QUEUED_PREFIX}{number:012} {}", ConnectionId::unique());
@@ -414,7 +504,12 @@ impl SagaInstance {
 
         // The copy itself must not expire, because the instance would wait for it forever.
         let expires_at = message.headers().expiration.map(|time| time.0);
-        self.record.queued.push(Queued { name, since: self.now.0, expires_at, ..Queued::default() });
+        self.record.queued.push(Queued {
+            name,
+            since: self.now.0,
+            expires_at,
+            ..Queued::default()
+        });
         self.stop_resending_timeout(method, message);
         Ok(position)
     }
@@ -429,7 +524,8 @@ impl SagaInstance {
 
     fn dequeue(&mut self, message: &Message) {
         if let Some(position) = self.position(message) {
-            self.changes.push(Change::Delete(self.record.queued.remove(position).name));
+            self.changes
+                .push(Change::Delete(self.record.queued.remove(position).name));
         }
     }
 
@@ -444,7 +540,10 @@ impl SagaInstance {
         let name = next.name.clone();
         if self.record.scheduled.as_ref() != Some(&name) {
             self.changes.push(Change::Send(name.clone()));
-            self.changes.push(Change::Reschedule(name.clone(), self.now.saturating_add(RESEND_INTERVAL)));
+            self.changes.push(Change::Reschedule(
+                name.clone(),
+                self.now.saturating_add(RESEND_INTERVAL),
+            ));
             self.record.scheduled = Some(name);
         }
     }
@@ -461,13 +560,25 @@ impl SagaInstance {
     ///
     /// # Errors
     /// Fails if the message's headers are too large for the outbox.
-    pub fn hold_failed(&mut self, method: &str, message: &Message, queue: &Destination) -> sqlx::Result<()> {
+    pub fn hold_failed(
+        &mut self,
+        method: &str,
+        message: &Message,
+        queue: &Destination,
+    ) -> sqlx::Result<()> {
         self.dequeue(message);
         self.stop_resending_timeout(method, message);
         if self.record.failed.len() < MAX_FAILED_MESSAGES {
             let name = failed_row(method, message);
             let message_key = identity::sender_key(message);
-            self.hold(name.clone(), NEVER, method, queue, message.clone(), &message_key.unwrap_or_default())?;
+            self.hold(
+                name.clone(),
+                NEVER,
+                method,
+                queue,
+                message.clone(),
+                &message_key.unwrap_or_default(),
+            )?;
             self.record.failed.push(name);
         }
         Ok(())
@@ -476,7 +587,8 @@ impl SagaInstance {
     /// Stops resending a timeout whose message has arrived. Further copies would bypass the redelivery policy.
     fn stop_resending_timeout(&mut self, method: &str, message: &Message) {
         if self.awaits_timeout(method, message) {
-            self.changes.push(Change::Reschedule(timeout_row(method), NEVER));
+            self.changes
+                .push(Change::Reschedule(timeout_row(method), NEVER));
         }
     }
 
@@ -486,7 +598,12 @@ impl SagaInstance {
             return;
         }
         let name = failed_row(method, message);
-        self.changes.extend(self.record.failed.extract_if(.., |failed| *failed == name).map(Change::Delete));
+        self.changes.extend(
+            self.record
+                .failed
+                .extract_if(.., |failed| *failed == name)
+                .map(Change::Delete),
+        );
     }
 
     /// Resends the messages that the instance could not process.
@@ -494,7 +611,8 @@ impl SagaInstance {
         self.record.is_damaged = false;
         self.stop_waiting();
         for name in self.record.failed.drain(..) {
-            self.changes.extend([Change::Send(name.clone()), Change::Delete(name)]);
+            self.changes
+                .extend([Change::Send(name.clone()), Change::Delete(name)]);
         }
     }
 
@@ -516,7 +634,13 @@ impl SagaInstance {
         row::set_key(&mut message, message_key)?;
         let message = Stored::of(&message);
         let destination = columns::bounded(queue.to_string());
-        self.changes.push(Change::Hold { name, due_at, destination, group, message });
+        self.changes.push(Change::Hold {
+            name,
+            due_at,
+            destination,
+            group,
+            message,
+        });
         Ok(())
     }
 }
@@ -530,5 +654,8 @@ fn timeout_row(method: &str) -> String {
 }
 
 fn failed_row(method: &str, message: &Message) -> String {
-    columns::bounded(format!("failed {method} {}", deduplication_key(message).unwrap_or_default()))
+    columns::bounded(format!(
+        "failed {method} {}",
+        deduplication_key(message).unwrap_or_default()
+    ))
 }

@@ -97,7 +97,11 @@ impl SagaStore {
         let database = outbox.database().clone();
         database.migrate(&SCHEMA).await?;
 
-        let tables = Tables { pool, namespace: database.namespace().clone(), database };
+        let tables = Tables {
+            pool,
+            namespace: database.namespace().clone(),
+            database,
+        };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
         let poll_interval = options.resting_poll_interval;
         let shared = Arc::new(SagaStoreInner {
@@ -115,9 +119,15 @@ impl SagaStore {
 
         let background = Arc::clone(&shared);
         let task = tokio::spawn(async move {
-            tokio::join!(background.poll(), background.maintain(options.inbox_retention));
+            tokio::join!(
+                background.poll(),
+                background.maintain(options.inbox_retention)
+            );
         });
-        Ok(Self { shared, task: AbortOnDropHandle::new(task) })
+        Ok(Self {
+            shared,
+            task: AbortOnDropHandle::new(task),
+        })
     }
 
     /// Stops the background task. Another process, or the next start, fires the remaining timeouts.
@@ -134,12 +144,21 @@ impl SagaStore {
     /// Returns how far `listener` has caught up with its backlog. An unknown listener counts as not having caught up.
     pub(super) fn catch_up(&self, listener: &'static str) -> Arc<CatchUp> {
         let new = || Arc::new(CatchUp::new(self.shared.clock.steady()));
-        Arc::clone(self.shared.inputs.lock().entry(listener).or_insert_with(new))
+        Arc::clone(
+            self.shared
+                .inputs
+                .lock()
+                .entry(listener)
+                .or_insert_with(new),
+        )
     }
 
     /// Forgets the inputs that have been unregistered.
     pub(super) fn retain_inputs(&self, is_registered: impl Fn(&str) -> bool) {
-        self.shared.inputs.lock().retain(|listener, _| is_registered(listener));
+        self.shared
+            .inputs
+            .lock()
+            .retain(|listener, _| is_registered(listener));
     }
 
     /// Selects the sagas whose due messages are sent.
@@ -169,7 +188,10 @@ impl SagaStoreInner {
         if saved.has_sent {
             self.outbox.route().announce_sends();
         }
-        if saved.first_due.is_some_and(|due| due.since(self.clock.now()) < self.poll_interval) {
+        if saved
+            .first_due
+            .is_some_and(|due| due.since(self.clock.now()) < self.poll_interval)
+        {
             self.wakeup.notify_one();
         }
     }
@@ -178,7 +200,10 @@ impl SagaStoreInner {
         let ready = self.ready.lock().clone();
         let now = self.clock.now();
         let look_ahead_until = now.saturating_add(self.poll_interval);
-        let due = self.tables.release_due(self.outbox.route(), &ready, now, look_ahead_until).await?;
+        let due = self
+            .tables
+            .release_due(self.outbox.route(), &ready, now, look_ahead_until)
+            .await?;
         if matches!(due, Due::Released(_)) {
             self.outbox.route().announce_sends();
         }
@@ -188,7 +213,12 @@ impl SagaStoreInner {
     async fn poll(&self) {
         let mut is_failing = false;
         loop {
-            let result = self.tables.database.failover().repeating(|| self.release_due()).await;
+            let result = self
+                .tables
+                .database
+                .failover()
+                .repeating(|| self.release_due())
+                .await;
             if let Err(error) = &result
                 && !is_failing
             {
@@ -208,8 +238,12 @@ impl SagaStoreInner {
 
     async fn maintain(&self, retention: Duration) {
         loop {
-            if let Err(error) =
-                self.tables.database.failover().repeating(|| self.measure_and_purge(retention)).await
+            if let Err(error) = self
+                .tables
+                .database
+                .failover()
+                .repeating(|| self.measure_and_purge(retention))
+                .await
             {
                 tracing::warn!(database = %self.tables.database.source(), %error, "cannot count failing sagas or delete old ones");
             }

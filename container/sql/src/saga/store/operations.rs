@@ -55,8 +55,13 @@ impl SagaStore {
         cache.retain(|_, (expires_at, _)| expires_at.0 > now.0);
 
         let mut all = Vec::new();
-        for status in [Status::Aborted, Status::Completed, Status::Failing, Status::Running, Status::Waiting]
-        {
+        for status in [
+            Status::Aborted,
+            Status::Completed,
+            Status::Failing,
+            Status::Running,
+            Status::Waiting,
+        ] {
             let id = (saga.to_owned(), status.name());
             if let Some((_, counts)) = cache.get(&id) {
                 all.extend_from_slice(counts);
@@ -65,7 +70,13 @@ impl SagaStore {
 
             let counts = self.count_by_state(saga, status).await?;
             if counts.iter().map(|count| count.instances).sum::<u64>() >= MIN_CACHED_INSTANCES {
-                cache.insert(id, (self.shared.clock.steady().saturating_add(COUNT_LIFETIME), counts.clone()));
+                cache.insert(
+                    id,
+                    (
+                        self.shared.clock.steady().saturating_add(COUNT_LIFETIME),
+                        counts.clone(),
+                    ),
+                );
             }
             all.extend(counts);
         }
@@ -77,12 +88,19 @@ impl SagaStore {
         let tables = &self.shared.tables;
         let select = "SELECT status, state_name, COUNT(*), {now} - MIN(status_since) FROM corriere_saga \
                       WHERE status = ? AND saga = ? GROUP BY status, state_name ORDER BY state_name";
-        let select = sqlx::query(tables.namespace.sql(select)).bind(status.name()).bind(saga);
+        let select = sqlx::query(tables.namespace.sql(select))
+            .bind(status.name())
+            .bind(saga);
         let rows = select.fetch_all(&tables.pool).await?;
 
         let count = |row: &AnyRow| {
             let instances = row.try_get::<i64, _>(2)?.unsigned_abs();
-            Ok(InstanceCount { status: text(row, 0)?, state: text(row, 1)?, instances, oldest: age(row, 3)? })
+            Ok(InstanceCount {
+                status: text(row, 0)?,
+                state: text(row, 1)?,
+                instances,
+                oldest: age(row, 3)?,
+            })
         };
         rows.iter().map(count).collect()
     }
@@ -103,18 +121,33 @@ impl SagaStore {
             "SELECT instance_key, state_name, {{now}} - status_since FROM corriere_saga \
              WHERE status = ? AND saga = ? AND status_since <= {{now}} - ? {} \
              ORDER BY status_since LIMIT {MAX_LISTED_INSTANCES}",
-            if state.is_some() { "AND state_name = ?" } else { "" }
+            if state.is_some() {
+                "AND state_name = ?"
+            } else {
+                ""
+            }
         );
-        let mut select =
-            sqlx::query(tables.namespace.sql(&select)).bind(status).bind(saga).bind(millis(min_age));
+        let mut select = sqlx::query(tables.namespace.sql(&select))
+            .bind(status)
+            .bind(saga)
+            .bind(millis(min_age));
         if let Some(state) = state {
             select = select.bind(state);
         }
 
         let summary = |row: &AnyRow| {
-            Ok(InstanceSummary { key: text(row, 0)?, state: text(row, 1)?, age: age(row, 2)? })
+            Ok(InstanceSummary {
+                key: text(row, 0)?,
+                state: text(row, 1)?,
+                age: age(row, 2)?,
+            })
         };
-        select.fetch_all(&tables.pool).await?.iter().map(summary).collect()
+        select
+            .fetch_all(&tables.pool)
+            .await?
+            .iter()
+            .map(summary)
+            .collect()
     }
 
     /// Reads an instance without locking it.
@@ -182,12 +215,16 @@ impl SagaStore {
             true,
         )
         .await?;
-        let Some(mut instance) = found else { return Ok(false) };
+        let Some(mut instance) = found else {
+            return Ok(false);
+        };
         if !change(&mut instance) {
             return Ok(false);
         }
 
-        let saved = instance.save(&mut transaction, self.shared.outbox.route()).await?;
+        let saved = instance
+            .save(&mut transaction, self.shared.outbox.route())
+            .await?;
         transaction.commit().await?;
         self.shared.announce(saved);
         Ok(true)
@@ -195,5 +232,7 @@ impl SagaStore {
 }
 
 fn age(row: &AnyRow, index: usize) -> sqlx::Result<Duration> {
-    Ok(Duration::from_millis(row.try_get::<i64, _>(index)?.max(0).unsigned_abs()))
+    Ok(Duration::from_millis(
+        row.try_get::<i64, _>(index)?.max(0).unsigned_abs(),
+    ))
 }

@@ -152,7 +152,8 @@ impl SagaRecord {
         // The redeliveries of one failing message must not displace the rest of the history.
         self.history.pop_back_if(|last| {
             last.kind == EventKind::Failed
-                && (event.kind, &event.method, &event.detail) == (last.kind, &last.method, &last.detail)
+                && (event.kind, &event.method, &event.detail)
+                    == (last.kind, &last.method, &last.detail)
         });
         if self.history.len() >= MAX_HISTORY_EVENTS {
             self.history.pop_front();

@@ -59,8 +59,13 @@ impl SagaStore {
 
         let turn = BlockedTime::exclude(self.wait_for_turn(saga, key)).await;
         let mut transaction = lock.begin(outbox, &tables.pool, BEGIN, invocation).await?;
-        let locking =
-            SagaInstance::lock(&mut transaction, &tables.namespace, saga, key, self.shared.clock.now());
+        let locking = SagaInstance::lock(
+            &mut transaction,
+            &tables.namespace,
+            saga,
+            key,
+            self.shared.clock.now(),
+        );
         let mut instance = BlockedTime::exclude(in_time(locking)).await?;
         instance.forget_failed(method, message);
 
@@ -103,10 +108,22 @@ impl SagaStep {
 }
 
 impl InboxTransaction for SagaStep {
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
-        let Self { transaction, turn, store, lock, instance, can_return } = *self;
+    fn commit(
+        self: Box<Self>,
+        sends: Vec<Arc<Message>>,
+    ) -> BoxFuture<'static, Result<(), InboxError>> {
+        let Self {
+            transaction,
+            turn,
+            store,
+            lock,
+            instance,
+            can_return,
+        } = *self;
         Box::pin(async move {
-            let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
+            let mut transaction = Arc::into_inner(transaction)
+                .ok_or(InboxError::StillInUse)?
+                .into_inner();
             lock.record::<Any>(&mut transaction).await?;
             if can_return {
                 lock.forget::<Any>(&mut transaction).await?;
@@ -116,7 +133,9 @@ impl InboxTransaction for SagaStep {
             for message in sends {
                 let mut message = Arc::unwrap_or_clone(message);
                 envelope::strip(&mut message);
-                route.send::<Any>(&mut transaction, message, Some(&instance.sender())).await?;
+                route
+                    .send::<Any>(&mut transaction, message, Some(&instance.sender()))
+                    .await?;
             }
 
             let saved = in_time(instance.save(&mut transaction, route)).await?;

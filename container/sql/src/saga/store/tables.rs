@@ -31,7 +31,8 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 };
 
 /// The condition that selects one held message.
-pub(super) const HELD_ROW: &str = "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
+pub(super) const HELD_ROW: &str =
+    "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
 /// The start of the row name of a timeout. The name of its method follows.
 pub(super) const TIMEOUT_PREFIX: &str = "timeout ";
 /// The minimum time before an unprocessed message is sent again. Messages are resent because the broker may have lost them.
@@ -120,7 +121,11 @@ impl Tables {
         }
 
         // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
-        let lock = if self.namespace.dialect() == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
+        let lock = if self.namespace.dialect() == Dialect::Sqlite {
+            ""
+        } else {
+            "FOR UPDATE SKIP LOCKED"
+        };
         let lock = format!("SELECT due_at FROM {HELD_ROW} {lock}");
         let mut transaction = self.database.begin(BEGIN).await?;
         let mut released = 0;
@@ -128,7 +133,10 @@ impl Tables {
             let saga = text(&row, 0)?;
             let key = text(&row, 1)?;
             let name = text(&row, 2)?;
-            let query = sqlx::query_scalar(self.namespace.sql(&lock)).bind(&saga).bind(&key).bind(&name);
+            let query = sqlx::query_scalar(self.namespace.sql(&lock))
+                .bind(&saga)
+                .bind(&key)
+                .bind(&name);
             let due_at: Option<i64> = query.fetch_optional(&mut *transaction).await?;
             // A step may have cancelled or postponed the timeout in the meantime.
             if due_at.is_none_or(|due_at| due_at > column(now)) {
@@ -139,7 +147,13 @@ impl Tables {
             // The step that processes the message deletes the row. All copies have the same deduplication key, so the message is processed only once.
             send_copy(&mut transaction, route, held).await?;
             let interval = resend_interval(&mut transaction, &self.namespace, held, now).await?;
-            reschedule(&mut transaction, &self.namespace, held, now.saturating_add(interval)).await?;
+            reschedule(
+                &mut transaction,
+                &self.namespace,
+                held,
+                now.saturating_add(interval),
+            )
+            .await?;
             released += 1;
         }
 
@@ -154,14 +168,24 @@ impl Tables {
         sagas: &[&str],
         retention: Duration,
     ) -> sqlx::Result<Vec<SagaStatistics>> {
-        let rows =
-            |status: Status| format!("FROM corriere_saga WHERE status = '{}' AND saga = ?", status.name());
+        let rows = |status: Status| {
+            format!(
+                "FROM corriere_saga WHERE status = '{}' AND saga = ?",
+                status.name()
+            )
+        };
         let mut columns = vec![format!("(SELECT COUNT(*) {})", rows(Status::Failing))];
         for status in PURGED_STATUSES {
-            columns.push(format!("(SELECT COALESCE({{now}} - MIN(status_since), 0) {})", rows(status)));
+            columns.push(format!(
+                "(SELECT COALESCE({{now}} - MIN(status_since), 0) {})",
+                rows(status)
+            ));
         }
 
-        let select = format!("SELECT {}", vec![columns.join(", "); sagas.len()].join(", "));
+        let select = format!(
+            "SELECT {}",
+            vec![columns.join(", "); sagas.len()].join(", ")
+        );
         let mut select = sqlx::query(self.namespace.sql(&select));
         for &saga in sagas {
             for _ in &columns {
@@ -178,22 +202,37 @@ impl Tables {
                     expired.push(status);
                 }
             }
-            all_statistics
-                .push(SagaStatistics { failing: row.try_get::<i64, _>(first)?.unsigned_abs(), expired });
+            all_statistics.push(SagaStatistics {
+                failing: row.try_get::<i64, _>(first)?.unsigned_abs(),
+                expired,
+            });
         }
 
         Ok(all_statistics)
     }
 
     /// Deletes a limited number of the instances that have had `status` for longer than `retention`.
-    pub(super) async fn purge(&self, saga: &str, status: Status, retention: Duration) -> sqlx::Result<()> {
+    pub(super) async fn purge(
+        &self,
+        saga: &str,
+        status: Status,
+        retention: Duration,
+    ) -> sqlx::Result<()> {
         let select = format!(
             "SELECT COALESCE(MAX(status_since), 0) FROM (SELECT status_since FROM corriere_saga \
              WHERE status = ? AND saga = ? AND status_since < {{now}} - ? \
              ORDER BY status_since LIMIT {MAX_PURGED_ROWS}) expired"
         );
-        let select = self.database.statement(&select).bind(status.name()).bind(saga);
-        let newest: i64 = self.database.fetch_one(select.bind(millis(retention))).await?.try_get(0)?;
+        let select = self
+            .database
+            .statement(&select)
+            .bind(status.name())
+            .bind(saga);
+        let newest: i64 = self
+            .database
+            .fetch_one(select.bind(millis(retention)))
+            .await?
+            .try_get(0)?;
         if newest == 0 {
             return Ok(());
         }
@@ -203,7 +242,10 @@ impl Tables {
             (SELECT 1 FROM corriere_saga_held h WHERE h.saga = corriere_saga.saga \
              AND h.instance_key = corriere_saga.instance_key)";
         let mut transaction = self.database.begin(BEGIN).await?;
-        let delete = sqlx::query(self.namespace.sql(delete)).bind(status.name()).bind(saga).bind(newest);
+        let delete = sqlx::query(self.namespace.sql(delete))
+            .bind(status.name())
+            .bind(saga)
+            .bind(newest);
         delete.execute(&mut *transaction).await?;
         transaction.commit().await
     }
@@ -227,7 +269,11 @@ async fn resend_interval(
 
     let due_at = match name.strip_prefix(TIMEOUT_PREFIX) {
         Some(method) => record.timeouts.get(method).map(|(due_at, _)| *due_at),
-        None => record.queued.iter().find(|queued| queued.name == name).map(|queued| queued.since),
+        None => record
+            .queued
+            .iter()
+            .find(|queued| queued.name == name)
+            .map(|queued| queued.since),
     };
     let overdue = Duration::from_millis(now.0.saturating_sub(due_at.unwrap_or(now.0)));
     Ok(overdue.clamp(RESEND_INTERVAL, MAX_RESEND_INTERVAL))
@@ -241,9 +287,14 @@ pub(super) async fn send_copy(
 ) -> sqlx::Result<()> {
     if route.is_direct() {
         let [saga, key, name] = row;
-        let select = route.namespace.sql(&format!("SELECT headers, body FROM {HELD_ROW}"));
+        let select = route
+            .namespace
+            .sql(&format!("SELECT headers, body FROM {HELD_ROW}"));
         let select = sqlx::query(select).bind(saga).bind(key).bind(name);
-        let held = select.try_map(|row| stored(&row, 0)).fetch_optional(&mut *connection).await?;
+        let held = select
+            .try_map(|row| stored(&row, 0))
+            .fetch_optional(&mut *connection)
+            .await?;
         // A corrupt message becomes a failing row of the outbox, where it holds up no other instance.
         if let Some(message) = held.and_then(|held| held.decode())
             && let Some(queues) = route.queues_for(&message)
@@ -256,7 +307,9 @@ pub(super) async fn send_copy(
         "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
          SELECT {{now}}, name, destination, message_group, headers, body FROM {HELD_ROW}"
     );
-    Any::execute(connection, route.namespace.sql(&copy), &row, None).await.map(drop)
+    Any::execute(connection, route.namespace.sql(&copy), &row, None)
+        .await
+        .map(drop)
 }
 
 /// Changes the due time of a held message.
@@ -266,7 +319,14 @@ pub(super) async fn reschedule(
     [saga, key, name]: [&str; 3],
     due_at: Timestamp,
 ) -> sqlx::Result<()> {
-    let update = "UPDATE corriere_saga_held SET due_at = ? WHERE saga = ? AND instance_key = ? AND name = ?";
+    let update =
+        "UPDATE corriere_saga_held SET due_at = ? WHERE saga = ? AND instance_key = ? AND name = ?";
     let update = sqlx::query(namespace.sql(update)).bind(column(due_at));
-    update.bind(saga).bind(key).bind(name).execute(connection).await.map(drop)
+    update
+        .bind(saga)
+        .bind(key)
+        .bind(name)
+        .execute(connection)
+        .await
+        .map(drop)
 }

@@ -83,7 +83,10 @@ impl RunTransaction {
 impl Drop for RunTransaction {
     fn drop(&mut self) {
         if self.is_open {
-            let rollback = Command::Rollback { transaction: self.id(), cause: None };
+            let rollback = Command::Rollback {
+                transaction: self.id(),
+                cause: None,
+            };
             drop(self.session.inner.connection.submit(rollback));
         }
     }
@@ -104,7 +107,12 @@ impl Committing<'_> {
     ///
     /// After a rejection, the deliveries are unsettled again.
     pub async fn rejection(self) -> Option<Rejection> {
-        let Self { session, position, receipt, acks } = self;
+        let Self {
+            session,
+            position,
+            receipt,
+            acks,
+        } = self;
         let Err(error) = receipt.await else {
             if let Some((subscription, numbers)) = acks {
                 session.forget(subscription, &numbers);
@@ -112,9 +120,15 @@ impl Committing<'_> {
             return None;
         };
 
-        let is_held =
-            acks.is_none_or(|(subscription, numbers)| session.take_back(subscription, &numbers, &error));
-        Some(Rejection { position, what: Rejected::Commit, error: error.into(), is_held })
+        let is_held = acks.is_none_or(|(subscription, numbers)| {
+            session.take_back(subscription, &numbers, &error)
+        });
+        Some(Rejection {
+            position,
+            what: Rejected::Commit,
+            error: error.into(),
+            is_held,
+        })
     }
 }
 
@@ -171,13 +185,23 @@ impl OwnedSession {
     /// Returns whether the provider reports that a consumer's prefetch window is full of messages that are waiting for a retry.
     #[must_use]
     pub fn is_full_of_retries(&self) -> bool {
-        self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
+        self.inner()
+            .state
+            .lock()
+            .subscriptions
+            .values()
+            .any(|tracker| tracker.buffer.is_full_of_retries())
     }
 
     /// Returns whether the provider is holding messages back, so that a message that may have caused a crash can run alone.
     #[must_use]
     pub fn is_isolating(&self) -> bool {
-        self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_isolating())
+        self.inner()
+            .state
+            .lock()
+            .subscriptions
+            .values()
+            .any(|tracker| tracker.buffer.is_isolating())
     }
 
     /// Waits for the next message of `consumer`, and receives it if `accepts` returns `true`.
@@ -194,13 +218,23 @@ impl OwnedSession {
     /// Returns whether a prefetched message belongs to a group.
     #[must_use]
     pub fn has_prefetched_group(&self) -> bool {
-        self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.has_group())
+        self.inner()
+            .state
+            .lock()
+            .subscriptions
+            .values()
+            .any(|tracker| tracker.buffer.has_group())
     }
 
     /// Returns what the provider reports about the health of the session's consumers.
     #[must_use]
     pub fn problem(&self) -> Option<ConsumerProblem> {
-        self.inner().state.lock().subscriptions.values().find_map(|tracker| tracker.buffer.problem())
+        self.inner()
+            .state
+            .lock()
+            .subscriptions
+            .values()
+            .find_map(|tracker| tracker.buffer.problem())
     }
 
     /// Tells the session whether earlier messages will still be unsettled when the next message is received.
@@ -239,16 +273,22 @@ impl OwnedSession {
         message: Message,
         options: &SendOptions,
     ) -> Result<(MessageId, Option<Output>), JmsError> {
-        self.inner().prepare_reply(destination, Arc::new(message), options)
+        self.inner()
+            .prepare_reply(destination, Arc::new(message), options)
     }
 
     /// Begins a transaction that is separate from the session's own transaction.
     #[must_use]
     pub fn begin(&self) -> RunTransaction {
         let connection = &self.inner().connection;
-        let transaction =
-            RunTransaction { session: self.0.clone(), number: connection.next_number(), is_open: true };
-        drop(connection.submit(Command::Begin { transaction: transaction.id() }));
+        let transaction = RunTransaction {
+            session: self.0.clone(),
+            number: connection.next_number(),
+            is_open: true,
+        };
+        drop(connection.submit(Command::Begin {
+            transaction: transaction.id(),
+        }));
         transaction
     }
 
@@ -266,7 +306,8 @@ impl OwnedSession {
         deliveries: impl Iterator<Item = &'a Delivery>,
     ) -> Committing<'_> {
         let session = self.inner();
-        let acks = split(deliveries).map(|(subscription, numbers)| (subscription, Vec::from_iter(numbers)));
+        let acks = split(deliveries)
+            .map(|(subscription, numbers)| (subscription, Vec::from_iter(numbers)));
         if let Some((subscription, numbers)) = &acks
             && let Some(tracker) = session.state.lock().subscriptions.get_mut(subscription)
         {
@@ -275,13 +316,26 @@ impl OwnedSession {
             }
             let first = numbers[0];
             let last = numbers[numbers.len() - 1];
-            drop(session.acknowledge(*subscription, first, last, AckKind::Standard, Some(transaction.id())));
+            drop(session.acknowledge(
+                *subscription,
+                first,
+                last,
+                AckKind::Standard,
+                Some(transaction.id()),
+            ));
         }
 
         transaction.is_open = false;
-        let receipt =
-            session.connection.submit(Command::Commit { transaction: transaction.id(), one_phase: true });
-        Committing { session, position, receipt, acks }
+        let receipt = session.connection.submit(Command::Commit {
+            transaction: transaction.id(),
+            one_phase: true,
+        });
+        Committing {
+            session,
+            position,
+            receipt,
+            acks,
+        }
     }
 
     /// Adds acks for the unsettled deliveries from `first` to `last` to their consumer's ack batch.
@@ -317,7 +371,10 @@ impl OwnedSession {
         let (subscription, number) = delivery.position();
         if rolls_back {
             self.inner().check_usable("release")?;
-            return self.inner().rollback_and_release(subscription, number, kind).await;
+            return self
+                .inner()
+                .rollback_and_release(subscription, number, kind)
+                .await;
         }
 
         if !delivery.is_settled() {
@@ -332,18 +389,29 @@ impl OwnedSession {
     /// Returns the unsettled `deliveries` for immediate redelivery, without waiting for the broker.
     pub fn requeue<'a>(&self, deliveries: impl Iterator<Item = &'a Delivery>, cause: &Cause) {
         let session = self.inner();
-        let Some((subscription, numbers)) = split(deliveries) else { return };
+        let Some((subscription, numbers)) = split(deliveries) else {
+            return;
+        };
         let state = &mut *session.state.lock();
-        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
+            return;
+        };
 
         // Flush while the deliveries still count as unsettled. Otherwise, a range of batched acks could cover them.
         session.flush_batch(subscription, tracker);
-        let numbers: Vec<_> = numbers.map(|number| (number, tracker.unsettled.remove(number))).collect();
+        let numbers: Vec<_> = numbers
+            .map(|number| (number, tracker.unsettled.remove(number)))
+            .collect();
         // A delivery whose commit is in progress counts as settled and must not be requeued. Split the ranges at each settled delivery.
         for run in numbers.split(|(_, was_unsettled)| !was_unsettled) {
-            let (Some(&(first, _)), Some(&(last, _))) = (run.first(), run.last()) else { continue };
+            let (Some(&(first, _)), Some(&(last, _))) = (run.first(), run.last()) else {
+                continue;
+            };
             session.recall(subscription, tracker, last);
-            let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
+            let kind = AckKind::Redelivered {
+                delay: Some(Duration::ZERO),
+                cause: cause.clone(),
+            };
             drop(session.acknowledge(subscription, first, last, kind, None));
         }
 
@@ -386,7 +454,10 @@ fn split<'a>(
     mut deliveries: impl Iterator<Item = &'a Delivery>,
 ) -> Option<(SubscriptionId, impl Iterator<Item = u64>)> {
     let (subscription, first) = deliveries.next()?.position();
-    Some((subscription, std::iter::once(first).chain(deliveries.map(|delivery| delivery.position().1))))
+    Some((
+        subscription,
+        std::iter::once(first).chain(deliveries.map(|delivery| delivery.position().1)),
+    ))
 }
 
 /// The time that operations have waited for their turn.
@@ -469,10 +540,17 @@ impl SessionInner {
     }
 
     /// Waits until the owner, if there is one, lets `operation` reach the broker.
-    pub(super) async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), JmsError> {
-        let Some(owner) = self.owner() else { return Ok(()) };
+    pub(super) async fn take_turn(
+        &self,
+        operation: &'static str,
+        access: Access,
+    ) -> Result<(), JmsError> {
+        let Some(owner) = self.owner() else {
+            return Ok(());
+        };
         if is_handling_rejection() {
-            let reason = "the container settles this message; return a disposition instead".to_owned();
+            let reason =
+                "the container settles this message; return a disposition instead".to_owned();
             return Err(JmsError::IllegalState { operation, reason });
         }
 
@@ -485,19 +563,34 @@ impl SessionInner {
 
     fn has_unsettled(&self, subscription: SubscriptionId, numbers: Range<u64>) -> bool {
         let state = self.state.lock();
-        state.subscriptions.get(&subscription).is_some_and(|tracker| tracker.unsettled.has_any_in(numbers))
+        state
+            .subscriptions
+            .get(&subscription)
+            .is_some_and(|tracker| tracker.unsettled.has_any_in(numbers))
     }
 
     /// Marks the deliveries of a failed commit as unsettled again.
     ///
     /// Returns `false` if their consumer has closed, in which case the broker may have requeued the messages.
-    fn take_back(&self, subscription: SubscriptionId, numbers: &[u64], error: &ProviderError) -> bool {
+    fn take_back(
+        &self,
+        subscription: SubscriptionId,
+        numbers: &[u64],
+        error: &ProviderError,
+    ) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
             // The consumer has closed. If the broker rolled the transaction back before it saw the close, it is still waiting for these deliveries to be settled. Release them here, because the session no longer tracks them.
-            let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_full());
+            let cause =
+                Cause::failed_commit(format!("the commit failed: {error}"), error.is_full());
             let kind = AckKind::Redelivered { delay: None, cause };
-            drop(self.acknowledge(subscription, numbers[0], numbers[numbers.len() - 1], kind, None));
+            drop(self.acknowledge(
+                subscription,
+                numbers[0],
+                numbers[numbers.len() - 1],
+                kind,
+                None,
+            ));
             return false;
         };
 
@@ -511,7 +604,9 @@ impl SessionInner {
     /// Stops tracking the deliveries of a successful commit.
     fn forget(&self, subscription: SubscriptionId, numbers: &[u64]) {
         let state = &mut *self.state.lock();
-        if let (Some(tracker), Some(last)) = (state.subscriptions.get_mut(&subscription), numbers.last()) {
+        if let (Some(tracker), Some(last)) =
+            (state.subscriptions.get_mut(&subscription), numbers.last())
+        {
             tracker.on_acknowledged(*last);
         }
         remove_if_settled(state, subscription);

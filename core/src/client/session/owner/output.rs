@@ -62,7 +62,11 @@ struct Submitted {
 
 impl<'a> Sending<'a> {
     pub(super) fn new(session: &'a SessionInner) -> Self {
-        Self { session, sends: Vec::new(), guard: None }
+        Self {
+            session,
+            sends: Vec::new(),
+            guard: None,
+        }
     }
 
     /// Submits `outputs` in the same way as a handler's own sends.
@@ -82,7 +86,8 @@ impl<'a> Sending<'a> {
 
         self.push(state, position, outputs, transaction.as_ref(), true);
         if let Some(transaction) = transaction {
-            self.guard.get_or_insert_with(|| session.guard_sends(transaction, None));
+            self.guard
+                .get_or_insert_with(|| session.guard_sends(transaction, None));
         }
     }
 
@@ -109,18 +114,39 @@ impl<'a> Sending<'a> {
         may_block: bool,
     ) {
         for output in outputs {
-            let receipt = self.session.submit_output(state, output, transaction, may_block);
-            let temporary =
-                output.message.headers().destination.as_ref().filter(|it| it.is_temporary()).cloned();
-            self.sends.push(Submitted { position, receipt, is_reply: output.is_reply, temporary });
+            let receipt = self
+                .session
+                .submit_output(state, output, transaction, may_block);
+            let temporary = output
+                .message
+                .headers()
+                .destination
+                .as_ref()
+                .filter(|it| it.is_temporary())
+                .cloned();
+            self.sends.push(Submitted {
+                position,
+                receipt,
+                is_reply: output.is_reply,
+                temporary,
+            });
         }
     }
 
     /// Waits for the broker, and returns the first rejection at each position.
     pub async fn rejections(mut self) -> Vec<Rejection> {
         let mut rejections: Vec<Rejection> = Vec::new();
-        for Submitted { position, receipt, is_reply, temporary } in self.sends {
-            if rejections.last().is_some_and(|last| last.position == position) {
+        for Submitted {
+            position,
+            receipt,
+            is_reply,
+            temporary,
+        } in self.sends
+        {
+            if rejections
+                .last()
+                .is_some_and(|last| last.position == position)
+            {
                 continue;
             }
             match (receipt.await, temporary) {
@@ -134,8 +160,17 @@ impl<'a> Sending<'a> {
                     if let Some(guard) = &self.guard {
                         guard.mark_rollback_only(&error);
                     }
-                    let what = if is_reply { Rejected::Reply } else { Rejected::Send };
-                    rejections.push(Rejection { position, what, error: error.into(), is_held: true });
+                    let what = if is_reply {
+                        Rejected::Reply
+                    } else {
+                        Rejected::Send
+                    };
+                    rejections.push(Rejection {
+                        position,
+                        what,
+                        error: error.into(),
+                        is_held: true,
+                    });
                 }
             }
         }
@@ -167,10 +202,20 @@ impl SessionInner {
 
         let mut held_id = None;
         owner.hold(message.size(), &mut || {
-            held_id = Some(self.set_output_headers(&mut self.state.lock(), destination, message, options));
+            held_id = Some(self.set_output_headers(
+                &mut self.state.lock(),
+                destination,
+                message,
+                options,
+            ));
             let message = Arc::clone(message);
             let timeout = self.timeout_of(options);
-            Output { message, timeout, is_reply: false, needs_session: false }
+            Output {
+                message,
+                timeout,
+                is_reply: false,
+                needs_session: false,
+            }
         });
         held_id
     }
@@ -192,13 +237,26 @@ impl SessionInner {
             captured.push(message);
             return Ok((id, None));
         }
-        Ok((id, Some(Output { message, timeout: self.timeout_of(options), is_reply: true, needs_session })))
+        Ok((
+            id,
+            Some(Output {
+                message,
+                timeout: self.timeout_of(options),
+                is_reply: true,
+                needs_session,
+            }),
+        ))
     }
 
     /// Returns whether a send can be held and submitted later.
     ///
     /// A send cannot be held if the client itself may reject or store the message, or if the sender needs the broker's answer.
-    fn can_defer(&self, destination: &Destination, message: &Message, options: &SendOptions) -> bool {
+    fn can_defer(
+        &self,
+        destination: &Destination,
+        message: &Message,
+        options: &SendOptions,
+    ) -> bool {
         if self.check_composite(destination).is_err() {
             return false;
         }
@@ -216,7 +274,13 @@ impl SessionInner {
         options: &SendOptions,
     ) -> MessageId {
         let id = self.anonymous_producer(state).next_message_id();
-        set_send_headers(Arc::make_mut(message), destination, &id, options, self.connection.clock().now());
+        set_send_headers(
+            Arc::make_mut(message),
+            destination,
+            &id,
+            options,
+            self.connection.clock().now(),
+        );
         id
     }
 
@@ -228,7 +292,12 @@ impl SessionInner {
         may_block: bool,
     ) -> Receipt {
         if self.check_usable("send").is_err() {
-            let error = self.connection.sink().failure().cloned().unwrap_or(ProviderError::ConnectionLost);
+            let error = self
+                .connection
+                .sink()
+                .failure()
+                .cloned()
+                .unwrap_or(ProviderError::ConnectionLost);
             return Receipt::ready(Err(error));
         }
 
@@ -241,7 +310,11 @@ impl SessionInner {
         }
 
         let producer = self.anonymous_producer(state);
-        let mut sequence = message.headers().message_id.as_ref().map_or(0, |id| id.sequence);
+        let mut sequence = message
+            .headers()
+            .message_id
+            .as_ref()
+            .map_or(0, |id| id.sequence);
         // A broker may drop a send as a duplicate unless its sequence number is higher than all earlier sequence numbers. An output that is repeated or has been overtaken therefore needs a new id.
         if sequence <= state.last_sequence {
             let headers = Arc::make_mut(&mut message).headers_mut();
@@ -254,9 +327,17 @@ impl SessionInner {
         }
         state.last_sequence = sequence;
 
-        let timeout = if may_block { output.timeout } else { Some(Duration::ZERO) };
-        let send =
-            SendMessage { producer: producer.id(), message, transaction: transaction.cloned(), timeout };
+        let timeout = if may_block {
+            output.timeout
+        } else {
+            Some(Duration::ZERO)
+        };
+        let send = SendMessage {
+            producer: producer.id(),
+            message,
+            transaction: transaction.cloned(),
+            timeout,
+        };
         self.connection.submit(Command::Send(send))
     }
 }

@@ -20,7 +20,8 @@ use super::address::Address;
 use super::durable::subscription_request;
 use crate::codec::Structure;
 use crate::codec::structures::{
-    BrokerInfo, ConsumerInfo, Destination, DestinationOperation, TransactionInfo, TransactionOperation,
+    BrokerInfo, ConsumerInfo, Destination, DestinationOperation, TransactionInfo,
+    TransactionOperation,
 };
 
 /// The advisory topics on which ActiveMQ replays its state to a new subscriber.
@@ -79,7 +80,12 @@ impl Source {
         let address = match url.split_once(':') {
             Some(("tcp" | "nio", address)) => super::usable_address("tcp", address)?,
             Some(("ssl" | "nio+ssl", address)) => super::usable_address("ssl", address)?,
-            _ => return Err(ProviderError::Address { url: url.to_owned(), expected: "tcp://HOST:PORT" }),
+            _ => {
+                return Err(ProviderError::Address {
+                    url: url.to_owned(),
+                    expected: "tcp://HOST:PORT",
+                });
+            }
         };
         Ok(Self { address, options })
     }
@@ -95,8 +101,11 @@ impl Source {
         client_id: Option<Arc<str>>,
         greeting: Option<BrokerInfo>,
     ) -> Result<Wire, ProviderError> {
-        let options =
-            ConnectOptions { connection: ConnectionId::unique(), client_id, ..self.options.clone() };
+        let options = ConnectOptions {
+            connection: ConnectionId::unique(),
+            client_id,
+            ..self.options.clone()
+        };
         Wire::open(&self.address, options, greeting).await
     }
 
@@ -112,8 +121,12 @@ impl Source {
         });
         let mut survey = None::<Survey>;
         wire.settle(|structure| {
-            let Structure::MessageDispatch(dispatch) = structure else { return };
-            let Some(advisory) = dispatch.message else { return };
+            let Structure::MessageDispatch(dispatch) = structure else {
+                return;
+            };
+            let Some(advisory) = dispatch.message else {
+                return;
+            };
             // There is at least the advisory for this connection.
             let survey = survey.get_or_insert_default();
             survey.time = to_timestamp(advisory.broker_in_time);
@@ -122,10 +135,14 @@ impl Source {
                 Some(Structure::DestinationInfo(info))
                     if info.operation_type == DestinationOperation::Add =>
                 {
-                    survey.queues.extend(info.destination.map(|queue| queue.physical_name));
+                    survey
+                        .queues
+                        .extend(info.destination.map(|queue| queue.physical_name));
                 }
                 Some(Structure::ConsumerInfo(info)) if !info.browser => {
-                    survey.consumed.extend(info.destination.and_then(|queue| queue.to_core().ok()));
+                    survey
+                        .consumed
+                        .extend(info.destination.and_then(|queue| queue.to_core().ok()));
                 }
                 _ => {}
             }
@@ -148,14 +165,26 @@ impl Source {
         .await?;
         wire.close().await;
         let Some(listed) = listed else {
-            return Err(rejected("listing durable subscriptions needs ActiveMQ 5.14 or later"));
+            return Err(rejected(
+                "listing durable subscriptions needs ActiveMQ 5.14 or later",
+            ));
         };
         let mut subscriptions = Vec::new();
         for info in listed {
-            let ConsumerInfo { client_id, subscription_name, destination, selector, no_local, .. } = info;
-            let (Some(client_id), Some(name), Some(topic)) = (client_id, subscription_name, destination)
+            let ConsumerInfo {
+                client_id,
+                subscription_name,
+                destination,
+                selector,
+                no_local,
+                ..
+            } = info;
+            let (Some(client_id), Some(name), Some(topic)) =
+                (client_id, subscription_name, destination)
             else {
-                return Err(rejected("a listed durable subscription has no client id, name or topic"));
+                return Err(rejected(
+                    "a listed durable subscription has no client id, name or topic",
+                ));
             };
             subscriptions.push(Subscription {
                 client_id,
@@ -179,7 +208,9 @@ impl Source {
         });
         let mut branches = Vec::new();
         wire.settle(|structure| {
-            let Structure::DataArrayResponse(response) = structure else { return };
+            let Structure::DataArrayResponse(response) = structure else {
+                return;
+            };
             for item in response.data.unwrap_or_default() {
                 if let Structure::XaTransactionId(id) = item {
                     branches.push(id.to_core());
@@ -194,12 +225,24 @@ impl Source {
     /// Connects in order to read the queue `name`.
     pub async fn queue(&self, name: &str) -> Result<Reader, ProviderError> {
         let destination = Some(Destination::new(DestinationKind::Queue, name));
-        Ok(Reader::new(self.connect(None).await?, ConsumerInfo { destination, ..ConsumerInfo::default() }))
+        Ok(Reader::new(
+            self.connect(None).await?,
+            ConsumerInfo {
+                destination,
+                ..ConsumerInfo::default()
+            },
+        ))
     }
 
     /// Connects under the client id of `subscription` in order to read it.
     pub async fn subscription(&self, subscription: &Subscription) -> Result<Reader, ProviderError> {
-        let Subscription { client_id, name, topic, selector, no_local } = subscription.clone();
+        let Subscription {
+            client_id,
+            name,
+            topic,
+            selector,
+            no_local,
+        } = subscription.clone();
         let wire = self.connect(Some(Arc::clone(&client_id))).await?;
         let consumer = ConsumerInfo {
             destination: Some(Destination::new(DestinationKind::Topic, &topic)),

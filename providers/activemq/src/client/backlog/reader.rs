@@ -52,7 +52,13 @@ pub struct Reader {
 
 impl Reader {
     pub(super) fn new(wire: Wire, settings: ConsumerInfo) -> Self {
-        Self { wire, settings, consumer: None, acks: Vec::new(), arrival: Timestamp(0) }
+        Self {
+            wire,
+            settings,
+            consumer: None,
+            acks: Vec::new(),
+            arrival: Timestamp(0),
+        }
     }
 
     /// Waits until ActiveMQ has stored the acknowledgements, and returns the prefetched messages to it.
@@ -70,7 +76,11 @@ impl Reader {
         // A browse and a pull both end with an empty dispatch. Only queues can be browsed, and only a subscription
         // loads its messages before it answers a pull.
         let browser = self.settings.subscription_name.is_none();
-        let probe = ConsumerInfo { browser, prefetch_size: i32::from(browser), ..self.settings.clone() };
+        let probe = ConsumerInfo {
+            browser,
+            prefetch_size: i32::from(browser),
+            ..self.settings.clone()
+        };
         let probe = self.wire.subscribe(probe);
         if !browser {
             let destination = self.settings.destination.clone();
@@ -97,8 +107,11 @@ impl Reader {
         let (consumer, mut patience) = match self.consumer.clone() {
             Some(consumer) => (consumer, BATCH_TIMEOUT),
             None => {
-                let info =
-                    ConsumerInfo { prefetch_size: PREFETCH, dispatch_async: true, ..self.settings.clone() };
+                let info = ConsumerInfo {
+                    prefetch_size: PREFETCH,
+                    dispatch_async: true,
+                    ..self.settings.clone()
+                };
                 (self.wire.subscribe(info), FIRST_MESSAGE_TIMEOUT)
             }
         };
@@ -117,11 +130,15 @@ impl Reader {
             } else {
                 break;
             };
-            let Structure::MessageDispatch(dispatch) = structure else { continue };
+            let Structure::MessageDispatch(dispatch) = structure else {
+                continue;
+            };
             if dispatch.consumer_id != consumer {
                 continue;
             }
-            let Some(mut message) = dispatch.message else { continue };
+            let Some(mut message) = dispatch.message else {
+                continue;
+            };
             patience = BATCH_TIMEOUT;
             let transfer = match to_transfer(&mut message) {
                 Ok(transfer) => transfer,
@@ -163,7 +180,10 @@ impl Reader {
     pub fn acknowledge(&mut self) {
         // ActiveMQ syncs a commit to disk, but not a plain ack.
         let value = self.wire.next_number().into();
-        let id = TransactionId::Local(LocalTransactionId { value, connection_id: self.wire.id.clone() });
+        let id = TransactionId::Local(LocalTransactionId {
+            value,
+            connection_id: self.wire.id.clone(),
+        });
         let begin = TransactionInfo {
             connection_id: Some(self.wire.id.clone()),
             transaction_id: Some(id.clone()),
@@ -172,10 +192,17 @@ impl Reader {
         };
         self.wire.send(begin.clone());
         for ack in self.acks.drain(..) {
-            self.wire.send(MessageAck { transaction_id: Some(id.clone()), ..ack });
+            self.wire.send(MessageAck {
+                transaction_id: Some(id.clone()),
+                ..ack
+            });
         }
         let operation = TransactionOperation::CommitOnePhase;
-        self.wire.send(TransactionInfo { response_required: true, operation, ..begin });
+        self.wire.send(TransactionInfo {
+            response_required: true,
+            operation,
+            ..begin
+        });
     }
 
     /// Closes the connection.
@@ -187,21 +214,46 @@ impl Reader {
 fn to_transfer(source: &mut Message) -> Result<Transfer, ConversionError> {
     // One send can reach a dead-letter queue or a wildcard subscription by several ways, or return to a queue later.
     // The broker sequence id is of no use, because the JDBC store renumbers it.
-    let id = source.message_id.as_ref().ok_or(ConversionError::NoProducer)?;
+    let id = source
+        .message_id
+        .as_ref()
+        .ok_or(ConversionError::NoProducer)?;
     let mut hasher = DefaultHasher::new();
-    (&id.producer_id, &id.text_view, &source.destination, &source.original_destination).hash(&mut hasher);
-    let duplicate_id = format!("{:x}:{}:{}", hasher.finish(), id.producer_sequence_id, source.broker_in_time);
+    (
+        &id.producer_id,
+        &id.text_view,
+        &source.destination,
+        &source.original_destination,
+    )
+        .hash(&mut hasher);
+    let duplicate_id = format!(
+        "{:x}:{}:{}",
+        hasher.finish(),
+        id.producer_sequence_id,
+        source.broker_in_time
+    );
 
     let original = source.original_destination.take();
     // The flag describes this consumer, not the message.
     source.jmsx_group_first_for_consumer = false;
     let mut message = source.to_core(ConversionLimits::default())?;
     // Virtual destinations set the original destination too, and not every dead letter has a cause.
-    let is_dead_letter = message.properties().get("dlqDeliveryFailureCause").is_some()
-        || source.destination.as_ref().is_some_and(|it| it.physical_name.contains("DLQ"));
+    let is_dead_letter = message
+        .properties()
+        .get("dlqDeliveryFailureCause")
+        .is_some()
+        || source
+            .destination
+            .as_ref()
+            .is_some_and(|it| it.physical_name.contains("DLQ"));
     if is_dead_letter && let Some(Ok(original)) = original.map(|it| it.to_core()) {
         let original = Value::String(original.to_string().into());
-        message.properties_mut_unchecked().set_unchecked("dlqOriginalDestination", original);
+        message
+            .properties_mut_unchecked()
+            .set_unchecked("dlqOriginalDestination", original);
     }
-    Ok(Transfer { duplicate_id, message })
+    Ok(Transfer {
+        duplicate_id,
+        message,
+    })
 }

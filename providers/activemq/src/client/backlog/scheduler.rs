@@ -55,8 +55,11 @@ pub struct Scheduler {
 impl Scheduler {
     pub(super) async fn open(mut wire: Wire) -> Result<Option<Self>, ProviderError> {
         let replies = Destination::new(DestinationKind::TemporaryTopic, &format!("{}:1", wire.id));
-        let producer =
-            ProducerId { connection_id: Arc::clone(&wire.id.value), session_id: SESSION, value: 1 };
+        let producer = ProducerId {
+            connection_id: Arc::clone(&wire.id.value),
+            session_id: SESSION,
+            value: 1,
+        };
         wire.send(DestinationInfo {
             response_required: true,
             connection_id: Some(wire.id.clone()),
@@ -82,33 +85,57 @@ impl Scheduler {
             position: 0,
             quiet_at: Instant::now(),
         };
-        scheduler
-            .send(replies, vec![(MARKER, Value::Boolean(true)), (DELAY, Value::Long(MARKER_DELAY_MILLIS))])?;
+        scheduler.send(
+            replies,
+            vec![
+                (MARKER, Value::Boolean(true)),
+                (DELAY, Value::Long(MARKER_DELAY_MILLIS)),
+            ],
+        )?;
         // Without a scheduler, ActiveMQ ignores the delay.
         let mut is_delivered = false;
-        scheduler.wire.settle(|it| is_delivered |= matches!(it, Structure::MessageDispatch(_))).await?;
+        scheduler
+            .wire
+            .settle(|it| is_delivered |= matches!(it, Structure::MessageDispatch(_)))
+            .await?;
         if is_delivered {
             scheduler.wire.close().await;
             return Ok(None);
         }
         let mut now = None;
         let far = MARKER_DELAY_MILLIS.cast_unsigned();
-        scheduler.list(far, END_OF_TIME_MILLIS, |job| now = Some(to_timestamp(job.broker_in_time))).await?;
-        let Some(now) = now else { return Err(rejected("ActiveMQ does not list its scheduled messages")) };
+        scheduler
+            .list(far, END_OF_TIME_MILLIS, |job| {
+                now = Some(to_timestamp(job.broker_in_time))
+            })
+            .await?;
+        let Some(now) = now else {
+            return Err(rejected("ActiveMQ does not list its scheduled messages"));
+        };
         scheduler.start = now.0;
         scheduler.position = now.0;
         Ok(Some(scheduler))
     }
 
-    fn send(&mut self, to: Destination, properties: Vec<(&'static str, Value)>) -> Result<(), ProviderError> {
+    fn send(
+        &mut self,
+        to: Destination,
+        properties: Vec<(&'static str, Value)>,
+    ) -> Result<(), ProviderError> {
         let mut content = corriere_core::Message::new(Body::Empty);
         for (name, value) in properties {
-            content.properties_mut_unchecked().set_unchecked(name, value);
+            content
+                .properties_mut_unchecked()
+                .set_unchecked(name, value);
         }
         let content = Message::from_core(&content).map_err(|error| rejected(&error.to_string()))?;
         let producer_id = Some(self.producer.clone());
         let producer_sequence_id = self.wire.next_number().into();
-        let id = MessageId { producer_id: producer_id.clone(), producer_sequence_id, ..MessageId::default() };
+        let id = MessageId {
+            producer_id: producer_id.clone(),
+            producer_sequence_id,
+            ..MessageId::default()
+        };
         self.wire.send(Structure::Message(Box::new(Message {
             response_required: true,
             producer_id,
@@ -153,7 +180,11 @@ impl Scheduler {
         let mut width = PRECISION_MILLIS;
         while self.position < horizon {
             // The first range includes the overdue jobs.
-            let first = if self.position == self.start { 0 } else { self.position };
+            let first = if self.position == self.start {
+                0
+            } else {
+                self.position
+            };
             let end = horizon.min(self.position + width);
             let mut jobs = Vec::new();
             let mut has_jobs = false;
@@ -195,7 +226,10 @@ impl Scheduler {
     /// Deletes the jobs with these ids.
     pub async fn remove(&mut self, ids: &[String]) -> Result<(), ProviderError> {
         for id in ids {
-            self.send(management_topic(), vec![(ACTION, "REMOVE".into()), (JOB_ID, id.as_str().into())])?;
+            self.send(
+                management_topic(),
+                vec![(ACTION, "REMOVE".into()), (JOB_ID, id.as_str().into())],
+            )?;
         }
         self.wire.settle(drop).await
     }
@@ -203,7 +237,11 @@ impl Scheduler {
     /// Waits for the imminent jobs, closes the connection and returns how many jobs are left, listed or not.
     pub async fn finish(mut self) -> Result<u64, ProviderError> {
         sleep_until(self.quiet_at).await;
-        let sequence = |job: &Message| job.message_id.as_ref().map_or(0, |id| id.producer_sequence_id);
+        let sequence = |job: &Message| {
+            job.message_id
+                .as_ref()
+                .map_or(0, |id| id.producer_sequence_id)
+        };
         let mut markers = Vec::new();
         let mut before = 0;
         let mut after = 0;
@@ -217,7 +255,8 @@ impl Scheduler {
             }
         })
         .await?;
-        self.list(0, END_OF_TIME_MILLIS, |job| after = sequence(&job)).await?;
+        self.list(0, END_OF_TIME_MILLIS, |job| after = sequence(&job))
+            .await?;
         self.remove(&markers).await?;
         self.wire.close().await;
         Ok(after.abs_diff(before).saturating_sub(markers.len() as u64))
@@ -231,14 +270,26 @@ fn management_topic() -> Destination {
 /// Converts a listed job that is next delivered at `due`, or returns why it must stay.
 fn to_transfer(mut job: Message, due: Timestamp) -> Result<(Transfer, Schedule), String> {
     job.destination = job.original_destination.take();
-    let mut message = job.to_core(ConversionLimits::default()).map_err(|error| error.to_string())?;
-    let Ok(Some(id)) = message.property::<String>(JOB_ID) else { return Err("a job has no id".to_owned()) };
+    let mut message = job
+        .to_core(ConversionLimits::default())
+        .map_err(|error| error.to_string())?;
+    let Ok(Some(id)) = message.property::<String>(JOB_ID) else {
+        return Err("a job has no id".to_owned());
+    };
     let problem = |reason: &str| format!("job {id}: {reason}");
-    if message.headers().destination.as_ref().is_none_or(corriere_core::Destination::is_temporary) {
+    if message
+        .headers()
+        .destination
+        .as_ref()
+        .is_none_or(corriere_core::Destination::is_temporary)
+    {
         return Err(problem("its destination is temporary"));
     }
-    let schedule = Schedule::of(&message).map_err(|error| problem(&error.to_string()))?.unwrap_or_default();
-    let deliveries = past_deliveries(&schedule, message.headers().timestamp, due).map_err(problem)?;
+    let schedule = Schedule::of(&message)
+        .map_err(|error| problem(&error.to_string()))?
+        .unwrap_or_default();
+    let deliveries =
+        past_deliveries(&schedule, message.headers().timestamp, due).map_err(problem)?;
     let headers = message.headers_mut();
     // The listing has replaced the id, the delivery mode and the type. Applications cancel a job by its job id.
     headers.preserved_id = Some(id.as_str().into());
@@ -247,13 +298,25 @@ fn to_transfer(mut job: Message, due: Timestamp) -> Result<(Transfer, Schedule),
     let properties = message.properties_mut_unchecked();
     properties.set_unchecked(NEXT_TIME, Value::Long(due.0.cast_signed()));
     properties.set_unchecked(DELIVERIES, Value::Long(deliveries.into()));
-    Ok((Transfer { duplicate_id: id, message }, schedule))
+    Ok((
+        Transfer {
+            duplicate_id: id,
+            message,
+        },
+        schedule,
+    ))
 }
 
 /// Calculates how many deliveries of a limited schedule precede the one at `due`. ActiveMQ does not report this.
-fn past_deliveries(schedule: &Schedule, sent: Timestamp, due: Timestamp) -> Result<u32, &'static str> {
+fn past_deliveries(
+    schedule: &Schedule,
+    sent: Timestamp,
+    due: Timestamp,
+) -> Result<u32, &'static str> {
     if schedule.cron.is_some() && schedule.repeats > 0 {
-        return Err("ActiveMQ lists the running repeats of a cron schedule like the schedule itself");
+        return Err(
+            "ActiveMQ lists the running repeats of a cron schedule like the schedule itself",
+        );
     }
     if matches!(schedule.repeats, 0 | Schedule::FOREVER) || schedule.period.is_zero() {
         return Ok(0);
@@ -268,7 +331,9 @@ fn past_deliveries(schedule: &Schedule, sent: Timestamp, due: Timestamp) -> Resu
     let earliest = Timestamp(due.0.saturating_sub(PRECISION_MILLIS));
     let elapsed = earliest.since(sent.saturating_add(delay));
     let count = (elapsed + schedule.period / 2).as_millis() / schedule.period.as_millis();
-    Ok(u32::try_from(count).unwrap_or(u32::MAX).min(schedule.repeats))
+    Ok(u32::try_from(count)
+        .unwrap_or(u32::MAX)
+        .min(schedule.repeats))
 }
 
 #[cfg(test)]
@@ -279,8 +344,16 @@ mod tests {
     fn past_deliveries_follow_from_the_next_delivery_time() {
         let schedule = Schedule::after(Duration::from_secs(10)).repeat(3, Duration::from_secs(60));
         let sent = Timestamp(1_000_000);
-        for (due, expected) in [(1_011_400, 0), (1_070_100, 1), (1_131_900, 2), (9_000_000, 3)] {
-            assert_eq!(past_deliveries(&schedule, sent, Timestamp(due)), Ok(expected));
+        for (due, expected) in [
+            (1_011_400, 0),
+            (1_070_100, 1),
+            (1_131_900, 2),
+            (9_000_000, 3),
+        ] {
+            assert_eq!(
+                past_deliveries(&schedule, sent, Timestamp(due)),
+                Ok(expected)
+            );
         }
         assert!(past_deliveries(&schedule, Timestamp(0), sent).is_err());
         let cron = Schedule::cron("0 * * * *");

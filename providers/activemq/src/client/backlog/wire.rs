@@ -13,8 +13,8 @@ use crate::client::error::{RequestContext, to_provider_error};
 use crate::client::io_task::Link;
 use crate::codec::Structure;
 use crate::codec::structures::{
-    BrokerInfo, ConnectionId, ConnectionInfo, ConsumerId, ConsumerInfo, RemoveInfo, SessionId, SessionInfo,
-    ShutdownInfo,
+    BrokerInfo, ConnectionId, ConnectionInfo, ConsumerId, ConsumerInfo, RemoveInfo, SessionId,
+    SessionInfo, ShutdownInfo,
 };
 use crate::extensions;
 use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox};
@@ -44,7 +44,11 @@ impl Wire {
         mut options: ConnectOptions,
         greeting: Option<BrokerInfo>,
     ) -> Result<Self, ProviderError> {
-        let Link { reader, mut writer, negotiated } = Box::pin(open_link(address, &mut options)).await?;
+        let Link {
+            reader,
+            mut writer,
+            negotiated,
+        } = Box::pin(open_link(address, &mut options)).await?;
         // A broker that is drained into itself would drop each message as a duplicate.
         if extensions::is_supported_by(&negotiated.properties) {
             return Err(address.unreachable("the broker is Corriere, not ActiveMQ"));
@@ -62,8 +66,15 @@ impl Wire {
         });
         let id = ConnectionId::from(&options.connection);
         let address = address.clone();
-        let mut wire =
-            Self { id: id.clone(), address, reader, outbox, writer, last_number: 0, unanswered: 0 };
+        let mut wire = Self {
+            id: id.clone(),
+            address,
+            reader,
+            outbox,
+            writer,
+            last_number: 0,
+            unanswered: 0,
+        };
         if let Some(greeting) = greeting {
             wire.send(greeting);
         }
@@ -76,8 +87,15 @@ impl Wire {
             client_master: true,
             ..ConnectionInfo::default()
         });
-        let session_id = SessionId { connection_id: id.value, value: SESSION };
-        wire.send(SessionInfo { response_required: true, session_id, ..SessionInfo::default() });
+        let session_id = SessionId {
+            connection_id: id.value,
+            value: SESSION,
+        };
+        wire.send(SessionInfo {
+            response_required: true,
+            session_id,
+            ..SessionInfo::default()
+        });
         Ok(wire)
     }
 
@@ -96,8 +114,16 @@ impl Wire {
 
     pub(super) fn subscribe(&mut self, consumer: ConsumerInfo) -> ConsumerId {
         let value = self.next_number().into();
-        let id = ConsumerId { connection_id: Arc::clone(&self.id.value), session_id: SESSION, value };
-        self.send(ConsumerInfo { response_required: true, consumer_id: id.clone(), ..consumer });
+        let id = ConsumerId {
+            connection_id: Arc::clone(&self.id.value),
+            session_id: SESSION,
+            value,
+        };
+        self.send(ConsumerInfo {
+            response_required: true,
+            consumer_id: id.clone(),
+            ..consumer
+        });
         id
     }
 
@@ -131,12 +157,16 @@ impl Wire {
             Ok(Ok(structure)) => structure,
             Ok(Err(error)) => return Err(self.address.unreachable(error)),
             Err(_) => {
-                return Err(self.address.unreachable(format_args!("no response for {RESPONSE_TIMEOUT:?}")));
+                return Err(self
+                    .address
+                    .unreachable(format_args!("no response for {RESPONSE_TIMEOUT:?}")));
             }
         };
         if matches!(
             structure,
-            Structure::Response(_) | Structure::DataArrayResponse(_) | Structure::ExceptionResponse(_)
+            Structure::Response(_)
+                | Structure::DataArrayResponse(_)
+                | Structure::ExceptionResponse(_)
         ) {
             self.unanswered = self.unanswered.saturating_sub(1);
         }
@@ -145,11 +175,18 @@ impl Wire {
             Structure::ConnectionError(failed) => failed.exception,
             other => return Ok(other),
         };
-        Err(to_provider_error(exception, &RequestContext::Other, &self.address.to_string()))
+        Err(to_provider_error(
+            exception,
+            &RequestContext::Other,
+            &self.address.to_string(),
+        ))
     }
 
     /// Passes each command to `visit` until all requests have been answered.
-    pub(super) async fn settle(&mut self, mut visit: impl FnMut(Structure)) -> Result<(), ProviderError> {
+    pub(super) async fn settle(
+        &mut self,
+        mut visit: impl FnMut(Structure),
+    ) -> Result<(), ProviderError> {
         while self.awaits_response() {
             visit(self.next().await?);
         }
@@ -174,5 +211,8 @@ impl Drop for Wire {
 }
 
 pub(super) fn rejected(reason: &str) -> ProviderError {
-    ProviderError::Remote { exception: ProviderError::CLIENT_SIDE.to_owned(), reason: reason.to_owned() }
+    ProviderError::Remote {
+        exception: ProviderError::CLIENT_SIDE.to_owned(),
+        reason: reason.to_owned(),
+    }
 }

@@ -75,9 +75,14 @@ impl UnackedMessage {
     ) -> FailureOutcome {
         let is_grouped = self.message.group_id().is_some();
         let policy = policy.for_message(is_grouped);
-        let outcome = self.attempts.record_failure(cause.kind, delay, &policy, jitter_seed(&self.id));
+        let outcome =
+            self.attempts
+                .record_failure(cause.kind, delay, &policy, jitter_seed(&self.id));
         // A delay ends when its message expires, because an expired message must not hold back the others.
-        self.not_before = match outcome.delay().map(|delay| delay.min(longest_delay(&self.message))) {
+        self.not_before = match outcome
+            .delay()
+            .map(|delay| delay.min(longest_delay(&self.message)))
+        {
             Some(delay) if !delay.is_zero() => {
                 Some(now.checked_add(delay).unwrap_or_else(|| now + FAR_FUTURE))
             }
@@ -88,8 +93,9 @@ impl UnackedMessage {
 
         // ActiveMQ can flag an interrupted message only by counting an attempt. That is worth the
         // first attempt, unless the message has no other.
-        let needs_flag =
-            cause.kind == CauseKind::Overtaken && self.earlier_failures == 0 && !policy.is_exhausted(1);
+        let needs_flag = cause.kind == CauseKind::Overtaken
+            && self.earlier_failures == 0
+            && !policy.is_exhausted(1);
         self.is_spared = !needs_flag && self.attempts.failures() == self.earlier_failures;
 
         self.blocks_consumer = policy.blocks_consumer(cause.kind, is_grouped);

@@ -22,7 +22,9 @@ use std::time::Duration;
 use corriere_core::attempts::{Attempts, FailureOutcome};
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{Cause, Confirmer, Dispatch, RetryChange, RetryRequest, WaitingRetry};
+use corriere_core::provider::{
+    Cause, Confirmer, Dispatch, RetryChange, RetryRequest, WaitingRetry,
+};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
@@ -90,17 +92,27 @@ pub(super) struct Subscription {
 pub(super) enum Flow {
     /// A prefetch window, used when the broker is ActiveMQ. See
     /// [`Credit::Window`](corriere_core::provider::Credit::Window).
-    Window { prefetch: u32, extension: Option<u32> },
+    Window {
+        prefetch: u32,
+        extension: Option<u32>,
+    },
     /// A consumer that grants credit explicitly. ActiveMQ does not support this, so the client emulates it by
     /// pulling one message at a time.
     Pull(Pull),
     /// A queue browser on ActiveMQ. The client buffers prefetched messages until the application grants
     /// credit for them. `is_finished` is set once the broker has signalled the end of the browse, and
     /// `is_reported` once the client has emitted `Event::BrowseEnded`.
-    Browser { credit: u32, is_finished: bool, is_reported: bool },
+    Browser {
+        credit: u32,
+        is_finished: bool,
+        is_reported: bool,
+    },
     /// Flow control is left to a Corriere broker. `drains` holds the pending drain requests, which the broker
     /// completes in order.
-    BrokerManaged { drains: VecDeque<Confirmer>, is_browser: bool },
+    BrokerManaged {
+        drains: VecDeque<Confirmer>,
+        is_browser: bool,
+    },
 }
 
 /// Selects whether the client or the broker applies the redelivery policy.
@@ -188,7 +200,14 @@ impl Subscription {
     }
 
     pub(super) fn is_browser(&self) -> bool {
-        matches!(self.flow, Flow::Browser { .. } | Flow::BrokerManaged { is_browser: true, .. })
+        matches!(
+            self.flow,
+            Flow::Browser { .. }
+                | Flow::BrokerManaged {
+                    is_browser: true,
+                    ..
+                }
+        )
     }
 
     pub(super) fn broker_redelivers(&self) -> bool {
@@ -235,7 +254,9 @@ impl Subscription {
             self.prefetched_turns.insert(entry.number);
         }
         let is_last_attempt = match &self.redelivery {
-            Redelivery::Client(policy) => policy.is_exhausted(entry.attempts.failures().saturating_add(1)),
+            Redelivery::Client(policy) => {
+                policy.is_exhausted(entry.attempts.failures().saturating_add(1))
+            }
             Redelivery::Broker => entry.is_last_attempt,
         };
         Some(Dispatch {
@@ -249,7 +270,9 @@ impl Subscription {
     }
 
     fn is_buffer_full(&self) -> bool {
-        let Flow::Window { prefetch, .. } = self.flow else { return false };
+        let Flow::Window { prefetch, .. } = self.flow else {
+            return false;
+        };
         self.is_listener() && self.prefetched >= prefetch as usize + MAX_EXCESS_DELIVERIES
     }
 
@@ -271,7 +294,11 @@ impl Subscription {
             }
             self.ready.pop_first();
             if let Some(due) = delayed_until {
-                let group = if self.is_listener() { entry.message.group_id() } else { None };
+                let group = if self.is_listener() {
+                    entry.message.group_id()
+                } else {
+                    None
+                };
                 self.retries.delay(arrival, entry, group, due);
             } else if !self.retries.hold_back(arrival, &entry.message) {
                 return Some(arrival);
@@ -291,14 +318,21 @@ impl Subscription {
 
     /// Makes a released or recalled message ready. A postponed one waits for its delay and its turn instead.
     fn requeue(&mut self, arrival: u64) {
-        let Some(entry) = self.unacked.get(arrival) else { return };
+        let Some(entry) = self.unacked.get(arrival) else {
+            return;
+        };
         match entry.postponed_until {
             Some(due) => {
-                let group = if self.is_listener() { entry.message.group_id() } else { None };
+                let group = if self.is_listener() {
+                    entry.message.group_id()
+                } else {
+                    None
+                };
                 self.retries.delay(arrival, entry, group, due);
             }
             None => {
-                self.retries.end_postponement(arrival, &entry.message, &mut self.ready);
+                self.retries
+                    .end_postponement(arrival, &entry.message, &mut self.ready);
                 self.ready.insert(arrival);
             }
         }
@@ -312,7 +346,11 @@ impl Subscription {
     /// postponed ones in the prefetch buffer, which could otherwise fill the window for as long as they keep coming due.
     pub(super) fn waiting(&self) -> usize {
         let waiting = self.retries.count() + self.prefetched_turns.len();
-        if self.is_listener() && !self.retries.is_full() { waiting } else { 0 }
+        if self.is_listener() && !self.retries.is_full() {
+            waiting
+        } else {
+            0
+        }
     }
 
     /// Returns whether a listener's retries have used up their memory, if that has changed since the last call.
@@ -363,7 +401,11 @@ impl Subscription {
         self.delivered_up_to = number;
         self.in_progress += count;
         self.prefetched = self.prefetched.saturating_sub(count);
-        while self.prefetched_turns.first().is_some_and(|first| *first <= number) {
+        while self
+            .prefetched_turns
+            .first()
+            .is_some_and(|first| *first <= number)
+        {
             self.prefetched_turns.pop_first();
         }
         count
@@ -372,16 +414,29 @@ impl Subscription {
     /// Extends the prefetch window if needed. Returns the message id and message count to send in a DELIVERED
     /// ack, or `None` if the window is unchanged.
     pub(super) fn extend_window(&mut self) -> Option<(MessageId, usize)> {
-        let Flow::Window { prefetch, extension } = self.flow else { return None };
-        let bound = extension.map_or(usize::MAX, |bound| usize::try_from(bound).unwrap_or(usize::MAX));
+        let Flow::Window {
+            prefetch,
+            extension,
+        } = self.flow
+        else {
+            return None;
+        };
+        let bound = extension.map_or(usize::MAX, |bound| {
+            usize::try_from(bound).unwrap_or(usize::MAX)
+        });
         let missing = (self.in_progress.min(bound) + self.waiting()).saturating_sub(self.extended);
         // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client does.
-        let is_due =
-            missing > 0 && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
+        let is_due = missing > 0
+            && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
         if !is_due {
             return None;
         }
-        let oldest = || self.unacked.iter().next().map(|(_, entry)| entry.id.clone());
+        let oldest = || {
+            self.unacked
+                .iter()
+                .next()
+                .map(|(_, entry)| entry.id.clone())
+        };
         let last = self.last_in_progress().or_else(oldest)?;
         self.extended += missing;
         Some((last, missing))
@@ -415,13 +470,19 @@ impl Subscription {
     fn give_up(&mut self, arrivals: Vec<u64>, cause: &Cause) -> Vec<AckRange> {
         // A Corriere broker logs its dead letters itself.
         if !cause.is_logged && !self.broker_redelivers() {
-            for entry in arrivals.iter().filter_map(|arrival| self.unacked.get(*arrival)) {
+            for entry in arrivals
+                .iter()
+                .filter_map(|arrival| self.unacked.get(*arrival))
+            {
                 self.log_dead_letter(&entry.message, &cause.text);
             }
         }
 
-        let is_own =
-            |arrival: &u64| self.unacked.get(*arrival).is_some_and(|it| self.sends_letter_of(&it.message));
+        let is_own = |arrival: &u64| {
+            self.unacked
+                .get(*arrival)
+                .is_some_and(|it| self.sends_letter_of(&it.message))
+        };
         let (own, others): (Vec<_>, Vec<_>) = arrivals.into_iter().partition(is_own);
         self.in_progress += own.len();
         self.rejected.extend(own);
@@ -455,7 +516,9 @@ impl Subscription {
     /// Returns the completed `cause`, and the messages that need a letter. They stay unacknowledged until
     /// [`Self::finish_rejected`].
     pub(super) fn take_rejected(&mut self, cause: &Cause) -> Option<(Cause, Vec<Rejected>)> {
-        let Redelivery::Client(policy) = &self.redelivery else { return None };
+        let Redelivery::Client(policy) = &self.redelivery else {
+            return None;
+        };
         let describe = |arrival| {
             let entry = self.unacked.get(arrival)?;
             Some(Rejected {
@@ -470,7 +533,9 @@ impl Subscription {
 
     /// Returns the listener that the consumer belongs to, unless the broker knows it itself.
     pub(super) fn listener(&self) -> Option<&str> {
-        let Redelivery::Client(policy) = &self.redelivery else { return None };
+        let Redelivery::Client(policy) = &self.redelivery else {
+            return None;
+        };
         policy.listener.as_deref()
     }
 
@@ -492,7 +557,11 @@ impl Subscription {
     /// to send to the broker, and the messages' arrival numbers (their keys in `unacked`). When the
     /// transaction ends, pass the arrival numbers to [`Subscription::on_commit`] or
     /// [`Subscription::on_rollback`].
-    pub(super) fn settle_in_transaction(&mut self, first: u64, last: u64) -> (Vec<AckRange>, Vec<u64>) {
+    pub(super) fn settle_in_transaction(
+        &mut self,
+        first: u64,
+        last: u64,
+    ) -> (Vec<AckRange>, Vec<u64>) {
         let arrivals = self.take_numbers(first, last);
         // The messages occupy the broker's window until the transaction ends.
         self.in_progress += arrivals.len();
@@ -506,8 +575,9 @@ impl Subscription {
 
     pub(super) fn on_rollback(&mut self, arrivals: &[u64]) {
         self.extended = self.extended.saturating_sub(arrivals.len());
-        let restored =
-            arrivals.iter().filter_map(|arrival| Some((self.unacked.get(*arrival)?.number, *arrival)));
+        let restored = arrivals
+            .iter()
+            .filter_map(|arrival| Some((self.unacked.get(*arrival)?.number, *arrival)));
         self.numbers.insert_all(restored);
     }
 
@@ -533,7 +603,9 @@ impl Subscription {
         }
         // The recalled messages have not run, so their turns do not count.
         self.retries.end_delays(|| now, &mut self.ready);
-        let first = failed.first().and_then(|arrival| self.unacked.get(*arrival));
+        let first = failed
+            .first()
+            .and_then(|arrival| self.unacked.get(*arrival));
         self.is_postponed_next =
             first.is_some_and(|entry| entry.postponed_until.is_none()) && self.retries.has_turns();
         let Redelivery::Client(policy) = &self.redelivery else {
@@ -543,7 +615,9 @@ impl Subscription {
         let mut retained = Vec::new();
         let mut exhausted = Vec::new();
         for &arrival in &failed {
-            let Some(entry) = self.unacked.get_mut(arrival) else { continue };
+            let Some(entry) = self.unacked.get_mut(arrival) else {
+                continue;
+            };
             match entry.fail(policy, delay, cause, now) {
                 FailureOutcome::Exhausted => exhausted.push(arrival),
                 FailureOutcome::Counted(_) => retained.push(arrival),
@@ -575,7 +649,11 @@ impl Subscription {
         let ready: Vec<u64> = std::mem::take(&mut self.ready).into_iter().collect();
         self.untrack(&ready);
         self.untrack(failed);
-        Some(AckRange { first, last, count: failed.len() })
+        Some(AckRange {
+            first,
+            last,
+            count: failed.len(),
+        })
     }
 
     /// Returns the delayed messages that `request` selects, and applies its change to them. Also returns the ranges to
@@ -602,7 +680,9 @@ impl Subscription {
                 arrivals.push(arrival);
             }
         }
-        let Some(change) = &request.change else { return (retries, Vec::new()) };
+        let Some(change) = &request.change else {
+            return (retries, Vec::new());
+        };
         for &arrival in &arrivals {
             self.end_delay(arrival, now);
             if !matches!(change, RetryChange::RunNow) {
@@ -619,8 +699,12 @@ impl Subscription {
 
     /// Makes a delayed message ready.
     fn end_delay(&mut self, arrival: u64, now: Instant) {
-        let Some(entry) = self.unacked.get_mut(arrival) else { return };
-        let Some(due) = entry.not_before.take() else { return };
+        let Some(entry) = self.unacked.get_mut(arrival) else {
+            return;
+        };
+        let Some(due) = entry.not_before.take() else {
+            return;
+        };
         if let Some(postponed_until) = &mut entry.postponed_until {
             *postponed_until = now;
         }
@@ -650,7 +734,10 @@ impl Subscription {
         let last = if self.is_listener() {
             // ActiveMQ counts an attempt for every message up to this one. So the report ends
             // before the first message that has used none, even if a later message has failed.
-            self.unacked.iter().take_while(|(_, entry)| entry.was_delivered && !entry.is_spared).last()
+            self.unacked
+                .iter()
+                .take_while(|(_, entry)| entry.was_delivered && !entry.is_spared)
+                .last()
         } else {
             self.unacked.iter().rfind(|(_, entry)| entry.was_delivered)
         };
@@ -694,12 +781,14 @@ impl Subscription {
         if self.retries.holds_groups() {
             for &arrival in arrivals {
                 if let Some(entry) = self.unacked.get(arrival) {
-                    self.retries.end_postponement(arrival, &entry.message, &mut self.ready);
+                    self.retries
+                        .end_postponement(arrival, &entry.message, &mut self.ready);
                 }
             }
         }
         for run in arrivals.chunk_by(|a, b| a + 1 == *b) {
-            self.unacked.remove_where(run[0]..=run[run.len() - 1], |_, _| true);
+            self.unacked
+                .remove_where(run[0]..=run[run.len() - 1], |_, _| true);
         }
         self.extended = self.extended.saturating_sub(arrivals.len());
         ranges
@@ -708,11 +797,16 @@ impl Subscription {
     /// Groups the messages with the given arrival numbers into ack ranges. A range never spans an
     /// unacknowledged message that is not in `arrivals`.
     fn ranges(&self, arrivals: &[u64]) -> Vec<AckRange> {
-        let is_next =
-            |a: &u64, b: &u64| a + 1 == *b || (a < b && self.unacked.range(a + 1..=b - 1).next().is_none());
+        let is_next = |a: &u64, b: &u64| {
+            a + 1 == *b || (a < b && self.unacked.range(a + 1..=b - 1).next().is_none())
+        };
         let id_of = |arrival: Option<&u64>| Some(self.unacked.get(*arrival?)?.id.clone());
         let to_range = |run: &[u64]| {
-            Some(AckRange { first: id_of(run.first())?, last: id_of(run.last())?, count: run.len() })
+            Some(AckRange {
+                first: id_of(run.first())?,
+                last: id_of(run.last())?,
+                count: run.len(),
+            })
         };
         arrivals.chunk_by(is_next).filter_map(to_range).collect()
     }

@@ -63,7 +63,13 @@ impl Retries {
     }
 
     /// Keeps a message until `due`, and holds back `group` meanwhile.
-    pub(super) fn delay(&mut self, arrival: u64, entry: &UnackedMessage, group: Option<&str>, due: Instant) {
+    pub(super) fn delay(
+        &mut self,
+        arrival: u64,
+        entry: &UnackedMessage,
+        group: Option<&str>,
+        due: Instant,
+    ) {
         let takes_turns = entry.postponed_until.is_some();
         if let Some(id) = group {
             let group = self.groups.entry(id.to_owned()).or_default();
@@ -73,7 +79,14 @@ impl Retries {
             }
         }
         let bytes = charge(&entry.message);
-        self.delayed.insert((due, arrival), Delayed { group: group.map(str::to_owned), bytes, takes_turns });
+        self.delayed.insert(
+            (due, arrival),
+            Delayed {
+                group: group.map(str::to_owned),
+                bytes,
+                takes_turns,
+            },
+        );
         self.count += 1;
         self.bytes += bytes;
     }
@@ -83,7 +96,9 @@ impl Retries {
         if !self.holds_groups() {
             return false;
         }
-        let Some(group) = message.group_id().and_then(|id| self.groups.get_mut(id)) else { return false };
+        let Some(group) = message.group_id().and_then(|id| self.groups.get_mut(id)) else {
+            return false;
+        };
         if !group.holds_back(arrival) {
             return false;
         }
@@ -117,7 +132,9 @@ impl Retries {
 
     /// Moves the postponed message that has been due the longest to `ready`, if one is due.
     pub(super) fn give_turn(&mut self, ready: &mut BTreeSet<u64>) {
-        let Some(((_, arrival), delayed)) = self.turns.pop_first() else { return };
+        let Some(((_, arrival), delayed)) = self.turns.pop_first() else {
+            return;
+        };
         self.end_wait(arrival, delayed, ready);
     }
 
@@ -126,13 +143,21 @@ impl Retries {
         self.count -= 1;
         self.bytes -= delayed.bytes;
         if let Some(id) = delayed.group {
-            self.groups.get_mut(&id).expect("a group stays until its last delay ends").delayed -= 1;
+            self.groups
+                .get_mut(&id)
+                .expect("a group stays until its last delay ends")
+                .delayed -= 1;
             self.release_followers(&id, ready);
         }
     }
 
     /// Records that a message is settled or has failed. If it was postponed, the later ones of its group may continue.
-    pub(super) fn end_postponement(&mut self, arrival: u64, message: &Message, ready: &mut BTreeSet<u64>) {
+    pub(super) fn end_postponement(
+        &mut self,
+        arrival: u64,
+        message: &Message,
+        ready: &mut BTreeSet<u64>,
+    ) {
         if let Some(id) = message.group_id()
             && let Some(group) = self.groups.get_mut(id)
             && group.postponed.remove(&arrival)
@@ -147,7 +172,9 @@ impl Retries {
 
     /// Moves the messages that the group `id` no longer holds back to `ready`.
     fn release_followers(&mut self, id: &str, ready: &mut BTreeSet<u64>) {
-        let Some(group) = self.groups.get_mut(id) else { return };
+        let Some(group) = self.groups.get_mut(id) else {
+            return;
+        };
         if group.delayed > 0 {
             return;
         }

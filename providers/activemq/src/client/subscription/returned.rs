@@ -68,7 +68,9 @@ struct Key {
 
 impl Key {
     fn of(subscription: &Subscription, message: &Message) -> Option<Self> {
-        let Redelivery::Client(policy) = &subscription.redelivery else { return None };
+        let Redelivery::Client(policy) = &subscription.redelivery else {
+            return None;
+        };
         let headers = message.headers();
         Some(Self {
             listener: policy.listener.clone()?,

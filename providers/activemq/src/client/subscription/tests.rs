@@ -17,29 +17,59 @@ impl DispatchList {
         };
         let first = position(&range.first);
         let last = position(&range.last);
-        assert_eq!(last + 1 - first, range.count, "the range of {range:?} in {:?}", self.0);
+        assert_eq!(
+            last + 1 - first,
+            range.count,
+            "the range of {range:?} in {:?}",
+            self.0
+        );
         self.0.drain(first..=last);
     }
 }
 
 fn id(number: i64) -> MessageId {
-    MessageId { producer_sequence_id: number, broker_sequence_id: 100 + number, ..MessageId::default() }
+    MessageId {
+        producer_sequence_id: number,
+        broker_sequence_id: 100 + number,
+        ..MessageId::default()
+    }
 }
 
 fn new_subscription(flow: Flow, redelivery: Redelivery) -> Subscription {
     let destination = Destination::new(corriere_core::DestinationKind::Queue, "q");
     let consumer = ConsumerId::default();
-    Subscription::new(SubscriptionId(1), SessionId(1), consumer, destination, flow, redelivery)
+    Subscription::new(
+        SubscriptionId(1),
+        SessionId(1),
+        consumer,
+        destination,
+        flow,
+        redelivery,
+    )
 }
 
 fn windowed(prefetch: u32, extension: Option<u32>) -> Subscription {
-    let policy = RedeliveryPolicy::default().with_initial_delay(Duration::ZERO).with_delay(Duration::ZERO);
-    new_subscription(Flow::Window { prefetch, extension }, Redelivery::Client(policy))
+    let policy = RedeliveryPolicy::default()
+        .with_initial_delay(Duration::ZERO)
+        .with_delay(Duration::ZERO);
+    new_subscription(
+        Flow::Window {
+            prefetch,
+            extension,
+        },
+        Redelivery::Client(policy),
+    )
 }
 
 fn arrive(subscription: &mut Subscription, numbers: std::ops::RangeInclusive<i64>) {
     for number in numbers {
-        subscription.push(id(number), Message::from_text(number.to_string()), 0, Attempts::new(0), false);
+        subscription.push(
+            id(number),
+            Message::from_text(number.to_string()),
+            0,
+            Attempts::new(0),
+            false,
+        );
     }
 }
 
@@ -47,8 +77,18 @@ fn arrive(subscription: &mut Subscription, numbers: std::ops::RangeInclusive<i64
 fn delivered(subscription: &mut Subscription) -> Vec<(u64, String, u32, u32)> {
     std::iter::from_fn(|| subscription.next(Instant::now))
         .map(|dispatch| {
-            let text = dispatch.message.as_text().unwrap().unwrap_or_default().to_owned();
-            (dispatch.number, text, dispatch.delivery_count, dispatch.epoch)
+            let text = dispatch
+                .message
+                .as_text()
+                .unwrap()
+                .unwrap_or_default()
+                .to_owned();
+            (
+                dispatch.number,
+                text,
+                dispatch.delivery_count,
+                dispatch.epoch,
+            )
         })
         .collect()
 }
@@ -69,7 +109,10 @@ fn out_of_order_acks_produce_valid_ranges() {
         }
     }
     assert!(list.0.is_empty(), "{:?}", list.0);
-    assert!(subscription.settle(1, 10).is_empty(), "settled deliveries should be ignored");
+    assert!(
+        subscription.settle(1, 10).is_empty(),
+        "settled deliveries should be ignored"
+    );
     assert!(subscription.settle(7, 3).is_empty() && subscription.settle(0, u64::MAX).is_empty());
 }
 
@@ -84,12 +127,29 @@ fn released_messages_are_redelivered_in_their_original_order() {
         list.settle(&range);
     }
     let released = subscription.release(1, 3, None, &failure(), Instant::now());
-    assert_eq!(released.retained.iter().map(|range| range.count).sum::<usize>(), 2);
+    assert_eq!(
+        released
+            .retained
+            .iter()
+            .map(|range| range.count)
+            .sum::<usize>(),
+        2
+    );
     assert!(released.exhausted.is_empty() && released.returned.is_none());
     let redelivered = delivered(&mut subscription);
-    let texts: Vec<_> =
-        redelivered.iter().map(|(number, text, count, epoch)| (*number, &**text, *count, *epoch)).collect();
-    assert_eq!(texts, [(7, "1", 2, 1), (8, "3", 2, 1), (9, "5", 1, 1), (10, "6", 1, 1)]);
+    let texts: Vec<_> = redelivered
+        .iter()
+        .map(|(number, text, count, epoch)| (*number, &**text, *count, *epoch))
+        .collect();
+    assert_eq!(
+        texts,
+        [
+            (7, "1", 2, 1),
+            (8, "3", 2, 1),
+            (9, "5", 1, 1),
+            (10, "6", 1, 1)
+        ]
+    );
     // The application has been holding message 4 throughout.
     for range in subscription.settle(4, 10) {
         list.settle(&range);
@@ -99,16 +159,34 @@ fn released_messages_are_redelivered_in_their_original_order() {
 
 #[test]
 fn message_over_the_redelivery_limit_is_not_delivered_again() {
-    let policy =
-        RedeliveryPolicy::default().with_maximum_redeliveries(Some(1)).with_initial_delay(Duration::ZERO);
-    let mut subscription =
-        new_subscription(Flow::Window { prefetch: 5, extension: None }, Redelivery::Client(policy));
+    let policy = RedeliveryPolicy::default()
+        .with_maximum_redeliveries(Some(1))
+        .with_initial_delay(Duration::ZERO);
+    let mut subscription = new_subscription(
+        Flow::Window {
+            prefetch: 5,
+            extension: None,
+        },
+        Redelivery::Client(policy),
+    );
     arrive(&mut subscription, 1..=2);
     delivered(&mut subscription);
-    assert!(subscription.release(1, 1, None, &failure(), Instant::now()).exhausted.is_empty());
+    assert!(
+        subscription
+            .release(1, 1, None, &failure(), Instant::now())
+            .exhausted
+            .is_empty()
+    );
     assert_eq!(delivered(&mut subscription).len(), 2);
     let released = subscription.release(3, 3, None, &failure(), Instant::now());
-    assert_eq!(released.exhausted, [AckRange { first: id(1), last: id(1), count: 1 }]);
+    assert_eq!(
+        released.exhausted,
+        [AckRange {
+            first: id(1),
+            last: id(1),
+            count: 1
+        }]
+    );
     assert_eq!(delivered(&mut subscription), [(5, "2".to_owned(), 1, 2)]);
     assert_eq!(subscription.last_delivered(), -1);
 }
@@ -120,7 +198,12 @@ fn message_is_delayed_indefinitely_if_its_redelivery_deadline_overflows() {
     delivered(&mut subscription);
     let now = Instant::now();
     let released = subscription.release(1, 1, Some(Duration::MAX), &failure(), now);
-    assert!(released.due.iter().all(|due| *due > now + Duration::from_secs(1_000_000)));
+    assert!(
+        released
+            .due
+            .iter()
+            .all(|due| *due > now + Duration::from_secs(1_000_000))
+    );
     assert!(delivered(&mut subscription).is_empty());
     assert!(subscription.is_blocked());
 }
@@ -168,12 +251,26 @@ fn rollback_makes_deliveries_unacknowledged_again() {
 
 #[test]
 fn skipping_an_undelivered_message_does_not_mark_earlier_messages_as_delivered() {
-    let flow = Flow::BrokerManaged { drains: VecDeque::new(), is_browser: false };
+    let flow = Flow::BrokerManaged {
+        drains: VecDeque::new(),
+        is_browser: false,
+    };
     let mut subscription = new_subscription(flow, Redelivery::Broker);
     arrive(&mut subscription, 1..=4);
     delivered(&mut subscription);
-    assert_eq!(subscription.skip(3, 3), [AckRange { first: id(3), last: id(3), count: 1 }]);
-    assert_eq!(subscription.mark_delivered(2), 2, "earlier deliveries must still be reported to the broker");
+    assert_eq!(
+        subscription.skip(3, 3),
+        [AckRange {
+            first: id(3),
+            last: id(3),
+            count: 1
+        }]
+    );
+    assert_eq!(
+        subscription.mark_delivered(2),
+        2,
+        "earlier deliveries must still be reported to the broker"
+    );
     subscription.settle(1, 2);
     subscription.close();
     assert!(subscription.is_done());
@@ -198,19 +295,37 @@ fn last_delivered_sequence_id_ignores_prefetched_and_acknowledged_messages() {
 
 #[test]
 fn redelivery_request_invalidates_messages_that_were_dispatched_before_it() {
-    let flow = Flow::BrokerManaged { drains: VecDeque::new(), is_browser: false };
+    let flow = Flow::BrokerManaged {
+        drains: VecDeque::new(),
+        is_browser: false,
+    };
     let mut subscription = new_subscription(flow, Redelivery::Broker);
     arrive(&mut subscription, 1..=4);
     delivered(&mut subscription);
     subscription.settle(2, 2);
     let released = subscription.release(1, 3, None, &failure(), Instant::now());
-    assert_eq!(released.returned, Some(AckRange { first: id(1), last: id(3), count: 2 }));
+    assert_eq!(
+        released.returned,
+        Some(AckRange {
+            first: id(1),
+            last: id(3),
+            count: 2
+        })
+    );
     assert!(subscription.is_stale(0) && !subscription.is_stale(1));
-    assert!(delivered(&mut subscription).is_empty(), "the broker redispatches message 4");
+    assert!(
+        delivered(&mut subscription).is_empty(),
+        "the broker redispatches message 4"
+    );
     arrive(&mut subscription, 4..=4);
     assert_eq!(delivered(&mut subscription), [(5, "4".to_owned(), 1, 1)]);
     // An empty release is not sent, so the broker's epoch is unchanged and message 4 is redelivered locally.
-    assert_eq!(subscription.release(1, 3, None, &failure(), Instant::now()).returned, None);
+    assert_eq!(
+        subscription
+            .release(1, 3, None, &failure(), Instant::now())
+            .returned,
+        None
+    );
     assert!(!subscription.is_stale(1));
     assert_eq!(delivered(&mut subscription), [(6, "4".to_owned(), 1, 2)]);
 }
@@ -219,15 +334,21 @@ fn redelivery_request_invalidates_messages_that_were_dispatched_before_it() {
 fn followers_keep_out_of_the_window_until_their_postponed_message_is_settled() {
     let mut policy = RedeliveryPolicy::default();
     policy.scope = RetryScope::Group;
-    let mut subscription =
-        new_subscription(Flow::Window { prefetch: 1, extension: None }, Redelivery::Client(policy));
+    let mut subscription = new_subscription(
+        Flow::Window {
+            prefetch: 1,
+            extension: None,
+        },
+        Redelivery::Client(policy),
+    );
     let arrive_in_group = |subscription: &mut Subscription, number: i64| {
         let mut message = Message::from_text(number.to_string());
         message.set_property("JMSXGroupID", "tenant").unwrap();
         subscription.push(id(number), message, 0, Attempts::new(0), false);
     };
-    let texts =
-        |subscription: &mut Subscription| Vec::from_iter(delivered(subscription).into_iter().map(|it| it.1));
+    let texts = |subscription: &mut Subscription| {
+        Vec::from_iter(delivered(subscription).into_iter().map(|it| it.1))
+    };
     arrive_in_group(&mut subscription, 1);
     assert_eq!(texts(&mut subscription), ["1"]);
     let postponed = failure().with_kind(corriere_core::provider::CauseKind::Postponed);

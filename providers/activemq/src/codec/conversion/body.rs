@@ -14,7 +14,11 @@ use crate::codec::structures::{Message, MessageKind};
 
 /// Decodes the body of a wire message.
 pub(super) fn read(message: &Message, limits: ConversionLimits) -> Result<Body, ConversionError> {
-    let inflated = if message.compressed { inflate(message, limits)? } else { None };
+    let inflated = if message.compressed {
+        inflate(message, limits)?
+    } else {
+        None
+    };
     let content = inflated.as_ref().or(message.content.as_ref());
     match message.kind {
         MessageKind::Plain => match content.map_or(0, Bytes::len) {
@@ -22,12 +26,18 @@ pub(super) fn read(message: &Message, limits: ConversionLimits) -> Result<Body, 
             0 => Ok(Body::Empty),
             length => Err(ConversionError::UnexpectedBody { length }),
         },
-        MessageKind::Text => content.map_or(Ok(Body::Text(None)), read_text).map_err(ConversionError::Body),
+        MessageKind::Text => content
+            .map_or(Ok(Body::Text(None)), read_text)
+            .map_err(ConversionError::Body),
         MessageKind::Bytes => Ok(Body::Bytes(
-            content.map_or_else(BytesBody::default, |content| BytesBody::new(copy_if_small(content))),
+            content.map_or_else(BytesBody::default, |content| {
+                BytesBody::new(copy_if_small(content))
+            }),
         )),
         MessageKind::Object => Ok(Body::Object(
-            content.map_or_else(ObjectBody::default, |content| ObjectBody::new(copy_if_small(content))),
+            content.map_or_else(ObjectBody::default, |content| {
+                ObjectBody::new(copy_if_small(content))
+            }),
         )),
         MessageKind::Map => read_map(content, limits).map(Body::Map),
         MessageKind::Stream => read_stream(content, limits).map(Body::Stream),
@@ -53,7 +63,9 @@ pub(super) fn write(body: &Body, writer: &mut Writer<'_>) -> Result<(), EncodeEr
         Body::Bytes(body) => non_empty(body.as_bytes()).write(writer),
         Body::Object(body) => non_empty(body.as_bytes()).write(writer),
         Body::Map(body) if !body.is_empty() => {
-            let entries = body.iter().map(|(name, entry)| (name, value::from_core(entry)));
+            let entries = body
+                .iter()
+                .map(|(name, entry)| (name, value::from_core(entry)));
             writer.byte_array(|writer| write_map(body.len(), entries, writer))
         }
         Body::Stream(body) => {
@@ -98,12 +110,18 @@ fn read_map(content: Option<&Bytes>, limits: ConversionLimits) -> Result<MapBody
     };
     let map = PrimitiveMap::decode(content, PrimitiveLimits::with_memory(limits.memory));
     for (name, entry) in map.map_err(ConversionError::Body)?.unwrap_or_default().0 {
-        body.set_unchecked(name, value::to_core(entry).map_err(ConversionError::WriteBody)?);
+        body.set_unchecked(
+            name,
+            value::to_core(entry).map_err(ConversionError::WriteBody)?,
+        );
     }
     Ok(body)
 }
 
-fn read_stream(content: Option<&Bytes>, limits: ConversionLimits) -> Result<StreamBody, ConversionError> {
+fn read_stream(
+    content: Option<&Bytes>,
+    limits: ConversionLimits,
+) -> Result<StreamBody, ConversionError> {
     let mut body = StreamBody::new();
     let Some(content) = content else {
         return Ok(body);

@@ -9,7 +9,8 @@ use corriere_core::{DestinationError, DestinationKind};
 use super::ConversionError;
 use crate::codec::memo::{Memo, ShardedMemo, digest};
 use crate::codec::structures::{
-    ConnectionId, Destination, LocalTransactionId, MessageId, ProducerId, TransactionId, XaTransactionId,
+    ConnectionId, Destination, LocalTransactionId, MessageId, ProducerId, TransactionId,
+    XaTransactionId,
 };
 
 thread_local! {
@@ -27,21 +28,29 @@ impl MessageId {
         if let Some(id) = self.text_view_as_id() {
             return Ok(id);
         }
-        let producer = self.producer_id.as_ref().ok_or(ConversionError::NoProducer)?;
+        let producer = self
+            .producer_id
+            .as_ref()
+            .ok_or(ConversionError::NoProducer)?;
         let number = self.producer_sequence_id;
-        let sequence = u64::try_from(number)
-            .map_err(|_| ConversionError::Number { number: number.into(), object: "message" })?;
+        let sequence = u64::try_from(number).map_err(|_| ConversionError::Number {
+            number: number.into(),
+            object: "message",
+        })?;
         let format = || Ok(producer.to_string().into());
         let numbers = (producer.session_id.rotate_left(32) ^ producer.value).cast_unsigned();
         let digest = digest(producer.connection_id.as_bytes()) ^ numbers;
-        let producer = CORE_PRODUCERS
-            .with(|memo| memo.shard(digest).get(producer, producer.connection_id.len(), format));
+        let producer = CORE_PRODUCERS.with(|memo| {
+            memo.shard(digest)
+                .get(producer, producer.connection_id.len(), format)
+        });
         producer.map(|producer| corriere_core::MessageId::new(producer, sequence))
     }
 
     /// Returns the `JMSMessageID` if it differs from the id of the send.
     pub(super) fn preserved_id(&self) -> Option<Arc<str>> {
-        (self.text_view.is_some() && self.text_view_as_id().is_none()).then(|| self.to_string().into())
+        (self.text_view.is_some() && self.text_view_as_id().is_none())
+            .then(|| self.to_string().into())
     }
 
     /// Returns the id in `text_view` if the other fields do not identify the send: they are missing, or
@@ -50,7 +59,11 @@ impl MessageId {
         let text = self.text_view.as_deref()?;
         match &self.producer_id {
             None => self.to_string().parse().ok(),
-            Some(ProducerId { connection_id, session_id: 0, value: 0 }) => {
+            Some(ProducerId {
+                connection_id,
+                session_id: 0,
+                value: 0,
+            }) => {
                 let sequence = u64::try_from(self.producer_sequence_id).ok()?;
                 let id = corriere_core::MessageId::new(Arc::clone(connection_id), sequence);
                 (id.to_string() == text).then_some(id)
@@ -70,7 +83,9 @@ impl ConnectionId {
 
 impl From<&corriere_core::ConnectionId> for ConnectionId {
     fn from(id: &corriere_core::ConnectionId) -> Self {
-        Self { value: id.as_str().into() }
+        Self {
+            value: id.as_str().into(),
+        }
     }
 }
 
@@ -83,7 +98,10 @@ impl TransactionId {
         match self {
             Self::Local(id) => u64::try_from(id.value)
                 .map(corriere_core::TransactionId::Local)
-                .map_err(|_| ConversionError::Number { number: id.value.into(), object: "transaction" }),
+                .map_err(|_| ConversionError::Number {
+                    number: id.value.into(),
+                    object: "transaction",
+                }),
             Self::Xa(id) => Ok(corriere_core::TransactionId::Xa(id.to_core())),
         }
     }
@@ -102,7 +120,10 @@ impl TransactionId {
                     number: (*number).into(),
                     object: "transaction",
                 })?;
-                Ok(Self::Local(LocalTransactionId { value, connection_id: connection.clone() }))
+                Ok(Self::Local(LocalTransactionId {
+                    value,
+                    connection_id: connection.clone(),
+                }))
             }
             corriere_core::TransactionId::Xa(xid) => Ok(Self::Xa(xid.into())),
         }

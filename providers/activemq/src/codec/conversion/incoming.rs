@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use corriere_core::internal::{AdvisoryInternals, MessageInternals, PropertiesInternals};
-use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers, Priority, set_amqp_sections};
+use corriere_core::message::{
+    GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers, Priority, set_amqp_sections,
+};
 use corriere_core::schedule::JOB_ID;
 use corriere_core::{DeliveryMode, Properties, Timestamp, Value};
 
@@ -16,11 +18,16 @@ impl Message {
     ///
     /// # Errors
     /// Fails if the message is malformed, exceeds `limits` or cannot be represented as a core message.
-    pub fn to_core(&self, limits: ConversionLimits) -> Result<corriere_core::Message, ConversionError> {
+    pub fn to_core(
+        &self,
+        limits: ConversionLimits,
+    ) -> Result<corriere_core::Message, ConversionError> {
         let mut message = corriere_core::Message::new(body::read(self, limits)?);
         *message.headers_mut() = self.headers()?;
         self.add_properties(message.properties_mut_unchecked(), limits)?;
-        if let Some(Value::Bytes(sections)) = message.properties_mut_unchecked().remove(AMQP_SECTIONS) {
+        if let Some(Value::Bytes(sections)) =
+            message.properties_mut_unchecked().remove(AMQP_SECTIONS)
+        {
             set_amqp_sections(&mut message, Some(sections));
         }
         if let Some(advisory) = advisory::read(self, message.properties()) {
@@ -34,13 +41,20 @@ impl Message {
     pub fn unmapped_fields(&self) -> Vec<&'static str> {
         let id = self.message_id.as_ref();
         let id_producer = id.and_then(|id| id.producer_id.as_ref());
-        let another_producer = self.producer_id.is_some() && self.producer_id.as_ref() != id_producer;
+        let another_producer =
+            self.producer_id.is_some() && self.producer_id.as_ref() != id_producer;
         let fields = [
             ("producer_id", another_producer),
             ("transaction_id", self.transaction_id.is_some()),
             ("original_destination", self.original_destination.is_some()),
-            ("message_id.broker_sequence_id", id.is_some_and(|id| id.broker_sequence_id != 0)),
-            ("original_transaction_id", self.original_transaction_id.is_some()),
+            (
+                "message_id.broker_sequence_id",
+                id.is_some_and(|id| id.broker_sequence_id != 0),
+            ),
+            (
+                "original_transaction_id",
+                self.original_transaction_id.is_some(),
+            ),
             ("data_structure", self.data_structure.is_some()),
             ("target_consumer_id", self.target_consumer_id.is_some()),
             ("redelivery_counter", self.redelivery_counter != 0),
@@ -52,17 +66,28 @@ impl Message {
             ("broker_in_time", self.broker_in_time != 0),
             ("broker_out_time", self.broker_out_time != 0),
         ];
-        fields.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name).collect()
+        fields
+            .into_iter()
+            .filter(|(_, is_set)| *is_set)
+            .map(|(name, _)| name)
+            .collect()
     }
 
     fn headers(&self) -> Result<Headers, ConversionError> {
         let level = u8::try_from(self.priority.clamp(0, 9)).unwrap_or_default();
         let mut headers = Headers::default();
         headers.destination = to_core(self.destination.as_ref(), "destination")?;
-        headers.delivery_mode =
-            if self.persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        headers.delivery_mode = if self.persistent {
+            DeliveryMode::Persistent
+        } else {
+            DeliveryMode::NonPersistent
+        };
         headers.priority = Priority::new(level).unwrap_or_default();
-        headers.message_id = self.message_id.as_ref().map(MessageId::to_core).transpose()?;
+        headers.message_id = self
+            .message_id
+            .as_ref()
+            .map(MessageId::to_core)
+            .transpose()?;
         headers.preserved_id = self.message_id.as_ref().and_then(MessageId::preserved_id);
         headers.timestamp = to_timestamp(self.timestamp).unwrap_or_default();
         headers.expiration = to_timestamp(self.expiration);
@@ -77,10 +102,15 @@ impl Message {
         properties: &mut Properties,
         limits: ConversionLimits,
     ) -> Result<(), ConversionError> {
-        if let Some(marshalled) = self.marshalled_properties.as_ref().filter(|bytes| !bytes.is_empty()) {
+        if let Some(marshalled) = self
+            .marshalled_properties
+            .as_ref()
+            .filter(|bytes| !bytes.is_empty())
+        {
             thread_local!(static PROPERTIES: Memo<Vec<u8>, Properties> = const { Memo::new() });
             let decode = || decode_properties(marshalled, limits);
-            *properties = PROPERTIES.with(|memo| memo.get(&marshalled[..], marshalled.len(), decode))?;
+            *properties =
+                PROPERTIES.with(|memo| memo.get(&marshalled[..], marshalled.len(), decode))?;
         }
         if let Some(group) = &self.group_id {
             properties.set_unchecked(GROUP_ID, Value::String(group.clone()));
@@ -96,7 +126,10 @@ impl Message {
         if let Some(Ok(target)) = self.original_destination.as_ref().map(Destination::to_core)
             && properties.get(JOB_ID).is_some()
         {
-            properties.set_unchecked("dlqOriginalDestination", Value::String(target.to_string().into()));
+            properties.set_unchecked(
+                "dlqOriginalDestination",
+                Value::String(target.to_string().into()),
+            );
         }
         if self.jmsx_group_first_for_consumer {
             properties.set_unchecked(GROUP_FIRST, Value::Boolean(true));
@@ -117,16 +150,30 @@ impl MessageDispatch {
         limits: ConversionLimits,
     ) -> Result<Option<corriere_core::Message>, ConversionError> {
         let redeliveries = u32::try_from(self.redelivery_counter).unwrap_or(0);
-        let message = self.message.as_ref().map(|message| message.to_core(limits)).transpose()?;
+        let message = self
+            .message
+            .as_ref()
+            .map(|message| message.to_core(limits))
+            .transpose()?;
         Ok(message.map(|message| message.received(redeliveries + 1)))
     }
 }
 
-fn decode_properties(marshalled: &Bytes, limits: ConversionLimits) -> Result<Properties, ConversionError> {
+fn decode_properties(
+    marshalled: &Bytes,
+    limits: ConversionLimits,
+) -> Result<Properties, ConversionError> {
     let mut properties = Properties::default();
     let map = PrimitiveMap::decode(marshalled, PrimitiveLimits::with_memory(limits.memory));
-    for (name, property) in map.map_err(ConversionError::Properties)?.unwrap_or_default().0 {
-        properties.set_unchecked(name, value::to_core(property).map_err(ConversionError::WriteProperties)?);
+    for (name, property) in map
+        .map_err(ConversionError::Properties)?
+        .unwrap_or_default()
+        .0
+    {
+        properties.set_unchecked(
+            name,
+            value::to_core(property).map_err(ConversionError::WriteProperties)?,
+        );
     }
     Ok(properties)
 }
@@ -142,5 +189,8 @@ fn to_core(
 /// Converts milliseconds since the Unix epoch to a timestamp. Returns `None` if the value is zero or
 /// negative.
 fn to_timestamp(milliseconds: i64) -> Option<Timestamp> {
-    u64::try_from(milliseconds).ok().filter(|milliseconds| *milliseconds > 0).map(Timestamp)
+    u64::try_from(milliseconds)
+        .ok()
+        .filter(|milliseconds| *milliseconds > 0)
+        .map(Timestamp)
 }

@@ -26,7 +26,10 @@ pub struct Inflater {
 impl Inflater {
     /// Returns `None` if the body is not compressed. Like the Java client, this function ignores the `compressed`
     /// flag if the body is empty.
-    pub fn new(message: &Message, limits: ConversionLimits) -> Result<Option<Self>, ConversionError> {
+    pub fn new(
+        message: &Message,
+        limits: ConversionLimits,
+    ) -> Result<Option<Self>, ConversionError> {
         let mut content = match &message.content {
             Some(content) if message.compressed && !content.is_empty() => content.clone(),
             _ => return Ok(None),
@@ -36,16 +39,26 @@ impl Inflater {
         let mut declared = None;
         let mut end = maximum.saturating_add(1);
         if message.kind == MessageKind::Bytes {
-            let length = content.try_get_i32().map_err(|_| ConversionError::Compressed)?;
-            end = usize::try_from(length)
-                .map_err(|_| ConversionError::CompressedLength { declared: length, found: 0 })?;
+            let length = content
+                .try_get_i32()
+                .map_err(|_| ConversionError::Compressed)?;
+            end = usize::try_from(length).map_err(|_| ConversionError::CompressedLength {
+                declared: length,
+                found: 0,
+            })?;
             if end > maximum {
                 return Err(ConversionError::TooLarge { maximum });
             }
             declared = Some(length);
         }
         let decoder = ZlibDecoder::new(content.reader());
-        Ok(Some(Self { decoder, inflated: Vec::new(), declared, end, maximum }))
+        Ok(Some(Self {
+            decoder,
+            inflated: Vec::new(),
+            declared,
+            end,
+            maximum,
+        }))
     }
 
     /// Returns the size of the output so far.
@@ -60,19 +73,30 @@ impl Inflater {
         let wanted = max_bytes.min(self.end - length);
         // A large buffer still doubles, but not beyond the end. Otherwise it would be copied again to shrink it.
         if length > 0 && length + wanted > self.inflated.capacity() {
-            self.inflated.reserve_exact(length.max(wanted).min(self.end - length));
+            self.inflated
+                .reserve_exact(length.max(wanted).min(self.end - length));
         }
-        let read = self.decoder.by_ref().take(wanted as u64).read_to_end(&mut self.inflated);
+        let read = self
+            .decoder
+            .by_ref()
+            .take(wanted as u64)
+            .read_to_end(&mut self.inflated);
         let count = read.map_err(|_| ConversionError::Compressed)?;
         let found = self.inflated.len();
         if count == wanted && found < self.end {
             return Ok(None);
         }
         match self.declared {
-            Some(declared) if found < self.end => Err(ConversionError::CompressedLength { declared, found }),
-            _ if found > self.maximum => Err(ConversionError::TooLarge { maximum: self.maximum }),
+            Some(declared) if found < self.end => {
+                Err(ConversionError::CompressedLength { declared, found })
+            }
+            _ if found > self.maximum => Err(ConversionError::TooLarge {
+                maximum: self.maximum,
+            }),
             // The broker charges the body's length, so the body must not keep spare capacity.
-            _ => Ok(Some(std::mem::take(&mut self.inflated).into_boxed_slice().into())),
+            _ => Ok(Some(
+                std::mem::take(&mut self.inflated).into_boxed_slice().into(),
+            )),
         }
     }
 }

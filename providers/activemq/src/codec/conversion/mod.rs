@@ -19,16 +19,22 @@
 //! timestamp becomes 0. Outgoing bodies are never compressed.
 //!
 //! ```
-//! use corriere_core::{Body, Destination};
 //! use corriere_activemq::conversion::ConversionLimits;
 //! use corriere_activemq::structures::Message;
+//! use corriere_core::{Body, Destination};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut order = corriere_core::Message::new(Body::text("three of A-17"));
 //! order.headers_mut().destination = Some(Destination::queue("orders")?);
 //!
 //! let wire = Message::from_core(&order)?;
-//! assert_eq!(wire.destination.as_ref().map(ToString::to_string).as_deref(), Some("queue://orders"));
+//! assert_eq!(
+//!     wire.destination
+//!         .as_ref()
+//!         .map(ToString::to_string)
+//!         .as_deref(),
+//!     Some("queue://orders")
+//! );
 //! assert_eq!(wire.to_core(ConversionLimits::default())?, order);
 //! # Ok(())
 //! # }
@@ -64,7 +70,9 @@ pub struct ConversionLimits {
 impl Default for ConversionLimits {
     /// Returns a memory limit of 100 MiB, which equals the default maximum frame size.
     fn default() -> Self {
-        Self { memory: DEFAULT_MAXIMUM_FRAME_SIZE }
+        Self {
+            memory: DEFAULT_MAXIMUM_FRAME_SIZE,
+        }
     }
 }
 
@@ -76,7 +84,11 @@ const AMQP_SECTIONS: &str = "JMS_AMQP_SECTIONS";
 /// slice is returned without copying.
 fn copy_if_small(bytes: &Bytes) -> Bytes {
     const MIN_SHARED_BYTES: usize = 16 * 1024;
-    if bytes.len() < MIN_SHARED_BYTES { Bytes::copy_from_slice(bytes) } else { bytes.clone() }
+    if bytes.len() < MIN_SHARED_BYTES {
+        Bytes::copy_from_slice(bytes)
+    } else {
+        bytes.clone()
+    }
 }
 
 #[cfg(test)]

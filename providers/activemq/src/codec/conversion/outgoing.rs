@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::advisory::Advisory;
-use corriere_core::message::{FORWARDED_FROM, GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers, amqp_sections};
+use corriere_core::message::{
+    FORWARDED_FROM, GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers, amqp_sections,
+};
 use corriere_core::{Timestamp, Value};
 
 use super::{AMQP_SECTIONS, ConversionError, USER_ID, advisory, body, value};
@@ -46,8 +48,12 @@ pub struct Envelope {
 impl Envelope {
     /// Returns the default envelope of a message with this delivery count.
     pub fn new(delivery_count: u32) -> Self {
-        let redelivery_counter = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
-        Self { redelivery_counter, ..Self::default() }
+        let redelivery_counter =
+            i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
+        Self {
+            redelivery_counter,
+            ..Self::default()
+        }
     }
 }
 
@@ -84,7 +90,9 @@ impl WireFormat {
         envelope: &Envelope,
         target: &mut Vec<u8>,
     ) -> Result<(), EncodeError> {
-        self.encode_with("Message", target, |writer| write_message(message, envelope, writer))
+        self.encode_with("Message", target, |writer| {
+            write_message(message, envelope, writer)
+        })
     }
 
     /// Like [`WireFormat::encode`] for a [`MessageDispatch`].
@@ -133,26 +141,46 @@ fn write_message(
         (producer, _) => producer.write(writer).map_err(within("producer_id"))?,
     }
     write_destination(headers.destination.as_ref(), writer).map_err(within("destination"))?;
-    envelope.transaction_id.write(writer).map_err(within("transaction_id"))?;
+    envelope
+        .transaction_id
+        .write(writer)
+        .map_err(within("transaction_id"))?;
     write_destination(envelope.original_destination.as_ref(), writer)
         .map_err(within("original_destination"))?;
     match &id {
-        Some(id) => id.write(envelope.broker_sequence_id, writer).map_err(within("message_id"))?,
+        Some(id) => id
+            .write(envelope.broker_sequence_id, writer)
+            .map_err(within("message_id"))?,
         None => writer.null(),
     }
     writer.null(); // original_transaction_id
-    properties.group_id.write(writer).map_err(within("group_id"))?;
+    properties
+        .group_id
+        .write(writer)
+        .map_err(within("group_id"))?;
     writer.i32(properties.group_sequence);
-    headers.correlation_id.write(writer).map_err(within("correlation_id"))?;
+    headers
+        .correlation_id
+        .write(writer)
+        .map_err(within("correlation_id"))?;
     writer.flag(headers.is_persistent());
     // Zero would mean that the message never expires.
-    writer.i64(headers.expiration.map_or(0, |timestamp| milliseconds(timestamp).max(1)));
+    writer.i64(
+        headers
+            .expiration
+            .map_or(0, |timestamp| milliseconds(timestamp).max(1)),
+    );
     writer.u8(headers.priority.level());
     write_destination(headers.reply_to.as_ref(), writer).map_err(within("reply_to"))?;
     writer.i64(milliseconds(headers.timestamp));
-    headers.message_type.write(writer).map_err(within("message_type"))?;
+    headers
+        .message_type
+        .write(writer)
+        .map_err(within("message_type"))?;
     body::write(message.body(), writer).map_err(within("content"))?;
-    properties.write_marshalled(writer).map_err(within("marshalled_properties"))?;
+    properties
+        .write_marshalled(writer)
+        .map_err(within("marshalled_properties"))?;
     Advisory::from_message(message)
         .and_then(advisory::write)
         .write(writer)
@@ -162,7 +190,10 @@ fn write_message(
     writer.i32(envelope.redelivery_counter);
     writer.null(); // broker_path
     writer.i64(0); // arrival
-    properties.user_id.write(writer).map_err(within("user_id"))?;
+    properties
+        .user_id
+        .write(writer)
+        .map_err(within("user_id"))?;
     writer.flag(false); // received_by_df_bridge
     writer.flag(envelope.droppable);
     writer.null(); // cluster
@@ -185,16 +216,28 @@ impl<'a> WireId<'a> {
     /// Splits the id of a message. An id that is not in ActiveMQ's format is preserved in `text_view`, which
     /// OpenWire version 9 does not transmit.
     fn of(headers: &'a Headers) -> Result<Option<Self>, EncodeError> {
-        let Some(id) = &headers.message_id else { return Ok(None) };
+        let Some(id) = &headers.message_id else {
+            return Ok(None);
+        };
         let Ok(sequence) = i64::try_from(id.sequence) else {
-            return Err(EncodeError::new(EncodeErrorKind::Number { number: id.sequence }));
+            return Err(EncodeError::new(EncodeErrorKind::Number {
+                number: id.sequence,
+            }));
         };
         let preserved = headers.preserved_id.clone();
         Ok(Some(match ProducerIdRef::parse(&id.producer) {
-            Some(producer) => Self { text_view: preserved, producer, sequence },
+            Some(producer) => Self {
+                text_view: preserved,
+                producer,
+                sequence,
+            },
             None => Self {
                 text_view: preserved.or_else(|| Some(id.to_string().into())),
-                producer: ProducerIdRef { connection_id: &id.producer, value: 0, session_id: 0 },
+                producer: ProducerIdRef {
+                    connection_id: &id.producer,
+                    value: 0,
+                    session_id: 0,
+                },
                 sequence,
             },
         }))
@@ -229,7 +272,9 @@ impl<'a> WireProperties<'a> {
         for (name, property) in message.properties().iter() {
             match (name, property) {
                 (GROUP_ID, Value::String(group)) => wire.group_id = Some(Arc::clone(group)),
-                (GROUP_SEQUENCE, Value::Int(number)) if *number != 0 => wire.group_sequence = *number,
+                (GROUP_SEQUENCE, Value::Int(number)) if *number != 0 => {
+                    wire.group_sequence = *number
+                }
                 (USER_ID, Value::String(user)) => wire.user_id = Some(Arc::clone(user)),
                 (GROUP_FIRST, Value::Boolean(true)) => wire.is_group_first = true,
                 // The acceptor reports it in `original_destination`.
@@ -249,7 +294,10 @@ impl<'a> WireProperties<'a> {
             writer.null();
             return Ok(());
         }
-        let entries = self.marshalled.iter().map(|&(name, property)| (name, value::from_core(property)));
+        let entries = self
+            .marshalled
+            .iter()
+            .map(|&(name, property)| (name, value::from_core(property)));
         writer.byte_array(|writer| write_map(self.marshalled.len(), entries, writer))
     }
 }
@@ -270,7 +318,9 @@ fn write_destination(
     writer: &mut Writer<'_>,
 ) -> Result<(), EncodeError> {
     writer.flag(destination.is_some());
-    let Some(destination) = destination else { return Ok(()) };
+    let Some(destination) = destination else {
+        return Ok(());
+    };
     writer.u8(Destination::type_code(destination.kind()));
     writer.flag(true);
     writer.short_text(destination.name())

@@ -47,7 +47,9 @@ fn bodies() -> impl Strategy<Value = Body> {
         any::<Vec<u8>>().prop_map(|bytes| Body::Object(ObjectBody::new(bytes))),
         prop::collection::vec((texts(), values()), 0..5).prop_map(|entries| {
             let mut body = MapBody::new();
-            entries.into_iter().for_each(|(name, value)| body.set_unchecked(name, value));
+            entries
+                .into_iter()
+                .for_each(|(name, value)| body.set_unchecked(name, value));
             Body::Map(body)
         }),
         prop::collection::vec(values(), 0..5).prop_map(|items| {
@@ -201,14 +203,25 @@ fn compressed(body: Body) -> Message {
 #[test]
 fn all_body_types_are_decompressed() {
     let mut map = MapBody::new();
-    map.set("a", 1).unwrap().set("b", "x".repeat(10_000)).unwrap();
+    map.set("a", 1)
+        .unwrap()
+        .set("b", "x".repeat(10_000))
+        .unwrap();
     let mut stream = StreamBody::new();
     stream.push(1_i64).push("text");
     let object = Body::Object(ObjectBody::new("\u{ac}\u{ed}"));
-    let bodies =
-        [Body::text("grüße"), Body::bytes(vec![7; 50_000]), Body::Map(map), Body::Stream(stream), object];
+    let bodies = [
+        Body::text("grüße"),
+        Body::bytes(vec![7; 50_000]),
+        Body::Map(map),
+        Body::Stream(stream),
+        object,
+    ];
     for body in bodies {
-        assert_eq!(compressed(body.clone()).to_core(LIMITS).unwrap().body(), &body);
+        assert_eq!(
+            compressed(body.clone()).to_core(LIMITS).unwrap().body(),
+            &body
+        );
     }
     let empty = Message {
         kind: MessageKind::Bytes,
@@ -222,9 +235,16 @@ fn all_body_types_are_decompressed() {
 #[test]
 fn decompression_respects_memory_limit() {
     let limits = ConversionLimits { memory: 10_000 };
-    assert!(compressed(Body::bytes(vec![0; 10_000])).to_core(limits).is_ok());
+    assert!(
+        compressed(Body::bytes(vec![0; 10_000]))
+            .to_core(limits)
+            .is_ok()
+    );
     let bomb = compressed(Body::bytes(vec![0; 10_001]));
-    assert_eq!(bomb.to_core(limits), Err(ConversionError::TooLarge { maximum: 10_000 }));
+    assert_eq!(
+        bomb.to_core(limits),
+        Err(ConversionError::TooLarge { maximum: 10_000 })
+    );
 }
 
 #[test]
@@ -232,8 +252,15 @@ fn conversion_fails_if_the_compressed_body_is_corrupt() {
     let whole = compressed(Body::text("damaged"));
     let bytes = whole.content.clone().unwrap();
     for length in 1..bytes.len() {
-        let truncated = Message { content: Some(bytes.slice(..length)), ..whole.clone() };
-        assert_eq!(truncated.to_core(LIMITS), Err(ConversionError::Compressed), "{length} bytes");
+        let truncated = Message {
+            content: Some(bytes.slice(..length)),
+            ..whole.clone()
+        };
+        assert_eq!(
+            truncated.to_core(LIMITS),
+            Err(ConversionError::Compressed),
+            "{length} bytes"
+        );
     }
     let mut wrong_length = compressed(Body::bytes("four"));
     let mut bytes = wrong_length.content.take().unwrap().to_vec();
@@ -241,11 +268,17 @@ fn conversion_fails_if_the_compressed_body_is_corrupt() {
     wrong_length.content = Some(bytes.clone().into());
     assert_eq!(
         wrong_length.to_core(LIMITS),
-        Err(ConversionError::CompressedLength { declared: 5, found: 4 })
+        Err(ConversionError::CompressedLength {
+            declared: 5,
+            found: 4
+        })
     );
     bytes[0] = 0xff;
     wrong_length.content = Some(bytes.into());
-    assert!(matches!(wrong_length.to_core(LIMITS), Err(ConversionError::CompressedLength { found: 0, .. })));
+    assert!(matches!(
+        wrong_length.to_core(LIMITS),
+        Err(ConversionError::CompressedLength { found: 0, .. })
+    ));
 }
 
 /// The Java client compresses its whole buffer, including unused capacity, so the decompressed data can be
@@ -261,8 +294,14 @@ fn compressed_bytes_body_is_truncated_to_declared_length() {
 
 #[test]
 fn nested_maps_and_lists_round_trip() {
-    let list = Primitive::List(vec![Primitive::from(1), Primitive::Map(PrimitiveMap(Vec::new()))]);
-    let map = PrimitiveMap(vec![("list".into(), list.clone()), ("plain".into(), Primitive::from(1_i8))]);
+    let list = Primitive::List(vec![
+        Primitive::from(1),
+        Primitive::Map(PrimitiveMap(Vec::new())),
+    ]);
+    let map = PrimitiveMap(vec![
+        ("list".into(), list.clone()),
+        ("plain".into(), Primitive::from(1_i8)),
+    ]);
     let encoded = map.encode().unwrap();
     let sent = Message {
         kind: MessageKind::Map,
@@ -281,28 +320,63 @@ fn nested_maps_and_lists_round_trip() {
 #[test]
 fn byte_array_that_looks_like_an_encoded_list_round_trips_unchanged() {
     let wrapped = value::to_core(Primitive::List(Vec::new())).unwrap();
-    let Value::Bytes(forged) = wrapped else { panic!("{wrapped:?}") };
+    let Value::Bytes(forged) = wrapped else {
+        panic!("{wrapped:?}")
+    };
     let content = Primitive::encode_all([&Primitive::from(forged.clone())]).unwrap();
-    let sent = Message { kind: MessageKind::Stream, content: Some(content.clone()), ..Message::default() };
+    let sent = Message {
+        kind: MessageKind::Stream,
+        content: Some(content.clone()),
+        ..Message::default()
+    };
     let message = sent.to_core(LIMITS).unwrap();
     assert_eq!(Message::from_core(&message).unwrap().content, Some(content));
     let truncated = Value::Bytes(forged.slice(..forged.len() - 1));
-    assert_eq!((nested_value(&truncated), nested_value(&Value::from("text"))), (None, None));
+    assert_eq!(
+        (nested_value(&truncated), nested_value(&Value::from("text"))),
+        (None, None)
+    );
 }
 
 #[test]
 fn conversion_fails_for_content_that_a_core_message_cannot_represent() {
     let conversion_error = |message: Message| message.to_core(LIMITS).unwrap_err();
-    let queue = |name| Some(crate::structures::Destination::new(DestinationKind::Queue, name));
+    let queue = |name| {
+        Some(crate::structures::Destination::new(
+            DestinationKind::Queue,
+            name,
+        ))
+    };
     assert_eq!(
-        conversion_error(Message { kind: MessageKind::Blob, ..Message::default() }),
+        conversion_error(Message {
+            kind: MessageKind::Blob,
+            ..Message::default()
+        }),
         ConversionError::Blob
     );
-    let plain = Message { content: Some("x".into()), ..Message::default() };
-    assert_eq!(conversion_error(plain), ConversionError::UnexpectedBody { length: 1 });
+    let plain = Message {
+        content: Some("x".into()),
+        ..Message::default()
+    };
+    assert_eq!(
+        conversion_error(plain),
+        ConversionError::UnexpectedBody { length: 1 }
+    );
     for (field, message) in [
-        ("reply_to", Message { reply_to: queue("a,,b"), ..Message::default() }),
-        ("destination", Message { destination: queue("a.>.b"), ..Message::default() }),
+        (
+            "reply_to",
+            Message {
+                reply_to: queue("a,,b"),
+                ..Message::default()
+            },
+        ),
+        (
+            "destination",
+            Message {
+                destination: queue("a.>.b"),
+                ..Message::default()
+            },
+        ),
     ] {
         assert!(
             matches!(conversion_error(message), ConversionError::Destination { field: found, .. } if found == field)
@@ -313,15 +387,27 @@ fn conversion_fails_for_content_that_a_core_message_cannot_represent() {
         producer_id: Some(ProducerId::default()),
         ..MessageId::default()
     };
-    assert_eq!(negative.to_core(), Err(ConversionError::Number { number: -1, object: "message" }));
-    assert_eq!(MessageId::default().to_core(), Err(ConversionError::NoProducer));
+    assert_eq!(
+        negative.to_core(),
+        Err(ConversionError::Number {
+            number: -1,
+            object: "message"
+        })
+    );
+    assert_eq!(
+        MessageId::default().to_core(),
+        Err(ConversionError::NoProducer)
+    );
     // An unpaired surrogate, which Java strings can contain.
     let lone_surrogate = Message {
         kind: MessageKind::Text,
         content: Some(Bytes::from_static(b"\0\0\0\x03\xed\xa0\xbd")),
         ..Message::default()
     };
-    assert_eq!(lone_surrogate.to_core(LIMITS).unwrap().body(), &Body::text("\u{fffd}"));
+    assert_eq!(
+        lone_surrogate.to_core(LIMITS).unwrap().body(),
+        &Body::text("\u{fffd}")
+    );
 
     // The offset is relative to the body, not the frame.
     let truncated = Message {
@@ -335,8 +421,16 @@ fn conversion_fails_for_content_that_a_core_message_cannot_represent() {
     );
 
     assert_eq!(Message::default().unmapped_fields(), Vec::<&str>::new());
-    let set = Message { droppable: true, arrival: 1, original_destination: queue("a"), ..Message::default() };
-    assert_eq!(set.unmapped_fields(), ["original_destination", "arrival", "droppable"]);
+    let set = Message {
+        droppable: true,
+        arrival: 1,
+        original_destination: queue("a"),
+        ..Message::default()
+    };
+    assert_eq!(
+        set.unmapped_fields(),
+        ["original_destination", "arrival", "droppable"]
+    );
 }
 
 #[test]
@@ -349,8 +443,18 @@ fn out_of_range_headers_are_clamped() {
         ..Message::default()
     };
     let headers = out_of_range.to_core(LIMITS).unwrap().headers().clone();
-    assert_eq!((headers.priority.level(), headers.timestamp, headers.expiration), (9, Timestamp(0), None));
-    let low = Message { priority: -1, ..Message::default() };
+    assert_eq!(
+        (
+            headers.priority.level(),
+            headers.timestamp,
+            headers.expiration
+        ),
+        (9, Timestamp(0), None)
+    );
+    let low = Message {
+        priority: -1,
+        ..Message::default()
+    };
     assert_eq!(low.to_core(LIMITS).unwrap().headers().priority.level(), 0);
 }
 
@@ -358,8 +462,17 @@ fn out_of_range_headers_are_clamped() {
 fn null_text_differs_from_empty_text() {
     let text = |content: Option<&'static [u8]>| {
         let content = content.map(Bytes::from_static);
-        let message = Message { kind: MessageKind::Text, content, ..Message::default() };
-        message.to_core(LIMITS).unwrap().as_text().unwrap().map(str::to_owned)
+        let message = Message {
+            kind: MessageKind::Text,
+            content,
+            ..Message::default()
+        };
+        message
+            .to_core(LIMITS)
+            .unwrap()
+            .as_text()
+            .unwrap()
+            .map(str::to_owned)
     };
     assert_eq!((text(None), text(Some(b"\xff\xff\xff\xff"))), (None, None));
     assert_eq!(text(Some(b"\0\0\0\0")), Some(String::new()));
@@ -372,22 +485,41 @@ fn message_and_transaction_ids_round_trip() {
         message.headers_mut().message_id = Some(id);
         Message::from_core(&message).unwrap().message_id.unwrap()
     };
-    for text in ["ID:host-40123-1700000000000-1:1:1:1:1", "ID:4711-18c2-1:1:-1:42", "ID:odd:7", "ID:a:01:1:7"]
-    {
+    for text in [
+        "ID:host-40123-1700000000000-1:1:1:1:1",
+        "ID:4711-18c2-1:1:-1:42",
+        "ID:odd:7",
+        "ID:a:01:1:7",
+    ] {
         let id: corriere_core::MessageId = text.parse().unwrap();
         let converted = to_wire(id.clone());
-        assert_eq!((converted.to_string().as_str(), converted.to_core()), (text, Ok(id)));
+        assert_eq!(
+            (converted.to_string().as_str(), converted.to_core()),
+            (text, Ok(id))
+        );
     }
     // ActiveMQ allows a custom connection id prefix.
     let prefixed: MessageId = "shop-1:1:1:1:9".parse().unwrap();
     assert_eq!(to_wire(prefixed.to_core().unwrap()), prefixed);
 
-    let connection = ConnectionId { value: "ID:h-1:1".into() };
+    let connection = ConnectionId {
+        value: "ID:h-1:1".into(),
+    };
     let local = corriere_core::TransactionId::Local(7);
     let converted = TransactionId::from_core(&local, &connection).unwrap();
-    let expected = LocalTransactionId { value: 7, connection_id: connection.clone() };
-    assert_eq!((&converted, converted.to_core()), (&TransactionId::Local(expected), Ok(local)));
-    let xid = corriere_core::id::Xid { format: -1, global: "global".into(), branch: Bytes::new() };
+    let expected = LocalTransactionId {
+        value: 7,
+        connection_id: connection.clone(),
+    };
+    assert_eq!(
+        (&converted, converted.to_core()),
+        (&TransactionId::Local(expected), Ok(local))
+    );
+    let xid = corriere_core::id::Xid {
+        format: -1,
+        global: "global".into(),
+        branch: Bytes::new(),
+    };
     let distributed = corriere_core::TransactionId::Xa(xid);
     let converted = TransactionId::from_core(&distributed, &connection).unwrap();
     assert_eq!(converted.to_core(), Ok(distributed));
@@ -403,15 +535,30 @@ fn preserved_id_travels_beside_the_id_of_the_send_and_only_corriere_gets_amqp_se
     set_amqp_sections(&mut message, Some("sections".into()));
     let for_java = Message::from_core(&message).unwrap();
     let id = for_java.message_id.as_ref().unwrap();
-    assert_eq!((id.to_string().as_str(), id.producer_sequence_id), ("ID:shop:1:1:3", 7));
+    assert_eq!(
+        (id.to_string().as_str(), id.producer_sequence_id),
+        ("ID:shop:1:1:3", 7)
+    );
     assert_eq!(for_java.marshalled_properties, None);
-    let envelope = Envelope { keeps_amqp_sections: true, ..Envelope::default() };
+    let envelope = Envelope {
+        keeps_amqp_sections: true,
+        ..Envelope::default()
+    };
     let for_corriere = Message::with_envelope(&message, &envelope).unwrap();
-    assert_eq!(for_corriere.to_core(ConversionLimits::default()), Ok(message));
+    assert_eq!(
+        for_corriere.to_core(ConversionLimits::default()),
+        Ok(message)
+    );
 }
 
 #[test]
 fn plain_message_with_empty_content_has_no_body() {
-    let plain = Message { content: Some("".into()), ..Message::default() };
-    assert_eq!(body::read(&plain, ConversionLimits::default()), Ok(Body::Empty));
+    let plain = Message {
+        content: Some("".into()),
+        ..Message::default()
+    };
+    assert_eq!(
+        body::read(&plain, ConversionLimits::default()),
+        Ok(Body::Empty)
+    );
 }

@@ -22,8 +22,13 @@ pub fn nested_value(value: &Value) -> Option<Primitive> {
         return None;
     };
     let encoded = bytes.slice_ref(bytes.strip_prefix(NESTED_MARKER)?);
-    let mut values = Primitive::decode_all(&encoded, PrimitiveLimits::with_memory(usize::MAX)).ok()?;
-    if values.len() == 1 { values.pop() } else { None }
+    let mut values =
+        Primitive::decode_all(&encoded, PrimitiveLimits::with_memory(usize::MAX)).ok()?;
+    if values.len() == 1 {
+        values.pop()
+    } else {
+        None
+    }
 }
 
 pub(super) fn to_core(value: Primitive) -> Result<Value, EncodeError> {
@@ -33,7 +38,9 @@ pub(super) fn to_core(value: Primitive) -> Result<Value, EncodeError> {
         }
         nested @ (Primitive::Plain(Value::Bytes(_)) | Primitive::Map(_) | Primitive::List(_)) => {
             let encoded = Primitive::encode_all([&nested])?;
-            Ok(Value::Bytes(Bytes::from([NESTED_MARKER, &encoded].concat())))
+            Ok(Value::Bytes(Bytes::from(
+                [NESTED_MARKER, &encoded].concat(),
+            )))
         }
         Primitive::Plain(value) => Ok(value),
     }

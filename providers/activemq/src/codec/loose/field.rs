@@ -51,7 +51,11 @@ plain! {
 impl Field for Option<Arc<str>> {
     #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        if reader.flag()? { reader.short_text().map(Some) } else { Ok(None) }
+        if reader.flag()? {
+            reader.short_text().map(Some)
+        } else {
+            Ok(None)
+        }
     }
 
     #[inline]
@@ -70,7 +74,11 @@ impl Field for Option<Arc<str>> {
 impl Field for Arc<str> {
     #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        if reader.flag()? { reader.name() } else { Err(reader.error_at(1, DecodeErrorKind::Null)) }
+        if reader.flag()? {
+            reader.name()
+        } else {
+            Err(reader.error_at(1, DecodeErrorKind::Null))
+        }
     }
 
     #[inline]
@@ -145,7 +153,9 @@ impl<T: Nested> Field for Option<T> {
         if !T::accepts(data_type) {
             return Err(reader.error_at(1, T::type_mismatch(data_type)));
         }
-        reader.nested(|reader| T::read_as(data_type, reader)).map(Some)
+        reader
+            .nested(|reader| T::read_as(data_type, reader))
+            .map(Some)
     }
 
     #[inline]
@@ -186,7 +196,9 @@ impl<T: Nested> Field for Option<Vec<T>> {
             return Ok(());
         };
         writer.short_length(elements.len())?;
-        elements.iter().try_for_each(|element| element.write(writer))
+        elements
+            .iter()
+            .try_for_each(|element| element.write(writer))
     }
 
     #[cfg(test)]

@@ -47,7 +47,10 @@ pub(crate) trait Nested: Sized {
 
     /// Returns the decode error to report when `accepts` returns `false` for `data_type`.
     fn type_mismatch(data_type: u8) -> DecodeErrorKind {
-        DecodeErrorKind::UnexpectedType { found: data_type, expected: Self::NAME }
+        DecodeErrorKind::UnexpectedType {
+            found: data_type,
+            expected: Self::NAME,
+        }
     }
 
     /// Decodes the fields of a structure whose type code is `data_type`. The caller must have read the code

@@ -23,7 +23,12 @@ pub(crate) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(bytes: &'a Bytes, format: WireFormat) -> Self {
-        Self { bytes, rest: bytes, format, depth: 0 }
+        Self {
+            bytes,
+            rest: bytes,
+            format,
+            depth: 0,
+        }
     }
 
     pub(crate) fn version(&self) -> Version {
@@ -59,9 +64,13 @@ impl<'a> Reader<'a> {
     #[inline]
     fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
         let Some((taken, rest)) = self.rest.split_at_checked(length) else {
-            return Err(
-                self.error_at(0, DecodeErrorKind::Truncated { needed: length, remaining: self.remaining() })
-            );
+            return Err(self.error_at(
+                0,
+                DecodeErrorKind::Truncated {
+                    needed: length,
+                    remaining: self.remaining(),
+                },
+            ));
         };
         self.rest = rest;
         Ok(taken)
@@ -127,10 +136,15 @@ impl<'a> Reader<'a> {
     }
 
     /// Like [`Reader::length`], but returns `None` if the count is -1, which encodes null.
-    pub(crate) fn nullable_length(&mut self, min_item_bytes: usize) -> Result<Option<usize>, DecodeError> {
+    pub(crate) fn nullable_length(
+        &mut self,
+        min_item_bytes: usize,
+    ) -> Result<Option<usize>, DecodeError> {
         match self.i32()? {
             -1 => Ok(None),
-            length => self.check_length(i64::from(length), min_item_bytes, 4).map(Some),
+            length => self
+                .check_length(i64::from(length), min_item_bytes, 4)
+                .map(Some),
         }
     }
 
@@ -149,8 +163,14 @@ impl<'a> Reader<'a> {
     /// Like [`Self::text`], but reads text that is not UTF-8 as Latin-1, which has a character for every byte.
     pub(crate) fn text_or_latin1(&mut self, length: usize) -> Result<Arc<str>, DecodeError> {
         let bytes = self.take(length)?;
-        Ok(decode_text(bytes)
-            .unwrap_or_else(|| bytes.iter().copied().map(char::from).collect::<String>().into()))
+        Ok(decode_text(bytes).unwrap_or_else(|| {
+            bytes
+                .iter()
+                .copied()
+                .map(char::from)
+                .collect::<String>()
+                .into()
+        }))
     }
 
     /// Reads a string with a 16-bit length prefix.
@@ -177,7 +197,12 @@ impl<'a> Reader<'a> {
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<T, DecodeError> {
         if self.depth == MAXIMUM_DEPTH {
-            return Err(self.error_at(0, DecodeErrorKind::TooDeep { maximum: MAXIMUM_DEPTH }));
+            return Err(self.error_at(
+                0,
+                DecodeErrorKind::TooDeep {
+                    maximum: MAXIMUM_DEPTH,
+                },
+            ));
         }
         self.depth += 1;
         let result = read(self);
@@ -185,10 +210,16 @@ impl<'a> Reader<'a> {
         result
     }
 
-    fn check_length(&self, length: i64, min_item_bytes: usize, back: usize) -> Result<usize, DecodeError> {
+    fn check_length(
+        &self,
+        length: i64,
+        min_item_bytes: usize,
+        back: usize,
+    ) -> Result<usize, DecodeError> {
         let remaining = self.remaining();
-        let fits =
-            usize::try_from(length).ok().filter(|length| length.saturating_mul(min_item_bytes) <= remaining);
+        let fits = usize::try_from(length)
+            .ok()
+            .filter(|length| length.saturating_mul(min_item_bytes) <= remaining);
         fits.ok_or_else(|| self.error_at(back, DecodeErrorKind::Length { length, remaining }))
     }
 }
@@ -214,7 +245,8 @@ fn decode_irregular_text(bytes: &[u8]) -> Option<Arc<str>> {
             rest = after;
         }
         text.extend(
-            char::decode_utf16(surrogates.drain(..)).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)),
+            char::decode_utf16(surrogates.drain(..))
+                .map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)),
         );
         if let Some(after) = rest.strip_prefix(b"\xc0\x80") {
             text.push('\0');

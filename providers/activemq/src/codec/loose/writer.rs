@@ -17,7 +17,11 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(crate) fn new(target: &'a mut Vec<u8>, format: WireFormat) -> Self {
-        Self { target, format, depth: 0 }
+        Self {
+            target,
+            format,
+            depth: 0,
+        }
     }
 
     pub(crate) fn version(&self) -> Version {
@@ -98,7 +102,10 @@ impl<'a> Writer<'a> {
 
     /// Writes `length` as an `i16`. Fails if it does not fit.
     pub(crate) fn short_length(&mut self, length: usize) -> Result<(), EncodeError> {
-        let kind = EncodeErrorKind::Length { length, maximum: i16::MAX as usize };
+        let kind = EncodeErrorKind::Length {
+            length,
+            maximum: i16::MAX as usize,
+        };
         self.i16(i16::try_from(length).map_err(|_| EncodeError::new(kind))?);
         Ok(())
     }
@@ -106,7 +113,10 @@ impl<'a> Writer<'a> {
     /// Writes a string with a 16-bit length prefix.
     pub(crate) fn short_text(&mut self, text: &str) -> Result<(), EncodeError> {
         let length = modified_utf8::encoded_len(text);
-        self.u16(u16::try_from(length).map_err(|_| EncodeError::new(EncodeErrorKind::Text { length }))?);
+        self.u16(
+            u16::try_from(length)
+                .map_err(|_| EncodeError::new(EncodeErrorKind::Text { length }))?,
+        );
         self.text(text, length);
         Ok(())
     }
@@ -133,7 +143,9 @@ impl<'a> Writer<'a> {
         write: impl FnOnce(&mut Self) -> Result<(), EncodeError>,
     ) -> Result<(), EncodeError> {
         if self.depth == MAXIMUM_DEPTH {
-            return Err(EncodeError::new(EncodeErrorKind::TooDeep { maximum: MAXIMUM_DEPTH }));
+            return Err(EncodeError::new(EncodeErrorKind::TooDeep {
+                maximum: MAXIMUM_DEPTH,
+            }));
         }
         self.depth += 1;
         let result = write(self);
@@ -144,6 +156,9 @@ impl<'a> Writer<'a> {
 
 #[inline]
 fn checked_length(length: usize) -> Result<i32, EncodeError> {
-    let kind = EncodeErrorKind::Length { length, maximum: i32::MAX as usize };
+    let kind = EncodeErrorKind::Length {
+        length,
+        maximum: i32::MAX as usize,
+    };
     i32::try_from(length).map_err(|_| EncodeError::new(kind))
 }

@@ -61,7 +61,12 @@ impl PrimitiveLimits {
     /// Creates limits that restrict only total memory and nesting depth.
     #[must_use]
     pub fn with_memory(memory: usize) -> Self {
-        Self { entries: usize::MAX, bytes: usize::MAX, depth: Self::MAXIMUM_DEPTH, memory }
+        Self {
+            entries: usize::MAX,
+            bytes: usize::MAX,
+            depth: Self::MAXIMUM_DEPTH,
+            memory,
+        }
     }
 }
 
@@ -89,7 +94,11 @@ impl PrimitiveMap {
     /// Returns the value for `name`. If the name occurs more than once, returns the last value.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Primitive> {
-        self.0.iter().rev().find(|(key, _)| &**key == name).map(|(_, value)| value)
+        self.0
+            .iter()
+            .rev()
+            .find(|(key, _)| &**key == name)
+            .map(|(_, value)| value)
     }
 
     /// Appends an entry.
@@ -111,7 +120,9 @@ impl Primitive {
     ///
     /// # Errors
     /// See [`PrimitiveMap::encode`].
-    pub fn encode_all(values: impl IntoIterator<Item = impl Borrow<Self>>) -> Result<Bytes, EncodeError> {
+    pub fn encode_all(
+        values: impl IntoIterator<Item = impl Borrow<Self>>,
+    ) -> Result<Bytes, EncodeError> {
         write::all(values)
     }
 }

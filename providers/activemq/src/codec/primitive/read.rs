@@ -10,7 +10,10 @@ use crate::codec::error::{DecodeError, DecodeErrorKind};
 use crate::codec::format::WireFormat;
 use crate::codec::loose::Reader;
 
-pub(super) fn map(bytes: &Bytes, limits: PrimitiveLimits) -> Result<Option<PrimitiveMap>, DecodeError> {
+pub(super) fn map(
+    bytes: &Bytes,
+    limits: PrimitiveLimits,
+) -> Result<Option<PrimitiveMap>, DecodeError> {
     let mut decoder = Decoder::new(bytes, limits);
     let map = decoder.nested(Decoder::map)?;
     decoder.reader.finish()?;
@@ -35,7 +38,12 @@ struct Decoder<'a> {
 
 impl<'a> Decoder<'a> {
     fn new(bytes: &'a Bytes, limits: PrimitiveLimits) -> Self {
-        Self { reader: Reader::new(bytes, WireFormat::default()), limits, depth: 0, memory: 0 }
+        Self {
+            reader: Reader::new(bytes, WireFormat::default()),
+            limits,
+            depth: 0,
+            memory: 0,
+        }
     }
 
     fn map(&mut self) -> Result<Option<PrimitiveMap>, DecodeError> {
@@ -68,7 +76,9 @@ impl<'a> Decoder<'a> {
     fn value(&mut self) -> Result<Primitive, DecodeError> {
         self.charge(size_of::<Primitive>())?;
         Ok(match self.reader.u8()? {
-            11 => self.nested(Self::map)?.map_or(Primitive::Plain(Value::Null), Primitive::Map),
+            11 => self
+                .nested(Self::map)?
+                .map_or(Primitive::Plain(Value::Null), Primitive::Map),
             12 => Primitive::List(self.nested(Self::list)?),
             tag => Primitive::Plain(self.plain(tag)?),
         })
@@ -115,7 +125,12 @@ impl<'a> Decoder<'a> {
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<T, DecodeError> {
         if self.depth == self.limits.depth {
-            return Err(self.reader.error_at(1, DecodeErrorKind::TooDeep { maximum: self.limits.depth }));
+            return Err(self.reader.error_at(
+                1,
+                DecodeErrorKind::TooDeep {
+                    maximum: self.limits.depth,
+                },
+            ));
         }
         self.depth += 1;
         let result = read(self);
@@ -123,11 +138,23 @@ impl<'a> Decoder<'a> {
         result
     }
 
-    fn check_limit(&self, count: usize, unit: &'static str, maximum: usize) -> Result<(), DecodeError> {
+    fn check_limit(
+        &self,
+        count: usize,
+        unit: &'static str,
+        maximum: usize,
+    ) -> Result<(), DecodeError> {
         if count <= maximum {
             return Ok(());
         }
-        Err(self.reader.error_at(0, DecodeErrorKind::LimitExceeded { count, unit, maximum }))
+        Err(self.reader.error_at(
+            0,
+            DecodeErrorKind::LimitExceeded {
+                count,
+                unit,
+                maximum,
+            },
+        ))
     }
 
     /// Deducts `bytes` from the memory budget. Call this before allocating.

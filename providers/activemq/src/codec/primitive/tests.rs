@@ -4,11 +4,16 @@ use proptest::prelude::*;
 use super::*;
 use crate::codec::error::{DecodeErrorKind, EncodeErrorKind};
 
-const LIMITS: PrimitiveLimits =
-    PrimitiveLimits { entries: 1_000, bytes: 100_000, depth: 127, memory: 1_000_000 };
+const LIMITS: PrimitiveLimits = PrimitiveLimits {
+    entries: 1_000,
+    bytes: 100_000,
+    depth: 127,
+    memory: 1_000_000,
+};
 
 fn values() -> impl Strategy<Value = Primitive> {
-    let text = prop::collection::vec(any::<char>(), 0..12).prop_map(|text| String::from_iter(text).into());
+    let text =
+        prop::collection::vec(any::<char>(), 0..12).prop_map(|text| String::from_iter(text).into());
     let plain = prop_oneof![
         Just(Value::Null),
         any::<bool>().prop_map(Value::Boolean),
@@ -29,7 +34,10 @@ fn values() -> impl Strategy<Value = Primitive> {
             prop::collection::vec(inner.clone(), 0..4).prop_map(Primitive::List),
             prop::collection::vec((any::<String>(), inner), 0..4).prop_map(|entries| {
                 Primitive::Map(PrimitiveMap(
-                    entries.into_iter().map(|(name, value)| (name.into(), value)).collect(),
+                    entries
+                        .into_iter()
+                        .map(|(name, value)| (name.into(), value))
+                        .collect(),
                 ))
             }),
         ]
@@ -81,13 +89,25 @@ fn encoding_matches_known_bytes() {
         (b"\x07\x3f\xf8\0\0\0\0\0\0", Value::Double(1.5).into()),
         (b"\x08\x3f\xc0\0\0", Value::Float(1.5).into()),
         (b"\x09\0\x04a\xc0\x80b", Value::String("a\0b".into()).into()),
-        (b"\x0a\0\0\0\x02xy", Value::Bytes(Bytes::from_static(b"xy")).into()),
-        (b"\x0b\0\0\0\x01\0\x01k\0", Primitive::Map(PrimitiveMap(vec![("k".into(), Value::Null.into())]))),
-        (b"\x0c\0\0\0\x02\0\x02\x05", Primitive::List(vec![Value::Null.into(), Value::Byte(5).into()])),
+        (
+            b"\x0a\0\0\0\x02xy",
+            Value::Bytes(Bytes::from_static(b"xy")).into(),
+        ),
+        (
+            b"\x0b\0\0\0\x01\0\x01k\0",
+            Primitive::Map(PrimitiveMap(vec![("k".into(), Value::Null.into())])),
+        ),
+        (
+            b"\x0c\0\0\0\x02\0\x02\x05",
+            Primitive::List(vec![Value::Null.into(), Value::Byte(5).into()]),
+        ),
     ];
     for (bytes, value) in known {
         assert_eq!(Primitive::encode_all([&value]).unwrap(), bytes);
-        assert_eq!(Primitive::decode_all(&Bytes::from_static(bytes), LIMITS), Ok(vec![value]));
+        assert_eq!(
+            Primitive::decode_all(&Bytes::from_static(bytes), LIMITS),
+            Ok(vec![value])
+        );
     }
 }
 
@@ -100,10 +120,16 @@ fn strings_switch_to_the_long_encoding_at_the_same_length_as_in_java() {
         (9, 13),
         "threshold is in UTF-16 code units"
     );
-    assert_eq!((tag(&"😀".repeat(4_095)), tag(&"😀".repeat(4_096))), (9, 13));
+    assert_eq!(
+        (tag(&"😀".repeat(4_095)), tag(&"😀".repeat(4_096))),
+        (9, 13)
+    );
     let long = Primitive::from("名".repeat(70_000));
     let bytes = Primitive::encode_all([&long]).unwrap();
-    assert_eq!(Primitive::decode_all(&bytes, PrimitiveLimits::with_memory(1 << 20)), Ok(vec![long]));
+    assert_eq!(
+        Primitive::decode_all(&bytes, PrimitiveLimits::with_memory(1 << 20)),
+        Ok(vec![long])
+    );
 }
 
 #[test]
@@ -116,18 +142,31 @@ fn decoding_fails_on_an_invalid_length_or_type_tag() {
         (b"\x0d\xff\xff\xff\xfeabcd", -2, 4),
     ] {
         let found = offset_and_kind(Primitive::decode_all(&Bytes::from_static(bytes), LIMITS));
-        assert_eq!(found, (1, DecodeErrorKind::Length { length, remaining }), "{bytes:x?}");
+        assert_eq!(
+            found,
+            (1, DecodeErrorKind::Length { length, remaining }),
+            "{bytes:x?}"
+        );
     }
-    let found = offset_and_kind(Primitive::decode_all(&Bytes::from_static(b"\0\x0e"), LIMITS));
+    let found = offset_and_kind(Primitive::decode_all(
+        &Bytes::from_static(b"\0\x0e"),
+        LIMITS,
+    ));
     assert_eq!(found, (1, DecodeErrorKind::UnknownTag { tag: 14 }));
-    let found = offset_and_kind(PrimitiveMap::decode(&Bytes::from_static(b"\0\0\0\0\0"), LIMITS));
+    let found = offset_and_kind(PrimitiveMap::decode(
+        &Bytes::from_static(b"\0\0\0\0\0"),
+        LIMITS,
+    ));
     assert_eq!(found, (4, DecodeErrorKind::Trailing { remaining: 1 }));
 }
 
 #[test]
 fn nesting_depth_is_limited_when_encoding_and_decoding() {
-    let nested =
-        |depth| (0..depth).fold(Primitive::Plain(Value::Null), |value, _| Primitive::List(vec![value]));
+    let nested = |depth| {
+        (0..depth).fold(Primitive::Plain(Value::Null), |value, _| {
+            Primitive::List(vec![value])
+        })
+    };
     let bytes = Primitive::encode_all([&nested(127)]).unwrap();
     assert_eq!(Primitive::decode_all(&bytes, LIMITS), Ok(vec![nested(127)]));
     let kind = Primitive::encode_all([&nested(128)]).unwrap_err().kind;
@@ -142,13 +181,26 @@ fn decoding_fails_if_many_small_values_together_exceed_the_memory_limit() {
     let nulls = Bytes::from(vec![0; 100_000]);
     let limits = PrimitiveLimits::with_memory(50_000);
     let kind = Primitive::decode_all(&nulls, limits).unwrap_err().kind;
-    assert!(matches!(kind, DecodeErrorKind::LimitExceeded { unit: "bytes of memory", maximum: 50_000, .. }));
+    assert!(matches!(
+        kind,
+        DecodeErrorKind::LimitExceeded {
+            unit: "bytes of memory",
+            maximum: 50_000,
+            ..
+        }
+    ));
 }
 
 #[test]
 fn map_decoder_accepts_a_null_map_and_keeps_the_last_value_of_a_duplicate_key() {
-    assert_eq!(PrimitiveMap::decode(&Bytes::from_static(b"\xff\xff\xff\xff"), LIMITS), Ok(None));
+    assert_eq!(
+        PrimitiveMap::decode(&Bytes::from_static(b"\xff\xff\xff\xff"), LIMITS),
+        Ok(None)
+    );
     let duplicated = Bytes::from_static(b"\0\0\0\x02\0\x01k\x02\x01\0\x01k\x02\x02");
     let map = PrimitiveMap::decode(&duplicated, LIMITS).unwrap().unwrap();
-    assert_eq!((map.get("k"), map.get("j")), (Some(&Primitive::from(2_i8)), None));
+    assert_eq!(
+        (map.get("k"), map.get("j")),
+        (Some(&Primitive::from(2_i8)), None)
+    );
 }

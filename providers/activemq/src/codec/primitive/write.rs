@@ -20,14 +20,22 @@ pub(super) fn map(
 ) -> Result<Bytes, EncodeError> {
     const TYPICAL_BYTES: usize = 128;
     let mut bytes = Vec::with_capacity(TYPICAL_BYTES);
-    write_map(count, entries, &mut Writer::new(&mut bytes, WireFormat::default()))?;
+    write_map(
+        count,
+        entries,
+        &mut Writer::new(&mut bytes, WireFormat::default()),
+    )?;
     Ok(bytes.into())
 }
 
-pub(super) fn all(values: impl IntoIterator<Item = impl Borrow<Primitive>>) -> Result<Bytes, EncodeError> {
+pub(super) fn all(
+    values: impl IntoIterator<Item = impl Borrow<Primitive>>,
+) -> Result<Bytes, EncodeError> {
     let mut bytes = Vec::new();
     let mut writer = Writer::new(&mut bytes, WireFormat::default());
-    values.into_iter().try_for_each(|value| write(value.borrow(), &mut writer, 0))?;
+    values
+        .into_iter()
+        .try_for_each(|value| write(value.borrow(), &mut writer, 0))?;
     Ok(bytes.into())
 }
 
@@ -64,7 +72,9 @@ fn write(value: &Primitive, writer: &mut Writer<'_>, depth: usize) -> Result<(),
             writer.u8(12);
             writer.length(values.len())?;
             let depth = next_depth(depth)?;
-            values.iter().try_for_each(|value| write(value, writer, depth))?;
+            values
+                .iter()
+                .try_for_each(|value| write(value, writer, depth))?;
         }
     }
     Ok(())
@@ -104,10 +114,15 @@ fn write_plain(value: &Value, writer: &mut Writer<'_>) -> Result<(), EncodeError
 
 fn is_big(text: &str) -> bool {
     // Check the byte length first: it is cheap, and an upper bound on the UTF-16 length.
-    text.len() >= BIG_STRING_UNITS && text.encode_utf16().take(BIG_STRING_UNITS).count() == BIG_STRING_UNITS
+    text.len() >= BIG_STRING_UNITS
+        && text.encode_utf16().take(BIG_STRING_UNITS).count() == BIG_STRING_UNITS
 }
 
 fn next_depth(depth: usize) -> Result<usize, EncodeError> {
     let maximum = PrimitiveLimits::MAXIMUM_DEPTH;
-    if depth < maximum { Ok(depth + 1) } else { Err(EncodeError::new(EncodeErrorKind::TooDeep { maximum })) }
+    if depth < maximum {
+        Ok(depth + 1)
+    } else {
+        Err(EncodeError::new(EncodeErrorKind::TooDeep { maximum }))
+    }
 }

@@ -3,7 +3,8 @@
 use corriere_core::provider::Password;
 
 use super::{
-    BrokerId, ConnectionId, Destination, DestinationOperation, ProducerId, SessionId, Structure, Text,
+    BrokerId, ConnectionId, Destination, DestinationOperation, ProducerId, SessionId, Structure,
+    Text,
 };
 use crate::codec::loose::describe;
 

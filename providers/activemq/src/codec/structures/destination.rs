@@ -34,7 +34,10 @@ impl Destination {
     /// Creates a destination without validating its name.
     #[must_use]
     pub fn new(kind: DestinationKind, physical_name: &str) -> Self {
-        Self { kind, physical_name: physical_name.into() }
+        Self {
+            kind,
+            physical_name: physical_name.into(),
+        }
     }
 
     pub(crate) fn type_code(kind: DestinationKind) -> u8 {
@@ -53,10 +56,14 @@ impl Destination {
     /// Each member has the same kind as the composite unless its name has a prefix, such as `topic://` in
     /// `orders,topic://prices`.
     pub fn elements(&self) -> impl Iterator<Item = Self> {
-        self.physical_name.split(',').map(str::trim).filter(|name| !name.is_empty()).map(|name| {
-            let (kind, name) = DestinationKind::split(name).unwrap_or((self.kind, name));
-            Self::new(kind, name)
-        })
+        self.physical_name
+            .split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty())
+            .map(|name| {
+                let (kind, name) = DestinationKind::split(name).unwrap_or((self.kind, name));
+                Self::new(kind, name)
+            })
     }
 
     /// Returns the id of the connection that owns this temporary destination. The id is parsed from the
@@ -70,7 +77,12 @@ impl Destination {
 
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.kind.scheme(), Escaped(&self.physical_name))
+        write!(
+            f,
+            "{}://{}",
+            self.kind.scheme(),
+            Escaped(&self.physical_name)
+        )
     }
 }
 
@@ -82,10 +94,14 @@ impl Nested for Destination {
     }
 
     fn read_as(data_type: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let kind = kind_of(data_type).ok_or_else(|| reader.error_at(1, Self::type_mismatch(data_type)))?;
+        let kind =
+            kind_of(data_type).ok_or_else(|| reader.error_at(1, Self::type_mismatch(data_type)))?;
         let physical_name =
             Field::read(reader).map_err(|error: DecodeError| error.within("physical_name"))?;
-        Ok(Self { kind, physical_name })
+        Ok(Self {
+            kind,
+            physical_name,
+        })
     }
 
     fn data_type(&self) -> u8 {
@@ -93,17 +109,24 @@ impl Nested for Destination {
     }
 
     fn write_fields(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
-        self.physical_name.write(writer).map_err(|error| error.within("physical_name"))
+        self.physical_name
+            .write(writer)
+            .map_err(|error| error.within("physical_name"))
     }
 
     #[cfg(test)]
     fn sample_any(source: &mut crate::codec::sample::Source) -> Self {
-        Self { kind: KINDS[source.below(KINDS.len())], physical_name: source.text() }
+        Self {
+            kind: KINDS[source.below(KINDS.len())],
+            physical_name: source.text(),
+        }
     }
 }
 
 fn kind_of(data_type: u8) -> Option<DestinationKind> {
-    KINDS.get(usize::from(data_type.checked_sub(FIRST_TYPE_CODE)?)).copied()
+    KINDS
+        .get(usize::from(data_type.checked_sub(FIRST_TYPE_CODE)?))
+        .copied()
 }
 
 #[cfg(test)]
@@ -122,15 +145,31 @@ mod tests {
 
     #[test]
     fn composite_destination_is_split_into_its_queues_and_topics() {
-        let advisories = Destination::new(DestinationKind::Topic, "A.TempQueue, A.TempTopic,,queue://orders");
-        let elements: Vec<_> = advisories.elements().map(|element| element.to_string()).collect();
-        assert_eq!(elements, ["topic://A.TempQueue", "topic://A.TempTopic", "queue://orders"]);
+        let advisories = Destination::new(
+            DestinationKind::Topic,
+            "A.TempQueue, A.TempTopic,,queue://orders",
+        );
+        let elements: Vec<_> = advisories
+            .elements()
+            .map(|element| element.to_string())
+            .collect();
+        assert_eq!(
+            elements,
+            [
+                "topic://A.TempQueue",
+                "topic://A.TempTopic",
+                "queue://orders"
+            ]
+        );
     }
 
     #[test]
     fn owning_connection_is_parsed_from_the_name_of_a_temporary_destination() {
         let temporary = Destination::new(DestinationKind::TemporaryQueue, "ID:host-1-2-3:1:7");
         assert_eq!(temporary.owner(), Some("ID:host-1-2-3:1"));
-        assert_eq!(Destination::new(DestinationKind::Queue, "ID:host-1-2-3:1:7").owner(), None);
+        assert_eq!(
+            Destination::new(DestinationKind::Queue, "ID:host-1-2-3:1:7").owner(),
+            None
+        );
     }
 }

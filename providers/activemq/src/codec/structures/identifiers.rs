@@ -87,13 +87,23 @@ impl fmt::Display for SessionId {
 
 impl fmt::Display for ConsumerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", Escaped(&self.connection_id), self.session_id, self.value)
+        write!(
+            f,
+            "{}:{}:{}",
+            Escaped(&self.connection_id),
+            self.session_id,
+            self.value
+        )
     }
 }
 
 impl fmt::Display for ProducerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.connection_id, self.session_id, self.value)
+        write!(
+            f,
+            "{}:{}:{}",
+            self.connection_id, self.session_id, self.value
+        )
     }
 }
 
@@ -121,9 +131,18 @@ impl FromStr for ProducerId {
     /// Parses `<connection>:<session>:<producer>`. Numbers such as `+7` or `007` are rejected, so that a
     /// parsed id always formats back to the same string.
     fn from_str(text: &str) -> Result<Self, IdentifierError> {
-        let ProducerIdRef { connection_id, value, session_id } = ProducerIdRef::parse(text)
-            .ok_or(IdentifierError { expected: "<connection>:<session>:<producer>" })?;
-        Ok(Self { connection_id: connection_id.into(), value, session_id })
+        let ProducerIdRef {
+            connection_id,
+            value,
+            session_id,
+        } = ProducerIdRef::parse(text).ok_or(IdentifierError {
+            expected: "<connection>:<session>:<producer>",
+        })?;
+        Ok(Self {
+            connection_id: connection_id.into(),
+            value,
+            session_id,
+        })
     }
 }
 
@@ -139,7 +158,11 @@ impl<'a> ProducerIdRef<'a> {
     pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let (session, value) = split_number(text)?;
         let (connection_id, session_id) = split_number(session)?;
-        Some(Self { connection_id, value, session_id })
+        Some(Self {
+            connection_id,
+            value,
+            session_id,
+        })
     }
 }
 
@@ -150,9 +173,15 @@ impl FromStr for MessageId {
     /// formats back to the same string.
     fn from_str(text: &str) -> Result<Self, IdentifierError> {
         let parts = split_number(text).and_then(|(producer, producer_sequence_id)| {
-            Some(Self { producer_id: Some(producer.parse().ok()?), producer_sequence_id, ..Self::default() })
+            Some(Self {
+                producer_id: Some(producer.parse().ok()?),
+                producer_sequence_id,
+                ..Self::default()
+            })
         });
-        parts.ok_or(IdentifierError { expected: "<producer>:<sequence>" })
+        parts.ok_or(IdentifierError {
+            expected: "<producer>:<sequence>",
+        })
     }
 }
 
@@ -167,7 +196,11 @@ fn parse_canonical(text: &str) -> Option<i64> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     // Reject `+7`, `007` and `-0`.
     let is_canonical = text == "0" || !digits.starts_with(['+', '0']);
-    if is_canonical { text.parse().ok() } else { None }
+    if is_canonical {
+        text.parse().ok()
+    } else {
+        None
+    }
 }
 
 /// The error returned when a string is not a valid OpenWire identifier.
@@ -191,8 +224,14 @@ mod tests {
         let producer: ProducerId = "a:-9223372036854775808:0".parse().unwrap();
         assert_eq!((producer.session_id, producer.value), (i64::MIN, 0));
         let id: MessageId = "ID:host-1:1:1:1:42".parse().unwrap();
-        assert_eq!((id.producer_sequence_id, id.to_string()), (42, "ID:host-1:1:1:1:42".to_owned()));
-        let with_text_view = MessageId { text_view: Some("amqp-7".into()), ..id };
+        assert_eq!(
+            (id.producer_sequence_id, id.to_string()),
+            (42, "ID:host-1:1:1:1:42".to_owned())
+        );
+        let with_text_view = MessageId {
+            text_view: Some("amqp-7".into()),
+            ..id
+        };
         assert_eq!(with_text_view.to_string(), "ID:amqp-7");
     }
 

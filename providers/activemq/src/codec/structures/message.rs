@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use super::{BrokerId, ConsumerId, Destination, MessageId, ProducerId, Structure, Text, TransactionId};
+use super::{
+    BrokerId, ConsumerId, Destination, MessageId, ProducerId, Structure, Text, TransactionId,
+};
 use crate::codec::error::{DecodeError, EncodeError};
 use crate::codec::loose::{Fields, Nested, Reader, Writer, describe};
 
@@ -133,7 +135,9 @@ impl MessageKind {
 }
 
 fn kind_of(data_type: u8) -> Option<MessageKind> {
-    KINDS.get(usize::from(data_type.checked_sub(FIRST_TYPE_CODE)?)).copied()
+    KINDS
+        .get(usize::from(data_type.checked_sub(FIRST_TYPE_CODE)?))
+        .copied()
 }
 
 impl Nested for Message {
@@ -148,7 +152,8 @@ impl Nested for Message {
     }
 
     fn read_boxed(data_type: u8, reader: &mut Reader<'_>) -> Result<Box<Self>, DecodeError> {
-        let kind = kind_of(data_type).ok_or_else(|| reader.error_at(1, Self::type_mismatch(data_type)))?;
+        let kind =
+            kind_of(data_type).ok_or_else(|| reader.error_at(1, Self::type_mismatch(data_type)))?;
         let mut message = Box::new(Self::read_all(reader)?);
         message.kind = kind;
         if kind == MessageKind::Blob {
@@ -174,7 +179,8 @@ impl Nested for Message {
     fn sample_any(source: &mut crate::codec::sample::Source) -> Self {
         let mut message = Self::sample_all(source);
         message.kind = KINDS[source.below(KINDS.len())];
-        message.blob = (message.kind == MessageKind::Blob).then(|| Box::new(Blob::sample_all(source)));
+        message.blob =
+            (message.kind == MessageKind::Blob).then(|| Box::new(Blob::sample_all(source)));
         message
     }
 }
@@ -213,7 +219,10 @@ mod tests {
     #[test]
     fn each_message_kind_has_its_own_type_code() {
         for (index, kind) in KINDS.into_iter().enumerate() {
-            let message = Message { kind, ..Message::default() };
+            let message = Message {
+                kind,
+                ..Message::default()
+            };
             assert_eq!(usize::from(message.data_type()), 23 + index);
             assert_eq!(kind_of(message.data_type()), Some(kind));
         }

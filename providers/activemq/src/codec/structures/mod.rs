@@ -29,8 +29,8 @@ pub use connection::{
     ConnectionInfo, DestinationInfo, ProducerInfo, RemoveInfo, RemoveSubscriptionInfo, SessionInfo,
 };
 pub use control::{
-    ConnectionControl, ConnectionError, ConsumerControl, ControlCommand, FlushCommand, KeepAliveInfo,
-    LastPartialCommand, PartialCommand, ProducerAck, ReplayCommand, ShutdownInfo,
+    ConnectionControl, ConnectionError, ConsumerControl, ControlCommand, FlushCommand,
+    KeepAliveInfo, LastPartialCommand, PartialCommand, ProducerAck, ReplayCommand, ShutdownInfo,
 };
 pub use destination::Destination;
 pub use dispatch::{MessageAck, MessageDispatch, MessageDispatchNotification, MessagePull};

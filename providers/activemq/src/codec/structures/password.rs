@@ -13,7 +13,9 @@ impl Field for Option<Password> {
     }
 
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
-        self.as_ref().map(|Password(text)| Arc::clone(text)).write(writer)
+        self.as_ref()
+            .map(|Password(text)| Arc::clone(text))
+            .write(writer)
     }
 
     #[cfg(test)]
@@ -30,8 +32,14 @@ mod tests {
 
     #[test]
     fn debug_output_redacts_password() {
-        let info = ConnectionInfo { password: Some(Password("secret".into())), ..ConnectionInfo::default() };
+        let info = ConnectionInfo {
+            password: Some(Password("secret".into())),
+            ..ConnectionInfo::default()
+        };
         assert!(!format!("{info:?}").contains("secret"));
-        assert_eq!(info.password.as_ref().map(|Password(text)| &**text), Some("secret"));
+        assert_eq!(
+            info.password.as_ref().map(|Password(text)| &**text),
+            Some("secret")
+        );
     }
 }

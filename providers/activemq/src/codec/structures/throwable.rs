@@ -105,14 +105,21 @@ impl Throwable {
     /// Creates a `Throwable` with the given Java exception class and message.
     #[must_use]
     pub fn new(exception: JavaException, message: impl Into<Arc<str>>) -> Self {
-        Self { class: exception.class().into(), message: Some(message.into()), ..Self::default() }
+        Self {
+            class: exception.class().into(),
+            message: Some(message.into()),
+            ..Self::default()
+        }
     }
 
     /// Creates an `XAException`. The XA error code is appended to the exception message, because clients
     /// parse it from there.
     #[must_use]
     pub fn xa_error(code: i32, message: &str) -> Self {
-        Self::new(JavaException::Xa, format!("{message} {XA_ERROR_CODE}{code}"))
+        Self::new(
+            JavaException::Xa,
+            format!("{message} {XA_ERROR_CODE}{code}"),
+        )
     }
 
     /// Returns the `JavaException` variant for this exception's class name, or `None` if the class is not
@@ -125,7 +132,12 @@ impl Throwable {
     /// Parses the XA error code from the end of the exception message. Returns `None` if there is no code.
     #[must_use]
     pub fn xa_error_code(&self) -> Option<i32> {
-        self.message.as_deref()?.rsplit_once(XA_ERROR_CODE)?.1.parse().ok()
+        self.message
+            .as_deref()?
+            .rsplit_once(XA_ERROR_CODE)?
+            .1
+            .parse()
+            .ok()
     }
 }
 
@@ -134,7 +146,12 @@ impl Field for Option<Throwable> {
         let mut chain = Vec::new();
         while reader.flag()? {
             if chain.len() > MAXIMUM_CAUSES {
-                return Err(reader.error_at(1, DecodeErrorKind::TooDeep { maximum: MAXIMUM_CAUSES }));
+                return Err(reader.error_at(
+                    1,
+                    DecodeErrorKind::TooDeep {
+                        maximum: MAXIMUM_CAUSES,
+                    },
+                ));
             }
             chain.push(read_one(reader)?);
             if !reader.stack_traces() {
@@ -142,8 +159,12 @@ impl Field for Option<Throwable> {
             }
         }
         let innermost_first = chain.into_iter().rev();
-        Ok(innermost_first
-            .fold(None, |cause, throwable| Some(Throwable { cause: cause.map(Box::new), ..throwable })))
+        Ok(innermost_first.fold(None, |cause, throwable| {
+            Some(Throwable {
+                cause: cause.map(Box::new),
+                ..throwable
+            })
+        }))
     }
 
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
@@ -160,7 +181,9 @@ impl Field for Option<Throwable> {
             next = throwable.cause.as_deref();
         }
         if next.is_some() {
-            return Err(EncodeError::new(EncodeErrorKind::TooDeep { maximum: MAXIMUM_CAUSES }));
+            return Err(EncodeError::new(EncodeErrorKind::TooDeep {
+                maximum: MAXIMUM_CAUSES,
+            }));
         }
         writer.flag(false);
         Ok(())
@@ -170,7 +193,11 @@ impl Field for Option<Throwable> {
     fn sample(source: &mut crate::codec::sample::Source) -> Self {
         let mut throwable = None;
         for _ in 0..source.below(if source.stack_traces() { 4 } else { 2 }) {
-            let stack = if source.stack_traces() { source.below(3) } else { 0 };
+            let stack = if source.stack_traces() {
+                source.below(3)
+            } else {
+                0
+            };
             throwable = Some(Throwable {
                 class: source.text(),
                 message: Field::sample(source),
@@ -194,15 +221,29 @@ fn read_one(reader: &mut Reader<'_>) -> Result<Throwable, DecodeError> {
             stack_trace.push(element.map_err(|error| error.within("stack_trace"))?);
         }
     }
-    Ok(Throwable { class, message, stack_trace, cause: None })
+    Ok(Throwable {
+        class,
+        message,
+        stack_trace,
+        cause: None,
+    })
 }
 
 fn write_one(throwable: &Throwable, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
-    throwable.class.write(writer).map_err(|error| error.within("class"))?;
-    throwable.message.write(writer).map_err(|error| error.within("message"))?;
+    throwable
+        .class
+        .write(writer)
+        .map_err(|error| error.within("class"))?;
+    throwable
+        .message
+        .write(writer)
+        .map_err(|error| error.within("message"))?;
     if writer.stack_traces() {
         writer.short_length(throwable.stack_trace.len())?;
-        throwable.stack_trace.iter().try_for_each(|element| element.write_all(writer))?;
+        throwable
+            .stack_trace
+            .iter()
+            .try_for_each(|element| element.write_all(writer))?;
     }
     Ok(())
 }
@@ -214,16 +255,34 @@ mod tests {
     #[test]
     fn xa_error_code_round_trips() {
         let error = Throwable::xa_error(-7, "the resource manager is gone");
-        assert_eq!(error.message.as_deref(), Some("the resource manager is gone xaErrorCode:-7"));
-        assert_eq!((error.xa_error_code(), error.exception()), (Some(-7), Some(JavaException::Xa)));
-        assert_eq!(Throwable::new(JavaException::Jms, "no").xa_error_code(), None);
+        assert_eq!(
+            error.message.as_deref(),
+            Some("the resource manager is gone xaErrorCode:-7")
+        );
+        assert_eq!(
+            (error.xa_error_code(), error.exception()),
+            (Some(-7), Some(JavaException::Xa))
+        );
+        assert_eq!(
+            Throwable::new(JavaException::Jms, "no").xa_error_code(),
+            None
+        );
     }
 
     #[test]
     fn recognises_javax_and_jakarta_class_names() {
-        for class in ["javax.jms.InvalidSelectorException", "jakarta.jms.InvalidSelectorException"] {
-            assert_eq!(JavaException::of_class(class), Some(JavaException::InvalidSelector));
+        for class in [
+            "javax.jms.InvalidSelectorException",
+            "jakarta.jms.InvalidSelectorException",
+        ] {
+            assert_eq!(
+                JavaException::of_class(class),
+                Some(JavaException::InvalidSelector)
+            );
         }
-        assert_eq!(JavaException::of_class("javax.script.ScriptEngineManager"), None);
+        assert_eq!(
+            JavaException::of_class("javax.script.ScriptEngineManager"),
+            None
+        );
     }
 }

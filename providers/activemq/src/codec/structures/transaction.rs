@@ -114,7 +114,10 @@ impl fmt::Display for TransactionId {
 }
 
 fn hexadecimal(f: &mut fmt::Formatter<'_>, bytes: Option<&[u8]>) -> fmt::Result {
-    bytes.unwrap_or_default().iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    bytes
+        .unwrap_or_default()
+        .iter()
+        .try_for_each(|byte| write!(f, "{byte:02x}"))
 }
 
 #[cfg(test)]
@@ -123,8 +126,13 @@ mod tests {
 
     #[test]
     fn transaction_ids_are_displayed_with_a_tx_or_xid_prefix() {
-        let connection_id = ConnectionId { value: "ID:host-1:1".into() };
-        let local = TransactionId::Local(LocalTransactionId { value: 7, connection_id });
+        let connection_id = ConnectionId {
+            value: "ID:host-1:1".into(),
+        };
+        let local = TransactionId::Local(LocalTransactionId {
+            value: 7,
+            connection_id,
+        });
         assert_eq!(local.to_string(), "TX:ID:host-1:1:7");
         let distributed = TransactionId::Xa(XaTransactionId {
             format_id: 86,

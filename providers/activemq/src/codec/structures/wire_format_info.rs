@@ -24,15 +24,23 @@ impl WireFormatInfo {
     /// its properties.
     pub const MAXIMUM_FRAME_SIZE: usize = 128 * 1024;
 
-    const LIMITS: PrimitiveLimits =
-        PrimitiveLimits { entries: 64, bytes: 512, depth: 1, memory: Self::MAXIMUM_FRAME_SIZE };
+    const LIMITS: PrimitiveLimits = PrimitiveLimits {
+        entries: 64,
+        bytes: 512,
+        depth: 1,
+        memory: Self::MAXIMUM_FRAME_SIZE,
+    };
 
     /// Creates a `WireFormatInfo` with the given version and properties.
     ///
     /// # Errors
     /// Fails if a property cannot be encoded.
     pub fn new(version: i32, properties: &PrimitiveMap) -> Result<Self, EncodeError> {
-        Ok(Self { magic: Magic, version, marshalled_properties: Some(properties.encode()?) })
+        Ok(Self {
+            magic: Magic,
+            version,
+            marshalled_properties: Some(properties.encode()?),
+        })
     }
 
     /// Decodes the properties.
@@ -46,7 +54,11 @@ impl WireFormatInfo {
         };
         PrimitiveMap::decode(bytes, Self::LIMITS)
             .map(Option::unwrap_or_default)
-            .map_err(|error| error.within("marshalled_properties").within("WireFormatInfo"))
+            .map_err(|error| {
+                error
+                    .within("marshalled_properties")
+                    .within("WireFormatInfo")
+            })
     }
 }
 

@@ -122,7 +122,11 @@ impl Ledger {
     /// Passes the offsets below `offset`, which have no records because of compaction, retention or transactions.
     pub(super) fn advance(&mut self, offset: i64) {
         self.next = self.next.max(offset);
-        while self.settled_ahead.front().is_some_and(|range| range.end <= self.next) {
+        while self
+            .settled_ahead
+            .front()
+            .is_some_and(|range| range.end <= self.next)
+        {
             self.settled_ahead.pop_front();
         }
     }
@@ -132,7 +136,10 @@ impl Ledger {
     pub(super) fn detect_replacement(&mut self, offset: i64, timestamp: u64) -> bool {
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
         let is_replaced = timestamp > self.latest_settled_timestamp
-            && self.settled_ahead.iter().any(|range| range.contains(&offset));
+            && self
+                .settled_ahead
+                .iter()
+                .any(|range| range.contains(&offset));
         if is_replaced {
             self.settled_ahead.clear();
             self.retries.retain(|offset, _| *offset < self.next);
@@ -148,7 +155,11 @@ impl Ledger {
 
     pub(super) fn offer(&mut self, offset: i64) -> Admission {
         self.advance(offset);
-        if self.settled_ahead.front().is_some_and(|range| range.contains(&offset)) {
+        if self
+            .settled_ahead
+            .front()
+            .is_some_and(|range| range.contains(&offset))
+        {
             self.advance(offset + 1);
             return Admission::Skip;
         }
@@ -169,7 +180,10 @@ impl Ledger {
         self.reserved_bits += self.reservation_at(self.unsettled.len() - 1);
         self.advance(offset + 1);
         let retry = self.retries.get(&offset).copied().unwrap_or_default();
-        Admission::Deliver { retry, is_redelivered: retry.failures > 0 || offset < self.delivered_end }
+        Admission::Deliver {
+            retry,
+            is_redelivered: retry.failures > 0 || offset < self.delivered_end,
+        }
     }
 
     /// Returns `true` if a commit could not describe every outcome of a further record.
@@ -195,7 +209,11 @@ impl Ledger {
 
     pub(super) fn settle(&mut self, offset: i64) {
         let is_oldest = self.unsettled.front() == Some(&offset);
-        let found = if is_oldest { Ok(0) } else { self.unsettled.binary_search(&offset) };
+        let found = if is_oldest {
+            Ok(0)
+        } else {
+            self.unsettled.binary_search(&offset)
+        };
         if let Ok(index) = found {
             self.reserved_bits -= self.reservation_at(index) + self.reservation_at(index + 1);
             self.unsettled.remove(index);
@@ -214,7 +232,10 @@ impl Ledger {
             self.retries.entry(*offset).or_default().failures = *failures;
         }
         self.attempt.take_if(|attempt| held.contains_key(attempt));
-        let first_running = self.unsettled.iter().find(|offset| !held.contains_key(offset));
+        let first_running = self
+            .unsettled
+            .iter()
+            .find(|offset| !held.contains_key(offset));
         if first_running.copied().unwrap_or(self.next) >= self.suspect_end {
             self.crashes = 0;
         }
@@ -240,20 +261,24 @@ impl Ledger {
         if self.is_isolating() {
             return self.attempt != self.committed.attempt;
         }
-        self.committed
-            .claim
-            .is_none_or(|claim| claim - self.next < self.claim_records() / 2 && self.claim() > claim)
+        self.committed.claim.is_none_or(|claim| {
+            claim - self.next < self.claim_records() / 2 && self.claim() > claim
+        })
     }
 
     /// Returns `true` if no commit lets another record through before a running one is settled.
     pub(super) fn awaits_settlement(&self) -> bool {
-        self.is_full() || (self.unexplained_crashes() >= 2 && self.running() >= self.claim_records().max(1))
+        self.is_full()
+            || (self.unexplained_crashes() >= 2 && self.running() >= self.claim_records().max(1))
     }
 
     /// Returns what to commit, or `None` if nothing has changed.
     pub(super) fn checkpoint(&self) -> Option<Checkpoint> {
-        let checkpoint =
-            Checkpoint { claim: Some(self.claim()), attempt: self.attempt, ..self.final_checkpoint() };
+        let checkpoint = Checkpoint {
+            claim: Some(self.claim()),
+            attempt: self.attempt,
+            ..self.final_checkpoint()
+        };
         (checkpoint != self.committed).then_some(checkpoint)
     }
 
@@ -261,12 +286,23 @@ impl Ledger {
     pub(super) fn final_checkpoint(&self) -> Checkpoint {
         let offset = self.watermark();
         let gap_ends = self.unsettled.iter().skip(1).chain([&self.next]);
-        let gaps = self.unsettled.iter().zip(gap_ends).map(|(unsettled, end)| unsettled + 1..*end);
-        let ahead = self.settled_ahead.iter().map(|range| range.start.max(self.next)..range.end);
+        let gaps = self
+            .unsettled
+            .iter()
+            .zip(gap_ends)
+            .map(|(unsettled, end)| unsettled + 1..*end);
+        let ahead = self
+            .settled_ahead
+            .iter()
+            .map(|range| range.start.max(self.next)..range.end);
         let mut checkpoint = Checkpoint {
             offset,
             settled: Vec::new(),
-            retries: self.retries.range(offset..).map(|(offset, retry)| (*offset, *retry)).collect(),
+            retries: self
+                .retries
+                .range(offset..)
+                .map(|(offset, retry)| (*offset, *retry))
+                .collect(),
             claim: None,
             attempt: None,
             crashes: self.unexplained_crashes(),
@@ -293,7 +329,11 @@ impl Ledger {
     }
 
     fn unexplained_crashes(&self) -> u32 {
-        if self.crashes > 0 && self.watermark() < self.suspect_end { self.crashes } else { 0 }
+        if self.crashes > 0 && self.watermark() < self.suspect_end {
+            self.crashes
+        } else {
+            0
+        }
     }
 
     fn claim_records(&self) -> i64 {
@@ -306,7 +346,11 @@ impl Ledger {
     }
 
     fn claim(&self) -> i64 {
-        let running = if self.unexplained_crashes() == 2 { self.running() } else { 0 };
+        let running = if self.unexplained_crashes() == 2 {
+            self.running()
+        } else {
+            0
+        };
         // Records may already have been delivered under the previous claim.
         (self.next + (self.claim_records() - running).max(0)).max(self.committed.claim.unwrap_or(0))
     }

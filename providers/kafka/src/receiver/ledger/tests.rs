@@ -55,11 +55,15 @@ impl World {
     fn apply(&mut self, step: Step) {
         match step {
             Step::Offer => self.offer(),
-            Step::Settle(index) if !self.running.is_empty() => self.settle(index.index(self.running.len())),
+            Step::Settle(index) if !self.running.is_empty() => {
+                self.settle(index.index(self.running.len()))
+            }
             Step::Settle(_) => {}
             Step::StartCommit => self.commit = self.ledger.checkpoint(),
             Step::StoreCommit { is_confirmed } => {
-                let Some(checkpoint) = self.commit.take() else { return };
+                let Some(checkpoint) = self.commit.take() else {
+                    return;
+                };
                 self.store(&checkpoint);
                 if is_confirmed {
                     self.ledger.on_commit(checkpoint);
@@ -76,11 +80,22 @@ impl World {
     }
 
     fn offer(&mut self) {
-        let Some(&offset) = self.log.range(self.ledger.next_offset()..).next() else { return };
+        let Some(&offset) = self.log.range(self.ledger.next_offset()..).next() else {
+            return;
+        };
         match self.ledger.offer(offset) {
-            Admission::Deliver { retry, is_redelivered } => {
-                assert!(self.seen.insert(offset) || is_redelivered, "{offset} is repeated without the flag");
-                assert!(!self.released.contains(&offset), "{offset} is repeated after a clean release");
+            Admission::Deliver {
+                retry,
+                is_redelivered,
+            } => {
+                assert!(
+                    self.seen.insert(offset) || is_redelivered,
+                    "{offset} is repeated without the flag"
+                );
+                assert!(
+                    !self.released.contains(&offset),
+                    "{offset} is repeated after a clean release"
+                );
                 self.running.push((offset, retry.failures));
             }
             Admission::Skip => assert!(self.settled.contains(&offset), "{offset} is lost"),
@@ -97,7 +112,11 @@ impl World {
     }
 
     fn store(&mut self, checkpoint: &Checkpoint) {
-        assert!(self.log.range(..checkpoint.offset).all(|offset| self.settled.contains(offset)));
+        assert!(
+            self.log
+                .range(..checkpoint.offset)
+                .all(|offset| self.settled.contains(offset))
+        );
         self.stored = Checkpoint::parse(checkpoint.offset, &checkpoint.to_metadata());
     }
 
@@ -122,19 +141,39 @@ impl World {
 
 #[test]
 fn log_end_that_is_learnt_after_the_takeover_clears_the_later_records() {
-    let mut ledger =
-        Ledger::take_over(Checkpoint { claim: Some(16), crashes: 2, ..Checkpoint::default() }, None);
+    let mut ledger = Ledger::take_over(
+        Checkpoint {
+            claim: Some(16),
+            crashes: 2,
+            ..Checkpoint::default()
+        },
+        None,
+    );
     ledger.on_log_end(2);
     assert!(ledger.is_isolating());
     ledger.advance(2);
     ledger.on_commit(ledger.checkpoint().unwrap());
-    assert_eq!(ledger.offer(2), Admission::Deliver { retry: Retry::default(), is_redelivered: false });
+    assert_eq!(
+        ledger.offer(2),
+        Admission::Deliver {
+            retry: Retry::default(),
+            is_redelivered: false
+        }
+    );
 }
 
 #[test]
 fn suspect_that_awaits_a_retry_does_not_keep_the_others_isolated() {
-    let previous = Checkpoint { claim: Some(2), crashes: 2, ..Checkpoint::default() };
-    let mut world = World { log: (0..10).collect(), stored: previous, ..World::default() };
+    let previous = Checkpoint {
+        claim: Some(2),
+        crashes: 2,
+        ..Checkpoint::default()
+    };
+    let mut world = World {
+        log: (0..10).collect(),
+        stored: previous,
+        ..World::default()
+    };
     world.take_over();
     world.fetch();
     assert_eq!(world.running, [(0, 0)]);
@@ -144,7 +183,16 @@ fn suspect_that_awaits_a_retry_does_not_keep_the_others_isolated() {
     world.settle(1);
     world.ledger.set_held(&held);
     assert!(!world.ledger.has_suspects());
-    assert_eq!(world.ledger.final_checkpoint().retries, [(0, Retry { failures: 1, due: 0 })]);
+    assert_eq!(
+        world.ledger.final_checkpoint().retries,
+        [(
+            0,
+            Retry {
+                failures: 1,
+                due: 0
+            }
+        )]
+    );
 }
 
 proptest! {

@@ -27,13 +27,23 @@ const FINAL_REST: Duration = Duration::from_secs(25);
 /// Returns the first broken rule, with the settings and the history.
 pub(super) fn run(scenario: &Scenario) -> Verdict {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
-        let mut driver = Driver::new(scenario).await;
-        let verdict = Box::pin(driver.run(scenario)).await;
+    runtime
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap()
+        .block_on(async {
+            let mut driver = Driver::new(scenario).await;
+            let verdict = Box::pin(driver.run(scenario)).await;
 
-        let history = driver.simulation.model().history.join("\n");
-        verdict.map_err(|violation| format!("{violation}\n{}\n{history}", scenario.settings.configuration()))
-    })
+            let history = driver.simulation.model().history.join("\n");
+            verdict.map_err(|violation| {
+                format!(
+                    "{violation}\n{}\n{history}",
+                    scenario.settings.configuration()
+                )
+            })
+        })
 }
 
 struct Driver {
@@ -53,10 +63,17 @@ impl Driver {
     async fn new(scenario: &Scenario) -> Self {
         let broker = TestBroker::with_config(BrokerConfig::default());
         let simulation = Simulation::new(Model::new(scenario.settings), broker.clock.clone());
-        let dead_letters = broker.consumer(AcknowledgeMode::Auto, &queue("DLQ.in")).await;
+        let dead_letters = broker
+            .consumer(AcknowledgeMode::Auto, &queue("DLQ.in"))
+            .await;
         tokio::spawn(record_dead_letters(dead_letters, Arc::clone(&simulation)));
         tokio::spawn(move_manual_clock(Arc::clone(&simulation)));
-        Self { session: broker.session(AcknowledgeMode::Auto).await, broker, simulation, running: Vec::new() }
+        Self {
+            session: broker.session(AcknowledgeMode::Auto).await,
+            broker,
+            simulation,
+            running: Vec::new(),
+        }
     }
 
     async fn run(&mut self, scenario: &Scenario) -> Verdict {
@@ -89,20 +106,42 @@ impl Driver {
             Step::Send(ref script) => self.send(script).await,
             Step::Wait(duration) => self.wait(duration).await?,
             Step::Pause(position) => {
-                let Instance { id, application, .. } = &self.running[position];
+                let Instance {
+                    id, application, ..
+                } = &self.running[position];
                 self.simulation.model().on_paused(*id);
-                application.service().listener(LISTENER).unwrap().pause().await.unwrap();
+                application
+                    .service()
+                    .listener(LISTENER)
+                    .unwrap()
+                    .pause()
+                    .await
+                    .unwrap();
             }
             Step::Resume(position) => {
-                let Instance { id, application, .. } = &self.running[position];
+                let Instance {
+                    id, application, ..
+                } = &self.running[position];
                 self.simulation.model().on_resumed(*id);
-                application.service().listener(LISTENER).unwrap().resume().await.unwrap();
+                application
+                    .service()
+                    .listener(LISTENER)
+                    .unwrap()
+                    .resume()
+                    .await
+                    .unwrap();
             }
-            Step::Deploy { instance, is_rolling } => self.deploy(instance, is_rolling).await?,
+            Step::Deploy {
+                instance,
+                is_rolling,
+            } => self.deploy(instance, is_rolling).await?,
             Step::Disconnect(position, duration) => {
                 let Instance { id, network, .. } = &self.running[position];
                 // A message that is lost twice degrades the health, which other tests cover.
-                if self.simulation.model().instances[*id].reconnects_at.is_none() {
+                if self.simulation.model().instances[*id]
+                    .reconnects_at
+                    .is_none()
+                {
                     self.simulation.model().on_disconnected(*id, duration);
                     network.cut(duration).await;
                 }
@@ -116,9 +155,14 @@ impl Driver {
         let id = self.simulation.model().on_sent(script.clone());
         let mut message = Message::from_text(id.to_string());
         if let Some(group) = script.group {
-            message.set_property("JMSXGroupID", group.to_string()).unwrap();
+            message
+                .set_property("JMSXGroupID", group.to_string())
+                .unwrap();
         }
-        self.session.send(&queue("in"), &message, &SendOptions::default()).await.unwrap();
+        self.session
+            .send(&queue("in"), &message, &SendOptions::default())
+            .await
+            .unwrap();
     }
 
     async fn start_instance(&mut self) {
@@ -130,7 +174,11 @@ impl Driver {
             .url(network.url())
             .listeners(listener(Arc::clone(&self.simulation), id));
         let application = Box::pin(builder.start()).await.unwrap();
-        self.running.push(Instance { id, application, network });
+        self.running.push(Instance {
+            id,
+            application,
+            network,
+        });
     }
 
     async fn deploy(&mut self, position: usize, is_rolling: bool) -> Verdict {
@@ -139,7 +187,9 @@ impl Driver {
         }
 
         let old = self.running.remove(position);
-        self.simulation.model().record(format_args!("instance {} begins to stop", old.id));
+        self.simulation
+            .model()
+            .record(format_args!("instance {} begins to stop", old.id));
         let stopping = tokio::spawn(old.application.stop());
         while !stopping.is_finished() {
             self.wait(secs(1)).await?;
@@ -178,6 +228,8 @@ async fn move_manual_clock(simulation: Arc<Simulation>) {
 
 async fn record_dead_letters(consumer: Consumer, simulation: Arc<Simulation>) {
     while let Ok(Some(letter)) = consumer.receive().await {
-        simulation.model().on_dead_letter(letter.text().unwrap().parse().unwrap());
+        simulation
+            .model()
+            .on_dead_letter(letter.text().unwrap().parse().unwrap());
     }
 }

@@ -19,7 +19,11 @@ pub(super) struct Simulation {
 
 impl Simulation {
     pub(super) fn new(model: Model, clock: Clock) -> Arc<Self> {
-        Arc::new(Self { model: Mutex::new(model), started_at: Instant::now(), clock })
+        Arc::new(Self {
+            model: Mutex::new(model),
+            started_at: Instant::now(),
+            clock,
+        })
     }
 
     /// Advances the manual clock and the model to the runtime's time, and locks the model.
@@ -38,11 +42,21 @@ pub(super) fn listener(simulation: Arc<Simulation>, instance: usize) -> Listener
     let is_batch = simulation.model().settings.batch_size.is_some();
     let definition = if is_batch {
         ListenerDef::new(LISTENER, move |batch: Batch<usize>| {
-            handle(Arc::clone(&simulation), instance, batch.to_vec(), batch.deliveries()[0].clone())
+            handle(
+                Arc::clone(&simulation),
+                instance,
+                batch.to_vec(),
+                batch.deliveries()[0].clone(),
+            )
         })
     } else {
         ListenerDef::new(LISTENER, move |id: String, delivery: Delivery| {
-            handle(Arc::clone(&simulation), instance, vec![id.parse().unwrap()], delivery)
+            handle(
+                Arc::clone(&simulation),
+                instance,
+                vec![id.parse().unwrap()],
+                delivery,
+            )
         })
     };
     definition.queue("in")
@@ -55,7 +69,11 @@ async fn handle(
     delivery: Delivery,
 ) -> Result<(), ListenerError> {
     let (id, duration, outcome) = simulation.model().on_call_started(instance, messages);
-    let mut call = RunningCall { simulation: &simulation, id, outcome: None };
+    let mut call = RunningCall {
+        simulation: &simulation,
+        id,
+        outcome: None,
+    };
     if !duration.is_zero() {
         sleep(duration).await;
     }

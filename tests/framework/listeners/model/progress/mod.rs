@@ -48,5 +48,9 @@ fn shorten(mut scenario: Scenario, mut failure: String) -> String {
 
 /// Returns the first line of `failure` without its ids, which change when a step is removed.
 fn rule_of(failure: &str) -> String {
-    failure.chars().take_while(|it| *it != '\n').filter(|it| !it.is_ascii_digit()).collect()
+    failure
+        .chars()
+        .take_while(|it| *it != '\n')
+        .filter(|it| !it.is_ascii_digit())
+        .collect()
 }

@@ -104,7 +104,8 @@ impl Model {
 
     pub(super) fn record(&mut self, event: fmt::Arguments<'_>) {
         self.last_event_at = self.now;
-        self.history.push(format!("{:8.3} {event}", self.now.as_secs_f64()));
+        self.history
+            .push(format!("{:8.3} {event}", self.now.as_secs_f64()));
     }
 
     pub(super) fn running_calls(&self) -> impl Iterator<Item = &Call> {
@@ -118,12 +119,17 @@ impl Model {
     }
 
     pub(super) fn has_call_event_now(&self) -> bool {
-        self.calls.iter().any(|call| call.started_at == self.now || call.planned_end == self.now)
+        self.calls
+            .iter()
+            .any(|call| call.started_at == self.now || call.planned_end == self.now)
     }
 
     pub(super) fn has_work_to_do(&self) -> bool {
         self.messages.iter().any(|message| !message.is_finished)
-            && self.instances.iter().any(|it| !it.is_stopped && it.paused_at.is_none())
+            && self
+                .instances
+                .iter()
+                .any(|it| !it.is_stopped && it.paused_at.is_none())
     }
 
     /// Returns the id of the new instance.
@@ -154,9 +160,15 @@ impl Model {
     }
 
     pub(super) fn on_disconnected(&mut self, id: usize, duration: Duration) {
-        self.record(format_args!("instance {id} is disconnected for {duration:?}"));
+        self.record(format_args!(
+            "instance {id} is disconnected for {duration:?}"
+        ));
         self.instances[id].reconnects_at = Some(self.now + duration);
-        for call in self.calls.iter_mut().filter(|call| call.is_running && call.instance == id) {
+        for call in self
+            .calls
+            .iter_mut()
+            .filter(|call| call.is_running && call.instance == id)
+        {
             call.is_lost = true;
             // The broker cannot tell a lost connection from a crash, which may count as a failure.
             for &message in &call.messages {
@@ -173,7 +185,10 @@ impl Model {
     /// Returns the id of the new message.
     pub(super) fn on_sent(&mut self, script: Script) -> usize {
         let id = self.messages.len();
-        self.record(format_args!("message {id} is sent with the group {:?}", script.group));
+        self.record(format_args!(
+            "message {id} is sent with the group {:?}",
+            script.group
+        ));
         self.messages.push(Message {
             script,
             is_finished: false,
@@ -190,7 +205,9 @@ impl Model {
         self.record(format_args!("message {id} is a dead letter"));
         let message = &mut self.messages[id];
         message.is_finished = true;
-        message.blocking_retries.retain(|retry| retry.failed_at < self.now);
+        message
+            .blocking_retries
+            .retain(|retry| retry.failed_at < self.now);
     }
 
     /// Returns the id of the call, how long it must take, and how it must end.
@@ -215,7 +232,11 @@ impl Model {
             let outcome = message.script.outcomes.get(message.calls).copied();
             message.calls += 1;
             // An open breaker would postpone a job that always times out for ever.
-            let duration = if message.calls > 5 { Duration::ZERO } else { message.script.duration };
+            let duration = if message.calls > 5 {
+                Duration::ZERO
+            } else {
+                message.script.duration
+            };
             (duration, outcome.unwrap_or(Outcome::Success))
         };
         self.calls.push(Call {
@@ -232,7 +253,12 @@ impl Model {
     /// `outcome` is `None` if the call was cancelled.
     pub(super) fn on_call_ended(&mut self, id: usize, outcome: Option<Outcome>) {
         self.calls[id].is_running = false;
-        let Call { instance, is_lost, planned_end, .. } = self.calls[id];
+        let Call {
+            instance,
+            is_lost,
+            planned_end,
+            ..
+        } = self.calls[id];
         let messages = self.calls[id].messages.clone();
         let mut outcome = match outcome {
             Some(outcome) => outcome,
@@ -240,7 +266,9 @@ impl Model {
             None if self.now >= planned_end => Outcome::Error,
             None => return self.record(format_args!("instance {instance} cancels {messages:?}")),
         };
-        self.record(format_args!("instance {instance} ends {messages:?} with {outcome:?}"));
+        self.record(format_args!(
+            "instance {instance} ends {messages:?} with {outcome:?}"
+        ));
 
         let is_alone = messages.len() == 1;
         let state = &mut self.instances[instance];
@@ -248,14 +276,18 @@ impl Model {
         if !is_lost {
             state.update_back_pressure(outcome, self.now);
         }
-        let is_trial = self.settings.has_breaker && state.update_breaker(outcome, is_alone, self.now);
+        let is_trial =
+            self.settings.has_breaker && state.update_breaker(outcome, is_alone, self.now);
         if is_trial {
             outcome = Outcome::Postpone(10 * BREAKER_OPEN_FOR);
         }
 
         // A failed batch is split and tried again at once.
         let is_split = !is_alone
-            && !matches!(outcome, Outcome::Success | Outcome::Postpone(_) | Outcome::RateLimited(_));
+            && !matches!(
+                outcome,
+                Outcome::Success | Outcome::Postpone(_) | Outcome::RateLimited(_)
+            );
         if !is_lost && !is_split {
             for message in messages {
                 self.settle(message, instance, outcome, is_alone && !is_trial);
@@ -290,7 +322,11 @@ impl Model {
                 (delay, failure_blocks)
             }
             Outcome::Error | Outcome::Panic => {
-                let default = if failure_blocks { secs(1) } else { secs(3_u64.pow(message.failures)) };
+                let default = if failure_blocks {
+                    secs(1)
+                } else {
+                    secs(3_u64.pow(message.failures))
+                };
                 message.failures += 1;
                 (settings.retry_delay.unwrap_or(default), failure_blocks)
             }
@@ -324,7 +360,9 @@ impl Instance {
         match outcome {
             Outcome::RateLimited(delay) => {
                 self.holds_without_success += u32::from(!is_held);
-                self.rate_limited_until = self.rate_limited_until.max(now + delay.min(MAX_RATE_LIMITED_HOLD));
+                self.rate_limited_until = self
+                    .rate_limited_until
+                    .max(now + delay.min(MAX_RATE_LIMITED_HOLD));
             }
             Outcome::Success | Outcome::DeadLetter | Outcome::Discard => {
                 self.holds_without_success = u32::from(is_held);

@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use corriere_broker::Broker;
 use corriere_broker::internal::BrokerInternals;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme, provider_for,
+    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
+    provider_for,
 };
 use corriere_core::{Clock, Destination, RedeliveryPolicy};
 use tokio::time::Instant;
@@ -21,7 +22,9 @@ inventory::submit! {
 
 fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
     let index: usize = address.trim_start_matches('/').parse().unwrap();
-    Ok(NETWORKS.lock().unwrap()[index].upgrade().ok_or(ProviderError::ConnectionLost)?)
+    Ok(NETWORKS.lock().unwrap()[index]
+        .upgrade()
+        .ok_or(ProviderError::ConnectionLost)?)
 }
 
 #[derive(Debug)]

@@ -98,7 +98,11 @@ impl Scenario {
                 steps.extend(event(random, instance, &work));
             }
         }
-        Self { settings, instances, steps }
+        Self {
+            settings,
+            instances,
+            steps,
+        }
     }
 }
 
@@ -114,7 +118,10 @@ fn event(random: &mut Random, instance: usize, work: &Work) -> Vec<Step> {
             quiet_spell(random),
             Step::Resume(instance),
         ],
-        2 | 3 => vec![Step::Deploy { instance, is_rolling: random.one_in(2) }],
+        2 | 3 => vec![Step::Deploy {
+            instance,
+            is_rolling: random.one_in(2),
+        }],
         4 | 5 => vec![Step::Disconnect(instance, secs(pick(random, &[0, 15])))],
         _ => vec![Step::ExhaustPool(secs(pick(random, &[10, 100])))],
     }
@@ -130,8 +137,17 @@ struct Work {
 
 impl Work {
     fn generate(random: &mut Random) -> Self {
-        let groups: [&[_]; 4] = [&[None], &[None], &[Some(1), Some(2), Some(3)], &[None, Some(1)]];
-        let durations: [&[_]; 3] = [&[0, 10, 300], &[0, 10, 10, 2_000, 90_000], &[10, 9_000, 90_000]];
+        let groups: [&[_]; 4] = [
+            &[None],
+            &[None],
+            &[Some(1), Some(2), Some(3)],
+            &[None, Some(1)],
+        ];
+        let durations: [&[_]; 3] = [
+            &[0, 10, 300],
+            &[0, 10, 10, 2_000, 90_000],
+            &[10, 9_000, 90_000],
+        ];
         let failures = [
             Outcome::Error,
             Outcome::Panic,
@@ -149,19 +165,36 @@ impl Work {
     }
 
     fn script(&self, random: &mut Random) -> Script {
-        let failures = if self.failures.is_empty() { 0 } else { pick(random, &[0, 0, 0, 0, 0, 1, 1, 4]) };
+        let failures = if self.failures.is_empty() {
+            0
+        } else {
+            pick(random, &[0, 0, 0, 0, 0, 1, 1, 4])
+        };
         Script {
             group: pick(random, &self.groups),
             duration: Duration::from_millis(pick(random, &self.durations_millis)),
-            outcomes: (0..failures).map(|_| pick(random, &self.failures)).collect(),
+            outcomes: (0..failures)
+                .map(|_| pick(random, &self.failures))
+                .collect(),
         }
     }
 }
 
 impl Settings {
     fn generate(random: &mut Random) -> Self {
-        let (min_workers, max_workers) = pick(random, &[(1, 1), (1, 1), (1, 3), (2, 2), (1, 8), (2, 8)]);
-        let ack = pick(random, &["auto", "client", "individual", "dups_ok", "transacted", "manual"]);
+        let (min_workers, max_workers) =
+            pick(random, &[(1, 1), (1, 1), (1, 3), (2, 2), (1, 8), (2, 8)]);
+        let ack = pick(
+            random,
+            &[
+                "auto",
+                "client",
+                "individual",
+                "dups_ok",
+                "transacted",
+                "manual",
+            ],
+        );
         Self {
             min_workers,
             max_workers,
@@ -187,21 +220,40 @@ impl Settings {
     pub(super) fn configuration(&self) -> String {
         let mut lines = vec![
             format!("[listeners.{LISTENER}]"),
-            format!("queue = 'in{}'", if self.is_exclusive { "?consumer.exclusive=true" } else { "" }),
+            format!(
+                "queue = 'in{}'",
+                if self.is_exclusive {
+                    "?consumer.exclusive=true"
+                } else {
+                    ""
+                }
+            ),
             format!("concurrency = '{}-{}'", self.min_workers, self.max_workers),
             format!("ack = '{}'", self.ack),
             format!("stall_threshold = '{:?}'", self.stall_threshold),
-            format!("redelivery.maximum_redeliveries = {}", self.maximum_redeliveries),
+            format!(
+                "redelivery.maximum_redeliveries = {}",
+                self.maximum_redeliveries
+            ),
         ];
         if let Some(delay) = self.retry_delay {
             lines.push(format!("redelivery.initial_delay = '{delay:?}'"));
             lines.push(format!("redelivery.delay = '{delay:?}'"));
         }
-        lines.extend(self.non_blocking.map(|it| format!("redelivery.non_blocking = {it}")));
+        lines.extend(
+            self.non_blocking
+                .map(|it| format!("redelivery.non_blocking = {it}")),
+        );
         lines.extend(self.prefetch.map(|it| format!("prefetch = {it}")));
-        lines.extend(self.batch_size.map(|it| format!("batch = {{ size = {it}, linger = '200ms' }}")));
+        lines.extend(
+            self.batch_size
+                .map(|it| format!("batch = {{ size = {it}, linger = '200ms' }}")),
+        );
         lines.extend(self.timeout.map(|it| format!("timeout = '{it:?}'")));
-        lines.extend(self.rate_interval.map(|it| format!("rate_limit = {{ messages = 1, per = '{it:?}' }}")));
+        lines.extend(
+            self.rate_interval
+                .map(|it| format!("rate_limit = {{ messages = 1, per = '{it:?}' }}")),
+        );
         if self.has_breaker {
             lines.push(format!("circuit_breaker.failures = {BREAKER_FAILURES}"));
             lines.push(format!("circuit_breaker.open_for = '{BREAKER_OPEN_FOR:?}'"));

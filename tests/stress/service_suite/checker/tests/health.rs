@@ -1,8 +1,8 @@
 //! The holds and the readiness that an instance reports.
 
 use corriere::listener_container::HoldReason::{
-    self, BackPressure, BlockingRetry, CircuitBreaker, Disconnected, Paused, RateLimitReached, RateLimited,
-    RetryWindowFull, SharedConcurrency, Stalled,
+    self, BackPressure, BlockingRetry, CircuitBreaker, Disconnected, Paused, RateLimitReached,
+    RateLimited, RetryWindowFull, SharedConcurrency, Stalled,
 };
 
 use super::{HOUR, Rule, SECOND, Script};
@@ -14,7 +14,12 @@ use crate::service_suite::scenario::{Policy, Scenario};
 /// Starts a history in which two instances have shown that they can receive.
 fn started() -> Script {
     let mut script = Script::plain();
-    script.send([101, 102]).on(2).succeed([101]).on(1).succeed([102]);
+    script
+        .send([101, 102])
+        .on(2)
+        .succeed([101])
+        .on(1)
+        .succeed([102]);
     script
 }
 
@@ -25,26 +30,45 @@ fn held(cause: HoldReason, status: Status, hold: Option<HoldReason>) -> Script {
     script.scenario.stall_threshold = Some(2 * SECOND);
     script.send([1]);
     match cause {
-        Paused => script.succeed([1]).event(Event::Pause).report(40, status, hold).resume(),
-        Disconnected => script.event(Event::Reset).report(40, status, hold).succeed([1]).wait(HOUR),
-        RateLimited => {
-            script.call(&[1], Outcome::RateLimited(40 * SECOND)).report(40, status, hold).succeed([1])
-        }
+        Paused => script
+            .succeed([1])
+            .event(Event::Pause)
+            .report(40, status, hold)
+            .resume(),
+        Disconnected => script
+            .event(Event::Reset)
+            .report(40, status, hold)
+            .succeed([1])
+            .wait(HOUR),
+        RateLimited => script
+            .call(&[1], Outcome::RateLimited(40 * SECOND))
+            .report(40, status, hold)
+            .succeed([1]),
         RateLimitReached => {
             script.scenario.shared_rate = Some(5);
             script
                 .wait(SECOND)
                 .succeed([1])
-                .each(2..=41, |script, job| script.send([job]).report(1, status, hold).succeed([job]))
+                .each(2..=41, |script, job| {
+                    script.send([job]).report(1, status, hold).succeed([job])
+                })
         }
         SharedConcurrency => {
             script.scenario.shared_concurrency = Some(1);
-            script.send([2]).on(2).begin(&[1]).on(1).report(40, status, hold);
+            script
+                .send([2])
+                .on(2)
+                .begin(&[1])
+                .on(1)
+                .report(40, status, hold);
             script.on(2).end(1, Outcome::Succeeded).on(1).succeed([2])
         }
         Stalled => {
             script.scenario.settings.clear();
-            script.begin(&[1]).report(40, status, hold).end(1, Outcome::Succeeded)
+            script
+                .begin(&[1])
+                .report(40, status, hold)
+                .end(1, Outcome::Succeeded)
         }
         _ => {
             script.scenario.settings = vec!["circuit_breaker = {}".to_owned()];
@@ -69,7 +93,12 @@ const HOLDS: [(HoldReason, Status); 9] = [
 
 #[test]
 fn listener_that_is_held_back_names_its_hold() {
-    for (hold, status) in [(Paused, Up), (SharedConcurrency, Up), (RateLimited, Up), (Stalled, Degraded)] {
+    for (hold, status) in [
+        (Paused, Up),
+        (SharedConcurrency, Up),
+        (RateLimited, Up),
+        (Stalled, Degraded),
+    ] {
         held(hold, status, Some(hold)).passes();
         held(hold, status, None).breaks(Rule::HoldIsNamed);
     }
@@ -80,13 +109,21 @@ fn last_free_worker_takes_a_due_job() {
     let beside_long_jobs = |count, groups| {
         let mut script = Script::plain();
         script.scenario.groups = groups;
-        script.send(1..=count + 1).each(1..=count, |script, job| script.begin(&[job])).report(40, Up, None);
-        script.each(1..=count, |script, job| script.end(job, Outcome::Succeeded)).succeed([count + 1]);
+        script
+            .send(1..=count + 1)
+            .each(1..=count, |script, job| script.begin(&[job]))
+            .report(40, Up, None);
+        script
+            .each(1..=count, |script, job| script.end(job, Outcome::Succeeded))
+            .succeed([count + 1]);
         script
     };
     beside_long_jobs(4, 0).passes();
     beside_long_jobs(3, 0).passes_on(&[ActiveMq]);
-    beside_long_jobs(3, 0).breaks_on(&[Corriere, Postgres, RabbitMq, Nats, Kafka], Rule::HoldIsNamed);
+    beside_long_jobs(3, 0).breaks_on(
+        &[Corriere, Postgres, RabbitMq, Nats, Kafka],
+        Rule::HoldIsNamed,
+    );
     beside_long_jobs(3, 7).passes_on(&[Corriere, ActiveMq]);
     beside_long_jobs(3, 7).breaks_on(&[Postgres, Kafka], Rule::HoldIsNamed);
 }
@@ -95,8 +132,16 @@ fn last_free_worker_takes_a_due_job() {
 fn held_instance_keeps_only_what_its_broker_cannot_give_to_another() {
     let waiting = |count| {
         let mut script = started();
-        script.send([1]).call(&[1], Outcome::RateLimited(60 * SECOND)).report(1, Up, Some(RateLimited));
-        script.send(2..=count).on(2).report(59, Up, None).on(1).succeed(1..=count);
+        script
+            .send([1])
+            .call(&[1], Outcome::RateLimited(60 * SECOND))
+            .report(1, Up, Some(RateLimited));
+        script
+            .send(2..=count)
+            .on(2)
+            .report(59, Up, None)
+            .on(1)
+            .succeed(1..=count);
         script
     };
     waiting(1).passes();
@@ -110,11 +155,20 @@ fn held_instance_keeps_only_what_its_broker_cannot_give_to_another() {
 #[test]
 fn hold_ends_with_its_cause() {
     for (hold, status) in HOLDS {
-        held(hold, status, Some(hold)).report(3, status, Some(hold)).report(40, Up, None).passes();
-        held(hold, status, Some(hold)).report(40, status, Some(hold)).breaks(Rule::HoldEnds);
-        started().report(40, status, Some(hold)).breaks(Rule::HoldEnds);
+        held(hold, status, Some(hold))
+            .report(3, status, Some(hold))
+            .report(40, Up, None)
+            .passes();
+        held(hold, status, Some(hold))
+            .report(40, status, Some(hold))
+            .breaks(Rule::HoldEnds);
+        started()
+            .report(40, status, Some(hold))
+            .breaks(Rule::HoldEnds);
     }
-    started().report(40, Up, Some(BackPressure)).breaks(Rule::HoldEnds);
+    started()
+        .report(40, Up, Some(BackPressure))
+        .breaks(Rule::HoldEnds);
 }
 
 #[test]
@@ -140,8 +194,17 @@ fn hold_leaves_health_no_better_than_the_guide_says() {
 #[test]
 fn new_instance_is_ready_once_it_waits_for_a_permit() {
     let joins = |status, hold| {
-        let mut script = Script::new(Scenario { shared_concurrency: Some(1), ..Scenario::default() });
-        script.send([1]).begin(&[1]).on(2).report(15, status, hold).on(1).end(1, Outcome::Succeeded);
+        let mut script = Script::new(Scenario {
+            shared_concurrency: Some(1),
+            ..Scenario::default()
+        });
+        script
+            .send([1])
+            .begin(&[1])
+            .on(2)
+            .report(15, status, hold)
+            .on(1)
+            .end(1, Outcome::Succeeded);
         script
     };
     joins(Down, Some(Disconnected)).passes();
@@ -152,12 +215,28 @@ fn new_instance_is_ready_once_it_waits_for_a_permit() {
 #[test]
 fn instance_that_stands_by_is_ready() {
     started().report(40, Up, None).passes();
-    started().report(40, Degraded, None).breaks(Rule::NoFalseAlarm);
-    started().on(3).report(90, Down, None).breaks(Rule::NoFalseAlarm);
+    started()
+        .report(40, Degraded, None)
+        .breaks(Rule::NoFalseAlarm);
+    started()
+        .on(3)
+        .report(90, Down, None)
+        .breaks(Rule::NoFalseAlarm);
 
-    let health = Health { readiness: Down, listener: Up, hold: None };
-    let report = Record::Health { instance: 1, health };
-    started().each(0..40, |script, _| script.record(report.clone()).wait(SECOND)).breaks(Rule::NoFalseAlarm);
+    let health = Health {
+        readiness: Down,
+        listener: Up,
+        hold: None,
+    };
+    let report = Record::Health {
+        instance: 1,
+        health,
+    };
+    started()
+        .each(0..40, |script, _| {
+            script.record(report.clone()).wait(SECOND)
+        })
+        .breaks(Rule::NoFalseAlarm);
 }
 
 #[test]
@@ -165,7 +244,11 @@ fn long_call_or_retry_degrades_health_only_after_the_stall_threshold() {
     let long_call = |threshold, status| {
         let mut script = started();
         script.scenario.stall_threshold = Some(threshold);
-        script.send([1]).begin(&[1]).report(40, status, None).end(1, Outcome::Succeeded);
+        script
+            .send([1])
+            .begin(&[1])
+            .report(40, status, None)
+            .end(1, Outcome::Succeeded);
         script
     };
     long_call(SECOND, Degraded).passes();
@@ -183,7 +266,11 @@ fn third_rate_limit_in_a_row_degrades_health() {
     let limited = |statuses: [Status; 3]| {
         let mut script = started();
         script.send([1]).each(statuses, |script, status| {
-            script.call(&[1], Outcome::RateLimited(40 * SECOND)).report(40, status, Some(RateLimited))
+            script.call(&[1], Outcome::RateLimited(40 * SECOND)).report(
+                40,
+                status,
+                Some(RateLimited),
+            )
         });
         script.succeed([1]);
         script
@@ -195,6 +282,14 @@ fn third_rate_limit_in_a_row_degrades_health() {
 
 #[test]
 fn slow_machine_breaks_no_rule_about_reports() {
-    started().report(20, Down, Some(Disconnected)).report(1, Up, None).report(20, Degraded, None).passes();
-    started().each(0..5, |script, _| script.report(1, Down, Some(Paused)).wait(HOUR)).passes();
+    started()
+        .report(20, Down, Some(Disconnected))
+        .report(1, Up, None)
+        .report(20, Degraded, None)
+        .passes();
+    started()
+        .each(0..5, |script, _| {
+            script.report(1, Down, Some(Paused)).wait(HOUR)
+        })
+        .passes();
 }

@@ -15,8 +15,14 @@ use super::{Rule, check};
 use crate::service_suite::history::{Event, Health, History, Outcome, Record, Status};
 use crate::service_suite::scenario::{Broker, Handler, Policy, Scenario};
 
-const BROKERS: [Broker; 6] =
-    [Broker::Corriere, Broker::Postgres, Broker::ActiveMq, Broker::RabbitMq, Broker::Nats, Broker::Kafka];
+const BROKERS: [Broker; 6] = [
+    Broker::Corriere,
+    Broker::Postgres,
+    Broker::ActiveMq,
+    Broker::RabbitMq,
+    Broker::Nats,
+    Broker::Kafka,
+];
 const SECOND: u64 = 1_000;
 const HOUR: u64 = 3_600 * SECOND;
 
@@ -31,15 +37,28 @@ struct Script {
 
 impl Script {
     fn new(scenario: Scenario) -> Self {
-        let mut script = Self { scenario, history: History::default(), millis: 0, instance: 1 };
-        script.record(Record::Health { instance: 1, health: Health::default() });
+        let mut script = Self {
+            scenario,
+            history: History::default(),
+            millis: 0,
+            instance: 1,
+        };
+        script.record(Record::Health {
+            instance: 1,
+            health: Health::default(),
+        });
         script
     }
 
     /// Starts a history of a listener with four workers.
     fn of(handler: Handler, policy: Policy) -> Self {
         let settings = vec!["concurrency = '4-4'".to_owned()];
-        Self::new(Scenario { handler, policy, settings, ..Scenario::default() })
+        Self::new(Scenario {
+            handler,
+            policy,
+            settings,
+            ..Scenario::default()
+        })
     }
 
     /// Starts a history of a plain listener with four workers, whose retries wait for a second.
@@ -71,20 +90,35 @@ impl Script {
     }
 
     fn send(&mut self, jobs: impl IntoIterator<Item = u64>) -> &mut Self {
-        self.each(jobs, |script, job| script.record(Record::Sending { job, group: None }))
+        self.each(jobs, |script, job| {
+            script.record(Record::Sending { job, group: None })
+        })
     }
 
     fn send_group(&mut self, jobs: impl IntoIterator<Item = u64>) -> &mut Self {
-        self.each(jobs, |script, job| script.record(Record::Sending { job, group: Some(0) }))
+        self.each(jobs, |script, job| {
+            script.record(Record::Sending {
+                job,
+                group: Some(0),
+            })
+        })
     }
 
     /// Begins a call, whose number is its first job.
     fn begin(&mut self, jobs: &[u64]) -> &mut Self {
-        self.record(Record::Began { instance: self.instance, call: jobs[0], jobs: jobs.to_vec() })
+        self.record(Record::Began {
+            instance: self.instance,
+            call: jobs[0],
+            jobs: jobs.to_vec(),
+        })
     }
 
     fn end(&mut self, call: u64, outcome: Outcome) -> &mut Self {
-        self.record(Record::Ended { instance: self.instance, call, outcome })
+        self.record(Record::Ended {
+            instance: self.instance,
+            call,
+            outcome,
+        })
     }
 
     fn call(&mut self, jobs: &[u64], outcome: Outcome) -> &mut Self {
@@ -98,7 +132,9 @@ impl Script {
 
     /// Lets `job` fail once before each of these delays.
     fn fail(&mut self, job: u64, delays: &[u64]) -> &mut Self {
-        self.each(delays, |script, delay| script.call(&[job], Outcome::Failed).wait(*delay))
+        self.each(delays, |script, delay| {
+            script.call(&[job], Outcome::Failed).wait(*delay)
+        })
     }
 
     fn output(&mut self, jobs: impl IntoIterator<Item = u64>) -> &mut Self {
@@ -118,19 +154,35 @@ impl Script {
     }
 
     fn resume(&mut self) -> &mut Self {
-        self.record(Record::EventEnded { event: Event::Pause, instance: Some(self.instance) })
+        self.record(Record::EventEnded {
+            event: Event::Pause,
+            instance: Some(self.instance),
+        })
     }
 
     /// Makes the same report once a second.
     fn report(&mut self, seconds: u64, status: Status, hold: Option<HoldReason>) -> &mut Self {
-        let health = Health { readiness: status, listener: status, hold };
-        let record = Record::Health { instance: self.instance, health };
-        self.each(0..seconds, |script, _| script.record(record.clone()).wait(SECOND))
+        let health = Health {
+            readiness: status,
+            listener: status,
+            hold,
+        };
+        let record = Record::Health {
+            instance: self.instance,
+            health,
+        };
+        self.each(0..seconds, |script, _| {
+            script.record(record.clone()).wait(SECOND)
+        })
     }
 
     fn broken_on(&self, broker: Broker) -> BTreeSet<Rule> {
         let violations = check(broker, &self.scenario, &self.history);
-        violations.iter().filter(|it| !it.is_excused).map(|it| it.rule).collect()
+        violations
+            .iter()
+            .filter(|it| !it.is_excused)
+            .map(|it| it.rule)
+            .collect()
     }
 
     #[track_caller]
@@ -144,7 +196,10 @@ impl Script {
     fn breaks_on(&self, brokers: &[Broker], rule: Rule) {
         for &broker in brokers {
             let broken = self.broken_on(broker);
-            assert!(broken.contains(&rule), "on {broker:?}, it breaks only {broken:?}");
+            assert!(
+                broken.contains(&rule),
+                "on {broker:?}, it breaks only {broken:?}"
+            );
         }
     }
 

@@ -28,12 +28,18 @@ impl Connection {
         Ok(())
     }
 
-    pub(in crate::connection) fn complete(&mut self, operation: Operation, outcome: Outcome) -> Result<()> {
+    pub(in crate::connection) fn complete(
+        &mut self,
+        operation: Operation,
+        outcome: Outcome,
+    ) -> Result<()> {
         let result = Error::unless_fatal(outcome.map(drop).map_err(Error::from))?;
         match operation {
             Operation::Send(delivery) => self.finish_incoming(delivery, result),
             Operation::Declare(delivery, number) => self.finish_declare(delivery, number, result),
-            Operation::Commit(delivery, transaction) => self.finish_commit(delivery, transaction, result),
+            Operation::Commit(delivery, transaction) => {
+                self.finish_commit(delivery, transaction, result)
+            }
             Operation::Settle(delivery, outcome) => {
                 result.and_then(|()| self.confirm_outcome(delivery, outcome))
             }

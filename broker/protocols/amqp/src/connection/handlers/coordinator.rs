@@ -29,18 +29,23 @@ impl Request {
         let fields_of = |descriptor| body?.described_as(descriptor).map(Encoded::value);
         if let Some(Value::List(mut fields)) = fields_of(DECLARE) {
             return match fields.field("global-id", Some)? {
-                Some(_) => {
-                    Err(Condition::NOT_IMPLEMENTED
-                        .error("distributed transactions are not supported over AMQP"))
-                }
+                Some(_) => Err(Condition::NOT_IMPLEMENTED
+                    .error("distributed transactions are not supported over AMQP")),
                 None => Ok(Self::Declare),
             };
         }
         if let Some(Value::List(mut fields)) = fields_of(DISCHARGE)
             && let Some(Value::Binary(id)) = fields.field("txn-id", Some)?
         {
-            let (number, fail) = (TransactionNumber::parse(id), fields.field("fail", Value::boolean)?);
-            return Ok(if fail == Some(true) { Self::Rollback(number) } else { Self::Commit(number) });
+            let (number, fail) = (
+                TransactionNumber::parse(id),
+                fields.field("fail", Value::boolean)?,
+            );
+            return Ok(if fail == Some(true) {
+                Self::Rollback(number)
+            } else {
+                Self::Commit(number)
+            });
         }
         Err(Condition::DECODE_ERROR
             .error("a message to the coordinator must contain `declare` or `discharge`"))
@@ -54,7 +59,9 @@ impl Connection {
         let result = match Request::parse(message) {
             Ok(Request::Declare) => match self.transactions.declare(delivery.producer) {
                 Ok(number) => {
-                    let receipt = self.upstream.submit(Command::Begin { transaction: number.id() });
+                    let receipt = self.upstream.submit(Command::Begin {
+                        transaction: number.id(),
+                    });
                     return self.track(Operation::Declare(delivery, number), receipt);
                 }
                 Err(error) => Err(error),
@@ -63,9 +70,10 @@ impl Connection {
                 Ok(transaction) => return self.commit(delivery, number, transaction),
                 Err(error) => Err(error),
             },
-            Ok(Request::Rollback(number)) => {
-                self.transactions.remove(number).map(|transaction| self.roll_back(number, transaction))
-            }
+            Ok(Request::Rollback(number)) => self
+                .transactions
+                .remove(number)
+                .map(|transaction| self.roll_back(number, transaction)),
             Err(error) => Err(error),
         };
         self.finish_incoming(delivery, result)
@@ -81,7 +89,12 @@ impl Connection {
             drop(self.transactions.remove(number));
             return self.finish_incoming(request, result);
         }
-        self.settle_incoming(request, Outcome::Declared(Declared { txn_id: number.to_binary() }))
+        self.settle_incoming(
+            request,
+            Outcome::Declared(Declared {
+                txn_id: number.to_binary(),
+            }),
+        )
     }
 
     fn commit(
@@ -97,9 +110,16 @@ impl Connection {
             return self.finish_incoming(request, Err(error));
         }
         self.acks.flush(&self.upstream);
-        let receipt = self.upstream.submit(Command::Commit { transaction: number.id(), one_phase: true });
+        let receipt = self.upstream.submit(Command::Commit {
+            transaction: number.id(),
+            one_phase: true,
+        });
         // The event loop completes the commit, because a failure may have to close the connection.
-        self.driver.track(Operation::Commit(request, transaction), receipt, Cost::default());
+        self.driver.track(
+            Operation::Commit(request, transaction),
+            receipt,
+            Cost::default(),
+        );
         Ok(())
     }
 
@@ -113,7 +133,9 @@ impl Connection {
             Ok(()) => {
                 for (delivery, outcome) in transaction.outcomes {
                     match (self.take_transacted(delivery), &outcome) {
-                        (Some(delivery), Outcome::Accepted(_)) => self.confirm_outcome(delivery, outcome)?,
+                        (Some(delivery), Outcome::Accepted(_)) => {
+                            self.confirm_outcome(delivery, outcome)?
+                        }
                         (Some(delivery), _) => self.apply_outcome(delivery, Some(outcome))?,
                         (None, _) => {}
                     }
@@ -130,7 +152,10 @@ impl Connection {
 
     pub(super) fn roll_back(&mut self, number: TransactionNumber, transaction: Transaction) {
         self.acks.flush(&self.upstream);
-        self.upstream.submit_oneway(Command::Rollback { transaction: number.id(), cause: None });
+        self.upstream.submit_oneway(Command::Rollback {
+            transaction: number.id(),
+            cause: None,
+        });
         self.revert_outcomes(transaction);
     }
 
@@ -139,16 +164,32 @@ impl Connection {
     /// 1.0, section 4.4.4.2).
     fn revert_outcomes(&mut self, transaction: Transaction) {
         for (delivery, _) in transaction.outcomes {
-            let Some(delivery @ Delivery { subscription, number, .. }) = self.take_transacted(delivery)
+            let Some(
+                delivery @ Delivery {
+                    subscription,
+                    number,
+                    ..
+                },
+            ) = self.take_transacted(delivery)
             else {
                 continue;
             };
             if delivery.is_settled {
                 let failure = Some(Cause::failure("the transaction was rolled back"));
-                let requeue = AcceptorCommand::Requeue { subscription, number, failure };
+                let requeue = AcceptorCommand::Requeue {
+                    subscription,
+                    number,
+                    failure,
+                };
                 self.upstream.submit_oneway(Command::Acceptor(requeue));
             } else if let Ok(session) = self.sessions.get(delivery.link.channel) {
-                session.unsettled.insert(delivery.id, Delivery { is_transacted: false, ..delivery });
+                session.unsettled.insert(
+                    delivery.id,
+                    Delivery {
+                        is_transacted: false,
+                        ..delivery
+                    },
+                );
             }
         }
     }
@@ -157,6 +198,10 @@ impl Connection {
     /// `None` if the delivery is already settled or its link has been detached.
     fn take_transacted(&mut self, delivery: Delivery) -> Option<Delivery> {
         self.consumers.get(&delivery.subscription)?;
-        self.sessions.get(delivery.link.channel).ok()?.unsettled.remove(&delivery.id)
+        self.sessions
+            .get(delivery.link.channel)
+            .ok()?
+            .unsettled
+            .remove(&delivery.id)
     }
 }

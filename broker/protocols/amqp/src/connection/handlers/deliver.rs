@@ -27,11 +27,21 @@ impl Connection {
         for id in take(&mut session.blocked) {
             self.schedule(id);
         }
-        let key = flow.handle.as_ref().map(|handle| LinkKey { channel, handle: handle.0 });
-        let role = key.map(|key| self.sessions.link(key)).transpose()?.map(|link| link.role);
+        let key = flow.handle.as_ref().map(|handle| LinkKey {
+            channel,
+            handle: handle.0,
+        });
+        let role = key
+            .map(|key| self.sessions.link(key))
+            .transpose()?
+            .map(|link| link.role);
         match key.zip(role) {
             Some((key, LinkRole::Consumer(_)))
-                if flow.properties.iter().flatten().any(|(name, _)| name.0 == "txn-id") =>
+                if flow
+                    .properties
+                    .iter()
+                    .flatten()
+                    .any(|(name, _)| name.0 == "txn-id") =>
             {
                 return self.fail_link(
                     key,
@@ -39,26 +49,38 @@ impl Connection {
                 );
             }
             Some((_, LinkRole::Consumer(id))) => {
-                self.schedule(id).into_iter().for_each(|consumer| consumer.update_credit(flow));
+                self.schedule(id)
+                    .into_iter()
+                    .for_each(|consumer| consumer.update_credit(flow));
             }
             Some((key, LinkRole::Unsubscriber)) if flow.link_credit > Some(0) => {
-                let reason =
-                    "a link without a source cannot receive; specify the topic to resume a subscription";
+                let reason = "a link without a source cannot receive; specify the topic to resume a subscription";
                 return self.fail_link(key, Condition::NOT_IMPLEMENTED.error(reason));
             }
             _ => {}
         }
-        if flow.echo { self.echo_flow(channel, role) } else { Ok(()) }
+        if flow.echo {
+            self.echo_flow(channel, role)
+        } else {
+            Ok(())
+        }
     }
 
     fn echo_flow(&mut self, channel: u16, role: Option<LinkRole>) -> Result<()> {
         let session = self.sessions.get(channel)?;
         let flow = match role {
-            Some(LinkRole::Producer(id)) => self.producers.get(&id).map(|producer| producer.flow(session)),
-            Some(LinkRole::Consumer(id)) => self.consumers.get(&id).map(|consumer| consumer.flow(session)),
+            Some(LinkRole::Producer(id)) => self
+                .producers
+                .get(&id)
+                .map(|producer| producer.flow(session)),
+            Some(LinkRole::Consumer(id)) => self
+                .consumers
+                .get(&id)
+                .map(|consumer| consumer.flow(session)),
             _ => None,
         };
-        self.output.performative(channel, &flow.unwrap_or_else(|| session.flow()))
+        self.output
+            .performative(channel, &flow.unwrap_or_else(|| session.flow()))
     }
 
     pub(in crate::connection) fn handle_inbound(&mut self, inbound: Inbound) -> Result<()> {
@@ -74,7 +96,10 @@ impl Connection {
             Inbound::Event(Event::ConnectionLost { error }) => {
                 return Err(Condition::CONNECTION_FORCED.error(error));
             }
-            Inbound::Event(Event::SubscriptionEnded { subscription, error }) => {
+            Inbound::Event(Event::SubscriptionEnded {
+                subscription,
+                error,
+            }) => {
                 if let Some(consumer) = self.consumers.get(&subscription) {
                     self.fail_link(consumer.link, error.into())?;
                 }
@@ -110,13 +135,18 @@ impl Connection {
             !writer.is_waiting_for_memory()
                 && self.sessions.partly_written_bytes() <= MAX_PARTLY_WRITTEN_BYTES
         };
-        self.waiting_for_memory.pop_front_if(|_| has_memory()).or_else(|| self.scheduled.pop_front())
+        self.waiting_for_memory
+            .pop_front_if(|_| has_memory())
+            .or_else(|| self.scheduled.pop_front())
     }
 
     fn write_messages(&mut self, id: SubscriptionId, writer: &mut Writer) -> Result<()> {
-        let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(()) };
+        let Some(consumer) = self.consumers.get_mut(&id) else {
+            return Ok(());
+        };
         let (link, now, mut last_written) = (consumer.link, self.upstream.now(), None);
-        let mut may_start_large = consumer.is_next_large() && !self.sessions.get(link.channel)?.is_writing();
+        let mut may_start_large =
+            consumer.is_next_large() && !self.sessions.get(link.channel)?.is_writing();
         if may_start_large
             && (self.sessions.partly_written_bytes() > MAX_PARTLY_WRITTEN_BYTES
                 || writer.is_waiting_for_memory()
@@ -144,11 +174,18 @@ impl Connection {
                 && let Some(dispatch) = consumer.pop()
             {
                 let payload = session.payload_buffer();
-                message::encode(payload, &dispatch.message, dispatch.delivery_count, now, self.has_users);
+                message::encode(
+                    payload,
+                    &dispatch.message,
+                    dispatch.delivery_count,
+                    now,
+                    self.has_users,
+                );
                 let (size, limit) = (payload.len() as u64, consumer.max_message_bytes);
                 if size > limit {
-                    let reason =
-                        format!("message of {size} bytes exceeds the receiver's max-message-size of {limit}");
+                    let reason = format!(
+                        "message of {size} bytes exceeds the receiver's max-message-size of {limit}"
+                    );
                     return self.fail_link(link, Condition::MESSAGE_SIZE_EXCEEDED.error(reason));
                 }
                 session.start_delivery(link, id, dispatch.number, is_presettled);
@@ -157,7 +194,8 @@ impl Connection {
             if let Some(delivery) = session.write_frame(&mut self.output)
                 && delivery.is_settled
             {
-                self.acks.add(&self.upstream, delivery.subscription, delivery.number, None);
+                self.acks
+                    .add(&self.upstream, delivery.subscription, delivery.number, None);
             }
         }
         if is_presettled {
@@ -165,16 +203,25 @@ impl Connection {
             self.acks.flush(&self.upstream);
         }
         if let Some(number) = last_written {
-            let written = AcceptorCommand::MarkWritten { subscription: id, number };
+            let written = AcceptorCommand::MarkWritten {
+                subscription: id,
+                number,
+            };
             self.upstream.submit_oneway(Command::Acceptor(written));
         }
         Ok(())
     }
 
     fn request_messages(&mut self, subscription: SubscriptionId) -> Result<()> {
-        let Some(consumer) = self.consumers.get_mut(&subscription) else { return Ok(()) };
+        let Some(consumer) = self.consumers.get_mut(&subscription) else {
+            return Ok(());
+        };
         while let Some(dispatch) = consumer.pop_excess() {
-            let requeue = AcceptorCommand::Requeue { subscription, number: dispatch.number, failure: None };
+            let requeue = AcceptorCommand::Requeue {
+                subscription,
+                number: dispatch.number,
+                failure: None,
+            };
             self.upstream.submit_oneway(Command::Acceptor(requeue));
         }
         if let Some(flow) = consumer.finish_drain(self.sessions.get(consumer.link.channel)?) {
@@ -182,7 +229,10 @@ impl Connection {
         }
         let request = consumer.request_credit();
         if request.grant > 0 {
-            self.upstream.submit_oneway(Command::GrantCredit { subscription, credit: request.grant });
+            self.upstream.submit_oneway(Command::GrantCredit {
+                subscription,
+                credit: request.grant,
+            });
         }
         if request.drain {
             self.track(

@@ -28,13 +28,24 @@ pub(in crate::connection) enum Ending {
 impl Ending {
     /// Classifies a `detach`, `end` or `close` frame by its `error` field.
     pub(in crate::connection) fn of(error: Option<&definitions::Error>) -> Self {
-        if error.is_some() { Self::Error } else { Self::Clean }
+        if error.is_some() {
+            Self::Error
+        } else {
+            Self::Clean
+        }
     }
 }
 
 impl Connection {
-    pub(in crate::connection) async fn on_detach(&mut self, channel: u16, detach: Detach) -> Result<()> {
-        let link = self.sessions.remove_link(LinkKey { channel, handle: detach.handle.0 })?;
+    pub(in crate::connection) async fn on_detach(
+        &mut self,
+        channel: u16,
+        detach: Detach,
+    ) -> Result<()> {
+        let link = self.sessions.remove_link(LinkKey {
+            channel,
+            handle: detach.handle.0,
+        })?;
         let role = link.role;
         let unsubscribe = self.close_link(link, Ending::of(detach.error.as_ref()));
         if matches!(role, LinkRole::Detached) {
@@ -45,16 +56,35 @@ impl Connection {
             Some(command) => Error::unless_fatal(self.unsubscribe(command, role).await)?.err(),
             None => None,
         };
-        self.output.performative(channel, &Detach { error: error.map(Into::into), ..detach })
+        self.output.performative(
+            channel,
+            &Detach {
+                error: error.map(Into::into),
+                ..detach
+            },
+        )
     }
 
     async fn unsubscribe(&mut self, command: Command, role: LinkRole) -> Result<()> {
-        let is_shared = matches!(command, Command::Unsubscribe { is_shared: true, .. });
+        let is_shared = matches!(
+            command,
+            Command::Unsubscribe {
+                is_shared: true,
+                ..
+            }
+        );
         match (self.upstream.submit(command).await, role) {
             // A JMS client with a client id does not specify whether the subscription is shared.
-            (Err(ProviderError::UnknownSubscription { name, .. }), LinkRole::Unsubscriber) if !is_shared => {
+            (Err(ProviderError::UnknownSubscription { name, .. }), LinkRole::Unsubscriber)
+                if !is_shared =>
+            {
                 let name = terminus::shared_name(&name, &self.container_id, None).into();
-                self.upstream.submit(Command::Unsubscribe { name, is_shared: true }).await?;
+                self.upstream
+                    .submit(Command::Unsubscribe {
+                        name,
+                        is_shared: true,
+                    })
+                    .await?;
             }
             // A shared subscription remains for its other consumers.
             (Err(ProviderError::SubscriptionInUse { .. }), LinkRole::Consumer(_)) if is_shared => {}
@@ -78,7 +108,11 @@ impl Connection {
         self.close_link(link, Ending::Error);
         self.output.performative(
             key.channel,
-            &Detach { handle: Handle(key.handle), closed: true, error: Some(error.into()) },
+            &Detach {
+                handle: Handle(key.handle),
+                closed: true,
+                error: Some(error.into()),
+            },
         )
     }
 
@@ -101,36 +135,46 @@ impl Connection {
             LinkRole::Consumer(id) => self.close_consumer(id, ending),
             LinkRole::Unsubscriber | LinkRole::Detached => {}
         }
-        let Some(command @ Command::DeleteTemporary { .. }) = link.on_close else { return link.on_close };
+        let Some(command @ Command::DeleteTemporary { .. }) = link.on_close else {
+            return link.on_close;
+        };
         // If the node has other consumers, this command fails and the node is deleted with the connection.
         self.upstream.submit_oneway(command);
         None
     }
 
     fn close_producer(&mut self, id: ProducerId) {
-        let Some(producer) = self.producers.remove(&id) else { return };
+        let Some(producer) = self.producers.remove(&id) else {
+            return;
+        };
         self.incomplete_bytes -= producer.incomplete_bytes();
         if let Some(delivery) = producer.incomplete {
-            let error = Condition::ILLEGAL_STATE.error("a link was detached in the middle of a message");
-            self.transactions.set_rollback_only(delivery.transaction, &error);
+            let error =
+                Condition::ILLEGAL_STATE.error("a link was detached in the middle of a message");
+            self.transactions
+                .set_rollback_only(delivery.transaction, &error);
         }
         for (number, transaction) in self.transactions.remove_declared_by(id) {
             self.roll_back(number, transaction);
         }
-        self.upstream.submit_oneway(Command::CloseProducer { producer: id });
+        self.upstream
+            .submit_oneway(Command::CloseProducer { producer: id });
     }
 
     /// Closes a consumer and requeues its unsettled messages.
     fn close_consumer(&mut self, subscription: SubscriptionId, ending: Ending) {
-        let Some(consumer) = self.consumers.remove(&subscription) else { return };
+        let Some(consumer) = self.consumers.remove(&subscription) else {
+            return;
+        };
         self.waiting_for_memory.retain(|id| *id != subscription);
         self.acks.flush(&self.upstream);
         let session = self.sessions.get(consumer.link.channel).ok();
         let unsettled = session.and_then(|session| session.remove_consumer(subscription));
         if consumer.is_browser {
-            return self
-                .upstream
-                .submit_oneway(Command::CloseSubscription { subscription, last_delivered: 0 });
+            return self.upstream.submit_oneway(Command::CloseSubscription {
+                subscription,
+                last_delivered: 0,
+            });
         }
         let provider = self.upstream.connection();
         drop(match ending {

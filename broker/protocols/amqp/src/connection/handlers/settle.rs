@@ -25,7 +25,14 @@ impl Connection {
         channel: u16,
         disposition: Disposition,
     ) -> Result<()> {
-        let Disposition { role, mut first, last, settled, state, .. } = disposition;
+        let Disposition {
+            role,
+            mut first,
+            last,
+            settled,
+            state,
+            ..
+        } = disposition;
         let (outcome, transaction) = match state {
             Some(DeliveryState::TransactionalState(state)) => {
                 (state.outcome, Some(TransactionNumber::parse(&state.txn_id)))
@@ -40,11 +47,14 @@ impl Connection {
         if role == Role::Sender || (outcome.is_none() && !settled) {
             return Ok(());
         }
-        let (unsupported, mut failed_links) = (check_outcome(outcome.as_ref()).err(), BTreeMap::new());
+        let (unsupported, mut failed_links) =
+            (check_outcome(outcome.as_ref()).err(), BTreeMap::new());
         let (last, outcome) = (last.unwrap_or(first), outcome.map(remove_unused_fields));
         loop {
             let session = self.sessions.get(channel)?;
-            let Some(mut delivery) = session.first_unsettled(first, last) else { break };
+            let Some(mut delivery) = session.first_unsettled(first, last) else {
+                break;
+            };
             if let Some(error) = &unsupported {
                 failed_links.insert(delivery.subscription, (delivery.link, error));
             }
@@ -52,10 +62,24 @@ impl Connection {
             if delivery.is_transacted {
                 session.unsettled.insert(delivery.id, delivery);
             } else if let (Some(number), Some(outcome)) = (transaction, &outcome) {
-                self.transactions.get(number)?.outcomes.push((delivery, outcome.clone()));
-                session.unsettled.insert(delivery.id, Delivery { is_transacted: true, ..delivery });
+                self.transactions
+                    .get(number)?
+                    .outcomes
+                    .push((delivery, outcome.clone()));
+                session.unsettled.insert(
+                    delivery.id,
+                    Delivery {
+                        is_transacted: true,
+                        ..delivery
+                    },
+                );
                 if matches!(outcome, Outcome::Accepted(_)) {
-                    self.acks.add(&self.upstream, delivery.subscription, delivery.number, Some(number.id()));
+                    self.acks.add(
+                        &self.upstream,
+                        delivery.subscription,
+                        delivery.number,
+                        Some(number.id()),
+                    );
                 }
             } else {
                 session.unsettled.remove(&delivery.id);
@@ -67,13 +91,24 @@ impl Connection {
             first = delivery.id.wrapping_add(1);
         }
         // The rest of the outcome is applied first, so that a failing message still reaches its redelivery limit.
-        failed_links.into_values().try_for_each(|(link, error)| self.fail_link(link, error.clone()))
+        failed_links
+            .into_values()
+            .try_for_each(|(link, error)| self.fail_link(link, error.clone()))
     }
 
-    pub(super) fn apply_outcome(&mut self, delivery: Delivery, outcome: Option<Outcome>) -> Result<()> {
-        let Some(consumer) = self.consumers.get(&delivery.subscription) else { return Ok(()) };
-        let failed =
-            Modified { delivery_failed: Some(true), undeliverable_here: None, message_annotations: None };
+    pub(super) fn apply_outcome(
+        &mut self,
+        delivery: Delivery,
+        outcome: Option<Outcome>,
+    ) -> Result<()> {
+        let Some(consumer) = self.consumers.get(&delivery.subscription) else {
+            return Ok(());
+        };
+        let failed = Modified {
+            delivery_failed: Some(true),
+            undeliverable_here: None,
+            message_annotations: None,
+        };
         let outcome = outcome
             .or_else(|| consumer.default_outcome.clone().map(remove_unused_fields))
             .unwrap_or(Outcome::Modified(failed));
@@ -86,7 +121,8 @@ impl Connection {
         }
         match outcome {
             Outcome::Accepted(_) => {
-                self.acks.add(&self.upstream, delivery.subscription, delivery.number, None);
+                self.acks
+                    .add(&self.upstream, delivery.subscription, delivery.number, None);
             }
             _ => self.upstream.submit_oneway(command_for(delivery, &outcome)),
         }
@@ -108,7 +144,8 @@ impl Connection {
             state,
             batchable: false,
         };
-        self.output.performative(delivery.link.channel, &disposition)
+        self.output
+            .performative(delivery.link.channel, &disposition)
     }
 }
 
@@ -128,24 +165,53 @@ fn remove_unused_fields(mut outcome: Outcome) -> Outcome {
     outcome
 }
 
-fn command_for(Delivery { subscription, number, .. }: Delivery, outcome: &Outcome) -> Command {
+fn command_for(
+    Delivery {
+        subscription,
+        number,
+        ..
+    }: Delivery,
+    outcome: &Outcome,
+) -> Command {
     let acknowledge = |kind| {
-        Command::Acknowledge(Ack { subscription, first: number, last: number, kind, transaction: None })
+        Command::Acknowledge(Ack {
+            subscription,
+            first: number,
+            last: number,
+            kind,
+            transaction: None,
+        })
     };
-    let dead_letter = |reason: &str| acknowledge(AckKind::Poison { cause: Cause::failure(reason) });
-    let requeue = |failure| Command::Acceptor(AcceptorCommand::Requeue { subscription, number, failure });
+    let dead_letter = |reason: &str| {
+        acknowledge(AckKind::Poison {
+            cause: Cause::failure(reason),
+        })
+    };
+    let requeue = |failure| {
+        Command::Acceptor(AcceptorCommand::Requeue {
+            subscription,
+            number,
+            failure,
+        })
+    };
     match outcome {
         Outcome::Accepted(_) => acknowledge(AckKind::Individual),
         Outcome::Rejected(Rejected { error }) => {
-            let reason = error.as_ref().and_then(|error| error.description.as_deref());
+            let reason = error
+                .as_ref()
+                .and_then(|error| error.description.as_deref());
             dead_letter(reason.unwrap_or("the consumer rejected the message"))
         }
-        Outcome::Modified(Modified { undeliverable_here: Some(true), .. }) => {
-            dead_letter("the consumer marked the message as undeliverable")
-        }
-        Outcome::Modified(Modified { delivery_failed: Some(true), .. }) => {
-            requeue(Some(Cause::failure("the consumer failed to process the message")))
-        }
+        Outcome::Modified(Modified {
+            undeliverable_here: Some(true),
+            ..
+        }) => dead_letter("the consumer marked the message as undeliverable"),
+        Outcome::Modified(Modified {
+            delivery_failed: Some(true),
+            ..
+        }) => requeue(Some(Cause::failure(
+            "the consumer failed to process the message",
+        ))),
         Outcome::Modified(_) | Outcome::Released(_) | Outcome::Declared(_) => requeue(None),
     }
 }

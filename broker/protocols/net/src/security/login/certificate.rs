@@ -45,12 +45,16 @@ fn parse(der: &[u8]) -> Result<ExternalUser, AuthenticationError> {
     let common_names: Vec<_> = certificate.subject().iter_common_name().collect();
     let name = match (&common_names[..], certificate.subject_alternative_name()) {
         ([name], _) => name.as_str().ok(),
-        ([], Ok(Some(names))) => names.value.general_names.iter().find_map(|name| match name {
-            GeneralName::URI(name) | GeneralName::DNSName(name) | GeneralName::RFC822Name(name) => {
-                Some(*name)
-            }
-            _ => None,
-        }),
+        ([], Ok(Some(names))) => names
+            .value
+            .general_names
+            .iter()
+            .find_map(|name| match name {
+                GeneralName::URI(name)
+                | GeneralName::DNSName(name)
+                | GeneralName::RFC822Name(name) => Some(*name),
+                _ => None,
+            }),
         _ => None,
     };
     let units = certificate.subject().iter_organizational_unit();
@@ -60,5 +64,10 @@ fn parse(der: &[u8]) -> Result<ExternalUser, AuthenticationError> {
         time: SystemTime::UNIX_EPOCH + Duration::from_secs(seconds),
         reason: "the client certificate has expired",
     };
-    ExternalUser::new(super::CERTIFICATE_PREFIX, name.ok_or(UNNAMED)?, &groups, validity)
+    ExternalUser::new(
+        super::CERTIFICATE_PREFIX,
+        name.ok_or(UNNAMED)?,
+        &groups,
+        validity,
+    )
 }

@@ -52,20 +52,30 @@ struct Key {
 impl KeyCache {
     pub(super) fn new(issuer: &str, ca: Option<&Path>) -> Result<Self, LoginSettingError> {
         let Some(host) = secure_host(issuer) else {
-            let reason =
-                "`issuer` must be an `https://` URL; `http://` is allowed only for a loopback address";
+            let reason = "`issuer` must be an `https://` URL; `http://` is allowed only for a loopback address";
             return Err(LoginSettingError(reason.to_owned()));
         };
-        let files = TlsFiles { ca: ca.map(Path::to_owned), ..TlsFiles::default() };
-        let tls = corriere_tls::https_config(&files).map_err(|error| LoginSettingError(error.to_string()))?;
+        let files = TlsFiles {
+            ca: ca.map(Path::to_owned),
+            ..TlsFiles::default()
+        };
+        let tls = corriere_tls::https_config(&files)
+            .map_err(|error| LoginSettingError(error.to_string()))?;
         // A redirect could lead to a URL without TLS.
-        let mut config =
-            Agent::config_builder().tls_config(tls).timeout_global(Some(REQUEST_TIMEOUT)).max_redirects(0);
+        let mut config = Agent::config_builder()
+            .tls_config(tls)
+            .timeout_global(Some(REQUEST_TIMEOUT))
+            .max_redirects(0);
         if is_loopback(&host) {
             config = config.proxy(None);
         }
         let agent = config.build().into();
-        Ok(Self { issuer: issuer.to_owned(), agent, state: Mutex::default(), fetching: Arc::default() })
+        Ok(Self {
+            issuer: issuer.to_owned(),
+            agent,
+            state: Mutex::default(),
+            fetching: Arc::default(),
+        })
     }
 
     /// Returns the keys that may have signed a token with this header. The result is empty only if a fetch that
@@ -78,7 +88,11 @@ impl KeyCache {
         let is_unknown = |state: &State| {
             state.matching(header).is_empty() && state.fetched_at.is_none_or(|time| time < now)
         };
-        let is_stale = |state: &State| state.fetched_at.is_some_and(|time| time + MAX_KEY_AGE < now);
+        let is_stale = |state: &State| {
+            state
+                .fetched_at
+                .is_some_and(|time| time + MAX_KEY_AGE < now)
+        };
         self.refresh_if(is_unknown).await;
         let _ = timeout(REFRESH_WAIT, self.refresh_if(is_stale)).await;
         let state = self.state.lock();
@@ -114,7 +128,11 @@ impl KeyCache {
             match result {
                 Ok(keys) => state.keys = keys,
                 Err(error) => {
-                    tracing::error!(issuer = cache.issuer, error, "cannot fetch the OIDC signing keys");
+                    tracing::error!(
+                        issuer = cache.issuer,
+                        error,
+                        "cannot fetch the OIDC signing keys"
+                    );
                 }
             }
         });
@@ -125,16 +143,25 @@ impl KeyCache {
 
     /// Reads the discovery document, and then the key set that it names. This method blocks.
     fn fetch(&self) -> Result<Vec<Key>, String> {
-        let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
+        let url = format!(
+            "{}/.well-known/openid-configuration",
+            self.issuer.trim_end_matches('/')
+        );
         let discovery = self.get(&url)?;
         if discovery["issuer"] != self.issuer {
             let found = discovery["issuer"].to_string();
-            return Err(format!("the provider calls itself {found:.200}; set `broker.oidc.issuer` to that"));
+            return Err(format!(
+                "the provider calls itself {found:.200}; set `broker.oidc.issuer` to that"
+            ));
         }
         let url = discovery["jwks_uri"].as_str().unwrap_or_default();
         // A provider on another machine must not direct the broker to a local port.
-        if secure_host(url).is_none() || (self.issuer.starts_with("https:") && !url.starts_with("https:")) {
-            return Err(format!("`jwks_uri` is `{url:.200}`; expected an `https://` URL"));
+        if secure_host(url).is_none()
+            || (self.issuer.starts_with("https:") && !url.starts_with("https:"))
+        {
+            return Err(format!(
+                "`jwks_uri` is `{url:.200}`; expected an `https://` URL"
+            ));
         }
         match self.get(url)?["keys"].as_array() {
             Some(keys) => Ok(keys.iter().filter_map(Key::parse).collect()),
@@ -148,8 +175,12 @@ impl KeyCache {
         if !response.status().is_success() {
             return Err(format!("`{url}` responded with HTTP {}", response.status()));
         }
-        let body =
-            response.into_body().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec().map_err(failed)?;
+        let body = response
+            .into_body()
+            .with_config()
+            .limit(MAX_RESPONSE_BYTES)
+            .read_to_vec()
+            .map_err(failed)?;
         serde_json::from_slice(&body).map_err(|error| format!("`{url}` is not JSON: {error}"))
     }
 }
@@ -158,10 +189,16 @@ impl State {
     fn matching(&self, header: &Header) -> Vec<DecodingKey> {
         let matches = |key: &&Key| {
             (header.kid.is_none() || header.kid == key.id)
-                && key.algorithm.is_none_or(|algorithm| algorithm == header.alg)
+                && key
+                    .algorithm
+                    .is_none_or(|algorithm| algorithm == header.alg)
                 && key.key.family().algorithms().contains(&header.alg)
         };
-        self.keys.iter().filter(matches).map(|key| key.key.clone()).collect()
+        self.keys
+            .iter()
+            .filter(matches)
+            .map(|key| key.key.clone())
+            .collect()
     }
 }
 
@@ -180,7 +217,11 @@ impl Key {
             _ => return None,
         };
         let algorithm = text("alg").map(str::parse).transpose().ok()?;
-        Some(Self { id: text("kid").map(str::to_owned), algorithm, key: key.ok()? })
+        Some(Self {
+            id: text("kid").map(str::to_owned),
+            algorithm,
+            key: key.ok()?,
+        })
     }
 }
 

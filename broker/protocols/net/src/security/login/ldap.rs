@@ -15,7 +15,9 @@ use rustls::ClientConfig;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{AuthenticationError, ExternalUser, LDAP_PREFIX, LoginSettingError, Validity, is_loopback};
+use super::{
+    AuthenticationError, ExternalUser, LDAP_PREFIX, LoginSettingError, Validity, is_loopback,
+};
 use crate::security::password::Hash;
 use crate::security::throttle::Throttle;
 use crate::source;
@@ -96,8 +98,9 @@ impl Ldap {
     /// Fails if the URL or the filter is invalid, or if the CA file is unreadable or invalid.
     pub fn new(options: LdapOptions) -> Result<Self, LoginSettingError> {
         let invalid = |reason: &str| LoginSettingError(reason.to_owned());
-        let host = host(&options.url)
-            .ok_or_else(|| invalid("`url` must be `ldaps://HOST[:PORT]` or `ldap://HOST[:PORT]`"))?;
+        let host = host(&options.url).ok_or_else(|| {
+            invalid("`url` must be `ldaps://HOST[:PORT]` or `ldap://HOST[:PORT]`")
+        })?;
         if !options.user_filter.contains(USER_PLACEHOLDER)
             || ldap3::parse_filter(user_filter(&options.user_filter, "name")).is_err()
         {
@@ -108,8 +111,13 @@ impl Ldap {
         let tls = if options.url.starts_with("ldap:") && is_loopback(host) && options.ca.is_none() {
             None
         } else {
-            let files = TlsFiles { ca: options.ca.clone(), ..TlsFiles::default() };
-            Some(Arc::new(corriere_tls::load(&files).map_err(|error| invalid(&error.to_string()))?))
+            let files = TlsFiles {
+                ca: options.ca.clone(),
+                ..TlsFiles::default()
+            };
+            Some(Arc::new(
+                corriere_tls::load(&files).map_err(|error| invalid(&error.to_string()))?,
+            ))
         };
         Ok(Self(Arc::new(Directory {
             options,
@@ -140,7 +148,11 @@ impl Ldap {
         let entry = match self.0.cached(&self.0.logins, name) {
             Some((hash, entry)) if hash.matches(password) => entry,
             // The password may have changed. But the comparison was a guess, even if the directory is down.
-            Some(_) => self.0.log_in(name, password, peer).await.map_err(|_| AuthenticationError::Invalid)?,
+            Some(_) => self
+                .0
+                .log_in(name, password, peer)
+                .await
+                .map_err(|_| AuthenticationError::Invalid)?,
             None => self.0.log_in(name, password, peer).await?,
         };
         self.user(name, &entry)
@@ -148,10 +160,17 @@ impl Ldap {
 
     /// Returns what the directory last said about the owner of a schedule, or `None` if it has not been asked yet. The
     /// error means that the user was removed. From now on, [`Self::recheck_schedule_owners`] includes the user.
-    pub(super) fn schedule_owner(&self, name: &str) -> Option<Result<ExternalUser, AuthenticationError>> {
+    pub(super) fn schedule_owner(
+        &self,
+        name: &str,
+    ) -> Option<Result<ExternalUser, AuthenticationError>> {
         self.0.schedule_owners.lock().insert(name.to_owned());
         let entry = self.0.last_known.lock().get(name).cloned()?;
-        Some(entry.ok_or(AuthenticationError::Invalid).and_then(|entry| self.user(name, &entry)))
+        Some(
+            entry
+                .ok_or(AuthenticationError::Invalid)
+                .and_then(|entry| self.user(name, &entry)),
+        )
     }
 
     /// Looks up the owners of schedules, each at most once per refresh interval. Returns whether any user has changed
@@ -166,19 +185,36 @@ impl Ldap {
     }
 
     fn user(&self, name: &str, entry: &Entry) -> Result<ExternalUser, AuthenticationError> {
-        let listing = Listing { directory: Arc::clone(&self.0), name: name.to_owned(), entry: entry.clone() };
+        let listing = Listing {
+            directory: Arc::clone(&self.0),
+            name: name.to_owned(),
+            entry: entry.clone(),
+        };
         let groups: Vec<_> = entry.groups.iter().map(String::as_str).collect();
-        ExternalUser::new(LDAP_PREFIX, name, &groups, Validity::Listed(Arc::new(listing)))
+        ExternalUser::new(
+            LDAP_PREFIX,
+            name,
+            &groups,
+            Validity::Listed(Arc::new(listing)),
+        )
     }
 }
 
 impl Directory {
-    async fn log_in(&self, name: &str, password: &str, peer: IpAddr) -> Result<Entry, AuthenticationError> {
+    async fn log_in(
+        &self,
+        name: &str,
+        password: &str,
+        peer: IpAddr,
+    ) -> Result<Entry, AuthenticationError> {
         let query = async {
             let _turn = self.sources.lock(source(peer)).await;
             Box::pin(self.query(name, Some(password))).await
         };
-        let entry = self.within_timeout(query).await?.ok_or(AuthenticationError::Invalid)?;
+        let entry = self
+            .within_timeout(query)
+            .await?
+            .ok_or(AuthenticationError::Invalid)?;
         self.record(name, Some(&entry));
         if let Ok(hash) = Hash::for_cache(password) {
             self.store(&self.logins, name, (hash, entry.clone()));
@@ -192,7 +228,8 @@ impl Directory {
         if let Some(entry) = self.cached(&self.entries, name) {
             return Ok(entry);
         }
-        if failed_at.is_some_and(|time| time.elapsed() < TIMEOUT.min(self.options.refresh_interval)) {
+        if failed_at.is_some_and(|time| time.elapsed() < TIMEOUT.min(self.options.refresh_interval))
+        {
             return Err(UNAVAILABLE);
         }
         let result = self.within_timeout(Box::pin(self.query(name, None))).await;
@@ -209,7 +246,10 @@ impl Directory {
 
     fn record(&self, name: &str, entry: Option<&Entry>) {
         self.store(&self.entries, name, entry.cloned());
-        let previous = self.last_known.lock().insert(name.to_owned(), entry.cloned());
+        let previous = self
+            .last_known
+            .lock()
+            .insert(name.to_owned(), entry.cloned());
         if previous.is_some_and(|previous| previous.as_ref() != entry) {
             self.has_changed.store(true, Ordering::Relaxed);
         }
@@ -220,7 +260,11 @@ impl Directory {
         query: impl Future<Output = Result<Option<Entry>, LdapError>>,
     ) -> Result<Option<Entry>, AuthenticationError> {
         let failed = |error: &dyn Display| {
-            tracing::error!(url = self.options.url, error = error.to_string(), "LDAP query failed");
+            tracing::error!(
+                url = self.options.url,
+                error = error.to_string(),
+                "LDAP query failed"
+            );
             UNAVAILABLE
         };
         match timeout(TIMEOUT, query).await {
@@ -237,7 +281,8 @@ impl Directory {
             // The library ignores `StartTLS` for an `ldaps://` URL.
             settings = settings.set_config(Arc::clone(tls)).set_starttls(true);
         }
-        let (connection, mut ldap) = LdapConnAsync::with_settings(settings, &self.options.url).await?;
+        let (connection, mut ldap) =
+            LdapConnAsync::with_settings(settings, &self.options.url).await?;
         let requests = async move {
             let result = self.search_and_bind(&mut ldap, name, password).await;
             let _ = ldap.unbind().await;
@@ -257,10 +302,19 @@ impl Directory {
         if let Some((dn, Password(password))) = &options.bind {
             ldap.simple_bind(dn, password).await?.success()?;
         }
-        let users = search(ldap, &options.user_base, &user_filter(&options.user_filter, name), "uid").await?;
+        let users = search(
+            ldap,
+            &options.user_base,
+            &user_filter(&options.user_filter, name),
+            "uid",
+        )
+        .await?;
         let [user] = &users[..] else {
             if !users.is_empty() {
-                tracing::warn!(user = name, "`broker.ldap.user_filter` matches several entries");
+                tracing::warn!(
+                    user = name,
+                    "`broker.ldap.user_filter` matches several entries"
+                );
             }
             return Ok(None);
         };
@@ -279,7 +333,10 @@ impl Directory {
             }
             result.success()?;
         }
-        Ok(Some(Entry { dn: user.dn.clone(), groups }))
+        Ok(Some(Entry {
+            dn: user.dn.clone(),
+            groups,
+        }))
     }
 
     fn cached<T: Clone>(&self, cache: &Mutex<HashMap<String, Cached<T>>>, name: &str) -> Option<T> {
@@ -299,7 +356,13 @@ impl Directory {
             let retained = cache.len();
             cache.reserve(retained);
         }
-        cache.insert(name.to_owned(), Cached { value, read_at: Instant::now() });
+        cache.insert(
+            name.to_owned(),
+            Cached {
+                value,
+                read_at: Instant::now(),
+            },
+        );
     }
 }
 
@@ -334,7 +397,10 @@ async fn search(
     filter: &str,
     attribute: &str,
 ) -> Result<Vec<SearchEntry>, LdapError> {
-    let (entries, _) = ldap.search(base, Scope::Subtree, filter, [attribute]).await?.success()?;
+    let (entries, _) = ldap
+        .search(base, Scope::Subtree, filter, [attribute])
+        .await?
+        .success()?;
     Ok(entries.into_iter().map(SearchEntry::construct).collect())
 }
 
@@ -347,18 +413,27 @@ fn user_filter(template: &str, name: &str) -> String {
 fn group_filter(user: &SearchEntry) -> String {
     let dn = ldap_escape(user.dn.as_str());
     let uids = user.attrs.values().flatten();
-    let posix: String = uids.map(|uid| format!("(memberUid={})", ldap_escape(uid.as_str()))).collect();
+    let posix: String = uids
+        .map(|uid| format!("(memberUid={})", ldap_escape(uid.as_str())))
+        .collect();
     format!("(|(member={dn})(uniqueMember={dn}){posix})")
 }
 
 /// Returns the host of an LDAP URL that consists only of a scheme, a host and an optional port.
 fn host(url: &str) -> Option<&str> {
-    let authority = url.strip_prefix("ldap://").or(url.strip_prefix("ldaps://"))?.trim_end_matches('/');
+    let authority = url
+        .strip_prefix("ldap://")
+        .or(url.strip_prefix("ldaps://"))?
+        .trim_end_matches('/');
     let host = match authority.rsplit_once(':') {
-        Some((host, port)) if !authority.ends_with(']') => port.parse::<u16>().ok().and(Some(host))?,
+        Some((host, port)) if !authority.ends_with(']') => {
+            port.parse::<u16>().ok().and(Some(host))?
+        }
         _ => authority,
     };
-    let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    let is_name = host
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
     let is_ipv6 = host.starts_with('[') && host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     (!host.is_empty() && (is_name || is_ipv6)).then_some(host)
 }
@@ -382,7 +457,10 @@ mod tests {
             refresh_interval: Duration::from_secs(3_600),
             ca: None,
         });
-        let login = ExternalLogin { ldap: Some(ldap.unwrap()), ..ExternalLogin::default() };
+        let login = ExternalLogin {
+            ldap: Some(ldap.unwrap()),
+            ..ExternalLogin::default()
+        };
         let rules = Rules::new(
             vec![Rule {
                 name: "q".to_owned(),
@@ -399,8 +477,14 @@ mod tests {
         };
         assert!(may_send(), "nothing is known yet");
         let ldap = login.ldap.as_ref().unwrap();
-        for (index, group) in [Some("shop"), Some("guests"), None, Some("shop")].into_iter().enumerate() {
-            let entry = group.map(|it| Entry { dn: "uid=eve".to_owned(), groups: vec![it.to_owned()] });
+        for (index, group) in [Some("shop"), Some("guests"), None, Some("shop")]
+            .into_iter()
+            .enumerate()
+        {
+            let entry = group.map(|it| Entry {
+                dn: "uid=eve".to_owned(),
+                groups: vec![it.to_owned()],
+            });
             ldap.0.record("eve", entry.as_ref());
             assert_eq!(ldap.recheck_schedule_owners().await, index > 0);
             assert_eq!(may_send(), group == Some("shop"));
@@ -409,11 +493,21 @@ mod tests {
 
     #[test]
     fn values_are_escaped_in_filters() {
-        assert_eq!(user_filter("(uid={user})", "*)(uid=*"), r"(uid=\2a\29\28uid=\2a)");
+        assert_eq!(
+            user_filter("(uid={user})", "*)(uid=*"),
+            r"(uid=\2a\29\28uid=\2a)"
+        );
         let attrs = [("uid".to_owned(), vec!["a*".to_owned()])].into();
-        let user = SearchEntry { dn: r"cn=A\, (B)".to_owned(), attrs, bin_attrs: HashMap::new() };
+        let user = SearchEntry {
+            dn: r"cn=A\, (B)".to_owned(),
+            attrs,
+            bin_attrs: HashMap::new(),
+        };
         let dn = r"cn=A\5c, \28B\29";
-        assert_eq!(group_filter(&user), format!(r"(|(member={dn})(uniqueMember={dn})(memberUid=a\2a))"));
+        assert_eq!(
+            group_filter(&user),
+            format!(r"(|(member={dn})(uniqueMember={dn})(memberUid=a\2a))")
+        );
     }
 
     #[test]
@@ -436,7 +530,12 @@ mod tests {
         for url in ["ldaps://127.0.0.1", "ldap://localhost.example.com:389"] {
             assert_eq!(uses_tls(url), Some(true), "{url}");
         }
-        for url in ["ldap://", "ldap:host", "ldap://localhost:1@example.com", "ldap://host/dc=example"] {
+        for url in [
+            "ldap://",
+            "ldap:host",
+            "ldap://localhost:1@example.com",
+            "ldap://host/dc=example",
+        ] {
             assert_eq!(uses_tls(url), None, "{url}");
         }
     }

@@ -83,7 +83,9 @@ impl ExternalLogin {
 
     /// Returns whether the name of a user or a group belongs to an enabled method.
     pub(super) fn supplies(&self, name: &str) -> bool {
-        self.prefixes().iter().any(|prefix| name.starts_with(prefix))
+        self.prefixes()
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
     }
 
     /// Returns the principal under which the schedules of `user` run, or `None` if the user is known to be gone.
@@ -93,7 +95,11 @@ impl ExternalLogin {
             && let Some(name) = user.strip_prefix(LDAP_PREFIX)
             && let Some(known) = ldap.schedule_owner(name)
         {
-            return Some(Principal::new(Some(user), &self.groups_of(&known.ok()?), rules));
+            return Some(Principal::new(
+                Some(user),
+                &self.groups_of(&known.ok()?),
+                rules,
+            ));
         }
         // A token or a certificate says nothing about the user's other tokens or certificates.
         self.most_privileged(user, rules)
@@ -102,9 +108,15 @@ impl ExternalLogin {
     /// Returns the principal that `user` would have as a member of every group of its method, or `None` if that
     /// method is not enabled.
     fn most_privileged(&self, user: &str, rules: &Arc<Rules>) -> Option<Principal> {
-        let prefix = self.prefixes().into_iter().find(|prefix| user.starts_with(*prefix))?;
+        let prefix = self
+            .prefixes()
+            .into_iter()
+            .find(|prefix| user.starts_with(*prefix))?;
         let mut groups = Vec::new();
-        for (built_in, members) in [(ADMINS, &self.admin_groups), (MONITORS, &self.monitor_groups)] {
+        for (built_in, members) in [
+            (ADMINS, &self.admin_groups),
+            (MONITORS, &self.monitor_groups),
+        ] {
             if members.iter().any(|group| group.starts_with(prefix)) {
                 groups.push(built_in.to_owned());
             }
@@ -129,7 +141,10 @@ impl ExternalLogin {
     /// Returns the groups of `user`, including the built-in groups to which they are mapped.
     pub(super) fn groups_of(&self, user: &ExternalUser) -> Vec<String> {
         let mut groups = user.groups.clone();
-        for (built_in, members) in [(ADMINS, &self.admin_groups), (MONITORS, &self.monitor_groups)] {
+        for (built_in, members) in [
+            (ADMINS, &self.admin_groups),
+            (MONITORS, &self.monitor_groups),
+        ] {
             if members.iter().any(|group| user.groups.contains(group)) {
                 groups.push(built_in.to_owned());
             }
@@ -148,7 +163,10 @@ pub(super) struct ExternalUser {
 }
 
 impl ExternalUser {
-    #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "every method needs TLS"))]
+    #[cfg_attr(
+        not(feature = "tls"),
+        allow(dead_code, reason = "every method needs TLS")
+    )]
     fn new(
         prefix: &str,
         name: &str,
@@ -157,11 +175,20 @@ impl ExternalUser {
     ) -> Result<Self, AuthenticationError> {
         let escaped = escape(name);
         if !(1..=MAX_NAME_BYTES).contains(&escaped.len()) {
-            return Err(AuthenticationError::Rejected("the user name is empty or longer than 512 bytes"));
+            return Err(AuthenticationError::Rejected(
+                "the user name is empty or longer than 512 bytes",
+            ));
         }
-        let mut groups: Vec<_> = groups.iter().map(|group| format!("{prefix}{group}")).collect();
+        let mut groups: Vec<_> = groups
+            .iter()
+            .map(|group| format!("{prefix}{group}"))
+            .collect();
         groups.sort();
-        Ok(Self { name: format!("{prefix}{escaped}"), groups, validity })
+        Ok(Self {
+            name: format!("{prefix}{escaped}"),
+            groups,
+            validity,
+        })
     }
 }
 
@@ -191,16 +218,26 @@ pub(crate) struct Login {
 
 impl From<Principal> for Login {
     fn from(principal: Principal) -> Self {
-        Self { principal, external_groups: Vec::new(), validity: None }
+        Self {
+            principal,
+            external_groups: Vec::new(),
+            validity: None,
+        }
     }
 }
 
 /// How long an external login lasts.
 #[derive(Clone, Debug)]
-#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "every method needs TLS"))]
+#[cfg_attr(
+    not(feature = "tls"),
+    allow(dead_code, reason = "every method needs TLS")
+)]
 pub(crate) enum Validity {
     /// Until a token or a certificate expires. `reason` is the error that the client then gets.
-    Until { time: SystemTime, reason: &'static str },
+    Until {
+        time: SystemTime,
+        reason: &'static str,
+    },
     /// While the user's directory entry and groups stay the same.
     #[cfg(feature = "ldap")]
     Listed(Arc<ldap::Listing>),
@@ -226,7 +263,10 @@ impl Validity {
 /// Returns whether the host of a URL is this machine, which may be reached without TLS.
 #[cfg(any(feature = "oidc", feature = "ldap"))]
 fn is_loopback(host: &str) -> bool {
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>();
+    let address = host
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .parse::<std::net::IpAddr>();
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
@@ -238,7 +278,15 @@ mod tests {
     use crate::security::{Permission, Rule};
 
     fn user(name: &str, groups: &[&str]) -> Result<ExternalUser, AuthenticationError> {
-        ExternalUser::new(OIDC_PREFIX, name, groups, Validity::Until { time: SystemTime::now(), reason: "" })
+        ExternalUser::new(
+            OIDC_PREFIX,
+            name,
+            groups,
+            Validity::Until {
+                time: SystemTime::now(),
+                reason: "",
+            },
+        )
     }
 
     #[test]
@@ -269,7 +317,11 @@ mod tests {
                 }],
                 Vec::new(),
             );
-            let login = ExternalLogin { certificates: true, admin_groups, ..ExternalLogin::default() };
+            let login = ExternalLogin {
+                certificates: true,
+                admin_groups,
+                ..ExternalLogin::default()
+            };
             let principal = login.most_privileged(user, &rules);
             principal.is_some_and(|it| it.may(Permission::Write, &Destination::queue("q").unwrap()))
         };
@@ -282,7 +334,10 @@ mod tests {
 
     #[test]
     fn external_group_becomes_a_built_in_group_only_if_it_is_mapped() {
-        let login = ExternalLogin { monitor_groups: vec!["oidc:ops".to_owned()], ..ExternalLogin::default() };
+        let login = ExternalLogin {
+            monitor_groups: vec!["oidc:ops".to_owned()],
+            ..ExternalLogin::default()
+        };
         let groups = login.groups_of(&user("ada", &["ops", "admins", "*"]).unwrap());
         assert_eq!(groups, ["oidc:*", "oidc:admins", "oidc:ops", "monitors"]);
     }

@@ -51,13 +51,21 @@ impl Oidc {
     /// # Errors
     /// Fails if the issuer is not a secure URL, or if the CA file is unreadable or invalid.
     pub fn new(options: OidcOptions) -> Result<Self, LoginSettingError> {
-        Ok(Self { keys: Arc::new(KeyCache::new(&options.issuer, options.ca.as_deref())?), options })
+        Ok(Self {
+            keys: Arc::new(KeyCache::new(&options.issuer, options.ca.as_deref())?),
+            options,
+        })
     }
 
-    pub(in crate::security) async fn verify(&self, token: &str) -> Result<ExternalUser, AuthenticationError> {
+    pub(in crate::security) async fn verify(
+        &self,
+        token: &str,
+    ) -> Result<ExternalUser, AuthenticationError> {
         let claims = self.verified_claims(token).await?;
         let Some(name) = claim(&claims, &self.options.user_claim).as_str() else {
-            return Err(Rejected("the access token lacks the claim that `broker.oidc.user_claim` names"));
+            return Err(Rejected(
+                "the access token lacks the claim that `broker.oidc.user_claim` names",
+            ));
         };
         let groups: Vec<&str> = match claim(&claims, &self.options.groups_claim) {
             Value::Array(groups) => groups.iter().filter_map(Value::as_str).collect(),
@@ -67,13 +75,25 @@ impl Oidc {
             Value::String(group) => vec![group.as_str()],
             _ => Vec::new(),
         };
-        let expiry = claims["exp"].as_f64().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let time = expiry.and_then(|expiry| SystemTime::UNIX_EPOCH.checked_add(expiry)).ok_or(MALFORMED)?;
+        let expiry = claims["exp"]
+            .as_f64()
+            .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+        let time = expiry
+            .and_then(|expiry| SystemTime::UNIX_EPOCH.checked_add(expiry))
+            .ok_or(MALFORMED)?;
         // The library tolerates a clock skew, but such a connection would be closed at once.
         if time <= SystemTime::now() {
             return Err(Rejected(EXPIRED));
         }
-        ExternalUser::new(OIDC_PREFIX, name, &groups, Validity::Until { time, reason: EXPIRED })
+        ExternalUser::new(
+            OIDC_PREFIX,
+            name,
+            &groups,
+            Validity::Until {
+                time,
+                reason: EXPIRED,
+            },
+        )
     }
 
     async fn verified_claims(&self, token: &str) -> Result<Value, AuthenticationError> {
@@ -96,7 +116,9 @@ impl Oidc {
                 Err(error) => return Err(explain(error.kind())),
             }
         }
-        Err(Rejected("the access token is not signed by a key of `broker.oidc.issuer`"))
+        Err(Rejected(
+            "the access token is not signed by a key of `broker.oidc.issuer`",
+        ))
     }
 }
 
@@ -104,7 +126,9 @@ fn explain(error: &ErrorKind) -> AuthenticationError {
     match error {
         ErrorKind::ExpiredSignature => Rejected(EXPIRED),
         ErrorKind::ImmatureSignature => Rejected("the access token is not valid yet"),
-        ErrorKind::InvalidIssuer => Rejected("the issuer of the access token is not `broker.oidc.issuer`"),
+        ErrorKind::InvalidIssuer => {
+            Rejected("the issuer of the access token is not `broker.oidc.issuer`")
+        }
         ErrorKind::InvalidAudience => {
             Rejected("the audience of the access token is not `broker.oidc.audience`")
         }
@@ -117,5 +141,7 @@ fn explain(error: &ErrorKind) -> AuthenticationError {
 
 /// Returns the claim `name`, or null. The name is a path only if no claim has it, because names are often URLs.
 fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
-    claims.get(name).unwrap_or_else(|| name.split('.').fold(claims, |value, part| &value[part]))
+    claims
+        .get(name)
+        .unwrap_or_else(|| name.split('.').fold(claims, |value, part| &value[part]))
 }

@@ -31,17 +31,28 @@ impl Connection {
         result
     }
 
-    fn try_acknowledge(&mut self, ack: &wire::MessageAck, responder: Responder) -> Result<(), Rejection> {
+    fn try_acknowledge(
+        &mut self,
+        ack: &wire::MessageAck,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
         // Only acks that consume a message are transactional. Other kinds take effect immediately.
-        let settles = matches!(ack.ack_type, AckType::Standard | AckType::Individual | AckType::Unmatched);
-        let transaction = self.transactions.resolve(ack.transaction_id.as_ref())?.filter(|_| settles);
+        let settles = matches!(
+            ack.ack_type,
+            AckType::Standard | AckType::Individual | AckType::Unmatched
+        );
+        let transaction = self
+            .transactions
+            .resolve(ack.transaction_id.as_ref())?
+            .filter(|_| settles);
         let id = &ack.consumer_id;
         let Some(&subscription) = self.consumers.get(&(id.session_id, id.value)) else {
             // Advisory consumers have no provider subscription.
             let mut state = self.deliveries.lock();
             if state.advisory_consumers.contains(id) {
                 let count = usize::try_from(ack.message_count).unwrap_or(0).max(1);
-                self.deliveries.send_advisories(state.advisory_consumers.announce_existing(id, count));
+                self.deliveries
+                    .send_advisories(state.advisory_consumers.announce_existing(id, count));
                 drop(state);
             } else {
                 drop(state);
@@ -53,20 +64,31 @@ impl Connection {
         };
         if let Some(transaction) = &transaction {
             self.transactions.check_open(transaction)?;
-            self.transactions.record_work(Some(transaction), id.session_id);
+            self.transactions
+                .record_work(Some(transaction), id.session_id);
         }
         let mut state = self.deliveries.lock();
         let consumer = state.consumers.get_mut(&subscription);
         let is_known = |consumer: &Consumer| {
             let ids = [ack.first_message_id.as_ref(), ack.last_message_id.as_ref()];
             consumer.is_browser
-                || ids.into_iter().flatten().all(|id| consumer.unacked.number_of(id).is_some())
+                || ids
+                    .into_iter()
+                    .flatten()
+                    .all(|id| consumer.unacked.number_of(id).is_some())
         };
         let fails_transaction = transaction.is_some() && !consumer.as_deref().is_some_and(is_known);
-        let covers_whole_range =
-            consumer.as_ref().is_some_and(|consumer| self.covers_whole_range(ack, consumer));
+        let covers_whole_range = consumer
+            .as_ref()
+            .is_some_and(|consumer| self.covers_whole_range(ack, consumer));
         let commands = consumer.map(|consumer| {
-            self.translate_ack(ack, covers_whole_range, subscription, transaction.as_ref(), consumer)
+            self.translate_ack(
+                ack,
+                covers_whole_range,
+                subscription,
+                transaction.as_ref(),
+                consumer,
+            )
         });
         drop(state);
         if fails_transaction {
@@ -111,7 +133,13 @@ impl Connection {
     }
 
     fn submit_ack(&mut self, command: Command, responder: Responder) -> Result<(), Rejection> {
-        if let Command::Acknowledge(ack @ Ack { kind: AckKind::Standard, transaction: None, .. }) = &command
+        if let Command::Acknowledge(
+            ack @ Ack {
+                kind: AckKind::Standard,
+                transaction: None,
+                ..
+            },
+        ) = &command
             && !responder.is_required
         {
             self.merge_ack(ack.clone());
@@ -119,10 +147,15 @@ impl Connection {
         }
         self.flush_acks();
         if let Command::Acknowledge(Ack {
-            subscription, first, last, transaction: Some(transaction), ..
+            subscription,
+            first,
+            last,
+            transaction: Some(transaction),
+            ..
         }) = &command
         {
-            self.transactions.record_ack(transaction, *subscription, *first, *last);
+            self.transactions
+                .record_ack(transaction, *subscription, *first, *last);
         } else if !responder.is_required {
             // No need to wait for durability: at worst the message is redelivered.
             self.provider()?.submit_oneway(command);
@@ -182,8 +215,9 @@ impl Connection {
                 [number.map(|number| (number, number)), None]
             }
             _ => {
-                let count =
-                    usize::try_from(ack.message_count).ok().filter(|count| *count > 0 && !covers_whole_range);
+                let count = usize::try_from(ack.message_count)
+                    .ok()
+                    .filter(|count| *count > 0 && !covers_whole_range);
                 consumer.unacked.ranges(first, last, count)
             }
         };
@@ -193,12 +227,19 @@ impl Connection {
             && ack.ack_type == AckType::Redelivered
             && !consumer.is_browser;
         first_range = first_range.or(begins_epoch.then_some(EMPTY_RANGE));
-        if let (AckType::Poison, Some((first, last)), None) = (ack.ack_type, first_range, second_range)
+        if let (AckType::Poison, Some((first, last)), None) =
+            (ack.ack_type, first_range, second_range)
             && consumer.unacked.is_rolled_back(last)
         {
             // The poison ack counts the final delivery attempt. The previous attempt has not been counted
             // yet, so count it here.
-            let earlier = Ack { subscription, first, last, kind: AckKind::Retained, transaction: None };
+            let earlier = Ack {
+                subscription,
+                first,
+                last,
+                kind: AckKind::Retained,
+                transaction: None,
+            };
             let poison = self.ack_range(ack, (first, last), subscription, None, consumer);
             return [Some(Command::Acknowledge(earlier)), poison];
         }
@@ -220,7 +261,10 @@ impl Connection {
     ) -> Option<Command> {
         if consumer.is_browser {
             let credit = consumer.unacked.settle(first, last);
-            return (credit > 0).then_some(Command::GrantCredit { subscription, credit });
+            return (credit > 0).then_some(Command::GrantCredit {
+                subscription,
+                credit,
+            });
         }
         let kind = match ack.ack_type {
             AckType::Poison => extensions::decode_poison_ack(ack.poison_cause.as_ref()),
@@ -239,7 +283,10 @@ impl Connection {
             AckType::Expired => AckKind::Expired,
         };
         let unacked = &mut consumer.unacked;
-        if !matches!(kind, AckKind::Unmatched | AckKind::Expired | AckKind::Undeliverable { .. }) {
+        if !matches!(
+            kind,
+            AckKind::Unmatched | AckKind::Expired | AckKind::Undeliverable { .. }
+        ) {
             unacked.mark_delivered(last);
         }
         match (&kind, &transaction) {
@@ -249,7 +296,13 @@ impl Connection {
                 unacked.settle(first, last);
             }
         }
-        Some(Command::Acknowledge(Ack { subscription, first, last, kind, transaction }))
+        Some(Command::Acknowledge(Ack {
+            subscription,
+            first,
+            last,
+            kind,
+            transaction,
+        }))
     }
 
     /// Handles a message that cannot be encoded for this client by asking the provider to dead-letter it. If
@@ -263,19 +316,35 @@ impl Connection {
         reason: &str,
     ) {
         let mut state = self.deliveries.lock();
-        let Some(consumer) = state.consumers.get_mut(&subscription) else { return };
+        let Some(consumer) = state.consumers.get_mut(&subscription) else {
+            return;
+        };
         consumer.unacked.settle(number, number);
         if !consumer.has_window {
             consumer.grants.on_undeliverable();
         }
         let mut pull_timed_out = false;
         let command = if consumer.is_browser {
-            Command::GrantCredit { subscription, credit: 1 }
+            Command::GrantCredit {
+                subscription,
+                credit: 1,
+            }
         } else {
             pull_timed_out = consumer.pulls.on_undeliverable();
-            let reason = format!("cannot encode message for consumer {}: {reason}", consumer.id);
-            let kind = AckKind::Undeliverable { reason: reason.into() };
-            Command::Acknowledge(Ack { subscription, first: number, last: number, kind, transaction: None })
+            let reason = format!(
+                "cannot encode message for consumer {}: {reason}",
+                consumer.id
+            );
+            let kind = AckKind::Undeliverable {
+                reason: reason.into(),
+            };
+            Command::Acknowledge(Ack {
+                subscription,
+                first: number,
+                last: number,
+                kind,
+                transaction: None,
+            })
         };
         let (peer, display_id) = (self.peer, message_id.map(tracing::field::display));
         if consumer.undeliverable_log.should_warn(message_id) {

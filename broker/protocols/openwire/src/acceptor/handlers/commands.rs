@@ -18,12 +18,18 @@ pub(crate) const DEFAULT_SESSION: i64 = -1;
 impl Responder {
     pub(crate) fn for_command(command: &Structure) -> Self {
         let command_id = command.command_id().unwrap_or_default();
-        Self { command_id, is_required: command.response_required() }
+        Self {
+            command_id,
+            is_required: command.response_required(),
+        }
     }
 
     /// Returns a responder for an internal operation, which needs no response.
     pub(crate) fn none() -> Self {
-        Self { command_id: 0, is_required: false }
+        Self {
+            command_id: 0,
+            is_required: false,
+        }
     }
 }
 
@@ -32,7 +38,10 @@ impl Connection {
     ///
     /// # Errors
     /// Returns a `CloseReason` if the connection must be closed as a result of the command.
-    pub(crate) async fn handle_command(&mut self, handle_command: Structure) -> Result<(), CloseReason> {
+    pub(crate) async fn handle_command(
+        &mut self,
+        handle_command: Structure,
+    ) -> Result<(), CloseReason> {
         let responder = Responder::for_command(&handle_command);
         let name = handle_command.name();
         if responder.is_required || !matches!(handle_command, Structure::MessageAck(_)) {
@@ -57,14 +66,21 @@ impl Connection {
             Structure::TransactionInfo(info) => self.handle_transaction(&info, responder),
             Structure::DestinationInfo(info) => self.change_destination(&info, responder),
             Structure::RemoveSubscriptionInfo(info) => self.unsubscribe(&info, responder),
-            Structure::ConsumerControl(control) => self.handle_consumer_control(&control, responder),
+            Structure::ConsumerControl(control) => {
+                self.handle_consumer_control(&control, responder)
+            }
             Structure::BrokerInfo(info)
                 if info.network_connection && self.dialect.has_subscription_queries() =>
             {
-                self.submit(Command::ListSubscriptions, PendingAction::SubscriptionsListed(responder))
+                self.submit(
+                    Command::ListSubscriptions,
+                    PendingAction::SubscriptionsListed(responder),
+                )
             }
             Structure::BrokerInfo(info) if info.network_connection || info.duplex_connection => {
-                return Err(CloseReason::Rejected(Rejection::unsupported("ActiveMQ network connectors")));
+                return Err(CloseReason::Rejected(Rejection::unsupported(
+                    "ActiveMQ network connectors",
+                )));
             }
             // Ignored: irrelevant to a standalone broker, or unsafe to accept from a client. ActiveMQ's failover
             // transport sends a `Response` when it reconnects during a commit or a rollback.
@@ -111,7 +127,11 @@ impl Connection {
     }
 
     /// Handles `ConnectionInfo` by connecting to the provider. Closes any older connection with the same id.
-    async fn connect(&mut self, info: ConnectionInfo, responder: Responder) -> Result<(), CloseReason> {
+    async fn connect(
+        &mut self,
+        info: ConnectionInfo,
+        responder: Responder,
+    ) -> Result<(), CloseReason> {
         if self.upstream.is_some() {
             self.respond(responder, self.provider().map(drop));
             return Ok(());
@@ -146,7 +166,8 @@ impl Connection {
                         self.resume_timer.start(self.shared.provider.clock());
                     }
                     if info.manageable && info.fault_tolerant {
-                        self.cluster_updates.start(self.shared.options.network.cluster_urls());
+                        self.cluster_updates
+                            .start(self.shared.options.network.cluster_urls());
                     }
                     tracing::debug!(
                         peer = %self.peer, client_id = self.client_id(), connection = %info.connection_id,
@@ -166,8 +187,12 @@ impl Connection {
     fn open_default_session(&mut self, responder: Responder) -> Result<(), CloseReason> {
         let session = SessionId(self.next_number());
         self.sessions.insert(DEFAULT_SESSION, session);
-        let open = Command::OpenSession { session, mode: AcknowledgeMode::Client };
-        self.submit(open, PendingAction::Respond(responder)).map_err(CloseReason::Rejected)
+        let open = Command::OpenSession {
+            session,
+            mode: AcknowledgeMode::Client,
+        };
+        self.submit(open, PendingAction::Respond(responder))
+            .map_err(CloseReason::Rejected)
     }
 
     /// Checks that a session, producer or other object in a client command belongs to this connection.
@@ -175,10 +200,12 @@ impl Connection {
     pub(crate) fn check_owner(&self, connection_id: &str, object: &str) -> Result<(), Rejection> {
         self.provider()?;
         match &self.upstream {
-            Some(upstream) if *upstream.id != *connection_id => Err(Rejection::illegal_state(format_args!(
-                "{object} belongs to connection `{connection_id}`, not to this connection (`{}`)",
-                upstream.id
-            ))),
+            Some(upstream) if *upstream.id != *connection_id => {
+                Err(Rejection::illegal_state(format_args!(
+                    "{object} belongs to connection `{connection_id}`, not to this connection (`{}`)",
+                    upstream.id
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -191,7 +218,10 @@ impl Connection {
             Some(Structure::ProducerId(id)) => self.close_producer(id, responder),
             Some(Structure::SessionId(id)) => self.close_session(id, last, responder),
             Some(Structure::ConnectionId(id)) => self.close_connection(id, last, responder),
-            Some(other) => Err(Rejection::illegal_state(format_args!("{} cannot be removed", other.name()))),
+            Some(other) => Err(Rejection::illegal_state(format_args!(
+                "{} cannot be removed",
+                other.name()
+            ))),
             None => Err(Rejection::illegal_state("RemoveInfo has no object id")),
         }
     }

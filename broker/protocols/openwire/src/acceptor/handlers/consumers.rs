@@ -63,13 +63,21 @@ impl Connection {
         }
     }
 
-    fn try_open_consumer(&mut self, info: wire::ConsumerInfo, responder: Responder) -> Result<(), Rejection> {
+    fn try_open_consumer(
+        &mut self,
+        info: wire::ConsumerInfo,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
         let id = &info.consumer_id;
         self.check_owner(&id.connection_id, "the consumer")?;
         let key = (id.session_id, id.value);
         let state = self.deliveries.lock();
         // The id of a consumer that the provider has closed can be reused.
-        let known = self.consumers.get(&key).copied().filter(|number| state.consumers.contains_key(number));
+        let known = self
+            .consumers
+            .get(&key)
+            .copied()
+            .filter(|number| state.consumers.contains_key(number));
         let exists = known.is_some() || state.advisory_consumers.contains(id);
         drop(state);
         if self.dialect.has_consumer_extensions() && info.destination.is_none() {
@@ -81,7 +89,10 @@ impl Connection {
         }
         let session = self.session(id.session_id)?;
         let Some(destination) = &info.destination else {
-            return Err(Rejection::new(JavaException::InvalidDestination, "consumer has no destination"));
+            return Err(Rejection::new(
+                JavaException::InvalidDestination,
+                "consumer has no destination",
+            ));
         };
         if id.session_id == DEFAULT_SESSION
             && let Some(interest) = AdvisoryInterest::from_destination(destination)
@@ -97,8 +108,14 @@ impl Connection {
                 self.on_watch_started(&consumer, interest, responder, Ok(()));
                 return Ok(());
             }
-            return self
-                .submit(Command::WatchEvents, PendingAction::WatchStarted { consumer, interest, responder });
+            return self.submit(
+                Command::WatchEvents,
+                PendingAction::WatchStarted {
+                    consumer,
+                    interest,
+                    responder,
+                },
+            );
         }
         check_supported(&info)?;
         if info.additional_predicate.is_some() && !self.dialect.has_consumer_extensions() {
@@ -111,20 +128,32 @@ impl Connection {
         let consumer_destination = destination.clone();
         let subscription = SubscriptionId(self.next_number());
         let command = if info.browser {
-            Command::Browse { subscription, session, destination, selector: selector(&info)? }
+            Command::Browse {
+                subscription,
+                session,
+                destination,
+                selector: selector(&info)?,
+            }
         } else {
             let subscribe = self.subscribe(&info, subscription, session, destination)?;
             Command::OpenSubscription(Box::new(subscribe))
         };
         self.consumers.insert(key, subscription);
         let consumer = Consumer::new(&info, self.dialect);
-        self.deliveries.lock().consumers.insert(subscription, consumer);
+        self.deliveries
+            .lock()
+            .consumers
+            .insert(subscription, consumer);
         let provider = self.provider()?;
         let receipt = provider.submit(command);
         if info.browser {
-            let credit = prefetch(info.prefetch_size).or((!self.dialect.has_explicit_credit()).then_some(1));
+            let credit =
+                prefetch(info.prefetch_size).or((!self.dialect.has_explicit_credit()).then_some(1));
             if let Some(credit) = credit {
-                provider.submit_oneway(Command::GrantCredit { subscription, credit });
+                provider.submit_oneway(Command::GrantCredit {
+                    subscription,
+                    credit,
+                });
             }
         }
         let action = PendingAction::ConsumerOpened {
@@ -154,10 +183,11 @@ impl Connection {
                 ..ConsumerExtensions::default()
             }
         };
-        let credit = prefetch(info.prefetch_size).map_or(Credit::Explicit, |prefetch| Credit::Window {
-            prefetch,
-            extension: extensions.extension,
-        });
+        let credit =
+            prefetch(info.prefetch_size).map_or(Credit::Explicit, |prefetch| Credit::Window {
+                prefetch,
+                extension: extensions.extension,
+            });
         Ok(Subscribe {
             subscription,
             session,
@@ -212,8 +242,12 @@ impl Connection {
         outcome: Result<(), ProviderError>,
     ) {
         if self.deliveries.lock().advisory_consumers.is_full() {
-            let reason = format!("a connection can have at most {MAX_CONSUMERS} advisory consumers");
-            return self.respond_error(responder, Rejection::new(JavaException::ResourceAllocation, reason));
+            let reason =
+                format!("a connection can have at most {MAX_CONSUMERS} advisory consumers");
+            return self.respond_error(
+                responder,
+                Rejection::new(JavaException::ResourceAllocation, reason),
+            );
         }
         let is_watching = outcome.is_ok();
         // Clients subscribe to advisories automatically, so do not fail them just because the provider has no
@@ -232,7 +266,11 @@ impl Connection {
 
     /// Handles a `MessagePull` from a zero-prefetch consumer. Corriere clients repurpose the `timeout` field:
     /// it holds the number of messages requested, or -1 for a drain request.
-    pub(crate) fn pull(&mut self, pull: &wire::MessagePull, responder: Responder) -> Result<(), Rejection> {
+    pub(crate) fn pull(
+        &mut self,
+        pull: &wire::MessagePull,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
         let provider = self.provider()?;
         let id = &pull.consumer_id;
         let Some(&subscription) = self.consumers.get(&(id.session_id, id.value)) else {
@@ -260,7 +298,10 @@ impl Connection {
             }
             drop(state);
             if is_new {
-                provider.submit_oneway(Command::GrantCredit { subscription, credit: 1 });
+                provider.submit_oneway(Command::GrantCredit {
+                    subscription,
+                    credit: 1,
+                });
             }
             match u64::try_from(pull.timeout) {
                 Ok(0) => self.pull_timers.set(subscription, None),
@@ -283,11 +324,16 @@ impl Connection {
     /// the provider. Large grants are split into batches. When a drain has completed, sends the client an
     /// empty `MessageDispatch`.
     pub(crate) fn forward_credit(&mut self, subscription: SubscriptionId) {
-        let Ok(provider) = self.provider() else { return };
+        let Ok(provider) = self.provider() else {
+            return;
+        };
         while let Some(action) = self.deliveries.next_credit_action(subscription) {
             match action {
                 CreditAction::Submit(Request::Grant(credit)) => {
-                    provider.submit_oneway(Command::GrantCredit { subscription, credit });
+                    provider.submit_oneway(Command::GrantCredit {
+                        subscription,
+                        credit,
+                    });
                 }
                 CreditAction::Submit(Request::Drain) => {
                     let receipt = provider.submit(Command::Drain { subscription });
@@ -302,12 +348,17 @@ impl Connection {
     /// credit granted for that pull.
     pub(crate) fn on_pull_timeout(&mut self, subscription: SubscriptionId) {
         let mut state = self.deliveries.lock();
-        let is_waiting =
-            state.consumers.get_mut(&subscription).is_some_and(|consumer| consumer.pulls.expire());
+        let is_waiting = state
+            .consumers
+            .get_mut(&subscription)
+            .is_some_and(|consumer| consumer.pulls.expire());
         drop(state);
         if is_waiting {
             // This fails only if the connection is closed.
-            let _ = self.submit(Command::Drain { subscription }, PendingAction::Drained { subscription });
+            let _ = self.submit(
+                Command::Drain { subscription },
+                PendingAction::Drained { subscription },
+            );
         }
     }
 
@@ -315,7 +366,9 @@ impl Connection {
     /// or revoked all of the consumer's credit.
     pub(crate) fn on_drained(&mut self, subscription: SubscriptionId) {
         let mut state = self.deliveries.lock();
-        let Some(consumer) = state.consumers.get_mut(&subscription) else { return };
+        let Some(consumer) = state.consumers.get_mut(&subscription) else {
+            return;
+        };
         if self.dialect.has_explicit_credit() {
             consumer.grants.on_drained();
             drop(state);
@@ -349,7 +402,9 @@ impl Connection {
             return Ok(());
         }
         let Some(&subscription) = self.consumers.get(&key) else {
-            return Err(Rejection::illegal_state(format_args!("unknown consumer {id}")));
+            return Err(Rejection::illegal_state(format_args!(
+                "unknown consumer {id}"
+            )));
         };
         let Some(consumer) = state.consumers.get_mut(&subscription) else {
             // The provider has already closed this consumer.
@@ -360,10 +415,18 @@ impl Connection {
             return Ok(());
         };
         let unacked = &mut consumer.unacked;
-        let delivered = if last == LAST_DELIVERED_UNKNOWN { unacked.oldest() } else { unacked.up_to(last) };
+        let delivered = if last == LAST_DELIVERED_UNKNOWN {
+            unacked.oldest()
+        } else {
+            unacked.up_to(last)
+        };
         let last_delivered = delivered.unwrap_or(0).max(unacked.last_delivered());
-        let unsettled = unacked.oldest().filter(|oldest| *oldest <= last_delivered && !consumer.is_browser);
-        let flag = unacked.flag_up_to(subscription, last).filter(|_| last == LAST_DELIVERED_UNKNOWN);
+        let unsettled = unacked
+            .oldest()
+            .filter(|oldest| *oldest <= last_delivered && !consumer.is_browser);
+        let flag = unacked
+            .flag_up_to(subscription, last)
+            .filter(|_| last == LAST_DELIVERED_UNKNOWN);
         unacked.close(last_delivered);
         if !self.dialect.acknowledges_after_close() || consumer.is_browser || unacked.is_done() {
             state.consumers.remove(&subscription);
@@ -377,9 +440,16 @@ impl Connection {
         let close = if unsettled.is_some() && !self.dialect.acknowledges_after_close() {
             // Requeue now, as ActiveMQ does, instead of waiting for the session to close.
             let cause = Cause::failure("consumer closed before acknowledging the message");
-            Command::Acceptor(AcceptorCommand::AbortSubscription { subscription, last_delivered, cause })
+            Command::Acceptor(AcceptorCommand::AbortSubscription {
+                subscription,
+                last_delivered,
+                cause,
+            })
         } else {
-            Command::CloseSubscription { subscription, last_delivered }
+            Command::CloseSubscription {
+                subscription,
+                last_delivered,
+            }
         };
         self.submit(close, PendingAction::Respond(responder))
     }
@@ -387,7 +457,10 @@ impl Connection {
     /// Removes a closed consumer once all its deliveries are settled.
     pub(crate) fn remove_consumer_if_done(&mut self, subscription: SubscriptionId) {
         let mut state = self.deliveries.lock();
-        let done = state.consumers.get(&subscription).filter(|consumer| consumer.unacked.is_done());
+        let done = state
+            .consumers
+            .get(&subscription)
+            .filter(|consumer| consumer.unacked.is_done());
         if let Some(key) = done.map(|consumer| (consumer.id.session_id, consumer.id.value)) {
             state.consumers.remove(&subscription);
             self.consumers.remove(&key);
@@ -413,7 +486,10 @@ fn selector(info: &wire::ConsumerInfo) -> Result<Option<Selector>, Rejection> {
 /// Returns an error if the consumer requests a feature that this broker does not implement.
 fn check_supported(info: &wire::ConsumerInfo) -> Result<(), Rejection> {
     let features = [
-        (info.maximum_pending_message_limit > 0, "pending message limits (`maximumPendingMessageLimit`)"),
+        (
+            info.maximum_pending_message_limit > 0,
+            "pending message limits (`maximumPendingMessageLimit`)",
+        ),
         (info.network_subscription, "broker networks"),
     ];
     features

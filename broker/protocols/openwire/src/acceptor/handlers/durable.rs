@@ -19,9 +19,16 @@ impl Connection {
             destination: Some((&subscription.destination).into()),
             ..Default::default()
         });
-        for _ in 0..subscriptions.len().div_ceil(SUBSCRIPTIONS_PER_COMMAND).max(1) {
+        for _ in 0..subscriptions
+            .len()
+            .div_ceil(SUBSCRIPTIONS_PER_COMMAND)
+            .max(1)
+        {
             let subscription_infos = Some(infos.by_ref().take(SUBSCRIPTIONS_PER_COMMAND).collect());
-            let part = wire::BrokerSubscriptionInfo { subscription_infos, ..Default::default() };
+            let part = wire::BrokerSubscriptionInfo {
+                subscription_infos,
+                ..Default::default()
+            };
             self.deliveries.send_response(part);
         }
     }
@@ -29,10 +36,15 @@ impl Connection {
     /// Checks that the provider supports durable subscriptions. `name` is the subscription name for the error
     /// message.
     pub(crate) fn check_durable(&self, name: &str) -> Result<(), Rejection> {
-        if self.provider()?.capabilities().has(Capability::DurableSubscriptions) {
+        if self
+            .provider()?
+            .capabilities()
+            .has(Capability::DurableSubscriptions)
+        {
             return Ok(());
         }
-        let reason = format!("cannot subscribe to `{name}`: durable subscriptions are not supported");
+        let reason =
+            format!("cannot subscribe to `{name}`: durable subscriptions are not supported");
         Err(Rejection::new(JavaException::Jms, reason))
     }
 
@@ -44,14 +56,25 @@ impl Connection {
     ) -> Result<(), Rejection> {
         let provider = self.provider()?;
         let name = info.subscription_name.clone().unwrap_or_default();
-        let reject = |reason: String| Err(Rejection::new(JavaException::InvalidDestination, reason));
-        if !provider.capabilities().has(Capability::DurableSubscriptions) {
-            return reject(format!("cannot remove `{name}`: durable subscriptions are not supported"));
+        let reject =
+            |reason: String| Err(Rejection::new(JavaException::InvalidDestination, reason));
+        if !provider
+            .capabilities()
+            .has(Capability::DurableSubscriptions)
+        {
+            return reject(format!(
+                "cannot remove `{name}`: durable subscriptions are not supported"
+            ));
         }
         let owner = info.client_id.as_deref().unwrap_or_default();
         if self.dialect.has_shared_subscriptions() && owner == SHARED_CLIENT_ID {
-            return self
-                .submit(Command::Unsubscribe { name, is_shared: true }, PendingAction::Respond(responder));
+            return self.submit(
+                Command::Unsubscribe {
+                    name,
+                    is_shared: true,
+                },
+                PendingAction::Respond(responder),
+            );
         }
         if !owner.is_empty() && self.client_id.as_deref() != Some(owner) {
             return reject(format!(
@@ -59,6 +82,12 @@ impl Connection {
                 self.client_id()
             ));
         }
-        self.submit(Command::Unsubscribe { name, is_shared: false }, PendingAction::Respond(responder))
+        self.submit(
+            Command::Unsubscribe {
+                name,
+                is_shared: false,
+            },
+            PendingAction::Respond(responder),
+        )
     }
 }

@@ -35,10 +35,16 @@ impl Connection {
             return Ok(());
         };
         let state = self.deliveries.lock();
-        let consumer = state.consumers.get(&subscription).filter(|consumer| !consumer.is_browser);
-        let Some((is_idle, pull_info)) =
-            consumer.map(|consumer| (consumer.unacked.oldest().is_none(), consumer.pull_info.clone()))
-        else {
+        let consumer = state
+            .consumers
+            .get(&subscription)
+            .filter(|consumer| !consumer.is_browser);
+        let Some((is_idle, pull_info)) = consumer.map(|consumer| {
+            (
+                consumer.unacked.oldest().is_none(),
+                consumer.pull_info.clone(),
+            )
+        }) else {
             drop(state);
             self.respond_ok(responder);
             return Ok(());
@@ -46,12 +52,22 @@ impl Connection {
         drop(state);
         match (prefetch(control.prefetch), pull_info) {
             (Some(prefetch), None) => {
-                let change = Command::SetPrefetch { subscription, prefetch, extension: None };
+                let change = Command::SetPrefetch {
+                    subscription,
+                    prefetch,
+                    extension: None,
+                };
                 self.submit(change, PendingAction::Respond(responder))
             }
             (Some(_), Some(info)) if is_idle => {
                 self.close_consumer(id, NONE_DELIVERED, Responder::none())?;
-                self.open_consumer(wire::ConsumerInfo { prefetch_size: control.prefetch, ..*info }, responder)
+                self.open_consumer(
+                    wire::ConsumerInfo {
+                        prefetch_size: control.prefetch,
+                        ..*info
+                    },
+                    responder,
+                )
             }
             (Some(_), Some(_)) => Err(Rejection::illegal_state(format_args!(
                 "cannot enable prefetch for pull consumer {id}: it has unacknowledged messages"
@@ -75,27 +91,37 @@ impl Connection {
         responder: Responder,
     ) -> Result<(), Rejection> {
         let extensions = ConsumerExtensions::from_structure(info.additional_predicate.as_ref())?;
-        let (Some(subscription), Some(prefetch)) = (subscription, prefetch(info.prefetch_size)) else {
+        let (Some(subscription), Some(prefetch)) = (subscription, prefetch(info.prefetch_size))
+        else {
             self.respond_ok(responder);
             return Ok(());
         };
-        let change = Command::SetPrefetch { subscription, prefetch, extension: extensions.extension };
+        let change = Command::SetPrefetch {
+            subscription,
+            prefetch,
+            extension: extensions.extension,
+        };
         self.submit(change, PendingAction::Respond(responder))
     }
 
     /// Logs a warning about a slow consumer. A Corriere client also receives a notification.
     pub(crate) fn on_slow_consumer(&self, slow: &SlowConsumer) {
-        let SlowConsumer { consumer, destination, unacknowledged } = slow;
+        let SlowConsumer {
+            consumer,
+            destination,
+            unacknowledged,
+        } = slow;
         tracing::warn!(
             peer = %self.peer, client_id = self.client_id(), %consumer, %destination, unacknowledged,
             "slow consumer: prefetch window is full of unacknowledged messages"
         );
         if self.dialect.has_slow_consumer_notices() {
-            self.deliveries.send_notification(extensions::slow_consumer_notice(
-                consumer.clone(),
-                destination,
-                *unacknowledged,
-            ));
+            self.deliveries
+                .send_notification(extensions::slow_consumer_notice(
+                    consumer.clone(),
+                    destination,
+                    *unacknowledged,
+                ));
         }
     }
 }

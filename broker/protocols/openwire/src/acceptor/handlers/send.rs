@@ -33,8 +33,12 @@ impl Connection {
             Ok(Some(mut inflater)) => match inflater.step(SMALL_FRAME_BYTES) {
                 Ok(None) => {
                     let frame_bytes = self.frame_bytes;
-                    self.inflating =
-                        Some(Box::new(InflatingSend { message, responder, frame_bytes, inflater }));
+                    self.inflating = Some(Box::new(InflatingSend {
+                        message,
+                        responder,
+                        frame_bytes,
+                        inflater,
+                    }));
                     return Ok(());
                 }
                 inflated => inflated,
@@ -63,7 +67,9 @@ impl Connection {
     }
 
     fn conversion_limits(&self) -> ConversionLimits {
-        ConversionLimits { memory: self.maximum_frame_size }
+        ConversionLimits {
+            memory: self.maximum_frame_size,
+        }
     }
 
     /// Submits a message, with the `inflated` body if there is one. If a transacted send fails, the transaction is
@@ -99,14 +105,23 @@ impl Connection {
         let Some(id) = &message.producer_id else {
             return Err(Rejection::illegal_state("message has no producer id"));
         };
-        let producer = self.producers.get(&(id.session_id, id.value)).ok_or_else(|| {
-            Rejection::illegal_state(format_args!("unknown producer {id}: send ProducerInfo first"))
-        })?;
+        let producer = self
+            .producers
+            .get(&(id.session_id, id.value))
+            .ok_or_else(|| {
+                Rejection::illegal_state(format_args!(
+                    "unknown producer {id}: send ProducerInfo first"
+                ))
+            })?;
         let (producer, has_window) = (producer.number, producer.has_window);
         let transaction = self.transactions.resolve(message.transaction_id.as_ref())?;
-        self.transactions.record_work(transaction.as_ref(), id.session_id);
-        let producer_ack =
-            if has_window { self.producer_ack(message, responder).map(Box::new) } else { None };
+        self.transactions
+            .record_work(transaction.as_ref(), id.session_id);
+        let producer_ack = if has_window {
+            self.producer_ack(message, responder).map(Box::new)
+        } else {
+            None
+        };
         let must_not_block = self.dialect.has_droppable_sends()
             && message.droppable
             && transaction.is_some()
@@ -119,12 +134,22 @@ impl Connection {
             transaction: transaction.clone(),
         };
         let (timeout, action) = if must_not_block {
-            (Some(Duration::ZERO), PendingAction::SentWithoutBlocking(send_info.destination))
+            (
+                Some(Duration::ZERO),
+                PendingAction::SentWithoutBlocking(send_info.destination),
+            )
         } else {
             // A timeout would lose the message, unless the response or the commit reports it to the sender.
-            let timeout =
-                (!responder.is_required && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
-            (timeout, PendingAction::Sent { responder, producer_ack, send_info })
+            let timeout = (!responder.is_required && transaction.is_none())
+                .then_some(SendMessage::NO_TIMEOUT);
+            (
+                timeout,
+                PendingAction::Sent {
+                    responder,
+                    producer_ack,
+                    send_info,
+                },
+            )
         };
         let cost = Cost {
             bytes: message.size(),
@@ -132,7 +157,12 @@ impl Connection {
             is_async_send: !responder.is_required && !self.dialect.limits_async_sends(),
             has_no_timeout: timeout == Some(SendMessage::NO_TIMEOUT),
         };
-        let send = SendMessage { producer, message, transaction, timeout };
+        let send = SendMessage {
+            producer,
+            message,
+            transaction,
+            timeout,
+        };
         let receipt = provider.submit(Command::Send(send));
         self.track_receipt_with_cost(receipt, action, cost);
         Ok(())
@@ -143,12 +173,18 @@ impl Connection {
         message: &wire::Message,
         inflated: Option<Bytes>,
     ) -> Result<corriere_core::Message, Rejection> {
-        let source_bytes = self.frame_bytes.max(inflated.as_ref().map_or(0, Bytes::len));
+        let source_bytes = self
+            .frame_bytes
+            .max(inflated.as_ref().map_or(0, Bytes::len));
         let decoded = if inflated.is_none() && !self.dialect.has_cpp_values() {
             message.to_core(self.conversion_limits())?
         } else {
             let content = inflated.or_else(|| message.content.clone());
-            let mut plain = wire::Message { content, compressed: false, ..message.clone() };
+            let mut plain = wire::Message {
+                content,
+                compressed: false,
+                ..message.clone()
+            };
             if self.dialect.has_cpp_values() {
                 cpp_values::translate(&mut plain, Direction::FromCpp);
             }
@@ -159,7 +195,9 @@ impl Connection {
         if source_bytes > 2 * size + SMALL_FRAME_BYTES {
             return Err(Rejection::new(
                 JavaException::MessageFormat,
-                format_args!("message of {size} bytes is padded to {source_bytes} bytes with unused data"),
+                format_args!(
+                    "message of {size} bytes is padded to {source_bytes} bytes with unused data"
+                ),
             ));
         }
         Ok(decoded)
@@ -168,15 +206,33 @@ impl Connection {
     /// Records an asynchronous send that was rejected while the connection was closing.
     pub(crate) fn record_lost_send(&mut self, message: &wire::Message, reason: &Rejection) {
         let id = message.message_id.as_ref().and_then(|id| id.to_core().ok());
-        let destination = message.destination.as_ref().and_then(|destination| destination.to_core().ok());
-        let transaction = self.transactions.resolve(message.transaction_id.as_ref()).ok().flatten();
-        self.lost_sends.record(&SendInfo { id, destination, transaction }, reason);
+        let destination = message
+            .destination
+            .as_ref()
+            .and_then(|destination| destination.to_core().ok());
+        let transaction = self
+            .transactions
+            .resolve(message.transaction_id.as_ref())
+            .ok()
+            .flatten();
+        self.lost_sends.record(
+            &SendInfo {
+                id,
+                destination,
+                transaction,
+            },
+            reason,
+        );
     }
 
     /// Builds the `ProducerAck` for an asynchronous send. Returns `None` if the producer has no flow control
     /// window. A rejected message also needs a `ProducerAck`, because the producer would otherwise never
     /// regain that part of its window.
-    fn producer_ack(&self, message: &wire::Message, responder: Responder) -> Option<wire::ProducerAck> {
+    fn producer_ack(
+        &self,
+        message: &wire::Message,
+        responder: Responder,
+    ) -> Option<wire::ProducerAck> {
         let id = message.producer_id.as_ref()?;
         let producer = self.producers.get(&(id.session_id, id.value))?;
         let size = i32::try_from(size(message)).unwrap_or(i32::MAX);

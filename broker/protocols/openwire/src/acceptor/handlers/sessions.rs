@@ -24,15 +24,24 @@ impl Connection {
         let session = SessionId(self.next_number());
         self.sessions.insert(id.value, session);
         self.submit(
-            Command::OpenSession { session, mode: AcknowledgeMode::Client },
-            PendingAction::SessionOpened { number: id.value, session, responder },
+            Command::OpenSession {
+                session,
+                mode: AcknowledgeMode::Client,
+            },
+            PendingAction::SessionOpened {
+                number: id.value,
+                session,
+                responder,
+            },
         )
     }
 
     /// Maps the session number chosen by the client to the provider's `SessionId`.
     pub(crate) fn session(&self, number: i64) -> Result<SessionId, Rejection> {
         self.sessions.get(&number).copied().ok_or_else(|| {
-            Rejection::illegal_state(format_args!("unknown session {number}: send SessionInfo first"))
+            Rejection::illegal_state(format_args!(
+                "unknown session {number}: send SessionInfo first"
+            ))
         })
     }
 
@@ -49,10 +58,25 @@ impl Connection {
             return Ok(());
         }
         let session = self.session(id.session_id)?;
-        let destination = info.destination.as_ref().map(wire::Destination::to_core).transpose()?;
+        let destination = info
+            .destination
+            .as_ref()
+            .map(wire::Destination::to_core)
+            .transpose()?;
         let producer = ProducerId(self.next_number());
-        let open = Command::OpenProducer { producer, session, identity: id.to_string().into(), destination };
-        self.producers.insert(key, Producer { number: producer, has_window: info.window_size > 0 });
+        let open = Command::OpenProducer {
+            producer,
+            session,
+            identity: id.to_string().into(),
+            destination,
+        };
+        self.producers.insert(
+            key,
+            Producer {
+                number: producer,
+                has_window: info.window_size > 0,
+            },
+        );
         let receipt = self.provider()?.submit(open);
         self.track_receipt(receipt, PendingAction::ProducerOpened { key, responder });
         Ok(())
@@ -78,9 +102,16 @@ impl Connection {
     ) -> Result<(), Rejection> {
         self.check_owner(&id.connection_id, "the producer")?;
         let Some(producer) = self.producers.remove(&(id.session_id, id.value)) else {
-            return Err(Rejection::illegal_state(format_args!("unknown producer {id}")));
+            return Err(Rejection::illegal_state(format_args!(
+                "unknown producer {id}"
+            )));
         };
-        self.submit(Command::CloseProducer { producer: producer.number }, PendingAction::Respond(responder))
+        self.submit(
+            Command::CloseProducer {
+                producer: producer.number,
+            },
+            PendingAction::Respond(responder),
+        )
     }
 
     /// Closes a session with its producers and consumers. `last` is the broker sequence id of the last
@@ -93,9 +124,12 @@ impl Connection {
     ) -> Result<(), Rejection> {
         self.check_owner(&id.connection_id, "the session")?;
         let Some(session) = self.sessions.remove(&id.value) else {
-            return Err(Rejection::illegal_state(format_args!("unknown session {id}")));
+            return Err(Rejection::illegal_state(format_args!(
+                "unknown session {id}"
+            )));
         };
-        self.producers.retain(|(session_number, _), _| *session_number != id.value);
+        self.producers
+            .retain(|(session_number, _), _| *session_number != id.value);
         let mut closed = Vec::new();
         self.consumers.retain(|(session_number, _), subscription| {
             let keep = *session_number != id.value;
@@ -104,9 +138,15 @@ impl Connection {
             }
             keep
         });
-        self.deliveries.lock().advisory_consumers.retain(|consumer| consumer.session_id != id.value);
+        self.deliveries
+            .lock()
+            .advisory_consumers
+            .retain(|consumer| consumer.session_id != id.value);
         self.close_consumers(&closed, last)?;
-        self.submit(Command::CloseSession { session }, PendingAction::Respond(responder))
+        self.submit(
+            Command::CloseSession { session },
+            PendingAction::Respond(responder),
+        )
     }
 
     /// Handles a client's request to close the connection. All further commands except `ShutdownInfo` are
@@ -132,7 +172,11 @@ impl Connection {
     /// Closes the connection's consumers, sessions and transactions, and rejects further commands. `last` is
     /// the broker sequence id of the last message that reached the application.
     pub(crate) fn close_all(&mut self, last: i64) -> Result<(), Rejection> {
-        let consumers: Vec<_> = self.consumers.drain().map(|(_, subscription)| subscription).collect();
+        let consumers: Vec<_> = self
+            .consumers
+            .drain()
+            .map(|(_, subscription)| subscription)
+            .collect();
         self.returned += self.close_consumers(&consumers, last)?;
         self.deliveries.lock().advisory_consumers.stop();
         let provider = self.provider()?;
@@ -140,7 +184,10 @@ impl Connection {
         // transactions and sessions.
         if self.close_blockers > 0 {
             for transaction in self.transactions.active() {
-                provider.submit_oneway(Command::Rollback { transaction, cause: None });
+                provider.submit_oneway(Command::Rollback {
+                    transaction,
+                    cause: None,
+                });
             }
             for session in self.sessions.values() {
                 provider.submit_oneway(Command::CloseSession { session: *session });
@@ -153,7 +200,9 @@ impl Connection {
     /// Closes the provider connection if the client has a close request pending. Called once no sends or
     /// commits are outstanding.
     pub(crate) fn finish_closing(&mut self) {
-        let Some(upstream) = &self.upstream else { return };
+        let Some(upstream) = &self.upstream else {
+            return;
+        };
         if let Some(responder) = self.pending_close.take() {
             let receipt = upstream.provider.submit(Command::Close);
             self.track_receipt(receipt, PendingAction::Closed(responder));
@@ -164,12 +213,18 @@ impl Connection {
     ///
     /// `last` is the broker sequence id of the last message that reached the application. It is ignored for
     /// Corriere clients, because they have already reported each such message.
-    fn close_consumers(&mut self, consumers: &[SubscriptionId], last: i64) -> Result<u64, Rejection> {
+    fn close_consumers(
+        &mut self,
+        consumers: &[SubscriptionId],
+        last: i64,
+    ) -> Result<u64, Rejection> {
         let provider = self.provider()?;
         let mut returned = 0;
         for subscription in consumers {
             self.pull_timers.set(*subscription, None);
-            let Some(consumer) = self.deliveries.lock().consumers.remove(subscription) else { continue };
+            let Some(consumer) = self.deliveries.lock().consumers.remove(subscription) else {
+                continue;
+            };
             if !self.dialect.reports_deliveries() {
                 let unacked = &consumer.unacked;
                 let delivered = match last {
@@ -187,9 +242,14 @@ impl Connection {
                 }
                 let subscription = *subscription;
                 provider.submit_oneway(if consumer.is_browser {
-                    Command::CloseSubscription { subscription, last_delivered }
+                    Command::CloseSubscription {
+                        subscription,
+                        last_delivered,
+                    }
                 } else {
-                    let cause = Cause::failure("the session was closed before the message was acknowledged");
+                    let cause = Cause::failure(
+                        "the session was closed before the message was acknowledged",
+                    );
                     Command::Acceptor(AcceptorCommand::AbortSubscription {
                         subscription,
                         last_delivered,

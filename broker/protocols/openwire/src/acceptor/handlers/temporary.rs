@@ -28,12 +28,16 @@ impl Connection {
                     self.respond_ok(responder);
                     Ok(())
                 }
-                DestinationOperation::Remove => {
-                    self.submit(Command::DeleteDestination { destination }, PendingAction::Respond(responder))
-                }
+                DestinationOperation::Remove => self.submit(
+                    Command::DeleteDestination { destination },
+                    PendingAction::Respond(responder),
+                ),
             };
         }
-        self.check_owner(wire_destination.owner().unwrap_or_default(), &destination.to_string())?;
+        self.check_owner(
+            wire_destination.owner().unwrap_or_default(),
+            &destination.to_string(),
+        )?;
         let command = match info.operation_type {
             DestinationOperation::Add => Command::CreateTemporary { destination },
             DestinationOperation::Remove => {
@@ -48,7 +52,10 @@ impl Connection {
 
     fn close_consumers_of(&mut self, destination: &wire::Destination) -> Result<(), Rejection> {
         let state = self.deliveries.lock();
-        let attached = state.consumers.values().filter(|it| it.destination.as_ref() == Some(destination));
+        let attached = state
+            .consumers
+            .values()
+            .filter(|it| it.destination.as_ref() == Some(destination));
         let ids: Vec<_> = attached.map(|consumer| consumer.id.clone()).collect();
         drop(state);
         for id in ids {

@@ -16,7 +16,13 @@ impl Connection {
     ) -> Result<(), Rejection> {
         self.provider()?;
         if info.operation == TransactionOperation::Recover {
-            return self.submit(Command::Recover, PendingAction::Xa { joined: None, responder });
+            return self.submit(
+                Command::Recover,
+                PendingAction::Xa {
+                    joined: None,
+                    responder,
+                },
+            );
         }
         let transaction = self
             .transactions
@@ -31,8 +37,16 @@ impl Connection {
                     self.respond_ok(responder);
                     return Ok(());
                 }
-                let command = Command::Begin { transaction: transaction.clone() };
-                self.submit(command, PendingAction::TransactionBegun { transaction, responder })
+                let command = Command::Begin {
+                    transaction: transaction.clone(),
+                };
+                self.submit(
+                    command,
+                    PendingAction::TransactionBegun {
+                        transaction,
+                        responder,
+                    },
+                )
             }
             TransactionOperation::CommitOnePhase => {
                 self.transactions.mark_ending(&transaction);
@@ -40,18 +54,32 @@ impl Connection {
                 if let Err(reason) = self.check_no_ack_is_lost(&transaction) {
                     self.mark_rollback_only(info.transaction_id.as_ref(), &reason);
                 }
-                let command = Command::Commit { transaction: transaction.clone(), one_phase: true };
+                let command = Command::Commit {
+                    transaction: transaction.clone(),
+                    one_phase: true,
+                };
                 self.submit(
                     command,
-                    PendingAction::TransactionEnded { transaction, is_commit: true, responder },
+                    PendingAction::TransactionEnded {
+                        transaction,
+                        is_commit: true,
+                        responder,
+                    },
                 )
             }
             TransactionOperation::Rollback => {
                 self.transactions.mark_ending(&transaction);
-                let command = Command::Rollback { transaction: transaction.clone(), cause: None };
+                let command = Command::Rollback {
+                    transaction: transaction.clone(),
+                    cause: None,
+                };
                 self.submit(
                     command,
-                    PendingAction::TransactionEnded { transaction, is_commit: false, responder },
+                    PendingAction::TransactionEnded {
+                        transaction,
+                        is_commit: false,
+                        responder,
+                    },
                 )
             }
             // `End` has no effect on a local transaction.
@@ -72,9 +100,13 @@ impl Connection {
     /// After a failover, ActiveMQ's client replays a transaction's begin and sends, but not its acks. A transaction that
     /// may have been replayed therefore commits only if it has an ack from every consumer that could have taken part.
     fn check_no_ack_is_lost(&self, transaction: &TransactionId) -> Result<(), &'static str> {
-        let Some(work) = self.transactions.replayed_work(transaction) else { return Ok(()) };
+        let Some(work) = self.transactions.replayed_work(transaction) else {
+            return Ok(());
+        };
         let Some(session) = work.session else {
-            return Err("transaction is empty after failover, so its acknowledgements may have been lost");
+            return Err(
+                "transaction is empty after failover, so its acknowledgements may have been lost",
+            );
         };
         for (&(owner, _), subscription) in &self.consumers {
             // A connection consumer delivers to any session.
@@ -95,18 +127,37 @@ impl Connection {
         responder: Responder,
     ) -> Result<(), Rejection> {
         if operation == TransactionOperation::CommitOnePhase && self.dialect.omits_commit_phase() {
-            let command = Command::Commit { transaction: transaction.clone(), one_phase: false };
-            return self.submit(command, PendingAction::SecondPhaseTried { transaction, responder });
+            let command = Command::Commit {
+                transaction: transaction.clone(),
+                one_phase: false,
+            };
+            return self.submit(
+                command,
+                PendingAction::SecondPhaseTried {
+                    transaction,
+                    responder,
+                },
+            );
         }
-        let is_joining = operation == TransactionOperation::Begin && self.transactions.begin(&transaction);
+        let is_joining =
+            operation == TransactionOperation::Begin && self.transactions.begin(&transaction);
         let joined = is_joining.then(|| transaction.clone());
         let command = match operation {
             TransactionOperation::Begin => Command::Begin { transaction },
             TransactionOperation::End => Command::End { transaction },
             TransactionOperation::Prepare => Command::Prepare { transaction },
-            TransactionOperation::CommitOnePhase => Command::Commit { transaction, one_phase: true },
-            TransactionOperation::CommitTwoPhase => Command::Commit { transaction, one_phase: false },
-            TransactionOperation::Rollback => Command::Rollback { transaction, cause: None },
+            TransactionOperation::CommitOnePhase => Command::Commit {
+                transaction,
+                one_phase: true,
+            },
+            TransactionOperation::CommitTwoPhase => Command::Commit {
+                transaction,
+                one_phase: false,
+            },
+            TransactionOperation::Rollback => Command::Rollback {
+                transaction,
+                cause: None,
+            },
             TransactionOperation::Forget => Command::Forget { transaction },
             TransactionOperation::Recover => Command::Recover,
         };
@@ -123,8 +174,17 @@ impl Connection {
         if !matches!(outcome, Err(ProviderError::NotPrepared { .. })) {
             return self.on_xa_response(None, responder, outcome);
         }
-        let command = Command::Commit { transaction, one_phase: true };
-        if let Err(rejection) = self.submit(command, PendingAction::Xa { joined: None, responder }) {
+        let command = Command::Commit {
+            transaction,
+            one_phase: true,
+        };
+        if let Err(rejection) = self.submit(
+            command,
+            PendingAction::Xa {
+                joined: None,
+                responder,
+            },
+        ) {
             self.respond_error(responder, rejection);
         }
     }
@@ -150,7 +210,12 @@ impl Connection {
                 });
             }
             Ok(Confirmation::Recovered(branches)) if responder.is_required => {
-                let data = Some(branches.iter().map(|xid| wire::XaTransactionId::from(xid).into()).collect());
+                let data = Some(
+                    branches
+                        .iter()
+                        .map(|xid| wire::XaTransactionId::from(xid).into())
+                        .collect(),
+                );
                 self.deliveries.send_response(wire::DataArrayResponse {
                     correlation_id,
                     data,
@@ -169,9 +234,18 @@ impl Connection {
 
     /// Marks a transaction rollback-only. Called when the acceptor itself rejects a transacted command,
     /// because the provider never sees that failure and would allow the commit.
-    pub(crate) fn mark_rollback_only(&self, id: Option<&wire::TransactionId>, reason: &impl ToString) {
-        if let (Ok(Some(transaction)), Ok(provider)) = (self.transactions.resolve(id), self.provider()) {
-            let rollback_only = AcceptorCommand::SetRollbackOnly { transaction, reason: reason.to_string() };
+    pub(crate) fn mark_rollback_only(
+        &self,
+        id: Option<&wire::TransactionId>,
+        reason: &impl ToString,
+    ) {
+        if let (Ok(Some(transaction)), Ok(provider)) =
+            (self.transactions.resolve(id), self.provider())
+        {
+            let rollback_only = AcceptorCommand::SetRollbackOnly {
+                transaction,
+                reason: reason.to_string(),
+            };
             provider.submit_oneway(Command::Acceptor(rollback_only));
         }
     }
@@ -195,7 +269,9 @@ impl Connection {
         let mut state = self.deliveries.lock();
         for (subscription, first, last) in &ranges {
             if let Some(consumer) = state.consumers.get_mut(subscription) {
-                consumer.unacked.end_transaction(*first, *last, transaction, is_committed);
+                consumer
+                    .unacked
+                    .end_transaction(*first, *last, transaction, is_committed);
             }
         }
         drop(state);

@@ -59,15 +59,9 @@ pub(super) enum Content<'a> {
     /// The datagram is a complete frame of this type.
     Command(u8),
     /// A part of a frame that is too large for one datagram.
-    Fragment {
-        data: &'a [u8],
-        is_last: bool,
-    },
+    Fragment { data: &'a [u8], is_last: bool },
     /// A request to send the datagrams `first..=last` again. If `last` is the cookie, the request is the answer to a probe.
-    Replay {
-        first: u32,
-        last: u32,
-    },
+    Replay { first: u32, last: u32 },
 }
 
 /// Returns the sequence number and the content of a client's datagram, or `None` if it is malformed.
@@ -85,11 +79,17 @@ pub(super) fn parse(datagram: &[u8]) -> Option<(u32, Content<'_>)> {
             if number_at(datagram, 10)? as usize != data.len() {
                 return None;
             }
-            Content::Fragment { data, is_last: data_type == LAST_FRAGMENT }
+            Content::Fragment {
+                data,
+                is_last: data_type == LAST_FRAGMENT,
+            }
         }
         // Every other frame must fill its datagram exactly.
         _ if frame_bytes(datagram)? != datagram.len() => return None,
-        REPLAY => Content::Replay { first: number_at(datagram, 10)?, last: number_at(datagram, 14)? },
+        REPLAY => Content::Replay {
+            first: number_at(datagram, 10)?,
+            last: number_at(datagram, 14)?,
+        },
         data_type => Content::Command(data_type),
     };
 
@@ -138,13 +138,21 @@ pub(super) fn probe(cookie: u32) -> Vec<u8> {
 ///
 /// A request from the broker to the client does not use up a sequence number, so its command id is 0.
 pub(super) fn replay(first: u32, last: u32) -> Vec<u8> {
-    frame(REPLAY, 0, &[&[0], &first.to_be_bytes(), &last.to_be_bytes()])
+    frame(
+        REPLAY,
+        0,
+        &[&[0], &first.to_be_bytes(), &last.to_be_bytes()],
+    )
 }
 
 /// Builds a fragment that carries `data`. `is_last` marks the fragment that completes its frame.
 pub(super) fn fragment(id: u32, data: &[u8], is_last: bool) -> Vec<u8> {
     let data_type = if is_last { LAST_FRAGMENT } else { FRAGMENT };
-    frame(data_type, id, &[&[1], &(data.len() as u32).to_be_bytes(), data])
+    frame(
+        data_type,
+        id,
+        &[&[1], &(data.len() as u32).to_be_bytes(), data],
+    )
 }
 
 /// Builds a client's answer to a probe, for tests and fuzzing.

@@ -50,11 +50,19 @@ impl Inbound {
     ///
     /// # Errors
     /// Fails if fragments do not form a frame. The end of that frame is never passed on.
-    pub(super) fn insert(&mut self, id: u32, bytes: &[u8], transmit: &mut Vec<Bytes>) -> Result<(), String> {
+    pub(super) fn insert(
+        &mut self,
+        id: u32,
+        bytes: &[u8],
+        transmit: &mut Vec<Bytes>,
+    ) -> Result<(), String> {
         if id < self.expected || self.early.contains_key(&id) {
             return Ok(());
         }
-        let unseen = self.early.last_key_value().map_or(self.expected, |(last, _)| last + 1);
+        let unseen = self
+            .early
+            .last_key_value()
+            .map_or(self.expected, |(last, _)| last + 1);
         request(unseen, id, transmit);
         self.early.insert(id, bytes.to_vec());
         self.early_bytes += bytes.len() + ENTRY_BYTES;
@@ -87,9 +95,13 @@ impl Inbound {
                  at a time need a connection each"
             ));
         }
-        if data.is_empty() || data.len() > self.missing_bytes || is_last != (data.len() == self.missing_bytes)
+        if data.is_empty()
+            || data.len() > self.missing_bytes
+            || is_last != (data.len() == self.missing_bytes)
         {
-            return Err(format!("UDP datagram {id} does not match the size of its fragmented command"));
+            return Err(format!(
+                "UDP datagram {id} does not match the size of its fragmented command"
+            ));
         }
         self.missing_bytes -= data.len();
         self.ready.extend(data);

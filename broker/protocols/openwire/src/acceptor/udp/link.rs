@@ -83,7 +83,9 @@ impl Link {
             is_authenticated: false,
             error: None,
             phase: Phase::Open,
-            inbound: Inbound::new(encode(options.info().expect("the standard options should encode"))),
+            inbound: Inbound::new(encode(
+                options.info().expect("the standard options should encode"),
+            )),
             outbound: Outbound::new(),
             transmit: Vec::new(),
             cookie,
@@ -101,7 +103,9 @@ impl Link {
 
     pub(super) fn handle_datagram(&mut self, bytes: &[u8], now: Instant) {
         // If this was a damaged datagram of the client, the gap that it leaves causes a replay.
-        let Some((id, content)) = datagram::parse(bytes) else { return };
+        let Some((id, content)) = datagram::parse(bytes) else {
+            return;
+        };
         match content {
             Content::Replay { first, last } if last == self.cookie => self.on_answer(first, now),
             // The client also uses this command to name its own unanswered requests. Probes find every loss.
@@ -119,13 +123,23 @@ impl Link {
         if self.inbound.expected != expected {
             self.retries = 0;
         }
-        let limit = if self.is_authenticated { MAX_INPUT_BYTES } else { FREE_INPUT_BYTES };
+        let limit = if self.is_authenticated {
+            MAX_INPUT_BYTES
+        } else {
+            FREE_INPUT_BYTES
+        };
         if self.inbound.has_ended {
             self.phase = Phase::ClientLeft;
         } else if self.inbound.held_bytes() > limit {
-            let cause = if self.inbound.has_gap() { "a lost datagram" } else { "the broker" };
+            let cause = if self.inbound.has_gap() {
+                "a lost datagram"
+            } else {
+                "the broker"
+            };
             self.fail(
-                format!("more than {limit} bytes of UDP input wait for {cause}; use synchronous sends"),
+                format!(
+                    "more than {limit} bytes of UDP input wait for {cause}; use synchronous sends"
+                ),
                 now,
             );
         }
@@ -148,7 +162,8 @@ impl Link {
         } else if self.resent != Some(expected) {
             // The client keeps the datagrams behind the gap.
             self.resent = Some(expected);
-            self.transmit.extend(self.outbound.unconfirmed.front().cloned());
+            self.transmit
+                .extend(self.outbound.unconfirmed.front().cloned());
             self.probe();
         }
     }
@@ -170,16 +185,25 @@ impl Link {
         }
         let exception = Some(Throwable::new(JavaException::Io, reason.as_str()));
         self.outbound.pending.clear();
-        self.outbound
-            .send(encode(ConnectionError { exception, ..ConnectionError::default() }), &mut self.transmit);
+        self.outbound.send(
+            encode(ConnectionError {
+                exception,
+                ..ConnectionError::default()
+            }),
+            &mut self.transmit,
+        );
         self.error = Some(reason);
         self.phase = Phase::Closing(now + CLOSE_LINGER);
     }
 
     /// Returns the datagrams to send.
     pub(super) fn poll_transmit(&mut self, now: Instant) -> Vec<Bytes> {
-        if self.outbound.next_id() >= FIRST_COOKIE / 2 || self.inbound.expected >= FIRST_COOKIE / 2 {
-            self.fail("the UDP connection has used up its sequence numbers".to_owned(), now);
+        if self.outbound.next_id() >= FIRST_COOKIE / 2 || self.inbound.expected >= FIRST_COOKIE / 2
+        {
+            self.fail(
+                "the UDP connection has used up its sequence numbers".to_owned(),
+                now,
+            );
         }
         if matches!(self.phase, Phase::Open | Phase::Closing(_)) {
             if self.is_confirmed {
@@ -192,7 +216,8 @@ impl Link {
             }
         }
         if let Phase::Closing(deadline) = self.phase {
-            let is_flushed = self.outbound.pending.is_empty() && self.outbound.unconfirmed.is_empty();
+            let is_flushed =
+                self.outbound.pending.is_empty() && self.outbound.unconfirmed.is_empty();
             if is_flushed || deadline <= now {
                 self.transmit.push(Bytes::from_static(&RESET));
                 self.phase = Phase::Closed;
@@ -206,13 +231,19 @@ impl Link {
         if let Some(limit) = self.inactivity
             && now.duration_since(self.last_progress) > limit
         {
-            self.fail(format!("the UDP client has confirmed nothing for {limit:?}"), now);
+            self.fail(
+                format!("the UDP client has confirmed nothing for {limit:?}"),
+                now,
+            );
         }
         if self.phase == Phase::Open && (self.inbound.has_gap() || !self.is_confirmed) {
             self.retries += 1;
             if self.retries > MAX_RETRIES {
                 let id = self.inbound.expected;
-                self.fail(format!("UDP datagram {id} was lost, and the client did not replay it"), now);
+                self.fail(
+                    format!("UDP datagram {id} was lost, and the client did not replay it"),
+                    now,
+                );
             } else {
                 self.inbound.request_missing(&mut self.transmit);
             }
@@ -242,7 +273,14 @@ impl Link {
             && !self.has_new_input
             && !self.inbound.has_gap()
             && self.outbound.unconfirmed.is_empty();
-        Some(self.last_tick? + if is_idle { IDLE_INTERVAL } else { RETRY_INTERVAL })
+        Some(
+            self.last_tick?
+                + if is_idle {
+                    IDLE_INTERVAL
+                } else {
+                    RETRY_INTERVAL
+                },
+        )
     }
 
     /// Returns the next bytes for the acceptor, which are empty if none are ready, or `None` at the end of the input.

@@ -23,7 +23,9 @@ use async_trait::async_trait;
 use bytes::{Buf, Bytes};
 use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_activemq::{Structure, WireFormat};
-use corriere_broker_net::{Client, DatagramLink, Greeting, LinkedProtocol, ListenOptions, Protocol, Stream};
+use corriere_broker_net::{
+    Client, DatagramLink, Greeting, LinkedProtocol, ListenOptions, Protocol, Stream,
+};
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Charge, Resource};
 use corriere_core::url_option::UrlOption;
@@ -48,7 +50,10 @@ impl OpenWireUdp {
     /// Creates the handler that passes UDP clients to `inner`.
     #[must_use]
     pub fn new(inner: OpenWire) -> Self {
-        Self { inner: Arc::new(inner), cookie_key: RandomState::new() }
+        Self {
+            inner: Arc::new(inner),
+            cookie_key: RandomState::new(),
+        }
     }
 }
 
@@ -68,7 +73,8 @@ impl Protocol for OpenWireUdp {
     const NAME: &'static str = OpenWire::NAME;
     const SCHEMES: &'static [&'static str] = &["udp"];
     const TLS_SCHEMES: &'static [&'static str] = &[];
-    const URL_OPTIONS: &'static [UrlOption<ListenOptions<WireFormatOptions>>] = OpenWire::URL_OPTIONS;
+    const URL_OPTIONS: &'static [UrlOption<ListenOptions<WireFormatOptions>>] =
+        OpenWire::URL_OPTIONS;
     const USES_DATAGRAMS: bool = true;
 
     fn greet(&self, address: SocketAddr, bytes: &[u8]) -> Greeting {
@@ -80,10 +86,16 @@ impl Protocol for OpenWireUdp {
                 let now = Instant::now();
                 let cookie = datagram::cookie(self.cookie_key.hash_one((address, now)));
                 let link = Link::new(cookie, self.inner.0.wire_options.maximum_inactivity, now);
-                Greeting::Accept(Arc::new(Peer { address, link: Mutex::new(link), received: Notify::new() }))
+                Greeting::Accept(Arc::new(Peer {
+                    address,
+                    link: Mutex::new(link),
+                    received: Notify::new(),
+                }))
             }
             // The client is in the middle of a connection that has ended, for example in a restart.
-            Some((_, Content::Replay { last, .. })) if last == cookie => Greeting::Reply(RESET.to_vec()),
+            Some((_, Content::Replay { last, .. })) if last == cookie => {
+                Greeting::Reply(RESET.to_vec())
+            }
             Some(_) => Greeting::Reply(datagram::probe(cookie)),
         }
     }
@@ -131,7 +143,12 @@ impl DatagramLink for Peer {
                 if input.as_ref().is_some_and(Bytes::is_empty) {
                     input = link.poll_input();
                 }
-                (link.poll_transmit(now), link.deadline(), link.wants_output(), link.is_closed())
+                (
+                    link.poll_transmit(now),
+                    link.deadline(),
+                    link.wants_output(),
+                    link.is_closed(),
+                )
             };
             for bytes in transmit {
                 // A datagram that cannot be sent is a lost datagram.
@@ -203,7 +220,9 @@ fn charge_input(
 /// Encodes one of the adapter's own short commands.
 fn encode(command: impl Into<Structure>) -> Vec<u8> {
     let mut frame = Vec::new();
-    WireFormat::default().encode(&command.into(), &mut frame).expect("a short command should encode");
+    WireFormat::default()
+        .encode(&command.into(), &mut frame)
+        .expect("a short command should encode");
     frame
 }
 
@@ -218,7 +237,8 @@ pub fn fuzz_udp(mut bytes: &[u8]) {
     let mut link = Link::new(COOKIE, None, now);
     link.handle_datagram(&datagram::answer(3, 1, COOKIE), now);
     while let Some((length, rest)) = bytes.split_first_chunk::<2>() {
-        let (received, rest) = rest.split_at(rest.len().min(usize::from(u16::from_be_bytes(*length))));
+        let (received, rest) =
+            rest.split_at(rest.len().min(usize::from(u16::from_be_bytes(*length))));
         bytes = rest;
         now += RETRY_INTERVAL;
         link.handle_datagram(received, now);
@@ -227,6 +247,10 @@ pub fn fuzz_udp(mut bytes: &[u8]) {
         {
             link.handle_output(&input, now);
         }
-        assert!(link.poll_transmit(now).iter().all(|sent| sent.len() <= DATAGRAM_BYTES));
+        assert!(
+            link.poll_transmit(now)
+                .iter()
+                .all(|sent| sent.len() <= DATAGRAM_BYTES)
+        );
     }
 }

@@ -67,7 +67,9 @@ impl Outbound {
         while self.unconfirmed.len() < WINDOW && !self.pending.is_empty() {
             match self.position {
                 Position::FrameStart => {
-                    let Some(size) = datagram::frame_bytes(&self.pending) else { return };
+                    let Some(size) = datagram::frame_bytes(&self.pending) else {
+                        return;
+                    };
                     if self.pending.len() < size.min(DATAGRAM_BYTES) {
                         return;
                     }
@@ -75,7 +77,9 @@ impl Outbound {
                 }
                 Position::Fragmenting(rest) => {
                     let count = rest.min(DATAGRAM_BYTES - FRAGMENT_HEADER_BYTES);
-                    let Some(data) = self.pending.get(..count) else { return };
+                    let Some(data) = self.pending.get(..count) else {
+                        return;
+                    };
                     let fragment = datagram::fragment(0, data, count == rest);
                     self.pending.advance(count);
                     self.send(fragment, transmit);
@@ -88,8 +92,11 @@ impl Outbound {
                 Position::Skipping(rest) => {
                     let count = rest.min(self.pending.len());
                     self.pending.advance(count);
-                    self.position =
-                        if count == rest { Position::FrameStart } else { Position::Skipping(rest - count) };
+                    self.position = if count == rest {
+                        Position::FrameStart
+                    } else {
+                        Position::Skipping(rest - count)
+                    };
                 }
             }
         }
@@ -106,7 +113,9 @@ impl Outbound {
             }
         } else if datagram::is_response(&self.pending) {
             // The client matches responses to requests before it joins fragments, so it would wait forever.
-            let reason = format!("the response of {size} bytes does not fit in a UDP datagram; use `tcp://`");
+            let reason = format!(
+                "the response of {size} bytes does not fit in a UDP datagram; use `tcp://`"
+            );
             let error = ExceptionResponse {
                 correlation_id: datagram::number_at(&self.pending, 10).unwrap_or_default() as i32,
                 exception: Some(Throwable::new(JavaException::Jms, reason)),

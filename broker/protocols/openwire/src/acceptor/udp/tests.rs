@@ -32,7 +32,13 @@ fn input(link: &mut Link) -> Vec<u8> {
 }
 
 fn command(id: u32, text: &str) -> Vec<u8> {
-    datagram::numbered(encode(ControlCommand { command: Some(text.into()), ..ControlCommand::default() }), id)
+    datagram::numbered(
+        encode(ControlCommand {
+            command: Some(text.into()),
+            ..ControlCommand::default()
+        }),
+        id,
+    )
 }
 
 fn decode(bytes: &Bytes) -> Option<Structure> {
@@ -41,7 +47,9 @@ fn decode(bytes: &Bytes) -> Option<Structure> {
 
 /// Returns the datagrams that the link sends in `count` ticks.
 fn run(link: &mut Link, start: Instant, count: u32) -> Vec<Bytes> {
-    (1..=count).flat_map(|tick| link.poll_transmit(start + RETRY_INTERVAL * tick)).collect()
+    (1..=count)
+        .flat_map(|tick| link.poll_transmit(start + RETRY_INTERVAL * tick))
+        .collect()
 }
 
 #[test]
@@ -66,7 +74,11 @@ fn fragments_of_two_messages_are_never_joined() {
     link.handle_datagram(&datagram::fragment(3, &start(3), false), now);
     link.handle_datagram(&datagram::fragment(4, &[0; 10], true), now);
     assert_eq!(input(&mut link), start(2));
-    assert!(link.error.unwrap().contains("starts a message within another"));
+    assert!(
+        link.error
+            .unwrap()
+            .contains("starts a message within another")
+    );
 }
 
 #[test]
@@ -75,11 +87,16 @@ fn gap_that_is_not_filled_closes_the_connection_with_an_error() {
     let mut link = open(now);
     link.handle_datagram(&command(3, "after the gap"), now);
     let sent = run(&mut link, now, 100);
-    let errors = sent.iter().filter(|bytes| matches!(decode(bytes), Some(Structure::ConnectionError(_))));
+    let errors = sent
+        .iter()
+        .filter(|bytes| matches!(decode(bytes), Some(Structure::ConnectionError(_))));
     assert_eq!(errors.count(), 1);
     assert_eq!(sent.last().unwrap()[..], RESET);
     assert_eq!(link.poll_input(), None);
-    assert_eq!(link.error.unwrap(), "UDP datagram 2 was lost, and the client did not replay it");
+    assert_eq!(
+        link.error.unwrap(),
+        "UDP datagram 2 was lost, and the client did not replay it"
+    );
 }
 
 #[test]
@@ -99,7 +116,9 @@ fn client_that_confirms_nothing_gets_one_window_and_is_disconnected() {
     let mut link = open(now);
     link.handle_output(&command(0, "a").repeat(100), now);
     let sent = run(&mut link, now, 400);
-    let commands = sent.iter().filter(|bytes| matches!(decode(bytes), Some(Structure::ControlCommand(_))));
+    let commands = sent
+        .iter()
+        .filter(|bytes| matches!(decode(bytes), Some(Structure::ControlCommand(_))));
     assert_eq!(commands.count(), WINDOW);
     assert!(link.is_closed());
 }
@@ -121,13 +140,26 @@ fn response_that_needs_fragments_becomes_an_error() {
     let mut link = open(now);
     let exception = Some(Throwable::new(JavaException::Jms, "x".repeat(10_000)));
     link.handle_output(
-        &encode(ExceptionResponse { correlation_id: 9, exception, ..Default::default() }),
+        &encode(ExceptionResponse {
+            correlation_id: 9,
+            exception,
+            ..Default::default()
+        }),
         now,
     );
     link.handle_output(&command(0, "next"), now);
     let sent = link.poll_transmit(now);
-    let Some(Structure::ExceptionResponse(response)) = decode(&sent[0]) else { panic!("{sent:?}") };
+    let Some(Structure::ExceptionResponse(response)) = decode(&sent[0]) else {
+        panic!("{sent:?}")
+    };
     assert_eq!(response.correlation_id, 9);
-    assert!(response.exception.unwrap().message.unwrap().contains("does not fit in a UDP datagram"));
+    assert!(
+        response
+            .exception
+            .unwrap()
+            .message
+            .unwrap()
+            .contains("does not fit in a UDP datagram")
+    );
     assert_eq!(sent[1..], [command(2, "next")]);
 }

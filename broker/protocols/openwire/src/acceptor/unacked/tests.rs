@@ -9,7 +9,11 @@ use super::*;
 impl UnackedDeliveries {
     /// Resolves the message ids `first` and `last` to a range of delivery numbers. Panics if they resolve to
     /// two separate ranges.
-    fn range(&self, first: Option<&wire::MessageId>, last: Option<&wire::MessageId>) -> Option<(u64, u64)> {
+    fn range(
+        &self,
+        first: Option<&wire::MessageId>,
+        last: Option<&wire::MessageId>,
+    ) -> Option<(u64, u64)> {
         let [range, other] = self.ranges(first, last, None);
         assert_eq!(other, None);
         range
@@ -39,7 +43,10 @@ fn id(sequence: u64) -> wire::MessageId {
 fn unacked() -> UnackedDeliveries {
     let mut unacked = UnackedDeliveries::default();
     for number in 1..=5 {
-        unacked.record(&dispatch(number, number, 0), 100 + i64::try_from(number).unwrap());
+        unacked.record(
+            &dispatch(number, number, 0),
+            100 + i64::try_from(number).unwrap(),
+        );
     }
     unacked
 }
@@ -90,9 +97,18 @@ fn ack_range_covers_only_the_known_message_if_its_first_or_last_id_is_unknown() 
     let unacked = unacked();
     let unknown = id(77);
     for count in [None, Some(1), Some(9)] {
-        assert_eq!(unacked.ranges(Some(&id(2)), Some(&unknown), count), [Some((2, 2)), None]);
-        assert_eq!(unacked.ranges(Some(&unknown), Some(&id(4)), count), [Some((4, 4)), None]);
-        assert_eq!(unacked.ranges(Some(&unknown), Some(&unknown), count), [None, None]);
+        assert_eq!(
+            unacked.ranges(Some(&id(2)), Some(&unknown), count),
+            [Some((2, 2)), None]
+        );
+        assert_eq!(
+            unacked.ranges(Some(&unknown), Some(&id(4)), count),
+            [Some((4, 4)), None]
+        );
+        assert_eq!(
+            unacked.ranges(Some(&unknown), Some(&unknown), count),
+            [None, None]
+        );
         assert_eq!(unacked.ranges(None, Some(&unknown), count), [None, None]);
     }
 }
@@ -105,10 +121,16 @@ fn transacted_acks_are_undone_by_rollback_and_applied_by_commit() {
     assert_eq!(unacked.oldest(), Some(3));
     assert_eq!(unacked.settle(1, 2), 0);
     unacked.end_transaction(1, 2, &transaction, false);
-    assert_eq!((unacked.oldest(), unacked.range(None, Some(&id(2)))), (Some(1), Some((1, 2))));
+    assert_eq!(
+        (unacked.oldest(), unacked.range(None, Some(&id(2)))),
+        (Some(1), Some((1, 2)))
+    );
     unacked.lock(1, 2, &transaction);
     unacked.end_transaction(1, 2, &transaction, true);
-    assert_eq!((unacked.oldest(), unacked.number_of(&id(2))), (Some(3), None));
+    assert_eq!(
+        (unacked.oldest(), unacked.number_of(&id(2))),
+        (Some(3), None)
+    );
 }
 
 #[test]
@@ -119,16 +141,32 @@ fn delivery_acked_in_an_open_transaction_cannot_be_claimed_by_another_transactio
     unacked.lock(1, 3, &other);
     unacked.end_transaction(1, 2, &one, true);
     unacked.end_transaction(1, 3, &other, false);
-    assert_eq!((unacked.oldest(), unacked.number_of(&id(2))), (Some(3), None));
+    assert_eq!(
+        (unacked.oldest(), unacked.number_of(&id(2))),
+        (Some(3), None)
+    );
 }
 
 #[test]
 fn delivery_can_be_found_by_its_broker_sequence_id() {
     let mut unacked = unacked();
-    assert_eq!((unacked.up_to(103), unacked.find_by_sequence(103)), (Some(3), Some(3)));
+    assert_eq!(
+        (unacked.up_to(103), unacked.find_by_sequence(103)),
+        (Some(3), Some(3))
+    );
     unacked.settle(3, 3);
-    assert_eq!((unacked.up_to(103), unacked.find_by_sequence(103)), (Some(2), None));
-    assert_eq!((unacked.up_to(0), unacked.find_by_sequence(0), unacked.up_to(-2)), (None, None, None));
+    assert_eq!(
+        (unacked.up_to(103), unacked.find_by_sequence(103)),
+        (Some(2), None)
+    );
+    assert_eq!(
+        (
+            unacked.up_to(0),
+            unacked.find_by_sequence(0),
+            unacked.up_to(-2)
+        ),
+        (None, None, None)
+    );
 }
 
 #[test]
@@ -138,31 +176,51 @@ fn id_of_a_redispatched_message_resolves_to_its_new_delivery() {
     unacked.record(&dispatch(6, 3, 1), 106);
     assert_eq!(unacked.number_of(&id(3)), Some(6));
     assert_eq!(unacked.number_of(&id(4)), None);
-    assert_eq!(unacked.number_of(&id(2)), Some(2), "delivered messages are not recalled");
+    assert_eq!(
+        unacked.number_of(&id(2)),
+        Some(2),
+        "delivered messages are not recalled"
+    );
 }
 
 /// Returns a tracker that holds three deliveries. The first and third have the same message id.
 fn with_duplicate() -> UnackedDeliveries {
     let mut unacked = UnackedDeliveries::default();
     for (number, sequence) in [(1, 1), (2, 2), (3, 1)] {
-        unacked.record(&dispatch(number, sequence, 0), 100 + i64::try_from(number).unwrap());
+        unacked.record(
+            &dispatch(number, sequence, 0),
+            100 + i64::try_from(number).unwrap(),
+        );
     }
     unacked
 }
 
 #[test]
 fn deliveries_with_the_same_message_id_are_settled_separately() {
-    let with_sequence = |sequence| wire::MessageId { broker_sequence_id: sequence, ..id(1) };
+    let with_sequence = |sequence| wire::MessageId {
+        broker_sequence_id: sequence,
+        ..id(1)
+    };
     let mut unacked = with_duplicate();
     assert_eq!(unacked.number_of(&with_sequence(103)), Some(3));
-    assert_eq!(unacked.range(Some(&with_sequence(101)), Some(&with_sequence(103))), Some((1, 3)));
+    assert_eq!(
+        unacked.range(Some(&with_sequence(101)), Some(&with_sequence(103))),
+        Some((1, 3))
+    );
     unacked.settle(3, 3);
-    assert_eq!(unacked.number_of(&id(1)), Some(1), "the other duplicate should remain");
+    assert_eq!(
+        unacked.number_of(&id(1)),
+        Some(1),
+        "the other duplicate should remain"
+    );
     let mut unacked = with_duplicate();
     unacked.settle(1, 1);
     assert_eq!(unacked.number_of(&id(1)), Some(3));
     assert_eq!(unacked.settle(2, 3), 2);
-    assert_eq!((unacked.number_of(&id(1)), unacked.id_index().len()), (None, 0));
+    assert_eq!(
+        (unacked.number_of(&id(1)), unacked.id_index().len()),
+        (None, 0)
+    );
 }
 
 #[test]
@@ -172,21 +230,39 @@ fn duplicate_message_id_resolves_to_the_oldest_delivery_by_default() {
     assert_eq!(unacked.range(Some(&id(2)), Some(&id(1))), Some((2, 3)));
     assert_eq!(unacked.range(None, Some(&id(1))), Some((1, 1)));
     unacked.lock(1, 1, &TransactionId::Local(1));
-    assert_eq!(unacked.number_of(&id(1)), Some(3), "the oldest duplicate is locked");
+    assert_eq!(
+        unacked.number_of(&id(1)),
+        Some(3),
+        "the oldest duplicate is locked"
+    );
     unacked.lock(3, 3, &TransactionId::Local(1));
     assert_eq!(unacked.number_of(&id(1)), Some(1));
 }
 
 #[test]
 fn message_ids_are_indexed_only_once_an_ack_has_no_matching_broker_sequence_id() {
-    let exact = |sequence, broker_sequence_id| wire::MessageId { broker_sequence_id, ..id(sequence) };
+    let exact = |sequence, broker_sequence_id| wire::MessageId {
+        broker_sequence_id,
+        ..id(sequence)
+    };
     let mut unacked = with_duplicate();
     unacked.record(&dispatch(4, 1, 0), 104);
-    assert_eq!(unacked.range(Some(&exact(1, 101)), Some(&exact(1, 103))), Some((1, 3)));
+    assert_eq!(
+        unacked.range(Some(&exact(1, 101)), Some(&exact(1, 103))),
+        Some((1, 3))
+    );
     unacked.lock(1, 3, &TransactionId::Local(1));
     assert!(unacked.by_id.get().is_none());
-    assert_eq!(unacked.number_of(&exact(2, 101)), Some(2), "the message id should take precedence");
-    assert_eq!(unacked.number_of(&id(1)), Some(4), "the earlier duplicates are locked");
+    assert_eq!(
+        unacked.number_of(&exact(2, 101)),
+        Some(2),
+        "the message id should take precedence"
+    );
+    assert_eq!(
+        unacked.number_of(&id(1)),
+        Some(4),
+        "the earlier duplicates are locked"
+    );
     unacked.record(&dispatch(5, 5, 0), 105);
     assert_eq!(unacked.number_of(&id(5)), Some(5));
 }
@@ -195,11 +271,18 @@ fn message_ids_are_indexed_only_once_an_ack_has_no_matching_broker_sequence_id()
 fn index_of_message_ids_shrinks_after_a_burst() {
     let mut unacked = UnackedDeliveries::default();
     for number in 1..=1_000 {
-        unacked.record(&dispatch(number, number, 0), 100 + i64::try_from(number).unwrap());
+        unacked.record(
+            &dispatch(number, number, 0),
+            100 + i64::try_from(number).unwrap(),
+        );
     }
     assert_eq!(unacked.id_index().len(), 1_000);
     assert_eq!(unacked.settle(2, 1_000), 999);
-    assert!(unacked.id_index().capacity() < 100, "{}", unacked.id_index().capacity());
+    assert!(
+        unacked.id_index().capacity() < 100,
+        "{}",
+        unacked.id_index().capacity()
+    );
     assert_eq!(unacked.number_of(&id(1)), Some(1));
 }
 
@@ -210,7 +293,10 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
     let unacked = || {
         let mut unacked = UnackedDeliveries::default();
         for number in 1..=DUPLICATES {
-            unacked.record(&dispatch(number, 1, 0), 100 + i64::try_from(number).unwrap());
+            unacked.record(
+                &dispatch(number, 1, 0),
+                100 + i64::try_from(number).unwrap(),
+            );
         }
         unacked
     };
@@ -218,7 +304,13 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
     let mut by_sequence = unacked();
     for number in (1..=DUPLICATES).rev() {
         let broker_sequence_id = 100 + i64::try_from(number).unwrap();
-        assert_eq!(by_sequence.number_of(&wire::MessageId { broker_sequence_id, ..id(1) }), Some(number));
+        assert_eq!(
+            by_sequence.number_of(&wire::MessageId {
+                broker_sequence_id,
+                ..id(1)
+            }),
+            Some(number)
+        );
         assert_eq!(by_sequence.settle(number, number), 1);
     }
     assert_eq!(by_sequence.id_index().len(), 0);
@@ -231,7 +323,10 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
     }
     in_transaction.end_transaction(1, DUPLICATES, &transaction, false);
     for number in 1..=DUPLICATES {
-        assert_eq!(in_transaction.range(Some(&id(1)), Some(&id(1))), Some((number, number)));
+        assert_eq!(
+            in_transaction.range(Some(&id(1)), Some(&id(1))),
+            Some((number, number))
+        );
         assert_eq!(in_transaction.settle(number, number), 1);
     }
     assert_eq!(in_transaction.id_index().len(), 0);
@@ -245,11 +340,18 @@ fn deliveries_with_the_same_id_can_be_acknowledged_in_order_after_rollback() {
     unacked.lock(1, 3, &transaction);
     assert_eq!(unacked.number_of(&id(1)), Some(4));
     unacked.end_transaction(1, 1, &transaction, true);
-    assert_eq!(unacked.number_of(&id(1)), Some(4), "delivery 3 is now the oldest but is locked");
+    assert_eq!(
+        unacked.number_of(&id(1)),
+        Some(4),
+        "delivery 3 is now the oldest but is locked"
+    );
     unacked.end_transaction(2, 3, &transaction, false);
     assert_eq!(unacked.number_of(&id(1)), Some(3));
     assert_eq!(unacked.settle(3, 3), 1);
-    assert_eq!((unacked.number_of(&id(1)), unacked.settle(4, 4)), (Some(4), 1));
+    assert_eq!(
+        (unacked.number_of(&id(1)), unacked.settle(4, 4)),
+        (Some(4), 1)
+    );
     // Closing removes all duplicates at once.
     let mut unacked = with_duplicate();
     unacked.record(&dispatch(4, 1, 0), 104);
@@ -264,7 +366,10 @@ fn disabled_delivery_tracker_does_not_record_deliveries() {
     for number in 1..=1_000 {
         unacked.record(&dispatch(number, number, 0), i64::try_from(number).unwrap());
     }
-    assert_eq!((unacked.deliveries.iter().count(), unacked.id_index().len()), (0, 0));
+    assert_eq!(
+        (unacked.deliveries.iter().count(), unacked.id_index().len()),
+        (0, 0)
+    );
     assert!(!unacked.is_done(), "consumer is still open");
 }
 
@@ -273,7 +378,10 @@ fn closed_consumer_tracks_delivered_messages_until_they_are_acknowledged() {
     let mut unacked = unacked();
     assert_eq!(unacked.id_index().len(), 5);
     unacked.close(3);
-    assert_eq!((unacked.deliveries.iter().count(), unacked.id_index().len()), (3, 3));
+    assert_eq!(
+        (unacked.deliveries.iter().count(), unacked.id_index().len()),
+        (3, 3)
+    );
     // This delivery was in flight when the consumer closed.
     unacked.record(&dispatch(6, 6, 0), 106);
     let transaction = TransactionId::Local(1);
@@ -289,10 +397,25 @@ fn lookup_of_a_non_activemq_message_id_works_without_the_text_view_field() {
     let mut unacked = UnackedDeliveries::default();
     let mut message = Message::from_text("");
     message.headers_mut().message_id = Some(MessageId::new("ID:4711-18c2".into(), 7));
-    unacked.record(&Dispatch { message: Arc::new(message.clone()), ..dispatch(1, 1, 0) }, 1);
-    let wire_id = wire::Message::from_core(&message).unwrap().message_id.unwrap();
+    unacked.record(
+        &Dispatch {
+            message: Arc::new(message.clone()),
+            ..dispatch(1, 1, 0)
+        },
+        1,
+    );
+    let wire_id = wire::Message::from_core(&message)
+        .unwrap()
+        .message_id
+        .unwrap();
     assert_eq!(unacked.number_of(&wire_id), Some(1));
-    assert_eq!(unacked.number_of(&wire::MessageId { text_view: None, ..wire_id }), Some(1));
+    assert_eq!(
+        unacked.number_of(&wire::MessageId {
+            text_view: None,
+            ..wire_id
+        }),
+        Some(1)
+    );
 }
 
 #[test]
@@ -302,8 +425,18 @@ fn deliveries_with_the_same_preserved_id_are_acknowledged_separately() {
         let mut message = Message::from_text("");
         message.headers_mut().message_id = Some(MessageId::new(producer.into(), number));
         message.headers_mut().preserved_id = Some("ID:h:1:1:1".into());
-        let wire_id = wire::Message::from_core(&message).unwrap().message_id.unwrap();
-        unacked.record(&Dispatch { message: Arc::new(message), number, ..dispatch(1, 1, 0) }, 0);
+        let wire_id = wire::Message::from_core(&message)
+            .unwrap()
+            .message_id
+            .unwrap();
+        unacked.record(
+            &Dispatch {
+                message: Arc::new(message),
+                number,
+                ..dispatch(1, 1, 0)
+            },
+            0,
+        );
         assert_eq!(unacked.number_of(&wire_id), Some(number));
     }
 }

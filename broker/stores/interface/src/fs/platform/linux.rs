@@ -13,11 +13,17 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub(crate) fn read_uncached_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     // The flag must not affect the other users of `file`, so this needs a handle of its own.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    let Ok(direct) = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path) else {
+    let Ok(direct) = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_DIRECT)
+        .open(path)
+    else {
         return file.read_exact_at(buffer, offset);
     };
     match read_aligned(&direct, buffer, offset) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => file.read_exact_at(buffer, offset),
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            file.read_exact_at(buffer, offset)
+        }
         result => result,
     }
 }
@@ -26,9 +32,15 @@ fn read_aligned(direct: &File, mut buffer: &mut [u8], mut offset: u64) -> io::Re
     let mut memory = vec![0; buffer.len().min(CHUNK_BYTES) + 3 * ALIGNMENT];
     let start = memory.as_ptr().addr().wrapping_neg() % ALIGNMENT;
     while !buffer.is_empty() {
-        let (skipped, wanted) = ((offset % ALIGNMENT as u64) as usize, buffer.len().min(CHUNK_BYTES));
+        let (skipped, wanted) = (
+            (offset % ALIGNMENT as u64) as usize,
+            buffer.len().min(CHUNK_BYTES),
+        );
         let sectors = &mut memory[start..start + (skipped + wanted).next_multiple_of(ALIGNMENT)];
-        let count = direct.read_at(sectors, offset - skipped as u64)?.saturating_sub(skipped).min(wanted);
+        let count = direct
+            .read_at(sectors, offset - skipped as u64)?
+            .saturating_sub(skipped)
+            .min(wanted);
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

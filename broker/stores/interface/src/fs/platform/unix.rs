@@ -12,7 +12,10 @@ const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
 pub(crate) fn create_directories(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)
+    DirBuilder::new()
+        .recursive(true)
+        .mode(DIRECTORY_MODE)
+        .create(path)
 }
 
 pub(crate) fn open_options() -> OpenOptions {
@@ -75,11 +78,20 @@ struct Sighting {
 
 impl PathCheck {
     pub(crate) fn is_at(&self, file: &File, path: &Path) -> io::Result<bool> {
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = path
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
         let parent = fs::metadata(parent.unwrap_or(Path::new(".")))?;
-        let directory = (parent.dev(), parent.ino(), parent.ctime(), parent.ctime_nsec());
+        let directory = (
+            parent.dev(),
+            parent.ino(),
+            parent.ctime(),
+            parent.ctime_nsec(),
+        );
         let mut last_seen = self.last_seen.lock();
-        let known = last_seen.take().filter(|it| it.directory == directory && it.path == path);
+        let known = last_seen
+            .take()
+            .filter(|it| it.directory == directory && it.path == path);
         let mut sighting = known.unwrap_or_else(|| Sighting {
             path: path.to_owned(),
             directory,
@@ -88,7 +100,8 @@ impl PathCheck {
         });
         if !sighting.is_settled {
             // Some file systems keep only whole seconds.
-            let clock_tick = Duration::from_millis(if parent.ctime_nsec() == 0 { 2_000 } else { 20 });
+            let clock_tick =
+                Duration::from_millis(if parent.ctime_nsec() == 0 { 2_000 } else { 20 });
             sighting.is_settled = sighting.first_seen.elapsed() >= clock_tick;
             let (existing, this) = (identity(path)?, file.metadata()?);
             if existing != (this.dev(), this.ino()) {

@@ -25,7 +25,12 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     // A flush needs some right to write. This is the only one that users have in `C:\`, the parent of `C:\data`.
     match open_with_access(directory, FILE_ADD_SUBDIRECTORY)?.sync_all() {
         // Some network shares cannot flush a directory.
-        Err(error) if matches!(error.raw_os_error(), Some(ERROR_INVALID_FUNCTION | ERROR_NOT_SUPPORTED)) => {
+        Err(error)
+            if matches!(
+                error.raw_os_error(),
+                Some(ERROR_INVALID_FUNCTION | ERROR_NOT_SUPPORTED)
+            ) =>
+        {
             Ok(())
         }
         result => result,
@@ -85,7 +90,10 @@ fn identity_of(file: &File) -> io::Result<(u64, u64)> {
 }
 
 fn open_with_access(path: &Path, rights: u32) -> io::Result<File> {
-    OpenOptions::new().access_mode(rights).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
+    OpenOptions::new()
+        .access_mode(rights)
+        .custom_flags(FILE_FLAG_BACKUP_SEMANTICS)
+        .open(path)
 }
 
 /// A repeated check that a path still refers to one open file.

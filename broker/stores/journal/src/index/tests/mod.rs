@@ -20,33 +20,60 @@ fn merge(snapshot: &mut Snapshot, changes: Changes) {
     snapshot.counters = changes.counters;
     for (stored, reference) in changes.references {
         snapshot.references.retain(|(known, _)| *known != stored);
-        snapshot.references.extend(reference.map(|reference| (stored, reference)));
+        snapshot
+            .references
+            .extend(reference.map(|reference| (stored, reference)));
     }
     for (number, owner, totals) in changes.queues {
         snapshot.queues.retain(|(known, _, _)| *known != number);
         snapshot.queues.push((number, owner, totals));
     }
-    snapshot.queues.retain(|(known, _, _)| !changes.removed_queues.contains(known));
+    snapshot
+        .queues
+        .retain(|(known, _, _)| !changes.removed_queues.contains(known));
     for (name, producer) in changes.producers {
         snapshot.producers.retain(|(known, _)| *known != name);
-        snapshot.producers.extend(producer.map(|producer| (name, producer)));
+        snapshot
+            .producers
+            .extend(producer.map(|producer| (name, producer)));
     }
     for change in changes.transactions {
         match change {
-            TransactionChange::Open { number, id, prepared, from, operations } => {
-                let known = snapshot.transactions.iter_mut().find(|known| known.number == number);
+            TransactionChange::Open {
+                number,
+                id,
+                prepared,
+                from,
+                operations,
+            } => {
+                let known = snapshot
+                    .transactions
+                    .iter_mut()
+                    .find(|known| known.number == number);
                 if let Some(known) = known {
                     assert_eq!(known.operations.len(), from);
                     known.prepared = prepared;
                     known.operations.extend(operations);
                 } else {
                     assert_eq!(from, 0);
-                    snapshot.transactions.push(TransactionSnapshot { number, id, prepared, operations });
+                    snapshot.transactions.push(TransactionSnapshot {
+                        number,
+                        id,
+                        prepared,
+                        operations,
+                    });
                 }
             }
             TransactionChange::Ended { number, operations } => {
-                let position = snapshot.transactions.iter().position(|known| known.number == number).unwrap();
-                assert_eq!(snapshot.transactions.remove(position).operations.len(), operations);
+                let position = snapshot
+                    .transactions
+                    .iter()
+                    .position(|known| known.number == number)
+                    .unwrap();
+                assert_eq!(
+                    snapshot.transactions.remove(position).operations.len(),
+                    operations
+                );
             }
         }
     }
@@ -56,20 +83,37 @@ fn check(index: &Index, model: &Model) {
     let recovered = index.recovered();
     for queue in &recovered.queues {
         let owner = (Recipient::Queue(queue.destination.clone()), 0);
-        let expected = model.visible.iter().filter(|message| message.owner == owner);
+        let expected = model
+            .visible
+            .iter()
+            .filter(|message| message.owner == owner);
         let expected: Vec<_> = expected.map(|message| model.recovered(message)).collect();
         assert_eq!(queue.messages, expected, "{}", queue.destination);
     }
     assert_eq!(recovered.subscriptions.len(), model.subscriptions.len());
     for (found, modelled) in recovered.subscriptions.iter().zip(&model.subscriptions) {
-        let actual = (&found.subscription, &found.topic, found.no_local, found.totals);
-        assert_eq!(actual, (&modelled.name, &topic(), modelled.no_local, modelled.totals));
-        let expected = model.visible.iter().filter(|message| message.owner.1 == modelled.generation);
+        let actual = (
+            &found.subscription,
+            &found.topic,
+            found.no_local,
+            found.totals,
+        );
+        assert_eq!(
+            actual,
+            (&modelled.name, &topic(), modelled.no_local, modelled.totals)
+        );
+        let expected = model
+            .visible
+            .iter()
+            .filter(|message| message.owner.1 == modelled.generation);
         let expected: Vec<_> = expected.map(|message| model.recovered(message)).collect();
         assert_eq!(found.messages, expected, "{}", modelled.name);
     }
-    let totals: Vec<_> =
-        recovered.queues.iter().map(|queue| (queue.destination.clone(), queue.totals)).collect();
+    let totals: Vec<_> = recovered
+        .queues
+        .iter()
+        .map(|queue| (queue.destination.clone(), queue.totals))
+        .collect();
     assert_eq!(totals, model.totals.clone().into_iter().collect::<Vec<_>>());
     let producers: Vec<_> = recovered
         .producers
@@ -79,7 +123,11 @@ fn check(index: &Index, model: &Model) {
     assert_eq!(producers, model.producers);
     assert_eq!(recovered.last_id.0, model.last_id);
 
-    let prepared: Vec<_> = model.open.iter().filter(|(_, prepared, _)| *prepared).collect();
+    let prepared: Vec<_> = model
+        .open
+        .iter()
+        .filter(|(_, prepared, _)| *prepared)
+        .collect();
     assert_eq!(recovered.prepared.len(), prepared.len());
     for (found, (id, _, operations)) in recovered.prepared.iter().zip(prepared) {
         assert_eq!(StoreTransaction::Xa(found.xid.clone()), *id);
@@ -90,23 +138,48 @@ fn check(index: &Index, model: &Model) {
                 _ => None,
             })
             .collect();
-        let expected: Vec<_> =
-            sends.iter().map(|message| (message.owner.0.clone(), model.recovered(message))).collect();
+        let expected: Vec<_> = sends
+            .iter()
+            .map(|message| (message.owner.0.clone(), model.recovered(message)))
+            .collect();
         assert_eq!(found.sends, expected);
-        let ids: Vec<_> = sends.iter().map(|message| message.appended.producer.clone()).collect();
-        let found_ids = found.ids.iter().cloned().map(|id| id.map(|id| (id.producer, id.sequence)));
+        let ids: Vec<_> = sends
+            .iter()
+            .map(|message| message.appended.producer.clone())
+            .collect();
+        let found_ids = found
+            .ids
+            .iter()
+            .cloned()
+            .map(|id| id.map(|id| (id.producer, id.sequence)));
         assert_eq!(found_ids.collect::<Vec<_>>(), ids);
         let acknowledged = operations.iter().filter_map(|operation| match operation {
             Staged::Remove { stored, .. } => Some(*stored),
             Staged::Send(_) => None,
         });
-        let live = |stored: &StoredId| model.visible.iter().any(|message| message.stored == *stored);
-        assert_eq!(found.acknowledged, acknowledged.filter(live).collect::<Vec<_>>());
+        let live = |stored: &StoredId| {
+            model
+                .visible
+                .iter()
+                .any(|message| message.stored == *stored)
+        };
+        assert_eq!(
+            found.acknowledged,
+            acknowledged.filter(live).collect::<Vec<_>>()
+        );
     }
 
-    let mut live: BTreeMap<_, _> =
-        index.segments().iter().filter(|(_, live)| **live > 0).map(|(b, l)| (*b, *l)).collect();
-    for (_, reference) in index.references.iter().filter(|(_, reference)| !index.has_owner(reference)) {
+    let mut live: BTreeMap<_, _> = index
+        .segments()
+        .iter()
+        .filter(|(_, live)| **live > 0)
+        .map(|(b, l)| (*b, *l))
+        .collect();
+    for (_, reference) in index
+        .references
+        .iter()
+        .filter(|(_, reference)| !index.has_owner(reference))
+    {
         // A message of a removed subscription keeps its segment alive until it is purged.
         let segment = reference.lsn.0 / SEGMENT_BYTES * SEGMENT_BYTES;
         *live.get_mut(&segment).unwrap() -= 1;
@@ -114,13 +187,29 @@ fn check(index: &Index, model: &Model) {
     live.retain(|_, count| *count > 0);
     assert_eq!(live, model.live_by_segment());
     assert_eq!(index.messages(), model.visible.len());
-    let live: BTreeSet<u64> =
-        model.visible.iter().chain(model.sent()).map(|message| message.stored.0).collect();
-    assert_eq!(index.live().map(|(stored, _)| stored.0).collect::<BTreeSet<_>>(), live);
+    let live: BTreeSet<u64> = model
+        .visible
+        .iter()
+        .chain(model.sent())
+        .map(|message| message.stored.0)
+        .collect();
+    assert_eq!(
+        index
+            .live()
+            .map(|(stored, _)| stored.0)
+            .collect::<BTreeSet<_>>(),
+        live
+    );
     for stored in 0..=model.last_id + 1 {
-        let lsn = index.find(StoredId(stored)).map(|reference| reference.lsn.0);
+        let lsn = index
+            .find(StoredId(stored))
+            .map(|reference| reference.lsn.0);
         let is_live = live.contains(&stored);
-        assert_eq!(lsn, model.lsns.get(&stored).copied().filter(|_| is_live), "message {stored}");
+        assert_eq!(
+            lsn,
+            model.lsns.get(&stored).copied().filter(|_| is_live),
+            "message {stored}"
+        );
     }
 }
 
@@ -249,7 +338,11 @@ fn sent(stored: u64, producer: u64, sequence: u64) -> Entry {
         delivery_time: None,
         group: None,
     });
-    Entry { lsn: Lsn(stored * RECORD_BYTES), length: 100, change }
+    Entry {
+        lsn: Lsn(stored * RECORD_BYTES),
+        length: 100,
+        change,
+    }
 }
 
 #[test]
@@ -275,9 +368,16 @@ fn least_recently_used_producers_are_evicted() {
 fn message_added_and_removed_between_checkpoints_is_never_checkpointed() {
     let mut index = Index::default();
     index.apply(sent(1, 1, 1));
-    let remove =
-        Change::Remove { stored: StoredId(1), reason: RemoveReason::Acknowledged, transaction: None };
-    index.apply(Entry { lsn: Lsn(200), length: 50, change: remove });
+    let remove = Change::Remove {
+        stored: StoredId(1),
+        reason: RemoveReason::Acknowledged,
+        transaction: None,
+    };
+    index.apply(Entry {
+        lsn: Lsn(200),
+        length: 50,
+        change: remove,
+    });
     assert_eq!(index.take_changes().references, []);
 }
 
@@ -304,10 +404,19 @@ fn replaying_an_older_delivery_attempt_does_not_lower_the_failed_delivery_count(
     let mut index = Index::default();
     index.apply(sent(1, 1, 1));
     for (delivery, expected) in [(2, 2), (1, 2), (3, 3)] {
-        index.apply_attempt(Attempt { stored: StoredId(1), delivery });
-        assert_eq!(index.find(StoredId(1)).unwrap().state.failed_deliveries, expected);
+        index.apply_attempt(Attempt {
+            stored: StoredId(1),
+            delivery,
+        });
+        assert_eq!(
+            index.find(StoredId(1)).unwrap().state.failed_deliveries,
+            expected
+        );
     }
-    index.apply_attempt(Attempt { stored: StoredId(9), delivery: 1 });
+    index.apply_attempt(Attempt {
+        stored: StoredId(9),
+        delivery: 1,
+    });
     assert_eq!(index.messages(), 1);
 }
 
@@ -327,11 +436,19 @@ fn create(name: u8) -> Entry {
         selector: None,
         shared: false,
     };
-    Entry { lsn: Lsn(1), length: 50, change }
+    Entry {
+        lsn: Lsn(1),
+        length: 50,
+        change,
+    }
 }
 
 fn remove(name: u8) -> Entry {
-    Entry { lsn: Lsn(2), length: 50, change: Change::RemoveSubscription(subscription(name)) }
+    Entry {
+        lsn: Lsn(2),
+        length: 50,
+        change: Change::RemoveSubscription(subscription(name)),
+    }
 }
 
 #[test]
@@ -341,7 +458,11 @@ fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlog
     index.add_segment(Lsn(0));
     index.apply(create(0));
     for stored in 1..=MESSAGES {
-        index.apply(if stored % 2 == 0 { published(stored, 0) } else { sent(stored, 1, stored) });
+        index.apply(if stored % 2 == 0 {
+            published(stored, 0)
+        } else {
+            sent(stored, 1, stored)
+        });
     }
     // This loop would time out if each removal were linear.
     for stored in MESSAGES + 1..=2 * MESSAGES {
@@ -365,7 +486,14 @@ fn segment_is_kept_until_the_messages_of_a_removed_subscription_are_purged() {
     let created = index.take_changes();
     assert_eq!(created.references.len(), 10);
     index.apply(remove(0));
-    assert_eq!((index.messages(), index.live().count(), index.find(StoredId(1))), (0, 0, None));
+    assert_eq!(
+        (
+            index.messages(),
+            index.live().count(),
+            index.find(StoredId(1))
+        ),
+        (0, 0, None)
+    );
     assert!(index.recovered().subscriptions.is_empty());
     for remaining in [7, 4, 1] {
         assert!(index.purge_orphans(3));
@@ -374,10 +502,22 @@ fn segment_is_kept_until_the_messages_of_a_removed_subscription_are_purged() {
     // Taking a checkpoint purges the subscription's remaining messages.
     let ended = index.take_changes();
     assert_eq!(
-        (ended.references.len(), &*ended.removed_queues, &*ended.dead_segments),
+        (
+            ended.references.len(),
+            &*ended.removed_queues,
+            &*ended.dead_segments
+        ),
         (10, &[0][..], &[Lsn(0)][..])
     );
-    assert!(ended.references.iter().all(|(_, reference)| reference.is_none()));
-    assert_eq!((ended.size.references, ended.size.others), (0, index.size().others));
+    assert!(
+        ended
+            .references
+            .iter()
+            .all(|(_, reference)| reference.is_none())
+    );
+    assert_eq!(
+        (ended.size.references, ended.size.others),
+        (0, index.size().others)
+    );
     assert!(!index.purge_orphans(1));
 }

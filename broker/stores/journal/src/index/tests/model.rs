@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_broker_store::{
-    Addressee, DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage, RemoveReason,
-    StoreTransaction, StoredId, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage,
+    RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
 use corriere_core::Destination;
 
@@ -24,7 +24,10 @@ pub(super) struct ModelMessage {
 #[derive(Clone, Debug)]
 pub(super) enum Staged {
     Send(Box<ModelMessage>),
-    Remove { stored: StoredId, reason: RemoveReason },
+    Remove {
+        stored: StoredId,
+        reason: RemoveReason,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -66,15 +69,32 @@ impl Model {
                     self.record_producer(&appended);
                 }
             }
-            Change::Remove { stored, reason, transaction: Some(id) } => {
+            Change::Remove {
+                stored,
+                reason,
+                transaction: Some(id),
+            } => {
                 self.open(&id).2.push(Staged::Remove { stored, reason });
             }
-            Change::Remove { stored, reason, transaction: None } => self.remove(stored, reason),
-            Change::CreateSubscription { subscription: name, no_local, .. } => {
+            Change::Remove {
+                stored,
+                reason,
+                transaction: None,
+            } => self.remove(stored, reason),
+            Change::CreateSubscription {
+                subscription: name,
+                no_local,
+                ..
+            } => {
                 self.unsubscribe(&name);
                 self.generations += 1;
                 let (generation, totals) = (self.generations, LifetimeStats::default());
-                self.subscriptions.push(ModelSubscription { name, generation, no_local, totals });
+                self.subscriptions.push(ModelSubscription {
+                    name,
+                    generation,
+                    no_local,
+                    totals,
+                });
             }
             Change::RemoveSubscription(name) => self.unsubscribe(&name),
             Change::DeliveryState { stored, state } => {
@@ -86,7 +106,11 @@ impl Model {
                 let id = StoreTransaction::Xa(xid);
                 self.open(&id).1 = true;
                 // Keep prepared transactions in the order they were prepared.
-                let index = self.open.iter().position(|(open, _, _)| *open == id).unwrap();
+                let index = self
+                    .open
+                    .iter()
+                    .position(|(open, _, _)| *open == id)
+                    .unwrap();
                 let moved = self.open.remove(index);
                 self.open.push(moved);
             }
@@ -116,16 +140,26 @@ impl Model {
                 self.totals.entry(to.destination.clone()).or_default();
                 return Some((to.recipient(), 0));
             };
-            let existing = self.subscriptions.iter().find(|existing| existing.name == *name)?;
+            let existing = self
+                .subscriptions
+                .iter()
+                .find(|existing| existing.name == *name)?;
             Some((to.recipient(), existing.generation))
         };
         let to: Vec<_> = appended.recipients.iter().map(owner_of).collect();
         self.last_id = appended.stored.0 + (to.len() as u64).max(1) - 1;
         let to_message = |(stored, owner): (u64, Option<(Recipient, u64)>)| {
             self.lsns.insert(stored, lsn);
-            Some(ModelMessage { stored: StoredId(stored), owner: owner?, appended: appended.clone() })
+            Some(ModelMessage {
+                stored: StoredId(stored),
+                owner: owner?,
+                appended: appended.clone(),
+            })
         };
-        (appended.stored.0..).zip(to).filter_map(to_message).collect()
+        (appended.stored.0..)
+            .zip(to)
+            .filter_map(to_message)
+            .collect()
     }
 
     pub(super) fn totals_of(
@@ -135,8 +169,10 @@ impl Model {
         match recipient {
             Recipient::Queue(queue) => self.totals.get_mut(queue),
             Recipient::Subscription(_) => {
-                let existing =
-                    self.subscriptions.iter_mut().find(|existing| existing.generation == *generation)?;
+                let existing = self
+                    .subscriptions
+                    .iter_mut()
+                    .find(|existing| existing.generation == *generation)?;
                 Some(&mut existing.totals)
             }
         }
@@ -144,30 +180,49 @@ impl Model {
 
     pub(super) fn exists(&self, (recipient, generation): &(Recipient, u64)) -> bool {
         matches!(recipient, Recipient::Queue(_))
-            || self.subscriptions.iter().any(|existing| existing.generation == *generation)
+            || self
+                .subscriptions
+                .iter()
+                .any(|existing| existing.generation == *generation)
     }
 
     pub(super) fn unsubscribe(&mut self, name: &SubscriptionName) {
-        let Some(index) = self.subscriptions.iter().position(|existing| existing.name == *name) else {
+        let Some(index) = self
+            .subscriptions
+            .iter()
+            .position(|existing| existing.name == *name)
+        else {
             return;
         };
         let ModelSubscription { generation, .. } = self.subscriptions.remove(index);
         self.visible.retain(|message| message.owner.1 != generation);
     }
 
-    pub(super) fn open(&mut self, id: &StoreTransaction) -> &mut (StoreTransaction, bool, Vec<Staged>) {
-        let index = self.open.iter().position(|(open, _, _)| open == id).unwrap_or_else(|| {
-            self.open.push((id.clone(), false, Vec::new()));
-            self.open.len() - 1
-        });
+    pub(super) fn open(
+        &mut self,
+        id: &StoreTransaction,
+    ) -> &mut (StoreTransaction, bool, Vec<Staged>) {
+        let index = self
+            .open
+            .iter()
+            .position(|(open, _, _)| open == id)
+            .unwrap_or_else(|| {
+                self.open.push((id.clone(), false, Vec::new()));
+                self.open.len() - 1
+            });
         &mut self.open[index]
     }
 
     pub(super) fn record_producer(&mut self, appended: &AppendMeta) {
         let sent = appended.enqueue_reason == EnqueueReason::Sent;
         if let Some((name, sequence)) = appended.producer.clone().filter(|_| sent) {
-            let index = self.producers.iter().position(|(known, _)| **known == *name);
-            let mut stored = index.map(|index| self.producers.remove(index).1).unwrap_or_default();
+            let index = self
+                .producers
+                .iter()
+                .position(|(known, _)| **known == *name);
+            let mut stored = index
+                .map(|index| self.producers.remove(index).1)
+                .unwrap_or_default();
             stored.insert(sequence);
             self.producers.push((name.to_string(), stored));
         }
@@ -176,13 +231,22 @@ impl Model {
     pub(super) fn make_visible(&mut self, message: ModelMessage) {
         if let Some(totals) = self.totals_of(&message.owner) {
             totals.enqueued += u64::from(message.appended.enqueue_reason == EnqueueReason::Sent);
-            self.history.entry(message.owner.clone()).or_default().push(message.stored);
+            self.history
+                .entry(message.owner.clone())
+                .or_default()
+                .push(message.stored);
             self.visible.push(message);
         }
     }
 
     pub(super) fn remove(&mut self, stored: StoredId, reason: RemoveReason) {
-        let Some(index) = self.visible.iter().position(|message| message.stored == stored) else { return };
+        let Some(index) = self
+            .visible
+            .iter()
+            .position(|message| message.stored == stored)
+        else {
+            return;
+        };
         let owner = self.visible.remove(index).owner;
         let totals = self.totals_of(&owner).unwrap();
         totals.acknowledged += u64::from(reason == RemoveReason::Acknowledged);
@@ -190,7 +254,12 @@ impl Model {
         self.states.remove(&stored.0);
     }
 
-    pub(super) fn recovered(&self, ModelMessage { stored, appended, .. }: &ModelMessage) -> RecoveredMessage {
+    pub(super) fn recovered(
+        &self,
+        ModelMessage {
+            stored, appended, ..
+        }: &ModelMessage,
+    ) -> RecoveredMessage {
         RecoveredMessage {
             stored: *stored,
             priority: appended.priority,
@@ -218,7 +287,9 @@ impl Model {
     pub(super) fn live_by_segment(&self) -> BTreeMap<u64, u64> {
         let mut live = BTreeMap::new();
         for message in self.visible.iter().chain(self.sent()) {
-            *live.entry(self.lsns[&message.stored.0] / SEGMENT_BYTES * SEGMENT_BYTES).or_insert(0) += 1;
+            *live
+                .entry(self.lsns[&message.stored.0] / SEGMENT_BYTES * SEGMENT_BYTES)
+                .or_insert(0) += 1;
         }
         live
     }

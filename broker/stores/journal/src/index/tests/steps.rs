@@ -105,7 +105,11 @@ pub(super) fn transaction(number: u8) -> StoreTransaction {
 }
 
 pub(super) fn xid(number: u8) -> Xid {
-    Xid { format: 1, global: Bytes::from(vec![number]), branch: Bytes::new() }
+    Xid {
+        format: 1,
+        global: Bytes::from(vec![number]),
+        branch: Bytes::new(),
+    }
 }
 
 pub(super) fn queue(number: u8) -> Destination {
@@ -117,5 +121,8 @@ pub(super) fn topic() -> Destination {
 }
 
 pub(super) fn subscription(number: u8) -> SubscriptionName {
-    SubscriptionName { client_id: "c".into(), name: format!("s{number}").into() }
+    SubscriptionName {
+        client_id: "c".into(),
+        name: format!("s{number}").into(),
+    }
 }

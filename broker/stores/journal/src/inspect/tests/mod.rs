@@ -13,8 +13,8 @@ use bytes::Bytes;
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::fs::FileSystem;
 use corriere_broker_store::{
-    Addressee, Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore, Recovered,
-    RemoveReason, StoreOperation, StoreTransaction, StoredId,
+    Addressee, Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore,
+    Recovered, RemoveReason, StoreOperation, StoreTransaction, StoredId,
 };
 use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
@@ -29,13 +29,19 @@ const DEST: &str = "data/repaired";
 const SEGMENT_BYTES: u64 = 4_096;
 
 fn open(files: &SimFileSystem, directory: &str) -> Result<JournalStore, OpenError> {
-    let options = JournalOptions { max_file_length: SEGMENT_BYTES, ..JournalOptions::new(directory) };
+    let options = JournalOptions {
+        max_file_length: SEGMENT_BYTES,
+        ..JournalOptions::new(directory)
+    };
     JournalStore::open_stepwise(Arc::new(files.clone()), options)
 }
 
 fn run(store: &JournalStore, operations: Vec<StoreOperation>) {
     let (sender, receiver) = mpsc::channel();
-    store.write(operations.into(), Completion::new(move |outcome| drop(sender.send(outcome))));
+    store.write(
+        operations.into(),
+        Completion::new(move |outcome| drop(sender.send(outcome))),
+    );
     store.step();
     receiver.try_recv().unwrap().unwrap();
 }
@@ -51,7 +57,12 @@ fn append(stored: u64, bytes: usize, transaction: Option<StoreTransaction>) -> S
     StoreOperation::Append {
         stored: StoredId(stored),
         recipients: [Addressee::queue(
-            Destination::queue(if stored.is_multiple_of(5) { "emails" } else { "orders" }).unwrap(),
+            Destination::queue(if stored.is_multiple_of(5) {
+                "emails"
+            } else {
+                "orders"
+            })
+            .unwrap(),
         )]
         .into(),
         reason: EnqueueReason::Sent,
@@ -67,7 +78,14 @@ fn send(store: &JournalStore, stored: u64) {
 
 fn acknowledge(store: &JournalStore, stored: u64) {
     let (stored, reason) = (StoredId(stored), RemoveReason::Acknowledged);
-    run(store, vec![StoreOperation::Remove { stored, reason, transaction: None }]);
+    run(
+        store,
+        vec![StoreOperation::Remove {
+            stored,
+            reason,
+            transaction: None,
+        }],
+    );
 }
 
 fn local() -> StoreTransaction {
@@ -87,12 +105,21 @@ fn mixed_store() -> SimFileSystem {
     for stored in 1..=30 {
         send(&store, stored);
     }
-    (1..=9).chain(20..=25).for_each(|stored| acknowledge(&store, stored));
-    let xid = Xid { format: 7, global: Bytes::from_static(b"g"), branch: Bytes::from_static(b"b") };
+    (1..=9)
+        .chain(20..=25)
+        .for_each(|stored| acknowledge(&store, stored));
+    let xid = Xid {
+        format: 7,
+        global: Bytes::from_static(b"g"),
+        branch: Bytes::from_static(b"b"),
+    };
     let distributed = StoreTransaction::Xa(xid.clone());
     run(
         &store,
-        vec![append(31, 100, Some(distributed.clone())), append(32, 5_000, Some(distributed.clone()))],
+        vec![
+            append(31, 100, Some(distributed.clone())),
+            append(32, 5_000, Some(distributed.clone())),
+        ],
     );
     store.checkpoint().unwrap();
     let removal = StoreOperation::Remove {
@@ -110,11 +137,29 @@ fn mixed_store() -> SimFileSystem {
         possibly_delivered: true,
         hold: None,
     };
-    run(&store, vec![StoreOperation::DeliveryState { stored: StoredId(11), state }]);
+    run(
+        &store,
+        vec![StoreOperation::DeliveryState {
+            stored: StoredId(11),
+            state,
+        }],
+    );
     run(&store, vec![append(34, 10, Some(local()))]);
-    run(&store, vec![append(35, 10, Some(local())), StoreOperation::Commit(local())]);
+    run(
+        &store,
+        vec![
+            append(35, 10, Some(local())),
+            StoreOperation::Commit(local()),
+        ],
+    );
     run(&store, vec![append(36, 10, Some(local()))]);
-    store.record_attempt(AttemptSlot(0), Some(Attempt { stored: StoredId(12), delivery: 3 }));
+    store.record_attempt(
+        AttemptSlot(0),
+        Some(Attempt {
+            stored: StoredId(12),
+            delivery: 3,
+        }),
+    );
     kill(store, &files)
 }
 
@@ -153,15 +198,22 @@ fn segments(files: &SimFileSystem, directory: &str) -> Vec<PathBuf> {
 
 /// Returns the path and checksum of every file except the lock file.
 fn checksums(files: &SimFileSystem) -> Vec<(PathBuf, u32)> {
-    let data_files =
-        files.paths().into_iter().filter(|path| path.starts_with(DIRECTORY) && !path.ends_with("lock"));
-    data_files.map(|path| (path.clone(), crc32c::crc32c(&files.contents(&path)))).collect()
+    let data_files = files
+        .paths()
+        .into_iter()
+        .filter(|path| path.starts_with(DIRECTORY) && !path.ends_with("lock"));
+    data_files
+        .map(|path| (path.clone(), crc32c::crc32c(&files.contents(&path))))
+        .collect()
 }
 
 /// Returns checksums of the journal files. The checkpoint file is excluded because merely opening it with
 /// redb can modify it.
 fn journal_checksums(files: &SimFileSystem) -> Vec<(PathBuf, u32)> {
-    checksums(files).into_iter().filter(|(path, _)| path.starts_with(file("journal"))).collect()
+    checksums(files)
+        .into_iter()
+        .filter(|(path, _)| path.starts_with(file("journal")))
+        .collect()
 }
 
 /// Simulates a process crash and reopens the store. Returns the recovered state and the loaded messages.
@@ -175,24 +227,41 @@ fn recover_and_load(files: &SimFileSystem, directory: &str) -> (Recovered, Vec<A
     store.step();
     let loaded = receiver.try_recv().unwrap();
     store.close().unwrap();
-    (recovered, loaded.into_iter().map(|(_, message)| message.unwrap()).collect())
+    (
+        recovered,
+        loaded
+            .into_iter()
+            .map(|(_, message)| message.unwrap())
+            .collect(),
+    )
 }
 
 fn stored_ids(recovered: &Recovered) -> Vec<u64> {
-    recovered.queues.iter().flat_map(|queue| &queue.messages).map(|message| message.stored.0).collect()
+    recovered
+        .queues
+        .iter()
+        .flat_map(|queue| &queue.messages)
+        .map(|message| message.stored.0)
+        .collect()
 }
 
 /// Sorts stored ids into the order in which recovery returns the messages: the `emails` queue first, then the
 /// `orders` queue.
 fn recovery_order(stored: impl Iterator<Item = u64> + Clone) -> Vec<u64> {
     let emails = stored.clone().filter(|stored| stored.is_multiple_of(5));
-    emails.chain(stored.filter(|stored| !stored.is_multiple_of(5))).collect()
+    emails
+        .chain(stored.filter(|stored| !stored.is_multiple_of(5)))
+        .collect()
 }
 
 fn repair_and_recover(files: &SimFileSystem) -> (RepairReport, Recovered) {
     let before = checksums(files);
     let report = repair(&as_dyn(files), Path::new(DIRECTORY), Path::new(DEST)).unwrap();
-    assert_eq!(checksums(files), before, "repair should not modify the source");
+    assert_eq!(
+        checksums(files),
+        before,
+        "repair should not modify the source"
+    );
     let after = verify(&as_dyn(files), Path::new(DEST)).unwrap();
     assert_eq!((&*after.findings, &after.torn), (&[] as &[Finding], &None));
     (report, recover_and_load(files, DEST).0)
@@ -201,5 +270,10 @@ fn repair_and_recover(files: &SimFileSystem) -> (RepairReport, Recovered) {
 fn run_dump(files: &SimFileSystem) -> (DumpReport, Vec<Json>) {
     let mut out = Vec::new();
     let report = dump(&as_dyn(files), Path::new(DIRECTORY), &mut out).unwrap();
-    (report, out.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect())
+    (
+        report,
+        out.split(|byte| *byte == b'\n')
+            .filter_map(|line| serde_json::from_slice(line).ok())
+            .collect(),
+    )
 }

@@ -7,7 +7,12 @@ fn run_all_tools(files: &SimFileSystem) -> (String, Vec<Json>, String, RepairRep
     let mut explained = Vec::new();
     explain(&as_dyn(files), Path::new(DIRECTORY), &mut explained).unwrap();
     let report = repair(&as_dyn(files), Path::new(DIRECTORY), Path::new(DEST)).unwrap();
-    (format!("{verification:?}"), run_dump(files).1, String::from_utf8(explained).unwrap(), report)
+    (
+        format!("{verification:?}"),
+        run_dump(files).1,
+        String::from_utf8(explained).unwrap(),
+        report,
+    )
 }
 
 #[test]
@@ -21,7 +26,11 @@ fn read_only_directory_can_be_inspected_and_repaired() {
         files.make_read_only(DIRECTORY);
         let before = files.paths();
         assert_eq!(run_all_tools(&files), expected);
-        let new = files.paths().into_iter().filter(|path| !path.starts_with(DEST)).collect::<Vec<_>>();
+        let new = files
+            .paths()
+            .into_iter()
+            .filter(|path| !path.starts_with(DEST))
+            .collect::<Vec<_>>();
         assert_eq!(new, before);
         let error = open(&files, DIRECTORY).map(drop).unwrap_err().to_string();
         assert!(error.contains("is read-only"), "{error}");
@@ -34,8 +43,15 @@ fn read_only_directory_cannot_be_inspected_while_locked_by_a_broker() {
     let store = open(&files, DIRECTORY).unwrap();
     run(&store, vec![append(1, 10, None)]);
     files.make_read_only(DIRECTORY);
-    let error = verify(&as_dyn(&files), Path::new(DIRECTORY)).unwrap_err().to_string();
+    let error = verify(&as_dyn(&files), Path::new(DIRECTORY))
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("is in use: locked by process"), "{error}");
     drop(store);
-    assert_eq!(verify(&as_dyn(&files), Path::new(DIRECTORY)).unwrap().messages, 1);
+    assert_eq!(
+        verify(&as_dyn(&files), Path::new(DIRECTORY))
+            .unwrap()
+            .messages,
+        1
+    );
 }

@@ -33,7 +33,13 @@ fn restore_on(files: &SimFileSystem, backup: &[u8]) -> Result<u64, RestoreError>
 /// Returns the disk of a crashed broker that has the messages 1 and 2, and was delivering the first.
 fn old_disk() -> SimFileSystem {
     let store = store_with(1..=2);
-    store.store.record_attempt(AttemptSlot(0), Some(Attempt { stored: StoredId(1), delivery: 3 }));
+    store.store.record_attempt(
+        AttemptSlot(0),
+        Some(Attempt {
+            stored: StoredId(1),
+            delivery: 3,
+        }),
+    );
     store.files.crash(CrashMode::Process)
 }
 
@@ -61,7 +67,10 @@ fn backup_keeps_its_point_in_time_and_holds_space_only_until_it_is_dropped() {
     let files = SimFileSystem::new();
     assert_eq!(restore_on(&files, &bytes).unwrap(), 30);
     let restored = TestStore::with_files(files.crash(CrashMode::OnlySynced));
-    assert_eq!(stored_ids(&restored.store.recover()), Vec::from_iter(1..=30));
+    assert_eq!(
+        stored_ids(&restored.store.recover()),
+        Vec::from_iter(1..=30)
+    );
     assert_eq!(restored.load(5), Ok(message(5, 2_000)));
 }
 
@@ -76,7 +85,10 @@ fn backup_of_a_store_that_closes_meanwhile_is_never_completed() {
 #[test]
 fn empty_store_can_be_backed_up_and_restored() {
     let (empty, files) = (TestStore::new(), old_disk());
-    assert_eq!(restore_on(&files, &download(empty.store.backup().unwrap())).unwrap(), 0);
+    assert_eq!(
+        restore_on(&files, &download(empty.store.backup().unwrap())).unwrap(),
+        0
+    );
     let restored = TestStore::with_files(files);
     assert!(restored.store.recover().queues.is_empty());
     restored.ok(send(1));
@@ -102,11 +114,24 @@ fn crash_during_a_restore_leaves_the_old_or_the_new_store() {
             let recovered = store.store.recover();
             let ids = stored_ids(&recovered);
             if is_restored || ids != [1, 2] {
-                assert_eq!(ids, Vec::from_iter(1..=10), "operation {operation}, {mode:?}");
-                assert_eq!(recovered.queues[0].messages[0].state, DeliveryState::default());
+                assert_eq!(
+                    ids,
+                    Vec::from_iter(1..=10),
+                    "operation {operation}, {mode:?}"
+                );
+                assert_eq!(
+                    recovered.queues[0].messages[0].state,
+                    DeliveryState::default()
+                );
                 assert_eq!(store.load(10), Ok(message(10, 2_000)));
             }
-            assert!(store.files.paths().iter().all(|it| !it.starts_with(path("unfinished-restore"))));
+            assert!(
+                store
+                    .files
+                    .paths()
+                    .iter()
+                    .all(|it| !it.starts_with(path("unfinished-restore")))
+            );
             counts.push(ids.len());
         }
     }
@@ -134,7 +159,10 @@ fn corrupt_or_hostile_backup_changes_nothing() {
         bytes.extend([0; 5]);
         forge(bytes)
     };
-    let body = backup.windows(300).rposition(|window| window == [7_u8; 300]).unwrap();
+    let body = backup
+        .windows(300)
+        .rposition(|window| window == [7_u8; 300])
+        .unwrap();
     let padded = [1, 2, 3].map(|number| format!("journal/{number:016x}.journal"));
     for (bytes, reason) in [
         (changed(0), "not a backup"),
@@ -142,13 +170,28 @@ fn corrupt_or_hostile_backup_changes_nothing() {
         (changed(body + 10), "checksum mismatch"),
         (forge(changed(body + 10)), "cannot verify"),
         (backup[..backup.len() - 1].to_vec(), "truncated"),
-        ([&backup[..], &backup[..1]].concat(), "followed by other data"),
+        (
+            [&backup[..], &backup[..1]].concat(),
+            "followed by other data",
+        ),
         (with_entries(&[]), "no checkpoint"),
-        (with_entries(&[("journal/../../../lock", 0)]), "unexpected file"),
+        (
+            with_entries(&[("journal/../../../lock", 0)]),
+            "unexpected file",
+        ),
         (with_entries(&[("/etc/passwd", 0)]), "unexpected file"),
-        (with_entries(&[("attempts", 0), ("attempts", 0)]), "already exists"),
-        (with_entries(&[("kr-store/state", u64::MAX)]), "invalid length"),
-        (with_entries(&padded.each_ref().map(|name| (name.as_str(), 4_096))), "invalid length"),
+        (
+            with_entries(&[("attempts", 0), ("attempts", 0)]),
+            "already exists",
+        ),
+        (
+            with_entries(&[("kr-store/state", u64::MAX)]),
+            "invalid length",
+        ),
+        (
+            with_entries(&padded.each_ref().map(|name| (name.as_str(), 4_096))),
+            "invalid length",
+        ),
     ] {
         let files = old_disk();
         let contents = || {
@@ -166,14 +209,26 @@ fn corrupt_or_hostile_backup_changes_nothing() {
 fn restore_refuses_a_directory_that_it_cannot_replace() {
     let source = store_with(1..=3);
     let backup = download(source.store.backup().unwrap());
-    assert!(matches!(restore_on(&source.files, &backup), Err(RestoreError::Open(OpenError::Locked { .. }))));
+    assert!(matches!(
+        restore_on(&source.files, &backup),
+        Err(RestoreError::Open(OpenError::Locked { .. }))
+    ));
 
     let files = old_disk();
     files.create_directory(&path("replication")).unwrap();
-    assert!(matches!(restore_on(&files, &backup), Err(RestoreError::Member(_))));
+    assert!(matches!(
+        restore_on(&files, &backup),
+        Err(RestoreError::Member(_))
+    ));
 
     let files = old_disk();
     files.mount_device(path("journal"));
-    assert!(matches!(restore_on(&files, &backup), Err(RestoreError::Rejected(_))));
-    assert_eq!(stored_ids(&TestStore::with_files(files).store.recover()), [1, 2]);
+    assert!(matches!(
+        restore_on(&files, &backup),
+        Err(RestoreError::Rejected(_))
+    ));
+    assert_eq!(
+        stored_ids(&TestStore::with_files(files).store.recover()),
+        [1, 2]
+    );
 }

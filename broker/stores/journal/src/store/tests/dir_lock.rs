@@ -6,9 +6,17 @@ use super::*;
 
 /// Asserts that the store has failed and returns the error message.
 fn failure_message(store: &TestStore, events: &mpsc::Receiver<StoreEvent>) -> String {
-    let Ok(StoreEvent::Failed(error)) = events.try_recv() else { panic!("expected a `Failed` event") };
-    assert!(matches!(store.run(send(900)), Err(StoreError::Failed { .. })));
-    assert!(matches!(store.store.checkpoint(), Err(StoreError::Failed { .. })));
+    let Ok(StoreEvent::Failed(error)) = events.try_recv() else {
+        panic!("expected a `Failed` event")
+    };
+    assert!(matches!(
+        store.run(send(900)),
+        Err(StoreError::Failed { .. })
+    ));
+    assert!(matches!(
+        store.store.checkpoint(),
+        Err(StoreError::Failed { .. })
+    ));
     error.to_string()
 }
 
@@ -19,13 +27,19 @@ fn deleting_the_lock_file_admits_no_second_writer_on_another_machine() {
     store.ok(send(1));
     store.files.remove_now(path("lock"));
     let second = TestStore::open(store.files.clone(), options()).map(drop);
-    assert!(matches!(second, Err(OpenError::Locked { .. })), "{second:?}");
+    assert!(
+        matches!(second, Err(OpenError::Locked { .. })),
+        "{second:?}"
+    );
     let files: Arc<dyn FileSystem> = Arc::new(store.files.clone());
     let error = crate::inspect::verify(&files, Path::new(DIRECTORY)).unwrap_err();
     assert!(error.to_string().contains("is in use"), "{error}");
     store.ok(send(2));
     store.store.close().unwrap();
-    assert_eq!(stored_ids(&TestStore::with_files(store.files.clone()).store.recover()), [1, 2]);
+    assert_eq!(
+        stored_ids(&TestStore::with_files(store.files.clone()).store.recover()),
+        [1, 2]
+    );
 }
 
 /// Runs a shell command in the parent of a running store's directory, `broker`. Returns whether a second store
@@ -41,7 +55,10 @@ fn writers_after(command: &str, sync_on_write: bool) -> (bool, bool) {
     let first = open().unwrap();
     let confirms = |stored| {
         let (sender, result) = mpsc::channel();
-        first.write(send(stored).into(), Completion::new(move |it| sender.send(it).unwrap()));
+        first.write(
+            send(stored).into(),
+            Completion::new(move |it| sender.send(it).unwrap()),
+        );
         first.step();
         result.try_recv().unwrap().is_ok()
     };
@@ -49,7 +66,10 @@ fn writers_after(command: &str, sync_on_write: bool) -> (bool, bool) {
     // From now on, the store relies on the timestamps of the directories.
     thread::sleep(Duration::from_millis(25));
     assert!(confirms(2));
-    let shell = std::process::Command::new("sh").args(["-c", command]).current_dir(&directory).status();
+    let shell = std::process::Command::new("sh")
+        .args(["-c", command])
+        .current_dir(&directory)
+        .status();
     assert!(shell.unwrap().success());
     let second = open();
     (second.is_ok(), confirms(3))
@@ -63,15 +83,30 @@ fn store_has_one_writer_whatever_is_deleted_or_replaced() {
         ("rm broker/lock", first),
         ("cp broker/lock copy && mv copy broker/lock", first),
         ("rm broker/attempts", first),
-        ("mv broker old && mkdir broker && mv old/journal old/kr-store broker", first),
+        (
+            "mv broker old && mkdir broker && mv old/journal old/kr-store broker",
+            first,
+        ),
         ("mv broker old", second),
         ("rm -r broker", second),
-        ("cp -R broker copy && mv broker old && mv copy broker", second),
+        (
+            "cp -R broker copy && mv broker old && mv copy broker",
+            second,
+        ),
         ("rm -r broker/*", neither),
         ("rm broker/journal/0*", neither),
-        ("cp broker/journal/0* copy && mv copy broker/journal/0*", neither),
-        ("cp -R broker/journal copy && rm -r broker/journal && mv copy broker/journal", neither),
-        ("rm broker/lock && cp broker/kr-store/state copy && mv copy broker/kr-store/state", neither),
+        (
+            "cp broker/journal/0* copy && mv copy broker/journal/0*",
+            neither,
+        ),
+        (
+            "cp -R broker/journal copy && rm -r broker/journal && mv copy broker/journal",
+            neither,
+        ),
+        (
+            "rm broker/lock && cp broker/kr-store/state copy && mv copy broker/kr-store/state",
+            neither,
+        ),
     ] {
         for sync_on_write in [true, false] {
             assert_eq!(writers_after(command, sync_on_write), expected, "{command}");
@@ -87,7 +122,11 @@ fn store_fails_and_modifies_no_file_if_a_required_file_is_removed() {
             let events = watch(&store.store);
             store.ok(send(1));
             store.files.remove_now(&removed);
-            let result = if by_checkpoint { store.store.checkpoint() } else { store.run(send(2)) };
+            let result = if by_checkpoint {
+                store.store.checkpoint()
+            } else {
+                store.run(send(2))
+            };
             result.unwrap_err();
             let error = failure_message(&store, &events);
             let expected = format!("{} was removed or replaced while in use", removed.display());
@@ -110,7 +149,12 @@ fn store_fails_if_the_checkpoint_file_is_replaced_with_a_copy() {
     let state = path("kr-store/state");
     let bytes = store.files.contents(&state);
     store.files.remove_now(&state);
-    store.files.open(&state, OpenMode::CreateNew).unwrap().write_all_at(&bytes, 0).unwrap();
+    store
+        .files
+        .open(&state, OpenMode::CreateNew)
+        .unwrap()
+        .write_all_at(&bytes, 0)
+        .unwrap();
     store.store.checkpoint().unwrap_err();
     assert!(failure_message(&store, &events).contains("kr-store/state was removed or replaced"));
 }
@@ -120,8 +164,10 @@ fn store_fails_if_the_checkpoint_file_is_replaced_with_a_copy() {
 fn idle_store_detects_removed_directory() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("broker");
-    let options =
-        JournalOptions { cleanup_interval: Duration::from_millis(20), ..JournalOptions::new(&root) };
+    let options = JournalOptions {
+        cleanup_interval: Duration::from_millis(20),
+        ..JournalOptions::new(&root)
+    };
     let store = JournalStore::open(Arc::new(Disk), options).unwrap();
     let events = watch(&store);
     // Retry, because the housekeeper may be creating spares concurrently.
@@ -129,12 +175,17 @@ fn idle_store_detects_removed_directory() {
     while std::fs::remove_dir_all(&root).is_err() && root.exists() {
         assert!(started.elapsed() < TIMEOUT, "cannot remove the directory");
     }
-    let event = events.recv_timeout(TIMEOUT).expect("the store should detect the removal");
-    let StoreEvent::Failed(error) = event else { panic!("{event:?}") };
+    let event = events
+        .recv_timeout(TIMEOUT)
+        .expect("the store should detect the removal");
+    let StoreEvent::Failed(error) = event else {
+        panic!("{event:?}")
+    };
     // The removal is not atomic, so the store may report a file inside the directory.
     let text = error.to_string();
     assert!(
-        text.contains(root.to_str().unwrap()) && text.contains("was removed or replaced while in use"),
+        text.contains(root.to_str().unwrap())
+            && text.contains("was removed or replaced while in use"),
         "{text}"
     );
     let _ = store.close();

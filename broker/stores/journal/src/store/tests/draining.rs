@@ -49,12 +49,21 @@ impl Simulation {
         let files = SimFileSystem::new();
         files.limit(Some(case.disk_bytes));
         let store = Self::open(&case, files);
-        Self { case, rng, store, next: 1, live: Vec::new(), transactions: 0 }
+        Self {
+            case,
+            rng,
+            store,
+            next: 1,
+            live: Vec::new(),
+            transactions: 0,
+        }
     }
 
     fn open(case: &Case, files: SimFileSystem) -> TestStore {
-        let options =
-            JournalOptions { max_file_length: case.segment_bytes, ..JournalOptions::new(DIRECTORY) };
+        let options = JournalOptions {
+            max_file_length: case.segment_bytes,
+            ..JournalOptions::new(DIRECTORY)
+        };
         TestStore::open(files, options).unwrap_or_else(|error| panic!("{error}"))
     }
 
@@ -85,7 +94,9 @@ impl Simulation {
             // Sync first, because completed acks are not durable until the next sync.
             _ => {
                 let _ = self.store.store.core.sync_all();
-                CrashMode::PowerCut { seed: self.rng.below(u64::MAX) }
+                CrashMode::PowerCut {
+                    seed: self.rng.below(u64::MAX),
+                }
             }
         };
         let files = self.store.files.crash(mode);
@@ -149,7 +160,8 @@ impl Simulation {
     fn drain(&mut self, remaining: usize) {
         let order = self.rng.below(4);
         while self.live.len() > remaining {
-            let count = (1 + self.rng.below(self.case.max_group) as usize).min(self.live.len() - remaining);
+            let count =
+                (1 + self.rng.below(self.case.max_group) as usize).min(self.live.len() - remaining);
             let taken: Vec<u64> = (0..count).map(|_| self.take(order)).collect();
             let in_transaction = self.rng.below(8) == 0;
             let outcomes = if in_transaction {
@@ -161,14 +173,26 @@ impl Simulation {
                     transaction: Some(id.clone()),
                 });
                 let staged = submit(&self.store.store, removed.collect());
-                vec![staged, submit(&self.store.store, vec![StoreOperation::Commit(id)])]
+                vec![
+                    staged,
+                    submit(&self.store.store, vec![StoreOperation::Commit(id)]),
+                ]
             } else {
-                taken.iter().map(|stored| submit(&self.store.store, remove(*stored))).collect()
+                taken
+                    .iter()
+                    .map(|stored| submit(&self.store.store, remove(*stored)))
+                    .collect()
             };
             self.store.store.step();
             for outcome in outcomes {
                 let outcome = outcome.try_recv();
-                assert_eq!(outcome, Ok(Ok(())), "with {} left; {}", self.live.len(), self.describe());
+                assert_eq!(
+                    outcome,
+                    Ok(Ok(())),
+                    "with {} left; {}",
+                    self.live.len(),
+                    self.describe()
+                );
             }
             self.maybe_interrupt();
         }
@@ -194,7 +218,11 @@ impl Simulation {
             1 => last,
             2 => self.rng.below(self.live.len() as u64) as usize,
             // Leave every checkpoint page partly filled.
-            _ => self.live.iter().position(|stored| stored % 3 != 0).unwrap_or(0),
+            _ => self
+                .live
+                .iter()
+                .position(|stored| stored % 3 != 0)
+                .unwrap_or(0),
         };
         self.live.remove(index)
     }
@@ -211,11 +239,17 @@ impl Simulation {
             hold: None,
         };
         for stored in self.live.clone() {
-            self.store.ok(vec![StoreOperation::DeliveryState { stored: StoredId(stored), state }]);
+            self.store.ok(vec![StoreOperation::DeliveryState {
+                stored: StoredId(stored),
+                state,
+            }]);
         }
         for _ in 0..self.live.len().min(20) {
             let (from, to) = (self.take(2), self.next);
-            let moved = vec![self.append(EnqueueReason::MovedIn, None), remove(from).remove(0)];
+            let moved = vec![
+                self.append(EnqueueReason::MovedIn, None),
+                remove(from).remove(0),
+            ];
             match self.store.run(moved) {
                 Ok(()) => self.live.push(to),
                 Err(StoreError::Full { .. }) => self.live.push(from),
@@ -257,7 +291,8 @@ impl Simulation {
 fn store_on_a_full_disk_can_be_drained_and_refilled() {
     let first: u64 = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     // A case takes seconds, far longer than one of the other randomised tests.
-    let cases = std::env::var("CORRIERE_CASES").map_or(3, |cases| cases.parse::<u64>().unwrap().div_ceil(20));
+    let cases = std::env::var("CORRIERE_CASES")
+        .map_or(3, |cases| cases.parse::<u64>().unwrap().div_ceil(20));
     for seed in (0..cases).map(|case| first.wrapping_add(case)) {
         let mut simulation = Simulation::new(seed);
         eprintln!("seed {seed}: {:?}", simulation.case);

@@ -46,7 +46,11 @@ fn history(store: &TestStore) -> Outcome {
         run(send(stored), &[stored], &[]);
     }
     run(remove(1), &[], &[1]);
-    run(vec![append_op(20, 300, Some(local(1)), EnqueueReason::Sent)], &[], &[]);
+    run(
+        vec![append_op(20, 300, Some(local(1)), EnqueueReason::Sent)],
+        &[],
+        &[],
+    );
     run(
         vec![StoreOperation::Remove {
             stored: StoredId(2),
@@ -57,7 +61,11 @@ fn history(store: &TestStore) -> Outcome {
         &[],
     );
     run(vec![StoreOperation::Commit(local(1))], &[20], &[2]);
-    run(vec![append_op(30, 9_000, None, EnqueueReason::Sent)], &[30], &[]);
+    run(
+        vec![append_op(30, 9_000, None, EnqueueReason::Sent)],
+        &[30],
+        &[],
+    );
     drop(store.store.checkpoint());
     store.store.housekeep();
     for stored in 40..=52 {
@@ -77,7 +85,10 @@ fn check(store: &TestStore, outcome: &Outcome, context: &str) {
         outcome.confirmed
     );
     let resurrected: Vec<_> = ids.intersection(&outcome.removed).collect();
-    assert!(resurrected.is_empty(), "{context}: removed messages {resurrected:?} reappeared");
+    assert!(
+        resurrected.is_empty(),
+        "{context}: removed messages {resurrected:?} reappeared"
+    );
     for stored in &ids {
         let expected = message(*stored, if *stored == 30 { 9_000 } else { 300 });
         assert_eq!(*store.load(*stored).unwrap(), *expected, "{context}");
@@ -95,7 +106,12 @@ fn store_fails_on_any_write_or_sync_error_and_recovers_after_a_restart() {
             nth += 1;
             let store = TestStore::new();
             let events = watch(&store.store);
-            store.files.fail(Fault { operation, nth, error: io::ErrorKind::Other, persistent: false });
+            store.files.fail(Fault {
+                operation,
+                nth,
+                error: io::ErrorKind::Other,
+                persistent: false,
+            });
             let mut outcome = history(&store);
             let events: Vec<_> = events.try_iter().collect();
             let context = format!("{operation:?} {nth}");
@@ -113,7 +129,10 @@ fn store_fails_on_any_write_or_sync_error_and_recovers_after_a_restart() {
                     "{context}: expected `Failed` for an in-doubt batch, got {reported:?}"
                 );
                 let later = store.run(send(98)).unwrap_err();
-                assert!(matches!(later, StoreError::Failed { .. }), "{context}: {later}");
+                assert!(
+                    matches!(later, StoreError::Failed { .. }),
+                    "{context}: {later}"
+                );
                 assert!(store.store.checkpoint().is_err(), "{context}");
             } else {
                 assert!(
@@ -127,7 +146,11 @@ fn store_fails_on_any_write_or_sync_error_and_recovers_after_a_restart() {
                 let _ = store.store.close();
             }
             outcome.forget_unsynced();
-            check(&store.crash(CrashMode::PowerCut { seed: nth }), &outcome, &context);
+            check(
+                &store.crash(CrashMode::PowerCut { seed: nth }),
+                &outcome,
+                &context,
+            );
         }
         assert!(failures > 20, "{operation:?}: {failures} failures");
     }
@@ -155,7 +178,11 @@ fn recovery_makes_data_durable_after_a_failed_sync() {
         // whether it reached the disk.
         let next = store.crash(CrashMode::Process);
         next.ok(send(97));
-        check(&next.crash(CrashMode::OnlySynced), &outcome, &format!("sync {nth}"));
+        check(
+            &next.crash(CrashMode::OnlySynced),
+            &outcome,
+            &format!("sync {nth}"),
+        );
     }
     assert!(failures > 20, "{failures} failures");
 }
@@ -171,15 +198,27 @@ fn completed_writes_survive_a_crash_at_any_file_operation() {
     assert!(operations > 100, "{operations}");
     for operation in 1..=operations {
         // Rotate through the crash modes. The randomised tests cover the other combinations.
-        let modes = [CrashMode::Process, CrashMode::PowerCut { seed: operation * 31 }, CrashMode::OnlySynced];
+        let modes = [
+            CrashMode::Process,
+            CrashMode::PowerCut {
+                seed: operation * 31,
+            },
+            CrashMode::OnlySynced,
+        ];
         let mode = modes[(operation % 3) as usize];
         let store = TestStore::new();
-        store.files.crash_at(store.files.operations() + operation, operation);
+        store
+            .files
+            .crash_at(store.files.operations() + operation, operation);
         let mut outcome = history(&store);
         if mode != CrashMode::Process {
             outcome.forget_unsynced();
         }
-        check(&store.crash(mode), &outcome, &format!("operation {operation}, {mode:?}"));
+        check(
+            &store.crash(mode),
+            &outcome,
+            &format!("operation {operation}, {mode:?}"),
+        );
     }
 }
 

@@ -83,7 +83,10 @@ impl FileSystem for FdLimitedFs {
 const UNLIMITED: i64 = i64::MAX / 2;
 
 fn open_limited(options: JournalOptions) -> (FdLimitedFs, TestStore) {
-    let limited = FdLimitedFs { files: SimFileSystem::new(), remaining: Arc::new(AtomicI64::new(UNLIMITED)) };
+    let limited = FdLimitedFs {
+        files: SimFileSystem::new(),
+        remaining: Arc::new(AtomicI64::new(UNLIMITED)),
+    };
     let store = JournalStore::open_stepwise(Arc::new(limited.clone()), options).unwrap();
     let files = limited.files.clone();
     (limited, TestStore { files, store })
@@ -111,30 +114,52 @@ fn sends_are_rejected_without_data_loss_when_file_descriptors_run_out() {
             if stored % 7 == 0 {
                 store.store.housekeep();
                 store.store.resume_appends();
-                run(100 + stored, vec![append_op(100 + stored, 5_000, None, EnqueueReason::Sent)]);
+                run(
+                    100 + stored,
+                    vec![append_op(100 + stored, 5_000, None, EnqueueReason::Sent)],
+                );
             }
         }
         drop(store.store.checkpoint());
         let received = events.try_iter().collect::<Vec<_>>();
         assert!(
-            received.iter().all(|event| !matches!(event, StoreEvent::Failed(_))),
+            received
+                .iter()
+                .all(|event| !matches!(event, StoreEvent::Failed(_))),
             "{handles}: {received:?}"
         );
 
         limited.allow(UNLIMITED);
         store.store.housekeep();
-        assert!(store.store.core.status.full().is_none(), "{handles} handles");
+        assert!(
+            store.store.core.status.full().is_none(),
+            "{handles} handles"
+        );
         store.store.resume_appends();
         store.ok(send(200));
         confirmed.push(200);
         for stored in &confirmed {
-            let bytes = if (101..200).contains(stored) { 5_000 } else { 300 };
+            let bytes = if (101..200).contains(stored) {
+                5_000
+            } else {
+                300
+            };
             assert_eq!(*store.load(*stored).unwrap(), *message(*stored, bytes));
         }
-        let large =
-            store.files.paths().into_iter().filter(|path| path.extension().unwrap_or_default() == "large");
-        let expected = confirmed.iter().filter(|stored| (101..200).contains(*stored)).count();
-        assert_eq!(large.count(), expected, "{handles} handles: a rejected send should leave no file");
+        let large = store
+            .files
+            .paths()
+            .into_iter()
+            .filter(|path| path.extension().unwrap_or_default() == "large");
+        let expected = confirmed
+            .iter()
+            .filter(|stored| (101..200).contains(*stored))
+            .count();
+        assert_eq!(
+            large.count(),
+            expected,
+            "{handles} handles: a rejected send should leave no file"
+        );
         assert_eq!(
             stored_ids(&store.crash(CrashMode::OnlySynced).store.recover()),
             confirmed,
@@ -144,7 +169,10 @@ fn sends_are_rejected_without_data_loss_when_file_descriptors_run_out() {
             break;
         }
     }
-    assert!(rejections > 50 && last > 10, "{rejections} rejections, the last with {last} handles");
+    assert!(
+        rejections > 50 && last > 10,
+        "{rejections} rejections, the last with {last} handles"
+    );
 }
 
 #[test]
@@ -155,9 +183,13 @@ fn write_spanning_several_segments_stays_atomic_when_file_descriptors_run_out() 
         store.ok(send(1));
         store.store.housekeep();
         limited.allow(handles);
-        let batch = (2..=20).map(|stored| append_op(stored, 600, None, EnqueueReason::Sent)).collect();
+        let batch = (2..=20)
+            .map(|stored| append_op(stored, 600, None, EnqueueReason::Sent))
+            .collect();
         let written = store.run(batch).is_ok();
-        let failed = events.try_iter().any(|event| matches!(event, StoreEvent::Failed(_)));
+        let failed = events
+            .try_iter()
+            .any(|event| matches!(event, StoreEvent::Failed(_)));
         limited.allow(UNLIMITED);
         let found = stored_ids(&store.crash(CrashMode::Process).store.recover());
         let expected = if written { (1..=20).collect() } else { vec![1] };
@@ -178,20 +210,33 @@ fn cached_files_are_closed_when_file_descriptors_run_out() {
     limited.allow(0);
     let error = store.load(50).unwrap_err();
     assert!(matches!(error, StoreError::Full { .. }), "{error}");
-    assert_eq!(segments.open_files(), 0, "all cached files should be closed");
+    assert_eq!(
+        segments.open_files(),
+        0,
+        "all cached files should be closed"
+    );
     limited.allow(UNLIMITED);
     assert_eq!(*store.load(50).unwrap(), *message(50, 5_000));
 }
 
 #[test]
 fn loading_a_message_is_retried_until_a_file_descriptor_is_available() {
-    let limited = FdLimitedFs { files: SimFileSystem::new(), remaining: Arc::new(AtomicI64::new(UNLIMITED)) };
+    let limited = FdLimitedFs {
+        files: SimFileSystem::new(),
+        remaining: Arc::new(AtomicI64::new(UNLIMITED)),
+    };
     let store = JournalStore::open(Arc::new(limited.clone()), options()).unwrap();
-    let sent = submit(&store, vec![append_op(50, 5_000, None, EnqueueReason::Sent)]);
+    let sent = submit(
+        &store,
+        vec![append_op(50, 5_000, None, EnqueueReason::Sent)],
+    );
     sent.recv_timeout(TIMEOUT).unwrap().unwrap();
     limited.allow(0);
     let (sender, receiver) = mpsc::channel();
-    store.load(vec![StoredId(50)], Box::new(move |loaded| drop(sender.send(loaded))));
+    store.load(
+        vec![StoredId(50)],
+        Box::new(move |loaded| drop(sender.send(loaded))),
+    );
     let started = Instant::now();
     while limited.remaining.load(Ordering::Relaxed) > -8 {
         assert!(started.elapsed() < TIMEOUT, "the load was not retried");
@@ -205,15 +250,21 @@ fn loading_a_message_is_retried_until_a_file_descriptor_is_available() {
     // Closing the store does not wait for descriptors.
     limited.allow(0);
     let (sender, receiver) = mpsc::channel();
-    store.load(vec![StoredId(50)], Box::new(move |loaded| drop(sender.send(loaded))));
+    store.load(
+        vec![StoredId(50)],
+        Box::new(move |loaded| drop(sender.send(loaded))),
+    );
     store.close().unwrap();
     assert!(receiver.recv_timeout(TIMEOUT).unwrap().remove(0).1.is_err());
 }
 
 #[test]
 fn store_recovers_from_running_out_of_file_descriptors_while_messages_are_paged_out() {
-    let (limited, store) =
-        open_limited(JournalOptions { resident_messages: 0, max_file_length: 64 << 10, ..options() });
+    let (limited, store) = open_limited(JournalOptions {
+        resident_messages: 0,
+        max_file_length: 64 << 10,
+        ..options()
+    });
     (1..=6).for_each(|stored| store.ok(send(stored)));
     store.store.compact();
     store.ok(vec![append_op(7, 20_000, None, EnqueueReason::Sent)]);
@@ -225,20 +276,39 @@ fn store_recovers_from_running_out_of_file_descriptors_while_messages_are_paged_
         reason: RemoveReason::Acknowledged,
         transaction: Some(local(1)),
     };
-    store.ok([vec![ack, StoreOperation::Commit(local(1))], remove(1), send(8)].concat());
+    store.ok([
+        vec![ack, StoreOperation::Commit(local(1))],
+        remove(1),
+        send(8),
+    ]
+    .concat());
     assert!(matches!(store.load(8), Err(StoreError::Full { .. })));
-    assert!(matches!(store.store.checkpoint(), Err(StoreError::Full { .. })));
+    assert!(matches!(
+        store.store.checkpoint(),
+        Err(StoreError::Full { .. })
+    ));
 
     let (sender, scanned) = mpsc::channel();
-    let range = ScanRange { recipient: queue("orders").into(), priority: None, sequences: 0..=u64::MAX };
-    store.store.scan(range, Box::new(move |found| drop(sender.send(found))));
+    let range = ScanRange {
+        recipient: queue("orders").into(),
+        priority: None,
+        sequences: 0..=u64::MAX,
+    };
+    store
+        .store
+        .scan(range, Box::new(move |found| drop(sender.send(found))));
     limited.allow(0);
     let index = Arc::clone(&store.store.core.shared_index);
     let indexer = thread::spawn(move || index.run(|| ()));
-    threads::wait_until("the scan is retried", || limited.remaining.load(Ordering::Relaxed) < -8);
+    threads::wait_until("the scan is retried", || {
+        limited.remaining.load(Ordering::Relaxed) < -8
+    });
     limited.allow(UNLIMITED);
     let found = scanned.recv_timeout(TIMEOUT).unwrap().unwrap();
-    assert_eq!(found.iter().map(|it| it.stored.0).collect::<Vec<_>>(), [2, 4, 5, 6, 7, 8]);
+    assert_eq!(
+        found.iter().map(|it| it.stored.0).collect::<Vec<_>>(),
+        [2, 4, 5, 6, 7, 8]
+    );
     store.store.checkpoint().unwrap();
     store.store.close().unwrap();
     indexer.join().unwrap();

@@ -26,7 +26,10 @@ fn populated_directory() -> (tempfile::TempDir, PathBuf) {
 }
 
 fn options_at(root: &Path) -> JournalOptions {
-    JournalOptions { max_file_length: 4_096, ..JournalOptions::new(root) }
+    JournalOptions {
+        max_file_length: 4_096,
+        ..JournalOptions::new(root)
+    }
 }
 
 /// Runs the inspection tools and then opens the store, under a timeout. Returns the result of opening the
@@ -42,8 +45,11 @@ fn inspect_and_open(options: &JournalOptions) -> (Result<Recovered, OpenError>, 
             inspect::dump(&files, root, &mut Vec::new()).map(drop),
             inspect::explain(&files, root, &mut Vec::new()),
         ];
-        let tool_errors =
-            tool_errors.into_iter().filter_map(Result::err).map(|error| error.to_string()).collect();
+        let tool_errors = tool_errors
+            .into_iter()
+            .filter_map(Result::err)
+            .map(|error| error.to_string())
+            .collect();
         let opened = JournalStore::open_stepwise(files, options.clone());
         let recovered = opened.map(|store| {
             let recovered = store.recover();
@@ -57,11 +63,17 @@ fn inspect_and_open(options: &JournalOptions) -> (Result<Recovered, OpenError>, 
         });
         sender.send((recovered, tool_errors)).unwrap();
     });
-    receiver.recv_timeout(TIMEOUT).expect("opening should not panic or hang")
+    receiver
+        .recv_timeout(TIMEOUT)
+        .expect("opening should not panic or hang")
 }
 
 fn open_error(options: &JournalOptions) -> String {
-    inspect_and_open(options).0.map(|recovered| stored_ids(&recovered)).unwrap_err().to_string()
+    inspect_and_open(options)
+        .0
+        .map(|recovered| stored_ids(&recovered))
+        .unwrap_err()
+        .to_string()
 }
 
 #[test]
@@ -79,9 +91,14 @@ fn open_fails_if_a_file_is_found_where_a_directory_is_expected() {
         fs::write(&file, "not a directory").unwrap();
         let root = directory.path().join("data/broker");
         let archive = directory.path().join("data/archive/of/segments");
-        let error = open_error(&JournalOptions { archive: Some(archive), ..options_at(&root) });
-        let expected =
-            format!("{} is a file; expected a directory: move", directory.path().join(culprit).display());
+        let error = open_error(&JournalOptions {
+            archive: Some(archive),
+            ..options_at(&root)
+        });
+        let expected = format!(
+            "{} is a file; expected a directory: move",
+            directory.path().join(culprit).display()
+        );
         assert!(error.contains(&expected), "{relative}: {error}");
         assert_eq!(fs::read(&file).unwrap(), b"not a directory");
     }
@@ -89,7 +106,13 @@ fn open_fails_if_a_file_is_found_where_a_directory_is_expected() {
 
 #[test]
 fn open_fails_if_a_directory_is_found_where_a_file_is_expected() {
-    for relative in ["lock", "attempts", "kr-store/state", "kr-store/state.doubtful", "unfinished-repair"] {
+    for relative in [
+        "lock",
+        "attempts",
+        "kr-store/state",
+        "kr-store/state.doubtful",
+        "unfinished-repair",
+    ] {
         let (_directory, root) = populated_directory();
         let path = root.join(relative);
         drop(fs::remove_file(&path));
@@ -109,11 +132,21 @@ fn open_fails_if_the_data_directory_is_read_only() {
     store.ok(send(1));
     let files = store.files.crash(CrashMode::Process);
     files.make_read_only(DIRECTORY);
-    let error = TestStore::open(files, options()).map(drop).unwrap_err().to_string();
+    let error = TestStore::open(files, options())
+        .map(drop)
+        .unwrap_err()
+        .to_string();
     assert!(error.starts_with("data/broker/lock: "), "{error}");
-    assert!(error.contains("; remount the file system read-write"), "{error}");
-    let denied = OpenError::io(Path::new("data"))(io::ErrorKind::PermissionDenied.into()).to_string();
-    assert!(denied.contains("give this process read and write access"), "{denied}");
+    assert!(
+        error.contains("; remount the file system read-write"),
+        "{error}"
+    );
+    let denied =
+        OpenError::io(Path::new("data"))(io::ErrorKind::PermissionDenied.into()).to_string();
+    assert!(
+        denied.contains("give this process read and write access"),
+        "{denied}"
+    );
 }
 
 #[cfg(unix)]
@@ -132,24 +165,36 @@ fn open_fails_if_a_special_file_has_the_name_of_a_journal_file() {
         let (_directory, root) = populated_directory();
         let journal = root.join("journal");
         let count = fs::read_dir(&journal).unwrap().filter_map(Result::ok);
-        let count = count.filter(|entry| !entry.file_name().to_string_lossy().contains("spare")).count();
+        let count = count
+            .filter(|entry| !entry.file_name().to_string_lossy().contains("spare"))
+            .count();
         // Try the name of an existing segment, and names that the store could later give to a segment, a
         // spare segment or a large message file.
         let next = format!("{:016x}.journal", count as u64 * 4_096);
-        for name in
-            ["0000000000001000.journal", &next, "spare-900.journal", "spare-room", "0000000000000063.large"]
-        {
+        for name in [
+            "0000000000001000.journal",
+            &next,
+            "spare-900.journal",
+            "spare-room",
+            "0000000000000063.large",
+        ] {
             let (_directory, root) = populated_directory();
             let path = root.join("journal").join(name);
             drop(fs::remove_file(&path));
             create(&path);
             let (started, tool_errors) = inspect_and_open(&options_at(&root));
-            for error in tool_errors.into_iter().chain([started.map(drop).unwrap_err().to_string()]) {
+            for error in tool_errors
+                .into_iter()
+                .chain([started.map(drop).unwrap_err().to_string()])
+            {
                 assert!(
                     error.starts_with(&format!("{}: expected a file, found a", path.display())),
                     "{error}"
                 );
-                assert!(error.contains("move it out of the journal directory"), "{error}");
+                assert!(
+                    error.contains("move it out of the journal directory"),
+                    "{error}"
+                );
             }
         }
         for name in ["lock", "attempts", "kr-store/state"] {
@@ -159,7 +204,10 @@ fn open_fails_if_a_special_file_has_the_name_of_a_journal_file() {
             create(&path);
             // A symlink to an empty file is treated as that file, so opening may succeed.
             if let (Err(error), _) = inspect_and_open(&options_at(&root)) {
-                assert!(error.to_string().starts_with(&path.display().to_string()), "{error}");
+                assert!(
+                    error.to_string().starts_with(&path.display().to_string()),
+                    "{error}"
+                );
             }
         }
     }
@@ -169,7 +217,10 @@ fn open_fails_if_a_special_file_has_the_name_of_a_journal_file() {
         symlink_loop(&path);
         let error = open_error(&options_at(&directory.path().join("data/broker")));
         assert!(
-            error.contains(&format!("{} is a symbolic link; expected a directory", path.display())),
+            error.contains(&format!(
+                "{} is a symbolic link; expected a directory",
+                path.display()
+            )),
             "{error}"
         );
         fs::remove_file(&path).unwrap();
@@ -185,14 +236,33 @@ fn resized_segment_never_causes_silent_message_loss() {
         fs::read_dir(root.join("journal")).unwrap().count()
     };
     for segment in 0..count as u64 {
-        for length in [0, 1, 511, 513, 2_048, 4_095, 4_097, 5_000, 8_192, 1 << 30, (1 << 30) + 1, 1 << 40] {
+        for length in [
+            0,
+            1,
+            511,
+            513,
+            2_048,
+            4_095,
+            4_097,
+            5_000,
+            8_192,
+            1 << 30,
+            (1 << 30) + 1,
+            1 << 40,
+        ] {
             let (_directory, root) = populated_directory();
             let path = root.join(format!("journal/{:016x}.journal", segment * 4_096));
-            let Ok(file) = fs::OpenOptions::new().write(true).open(&path) else { continue };
+            let Ok(file) = fs::OpenOptions::new().write(true).open(&path) else {
+                continue;
+            };
             file.set_len(length).unwrap();
             let (started, _) = inspect_and_open(&options_at(&root));
             match started {
-                Ok(recovered) => assert_eq!(stored_ids(&recovered), all, "segment {segment}, {length} bytes"),
+                Ok(recovered) => assert_eq!(
+                    stored_ids(&recovered),
+                    all,
+                    "segment {segment}, {length} bytes"
+                ),
                 Err(error) => {
                     let error = error.to_string();
                     assert!(
@@ -232,15 +302,22 @@ fn corrupt_checkpoint_is_reported_without_panic() {
             4..10 => bytes = (0..original.len()).map(|_| random() as u8).collect(),
             10..40 => bytes.truncate(random() as usize % original.len()),
             // Keep the header and randomise the rest.
-            40..60 => bytes[512..].iter_mut().for_each(|byte| *byte = random() as u8),
+            40..60 => bytes[512..]
+                .iter_mut()
+                .for_each(|byte| *byte = random() as u8),
             // Randomise the header.
             60..100 => {
-                bytes[9..320].iter_mut().step_by(1 + round % 7).for_each(|byte| *byte = random() as u8);
+                bytes[9..320]
+                    .iter_mut()
+                    .step_by(1 + round % 7)
+                    .for_each(|byte| *byte = random() as u8);
             }
             _ => {
                 let offset = random() as usize % original.len();
                 let end = original.len().min(offset + 1 + random() as usize % 4_096);
-                bytes[offset..end].iter_mut().for_each(|byte| *byte = random() as u8);
+                bytes[offset..end]
+                    .iter_mut()
+                    .for_each(|byte| *byte = random() as u8);
             }
         }
         fs::write(&path, &bytes).unwrap();
@@ -248,12 +325,21 @@ fn corrupt_checkpoint_is_reported_without_panic() {
         match started {
             // Only unused bytes were overwritten.
             Ok(recovered) => {
-                assert!(stored_ids(&recovered).starts_with(&(1..=20).collect::<Vec<_>>()), "round {round}");
+                assert!(
+                    stored_ids(&recovered).starts_with(&(1..=20).collect::<Vec<_>>()),
+                    "round {round}"
+                );
             }
             Err(error) => {
                 let error = error.to_string();
-                assert!(error.starts_with(&path.display().to_string()), "round {round}: {error}");
-                assert!(error.contains("corriere store repair"), "round {round}: {error}");
+                assert!(
+                    error.starts_with(&path.display().to_string()),
+                    "round {round}: {error}"
+                );
+                assert!(
+                    error.contains("corriere store repair"),
+                    "round {round}: {error}"
+                );
             }
         }
     }

@@ -21,14 +21,20 @@ fn full_store_emits_a_space_available_event_after_space_is_reclaimed() {
     assert!(matches!(events.try_recv(), Ok(StoreEvent::Full { .. })));
     store.store.checkpoint().unwrap();
     store.store.housekeep();
-    assert!(events.try_recv().is_err(), "no space should be reclaimed yet");
+    assert!(
+        events.try_recv().is_err(),
+        "no space should be reclaimed yet"
+    );
     store.ok(remove(1));
     store.store.checkpoint().unwrap();
     store.store.housekeep();
     assert_eq!(events.try_recv(), Ok(StoreEvent::SpaceAvailable));
     store.store.resume_appends();
     store.ok(send_large(3));
-    assert_eq!(stored_ids(&store.crash(CrashMode::Process).store.recover()), [2, 3]);
+    assert_eq!(
+        stored_ids(&store.crash(CrashMode::Process).store.recover()),
+        [2, 3]
+    );
 }
 
 #[test]
@@ -77,13 +83,24 @@ fn store_reports_when_it_starts_and_stops_using_its_reserve() {
     let events = watch(&store.store);
     store.store.report_reserve();
     store.ok(send_large(1));
-    assert!(events.try_recv().is_err(), "more than the reserve should be free");
+    assert!(
+        events.try_recv().is_err(),
+        "more than the reserve should be free"
+    );
     (2..=3).for_each(|stored| store.ok(send_large(stored)));
-    assert_eq!(Vec::from_iter(events.try_iter()), [StoreEvent::Reserve { bytes: Some(32 << 10) }]);
+    assert_eq!(
+        Vec::from_iter(events.try_iter()),
+        [StoreEvent::Reserve {
+            bytes: Some(32 << 10)
+        }]
+    );
     (1..=3).for_each(|stored| store.ok(remove(stored)));
     store.store.checkpoint().unwrap();
     store.store.housekeep();
-    assert_eq!(Vec::from_iter(events.try_iter()), [StoreEvent::Reserve { bytes: None }]);
+    assert_eq!(
+        Vec::from_iter(events.try_iter()),
+        [StoreEvent::Reserve { bytes: None }]
+    );
 }
 
 #[test]
@@ -93,7 +110,12 @@ fn sparse_segments_are_compacted_at_once_when_the_reserve_is_in_use() {
     for stored in (1..1_000).step_by(2).take_while(|_| !is_short()) {
         store.store.housekeep();
         store.ok(vec![append_op(stored, 10, None, EnqueueReason::Sent)]);
-        store.ok(vec![append_op(stored + 1, 3_000, None, EnqueueReason::Sent)]);
+        store.ok(vec![append_op(
+            stored + 1,
+            3_000,
+            None,
+            EnqueueReason::Sent,
+        )]);
         store.ok(remove(stored + 1));
     }
     store.store.checkpoint().unwrap();

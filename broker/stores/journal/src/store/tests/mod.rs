@@ -23,7 +23,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use corriere_broker_simulation::{CrashMode, SimFileSystem};
 use corriere_broker_store::{
-    Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent,
+    SubscriptionName,
 };
 use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
@@ -61,7 +62,9 @@ impl TestStore {
     fn run(&self, operations: Vec<StoreOperation>) -> Result<(), StoreError> {
         let outcome = submit(&self.store, operations);
         self.store.step();
-        outcome.try_recv().expect("the batch should complete in one step")
+        outcome
+            .try_recv()
+            .expect("the batch should complete in one step")
     }
 
     fn ok(&self, operations: Vec<StoreOperation>) {
@@ -84,7 +87,10 @@ impl TestStore {
 
     fn load(&self, stored: u64) -> Result<Arc<Message>, StoreError> {
         let (sender, receiver) = mpsc::channel();
-        self.store.load(vec![StoredId(stored)], Box::new(move |loaded| drop(sender.send(loaded))));
+        self.store.load(
+            vec![StoredId(stored)],
+            Box::new(move |loaded| drop(sender.send(loaded))),
+        );
         self.store.step();
         receiver.try_recv().unwrap().remove(0).1
     }
@@ -115,18 +121,33 @@ impl JournalStore {
 }
 
 fn options() -> JournalOptions {
-    JournalOptions { max_file_length: 4_096, ..JournalOptions::new(DIRECTORY) }
+    JournalOptions {
+        max_file_length: 4_096,
+        ..JournalOptions::new(DIRECTORY)
+    }
 }
 
 /// Returns options whose store limit leaves `capacity` bytes for sends.
 fn limited(max_file_length: u64, capacity: u64) -> JournalOptions {
-    let options = JournalOptions { max_file_length, ..options() };
-    JournalOptions { store_limit: Some(options.store_overhead() + capacity), ..options }
+    let options = JournalOptions {
+        max_file_length,
+        ..options()
+    };
+    JournalOptions {
+        store_limit: Some(options.store_overhead() + capacity),
+        ..options
+    }
 }
 
-fn submit(store: &JournalStore, operations: Vec<StoreOperation>) -> mpsc::Receiver<Result<(), StoreError>> {
+fn submit(
+    store: &JournalStore,
+    operations: Vec<StoreOperation>,
+) -> mpsc::Receiver<Result<(), StoreError>> {
     let (sender, receiver) = mpsc::channel();
-    store.write(operations.into(), Completion::new(move |outcome| drop(sender.send(outcome))));
+    store.write(
+        operations.into(),
+        Completion::new(move |outcome| drop(sender.send(outcome))),
+    );
     receiver
 }
 
@@ -180,7 +201,11 @@ fn local(number: u64) -> StoreTransaction {
 }
 
 fn xid() -> Xid {
-    Xid { format: 7, global: Bytes::from_static(b"g"), branch: Bytes::from_static(b"b") }
+    Xid {
+        format: 7,
+        global: Bytes::from_static(b"g"),
+        branch: Bytes::from_static(b"b"),
+    }
 }
 
 fn path(name: &str) -> PathBuf {
@@ -189,7 +214,12 @@ fn path(name: &str) -> PathBuf {
 
 /// Returns the ids of all queued messages, in order.
 fn stored_ids(recovered: &Recovered) -> Vec<u64> {
-    let messages =
-        |queue: &RecoveredQueue| queue.messages.iter().map(|message| message.stored.0).collect::<Vec<_>>();
+    let messages = |queue: &RecoveredQueue| {
+        queue
+            .messages
+            .iter()
+            .map(|message| message.stored.0)
+            .collect::<Vec<_>>()
+    };
     recovered.queues.iter().flat_map(messages).collect()
 }

@@ -37,7 +37,10 @@ fn effects_of_every_kind_of_store_operation_survive_a_restart() {
             store.ok(send(stored));
         }
         store.ok(remove(2));
-        store.ok(vec![StoreOperation::DeliveryState { stored: StoredId(3), state }]);
+        store.ok(vec![StoreOperation::DeliveryState {
+            stored: StoredId(3),
+            state,
+        }]);
         // Dead-letter a message by moving it in one batch.
         store.ok(vec![
             StoreOperation::Append {
@@ -81,15 +84,18 @@ fn effects_of_every_kind_of_store_operation_survive_a_restart() {
             group: None,
         };
         assert_eq!(recovered.queues[1].messages[1], third);
-        assert_eq!(recovered.producers, [("ID:p".into(), (1..=6).chain([8]).collect())]);
+        assert_eq!(
+            recovered.producers,
+            [("ID:p".into(), (1..=6).chain([8]).collect())]
+        );
         assert_eq!(recovered.last_id, StoredId(9));
     };
     for mode in CRASH_MODES {
         let store = run().crash(mode);
         check(&store.store.recover());
-        for reopen in
-            [TestStore::restart as fn(_) -> _, |store: TestStore| store.crash(CrashMode::OnlySynced)]
-        {
+        for reopen in [TestStore::restart as fn(_) -> _, |store: TestStore| {
+            store.crash(CrashMode::OnlySynced)
+        }] {
             let store = reopen(run().crash(mode));
             check(&store.store.recover());
             assert_eq!(*store.load(3).unwrap(), *message(3, 300));
@@ -144,10 +150,16 @@ fn unsynced_ack_survives_a_process_crash_but_not_a_power_cut() {
         store
     };
     assert!(stored_ids(&run(false).crash(CrashMode::Process).store.recover()).is_empty());
-    assert_eq!(stored_ids(&run(false).crash(CrashMode::OnlySynced).store.recover()), [1]);
+    assert_eq!(
+        stored_ids(&run(false).crash(CrashMode::OnlySynced).store.recover()),
+        [1]
+    );
     assert!(stored_ids(&run(true).crash(CrashMode::OnlySynced).store.recover()).is_empty());
 
-    let synced = JournalOptions { ack_sync: true, ..options() };
+    let synced = JournalOptions {
+        ack_sync: true,
+        ..options()
+    };
     let store = TestStore::open(SimFileSystem::new(), synced).unwrap();
     store.ok(send(1));
     store.ok(remove(1));
@@ -156,28 +168,47 @@ fn unsynced_ack_survives_a_process_crash_but_not_a_power_cut() {
 
 #[test]
 fn send_survives_a_process_crash_when_sync_on_write_is_disabled() {
-    let unsynced = JournalOptions { sync_on_write: false, ack_sync: true, ..options() };
+    let unsynced = JournalOptions {
+        sync_on_write: false,
+        ack_sync: true,
+        ..options()
+    };
     let run = || {
         let store = TestStore::open(SimFileSystem::new(), unsynced.clone()).unwrap();
         store.ok(send(1));
         store
     };
-    assert_eq!(stored_ids(&run().crash(CrashMode::Process).store.recover()), [1]);
+    assert_eq!(
+        stored_ids(&run().crash(CrashMode::Process).store.recover()),
+        [1]
+    );
     assert!(stored_ids(&run().crash(CrashMode::OnlySynced).store.recover()).is_empty());
     let store = run();
     store.store.step();
-    assert_eq!(stored_ids(&store.crash(CrashMode::OnlySynced).store.recover()), [1]);
+    assert_eq!(
+        stored_ids(&store.crash(CrashMode::OnlySynced).store.recover()),
+        [1]
+    );
 }
 
 #[test]
 fn recovery_makes_unsynced_data_durable() {
-    let store =
-        TestStore::open(SimFileSystem::new(), JournalOptions { sync_on_write: false, ..options() }).unwrap();
+    let store = TestStore::open(
+        SimFileSystem::new(),
+        JournalOptions {
+            sync_on_write: false,
+            ..options()
+        },
+    )
+    .unwrap();
     for stored in 1..=30 {
         store.ok(send(stored));
     }
     let store = store.crash(CrashMode::Process).crash(CrashMode::OnlySynced);
-    assert_eq!(stored_ids(&store.store.recover()), (1..=30).collect::<Vec<_>>());
+    assert_eq!(
+        stored_ids(&store.store.recover()),
+        (1..=30).collect::<Vec<_>>()
+    );
     for stored in 1..=30 {
         assert_eq!(*store.load(stored).unwrap(), *message(stored, 300));
     }
@@ -189,7 +220,12 @@ fn crash_during_delivery_increments_the_delivery_count() {
     for stored in 1..=3 {
         store.ok(send(stored));
     }
-    let attempt = |stored, delivery| Some(Attempt { stored: StoredId(stored), delivery });
+    let attempt = |stored, delivery| {
+        Some(Attempt {
+            stored: StoredId(stored),
+            delivery,
+        })
+    };
     store.store.record_attempt(AttemptSlot(0), attempt(1, 1));
     store.store.record_attempt(AttemptSlot(5), attempt(2, 4));
     store.store.record_attempt(AttemptSlot(7), attempt(3, 1));
@@ -197,7 +233,9 @@ fn crash_during_delivery_increments_the_delivery_count() {
     store.store.record_attempt(AttemptSlot(8), attempt(99, 1));
     let counts = |recovered: &Recovered| {
         let messages = recovered.queues[0].messages.iter();
-        messages.map(|message| message.state.failed_deliveries).collect::<Vec<_>>()
+        messages
+            .map(|message| message.state.failed_deliveries)
+            .collect::<Vec<_>>()
     };
     let store = store.crash(CrashMode::Process);
     assert_eq!(counts(&store.store.recover()), [1, 4, 0]);
@@ -208,9 +246,14 @@ fn crash_during_delivery_increments_the_delivery_count() {
 
 #[test]
 fn recovery_restores_only_the_most_recently_active_producers() {
-    let mut store =
-        TestStore::open(SimFileSystem::new(), JournalOptions { max_file_length: 1 << 20, ..options() })
-            .unwrap();
+    let mut store = TestStore::open(
+        SimFileSystem::new(),
+        JournalOptions {
+            max_file_length: 1 << 20,
+            ..options()
+        },
+    )
+    .unwrap();
     for stored in 1..=1_100 {
         let mut message = Message::from_text("x");
         message.headers_mut().message_id = Some(MessageId::new(format!("ID:{stored}").into(), 5));
@@ -245,7 +288,11 @@ fn only_segments_without_live_messages_are_recycled() {
         if stored % 10 == 0 {
             store.store.checkpoint().unwrap();
             // Only the pinned first segment and the most recent ones remain.
-            assert!(store.segments() <= 3, "{} segments after message {stored}", store.segments());
+            assert!(
+                store.segments() <= 3,
+                "{} segments after message {stored}",
+                store.segments()
+            );
             store.store.housekeep();
         }
         if stored % 25 == 0 {
@@ -254,7 +301,12 @@ fn only_segments_without_live_messages_are_recycled() {
             assert_eq!(*store.load(1).unwrap(), *message(1, 300));
         }
     }
-    assert_eq!(store.load(50).unwrap_err(), StoreError::NotFound { stored: StoredId(50) });
+    assert_eq!(
+        store.load(50).unwrap_err(),
+        StoreError::NotFound {
+            stored: StoredId(50)
+        }
+    );
 }
 
 #[test]
@@ -280,10 +332,16 @@ fn segment_is_reclaimed_only_after_checkpoint_is_durable() {
             store.ok(remove(stored));
         }
         store.store.step();
-        store.files.crash_at(store.files.operations() + operation, operation);
+        store
+            .files
+            .crash_at(store.files.operations() + operation, operation);
         let crashed = store.store.checkpoint().is_err();
         let store = store.crash(CrashMode::PowerCut { seed: operation });
-        assert_eq!(stored_ids(&store.store.recover()), [26, 27, 28, 29, 30], "operation {operation}");
+        assert_eq!(
+            stored_ids(&store.store.recover()),
+            [26, 27, 28, 29, 30],
+            "operation {operation}"
+        );
         for stored in 26..=30 {
             assert_eq!(*store.load(stored).unwrap(), *message(stored, 300));
         }
@@ -296,7 +354,10 @@ fn segment_is_reclaimed_only_after_checkpoint_is_durable() {
 #[test]
 fn archived_segments_are_not_reused() {
     let archive = path("archive");
-    let options = JournalOptions { archive: Some(archive.clone()), ..options() };
+    let options = JournalOptions {
+        archive: Some(archive.clone()),
+        ..options()
+    };
     let store = TestStore::open(SimFileSystem::new(), options).unwrap();
     for stored in 1..=30 {
         store.ok(send(stored));
@@ -304,20 +365,34 @@ fn archived_segments_are_not_reused() {
     }
     store.store.checkpoint().unwrap();
     assert_eq!(store.segments(), 1);
-    let archived = store.files.paths().into_iter().filter(|path| path.starts_with(&archive)).count();
+    let archived = store
+        .files
+        .paths()
+        .into_iter()
+        .filter(|path| path.starts_with(&archive))
+        .count();
     assert!(archived >= 3, "{archived}");
 }
 
 #[test]
 fn large_message_file_is_kept_until_its_message_is_removed() {
     let large = |files: &SimFileSystem| {
-        files.paths().iter().filter(|path| path.extension().is_some_and(|kind| kind == "large")).count()
+        files
+            .paths()
+            .iter()
+            .filter(|path| path.extension().is_some_and(|kind| kind == "large"))
+            .count()
     };
     let mut store = TestStore::new();
     for stored in 1..=3 {
         store.ok(vec![append_op(stored, 50_000, None, EnqueueReason::Sent)]);
     }
-    store.ok(vec![append_op(4, 50_000, Some(local(1)), EnqueueReason::Sent)]);
+    store.ok(vec![append_op(
+        4,
+        50_000,
+        Some(local(1)),
+        EnqueueReason::Sent,
+    )]);
     assert_eq!(large(&store.files), 4);
     store.ok(remove(2));
     store.store.checkpoint().unwrap();
@@ -337,8 +412,14 @@ fn large_message_file_is_kept_until_its_message_is_removed() {
         .err()
         .expect("open should fail without the large message file")
         .to_string();
-    assert!(error.starts_with("data/broker/journal/0000000000000003.large: file is missing"), "{error}");
-    assert!(error.contains("`corriere store repair data/broker DEST`"), "{error}");
+    assert!(
+        error.starts_with("data/broker/journal/0000000000000003.large: file is missing"),
+        "{error}"
+    );
+    assert!(
+        error.contains("`corriere store repair data/broker DEST`"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -351,14 +432,22 @@ fn open_fails_if_a_segment_with_live_messages_is_missing() {
     let files = store.files.crash(CrashMode::OnlySynced);
     files.remove_now(path("journal/0000000000001000.journal"));
     let journal = || {
-        files.paths().into_iter().filter(|path| path.starts_with(self::path("journal"))).collect::<Vec<_>>()
+        files
+            .paths()
+            .into_iter()
+            .filter(|path| path.starts_with(self::path("journal")))
+            .collect::<Vec<_>>()
     };
     let before = journal();
-    let error =
-        TestStore::open(files.clone(), options()).err().expect("open should fail without the segment");
+    let error = TestStore::open(files.clone(), options())
+        .err()
+        .expect("open should fail without the segment");
     assert!(matches!(error, OpenError::Missing { .. }), "{error}");
     let error = error.to_string();
-    assert!(error.starts_with("data/broker/journal/0000000000001000.journal: file is missing"), "{error}");
+    assert!(
+        error.starts_with("data/broker/journal/0000000000001000.journal: file is missing"),
+        "{error}"
+    );
     assert_eq!(journal(), before);
 }
 
@@ -375,16 +464,23 @@ fn error_for_a_missing_checkpoint_suggests_running_repair() {
             Some(length) => files.truncate(&checkpoint, length),
         }
         let before = files.contents(path("journal/0000000000000000.journal"));
-        let error =
-            TestStore::open(files.clone(), options()).err().expect("open should fail without the checkpoint");
+        let error = TestStore::open(files.clone(), options())
+            .err()
+            .expect("open should fail without the checkpoint");
         assert!(matches!(error, OpenError::Missing { .. }), "{error}");
         let error = error.to_string();
         assert!(
             error.starts_with("data/broker/kr-store/state: cannot open the journal's checkpoint"),
             "{error}"
         );
-        assert!(error.contains("`corriere store repair data/broker DEST`"), "{error}");
-        assert_eq!(files.contents(path("journal/0000000000000000.journal")), before);
+        assert!(
+            error.contains("`corriere store repair data/broker DEST`"),
+            "{error}"
+        );
+        assert_eq!(
+            files.contents(path("journal/0000000000000000.journal")),
+            before
+        );
     }
 }
 
@@ -425,7 +521,14 @@ fn segment_size_can_change_between_restarts() {
         }
         store.store.step();
         let files = store.files.crash(CrashMode::OnlySynced);
-        store = TestStore::open(files, JournalOptions { max_file_length: length, ..options() }).unwrap();
+        store = TestStore::open(
+            files,
+            JournalOptions {
+                max_file_length: length,
+                ..options()
+            },
+        )
+        .unwrap();
         assert_eq!(stored_ids(&store.store.recover()), expected);
         for stored in &expected {
             assert_eq!(*store.load(*stored).unwrap(), *message(*stored, 300));
@@ -436,11 +539,22 @@ fn segment_size_can_change_between_restarts() {
 #[test]
 fn second_open_fails_while_directory_is_locked() {
     let store = TestStore::new();
-    let error =
-        TestStore::open(store.files.clone(), options()).err().expect("the directory should be locked");
-    let OpenError::Locked { holder, .. } = &error else { panic!("{error}") };
-    assert!(holder.contains(&format!("process {}", std::process::id())), "{holder}");
-    assert!(error.to_string().starts_with("data/broker is in use: locked by process"), "{error}");
+    let error = TestStore::open(store.files.clone(), options())
+        .err()
+        .expect("the directory should be locked");
+    let OpenError::Locked { holder, .. } = &error else {
+        panic!("{error}")
+    };
+    assert!(
+        holder.contains(&format!("process {}", std::process::id())),
+        "{holder}"
+    );
+    assert!(
+        error
+            .to_string()
+            .starts_with("data/broker is in use: locked by process"),
+        "{error}"
+    );
     drop(store.store);
     drop(TestStore::with_files(store.files));
 }
@@ -458,7 +572,10 @@ fn closing_the_store_completes_pending_batches_in_order() {
     }
     assert_eq!(seen.lock().unwrap().len(), 0);
     store.store.close().unwrap();
-    assert_eq!(*seen.lock().unwrap(), (1..=50).map(|stored| (stored, Ok(()))).collect::<Vec<_>>());
+    assert_eq!(
+        *seen.lock().unwrap(),
+        (1..=50).map(|stored| (stored, Ok(()))).collect::<Vec<_>>()
+    );
     store.store.close().unwrap();
     let error = submit(&store.store, send(51)).try_recv().unwrap();
     assert_eq!(error, Err(StoreError::Closed));
@@ -481,17 +598,31 @@ fn load_error_for_a_corrupt_message_includes_the_file_and_offset() {
     let store = TestStore::new();
     store.ok(send(1));
     store.ok(send(2));
-    store.files.flip(path("journal/0000000000000000.journal"), 300, 1);
+    store
+        .files
+        .flip(path("journal/0000000000000000.journal"), 300, 1);
     let error = store.load(1).unwrap_err();
-    let StoreError::Corrupt { location, .. } = &error else { panic!("{error}") };
-    assert!(location.starts_with("data/broker/journal/0000000000000000.journal, offset "), "{location}");
+    let StoreError::Corrupt { location, .. } = &error else {
+        panic!("{error}")
+    };
+    assert!(
+        location.starts_with("data/broker/journal/0000000000000000.journal, offset "),
+        "{location}"
+    );
     assert_eq!(*store.load(2).unwrap(), *message(2, 300));
 }
 
 #[test]
 fn segment_cut_at_a_page_boundary_is_told_from_a_changed_segment_size() {
-    let open =
-        |files, max_file_length| TestStore::open(files, JournalOptions { max_file_length, ..options() });
+    let open = |files, max_file_length| {
+        TestStore::open(
+            files,
+            JournalOptions {
+                max_file_length,
+                ..options()
+            },
+        )
+    };
     let store = open(SimFileSystem::new(), 16_384).unwrap();
     (1..=20).for_each(|id| store.ok(send(id)));
     for max_file_length in [4_096, 16_384, 65_536] {
@@ -499,7 +630,13 @@ fn segment_cut_at_a_page_boundary_is_told_from_a_changed_segment_size() {
         assert_eq!(stored_ids(&intact.store.recover()).len(), 20);
         let files = store.files.crash(CrashMode::OnlySynced);
         files.truncate(path("journal/0000000000000000.journal"), 4_096);
-        let error = open(files, max_file_length).map(drop).unwrap_err().to_string();
-        assert!(error.contains("truncated to 4096 bytes: expected at least 16384"), "{error}");
+        let error = open(files, max_file_length)
+            .map(drop)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("truncated to 4096 bytes: expected at least 16384"),
+            "{error}"
+        );
     }
 }

@@ -8,7 +8,10 @@ use corriere_broker_store::fs::Disk;
 use super::*;
 
 fn disk_options(directory: &tempfile::TempDir) -> JournalOptions {
-    JournalOptions { max_file_length: 64 << 10, ..JournalOptions::new(directory.path().join("broker")) }
+    JournalOptions {
+        max_file_length: 64 << 10,
+        ..JournalOptions::new(directory.path().join("broker"))
+    }
 }
 
 fn open(options: &JournalOptions) -> JournalStore {
@@ -22,7 +25,10 @@ fn wait<T>(receiver: &Receiver<T>) -> T {
 pub(super) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "timed out waiting until {description}");
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "timed out waiting until {description}"
+        );
         thread::sleep(Duration::from_millis(5));
     }
 }
@@ -45,7 +51,10 @@ fn has_all_spares(store: &JournalStore) -> bool {
 fn segments_can_be_archived_to_a_different_file_system() {
     let directory = tempfile::tempdir().unwrap();
     let archive = tempfile::tempdir_in("/dev/shm").unwrap();
-    let options = JournalOptions { archive: Some(archive.path().to_owned()), ..disk_options(&directory) };
+    let options = JournalOptions {
+        archive: Some(archive.path().to_owned()),
+        ..disk_options(&directory)
+    };
     let store = open(&options);
     for stored in 1..=400 {
         wait(&submit(&store, send(stored))).unwrap();
@@ -54,10 +63,14 @@ fn segments_can_be_archived_to_a_different_file_system() {
     store.checkpoint().unwrap();
     assert_eq!(store.core.segments.live().len(), 1);
     store.close().unwrap();
-    let archived =
-        std::fs::read_dir(archive.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().len());
+    let archived = std::fs::read_dir(archive.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().metadata().unwrap().len());
     let archived: Vec<_> = archived.collect();
-    assert!(archived.len() >= 4 && archived.iter().all(|length| *length == 64 << 10), "{archived:?}");
+    assert!(
+        archived.len() >= 4 && archived.iter().all(|length| *length == 64 << 10),
+        "{archived:?}"
+    );
 }
 
 #[test]
@@ -93,7 +106,10 @@ fn concurrent_writes_are_recovered_whether_the_store_is_closed_or_dropped() {
         for sender in 0..8 {
             let from_sender = ids.iter().filter(|stored| (*stored - 1) / 1_000 == sender);
             let expected = (0..25).map(|number| 1 + sender * 1_000 + number * 2 + 1);
-            assert_eq!(from_sender.copied().collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+            assert_eq!(
+                from_sender.copied().collect::<Vec<_>>(),
+                expected.collect::<Vec<_>>()
+            );
         }
         ids.truncate(40);
         for (stored, loaded) in load(&store, &ids) {
@@ -109,8 +125,10 @@ fn completion_callbacks_run_in_the_order_the_writes_were_submitted() {
     let (sender, receiver) = mpsc::channel();
     for stored in 1..=2_000 {
         let sender = sender.clone();
-        store
-            .write(send(stored).into(), Completion::new(move |outcome| drop(sender.send((stored, outcome)))));
+        store.write(
+            send(stored).into(),
+            Completion::new(move |outcome| drop(sender.send((stored, outcome)))),
+        );
         if stored % 97 == 0 {
             thread::sleep(Duration::from_millis(1));
         }
@@ -124,10 +142,16 @@ fn completion_callbacks_run_in_the_order_the_writes_were_submitted() {
 fn unsynced_writes_are_eventually_synced() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(&disk_options(&directory));
-    wait(&submit(&store, vec![append_op(1, 100, Some(local(1)), EnqueueReason::Sent)])).unwrap();
+    wait(&submit(
+        &store,
+        vec![append_op(1, 100, Some(local(1)), EnqueueReason::Sent)],
+    ))
+    .unwrap();
     wait(&submit(&store, send(2))).unwrap();
     wait(&submit(&store, remove(2))).unwrap();
-    wait_until("all writes are synced", || !store.core.write_queue.is_unsynced());
+    wait_until("all writes are synced", || {
+        !store.core.write_queue.is_unsynced()
+    });
 }
 
 #[test]
@@ -137,13 +161,22 @@ fn delivery_state_updates_are_not_reordered() {
     wait(&submit(&store, send(1))).unwrap();
     let failed = |failed_deliveries| StoreOperation::DeliveryState {
         stored: StoredId(1),
-        state: DeliveryState { failed_deliveries, ..DeliveryState::default() },
+        state: DeliveryState {
+            failed_deliveries,
+            ..DeliveryState::default()
+        },
     };
     let (sender, outcomes) = mpsc::channel();
     // The first update is queued together with a dead letter.
-    for operations in [vec![append_op(2, 10, None, EnqueueReason::MovedIn), failed(1)], vec![failed(2)]] {
+    for operations in [
+        vec![append_op(2, 10, None, EnqueueReason::MovedIn), failed(1)],
+        vec![failed(2)],
+    ] {
         let sender = sender.clone();
-        store.write(operations.into(), Completion::new(move |outcome| drop(sender.send(outcome))));
+        store.write(
+            operations.into(),
+            Completion::new(move |outcome| drop(sender.send(outcome))),
+        );
     }
     for _ in 0..2 {
         wait(&outcomes).unwrap();
@@ -166,8 +199,14 @@ fn messages_can_still_be_loaded_after_a_load_callback_panics() {
 fn automatic_checkpoints_reclaim_segments() {
     let directory = tempfile::tempdir().unwrap();
     for options in [
-        JournalOptions { cleanup_interval: Duration::from_millis(20), ..disk_options(&directory) },
-        JournalOptions { checkpoint_size: 100 << 10, ..disk_options(&directory) },
+        JournalOptions {
+            cleanup_interval: Duration::from_millis(20),
+            ..disk_options(&directory)
+        },
+        JournalOptions {
+            checkpoint_size: 100 << 10,
+            ..disk_options(&directory)
+        },
     ] {
         let store = open(&options);
         let from = 1 + store.recover().last_id.0;
@@ -227,14 +266,17 @@ fn fsync_error_fails_all_pending_writes_but_does_not_prevent_closing_the_store()
         error: io::ErrorKind::Other,
         persistent: true,
     });
-    let outcomes: Vec<_> = (2..100).map(|stored| submit(&store, send(stored))).collect();
+    let outcomes: Vec<_> = (2..100)
+        .map(|stored| submit(&store, send(stored)))
+        .collect();
     for outcome in outcomes {
         wait(&outcome).unwrap_err();
     }
     assert!(matches!(wait(&events), StoreEvent::Failed(_)));
     store.close().unwrap_err();
     drop(store);
-    let store = JournalStore::open(Arc::new(files.crash(CrashMode::OnlySynced)), options()).unwrap();
+    let store =
+        JournalStore::open(Arc::new(files.crash(CrashMode::OnlySynced)), options()).unwrap();
     assert_eq!(stored_ids(&store.recover()), [1]);
 }
 
@@ -247,7 +289,10 @@ fn full_store_accepts_sends_again_after_messages_are_acknowledged() {
     let mut ids = 1..100;
     // The store can also be full for a moment while its background thread prepares a segment.
     for attempt in 1.. {
-        confirmed.extend(ids.by_ref().take_while(|stored| wait(&submit(&store, send(*stored))).is_ok()));
+        confirmed.extend(
+            ids.by_ref()
+                .take_while(|stored| wait(&submit(&store, send(*stored))).is_ok()),
+        );
         assert!(matches!(wait(&events), StoreEvent::Full { .. }));
         match events.recv_timeout(Duration::from_millis(50)) {
             Err(RecvTimeoutError::Timeout) => break,
@@ -272,12 +317,21 @@ fn data_directory_is_locked_while_the_store_is_open_and_can_be_moved_after_close
     let error = JournalStore::open(Arc::new(Disk), options.clone())
         .expect_err("the directory should be locked")
         .to_string();
-    assert!(error.contains(&format!("is in use: locked by process {}", std::process::id())), "{error}");
+    assert!(
+        error.contains(&format!(
+            "is in use: locked by process {}",
+            std::process::id()
+        )),
+        "{error}"
+    );
     drop(store);
 
     let moved = directory.path().join("elsewhere");
     std::fs::rename(&options.directory, &moved).unwrap();
-    let store = open(&JournalOptions { max_file_length: 64 << 10, ..JournalOptions::new(moved) });
+    let store = open(&JournalOptions {
+        max_file_length: 64 << 10,
+        ..JournalOptions::new(moved)
+    });
     assert_eq!(stored_ids(&store.recover()), [1]);
     assert_eq!(*load(&store, &[1]).remove(0).1.unwrap(), *message(1, 300));
 }
@@ -310,7 +364,14 @@ fn synchronous_ack_completes_while_the_writer_thread_is_blocked_in_fsync() {
     let shared = Arc::clone(&store);
     // The callback runs on the writer thread and imitates an fsync that lasts until the ack completes.
     let slow_sync = move |_| {
-        drop(sender.send(shared.core.write_queue.while_syncing(|| wait(&submit(&shared, remove(1))))));
+        drop(
+            sender.send(
+                shared
+                    .core
+                    .write_queue
+                    .while_syncing(|| wait(&submit(&shared, remove(1)))),
+            ),
+        );
     };
     store.write(send(1).into(), Completion::new(slow_sync));
     wait(&outcome).unwrap();

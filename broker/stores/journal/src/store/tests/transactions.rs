@@ -16,7 +16,12 @@ fn transaction_spanning_segments_is_atomic() {
                 let transaction = local(1);
                 drop(submit(
                     &store.store,
-                    vec![append_op(stored, 300, Some(transaction), EnqueueReason::Sent)],
+                    vec![append_op(
+                        stored,
+                        300,
+                        Some(transaction),
+                        EnqueueReason::Sent,
+                    )],
                 ));
                 if stored % 10 == 0 {
                     store.store.step();
@@ -38,14 +43,22 @@ fn transaction_spanning_segments_is_atomic() {
                 let expected = if commit { (2..=60).collect() } else { vec![1] };
                 assert_eq!(stored_ids(&recovered), expected);
                 assert_eq!(recovered.last_id, StoredId(60));
-                let expected =
-                    if commit { LifetimeStats::new(60, 1, 0) } else { LifetimeStats::new(1, 0, 0) };
+                let expected = if commit {
+                    LifetimeStats::new(60, 1, 0)
+                } else {
+                    LifetimeStats::new(1, 0, 0)
+                };
                 assert_eq!(recovered.queues[0].totals, expected);
                 store = store.crash(mode);
             }
             // The segments of a rolled-back transaction can be reclaimed.
             store.store.checkpoint().unwrap();
-            assert_eq!(store.segments() >= 5, commit, "{} segments", store.segments());
+            assert_eq!(
+                store.segments() >= 5,
+                commit,
+                "{} segments",
+                store.segments()
+            );
         }
     }
 }
@@ -69,7 +82,12 @@ fn prepared_transaction_survives_restarts_without_pinning_unrelated_segments() {
         let mut store = TestStore::new();
         let distributed = || StoreTransaction::Xa(xid());
         store.ok(send(1));
-        store.ok(vec![append_op(2, 300, Some(distributed()), EnqueueReason::Sent)]);
+        store.ok(vec![append_op(
+            2,
+            300,
+            Some(distributed()),
+            EnqueueReason::Sent,
+        )]);
         store.ok(vec![StoreOperation::Remove {
             stored: StoredId(1),
             reason: RemoveReason::Acknowledged,
@@ -83,12 +101,19 @@ fn prepared_transaction_survives_restarts_without_pinning_unrelated_segments() {
             }
             store.store.checkpoint().unwrap();
             assert!(store.segments() <= 2, "{} segments", store.segments());
-            store = if round % 2 == 0 { store.restart() } else { store.crash(CrashMode::OnlySynced) };
+            store = if round % 2 == 0 {
+                store.restart()
+            } else {
+                store.crash(CrashMode::OnlySynced)
+            };
             let recovered = store.store.recover();
             assert_eq!(stored_ids(&recovered), [1]);
             assert_eq!(recovered.prepared.len(), 1);
             let prepared = &recovered.prepared[0];
-            assert_eq!((&prepared.xid, &*prepared.acknowledged), (&xid(), &[StoredId(1)][..]));
+            assert_eq!(
+                (&prepared.xid, &*prepared.acknowledged),
+                (&xid(), &[StoredId(1)][..])
+            );
             let sent = RecoveredMessage {
                 stored: StoredId(2),
                 priority: message(2, 300).headers().priority,
@@ -148,6 +173,9 @@ fn transaction_with_failed_operation_cannot_commit() {
         assert!(failed.try_recv().unwrap().is_err());
         assert!(committed.try_recv().unwrap().is_err());
         assert_eq!(other.try_recv().unwrap(), Ok(()));
-        assert_eq!(stored_ids(&store.crash(CrashMode::OnlySynced).store.recover()), [9]);
+        assert_eq!(
+            stored_ids(&store.crash(CrashMode::OnlySynced).store.recover()),
+            [9]
+        );
     }
 }
